@@ -193,7 +193,7 @@ func (c *Core) wasCutOff(id ring.NodeID) bool {
 }
 
 // connectionBroke notes that what a node takes from now on may not come here, and that it may come
-// back with another disk.
+// back with another disk or another version.
 func (c *Core) connectionBroke(id ring.NodeID) {
 	if r := c.reports.of[id]; r != nil {
 		r.isPast = true
@@ -202,7 +202,7 @@ func (c *Core) connectionBroke(id ring.NodeID) {
 	if c.wasCutOff(id) || life == 0 {
 		l.gave = ring.PartitionSet{}
 	}
-	l.broke = life
+	l.broke, l.unheard = life, true
 }
 
 // missed notes that a write has not come here when it was made: there may be others. If that was

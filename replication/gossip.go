@@ -54,7 +54,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		c.Counts.Malformed++
 		return
 	}
-	c.link(from).older = m.id == 0
+	c.link(from).showsVersion(m.id == 0)
 	if m.id > c.known.Turn { // who is behind asks, so that it gets the topology once
 		c.askTopology(from)
 		c.heardTurn = max(c.heardTurn, m.id)

@@ -24,10 +24,14 @@ type link struct {
 	pullTurn    time.Duration     // when the next pull has its turn that has none yet
 	told        uint64            // the turn of the topology that the peer has, as far as is known
 	older       bool              // the peer runs a version that knows of lists only
+	unheard     bool              // the connection broke since it last showed which version it runs
 	replaced    bool              // another disk has taken the place of the one that the peer has
 }
 
 func newLink() *link { return &link{} }
+
+// showsVersion is told of a message that says which version the peer runs.
+func (l *link) showsVersion(older bool) { l.older, l.unheard = older, false }
 
 // link returns what is known of the way to a node. There is none to who is no member any more, but
 // operations that began before may still ask.

@@ -77,7 +77,7 @@ func (c *Core) mayChange(change ring.Change) error {
 	var silent []string
 	for _, m := range c.place.Members {
 		switch isDead := change.Dead && change.Node == m.ID; {
-		case m.ID == c.self || c.reports.of[m.ID] != nil && !c.link(m.ID).older:
+		case m.ID == c.self || c.followsChanges(m.ID):
 		case !isDead:
 			silent = append(silent, string(m.ID))
 		case c.known.Turn == 1: // the founding needs all
@@ -91,6 +91,13 @@ func (c *Core) mayChange(change ring.Change) error {
 	}
 	return &ring.ChangeError{Reason: fmt.Sprintf("%s cannot follow the first change of the "+
 		"members: it runs an older version, or is down", strings.Join(silent, ", "))}
+}
+
+// followsChanges reports whether a member runs a version whose members can change. One that has
+// lost its connection may be back with an older one: what it ran before counts only if it is down.
+func (c *Core) followsChanges(id ring.NodeID) bool {
+	l := c.link(id)
+	return c.reports.of[id] != nil && !l.older && (!l.unheard || c.verdict(id) == Down)
 }
 
 // errFixed refuses changes where a program has fixed the members.

@@ -77,3 +77,32 @@ func TestNodeThatWentBackIsInTheWay(t *testing.T) {
 		t.Errorf("%s is asked about the members", s)
 	}
 }
+
+// Until its first gossip came, up to a second, a node that had gone back to an older version was
+// taken for what it ran before, and a change would have left it behind.
+func TestNodeThatIsBackHasToShowItsVersion(t *testing.T) {
+	m := newMovingCluster(3, switches{})
+	c, back := m.nodes[1].core, m.nodes[0]
+	reports := func(from *simNode) {
+		c.reportMessage(from.id, &peerMessage{kind: peerReport, body: new(report).appendTo(nil)})
+	}
+	change := ring.Change{Do: ring.Drain, Node: back.id}
+	reports(m.nodes[2])
+	for name, shows := range map[string]func(){
+		"a report": func() { reports(back) },
+		"gossip": func() {
+			c.gossip(back.id, &peerMessage{kind: peerGossip, id: 1, body: back.core.members.Gossip(nil, false)})
+		},
+	} {
+		reports(back)
+		for _, up := range []bool{false, true} {
+			c.linkChanged(back.id, up)
+			if err := c.mayChange(change); err == nil || !strings.Contains(err.Error(), string(back.id)) {
+				t.Errorf("%s has said nothing since its connection broke (up: %t): %v", back.id, up, err)
+			}
+		}
+		if shows(); c.mayChange(change) != nil {
+			t.Errorf("after %s of this version: %v", name, c.mayChange(change))
+		}
+	}
+}

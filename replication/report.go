@@ -233,6 +233,7 @@ func (c *Core) reportMessage(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	c.reports.of[from] = r
+	c.link(from).showsVersion(false)
 	c.steering.due = true
 	c.link(from).replaced = c.isReplaced(from, r.disk, r.flags&reportsFresh != 0)
 	if c.isOut() { // only others can tell: it may know the topology since it started
