@@ -104,8 +104,10 @@ func (c *cursor) openMemtable(m *memtable) {
 		return
 	}
 	r := c.db.order(m, c.seq, nil)
-	if len(r.items) > 0 {
-		c.runs = append(c.runs, runIter{run: r, seq: c.seq, at: -1})
+	for run := r; run != nil; run = run.recent {
+		if len(run.items) > 0 {
+			c.runs = append(c.runs, runIter{run: run, seq: c.seq, at: -1})
+		}
 	}
 	if r.final && m.list.first() != 0 {
 		c.lists = append(c.lists, listIter{list: &m.list, seq: c.seq})

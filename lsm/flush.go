@@ -157,10 +157,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 		return nil, nil
 	}
 	var yielder procs.Yielder
-	var it sstable.Iterator = &runIter{run: db.order(m, m.lastSeq, &yielder)}
-	if m.list.first() != 0 {
-		it = sstable.NewMerge(it, &listIter{list: &m.list})
-	}
+	it := m.walk(db.order(m, m.lastSeq, &yielder))
 	mark := db.names.mark()
 	w, err := db.createTable(db.restsIn(it))
 	if err != nil {

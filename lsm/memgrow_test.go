@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"kvd/lsm/procs"
+	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
 
@@ -32,14 +33,20 @@ func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 			m.sorted = 0 // else the order is kept
 			run, sorted := db.order(m, db.published.seq(), nil), slices.Clone(want)
 			slices.SortFunc(sorted, sstable.Compare)
-			if len(run.items) != len(want) {
-				t.Fatalf("seed %d: %d entries of %d", seed, len(run.items), len(want))
+			it, i := m.walk(run), 0
+			for ok := it.First(); ok; ok, i = it.Next(), i+1 {
+				if i == len(want) || sstable.Compare(it.Key(), sorted[i]) != 0 {
+					t.Fatalf("seed %d: entry %d of %d is %v", seed, i, len(want), it.Key())
+				}
 			}
-			for i, it := range run.items {
-				key := m.arena.key(it.node)
-				if sstable.Compare(key, sorted[i]) != 0 ||
-					it.head != sstable.Head(key.User[len(run.prefix):]) {
-					t.Fatalf("seed %d: entry %d of %d is %v", seed, i, len(want), key)
+			if i != len(want) {
+				t.Fatalf("seed %d: %d entries of %d", seed, i, len(want))
+			}
+			for ; run != nil; run = run.recent {
+				for _, it := range run.items {
+					if key := m.arena.key(it.node); it.head != sstable.Head(key.User[len(run.prefix):]) {
+						t.Fatalf("seed %d: %v has the head %x", seed, key, it.head)
+					}
 				}
 			}
 		}
@@ -63,8 +70,39 @@ func TestLookDoesNotSortAgain(t *testing.T) {
 	run := db.order(m, db.published.seq(), nil)
 	put(0)
 	step := &sortStep{yielder: new(procs.Yielder), awaited: &m.awaited}
-	run = run.grow(uint32(m.used/8), int(m.entries), false, step)
+	run, _ = run.grow(uint32(m.used/8), int(m.entries), false, step)
 	if len(run.items) != int(m.entries) || step.yields > 0 {
 		t.Errorf("%d entries of %d, in %d steps", len(run.items), m.entries, step.yields)
+	}
+}
+
+// A node looks at each of its 1,024 partitions when a bucket is set, while writes go on. That was
+// taken for a load of scans, and each later write of the memtable paid for its place in a skip list.
+func TestBurstOfLooksLeavesWritesAlone(t *testing.T) {
+	db := mustOpen(t, "db", Options{FS: vfs.NewMem()})
+	defer mustClose(t, db)
+	n := 0
+	put := func(pairs int) {
+		for range pairs {
+			check(t, db.Put(fmt.Appendf(nil, "%d", n*7919), nil, NoSync))
+			n++
+		}
+	}
+	put(40_000)
+	for range 3 * 1024 {
+		put(3)
+		check(t, db.NewIter(IterOptions{}).Close())
+	}
+	m := db.state.Load().mem
+	if r := m.run.Load(); r.final || r.recent == nil {
+		t.Errorf("final: %t, with %d entries beside the run", r.final, r.entries()-len(r.items))
+	}
+	check(t, db.Flush()) // of a run with recent entries, which has all there is
+	it, pairs := db.NewIter(IterOptions{}), 0
+	for range it.All() {
+		pairs++
+	}
+	if err := it.Close(); err != nil || pairs != n {
+		t.Errorf("%d pairs of %d: %v", pairs, n, err)
 	}
 }

@@ -18,7 +18,9 @@ type memRun struct {
 	arena  *arena
 	prefix []byte // common to all keys; lives in the arena
 	items  []runItem
-	end    uint32         // the word behind the last of its nodes
+	start  uint32         // the word of the first node of the items
+	end    uint32         // the word behind the last one
+	recent *memRun        // of the few nodes behind end; nil if there are none, and if it is final
 	last   sstable.Seq    // it has every entry of the memtable up to here
 	final  bool           // later ones are in the list
 	memory offheap.Memory // of items; empty if they are in the Go heap
@@ -26,6 +28,14 @@ type memRun struct {
 
 // covers reports whether no entry up to seq is missing from run and list.
 func (r *memRun) covers(seq sstable.Seq) bool { return r != nil && (r.final || r.last >= seq) }
+
+// entries is how many it has, with the recent ones.
+func (r *memRun) entries() int {
+	if r.recent == nil {
+		return len(r.items)
+	}
+	return len(r.items) + len(r.recent.items)
+}
 
 // runItem is a node with the first eight bytes of its key after the prefix: most comparisons do
 // not touch the node.
@@ -44,7 +54,7 @@ type runItem struct {
 // A flush yields between steps: while it did not, timers of its processor were late by 12 ms, and
 // overwrites longer than 20 ms were 103 of 9 million, not 76.
 func newMemRun(a *arena, from, to uint32, n int, lasts bool, step *sortStep) *memRun {
-	r := &memRun{arena: a, end: to}
+	r := &memRun{arena: a, start: from, end: to}
 	spare := r.alloc(n, lasts)
 	sorted := true
 	var last sstable.Key

@@ -46,7 +46,7 @@ type memtable struct {
 
 	full     atomic.Bool  // takes no more
 	ordering sync.Mutex   // one sorts
-	sorted   int          // entries so far, over all runs; guarded by it
+	sorted   int          // work so far, in entries, over all runs; guarded by it
 	awaited  atomic.Int32 // who waits for that to read: the sort of a flush does not yield then
 
 	segment uint64    // log segment of its records
@@ -159,18 +159,23 @@ func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memRun {
 	end, last, entries := m.used/8, m.lastSeq, int(m.entries)
 	final := !locked // a full one takes nothing more
 	if locked {
-		final = r != nil && entries-len(r.items) < entries/resortShare &&
+		final = r != nil && entries-r.entries() < entries/resortShare &&
 			m.sorted > len(m.arena.bytes)/resortBytes
 		m.links = final
 		db.commit.Unlock()
 	}
 	db.published.wait(last) // all of it is in
 	if r == nil {
-		r = &memRun{arena: m.arena, end: firstOffset}
+		r = &memRun{arena: m.arena, start: firstOffset, end: firstOffset}
 	}
-	r = r.grow(uint32(end), entries, !locked, &sortStep{yielder: y, awaited: &m.awaited})
+	work, step := 0, &sortStep{yielder: y, awaited: &m.awaited}
+	if final {
+		r, work = r.grow(uint32(end), entries, !locked, step)
+	} else {
+		r, work = r.growBeside(uint32(end), entries, step)
+	}
 	r.last, r.final = last, final
-	m.sorted += entries
+	m.sorted += work + lookWork
 	if len(r.items) > 0 {
 		prefix := bytes.Clone(r.prefix)
 		db.keyPrefix.Store(&prefix)
@@ -181,12 +186,25 @@ func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memRun {
 
 // These bound what sorting over and over costs: a memtable that has grown by less than this share
 // since the last time keeps its order from now on. But first it may sort an entry for each of so
-// many bytes that it has room for: who asks at the start only, when there is little to sort, must
-// not make all later writes slower.
+// many bytes that it has room for: who asks a thousand times and then no more must not make all
+// later writes slower. A look counts as lookWork entries more, for the locks that it takes.
 const (
 	resortShare = 4
 	resortBytes = 32
+	lookWork    = 256
 )
+
+// walk returns an iterator over all versions that a run of m stands for.
+func (m *memtable) walk(r *memRun) sstable.Iterator {
+	it := &runIter{run: r, seq: sstable.SeqMax}
+	switch {
+	case r.recent != nil:
+		return sstable.NewMerge(it, &runIter{run: r.recent, seq: sstable.SeqMax})
+	case r.final && m.list.first() != 0:
+		return sstable.NewMerge(it, &listIter{list: &m.list, seq: sstable.SeqMax})
+	}
+	return it
+}
 
 // drop lets go of everything. Whoever still knows of a memtable that nobody reads must not keep the
 // memory, nor all memtables that came after it.

@@ -119,9 +119,7 @@ func reserveOnly(db *DB, b *Batch) func() {
 func compareMemtable(t *testing.T, seed uint64, db *DB, model []sstable.Key, users [][]byte) {
 	t.Helper()
 	m := db.commit.mem
-	it := sstable.NewMerge(
-		&runIter{run: db.order(m, db.published.seq(), nil), seq: sstable.SeqMax},
-		&listIter{list: &m.list, seq: sstable.SeqMax})
+	it := m.walk(db.order(m, db.published.seq(), nil))
 	i := 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if i == len(model) || sstable.Compare(it.Key(), model[i]) != 0 ||
@@ -277,7 +275,7 @@ func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	}
 	for range 20 {
 		seq := db.published.seq()
-		it := sstable.NewMerge(&runIter{run: db.order(m, db.published.seq(), nil)}, &listIter{list: &m.list})
+		it := m.walk(db.order(m, db.published.seq(), nil))
 		n := 0
 		for ok := it.First(); ok; ok = it.Next() {
 			if it.Key().Seq() <= seq {
@@ -434,8 +432,8 @@ func TestOrderAskedAgain(t *testing.T) {
 		for n := m.list.first(); n != 0; n = m.list.next(n) {
 			inList++
 		}
-		if len(r.items) != runs || inList != listed {
-			t.Errorf("%d sorted and %d in the list, want %d and %d", len(r.items), inList, runs, listed)
+		if r.entries() != runs || inList != listed {
+			t.Errorf("%d sorted and %d in the list, want %d and %d", r.entries(), inList, runs, listed)
 		}
 	}
 	put(100)
