@@ -217,6 +217,7 @@ type Core struct {
 	standings [3]int                // peers by what they make of this node
 	twins     map[ring.NodeID]twins // ids that two nodes use
 	effects   []Effect
+	spare     []*Work // see newWork
 	Counts    CoreCounts
 }
 
@@ -274,13 +275,27 @@ func NewCore(cfg Config, r *Replica) *Core {
 
 // Step lets the core react to one event. The effects are valid until the next Step.
 func (c *Core) Step(now Instant, e Event) []Effect {
-	c.now = now
-	c.clocks.look(now)
 	clear(c.effects) // keep nothing alive
-	c.effects = c.effects[:0]
+	c.effects = c.stepAll(c.effects[:0], now, []Event{e})
+	return c.effects
+}
+
+// stepAll is Step for events that have come together. It appends the effects to dst.
+func (c *Core) stepAll(dst []Effect, now Instant, events []Event) []Effect {
+	c.now, c.effects = now, dst
+	c.clocks.look(now)
+	for i := range events {
+		c.react(&events[i])
+	}
+	c.tick()
+	dst, c.effects = c.effects, nil
+	return dst
+}
+
+func (c *Core) react(e *Event) {
 	switch e.Kind {
 	case EventRequest:
-		c.request(e)
+		c.request(*e)
 	case EventMessage:
 		c.message(e.From, e.Message)
 	case EventWork:
@@ -288,8 +303,6 @@ func (c *Core) Step(now Instant, e Event) []Effect {
 	case EventLink:
 		c.linkChanged(e.From, e.Up)
 	}
-	c.tick()
-	return c.effects
 }
 
 // NextWake is when the core wants a tick at the latest.

@@ -129,6 +129,7 @@ func (g *getOp) begin(c *Core) {
 			c.wakeAt(g.id, w.deadline)
 		}
 	}
+	g.asked = make([]asked, 0, g.need)
 	for i := range g.need {
 		g.ask(c, i == 0)
 	}
@@ -138,6 +139,7 @@ func (g *getOp) begin(c *Core) {
 // reads count, the others by how soon they answer, then as many stand-ins as owners are missing.
 func (c *Core) readOrder(part ring.Partition, strict bool) (order []ring.NodeID) {
 	owners := c.place.Owners(part)
+	order = make([]ring.NodeID, 0, len(owners))
 	for _, id := range owners {
 		if c.reachable(id) && (id != c.self || c.counts(part)) {
 			order = append(order, id)
@@ -188,7 +190,9 @@ func (g *getOp) askFor(c *Core, a *asked, full bool) {
 	if a.node == c.self {
 		a.full = true // it costs no message
 		c.wakeAt(g.id, c.now.Since+c.patience(a.node))
-		c.do(&Work{Kind: WorkRead, For: forGet, ID: g.id, Part: g.part, Key: g.op.Key})
+		w := c.newWork()
+		*w = Work{Kind: WorkRead, For: forGet, ID: g.id, Part: g.part, Key: g.op.Key}
+		c.do(w)
 		return
 	}
 	m := peerMessage{kind: peerRead, id: g.id, key: g.op.Key}
@@ -210,7 +214,7 @@ func (g *getOp) localRead(c *Core, w *Work) {
 		g.failed(c, a)
 		return
 	}
-	a.state, a.object, a.digest = askedAnswered, w.Result.Object, w.Result.Object.Digest()
+	a.state, a.object, a.digest = askedAnswered, w.Result.Object, w.Result.digest()
 	g.check(c)
 }
 
@@ -275,6 +279,9 @@ func (g *getOp) check(c *Core) {
 		g.checkRepairs(c)
 		return
 	}
+	if g.lacksAnswers() {
+		return
+	}
 	answers, possible, full := g.counting(c), len(g.left), false
 	var merged version.Object
 	for i := range g.asked {
@@ -328,6 +335,15 @@ func (g *getOp) check(c *Core) {
 	g.repair(c, digest)
 }
 
+// lacksAnswers reports whether there is nothing to decide yet: just as many were asked as are
+// needed, none has failed, and one has not answered.
+func (g *getOp) lacksAnswers() bool {
+	has := func(s askedState) bool {
+		return slices.ContainsFunc(g.asked, func(a asked) bool { return a.state == s })
+	}
+	return len(g.asked) == g.need && has(askedWaiting) && !has(askedFailed)
+}
+
 // counting is how many answers count. That of a node that is no owner does in place of an owner
 // that is away, not of one that is slow: it has only what it was given while an owner was away, and
 // its "nothing" is the fastest answer of all.
@@ -370,7 +386,7 @@ func (g *getOp) ownerSpoke(c *Core) bool {
 
 // success is the answer, with the nodes that it rests on.
 func (g *getOp) success(c *Core) []byte {
-	var nodes []ring.NodeID
+	nodes := make([]ring.NodeID, 0, 4) // on the stack
 	for i := range g.asked {
 		if s := g.asked[i].state; s == askedAnswered || s == askedCurrent {
 			nodes = append(nodes, g.asked[i].node)

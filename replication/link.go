@@ -16,6 +16,8 @@ type link struct {
 	deviation   time.Duration
 	equal       time.Duration     // when the trees were last found equal, 0: never
 	outstanding int               // requests sent and not answered
+	burst       int               // of these, those that were sent at one instant:
+	burstAt     time.Duration     // the last at which any was
 	lastAnswer  time.Duration     // when an answer came, or the first request without one went
 	gave        ring.PartitionSet // of which this node has had, in this life, what the peer has
 	broke       uint32            // the peer's life in which the connection broke after it; 0: none
@@ -90,12 +92,20 @@ func (c *Core) answers(id ring.NodeID) bool {
 	return c.reachable(id) && (id == c.self || !c.links[id].silent(c.now.Since))
 }
 
-// cost orders replicas by how soon they are likely to answer.
+// burstMax is how many requests share a packet or two.
+const burstMax = 32
+
+// cost orders replicas by how soon they are likely to answer. Requests of this instant do not count
+// against a replica: one more goes in the same packet, and to ask another replica takes a second.
 func (l *link) cost(now time.Duration) time.Duration {
 	if l.silent(now) {
 		return time.Hour
 	}
-	return (l.mean + time.Microsecond) * time.Duration(1+l.outstanding)
+	waiting := l.outstanding
+	if l.burstAt == now {
+		waiting -= min(l.burst, burstMax, waiting)
+	}
+	return (l.mean + time.Microsecond) * time.Duration(1+waiting)
 }
 
 func (c *Core) sent(to ring.NodeID) {
@@ -103,7 +113,11 @@ func (c *Core) sent(to ring.NodeID) {
 		if l.outstanding == 0 {
 			l.lastAnswer = c.now.Since
 		}
+		if l.burstAt != c.now.Since {
+			l.burst, l.burstAt = 0, c.now.Since
+		}
 		l.outstanding++
+		l.burst++
 	}
 }
 

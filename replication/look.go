@@ -33,7 +33,7 @@ const lookMax = silentAfter
 // look asks the nodes that may have more of a key than this one. It reports false when there are
 // none, or none that can be asked: then the write begins at once.
 func (c *Core) look(p *putOp) bool {
-	nodes := c.mayHaveMore(p.part, p.op.Strict || c.cfg.off.sloppy)
+	nodes := c.mayHaveMore(p.part, !p.isSloppy(c))
 	if len(nodes) == 0 {
 		return false
 	}

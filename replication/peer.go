@@ -1,6 +1,8 @@
 package replication
 
 import (
+	"slices"
+
 	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -11,7 +13,9 @@ import (
 // peerWrite merges what a peer sent and acknowledges it when it is as durable as was asked: one
 // object, or those of a batch, all or none of them.
 func (c *Core) peerWrite(from ring.NodeID, m *peerMessage) {
-	o, err := version.DecodeObject(append([]byte(nil), m.object...))
+	both := slices.Concat(m.key, m.object) // the message is not the core's to keep
+	key := both[:len(m.key):len(m.key)]
+	o, err := version.DecodeObject(both[len(key):])
 	if err != nil || len(o.Clock) == 0 {
 		c.Counts.Malformed++
 		return
@@ -23,9 +27,9 @@ func (c *Core) peerWrite(from ring.NodeID, m *peerMessage) {
 		c.Counts.HintsReceived++
 		c.missed(from, ring.PartitionOf(m.key))
 	}
-	w := &Work{Kind: WorkMerge, For: forPeerWrite, From: from, ID: m.id,
-		Part: ring.PartitionOf(m.key), Key: append([]byte(nil), m.key...), Object: o,
-		Durability: m.durability}
+	w := c.newWork()
+	*w = Work{Kind: WorkMerge, For: forPeerWrite, From: from, ID: m.id,
+		Part: ring.PartitionOf(key), Key: key, Object: o, Durability: m.durability}
 	for _, e := range m.entries {
 		o, err := version.DecodeObject(append([]byte(nil), e.object...))
 		if err != nil || len(o.Clock) == 0 {
@@ -63,7 +67,8 @@ func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 		c.send(from, ClassRequest, &peerMessage{kind: peerReadAck, id: m.id, ack: ackFailed})
 		return
 	}
-	w := &Work{Kind: WorkRead, For: forPeerRead, From: from, ID: m.id, Part: part,
+	w := c.newWork()
+	*w = Work{Kind: WorkRead, For: forPeerRead, From: from, ID: m.id, Part: part,
 		Key: append([]byte(nil), m.key...)}
 	if m.flags&flagDigest != 0 {
 		w.Limit = 1
@@ -74,7 +79,7 @@ func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 func (c *Core) peerHasRead(w *Work) {
 	m := peerMessage{kind: peerReadAck, id: w.ID, ack: ackOf(w.Result.Err)}
 	if w.Result.Err == nil {
-		m.digest = w.Result.Object.Digest()
+		m.digest = w.Result.digest()
 		if w.Limit == 0 {
 			m.flags, m.object = flagFound, w.Result.Encoded
 		}

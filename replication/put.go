@@ -149,7 +149,7 @@ func (c *Core) startPut(from origin, op wire.Op, raw []byte, deadline time.Durat
 // begin plans who is to hold the write and has this node make its part.
 func (p *putOp) begin(c *Core) {
 	op, own := &p.op, c.place.Owns(c.self, p.part)
-	sloppy := !op.Strict && !c.cfg.off.sloppy
+	sloppy := p.isSloppy(c)
 	fallbacks := c.place.Fallbacks(p.part)
 	can := c.reachable
 	if !own {
@@ -182,7 +182,8 @@ func (p *putOp) begin(c *Core) {
 	p.sending = p.id
 	c.begin(p.id, p)
 	c.wakeAt(p.id, p.deadline)
-	w := &Work{Kind: WorkUpdate, For: forPut, ID: p.id, Part: p.part, Key: op.Key,
+	w := c.newWork()
+	*w = Work{Kind: WorkUpdate, For: forPut, ID: p.id, Part: p.part, Key: op.Key,
 		Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen, Newest: p.newest,
 		Blind: !op.HasContext, Durability: op.Durability}
 	for _, o := range p.others {
@@ -302,8 +303,13 @@ func (p *putOp) sendTo(c *Core, t *target) {
 	}
 	c.send(t.node, ClassRequest, &m)
 	c.sent(t.node)
-	c.wakeAt(p.id, c.now.Since+c.patience(t.node))
+	if p.isSloppy(c) && len(c.place.Fallbacks(p.part)) > 0 { // else nobody could stand in
+		c.wakeAt(p.id, c.now.Since+c.patience(t.node))
+	}
 }
+
+// isSloppy reports whether other nodes may stand in for owners.
+func (p *putOp) isSloppy(c *Core) bool { return !p.op.Strict && !c.cfg.off.sloppy }
 
 // acked is told what a peer made of the write.
 func (p *putOp) acked(c *Core, from ring.NodeID, m *peerMessage) {
@@ -373,7 +379,7 @@ func (p *putOp) follow(c *Core) bool {
 			fallbacks = append(fallbacks, id)
 		}
 	}
-	more, _ := planWrite(owners, fallbacks, !p.op.Strict && !c.cfg.off.sloppy, c.reachable)
+	more, _ := planWrite(owners, fallbacks, p.isSloppy(c), c.reachable)
 	for i := range more {
 		if more[i].node == c.self {
 			more[i].state = here
@@ -406,7 +412,7 @@ func (p *putOp) mark(c *Core, node ring.NodeID, s targetState) {
 // replace asks somebody to stand in for the owner of a target that failed or is silent. Once the
 // write is answered that is left to hints.
 func (p *putOp) replace(c *Core, t *target) {
-	if p.object == nil || t.replaced || p.op.Strict || c.cfg.off.sloppy {
+	if p.object == nil || t.replaced || !p.isSloppy(c) {
 		return
 	}
 	for _, id := range c.place.Fallbacks(p.part) {
@@ -431,7 +437,7 @@ func (p *putOp) isTarget(id ring.NodeID) bool {
 
 // heldBy says for whom the targets are to hold a write or, with surely, who says that he does.
 func heldBy(targets []target, surely bool) []ring.Held {
-	all := make([]ring.Held, 0, len(targets))
+	all := make([]ring.Held, 0, 4) // on the stack of the caller
 	for i := range targets {
 		if t := &targets[i]; !surely || t.state == targetHolds {
 			all = append(all, ring.Held{Node: t.node, Owner: t.owner})

@@ -57,9 +57,13 @@ func (c *Cluster) react(s *stepping) {
 		clear(s.events)
 		s.events = s.events[:0]
 	}
-	now := c.instant()
+	if len(s.events) > 0 {
+		s.effects = c.core.stepAll(s.effects, c.instant(), s.events)
+	}
 	for i := range s.events {
-		s.effects = append(s.effects, c.core.Step(now, s.events[i])...)
+		if w := s.events[i].Work; w != nil {
+			c.core.reuse(w)
+		}
 	}
 	if next := c.core.NextWake(); next < c.sleeping {
 		c.sleeping = next

@@ -2,7 +2,6 @@ package replication
 
 import (
 	"cmp"
-	"container/heap"
 	"slices"
 	"time"
 )
@@ -34,7 +33,7 @@ const periodBits = 24
 func (t *timers) add(n timer) {
 	period := int64(n.at) >> periodBits
 	if period <= t.period {
-		heap.Push(&t.near, n)
+		t.near.push(n)
 		return
 	}
 	i, found := slices.BinarySearchFunc(t.far, period,
@@ -58,15 +57,20 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 		t.far = slices.Delete(t.far, 0, 1)
 		for _, n := range all {
 			if runs(n.id) {
-				heap.Push(&t.near, n)
+				t.near.push(n)
 			}
 		}
 		if len(t.spare) < sparePeriods {
 			t.spare = append(t.spare, all[:0])
 		}
 	}
-	for len(t.near) > 0 && t.near[0].at <= now {
-		if n := heap.Pop(&t.near).(timer); runs(n.id) {
+	for len(t.near) > 0 {
+		n := t.near[0]
+		isOver := !runs(n.id) // it goes before its time: nobody is to be woken for it
+		if !isOver && n.at > now {
+			break
+		}
+		if t.near.pop(); !isOver {
 			return n.id, true
 		}
 	}
@@ -87,19 +91,33 @@ func (t *timers) next() time.Duration {
 	return next
 }
 
+// timerHeap has the earliest timer first. Package heap would allocate for each one.
 type timerHeap []timer
 
-func (t timerHeap) Len() int { return len(t) }
-func (t timerHeap) Less(i, j int) bool {
-	return t[i].at < t[j].at || t[i].at == t[j].at && t[i].id < t[j].id
+func (t timer) before(o timer) bool { return t.at < o.at || t.at == o.at && t.id < o.id }
+
+func (t *timerHeap) push(n timer) {
+	h := append(*t, n)
+	for i := len(h) - 1; i > 0 && h[i].before(h[(i-1)/2]); i = (i - 1) / 2 {
+		h[i], h[(i-1)/2] = h[(i-1)/2], h[i]
+	}
+	*t = h
 }
-func (t timerHeap) Swap(i, j int) { t[i], t[j] = t[j], t[i] }
-func (t *timerHeap) Push(x any)   { *t = append(*t, x.(timer)) }
-func (t *timerHeap) Pop() any {
-	old := *t
-	x := old[len(old)-1]
-	*t = old[:len(old)-1]
-	return x
+
+// pop removes the earliest.
+func (t *timerHeap) pop() {
+	h := *t
+	h[0], h = h[len(h)-1], h[:len(h)-1]
+	for i, child := 0, 1; child < len(h); i, child = child, 2*child+1 {
+		if child+1 < len(h) && h[child+1].before(h[child]) {
+			child++
+		}
+		if !h[child].before(h[i]) {
+			break
+		}
+		h[i], h[child] = h[child], h[i]
+	}
+	*t = h
 }
 
 // wakeAt has an operation woken at a time.

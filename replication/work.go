@@ -182,6 +182,44 @@ type Result struct {
 	Read    int            // sums, lacking: bytes that were looked at
 }
 
+// digest is that of the object that was read, by its encoding.
+func (r *Result) digest() uint64 { return digestOf(&r.Object, r.Encoded) }
+
+// digestOf is o.Digest for who has its encoding at hand: most are hashed as they are.
+func digestOf(o *version.Object, encoded []byte) uint64 {
+	if len(encoded) == 0 || version.MayExpire(encoded) {
+		return o.Digest()
+	}
+	return version.DigestOf(encoded)
+}
+
+// spareWorkMax bounds the Work that a core keeps to use again.
+const spareWorkMax = 512
+
+// newWork returns memory for the Work of a request. That was nearly half of the garbage of a write.
+func (c *Core) newWork() *Work {
+	last := len(c.spare) - 1
+	if last < 0 {
+		return new(Work)
+	}
+	w := c.spare[last]
+	c.spare = c.spare[:last]
+	return w
+}
+
+// reuse gives the core a Work back that it has just been told of, if that was the last time and it
+// came from newWork. The caller has no other use for it.
+func (c *Core) reuse(w *Work) {
+	isOver := w.Result.Durable || w.Kind == WorkRead && !w.late
+	switch w.For {
+	case forPut, forGet, forPeerWrite, forPeerRead:
+		if isOver && len(c.spare) < spareWorkMax {
+			*w = Work{} // keep nothing alive
+			c.spare = append(c.spare, w)
+		}
+	}
+}
+
 // entry is one object of a page.
 type entry struct {
 	part    ring.Partition

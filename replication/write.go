@@ -105,6 +105,7 @@ type change struct {
 	key       []byte
 	policy    version.Policy
 	old, next version.Object
+	stored    []byte // old, encoded
 	object    []byte // next, encoded
 
 	// What it means for the tree: see partition.sum.
@@ -118,7 +119,7 @@ func (c *change) becomes(next version.Object, w *Work) error {
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
-	c.next, c.object = next, next.AppendTo(nil)
+	c.next, c.object = next, next.AppendTo(make([]byte, 0, next.BytesMost()))
 	w.Result.Object, w.Result.Encoded, w.Result.Changed = c.next, c.object, true
 	return nil
 }
@@ -131,11 +132,11 @@ func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 		if policy >= version.Linearizable { // or its records come by other ways
 			return nil, errClosed
 		}
-		old, _, err := r.readFor(w, key)
+		old, stored, err := r.readFor(w, key)
 		if err != nil {
 			return nil, err
 		}
-		changes = append(changes, change{key: key, policy: policy, old: old})
+		changes = append(changes, change{key: key, policy: policy, old: old, stored: stored})
 	}
 	return changes, nil
 }
@@ -160,7 +161,7 @@ func (r *Replica) merge(w *Work) error {
 		x := w.at(i)
 		next := version.Merge(c.old, x.Object, c.policy)
 		x.Result.Object = next
-		c.digests = [2]uint64{c.old.Digest(), next.Digest()}
+		c.digests = [2]uint64{digestOf(&c.old, c.stored), next.Digest()}
 		if c.digests[0] == c.digests[1] {
 			continue
 		}

@@ -86,8 +86,8 @@ func DecodeLeaf(b []byte) (LeafSum, error) {
 //
 // The zero Tree is empty. It has no lock: whoever changes the entries has one.
 type Tree struct {
-	hashes [Leaves]uint64
-	counts [Leaves]uint32
+	// Each leaf as it is encoded: a write touches one cache line, and the root is one hash of all.
+	leaves [LeavesBytes]byte
 }
 
 // Update takes the entry hash before out of a leaf and puts the one after in: see [LeafSum.With]
@@ -99,38 +99,38 @@ func (t *Tree) Update(leaf int, before, after uint64) {
 // Join puts all entries of o in, of which t has none.
 func (t *Tree) Join(o *Tree) {
 	for i := range Leaves {
-		t.hashes[i] ^= o.hashes[i]
-		t.counts[i] += o.counts[i]
+		a, b := t.Leaf(i), o.Leaf(i)
+		t.SetLeaf(i, LeafSum{a.Hash ^ b.Hash, a.Count + b.Count})
 	}
 }
 
 // Entries returns the number of entries.
 func (t *Tree) Entries() int {
 	n := 0
-	for _, c := range t.counts {
-		n += int(c)
+	for i := range Leaves {
+		n += int(t.Leaf(i).Count)
 	}
 	return n
 }
 
 // Root sums up the tree. It is equal for equal leaves, and 0 for the empty tree only.
 func (t *Tree) Root() uint64 {
-	if t.Entries() == 0 {
-		return 0
-	}
-	var room [LeavesBytes]byte
-	b := room[:0]
 	for i := range Leaves {
-		b = t.Leaf(i).AppendTo(b)
+		if t.Leaf(i).Count != 0 {
+			return max(xxhash.Sum64(t.leaves[:]), 1)
+		}
 	}
-	return max(xxhash.Sum64(b), 1)
+	return 0
 }
 
 // Leaf returns a leaf.
-func (t *Tree) Leaf(i int) LeafSum { return LeafSum{t.hashes[i], t.counts[i]} }
+func (t *Tree) Leaf(i int) LeafSum {
+	b := t.leaves[i*LeafBytes:][:LeafBytes]
+	return LeafSum{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint32(b[8:])}
+}
 
 // SetLeaf gives a leaf other entries.
-func (t *Tree) SetLeaf(i int, l LeafSum) { t.hashes[i], t.counts[i] = l.Hash, l.Count }
+func (t *Tree) SetLeaf(i int, l LeafSum) { l.AppendTo(t.leaves[i*LeafBytes:][:0]) }
 
 // Leaves returns a copy of the leaves.
 func (t *Tree) Leaves() []LeafSum {

@@ -60,7 +60,7 @@ type Placement struct {
 	owners    [Partitions][]NodeID // the first first
 	held      [][]Partition        // by each of the members, ascending
 	moves     map[Partition]*Ownership
-	stamps    *[Partitions]Ownership               // nil: all have the stamp 1
+	stamps    *[Partitions]uint64                  // nil: all have the stamp 1
 	fallbacks [Partitions]atomic.Pointer[[]NodeID] // each made when first asked for
 }
 

@@ -11,10 +11,10 @@ func (t *Topology) Placement() (*Placement, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.stamps, p.moves = &t.Parts, make(map[Partition]*Ownership)
+	p.stamps, p.moves = new([Partitions]uint64), make(map[Partition]*Ownership)
 	for part := range t.Parts {
 		o := &t.Parts[part]
-		p.owners[part] = o.Readers()
+		p.owners[part], p.stamps[part] = o.Readers(), o.Since
 		if o.Phase != Rest || len(o.Left) > 0 {
 			p.moves[Partition(part)] = o
 		}
@@ -28,7 +28,7 @@ func (p *Placement) Stamp(part Partition) uint64 {
 	if p.stamps == nil {
 		return p.Epoch
 	}
-	return p.stamps[part].Since
+	return p.stamps[part]
 }
 
 // Move returns how a partition moves, or who has left it and not dropped it yet; nil when there is
@@ -58,7 +58,11 @@ func (p *Placement) Writes(id NodeID, part Partition) bool {
 // and so does an owner, for whoever comes first in holds: who stood in for an owner that answers
 // late soon forgets its copy.
 func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
-	nodes = make([]NodeID, 0, len(holds))
+	// Short enough to be inlined: the list is on the stack of a caller that does not keep it.
+	return p.enough(make([]NodeID, 0, 4), part, l, holds)
+}
+
+func (p *Placement) enough(nodes []NodeID, part Partition, l Level, holds []Held) ([]NodeID, bool) {
 	if o := p.moves[part]; o != nil && o.Moving() {
 		nodes, before := count(nodes, o.From, l, holds)
 		nodes, after := count(nodes, o.To, l, holds)

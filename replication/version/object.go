@@ -90,8 +90,12 @@ func (o Object) SiblingsBytes() (n int) {
 
 // Fits reports whether the object can be stored and sent. The zero Object and one value always do.
 func (o Object) Fits() bool {
-	return len(o.Siblings) <= MaxMergedSiblings &&
-		o.SiblingsBytes()+len(o.Clock)*clockEntryMost <= MaxBytes-objectHeadMost
+	return len(o.Siblings) <= MaxMergedSiblings && o.BytesMost() <= MaxBytes
+}
+
+// BytesMost is what the encoding takes, or a little more.
+func (o Object) BytesMost() int {
+	return objectHeadMost + len(o.Clock)*clockEntryMost + o.SiblingsBytes()
 }
 
 // Merge joins what two replicas know: a sibling stays when both have it, or when the other has not

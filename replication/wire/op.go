@@ -3,6 +3,7 @@ package wire
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
@@ -243,7 +244,11 @@ func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster 
 
 func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []byte,
 	nodes []ring.NodeID) []byte {
-	dst = appendValues(append(dst, byte(StatusOK)), values)
+	size := answerHeadMost + len(context) + 4*len(nodes)
+	for i := range values {
+		size += len(values[i].Value) + binary.MaxVarintLen32
+	}
+	dst = appendValues(append(slices.Grow(dst, size), byte(StatusOK)), values)
 	dst = appendNodes(fields.AppendField(dst, context), nodes)
 	if op.TellExpiry {
 		dst = appendExpiry(dst, values)
@@ -263,8 +268,12 @@ func AppendBatchAnswer(dst []byte, nodes []ring.NodeID) []byte {
 
 // AppendWritten is the answer to a write.
 func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
+	dst = slices.Grow(dst, answerHeadMost+len(context)+4*len(nodes))
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
 }
+
+// answerHeadMost is room for the status and the counts of an answer, so that it is allocated once.
+const answerHeadMost = 8
 
 func appendNodes(dst []byte, nodes []ring.NodeID) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(nodes)))
