@@ -5,15 +5,13 @@ import (
 	"sync"
 
 	"kvd/lsm"
+	"kvd/lsm/procs"
 )
 
 // syncer makes work durable: one sync for all that has gathered during the last one.
 //
 // Tried and lost: that the next sync waits for 300 us or 1 ms until as many have gathered as the
 // last one served. 64 callers made no more writes by it, in six alternations.
-//
-// Tried and lost: to yield before the sync, so that messages to others are on their way before it
-// holds the processor. Eight of ten are in any case, and neither one caller nor 64 gained by it.
 type syncer struct {
 	c          *Cluster
 	durability lsm.Durability
@@ -21,6 +19,10 @@ type syncer struct {
 	gathered   []*Work
 	wake       chan struct{}
 }
+
+// crowdLeast is how many the last sync has served when more are likely to be on their way. A single
+// caller has nobody to wait for.
+const crowdLeast = 4
 
 func newSyncer(c *Cluster, d lsm.Durability) *syncer {
 	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
@@ -39,11 +41,15 @@ func (s *syncer) add(w *Work) {
 func (s *syncer) loop(ctx context.Context) {
 	var batch []*Work
 	var events []Event
+	var others procs.Gatherer
 	for {
 		select {
 		case <-s.wake:
 		case <-ctx.Done():
 			return
+		}
+		if len(batch) >= crowdLeast {
+			others.Gather()
 		}
 		s.mu.Lock()
 		batch, s.gathered = s.gathered, batch[:0]

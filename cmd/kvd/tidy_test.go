@@ -55,7 +55,8 @@ var imports = map[string][]string{
 		"kvd/sstable/offheap", "kvd/sstable/rcu", "kvd/wal",
 	},
 	"replication": {
-		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/lsm/kv", "kvd/replication/client",
+		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/lsm/kv", "kvd/lsm/procs",
+		"kvd/replication/client",
 		"kvd/replication/cas", "kvd/replication/fields", "kvd/replication/register",
 		"kvd/replication/ring", "kvd/replication/version", "kvd/replication/wire",
 	},

@@ -16,3 +16,7 @@ func measure() (usage, bool) {
 		blocks: int64(u.Inblock),
 	}, true
 }
+
+// yieldThread offers the processor to other threads. Go's scheduler is not told: it would wake its
+// monitor, for what mostly returns at once.
+func yieldThread() { _, _, _ = syscall.RawSyscall(syscall.SYS_SCHED_YIELD, 0, 0, 0) }

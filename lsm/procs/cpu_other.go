@@ -3,3 +3,5 @@
 package procs
 
 func measure() (usage, bool) { return usage{}, false }
+
+func yieldThread() {}

@@ -1,0 +1,28 @@
+package procs
+
+import (
+	"testing"
+	"time"
+)
+
+// Beside a program that keeps the processor whenever it is offered, hardly any turn waits for it;
+// when that has ended, all gather again.
+func TestGathererKeepsOutOfTheWay(t *testing.T) {
+	var g Gatherer
+	offers := func(turns int, each time.Duration) (n int) {
+		for range turns {
+			if !g.skips() {
+				g.took(each)
+				n++
+			}
+		}
+		return n
+	}
+	if n := offers(10_000, 3*time.Millisecond); n > 20 {
+		t.Errorf("%d of 10,000 turns waited for long", n)
+	}
+	offers(skippedMost, 0)
+	if n := offers(1000, 100*time.Microsecond); n != 1000 {
+		t.Errorf("%d of 1,000 turns gather where that takes no time", n)
+	}
+}
