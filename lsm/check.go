@@ -254,6 +254,8 @@ func (db *DB) checkForgotten(known *knownFiles, names []string) error {
 			forgotten = num < known.next && !known.tables[num]
 		case fileTail:
 			forgotten = !known.tables[num] && !db.objects.waits(num)
+		case fileStubs:
+			forgotten = !known.tables[num]
 		case fileLog:
 			forgotten = !slices.Contains(known.segments, num)
 		case fileManifest:

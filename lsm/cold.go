@@ -33,6 +33,8 @@ type coldTable struct {
 	users   int
 	opening *opening // nil if nobody opens it
 
+	stubBytes atomic.Int64 // of the file of its stubs; 0: it has none
+
 	lookups atomic.Int32  // under way
 	fetched atomic.Uint64 // bytes read of the object by these since the loop has looked
 }
@@ -149,11 +151,14 @@ func (db *DB) findCold(t *table) error {
 	}
 	size, err := db.opts.FS.Size(t.name)
 	t.cold = &coldTable{object: objectName(t.meta.Num, t.meta.Object), bytes: size}
-	return missingTail(t.name, err)
+	if db.opts.Tier.Stub != nil && !t.inBackup() {
+		db.findStubs(t)
+	}
+	return missingFile(t.name, err)
 }
 
-// missingTail makes damage of a tail that is not there.
-func missingTail(name string, err error) error {
+// missingFile makes damage of a file that is not there.
+func missingFile(name string, err error) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return corruptAt(name, -1, "the file is missing")
 	}
@@ -168,7 +173,7 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	}
 	file, err := t.db.opts.FS.Open(t.name)
 	if err != nil {
-		return nil, nil, missingTail(t.name, err)
+		return nil, nil, missingFile(t.name, err)
 	}
 	r, err := t.readerOf(file, t.db.cache)
 	if err != nil {
@@ -240,7 +245,7 @@ var errCold = errors.New("lsm: the table is in an object store")
 
 // getCold is db.get where a cold table has to be asked. Nothing waits for who reads here, as the
 // cleaner does for other Gets: it has a reference to the state, as an iterator has.
-func (db *DB) getCold(dst, key []byte, snap *Snapshot) ([]byte, error) {
+func (db *DB) getCold(dst, key []byte, snap *Snapshot, wait patience) ([]byte, error) {
 	if err := db.hold(); err != nil { // a request may take long, and Close would not wait
 		return dst, err
 	}
@@ -255,21 +260,66 @@ func (db *DB) getCold(dst, key []byte, snap *Snapshot) ([]byte, error) {
 			return dst, ErrClosed
 		}
 	}
-	return s.get(dst, key, at, waitForObjects)
+	return s.get(dst, key, at, wait)
+}
+
+// lookup is what a table has of a key.
+type lookup struct {
+	value []byte // behind what the caller had
+	kind  sstable.Kind
+	seq   sstable.Seq
+	ok    bool
 }
 
 // getCold finds the newest version of user that is not newer than at.
-func (t *table) getCold(dst, user []byte, hash uint64, at sstable.Seq) (
-	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
+func (t *table) getCold(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+	lookup, error,
 ) {
-	for again := true; ; again = false {
-		value, kind, seq, ok, err = t.lookUp(dst, user, hash, at)
-		if _, damaged := errors.AsType[*CorruptError](err); !damaged || !again {
-			return value, kind, seq, ok, err
-		}
+	found, err := t.lookUp(dst, user, hash, at, wait)
+	if _, damaged := errors.AsType[*CorruptError](err); damaged {
 		// It may be what was kept of the object that is damaged, or the answer to one request.
 		t.chunks().drop(t.meta.Object)
+		found, err = t.lookUp(dst, user, hash, at, wait)
 	}
+	if errors.Is(err, ErrTierAway) { // the filter may have been wrong
+		if stub, isKnown := t.getStub(dst, user, at); isKnown && stub.kind != kindStub {
+			return stub, nil
+		}
+	}
+	return found, err
+}
+
+func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+	lookup, error,
+) {
+	r, err := t.open()
+	if err != nil {
+		return lookup{value: dst}, err
+	}
+	defer t.done()
+	if !r.MayContain(hash) {
+		return lookup{value: dst}, nil
+	}
+	if wait == waitForStubs {
+		if found, isKnown := t.getStub(dst, user, at); isKnown {
+			return found, nil
+		}
+	}
+	t.cold.lookups.Add(1)
+	defer t.cold.lookups.Add(-1)
+	found, err := seekVersion(r, dst, user, at)
+	return found, inFile(err, t.name)
+}
+
+func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, error) {
+	found, it := lookup{value: dst}, r.NewIter(sstable.IterOptions{})
+	for ok := it.SeekGE(user); ok && same(it.Key().User, user); ok = it.Next() {
+		if k := it.Key(); k.Seq() <= at {
+			found = lookup{append(dst, it.Value()...), k.Kind(), k.Seq(), true}
+			break
+		}
+	}
+	return found, it.Close()
 }
 
 // chunks is what reads the object of a cold table.
@@ -278,29 +328,6 @@ func (t *table) chunks() *chunkCache {
 		return t.db.restore.chunks
 	}
 	return t.db.chunks
-}
-
-func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq) (
-	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
-) {
-	r, err := t.open()
-	if err != nil {
-		return dst, 0, 0, false, err
-	}
-	defer t.done()
-	if !r.MayContain(hash) {
-		return dst, 0, 0, false, nil
-	}
-	t.cold.lookups.Add(1)
-	defer t.cold.lookups.Add(-1)
-	it := r.NewIter(sstable.IterOptions{})
-	for found := it.SeekGE(user); found && same(it.Key().User, user); found = it.Next() {
-		if k := it.Key(); k.Seq() <= at {
-			dst, kind, seq, ok = append(dst, it.Value()...), k.Kind(), k.Seq(), true
-			break
-		}
-	}
-	return dst, kind, seq, ok, inFile(it.Close(), t.name)
 }
 
 // mayContain is that of the reader; true also when nobody knows. Flushes ask, which must not wait

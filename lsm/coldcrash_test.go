@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"maps"
@@ -60,7 +61,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 				return nil
 			}
 			o := coldOptions(fault, store)
-			o.Compaction.TableBytes = 16 << 10
+			o.Compaction.TableBytes, o.Tier.Stub = 16<<10, firstBytes
 			db := mustOpen(t, "d", o)
 			put := func() {
 				for i := range pairs {
@@ -128,7 +129,7 @@ func awaitUnread(t *testing.T, db *DB) {
 func (c *coldImage) check(t *testing.T, pairs int) {
 	t.Helper()
 	o := coldOptions(c.disk, c.store)
-	o.Compaction.TableBytes = 16 << 10
+	o.Compaction.TableBytes, o.Tier.Stub = 16<<10, firstBytes
 	db, err := Open("d", o)
 	if err != nil {
 		t.Errorf("%s: %v", c.at, err)
@@ -155,6 +156,11 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 		if err := it.Close(); err != nil || n != pairs {
 			t.Errorf("%s: %d pairs, %v", c.at, n, err)
 			return
+		}
+		for i := 0; i < pairs; i += 10 {
+			if got, _, err := db.GetStub(nil, coldKey(i)); len(got) < 4 || !bytes.HasPrefix(coldValue(i), got) {
+				t.Errorf("%s: the stub of pair %d is %x: %v", c.at, i, got, err)
+			}
 		}
 	}
 	for i := range 2 { // what the reads above had come back may move again

@@ -177,7 +177,10 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 			return err
 		}
 	}
-	return nil
+	if db.opts.Tier.Stub == nil {
+		return nil
+	}
+	return db.mendStubs(ctx)
 }
 
 // noteReads has the manifest know how old the database is and when tables were read, or a restart
@@ -329,16 +332,23 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		_ = db.remover.remove(tailName(db.dir, meta.Num))
 		return fmt.Errorf("lsm: move %s to the object store: %w", t.name, err)
 	}
+	if db.opts.Tier.Stub != nil {
+		t.use.unnoted.Store(true)
+		_, _ = db.writeStubs(ctx, t) // without room for them the table has to move all the more
+		t.use.unnoted.Store(false)
+	}
 	err = db.install(&edit{
 		gone:    []uint64{meta.Object.Number},
 		added:   []leveledTable{{level, &meta}},
 		removed: []removedTable{{level, meta.Num}},
 	}, nil)
-	if err == nil {
-		db.mover.movedOut.Add(1)
-		db.chunks.warm(meta.Object, t)
+	if err != nil {
+		db.removeStubs(meta.Num)
+		return err
 	}
-	return err
+	db.mover.movedOut.Add(1)
+	db.chunks.warm(meta.Object, t)
+	return nil
 }
 
 // uploadRate is what an upload is given time for, in bytes per second, besides requestTimeout.
@@ -467,7 +477,7 @@ func (db *DB) tierMetrics(v *version) TierMetrics {
 		for _, t := range tables {
 			if t.cold != nil && !t.inBackup() {
 				m.Tables++
-				m.LocalBytes += uint64(t.cold.bytes)
+				m.LocalBytes += uint64(t.cold.bytes + t.cold.stubBytes.Load())
 				m.Bytes += t.meta.Bytes - uint64(t.cold.bytes)
 			}
 		}

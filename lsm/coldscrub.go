@@ -114,7 +114,7 @@ func (db *DB) fetchTail(t *table) error {
 func (t *table) wholeNow() error {
 	f, err := t.db.opts.FS.Open(t.name)
 	if err != nil {
-		return missingTail(t.name, err)
+		return missingFile(t.name, err)
 	}
 	defer f.Close()
 	failed, err := t.coldFailures(f)

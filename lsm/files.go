@@ -24,6 +24,7 @@ import (
 //	NNNNNN.wal         segments of the commit log
 //	NNNNNN.sst         tables
 //	NNNNNN.tail        what is left here of a table whose data is in an object store: cold.go
+//	NNNNNN.stubs       and what a program wants kept of its values: coldstub.go
 //	CURRENT.tmp        the next CURRENT being written; removed when the directory is opened
 //	NNNNNN.wal.tmp     a segment being prepared; likewise
 //	CURRENT.restoring  CURRENT, as long as a restore from a backup has not written all else
@@ -40,6 +41,7 @@ const (
 	manifestPrefix = "MANIFEST-"
 	tableSuffix    = ".sst"
 	tailSuffix     = ".tail"
+	stubsSuffix    = ".stubs"
 	logSuffix      = ".wal"
 	tempSuffix     = ".tmp"
 
@@ -68,6 +70,10 @@ func tailName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, tailSuffix))
 }
 
+func stubsName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, stubsSuffix))
+}
+
 // nameOf is the file that a database must have for a table.
 func nameOf(dir string, m *sstable.Meta) string {
 	if inTier(m) {
@@ -91,6 +97,7 @@ const (
 	fileOther fileKind = iota
 	fileTable
 	fileTail
+	fileStubs
 	fileLog
 	fileManifest
 	fileTemp
@@ -120,6 +127,8 @@ func parseName(base string) (kind fileKind, num uint64) {
 		kind, digits = fileTable, strings.TrimSuffix(base, tableSuffix)
 	case strings.HasSuffix(base, tailSuffix):
 		kind, digits = fileTail, strings.TrimSuffix(base, tailSuffix)
+	case strings.HasSuffix(base, stubsSuffix):
+		kind, digits = fileStubs, strings.TrimSuffix(base, stubsSuffix)
 	case strings.HasSuffix(base, logSuffix):
 		kind, digits = fileLog, strings.TrimSuffix(base, logSuffix)
 	}

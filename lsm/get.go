@@ -52,7 +52,7 @@ func (db *DB) get(dst, key []byte, wait patience) ([]byte, error) {
 	value, err := s.get(dst, key, db.published.seq(), wait)
 	cell.Exit()
 	if err == errCold && wait == waitForFiles {
-		return db.getCold(dst, key, nil)
+		return db.getCold(dst, key, nil, waitForObjects)
 	}
 	return value, err
 }

@@ -55,7 +55,7 @@ type Metrics struct {
 type TierMetrics struct {
 	Tables       int    // whose data is there
 	Bytes        uint64 // of their data
-	LocalBytes   uint64 // what they take on the disk: filters and indexes
+	LocalBytes   uint64 // what they take on the disk: filters, indexes and stubs
 	Waiting      int    // objects that no table needs and that are not deleted yet
 	MovedOut     uint64 // tables
 	MovedBack    uint64 // of which much was read

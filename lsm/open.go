@@ -335,6 +335,7 @@ func (db *DB) removeObsolete() {
 			// second reuse would overwrite the log in use.
 			kind == fileTable && !live[tableName(db.dir, num)], kind == fileTemp,
 			kind == fileTail && !live[tailName(db.dir, num)] && !db.objects.waits(num),
+			kind == fileStubs && !live[tailName(db.dir, num)],
 			kind == fileManifest && num != db.manifest.num,
 			isRestoreFile(base) && (base != RestoringName || !db.manifest.restoring):
 			err = db.remover.remove(filepath.Join(db.dir, base))

@@ -51,6 +51,9 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait patience) ([]byte
 	if !ok || kind == sstable.KindDelete || seq < over {
 		return dst, ErrNotFound
 	}
+	if kind == kindStub {
+		return value, errStub
+	}
 	return value, nil
 }
 
@@ -183,6 +186,9 @@ func (db *DB) freeTables(v *version) {
 			}
 			db.forgetDamage(t)
 			err := t.close()
+			if inTier(t.meta) {
+				db.removeStubs(t.meta.Num)
+			}
 			if t.inBackup() || t.cold != nil && db.keepsTail(t) {
 				continue
 			}

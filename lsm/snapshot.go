@@ -39,7 +39,7 @@ func (s *Snapshot) Get(key []byte) ([]byte, error) {
 	value, err := state.get([]byte{}, key, s.seq, waitForFiles)
 	cell.Exit()
 	if err == errCold {
-		value, err = s.db.getCold([]byte{}, key, s)
+		value, err = s.db.getCold([]byte{}, key, s, waitForObjects)
 	}
 	if err != nil {
 		return nil, err

@@ -178,6 +178,7 @@ func (c *checker) leftovers(l *Layout) {
 		switch {
 		case kind == fileTable && l.Table(name) == nil, kind == fileTemp,
 			kind == fileTail && l.Table(name) == nil && !l.objects.waits(num),
+			kind == fileStubs && l.Table(tailName(c.dir, num)) == nil,
 			kind == fileLog && num < l.LogSegment,
 			kind == fileManifest && name != l.Manifest:
 			c.v.Leftovers = append(c.v.Leftovers, name)

@@ -36,6 +36,7 @@ const (
 	waitForDisks                   // with errCold where an object store would have to be asked
 	waitForFiles                   // likewise, and then that is asked
 	waitForObjects                 // it is not inside the readers of the cache
+	waitForStubs                   // likewise, but a stub will do in place of a request
 )
 
 // get is sstable.Reader.Get with the file's name in the error, or TryGet.
@@ -47,16 +48,18 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait patience
 		value, kind, seq, ok, err = t.reader.TryGet(dst, user, hash, at)
 	case wait == waitForNothing:
 		return dst, 0, 0, false, sstable.ErrNotCached
-	case wait != waitForObjects && t.cold == nil:
+	case wait < waitForObjects && t.cold == nil:
 		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
-	case wait != waitForObjects:
+	case wait < waitForObjects:
 		return dst, 0, 0, false, errCold
 	case t.cold == nil:
 		cell := t.db.readers.Enter()
 		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
 		cell.Exit()
 	default:
-		value, kind, seq, ok, err = t.getCold(dst, user, hash, at)
+		var found lookup
+		found, err = t.getCold(dst, user, hash, at, wait)
+		value, kind, seq, ok = found.value, found.kind, found.seq, found.ok
 	}
 	if err != nil && err != sstable.ErrNotCached {
 		err = inFile(err, t.name)

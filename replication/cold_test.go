@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,8 +57,8 @@ func (s *shakyStore) List(ctx context.Context, prefix string) iter.Seq2[tier.Obj
 }
 
 // Three nodes have moved what nobody reads to object stores. While one of these is away, others
-// answer; while all are, what is there cannot be had, everything else goes on, and nothing is taken
-// for damage. A node that crashes starts without its store, and without reading what it has there.
+// answer; while all are, what is there cannot be read, writes go on, and nothing is taken for
+// damage. A node that crashes starts without its store, and without reading what it has there.
 func TestClusterWithColdData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pairs = 3000
@@ -66,7 +67,8 @@ func TestClusterWithColdData(t *testing.T) {
 			_, upper := ObjectKeys()
 			return lsm.Options{FS: vfs.NewMem(), ScrubPeriod: -1, CacheBytes: -1,
 				Compaction: compaction.Config{TableBytes: 64 << 10},
-				Tier:       lsm.Tier{Store: stores[i], Upper: upper, After: time.Minute, Keep: time.Hour}}
+				Tier:       lsm.Tier{Store: stores[i], Upper: upper, After: time.Minute, Keep: time.Hour,
+					Stub: ObjectStub}}
 		}
 		for i := range stores {
 			dir, err := tier.OpenDir(t.TempDir())
@@ -135,22 +137,20 @@ func TestClusterWithColdData(t *testing.T) {
 		if err := get(pairs / 2); !isUnavailable(err) {
 			t.Errorf("a cold key without a store: %v", err)
 		}
-		if err := put(pairs / 2); !isUnavailable(err) { // it has to see what it replaces
-			t.Errorf("a write over a cold key without a store: %v", err)
-		}
-		written := 0
-		for i := pairs; i < pairs+300; i++ {
-			if err := put(i); err == nil {
-				written++
-				if err := get(i); err != nil {
-					t.Fatalf("key %d, which is in no store: %v", i, err)
-				}
-			} else if !isUnavailable(err) {
-				t.Fatal(err)
+		for i := pairs - 300; i < pairs+300; i++ { // over what is there, and beside it
+			if err := errors.Join(put(i), get(i)); err != nil {
+				t.Fatalf("key %d without a store: %v", i, err)
 			}
 		}
-		if written < 270 { // the filters of three nodes each let one in a hundred through
-			t.Errorf("%d of 300 keys that are not in the stores were written", written)
+		deleted, kept := key(pairs-301), key(pairs-302)
+		if _, err := c.Delete(t.Context(), deleted, client.WriteOptions{Level: ring.All}); err != nil {
+			t.Errorf("a cold key is deleted without a store: %v", err)
+		}
+		// It has seen nothing, so the cold value has to stay beside it.
+		beside := client.WriteOptions{Level: ring.All,
+			Context: version.EncodeContext(nil, 0, l.nodes[0].id, kept)}
+		if _, err := c.Put(t.Context(), kept, nil, beside); !isUnavailable(err) {
+			t.Errorf("a sibling of a cold value without a store: %v", err)
 		}
 		time.Sleep(time.Minute)
 		for i, n := range l.nodes {
@@ -178,9 +178,28 @@ func TestClusterWithColdData(t *testing.T) {
 		for _, s := range stores {
 			s.isAway.Store(false)
 		}
-		for i := range pairs {
+		for i := range pairs + 300 {
+			if i == pairs-301 {
+				continue
+			}
 			if err := get(i); err != nil {
 				t.Fatalf("key %d, with the stores: %v", i, err)
+			}
+		}
+		if _, err := c.Put(t.Context(), kept, nil, beside); err != nil {
+			t.Error(err)
+		}
+		for key, want := range map[string]int{string(deleted): 0, string(kept): 2} {
+			if got, err := c.Get(t.Context(), []byte(key), client.ReadOptions{Level: ring.All}); len(got.All) != want {
+				t.Errorf("%s has %d values, not %d: %v", key, len(got.All), want, err)
+			}
+		}
+		for _, n := range l.nodes {
+			made, _ := treesOf(n.replica.store)
+			for part := range ring.Partition(ring.Partitions) {
+				if n.replica.rootOf(part) != cmp.Or(made[part], new(ring.Tree)).Root() {
+					t.Fatalf("the tree of partition %d is not that of its objects", part)
+				}
 			}
 		}
 	})
@@ -205,6 +224,11 @@ func (s awayStore) Get(dst, key []byte) ([]byte, error) {
 		s.t.Errorf("%q is fetched while its partition is locked", key)
 	}
 	return dst, lsm.ErrTierAway
+}
+
+func (s awayStore) GetStub(dst, key []byte) ([]byte, bool, error) {
+	value, err := s.Get(dst, key)
+	return value, false, err
 }
 
 func (awayStore) TryGet(dst, _ []byte) ([]byte, bool, error) { return dst, false, nil }

@@ -41,7 +41,8 @@
 //	fields/                    the parts of messages
 //	register/                  a value that all nodes agree on
 //	store.go, replica.go       the read-merge-write of one node, its trees and hints (trydo.go,
-//	                           life.go: which of its lives a node is in)
+//	                           life.go: which of its lives a node is in; stub.go: writes over what
+//	                           is in an object store)
 //	node.go, pairs.go          a node by itself (pairvalues.go, pairexpiry.go: values that end;
 //	                           aloneop.go: requests that a cluster takes too)
 //	grow.go, growop.go         it becomes the first of a cluster (growcheck.go: what hinders;

@@ -109,10 +109,10 @@ func (r *Replica) Do(w *Work) (sync bool) {
 func (r *Replica) do(w *Work) (sync bool) {
 	switch w.Kind {
 	case WorkUpdate:
-		w.Result.Err = r.update(w)
+		w.Result.Err = r.byStubs(w, (*Replica).update)
 		return w.Result.Err == nil
 	case WorkMerge:
-		w.Result.Err = r.merge(w)
+		w.Result.Err = r.byStubs(w, (*Replica).merge)
 		return w.Result.Err == nil
 	case WorkRead:
 		w.Result.Object, w.Result.Encoded, w.Result.Err = r.readFor(w, w.Key)

@@ -348,7 +348,7 @@ func (k *checker) final() {
 
 // trees checks that the trees of a node are those of what it has.
 func (k *checker) trees(n *simNode) {
-	made, damaged := treesOf(n.disk)
+	made, damaged := treesOf(&simDisk{live: n.disk.live}) // wherever they are
 	for part := range ring.Partition(ring.Partitions) {
 		got := n.replica.rootOf(part)
 		if got == unreadable || damaged[part] {

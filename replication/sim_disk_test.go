@@ -23,6 +23,7 @@ type simDisk struct {
 	full    bool
 	tries   int // what is tried must wait now and then
 	refuse  bool
+	cold    *simTier // nil: it has no object store
 }
 
 type simWrite struct {
@@ -52,6 +53,13 @@ func (s *sorted) apply(w simWrite) {
 }
 
 func (d *simDisk) Get(dst, key []byte) ([]byte, error) {
+	if _, there := d.live.find(key); there && d.cold.isAway(key) {
+		return dst, lsm.ErrTierAway
+	}
+	return d.get(dst, key)
+}
+
+func (d *simDisk) get(dst, key []byte) ([]byte, error) {
 	if i, there := d.live.find(key); there {
 		return append(dst, d.live[i].value...), nil
 	}
@@ -59,7 +67,7 @@ func (d *simDisk) Get(dst, key []byte) ([]byte, error) {
 }
 
 func (d *simDisk) TryGet(dst, key []byte) (value []byte, done bool, err error) {
-	if d.mustWait() {
+	if d.mustWait() || d.cold.has(key) {
 		return dst, false, nil
 	}
 	value, err = d.Get(dst, key)
@@ -88,8 +96,8 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 	var all []simWrite
 	b.Each(func(kind lsm.Kind, key, value []byte) bool {
 		if kind == lsm.KindDeleteRange {
-			for it := d.Iter(key, value); it.Next(); {
-				all = append(all, simWrite{key: bytes.Clone(it.Key()), deleted: true})
+			for _, w := range d.between(key, value) {
+				all = append(all, simWrite{key: w.key, deleted: true})
 			}
 			return true
 		}
@@ -98,6 +106,7 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 	})
 	for _, w := range all {
 		d.live.apply(w)
+		d.cold.written(w.key)
 	}
 	d.log = append(d.log, all)
 	d.checkTrees(all)
@@ -126,9 +135,9 @@ func (d *simDisk) checkTrees(written []simWrite) {
 		if kept[0].tree != nil {
 			leaves = *kept[0].tree
 		}
-		for it := d.Iter(dataRange(part)); it.Next(); {
-			key := it.Key()[dataHeadBytes:]
-			o, err := version.DecodeObject(it.Value())
+		for _, w := range d.between(dataRange(part)) {
+			key := w.key[dataHeadBytes:]
+			o, err := version.DecodeObject(w.value)
 			if err != nil {
 				return // a test has damaged it
 			}
@@ -161,23 +170,38 @@ func (d *simDisk) Sync(lsm.Durability) error {
 }
 
 func (d *simDisk) Iter(lower, upper []byte) StoreIter {
+	it := &simIter{pairs: slices.Clone(d.between(lower, upper))}
+	if i := slices.IndexFunc(it.pairs, func(w simWrite) bool { return d.cold.isAway(w.key) }); i >= 0 {
+		it.pairs, it.err = it.pairs[:i], lsm.ErrTierAway
+	}
+	return it
+}
+
+func (d *simDisk) between(lower, upper []byte) sorted {
 	from, _ := d.live.find(lower)
 	to := len(d.live)
 	if upper != nil {
 		to, _ = d.live.find(upper)
 	}
-	return &simIter{pairs: slices.Clone(d.live[from:max(from, to)])}
+	return d.live[from:max(from, to)]
 }
 
 type simIter struct {
 	pairs sorted
 	next  int
+	err   error // behind the pairs
 }
 
 func (it *simIter) Next() bool    { it.next++; return it.next <= len(it.pairs) }
 func (it *simIter) Key() []byte   { return it.pairs[it.next-1].key }
 func (it *simIter) Value() []byte { return it.pairs[it.next-1].value }
-func (it *simIter) Close() error  { return nil }
+
+func (it *simIter) Close() error {
+	if it.next > len(it.pairs) {
+		return it.err
+	}
+	return nil
+}
 
 // crash keeps what is durable and a random beginning of what is not.
 func (d *simDisk) crash(rng *rand.Rand) {

@@ -54,6 +54,7 @@ func (s *simulation) disturbOnce(until time.Duration) {
 		n.disk.full = true
 		s.net.After(end, func() { n.disk.full = false })
 	})
+	add(c.cold, func() { s.loseStores(n, end) })
 	if len(can) > 0 {
 		can[s.rng.IntN(len(can))]()
 	}
@@ -165,6 +166,7 @@ func (s *simulation) heal() {
 	s.net.Faults.Loss, s.net.Faults.Double = 0, 0
 	for _, n := range s.nodes {
 		n.slow, n.disk.full = 0, false
+		n.disk.cold.comeBack()
 		switch {
 		case !n.up && (n.isSpare() || n.lost):
 		case !n.up:

@@ -51,6 +51,7 @@ type simSetup struct {
 	cuts, oneWay           bool
 	wipes, clocks, slow    bool
 	fullDisks              bool
+	cold                   bool // disks have an object store, which may be away
 	deletes                bool
 	founds                 bool          // the cluster has a register
 	moves                  bool          // of its topology, which changes
@@ -144,6 +145,7 @@ func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 	s := &simulation{seed: seed, setup: drawSetup(rng), rng: rng,
 		stops: rand.New(rand.NewPCG(seed, 2)), net: simnet.New(seed),
 		byID: map[ring.NodeID]*simNode{}, figures: map[string]int64{}}
+	s.setup.cold = rand.New(rand.NewPCG(seed, 3)).IntN(3) == 0
 	s.atomics = atomics{map[string][]porcupine.Operation{}, map[string]wire.Outcome{}}
 	if change != nil {
 		change(&s.setup)
@@ -254,6 +256,9 @@ func (n *simNode) start() {
 	n.replica, err = newReplica(n.id, n.disk, place, life.incarnation, n.sim.policy)
 	if err != nil {
 		panic(err)
+	}
+	if n.replica.hasCold = n.sim.setup.cold; n.replica.hasCold && n.disk.cold == nil {
+		n.disk.cold = &simTier{here: map[string]bool{}, figures: n.sim.figures}
 	}
 	n.replica.takeTrees(&life)
 	if len(life.trees) > 0 {

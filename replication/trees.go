@@ -169,7 +169,7 @@ func (p *partition) sum(b *lsm.Batch, part ring.Partition, changes []change) {
 		c := &changes[i]
 		c.leaf = ring.LeafOf(ring.KeyHash(c.key))
 		if c.digests == [2]uint64{} {
-			c.digests = [2]uint64{digestOf(&c.old, c.stored), digestOf(&c.next, c.object)}
+			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
 		c.was, c.is = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key, c.digests[1])
 		if !s.kept {

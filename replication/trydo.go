@@ -43,8 +43,12 @@ func (r *Replica) lockFor(p *partition, w *Work) error {
 		}
 		return nil
 	}
+	fetch := r.fetch
+	if w.byStubs {
+		fetch = r.fetchStub
+	}
 	for i := range w.keys() {
-		if err := r.fetch(w.Part, w.at(i).Key); err != nil {
+		if err := fetch(w.Part, w.at(i).Key); err != nil {
 			return err
 		}
 	}

@@ -104,6 +104,7 @@ type Work struct {
 	Earliest, Latest time.Duration
 
 	hurried   bool // must not wait: see Replica.TryDo
+	byStubs   bool // see Replica.byStubs
 	unsettled bool // its keys are among those of Replica.unsettled
 	late      bool // the core is told when it is durable: see Replica.isLate
 

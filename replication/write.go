@@ -59,12 +59,7 @@ func (r *Replica) update(w *Work) error {
 			Value:     x.Value,
 			Expires:   x.Expires,
 		}
-		c.next = c.old.Update(seen, s, c.policy)
-		if n := len(c.next.Siblings); n > version.MaxSiblings ||
-			n > 1 && c.next.SiblingsBytes() > version.ShareBytes(r.placement.Load().N) {
-			return wire.ErrTooManySiblings
-		}
-		if err := c.becomes(c.next, x); err != nil {
+		if err := c.takes(seen, s, r.placement.Load().N, x); err != nil {
 			return err
 		}
 		size += len(x.Key) + len(c.object) + entryMost
@@ -105,13 +100,27 @@ type change struct {
 	key       []byte
 	policy    version.Policy
 	old, next version.Object
-	stored    []byte // old, encoded
-	object    []byte // next, encoded
+	stored    []byte        // old, encoded
+	stub      *version.Stub // nil unless old is its object, without the bytes of the values
+	object    []byte        // next, encoded
 
 	// What it means for the tree: see partition.sum.
 	digests [2]uint64 // of old and next; both 0: not made yet
 	leaf    int
 	was, is uint64
+}
+
+// takes notes what comes of the object by a write at one of so many replicas.
+func (c *change) takes(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
+	next, ok := c.updated(seen, s)
+	if !ok {
+		return errNeedsValues
+	}
+	if n := len(next.Siblings); n > version.MaxSiblings ||
+		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
+		return wire.ErrTooManySiblings
+	}
+	return c.becomes(next, w)
 }
 
 // becomes notes what comes of the object, which is the result of w.
@@ -132,11 +141,16 @@ func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 		if policy >= version.Linearizable { // or its records come by other ways
 			return nil, errClosed
 		}
-		old, stored, err := r.readFor(w, key)
+		c, err := change{key: key, policy: policy}, error(nil)
+		if w.byStubs {
+			err = r.readStub(w.Part, &c)
+		} else {
+			c.old, c.stored, err = r.readFor(w, key)
+		}
 		if err != nil {
 			return nil, err
 		}
-		changes = append(changes, change{key: key, policy: policy, old: old, stored: stored})
+		changes = append(changes, c)
 	}
 	return changes, nil
 }
@@ -159,9 +173,12 @@ func (r *Replica) merge(w *Work) error {
 	changes := all[:0]
 	for i, c := range all {
 		x := w.at(i)
-		next := version.Merge(c.old, x.Object, c.policy)
+		next, ok := c.merged(x.Object)
+		if !ok {
+			return errNeedsValues
+		}
 		x.Result.Object = next
-		c.digests = [2]uint64{digestOf(&c.old, c.stored), next.Digest()}
+		c.digests = [2]uint64{c.oldDigest(), next.Digest()}
 		if c.digests[0] == c.digests[1] {
 			continue
 		}

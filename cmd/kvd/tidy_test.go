@@ -99,6 +99,7 @@ var pure = []string{
 	"replication/ring/duties.go", "replication/ring/replan.go", "replication/ring/joining.go",
 	"replication/ring/retire.go", "replication/ring/recover.go", "replication/ring/voters.go",
 	"replication/version/version.go", "replication/version/object.go",
+	"replication/version/stub.go",
 	"replication/cas/at.go", "replication/cas/record.go", "replication/cas/change.go",
 	"replication/cas/pledge.go", "replication/cas/lead.go", "replication/cas/key.go",
 	"replication/cas/cover.go", "replication/cas/message.go",

@@ -54,12 +54,13 @@ func (t *tierSettings) close() error {
 }
 
 // options are those of the engine. What a node of a cluster has beside the objects stays on the
-// disk: it starts, and takes hints, also while the store does not answer.
+// disk, and so do their stubs: it starts, and takes writes, also while the store does not answer.
 func (t *tierSettings) options(inCluster bool) lsm.Tier {
 	o := lsm.Tier{Store: t.store, After: time.Duration(t.after), DiskFull: float64(t.disk) / 100,
 		CacheBytes: int64(t.cache)}
 	if inCluster {
 		_, o.Upper = replication.ObjectKeys()
+		o.Stub = replication.ObjectStub
 	}
 	return o
 }

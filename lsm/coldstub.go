@@ -1,0 +1,174 @@
+package lsm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/sstable"
+)
+
+// With Tier.Stub a cold table has a second file on the disk, NNNNNN.stubs: a table of the same keys,
+// sequence numbers and kinds, without a filter, with the stub of each value in its place. Its UID is
+// that of the cold table with all bits flipped, so that neither can be taken for the other.
+//
+// No edit knows of the file and nothing depends on it. One that is missing or damaged costs requests
+// until the mover has made it anew, of the object.
+
+// stubBlockBytes keeps the index small: it is read for each lookup.
+const stubBlockBytes = 16 << 10
+
+// kindStub is what a lookup has found in place of a value. No file has it.
+const kindStub = ^sstable.Kind(0)
+
+// errStub comes with a stub, in place of a value.
+var errStub = errors.New("lsm: this is the stub of the value")
+
+// GetStub is GetTo for a caller to whom the stub of a value will do: see Tier.Stub. Where that
+// spares a request to the object store it appends the stub to dst, and says so.
+func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
+	value, err = db.get(dst, key, waitForDisks)
+	if err == errCold {
+		value, err = db.getCold(dst, key, nil, waitForStubs)
+	}
+	if err == errStub {
+		return value, true, nil
+	}
+	return value, false, err
+}
+
+func stubsID(m *sstable.Meta) sstable.ID { return sstable.ID{Num: m.Num, UID: ^m.UID} }
+
+// getStub is getCold without a request. isKnown is false if the object has to be asked.
+func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown bool) {
+	size := t.cold.stubBytes.Load()
+	if size == 0 {
+		return found, false
+	}
+	found, err := t.readStub(dst, user, at, size)
+	if _, isDamage := errors.AsType[*CorruptError](err); isDamage {
+		if t.cold.stubBytes.CompareAndSwap(size, 0) {
+			t.db.log.Warn("stubs are damaged, and will be made anew", "error", err)
+		}
+	}
+	if err != nil || !found.ok || found.kind != sstable.KindPut {
+		return found, err == nil
+	}
+	found.kind = kindStub
+	return found, len(found.value) > len(dst)
+}
+
+func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, error) {
+	name := stubsName(t.db.dir, t.meta.Num)
+	file, err := t.db.opts.FS.Open(name)
+	if err != nil {
+		return lookup{}, missingFile(name, err)
+	}
+	defer file.Close()
+	r, err := sstable.NewReader(file, size, stubsID(t.meta), nil)
+	if err != nil {
+		return lookup{}, inFile(err, name)
+	}
+	defer r.Close()
+	found, err := seekVersion(r, dst, user, at)
+	return found, inFile(err, name)
+}
+
+// findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have
+// cut it short.
+func (db *DB) findStubs(t *table) {
+	file, err := db.opts.FS.Open(stubsName(db.dir, t.meta.Num))
+	if err != nil {
+		return
+	}
+	defer file.Close()
+	if size, err := file.Size(); err == nil {
+		if id, err := sstable.ReadID(file, size); err == nil && id == stubsID(t.meta) {
+			t.cold.stubBytes.Store(size)
+		}
+	}
+}
+
+// writeStubs reads a table and writes its stubs. It returns their size.
+func (db *DB) writeStubs(ctx context.Context, t *table) (size int64, err error) {
+	db.removeStubs(t.meta.Num) // not written over: a lookup may have it open
+	file, err := db.opts.FS.Create(stubsName(db.dir, t.meta.Num))
+	if err != nil {
+		return 0, err
+	}
+	out, id := &tableFile{file: file}, stubsID(t.meta)
+	w := sstable.NewWriter(out, sstable.WriterOptions{Num: id.Num, UID: id.UID,
+		BlockBytes: stubBlockBytes, FilterBitsPerKey: -1, Compress: true})
+	if err = db.addStubs(ctx, w, t); err == nil {
+		_, err = w.Finish()
+	}
+	if err == nil {
+		err = file.Sync()
+	}
+	if err = errors.Join(err, file.Close()); err != nil {
+		db.removeStubs(t.meta.Num)
+		return 0, fmt.Errorf("lsm: keep stubs of %s: %w", t.name, err)
+	}
+	return out.off, nil
+}
+
+func (db *DB) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
+	it, err := t.newIter()
+	if err != nil {
+		return err
+	}
+	var stub []byte
+	for ok := it.First(); ok && err == nil; ok = it.Next() {
+		k := it.Key()
+		if stub = stub[:0]; k.Kind() == sstable.KindPut {
+			stub = db.opts.Tier.Stub(stub, k.User, it.Value())
+		}
+		err = errors.Join(w.Add(k, stub), ctx.Err())
+	}
+	return errors.Join(err, inFile(it.Close(), t.name))
+}
+
+func (db *DB) removeStubs(num uint64) {
+	name := stubsName(db.dir, num)
+	if err := db.remover.remove(name); err != nil {
+		db.log.Warn("cannot remove the stubs of a table", "file", name, "error", err)
+	}
+}
+
+// mendStubs makes the stubs that cold tables lack. It stops when other moves may be due.
+func (db *DB) mendStubs(ctx context.Context) error {
+	began := time.Now()
+	for _, t := range db.withoutStubs() {
+		if db.mover.isOver.Load() || time.Since(began) > moveMost {
+			break
+		}
+		_, free := db.claim(t)
+		if free == nil {
+			continue
+		}
+		size, err := db.writeStubs(ctx, t)
+		t.cold.stubBytes.Store(size)
+		t.met(err)
+		if free(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (db *DB) withoutStubs() (all []*table) {
+	s := db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer db.releaseState(s)
+	for _, tables := range s.version.tables {
+		for _, t := range tables {
+			if t.cold != nil && !t.inBackup() && t.cold.stubBytes.Load() == 0 {
+				all = append(all, t)
+			}
+		}
+	}
+	return all
+}

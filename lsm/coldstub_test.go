@@ -1,0 +1,131 @@
+package lsm
+
+import (
+	"bytes"
+	"errors"
+	"testing"
+
+	"kvd/lsm/tier"
+	"kvd/lsm/vfs"
+)
+
+// firstBytes keeps four bytes of each value, but nothing of that of key 4.
+func firstBytes(dst, key, value []byte) []byte {
+	if bytes.Equal(key, coldKey(4)) {
+		return dst
+	}
+	return append(dst, value[:min(4, len(value))]...)
+}
+
+// checkStubs asks for the stubs of a coldDB all of whose tables have moved, and counts those it gets.
+// What is no stub has to be the value.
+func checkStubs(t *testing.T, db *DB) (stubs int) {
+	t.Helper()
+	for i := 0; i < 4000; i += 10 {
+		got, isStub, err := db.GetStub([]byte("before"), coldKey(i))
+		want := coldValue(i)
+		if isStub {
+			want, stubs = want[:4], stubs+1
+		}
+		if err != nil || string(got) != "before"+string(want) {
+			t.Fatalf("key %d: %d bytes, %v", i, len(got), err)
+		}
+	}
+	return stubs
+}
+
+func stubFiles(t *testing.T, disk vfs.FS) []uint64 {
+	t.Helper()
+	files, err := listFiles(disk, "d", fileStubs)
+	check(t, err)
+	return files
+}
+
+// Stubs cost no request, also after a restart; while the store is away they tell which keys there
+// are not; what is newer hides them; and they go with their table.
+func TestStubsStayOnTheDisk(t *testing.T) {
+	store, disk := newMemoryStore(t), vfs.NewMem()
+	o := coldOptions(disk, store)
+	o.Tier.Stub, o.FilterBitsPerKey = firstBytes, 1 // which lets most keys through
+	db := coldDB(t, "d", o)
+	if got, isStub, err := db.GetStub(nil, coldKey(2)); err != nil || isStub || len(got) != 500 {
+		t.Errorf("a value on the disk: %d bytes, %t, %v", len(got), isStub, err)
+	}
+	moveAll(t, db)
+	mustClose(t, db)
+	db = mustOpen(t, "d", o)
+	defer mustClose(t, db)
+	store.count()
+	if n, requests := checkStubs(t, db), store.count(); n != 400 || requests > 0 {
+		t.Errorf("%d stubs of 400, for %d requests", n, requests)
+	}
+
+	store.before = func(string, string) error { return tier.ErrAway }
+	for i := 1; i < 400; i += 2 {
+		_, err := db.Get(coldKey(i))
+		_, _, again := db.GetStub(nil, coldKey(i))
+		if !errors.Is(err, ErrNotFound) || !errors.Is(again, ErrNotFound) {
+			t.Fatalf("key %d, which is not there: %v, %v", i, err, again)
+		}
+	}
+	if _, err := db.Get(coldKey(2)); !errors.Is(err, ErrTierAway) {
+		t.Errorf("a value that is away: %v", err)
+	}
+	if _, _, err := db.GetStub(nil, coldKey(4)); !errors.Is(err, ErrTierAway) {
+		t.Errorf("a value without a stub: %v", err)
+	}
+	store.before = nil
+
+	var b Batch
+	b.Put(coldKey(0), []byte("newer"))
+	b.Delete(coldKey(2))
+	b.DeleteRange(coldKey(6), coldKey(7))
+	check(t, db.Apply(&b, NoSync), db.Flush())
+	if got, isStub, err := db.GetStub(nil, coldKey(0)); err != nil || isStub || string(got) != "newer" {
+		t.Errorf("a value that was replaced: %q, %t, %v", got, isStub, err)
+	}
+	for _, i := range []int{2, 6} {
+		if _, _, err := db.GetStub(nil, coldKey(i)); !errors.Is(err, ErrNotFound) {
+			t.Errorf("key %d, which was deleted: %v", i, err)
+		}
+	}
+	check(t, db.DeleteRange(coldKey(0), coldKey(4000), NoSync), db.Compact(t.Context(), nil, nil))
+	awaitMetrics(t, db, "the stubs are gone", func(Metrics) bool { return len(stubFiles(t, disk)) == 0 })
+	check(t, db.Check())
+}
+
+// Stubs that were never made, or are lost, cut short or damaged, are no damage of the database: the
+// values come in their place until they are made anew.
+func TestStubsAreMadeAnew(t *testing.T) {
+	disk, store, o := coldClosed(t)
+	o.Tier.Stub = firstBytes
+	db := mustOpen(t, "d", o)
+	mend := func(what string, lacking func(stubs int) bool) {
+		t.Helper()
+		if n := checkStubs(t, db); !lacking(n) {
+			t.Errorf("%s: %d stubs of 400", what, n)
+		}
+		db.mover.began = -seconds(later) // what was read brings no table back
+		db.readAgain(db.age())
+		check(t, db.moveTables(t.Context(), db.age()))
+		store.count()
+		if n := checkStubs(t, db); n != 400 || store.count() > 0 || db.Metrics().Damaged > 0 {
+			t.Errorf("%s: %d stubs of 400 afterwards, %d damaged", what, n, db.Metrics().Damaged)
+		}
+		check(t, db.Check())
+		mustClose(t, db)
+	}
+	mend("never made", func(n int) bool { return n == 0 })
+
+	files := stubFiles(t, disk)
+	cut, err := disk.Create(stubsName("d", files[0]))
+	check(t, err)
+	check(t, fillTail(cut, []byte("cut short")), disk.FlipByte(stubsName("d", files[1]), 100, 1),
+		disk.Rename(stubsName("d", files[2]), stubsName("d", files[3])), // of another table
+		disk.Rename(stubsName("d", files[4]), stubsName("d", 999_999)))  // of none
+	db = mustOpen(t, "d", o)
+	mend("damaged", func(n int) bool { return n > 0 && n < 300 })
+	if left := stubFiles(t, disk); len(left) != len(files) {
+		t.Errorf("%d files of stubs for %d tables", len(left), len(files))
+	}
+}

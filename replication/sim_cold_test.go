@@ -1,0 +1,57 @@
+package replication
+
+import (
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// simTier is the object store of a simDisk. Two objects of three move there as soon as they are
+// written, unless it is away.
+type simTier struct {
+	away    bool
+	here    map[string]bool // written since it is away
+	figures map[string]int64
+}
+
+func (t *simTier) has(key []byte) bool {
+	return t != nil && key[0] == dataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
+}
+
+func (t *simTier) isAway(key []byte) bool { return t.has(key) && t.away }
+
+func (t *simTier) written(key []byte) {
+	if t != nil && t.away {
+		t.here[string(key)] = true
+	}
+}
+
+func (t *simTier) comeBack() {
+	if t != nil {
+		t.away = false
+		clear(t.here)
+	}
+}
+
+func (d *simDisk) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
+	if value, err = d.get(nil, key); err != nil || !d.cold.has(key) {
+		return append(dst, value...), false, err
+	}
+	d.cold.figures["stubs read"]++
+	return ObjectStub(dst, key, value), true, nil
+}
+
+// loseStores has the object store of a node, or those of all, be away for a while.
+func (s *simulation) loseStores(n *simNode, length time.Duration) {
+	lose := []*simNode{n}
+	if s.rng.IntN(2) == 0 {
+		lose = s.nodes
+	}
+	for _, n := range lose {
+		if tier := n.disk.cold; tier != nil {
+			s.figures["object stores away"]++
+			tier.away = true
+			s.net.After(length, tier.comeBack)
+		}
+	}
+}
