@@ -359,35 +359,18 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 	return p.db.SetApplicationID(memberID) // what was before counts up to here
 }
 
-// dropGrown removes what a node of a cluster still has of the time when it was by itself.
+// dropGrown removes what a node of a cluster still has of the time when it was by itself. The tables
+// of these objects go unread.
 func dropGrown(ctx context.Context, db *lsm.DB) error {
-	if _, err := db.Get(growthKey); err != nil {
-		if errors.Is(err, lsm.ErrNotFound) {
-			return nil
-		}
+	if isLeft, err := isThere(EngineStore{db}, growthKey); !isLeft {
 		return err
 	}
-	from := underAlone
-	for ctx.Err() == nil {
-		began := time.Now()
-		var b lsm.Batch
-		it := db.NewIter(lsm.IterOptions{Lower: from, Upper: []byte{alonePrefix + 1}})
-		for ok := it.First(); ok && b.Len() < copiedPairs; ok = it.Next() {
-			b.Delete(it.Key())
-			from = append(from[:0:0], it.Key()...)
-		}
-		if err := errors.Join(it.Err(), it.Close()); err != nil {
-			return err
-		}
-		if b.Len() == 0 {
-			b.Delete(roundKey)
-			b.Delete(growthKey)
-			return db.Apply(&b, lsm.NoSync)
-		}
-		if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
-			return err
-		}
-		time.Sleep(time.Since(began)) // as in Grow
+	var b lsm.Batch
+	b.DeleteRange(underAlone, []byte{alonePrefix + 1})
+	b.Delete(roundKey)
+	b.Delete(growthKey)
+	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
+		return err
 	}
-	return ctx.Err()
+	return db.Flush() // else their room is free only when the memtable is full
 }
