@@ -334,7 +334,9 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 	}
 	if db.opts.Tier.Stub != nil {
 		t.use.unnoted.Store(true)
-		_, _ = db.writeStubs(ctx, t) // without room for them the table has to move all the more
+		if _, err := db.writeStubs(ctx, t); err != nil { // without room it has to move all the more
+			db.log.Warn("a table moves without its stubs; they are made later", "error", err)
+		}
 		t.use.unnoted.Store(false)
 	}
 	err = db.install(&edit{

@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,15 +49,20 @@ func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown
 	}
 	found, err := t.readStub(dst, user, at, size)
 	if _, isDamage := errors.AsType[*CorruptError](err); isDamage {
-		if t.cold.stubBytes.CompareAndSwap(size, 0) {
-			t.db.log.Warn("stubs are damaged, and will be made anew", "error", err)
-		}
+		t.loseStubs(size, err)
 	}
 	if err != nil || !found.ok || found.kind != sstable.KindPut {
 		return found, err == nil
 	}
 	found.kind = kindStub
 	return found, len(found.value) > len(dst)
+}
+
+// loseStubs has the mover make the stubs anew that had that size.
+func (t *table) loseStubs(size int64, why error) {
+	if t.cold.stubBytes.CompareAndSwap(size, 0) {
+		t.db.log.Warn("stubs are damaged, and will be made anew", "error", why)
+	}
 }
 
 func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, error) {
@@ -73,6 +79,28 @@ func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, 
 	defer r.Close()
 	found, err := seekVersion(r, dst, user, at)
 	return found, inFile(err, name)
+}
+
+// readStubs is the scrub of the stubs of a table: they had better be made anew while its object can
+// be had. No data is damaged with them.
+func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) {
+	size := t.cold.stubBytes.Load()
+	if size == 0 {
+		return
+	}
+	f := &scrubFile{r: r, name: stubsName(r.db.dir, t.meta.Num), needed: needed}
+	err := f.open(size)
+	var stubs *sstable.Reader
+	if err == nil {
+		stubs, err = sstable.NewReader(f, size, stubsID(t.meta), nil)
+	}
+	if err == nil {
+		err = errors.Join(stubs.Failures(1)...)
+		_ = stubs.Close() // it only frees memory
+	}
+	if err != nil && f.stopped == nil {
+		t.loseStubs(size, inFile(err, f.name))
+	}
 }
 
 // findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have
@@ -136,11 +164,12 @@ func (db *DB) removeStubs(num uint64) {
 	}
 }
 
-// mendStubs makes the stubs that cold tables lack. It stops when other moves may be due.
-func (db *DB) mendStubs(ctx context.Context) error {
+// mendStubs makes the stubs that cold tables lack. It stops when other moves may be due, and
+// leaves the last room of the disk to the log.
+func (db *DB) mendStubs(ctx context.Context) (failed error) {
 	began := time.Now()
 	for _, t := range db.withoutStubs() {
-		if db.mover.isOver.Load() || time.Since(began) > moveMost {
+		if db.mover.isOver.Load() || time.Since(began) > moveMost || db.diskShare() > fullShare {
 			break
 		}
 		_, free := db.claim(t)
@@ -150,11 +179,13 @@ func (db *DB) mendStubs(ctx context.Context) error {
 		size, err := db.writeStubs(ctx, t)
 		t.cold.stubBytes.Store(size)
 		t.met(err)
-		if free(); err != nil {
+		free()
+		if errors.Is(err, ErrTierAway) || diskFull(err) || ctx.Err() != nil {
 			return err
 		}
+		failed = cmp.Or(failed, err) // it keeps no other table from its stubs
 	}
-	return nil
+	return failed
 }
 
 func (db *DB) withoutStubs() (all []*table) {

@@ -128,4 +128,11 @@ func TestStubsAreMadeAnew(t *testing.T) {
 	if left := stubFiles(t, disk); len(left) != len(files) {
 		t.Errorf("%d files of stubs for %d tables", len(left), len(files))
 	}
+
+	check(t, disk.FlipByte(stubsName("d", files[5]), 100, 1))
+	db = mustOpen(t, "d", o)
+	if report, err := db.Scrub(t.Context()); err != nil || report.Found > 0 || len(db.withoutStubs()) != 1 {
+		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.withoutStubs()), report, err)
+	}
+	mend("found by a scrub", func(n int) bool { return n < 400 })
 }

@@ -105,6 +105,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 			f.logs = append(f.logs, num)
 		case fileManifest:
 			f.manifests = append(f.manifests, num)
+		case fileStubs: // the new database makes its own
 		case fileTemp:
 			s.note(filepath.Join(s.dir, base), -1, "an unfinished file: left aside")
 		default:

@@ -121,6 +121,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	}
 	var failed []error
 	if err == nil && t.cold != nil {
+		r.readStubs(t, f.needed)
 		failed, err = t.coldFailures(f)
 	} else if err == nil {
 		id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}

@@ -369,6 +369,11 @@ func (c *Cluster) Drain() { c.node.Drain() }
 // Node is the part that concerns this node alone.
 func (c *Cluster) Node() *Node { return c.node }
 
+// readRooms hold the key and the object of a read until it is answered.
+var readRooms = sync.Pool{New: func() any { return new([readRoomBytes]byte) }}
+
+const readRoomBytes = 16 << 10
+
 // TryCall answers at once what needs nobody else: reads with R = 1 of keys that are here.
 func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.closed() != nil {
@@ -384,7 +389,9 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	start := time.Now()
-	o, done, err := c.replica.TryRead(part, op.Key)
+	room := readRooms.Get().(*[readRoomBytes]byte)
+	defer readRooms.Put(room)
+	o, _, done, err := c.replica.tryRead(room[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // what reads a disk is for Call, and another replica may do better
 	}

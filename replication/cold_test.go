@@ -67,7 +67,7 @@ func TestClusterWithColdData(t *testing.T) {
 			_, upper := ObjectKeys()
 			return lsm.Options{FS: vfs.NewMem(), ScrubPeriod: -1, CacheBytes: -1,
 				Compaction: compaction.Config{TableBytes: 64 << 10},
-				Tier:       lsm.Tier{Store: stores[i], Upper: upper, After: time.Minute, Keep: time.Hour,
+				Tier: lsm.Tier{Store: stores[i], Upper: upper, After: time.Minute, Keep: time.Hour,
 					Stub: ObjectStub}}
 		}
 		for i := range stores {
@@ -85,14 +85,16 @@ func TestClusterWithColdData(t *testing.T) {
 		})
 		c := l.client()
 		key := func(i int) []byte { return fmt.Appendf(nil, "key %d", i) }
+		writes := map[int]uint64{}
 		value := func(i int) []byte {
-			r, b := rand.New(rand.NewPCG(uint64(i), 1)), make([]byte, 300)
+			r, b := rand.New(rand.NewPCG(uint64(i), writes[i])), make([]byte, 300)
 			for j := range b {
 				b[j] = byte(r.Uint32())
 			}
 			return b
 		}
 		put := func(i int) error {
+			writes[i]++
 			_, err := c.Put(t.Context(), key(i), value(i), client.WriteOptions{Level: ring.All})
 			return err
 		}
@@ -122,6 +124,29 @@ func TestClusterWithColdData(t *testing.T) {
 			if m := n.node.db.Metrics().Tier; m.Bytes < pairs*300*8/10 || !n.replica.hasCold {
 				t.Fatalf("%d bytes of node %d are in its store", m.Bytes, i+1)
 			}
+		}
+
+		requests := func() (n uint64) {
+			for _, node := range l.nodes {
+				n += node.node.db.Metrics().Tier.Requests
+			}
+			return n
+		}
+		before := requests()
+		for _, n := range l.nodes { // each write looks first what the others have
+			n.mu.Lock()
+			for _, link := range n.core.links {
+				link.gave = ring.PartitionSet{}
+			}
+			n.mu.Unlock()
+		}
+		for i := 100; i < 200; i++ {
+			if err := put(i); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if n, looks := requests()-before, l.nodes[0].Counts().Looked; n > 0 || looks == 0 {
+			t.Errorf("%d requests for writes over cold keys, of which %d looked", n, looks)
 		}
 
 		for i, s := range stores {

@@ -214,7 +214,7 @@ func (g *getOp) localRead(c *Core, w *Work) {
 		g.failed(c, a)
 		return
 	}
-	a.state, a.object, a.digest = askedAnswered, w.Result.Object, w.Result.digest()
+	a.state, a.object, a.digest = askedAnswered, w.Result.Object, w.Result.Digest
 	g.check(c)
 }
 

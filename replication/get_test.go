@@ -2,6 +2,7 @@ package replication
 
 import (
 	"fmt"
+	"maps"
 	"testing"
 	"time"
 
@@ -90,5 +91,31 @@ func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// Reads that come together go to one replica, in one packet; later ones to who has less to do.
+func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
+	c := quietCluster(3, switches{}).nodes[0].core
+	c.links["n2"].mean, c.links["n3"].mean = time.Millisecond, 1100*time.Microsecond
+	asked := func(reads int) map[ring.NodeID]int {
+		events, all := make([]Event, reads), map[ring.NodeID]int{}
+		for i := range events {
+			op := wire.Op{Kind: wire.KindRead, Level: ring.Two, Key: fmt.Append(nil, c.newID())}
+			events[i] = Event{Kind: EventRequest, Token: c.newID(), Request: op.AppendTo(nil), Deadline: time.Hour}
+		}
+		for _, e := range c.stepAll(nil, Instant{c.now.Since + 1, c.now.WallMillis}, events) {
+			if e.Kind == EffectSend && peerKind(e.Message[0]) == peerRead {
+				all[e.To]++
+			}
+		}
+		return all
+	}
+	first, second := asked(10), asked(10)
+	if len(first) != 1 || len(second) != 1 || maps.Equal(first, second) {
+		t.Errorf("ten reads ask %v, the next ten %v", first, second)
+	}
+	if many := asked(10 * burstMax); len(many) != 2 {
+		t.Errorf("many reads ask %v", many)
 	}
 }

@@ -131,7 +131,9 @@ func (c *Core) canRaise(level uint64) error {
 		if m.ID == c.self || m.State == ring.Lost {
 			continue
 		}
-		if r := c.reports.of[m.ID]; r == nil || r.level() < level || !c.reachable(m.ID) {
+		// Until the first change it may have gone back to a version that reports nothing.
+		isBack := c.place.Epoch == 1 && !c.followsChanges(m.ID)
+		if r := c.reports.of[m.ID]; r == nil || r.level() < level || !c.reachable(m.ID) || isBack {
 			old = append(old, string(m.ID))
 		}
 	}

@@ -93,11 +93,12 @@ func (c *Core) mayChange(change ring.Change) error {
 		"members: it runs an older version, or is down", strings.Join(silent, ", "))}
 }
 
-// followsChanges reports whether a member runs a version whose members can change. One that has
-// lost its connection may be back with an older one: what it ran before counts only if it is down.
+// followsChanges reports whether a member runs a version whose members can change. One whose
+// connection broke may be back with an older one: what it ran before counts only while it is down.
 func (c *Core) followsChanges(id ring.NodeID) bool {
 	l := c.link(id)
-	return c.reports.of[id] != nil && !l.older && (!l.unheard || c.verdict(id) == Down)
+	isAway := !l.up && c.verdict(id) == Down
+	return c.reports.of[id] != nil && !l.older && (!l.unheard || isAway)
 }
 
 // errFixed refuses changes where a program has fixed the members.

@@ -106,3 +106,27 @@ func TestNodeThatIsBackHasToShowItsVersion(t *testing.T) {
 		}
 	}
 }
+
+// One that was away for long is still taken for down when its connection comes up.
+func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
+	m := newMovingCluster(3, switches{})
+	c, back := m.nodes[1].core, m.nodes[0].id
+	for _, n := range m.nodes {
+		c.reports.of[n.id] = &report{flags: ring.Features << reportsLevel}
+		c.link(n.id).showsVersion(false)
+	}
+	join := ring.Change{Do: ring.Join, Node: "n4"}
+	c.linkChanged(back, false)
+	c.members.table[c.members.index(back)].verdict = Down
+	if err := c.mayChange(join); err != nil {
+		t.Errorf("%s is down, and was of this version: %v", back, err)
+	}
+	c.linkChanged(back, true)
+	if c.mayChange(join) == nil {
+		t.Errorf("%s is back, of whatever version, and may be left behind", back)
+	}
+	c.heard(back)
+	if c.mayChange(ring.Change{Do: ring.Raise, Level: ring.Expiry}) == nil {
+		t.Errorf("%s is back, of whatever version, and may be sent values that expire", back)
+	}
+}

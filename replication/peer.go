@@ -69,18 +69,15 @@ func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 	}
 	w := c.newWork()
 	*w = Work{Kind: WorkRead, For: forPeerRead, From: from, ID: m.id, Part: part,
-		Key: append([]byte(nil), m.key...)}
-	if m.flags&flagDigest != 0 {
-		w.Limit = 1
-	}
+		Key: append([]byte(nil), m.key...), onlyDigest: m.flags&flagDigest != 0}
 	c.do(w)
 }
 
 func (c *Core) peerHasRead(w *Work) {
 	m := peerMessage{kind: peerReadAck, id: w.ID, ack: ackOf(w.Result.Err)}
 	if w.Result.Err == nil {
-		m.digest = w.Result.digest()
-		if w.Limit == 0 {
+		m.digest = w.Result.Digest
+		if !w.onlyDigest {
 			m.flags, m.object = flagFound, w.Result.Encoded
 		}
 	}

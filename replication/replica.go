@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -115,7 +116,7 @@ func (r *Replica) do(w *Work) (sync bool) {
 		w.Result.Err = r.byStubs(w, (*Replica).merge)
 		return w.Result.Err == nil
 	case WorkRead:
-		w.Result.Object, w.Result.Encoded, w.Result.Err = r.readFor(w, w.Key)
+		w.Result.Err = r.readOne(w)
 		r.checkStamp(w)
 	case WorkHint:
 		w.Result.Err = r.noteHints(w)
@@ -178,15 +179,16 @@ func (r *Replica) do(w *Work) (sync bool) {
 func (r *Replica) TryRead(part ring.Partition, key []byte) (
 	o version.Object, done bool, err error,
 ) {
-	o, _, done, err = r.tryRead(part, key)
+	o, _, done, err = r.tryRead(nil, part, key)
 	return o, done, err
 }
 
-// tryRead is read, unless that would have to wait for a disk.
-func (r *Replica) tryRead(part ring.Partition, key []byte) (
+// tryRead is read, unless that would have to wait for a disk. What it returns may be in room.
+func (r *Replica) tryRead(room []byte, part ring.Partition, key []byte) (
 	o version.Object, data []byte, done bool, err error,
 ) {
-	data, done, err = r.store.TryGet(nil, dataKey(part, key))
+	name := appendDataKey(slices.Grow(room, dataHeadBytes+len(key)), part, key)
+	data, done, err = r.store.TryGet(name[len(name):], name)
 	if !done {
 		return version.Object{}, nil, false, nil
 	}

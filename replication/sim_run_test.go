@@ -151,6 +151,9 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 			total[name] += n
 		}
 	}
+	if total["seeds"] >= simSeeds && (total["stubs read"] == 0 || total["object stores away"] == 0) {
+		t.Error("no cluster had an object store")
+	}
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		t.Logf("proof: %s %s %d", word, name, total[name])
 	}

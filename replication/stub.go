@@ -37,9 +37,32 @@ func (s EngineStore) GetStub(dst, key []byte) (value []byte, isStub bool, err er
 // errNeedsValues ends a write by stubs that keeps one of the values. Nothing has changed.
 var errNeedsValues = errors.New("replication: a stub is not enough for the write")
 
+// hasStubsFor reports whether the work may meet stubs: what must not wait meets nothing that is cold.
+func (r *Replica) hasStubsFor(w *Work) bool {
+	if !r.hasCold || w.hurried {
+		return false
+	}
+	_, hasStubs := r.store.(stubStore)
+	return hasStubs
+}
+
+// readOne reads an object, or only its digest if that is what the work is for and a stub has it.
+func (r *Replica) readOne(w *Work) (err error) {
+	if w.onlyDigest && r.hasStubsFor(w) {
+		c := change{key: w.Key}
+		if err := r.readStub(w.Part, &c); err != errNeedsValues {
+			w.Result.Digest = c.oldDigest()
+			return err
+		}
+	}
+	w.Result.Object, w.Result.Encoded, err = r.readFor(w, w.Key)
+	w.Result.Digest = digestOf(&w.Result.Object, w.Result.Encoded)
+	return err
+}
+
 // byStubs does an update or a merge by stubs where these are enough, else by the objects.
 func (r *Replica) byStubs(w *Work, write func(*Replica, *Work) error) error {
-	if _, hasStubs := r.store.(stubStore); hasStubs && r.hasCold && !w.hurried {
+	if r.hasStubsFor(w) {
 		w.byStubs = true
 		err := write(r, w)
 		if w.byStubs = false; err != errNeedsValues {

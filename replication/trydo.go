@@ -95,7 +95,7 @@ func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 	if !w.hurried {
 		return r.read(w.Part, key)
 	}
-	o, data, done, err := r.tryRead(w.Part, key)
+	o, data, done, err := r.tryRead(nil, w.Part, key)
 	if !done {
 		return version.Object{}, nil, errWouldWait
 	}

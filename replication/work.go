@@ -103,10 +103,11 @@ type Work struct {
 	// Times of this life at which all agreed on tombstones: see Replica.deleted.
 	Earliest, Latest time.Duration
 
-	hurried   bool // must not wait: see Replica.TryDo
-	byStubs   bool // see Replica.byStubs
-	unsettled bool // its keys are among those of Replica.unsettled
-	late      bool // the core is told when it is durable: see Replica.isLate
+	onlyDigest bool // read: the Result needs no object
+	hurried    bool // must not wait: see Replica.TryDo
+	byStubs    bool // see Replica.byStubs
+	unsettled  bool // its keys are among those of Replica.unsettled
+	late       bool // the core is told when it is durable: see Replica.isLate
 
 	Result Result
 }
@@ -177,14 +178,11 @@ type Result struct {
 	Ended   []entry        // empty: keys of linearizable buckets, which their holder deletes
 	More    bool           // pages: this was not all
 	Any     bool           // check: something stands against forgetting in this partition
-	Digest  uint64         // scan digest: see pageSum
+	Digest  uint64         // read; scan digest: see pageSum
 	Holding wire.Holding   // holding
 	Gen     uint64         // objects: of forgotten deletions, before they were read
 	Read    int            // sums, lacking: bytes that were looked at
 }
-
-// digest is that of the object that was read, by its encoding.
-func (r *Result) digest() uint64 { return digestOf(&r.Object, r.Encoded) }
 
 // digestOf is o.Digest for who has its encoding at hand: most are hashed as they are.
 func digestOf(o *version.Object, encoded []byte) uint64 {
@@ -208,8 +206,8 @@ func (c *Core) newWork() *Work {
 	return w
 }
 
-// reuse gives the core a Work back that it has just been told of, if that was the last time and it
-// came from newWork. The caller has no other use for it.
+// reuse gives the core the Work of a request back that it has just been told of, if that was the
+// last time. The caller has no other use for it.
 func (c *Core) reuse(w *Work) {
 	isOver := w.Result.Durable || w.Kind == WorkRead && !w.late
 	switch w.For {

@@ -427,10 +427,14 @@ func (e *ContextError) Error() string { return "replication: context: " + e.Reas
 
 // EncodeContext makes the context of a clock, which may be empty, and the greatest stamp below it.
 func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	b := make([]byte, 0, 20+len(c)*(clockEntryBytes+2)+8)
-	b = appendClock(append(b, contextFormat), c)
+	return AppendContext(make([]byte, 0, 20+len(c)*(clockEntryBytes+2)+8), c, newest, cluster, key)
+}
+
+// AppendContext appends what EncodeContext makes.
+func AppendContext(dst []byte, c Clock, newest Stamp, cluster uint64, key []byte) []byte {
+	b := appendClock(append(dst, contextFormat), c)
 	b = binary.AppendUvarint(b, uint64(newest))
-	return binary.LittleEndian.AppendUint64(b, contextSum(b, cluster, key))
+	return binary.LittleEndian.AppendUint64(b, contextSum(b[len(dst):], cluster, key))
 }
 
 func contextSum(b []byte, cluster uint64, key []byte) uint64 {

@@ -238,9 +238,17 @@ const (
 // The answer to a write: the context of what it wrote, then the nodes that hold it.
 func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster uint64,
 	nodes []ring.NodeID) []byte {
-	context := version.EncodeContext(o.Clock, o.MaxStamp(), cluster, op.Key)
-	return AppendValuesAnswer(dst, op, o.ValuesAt(now), context, nodes)
+	var room [contextRoom]byte
+	context := version.AppendContext(room[:0], o.Clock, o.MaxStamp(), cluster, op.Key)
+	values := o.Siblings
+	if len(values) != 1 || values[0].Tombstone || values[0].Expires != 0 {
+		values = o.ValuesAt(now)
+	}
+	return AppendValuesAnswer(dst, op, values, context, nodes)
 }
+
+// contextRoom holds the context of a clock of some eight actors.
+const contextRoom = 128
 
 func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []byte,
 	nodes []ring.NodeID) []byte {
@@ -258,7 +266,8 @@ func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []
 
 func AppendWriteAnswer(dst []byte, seen version.Clock, newest version.Stamp, cluster uint64,
 	key []byte, nodes []ring.NodeID) []byte {
-	return AppendWritten(dst, version.EncodeContext(seen, newest, cluster, key), nodes)
+	var room [contextRoom]byte
+	return AppendWritten(dst, version.AppendContext(room[:0], seen, newest, cluster, key), nodes)
 }
 
 // AppendBatchAnswer is the answer to a batch: that to a write, without a context.
