@@ -13,14 +13,19 @@ import (
 // cores make a fifth more durable writes, with a fifth fewer syncs.
 //
 // A program that computes without a pause keeps the processor for milliseconds when it is offered.
-// After each such wait more turns go by without an offer, after each short one half as many.
-type Gatherer struct{ last, left int }
+// While offers take that long on average, few turns make one.
+type Gatherer struct {
+	mean time.Duration // of the last offers
+	left int           // turns without one
+}
 
 const (
 	// gatherYields lets what was just queued for the network reach the system: it passes three
 	// goroutines.
 	gatherYields = 3
-	skippedMost  = 1023
+	// gatherMost is half of the time slice of a program that computes.
+	gatherMost  = 1500 * time.Microsecond
+	gatherSkips = 255
 )
 
 // Gather lets goroutines and threads run that are waiting to. Without Follow it does nothing.
@@ -45,10 +50,8 @@ func (g *Gatherer) skips() bool {
 }
 
 func (g *Gatherer) took(d time.Duration) {
-	if d < longYield {
-		g.last /= 2
-		return
+	g.mean += (min(d, 4*gatherMost) - g.mean) / 16
+	if g.mean > gatherMost {
+		g.left = gatherSkips
 	}
-	g.last = min(4*g.last+1, skippedMost)
-	g.left = g.last
 }

@@ -18,11 +18,14 @@ func TestGathererKeepsOutOfTheWay(t *testing.T) {
 		}
 		return n
 	}
-	if n := offers(10_000, 3*time.Millisecond); n > 20 {
+	if n := offers(10_000, 3*time.Millisecond); n > 100 {
 		t.Errorf("%d of 10,000 turns waited for long", n)
 	}
-	offers(skippedMost, 0)
+	offers(20*gatherSkips, 0)
 	if n := offers(1000, 100*time.Microsecond); n != 1000 {
 		t.Errorf("%d of 1,000 turns gather where that takes no time", n)
+	}
+	if offers(1, time.Second); offers(1000, 100*time.Microsecond) != 1000 {
+		t.Error("one pause of the machine has turns go by")
 	}
 }
