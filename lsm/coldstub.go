@@ -10,12 +10,12 @@ import (
 	"kvd/sstable"
 )
 
-// With Tier.Stub a cold table has a second file on the disk, NNNNNN.stubs: a table of the same keys,
-// sequence numbers and kinds, without a filter, with the stub of each value in its place. Its UID is
-// that of the cold table with all bits flipped, so that neither can be taken for the other.
+// With Tier.Stub a cold table has a second file on the disk, NNNNNN.stubs: a table of the same
+// keys, sequence numbers and kinds, without a filter, with the stub of each value in its place. Its
+// UID is that of the cold table with all bits flipped, so that neither can be taken for the other.
 //
-// No edit knows of the file and nothing depends on it. One that is missing or damaged costs requests
-// until the mover has made it anew, of the object.
+// No edit knows of the file and nothing depends on it. One that is missing or damaged costs
+// requests until the mover has made it anew from the object.
 
 // stubBlockBytes keeps the index small: it is read for each lookup.
 const stubBlockBytes = 16 << 10
@@ -82,11 +82,11 @@ func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, 
 }
 
 // readStubs is the scrub of the stubs of a table: they had better be made anew while its object can
-// be had. No data is damaged with them.
-func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) {
+// be had. No data is damaged with them. The error says why the scrub has stopped.
+func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	size := t.cold.stubBytes.Load()
 	if size == 0 {
-		return
+		return nil
 	}
 	f := &scrubFile{r: r, name: stubsName(r.db.dir, t.meta.Num), needed: needed}
 	err := f.open(size)
@@ -101,6 +101,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) {
 	if err != nil && f.stopped == nil {
 		t.loseStubs(size, inFile(err, f.name))
 	}
+	return f.stopped
 }
 
 // findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have

@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	// growShare is the part of a run that is looked for one by one: more are sorted with all others.
+	// growShare is the part of a run that is looked for one by one: more are sorted with the rest.
 	growShare = 8
 	// recentMax bounds what is kept beside a run. Each look copies that, each recentMax entries the
 	// whole run: both cost about the same for a memtable of 64 MiB.

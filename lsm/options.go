@@ -71,10 +71,10 @@ type Tier struct {
 	CacheBytes int64
 	// Keep is for how long objects stay that no table needs any more. 0 means a day.
 	Keep time.Duration
-	// Stub appends to dst what is to stay on the disk of a value that moves, and returns the result:
-	// a version, say, which whoever replaces the value has to know. DB.GetStub returns it without a
-	// request. With nothing appended the value has no stub. It has to be a function of key and value
-	// alone, and must not keep them. Nil: nothing stays.
+	// Stub appends to dst what is to stay on the disk of a value that moves, and returns the
+	// result: a version, say, which whoever replaces the value has to know. DB.GetStub returns it
+	// without a request. With nothing appended the value has no stub. It has to be a function of
+	// key and value alone, and must not keep them. Nil: nothing stays.
 	//
 	// Stubs are neither in a Checkpoint nor in a backup. A table that lacks them is read once from
 	// the store, in the background.

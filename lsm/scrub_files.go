@@ -31,7 +31,11 @@ func (db *DB) scrubItems() []scrubItem {
 			if t.inBackup() { // compared when it comes
 				continue
 			}
-			add(scrubItem{table: t, mark: &t.mark, bytes: t.fileBytes()})
+			bytes := t.fileBytes()
+			if t.cold != nil {
+				bytes += t.cold.stubBytes.Load()
+			}
+			add(scrubItem{table: t, mark: &t.mark, bytes: bytes})
 		}
 	}
 	for _, m := range append(slices.Clone(s.frozen), s.mem) {
@@ -115,13 +119,17 @@ func (r *scrubRun) visit(it *scrubItem) error {
 // then every block.
 func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	f := &scrubFile{r: r, name: t.name, needed: func(s *readState) bool { return s.has(t) }}
+	if t.cold != nil {
+		if err := r.readStubs(t, f.needed); err != nil {
+			return nil, err
+		}
+	}
 	err := f.open(t.fileBytes())
 	if err == nil && f.size != t.fileBytes() {
 		err = corruptAt(t.name, f.size, "size differs from the manifest's")
 	}
 	var failed []error
 	if err == nil && t.cold != nil {
-		r.readStubs(t, f.needed)
 		failed, err = t.coldFailures(f)
 	} else if err == nil {
 		id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}

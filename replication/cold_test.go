@@ -132,7 +132,7 @@ func TestClusterWithColdData(t *testing.T) {
 			}
 			return n
 		}
-		before := requests()
+		before, looked := requests(), l.nodes[0].Counts().Looked
 		for _, n := range l.nodes { // each write looks first what the others have
 			n.mu.Lock()
 			for _, link := range n.core.links {
@@ -145,7 +145,7 @@ func TestClusterWithColdData(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if n, looks := requests()-before, l.nodes[0].Counts().Looked; n > 0 || looks == 0 {
+		if n, looks := requests()-before, l.nodes[0].Counts().Looked-looked; n > 0 || looks == 0 {
 			t.Errorf("%d requests for writes over cold keys, of which %d looked", n, looks)
 		}
 

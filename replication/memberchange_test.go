@@ -126,7 +126,12 @@ func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
 		t.Errorf("%s is back, of whatever version, and may be left behind", back)
 	}
 	c.heard(back)
-	if c.mayChange(ring.Change{Do: ring.Raise, Level: ring.Expiry}) == nil {
+	raise := ring.Change{Do: ring.Raise, Level: ring.Expiry}
+	if c.mayChange(raise) == nil {
 		t.Errorf("%s is back, of whatever version, and may be sent values that expire", back)
+	}
+	c.link(back).showsVersion(false)
+	if err := errors.Join(c.mayChange(join), c.mayChange(raise)); err != nil {
+		t.Errorf("%s has shown that it is of this version: %v", back, err)
 	}
 }
