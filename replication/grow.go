@@ -359,14 +359,15 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 	return p.db.SetApplicationID(memberID) // what was before counts up to here
 }
 
-// dropGrown removes what a node of a cluster still has of the time when it was by itself. The tables
-// of these objects go unread.
+// dropGrown removes what a node of a cluster still has of the time when it was by itself, also
+// where a salvage has brought it back. The tables of these objects go unread.
 func dropGrown(ctx context.Context, db *lsm.DB) error {
-	if isLeft, err := isThere(EngineStore{db}, growthKey); !isLeft {
+	isLeft, err := isThere(EngineStore{db}, growthKey)
+	if !isLeft && !hasKeys(db, underAlone, after(underAlone)) {
 		return err
 	}
 	var b lsm.Batch
-	b.DeleteRange(underAlone, []byte{alonePrefix + 1})
+	b.DeleteRange(underAlone, after(underAlone))
 	b.Delete(roundKey)
 	b.Delete(growthKey)
 	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {

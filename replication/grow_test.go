@@ -497,3 +497,36 @@ func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
 		t.Errorf("the record is %q, %v", now, err)
 	}
 }
+
+// A salvage without the manifest knows of no deleted range, so the pairs from before are back. The
+// database was then taken for that of a node by itself, whose users would have seen its records.
+func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
+	g := &grower{t: t, disk: vfs.NewMem()}
+	g.open()
+	defer g.db.Close()
+	pairs := []Pair{{Key: []byte("k"), Value: []byte("v")}}
+	if err := errors.Join(g.node.PutAll(t.Context(), pairs, WriteOptions{}),
+		g.node.pairs.StartGrowing(t.Context(), "n1")); err != nil {
+		t.Fatal(err)
+	}
+	g.becomeMember()
+	found, err := lsm.Open("/found", lsm.Options{FS: g.disk})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer found.Close()
+	it := g.db.NewIter(lsm.IterOptions{})
+	for key, value := range it.All() {
+		err = errors.Join(err, found.Put(key, value, lsm.NoSync))
+	}
+	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(roundKey, lsm.NoSync))
+	if err = errors.Join(err, RecognizeObjects(found)); err != nil {
+		t.Fatal(err)
+	}
+	if _, owned := errors.AsType[*OwnedError](CheckUnowned(found)); !owned || onlyRecords(found) {
+		t.Fatalf("it is that of a node of a cluster: %t", owned)
+	}
+	if err := dropGrown(t.Context(), found); err != nil || !onlyRecords(found) {
+		t.Errorf("the pairs from before stay: %v", err)
+	}
+}

@@ -54,7 +54,7 @@ func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnl
 func RecognizeObjects(db *lsm.DB) error {
 	_, err := db.Get(growthKey)
 	isGrowing := err == nil
-	if isGrowing && hasMarks(db) {
+	if hasMarks(db) && (isGrowing || hasPairsFromBefore(db)) {
 		return db.SetApplicationID(memberID)
 	}
 	it := db.NewIter(lsm.IterOptions{})
@@ -74,6 +74,18 @@ func RecognizeObjects(db *lsm.DB) error {
 		return err
 	}
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+// hasPairsFromBefore reports whether there are objects of a node by itself beside the records of a
+// cluster: the range by which dropGrown has deleted them is lost with the manifest.
+func hasPairsFromBefore(db *lsm.DB) bool {
+	isPair := func(_, value []byte) bool {
+		_, err := decodeValues(value, nil)
+		return err == nil
+	}
+	end := after(underAlone)
+	return !hasKeys(db, nil, underAlone) && hasKeys(db, underAlone, end) &&
+		all(db, underAlone, end, 1, isPair) && onlyRecordsFrom(db, end)
 }
 
 // OwnedError says that a data directory belongs to a node of a cluster: its keys are records of
@@ -188,8 +200,9 @@ const (
 
 // onlyRecords reports whether every key can be a record: every mark, and of all others the first
 // and the last of each kind. What cannot be read speaks for neither.
-func onlyRecords(db *lsm.DB) bool {
-	from := []byte(nil)
+func onlyRecords(db *lsm.DB) bool { return onlyRecordsFrom(db, nil) }
+
+func onlyRecordsFrom(db *lsm.DB, from []byte) bool {
 	for _, kind := range []struct {
 		prefix byte
 		is     func(key, value []byte) bool
