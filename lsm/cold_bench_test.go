@@ -13,18 +13,16 @@ import (
 	"kvd/lsm/tier"
 )
 
-var coldBytes = flag.Int64("cold-bytes", 64<<20, "size of the data of BenchmarkCold")
+var (
+	coldBytes     = flag.Int64("cold-bytes", 64<<20, "size of the data of BenchmarkCold")
+	coldOverwrite = flag.Duration("cold-overwrite", 0, "how long BenchmarkCold overwrites in the end")
+)
 
 // BenchmarkCold loads pairs of 1 KB, of which nobody reads nine tenths, moves those to a directory,
-// and prints what the disk has left, how long hot reads take before and after, and how many requests
-// reads cost. Of 20 GB, on two busy cores with 23 GB of memory:
-//
-//	18.0 GB moved in 112 s; 10.5 % left on the disk; hot reads take 1.02 times as long;
-//	1 request for a cold key, 0.0098 for one that is not there
-//
-// Where what is read is the first tenth of each of four partitions, of 1.2 GB:
-//
-//	1.04 GB moved; 13.9 % left on the disk; hot reads take 0.96 times as long, and no request
+// and prints what the disk has left, how many requests reads cost, and how long hot reads take
+// beside those of a copy without a tier, in turn. With -cold-overwrite keys are then overwritten at
+// random, as in BenchmarkColdWrites; in the copy for a quarter of the time, to save room.
+// docs/benchmarks.md has figures.
 func BenchmarkCold(b *testing.B) {
 	for _, c := range []struct {
 		name       string
@@ -77,7 +75,12 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 	if err := db.Compact(b.Context(), nil, nil); err != nil {
 		b.Fatal(err)
 	}
-	read := func(from, to, n int) time.Duration { // the median
+	plainDir := filepath.Join(dir, "plain")
+	if err := db.Checkpoint(plainDir); err != nil { // the same files, so the same pages in memory
+		b.Fatal(err)
+	}
+	plain := mustOpen(b, plainDir, Options{ScrubPeriod: -1, CacheBytes: o.CacheBytes})
+	read := func(db *DB, from, to, n int) time.Duration { // the median
 		var took []time.Duration
 		for range n {
 			began := time.Now()
@@ -91,8 +94,7 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 	}
 	db.mover.turn <- struct{}{}     // nothing moves by itself before that is measured
 	db.agedAtOpen += seconds(later) // all was read long ago
-	read(0, hot, hot)
-	before := read(0, hot, 200_000)
+	read(db, 0, hot, hot)
 	whole := diskUsage(b, filepath.Join(dir, "db"))
 	<-db.mover.turn
 	began := time.Now()
@@ -112,17 +114,36 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 	b.ReportMetric(float64(m.Tier.Bytes)/1e6, "MB-out")
 	b.ReportMetric(100*float64(diskUsage(b, filepath.Join(dir, "db")))/float64(whole), "%-of-disk")
 	requests := db.chunks.requests.Load()
-	b.ReportMetric(float64(read(0, hot, 200_000))/float64(before), "hot-read-ratio")
+	var ratios []float64
+	for range 100 {
+		ratios = append(ratios, float64(read(db, 0, hot, 2000))/float64(read(plain, 0, hot, 2000)))
+	}
+	slices.Sort(ratios)
+	b.ReportMetric(ratios[len(ratios)/2], "hot-read-ratio")
 	b.ReportMetric(float64(db.chunks.requests.Load()-requests)/200_000, "requests/hot-read")
 
 	requests = db.chunks.requests.Load()
-	read(pairs/2, pairs/2+1, 1)
+	read(db, pairs/2, pairs/2+1, 1)
 	b.ReportMetric(float64(db.chunks.requests.Load()-requests), "requests/cold-read")
 	requests = db.chunks.requests.Load()
 	for range 10_000 {
 		_, _ = db.Get(append(key(hot+r.IntN(pairs-hot)), 'x'))
 	}
 	b.ReportMetric(float64(db.chunks.requests.Load()-requests)/10_000, "requests/absent-key")
+
+	overwrite := func(db *DB, name string, d time.Duration) {
+		if d > 0 {
+			w := &coldWriter{db: db, moves: db != plain, pairs: pairs, rand: r, value: value}
+			w.write(b, d)
+			w.report(b, name)
+		}
+	}
+	overwrite(plain, "without-", *coldOverwrite/4)
+	mustClose(b, plain)
+	if err := os.RemoveAll(plainDir); err != nil {
+		b.Fatal(err)
+	}
+	overwrite(db, "with-", *coldOverwrite)
 }
 
 // wideKey keeps the order of the numbers of any load.

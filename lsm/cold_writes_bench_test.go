@@ -31,12 +31,15 @@ func BenchmarkColdWrites(b *testing.B) {
 				w.db.Metrics().Tier.MovedOut)
 		}
 		for i, name := range []string{"without-", "with-"} {
-			all := writers[i].all
-			b.ReportMetric(float64(all.writes), name+"writes")
-			b.ReportMetric(float64(all.slow), name+"over-50ms")
-			b.ReportMetric(float64(all.slowest)/1e6, name+"slowest-ms")
+			writers[i].report(b, name)
 		}
 	}
+}
+
+func (w *coldWriter) report(b *testing.B, name string) {
+	b.ReportMetric(float64(w.all.writes), name+"writes")
+	b.ReportMetric(float64(w.all.slow), name+"over-50ms")
+	b.ReportMetric(float64(w.all.slowest)/1e6, name+"slowest-ms")
 }
 
 type coldWriter struct {
