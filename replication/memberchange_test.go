@@ -113,7 +113,6 @@ func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
 	c, back := m.nodes[1].core, m.nodes[0].id
 	for _, n := range m.nodes {
 		c.reports.of[n.id] = &report{flags: ring.Features << reportsLevel}
-		c.link(n.id).showsVersion(false)
 	}
 	join := ring.Change{Do: ring.Join, Node: "n4"}
 	c.linkChanged(back, false)

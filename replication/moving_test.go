@@ -25,6 +25,9 @@ func newMovingCluster(nodes int, off switches) *movingCluster {
 	m.known = m.value()
 	for _, n := range m.nodes {
 		n.core.topology, n.core.known = m.topology, m.known
+		for _, l := range n.core.links {
+			l.showsVersion(false) // their gossip so far was that of nodes without a topology
+		}
 	}
 	return m
 }

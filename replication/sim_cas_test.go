@@ -320,7 +320,7 @@ func TestMovesAreNotSeen(t *testing.T) {
 			drawAtomic(c)
 			c.nodes, c.replicas, c.spares, c.writeLevel = 3+c.nodes%3, 3, 2, ring.One // no node is lost
 			c.crashes, c.pauses, c.cuts, c.oneWay, c.slow, c.fullDisks = false, false, false, false, false, false
-			c.faults.Loss, c.faults.Double = 0, 0
+			c.faults.Loss, c.faults.Double, c.cold = 0, 0, false
 		})
 		if s.failure != "" {
 			t.Errorf("seed %d: %s", seed+1, s.failure)
