@@ -189,18 +189,8 @@ func (db *DB) mendStubs(ctx context.Context) (failed error) {
 	return failed
 }
 
-func (db *DB) withoutStubs() (all []*table) {
-	s := db.acquireState()
-	if s == nil {
-		return nil
-	}
-	defer db.releaseState(s)
-	for _, tables := range s.version.tables {
-		for _, t := range tables {
-			if t.cold != nil && !t.inBackup() && t.cold.stubBytes.Load() == 0 {
-				all = append(all, t)
-			}
-		}
-	}
-	return all
+func (db *DB) withoutStubs() []*table {
+	return db.tablesWhere(func(t *table) bool {
+		return t.cold != nil && !t.inBackup() && t.cold.stubBytes.Load() == 0
+	})
 }

@@ -86,6 +86,23 @@ func (db *DB) acquireState() *readState {
 	return s
 }
 
+// tablesWhere returns the current tables of which is holds, those of the upper levels first.
+func (db *DB) tablesWhere(is func(*table) bool) (all []*table) {
+	s := db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer db.releaseState(s)
+	for _, tables := range s.version.tables {
+		for _, t := range tables {
+			if is(t) {
+				all = append(all, t)
+			}
+		}
+	}
+	return all
+}
+
 // releaseState gives a reference back.
 func (db *DB) releaseState(s *readState) {
 	s.refs.Add(-1)

@@ -187,21 +187,7 @@ func (db *DB) restoreLoop() {
 }
 
 // tablesInBackup returns the tables that are still there, those of the upper levels first.
-func (db *DB) tablesInBackup() (all []*table) {
-	s := db.acquireState()
-	if s == nil {
-		return nil
-	}
-	defer db.releaseState(s)
-	for _, tables := range s.version.tables {
-		for _, t := range tables {
-			if t.inBackup() {
-				all = append(all, t)
-			}
-		}
-	}
-	return all
-}
+func (db *DB) tablesInBackup() []*table { return db.tablesWhere((*table).inBackup) }
 
 // fetchTables tries to fetch all tables that no compaction has, each once. It returns the first
 // error that is not damage, and ends early when that would meet every other table as well.

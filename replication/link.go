@@ -96,7 +96,7 @@ func (c *Core) answers(id ring.NodeID) bool {
 const burstMax = 32
 
 // cost orders replicas by how soon they are likely to answer. Requests of this instant do not count
-// against a replica: one more goes in the same packet, and to ask another replica takes a second.
+// against a replica: one more goes in the same packet, and another replica would need its own.
 func (l *link) cost(now time.Duration) time.Duration {
 	if l.silent(now) {
 		return time.Hour

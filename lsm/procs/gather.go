@@ -8,7 +8,7 @@ import (
 // Gatherer is how one goroutine lets others go first before it begins something that all who have
 // come by then share, such as a sync. The zero Gatherer is ready.
 //
-// Where nobody waits for the processor that takes less than a microsecond. Where somebody does, the
+// Where nobody waits for the processor that returns at once. Where somebody does, the
 // machine is what limits, and larger groups save it work: three nodes and their 64 callers on two
 // cores make a fifth more durable writes, with a fifth fewer syncs.
 //
