@@ -11,7 +11,8 @@ import (
 //
 // A table ends when it is full; or at the end of a table of the next level down, if it is at
 // least half full, so that compacting it later rewrites whole tables there and none by half; or
-// when it overlaps so much of that level that compacting it would cost too much.
+// when it overlaps so much of that level that compacting it would cost too much; or at one of
+// Job.Cuts.
 //
 // Without the second rule TestSimulate writes 26 to 28 % more. Ending at three quarters instead
 // of half loses a third of that gain; at a quarter it gains another 2 to 5 %, but makes tables
@@ -20,6 +21,7 @@ type cutter struct {
 	tableBytes uint64
 	next       []*sstable.Meta // of the level below the target, not yet passed
 	overlap    uint64          // bytes of tables of that level the open output reaches over
+	cuts       [][]byte        // those behind the first key of the open output
 }
 
 // before reports whether the open output, now of the given size, should end before user.
@@ -30,7 +32,7 @@ func (c *cutter) before(user []byte, size uint64) bool {
 		c.next = c.next[1:]
 		crossed = true
 	}
-	return size >= c.tableBytes ||
+	return size >= c.tableBytes || c.reaches(user) ||
 		crossed && (size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes)
 }
 
@@ -40,4 +42,12 @@ func (c *cutter) opened(user []byte) {
 		c.next = c.next[1:]
 	}
 	c.overlap = 0
+	for c.reaches(user) {
+		c.cuts = c.cuts[1:]
+	}
+}
+
+// reaches reports whether user is at or behind the next cut.
+func (c *cutter) reaches(user []byte) bool {
+	return len(c.cuts) > 0 && bytes.Compare(c.cuts[0], user) <= 0
 }

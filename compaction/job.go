@@ -24,6 +24,8 @@ type Job struct {
 	Below [][]*sstable.Meta
 	// TableBytes is where outputs are cut.
 	TableBytes uint64
+	// Cuts are user keys, ascending. No output has keys both before one of them and from it on.
+	Cuts [][]byte
 	// Move says that the one input changes level without being rewritten.
 	Move bool
 	// Drop says that range tombstones delete all there is in the inputs, which are of one level.

@@ -34,17 +34,13 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 		if !p.config.crowded(t, level, len(l[level]), sizes[level]) {
 			continue
 		}
-		var next []*sstable.Meta
-		if level < bottomLevel {
-			next = l[level+1]
-		}
 		size := p.config.tableBytes(t, level)
 		r := runs{
 			joined: p.config.joinBytes(t, level),
 			under:  maxGrandparentTables / 2 * size,
 			job:    size / 64,
 		}
-		tables := r.cheapest(l[level], next, o)
+		tables := r.cheapest(l, level, o)
 		if len(tables) < 2 {
 			continue
 		}
@@ -61,7 +57,7 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 // for small ones that share keys with much of the base level: each few would rewrite it.
 func (p *Picker) gather(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	r := runs{joined: t.Bytes[0], job: p.config.TableBytes / 64}
-	tables := r.cheapest(l[0], nil, o)
+	tables := r.cheapest(l, 0, o)
 	if len(tables) < 2 {
 		return Job{}, false
 	}
@@ -79,7 +75,11 @@ type runs struct {
 }
 
 // cheapest returns neighbours to join such that the fewest bytes are rewritten for each table less.
-func (r runs) cheapest(tables, next []*sstable.Meta, o *Limits) (best []*sstable.Meta) {
+func (r runs) cheapest(l *Levels, level int, o *Limits) (best []*sstable.Meta) {
+	tables, next := l[level], []*sstable.Meta(nil)
+	if level > 0 && level < bottomLevel {
+		next = l[level+1]
+	}
 	// The run is tables[from:to], and next[low:high] are under it.
 	from, low, high, bestCost := 0, 0, 0, 0.0
 	var size, under uint64
@@ -91,7 +91,7 @@ func (r runs) cheapest(tables, next []*sstable.Meta, o *Limits) (best []*sstable
 			under += next[high].Bytes
 			high++
 		}
-		busy := o.uses(m) || m.Away()
+		busy := o.keepsApart(l, level, to-1) || o.uses(m)
 		for from < to && (busy || size > r.joined || under > r.under) {
 			size -= tables[from].Bytes
 			from++

@@ -22,6 +22,14 @@ type Limits struct {
 	Between func(level, i int, lower, upper []byte) uint64
 	// Away says that the object store does not answer: tables that are there are busy.
 	Away bool
+	// Leaving tells whether l[level][i] is on its way to the object store. It is not joined with
+	// its neighbours, nor is one that is there. Nil: none is.
+	Leaving func(level, i int) bool
+}
+
+// keepsApart reports whether l[level][i] must not be joined with its neighbours.
+func (o *Limits) keepsApart(l *Levels, level, i int) bool {
+	return l[level][i].Away() || o != nil && o.Leaving != nil && o.Leaving(level, i)
 }
 
 // uses reports whether one of the tables is busy.

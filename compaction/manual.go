@@ -136,7 +136,9 @@ func (m *Manual) fromLevel(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 func (m *Manual) tidy(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	for tables := m.ahead(l); len(tables) > 0; tables = tables[1:] {
 		n, size := 1, tables[0].Bytes
-		for n < len(tables) && size+tables[n].Bytes <= c.joinBytes(t, m.level) {
+		at := searchSmallest(l[m.level], tables[0].Smallest.User)
+		for n < len(tables) && size+tables[n].Bytes <= c.joinBytes(t, m.level) &&
+			!o.keepsApart(l, m.level, at) && !o.keepsApart(l, m.level, at+n) {
 			size += tables[n].Bytes
 			n++
 		}

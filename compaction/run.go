@@ -100,7 +100,7 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	merging, within := errgroup.WithContext(ctx)
 	for i, p := range parts {
 		r := &runner{job: &j, part: p, env: &e, reduce: makeReducer(e.Snapshots, j.Below)}
-		r.cut.tableBytes = j.TableBytes
+		r.cut.tableBytes, r.cut.cuts = j.TableBytes, j.Cuts
 		r.reduce.above = j.Target == 0
 		r.reduce.deleted = e.Deleted
 		if len(j.Below) > 0 {

@@ -73,11 +73,20 @@ func (o *model) compact(j Job) {
 	if j.Workers(env.Workers) > 1 {
 		o.split++
 	}
+	if j.Level != j.Target && !j.Move && o.rand.IntN(4) == 0 {
+		at := o.rand.IntN(200)
+		j.Cuts = [][]byte{fmt.Appendf(nil, "k%03d", at), fmt.Appendf(nil, "k%03d", at+o.rand.IntN(30))}
+	}
 	res, err := Run(context.Background(), j, o.config, env)
 	if err != nil {
 		o.t.Fatalf("%v: %v", j, err)
 	}
-	for i := range res.Added {
+	for i, m := range res.Added {
+		for _, cut := range j.Cuts {
+			if bytes.Compare(m.Smallest.User, cut) < 0 && bytes.Compare(cut, m.Largest.User) <= 0 {
+				o.t.Fatalf("%v: a table from %v to %v is not cut at %s", j, m.Smallest, m.Largest, cut)
+			}
+		}
 		it, err := o.m.openTable(&res.Added[i])
 		if err != nil {
 			o.t.Fatal(err)

@@ -29,6 +29,27 @@ func TestBoundedIterReadsNoBlockBeyond(t *testing.T) {
 	}
 }
 
+// TestKeyAt: the key for an offset parts the keys of the blocks before from all others.
+func TestKeyAt(t *testing.T) {
+	for seed := range uint64(30) {
+		r := seeded(t, seed)
+		es := randomEntries(r, 1+r.IntN(400))
+		rd := open(t, build(t, WriterOptions{BlockBytes: 1 + r.IntN(600)}, es), nil)
+		for _, offset := range []uint64{0, r.Uint64N(rd.props.DataBytes), rd.props.Bytes} {
+			at := rd.KeyAt(offset)
+			for i, e := range es {
+				if i > 0 && bytes.Equal(e.key.User, es[i-1].key.User) {
+					continue // a key is where its first version is
+				}
+				isBefore := rd.index.offsets[blockOf(t, rd, e.key)] < offset
+				if isBefore != (bytes.Compare(e.key.User, at) < 0) {
+					t.Fatalf("seed %d: %q for offset %d, and %v is before that: %v", seed, at, offset, e.key, isBefore)
+				}
+			}
+		}
+	}
+}
+
 func checkBounded(t *testing.T, rd *Reader, es []entry, lower, upper []byte) {
 	t.Helper()
 	var want []Key

@@ -103,6 +103,9 @@ func (m *Merge) Value() []byte {
 	return m.children[m.tree[0]].Iterator.Value()
 }
 
+// Source returns the child that has the entry.
+func (m *Merge) Source() Iterator { return m.children[m.tree[0]].Iterator }
+
 // First moves to the first entry.
 func (m *Merge) First() bool {
 	m.start(false)

@@ -1,10 +1,12 @@
 package sstable
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync/atomic"
 
 	"github.com/golang/snappy"
@@ -173,6 +175,16 @@ func (r *Reader) Between(lower, upper []byte) uint64 {
 		to = r.index.find(upper)
 	}
 	return r.index.offsets[to] - r.index.offsets[from]
+}
+
+// KeyAt returns a user key that is behind all keys of the blocks that begin before offset, and not
+// behind any other key of the table.
+func (r *Reader) KeyAt(offset uint64) []byte {
+	i, _ := slices.BinarySearch(r.index.offsets[:r.index.blocks()], offset)
+	if i == 0 {
+		return bytes.Clone(r.props.Smallest.User)
+	}
+	return slices.Concat(r.index.prefix, r.index.suffix(i-1), []byte{0})
 }
 
 // Used calls met with the offset of each block that a lookup has met in the cache since the last
