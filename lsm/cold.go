@@ -39,6 +39,9 @@ type coldTable struct {
 	fetched atomic.Uint64 // bytes read of the object by these since the loop has looked
 }
 
+// inStore reports whether the data of the table is in Tier.Store.
+func (t *table) inStore() bool { return t.cold != nil && !t.inBackup() }
+
 // opening is for all who wait for the same reader.
 type opening struct {
 	done chan struct{}
@@ -330,14 +333,25 @@ func (t *table) chunks() *chunkCache {
 	return t.db.chunks
 }
 
-// mayContain is that of the reader; true also when nobody knows. Flushes ask, which must not wait
-// for a backup.
-func (t *table) mayContain(hash uint64) bool {
-	if t.inBackup() {
-		return true
+// atHand is open without any reading: nil for a cold table that is closed. Flushes ask filters, and
+// writers wait for flushes: to open the tails of 18 GB again and again stopped them for a second.
+func (t *table) atHand() *sstable.Reader {
+	if t.cold == nil {
+		return t.reader
 	}
-	r, err := t.open()
-	if err != nil {
+	p := &t.db.coldReaders
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if t.cold.reader != nil {
+		t.cold.users++
+	}
+	return t.cold.reader
+}
+
+// mayContain is that of the reader; true also when that is not at hand.
+func (t *table) mayContain(hash uint64) bool {
+	r := t.atHand()
+	if r == nil {
 		return true
 	}
 	defer t.done()
@@ -346,11 +360,8 @@ func (t *table) mayContain(hash uint64) bool {
 
 // hasFilter reports whether mayContain tells keys apart.
 func (t *table) hasFilter() bool {
-	if t.inBackup() {
-		return false
-	}
-	r, err := t.open()
-	if err != nil {
+	r := t.atHand()
+	if r == nil {
 		return false
 	}
 	defer t.done()

@@ -30,8 +30,8 @@ type coldImage struct {
 }
 
 // The power fails before every operation on the disk and every request to the store while tables
-// move out, are replaced, come back, and while their objects are deleted. Each time all pairs are
-// there, also after the moves that follow, and no object stays that nothing needs.
+// are cut, move out, are replaced, come back, and while their objects are deleted. Each time all
+// pairs are there, also after the moves that follow, and no object stays that nothing needs.
 func TestColdCrashAnywhere(t *testing.T) {
 	const pairs = 120
 	modes := []vfs.CrashMode{vfs.KeepAll, vfs.KeepNone, vfs.Random}
@@ -83,6 +83,10 @@ func TestColdCrashAnywhere(t *testing.T) {
 				phase = ""
 				mu.Unlock()
 			}
+			during("being cut", func() {
+				db.MarkCold(coldKey(pairs/3), coldKey(pairs/2), 0)
+				db.sinkMarked(t.Context())
+			})
 			during("moving out", func() { moveAll(t, db) })
 			during("coming back", func() {
 				for i := range pairs / 4 {
@@ -177,8 +181,8 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 	}
 }
 
-// Writes, deletions, reads, scans, restarts and moves in any order, beside a store that fails, is
-// late or keeps half of what it gets, answer what a map does.
+// Writes, deletions, reads, scans, restarts, marks and moves in any order, beside a store that fails,
+// is late or keeps half of what it gets, answer what a map does.
 func TestColdHistories(t *testing.T) {
 	moved := 0
 	for seed := range uint64(8) {
@@ -241,6 +245,10 @@ func TestColdHistories(t *testing.T) {
 					if err := db.moveTables(t.Context(), now); err != nil && !errors.Is(err, ErrTierAway) {
 						t.Fatal(err)
 					}
+				case 12:
+					db.MarkCold(coldKey(i), coldKey(i+r.IntN(60)), 0)
+				case 13:
+					db.sinkMarked(t.Context())
 				case 4:
 					setFails(r.IntN(3) * 20)
 				case 5:

@@ -60,7 +60,7 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			if t.cold != nil && !t.inBackup() {
+			if t.inStore() {
 				recorded[t.cold.object] = t
 				marked = marked || t.meta.Object.Owner == known.owner
 			}

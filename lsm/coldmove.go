@@ -31,6 +31,7 @@ type mover struct {
 	// Guarded by DB.mu.
 	held      map[uint64]struct{} // cold tables that the tree lacks and somebody reads
 	awayUntil time.Time           // until then no compaction asks the store
+	marked    marked
 
 	// Of the loop alone.
 	began  int64 // age at the start of the span in which reads of objects are counted
@@ -50,13 +51,17 @@ const (
 	// moveLooks is how many times the loop looks for cold tables in Tier.After.
 	moveLooks = 100
 	moveMost  = 10 * time.Minute // between two looks at most
-	// readsBack: a table comes back when half of it is read in that part of Tier.After.
-	readsBack = 30
+	// watchPart is the part of Tier.After by whose reads a table is cut, or comes back.
+	watchPart = 30
 )
+
+// watchSpan is that part, in seconds.
+func (db *DB) watchSpan() int64 { return seconds(db.opts.Tier.After / watchPart) }
 
 // openTier makes what reads objects.
 func (db *DB) openTier() (err error) {
 	db.mover.held, db.mover.turn = make(map[uint64]struct{}), make(chan struct{}, 1)
+	db.mover.marked.due = make(chan struct{}, 1)
 	db.coldReaders.budget = max(db.opts.CacheBytes/4, 16<<20)
 	if db.opts.Tier.Store == nil {
 		return nil
@@ -115,6 +120,8 @@ func (db *DB) moveLoop() {
 		case <-db.done:
 			return
 		case <-ticker.C:
+		case <-db.mover.marked.due:
+			db.sinkMarked(db.ctx)
 		}
 		db.tellAway(db.moveTables(db.ctx, db.age()))
 	}
@@ -177,6 +184,9 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 			return err
 		}
 	}
+	if err := db.cutUnread(ctx, age); err != nil {
+		return err
+	}
 	if db.opts.Tier.Stub == nil {
 		return nil
 	}
@@ -186,7 +196,7 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 // noteReads has the manifest know how old the database is and when tables were read, or a restart
 // would have all begin anew.
 func (db *DB) noteReads(age int64) error {
-	if age-db.mover.noted < seconds(min(db.opts.Tier.After/readsBack, db.opts.Tier.Keep/4)) {
+	if age-db.mover.noted < min(db.watchSpan(), seconds(db.opts.Tier.Keep/4)) {
 		return nil
 	}
 	db.mover.noted = age
@@ -270,13 +280,18 @@ func dueTables(tables []*table, before, excess int64) (due []*table) {
 	return due
 }
 
+// isFreeLocked reports whether work on a table may begin. The caller holds mu.
+func (db *DB) isFreeLocked(t *table) bool {
+	return !db.closing && !db.busy[t.meta.Num] && db.damaged[t.meta.Num] == ""
+}
+
 // claim keeps a table out of compactions until the caller calls the function that it returns, and
 // says in which level it is. It is nil for a table that something else is done with.
 func (db *DB) claim(t *table) (level int, free func()) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := db.state.Load()
-	if db.closing || db.busy[t.meta.Num] || db.damaged[t.meta.Num] != "" || !s.has(t) {
+	if !db.isFreeLocked(t) || !s.has(t) {
 		return 0, nil
 	}
 	level = slices.IndexFunc(s.version.tables[:], func(tables []*table) bool {
@@ -433,10 +448,10 @@ func (db *DB) readAgain(age int64) (back []*table) {
 		return nil
 	}
 	defer db.releaseState(s)
-	ended := age-db.mover.began > seconds(db.opts.Tier.After/readsBack)
+	ended := age-db.mover.began > db.watchSpan()
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			if t.cold == nil || t.inBackup() {
+			if !t.inStore() {
 				continue
 			}
 			if t.cold.fetched.Load() >= t.meta.Bytes/2 || db.staysHere(t) {
@@ -477,7 +492,7 @@ func (db *DB) tierMetrics(v *version) TierMetrics {
 	}
 	for _, tables := range v.tables {
 		for _, t := range tables {
-			if t.cold != nil && !t.inBackup() {
+			if t.inStore() {
 				m.Tables++
 				m.LocalBytes += uint64(t.cold.bytes + t.cold.stubBytes.Load())
 				m.Bytes += t.meta.Bytes - uint64(t.cold.bytes)

@@ -191,6 +191,6 @@ func (db *DB) mendStubs(ctx context.Context) (failed error) {
 
 func (db *DB) withoutStubs() []*table {
 	return db.tablesWhere(func(t *table) bool {
-		return t.cold != nil && !t.inBackup() && t.cold.stubBytes.Load() == 0
+		return t.inStore() && t.cold.stubBytes.Load() == 0
 	})
 }

@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"math/bits"
+	"sync"
 	"sync/atomic"
 
 	"kvd/lsm/vfs"
@@ -19,13 +20,20 @@ type tableUse struct {
 	read  []atomic.Uint64 // a bit for each of these
 
 	unnoted atomic.Bool // what is read is for the mover itself
+
+	// A table may be in use again and again, and always by the same few parts: see unread.
+	mu    sync.Mutex
+	since int64    // age
+	times int      // that it was in use since then
+	ever  []uint64 // a bit for each chunk that was read for that
 }
 
 // usedPart is the part of a table that keeps it here when it is read.
 const usedPart = 16
 
 func newTableUse(size, age int64) *tableUse {
-	u := &tableUse{read: make([]atomic.Uint64, size/chunkBytes/64+1)}
+	words := size/chunkBytes/64 + 1
+	u := &tableUse{read: make([]atomic.Uint64, words), ever: make([]uint64, words), since: age}
 	u.at.Store(age)
 	return u
 }
@@ -47,9 +55,56 @@ func (u *tableUse) note(off, n, size, age int64) {
 	u.at.Store(age)
 	u.bytes.Store(0)
 	u.count.Store(0) // what others note at this moment may be forgotten
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	chunks := 0
 	for i := range u.read {
-		u.read[i].Store(0)
+		u.ever[i] |= u.read[i].Swap(0)
+		chunks += bits.OnesCount64(u.ever[i])
 	}
+	if u.times++; int64(chunks)*chunkBytes > size/2 {
+		u.since, u.times = age, 0
+		clear(u.ever)
+	}
+}
+
+const (
+	// cutTimes is how often a table was in use before it is believed that the rest of it is not
+	// read. Reads at random would have met two thirds of it by then.
+	cutTimes = usedPart
+	// A stretch is worth a table and an object of its own with so many bytes, and that part of the
+	// table that it is in.
+	stretchBytes = 4 * chunkBytes
+	stretchPart  = 32
+)
+
+// stretch is the bytes of a table from one offset up to another.
+type stretch struct{ from, to int64 }
+
+// unread returns the long stretches that nobody has read since some age, not later than before, of
+// a table of that size that is in use all the same. It is none unless they are half of it.
+func (u *tableUse) unread(size, before int64) (all []stretch, since int64) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.times < cutTimes || u.since > before {
+		return nil, 0
+	}
+	from, sum := int64(0), int64(0)
+	end := func(to int64) {
+		if to-from >= max(stretchBytes, size/stretchPart) {
+			all, sum = append(all, stretch{from, to}), sum+to-from
+		}
+	}
+	for chunk := int64(0); chunk*chunkBytes < size; chunk++ {
+		if (u.ever[chunk/64]|u.read[chunk/64].Load())&(1<<(chunk%64)) != 0 {
+			end(chunk * chunkBytes)
+			from = (chunk + 1) * chunkBytes
+		}
+	}
+	if end(size); sum < size/2 {
+		return nil, 0
+	}
+	return all, u.since
 }
 
 // chunks returns those that were read since the table was in use.

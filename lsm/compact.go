@@ -33,6 +33,7 @@ type merge struct {
 	looped  bool          // run by a compactLoop
 	read    atomic.Uint64 // entries
 	rested  atomic.Int64  // nanoseconds, of all goroutines
+	unread  []unreadRange // of the table that cutTable is about
 }
 
 // compactLoop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
@@ -154,8 +155,12 @@ func (db *DB) limitsLocked() *compaction.Limits {
 		Snapshots: db.snapshotSeqsLocked(),
 		Away:      db.mover.isAwayLocked(),
 	}
-	if s := db.state.Load(); len(s.ranges) > 0 {
+	s := db.state.Load()
+	if len(s.ranges) > 0 {
 		limits.Deleted, limits.Between = db.settledLocked(s.flushed()), s.version.between
+	}
+	if db.opts.Tier.Store != nil {
+		limits.Leaving = db.leavingLocked(s.version)
 	}
 	for m := range db.merges {
 		limits.Running = append(limits.Running, &m.Job)
@@ -258,21 +263,21 @@ func (db *DB) wake() {
 
 // runJob does one compaction and installs its result.
 func (db *DB) runJob(ctx context.Context, m *merge) error {
-	if !m.Move && !m.Drop {
-		procs.Begin()
-		defer procs.End()
-	}
-	job := &m.Job
 	s := db.acquireState() // keeps the inputs open
 	if s == nil {
 		return ErrClosed
 	}
 	defer db.releaseState(s)
 	inputs := make(map[uint64]*table)
-	for _, level := range []int{job.Level, job.Target} {
+	for _, level := range []int{m.Level, m.Target} {
 		for _, t := range s.version.tables[level] {
 			inputs[t.meta.Num] = t
 		}
+	}
+	job, unread := db.fitToTier(m, s.version, inputs)
+	if !job.Move && !job.Drop {
+		procs.Begin()
+		defer procs.End()
 	}
 	db.mu.Lock()
 	snapshots := db.snapshotSeqsLocked()
@@ -280,7 +285,7 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 	db.mu.Unlock()
 
 	began, mark := time.Now(), db.names.mark()
-	result, err := compaction.Run(ctx, *job, db.opts.Compaction, compaction.Env{
+	result, err := compaction.Run(ctx, job, db.opts.Compaction, compaction.Env{
 		Workers: m.offered,
 		Rest:    db.restOf(ctx, m),
 		Read:    &m.read,
@@ -320,16 +325,17 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 	if err := db.install(e, nil); err != nil {
 		return err
 	}
-	db.countJob(m, &result, time.Since(began))
+	db.dateUnread(unread) // while the job still keeps others from joining its outputs
+	db.countJob(m, job.Move, &result, time.Since(began))
 	return nil
 }
 
-func (db *DB) countJob(m *merge, r *compaction.Result, took time.Duration) {
+func (db *DB) countJob(m *merge, isMove bool, r *compaction.Result, took time.Duration) {
 	db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
 		"written", r.Stats.BytesWritten, "took", took)
 	c := &db.counters
 	c.compactions.Add(1)
-	if m.Move {
+	if isMove {
 		c.moves.Add(1)
 	}
 	c.compactedRead.Add(r.Stats.BytesRead)
@@ -485,6 +491,11 @@ func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := db.Flush(); err != nil {
 		return err
 	}
+	return db.compactTables(ctx, lo, hi)
+}
+
+// compactTables is Compact without the flush.
+func (db *DB) compactTables(ctx context.Context, lo, hi []byte) error {
 	stop := context.AfterFunc(ctx, db.wake)
 	defer stop()
 	db.mu.Lock()

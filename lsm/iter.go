@@ -105,6 +105,16 @@ func (it *Iter) Value() []byte {
 	return it.c.merge.Value()
 }
 
+// IsCold reports whether First, SeekGE or Next has landed on a pair that is in the object store.
+// Who copies pairs to another database can tell that one: see DB.MarkCold.
+func (it *Iter) IsCold() bool {
+	if it.c == nil || it.c.place != placeForward {
+		return false
+	}
+	l, isLevel := it.c.merge.Source().(*levelIter)
+	return isLevel && l.tables[l.at].inStore()
+}
+
 // Err returns what ended the iteration early, nil at an ordinary end.
 func (it *Iter) Err() error {
 	if it.c != nil {

@@ -1,0 +1,204 @@
+package lsm
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"time"
+
+	"kvd/compaction"
+	"kvd/sstable"
+)
+
+// Tables move to the object store whole, so what is read and what is not has to be in different
+// tables, and has to stay so. In a cluster both lie in turns: each partition has a piece of every
+// prefix. Therefore
+//
+//   - a table of which the same few parts are read again and again is cut (cutUnread),
+//   - a merge leaves a table of the deepest level alone for which it brings no key, and what it
+//     makes of a cold table for which it brings few is due to move at once (fitToTier),
+//   - and tables that nobody has read for a while are not joined with others (leavingLocked).
+
+// unreadRange is keys in [lower, upper) that nobody has read since some age.
+type unreadRange struct {
+	lower, upper []byte
+	since        int64
+}
+
+func (r unreadRange) holds(m *sstable.Meta) bool {
+	return bytes.Compare(r.lower, m.Smallest.User) <= 0 &&
+		bytes.Compare(m.Largest.User, r.upper) < 0
+}
+
+// behind returns the first key behind those of a table.
+func behind(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
+
+// longAgo is the age since which nobody has read a table that is due to move now.
+func (db *DB) longAgo() int64 { return db.age() - seconds(db.opts.Tier.After) }
+
+// dateUnread tells the tables of the deepest level that lie within the ranges when they were read.
+func (db *DB) dateUnread(ranges []unreadRange) {
+	for _, r := range ranges {
+		for _, t := range db.deepest(r) {
+			if r.holds(t.meta) && t.use.at.Load() > r.since {
+				t.use.at.Store(r.since)
+			}
+		}
+	}
+}
+
+// deepest returns the tables of the deepest level that have keys of the range, or around it. They
+// may be closed at any moment.
+func (db *DB) deepest(r unreadRange) []*table {
+	v := db.state.Load().version
+	bottom := v.levels.Bottom()
+	if bottom == 0 {
+		return nil
+	}
+	tables := v.tables[bottom][find(v.tables[bottom], r.lower):]
+	n := 0
+	for n < len(tables) && tables[n].within(r.lower, r.upper) {
+		n++
+	}
+	return tables[:n]
+}
+
+// leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu.
+func (db *DB) leavingLocked(v *version) func(level, i int) bool {
+	before, bottom := db.age()-db.watchSpan(), v.levels.Bottom()
+	return func(level, i int) bool {
+		t := v.tables[level][i]
+		return level > 0 && db.mover.marked.overlaps(t.meta) ||
+			level > 0 && level == bottom && t.use.at.Load() < before && !db.staysHere(t)
+	}
+}
+
+// fitToTier returns the job as it is to be run, and which of its keys nobody reads. tables has its
+// inputs, which are of v.
+func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
+	job compaction.Job, unread []unreadRange,
+) {
+	job, unread = m.Job, m.unread
+	if db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
+		return job, nil
+	}
+	if job.Level != job.Target {
+		unread = db.markedWithin(job.Range())
+	}
+	if job.Level != job.Target && job.Target == v.levels.Bottom() {
+		unread = append(unread, spare(&job, tables, unread, db.longAgo())...)
+	}
+	if upper := db.opts.Tier.Upper; job.Level != job.Target && len(upper) > 0 {
+		job.Cuts = append(job.Cuts, upper)
+	}
+	for _, r := range unread {
+		job.Cuts = append(job.Cuts, r.lower, r.upper)
+	}
+	slices.SortFunc(job.Cuts, bytes.Compare)
+	job.Move = job.Move && !slices.ContainsFunc(job.Cuts, func(cut []byte) bool {
+		moved := job.Inputs[0][0]
+		return bytes.Compare(moved.Smallest.User, cut) < 0 &&
+			bytes.Compare(cut, moved.Largest.User) <= 0
+	})
+	return job, unread
+}
+
+// spare takes the tables of its target out of a job for which it brings no key, unless they are so
+// small that they had better be joined. It returns the ranges of the cold ones for which it brings
+// less than keeps a table on the disk, not counting what is marked.
+func spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange, longAgo int64) (
+	cold []unreadRange,
+) {
+	lower, follows := job.Inputs[1], false
+	job.Inputs[1] = nil
+	for _, m := range lower {
+		t, meets, brought := tables[m.Num], false, uint64(0)
+		for _, above := range job.Inputs[0] {
+			n, has := tables[above.Num].brings(m)
+			meets = meets || has
+			if !slices.ContainsFunc(marked, func(r unreadRange) bool { return r.holds(above) }) {
+				brought += n
+			}
+		}
+		if !meets && (t.cold != nil || m.Bytes >= stretchBytes) {
+			job.Cuts, follows = append(job.Cuts, m.Smallest.User), false
+			continue
+		}
+		job.Inputs[1] = append(job.Inputs[1], m)
+		staysCold := t.inStore() && brought*usedPart <= m.Bytes
+		switch {
+		case staysCold && follows:
+			cold[len(cold)-1].upper = behind(m)
+		case staysCold:
+			cold = append(cold, unreadRange{m.Smallest.User, behind(m), longAgo})
+		}
+		follows = staysCold
+	}
+	return cold
+}
+
+// brings returns about how many bytes the table has between the first and the last key of another
+// one. That it has no key there is certain.
+func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
+	lo, hi := to.Smallest.User, to.Largest.User
+	switch {
+	case !t.meta.Overlaps(lo, hi):
+		return 0, false
+	case t.cold != nil:
+		return t.meta.Bytes, true
+	}
+	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
+	has = it.SeekGE(lo) && bytes.Compare(it.Key().User, hi) <= 0
+	if err := it.Close(); err == nil && !has { // of an error the merge will tell
+		return 0, false
+	}
+	return t.reader.Between(lo, hi), true
+}
+
+// cutUnread cuts the tables that are in use by few of their parts. The other parts then age by
+// themselves. It stops when other moves may be due.
+func (db *DB) cutUnread(ctx context.Context, age int64) error {
+	began := time.Now()
+	for _, t := range db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
+		if db.mover.isOver.Load() || time.Since(began) > moveMost || len(db.mover.marked.due) > 0 {
+			break
+		}
+		stretches, since := t.use.unread(int64(t.meta.Bytes), age-db.watchSpan())
+		if len(stretches) == 0 || db.staysHere(t) {
+			continue
+		}
+		err := db.cutTable(ctx, t, func() (unread []unreadRange) {
+			for _, s := range stretches {
+				lower, upper := t.reader.KeyAt(uint64(s.from)), t.reader.KeyAt(uint64(s.to))
+				unread = append(unread, unreadRange{lower, slices.MinFunc(
+					[][]byte{upper, behind(t.meta)}, bytes.Compare), since})
+			}
+			return unread
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// cutTable writes a table of the deepest level anew, with tables of their own for the ranges that
+// unread returns. That is called while the table is open. It does nothing with any other table, nor
+// with one that something else is done with.
+func (db *DB) cutTable(ctx context.Context, t *table, unread func() []unreadRange) error {
+	db.mu.Lock()
+	v := db.state.Load().version
+	level := v.levels.Bottom()
+	if level == 0 || !db.isFreeLocked(t) || !slices.Contains(v.tables[level], t) {
+		db.mu.Unlock()
+		return nil
+	}
+	m := &merge{offered: 1, workers: 1, unread: unread(), Job: compaction.Job{
+		Level: level, Target: level, Inputs: [2][]*sstable.Meta{{t.meta}},
+		TableBytes: 2 * t.meta.Bytes, Idle: true, Reason: "unread"}}
+	db.beginJobLocked(m)
+	db.mu.Unlock()
+	err := db.runJobWithin(ctx, m)
+	db.endJob(m, err)
+	return err
+}

@@ -1,0 +1,183 @@
+package lsm
+
+import (
+	"math/rand/v2"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"kvd/lsm/tier"
+	"kvd/lsm/vfs"
+)
+
+// hotKeys are two stretches of wideColdDB, a tenth of it.
+func hotKeys() (all []int) {
+	for i := range 1200 {
+		all = append(all, 3000+i, 15_000+i)
+	}
+	return all
+}
+
+func readKeys(t *testing.T, db *DB, keys ...int) {
+	t.Helper()
+	for _, i := range keys {
+		if got, err := db.Get(coldKey(i)); err != nil || string(got) != string(coldValue(i)) {
+			t.Fatalf("key %d: %d bytes, %v", i, len(got), err)
+		}
+	}
+}
+
+func writeKeys(t *testing.T, db *DB, keys ...int) {
+	t.Helper()
+	for _, i := range keys {
+		if err := db.Put(coldKey(i), coldValue(i), NoSync); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// pass has time pass in which these keys are read, and the mover do what is due then. Nothing else
+// may go on.
+func (db *DB) pass(t *testing.T, age int64, keys ...int) {
+	t.Helper()
+	db.mu.Lock()
+	db.agedAtOpen += age
+	db.mu.Unlock()
+	readKeys(t, db, keys...)
+	if err := db.moveTables(t.Context(), db.age()); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func mustCompact(t *testing.T, db *DB) {
+	t.Helper()
+	if err := db.Compact(t.Context(), nil, nil); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// cutColdDB is wideColdDB with all in the store but hotKeys.
+func cutColdDB(t *testing.T, store *memoryStore) *DB {
+	t.Helper()
+	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))
+	for range watchPart + 1 {
+		db.pass(t, db.watchSpan(), hotKeys()...)
+	}
+	return db
+}
+
+// A tenth of a table is read all the time. The rest gets tables of its own, which are not joined
+// with it again, and move when Tier.After is over and not before, also across a restart.
+func TestColdStretchesMove(t *testing.T) {
+	store := newMemoryStore(t)
+	o := coldOptions(vfs.NewMem(), store)
+	db := wideColdDB(t, o)
+	defer func() { mustClose(t, db) }()
+	for range cutTimes {
+		db.pass(t, 0, hotKeys()...)
+	}
+	if _, all := db.countCold(); all != 1 {
+		t.Fatalf("%d tables after a moment", all)
+	}
+	for day := 1; day < watchPart; day++ {
+		db.pass(t, db.watchSpan(), hotKeys()...)
+		if day == 10 {
+			o = db.opts
+			mustClose(t, db)
+			db = mustOpen(t, "d", o)
+		}
+		if day > 1 {
+			mustCompact(t, db)
+		}
+		if cold, all := db.countCold(); cold > 0 || all != 5 {
+			t.Fatalf("day %d: %d of %d tables have moved", day, cold, all)
+		}
+	}
+	db.pass(t, db.watchSpan(), hotKeys()...)
+	if m := db.Metrics().Tier; m.Tables != 3 || m.Bytes < 24_000*500*85/100 {
+		t.Errorf("%d tables with %d bytes have moved", m.Tables, m.Bytes)
+	}
+	store.before = func(string, string) error { return tier.ErrAway }
+	readKeys(t, db, hotKeys()...)
+	store.before = nil
+	for i := range 24_000 {
+		readKeys(t, db, i)
+	}
+}
+
+// Reads at random leave long stretches alone for a while, other ones each day.
+func TestColdTableReadAtRandomIsNotCut(t *testing.T) {
+	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
+	defer func() { mustClose(t, db) }()
+	r := rand.New(rand.NewPCG(1, 2))
+	for range 300 {
+		db.pass(t, db.watchSpan(), r.IntN(24_000), r.IntN(24_000))
+	}
+	if cold, all := db.countCold(); cold > 0 || all != 1 {
+		t.Errorf("%d tables, %d of them cold", all, cold)
+	}
+}
+
+// Writes of the keys that are read had all cold tables between them fetched, and kept on the disk.
+func TestMergeSparesColdTables(t *testing.T) {
+	store := newMemoryStore(t)
+	db := cutColdDB(t, store)
+	defer func() { mustClose(t, db) }()
+	before := db.Metrics().Tier
+	writeKeys(t, db, hotKeys()...)
+	mustCompact(t, db)
+	if m := db.Metrics().Tier; m.Requests != before.Requests || m.Tables != 3 {
+		t.Errorf("%d requests, %d cold tables are left", m.Requests-before.Requests, m.Tables)
+	}
+	for i := range 24_000 {
+		readKeys(t, db, i)
+	}
+	if err := db.Check(); err != nil {
+		t.Error(err)
+	}
+}
+
+// A cold table that is rewritten for a few keys moves again at once; with many new ones it waits.
+func TestColdTableStaysColdAfterFewWrites(t *testing.T) {
+	for every, want := range map[int]int{1000: 3, 4: 2} {
+		db := cutColdDB(t, newMemoryStore(t))
+		writeKeys(t, db, hotKeys()...)
+		for i := 6000; i < 14_000; i += every {
+			writeKeys(t, db, i)
+		}
+		mustCompact(t, db)
+		if cold, _ := db.countCold(); cold != 2 {
+			t.Fatalf("%d cold tables after the merge", cold)
+		}
+		db.pass(t, 0)
+		if cold, _ := db.countCold(); cold != want {
+			t.Errorf("one key of %d was written: %d cold tables, want %d", every, cold, want)
+		}
+		mustClose(t, db)
+	}
+}
+
+// A flush opened the tail of a cold table for each key that it looked up, and writers waited for it.
+func TestFlushReadsNoTail(t *testing.T) {
+	var opened atomic.Int64
+	disk := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
+		if o.Kind == vfs.OpReadAt && strings.HasSuffix(o.Name, ".tail") {
+			opened.Add(1)
+		}
+		return nil
+	})
+	db := coldDB(t, "d", coldOptions(disk, newMemoryStore(t)))
+	defer func() { mustClose(t, db) }()
+	moveAll(t, db)
+	writeKeys(t, db, 10, 1000, 3000)
+	if err := db.Delete(coldKey(2000), NoSync); err != nil {
+		t.Fatal(err)
+	}
+	opened.Store(0)
+	if err := db.Flush(); err != nil || opened.Load() > 0 {
+		t.Errorf("%d reads of tails, %v", opened.Load(), err)
+	}
+	if _, err := db.Get(coldKey(2000)); err != ErrNotFound {
+		t.Errorf("a deleted key: %v", err)
+	}
+}

@@ -1,0 +1,165 @@
+package lsm
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"time"
+
+	"kvd/sstable"
+)
+
+// MarkCold says that nobody reads the keys in [lower, upper), of which about size bytes have just
+// been written: they were in the object store of the database that they are copied from, say. They
+// move to Tier.Store now, not after Tier.After. It returns at once, and does nothing without a
+// Tier.Store, or with an upper that is not behind lower.
+//
+// What is marked is gathered, flushed, merged into tables of its own and moved, in rounds of
+// Compaction.BaseBytes. A caller that waits while IsBehindMarks has some three rounds of it on the
+// disk. A mark is advice: when the database is closed before its round, or a merge fails, the keys
+// stay on the disk like any others; while the store does not answer they wait there.
+func (db *DB) MarkCold(lower, upper []byte, size int) {
+	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
+		return
+	}
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	m := &db.mover.marked
+	m.next = m.next.with(bytes.Clone(lower), bytes.Clone(upper))
+	m.bytes += uint64(max(size, 0))
+	if m.timer == nil {
+		m.timer = time.AfterFunc(markPause, m.wake)
+	}
+	m.timer.Reset(markPause)
+	if m.bytes >= db.opts.Compaction.WithDefaults().BaseBytes && m.full.IsZero() {
+		m.full = time.Now()
+		m.wake()
+	}
+}
+
+// IsBehindMarks reports whether a whole round of what MarkCold was told waits for the one before.
+// It stops saying so after ten minutes: a store that slow is to hold nobody up.
+func (db *DB) IsBehindMarks() bool {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	full := db.mover.marked.full
+	return !full.IsZero() && time.Since(full) < moveMost
+}
+
+// markPause is how long after the last mark a round begins that is not full.
+const markPause = 5 * time.Second
+
+// marked is what MarkCold was told. Merges cut their outputs at the ends of these ranges, so that
+// a round takes nothing else down with it: other keys would have cold tables fetched.
+type marked struct {
+	due chan struct{} // has one when the next round is to begin; not guarded
+
+	round, next keyRanges
+	bytes       uint64    // of the next round
+	full        time.Time // since when these are enough; zero: they are not
+	timer       *time.Timer
+}
+
+func (m *marked) wake() {
+	select {
+	case m.due <- struct{}{}:
+	default:
+	}
+}
+
+func (m *marked) overlaps(t *sstable.Meta) bool {
+	lo, hi := t.Smallest.User, t.Largest.User
+	return len(m.round.within(lo, hi))+len(m.next.within(lo, hi)) > 0
+}
+
+// keyRanges are sorted, and there are keys between any two.
+type keyRanges []unreadRange
+
+// from returns how many of them end before key.
+func (k keyRanges) from(key []byte) int {
+	i, _ := slices.BinarySearchFunc(k, key, func(r unreadRange, key []byte) int {
+		return bytes.Compare(r.upper, key)
+	})
+	return i
+}
+
+// with adds the keys in [lower, upper).
+func (k keyRanges) with(lower, upper []byte) keyRanges {
+	from := k.from(lower)
+	to := from
+	for ; to < len(k) && bytes.Compare(k[to].lower, upper) <= 0; to++ {
+		if bytes.Compare(k[to].lower, lower) < 0 {
+			lower = k[to].lower
+		}
+		if bytes.Compare(k[to].upper, upper) > 0 {
+			upper = k[to].upper
+		}
+	}
+	return slices.Replace(k, from, to, unreadRange{lower: lower, upper: upper})
+}
+
+// within returns those that have keys in [lo, hi].
+func (k keyRanges) within(lo, hi []byte) keyRanges {
+	if k = k[k.from(lo):]; len(k) > 0 && bytes.Equal(k[0].upper, lo) {
+		k = k[1:]
+	}
+	n := 0
+	for n < len(k) && bytes.Compare(k[n].lower, hi) <= 0 {
+		n++
+	}
+	return k[:n]
+}
+
+// markedWithin returns the marked ranges that have keys in [lo, hi].
+func (db *DB) markedWithin(lo, hi []byte) []unreadRange {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	m := &db.mover.marked
+	ranges := slices.Concat(m.round.within(lo, hi), m.next.within(lo, hi))
+	for i := range ranges {
+		ranges[i].since = db.longAgo()
+	}
+	return ranges
+}
+
+// sinkMarked is a round: what is marked goes into tables of the deepest level that are due to move.
+func (db *DB) sinkMarked(ctx context.Context) {
+	m := &db.mover.marked
+	db.mu.Lock()
+	round := m.next
+	m.round, m.next, m.bytes, m.full = round, nil, 0, time.Time{}
+	db.mu.Unlock()
+	if len(round) == 0 {
+		return
+	}
+	failed := db.Flush()
+	for _, r := range round {
+		r.since = db.longAgo()
+		if err := db.sink(ctx, r); err != nil {
+			failed = err // damage under one range is no reason to leave the others
+		}
+	}
+	db.mu.Lock()
+	m.round = nil
+	db.mu.Unlock()
+	if failed != nil && ctx.Err() == nil {
+		db.log.Warn("keys that nobody reads stay on the disk for now", "error", failed)
+	}
+}
+
+func (db *DB) sink(ctx context.Context, r unreadRange) error {
+	if err := db.compactTables(ctx, r.lower, r.upper); err != nil {
+		return err
+	}
+	only := []unreadRange{r}
+	for _, t := range db.deepest(r) { // which were there before the mark
+		if t.cold != nil || r.holds(t.meta) || db.staysHere(t) {
+			continue
+		}
+		if err := db.cutTable(ctx, t, func() []unreadRange { return only }); err != nil {
+			return err
+		}
+	}
+	db.dateUnread(only)
+	return nil
+}
