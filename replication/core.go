@@ -477,7 +477,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 		c.clockMessage(from, &m)
 	case peerPull:
 		c.peerPull(from, &m)
-	case peerPulled:
+	case peerPulled, peerPulledCold:
 		c.pulled(from, &m)
 	}
 }

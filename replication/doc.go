@@ -55,7 +55,7 @@
 //	hint.go, handoff.go        what is owed to nodes that were away
 //	sync.go                    what differs between replicas
 //	pull.go, take.go           taking in all that another node has of a partition (pace.go: how
-//	                           fast)
+//	                           fast; coldcopy.go: what is in an object store)
 //	cover.go, leave.go         who has to while partitions move, and who then drops them
 //	trees.go                   the trees in the store, for the next start
 //	behind.go                  what a node may lack, after a start or without its disk

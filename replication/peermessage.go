@@ -47,13 +47,18 @@ const (
 	peerCas      peerKind = 28 // about the registers of a partition: package cas
 	peerRecords  peerKind = 29 // what have you of the registers of a partition? Or a page of it
 	peerCopies   peerKind = 30 // records that repair brings; none: why some were refused
-	peerKinds             = 31
+
+	// peerPulledCold is peerPulled with a bit for each object: coldcopy.go. Only a node that has
+	// reported an object store is sent it.
+	peerPulledCold peerKind = 31
+	peerKinds               = 32
 )
 
 var peerKindNames = [peerKinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
-	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies"}
+	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
+	"pulled-cold"}
 
 func (k peerKind) String() string {
 	if k < peerKinds {
@@ -211,20 +216,42 @@ func (m *peerMessage) appendTo(dst []byte) []byte {
 			dst = binary.LittleEndian.AppendUint64(dst, m.digest)
 			dst = fields.AppendField(dst, m.body)
 		}
-	case peerPulled:
-		dst = append(dst, m.flags, byte(m.ack))
-		dst = binary.LittleEndian.AppendUint16(dst, uint16(m.part))
-		dst = fields.AppendField(dst, m.key)
-		dst = fields.AppendField(dst, m.upper)
-		dst = binary.AppendUvarint(dst, m.millis)
-		dst = m.appendEntries(dst)
+	case peerPulled, peerPulledCold:
+		dst = m.appendPulled(dst)
 	}
 	return dst
 }
 
+func (m *peerMessage) appendPulled(dst []byte) []byte {
+	dst = append(dst, m.flags, byte(m.ack))
+	dst = binary.LittleEndian.AppendUint16(dst, uint16(m.part))
+	dst = fields.AppendField(dst, m.key)
+	dst = fields.AppendField(dst, m.upper)
+	dst = binary.AppendUvarint(dst, m.millis)
+	if m.kind == peerPulledCold {
+		dst = fields.AppendField(dst, m.body)
+	}
+	return m.appendEntries(dst)
+}
+
+func (d *decoder) pulled(m *peerMessage) {
+	m.flags, m.ack = d.flags(), d.ack()
+	m.part = d.Partition()
+	m.key, m.upper = d.Field(), d.Field()
+	m.millis = d.Uvarint()
+	if m.kind == peerPulledCold {
+		m.body = d.Field()
+	}
+	m.entries = d.entries(m.kind, m.part)
+	if m.kind == peerPulledCold && len(m.body) != (len(m.entries)+7)/8 {
+		d.Fail("not a bit for each object")
+	}
+}
+
 // hasObjects reports whether the entries of a message are objects.
 func (k peerKind) hasObjects() bool {
-	return k == peerPage || k == peerPulled || k == peerWrite || k == peerRecords || k == peerCopies
+	return k == peerWrite || k == peerPage || k == peerPulled || k == peerPulledCold ||
+		k == peerRecords || k == peerCopies
 }
 
 // Entries go to the end of the message: key, and the object or its digest and stamp.
@@ -314,12 +341,8 @@ func decodePeerMessage(msg []byte) (m peerMessage, err error) {
 		if m.kind == peerPull {
 			m.digest, m.body = d.Fixed64(), d.sums()
 		}
-	case peerPulled:
-		m.flags, m.ack = d.flags(), d.ack()
-		m.part = d.Partition()
-		m.key, m.upper = d.Field(), d.Field()
-		m.millis = d.Uvarint()
-		m.entries = d.entries(m.kind, m.part)
+	case peerPulled, peerPulledCold:
+		d.pulled(&m)
 	default:
 		d.Fail("unknown kind")
 	}

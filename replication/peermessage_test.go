@@ -90,9 +90,12 @@ func peerMessages() (all []peerMessage) {
 		case peerPull:
 			m.part, m.key, m.upper, m.limit, m.digest = 17, []byte("a"), []byte("b"), 1000, 7
 			m.body = make([]byte, 3*sumBytes)
-		case peerPulled:
+		case peerPulled, peerPulledCold:
 			m.part, m.key, m.upper, m.millis = 17, []byte("a"), []byte("b"), 5
 			m.entries = []entry{{key: []byte("k"), object: object}}
+			if k == peerPulledCold {
+				m.body = []byte{1}
+			}
 		case peerPage:
 			m.entries = []entry{{key: []byte("k"), object: object}}
 		default:

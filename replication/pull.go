@@ -39,6 +39,7 @@ type pullOp struct {
 	came    map[string]pageEnd // pages that came before it, by where they begin
 	merging int                // pages that are not durable yet
 	size    int                // their bytes
+	runs    runFinder
 
 	faulty ring.NodeID // whose store failed, and ended this
 	ended  func(c *Core, hasAll bool)
@@ -149,6 +150,9 @@ func (c *Core) pullWork(w *Work) {
 	case w.Result.Err != nil:
 		p.faulty = c.self
 		p.end(c, false)
+	case w.Result.Later:
+		p.awaits, p.askAt, p.progress = false, c.now.Since+coverPause, c.now.Since
+		p.alarm.set(c, p.id, p.askAt)
 	case w.Kind == WorkSums:
 		c.pace.pays(c.now.Since, w.Result.Read)
 		c.send(p.peer, ClassRequest, &peerMessage{kind: peerPull, id: p.id, part: p.part,
@@ -200,6 +204,8 @@ func (c *Core) sendLacking(w *Work) {
 	}
 	if m.ack != ackOK {
 		m.entries = nil
+	} else if c.tellsCold(w) {
+		m.kind, m.body = peerPulledCold, coldBits(m.entries)
 	}
 	c.pace.pays(c.now.Since, w.Result.Read)
 	m.millis = uint64(c.pace.wait(c.now.Since).Milliseconds())
@@ -255,7 +261,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	}
 	// What was among the hashes may not be durable yet, so also a page without objects is synced.
 	c.do(&Work{Kind: WorkTake, For: forPull, ID: p.id, Part: p.part, Entries: m.entries,
-		Durability: lsm.Sync})
+		Cold: p.runs.page(m), Durability: lsm.Sync})
 	p.goOn(c)
 }
 

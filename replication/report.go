@@ -38,6 +38,7 @@ type progress struct {
 const (
 	reportsHints = 1 << 0 // it keeps objects or hints for others
 	reportsFresh = 1 << 1 // the disk was empty when it came to this node
+	reportsTier  = 1 << 2 // it may have an object store, and reads peerPulledCold
 	reportsLevel = 4      // bits of the level of features that it reads come from there on
 
 	hasCovered = 1
@@ -221,6 +222,9 @@ func (c *Core) sendReport(to ring.NodeID) {
 	}
 	if c.lost {
 		r.flags |= reportsFresh
+	}
+	if c.replica.hasCold {
+		r.flags |= reportsTier
 	}
 	c.send(to, ClassRequest, &peerMessage{kind: peerReport, body: r.appendTo(nil)})
 }

@@ -11,6 +11,7 @@ import (
 type simTier struct {
 	away    bool
 	here    map[string]bool // written since it is away
+	behind  int             // times that it will say so
 	figures map[string]int64
 }
 
@@ -39,6 +40,25 @@ func (d *simDisk) GetStub(dst, key []byte) (value []byte, isStub bool, err error
 	}
 	d.cold.figures["stubs read"]++
 	return ObjectStub(dst, key, value), true, nil
+}
+
+func (it *simIter) IsCold() bool { return it.cold.has(it.Key()) }
+
+// MarkCold has the disk be behind now and then.
+func (d *simDisk) MarkCold(lower, _ []byte, _ int) {
+	d.cold.figures["cold runs marked"]++
+	if ring.KeyHash(lower)%4 == 0 {
+		d.cold.behind = 3
+	}
+}
+
+func (d *simDisk) IsBehindMarks() bool {
+	if d.cold.behind == 0 {
+		return false
+	}
+	d.cold.behind--
+	d.cold.figures["pulls held for the object store"]++
+	return true
 }
 
 // loseStores has the object store of a node, or those of all, be away for a while.

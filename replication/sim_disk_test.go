@@ -170,7 +170,7 @@ func (d *simDisk) Sync(lsm.Durability) error {
 }
 
 func (d *simDisk) Iter(lower, upper []byte) StoreIter {
-	it := &simIter{pairs: slices.Clone(d.between(lower, upper))}
+	it := &simIter{pairs: slices.Clone(d.between(lower, upper)), cold: d.cold}
 	if i := slices.IndexFunc(it.pairs, func(w simWrite) bool { return d.cold.isAway(w.key) }); i >= 0 {
 		it.pairs, it.err = it.pairs[:i], lsm.ErrTierAway
 	}
@@ -190,6 +190,7 @@ type simIter struct {
 	pairs sorted
 	next  int
 	err   error // behind the pairs
+	cold  *simTier
 }
 
 func (it *simIter) Next() bool    { it.next++; return it.next <= len(it.pairs) }

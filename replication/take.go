@@ -27,6 +27,9 @@ const (
 // sums lists the hashes of the objects from Lower on. Upper is where the list ends, nil at the end
 // of the partition.
 func (r *Replica) sums(w *Work) error {
+	if w.Result.Later = r.isBehindMarks(); w.Result.Later {
+		return nil
+	}
 	_, end := dataRange(w.Part)
 	it := r.store.Iter(appendDataKey(nil, w.Part, w.Lower), end)
 	for it.Next() {
@@ -76,7 +79,7 @@ func (r *Replica) lacking(w *Work) error {
 			break
 		}
 		w.Result.Entries = append(w.Result.Entries,
-			entry{part: w.Part, key: mem.copy(key), object: mem.copy(object)})
+			entry{part: w.Part, key: mem.copy(key), object: mem.copy(object), cold: isCold(it)})
 	}
 	return it.Close()
 }
@@ -92,6 +95,7 @@ func (r *Replica) take(w *Work) error {
 		}
 		left = left[taken:]
 	}
+	r.markCold(w.Part, w.Cold)
 	return nil
 }
 

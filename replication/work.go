@@ -91,6 +91,7 @@ type Work struct {
 	Leaves  *[ring.Leaves]bool // digests, objects
 	Entries []entry            // agreed, check, drop, take
 	Sums    sumSet             // lacking: what the peer has
+	Cold    []coldRun          // take: what the peer has in its object store
 	Number  uint32             // incarnation
 	Gen     uint64             // drop: that of registers from then on
 	Due     *due               // empty: what has ended; the next Limit of it are taken
@@ -181,6 +182,7 @@ type Result struct {
 	Digest  uint64         // read; scan digest: see pageSum
 	Holding wire.Holding   // holding
 	Gen     uint64         // objects: of forgotten deletions, before they were read
+	Later   bool           // sums: nothing more is to come now, see Replica.isBehindMarks
 	Read    int            // sums, lacking: bytes that were looked at
 }
 
@@ -227,6 +229,7 @@ type entry struct {
 	stamp   version.Stamp
 	object  []byte // encoded; nil where only digests are asked for
 	damaged bool   // hints: it cannot be read
+	cold    bool   // lacking: it is in the object store
 	agreed  bool   // deleted: all had it a grace ago
 }
 

@@ -1,0 +1,142 @@
+package replication
+
+import (
+	"bytes"
+
+	"kvd/replication/ring"
+)
+
+// What one node has in its object store, the node that pulls it (pull.go) puts into its own: the
+// disk may have no room for it. The sender says of each object whether it is cold; the receiver
+// finds the runs of cold ones, marks their keys in its engine, and asks for no more while that is
+// behind. All of this is advice on where objects are kept. What a replica holds does not depend on
+// it.
+
+// tieredStore is a Store that moves to an object store what it is told: see lsm.DB.MarkCold.
+type tieredStore interface {
+	MarkCold(lower, upper []byte, size int)
+	IsBehindMarks() bool
+}
+
+func (s EngineStore) MarkCold(lower, upper []byte, size int) { s.DB.MarkCold(lower, upper, size) }
+func (s EngineStore) IsBehindMarks() bool                    { return s.DB.IsBehindMarks() }
+
+// coldIter is a StoreIter that knows where its pair is: see lsm.Iter.IsCold.
+type coldIter interface{ IsCold() bool }
+
+func (e *engineIter) IsCold() bool { return e.it.IsCold() }
+
+func isCold(it StoreIter) bool {
+	c, knows := it.(coldIter)
+	return knows && c.IsCold()
+}
+
+// isBehindMarks reports whether pulls have to wait for the object store.
+func (r *Replica) isBehindMarks() bool {
+	s, isTiered := r.store.(tieredStore)
+	return isTiered && r.hasCold && s.IsBehindMarks()
+}
+
+// markCold tells the store of the runs of a page that it has taken.
+func (r *Replica) markCold(part ring.Partition, runs []coldRun) {
+	s, isTiered := r.store.(tieredStore)
+	if !isTiered {
+		return
+	}
+	for _, run := range runs {
+		_, upper := dataRange(part)
+		if len(run.upper) > 0 {
+			upper = dataKey(part, run.upper)
+		}
+		s.MarkCold(dataKey(part, run.lower), upper, run.bytes)
+	}
+}
+
+// tellsCold reports whether a page is to say which of its objects are cold. One that has left out
+// most of what was read for it says nothing of the keys between them.
+func (c *Core) tellsCold(w *Work) bool {
+	r := c.reports.of[w.From]
+	return c.replica.hasCold && r != nil && r.flags&reportsTier != 0 &&
+		2*entriesBytes(w.Result.Entries) > w.Result.Read
+}
+
+// coldBits has a bit for each entry, from the lowest one of the first byte on: 1 if it is cold.
+func coldBits(entries []entry) []byte {
+	bits := make([]byte, (len(entries)+7)/8)
+	for i := range entries {
+		if entries[i].cold {
+			bits[i/8] |= 1 << (i % 8)
+		}
+	}
+	return bits
+}
+
+// coldRun is keys of a partition from lower up to upper, which is empty at its end, and about how
+// many bytes their objects have.
+type coldRun struct {
+	lower, upper []byte
+	bytes        int
+}
+
+// runBound: objects of the other kind end a run when they are ahead by twice so many bytes. Each
+// run becomes a table, so a cold one goes on over single objects that were written of late.
+const runBound = 32 << 10
+
+// runFinder finds the cold runs in the pages of a pull. It keeps a balance of cold bytes against
+// the others, within ±runBound. When that gets from one bound to the other, the run has ended where
+// the balance left the first. The zero value is at the start of a partition.
+type runFinder struct {
+	next    []byte // where the next page begins
+	balance int
+	side    int    // the bound that it has reached last: 1 cold, -1 not; 0: none yet
+	turn    []byte // the key at which it left that
+	from    []byte // up to where all is decided and told
+	bytes   int    // cold ones since
+}
+
+// page takes in the next page, and returns the runs, or pieces of them, that are certain by now.
+func (f *runFinder) page(m *peerMessage) (runs []coldRun) {
+	if m.kind != peerPulledCold {
+		return nil
+	}
+	if !bytes.Equal(m.key, f.next) { // of what is between nothing is known
+		*f = runFinder{from: bytes.Clone(m.key)}
+	}
+	f.next = bytes.Clone(m.upper)
+	tell := func(upper []byte) {
+		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
+			runs = append(runs, coldRun{f.from, upper, f.bytes})
+		}
+		f.from, f.bytes = upper, 0
+	}
+	for i := range m.entries {
+		e := &m.entries[i]
+		size, side := len(e.key)+len(e.object), -1
+		if m.body[i/8]>>(i%8)&1 != 0 {
+			side, f.bytes = 1, f.bytes+size
+		}
+		if f.balance == f.side*runBound && side == -f.side {
+			f.turn = bytes.Clone(e.key)
+		}
+		f.balance = max(min(f.balance+side*size, runBound), -runBound)
+		if f.balance != side*runBound {
+			continue
+		}
+		switch {
+		case f.side == 1 && side == -1:
+			tell(f.turn)
+		case f.side == -1 && side == 1:
+			f.from = f.turn
+		case side == -1:
+			f.bytes = 0
+		}
+		f.side = side
+	}
+	switch isLast := len(m.upper) == 0; {
+	case isLast && (f.side == 1 || f.side == 0 && f.balance > 0), f.balance == runBound:
+		tell(f.next)
+	case f.side == 1:
+		tell(f.turn)
+	}
+	return runs
+}
