@@ -11,7 +11,9 @@ import (
 // Job is one step of compaction: tables of Level and all tables of Target that share keys with
 // them become new tables of Target. It refers to tables of the Levels it was made from and is valid
 // as long as those tables are in the tree and no other job that shares one of them is started:
-// the owner of the tree marks the Inputs busy until the job is installed or given up.
+// the owner of the tree marks the Inputs busy until the job is installed or given up. Before it is
+// run, the owner may take a table of Target out in whose range the others have no key, if it adds
+// the first key of that table to Cuts.
 type Job struct {
 	Level, Target int
 	// Inputs are the tables to take from Level (newest first if that is 0, else neighbours

@@ -22,7 +22,7 @@ func (c Config) joinBytes(t *Targets, level int) uint64 {
 }
 
 // crowded reports whether a level has more tables than its size explains. If so there are
-// neighbours that can be joined: else each two of them would be larger than joinBytes.
+// neighbours small enough to be joined: else each two of them would be larger than joinBytes.
 func (c Config) crowded(t *Targets, level, tables int, size uint64) bool {
 	return uint64(tables) > 2*size/c.joinBytes(t, level)+joinSlack
 }

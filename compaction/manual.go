@@ -23,6 +23,7 @@ const (
 // returned fails, start over with a new Manual.
 type Manual struct {
 	lo, hi []byte      // inclusive, nil is open
+	before bool        // hi itself is not in the range
 	upTo   sstable.Seq // level-0 tables newer than this came later
 
 	level  int
@@ -38,6 +39,13 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 	for _, t := range l[0] {
 		m.upTo = max(m.upTo, t.MaxSeq)
 	}
+	return m
+}
+
+// NewManualBefore is NewManual for the user keys in [lower, upper).
+func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
+	m := NewManual(l, lower, upper)
+	m.before = true
 	return m
 }
 
@@ -77,7 +85,11 @@ func (m *Manual) enter(l *Levels, level int) {
 	if level >= NumLevels {
 		return
 	}
-	if tables := l.Overlaps(level, m.lo, m.hi); len(tables) > 0 {
+	tables := l.Overlaps(level, m.lo, m.hi)
+	if n := len(tables); n > 0 && m.before && bytes.Equal(tables[n-1].Smallest.User, m.hi) {
+		tables = tables[:n-1]
+	}
+	if len(tables) > 0 {
 		m.end = bytes.Clone(tables[len(tables)-1].Largest.User)
 	}
 }

@@ -15,8 +15,8 @@ import (
 // prefix. Therefore
 //
 //   - a table of which the same few parts are read again and again is cut (cutUnread),
-//   - a merge leaves a table of the deepest level alone for which it brings no key, and what it
-//     makes of a cold table for which it brings few is due to move at once (fitToTier),
+//   - a merge leaves a table of the deepest level alone for which it brings no key, and a few keys
+//     do not make an old table young (spare),
 //   - and tables that nobody has read for a while are not joined with others (leavingLocked).
 
 // unreadRange is keys in [lower, upper) that nobody has read since some age.
@@ -30,8 +30,8 @@ func (r unreadRange) holds(m *sstable.Meta) bool {
 		bytes.Compare(m.Largest.User, r.upper) < 0
 }
 
-// behind returns the first key behind those of a table.
-func behind(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
+// keyAfter returns the first key after those of a table.
+func keyAfter(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
 
 // longAgo is the age since which nobody has read a table that is due to move now.
 func (db *DB) longAgo() int64 { return db.age() - seconds(db.opts.Tier.After) }
@@ -63,13 +63,23 @@ func (db *DB) deepest(r unreadRange) []*table {
 	return tables[:n]
 }
 
-// leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu.
+// isLeaving reports whether a table of the deepest level is in the store, or has not been read for
+// so long that it may well be going there.
+func (db *DB) isLeaving(t *table, age int64) bool {
+	return t.inStore() || t.use.at.Load() < age-db.watchSpan() && !db.staysHere(t)
+}
+
+// leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu. The last
+// table before Tier.Upper is among them: joined with the next one it could never move.
 func (db *DB) leavingLocked(v *version) func(level, i int) bool {
-	before, bottom := db.age()-db.watchSpan(), v.levels.Bottom()
+	age, bottom := db.age(), v.levels.Bottom()
 	return func(level, i int) bool {
-		t := v.tables[level][i]
-		return level > 0 && db.mover.marked.overlaps(t.meta) ||
-			level > 0 && level == bottom && t.use.at.Load() < before && !db.staysHere(t)
+		tables := v.tables[level]
+		if level == 0 || db.mover.marked.overlaps(tables[i].meta) {
+			return level > 0
+		}
+		isLast := i+1 < len(tables) && !db.staysHere(tables[i]) && db.staysHere(tables[i+1])
+		return level == bottom && (isLast || db.isLeaving(tables[i], age))
 	}
 }
 
@@ -82,14 +92,14 @@ func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
 	if db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
 		return job, nil
 	}
-	if job.Level != job.Target {
+	if job.Level != job.Target { // a join that is cut would be picked again and again
 		unread = db.markedWithin(job.Range())
-	}
-	if job.Level != job.Target && job.Target == v.levels.Bottom() {
-		unread = append(unread, spare(&job, tables, unread, db.longAgo())...)
-	}
-	if upper := db.opts.Tier.Upper; job.Level != job.Target && len(upper) > 0 {
-		job.Cuts = append(job.Cuts, upper)
+		if job.Target == v.levels.Bottom() {
+			unread = append(unread, db.spare(&job, tables, unread)...)
+		}
+		if upper := db.opts.Tier.Upper; len(upper) > 0 {
+			job.Cuts = append(job.Cuts, upper)
+		}
 	}
 	for _, r := range unread {
 		job.Cuts = append(job.Cuts, r.lower, r.upper)
@@ -103,13 +113,13 @@ func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
 	return job, unread
 }
 
-// spare takes the tables of its target out of a job for which it brings no key, unless they are so
-// small that they had better be joined. It returns the ranges of the cold ones for which it brings
-// less than keeps a table on the disk, not counting what is marked.
-func spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange, longAgo int64) (
-	cold []unreadRange,
+// spare takes the tables of its target out of a job for which it brings no key, but for small ones
+// in use, which had better be joined. It returns the ranges of the leaving ones to which it adds a
+// sixteenth at most, not counting what is marked: these stay as old as they are.
+func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange) (
+	unread []unreadRange,
 ) {
-	lower, follows := job.Inputs[1], false
+	lower, full := job.Inputs[1], job.TableBytes
 	job.Inputs[1] = nil
 	for _, m := range lower {
 		t, meets, brought := tables[m.Num], false, uint64(0)
@@ -120,21 +130,26 @@ func spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange, 
 				brought += n
 			}
 		}
-		if !meets && (t.cold != nil || m.Bytes >= stretchBytes) {
-			job.Cuts, follows = append(job.Cuts, m.Smallest.User), false
+		isLeaving := db.isLeaving(t, db.age())
+		if !meets && (isLeaving || m.Bytes >= stretchBytes) {
+			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
 		}
 		job.Inputs[1] = append(job.Inputs[1], m)
-		staysCold := t.inStore() && brought*usedPart <= m.Bytes
-		switch {
-		case staysCold && follows:
-			cold[len(cold)-1].upper = behind(m)
-		case staysCold:
-			cold = append(cold, unreadRange{m.Smallest.User, behind(m), longAgo})
+		if !isLeaving || brought*usedPart > m.Bytes {
+			continue
 		}
-		follows = staysCold
+		since := t.use.at.Load()
+		if t.inStore() {
+			since = db.longAgo()
+		}
+		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since})
+		// A full table would shed a sliver with each merge, and nothing joins these.
+		if room := m.Bytes + m.Bytes/8; room <= 2*full {
+			job.TableBytes = max(job.TableBytes, room)
+		}
 	}
-	return cold
+	return unread
 }
 
 // brings returns about how many bytes the table has between the first and the last key of another
@@ -156,22 +171,22 @@ func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
 }
 
 // cutUnread cuts the tables that are in use by few of their parts. The other parts then age by
-// themselves. It stops when other moves may be due.
+// themselves.
 func (db *DB) cutUnread(ctx context.Context, age int64) error {
 	began := time.Now()
 	for _, t := range db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
-		if db.mover.isOver.Load() || time.Since(began) > moveMost || len(db.mover.marked.due) > 0 {
-			break
-		}
 		stretches, since := t.use.unread(int64(t.meta.Bytes), age-db.watchSpan())
 		if len(stretches) == 0 || db.staysHere(t) {
 			continue
+		}
+		if db.hasToStop(began) {
+			break
 		}
 		err := db.cutTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.from)), t.reader.KeyAt(uint64(s.to))
 				unread = append(unread, unreadRange{lower, slices.MinFunc(
-					[][]byte{upper, behind(t.meta)}, bytes.Compare), since})
+					[][]byte{upper, keyAfter(t.meta)}, bytes.Compare), since})
 			}
 			return unread
 		})
@@ -183,8 +198,8 @@ func (db *DB) cutUnread(ctx context.Context, age int64) error {
 }
 
 // cutTable writes a table of the deepest level anew, with tables of their own for the ranges that
-// unread returns. That is called while the table is open. It does nothing with any other table, nor
-// with one that something else is done with.
+// unread returns; that is called while the table is open. It does nothing if t is busy or not in
+// the deepest level.
 func (db *DB) cutTable(ctx context.Context, t *table, unread func() []unreadRange) error {
 	db.mu.Lock()
 	v := db.state.Load().version

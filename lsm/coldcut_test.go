@@ -157,6 +157,42 @@ func TestColdTableStaysColdAfterFewWrites(t *testing.T) {
 	}
 }
 
+// Keys that came to lie between two cold tables moved with them, when each of these got a key too.
+func TestKeysBetweenColdTablesStay(t *testing.T) {
+	db := cutColdDB(t, newMemoryStore(t))
+	defer func() { mustClose(t, db) }()
+	hot := db.tablesWhere(func(t *table) bool { return t.cold == nil })[0].meta
+	if err := db.DeleteRange(hot.Smallest.User, keyAfter(hot), NoSync); err != nil {
+		t.Fatal(err)
+	}
+	mustCompact(t, db)
+	writeKeys(t, db, append(hotKeys()[:1200], 10, 10_000)...)
+	mustCompact(t, db)
+	db.pass(t, 0)
+	if _, isHere, err := db.GetHere(nil, coldKey(3100)); !isHere || err != nil || db.Metrics().Tier.Tables != 3 {
+		t.Errorf("a new key is on the disk: %v, %v; %+v", isHere, err, db.Metrics().Tier)
+	}
+}
+
+// Each merge of a few keys made a table young again that was on its way out, and cut a sliver off
+// a full one.
+func TestColdTablesAgeBesideFewWrites(t *testing.T) {
+	o := coldOptions(vfs.NewMem(), newMemoryStore(t))
+	o.Compaction.TableBytes = 256 << 10
+	db := coldDB(t, "d", o)
+	defer func() { mustClose(t, db) }()
+	_, before := db.countCold()
+	for day := range watchPart/2 + 1 {
+		db.pass(t, 2*db.watchSpan())
+		writeKeys(t, db, 2*day+1, 2*day+1501, 2*day+2501)
+		mustCompact(t, db)
+	}
+	db.pass(t, 0)
+	if cold, all := db.countCold(); cold != all || all != before {
+		t.Errorf("%d of %d tables have moved; there were %d", cold, all, before)
+	}
+}
+
 // A flush opened the tail of a cold table for each key that it looked up, and writers waited for it.
 func TestFlushReadsNoTail(t *testing.T) {
 	var opened atomic.Int64

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/compaction"
 	"kvd/sstable"
 )
 
@@ -38,7 +39,7 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 }
 
 // IsBehindMarks reports whether a whole round of what MarkCold was told waits for the one before.
-// It stops saying so after ten minutes: a store that slow is to hold nobody up.
+// Of each round it says so for ten minutes at most: a store may be very slow.
 func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -126,19 +127,20 @@ func (db *DB) markedWithin(lo, hi []byte) []unreadRange {
 func (db *DB) sinkMarked(ctx context.Context) {
 	m := &db.mover.marked
 	db.mu.Lock()
-	round := m.next
-	m.round, m.next, m.bytes, m.full = round, nil, 0, time.Time{}
+	round := slices.Clone(m.next)
+	m.round, m.next, m.bytes, m.full = m.next, nil, 0, time.Time{}
 	db.mu.Unlock()
 	if len(round) == 0 {
 		return
 	}
 	failed := db.Flush()
-	for _, r := range round {
-		r.since = db.longAgo()
-		if err := db.sink(ctx, r); err != nil {
+	for i := range round {
+		round[i].since = db.longAgo()
+		if err := db.sink(ctx, round[i]); err != nil {
 			failed = err // damage under one range is no reason to leave the others
 		}
 	}
+	db.dateUnread(round) // only now: who copies may have read them meanwhile
 	db.mu.Lock()
 	m.round = nil
 	db.mu.Unlock()
@@ -148,18 +150,17 @@ func (db *DB) sinkMarked(ctx context.Context) {
 }
 
 func (db *DB) sink(ctx context.Context, r unreadRange) error {
-	if err := db.compactTables(ctx, r.lower, r.upper); err != nil {
+	if err := db.compactTables(ctx, r.lower, r.upper, compaction.NewManualBefore); err != nil {
 		return err
 	}
-	only := []unreadRange{r}
+	only := func() []unreadRange { return []unreadRange{r} }
 	for _, t := range db.deepest(r) { // which were there before the mark
 		if t.cold != nil || r.holds(t.meta) || db.staysHere(t) {
 			continue
 		}
-		if err := db.cutTable(ctx, t, func() []unreadRange { return only }); err != nil {
+		if err := db.cutTable(ctx, t, only); err != nil {
 			return err
 		}
 	}
-	db.dateUnread(only)
 	return nil
 }

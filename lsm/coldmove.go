@@ -193,6 +193,13 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 	return db.mendStubs(ctx)
 }
 
+// hasToStop reports whether work of the mover that can wait, and began then, has to: other moves
+// may be due, or the log needs the last room of the disk.
+func (db *DB) hasToStop(began time.Time) bool {
+	return db.mover.isOver.Load() || time.Since(began) > moveMost ||
+		len(db.mover.marked.due) > 0 || db.diskShare() > fullShare
+}
+
 // noteReads has the manifest know how old the database is and when tables were read, or a restart
 // would have all begin anew.
 func (db *DB) noteReads(age int64) error {

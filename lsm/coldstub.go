@@ -165,12 +165,11 @@ func (db *DB) removeStubs(num uint64) {
 	}
 }
 
-// mendStubs makes the stubs that cold tables lack. It stops when other moves may be due, and
-// leaves the last room of the disk to the log.
+// mendStubs makes the stubs that cold tables lack.
 func (db *DB) mendStubs(ctx context.Context) (failed error) {
 	began := time.Now()
 	for _, t := range db.withoutStubs() {
-		if db.mover.isOver.Load() || time.Since(began) > moveMost || db.diskShare() > fullShare {
+		if db.hasToStop(began) {
 			break
 		}
 		_, free := db.claim(t)

@@ -33,7 +33,10 @@ type merge struct {
 	looped  bool          // run by a compactLoop
 	read    atomic.Uint64 // entries
 	rested  atomic.Int64  // nanoseconds, of all goroutines
-	unread  []unreadRange // of the table that cutTable is about
+
+	// Of the goroutine that runs it.
+	unread []unreadRange  // of the table that cutTable is about
+	fitted compaction.Job // what is run of Job: see fitToTier
 }
 
 // compactLoop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
@@ -183,7 +186,7 @@ func (db *DB) beginJobLocked(m *merge) {
 // anything else is tried again a little later.
 func (db *DB) endJob(m *merge, err error) {
 	job := &m.Job
-	damaged := damagedInputs(job, err)
+	damaged := damagedInputs(&m.fitted, err)
 	away := errors.Is(err, ErrTierAway)
 	ended := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
 		errors.Is(err, ErrClosed)
@@ -275,7 +278,7 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 		}
 	}
 	job, unread := db.fitToTier(m, s.version, inputs)
-	if !job.Move && !job.Drop {
+	if m.fitted = job; !job.Move && !job.Drop {
 		procs.Begin()
 		defer procs.End()
 	}
@@ -326,16 +329,16 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 		return err
 	}
 	db.dateUnread(unread) // while the job still keeps others from joining its outputs
-	db.countJob(m, job.Move, &result, time.Since(began))
+	db.countJob(m, &result, time.Since(began))
 	return nil
 }
 
-func (db *DB) countJob(m *merge, isMove bool, r *compaction.Result, took time.Duration) {
+func (db *DB) countJob(m *merge, r *compaction.Result, took time.Duration) {
 	db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
 		"written", r.Stats.BytesWritten, "took", took)
 	c := &db.counters
 	c.compactions.Add(1)
-	if isMove {
+	if m.fitted.Move {
 		c.moves.Add(1)
 	}
 	c.compactedRead.Add(r.Stats.BytesRead)
@@ -343,7 +346,7 @@ func (db *DB) countJob(m *merge, isMove bool, r *compaction.Result, took time.Du
 	db.mu.Lock()
 	if !m.Idle { // which may absorb little for what it rewrites
 		worked := took*time.Duration(m.workers) - time.Duration(m.rested.Load())
-		db.pace.drain.Observe(&m.Job, worked)
+		db.pace.drain.Observe(&m.fitted, worked)
 	}
 	delete(db.merges, m) // its inputs are gone
 	db.repaceLocked()
@@ -491,11 +494,13 @@ func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := db.Flush(); err != nil {
 		return err
 	}
-	return db.compactTables(ctx, lo, hi)
+	return db.compactTables(ctx, lo, hi, compaction.NewManual)
 }
 
 // compactTables is Compact without the flush.
-func (db *DB) compactTables(ctx context.Context, lo, hi []byte) error {
+func (db *DB) compactTables(ctx context.Context, lo, hi []byte,
+	newPlan func(l *compaction.Levels, lo, hi []byte) *compaction.Manual,
+) error {
 	stop := context.AfterFunc(ctx, db.wake)
 	defer stop()
 	db.mu.Lock()
@@ -505,7 +510,7 @@ func (db *DB) compactTables(ctx context.Context, lo, hi []byte) error {
 	if db.closing {
 		return ErrClosed
 	}
-	plan := compaction.NewManual(&db.state.Load().version.levels, lo, hi)
+	plan := newPlan(&db.state.Load().version.levels, lo, hi)
 	for {
 		if err := ctx.Err(); err != nil {
 			return err

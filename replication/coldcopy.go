@@ -78,8 +78,8 @@ type coldRun struct {
 	bytes        int
 }
 
-// runBound: objects of the other kind end a run when they are ahead by twice so many bytes. Each
-// run becomes a table, so a cold one goes on over single objects that were written of late.
+// A run ends once objects of the other kind lead by twice runBound bytes. Each run becomes a table,
+// so a cold one goes on over single objects that were written of late.
 const runBound = 32 << 10
 
 // runFinder finds the cold runs in the pages of a pull. It keeps a balance of cold bytes against

@@ -2,6 +2,7 @@ package replication
 
 import (
 	"encoding/binary"
+	"errors"
 
 	"kvd/lsm"
 	"kvd/replication/ring"
@@ -42,7 +43,11 @@ func (r *Replica) sums(w *Work) error {
 		sum := ring.EntryHash(key, version.DigestOf(object))
 		w.Value = binary.LittleEndian.AppendUint64(w.Value, sum)
 	}
-	return it.Close()
+	err := it.Close()
+	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
+		return nil // with fewer hashes more is sent, but nothing if the roots are equal
+	}
+	return err
 }
 
 // sumSet are hashes of objects.
