@@ -97,9 +97,21 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 			continue
 		}
 		if j, ok := p.pickTable(l, &targets, level, o); ok {
-			return j, true
+			return p.beforeFetching(l, &targets, j, o), true
 		}
 	}
+}
+
+// beforeFetching returns the job, unless it has to fetch tables from an object store while there
+// are deleted ranges to be freed. A level may be too large by these alone: the tables below it that
+// they cover have gone at once.
+func (p *Picker) beforeFetching(l *Levels, t *Targets, j Job, o *Limits) Job {
+	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
+		if frees, ok := p.pickDeleted(l, t, garbageIdle, o); ok {
+			return frees
+		}
+	}
+	return j
 }
 
 // dear reports whether the job rewrites more of its target than is worth it. Jobs of other levels

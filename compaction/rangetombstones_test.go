@@ -182,3 +182,18 @@ func reduceUnder(t *testing.T, n, kinds, inJob, under, snapshots int) {
 		t.Fatalf("%v under %v, %d in job: %v has something deleted", all, tombstone, inJob, out)
 	}
 }
+
+// A node that had dropped partitions fetched cold tables, for the level above them was too large by
+// what was deleted in it.
+func TestDeletedRangesGoBeforeColdTablesAreFetched(t *testing.T) {
+	l := Levels{5: {gapTable(2, "a", "m", 5, 0, 1_500_000)}, 6: {gapTable(1, "a", "m", 1, 0, 9_000_000)}}
+	o := &Limits{Deleted: RangeTombstones{{Lower: []byte("c"), Upper: []byte("f"), Seq: 9}},
+		Between: func(level, _ int, _, _ []byte) uint64 { return uint64(6-level) * 300_000 }}
+	for _, want := range []string{"size", "deleted"} {
+		j, ok := NewPicker(Config{BaseBytes: 600_000}).Pick(&l, o)
+		if !ok || j.Level != 5 || j.Reason != want {
+			t.Errorf("%v, want a job for %q", j, want)
+		}
+		l[6][0].Object.Number = 1
+	}
+}
