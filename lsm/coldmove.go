@@ -328,13 +328,12 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return nil
 	}
 	defer free()
-	t.use.unnoted.Store(true)
-	err := inFile(t.reader.Verify(), t.name)
-	t.use.unnoted.Store(false)
+	beside, err := t.verifyBeside()
 	if err != nil {
 		t.met(err)
 		return err
 	}
+	defer beside.reader.Close()
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: db.mover.owner.Load(), Number: randomUint64()}
 	// It also settles what became of an edit that failed, which may have had a tail of this name.
@@ -355,11 +354,9 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return fmt.Errorf("lsm: move %s to the object store: %w", t.name, err)
 	}
 	if db.opts.Tier.Stub != nil {
-		t.use.unnoted.Store(true)
-		if _, err := db.writeStubs(ctx, t); err != nil { // without room it has to move all the more
+		if _, err := db.writeStubs(ctx, beside); err != nil { // without room it has to move, too
 			db.log.Warn("a table moves without its stubs; they are made later", "error", err)
 		}
-		t.use.unnoted.Store(false)
 	}
 	err = db.install(&edit{
 		gone:    []uint64{meta.Object.Number},

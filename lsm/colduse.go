@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -18,8 +19,6 @@ type tableUse struct {
 	bytes atomic.Int64    // read from the disk since
 	count atomic.Int64    // chunks of which anything was read since
 	read  []atomic.Uint64 // a bit for each of these
-
-	unnoted atomic.Bool // what is read is for the mover itself
 
 	// A table may be in use again and again, and always by the same few parts: see unread.
 	mu    sync.Mutex
@@ -40,9 +39,6 @@ func newTableUse(size, age int64) *tableUse {
 
 // note takes note that a table of that size was read at off, n bytes of it from the disk.
 func (u *tableUse) note(off, n, size, age int64) {
-	if u.unnoted.Load() {
-		return
-	}
 	for chunk := off / chunkBytes; chunk*chunkBytes < off+max(n, 1); chunk++ {
 		word, bit := &u.read[chunk/64], uint64(1)<<(chunk%64)
 		if word.Load()&bit == 0 && word.Or(bit)&bit == 0 {
@@ -128,6 +124,39 @@ type readFile struct {
 func (f readFile) ReadAt(p []byte, off int64) (int, error) {
 	f.t.use.note(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
 	return f.File.ReadAt(p, off)
+}
+
+// verifyBeside checks all of a table on this disk, and returns it with a reader of its own, for the
+// caller to close. What that reads is no use of the table, and leaves the processor to requests.
+func (t *table) verifyBeside() (*table, error) {
+	procs.Begin()
+	defer procs.End()
+	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
+	r, err := sstable.NewReader(&yieldingFile{file: t.file}, int64(t.meta.Bytes), id, nil)
+	if err != nil {
+		return nil, inFile(err, t.name)
+	}
+	if err := r.Verify(); err != nil {
+		_ = r.Close() // it only frees memory
+		return nil, inFile(err, t.name)
+	}
+	return &table{meta: t.meta, name: t.name, db: t.db, reader: r}, nil
+}
+
+// yieldingFile offers the processor to others between reads, as a flush does. For one goroutine.
+type yieldingFile struct {
+	file    vfs.File
+	credit  int
+	yielder procs.Yielder
+}
+
+// ReadAt implements io.ReaderAt.
+func (f *yieldingFile) ReadAt(p []byte, off int64) (int, error) {
+	if f.credit -= len(p); f.credit < 0 {
+		f.credit = flushYieldBytes
+		f.yielder.Yield()
+	}
+	return f.file.ReadAt(p, off)
 }
 
 // warm keeps of a table that has just moved what somebody reads of it: that costs no request, and

@@ -10,10 +10,11 @@ import (
 // fullShare is which part of the disk is in use when merges free room as fast as they can.
 const fullShare = 0.9
 
-// restOf returns what has a merge rest that only frees room; nil for others. Requests would wait
-// for a processor beside it: tens of milliseconds when a million values have expired at once.
+// restOf returns what has a merge rest that only frees room, or cuts a table; nil for others.
+// Requests would wait for a processor beside it: tens of milliseconds when a million values have
+// expired at once.
 func (db *DB) restOf(ctx context.Context, m *merge) func(worked time.Duration) {
-	if !m.looped || m.Idle || m.Reason != compaction.Garbage {
+	if m.unread == nil && (!m.looped || m.Idle || m.Reason != compaction.Garbage) {
 		return nil
 	}
 	return func(worked time.Duration) {
