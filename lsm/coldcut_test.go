@@ -94,7 +94,7 @@ func TestColdStretchesMove(t *testing.T) {
 		}
 	}
 	db.pass(t, db.watchSpan(), hotKeys()...)
-	if m := db.Metrics().Tier; m.Tables != 3 || m.Bytes < 24_000*500*85/100 {
+	if m := db.Metrics().Tier; m.Tables != 3 || m.Bytes < 24_000*500*80/100 {
 		t.Errorf("%d tables with %d bytes have moved", m.Tables, m.Bytes)
 	}
 	store.before = func(string, string) error { return tier.ErrAway }
@@ -102,6 +102,21 @@ func TestColdStretchesMove(t *testing.T) {
 	store.before = nil
 	for i := range 24_000 {
 		readKeys(t, db, i)
+	}
+}
+
+// Hot keys that reached into a chunk by a little had not been read when the table was cut. They got
+// into the stretch, which stayed for them, was joined and cut again.
+func TestColdStretchHasAMargin(t *testing.T) {
+	const size = 32 * chunkBytes
+	u := newTableUse(size, 0)
+	for range cutTimes {
+		u.note(10*chunkBytes, 3*chunkBytes, size, 1)
+	}
+	got, _ := u.unread(size, 0)
+	if len(got) != 2 || got[0].from != 0 || got[1].to != size ||
+		got[0].to > 10*chunkBytes-100<<10 || got[1].from < 13*chunkBytes+100<<10 {
+		t.Errorf("stretches %v", got)
 	}
 }
 

@@ -72,6 +72,10 @@ const (
 	// table that it is in.
 	stretchBytes = 4 * chunkBytes
 	stretchPart  = 32
+	// stretchMargin is left between a stretch and a chunk that was read. A few hot keys that reach
+	// into the next chunk may not have been read yet. They would keep the new table here, to be
+	// joined with its neighbour and cut again.
+	stretchMargin = chunkBytes / 2
 )
 
 // stretch is the bytes of a table from one offset up to another.
@@ -93,8 +97,8 @@ func (u *tableUse) unread(size, before int64) (all []stretch, since int64) {
 	}
 	for chunk := int64(0); chunk*chunkBytes < size; chunk++ {
 		if (u.ever[chunk/64]|u.read[chunk/64].Load())&(1<<(chunk%64)) != 0 {
-			end(chunk * chunkBytes)
-			from = (chunk + 1) * chunkBytes
+			end(chunk*chunkBytes - stretchMargin)
+			from = (chunk+1)*chunkBytes + stretchMargin
 		}
 	}
 	if end(size); sum < size/2 {
