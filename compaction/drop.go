@@ -36,18 +36,27 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 // pickDeleted picks a table to rewrite without what range tombstones delete, if that frees a byte
 // for each cost. Level 0 is merged soon enough.
 func (p *Picker) pickDeleted(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
+	for level := 1; level < NumLevels; level++ {
+		if j, ok := p.pickDeletedIn(l, t, level, cost, o); ok {
+			return j, true
+		}
+	}
+	return Job{}, false
+}
+
+func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o *Limits) (
+	Job, bool,
+) {
 	if o == nil || len(o.Deleted) == 0 {
 		return Job{}, false
 	}
-	for level := 1; level < NumLevels; level++ {
-		for i, m := range l[level] {
-			if o.uses(m) || o.deleted(level, i, m)*cost < costOf(l[level][i:i+1]) {
-				continue
-			}
-			j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
-			if j.Reason = "deleted"; !o.refuses(&j) {
-				return j, true
-			}
+	for i, m := range l[level] {
+		if o.uses(m) || o.deleted(level, i, m)*cost < costOf(l[level][i:i+1]) {
+			continue
+		}
+		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
+		if j.Reason = "deleted"; !o.refuses(&j) {
+			return j, true
 		}
 	}
 	return Job{}, false

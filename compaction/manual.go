@@ -42,7 +42,7 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 	return m
 }
 
-// NewManualBefore is NewManual for the user keys in [lower, upper).
+// NewManualBefore is NewManual that leaves alone a table below level 0 which begins with upper.
 func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 	m := NewManual(l, lower, upper)
 	m.before = true

@@ -99,3 +99,13 @@ func TestManualFollowsADeeperBottom(t *testing.T) {
 		t.Errorf("then %v, %v: want what is left of level 5 to follow", step, j)
 	}
 }
+
+// The table behind a range went down with it, and had the cold tables under it fetched.
+func TestManualBeforeLeavesTheNextTable(t *testing.T) {
+	l := Levels{5: {gapTable(2, "a", "b", 5, 0, 100), gapTable(3, "c", "d", 5, 0, 100)},
+		6: {gapTable(1, "x", "y", 1, 0, 100)}}
+	j, step := NewManualBefore(&l, []byte("a"), []byte("c")).Next(&l, Config{}, nil)
+	if step != Ready || len(j.Inputs[0]) != 1 {
+		t.Errorf("%v, step %d", j, step)
+	}
+}

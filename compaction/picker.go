@@ -102,12 +102,12 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	}
 }
 
-// beforeFetching returns the job, unless it has to fetch tables from an object store while there
-// are deleted ranges to be freed. A level may be too large by these alone: the tables below it that
-// they cover have gone at once.
+// beforeFetching returns the job, unless it has to fetch tables from an object store while its
+// level has deleted ranges to be freed. It may be too large by these alone: the tables below it
+// that they cover have gone at once.
 func (p *Picker) beforeFetching(l *Levels, t *Targets, j Job, o *Limits) Job {
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
-		if frees, ok := p.pickDeleted(l, t, garbageIdle, o); ok {
+		if frees, ok := p.pickDeletedIn(l, t, j.Level, garbageIdle, o); ok {
 			return frees
 		}
 	}

@@ -92,8 +92,8 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 		slices.Sort(took)
 		return took[n/2]
 	}
-	db.mover.turn <- struct{}{}     // nothing moves by itself before that is measured
-	db.agedAtOpen += seconds(later) // all was read long ago
+	db.mover.turn <- struct{}{}       // nothing moves by itself before that is measured
+	db.agedAtOpen.Add(seconds(later)) // all was read long ago
 	read(db, 0, hot, hot)
 	whole := diskUsage(b, filepath.Join(dir, "db"))
 	<-db.mover.turn

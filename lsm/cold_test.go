@@ -279,7 +279,7 @@ func TestColdIsWhatNobodyReads(t *testing.T) {
 	o := coldOptions(disk, store)
 	o.CacheBytes = 4 << 20
 	db := coldDB(t, "d", o)
-	db.agedAtOpen = 10
+	db.agedAtOpen.Store(10)
 	bottom := func() []*table {
 		v := db.state.Load().version
 		return v.tables[v.levels.Bottom()]

@@ -19,10 +19,11 @@ import (
 //     do not make an old table young (spare),
 //   - and tables that nobody has read for a while are not joined with others (leavingLocked).
 
-// unreadRange is keys in [lower, upper) that nobody has read since some age.
+// unreadRange is keys in [lower, upper) that have not been in use since some age.
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
+	was          *tableUse // of the table that had them: a little may have been read; or nil
 }
 
 func (r unreadRange) holds(m *sstable.Meta) bool {
@@ -40,8 +41,13 @@ func (db *DB) longAgo() int64 { return db.age() - seconds(db.opts.Tier.After) }
 func (db *DB) dateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
 		for _, t := range db.deepest(r) {
-			if r.holds(t.meta) && t.use.at.Load() > r.since {
-				t.use.at.Store(r.since)
+			if !r.holds(t.meta) || t.use.at.Load() <= r.since {
+				continue
+			}
+			t.use.at.Store(r.since)
+			if r.was != nil {
+				t.use.count.Add(r.was.count.Load())
+				t.use.bytes.Add(r.was.bytes.Load())
 			}
 		}
 	}
@@ -75,8 +81,11 @@ func (db *DB) leavingLocked(v *version) func(level, i int) bool {
 	age, bottom := db.age(), v.levels.Bottom()
 	return func(level, i int) bool {
 		tables := v.tables[level]
-		if level == 0 || db.mover.marked.overlaps(tables[i].meta) {
-			return level > 0
+		if level == 0 {
+			return false
+		}
+		if db.mover.marked.overlaps(tables[i].meta) {
+			return true
 		}
 		isLast := i+1 < len(tables) && !db.staysHere(tables[i]) && db.staysHere(tables[i+1])
 		return level == bottom && (isLast || db.isLeaving(tables[i], age))
@@ -113,9 +122,9 @@ func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
 	return job, unread
 }
 
-// spare takes the tables of its target out of a job for which it brings no key, but for small ones
-// in use, which had better be joined. It returns the ranges of the leaving ones to which it adds a
-// sixteenth at most, not counting what is marked: these stay as old as they are.
+// spare takes out of a job each table of its target that gets no key from above, but for small ones
+// in use, which had better be joined. It returns the ranges of the leaving ones that grow by a
+// sixteenth at most, not counting what is marked: these stay one table, as old as they are.
 func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange) (
 	unread []unreadRange,
 ) {
@@ -131,7 +140,7 @@ func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unre
 			}
 		}
 		isLeaving := db.isLeaving(t, db.age())
-		if !meets && (isLeaving || m.Bytes >= stretchBytes) {
+		if !meets && (isLeaving || t.cold != nil || m.Bytes >= stretchBytes) {
 			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
 		}
@@ -143,7 +152,7 @@ func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unre
 		if t.inStore() {
 			since = db.longAgo()
 		}
-		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since})
+		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.use})
 		// A full table would shed a sliver with each merge, and nothing joins these.
 		if room := m.Bytes + m.Bytes/8; room <= 2*full {
 			job.TableBytes = max(job.TableBytes, room)
@@ -185,8 +194,10 @@ func (db *DB) cutUnread(ctx context.Context, age int64) error {
 		err := db.cutTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.from)), t.reader.KeyAt(uint64(s.to))
-				unread = append(unread, unreadRange{lower, slices.MinFunc(
-					[][]byte{upper, keyAfter(t.meta)}, bytes.Compare), since})
+				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
+					upper = keyAfter(t.meta) // not into the next table
+				}
+				unread = append(unread, unreadRange{lower: lower, upper: upper, since: since})
 			}
 			return unread
 		})

@@ -36,13 +36,10 @@ func writeKeys(t *testing.T, db *DB, keys ...int) {
 	}
 }
 
-// pass has time pass in which these keys are read, and the mover do what is due then. Nothing else
-// may go on.
+// pass has time pass in which these keys are read, and the mover do what is due then.
 func (db *DB) pass(t *testing.T, age int64, keys ...int) {
 	t.Helper()
-	db.mu.Lock()
-	db.agedAtOpen += age
-	db.mu.Unlock()
+	db.agedAtOpen.Add(age)
 	readKeys(t, db, keys...)
 	if err := db.moveTables(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
@@ -80,15 +77,13 @@ func TestColdStretchesMove(t *testing.T) {
 		t.Fatalf("%d tables after a moment", all)
 	}
 	for day := 1; day < watchPart; day++ {
-		db.pass(t, db.watchSpan(), hotKeys()...)
+		db.pass(t, db.watchSpan()+1, hotKeys()...)
 		if day == 10 {
 			o = db.opts
 			mustClose(t, db)
 			db = mustOpen(t, "d", o)
 		}
-		if day > 1 {
-			mustCompact(t, db)
-		}
+		mustCompact(t, db)
 		if cold, all := db.countCold(); cold > 0 || all != 5 {
 			t.Fatalf("day %d: %d of %d tables have moved", day, cold, all)
 		}
@@ -113,7 +108,7 @@ func TestColdStretchHasAMargin(t *testing.T) {
 	for range cutTimes {
 		u.note(10*chunkBytes, 3*chunkBytes, size, 1)
 	}
-	got, _ := u.unread(size, 0)
+	got, _ := u.unread(size, 1)
 	if len(got) != 2 || got[0].from != 0 || got[1].to != size ||
 		got[0].to > 10*chunkBytes-100<<10 || got[1].from < 13*chunkBytes+100<<10 {
 		t.Errorf("stretches %v", got)
@@ -205,6 +200,20 @@ func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 	db.pass(t, 0)
 	if cold, all := db.countCold(); cold != all || all != before {
 		t.Errorf("%d of %d tables have moved; there were %d", cold, all, before)
+	}
+}
+
+// A table of which a little was read each day moved, for each merge forgot what had been read.
+func TestColdReadsAddUpAcrossMerges(t *testing.T) {
+	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
+	defer func() { mustClose(t, db) }()
+	for day := range watchPart {
+		db.pass(t, 2*db.watchSpan(), 100+700*day)
+		writeKeys(t, db, 23_000)
+		mustCompact(t, db)
+		if n := db.Metrics().Tier.MovedOut; n > 0 {
+			t.Fatalf("it has moved on day %d", 2*day)
+		}
 	}
 }
 

@@ -140,7 +140,7 @@ func (db *DB) sinkMarked(ctx context.Context) {
 			failed = err // damage under one range is no reason to leave the others
 		}
 	}
-	db.dateUnread(round) // only now: who copies may have read them meanwhile
+	db.dateUnread(round) // only now: reads of who copies them would have made them young
 	db.mu.Lock()
 	m.round = nil
 	db.mu.Unlock()

@@ -41,7 +41,7 @@ type mover struct {
 }
 
 // age is objects.age as of now.
-func (db *DB) age() int64 { return db.agedAtOpen + int64(db.uptime()/time.Second) }
+func (db *DB) age() int64 { return db.agedAtOpen.Load() + int64(db.uptime()/time.Second) }
 
 func seconds(d time.Duration) int64 { return int64(d / time.Second) }
 
@@ -193,8 +193,8 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 	return db.mendStubs(ctx)
 }
 
-// hasToStop reports whether work of the mover that can wait, and began then, has to: other moves
-// may be due, or the log needs the last room of the disk.
+// hasToStop reports whether optional work of the mover should stop: other moves may be due since it
+// began, or the log needs the last room of the disk.
 func (db *DB) hasToStop(began time.Time) bool {
 	return db.mover.isOver.Load() || time.Since(began) > moveMost ||
 		len(db.mover.marked.due) > 0 || db.diskShare() > fullShare
@@ -328,12 +328,12 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return nil
 	}
 	defer free()
-	beside, err := t.verifyBeside()
+	verified, err := t.openVerified()
 	if err != nil {
 		t.met(err)
 		return err
 	}
-	defer beside.reader.Close()
+	defer verified.reader.Close()
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: db.mover.owner.Load(), Number: randomUint64()}
 	// It also settles what became of an edit that failed, which may have had a tail of this name.
@@ -354,7 +354,7 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return fmt.Errorf("lsm: move %s to the object store: %w", t.name, err)
 	}
 	if db.opts.Tier.Stub != nil {
-		if _, err := db.writeStubs(ctx, beside); err != nil { // without room it has to move, too
+		if _, err := db.writeStubs(ctx, verified); err != nil { // without room it has to move, too
 			db.log.Warn("a table moves without its stubs; they are made later", "error", err)
 		}
 	}

@@ -81,12 +81,12 @@ const (
 // stretch is the bytes of a table from one offset up to another.
 type stretch struct{ from, to int64 }
 
-// unread returns the long stretches that nobody has read since some age, not later than before, of
+// unread returns the long stretches that nobody has read since some age, earlier than before, of
 // a table of that size that is in use all the same. It is none unless they are half of it.
 func (u *tableUse) unread(size, before int64) (all []stretch, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.times < cutTimes || u.since > before {
+	if u.times < cutTimes || u.since >= before {
 		return nil, 0
 	}
 	from, sum := int64(0), int64(0)
@@ -130,9 +130,9 @@ func (f readFile) ReadAt(p []byte, off int64) (int, error) {
 	return f.File.ReadAt(p, off)
 }
 
-// verifyBeside checks all of a table on this disk, and returns it with a reader of its own, for the
-// caller to close. What that reads is no use of the table, and leaves the processor to requests.
-func (t *table) verifyBeside() (*table, error) {
+// openVerified checks all of a table on this disk, and returns a copy that is good for newIter
+// only. The caller closes its reader, whose reads are no use of the table and yield to requests.
+func (t *table) openVerified() (*table, error) {
 	procs.Begin()
 	defer procs.End()
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}

@@ -71,7 +71,7 @@ func TestColdTableWithHotKeys(t *testing.T) {
 			}
 			db := wideColdDB(t, o)
 			defer func() { mustClose(t, db) }()
-			db.agedAtOpen += seconds(later)
+			db.agedAtOpen.Add(seconds(later))
 			read(t, db, c.times, c.keys...)
 			if err := db.moveTables(t.Context(), db.age()); err == nil && fails {
 				t.Fatal("the store did not fail")
@@ -251,7 +251,7 @@ func TestColdScanReadsAhead(t *testing.T) {
 	store := newMemoryStore(t)
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))
 	defer func() { mustClose(t, db) }()
-	db.agedAtOpen += seconds(later)
+	db.agedAtOpen.Add(seconds(later))
 	if err := db.moveTables(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
 	}

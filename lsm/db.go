@@ -34,8 +34,8 @@ type DB struct {
 	lock       io.Closer
 	cache      *sstable.Cache
 	databaseID uint64
-	agedAtOpen int64      // see objects.age
-	names      *directory // of dir
+	agedAtOpen atomic.Int64 // see objects.age
+	names      *directory   // of dir
 
 	// With their own synchronization.
 	readers   *rcu.Domain               // who may see a state, or a cached block

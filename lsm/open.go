@@ -188,7 +188,8 @@ func (db *DB) load(num uint64) error {
 	db.databaseID, db.lastSeq = m.databaseID, m.lastSeq
 	db.logSegment, db.logStart, db.logEnd = m.logSegment, m.logStart, m.logEnd
 	db.crashed = m.logEnd == 0
-	db.objects, db.agedAtOpen = m.objects, m.objects.age
+	db.objects = m.objects
+	db.agedAtOpen.Store(m.objects.age)
 	db.fileNum.Store(max(db.fileNum.Load(), m.nextFile))
 	for num := range m.tables {
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))

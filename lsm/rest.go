@@ -34,7 +34,8 @@ func (db *DB) restOf(ctx context.Context, m *merge) func(worked time.Duration) {
 func (db *DB) restAfter(worked time.Duration) time.Duration {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	if db.closing || db.held > 0 || db.wanted != nil || db.failure.Load() != nil {
+	if db.closing || db.held > 0 || db.wanted != nil || db.failure.Load() != nil ||
+		db.mover.marked.round != nil {
 		return 0
 	}
 	return compaction.Rest(worked, db.pace.pressure)

@@ -1,11 +1,15 @@
 package replication
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"reflect"
 	"strconv"
 	"testing"
+
+	"kvd/lsm"
+	"kvd/replication/version"
 )
 
 // findRuns gives a runFinder n objects of 1 KB in pages of sizes that are drawn, and returns the
@@ -79,6 +83,27 @@ func TestColdRunEndsAtAPlainPage(t *testing.T) {
 			func(int) bool { return true }, func(i int) bool { return i == 1500 })
 		if len(got) != 4 || got[0] != 0 || got[1] > 1500 || got[2] <= 1500 || got[2]-got[1] > 190 || got[3] != 3000 {
 			t.Fatalf("seed %d: %v", seed, got)
+		}
+	}
+}
+
+// A node that had put a partition into its object store could not ask a second node whether that
+// has the same, while the store was away.
+func TestPullBeginsWhileTheStoreIsAway(t *testing.T) {
+	disk := new(simDisk)
+	r, err := newReplica("n1", disk, simPlacement(3, 3, 0), 1,
+		func([]byte) version.Policy { return version.KeepSiblings })
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range 20 {
+		r.Do(&Work{Kind: WorkUpdate, Key: fmt.Appendf(nil, "k%d", i), Blind: true})
+	}
+	disk.cold = &simTier{away: true}
+	for lower, want := range map[string]error{"": nil, "k": lsm.ErrTierAway} {
+		w := &Work{Kind: WorkSums, Lower: []byte(lower), Limit: sumsFirst}
+		if r.Do(w); !errors.Is(w.Result.Err, want) {
+			t.Errorf("hashes from %q on: %v", lower, w.Result.Err)
 		}
 	}
 }

@@ -45,7 +45,7 @@ func (r *Replica) sums(w *Work) error {
 	}
 	err := it.Close()
 	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
-		return nil // with fewer hashes more is sent, but nothing if the roots are equal
+		return nil // the first list goes with the root, and none is needed if the roots are equal
 	}
 	return err
 }
