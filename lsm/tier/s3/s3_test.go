@@ -84,6 +84,7 @@ func TestRefusals(t *testing.T) {
 		"SignatureDoesNotMatch": "AWS_SECRET_ACCESS_KEY",
 		"InvalidAccessKeyId":    "AWS_ACCESS_KEY_ID",
 		"AccessDenied":          "does not allow this",
+		"ExpiredToken":          "has expired: get new keys",
 		"SomethingElse":         "the store refuses: in its words (SomethingElse)",
 	} {
 		s := open(t, func(w http.ResponseWriter, _ *http.Request, _ http.Handler) {
