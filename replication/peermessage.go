@@ -51,8 +51,9 @@ const (
 	// peerPulledCold is peerPulled with a bit for each object: coldcopy.go. Only a node that has
 	// reported an object store is sent it.
 	peerPulledCold peerKind = 31
-	peerKinds               = 32
 )
+
+const peerKinds = 32
 
 var peerKindNames = [peerKinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
