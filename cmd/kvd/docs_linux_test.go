@@ -26,7 +26,8 @@ import (
 //	go       is a program, which runs at its place in the page, or a part of one, which compiles
 //	others   are to be read; the flags of kvd that they name exist, as do those amid the text
 var manual = []string{"README.md", "docs/cli.md", "docs/cluster.md", "docs/clients.md", "docs/http.md",
-	"docs/operations.md", "docs/from-pebble-or-badger.md"}
+	"docs/operations.md", "docs/monitoring.md", "docs/backup.md", "docs/object-stores.md",
+	"docs/from-pebble-or-badger.md"}
 
 // pageScript is set in the process that becomes the shell of a page.
 const pageScript = "KVD_TEST_PAGE_SCRIPT"

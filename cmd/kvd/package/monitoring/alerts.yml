@@ -19,7 +19,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests, because too few replicas answer"
           action: "Start the nodes that are down: kvd health names them."
-          runbook: docs/operations.md#is-all-well
+          runbook: docs/monitoring.md#is-all-well
 
       - alert: KvdTakesNoWrites
         expr: kvd_engine_healthy == 0
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes no writes"
           action: "kvd health says why: make room on its disk, or see its log and restart it."
-          runbook: docs/operations.md#is-all-well
+          runbook: docs/monitoring.md#is-all-well
 
       - alert: KvdDataDamaged
         expr: kvd_engine_damaged_tables > 0
@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes no writes for {{ $value | humanizePercentage }} of the time"
           action: Its disk or processors are too slow for the writes. Add a node, or a faster disk.
-          runbook: docs/operations.md#what-to-alert-on
+          runbook: docs/monitoring.md#what-to-alert-on
 
       - alert: KvdHintsPileUp
         expr: kvd_hints_pending > 2e6
@@ -72,7 +72,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is refused by other nodes, or an id is used twice"
           action: "kvd health names the nodes: stop the copy, or correct settings and certificates."
-          runbook: docs/operations.md#is-all-well
+          runbook: docs/monitoring.md#is-all-well
 
       - alert: KvdCertificateExpires
         expr: kvd_certificate_left_seconds < 30 * 86400
@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has missed two backups"
           action: kvd status says why.
-          runbook: docs/operations.md#backup
+          runbook: docs/backup.md#backup
 
       - alert: KvdFewFileHandles
         expr: process_open_fds{job="kvd"} / process_max_fds{job="kvd"} > 0.9
