@@ -96,6 +96,9 @@ func (w *turnWrite) size() int {
 // Now is the time of day by which values have ended, in ms since 1970.
 func (t *Turn) Now() int64 { return t.now }
 
+// Fail makes the current step fail with err, unless it has already failed or err is nil.
+func (t *Turn) Fail(err error) { t.err = cmp.Or(t.err, err) }
+
 // Step ends a step and begins another. If the one before has failed, its writes are forgotten and
 // it returns why.
 func (t *Turn) Step() error {
@@ -104,7 +107,9 @@ func (t *Turn) Step() error {
 		for i := t.step; i < len(t.writes); i++ {
 			t.size -= t.writes[i].size()
 		}
-		t.writes, t.last = t.writes[:t.step], nil
+		if len(t.writes) > t.step {
+			t.writes, t.last = t.writes[:t.step], nil
+		}
 	}
 	t.step = len(t.writes)
 	return err

@@ -2,8 +2,8 @@ package door
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"time"
 
@@ -26,24 +26,40 @@ const (
 	fetchBytes = 1 << 20
 )
 
-// Try has do read and write keys of a cluster, or of any bucket without an order of its changes. It
-// writes on condition that what was read is still so; else do is called again, from the beginning.
-// The keys in first are read at the same time before.
+// Try runs do as an optimistic transaction on the keys of a cluster, or of a bucket that is not
+// linearizable. Each write is conditional on the version that was read; after a conflict, do is
+// called again from the beginning. The keys in first are prefetched concurrently.
+//
+// If a read fails, Try returns that error and writes nothing, whatever do made of the missing
+// value. An error means that nothing was written unless IsInDoubt reports true for it.
 func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) error) error {
 	t := try{ctx: ctx, store: s, keys: map[string]*tryKey{}, rules: r}
 	t.fetch(first)
 	for {
-		t.begin()
-		if err := do(&t); err != nil {
-			return err
+		isDone, err := false, t.run(do)
+		if err == nil {
+			isDone, err = t.commit()
 		}
-		if r.IsOrdered && !t.isExact() {
-			return client.ErrNotLinearizable
+		if err != nil && t.hasWritten && !IsInDoubt(err) {
+			return partlyApplied(err)
 		}
-		if isDone, err := t.commit(); isDone || err != nil {
+		if isDone || err != nil {
 			return err
 		}
 	}
+}
+
+// run calls do once and checks the writes that it buffered.
+func (t *try) run(do func(t Turn) error) error {
+	t.begin()
+	err := do(t)
+	if err = cmp.Or(t.readErr, err, t.Step()); err != nil {
+		return err
+	}
+	if t.rules.IsOrdered && !t.isExact() {
+		return client.ErrNotLinearizable
+	}
+	return t.check()
 }
 
 // try is a Turn of Try.
@@ -55,7 +71,19 @@ type try struct {
 	order []*tryKey // in which they were written
 	rules Rules
 	bytes int // that were read
-	err   error
+
+	readErr    error // the first failed read; it fails the whole transaction
+	hasWritten bool  // the store has accepted a write
+
+	stepErr error  // fails only the current step
+	undo    []undo // the writes of the current step
+}
+
+// undo is the buffered state of a key before a write.
+type undo struct {
+	k         *tryKey
+	isWritten bool
+	next      replication.Held
 }
 
 // tryKey is a key as a turn has read it, and what it makes of it.
@@ -73,9 +101,18 @@ type tryKey struct {
 
 func (t *try) Now() int64 { return t.now }
 
+func (t *try) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
+
 func (t *try) Step() error {
-	err := t.err
-	t.err = nil
+	err := cmp.Or(t.readErr, t.stepErr)
+	if err != nil {
+		for _, u := range slices.Backward(t.undo) {
+			if u.k.isWritten, u.k.next = u.isWritten, u.next; !u.isWritten {
+				t.order = t.order[:len(t.order)-1]
+			}
+		}
+	}
+	t.stepErr, t.undo = nil, t.undo[:0]
 	return err
 }
 
@@ -141,13 +178,15 @@ func (t *try) Get(key []byte) replication.Held {
 		return k.next
 	}
 	if t.bytes > readBytesMax {
-		t.err = ErrTooMuch
+		t.readErr = cmp.Or(t.readErr, ErrTooMuch)
+	}
+	if t.readErr != nil {
 		return replication.Held{}
 	}
 	if !k.isRead {
 		v, err := t.store.Get(t.ctx, key, client.ReadOptions{})
 		if err != nil {
-			t.err = err
+			t.readErr = err
 			return replication.Held{}
 		}
 		k.read(&v)
@@ -178,62 +217,6 @@ func (t *try) write(key []byte, next replication.Held) {
 	if !k.isWritten {
 		t.order = append(t.order, k)
 	}
+	t.undo = append(t.undo, undo{k, k.isWritten, k.next})
 	k.isWritten, k.next = true, next
-}
-
-// commit makes the writes, together where there are many. It returns false if somebody has changed
-// a key since it was read: then the batch is to be done again, with what is there instead.
-func (t *try) commit() (isDone bool, err error) {
-	isRead := func(k *tryKey) bool { return k.isRead }
-	if t.rules.IsAtOnce && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
-		return false, ErrSeveralKeys
-	}
-	errs := make([]error, len(t.order))
-	for first := 0; first < len(t.order); first += AbreastMost {
-		part := t.order[first:min(first+AbreastMost, len(t.order))]
-		Abreast(len(part), func(i int) {
-			if !part[i].isDone {
-				errs[first+i] = t.keep(part[i])
-			}
-		})
-	}
-	isDone = true
-	for i, k := range t.order {
-		other, isOther := errors.AsType[*client.ConditionError](errs[i])
-		switch {
-		case isOther:
-			isDone = false
-			k.was = replication.Held{Value: other.Value, Expires: int64(other.Expires),
-				Version: other.Version}
-		case errs[i] != nil:
-			err = errs[i]
-		default:
-			k.isDone = true
-		}
-	}
-	return isDone, err
-}
-
-// keep makes the write of one key.
-func (t *try) keep(k *tryKey) (err error) {
-	var o client.WriteOptions
-	if k.next.Expires > 0 {
-		o.Expires = time.UnixMilli(k.next.Expires)
-	}
-	isGone, when := k.next.Version == 0, client.IfVersion(k.was.Version)
-	isFree := !k.isRead || t.rules.IsLoose && !k.isExact
-	if isFree && k.isRead {
-		o.Context = k.context
-	}
-	switch {
-	case isFree && isGone:
-		_, err = t.store.Delete(t.ctx, k.key, o)
-	case isFree:
-		_, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
-	case isGone:
-		err = t.store.DeleteIf(t.ctx, k.key, when)
-	default:
-		_, err = t.store.PutIf(t.ctx, k.key, k.next.Value, when, o)
-	}
-	return err
 }

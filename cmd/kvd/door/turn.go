@@ -20,6 +20,10 @@ type Turn interface {
 	Bytes() int                      // that it has read or written
 	Put(key, value []byte, expires int64)
 	Delete(key []byte)
+	// Fail makes the current step fail, unless a read or a write has already done so.
+	Fail(err error)
+	// Step ends a step, which is one command. If the step failed, Step discards its writes and
+	// returns the error.
 	Step() error
 }
 

@@ -7,7 +7,6 @@ import (
 
 	"kvd/cmd/kvd/door"
 	"kvd/cmd/kvd/redis/resp"
-	"kvd/lsm/kv"
 	"kvd/replication"
 )
 
@@ -71,11 +70,13 @@ func (b *batch) work(t door.Turn) error {
 			return nil
 		}
 		b.done++
-		_, isLarge := errors.AsType[*kv.BatchSizeError](err)
+		_, isRefusal := errors.AsType[refusal](err)
 		switch isEnough := max(t.Bytes(), len(b.w.Out)-start) > enoughBytes; {
 		case b.isOne && b.w.Full:
 			return errTooMuch
-		case b.isOne && isLarge: // the others must not be done without it
+		case b.isOne && err != nil && !isRefusal:
+			// A failure of the store aborts the transaction. A command's own error, such as
+			// WRONGTYPE, fails only that command, as in Redis.
 			return err
 		case !b.isOne && isEnough:
 			return nil
@@ -84,14 +85,15 @@ func (b *batch) work(t door.Turn) error {
 	return nil
 }
 
-// isAsWatched reports whether nobody has changed what is watched.
-func (b *batch) isAsWatched(t door.Turn) bool {
-	for _, w := range b.watched {
-		if t.Get(w.key).Version != w.version {
-			return false
-		}
+// workIfUnchanged runs the requests unless a watched key has changed or cannot be read.
+func (b *batch) workIfUnchanged(t door.Turn) error {
+	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
+		return t.Has(w.key).Version != w.version
+	})
+	if err := t.Step(); err != nil || b.isStale {
+		return err
 	}
-	return true
+	return b.work(t)
 }
 
 // step does one request and writes its answer, or why it was not done, which it also returns.
@@ -102,14 +104,13 @@ func (b *batch) step(t door.Turn, r *request) error {
 	if r.flags&writes != 0 {
 		b.w.Room = nil // what is done is answered, whatever that takes
 	}
-	err := r.on(&b.call)
+	t.Fail(r.on(&b.call))
 	b.w.Room = room
-	if failed := t.Step(); failed != nil {
-		err = failed
-	}
 	if b.w.Full && !b.isOne {
-		b.w.Full, err = false, errTooMuch
+		b.w.Full = false
+		t.Fail(errTooMuch)
 	}
+	err := t.Step()
 	if err != nil {
 		b.w.Out = b.w.Out[:start]
 		b.w.Error(wordsOf(err))
@@ -143,10 +144,7 @@ func (a *alone) run(ctx context.Context, b *batch) error {
 	}
 	return a.node.Together(door.Within(ctx, storeTime), func(t *replication.Turn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
-		if b.isStale = !b.isAsWatched(t); b.isStale {
-			return nil
-		}
-		return b.work(t)
+		return b.workIfUnchanged(t)
 	})
 }
 

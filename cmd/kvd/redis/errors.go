@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/door"
+	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // refusal is an error as clients are told it. They go by its first word, and some by all of it.
@@ -29,7 +31,7 @@ const (
 	errDamagedHash refusal = "ERR the value of the key is no hash that can be read"
 	errTooMuch     refusal = "ERR that is too much at a time: ask for less, or try again"
 	errManyClients refusal = "ERR max number of clients reached"
-	errNoMemory    refusal = "ERR too many large commands at the same time: try again"
+	errNoMemory    refusal = "TRYAGAIN too many large commands at the same time"
 	errNoScripts   refusal = "ERR kvd runs no scripts but those of common clients for locks; " +
 		"DELEX key IFEQ value releases one"
 	errNoSuchScript refusal = "NOSCRIPT No matching script. Please use EVAL."
@@ -40,41 +42,74 @@ const (
 		"that MULTI changes"
 )
 
-// words begin the errors of the store, the first that matches.
-var words = []struct {
+// The error codes after which clients retry a command. They are sent only if nothing was executed.
+const (
+	codeTryAgain    = "TRYAGAIN"
+	codeClusterDown = "CLUSTERDOWN"
+	codeLoading     = "LOADING"
+)
+
+// codes are the error codes for failures of the store. The first match applies.
+var codes = []struct {
 	err  error
-	word string
+	code string
 }{
-	{client.ErrDraining, "LOADING"}, // clients try again, and elsewhere
-	{client.ErrOverloaded, "BUSY"},
+	{client.ErrDraining, codeLoading},
+	{client.ErrClosed, codeLoading},
+	{context.Canceled, codeLoading}, // the front end is closing
 	{client.ErrDiskFull, "MISCONF"},
 	{client.ErrReadOnly, "MISCONF"},
 	{client.ErrSuspended, "MISCONF"},
+	{client.ErrOverloaded, codeTryAgain},
+	{client.ErrClock, codeTryAgain},
+	{lsm.ErrTierAway, codeTryAgain},
+	{context.DeadlineExceeded, codeTryAgain},
 	{door.ErrSeveralKeys, "CROSSSLOT"},
 }
 
-var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "")
+// codeOf returns the error code for a failure of the store after which nothing was written.
+func codeOf(err error) string {
+	for _, c := range codes {
+		if errors.Is(err, c.err) {
+			return c.code
+		}
+	}
+	_, isUnavailable := errors.AsType[*client.UnavailableError](err)
+	_, isMoving := errors.AsType[*client.EpochError](err)
+	_, hasNewLeader := errors.AsType[*wire.HolderError](err)
+	switch {
+	case isUnavailable:
+		return codeClusterDown
+	case isMoving || hasNewLeader:
+		return codeTryAgain
+	}
+	return "ERR"
+}
 
-// wordsOf says an error in the way of Redis.
+var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "",
+	context.DeadlineExceeded.Error(), "timed out")
+
+// wordsOf formats an error as a Redis error reply.
 func wordsOf(err error) string {
+	const unknown = "outcome unknown: "
+	if door.IsInDoubt(err) {
+		return "ERR " + unknown + strings.TrimPrefix(packages.Replace(err.Error()), unknown)
+	}
 	if e, ok := errors.AsType[refusal](err); ok {
 		return string(e)
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
 		return string(errTooMuch)
 	}
-	word := "ERR"
-	if _, ok := errors.AsType[*client.UnavailableError](err); ok {
-		word = "CLUSTERDOWN"
+	return codeOf(err) + " " + packages.Replace(err.Error())
+}
+
+// withoutRetry rewrites an error reply for use inside the reply to EXEC. Some clients repeat the
+// whole transaction if they find a retryable error there, although other commands were applied.
+func withoutRetry(reply string) string {
+	switch code, text, _ := strings.Cut(reply, " "); code {
+	case codeTryAgain, codeClusterDown, codeLoading:
+		return "ERR not executed: " + text
 	}
-	for _, w := range words {
-		if errors.Is(err, w.err) {
-			word = w.word
-			break
-		}
-	}
-	if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, client.ErrInDoubt) {
-		return word + " no answer in time"
-	}
-	return word + " " + packages.Replace(err.Error())
+	return reply
 }

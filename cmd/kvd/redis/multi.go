@@ -124,10 +124,21 @@ func (s *session) fillIn(reqs []request, at []int) {
 				s.Error(string(errTooMuch))
 				continue
 			}
+			start := len(s.Out)
 			s.one(r)
+			s.forbidRetry(start)
 		}
 	}
 	s.Out = append(s.Out, said[from:]...)
+}
+
+// forbidRetry applies withoutRetry to the last reply, which begins at start.
+func (s *session) forbidRetry(start int) {
+	if reply := s.Out[start:]; len(reply) > 0 && reply[0] == '-' {
+		text := withoutRetry(string(bytes.TrimSpace(reply[1:])))
+		s.Out = s.Out[:start]
+		s.Error(text)
+	}
 }
 
 func discard(s *session, _ request) error {

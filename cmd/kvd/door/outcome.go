@@ -1,0 +1,51 @@
+package door
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/lsm/kv"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// IsInDoubt reports whether a command that failed with err may have taken effect, wholly or in
+// part. After every other error of Try, Add or a standalone node's Turn, nothing was written.
+func IsInDoubt(err error) bool {
+	return errors.Is(err, client.ErrInDoubt) || errors.Is(err, kv.ErrInDoubt)
+}
+
+// refusals are the errors with which a store rejects a write before it begins it.
+var refusals = []error{
+	client.ErrBadRequest, client.ErrClock, client.ErrCondition, client.ErrDraining,
+	client.ErrFuture, client.ErrNoNumber, client.ErrNotLinearizable, client.ErrOverflow,
+	client.ErrOverloaded, client.ErrTooManySiblings, client.ErrClosed, client.ErrDiskFull,
+	client.ErrReadOnly, client.ErrSuspended,
+}
+
+// writeError classifies the result of a write request. An error that does not prove that the write
+// was rejected, such as a bare timeout, is reported as in doubt.
+func writeError(err error) error {
+	switch {
+	case err == nil, IsInDoubt(err),
+		slices.ContainsFunc(refusals, func(e error) bool { return errors.Is(err, e) }),
+		has[*client.RemoteError](err), has[*client.UnavailableError](err),
+		has[*client.EpochError](err), has[*wire.HolderError](err), has[*kv.CorruptError](err),
+		has[*kv.KeySizeError](err), has[*kv.ValueSizeError](err):
+		return err
+	}
+	return fmt.Errorf("%w: %w", client.ErrInDoubt, err)
+}
+
+// partlyApplied is the error of a command that failed after it had written some of its keys. It
+// does not wrap the cause, which on its own would mean "not executed".
+func partlyApplied(cause error) error {
+	return fmt.Errorf("%w: some of the keys were written before this error: %s", client.ErrInDoubt,
+		cause.Error())
+}
+
+func has[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
+}

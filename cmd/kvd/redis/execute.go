@@ -1,0 +1,129 @@
+package redis
+
+import (
+	"context"
+	"errors"
+
+	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/client"
+)
+
+func (r *remote) run(ctx context.Context, b *batch) error {
+	ctx, cancel := context.WithTimeout(ctx, storeTime)
+	defer cancel()
+	if b.isOne {
+		return r.transact(ctx, b)
+	}
+	parts := make([]batch, door.Apart(len(b.reqs), func(i int) [][]byte {
+		return b.reqs[i].keys.of(b.reqs[i].args)
+	}))
+	if len(parts) == 1 {
+		r.one(ctx, &batch{reqs: b.reqs[:1], prefix: b.prefix, w: b.w})
+		b.done = 1
+		return nil
+	}
+	door.Abreast(len(parts), func(i int) {
+		parts[i] = batch{reqs: b.reqs[i : i+1], prefix: b.prefix, w: &resp.Writer{V3: b.w.V3}}
+		r.one(ctx, &parts[i])
+	})
+	for i := range parts {
+		b.w.Out = append(b.w.Out, parts[i].w.Out...)
+	}
+	b.done = len(parts)
+	return nil
+}
+
+// one does a batch that fails as a whole, and answers so.
+func (r *remote) one(ctx context.Context, b *batch) {
+	start := len(b.w.Out)
+	if err := r.try(ctx, b); err != nil {
+		b.fail(start, err)
+	}
+}
+
+// transact does what stands between MULTI and EXEC. If that is about one key it is one change, else
+// each command is done by itself, in their order.
+func (r *remote) transact(ctx context.Context, b *batch) error {
+	keys := map[string]bool{}
+	for _, w := range b.watched {
+		keys[string(w.key)] = true
+	}
+	for i := range b.reqs {
+		for _, k := range b.reqs[i].keys.of(b.reqs[i].args) {
+			keys[string(b.prefix)+string(k)] = true
+		}
+	}
+	if len(keys) <= 1 {
+		start := len(b.w.Out)
+		err := r.try(ctx, b)
+		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
+			return err
+		}
+		b.w.Out = b.w.Out[:start] // what was answered has not been done
+	}
+	if len(b.watched) > 0 {
+		return errWatchCluster
+	}
+	for i := range b.reqs {
+		r.one(ctx, &batch{reqs: b.reqs[i : i+1], w: b.w, prefix: b.prefix})
+	}
+	b.done = len(b.reqs)
+	return nil
+}
+
+// try does a batch, again and again until nobody has changed its keys meanwhile.
+func (r *remote) try(ctx context.Context, b *batch) error {
+	start := len(b.w.Out)
+	if !b.isOne && b.reqs[0].add != nil {
+		add := b.reqs[0].add
+		if isDone, err := r.add(ctx, b, add); isDone || err != nil {
+			return err
+		}
+	}
+	rules, first := door.Rules{}, [][]byte(nil)
+	for i := range b.reqs {
+		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isOne
+		rules.IsAtOnce = rules.IsAtOnce || b.reqs[i].flags&atOnce != 0
+		rules.IsOrdered = rules.IsOrdered || b.reqs[i].flags&exact != 0
+	}
+	if !b.isOne {
+		first = b.readTogether()
+	}
+	return door.Try(ctx, r.store, rules, first, func(t door.Turn) error {
+		b.w.Out, b.w.Full = b.w.Out[:start], false
+		return b.workIfUnchanged(t)
+	})
+}
+
+// readTogether returns the keys of a command that reads several.
+func (b *batch) readTogether() (whole [][]byte) {
+	r := &b.reqs[0]
+	keys := r.keys.of(r.args)
+	if len(keys) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
+		return nil
+	}
+	for _, k := range keys {
+		whole = append(whole, append(append([]byte{}, b.prefix...), k...))
+	}
+	return whole
+}
+
+// add has the owners of a number add to it, which many clients can do at once. It leaves to others
+// what is no number.
+func (r *remote) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (isDone bool,
+	err error) {
+	n, err := by(b.reqs[0].args)
+	if err != nil {
+		return false, err
+	}
+	key := append(append([]byte{}, b.prefix...), b.reqs[0].args[1]...)
+	sum, err := door.Add(ctx, r.store, key, n)
+	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) {
+		return false, nil
+	}
+	if err == nil {
+		b.w.Int(sum)
+	}
+	return err == nil, err
+}
