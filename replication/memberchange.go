@@ -71,6 +71,11 @@ func (c *Core) mayChange(change ring.Change) error {
 			return &ring.ChangeError{Reason: "linearizable buckets: " + err.Error()}
 		}
 	}
+	if change.Do == ring.Configure && c.level() < ring.ClusterSettings {
+		if err := c.canRaise(ring.ClusterSettings); err != nil {
+			return &ring.ChangeError{Reason: "cluster-wide settings: " + err.Error()}
+		}
+	}
 	if c.place.Epoch > 1 {
 		return nil
 	}
@@ -195,7 +200,7 @@ func (c *Core) clusterMembers() wire.ClusterMembers {
 	t, size := c.topology, c.partitionBytes()
 	m := wire.ClusterMembers{Turn: c.known.Turn, Epoch: t.Epoch, Line: t.Line, Paused: t.Paused,
 		Replicas: t.Replicas, Progress: t.Progress(func(ring.Partition) int64 { return size }),
-		Waits: c.steering.waitFor, Buckets: t.Buckets}
+		Waits: c.steering.waitFor, Buckets: t.Buckets, Settings: c.settings()}
 	for _, x := range t.Members {
 		parts := len(c.place.Owned(x.ID))
 		m.Members = append(m.Members, wire.MemberState{ID: x.ID, Addr: x.Addr,

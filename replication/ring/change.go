@@ -32,6 +32,8 @@ const (
 	Holding  Verb = "holding" // no change: what the node that is asked has of a bucket
 	Raise    Verb = "raise"   // the cluster may keep what only members of Level can read
 	Grow     Verb = "grow"    // a node by itself becomes Node, the first of a cluster
+	// Configure changes cluster-wide settings.
+	Configure Verb = "configure"
 	// Recover has the cluster go on when most voters of its register are lost: see
 	// [Topology.Recover]. With does not make it, for it is not chosen by voters.
 	Recover Verb = "recover"
@@ -61,6 +63,8 @@ type Change struct {
 	Buckets string `json:"buckets,omitempty"` // as Topology.Buckets
 	Bucket  string `json:"bucket,omitempty"`  // Bucket: its name
 	Rule    string `json:"rule,omitempty"`    // Bucket: siblings, lww or linearizable
+
+	Settings Settings `json:"settings,omitempty"` // Configure: an empty value removes a setting
 
 	Lost   []NodeID `json:"lost,omitempty"`   // Recover: these will not come back
 	Voters []NodeID `json:"voters,omitempty"` // Recover: who votes from then on; none: chosen
@@ -93,6 +97,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).replicate,
 		Pause: (*Topology).pause, Resume: (*Topology).pause, Abort: (*Topology).abort,
 		Buckets: (*Topology).rules, Bucket: (*Topology).rule, Raise: (*Topology).raise,
+		Configure: (*Topology).configure,
 	}
 	do := verbs[c.Do]
 	if do == nil {

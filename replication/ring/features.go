@@ -11,8 +11,10 @@ const (
 	Batches = 2
 	// Linearizable is the level from which on there are linearizable buckets.
 	Linearizable = 3
+	// ClusterSettings is the level from which on the topology has [Settings].
+	ClusterSettings = 4
 	// Features is the level that this version reads.
-	Features = Linearizable
+	Features = ClusterSettings
 )
 
 // raise has the cluster keep what members of a level can read. Whoever asks has made sure that all

@@ -43,10 +43,15 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		at, _ := t.member(m.ID)
 		return m.State == Lost && t.Members[at].State == Joining // it never had anything
 	})
+	isCopy := true // no member still has the disk that the topology names
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State != Lost {
+			isCopy = isCopy && m.Disk != r.Disk(m.ID)
 			m.Disk = r.Disk(m.ID)
 		}
+	}
+	if isCopy {
+		next.Settings = t.Settings.Restored()
 	}
 	if len(r.Dead) == 0 {
 		return next, nil

@@ -19,6 +19,7 @@ type Topology struct {
 	Buckets  string // what becomes of concurrent writes, as --buckets says it
 	Paused   bool   // no step of a move is taken
 	Replan   bool   // moves were under way when owners were last chosen: do it again at their end
+	Settings Settings
 	Members  []Member
 	Parts    [Partitions]Ownership
 }
@@ -107,6 +108,18 @@ func (o *Ownership) aim() []NodeID {
 
 // Moving reports whether writes go to both lists.
 func (o *Ownership) Moving() bool { return o.Phase == Copying || o.Phase == Switching }
+
+// Missing returns the number of replicas that the move restores: those on lost nodes, or those that
+// the partition has never had. It is 0 for a move that only rebalances.
+func (o *Ownership) Missing(lost func(NodeID) bool) int {
+	missing := len(o.To) - len(o.From)
+	for _, id := range o.From {
+		if lost(id) {
+			missing++
+		}
+	}
+	return max(missing, 0)
+}
 
 // Stays reports whether a node is an owner before and after the move.
 func (o *Ownership) Stays(id NodeID) bool {

@@ -3,6 +3,7 @@ package ring
 import (
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -16,6 +17,7 @@ import (
 //	format u8 | flags u8 (1: paused, 2: replan) | line u64
 //	unless line is 0: the line before u64 | its last turn
 //	birth u64 | epoch | level | replicas | buckets field
+//	from level 4 on: n, n × setting in the order of their names: name field | value field
 //	n, n × member: id field | addr field | client addr field | zone field | weight
 //	    state u8 | disk u64
 //	1024 × partition: since | phase u8 | from | to | left
@@ -68,6 +70,9 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, n)
 	}
 	dst = fields.AppendField(dst, []byte(t.Buckets))
+	if t.Level >= ClusterSettings {
+		dst = t.Settings.appendTo(dst)
+	}
 	dst = binary.AppendUvarint(dst, uint64(len(t.Members)))
 	places := make(map[NodeID]uint64, len(t.Members))
 	for i, m := range t.Members {
@@ -90,6 +95,14 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 		}
 	}
 	return binary.LittleEndian.AppendUint64(dst, xxhash.Sum64(dst[start:]))
+}
+
+func (s Settings) appendTo(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(s)))
+	for _, name := range slices.Sorted(maps.Keys(s)) {
+		dst = fields.AppendField(fields.AppendField(dst, []byte(name)), []byte(s[name]))
+	}
+	return dst
 }
 
 // DecodeTopology reads what AppendTo appends. It fails with a [*TopologyError], also where the
@@ -121,6 +134,9 @@ func DecodeTopology(b []byte) (*Topology, error) {
 		d.Fail("a level that is not of this format")
 	}
 	t.Replicas, t.Buckets = d.number(MaxReplicas), string(d.Field())
+	if t.Level >= ClusterSettings {
+		t.Settings = d.settings()
+	}
 	d.members = make([]Member, 0, min(MaxMembers, len(d.Rest)))
 	for n := d.number(MaxMembers); n > 0 && d.Reason == ""; n-- {
 		d.members = append(d.members, Member{ID: NodeID(d.Field()), Addr: string(d.Field()),
@@ -158,6 +174,19 @@ func (d *topologyDecoder) number(most int) int {
 		return 0
 	}
 	return int(n)
+}
+
+// settings reads the settings; nil if there are none.
+func (d *topologyDecoder) settings() Settings {
+	s, previous := Settings{}, ""
+	for n := d.number(maxSettings); n > 0 && d.Reason == ""; n-- {
+		name, value := string(d.Field()), string(d.Field())
+		if name <= previous || value == "" {
+			d.Fail("settings that are empty or out of order")
+		}
+		s[name], previous = value, name
+	}
+	return s.with(nil)
 }
 
 // list reads a list of nodes; nil if it is empty.

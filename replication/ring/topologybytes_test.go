@@ -40,7 +40,7 @@ func TestTopologyBytes(t *testing.T) {
 	if got := topo.AppendTo(nil); !bytes.HasPrefix(got, want) {
 		t.Errorf("% x, want\n% x", got[:len(want)], want)
 	}
-	for _, topo := range []*Topology{topo, aTopology(t)} {
+	for _, topo := range []*Topology{topo, aTopology(t), withSettings(t)} {
 		b := topo.AppendTo([]byte("before"))[len("before"):]
 		got, err := DecodeTopology(b)
 		if err != nil {
@@ -119,7 +119,7 @@ func sealed(b []byte) []byte { return binary.LittleEndian.AppendUint64(b, xxhash
 // on the first member, so that an input is small.
 func FuzzDecodeTopology(f *testing.F) {
 	others := bytes.Repeat([]byte{1, byte(Rest), 1, 0, 0, 0}, Partitions-1)
-	for _, topo := range []*Topology{aTopology(f), Found(mustPlace(f, someMembers(1, 1), 1), 1, "")} {
+	for _, topo := range []*Topology{aTopology(f), withSettings(f), Found(mustPlace(f, someMembers(1, 1), 1), 1, "")} {
 		for part := 1; part < Partitions; part++ {
 			topo.Parts[part] = Ownership{Since: 1, From: []NodeID{"n1"}}
 		}

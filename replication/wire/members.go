@@ -23,6 +23,8 @@ type ClusterMembers struct {
 	// Topology and Buckets are for the node that joins: see ClusterOptions.
 	Topology []byte `json:"topology,omitempty"`
 	Buckets  string `json:"buckets,omitempty"`
+	// Settings are the cluster-wide settings that have a value.
+	Settings ring.Settings `json:"settings,omitempty"`
 }
 
 // Growth is how far a node by itself has become the first of a cluster. As JSON it answers a

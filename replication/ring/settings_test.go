@@ -1,0 +1,108 @@
+package ring
+
+import (
+	"bytes"
+	"maps"
+	"strings"
+	"testing"
+)
+
+// withSettings includes a setting of a later version.
+func withSettings(t testing.TB) *Topology {
+	topo := aTopology(t)
+	topo.Level, topo.Settings = ClusterSettings, Settings{MoveRateMax: "5000000", "later": "x"}
+	return topo
+}
+
+func configured(t *testing.T, topo *Topology, changes Settings) *Topology {
+	t.Helper()
+	next, err := topo.With(Change{Do: Configure, Settings: changes})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return next
+}
+
+func TestSettingsChangeTheFormatOnlyWhenUsed(t *testing.T) {
+	first := Found(mustPlace(t, someMembers(3, 1), 3), 1, "")
+	if next := configured(t, first, Settings{MoveRateMin: ""}); next != first {
+		t.Errorf("removing a setting that has no value raised the level to %d", next.Level)
+	}
+	next := configured(t, first, Settings{BackupKeep: "7"})
+	if next.Level != ClusterSettings || next.Epoch == first.Epoch || first.Settings != nil {
+		t.Errorf("level %d, epoch %d; the previous topology has %v", next.Level, next.Epoch, first.Settings)
+	}
+	if !bytes.Contains(next.AppendTo(nil), []byte("\x01\x0bbackup-keep\x017")) {
+		t.Error("the encoding lacks the setting")
+	}
+	if again := configured(t, next, Settings{BackupKeep: "7"}); again != next {
+		t.Error("setting the same value made a new topology")
+	}
+	join := Change{Do: Join, Node: "n9", Disk: 9, Empty: true, Level: Linearizable}
+	if _, err := next.With(join); err == nil || !strings.Contains(err.Error(), "too old") {
+		t.Errorf("join of a version without settings: %v", err)
+	}
+	if s := configured(t, withSettings(t), Settings{MoveRateMax: ""}).Settings; !maps.Equal(s, Settings{"later": "x"}) {
+		t.Errorf("the setting of a later version was not preserved: %v", s)
+	}
+}
+
+func TestInvalidSettingsAreRefused(t *testing.T) {
+	for reason, changes := range map[string]Settings{
+		`no setting "speed"`:     {"speed": "1"},
+		`no setting "backup-sus`: {BackupSuspended: "x"},
+		"at least 100000 bytes":  {MoveRateMin: "0"},
+		"would exceed":           {MoveRateMin: "6000000"},
+		"at least one minute":    {BackupEvery: "1s"},
+		"0 or more":              {FromFlags + BackupKeep: "-1"},
+		"printable":              {BackupURL: "/a\n"},
+		"the limit is 1024":      {BackupURL: strings.Repeat("a", 2000)},
+	} {
+		_, err := withSettings(t).With(Change{Do: Configure, Settings: changes})
+		if err == nil || !strings.Contains(err.Error(), reason) {
+			t.Errorf("got %v, want %q", err, reason)
+		}
+	}
+}
+
+func TestMoveRates(t *testing.T) {
+	for _, c := range []struct {
+		settings  Settings
+		low, high int64
+	}{
+		{nil, 10e6, 0},
+		{Settings{MoveRateMax: "5000000"}, 5e6, 5e6},
+		{Settings{MoveRateMin: "20000000", MoveRateMax: "30000000"}, 20e6, 30e6},
+	} {
+		if low, high := c.settings.MoveRates(); low != c.low || high != c.high {
+			t.Errorf("%v: got %d and %d", c.settings, low, high)
+		}
+	}
+}
+
+// A restore drill must not write to, or prune, the backups of the original cluster.
+func TestRestoredClusterSuspendsBackupSchedule(t *testing.T) {
+	topo := configured(t, Found(mustPlace(t, someMembers(3, 1), 3), 1, ""), Settings{BackupURL: "s3://b"})
+	disks := map[NodeID]uint64{"n1": 1, "n2": 2, "n3": 3}
+	topo = topo.WithDisks(func(id NodeID) uint64 { return disks[id] })
+	recovered := func() *Topology {
+		next, err := topo.Recover(Recovery{Line: 1, Disk: func(id NodeID) uint64 { return disks[id] }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return next
+	}
+	disks["n1"], disks["n2"] = 11, 12
+	if s := recovered().Settings; !maps.Equal(s, topo.Settings) {
+		t.Errorf("a recovery with an original disk has the settings %v", s)
+	}
+	disks["n3"] = 13
+	drill := recovered()
+	if !maps.Equal(drill.Settings, Settings{BackupSuspended: "s3://b"}) {
+		t.Errorf("a recovery from copies has the settings %v", drill.Settings)
+	}
+	resumed := Settings{BackupURL: "s3://c"}
+	if s := configured(t, drill, resumed).Settings; !maps.Equal(s, resumed) {
+		t.Errorf("after a new destination: %v", s)
+	}
+}

@@ -1,0 +1,42 @@
+package replication
+
+import (
+	"context"
+	"encoding/json"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Settings returns the cluster-wide settings as this node knows them. The caller must not modify
+// them. A node that runs on a copy of a member's data gets [ring.Settings.Restored].
+func (c *Cluster) Settings() ring.Settings {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.core.settings()
+}
+
+func (c *Core) settings() ring.Settings {
+	switch {
+	case c.topology == nil:
+		return nil
+	case c.isReplaced(c.self, c.cfg.Disk, c.lost):
+		return c.topology.Settings.Restored()
+	}
+	return c.topology.Settings
+}
+
+// Configure changes cluster-wide settings; an empty value removes one. The first setting is refused
+// while a member is down or runs a version that cannot read it.
+func (c *Cluster) Configure(ctx context.Context, changes ring.Settings) error {
+	change, err := json.Marshal(ring.Change{Do: ring.Configure, Settings: changes})
+	if err != nil {
+		return err
+	}
+	op := wire.Op{Kind: wire.KindMembers, Change: change}
+	answer, err := c.Call(ctx, op.AppendTo(nil), nil)
+	if err == nil {
+		_, err = wire.DecodeAnswer(answer)
+	}
+	return err
+}
