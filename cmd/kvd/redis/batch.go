@@ -15,10 +15,6 @@ import (
 type space interface {
 	// run does requests from the first on, as many as it likes, and notes how many in b.
 	run(ctx context.Context, b *batch) error
-	// scan calls fn with keys and their values from a place on until it has seen limit, and returns
-	// the place behind them; nil after the last.
-	scan(ctx context.Context, from *place, prefix []byte, limit int,
-		fn func(key, value []byte)) (*place, error)
 	// describe is what clients are told of the cluster; nil if there is none.
 	describe(ctx context.Context) (*cluster, error)
 }
@@ -133,7 +129,6 @@ func (b *batch) fail(start int, err error) {
 
 // alone is the space of a node by itself, for keys that have versions.
 type alone struct {
-	scanner
 	node *replication.Node
 }
 

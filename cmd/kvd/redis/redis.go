@@ -10,7 +10,8 @@
 //	batch.go       commands that are done together, and a node by itself
 //	together.go    those of many connections, at a node by itself
 //	remote.go      the same in a cluster
-//	connection.go about.go multi.go scan.go slots.go   all others
+//	scan.go scanner.go cursor.go   commands that list or delete all keys
+//	connection.go about.go multi.go slots.go   all others
 //
 // Keys are those of one linearizable bucket of kvd: the door puts its name before them.
 //
@@ -36,14 +37,15 @@ type Door struct {
 	o        Options
 	prefix   []byte
 	space    space
-	cursors  cursors
+	scanner  scanner
+	cursors  cursorCache
 	started  time.Time
 	commands atomic.Uint64 // that were done
 }
 
 // New makes a door that listens nowhere yet.
 func New(o Options) *Door {
-	d := &Door{o: o, prefix: o.Prefix(), started: time.Now()}
+	d := &Door{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
 			s := &session{Conn: c, door: d, in: resp.NewReader(c), isIn: o.Password == ""}
@@ -64,9 +66,9 @@ func (d *Door) Listen(addr string) error {
 		return err
 	}
 	if d.o.IsAlone() {
-		d.space = &alone{scanner{d.o.Store}, d.o.Node}
+		d.space = &alone{d.o.Node}
 	} else {
-		d.space = &remote{scanner{d.o.Store}, d.o.Store, d.Server.Addr()}
+		d.space = &remote{d.o.Store, d.Server.Addr()}
 	}
 	return nil
 }

@@ -24,9 +24,6 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/netquic"
-	"kvd/replication/client"
-	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // asCluster has a door go the way of a cluster, whose keys are at one node: commands read, and
@@ -671,108 +668,6 @@ func TestAnswersOfMultiAreBounded(t *testing.T) {
 	s.fillIn([]request{{command: commands["command"], args: [][]byte{[]byte("command")}}}, []int{len(s.Out)})
 	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+string(errTooMuch)+"\r\n" {
 		t.Errorf("%.100q", said)
-	}
-}
-
-// ringStore is the store of a node of a cluster that only lists keys.
-type ringStore struct {
-	door.Store
-	ring wire.Ring
-	keys [][]byte
-}
-
-func (s *ringStore) Ring(context.Context) (wire.Ring, error) { return s.ring, nil }
-
-func (s *ringStore) ScanPartitions(_ context.Context, parts []ring.Partition, lower, upper []byte, limit int,
-	_ client.ReadOptions, fn func(key []byte, v client.Values) error) error {
-	n := 0
-	for _, part := range parts {
-		for _, key := range s.keys { // in their order
-			if ring.PartitionOf(key) != part || bytes.Compare(key, lower) < 0 || bytes.Compare(key, upper) >= 0 {
-				continue
-			}
-			if err := fn(key, client.Values{All: [][]byte{nil}}); err != nil {
-				return err
-			}
-			if n++; n == limit {
-				return nil
-			}
-		}
-	}
-	return nil
-}
-
-// TestNodesScanAllKeysTogether: each its share, in parts of any size, and none twice.
-func TestNodesScanAllKeysTogether(t *testing.T) {
-	s := &ringStore{}
-	for i := range 3000 { // some partitions have several
-		s.keys = append(s.keys, fmt.Appendf(nil, "atomic/%04d", i))
-	}
-	nodes := []ring.NodeID{"a", "b", "c"}
-	for i, id := range nodes {
-		s.ring.Members = append(s.ring.Members, wire.RingMember{ID: id, Addr: fmt.Sprintf("127.0.0.1:%d", 7400+i)})
-	}
-	for _, limit := range []int{0, 1, 7, 5000} {
-		seen := map[string]bool{}
-		for i, id := range nodes {
-			s.ring.Self = id
-			r := remote{store: s, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6400 + i}}
-			for at := (&place{}); at != nil; {
-				var err error
-				at, err = r.scan(t.Context(), at, []byte("atomic/"), limit, func(key, _ []byte) {
-					if seen[string(key)] {
-						t.Errorf("%s comes twice", key)
-					}
-					seen[string(key)] = true
-				})
-				if err != nil || t.Failed() {
-					t.Fatal(err) // it could go on for ever
-				}
-			}
-		}
-		if len(seen) != len(s.keys) {
-			t.Errorf("%d at a time: %d keys, want %d", limit, len(seen), len(s.keys))
-		}
-	}
-}
-
-// TestClusterIsWhole: all slots and all partitions are at just one of the nodes that are up, and
-// clients are told where these have their doors.
-func TestClusterIsWhole(t *testing.T) {
-	s := &ringStore{ring: wire.Ring{Self: "b"}}
-	for i, id := range []ring.NodeID{"c", "a", "b", "d"} {
-		s.ring.Members = append(s.ring.Members, wire.RingMember{ID: id, State: "alive",
-			Addr: fmt.Sprintf("10.0.0.%d:7400", i)})
-	}
-	s.ring.Members[3].State = "down"
-	r := remote{store: s, addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 2), Port: 6379}}
-	c, err := r.describe(t.Context())
-	if err != nil || len(c.nodes) != 3 || c.nodes[c.self].id != "b" || c.nodes[2].host != "10.0.0.0" ||
-		c.nodes[2].port != "6379" {
-		t.Fatalf("%+v, %v", c, err)
-	}
-	for _, n := range []int{slots, ring.Partitions} {
-		next := 0
-		for i := range c.nodes {
-			first, end := c.share(i, n)
-			if first != next || end <= first {
-				t.Errorf("node %d of %d has %d to %d of %d", i, len(c.nodes), first, end, n)
-			}
-			next = end
-		}
-		if next != n {
-			t.Errorf("nobody has %d to %d", next, n)
-		}
-	}
-	// Others cannot be reached at a door that only this machine can use: all keys are at each.
-	r.addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6379}
-	if c, err := r.describe(t.Context()); c != nil || err != nil {
-		t.Errorf("%+v, %v", c, err)
-	}
-	for key, want := range map[string]int{"123456789": 12739, "foo": 12182, "{foo}bar": 12182, "": 0} {
-		if got := slotOf([]byte(key)); got != want {
-			t.Errorf("%q is in slot %d, want %d", key, got, want)
-		}
 	}
 }
 

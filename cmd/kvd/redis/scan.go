@@ -3,71 +3,11 @@ package redis
 import (
 	"bytes"
 	"context"
-	"math/rand/v2"
 	"strconv"
-	"sync"
 	"time"
 
-	"kvd/cmd/kvd/door"
 	"kvd/replication"
-	"kvd/replication/client"
 )
-
-// place is where a scan goes on.
-type place struct {
-	key []byte // the first one that was not seen; nil: from the beginning
-	// Of a cluster: the partition of the key, and the one behind those that are scanned.
-	part, end int
-}
-
-// cursors are the places of scans by the numbers that clients have for them. The oldest ones are
-// forgotten when there are many.
-type cursors struct {
-	mu           sync.Mutex
-	at           map[uint64]*place
-	oldest, next uint64
-	bytes        int
-}
-
-const (
-	cursorsMost     = 16 << 10
-	cursorBytesMost = 64 << 20
-)
-
-func (c *cursors) add(p *place) uint64 {
-	if p == nil {
-		return 0
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.at == nil { // the numbers of an earlier life must mean nothing
-		c.at = make(map[uint64]*place)
-		c.next = 1 + rand.Uint64N(1<<52)
-		c.oldest = c.next
-	}
-	n := c.next
-	c.next++
-	c.at[n] = p
-	for c.bytes += len(p.key); len(c.at) > cursorsMost || c.bytes > cursorBytesMost; c.oldest++ {
-		c.bytes -= len(c.at[c.oldest].key)
-		delete(c.at, c.oldest)
-	}
-	return n
-}
-
-func (c *cursors) find(n uint64) (*place, error) {
-	if n == 0 {
-		return &place{}, nil
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	p := c.at[n]
-	if p == nil {
-		return nil, refusal("ERR this node does not know the cursor any more: begin again " +
-			"with 0, and stay at one node")
-	}
-	return p, nil
-}
 
 // scanOptions are those of SCAN and HSCAN.
 type scanOptions struct {
@@ -114,12 +54,22 @@ func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err
 	return o, nil
 }
 
+// scanTimeout bounds one command that lists keys, or one step of FLUSHDB.
+const scanTimeout = time.Minute
+
 func scan(s *session, r request) error {
 	o, err := parseScan(r.args[1], r.args[2:], false)
 	if err != nil {
 		return err
 	}
-	from, err := s.door.cursors.find(o.cursor)
+	d := s.door
+	ctx, cancel := context.WithTimeout(d.Life, scanTimeout)
+	defer cancel()
+	isCluster, err := d.scanner.isPartitioned(ctx)
+	if err != nil {
+		return err
+	}
+	from, err := d.resume(ctx, &o)
 	if err != nil {
 		return err
 	}
@@ -128,8 +78,12 @@ func scan(s *session, r request) error {
 	if err != nil {
 		return err
 	}
+	var id cursor
+	if next != nil {
+		id = d.cursors.issue(next, isCluster)
+	}
 	s.Array(2)
-	s.Text(strconv.FormatUint(s.door.cursors.add(next), 10))
+	s.Text(strconv.FormatUint(uint64(id), 10))
 	s.Array(len(found))
 	for _, key := range found {
 		s.Bulk(key)
@@ -137,15 +91,29 @@ func scan(s *session, r request) error {
 	return nil
 }
 
+// resume returns the place at which a SCAN continues.
+func (d *Door) resume(ctx context.Context, o *scanOptions) (*place, error) {
+	if o.cursor == 0 {
+		return &place{}, nil
+	}
+	if at := d.cursors.use(cursor(o.cursor)); at != nil {
+		return at, nil
+	}
+	return d.scanner.locate(ctx, cursor(o.cursor), d.prefixOf(o))
+}
+
+// prefixOf returns what all keys of the store that can match begin with.
+func (d *Door) prefixOf(o *scanOptions) []byte {
+	return append(bytes.Clone(d.prefix), literal(o.pattern)...)
+}
+
 // scan calls fn with the keys that o wants among the next ones, limit of them at most (0: all).
 func (s *session) scan(from *place, o *scanOptions, limit int,
 	fn func(key []byte)) (*place, error) {
-	const scanTime = time.Minute
-	ctx, cancel := context.WithTimeout(s.door.Life, scanTime)
+	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
 	defer cancel()
 	d, bytesRead := s.door, 0
-	prefix := append(bytes.Clone(d.prefix), literal(o.pattern)...)
-	next, err := d.space.scan(ctx, from, prefix, limit, func(key, value []byte) {
+	next, err := d.scanner.scan(ctx, from, d.prefixOf(o), limit, func(key, value []byte) {
 		key = key[len(d.prefix):]
 		isWanted := o.matches(key) &&
 			(o.kind == "" || o.kind == nameOfType(replication.Held{Value: value, Version: 1}))
@@ -178,10 +146,10 @@ func listKeys(s *session, r request) error {
 }
 
 func countKeys(s *session, _ request) error {
-	ctx, cancel := context.WithTimeout(s.door.Life, time.Minute)
+	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
 	defer cancel()
 	n := int64(0)
-	_, err := s.door.space.scan(ctx, &place{}, s.door.prefix, 0, func(_, _ []byte) { n++ })
+	_, err := s.door.scanner.scan(ctx, &place{}, s.door.prefix, 0, func(_, _ []byte) { n++ })
 	if err == nil {
 		s.Int(n)
 	}
@@ -194,49 +162,37 @@ func flushKeys(s *session, r request) error {
 		return refuse("ERR %s would delete everything: the node allows it with --redis-flush",
 			bytes.ToUpper(r.args[0]))
 	}
+	if len(r.args) > 2 || len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async") {
+		return errSyntax
+	}
 	const part = 1000
+	hasBegun := false
 	for at := (&place{}); at != nil; {
 		args := [][]byte{[]byte("del")}
 		o, err := scanOptions{}, error(nil)
 		at, err = s.scan(at, &o, part, func(key []byte) { args = append(args, key) })
+		if err == nil && len(args) > 1 {
+			hasBegun, err = true, s.deleteSilently(args)
+		}
+		if err != nil && hasBegun { // the cause alone might read as "not executed"
+			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",
+				bytes.ToUpper(r.args[0]), wordsOf(err))
+		}
 		if err != nil {
 			return err
 		}
-		if len(args) == 1 {
-			continue
-		}
-		start := len(s.Out)
-		b := batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.door.prefix}
-		s.run(&b)
-		if said := s.Out[start:]; said[0] == '-' {
-			return refusal(bytes.TrimSpace(said[1:]))
-		}
-		s.Out = s.Out[:start]
 	}
 	s.Status("OK")
 	return nil
 }
 
-// scanner is the scan of a node by itself, which has all keys in their order.
-type scanner struct{ store door.Store }
-
-func (a scanner) scan(ctx context.Context, from *place, prefix []byte, limit int,
-	fn func(key, value []byte)) (*place, error) {
-	lower := prefix
-	if from.key != nil && bytes.Compare(from.key, prefix) > 0 {
-		lower = from.key
+// deleteSilently runs a DEL command and returns its error instead of replying.
+func (s *session) deleteSilently(args [][]byte) error {
+	start := len(s.Out)
+	defer func() { s.Out = s.Out[:start] }()
+	s.run(&batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.door.prefix})
+	if reply := s.Out[start:]; reply[0] == '-' {
+		return refusal(bytes.TrimSpace(reply[1:]))
 	}
-	n, last := 0, []byte(nil)
-	err := a.store.ScanValues(ctx, lower, door.PrefixEnd(prefix), limit, client.ReadOptions{},
-		func(key []byte, v client.Values) error {
-			if n++; n == limit {
-				last = bytes.Clone(key)
-			}
-			fn(key, v.All[0])
-			return nil
-		})
-	if err != nil || last == nil {
-		return nil, err
-	}
-	return &place{key: append(last, 0)}, nil
+	return nil
 }

@@ -18,18 +18,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// To clients a cluster of kvd is one of Redis, whose slots are spread evenly over the nodes that
-// are up. So they find all nodes, and go to another when one dies. Every node takes every key, and
-// none sends a client elsewhere.
+// Every node serves every key, and SCAN, KEYS, DBSIZE and FLUSHDB cover all keys on every node,
+// which is what a client with a single address expects. A client in cluster mode sends these
+// commands to each primary and merges the replies. To give both the right result, a node describes
+// the cluster as one shard: itself as the primary of all slots, the other live nodes as replicas.
 //
-// SCAN, KEYS and DBSIZE, which clients send to every node of a cluster, are about a share of the
-// keys at each. It is no share of the slots, by which kvd has no order, but all shares together are
-// all keys.
+// The responding node names itself, not an agreed primary. It is certainly up and listening, and
+// clients spread over the nodes instead of all using one. No node ever replies with MOVED.
 
 // cluster is what clients are told of the nodes.
 type cluster struct {
-	nodes []clusterNode // that are up, by their names
-	self  int
+	nodes []clusterNode // the primary, which is this node, then the other live nodes by name
 }
 
 type clusterNode struct {
@@ -38,11 +37,6 @@ type clusterNode struct {
 }
 
 const slots = 16384
-
-// share returns which ones of n are those of a node: from the first up to, without, the last.
-func (c *cluster) share(node, n int) (first, end int) {
-	return node * n / len(c.nodes), (node + 1) * n / len(c.nodes)
-}
 
 // clusterOf returns nil if clients could not go to the other nodes. All of them have their door as
 // far from the port of the node as this one has.
@@ -55,21 +49,20 @@ func (r *remote) clusterOf(known *wire.Ring) *cluster {
 		return nil
 	}
 	distance := own.Port - portOf(known.Members[self].Addr)
-	c := &cluster{}
+	c := &cluster{nodes: make([]clusterNode, 1)}
 	for _, m := range known.Members {
 		host, _, err := net.SplitHostPort(m.Addr)
 		if err != nil || own.IP.IsLoopback() && !netquic.IsLoopback(m.Addr) {
 			return nil
 		}
-		if m.ID == known.Self || m.State != replication.Down.String() {
-			port := portOf(m.Addr) + distance
-			c.nodes = append(c.nodes, clusterNode{string(m.ID), host, strconv.Itoa(port)})
+		n := clusterNode{string(m.ID), host, strconv.Itoa(portOf(m.Addr) + distance)}
+		if m.ID == known.Self {
+			c.nodes[0] = n
+		} else if m.State != replication.Down.String() {
+			c.nodes = append(c.nodes, n)
 		}
 	}
-	slices.SortFunc(c.nodes, func(a, b clusterNode) int { return cmp.Compare(a.id, b.id) })
-	c.self = slices.IndexFunc(c.nodes, func(n clusterNode) bool {
-		return n.id == string(known.Self)
-	})
+	slices.SortFunc(c.nodes[1:], func(a, b clusterNode) int { return cmp.Compare(a.id, b.id) })
 	return c
 }
 
@@ -113,17 +106,24 @@ func tellCluster(s *session, r request) error {
 	case what == "shards" && len(r.args) == 2:
 		s.shards(c)
 	case what == "nodes" && len(r.args) == 2:
-		s.Text(c.lines())
+		s.Text(strings.Join(c.lines(), "\n") + "\n")
 	case what == "info" && len(r.args) == 2:
 		s.Text(fmt.Sprintf("cluster_state:ok\r\ncluster_slots_assigned:%d\r\n"+
 			"cluster_slots_ok:%[1]d\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n"+
-			"cluster_known_nodes:%d\r\ncluster_size:%[2]d\r\n", slots, len(c.nodes)))
+			"cluster_known_nodes:%d\r\ncluster_size:1\r\n", slots, len(c.nodes)))
 	case what == "myid" && len(r.args) == 2:
-		s.Text(c.nodes[c.self].number())
+		s.Text(c.nodes[0].number())
 	case what == "keyslot" && len(r.args) == 3:
 		s.Int(int64(slotOf(r.args[2])))
-	case what == "replicas" && len(r.args) == 3:
-		s.Array(0)
+	case (what == "replicas" || what == "slaves") && len(r.args) == 3:
+		var replicas []string
+		if string(r.args[2]) == c.nodes[0].number() {
+			replicas = c.lines()[1:]
+		}
+		s.Array(len(replicas))
+		for _, line := range replicas {
+			s.Text(line)
+		}
 	default:
 		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
 			"Try CLUSTER HELP.", r.args[1])
@@ -132,13 +132,11 @@ func tellCluster(s *session, r request) error {
 }
 
 func (s *session) slots(c *cluster) {
-	s.Array(len(c.nodes))
-	for i := range c.nodes {
-		n := &c.nodes[i]
-		first, end := c.share(i, slots)
-		s.Array(3)
-		s.Int(int64(first))
-		s.Int(int64(end - 1))
+	s.Array(1)
+	s.Array(2 + len(c.nodes))
+	s.Int(0)
+	s.Int(slots - 1)
+	for _, n := range c.nodes {
 		s.Array(3)
 		s.Text(n.host)
 		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port))))
@@ -151,42 +149,44 @@ func (s *session) shards(c *cluster) {
 	if s.door.o.TLS != nil {
 		port = "tls-port"
 	}
+	s.Array(1)
+	s.Map(2)
+	s.Text("slots")
+	s.Array(2)
+	s.Int(0)
+	s.Int(slots - 1)
+	s.Text("nodes")
 	s.Array(len(c.nodes))
-	for i := range c.nodes {
-		n := &c.nodes[i]
-		first, end := c.share(i, slots)
-		s.Map(2)
-		s.Text("slots")
-		s.Array(2)
-		s.Int(int64(first))
-		s.Int(int64(end - 1))
-		s.Text("nodes")
-		s.Array(1)
+	for i, n := range c.nodes {
+		role := "replica"
+		if i == 0 {
+			role = "master"
+		}
 		s.Map(7)
 		for _, pair := range [][2]string{{"id", n.number()}, {"ip", n.host}, {"endpoint", n.host},
-			{"role", "master"}, {"health", "online"}} {
+			{"role", role}, {"health", "online"}} {
 			s.Text(pair[0])
 			s.Text(pair[1])
 		}
 		s.Text(port)
 		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port))))
 		s.Text("replication-offset")
-		s.Int(0)
+		s.Int(1) // some clients take a replica at offset 0 for one that is still loading
 	}
 }
 
-func (c *cluster) lines() string {
-	var b strings.Builder
-	for i := range c.nodes {
-		n, flags := &c.nodes[i], "master"
-		if i == c.self {
-			flags = "myself,master"
+// lines describes each node in the format of CLUSTER NODES.
+func (c *cluster) lines() []string {
+	lines := make([]string, len(c.nodes))
+	for i, n := range c.nodes {
+		role, owned := "slave "+c.nodes[0].number(), ""
+		if i == 0 {
+			role, owned = "myself,master -", fmt.Sprintf(" 0-%d", slots-1)
 		}
-		first, end := c.share(i, slots)
-		fmt.Fprintf(&b, "%s %s@%s %s - 0 0 %d connected %d-%d\n", n.number(),
-			net.JoinHostPort(n.host, n.port), n.port, flags, i+1, first, end-1)
+		lines[i] = fmt.Sprintf("%s %s@%s %s 0 0 1 connected%s", n.number(),
+			net.JoinHostPort(n.host, n.port), n.port, role, owned)
 	}
-	return b.String()
+	return lines
 }
 
 // slotOf is the slot of a key in Redis: the CRC16 (XMODEM) of its {hash tag}, if it has one.

@@ -1,0 +1,133 @@
+package redis
+
+import (
+	"bytes"
+	"container/list"
+	"sync"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/replication/ring"
+)
+
+// cursor is the number that a client holds for a place. It is computed from the last key that was
+// visited, so any node can find the place again, also after a restart:
+//
+//	standalone node   0 1 | hash of the key, 51 bits
+//	cluster           1   | hash of the key and, in the low bits, its partition: 52 bits
+//
+// It is below 2^53 because some clients keep it in a floating-point number.
+type cursor uint64
+
+const (
+	standaloneCursors cursor = 1 << 51
+	clusterCursors    cursor = 1 << 52
+
+	errUnknownCursor refusal = "ERR this node does not know the cursor any more: begin again " +
+		"with 0, and stay at one node"
+)
+
+func cursorOf(p *place, isCluster bool) cursor {
+	hash := cursor(xxhash.Sum64(p.after))
+	if !isCluster {
+		return standaloneCursors | hash%standaloneCursors
+	}
+	return clusterCursors | hash*ring.Partitions%clusterCursors | cursor(p.part)
+}
+
+// isValid reports whether a store of this kind can have issued the cursor.
+func (c cursor) isValid(isCluster bool) bool {
+	if isCluster {
+		return c/clusterCursors == 1
+	}
+	return c/standaloneCursors == 1
+}
+
+func (c cursor) partition() ring.Partition {
+	if c < clusterCursors {
+		return 0
+	}
+	return ring.Partition(c % ring.Partitions)
+}
+
+// cursorCache remembers the places of recent cursors, which saves the search of scanner.locate.
+// Cursors that every client has moved past are evicted first, so a fast scan does not displace the
+// cursor of a slow one.
+type cursorCache struct {
+	mu         sync.Mutex
+	entries    map[cursor]*list.Element
+	open, used list.List // of *cachedCursor, least recently touched first
+	bytes      int
+}
+
+type cachedCursor struct {
+	cursor  cursor
+	place   *place
+	holders int // scans that have not continued from it yet; it is in open while there are any
+}
+
+const (
+	maxCursors     = 16 << 10
+	maxCursorBytes = 64 << 20
+)
+
+// issue returns the cursor for a place.
+func (c *cursorCache) issue(p *place, isCluster bool) cursor {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	id := cursorOf(p, isCluster)
+	for c.entries[id] != nil && !bytes.Equal(c.entry(id).place.after, p.after) {
+		// Two keys have one hash. Take another number of the same kind and partition.
+		id = id&^(standaloneCursors-1) | (id+ring.Partitions)%standaloneCursors
+	}
+	if c.entries[id] != nil {
+		c.hold(id, +1)
+		return id
+	}
+	for c.bytes += len(p.after); len(c.entries) >= maxCursors || c.bytes > maxCursorBytes; {
+		c.evict()
+	}
+	if c.entries == nil {
+		c.entries = map[cursor]*list.Element{}
+	}
+	c.entries[id] = c.open.PushBack(&cachedCursor{id, p, 1})
+	return id
+}
+
+// use returns the place of a cursor that a client continues from, or nil if it is not cached.
+func (c *cursorCache) use(id cursor) *place {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.entries[id] == nil {
+		return nil
+	}
+	c.hold(id, -1)
+	return c.entry(id).place
+}
+
+func (c *cursorCache) entry(id cursor) *cachedCursor { return c.entries[id].Value.(*cachedCursor) }
+
+func (c *cursorCache) listOf(e *cachedCursor) *list.List {
+	if e.holders > 0 {
+		return &c.open
+	}
+	return &c.used
+}
+
+// hold changes the number of holders of a cached cursor.
+func (c *cursorCache) hold(id cursor, change int) {
+	e := c.entry(id)
+	c.listOf(e).Remove(c.entries[id])
+	e.holders = max(e.holders+change, 0)
+	c.entries[id] = c.listOf(e).PushBack(e)
+}
+
+func (c *cursorCache) evict() {
+	from := &c.used
+	if from.Len() == 0 {
+		from = &c.open
+	}
+	e := from.Remove(from.Front()).(*cachedCursor)
+	delete(c.entries, e.cursor)
+	c.bytes -= len(e.place.after)
+}

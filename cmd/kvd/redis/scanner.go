@@ -1,0 +1,111 @@
+package redis
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync/atomic"
+
+	"kvd/cmd/kvd/door"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// place is a position in a scan. The zero value is the beginning.
+type place struct {
+	after []byte         // the last key that was visited; nil: none of part
+	part  ring.Partition // always 0 on a standalone node
+}
+
+// scanner lists all keys of the store, on every node alike: a standalone node in key order, a
+// cluster partition by partition. Neither order depends on which nodes exist or are up, so a scan
+// can continue across any change of membership.
+type scanner struct {
+	store       door.Store
+	partitioned atomic.Pointer[bool] // nil until the store has been asked
+}
+
+// isPartitioned reports whether the store is a cluster, which does not change while it is open.
+func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
+	if known := s.partitioned.Load(); known != nil {
+		return *known, nil
+	}
+	_, err := s.store.Ring(ctx)
+	if err != nil && !errors.Is(err, client.ErrNoCluster) {
+		return false, err
+	}
+	isCluster := err == nil
+	s.partitioned.Store(&isCluster)
+	return isCluster, nil
+}
+
+// scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
+// place to continue at, or nil after the last key.
+func (s *scanner) scan(ctx context.Context, from *place, prefix []byte, limit int,
+	fn func(key, value []byte)) (next *place, err error) {
+	isCluster, err := s.isPartitioned(ctx)
+	if err != nil {
+		return nil, err
+	}
+	count := 0
+	visit := func(key []byte, v client.Values) error {
+		if count++; count == limit {
+			next = placeAfter(bytes.Clone(key), isCluster)
+		}
+		fn(key, v.All[0])
+		return nil
+	}
+	lower, upper, o := prefix, door.PrefixEnd(prefix), client.ReadOptions{}
+	if bytes.Compare(from.after, prefix) >= 0 {
+		lower = append(bytes.Clone(from.after), 0)
+	}
+	if !isCluster || from.after == nil && from.part == 0 {
+		err = s.store.ScanValues(ctx, lower, upper, limit, o, visit)
+		return next, err
+	}
+	err = s.store.ScanPartitions(ctx, []ring.Partition{from.part}, lower, upper, limit, o, visit)
+	if err != nil || next != nil {
+		return next, err
+	}
+	var rest []ring.Partition
+	for part := int(from.part) + 1; part < ring.Partitions; part++ {
+		rest = append(rest, ring.Partition(part))
+	}
+	err = s.store.ScanPartitions(ctx, rest, prefix, upper, max(limit-count, 0), o, visit)
+	return next, err
+}
+
+func placeAfter(key []byte, isCluster bool) *place {
+	if isCluster {
+		return &place{key, ring.PartitionOf(key)}
+	}
+	return &place{after: key}
+}
+
+// locate finds the place of a cursor that is not cached, by searching the cursor's partition for
+// the key that the cursor was computed from. If that key has been deleted, or is too far in, the
+// scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any.
+func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (*place, error) {
+	const maxSearched = 1 << 20
+	isCluster, err := s.isPartitioned(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !c.isValid(isCluster) {
+		return nil, errUnknownCursor
+	}
+	at := &place{part: c.partition()}
+	errFound := errors.New("found")
+	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, door.PrefixEnd(prefix),
+		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
+			if cursorOf(&place{key, at.part}, isCluster) != c {
+				return nil
+			}
+			at.after = bytes.Clone(key)
+			return errFound
+		})
+	if err != nil && !errors.Is(err, errFound) {
+		return nil, err
+	}
+	return at, nil
+}
