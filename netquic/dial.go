@@ -5,11 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/quic-go/quic-go"
@@ -208,19 +206,9 @@ func (c *Client) dial() (*session, error) {
 }
 
 func (c *Client) tryDial() (*session, error) {
-	ctx, cancel := context.WithCancelCause(c.ctx)
-	defer cancel(nil)
-	addr, err := resolve(ctx, c.addr)
-	if err != nil {
-		return nil, c.dialError(err)
-	}
-	if c.o.socket == nil {
-		stop := probe(addr, func() { cancel(ErrRefused) })
-		defer stop()
-	}
 	conf := c.o.quicConfig()
 	conf.KeepAlivePeriod = c.o.IdleTimeout / 3
-	qc, err := c.transport.Dial(ctx, addr, c.tls, conf)
+	qc, err := handshaker{c.transport, c.tls, conf, c.o.socket == nil}.dial(c.ctx, c.addr)
 	if err != nil {
 		return nil, c.dialError(err)
 	}
@@ -233,35 +221,13 @@ func (c *Client) tryDial() (*session, error) {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
 		return nil, fmt.Errorf("netquic: %w", err)
 	}
-	if err := s.greet(ctx); err != nil {
+	if err := s.greet(c.ctx); err != nil {
 		if !s.retired.Load() { // else it is closed already, and the server told why
 			s.close(ReasonDone, "", err)
 		}
 		return nil, c.dialError(err)
 	}
 	return s, nil
-}
-
-// resolve is net.ResolveUDPAddr, but ends with ctx: a name server may be silent.
-func resolve(ctx context.Context, addr string) (*net.UDPAddr, error) {
-	host, service, err := net.SplitHostPort(addr)
-	if err != nil {
-		return nil, err
-	}
-	port, err := net.DefaultResolver.LookupPort(ctx, "udp", service)
-	if err != nil || host == "" {
-		return &net.UDPAddr{Port: port}, err
-	}
-	ips, err := net.DefaultResolver.LookupIPAddr(ctx, host)
-	if err == nil && len(ips) == 0 {
-		err = &net.AddrError{Err: "no address", Addr: host}
-	}
-	if err != nil {
-		return nil, err
-	}
-	isIPv4 := func(a net.IPAddr) bool { return a.IP.To4() != nil }
-	a := ips[max(0, slices.IndexFunc(ips, isIPv4))]
-	return &net.UDPAddr{IP: a.IP, Port: port, Zone: a.Zone}, nil
 }
 
 // TLS alerts as QUIC error codes (RFC 9001, 4.8).
@@ -279,29 +245,4 @@ func (c *Client) dialError(err error) error {
 		return fmt.Errorf("%w (%s)", ErrWrongProtocol, c.addr)
 	}
 	return fmt.Errorf("netquic: connect to %s: %w", c.addr, closeCause(err))
-}
-
-// probe finds out at once when nothing listens at addr, which QUIC by itself notices only when the
-// handshake times out: a connected UDP socket is told of ICMP "port unreachable". The one byte it
-// sends is no QUIC packet and is dropped by a server. stop must be called; refused may be called
-// until then.
-func probe(addr *net.UDPAddr, refused func()) (stop func()) {
-	conn, err := net.DialUDP("udp", nil, addr)
-	if err != nil {
-		return func() {}
-	}
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		if _, err := conn.Write([]byte{0}); err == nil {
-			_, err = conn.Read(make([]byte, 1))
-			if errors.Is(err, syscall.ECONNREFUSED) {
-				refused()
-			}
-		}
-	}()
-	return func() {
-		conn.Close()
-		<-ended
-	}
 }

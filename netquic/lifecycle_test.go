@@ -327,7 +327,7 @@ func TestResolve(t *testing.T) {
 		"127.0.0.1:70000", "127.0.0.1:nothing", "127.0.0.1", "127.0.0.1:"} {
 		want, wantErr := net.ResolveUDPAddr("udp", addr)
 		got, err := resolve(t.Context(), addr)
-		if (err == nil) != (wantErr == nil) || err == nil && got.String() != want.String() {
+		if (err == nil) != (wantErr == nil) || err == nil && got[0].String() != want.String() {
 			t.Errorf("%s: %v, %v; want %v, %v", addr, got, err, want, wantErr)
 		}
 	}

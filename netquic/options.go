@@ -71,6 +71,10 @@ const (
 	maxLanes          = 8 // per connection, for its whole life
 	handshakeTimeout  = 5 * time.Second
 
+	// initialPacketBytes is the smallest UDP payload that QUIC allows, so it passes tunnels with an
+	// MTU of 1280. Path MTU discovery raises the size after the handshake.
+	initialPacketBytes = 1200
+
 	streamWindowBytes        = 1 << 20
 	maxStreamWindowBytes     = 6 << 20
 	connectionWindowBytes    = 2 << 20
@@ -102,6 +106,7 @@ func (o *Options) quicConfig() *quic.Config {
 	return &quic.Config{
 		Versions:                       []quic.Version{quic.Version1},
 		HandshakeIdleTimeout:           handshakeTimeout,
+		InitialPacketSize:              initialPacketBytes,
 		MaxIdleTimeout:                 o.IdleTimeout,
 		InitialStreamReceiveWindow:     streamWindowBytes,
 		MaxStreamReceiveWindow:         maxStreamWindowBytes,

@@ -124,30 +124,21 @@ func (pr *peer) use(l *peerLink) error {
 // TLS 1.3 the one who dials has finished before the other end has seen its certificate. The welcome
 // does.
 func (pr *peer) dial() (*peerLink, error) {
-	ctx, cancel := context.WithCancelCause(pr.ctx)
-	defer cancel(nil)
-	addr, err := resolve(ctx, pr.addr)
-	if err != nil {
-		return nil, pr.dialError(err)
-	}
 	s := pr.p.s
-	if s.o.socket == nil {
-		stop := probe(addr, func() { cancel(ErrRefused) })
-		defer stop()
-	}
 	conf := s.o.quicConfig()
 	conf.MaxIdleTimeout = pr.p.o.IdleTimeout
 	conf.KeepAlivePeriod = pr.p.o.IdleTimeout / 3
 	conf.HandshakeIdleTimeout = peerHandshake
 	conf.EnableDatagrams = true
 	conf.MaxIncomingUniStreams = 1 // the welcome
-	qc, err := s.transport.Dial(ctx, addr, pr.tlsConfig(), conf)
+	h := handshaker{s.transport, pr.tlsConfig(), conf, s.o.socket == nil}
+	qc, err := h.dial(pr.ctx, pr.addr)
 	if err != nil {
 		return nil, pr.dialError(err)
 	}
 	l, err := newPeerLink(pr, qc)
 	if err == nil {
-		err = readWelcome(ctx, qc)
+		err = readWelcome(pr.ctx, qc)
 	}
 	if err != nil {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")

@@ -17,11 +17,12 @@ import (
 // simRouter is a perfect network that can be cut.
 type simRouter struct {
 	simnet.PerfectRouter
-	cut atomic.Bool
+	cut        atomic.Bool
+	maxPayload atomic.Int64 // larger datagrams are dropped; 0 for no limit
 }
 
 func (r *simRouter) SendPacket(p simnet.Packet) error {
-	if r.cut.Load() {
+	if limit := r.maxPayload.Load(); r.cut.Load() || limit > 0 && int64(len(p.Data)) > limit {
 		return nil
 	}
 	return r.PerfectRouter.SendPacket(p)

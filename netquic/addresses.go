@@ -1,0 +1,151 @@
+package netquic
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	"syscall"
+	"time"
+
+	"github.com/quic-go/quic-go"
+)
+
+// attemptDelay is the head start of a handshake over the one with the next address (RFC 8305).
+const attemptDelay = 250 * time.Millisecond
+
+// resolve returns all addresses of host:port in the order in which to try them. Unlike
+// net.ResolveUDPAddr it ends with ctx, because a name server may be silent.
+func resolve(ctx context.Context, addr string) ([]*net.UDPAddr, error) {
+	host, service, err := net.SplitHostPort(addr)
+	if err != nil {
+		return nil, err
+	}
+	port, err := net.DefaultResolver.LookupPort(ctx, "udp", service)
+	if err != nil || host == "" {
+		return []*net.UDPAddr{{Port: port}}, err
+	}
+	ips, err := net.DefaultResolver.LookupIPAddr(ctx, host)
+	if err == nil && len(ips) == 0 {
+		err = &net.AddrError{Err: "no address", Addr: host}
+	}
+	return alternateFamilies(ips, port), err
+}
+
+// alternateFamilies interleaves IPv4 and IPv6 addresses. IPv4 comes first, because a server that
+// listens on a name binds its first IPv4 address.
+func alternateFamilies(ips []net.IPAddr, port int) []*net.UDPAddr {
+	var v4, v6, all []*net.UDPAddr
+	for _, ip := range ips {
+		if a := (&net.UDPAddr{IP: ip.IP, Port: port, Zone: ip.Zone}); ip.IP.To4() != nil {
+			v4 = append(v4, a)
+		} else {
+			v6 = append(v6, a)
+		}
+	}
+	for i := range max(len(v4), len(v6)) {
+		if i < len(v4) {
+			all = append(all, v4[i])
+		}
+		if i < len(v6) {
+			all = append(all, v6[i])
+		}
+	}
+	return all
+}
+
+// handshaker opens QUIC connections for clients and peers.
+type handshaker struct {
+	transport *quic.Transport
+	tls       *tls.Config
+	conf      *quic.Config
+	probes    bool // false on a simulated network
+}
+
+// dial connects to whichever address of host:port first completes a handshake.
+func (h handshaker) dial(ctx context.Context, addr string) (*quic.Conn, error) {
+	addrs, err := resolve(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	return h.dialAny(ctx, addrs)
+}
+
+// dialAny starts one handshake after another, each when the one before has failed or has had its
+// head start. All of them have ended when it returns. A server that responds with a refusal ends
+// the search; if no address responds, the error is that of the first one.
+func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Conn, error) {
+	type result struct {
+		index int
+		conn  *quic.Conn
+		err   error
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	results, started, running := make(chan result), 0, 0
+	defer func() {
+		cancel()
+		for range running {
+			if late := <-results; late.err == nil {
+				late.conn.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
+			}
+		}
+	}()
+	var firstErr error
+	for started < len(addrs) || running > 0 {
+		var next <-chan time.Time
+		if i := started; i < len(addrs) {
+			go func() {
+				conn, err := h.dialOne(ctx, addrs[i])
+				results <- result{i, conn, err}
+			}()
+			started, running, next = started+1, running+1, time.After(attemptDelay)
+		}
+		select {
+		case <-next:
+		case r := <-results:
+			running--
+			if _, refused := errors.AsType[*quic.TransportError](r.err); refused || r.err == nil {
+				return r.conn, r.err
+			}
+			if r.index == 0 {
+				firstErr = r.err
+			}
+		}
+	}
+	return nil, firstErr
+}
+
+func (h handshaker) dialOne(ctx context.Context, addr *net.UDPAddr) (*quic.Conn, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	if h.probes {
+		stop := probe(addr, func() { cancel(ErrRefused) })
+		defer stop()
+	}
+	return h.transport.Dial(ctx, addr, h.tls, h.conf)
+}
+
+// probe finds out at once when nothing listens at addr, which QUIC by itself notices only when the
+// handshake times out: a connected UDP socket is told of ICMP "port unreachable". The one byte it
+// sends is no QUIC packet and is dropped by a server. stop must be called; refused may be called
+// until then.
+func probe(addr *net.UDPAddr, refused func()) (stop func()) {
+	conn, err := net.DialUDP("udp", nil, addr)
+	if err != nil {
+		return func() {}
+	}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		if _, err := conn.Write([]byte{0}); err == nil {
+			_, err = conn.Read(make([]byte, 1))
+			if errors.Is(err, syscall.ECONNREFUSED) {
+				refused()
+			}
+		}
+	}()
+	return func() {
+		conn.Close()
+		<-ended
+	}
+}
