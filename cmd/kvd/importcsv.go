@@ -32,6 +32,10 @@ type rowReader struct {
 	stops [256]bool // what has a meaning outside of quotes
 }
 
+// maxRowFields bounds the memory of a row, since even an empty field costs some 30 bytes. It is
+// four times the number of columns of a spreadsheet.
+const maxRowFields = 1 << 16
+
 var quotedStops = stopsAt(`"\`)
 
 func newRowReader(t *text, separator byte, escapes choice) rowReader {
@@ -50,7 +54,13 @@ func (r *rowReader) next() error {
 	r.line = r.text.line
 	r.fields, r.quoted, r.wrong = r.fields[:0], r.quoted[:0], nil
 	r.bytes, r.ends = r.bytes[:0], r.ends[:0]
+	isTooWide := false
 	for last := false; !last; {
+		if len(r.ends) == maxRowFields { // read on to the end of the row, reusing the last field
+			isTooWide = true
+			r.quoted, r.ends = r.quoted[:maxRowFields-1], r.ends[:maxRowFields-1]
+			r.bytes = r.bytes[:r.ends[len(r.ends)-1]]
+		}
 		r.quoted = append(r.quoted, false)
 		if last, err = r.field(); err != nil {
 			return err
@@ -64,6 +74,9 @@ func (r *rowReader) next() error {
 	}
 	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // of files put together
 	switch {
+	case isTooWide:
+		r.fail(r.line, 0, fmt.Sprintf("row of more than %d fields: check that the file has its "+
+			"line ends", maxRowFields))
 	case len(r.bytes) > maxPairBytes:
 		r.fail(r.line, 0, fmt.Sprintf("row of more than %d bytes", maxPairBytes))
 	case !utf8.Valid(r.bytes):

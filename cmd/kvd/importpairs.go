@@ -90,6 +90,10 @@ func formOf(name string, r *bufio.Reader, table bool) (string, error) {
 		return "", &formError{name + " is empty", "--form jsonl takes that for no pairs"}
 	case ext == ".tsv", ext == ".tab":
 		return formTSV, nil
+	case table && ext != ".csv" && isJSON(start):
+		return "", &formError{name + " is JSON, and --columns, --separator and --escapes are " +
+			"for CSV and TSV only", "to choose two fields of JSON records, convert them first: " +
+			"jq -c '.[] | {key: .id, value: .name}'"}
 	case ext == ".csv", table:
 		return formCSV, nil
 	case start[0] == '[':
@@ -104,6 +108,23 @@ func formOf(name string, r *bufio.Reader, table bool) (string, error) {
 		return ext[1:], nil
 	}
 	return formCSV, nil
+}
+
+// isJSON reports whether the beginning of a file is that of JSON arrays or objects.
+func isJSON(start []byte) bool {
+	if start[0] != '[' && start[0] != '{' {
+		return false
+	}
+	for d := json.NewDecoder(bytes.NewReader(start)); ; {
+		var value json.RawMessage
+		if err := d.Decode(&value); err != nil {
+			return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		}
+		rest := bytes.TrimLeft(start[d.InputOffset():], " \r")
+		if value[0] != '[' && value[0] != '{' || len(rest) > 0 && rest[0] != '\n' {
+			return false // a row of a table whose first field looks like JSON
+		}
+	}
 }
 
 // A file of commands of Redis begins with one, and has a SET.

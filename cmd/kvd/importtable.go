@@ -133,9 +133,13 @@ func noTable(place string, window, fitting []byte, c columns) error {
 			place, c.names[0], c.names[1], first), "say what it is: --separator ';'"}
 	}
 	key, value := cmp.Or(c.names[0], "key"), cmp.Or(c.names[1], "value")
+	hint := "say which columns to take: --columns id,name, or 1,2 without a header; if it is no " +
+		"table, say its --form"
+	if c.names[0] != "" {
+		hint = "use the names in the file's header, or column numbers such as 1,2 if it has none"
+	}
 	return &formError{fmt.Sprintf("%s: no header with the columns %s and %s, but: %s", place, key,
-		value, first), "say which columns to take: --columns id,name, or 1,2 " +
-		"without a header; if it is no table, say its --form"}
+		value, first), hint}
 }
 
 // fits reports whether the separator makes a table of a sample, the last row of which is cut off
