@@ -146,19 +146,23 @@ func (p *program) versionCommand() *cobra.Command {
 // errInterrupted is why a context ends that was interrupted by SIGINT.
 var errInterrupted = errors.New("interrupted")
 
-// interruptible returns a context that ends with the first SIGINT or SIGTERM, for the command to
-// clean up. The second ends the process at once.
+// interruptible returns a context that ends with the first SIGINT, SIGTERM or SIGHUP, for the
+// command to clean up. A second SIGINT or SIGTERM ends the process at once. SIGHUP never does,
+// because a terminal that closes may send it twice.
 func (p *program) interruptible() (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	if !signal.Ignored(syscall.SIGHUP) { // as under nohup
+		signal.Notify(signals, syscall.SIGHUP)
+	}
 	go func() {
 		if <-signals == os.Interrupt {
 			cancel(errInterrupted)
 		}
 		cancel(nil)
 		for next := range signals {
-			if p.cleansUp.Load() {
+			if p.cleansUp.Load() || next == syscall.SIGHUP {
 				continue
 			}
 			if next == os.Interrupt {

@@ -48,10 +48,10 @@ func (p *program) serveCommand() *cobra.Command {
 		Use:   "serve",
 		Short: "Run a node until SIGTERM or SIGINT",
 		Long: `Serve runs a node. The first start makes the data directory and, in its tls
-directory, the key that clients know the node by. SIGTERM or SIGINT lets requests under way
-finish and closes the database; a second one ends the process at once, which loses nothing that
-was acknowledged as durable. A node waits up to a second for a directory and for ports in use, so
-that one that was just killed can be replaced at once.`,
+directory, the key that clients know the node by. SIGTERM, SIGINT or SIGHUP lets requests in
+progress finish and closes the database; a second SIGTERM or SIGINT ends the process at once, which
+loses nothing that was acknowledged as durable. A node waits up to a second for a directory and for
+ports in use, so that one that was just killed can be replaced at once.`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				return nil
@@ -295,6 +295,7 @@ func (s *serveSettings) live(ctx context.Context, n *servedNode, h *health, log 
 	n.startDoors()
 	h.ready()
 	tell()
+	notifyReady(log)
 	select {
 	case err := <-served:
 		return err // nobody asked it to stop

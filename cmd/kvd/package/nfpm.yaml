@@ -8,6 +8,7 @@ description: |
   put(key, value) and get(key) for small pairs on one or many equal nodes, the
   consistency chosen request by request.
 license: Apache-2.0
+depends: [ca-certificates] # for object stores over HTTPS
 contents:
   - {src: "${OUT}/kvd", dst: /usr/bin/kvd, expand: true}
   - {src: "${OUT}/kvd.service", expand: true, dst: /usr/lib/systemd/system/kvd.service}
