@@ -130,7 +130,7 @@ func (r *casOp) isFor(c *Core, to ring.NodeID) bool {
 
 // begin gives the request to this node as the holder.
 func (r *casOp) begin(c *Core) {
-	ends, err := r.op.EndsAt(c.now.WallMillis)
+	ends, err := r.op.EndsAt(c.expiryTime())
 	if err == nil && ends > 0 {
 		err = c.clockFault()
 	}
@@ -140,7 +140,7 @@ func (r *casOp) begin(c *Core) {
 	}
 	r.request = &cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
 	l := c.leadOf(r.part)
-	l.lead.Add(r.op.Key, r.request, c.now.WallMillis)
+	l.lead.Add(r.op.Key, r.request, c.leaderTime())
 	l.goOn(c)
 }
 

@@ -9,21 +9,30 @@ import (
 	"kvd/replication/wire"
 )
 
-// The members of a cluster whose values expire compare their clocks: each asks the others now and
-// then what time of day it is. It notes that beside its own monotonic time, so that it can tell at
-// any moment what their clocks say, and a jump of its own shows at once.
+// clocks compares the wall clock of this node with those of the other members, in a cluster whose
+// values expire. A peer's reading is stored relative to this node's monotonic clock, so it stays
+// valid while the peer is down, and a jump of the local wall clock is noticed at once.
 //
-// A node whose clock is off gives out no times at which values end, and takes none away.
+// The reference is the majority of the members that hold data. A standby node is compared with
+// them but has no say, so its absence cannot disable expiry. A node whose clock disagrees with the
+// reference assigns no expiry times, purges nothing, and reads by the time of its peers.
 type clocks struct {
-	next   time.Duration         // when the others are asked again
-	of     map[ring.NodeID]int64 // their time of day, in ms, when this node started
-	own    int64                 // the same of this node, at the last look
+	next   time.Duration         // when to query the members whose reading is missing
+	round  time.Duration         // when to query all members
+	of     map[ring.NodeID]int64 // their wall clock, in ms, at the start of this node
+	own    int64                 // the same for this node, as of the current step
 	steady time.Duration         // since when that has not jumped
+
+	// correction is what expiryTime adds to the wall clock, in ms. It is computed on first use
+	// after a reading has changed.
+	correction    int64
+	hasCorrection bool
 }
 
 const (
-	clockEvery = 10 * time.Second // between two questions
-	clockSoon  = time.Second      // the same while somebody has not answered yet
+	clockEvery = 10 * time.Second // between two rounds of queries
+	// clockRetry is how soon a query is repeated while a connected member has no reading.
+	clockRetry = 250 * time.Millisecond
 	// clockDelay is the longest way there and back of an answer that counts.
 	clockDelay = 500 * time.Millisecond
 	// clockOff is how far the clocks of two nodes may be apart that have the same time.
@@ -47,7 +56,7 @@ func (c *Core) level() uint64 {
 func (k *clocks) look(now Instant) {
 	own := now.WallMillis - now.Since.Milliseconds()
 	if jump := own - k.own; max(jump, -jump) > clockJump.Milliseconds() {
-		k.steady = now.Since
+		k.steady, k.hasCorrection = now.Since, false
 	}
 	k.own = own
 }
@@ -57,15 +66,35 @@ func (c *Core) tickClocks() {
 	if c.level() < ring.Expiry || c.now.Since < k.next {
 		return
 	}
-	k.next = c.now.Since + clockEvery
+	isRound := c.now.Since >= k.round
+	if isRound {
+		k.round, k.hasCorrection = c.now.Since+clockEvery, false
+	}
+	k.next = k.round
 	for _, m := range c.place.Members {
-		if m.ID == c.self || !c.reachable(m.ID) {
+		if l := c.links[m.ID]; l == nil || !l.up {
 			continue
 		}
-		if _, known := k.of[m.ID]; !known {
-			k.next = c.now.Since + clockSoon
+		_, known := k.of[m.ID]
+		if !known {
+			k.next = min(k.next, c.now.Since+clockRetry)
 		}
-		c.send(m.ID, ClassRequest, &peerMessage{kind: peerClock, id: uint64(c.now.Since)})
+		if (isRound || !known) && c.reachable(m.ID) {
+			c.queryClock(m.ID)
+		}
+	}
+}
+
+func (c *Core) queryClock(id ring.NodeID) {
+	c.send(id, ClassRequest, &peerMessage{kind: peerClock, id: uint64(c.now.Since)})
+}
+
+// clockLinkUp queries a member that has just connected, without waiting for the next round: writes
+// with a TTL need the reading, and the member may have restarted with another clock.
+func (c *Core) clockLinkUp(id ring.NodeID) {
+	if c.level() >= ring.Expiry {
+		c.queryClock(id)
+		c.clocks.next = min(c.clocks.next, c.now.Since+clockRetry)
 	}
 }
 
@@ -92,7 +121,53 @@ func (c *Core) clockMessage(from ring.NodeID, m *peerMessage) {
 		c.clocks.of = make(map[ring.NodeID]int64)
 	}
 	c.clocks.of[from] = int64(m.millis) - (c.now.Since - took/2).Milliseconds()
+	c.clocks.hasCorrection = false
 }
+
+// keepsTime reports whether the clock of a member is part of the reference.
+func (c *Core) keepsTime(m *ring.Member) bool {
+	return m.State != ring.Lost && c.place.HoldsData(m.ID)
+}
+
+// referenceClocks returns the known readings of the members that keep time, this node included if
+// it does, in ascending order, and the number of such members without a reading.
+func (c *Core) referenceClocks() (readings []int64, silent int) {
+	for i := range c.place.Members {
+		m := &c.place.Members[i]
+		switch theirs, known := c.clocks.of[m.ID]; {
+		case !c.keepsTime(m):
+		case m.ID == c.self:
+			readings = append(readings, c.clocks.own)
+		case known:
+			readings = append(readings, theirs)
+		default:
+			silent++
+		}
+	}
+	slices.Sort(readings)
+	return readings, silent
+}
+
+// expiryTime is the time by which reads judge expiry, in ms since 1970: the wall clock if it agrees
+// with the reference, else the median of the reference clocks. Of two medians it takes the earlier,
+// because serving a value for too long is a smaller harm than hiding it from a read or an export.
+func (c *Core) expiryTime() int64 {
+	k := &c.clocks
+	if !k.hasCorrection {
+		k.correction, k.hasCorrection = 0, true
+		if v, _ := c.judgeClock(); v != clockRight {
+			if readings, _ := c.referenceClocks(); len(readings) > 0 {
+				k.correction = readings[(len(readings)-1)/2] - k.own
+			}
+		}
+	}
+	return c.now.WallMillis + k.correction
+}
+
+// leaderTime is the time by which the leader of a linearizable partition judges expiry. A leader
+// with a wrong clock refuses requests for a value that it considers expired, so it takes the
+// earlier of the two times.
+func (c *Core) leaderTime() int64 { return min(c.now.WallMillis, c.expiryTime()) }
 
 // clockVerdict is what a node makes of its own clock.
 type clockVerdict uint8
@@ -103,29 +178,21 @@ const (
 	clockWrong                       // they cannot have
 )
 
-// judgeClock compares the clock of this node with those of all members. It also returns how far it
-// is ahead of the median of the others that have told theirs.
+// judgeClock compares the clock of this node with the reference. It also returns how far it is
+// ahead of the median of the other reference clocks that are known.
 func (c *Core) judgeClock() (v clockVerdict, ahead time.Duration) {
-	members, same, silent := 1, 1, 0
-	var all []int64
-	for _, m := range c.place.Members {
-		if m.ID == c.self || m.State == ring.Lost {
-			continue
-		}
-		members++
-		theirs, known := c.clocks.of[m.ID]
-		if !known {
-			silent++
-			continue
-		}
-		ahead := c.clocks.own - theirs
-		if all = append(all, ahead); max(ahead, -ahead) <= clockOff.Milliseconds() {
+	readings, silent := c.referenceClocks()
+	members, same, own := len(readings)+silent, 0, c.clocks.own
+	for _, theirs := range readings {
+		if max(own-theirs, theirs-own) <= clockOff.Milliseconds() {
 			same++
 		}
 	}
-	if len(all) > 0 {
-		slices.Sort(all)
-		ahead = time.Duration(all[len(all)/2]) * time.Millisecond
+	if i := slices.Index(readings, own); i >= 0 && c.place.HoldsData(c.self) {
+		readings = slices.Delete(readings, i, i+1)
+	}
+	if len(readings) > 0 {
+		ahead = time.Duration(own-readings[(len(readings)-1)/2]) * time.Millisecond
 	}
 	switch {
 	case 2*same > members:
@@ -152,23 +219,17 @@ func (c *Core) clockFault() error {
 	}
 }
 
-// passed returns a time of day that the clocks of all members have passed, in ms since 1970. It is
-// 0 while that cannot be told: for some minutes after a start or a jump of the own clock, which may
-// be wrong and mended soon, and until all have told their time since the start.
+// passed returns a time that the clock of this node and all reference clocks have passed, in ms
+// since 1970. It is 0 while that is not known: until all readings are there, and for some minutes
+// after a start or a jump of the local clock, which may be wrong and corrected soon.
 func (c *Core) passed() int64 {
 	if c.now.Since < c.clocks.steady+c.cfg.ClockGrace {
 		return 0
 	}
-	least := c.clocks.own
-	for _, m := range c.place.Members {
-		if m.ID == c.self || m.State == ring.Lost {
-			continue
-		}
-		theirs, known := c.clocks.of[m.ID]
-		if !known {
-			return 0
-		}
-		least = min(least, theirs)
+	readings, silent := c.referenceClocks()
+	if silent > 0 {
+		return 0
 	}
+	least := slices.Min(append(readings, c.clocks.own))
 	return least + (c.now.Since - clockOff).Milliseconds()
 }

@@ -404,6 +404,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 	if up {
 		c.stands(from, accepting)
 		c.sendReport(from)
+		c.clockLinkUp(from)
 	} else {
 		c.connectionBroke(from)
 		c.collect.someoneLeft()

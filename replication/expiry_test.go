@@ -185,7 +185,7 @@ func TestWrongClocksGiveNoTimes(t *testing.T) {
 	}
 }
 
-// A clock that is ahead hides a value from whoever asks its node, and takes it from nobody.
+// A node whose clock is ahead neither purges nor hides a value.
 func TestBytesStayUntilAllClocksHavePassed(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
@@ -199,11 +199,7 @@ func TestBytesStayUntilAllClocksHavePassed(t *testing.T) {
 		t.Errorf("%d of 3 replicas have the bytes", full)
 	}
 	for _, n := range s.nodes {
-		want := 1
-		if n == ahead {
-			want = 0
-		}
-		if a, err := s.get(n, "k", ring.All); err != nil || len(a.Values) != want {
+		if a, err := s.get(n, "k", ring.All); err != nil || len(a.Values) != 1 {
 			t.Errorf("%s reads %d values, %v", n.id, len(a.Values), err)
 		}
 	}

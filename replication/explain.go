@@ -119,7 +119,7 @@ func (e *explainOp) finish(c *Core) {
 	for _, o := range e.objects {
 		merged = version.Merge(merged, o, policy)
 	}
-	now := c.now.WallMillis
+	now := c.expiryTime()
 	x := wire.Explanation{Key: string(e.op.Key), Partition: e.part, Epoch: c.place.Epoch,
 		Bucket: policy.String(), Owners: c.place.Owners(e.part),
 		Fallbacks: c.place.Fallbacks(e.part), Replicas: e.nodes, HintsOwed: map[ring.NodeID]int{},

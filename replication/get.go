@@ -392,7 +392,7 @@ func (g *getOp) success(c *Core) []byte {
 			nodes = append(nodes, g.asked[i].node)
 		}
 	}
-	now := c.now.WallMillis
+	now := c.expiryTime()
 	if len(g.merged.ValuesAt(now)) > 1 {
 		c.Counts.Siblings++
 	}

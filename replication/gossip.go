@@ -106,9 +106,10 @@ func nothingFromBefore(rows []gossipRow, from, other uint32) bool {
 }
 
 // settleLife makes it durable in which of its lives this node is, once there is nobody left to ask.
-// It gives out no dots before.
+// It gives out no dots before. The only member of a new cluster is ready from the start, but has to
+// record that too, or its next start would wait for the nodes that have joined since.
 func (c *Core) settleLife() {
-	if c.ready || c.asking || c.raising {
+	if c.ready && !c.cfg.Fresh || c.asking || c.raising {
 		return
 	}
 	c.raising = true
@@ -121,7 +122,7 @@ func (c *Core) incarnationRaised(w *Work) {
 	if w.Result.Err != nil {
 		return // the next gossip tries again
 	}
-	c.ready = w.Number >= c.life
+	c.ready, c.cfg.Fresh = w.Number >= c.life, false
 	c.members.quiet = c.members.quiet && !c.ready
 	c.settleLife()
 }

@@ -55,7 +55,7 @@ func (c *Core) mayBegin(from origin, op wire.Op, raw []byte, deadline time.Durat
 	if need == 0 {
 		return true
 	}
-	if _, err := op.EndsAt(c.now.WallMillis); err != nil {
+	if _, err := op.EndsAt(c.expiryTime()); err != nil {
 		c.refuse(from, err)
 		return false
 	}
@@ -129,6 +129,11 @@ func (c *Core) canRaise(level uint64) error {
 	var old []string
 	for _, m := range c.place.Members {
 		if m.ID == c.self || m.State == ring.Lost {
+			continue
+		}
+		// A standby node has joined, and every released version that can join reads these levels.
+		if level <= ring.Linearizable && m.State == ring.Full && !c.place.IsMoving() &&
+			!c.place.HoldsData(m.ID) && !c.reachable(m.ID) {
 			continue
 		}
 		// Until the first change it may have gone back to a version that reports nothing.

@@ -161,7 +161,7 @@ func (p *putOp) begin(c *Core) {
 		fallbacks = append([]ring.NodeID{c.self}, without(fallbacks, c.self)...)
 		can = c.answers // the owners that could be sent to are silent, or they had got the request
 	}
-	ends, err := op.EndsAt(c.now.WallMillis)
+	ends, err := op.EndsAt(c.expiryTime())
 	if err == nil && ends > 0 {
 		err = c.clockFault()
 	}

@@ -362,7 +362,7 @@ func (s *scanOp) merge(c *Core) []byte {
 			return wire.AppendOpError(nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key),
 				false)
 		}
-		values := o.ValuesAt(c.now.WallMillis)
+		values := o.ValuesAt(c.expiryTime())
 		if len(values) == 0 {
 			continue
 		}

@@ -74,6 +74,7 @@ func (c *simClient) read(node *simNode, key string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: c.sim.setup.readLevel,
 		Strict: c.sim.setup.strict}
 	life, clock, began := node.life, node.clock, node.instant().WallMillis
+	lag := node.clockLag()
 	c.call(node, op, func(_ uint64, answer []byte) {
 		if answer == nil {
 			return
@@ -92,7 +93,7 @@ func (c *simClient) read(node *simNode, key string) {
 		c.contexts[key] = a.Context
 		c.sim.checker.read(key, a)
 		if node.life == life && node.clock == clock { // it has not jumped
-			c.sim.checker.unexpired(node, key, a, began)
+			c.sim.checker.unexpired(node, key, a, began-max(lag, node.clockLag()))
 		}
 	})
 }

@@ -42,6 +42,20 @@ func (n *simNode) mayBeWrong() bool {
 	return slices.Index(n.sim.nodes, n) < (n.sim.setup.nodes-1)/2
 }
 
+// clockLag is how far a node may judge expiry behind its own clock, in ms: not at all while the majority
+// confirms that clock, else back to the earliest clock that it knows of.
+func (n *simNode) clockLag() (lag int64) {
+	if !n.up {
+		return 0
+	}
+	if v, _ := n.core.judgeClock(); v != clockRight {
+		for _, theirs := range n.core.clocks.of {
+			lag = max(lag, n.instant().WallMillis-n.instant().Since.Milliseconds()-theirs+clockJump.Milliseconds())
+		}
+	}
+	return lag
+}
+
 // hasPassed reports whether a value that ends at a time has ended by an honest clock.
 func (s *simulation) hasPassed(expires uint64) bool {
 	return expires > 0 && uint64(simWall+s.net.Now().Milliseconds()) >= expires
@@ -54,7 +68,7 @@ func (k *checker) ends(n *simNode, x *simWritten) {
 	}
 	honest, members := 0, 0
 	for _, m := range n.core.place.Members {
-		if m.State != ring.Lost {
+		if n.core.keepsTime(&m) {
 			members++
 			if k.sim.byID[m.ID].isHonest() {
 				honest++
@@ -76,7 +90,7 @@ func (k *checker) ends(n *simNode, x *simWritten) {
 	}
 }
 
-// unexpired checks S14: no node returns what had ended by its clock when it was asked.
+// unexpired checks S14: no node returns what had expired by its checked clock when it was asked.
 func (k *checker) unexpired(n *simNode, key string, a wire.Answer, asked int64) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(asked) {
@@ -94,7 +108,7 @@ func (k *checker) emptied(n *simNode, w *Work) {
 				continue
 			}
 			for _, m := range n.core.place.Members {
-				if o := k.sim.byID[m.ID]; o.isHonest() && m.State != ring.Lost {
+				if o := k.sim.byID[m.ID]; o.isHonest() && n.core.keepsTime(&m) {
 					k.sim.failf("S14: %s empties %q, which has not ended at %s", n.id, e.key, m.ID)
 				}
 			}

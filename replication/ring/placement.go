@@ -286,6 +286,12 @@ func (p *Placement) Owns(id NodeID, part Partition) bool {
 // Owned returns the partitions that a member holds, ascending.
 func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
+// HoldsData reports whether a member owns at least one partition. A standby node owns none.
+func (p *Placement) HoldsData(id NodeID) bool {
+	i, member := p.index[id]
+	return member && len(p.held[i]) > 0
+}
+
 // Shared returns the partitions that two members both hold, ascending: those they compare.
 func (p *Placement) Shared(a, b NodeID) []Partition {
 	i, member := p.index[a]

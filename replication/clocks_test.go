@@ -1,0 +1,125 @@
+package replication
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+func TestWritesWithTTLWorkWithinASecondOfARestart(t *testing.T) {
+	oneGoroutine(t)
+	s := changingCluster(3, 3)
+	if err := s.putFor(s.nodes[0], "first", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range s.nodes {
+		n.crash()
+		s.net.Run(s.net.Now() + 3*time.Second)
+		n.start()
+		s.until(t, "a plain write works", func() bool {
+			_, err := s.put(n, "plain", "v", ring.Quorum, true)
+			return err == nil
+		})
+		began := s.net.Now()
+		if err := s.putFor(n, "k", time.Minute); err != nil || s.net.Now()-began > 500*time.Millisecond {
+			t.Errorf("%s, after %v: %v", n.id, s.net.Now()-began, err)
+		}
+	}
+}
+
+// withStandby is a cluster of one node with all data and one standby node.
+func withStandby(t *testing.T) (s *simulation, holder, standby *simNode) {
+	t.Helper()
+	s = changingCluster(1, 1)
+	holder, standby = s.nodes[0], s.spare("n2")
+	first := ring.Found(s.place, simCluster, "")
+	first.Replicas = 3 // as in a cluster that was started with one node
+	holder.crash()
+	s.known, holder.disk = founding(first), s.newDisk()
+	holder.start()
+	s.net.Run(s.net.Now() + 5*time.Second)
+	err := s.join(standby, holder)
+	s.net.Run(s.net.Now() + 10*time.Second)
+	if m, _ := holder.core.place.Member(standby.id); err != nil || m.State != ring.Full ||
+		holder.core.place.HoldsData(standby.id) {
+		t.Fatalf("%s is no standby node: %v", standby.id, err)
+	}
+	return s, holder, standby
+}
+
+// This holds for the first value with a TTL too, which raises the feature level of the cluster.
+func TestValuesExpireWhileAStandbyNodeIsDown(t *testing.T) {
+	oneGoroutine(t)
+	s, holder, standby := withStandby(t)
+	standby.crash()
+	for _, key := range []string{"first", "after a restart"} {
+		holder.crash()
+		holder.start()
+		s.net.Run(s.net.Now() + time.Second)
+		if err := s.putFor(holder, key, time.Minute); err != nil {
+			t.Fatalf("%s: %v", key, err)
+		}
+	}
+	s.net.Run(s.net.Now() + 4*time.Minute)
+	if _, full, _ := s.left(); full != 0 {
+		t.Errorf("%d expired values are not purged", full)
+	}
+}
+
+func TestClockOfAStandbyNodeHasNoSay(t *testing.T) {
+	oneGoroutine(t)
+	s, holder, standby := withStandby(t)
+	standby.clock = time.Hour
+	if err := s.putFor(holder, "k", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.net.Run(s.net.Now() + time.Second)
+	if err := s.putFor(holder, "k2", time.Minute); err != nil {
+		t.Error(err)
+	}
+	if a, err := s.get(standby, "k", ring.One); err != nil || len(a.Values) != 1 {
+		t.Errorf("the standby node reads %q, %v", a.Values, err)
+	}
+}
+
+func TestNodeWithAWrongClockReadsByTheTimeOfItsPeers(t *testing.T) {
+	oneGoroutine(t)
+	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
+		s := changingCluster(3, 3)
+		if err := s.putFor(s.nodes[0], "k", time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		off := s.nodes[1]
+		s.net.Run(s.net.Now() + time.Second)
+		off.clock = skew
+		for _, want := range []int{1, 0} {
+			a, err := s.get(off, "k", ring.Quorum)
+			page, scanErr := s.scan(off, "k", ring.Quorum, 10, true)
+			if err := errors.Join(err, scanErr); err != nil || len(a.Values) != want || len(page) != want {
+				t.Errorf("clock %v off: get finds %d, scan %d, want %d: %v", skew, len(a.Values), len(page), want, err)
+			}
+			s.net.Run(s.net.Now() + time.Minute)
+		}
+	}
+}
+
+func TestLeaderWithAFastClockServesUnexpiredValues(t *testing.T) {
+	oneGoroutine(t)
+	s := atomicCluster(3, 3)
+	op := &wire.Op{Kind: wire.KindChange, Key: []byte("atomic/k"), Make: wire.Change{Value: []byte("7")}, TTL: 60_000}
+	if _, err := s.body(s.nodes[0], op); err != nil {
+		t.Fatal(err)
+	}
+	s.net.Run(s.net.Now() + time.Second)
+	for _, off := range s.nodes { // one of them is the leader
+		off.clock = time.Hour
+		if a, err := s.get(off, "atomic/k", ring.Quorum); err != nil || len(a.Values) != 1 {
+			t.Errorf("the clock of %s is ahead: %q, %v", off.id, a.Values, err)
+		}
+		off.clock = 0
+		s.net.Run(s.net.Now() + clockEvery + time.Second)
+	}
+}
