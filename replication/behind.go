@@ -21,29 +21,72 @@ import (
 // errBehind is why a page is not sent.
 var errBehind = errors.New("replication: what this node has of the partition is not all")
 
+// awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
+// A partition that awaits none has no entry.
+type awaitedReplicas map[ring.Partition][]ring.NodeID
+
+// allSharedReplicas awaits every other replica of every partition that this node owns.
+func (c *Core) allSharedReplicas() awaitedReplicas {
+	a := awaitedReplicas{}
+	if c.cfg.off.trees {
+		return a
+	}
+	for _, m := range c.place.Members {
+		for _, part := range c.sync.shared[m.ID] {
+			a[part] = append(a[part], m.ID)
+		}
+	}
+	return a
+}
+
+func (a awaitedReplicas) set(part ring.Partition, ids []ring.NodeID) {
+	if a[part] = ids; len(ids) == 0 {
+		delete(a, part)
+	}
+}
+
+// received notes that this node has everything that a replica has of some partitions.
+func (a awaitedReplicas) received(from ring.NodeID, parts []ring.Partition) {
+	if len(a) == 0 {
+		return
+	}
+	for _, part := range parts {
+		a.set(part, slices.DeleteFunc(a[part], func(id ring.NodeID) bool { return id == from }))
+	}
+}
+
+// follow applies a change of owners. New owners have everything that the previous ones had, so they
+// are awaited in their place.
+func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is []ring.NodeID) {
+	left := pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
+	if len(left) < len(a[part]) {
+		came := pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
+		left = append(left, came...)
+	}
+	if !slices.Contains(is, self) {
+		left = nil
+	}
+	a.set(part, left)
+}
+
 // initBehind notes whom this node has to be equal with.
 func (c *Core) initBehind() {
-	c.behind, c.lost = make(map[ring.Partition][]ring.NodeID), c.cfg.Behind
-	if c.cfg.Behind && !c.cfg.off.trees {
-		for _, m := range c.place.Members {
-			for _, part := range c.sync.shared[m.ID] {
-				c.behind[part] = append(c.behind[part], m.ID)
-			}
-		}
+	c.behind, c.lost = awaitedReplicas{}, c.cfg.Behind
+	if c.cfg.Behind {
+		c.behind = c.allSharedReplicas()
 	}
 	c.replica.behind.Store(len(c.behind) > 0)
 }
 
-// behindOthers has this node be equal with the present owners of a partition. Those who came have
-// all that those had who left.
+// behindOthers has this node be equal with the present owners of a partition.
 func (c *Core) behindOthers(part ring.Partition, was, is []ring.NodeID) {
-	left := pick(c.behind[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
-	if len(left) < len(c.behind[part]) {
-		came := pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
-		left = append(left, came...)
-	}
-	if c.behind[part] = left; len(left) == 0 || !slices.Contains(is, c.self) {
-		delete(c.behind, part)
+	c.behind.follow(c.self, part, was, is)
+	c.health.unverified.follow(c.self, part, was, is)
+	// A node that starts empty from an outdated member list learns only now of partitions that
+	// were moved to its previous disk. It has copied nothing of them.
+	isGained := slices.Contains(is, c.self) && !slices.Contains(was, c.self)
+	if isGained && c.lost && !c.cfg.off.trees && c.reports.own.parts[part] == nil {
+		c.behind.set(part, pick(is, func(id ring.NodeID) bool { return id != c.self }))
 	}
 }
 
@@ -138,15 +181,11 @@ func (c *Core) hasAllOf(id ring.NodeID, parts ...ring.Partition) {
 			l.gave.Flip(int(part))
 		}
 	}
+	c.health.unverified.received(id, parts)
 	if len(c.behind) == 0 {
 		return
 	}
-	for _, part := range parts {
-		left := slices.DeleteFunc(c.behind[part], func(x ring.NodeID) bool { return x == id })
-		if c.behind[part] = left; len(left) == 0 {
-			delete(c.behind, part)
-		}
-	}
+	c.behind.received(id, parts)
 	c.replica.behind.Store(len(c.behind) > 0)
 	c.forgetLoss()
 }
@@ -158,6 +197,12 @@ func (c *Core) forgetLoss() {
 	if c.lost && len(c.behind) == 0 && (c.topology == nil || m.Disk == c.cfg.Disk) {
 		c.lost = false
 		c.do(&Work{Kind: WorkCaughtUp, For: forNothing})
+		for _, peer := range c.place.Members { // they show this node as catching up until then
+			if peer.ID != c.self && c.topology != nil && c.link(peer.ID).up {
+				c.tell(peer.ID) // a peer rejects a disk with data that its topology does not name
+				c.sendReport(peer.ID)
+			}
+		}
 	}
 }
 

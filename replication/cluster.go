@@ -155,7 +155,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		Behind: life.behind,
 		Rand:   rand.New(rand.NewPCG(seed, seed>>32)), Policy: o.Policy,
 		Requests: c.requestTimes, off: o.off}, r)
-	c.node.cluster = c.Ring
+	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
@@ -519,6 +519,12 @@ func (c *Cluster) Ring() wire.Ring {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.core.Ring()
+}
+
+func (c *Cluster) health() NodeHealth {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.core.nodeHealth()
 }
 
 // Counts are those of the core, and of its replica.

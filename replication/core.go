@@ -175,6 +175,7 @@ type Core struct {
 	clocks   clocks
 	emptying emptying
 	leveling leveling
+	health   healthState
 
 	now        Instant
 	lastID     uint64
@@ -186,7 +187,7 @@ type Core struct {
 	life       uint32               // the least that this one may be, by what others know
 	raising    bool                 // the incarnation, in the store
 	// behind is whom this node has to be equal with before its reads of a partition count.
-	behind map[ring.Partition][]ring.NodeID
+	behind awaitedReplicas
 	lost   bool // the store says that it was empty
 	// gaveUp says that the members have forgotten this node without asking it to leave.
 	gaveUp bool
@@ -268,6 +269,7 @@ func NewCore(cfg Config, r *Replica) *Core {
 	c.members = c.newMembership(ids)
 	c.sync.init(c)
 	c.initBehind()
+	c.initHealth()
 	c.initHeirs()
 	c.startFounding()
 	return c
@@ -336,6 +338,7 @@ func (c *Core) tick() {
 	c.tickClocks()
 	c.tickEmpty()
 	c.tickAbstains()
+	c.tickHealth()
 }
 
 func (c *Core) newID() uint64 {

@@ -59,6 +59,7 @@
 //	cover.go, leave.go         who has to while partitions move, and who then drops them
 //	trees.go                   the trees in the store, for the next start
 //	behind.go                  what a node may lack, after a start or without its disk
+//	health.go, stuck.go        readiness and catch-up progress; the node that blocks a move
 //	outsider.go                a node that the others refuse, and two with one id
 //	refusal.go                 who takes nothing of it: a full disk
 //	collect.go, tombstone.go   forgetting what was deleted

@@ -54,7 +54,8 @@ type Node struct {
 	started time.Time
 	grows   chan struct{} // a node by itself is to become one of a cluster, or not any more
 
-	cluster func() wire.Ring // nil for a node by itself
+	cluster func() wire.Ring  // nil for a node by itself
+	health  func() NodeHealth // likewise
 
 	// Own synchronisation.
 	draining    atomic.Bool
@@ -386,6 +387,7 @@ func (n *Node) DiskFreeBytes() *int64 {
 // Status is a node's account of itself.
 type Status struct {
 	Version       string            `json:"version"`
+	Time          time.Time         `json:"time"` // the node's wall clock
 	UptimeSeconds float64           `json:"uptime_seconds"`
 	Draining      bool              `json:"draining"`
 	Requests      map[string]uint64 `json:"requests"` // answered, by kind
@@ -394,6 +396,7 @@ type Status struct {
 	Transport     any               `json:"transport,omitempty"`
 	Backup        any               `json:"backup,omitempty"`
 	Cluster       *wire.Ring        `json:"cluster,omitempty"` // of a node of one, without Owners
+	Health        *NodeHealth       `json:"health,omitempty"`  // likewise
 	Keys          *KeyFigures       `json:"keys,omitempty"`    // nil if none stands out
 }
 
@@ -401,6 +404,7 @@ type Status struct {
 func (n *Node) Status() Status {
 	s := Status{
 		Version:       n.options.Version,
+		Time:          time.Now(),
 		UptimeSeconds: time.Since(n.started).Seconds(),
 		Draining:      n.draining.Load(),
 		Requests:      map[string]uint64{},
@@ -424,5 +428,15 @@ func (n *Node) Status() Status {
 		r.Owners = nil
 		s.Cluster = &r
 	}
+	s.Health = n.Health()
 	return s
+}
+
+// Health returns the health of a node of a cluster, and nil for a standalone node.
+func (n *Node) Health() *NodeHealth {
+	if n.health == nil {
+		return nil
+	}
+	h := n.health()
+	return &h
 }

@@ -152,12 +152,25 @@ func (h *health) readyChecks() []check {
 		state := h.db.Metrics().State
 		checks = append(checks, check{"takes-writes", state == "healthy", state})
 	}
+	if h.node != nil {
+		if member := h.node.Health(); member != nil {
+			checks = append(checks, check{"caught-up", member.NotReady == "", whyNotReady(member)})
+		}
+	}
 	for i := range checks {
 		if checks[i].OK {
 			checks[i].Why = ""
 		}
 	}
 	return checks
+}
+
+// whyNotReady adds the progress to the reason of a node of a cluster.
+func whyNotReady(h *replication.NodeHealth) string {
+	if h.CatchUp.Missing == 0 {
+		return h.NotReady
+	}
+	return h.NotReady + "; " + catchUpProgress(&h.CatchUp)
 }
 
 // serveLive says that the process runs. It depends on nothing that a restart would not mend.

@@ -3,28 +3,30 @@ package main
 import (
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/wire"
 )
 
-// clusterView is what can be seen of a cluster from outside at one moment.
-type clusterView struct {
-	ring    *replication.Ring // as the node that was reached sees it
-	members *wire.ClusterMembers
-	nodes   map[replication.NodeID]*nodeStatus // of those that have answered
-	errs    map[replication.NodeID]error       // why others have not
-	now     time.Time
+// troubles are what is wrong anywhere in the cluster.
+func (v *clusterView) troubles() []trouble {
+	if restored := v.restoredTroubles(); restored != nil { // all else follows from it
+		return append(restored, v.silentNodes()...)
+	}
+	return append(v.lastingTroubles(), v.passingTroubles()...)
 }
 
-// troubles are what is wrong anywhere in the cluster.
-func (v *clusterView) troubles() (all []trouble) {
-	all = append(v.quorumTroubles(), v.silentNodes()...)
+// passingTroubles are usually over within a second or two of a restart or a change of members.
+func (v *clusterView) passingTroubles() []trouble {
+	return append(v.missedWriteTroubles(), v.voterChangeTroubles()...)
+}
+
+// lastingTroubles are all others.
+func (v *clusterView) lastingTroubles() []trouble {
+	all := slices.Concat(v.quorumTroubles(), v.silentNodes(), v.replicaTroubles())
 	for _, m := range v.ring.Members {
 		s := v.nodes[m.ID]
 		if s == nil {
@@ -41,7 +43,8 @@ func (v *clusterView) troubles() (all []trouble) {
 			}
 		}
 	}
-	return append(all, v.memberTroubles()...)
+	return slices.Concat(all, v.voterTroubles(), v.moveTroubles(), v.clockTroubles(),
+		v.zoneTroubles(), v.probeTroubles())
 }
 
 // isUp reports whether a node serves: it says so, or the node that was reached hears it. That one
@@ -58,42 +61,6 @@ func (v *clusterView) isUp(id replication.NodeID) bool {
 func (v *clusterView) takesWrites(id replication.NodeID) bool {
 	s := v.nodes[id]
 	return v.isUp(id) && (s == nil || s.Engine.State == "healthy")
-}
-
-// quorumTroubles are partitions whose keys cannot be read or written as they should be.
-func (v *clusterView) quorumTroubles() (all []trouble) {
-	for _, x := range []struct {
-		works    func(replication.NodeID) bool
-		what, do string
-	}{
-		{v.isUp, "do not answer, and with them most copies of %s: linearizable buckets and " +
-			"--sloppy=false are refused there, and other reads may miss writes",
-			"start them again"},
-		{v.takesWrites, "take no writes, and most copies of %s are theirs", "look at each of them"},
-	} {
-		short, missing := 0, map[string]bool{}
-		for _, owners := range v.ring.Owners {
-			var without []string
-			for _, i := range owners {
-				if id := v.ring.Members[i].ID; !x.works(id) {
-					without = append(without, string(id))
-				}
-			}
-			if 2*len(without) < len(owners) || len(owners) == 0 {
-				continue
-			}
-			short++
-			for _, id := range without {
-				missing[id] = true
-			}
-		}
-		if short > 0 {
-			names := slices.Sorted(maps.Keys(missing))
-			return append(all, trouble{critical, "", strings.Join(names, ", ") + " " +
-				fmt.Sprintf(x.what, plural(short, "partition")), x.do})
-		}
-	}
-	return nil
 }
 
 // damageTroubles are damaged tables of a node. Its directory may be emptied only while all others
@@ -192,42 +159,6 @@ func (v *clusterView) peerTroubles(r *replication.Ring) (all []trouble) {
 		all = append(all, trouble{warning, self, fmt.Sprintf("%s does not hear %s, though all of "+
 			"them run", self, strings.Join(unheard, ", ")), "look at the network between them, " +
 			"UDP in both directions"})
-	}
-	return all
-}
-
-// memberTroubles are about who is a member and what each is to hold.
-func (v *clusterView) memberTroubles() (all []trouble) {
-	add := func(do, format string, args ...any) {
-		all = append(all, trouble{Severity: warning, What: fmt.Sprintf(format, args...), Do: do})
-	}
-	if v.members == nil { // of an older version
-		return nil
-	}
-	isMoving := v.members.Progress.Partitions > 0
-	if isMoving && v.members.Paused {
-		add("have them go on: kvd node resume", "the moves of %s are paused",
-			plural(v.members.Progress.Partitions, "partition"))
-	}
-	voters, away := 0, []string(nil)
-	for _, m := range v.members.Members {
-		if m.Voter {
-			if voters++; !v.isUp(m.ID) {
-				away = append(away, string(m.ID))
-			}
-		}
-	}
-	if 2*len(away) >= voters && len(away) > 0 {
-		add("start them; if they are lost for good: kvd node recover", "%s do not answer, so that "+
-			"members cannot be changed", strings.Join(away, ", "))
-	}
-	least := v.ring.Replicas
-	for _, owners := range v.ring.Owners {
-		least = min(least, len(owners))
-	}
-	if least < v.ring.Replicas && !isMoving {
-		add(fmt.Sprintf("have nodes join, or say that it is enough: kvd node replicas %d", least),
-			"each key is on %s, and %d are wanted", plural(least, "node"), v.ring.Replicas)
 	}
 	return all
 }

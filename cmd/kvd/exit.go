@@ -27,7 +27,7 @@ const (
 	exitUsage    = 2 // the command line, a setting or a size is wrong: nothing was done
 	exitNotFound = 3 // get: the key has no value
 	exitNotMet   = 4 // put, del: the condition is not met; nothing was done
-	exitLook     = 5 // health: reads and writes work, and something needs a look
+	exitLook     = 5 // health: something needs a look or has yet to finish
 )
 
 // usageError is a mistake in the command line or in a setting.

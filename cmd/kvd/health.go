@@ -5,12 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
-
-	"kvd/replication"
 )
 
 func (p *program) healthCommand() *cobra.Command {
@@ -18,8 +15,9 @@ func (p *program) healthCommand() *cobra.Command {
 		Use:   "health",
 		Short: "Say what is wrong with a node or a cluster, and what to do about it",
 		Long: `Health asks the node at --addr, and in a cluster all others too, and prints a line
-for each thing that is wrong. The exit code is 0 when all is well, 5 when reads and writes work but
-something needs a look, and 1 when some data cannot be read or written, or no node answers.`,
+for each thing that is wrong. The exit code is 0 when all is well: every node has its data, no
+partition is moving, and the next node may be stopped or replaced. It is 5 when something needs a
+look or has yet to finish, and 1 when some data cannot be read or written, or no node answers.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -45,6 +43,8 @@ type healthReport struct {
 	Nodes    int       `json:"nodes"`
 	Answered int       `json:"answered"` // of these
 	Troubles []trouble `json:"troubles"` // the worst first
+	// Verified says that there is evidence that all keys can be read and written.
+	Verified bool `json:"verified"`
 }
 
 const well severity = "well"
@@ -59,7 +59,7 @@ func makeHealthReport(nodes, answered int, troubles []trouble) *healthReport {
 		}
 		return 1
 	})
-	h := &healthReport{well, nodes, answered, troubles}
+	h := &healthReport{Health: well, Nodes: nodes, Answered: answered, Troubles: troubles}
 	if len(troubles) > 0 {
 		h.Health = troubles[0].Severity
 	} else {
@@ -74,63 +74,32 @@ func (p *program) healthOf(ctx context.Context, n *reachedNode) (*healthReport, 
 		if err != nil {
 			return nil, err
 		}
-		return makeHealthReport(1, 1, nodeTroubles(aloneTitle, &s, time.Now())), nil
-	}
-	v, err := p.viewCluster(ctx, n)
-	if err != nil {
-		return nil, err
-	}
-	return makeHealthReport(len(v.ring.Members), len(v.nodes), v.troubles()), nil
-}
-
-// viewCluster asks all nodes of a cluster at once. Those that are silent take half of the time.
-func (p *program) viewCluster(ctx context.Context, n *reachedNode) (*clusterView, error) {
-	r, err := n.client().Ring(ctx)
-	if err != nil {
-		return nil, err
-	}
-	v := &clusterView{ring: &r, nodes: map[replication.NodeID]*nodeStatus{},
-		errs: map[replication.NodeID]error{}}
-	ctx, cancel := half(ctx)
-	defer cancel()
-	var mu sync.Mutex
-	var all sync.WaitGroup
-	for _, m := range r.Members {
-		all.Go(func() {
-			s, err := p.statusAt(ctx, n, m.Addr, m.ID == r.Self)
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				v.errs[m.ID] = err
-				return
-			}
-			v.nodes[m.ID] = s
-		})
+		h := makeHealthReport(1, 1, nodeTroubles(aloneTitle, &s, time.Now()))
+		h.Verified = h.Health != critical
+		return h, nil
 	}
 	c := p.clusterClient(n)
-	m, err := c.Members(ctx, nil, false)
-	if err == nil {
-		v.members = &m
-	}
-	all.Wait()
-	v.now = time.Now()
-	return v, c.Close()
-}
-
-// statusAt asks the node at addr, over the connection that there is if that is to it.
-func (p *program) statusAt(ctx context.Context, n *reachedNode, addr string, isReached bool) (
-	*nodeStatus, error) {
-	conn := n.conn
-	if !isReached {
-		var err error
-		if conn, err = p.dialOne(ctx, addr); err != nil {
+	defer c.Close() // nothing was written through it
+	for began := time.Now(); ; {
+		v, err := p.viewCluster(ctx, n, c)
+		if err != nil {
 			return nil, err
 		}
-		defer conn.Close()
+		h := makeHealthReport(len(v.ring.Members), len(v.nodes), v.troubles())
+		h.Verified = h.Health != critical && v.isServingVerified()
+		isPassing := h.Health == warning && len(v.lastingTroubles()) == 0
+		if !isPassing || time.Since(began) > min(healthGrace, p.client.timeout/4) ||
+			!sleep(ctx, healthRecheck) {
+			return h, nil
+		}
 	}
-	s, err := statusOf(ctx, replication.NewClient(conn, nil))
-	return &s, err
 }
+
+// A trouble that is usually over in a moment is reported only if it outlasts healthGrace.
+const (
+	healthGrace   = 2 * time.Second
+	healthRecheck = 200 * time.Millisecond
+)
 
 // healthError ends kvd health when something is wrong, which was printed.
 type healthError struct{ h *healthReport }
@@ -138,6 +107,9 @@ type healthError struct{ h *healthReport }
 func (e *healthError) Error() string {
 	if e.h.Health == critical {
 		return "some data cannot be read or written as it should be"
+	}
+	if !e.h.Verified {
+		return "something needs a look, and some reads or writes may fail"
 	}
 	return "reads and writes work, and something needs a look"
 }
@@ -151,8 +123,13 @@ func (p *program) tellHealth(h *healthReport) (err error) {
 				return err
 			}
 		}
-		if h.Health == well {
+		switch {
+		case h.Health != well:
+		case h.Verified:
 			_, err = fmt.Fprintf(p.stdout, "all is well with %s\n", plural(h.Nodes, "node"))
+		default:
+			_, err = fmt.Fprintf(p.stdout, "no problem was found, but only %d of %s could be "+
+				"queried; --tls gives access to all\n", h.Answered, plural(h.Nodes, "node"))
 		}
 	}
 	if err != nil || h.Health == well {

@@ -43,6 +43,7 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 		return
 	}
 	e.cluster(n.cluster.Ring(), n.cluster.Counts())
+	e.health(n.node.Health())
 	e.peers(n.peers.Metrics())
 }
 

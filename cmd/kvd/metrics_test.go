@@ -50,6 +50,7 @@ func memberMetrics() prometheus.Gatherer {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectFunc(func(e emitter) {
 		e.cluster(*wellCluster().ring, replication.CoreCounts{})
+		e.health(&replication.NodeHealth{})
 		one := map[string]uint64{"x": 1}
 		e.peers(netquic.PeerMetrics{Sent: one, Dropped: one, Closed: one})
 		e.certificate(time.Now().Add(time.Hour))

@@ -77,6 +77,29 @@ func (e emitter) cluster(r replication.Ring, c replication.CoreCounts) {
 	e.counter(refused, help, c.NotOwned, "reason", "not owned")
 }
 
+// health emits what a node of a cluster reports about itself as a replica and as a voter.
+func (e emitter) health(h *replication.NodeHealth) {
+	stuck, voteLost := 0, 0.0
+	for _, s := range h.StuckMoves {
+		stuck = max(stuck, s.Partitions) // one partition can wait for several nodes
+	}
+	if h.VoteLost {
+		voteLost = 1
+	}
+	e.gauge("kvd_catchup_missing_partitions", "Partitions that this node has yet to receive, or "+
+		"for whose linearizable keys it cannot vote yet.", float64(h.CatchUp.Missing))
+	e.gauge("kvd_catchup_unverified_partitions", "Partitions that anti-entropy has not compared "+
+		"with all running replicas since this node started.", float64(h.CatchUp.Unverified))
+	e.gauge("kvd_topology_vote_lost", "1 if this node is a voter whose disk was replaced or "+
+		"restored and has no vote yet.", voteLost)
+	e.gauge("kvd_clock_skew_seconds", "Offset of this node's clock from its peers' if it "+
+		"disagrees with the majority, otherwise 0.", h.ClockSkewSeconds)
+	e.gauge("kvd_moving_partitions", "Partitions of the cluster whose move has not finished.",
+		float64(h.MovingPartitions))
+	e.gauge("kvd_stuck_partitions", "Partitions whose move is blocked by one node; reported by "+
+		"the node that coordinates rebalancing.", float64(stuck))
+}
+
 // peers emits what the transport between nodes has counted.
 func (e emitter) peers(m netquic.PeerMetrics) {
 	e.gauge("kvd_peers_connected", "Nodes that a message can be sent to.", float64(m.Connected))

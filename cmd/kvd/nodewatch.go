@@ -1,9 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -32,17 +34,57 @@ func (p *program) nodeListCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
+			v := p.viewMembers(ctx, &m)
 			if p.output == outputJSON {
 				m.Topology = nil
-				return p.printJSON(m)
+				return p.printJSON(nodeListJSON{m, v.catchingUp(), v.stuckMoves()})
 			}
-			return p.listNodes(&m, p.rateOf(ctx, c, &m))
+			return p.listNodes(v, p.rateOf(ctx, c, &m))
 		})
 	}
 	return cmd
 }
 
-func (p *program) listNodes(m *wire.ClusterMembers, r moveRate) error {
+// nodeListJSON is what kvd node ls prints as JSON.
+type nodeListJSON struct {
+	wire.ClusterMembers
+	CatchingUp map[ring.NodeID]replication.CatchUp `json:"catching_up,omitempty"`
+	Stuck      []replication.StuckMove             `json:"stuck,omitempty"`
+}
+
+// statusTimeout bounds how long the list waits for a member that is not known to be down.
+const statusTimeout = 2 * time.Second
+
+// viewMembers queries the running members: only a node itself knows how far it has caught up.
+func (p *program) viewMembers(ctx context.Context, m *wire.ClusterMembers) *clusterView {
+	v := &clusterView{ring: new(replication.Ring), members: m}
+	for _, x := range m.Members {
+		if x.Alive != "down" && x.State != "lost" {
+			v.ring.Members = append(v.ring.Members, wire.RingMember{ID: x.ID, State: x.Alive,
+				Addr: cmp.Or(x.ClientAddr, x.Addr), Connected: true})
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(statusTimeout, p.client.timeout))
+	defer cancel()
+	closeOthers(p.queryNodes(ctx, v, nil), nil)
+	return v
+}
+
+// catchingUp returns the progress of the nodes that lack their data.
+func (v *clusterView) catchingUp() map[ring.NodeID]replication.CatchUp {
+	all := map[ring.NodeID]replication.CatchUp{}
+	for id, s := range v.nodes {
+		if s.Health != nil && s.Health.CatchUp.Missing > 0 {
+			progress := s.Health.CatchUp
+			progress.NoQuorum = nil
+			all[id] = progress
+		}
+	}
+	return all
+}
+
+func (p *program) listNodes(v *clusterView, r moveRate) error {
+	m, catchingUp := v.members, v.catchingUp()
 	t := p.newTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTES")
 	for _, x := range m.Members {
 		zone, votes := x.Zone, "-"
@@ -56,13 +98,28 @@ func (p *program) listNodes(m *wire.ClusterMembers, r moveRate) error {
 		if x.ClientAddr != "" {
 			addr += " (clients: " + x.ClientAddr + ")"
 		}
+		if _, is := catchingUp[x.ID]; is && x.Alive == "alive" {
+			x.Alive = "catching-up"
+		}
 		t.add(x, string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
 			fmt.Sprint(x.Partitions), megabytes(x.Bytes), votes)
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
-	return p.tellMoves(m, r)
+	if err := p.tellMoves(m, r); err != nil || p.output != outputTable {
+		return err
+	}
+	for i, t := range slices.Concat(v.replicaTroubles(), v.stuckTroubles()) {
+		gap := ""
+		if i == 0 {
+			gap = "\n"
+		}
+		if _, err := fmt.Fprintf(p.stdout, "%s%s: %s\n", gap, t.Severity, t); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // tellMoves says what is under way, to people.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -94,6 +95,13 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 	}
 	for _, t := range nodeTroubles(name, &s, time.Now()) {
 		add("trouble", "%s", t)
+	}
+	if s.Cluster != nil && s.Health != nil {
+		v := heardCluster(&s, nil, time.Now())
+		for _, t := range slices.Concat(catchUpTroubles(name, s.Health, v.isUp),
+			v.clockTroubles()) {
+			add("trouble", "%s", t)
+		}
 	}
 	if s.Cluster != nil && s.Engine.Damaged > 0 {
 		add("trouble", "%s", damageTrouble(name, &s, warning, "kvd health says what to do"))

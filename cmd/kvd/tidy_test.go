@@ -115,7 +115,7 @@ var pure = []string{
 	"replication/stamps.go", "replication/report.go", "replication/steward.go", "replication/memberchange.go",
 	"replication/handoff.go", "replication/sync.go",
 	"replication/refusal.go", "replication/collect.go", "replication/scanop.go",
-	"replication/explain.go",
+	"replication/explain.go", "replication/health.go", "replication/stuck.go",
 	"replication/pull.go", "replication/cover.go", "replication/pace.go",
 	"replication/votes.go", "replication/proposeop.go",
 	"replication/foundop.go", "replication/line.go", "replication/recoverop.go",

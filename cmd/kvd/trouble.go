@@ -13,7 +13,7 @@ import (
 type severity string
 
 const (
-	warning  severity = "warning"  // reads and writes work
+	warning  severity = "warning"  // no data is known to be unavailable
 	critical severity = "critical" // some data cannot be read or written
 )
 

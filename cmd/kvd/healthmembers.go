@@ -1,0 +1,181 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// restoredTroubles says that the cluster was restored from copies and serves nothing yet.
+func (v *clusterView) restoredTroubles() []trouble {
+	var restored []replication.NodeID
+	for _, m := range v.ring.Members {
+		if h := v.health(m.ID); h != nil && h.DiskIsCopy {
+			restored = append(restored, m.ID)
+		}
+	}
+	if len(restored) == 0 || len(restored) < len(v.nodes) {
+		return nil // a single copy beside the original cluster stops by itself
+	}
+	return []trouble{{critical, "", fmt.Sprintf("the disks of %s were restored from copies, so "+
+		"the nodes reject each other and quorum requests fail", joinNodes(restored)),
+		"start all restored nodes, then run: kvd node recover"}}
+}
+
+// voters returns the number of voters, those that do not answer, and those with a new disk.
+func (v *clusterView) voters() (n int, down, newDisk []replication.NodeID) {
+	if v.members == nil {
+		return 0, nil, nil
+	}
+	for _, m := range v.members.Members {
+		if !m.Voter {
+			continue
+		}
+		if h := v.health(m.ID); h != nil && h.VoteLost {
+			newDisk = append(newDisk, m.ID)
+		} else if !v.isUp(m.ID) {
+			down = append(down, m.ID)
+		}
+		n++
+	}
+	return n, down, newDisk
+}
+
+// voterTroubles says that no majority of the voters is left to change the topology.
+func (v *clusterView) voterTroubles() []trouble {
+	n, down, newDisk := v.voters()
+	switch {
+	case n == 0 || 2*(len(down)+len(newDisk)) < n:
+		return nil
+	case 2*len(newDisk) >= n:
+		return []trouble{{warning, "", fmt.Sprintf("the votes of %s were lost when their disks "+
+			"were replaced or restored, so members cannot be changed", joinNodes(newDisk)),
+			"run: kvd node recover"}}
+	}
+	what := joinNodes(down) + " do not answer"
+	if len(newDisk) > 0 {
+		what += fmt.Sprintf(" and the new disk of %s has no vote", joinNodes(newDisk))
+	}
+	return []trouble{{warning, "", what + ", so that members cannot be changed",
+		"start them; if they are lost for good: kvd node recover"}}
+}
+
+// voterChangeTroubles says that the voters are being changed. Losing one more disk before that ends
+// could cost the majority.
+func (v *clusterView) voterChangeTroubles() (all []trouble) {
+	if len(v.voterTroubles()) > 0 {
+		return nil
+	}
+	isChanging, haveAllReported := false, true
+	for _, m := range v.ring.Members {
+		h := v.health(m.ID)
+		if h == nil {
+			haveAllReported = haveAllReported && v.isGivenUp(m.ID)
+			continue
+		}
+		isChanging = isChanging || h.VotersChanging
+		if h.VoteLost {
+			all = append(all, trouble{warning, string(m.ID), fmt.Sprintf("the new disk of %s has "+
+				"no topology vote yet", m.ID), keepOthers})
+		}
+	}
+	// With a member of a version that does not vote, the first voters are never agreed on.
+	if len(all) == 0 && isChanging && haveAllReported {
+		all = append(all, trouble{warning, "", "the cluster is choosing its voters", keepOthers})
+	}
+	return all
+}
+
+// stuckMoves returns the report of the node that coordinates rebalancing. Two nodes can take
+// themselves for that; the first one counts.
+func (v *clusterView) stuckMoves() []replication.StuckMove {
+	for _, m := range v.ring.Members {
+		if h := v.health(m.ID); h != nil && len(h.StuckMoves) > 0 {
+			return h.StuckMoves
+		}
+	}
+	return nil
+}
+
+// stuckTroubles name the nodes that keep partitions from moving.
+func (v *clusterView) stuckTroubles() (all []trouble) {
+	for _, s := range v.stuckMoves() {
+		all = append(all, v.stuckTrouble(s))
+	}
+	return all
+}
+
+func (v *clusterView) stuckTrouble(s replication.StuckMove) trouble {
+	why, do := "is down", fmt.Sprintf("start it; if it will not come back: kvd node remove %s "+
+		"--dead", s.Node)
+	switch s.Cause {
+	case replication.StuckStoreFails:
+		why, do = "cannot read or write the data", "check its log and kvd status"
+	case replication.StuckTopologyLags:
+		why, do = "has not stored the new topology", "check its log and kvd status"
+	}
+	if status := v.nodes[s.Node]; status != nil && status.Engine.State != "healthy" {
+		why += fmt.Sprintf(" (%s)", harmless(status.Engine.State))
+		do = mendWrites(status.Engine.State)
+	}
+	return trouble{warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
+		plural(s.Partitions, "partition"), s.Node, why), do}
+}
+
+// moveTroubles are about partitions that are not yet where they belong. An orderly move is reported
+// too, because a healthy result tells the operator that the next node may be taken.
+func (v *clusterView) moveTroubles() (all []trouble) {
+	add := func(do, format string, args ...any) {
+		all = append(all, trouble{Severity: warning, What: fmt.Sprintf(format, args...), Do: do})
+	}
+	if v.members == nil {
+		if h := v.health(v.ring.Self); h != nil && v.membersErr != nil {
+			add("run kvd health again", "the list of members could not be read (%s)",
+				harmless(v.membersErr.Error()))
+		}
+		return all
+	}
+	left, all := v.members.Progress, v.stuckTroubles()
+	changing := slices.IndexFunc(v.members.Members, func(m wire.MemberState) bool {
+		return m.State == "joining" || m.State == "leaving"
+	})
+	least := v.ring.Replicas
+	for _, owners := range v.ring.Owners {
+		least = min(least, len(owners))
+	}
+	switch {
+	case left.Partitions > 0 && v.members.Paused:
+		add("have them go on: kvd node resume", "the moves of %s are paused",
+			plural(left.Partitions, "partition"))
+	case left.Partitions > 0 && v.underReplicated() > 0:
+		add(keepOthers, "replicas of %s are being restored, with %s to make",
+			plural(v.underReplicated(), "partition"), copies(left.Copies, left.Bytes))
+	case left.Partitions > 0:
+		add("wait: kvd node watch", "the cluster is rebalancing %s, with %s to make",
+			plural(left.Partitions, "partition"), copies(left.Copies, left.Bytes))
+	case changing >= 0:
+		m := v.members.Members[changing]
+		add("wait: kvd node watch", "%s is %s", m.ID, m.State)
+	case least < v.ring.Replicas:
+		add(fmt.Sprintf("have nodes join, or say that it is enough: kvd node replicas %d", least),
+			"each key is on %s, and %d are wanted", plural(least, "node"), v.ring.Replicas)
+	}
+	return all
+}
+
+// underReplicated counts the partitions that have fewer live replicas than are wanted.
+func (v *clusterView) underReplicated() (n int) {
+	isDead := make([]bool, len(v.ring.Members))
+	for i, m := range v.ring.Members {
+		isDead[i] = v.isGivenUp(m.ID)
+	}
+	for _, owners := range v.ring.Owners {
+		if len(owners) < v.ring.Replicas ||
+			slices.ContainsFunc(owners, func(i int) bool { return isDead[i] }) {
+			n++
+		}
+	}
+	return n
+}

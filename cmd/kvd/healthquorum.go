@@ -1,0 +1,132 @@
+package main
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"kvd/replication"
+	"kvd/replication/ring"
+)
+
+// replicaTest reports whether a node is of use as a replica of a partition.
+type replicaTest func(id replication.NodeID, part ring.Partition) bool
+
+// withoutQuorum counts the partitions in which no majority of the replicas passes a test, and names
+// the replicas that fail it there.
+func (v *clusterView) withoutQuorum(works replicaTest) (partitions int, names string) {
+	failing := map[string]bool{}
+	for part, owners := range v.ring.Owners {
+		var without []string
+		for _, i := range owners {
+			if id := v.ring.Members[i].ID; !works(id, ring.Partition(part)) {
+				without = append(without, string(id))
+			}
+		}
+		if 2*len(without) < len(owners) || len(owners) == 0 {
+			continue
+		}
+		partitions++
+		for _, id := range without {
+			failing[id] = true
+		}
+	}
+	return partitions, strings.Join(slices.Sorted(maps.Keys(failing)), ", ")
+}
+
+// quorumTroubles are partitions whose keys cannot be read or written as they should be.
+func (v *clusterView) quorumTroubles() []trouble {
+	whole := func(works func(replication.NodeID) bool) replicaTest {
+		return func(id replication.NodeID, _ ring.Partition) bool { return works(id) }
+	}
+	for _, x := range []struct {
+		works    replicaTest
+		what, do string
+	}{
+		{whole(v.isUp), "do not answer, and with them most copies of %s: linearizable buckets " +
+			"and --sloppy=false are refused there, and other reads may miss writes",
+			"start them again"},
+		{whole(v.takesWrites), "take no writes, and most copies of %s are theirs",
+			"look at each of them"},
+		{v.reachesQuorum(), "cannot reach a majority of the replicas of %s, so quorum requests " +
+			"fail there", "check the network between the nodes, UDP in both directions"},
+		{v.countsInQuorum, "are catching up or unavailable and hold most replicas of %s, so " +
+			"quorum requests may fail there", "start the nodes that are down, and wait"},
+	} {
+		if n, names := v.withoutQuorum(x.works); n > 0 {
+			what := names + " " + fmt.Sprintf(x.what, plural(n, "partition"))
+			return []trouble{{critical, "", what, x.do}}
+		}
+	}
+	return nil
+}
+
+// countsInQuorum reports whether nothing is known to keep a replica out of a quorum.
+func (v *clusterView) countsInQuorum(id replication.NodeID, part ring.Partition) bool {
+	h := v.health(id)
+	if h == nil {
+		return v.isUp(id)
+	}
+	_, isExcluded := slices.BinarySearch(h.CatchUp.NoQuorum, part)
+	return v.isUp(id) && !h.Starting && !isExcluded
+}
+
+// reachesQuorum returns the test whether a replica is connected to a majority of the replicas of a
+// partition, itself included. A node that was not queried is assumed to be.
+func (v *clusterView) reachesQuorum() replicaTest {
+	type link struct{ from, to replication.NodeID }
+	broken := map[link]bool{}
+	for id, s := range v.nodes {
+		if s.Cluster == nil {
+			continue
+		}
+		for _, m := range s.Cluster.Members {
+			if m.ID != id && (m.State == "down" || !m.Connected || m.Refuses) {
+				broken[link{id, m.ID}] = true
+			}
+		}
+	}
+	return func(id replication.NodeID, part ring.Partition) bool {
+		reached, owners := 0, v.ring.Owners[part]
+		for _, i := range owners {
+			if other := v.ring.Members[i].ID; v.isUp(other) && !broken[link{id, other}] {
+				reached++
+			}
+		}
+		return v.isUp(id) && 2*reached > len(owners)
+	}
+}
+
+// probeTroubles are nodes through which a quorum read has failed.
+func (v *clusterView) probeTroubles() (all []trouble) {
+	bad := critical
+	for _, err := range v.probes {
+		if err == nil {
+			bad = warning // clients turn to that node
+		}
+	}
+	for _, m := range v.ring.Members {
+		if err := v.probes[m.ID]; err != nil && v.isUp(m.ID) {
+			all = append(all, trouble{bad, string(m.ID), fmt.Sprintf("a quorum read through %s "+
+				"failed (%s)", m.ID, harmless(err.Error())), "check its log and kvd status"})
+		}
+	}
+	return all
+}
+
+// isServingVerified reports whether there is evidence, and not just no sign to the contrary, that
+// all keys can be read and written: every node that answered has served a quorum read, and in each
+// partition a majority of the replicas has itself reported that it can read and write.
+func (v *clusterView) isServingVerified() bool {
+	if len(v.probes) == 0 || len(v.probeTroubles()) > 0 || len(v.clockTroubles()) > 0 {
+		return false
+	}
+	n, _ := v.withoutQuorum(func(id replication.NodeID, part ring.Partition) bool {
+		s := v.nodes[id]
+		return s != nil && v.takesWrites(id) && v.countsInQuorum(id, part) &&
+			s.Engine.Damaged == 0 && !s.Engine.Tier.IsAway && s.Engine.Restore.Error == "" &&
+			s.Engine.Restore.Failed == 0
+	})
+	return n == 0
+}

@@ -1,0 +1,125 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"kvd/replication"
+)
+
+// keepOthers is the advice while the data has fewer complete replicas than it should.
+const keepOthers = "wait, and do not stop or replace another node until then"
+
+// catchUpProgress says how far a node is that lacks data.
+func catchUpProgress(p *replication.CatchUp) string {
+	done := p.Partitions - p.Missing
+	return fmt.Sprintf("%d of %s complete (%d %%)", done, plural(p.Partitions, "partition"),
+		100*done/max(p.Partitions, 1))
+}
+
+func joinNodes(ids []replication.NodeID) string {
+	names := make([]string, len(ids))
+	for i, id := range ids {
+		names[i] = string(id)
+	}
+	return strings.Join(names, ", ")
+}
+
+// catchUpTroubles says that a node lacks its data. isUp says which nodes are running.
+func catchUpTroubles(name string, h *replication.NodeHealth,
+	isUp func(replication.NodeID) bool) []trouble {
+	switch {
+	case h.CatchUp.Missing > 0:
+		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
+		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
+			return []trouble{{warning, name, what, fmt.Sprintf("it needs the data of %s; start "+
+				"what is down, and do not stop or replace another node", joinNodes(down))}}
+		}
+		return []trouble{{warning, name, what, keepOthers}}
+	case h.Starting:
+		return []trouble{{warning, name, name + " is starting with a new disk and accepts no " +
+			"writes yet", keepOthers}}
+	}
+	return nil
+}
+
+// replicaTroubles are the nodes that lack their data.
+func (v *clusterView) replicaTroubles() (all []trouble) {
+	for _, m := range v.ring.Members {
+		if h := v.health(m.ID); h != nil {
+			all = append(all, catchUpTroubles(string(m.ID), h, v.isUp)...)
+			continue
+		}
+		for _, witness := range v.ring.Members {
+			if h := v.health(witness.ID); h != nil && slices.Contains(h.PeersCatchingUp, m.ID) {
+				all = append(all, trouble{warning, string(m.ID), fmt.Sprintf("%s is catching up, "+
+					"according to %s", m.ID, witness.ID), keepOthers})
+				break
+			}
+		}
+	}
+	return all
+}
+
+// missedWriteTroubles are running nodes that may lack writes made while they were away. The other
+// replicas of these writes must not be wiped yet.
+func (v *clusterView) missedWriteTroubles() (all []trouble) {
+	hints := map[replication.NodeID]int{}
+	for _, s := range v.nodes {
+		if s.Cluster == nil {
+			continue
+		}
+		for _, m := range s.Cluster.Members {
+			if m.Hints <= replication.HintsMax/2 { // peerTroubles reports more than that
+				hints[m.ID] += m.Hints
+			}
+		}
+	}
+	for _, m := range v.ring.Members {
+		h, what := v.health(m.ID), ""
+		switch {
+		case v.nodes[m.ID] == nil || !v.takesWrites(m.ID) || h != nil && h.CatchUp.Missing > 0:
+			continue // reported with its cause
+		case hints[m.ID] > 0:
+			what = fmt.Sprintf("%s is catching up on missed writes, with %s pending", m.ID,
+				plural(hints[m.ID], "hint"))
+		case h != nil && h.CatchUp.Unverified > 0:
+			what = fmt.Sprintf("%s is catching up after its start, with %d of %s compared with "+
+				"the other replicas", m.ID, h.CatchUp.Partitions-h.CatchUp.Unverified,
+				plural(h.CatchUp.Partitions, "partition"))
+		default:
+			continue
+		}
+		all = append(all, trouble{warning, string(m.ID), what, keepOthers})
+	}
+	return all
+}
+
+// zoneTroubles are partitions that the failure of one zone would take out. A cluster in which no
+// member names a zone does not use zones.
+func (v *clusterView) zoneTroubles() []trouble {
+	usesZones := false
+	for _, m := range v.ring.Members {
+		usesZones = usesZones || m.Zone != "" && !v.isGivenUp(m.ID)
+	}
+	partitions, zones := 0, []string(nil)
+	for _, owners := range v.ring.Owners {
+		if !usesZones || len(owners) < 2 {
+			continue
+		}
+		zone := v.ring.Members[owners[0]].Zone
+		if slices.ContainsFunc(owners, func(i int) bool { return v.ring.Members[i].Zone != zone }) {
+			continue
+		}
+		if partitions++; !slices.Contains(zones, fmt.Sprintf("%q", zone)) {
+			zones = append(zones, fmt.Sprintf("%q", zone))
+		}
+	}
+	if partitions == 0 {
+		return nil
+	}
+	return []trouble{{warning, "", fmt.Sprintf("all replicas of %s are in one zone (%s)",
+		plural(partitions, "partition"), strings.Join(zones, ", ")), "add a node in another " +
+		"zone; if one zone is intended, clear it on all nodes: kvd node set NODE --zone ''"}}
+}
