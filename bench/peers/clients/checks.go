@@ -6,8 +6,10 @@
 package clients
 
 import (
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -42,9 +44,47 @@ const Release = `if redis.call("GET", KEYS[1]) == ARGV[1] then
 end
 return 0`
 
-// Dies writes while a node dies, and reads what it was told is written.
+// Keyspace is how a client reaches the commands that cover all keys.
+type Keyspace struct {
+	Set   func(k, v string) error
+	Get   func(k string) (string, error)
+	Scan  func() ([]string, error)
+	Keys  func() ([]string, error)
+	Size  func() (int64, error)
+	Flush func() error
+}
+
+// Check verifies that SCAN, KEYS, DBSIZE and FLUSHDB cover every key exactly once.
+func (k Keyspace) Check(name string) {
+	want, err := make([]string, 300), k.Flush()
+	for i := range want {
+		want[i] = fmt.Sprintf("all:%03d", i)
+		err = errors.Join(err, k.Set(want[i], "v"))
+	}
+	for command, list := range map[string]func() ([]string, error){"SCAN": k.Scan, "KEYS": k.Keys} {
+		got, listErr := list()
+		slices.Sort(got)
+		Check(name+", "+command, slices.Equal(got, want), len(got), err, listErr)
+	}
+	size, err := k.Size()
+	Check(name+", DBSIZE", size == int64(len(want)), size, err)
+	err = k.Flush()
+	isLeft := slices.ContainsFunc(want, func(key string) bool {
+		v, _ := k.Get(key)
+		return v != ""
+	})
+	Check(name+", FLUSHDB", err == nil && !isLeft, err)
+}
+
+// Dies writes while the last node dies, and reads what it was told is written.
 func Dies(set func(k, v string) error, get func(k string) (string, error)) {
-	victim, err := strconv.Atoi(os.Getenv("VICTIM"))
+	DiesAt(Cluster()[len(Cluster())-1], set, get)
+}
+
+// DiesAt is Dies for the node with the Redis address addr.
+func DiesAt(addr string, set func(k, v string) error, get func(k string) (string, error)) {
+	pids := strings.Split(os.Getenv("PIDS"), ",")
+	victim, err := strconv.Atoi(pids[slices.Index(Cluster(), addr)])
 	if err != nil {
 		Check("there is a node to kill", false, err)
 		return

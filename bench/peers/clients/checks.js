@@ -18,12 +18,35 @@ exports.release = `
     return 0
   end`;
 
-// dies writes while a node dies, and reads what it was told is written.
-exports.dies = async (set, get) => {
+// keyspace checks that SCAN, KEYS, DBSIZE and FLUSHDB, sent to each primary, cover every key once.
+// scan returns an async iterator over the pages of one node.
+exports.keyspace = async (name, c, primaries, scan) => {
+  const each = async (fn) => (await Promise.all((await primaries()).map(fn))).flat();
+  const flush = () => each((n) => (n.flushdb ? n.flushdb() : n.flushDb()));
+  const names = Array.from({ length: 300 }, (_, i) => `all:${i}`);
+  await flush();
+  for (const n of names) await c.set(n, 'v');
+  const seen = await each(async (n) => {
+    const all = [];
+    for await (const keys of scan(n)) all.push(...keys);
+    return all;
+  });
+  exports.check(`${name}, SCAN`, exports.once(seen, names), seen.length);
+  exports.check(`${name}, KEYS`, exports.once(await each((n) => n.keys('*')), names));
+  const sizes = await each((n) => (n.dbsize ? n.dbsize() : n.dbSize()));
+  exports.check(`${name}, DBSIZE`, sizes.reduce((a, b) => a + b) === names.length, sizes);
+  await flush();
+  const values = await Promise.all(names.map((n) => c.get(n)));
+  exports.check(`${name}, FLUSHDB`, values.every((v) => v === null));
+};
+
+// dies writes while the node at addr dies, and reads what it was told is written.
+exports.dies = async (addr, set, get) => {
+  const victim = process.env.PIDS.split(',')[process.env.CLUSTER.split(',').indexOf(addr)];
   const kept = [];
   let late = 0;
   for (let i = 0, end = Date.now() + 20000; late < 500 && Date.now() < end; i++) {
-    if (i === 200) process.kill(Number(process.env.VICTIM), 'SIGKILL');
+    if (i === 200) process.kill(Number(victim), 'SIGKILL');
     try {
       await set(`d:${i}`, String(i));
       kept.push(i);

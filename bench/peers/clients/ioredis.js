@@ -1,6 +1,6 @@
 // Checks of ioredis: see run.
 const { Redis, Cluster } = require('ioredis');
-const { check, sleep, finish, once, dies, release } = require('./checks.js');
+const { check, sleep, finish, once, dies, keyspace, release } = require('./checks.js');
 
 async function main() {
   const [host, port] = process.env.ONE.split(':');
@@ -33,8 +33,12 @@ async function main() {
   const all = new Cluster(process.env.CLUSTER.split(',').map((n) => `redis://${n}`));
   all.on('error', () => {});
   await all.set('c', 1);
-  check('cluster mode', all.nodes('master').length === 3, all.nodes('master').length);
-  await dies((k, v) => all.set(k, v), (k) => all.get(k));
+  check('cluster mode', all.nodes().length === 3, all.nodes().length);
+  const checkKeys = (name) => keyspace(name, all, () => all.nodes('master'), (n) => n.scanStream());
+  await checkKeys('cluster mode');
+  const { options } = all.nodes('master')[0];
+  await dies(`${options.host}:${options.port}`, (k, v) => all.set(k, v), (k) => all.get(k));
+  await checkKeys('cluster mode, a node is down');
 }
 
 main().then(finish, finish);

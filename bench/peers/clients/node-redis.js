@@ -1,6 +1,6 @@
 // Checks of node-redis: see run.
 const { createClient, createCluster } = require('redis');
-const { check, sleep, finish, once, dies, release } = require('./checks.js');
+const { check, sleep, finish, once, dies, keyspace, release } = require('./checks.js');
 
 async function main() {
   const c = createClient({ url: `redis://${process.env.ONE}` });
@@ -33,8 +33,12 @@ async function main() {
   const all = createCluster({ rootNodes });
   all.on('error', () => {});
   await all.connect();
-  check('cluster mode', all.masters.length === 3, all.masters.length);
-  await dies((k, v) => all.set(k, v), (k) => all.get(k));
+  check('cluster mode', all.masters.length === 1, all.masters.length);
+  const primaries = () => Promise.all(all.masters.map((m) => all.nodeClient(m)));
+  const checkKeys = (name) => keyspace(name, all, primaries, (n) => n.scanIterator());
+  await checkKeys('cluster mode');
+  await dies(all.masters[0].address, (k, v) => all.set(k, v), (k) => all.get(k));
+  await checkKeys('cluster mode, a node is down');
 }
 
 main().then(finish, finish);

@@ -13,5 +13,6 @@ one=(-h "${ONE%:*}" -p "${ONE#*:}")
 first=${CLUSTER%%,*}
 check "50 clients" "${one[@]}" -t set,get,incr,mset
 check "pipelines" "${one[@]}" -t set,get,incr -P 16
-check "cluster mode" -h "${first%:*}" -p "${first#*:}" --cluster -t set,get
+# Its --cluster refuses a cluster of one shard, which is how a node describes its cluster.
+check "a node of a cluster" -h "${first%:*}" -p "${first#*:}" -t set,get
 exit $failed

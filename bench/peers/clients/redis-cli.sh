@@ -16,6 +16,12 @@ check "--bigkeys" "$("${cli[@]}" --bigkeys | grep -o '1001 strings')" "1001 stri
 check "expiry" "$("${cli[@]}" set short 1 px 50; sleep 0.1; "${cli[@]}" exists short)" $'OK\n0'
 check "MULTI" "$(printf 'multi\nincr n\ninfo cluster\nexec\n' | "${cli[@]}" | grep -c cluster_enabled)" 1
 first=${CLUSTER%%,*}
-check "cluster mode" "$(redis-cli -c -h "${first%:*}" -p "${first#*:}" cluster nodes | grep -c master)" 3
+member=(redis-cli -c -h "${first%:*}" -p "${first#*:}")
+check "cluster mode" "$("${member[@]}" cluster nodes | grep -c connected)" 3
+"${member[@]}" flushall >/dev/null
+for i in {1..300}; do echo "SET all:$i v"; done | "${member[@]}" >/dev/null
+check "cluster mode, --scan" "$("${member[@]}" --scan | sort | uniq -u | wc -l)" 300
+check "cluster mode, DBSIZE" "$("${member[@]}" dbsize)" 300
+check "cluster mode, FLUSHDB" "$("${member[@]}" flushdb; "${member[@]}" exists all:{1..300})" $'OK\n0'
 check "--cluster call" "$(redis-cli --cluster call "$first" ping | grep -c PONG)" 3
 exit $failed

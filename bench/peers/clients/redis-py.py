@@ -58,18 +58,30 @@ def moves(p):
 
 check("WATCH", r.transaction(moves, "counter") == [True] and r.get("counter") == "1001")
 
-nodes = [ClusterNode(*n.split(":")) for n in os.environ["CLUSTER"].split(",")]
-c = RedisCluster(startup_nodes=nodes, decode_responses=True)
-c.flushall(target_nodes=RedisCluster.PRIMARIES)
+
+def check_keyspace(name, c, **where):
+    """SCAN, KEYS, DBSIZE and FLUSHDB cover every key exactly once."""
+    names = [f"all:{i:03}" for i in range(300)]
+    c.flushdb()
+    for n in names:
+        c.set(n, "v")
+    check(name + ", SCAN", sorted(c.scan_iter()) == names)
+    check(name + ", KEYS", sorted(c.keys(**where)) == names)
+    check(name + ", DBSIZE", c.dbsize(**where) == len(names), c.dbsize(**where))
+    check(name + ", FLUSHDB", c.flushdb() and not any(c.get(n) for n in names))
+
+
+addrs = os.environ["CLUSTER"].split(",")
+check_keyspace("one address", redis.Redis.from_url("redis://" + addrs[0], decode_responses=True))
+c = RedisCluster(startup_nodes=[ClusterNode(*n.split(":")) for n in addrs], decode_responses=True)
 check("cluster mode", len(c.get_nodes()) == 3, c.get_nodes())
-for i in range(300):
-    c.set(f"c:{i}", i)
-check("cluster mode, SCAN", sorted(c.scan_iter("c:*")) == sorted(f"c:{i}" for i in range(300)))
+check_keyspace("cluster mode", c, target_nodes=RedisCluster.PRIMARIES)
+victim = os.environ["PIDS"].split(",")[addrs.index(c.get_primaries()[0].name)]
 
 kept, late, end = [], 0, time.time() + 20
 for i in range(100000):
     if i == 200:
-        os.kill(int(os.environ["VICTIM"]), signal.SIGKILL)
+        os.kill(int(victim), signal.SIGKILL)
     try:
         c.set(f"d:{i}", i)
         kept.append(i)
@@ -80,4 +92,5 @@ for i in range(100000):
         break
 check("goes on when a node dies", late == 500, late)
 check("nothing is lost", all(c.get(f"d:{i}") == str(i) for i in kept))
+check_keyspace("cluster mode, a node is down", c, target_nodes=RedisCluster.PRIMARIES)
 sys.exit(failed)

@@ -60,19 +60,64 @@ func main() {
 	wg.Wait()
 	clients.Check("a counter", c.Get(ctx, "counter").Val() == "1000", c.Get(ctx, "counter"))
 
+	checkCluster(ctx)
+	clients.Finish()
+}
+
+func checkCluster(ctx context.Context) {
+	plain := redis.NewClient(&redis.Options{Addr: clients.Cluster()[0]})
+	keyspace(ctx, plain, func(fn nodeFunc) error { return fn(ctx, plain) }).Check("one address")
+
 	// It would go on asking a dead node for a minute.
 	all := redis.NewClusterClient(&redis.ClusterOptions{Addrs: clients.Cluster(),
 		ClusterStateReloadInterval: 2 * time.Second})
-	var mu sync.Mutex
-	nodes := 0
-	err = all.ForEachMaster(ctx, func(context.Context, *redis.Client) error {
-		mu.Lock()
-		defer mu.Unlock()
-		nodes++
-		return nil
-	})
-	clients.Check("cluster mode", err == nil && nodes == len(clients.Cluster()), err, nodes)
-	clients.Dies(func(k, v string) error { return all.Set(ctx, k, v, 0).Err() },
-		func(k string) (string, error) { return all.Get(ctx, k).Result() })
-	clients.Finish()
+	k := keyspace(ctx, all, func(fn nodeFunc) error { return all.ForEachMaster(ctx, fn) })
+	k.Check("cluster mode")
+	primary, err := all.MasterForKey(ctx, "k")
+	if err != nil {
+		clients.Check("cluster mode has a primary", false, err)
+		return
+	}
+	clients.DiesAt(primary.Options().Addr, k.Set, k.Get)
+	k.Check("cluster mode, a node is down")
+}
+
+type nodeFunc = func(ctx context.Context, node *redis.Client) error
+
+func keyspace(ctx context.Context, c redis.Cmdable, each func(nodeFunc) error) clients.Keyspace {
+	collect := func(list func(node *redis.Client) ([]string, error)) (all []string, err error) {
+		var mu sync.Mutex
+		err = each(func(_ context.Context, node *redis.Client) error {
+			keys, err := list(node)
+			mu.Lock()
+			defer mu.Unlock()
+			all = append(all, keys...)
+			return err
+		})
+		return all, err
+	}
+	return clients.Keyspace{
+		Set:  func(k, v string) error { return c.Set(ctx, k, v, 0).Err() },
+		Get:  func(k string) (string, error) { return c.Get(ctx, k).Result() },
+		Size: func() (int64, error) { return c.DBSize(ctx).Result() },
+		Scan: func() ([]string, error) {
+			return collect(func(node *redis.Client) (keys []string, err error) {
+				it := node.Scan(ctx, 0, "", 0).Iterator()
+				for it.Next(ctx) {
+					keys = append(keys, it.Val())
+				}
+				return keys, it.Err()
+			})
+		},
+		Keys: func() ([]string, error) {
+			return collect(func(node *redis.Client) ([]string, error) {
+				return node.Keys(ctx, "*").Result()
+			})
+		},
+		Flush: func() error {
+			return each(func(ctx context.Context, node *redis.Client) error {
+				return node.FlushDB(ctx).Err()
+			})
+		},
+	}
 }

@@ -72,15 +72,42 @@ func main() {
 	clients.Check("a lock", take("me") == nil && rueidis.IsRedisNil(take("you")) &&
 		free("you") == 0 && free("me") == 1)
 
-	all, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: clients.Cluster(),
+	checkCluster(ctx)
+	clients.Finish()
+}
+
+// checkCluster gives the client one address, so that this node is its primary.
+func checkCluster(ctx context.Context) {
+	first := clients.Cluster()[0]
+	c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{first},
 		DisableCache: true})
 	if err != nil {
 		clients.Check("cluster mode", false, err)
-		clients.Finish()
+		return
 	}
-	clients.Check("cluster mode", len(all.Nodes()) == len(clients.Cluster()), len(all.Nodes()))
-	clients.Dies(func(k, v string) error {
-		return all.Do(ctx, all.B().Set().Key(k).Value(v).Build()).Error()
-	}, func(k string) (string, error) { return text(all, k) })
-	clients.Finish()
+	clients.Check("cluster mode", len(c.Nodes()) == len(clients.Cluster()), len(c.Nodes()))
+	// It sends a command without a key to any node, so a scan changes nodes between its steps.
+	k := clients.Keyspace{
+		Set: func(k, v string) error {
+			return c.Do(ctx, c.B().Set().Key(k).Value(v).Build()).Error()
+		},
+		Get: func(k string) (string, error) {
+			return c.Do(ctx, c.B().Get().Key(k).Build()).ToString()
+		},
+		Scan: func() (keys []string, err error) {
+			for at := uint64(0); ; {
+				page, err := c.Do(ctx, c.B().Scan().Cursor(at).Build()).AsScanEntry()
+				if keys, at = append(keys, page.Elements...), page.Cursor; at == 0 || err != nil {
+					return keys, err
+				}
+			}
+		},
+		Keys: func() ([]string, error) {
+			return c.Do(ctx, c.B().Keys().Pattern("*").Build()).AsStrSlice()
+		},
+		Size:  func() (int64, error) { return c.Do(ctx, c.B().Dbsize().Build()).AsInt64() },
+		Flush: func() error { return c.Do(ctx, c.B().Flushdb().Build()).Error() },
+	}
+	k.Check("cluster mode")
+	clients.DiesAt(first, k.Set, k.Get)
 }
