@@ -560,9 +560,9 @@ func TestPassword(t *testing.T) {
 func TestBadInputEndsTheConnection(t *testing.T) {
 	d := serve(t, Options{})
 	for in, want := range map[string]string{
-		"*1000000\r\n":                    "-ERR Protocol error: invalid multibulk length",
-		"*2\r\n$3\r\nGET\r\n$8388609\r\n": "-ERR Protocol error: invalid bulk length",
-		"SET k \"v\r\n":                   "-ERR Protocol error: unbalanced quotes in request",
+		"*3000000000\r\n":                                   "-ERR Protocol error: invalid multibulk length",
+		"*2\r\n$3\r\nGET\r\n$600000000\r\n":                 "-ERR Protocol error: invalid bulk length",
+		"SET k \"v\r\n":                                     "-ERR Protocol error: unbalanced quotes in request",
 		"POST / HTTP/1.1\r\nHost: x\r\n\r\nSET stray v\r\n": "EOF",
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\n":                 "EOF",
 	} {

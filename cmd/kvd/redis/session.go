@@ -72,6 +72,11 @@ func (s *session) take() error {
 	s.reqs = s.reqs[:0]
 	for len(s.reqs) < pipelineMost {
 		args, err := s.in.Next()
+		if limit, ok := err.(*resp.LimitError); ok {
+			s.Arrived()
+			s.reqs = append(s.reqs, request{command: refused(refuse("ERR %v", limit))})
+			continue
+		}
 		switch {
 		case err == resp.ErrMore && len(s.reqs) > 0:
 			return nil
@@ -83,7 +88,7 @@ func (s *session) take() error {
 		r := request{args: args}
 		s.Arrived()
 		if r.command, err = find(args); err != nil {
-			r.command = &command{do: func(*session, request) error { return err }}
+			r.command = refused(err)
 		}
 		s.reqs = append(s.reqs, r)
 		if !s.isIn { // what is possible next depends on this one
@@ -91,6 +96,11 @@ func (s *session) take() error {
 		}
 	}
 	return nil
+}
+
+// refused returns a command that only replies with an error.
+func refused(err error) *command {
+	return &command{do: func(*session, request) error { return err }}
 }
 
 // fill waits for more. A client may be silent for ever between two commands, but not within one.

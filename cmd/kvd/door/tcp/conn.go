@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"sync"
 	"time"
 )
 
@@ -15,18 +16,19 @@ type Conn struct {
 
 	server  *Server
 	session Session
+	outbox  *outbox   // has the connection beneath TLS
+	writer  io.Writer // the outbox, or TLS on top of it
 	loop    *loop     // that waits for it while it is idle; nil: a goroutine does
 	isHasty bool      // Read and Write do not wait, but return ErrIdle
 	held    int64     // of the memory for answers
 	isTimed bool      // the client has begun what must not take long
 	isNew   bool      // a whole command has arrived since
-	written time.Time // when the deadline for answers was set
 }
 
 const (
 	// CommandTime is for a command to arrive that has begun, and for a password.
 	CommandTime = time.Minute
-	// AnswerTime is for answers to be taken.
+	// AnswerTime is how long queued replies wait for a client that makes no progress.
 	AnswerTime = time.Minute
 	// KeptBytes of answers keep their memory when they are sent.
 	KeptBytes = 64 << 10
@@ -50,7 +52,7 @@ func (c *Conn) Await(isHalf, isIn bool) error {
 	switch {
 	case c.server.isEnding.Load():
 		return io.EOF
-	case c.loop != nil && !isHalf && isIn:
+	case c.loop != nil && !isHalf && isIn && !c.outbox.isSending(): // the loop bypasses the outbox
 		return ErrIdle
 	}
 	return nil
@@ -93,10 +95,11 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	if len(out) == 0 {
 		return out, nil
 	}
-	if !c.isHasty {
-		c.limitWriting(len(out))
+	w := c.writer
+	if c.isHasty {
+		w = c.Conn
 	}
-	n, err := c.Write(out)
+	n, err := w.Write(out)
 	if err == ErrIdle {
 		return out[:copy(out, out[n:])], err
 	}
@@ -106,15 +109,6 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	c.server.answers.Release(c.held)
 	c.held = 0
 	return out, err
-}
-
-// limitWriting sets how long the client has to take answers.
-func (c *Conn) limitWriting(bytes int) {
-	now := time.Now()
-	if bytes > KeptBytes || now.Sub(c.written) > AnswerTime/4 {
-		c.written = now
-		_ = c.SetWriteDeadline(now.Add(AnswerTime))
-	}
 }
 
 // endReading has whoever waits for a command end.
@@ -128,7 +122,16 @@ func (c *Conn) endReading() {
 
 func (c *Conn) release() {
 	c.server.answers.Release(c.held)
+	var discarding sync.WaitGroup
+	if c.outbox.isSending() {
+		// The client may not read the last replies before it has sent the rest of its pipeline.
+		_ = c.SetReadDeadline(time.Time{})
+		discarding.Go(func() { _, _ = io.Copy(io.Discard, c.outbox.Conn) })
+		c.outbox.wait()
+	}
 	_ = c.Conn.Close()
+	c.outbox.wait() // TLS may have queued its closing alert
+	discarding.Wait()
 	if c.loop != nil {
 		c.loop.forget(c)
 	}

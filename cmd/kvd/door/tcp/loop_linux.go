@@ -10,6 +10,8 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/lsm/procs"
 )
 
 // loop waits for many connections at once. It has them do what takes no waiting, one after the
@@ -41,7 +43,7 @@ const eventsMost = 256
 // startLoops starts a loop for every two processors: the others are for syncs, for commands that
 // take time, and for the system's side of the network.
 func (s *Server) startLoops() {
-	for range max(runtime.GOMAXPROCS(0)/2, 1) {
+	for range max(procs.All()/2, 1) {
 		l, err := newLoop(s)
 		if err != nil {
 			s.o.Logger.Warn("clients share no goroutine", "protocol", s.o.Protocol, "error", err)
@@ -196,6 +198,7 @@ func (l *loop) giveBack(c *Conn) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := c.Conn.(*socket)
+	s.ready = nil // left over from a wait that timed out
 	err := l.watch(s, unix.EPOLLIN)
 	s.isTaken = err != nil
 	return err

@@ -24,7 +24,7 @@ type socket struct {
 	// Under loop.mu:
 	isTaken bool          // somebody uses it, so the loop does not
 	event   uint32        // that the loop waits for
-	ready   chan struct{} // closed when it is there, for who has the socket
+	ready   chan struct{} // closed at the next event; a reader and a writer may both wait
 }
 
 // share gives a connection to a loop, if there is one for it.
@@ -119,11 +119,16 @@ func (s *socket) isLate(by *atomic.Int64) bool {
 	return !s.conn.isHasty && at != 0 && time.Since(began) >= at
 }
 
-// await waits for an event of the socket.
+// await waits for an event of the socket or until by. It may return early: the caller checks its
+// deadline, which may have been extended, and repeats its system call.
 func (s *socket) await(event uint32, by int64) error {
-	ready := make(chan struct{})
 	s.loop.mu.Lock()
-	s.ready = ready
+	if s.ready == nil {
+		s.ready = make(chan struct{})
+	} else {
+		event |= s.event
+	}
+	ready := s.ready
 	err := s.loop.watch(s, event)
 	s.loop.mu.Unlock()
 	if err != nil {
@@ -135,10 +140,9 @@ func (s *socket) await(event uint32, by int64) error {
 	}
 	select {
 	case <-ready:
-		return nil
 	case <-late:
-		return os.ErrDeadlineExceeded
 	}
+	return nil
 }
 
 // Close ends the connection for both sides, whoever uses it. It keeps its number, which another

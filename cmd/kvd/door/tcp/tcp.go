@@ -5,6 +5,7 @@
 //	tcp.go            the listener, and what all connections share
 //	conn.go           one connection
 //	buffer.go         what has arrived on it
+//	outbox.go         replies that its client has not read yet
 //	session.go        what a door makes of it
 //	loop_linux.go     many connections that one goroutine waits for
 //	socket_linux.go   one of these
@@ -64,6 +65,7 @@ type Server struct {
 	listener net.Listener
 	arriving *semaphore.Weighted
 	answers  *semaphore.Weighted
+	queued   *semaphore.Weighted
 	isEnding atomic.Bool
 
 	mu      sync.Mutex
@@ -76,7 +78,8 @@ type Server struct {
 // New makes a server that listens nowhere yet.
 func New(o Options) *Server {
 	s := &Server{o: o, arriving: semaphore.NewWeighted(commandBytes),
-		answers: semaphore.NewWeighted(answerBytes), conns: make(map[*Conn]bool)}
+		answers: semaphore.NewWeighted(answerBytes), conns: make(map[*Conn]bool),
+		queued: semaphore.NewWeighted(maxTotalQueuedBytes)}
 	s.Life, s.end = context.WithCancel(context.Background())
 	return s
 }
@@ -115,19 +118,21 @@ func (s *Server) Start() {
 				time.Sleep(100 * time.Millisecond)
 				continue
 			}
-			if s.o.TLS != nil {
-				conn = tls.Server(conn, s.o.TLS)
-			}
-			s.Admit(conn)
+			s.admit(conn, s.o.TLS)
 		}
 	})
 }
 
 // Admit serves a connection, unless there are too many.
-func (s *Server) Admit(conn net.Conn) {
+func (s *Server) Admit(conn net.Conn) { s.admit(conn, nil) }
+
+func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.conns) >= Connections || s.isEnding.Load() {
+		if config != nil {
+			conn = tls.Server(conn, config)
+		}
 		s.running.Go(func() {
 			_ = conn.SetDeadline(time.Now().Add(time.Second))
 			_, _ = conn.Write([]byte(s.o.TooMany))
@@ -139,6 +144,15 @@ func (s *Server) Admit(conn net.Conn) {
 	c := &Conn{Conn: conn, ID: s.last, server: s}
 	s.conns[c] = true
 	s.share(c)
+	c.outbox = newOutbox(c.Conn, s.queued, func() {
+		s.o.Logger.Warn("disconnected a client that does not read its replies",
+			"protocol", s.o.Protocol, "client", c.RemoteAddr().String(),
+			"waited", AnswerTime.String(), "max_queued_bytes", maxQueuedBytes)
+	})
+	if c.writer = c.outbox; config != nil {
+		c.Conn = tls.Server(c.outbox, config)
+		c.writer = c.Conn
+	}
 	c.session = s.o.Open(c)
 	s.start(c)
 }
@@ -213,7 +227,7 @@ func (s *Server) Close() {
 	}
 	s.mu.Lock()
 	for c := range s.conns {
-		_ = c.Conn.Close()
+		_ = c.outbox.Close() // closing TLS would write, and might wait for the client
 	}
 	for _, l := range s.loops {
 		l.end()

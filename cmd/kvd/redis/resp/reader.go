@@ -8,7 +8,9 @@ package resp
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
+	"math"
 	"strconv"
 
 	"kvd/cmd/kvd/door/tcp"
@@ -33,6 +35,12 @@ type ProtocolError struct{ Reason string }
 
 func (e *ProtocolError) Error() string { return "Protocol error: " + e.Reason }
 
+// LimitError refuses a well-formed command that exceeds the Limits. The Reader discards the rest of
+// that command as it arrives, and continues with the next one.
+type LimitError struct{ Reason string }
+
+func (e *LimitError) Error() string { return e.Reason }
+
 // Reader reads commands. Next returns those that are there, Fill gets more.
 type Reader struct {
 	tcp.Buffer
@@ -41,6 +49,9 @@ type Reader struct {
 	left   int // arguments to come of a command that is an array
 	bulk   int // bytes of the next argument, -1 if they are not known yet
 	out    [][]byte
+
+	isRefused bool // the arguments to come are discarded
+	skip      int  // bytes to come of an argument that is discarded
 }
 
 type span struct{ from, to int } // relative to where the command begins
@@ -48,6 +59,10 @@ type span struct{ from, to int } // relative to where the command begins
 const (
 	lineBytes = 64 << 10 // of a command that is a line
 	keptArgs  = 1024     // that memory is kept for
+
+	// Redis itself takes larger lengths for protocol errors.
+	maxArrayLength = math.MaxInt32
+	maxBulkLength  = 512 << 20
 )
 
 // NewReader reads from r.
@@ -64,9 +79,17 @@ func (r *Reader) Fill() error {
 	return r.Buffer.Fill()
 }
 
+// Pending reports whether a command has arrived in part.
+func (r *Reader) Pending() bool { return r.isRefused || r.Buffer.Pending() }
+
 // Next returns the next command: its name and its arguments, which are valid until Fill. It is
 // empty if the client has sent an empty line. If it is not there it returns ErrMore.
 func (r *Reader) Next() ([][]byte, error) {
+	if r.isRefused {
+		if err := r.discard(); err != nil {
+			return nil, err
+		}
+	}
 	if r.From == r.At {
 		if r.From == len(r.Buf) {
 			return nil, ErrMore
@@ -74,11 +97,14 @@ func (r *Reader) Next() ([][]byte, error) {
 		if r.Buf[r.From] != '*' {
 			return r.line()
 		}
-		n, err := r.number("multibulk length", r.Limits.Args, "multibulk")
+		n, err := r.number("multibulk length", r.Limits.Args, maxArrayLength, "multibulk")
 		if err != nil {
 			return nil, err
 		}
 		r.args, r.left, r.bulk = r.args[:0], n, -1
+		if n > r.Limits.Args {
+			return nil, r.refuse("the command has %d arguments; the limit is %d", n, r.Limits.Args)
+		}
 	}
 	for r.left > 0 {
 		if err := r.argument(); err != nil {
@@ -90,24 +116,14 @@ func (r *Reader) Next() ([][]byte, error) {
 
 // argument reads the next argument of an array.
 func (r *Reader) argument() error {
-	if r.bulk < 0 {
-		if r.At == len(r.Buf) {
-			return ErrMore
-		}
-		if c := r.Buf[r.At]; c != '$' {
-			return &ProtocolError{"expected '$', got '" + printable(c) + "'"}
-		}
-		n, err := r.number("bulk length", r.Limits.ArgBytes, "bulk")
-		if err != nil {
-			return err
-		}
-		if n < 0 {
-			return &ProtocolError{"invalid bulk length"}
-		}
-		r.bulk = n
+	if err := r.bulkLength(); err != nil {
+		return err
+	}
+	if r.bulk > r.Limits.ArgBytes {
+		return r.refuse("an argument has %d bytes; the limit is %d", r.bulk, r.Limits.ArgBytes)
 	}
 	if r.At-r.From+r.bulk > r.Limits.Bytes {
-		return &ProtocolError{"a command has more than " + strconv.Itoa(r.Limits.Bytes) + " bytes"}
+		return r.refuse("the command is larger than the limit of %d bytes", r.Limits.Bytes)
 	}
 	if len(r.Buf)-r.At < r.bulk+2 {
 		return ErrMore
@@ -119,8 +135,60 @@ func (r *Reader) argument() error {
 	return nil
 }
 
-// number reads the number behind the type, up to the end of the line.
-func (r *Reader) number(what string, limit int, short string) (int, error) {
+// bulkLength reads the length of the next argument, unless it is known already.
+func (r *Reader) bulkLength() (err error) {
+	if r.bulk >= 0 {
+		return nil
+	}
+	if r.At == len(r.Buf) {
+		return ErrMore
+	}
+	if c := r.Buf[r.At]; c != '$' {
+		return &ProtocolError{"expected '$', got '" + printable(c) + "'"}
+	}
+	n, err := r.number("bulk length", r.Limits.ArgBytes, maxBulkLength, "bulk")
+	if err != nil {
+		return err
+	}
+	if n < 0 {
+		return &ProtocolError{"invalid bulk length"}
+	}
+	r.bulk = n
+	return nil
+}
+
+// refuse drops the current command. A client that has not authenticated is disconnected instead.
+func (r *Reader) refuse(format string, args ...any) error {
+	reason := fmt.Sprintf(format, args...)
+	if r.Limits == BeforeAuth {
+		return &ProtocolError{reason}
+	}
+	r.isRefused, r.args, r.From = true, r.args[:0], r.At
+	return &LimitError{reason}
+}
+
+// discard consumes the rest of a refused command without keeping any of it.
+func (r *Reader) discard() error {
+	for {
+		n := min(r.skip, len(r.Buf)-r.At)
+		r.skip, r.At, r.From = r.skip-n, r.At+n, r.At+n
+		switch {
+		case r.skip > 0:
+			return ErrMore
+		case r.left == 0:
+			r.isRefused = false
+			return nil
+		}
+		if err := r.bulkLength(); err != nil {
+			return err
+		}
+		r.skip, r.left, r.bulk = r.bulk+2, r.left-1, -1
+	}
+}
+
+// number reads the number behind the type, up to the end of the line. A number above maxValid is a
+// protocol error, and so is one above limit before authentication.
+func (r *Reader) number(what string, limit, maxValid int, short string) (int, error) {
 	const digits = 32
 	line := r.Buf[r.At:]
 	end := bytes.IndexByte(line, '\r')
@@ -131,10 +199,10 @@ func (r *Reader) number(what string, limit int, short string) (int, error) {
 		return 0, ErrMore
 	}
 	n, err := strconv.Atoi(string(line[1:end]))
-	if err != nil || n > limit {
-		if n > limit && r.Limits == BeforeAuth {
-			return 0, &ProtocolError{"unauthenticated " + what}
-		}
+	if n > limit && r.Limits == BeforeAuth {
+		return 0, &ProtocolError{"unauthenticated " + what}
+	}
+	if err != nil || n > maxValid {
 		return 0, &ProtocolError{"invalid " + what}
 	}
 	r.At += end + 2

@@ -24,6 +24,10 @@ func readAll(r *Reader) (all [][]string, err error) {
 				continue
 			}
 		}
+		if limit, ok := err.(*LimitError); ok {
+			all = append(all, []string{limit.Reason})
+			continue
+		}
 		if err != nil {
 			return all, err
 		}
@@ -44,15 +48,19 @@ func TestCommands(t *testing.T) {
 		{"*1\r\n$4\r\nPI", "[]", "EOF"},
 		{"set k \"a\r\n", "[]", "unbalanced quotes in request"},
 		{"*3000000000\r\n", "[]", "invalid multibulk length"},
-		{"*1001\r\n", "[]", "invalid multibulk length"},
+		{"*1001\r\n" + strings.Repeat("$4\r\nQUIT\r\n", 1001) + "PING\r\n",
+			"[[the command has 1001 arguments; the limit is 1000] [PING]]", "EOF"},
+		{"*3\r\n$1\r\na\r\n$1200000\r\n" + strings.Repeat("QUIT\r\n", 200000) + "\r\n$1\r\nb\r\nPING\r\n",
+			"[[an argument has 1200000 bytes; the limit is 1048576] [PING]]", "EOF"},
+		{"*1001\r\nPING\r\n", "[[the command has 1001 arguments; the limit is 1000]]", "expected '$', got 'P'"},
 		{"*x\r\n", "[]", "invalid multibulk length"},
 		{"*1\r\nfoo\r\n", "[]", "expected '$', got 'f'"},
 		{"*1\r\n$-10\r\n", "[]", "invalid bulk length"},
 		{"*1\r\n$2000000000\r\n", "[]", "invalid bulk length"},
 		{"*" + strings.Repeat("1", 100), "[]", "too big multibulk count string"},
 		{strings.Repeat("a", lineBytes+1), "[]", "too big inline request"},
-		{"*3\r\n" + strings.Repeat("$1000000\r\n"+strings.Repeat("a", 1000000)+"\r\n", 3), "[]",
-			"a command has more than 2097152 bytes"},
+		{"*3\r\n" + strings.Repeat("$1000000\r\n"+strings.Repeat("a", 1000000)+"\r\n", 3) + "PING\r\n",
+			"[[the command is larger than the limit of 2097152 bytes] [PING]]", "EOF"},
 		{"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "[]", ErrHTTP.Error()},
 		{"host: localhost\r\n\r\nSET k v\r\n", "[]", ErrHTTP.Error()},
 	} {
@@ -144,12 +152,15 @@ func TestRoomIsTakenAndGivenBack(t *testing.T) {
 // FuzzReader: any bytes are commands or an error, the same however they arrive.
 func FuzzReader(f *testing.F) {
 	for _, s := range []string{"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", "SET k 'v w'\r\n", "*1\r\n$-1\r\n",
-		"*2\r\n$1\r\na\r\n$9999999\r\n", "\r\n\r\n*0\r\n", "\"\\x0g\"\n", "*\r\n"} {
+		"*2\r\n$1\r\na\r\n$9999999\r\n", "\r\n\r\n*0\r\n", "\"\\x0g\"\n", "*\r\n",
+		"*5\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\nPING\r\n",
+		"*2\r\n$9\r\n123456789\r\n$0\r\n\r\nPING\r\n"} {
 		f.Add([]byte(s), uint64(1))
 	}
 	f.Fuzz(func(t *testing.T, in []byte, seed uint64) {
 		whole, parts := NewReader(bytes.NewReader(in)), NewReader(&shreds{in, rand.New(rand.NewPCG(seed, 0))})
-		whole.Limits, parts.Limits = wide, wide
+		limits := []Limits{wide, {Args: 4, ArgBytes: 8, Bytes: wide.Bytes}}[seed%2]
+		whole.Limits, parts.Limits = limits, limits
 		want, why := readAll(whole)
 		got, err := readAll(parts)
 		if fmt.Sprintf("%q", got) != fmt.Sprintf("%q", want) || why.Error() != err.Error() {

@@ -1,0 +1,142 @@
+package tcp
+
+import (
+	"errors"
+	"net"
+	"os"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+)
+
+const (
+	// maxQueuedBytes of replies wait for one client, and maxTotalQueuedBytes for all clients of a
+	// Server. At either limit the connection executes no more commands until its client reads.
+	maxQueuedBytes      = 256 << 20
+	maxTotalQueuedBytes = 512 << 20
+	chunkBytes          = 64 << 10
+	// maxStall is how long a write waits for the client before the rest of it is queued.
+	maxStall = 100 * time.Millisecond
+)
+
+// outbox is a connection whose Write does not wait for a client that is not reading. Many clients
+// send a whole pipeline before they read the first reply; if the server stopped reading whenever it
+// could not write, each side would wait for the other.
+//
+// Writes go straight to the connection until one stalls. From then on they are queued, and a
+// goroutine sends the queue until it is empty. The outbox lies beneath TLS, because a TLS
+// connection cannot resume a write that has timed out.
+type outbox struct {
+	net.Conn
+	budget    *semaphore.Weighted // shared; charged for every chunk of a queue but one
+	maxChunks int
+	onTimeout func() // the client has not read for AnswerTime
+	armed     time.Time
+
+	mu      sync.Mutex
+	changed sync.Cond // chunks has decreased
+	queue   [][]byte
+	chunks  int   // those in queue and the one being sent; the goroutine runs while there are any
+	err     error // why sending has failed
+}
+
+func newOutbox(conn net.Conn, budget *semaphore.Weighted, onTimeout func()) *outbox {
+	o := &outbox{Conn: conn, budget: budget, maxChunks: maxQueuedBytes / chunkBytes,
+		onTimeout: onTimeout}
+	o.changed.L = &o.mu
+	return o
+}
+
+// Write sends or queues p. Calls must not overlap.
+func (o *outbox) Write(p []byte) (n int, err error) {
+	now := time.Now()
+	if !o.isSending() {
+		if now.Sub(o.armed) > maxStall/2 { // setting a deadline for every reply is too expensive
+			o.armed = now
+			_ = o.SetWriteDeadline(now.Add(maxStall))
+		}
+		if n, err = o.Conn.Write(p); !errors.Is(err, os.ErrDeadlineExceeded) {
+			return n, err
+		}
+	}
+	// A client whose commands are still being executed is not expected to read yet.
+	o.armed = time.Time{}
+	_ = o.SetWriteDeadline(now.Add(AnswerTime))
+	if err := o.enqueue(p[n:]); err != nil {
+		return n, err
+	}
+	return len(p), nil
+}
+
+// isSending reports whether replies are queued.
+func (o *outbox) isSending() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.chunks > 0
+}
+
+// enqueue copies p to the queue, and waits while that is at its limit.
+func (o *outbox) enqueue(p []byte) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for len(p) > 0 && o.err == nil {
+		last := len(o.queue) - 1
+		switch {
+		case last >= 0 && len(o.queue[last]) < chunkBytes:
+			n := min(len(p), chunkBytes-len(o.queue[last]))
+			o.queue[last], p = append(o.queue[last], p[:n]...), p[n:]
+		case o.chunks == 0, o.chunks < o.maxChunks && o.budget.TryAcquire(chunkBytes):
+			o.queue = append(o.queue, make([]byte, 0, chunkBytes))
+			if o.chunks++; o.chunks == 1 {
+				go o.drain()
+			}
+		default:
+			o.changed.Wait()
+		}
+	}
+	return o.err
+}
+
+// drain sends the queue. After an error it closes the connection and discards the rest.
+func (o *outbox) drain() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for o.chunks > 0 {
+		chunk := o.queue[0]
+		o.queue[0], o.queue = nil, o.queue[1:]
+		if o.err == nil {
+			o.mu.Unlock()
+			err := o.send(chunk)
+			o.mu.Lock()
+			o.err = err
+		}
+		if o.chunks--; o.chunks > 0 {
+			o.budget.Release(chunkBytes)
+		}
+		o.changed.Broadcast()
+	}
+	o.queue = nil
+}
+
+func (o *outbox) send(chunk []byte) error {
+	_, err := o.Conn.Write(chunk)
+	if err == nil {
+		_ = o.SetWriteDeadline(time.Now().Add(AnswerTime))
+		return nil
+	}
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		o.onTimeout()
+	}
+	_ = o.Conn.Close() // wakes the session if it is waiting for a command
+	return err
+}
+
+// wait returns when the queue is empty.
+func (o *outbox) wait() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for o.chunks > 0 {
+		o.changed.Wait()
+	}
+}

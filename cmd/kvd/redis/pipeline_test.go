@@ -1,0 +1,56 @@
+package redis
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"kvd/cmd/kvd/door/doortest"
+)
+
+func TestLongPipelineDoesNotDeadlock(t *testing.T) {
+	t.Parallel()
+	value := strings.Repeat("v", 20_000)
+	reply := fmt.Sprintf("$%d\r\n%s\r\n", len(value), value)
+	request := "*2\r\n$4\r\nECHO\r\n" + reply
+	for name, o := range map[string]Options{"event loop": {}, "goroutine": {Bucket: asCluster},
+		"TLS": {TLS: doortest.TLS(t)}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			d := serve(t, o)
+			c := &terminal{doortest.Pipeline(t, d.Addr(), o.TLS != nil, 1500, request, reply, "")}
+			story(t, c, `
+				SET k v => +OK
+				GET k => "v"`)
+		})
+	}
+}
+
+// The server has stopped executing commands, but the client still has to finish sending.
+func TestQueuedRepliesArriveAfterQuit(t *testing.T) {
+	t.Parallel()
+	value := strings.Repeat("v", 20_000)
+	reply := fmt.Sprintf("$%d\r\n%s\r\n", len(value), value)
+	request := "*2\r\n$4\r\nECHO\r\n" + reply
+	c := &terminal{doortest.Pipeline(t, serve(t, Options{}).Addr(), false, 600, request, reply,
+		"QUIT\r\n"+strings.Repeat(request, 600))}
+	if got := c.answer(); got != "+OK" {
+		t.Error(got)
+	}
+}
+
+// An oversized command used to be a protocol error that closed the connection.
+func TestOversizedCommandIsRefusedAndSkipped(t *testing.T) {
+	t.Parallel()
+	c := dial(t, serve(t, Options{}))
+	story(t, c, `SET k old => +OK`)
+	c.Send("*140000\r\n$3\r\nDEL\r\n" + strings.Repeat("$1\r\nk\r\n", 139_999) + "MULTI\r\nDEL k\r\n" +
+		"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8400000\r\n" + strings.Repeat("DEL k\r\n", 1_200_000) + "\r\nEXEC\r\n")
+	for _, want := range []string{"-ERR the command has 140000 arguments; the limit is 131072", "+OK", "+QUEUED",
+		"-ERR an argument has 8400000 bytes; the limit is 8388608", "-" + string(errAborted)} {
+		if got := c.answer(); got != want {
+			t.Errorf("%s, want %s", got, want)
+		}
+	}
+	story(t, c, `GET k => "old"`)
+}
