@@ -1,13 +1,16 @@
 package web
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
+	"strconv"
 	"strings"
 
+	"kvd/cmd/kvd/door"
 	"kvd/replication/client"
 )
 
@@ -33,7 +36,6 @@ var statuses = []struct {
 	err    error
 	status int
 }{
-	{client.ErrInDoubt, http.StatusGatewayTimeout},
 	{client.ErrCondition, http.StatusPreconditionFailed},
 	{client.ErrNotLinearizable, http.StatusNotImplemented},
 	{client.ErrFuture, http.StatusBadRequest},
@@ -53,6 +55,9 @@ var statuses = []struct {
 func statusOf(err error) int {
 	if e, ok := errors.AsType[*refusal](err); ok {
 		return e.status
+	}
+	if door.IsInDoubt(err) { // whatever else the error matches
+		return http.StatusGatewayTimeout
 	}
 	if _, ok := errors.AsType[*client.KeySizeError](err); ok {
 		return http.StatusBadRequest
@@ -97,9 +102,18 @@ func fail(w http.ResponseWriter, err error) {
 
 // answerJSON writes v as one line.
 func answerJSON(w http.ResponseWriter, status int, v any) {
-	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(status)
-	e := json.NewEncoder(w)
+	var body bytes.Buffer
+	e := json.NewEncoder(&body)
 	e.SetEscapeHTML(false)
-	_ = e.Encode(v) // who has gone needs no answer
+	_ = e.Encode(v) // the types of this package always encode
+	respond(w, status, "application/json", body.Bytes())
+}
+
+// respond writes a whole response. net/http would state the length only of a small body, and to
+// HEAD not of an empty one.
+func respond(w http.ResponseWriter, status int, contentType string, body []byte) {
+	w.Header().Set("Content-Type", contentType)
+	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
+	w.WriteHeader(status)
+	_, _ = w.Write(body) // a client that has disconnected needs no response
 }

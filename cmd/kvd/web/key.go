@@ -74,11 +74,12 @@ func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	switch {
 	case len(v.All) == 0:
 		return refuse(http.StatusNotFound, "the key has no value")
-	case v.Version > 0 && bareTag(r.Header.Get("If-None-Match")) == bareTag(tag):
+	case r.Header["If-Match"] != nil && !isListed(r, "If-Match", tag):
+		return refuse(http.StatusPreconditionFailed, "If-Match does not list the ETag of the key")
+	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
 		w.WriteHeader(http.StatusNotModified)
 	case len(v.All) == 1:
-		w.Header().Set("Content-Type", typeOf(v.All[0]))
-		_, _ = w.Write(v.All[0]) // who has gone needs no answer
+		respond(w, http.StatusOK, typeOf(v.All[0]), v.All[0])
 	default:
 		answerJSON(w, http.StatusMultipleChoices, d.o.Lines.Pair(key, v))
 	}
@@ -106,7 +107,9 @@ func (d *Door) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	ctx, cancel := context.WithTimeout(r.Context(), storeTime)
 	defer cancel()
 	if m.isCondition {
-		return written(w)(d.o.Store.PutIf(ctx, key, value, m.when, o))
+		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
+			return d.o.Store.PutIf(ctx, key, value, when, o)
+		}))
 	}
 	o.Context = m.context
 	return written(w)(d.o.Store.Put(ctx, key, value, o))
@@ -124,7 +127,9 @@ func (d *Door) delete(w http.ResponseWriter, r *http.Request, key []byte) error 
 	ctx, cancel := context.WithTimeout(r.Context(), storeTime)
 	defer cancel()
 	if m.isCondition {
-		return written(w)(client.Written{}, d.o.Store.DeleteIf(ctx, key, m.when))
+		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
+			return client.Written{}, d.o.Store.DeleteIf(ctx, key, when)
+		}))
 	}
 	o.Context = m.context
 	return written(w)(d.o.Store.Delete(ctx, key, o))

@@ -8,14 +8,17 @@ import (
 	"fmt"
 	"mime"
 	"net/http"
+	"net/url"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/door"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 const linesType = "application/x-ndjson"
@@ -41,11 +44,15 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	out := bufio.NewWriterSize(to, 64<<10)
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
-	lower := []byte(q.Get("prefix"))
+	lower, isEmpty := []byte(q.Get("prefix")), true
 	err = d.o.Store.ScanValues(r.Context(), lower, door.PrefixEnd(lower), limit,
 		client.ReadOptions{Level: level}, func(key []byte, v client.Values) error {
+			isEmpty = false
 			return encoder.Encode(d.o.Lines.Pair(key, v))
 		})
+	if err == nil && isEmpty {
+		err = d.checkPlusSign(r, lower, level)
+	}
 	if err != nil && !to.begun {
 		return err
 	}
@@ -57,6 +64,21 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	}
 	_ = out.Flush() // who has gone needs no answer
 	return nil
+}
+
+// checkPlusSign explains an empty list that is probably a mistake. In a path + is a plus sign, but
+// in a query it is a space, because that is how client libraries encode one.
+func (d *Door) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
+	q, _ := url.ParseQuery(strings.NewReplacer("+", "%2B", ";", "%3B").Replace(r.URL.RawQuery))
+	literal := []byte(q.Get("prefix"))
+	if bytes.Equal(literal, prefix) {
+		return nil
+	}
+	return d.o.Store.ScanValues(r.Context(), literal, door.PrefixEnd(literal), 1,
+		client.ReadOptions{Level: level}, func([]byte, client.Values) error {
+			return wrong("+ in a query is a space, and no key begins with %q, but some begin with "+
+				"%q: write %%2B for a plus sign, or %%20 for a space", prefix, literal)
+		})
 }
 
 // listWriter gives each part of a list its own time.

@@ -15,7 +15,8 @@ import (
 
 // parameters returns what stands behind the ? of an address, and refuses all but the allowed names.
 func parameters(r *http.Request, allowed ...string) (url.Values, error) {
-	q, err := url.ParseQuery(r.URL.RawQuery)
+	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
+	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {
 		return nil, wrong("%v", err)
 	}
@@ -29,6 +30,16 @@ func parameters(r *http.Request, allowed ...string) (url.Values, error) {
 		}
 	}
 	return q, nil
+}
+
+// listOf returns the elements of a header that is a comma-separated list, from all of its lines.
+func listOf(r *http.Request, name string) (elements []string) {
+	for element := range strings.SplitSeq(strings.Join(r.Header.Values(name), ","), ",") {
+		if element = strings.TrimSpace(element); element != "" {
+			elements = append(elements, element)
+		}
+	}
+	return elements
 }
 
 // levelOf reads how many replicas have to answer.
@@ -72,6 +83,14 @@ func unsupported(name string) error {
 
 // readBody reads all of a body, and no more than it may have.
 func readBody(w http.ResponseWriter, r *http.Request, most int64) ([]byte, error) {
+	for _, coding := range listOf(r, "Content-Encoding") {
+		if !strings.EqualFold(coding, "identity") { // readers would get the encoded bytes
+			w.Header().Set("Accept-Encoding", "identity")
+			return nil, refuse(http.StatusUnsupportedMediaType, "Content-Encoding %s is not "+
+				"supported: send the body unencoded, or omit the header to store the encoded "+
+				"bytes; nothing was written", coding)
+		}
+	}
 	tooLarge := refuse(http.StatusRequestEntityTooLarge, "the body may have %d bytes", most)
 	if r.ContentLength > most {
 		return nil, tooLarge

@@ -2,7 +2,10 @@ package web
 
 import (
 	"encoding/base64"
+	"errors"
 	"net/http"
+	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -40,6 +43,20 @@ type match struct {
 	context     []byte           // to replace
 	when        client.Condition // if isCondition
 	isCondition bool
+	versions    []uint64 // that If-Match lists, ascending; when is the first
+}
+
+// apply makes a conditional write. The store checks one version at a time, so if it reports another
+// version that is listed, the write is made on that one. Each version is tried at most once.
+func (m match) apply(write func(client.Condition) (client.Written, error)) (client.Written, error) {
+	done, err := write(m.when)
+	for i := 1; i < len(m.versions); i++ {
+		current, ok := errors.AsType[*client.ConditionError](err)
+		if ok && current.Version == m.versions[i] {
+			done, err = write(client.IfVersion(current.Version))
+		}
+	}
+	return done, err
 }
 
 // matchOf reads If-Match and If-None-Match.
@@ -55,19 +72,45 @@ func matchOf(r *http.Request) (m match, err error) {
 	case len(is) == 0:
 		return m, nil
 	}
-	tag := bareTag(strings.Join(is, ", "))
-	if tag == "*" {
+	tags := listOf(r, "If-Match")
+	if len(tags) == 1 && bareTag(tags[0]) == "*" {
 		return match{when: client.IfPresent, isCondition: true}, nil
 	}
-	if version, err := strconv.ParseUint(tag, 10, 64); err == nil {
-		return match{when: client.IfVersion(version), isCondition: true}, nil
+	for _, tag := range tags {
+		if version, err := strconv.ParseUint(originalTag(tag), 10, 64); err == nil {
+			m.versions = append(m.versions, version)
+		}
 	}
-	m.context, err = base64.RawURLEncoding.DecodeString(tag)
+	if len(m.versions) > 0 { // tags that are no versions match no key that has one
+		slices.Sort(m.versions)
+		m.versions = slices.Compact(m.versions)
+		m.when, m.isCondition = client.IfVersion(m.versions[0]), true
+		return m, nil
+	}
+	if len(tags) == 1 {
+		m.context, err = base64.RawURLEncoding.DecodeString(originalTag(tags[0]))
+	}
 	if err != nil || len(m.context) == 0 {
-		return m, wrong("If-Match: must be the ETag of an answer for the same key, or *")
+		return m, wrong("If-Match: must be the ETag of a response for the same key, a list of " +
+			"versions, or *")
 	}
 	return m, nil
 }
+
+// isListed reports whether a conditional header has * or, unless it is empty, the tag.
+func isListed(r *http.Request, header, tag string) bool {
+	tag = bareTag(tag)
+	return slices.ContainsFunc(listOf(r, header), func(listed string) bool {
+		return listed == "*" || tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag)
+	})
+}
+
+// proxySuffix is what a proxy that compresses a response appends to its ETag. "-br" is recognised
+// only after a version, because a context in base64 can well end in these three characters.
+var proxySuffix = regexp.MustCompile(`^(\d+)-br$|-(?:gzip|deflate|zstd)$`)
+
+// originalTag returns the bare tag that kvd has sent.
+func originalTag(tag string) string { return proxySuffix.ReplaceAllString(bareTag(tag), "$1") }
 
 // bareTag returns an ETag without its quotes. A proxy may have put W/ before it, a shell may have
 // taken the quotes.
