@@ -3,6 +3,7 @@ package memcached
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"os"
 	"strconv"
 	"strings"
@@ -109,7 +110,9 @@ func flushAll(s *session, q *request) (string, error) {
 	ctx, cancel := context.WithTimeout(d.Life, scanTime)
 	defer cancel()
 	var keys [][]byte
+	hasBegun := false
 	wipe := func() error {
+		hasBegun = true
 		r := request{command: commands["delete"], isQuiet: true}
 		r.keys, keys = keys, nil
 		return s.run([]request{r})
@@ -121,8 +124,12 @@ func flushAll(s *session, q *request) (string, error) {
 			}
 			return wipe()
 		})
-	if err == nil {
+	if err == nil && len(keys) > 0 {
 		err = wipe()
+	}
+	if err != nil && hasBegun {
+		err = fmt.Errorf("%w: flush_all may have deleted only some keys, repeat it: %v",
+			client.ErrInDoubt, err)
 	}
 	return "OK", err
 }

@@ -15,6 +15,8 @@ type arguments struct {
 	lifetime int64  // see endOf
 	number   uint64 // what is added, or the one that cas wants
 	size     int    // of the value, -1 if there is none
+
+	isDiscarded bool // the command does not need its value
 }
 
 const keyMost = 250
@@ -42,17 +44,24 @@ func (a *arguments) readStore(words [][]byte) error {
 	case len(words) > all:
 		return errBadLine
 	}
-	size, err := strconv.ParseUint(string(words[sizeAt]), 10, 31)
-	if err != nil {
-		return errBadLine
+	if err := a.readSize(words[sizeAt]); err != nil {
+		return err
 	}
-	a.size = int(size)
 	flags, err := strconv.ParseUint(string(words[flagsAt]), 10, 32)
 	if err != nil || a.readLifetime(words[lifetimeAt]) != nil {
 		return errBadLine
 	}
 	a.flags = uint32(flags)
 	return a.readKeys(words[keyAt:flagsAt])
+}
+
+func (a *arguments) readSize(word []byte) error {
+	size, err := strconv.ParseUint(string(word), 10, 31)
+	if err != nil {
+		return errBadLine
+	}
+	a.size = int(size)
+	return nil
 }
 
 // readCas reads "key flags lifetime size number".

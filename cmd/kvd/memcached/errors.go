@@ -7,7 +7,6 @@ import (
 
 	"kvd/cmd/kvd/door"
 	"kvd/lsm/kv"
-	"kvd/replication/client"
 )
 
 // refusal is an error as clients are told it, by the words of memcached where it has some.
@@ -43,20 +42,26 @@ var (
 	errLate     = lastWords{refusal("CLIENT_ERROR the command has not arrived in time")}
 )
 
-var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "", "\n", " ")
+var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "", "\n", " ",
+	"\r", " ")
 
-// wordsOf says an error in the way of memcached.
+// wordsOf says an error in the way of memcached. A command may have taken effect only if the reply
+// begins with "SERVER_ERROR outcome unknown".
 func wordsOf(err error) string {
 	if e, ok := errors.AsType[refusal](err); ok {
 		return string(e)
 	}
 	_, isLarge := errors.AsType[*kv.ValueSizeError](err)
 	switch {
+	case door.IsInDoubt(err):
+		const unknown = "outcome unknown"
+		return "SERVER_ERROR " + unknown + ": " +
+			strings.TrimPrefix(packages.Replace(err.Error()), unknown+": ")
 	case isLarge:
 		return string(errTooLarge)
 	case errors.Is(err, door.ErrTooMuch):
 		return string(errNoRoom)
-	case errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, client.ErrInDoubt):
+	case errors.Is(err, context.DeadlineExceeded):
 		return "SERVER_ERROR no answer in time"
 	}
 	return "SERVER_ERROR " + packages.Replace(err.Error())

@@ -6,6 +6,8 @@
 //	session.go    one connection: from commands to answers
 //	command.go    the commands on keys: functions of what the keys have
 //	batch.go      commands that are done together, at a node by itself or in a cluster
+//	large.go      set of a value that may be too large
+//	foreign.go    the binary protocol and the meta commands, which are refused
 //	about.go      all others
 //
 // Keys are those of one bucket of kvd, and a value is what clients of Redis see as a string. Flags
@@ -34,6 +36,7 @@ type Door struct {
 	prefix  []byte
 	isAlone bool // keys have turns of package replication
 	started time.Time
+	foreign foreignLog
 	stats   struct{ commands, gets, hits atomic.Uint64 }
 }
 

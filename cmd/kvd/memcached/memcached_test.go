@@ -441,7 +441,7 @@ func TestBadInput(t *testing.T) {
 		{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"POST /x HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"host: x\r\n\r\n" + injected, "EOF"},
-		{"\x80\x0a\x00\x00" + strings.Repeat("\x00", 20), "EOF"}, // the binary protocol
+		{"\x16\x03\x01\x00" + strings.Repeat("\x00", 20), "EOF"}, // TLS
 	} {
 		conn := dial(t, d)
 		conn.Send(c.in)
@@ -504,7 +504,7 @@ func TestGoneClientIsLetGo(t *testing.T) {
 // TestSlowClientsAreLetGo: a client may be silent between two commands, but not within one.
 func TestSlowClientsAreLetGo(t *testing.T) {
 	begin := func(password string) (*Door, *terminal) {
-		d := New(Options{Password: password, Logger: slog.New(slog.DiscardHandler)})
+		d := New(Options{Store: emptyStore{}, Password: password, Logger: slog.New(slog.DiscardHandler)})
 		here, there := net.Pipe()
 		d.Admit(there)
 		return d, &terminal{doortest.Talk(t, here)}

@@ -22,7 +22,7 @@ type reader struct {
 	tcp.Buffer
 	isIn  bool // the client may do everything; else little is read
 	need  int  // bytes of the command that is looked for, if they are known
-	skip  int  // bytes to come of a value that nobody wants
+	skip  int  // bytes to come of a value that is discarded, with its line ending
 	words [][]byte
 }
 
@@ -32,12 +32,15 @@ const (
 	secretMost   = 1 << 10 // of a value that is a password
 	wordsMost    = 16 << 10
 	keptWords    = 1024 // that memory is kept for
+	newline      = "\r\n"
 )
 
 var (
 	errMore = errors.New("memcached: more is to come")
 	// errOther says that the other end speaks another protocol.
 	errOther = errors.New("memcached: that is another protocol")
+	// errBinary says that the buffer begins with the header of a request of the binary protocol.
+	errBinary = errors.New("memcached: binary protocol")
 )
 
 func newReader(r io.Reader) *reader { return &reader{Buffer: tcp.NewBuffer(r)} }
@@ -64,15 +67,19 @@ func (r *reader) isFull() bool { return len(r.words) > wordsMost }
 // next returns the next command, or errMore if it is not there. A refusal is about this command,
 // and any other error ends the connection.
 func (r *reader) next() (q request, err error) {
-	skipped := min(r.skip, len(r.Buf)-r.From)
-	if r.skip -= skipped; skipped > 0 {
-		r.take(skipped)
+	if err := r.discard(); err != nil {
+		return q, err
 	}
 	held := r.Buf[r.From:]
 	if len(held) < max(r.need, 1) {
 		return q, errMore
 	}
-	if isOther(held[0]) {
+	switch {
+	case held[0] == binaryRequest && len(held) < binaryHeaderBytes:
+		return q, errMore
+	case held[0] == binaryRequest:
+		return q, errBinary
+	case isOther(held[0]):
 		return q, errOther
 	}
 	end := bytes.IndexByte(r.Buf[r.At:], '\n')
@@ -95,11 +102,10 @@ func (r *reader) next() (q request, err error) {
 		r.take(end + 1)
 		return q, err
 	}
-	const newline = "\r\n"
 	whole := end + 1 + size + len(newline)
-	if err != nil {
-		r.skip = max(whole-len(held), 0)
-		r.take(whole - r.skip)
+	if err != nil || q.isDiscarded {
+		r.skip = size + len(newline)
+		r.take(end + 1)
 		return q, err
 	}
 	if r.need = whole; len(held) < whole {
@@ -114,12 +120,31 @@ func (r *reader) next() (q request, err error) {
 	return q, nil
 }
 
+// discard consumes a value that is not needed. If it does not end where its command line said, the
+// size was wrong, and what follows may still be data.
+func (r *reader) discard() error {
+	if r.skip == 0 {
+		return nil
+	}
+	n := min(r.skip-len(newline), len(r.Buf)-r.From)
+	r.take(n)
+	if r.skip -= n; len(r.Buf)-r.From < r.skip {
+		return errMore
+	}
+	if !bytes.HasPrefix(r.Buf[r.From:], []byte(newline)) {
+		return errBadChunk
+	}
+	r.take(len(newline))
+	r.skip = 0
+	return nil
+}
+
 func (r *reader) take(n int) {
 	r.From += n
 	r.At, r.need = r.From, 0
 }
 
-// isOther reports whether no text begins so: it is the binary protocol, or TLS.
+// isOther reports whether no text begins so: it is TLS, for example.
 func isOther(c byte) bool { return c >= 0x80 || c < ' ' && c != '\r' && c != '\n' }
 
 // lineMost bounds a line by how it begins.
@@ -134,22 +159,24 @@ func (r *reader) lineMost(line []byte) int {
 // parse reads a line. It returns how many bytes the value has that follows, -1 if there is none.
 func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	first := len(r.words)
-	for len(line) > 0 && len(r.words)-first <= wordsMost {
+	for rest := line; len(rest) > 0 && len(r.words)-first <= wordsMost; {
 		var word []byte
-		if word, line, _ = bytes.Cut(line, []byte(" ")); len(word) > 0 {
+		if word, rest, _ = bytes.Cut(rest, []byte(" ")); len(word) > 0 {
 			r.words = append(r.words, word)
 		}
 	}
 	words := r.words[first:len(r.words):len(r.words)]
+	if len(words) == 0 {
+		return -1, errUnknown
+	}
+	c := commandNamed(words[0])
 	switch {
-	case len(words) == 0:
+	case c == nil && mayHaveValue(words[0], line):
+		return -1, lastWords{errUnknown}
+	case c == nil:
 		return -1, errUnknown
 	case len(words) > wordsMost:
 		return -1, errManyKeys
-	}
-	c := commands[string(words[0])]
-	if c == nil {
-		return -1, errUnknown
 	}
 	words = words[1:]
 	last := len(words) - 1
@@ -170,4 +197,19 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 		err = errTooLarge
 	}
 	return q.size, err
+}
+
+func commandNamed(name []byte) *command {
+	if c := commands[string(name)]; c != nil {
+		return c
+	}
+	return metaCommands[string(name)]
+}
+
+// mayHaveValue reports whether a data block may follow the line of an unknown command. A command
+// announces the size of its block, so a line without a digit has none, unless it is a storage
+// command in the wrong case.
+func mayHaveValue(name, line []byte) bool {
+	c := commandNamed(bytes.ToLower(name))
+	return c != nil && c.hasValue || bytes.ContainsAny(line, "0123456789")
 }

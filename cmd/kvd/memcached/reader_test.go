@@ -39,7 +39,8 @@ func readAll(r io.Reader) (all []string, err error) {
 func FuzzReader(f *testing.F) {
 	for _, s := range []string{"get a b\r\n", "set k 1 2 3\r\nabc\r\nget k\r\n", "set k 1 2 3 noreply\r\nabcd\r\n",
 		"cas k 1 2 1 5\r\na\r\n", "set k x 0 5\r\nhello\r\nincr k 1\n", "set k 0 0 9999999\r\nabc", "\r\n \r\n",
-		"gat 10 a b\r\ntouch a -1 noreply\r\ndelete a 0\r\nstats\r\n", "GET / HTTP/1.1\r\n\r\n", "\x80\x01"} {
+		"gat 10 a b\r\ntouch a -1 noreply\r\ndelete a 0\r\nstats\r\n", "GET / HTTP/1.1\r\n\r\n", "\x80\x01",
+		"ms k 3 T0\r\nabc\r\nmg k v\r\nms k 1\r\nabc\r\n", "SET k 0 0 1\r\na\r\n"} {
 		f.Add([]byte(s), uint64(1))
 	}
 	f.Fuzz(func(t *testing.T, in []byte, seed uint64) {
@@ -48,7 +49,8 @@ func FuzzReader(f *testing.F) {
 		if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
 			t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
 		}
-		if _, isSaid := errors.AsType[lastWords](err); !isSaid && err != errOther && err != io.EOF {
+		if _, isSaid := errors.AsType[lastWords](err); !isSaid && err != errOther && err != errBinary &&
+			err != io.EOF {
 			t.Errorf("ended by %v", err)
 		}
 	})

@@ -60,6 +60,8 @@ func (s *session) gather() error {
 				return err
 			}
 			continue
+		case isLargeSet(&q, err):
+			q.command = &command{do: setLarge}
 		case isRefused:
 			q.command = &command{do: func(*session, *request) (string, error) { return "", err }}
 		case err != nil:
@@ -79,6 +81,11 @@ func (s *session) explain(err error) {
 	s.isOver = true
 	why, isSaid := errors.AsType[lastWords](err)
 	switch {
+	case err == errBinary:
+		s.out = refuseBinary(s.out, s.in.Buf[s.in.From:])
+		s.logForeign(binaryProtocol)
+	case err == errOther:
+		s.logForeign(otherProtocol)
 	case s.IsLate(err):
 		why, isSaid = errLate, true
 	case err == tcp.ErrNoRoom:
@@ -111,13 +118,13 @@ func (s *session) answer() {
 // one does a command that is about no key.
 func (s *session) one(q *request) {
 	do := q.do
-	if !s.in.isIn {
+	if !s.in.isIn && q.command != commands["quit"] {
 		do = logIn
 	}
 	answer, err := do(s, q)
 	switch {
 	case q.isQuiet: // there is no other way to tell the client
-		s.isOver = s.isOver || isLoss(err)
+		s.isOver = s.isOver || isLoss(err) || err != nil && q.command == commands["flush_all"]
 	case err != nil:
 		s.say(wordsOf(err))
 	case answer != "":
