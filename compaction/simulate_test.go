@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"os"
 	"runtime/debug"
 	"slices"
 	"testing"
@@ -257,7 +258,7 @@ var simShapes = []struct {
 }
 
 // TestSimulate drives the picker through the life of a database without writing a byte of it.
-// A million flushes, by default, take about ten seconds.
+// A million flushes take about ten seconds, so without KVD_TEST_LONG it does a tenth of them.
 func TestSimulate(t *testing.T) {
 	const space = 128 * simFlushEntries
 	defer debug.SetGCPercent(debug.SetGCPercent(2000)) // the heap is tiny
@@ -267,6 +268,8 @@ func TestSimulate(t *testing.T) {
 			r := rand.New(rand.NewPCG(1, 2))
 			flushes := uint64(float64(*simFlushes) * shape.share)
 			if testing.Short() {
+				flushes /= 50
+			} else if os.Getenv("KVD_TEST_LONG") == "" {
 				flushes /= 10
 			}
 			for i := range flushes {

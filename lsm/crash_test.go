@@ -46,8 +46,8 @@ func TestCrashAtEveryOperation(t *testing.T) {
 		examineKept(t, *crashImageDir)
 		return
 	}
-	crashSearch(t, "TestCrashAtEveryOperation", crashShort{seeds: crashSeeds, lives: crashLives, steps: 9},
-		func(uint64, int) int { return 0 })
+	size := crashShort{seeds: byForm(1, crashSeeds, crashSeeds), lives: crashLives, steps: byForm(4, 9, 9)}
+	crashSearch(t, "TestCrashAtEveryOperation", size, func(uint64, int) int { return 0 })
 }
 
 // TestCrashDuringRecovery is the same, and while the images are recovered and used, the power fails
@@ -55,9 +55,10 @@ func TestCrashAtEveryOperation(t *testing.T) {
 func TestCrashDuringRecovery(t *testing.T) {
 	share := uint64(1)
 	if *budget == 0 {
-		share = 12 // of the images, one
+		share = byForm[uint64](240, 120, 12) // of the images, one
 	}
-	crashSearch(t, "TestCrashDuringRecovery", crashShort{seeds: crashSeeds, lives: crashLives, steps: 5},
+	size := crashShort{seeds: byForm(1, crashSeeds, crashSeeds), lives: byForm(1, crashLives, crashLives), steps: 5}
+	crashSearch(t, "TestCrashDuringRecovery", size,
 		func(hash uint64, depth int) int {
 			switch {
 			case depth == 0 && hash>>32%share == 0:

@@ -38,8 +38,8 @@ var (
 //
 // On top of that come disks that fill up at each of the writes, and a sample of double faults.
 //
-// The short form runs the whole matrix of one workload, a share of it under the race detector; with
-// a budget those of other seeds follow.
+// The long form runs the whole matrix of one workload; the other forms and the race detector run a
+// sample of it. With a budget the matrices of other seeds follow.
 func TestEveryOperationFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	if *faultShow != "" {
@@ -134,11 +134,12 @@ func faultCellsOf(seed uint64, p faultPoint) (cells []faultCase) {
 
 // faultSampleOf returns a share of the cells.
 func faultSampleOf(cells []faultCase, seed uint64) []faultCase {
-	if faultShare == 1 || *budget > 0 {
+	share := min(faultShare, byForm(0.02, 0.2, 1))
+	if share == 1 || *budget > 0 {
 		return cells
 	}
 	r := rand.New(rand.NewPCG(seed, 3))
-	return slices.DeleteFunc(cells, func(faultCase) bool { return r.Float64() >= faultShare })
+	return slices.DeleteFunc(cells, func(faultCase) bool { return r.Float64() >= share })
 }
 
 // runFaultCells runs cells side by side, until the deadline if there is one.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
@@ -114,7 +115,9 @@ func TestProgramOfAClusterMeetsANodeByItself(t *testing.T) {
 }
 
 // TestExpiredValueIsGoneForAll on time, although its bytes are there.
-func TestExpiredValueIsGoneForAll(t *testing.T) {
+func TestExpiredValueIsGoneForAll(t *testing.T) { synctest.Test(t, testExpiredValueIsGoneForAll) }
+
+func testExpiredValueIsGoneForAll(t *testing.T) {
 	c, node := aloneClient(t)
 	ctx, key := t.Context(), []byte("k")
 	soon := time.Now().Add(20 * time.Millisecond)

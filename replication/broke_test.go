@@ -18,6 +18,7 @@ import (
 // differed behind it stayed different.
 func TestTreesGoOnBehindThePageThatIsEqual(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	s := quietCluster(3, switches{hints: true})
 	away := s.nodes[2]
 	away.crash()

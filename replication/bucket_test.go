@@ -24,6 +24,7 @@ func (n *simNode) rule() ring.Rule { return n.core.topology.Rules().Rule("b") }
 // A bucket becomes linearizable only when nobody has anything of it, and people are told who has.
 func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	s := changingCluster(4, 3)
 	refused := func(when, want string) {
 		t.Helper()
@@ -77,8 +78,9 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 // is of the kind that the rule wants.
 func TestBucketChangesAmidWrites(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	changed, kept := 0, 0
-	for seed := range uint64(32) {
+	for seed := range byForm[uint64](4, 8, 32) {
 		s := changingCluster(3+int(seed%3), 3)
 		rng := s.rng
 		var acked []string

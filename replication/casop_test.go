@@ -280,6 +280,7 @@ func TestWrongClockDeletesNoLock(t *testing.T) {
 // Who gave partitions away kept the times at which their values end for ever.
 func TestMovedKeysLeaveNoTimes(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	s := atomicCluster(3, 3)
 	s.net.Run(s.net.Now() + 30*time.Second)
 	for i := range 40 {
@@ -307,7 +308,8 @@ func TestMovedKeysLeaveNoTimes(t *testing.T) {
 // A change that was under way when its bucket stopped to be linearizable was proposed for ever.
 func TestBucketStopsAmidChanges(t *testing.T) {
 	oneGoroutine(t)
-	for seed := range 30 {
+	t.Parallel()
+	for seed := 0; seed < 30; seed += byForm(15, 6, 1) {
 		s := atomicCluster(3, 3)
 		for i := range 3 {
 			s.net.After(time.Duration(seed)*time.Millisecond+time.Duration(i)*3*time.Millisecond, func() {

@@ -233,6 +233,7 @@ func TestClusterScanAndBatches(t *testing.T) {
 }
 
 func TestClusterServesWithOneOwnerAway(t *testing.T) {
+	t.Parallel()
 	l := newLocalCluster(t, 3)
 	c := l.client()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)

@@ -77,6 +77,7 @@ func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 // TestScansShareWhatIsReadAhead: each once read 16 partitions at a time, also of 64 scans, and then
 // calls timed out.
 func TestScansShareWhatIsReadAhead(t *testing.T) {
+	t.Parallel()
 	ctx, l, c := scanned(t)
 	scans := int64(64)
 	if raceEnabled {

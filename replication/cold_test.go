@@ -60,6 +60,7 @@ func (s *shakyStore) List(ctx context.Context, prefix string) iter.Seq2[tier.Obj
 // answer; while all are, what is there cannot be read, writes go on, and nothing is taken for
 // damage. A node that crashes starts without its store, and without reading what it has there.
 func TestClusterWithColdData(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const pairs = 3000
 		stores := make([]*shakyStore, 3)

@@ -19,10 +19,8 @@ import (
 // back. With one question instead of two, some do.
 func TestTombstonesAreCollectedAmidFaults(t *testing.T) {
 	oneGoroutine(t)
-	began, first, seeds := time.Now(), uint64(1), uint64(40)
-	if testing.Short() {
-		seeds = 6
-	}
+	t.Parallel()
+	began, first, seeds := time.Now(), uint64(1), byForm[uint64](2, 8, 40)
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62
 	}
@@ -61,6 +59,7 @@ var deletedKeys = flag.Int("deleted", 20000, "tombstones in TestTombstonesAreCol
 // The collection took 256 tombstones of a partition in twice its grace, whatever there was: for
 // these, all in one partition, two and a half minutes.
 func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
+	t.Parallel()
 	l := newLocalCluster(t, 3)
 	for _, c := range l.nodes {
 		c.mu.Lock()

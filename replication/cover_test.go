@@ -151,8 +151,9 @@ func TestNewcomerCovers(t *testing.T) {
 // crash. What came once is not sent again, but for what a crash took.
 func TestNewcomerCoversAmidTroubles(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	const keys, valueBytes = 150, 20_000
-	for seed := range uint64(6) {
+	for seed := range byForm[uint64](1, 3, 6) {
 		e := newExchange(t, keys, valueBytes)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		e.net.Faults.Loss = float64(seed%3) * 0.05

@@ -43,6 +43,7 @@ func (l *localCluster) expire(grace, collect time.Duration) {
 // Many values end at once, while a client goes on: their bytes are given back soon, and then they are
 // forgotten. The log has how long that took, and how long requests did meanwhile.
 func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
+	t.Parallel()
 	l := newLocalCluster(t, 3)
 	l.expire(time.Hour, time.Hour)
 	cluster, keys := l.client(), *expiredKeys

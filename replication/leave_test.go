@@ -108,6 +108,7 @@ func TestWhoReturnsBeginsANewLife(t *testing.T) {
 // A node that owes some of a partition drops the rest a few objects at a time. A crash amid that costs
 // nothing.
 func TestWhoLeftBeginsAgain(t *testing.T) {
+	t.Parallel()
 	e := moved(t, 3000, 10)
 	away := e.stays[1]
 	away.crash()
@@ -209,10 +210,8 @@ func TestWhoLeftIsNotSearchedInVain(t *testing.T) {
 // anything of it.
 func TestMoveLosesNothing(t *testing.T) {
 	oneGoroutine(t)
-	first, seeds := uint64(0), uint64(6)
-	if testing.Short() {
-		seeds = 2
-	}
+	t.Parallel()
+	first, seeds := uint64(0), byForm[uint64](2, 6, 6)
 	began := time.Now()
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62

@@ -22,8 +22,9 @@ func oneGoroutine(t *testing.T) {
 
 func TestLossAcrossSizesAndSeeds(t *testing.T) {
 	oneGoroutine(t)
-	for _, n := range []int{2, 3, 5, 20} {
-		for seed := uint64(1); seed <= 2; seed++ {
+	t.Parallel()
+	for _, n := range []int{2, 3, 5, 20}[:byForm(3, 4, 4)] {
+		for seed := uint64(1); seed <= byForm[uint64](1, 1, 2); seed++ {
 			g := newGossipNet(n, seed)
 			g.loss = 0.1
 			wrong := 0
@@ -217,6 +218,7 @@ func TestPartition(t *testing.T) {
 // A heartbeat is known to all within a number of rounds that grows with the logarithm of n.
 func TestRoundsGrowWithTheLogarithm(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	for _, n := range []int{3, 10, 25, 50} {
 		var rounds []float64
 		for seed := uint64(1); seed <= 10; seed++ {

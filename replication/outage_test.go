@@ -20,6 +20,7 @@ var missedWrites = flag.Int("missed", 3000, "writes that a node misses in TestOu
 // What it costs is bytes over the network and time.
 func TestOutageIsMadeUpFor(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	for _, way := range []struct {
 		name string
 		off  switches

@@ -13,6 +13,7 @@ import (
 // not rest: its reads did not count, and writes without a context looked what others have.
 func TestBusyPartitionCountsAgain(t *testing.T) {
 	oneGoroutine(t)
+	t.Parallel()
 	for _, lost := range []bool{true, false} {
 		s := quietCluster(3, switches{hints: true})
 		a, b := s.nodes[0], s.nodes[1]

@@ -178,10 +178,8 @@ func (s *simulation) disturbOneAtATime(until time.Duration) {
 
 func TestRegister(t *testing.T) {
 	oneGoroutine(t)
-	began, first, runs := time.Now(), uint64(1), uint64(60)
-	if testing.Short() {
-		runs = 10
-	}
+	t.Parallel()
+	began, first, runs := time.Now(), uint64(1), byForm[uint64](10, 20, 60)
 	if *simBudget > 0 {
 		first, runs = uint64(began.UnixNano()), 1<<62
 	}

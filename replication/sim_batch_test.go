@@ -80,11 +80,9 @@ func drawBatches(s *simSetup) {
 // TestBatchSimulation lives through seeds with batches.
 func TestBatchSimulation(t *testing.T) {
 	oneGoroutine(t)
-	seeds := uint64(12)
-	switch {
-	case testing.Short():
-		seeds = 3
-	case ring.Partitions < 1024:
+	t.Parallel()
+	seeds := byForm[uint64](1, 3, 12)
+	if ring.Partitions < 1024 && !testing.Short() {
 		seeds = 400
 	}
 	runSeeds(t, "batched", seeds, 8, drawBatches)

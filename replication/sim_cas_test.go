@@ -297,11 +297,9 @@ func drawAtomic(s *simSetup) {
 // conditions. Each key must have one history.
 func TestAtomicKeys(t *testing.T) {
 	oneGoroutine(t)
-	seeds := uint64(10)
-	switch {
-	case testing.Short():
-		seeds = 2
-	case ring.Partitions < 1024:
+	t.Parallel()
+	seeds := byForm[uint64](2, 3, 10)
+	if ring.Partitions < 1024 && !testing.Short() {
 		seeds = 300
 	}
 	runSeeds(t, "atomic", seeds, 5, drawAtomic)
@@ -311,7 +309,8 @@ func TestAtomicKeys(t *testing.T) {
 // the owners changed is done by those of then. Clients of nodes that leave lose their connection.
 func TestMovesAreNotSeen(t *testing.T) {
 	oneGoroutine(t)
-	seeds, all, lost := uint64(3), int64(0), int64(0)
+	t.Parallel()
+	seeds, all, lost := byForm[uint64](1, 1, 3), int64(0), int64(0)
 	if ring.Partitions < 1024 {
 		seeds = 60
 	}

@@ -29,6 +29,13 @@ type simDisk struct {
 type simWrite struct {
 	key, value []byte
 	deleted    bool
+	entry      *simEntry // set by checkTrees when it first sees the object
+}
+
+// simEntry is what an object adds to the tree of its partition. Caching it keeps checkTrees from
+// decoding and hashing the whole partition after every write.
+type simEntry struct {
+	keyHash, hash uint64
 }
 
 // sorted is a map in the order of its keys.
@@ -101,7 +108,8 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 			}
 			return true
 		}
-		all = append(all, simWrite{bytes.Clone(key), bytes.Clone(value), kind == lsm.KindDelete})
+		all = append(all, simWrite{key: bytes.Clone(key), value: bytes.Clone(value),
+			deleted: kind == lsm.KindDelete})
 		return true
 	})
 	for _, w := range all {
@@ -135,13 +143,18 @@ func (d *simDisk) checkTrees(written []simWrite) {
 		if kept[0].tree != nil {
 			leaves = *kept[0].tree
 		}
-		for _, w := range d.between(dataRange(part)) {
-			key := w.key[dataHeadBytes:]
-			o, err := version.DecodeObject(w.value)
-			if err != nil {
-				return // a test has damaged it
+		stored := d.between(dataRange(part))
+		for i := range stored {
+			w := &stored[i]
+			if w.entry == nil {
+				key := w.key[dataHeadBytes:]
+				o, err := version.DecodeObject(w.value)
+				if err != nil {
+					return // a test has damaged it
+				}
+				w.entry = &simEntry{ring.KeyHash(key), entryHashOf(key, &o)}
 			}
-			objects.Update(ring.LeafOf(ring.KeyHash(key)), 0, entryHashOf(key, &o))
+			objects.Update(ring.LeafOf(w.entry.keyHash), 0, w.entry.hash)
 		}
 		if objects != leaves {
 			panic(fmt.Sprintf("the tree of partition %d in the store is not that of its objects", part))

@@ -178,11 +178,9 @@ func drawExpiring(s *simSetup) {
 // and drift, and in half of them members come and go.
 func TestExpirySimulation(t *testing.T) {
 	oneGoroutine(t)
-	seeds := uint64(6)
-	switch {
-	case testing.Short():
-		seeds = 2
-	case ring.Partitions < 1024:
+	t.Parallel()
+	seeds := byForm[uint64](1, 2, 6)
+	if ring.Partitions < 1024 && !testing.Short() {
 		seeds = 200
 	}
 	runSeeds(t, "expiring", seeds, 8, drawExpiring)

@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"cmp"
 	"flag"
 	"runtime"
 	"testing"
@@ -10,15 +11,15 @@ import (
 	"kvd/replication/simnet"
 )
 
-var manyMembers = flag.Int("members", 100, "nodes of TestManyMembers")
+var manyMembers = flag.Int("members", 0, "nodes of TestManyMembers; 0 is 30, or 100 in the long form")
 
 // TestManyMembers has a large cluster rest, take a node in, lose the steward for good, and says
 // what that costs each node.
 func TestManyMembers(t *testing.T) {
 	oneGoroutine(t)
-	began := time.Now()
+	began, members := time.Now(), cmp.Or(*manyMembers, byForm(30, 30, 100))
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: *manyMembers, replicas: 3, founds: true, moves: true, spares: 1,
+		*c = simSetup{nodes: members, replicas: 3, founds: true, moves: true, spares: 1,
 			spread: 20 * time.Millisecond, // each asks all: tables of all to all at once fill any memory
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
@@ -37,7 +38,7 @@ func TestManyMembers(t *testing.T) {
 		took := s.net.Now() - from
 		perNode := func(n float64) float64 { return n / float64(len(s.nodes)) / took.Seconds() }
 		t.Logf("proof: members %d, %s: %v, each node takes %.0f us of a processor and sends %.0f bytes a second",
-			*manyMembers, name, took, perNode(float64(time.Since(cpu).Microseconds())), perNode(float64(s.sent-bytes)))
+			members, name, took, perNode(float64(time.Since(cpu).Microseconds())), perNode(float64(s.sent-bytes)))
 	}
 	phase("founding", time.Duration(len(s.nodes))*s.setup.spread+5*time.Second)
 	phase("at rest", 10*time.Second)
@@ -60,6 +61,6 @@ func TestManyMembers(t *testing.T) {
 	var m runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&m)
-	t.Logf("proof: members %d, %d KB of memory each; all took %v", *manyMembers,
+	t.Logf("proof: members %d, %d KB of memory each; all took %v", members,
 		m.HeapAlloc/uint64(len(s.nodes))>>10, time.Since(began).Round(time.Second))
 }

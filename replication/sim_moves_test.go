@@ -416,11 +416,9 @@ func drawMoves(s *simSetup) {
 // has time for many, each twice.
 func TestMoves(t *testing.T) {
 	oneGoroutine(t)
-	seeds, twice := uint64(8), uint64(4)
-	switch {
-	case testing.Short():
-		seeds = 3
-	case ring.Partitions < 1024:
+	t.Parallel()
+	seeds, twice := byForm[uint64](1, 3, 8), uint64(4)
+	if ring.Partitions < 1024 && !testing.Short() {
 		seeds, twice = 500, 1
 	}
 	runSeeds(t, "moved", seeds, twice, drawMoves)

@@ -414,10 +414,8 @@ func (s *recoverySim) goOn(most time.Duration) {
 
 func TestRecoveries(t *testing.T) {
 	oneGoroutine(t)
-	first, seeds := uint64(1), uint64(16)
-	if testing.Short() {
-		seeds = 5
-	}
+	t.Parallel()
+	first, seeds := uint64(1), byForm[uint64](3, 16, 16)
 	began := time.Now()
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62
@@ -474,10 +472,8 @@ func (s *simulation) loseMost() bool {
 // whatever else goes wrong. Writes at ALL are on five nodes, and three are lost.
 func TestRecoveriesUnderLoad(t *testing.T) {
 	oneGoroutine(t)
-	seeds := uint64(6)
-	if testing.Short() {
-		seeds = 1
-	}
+	t.Parallel()
+	seeds := byForm[uint64](1, 1, 6)
 	runSeeds(t, "recovered", seeds, 6, func(s *simSetup) {
 		s.founds, s.moves, s.recovers, s.wipes = true, true, true, false
 		s.nodes, s.replicas, s.writeLevel = 7, 5, ring.All

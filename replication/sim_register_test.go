@@ -248,10 +248,8 @@ func (s *registerSim) run() {
 
 func TestRegisterOfCluster(t *testing.T) {
 	oneGoroutine(t)
-	first, seeds := uint64(1), uint64(200)
-	if testing.Short() {
-		seeds = 30
-	}
+	t.Parallel()
+	first, seeds := uint64(1), byForm[uint64](8, 40, 200)
 	began := time.Now()
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62

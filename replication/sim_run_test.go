@@ -4,7 +4,10 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"runtime"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -17,7 +20,7 @@ var (
 	simBudget = flag.Duration("budget", 0, "go on with fresh seeds for so long")
 )
 
-const simSeeds = 500 // of the everyday form
+const simSeeds = 500 // of the long form
 
 // run lives through the faults, heals, and waits for the replicas to agree.
 func (s *simulation) run() {
@@ -107,14 +110,12 @@ func (s *simulation) String() string {
 // TestSimulation lives through seeds, each twice: the second time everything must happen again.
 func TestSimulation(t *testing.T) {
 	oneGoroutine(t)
-	seeds := uint64(simSeeds)
-	if testing.Short() {
-		seeds = 40
-	}
-	runSeeds(t, "simulated", seeds, 1, nil)
+	t.Parallel()
+	runSeeds(t, "simulated", byForm[uint64](10, 60, simSeeds), 1, nil)
 }
 
 // runSeeds lives through seeds, one in some of them twice, and says what happened in all of them.
+// Seeds run on all processors, so change must not modify anything but its argument.
 func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSetup)) {
 	if *simSeed != 0 {
 		s := simulate(*simSeed, change)
@@ -128,28 +129,28 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	if *simBudget > 0 {
 		first, seeds, twice = uint64(began.UnixNano()), 1<<62, 16
 	}
+	var mu sync.Mutex
+	var started atomic.Uint64
+	var workers sync.WaitGroup
 	total := map[string]int64{}
-	for seed := first; seed < first+seeds; seed++ {
-		if *simBudget > 0 && time.Since(began) > *simBudget {
-			break
-		}
-		s := simulate(seed, change)
-		if s.failure != "" {
-			t.Fatalf("seed %d, after %d others: %s\nrepeat: go test ./replication -run '%s$' -sim.seed=%d\n%v",
-				seed, seed-first, s.failure, t.Name(), seed, s)
-		}
-		if seed%twice == 0 {
-			if again := simulate(seed, change); again.net.Hash() != s.net.Hash() {
-				t.Fatalf("seed %d went another way the second time", seed)
+	for range runtime.GOMAXPROCS(0) {
+		workers.Go(func() {
+			for !t.Failed() && (*simBudget == 0 || time.Since(began) < *simBudget) {
+				seed := first + started.Add(1) - 1
+				if seed >= first+seeds {
+					return
+				}
+				figures := runSeed(t, seed, seed%twice == 0, change)
+				mu.Lock()
+				for name, n := range figures {
+					total[name] += n
+				}
+				mu.Unlock()
 			}
-			total["seeds run twice"]++
-		}
-		total["seeds"]++
-		total["virtual seconds"] += int64(s.net.Now().Seconds())
-		total["messages"] += int64(s.net.Delivered)
-		for name, n := range s.figures {
-			total[name] += n
-		}
+		})
+	}
+	if workers.Wait(); t.Failed() {
+		t.FailNow()
 	}
 	if total["seeds"] >= simSeeds && (total["stubs read"] == 0 || total["object stores away"] == 0) {
 		t.Error("no cluster had an object store")
@@ -157,4 +158,24 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		t.Logf("proof: %s %s %d", word, name, total[name])
 	}
+}
+
+// runSeed simulates one seed and returns its figures. With twice, a second run must give the same trace.
+func runSeed(t *testing.T, seed uint64, twice bool, change func(*simSetup)) map[string]int64 {
+	s := simulate(seed, change)
+	if s.failure != "" {
+		t.Errorf("seed %d: %s\nrepeat: go test ./replication -run '%s$' -sim.seed=%d\n%v",
+			seed, s.failure, t.Name(), seed, s)
+		return nil
+	}
+	if twice {
+		if again := simulate(seed, change); again.net.Hash() != s.net.Hash() {
+			t.Errorf("seed %d went another way the second time", seed)
+		}
+		s.figures["seeds run twice"]++
+	}
+	s.figures["seeds"]++
+	s.figures["virtual seconds"] += int64(s.net.Now().Seconds())
+	s.figures["messages"] += int64(s.net.Delivered)
+	return s.figures
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/anishathalye/porcupine"
@@ -195,12 +196,12 @@ func (s *simulation) newDisk() *simDisk {
 }
 
 // placements are made once for all simulations of one shape.
-var placements = map[[3]int]*ring.Placement{}
+var placements sync.Map // [3]int -> *ring.Placement
 
 func simPlacement(nodes, replicas, zones int) *ring.Placement {
 	shape := [3]int{nodes, replicas, zones}
-	if p := placements[shape]; p != nil {
-		return p
+	if p, ok := placements.Load(shape); ok {
+		return p.(*ring.Placement)
 	}
 	var members []ring.Member
 	for i := range nodes {
@@ -214,8 +215,8 @@ func simPlacement(nodes, replicas, zones int) *ring.Placement {
 	if err != nil {
 		panic(err)
 	}
-	placements[shape] = p
-	return p
+	stored, _ := placements.LoadOrStore(shape, p)
+	return stored.(*ring.Placement)
 }
 
 func (s *simulation) failf(format string, args ...any) {

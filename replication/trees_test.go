@@ -196,6 +196,7 @@ func (n *treesNode) tables() (names []string) {
 // on with the trees of the one before when nothing does that may have changed objects without them,
 // and they are always right.
 func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
+	t.Parallel()
 	between := map[string]func(n *treesNode) outcome{
 		"a stop":             func(n *treesNode) outcome { n.close(); return taken },
 		"a stop and a crash": func(n *treesNode) outcome { n.close(); n.crash(); return taken },
@@ -262,7 +263,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			return made
 		},
 	}
-	seeds := uint64(5)
+	seeds := byForm[uint64](1, 2, 5)
 	if raceEnabled {
 		seeds = 1 // what runs beside the test is the same in all
 	}
@@ -310,8 +311,9 @@ func TestDamageHasTreesMadeAnew(t *testing.T) {
 
 // TestStartReadsNotAllObjects measures the start of a node with many objects behind a crash.
 func TestStartReadsNotAllObjects(t *testing.T) {
+	t.Parallel()
 	objects := 1_000_000
-	if testing.Short() || raceEnabled {
+	if !longForm || testing.Short() || raceEnabled {
 		objects = 20_000
 	}
 	n := &treesNode{t: t, disk: vfs.NewMem(), place: simPlacement(3, 3, 0), dir: "d"}

@@ -27,9 +27,10 @@ type chaosCounter struct {
 // a disk, each addition that was confirmed counts once, and each that is in doubt at most once. So in
 // the end there is no less than anybody was told.
 func TestClusterCounts(t *testing.T) {
-	if testing.Short() || raceDetector && *budget == 0 {
+	if raceDetector && *budget == 0 {
 		t.Skip("real processes")
 	}
+	skipUnlessLong(t, "real processes under faults")
 	t.Parallel()
 	const callers, counters = 16, 10
 	c := newChaosCluster(t, drawSeed(t), 5)

@@ -18,9 +18,10 @@ import (
 // that leave, those that vote. Nothing acknowledged is lost, nothing deleted comes back, no strict
 // read is stale, and in the end all owners have the same.
 func TestClusterGrows(t *testing.T) {
-	if testing.Short() || raceDetector && *budget == 0 {
+	if raceDetector && *budget == 0 {
 		t.Skip("real processes; with the detector they take minutes, for which -budget=1s asks")
 	}
+	skipUnlessLong(t, "real processes under faults")
 	t.Parallel()
 	g := newGrowth(t, 1)
 	g.fill()

@@ -13,9 +13,10 @@ import (
 // TestClusterReplacesDead kills one of four nodes for good. One command gives its place to another
 // one, while clients go on and nobody else is restarted. Its disk does not come back.
 func TestClusterReplacesDead(t *testing.T) {
-	if testing.Short() || raceDetector {
+	if raceDetector {
 		t.Skip("real processes, for which the detector leaves no time")
 	}
+	skipUnlessLong(t, "real processes under faults")
 	t.Parallel()
 	g := newGrowth(t, 4)
 	keys, rest := g.work(g.stats)
@@ -63,9 +64,10 @@ func TestClusterReplacesDead(t *testing.T) {
 // TestMoveResumes kills the node that a partition moves to, the one that it comes from, and the one
 // that takes the steps. The move goes on by itself, and what has come does not come again.
 func TestMoveResumes(t *testing.T) {
-	if testing.Short() || raceDetector {
+	if raceDetector {
 		t.Skip("real processes, for which the detector leaves no time")
 	}
+	skipUnlessLong(t, "real processes under faults")
 	t.Parallel()
 	g := newGrowth(t, 3)
 	const values, valueBytes = 5000, 4000

@@ -23,7 +23,7 @@ func TestClusterChaos(t *testing.T) {
 	}
 	t.Parallel()
 	sizes := []int{3, 5}
-	if raceDetector && *budget == 0 {
+	if (raceDetector || !longForm) && *budget == 0 {
 		sizes = sizes[:1]
 	}
 	for _, n := range sizes {

@@ -49,6 +49,7 @@ func TestManual(t *testing.T) {
 	for _, name := range manual {
 		pages = append(pages, readPage(t, name, source))
 	}
+	skipUnlessLong(t, "the flags on the pages exist; running their commands builds kvd twice")
 	env := manualEnv(t, filepath.Join(work, "bin"))
 	build := exec.Command("go", "install", "./cmd/kvd", "./cmd/kvbench", "./snippets/...")
 	build.Dir, build.Env = source, env

@@ -30,13 +30,14 @@ func TestMain(m *testing.M) {
 		panic(err)
 	}
 	// Nodes and commands wait for each other most of the time.
-	if err := flag.Set("test.parallel", strconv.Itoa(runtime.GOMAXPROCS(0)+2)); err != nil {
+	if err := flag.Set("test.parallel", strconv.Itoa(runtime.GOMAXPROCS(0)+4)); err != nil {
 		panic(err)
 	}
 	testscript.Main(m, map[string]func(){"kvd": main})
 }
 
 func TestScripts(t *testing.T) {
+	t.Parallel()
 	testscript.Run(t, testscript.Params{
 		Dir: "testdata/script",
 		Setup: func(e *testscript.Env) error {
@@ -61,6 +62,8 @@ func TestScripts(t *testing.T) {
 				return otherDisk(), nil
 			case "race":
 				return raceDetector, nil
+			case "long":
+				return byForm(false, false, true), nil
 			}
 			return false, fmt.Errorf("unknown condition %q", cond)
 		},

@@ -13,9 +13,10 @@ import (
 // clients go on. Until all are of this version members cannot be changed, and until the first
 // change there is a way back.
 func TestUpgradeFromList(t *testing.T) {
-	if testing.Short() || raceDetector {
+	if raceDetector {
 		t.Skip("builds kvd once more, as it is without the detector")
 	}
+	skipUnlessLong(t, "builds kvd once more")
 	t.Parallel()
 	old := releasedBinary(t)
 	g := newGrowthOf(t, old, 3)
@@ -95,7 +96,8 @@ func releasedBinary(t *testing.T) string {
 	}
 	binary := filepath.Join(dir, "kvd")
 	build := exec.Command("go", "build", "-trimpath", "-o", binary, "./cmd/kvd")
-	build.Dir = source
+	// With the settings of package/build, so that the two share their compiled dependencies.
+	build.Dir, build.Env = source, append(os.Environ(), "CGO_ENABLED=0")
 	for _, cmd := range []*exec.Cmd{
 		exec.Command("tar", "-xf", filepath.Join(dir, "source.tar"), "-C", source), build,
 	} {

@@ -28,9 +28,10 @@ func TestVersionOfABuild(t *testing.T) {
 // TestToolOfAnotherModule takes kvd from a git URL, as the README says, which leads to a repository
 // on this disk.
 func TestToolOfAnotherModule(t *testing.T) {
-	if testing.Short() || raceDetector {
+	if raceDetector {
 		t.Skip("builds kvd once more, as it is without the detector")
 	}
+	skipUnlessLong(t, "builds kvd once more")
 	t.Parallel()
 	dir := t.TempDir()
 	env := append(withoutSettings(os.Environ()), "GOPRIVATE=example.test", "GOFLAGS=-modcacherw",

@@ -134,7 +134,7 @@ func (c *catch) judge(ctx context.Context, binary string) error {
 	ctx, cancel := context.WithTimeout(ctx, budget+budget/2)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, binary, args...)
-	cmd.Dir = moduleFile(c.pkg)
+	cmd.Dir, cmd.Env = moduleFile(c.pkg), longFormEnv()
 	cmd.WaitDelay = 5 * time.Second
 	began := time.Now()
 	out, err := cmd.CombinedOutput()

@@ -164,7 +164,7 @@ func (p *part) runBinary(ctx context.Context, binary string, budget time.Duratio
 	began := time.Now()
 	cmd := exec.CommandContext(ctx, binary, "-test.run", p.run, "-test.v", "-test.timeout",
 		(budget + slack).String(), "-budget", (budget / time.Duration(max(p.tests, 1))).String())
-	cmd.Dir = moduleFile(p.pkg)
+	cmd.Dir, cmd.Env = moduleFile(p.pkg), longFormEnv()
 	out := &scanner{figures: figures{}}
 	cmd.Stdout, cmd.Stderr = out, out
 	err := cmd.Run()
@@ -177,6 +177,9 @@ func (p *part) runBinary(ctx context.Context, binary string, budget time.Duratio
 	}
 	return r, nil
 }
+
+// longFormEnv is the environment in which tests run at full size.
+func longFormEnv() []string { return append(os.Environ(), "KVD_TEST_LONG=1") }
 
 func goCommand(ctx context.Context, args ...string) ([]byte, error) {
 	return exec.CommandContext(ctx, "go", args...).CombinedOutput()
