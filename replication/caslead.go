@@ -210,6 +210,7 @@ func (c *Core) questionMessage(from ring.NodeID, m *peerMessage) {
 	case err != nil || len(about.Key) > 0 && ring.PartitionOf(about.Key) != m.part:
 		c.Counts.Malformed++
 	case about.Kind.IsAnswer():
+		c.link(from).replied(c.now.Since)
 		c.tookAnswer(from, m.part, &about)
 	default:
 		c.doAnswer(from, m.part, about)

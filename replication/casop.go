@@ -18,7 +18,9 @@ type casOp struct {
 	op       wire.Op
 	raw      []byte
 	part     ring.Partition
+	began    time.Duration
 	deadline time.Duration
+	alarm    alarm
 	request  *cas.Request // while this node is to decide
 	to       ring.NodeID  // while another one is
 	sending  uint64       // names the message to that: a node does none twice
@@ -29,6 +31,9 @@ const (
 	casPause = 10 * time.Millisecond  // until a request looks again for who decides
 	casLook  = 100 * time.Millisecond // between two looks whether that one is still there
 	casEarly = 50 * time.Millisecond  // less for the other node: it knows whether it sent anything
+	// casRedirects is how long a request may be redirected to an unresponsive leader. The other
+	// owners notice a dead leader sooner; after this, only this node cannot reach it.
+	casRedirects = time.Second
 )
 
 // errNotAsRead refuses a write with the context of a read. Released clients know this status.
@@ -51,9 +56,8 @@ func (c *Core) startCas(from origin, op wire.Op, raw []byte, deadline time.Durat
 		return
 	}
 	r := &casOp{id: c.newID(), from: from, op: op, raw: raw, part: ring.PartitionOf(op.Key),
-		deadline: deadline}
+		began: c.now.Since, deadline: deadline}
 	c.begin(r.id, r)
-	c.wakeAt(r.id, deadline)
 	r.route(c)
 }
 
@@ -112,12 +116,13 @@ func (r *casOp) route(c *Core) {
 	case to == c.self:
 		r.begin(c)
 	case to == "":
-		c.wakeAt(r.id, c.now.Since+casPause) // somebody may be there soon
+		r.wakeIn(c, casPause) // somebody may be there soon
 	case r.from.node == "":
 		r.pass(c, to)
 	case r.isFor(c, to):
 		r.begin(c)
 	default:
+		c.probe(to) // the sender may have come here because the leader is dead
 		r.answer(c, wire.AppendOpError(nil, &wire.HolderError{Node: to.Number()}, true))
 	}
 }
@@ -139,6 +144,7 @@ func (r *casOp) begin(c *Core) {
 		return
 	}
 	r.request = &cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
+	r.wakeIn(c, probeInterval)
 	l := c.leadOf(r.part)
 	l.lead.Add(r.op.Key, r.request, c.leaderTime())
 	l.goOn(c)
@@ -154,7 +160,7 @@ func (r *casOp) pass(c *Core, to ring.NodeID) {
 	left -= min(left/4, casEarly)
 	c.send(to, ClassRequest, &peerMessage{kind: peerForward, id: r.sending,
 		millis: uint64(left / time.Millisecond), body: r.raw})
-	c.wakeAt(r.id, c.now.Since+casLook)
+	r.wakeIn(c, casLook)
 }
 
 // passed takes in the answer of the node that the request was passed on to.
@@ -167,13 +173,8 @@ func (r *casOp) passed(c *Core, from ring.NodeID, m *peerMessage) {
 	c.settled(from, c.now.Since-r.sent)
 	if _, err := wire.DecodeAnswer(body); err != nil {
 		if h, ok := err.(*wire.HolderError); ok {
-			m, _ := c.place.ByNumber(h.Node)
-			c.holders[r.part] = m.ID
-			r.to = ""
-			c.wakeAt(r.id, c.now.Since+casPause)
-			if m.ID != from && c.answers(m.ID) {
-				r.route(c)
-			}
+			leader, _ := c.place.ByNumber(h.Node)
+			r.redirected(c, from, leader.ID)
 			return
 		}
 	}
@@ -183,27 +184,57 @@ func (r *casOp) passed(c *Core, from ring.NodeID, m *peerMessage) {
 	r.answer(c, append([]byte(nil), body...))
 }
 
-// wake gives up at the deadline, or looks whether the node is still there that was asked.
-func (r *casOp) wake(c *Core) {
-	now := c.now.Since
+// redirected handles the response of a node that has not executed the request and names the leader.
+func (r *casOp) redirected(c *Core, from, leader ring.NodeID) {
+	c.holders[r.part], r.to = leader, ""
 	switch {
+	case leader != from && c.answers(leader):
+		r.route(c)
+	case c.isUnresponsive(leader) && c.now.Since >= r.began+casRedirects:
+		r.giveUp(c)
+	default:
+		r.wakeIn(c, casPause)
+	}
+}
+
+// wakeIn schedules the next wake, at the deadline at the latest.
+func (r *casOp) wakeIn(c *Core, d time.Duration) {
+	r.alarm.set(c, r.id, min(c.now.Since+d, r.deadline))
+}
+
+// wake gives up at the deadline, or earlier if the nodes that the request needs are unresponsive.
+func (r *casOp) wake(c *Core) {
+	if !r.alarm.rings(c) {
+		return
+	}
+	switch now := c.now.Since; {
 	case now >= r.deadline:
 		r.giveUp(c)
 	case r.to != "":
-		since := c.link(r.to).since
-		isBroken := since > r.sent && now >= since+casLook
-		switch isRead := r.op.Kind == wire.KindRead; {
-		case isRead && (isBroken || !c.answers(r.to)):
-			to := r.to
-			r.route(c) // while that one still owes an answer, or it is asked again
-			c.settled(to, -1)
-		case isBroken && now >= since+forwardLook:
-			r.giveUp(c)
-		default:
-			c.wakeAt(r.id, now+casLook)
-		}
+		r.checkLeader(c)
+	case now >= r.began+probeInterval && c.lacksQuorum(r.part):
+		r.giveUp(c)
 	case r.request == nil:
 		r.route(c)
+	default:
+		r.wakeIn(c, probeInterval)
+	}
+}
+
+// checkLeader stops waiting for a leader that does not respond. A read is repeated elsewhere at the
+// first suspicion. A write cannot be, because the leader may have applied it.
+func (r *casOp) checkLeader(c *Core) {
+	to, since := r.to, c.link(r.to).since
+	isLost := c.isResponseLost(to, r.sent)
+	isBroken := since > r.sent && c.now.Since >= since+casLook
+	switch isRead := r.op.Kind == wire.KindRead; {
+	case isRead && (isBroken || !c.answers(to)):
+		r.route(c) // while that one still owes an answer, or it is asked again
+		c.settled(to, -1)
+	case isLost:
+		r.giveUp(c)
+	default:
+		r.wakeIn(c, casLook)
 	}
 }
 

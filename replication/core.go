@@ -405,6 +405,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 	l.up, l.since = up, c.now.Since
 	l.outstanding, l.told = 0, 0 // what was under way is lost
 	if up {
+		l.replied(c.now.Since) // the handshake is a round trip
 		c.stands(from, accepting)
 		c.sendReport(from)
 		c.clockLinkUp(from)

@@ -451,6 +451,12 @@ func (g *getOp) wake(c *Core) {
 	}
 	for i := range len(g.asked) {
 		a := &g.asked[i]
+		if a.state == askedWaiting && c.isResponseLost(a.node, a.sent) {
+			a.state = askedFailed
+			c.settled(a.node, -1)
+			g.ask(c, true)
+			continue
+		}
 		if a.state != askedWaiting || a.hedged || c.now.Since < a.sent+c.patience(a.node) {
 			continue
 		}

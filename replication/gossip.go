@@ -65,6 +65,8 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 	own := c.members.Receive(c.now.Since, from, rows)
 	if wantReply {
 		c.sendGossip(from, false)
+	} else {
+		c.link(from).replied(c.now.Since)
 	}
 	mine := c.replica.incarnation.Load()
 	later := own > mine || own == mine && !c.ready

@@ -10,6 +10,7 @@ import (
 // (RFC 6298): mean and mean deviation, whose sum with weight 4 lies near the 95th percentile of
 // what is usual on a network.
 type link struct {
+	liveness
 	up          bool
 	since       time.Duration // when it came up or broke, or the peer joined
 	mean        time.Duration // of the time to an answer; 0 before the first
@@ -53,6 +54,7 @@ const (
 // answered takes in how long an answer took.
 func (l *link) answered(now, took time.Duration) {
 	l.lastAnswer = now
+	l.replied(now)
 	if l.mean == 0 {
 		l.mean, l.deviation = took, took/2
 		return
@@ -82,9 +84,9 @@ func (c *Core) hintable(id ring.NodeID) bool {
 // silentAfter is when a node that owes answers is asked last.
 const silentAfter = 250 * time.Millisecond
 
-// silent reports whether a node owes answers for longer than is usual anywhere.
+// silent reports whether a node has left requests or probes unanswered for unusually long.
 func (l *link) silent(now time.Duration) bool {
-	return l.outstanding > 0 && now-l.lastAnswer > silentAfter
+	return l.outstanding > 0 && now-l.lastAnswer > silentAfter || l.silence > silentAfter
 }
 
 // answers reports whether a node can be reached and is not silent.

@@ -39,6 +39,7 @@ type putOp struct {
 	replied   bool
 	repliedAt time.Duration
 	lingering bool
+	alarm     alarm // for the next check whether targets are unresponsive, and the deadline
 }
 
 // past is a clock, and the greatest stamp of what it covers.
@@ -181,7 +182,8 @@ func (p *putOp) begin(c *Core) {
 	p.id, p.began = c.newID(), c.now.Since
 	p.sending = p.id
 	c.begin(p.id, p)
-	c.wakeAt(p.id, p.deadline)
+	p.alarm = 0
+	p.alarm.set(c, p.id, min(p.deadline, c.now.Since+probeInterval))
 	w := c.newWork()
 	*w = Work{Kind: WorkUpdate, For: forPut, ID: p.id, Part: p.part, Key: op.Key,
 		Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen, Newest: p.newest,
@@ -454,13 +456,26 @@ func (p *putOp) check(c *Core) {
 		waiting = waiting || p.targets[i].state == targetWaiting
 	}
 	if !p.replied {
-		p.tryReply(c, waiting)
+		p.tryReply(c, waiting && !p.isHopeless(c))
 	}
 	if !waiting || p.replied && c.now.Since >= p.settleAt() {
 		p.settle(c)
 	} else if p.replied {
 		p.linger(c)
 	}
+}
+
+// isHopeless reports whether the write can succeed only with acknowledgements that are lost.
+func (p *putOp) isHopeless(c *Core) bool {
+	if p.object == nil || c.now.Since < p.began+probeInterval {
+		return false // not sent yet, or too early to tell
+	}
+	possible := slices.DeleteFunc(slices.Clone(p.targets), func(t target) bool {
+		return t.state == targetFailed ||
+			t.state == targetWaiting && c.isResponseLost(t.node, t.sent)
+	})
+	_, isEnough := c.place.Enough(p.part, p.op.Level, heldBy(possible, false))
+	return !isEnough
 }
 
 // tryReply answers when enough nodes hold the write, or when no more can.
@@ -546,4 +561,7 @@ func (p *putOp) wake(c *Core) {
 		}
 	}
 	p.check(c)
+	if p.alarm.rings(c) && !p.replied && c.ops[p.id] == p {
+		p.alarm.set(c, p.id, min(p.deadline, c.now.Since+probeInterval))
+	}
 }

@@ -126,22 +126,17 @@ func (c *Core) forwardTo(best ring.NodeID, from origin, raw []byte, deadline tim
 		doubt: doubt}
 	c.sent(best)
 	c.begin(f.id, f)
-	c.wakeAt(f.id, min(deadline, c.now.Since+forwardLook))
+	c.wakeAt(f.id, min(deadline, c.now.Since+probeInterval))
 	c.Counts.Forwarded++
 	left := max(deadline-c.now.Since, 0)
 	c.send(best, ClassRequest, &peerMessage{kind: peerForward, id: f.id,
 		millis: uint64(left / time.Millisecond), body: raw})
 }
 
-// forwardLook is the time between two looks whether the owner is still there, and how long its
-// answer may come after the connection has changed.
-const forwardLook = time.Second
-
-// wake gives up at the deadline, or when the connection has broken. The owner may have written it.
+// wake gives up at the deadline, or when the response is lost. The owner may have written it.
 func (f *forwardOp) wake(c *Core) {
-	changed := c.link(f.to).since
-	if c.now.Since < f.deadline && (changed <= f.sent || c.now.Since < changed+forwardLook) {
-		c.wakeAt(f.id, min(f.deadline, c.now.Since+forwardLook))
+	if c.now.Since < f.deadline && !c.isResponseLost(f.to, f.sent) {
+		c.wakeAt(f.id, min(f.deadline, c.now.Since+probeInterval))
 		return
 	}
 	c.end(f.id)

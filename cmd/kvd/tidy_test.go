@@ -118,7 +118,7 @@ var pure = []string{
 	"replication/explain.go", "replication/health.go", "replication/stuck.go",
 	"replication/pull.go", "replication/cover.go", "replication/pace.go",
 	"replication/votes.go", "replication/proposeop.go",
-	"replication/foundop.go", "replication/line.go", "replication/recoverop.go",
+	"replication/foundop.go", "replication/probe.go", "replication/line.go", "replication/recoverop.go",
 }
 
 type source struct {

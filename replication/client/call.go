@@ -19,6 +19,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		return nil, err
 	}
 	deadline := wire.DeadlineOf(ctx, c.Timeout)
+	began := c.outageClock()
 	var last error
 	tries := 0 // nodes asked
 	for try := 0; ; try++ {
@@ -34,12 +35,16 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		answers := 0 // of nodes that refused
 		way := c.route(ring, op)
 		for addr := way.another(); addr != "" && answers < refusalsMax; addr = way.another() {
+			sent := c.outageClock()
 			body, err := c.callNode(ctx, deadline, addr, op, tries)
 			if err == nil {
 				if tries > 0 {
 					c.answered(addr)
 				}
 				return body, nil
+			}
+			if c.isOutage(op, err, began, sent, tries) {
+				return nil, err
 			}
 			tries++
 			if ctx.Err() == context.Canceled || !c.again(op, err) || ring.Alone && isOfDisk(err) {
@@ -70,18 +75,47 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		if errors.Is(last, wire.ErrClock) {
 			return nil, last // clocks are not mended soon
 		}
-		// Everybody has refused: they may think better of it soon.
-		pause := time.Duration(5+rand.IntN(20)) * time.Millisecond << min(try, 5)
-		if time.Until(deadline) < pause {
-			return nil, last
-		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !backOff(ctx, deadline, try) { // every node has refused, but that may change soon
 			return nil, last
 		}
 	}
 }
+
+// backOff waits before the next round of attempts. It returns false if there is no time for one.
+func backOff(ctx context.Context, deadline time.Time, round int) bool {
+	pause := time.Duration(5+rand.IntN(20)) * time.Millisecond << min(round, 5)
+	if time.Until(deadline) < pause {
+		return false
+	}
+	select {
+	case <-time.After(pause):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// outageClock reads the clock only if isOutage needs it.
+func (c *ClusterClient) outageClock() time.Time {
+	if c.UnavailableTimeout == 0 {
+		return time.Time{}
+	}
+	return time.Now()
+}
+
+// isOutage reports whether a request has been refused for lack of replicas for UnavailableTimeout.
+// A node gives the same error to a read that has used up the time of its attempt. That read may be
+// merely slow, so it is retried with more time.
+func (c *ClusterClient) isOutage(op *wire.Op, err error, began, sent time.Time, tries int) bool {
+	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
+	if !isUnavailable || c.UnavailableTimeout == 0 || time.Since(began) < c.UnavailableTimeout {
+		return false
+	}
+	return op.Changes() || op.Patient || time.Since(sent) < readAttempt(tries)*3/4
+}
+
+// readAttempt is how long a read may take at one node after so many failed attempts.
+func readAttempt(tries int) time.Duration { return attemptTimeout << min(tries, 5) }
 
 // refusalsMax is how many nodes are asked in a row that refuse: after some of them the rest is no
 // likelier to do better.
@@ -209,7 +243,7 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	slow := time.AfterFunc(slowAfter, func() { c.failed(addr, op.Key) })
 	defer slow.Stop()
 	if !op.Changes() && !op.Patient {
-		attempt := time.Now().Add(attemptTimeout << min(tries, 5))
+		attempt := time.Now().Add(readAttempt(tries))
 		if attempt.Before(deadline) {
 			deadline = attempt
 		}

@@ -25,6 +25,9 @@ import (
 type ClusterClient struct {
 	// Timeout is that of requests whose context has no deadline. It may be set before the first.
 	Timeout time.Duration
+	// UnavailableTimeout is how long a request is retried while nodes refuse it because too few
+	// replicas are reachable; 0: until its deadline. It may be set before the first request.
+	UnavailableTimeout time.Duration
 
 	dial    func(addr string) (Caller, error)
 	inDoubt error

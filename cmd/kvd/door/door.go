@@ -7,6 +7,7 @@ package door
 import (
 	"context"
 	"slices"
+	"time"
 
 	"kvd/replication"
 	"kvd/replication/client"
@@ -39,8 +40,14 @@ type Store interface {
 // of the key.
 func InCluster(c *replication.Cluster) Store {
 	here := func(string) (client.Caller, error) { return replication.LocalCaller{Cluster: c}, nil }
-	return inCluster{client.NewClusterClient([]string{"here"}, here, nil)}
+	local := client.NewClusterClient([]string{"here"}, here, nil)
+	local.UnavailableTimeout = unavailableTimeout
+	return inCluster{local}
 }
+
+// unavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive
+// before the client gives up and repeats the command, or both might be executed later.
+const unavailableTimeout = time.Second
 
 type inCluster struct{ *client.ClusterClient }
 

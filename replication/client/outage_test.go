@@ -1,0 +1,46 @@
+package client
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/replication/wire"
+)
+
+// A front end retried a write without a quorum for 10 s, long after its client had repeated it.
+func TestUnavailableTimeout(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		serve := servesAll(scriptedRing(1, "a"))
+		reads := 0
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+			if string(op.Key) == "slow" { // the first three attempts use up their time
+				if reads++; reads > 3 {
+					return serve(op)
+				}
+				time.Sleep(readAttempt(reads-1) * 9 / 10)
+			}
+			if op.Kind == wire.KindRing {
+				return serve(op)
+			}
+			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2}, op.Changes())
+		}}}, "a")
+		c.UnavailableTimeout = time.Second
+		c.bad["a"] = true // no background read of the key is started
+		for name, request := range map[string]func() error{
+			"write": func() error { _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); return err },
+			"read":  func() error { _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); return err },
+		} {
+			began := time.Now()
+			_, isUnavailable := errors.AsType[*wire.UnavailableError](request())
+			if took := time.Since(began); !isUnavailable || took < time.Second || took > 2*time.Second {
+				t.Errorf("%s: unavailable %v after %v", name, isUnavailable, took)
+			}
+		}
+		if _, err := c.Get(t.Context(), []byte("slow"), ReadOptions{}); err != nil {
+			t.Errorf("a slow read: %v", err)
+		}
+	})
+}
