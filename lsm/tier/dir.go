@@ -231,8 +231,8 @@ func (d *Dir) Delete(_ context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	if err := os.Remove(at); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return d.explain(err)
+	if err := d.explain(os.Remove(at)); !errors.Is(err, ErrNotFound) {
+		return err
 	}
 	return nil
 }

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os"
+	"path/filepath"
 	"testing"
 )
 
@@ -46,3 +48,15 @@ func TestDirWritesOneAtATime(t *testing.T) {
 type readerAt func(p []byte, off int64) (int, error)
 
 func (f readerAt) ReadAt(p []byte, off int64) (int, error) { return f(p, off) }
+
+// A deletion in a directory that had vanished was reported as done, and the object forgotten.
+func TestDirDeleteWithoutTheDirectory(t *testing.T) {
+	root := filepath.Join(t.TempDir(), "store")
+	d, err := OpenDir(root)
+	if err := errors.Join(err, os.Remove(root)); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.Delete(t.Context(), "name"); !errors.Is(err, ErrAway) {
+		t.Error(err)
+	}
+}

@@ -20,6 +20,10 @@ var (
 	// ErrAway means that the store did not answer, or not in time: the same request may succeed
 	// later. It says nothing about the object.
 	ErrAway = errors.New("tier: the object store does not answer")
+
+	// ErrArchived means that the object exists, but is in an archive storage class and cannot be
+	// read until it has been restored with the tools of the store.
+	ErrArchived = errors.New("tier: the object is archived")
 )
 
 // Store holds objects by name. All methods may be called concurrently.
@@ -38,8 +42,9 @@ type Store interface {
 	// Size returns the size of an object in bytes.
 	Size(ctx context.Context, name string) (int64, error)
 
-	// List goes through the objects whose names begin with prefix, in the order of their names.
-	// It ends after the first error.
+	// List goes through the objects whose names begin with prefix, in the order of their names
+	// if the store supports that. It ends after the first error. Some stores accept only a prefix
+	// that is empty or ends with a slash.
 	List(ctx context.Context, prefix string) iter.Seq2[Object, error]
 
 	// Delete removes an object. One that does not exist is no error.
@@ -54,4 +59,8 @@ type Object struct {
 	Name    string
 	Size    int64
 	Written time.Time // by the clock of the store
+
+	// Archived is set for an object in an archive storage class. It may be readable for the
+	// moment, through a temporary copy. Not every store reports this in its listings.
+	Archived bool
 }

@@ -1,8 +1,10 @@
 package s3
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -18,25 +20,44 @@ import (
 var reasons = map[string]string{
 	minio.NoSuchBucket: "there is no such bucket: make it, or correct its name",
 
-	"InvalidAccessKeyId":           wrongKeys,
-	"SignatureDoesNotMatch":        wrongKeys,
-	"AuthorizationHeaderMalformed": otherRegion,
-	"ExpiredToken":                 expired,
-	"ExpiredTokenException":        expired,
-	"InvalidToken":                 wrongToken,
-	minio.AccessDenied:             "the store does not allow this to the access key",
-	"RequestTimeTooSkewed":         "the clocks of this machine and the store differ by too much",
-	"QuotaExceeded":                "there is no room left in the bucket",
-	"XMinioStorageFull":            "there is no room left in the store",
+	"InvalidAccessKeyId":    wrongKeys,
+	"SignatureDoesNotMatch": wrongKeys,
+	"ExpiredToken":          expired,
+	"ExpiredTokenException": expired,
+	"InvalidToken":          wrongToken,
+	minio.AccessDenied:      "the store does not allow this to the access key",
+	"RequestTimeTooSkewed":  "the clocks of this machine and the store differ by too much",
+	"QuotaExceeded":         "there is no room left in the bucket",
+	"XMinioStorageFull":     "there is no room left in the store",
 }
 
 const (
 	wrongKeys = "the store does not accept the access key or its secret: check " +
 		"AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-	wrongToken  = "the store does not accept the session token: check AWS_SESSION_TOKEN"
-	expired     = "the session token has expired: get new keys"
-	otherRegion = "the bucket is in another region: name that, region=..."
+	wrongToken = "the store does not accept the session token: check AWS_SESSION_TOKEN"
+	expired    = "the session token has expired: get new keys"
 )
+
+// isWrongRegion reports whether a request was signed for, or sent to, another region than the
+// bucket's.
+func isWrongRegion(r minio.ErrorResponse) bool {
+	switch r.Code {
+	case "AuthorizationHeaderMalformed", "InvalidRegion", "InvalidRegionName", "PermanentRedirect",
+		"IllegalLocationConstraintException":
+		return true
+	}
+	return r.StatusCode == http.StatusMovedPermanently && r.Region != ""
+}
+
+// explainPut is explain for an upload, which a bucket policy may deny for more reasons.
+func (s *Store) explainPut(ctx context.Context, name string, err error) error {
+	explained := s.explain(ctx, name, err)
+	if minio.ToErrorResponse(err).Code != minio.AccessDenied {
+		return explained
+	}
+	return fmt.Errorf("%w; if the bucket policy requires an encryption header or a storage "+
+		"class, set sse=, sse-kms-key-id= or storage-class= in the URL", explained)
+}
 
 // explain gives an error its meaning for a [tier.Store], and says it in plain words. It repeats
 // nothing of the request but the name.
@@ -64,6 +85,15 @@ func (s *Store) explain(ctx context.Context, name string, err error) error {
 		return fmt.Errorf("%s: %w", at, tier.ErrNotFound)
 	case answer.StatusCode == http.StatusRequestedRangeNotSatisfiable:
 		return fmt.Errorf("%s ends before that: %w", at, io.ErrUnexpectedEOF)
+	case answer.Code == "InvalidObjectState":
+		return fmt.Errorf("%s: %w: restore it with the tools of the store, and remove the "+
+			"lifecycle rule that archives it", at, tier.ErrArchived)
+	case isWrongRegion(answer):
+		return fmt.Errorf("%s: the bucket is in another region: set region=%s in the URL", at,
+			cmp.Or(answer.Region, "REGION"))
+	case answer.Code == "PathStyleDomainForbidden", answer.Code == "SecondLevelDomainForbidden":
+		return fmt.Errorf("%s: the store requires the bucket in the host name: set "+
+			"addressing=virtual in the URL", at)
 	case known:
 		return fmt.Errorf("%s: %s", at, reason)
 	case busy:
@@ -78,11 +108,18 @@ func unanswered(err error) error {
 		err = request.Err // without the address, which is long
 	}
 	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	switch {
+	case unknownCA:
+		return fmt.Errorf("%w: to trust a private CA, set AWS_CA_BUNDLE or SSL_CERT_FILE to a "+
+			"file with its certificate", err)
 	case untrusted:
 		return err
 	case err.Error() == "http: server gave HTTP response to HTTPS client":
 		return errors.New("the store does not speak TLS: its endpoint begins with http://")
+	case errors.Is(err, io.ErrUnexpectedEOF):
+		// Not wrapped: to callers that error means that the object is too short.
+		return fmt.Errorf("%w: the response was cut off", tier.ErrAway)
 	}
 	return fmt.Errorf("%w: %w", tier.ErrAway, err)
 }

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 	"time"
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -15,7 +16,8 @@ import (
 // Keys finds the access key where the tools for S3 keep it: AWS_ACCESS_KEY_ID,
 // AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN in the environment, or else the file that
 // AWS_SHARED_CREDENTIALS_FILE names, ~/.aws/credentials without that, with the profile of
-// AWS_PROFILE. Only its owner may be able to read that file.
+// AWS_PROFILE. Only its owner may be able to read that file, unless it is a mounted secret: a file
+// of root that its group may read, or one on a read-only file system.
 func Keys() (*credentials.Credentials, error) {
 	id, secret := os.Getenv("AWS_ACCESS_KEY_ID"), os.Getenv("AWS_SECRET_ACCESS_KEY")
 	if id != "" && secret != "" {
@@ -63,7 +65,8 @@ func (f *keyFile) RetrieveWithCredContext(
 	if err != nil {
 		return v, err
 	}
-	if info.Mode().Perm()&0o077 != 0 {
+	stat, ok := info.Sys().(*syscall.Stat_t)
+	if tooOpen(info.Mode().Perm(), ok && stat.Uid == 0, isOnReadOnlyMount(f.path)) {
 		return v, fmt.Errorf("others may read the access keys in %s: chmod 600 %[1]s", f.path)
 	}
 	profile := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
@@ -75,4 +78,22 @@ func (f *keyFile) RetrieveWithCredContext(
 	}
 	f.read = time.Now()
 	return v, nil
+}
+
+// tooOpen reports whether a key file with these permissions is refused. Kubernetes mounts secrets
+// read-only and owned by root, with mode 0644 by default, and the process cannot change that.
+func tooOpen(perm fs.FileMode, ownedByRoot, readOnlyMount bool) bool {
+	switch {
+	case readOnlyMount:
+		return false
+	case ownedByRoot:
+		return perm&0o037 != 0
+	}
+	return perm&0o077 != 0
+}
+
+func isOnReadOnlyMount(path string) bool {
+	const readOnly = 1 // ST_RDONLY on Linux, MNT_RDONLY on macOS
+	var stat syscall.Statfs_t
+	return syscall.Statfs(path, &stat) == nil && stat.Flags&readOnly != 0
 }

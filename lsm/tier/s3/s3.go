@@ -9,139 +9,123 @@ package s3
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"iter"
-	"net"
 	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
-	"time"
+	"sync/atomic"
 
 	"github.com/minio/minio-go/v7"
-	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 
 	"kvd/lsm/tier"
 )
 
-// Options say which store, and where in it.
-type Options struct {
-	Bucket   string
-	Prefix   string                   // before every name; may be empty
-	Endpoint string                   // http://HOST:PORT or https://HOST; empty for Amazon's
-	Region   string                   // empty: the store is asked
-	Keys     *credentials.Credentials // see [Keys]
-}
-
 const (
-	amazon = "https://s3.amazonaws.com"
-
-	attempts = 5 // of a request, within some three seconds
-
-	// silence is how long a connection may move no byte in either direction. A slow store is waited
-	// for, a dead one is not.
-	silence = time.Minute
+	// attempts is how often a request is sent, which takes a second or two. Callers that can wait
+	// longer retry [tier.ErrAway] themselves.
+	attempts = 5
 
 	tailBytes = 4 << 10 // of an object that was written are read back
 )
 
 // Store is a [tier.Store].
 type Store struct {
-	client minio.Core
-	conns  *http.Transport
-	bucket string
-	prefix string // empty or with a slash at its end
-	where  string // for errors
+	options  Options
+	endpoint *url.URL
+	put      minio.PutObjectOptions
+	conns    transport
+	prefix   string // empty or with a slash at its end
+	where    string // for errors
+
+	client atomic.Pointer[client]
+}
+
+// client signs requests for one region.
+type client struct {
+	minio.Core
+	isGuess bool // the region is Options.DefaultRegion, which the store may correct
 }
 
 var _ tier.Store = (*Store)(nil)
 
-// Check says what is wrong with the options. It does not repeat the endpoint: somebody may have
-// written a secret into it.
-func (o *Options) Check() error {
-	_, err := o.endpoint()
-	return err
-}
-
-// endpoint checks the options and returns where the store is.
-func (o *Options) endpoint() (*url.URL, error) {
-	at, err := url.Parse(cmp.Or(o.Endpoint, amazon))
-	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" ||
-		strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "" ||
-		at.Fragment != "" {
-		return nil, errors.New("the endpoint of an object store must be http://HOST:PORT or " +
-			"https://HOST")
-	}
-	if err := s3utils.CheckValidBucketName(o.Bucket); err != nil {
-		return nil, fmt.Errorf("s3://%s: %w", o.Bucket, err)
-	}
-	return at, nil
-}
-
 // Open returns the store. It asks nothing yet: whether the bucket is there shows when it is used.
 func Open(o Options) (*Store, error) {
+	conns, err := newTransport(o.CAFile)
+	if err != nil {
+		return nil, err
+	}
+	return open(o, conns)
+}
+
+func open(o Options, conns transport) (*Store, error) {
 	at, err := o.endpoint()
 	if err != nil {
 		return nil, err
 	}
-	transport, err := minio.DefaultTransport(at.Scheme == "https")
-	if err != nil {
-		return nil, err
-	}
-	transport.DialContext = dial
-	client, err := minio.New(at.Host, &minio.Options{Creds: o.Keys, Secure: at.Scheme == "https",
-		Region: o.Region, Transport: transport, MaxRetries: attempts})
-	if err != nil {
-		return nil, err
-	}
-	s := &Store{client: minio.Core{Client: client}, conns: transport, bucket: o.Bucket,
-		prefix: strings.Trim(o.Prefix, "/"), where: "s3://" + o.Bucket + " at " + at.Host}
+	s := &Store{options: o, endpoint: at, conns: conns, prefix: strings.Trim(o.Prefix, "/"),
+		where: "s3://" + o.Bucket + " at " + at.Host}
 	if s.prefix != "" {
 		s.prefix += "/"
 	}
-	return s, nil
-}
-
-// dial makes a connection that fails when it has been silent for too long.
-func dial(ctx context.Context, network, addr string) (net.Conn, error) {
-	d := net.Dialer{Timeout: 10 * time.Second}
-	c, err := d.DialContext(ctx, network, addr)
-	if err != nil {
+	if s.put, err = o.putOptions(); err != nil {
 		return nil, err
 	}
-	return &watched{c}, nil
+	region, isGuess := o.Region, false
+	if region == "" && s3utils.GetRegionFromURL(*at) == "" { // else minio-go takes the host's
+		region, isGuess = o.DefaultRegion, o.DefaultRegion != ""
+	}
+	return s, s.useRegion(region, isGuess)
 }
 
-// watched is a connection whose reads and writes are given more time by each byte that moves: while
-// a long upload is under way, its reader waits for the answer.
-type watched struct{ net.Conn }
-
-func (c *watched) Read(p []byte) (int, error) {
-	if err := c.SetDeadline(time.Now().Add(silence)); err != nil {
-		return 0, err
+// useRegion replaces the client. With an empty region it asks the store for the bucket's.
+func (s *Store) useRegion(region string, isGuess bool) error {
+	c, err := minio.New(s.endpoint.Host, &minio.Options{Creds: s.options.Keys,
+		Secure: s.endpoint.Scheme == "https", Region: region, Transport: validating{s.conns},
+		BucketLookup: addressings[s.options.Addressing], MaxRetries: attempts})
+	if err != nil {
+		return err
 	}
-	return c.Conn.Read(p)
+	// By default minio-go rewrites every Amazon host to its dual-stack name, which bypasses VPC
+	// endpoints and host allow-lists.
+	c.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
+	s.client.Store(&client{minio.Core{Client: c}, isGuess})
+	return nil
 }
 
-func (c *watched) Write(p []byte) (int, error) {
-	if err := c.SetDeadline(time.Now().Add(silence)); err != nil {
-		return 0, err
+// do runs a request. If the store rejects a guessed region, do switches to the right one and runs
+// the request again.
+func (s *Store) do(request func(*client) error) error {
+	c := s.client.Load()
+	err := request(c)
+	response, ok := errors.AsType[minio.ErrorResponse](err)
+	if !ok || !c.isGuess || !isWrongRegion(response) {
+		return err
 	}
-	return c.Conn.Write(p)
+	if err := s.useRegion(response.Region, false); err != nil {
+		return err
+	}
+	return request(s.client.Load())
 }
 
 // Put implements [tier.Store].
 func (s *Store) Put(ctx context.Context, name string, r io.ReaderAt, size int64) error {
-	_, err := s.client.Client.PutObject(ctx, s.bucket, s.prefix+name,
-		io.NewSectionReader(r, 0, size), size,
-		minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true})
+	o := s.put
+	// Over plain HTTP, minio-go sends a signed empty body without Content-Length, which some
+	// servers reject.
+	o.DisableContentSha256 = size == 0
+	err := s.do(func(c *client) error {
+		_, err := c.Client.PutObject(ctx, s.options.Bucket, s.prefix+name,
+			io.NewSectionReader(r, 0, size), size, o)
+		return err
+	})
 	if err != nil {
-		return s.explain(ctx, name, err)
+		return s.explainPut(ctx, name, err)
 	}
 	return s.check(ctx, name, r, size)
 }
@@ -212,7 +196,13 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	if err := o.SetRange(off, off+size-1); err != nil {
 		return nil, part{}, err
 	}
-	body, info, header, err := s.client.GetObject(ctx, s.bucket, s.prefix+name, o)
+	var body io.ReadCloser
+	var info minio.ObjectInfo
+	var header http.Header
+	err := s.do(func(c *client) (err error) {
+		body, info, header, err = c.GetObject(ctx, s.options.Bucket, s.prefix+name, o)
+		return err
+	})
 	if err != nil {
 		return nil, part{}, s.explain(ctx, name, err)
 	}
@@ -246,17 +236,19 @@ func parseRange(s string) (p part, ok bool) {
 func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, error] {
 	return func(yield func(tier.Object, error) bool) {
 		o := minio.ListObjectsOptions{Prefix: s.prefix + prefix, Recursive: true}
-		for info := range s.client.ListObjectsIter(ctx, s.bucket, o) {
-			if info.Err != nil {
-				yield(tier.Object{}, s.explain(ctx, prefix, info.Err))
-				return
+		err := s.do(func(c *client) error {
+			for info := range c.ListObjectsIter(ctx, s.options.Bucket, o) {
+				if info.Err != nil {
+					return info.Err
+				}
+				if !yield(tier.Object{Name: strings.TrimPrefix(info.Key, s.prefix), Size: info.Size,
+					Written: info.LastModified, Archived: isArchive(info.StorageClass)}, nil) {
+					return nil
+				}
 			}
-			if !yield(tier.Object{Name: strings.TrimPrefix(info.Key, s.prefix), Size: info.Size,
-				Written: info.LastModified}, nil) {
-				return
-			}
-		}
-		if err := ctx.Err(); err != nil { // the list ends without a word then
+			return ctx.Err() // minio-go ends a cancelled listing without an error
+		})
+		if err != nil {
 			yield(tier.Object{}, s.explain(ctx, prefix, err))
 		}
 	}
@@ -264,7 +256,9 @@ func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, 
 
 // Delete implements [tier.Store].
 func (s *Store) Delete(ctx context.Context, name string) error {
-	err := s.client.RemoveObject(ctx, s.bucket, s.prefix+name, minio.RemoveObjectOptions{})
+	err := s.do(func(c *client) error {
+		return c.RemoveObject(ctx, s.options.Bucket, s.prefix+name, minio.RemoveObjectOptions{})
+	})
 	if err = s.explain(ctx, name, err); errors.Is(err, tier.ErrNotFound) {
 		return nil
 	}

@@ -4,6 +4,9 @@
 //	s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION  any other S3-compatible store
 //	file:///DIR, or /DIR                                    a directory
 //
+// An S3 URL may also have the options addressing=path or virtual, sse=AES256 or aws:kms,
+// sse-kms-key-id=KEY and storage-class=CLASS: see [s3.Options].
+//
 // Access keys are no part of it: see [s3.Keys].
 package tierurl
 
@@ -22,6 +25,7 @@ import (
 
 // Open opens the store at a URL. The endpoint and the region of one for S3 may also come from the
 // environment, AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL and AWS_REGION or AWS_DEFAULT_REGION.
+// AWS_CA_BUNDLE names a file with additional CA certificates.
 func Open(where string) (tier.Store, error) {
 	p, err := parse(where)
 	if err != nil {
@@ -37,7 +41,8 @@ func Open(where string) (tier.Store, error) {
 	p.s3.Keys = keys
 	env := os.Getenv
 	p.s3.Endpoint = cmp.Or(p.s3.Endpoint, env("AWS_ENDPOINT_URL_S3"), env("AWS_ENDPOINT_URL"))
-	p.s3.Region = cmp.Or(p.s3.Region, env("AWS_REGION"), env("AWS_DEFAULT_REGION"))
+	p.s3.DefaultRegion = cmp.Or(env("AWS_REGION"), env("AWS_DEFAULT_REGION"))
+	p.s3.CAFile = env("AWS_CA_BUNDLE")
 	return s3.Open(p.s3)
 }
 
@@ -97,9 +102,17 @@ func parse(where string) (p place, err error) {
 			}
 		case "region":
 			p.s3.Region = values[0]
+		case "addressing":
+			p.s3.Addressing = values[0]
+		case "sse":
+			p.s3.Encryption = values[0]
+		case "sse-kms-key-id":
+			p.s3.KMSKeyID = values[0]
+		case "storage-class":
+			p.s3.StorageClass = values[0]
 		default:
-			return p, fmt.Errorf("the URL of an object store has endpoint= and region=, "+
-				"and not %s=", name)
+			return p, fmt.Errorf("the URL of an object store has the options endpoint=, region=, "+
+				"addressing=, sse=, sse-kms-key-id= and storage-class=, and not %s=", name)
 		}
 	}
 	return p, nil

@@ -1,0 +1,109 @@
+package s3
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"strings"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+	"github.com/minio/minio-go/v7/pkg/encrypt"
+	"github.com/minio/minio-go/v7/pkg/s3utils"
+)
+
+// Options say which store, and where in it.
+type Options struct {
+	Bucket   string
+	Prefix   string                   // before every name; may be empty
+	Endpoint string                   // http://HOST:PORT or https://HOST; empty for Amazon's
+	Region   string                   // empty: DefaultRegion, or else the store is asked
+	Keys     *credentials.Credentials // see [Keys]
+
+	// DefaultRegion is tried first if neither Region nor the endpoint's host names a region. Unlike
+	// Region, it is replaced when the store reports that the bucket is elsewhere.
+	DefaultRegion string
+
+	// Addressing is "path" (HOST/BUCKET) or "virtual" (BUCKET.HOST). Empty selects virtual for
+	// Amazon, Google and Alibaba, and path for all other stores.
+	Addressing string
+
+	// Encryption is the server-side encryption that uploads request: "AES256" or "aws:kms". Empty
+	// leaves it to the bucket's default.
+	Encryption string
+
+	// KMSKeyID selects the key for "aws:kms", and implies that Encryption.
+	KMSKeyID string
+
+	// StorageClass is the class of new objects, such as STANDARD_IA. Archive classes are refused.
+	StorageClass string
+
+	// CAFile names a PEM file with CA certificates to trust in addition to the system's.
+	CAFile string
+}
+
+const amazon = "https://s3.amazonaws.com"
+
+var addressings = map[string]minio.BucketLookupType{
+	"": minio.BucketLookupAuto, "path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS,
+}
+
+// Check says what is wrong with the options. It does not repeat the endpoint: somebody may have
+// written a secret into it.
+func (o *Options) Check() error {
+	if _, err := o.endpoint(); err != nil {
+		return err
+	}
+	_, err := o.putOptions()
+	return err
+}
+
+// endpoint checks the options that locate the bucket and returns where the store is.
+func (o *Options) endpoint() (*url.URL, error) {
+	at, err := url.Parse(cmp.Or(o.Endpoint, amazon))
+	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" ||
+		strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "" ||
+		at.Fragment != "" {
+		return nil, errors.New("the endpoint of an object store must be http://HOST:PORT or " +
+			"https://HOST, without a path")
+	}
+	if err := s3utils.CheckValidBucketName(o.Bucket); err != nil {
+		return nil, fmt.Errorf("s3://%s: %w", o.Bucket, err)
+	}
+	if _, ok := addressings[o.Addressing]; !ok {
+		return nil, errors.New("the addressing of an object store must be path or virtual")
+	}
+	return at, nil
+}
+
+// headerValue matches what may be sent as a storage class or a key ID.
+var headerValue = regexp.MustCompile(`^[!-~]*$`)
+
+// putOptions checks the options for uploads and converts them.
+func (o *Options) putOptions() (put minio.PutObjectOptions, err error) {
+	put = minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true,
+		StorageClass: o.StorageClass}
+	switch {
+	case !headerValue.MatchString(o.StorageClass + o.KMSKeyID):
+		err = errors.New("a storage class and a KMS key ID must be ASCII without spaces")
+	case isArchive(o.StorageClass):
+		err = fmt.Errorf("objects of the storage class %s cannot be read directly: choose a class "+
+			"with instant access, such as STANDARD_IA or GLACIER_IR", o.StorageClass)
+	case o.Encryption == "aws:kms", o.Encryption == "" && o.KMSKeyID != "":
+		put.ServerSideEncryption, err = encrypt.NewSSEKMS(o.KMSKeyID, nil)
+	case o.Encryption == "AES256" && o.KMSKeyID == "":
+		put.ServerSideEncryption = encrypt.NewSSE()
+	case o.Encryption != "":
+		err = errors.New("server-side encryption must be AES256 or aws:kms, and only aws:kms " +
+			"takes a key ID")
+	}
+	return put, err
+}
+
+// isArchive reports whether objects of a storage class must be restored before they can be read.
+// ARCHIVE is not among them, because Google's class of that name is readable at once.
+func isArchive(class string) bool {
+	return strings.EqualFold(class, "GLACIER") || strings.EqualFold(class, "DEEP_ARCHIVE")
+}
