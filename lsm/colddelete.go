@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -42,6 +43,11 @@ func (db *DB) giveUpTails(dropped []droppedObject) {
 	}
 }
 
+// errDeletionsPostponed marks the error of a survey that has done everything except delete. The
+// next survey tries again, and tables keep moving meanwhile: a bucket with a retention period
+// refuses every deletion for weeks.
+var errDeletionsPostponed = errors.New("lsm: unneeded objects stay in the object store for now")
+
 // survey compares what the store has with what the manifest says, deletes what was dropped for
 // long, and leaves a mark. Nothing is deleted but what the manifest has recorded: an object of ours
 // that it does not know was written by a copy of this database that takes itself for the owner as
@@ -66,45 +72,118 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 			}
 		}
 	}
-	there := make(map[string]bool)
-	db.chunks.requests.Add(1)
-	for o, err := range db.opts.Tier.Store.List(ctx, objectPrefix(known.owner)) {
-		if err != nil {
-			return fmt.Errorf("lsm: list objects: %w", err)
+	there, foreign, err := db.listOwnObjects(ctx, known.owner, recorded)
+	if err != nil {
+		return err
+	}
+	if foreign != "" {
+		db.log.Warn("a copy of this database writes to the object store as well: neither "+
+			"deletes what both may need", "object", foreign)
+		owner := randomUint64() | 1
+		if err := db.install(&edit{owner: owner, inode: known.inode}, nil); err != nil {
+			return err
 		}
-		if _, ok := recorded[o.Name]; !ok && !strings.Contains(o.Name, ".part") {
-			db.log.Warn("a copy of this database writes to the object store as well: neither "+
-				"deletes what both may need", "object", o.Name)
-			owner := randomUint64() | 1
-			if err := db.install(&edit{owner: owner, inode: known.inode}, nil); err != nil {
-				return err
-			}
-			db.mover.mark.Store(0)
-			db.mover.owner.Store(owner)
-			db.giveUpTails(known.dropped)
-			return db.leaveMark(ctx, age)
-		}
-		there[o.Name] = true
+		db.mover.mark.Store(0)
+		db.mover.owner.Store(owner)
+		db.giveUpTails(known.dropped)
+		return db.leaveMark(ctx, age)
 	}
 	last := db.lastMark(known, there)
 	if marked && last == 0 {
 		return errOtherStore
 	}
 	db.mover.mark.Store(last)
-	for name, t := range recorded {
-		if t == nil || there[name] {
-			continue
-		}
-		err := t.findObject()
-		if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
-			return err
-		}
-		t.met(err)
-	}
-	if err := db.deleteDropped(ctx, age, last); err != nil {
+	omitted, err := db.findUnlisted(ctx, known.owner, recorded, there)
+	if err != nil {
 		return err
 	}
-	return db.leaveMark(ctx, age)
+	var postponed error
+	if omitted != "" { // the listing may have omitted the objects of a clone, too
+		postponed = fmt.Errorf("the listing is incomplete: it lacks %s", omitted)
+	} else {
+		postponed = db.deleteDropped(ctx, age, last)
+	}
+	if err := db.leaveMark(ctx, age); err != nil || postponed == nil {
+		return err
+	}
+	return fmt.Errorf("%w: %w", errDeletionsPostponed, postponed)
+}
+
+// listOwnObjects lists the objects under the owner's prefix. It stops at the first one that has the
+// name of a table or a mark but is not recorded, and returns that name as foreign. Other names,
+// such as folder markers and unfinished uploads, are ignored.
+func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[string]*table) (
+	there map[string]bool, foreign string, err error,
+) {
+	there = make(map[string]bool)
+	archived := 0
+	db.chunks.requests.Add(1)
+	for o, err := range db.opts.Tier.Store.List(ctx, objectPrefix(owner)) {
+		if err != nil {
+			return nil, "", fmt.Errorf("lsm: list objects: %w", err)
+		}
+		t, ok := recorded[o.Name]
+		if !ok && objectNamePattern.MatchString(o.Name) {
+			return nil, o.Name, nil
+		}
+		if there[o.Name] = true; t != nil && o.Archived {
+			archived++
+		}
+	}
+	if archived > 0 {
+		db.chunks.failures.Add(1)
+		db.log.Error("tables in the object store are archived and cannot be read: remove the "+
+			"bucket's lifecycle rule, and restore them to a regular storage class",
+			"tables", archived, "prefix", objectPrefix(owner))
+	}
+	return there, "", nil
+}
+
+// objectNamePattern matches the results of objectName.
+var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
+
+// findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
+// are missing as damaged. It returns the name of an object that the listing should have contained,
+// or "" if there is none.
+func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
+	there map[string]bool) (omitted string, err error) {
+	for name, t := range recorded {
+		if there[name] {
+			continue
+		}
+		if t != nil {
+			err := t.findObject()
+			if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
+				return "", err
+			}
+			if t.met(err); err == nil && t.meta.Object.Owner == owner {
+				omitted = name
+			}
+			continue
+		}
+		exists, err := db.objectExists(ctx, name)
+		if err != nil {
+			return "", err
+		}
+		if exists {
+			omitted = name
+		}
+	}
+	return omitted, nil
+}
+
+func (db *DB) objectExists(ctx context.Context, name string) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	db.chunks.requests.Add(1)
+	_, err := db.opts.Tier.Store.Size(ctx, name)
+	switch {
+	case err == nil, errors.Is(err, tier.ErrArchived):
+		return true, nil
+	case errors.Is(err, tier.ErrNotFound):
+		return false, nil
+	}
+	return false, err
 }
 
 // acquireObjects returns what the manifest says of objects and the state that goes with it: each
@@ -159,11 +238,8 @@ func (db *DB) sameStore(ctx context.Context) error {
 		return nil // nothing is known yet
 	}
 	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: mark}
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	db.chunks.requests.Add(1)
-	_, err := db.opts.Tier.Store.Size(ctx, objectName(markTable, id))
-	if errors.Is(err, tier.ErrNotFound) {
+	exists, err := db.objectExists(ctx, objectName(markTable, id))
+	if err == nil && !exists {
 		return errOtherStore
 	}
 	return err
@@ -182,8 +258,11 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 			continue
 		}
 		owner := db.mover.owner.Load()
-		if err = db.deleteDroppedObject(ctx, owner, d); err != nil {
-			break
+		if failed := db.deleteDroppedObject(ctx, owner, d); failed != nil {
+			if err = failed; errors.Is(err, ErrTierAway) || ctx.Err() != nil {
+				break
+			}
+			continue // a refusal concerns this object only
 		}
 		db.chunks.drop(sstable.ObjectID{Owner: owner, Number: d.object})
 		gone = append(gone, d)

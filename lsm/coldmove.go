@@ -157,7 +157,9 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 		return err
 	}
 	if age-db.mover.listed >= seconds(db.opts.Tier.Keep/4) {
-		if err := db.survey(ctx, age); err != nil {
+		if err := db.survey(ctx, age); errors.Is(err, errDeletionsPostponed) {
+			db.log.Warn("cannot delete unneeded objects; trying again later", "error", err)
+		} else if err != nil {
 			return err
 		}
 		db.mover.listed = age
