@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/opened"
 	"kvd/lsm/procs"
+	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -91,6 +93,10 @@ func (db *DB) acquireDir() error {
 	db.outside = fsys
 	if db.opts.FS, db.lock, err = take(fsys, db.dir); err != nil {
 		return fmt.Errorf("lsm: %w", err)
+	}
+	if fsys == vfs.OS {
+		db.lock = opened.Register(db, &opened.Database{Dir: db.dir, ReadOnly: db.opts.ReadOnly,
+			Tier: db.opts.Tier.Store}, db.lock)
 	}
 	return nil
 }

@@ -41,16 +41,20 @@ var imports = map[string][]string{
 	"lsm/procs":       {},
 	"lsm/vfs":         {"golang.org/x/sys/unix"},
 	"lsm/backup": {
-		"golang.org/x/sync/errgroup", "kvd/lsm", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
+		"golang.org/x/sync/errgroup", "kvd/lsm", "kvd/lsm/internal/opened", "kvd/lsm/tier",
+		"kvd/lsm/vfs", "kvd/sstable",
 	},
+	"lsm/internal/opened": {"kvd/lsm/tier"},
+
 	"lsm/tier": {"golang.org/x/sys/unix"},
 	"lsm/tier/s3": {
 		"github.com/minio/minio-go/v7", "github.com/minio/minio-go/v7/pkg/credentials",
-		"github.com/minio/minio-go/v7/pkg/s3utils", "kvd/lsm/tier",
+		"github.com/minio/minio-go/v7/pkg/encrypt", "github.com/minio/minio-go/v7/pkg/s3utils",
+		"kvd/lsm/tier",
 	},
 	"lsm/tier/tierurl": {"kvd/lsm/tier", "kvd/lsm/tier/s3"},
 	"lsm": {
-		"kvd/compaction", "kvd/lsm/kv", "kvd/lsm/procs",
+		"kvd/compaction", "kvd/lsm/internal/opened", "kvd/lsm/kv", "kvd/lsm/procs",
 		"kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
 		"kvd/sstable/offheap", "kvd/sstable/rcu", "kvd/wal",
 	},

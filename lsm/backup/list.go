@@ -1,10 +1,11 @@
 package backup
 
 import (
+	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -49,42 +50,62 @@ func (b *Backup) Bytes() (n int64) {
 
 // Load returns a part with its files.
 func (b *Backup) Load(ctx context.Context, s tier.Store, node string) (Part, error) {
-	for i, p := range b.Parts {
+	for _, p := range b.Parts {
 		if p.Node == node {
-			return readPart(ctx, s, b.objects[i], true)
+			return loadPart(ctx, s, b.Moment, node)
 		}
 	}
 	return Part{}, fmt.Errorf("the backup has nothing of the node %s", node)
 }
 
-// List returns the backups in a store, the oldest first, without those that were given up.
+// List returns the backups in a store that are not pruned, in the order in which they were saved,
+// the oldest first. That is the order of their moments unless a client's clock was wrong.
 func List(ctx context.Context, s tier.Store) ([]Backup, error) {
-	given, err := pruned(ctx, s) // first: a prune deletes the parts, and then the mark
+	return ListSince(ctx, s, time.Time{})
+}
+
+// ListSince is [List] without the backups whose Moment is before since. It does not read those.
+func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, error) {
+	marks, err := pruned(ctx, s) // first: a prune deletes the parts, and then the mark
 	if err != nil {
 		return nil, err
 	}
-	all, err := listAll(ctx, s)
-	return slices.DeleteFunc(all, func(b Backup) bool {
-		_, is := given[b.Moment.Format(momentForm)]
-		return is
-	}), err
+	return listUnmarked(ctx, s, marks, since.Truncate(time.Second))
 }
 
-// listAll is List with those that were given up.
-func listAll(ctx context.Context, s tier.Store) (all []Backup, err error) {
-	for o, err := range s.List(ctx, partsPrefix) {
-		if err != nil {
-			return nil, err
-		}
+func listUnmarked(ctx context.Context, s tier.Store, marks map[string]time.Time, since time.Time) (
+	[]Backup, error) {
+	parts, err := listObjects(ctx, s, partsPrefix)
+	if err != nil {
+		return nil, err
+	}
+	parts = slices.DeleteFunc(parts, func(o tier.Object) bool {
+		moment, _, _ := parsePartName(o.Name)
+		_, isMarked := marks[momentName(moment)]
+		return isMarked || moment.Before(since)
+	})
+	return readBackups(ctx, s, parts, func(tier.Object) error { return nil })
+}
+
+// readBackups reads the first lines of parts and groups them into backups, the oldest first. It
+// ignores other objects. A part that has been deleted since the listing is passed to vanished, and
+// left out unless that returns an error.
+func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
+	vanished func(tier.Object) error) (all []Backup, err error) {
+	slices.SortFunc(parts, byName)
+	for _, o := range parts {
 		moment, node, ok := parsePartName(o.Name)
 		if !ok {
 			continue
 		}
-		p, err := readPart(ctx, s, o, false)
+		p, err := readListedPart(ctx, s, o, false)
 		switch {
-		case errors.Is(err, tier.ErrNotFound): // a prune has deleted it meanwhile
+		case errors.Is(err, tier.ErrNotFound):
+			if err := vanished(o); err != nil {
+				return nil, err
+			}
 			continue
-		case errors.Is(err, errDamaged): // the others are worth all the more
+		case isUnreadable(err): // the others are worth all the more
 			p = Part{Moment: moment, Node: node, Damaged: true}
 		case err != nil:
 			return nil, err
@@ -95,62 +116,55 @@ func listAll(ctx context.Context, s tier.Store) (all []Backup, err error) {
 		b := &all[len(all)-1]
 		b.Parts, b.objects = append(b.Parts, p), append(b.objects, o)
 	}
+	slices.SortFunc(all, func(a, b Backup) int { return compareAge(&a, &b, byMoment) })
 	return all, nil
+}
+
+// readListedPart is readPart for an object of a listing. It returns tier.ErrNotFound only if a new
+// listing confirms that the object is gone. While the two disagree, the store counts as away.
+func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (
+	p Part, err error) {
+	err = patiently(ctx, func() error {
+		if p, err = readPart(ctx, s, o, whole); !errors.Is(err, tier.ErrNotFound) {
+			return err
+		}
+		siblings, listErr := listOnce(ctx, s, path.Dir(o.Name)+"/")
+		if _, isListed := findObject(siblings, o.Name); isListed {
+			return inconsistent(o.Name)
+		}
+		return cmp.Or(listErr, err)
+	})
+	return p, err
+}
+
+// isUnreadable reports whether a part exists, but retrying will not make it readable.
+func isUnreadable(err error) bool {
+	return errors.Is(err, errDamaged) || errors.Is(err, tier.ErrArchived)
 }
 
 // pruned returns when backups were given up, by the name of their moment.
 func pruned(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
+	marks, err := listObjects(ctx, s, prunedPrefix)
 	at := map[string]time.Time{}
-	for o, err := range s.List(ctx, prunedPrefix) {
-		if err != nil {
-			return nil, err
+	for _, o := range marks {
+		if moment := strings.TrimPrefix(o.Name, prunedPrefix); moment != "" { // no folder marker
+			at[moment] = o.Written
 		}
-		at[strings.TrimPrefix(o.Name, prunedPrefix)] = o.Written
 	}
-	return at, nil
+	return at, err
 }
 
 // damagedFiles returns the files whose names begin with prefix and that a Verify has found damaged.
 func damagedFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
+	marks, err := listObjects(ctx, s, damageMark(prefix))
 	found := map[string]bool{}
-	for o, err := range s.List(ctx, damageMark(prefix)) {
-		if err != nil {
-			return nil, err
-		}
+	for _, o := range marks {
 		found[filesPrefix+strings.TrimPrefix(o.Name, damagedPrefix)] = true
 	}
-	return found, nil
-}
-
-// markDamaged has later backups send a file again.
-func markDamaged(ctx context.Context, s tier.Store, object string) error {
-	mark := damageMark(object)
-	if _, err := s.Size(ctx, mark); !errors.Is(err, tier.ErrNotFound) {
-		return err
-	}
-	return s.Put(ctx, mark, strings.NewReader(""), 0)
+	return found, err
 }
 
 // damageMark is the name of the mark at the object of a file.
 func damageMark(object string) string {
 	return damagedPrefix + strings.TrimPrefix(object, filesPrefix)
-}
-
-// storeTime returns the time by the clock of the store: the one here may be off by any amount.
-func storeTime(ctx context.Context, s tier.Store) (now time.Time, err error) {
-	name := filesPrefix + "clock-" + rand.Text()
-	if err := s.Put(ctx, name, strings.NewReader(""), 0); err != nil {
-		return now, err
-	}
-	for o, err := range s.List(ctx, name) {
-		if err != nil {
-			return now, err
-		}
-		now = o.Written
-	}
-	_ = s.Delete(ctx, name) // if it stays, a prune deletes it like any file that nothing needs
-	if now.IsZero() {
-		return now, errors.New("the object store does not list what was just written")
-	}
-	return now, nil
 }

@@ -20,6 +20,10 @@ import (
 // fetched, and nothing is written anywhere. ctx is for all reads. The engine finds damage by
 // checksums of its own.
 func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
+	p, err := p.withFiles(ctx, s)
+	if err != nil {
+		return nil, err
+	}
 	o := lsm.Options{FS: mount(ctx, s, p), ReadOnly: true, CacheBytes: 8 << 20}
 	return lsm.Open(mountDir, o)
 }

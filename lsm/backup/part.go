@@ -29,7 +29,11 @@ type Part struct {
 	Count    int       `json:"files"`
 	Bytes    int64     `json:"bytes"`
 	Sum      string    `json:"sha256"` // of the lines behind the first
-	Files    []File    `json:"-"`
+	Files    []File    `json:"-"`      // nil in the results of List; see Backup.Load
+
+	// Started is when Save began, by the clock of the store, and later than in all backups that
+	// existed then. It orders backups. It is zero in parts that earlier versions wrote.
+	Started time.Time `json:"started,omitzero"`
 
 	Damaged bool `json:"-"` // the object cannot be read: only Moment and Node are known
 }
@@ -56,6 +60,9 @@ const (
 	partsPrefix   = "backups/"
 	prunedPrefix  = "pruned/"
 	damagedPrefix = "damaged/"
+	indexPrefix   = "index/"
+	clockPrefix   = filesPrefix + "_clock/"
+	probePrefix   = partsPrefix + "probe/" // sorts after all moments
 
 	partSuffix = ".json"
 	momentForm = "20060102T150405Z"
@@ -71,9 +78,27 @@ var (
 	errDamaged = errors.New("it is damaged")
 )
 
+func momentName(moment time.Time) string { return moment.UTC().Format(momentForm) }
+
 func partName(moment time.Time, node string) string {
-	return partsPrefix + moment.UTC().Format(momentForm) + "/" + url.PathEscape(node) + partSuffix
+	return partsPrefix + momentName(moment) + "/" + url.PathEscape(node) + partSuffix
 }
+
+// indexName is the name of the index entry of a part.
+func indexName(moment time.Time, node string) string {
+	return indexPrefix + momentName(moment) + "-" + url.PathEscape(node)
+}
+
+// indexedPart returns the name of the part that an index entry stands for.
+func indexedPart(entry string) (name string, ok bool) {
+	moment, node, _ := strings.Cut(strings.TrimPrefix(entry, indexPrefix), "-")
+	name = partsPrefix + moment + "/" + node + partSuffix
+	_, _, ok = parsePartName(name)
+	return name, ok
+}
+
+// nodePrefix is the prefix of a node's files.
+func nodePrefix(node string) string { return filesPrefix + url.PathEscape(node) + "/" }
 
 // parsePartName reads the name of a part. What is no name of one is left alone.
 func parsePartName(name string) (moment time.Time, node string, ok bool) {
@@ -126,7 +151,6 @@ func decode(data []byte) (p Part, err error) {
 		return p, errDamaged
 	}
 	d := json.NewDecoder(bufio.NewReader(bytes.NewReader(lines)))
-	p.Files = make([]File, 0, p.Count)
 	for d.More() {
 		var f File
 		if err := d.Decode(&f); err != nil {
@@ -134,10 +158,32 @@ func decode(data []byte) (p Part, err error) {
 		}
 		p.Files = append(p.Files, f)
 	}
+	if len(p.Files) == 0 { // every database has files; there would be nothing to verify
+		return p, errDamaged
+	}
 	return p, nil
 }
 
-// readPart reads a part, or only its first line.
+// loadPart reads a whole part by its name.
+func loadPart(ctx context.Context, s tier.Store, moment time.Time, node string) (
+	p Part, err error) {
+	o := tier.Object{Name: partName(moment, node)}
+	if o.Size, err = sizeOf(ctx, s, o.Name); err != nil {
+		return p, fmt.Errorf("the list of files %s: %w", o.Name, err)
+	}
+	return readListedPart(ctx, s, o, true)
+}
+
+// withFiles returns p if it has all its files. Otherwise, as for a part from List, it loads it.
+func (p *Part) withFiles(ctx context.Context, s tier.Store) (*Part, error) {
+	if len(p.Files) > 0 && len(p.Files) >= p.Count {
+		return p, nil
+	}
+	whole, err := loadPart(ctx, s, p.Moment, p.Node)
+	return &whole, err
+}
+
+// readPart reads a part, or only its first line, with one request.
 func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p Part, err error) {
 	data := make([]byte, o.Size)
 	if !whole {

@@ -2,8 +2,11 @@ package backup
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,137 +18,297 @@ type Pruned struct {
 	Kept    int   // backups that are left
 	GivenUp int   // backups that this one has given up
 	Deleted int   // objects
-	Freed   int64 // bytes of these
+	Freed   int64 // bytes of these; a versioned bucket keeps them as noncurrent versions
 	Waiting int64 // bytes that nothing but backups under way may need: they go in a week
 }
 
-// Prune gives up all backups but the last keep that are complete, and what is newer than these. It
-// deletes what nothing needs any more.
+// Prune keeps the last keep complete backups in the order of [List], all newer ones, and the last
+// one without missing or damaged files. It marks the others as pruned, and deletes what has been
+// unneeded for a week. It reads everything first: if a request fails, or the responses contradict
+// each other, it deletes nothing.
 func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 	if keep < 1 {
 		return r, errors.New("one backup has to be kept at least")
 	}
-	// Ages are as of a moment before the lists are read: what is old enough by then is in one of
-	// them or needed by nobody, however long this takes.
-	begun, err := storeTime(ctx, s)
-	if err != nil {
-		return r, err
+	p := &pruner{store: s, files: map[string]*storedFile{}}
+	if err := p.read(ctx); err != nil {
+		return r, fmt.Errorf("nothing was deleted, because the backups could not be read: %w", err)
 	}
-	given, err := pruned(ctx, s)
-	if err != nil {
-		return r, err
+	err = p.mark(ctx, keep)
+	if err == nil {
+		err = p.dropExpired(ctx)
 	}
-	all, err := listAll(ctx, s)
-	if err != nil {
-		return r, err
+	if err == nil {
+		err = p.sweep(ctx)
 	}
-	needed := map[string]bool{} // objects of files, and whether by a backup that is not given up
-	var unknown error           // a damaged list: nobody knows what it needs
-	for i := len(all) - 1; i >= 0; i-- {
-		b := &all[i]
-		mark := b.Moment.Format(momentForm)
-		at, isGiven := given[mark]
-		if isGiven && begun.Sub(at) > grace {
-			if err := r.drop(ctx, s, b); err != nil {
-				return r, err
-			}
-			continue
-		}
-		files, err := b.files(ctx, s)
-		isComplete := err == nil && len(b.Missing()) == 0
-		if errors.Is(err, errDamaged) {
-			unknown = err
-		} else if err != nil {
-			return r, fmt.Errorf("nothing is deleted, for nobody knows what is needed: %w", err)
-		}
-		switch {
-		case isGiven:
-		case keep > 0:
-			if r.Kept++; isComplete {
-				keep--
-			}
-		default:
-			if err := s.Put(ctx, prunedPrefix+mark, strings.NewReader(""), 0); err != nil {
-				return r, err
-			}
-			r.GivenUp++
-			isGiven = true
-		}
-		for _, f := range files {
-			needed[f.Object] = needed[f.Object] || !isGiven
-		}
+	if err == nil && p.refusals > 0 {
+		err = fmt.Errorf("the store refused %d deletions, which the next prune tries again: %w",
+			p.refusals, p.refusal)
 	}
-	for mark, at := range given { // last, so that no part comes back to life
-		if begun.Sub(at) > grace {
-			if err := s.Delete(ctx, prunedPrefix+mark); err != nil {
-				return r, err
-			}
-		}
-	}
-	if unknown != nil {
-		return r, fmt.Errorf("%w: nobody knows what that backup needs, so no data are deleted "+
-			"until it has been given up for a week", unknown)
-	}
-	return r, r.sweep(ctx, s, needed, begun)
+	return p.result, err
 }
 
-// files returns those of all parts. With a damaged part it returns those of the others, and the
-// error.
-func (b *Backup) files(ctx context.Context, s tier.Store) (all []File, damage error) {
-	for _, o := range b.objects {
-		p, err := readPart(ctx, s, o, true)
-		switch {
-		case errors.Is(err, tier.ErrNotFound): // another prune has deleted it meanwhile
-		case errors.Is(err, errDamaged):
-			damage = err
-		case err != nil:
-			return nil, err
-		}
-		all = append(all, p.Files...)
-	}
-	return all, damage
+// pruner is the state of one Prune.
+type pruner struct {
+	store tier.Store
+
+	// now precedes all listings. A file that is older than grace by then is referenced by a listed
+	// part or by none, however long the prune takes.
+	now time.Time
+
+	marks      map[string]time.Time   // when backups were marked as pruned, by moment
+	expired    []tier.Object          // parts whose mark is older than grace
+	stale      []tier.Object          // probes, and index entries without a part
+	files      map[string]*storedFile // by the name of the object
+	candidates []*candidate
+	references map[*Backup][]*storedFile
+	unreadable error // of a part whose files are unknown
+
+	result   Pruned
+	refusals int
+	refusal  error // the last one
 }
 
-// drop deletes the parts of a backup.
-func (r *Pruned) drop(ctx context.Context, s tier.Store, b *Backup) error {
-	for _, o := range b.objects {
-		if err := s.Delete(ctx, o.Name); err != nil {
-			return err
-		}
-		r.Deleted++
-		r.Freed += o.Size
-	}
-	return nil
+// storedFile is an object under filesPrefix.
+type storedFile struct {
+	tier.Object
+	isDamaged    bool // Verify has marked it
+	isReferenced bool // by a backup that has not expired
+	isKept       bool // by a backup that is kept
 }
 
-// sweep deletes the files that no part lists, if no part under way can need them.
-func (r *Pruned) sweep(ctx context.Context, s tier.Store, needed map[string]bool,
-	begun time.Time) error {
-	damaged, err := damagedFiles(ctx, s, filesPrefix)
+// isOld reports whether the grace period after a time has passed. An unknown time is not old.
+func (p *pruner) isOld(at time.Time) bool { return !at.IsZero() && p.now.Sub(at) > grace }
+
+// read collects all that the decisions depend on.
+func (p *pruner) read(ctx context.Context) error {
+	parts, err := p.listParts(ctx)
 	if err != nil {
 		return err
 	}
-	for o, err := range s.List(ctx, filesPrefix) {
-		if err != nil {
-			return err
+	parts = slices.DeleteFunc(parts, func(o tier.Object) bool {
+		moment, _, ok := parsePartName(o.Name)
+		isExpired := ok && p.isOld(p.marks[momentName(moment)])
+		if isExpired {
+			p.expired = append(p.expired, o)
+		} else if strings.HasPrefix(o.Name, probePrefix) {
+			p.stale = append(p.stale, o)
 		}
-		isKept, isListed := needed[o.Name]
-		switch {
-		case isKept:
-		case isListed, begun.Sub(o.Written) <= grace:
-			r.Waiting += o.Size
-		default:
-			if damaged[o.Name] { // the mark first: nobody would find it without the file
-				if err := s.Delete(ctx, damageMark(o.Name)); err != nil {
-					return err
-				}
-			}
-			if err := s.Delete(ctx, o.Name); err != nil {
-				return err
-			}
-			r.Deleted++
-			r.Freed += o.Size
+		return isExpired
+	})
+	all, err := readBackups(ctx, p.store, parts, p.vanished)
+	if err != nil {
+		return err
+	}
+	damaged, err := damagedFiles(ctx, p.store, filesPrefix)
+	if err != nil {
+		return err
+	}
+	files, err := listObjects(ctx, p.store, filesPrefix)
+	if err != nil {
+		return err
+	}
+	for _, o := range files {
+		p.files[o.Name] = &storedFile{Object: o, isDamaged: damaged[o.Name]}
+	}
+	p.references = map[*Backup][]*storedFile{}
+	for i := range all {
+		if err := p.readReferences(ctx, &all[i]); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// listParts returns the objects under partsPrefix. An omitted part would lose its files, so one
+// listing is not trusted: there are two, each must reach a probe that sorts after all parts, and
+// the index supplies what both omit.
+func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error) {
+	probe := probePrefix + rand.Text()
+	if err := putSmall(ctx, p.store, probe, nil); err != nil {
+		return nil, err
+	}
+	defer func() { _ = p.store.Delete(ctx, probe) }() // or else a later prune deletes it
+	if p.marks, err = pruned(ctx, p.store); err != nil {
+		return nil, err
+	}
+	index, err := listObjects(ctx, p.store, indexPrefix)
+	if err != nil {
+		return nil, err
+	}
+	for range 2 {
+		var listed []tier.Object
+		if listed, p.now, err = listWithProbe(ctx, p.store, partsPrefix, probe); err != nil {
+			return nil, err
+		}
+		parts = append(parts, listed...)
+	}
+	slices.SortFunc(parts, byName)
+	parts = slices.CompactFunc(parts, func(a, b tier.Object) bool { return a.Name == b.Name })
+	omitted, err := p.findOmitted(ctx, index, parts)
+	return append(parts, omitted...), err
+}
+
+// findOmitted returns the parts that the index names and the store has, but the listing lacks.
+func (p *pruner) findOmitted(ctx context.Context, index, parts []tier.Object) (
+	omitted []tier.Object, err error) {
+	for _, entry := range index {
+		name, ok := indexedPart(entry.Name)
+		if _, isListed := findObject(parts, name); !ok || isListed {
+			continue
+		}
+		size, err := sizeOf(ctx, p.store, name)
+		if errors.Is(err, tier.ErrNotFound) {
+			p.stale = append(p.stale, entry)
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		omitted = append(omitted, tier.Object{Name: name, Size: size, Written: entry.Written})
+	}
+	return omitted, nil
+}
+
+// vanished judges a part that was listed and is gone. Only another prune may have deleted it, and
+// only if it is marked.
+func (p *pruner) vanished(o tier.Object) error {
+	moment, _, _ := parsePartName(o.Name)
+	if _, isMarked := p.marks[momentName(moment)]; isMarked {
+		return nil
+	}
+	return fmt.Errorf("%s was listed and is not pruned, but the store reports it missing", o.Name)
+}
+
+// readReferences reads which files a backup needs, and whether the store has them.
+func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
+	c := &candidate{Backup: b, isComplete: len(b.Missing()) == 0}
+	isSound := true
+	for _, o := range b.objects {
+		part, err := readListedPart(ctx, p.store, o, true)
+		switch {
+		case errors.Is(err, tier.ErrNotFound):
+			err = p.vanished(o)
+		case isUnreadable(err):
+			p.unreadable, c.isComplete, err = err, false, nil
+		}
+		if err != nil {
+			return err
+		}
+		for _, f := range part.Files {
+			stored := p.files[f.Object]
+			if stored == nil {
+				isSound = false
+				continue
+			}
+			isSound = isSound && f.Damaged == "" && stored.Size == f.Bytes && !stored.Archived &&
+				!stored.isDamaged
+			stored.isReferenced = true
+			p.references[b] = append(p.references[b], stored)
+		}
+	}
+	if _, isMarked := p.marks[momentName(b.Moment)]; !isMarked {
+		c.isIntact = c.isComplete && isSound
+		p.candidates = append(p.candidates, c)
+	}
+	return nil
+}
+
+// mark marks the backups that are not kept as pruned.
+func (p *pruner) mark(ctx context.Context, keep int) error {
+	retain(p.candidates, keep)
+	for _, c := range p.candidates {
+		if c.isKept {
+			p.result.Kept++
+			for _, f := range p.references[c.Backup] {
+				f.isKept = true
+			}
+			continue
+		}
+		if err := putMark(ctx, p.store, prunedPrefix+momentName(c.Moment)); err != nil {
+			return err
+		}
+		p.result.GivenUp++
+	}
+	return nil
+}
+
+// dropExpired deletes the parts whose mark is older than grace. A mark is deleted only after the
+// store has confirmed that its parts are gone: a part without its mark would be listed again.
+func (p *pruner) dropExpired(ctx context.Context) error {
+	remaining := map[string]bool{} // moments
+	for _, o := range p.expired {
+		moment, node, _ := parsePartName(o.Name)
+		isGone, err := p.delete(ctx, o.Name)
+		if err != nil {
+			return err
+		}
+		if _, err := sizeOf(ctx, p.store, o.Name); !isGone || !errors.Is(err, tier.ErrNotFound) {
+			remaining[momentName(moment)] = true
+			continue
+		}
+		p.result.Deleted++
+		p.result.Freed += o.Size
+		if _, err := p.delete(ctx, indexName(moment, node)); err != nil {
+			return err
+		}
+	}
+	for moment, at := range p.marks {
+		if !remaining[moment] {
+			p.stale = append(p.stale, tier.Object{Name: prunedPrefix + moment, Written: at})
+		}
+	}
+	for _, o := range p.stale {
+		if !p.isOld(o.Written) {
+			continue
+		}
+		if _, err := p.delete(ctx, o.Name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sweep deletes the files that no part references and no backup in progress can need.
+func (p *pruner) sweep(ctx context.Context) error {
+	if p.unreadable != nil {
+		return fmt.Errorf("%w: the files of that backup are unknown, so no data are deleted "+
+			"until it has been pruned for a week", p.unreadable)
+	}
+	for _, name := range slices.Sorted(maps.Keys(p.files)) {
+		f := p.files[name]
+		if f.isKept {
+			continue
+		}
+		// Prune never removes the last backup, so a store with files and no backup is suspect.
+		if f.isReferenced || !p.isOld(f.Written) || p.result.Kept == 0 {
+			p.result.Waiting += f.Size
+			continue
+		}
+		if f.isDamaged { // the mark first: it would not be found without the file
+			if _, err := p.delete(ctx, damageMark(name)); err != nil {
+				return err
+			}
+		}
+		isGone, err := p.delete(ctx, name)
+		if err != nil {
+			return err
+		}
+		if isGone {
+			p.result.Deleted++
+			p.result.Freed += f.Size
+		}
+	}
+	return nil
+}
+
+// delete deletes an object. A refusal, as under a retention period, concerns only that object: it
+// is counted, and the prune continues.
+func (p *pruner) delete(ctx context.Context, name string) (isGone bool, err error) {
+	err = remove(ctx, p.store, name)
+	if err == nil || errors.Is(err, tier.ErrAway) || ctx.Err() != nil {
+		return err == nil, err
+	}
+	p.refusals, p.refusal = p.refusals+1, err
+	return false, nil
 }

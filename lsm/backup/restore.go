@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -28,7 +29,13 @@ const chunkBytes = 8 << 20
 // Restore of the same part has left. It is a database when all of it is there, compared and
 // durable: CURRENT gets its name last, and until then the engine says what to do
 // ([lsm.ErrRestoring]). Tables that were damaged when they were saved are written as they were.
+// p may come from [List], and show may be nil.
 func Restore(ctx context.Context, s tier.Store, p *Part, dir string, show *Progress) error {
+	show = cmp.Or(show, new(Progress))
+	p, err := p.withFiles(ctx, s)
+	if err != nil {
+		return err
+	}
 	unlock, err := begin(ctx, s, p, dir, show)
 	if err != nil {
 		return err
@@ -98,9 +105,6 @@ const (
 
 	// restoringSuffix is that of a file which is not whole. With it CURRENT is lsm.RestoringName.
 	restoringSuffix = ".restoring"
-
-	// awayMax is the last wait for a store that does not answer; half a minute in all.
-	awayMax = 16 * time.Second
 )
 
 // each calls do for every file that is wanted, some at a time.
@@ -303,26 +307,6 @@ func damageOf(f *File, err error) error {
 		return &damageError{f, "the object is too short"}
 	}
 	return err
-}
-
-// readAt is s.ReadAt, with patience: a backup is read for hours, and a connection breaks off.
-func readAt(ctx context.Context, s tier.Store, name string, p []byte, off int64) error {
-	return patiently(ctx, func() error { return s.ReadAt(ctx, name, p, off) })
-}
-
-// patiently tries again while the store is away.
-func patiently(ctx context.Context, request func() error) error {
-	for wait := time.Second; ; wait *= 2 {
-		err := request()
-		if !errors.Is(err, tier.ErrAway) || wait > awayMax {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return err
-		case <-time.After(wait):
-		}
-	}
 }
 
 func syncDir(dir string) error {

@@ -2,13 +2,13 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"net/url"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -41,12 +41,17 @@ type Unfinished struct {
 // s. What Restore says of dir holds here, too.
 func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir string,
 	show *Progress) error {
+	show = cmp.Or(show, new(Progress))
+	p, err := p.withFiles(ctx, s)
+	if err != nil {
+		return err
+	}
 	unlock, err := begin(ctx, s, p, dir, show)
 	if err != nil {
 		return err
 	}
 	defer unlock.Close()
-	if err := p.checkObjects(ctx, s); err != nil {
+	if err := p.checkObjects(ctx, s); err != nil { // before a node that needs them takes writes
 		return err
 	}
 	smallest := p.smallestTable()
@@ -72,29 +77,6 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 		return err
 	})
 	return errors.Join(err, syncDir(filepath.Dir(dir)))
-}
-
-// checkObjects fails if the store lacks tables, before a node that counts on them takes writes.
-func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
-	there := map[string]int64{}
-	for o, err := range s.List(ctx, filesPrefix+url.PathEscape(p.Node)+"/") {
-		if err != nil {
-			return err
-		}
-		there[o.Name] = o.Size
-	}
-	for i := range p.Files {
-		f := &p.Files[i]
-		if f.Object == "" {
-			continue // it could not be read when the backup was made
-		}
-		if size, ok := there[f.Object]; !ok {
-			return &damageError{f, objectGone}
-		} else if size != f.Bytes {
-			return &damageError{f, "the object has another size than was saved"}
-		}
-	}
-	return nil
 }
 
 // smallestTable returns the one that Prepare fetches as well: the first versions of the engine take

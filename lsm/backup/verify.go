@@ -1,9 +1,11 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"path"
 	"strconv"
 	"strings"
 	"sync"
@@ -29,9 +31,23 @@ type KeyRange struct{ From, To []byte }
 
 // Verify reads all that a part needs and compares it with its hashes. The next Save of the node
 // sends again what is damaged in the store. The error is for what keeps it from looking.
+//
+// The list of files is read from the store as well, so p may come from [List]. show may be nil.
 func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damage, error) {
-	var mu sync.Mutex
 	var found []Damage
+	name := partName(p.Moment, p.Node)
+	switch stored, err := loadPart(ctx, s, p.Moment, p.Node); {
+	case err == nil:
+		p = &stored
+	case len(p.Files) > 0 && (errors.Is(err, errDamaged) || errors.Is(err, tier.ErrNotFound)):
+		// The caller knows the files, but a restore from the store alone would not.
+		found = append(found, Damage{File: File{Name: path.Base(name), Object: name},
+			Reason: err.Error()})
+	default:
+		return nil, err
+	}
+	show = cmp.Or(show, new(Progress))
+	var mu sync.Mutex
 	err := p.each(ctx, show, anyFile, func(ctx context.Context, f *File) error {
 		d, err := verify(ctx, s, f, show)
 		if d.Reason != "" {
@@ -44,13 +60,38 @@ func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damag
 	return found, err
 }
 
+// checkObjects fails if a file of the part is missing, has another size or is archived. It takes
+// one listing, and one more request for each file that the listing casts doubt on.
+func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
+	there, err := listObjects(ctx, s, nodePrefix(p.Node))
+	if err != nil {
+		return err
+	}
+	for i := range p.Files {
+		f := &p.Files[i]
+		if f.Object == "" {
+			continue // it could not be read when the backup was made
+		}
+		o, ok := findObject(there, f.Object)
+		if !ok || o.Archived {
+			if o.Size, err = sizeOf(ctx, s, f.Object); err != nil {
+				return damageOf(f, err)
+			}
+		}
+		if o.Size != f.Bytes {
+			return &damageError{f, "the object has another size than was saved"}
+		}
+	}
+	return nil
+}
+
 func verify(ctx context.Context, s tier.Store, f *File, show *Progress) (d Damage, err error) {
 	d.File = *f
 	err = twice(show, func(show *Progress) error { return fetch(ctx, s, f, io.Discard, show) })
 	if damage, ok := errors.AsType[*damageError](err); ok {
 		d.Reason, err = damage.reason, nil
 		if d.Reason == otherBytes { // else the next Save sees it
-			if failed := markDamaged(ctx, s, f.Object); failed != nil {
+			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
 				d.Reason += "; later backups use it, too, for it cannot be marked: " +
 					failed.Error()
 			}
@@ -72,11 +113,7 @@ func (d *Damage) narrow(ctx context.Context, s tier.Store) error {
 	if f.Object == "" {
 		return nil
 	}
-	var size int64
-	err := patiently(ctx, func() (err error) {
-		size, err = s.Size(ctx, f.Object)
-		return err
-	})
+	size, err := sizeOf(ctx, s, f.Object)
 	if errors.Is(err, tier.ErrNotFound) || numErr != nil || uidErr != nil {
 		return nil // all of it is lost, or it is no table
 	}

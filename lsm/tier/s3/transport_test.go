@@ -74,7 +74,8 @@ func TestForeignResponsesSayNothingAboutObjects(t *testing.T) {
 			s := openInProcess(t, Options{Endpoint: "http://store.invalid", Region: "r"},
 				func(*http.Request) (int, io.Reader) {
 					if c.isCut {
-						return c.status, io.MultiReader(strings.NewReader(c.body), iotest.ErrReader(io.ErrUnexpectedEOF))
+						cut := iotest.ErrReader(io.ErrUnexpectedEOF)
+						return c.status, io.MultiReader(strings.NewReader(c.body), cut)
 					}
 					return c.status, strings.NewReader(c.body)
 				})
@@ -85,7 +86,8 @@ func TestForeignResponsesSayNothingAboutObjects(t *testing.T) {
 				results["Delete"] = s.Delete(t.Context(), "name")
 			}
 			for method, err := range results {
-				if !errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) || errors.Is(err, io.ErrUnexpectedEOF) {
+				if !errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
+					errors.Is(err, io.ErrUnexpectedEOF) {
 					t.Errorf("%s, %s: %v", name, method, err)
 				}
 			}

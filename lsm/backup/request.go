@@ -1,0 +1,153 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/lsm/tier"
+)
+
+// This file has the requests to a store. All of them are retried while the store is unavailable:
+// a backup or a restore runs for hours, and must outlast a broken connection or throttling.
+
+// awayMax is the last wait for a store that does not answer; half a minute in all.
+const awayMax = 16 * time.Second
+
+// patiently tries again while the store is away.
+func patiently(ctx context.Context, request func() error) error {
+	for wait := time.Second; ; wait *= 2 {
+		err := request()
+		if !errors.Is(err, tier.ErrAway) || wait > awayMax {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return err
+		case <-time.After(wait):
+		}
+	}
+}
+
+func readAt(ctx context.Context, s tier.Store, name string, p []byte, off int64) error {
+	return patiently(ctx, func() error { return s.ReadAt(ctx, name, p, off) })
+}
+
+func sizeOf(ctx context.Context, s tier.Store, name string) (size int64, err error) {
+	err = patiently(ctx, func() error {
+		size, err = s.Size(ctx, name)
+		return err
+	})
+	return size, err
+}
+
+func remove(ctx context.Context, s tier.Store, name string) error {
+	return patiently(ctx, func() error { return s.Delete(ctx, name) })
+}
+
+// listObjects returns the objects under a prefix, sorted by name.
+func listObjects(ctx context.Context, s tier.Store, prefix string) (all []tier.Object, err error) {
+	err = patiently(ctx, func() error {
+		all, err = listOnce(ctx, s, prefix)
+		return err
+	})
+	return all, err
+}
+
+// listOnce is listObjects without retries. It sorts because not every store does.
+func listOnce(ctx context.Context, s tier.Store, prefix string) (all []tier.Object, err error) {
+	for o, err := range s.List(ctx, prefix) {
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, o)
+	}
+	slices.SortFunc(all, byName)
+	return all, nil
+}
+
+func byName(a, b tier.Object) int { return strings.Compare(a.Name, b.Name) }
+
+// findObject searches a sorted listing.
+func findObject(all []tier.Object, name string) (tier.Object, bool) {
+	if i, ok := slices.BinarySearchFunc(all, tier.Object{Name: name}, byName); ok {
+		return all[i], true
+	}
+	return tier.Object{}, false
+}
+
+// inconsistent is the error for an object that a store lists and at the same time reports missing.
+func inconsistent(name string) error {
+	return fmt.Errorf("%w consistently: it lists %s, but reports it missing", tier.ErrAway, name)
+}
+
+// putSmall writes an object whose name is fixed. A failed attempt may have written it, so a retry
+// first checks whether it is there.
+func putSmall(ctx context.Context, s tier.Store, name string, data []byte) error {
+	isRetry := false
+	return patiently(ctx, func() error {
+		if isRetry && hasContent(ctx, s, name, data) {
+			return nil
+		}
+		isRetry = true
+		return s.Put(ctx, name, bytes.NewReader(data), int64(len(data)))
+	})
+}
+
+func hasContent(ctx context.Context, s tier.Store, name string, data []byte) bool {
+	stored := make([]byte, len(data))
+	size, err := s.Size(ctx, name)
+	return err == nil && size == int64(len(data)) && s.ReadAt(ctx, name, stored, 0) == nil &&
+		bytes.Equal(stored, data)
+}
+
+// putMark writes an empty object, unless it exists.
+func putMark(ctx context.Context, s tier.Store, name string) error {
+	switch _, err := sizeOf(ctx, s, name); {
+	case errors.Is(err, tier.ErrNotFound):
+		return putSmall(ctx, s, name, nil)
+	case errors.Is(err, tier.ErrArchived):
+		return nil
+	default:
+		return err
+	}
+}
+
+// listWithProbe lists a prefix under which the caller has just written the object probe. A listing
+// that lacks the probe is stale or truncated, and counts as no response. The time of the probe is
+// the current time by the clock of the store.
+func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
+	all []tier.Object, now time.Time, err error) {
+	err = patiently(ctx, func() error {
+		if all, err = listOnce(ctx, s, prefix); err != nil {
+			return err
+		}
+		o, ok := findObject(all, probe)
+		if !ok {
+			return fmt.Errorf("%w completely: its listing lacks %s, which was just written",
+				tier.ErrAway, probe)
+		}
+		if now = o.Written; now.IsZero() {
+			return errors.New("the object store lists objects without their modification times")
+		}
+		return nil
+	})
+	return all, now, err
+}
+
+// StoreTime returns the current time by the clock of a store, which it reads by writing and
+// deleting a small object. The resolution may be as coarse as one second.
+func StoreTime(ctx context.Context, s tier.Store) (time.Time, error) {
+	probe := clockPrefix + rand.Text()
+	if err := putSmall(ctx, s, probe, nil); err != nil {
+		return time.Time{}, err
+	}
+	_, now, err := listWithProbe(ctx, s, clockPrefix, probe)
+	_ = s.Delete(ctx, probe) // if it stays, Prune deletes it like any unreferenced file
+	return now, err
+}

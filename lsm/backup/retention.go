@@ -1,0 +1,83 @@
+package backup
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"kvd/lsm/tier"
+)
+
+// This file decides the order of backups and which of them Prune keeps. Moment comes from the clock
+// of a client and may be wrong by any amount, so the order is that of Part.Started.
+
+// A dating estimates when a part without Part.Started was saved. Such parts were written by earlier
+// versions, or cannot be read.
+type dating func(p *Part, o tier.Object) time.Time
+
+// byMoment corrects a client clock that was ahead. It is right also in a copy of the store, where
+// all objects have the time of the copy.
+func byMoment(p *Part, o tier.Object) time.Time {
+	if !o.Written.IsZero() && o.Written.Before(p.Moment) {
+		return o.Written
+	}
+	return p.Moment
+}
+
+// byUpload corrects a client clock that was behind, but is arbitrary in a copy of the store.
+func byUpload(_ *Part, o tier.Object) time.Time { return o.Written }
+
+// started returns when the first part of a backup began.
+func (b *Backup) started(estimate dating) (first time.Time) {
+	for i := range b.Parts {
+		at := b.Parts[i].Started
+		if at.IsZero() {
+			at = estimate(&b.Parts[i], b.objects[i])
+		}
+		if i == 0 || at.Before(first) {
+			first = at
+		}
+	}
+	return first
+}
+
+func compareAge(a, b *Backup, estimate dating) int {
+	return cmp.Or(a.started(estimate).Compare(b.started(estimate)), a.Moment.Compare(b.Moment))
+}
+
+// nextStart returns Part.Started for a new part. It is the store's time, moved forward if necessary
+// so that the new backup sorts after all others even if that clock is coarse or was set back.
+func nextStart(now, moment time.Time, existing []Backup) time.Time {
+	for i := range existing {
+		b := &existing[i]
+		if at := b.started(byMoment); !b.Moment.Equal(moment) && !now.After(at) {
+			now = at.Add(time.Millisecond)
+		}
+	}
+	return now.UTC()
+}
+
+// candidate is a backup that is not marked as pruned.
+type candidate struct {
+	*Backup
+	isComplete bool // every member has a readable part
+	isIntact   bool // it is complete, and no file is known to be missing, archived or damaged
+	isKept     bool
+}
+
+// retain sets isKept for the last keep complete backups, for all newer ones, and for the last
+// intact one. Where the two datings disagree, it keeps what either would keep.
+func retain(all []*candidate, keep int) {
+	for _, estimate := range []dating{byMoment, byUpload} {
+		slices.SortFunc(all, func(a, b *candidate) int {
+			return compareAge(b.Backup, a.Backup, estimate) // the newest first
+		})
+		left, hasIntact := keep, false
+		for _, c := range all {
+			c.isKept = c.isKept || left > 0 || c.isIntact && !hasIntact
+			if hasIntact = hasIntact || c.isIntact; c.isComplete {
+				left--
+			}
+		}
+	}
+}

@@ -1,0 +1,73 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/internal/opened"
+	"kvd/lsm/tier"
+)
+
+// checkpointName is the subdirectory of a database that SaveDB uses.
+const checkpointName = "backup-checkpoint"
+
+// SaveDB backs up an open database, which may be read and written meanwhile. The backup contains
+// every write that returned before the call, including those in tiered tables. Give each database a
+// store, or a prefix, of its own. show may be nil.
+//
+// SaveDB saves a checkpoint in the subdirectory backup-checkpoint and removes it afterwards. If the
+// process dies first, the next call removes it. Only one call at a time may back up a database.
+//
+// If the database has damaged tables, SaveDB saves the rest and returns both the part and an error.
+func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Part, error) {
+	d := opened.Find(db)
+	switch {
+	case d == nil:
+		return nil, errors.New("backup: the database is closed, or was opened with Options.FS")
+	case !d.IsAt(d.Dir):
+		return nil, fmt.Errorf("backup: %s was moved while the database was open", d.Dir)
+	case !d.Backup.TryLock():
+		return nil, errors.New("backup: another backup of the database is in progress")
+	}
+	defer d.Backup.Unlock()
+	p, err := saveOpen(ctx, s, db, d, show)
+	if errors.Is(err, errMomentTaken) { // moments are whole seconds
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-time.After(time.Second):
+		}
+		p, err = saveOpen(ctx, s, db, d, show)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range p.Files {
+		if f.Damaged != "" {
+			err = errors.Join(err, fmt.Errorf("backup: %s is damaged: %s", f.Name, f.Damaged))
+		}
+	}
+	return p, err
+}
+
+func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database, show *Progress) (
+	*Part, error) {
+	from := Source{Dir: d.Dir, Moment: time.Now(), Tier: d.Tier}
+	if d.ReadOnly {
+		return Save(ctx, s, from, show)
+	}
+	from.Dir = filepath.Join(d.Dir, checkpointName)
+	if err := os.RemoveAll(from.Dir); err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(from.Dir) // if this fails, the next call reports it
+	if err := db.Checkpoint(from.Dir); err != nil {
+		return nil, err
+	}
+	return Save(ctx, s, from, show)
+}

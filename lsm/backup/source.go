@@ -1,0 +1,289 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"syscall"
+
+	"kvd/lsm"
+	"kvd/lsm/internal/opened"
+	"kvd/lsm/tier"
+	"kvd/lsm/vfs"
+	"kvd/sstable"
+)
+
+// source is the directory that a Save reads. It is never written to.
+type source struct {
+	dir    string
+	layout *lsm.Layout // as on the disk
+	locks  []*os.File
+
+	// A backup contains tiered tables as ordinary files, so it needs another manifest than the
+	// directory has. That manifest is built in memory.
+	saved   *lsm.Layout // as in the backup
+	savedFS vfs.FS      // has the manifest and CURRENT of saved
+	tier    tier.Store
+	remote  map[string]lsm.Elsewhere // tiered tables, by the name of the file
+}
+
+// openSource keeps writers out of a directory and checks that it holds a consistent database.
+func openSource(dir string, objects tier.Store) (_ *source, err error) {
+	if dir, err = filepath.Abs(dir); err != nil {
+		return nil, err
+	}
+	s := &source{dir: dir, tier: objects, savedFS: vfs.OS}
+	defer func() {
+		if err != nil {
+			s.close()
+		}
+	}()
+	isReader := opened.IsReadOnly(dir)
+	isHeld := s.lock() && !isReader
+	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
+	// A writer starts a log when it opens the database, and records its end when it closes it. In
+	// the other states, the holder of the lock can only be a reader.
+	if isHeld && (err != nil || s.layout.LogSegment != 0 && s.layout.LogEnd == 0) {
+		return nil, fmt.Errorf("backup: %s is open for writing (use SaveDB, or save a "+
+			"checkpoint): %w", dir, lsm.ErrLocked)
+	}
+	if err == nil {
+		err = s.localize()
+	}
+	if err == nil && !isReader {
+		err = s.checkLog()
+	}
+	return s, err
+}
+
+// lock takes shared locks on what the engine locks exclusively, and reports whether another holder
+// has prevented that. It creates no file. Where locks do not work, checkUnchanged remains.
+func (s *source) lock() (isHeld bool) {
+	for _, name := range []string{s.dir, filepath.Join(s.dir, lockName)} {
+		f, err := os.Open(name)
+		if err != nil {
+			continue
+		}
+		s.locks = append(s.locks, f)
+		err = syscall.Flock(int(f.Fd()), syscall.LOCK_SH|syscall.LOCK_NB)
+		isHeld = isHeld || errors.Is(err, syscall.EWOULDBLOCK)
+	}
+	return isHeld
+}
+
+func (s *source) close() {
+	for _, f := range s.locks {
+		// A child that is being forked shares the file, and would keep the lock until its exec.
+		_ = syscall.Flock(int(f.Fd()), syscall.LOCK_UN)
+		_ = f.Close() // it was only read
+	}
+}
+
+// checkUnchanged fails if a writer has used the directory since openSource. Opening a database for
+// writing starts a new manifest.
+func (s *source) checkUnchanged() error {
+	now, err := lsm.InspectLayout(vfs.OS, s.dir)
+	if err == nil && (now.Manifest != s.layout.Manifest || now.Edits != s.layout.Edits) {
+		return fmt.Errorf("backup: %s changed while it was saved (use SaveDB, or save a "+
+			"checkpoint): %w", s.dir, lsm.ErrLocked)
+	}
+	return err
+}
+
+// checkLog fails if the log is missing or damaged, because the restored database would not open.
+func (s *source) checkLog() error {
+	if s.layout.LogSegment == 0 && len(s.layout.Logs) == 0 {
+		return nil // a checkpoint
+	}
+	db, err := lsm.Open(s.dir, lsm.Options{FS: unlocked{vfs.OS}, ReadOnly: true, CacheBytes: -1,
+		Tier: lsm.Tier{Store: s.tier}})
+	damage, ok := errors.AsType[*lsm.CorruptError](err)
+	if ok && s.layout.Table(damage.File) != nil {
+		return nil // a damaged table is saved and reported
+	}
+	if err != nil {
+		return fmt.Errorf("backup: %s is not a consistent database: %w", s.dir, err)
+	}
+	return db.Close()
+}
+
+// unlocked is a file system whose locks the caller holds already.
+type unlocked struct{ vfs.FS }
+
+func (unlocked) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
+
+// localize sets s.saved.
+func (s *source) localize() error {
+	s.saved = s.layout
+	if !slices.ContainsFunc(s.layout.Tables, func(t lsm.LevelTable) bool { return t.Meta.Away() }) {
+		return nil
+	}
+	if s.tier == nil {
+		return fmt.Errorf("backup: %s has tables that have moved to an object store: set "+
+			"Source.Tier to that store", s.dir)
+	}
+	const dir = "saved"
+	s.savedFS, s.remote = vfs.NewMem(), map[string]lsm.Elsewhere{}
+	err := s.savedFS.MkdirAll(dir)
+	for _, name := range []string{filepath.Base(s.layout.Manifest), currentName} {
+		if err == nil {
+			err = copyFile(filepath.Join(s.dir, name), s.savedFS, filepath.Join(dir, name))
+		}
+	}
+	if err != nil {
+		return err
+	}
+	tables, err := lsm.Localize(s.savedFS, dir)
+	if err != nil {
+		return err
+	}
+	for _, t := range tables {
+		s.remote[t.File] = t
+	}
+	s.saved, err = lsm.InspectLayout(s.savedFS, dir)
+	return err
+}
+
+func copyFile(from string, fsys vfs.FS, to string) error {
+	data, err := os.ReadFile(from)
+	if err != nil {
+		return err
+	}
+	f, err := fsys.Create(to)
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteAt(data, 0)
+	return errors.Join(err, f.Close())
+}
+
+// files lists what the database consists of.
+func (s *source) files() (all []File, err error) {
+	for _, t := range s.saved.Tables {
+		m := t.Meta
+		all = append(all, File{Name: filepath.Base(s.saved.TableName(t)), Bytes: int64(m.Bytes),
+			UID: fmt.Sprintf("%016x", m.UID), From: m.Smallest.User, To: m.Largest.User,
+			Entries: m.Entries})
+	}
+	for _, name := range slices.Concat(s.layout.Logs, []string{s.saved.Manifest, currentName}) {
+		f := File{Name: filepath.Base(name)}
+		fsys, name := s.locate(f.Name)
+		if f.Bytes, err = fsys.Size(name); err != nil {
+			return nil, err
+		}
+		all = append(all, f)
+	}
+	return all, nil
+}
+
+// locate returns where a file is that is not a tiered table.
+func (s *source) locate(name string) (vfs.FS, string) {
+	if name == currentName || name == filepath.Base(s.saved.Manifest) {
+		return s.savedFS, filepath.Join(s.saved.Dir, name)
+	}
+	return vfs.OS, filepath.Join(s.dir, name)
+}
+
+// open opens one of the files. It downloads a tiered table.
+func (s *source) open(ctx context.Context, name string) (vfs.File, error) {
+	t, ok := s.remote[name]
+	if !ok {
+		fsys, name := s.locate(name)
+		return fsys.Open(name)
+	}
+	file, err := s.tempFile()
+	if err != nil {
+		return nil, err
+	}
+	if err := s.download(ctx, t, file); err != nil {
+		_ = file.Close() // the first error is the one to report
+		return nil, fmt.Errorf("fetch %s, which is in an object store: %w", name, err)
+	}
+	return file, nil
+}
+
+// tempFile returns a file without a name, which no crash leaves behind. The parent of the directory
+// is tried first: it is usually on the data disk, whereas the temporary directory may be in memory.
+func (s *source) tempFile() (vfs.File, error) {
+	f, err := os.CreateTemp(filepath.Dir(s.dir), "backup-table-")
+	if err != nil {
+		f, err = os.CreateTemp("", "backup-table-")
+	}
+	if err != nil {
+		return nil, err
+	}
+	return anonymous{f}, os.Remove(f.Name())
+}
+
+// anonymous is a temporary file as a vfs.File.
+type anonymous struct{ *os.File }
+
+func (f anonymous) Size() (int64, error) { return f.Seek(0, io.SeekEnd) }
+
+func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) error {
+	buf := make([]byte, min(t.Bytes, chunkBytes))
+	for off := int64(0); off < t.Bytes; off += int64(len(buf)) {
+		buf = buf[:min(t.Bytes-off, int64(len(buf)))]
+		err := patiently(ctx, func() error {
+			err := s.tier.ReadAt(ctx, t.Object, buf, off)
+			if errors.Is(err, tier.ErrNotFound) {
+				return s.confirmLoss(ctx, t.Object)
+			}
+			return err
+		})
+		if err == nil {
+			_, err = to.WriteAt(buf, off)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lostTableError means that the object of a tiered table is gone.
+type lostTableError struct{ object string }
+
+func (e *lostTableError) Error() string { return "object " + e.object + " is missing" }
+
+// confirmLoss judges an object that the tier reports missing. It is lost only if the listing agrees
+// and shows other objects of the database, which always leaves at least a mark there.
+func (s *source) confirmLoss(ctx context.Context, object string) error {
+	siblings, err := listOnce(ctx, s.tier, path.Dir(object)+"/")
+	switch _, isListed := findObject(siblings, object); {
+	case err != nil:
+		return err
+	case isListed:
+		return inconsistent(object)
+	case len(siblings) == 0:
+		return errors.New("that store has no objects of this database: check that it is the " +
+			"database's tier, and that its disk is mounted")
+	}
+	return &lostTableError{object}
+}
+
+// damage reads a whole table and says what is wrong with it, or "" if nothing is.
+func (s *source) damage(name string, file vfs.File) string {
+	m := s.saved.Table(name).Meta
+	size, err := file.Size()
+	if err == nil && size != int64(m.Bytes) {
+		return fmt.Sprintf("the file has %d bytes, and the manifest says %d", size, m.Bytes)
+	}
+	var r *sstable.Reader
+	if err == nil {
+		r, err = sstable.NewReader(file, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
+	}
+	if err == nil {
+		defer r.Close()
+		err = errors.Join(r.Failures(1)...)
+	}
+	if err != nil {
+		return err.Error()
+	}
+	return ""
+}

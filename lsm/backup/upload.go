@@ -1,0 +1,219 @@
+package backup
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"io"
+	"math"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"kvd/lsm/tier"
+	"kvd/lsm/vfs"
+)
+
+// upload transfers the files of one Save.
+type upload struct {
+	store  tier.Store
+	source *source
+	prefix string // of the node's files
+	show   *Progress
+	disk   sync.Mutex // held to read a whole file: the node's log needs the disk, too
+
+	last      map[string]File    // tables of the node's last part, by their identity
+	there     map[string]int64   // size of the node's usable files, by the name of the object
+	leftovers map[content]string // of these, those that can be taken over
+}
+
+// content identifies the bytes of a file.
+type content struct {
+	sum  string
+	size int64
+}
+
+// look finds out what the store has of this node, and sets p.Started.
+func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) error {
+	all, err := listUnmarked(ctx, u.store, marks, time.Time{})
+	if err != nil {
+		return err
+	}
+	if err := u.readLast(ctx, p, all); err != nil {
+		return err
+	}
+	damaged, err := damagedFiles(ctx, u.store, u.prefix)
+	if err != nil {
+		return err
+	}
+	now, err := StoreTime(ctx, u.store)
+	if err != nil {
+		return err
+	}
+	p.Started = nextStart(now, p.Moment, all)
+	files, err := listObjects(ctx, u.store, u.prefix)
+	u.there, u.leftovers = map[string]int64{}, map[content]string{}
+	for _, o := range files {
+		if damaged[o.Name] || o.Archived {
+			continue
+		}
+		u.there[o.Name] = o.Size
+		sum, random, _ := strings.Cut(path.Base(o.Name), "-")
+		if now.Sub(o.Written) < leftoverMax && !strings.Contains(random, ".part") {
+			u.leftovers[content{sum, o.Size}] = o.Name
+		}
+	}
+	return err
+}
+
+// readLast reads the tables of the node's last readable part.
+func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
+	u.last = map[string]File{}
+	for _, b := range slices.Backward(all) {
+		i := slices.IndexFunc(b.Parts, func(x Part) bool { return x.Node == p.Node && !x.Damaged })
+		if i < 0 {
+			continue
+		}
+		last := b.Parts[i]
+		if len(p.Members) == 0 && len(last.Members) == 0 && last.Database != p.Database {
+			return errors.New("the backups there are of another database: give this one a place " +
+				"of its own, such as another prefix")
+		}
+		last, err := readListedPart(ctx, u.store, b.objects[i], true)
+		if isUnreadable(err) {
+			continue
+		}
+		for _, f := range last.Files {
+			if f.UID != "" && f.Damaged == "" {
+				u.last[f.UID] = f
+			}
+		}
+		return err
+	}
+	return nil
+}
+
+// saveFiles makes sure that the store has all files of the source, and returns them.
+func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
+	files, err := u.source.files()
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range files {
+		u.show.Total.Add(f.Bytes)
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(transfers)
+	for i := range files {
+		group.Go(func() error { return u.save(ctx, &files[i]) })
+	}
+	return files, group.Wait()
+}
+
+// save makes sure that the store has a file.
+func (u *upload) save(ctx context.Context, f *File) error {
+	if ok, err := u.reuseLast(ctx, f); ok || err != nil {
+		return err
+	}
+	file, err := u.source.open(ctx, f.Name)
+	if lost, ok := errors.AsType[*lostTableError](err); ok {
+		f.Damaged = lost.Error()
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if err := u.check(ctx, f, file); err != nil {
+		return err
+	}
+	if err := u.read(ctx, f, io.NewSectionReader(file, 0, math.MaxInt64)); err != nil {
+		if f.Damaged == "" || ctx.Err() != nil {
+			return err
+		}
+		return nil // the rest is worth saving all the more
+	}
+	if ok, err := u.reuseLeftover(ctx, f); ok || err != nil {
+		return err
+	}
+	// Each attempt has a new name. What a failed one has left is compared before any backup uses
+	// it, and deleted by Prune otherwise.
+	err = patiently(ctx, func() error {
+		f.Object = u.prefix + f.Sum + "-" + rand.Text()[:8]
+		return u.store.Put(ctx, f.Object, file, f.Bytes)
+	})
+	if err == nil {
+		u.show.Done.Add(f.Bytes)
+		u.show.Sent.Add(f.Bytes)
+	}
+	return err
+}
+
+// reuseLast references the object that the last part has for a table, if that can still be read.
+// The listing does not prove this: some archive tiers are not visible in it.
+func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
+	old, ok := u.last[f.UID]
+	if !ok || old.Bytes != f.Bytes || u.there[old.Object] != f.Bytes {
+		return false, nil
+	}
+	size, err := sizeOf(ctx, u.store, old.Object)
+	if errors.Is(err, tier.ErrNotFound) || errors.Is(err, tier.ErrArchived) {
+		return false, nil
+	}
+	if err != nil || size != f.Bytes {
+		return false, err
+	}
+	f.Sum, f.Object = old.Sum, old.Object
+	u.show.Done.Add(f.Bytes)
+	return true, nil
+}
+
+// reuseLeftover references a recent object with the same content. It compares all bytes, because
+// the backup that sent it may have ended before its upload was checked.
+func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error) {
+	if f.Object = u.leftovers[content{f.Sum, f.Bytes}]; f.Object == "" {
+		return false, nil
+	}
+	err = fetch(ctx, u.store, f, io.Discard, new(Progress))
+	_, isDamaged := errors.AsType[*damageError](err)
+	if isDamaged || errors.Is(err, tier.ErrArchived) {
+		return false, nil
+	}
+	if err == nil {
+		u.show.Done.Add(f.Bytes)
+	}
+	return err == nil, err
+}
+
+// check sets f.Damaged if the file is a damaged table. Tables are checked before they are sent,
+// because later backups rely on them without reading them again.
+func (u *upload) check(ctx context.Context, f *File, file vfs.File) error {
+	u.disk.Lock()
+	defer u.disk.Unlock()
+	err := ctx.Err()
+	if err == nil && f.UID != "" {
+		f.Damaged = u.source.damage(f.Name, file)
+	}
+	return err
+}
+
+// read finds out what the bytes of a file are.
+func (u *upload) read(ctx context.Context, f *File, file io.Reader) error {
+	u.disk.Lock()
+	defer u.disk.Unlock()
+	err := ctx.Err()
+	if err != nil { // else all that is left would be read for nothing
+		return err
+	}
+	hash := sha256.New()
+	if f.Bytes, err = io.Copy(hash, file); err == nil {
+		f.Sum = hex.EncodeToString(hash.Sum(nil))
+	}
+	return err
+}
