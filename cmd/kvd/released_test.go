@@ -18,21 +18,22 @@ import (
 // What was released with commit b97497d goes on: programs that use its names compile, and its
 // directories open whole. testdata/released has
 //
-//	*.go             every exported name of lsm, netquic, replication and what these lead to
+//	COMMIT/*.go      every exported name of a released commit
 //	b97497d.tar.gz   directories that its binary left, and what it said was in them:
 //	  lone           a node by itself, killed amid writes
 //	  n1 n2 n3       a cluster with --buckets session=lww, siblings and deletions; n3 was killed
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
 func TestReleasedNamesCompile(t *testing.T) {
-	out, err := exec.Command("go", "vet", "./testdata/released").CombinedOutput()
+	out, err := exec.Command("go", "build", "./testdata/released/b97497d",
+		"./testdata/released/ac710e0").CombinedOutput()
 	if err != nil {
 		t.Errorf("programs written for an earlier version no longer compile: %v\n%s", err, out)
 	}
 }
 
 func TestReleasedDirectoryOfANode(t *testing.T) {
-	dir := released(t)
+	dir := released(t, "b97497d")
 	pin, err := netquic.ReadPin(filepath.Join(dir, "lone/tls", netquic.CertFile))
 	if err != nil {
 		t.Fatal(err)
@@ -51,7 +52,7 @@ func TestReleasedDirectoryOfANode(t *testing.T) {
 
 // TestReleasedDirectoryIsAdopted: a copy of it can grow, with its pairs and its key.
 func TestReleasedDirectoryIsAdopted(t *testing.T) {
-	dir := released(t)
+	dir := released(t, "b97497d")
 	old, adopted := filepath.Join(dir, "lone"), filepath.Join(dir, "adopted")
 	pin, err := netquic.ReadPin(filepath.Join(old, "tls", netquic.CertFile))
 	if err != nil {
@@ -78,7 +79,7 @@ func TestReleasedDirectoryIsAdopted(t *testing.T) {
 }
 
 func TestReleasedDirectoriesOfACluster(t *testing.T) {
-	dir := released(t)
+	dir := released(t, "b97497d")
 	tls := filepath.Join(dir, "tls")
 	kvd(t, "cert", "init", "--tls", tls)
 	var list, addrs []string
@@ -103,11 +104,11 @@ func TestReleasedDirectoriesOfACluster(t *testing.T) {
 	}
 }
 
-// released unpacks the directories.
-func released(t *testing.T) (dir string) {
+// released unpacks the directories that the binary of a commit has written.
+func released(t *testing.T, commit string) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
-	packed, err := os.Open("testdata/released/b97497d.tar.gz")
+	packed, err := os.Open("testdata/released/" + commit + ".tar.gz")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -139,12 +140,16 @@ func released(t *testing.T) (dir string) {
 	}
 }
 
+func kvdCommand(args ...string) *exec.Cmd {
+	cmd := exec.Command("kvd", args...)
+	cmd.Env = withoutSettings(os.Environ())
+	return cmd
+}
+
 // kvd runs a command and returns what it prints.
 func kvd(t *testing.T, args ...string) string {
 	t.Helper()
-	cmd := exec.Command("kvd", args...)
-	cmd.Env = withoutSettings(os.Environ())
-	out, err := cmd.Output()
+	out, err := kvdCommand(args...).Output()
 	if e, ok := errors.AsType[*exec.ExitError](err); ok {
 		t.Fatalf("kvd %s: %v\n%s", strings.Join(args, " "), err, e.Stderr)
 	} else if err != nil {
