@@ -77,7 +77,8 @@ func (n *Node) values(ctx context.Context, op *wire.Op, dst []byte, now int64) (
 			return dst, err
 		}
 		values := o.ValuesAt(now)
-		return wire.AppendValuesAnswer(dst, op, values, n.pairs.context(op.Key, values), nil), nil
+		dst = wire.AppendValuesAnswer(dst, op, values, n.pairs.context(op.Key, values), nil)
+		return wire.Detail{Now: now}.AppendTo(dst, op), nil
 	case wire.KindPage:
 		if op.Part != wire.AllKeys {
 			return dst, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"}
@@ -114,7 +115,7 @@ func (n *Node) register(ctx context.Context, op *wire.Op, dst []byte, now int64)
 		return dst, err
 	}
 	r := cas.Request{IsRead: op.Kind == wire.KindRead, Make: change, Ends: end}
-	err = n.pairs.change(ctx, op.Key, &r, now)
+	err = n.pairs.change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
 	if err = cmp.Or(err, r.Err); err != nil {
 		if _, isNotMet := err.(*wire.ConditionError); isNotMet && op.Kind == wire.KindWrite {
 			err = errNotAsRead
@@ -123,7 +124,8 @@ func (n *Node) register(ctx context.Context, op *wire.Op, dst []byte, now int64)
 	}
 	switch op.Kind {
 	case wire.KindRead:
-		return wire.AppendReadOutcome(dst, op, &r.Outcome), nil
+		dst = wire.AppendReadOutcome(dst, op, &r.Outcome)
+		return wire.Detail{Revision: r.Revision, Now: now}.AppendTo(dst, op), nil
 	case wire.KindWrite:
 		return wire.AppendWriteOutcome(dst, &r.Outcome), nil
 	}

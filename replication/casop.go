@@ -275,7 +275,8 @@ func (r *casOp) done(c *Core) {
 	case q.Err != nil:
 		r.answer(c, wire.AppendOpError(nil, q.Err, true))
 	case r.op.Kind == wire.KindRead:
-		r.answer(c, wire.AppendReadOutcome(nil, &r.op, &q.Outcome))
+		detail := wire.Detail{Revision: q.Revision, Now: c.expiryTime()}
+		r.answer(c, detail.AppendTo(wire.AppendReadOutcome(nil, &r.op, &q.Outcome), &r.op))
 	case r.op.Kind == wire.KindWrite:
 		r.answer(c, wire.AppendWriteOutcome(nil, &q.Outcome))
 	default:

@@ -54,6 +54,8 @@ type order struct {
 	last cas.At     // under mu: the version given out last, or the end of an earlier round
 	err  error      // why there are no changes
 
+	absences absences // under mu
+
 	begun   atomic.Uint64 // no change is visible that has a later version
 	applied atomic.Uint64 // the changes up to this version are in the log, as all are that one sees
 	durable atomic.Uint64 // the changes up to this version are
@@ -136,7 +138,8 @@ func (f *registerFinder) Delete(key []byte) {
 // orderedBatch takes writes of users, and gives those of registers their versions.
 type orderedBatch struct {
 	growingBatch
-	last cas.At
+	last     cas.At
+	absences *absences
 }
 
 func (b *orderedBatch) next() cas.At {
@@ -160,6 +163,7 @@ func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 		old = &version.Object{}
 	}
 	if bytes.HasPrefix(key, registerPrefix) {
+		b.absences.end(key)
 		at := b.next()
 		for i := range next.Siblings {
 			next.Siblings[i].Stamp = version.Stamp(at)
@@ -179,7 +183,8 @@ func (p *Pairs) applyOrdered(ctx context.Context, b *lsm.Batch,
 	if err := cmp.Or(o.err, p.growth.err); err != nil {
 		return err
 	}
-	to := orderedBatch{growingBatch{objectBatch: objectBatch{b}, g: &p.growth}, o.last}
+	to := orderedBatch{growingBatch{objectBatch: objectBatch{b}, g: &p.growth}, o.last,
+		&o.absences}
 	err := fill(&to)
 	if err = cmp.Or(err, to.err); err != nil || b.Len() == 0 {
 		return err
@@ -248,14 +253,15 @@ func recordAt(o *version.Object, now int64) cas.Record {
 	return cas.Record{At: at, Version: at, Value: v.Value, Expires: v.Expires}
 }
 
-// change does a request for a register. Why nothing was changed is in the request.
-func (p *Pairs) change(ctx context.Context, key []byte, r *cas.Request, now int64) error {
+// change does a request for a register. Why nothing was changed is in the request. The revision of
+// an absent key is valid only with needsRevision.
+func (p *Pairs) change(ctx context.Context, key []byte, r *cas.Request, now int64,
+	needsRevision bool) error {
 	old, err := p.object(key) // if that takes a disk, no other change waits for it
 	if err != nil {
 		return err
 	}
-	if r.IsRead {
-		rec := recordAt(&old, now)
+	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
 		if rec.At > 0 && uint64(rec.At) <= p.order.durable.Load() {
 			return nil
@@ -270,8 +276,12 @@ func (p *Pairs) change(ctx context.Context, key []byte, r *cas.Request, now int6
 			return err
 		}
 		now := max(now, time.Now().UnixMilli()) // others may have been told meanwhile that it ended
+		rec := recordAt(&old, now)
+		if needsRevision && !rec.Exists() {
+			r.Generation = to.absences.of(key)
+		}
 		var next cas.Record
-		if next, isChanged = r.Change(recordAt(&old, now), to.last+1); !isChanged {
+		if next, isChanged = r.Change(rec, to.last+1); !isChanged {
 			return nil
 		}
 		var values version.Object

@@ -12,6 +12,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/cas"
 	"kvd/replication/fields"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -27,6 +28,7 @@ type Turn struct {
 	now     int64 // ms since 1970
 	patient bool  // reads may wait for a disk
 	hurried bool  // steps fail that take long
+	ordered bool  // it holds order.mu
 	cold    [][]byte
 	away    map[string]error // keys that an object store has which does not answer
 	writes  []turnWrite
@@ -176,6 +178,25 @@ func (t *Turn) Has(key []byte) Held {
 	return h
 }
 
+// TTL returns the milliseconds until the value of a key expires, 0 if it never does.
+func (t *Turn) TTL(key []byte) (ttl int64, exists bool) {
+	h := t.Has(key)
+	return max(h.Expires-t.now, 0), h.Version > 0
+}
+
+// Revision returns a number that changes with every write of a key: see wire.Detail. It is
+// available in Together and Share, before the turn has written the key.
+func (t *Turn) Revision(key []byte) uint64 {
+	if !t.ordered {
+		t.Fail(errors.New("replication: a read-only turn has no revisions"))
+		return 0
+	}
+	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.cold) > 0 {
+		return h.Version
+	}
+	return new(cas.Record).Revision(t.p.order.absences.of(key))
+}
+
 // heldOf reads the object of a register, as it is at a time of day.
 func heldOf(object, key []byte, now int64) (Held, error) {
 	if len(object) == 0 || object[0] != registerFormat {
@@ -195,14 +216,24 @@ func heldOf(object, key []byte, now int64) (Held, error) {
 	return h, nil
 }
 
-// Put has a key keep a value, until a time in ms since 1970 if that is not 0.
+// Put has a key keep a value, until a time in ms since 1970 if that is not 0. A time that has
+// passed deletes the key.
 func (t *Turn) Put(key, value []byte, expires int64) {
+	if expires > 0 && expires <= t.now {
+		t.Delete(key)
+		return
+	}
 	t.see(key, len(value))
 	w := turnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
 	if expires > 0 {
 		w.before = t.endOf(key)
 	}
 	t.write(w)
+}
+
+// PutFor writes a value that expires after ttl milliseconds.
+func (t *Turn) PutFor(key, value []byte, ttl int64) {
+	t.Put(key, value, min(t.now+min(ttl, wire.MaxExpires), wire.MaxExpires))
 }
 
 // Delete has a key keep nothing.
@@ -368,7 +399,7 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 	for try := 0; ; try++ {
 		err := p.applyOrdered(ctx, b, func(to *orderedBatch) error {
 			t.begin(p, time.Now(), try > coldTries)
-			t.away, t.hurried = away, hurried
+			t.away, t.hurried, t.ordered = away, hurried, true
 			err := do(t)
 			if len(t.cold) > 0 {
 				return errCold
@@ -428,6 +459,7 @@ func (b *orderedBatch) putStaying(key, value []byte) bool {
 		return false
 	}
 	b.check(key, value)
+	b.absences.end(key)
 	var room [1 + 2*binary.MaxVarintLen64]byte
 	head := binary.AppendUvarint(append(room[:0], registerFormat), uint64(b.next()))
 	kv.PutUnder(b.b, underAlone, key, binary.AppendUvarint(head, 0), value)

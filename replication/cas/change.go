@@ -15,8 +15,13 @@ type Request struct {
 	Ends   uint64 // when the value ends, in milliseconds since 1970; 0: never
 	Of     any    // whose it is
 
-	Outcome wire.Outcome // when it is done
-	Err     error        // why nothing was changed, or that this is not known
+	// Generation stands in for the tombstone of a key that has no record. It must differ from all
+	// its earlier values once a record of the key has been purged. A Lead sets it.
+	Generation uint64
+
+	Outcome  wire.Outcome // when it is done
+	Revision uint64       // of the record that the request found: see wire.Detail
+	Err      error        // why nothing was changed, or that this is not known
 	// IsSent says that a record with what it changes is on its way: whoever gives it up must not
 	// say that nothing was changed.
 	IsSent bool
@@ -37,7 +42,7 @@ func (r *Request) Change(old Record, at At) (next Record, isChanged bool) {
 // make returns the record that the request makes of old, which has not expired, under at. It is old
 // if nothing changes. round is that of the holder.
 func (r *Request) make(old Record, at At, round uint64) Record {
-	r.Err, r.Outcome = nil, wire.Outcome{}
+	r.Err, r.Outcome, r.Revision = nil, wire.Outcome{}, old.Revision(r.Generation)
 	if old.Exists() {
 		r.Outcome.Version = uint64(old.Version)
 	}
@@ -57,7 +62,7 @@ func (r *Request) make(old Record, at At, round uint64) Record {
 	next := Record{At: at, Version: at, Expires: r.Ends}
 	switch r.Make.Do {
 	case wire.DoDelete:
-		if !old.Exists() {
+		if !old.Exists() && r.Make.If != wire.IfRevision {
 			return old
 		}
 		next.Deleted = true
@@ -67,7 +72,7 @@ func (r *Request) make(old Record, at At, round uint64) Record {
 		next.Value = r.Make.Value
 		r.Outcome.Version = uint64(at)
 	case wire.DoAdd:
-		sum, err := add(old, r.Make.By)
+		sum, err := add(old, r.Make.By, r.Make.Canonical)
 		if err != nil {
 			r.Err = err
 			return old
@@ -98,16 +103,19 @@ func (r *Request) isMet(old *Record) bool {
 		return old.Exists() && bytes.Equal(old.Value, c.Have)
 	case wire.IfVersion:
 		return r.Outcome.Version == c.At
+	case wire.IfRevision:
+		return r.Revision == c.At
 	}
 	return true
 }
 
 // add returns the sum of the number that a key has, 0 if it has none, and another one.
-func add(old Record, by int64) (int64, error) {
+func add(old Record, by int64, canonical bool) (int64, error) {
 	have := int64(0)
 	if old.Exists() {
 		var err error
-		if have, err = strconv.ParseInt(string(old.Value), 10, 64); err != nil {
+		have, err = strconv.ParseInt(string(old.Value), 10, 64)
+		if err != nil || canonical && strconv.FormatInt(have, 10) != string(old.Value) {
 			return 0, wire.ErrNoNumber
 		}
 	}

@@ -171,6 +171,7 @@ func (k *key) decide(l *Lead, name string, isChosen bool, now int64) {
 	queue := slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 	k.queue = nil
 	for _, r := range queue {
+		r.Generation = l.gen
 		made := r.make(next, l.nextAt(), l.Round)
 		if made.At != next.At {
 			l.count++

@@ -15,6 +15,19 @@ type Record struct {
 // Exists reports whether the key has a value.
 func (r *Record) Exists() bool { return r.At != 0 && !r.Deleted }
 
+// Revision identifies the state of a key, including each period of absence. A tombstone has the
+// version of its deletion. Purging it raises the generation, which then takes its place.
+func (r *Record) Revision(generation uint64) uint64 {
+	const absent, unrecorded = 1 << 63, 1 << 62
+	switch {
+	case r.Exists():
+		return uint64(r.Version)
+	case r.At != 0:
+		return absent | uint64(r.Version)
+	}
+	return absent | unrecorded | generation
+}
+
 // hasEnded reports whether there is a value that has expired at a time of day.
 func (r *Record) hasEnded(now int64) bool {
 	return r.Exists() && r.Expires != 0 && r.Expires <= uint64(max(now, 0))

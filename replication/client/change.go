@@ -13,7 +13,7 @@ import (
 
 // Keys of linearizable buckets are changed under conditions, and are counters. All see one order of
 // these changes. Elsewhere they fail with ErrNotLinearizable, which names the way out. Of
-// WriteOptions only TTL and Expires count here.
+// WriteOptions only TTL, Expires and Canonical count here.
 
 // Condition says when a change is made. The zero Condition is always met.
 type Condition struct{ change wire.Change }
@@ -33,6 +33,16 @@ func IfValue(value []byte) Condition {
 // Written or of a ConditionError. Version 0 is that of a key without a value.
 func IfVersion(version uint64) Condition {
 	return Condition{wire.Change{If: wire.IfVersion, At: version}}
+}
+
+// IfRevision is met by a key that has not changed since a Get with ReadOptions.Detail returned this
+// revision. Unlike IfVersion(0), it notices that an absent key was created and deleted again. For
+// an absent key it can also fail without a change, such as after a purge of tombstones: read again.
+func IfRevision(revision uint64) Condition {
+	if revision == 0 { // reported by a node of an older version
+		return IfVersion(0)
+	}
+	return Condition{wire.Change{If: wire.IfRevision, At: revision}}
 }
 
 // PutIf writes a key if a condition is met, else it fails with a [*ConditionError], which has what
@@ -62,7 +72,8 @@ func (c *ClusterClient) DeleteIf(ctx context.Context, key []byte, when Condition
 // an int64 can have. Unless o says otherwise the value ends when it did before.
 func (c *ClusterClient) Add(ctx context.Context, key []byte, by int64, o WriteOptions) (sum int64,
 	err error) {
-	done, err := c.change(ctx, &wire.Op{Key: key, Make: wire.Change{Do: wire.DoAdd, By: by}}, o)
+	m := wire.Change{Do: wire.DoAdd, By: by, Canonical: o.Canonical}
+	done, err := c.change(ctx, &wire.Op{Key: key, Make: m}, o)
 	if err != nil {
 		return 0, err
 	}

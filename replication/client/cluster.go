@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -89,6 +90,9 @@ func (c *ClusterClient) Close() error {
 type ReadOptions struct {
 	Level  ring.Level
 	Strict bool // only owners count
+	// Detail asks for Revision, ReadAt and TTL in the Values of a Get. A node of an older version
+	// cannot report them: Revision is then the Version, and the others are zero.
+	Detail bool
 }
 
 // WriteOptions of a Put or a Delete. The zero value writes at QUORUM and Sync, lets other nodes
@@ -105,6 +109,9 @@ type WriteOptions struct {
 	// Expires at a time. At most one of them is given; without any the value stays.
 	TTL     time.Duration
 	Expires time.Time
+	// Canonical makes Add fail with ErrNoNumber unless the value is written as strconv.FormatInt
+	// writes it. A node of an older version refuses such a request with ErrNotLinearizable.
+	Canonical bool
 }
 
 // Values are what a key has: none when it was never written or deleted, several when writes did not
@@ -115,6 +122,11 @@ type Values struct {
 	Context []byte        // for the write that replaces them
 	Nodes   []ring.NodeID // whose answers counted
 	Version uint64        // of the value in a linearizable bucket: see IfVersion; elsewhere 0
+
+	// These are set with ReadOptions.Detail.
+	Revision uint64        // like Version, but an absent key has one too: see IfRevision
+	ReadAt   time.Time     // the time of the read, by the cluster's clock
+	TTL      time.Duration // from ReadAt until the first value expires; 0 if it never does
 }
 
 // Written is the success of a write.
@@ -129,8 +141,13 @@ type Written struct {
 
 // Get reads a key. A key without a value gives no values and no error, and a Context all the same.
 func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Values, error) {
-	op := wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict}
+	op := wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
+		TellDetail: o.Detail}
 	body, err := c.call(ctx, &op)
+	if op.TellDetail && isUnknown(err) {
+		op.TellDetail = false
+		body, err = c.call(ctx, &op)
+	}
 	if err != nil {
 		return Values{}, err
 	}
@@ -141,7 +158,21 @@ func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Val
 	v := distinct(a.Values, a.Expires)
 	v.Context, v.Nodes = a.Context, c.names(a.Nodes)
 	v.Version = c.versionOf(key, &a)
+	if o.Detail {
+		v.setDetail(a.Detail)
+	}
 	return v, nil
+}
+
+func (v *Values) setDetail(d wire.Detail) {
+	v.Revision = cmp.Or(d.Revision, v.Version)
+	if d.Now == 0 {
+		return
+	}
+	v.ReadAt = time.UnixMilli(d.Now).UTC()
+	if len(v.Expires) > 0 && !v.Expires[0].IsZero() {
+		v.TTL = max(v.Expires[0].Sub(v.ReadAt), time.Millisecond) // it had not expired when read
+	}
 }
 
 // Put writes a key.

@@ -16,9 +16,11 @@ type Change struct {
 	Do    Do
 	If    If
 	Have  []byte // IfValue: the value that the key has to have
-	At    uint64 // IfVersion: its version
+	At    uint64 // IfVersion: its version; IfRevision: its revision
 	Value []byte // DoPut
 	By    int64  // DoAdd
+	// Canonical makes DoAdd refuse a number with a plus sign or leading zeros, and "-0".
+	Canonical bool
 }
 
 // Do says what a Change does. The values are part of the wire format.
@@ -41,6 +43,9 @@ const (
 	IfPresent If = 2
 	IfValue   If = 3
 	IfVersion If = 4 // nothing has changed the value since; version 0 is no value
+	// IfRevision is met while the key has the Revision that a Detail reported. A delete under this
+	// condition counts as a change even if the key is absent.
+	IfRevision If = 5
 )
 
 // Outcome is what a key has after a request of KindChange. It answers one that was done, and one
@@ -106,16 +111,19 @@ func (e *HolderError) Error() string {
 // A request of KindChange, after the epoch:
 //
 //	flags u8 | do u8 | if u8 | key field
-//	| IfValue: value field; IfVersion: version uvarint
+//	| IfValue: value field; IfVersion, IfRevision: uvarint
 //	| DoPut: value field; DoAdd: zigzag varint | expiry uvarint, as a write has it
 func (o *Op) appendChange(dst []byte, flags byte) []byte {
 	m := &o.Make
+	if m.Canonical {
+		flags |= opCanonical
+	}
 	dst = append(dst, flags, byte(m.Do), byte(m.If))
 	dst = fields.AppendField(dst, o.Key)
 	switch m.If {
 	case IfValue:
 		dst = fields.AppendField(dst, m.Have)
-	case IfVersion:
+	case IfVersion, IfRevision:
 		dst = binary.AppendUvarint(dst, m.At)
 	}
 	switch m.Do {
@@ -132,16 +140,17 @@ func (o *Op) appendChange(dst []byte, flags byte) []byte {
 
 func (d *Decoder) change(o *Op) {
 	m := &o.Make
-	flags := d.opFlags(o, opExpires|opTTL)
+	flags := d.opFlags(o, opExpires|opTTL|opCanonical)
+	m.Canonical = flags&opCanonical != 0
 	m.Do, m.If = Do(d.Byte()), If(d.Byte())
-	if m.Do > DoAdd || m.If > IfVersion {
+	if m.Do > DoAdd || m.If > IfRevision {
 		d.Fail("unknown change")
 	}
 	o.Key = d.Field()
 	switch m.If {
 	case IfValue:
 		m.Have = d.Field()
-	case IfVersion:
+	case IfVersion, IfRevision:
 		m.At = d.Uvarint()
 	}
 	switch m.Do {

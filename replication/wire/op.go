@@ -27,6 +27,7 @@ type Op struct {
 	TTL        uint64         // write, change: ms after which the value ends; 0: see Expires
 	Expires    uint64         // write, change: when it ends, in ms since 1970; 0: never
 	TellExpiry bool           // read, page: the answer says when values end
+	TellDetail bool           // read: the response has a Detail; implies TellExpiry
 	Part       ring.Partition // page
 	Lower      []byte
 	Upper      []byte
@@ -47,7 +48,9 @@ const (
 	opExpires   = 1 << 3
 	opTTL       = 1 << 4
 	opTell      = 1 << 3 // read, page
+	opDetail    = 1 << 4 // read
 	opFlags     = 1<<5 - 1
+	opCanonical = 1 << 5 // change
 )
 
 // Encode returns the request as it travels.
@@ -79,6 +82,9 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	}
 	switch o.Kind {
 	case KindRead:
+		if o.TellDetail {
+			flags |= opTell | opDetail
+		}
 		dst = append(dst, flags, byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
 	case KindWrite:
@@ -118,7 +124,11 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	o.Epoch = d.Uvarint()
 	switch o.Kind {
 	case KindRead:
-		o.TellExpiry = d.opFlags(&o, opStrict|opTell)&opTell != 0
+		flags := d.opFlags(&o, opStrict|opTell|opDetail)
+		o.TellExpiry, o.TellDetail = flags&opTell != 0, flags&opDetail != 0
+		if o.TellDetail && !o.TellExpiry {
+			d.Fail("unknown flags")
+		}
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
 	case KindWrite:
@@ -234,6 +244,7 @@ const (
 //	n uvarint | n values | context | m uvarint | m node numbers u32
 //
 // If the request asks for that, there is for each value when it ends, a uvarint, 0 for never.
+// A Detail follows if the request asks for one.
 //
 // The answer to a write: the context of what it wrote, then the nodes that hold it.
 func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster uint64,
@@ -244,7 +255,7 @@ func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster 
 	if len(values) != 1 || values[0].Tombstone || values[0].Expires != 0 {
 		values = o.ValuesAt(now)
 	}
-	return AppendValuesAnswer(dst, op, values, context, nodes)
+	return Detail{Now: now}.AppendTo(AppendValuesAnswer(dst, op, values, context, nodes), op)
 }
 
 // contextRoom holds the context of a clock of some eight actors.
@@ -298,6 +309,7 @@ type Answer struct {
 	Expires []uint64 // of the values, if that was asked for
 	Context []byte
 	Nodes   []uint32
+	Detail  Detail // if that was asked for
 }
 
 const nodeBytes = 4 // of the number of a node
@@ -331,6 +343,9 @@ func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	}
 	if len(d.Rest) > 0 && read {
 		a.Expires = d.expiries(nil, len(a.Values))
+	}
+	if len(d.Rest) > 0 && read {
+		a.Detail = d.detail()
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")

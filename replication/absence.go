@@ -1,0 +1,52 @@
+package replication
+
+import (
+	"hash/maphash"
+	"math/rand/v2"
+)
+
+// absences gives revisions to the absent keys of a standalone node, which keeps no tombstones. A
+// key is assigned a number when its revision is first requested, and loses it with the next write.
+//
+// Memory is bounded by keeping two generations of key hashes. An evicted key, like a hash
+// collision, is reported as changed although it is not; a change is never missed. The caller holds
+// order.mu.
+type absences struct {
+	seed          maphash.Seed
+	last          uint64
+	recent, older map[uint64]uint64
+}
+
+const absencesPerGeneration = 64 << 10
+
+// of returns the number of the current absence of a key.
+func (a *absences) of(key []byte) uint64 {
+	if a.recent == nil {
+		// A random start keeps the numbers from repeating after a restart.
+		a.seed, a.last, a.recent = maphash.MakeSeed(), rand.Uint64N(1<<61), map[uint64]uint64{}
+	}
+	hash := maphash.Bytes(a.seed, key)
+	if n, ok := a.recent[hash]; ok {
+		return n
+	}
+	n, ok := a.older[hash]
+	if !ok {
+		a.last++
+		n = a.last
+	}
+	if len(a.recent) == absencesPerGeneration {
+		a.older, a.recent = a.recent, map[uint64]uint64{}
+	}
+	a.recent[hash] = n
+	return n
+}
+
+// end records a write of a key.
+func (a *absences) end(key []byte) {
+	if len(a.recent)+len(a.older) == 0 {
+		return
+	}
+	hash := maphash.Bytes(a.seed, key)
+	delete(a.recent, hash)
+	delete(a.older, hash)
+}

@@ -1,0 +1,55 @@
+package cas
+
+import (
+	"errors"
+	"testing"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// The revision of an absent key changes when the key is created and deleted, whether or not the
+// tombstone has been purged since.
+func TestRevisionNoticesCreateAndDelete(t *testing.T) {
+	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+	owners, recs := [2]Pledge{{Whole: true}, {Whole: true}}, [2]Record{}
+	do := func(r Request) Request {
+		l.Add(keyNames[0], &r, 0)
+		for len(l.Sends) > 0 {
+			sends := l.Sends
+			l.Sends = nil
+			for _, s := range sends {
+				for i := range owners {
+					answer, next, _ := owners[i].Answer(&s.Message, recs[i])
+					recs[i] = next
+					l.Take(names[i], &answer, 0)
+				}
+			}
+		}
+		return r
+	}
+	putIf := func(revision uint64) error {
+		return do(Request{Make: wire.Change{If: wire.IfRevision, At: revision}}).Err
+	}
+	l.Begin(0)
+	for _, purges := range []bool{true, true, false, false} {
+		revision := do(Request{IsRead: true}).Revision
+		if err := putIf(revision); err != nil {
+			t.Fatalf("write at the current revision: %v", err)
+		}
+		do(Request{Make: wire.Change{Do: wire.DoDelete}})
+		if purges {
+			recs, l.known = [2]Record{}, nil
+			owners[0].Gen++
+			owners[1].Gen++
+		}
+		if err := putIf(revision); !errors.Is(err, wire.ErrCondition) {
+			t.Fatalf("write at an old revision, purged %t: %v", purges, err)
+		}
+	}
+	revision := do(Request{IsRead: true}).Revision
+	l.Begin(l.Round)
+	if err := putIf(revision); err != nil {
+		t.Errorf("a new round changed the revision: %v", err)
+	}
+}

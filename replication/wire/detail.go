@@ -1,0 +1,32 @@
+package wire
+
+import "encoding/binary"
+
+// Detail ends the response to a read with TellDetail:
+//
+//	revision uvarint | now uvarint
+type Detail struct {
+	// Revision identifies the state of a key in a linearizable bucket; elsewhere it is 0. It is the
+	// version if the key has a value. For an absent key it is an opaque number that is different
+	// once the key has been created and deleted again, which version 0 does not show. It may also
+	// change without a write, for example when a tombstone is purged.
+	Revision uint64
+	// Now is the time by which the cluster judged expiry, in milliseconds since 1970.
+	Now int64
+}
+
+// AppendTo appends the detail to the response to op, if op asks for it.
+func (t Detail) AppendTo(dst []byte, op *Op) []byte {
+	if !op.TellDetail {
+		return dst
+	}
+	return binary.AppendUvarint(binary.AppendUvarint(dst, t.Revision), uint64(max(t.Now, 0)))
+}
+
+func (d *Decoder) detail() Detail {
+	revision, now := d.Uvarint(), d.Uvarint()
+	if now > MaxExpires {
+		d.Fail("time out of range")
+	}
+	return Detail{Revision: revision, Now: int64(now)}
+}
