@@ -13,7 +13,7 @@ import (
 
 // check rejects a write set that the store would accept only in part.
 func (t *try) check() error {
-	isRead := func(k *tryKey) bool { return k.isRead }
+	isRead := func(k *tryKey) bool { return k.usedIn == t.runs }
 	if t.rules.IsAtOnce && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
 		return ErrSeveralKeys
 	}
@@ -36,25 +36,24 @@ func (t *try) isStandalone() bool {
 }
 
 // commit sends the writes, several at a time, and stops after the first failure. It returns false
-// if another client changed a key after it was read: the commands must then run again.
+// if a key changed or expired after it was read: the commands must then run again.
 func (t *try) commit() (isDone bool, err error) {
 	isDone = true
 	for part := range slices.Chunk(t.order, AbreastMost) {
 		errs := make([]error, len(part))
 		Abreast(len(part), func(i int) {
 			if !part[i].isDone {
-				errs[i] = writeError(t.keep(part[i]))
+				errs[i] = writeError(t.send(part[i]))
 			}
 		})
 		for i, k := range part {
-			other, isOther := errors.AsType[*client.ConditionError](errs[i])
 			switch {
+			case k.isDone:
 			case errs[i] == nil:
 				k.isDone, t.hasWritten = true, true
-			case isOther && !IsInDoubt(errs[i]):
+				t.progressed()
+			case t.isConflict(k, errs[i]):
 				isDone = false
-				k.was = replication.Held{Value: other.Value, Expires: int64(other.Expires),
-					Version: other.Version}
 			case !IsInDoubt(err): // a refusal must not hide a write that is in doubt
 				err = errs[i]
 			}
@@ -66,32 +65,67 @@ func (t *try) commit() (isDone bool, err error) {
 	return isDone, nil
 }
 
-// keep sends the write of one key.
-func (t *try) keep(k *tryKey) (err error) {
-	var o client.WriteOptions
-	if k.next.Expires > 0 {
-		o.Expires = time.UnixMilli(k.next.Expires)
-	}
-	isGone, when := k.next.Version == 0, client.IfVersion(k.was.Version)
-	isFree := !k.isRead || t.rules.IsLoose && !k.isExact
-	if isFree && k.isRead {
-		o.Context = k.context
-	}
+// expiryPause limits the rate of retries while this node considers a value expired and the leader
+// of its partition, whose clock is slightly behind, does not yet.
+const expiryPause = 2 * time.Millisecond
+
+// isConflict reports whether a write was refused because the key is no longer as it was read, and
+// prepares the key for the next attempt.
+func (t *try) isConflict(k *tryKey, err error) bool {
+	other, isOther := errors.AsType[*client.ConditionError](err)
 	switch {
-	case isFree && isGone:
-		_, err = t.store.Delete(t.ctx, k.key, o)
-	case isFree:
-		_, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
-	case isGone:
-		err = t.store.DeleteIf(t.ctx, k.key, when)
-	default:
-		_, err = t.store.PutIf(t.ctx, k.key, k.next.Value, when, o)
+	case IsInDoubt(err):
+		return false
+	case isOther && !k.hasRevision:
+		t.bytes += len(other.Value) - len(k.was.Value)
+		k.was = replication.Held{Value: other.Value, Expires: int64(other.Expires),
+			Version: other.Version}
+		return true
+	case isPast(err):
+		time.Sleep(expiryPause)
+	case !isOther:
+		return false
 	}
-	return err
+	t.bytes -= len(k.was.Value)
+	k.isRead, k.hasRevision, k.was = false, false, replication.Held{}
+	return true
 }
 
-// Add has the store add to a counter. Unlike Try, it does not conflict with concurrent increments.
+// send writes one key. An expiry that the store finds to be in the past makes the write a delete,
+// unless it is the expiry that was read: then the value has expired under the command.
+func (t *try) send(k *tryKey) (err error) {
+	isBlind := !k.isRead || t.rules.IsLoose && !k.isExact
+	when := client.IfVersion(k.was.Version)
+	if k.hasRevision && k.was.Version == 0 {
+		when = client.IfRevision(k.revision)
+	}
+	var seen []byte
+	if isBlind && k.isRead {
+		seen = k.context
+	}
+	if k.next.Version > 0 {
+		o := k.options()
+		if o.Context = seen; isBlind {
+			_, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
+		} else {
+			_, err = t.store.PutIf(t.ctx, k.key, k.next.Value, when, o)
+		}
+		if !isPast(err) || k.keepsExpiry() {
+			return err
+		}
+	}
+	if isBlind {
+		_, err = t.store.Delete(t.ctx, k.key, client.WriteOptions{Context: seen})
+		return err
+	}
+	return t.store.DeleteIf(t.ctx, k.key, when)
+}
+
+// Add has the store add to a counter in canonical decimal form. Unlike Try, it does not conflict
+// with concurrent increments.
 func Add(ctx context.Context, s Store, key []byte, by int64) (sum int64, err error) {
-	sum, err = s.Add(ctx, key, by, client.WriteOptions{})
+	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
+	defer cancel()
+	sum, err = s.Add(ctx, key, by, client.WriteOptions{Canonical: true})
 	return sum, writeError(err)
 }

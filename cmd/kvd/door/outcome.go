@@ -38,9 +38,9 @@ func writeError(err error) error {
 	return fmt.Errorf("%w: %w", client.ErrInDoubt, err)
 }
 
-// partlyApplied is the error of a command that failed after it had written some of its keys. It
+// PartlyApplied is the error of a command that failed after it had written some of its keys. It
 // does not wrap the cause, which on its own would mean "not executed".
-func partlyApplied(cause error) error {
+func PartlyApplied(cause error) error {
 	return fmt.Errorf("%w: some of the keys were written before this error: %s", client.ErrInDoubt,
 		cause.Error())
 }

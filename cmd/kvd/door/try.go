@@ -24,6 +24,9 @@ const (
 	readBytesMax = 64 << 20
 	// fetchBytes are read at the same time.
 	fetchBytes = 1 << 20
+	// storeTimeout bounds a command. A command with many keys gets it anew whenever it makes
+	// progress, so that its size alone cannot leave it half applied.
+	storeTimeout = 10 * time.Second
 )
 
 // Try runs do as an optimistic transaction on the keys of a cluster, or of a bucket that is not
@@ -33,15 +36,20 @@ const (
 // If a read fails, Try returns that error and writes nothing, whatever do made of the missing
 // value. An error means that nothing was written unless IsInDoubt reports true for it.
 func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) error) error {
-	t := try{ctx: ctx, store: s, keys: map[string]*tryKey{}, rules: r}
-	t.fetch(first)
+	t := newTry(ctx, s)
+	defer t.close()
+	t.rules = r
+	t.fetch(first, fetchBytes) // after a failure the keys are read again, one by one
 	for {
 		isDone, err := false, t.run(do)
 		if err == nil {
 			isDone, err = t.commit()
 		}
+		if err == nil && !isDone {
+			err = t.ctx.Err()
+		}
 		if err != nil && t.hasWritten && !IsInDoubt(err) {
-			return partlyApplied(err)
+			return PartlyApplied(err)
 		}
 		if isDone || err != nil {
 			return err
@@ -49,9 +57,80 @@ func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) 
 	}
 }
 
+// try is a Turn of Try. It buffers writes until commit. It never judges expiry by the local clock:
+// a value that the store returns has not expired.
+type try struct {
+	parent, ctx context.Context // ctx adds storeTimeout
+	cancel      context.CancelFunc
+
+	store Store
+	keys  map[string]*tryKey
+	order []*tryKey // in which they were written
+	last  *tryKey   // that was accessed
+	now   int64     // the store's clock in this attempt; 0: not requested yet
+	runs  int       // calls of run so far
+	rules Rules
+	bytes int     // that were read
+	dry   *dryRun // nil except in Check
+
+	readErr    error // the first failed read; it fails the whole transaction
+	hasWritten bool  // the store has accepted a write
+
+	stepErr error  // fails only the current step
+	undo    []undo // the writes of the current step
+}
+
+// tryKey is a key as a turn has read it, and what it makes of it.
+type tryKey struct {
+	key         []byte
+	isRead      bool
+	usedIn      int  // the last run that depended on what was read
+	isExact     bool // its bucket has conditions
+	was         replication.Held
+	context     []byte
+	hasRevision bool
+	revision    uint64
+
+	pending
+	isDone bool // the write is made: what follows is the same as before
+}
+
+// pending is the buffered write of a key.
+type pending struct {
+	isWritten bool
+	next      replication.Held // Version 0: it is deleted
+	ttl       int64            // if not 0, it is sent in place of next.Expires
+}
+
+// undo is the buffered state of a key before a write.
+type undo struct {
+	k *tryKey
+	pending
+}
+
+func newTry(ctx context.Context, s Store) *try {
+	t := &try{parent: ctx, store: s, keys: map[string]*tryKey{}}
+	t.ctx, t.cancel = context.WithTimeout(ctx, storeTimeout)
+	return t
+}
+
+func (t *try) close() { t.cancel() }
+
+// progressed restarts the timeout of a command with many keys. No request may be in flight.
+func (t *try) progressed() {
+	if len(t.keys) > AbreastMost {
+		t.cancel()
+		t.ctx, t.cancel = context.WithTimeout(t.parent, storeTimeout)
+	}
+}
+
 // run calls do once and checks the writes that it buffered.
 func (t *try) run(do func(t Turn) error) error {
-	t.begin()
+	for _, k := range t.order {
+		k.pending = pending{}
+	}
+	t.now, t.order = 0, t.order[:0]
+	t.runs++
 	err := do(t)
 	if err = cmp.Or(t.readErr, err, t.Step()); err != nil {
 		return err
@@ -62,65 +141,19 @@ func (t *try) run(do func(t Turn) error) error {
 	return t.check()
 }
 
-// try is a Turn of Try.
-type try struct {
-	ctx   context.Context
-	store Store
-	now   int64
-	keys  map[string]*tryKey
-	order []*tryKey // in which they were written
-	rules Rules
-	bytes int // that were read
-
-	readErr    error // the first failed read; it fails the whole transaction
-	hasWritten bool  // the store has accepted a write
-
-	stepErr error  // fails only the current step
-	undo    []undo // the writes of the current step
-}
-
-// undo is the buffered state of a key before a write.
-type undo struct {
-	k         *tryKey
-	isWritten bool
-	next      replication.Held
-}
-
-// tryKey is a key as a turn has read it, and what it makes of it.
-type tryKey struct {
-	key     []byte
-	isRead  bool
-	isExact bool // its bucket has conditions
-	was     replication.Held
-	context []byte
-
-	isWritten bool
-	next      replication.Held // Version 0: it is deleted
-	isDone    bool             // the write is made: what follows is the same as before
-}
-
-func (t *try) Now() int64 { return t.now }
-
 func (t *try) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
 
 func (t *try) Step() error {
 	err := cmp.Or(t.readErr, t.stepErr)
 	if err != nil {
 		for _, u := range slices.Backward(t.undo) {
-			if u.k.isWritten, u.k.next = u.isWritten, u.next; !u.isWritten {
+			if u.k.pending = u.pending; !u.isWritten {
 				t.order = t.order[:len(t.order)-1]
 			}
 		}
 	}
 	t.stepErr, t.undo = nil, t.undo[:0]
 	return err
-}
-
-func (t *try) begin() {
-	t.now, t.order = time.Now().UnixMilli(), t.order[:0]
-	for _, k := range t.keys {
-		k.isWritten = false
-	}
 }
 
 // isExact reports whether all keys that were read are in a bucket with conditions.
@@ -139,28 +172,69 @@ func (t *try) at(key []byte) *tryKey {
 		k = &tryKey{key: bytes.Clone(key)}
 		t.keys[string(key)] = k
 	}
+	t.last = k
 	return k
 }
 
-// fetch reads several keys at the same time. What fails is read again, and so is what comes after
-// many bytes.
-func (t *try) fetch(keys [][]byte) {
-	for len(keys) > 0 && t.bytes < fetchBytes {
-		part := keys[:min(len(keys), AbreastMost)]
-		keys = keys[len(part):]
+// fetch reads keys concurrently until it has read maxBytes or a read fails.
+func (t *try) fetch(keys [][]byte, maxBytes int) {
+	for part := range slices.Chunk(keys, AbreastMost) {
+		if t.bytes >= maxBytes {
+			return
+		}
 		all, err := t.store.GetAll(t.ctx, part, client.ReadOptions{})
 		if err != nil {
 			return
 		}
 		for i := range all {
-			k := t.at(part[i])
-			k.read(&all[i])
-			t.bytes += len(k.was.Value)
+			t.remember(t.at(part[i]), &all[i])
 		}
+		t.progressed()
 	}
 }
 
-func (k *tryKey) read(v *client.Values) {
+// read sends one read. It reports false if this read or an earlier one has failed.
+func (t *try) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
+	if t.bytes > readBytesMax {
+		t.readErr = cmp.Or(t.readErr, ErrTooMuch)
+	}
+	if t.readErr == nil {
+		v, t.readErr = t.store.Get(t.ctx, key, o)
+	}
+	if t.readErr == nil && t.now == 0 {
+		t.now = clockOf(&v)
+	}
+	return v, t.readErr == nil
+}
+
+// load makes sure that a key has been read. A second read adds only the revision: commands have
+// already acted on the first, so the write must remain conditional on it.
+func (t *try) load(k *tryKey, withDetail bool) {
+	k.usedIn = t.runs
+	if t.dry != nil && t.dry.defers(k.key) {
+		return
+	}
+	withDetail = withDetail && t.dry == nil
+	if k.isRead && (k.hasRevision || !withDetail) {
+		return
+	}
+	v, ok := t.read(k.key, client.ReadOptions{Detail: withDetail})
+	if !ok {
+		return
+	}
+	if !k.isRead {
+		if k.context == nil {
+			t.progressed() // a repeated read after a conflict is no progress
+		}
+		t.remember(k, &v)
+	}
+	if withDetail && (len(v.All) == 0) == (k.was.Version == 0) {
+		k.hasRevision, k.revision = true, v.Revision
+	}
+}
+
+func (t *try) remember(k *tryKey, v *client.Values) {
+	t.bytes -= len(k.was.Value)
 	k.isRead, k.context, k.was = true, v.Context, replication.Held{}
 	_, k.isExact = wire.VersionOf(v.Context)
 	if len(v.All) == 0 {
@@ -170,29 +244,15 @@ func (k *tryKey) read(v *client.Values) {
 	if v.Expires != nil && !v.Expires[0].IsZero() {
 		k.was.Expires = v.Expires[0].UnixMilli()
 	}
+	t.bytes += len(k.was.Value)
 }
 
 func (t *try) Get(key []byte) replication.Held {
 	k := t.at(key)
 	if k.isWritten {
-		return k.next
+		return t.written(k)
 	}
-	if t.bytes > readBytesMax {
-		t.readErr = cmp.Or(t.readErr, ErrTooMuch)
-	}
-	if t.readErr != nil {
-		return replication.Held{}
-	}
-	if !k.isRead {
-		v, err := t.store.Get(t.ctx, key, client.ReadOptions{})
-		if err != nil {
-			t.readErr = err
-			return replication.Held{}
-		}
-		k.read(&v)
-		t.bytes += len(k.was.Value)
-	}
-	if k.was.Expires > 0 && k.was.Expires <= t.now && !k.isDone {
+	if t.load(k, false); !k.isRead {
 		return replication.Held{}
 	}
 	return k.was
@@ -204,19 +264,44 @@ func (t *try) Has(key []byte) replication.Held {
 	return h
 }
 
+func (t *try) Revision(key []byte) uint64 {
+	k := t.at(key)
+	if t.load(k, true); k.was.Version > 0 {
+		return k.was.Version
+	}
+	return k.revision
+}
+
 func (t *try) Bytes() int { return t.bytes }
 
 func (t *try) Put(key, value []byte, expires int64) {
-	t.write(key, replication.Held{Value: value, Expires: expires, Version: 1})
+	k := t.at(key)
+	next := replication.Held{Value: value, Expires: expires, Version: 1}
+	if k.ttl > 0 && expires > 0 && expires == k.next.Expires { // it keeps the TTL of a PutFor
+		t.write(k, next, k.ttl)
+		return
+	}
+	t.write(k, next, 0)
 }
 
-func (t *try) Delete(key []byte) { t.write(key, replication.Held{}) }
+func (t *try) PutFor(key, value []byte, ttl int64) {
+	t.write(t.at(key), replication.Held{Value: value, Version: 1}, min(ttl, wire.MaxExpires))
+}
 
-func (t *try) write(key []byte, next replication.Held) {
+func (t *try) Delete(key []byte) {
 	k := t.at(key)
+	if k.next.Version > 0 && k.was.Version == 0 {
+		// A key that is created and deleted in one transaction has changed for WATCH. Only a
+		// delete that is conditional on the revision records that.
+		t.load(k, true)
+	}
+	t.write(k, replication.Held{}, 0)
+}
+
+func (t *try) write(k *tryKey, next replication.Held, ttl int64) {
 	if !k.isWritten {
 		t.order = append(t.order, k)
 	}
-	t.undo = append(t.undo, undo{k, k.isWritten, k.next})
-	k.isWritten, k.next = true, next
+	t.undo = append(t.undo, undo{k, k.pending})
+	k.pending = pending{true, next, ttl}
 }

@@ -8,17 +8,27 @@ import (
 	"time"
 
 	"kvd/replication"
+	"kvd/replication/ring"
 )
 
 // Turn is what commands on keys read and write, such as those of Redis. A command is a function of
 // a Turn, so it is the same for a node by itself, whose turns are those of package replication, and
 // for a cluster, which has those of Try.
 type Turn interface {
-	Now() int64 // ms since 1970
+	// Now is the store's clock, in ms since 1970. In a cluster it costs a read; see Expiry.
+	Now() int64
 	Get(key []byte) replication.Held
 	Has(key []byte) replication.Held // without the value
-	Bytes() int                      // that it has read or written
+	// TTL returns the ms until the value of a key expires, 0 if it never does.
+	TTL(key []byte) (ttl int64, exists bool)
+	// Revision returns a number that changes with every write of a key, even if the key is absent
+	// before and after. It must be called before the turn writes the key.
+	Revision(key []byte) uint64
+	Bytes() int // that it has read or written
+	// Put writes a value that expires at a time in ms since 1970; 0: never. A time that has passed
+	// deletes the key.
 	Put(key, value []byte, expires int64)
+	PutFor(key, value []byte, ttl int64) // the value expires after ttl ms
 	Delete(key []byte)
 	// Fail makes the current step fail, unless a read or a write has already done so.
 	Fail(err error)
@@ -36,15 +46,16 @@ var (
 // AbreastMost is how many commands of a client are under way at the same time in a cluster.
 const AbreastMost = 16
 
-// Apart returns how many of n commands can be done abreast: the first ones that have different
-// keys, since the order of those of one key counts.
+// Apart returns how many of n commands can be done abreast: the first ones whose keys have
+// different hash tags. Commands on one hash tag must take effect in the order sent.
 func Apart(n int, keys func(i int) [][]byte) int {
 	seen := map[string]bool{}
 	for i := range min(n, AbreastMost) {
 		isFree := true
 		for _, k := range keys(i) {
-			isFree = isFree && !seen[string(k)]
-			seen[string(k)] = true
+			tag := string(ring.Tag(k))
+			isFree = isFree && !seen[tag]
+			seen[tag] = true
 		}
 		if !isFree && i > 0 {
 			return i

@@ -76,15 +76,22 @@ func tellStats(s *session, q *request) (string, error) {
 // touchAndGet is gat and gats. What is touched has another number only then, and what ends by that
 // is there before.
 func touchAndGet(s *session, q *request) (string, error) {
-	look := request{command: commands["get"], arguments: q.arguments}
-	if q.traits&numbered != 0 {
-		look.command = commands["gets"]
+	read := *commands["get"]
+	read.traits |= q.traits & numbered
+	if len(q.keys) > 1 {
+		read.traits |= continues
 	}
-	touched := request{command: commands["touch"], arguments: q.arguments, isQuiet: true}
-	now := time.Now().UnixMilli()
-	if end := endOf(q.lifetime, now); end != 0 && end <= now {
-		return "", s.run([]request{look, touched})
+	look := request{command: &read, arguments: q.arguments}
+	// Only gats takes two steps: it returns the version that the touch assigns, if the value stays.
+	// The local clock only chooses between the two forms. The store decides what has expired.
+	e := expiryOf(q.lifetime)
+	if q.traits&numbered == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
+		read.traits, read.on = read.traits|writes|loose, getAndTouch
+		return "", s.run([]request{look})
 	}
+	write := command{traits: writes | loose | read.traits&continues, on: touchText}
+	touched := request{command: &write, arguments: q.arguments, isQuiet: true}
+	read.traits |= continues
 	if err := s.run([]request{touched}); err != nil {
 		return "", err
 	}

@@ -4,6 +4,7 @@ import (
 	"math"
 	"strconv"
 
+	"kvd/cmd/kvd/door"
 	"kvd/replication/wire"
 )
 
@@ -12,7 +13,7 @@ type arguments struct {
 	keys     [][]byte
 	words    [][]byte // of a command that is about no key
 	flags    uint32
-	lifetime int64  // see endOf
+	lifetime int64  // see expiryOf
 	number   uint64 // what is added, or the one that cas wants
 	size     int    // of the value, -1 if there is none
 
@@ -154,19 +155,17 @@ func (a *arguments) readLifetime(word []byte) (err error) {
 	return nil
 }
 
-// endOf returns when a value ends that is written now, in ms since 1970, 0 if it never does.
-// Clients say it in seconds from now on, or, beyond 30 days, since 1970. A negative one has ended.
-func endOf(lifetime, now int64) int64 {
+// expiryOf converts an exptime: seconds from now or, beyond 30 days, since 1970. Zero is never, and
+// a negative value has already expired.
+func expiryOf(lifetime int64) door.Expiry {
 	const second, month = 1000, 30 * 24 * 60 * 60
 	switch {
-	case lifetime == 0:
-		return 0
 	case lifetime < 0:
-		return now
+		return door.Expiry{TTL: -1}
 	case lifetime <= month:
-		return now + lifetime*second
+		return door.Expiry{TTL: lifetime * second}
 	case lifetime > math.MaxInt64/second:
-		return wire.MaxExpires
+		return door.Expiry{At: wire.MaxExpires}
 	}
-	return min(lifetime*second, wire.MaxExpires)
+	return door.Expiry{At: min(lifetime*second, wire.MaxExpires)}
 }

@@ -53,11 +53,8 @@ func (b *batch) work(t door.Turn) {
 				}
 				return
 			}
-			err = b.on(&b.call, key)
-			if failed := t.Step(); failed != nil {
-				err = failed
-			}
-			if err != nil {
+			t.Fail(b.on(&b.call, key))
+			if err = t.Step(); err != nil {
 				break
 			}
 		}
@@ -67,6 +64,9 @@ func (b *batch) work(t door.Turn) {
 
 // finish ends the answer of a command, which begins at start.
 func (b *batch) finish(start int, err error) {
+	if b.traits&continues != 0 && isLoss(err) && !door.IsInDoubt(err) {
+		err = door.PartlyApplied(err)
+	}
 	if b.err = err; b.isQuiet || err != nil {
 		b.out = b.out[:start]
 	}
@@ -126,8 +126,7 @@ func (d *Door) run(b *batch) {
 
 // abreast does commands of a cluster, each by itself, and those of different keys at the same time.
 func (d *Door) abreast(b *batch) {
-	ctx, cancel := context.WithTimeout(d.Life, storeTime)
-	defer cancel()
+	ctx := d.Life // door.Try sets the timeout
 	if len(b.reqs[0].keys) > 1 {
 		d.split(ctx, b)
 		return

@@ -30,6 +30,8 @@ const (
 	loose
 	// numbered commands are about the numbers of values, which these have when they are written.
 	numbered
+	// continues marks a part of a client's command that may run after another part has written.
+	continues
 )
 
 var commands = map[string]*command{}
@@ -97,15 +99,6 @@ func text(h replication.Held) (s []byte, flags uint32, err error) {
 	return s, flags, nil
 }
 
-// put writes a string, or removes the key if it has ended already.
-func (c *call) put(key, s []byte, flags uint32, end int64) {
-	if end != 0 && end <= c.Now() {
-		c.Delete(key)
-		return
-	}
-	c.Put(key, door.Text(s, flags), end)
-}
-
 func get(c *call, key []byte) error {
 	h := c.Get(c.whole(key))
 	c.looks++
@@ -128,7 +121,7 @@ func get(c *call, key []byte) error {
 }
 
 func (c *call) store(key []byte) error {
-	c.put(key, c.value, c.flags, endOf(c.lifetime, c.Now()))
+	expiryOf(c.lifetime).Put(c, key, door.Text(c.value, c.flags))
 	return c.say("STORED")
 }
 
@@ -217,13 +210,31 @@ func touch(c *call, key []byte) error {
 	if h.Version == 0 {
 		return c.say("NOT_FOUND")
 	}
-	switch end := endOf(c.lifetime, c.Now()); {
-	case end != 0 && end <= c.Now():
-		c.Delete(whole)
-	case end != h.Expires:
-		c.Put(whole, h.Value, end)
-	}
+	c.renew(whole, h)
 	return c.say("TOUCHED")
+}
+
+// renew gives a value the expiry of the command.
+func (c *call) renew(whole []byte, h replication.Held) {
+	if end := expiryOf(c.lifetime); h.Version > 0 && (end.TTL != 0 || end.At != h.Expires) {
+		end.Put(c, whole, h.Value)
+	}
+}
+
+// getAndTouch is gat for one key. If get fails, the step fails and the touch is discarded.
+func getAndTouch(c *call, key []byte) error {
+	err := get(c, key)
+	whole := c.whole(key)
+	c.renew(whole, c.Get(whole))
+	return err
+}
+
+// touchText is touch for gats, which must not change a key for which it then reports an error.
+func touchText(c *call, key []byte) error {
+	if _, _, err := text(c.Get(c.whole(key))); err != nil {
+		return nil
+	}
+	return touch(c, key)
 }
 
 func del(c *call, key []byte) error {

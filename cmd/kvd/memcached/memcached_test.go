@@ -202,7 +202,7 @@ func testExpiry(t *testing.T, d *Door) {
 	const now = 1_800_000_000_000
 	for lifetime, want := range map[int64]int64{0: 0, -5: now, 1: now + 1000, 2592000: now + 2592000_000,
 		2592001: 2592001_000, 1 << 62: 1 << 53} {
-		if got := endOf(lifetime, now); got != want && (lifetime != 1<<62 || got < now) {
+		if got := endAt(expiryOf(lifetime), now); got != want && (lifetime != 1<<62 || got < now) {
 			t.Errorf("%d ends at %d, want %d", lifetime, got, want)
 		}
 	}
@@ -533,4 +533,12 @@ func TestSlowClientsAreLetGo(t *testing.T) {
 		}
 		d.Server.Close()
 	})
+}
+
+// endAt is when a value with an expiry ends that is written at now.
+func endAt(e door.Expiry, now int64) int64 {
+	if e.TTL == 0 {
+		return e.At
+	}
+	return now + max(e.TTL, 0)
 }

@@ -34,8 +34,8 @@ type batch struct {
 
 // watched is a key as it was at WATCH.
 type watched struct {
-	key     []byte
-	version uint64
+	key      []byte
+	revision uint64
 }
 
 // After enoughBytes of answers, or of what was read or written, the rest is another batch.
@@ -45,10 +45,11 @@ func (b *batch) writes() bool {
 	return slices.ContainsFunc(b.reqs, func(r request) bool { return r.flags&writes != 0 })
 }
 
-// looksAtMany reports whether a request reads several keys, which have to be of one moment.
-func (b *batch) looksAtMany() bool {
+// readsInOrder reports whether a request has to be ordered with all writes: it reads several keys,
+// which must be a consistent snapshot, or the revision of a key.
+func (b *batch) readsInOrder() bool {
 	return slices.ContainsFunc(b.reqs, func(r request) bool {
-		return r.keys.last < 0 && len(r.args) > 2
+		return r.keys.last < 0 && len(r.args) > 2 || r.flags&exact != 0
 	})
 }
 
@@ -84,7 +85,7 @@ func (b *batch) work(t door.Turn) error {
 // workIfUnchanged runs the requests unless a watched key has changed or cannot be read.
 func (b *batch) workIfUnchanged(t door.Turn) error {
 	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
-		return t.Has(w.key).Version != w.version
+		return t.Revision(w.key) != w.revision
 	})
 	if err := t.Step(); err != nil || b.isStale {
 		return err
@@ -134,7 +135,7 @@ type alone struct {
 
 func (a *alone) run(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
-	if !b.isOne && !b.writes() && !b.looksAtMany() {
+	if !b.isOne && !b.writes() && !b.readsInOrder() {
 		return a.node.Look(func(t *replication.Turn) { _ = b.work(t) })
 	}
 	return a.node.Together(door.Within(ctx, storeTime), func(t *replication.Turn) error {

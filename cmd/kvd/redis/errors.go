@@ -38,6 +38,7 @@ const (
 	errAborted      refusal = "EXECABORT Transaction discarded because of previous errors."
 	errNoSuchKey    refusal = "ERR no such key"
 	errNotFinite    refusal = "ERR increment would produce NaN or Infinity"
+	errSkipped      refusal = "ERR not executed: another command of the transaction failed"
 	errWatchCluster refusal = "ERR in a cluster WATCH is for one key, which must be the only one " +
 		"that MULTI changes"
 )

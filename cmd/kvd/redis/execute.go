@@ -10,8 +10,6 @@ import (
 )
 
 func (r *remote) run(ctx context.Context, b *batch) error {
-	ctx, cancel := context.WithTimeout(ctx, storeTime)
-	defer cancel()
 	if b.isOne {
 		return r.transact(ctx, b)
 	}
@@ -42,36 +40,6 @@ func (r *remote) one(ctx context.Context, b *batch) {
 	}
 }
 
-// transact does what stands between MULTI and EXEC. If that is about one key it is one change, else
-// each command is done by itself, in their order.
-func (r *remote) transact(ctx context.Context, b *batch) error {
-	keys := map[string]bool{}
-	for _, w := range b.watched {
-		keys[string(w.key)] = true
-	}
-	for i := range b.reqs {
-		for _, k := range b.reqs[i].keys.of(b.reqs[i].args) {
-			keys[string(b.prefix)+string(k)] = true
-		}
-	}
-	if len(keys) <= 1 {
-		start := len(b.w.Out)
-		err := r.try(ctx, b)
-		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
-			return err
-		}
-		b.w.Out = b.w.Out[:start] // what was answered has not been done
-	}
-	if len(b.watched) > 0 {
-		return errWatchCluster
-	}
-	for i := range b.reqs {
-		r.one(ctx, &batch{reqs: b.reqs[i : i+1], w: b.w, prefix: b.prefix})
-	}
-	b.done = len(b.reqs)
-	return nil
-}
-
 // try does a batch, again and again until nobody has changed its keys meanwhile.
 func (r *remote) try(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
@@ -81,19 +49,23 @@ func (r *remote) try(ctx context.Context, b *batch) error {
 			return err
 		}
 	}
-	rules, first := door.Rules{}, [][]byte(nil)
+	var first [][]byte
+	if !b.isOne {
+		first = b.readTogether()
+	}
+	return door.Try(ctx, r.store, b.rules(), first, func(t door.Turn) error {
+		b.w.Out, b.w.Full = b.w.Out[:start], false
+		return b.workIfUnchanged(t)
+	})
+}
+
+func (b *batch) rules() (rules door.Rules) {
 	for i := range b.reqs {
 		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isOne
 		rules.IsAtOnce = rules.IsAtOnce || b.reqs[i].flags&atOnce != 0
 		rules.IsOrdered = rules.IsOrdered || b.reqs[i].flags&exact != 0
 	}
-	if !b.isOne {
-		first = b.readTogether()
-	}
-	return door.Try(ctx, r.store, rules, first, func(t door.Turn) error {
-		b.w.Out, b.w.Full = b.w.Out[:start], false
-		return b.workIfUnchanged(t)
-	})
+	return rules
 }
 
 // readTogether returns the keys of a command that reads several.
@@ -109,8 +81,8 @@ func (b *batch) readTogether() (whole [][]byte) {
 	return whole
 }
 
-// add has the owners of a number add to it, which many clients can do at once. It leaves to others
-// what is no number.
+// add has the owners of a number add to it, which many clients can do at once. It leaves to Try a
+// value that is not a plain number, and a leader that is too old to check the number's form.
 func (r *remote) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (isDone bool,
 	err error) {
 	n, err := by(b.reqs[0].args)
@@ -119,7 +91,8 @@ func (r *remote) add(ctx context.Context, b *batch, by func([][]byte) (int64, er
 	}
 	key := append(append([]byte{}, b.prefix...), b.reqs[0].args[1]...)
 	sum, err := door.Add(ctx, r.store, key, n)
-	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) {
+	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) ||
+		errors.Is(err, client.ErrNotLinearizable) {
 		return false, nil
 	}
 	if err == nil {

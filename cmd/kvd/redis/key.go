@@ -55,15 +55,15 @@ func unitOf(option []byte) unit {
 	return unit{}
 }
 
-// end reads when a value that is written ends, in ms since 1970.
-func (u unit) end(c *call, arg []byte) (int64, error) {
+// end parses the expiry of a value that is written, which must be positive.
+func (u unit) end(c *call, arg []byte) (door.Expiry, error) {
 	n, err := parseInt(arg)
 	if err != nil {
-		return 0, err
+		return door.Expiry{}, err
 	}
-	end, ok := u.at(c.Now(), n)
+	end, ok := u.expiry(n)
 	if n <= 0 || !ok {
-		return 0, invalidEnd(c)
+		return door.Expiry{}, invalidEnd(c)
 	}
 	return end, nil
 }
@@ -76,20 +76,29 @@ func EndOf(option, number []byte, now int64) (end int64, ok bool) {
 	if u.size == 0 || err != nil || n <= 0 {
 		return 0, false
 	}
-	return u.at(now, n)
+	e, ok := u.expiry(n)
+	if e.TTL > 0 {
+		return min(now+e.TTL, wire.MaxExpires), true
+	}
+	return e.At, ok
 }
 
-func (u unit) at(now, n int64) (end int64, ok bool) {
+// expiry converts a number of units. It reports false if the resulting time could overflow.
+func (u unit) expiry(n int64) (e door.Expiry, ok bool) {
 	if n > math.MaxInt64/u.size || n < math.MinInt64/u.size {
-		return 0, false
+		return e, false
 	}
-	if n *= u.size; u.isTime {
-		return min(n, wire.MaxExpires), true
+	switch n *= u.size; {
+	case n <= 0:
+		e.TTL = -1
+	case u.isTime:
+		e.At = min(n, wire.MaxExpires)
+	case n > math.MaxInt64-wire.MaxExpires:
+		return e, false
+	default:
+		e.TTL = n
 	}
-	if n > math.MaxInt64-now {
-		return 0, false
-	}
-	return min(now+n, wire.MaxExpires), true
+	return e, true
 }
 
 func invalidEnd(c *call) error {
@@ -184,7 +193,7 @@ func expire(u unit) func(c *call) error {
 		if err != nil {
 			return err
 		}
-		end, ok := u.at(c.Now(), n)
+		end, ok := u.expiry(n)
 		if !ok {
 			return invalidEnd(c)
 		}
@@ -194,13 +203,9 @@ func expire(u unit) func(c *call) error {
 		}
 		key := c.key(c.args[1])
 		h := c.Get(key)
-		does := h.Version > 0 && isMet(h.Expires, end)
-		switch {
-		case !does:
-		case end <= c.Now():
-			c.Delete(key)
-		case end != h.Expires:
-			c.Put(key, h.Value, end)
+		does := h.Version > 0 && isMet(h.Expires, func() int64 { return end.Time(c) })
+		if does {
+			end.Put(c, key, h.Value)
 		}
 		c.count(does)
 		return nil
@@ -208,7 +213,8 @@ func expire(u unit) func(c *call) error {
 }
 
 // endCondition reads NX, XX, GT and LT: when an end may be replaced by another. One of 0 is never.
-func endCondition(options [][]byte) (func(old, next int64) bool, error) {
+// The new one is computed only for a comparison, because that may need the store's clock.
+func endCondition(options [][]byte) (func(old int64, next func() int64) bool, error) {
 	var nx, xx, gt, lt bool
 	for _, o := range options {
 		switch {
@@ -230,9 +236,9 @@ func endCondition(options [][]byte) (func(old, next int64) bool, error) {
 	if gt && lt {
 		return nil, refusal("ERR GT and LT options at the same time are not compatible")
 	}
-	return func(old, next int64) bool {
-		return !(nx && old != 0 || xx && old == 0 || gt && (old == 0 || next <= old) ||
-			lt && old != 0 && next >= old)
+	return func(old int64, next func() int64) bool {
+		return !(nx && old != 0 || xx && old == 0 || gt && (old == 0 || next() <= old) ||
+			lt && old != 0 && next() >= old)
 	}, nil
 }
 
@@ -249,15 +255,16 @@ func persist(c *call) error {
 func left(u unit) func(c *call) error {
 	return func(c *call) error {
 		const none, never = -2, -1
-		switch h := c.Has(c.key(c.args[1])); {
-		case h.Version == 0:
+		key := c.key(c.args[1])
+		switch ttl, exists := c.TTL(key); {
+		case !exists:
 			c.Int(none)
-		case h.Expires == 0:
+		case ttl == 0:
 			c.Int(never)
 		case u.isTime:
-			c.Int((h.Expires + u.size/2) / u.size)
+			c.Int((c.Has(key).Expires + u.size/2) / u.size)
 		default:
-			c.Int((h.Expires - c.Now() + u.size/2) / u.size)
+			c.Int((ttl + u.size/2) / u.size)
 		}
 		return nil
 	}

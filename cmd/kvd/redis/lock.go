@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+
+	"kvd/replication/wire"
 )
 
 // script is what a known one does with its keys and arguments.
@@ -110,7 +112,8 @@ func extendMore(c *call, keys, args [][]byte) error {
 		return nil
 	}
 	if string(args[2]) == "0" {
-		left += ends - c.Now()
+		at := ends + min(left, wire.MaxExpires)
+		return c.also("pexpireat", keys[0], strconv.AppendInt(nil, at, 10))
 	}
 	return c.also("pexpire", keys[0], strconv.AppendInt(nil, left, 10))
 }
@@ -139,7 +142,7 @@ func (c *call) hold(keys, args [][]byte) error {
 		return err
 	}
 	for _, k := range keys {
-		c.put(c.key(k), stored(args[0]), end)
+		end.Put(c, c.key(k), stored(args[0]))
 	}
 	c.Int(int64(len(keys)))
 	return nil

@@ -109,6 +109,9 @@ func keyed(reqs []request) (on []request, at []int) {
 	return on, at
 }
 
+// isPlaceholder reports whether keyed has put the request in the place of one without keys.
+func (r *request) isPlaceholder() bool { return r.name == "" }
+
 // fillIn does the requests that are not about keys, after all others.
 func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
@@ -162,7 +165,7 @@ func watch(s *session, r request) error {
 	look := command{keys: all, flags: exact, on: func(c *call) error {
 		for _, k := range c.args[1:] {
 			key := c.key(k)
-			now = append(now, watched{bytes.Clone(key), c.Get(key).Version})
+			now = append(now, watched{bytes.Clone(key), c.Revision(key)})
 		}
 		c.Status("OK")
 		return nil

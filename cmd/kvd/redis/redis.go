@@ -9,7 +9,8 @@
 //	script.go lock.go   scripts of clients, which are such functions too
 //	batch.go       commands that are done together, and a node by itself
 //	together.go    those of many connections, at a node by itself
-//	remote.go      the same in a cluster
+//	remote.go execute.go   the same in a cluster
+//	transaction.go         MULTI in a cluster
 //	scan.go scanner.go cursor.go   commands that list or delete all keys
 //	connection.go about.go multi.go slots.go   all others
 //

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"kvd/cmd/kvd/door"
 	"kvd/lsm/kv"
 	"kvd/replication"
 )
@@ -49,7 +50,7 @@ func (c *call) bulkOrNull(s []byte) {
 type setOptions struct {
 	isGet, ifAbsent, ifPresent, keepsEnd bool
 	ifEqual                              []byte // nil: any
-	end                                  int64  // ms since 1970; 0: none
+	end                                  door.Expiry
 }
 
 // parseSet reads the options from an argument on.
@@ -107,10 +108,10 @@ func set(c *call) error {
 	isMet := !(o.ifAbsent && old.Version > 0 || o.ifPresent && old.Version == 0 ||
 		o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual)))
 	if o.keepsEnd {
-		o.end = old.Expires
+		o.end.At = old.Expires
 	}
 	if isMet {
-		c.put(key, stored(c.args[2]), o.end)
+		o.end.Put(c, key, stored(c.args[2]))
 	}
 	switch {
 	case o.isGet:
@@ -121,15 +122,6 @@ func set(c *call) error {
 		c.Null()
 	}
 	return nil
-}
-
-// put writes a value, or removes the key if it has ended already.
-func (c *call) put(key, value []byte, end int64) {
-	if end != 0 && end <= c.Now() {
-		c.Delete(key)
-		return
-	}
-	c.Put(key, value, end)
 }
 
 func setNX(c *call) error {
@@ -155,7 +147,7 @@ func setFor(size int64) func(c *call) error {
 	return func(c *call) error {
 		end, err := unit{size: size}.end(c, c.args[2])
 		if err == nil {
-			c.put(c.key(c.args[1]), stored(c.args[3]), end)
+			end.Put(c, c.key(c.args[1]), stored(c.args[3]))
 			c.Status("OK")
 		}
 		return err
@@ -192,7 +184,7 @@ func getEx(c *call) error {
 		if o, err = parseSet(c, 2); err != nil {
 			return err
 		}
-		if o.end == 0 || o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
+		if o.end == (door.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
 			return errSyntax
 		}
 	}
@@ -202,8 +194,8 @@ func getEx(c *call) error {
 	if err != nil {
 		return err
 	}
-	if s != nil && !isKept && o.end != h.Expires {
-		c.put(key, h.Value, o.end)
+	if s != nil && !isKept && (o.end != door.Expiry{} || h.Expires > 0) {
+		o.end.Put(c, key, h.Value)
 	}
 	c.bulkOrNull(s)
 	return nil
@@ -361,9 +353,9 @@ func msetEx(c *call) error {
 	for i := 2; i < end; i += 2 {
 		key := c.key(c.args[i])
 		if o.keepsEnd {
-			o.end = c.Get(key).Expires
+			o.end.At = c.Get(key).Expires
 		}
-		c.put(key, stored(c.args[i+1]), o.end)
+		o.end.Put(c, key, stored(c.args[i+1]))
 	}
 	c.Int(1)
 	return nil

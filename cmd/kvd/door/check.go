@@ -1,0 +1,108 @@
+package door
+
+import (
+	"context"
+	"slices"
+
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// Command is the arguments of one call of Try.
+type Command struct {
+	Rules Rules
+	Do    func(t Turn) error
+}
+
+// Check simulates a sequence of commands on the current data and writes nothing. It returns the
+// first error that Try would return for one of them, and fails if a partition that they write
+// cannot be read. A caller that applies the commands one by one can thus refuse them all instead
+// of stopping halfway.
+func Check(ctx context.Context, s Store, commands []Command) error {
+	// The first pass only finds out which keys are needed, so that they can be read concurrently.
+	plan := newTry(ctx, s)
+	defer plan.close()
+	plan.dry = &dryRun{isPlanning: true}
+	for _, c := range commands {
+		_ = plan.run(c.Do) // the second pass reports errors, from real data
+	}
+
+	t := newTry(ctx, s)
+	defer t.close()
+	t.dry = &dryRun{}
+	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
+		return err
+	}
+	t.fetch(plan.dry.reads, readBytesMax)
+	for _, c := range commands {
+		t.rules = c.Rules
+		if err := t.run(c.Do); err != nil {
+			return err
+		}
+		if err := t.simulateCommit(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// dryRun is the state of a pass of Check.
+type dryRun struct {
+	isPlanning bool
+	reads      [][]byte // the keys that the planning pass wanted to read, each once
+	isWanted   map[string]bool
+}
+
+// defers reports whether a read is only recorded. The command then sees an absent key.
+func (d *dryRun) defers(key []byte) bool {
+	if d.isPlanning && !d.isWanted[string(key)] {
+		if d.isWanted == nil {
+			d.isWanted = map[string]bool{}
+		}
+		d.isWanted[string(key)], d.reads = true, append(d.reads, key)
+	}
+	return d.isPlanning
+}
+
+// unreadPartitions returns one key for each partition that is written but not read.
+func (d *dryRun) unreadPartitions(keys map[string]*tryKey) (samples [][]byte) {
+	var isCovered [ring.Partitions]bool
+	for _, key := range d.reads {
+		isCovered[ring.PartitionOf(key)] = true
+	}
+	for _, k := range keys {
+		if part := ring.PartitionOf(k.key); !isCovered[part] {
+			isCovered[part], samples = true, append(samples, k.key)
+		}
+	}
+	return samples
+}
+
+// probe reads keys only to see that their partitions are available.
+func (t *try) probe(keys [][]byte) error {
+	for part := range slices.Chunk(keys, AbreastMost) {
+		if _, err := t.store.GetAll(t.ctx, part, client.ReadOptions{}); err != nil {
+			return err
+		}
+		for _, key := range part {
+			t.at(key)
+		}
+		t.progressed()
+	}
+	return nil
+}
+
+// simulateCommit makes the buffered writes visible to the next command of a dry run.
+func (t *try) simulateCommit() error {
+	for _, k := range t.order {
+		if k.usedIn == t.runs && !k.isExact && !t.rules.IsLoose {
+			return client.ErrNotLinearizable
+		}
+		t.bytes += len(k.next.Value) - len(k.was.Value)
+		k.was = t.written(k)
+	}
+	if t.bytes > readBytesMax {
+		return ErrTooMuch
+	}
+	return nil
+}

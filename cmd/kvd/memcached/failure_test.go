@@ -1,0 +1,72 @@
+package memcached
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/door/doortest"
+	"kvd/replication/client"
+)
+
+// unreadableStore refuses reads once it has served a number of them, and records the last TTL.
+type unreadableStore struct {
+	door.Store
+	reads, writes, ttl atomic.Int64
+}
+
+func (s *unreadableStore) Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error) {
+	if s.reads.Add(-1) < 0 {
+		return client.Values{}, client.ErrOverloaded
+	}
+	return s.Store.Get(ctx, key, o)
+}
+
+func (s *unreadableStore) Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error) {
+	s.writes.Add(1)
+	s.ttl.Store(int64(o.TTL))
+	return s.Store.Put(ctx, key, value, o)
+}
+
+func (s *unreadableStore) PutIf(ctx context.Context, key, value []byte, when client.Condition,
+	o client.WriteOptions) (client.Written, error) {
+	s.writes.Add(1)
+	return s.Store.PutIf(ctx, key, value, when, o)
+}
+
+func TestErrorAfterFailedReadIsTrue(t *testing.T) {
+	t.Parallel()
+	store := &unreadableStore{Store: door.Alone(doortest.Node(t))}
+	d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
+	if err := d.Listen("127.0.0.1:0"); err != nil {
+		t.Fatal(err)
+	}
+	d.Start()
+	t.Cleanup(func() { _ = d.Close() })
+	c := doortest.Dial(t, d.Addr())
+	for _, test := range []struct {
+		command       string
+		reads, writes int64
+		want          string
+	}{
+		{"set k 0 1000 1\r\nx", 0, 1, "STORED"},
+		{"add k 0 0 1\r\ny", 0, 0, "SERVER_ERROR overloaded"},
+		{"gat 2000 k", 0, 0, "SERVER_ERROR overloaded"},
+		{"gats -1 k", 0, 0, "SERVER_ERROR overloaded"},
+		{"gats 2000 k", 1, 1, "SERVER_ERROR outcome unknown"},
+	} {
+		store.reads.Store(test.reads)
+		c.Send(test.command + "\r\n")
+		got, err := c.In.ReadString('\n')
+		if writes := store.writes.Swap(0); !strings.HasPrefix(got, test.want) || writes != test.writes {
+			t.Errorf("%q: got %q, %v after %d writes", test.command, got, err, writes)
+		}
+	}
+	if got := time.Duration(store.ttl.Load()); got != 1000*time.Second {
+		t.Errorf("the exptime reached the store as a TTL of %v", got)
+	}
+}

@@ -1,0 +1,191 @@
+package redis
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+
+	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// Limits of a transaction on several keys in a cluster.
+const (
+	// maxSequential commands run strictly in order. A longer transaction is a bulk load, which
+	// keeps the order only within each hash tag so that its writes can share syncs.
+	maxSequential = 100
+	// transactionLanes is how many commands of a long transaction are in flight.
+	transactionLanes = 64
+	// maxTransactionCommands keeps EXEC within the time for which a client can be expected to wait.
+	maxTransactionCommands = 50_000
+)
+
+// transact executes the commands between MULTI and EXEC. On one key they are one atomic write. On
+// several keys they are first checked as a whole, and then applied one by one.
+func (r *remote) transact(ctx context.Context, b *batch) error {
+	if b.hasOneKey() {
+		start := len(b.w.Out)
+		err := r.try(ctx, b)
+		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
+			return err
+		}
+		b.w.Out = b.w.Out[:start] // what was answered has not been done
+	}
+	if len(b.watched) > 0 {
+		return errWatchCluster
+	}
+	t := transaction{remote: r, batch: b, results: make([]result, len(b.reqs))}
+	if err := t.check(ctx); err != nil {
+		return err
+	}
+	t.apply(ctx)
+	return t.reply()
+}
+
+func (b *batch) hasOneKey() bool {
+	keys := map[string]bool{}
+	for _, w := range b.watched {
+		keys[string(w.key)] = true
+	}
+	for i := 0; i < len(b.reqs) && len(keys) <= 1; i++ {
+		for _, k := range b.reqs[i].keys.of(b.reqs[i].args) {
+			keys[string(b.prefix)+string(k)] = true
+		}
+	}
+	return len(keys) <= 1
+}
+
+// transaction is the execution of a MULTI on several keys in a cluster.
+type transaction struct {
+	remote     *remote
+	batch      *batch
+	results    []result
+	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
+	hasWritten atomic.Bool           // a command has, or may have, changed a key
+}
+
+// result is the outcome of one command. The zero value is that of a command that was skipped.
+type result struct {
+	reply []byte
+	err   error
+}
+
+// command returns a batch of only the command at index i, with a buffer of its own for the reply.
+func (t *transaction) command(i int) *batch {
+	return &batch{reqs: t.batch.reqs[i : i+1], prefix: t.batch.prefix,
+		w: &resp.Writer{V3: t.batch.w.V3}}
+}
+
+// check refuses a transaction that would fail after its first write.
+func (t *transaction) check(ctx context.Context) error {
+	reqs := t.batch.reqs
+	if len(reqs) > maxTransactionCommands {
+		return refuse("ERR in a cluster a transaction on several keys has at most %d commands: "+
+			"split it, or use a pipeline without MULTI", maxTransactionCommands)
+	}
+	var commands []door.Command
+	sizes, total := make([]int, len(reqs)), 0 // of the replies
+	for i := range reqs {
+		if reqs[i].isPlaceholder() {
+			continue
+		}
+		commands = append(commands, door.Command{Rules: t.command(i).rules(),
+			Do: func(turn door.Turn) error {
+				b := t.command(i)
+				b.isOne = true // a reply that is too large fails the transaction
+				err := b.work(turn)
+				total += len(b.w.Out) - sizes[i]
+				if sizes[i] = len(b.w.Out); total > resp.MaxBytes {
+					return errTooMuch
+				}
+				return err
+			}})
+	}
+	if len(commands) < 2 {
+		return nil // a single command checks itself
+	}
+	return door.Check(ctx, t.remote.store, commands)
+}
+
+// apply runs the commands. Those on one hash tag share a lane, in which they keep their order. A
+// command that spans lanes waits for all before it.
+func (t *transaction) apply(ctx context.Context) {
+	reqs := t.batch.reqs
+	lanes := make([][]int, transactionLanes)
+	drain := func() {
+		busy := slices.DeleteFunc(slices.Clone(lanes), func(l []int) bool { return len(l) == 0 })
+		door.Abreast(len(busy), func(lane int) {
+			for _, i := range busy[lane] {
+				t.execute(ctx, i)
+			}
+		})
+		clear(lanes)
+	}
+	for i := range reqs {
+		switch lane, ok := laneOf(&reqs[i]); {
+		case reqs[i].isPlaceholder():
+		case ok && len(reqs) > maxSequential:
+			lanes[lane] = append(lanes[lane], i)
+		default:
+			drain()
+			t.execute(ctx, i)
+		}
+	}
+	drain()
+}
+
+// laneOf returns the lane of a command, if all its keys have the same.
+func laneOf(r *request) (lane int, ok bool) {
+	for i, key := range r.keys.of(r.args) {
+		next := int(ring.PartitionOf(key)) % transactionLanes
+		if i > 0 && next != lane {
+			return 0, false
+		}
+		lane = next
+	}
+	return lane, true
+}
+
+func (t *transaction) execute(ctx context.Context, i int) {
+	if t.failure.Load() != nil {
+		return
+	}
+	b := t.command(i)
+	err := t.remote.try(ctx, b)
+	t.results[i] = result{b.w.Out, err}
+	if b.writes() && (err == nil || door.IsInDoubt(err)) {
+		t.hasWritten.Store(true)
+	}
+	// An invalid command fails alone, as in Redis. After a failure of the store, going on would
+	// apply commands out of order, and each might wait for its own timeout.
+	_, isRefusal := errors.AsType[refusal](err)
+	if err != nil && !isRefusal && !errors.Is(err, client.ErrNotLinearizable) {
+		t.failure.CompareAndSwap(nil, &err)
+	}
+}
+
+// reply writes the elements of the reply to EXEC. If the transaction failed before it changed
+// anything, reply returns the error instead, so that the client can retry it as a whole.
+func (t *transaction) reply() error {
+	if failure := t.failure.Load(); failure != nil && !t.hasWritten.Load() {
+		return *failure
+	}
+	b := t.batch
+	for i, r := range t.results {
+		switch {
+		case b.reqs[i].isPlaceholder():
+			_ = b.reqs[i].on(&call{Writer: b.w}) // it only records the position
+		case r.err != nil:
+			b.w.Error(withoutRetry(wordsOf(r.err)))
+		case r.reply == nil:
+			b.w.Error(string(errSkipped))
+		default:
+			b.w.Out = append(b.w.Out, r.reply...)
+		}
+	}
+	b.done = len(b.reqs)
+	return nil
+}

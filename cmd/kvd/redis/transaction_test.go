@@ -1,0 +1,163 @@
+package redis
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"kvd/cmd/kvd/door"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+func TestWatchNoticesCreateAndDelete(t *testing.T) {
+	t.Parallel()
+	eachWay(t, func(t *testing.T, d *Door) {
+		c, other := dial(t, d), dial(t, d)
+		for _, test := range []struct {
+			name   string
+			change func()
+			want   string
+		}{
+			{"SET and DEL", func() { story(t, other, "SET k v => +OK\nDEL k => :1") }, "nil array"},
+			{"SET and DEL in a transaction", func() { other.transaction("SET k v", "DEL k") }, "nil array"},
+			{"SET and expiry", func() {
+				for other.do("SET k v PX 1"); other.do("EXISTS k") == ":1"; {
+				}
+			}, "nil array"},
+			{"no change of the key", func() {
+				story(t, other, "SET x v => +OK\nDEL x k => :1\nSET k v XX => nil\nTTL k => :-2\nWATCH k => +OK")
+			}, "*[+OK]"},
+		} {
+			story(t, c, `WATCH k => +OK`)
+			test.change()
+			if got := c.transaction("SET k stale"); got != test.want {
+				t.Errorf("%s: EXEC returned %s, want %s", test.name, got, test.want)
+			}
+		}
+	})
+}
+
+func TestWatchNoticesChangeJustBeforeTheWrite(t *testing.T) {
+	t.Parallel()
+	d, store := serveHooked(t)
+	c := dial(t, d)
+	story(t, c, `WATCH k => +OK`)
+	store.setHook(func(call storeCall) (err error) {
+		if call.isWrite {
+			if _, err = store.Store.Put(t.Context(), []byte("atomic/k"), nil, client.WriteOptions{}); err == nil {
+				_, err = store.Store.Delete(t.Context(), []byte("atomic/k"), client.WriteOptions{})
+			}
+		}
+		return err
+	})
+	if got := c.transaction("SET k stale"); got != "nil array" {
+		t.Errorf("EXEC returned %s", got)
+	}
+}
+
+func TestCommandsOnOneHashTagAreNotConcurrent(t *testing.T) {
+	keys := bytes.Fields([]byte("{job}data other {x}a {job}ready"))
+	if n := door.Apart(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
+		t.Errorf("%d commands run concurrently, want 3", n)
+	}
+}
+
+func TestTransactionKeepsOrder(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ commands, tags int }{
+		"short": {maxSequential, maxSequential}, "long": {3 * maxSequential, 7},
+	} {
+		d, store := serveHooked(t)
+		var mu sync.Mutex
+		var written []string
+		store.setHook(func(call storeCall) error {
+			mu.Lock()
+			defer mu.Unlock()
+			if call.isWrite {
+				written = append(written, call.key)
+			}
+			return nil
+		})
+		var commands, keys []string
+		for i := range test.commands {
+			keys = append(keys, fmt.Sprintf("{%d}%d", i%test.tags, i))
+			commands = append(commands, "INCRBY "+keys[i]+fmt.Sprint(" ", i))
+		}
+		got := dial(t, d).transaction(commands...)
+		for i, reply := range strings.Fields(strings.Trim(got, "*[]")) {
+			if reply != fmt.Sprint(":", i) {
+				t.Fatalf("%s: reply %d is %s", name, i, reply)
+			}
+		}
+		if test.commands > maxSequential { // only the order within each tag is kept
+			byTag := func(a, b string) int { return strings.Compare(a[:3], b[:3]) }
+			slices.SortStableFunc(keys, byTag)
+			slices.SortStableFunc(written, byTag)
+		}
+		if !slices.Equal(written, keys) {
+			t.Errorf("%s: written in the order %v", name, written)
+		}
+	}
+}
+
+func TestTransactionIsRefusedBeforeItsFirstWrite(t *testing.T) {
+	t.Parallel()
+	d, store := serveHooked(t)
+	c := dial(t, d)
+	story(t, c, fmt.Sprintf("SETRANGE full %d x => :%d", wire.MaxObjectValueBytes-1, wire.MaxObjectValueBytes))
+	store.setHook(func(call storeCall) error {
+		if call.isWrite {
+			t.Errorf("%s was written", call.key)
+		}
+		if call.key == "down" {
+			return &client.UnavailableError{Need: 2, Got: 1}
+		}
+		return nil
+	})
+	for last, want := range map[string]string{
+		"APPEND full x":     "-ERR value",
+		"RENAME first b":    "-CROSSSLOT",
+		"SET down v":        "-CLUSTERDOWN",
+		"HSET down field v": "-CLUSTERDOWN",
+	} {
+		wantPrefix(t, last, c.transaction("SET first v", last), want)
+	}
+	if !testing.Short() {
+		many := slices.Repeat([]string{"SET a 1", "SET b 1"}, maxTransactionCommands/2+1)
+		wantPrefix(t, "too many commands", c.transaction(many...), "-ERR in a cluster a transaction")
+	}
+}
+
+func TestFailureInsideTransaction(t *testing.T) {
+	t.Parallel()
+	d, store := serveHooked(t)
+	c := dial(t, d)
+	store.setHook(func(call storeCall) error {
+		if call.isWrite && call.key == "b" {
+			return client.ErrOverloaded
+		}
+		return nil
+	})
+	wantPrefix(t, "nothing applied", c.transaction("GET a", "SET b 1", "SET c 1"), "-TRYAGAIN")
+	got := c.transaction("SET a 1", "PING", "HGET a f", "SET b 1", "SET c 1")
+	want := fmt.Sprintf("*[+OK +PONG -%s -ERR not executed: overloaded -%s]", errType, errSkipped)
+	if got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	story(t, c, `MGET a b c => *["1" nil nil]`)
+}
+
+func TestIncrRefusesNonCanonicalNumbers(t *testing.T) {
+	t.Parallel()
+	eachWay(t, func(t *testing.T, d *Door) {
+		c := dial(t, d)
+		for _, text := range []string{"007", "+5", "-0", "-01", "00"} {
+			story(t, c, fmt.Sprintf("SET k %s => +OK\nINCR k => -%s\nDECRBY k 2 => -%[2]s\nGET k => %[1]q",
+				text, errNoInt))
+		}
+	})
+}
