@@ -97,7 +97,8 @@ type expiringStore struct {
 func (s *expiringStore) Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error) {
 	v, err := s.Store.Get(ctx, key, o)
 	if err == nil && s.isArmed.Swap(false) {
-		v.Expires = []time.Time{time.Now().Add(-time.Second)}
+		v.Expires = []time.Time{time.Now().Add(2 * time.Millisecond)}
+		time.Sleep(3 * time.Millisecond) // at least: the expiry is past when the write arrives
 		_, err = s.Delete(ctx, key, client.WriteOptions{})
 	}
 	return v, err
