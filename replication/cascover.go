@@ -233,6 +233,7 @@ type recordsOp struct {
 	pages     int
 	busy      bool // a page is being written
 	tries     int
+	due       time.Duration // of the next request; earlier wake-ups belong to earlier pages
 	last      bool
 	ended     func(c *Core, p *recordsOp, hasAll bool)
 }
@@ -252,7 +253,12 @@ func (c *Core) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
 func (p *recordsOp) ask(c *Core) {
 	c.send(p.peer, ClassRequest, &peerMessage{kind: peerRecords, id: p.id, part: p.part,
 		key: p.next, digest: p.known})
-	c.wakeAt(p.id, c.now.Since+recordsPatience)
+	p.askIn(c, recordsPatience)
+}
+
+func (p *recordsOp) askIn(c *Core, d time.Duration) {
+	p.due = c.now.Since + d
+	c.wakeAt(p.id, p.due)
 }
 
 // isStale reports whether the partition has other owners than when this began: what has come since
@@ -262,10 +268,11 @@ func (p *recordsOp) isStale(c *Core) bool { return p.stamp != c.place.Stamp(p.pa
 // wake asks again for a page that has not come.
 func (p *recordsOp) wake(c *Core) {
 	switch {
+	case c.now.Since < p.due:
 	case p.isStale(c) || p.tries >= pullTries || !c.reachable(p.peer):
 		p.end(c, false)
 	case p.busy:
-		c.wakeAt(p.id, c.now.Since+recordsPatience)
+		p.askIn(c, recordsPatience)
 	default:
 		p.tries++
 		p.ask(c)
@@ -299,6 +306,7 @@ func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	p.gen, p.pages, p.tries, p.busy = pledge.Gen, p.pages+1, 0, true
+	c.pace.pays(c.now.Since, entriesBytes(m.entries))
 	p.next, p.last = bytes.Clone(m.upper), m.flags&flagMore == 0
 	c.do(&Work{Kind: WorkTakeRecords, For: forCover, ID: p.id, Part: p.part,
 		Entries: keepObjects(m.entries), Copies: &copies{pledge: pledge}, Durability: lsm.Sync})
@@ -321,6 +329,9 @@ func (p *recordsOp) taken(c *Core, w *Work) {
 	case !w.Result.Durable:
 	case p.last:
 		p.end(c, true)
+	case p.onlyWhole && c.pace.wait(c.now.Since) > 0: // a move is paced, regaining a vote is not
+		p.busy = false
+		p.askIn(c, c.pace.wait(c.now.Since))
 	default:
 		p.busy = false
 		p.ask(c)
@@ -337,6 +348,7 @@ func (c *Core) hasRecords(w *Work) {
 	if w.Result.More {
 		m.flags |= flagMore
 	}
+	c.pace.pays(c.now.Since, entriesBytes(m.entries))
 	c.send(w.From, ClassBulk, &m)
 }
 

@@ -24,8 +24,11 @@ type served struct {
 func (s *served) second() float64 {
 	moved := 0.0
 	if s.moves && s.pace.wait(s.now) == 0 {
-		if moved = s.pace.rate; moved == 0 {
+		if moved = s.pace.limit(); moved == 0 {
 			moved = 200 << 20
+		}
+		if s.pace.maxRate > 0 {
+			moved = min(moved, s.pace.maxRate)
 		}
 		moved *= 1 - s.unused
 		s.pace.pays(s.now, int(moved))
@@ -39,6 +42,7 @@ func (s *served) second() float64 {
 		s.counts[bucketOf(took)*bucketParts+partOf(took)]++
 	}
 	s.now += time.Second
+	s.pace.maxFree = 0
 	s.pace.look(Instant{Since: s.now, WallMillis: simWall + s.now.Milliseconds()}, s.counts)
 	s.pace.free = 0 // what moves in a second is paid for in it
 	return moved
@@ -54,10 +58,12 @@ func TestPaceFollowsRequests(t *testing.T) {
 		least, most float64 // bytes a second in the end
 	}{
 		{"nobody asks", 1, 1 << 20, 0, 200 << 20, 200 << 20},
-		{"requests are hurt soon", 2000, 20 << 20, 0, 2 << 20, 12 << 20},
-		{"few ask, and are hurt soon", 10, 20 << 20, 0, 1 << 20, 12 << 20},
-		{"requests are hurt late", 2000, 200 << 20, 0, 30 << 20, 120 << 20},
-		{"pages take long", 2000, 200 << 20, 0.8, 30 << 20, 120 << 20},
+		{"requests are hurt at once", 2000, 1 << 20, 0, 10e6, 13e6},
+		{"requests are hurt at once, and pages take long", 2000, 1 << 20, 0.6, 10e6, 13e6},
+		{"few ask, and are hurt at once", 10, 1 << 20, 0, 10e6, 20e6},
+		{"requests are hurt soon", 2000, 20 << 20, 0, 12 << 20, 20 << 20},
+		{"requests are hurt late", 2000, 200 << 20, 0, 100 << 20, 200 << 20},
+		{"pages take long", 2000, 200 << 20, 0.8, 100 << 20, 200 << 20},
 	} {
 		s := &served{rng: rand.New(rand.NewPCG(1, 1)), requests: c.requests, hurts: c.hurts,
 			unused: c.unused}
@@ -111,7 +117,7 @@ func TestPaceAfterNoise(t *testing.T) {
 		for range seconds {
 			sum += s.second()
 		}
-		if rate := sum / seconds; rate > 12<<20 {
+		if rate := sum / seconds; rate > 25<<20 {
 			t.Errorf("%d requests a second: %.1f MB a second move", requests, rate/1e6)
 		}
 	}
@@ -144,17 +150,13 @@ func TestSlowerEndDecides(t *testing.T) {
 			if n == e.comes || !busy {
 				continue
 			}
+			n.core.pace.minRate = 1 << 20
 			n.core.cfg.Requests = func() (times RequestTimes) {
 				times[40] = uint64(e.net.Now() / time.Millisecond)
 				return times
 			}
 		}
 		e.net.Run(e.net.Now() + 3*time.Second)
-		for _, n := range e.nodes {
-			if n.core.pace.rate > 0 {
-				n.core.pace.rate = paceLeast
-			}
-		}
 		began := e.net.Now()
 		e.copies()
 		e.until(time.Minute, "the newcomer has what others have", e.isCovered)

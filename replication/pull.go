@@ -98,7 +98,7 @@ func (c *Core) ahead() int { return c.pace.most(pullAhead) }
 
 // share is how much of a partition is asked for at once. At a limited pace pulls ask in turn.
 func (c *Core) share() int {
-	if c.pace.rate > 0 {
+	if c.pace.isLimited() {
 		return c.ahead()
 	}
 	return c.ahead() / c.pulls
@@ -154,7 +154,7 @@ func (c *Core) pullWork(w *Work) {
 		p.awaits, p.askAt, p.progress = false, c.now.Since+coverPause, c.now.Since
 		p.alarm.set(c, p.id, p.askAt)
 	case w.Kind == WorkSums:
-		c.pace.pays(c.now.Since, w.Result.Read)
+		c.pace.scans(c.now.Since, w.Result.Read)
 		c.send(p.peer, ClassRequest, &peerMessage{kind: peerPull, id: p.id, part: p.part,
 			key: w.Lower, upper: w.Upper, limit: uint64(c.share()),
 			digest: p.root(c), body: w.Value})
@@ -207,9 +207,11 @@ func (c *Core) sendLacking(w *Work) {
 	} else if c.tellsCold(w) {
 		m.kind, m.body = peerPulledCold, coldBits(m.entries)
 	}
-	c.pace.pays(c.now.Since, w.Result.Read)
+	sent := entriesBytes(m.entries)
+	c.pace.pays(c.now.Since, sent)
+	c.pace.scans(c.now.Since, max(w.Result.Read-sent, 0))
 	m.millis = uint64(c.pace.wait(c.now.Since).Milliseconds())
-	left := w.Limit - entriesBytes(m.entries)
+	left := w.Limit - sent
 	goesOn := m.ack == ackOK && w.Result.More && left > 0
 	if goesOn {
 		m.flags = flagMore

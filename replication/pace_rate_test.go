@@ -1,0 +1,136 @@
+package replication
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/replication/ring"
+)
+
+func TestLatencyAllowance(t *testing.T) {
+	const ms = float64(time.Millisecond)
+	for _, c := range []struct {
+		idle, busy float64
+		mayRise    bool
+	}{
+		{0.2 * ms, 4 * ms, true}, {0.2 * ms, 5.2 * ms, false}, // 5 ms above the idle p99
+		{20 * ms, 35 * ms, true}, {20 * ms, 40 * ms, false}, // twice the idle p99
+	} {
+		if change := rateChange(c.idle, c.busy); (change > 1) != c.mayRise {
+			t.Errorf("p99 of %.1f ms, idle %.1f ms: the rate changes by %.2f", c.busy/ms, c.idle/ms, change)
+		}
+	}
+}
+
+// overload makes a node see 1,000 requests a second that take 1 ms in seconds in which it moves
+// nothing and 100 ms in the others, so that only the minimum keeps a move going.
+func overload(n *simNode) {
+	var times RequestTimes
+	last := n.sim.net.Now()
+	n.core.cfg.Requests = func() RequestTimes {
+		took := time.Millisecond
+		if p := &n.core.pace; p.moved > 0 && !p.rests {
+			took = 100 * time.Millisecond
+		}
+		times[bucketOf(took)*bucketParts+partOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
+		last = n.sim.net.Now()
+		return times
+	}
+}
+
+// The limits hold for the bytes that arrive, including all pauses, round trips and scans.
+func TestMoveKeepsItsRateLimits(t *testing.T) {
+	oneGoroutine(t)
+	for _, c := range []struct {
+		name             string
+		minRate, maxRate float64
+		loaded           bool
+		least, most      float64
+	}{
+		{"minimum under load", 1e5, 0, true, 1e5, 1.5e5},
+		{"maximum while idle", 1e5, 4e5, false, 3.6e5, 4.2e5},
+		{"fixed rate under load", 2e5, 2e5, true, 1.9e5, 2.1e5},
+	} {
+		e := newExchange(t, 200, 20_000)
+		e.net.Faults.Delay = 10 * time.Millisecond
+		for i, n := range e.nodes {
+			n.core.pace.minRate, n.core.pace.maxRate = c.minRate, c.maxRate
+			if n.clock = time.Duration(i) * 3 * time.Second; c.loaded { // the nodes pause at different times
+				overload(n)
+			}
+		}
+		e.net.Run(e.net.Now() + 3*time.Second)
+		began := e.net.Now()
+		e.copies()
+		e.until(5*time.Minute, "the newcomer has what others have", e.isCovered)
+		rate := float64(e.comes.core.Counts.PulledBytes) / (e.net.Now() - began).Seconds()
+		if t.Logf("%s: %.0f bytes a second", c.name, rate); rate < c.least || rate > c.most {
+			t.Errorf("%s: want %.0f to %.0f", c.name, c.least, c.most)
+		}
+	}
+}
+
+// Under load a join moved 1 MB/s. The rate here is that of a whole join with the default settings,
+// from the change of members until the new node owns its partitions.
+func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
+	oneGoroutine(t)
+	if !longForm {
+		t.Skip("copies 300 MB; set KVD_TEST_LONG")
+	}
+	s := changingCluster(3, 3)
+	value := string(make([]byte, 100_000))
+	for i := range 4000 {
+		if _, err := s.put(s.nodes[i%3], fmt.Sprint("k", i), value, ring.All, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.net.Faults.Delay = 5 * time.Millisecond
+	for _, n := range s.nodes {
+		overload(n)
+	}
+	s.net.Run(s.net.Now() + 3*time.Second)
+	n := s.spare("n4")
+	if err := s.join(n, s.nodes[0]); err != nil {
+		t.Fatal(err)
+	}
+	overload(n)
+	began := s.net.Now()
+	for len(n.core.place.Owned(n.id)) < ring.Partitions*3/4 {
+		if s.net.Run(s.net.Now() + 50*time.Millisecond); s.net.Now() > began+10*time.Minute {
+			t.Fatal("the join does not end")
+		}
+	}
+	took, bytes := s.net.Now()-began, float64(n.core.Counts.PulledBytes)
+	rate := bytes / took.Seconds()
+	if t.Logf("%.0f MB in %v: %.1f MB/s", bytes/1e6, took, rate/1e6); rate < 10e6 || rate > 15e6 {
+		t.Error("want 10 to 15 MB/s")
+	}
+}
+
+func TestFirstSettingNeedsAllMembers(t *testing.T) {
+	oneGoroutine(t)
+	s := changingCluster(3, 3)
+	a, old := s.nodes[0], s.nodes[2]
+	change := ring.Change{Do: ring.Configure, Settings: ring.Settings{ring.MoveRateMax: "5000000"}}
+	a.core.reports.of[old.id].flags = ring.Linearizable << reportsLevel
+	if err := a.core.mayChange(change); err == nil {
+		t.Error("a setting is accepted although a member cannot read it")
+	}
+	a.core.reports.of[old.id].flags = ring.Features << reportsLevel
+	if err := s.changeMembers(a, change); err != nil {
+		t.Fatal(err)
+	}
+	old.crash() // later changes need only the voters
+	change.Settings = ring.Settings{ring.MoveRateMax: "7000000"}
+	if err := s.changeMembers(a, change); err != nil {
+		t.Fatal(err)
+	}
+	old.start()
+	s.net.Run(s.net.Now() + 5*time.Second)
+	for _, n := range s.nodes {
+		if n.core.pace.maxRate != 7e6 {
+			t.Errorf("%s has the maximum %v", n.id, n.core.pace.maxRate)
+		}
+	}
+}
