@@ -106,7 +106,8 @@ const (
 // OwnsName reports whether the engine gives such a name to files of a data directory.
 func OwnsName(base string) bool {
 	kind, _ := parseName(base)
-	return kind != fileOther || base == lockName || base == currentName
+	return kind != fileOther || base == lockName || base == currentName ||
+		slices.Contains(reserveNames[:], base)
 }
 
 // parseName is the inverse of the names above; base has no directory.

@@ -111,7 +111,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 		default:
 			current = current || base == currentName || base == RestoringName
 			if base != currentName && base != RestoringName && base != lockName &&
-				base != diskName {
+				base != diskName && !slices.Contains(reserveNames[:], base) {
 				s.note(filepath.Join(s.dir, base), -1, "no file of the engine: left aside")
 			}
 		}

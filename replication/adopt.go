@@ -31,6 +31,8 @@ type adoption struct {
 	line  uint64
 	epoch uint64
 	place *ring.Placement
+
+	toReserve bool // the engine has refused it: see reserve.go
 }
 
 // pass returns when whoever holds a partition at this moment has let go of it.
@@ -42,6 +44,9 @@ func (p *partition) pass() {
 // adopt raises the fences of the partitions whose owners have changed and stores the topology.
 func (r *Replica) adopt(w *Work) error {
 	a := w.Adopt
+	if a.toReserve {
+		return r.reserveTopology(a)
+	}
 	if r.isLeaving() {
 		for part := range r.parts {
 			r.parts[part].pass() // who stands in at this moment is done then
@@ -71,6 +76,7 @@ func (r *Replica) adopt(w *Work) error {
 	}
 	if err == nil {
 		r.voting.turn, r.voting.line = a.turn, a.line
+		growReserve(r.store, len(a.value))
 	}
 	return err
 }
@@ -152,11 +158,11 @@ func (c *Core) adoption() *adoption {
 }
 
 func (c *Core) adopted(w *Work) {
-	if w.Result.Err != nil { // there may be room soon; the fences are up
-		c.storeNext = c.now.Since + storePause
-		return
-	}
-	if w.Result.Durable {
+	switch a := *w.Adopt; {
+	case w.Result.Err != nil && !a.toReserve: // there may be room soon; the fences are up
+		c.storeNext, a.toReserve = c.now.Since+storePause, true
+		c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: &a})
+	case w.Result.Err == nil && (w.Result.Durable || a.toReserve):
 		c.stored = max(c.stored, w.Adopt.epoch)
 		c.reports.due, c.steering.due = true, true
 	}

@@ -84,6 +84,9 @@ func (c *Core) beginCovering() {
 			v.todo = append(v.todo, part)
 		}
 	}
+	slices.SortStableFunc(v.todo, func(a, b ring.Partition) int { // lost replicas first
+		return c.place.Move(b).Missing(c.isLost) - c.place.Move(a).Missing(c.isLost)
+	})
 }
 
 func (c *Core) cover(part ring.Partition, from ring.NodeID) {

@@ -37,6 +37,13 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 		return register.Value{}, nil // its keys are its users'
 	}
 	b, err := loadTopology(EngineStore{db})
+	if err != nil {
+		return register.Value{}, err
+	}
+	later, err := loadReserved(EngineStore{db}, b)
+	if later != nil {
+		b = later
+	}
 	if err != nil || b == nil {
 		return register.Value{}, err
 	}

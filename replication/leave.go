@@ -95,6 +95,7 @@ func (c *Core) pageLeft(w *Work) {
 	switch {
 	case w.Stamp != c.place.Stamp(w.Part): // it is on the list again if it still is to be dropped
 	case w.Result.Err != nil:
+		c.hasFailed(w.Part, c.self) // if it is being removed, the steward does not wait for it
 		delete(l.dropping, w.Part)
 		l.parts, l.next = append(l.parts, w.Part), c.now.Since+leaveRetry
 		return

@@ -30,6 +30,9 @@ type life struct {
 
 // beginLife makes the incarnation of a new life durable. database is the id of the store.
 func beginLife(s Store, last uint32, database uint64, wallMillis int64) (l life, err error) {
+	if err := recoverReserved(s); err != nil {
+		return l, err
+	}
 	l.incarnation = nextIncarnation(last, wallMillis)
 	l.keeping = keeping{since: keptSince(s, last, database), database: database}
 	if l.keeping.since > 0 {

@@ -159,7 +159,7 @@ func (r *Replica) do(w *Work) (sync bool) {
 		return w.Result.Err == nil
 	case WorkAdopt:
 		w.Result.Err = r.adopt(w)
-		return w.Result.Err == nil
+		return w.Result.Err == nil && !w.Adopt.toReserve
 	case WorkFound:
 		w.Result.Err = r.found(w)
 		return w.Result.Err == nil

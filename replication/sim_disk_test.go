@@ -24,6 +24,7 @@ type simDisk struct {
 	tries   int // what is tried must wait now and then
 	refuse  bool
 	cold    *simTier // nil: it has no object store
+	spare   simReserve
 }
 
 type simWrite struct {

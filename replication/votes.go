@@ -122,6 +122,8 @@ type voting struct {
 	turn   uint64        // of the last value that was chosen and is stored
 	line   uint64        // of that
 	pledge atomic.Uint64 // the core's: see lines
+
+	reserved uint64 // turn of the last value that was written to the reserve
 }
 
 // vote answers a ballot. What it promises has to be durable before the answer goes out, also when

@@ -39,7 +39,8 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 		}
 		return nil, why
 	}
-	s := &steward{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{}}
+	s := &steward{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{},
+		restoring: map[NodeID]bool{}}
 	if s.welcome(); s.next == nil {
 		s.moves()
 		s.forget()
@@ -61,6 +62,9 @@ type steward struct {
 	next    *Topology       // nil as long as nothing is due
 	waits   [reasons]string // the first reason of each kind
 	in, out map[NodeID]load
+
+	restoring map[NodeID]bool // nodes that restore replicas, or are about to
+	isStuck   bool            // a copy waits for a node that is down or whose store fails
 }
 
 // due returns the next topology, to take a step in.
@@ -124,6 +128,7 @@ func (s *steward) moves() {
 		}
 		if o.Phase == Copying {
 			s.mayBegin(part, o, true)
+			s.noteRestore(o)
 		}
 		if o.Phase == Planned && len(o.Left) == 0 {
 			wait = append(wait, part)
@@ -132,29 +137,47 @@ func (s *steward) moves() {
 			s.next.Parts[part] = next
 		}
 	}
-	slices.SortStableFunc(wait, func(a, b Partition) int {
-		return s.countLost(b) - s.countLost(a)
-	})
-	for _, part := range wait {
+	s.begin(wait)
+}
+
+// begin starts the planned moves that there is room for. Restoring replicas goes before
+// rebalancing: a node that has replicas to restore, as source or target, begins no other move. That
+// holds only while no move is stuck, since restores may be queued behind it indefinitely.
+func (s *steward) begin(planned []Partition) {
+	missing := func(part Partition) int { return s.t.Parts[part].Missing(s.t.isLost) }
+	slices.SortStableFunc(planned, func(a, b Partition) int { return missing(b) - missing(a) })
+	isRestoring := func(id NodeID) bool { return s.restoring[id] }
+	for _, part := range planned {
 		o := &s.t.Parts[part]
 		if down := s.down(o.From, o.To); down != "" {
 			s.wait(waitsToBegin, "partition %d waits for %s, which is down", part, down)
-		} else if !s.mayBegin(part, o, false) {
+			continue
+		}
+		s.noteRestore(o)
+		switch {
+		case missing(part) == 0 && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring):
+			s.wait(waitsForOthers, "partition %d waits until lost replicas are restored", part)
+		case !s.mayBegin(part, o, false):
 			s.wait(waitsForOthers, "partition %d waits for others to be copied", part)
-		} else {
+		default:
 			next := &s.due().Parts[part]
 			next.Phase, next.Since = Copying, s.next.Epoch
 		}
 	}
 }
 
-func (s *steward) countLost(part Partition) (n int) {
-	for _, id := range s.t.Parts[part].From {
-		if s.t.isLost(id) {
-			n++
+// noteRestore marks the nodes of a move as restoring if it restores replicas.
+func (s *steward) noteRestore(o *Ownership) {
+	if o.Missing(s.t.isLost) > 0 {
+		for _, id := range s.busyWith(o) {
+			s.restoring[id] = true
 		}
 	}
-	return n
+}
+
+// busyWith returns the nodes that send or receive most of a move.
+func (s *steward) busyWith(o *Ownership) []NodeID {
+	return slices.Concat(s.sources(o), without(o.To, o.From))
 }
 
 // down returns the first node of lists that is not alive, and not lost either.
@@ -211,11 +234,7 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 		}
 		for _, d := range o.Duties(s.t.isLost) {
 			if !d.IsDone(func(whom NodeID) bool { return s.Covered(part, d.Who, whom) }) {
-				if faulty := s.Faulty(part, d.Who); faulty != "" {
-					s.wait(waitsForStore, "%s copies partition %d in vain: the store of %s fails, "+
-						"see its log and kvd status", d.Who, part, faulty)
-				}
-				s.wait(waitsToCopy, "%s copies partition %d%s", d.Who, part, s.ifDown(d.Who))
+				s.waitForCopy(part, o, &d)
 				return next, false
 			}
 		}
@@ -242,6 +261,23 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 	return next, true
 }
 
+// waitForCopy notes why a duty is not done.
+func (s *steward) waitForCopy(part Partition, o *Ownership, d *Duty) {
+	faulty := s.Faulty(part, d.Who)
+	s.isStuck = s.isStuck || faulty != "" || s.down(d.Whom, []NodeID{d.Who}) != ""
+	if faulty != "" {
+		s.wait(waitsForStore, "%s copies partition %d in vain: the store of %s fails, "+
+			"see its log and kvd status", d.Who, part, faulty)
+	}
+	for _, id := range d.Whom {
+		if s.Alive(d.Who) && s.Stored(id) < o.Since {
+			s.wait(waitsToCopy, "%s copies partition %d once %s has stored the topology%s", d.Who,
+				part, id, s.ifDown(id))
+		}
+	}
+	s.wait(waitsToCopy, "%s copies partition %d%s", d.Who, part, s.ifDown(d.Who))
+}
+
 // isBlocked reports whether too many are down for writes of a partition that is being copied, and
 // not too many for writes that its old owners take alone. What was copied is lost then.
 func (s *steward) isBlocked(o *Ownership) bool {
@@ -261,7 +297,8 @@ func (s *steward) ifDown(id NodeID) string {
 func (s *steward) forget() {
 	for _, m := range s.t.Members {
 		switch {
-		case m.State != Leaving && m.State != Lost || cmp.Or(s.next, s.t).holds(m.ID):
+		case m.State != Leaving && m.State != Lost:
+		case cmp.Or(s.next, s.t).holds(m.ID) && (m.State == Lost || !s.cannotDrop(m.ID)):
 		case s.Votes(m.ID):
 			s.wait(waitsToLeave, "%s leaves when others vote in its place", m.ID)
 		case m.State == Leaving && s.Stored(m.ID) < s.t.Epoch:
@@ -272,6 +309,35 @@ func (s *steward) forget() {
 			next := s.due()
 			at, _ := next.member(m.ID)
 			next.Members = slices.Delete(next.Members, at, at+1)
+			for part := range next.Parts {
+				if o := &next.Parts[part]; slices.Contains(o.Left, m.ID) {
+					o.Left, o.Since = without(o.Left, []NodeID{m.ID}), next.Epoch
+				}
+			}
 		}
 	}
+}
+
+// cannotDrop reports whether all that is left for a member to do is to delete partitions that their
+// owners have taken over completely, and its store refuses that: its disk is full, typically. Such
+// a member can be removed with the data on its disk, because only an empty disk may join again.
+func (s *steward) cannotDrop(id NodeID) bool {
+	if s.next != nil {
+		return false // reports are about the stamps of s.t
+	}
+	fails := false
+	for part := range Partition(Partitions) {
+		o := &s.t.Parts[part]
+		if slices.Contains(o.Writers(), id) {
+			return false
+		}
+		if !slices.Contains(o.Left, id) {
+			continue
+		}
+		if !o.Relieved(func(owner NodeID) bool { return s.Covered(part, owner, id) }, s.t.isLost) {
+			return false
+		}
+		fails = fails || s.Faulty(part, id) == id
+	}
+	return fails
 }

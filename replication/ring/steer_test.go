@@ -25,7 +25,8 @@ func TestSteerWaits(t *testing.T) {
 		phase Phase
 	}{
 		{"partition 5 waits for n3, which is down", func() { alive = true }, Copying},
-		{"n3 copies partition 5", func() { covered = true }, Switching},
+		{"n3 copies partition 5 once n1 has stored the topology", func() { stored = 1 << 60 }, Copying},
+		{"n3 copies partition 5", func() { covered, stored = true, 0 }, Switching},
 		{"n1 is told that partition 5 has other owners", func() { stored = 1 << 60 }, Rest},
 		{"n1 has yet to drop partition 5", func() { dropped = true }, Rest},
 	} {
@@ -40,7 +41,9 @@ func TestSteerWaits(t *testing.T) {
 		if next != nil || why != step.waits {
 			t.Fatalf("%+v, %q, want %q", next, why, step.waits)
 		}
-		step.do()
+		if step.do(); step.phase == topo.Parts[5].Phase && step.phase == Copying {
+			continue
+		}
 		if next, _ = Steer(topo, v); next == nil || next.Parts[5].Phase != step.phase {
 			t.Fatalf("after %q: %+v", step.waits, next)
 		}

@@ -1,0 +1,164 @@
+package lsm
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"io/fs"
+	"path/filepath"
+)
+
+// Reserve is preallocated space for one small record that a program must be able to make durable
+// while the disk is full and the database refuses writes. Like [DB.DiskNumber], the record belongs
+// to the database in its directory and is in no checkpoint or salvage.
+//
+// Two files are overwritten in place, in turn, so a crash leaves the previous record or the new
+// one. A copy-on-write file system may need free space even for that. Each file holds, little
+// endian and followed by padding:
+//
+//	sequence u64 | disk number u64 | length u32 | record | CRC-32C of all before, u32
+//
+// Its methods must not be called concurrently.
+type Reserve struct{ db *DB }
+
+// Reserve returns the reserve of the database. It has no space until [Reserve.Allocate] is called.
+func (db *DB) Reserve() Reserve { return Reserve{db} }
+
+var reserveNames = [2]string{"reserve-0", "reserve-1"}
+
+const (
+	reserveHeadBytes = 8 + 8 + 4
+	reserveSumBytes  = 4
+)
+
+func (r Reserve) path(slot int) string { return filepath.Join(r.db.dir, reserveNames[slot]) }
+
+// Allocate makes sure of space for a record of size bytes. It keeps the current record.
+func (r Reserve) Allocate(size int) error {
+	if r.db.opts.ReadOnly {
+		return ErrReadOnly
+	}
+	for slot := range reserveNames {
+		if err := r.allocate(slot, int64(reserveHeadBytes+size+reserveSumBytes)); err != nil {
+			return fmt.Errorf("lsm: allocate the reserve: %w", err)
+		}
+	}
+	return nil
+}
+
+func (r Reserve) allocate(slot int, size int64) error {
+	fsys := r.db.opts.FS
+	open := fsys.OpenReadWrite
+	has, err := fsys.Size(r.path(slot))
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		open = fsys.Create
+	case err != nil || has >= size:
+		return err
+	}
+	f, err := open(r.path(slot))
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteAt(make([]byte, size-has), has) // a sparse file would reserve nothing
+	return errors.Join(err, f.Close())
+}
+
+// Write durably replaces the record.
+func (r Reserve) Write(record []byte) error {
+	if r.db.opts.ReadOnly {
+		return ErrReadOnly
+	}
+	disk, err := r.db.DiskNumber()
+	if err != nil {
+		return err
+	}
+	last, err := r.latest()
+	if err != nil {
+		return err
+	}
+	b := binary.LittleEndian.AppendUint64(nil, last.sequence+1)
+	b = binary.LittleEndian.AppendUint64(b, disk)
+	b = append(binary.LittleEndian.AppendUint32(b, uint32(len(record))), record...)
+	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, crcTable))
+	mark := r.db.names.mark()
+	f, err := r.db.opts.FS.OpenReadWrite(r.path(1 - last.slot))
+	if err != nil {
+		return err
+	}
+	if _, err = f.WriteAt(b, 0); err == nil {
+		err = f.Sync()
+	}
+	if err != nil {
+		// Were this record taken for the latest, the next Write would overwrite the durable one.
+		_, _ = f.WriteAt(make([]byte, reserveHeadBytes), 0)
+	}
+	if err = errors.Join(err, f.Close()); err != nil {
+		return err
+	}
+	return r.db.names.sync(mark) // Allocate syncs nothing
+}
+
+// Read returns the record, or nil if there is none.
+func (r Reserve) Read() ([]byte, error) {
+	last, err := r.latest()
+	if err != nil || last.sequence == 0 {
+		return nil, err
+	}
+	disk, err := r.db.DiskNumber()
+	switch {
+	case errors.Is(err, ErrReadOnly): // the disk has no number, so the record is another disk's
+		return nil, nil
+	case err != nil || disk != last.disk:
+		return nil, err
+	}
+	return last.record, nil
+}
+
+// reserved is the content of one file. Its sequence is 0 if the file holds no intact record.
+type reserved struct {
+	slot           int
+	sequence, disk uint64
+	record         []byte
+}
+
+func (r Reserve) latest() (last reserved, err error) {
+	for slot := range reserveNames {
+		b, err := r.readFile(slot)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return last, fmt.Errorf("lsm: read the reserve: %w", err)
+		}
+		if x := decodeReserved(b); x.sequence > last.sequence {
+			last, last.slot = x, slot
+		}
+	}
+	return last, nil
+}
+
+func (r Reserve) readFile(slot int) ([]byte, error) {
+	f, err := r.db.opts.FS.Open(r.path(slot))
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	size, err := f.Size()
+	if err != nil {
+		return nil, err
+	}
+	return io.ReadAll(io.NewSectionReader(f, 0, size))
+}
+
+func decodeReserved(b []byte) reserved {
+	if len(b) < reserveHeadBytes+reserveSumBytes {
+		return reserved{}
+	}
+	end := reserveHeadBytes + int64(binary.LittleEndian.Uint32(b[16:]))
+	if end > int64(len(b)-reserveSumBytes) ||
+		binary.LittleEndian.Uint32(b[end:]) != crc32.Checksum(b[:end], crcTable) {
+		return reserved{}
+	}
+	return reserved{sequence: binary.LittleEndian.Uint64(b),
+		disk: binary.LittleEndian.Uint64(b[8:]), record: b[reserveHeadBytes:end]}
+}

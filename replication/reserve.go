@@ -1,0 +1,117 @@
+package replication
+
+import (
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/register"
+)
+
+// A node gives a partition away only after it has durably stored the topology in which the
+// partition moves: otherwise it could accept writes for the previous owners after a restart. A node
+// with a full disk, which needs the move most, cannot write to its engine. It stores the topology
+// in preallocated space instead, and copies it into the engine when there is space again or at its
+// next start.
+
+// reserve is space for one record that does not depend on free disk space: see lsm.Reserve.
+type reserve interface {
+	Allocate(size int) error
+	Write(record []byte) error
+	Read() ([]byte, error)
+}
+
+// reserver is a Store with a reserve.
+type reserver interface{ reserve() reserve }
+
+func (s EngineStore) reserve() reserve { return s.DB.Reserve() }
+
+// reserveStep is the granularity of the reserve. A topology of a few members takes 8 to 14 KB.
+const reserveStep = 32 << 10
+
+// growReserve keeps the reserve at least twice as large as the topology, which grows during moves.
+// A failure is not reported: it matters only when the reserve is written, which then fails.
+func growReserve(s Store, topologyBytes int) {
+	if r, ok := s.(reserver); ok {
+		_ = r.reserve().Allocate((2*topologyBytes/reserveStep + 1) * reserveStep)
+	}
+}
+
+var errNoReserve = errors.New("replication: the topology cannot be kept in the reserve")
+
+// reserveTopology stores the topology of an adoption that the engine has refused. The fences were
+// raised by that attempt. A new line is never stored here, because votes must be deleted with it.
+func (r *Replica) reserveTopology(a *adoption) error {
+	r.voting.mu.Lock()
+	defer r.voting.mu.Unlock()
+	s, ok := r.store.(reserver)
+	if !ok || a.line != r.voting.line {
+		return errNoReserve
+	}
+	if a.turn <= r.voting.reserved {
+		return nil
+	}
+	err := s.reserve().Write(a.value)
+	if err == nil {
+		r.voting.reserved = a.turn
+	}
+	return err
+}
+
+// loadReserved returns the topology in the reserve if it is later than the one in the engine, which
+// may be nil. Otherwise it returns nil.
+func loadReserved(s Store, inEngine []byte) ([]byte, error) {
+	r, ok := s.(reserver)
+	if !ok {
+		return nil, nil
+	}
+	b, err := r.reserve().Read()
+	if err != nil || b == nil || inEngine == nil {
+		return b, err
+	}
+	reserved, err := register.DecodeValue(b)
+	if err != nil {
+		return nil, err
+	}
+	stored, err := register.DecodeValue(inEngine)
+	if err != nil || reserved.Turn <= stored.Turn {
+		return nil, err
+	}
+	return b, nil
+}
+
+// recoverReserved runs at the start of a node. It moves a later topology from the reserve into the
+// engine, and allocates the reserve. The stored Merkle trees are rebuilt after such a move, because
+// the node could not record which of them that topology invalidates: see distrustUnlisted.
+func recoverReserved(s Store) error {
+	inEngine, err := loadTopology(s)
+	if err != nil {
+		return err
+	}
+	later, err := loadReserved(s, inEngine)
+	if err != nil {
+		return err
+	}
+	growReserve(s, max(len(inEngine), len(later)))
+	if later == nil {
+		return nil
+	}
+	var b lsm.Batch
+	b.Delete(treesKey)
+	if err := s.Apply(&b); err != nil {
+		return err
+	}
+	return saveTopology(s, later, lineOf(later) != lineOf(inEngine))
+}
+
+// lineOf returns the line of an encoded value of the register, 0 if it holds no topology.
+func lineOf(value []byte) uint64 {
+	v, err := register.DecodeValue(value)
+	if err != nil {
+		return 0
+	}
+	t, err := topologyOf(v)
+	if err != nil {
+		return 0
+	}
+	return t.Line
+}
