@@ -78,7 +78,8 @@ func (s *Store) explain(ctx context.Context, name string, err error) error {
 	}
 	busy := answer.StatusCode >= http.StatusInternalServerError ||
 		answer.StatusCode == http.StatusTooManyRequests ||
-		answer.StatusCode == http.StatusRequestTimeout
+		answer.StatusCode == http.StatusRequestTimeout ||
+		answer.Code == "RequestTimeout" // Amazon sends it with status 400
 	reason, known := reasons[answer.Code]
 	switch {
 	case answer.Code == minio.NoSuchKey:

@@ -65,6 +65,7 @@ func TestForeignResponsesSayNothingAboutObjects(t *testing.T) {
 		"404 without code":   {404, "<Error></Error>", false},
 		"404 cut off":        {404, "<Error><Co", true},
 		"503 cut off":        {503, "<Error><Co", true},
+		"400 timeout":        {400, "<Error><Code>RequestTimeout</Code></Error>", false},
 		"200 HTML":           {200, "<html><body>Maintenance</body></html>", false},
 		"200 error":          {200, "<Error><Code>InternalError</Code></Error>", false},
 		"200 empty":          {200, "", false},
