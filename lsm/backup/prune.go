@@ -184,9 +184,11 @@ func (p *pruner) vanished(o tier.Object) error {
 func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 	c := &candidate{Backup: b, isComplete: len(b.Missing()) == 0}
 	isSound := true
-	for _, o := range b.objects {
+	for i, o := range b.objects {
 		part, err := readListedPart(ctx, p.store, o, true)
-		switch {
+		switch head := &b.Parts[i]; {
+		case err == nil && !head.Damaged && !head.Started.Equal(part.Started):
+			err = fmt.Errorf("two reads of %s differ", o.Name) // its first line has no checksum
 		case errors.Is(err, tier.ErrNotFound):
 			err = p.vanished(o)
 		case isUnreadable(err):

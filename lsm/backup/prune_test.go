@@ -1,6 +1,7 @@
 package backup_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -180,6 +181,29 @@ func TestPruneDeletesNothingNeededAfterAnIncompleteListing(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// One wrong digit in a response made the last backup look like the oldest.
+func TestPruneDeletesNothingAfterAWrongResponse(t *testing.T) {
+	t.Parallel()
+	s, states := newMemory(), checkpoints(t, 2)
+	mustSave(t, s, states[0])
+	mustSave(t, s, states[1])
+	last := s.names("backups/")[1]
+	right, reads := s.objects[last], 0
+	wrong := object{bytes.Replace(right.data, []byte(`"started":"2`), []byte(`"started":"1`), 1), right.written}
+	s.fail = func(op, name string) error {
+		if op == "ReadAt" && name == last {
+			if s.objects[last] = right; reads == 0 {
+				s.objects[last] = wrong
+			}
+			reads++
+		}
+		return nil
+	}
+	if r, err := backup.Prune(t.Context(), s, 1); err == nil || r.GivenUp > 0 {
+		t.Errorf("%+v, %v", r, err)
 	}
 }
 
