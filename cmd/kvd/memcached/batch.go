@@ -64,7 +64,9 @@ func (b *batch) work(t door.Turn) {
 
 // finish ends the answer of a command, which begins at start.
 func (b *batch) finish(start int, err error) {
-	if b.traits&continues != 0 && isLoss(err) && !door.IsInDoubt(err) {
+	// A refusal of one key, such as a Redis hash, does not undo the touch of the others.
+	isFailed := isLoss(err) || err != nil && (b.traits&writes != 0 || len(b.keys) > 1)
+	if b.traits&continues != 0 && isFailed && !door.IsInDoubt(err) {
 		err = door.PartlyApplied(err)
 	}
 	if b.err = err; b.isQuiet || err != nil {

@@ -179,6 +179,25 @@ func TestFailedFlushIsReportedTruthfully(t *testing.T) {
 	story(t, c, `flush_all 10 noreply => EOF`)
 }
 
+// CLIENT_ERROR means that nothing was written, but the first key has been touched.
+func TestPartlyAppliedGatSaysSo(t *testing.T) {
+	t.Parallel()
+	eachWay(t, func(t *testing.T, d *Door) {
+		hash := append(door.HeadOf(door.HashType), "\x01a\x01b"...)
+		if _, err := d.o.Store.Put(t.Context(), []byte("atomic/hash"), hash, client.WriteOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		c := dial(t, d)
+		story(t, c, `set k 0 0 1|x => STORED`)
+		for _, name := range []string{"gat", "gats"} {
+			story(t, c, name+` 100 hash => `+string(errNoText))
+			if got := c.do(name + " 100 k hash"); !strings.HasPrefix(got, "SERVER_ERROR outcome unknown") {
+				t.Errorf("%s: %s", name, got)
+			}
+		}
+	})
+}
+
 func TestErrorsInDoubtSaySo(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{kv.ErrInDoubt, &client.InDoubtError{Need: 2, Got: 1},
