@@ -293,6 +293,9 @@ func TestSimulate(t *testing.T) {
 
 // TestSimulateSizes overwrites trees of several sizes, in flushes, in random order.
 func TestSimulateSizes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	for _, tree := range []struct {
 		flushes uint64
 		bound   float64 // on write amplification

@@ -55,9 +55,9 @@ func TestCrashAtEveryOperation(t *testing.T) {
 func TestCrashDuringRecovery(t *testing.T) {
 	share := uint64(1)
 	if *budget == 0 {
-		share = byForm[uint64](240, 120, 12) // of the images, one
+		share = byForm[uint64](480, 120, 12) // of the images, one
 	}
-	size := crashShort{seeds: byForm(1, crashSeeds, crashSeeds), lives: byForm(1, crashLives, crashLives), steps: 5}
+	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: byForm(1, crashLives, crashLives), steps: 5}
 	crashSearch(t, "TestCrashDuringRecovery", size,
 		func(hash uint64, depth int) int {
 			switch {

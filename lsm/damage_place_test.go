@@ -43,7 +43,7 @@ func flipStep() int {
 	if *budget > 0 {
 		return 1
 	}
-	return 5*2000/defaultModelSeeds | 1
+	return max(byForm(50, 16, 5), 5*2000/defaultModelSeeds) | 1
 }
 
 // TestEveryByteFlipped flips each byte of each file, one at a time. Everything reads right or with

@@ -429,7 +429,7 @@ func TestDamageMatrix(t *testing.T) {
 	for seed := uint64(1); !t.Failed(); seed++ {
 		// All of the first layouts, then as many as there is time for.
 		damageAll(t, &tally, damageCells(t, seed, *budget == 0 || seed > damageLayouts), late)
-		if *budget == 0 && seed == damageSamples || late() {
+		if *budget == 0 && seed == byForm[uint64](1, 1, damageSamples) || late() {
 			return
 		}
 	}
@@ -440,7 +440,7 @@ var damageSeed = flag.Uint64("damageseed", 0, "repeat all cells of that layout o
 // damageStep is the share of the cells that is checked: all, but every tenth under the race detector.
 const damageStep = 2000 / defaultModelSeeds
 
-// damageSamples is of how many layouts the short form takes a sample.
+// damageSamples is of how many layouts the long form takes a sample. The others take one.
 const damageSamples = 3
 
 // damageLayouts is how many layouts have all of their places damaged in the long form.

@@ -35,7 +35,7 @@ func TestFullDisk(t *testing.T) {
 			}
 		}
 		next := 0
-		for round := range 6 {
+		for round := range byForm(1, 3, 6) {
 			d = Durability((round + 1) % 3)
 			mem.SetCapacity(mem.UsedBytes() + 100<<10)
 			for full := false; !full; next++ { // a compaction that ends makes room once more

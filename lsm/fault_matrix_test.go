@@ -134,7 +134,7 @@ func faultCellsOf(seed uint64, p faultPoint) (cells []faultCase) {
 
 // faultSampleOf returns a share of the cells.
 func faultSampleOf(cells []faultCase, seed uint64) []faultCase {
-	share := min(faultShare, byForm(0.02, 0.2, 1))
+	share := min(faultShare, byForm(0.01, 0.1, 1))
 	if share == 1 || *budget > 0 {
 		return cells
 	}

@@ -1,7 +1,9 @@
 package lsm
 
 import (
+	"flag"
 	"os"
+	"strings"
 	"testing"
 )
 
@@ -17,4 +19,25 @@ func byForm[T any](short, normal, long T) T {
 		return long
 	}
 	return normal
+}
+
+// slowTests take about half a second or more and have no smaller size.
+const slowTests = `
+	TestBurstsOfDeletionsRewriteLittle TestColdCrashAnywhere TestColdHistories TestColdMoveOnAFullDisk
+	TestColdReadsAddUpAcrossMerges TestColdStoreAway TestColdStretchesMove
+	TestColdTableStaysColdAfterFewWrites TestColdTableWithHotKeys TestDamageMatrix
+	TestDeletedDataLeaveTheDisk TestFaultsInACrowd TestFewTablesOfManyFlushes
+	TestFlushBesideBusyGoroutines TestKeysBetweenColdTablesStay TestMarkedKeysPassThrough
+	TestMergeSparesColdTables TestOpenSnapshotCausesNoRewriting TestRestoreCrashAnywhere
+	TestRestoreFaultAnywhere TestSalvage TestScrubAmidEverything TestShortLivedPairsCostNothingLater
+	TestSyncBesideSpinners TestTakingFromAQueueIsLinear TestVersionsOfClosedSnapshotsLeaveTheDisk
+	TestWhatSmallValuesReplaceLeavesTheDisk`
+
+// skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
+func skipSlowTestsIfShort() {
+	flag.Parse()
+	skip := flag.Lookup("test.skip").Value
+	if testing.Short() && skip.String() == "" && flag.Lookup("test.run").Value.String() == "" {
+		_ = skip.Set("^" + strings.Join(strings.Fields(slowTests), "$|^") + "$") // it accepts any string
+	}
 }

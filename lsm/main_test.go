@@ -9,5 +9,6 @@ import (
 func TestMain(m *testing.M) {
 	// Most tests keep a heap of a few megabytes, which the default setting collects all the time.
 	debug.SetGCPercent(400)
+	skipSlowTestsIfShort()
 	os.Exit(m.Run())
 }

@@ -19,7 +19,7 @@ func rawDial(t *testing.T, s *Server, protocols ...string) (*quic.Conn, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: protocols}
-	qc, err := quic.DialAddr(ctx, s.Addr().String(), conf, &quic.Config{MaxIncomingStreams: -1})
+	qc, err := dialQUIC(ctx, t, s, conf, &quic.Config{MaxIncomingStreams: -1})
 	if err == nil {
 		t.Cleanup(func() { qc.CloseWithError(0, "") })
 	}
@@ -65,7 +65,9 @@ func waitFor(t *testing.T, s *Server, ok func(Metrics) bool) {
 	}
 }
 
-func TestBadClientsAreClosed(t *testing.T) {
+func TestBadClientsAreClosed(t *testing.T) { inSimulatedTime(t, testBadClientsAreClosed) }
+
+func testBadClientsAreClosed(t *testing.T) {
 	s := serve(t, echo{true}, Options{FrameTimeout: 100 * time.Millisecond})
 	good := dial(t, s, Options{})
 	half := appendRequest(nil, 1, 1000, []byte("hello"))[:10]
@@ -82,23 +84,22 @@ func TestBadClientsAreClosed(t *testing.T) {
 		"behind good frames": {append(appendRequest(nil, 1, 1000, []byte("x")), 0xff, 0xff, 0xff,
 			0xff), false, ReasonFrameTooLong},
 	} {
-		t.Run(name, func(t *testing.T) {
-			before := s.Metrics().Closed[c.want.String()]
-			qc, stream := rawStream(t, s)
-			stream.Write(c.send)
-			if c.fin {
-				stream.Close()
-			}
-			if got := closedWith(t, qc); got != c.want {
-				t.Errorf("closed for %q, want %q", got, c.want)
-			}
-			waitFor(t, s, func(m Metrics) bool {
-				return m.Closed[c.want.String()] == before+1
-			})
-			if _, err := good.Call(t.Context(), []byte("x"), nil); err != nil {
-				t.Errorf("a good client suffers: %v", err)
-			}
+		t.Log(name)
+		before := s.Metrics().Closed[c.want.String()]
+		qc, stream := rawStream(t, s)
+		stream.Write(c.send)
+		if c.fin {
+			stream.Close()
+		}
+		if got := closedWith(t, qc); got != c.want {
+			t.Errorf("closed for %q, want %q", got, c.want)
+		}
+		waitFor(t, s, func(m Metrics) bool {
+			return m.Closed[c.want.String()] == before+1
 		})
+		if _, err := good.Call(t.Context(), []byte("x"), nil); err != nil {
+			t.Errorf("a good client suffers: %v", err)
+		}
 	}
 }
 
@@ -134,10 +135,12 @@ func TestSlowSender(t *testing.T) {
 }
 
 // TestSlowReader asks for much and reads nothing.
-func TestSlowReader(t *testing.T) {
+func TestSlowReader(t *testing.T) { inSimulatedTime(t, testSlowReader) }
+
+func testSlowReader(t *testing.T) {
 	s := serve(t, echo{true}, Options{FrameTimeout: 200 * time.Millisecond})
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{Protocol}}
-	qc, err := quic.DialAddr(t.Context(), s.Addr().String(), conf, &quic.Config{
+	qc, err := dialQUIC(t.Context(), t, s, conf, &quic.Config{
 		InitialStreamReceiveWindow: 1 << 16, MaxStreamReceiveWindow: 1 << 16})
 	if err != nil {
 		t.Fatal(err)
@@ -223,7 +226,9 @@ func TestTooManyConnections(t *testing.T) {
 }
 
 // TestLaneChurn ends lanes and opens others: their number is limited for the connection's life.
-func TestLaneChurn(t *testing.T) {
+func TestLaneChurn(t *testing.T) { inSimulatedTime(t, testLaneChurn) }
+
+func testLaneChurn(t *testing.T) {
 	s := serve(t, echo{true}, Options{})
 	qc, err := rawDial(t, s, Protocol)
 	if err != nil {

@@ -30,7 +30,7 @@ func serve(t testing.TB, h Handler, o Options) *Server {
 	if o.Identity == nil {
 		o.Identity = identity(t)
 	}
-	s, err := Listen("127.0.0.1:0", o)
+	s, err := listen(t, "127.0.0.1:0", o)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,7 +57,7 @@ func identity(t testing.TB) *Identity {
 
 func dial(t testing.TB, s *Server, o Options) *Client {
 	t.Helper()
-	o.Pin = s.o.Identity.Pin()
+	o.Pin, o.socket = s.o.Identity.Pin(), simSocket(t, "127.0.0.1:0")
 	orDefault(&o.CallTimeout, patience)
 	c, err := NewClient(s.Addr().String(), o)
 	if err != nil {

@@ -1,7 +1,9 @@
 package netquic
 
 import (
+	"flag"
 	"os"
+	"strings"
 	"testing"
 )
 
@@ -17,4 +19,20 @@ func byForm[T any](short, normal, long T) T {
 		return long
 	}
 	return normal
+}
+
+// slowTests take about half a second or more and have no smaller size.
+const slowTests = `
+	TestBulkGivesWay TestConcurrentCalls TestDrain TestEcho TestPeerThatHangsIsGivenUp
+	TestPeersArePartitioned TestPeersDeliver TestPollsAreCountedOnce TestServerThatStartsNothing
+	TestStartedCallsOfSlowReader TestStrangersAreNoPeers TestTwoNodesOfOneNameAreTold
+	TestUpdatesBesideAll`
+
+// skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
+func skipSlowTestsIfShort() {
+	flag.Parse()
+	skip := flag.Lookup("test.skip").Value
+	if testing.Short() && skip.String() == "" && flag.Lookup("test.run").Value.String() == "" {
+		_ = skip.Set("^" + strings.Join(strings.Fields(slowTests), "$|^") + "$") // it accepts any string
+	}
 }

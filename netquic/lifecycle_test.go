@@ -18,7 +18,7 @@ import (
 // start serves on a fixed address and returns a function that waits for the end of Serve.
 func start(t *testing.T, addr string, h Handler, o Options) (*Server, func()) {
 	t.Helper()
-	s, err := Listen(addr, o)
+	s, err := listen(t, addr, o)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,41 +41,47 @@ func crash(s *Server) {
 func TestClientReconnects(t *testing.T) {
 	for _, how := range []string{"shutdown", "crash"} {
 		t.Run(how, func(t *testing.T) {
-			o := Options{Identity: identity(t)}
-			s, wait := start(t, "127.0.0.1:0", echo{true}, o)
-			addr := s.Addr().String()
-			c := dial(t, s, Options{})
-			for i := range 3 {
-				if _, err := c.Call(t.Context(), []byte("x"), nil); err != nil {
-					t.Fatalf("round %d: %v", i, err)
-				}
-				if how == "crash" {
-					crash(s)
-				} else if err := s.Shutdown(t.Context()); err != nil {
-					t.Error(err)
-				}
-				wait()
-				s, wait = start(t, addr, echo{true}, o)
-				if how == "crash" {
-					// The restarted server disowns the old connection at the first packet; the
-					// call that carried it is in doubt, the next one is served.
-					begun := time.Now()
-					_, err := c.Call(t.Context(), []byte("x"), nil)
-					d := time.Since(begun)
-					if err != nil && !errors.Is(err, ErrInDoubt) || d > 2*time.Second {
-						t.Errorf("after %v: %v", d, err)
-					}
-				}
-			}
-			s.Shutdown(t.Context())
-			wait()
+			inBothTimes(t, func(t *testing.T) { testClientReconnects(t, how) })
 		})
 	}
 }
 
+func testClientReconnects(t *testing.T, how string) {
+	o := Options{Identity: identity(t)}
+	s, wait := start(t, "127.0.0.1:0", echo{true}, o)
+	addr := s.Addr().String()
+	c := dial(t, s, Options{})
+	for i := range 3 {
+		if _, err := c.Call(t.Context(), []byte("x"), nil); err != nil {
+			t.Fatalf("round %d: %v", i, err)
+		}
+		if how == "crash" {
+			crash(s)
+		} else if err := s.Shutdown(t.Context()); err != nil {
+			t.Error(err)
+		}
+		wait()
+		s, wait = start(t, addr, echo{true}, o)
+		if how == "crash" {
+			// The restarted server disowns the old connection at the first packet; the
+			// call that carried it is in doubt, the next one is served.
+			begun := time.Now()
+			_, err := c.Call(t.Context(), []byte("x"), nil)
+			checkDuration(t, "the call", begun, 2*time.Second)
+			if err != nil && !errors.Is(err, ErrInDoubt) {
+				t.Error(err)
+			}
+		}
+	}
+	s.Shutdown(t.Context())
+	wait()
+}
+
 // TestDrain shuts a server down under load, again and again: every call executed is answered, none
 // is executed twice, none fails.
-func TestDrain(t *testing.T) {
+func TestDrain(t *testing.T) { inBothTimes(t, testDrain) }
+
+func testDrain(t *testing.T) {
 	o := Options{Identity: identity(t)}
 	var executed atomic.Int64
 	h := handler(func(_ context.Context, req, dst []byte) ([]byte, error) {
@@ -111,9 +117,7 @@ func TestDrain(t *testing.T) {
 		if err := s.Shutdown(t.Context()); err != nil {
 			t.Error(err)
 		}
-		if d := time.Since(begun); d > lingerTimeout {
-			t.Errorf("shutdown took %v", d)
-		}
+		checkDuration(t, "Shutdown", begun, lingerTimeout)
 		wait()
 		if m := s.Metrics(); m.InFlight != 0 || m.Connections != 0 {
 			t.Errorf("%+v", m)
@@ -132,6 +136,10 @@ func TestDrain(t *testing.T) {
 // TestConnectionCountedAfterShutdown: a connection is uncounted by a goroutine of its own, which
 // nobody waited for, so metrics read after Shutdown now and then showed it still open.
 func TestConnectionCountedAfterShutdown(t *testing.T) {
+	inSimulatedTime(t, testConnectionCountedAfterShutdown)
+}
+
+func testConnectionCountedAfterShutdown(t *testing.T) {
 	s, wait := start(t, "127.0.0.1:0", echo{true}, Options{Identity: identity(t)})
 	conn, end := context.WithCancel(t.Context())
 	if _, err := s.admit(conn, nil); err != nil {
@@ -197,12 +205,17 @@ func TestNobodyListens(t *testing.T) {
 	c := dial(t, s, Options{CallTimeout: 200 * time.Millisecond})
 	s.Shutdown(t.Context())
 	wait()
-	begun := time.Now()
-	if err := c.Connect(t.Context()); !errors.Is(err, ErrRefused) {
-		t.Errorf("Connect: %v", err)
+	// Only a real socket gets the refusal. A busy machine can delay one attempt, but not all of them.
+	fastest := time.Hour
+	for try := 0; try < 10 && fastest > time.Second; try++ {
+		begun := time.Now()
+		if err := c.Connect(t.Context()); !errors.Is(err, ErrRefused) {
+			t.Fatalf("Connect: %v", err)
+		}
+		fastest = min(fastest, time.Since(begun))
 	}
-	if d := time.Since(begun); d > time.Second {
-		t.Errorf("noticed after %v", d)
+	if fastest > time.Second {
+		t.Errorf("noticed after %v", fastest)
 	}
 	_, err := c.Call(t.Context(), nil, nil)
 	if !errors.Is(err, ErrTimeout) || !errors.Is(err, ErrRefused) || errors.Is(err, ErrInDoubt) {

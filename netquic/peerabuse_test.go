@@ -51,12 +51,15 @@ func briefPeer(t *testing.T, s *Server, protocol string, certs ...tls.Certificat
 	defer cancel()
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{protocol},
 		Certificates: certs}
-	return quic.DialAddr(ctx, s.Addr().String(), conf, &quic.Config{EnableDatagrams: true})
+	return dialQUIC(ctx, t, s, conf, &quic.Config{EnableDatagrams: true})
 }
 
 // silent returns an address that takes packets and answers none.
 func silent(t testing.TB) string {
 	t.Helper()
+	if c := simSocket(t, "127.0.0.1:0"); c != nil {
+		return c.LocalAddr().String()
+	}
 	c, err := net.ListenPacket("udp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -264,9 +267,11 @@ func TestDialledNodeIsAnother(t *testing.T) {
 }
 
 // TestHalfAWelcome: a peer that does not complete it does not keep this node from stopping.
-func TestHalfAWelcome(t *testing.T) {
+func TestHalfAWelcome(t *testing.T) { inSimulatedTime(t, testHalfAWelcome) }
+
+func testHalfAWelcome(t *testing.T) {
 	dir := authority(t)
-	l, err := quic.ListenAddr("127.0.0.1:0", &tls.Config{NextProtos: []string{PeerProtocol},
+	l, err := quic.Listen(simSocket(t, "127.0.0.1:0"), &tls.Config{NextProtos: []string{PeerProtocol},
 		Certificates: []tls.Certificate{member(t, dir, "n1", RoleNode, neverEnds)}}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -296,7 +301,9 @@ func TestHalfAWelcome(t *testing.T) {
 }
 
 // TestBadPeersAreClosed sends bytes that are no messages, as the right node.
-func TestBadPeersAreClosed(t *testing.T) {
+func TestBadPeersAreClosed(t *testing.T) { inSimulatedTime(t, testBadPeersAreClosed) }
+
+func testBadPeersAreClosed(t *testing.T) {
 	n, _, n1 := lonely(t, Options{FrameTimeout: 100 * time.Millisecond})
 	good := appendMessage(nil, kindMessage, []byte("hello"))
 	start := heap()
@@ -320,33 +327,32 @@ func TestBadPeersAreClosed(t *testing.T) {
 		"empty datagram":    {nil, false, true, ReasonMalformed},
 		"datagram's kind":   {unhex(t, "0600000001"), false, true, ReasonUnknownKind},
 	} {
-		t.Run(name, func(t *testing.T) {
-			before := n.peers.Metrics().Closed[c.want.String()]
-			qc, err := rawPeer(t, n.s, PeerProtocol, n1)
-			if err != nil {
-				t.Fatal(err)
+		t.Log(name)
+		before := n.peers.Metrics().Closed[c.want.String()]
+		qc, err := rawPeer(t, n.s, PeerProtocol, n1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c.datagram {
+			err = qc.SendDatagram(c.send)
+		} else {
+			stream, openErr := qc.OpenStream()
+			if openErr != nil {
+				t.Fatal(openErr)
 			}
-			if c.datagram {
-				err = qc.SendDatagram(c.send)
-			} else {
-				stream, openErr := qc.OpenStream()
-				if openErr != nil {
-					t.Fatal(openErr)
-				}
-				_, err = stream.Write(c.send)
-				if c.fin {
-					stream.Close()
-				}
+			_, err = stream.Write(c.send)
+			if c.fin {
+				stream.Close()
 			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			if got := closedWith(t, qc); got != c.want {
-				t.Errorf("closed for %q, want %q", got, c.want)
-			}
-			waitPeers(t, n, func(m PeerMetrics) bool {
-				return m.Closed[c.want.String()] == before+1 && m.Incoming == 0
-			})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := closedWith(t, qc); got != c.want {
+			t.Errorf("closed for %q, want %q", got, c.want)
+		}
+		waitPeers(t, n, func(m PeerMetrics) bool {
+			return m.Closed[c.want.String()] == before+1 && m.Incoming == 0
 		})
 	}
 	if grown := heap() - start; grown > 1<<20 {
@@ -355,7 +361,9 @@ func TestBadPeersAreClosed(t *testing.T) {
 }
 
 // TestSlowPeer sends a message byte by byte.
-func TestSlowPeer(t *testing.T) {
+func TestSlowPeer(t *testing.T) { inSimulatedTime(t, testSlowPeer) }
+
+func testSlowPeer(t *testing.T) {
 	n, _, n1 := lonely(t, Options{FrameTimeout: 150 * time.Millisecond})
 	qc, err := rawPeer(t, n.s, PeerProtocol, n1)
 	if err != nil {

@@ -6,7 +6,9 @@ import (
 )
 
 // A node that was not among the peers of another one dialled it for ever, and neither said a word.
-func TestRefusalIsToldOnce(t *testing.T) {
+func TestRefusalIsToldOnce(t *testing.T) { inSimulatedTime(t, testRefusalIsToldOnce) }
+
+func testRefusalIsToldOnce(t *testing.T) {
 	dir := authority(t)
 	id := func(name string) Options { return Options{Cluster: clusterIdentity(t, dir, name)} }
 	knows := func(name, addr string) PeerOptions {

@@ -153,7 +153,7 @@ func clusterIdentity(t testing.TB, dir, name string) *ClusterIdentity {
 // startNode starts a node at addr that knows these peers.
 func startNode(t testing.TB, addr string, o Options, po PeerOptions, in *inbox) *node {
 	t.Helper()
-	s, err := Listen(addr, o)
+	s, err := listen(t, addr, o)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +188,7 @@ func cluster(t testing.TB, count int, o Options, po PeerOptions) []*node {
 	addrs := map[string]string{}
 	for i := range count {
 		o.Cluster = clusterIdentity(t, dir, fmt.Sprintf("n%d", i))
-		s, err := Listen("127.0.0.1:0", o)
+		s, err := listen(t, "127.0.0.1:0", o)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -360,48 +360,52 @@ func TestSendRefuses(t *testing.T) {
 func TestPeerRestarts(t *testing.T) {
 	for _, how := range []string{"shutdown", "crash"} {
 		t.Run(how, func(t *testing.T) {
-			nodes := cluster(t, 2, Options{}, PeerOptions{})
-			a, b := nodes[0], nodes[1]
-			o := b.s.o
-			addr := b.s.Addr().String()
-			for round := range 3 {
-				if !a.peers.Send("n1", Request, []byte("x")) {
-					t.Fatal("dropped")
-				}
-				eventually(t, func() any { return b.peers.Metrics() },
-					func() bool { return len(b.in.from("n0")) == 1 })
-				if how == "crash" {
-					crash(b.s)
-				}
-				b.stop()
-				if how == "shutdown" {
-					waitPeers(t, a, func(m PeerMetrics) bool {
-						return m.Connected == 0 && m.Incoming == 0
-					})
-					if a.peers.Send("n1", Request, []byte("x")) {
-						t.Error("sent to a node that is down")
-					}
-				}
-				begun := time.Now()
-				b = startNode(t, addr, o, b.peers.o, &inbox{})
-				// The restarted node connects, and thereby has the other one try its own connection,
-				// which ends at the first packet.
-				waitPeers(t, b, func(m PeerMetrics) bool {
-					return strings.Count(a.in.history(), "up n1") == round+2 && m.Connected == 1
-				})
-				if d := time.Since(begun); d > time.Second {
-					t.Errorf("reconnected after %v", d)
-				}
-			}
-			if h := a.in.history(); !strings.HasPrefix(h, "up n1, down n1, up n1, down n1, up n1") {
-				t.Error(h)
-			}
+			inBothTimes(t, func(t *testing.T) { testPeerRestarts(t, how) })
 		})
 	}
 }
 
+func testPeerRestarts(t *testing.T, how string) {
+	nodes := cluster(t, 2, Options{}, PeerOptions{})
+	a, b := nodes[0], nodes[1]
+	o := b.s.o
+	addr := b.s.Addr().String()
+	for round := range 3 {
+		if !a.peers.Send("n1", Request, []byte("x")) {
+			t.Fatal("dropped")
+		}
+		eventually(t, func() any { return b.peers.Metrics() },
+			func() bool { return len(b.in.from("n0")) == 1 })
+		if how == "crash" {
+			crash(b.s)
+		}
+		b.stop()
+		if how == "shutdown" {
+			waitPeers(t, a, func(m PeerMetrics) bool {
+				return m.Connected == 0 && m.Incoming == 0
+			})
+			if a.peers.Send("n1", Request, []byte("x")) {
+				t.Error("sent to a node that is down")
+			}
+		}
+		begun := time.Now()
+		b = startNode(t, addr, o, b.peers.o, &inbox{})
+		// The restarted node connects, and thereby has the other one try its own connection,
+		// which ends at the first packet.
+		waitPeers(t, b, func(m PeerMetrics) bool {
+			return strings.Count(a.in.history(), "up n1") == round+2 && m.Connected == 1
+		})
+		checkDuration(t, "reconnecting", begun, time.Second)
+	}
+	if h := a.in.history(); !strings.HasPrefix(h, "up n1, down n1, up n1, down n1, up n1") {
+		t.Error(h)
+	}
+}
+
 // TestShutdownSendsWhatIsQueued: a node that stops delivers what it has taken.
-func TestShutdownSendsWhatIsQueued(t *testing.T) {
+func TestShutdownSendsWhatIsQueued(t *testing.T) { inSimulatedTime(t, testShutdownSendsWhatIsQueued) }
+
+func testShutdownSendsWhatIsQueued(t *testing.T) {
 	nodes := cluster(t, 2, Options{}, PeerOptions{})
 	a, b := nodes[0], nodes[1]
 	sent := 0
@@ -414,9 +418,7 @@ func TestShutdownSendsWhatIsQueued(t *testing.T) {
 	}
 	begun := time.Now()
 	a.stop()
-	if d := time.Since(begun); d >= lingerTimeout {
-		t.Errorf("stopped after %v", d)
-	}
+	checkDuration(t, "stopping", begun, lingerTimeout)
 	if got := len(b.in.from("n0")); got != sent {
 		t.Errorf("%d of %d arrived", got, sent)
 	}

@@ -18,6 +18,9 @@ import (
 // A cache that stays full of what is not asked for any more is no cache. With more readers than
 // processors some are always preempted in the middle of a read.
 func TestCacheFollowsManyReaders(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	const readers, blocks = 16, 4000
 	es := cachedEntries(blocks)

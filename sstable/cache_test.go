@@ -156,11 +156,11 @@ func TestMissesDoNotGiveTheirTimeAway(t *testing.T) {
 		}
 	})
 	c := NewCache(1 << 20)
-	began := time.Now()
+	began := processorTime(t) // other processes may have the processor too
 	for range 1000 {
 		c.yield()
 	}
-	took := time.Since(began)
+	took := processorTime(t) - began
 	stop.Store(true)
 	wg.Wait()
 	c.Close()
@@ -353,6 +353,9 @@ func TestSlowReaderKeepsWhatItSees(t *testing.T) {
 
 // The blocks of dropped tables leave room that is used again before more memory is touched.
 func TestCacheStaysAsSmallAsItsTables(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	es := cachedEntries(60_000)
 	for i := range es {
 		es[i].value = bytes.Repeat(es[i].value, 3)

@@ -13,6 +13,9 @@ import (
 )
 
 func TestShapes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	long := bytes.Repeat([]byte{0xff}, MaxKeyBytes)
 	put := func(k []byte, s Seq, v []byte) entry { return entry{MakeKey(k, s, KindPut), v} }
 	huge := make([]byte, 8<<20)

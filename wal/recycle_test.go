@@ -13,6 +13,9 @@ import (
 // Half of the lives begin at the position of the one before, as after a torn tail: then nothing
 // but the nonce tells the old frames from the new ones.
 func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	seed := rand.Uint64()
 	r := rand.New(rand.NewPCG(seed, 0))
 	var before []byte

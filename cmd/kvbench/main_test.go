@@ -172,6 +172,9 @@ func TestEmbeddedTargetOpensItsDatabase(t *testing.T) {
 
 // A second session knows that the keys were there, and tells when nearly all are lost.
 func TestSecondSessionVerifies(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	target := "embedded:" + t.TempDir()
 	for _, args := range [][]string{
 		{"fillseq", "--keys", "500"},

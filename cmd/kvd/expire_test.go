@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
@@ -28,7 +29,9 @@ func (s *slowStore) putAll(_ context.Context, pairs []replication.Pair, _ lsm.Du
 }
 
 // TestValueExpiresOnItsWay: an import goes on without it.
-func TestValueExpiresOnItsWay(t *testing.T) {
+func TestValueExpiresOnItsWay(t *testing.T) { synctest.Test(t, testValueExpiresOnItsWay) }
+
+func testValueExpiresOnItsWay(t *testing.T) {
 	soon := time.Now().Add(50 * time.Millisecond)
 	s := &slowStore{until: soon.Add(time.Millisecond)}
 	pairs := []replication.Pair{{Key: []byte("brief"), Expires: soon}, {Key: []byte("stays")}}

@@ -48,6 +48,9 @@ tests: ./cmd/kvprove ^TestGrouped$
 
 // TestMuseumCatches shows one exhibit to a test that finds it, and to some that cannot.
 func TestMuseumCatches(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	inRoot(t)
 	x, err := parseExhibit("grouped", []byte(patchOfGrouped))
 	if err != nil {

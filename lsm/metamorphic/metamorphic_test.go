@@ -39,7 +39,7 @@ func TestMetamorphic(t *testing.T) {
 		return
 	}
 	first, n := uint64(1), uint64(seedsShort)
-	if raceDetector {
+	if raceDetector || testing.Short() {
 		n = max(1, n/10)
 	}
 	if *seedFlag != 0 {
@@ -76,7 +76,7 @@ func checkCoverage(t *testing.T, f *figures) {
 	if got := f.levels["flat"]; got&^(1|1<<6) != 0 {
 		t.Errorf("the flat tree used the levels %07b", got)
 	}
-	if f.lost == 0 && !raceDetector {
+	if f.lost == 0 && !raceDetector && !testing.Short() {
 		t.Error("no loss of power lost anything")
 	}
 }

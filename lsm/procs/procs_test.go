@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -80,7 +81,9 @@ func await(t *testing.T, what string, ok func() bool) {
 }
 
 // TestFollow: a light load gets one processor, announced work all of them before it begins.
-func TestFollow(t *testing.T) {
+func TestFollow(t *testing.T) { synctest.Test(t, testFollow) }
+
+func testFollow(t *testing.T) {
 	l := following(t)
 	l.Store(30)
 	one := func() bool { return Now() == 1 && runtime.GOMAXPROCS(0) == 1 }
@@ -155,7 +158,9 @@ func TestNoWorkBeginsWithFew(t *testing.T) {
 
 // Goroutines that wait for a disk use little of the processors they hold. With one of them, 64
 // callers who read from the disk got half of what they get with two, and one was said to be enough.
-func TestFollowGivesAllToMuchWaiting(t *testing.T) {
+func TestFollowGivesAllToMuchWaiting(t *testing.T) { synctest.Test(t, testFollowGivesAllToMuchWaiting) }
+
+func testFollowGivesAllToMuchWaiting(t *testing.T) {
 	l := following(t)
 	l.Store(40)
 	await(t, "a light load keeps all", func() bool { return Now() == 1 })
@@ -212,7 +217,9 @@ func TestFollowLeavesAlone(t *testing.T) {
 
 // A container that got half of a processor spent it on polling: one answer in a thousand took 30 ms
 // instead of 3.
-func TestSmallLimitsAreNotPolledAway(t *testing.T) {
+func TestSmallLimitsAreNotPolledAway(t *testing.T) { synctest.Test(t, testSmallLimitsAreNotPolledAway) }
+
+func testSmallLimitsAreNotPolledAway(t *testing.T) {
 	l := following(t)
 	l.Store(30)
 	await(t, "a light load keeps all processors", Idle)
@@ -229,7 +236,9 @@ func TestSmallLimitsAreNotPolledAway(t *testing.T) {
 }
 
 // TestProcessorsComeAndGo: a container is given more processors while it runs, and then fewer.
-func TestProcessorsComeAndGo(t *testing.T) {
+func TestProcessorsComeAndGo(t *testing.T) { synctest.Test(t, testProcessorsComeAndGo) }
+
+func testProcessorsComeAndGo(t *testing.T) {
 	l := following(t)
 	for _, n := range []int64{7, 3} {
 		l.Store(0)

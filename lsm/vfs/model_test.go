@@ -235,6 +235,9 @@ func (m *model) check(mem *Mem, r *rand.Rand, mode CrashMode) error {
 // TestModel runs random operations on a Mem and on the model, crashing the disk in every mode after
 // each, and going on with what a crash has left now and then.
 func TestModel(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	for seed := range uint64(12) {
 		r := seeded(seed)
 		mem, m, open := NewMem(), &model{}, map[*modelFile]File{}

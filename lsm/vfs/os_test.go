@@ -279,6 +279,9 @@ func (s *side) doFile(kind, slot int, off int64, size int, fill byte) outcome {
 // TestMemBehavesLikeTheSystem runs the same random operations on Mem and on OS, with every second
 // seed on OS as seen from the directory.
 func TestMemBehavesLikeTheSystem(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	failed, done := map[string]int{}, 0
 	for seed := range uint64(8) {
 		dir := t.TempDir()

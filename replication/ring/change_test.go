@@ -213,6 +213,9 @@ func anyChange(rng *rand.Rand, topo *Topology, joined *int) Change {
 // TestAnyChangesSettle: whatever is asked of a cluster, at any moment, and whoever dies, in the end
 // all rests where it would be placed from scratch.
 func TestAnyChangesSettle(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	oneGoroutine(t)
 	for seed := range uint64(25) {
 		rng := rand.New(rand.NewPCG(seed, 3))

@@ -351,6 +351,9 @@ func drawn(seed uint64, sc scene) (*choices, nodeSet) {
 var budget = flag.Duration("budget", 0, "go on with fresh seeds for so long")
 
 func TestMoves(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	oneGoroutine(t)
 	began := time.Now()
 	seed, seeds := uint64(0), uint64(60)

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -166,6 +167,9 @@ func oneGoroutine(t *testing.T) {
 }
 
 func TestPlacementIsFair(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	oneGoroutine(t)
 	for _, size := range []int{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13, 30, 100, 333, 1000} {
 		for _, zones := range []int{1, 2, 3, 4, 7, 1000} {
@@ -465,14 +469,14 @@ func TestPlacementIsQuick(t *testing.T) {
 		{someMembers(1000, 1000), 3, 10 * time.Second},
 		{someMembers(1000, 2), MaxReplicas, 20 * time.Second},
 	} {
-		start := time.Now()
+		start := processorTime()
 		p := mustPlace(t, c.members, c.n)
-		placed := time.Since(start)
-		start = time.Now()
+		placed := processorTime() - start
+		start = processorTime()
 		if _, _, err := p.Reassign(2, c.members[1:], c.n); err != nil {
 			t.Error(err)
 		}
-		again := time.Since(start)
+		again := processorTime() - start
 		t.Logf("%d members, N = %d: %v, %v again", len(c.members), c.n, placed, again)
 		if placed > c.limit || again > c.limit {
 			t.Errorf("more than %v", c.limit)
@@ -489,4 +493,12 @@ func BenchmarkNewPlacement(b *testing.B) {
 			}
 		})
 	}
+}
+
+// processorTime is how long this process has run. Unlike the clock, it does not advance while other
+// processes have the processors.
+func processorTime() time.Duration {
+	var used syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &used) // fails for no valid argument
+	return time.Duration(used.Utime.Nano() + used.Stime.Nano())
 }

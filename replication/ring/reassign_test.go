@@ -171,6 +171,9 @@ func (f *flow) cheapest(source, sink int) (amount, cost int) {
 // TestReassignMovesLittle adds and removes one member of clusters of all sizes. Where zones do not
 // interfere exactly what must move does.
 func TestReassignMovesLittle(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	oneGoroutine(t)
 	for _, size := range []int{3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 30, 31, 99, 300, 500, 999, 1000} {
 		for _, zones := range []int{1, 3, 7} {
@@ -195,6 +198,9 @@ func TestReassignMovesLittle(t *testing.T) {
 // TestReassignAgainstOptimum changes small clusters in every way and compares with the fewest
 // moves there can be, in the end also over a long series.
 func TestReassignAgainstOptimum(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	all, least := 0, 0
 	for seed := range uint64(60) {
 		r := rand.New(rand.NewPCG(seed, 4))
