@@ -27,10 +27,10 @@ func (p *program) demoCommand() *cobra.Command {
 		Use:   "demo [DIR]",
 		Short: "Run a throw-away cluster on real files, kill nodes, and prove that nothing is lost",
 		Long: `Demo starts five nodes of its own on free ports and a temporary directory, imports
-every file below DIR (by default the sources of the Go installation) at W=QUORUM, reads all of it
-back, kills two nodes while clients write, brings them back, one of them without its disk, has one
-more node join and another take the place of one that is gone for good, and proves on their disks
-that all replicas are equal and every write that was acknowledged is there.
+every file below DIR (by default the small source files of the Go installation) at W=QUORUM, reads
+all of it back, kills two nodes while clients write, brings them back, one of them without its disk,
+has one more node join and another take the place of one that is gone for good, and proves on their
+disks that all replicas are equal and every write that was acknowledged is there.
 It leaves nothing behind. With --keep the nodes stay up, for you to play with, until Ctrl-C.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 1 {
@@ -39,7 +39,7 @@ It leaves nothing behind. With --keep the nodes stay up, for you to play with, u
 			return nil
 		},
 	}
-	cmd.Flags().DurationVar(&o.writing, "write-for", 6*time.Second,
+	cmd.Flags().DurationVar(&o.writing, "write-for", 3*time.Second,
 		"how long to write, before and after the kill together")
 	cmd.Flags().BoolVar(&o.keep, "keep", false, "leave the nodes up at the end, until Ctrl-C")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -56,6 +56,15 @@ type demoOptions struct {
 	source  string
 	writing time.Duration
 	keep    bool
+}
+
+// fileBytesMax is the size of the largest file that is imported. Of the Go sources, 95 % of the
+// files are this small and hold 40 % of the bytes, which keeps the demo short.
+func (o demoOptions) fileBytesMax() int64 {
+	if o.source == "" {
+		return 32 << 10
+	}
+	return replication.MaxObjectValueBytes
 }
 
 // demo is the run: its phases, and the cleaning up.
@@ -169,13 +178,13 @@ func (d *demo) load(ctx context.Context) error {
 		return err
 	}
 	defer root.Close()
-	large, other := 0, 0
+	large, other, limit := 0, 0, d.options.fileBytesMax()
 	err = walkFiles(ctx, root, func(name string, e fs.DirEntry) error {
 		info, err := e.Info()
 		switch {
 		case err != nil:
 			other++
-		case info.Size() > replication.MaxObjectValueBytes:
+		case info.Size() > limit:
 			large++
 		default:
 			d.files = append(d.files, name)
@@ -212,16 +221,15 @@ func (d *demo) load(ctx context.Context) error {
 	}
 	d.say("Imported %s files of %s at W=QUORUM, each synced on two nodes: %s in %s, %s.%s",
 		grouped(report.pairs), d.source,
-		megabytes(report.bytes), short(took), rate(report.bytes, took), leftOut(large, other))
+		megabytes(report.bytes), short(took), rate(report.bytes, took), leftOut(large, other, limit))
 	return d.figure("import", map[string]any{"files": report.pairs, "bytes": report.bytes,
 		"seconds": took.Seconds(), "too_large": large, "other": other})
 }
 
-func leftOut(large, other int) string {
+func leftOut(large, other int, limit int64) string {
 	s := ""
 	if large > 0 {
-		s += fmt.Sprintf(" %d files above the limit of %s were left out.", large,
-			megabytes(replication.MaxObjectValueBytes))
+		s += fmt.Sprintf(" %d files of more than %d KiB were left out.", large, limit>>10)
 	}
 	if other > 0 {
 		s += fmt.Sprintf(" %d that are no regular files, too.", other)

@@ -36,7 +36,7 @@ func (d *demo) makeCounter(ctx context.Context) error {
 }
 
 // countLoop adds 1, over and over.
-func (d *demo) countLoop(ctx context.Context) error {
+func (d *demo) countLoop(ctx context.Context, pause time.Duration) error {
 	for ctx.Err() == nil {
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
 		_, err := d.client.Add(step, []byte(demoCounterKey), 1, replication.WriteOptions{})
@@ -46,6 +46,7 @@ func (d *demo) countLoop(ctx context.Context) error {
 		} else if !isRefused && !errors.Is(err, replication.ErrOverloaded) {
 			d.counter.inDoubt.Add(1)
 		}
+		time.Sleep(pause)
 	}
 	return nil
 }

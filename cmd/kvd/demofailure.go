@@ -37,11 +37,11 @@ type demoLoad struct {
 func (d *demo) writeThroughFailure(ctx context.Context) error {
 	// What is on two nodes already is acknowledged, and comes to the third soon. Only then do two
 	// nodes that die leave one of everything that is read.
-	if err := d.awaitEqual(ctx); err != nil {
+	if _, err := d.awaitKeys(ctx, "replicas", d.nodes...); err != nil {
 		return err
 	}
 	victims := []*demoNode{d.nodes[1], d.nodes[3]}
-	before, during, err := d.runLoad(ctx, d.options.writing, func() {
+	before, during, err := d.runLoad(ctx, d.options.writing, 0, func() {
 		for _, n := range victims {
 			n.kill()
 		}
@@ -95,8 +95,8 @@ func (l *demoLoad) facts() map[string]any {
 }
 
 // runLoad runs eight clients for a time and calls strike when a third of it is over. What ended
-// before that and what ended after it are told apart.
-func (d *demo) runLoad(ctx context.Context, length time.Duration, strike func()) (
+// before that and what ended after it are told apart. Each client pauses between its rounds.
+func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike func()) (
 	before, after *demoLoad, err error,
 ) {
 	const clients = 8
@@ -112,10 +112,10 @@ func (d *demo) runLoad(ctx context.Context, length time.Duration, strike func())
 	defer stop()
 	group, ctx := errgroup.WithContext(ctx)
 	for c := range clients {
-		group.Go(func() error { return d.loadLoop(ctx, c, root, &current) })
+		group.Go(func() error { return d.loadLoop(ctx, c, pause, root, &current) })
 	}
 	for range demoCounting {
-		group.Go(func() error { return d.countLoop(ctx) })
+		group.Go(func() error { return d.countLoop(ctx, pause) })
 	}
 	select {
 	case <-time.After(length / 3):
@@ -155,7 +155,7 @@ func (l *demoLoad) await(ctx context.Context, length time.Duration) {
 
 // loadLoop writes a pair and reads a file, over and over. A write may fail, which is counted; a
 // read that does not give the file is the end.
-func (d *demo) loadLoop(ctx context.Context, client int, root *os.Root,
+func (d *demo) loadLoop(ctx context.Context, client int, pause time.Duration, root *os.Root,
 	current *atomic.Pointer[demoLoad]) error {
 	run := len(d.written) // keys of an earlier run are not written again
 	for i := 0; ctx.Err() == nil; i++ {
@@ -185,6 +185,7 @@ func (d *demo) loadLoop(ctx context.Context, client int, root *os.Root,
 			return err
 		}
 		current.Load().read(took)
+		time.Sleep(pause)
 	}
 	return nil
 }

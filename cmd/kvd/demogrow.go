@@ -16,7 +16,10 @@ import (
 func (d *demo) grow(ctx context.Context) error {
 	var joined, replaced time.Duration
 	var failed error
-	_, during, err := d.runLoad(ctx, time.Second, func() {
+	// Clients that never pause would use all processors of the machine, slow the moves down, and
+	// add keys that have to move too.
+	const pause = 50 * time.Millisecond
+	_, during, err := d.runLoad(ctx, time.Second, pause, func() {
 		if joined, failed = d.join(ctx, "n6"); failed != nil {
 			return
 		}

@@ -43,17 +43,8 @@ func (d *demo) bringBack(ctx context.Context) error {
 		return err
 	}
 	hinted := time.Since(start)
-	due := map[*demoNode]int{survivor: d.keysOf(survivor), empty: d.keysOf(empty)}
-	if err := d.follow(ctx, "repair", due[survivor]+due[empty], func() (has int, err error) {
-		for n, want := range due {
-			r, err := d.ring(ctx, n)
-			if err != nil {
-				return 0, err
-			}
-			has += min(r.Objects, want)
-		}
-		return has, nil
-	}); err != nil {
+	due, err := d.awaitKeys(ctx, "repair", survivor, empty)
+	if err != nil {
 		return err
 	}
 	took := time.Since(start)
@@ -69,6 +60,26 @@ func (d *demo) bringBack(ctx context.Context) error {
 		"sent_by_trees":       after.objects - before.objects,
 		"sent_by_trees_bytes": after.bytes - before.bytes,
 		"keys_of_empty_node":  due[empty], "seconds": took.Seconds()})
+}
+
+// awaitKeys waits until these nodes hold as many keys as they should, and returns those numbers.
+func (d *demo) awaitKeys(ctx context.Context, doing string,
+	nodes ...*demoNode) (map[*demoNode]int, error) {
+	due, all := map[*demoNode]int{}, 0
+	for _, n := range nodes {
+		due[n] = d.keysOf(n)
+		all += due[n]
+	}
+	return due, d.follow(ctx, doing, all, func() (has int, err error) {
+		for n, want := range due {
+			r, err := d.ring(ctx, n)
+			if err != nil {
+				return 0, err
+			}
+			has += min(r.Objects, want)
+		}
+		return has, nil
+	})
 }
 
 // follow shows how a count grows until it is all. It gives up when that stops.
