@@ -15,7 +15,7 @@ func byForm[T any](short, normal, long T) T {
 	switch {
 	case testing.Short():
 		return short
-	case longForm:
+	case os.Getenv("KVD_TEST_LONG") != "": // read during a test, so that the cache of go test sees it
 		return long
 	}
 	return normal

@@ -1,7 +1,9 @@
 package main
 
 import (
+	"flag"
 	"os"
+	"strings"
 	"testing"
 )
 
@@ -13,7 +15,7 @@ func byForm[T any](short, normal, long T) T {
 	switch {
 	case testing.Short():
 		return short
-	case longForm:
+	case os.Getenv("KVD_TEST_LONG") != "": // read during a test, so that the cache of go test sees it
 		return long
 	}
 	return normal
@@ -22,7 +24,25 @@ func byForm[T any](short, normal, long T) T {
 // skipUnlessLong skips a test unless KVD_TEST_LONG or -budget asks for it.
 func skipUnlessLong(t *testing.T, why string) {
 	t.Helper()
-	if testing.Short() || !longForm && *budget == 0 {
+	if !byForm(false, *budget > 0, true) {
 		t.Skipf("%s; set KVD_TEST_LONG=1 to run it", why)
+	}
+}
+
+// slowTests take about half a second or more and have no smaller size.
+const slowTests = `
+	TestDemoInterruptedTwice TestDemoKeep TestInterruptedDemoDiesOfTheSignal TestNamesAreKnownLate
+	TestNodeGrowsUnderLoad TestNodeStartsWhereThePortForHTTPIsTaken TestProcessDeaths
+	TestProcessDiskFull TestReleasedNamesCompile TestScripts/alone_grows TestScripts/backup_cluster
+	TestScripts/datadir TestScripts/grow TestScripts/lists TestScripts/nodes TestScripts/recover
+	TestScripts/replace TestScripts/restore TestScripts/tier TestScripts/tier_cluster
+	TestSilentAddressCostsLittle TestStopLetsHTTPFinish TestTimeoutIsThatOfTheCommand`
+
+// skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
+func skipSlowTestsIfShort() {
+	flag.Parse()
+	skip := flag.Lookup("test.skip").Value
+	if testing.Short() && skip.String() == "" && flag.Lookup("test.run").Value.String() == "" {
+		_ = skip.Set("^" + strings.Join(strings.Fields(slowTests), "$|^") + "$") // it accepts any string
 	}
 }

@@ -34,6 +34,7 @@ func upload(t *testing.T, url, key string, size int) (net.Conn, *bufio.Reader) {
 // TestStopLetsHTTPFinish: a value that is on its way when the node is stopped gets there. A client
 // that never sends the rest of his does not keep the node from ending.
 func TestStopLetsHTTPFinish(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	args := []string{"serve", "-o", "json", "--listen", "127.0.0.1:0", "--admin", "off",
 		"--data", filepath.Join(dir, "data"), "--drain-timeout", "4s"}
@@ -75,6 +76,7 @@ func TestStopLetsHTTPFinish(t *testing.T) {
 
 // TestNodeStartsWhereThePortForHTTPIsTaken: nobody has asked for it, so it takes another one.
 func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
+	t.Parallel()
 	var listen string
 	var taken net.Listener
 	for taken == nil {

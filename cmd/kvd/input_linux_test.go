@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"syscall"
 	"testing"
 
@@ -36,6 +37,12 @@ func terminal(t *testing.T) *os.File {
 // The demo cleans up undisturbed and then dies of the signal, as other commands do: else the loop
 // of a shell around it goes on.
 func TestInterruptedDemoDiesOfTheSignal(t *testing.T) {
+	t.Parallel()
+	// A script starts its background jobs with SIGINT ignored, and children inherit that unless
+	// this process handles the signal.
+	if signal.Ignored(os.Interrupt) {
+		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
+	}
 	cmd := exec.Command("kvd", "demo", "testdata/script", "-o", "json")
 	cmd.Env, cmd.Stdin = append(withoutSettings(os.Environ()), "TMPDIR="+t.TempDir()), terminal(t)
 	stdout, err := cmd.StdoutPipe()

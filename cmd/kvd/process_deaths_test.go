@@ -34,6 +34,7 @@ var deaths = []death{
 // After every start all that was acknowledged is there, nothing is there that nobody wrote, and
 // every byte on disk is sound.
 func TestProcessDeaths(t *testing.T) {
+	t.Parallel()
 	s := drawSeed(t)
 	began := time.Now()
 	var killed atomic.Int64
@@ -254,6 +255,7 @@ func (l *lane) dieStopped() bool {
 // A node that was started milliseconds after another one was killed said that its directory or its
 // port was in use: the kernel was still cleaning up behind the dead one.
 func TestStartBesideDyingNode(t *testing.T) {
+	t.Parallel()
 	l := newLane(t, drawSeed(t), 1, groupKeys+1)
 	l.args = []string{"--admin", l.listen} // the same number, in TCP
 	l.open()
@@ -272,6 +274,7 @@ func TestStartBesideDyingNode(t *testing.T) {
 
 // The second of two interrupts ended the demo before it had removed its node and its files.
 func TestDemoInterruptedTwice(t *testing.T) {
+	t.Parallel()
 	temp := t.TempDir()
 	cmd := exec.Command("kvd", "demo", "--write-for", "1m", ".")
 	cmd.Env = append(withoutSettings(os.Environ()), "TMPDIR="+temp)

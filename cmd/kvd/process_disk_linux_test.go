@@ -32,6 +32,7 @@ func TestProcessDiskFull(t *testing.T) {
 		fillDisks(t)
 		return
 	}
+	t.Parallel()
 	s := drawSeed(t)
 	attributes := []*syscall.SysProcAttr{{Cloneflags: syscall.CLONE_NEWNS}, {
 		Cloneflags:  syscall.CLONE_NEWNS | syscall.CLONE_NEWUSER,

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -80,16 +81,16 @@ func passed(t *testing.T) func() time.Duration {
 // What --timeout says is the time of the whole command, whatever it asks for how often. A put took
 // twice as long, and other commands as long for each address.
 func TestTimeoutIsThatOfTheCommand(t *testing.T) {
-	t.Setenv("KVD_KNOWN_NODES", filepath.Join(t.TempDir(), "known"))
-	t.Setenv("KVD_ADDR", silentAddress(t)+","+silentAddress(t))
-	t.Setenv("KVD_TIMEOUT", "4s")
+	t.Parallel()
+	flags := []string{"--known-nodes", filepath.Join(t.TempDir(), "known"), "--timeout", "4s",
+		"--addr", silentAddress(t) + "," + silentAddress(t)}
 	seen := passed(t)
 	var all sync.WaitGroup
 	for _, args := range [][]string{{"put", "k", "v"}, {"get", "k"}, {"del", "k"}, {"ring"},
 		{"explain", "k"}, {"scan"}, {"export", "--jsonl", "-"}, {"import", "--jsonl", "-"},
 		{"status", "--addr", silentAddress(t)}} {
 		all.Go(func() {
-			code, _, took := command(t, args...)
+			code, _, took := command(t, slices.Concat(args[:1], flags, args[1:])...)
 			if code != exitFailed || took < 3900*time.Millisecond || seen() > 7500*time.Millisecond {
 				t.Errorf("%s: exit code %d after %v", args[0], code, took)
 			}

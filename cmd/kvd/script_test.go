@@ -33,6 +33,9 @@ func TestMain(m *testing.M) {
 	if err := flag.Set("test.parallel", strconv.Itoa(runtime.GOMAXPROCS(0)+4)); err != nil {
 		panic(err)
 	}
+	if filepath.Base(os.Args[0]) != "kvd" { // the flags of the command are not those of the tests
+		skipSlowTestsIfShort()
+	}
 	testscript.Main(m, map[string]func(){"kvd": main})
 }
 

@@ -24,6 +24,7 @@ func (silent) PeerRefused(string, bool, error) {}
 // TestDrainTimeoutEndsWrites: a write that waits for another node does not keep a node from
 // stopping until the client's deadline.
 func TestDrainTimeoutEndsWrites(t *testing.T) {
+	t.Parallel()
 	tls := t.TempDir()
 	if _, err := netquic.CreateAuthority(tls); err != nil {
 		t.Fatal(err)
