@@ -25,7 +25,7 @@ var parts = []part{
 		"what a damaged database still holds is written to a new one"},
 	{"scrub", "./lsm", "^TestScrub", 2, 2, "",
 		"damage under an open database is found, and no undamaged file accused"},
-	{"processes", "./cmd/kvd", "^TestProcess", 18, 2, "",
+	{"processes", "./cmd/kvd", "^TestProcess", 18, 1, "",
 		"a real node under load is killed, terminated, stopped, and its disk fills up"},
 	{"cluster", "./replication", "^Test(Simulation|Register)$", 20, 1, "",
 		"whole clusters in a simulation: crashes, partitions, lost disks, wrong clocks"},
