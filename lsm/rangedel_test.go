@@ -271,7 +271,8 @@ func TestRangeDeletionsAreAtomicForReaders(t *testing.T) {
 			return s.NewIter(IterOptions{})
 		})
 	})
-	for n := 0; n < byForm(200, 1000, 3000) && !done.Load(); n++ { // each writes other keys, and all of them the same value
+	// Each batch writes other keys, and all of them the same value.
+	for n := 0; n < byForm(200, 1000, 3000) && !done.Load(); n++ {
 		var b Batch
 		b.DeleteRange([]byte("a"), nil)
 		for i := range 1 + n%5 {

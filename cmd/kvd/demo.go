@@ -221,7 +221,8 @@ func (d *demo) load(ctx context.Context) error {
 	}
 	d.say("Imported %s files of %s at W=QUORUM, each synced on two nodes: %s in %s, %s.%s",
 		grouped(report.pairs), d.source,
-		megabytes(report.bytes), short(took), rate(report.bytes, took), leftOut(large, other, limit))
+		megabytes(report.bytes), short(took), rate(report.bytes, took),
+		leftOut(large, other, limit))
 	return d.figure("import", map[string]any{"files": report.pairs, "bytes": report.bytes,
 		"seconds": took.Seconds(), "too_large": large, "other": other})
 }
