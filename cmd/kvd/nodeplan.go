@@ -70,6 +70,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 		all = append(all, fmt.Sprintf("LOST: of %s most copies are on nodes that are given up. "+
 			"Writes that only these had are gone.", plural(plan.Lost, "partition")))
 	}
+	all = append(all, redundancyWarnings(plan)...)
 	if plan.Fragile > 0 {
 		all = append(all, fmt.Sprintf("If another node fails meanwhile, %s take no writes at "+
 			"QUORUM until it is back.", plural(plan.Fragile, "partition")))
@@ -87,6 +88,29 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 	}
 	if m.Paused && plan.Partitions > 0 {
 		all = append(all, "The moves are paused; they begin with: kvd node resume")
+	}
+	return all
+}
+
+// redundancyWarnings say how a change lowers redundancy for good.
+func redundancyWarnings(plan *ring.Plan) (all []string) {
+	tolerated := func(n int) string { return plural((n-1)/2, "node failure") }
+	if r := plan.FewerReplicas; r != nil {
+		effect := fmt.Sprintf("QUORUM will tolerate %s.", tolerated(r.To))
+		if r.To == 1 {
+			effect = "The loss of one disk will lose data."
+		}
+		all = append(all, fmt.Sprintf("LESS REDUNDANCY: %s will have fewer replicas, %d instead "+
+			"of %d. %s", plural(r.Partitions, "partition"), r.To, r.From, effect))
+	}
+	if r := plan.FewerZones; r != nil {
+		all = append(all, fmt.Sprintf("LESS REDUNDANCY: the replicas of %s will be in fewer "+
+			"zones, %d instead of %d.", plural(r.Partitions, "partition"), r.To, r.From))
+	}
+	if r := plan.FewerVoters; r != nil {
+		all = append(all, fmt.Sprintf("LESS REDUNDANCY: the cluster will have fewer voters, %d "+
+			"instead of %d. Membership changes will tolerate %s among them.", r.To, r.From,
+			tolerated(r.To)))
 	}
 	return all
 }

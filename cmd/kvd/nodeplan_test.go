@@ -69,3 +69,16 @@ func TestParseJoin(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanWarnsOfLessRedundancy(t *testing.T) {
+	m := &wire.ClusterMembers{Plan: &ring.Plan{FewerReplicas: &ring.Reduction{From: 3, To: 1, Partitions: 1024},
+		FewerZones: &ring.Reduction{From: 3, To: 2, Partitions: 7}, FewerVoters: &ring.Reduction{From: 5, To: 3}}}
+	all := strings.Join(planWarnings(&ring.Change{Do: ring.Replicas}, m), "\n")
+	for _, want := range []string{"fewer replicas, 1 instead of 3. The loss of one disk will lose data.",
+		"7 partitions will be in fewer zones, 2 instead of 3", "fewer voters, 3 instead of 5",
+		"tolerate 1 node failure "} {
+		if !strings.Contains(all, want) {
+			t.Errorf("no %q in:\n%s", want, all)
+		}
+	}
+}

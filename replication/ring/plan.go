@@ -15,6 +15,32 @@ type Plan struct {
 	Fragile int `json:"fragile,omitempty"`
 	// Lost partitions had most of their copies on nodes that are given up: writes may be gone.
 	Lost int `json:"lost,omitempty"`
+	// FewerReplicas and FewerVoters are set if the change lowers these numbers. FewerZones is set
+	// if it leaves the replicas of some partitions in fewer zones.
+	FewerReplicas *Reduction `json:"fewer_replicas,omitempty"`
+	FewerVoters   *Reduction `json:"fewer_voters,omitempty"`
+	FewerZones    *Reduction `json:"fewer_zones,omitempty"`
+}
+
+// Reduction is a loss of redundancy. If partitions differ, From and To are those of the partition
+// that is left with the least.
+type Reduction struct {
+	From       int `json:"from"`
+	To         int `json:"to"`
+	Partitions int `json:"partitions,omitempty"` // that are affected; 0 for voters
+}
+
+// add returns r with one more partition if that goes down from one number to another.
+func (r *Reduction) add(from, to int) *Reduction {
+	switch {
+	case to >= from:
+		return r
+	case r == nil:
+		return &Reduction{from, to, 1}
+	case to < r.To:
+		return &Reduction{from, to, r.Partitions + 1}
+	}
+	return &Reduction{r.From, r.To, r.Partitions + 1}
 }
 
 // Flow is what a node gets and gives away.
@@ -30,8 +56,14 @@ type Flow struct {
 func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	after = after.welcomed()
 	p := Plan{Basis: before.basis(), Nodes: map[NodeID]Flow{}}
+	if from, to := voterCount(before.fullMembers()), voterCount(after.fullMembers()); to < from {
+		p.FewerVoters = &Reduction{From: from, To: to}
+	}
 	for part := range Partition(Partitions) {
 		o := &after.Parts[part]
+		was, will := before.Parts[part].target(), o.target()
+		p.FewerReplicas = p.FewerReplicas.add(len(was), len(will))
+		p.FewerZones = p.FewerZones.add(before.zonesOf(was), after.zonesOf(will))
 		if after.isCrowded(o) {
 			p.Crowded++
 		}
@@ -75,18 +107,38 @@ func (t *Topology) welcomed() *Topology {
 	return next
 }
 
-// isCrowded reports whether a partition will have two copies in one zone, of several.
-func (t *Topology) isCrowded(o *Ownership) bool {
-	owners := o.To
+// target returns the owners that a partition has once its planned or running move is done.
+func (o *Ownership) target() []NodeID {
 	if o.Phase == Rest {
-		owners = o.From
+		return o.From
 	}
+	return o.To
+}
+
+// zonesOf counts the zones that some members are in.
+func (t *Topology) zonesOf(owners []NodeID) int {
 	zones := map[string]bool{}
 	for _, id := range owners {
 		at, _ := t.member(id)
 		zones[t.Members[at].Zone] = true
 	}
-	return len(zones) < len(owners) && slices.ContainsFunc(t.Members, func(m Member) bool {
+	return len(zones)
+}
+
+// fullMembers counts the members that take a share of the data.
+func (t *Topology) fullMembers() (n int) {
+	for _, m := range t.Members {
+		if m.State == Full {
+			n++
+		}
+	}
+	return n
+}
+
+// isCrowded reports whether a partition will have two copies in one zone, of several.
+func (t *Topology) isCrowded(o *Ownership) bool {
+	owners := o.target()
+	return t.zonesOf(owners) < len(owners) && slices.ContainsFunc(t.Members, func(m Member) bool {
 		return m.Zone != t.Members[0].Zone
 	})
 }

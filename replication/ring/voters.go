@@ -29,15 +29,10 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 			may = append(may, m)
 		}
 	}
-	want := 1
-	switch {
-	case len(may) == 0:
+	if len(may) == 0 {
 		return now
-	case full >= 7:
-		want = 5
-	case full >= 3:
-		want = 3
 	}
+	want := voterCount(full)
 	can := (len(may) - 1) | 1
 	if can < min(want, len(now)) {
 		return now // who leaves votes until another one can: of fewer voters more can fail
@@ -66,4 +61,15 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 	}
 	slices.Sort(voters)
 	return voters
+}
+
+// voterCount returns how many voters a cluster with so many full members has.
+func voterCount(full int) int {
+	switch {
+	case full >= 7:
+		return 5
+	case full >= 3:
+		return 3
+	}
+	return 1
 }
