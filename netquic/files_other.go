@@ -6,4 +6,6 @@ import "io/fs"
 
 func ownedByRoot(fs.FileInfo) bool { return false }
 
+func isGroupTrusted(fs.FileInfo) bool { return false }
+
 func lockDir(string) (unlock func(), err error) { return func() {}, nil }

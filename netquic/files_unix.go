@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"slices"
 	"syscall"
 )
 
@@ -13,6 +14,17 @@ import (
 func ownedByRoot(info fs.FileInfo) bool {
 	s, ok := info.Sys().(*syscall.Stat_t)
 	return ok && s.Uid == 0
+}
+
+// isGroupTrusted reports whether the group of a private file may have access to it: root has
+// chosen the group, or this process is in it.
+func isGroupTrusted(info fs.FileInfo) bool {
+	s, ok := info.Sys().(*syscall.Stat_t)
+	if !ok {
+		return false
+	}
+	groups, _ := os.Getgroups() // on failure only the effective group counts
+	return s.Uid == 0 || slices.Contains(append(groups, os.Getegid()), int(s.Gid))
 }
 
 // lockDir has processes that make files in dir take turns. Where a file system has no locks they

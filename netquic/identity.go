@@ -52,8 +52,8 @@ type IdentityError struct {
 func (e *IdentityError) Error() string { return "netquic: " + e.File + ": " + e.Reason }
 
 // EnsureIdentity reads the identity kept in dir, making what is missing at the first start. The
-// private files are readable by their owner only (root's by their group too), or the identity is
-// refused. Files appear whole and durable or not at all; a crash between two of them leaves an
+// identity is refused if its private files are open to other users: see ReadPrivate.
+// Files appear whole and durable or not at all; a crash between two of them leaves an
 // identity that the next start completes under the same pin. One process at a time may use dir.
 func EnsureIdentity(dir string) (*Identity, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -210,7 +210,9 @@ func parseCert(path string, b []byte) (*x509.Certificate, error) {
 	return leaf, nil
 }
 
-// ReadPrivate reads a file that others may not read, and refuses one that they may.
+// ReadPrivate reads a secret, and refuses a file that other users can access. The file's group may
+// read and write it if this process is in that group, or if root owns the file. Kubernetes gives
+// such access to the pod's fsGroup, for Secrets and for all files of a data volume.
 func ReadPrivate(path string) ([]byte, error) {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -228,23 +230,22 @@ func ReadPrivate(path string) ([]byte, error) {
 
 // refuseOpen fails when others may read a private file.
 func refuseOpen(path string, info fs.FileInfo) error {
-	perm, root := info.Mode().Perm(), ownedByRoot(info)
-	if !tooOpen(perm, root) {
+	perm := info.Mode().Perm()
+	if !tooOpen(perm, isGroupTrusted(info)) {
 		return nil
 	}
 	right := 0o600
-	if root && os.Geteuid() != 0 {
+	if ownedByRoot(info) && os.Geteuid() != 0 {
 		right = 0o640 // for this process to read it
 	}
 	return &IdentityError{path, fmt.Sprintf("mode %#o lets others read it; run: chmod %o %s", perm,
 		right, path)}
 }
 
-// tooOpen reports whether a private file with this mode is refused. Root may let the file's group
-// read it, as PostgreSQL has it: so a secret comes to a process that is not root's.
-func tooOpen(perm fs.FileMode, ownedByRoot bool) bool {
-	if ownedByRoot {
-		return perm&0o037 != 0
+// tooOpen reports whether a private file with this mode is refused.
+func tooOpen(perm fs.FileMode, isGroupTrusted bool) bool {
+	if isGroupTrusted {
+		return perm&0o007 != 0
 	}
 	return perm&0o077 != 0
 }

@@ -66,14 +66,15 @@ func TestIdentityAfterCrash(t *testing.T) {
 
 func TestWhoMayReadKeys(t *testing.T) {
 	for _, c := range []struct {
-		perm         fs.FileMode
-		own, ofRoots bool // refused
+		perm             fs.FileMode
+		foreign, trusted bool // refused, by the group of the file
 	}{
 		{0o600, false, false}, {0o400, false, false}, {0o440, true, false}, {0o640, true, false},
-		{0o660, true, true}, {0o650, true, true}, {0o604, true, true}, {0o444, true, true}, {0o602, true, true},
+		{0o660, true, false}, {0o664, true, true}, {0o604, true, true}, {0o444, true, true}, {0o602, true, true},
 	} {
-		if tooOpen(c.perm, false) != c.own || tooOpen(c.perm, true) != c.ofRoots {
-			t.Errorf("mode %#o: refused %v, root's %v", c.perm, tooOpen(c.perm, false), tooOpen(c.perm, true))
+		if tooOpen(c.perm, false) != c.foreign || tooOpen(c.perm, true) != c.trusted {
+			t.Errorf("mode %#o: refused %v, with a trusted group %v", c.perm, tooOpen(c.perm, false),
+				tooOpen(c.perm, true))
 		}
 	}
 }
@@ -88,7 +89,7 @@ func TestBadIdentity(t *testing.T) {
 	}
 	for name, damage := range map[string]func(t *testing.T, dir string){
 		"key readable by others": func(_ *testing.T, dir string) {
-			os.Chmod(filepath.Join(dir, keyFile), 0o660)
+			os.Chmod(filepath.Join(dir, keyFile), 0o664)
 		},
 		"key lost": func(_ *testing.T, dir string) {
 			os.Remove(filepath.Join(dir, keyFile))
