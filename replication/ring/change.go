@@ -53,8 +53,10 @@ type Change struct {
 	ClientAddr *string `json:"client_addr,omitempty"` // as Zone; empty: that of nodes
 	Zone       *string `json:"zone,omitempty"`        // nil: as it is; none for who joins
 	Weight     int     `json:"weight,omitempty"`
-	Disk       uint64  `json:"disk,omitempty,string"` // Join: the number of the disk
+	Disk       uint64  `json:"disk,omitempty,string"` // Join, Set by Node itself: its disk
 	Empty      bool    `json:"empty,omitempty"`       // Join: there is nothing on the disk
+	// Swap, for a Set, gives a member that has Addr the previous address of Node.
+	Swap bool `json:"swap,omitempty"`
 
 	Dead       bool `json:"dead,omitempty"`        // Remove, Replace: Node will not come back
 	AcceptLoss bool `json:"accept_loss,omitempty"` // and what only such nodes held is lost
@@ -170,7 +172,7 @@ func (t *Topology) set(c Change) error {
 	if err != nil {
 		return err
 	}
-	if err := m.move(c); err != nil {
+	if err := t.relocate(m, c); err != nil {
 		return err
 	}
 	if c.Zone != nil {

@@ -30,6 +30,9 @@ func (t *Topology) join(c Change) error {
 		if err := m.move(c); err != nil {
 			return err
 		}
+		if err := t.freeAddress(c); err != nil {
+			return err
+		}
 		t.Members = slices.Insert(t.Members, at, m)
 		return t.checkDisk(c.Node, c.Disk)
 	}
@@ -43,14 +46,54 @@ func (t *Topology) join(c Change) error {
 			"been deleted since: empty its directory to use it again", c.Node)
 	case isOther && c.Addr != "" && c.Addr != m.Addr:
 		return refusef("%s is a member already, at %s: give this node another name. If it is to "+
-			"go on as %s with an empty disk, set the address of %s first", c.Node, m.Addr, c.Node,
-			c.Node)
+			"go on as %[1]s with an empty disk, run this first: kvd node set %[1]s --advertise "+
+			"%[3]s", c.Node, m.Addr, c.Addr)
 	}
 	m.Disk = c.Disk
 	if err := m.move(c); err != nil {
 		return err
 	}
 	return t.checkDisk(c.Node, c.Disk)
+}
+
+// freeAddress lets a joining node take the address of a member that was declared dead. The address
+// of any other member is refused.
+func (t *Topology) freeAddress(c Change) error {
+	holder := t.memberAt(c.Addr)
+	switch {
+	case holder == nil:
+	case holder.State == Lost:
+		holder.Addr = ""
+	default:
+		return refusef("%s: has the address of %q, %s; to take its place start the node with "+
+			"--replace %[2]s, or with --id %[2]s; otherwise give it another address", c.Node,
+			holder.ID, c.Addr)
+	}
+	return nil
+}
+
+// memberAt returns the member with an address, or nil.
+func (t *Topology) memberAt(addr string) *Member {
+	at := slices.IndexFunc(t.Members, func(m Member) bool { return m.Addr == addr })
+	if at < 0 || addr == "" {
+		return nil
+	}
+	return &t.Members[at]
+}
+
+// relocate applies the addresses of a Set to m. A change that names a disk comes from the node
+// itself and is refused if that is not the member's disk.
+func (t *Topology) relocate(m *Member, c Change) error {
+	if c.Disk != 0 && m.Disk != 0 && c.Disk != m.Disk {
+		return refusef("%s runs on another disk than the cluster has recorded for it, and cannot "+
+			"change its address", m.ID)
+	}
+	// Members that have exchanged addresses report their moves one at a time, and addresses must
+	// stay unique in between.
+	if holder := t.memberAt(c.Addr); holder != nil && (c.Swap || holder.State == Lost) {
+		holder.Addr = m.Addr
+	}
+	return m.move(c)
 }
 
 // checkDisk refuses a copy of a disk that another member has.

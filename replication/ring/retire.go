@@ -36,10 +36,16 @@ func (t *Topology) replace(c Change) error {
 		return err
 	case c.By == c.Node || c.By == "":
 		return refusef("name the node that is to take the place of %s", c.Node)
+	case c.Addr != "" && c.Addr == old.Addr && !c.Dead && old.State != Lost:
+		return refusef("%s is running at %s: stop it first, or give %s another address", c.Node,
+			c.Addr, c.By)
 	case old.State == Joining:
 		return refusef("%s holds nothing that another could take over: remove it", c.Node)
 	}
 	if _, isMember := t.member(c.By); !isMember {
+		if c.Dead && c.Addr == old.Addr {
+			old.Addr = "" // the successor takes over the address
+		}
 		joins := c
 		joins.Node = c.By
 		if err := t.join(joins); err != nil {
