@@ -31,6 +31,7 @@ type Client struct {
 	next     atomic.Uint32  // link of the next call
 	wg       sync.WaitGroup // dials and lanes
 	closing  sync.Once
+	check    atomic.Pointer[serverCheck] // nil: none
 }
 
 // NewClient makes a client of the server at addr (host:port). It does not connect yet.
@@ -120,6 +121,11 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 	for {
 		s, err := l.acquire(ctx, deadline)
 		if err != nil {
+			return dst, &CallError{Addr: c.addr, Err: err}
+		}
+		if retry, err := s.verify(ctx, deadline, timed); retry {
+			continue
+		} else if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
 		resp, retry, err := s.lane().call(ctx, deadline, timed, req, dst)

@@ -149,7 +149,7 @@ func (pr *peer) dial() (*peerLink, error) {
 
 func (pr *peer) tlsConfig() *tls.Config {
 	conf := pr.p.s.o.Identity.baseConfig(PeerProtocol)
-	conf.ServerName = "kvd"
+	conf.ServerName = pr.p.serverName()
 	conf.InsecureSkipVerify = true // no host names: the next lines decide
 	conf.VerifyConnection = pr.p.s.counted(func(cs tls.ConnectionState) error {
 		return pr.p.s.o.Cluster.authority.verifyNodeOf(cs, []string{pr.name}, CertWrongName)

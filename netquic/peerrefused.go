@@ -75,6 +75,7 @@ type HostWatcher interface {
 // dialFailed tells of an attempt to connect to a peer that one of the two has refused, or for which
 // there was no address.
 func (p *Peers) dialFailed(name string, err error) {
+	p.reportRejection(name, err)
 	if _, unknown := errors.AsType[*net.DNSError](err); unknown {
 		w, ok := p.h.(HostWatcher)
 		if ok && p.refusals.first(refusal{name: name, noHost: true}) {

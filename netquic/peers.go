@@ -142,6 +142,10 @@ func (p *Peers) Send(to string, class Class, msg []byte) bool {
 func (p *Peers) accept(qc *quic.Conn) {
 	_, name, _ := memberOf(qc.ConnectionState().TLS.PeerCertificates[0])
 	c := &peerConn{p: p, qc: qc, name: name}
+	if rejection := p.rejection(name, qc); rejection != "" {
+		c.close(ReasonRemoved, rejection)
+		return
+	}
 	p.s.mu.Lock()
 	pr := p.list.Load().byName[name]
 	if p.ctx.Err() != nil {
@@ -149,7 +153,7 @@ func (p *Peers) accept(qc *quic.Conn) {
 		c.close(ReasonShutdown, "")
 		return
 	}
-	if pr == nil { // the handshake has found it in the list: it was removed since
+	if pr == nil { // a stranger, or removed since the handshake
 		p.s.mu.Unlock()
 		c.close(ReasonRemoved, "")
 		return

@@ -26,6 +26,10 @@ func (s *Server) tlsConfig() *tls.Config {
 		if err != nil {
 			p.refuseCaller(cs, err)
 		}
+		if p.watchesStranger(err) {
+			s.counters.certs[CertUnknownName].Add(1)
+			return nil // Peers.accept closes the connection
+		}
 		return err
 	})
 	conf := clients.Clone()

@@ -23,11 +23,14 @@ type session struct {
 	retired  atomic.Bool   // takes no new calls: the server is shutting down, or it is over
 	draining atomic.Bool   // the server has said that it executes nothing new
 	waiting  atomic.Int64  // calls in flight
+
+	verified  atomic.Bool   // it has passed the check of Client.CheckServer
+	verifying chan struct{} // holds a token while that check runs
 }
 
 // newSession opens the lanes of a connection.
 func newSession(c *Client, qc *quic.Conn) (*session, error) {
-	s := &session{c: c, qc: qc}
+	s := &session{c: c, qc: qc, verifying: make(chan struct{}, 1)}
 	for range c.o.Lanes {
 		stream, err := qc.OpenStream()
 		if err != nil {

@@ -72,6 +72,9 @@ type Cluster struct {
 	outside   atomic.Pointer[outsiderError] // clients are refused; nil: they are not
 	exclusion exclusion                     // under mu
 
+	rejections streaks                            // of peer connections, in both directions
+	second     atomic.Pointer[secondClusterError] // the last call from another cluster, or nil
+
 	mu        sync.Mutex
 	core      *Core
 	waiting   map[uint64]pendingCall
@@ -121,15 +124,15 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	id := clusterID(o.Authority, place, o.Policies)
-	disk := uint64(0)
-	if topology != nil {
-		id = topology.Birth
-		if disk, err = db.DiskNumber(); err != nil {
-			return nil, err
-		}
+	id, disk, err := o.identity(db, place, topology)
+	if err != nil {
+		return nil, err
 	}
 	life, err := beginLife(store, last, db.ID(), time.Now().UnixMilli())
+	if err != nil {
+		return nil, err
+	}
+	copied, err := isCopiedWhileFresh(store, life, disk)
 	if err != nil {
 		return nil, err
 	}
@@ -152,14 +155,25 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.core = NewCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: life.incarnation, Fresh: life.fresh, Empty: life.empty,
-		Behind: life.behind,
-		Rand:   rand.New(rand.NewPCG(seed, seed>>32)), Policy: o.Policy,
+		Behind: life.behind, copied: copied,
+		Rand: rand.New(rand.NewPCG(seed, seed>>32)), Policy: o.Policy,
 		Requests: c.requestTimes, off: o.off}, r)
 	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
 	return c, nil
+}
+
+// identity returns the ID of the cluster and the number of this node's disk, which is 0 where a
+// program has fixed the placement.
+func (o *ClusterOptions) identity(db *lsm.DB, place *ring.Placement,
+	t *ring.Topology) (cluster, disk uint64, err error) {
+	if t == nil {
+		return clusterID(o.Authority, place, o.Policies), 0, nil
+	}
+	disk, err = db.DiskNumber()
+	return t.Birth, disk, err
 }
 
 // clusterID is the identity of a cluster: who signs for its nodes, what they are, and what they

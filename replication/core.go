@@ -121,7 +121,8 @@ type Config struct {
 	// FreshWait: see Fresh. Default 10 s.
 	FreshWait time.Duration
 
-	off switches
+	copied bool // the store was copied from a disk that was still catching up
+	off    switches
 }
 
 // switches turn mechanisms off, so that tests can show what each is for.

@@ -73,7 +73,8 @@ func (c *Core) initLine() {
 
 // mayFollow reports whether this node may go on with a topology.
 func (c *Core) mayFollow(t *ring.Topology) bool {
-	return t.Follows(c.topology) && (c.pledge == 0 || t.Line >= c.pledge)
+	return t.Follows(c.topology) && (c.pledge == 0 || t.Line >= c.pledge) &&
+		!c.isRecoveryOfCopies(t)
 }
 
 // begunLine follows from the first topology of another line.

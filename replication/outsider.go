@@ -53,7 +53,7 @@ type outsiderError struct{ by []ring.NodeID }
 func (e *outsiderError) Error() string {
 	return fmt.Sprintf("replication: this node is refused by %s: it was given up or removed, and "+
 		"can join again with an empty directory, or its --cluster list, --buckets or certificate "+
-		"do not fit theirs", joinIDs(e.by))
+		"do not fit theirs, or it is a copy of a running node", joinIDs(e.by))
 }
 
 func (e *outsiderError) Unwrap() error { return wire.ErrDraining }
@@ -74,7 +74,7 @@ func (c *Cluster) closed() error {
 	if e := c.outside.Load(); e != nil {
 		return e
 	}
-	return nil
+	return c.secondCluster()
 }
 
 // exclusion is what the log has been told of a node that the others refuse.

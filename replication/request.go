@@ -199,7 +199,7 @@ func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.place.Epoch, Cluster: fmt.Sprintf("%016x", c.cfg.Cluster),
 		Replicas: c.place.N, Self: c.self, Objects: c.replica.objects(), Level: c.level()}
 	if c.topology != nil {
-		r.Buckets = c.topology.Buckets
+		r.Buckets, r.Generation, r.Restored = c.topology.Buckets, new(c.line()), c.isRestored()
 	}
 	index := map[ring.NodeID]int{}
 	for i, m := range c.place.Members {

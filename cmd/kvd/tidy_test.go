@@ -123,6 +123,7 @@ var pure = []string{
 	"replication/pull.go", "replication/cover.go", "replication/pace.go",
 	"replication/votes.go", "replication/proposeop.go",
 	"replication/foundop.go", "replication/probe.go", "replication/line.go", "replication/recoverop.go",
+	"replication/admission.go",
 }
 
 type source struct {

@@ -60,8 +60,9 @@ type ClusterClient struct {
 // inDoubt is as for NewClient.
 func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
-	c := &ClusterClient{Timeout: wire.DefaultTimeout, dial: dial, inDoubt: inDoubt, seeds: addrs,
+	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
 		conns: make(map[string]Caller), bad: make(map[string]bool)}
+	c.dial = c.checking(dial)
 	c.closing, c.close = context.WithCancel(context.Background())
 	return c
 }

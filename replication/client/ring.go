@@ -120,12 +120,12 @@ func (c *ClusterClient) askForRing() *ringQuestion {
 	}
 	q := &ringQuestion{done: make(chan struct{})}
 	c.asking = q
-	addrs := c.everybodyLocked()
+	addrs, isFirst := c.everybodyLocked(), c.ring == nil
 	c.probes.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
 		addr := ""
-		q.ring, addr, q.err = c.askInTurn(ctx, addrs)
+		q.ring, addr, q.err = c.askInTurn(ctx, addrs, isFirst)
 		c.mu.Lock()
 		if c.asking = nil; q.err == nil {
 			c.ring, c.stale, c.spare = q.ring, false, addr
@@ -184,7 +184,7 @@ func (c *ClusterClient) everybodyLocked() (addrs []string) {
 	there := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
-			if c.bad[addr] == bad && !there[addr] {
+			if addr != "" && c.bad[addr] == bad && !there[addr] {
 				there[addr] = true
 				addrs = append(addrs, addr)
 			}
@@ -193,23 +193,54 @@ func (c *ClusterClient) everybodyLocked() (addrs []string) {
 	return addrs
 }
 
-// askInTurn asks one node after the other for the ring, the next one when the last has failed or
-// takes long. The first answer counts.
-func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string) (*wire.Ring, string, error) {
-	type answer struct {
-		addr string
-		ring *wire.Ring
-		err  error
+// ringAnswer is the response of one node to a request for the ring.
+type ringAnswer struct {
+	addr string
+	ring *wire.Ring
+	err  error
+}
+
+// comparedSeeds is how many addresses a new client asks at once, to check that they agree.
+const comparedSeeds = 5
+
+// compareTime is for how long a new client with so many seeds waits for those that are slower than
+// the first. More seeds than members suggest that the first has bootstrapped a second cluster.
+func compareTime(first *wire.Ring, seeds int) time.Duration {
+	if len(first.Members) < seeds {
+		return ringPatience
 	}
+	return ringHedge
+}
+
+// askInTurn asks one node after the other for the ring, the next one when the last has failed or
+// takes long. The first answer counts. With compare, several nodes are asked at once, and those
+// that answer within compareTime of the start must belong to one cluster.
+func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string, compare bool) (*wire.Ring,
+	string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers := make(chan answer, len(addrs))
+	answers, asked := make(chan ringAnswer, len(addrs)), 0
+	askNext := func() {
+		addr := addrs[asked]
+		asked++
+		c.probes.Go(func() {
+			r, err := c.ringOf(ctx, addr)
+			answers <- ringAnswer{addr, r, err}
+		})
+	}
+	for asked < len(addrs) && (asked == 0 || compare && asked < comparedSeeds) {
+		askNext()
+	}
 	errs, final := []error{errNoNode}, len(addrs) > 0
-	hedge := time.NewTimer(0)
+	hedge, began := time.NewTimer(ringHedge), time.Now()
 	defer hedge.Stop()
-	for asked := 0; len(errs) <= len(addrs); {
+	for len(errs) <= len(addrs) {
 		select {
 		case a := <-answers:
+			if a.err == nil && compare {
+				until := began.Add(compareTime(a.ring, len(addrs)))
+				return a.ring, a.addr, compareSeeds(a, answers, asked-len(errs), until)
+			}
 			if a.err == nil {
 				return a.ring, a.addr, nil
 			}
@@ -217,12 +248,7 @@ func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string) (*wire.Ri
 			hedge.Reset(0)
 		case <-hedge.C:
 			if asked < len(addrs) {
-				addr := addrs[asked]
-				c.probes.Go(func() {
-					r, err := c.ringOf(ctx, addr)
-					answers <- answer{addr, r, err}
-				})
-				asked++
+				askNext()
 				hedge.Reset(ringHedge)
 			}
 		case <-ctx.Done():
@@ -237,6 +263,26 @@ func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string) (*wire.Ri
 		err = &finalError{err}
 	}
 	return nil, "", err
+}
+
+// compareSeeds checks the first ring against the pending answers that arrive in time.
+func compareSeeds(first ringAnswer, answers <-chan ringAnswer, pending int, until time.Time) error {
+	timeout := time.NewTimer(time.Until(until))
+	defer timeout.Stop()
+	for range pending {
+		select {
+		case a := <-answers:
+			if a.err != nil {
+				continue
+			}
+			if err := checkSeeds(first, a); err != nil {
+				return err
+			}
+		case <-timeout.C:
+			return nil
+		}
+	}
+	return nil
 }
 
 // ringOf asks one node.
@@ -256,6 +302,14 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 		c.blame(ctx, addr, nil)
 		return nil, &connError{addr, err}
 	}
+	r, err := decodeRing(answer)
+	if err != nil {
+		return nil, err
+	}
+	return r, c.checkRing(addr, r)
+}
+
+func decodeRing(answer []byte) (*wire.Ring, error) {
 	body, err := wire.DecodeAnswer(answer)
 	if errors.Is(err, wire.ErrBadRequest) {
 		err = errors.Join(ErrNoCluster, err)
@@ -277,7 +331,7 @@ func (e *finalError) Unwrap() error { return e.error }
 type FinalCaller interface{ Final(err error) bool }
 
 func (c *ClusterClient) isFinal(addr string, err error) bool {
-	if errors.Is(err, ErrNoCluster) {
+	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) {
 		return true
 	}
 	c.mu.Lock()

@@ -15,8 +15,24 @@ type Ring struct {
 	Objects int `json:"objects"`
 	// Owners are indexes into Members, by partition.
 	Owners [][]int `json:"owners"`
+	// Generation is 0 until the first forced recovery and greater after each. Older versions omit
+	// it.
+	Generation *uint64 `json:"generation,omitempty"`
+	// Restored says that the answering node runs on a copy of a member's disk, and that the cluster
+	// has not been recovered since.
+	Restored bool `json:"restored,omitempty"`
 	// Alone says that there is no cluster: a node by itself answers. It is the client's to know.
 	Alone bool `json:"-"`
+}
+
+// Incarnation returns the incarnation of a member, or 0 if it is unknown.
+func (r *Ring) Incarnation(id ring.NodeID) uint32 {
+	for i := range r.Members {
+		if r.Members[i].ID == id {
+			return r.Members[i].Incarnation
+		}
+	}
+	return 0
 }
 
 // RingMember is a node as the one that answers sees it.

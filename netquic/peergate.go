@@ -1,0 +1,91 @@
+package netquic
+
+import (
+	"encoding/base32"
+	"errors"
+	"strings"
+
+	"github.com/quic-go/quic-go"
+)
+
+// PeerGate is a PeerHandler that decides which process may connect under the name of a peer. A
+// certificate cannot decide that, because a copy of a node has the same one. A rejected connection
+// delivers no message and leaves the peer's existing connection open.
+type PeerGate interface {
+	PeerHandler
+	// PeerClaim returns what this node states about itself when it connects: at most 39 bytes,
+	// sent without encryption.
+	PeerClaim() []byte
+	// AdmitPeer returns "" to admit a connection from addr, or the reason for rejecting it. The
+	// claim is nil if the caller sent none. If the peer already has an open connection from
+	// another address, rival is that address. The caller may be a non-member (see
+	// WatchesStrangers); it is then rejected whatever the result.
+	AdmitPeer(name, addr, rival string, claim []byte) (rejection string)
+	// PeerRejected reports each attempt to connect that a peer has rejected, with its reason.
+	PeerRejected(name, rejection string)
+	// WatchesStrangers reports whether nodes that are not peers may complete the handshake, so
+	// that AdmitPeer learns of them after they have proved their identity.
+	WatchesStrangers() bool
+}
+
+// The claim travels in the TLS server name, as CLAIM.kvd. Versions without claims send "kvd" and
+// ignore the name that they receive, so both kinds of node work together.
+const plainServerName = "kvd"
+
+var claimEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
+
+// serverName returns the TLS server name for a connection to a peer.
+func (p *Peers) serverName() string {
+	gate, ok := p.h.(PeerGate)
+	if !ok {
+		return plainServerName
+	}
+	claim := gate.PeerClaim()
+	if len(claim) == 0 {
+		return plainServerName
+	}
+	return claimEncoding.EncodeToString(claim) + "." + plainServerName
+}
+
+// claimIn returns the claim in a TLS server name, or nil.
+func claimIn(serverName string) []byte {
+	label, ok := strings.CutSuffix(serverName, "."+plainServerName)
+	claim, err := claimEncoding.DecodeString(label)
+	if !ok || err != nil {
+		return nil
+	}
+	return claim
+}
+
+// rejection asks the gate about an incoming connection. It returns "" if that is admitted.
+func (p *Peers) rejection(name string, qc *quic.Conn) string {
+	gate, ok := p.h.(PeerGate)
+	if !ok {
+		return ""
+	}
+	p.mu.Lock()
+	old := p.incoming[name]
+	p.mu.Unlock()
+	addr, rival := qc.RemoteAddr().String(), ""
+	if old != nil && old.qc.Context().Err() == nil && old.qc.RemoteAddr().String() != addr {
+		rival = old.qc.RemoteAddr().String()
+	}
+	return gate.AdmitPeer(name, addr, rival, claimIn(qc.ConnectionState().TLS.ServerName))
+}
+
+// watchesStranger reports whether a caller whose certificate failed with err may go on.
+func (p *Peers) watchesStranger(err error) bool {
+	fault, ok := errors.AsType[*CertError](err)
+	gate, isGate := p.h.(PeerGate)
+	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()
+}
+
+// reportRejection tells the gate if a failed attempt to connect was rejected by the peer's gate.
+func (p *Peers) reportRejection(name string, err error) {
+	closed, ok := errors.AsType[*CloseError](err)
+	gate, isGate := p.h.(PeerGate)
+	if ok && isGate && closed.Remote && closed.Reason == ReasonRemoved &&
+		closed.Detail != ReasonRemoved.String() {
+		gate.PeerRejected(name, closed.Detail)
+	}
+}

@@ -1,0 +1,141 @@
+package netquic
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+)
+
+// gate admits the claim "original" only.
+type gate struct {
+	inbox
+	claim     string
+	strangers bool
+	rival     atomic.Value // of the last rejected caller
+	rejection atomic.Value // by a peer
+	calls     atomic.Int64
+}
+
+func (g *gate) PeerClaim() []byte                { return []byte(g.claim) }
+func (g *gate) WatchesStrangers() bool           { return g.strangers }
+func (g *gate) PeerRejected(_, rejection string) { g.rejection.Store(rejection) }
+
+func (g *gate) AdmitPeer(_, _, rival string, claim []byte) string {
+	g.calls.Add(1)
+	if string(claim) == "original" {
+		return ""
+	}
+	g.rival.Store(rival)
+	return "a " + string(claim)
+}
+
+func startGated(t *testing.T, dir, name string, peers map[string]string, g *gate) (string, *Peers) {
+	s := serve(t, echo{true}, Options{Cluster: clusterIdentity(t, dir, name)})
+	p, err := s.StartPeers(PeerOptions{Peers: peers}, g)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s.Addr().String(), p
+}
+
+func TestRejectedCopyLeavesOriginalConnected(t *testing.T) {
+	t.Parallel()
+	dir := authority(t)
+	host, original, clone := &gate{}, &gate{claim: "original"}, &gate{claim: "copy"}
+	addr, _ := startGated(t, dir, "n0", map[string]string{"n1": silent(t)}, host)
+	to := map[string]string{"n0": addr}
+	from, _ := startGated(t, dir, "n1", to, original)
+	eventually(t, func() any { return original.history() }, func() bool { return original.history() != "" })
+	startGated(t, dir, "n1", to, clone)
+	eventually(t, func() any { return clone.history() }, func() bool { return clone.rejection.Load() == "a copy" })
+	if original.history() != "up n0" || clone.history() != "" || host.rival.Load() != from {
+		t.Errorf("original: %q, copy: %q, rival: %v", original.history(), clone.history(), host.rival.Load())
+	}
+}
+
+func TestGateSeesStrangersButCannotAdmitThem(t *testing.T) {
+	t.Parallel()
+	dir := authority(t)
+	host, stranger := &gate{strangers: true}, &gate{claim: "original"}
+	addr, _ := startGated(t, dir, "n0", nil, host)
+	startGated(t, dir, "n1", map[string]string{"n0": addr}, stranger)
+	eventually(t, func() any { return host.calls.Load() }, func() bool { return host.calls.Load() > 1 })
+	if stranger.history() != "" || stranger.rejection.Load() != nil {
+		t.Errorf("the stranger: %q, %v", stranger.history(), stranger.rejection.Load())
+	}
+}
+
+func FuzzClaimIn(f *testing.F) {
+	f.Add([]byte("kvd"))
+	f.Add([]byte("MFRGG.kvd"))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		claimIn(string(b))
+		if got := claimIn((&Peers{h: &gate{claim: string(b)}}).serverName()); !bytes.Equal(got, b) {
+			t.Errorf("%x arrives as %x", b, got)
+		}
+	})
+}
+
+// A client that reconnected by itself sent its next call to whichever process had the address.
+func TestServerCheckRunsOnEveryConnection(t *testing.T) {
+	t.Parallel()
+	o := Options{Identity: identity(t)}
+	s, stopped := start(t, "127.0.0.1:0", echo{true}, o)
+	c := dial(t, s, Options{})
+	checks, verdict := 0, error(nil)
+	c.CheckServer(func(call func([]byte) ([]byte, error)) (bool, error) {
+		checks++
+		_, err := call([]byte("who"))
+		return true, errors.Join(err, verdict)
+	})
+	for range 3 {
+		if _, err := c.Call(t.Context(), []byte("x"), nil); err != nil || checks != 1 {
+			t.Fatalf("%d checks, %v", checks, err)
+		}
+	}
+	addr := s.Addr().String()
+	_ = s.Shutdown(context.Background())
+	stopped()
+	eventually(t, func() any { return "connected" }, func() bool { return !c.Connected() })
+	s, stopped = start(t, addr, echo{true}, o)
+	verdict = errors.New("another server")
+	for range 2 {
+		if _, err := c.Call(t.Context(), []byte("x"), nil); !errors.Is(err, verdict) || errors.Is(err, ErrInDoubt) {
+			t.Errorf("a call after the server changed: %v", err)
+		}
+	}
+	_ = s.Shutdown(context.Background())
+	stopped()
+}
+
+// Kubernetes gives the pod's fsGroup access to Secrets and to all files of a volume.
+func TestGroupAccessibleKeysAreAccepted(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	_, err := EnsureIdentity(dir)
+	if err == nil {
+		_, err = FoundCluster(dir, "n1")
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, mode := range map[string]os.FileMode{"n2": 0o440, "n3": 0o640, "n4": 0o660} {
+		invitation := filepath.Join(dir, name+".invite")
+		writeErr := WriteInvitation(invitation, dir, name, []string{"127.0.0.1:1"})
+		files, _ := filepath.Glob(filepath.Join(dir, "*"))
+		for _, file := range files {
+			writeErr = errors.Join(writeErr, os.Chown(file, -1, os.Getegid()), os.Chmod(file, mode))
+		}
+		_, standalone := EnsureIdentity(dir)
+		_, converted := FoundCluster(dir, "n1")
+		_, issued := LoadCluster(dir, name+"b")
+		_, invited := ReadInvitation(invitation)
+		if err := errors.Join(writeErr, standalone, converted, issued, invited); err != nil {
+			t.Errorf("mode %#o: %v", mode, err)
+		}
+	}
+}

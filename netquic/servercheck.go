@@ -1,0 +1,52 @@
+package netquic
+
+import (
+	"context"
+	"time"
+)
+
+// CheckServer installs a check that every connection must pass before it carries a call, including
+// connections that are open already. The client reconnects by itself, and the process that answers
+// at the address may then be a different one with an equally valid certificate.
+//
+// The check sends its requests on the connection in question, with call. If it fails, so does the
+// call that needed the connection, without having been executed. The check runs again before each
+// call until it returns final as true.
+func (c *Client) CheckServer(
+	check func(call func(req []byte) ([]byte, error)) (final bool, err error)) {
+	c.check.Store((*serverCheck)(&check))
+}
+
+type serverCheck func(call func(req []byte) ([]byte, error)) (final bool, err error)
+
+// verify runs the client's check on a session that has not passed it yet. Concurrent calls share
+// one run. retry says that the session was closing and another one is needed.
+func (s *session) verify(ctx context.Context, deadline time.Time, timed bool) (retry bool,
+	err error) {
+	check := s.c.check.Load()
+	if check == nil || s.verified.Load() {
+		return false, nil
+	}
+	timer := time.NewTimer(time.Until(deadline))
+	defer timer.Stop()
+	select {
+	case s.verifying <- struct{}{}:
+		defer func() { <-s.verifying }()
+	case <-ctx.Done():
+		return false, ctx.Err()
+	case <-timer.C:
+		return false, ErrTimeout
+	}
+	if s.verified.Load() {
+		return false, nil
+	}
+	final, err := (*check)(func(req []byte) (resp []byte, err error) {
+		resp, retry, err = s.lane().call(ctx, deadline, timed, req, nil)
+		if e, ok := err.(*CallError); ok {
+			err = e.Err // the check may be in doubt, but the caller's request was not sent
+		}
+		return resp, err
+	})
+	s.verified.Store(final && err == nil)
+	return retry, err
+}

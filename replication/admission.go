@@ -1,0 +1,145 @@
+package replication
+
+import (
+	"encoding/binary"
+
+	"kvd/replication/ring"
+)
+
+// A copy of a node (a restored backup, a checkpoint, a cloned volume) has the name and the
+// certificate of the original, and must not be able to affect the original's cluster. Each node
+// therefore states which disk it runs on when it connects, and the receiver decides before the
+// connection delivers a message or displaces the original's connection. To the membership protocol
+// a rejected node is indistinguishable from an unreachable one.
+//
+// This file holds the decision; gate.go connects it to the transport.
+
+// peerClaim is what a node states about itself when it connects to a peer:
+//
+//	flags u8 (1: fresh, 2: restored) | cluster u64 | disk u64 | line u64 | turn u64
+//
+// Numbers are little endian. Unknown flags and trailing bytes are ignored.
+type peerClaim struct {
+	cluster, disk uint64
+	line, turn    uint64 // of the sender's topology
+	fresh         bool   // the disk started empty, and the topology may not record it yet
+	restored      bool   // the sender knows that its data was copied from another disk
+}
+
+const (
+	claimFresh    = 1 << 0
+	claimRestored = 1 << 1
+)
+
+func (p peerClaim) encode() []byte {
+	b := []byte{0}
+	if p.fresh {
+		b[0] |= claimFresh
+	}
+	if p.restored {
+		b[0] |= claimRestored
+	}
+	for _, n := range []uint64{p.cluster, p.disk, p.line, p.turn} {
+		b = binary.LittleEndian.AppendUint64(b, n)
+	}
+	return b
+}
+
+// decodeClaim returns nil for a node that made no claim: it runs an older version.
+func decodeClaim(b []byte) *peerClaim {
+	d := decode(b)
+	flags := d.Byte()
+	p := &peerClaim{cluster: d.Fixed64(), disk: d.Fixed64(), line: d.Fixed64(), turn: d.Fixed64(),
+		fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
+	if d.Reason != "" {
+		return nil
+	}
+	return p
+}
+
+// Reasons for rejecting a peer. Wire values.
+const (
+	// rejectReplaced: the caller's disk is a copy or was replaced. The caller stops.
+	rejectReplaced = "replaced disk"
+	// rejectForked: the caller's disk is unknown here, and it comes from a later recovery. The
+	// caller keeps running, because it may be the receiver that is obsolete.
+	rejectForked = "recovered from other disks"
+	// rejectDuplicate: another process is connected under the caller's name.
+	rejectDuplicate = "duplicate node ID"
+)
+
+// caller is an incoming connection from a node.
+type caller struct {
+	claim    *peerClaim // nil: none
+	addr     string
+	hasRival bool // a connection with the same name is open from another address
+	// isReached says that the process at the member's address has admitted the receiver.
+	isReached bool
+}
+
+// admit decides on a connection from member m. own is the receiver's claim; onRecordedDisk says
+// that the receiver runs on the disk that its topology records for it. The result is "" or a
+// reason for rejection.
+//
+// Only a node on its recorded disk judges the disks of others. When a whole cluster is restored,
+// none is, and the copies must reach each other in order to recover.
+func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
+	p := c.claim
+	if p != nil && p.cluster == own.cluster && onRecordedDisk && p.disk != m.Disk {
+		switch {
+		case p.line > own.line:
+			// It is the member if it is at the member's address: the receiver then has yet to
+			// learn of a recovery that recorded a new disk, and may have no other way to.
+			if !c.isReached || c.hasRival {
+				return rejectForked
+			}
+		case p.restored:
+			return rejectReplaced
+		case p.fresh, m.Disk == 0: // not recorded yet
+		case p.line == own.line && p.turn > own.turn: // a later topology may record it
+		default:
+			return rejectReplaced
+		}
+	}
+	// A copy of all files has the disk number of the original. The process that is connected
+	// already keeps the name, unless the caller is at the member's recorded address.
+	if c.hasRival && c.addr != m.Addr {
+		return rejectDuplicate
+	}
+	return ""
+}
+
+// ownClaim returns what this node states about itself.
+func (c *Core) ownClaim() peerClaim {
+	restored := c.isRestored()
+	return peerClaim{cluster: c.cfg.Cluster, disk: c.cfg.Disk, line: c.line(), turn: c.known.Turn,
+		fresh: c.lost && !restored, restored: restored}
+}
+
+// isRestored reports whether this node runs on a copy of a member's disk that no recovery has
+// recorded in the topology yet.
+func (c *Core) isRestored() bool {
+	m, _ := c.place.Member(c.self)
+	return m.Disk != c.cfg.Disk && (c.cfg.copied || m.Disk != 0 && !c.lost)
+}
+
+// onRecordedDisk reports whether the topology records this node's disk.
+func (c *Core) onRecordedDisk() bool {
+	m, _ := c.place.Member(c.self)
+	return m.Disk != 0 && m.Disk == c.cfg.Disk
+}
+
+// isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster: it
+// starts another generation, in which no member has the disk that it has here.
+func (c *Core) isRecoveryOfCopies(t *ring.Topology) bool {
+	if t.Line == c.line() || !c.onRecordedDisk() {
+		return false
+	}
+	for _, m := range t.Members {
+		old, _ := c.place.Member(m.ID)
+		if m.State != ring.Lost && (old.Disk == m.Disk || old.Disk == 0) {
+			return false
+		}
+	}
+	return true
+}

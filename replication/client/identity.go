@@ -1,0 +1,101 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/replication/wire"
+)
+
+// A certificate proves only that a node shares the cluster's CA. So does a node that lost its disk
+// and bootstrapped a second cluster, and so does a restored copy of the cluster. A client stays
+// with the cluster whose ring it learned first, and checks every connection against that ring.
+
+// ErrOtherCluster says that a node belongs to another cluster than the client's other nodes, or to
+// a copy of that cluster. The client has sent it no reads or writes.
+var ErrOtherCluster = errors.New("replication: the nodes belong to different clusters")
+
+// checkedCaller is a Caller that reconnects by itself and can have each connection checked first.
+type checkedCaller interface {
+	CheckServer(check func(call func(req []byte) ([]byte, error)) (final bool, err error))
+}
+
+// checking returns a dial function whose connections are checked.
+func (c *ClusterClient) checking(
+	dial func(addr string) (Caller, error)) func(addr string) (Caller, error) {
+	return func(addr string) (Caller, error) {
+		conn, err := dial(addr)
+		if checked, ok := conn.(checkedCaller); ok && err == nil {
+			checked.CheckServer(func(call func([]byte) ([]byte, error)) (bool, error) {
+				return c.checkNode(addr, call)
+			})
+		}
+		return conn, err
+	}
+}
+
+// checkNode checks that the node behind a connection belongs to the client's cluster.
+func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)) (final bool,
+	err error) {
+	c.mu.Lock()
+	known := c.ring
+	c.mu.Unlock()
+	if known == nil || known.Alone {
+		// Only requests for the ring are sent so far. A sole seed defines the cluster.
+		return len(slices.Compact(slices.Clone(c.seeds))) == 1, nil
+	}
+	answer, err := call((&wire.Op{Kind: wire.KindRing}).AppendTo(nil))
+	if err != nil {
+		return false, err
+	}
+	r, err := decodeRing(answer)
+	if err != nil {
+		// The request that waits for this check was not sent, so the status is not its outcome.
+		return false, errors.New(err.Error())
+	}
+	return true, c.checkRing(addr, r)
+}
+
+// checkRing checks that a ring from the node at addr describes the client's cluster.
+func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
+	c.mu.Lock()
+	known := c.ring
+	c.mu.Unlock()
+	switch {
+	case known == nil || known.Alone:
+	case r.Cluster != known.Cluster:
+		return fmt.Errorf("%w: %s at %s is in cluster %s, and this client uses cluster %s",
+			ErrOtherCluster, r.Self, addr, r.Cluster, known.Cluster)
+	case !slices.Contains(c.seeds, addr) && isOtherCopy(known, r):
+		// A copy lists the addresses of the original until it has recorded its own. Seeds are
+		// exempt: the cluster behind them may have been restored in place.
+		return fmt.Errorf("%w: %s at %s and %s are in different copies of cluster %s",
+			ErrOtherCluster, r.Self, addr, known.Self, r.Cluster)
+	}
+	return nil
+}
+
+// isOtherCopy reports whether two rings of one cluster ID come from different copies of it. A
+// later generation is the same cluster after a recovery. A node's incarnation never decreases, so
+// a lower one is the original of a clone that was started later.
+func isOtherCopy(known, r *wire.Ring) bool {
+	return known.Restored != r.Restored || r.Incarnation(r.Self) < known.Incarnation(r.Self) ||
+		known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation
+}
+
+// checkSeeds fails if two seeds disagree. The client cannot know which of them is meant.
+func checkSeeds(a, b ringAnswer) error {
+	if a.ring.Cluster == b.ring.Cluster && a.ring.Restored == b.ring.Restored {
+		return nil
+	}
+	describe := func(x ringAnswer) string {
+		if x.ring.Restored {
+			return fmt.Sprintf("%s at %s is a restored copy of a node of cluster %s", x.ring.Self,
+				x.addr, x.ring.Cluster)
+		}
+		return fmt.Sprintf("%s at %s is in cluster %s", x.ring.Self, x.addr, x.ring.Cluster)
+	}
+	return &finalError{fmt.Errorf("%w: %s, but %s; give addresses of one cluster only",
+		ErrOtherCluster, describe(a), describe(b))}
+}

@@ -1,0 +1,174 @@
+package replication
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// The methods here make a Cluster the gate of its transport (netquic.PeerGate). The rules are in
+// admission.go.
+
+const (
+	// rivalTimeout is longer than the connection of a killed process stays open. A rival that
+	// lasts for so long is a running process.
+	rivalTimeout = 12 * time.Second
+	// redialInterval is longer than the pause between two attempts of a node to connect.
+	redialInterval = 10 * time.Second
+)
+
+// errDuplicate stops a node that no peer admits because another process has its name.
+var errDuplicate = errors.New("replication: another process is connected to the cluster under " +
+	"the ID of this node; a copy of a data directory cannot run beside the original")
+
+// streak tracks an event that repeats at every attempt to connect.
+type streak struct{ first, last time.Time }
+
+// streaks are the current streaks, by what repeats. The zero value is ready for use.
+type streaks struct {
+	mu  sync.Mutex
+	all map[[2]string]streak
+}
+
+// repeat records an occurrence of an event that concerns a node, and returns for how long it has
+// been repeating.
+func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now, key := time.Now(), [2]string{name, event}
+	x := s.all[key]
+	if isFirst = now.Sub(x.last) > redialInterval; isFirst {
+		x.first = now
+	}
+	if s.all == nil {
+		s.all = make(map[[2]string]streak)
+	}
+	s.all[key] = streak{x.first, now}
+	return now.Sub(x.first), isFirst
+}
+
+// PeerClaim returns what this node states about itself when it connects to a peer.
+func (c *Cluster) PeerClaim() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.core.topology == nil {
+		return nil
+	}
+	return c.core.ownClaim().encode()
+}
+
+// AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
+// and otherwise the reason why not. rival is the address of another connection with that name.
+func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
+	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
+	c.mu.Lock()
+	own, onRecordedDisk := c.core.ownClaim(), c.core.onRecordedDisk()
+	m, isMember := c.core.place.Member(ring.NodeID(name))
+	from.isReached = c.core.link(m.ID).up
+	c.mu.Unlock()
+	if !isMember {
+		c.calledByStranger(name, own, from)
+		return ""
+	}
+	if rejection = admit(own, onRecordedDisk, m, from); rejection == "" {
+		return ""
+	}
+	lasted, isFirst := c.rejections.repeat(name, "rejected: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("rejected a connection from a node", "node", name, "address", addr,
+			"reason", rejection)
+	}
+	if rejection == rejectDuplicate && lasted > rivalTimeout/2 {
+		c.PeerTwins(name, []string{rival, addr})
+	}
+	return rejection
+}
+
+// PeerRejected is told each time that a peer rejects a connection of this node.
+func (c *Cluster) PeerRejected(name, rejection string) {
+	lasted, isFirst := c.rejections.repeat(name, "rejects: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("a node rejects connections from this one", "node", name, "reason",
+			rejection)
+	}
+	if rejection == rejectForked {
+		return // to this node's cluster, that member is down
+	}
+	c.mu.Lock()
+	c.core.stands(ring.NodeID(name), refusing)
+	isAdmitted := c.core.standings[accepting] > 0
+	c.mu.Unlock()
+	c.judgeSelf()
+	switch {
+	case rejection == rejectReplaced:
+		c.end(ErrReplaced)
+	case rejection == rejectDuplicate && lasted > rivalTimeout && !isAdmitted:
+		c.end(errDuplicate)
+	}
+}
+
+// WatchesStrangers reports whether this node is the only member that its cluster has ever had.
+// A node that connects to it as a peer then belongs to another cluster with the same CA.
+func (c *Cluster) WatchesStrangers() bool {
+	place := c.placement()
+	return place.Epoch == 1 && len(place.Members) == 1
+}
+
+// secondClusterError refuses clients of a node that another cluster counts as its member.
+type secondClusterError struct {
+	self, by, addr string
+	seen           time.Time
+}
+
+func (e *secondClusterError) Error() string {
+	return fmt.Sprintf("replication: this node is a cluster of one, but %s at %s belongs to "+
+		"another cluster that has %s as a member; if %[3]s lost its disk, stop it, empty its data "+
+		"directory and start it with --join %[2]s", e.by, e.addr, e.self)
+}
+
+func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
+
+// calledByStranger handles a non-member that takes this node for its peer. If this node has lost
+// its disk and bootstrapped again, clients would mistake it for the stranger's cluster, so it
+// refuses them for as long as the stranger keeps calling.
+func (c *Cluster) calledByStranger(name string, own peerClaim, from caller) {
+	isOurCopy := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
+	if isOurCopy || !c.WatchesStrangers() {
+		return
+	}
+	err := &secondClusterError{string(c.options.Self), name, from.addr, time.Now()}
+	if c.secondCluster() == nil {
+		c.options.Logger.Error("clients are refused", "reason", err)
+	}
+	c.second.Store(err)
+}
+
+// secondCluster returns why clients are refused if a stranger has called recently, or nil.
+func (c *Cluster) secondCluster() error {
+	if err := c.second.Load(); err != nil && time.Since(err.seen) < redialInterval {
+		return err
+	}
+	return nil
+}
+
+// isCopiedWhileFresh reports whether the store was copied from a disk that had started empty and
+// was still catching up. Such a copy must not pass for a new disk, which may take a member's place.
+// The catch-up marker therefore records the disk on which it was set.
+func isCopiedWhileFresh(s Store, l life, disk uint64) (bool, error) {
+	if !l.behind || disk == 0 {
+		return false, nil
+	}
+	recorded, err := s.Get(nil, behindKey)
+	if err != nil || len(recorded) == diskBytes {
+		return err == nil && binary.BigEndian.Uint64(recorded) != disk, err
+	}
+	var b lsm.Batch
+	b.Put(behindKey, binary.BigEndian.AppendUint64(nil, disk))
+	return false, s.Apply(&b)
+}
