@@ -3,8 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"log/slog"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -42,31 +40,6 @@ func checkTLS(dir string) error {
 		return usagef("--tls is missing: the directory of the cluster's certificates and keys")
 	}
 	return nil
-}
-
-// ensureIdentity is netquic's for the keys that a node has made in its data directory. When their
-// group was let in with that of all files there (chmod -R g+rw, which Kubernetes does to a volume
-// at each mount), it is kept out again.
-func ensureIdentity(dir string, log *slog.Logger) (*netquic.Identity, error) {
-	for {
-		id, err := netquic.EnsureIdentity(dir)
-		refused, ok := errors.AsType[*netquic.IdentityError](err)
-		if !ok || !keepGroupOut(refused.File) {
-			return id, err
-		}
-		log.Warn("the group of this file could read it, and it is private: its mode is 0600 again",
-			"file", refused.File)
-	}
-}
-
-// keepGroupOut has a file readable by its owner only, if nobody but its group was let in.
-func keepGroupOut(file string) bool {
-	info, err := os.Lstat(file)
-	if err != nil || !info.Mode().IsRegular() {
-		return false
-	}
-	perm := info.Mode().Perm()
-	return perm&0o070 != 0 && perm&0o007 == 0 && os.Chmod(file, 0o600) == nil
 }
 
 // memberJSON is a netquic.Member.

@@ -7,7 +7,9 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"sync/atomic"
+	"time"
 
 	"kvd/lsm"
 	"kvd/netquic"
@@ -31,15 +33,22 @@ type clusterNode struct {
 	isNew    bool                // its data directory is nobody's yet
 	identity *netquic.ClusterIdentity
 	server   *netquic.Server
-	addr     string // where others find it
+	addr     string       // where others find it
+	book     *addressBook // where it finds the others
 }
 
 // takeMember opens the port of a node of a cluster and makes the node behind it.
 func (s *serveSettings) takeMember(ctx context.Context, before *succession, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	c := &clusterNode{s: s, db: db, log: log}
+	wasIssued := s.hasCertificate()
 	if err := c.identify(ctx); err != nil {
 		return nil, err
+	}
+	if c.bootstrapsAlone() && wasIssued {
+		if err := c.awaitFormerCluster(ctx, before); err != nil {
+			return nil, err
+		}
 	}
 	if c.seeds != nil {
 		if err := c.look(ctx); err != nil {
@@ -69,6 +78,13 @@ func (s *serveSettings) takeMember(ctx context.Context, before *succession, db *
 	if c.hasMoved() {
 		n.beside = append(n.beside, func(ctx context.Context) { c.tellAddress(ctx, n) })
 	}
+	if c.known != nil && s.cluster == "" {
+		n.beside = append(n.beside, func(ctx context.Context) { c.findMembers(ctx, n) })
+	}
+	for _, d := range s.unsuitableBuckets(n.cluster.Buckets()) {
+		log.Warn(d.text, "to_change_it", d.command)
+		n.hello = strings.TrimSpace(fmt.Sprintf("%s\n%s: %s", n.hello, d.text, d.command))
+	}
 	return n, nil
 }
 
@@ -95,17 +111,12 @@ func (c *clusterNode) identify(ctx context.Context) error {
 		}
 	}
 	if c.founds() {
-		if s.id == "" {
-			return s.needsCluster(stored)
-		}
-		if err := s.checkFounding(string(stored)); err != nil {
+		if err := c.prepareBootstrap(stored); err != nil {
 			return err
 		}
-		if isUnused, _ := s.isUnused(); isUnused {
-			if _, err := netquic.CreateAuthority(s.tls); err != nil {
-				return err
-			}
-		}
+	}
+	if err := s.checkAuthority(); err != nil {
+		return err
 	}
 	if s.id = cmp.Or(s.id, string(stored)); s.id == "" {
 		if s.id, err = nameIn(s.tls); err != nil {
@@ -293,24 +304,27 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	n := &servedNode{identity: c.identity, pin: c.identity.Pin(), server: c.server}
 	var peers atomic.Pointer[netquic.Peers] // what is sent before they are there is lost
 	o.Self, o.Authority = ring.NodeID(c.s.id), c.identity.Authority().ID()
+	if c.bootstrapsAlone() {
+		o.Authority = uniqueAuthority(o.Authority)
+	}
+	c.book = newAddressBook(c.others, c.log)
 	o.Logger, o.Node = c.log, c.s.nodeOptions(n, c.log)
 	o.Send = func(to replication.NodeID, class replication.Class, message []byte) bool {
 		p := peers.Load()
 		return p != nil && p.Send(string(to), netquic.Class(class), message)
 	}
-	o.Members = func(members []ring.Member) { // nothing comes in before there are peers
-		if err := peers.Load().Update(c.others(members)); err != nil {
-			c.log.Error("the members of the cluster cannot be followed", "error", err)
-		}
-	}
+	o.Members = c.book.setMembers // nothing comes in before there are peers
 	var err error
 	if n.cluster, err = replication.NewCluster(c.db, o); err != nil {
 		return nil, err
 	}
 	n.node = n.cluster.Node()
 	members := n.cluster.Members()
-	h := &peerHandler{n.cluster, make(chan struct{}, 1)}
-	n.dismissed = make(chan error, 1)
+	h := &peerHandler{Cluster: n.cluster, refused: make(chan struct{}, 1), book: c.book}
+	if c.hasMoved() && c.s.join != "" && n.cluster.Ring().Restored {
+		h.searchesUntil = time.Now().Add(copySearchTime)
+	}
+	n.dismissed = make(chan error, 2) // one each for watchMembership and tellAddress
 	n.beside = append(n.beside, func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) },
 		c.followCertificate)
 	n.peers, err = n.server.StartPeers(netquic.PeerOptions{Peers: c.others(members)}, h)
@@ -318,6 +332,7 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 		return nil, err
 	}
 	peers.Store(n.peers)
+	c.book.start(n.peers.Update, members)
 	c.log.Info("node of a cluster", "id", c.s.id, "members", describeMembers(members))
 	return n, nil
 }

@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication"
 	"kvd/replication/ring"
+	versions "kvd/replication/version"
 )
 
 // difference is something that the settings of a node say otherwise than its cluster, which goes on
@@ -63,6 +64,24 @@ func (s *serveSettings) differences(t *ring.Topology) (all []difference) {
 	case next.Rules().Digest() != t.Rules().Digest():
 		add("kvd node buckets "+s.buckets, "the buckets of the cluster are %q, not %q", t.Buckets,
 			s.buckets)
+	}
+	return all
+}
+
+// unsuitableBuckets reports the Redis and memcached front ends whose bucket is not linearizable.
+// Plain writes work there and fill the bucket, after which its rule can no longer be changed, so
+// the operator has to learn of it at the start.
+func (s *serveSettings) unsuitableBuckets(buckets string) (all []difference) {
+	rules, _ := ring.ParseRules(buckets) // they come from the topology
+	for _, frontEnd := range []*tcpSettings{&s.redis, &s.memcached} {
+		if frontEnd.addr == "off" || rules.Rule(frontEnd.bucket).Next == versions.Linearizable {
+			continue
+		}
+		all = append(all, difference{
+			fmt.Sprintf("the bucket %s of --%s is not linearizable, so counters, locks and other "+
+				"conditional writes are refused; change that before clients write to it",
+				frontEnd.bucket, frontEnd.name),
+			fmt.Sprintf("kvd bucket set %s linearizable", frontEnd.bucket)})
 	}
 	return all
 }

@@ -2,10 +2,9 @@ package main
 
 import (
 	"context"
-	"maps"
-	"slices"
 	"time"
 
+	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -16,7 +15,38 @@ import (
 type peerHandler struct {
 	*replication.Cluster
 	refused chan struct{}
+	book    *addressBook
+	// Until then a restored copy at a new address ignores rejections: it looks for the other
+	// copies, and meanwhile dials the recorded addresses, where the originals may be running.
+	searchesUntil time.Time
 }
+
+func (h *peerHandler) PeerUp(name string) {
+	h.book.setConnected(name, true)
+	h.Cluster.PeerUp(name)
+}
+
+func (h *peerHandler) PeerDown(name string, err error) {
+	h.book.setConnected(name, false)
+	h.Cluster.PeerDown(name, err)
+}
+
+func (h *peerHandler) AdmitPeer(name, addr, rival string, claim []byte) string {
+	rejection := h.Cluster.AdmitPeer(name, addr, rival, claim)
+	if rejection == "" {
+		h.book.calledFrom(name, addr)
+	}
+	return rejection
+}
+
+func (h *peerHandler) PeerRejected(name, rejection string) {
+	if time.Now().After(h.searchesUntil) {
+		h.Cluster.PeerRejected(name, rejection)
+	}
+}
+
+// The transport would otherwise admit every node with a valid certificate, unnoticed.
+var _ netquic.PeerGate = (*peerHandler)(nil)
 
 func (h *peerHandler) PeerRefused(name string, byPeer bool, err error) {
 	h.Cluster.PeerRefused(name, byPeer, err)
@@ -35,8 +65,16 @@ const refusedPause = 2 * time.Second
 // One that was given up while it was away ends: what it has may have been deleted since.
 func (c *clusterNode) watchMembership(ctx context.Context, n *servedNode, refused chan struct{}) {
 	isOut := func(by []ring.Member) bool {
-		m, err := c.membersAt(ctx, slices.Collect(maps.Values(c.others(by))))
-		return err == nil && c.isDismissed(n, &m)
+		for _, addr := range c.book.addressesOf(by) {
+			// A node of another cluster with the same CA knows nothing about this one.
+			if r := c.ringAt(ctx, addr); r == nil || r.Cluster != n.cluster.Ring().Cluster {
+				continue
+			}
+			if m, err := c.membersAt(ctx, addr); err == nil && c.isDismissed(n, &m) {
+				return true
+			}
+		}
+		return false
 	}
 	if awaitDismissal(ctx, refused, n.cluster.RefusedBy, isOut) {
 		n.dismissed <- c.s.dismissal()
@@ -67,10 +105,10 @@ func awaitDismissal(ctx context.Context, refused <-chan struct{}, refusedBy func
 	}
 }
 
-// membersAt returns the members as one of the nodes at these addresses knows them.
-func (c *clusterNode) membersAt(ctx context.Context, addrs []string) (m wire.ClusterMembers,
+// membersAt returns the members as the node at an address knows them.
+func (c *clusterNode) membersAt(ctx context.Context, addr string) (m wire.ClusterMembers,
 	err error) {
-	cluster, err := c.client(addrs)
+	cluster, err := c.nodeClient(addr)
 	if err != nil {
 		return m, err
 	}

@@ -23,6 +23,10 @@ const foundedFile = "founded"
 // checkFounding refuses to make a cluster where the authority has one, or where its directory is
 // something else. stored is the node that the data directory belongs to, "" if to none.
 func (s *serveSettings) checkFounding(stored string) error {
+	if isAnyHost(s.listen) && s.advertise == "" {
+		return usagef("listen %s: that is no address which others could use; say where they find "+
+			"this node: --advertise HOST:PORT", s.listen)
+	}
 	mark := filepath.Join(s.tls, foundedFile)
 	text, err := os.ReadFile(mark)
 	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
@@ -61,10 +65,14 @@ func (s *serveSettings) isUnused() (bool, error) {
 // checkAuthority refuses a directory without the certificate of an authority.
 func (s *serveSettings) checkAuthority() error {
 	_, err := os.Stat(filepath.Join(s.tls, netquic.AuthorityCertFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		return &usageError{err, tlsHint}
+	if !errors.Is(err, fs.ErrNotExist) {
+		return err
 	}
-	return err
+	own := s.ownCertificates()
+	if _, ownErr := os.Stat(filepath.Join(own, netquic.AuthorityCertFile)); ownErr == nil {
+		return &usageError{err, "the certificates of this node are in " + own + ": leave out --tls"}
+	}
+	return &usageError{err, tlsHint}
 }
 
 // markFounded keeps others from founding a second cluster. A directory that cannot be written to

@@ -108,7 +108,7 @@ func (s *serveSettings) becomeMember(alone *servedNode, log *slog.Logger) error 
 		return err
 	}
 	err = alone.node.BecomeMember(replication.ClusterOptions{Self: id, Placement: place,
-		Replicas: defaultReplicas, Authority: identity.ID()})
+		Replicas: defaultReplicas, Authority: uniqueAuthority(identity.ID())})
 	if err != nil {
 		return err
 	}

@@ -140,13 +140,47 @@ func (c *clusterNode) near() (host, seed string, isHere bool, err error) {
 
 // client asks nodes of the cluster, by the certificate of this one.
 func (c *clusterNode) client(addrs []string) (*client.ClusterClient, error) {
+	return c.clientVia(addrs, func(addr string) string { return addr })
+}
+
+// nodeClient is a client that sends every request to the node at one address, whatever the ring of
+// that node says. In a copy of a cluster the ring has the addresses of the original.
+func (c *clusterNode) nodeClient(addr string) (*client.ClusterClient, error) {
+	return c.clientVia([]string{addr}, func(string) string { return addr })
+}
+
+func (c *clusterNode) clientVia(addrs []string,
+	via func(addr string) string) (*client.ClusterClient, error) {
 	cert, err := netquic.LoadClient(c.s.tls, c.s.id)
 	if err != nil {
 		return nil, err
 	}
 	return client.NewClusterClient(addrs, func(addr string) (client.Caller, error) {
-		return netquic.NewClient(addr, netquic.Options{ClientCert: cert})
+		return netquic.NewClient(via(addr), netquic.Options{ClientCert: cert})
 	}, netquic.ErrInDoubt), nil
+}
+
+// ringAt returns the ring of the node at an address, or nil if none answers within a second.
+func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
+	cert, err := netquic.LoadClient(c.s.tls, c.s.id)
+	if err != nil {
+		return nil
+	}
+	conn, err := netquic.NewClient(addr, netquic.Options{ClientCert: cert})
+	if err != nil {
+		return nil
+	}
+	defer conn.Close() // it was only asked
+	ctx, cancel := context.WithTimeout(ctx, joinTry/3)
+	defer cancel()
+	if conn.Connect(ctx) != nil {
+		return nil
+	}
+	r, err := client.NewClient(conn, netquic.ErrInDoubt).Ring(ctx)
+	if err != nil {
+		return nil
+	}
+	return &r
 }
 
 const (
@@ -240,7 +274,7 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 		switch {
 		case x.ID == change.Node:
 			return nil // the answer was lost
-		case x.ID == old && x.Alive != "down" && !c.answers(ctx, x.Addr):
+		case x.ID == old && x.Alive != "down" && c.ringAt(ctx, x.Addr) == nil:
 			return fmt.Errorf("%s does not answer, and is not known to be down yet", old)
 		case x.ID == old:
 			change.Dead = x.Alive == "down"
@@ -250,60 +284,11 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 	return nil
 }
 
-// answers reports whether there is a node at an address.
-func (c *clusterNode) answers(ctx context.Context, addr string) bool {
-	node, err := c.client([]string{addr})
-	if err != nil {
-		return false
-	}
-	defer node.Close() // it was only asked
-	ctx, cancel := context.WithTimeout(ctx, joinTry/3)
-	defer cancel()
-	_, err = node.Ring(ctx)
-	return err == nil
-}
-
 // isRefusal reports whether an error is one that waiting does not mend.
 func isRefusal(err error) bool {
 	_, isRefused := errors.AsType[*ring.ChangeError](err)
 	_, isForeign := errors.AsType[*netquic.CertError](err)
 	return isRefused || isForeign || errors.Is(err, netquic.ErrCertRefused) ||
+		errors.Is(err, client.ErrOtherCluster) ||
 		errors.Is(err, client.ErrNoCluster) || errors.Is(err, client.ErrFixedMembers)
-}
-
-// moveRetry is the time between two attempts to tell the cluster of another address.
-const moveRetry = 10 * time.Second
-
-// tellAddress has the cluster know where this node is found from now on. Others have to make the
-// change: they find this one only afterwards. It goes on until that is done: a new cluster takes no
-// change before all its nodes are there.
-func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
-	addrs := []string{c.server.Addr().String()}
-	for _, addr := range c.others(n.cluster.Members()) {
-		addrs = append(addrs, addr)
-	}
-	change := ring.Change{Do: ring.Set, Node: ring.NodeID(c.s.id)}
-	if c.s.cluster == "" {
-		change.Addr = c.addr
-	}
-	if c.s.advertiseClients != "" {
-		change.ClientAddr = &c.s.advertiseClients
-	}
-	for ctx.Err() == nil {
-		err := c.askCluster(ctx, addrs, func(ctx context.Context, x *client.ClusterClient) error {
-			_, err := x.Members(ctx, &change, false)
-			return err
-		})
-		if err == nil {
-			c.log.Info("the cluster knows where this node is found", "address", c.addr)
-			return
-		}
-		if ctx.Err() == nil {
-			c.log.Warn("the cluster does not know yet where this node is found", "error", err)
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(moveRetry):
-		}
-	}
 }

@@ -68,7 +68,9 @@ func (p *program) invite(ctx context.Context, name string) error {
 	err = p.needCluster(ctx, func(c *replication.ClusterClient) error {
 		m, err := c.Members(ctx, nil, false)
 		for _, x := range m.Members {
-			addrs = append(addrs, x.Addr)
+			if x.State != "lost" {
+				addrs = append(addrs, x.Addr)
+			}
 		}
 		return err
 	})

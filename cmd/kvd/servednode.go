@@ -149,6 +149,8 @@ func (s *serveSettings) checkOrigin() error {
 	case s.isInvited():
 		_, _, err := parseJoin(s.join)
 		return err
+	case hasData && s.id != "" && s.join == "":
+		return nil // if the database is still empty, the node bootstraps and creates the CA
 	case hasData:
 		return s.checkAuthority() // all else the directory knows
 	case s.join != "":
@@ -158,10 +160,6 @@ func (s *serveSettings) checkOrigin() error {
 		return s.checkAuthority()
 	case s.id == "":
 		return s.needsCluster("")
-	}
-	if isAnyHost(s.listen) && s.advertise == "" {
-		return usagef("listen %s: that is no address which others could use; say where they find "+
-			"this node: --advertise HOST:PORT", s.listen)
 	}
 	return s.checkFounding("")
 }
@@ -206,7 +204,7 @@ func (s *serveSettings) settleCluster(isDefault func(name string) bool) {
 // listenAlone opens the port of a node by itself and makes the node behind it. Nothing is served
 // before serve.
 func (s *serveSettings) listenAlone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
-	identity, err := ensureIdentity(filepath.Join(s.data, "tls"), log)
+	identity, err := netquic.EnsureIdentity(s.ownCertificates())
 	if err != nil {
 		return nil, err
 	}

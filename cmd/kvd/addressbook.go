@@ -1,0 +1,140 @@
+package main
+
+import (
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+
+	"kvd/replication/ring"
+)
+
+// addressBook tells the transport where the other members are. That is normally their recorded
+// address. When most voters have moved, no new address can be recorded before they reach each
+// other, so an address at which a member was found takes precedence while it works.
+type addressBook struct {
+	recorded func(members []ring.Member) map[string]string // addresses of the others, by name
+	log      *slog.Logger
+	changed  chan struct{} // signalled when a connection comes or goes
+
+	mu        sync.Mutex
+	update    func(addrs map[string]string) error // of the transport; nil before start
+	members   []ring.Member
+	found     map[string]string // addresses that take precedence, by name
+	callers   map[string]string // source addresses of admitted connections, by name
+	connected map[string]bool   // the member has admitted a connection from this node
+}
+
+func newAddressBook(recorded func([]ring.Member) map[string]string, log *slog.Logger) *addressBook {
+	return &addressBook{recorded: recorded, log: log, changed: make(chan struct{}, 1),
+		found: map[string]string{}, callers: map[string]string{}, connected: map[string]bool{}}
+}
+
+// start attaches the transport, which was started with the recorded addresses of members.
+func (b *addressBook) start(update func(map[string]string) error, members []ring.Member) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.update, b.members = update, members
+}
+
+func (b *addressBook) setMembers(members []ring.Member) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.members = members
+	b.publish()
+}
+
+// setFound replaces the found addresses of all members that are not connected.
+func (b *addressBook) setFound(found map[string]string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for name, recorded := range b.recorded(b.members) {
+		switch addr := found[name]; {
+		case b.connected[name], addr == b.found[name]:
+		case addr == "" || addr == recorded:
+			delete(b.found, name)
+		default:
+			b.found[name] = addr
+			b.log.Info("found a member at another address", "node", name, "address", addr)
+		}
+	}
+	b.publish()
+}
+
+// publish gives the transport the current addresses. The caller holds mu.
+func (b *addressBook) publish() {
+	if err := b.update(b.addresses(b.members)); err != nil {
+		b.log.Error("the members of the cluster cannot be followed", "error", err)
+	}
+}
+
+// addresses returns where some members are, by name. The caller holds mu.
+func (b *addressBook) addresses(members []ring.Member) map[string]string {
+	addrs := b.recorded(members)
+	for name, recorded := range addrs {
+		switch found := b.found[name]; found {
+		case "":
+		case recorded:
+			delete(b.found, name)
+		default:
+			addrs[name] = found
+		}
+	}
+	return addrs
+}
+
+func (b *addressBook) addressesOf(members []ring.Member) []string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.Collect(maps.Values(b.addresses(members)))
+}
+
+// reachable returns the addresses of the connected members, and how many others there are.
+func (b *addressBook) reachable() (addrs []string, missing int) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for name, addr := range b.addresses(b.members) {
+		if b.connected[name] {
+			addrs = append(addrs, addr)
+		} else {
+			missing++
+		}
+	}
+	return addrs, missing
+}
+
+// unansweredCallers returns the source addresses of members that have connected to this node, but
+// that this node cannot reach.
+func (b *addressBook) unansweredCallers() (addrs []string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for name := range b.recorded(b.members) {
+		if addr := b.callers[name]; addr != "" && !b.connected[name] {
+			addrs = append(addrs, addr)
+		}
+	}
+	return addrs
+}
+
+func (b *addressBook) setConnected(name string, isUp bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.connected[name] = isUp
+	b.signal()
+}
+
+func (b *addressBook) calledFrom(name, addr string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.callers[name] != addr {
+		b.callers[name] = addr
+		b.signal()
+	}
+}
+
+func (b *addressBook) signal() {
+	select {
+	case b.changed <- struct{}{}:
+	default:
+	}
+}

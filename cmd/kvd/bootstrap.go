@@ -1,0 +1,130 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A first node that has lost its disk has the same settings as on its very first start, and would
+// bootstrap a second cluster under the same CA. Four things prevent that or contain it: the marker
+// in the CA directory (foundedFile), listening for the former cluster (awaitFormerCluster), a
+// random cluster ID that clients compare (uniqueAuthority), and refusing clients if the former
+// cluster calls later (replication.Cluster.WatchesStrangers).
+
+// bootstrapsAlone reports whether the node is about to create a cluster of one, with --id alone or
+// with a --cluster list that names only itself.
+func (c *clusterNode) bootstrapsAlone() bool {
+	listed, _ := parseMembers(c.s.cluster) // it was checked
+	return c.isNew && c.seeds == nil && len(listed) <= 1
+}
+
+// uniqueAuthority returns a value for ClusterOptions.Authority that gives a new cluster of one an
+// ID of its own. The ID is then stored in the topology. Nodes that bootstrap from a longer list
+// cannot use this, because each of them has to compute the same ID.
+func uniqueAuthority(authority uint64) uint64 { return authority ^ rand.Uint64() }
+
+// prepareBootstrap checks that a node without --join and --cluster may create a cluster, and
+// creates the CA if the certificate directory is unused. stored is the owner of the data.
+func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
+	s := c.s
+	if s.id == "" {
+		return s.needsCluster(stored)
+	}
+	if stored == "" && isAlone(c.db) {
+		return &usageError{fmt.Errorf("%s holds the keys of a standalone node", s.data),
+			"to convert it to the first node of a cluster, start it without --id and --tls and " +
+				"run: kvd node invite n2; to start an empty cluster, use another --data"}
+	}
+	if _, err := ring.CheckRules(s.buckets); err != nil {
+		return err
+	}
+	if err := s.checkFounding(string(stored)); err != nil {
+		return err
+	}
+	if isUnused, _ := s.isUnused(); !isUnused {
+		return nil
+	}
+	_, err := netquic.CreateAuthority(s.tls)
+	return err
+}
+
+// hasCertificate reports whether the node's certificate exists already. If not, no node of that
+// name has run with this directory.
+func (s *serveSettings) hasCertificate() bool {
+	_, err := os.Stat(filepath.Join(s.tls, s.id+".pem"))
+	return err == nil
+}
+
+// formerClusterWait is longer than the pause between two attempts of a node to reach a member.
+const formerClusterWait = 4 * time.Second
+
+// awaitFormerCluster listens, before bootstrapping, for a node that takes this one for its peer.
+// If one calls, this node is a member that has lost its disk, and it joins the caller's cluster.
+func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession) error {
+	if _, port, _ := net.SplitHostPort(c.s.listen); port == "0" {
+		return nil // no other node can know the address
+	}
+	if err := c.listen(ctx, before); err != nil {
+		return err
+	}
+	server, watcher := c.server, callWatcher{make(chan string, 1)}
+	c.server = nil
+	c.log.Info("checking that no running cluster has this node as a member", "wait",
+		formerClusterWait.String())
+	wait, cancel := context.WithTimeout(ctx, formerClusterWait)
+	defer cancel()
+	_, err := server.StartPeers(netquic.PeerOptions{}, watcher)
+	served := make(chan error, 1)
+	go func() { served <- server.Serve(wait, watcher) }()
+	select {
+	case addr := <-watcher.callers:
+		c.seeds = []string{addr}
+	case <-wait.Done():
+	}
+	cancel()
+	if err = errors.Join(err, <-served, ctx.Err()); err != nil || c.seeds == nil {
+		return err
+	}
+	c.log.Warn("this node is a member of a running cluster and has lost its data: it joins that "+
+		"cluster instead of creating one", "address", c.seeds[0])
+	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.id))
+	return err
+}
+
+// callWatcher is a transport handler that serves nobody and reports the addresses of calling nodes.
+type callWatcher struct{ callers chan string }
+
+var _ netquic.PeerGate = callWatcher{}
+
+func (w callWatcher) AdmitPeer(_, addr, _ string, _ []byte) string {
+	select {
+	case w.callers <- addr:
+	default:
+	}
+	return ""
+}
+
+func (callWatcher) Call(_ context.Context, _, dst []byte) ([]byte, error) {
+	return wire.AppendError(dst, fmt.Errorf("the node is starting: %w", wire.ErrDraining),
+		false), nil
+}
+
+func (callWatcher) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }
+func (callWatcher) WatchesStrangers() bool               { return true }
+func (callWatcher) PeerClaim() []byte                    { return nil }
+func (callWatcher) HandlePeer(string, [][]byte)          {}
+func (callWatcher) PeerUp(string)                        {}
+func (callWatcher) PeerDown(string, error)               {}
+func (callWatcher) PeerRefused(string, bool, error)      {}
+func (callWatcher) PeerRejected(string, string)          {}

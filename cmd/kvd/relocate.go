@@ -1,0 +1,190 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A node that starts at a new address has its cluster record that address, and looks for members
+// that have moved as well.
+
+const (
+	firstRelocatePause = 100 * time.Millisecond
+	lastRelocatePause  = 5 * time.Second
+	// copySearchTime is how long a restored copy looks for the other copies: see peerHandler.
+	copySearchTime = time.Minute
+)
+
+// findMembers looks for members that are not at their recorded addresses, until ctx ends. It asks
+// at the addresses of --join and, if this node has moved too, where members have called from.
+func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
+	seeds, invitation, _ := parseJoin(c.s.join)
+	if invitation != nil {
+		seeds = nil // its addresses are no newer than the recorded ones
+	}
+	hasMoved := c.hasMoved()
+	if len(seeds) == 0 && !hasMoved {
+		return
+	}
+	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-c.book.changed:
+			pause = firstRelocatePause
+		case <-time.After(pause):
+		}
+		if _, missing := c.book.reachable(); missing == 0 {
+			continue
+		}
+		candidates := resolveAll(ctx, seeds)
+		if hasMoved {
+			candidates = append(candidates, c.book.unansweredCallers()...)
+		}
+		if found := c.membersAmong(ctx, n.cluster.Ring(), candidates); ctx.Err() == nil {
+			c.book.setFound(found)
+		}
+	}
+}
+
+// resolveAll expands host names to all their addresses: one name may stand for all nodes, as that
+// of a headless Kubernetes service does.
+func resolveAll(ctx context.Context, addrs []string) (all []string) {
+	ctx, cancel := context.WithTimeout(ctx, joinTry)
+	defer cancel()
+	for _, addr := range addrs {
+		host, port, _ := net.SplitHostPort(addr)            // it was checked
+		ips, _ := net.DefaultResolver.LookupHost(ctx, host) // it is tried again
+		for _, ip := range ips {
+			all = append(all, net.JoinHostPort(ip, port))
+		}
+	}
+	return all
+}
+
+// membersAmong returns those addresses at which a node of this node's cluster answers, by name.
+func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
+	addrs []string) map[string]string {
+	addrs = slices.Compact(slices.Sorted(slices.Values(addrs)))
+	rings := make([]*wire.Ring, len(addrs))
+	var asking sync.WaitGroup
+	for i, addr := range addrs {
+		asking.Go(func() { rings[i] = c.ringAt(ctx, addr) })
+	}
+	asking.Wait()
+	found := map[string]string{}
+	for i, r := range rings {
+		if r != nil && r.Cluster == own.Cluster && r.Restored == own.Restored &&
+			(r.Generation == nil || *r.Generation == *own.Generation) {
+			found[string(r.Self)] = addrs[i]
+		}
+	}
+	return found
+}
+
+// errRestored delays an address change: a copy changes nothing before it is recovered.
+var errRestored = errors.New("this node runs on a restored copy; when all nodes run, use: " +
+	"kvd node recover")
+
+// tellAddress has the cluster record where this node is found from now on. It retries until that is
+// done, and stops the node if it turns out to be a clone of one that is still running.
+func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
+	warned := time.Now().Add(lastRelocatePause - joinReminder)
+	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause):
+		}
+		err := errRestored
+		if own := n.cluster.Ring(); !own.Restored {
+			if clone := c.checkNoOriginal(ctx, &own); clone != nil {
+				n.dismissed <- clone
+				return
+			}
+			err = c.recordAddress(ctx, n, &own)
+		}
+		if err == nil {
+			c.log.Info("the cluster knows where this node is found", "address", c.addr)
+			return
+		}
+		if ctx.Err() == nil && time.Since(warned) > joinReminder {
+			warned = time.Now()
+			c.log.Warn("the cluster does not know yet where this node is found", "error", err)
+		}
+	}
+}
+
+// checkNoOriginal fails if another process with this node's name and disk answers at the recorded
+// address. A cluster of one has no peers that its clone could disturb.
+func (c *clusterNode) checkNoOriginal(ctx context.Context, own *wire.Ring) error {
+	recorded := c.listed()
+	if len(own.Members) == 1 || recorded == c.addr {
+		return nil
+	}
+	r := c.ringAt(ctx, recorded)
+	if r == nil || r.Cluster != own.Cluster || r.Self != own.Self || isSameProcess(r, own) ||
+		r.Generation != nil && *r.Generation != *own.Generation {
+		return nil
+	}
+	return &usageError{
+		fmt.Errorf("%s is running at %s, and %s is a copy of its data", own.Self, recorded,
+			c.s.data),
+		"to move the node, stop it there first; to try out a copy, give it certificates of " +
+			"another CA"}
+}
+
+func isSameProcess(a, b *wire.Ring) bool {
+	return a.Cluster == b.Cluster && a.Self == b.Self &&
+		a.Incarnation(a.Self) == b.Incarnation(b.Self)
+}
+
+// recordAddress makes one attempt to change the address. Responses of peers go to the recorded
+// address, so another member has to make the change. Only a member that has admitted this node as
+// a peer is asked, which no member does for a copy.
+func (c *clusterNode) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
+	disk, err := c.db.DiskNumber()
+	if err != nil {
+		return err
+	}
+	change := ring.Change{Do: ring.Set, Node: own.Self, Disk: disk}
+	if c.s.cluster == "" {
+		change.Addr = c.addr
+	}
+	if c.s.advertiseClients != "" {
+		change.ClientAddr = &c.s.advertiseClients
+	}
+	if slices.ContainsFunc(n.cluster.Members(), func(m ring.Member) bool {
+		return m.ID != own.Self && m.Addr == change.Addr
+	}) { // a mistyped --advertise must not take the address of a running member
+		r := c.ringAt(ctx, c.addr)
+		change.Swap = r != nil && isSameProcess(r, own)
+	}
+	var via *client.ClusterClient
+	if peers, _ := c.book.reachable(); len(peers) > 0 {
+		via, err = c.nodeClient(peers[rand.IntN(len(peers))])
+	} else { // it may be the only voter
+		via = client.NewClusterClient([]string{c.addr}, func(string) (client.Caller, error) {
+			return replication.LocalCaller{Cluster: n.cluster}, nil
+		}, nil)
+	}
+	if err != nil {
+		return err
+	}
+	defer via.Close() // it has its answer
+	ctx, cancel := context.WithTimeout(ctx, joinTry)
+	defer cancel()
+	_, err = via.Members(ctx, &change, false)
+	return err
+}
