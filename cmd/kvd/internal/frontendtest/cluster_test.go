@@ -1,0 +1,317 @@
+package frontendtest
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/redis"
+	"kvd/cmd/kvd/web"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/simnet"
+)
+
+const (
+	atomicBucket = ring.Atomic
+	lwwBucket    = "lww"
+	bucketRules  = atomicBucket + "=linearizable," + lwwBucket + "=lww"
+
+	// networkTick is the resolution of message delays.
+	networkTick = 2 * time.Millisecond
+	// connectionTick is how often connections between nodes are established or found broken.
+	connectionTick = 50 * time.Millisecond
+	// idleTimeout is how long a connection outlives a silent peer, as in package netquic.
+	idleTimeout = 5 * time.Second
+)
+
+var discard = slog.New(slog.DiscardHandler)
+
+// frontEnds are the three front ends on one store. Clients reach them through pipes.
+type frontEnds struct {
+	redis     *redis.Door
+	memcached *memcached.Door
+	web       *web.Door
+	http      *http.Server
+	accepted  pipeListener
+
+	mu      sync.Mutex
+	clients []net.Conn
+	isDown  bool
+}
+
+// sharedStore is a store that outlives the front ends, each of which closes its store.
+type sharedStore struct{ door.Store }
+
+func (sharedStore) Close() error { return nil }
+
+func startFrontEnds(t *testing.T, o door.Options) *frontEnds {
+	o.Store, o.Flush, o.Logger = sharedStore{o.Store}, true, discard
+	f := &frontEnds{redis: redis.New(o), memcached: memcached.New(o), accepted: make(pipeListener)}
+	if err := f.redis.Listen("127.0.0.1:0"); err != nil { // it needs an address to tell clients
+		t.Fatal(err)
+	}
+	f.web = web.New(web.Options{Store: o.Store, Logger: discard, Lines: web.Lines{
+		Pair: func(key []byte, _ client.Values) any { return string(key) },
+		Parse: func(line []byte) (client.Pair, error) {
+			var p struct{ Key, Value string }
+			err := json.Unmarshal(line, &p)
+			return client.Pair{Key: []byte(p.Key), Value: []byte(p.Value)}, err
+		}}})
+	f.http = &http.Server{Handler: f.web}
+	go func() { _ = f.http.Serve(f.accepted) }()
+	return f
+}
+
+// pipeListener accepts the connections that are sent on it.
+type pipeListener chan net.Conn
+
+func (l pipeListener) Accept() (net.Conn, error) {
+	if conn, ok := <-l; ok {
+		return conn, nil
+	}
+	return nil, net.ErrClosed
+}
+
+func (l pipeListener) Close() error   { close(l); return nil }
+func (l pipeListener) Addr() net.Addr { return &net.TCPAddr{} }
+
+// dial returns nil if the front ends are down.
+func (f *frontEnds) dial(p protocol) *connection {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.isDown {
+		return nil
+	}
+	here, there := net.Pipe()
+	f.clients = append(f.clients, here)
+	switch p {
+	case viaRedis:
+		f.redis.Admit(there)
+	case viaMemcached:
+		f.memcached.Admit(there)
+	default:
+		f.accepted <- there
+	}
+	return &connection{Conn: here, protocol: p, in: bufio.NewReader(here)}
+}
+
+// disconnect breaks all connections of clients and refuses new ones.
+func (f *frontEnds) disconnect() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.isDown = true
+	for _, conn := range f.clients {
+		_ = conn.Close()
+	}
+}
+
+func (f *frontEnds) close() error {
+	f.disconnect()
+	return errors.Join(f.http.Close(), f.web.Close(), f.redis.Close(), f.memcached.Close())
+}
+
+// cluster is a set of real nodes inside a synctest bubble. Their messages travel through a
+// simnet.Net that follows the bubble's clock, and their disks can lose power.
+type cluster struct {
+	t      *testing.T
+	place  *ring.Placement
+	inject func(node int, c storeCall) *fault
+	disks  []*vfs.Mem
+
+	mu        sync.Mutex
+	net       *simnet.Net
+	processes []*process // the latest of each node
+	arrived   []message  // not yet handed to their receivers
+}
+
+// process is one run of a node.
+type process struct {
+	*frontEnds
+	index int
+	name  string
+	node  *replication.Cluster
+	store door.Store
+	stop  func() error
+
+	// Under cluster.mu:
+	isDead    bool
+	isStalled bool // its messages wait in both directions
+	peers     map[int]*peerConnection
+}
+
+type peerConnection struct {
+	to    *process
+	heard time.Time
+}
+
+type message struct {
+	from, to *process
+	bytes    []byte
+}
+
+func startCluster(t *testing.T, seed uint64, nodes int, inject func(int, storeCall) *fault) *cluster {
+	c := &cluster{t: t, inject: inject, net: simnet.New(seed), processes: make([]*process, nodes)}
+	var members []ring.Member
+	for i := range nodes {
+		members = append(members, ring.Member{ID: ring.NodeID(fmt.Sprint("n", i+1)),
+			Addr: fmt.Sprint("127.0.0.1:", i+1)})
+		c.disks = append(c.disks, vfs.NewMem())
+	}
+	var err error
+	if c.place, err = ring.NewPlacement(1, members, min(nodes, 3)); err != nil {
+		t.Fatal(err)
+	}
+	for i := range nodes {
+		c.start(i)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var network sync.WaitGroup
+	if nodes > 1 {
+		network.Go(func() { c.runNetwork(ctx) })
+	}
+	t.Cleanup(func() {
+		cancel()
+		network.Wait()
+		for i := range nodes {
+			c.kill(i, nil, vfs.KeepAll)
+		}
+	})
+	time.Sleep(3 * time.Second) // the nodes meet
+	return c
+}
+
+func (c *cluster) process(i int) *process {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.processes[i]
+}
+
+// start runs a node on what its disk holds.
+func (c *cluster) start(i int) {
+	db, err := lsm.Open("/db", lsm.Options{FS: c.disks[i], MemtableBytes: 1 << 20, CacheBytes: 1 << 20})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	id := c.place.Members[i].ID
+	p := &process{index: i, name: string(id), peers: map[int]*peerConnection{}}
+	p.node, err = replication.NewCluster(db, replication.ClusterOptions{Self: id, Placement: c.place,
+		Authority: 1, Buckets: bucketRules, Members: func([]ring.Member) {},
+		Send: func(to ring.NodeID, _ replication.Class, msg []byte) bool { return c.send(p, to, msg) }})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { _ = p.node.Run(ctx) })
+	p.store = &faultyStore{door.InCluster(p.node), func(call storeCall) *fault { return c.inject(i, call) }}
+	p.frontEnds = startFrontEnds(c.t, door.Options{Store: p.store})
+	p.stop = func() error {
+		cancel()
+		running.Wait()
+		return errors.Join(p.close(), p.store.Close(), db.Close())
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.processes[i] = p
+}
+
+// kill ends a node without a word to its peers. The mode says what its disk keeps of unsynced data.
+func (c *cluster) kill(i int, rng *rand.Rand, mode vfs.CrashMode) {
+	c.mu.Lock()
+	p := c.processes[i]
+	wasDead := p.isDead
+	p.isDead = true
+	c.mu.Unlock()
+	if wasDead {
+		return
+	}
+	p.disconnect() // before the disk is copied, so that nothing later is acknowledged
+	c.disks[i] = c.disks[i].Crash(rng, mode)
+	if err := p.stop(); err != nil {
+		c.t.Error(err)
+	}
+}
+
+// change alters the network or the state of processes.
+func (c *cluster) change(do func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	do()
+}
+
+func (c *cluster) send(from *process, to ring.NodeID, bytes []byte) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	conn := from.peers[slices.IndexFunc(c.place.Members, func(m ring.Member) bool { return m.ID == to })]
+	if from.isDead || conn == nil {
+		return false
+	}
+	c.net.Send(from.name, conn.to.name, slices.Clone(bytes), func(bytes []byte) {
+		c.arrived = append(c.arrived, message{from, conn.to, bytes})
+	})
+	return true
+}
+
+// runNetwork delivers messages and reports connections. It calls nodes outside the lock.
+func (c *cluster) runNetwork(ctx context.Context) {
+	for now := networkTick; ctx.Err() == nil; now += networkTick {
+		time.Sleep(networkTick)
+		var events []func()
+		c.mu.Lock()
+		if now%connectionTick == 0 {
+			events = c.updateConnections()
+		}
+		c.net.Run(now)
+		c.arrived = slices.DeleteFunc(c.arrived, func(m message) bool {
+			isHeld := m.from.isStalled || m.to.isStalled
+			if !isHeld && !m.to.isDead {
+				events = append(events, func() { m.to.node.HandlePeer(m.from.name, [][]byte{m.bytes}) })
+			}
+			return !isHeld
+		})
+		c.mu.Unlock()
+		for _, event := range events {
+			event()
+		}
+	}
+}
+
+func (c *cluster) updateConnections() (events []func()) {
+	for _, p := range c.processes {
+		for _, peer := range c.processes {
+			if p == peer || p.isDead {
+				continue
+			}
+			isReachable := !peer.isDead && !peer.isStalled && !p.isStalled &&
+				!c.net.IsCut(p.name, peer.name) && !c.net.IsCut(peer.name, p.name)
+			switch conn := p.peers[peer.index]; {
+			case conn == nil && isReachable:
+				p.peers[peer.index] = &peerConnection{peer, time.Now()}
+				events = append(events, func() { p.node.PeerUp(peer.name) })
+			case conn == nil:
+			case isReachable && conn.to == peer:
+				conn.heard = time.Now()
+			case isReachable || time.Since(conn.heard) > idleTimeout: // restarted, or silent
+				delete(p.peers, peer.index)
+				events = append(events, func() { p.node.PeerDown(peer.name, net.ErrClosed) })
+			}
+		}
+	}
+	return events
+}
