@@ -37,6 +37,8 @@ var parts = []part{
 		"simulated clusters that get batches: in the end all of each or nothing"},
 	{"atomic", "./replication", "^TestAtomicKeys$", 12, 1, "fewpartitions",
 		"simulated clusters whose keys are changed under conditions: one order of all requests"},
+	{"frontends", "./cmd/kvd/internal/frontendtest", "^TestLinearizable$", 8, 1, "",
+		"Redis, memcached and HTTP clients share keys while nodes crash, stall and are cut off"},
 	{"chaos", "./cmd/kvd", "^TestCluster(Chaos|Grows)$", 16, 1, "",
 		"real clusters: nodes are killed, stopped, cut off, lose their disk, come and go"},
 	{"counters", "./cmd/kvd", "^TestClusterCounts$", 8, 1, "",

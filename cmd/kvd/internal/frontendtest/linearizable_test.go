@@ -267,7 +267,9 @@ func (h *history) check(t *testing.T, seed uint64) {
 			t.Errorf("hardly any %s request was executed", p)
 		}
 	}
-	t.Log(h.counts)
+	for _, what := range slices.Sorted(maps.Keys(h.counts)) {
+		t.Logf("proof: frontends %s %d", what, h.counts[what])
+	}
 }
 
 // Clients of all three protocols share keys on a cluster that suffers crashes, stalls, partitions,
