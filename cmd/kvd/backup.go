@@ -2,13 +2,10 @@ package main
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,7 +14,6 @@ import (
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
-	"kvd/netquic"
 	"kvd/replication"
 )
 
@@ -32,7 +28,9 @@ func (p *program) backupCommand() *cobra.Command {
 		Short: "Save a node, or all nodes of a cluster, into an object store or a directory",
 		Long: `Backup saves all that was acknowledged before it began, while the nodes go on
 serving. Each node sends what the store does not have yet, so the second backup costs what has
-changed. One that broke off is continued by the next.
+changed. One that broke off is continued by the next. The backup of a cluster succeeds only if all
+members write to one place: a directory must be shared by all machines. To schedule backups, see
+kvd node settings, or --backup for a standalone node.
 
 ` + storeHelp + ` These are
 those of the user that runs the node, which does the sending.`,
@@ -75,7 +73,7 @@ func (p *program) backupDirectory(ctx context.Context, dir, url string) error {
 		return err
 	}
 	defer db.Close()
-	from := backup.Source{Dir: dir, Moment: time.Now(), Node: aloneName, Version: version()}
+	from := backup.Source{Dir: dir, Node: aloneName, Version: version()}
 	id, known, err := replication.StoredCluster(db)
 	if err != nil {
 		return err
@@ -84,15 +82,16 @@ func (p *program) backupDirectory(ctx context.Context, dir, url string) error {
 		from.Node = string(id)
 	}
 	if known != nil {
-		for _, m := range known.Members {
-			from.Members = append(from.Members, string(m.ID))
-		}
+		from.Members = dataHolders(known.Members)
 	}
 	s, err := tierurl.Open(url)
 	if err != nil {
 		return err
 	}
 	defer s.Close()
+	if from.Moment, err = backup.StoreTime(ctx, s); err != nil { // this clock may be wrong
+		return err
+	}
 	start, show := time.Now(), new(backup.Progress)
 	var part *backup.Part
 	err = p.showing("backup", show, func() error {
@@ -101,6 +100,10 @@ func (p *program) backupDirectory(ctx context.Context, dir, url string) error {
 	})
 	if err != nil {
 		return err
+	}
+	if len(from.Members) > 1 {
+		fmt.Fprintf(p.stderr, "kvd backup: this is only the part of %s; as a backup of its "+
+			"cluster (%s) it is incomplete\n", from.Node, strings.Join(from.Members, ", "))
 	}
 	return p.printBackup([]backupReport{reportOf(part, show, start)})
 }
@@ -137,82 +140,6 @@ func (p *program) follow(g *progress, figure func() int64) (stop func()) {
 		close(quit)
 		<-ended
 	}
-}
-
-// backupNodes has each node save itself.
-func (p *program) backupNodes(ctx context.Context, url string) error {
-	moment := time.Now()
-	n, err := p.reach(ctx)
-	if err != nil {
-		return err
-	}
-	defer n.conn.Close()
-	asked := []string{n.addr}
-	names := map[string]string{n.addr: "the node"}
-	if n.inCluster {
-		ring, err := n.client().Ring(ctx)
-		if err != nil {
-			return err
-		}
-		asked = nil
-		for _, m := range ring.Members {
-			asked, names[m.Addr] = append(asked, m.Addr), string(m.ID)
-		}
-	}
-	g := p.startProgress("backup", -1)
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	var done []backupReport
-	var errs []error
-	for _, addr := range asked {
-		wg.Go(func() {
-			r, err := p.backupNode(ctx, addr, url, moment, g)
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				errs = append(errs, fmt.Errorf("%s was not saved: %w", names[addr], err))
-				return
-			}
-			done = append(done, r)
-		})
-	}
-	wg.Wait()
-	g.stop()
-	if len(done) > 0 {
-		errs = append(errs, p.printBackup(done))
-	}
-	return errors.Join(errs...)
-}
-
-// backupTimeout bounds the backup of a node, which gives up by itself.
-const backupTimeout = 4 * 24 * time.Hour
-
-func (p *program) backupNode(ctx context.Context, addr, url string, moment time.Time, g *progress) (
-	r backupReport, err error) {
-	conn, err := p.dialOne(ctx, addr)
-	if err != nil {
-		return r, err
-	}
-	c := replication.NewClient(conn, netquic.ErrInDoubt)
-	defer c.Close()
-	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
-	defer cancel()
-	stop := p.follow(g, func() int64 {
-		s, err := statusOf(ctx, c)
-		if err != nil || s.Backup == nil || !s.Backup.Running {
-			return 0
-		}
-		return s.Backup.Done
-	})
-	defer stop()
-	raw, err := c.Backup(ctx, url, moment)
-	if errors.Is(err, replication.ErrBadRequest) && strings.Contains(err.Error(), "unknown kind") {
-		return r, errors.New("it is of an earlier version, which makes no backups")
-	}
-	if err != nil {
-		return r, err
-	}
-	return r, json.Unmarshal(raw, &r)
 }
 
 // printBackup prints what was done. A damaged table makes the exit code 1.

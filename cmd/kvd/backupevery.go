@@ -2,16 +2,12 @@ package main
 
 import (
 	"context"
-	"os"
 	"time"
 
 	"github.com/spf13/pflag"
-
-	"kvd/lsm/backup"
-	"kvd/lsm/tier/tierurl"
 )
 
-// backupSettings have a node save itself.
+// backupSettings are a backup schedule: that of a node's flags, or the one in force.
 type backupSettings struct {
 	url   string
 	every time.Duration
@@ -19,10 +15,9 @@ type backupSettings struct {
 }
 
 func (s *backupSettings) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&s.url, "backup", "", "save the node into this object store or directory, over "+
-		"and over: see kvd backup --help")
-	f.DurationVar(&s.every, "backup-every", 24*time.Hour, "how often; at the same times by all "+
-		"nodes of a cluster")
+	f.StringVar(&s.url, "backup", "", "send scheduled backups to this object store or directory; "+
+		"in a cluster, members without this flag follow it: see kvd node settings")
+	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod, "period of scheduled backups")
 	f.IntVar(&s.keep, "backup-keep", 0, "complete backups to keep; 0: all")
 	setting(f, "backup", "backup-every", "backup-keep")
 }
@@ -42,46 +37,103 @@ func (s *backupSettings) check() error {
 	return err
 }
 
-const (
-	backupRetry = time.Minute // after one that failed
+// scheduledNode is what a backupScheduler drives.
+type scheduledNode interface {
+	// schedule returns the schedule in force. It is called every second.
+	schedule(flags backupSettings) backupSettings
+	facts() backupFacts
+	// inspect lists the backups in a store from a moment on.
+	inspect(ctx context.Context, url string, since time.Time) ([]backupState, error)
+	saveAndPrune(ctx context.Context, s backupSettings, moment time.Time) error
+}
 
-	// backupTogether is the time within which the nodes of a cluster have to save themselves: after
-	// ten minutes a key that was deleted may have left no trace at those that come last.
-	backupTogether = 9 * time.Minute
+// backupScheduler makes the scheduled backups of one node: see backupplan.go.
+type backupScheduler struct {
+	node  scheduledNode
+	flags backupSettings
+
+	current   backupSettings
+	due       time.Time // of the next step
+	since     time.Time // earlier backups need not be listed again
+	waiting   time.Time // when the node last saved a part, or began to fail; zero if neither
+	beganLast time.Time // when it last began a new backup
+}
+
+const (
+	// The time between two attempts, or two polls of the store, grows from the first to the second.
+	backupPollMin = time.Second
+	backupPollMax = time.Minute
+
+	// backupPeriodsListed bounds how far back a node looks for a backup that others are finishing.
+	backupPeriodsListed = 10
 )
 
-// run saves the node at each multiple of the period, so that the nodes of a cluster do it together.
-// One by itself that has no backup of the last period begins with one.
-func (b *nodeBackups) run(ctx context.Context, s backupSettings) {
-	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
-		if err := os.RemoveAll(b.checkpointDir()); err != nil {
-			b.log.Warn("the checkpoint of an earlier backup stays", "error", err)
+// pollDelay is the time until the next poll for something that has been awaited for so long.
+func pollDelay(waited time.Duration) time.Duration {
+	return min(max(waited/2, backupPollMin), backupPollMax)
+}
+
+func (s *backupScheduler) run(ctx context.Context) {
+	for pause := time.Duration(0); sleep(ctx, pause); {
+		if schedule := s.node.schedule(s.flags); schedule != s.current {
+			*s = backupScheduler{node: s.node, flags: s.flags, current: schedule}
 		}
-		b.turn.Unlock()
+		if pause = time.Second; s.current.url == "" {
+			continue
+		}
+		// A step is overdue, too, if the wall clock was set back.
+		if left := time.Until(s.due); left <= 0 || left > s.current.every {
+			s.step(ctx)
+		}
+		pause = min(pause, time.Until(s.due))
 	}
-	if s.url == "" {
+}
+
+// step looks at the store, saves a part if one is needed, and sets the time of the next step.
+func (s *backupScheduler) step(ctx context.Context) {
+	every, facts := s.current.every, s.node.facts()
+	period := time.Now().Truncate(every)
+	action, err := backupWait, error(nil)
+	if !facts.isCopy {
+		action, err = s.attempt(ctx, &facts)
+	}
+	now := time.Now()
+	s.due = period.Add(every)
+	if err == nil && action == backupDone {
+		s.waiting = time.Time{}
 		return
 	}
-	last, err := b.last(ctx, s.url)
+	if s.waiting.IsZero() || err == nil && action != backupWait {
+		s.waiting = now
+	}
+	if poll := now.Add(pollDelay(now.Sub(s.waiting))); poll.Before(s.due) {
+		s.due = poll
+	}
+}
+
+func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (backupAction, error) {
+	seen, err := s.node.inspect(ctx, s.current.url, s.since)
 	if err != nil {
-		b.log.Error("the place of the backups cannot be used", "error", err)
+		return backupWait, err
 	}
-	next := time.Now()
-	if b.n.cluster != nil || next.Sub(last) < s.every {
-		next = next.Truncate(s.every).Add(s.every)
-	}
-	for sleep(ctx, time.Until(next)) {
-		moment, again := next, false
-		for b.saveAndPrune(ctx, s, moment, again) != nil && sleep(ctx, backupRetry) {
-			if again = true; time.Since(next) > backupTogether {
-				if b.n.cluster != nil {
-					break // the others are past it
-				}
-				moment, again = time.Now(), false
-			}
+	now := time.Now()
+	s.since = now.Add(-backupPeriodsListed * s.current.every)
+	for _, b := range seen {
+		if len(b.missing) == 0 && b.moment.After(s.since) && !b.moment.After(now) {
+			s.since = b.moment
 		}
-		next = time.Now().Truncate(s.every).Add(s.every)
 	}
+	action, moment := planBackup(now, s.current.every, seen, facts)
+	switch {
+	case action == backupDone, action == backupWait:
+		return action, nil
+	case action == backupBeginNew && now.Sub(s.beganLast) < min(backupTogether, s.current.every):
+		return backupWait, nil // while partitions move, nodes could outbid each other continually
+	}
+	if err = s.node.saveAndPrune(ctx, s.current, moment); err == nil && action == backupBeginNew {
+		s.beganLast = now
+	}
+	return action, err
 }
 
 // sleep returns false when ctx has ended.
@@ -90,46 +142,6 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	case <-ctx.Done():
 		return false
 	case <-time.After(d):
-		return true
+		return ctx.Err() == nil
 	}
-}
-
-// last returns the moment of the last backup that there is of the node, zero for none.
-func (b *nodeBackups) last(ctx context.Context, url string) (last time.Time, err error) {
-	s, err := tierurl.Open(url)
-	if err != nil {
-		return last, err
-	}
-	defer s.Close()
-	all, err := backup.List(ctx, s)
-	name, _ := b.names()
-	for _, x := range all {
-		for _, part := range x.Parts {
-			if part.Node == name && !part.Damaged {
-				last = x.Moment
-			}
-		}
-	}
-	if !last.IsZero() {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		b.status.URL, b.status.Last = url, &last
-	}
-	return last, err
-}
-
-func (b *nodeBackups) saveAndPrune(ctx context.Context, s backupSettings, moment time.Time,
-	again bool) error {
-	if _, err := b.save(ctx, s.url, moment, again); err != nil || s.keep == 0 {
-		return err
-	}
-	to, err := tierurl.Open(s.url)
-	if err != nil {
-		return err
-	}
-	defer to.Close()
-	if _, err := backup.Prune(ctx, to, s.keep); err != nil {
-		b.log.Error("old backups stay where they are", "error", err)
-	}
-	return nil
 }

@@ -1,61 +1,52 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
+	"kvd/lsm"
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
+	"kvd/lsm/vfs"
 )
 
-// nodeBackups saves the database of a node that serves. It is the replication.Backups of the node.
+// nodeBackups saves the database of a node that serves, and tracks whether the backups are
+// complete. It is the replication.Backups of the node.
 type nodeBackups struct {
 	n    *servedNode
 	data string
 	tier tier.Store // of the node; nil if it has none
 	log  *slog.Logger
 
-	every time.Duration // 0: only when somebody asks for one
-
 	turn sync.Mutex // of the one backup at a time
 
-	mu     sync.Mutex
-	status backupStatus
-	show   *backup.Progress // of the backup under way, nil without one
+	mu       sync.Mutex
+	every    time.Duration // of the schedule; 0 without one
+	status   backupStatus
+	show     *backup.Progress // of the backup in progress, nil without one
+	started  time.Time        // when the node did
+	database string           // its ID as parts have it; "" until it is known
+	failedAt time.Time        // moment of the backup that status.Error is about, if it failed
+	listErr  string           // why the store of the schedule could not be listed last time
+	awaited  awaitedBackup
+	moves    observedMoves
 
 	made, failed uint64
 }
 
-// backupStatus is what a node tells of its backups.
-type backupStatus struct {
-	URL     string     `json:"url"` // of the one under way, or the last
-	Running bool       `json:"running"`
-	Total   int64      `json:"total_bytes"`
-	Done    int64      `json:"done_bytes"`
-	Sent    int64      `json:"sent_bytes"`
-	Last    *time.Time `json:"last,omitempty"`  // moment of the last one that is complete
-	Error   string     `json:"error,omitempty"` // why the last one failed, if it did
-}
-
-func (s *backupStatus) String() string {
-	last := "none yet"
-	if s.Last != nil {
-		last = fmt.Sprintf("the last is %s old", time.Since(*s.Last).Round(time.Second))
-	}
-	switch {
-	case s.Running:
-		last += fmt.Sprintf("; under way: %s of %s", megabytes(s.Done), megabytes(s.Total))
-	case s.Error != "":
-		last += "; it has failed since: " + harmless(s.Error)
-	}
-	return last + ", to " + s.URL
+// awaitedBackup is a backup that a client has asked for, and that lacked parts when last listed.
+type awaitedBackup struct {
+	url           string // "" if there is none
+	moment, saved time.Time
 }
 
 // backupReport is what a backup of one node has done.
@@ -69,19 +60,58 @@ type backupReport struct {
 	Damaged []string  `json:"damaged,omitempty"` // tables that are so in the backup, too
 }
 
-// aloneName is the name of a node by itself in its backups.
+// savedPart is the response of a node to a request for a backup.
+type savedPart struct {
+	backupReport
+	// Listed says that the node has listed the backup after saving its part, which earlier versions
+	// do not. Missing are the nodes whose parts it did not find. If all nodes write to one store,
+	// the last one to finish misses none.
+	Listed  bool     `json:"listed"`
+	Missing []string `json:"missing,omitempty"`
+}
+
+// aloneName is the name of a standalone node in its backups.
 const aloneName = "node"
 
 var errBackingUp = errors.New("the node makes a backup already: wait for that")
 
 // Save saves the database into the object store at url. It is for a client that waits.
 func (b *nodeBackups) Save(ctx context.Context, url string, moment time.Time) (any, error) {
-	return b.save(ctx, url, moment, false)
+	if err := checkMoment(ctx, url, moment); err != nil {
+		return nil, err
+	}
+	r, err := b.save(ctx, url, moment)
+	if err == nil && len(r.Missing) > 0 {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.awaited = awaitedBackup{url, r.Moment, time.Now()}
+	}
+	return r, err
 }
 
-// save is Save. again says that it has failed for the same moment.
-func (b *nodeBackups) save(ctx context.Context, url string, moment time.Time, again bool) (
-	r backupReport, err error) {
+// checkMoment refuses a moment from a wrong clock, since the age of a backup and the choice of one
+// to restore depend on it. The store is the second opinion in case the node's own clock is wrong.
+func checkMoment(ctx context.Context, url string, moment time.Time) error {
+	if time.Since(moment).Abs() <= backupTogether {
+		return nil
+	}
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	now, err := backup.StoreTime(ctx, s)
+	if err != nil || now.Sub(moment).Abs() <= backupTogether {
+		return err
+	}
+	return fmt.Errorf("the backup would be dated %s, but the time is %s: correct the clock of the "+
+		"client, or of the node that it contacted first", moment.UTC().Format(time.RFC3339),
+		now.UTC().Format(time.RFC3339))
+}
+
+// save writes the part of this node, and then lists the backup that it belongs to.
+func (b *nodeBackups) save(ctx context.Context, url string, moment time.Time) (
+	r savedPart, err error) {
 	if err := tierurl.Check(url); err != nil { // before it is logged: it may have a secret in it
 		return r, err
 	}
@@ -89,47 +119,96 @@ func (b *nodeBackups) save(ctx context.Context, url string, moment time.Time, ag
 		return r, errBackingUp
 	}
 	defer b.turn.Unlock()
-	show := new(backup.Progress)
+	show, start := new(backup.Progress), time.Now()
 	b.begin(url, show)
-	defer func() { b.end(r.Moment, err) }()
-	start := time.Now()
+	defer func() { b.end(moment, &r, err) }()
 	s, err := tierurl.Open(url)
 	if err != nil {
 		return r, err
 	}
 	defer s.Close()
-	from := backup.Source{Moment: moment, Version: version(), Tier: b.tier, Again: again}
-	from.Node, from.Members = b.names()
-	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
-		return r, err
-	}
-	if err := os.RemoveAll(from.Dir); err != nil { // it could not be removed the last time
-		return r, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
-	if err := b.n.node.Checkpoint(from.Dir); err != nil {
-		return r, err
-	}
-	p, err := backup.Save(ctx, s, from, show)
+	part, err := b.saveCheckpoint(ctx, s, moment, show)
 	if err != nil {
 		return r, err
 	}
-	return reportOf(p, show, start), nil
+	r.backupReport = reportOf(part, show, start)
+	seen, err := b.list(ctx, s, part.Moment)
+	if err != nil {
+		return r, fmt.Errorf("list the backup after saving it: %w", err)
+	}
+	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
+	if at < 0 || !seen[at].hasOwn {
+		return r, errors.New("the store does not list the backup that was just saved")
+	}
+	r.Listed, r.Missing = true, seen[at].missing
+	return r, nil
+}
+
+func (b *nodeBackups) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
+	show *backup.Progress) (part *backup.Part, err error) {
+	from := backup.Source{Moment: moment, Version: version(), Tier: b.tier}
+	from.Node, from.Members = b.names()
+	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
+		return nil, err
+	}
+	if err := os.RemoveAll(from.Dir); err != nil { // it could not be removed the last time
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
+	if err := b.n.node.Checkpoint(from.Dir); err != nil {
+		return nil, err
+	}
+	layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
+	if err != nil {
+		return nil, err
+	}
+	b.setDatabase(layout.DatabaseID)
+	return backup.Save(ctx, s, from, show)
+}
+
+func (b *nodeBackups) setDatabase(id uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.database = fmt.Sprintf("%016x", id)
 }
 
 // checkpointDir has what is being saved.
 func (b *nodeBackups) checkpointDir() string { return filepath.Join(b.data, "backup-checkpoint") }
 
-// names returns which node this is in its backups, and all members of its cluster.
-func (b *nodeBackups) names() (self string, members []string) {
-	if b.n.cluster == nil {
-		return aloneName, nil
+// list returns the backups in a store from a moment on, and updates the status from them.
+func (b *nodeBackups) list(ctx context.Context, s tier.Store, since time.Time) (
+	seen []backupState, err error) {
+	all, err := backup.ListSince(ctx, s, since)
+	if err != nil {
+		return nil, err
 	}
-	ring := b.n.cluster.Ring()
-	for _, m := range ring.Members {
-		members = append(members, string(m.ID))
+	self, _ := b.names()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for i := range all {
+		// Before this process started, a member may have had another disk, or been no member.
+		isEarlier := b.n.cluster != nil && all[i].Moment.Before(b.started)
+		x := stateOf(&all[i], self, b.database, isEarlier)
+		if x.hasOwn && !b.failedAt.IsZero() && !x.moment.Before(b.failedAt) {
+			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
+		}
+		seen = append(seen, x)
 	}
-	return string(ring.Self), members
+	b.status.observe(seen, time.Now())
+	return seen, nil
+}
+
+// stateOf judges a backup for the node self. Unless isEarlier, the backup needs a part of that very
+// database: otherwise those of another node or cluster in the same location would pass for its own.
+func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
+	s := backupState{moment: b.Moment, missing: b.Missing()}
+	s.hasOwn = slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
+		return p.Node == self && !p.Damaged && (isEarlier || p.Database == database)
+	})
+	if !s.hasOwn && !isEarlier && !slices.Contains(s.missing, self) {
+		s.missing = append(s.missing, self)
+	}
+	return s
 }
 
 func reportOf(p *backup.Part, show *backup.Progress, start time.Time) backupReport {
@@ -150,38 +229,48 @@ func (b *nodeBackups) begin(url string, show *backup.Progress) {
 	b.show, b.status.URL = show, url
 }
 
-// end notes what came of a backup.
-func (b *nodeBackups) end(moment time.Time, err error) {
+// end records the outcome of saving a part.
+func (b *nodeBackups) end(moment time.Time, r *savedPart, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.status = b.statusLocked()
-	b.show, b.status.Running, b.status.Error = nil, false, ""
-	if err != nil {
+	b.status.takeProgress(b.show)
+	b.show, b.status.Error, b.failedAt = nil, "", time.Time{}
+	switch {
+	case err != nil:
 		b.failed++
 		b.status.Error = err.Error()
+		if r.Node == "" {
+			b.failedAt = moment
+		}
 		b.log.Error("the backup has failed; the next one goes on with what was sent", "error", err)
 		return
+	case len(r.Damaged) > 0:
+		b.status.Error = "it contains " + plural(len(r.Damaged), "damaged table")
+		b.log.Error("the backup contains damaged tables", "moment", moment, "tables", r.Damaged)
+	case len(r.Missing) > 0:
+		b.log.Info("this node's part of the backup is saved", "moment", moment,
+			"sent_bytes", b.status.Sent, "waiting_for", r.Missing)
+	default:
+		b.log.Info("the backup is complete", "moment", moment, "sent_bytes", b.status.Sent)
 	}
 	b.made++
-	b.status.Last = &moment
-	b.log.Info("the backup is complete", "moment", moment, "sent_bytes", b.status.Sent)
 }
 
-// Status tells of the backups that this process has made.
+func (s *backupStatus) takeProgress(show *backup.Progress) {
+	s.Total, s.Done, s.Sent = show.Total.Load(), show.Done.Load(), show.Sent.Load()
+}
+
+// Status returns a backupStatus, or nil if the node has neither made a backup nor a schedule.
 func (b *nodeBackups) Status() any {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.status.URL == "" {
+	s := b.status
+	if s.URL == "" && s.Suspended == "" {
 		return nil
 	}
-	return b.statusLocked()
-}
-
-func (b *nodeBackups) statusLocked() backupStatus {
-	s := b.status
-	if b.show != nil {
-		s.Running = true
-		s.Total, s.Done, s.Sent = b.show.Total.Load(), b.show.Done.Load(), b.show.Sent.Load()
+	s.Verified, s.Error = true, cmp.Or(s.Error, b.listErr)
+	if s.Running = b.show != nil; s.Running {
+		s.takeProgress(b.show)
 	}
 	return s
 }

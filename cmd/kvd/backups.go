@@ -20,6 +20,8 @@ type backupRow struct {
 	Nodes   []string  `json:"nodes"`
 	Missing []string  `json:"missing,omitempty"`
 	Bytes   int64     `json:"bytes"`
+	// Complete says that every member of the cluster has a readable part.
+	Complete bool `json:"complete"`
 }
 
 func (p *program) backupListCommand() *cobra.Command {
@@ -47,8 +49,8 @@ func (p *program) backupListCommand() *cobra.Command {
 				}
 			}
 			note := ""
-			if len(row.Missing) > 0 {
-				note = "without " + strings.Join(row.Missing, ", ")
+			if row.Complete = len(row.Missing) == 0; !row.Complete {
+				note = "incomplete: without " + strings.Join(row.Missing, ", ")
 			}
 			t.add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
 				megabytes(row.Bytes), note)
@@ -64,44 +66,47 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 		"2026-12-24T06:00:00Z (default: the last one)")
 }
 
-// chooseBackup returns the backup of a time, which may be empty, by lastBackup.
+// chooseBackup returns the backup of a time, which may be empty, and a later one that is
+// incomplete: see lastBackup.
 func (p *program) chooseBackup(ctx context.Context, s tier.Store, at string) (
-	*backup.Backup, error) {
-	until := time.Now().Add(24 * time.Hour) // clocks differ
+	b, newer *backup.Backup, err error) {
+	var until time.Time
 	if at != "" {
-		var err error
 		if until, err = time.Parse(time.RFC3339, at); err != nil {
-			return nil, usagef("at %q: must be a time such as 2026-12-24T06:00:00Z", at)
+			return nil, nil, usagef("at %q: must be a time such as 2026-12-24T06:00:00Z", at)
 		}
 	}
 	all, err := backup.List(ctx, s)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	b, newer := lastBackup(all, until)
+	if at != "" {
+		slices.SortFunc(all, func(a, b backup.Backup) int { return a.Moment.Compare(b.Moment) })
+	}
+	b, newer = lastBackup(all, until)
 	switch {
 	case len(all) == 0:
-		return nil, errors.New("there are no backups")
+		return nil, nil, errors.New("there are no backups")
 	case b == nil:
-		return nil, fmt.Errorf("there is no backup from before %s; the first one is of %s", at,
-			all[0].Moment.Format(time.RFC3339))
+		return nil, nil, fmt.Errorf("there is no backup from before %s; the first one is of %s",
+			at, all[0].Moment.Format(time.RFC3339))
 	case newer != nil:
 		moment := newer.Moment.Format(time.RFC3339)
 		fmt.Fprintf(p.stderr, "kvd: the backup of %s lacks %s; taken is the last complete one, of "+
 			"%s (to take the other: --at %s)\n", moment, strings.Join(newer.Missing(), ", "),
 			b.Moment.Format(time.RFC3339), moment)
 	}
-	return b, nil
+	return b, newer, nil
 }
 
 // lastBackup returns the last complete backup up to a time, and the last one of all up to then if
 // that is newer and lacks nodes. Such a one is chosen if it is of that very time, or without any
-// that is complete.
+// that is complete. A zero time sets no bound: the client's clock has no say.
 func lastBackup(all []backup.Backup, until time.Time) (chosen, newer *backup.Backup) {
 	for i := range slices.Backward(all) {
 		b := &all[i]
 		switch {
-		case b.Moment.After(until):
+		case !until.IsZero() && b.Moment.After(until):
 		case b.Moment.Equal(until), len(b.Missing()) == 0:
 			return b, newer
 		case newer == nil:
@@ -115,7 +120,7 @@ func (p *program) backupVerifyCommand() *cobra.Command {
 	var at string
 	cmd := &cobra.Command{
 		Use:   "verify URL",
-		Short: "Read a backup and check every byte; exit code 1 on damage",
+		Short: "Read a backup and check every byte; exit code 1 if it is damaged or incomplete",
 		Args:  exactly(1, "a URL"),
 	}
 	addMomentFlag(cmd, &at)
@@ -125,11 +130,15 @@ func (p *program) backupVerifyCommand() *cobra.Command {
 			return err
 		}
 		defer s.Close()
-		b, err := p.chooseBackup(cmd.Context(), s, at)
+		b, newer, err := p.chooseBackup(cmd.Context(), s, at)
 		if err != nil {
 			return err
 		}
-		return p.verifyBackup(cmd.Context(), s, b)
+		if err := p.verifyBackup(cmd.Context(), s, b); err != nil || newer == nil || at != "" {
+			return err
+		}
+		return fmt.Errorf("the latest backup, of %s, is incomplete or still being saved: it "+
+			"lacks %s", newer.Moment.Format(time.RFC3339), strings.Join(newer.Missing(), ", "))
 	}
 	return cmd
 }
@@ -178,8 +187,8 @@ func (p *program) verifyBackup(ctx context.Context, s tier.Store, b *backup.Back
 		}
 	}
 	if missing := b.Missing(); len(missing) > 0 {
-		return fmt.Errorf("the backup of %s lacks %s", b.Moment.Format(time.RFC3339),
-			strings.Join(missing, ", "))
+		return fmt.Errorf("the backup of %s is incomplete: it lacks %s",
+			b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
 	}
 	if damages > 0 {
 		return fmt.Errorf("the backup of %s has %s%s", b.Moment.Format(time.RFC3339),

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -8,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/backup"
+	"kvd/replication/ring"
 )
 
 // TestLastBackup: a backup that lacks nodes is taken only if it was asked for by its time, or if no
@@ -34,6 +36,40 @@ func TestLastBackup(t *testing.T) {
 		chosen, newer := lastBackup(all, at(c.until))
 		if hour(chosen) != c.chosen || hour(newer) != c.newer {
 			t.Errorf("up to %d: chosen is %d, newer %d; want %+v", c.until, hour(chosen), hour(newer), c)
+		}
+	}
+}
+
+// The client's clock hid backups that were dated more than a day after it.
+func TestLatestBackupIgnoresTheClientsClock(t *testing.T) {
+	all := []backup.Backup{{Moment: time.Now().AddDate(2, 0, 0)}, {Moment: time.Now().AddDate(1, 0, 0)}}
+	if chosen, _ := lastBackup(all, time.Time{}); chosen != &all[1] {
+		t.Errorf("chose %+v, not the backup that was saved last", chosen)
+	}
+}
+
+func TestMomentFromWrongClockIsRefused(t *testing.T) {
+	for off, isRefused := range map[time.Duration]bool{time.Minute: false, time.Hour: true, -time.Hour: true} {
+		if err := checkMoment(t.Context(), t.TempDir(), time.Now().Add(off)); (err != nil) != isRefused {
+			t.Errorf("a clock that is off by %v: %v", off, err)
+		}
+	}
+}
+
+func TestRuleDifferences(t *testing.T) {
+	saved, _ := ring.ParseRules("a=lww,b=linearizable,c=lww")
+	target, _ := ring.ParseRules("c=lww,d=lww")
+	for prefix, want := range map[string]string{
+		"":     "b:linearizable:true a:lww:true d:siblings:false ",
+		"old-": "old-b:linearizable:true old-a:lww:true old-c:lww:true ",
+		"d/":   "d:linearizable:false d:siblings:false ",
+	} {
+		got := ""
+		for _, d := range ruleDifferences(saved, target, prefix) {
+			got += fmt.Sprintf("%s:%v:%t ", d.bucket, d.saved, d.isRestored)
+		}
+		if got != want {
+			t.Errorf("prefix %q: got %q, want %q", prefix, got, want)
 		}
 	}
 }

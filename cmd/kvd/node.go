@@ -28,7 +28,8 @@ gives nothing away before others have it.`,
 	cmd.AddCommand(p.nodeListCommand(), p.nodeWatchCommand(), p.nodeInviteCommand(),
 		p.nodeDrainCommand(), p.nodeRemoveCommand(), p.nodeReplaceCommand(), p.nodeSetCommand(),
 		p.nodeReplicasCommand(), p.nodeBucketsCommand(), p.nodePauseCommand(),
-		p.nodeResumeCommand(), p.nodeAbortCommand(), p.nodeRecoverCommand())
+		p.nodeResumeCommand(), p.nodeAbortCommand(), p.nodeRecoverCommand(),
+		p.nodeSettingsCommand())
 	return cmd
 }
 

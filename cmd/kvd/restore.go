@@ -21,6 +21,7 @@ type restoreOptions struct {
 	running        bool // write into the node or cluster at --addr
 	prefix         string
 	resume         bool
+	keepRules      bool
 	onDemand       bool // leave the tables to the node
 }
 
@@ -40,7 +41,7 @@ shows that all are there the node needs the backup, and the access keys to it.
 With --running it writes all pairs of the backup, of all its nodes, into the node or the cluster at
 --addr, however many nodes that has. What keys have there is replaced, unless --prefix puts the
 restored ones beside them. Values that did not see each other, and the time when values end, stay as
-they were.
+they were. The bucket rules of the backup are restored first; if one cannot be, no key is written.
 
 ` + storeHelp,
 		Example: "  kvd restore s3://backups/kvd --data kvd-data && kvd --data kvd-data\n" +
@@ -56,6 +57,7 @@ they were.
 	f.BoolVar(&o.running, "running", false, "write into the node or the cluster at --addr")
 	f.StringVar(&o.prefix, "prefix", "", "with --running: put this before every key")
 	f.BoolVar(&o.resume, "resume", false, "with --running: leave alone what is there already")
+	f.BoolVar(&o.keepRules, "keep-rules", false, "with --running: do not restore the bucket rules")
 	f.BoolVar(&o.onDemand, "on-demand", false, "with --data: leave the data to the node that is "+
 		"started there, which fetches them while it serves")
 	addMomentFlag(cmd, &o.at)
@@ -64,8 +66,8 @@ they were.
 			return usagef("give one of --data, the directory to make, and --running, to write " +
 				"into the node or the cluster at --addr")
 		}
-		if !o.running && (o.prefix != "" || o.resume) {
-			return usagef("--prefix and --resume are for --running")
+		if !o.running && (o.prefix != "" || o.resume || o.keepRules) {
+			return usagef("--prefix, --resume and --keep-rules are for --running")
 		}
 		if o.running && o.onDemand {
 			return usagef("--on-demand is for --data")
@@ -75,7 +77,7 @@ they were.
 			return err
 		}
 		defer s.Close()
-		b, err := p.chooseBackup(cmd.Context(), s, o.at)
+		b, _, err := p.chooseBackup(cmd.Context(), s, o.at)
 		if err != nil {
 			return err
 		}

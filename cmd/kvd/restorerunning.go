@@ -44,6 +44,9 @@ func (p *program) restoreRunning(ctx context.Context, s tier.Store, b *backup.Ba
 	if err != nil {
 		return err
 	}
+	if err := p.restoreRules(ctx, to, dbs, o); err != nil {
+		return errors.Join(err, to.Close())
+	}
 	_, inCluster := to.(clusterStore)
 	durability := lsm.Async // it is flushed at the end
 	if inCluster {

@@ -1,0 +1,204 @@
+package main
+
+import (
+	"context"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/lsm/backup"
+	"kvd/lsm/tier/tierurl"
+	"kvd/replication/ring"
+)
+
+// run does the background work of backups until ctx ends: it follows the schedule, publishes the
+// node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
+func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
+	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
+		if err := os.RemoveAll(b.checkpointDir()); err != nil {
+			b.log.Warn("the checkpoint of an earlier backup stays", "error", err)
+		}
+		b.turn.Unlock()
+	}
+	b.mu.Lock()
+	b.started = time.Now()
+	b.mu.Unlock()
+	var background sync.WaitGroup
+	defer background.Wait()
+	if b.n.cluster == nil {
+		if b.setDatabase(b.n.db.ID()); flags.url == "" {
+			return
+		}
+	} else {
+		background.Go(func() { b.awaitParts(ctx) })
+		if flags.url != "" {
+			background.Go(func() { b.publish(ctx, flags) })
+		}
+	}
+	(&backupScheduler{node: b, flags: flags}).run(ctx)
+}
+
+// names returns the name of this node in its backups, and the members that a backup must contain.
+func (b *nodeBackups) names() (self string, members []string) {
+	if b.n.cluster == nil {
+		return aloneName, nil
+	}
+	return string(b.n.cluster.Ring().Self), dataHolders(b.n.cluster.Members())
+}
+
+// dataHolders returns the members that may hold data. A member without partitions is one of them,
+// because it may be the fallback replica of acknowledged writes.
+func dataHolders(members []ring.Member) (names []string) {
+	for _, m := range members {
+		if m.State != ring.Lost && m.State != ring.Joining {
+			names = append(names, string(m.ID))
+		}
+	}
+	return names
+}
+
+func (b *nodeBackups) schedule(flags backupSettings) backupSettings {
+	s, settings := flags, ring.Settings(nil)
+	if b.n.cluster != nil {
+		settings = b.n.cluster.Settings()
+		s = flags.inCluster(settings)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if s.url == "" {
+		b.every, b.listErr, b.status.Suspended = 0, "", settings[ring.BackupSuspended]
+		return s
+	}
+	b.every, b.status.Suspended = s.every, ""
+	if b.moves.isCopy {
+		b.status.Suspended = s.url
+	} else if b.status.URL == "" {
+		b.status.URL = s.url
+	}
+	return s
+}
+
+// observedMoves is what the node saw of its cluster when it last planned a backup.
+type observedMoves struct {
+	epoch  uint64
+	at     time.Time // see backupFacts.movedAt
+	isCopy bool
+}
+
+func (b *nodeBackups) facts() backupFacts {
+	if b.n.cluster == nil {
+		return backupFacts{}
+	}
+	r, members := b.n.cluster.Ring(), dataHolders(b.n.cluster.Members())
+	hasFewReplicas := slices.ContainsFunc(r.Owners, func(o []int) bool { return len(o) < 3 })
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch && hasFewReplicas {
+		b.moves.at = time.Now()
+	}
+	b.moves.epoch, b.moves.isCopy = r.Epoch, r.Restored
+	return backupFacts{members: members, isCopy: r.Restored, movedAt: b.moves.at}
+}
+
+func (b *nodeBackups) inspect(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	seen, err := b.listURL(ctx, url, since)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.listErr = ""; err != nil && ctx.Err() == nil {
+		b.failed++
+		b.listErr = err.Error()
+		b.log.Error("the store of the scheduled backups cannot be listed", "error", err)
+	}
+	return seen, err
+}
+
+func (b *nodeBackups) listURL(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	return b.list(ctx, s, since)
+}
+
+func (b *nodeBackups) saveAndPrune(ctx context.Context, s backupSettings, moment time.Time) error {
+	if _, err := b.save(ctx, s.url, moment); err != nil || s.keep == 0 {
+		return err
+	}
+	to, err := tierurl.Open(s.url)
+	if err == nil {
+		defer to.Close()
+		_, err = backup.Prune(ctx, to, s.keep)
+	}
+	if err != nil {
+		b.log.Error("old backups stay where they are", "error", err)
+	}
+	return nil
+}
+
+// awaitParts polls the store until the last backup that a client asked for is complete, or a later
+// one has taken its place in the status.
+func (b *nodeBackups) awaitParts(ctx context.Context) {
+	for next := time.Now(); sleep(ctx, backupPollMin); {
+		b.mu.Lock()
+		awaited, incomplete := b.awaited, b.status.Incomplete
+		b.mu.Unlock()
+		waited := time.Since(awaited.saved)
+		if incomplete == nil || !incomplete.Equal(awaited.moment) || waited > backupTimeout ||
+			time.Now().Before(next) && waited > 2*backupPollMin {
+			continue
+		}
+		// After an error the backup is still reported as incomplete, and is listed again.
+		_, _ = b.listURL(ctx, awaited.url, awaited.moment)
+		next = time.Now().Add(pollDelay(waited))
+	}
+}
+
+// publish makes the node's --backup flags the schedule of the members that lack them, once. That
+// raises the feature level of the cluster, after which no node can be downgraded. So it waits until
+// there is a reason: a new member, backups that stay incomplete, or other settings in use.
+func (b *nodeBackups) publish(ctx context.Context, flags backupSettings) {
+	const timeout = 10 * time.Second
+	cluster, wanted := b.n.cluster, flags.asSettings()
+	first, completeAt, refusal := cluster.Members(), time.Now(), ""
+	isNew := func(m ring.Member) bool {
+		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })
+	}
+	if flags.inCluster(cluster.Settings()) != flags {
+		b.log.Warn("settings of the cluster override the --backup flags: see kvd node settings")
+	}
+	for sleep(ctx, backupPollMin) {
+		settings, merged := cluster.Settings(), ring.Settings{}
+		maps.Copy(merged, settings)
+		maps.Copy(merged, wanted)
+		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {
+			return
+		}
+		b.mu.Lock()
+		isCopy := b.moves.isCopy
+		if b.status.Incomplete == nil {
+			completeAt = time.Now()
+		}
+		b.mu.Unlock()
+		isNeeded := len(settings) > 0 || slices.ContainsFunc(cluster.Members(), isNew) ||
+			time.Since(completeAt) > flags.every/4
+		if !isNeeded || isCopy {
+			continue
+		}
+		request, cancel := context.WithTimeout(ctx, timeout)
+		err := cluster.Configure(request, wanted)
+		cancel()
+		if err == nil {
+			b.log.Info("members without --backup follow the schedule of this node from now on")
+			return
+		}
+		if err.Error() != refusal && ctx.Err() == nil {
+			refusal = err.Error()
+			b.log.Info("the backup schedule cannot be published yet", "reason", err)
+		}
+	}
+}

@@ -1,0 +1,165 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/lsm/backup"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// backupTarget is a node that kvd backup asks to save itself.
+type backupTarget struct{ name, addr string }
+
+// backupNodes has each node save itself, and succeeds only if one store has all parts.
+func (p *program) backupNodes(ctx context.Context, url string) error {
+	targets, moment, err := p.backupTargets(ctx)
+	if err != nil {
+		return err
+	}
+	g := p.startProgress("backup", -1)
+	var wg sync.WaitGroup
+	parts, errs := make([]savedPart, len(targets)), make([]error, len(targets))
+	for i, t := range targets {
+		wg.Go(func() {
+			if parts[i], errs[i] = p.backupNode(ctx, t.addr, url, moment, g); errs[i] != nil {
+				errs[i] = fmt.Errorf("%s was not saved: %w", t.name, errs[i])
+			}
+		})
+	}
+	wg.Wait()
+	g.stop()
+	var done []backupReport
+	for i := range parts {
+		if errs[i] == nil {
+			done = append(done, parts[i].backupReport)
+		}
+	}
+	switch {
+	case len(done) == 0:
+		return errors.Join(errs...)
+	case len(done) < len(targets):
+		errs = append(errs, errors.New("the backup is incomplete"))
+	default:
+		errs = append(errs, p.checkOnePlace(ctx, url, parts))
+	}
+	return errors.Join(append(errs, p.printBackup(done))...)
+}
+
+// backupTargets returns the nodes that may hold data, and the moment of the backup by the clock of
+// one of them.
+func (p *program) backupTargets(ctx context.Context) (all []backupTarget, moment time.Time,
+	err error) {
+	n, err := p.reach(ctx)
+	if err != nil {
+		return nil, moment, err
+	}
+	defer n.conn.Close()
+	s, err := statusOf(ctx, n.client())
+	if err != nil {
+		return nil, moment, err
+	}
+	if moment = s.Time; moment.IsZero() { // earlier versions do not tell their time
+		moment = time.Now()
+	}
+	if s.Cluster == nil {
+		return []backupTarget{{"the node", n.addr}}, moment, nil
+	}
+	client := p.clusterClient(n)
+	defer client.Close()
+	// Without the states of the members, all are asked.
+	states, _ := client.Members(ctx, nil, false)
+	for _, m := range s.Cluster.Members {
+		if !slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
+			return x.ID == m.ID && (x.State == "lost" || x.State == "joining")
+		}) {
+			all = append(all, backupTarget{string(m.ID), m.Addr})
+		}
+	}
+	return all, moment, nil
+}
+
+// checkOnePlace checks, after every node has saved its part, that one store has them all.
+func (p *program) checkOnePlace(ctx context.Context, url string, parts []savedPart) error {
+	if len(parts) == 1 && !parts[0].Listed || slices.ContainsFunc(parts, func(x savedPart) bool {
+		return x.Listed && len(x.Missing) == 0
+	}) {
+		return nil
+	}
+	byMissing := func(a, b savedPart) int { return len(a.Missing) - len(b.Missing) }
+	best := slices.MinFunc(parts, byMissing)
+	viewer, missing := best.Node, best.Missing
+	if slices.ContainsFunc(parts, func(x savedPart) bool { return !x.Listed }) {
+		// The last node to finish may be of an earlier version, so the client has to look.
+		b, err := findBackup(ctx, url, best.Moment)
+		if err != nil {
+			fmt.Fprintf(p.stderr, "kvd backup: nodes of an earlier version do not check that the "+
+				"backup is complete, and it cannot be read from here (%v): run kvd backup verify "+
+				"where it can\n", err)
+			return nil
+		}
+		if viewer, missing = "this machine", b.Missing(); len(missing) == 0 {
+			return nil
+		}
+	}
+	return fmt.Errorf("the backup is incomplete: %s finds no part of %s in %s. All nodes must "+
+		"write to one place: an object store, or a directory that all machines share. If a node "+
+		"has just joined, repeat the command",
+		viewer, strings.Join(missing, ", "), url)
+}
+
+func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Backup, error) {
+	s, err := openBackups(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	all, err := backup.ListSince(ctx, s, moment)
+	if err != nil {
+		return nil, err
+	}
+	at := slices.IndexFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(moment) })
+	if at < 0 {
+		return nil, errors.New("it is not listed")
+	}
+	return &all[at], nil
+}
+
+// backupTimeout bounds the backup of a node, which gives up by itself.
+const backupTimeout = 4 * 24 * time.Hour
+
+func (p *program) backupNode(ctx context.Context, addr, url string, moment time.Time, g *progress) (
+	r savedPart, err error) {
+	conn, err := p.dialOne(ctx, addr)
+	if err != nil {
+		return r, err
+	}
+	c := replication.NewClient(conn, netquic.ErrInDoubt)
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
+	defer cancel()
+	stop := p.follow(g, func() int64 {
+		s, err := statusOf(ctx, c)
+		if err != nil || s.Backup == nil || !s.Backup.Running {
+			return 0
+		}
+		return s.Backup.Done
+	})
+	defer stop()
+	raw, err := c.Backup(ctx, url, moment)
+	if errors.Is(err, replication.ErrBadRequest) && strings.Contains(err.Error(), "unknown kind") {
+		return r, errors.New("it is of an earlier version, which makes no backups")
+	}
+	if err != nil {
+		return r, err
+	}
+	return r, json.Unmarshal(raw, &r)
+}

@@ -1,0 +1,115 @@
+package main
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/replication"
+)
+
+// backupStatus is what a node reports of its backups.
+type backupStatus struct {
+	URL     string `json:"url"` // of the one in progress, or the last
+	Running bool   `json:"running"`
+	Total   int64  `json:"total_bytes"`
+	Done    int64  `json:"done_bytes"`
+	Sent    int64  `json:"sent_bytes"`
+	// Last is the moment of the last backup in which this node has seen the parts of all members.
+	Last  *time.Time `json:"last,omitempty"`
+	Error string     `json:"error,omitempty"` // why the last attempt failed, if it did
+
+	// Verified is false for earlier versions, whose Last is only about their own part.
+	Verified bool `json:"verified,omitempty"`
+	// Incomplete is the moment of a later backup that lacks the parts of the nodes in Missing.
+	Incomplete *time.Time `json:"incomplete,omitempty"`
+	Missing    []string   `json:"missing,omitempty"`
+	// Suspended is the URL of a schedule that is not followed because this is a restored copy.
+	Suspended string `json:"suspended,omitempty"`
+}
+
+func (s *backupStatus) String() string {
+	if s.URL == "" && s.Suspended != "" {
+		return "the schedule to " + harmless(s.Suspended) + " is suspended in this restored copy"
+	}
+	text := "no complete one yet"
+	if s.Last != nil {
+		text = fmt.Sprintf("the last is %s old", time.Since(*s.Last).Round(time.Second))
+	}
+	if s.Incomplete != nil {
+		text += fmt.Sprintf("; that of %s is incomplete, without %s",
+			s.Incomplete.Format(time.RFC3339), harmless(strings.Join(s.Missing, ", ")))
+	}
+	switch {
+	case s.Running:
+		text += fmt.Sprintf("; under way: %s of %s", megabytes(s.Done), megabytes(s.Total))
+	case s.Error != "":
+		text += "; it has failed since: " + harmless(s.Error)
+	}
+	return text + ", to " + s.URL
+}
+
+// observe updates the status from a listing of a store. Backups that are dated in the future are
+// ignored: they would pass for recent until then.
+func (s *backupStatus) observe(seen []backupState, now time.Time) {
+	for _, b := range seen {
+		switch {
+		case b.moment.After(now.Add(backupTogether)):
+		case s.Last != nil && !b.moment.After(*s.Last):
+		case len(b.missing) == 0:
+			s.Last = &b.moment
+		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
+			s.Incomplete, s.Missing = &b.moment, b.missing
+		}
+	}
+	if s.Incomplete != nil && s.Last != nil && !s.Last.Before(*s.Incomplete) {
+		s.Incomplete, s.Missing = nil, nil
+	}
+}
+
+// backupTroubles reports a cluster whose latest backup is incomplete, unless the missing parts are
+// being saved, and a suspended schedule. nodes are those that responded.
+func backupTroubles(nodes map[replication.NodeID]*nodeStatus) (all []trouble) {
+	var latest *backupStatus // the view of the latest incomplete backup that has the most parts
+	var complete time.Time
+	suspended := ""
+	for _, id := range slices.Sorted(maps.Keys(nodes)) {
+		if nodes[id] == nil || nodes[id].Backup == nil {
+			continue
+		}
+		s := nodes[id].Backup
+		if s.Last != nil && s.Last.After(complete) && s.Verified {
+			complete = *s.Last
+		}
+		if s.Suspended != "" {
+			suspended = harmless(s.Suspended)
+		}
+		if s.Incomplete != nil && (latest == nil || s.Incomplete.After(*latest.Incomplete) ||
+			s.Incomplete.Equal(*latest.Incomplete) && len(s.Missing) < len(latest.Missing)) {
+			latest = s
+		}
+	}
+	if suspended != "" {
+		all = append(all, trouble{Severity: warning, What: "scheduled backups to " + suspended +
+			" are suspended, because this cluster is a restored copy",
+			Do: "resume them with kvd node settings backup=URL, at the same URL only if the " +
+				"original cluster is gone; or end them with backup=off"})
+	}
+	if latest == nil || !latest.Incomplete.After(complete) {
+		return all
+	}
+	isIdle := func(node string) bool {
+		s := nodes[replication.NodeID(node)]
+		return s == nil || s.Backup == nil || !s.Backup.Running
+	}
+	if !slices.ContainsFunc(latest.Missing, isIdle) {
+		return all
+	}
+	return append(all, trouble{Severity: warning,
+		What: fmt.Sprintf("the backup of %s is incomplete: it lacks %s",
+			latest.Incomplete.Format(time.RFC3339), harmless(strings.Join(latest.Missing, ", "))),
+		Do: "see that every member is up and writes to the same store (a directory must be " +
+			"shared by all machines); a scheduled backup is retried, kvd backup makes one now"})
+}
