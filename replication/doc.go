@@ -48,7 +48,8 @@
 //	grow.go, growop.go         it becomes the first of a cluster (growcheck.go: what hinders;
 //	                           ungrow.go: it stays by itself after all)
 //	core.go                    events, effects (peer.go: what other nodes ask of this one)
-//	adopt.go, stamps.go        another topology takes the place of the one in force
+//	adopt.go, stamps.go        another topology takes the place of the one in force (reserve.go:
+//	                           while the disk is full; settings.go: cluster-wide settings)
 //	put.go, get.go             coordinating (look.go: a write by a node that may lack something;
 //	                           readrepair.go: replicas that are behind)
 //	member.go, detector.go     who is up

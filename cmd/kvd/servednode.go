@@ -228,9 +228,6 @@ func (s *serveSettings) wantsCertificates() bool {
 
 func (s *serveSettings) nodeOptions(n *servedNode, log *slog.Logger) replication.NodeOptions {
 	n.backups = &nodeBackups{n: n, data: s.data, tier: s.tier.store, log: log}
-	if s.backups.url != "" {
-		n.backups.every = s.backups.every
-	}
 	n.beside = append(n.beside, func(ctx context.Context) { n.backups.run(ctx, s.backups) })
 	return replication.NodeOptions{Version: version(), Backups: n.backups,
 		Free:      func() (int64, error) { return freeBytes(s.data) },

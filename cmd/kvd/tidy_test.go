@@ -99,7 +99,7 @@ var pure = []string{
 	"replication/ring/topology.go", "replication/ring/quorum.go",
 	"replication/ring/topologybytes.go", "replication/ring/topologycheck.go",
 	"replication/ring/change.go", "replication/ring/plan.go", "replication/ring/steer.go",
-	"replication/ring/buckets.go", "replication/ring/rules.go",
+	"replication/ring/buckets.go", "replication/ring/rules.go", "replication/ring/settings.go",
 	"replication/ring/duties.go", "replication/ring/replan.go", "replication/ring/joining.go",
 	"replication/ring/retire.go", "replication/ring/recover.go", "replication/ring/voters.go",
 	"replication/version/version.go", "replication/version/object.go",
