@@ -86,7 +86,9 @@ func (c *Core) behindOthers(part ring.Partition, was, is []ring.NodeID) {
 	// were moved to its previous disk. It has copied nothing of them.
 	isGained := slices.Contains(is, c.self) && !slices.Contains(was, c.self)
 	if isGained && c.lost && !c.cfg.off.trees && c.reports.own.parts[part] == nil {
-		c.behind.set(part, pick(is, func(id ring.NodeID) bool { return id != c.self }))
+		others := pick(is, func(id ring.NodeID) bool { return id != c.self })
+		c.behind.set(part, others)
+		c.health.unverified.set(part, slices.Clone(others))
 	}
 }
 
@@ -106,13 +108,14 @@ func (c *Core) counts(part ring.Partition) bool {
 const busyAfterDiffering = time.Second
 
 // tickBusy begins to pull a partition that differs from that of another owner and does not rest,
-// one at a time.
+// one at a time. It also pulls what this node awaits from a peer that accepts no writes: that peer
+// lacks later writes, so their trees cannot become equal.
 func (c *Core) tickBusy() {
 	if c.now.Since < c.nextPull || c.cfg.off.trees {
 		return
 	}
 	c.nextPull = c.now.Since + c.cfg.SyncInterval
-	if c.pulling || len(c.sync.differs) == 0 {
+	if c.pulling || len(c.sync.differs) == 0 && len(c.sync.refusals) == 0 {
 		return
 	}
 	var busy []resumeAt
@@ -121,14 +124,16 @@ func (c *Core) tickBusy() {
 		if l == nil || !c.answers(m.ID) {
 			continue
 		}
-		cut := c.wasCutOff(m.ID)
+		cut, refusal := c.wasCutOff(m.ID), c.sync.refusals[m.ID]
+		isFull := refusal != nil && refusal.pause > 0
 		for _, part := range c.sync.shared[m.ID] {
 			at := resumeAt{m.ID, part}
 			since, differs := time.Duration(0), false
 			if cut || !l.gave.Has(int(part)) {
 				since, differs = c.sync.differs[at]
 			}
-			if differs && c.now.Since >= since+busyAfterDiffering && c.busy(part) {
+			if differs && c.now.Since >= since+busyAfterDiffering && c.busy(part) ||
+				isFull && slices.Contains(c.health.unverified[part], m.ID) {
 				busy = append(busy, at)
 			}
 		}

@@ -177,10 +177,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 // than it should have, as opposed to being rebalanced.
 func (c *Core) restoresReplica(part ring.Partition) bool {
 	move := c.place.Move(part)
-	if move == nil || !slices.Contains(move.To, c.self) {
-		return false
-	}
-	return len(move.To) > len(move.From) || slices.ContainsFunc(move.From, c.isLost)
+	return move != nil && slices.Contains(move.To, c.self) && move.Missing(c.isLost) > 0
 }
 
 // abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition.

@@ -17,8 +17,8 @@ type StuckMove struct {
 // The causes of a StuckMove.
 const (
 	StuckNodeDown     = "down"     // the node is down
-	StuckStoreFails   = "store"    // its store fails while a partition is copied from or to it
-	StuckTopologyLags = "topology" // it has not stored the topology; usually its disk is full
+	StuckStoreFails   = "store"    // its store fails to read, write or delete a partition
+	StuckTopologyLags = "topology" // it has not stored the topology that starts the step
 )
 
 // epochAge remembers an epoch that is old enough for every working member to have stored it.
@@ -89,6 +89,11 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 	}
 	switch {
 	case len(o.Left) > 0:
+		for _, id := range o.Left {
+			if !f.Dropped(part, id) && f.Faulty(part, id) == id {
+				add(id, StuckStoreFails)
+			}
+		}
 		need(o.Left, len(o.Left), func(id ring.NodeID) bool { return f.Dropped(part, id) })
 		need(o.From, len(o.From)/2+1, func(id ring.NodeID) bool {
 			return f.Covered(part, id, o.Left[0])
