@@ -85,14 +85,19 @@ func (p *program) healthOf(ctx context.Context, n *reachedNode) (*healthReport, 
 		if err != nil {
 			return nil, err
 		}
-		h := makeHealthReport(len(v.ring.Members), len(v.nodes), v.troubles())
-		h.Verified = h.Health != critical && v.isServingVerified()
+		h := v.report()
 		isPassing := h.Health == warning && len(v.lastingTroubles()) == 0
 		if !isPassing || time.Since(began) > min(healthGrace, p.client.timeout/4) ||
 			!sleep(ctx, healthRecheck) {
 			return h, nil
 		}
 	}
+}
+
+func (v *clusterView) report() *healthReport {
+	h := makeHealthReport(len(v.ring.Members), len(v.nodes), v.troubles())
+	h.Verified = h.Health != critical && v.isServingVerified()
+	return h
 }
 
 // A trouble that is usually over in a moment is reported only if it outlasts healthGrace.
