@@ -52,17 +52,15 @@ func TestDashboardFits(t *testing.T) {
 	}
 }
 
-// TestAlertsFit: the same of the alerts, and each says what to do and leads to a section that exists.
-func TestAlertsFit(t *testing.T) {
-	var file struct {
-		Groups []struct {
-			Rules []struct {
-				Alert, Expr string
-				Labels      struct{ Severity severity }
-				Annotations struct{ Summary, Action, Runbook string }
-			}
-		}
-	}
+type alertRule struct {
+	Alert, Expr string
+	Labels      struct{ Severity severity }
+	Annotations struct{ Summary, Action, Runbook string }
+}
+
+func alertRules(t *testing.T) (all []alertRule) {
+	t.Helper()
+	var file struct{ Groups []struct{ Rules []alertRule } }
 	b, err := os.ReadFile("package/monitoring/alerts.yml")
 	if err == nil {
 		err = yaml.Unmarshal(b, &file)
@@ -70,25 +68,68 @@ func TestAlertsFit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, alerts := exportedMetrics(t), 0
 	for _, g := range file.Groups {
-		for _, r := range g.Rules {
-			alerts++
-			about := r.Annotations
-			m.check(t, r.Alert, r.Expr, about.Summary+about.Action)
-			if s := r.Labels.Severity; s != warning && s != critical {
-				t.Errorf("%s has the severity %q", r.Alert, s)
-			}
-			if about.Summary == "" || about.Action == "" {
-				t.Errorf("%s does not say what it is and what to do", r.Alert)
-			}
-			if !isSection(t, about.Runbook) {
-				t.Errorf("%s leads to %q, which does not exist", r.Alert, about.Runbook)
+		all = append(all, g.Rules...)
+	}
+	if len(all) < 5 {
+		t.Errorf("only %d alerts found", len(all))
+	}
+	return all
+}
+
+// TestAlertsFit: the same of the alerts, and each says what to do and leads to a section that exists.
+func TestAlertsFit(t *testing.T) {
+	m := exportedMetrics(t)
+	for _, r := range alertRules(t) {
+		about := r.Annotations
+		m.check(t, r.Alert, r.Expr, about.Summary+about.Action)
+		if s := r.Labels.Severity; s != warning && s != critical {
+			t.Errorf("%s has the severity %q", r.Alert, s)
+		}
+		if about.Summary == "" || about.Action == "" {
+			t.Errorf("%s does not say what it is and what to do", r.Alert)
+		}
+		if !isSection(t, about.Runbook) {
+			t.Errorf("%s leads to %q, which does not exist", r.Alert, about.Runbook)
+		}
+	}
+}
+
+// TestAlertsCoverTheManual: each row of the manual's table is an alert that queries the metrics of
+// the row's condition, and each alert has a row.
+func TestAlertsCoverTheManual(t *testing.T) {
+	manual, err := os.ReadFile("../../docs/monitoring.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	queries := map[string]string{}
+	for _, r := range alertRules(t) {
+		queries[r.Alert] = r.Expr
+	}
+	_, section, _ := strings.Cut(string(manual), "## What to alert on")
+	for line := range strings.Lines(section) {
+		if !strings.HasPrefix(line, "| `") {
+			continue
+		}
+		cells := strings.Split(line, "|")
+		alert := strings.Trim(cells[1], " `")
+		query, exists := queries[alert]
+		if delete(queries, alert); !exists {
+			t.Errorf("alerts.yml lacks %s", alert)
+			continue
+		}
+		metrics := metricName.FindAllString(cells[2], -1)
+		if len(metrics) == 0 {
+			t.Errorf("the row of %s names no metric", alert)
+		}
+		for _, metric := range metrics {
+			if !strings.Contains(query, metric) {
+				t.Errorf("%s does not query %s", alert, metric)
 			}
 		}
 	}
-	if alerts < 5 {
-		t.Errorf("only %d alerts found", alerts)
+	for alert := range queries {
+		t.Errorf("the manual lacks %s", alert)
 	}
 }
 

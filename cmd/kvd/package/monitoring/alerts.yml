@@ -101,3 +101,171 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file handles"
           action: Raise the limit (LimitNOFILE) and restart it. Without handles writes are refused.
           runbook: docs/operations.md#capacity
+
+      - alert: KvdPeersDown
+        expr: kvd_gossip_members{state="down"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} considers {{ $value }} members down"
+          action: "Start them. If only this node sees them down, check its network."
+          runbook: docs/monitoring.md#is-all-well
+
+      - alert: KvdWritesInDoubt
+        expr: rate(kvd_requests_in_doubt_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "writes through {{ $labels.instance }} are not confirmed in time"
+          action: "Look for a slow or failing replica: kvd health. Clients have to retry these writes."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdOverloaded
+        expr: rate(kvd_requests_overloaded_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests because too many are in flight"
+          action: "Reduce its load or add a node."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdStoreErrors
+        expr: rate(kvd_store_errors_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the storage engine of {{ $labels.instance }} fails requests"
+          action: "Check its log and kvd status."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdObjectStoreErrors
+        expr: rate(kvd_tier_request_errors_total[5m]) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "requests of {{ $labels.instance }} to its object store fail"
+          action: "Check the store and the access keys. Reads of tiered data fail meanwhile."
+          runbook: docs/object-stores.md#when-the-store-fails
+
+      - alert: KvdScrubFoundCorruption
+        expr: increase(kvd_engine_scrub_damages_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the scrub found corruption on {{ $labels.instance }}"
+          action: "Check the disk, even if the corruption was repaired."
+          runbook: docs/cli.md#after-damage
+
+      - alert: KvdCompactionBehind
+        expr: >-
+          delta(kvd_engine_compaction_debt_bytes[1h]) > 0
+          and kvd_engine_compaction_debt_bytes > 1e9
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "compaction on {{ $labels.instance }} has been falling behind for hours"
+          action: "Its disk or processors are too slow for the writes. Add a node, or a faster disk."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdHintsNotDelivered
+        expr: >-
+          delta(kvd_hints_pending[10m]) > 0
+          and on (instance) kvd_gossip_members{state="down"} == 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "hints of {{ $labels.instance }} for {{ $labels.peer }} grow although no node is down"
+          action: "Check the disk and the log of {{ $labels.peer }}."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdHintsDropped
+        expr: increase(kvd_hints_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops hints beyond its limit"
+          action: "Bring the missing node back or replace it. Anti-entropy then repairs it."
+          runbook: docs/operations.md#replacing-a-dead-node
+
+      - alert: KvdPeerMessagesDropped
+        expr: >-
+          rate(kvd_peer_messages_dropped_total[5m]) > 0
+          and on (instance) kvd_gossip_members{state="down"} == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops messages to its peers although no node is down"
+          action: "Look for a slow or lossy network, or a slow peer."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdPeerMessagesRefused
+        expr: >-
+          rate(kvd_peer_messages_refused_total{reason="wrong cluster"}[5m]) > 0
+          or rate(kvd_peer_messages_refused_total{reason="stranger"}[5m]) > 0
+          or rate(kvd_peer_messages_refused_total{reason="malformed"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses messages of other nodes ({{ $labels.reason }})"
+          action: "Compare the settings and versions of the nodes, and stop nodes that were removed."
+          runbook: docs/monitoring.md#what-to-alert-on
+
+      - alert: KvdCertificatesRefused
+        expr: rate(kvd_quic_certificates_refused_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses certificates"
+          action: "Its log names the client or node. Renew or replace that certificate."
+          runbook: docs/operations.md#certificates
+
+      - alert: KvdBackupFailed
+        expr: increase(kvd_backups_total{result="error"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a backup of {{ $labels.instance }} has failed"
+          action: "kvd status says why."
+          runbook: docs/backup.md#backup
+
+      - alert: KvdCatchingUp
+        expr: kvd_catchup_missing_partitions > 0 or kvd_catchup_unverified_partitions > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is still catching up on {{ $value }} partitions"
+          action: "Do not stop or replace another node. kvd health says what it is waiting for."
+          runbook: docs/monitoring.md#catching-up
+
+      - alert: KvdTopologyVoteLost
+        expr: kvd_topology_vote_lost > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the new disk of {{ $labels.instance }} has no topology vote"
+          action: "kvd health says whether to start other voters or to run kvd node recover."
+          runbook: docs/operations.md#most-voters-are-lost
+
+      - alert: KvdClockSkewed
+        expr: abs(kvd_clock_skew_seconds) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+          action: "Synchronize it (NTP)."
+          runbook: docs/cluster.md#values-that-expire
+
+      - alert: KvdMoveStuck
+        expr: kvd_stuck_partitions > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the move of {{ $value }} partitions is blocked by one node"
+          action: "kvd node ls names the node and the cause."
+          runbook: docs/operations.md#adding-and-removing-nodes
+
+      - alert: KvdMovesStalled
+        expr: kvd_moving_partitions > 0 and changes(kvd_moving_partitions[1h]) == 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partitions are moving, and none has finished for an hour"
+          action: "kvd health says whether the moves are paused or blocked."
+          runbook: docs/operations.md#adding-and-removing-nodes
