@@ -538,7 +538,11 @@ func (c *Cluster) Ring() wire.Ring {
 func (c *Cluster) health() NodeHealth {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.nodeHealth()
+	h := c.core.nodeHealth()
+	if err := c.secondCluster(); err != nil {
+		h.NotReady = err.Error()
+	}
+	return h
 }
 
 // Counts are those of the core, and of its replica.

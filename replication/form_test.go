@@ -34,7 +34,9 @@ const slowTests = `
 	TestSomebodyDecides TestTimersComeInTime TestTombstonesAreCollectedAsFastAsTheyCome
 	TestValuesTakenApartFitTogether TestValuesThatFitNoAnswerAreReadApart
 	TestWhatIsOnItsWayIsNotSentAgain TestWhoLeftBeginsAgain
-	TestWritesWithoutContextReplaceWhatOthersHave`
+	TestWritesWithoutContextReplaceWhatOthersHave TestRollingWipeGatedOnReadinessLosesNothing
+	TestReadinessDoesNotWaitForNodesThatAreDown TestEmptyNodeCatchesUpOnPartitionsBeyondItsList
+	TestReplacementOfDeadNodeIsReadyWithItsData`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
 func skipSlowTestsIfShort() {

@@ -49,6 +49,11 @@ type CatchUp struct {
 	// Unverified counts further partitions that anti-entropy has not compared with every running
 	// replica since the node started. They may lack writes made while the node was down.
 	Unverified int `json:"unverified"`
+	// Keys is how many keys, tombstones included, the node has of about ExpectedKeys. Anti-entropy
+	// fills all partitions at once, so this shows progress long before the first one is complete.
+	// Both are 0 unless a node with a new disk has heard what its peers hold.
+	Keys         int `json:"keys,omitempty"`
+	ExpectedKeys int `json:"expected_keys,omitempty"`
 	// WaitsFor names the replicas that the missing partitions depend on.
 	WaitsFor []ring.NodeID `json:"waits_for,omitempty"`
 	// NoQuorum lists the owned partitions in which this replica does not count towards a quorum.
@@ -59,6 +64,8 @@ type CatchUp struct {
 type healthState struct {
 	// unverified is like Core.behind, but is filled at every start and affects no request.
 	unverified awaitedReplicas
+	// peerKeys is the number of keys that another replica has of a partition in Core.behind.
+	peerKeys map[ring.Partition]int
 	// isCopy is set if the node started with data on a disk that the topology did not know.
 	isCopy bool
 	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
@@ -71,9 +78,45 @@ type healthState struct {
 const healthCheckInterval = 250 * time.Millisecond
 
 func (c *Core) initHealth() {
-	self, _ := c.place.Member(c.self)
-	c.health.unverified = c.allSharedReplicas()
-	c.health.isCopy = !c.cfg.Behind && self.Disk != 0 && self.Disk != c.cfg.Disk
+	c.health.unverified, c.health.isCopy = c.allSharedReplicas(), c.isRestored()
+	c.health.peerKeys = map[ring.Partition]int{}
+}
+
+// notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
+func (c *Core) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
+	if len(c.behind[part]) == 0 {
+		return
+	}
+	keys := 0
+	for _, leaf := range leaves {
+		keys += int(leaf.Count)
+	}
+	c.health.peerKeys[part] = max(c.health.peerKeys[part], keys)
+}
+
+// keyProgress returns CatchUp.Keys and CatchUp.ExpectedKeys. Keys are spread evenly, so a partition
+// whose size is not known yet counts as the mean of those whose size is.
+func (c *Core) keyProgress() (keys, expected int) {
+	peerKeys := c.health.peerKeys
+	if len(c.behind) == 0 || len(peerKeys) == 0 {
+		return 0, 0
+	}
+	sum := 0
+	for _, n := range peerKeys {
+		sum += n
+	}
+	for _, part := range c.place.Owned(c.self) {
+		own := 0
+		if tree, _ := c.replica.treeOf(part); tree != nil {
+			own = tree.Entries()
+		}
+		theirs, isKnown := peerKeys[part]
+		if !isKnown && len(c.behind[part]) > 0 {
+			theirs = sum / len(peerKeys)
+		}
+		keys, expected = keys+own, expected+max(own, theirs)
+	}
+	return keys, expected
 }
 
 func (c *Core) tickHealth() {
@@ -92,6 +135,7 @@ func (c *Core) tickHealth() {
 // nodeHealth reports the state of this node. It changes nothing.
 func (c *Core) nodeHealth() NodeHealth {
 	progress, canProgress := c.catchUp()
+	progress.Keys, progress.ExpectedKeys = c.keyProgress()
 	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.ready, CatchUp: progress,
 		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.lost)}
 	for _, m := range c.place.Members {

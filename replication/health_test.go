@@ -42,9 +42,6 @@ func (s *simulation) fillBothKinds(t *testing.T, n int) (keys []string) {
 // all keys and the majority of the voters.
 func TestRollingWipeGatedOnReadinessLosesNothing(t *testing.T) {
 	oneGoroutine(t)
-	if testing.Short() {
-		t.Skip("recovers the linearizable vote in all partitions three times")
-	}
 	s := atomicCluster(3, 3)
 	keys := s.fillBothKinds(t, 20)
 	for _, n := range s.nodes {
@@ -64,6 +61,25 @@ func TestRollingWipeGatedOnReadinessLosesNothing(t *testing.T) {
 	}
 	if err := s.changeMembers(s.nodes[0], ring.Change{Do: ring.Pause}); err != nil {
 		t.Errorf("the voters are lost: %v", err)
+	}
+}
+
+func TestCatchUpIsMeasuredInKeys(t *testing.T) {
+	oneGoroutine(t)
+	const keys = 300
+	s := quietCluster(3, switches{})
+	s.putAll(t, s.nodes[0], keys, ring.All)
+	n := s.nodes[2]
+	s.replaceDisk(n)
+	s.until(t, "its trees are built", func() bool { return len(n.core.sync.unbuilt) == 0 })
+	n.core.sync.next = never // only the rounds that peers start carry their trees
+	s.until(t, "it has heard what its peers hold", func() bool { return len(n.core.health.peerKeys) > 0 })
+	if p := n.core.nodeHealth().CatchUp; p.ExpectedKeys <= p.Keys || p.ExpectedKeys > 10*keys {
+		t.Errorf("%d of about %d keys", p.Keys, p.ExpectedKeys)
+	}
+	s.runUntil(t, "it has caught up", func() bool { return n.core.nodeHealth().CatchUp.Missing == 0 })
+	if p := n.core.nodeHealth().CatchUp; p.ExpectedKeys != 0 {
+		t.Errorf("it still expects %d keys", p.ExpectedKeys)
 	}
 }
 

@@ -297,6 +297,7 @@ func (c *Core) compareLeaves(from ring.NodeID, m *peerMessage) {
 		c.Counts.Malformed++
 		return
 	}
+	c.notePeerKeys(m.part, theirs)
 	tree, _ := c.replica.treeOf(m.part)
 	if tree == nil || !c.place.Owns(c.self, m.part) {
 		c.cannotCompare(from, m.id, m.part)

@@ -96,7 +96,7 @@ func (p *program) queryNodes(ctx context.Context, v *clusterView,
 			}
 			clock := readClock(s.Time, sent, time.Now())
 			if err == nil {
-				err = checkResponder(&s, m.ID, v.ring.Cluster)
+				err = checkResponder(&s, m.ID, v.ring)
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -115,16 +115,19 @@ func (p *program) queryNodes(ctx context.Context, v *clusterView,
 	return conns
 }
 
-// checkResponder fails if the node that answered at a member's address is not that member. An empty
-// cluster ID matches any.
-func checkResponder(s *nodeStatus, id replication.NodeID, cluster string) error {
+// checkResponder fails if the node that answered at a member's address is not that member of the
+// cluster that r describes. What r does not state is not compared.
+func checkResponder(s *nodeStatus, id replication.NodeID, r *wire.Ring) error {
 	switch {
 	case s.Cluster == nil:
 		return errors.New("a standalone node answers at its address")
 	case s.Cluster.Self != id:
 		return fmt.Errorf("%s answers at its address", s.Cluster.Self)
-	case cluster != "" && s.Cluster.Cluster != cluster:
+	case r.Cluster != "" && s.Cluster.Cluster != r.Cluster:
 		return errors.New("a node of another cluster answers at its address")
+	case r.Generation != nil && s.Cluster.Generation != nil &&
+		*s.Cluster.Generation != *r.Generation:
+		return errors.New("the node at its address has not taken part in the same recovery")
 	}
 	return nil
 }

@@ -2,10 +2,14 @@ package main
 
 import (
 	"errors"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
 
+	"kvd/lsm"
+	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -49,6 +53,10 @@ func TestHealthNeedsEvidence(t *testing.T) {
 		{"nothing is wrong", func(*clusterView) {}, well, true, nil},
 		{"a node is empty", func(v *clusterView) { v.empty("n3") }, warning, true,
 			[]string{"n3 is catching up, with 1 of 3 partitions complete (33 %): wait"}},
+		{"it knows how many keys it lacks", func(v *clusterView) {
+			v.empty("n3")
+			v.health("n3").CatchUp.Keys, v.health("n3").CatchUp.ExpectedKeys = 8200, 20000
+		}, warning, true, []string{"and 8 200 of about 20 000 keys (41 %)"}},
 		{"its source is down", func(v *clusterView) { v.empty("n3"); v.kill("n1") }, warning, true,
 			[]string{"n1 does not answer", "it needs the data of n1"}},
 		{"most replicas are empty", func(v *clusterView) { v.empty("n3", "n4") }, critical, false,
@@ -138,12 +146,37 @@ func TestHealthChecksWhoAnswers(t *testing.T) {
 		"standalone":      nil,
 		"n3 answers":      {Self: "n3", Cluster: "c"},
 		"another cluster": {Self: "n2", Cluster: "other"},
+		"recovery":        {Self: "n2", Cluster: "c", Generation: new(uint64(0))},
 	} {
 		s := new(nodeStatus)
 		s.Cluster = r
-		if err := checkResponder(s, "n2", "c"); err == nil || !strings.Contains(err.Error(), want) {
+		err := checkResponder(s, "n2", &wire.Ring{Cluster: "c", Generation: new(uint64(1))})
+		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", want, err)
 		}
+	}
+}
+
+func TestReadyzFailsOnEmptyNode(t *testing.T) {
+	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "a:1"}, {ID: "n2", Addr: "a:2"}}, 2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cluster, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place})
+	if err != nil {
+		t.Fatal(err)
+	}
+	h, w := newHealth(), httptest.NewRecorder()
+	h.opened(db, cluster.Node())
+	h.ready()
+	h.serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
+	if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), "0 of 1024 partitions") {
+		t.Errorf("%d: %s", w.Code, w.Body)
 	}
 }
 

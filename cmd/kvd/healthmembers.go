@@ -16,8 +16,9 @@ func (v *clusterView) restoredTroubles() []trouble {
 			restored = append(restored, m.ID)
 		}
 	}
-	if len(restored) == 0 || len(restored) < len(v.nodes) {
-		return nil // a single copy beside the original cluster stops by itself
+	// A copy beside the original cluster stops by itself, and a sole member has no peer to reject.
+	if len(restored) == 0 || len(restored) < len(v.nodes) || len(v.ring.Members) == 1 {
+		return nil
 	}
 	return []trouble{{critical, "", fmt.Sprintf("the disks of %s were restored from copies, so "+
 		"the nodes reject each other and quorum requests fail", joinNodes(restored)),

@@ -88,6 +88,8 @@ func (e emitter) health(h *replication.NodeHealth) {
 	}
 	e.gauge("kvd_catchup_missing_partitions", "Partitions that this node has yet to receive, or "+
 		"for whose linearizable keys it cannot vote yet.", float64(h.CatchUp.Missing))
+	e.gauge("kvd_catchup_missing_keys", "Estimate of the keys that a node with a new disk has "+
+		"yet to receive.", float64(h.CatchUp.ExpectedKeys-h.CatchUp.Keys))
 	e.gauge("kvd_catchup_unverified_partitions", "Partitions that anti-entropy has not compared "+
 		"with all running replicas since this node started.", float64(h.CatchUp.Unverified))
 	e.gauge("kvd_topology_vote_lost", "1 if this node is a voter whose disk was replaced or "+

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -110,7 +109,13 @@ func (p *program) listNodes(v *clusterView, r moveRate) error {
 	if err := p.tellMoves(m, r); err != nil || p.output != outputTable {
 		return err
 	}
-	for i, t := range slices.Concat(v.replicaTroubles(), v.stuckTroubles()) {
+	troubles := v.replicaTroubles()
+	for _, s := range v.stuckMoves() {
+		if s.Cause != replication.StuckNodeDown || awaitedNode(m) == "" { // else it is said above
+			troubles = append(troubles, v.stuckTrouble(s))
+		}
+	}
+	for i, t := range troubles {
 		gap := ""
 		if i == 0 {
 			gap = "\n"
