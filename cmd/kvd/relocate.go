@@ -145,6 +145,8 @@ func (c *clusterNode) checkNoOriginal(ctx context.Context, own *wire.Ring) error
 			"another CA"}
 }
 
+// isSameProcess reports whether two rings come from one process. A clone that started in the same
+// second as its original has the same incarnation and passes for it; the peers then reject it.
 func isSameProcess(a, b *wire.Ring) bool {
 	return a.Cluster == b.Cluster && a.Self == b.Self &&
 		a.Incarnation(a.Self) == b.Incarnation(b.Self)
