@@ -44,7 +44,7 @@ func (v *clusterView) lastingTroubles() []trouble {
 		}
 	}
 	return slices.Concat(all, v.voterTroubles(), v.moveTroubles(), v.clockTroubles(),
-		v.zoneTroubles(), v.probeTroubles())
+		v.zoneTroubles(), backupTroubles(v.nodes), v.probeTroubles())
 }
 
 // isUp reports whether a node serves: it says so, or the node that was reached hears it. That one

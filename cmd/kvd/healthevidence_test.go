@@ -118,6 +118,9 @@ func TestHealthNeedsEvidence(t *testing.T) {
 			v.health("n1").StuckMoves = []replication.StuckMove{
 				{Node: "n4", Cause: replication.StuckStoreFails, Partitions: 2}}
 		}, warning, true, []string{"the move of 2 partitions is stuck because n4 cannot", "rebalancing 3"}},
+		{"the latest backup lacks a node", func(v *clusterView) {
+			v.nodes["n1"].Backup = &backupStatus{Incomplete: &v.now, Missing: []string{"n4"}}
+		}, warning, true, []string{"is incomplete: it lacks n4"}},
 		{"the members are unknown", func(v *clusterView) { v.members, v.membersErr = nil, refused },
 			warning, true, []string{"the list of members could not be read"}},
 	} {

@@ -166,9 +166,11 @@ func (e emitter) backups(b *nodeBackups) {
 		e.gauge("kvd_backup_every_seconds", "How often the node saves itself.", b.every.Seconds())
 	}
 	if b.status.Last != nil {
-		e.gauge("kvd_backup_age_seconds", "Time since the moment of the node's last backup.",
-			time.Since(*b.status.Last).Seconds())
+		e.gauge("kvd_backup_age_seconds", "Age of the last backup that has the parts of all "+
+			"members.", time.Since(*b.status.Last).Seconds())
 	}
+	e.gauge("kvd_backup_missing_nodes", "Members whose part the latest backup lacks.",
+		float64(len(b.status.Missing)))
 }
 
 func (e emitter) tier(m lsm.TierMetrics) {

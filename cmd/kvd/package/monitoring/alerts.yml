@@ -225,6 +225,15 @@ groups:
           action: "kvd status says why."
           runbook: docs/backup.md#backup
 
+      - alert: KvdBackupIncomplete
+        expr: kvd_backup_missing_nodes > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the latest backup lacks the parts of {{ $value }} members"
+          action: "kvd health names them. Every member must be up and write to the same store."
+          runbook: docs/backup.md#complete-backups
+
       - alert: KvdCatchingUp
         expr: kvd_catchup_missing_partitions > 0 or kvd_catchup_unverified_partitions > 0
         for: 30m
