@@ -108,6 +108,42 @@ func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
 	}
 }
 
+// The records of linearizable buckets were copied without any limit.
+func TestLinearizableRecordsAreRateLimited(t *testing.T) {
+	oneGoroutine(t)
+	if !longForm {
+		t.Skip("a whole join; set KVD_TEST_LONG")
+	}
+	const keys, valueBytes, maxRate = 200, 20_000, 500_000
+	s := changingCluster(3, 3)
+	for _, change := range []ring.Change{
+		{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"},
+		{Do: ring.Configure, Settings: ring.Settings{ring.MoveRateMax: fmt.Sprint(maxRate)}},
+	} {
+		if err := s.changeMembers(s.nodes[0], change); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.net.Run(s.net.Now() + 3*time.Second)
+	key := func(i int) string { return fmt.Sprint("atomic/{hot}", i) }
+	for i := range keys {
+		if _, err := s.put(s.nodes[0], key(i), string(make([]byte, valueBytes)), ring.Quorum, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n := s.spare("n4")
+	replace := n.joining()
+	replace.Do, replace.Node, replace.By = ring.Replace, s.nodes[2].id, n.id
+	if err := s.changeMembers(s.nodes[0], replace); err != nil {
+		t.Fatal(err)
+	}
+	n.joined(s.nodes[0].core.known)
+	took, err := s.settled(2 * time.Minute)
+	if t.Log(took); err != nil || !n.has(key(keys-1)) || took < keys*valueBytes/maxRate*time.Second {
+		t.Errorf("%d bytes took %v: %v", keys*valueBytes, took, err)
+	}
+}
+
 func TestFirstSettingNeedsAllMembers(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
