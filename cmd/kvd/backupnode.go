@@ -81,12 +81,24 @@ func (b *nodeBackups) Save(ctx context.Context, url string, moment time.Time) (a
 		return nil, err
 	}
 	r, err := b.save(ctx, url, moment)
-	if err == nil && len(r.Missing) > 0 {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		b.awaited = awaitedBackup{url, r.Moment, time.Now()}
+	if err != nil || len(r.Missing) == 0 {
+		return r, err
 	}
-	return r, err
+	b.mu.Lock()
+	b.awaited = awaitedBackup{url, r.Moment, time.Now()}
+	b.mu.Unlock()
+	// Nodes usually finish together. A short wait for the others makes the status of this one
+	// current by the time the client returns; after that awaitParts keeps it so.
+	for pause := 20 * time.Millisecond; pause < backupPollMin && sleep(ctx, pause); pause *= 2 {
+		seen, _ := b.listURL(ctx, url, r.Moment) // after an error the parts still count as missing
+		if slices.ContainsFunc(seen, func(x backupState) bool {
+			return x.moment.Equal(r.Moment) && len(x.missing) == 0
+		}) {
+			r.Missing = nil
+			break
+		}
+	}
+	return r, nil
 }
 
 // checkMoment refuses a moment from a wrong clock, since the age of a backup and the choice of one
