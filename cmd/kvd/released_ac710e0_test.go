@@ -2,9 +2,12 @@ package main
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -43,6 +46,17 @@ func TestReleasedBackupOfAStandaloneNode(t *testing.T) {
 	// The next backup shares tables with the old one, which is then pruned.
 	kvd(t, append([]string{"backup", backup}, client...)...)
 	kvd(t, "backup", "prune", backup, "--keep", "1")
+	weeksAgo := time.Now().AddDate(0, 0, -14)
+	err := filepath.WalkDir(backup, func(name string, _ fs.DirEntry, err error) error {
+		return errors.Join(err, os.Chtimes(name, weeksAgo, weeksAgo))
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	kvd(t, "backup", "prune", backup, "--keep", "1")
+	if parts, _ := filepath.Glob(filepath.Join(backup, "backups/*/*.json")); len(parts) != 1 {
+		t.Errorf("after the grace period there are the backups %q", parts)
+	}
 	kvd(t, "backup", "verify", backup)
 }
 

@@ -200,6 +200,9 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 		for _, f := range part.Files {
 			stored := p.files[f.Object]
 			if stored == nil {
+				if err := p.confirmMissing(ctx, f.Object); err != nil {
+					return err
+				}
 				isSound = false
 				continue
 			}
@@ -214,6 +217,21 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 		p.candidates = append(p.candidates, c)
 	}
 	return nil
+}
+
+// confirmMissing fails unless a file that the listing lacks is really gone. Otherwise a short
+// listing would make intact backups look broken, and a broken one could be kept in their place.
+func (p *pruner) confirmMissing(ctx context.Context, name string) error {
+	if name == "" { // it was lost before the backup
+		return nil
+	}
+	switch _, err := sizeOf(ctx, p.store, name); {
+	case errors.Is(err, tier.ErrNotFound):
+		return nil
+	case err != nil && !errors.Is(err, tier.ErrArchived):
+		return err
+	}
+	return fmt.Errorf("the store has %s, but omits it from the listing", name)
 }
 
 // mark marks the backups that are not kept as pruned.

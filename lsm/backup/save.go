@@ -119,6 +119,9 @@ func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, er
 			return nil, err
 		}
 		if made.Database == p.Database {
+			if err := made.checkObjects(ctx, s); err != nil {
+				return nil, err
+			}
 			return &made, nil
 		}
 	}

@@ -45,6 +45,10 @@ func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) 
 	if err != nil {
 		return err
 	}
+	if isOfAnotherDatabase(all, p) {
+		return errors.New("the backups there are of another database: give this one a place " +
+			"of its own, such as another prefix")
+	}
 	if err := u.readLast(ctx, p, all); err != nil {
 		return err
 	}
@@ -72,6 +76,19 @@ func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) 
 	return err
 }
 
+// isOfAnotherDatabase reports whether p is a standalone database and the last backup is of another
+// one, under any node name. Prune counts all backups of a store together, so it would delete those
+// of one database to keep those of the other.
+func isOfAnotherDatabase(all []Backup, p *Part) bool {
+	for _, b := range slices.Backward(all) {
+		if i := slices.IndexFunc(b.Parts, func(x Part) bool { return !x.Damaged }); i >= 0 {
+			last := &b.Parts[i]
+			return len(p.Members) == 0 && len(last.Members) == 0 && last.Database != p.Database
+		}
+	}
+	return false
+}
+
 // readLast reads the tables of the node's last readable part.
 func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 	u.last = map[string]File{}
@@ -79,11 +96,6 @@ func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 		i := slices.IndexFunc(b.Parts, func(x Part) bool { return x.Node == p.Node && !x.Damaged })
 		if i < 0 {
 			continue
-		}
-		last := b.Parts[i]
-		if len(p.Members) == 0 && len(last.Members) == 0 && last.Database != p.Database {
-			return errors.New("the backups there are of another database: give this one a place " +
-				"of its own, such as another prefix")
 		}
 		last, err := readListedPart(ctx, u.store, b.objects[i], true)
 		if isUnreadable(err) {
