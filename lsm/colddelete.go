@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -99,7 +100,7 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	}
 	var postponed error
 	if omitted != "" { // the listing may have omitted the objects of a clone, too
-		postponed = fmt.Errorf("the listing is incomplete: it lacks %s", omitted)
+		postponed = fmt.Errorf("the listing lacks %s, which may exist", omitted)
 	} else {
 		postponed = db.deleteDropped(ctx, age, last)
 	}
@@ -143,7 +144,7 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
 
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
-// are missing as damaged. It returns the name of an object that the listing should have contained,
+// are missing as damaged. It returns the name of an object that the listing may have omitted,
 // or "" if there is none.
 func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
 	there map[string]bool) (omitted string, err error) {
@@ -161,11 +162,13 @@ func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[strin
 			}
 			continue
 		}
+		// A refusal proves nothing, and only postpones deletions: some stores refuse every request
+		// for a key that does not exist.
 		exists, err := db.objectExists(ctx, name)
-		if err != nil {
-			return "", err
+		if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
+			return "", cmp.Or(err, ctx.Err())
 		}
-		if exists {
+		if exists || err != nil {
 			omitted = name
 		}
 	}

@@ -84,8 +84,8 @@ func (f *keyFile) RetrieveWithCredContext(
 // read-only and owned by root, with mode 0644 by default, and the process cannot change that.
 func tooOpen(perm fs.FileMode, ownedByRoot, readOnlyMount bool) bool {
 	switch {
-	case readOnlyMount:
-		return false
+	case readOnlyMount && ownedByRoot:
+		return perm&0o022 != 0
 	case ownedByRoot:
 		return perm&0o037 != 0
 	}

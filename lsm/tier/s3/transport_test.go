@@ -157,7 +157,7 @@ func TestKeyFilePermissions(t *testing.T) {
 	}{
 		{0o600, false, false, false}, {0o640, false, false, true}, {0o644, false, false, true},
 		{0o440, true, false, false}, {0o660, true, false, true}, {0o644, true, false, true},
-		{0o644, true, true, false},
+		{0o644, true, true, false}, {0o666, true, true, true}, {0o644, false, true, true},
 	} {
 		if tooOpen(c.perm, c.root, c.readOnly) != c.isRefused {
 			t.Errorf("%+v", c)
