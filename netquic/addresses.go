@@ -104,7 +104,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 		case <-next:
 		case r := <-results:
 			running--
-			if _, refused := errors.AsType[*quic.TransportError](r.err); refused || r.err == nil {
+			if r.err == nil || isRefusal(r.err) {
 				return r.conn, r.err
 			}
 			if r.index == 0 {
@@ -113,6 +113,13 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 		}
 	}
 	return nil, firstErr
+}
+
+// isRefusal reports whether a server responded and one side rejected the other. quic-go also
+// reports a packet that cannot be sent, as to an unreachable network, as a transport error.
+func isRefusal(err error) bool {
+	e, ok := errors.AsType[*quic.TransportError](err)
+	return ok && (e.Remote || e.ErrorCode.IsCryptoError())
 }
 
 func (h handshaker) dialOne(ctx context.Context, addr *net.UDPAddr) (*quic.Conn, error) {

@@ -7,6 +7,8 @@ import (
 	"net"
 	"testing"
 	"time"
+
+	"github.com/quic-go/quic-go"
 )
 
 // A tunnel with an MTU of 1280 carries UDP payloads of 1232 bytes over IPv6.
@@ -66,4 +68,22 @@ func TestAddressFamiliesAlternate(t *testing.T) {
 	if got := fmt.Sprint(alternateFamilies(ips, 1)); got != "[127.0.0.1:1 [::1]:1 127.0.0.2:1 127.0.0.3:1]" {
 		t.Error(got)
 	}
+}
+
+// An IPv4 socket cannot send to an IPv6 address.
+func TestAddressAfterAnUnreachableOneIsTried(t *testing.T) {
+	s := serve(t, echo{}, Options{})
+	c, server := dial(t, s, Options{}), s.Addr().(*net.UDPAddr)
+	socket, err := net.ListenUDP("udp4", &net.UDPAddr{IP: server.IP})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer socket.Close()
+	h := handshaker{transport: &quic.Transport{Conn: socket}, tls: c.tls, conf: c.o.quicConfig()}
+	defer h.transport.Close()
+	conn, err := h.dialAny(t.Context(), []*net.UDPAddr{{IP: net.IPv6loopback, Port: server.Port}, server})
+	if err != nil {
+		t.Fatal(err)
+	}
+	conn.CloseWithError(0, "")
 }
