@@ -15,7 +15,8 @@ if [ -d /run/systemd/system ]; then
 	# All files that set it: the last one counts. A container may not.
 	/usr/lib/systemd/systemd-sysctl --prefix=net/core/rmem_max --prefix=net/core/wmem_max || true
 	systemctl daemon-reload || true
-	systemctl try-restart kvd || true # systemctl status tells why
+	# A node may wait for its cluster without limit. The start goes on after the timeout.
+	timeout 120 systemctl try-restart kvd || true # systemctl status tells why
 elif [ -d /run/openrc ]; then
 	rc-service --ifstarted kvd restart || true
 fi
@@ -25,5 +26,5 @@ if [ "$1" = configure ] && command -v deb-systemd-helper >/dev/null; then
 	if deb-systemd-helper --quiet was-enabled kvd.service; then
 		deb-systemd-helper enable kvd.service >/dev/null || true
 	fi
-	[ ! -d /run/systemd/system ] || deb-systemd-invoke start kvd.service || true
+	[ ! -d /run/systemd/system ] || timeout 120 deb-systemd-invoke start kvd.service || true
 fi
