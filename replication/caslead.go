@@ -103,7 +103,7 @@ func (l *leadOp) leadOrPass(c *Core) {
 		for _, r := range l.lead.Unsent() {
 			op, isAsked := r.Of.(*casOp)
 			if isAsked && op.isFor(c, to) && !r.IsGone {
-				l.lead.Add(op.op.Key, r, c.leaderTime())
+				l.lead.Add(op.op.Key, r, c.expiryTime())
 				continue
 			}
 			r.IsGone = true
@@ -260,7 +260,7 @@ func (c *Core) tookAnswer(from ring.NodeID, part ring.Partition, m *cas.Message)
 		return
 	}
 	had := l.lead.Round != 0
-	l.lead.Take(from, m, c.leaderTime())
+	l.lead.Take(from, m, c.expiryTime())
 	switch {
 	case l.lead.IsLeading:
 		l.tries = 0
@@ -294,7 +294,7 @@ func (c *Core) followCas(part ring.Partition) {
 // so too, but perhaps nobody does.
 func (c *Core) endKey(part ring.Partition, key []byte) {
 	if l := c.leadOf(part); c.decides(part) == c.self && !l.lead.IsAsked(key) {
-		l.lead.Add(key, &cas.Request{IsRead: true}, c.leaderTime())
+		l.lead.Add(key, &cas.Request{IsRead: true}, c.expiryTime())
 		l.goOn(c)
 	}
 }

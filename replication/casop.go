@@ -146,7 +146,7 @@ func (r *casOp) begin(c *Core) {
 	r.request = &cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
 	r.wakeIn(c, probeInterval)
 	l := c.leadOf(r.part)
-	l.lead.Add(r.op.Key, r.request, c.leaderTime())
+	l.lead.Add(r.op.Key, r.request, c.expiryTime())
 	l.goOn(c)
 }
 

@@ -164,11 +164,6 @@ func (c *Core) expiryTime() int64 {
 	return c.now.WallMillis + k.correction
 }
 
-// leaderTime is the time by which the leader of a linearizable partition judges expiry. A leader
-// with a wrong clock refuses requests for a value that it considers expired, so it takes the
-// earlier of the two times.
-func (c *Core) leaderTime() int64 { return min(c.now.WallMillis, c.expiryTime()) }
-
 // clockVerdict is what a node makes of its own clock.
 type clockVerdict uint8
 

@@ -123,3 +123,21 @@ func TestLeaderWithAFastClockServesUnexpiredValues(t *testing.T) {
 		s.net.Run(s.net.Now() + clockEvery + time.Second)
 	}
 }
+
+func TestLeaderWithASlowClockServesNoExpiredValue(t *testing.T) {
+	oneGoroutine(t)
+	for i := range 3 { // one of them is the leader
+		s := atomicCluster(3, 3)
+		op := &wire.Op{Kind: wire.KindChange, Key: []byte("atomic/k"), Make: wire.Change{Value: []byte("7")}, TTL: 5000}
+		if _, err := s.body(s.nodes[0], op); err != nil {
+			t.Fatal(err)
+		}
+		s.net.Run(s.net.Now() + time.Second)
+		s.nodes[i].clock = -time.Hour
+		s.net.Run(s.net.Now() + 10*time.Second)
+		a, err := s.get(s.nodes[(i+1)%3], "atomic/k", ring.Quorum)
+		if len(a.Values) > 0 || err != nil && !errors.Is(err, wire.ErrClock) {
+			t.Errorf("the clock of %s is behind: %q, %v", s.nodes[i].id, a.Values, err)
+		}
+	}
+}
