@@ -66,6 +66,7 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 		op.TTL = uint64((o.TTL-1)/time.Millisecond) + 1
 		return nil
 	case o.Expires.Unix() <= 0:
+		// Front ends recognize the last three words, also in the responses of other versions.
 		return &wire.ExpiryError{Reason: fmt.Sprintf("a value cannot expire at %s, which is past",
 			o.Expires.Format(time.RFC3339))}
 	}

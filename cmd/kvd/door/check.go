@@ -11,6 +11,7 @@ import (
 // Command is the arguments of one call of Try.
 type Command struct {
 	Rules Rules
+	Keys  [][]byte // all that it may use, whatever the data are
 	Do    func(t Turn) error
 }
 
@@ -25,6 +26,9 @@ func Check(ctx context.Context, s Store, commands []Command) error {
 	plan.dry = &dryRun{isPlanning: true}
 	for _, c := range commands {
 		_ = plan.run(c.Do) // the second pass reports errors, from real data
+		for _, key := range c.Keys {
+			plan.at(key)
+		}
 	}
 
 	t := newTry(ctx, s)

@@ -281,6 +281,10 @@ func (t *try) Put(key, value []byte, expires int64) {
 		t.write(k, next, k.ttl)
 		return
 	}
+	if k.next.Version > 0 && k.was.Version == 0 && expires > 0 && expires <= t.Now() {
+		t.Delete(key) // which records for WATCH that the key has existed
+		return
+	}
 	t.write(k, next, 0)
 }
 

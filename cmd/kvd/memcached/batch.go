@@ -25,7 +25,8 @@ type batch struct {
 	part  int   // keys of the next one that have theirs
 	err   error // of the last command
 	// lost is why a command failed whose client wants no answer.
-	lost error
+	lost           error
+	hasStoreFailed bool // for any of the commands
 }
 
 func (b *batch) writes() bool {
@@ -69,6 +70,7 @@ func (b *batch) finish(start int, err error) {
 	if b.traits&continues != 0 && isFailed && !door.IsInDoubt(err) {
 		err = door.PartlyApplied(err)
 	}
+	b.hasStoreFailed = b.hasStoreFailed || isLoss(err)
 	if b.err = err; b.isQuiet || err != nil {
 		b.out = b.out[:start]
 	}
@@ -188,6 +190,7 @@ func (d *Door) each(ctx context.Context, b *batch, reqs []request) []batch {
 	})
 	for i := range parts {
 		b.looks, b.hits = b.looks+parts[i].looks, b.hits+parts[i].hits
+		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
 	return parts
 }

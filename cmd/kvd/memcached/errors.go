@@ -42,11 +42,14 @@ var (
 	errLate     = lastWords{refusal("CLIENT_ERROR the command has not arrived in time")}
 )
 
+// errStalled is no refusal, so that a client that asked for no reply is disconnected.
+var errStalled = errors.New("not executed: an earlier command of the pipeline failed")
+
 var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "", "\n", " ",
 	"\r", " ")
 
 // wordsOf says an error in the way of memcached. A command may have taken effect only if the reply
-// begins with "SERVER_ERROR outcome unknown".
+// begins with "SERVER_ERROR outcome unknown", except that a set which is too large deletes the key.
 func wordsOf(err error) string {
 	if e, ok := errors.AsType[refusal](err); ok {
 		return string(e)

@@ -3,9 +3,11 @@ package memcached
 import (
 	"context"
 	"log/slog"
+	"net"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/cmd/kvd/door"
@@ -69,4 +71,41 @@ func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 	if got := time.Duration(store.ttl.Load()); got != 1000*time.Second {
 		t.Errorf("the exptime reached the store as a TTL of %v", got)
 	}
+}
+
+// slowlyFailingStore takes a second to refuse its first write.
+type slowlyFailingStore struct {
+	door.Store
+	hasFailed atomic.Bool
+}
+
+func (s *slowlyFailingStore) Put(ctx context.Context, key, value []byte,
+	o client.WriteOptions) (client.Written, error) {
+	if !s.hasFailed.Swap(true) {
+		time.Sleep(time.Second)
+		return client.Written{}, client.ErrOverloaded
+	}
+	return s.Store.Put(ctx, key, value, o)
+}
+
+func TestPipelineStopsAfterASlowFailure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store := &slowlyFailingStore{Store: door.Alone(doortest.Node(t))}
+		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
+		defer d.Close()
+		conn, served := net.Pipe()
+		d.Admit(served)
+		c := doortest.Talk(t, conn)
+		expect := func(want string) {
+			if got, err := c.In.ReadString('\n'); !strings.HasPrefix(got, want) {
+				t.Errorf("got %q, %v, want %s", got, err, want)
+			}
+		}
+		c.Send(strings.Repeat("set k 0 0 1\r\nx\r\n", 2))
+		expect("SERVER_ERROR overloaded")
+		expect("SERVER_ERROR not executed")
+		c.Send("get k\r\n")
+		expect("END")
+	})
 }

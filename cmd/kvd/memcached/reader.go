@@ -208,8 +208,12 @@ func commandNamed(name []byte) *command {
 
 // mayHaveValue reports whether a data block may follow the line of an unknown command. A command
 // announces the size of its block, so a line without a digit has none, unless it is a storage
-// command in the wrong case.
+// command in the wrong case. The administrative commands of memcached have none either.
 func mayHaveValue(name, line []byte) bool {
+	switch string(name) {
+	case "cache_memlimit", "lru", "lru_crawler", "slabs":
+		return false
+	}
 	c := commandNamed(bytes.ToLower(name))
 	return c != nil && c.hasValue || bytes.ContainsAny(line, "0123456789")
 }

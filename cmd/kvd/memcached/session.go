@@ -6,6 +6,7 @@ import (
 	"crypto/subtle"
 	"errors"
 
+	"kvd/cmd/kvd/door"
 	"kvd/cmd/kvd/door/tcp"
 )
 
@@ -18,8 +19,9 @@ type session struct {
 	out    []byte // answers
 	isOver bool   // after what is in out
 
-	reqs []request // that have arrived
-	room []byte    // for the keys of a batch
+	reqs  []request // that have arrived
+	room  []byte    // for the keys of a batch
+	stall door.Stall
 }
 
 // pipelineMost is how many commands are taken at once.
@@ -100,6 +102,7 @@ func (s *session) say(line string) { s.out = append(append(s.out, line...), '\r'
 
 // answer does the commands that were gathered.
 func (s *session) answer() {
+	defer s.stall.Reset()
 	for i := 0; i < len(s.reqs) && !s.isOver; {
 		end := i
 		for s.in.isIn && end < len(s.reqs) && s.reqs[end].on != nil {
@@ -138,7 +141,15 @@ func (s *session) run(reqs []request) error {
 	for len(reqs) > 0 {
 		b := batch{reqs: reqs, start: len(s.out)}
 		b.prefix, b.room, b.out = s.door.prefix, s.room, s.out
-		s.door.run(&b)
+		isExecuted := false
+		s.stall.Run(func() bool {
+			s.door.run(&b)
+			isExecuted = true
+			return b.hasStoreFailed
+		})
+		if !isExecuted {
+			b.fail(errStalled)
+		}
 		if !s.TakeAnswer(b.out) && !b.writes() {
 			b.fail(errNoRoom)
 		}
@@ -163,6 +174,7 @@ func (s *session) run(reqs []request) error {
 
 // flush sends the answers. It ends the session if that fails.
 func (s *session) flush() (err error) {
+	s.AllowQueue(s.in.isIn)
 	if s.out, err = s.Send(s.out); err != nil {
 		s.isOver = true
 	}

@@ -30,6 +30,8 @@ type batch struct {
 	watched []watched
 	isStale bool  // somebody has changed what was watched: nothing was done
 	err     error // why none of what isOne has been done
+
+	hasStoreFailed bool // for a request that has this as its reply
 }
 
 // watched is a key as it was at WATCH.

@@ -39,6 +39,7 @@ const (
 	errNoSuchKey    refusal = "ERR no such key"
 	errNotFinite    refusal = "ERR increment would produce NaN or Infinity"
 	errSkipped      refusal = "ERR not executed: another command of the transaction failed"
+	errStalled      refusal = "TRYAGAIN not executed: an earlier command of the pipeline failed"
 	errWatchCluster refusal = "ERR in a cluster WATCH is for one key, which must be the only one " +
 		"that MULTI changes"
 )
@@ -66,6 +67,12 @@ var codes = []struct {
 	{lsm.ErrTierAway, codeTryAgain},
 	{context.DeadlineExceeded, codeTryAgain},
 	{door.ErrSeveralKeys, "CROSSSLOT"},
+}
+
+// isStoreFailure reports whether an error is not the fault of the command.
+func isStoreFailure(err error) bool {
+	_, isRefusal := errors.AsType[refusal](err)
+	return err != nil && !isRefusal && !errors.Is(err, client.ErrNotLinearizable)
 }
 
 // codeOf returns the error code for a failure of the store after which nothing was written.

@@ -17,8 +17,9 @@ func (r *remote) run(ctx context.Context, b *batch) error {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
 	if len(parts) == 1 {
-		r.one(ctx, &batch{reqs: b.reqs[:1], prefix: b.prefix, w: b.w})
-		b.done = 1
+		parts[0] = batch{reqs: b.reqs[:1], prefix: b.prefix, w: b.w}
+		r.one(ctx, &parts[0])
+		b.done, b.hasStoreFailed = 1, isStoreFailure(parts[0].err)
 		return nil
 	}
 	door.Abreast(len(parts), func(i int) {
@@ -27,6 +28,7 @@ func (r *remote) run(ctx context.Context, b *batch) error {
 	})
 	for i := range parts {
 		b.w.Out = append(b.w.Out, parts[i].w.Out...)
+		b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(parts[i].err)
 	}
 	b.done = len(parts)
 	return nil
@@ -69,13 +71,18 @@ func (b *batch) rules() (rules door.Rules) {
 }
 
 // readTogether returns the keys of a command that reads several.
-func (b *batch) readTogether() (whole [][]byte) {
+func (b *batch) readTogether() [][]byte {
 	r := &b.reqs[0]
 	keys := r.keys.of(r.args)
 	if len(keys) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
 		return nil
 	}
-	for _, k := range keys {
+	return b.wholeKeys()
+}
+
+// wholeKeys returns the keys of the first command as the store names them.
+func (b *batch) wholeKeys() (whole [][]byte) {
+	for _, k := range b.reqs[0].keys.of(b.reqs[0].args) {
 		whole = append(whole, append(append([]byte{}, b.prefix...), k...))
 	}
 	return whole

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/client"
 )
 
 // multi are the commands between MULTI and EXEC, and the keys of WATCH.
@@ -13,6 +14,9 @@ type multi struct {
 	reqs             []request
 	bytes            int
 	watched          []watched
+	// hasFailedWatch aborts EXEC, because a client that pipelines WATCH does not see its error in
+	// time and would write without the condition.
+	hasFailedWatch bool
 }
 
 var togetherCommands = []command{
@@ -74,6 +78,10 @@ func exec(s *session, _ request) error {
 	s.multi = multi{}
 	if m.isBroken {
 		return errAborted
+	}
+	if m.hasFailedWatch {
+		s.NullArray()
+		return nil
 	}
 	start := len(s.Out)
 	reqs, at := keyed(m.reqs)
@@ -163,6 +171,7 @@ func watch(s *session, r request) error {
 	}
 	var now []watched
 	look := command{keys: all, flags: exact, on: func(c *call) error {
+		now = now[:0] // it runs again after a read that has to wait for the disk
 		for _, k := range c.args[1:] {
 			key := c.key(k)
 			now = append(now, watched{bytes.Clone(key), c.Revision(key)})
@@ -172,14 +181,17 @@ func watch(s *session, r request) error {
 	}}
 	start := len(s.Out)
 	s.run(&batch{reqs: []request{{&look, r.args}}, w: &s.Writer, prefix: s.door.prefix})
-	if s.Out[start] != '-' {
+	switch reply := s.Out[start:]; {
+	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)
+	case !bytes.HasPrefix(reply[1:], []byte(wordsOf(client.ErrNotLinearizable))): // it never works
+		s.multi.hasFailedWatch = true
 	}
 	return nil
 }
 
 func unwatch(s *session, _ request) error {
-	s.multi.watched = nil
+	s.multi.watched, s.multi.hasFailedWatch = nil, false
 	s.Status("OK")
 	return nil
 }

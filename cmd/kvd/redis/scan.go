@@ -40,8 +40,7 @@ func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err
 			if n < 1 {
 				return o, errSyntax
 			}
-			const most = 100_000
-			o.count = int(min(n, most))
+			o.count = int(min(n, maxScanCount))
 		case is(options[i], "type") && hasNext && !ofHash:
 			i++
 			o.kind = string(bytes.ToLower(options[i]))
@@ -53,6 +52,8 @@ func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err
 	}
 	return o, nil
 }
+
+const maxScanCount = 100_000
 
 // scanTimeout bounds one command that lists keys, or one step of FLUSHDB.
 const scanTimeout = time.Minute
@@ -91,7 +92,8 @@ func scan(s *session, r request) error {
 	return nil
 }
 
-// resume returns the place at which a SCAN continues.
+// resume returns the place at which a SCAN continues. After a long search for that place it raises
+// o.count, so that a client which changes nodes at every step does not take quadratic time.
 func (d *Door) resume(ctx context.Context, o *scanOptions) (*place, error) {
 	if o.cursor == 0 {
 		return &place{}, nil
@@ -99,7 +101,11 @@ func (d *Door) resume(ctx context.Context, o *scanOptions) (*place, error) {
 	if at := d.cursors.use(cursor(o.cursor)); at != nil {
 		return at, nil
 	}
-	return d.scanner.locate(ctx, cursor(o.cursor), d.prefixOf(o))
+	at, searched, err := d.scanner.locate(ctx, cursor(o.cursor), d.prefixOf(o))
+	if searched > 10*o.count {
+		o.count = min(searched, maxScanCount)
+	}
+	return at, err
 }
 
 // prefixOf returns what all keys of the store that can match begin with.

@@ -259,3 +259,16 @@ func TestClusterIsOneShard(t *testing.T) {
 		}
 	}
 }
+
+func TestScanThatChangesNodesTakesFewSteps(t *testing.T) {
+	t.Parallel()
+	store, want := storeWithKeys(t, 500) // all in one partition, as the store is standalone
+	steps := 0
+	got := scanAll(func() *terminal {
+		steps++
+		return dialStore(t, store)
+	}, 2)
+	if !slices.Equal(got, want) || steps > 25 {
+		t.Errorf("%d of %d keys in %d steps", len(got), len(want), steps)
+	}
+}

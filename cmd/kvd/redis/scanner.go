@@ -85,27 +85,29 @@ func placeAfter(key []byte, isCluster bool) *place {
 // locate finds the place of a cursor that is not cached, by searching the cursor's partition for
 // the key that the cursor was computed from. If that key has been deleted, or is too far in, the
 // scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any.
-func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (*place, error) {
+// It also returns the number of keys that it has searched.
+func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (at *place, searched int,
+	err error) {
 	const maxSearched = 1 << 20
 	isCluster, err := s.isPartitioned(ctx)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	if !c.isValid(isCluster) {
-		return nil, errUnknownCursor
+		return nil, 0, errUnknownCursor
 	}
-	at := &place{part: c.partition()}
+	at = &place{part: c.partition()}
 	errFound := errors.New("found")
 	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, door.PrefixEnd(prefix),
 		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
-			if cursorOf(&place{key, at.part}, isCluster) != c {
+			if searched++; cursorOf(&place{key, at.part}, isCluster) != c {
 				return nil
 			}
 			at.after = bytes.Clone(key)
 			return errFound
 		})
 	if err != nil && !errors.Is(err, errFound) {
-		return nil, err
+		return nil, 0, err
 	}
-	return at, nil
+	return at, searched, nil
 }

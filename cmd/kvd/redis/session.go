@@ -4,6 +4,7 @@ import (
 	"errors"
 	"time"
 
+	"kvd/cmd/kvd/door"
 	"kvd/cmd/kvd/door/tcp"
 	"kvd/cmd/kvd/redis/resp"
 )
@@ -25,6 +26,7 @@ type session struct {
 	batch batch     // that is done, here so that none is allocated
 	room  []byte    // for its keys
 	multi multi
+	stall door.Stall
 }
 
 const (
@@ -127,6 +129,7 @@ func (s *session) explain(err error) {
 
 // answer does the commands that were gathered.
 func (s *session) answer() {
+	defer s.stall.Reset()
 	for i := 0; i < len(s.reqs) && !s.isOver; {
 		r := s.reqs[i]
 		if r.on == nil || s.multi.isOpen || !s.isIn {
@@ -152,7 +155,12 @@ func (s *session) answer() {
 func (s *session) run(b *batch) {
 	start := len(s.Out)
 	b.call.room = s.room
-	s.finish(b, start, s.door.space.run(s.door.Life, b))
+	err := error(errStalled)
+	s.stall.Run(func() bool {
+		err = s.door.space.run(s.door.Life, b)
+		return b.hasStoreFailed || isStoreFailure(err)
+	})
+	s.finish(b, start, err)
 }
 
 // finish ends a batch whose answers begin at start.
@@ -193,6 +201,7 @@ func (s *session) one(r request) {
 
 // flush sends the answers.
 func (s *session) flush() (err error) {
+	s.AllowQueue(s.isIn)
 	s.Out, err = s.Send(s.Out)
 	return err
 }

@@ -24,7 +24,7 @@ import (
 // the cluster as one shard: itself as the primary of all slots, the other live nodes as replicas.
 //
 // The responding node names itself, not an agreed primary. It is certainly up and listening, and
-// clients spread over the nodes instead of all using one. No node ever replies with MOVED.
+// clients that start from different nodes use different ones. No node ever replies with MOVED.
 
 // cluster is what clients are told of the nodes.
 type cluster struct {

@@ -42,6 +42,7 @@ func (r *remote) transact(ctx context.Context, b *batch) error {
 		return err
 	}
 	t.apply(ctx)
+	b.hasStoreFailed = t.failure.Load() != nil
 	return t.reply()
 }
 
@@ -93,6 +94,7 @@ func (t *transaction) check(ctx context.Context) error {
 			continue
 		}
 		commands = append(commands, door.Command{Rules: t.command(i).rules(),
+			Keys: t.command(i).wholeKeys(),
 			Do: func(turn door.Turn) error {
 				b := t.command(i)
 				b.isOne = true // a reply that is too large fails the transaction
@@ -104,8 +106,8 @@ func (t *transaction) check(ctx context.Context) error {
 				return err
 			}})
 	}
-	if len(commands) < 2 {
-		return nil // a single command checks itself
+	if len(commands) < 2 && t.batch.hasOneKey() {
+		return nil // a single write checks itself
 	}
 	return door.Check(ctx, t.remote.store, commands)
 }
@@ -161,8 +163,7 @@ func (t *transaction) execute(ctx context.Context, i int) {
 	}
 	// An invalid command fails alone, as in Redis. After a failure of the store, going on would
 	// apply commands out of order, and each might wait for its own timeout.
-	_, isRefusal := errors.AsType[refusal](err)
-	if err != nil && !isRefusal && !errors.Is(err, client.ErrNotLinearizable) {
+	if isStoreFailure(err) {
 		t.failure.CompareAndSwap(nil, &err)
 	}
 }

@@ -3,12 +3,17 @@ package redis
 import (
 	"bytes"
 	"fmt"
+	"log/slog"
+	"net"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/door/doortest"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -24,6 +29,7 @@ func TestWatchNoticesCreateAndDelete(t *testing.T) {
 		}{
 			{"SET and DEL", func() { story(t, other, "SET k v => +OK\nDEL k => :1") }, "nil array"},
 			{"SET and DEL in a transaction", func() { other.transaction("SET k v", "DEL k") }, "nil array"},
+			{"SET and a past expiry", func() { other.transaction("SET k v", "PEXPIREAT k 1000") }, "nil array"},
 			{"SET and expiry", func() {
 				for other.do("SET k v PX 1"); other.do("EXISTS k") == ":1"; {
 				}
@@ -119,13 +125,15 @@ func TestTransactionIsRefusedBeforeItsFirstWrite(t *testing.T) {
 		return nil
 	})
 	for last, want := range map[string]string{
-		"APPEND full x":     "-ERR value",
-		"RENAME first b":    "-CROSSSLOT",
-		"SET down v":        "-CLUSTERDOWN",
-		"HSET down field v": "-CLUSTERDOWN",
+		"APPEND full x":           "-ERR value",
+		"RENAME first b":          "-CROSSSLOT",
+		"SET down v":              "-CLUSTERDOWN",
+		"HSET down field v":       "-CLUSTERDOWN",
+		"COPY first down REPLACE": "-CLUSTERDOWN",
 	} {
 		wantPrefix(t, last, c.transaction("SET first v", last), want)
 	}
+	wantPrefix(t, "one command", c.transaction("MSET first v down v"), "-CLUSTERDOWN")
 	if !testing.Short() {
 		many := slices.Repeat([]string{"SET a 1", "SET b 1"}, maxTransactionCommands/2+1)
 		wantPrefix(t, "too many commands", c.transaction(many...), "-ERR in a cluster a transaction")
@@ -159,5 +167,56 @@ func TestIncrRefusesNonCanonicalNumbers(t *testing.T) {
 			story(t, c, fmt.Sprintf("SET k %s => +OK\nINCR k => -%s\nDECRBY k 2 => -%[2]s\nGET k => %[1]q",
 				text, errNoInt))
 		}
+	})
+}
+
+func TestExecAfterAFailedWatchWritesNothing(t *testing.T) {
+	t.Parallel()
+	d, store := serveHooked(t)
+	c := dial(t, d)
+	store.setHook(func(storeCall) error { return client.ErrOverloaded })
+	wantPrefix(t, "WATCH", c.do("WATCH k"), "-TRYAGAIN")
+	store.setHook(nil)
+	for _, want := range []string{"nil array", "*[+OK]"} {
+		if got := c.transaction("SET k v"); got != want {
+			t.Errorf("EXEC returned %s, want %s", got, want)
+		}
+	}
+}
+
+func TestWatchOfAKeyOnDisk(t *testing.T) {
+	t.Parallel()
+	d, db := serveDisk(t)
+	c := dial(t, d)
+	story(t, c, `SET k v => +OK`)
+	if err := db.Flush(); err != nil {
+		t.Fatal(err)
+	}
+	story(t, c, `WATCH k => +OK`)
+	if got := c.transaction("SET k w"); got != "*[+OK]" {
+		t.Errorf("EXEC returned %s", got)
+	}
+}
+
+func TestPipelineStopsAfterASlowFailure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store := &hookedStore{Store: door.Alone(doortest.Node(t))}
+		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
+		d.space = &remote{store: store} // as Listen would
+		defer d.Close()
+		conn, served := net.Pipe()
+		d.Admit(served)
+		c := &terminal{doortest.Talk(t, conn)}
+		store.setHook(func(storeCall) error {
+			store.setHook(nil)
+			time.Sleep(time.Second)
+			return &client.UnavailableError{Need: 2, Got: 1}
+		})
+		c.Send("INCR n\r\nINCR n\r\nMULTI\r\nINCR n\r\nEXEC\r\n")
+		for _, want := range []string{"-CLUSTERDOWN", "-TRYAGAIN", "+OK", "+QUEUED", "-TRYAGAIN"} {
+			wantPrefix(t, "reply", c.answer(), want)
+		}
+		story(t, c, `INCR n => :1`)
 	})
 }

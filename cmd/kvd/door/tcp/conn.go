@@ -58,6 +58,10 @@ func (c *Conn) Await(isHalf, isIn bool) error {
 	return nil
 }
 
+// AllowQueue sets whether Send may queue more than 64 KiB of replies. A client that has not
+// authenticated must not use up the memory that all connections share.
+func (c *Conn) AllowQueue(isAllowed bool) { c.outbox.isMinimal = !isAllowed }
+
 // IsLate reports whether an error says that a command took too long to arrive.
 func (c *Conn) IsLate(err error) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded) && !c.server.isEnding.Load()

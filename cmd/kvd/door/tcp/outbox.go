@@ -31,6 +31,7 @@ type outbox struct {
 	net.Conn
 	budget    *semaphore.Weighted // shared; charged for every chunk of a queue but one
 	maxChunks int
+	isMinimal bool   // only one chunk is queued
 	onTimeout func() // the client has not read for AnswerTime
 	armed     time.Time
 
@@ -86,16 +87,26 @@ func (o *outbox) enqueue(p []byte) error {
 		case last >= 0 && len(o.queue[last]) < chunkBytes:
 			n := min(len(p), chunkBytes-len(o.queue[last]))
 			o.queue[last], p = append(o.queue[last], p[:n]...), p[n:]
-		case o.chunks == 0, o.chunks < o.maxChunks && o.budget.TryAcquire(chunkBytes):
+		case o.chunks > 0 && (o.isMinimal || o.chunks >= o.maxChunks):
+			o.changed.Wait()
+		case o.chunks == 0 || o.budget.TryAcquire(chunkBytes):
 			o.queue = append(o.queue, make([]byte, 0, chunkBytes))
 			if o.chunks++; o.chunks == 1 {
 				go o.drain()
 			}
-		default:
+		default: // other connections do not signal when they release the shared budget
+			poll := time.AfterFunc(maxStall, o.wake)
 			o.changed.Wait()
+			poll.Stop()
 		}
 	}
 	return o.err
+}
+
+func (o *outbox) wake() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.changed.Broadcast()
 }
 
 // drain sends the queue. After an error it closes the connection and discards the rest.

@@ -74,3 +74,28 @@ func TestOutboxDisconnectsClientThatNeverReads(t *testing.T) {
 		}
 	})
 }
+
+func TestOutboxResumesWhenTheSharedBudgetIsReleased(t *testing.T) {
+	t.Parallel()
+	for _, isMinimal := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			client, server := net.Pipe()
+			defer client.Close()
+			budget := semaphore.NewWeighted(10 * chunkBytes)
+			o := newOutbox(server, budget, func() { t.Error("timed out") })
+			o.isMinimal = isMinimal
+			budget.TryAcquire(10 * chunkBytes) // as other connections would
+			done := make(chan error, 1)
+			go func() {
+				_, err := o.Write(make([]byte, 5*chunkBytes))
+				done <- err
+			}()
+			time.Sleep(time.Second)
+			budget.Release(10 * chunkBytes)
+			time.Sleep(time.Second)
+			if isQueued := len(done) == 1; isQueued == isMinimal {
+				t.Errorf("unauthenticated: %v; the replies are queued: %v", isMinimal, isQueued)
+			}
+		})
+	}
+}
