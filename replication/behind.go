@@ -202,11 +202,23 @@ func (c *Core) forgetLoss() {
 	if c.lost && len(c.behind) == 0 && (c.topology == nil || m.Disk == c.cfg.Disk) {
 		c.lost = false
 		c.do(&Work{Kind: WorkCaughtUp, For: forNothing})
-		for _, peer := range c.place.Members { // they show this node as catching up until then
-			if peer.ID != c.self && c.topology != nil && c.link(peer.ID).up {
-				c.tell(peer.ID) // a peer rejects a disk with data that its topology does not name
-				c.sendReport(peer.ID)
-			}
+	}
+	if !c.lost && m.Disk == c.cfg.Disk {
+		c.announceDisk()
+	}
+}
+
+// announceDisk tells the peers, once per disk, that it is complete and recorded in the topology.
+// Until then they go by the report that they received when they connected.
+func (c *Core) announceDisk() {
+	if c.topology == nil || c.health.announcedDisk == c.cfg.Disk {
+		return
+	}
+	c.health.announcedDisk = c.cfg.Disk
+	for _, peer := range c.place.Members {
+		if peer.ID != c.self && c.link(peer.ID).up {
+			c.tell(peer.ID) // a peer rejects a disk with data that its topology does not name
+			c.sendReport(peer.ID)
 		}
 	}
 }

@@ -68,6 +68,8 @@ type healthState struct {
 	peerKeys map[ring.Partition]int
 	// isCopy is set if the node started with data on a disk that the topology did not know.
 	isCopy bool
+	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
+	announcedDisk uint64
 	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
 	// linearizable bucket would make all nodes unready at the same moment.
 	wasComplete bool
@@ -80,6 +82,9 @@ const healthCheckInterval = 250 * time.Millisecond
 func (c *Core) initHealth() {
 	c.health.unverified, c.health.isCopy = c.allSharedReplicas(), c.isRestored()
 	c.health.peerKeys = map[ring.Partition]int{}
+	if !c.lost {
+		c.health.announcedDisk = c.cfg.Disk
+	}
 }
 
 // notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
