@@ -46,7 +46,7 @@ func TestCrashAtEveryOperation(t *testing.T) {
 		examineKept(t, *crashImageDir)
 		return
 	}
-	size := crashShort{seeds: byForm(1, crashSeeds, crashSeeds), lives: crashLives, steps: byForm(4, 9, 9)}
+	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: crashLives, steps: byForm(4, 9, 9)}
 	crashSearch(t, "TestCrashAtEveryOperation", size, func(uint64, int) int { return 0 })
 }
 
@@ -55,7 +55,7 @@ func TestCrashAtEveryOperation(t *testing.T) {
 func TestCrashDuringRecovery(t *testing.T) {
 	share := uint64(1)
 	if *budget == 0 {
-		share = byForm[uint64](480, 120, 12) // of the images, one
+		share = byForm[uint64](480, 200, 12) // of the images, one
 	}
 	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: byForm(1, crashLives, crashLives), steps: 5}
 	crashSearch(t, "TestCrashDuringRecovery", size,

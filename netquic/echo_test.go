@@ -57,7 +57,9 @@ func identity(t testing.TB) *Identity {
 
 func dial(t testing.TB, s *Server, o Options) *Client {
 	t.Helper()
-	o.Pin, o.socket = s.o.Identity.Pin(), simSocket(t, "127.0.0.1:0")
+	if o.Pin = s.o.Identity.Pin(); o.socket == nil {
+		o.socket = simSocket(t, "127.0.0.1:0")
+	}
 	orDefault(&o.CallTimeout, patience)
 	c, err := NewClient(s.Addr().String(), o)
 	if err != nil {

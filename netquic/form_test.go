@@ -2,24 +2,9 @@ package netquic
 
 import (
 	"flag"
-	"os"
 	"strings"
 	"testing"
 )
-
-// longForm reports whether the tests run at full size, as they do in .ci/run.
-var longForm = os.Getenv("KVD_TEST_LONG") != ""
-
-// byForm selects the size of a test: with -short, by default, or with KVD_TEST_LONG set.
-func byForm[T any](short, normal, long T) T {
-	switch {
-	case testing.Short():
-		return short
-	case os.Getenv("KVD_TEST_LONG") != "": // read during a test, so that the cache of go test sees it
-		return long
-	}
-	return normal
-}
 
 // slowTests take about half a second or more and have no smaller size.
 const slowTests = `

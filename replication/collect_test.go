@@ -20,7 +20,7 @@ import (
 func TestTombstonesAreCollectedAmidFaults(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	began, first, seeds := time.Now(), uint64(1), byForm[uint64](2, 8, 40)
+	began, first, seeds := time.Now(), uint64(1), byForm[uint64](2, 4, 40)
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62
 	}

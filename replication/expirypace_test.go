@@ -50,6 +50,8 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 	defer cluster.Close()
 	if raceEnabled {
 		keys /= 100 // each is in a partition of its own, and those are asked about one by one
+	} else if !longForm {
+		keys /= 5
 	}
 	for { // all have to be up
 		_, err := cluster.Put(t.Context(), []byte("first"), nil, client.WriteOptions{TTL: time.Hour})

@@ -211,7 +211,7 @@ func TestWhoLeftIsNotSearchedInVain(t *testing.T) {
 func TestMoveLosesNothing(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	first, seeds := uint64(0), byForm[uint64](2, 6, 6)
+	first, seeds := uint64(0), byForm[uint64](1, 3, 6)
 	began := time.Now()
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62

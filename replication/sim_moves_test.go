@@ -417,7 +417,7 @@ func drawMoves(s *simSetup) {
 func TestMoves(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	seeds, twice := byForm[uint64](1, 3, 8), uint64(4)
+	seeds, twice := byForm[uint64](1, 2, 8), uint64(4)
 	if ring.Partitions < 1024 && !testing.Short() {
 		seeds, twice = 500, 1
 	}

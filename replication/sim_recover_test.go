@@ -415,7 +415,7 @@ func (s *recoverySim) goOn(most time.Duration) {
 func TestRecoveries(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	first, seeds := uint64(1), byForm[uint64](3, 16, 16)
+	first, seeds := uint64(1), byForm[uint64](2, 6, 16)
 	began := time.Now()
 	if *simBudget > 0 {
 		first, seeds = uint64(began.UnixNano()), 1<<62

@@ -111,7 +111,7 @@ func (s *simulation) String() string {
 func TestSimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	runSeeds(t, "simulated", byForm[uint64](10, 60, simSeeds), 1, nil)
+	runSeeds(t, "simulated", byForm[uint64](8, 40, simSeeds), 1, nil)
 }
 
 // runSeeds lives through seeds, one in some of them twice, and says what happened in all of them.

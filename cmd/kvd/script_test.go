@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strconv"
@@ -18,6 +19,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 )
@@ -76,6 +78,7 @@ func TestScripts(t *testing.T) {
 			"member":   scriptMember,
 			"ended":    scriptEnded,
 			"status":   scriptStatus,
+			"await":    scriptAwait,
 			"repeat":   scriptRepeat,
 			"httpget":  scriptHTTPGet,
 			"curl":     scriptCurl,
@@ -229,6 +232,22 @@ func scriptStatus(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	if (got == want) == neg {
 		ts.Fatalf("exit code %d, want %d; stderr: %s", got, want, ts.ReadFile("stderr"))
+	}
+}
+
+// scriptAwait is "await PATTERN command...": it repeats the command until its output matches. It
+// is for states that a node reaches in the background, such as having caught up.
+func scriptAwait(ts *testscript.TestScript, neg bool, args []string) {
+	pattern, err := regexp.Compile("(?m)" + args[0])
+	ts.Check(err)
+	for began := time.Now(); ; time.Sleep(200 * time.Millisecond) {
+		err := ts.Exec(args[1], args[2:]...)
+		if err == nil && pattern.MatchString(ts.ReadFile("stdout")) {
+			return
+		}
+		if time.Since(began) > readyMax {
+			ts.Fatalf("no match for %#q after %v: %v", args[0], readyMax, err)
+		}
 	}
 }
 

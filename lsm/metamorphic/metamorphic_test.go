@@ -21,8 +21,13 @@ var (
 	replayFlag = flag.String("metamorphic.replay", "", "replay the list in this file only")
 )
 
-// seedsShort is the work of the everyday form.
+// seedsShort is the number of fixed seeds.
 const seedsShort = 4
+
+// allSeeds reports whether all fixed seeds run. Otherwise only as many run as the deep tree needs.
+func allSeeds() bool {
+	return os.Getenv("KVD_TEST_LONG") != "" && !raceDetector && !testing.Short()
+}
 
 // plansRandom is how many plans are drawn for each seed beside the corners.
 const plansRandom = 2
@@ -39,7 +44,7 @@ func TestMetamorphic(t *testing.T) {
 		return
 	}
 	first, n := uint64(1), uint64(seedsShort)
-	if raceDetector || testing.Short() {
+	if !allSeeds() {
 		n = max(1, n/10)
 	}
 	if *seedFlag != 0 {
@@ -76,7 +81,7 @@ func checkCoverage(t *testing.T, f *figures) {
 	if got := f.levels["flat"]; got&^(1|1<<6) != 0 {
 		t.Errorf("the flat tree used the levels %07b", got)
 	}
-	if f.lost == 0 && !raceDetector && !testing.Short() {
+	if f.lost == 0 && allSeeds() {
 		t.Error("no loss of power lost anything")
 	}
 }

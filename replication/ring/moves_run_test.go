@@ -356,7 +356,7 @@ func TestMoves(t *testing.T) {
 	}
 	oneGoroutine(t)
 	began := time.Now()
-	seed, seeds := uint64(0), uint64(60)
+	seed, seeds := uint64(0), byForm[uint64](16, 60)
 	if *budget > 0 {
 		seed, seeds = uint64(began.UnixNano()), 1<<62
 	}

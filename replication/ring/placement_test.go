@@ -171,7 +171,8 @@ func TestPlacementIsFair(t *testing.T) {
 		t.Skip("too long for -short")
 	}
 	oneGoroutine(t)
-	for _, size := range []int{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13, 30, 100, 333, 1000} {
+	large := byForm([]int{100}, []int{100, 333, 1000})
+	for _, size := range append([]int{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13, 30}, large...) {
 		for _, zones := range []int{1, 2, 3, 4, 7, 1000} {
 			for _, n := range []int{1, 2, 3, 5} {
 				if n > size || zones > size && zones != 1000 {

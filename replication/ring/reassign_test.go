@@ -175,7 +175,8 @@ func TestReassignMovesLittle(t *testing.T) {
 		t.Skip("too long for -short")
 	}
 	oneGoroutine(t)
-	for _, size := range []int{3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 30, 31, 99, 300, 500, 999, 1000} {
+	large := byForm([]int{99}, []int{99, 300, 500, 999, 1000})
+	for _, size := range append([]int{3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 30, 31}, large...) {
 		for _, zones := range []int{1, 3, 7} {
 			if zones > size {
 				continue
