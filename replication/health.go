@@ -229,9 +229,10 @@ func (c *Core) restoresReplica(part ring.Partition) bool {
 	return move != nil && slices.Contains(move.To, c.self) && move.Missing(c.isLost) > 0
 }
 
-// abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition.
+// abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition
+// until it has heard from the others. A sole replica has nothing to wait for.
 func (c *Core) abstainsFrom(part ring.Partition) bool {
-	return c.level() >= ring.Linearizable && c.cfg.Disk != 0 &&
+	return c.level() >= ring.Linearizable && c.cfg.Disk != 0 && len(c.place.Owners(part)) > 1 &&
 		!c.replica.parts[part].owner.isWhole.Load()
 }
 

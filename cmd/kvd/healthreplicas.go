@@ -13,15 +13,20 @@ const keepOthers = "wait, and do not stop or replace another node until then"
 
 // catchUpProgress says how far a node is that lacks data.
 func catchUpProgress(p *replication.CatchUp) string {
-	done := p.Partitions - p.Missing
-	text := fmt.Sprintf("%d of %s complete", done, plural(p.Partitions, "partition"))
-	percent := 100 * done / max(p.Partitions, 1)
+	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
+		plural(p.Partitions, "partition"))
 	if p.ExpectedKeys > 0 {
 		text += fmt.Sprintf(" and %s of about %s keys", grouped(int64(p.Keys)),
 			grouped(int64(p.ExpectedKeys)))
-		percent = min(100*p.Keys/p.ExpectedKeys, 99) // it has yet to verify them
 	}
-	return fmt.Sprintf("%s (%d %%)", text, percent)
+	return fmt.Sprintf("%s (%d %%)", text, catchUpPercent(p))
+}
+
+func catchUpPercent(p *replication.CatchUp) int {
+	if p.ExpectedKeys > 0 {
+		return min(100*p.Keys/p.ExpectedKeys, 99) // it has yet to verify them
+	}
+	return 100 * (p.Partitions - p.Missing) / max(p.Partitions, 1)
 }
 
 func joinNodes(ids []replication.NodeID) string {

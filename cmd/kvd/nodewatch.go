@@ -84,7 +84,11 @@ func (v *clusterView) catchingUp() map[ring.NodeID]replication.CatchUp {
 
 func (p *program) listNodes(v *clusterView, r moveRate) error {
 	m, catchingUp := v.members, v.catchingUp()
-	t := p.newTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTES")
+	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTES"}
+	if len(catchingUp) > 0 {
+		columns = append(columns, "NOTE") // last, so that the other columns keep their positions
+	}
+	t := p.newTable(columns...)
 	for _, x := range m.Members {
 		zone, votes := x.Zone, "-"
 		if zone == "" {
@@ -97,11 +101,12 @@ func (p *program) listNodes(v *clusterView, r moveRate) error {
 		if x.ClientAddr != "" {
 			addr += " (clients: " + x.ClientAddr + ")"
 		}
-		if _, is := catchingUp[x.ID]; is && x.Alive == "alive" {
-			x.Alive = "catching-up"
+		note := "-"
+		if progress, is := catchingUp[x.ID]; is {
+			note = fmt.Sprintf("catching up (%d %%)", catchUpPercent(&progress))
 		}
-		t.add(x, string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
-			fmt.Sprint(x.Partitions), megabytes(x.Bytes), votes)
+		t.add(x, []string{string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
+			fmt.Sprint(x.Partitions), megabytes(x.Bytes), votes, note}[:len(columns)]...)
 	}
 	if err := t.flush(); err != nil {
 		return err
