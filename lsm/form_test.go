@@ -21,17 +21,19 @@ func byForm[T any](short, normal, long T) T {
 	return normal
 }
 
-// slowTests take about half a second or more and have no smaller size.
+// slowTests are those that cost the most time in the short form.
 const slowTests = `
 	TestBurstsOfDeletionsRewriteLittle TestColdCrashAnywhere TestColdHistories TestColdMoveOnAFullDisk
 	TestColdReadsAddUpAcrossMerges TestColdStoreAway TestColdStretchesMove
 	TestColdTableStaysColdAfterFewWrites TestColdTableWithHotKeys TestDamageMatrix
-	TestDeletedDataLeaveTheDisk TestFaultsInACrowd TestFewTablesOfManyFlushes
-	TestFlushBesideBusyGoroutines TestKeysBetweenColdTablesStay TestMarkedKeysPassThrough
-	TestMergeSparesColdTables TestOpenSnapshotCausesNoRewriting TestRestoreCrashAnywhere
-	TestRestoreFaultAnywhere TestSalvage TestScrubAmidEverything TestShortLivedPairsCostNothingLater
-	TestSyncBesideSpinners TestTakingFromAQueueIsLinear TestVersionsOfClosedSnapshotsLeaveTheDisk
-	TestWhatSmallValuesReplaceLeavesTheDisk`
+	TestDeletedDataLeaveTheDisk TestFaultsInACrowd TestFewTablesOfManyFlushes TestFewTablesOfShortRuns
+	TestFlushBesideBusyGoroutines TestKeysBetweenColdTablesStay TestKeysInOrderAreCompressed TestLimits
+	TestMarkedKeysPassThrough TestMergeSparesColdTables TestOpenSnapshotCausesNoRewriting
+	TestOrderGrowsAsItWouldBeSorted TestOverwrittenKeyNeverVanishes TestRestoreCrashAnywhere
+	TestRestoreFaultAnywhere TestSalvage TestScrubAmidEverything TestScrubRandomDamage
+	TestShortLivedPairsCostNothingLater TestSortOfFlushYields TestSyncBesideSpinners
+	TestTakingFromAQueueIsLinear TestTakingWhatComesAnywhereIsLinear
+	TestVersionsOfClosedSnapshotsLeaveTheDisk TestWhatSmallValuesReplaceLeavesTheDisk`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
 func skipSlowTestsIfShort() {

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// slowTests take about half a second or more and have no smaller size.
+// slowTests are those that cost the most time in the short form.
 const slowTests = `
 	TestBulkGivesWay TestConcurrentCalls TestDrain TestEcho TestPeerThatHangsIsGivenUp
 	TestPeersArePartitioned TestPeersDeliver TestPollsAreCountedOnce TestServerThatStartsNothing

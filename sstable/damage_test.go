@@ -53,6 +53,9 @@ func checkDamaged(t *testing.T, data []byte, id ID, es []entry, mustFail bool) {
 }
 
 func TestFlippedByte(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	es := randomEntries(seeded(t, 3), 40)
 	for _, compress := range []bool{false, true} {
 		m := build(t, WriterOptions{BlockBytes: 200, Compress: compress}, es)

@@ -73,6 +73,9 @@ func versionBefore(es []entry, k Key) bool {
 
 // TestSalvageOfEveryPart damages one part of a table at a time, then with the index lost too.
 func TestSalvageOfEveryPart(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	for seed := range uint64(12) {
 		es := randomEntries(seeded(t, seed), 300)
 		m := build(t, WriterOptions{BlockBytes: 300, Compress: seed%2 == 0}, es)

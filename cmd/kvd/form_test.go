@@ -29,13 +29,15 @@ func skipUnlessLong(t *testing.T, why string) {
 	}
 }
 
-// slowTests take about half a second or more and have no smaller size.
+// slowTests are those that cost the most time in the short form.
 const slowTests = `
-	TestDemoInterruptedTwice TestDemoKeep TestInterruptedDemoDiesOfTheSignal TestNamesAreKnownLate
-	TestNodeGrowsUnderLoad TestNodeStartsWhereThePortForHTTPIsTaken TestProcessDeaths
-	TestProcessDiskFull TestReleasedNamesCompile TestScripts/alone_grows TestScripts/backup_cluster
-	TestScripts/datadir TestScripts/grow TestScripts/lists TestScripts/nodes TestScripts/recover
-	TestScripts/replace TestScripts/restore TestScripts/tier TestScripts/tier_cluster
+	TestDemoInterruptedTwice TestDemoKeep TestDrainTimeoutEndsWrites TestInterruptedDemoDiesOfTheSignal
+	TestNamesAreKnownLate TestNodeGrowsUnderLoad TestNodeStartsWhereThePortForHTTPIsTaken
+	TestProcessDeaths TestProcessDiskFull TestReleasedBackupOfACluster TestReleasedClusterWithTier
+	TestReleasedNamesCompile TestScripts/alone_grows TestScripts/backup_cluster TestScripts/cluster
+	TestScripts/datadir TestScripts/expire TestScripts/expire_alone TestScripts/founding
+	TestScripts/grow TestScripts/import_export TestScripts/lists TestScripts/nodes TestScripts/recover
+	TestScripts/replace TestScripts/restore TestScripts/scrub TestScripts/tier TestScripts/tier_cluster
 	TestSilentAddressCostsLittle TestStopLetsHTTPFinish TestTimeoutIsThatOfTheCommand`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.

@@ -211,6 +211,9 @@ func TestPlacementByWeight(t *testing.T) {
 
 // TestPlacementAtRandom tries drawn clusters, most of them lopsided.
 func TestPlacementAtRandom(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	for seed := range uint64(150) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		p := mustPlace(t, drawMembers(r, 1+r.IntN(30)), 1)

@@ -243,6 +243,9 @@ var (
 )
 
 func TestMoveModel(t *testing.T) {
+	if testing.Short() {
+		t.Skip("too long for -short")
+	}
 	for _, m := range []move{
 		exchange, exchangeLost, growTo3,
 		{name: "1 to 2", old: 0b01, new: 0b11},
