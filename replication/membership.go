@@ -12,8 +12,8 @@ import (
 // ErrReplaced is why a node ends whose disk was replaced by another one in the meantime. What it
 // holds may have been deleted since: it can join again with an empty directory.
 var ErrReplaced = errors.New("replication: the disk of this node was replaced by another one; " +
-	"empty its directory to use it again, or, if it is a copy, run it apart from the original " +
-	"cluster")
+	"empty its directory to use it again. If it is a restored copy, run it apart from the " +
+	"original cluster, or restore all nodes and run: kvd node recover")
 
 // ErrGivenUp is why a node ends that was given up.
 var ErrGivenUp = errors.New("replication: this node was given up and its share restored " +

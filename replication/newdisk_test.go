@@ -18,7 +18,7 @@ func TestNewDiskThatOnlyItsNodeKnowsOf(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + time.Second)
 	for _, n := range s.nodes[1:] { // a report came first
-		n.do(func(c *Core) { c.link("n1").replaced = true })
+		n.do(func(c *Core) { c.link("n1").replaced, c.reports.of["n1"].disk = true, 99 })
 	}
 	s.nodes[0].do(func(c *Core) {
 		c.cfg.Disk = 99

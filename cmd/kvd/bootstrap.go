@@ -98,7 +98,19 @@ func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession
 	}
 	c.log.Warn("this node is a member of a running cluster and has lost its data: it joins that "+
 		"cluster instead of creating one", "address", c.seeds[0])
+	if err := saveMarker(c.s.data, rejoinMarker, c.seeds[0]); err != nil {
+		return err
+	}
 	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.id))
+	return err
+}
+
+// resumeRejoin makes a node that was stopped while it rejoined its former cluster go on with that.
+func (c *clusterNode) resumeRejoin() error {
+	addr, err := loadMarker(c.s.data, rejoinMarker)
+	if addr != "" {
+		c.seeds = []string{addr}
+	}
 	return err
 }
 

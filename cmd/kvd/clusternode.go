@@ -78,7 +78,7 @@ func (s *serveSettings) takeMember(ctx context.Context, before *succession, db *
 	if c.hasMoved() {
 		n.beside = append(n.beside, func(ctx context.Context) { c.tellAddress(ctx, n) })
 	}
-	if c.known != nil && s.cluster == "" {
+	if s.cluster == "" {
 		n.beside = append(n.beside, func(ctx context.Context) { c.findMembers(ctx, n) })
 	}
 	for _, d := range s.unsuitableBuckets(n.cluster.Buckets()) {
@@ -107,6 +107,10 @@ func (c *clusterNode) identify(ctx context.Context) error {
 	}
 	if known == nil && s.join != "" {
 		if c.seeds, err = s.accept(); err != nil {
+			return err
+		}
+	} else if known == nil {
+		if err := c.resumeRejoin(); err != nil {
 			return err
 		}
 	}

@@ -56,11 +56,14 @@ func (v *clusterView) voterTroubles() []trouble {
 			"run: kvd node recover"}}
 	}
 	what := joinNodes(down) + " do not answer"
+	if len(down) == 1 {
+		what = joinNodes(down) + " does not answer"
+	}
 	if len(newDisk) > 0 {
 		what += fmt.Sprintf(" and the new disk of %s has no vote", joinNodes(newDisk))
 	}
 	return []trouble{{warning, "", what + ", so that members cannot be changed",
-		"start them; if they are lost for good: kvd node recover"}}
+		"start the voters; if they are lost for good: kvd node recover"}}
 }
 
 // voterChangeTroubles says that the voters are being changed. Losing one more disk before that ends

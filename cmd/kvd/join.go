@@ -211,7 +211,7 @@ func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
 		if time.Since(told) > joinReminder {
 			told = time.Now()
 			c.log.Warn("waiting for the cluster", "addresses", strings.Join(addrs, ", "), "error",
-				err)
+				err, "if_most_voters_are_lost", "kvd node recover")
 		}
 		select {
 		case <-ctx.Done():

@@ -27,15 +27,11 @@ const (
 )
 
 // findMembers looks for members that are not at their recorded addresses, until ctx ends. It asks
-// at the addresses of --join and, if this node has moved too, where members have called from.
+// at the addresses of --join and where members have called from.
 func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
 	seeds, invitation, _ := parseJoin(c.s.join)
 	if invitation != nil {
 		seeds = nil // its addresses are no newer than the recorded ones
-	}
-	hasMoved := c.hasMoved()
-	if len(seeds) == 0 && !hasMoved {
-		return
 	}
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
 		select {
@@ -48,10 +44,7 @@ func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
 		if _, missing := c.book.reachable(); missing == 0 {
 			continue
 		}
-		candidates := resolveAll(ctx, seeds)
-		if hasMoved {
-			candidates = append(candidates, c.book.unansweredCallers()...)
-		}
+		candidates := append(resolveAll(ctx, seeds), c.book.unansweredCallers()...)
 		if found := c.membersAmong(ctx, n.cluster.Ring(), candidates); ctx.Err() == nil {
 			c.book.setFound(found)
 		}

@@ -80,13 +80,26 @@ func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 // later generation is the same cluster after a recovery. A node's incarnation never decreases, so
 // a lower one is the original of a clone that was started later.
 func isOtherCopy(known, r *wire.Ring) bool {
-	return known.Restored != r.Restored || r.Incarnation(r.Self) < known.Incarnation(r.Self) ||
+	return onlyOneIsRestored(known, r) || r.Incarnation(r.Self) < known.Incarnation(r.Self) ||
 		known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation
+}
+
+// onlyOneIsRestored reports whether one ring comes from a restored copy and the other from the
+// original cluster. An older version, which has no Generation, does not say which it is. Nodes that
+// are connected to each other are one cluster, as when an empty node runs beside restored ones.
+func onlyOneIsRestored(a, b *wire.Ring) bool {
+	isConnected := func(from, to *wire.Ring) bool {
+		return slices.ContainsFunc(from.Members, func(m wire.RingMember) bool {
+			return m.ID == to.Self && m.Connected && m.Incarnation == to.Incarnation(to.Self)
+		})
+	}
+	return a.Restored != b.Restored && a.Generation != nil && b.Generation != nil &&
+		!(isConnected(a, b) && isConnected(b, a))
 }
 
 // checkSeeds fails if two seeds disagree. The client cannot know which of them is meant.
 func checkSeeds(a, b ringAnswer) error {
-	if a.ring.Cluster == b.ring.Cluster && a.ring.Restored == b.ring.Restored {
+	if a.ring.Cluster == b.ring.Cluster && !onlyOneIsRestored(a.ring, b.ring) {
 		return nil
 	}
 	describe := func(x ringAnswer) string {

@@ -40,6 +40,7 @@ func twoNodes(t *testing.T, edit func(a, b *wire.Ring), seeds ...string) (*Clust
 	for _, addr := range []string{"a", "b"} {
 		rings[addr], _ = decodeRing(scriptedRing(1, "a", "b"))
 		rings[addr].Cluster, rings[addr].Generation = "1", new(uint64(5))
+		rings[addr].Members[0].Connected, rings[addr].Members[1].Connected = false, false
 	}
 	rings["a"].Self, rings["b"].Self = "na", "nb"
 	edit(rings["a"], rings["b"])
@@ -93,6 +94,22 @@ func TestClientRefusesSeedsOfTwoClusters(t *testing.T) {
 			_, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{})
 			if !errors.Is(err, ErrOtherCluster) || a.writes.Load() > 0 {
 				t.Errorf("%d writes, %v", a.writes.Load(), err)
+			}
+		})
+	}
+}
+
+func TestClientAcceptsSeedsOfOnePartlyRestoredCluster(t *testing.T) {
+	for name, edit := range map[string]func(a, b *wire.Ring){
+		"a runs an older version": func(a, b *wire.Ring) { a.Generation, b.Restored = nil, true },
+		"a started empty": func(a, b *wire.Ring) {
+			a.Members[1].Connected, b.Members[0].Connected, b.Restored = true, true, true
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c, _ := twoNodes(t, edit, "a", "b")
+			if _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); err != nil {
+				t.Errorf("%s: %v", name, err)
 			}
 		})
 	}
