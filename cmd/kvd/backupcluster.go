@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"time"
@@ -32,6 +33,7 @@ func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
 			return
 		}
 	} else {
+		b.suspendCopy(flags)
 		background.Go(func() { b.awaitParts(ctx) })
 		if flags.url != "" {
 			background.Go(func() { b.publish(ctx, flags) })
@@ -59,14 +61,55 @@ func dataHolders(members []ring.Member) (names []string) {
 	return names
 }
 
+// suspendCopy keeps a restored copy from following its own --backup flags, which are likely those
+// of the original. The topology suspends only what it knows, and a recovery ends the state of being
+// a copy, so the URL is recorded in the data directory.
+func (b *nodeBackups) suspendCopy(flags backupSettings) {
+	url, err := loadMarker(b.data, suspendedMarker)
+	if err == nil && flags.url != "" && b.n.cluster.Ring().Restored {
+		url, err = flags.url, saveMarker(b.data, suspendedMarker, flags.url)
+	}
+	if err != nil {
+		url = flags.url
+		b.log.Error("scheduled backups are suspended", "error", err)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.suspended = url
+}
+
+// settings returns those of the cluster, with the suspension of suspendCopy until the operator has
+// set a destination.
+func (b *nodeBackups) settings() ring.Settings {
+	settings := b.n.cluster.Settings()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.suspended != "" && settings[ring.BackupURL] != "" {
+		b.suspended = ""
+		_ = os.Remove(filepath.Join(b.data, suspendedMarker)) // the next start tries again
+	}
+	if b.suspended == "" || settings[ring.BackupSuspended] != "" {
+		return settings
+	}
+	suspended := ring.Settings{ring.BackupSuspended: b.suspended}
+	maps.Copy(suspended, settings)
+	return suspended
+}
+
 func (b *nodeBackups) schedule(flags backupSettings) backupSettings {
 	s, settings := flags, ring.Settings(nil)
 	if b.n.cluster != nil {
-		settings = b.n.cluster.Settings()
+		settings = b.settings()
 		s = flags.inCluster(settings)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if s.url != b.scheduled { // the status must not tell of another location
+		if b.scheduled != "" || b.status.URL != s.url {
+			b.status, b.failedAt = backupStatus{}, time.Time{}
+		}
+		b.scheduled = s.url
+	}
 	if s.url == "" {
 		b.every, b.listErr, b.status.Suspended = 0, "", settings[ring.BackupSuspended]
 		return s
@@ -92,10 +135,9 @@ func (b *nodeBackups) facts() backupFacts {
 		return backupFacts{}
 	}
 	r, members := b.n.cluster.Ring(), dataHolders(b.n.cluster.Members())
-	hasFewReplicas := slices.ContainsFunc(r.Owners, func(o []int) bool { return len(o) < 3 })
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch && hasFewReplicas {
+	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch {
 		b.moves.at = time.Now()
 	}
 	b.moves.epoch, b.moves.isCopy = r.Epoch, r.Restored
@@ -104,7 +146,7 @@ func (b *nodeBackups) facts() backupFacts {
 
 func (b *nodeBackups) inspect(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
-	seen, err := b.listURL(ctx, url, since)
+	seen, err := b.listScheduled(ctx, url, since)
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.listErr = ""; err != nil && ctx.Err() == nil {
@@ -113,6 +155,26 @@ func (b *nodeBackups) inspect(ctx context.Context, url string, since time.Time) 
 		b.log.Error("the store of the scheduled backups cannot be listed", "error", err)
 	}
 	return seen, err
+}
+
+// listScheduled lists the backups in a store, and those that other members have announced.
+func (b *nodeBackups) listScheduled(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	// Announcements come first, so that a part that finishes meanwhile is in one of the listings.
+	self, members := b.names()
+	var announced []announcement
+	if len(members) > 1 {
+		if announced, err = listAnnouncements(ctx, s, self); err != nil {
+			return nil, err
+		}
+	}
+	seen, err := b.list(ctx, s, since)
+	return withAnnounced(seen, announced, members), err
 }
 
 func (b *nodeBackups) listURL(ctx context.Context, url string, since time.Time) (
@@ -126,14 +188,20 @@ func (b *nodeBackups) listURL(ctx context.Context, url string, since time.Time) 
 }
 
 func (b *nodeBackups) saveAndPrune(ctx context.Context, s backupSettings, moment time.Time) error {
+	to, err := tierurl.Open(s.url)
+	if err != nil {
+		return err
+	}
+	defer to.Close()
+	if self, members := b.names(); len(members) > 1 {
+		a := announcement{moment, self}
+		_ = a.write(ctx, to) // the backup does without it, and reports a store that fails
+		defer a.withdraw(ctx, to)
+	}
 	if _, err := b.save(ctx, s.url, moment); err != nil || s.keep == 0 {
 		return err
 	}
-	to, err := tierurl.Open(s.url)
-	if err == nil {
-		defer to.Close()
-		_, err = backup.Prune(ctx, to, s.keep)
-	}
+	_, err = backup.Prune(ctx, to, s.keep)
 	if err != nil {
 		b.log.Error("old backups stay where they are", "error", err)
 	}
@@ -172,7 +240,7 @@ func (b *nodeBackups) publish(ctx context.Context, flags backupSettings) {
 		b.log.Warn("settings of the cluster override the --backup flags: see kvd node settings")
 	}
 	for sleep(ctx, backupPollMin) {
-		settings, merged := cluster.Settings(), ring.Settings{}
+		settings, merged := b.settings(), ring.Settings{}
 		maps.Copy(merged, settings)
 		maps.Copy(merged, wanted)
 		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm/backup"
+	"kvd/lsm/tier/tierurl"
 	"kvd/replication"
 	"kvd/replication/ring"
 )
@@ -25,6 +26,7 @@ type fakeBackups struct {
 	awayUntil map[string]time.Time               // the store fails for a node until then
 	takes     map[string]time.Duration           // to save a part
 	movedAt   time.Time
+	saving    []announcement
 }
 
 type fakeMember struct {
@@ -49,17 +51,22 @@ func (m fakeMember) inspect(_ context.Context, _ string, since time.Time) (seen 
 	for _, moment := range slices.SortedFunc(maps.Keys(m.parts), time.Time.Compare) {
 		has := func(node string) bool { return !m.parts[moment][node].IsZero() }
 		if !moment.Before(since) {
-			seen = append(seen, backupState{moment, slices.DeleteFunc([]string{"a", "b", "c"}, has), has(m.name)})
+			seen = append(seen, backupState{moment: moment, hasOwn: has(m.name),
+				missing: slices.DeleteFunc([]string{"a", "b", "c"}, has)})
 		}
 	}
-	return seen, nil
+	return withAnnounced(seen, m.saving, m.members), nil
 }
 
 func (m fakeMember) saveAndPrune(ctx context.Context, _ backupSettings, moment time.Time) error {
 	checkpoint := time.Now()
+	m.mu.Lock()
+	m.saving = append(m.saving, announcement{moment, m.name})
+	m.mu.Unlock()
 	sleep(ctx, m.takes[m.name])
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.saving = slices.DeleteFunc(m.saving, func(a announcement) bool { return a.node == m.name })
 	if m.parts[moment] == nil {
 		m.parts[moment] = map[string]time.Time{}
 	}
@@ -86,6 +93,9 @@ func TestScheduledBackupIsRetried(t *testing.T) {
 		"long failure of all": {away: byNode{"a": time.Hour, "b": time.Hour, "c": 65 * time.Minute},
 			by: 67 * time.Minute, backups: 1, spread: backupTogether},
 		"slow node": {takes: byNode{"c": time.Hour}, by: 61 * time.Minute, backups: 1},
+		"slow nodes, one late": {away: byNode{"c": 20 * time.Minute},
+			takes: byNode{"a": time.Hour, "b": time.Hour, "c": time.Hour},
+			by:    124 * time.Minute, backups: 2, spread: 2 * time.Minute},
 		"failure during a move": {away: byNode{"c": time.Minute}, moved: true,
 			by: 4 * time.Minute, backups: 2, spread: time.Minute},
 	} {
@@ -118,7 +128,7 @@ func TestScheduledBackupIsRetried(t *testing.T) {
 
 func TestBackupIsRepeatedWithoutRemovedMember(t *testing.T) {
 	period := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	seen := []backupState{{period, []string{"c"}, true}}
+	seen := []backupState{{moment: period, missing: []string{"c"}, hasOwn: true}}
 	for want, members := range map[backupAction][]string{backupWait: {"a", "b", "c"}, backupBeginNew: {"a", "b"}} {
 		got, _ := planBackup(period.Add(time.Hour), 24*time.Hour, seen, &backupFacts{members: members})
 		if got != want {
@@ -186,5 +196,34 @@ func TestBackupTroubles(t *testing.T) {
 		if len(got) != min(len(c.want), 1) || len(got) > 0 && !strings.Contains(got[0].What, c.want) {
 			t.Errorf("the other node %s: got %v, want %q", name, got, c.want)
 		}
+	}
+}
+
+func TestAnnouncementsInAStore(t *testing.T) {
+	t.Parallel()
+	s, err := tierurl.Open(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	a, b := announcement{time.Unix(60, 0).UTC(), "node-a"}, announcement{time.Unix(60, 0).UTC(), "node-b"}
+	if err := errors.Join(a.write(t.Context(), s), b.write(t.Context(), s)); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := listAnnouncements(t.Context(), s, a.node); err != nil || !slices.Equal(got, []announcement{b}) {
+		t.Errorf("%s finds %v, %v", a.node, got, err)
+	}
+	if got, err := listAnnouncements(t.Context(), s, b.node); err != nil || len(got) > 0 {
+		t.Errorf("what a crash has left was not withdrawn: %v, %v", got, err)
+	}
+}
+
+func TestIncompleteBackupInTheSecondOfACompleteOne(t *testing.T) {
+	t.Parallel()
+	var s backupStatus
+	now := time.Now()
+	s.observe([]backupState{{moment: now}}, now)
+	if s.observe([]backupState{{moment: now, missing: []string{"b"}}}, now); s.Incomplete == nil {
+		t.Errorf("the status is %v", &s)
 	}
 }

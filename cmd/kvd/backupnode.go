@@ -29,16 +29,18 @@ type nodeBackups struct {
 
 	turn sync.Mutex // of the one backup at a time
 
-	mu       sync.Mutex
-	every    time.Duration // of the schedule; 0 without one
-	status   backupStatus
-	show     *backup.Progress // of the backup in progress, nil without one
-	started  time.Time        // when the node did
-	database string           // its ID as parts have it; "" until it is known
-	failedAt time.Time        // moment of the backup that status.Error is about, if it failed
-	listErr  string           // why the store of the schedule could not be listed last time
-	awaited  awaitedBackup
-	moves    observedMoves
+	mu        sync.Mutex
+	every     time.Duration // of the schedule; 0 without one
+	status    backupStatus
+	show      *backup.Progress // of the backup in progress, nil without one
+	started   time.Time        // when the node did
+	database  string           // its ID as parts have it; "" until it is known
+	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
+	listErr   string           // why the store of the schedule could not be listed last time
+	awaited   awaitedBackup
+	scheduled string // URL of the schedule in force
+	suspended string // URL in suspendedMarker
+	moves     observedMoves
 
 	made, failed uint64
 }

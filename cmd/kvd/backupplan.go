@@ -11,7 +11,8 @@ import (
 
 // The nodes of a cluster coordinate a scheduled backup through the store alone. Each saves its part
 // at the start of a period, and polls the store until the period has a complete backup. A node that
-// is too late to add its part begins a new backup, which the others find and complete.
+// is too late to add its part begins a new backup, which the others find and complete. So that they
+// find it in time, a node announces a part before it uploads it: see backupannounce.go.
 
 const (
 	// backupTogether is the time within which all nodes must take their checkpoints: after ten
@@ -26,18 +27,18 @@ const (
 
 // backupState is what a store has of one backup, as one node sees it.
 type backupState struct {
-	moment  time.Time
-	missing []string // nodes without a readable part
-	hasOwn  bool     // the part of this node is there
+	moment   time.Time
+	missing  []string // nodes without a readable part
+	hasOwn   bool     // the part of this node is there
+	isSaving bool     // another member is uploading its part
 }
 
 // backupFacts are what a node needs to know of its cluster to plan a backup.
 type backupFacts struct {
 	members []string // that may hold data; none for a standalone node
 	isCopy  bool     // the node runs on a restored copy of a member's data
-	// movedAt is when partitions with fewer than three replicas were last seen to move. A write
-	// may then be missing from the early checkpoint of its new owner and from the late one of its
-	// previous owner, with no other replica to make up for that.
+	// movedAt is when partitions were last seen to move. A write may then be missing from the early
+	// checkpoints of its new owners and from the late ones of its previous owners.
 	movedAt time.Time
 }
 
@@ -75,6 +76,8 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		return backupWait, time.Time{}
 	case !latest.hasOwn && now.Sub(latest.moment) <= window:
 		return backupAddPart, latest.moment
+	case latest.isSaving: // that member would be too late for a new backup
+		return backupWait, time.Time{}
 	}
 	// A whole minute makes nodes that retry at about the same time choose the same backup.
 	moment = now.Truncate(time.Minute)

@@ -57,15 +57,14 @@ func (s *backupStatus) observe(seen []backupState, now time.Time) {
 	for _, b := range seen {
 		switch {
 		case b.moment.After(now.Add(backupTogether)):
-		case s.Last != nil && !b.moment.After(*s.Last):
+		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
 		case len(b.missing) == 0:
-			s.Last = &b.moment
+			if s.Last = &b.moment; s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
+				s.Incomplete, s.Missing = nil, nil
+			}
 		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
 			s.Incomplete, s.Missing = &b.moment, b.missing
 		}
-	}
-	if s.Incomplete != nil && s.Last != nil && !s.Last.Before(*s.Incomplete) {
-		s.Incomplete, s.Missing = nil, nil
 	}
 }
 

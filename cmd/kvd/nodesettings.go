@@ -35,7 +35,7 @@ var clusterSettings = []clusterSetting{
 
 func parseRate(typed string) (string, error) {
 	if typed == "unlimited" {
-		return "", errors.New("leave the value empty to restore the default")
+		return "", errors.New("only move-rate-max can be unlimited")
 	}
 	var size byteSize
 	if size.Set(strings.TrimSuffix(typed, "/s")) != nil {
@@ -121,6 +121,8 @@ func parseSettings(args []string) (ring.Settings, error) {
 		case !hasValue:
 			return nil, usagef("%s lacks a value: write %[1]s=VALUE, or %[1]s= for the default",
 				name)
+		case name == ring.MoveRateMax && value == clusterSettings[at].byDefault:
+			value = ""
 		case value != "" && clusterSettings[at].parse != nil:
 			var err error
 			if value, err = clusterSettings[at].parse(value); err != nil {
@@ -158,6 +160,8 @@ func (p *program) printSettings(settings ring.Settings) error {
 			row.Origin = "cluster"
 		case settings[ring.FromFlags+s.name] != "":
 			row.Origin = "flags of a node"
+		case s.name == ring.BackupURL:
+			row.Origin += " (a node with --backup follows its own flags)"
 		case s.name == ring.MoveRateMin: // a lower maximum lowers the default
 			low, _ := settings.MoveRates()
 			row.Value = strconv.FormatInt(low, 10)

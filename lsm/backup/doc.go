@@ -17,6 +17,7 @@
 //	backups/MOMENT/NODE.json    a part: which files, under which names
 //	backups/probe/RANDOM        written to check that a listing reaches its end, and deleted
 //	index/MOMENT-NODE           empty; lets Prune find a part that a listing omits
+//	saving/...                  reserved for the nodes of a cluster, to coordinate a backup
 //	pruned/MOMENT               the backup of that moment is given up
 //	damaged/NODE/SHA256-RANDOM  the file of that name is damaged: no later part counts on it
 //

@@ -33,8 +33,8 @@ const (
 	FromFlags = "flags."
 
 	// BackupSuspended is the destination that a cluster had before it was restored from copies. It
-	// is not used, because the original cluster may still write and prune there. Any change of the
-	// destination removes it.
+	// is not used, because the original cluster may still write and prune there. Setting
+	// BackupURL removes it.
 	BackupSuspended = "backup-suspended"
 )
 
@@ -143,7 +143,7 @@ func (t *Topology) configure(c Change) error {
 				return refusef("%s %q: %v", name, value, err)
 			}
 		}
-		if strings.TrimPrefix(name, FromFlags) == BackupURL {
+		if name == BackupURL {
 			next = next.with(Settings{BackupSuspended: ""})
 		}
 	}
