@@ -83,6 +83,7 @@ func (c *Core) mayChange(change ring.Change) error {
 	for _, m := range c.place.Members {
 		switch isDead := change.Dead && change.Node == m.ID; {
 		case m.ID == c.self || c.followsChanges(m.ID):
+		case change.Do == ring.Join && change.Node == m.ID: // it asks itself, after losing its disk
 		case !isDead:
 			silent = append(silent, string(m.ID))
 		case c.known.Turn == 1: // the founding needs all

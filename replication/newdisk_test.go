@@ -123,3 +123,19 @@ func TestDiskOfAnEarlierConnectionIsNotPutBack(t *testing.T) {
 		}
 	}
 }
+
+// A member of a listed cluster that came back with --join was refused for being down itself.
+func TestMemberRejoinsBeforeTheFirstChange(t *testing.T) {
+	s := changingCluster(3, 3)
+	n := s.nodes[1]
+	n.crash()
+	n.disk = s.newDisk()
+	s.net.Run(s.net.Now() + 2*time.Second)
+	rejoin := n.joining()
+	m, _ := s.nodes[0].core.place.Member(n.id)
+	rejoin.Addr = m.Addr
+	s.nodes[0].do(func(c *Core) { c.linkChanged(n.id, false) })
+	if err := s.nodes[0].core.mayChange(rejoin); err != nil {
+		t.Error(err)
+	}
+}
