@@ -68,6 +68,9 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 	} else {
 		c.link(from).replied(c.now.Since)
 	}
+	if own > 0 {
+		c.noteEarlierIncarnation()
+	}
 	mine := c.replica.incarnation.Load()
 	later := own > mine || own == mine && !c.ready
 	if later && own < math.MaxUint32 && own >= c.life {

@@ -22,6 +22,10 @@ type NodeHealth struct {
 	// PeersCatchingUp are the peers that have reported a new disk and not yet that it is complete.
 	PeersCatchingUp []ring.NodeID `json:"peers_catching_up,omitempty"`
 
+	// LostPartitions counts the partitions whose only replica was on a disk that this node has
+	// lost. It is reported until the node restarts.
+	LostPartitions int `json:"lost_partitions,omitempty"`
+
 	// VoteLost is set when the topology names this node as a voter, but with another disk.
 	VoteLost bool `json:"vote_lost,omitempty"`
 	// VotersChanging is set while the cluster has not yet agreed on the voters it should have.
@@ -68,6 +72,8 @@ type healthState struct {
 	peerKeys map[ring.Partition]int
 	// isCopy is set if the node started with data on a disk that the topology did not know.
 	isCopy bool
+	// lostPartitions is NodeHealth.LostPartitions.
+	lostPartitions int
 	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
 	announcedDisk uint64
 	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
@@ -84,6 +90,20 @@ func (c *Core) initHealth() {
 	c.health.peerKeys = map[ring.Partition]int{}
 	if !c.lost {
 		c.health.announcedDisk = c.cfg.Disk
+	}
+}
+
+// noteEarlierIncarnation is called when a peer remembers this node from before the present start.
+// If the disk is empty, the partitions that have no other replica are lost.
+func (c *Core) noteEarlierIncarnation() {
+	if !c.cfg.Empty || c.ready {
+		return
+	}
+	c.health.lostPartitions = 0
+	for _, part := range c.place.Owned(c.self) {
+		if len(c.place.Owners(part)) == 1 {
+			c.health.lostPartitions++
+		}
 	}
 }
 
@@ -142,7 +162,8 @@ func (c *Core) nodeHealth() NodeHealth {
 	progress, canProgress := c.catchUp()
 	progress.Keys, progress.ExpectedKeys = c.keyProgress()
 	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.ready, CatchUp: progress,
-		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.lost)}
+		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.lost),
+		LostPartitions: c.health.lostPartitions}
 	for _, m := range c.place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
 		r, l := c.reports.of[m.ID], c.link(m.ID)

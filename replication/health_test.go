@@ -253,3 +253,20 @@ func TestCoordinatorReportsStuckMove(t *testing.T) {
 		t.Errorf("stuck moves: %+v", got)
 	}
 }
+
+func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
+	oneGoroutine(t)
+	s := changingCluster(3, 1)
+	wiped := s.nodes[1]
+	s.replaceDisk(wiped)
+	s.net.Run(s.net.Now() + 5*time.Second)
+	for _, n := range s.nodes {
+		want := 0
+		if n == wiped {
+			want = len(n.core.place.Owned(n.id))
+		}
+		if got := n.core.nodeHealth().LostPartitions; got != want {
+			t.Errorf("%s reports %d lost partitions, want %d", n.id, got, want)
+		}
+	}
+}

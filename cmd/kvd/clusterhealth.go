@@ -111,6 +111,9 @@ func (v *clusterView) silentNodes() (all []trouble) {
 		case v.nodes[m.ID] != nil || v.isGivenUp(m.ID):
 		case v.isUp(m.ID):
 			all = append(all, v.unaskedNode(&m)...)
+		case v.isAwaited(m.ID):
+			all = append(all, trouble{warning, name, name + " does not answer", "start it again, " +
+				"and remove it only if its disk is lost: it may have the last copy of some writes"})
 		default:
 			all = append(all, trouble{warning, name, name + " does not answer", fmt.Sprintf(
 				"start it again; if it will not come back: kvd node remove %s --dead", name)})

@@ -16,8 +16,9 @@ func (p *program) healthCommand() *cobra.Command {
 		Short: "Say what is wrong with a node or a cluster, and what to do about it",
 		Long: `Health asks the node at --addr, and in a cluster all others too, and prints a line
 for each thing that is wrong. The exit code is 0 when all is well: every node has its data, no
-partition is moving, and the next node may be stopped or replaced. It is 5 when something needs a
-look or has yet to finish, and 1 when some data cannot be read or written, or no node answers.`,
+partition is moving, and, with three replicas, the next node may be stopped or replaced. It is 5
+when something needs a look or has yet to finish, and 1 when some data cannot be read or written,
+or no node answers.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -132,6 +133,9 @@ func (p *program) tellHealth(h *healthReport) (err error) {
 		case h.Health != well:
 		case h.Verified:
 			_, err = fmt.Fprintf(p.stdout, "all is well with %s\n", plural(h.Nodes, "node"))
+		case h.Answered == h.Nodes:
+			_, err = fmt.Fprintln(p.stdout, "no problem was found, but the nodes run an older "+
+				"version, which does not report whether they have their data")
 		default:
 			_, err = fmt.Fprintf(p.stdout, "no problem was found, but only %d of %s could be "+
 				"queried; --tls gives access to all\n", h.Answered, plural(h.Nodes, "node"))

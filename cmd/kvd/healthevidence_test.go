@@ -57,8 +57,15 @@ func TestHealthNeedsEvidence(t *testing.T) {
 			v.empty("n3")
 			v.health("n3").CatchUp.Keys, v.health("n3").CatchUp.ExpectedKeys = 8200, 20000
 		}, warning, true, []string{"and 8 200 of about 20 000 keys (41 %)"}},
-		{"its source is down", func(v *clusterView) { v.empty("n3"); v.kill("n1") }, warning, true,
-			[]string{"n1 does not answer", "it needs the data of n1"}},
+		{"its source is down", func(v *clusterView) { v.empty("n3"); v.kill("n1") }, warning, false,
+			[]string{"it may have the last copy", "it needs the data of n1"}},
+		{"the only replica is lost", func(v *clusterView) { v.health("n2").LostPartitions = 2 }, critical, false,
+			[]string{"n2 has started with an empty disk and had the only replica of 2 partitions"}},
+		{"all nodes run an older version", func(v *clusterView) {
+			for _, s := range v.nodes {
+				s.Health = nil
+			}
+		}, well, false, nil},
 		{"most replicas are empty", func(v *clusterView) { v.empty("n3", "n4") }, critical, false,
 			[]string{"n3, n4 are catching up or unavailable and hold most replicas of 2", "n3 is", "n4 is"}},
 		{"only a peer says that a node is empty", func(v *clusterView) {

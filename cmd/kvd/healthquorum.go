@@ -52,7 +52,7 @@ func (v *clusterView) quorumTroubles() []trouble {
 		{v.reachesQuorum(), "cannot reach a majority of the replicas of %s, so quorum requests " +
 			"fail there", "check the network between the nodes, UDP in both directions"},
 		{v.countsInQuorum, "are catching up or unavailable and hold most replicas of %s, so " +
-			"quorum requests may fail there", "start the nodes that are down, and wait"},
+			"quorum requests may fail there", "wait, and start any node that is down"},
 	} {
 		if n, names := v.withoutQuorum(x.works); n > 0 {
 			what := names + " " + fmt.Sprintf(x.what, plural(n, "partition"))
@@ -122,11 +122,18 @@ func (v *clusterView) isServingVerified() bool {
 	if len(v.probes) == 0 || len(v.probeTroubles()) > 0 || len(v.clockTroubles()) > 0 {
 		return false
 	}
+	isReported := false // older versions do not say whether they have their data
+	for _, m := range v.ring.Members {
+		isReported = isReported || v.health(m.ID) != nil
+		if !v.isUp(m.ID) && v.isAwaited(m.ID) { // reads may miss what only it and a lost disk had
+			return false
+		}
+	}
 	n, _ := v.withoutQuorum(func(id replication.NodeID, part ring.Partition) bool {
 		s := v.nodes[id]
 		return s != nil && v.takesWrites(id) && v.countsInQuorum(id, part) &&
 			s.Engine.Damaged == 0 && !s.Engine.Tier.IsAway && s.Engine.Restore.Error == "" &&
 			s.Engine.Restore.Failed == 0
 	})
-	return n == 0
+	return n == 0 && isReported
 }

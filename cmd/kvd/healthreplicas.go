@@ -41,6 +41,10 @@ func joinNodes(ids []replication.NodeID) string {
 func catchUpTroubles(name string, h *replication.NodeHealth,
 	isUp func(replication.NodeID) bool) []trouble {
 	switch {
+	case h.LostPartitions > 0:
+		return []trouble{{critical, name, fmt.Sprintf("%s has started with an empty disk and had "+
+			"the only replica of %s", name, plural(h.LostPartitions, "partition")),
+			"restore a backup with kvd restore URL --running; restart the node to clear this"}}
 	case h.CatchUp.Missing > 0:
 		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
 		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
@@ -53,6 +57,16 @@ func catchUpTroubles(name string, h *replication.NodeHealth,
 			"writes yet", keepOthers}}
 	}
 	return nil
+}
+
+// isAwaited reports whether a node that is catching up needs the data of this one.
+func (v *clusterView) isAwaited(id replication.NodeID) bool {
+	for _, s := range v.nodes {
+		if s != nil && s.Health != nil && slices.Contains(s.Health.CatchUp.WaitsFor, id) {
+			return true
+		}
+	}
+	return false
 }
 
 // replicaTroubles are the nodes that lack their data.

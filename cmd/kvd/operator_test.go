@@ -18,8 +18,8 @@ import (
 	"kvd/replication/client"
 )
 
-// TestOperatorLosesNoWrite replaces, wipes, restores, joins and removes real nodes in a seeded order
-// while clients write. The operator takes the next step as soon as /readyz of every node and kvd
+// TestOperatorLosesNoWrite restarts, replaces, wipes, restores, joins and removes real nodes in a
+// seeded order while clients write. The operator takes the next step as soon as /readyz of every node and kvd
 // health allow it, and looks at nothing else. No acknowledged write may be lost.
 func TestOperatorLosesNoWrite(t *testing.T) {
 	if !longForm && *budget == 0 {
@@ -32,7 +32,7 @@ func TestOperatorLosesNoWrite(t *testing.T) {
 	w.preload(1000)
 	w.start()
 	defer w.stop()
-	steps := []func(){o.wipeAll, o.replace, o.restoreAll, o.restoreOne, o.join, o.remove}
+	steps := []func(){o.wipeAll, o.replace, o.restoreAll, o.restoreOne, o.join, o.remove, o.outage}
 	for began := time.Now(); ; {
 		for _, i := range o.rng.Perm(len(steps)) {
 			steps[i]()
@@ -276,6 +276,25 @@ func (o *operator) wipeAll() {
 	}
 }
 
+// outage stops a node while writes go on, and wipes another one as soon as the gate allows it.
+func (o *operator) outage() {
+	order := o.rng.Perm(len(o.nodes))
+	stopped, wiped := o.nodes[order[0]], o.nodes[order[1]]
+	stopped.kill()
+	before := o.writers.count()
+	o.await("writes without "+stopped.id, func() string {
+		if o.writers.count() < before+20 {
+			return "too few writes are acknowledged"
+		}
+		return ""
+	})
+	o.start(stopped)
+	o.gate("restart %s", stopped.id)
+	o.loseDisk(wiped)
+	o.startEmpty(wiped)
+	o.gate("wipe %s", wiped.id)
+}
+
 // replace has a new node take the place of a dead or a running one.
 func (o *operator) replace() {
 	old, isDead := o.anyNode(), o.rng.IntN(2) == 0
@@ -400,6 +419,15 @@ func (w *operatorWriters) acknowledge(prefix string, key []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.acked[prefix] = append(w.acked[prefix], key)
+}
+
+func (w *operatorWriters) count() (acknowledged int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, keys := range w.acked {
+		acknowledged += len(keys)
+	}
+	return acknowledged
 }
 
 func (w *operatorWriters) preload(n int) {
