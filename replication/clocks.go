@@ -23,10 +23,8 @@ type clocks struct {
 	own    int64                 // the same for this node, as of the current step
 	steady time.Duration         // since when that has not jumped
 
-	// correction is what expiryTime adds to the wall clock, in ms. It is computed on first use
-	// after a reading has changed.
-	correction    int64
-	hasCorrection bool
+	// isConfirmed caches the verdict clockRight until a reading changes, or the next round.
+	isConfirmed bool
 }
 
 const (
@@ -56,7 +54,7 @@ func (c *Core) level() uint64 {
 func (k *clocks) look(now Instant) {
 	own := now.WallMillis - now.Since.Milliseconds()
 	if jump := own - k.own; max(jump, -jump) > clockJump.Milliseconds() {
-		k.steady, k.hasCorrection = now.Since, false
+		k.steady, k.isConfirmed = now.Since, false
 	}
 	k.own = own
 }
@@ -68,7 +66,7 @@ func (c *Core) tickClocks() {
 	}
 	isRound := c.now.Since >= k.round
 	if isRound {
-		k.round, k.hasCorrection = c.now.Since+clockEvery, false
+		k.round, k.isConfirmed = c.now.Since+clockEvery, false
 	}
 	k.next = k.round
 	for _, m := range c.place.Members {
@@ -121,7 +119,7 @@ func (c *Core) clockMessage(from ring.NodeID, m *peerMessage) {
 		c.clocks.of = make(map[ring.NodeID]int64)
 	}
 	c.clocks.of[from] = int64(m.millis) - (c.now.Since - took/2).Milliseconds()
-	c.clocks.hasCorrection = false
+	c.clocks.isConfirmed = false
 }
 
 // keepsTime reports whether the clock of a member is part of the reference.
@@ -153,15 +151,15 @@ func (c *Core) referenceClocks() (readings []int64, silent int) {
 // because serving a value for too long is a smaller harm than hiding it from a read or an export.
 func (c *Core) expiryTime() int64 {
 	k := &c.clocks
-	if !k.hasCorrection {
-		k.correction, k.hasCorrection = 0, true
-		if v, _ := c.judgeClock(); v != clockRight {
-			if readings, _ := c.referenceClocks(); len(readings) > 0 {
-				k.correction = readings[(len(readings)-1)/2] - k.own
-			}
-		}
+	if k.isConfirmed || c.level() < ring.Expiry {
+		return c.now.WallMillis
 	}
-	return c.now.WallMillis + k.correction
+	v, _ := c.judgeClock()
+	readings, _ := c.referenceClocks()
+	if k.isConfirmed = v == clockRight; k.isConfirmed || len(readings) == 0 {
+		return c.now.WallMillis
+	}
+	return readings[(len(readings)-1)/2] + c.now.Since.Milliseconds()
 }
 
 // clockVerdict is what a node makes of its own clock.
