@@ -674,6 +674,10 @@ func pruneBesideBackups(t *testing.T, seed uint64, states []backup.Source) {
 	}
 	s.fail = nil
 	checkAll(t, seed, s)
+	// Every Save may have failed, and Prune deletes no file from a store without any backup.
+	last := states[len(states)-1]
+	last.Node, last.Members, last.Moment = "n1", []string{"n1", "n2"}, time.Now()
+	mustSave(t, s, last)
 	for range 3 {
 		if _, err := backup.Prune(t.Context(), s, 1); err != nil {
 			t.Fatal(err)
