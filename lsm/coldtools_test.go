@@ -149,6 +149,9 @@ func TestColdStoreAway(t *testing.T) {
 			if err := db.Put(coldKey(8*i), coldValue(8*i), NoSync); err != nil {
 				t.Fatal(round, err)
 			}
+			if i%50 == 0 {
+				awaitMerges(db) // what is left then waits for the store, not for a processor
+			}
 		}
 	}
 	if m := db.Metrics(); m.PaceTime > 0 || m.Damaged > 0 {
