@@ -119,10 +119,14 @@ func TestYieldersDoNotEarnTurnsOfEachOther(t *testing.T) {
 				ended.Store(true)
 			})
 			y := Yielder{starved: starvedMost}
+			var took time.Duration
 			for !ran.Load() { // now and then the scheduler has this one go on
+				began := time.Now()
 				y.Yield()
+				took = y.looked.Sub(began)
 			}
-			whole := ended.Load()
+			// On a busy machine the other goroutine may run by preemption, outside of any Yield.
+			whole := ended.Load() && took >= 8*time.Millisecond
 			done.Wait()
 			if !whole && tries < 1000 {
 				continue // it was interrupted, and this one waited for a part of it
