@@ -47,6 +47,9 @@ func (d *demo) bringBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := d.awaitCaughtUp(ctx); err != nil {
+		return err
+	}
 	took := time.Since(start)
 	after, err := d.sentByTrees(ctx)
 	if err != nil {
@@ -80,6 +83,41 @@ func (d *demo) awaitKeys(ctx context.Context, doing string,
 		}
 		return has, nil
 	})
+}
+
+// awaitCaughtUp waits until kvd health would allow the next node to be replaced. A key count cannot
+// show that: a replica also holds writes that were in doubt, which can hide a missing key. If the
+// wiped node was one of the two replicas that acknowledged that key, the other has the only copy.
+func (d *demo) awaitCaughtUp(ctx context.Context) error {
+	const timeout = 2 * time.Minute
+	for start := time.Now(); ; {
+		err := d.checkCaughtUp(ctx)
+		if err == nil || time.Since(start) > timeout {
+			return err
+		}
+		if !sleep(ctx, healthRecheck) {
+			return ctx.Err()
+		}
+	}
+}
+
+// checkCaughtUp returns an error unless every node responds and none lacks data.
+func (d *demo) checkCaughtUp(ctx context.Context) error {
+	r, err := d.ring(ctx, d.nodes[0])
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	v := &clusterView{ring: &r}
+	closeOthers(d.p.queryNodes(ctx, v, nil), nil)
+	for id, err := range v.errs {
+		return fmt.Errorf("status of %s: %w", id, err)
+	}
+	if issues := append(v.replicaTroubles(), v.missedWriteTroubles()...); len(issues) > 0 {
+		return fmt.Errorf("repair did not finish: %s", issues[0].What)
+	}
+	return nil
 }
 
 // follow shows how a count grows until it is all. It gives up when that stops.
