@@ -54,7 +54,7 @@ func startChildNode(flags ...string) (*childNode, error) {
 	}()
 	if err != nil {
 		c.kill()
-		return nil, errors.Join(fmt.Errorf("the node did not start: %w", err), c.log.err())
+		return nil, errors.Join(fmt.Errorf("the node failed to start: %w", err), c.log.err())
 	}
 	return c, nil
 }

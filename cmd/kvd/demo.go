@@ -25,23 +25,29 @@ func (p *program) demoCommand() *cobra.Command {
 	var o demoOptions
 	cmd := &cobra.Command{
 		Use:   "demo [DIR]",
-		Short: "Run a throw-away cluster on real files, kill nodes, and prove that nothing is lost",
-		Long: `Demo starts five nodes of its own on free ports and a temporary directory, imports
-every file below DIR (by default the small source files of the Go installation) at W=QUORUM, reads
-all of it back, kills two nodes while clients write, brings them back, one of them without its disk,
-has one more node join and another take the place of one that is gone for good, and proves on their
-disks that all replicas are equal and every write that was acknowledged is there.
-It leaves nothing behind. With --keep the nodes stay up, for you to play with, until Ctrl-C.`,
+		Short: "Run a temporary cluster through node failures and verify that no data is lost",
+		Long: `Start a five-node cluster on free ports in a temporary directory, and then:
+
+  1. Import every file under DIR at W=QUORUM and read it back. By default, the demo
+     imports the small source files of the Go installation.
+  2. Kill two nodes while clients read and write.
+  3. Restart both nodes, one of them with an empty disk, and wait for repair.
+  4. Add a sixth node, then kill another node permanently and replace it.
+  5. Stop the cluster and verify on disk that all replicas are identical and that every
+     acknowledged write is present.
+
+The demo deletes its files when it ends. With --keep, the cluster keeps running until you
+press Ctrl-C, so that you can experiment with it.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 1 {
-				return usagef("takes at most a directory, got %d arguments", len(args))
+				return usagef("expected at most one directory, got %d arguments", len(args))
 			}
 			return nil
 		},
 	}
 	cmd.Flags().DurationVar(&o.writing, "write-for", 3*time.Second,
-		"how long to write, before and after the kill together")
-	cmd.Flags().BoolVar(&o.keep, "keep", false, "leave the nodes up at the end, until Ctrl-C")
+		"total time that clients write before and after two nodes are killed")
+	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the cluster running until Ctrl-C")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) == 1 {
 			o.source = args[0]
@@ -100,7 +106,7 @@ func (p *program) demo(ctx context.Context, o demoOptions) (err error) {
 	} {
 		err := phase(ctx)
 		if ctx.Err() != nil {
-			return errors.New("interrupted; the nodes and their files are gone")
+			return errors.New("interrupted; the nodes were stopped and their files deleted")
 		}
 		if err != nil {
 			return err
@@ -112,13 +118,13 @@ func (p *program) demo(ctx context.Context, o demoOptions) (err error) {
 		}
 		return nil // Ctrl-C is how that ends
 	}
-	d.say("\nAll of it held, in %s. The nodes and their files are gone again. Now with "+
-		"your own:\n\n%s"+
+	d.say("\nAll checks passed in %s. The nodes were stopped and their files deleted. "+
+		"Next steps:\n\n%s"+
 		"  kvd                          start a node on ./kvd-data\n"+
-		"  kvd put greeting 'hello'     write, in another terminal\n"+
-		"  kvd get greeting             read\n"+
-		"  kvd import --dir SOME/DIR    a directory of files\n"+
-		"  kvd demo --keep              this cluster again, to play with\n",
+		"  kvd put greeting 'hello'     write a key (in another terminal)\n"+
+		"  kvd get greeting             read it\n"+
+		"  kvd import --dir SOME/DIR    import a directory, one key per file\n"+
+		"  kvd demo --keep              run the demo again and keep the cluster running\n",
 		short(time.Since(d.start)), installHint())
 	return nil
 }
@@ -146,8 +152,8 @@ func demoSource(ctx context.Context, dir string) (string, error) {
 	if dir == "" {
 		out, err := exec.CommandContext(ctx, "go", "env", "GOROOT").Output()
 		if err != nil {
-			return "", usagef("there is no Go installation here whose sources to import; " +
-				"name a directory: kvd demo DIR")
+			return "", usagef("cannot find a Go installation to take sample files from; " +
+				"specify a directory: kvd demo DIR")
 		}
 		dir = filepath.Join(strings.TrimSpace(string(out)), "src")
 	}
@@ -166,7 +172,7 @@ func demoSource(ctx context.Context, dir string) (string, error) {
 		return fs.SkipAll
 	}, func(string, string, bool) {})
 	if err == nil && !found {
-		err = fmt.Errorf("%s: no file below it that could be imported", dir)
+		err = fmt.Errorf("%s contains no file that can be imported", dir)
 	}
 	return dir, err
 }
@@ -216,10 +222,10 @@ func (d *demo) load(ctx context.Context) error {
 		return err
 	}
 	if report.failed > 0 {
-		return fmt.Errorf("%d files of %s cannot be read: %v", report.failed, d.source,
+		return fmt.Errorf("cannot read %d files in %s: %v", report.failed, d.source,
 			report.notes[0])
 	}
-	d.say("Imported %s files of %s at W=QUORUM, each synced on two nodes: %s in %s, %s.%s",
+	d.say("Imported %s files from %s at W=QUORUM (synced on two nodes): %s in %s, %s.%s",
 		grouped(report.pairs), d.source,
 		megabytes(report.bytes), short(took), rate(report.bytes, took),
 		leftOut(large, other, limit))
@@ -230,10 +236,10 @@ func (d *demo) load(ctx context.Context) error {
 func leftOut(large, other int, limit int64) string {
 	s := ""
 	if large > 0 {
-		s += fmt.Sprintf(" %d files of more than %d KiB were left out.", large, limit>>10)
+		s += fmt.Sprintf(" Skipped %d files larger than %d KiB.", large, limit>>10)
 	}
 	if other > 0 {
-		s += fmt.Sprintf(" %d that are no regular files, too.", other)
+		s += fmt.Sprintf(" Skipped %d entries that are not regular files.", other)
 	}
 	return s
 }
@@ -283,8 +289,8 @@ func (d *demo) readBack(ctx context.Context) error {
 		return err
 	}
 	all := slices.Concat(times...)
-	d.say("Read all of them back at R=QUORUM and compared every byte: %s, %s gets a second, half "+
-		"of them within %s, 99 of 100 within %s.", rate(d.bytes, took),
+	d.say("Read all files back at R=QUORUM and compared every byte: %s, %s reads per second, "+
+		"p50 %s, p99 %s.", rate(d.bytes, took),
 		grouped(int64(float64(len(all))/took.Seconds())), short(percentile(all, 50)),
 		short(percentile(all, 99)))
 	return d.figure("read", map[string]any{"files": len(all), "bytes": d.bytes,
@@ -296,14 +302,14 @@ func (d *demo) readBack(ctx context.Context) error {
 func sameAsFile(name string, values [][]byte, want []byte) error {
 	switch {
 	case len(values) != 1:
-		return fmt.Errorf("%s has %d values, not the one that was written", name, len(values))
+		return fmt.Errorf("%s has %d values, but exactly one was written", name, len(values))
 	case !bytes.Equal(values[0], want):
 		at := 0
 		for at < min(len(values[0]), len(want)) && values[0][at] == want[at] {
 			at++
 		}
-		return fmt.Errorf("%s comes back different from its file: %d bytes, not %d, and different "+
-			"from byte %d on", name, len(values[0]), len(want), at)
+		return fmt.Errorf("the value of %s differs from its file: got %d bytes, want %d, first "+
+			"difference at byte %d", name, len(values[0]), len(want), at)
 	}
 	return nil
 }

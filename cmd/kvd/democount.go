@@ -56,7 +56,7 @@ func (c *demoCounter) check(value []byte) error {
 	sum, err := strconv.ParseInt(string(value), 10, 64)
 	least, most := c.confirmed.Load(), c.confirmed.Load()+c.inDoubt.Load()
 	if err != nil || sum < least || sum > most {
-		return fmt.Errorf("%s is %q, and must be from %d to %d", demoCounterKey, value,
+		return fmt.Errorf("counter %s is %q, but must be between %d and %d", demoCounterKey, value,
 			least, most)
 	}
 	c.sum = sum
@@ -64,7 +64,8 @@ func (c *demoCounter) check(value []byte) error {
 }
 
 func (c *demoCounter) String() string {
-	return fmt.Sprintf("The counter %s is %s: each of the %s additions that were confirmed counts "+
-		"once, and of %d in doubt %d came through.", demoCounterKey, grouped(c.sum),
+	return fmt.Sprintf("The counter %s is %s: each of the %s acknowledged increments was applied "+
+		"once. Increments with an unknown outcome: %d, of which %d were applied.",
+		demoCounterKey, grouped(c.sum),
 		grouped(c.confirmed.Load()), c.inDoubt.Load(), c.sum-c.confirmed.Load())
 }

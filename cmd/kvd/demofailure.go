@@ -49,26 +49,14 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("Eight clients write and read at QUORUM: %s.", before)
-	d.say("Killed n2 and n4 with SIGKILL in the middle. Reading and writing went on: %s; %s "+
-		"writes are kept by a node that stands in. %s were under way at the kill and are in "+
-		"doubt, %s were refused. No client waited longer than %s.", during,
-		grouped(int64(during.standIns)), writes(during.inDoubt), writes(during.refused),
-		short(during.longest))
+	d.say("\nEight clients read and write at QUORUM.\n%s", before)
+	d.say("\nKilled n2 and n4 with SIGKILL while the clients continued.\n%s\n"+
+		"  Sloppy quorum: %s writes were stored on a fallback replica.", during,
+		grouped(int64(during.standIns)))
 	if err := d.figure("load", before.facts()); err != nil {
 		return err
 	}
 	return d.figure("failure", during.facts())
-}
-
-func writes(n int) string {
-	switch n {
-	case 0:
-		return "no writes"
-	case 1:
-		return "1 write"
-	}
-	return grouped(int64(n)) + " writes"
 }
 
 func (l *demoLoad) share() float64 {
@@ -76,11 +64,12 @@ func (l *demoLoad) share() float64 {
 }
 
 func (l *demoLoad) String() string {
-	return fmt.Sprintf("%s writes of %s (%.1f%%) were acknowledged, half of them within %s, 99 of "+
-		"100 within %s; all %s reads gave the bytes of the file, half of them within %s, 99 of "+
-		"100 within %s", grouped(int64(len(l.puts))), grouped(int64(len(l.written))),
-		100*l.share(), short(percentile(l.puts, 50)), short(percentile(l.puts, 99)),
-		grouped(int64(len(l.gets))), short(percentile(l.gets, 50)), short(percentile(l.gets, 99)))
+	return fmt.Sprintf("  Writes: %s of %s acknowledged (%.1f%%), %d rejected, %d with an unknown "+
+		"outcome; p50 %s, p99 %s.\n  Reads: %s, all correct; p50 %s, p99 %s.\n"+
+		"  Slowest request: %s.", grouped(int64(len(l.puts))), grouped(int64(len(l.written))),
+		100*l.share(), l.refused, l.inDoubt, short(percentile(l.puts, 50)),
+		short(percentile(l.puts, 99)), grouped(int64(len(l.gets))), short(percentile(l.gets, 50)),
+		short(percentile(l.gets, 99)), short(l.longest))
 }
 
 func (l *demoLoad) facts() map[string]any {
@@ -175,7 +164,7 @@ func (d *demo) loadLoop(ctx context.Context, client int, pause time.Duration, ro
 		cancel()
 		took := time.Since(asked)
 		if err != nil {
-			return fmt.Errorf("%s cannot be read: %w", name, err)
+			return fmt.Errorf("cannot read %s: %w", name, err)
 		}
 		want, err := root.ReadFile(name)
 		if err != nil {

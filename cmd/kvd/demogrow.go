@@ -38,10 +38,9 @@ func (d *demo) grow(ctx context.Context) error {
 		return err
 	}
 	newcomers := d.nodes[len(d.nodes)-2:]
-	d.say("n6 joined by one command, and had its share, %s keys, after %s. Killed n3 for good: n7 "+
-		"had taken its place after %s. Clients went on: %s. No client waited longer than %s.",
-		grouped(int64(d.keysOf(newcomers[0]))), short(joined), short(replaced), during,
-		short(during.longest))
+	d.say("\nAdded n6, which received its share of %s keys in %s. Then killed n3 permanently and "+
+		"replaced it with n7 in %s. The clients continued throughout.\n%s",
+		grouped(int64(d.keysOf(newcomers[0]))), short(joined), short(replaced), during)
 	facts := during.facts()
 	facts["join_seconds"], facts["replace_seconds"] = joined.Seconds(), replaced.Seconds()
 	return d.figure("grow", facts)
@@ -70,7 +69,7 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 		case time.Since(start) > patience && err != nil:
 			return 0, err
 		case time.Since(start) > patience:
-			return 0, fmt.Errorf("partitions still move %s after %s has joined: %s", patience, id,
+			return 0, fmt.Errorf("rebalancing is unfinished %s after %s joined: %s", patience, id,
 				m.Waits)
 		}
 		time.Sleep(50 * time.Millisecond)

@@ -61,7 +61,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	if err := errors.Join(d.makeCounter(ctx), d.learnOwners(ctx)); err != nil {
 		return err
 	}
-	d.say("Five nodes run at %s; each key is on three of them.", strings.Join(addrs, ", "))
+	d.say("Started five nodes at %s. Each key has three replicas.", strings.Join(addrs, ", "))
 	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoCopies,
 		"seconds": time.Since(start).Seconds()})
 }
@@ -204,7 +204,7 @@ func (d *demo) await(ctx context.Context, ok func(r *replication.Ring, at time.T
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case time.Now().After(end):
-			return errors.New("the nodes have not come together in two minutes")
+			return errors.New("the cluster did not converge within two minutes")
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
@@ -235,10 +235,10 @@ func (d *demo) stopNodes(ctx context.Context) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-late:
-			return fmt.Errorf("%s has not stopped within a minute of SIGTERM", n.id)
+			return fmt.Errorf("%s did not stop within a minute of SIGTERM", n.id)
 		}
 		if err := n.child.failure(); err != nil {
-			return fmt.Errorf("%s did not stop in order: %w", n.id, err)
+			return fmt.Errorf("%s did not shut down cleanly: %w", n.id, err)
 		}
 		n.forget()
 	}
@@ -261,14 +261,14 @@ func (d *demo) keep(ctx context.Context) error {
 	for _, n := range d.nodes {
 		pids = append(pids, fmt.Sprintf("%s %d", n.id, n.child.cmd.Process.Pid))
 	}
-	d.say("\nThe nodes are up again (processes: %s). Try, in another terminal:\n\n"+
+	d.say("\nThe nodes are running again (process IDs: %s). Try this in another terminal:\n\n"+
 		"  alias kvd=%s\n"+
 		"  export KVD_ADDR=%s KVD_TLS=%s\n"+
-		"  kvd ring                       the nodes and what they hold\n"+
-		"  kvd put greeting 'hello'       write, and: kvd get greeting\n"+
-		"  kvd explain greeting           who has it\n"+
-		"  kill -9 %-22d one node less for %s: go on reading and writing\n\n"+
-		"Ctrl-C ends the nodes and removes their files.", strings.Join(pids, ", "), self,
+		"  kvd ring                       show the nodes and their partitions\n"+
+		"  kvd put greeting 'hello'       write a key; read it with kvd get greeting\n"+
+		"  kvd explain greeting           show the replicas of the key\n"+
+		"  kill -9 %-22d take a node down for %s; reads and writes still work\n\n"+
+		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "), self,
 		d.nodes[0].addr, d.p.client.tls, d.nodes[4].child.cmd.Process.Pid, keptDown)
 	if err := d.figure("keep", map[string]any{"addr": d.nodes[0].addr, "tls": d.p.client.tls,
 		"process": d.nodes[4].child.cmd.Process.Pid}); err != nil {
@@ -304,16 +304,16 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 		if !pause(200 * time.Millisecond) {
 			return
 		}
-		d.say("%s is gone; it is started again in %s.", n.id, keptDown)
+		d.say("%s has stopped. Restarting it in %s.", n.id, keptDown)
 		if !pause(keptDown) {
 			return
 		}
 		n.forget()
 		if err := d.startNode(n); err != nil {
-			d.say("%s does not start: %v", n.id, err)
+			d.say("Cannot restart %s: %v", n.id, err)
 			return
 		}
-		d.say("%s runs again, as process %d. kvd ring shows what it is owed.", n.id,
+		d.say("Restarted %s as process %d. kvd ring shows its pending hints.", n.id,
 			n.child.cmd.Process.Pid)
 	}
 }
@@ -323,5 +323,5 @@ func installHint() string {
 	if _, err := exec.LookPath("kvd"); err == nil {
 		return ""
 	}
-	return "  go install ./cmd/kvd         makes kvd a command, if Go's bin is in your PATH\n"
+	return "  go install ./cmd/kvd         install kvd (Go's bin directory must be in your PATH)\n"
 }

@@ -28,10 +28,11 @@ func (d *demo) prove(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("Stopped all six and compared their disks in %s: %s keys, the %s objects for them the "+
-		"same, byte for byte, on their three nodes and on no other. All %s files and all %s "+
-		"acknowledged writes are there, with their values; of %d in doubt, %d came through. %s",
-		short(time.Since(start)), grouped(c.keys), grouped(c.keys*int64(demoCopies)),
+	d.say("\nStopped all six nodes and compared their disks in %s.\n"+
+		"  Each of the %s keys is stored on exactly three nodes, byte for byte identical.\n"+
+		"  All %s files and all %s acknowledged writes are present, with the correct values.\n"+
+		"  Writes that were not acknowledged: %d, of which %d were applied.\n  %s",
+		short(time.Since(start)), grouped(c.keys),
 		grouped(int64(c.files)), grouped(int64(c.acknowledged)), c.doubtful, c.came,
 		&d.counter)
 	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoCopies),
@@ -121,7 +122,7 @@ func (c *diskComparison) next() (more bool, err error) {
 	key = slices.Clone(key) // the walks are about to move
 	part, user, ok := replication.ObjectKey(key)
 	if !ok {
-		return false, fmt.Errorf("%x is no key of an object", key)
+		return false, fmt.Errorf("%x is not an object key", key)
 	}
 	var first *disk
 	for _, x := range c.disks {
@@ -129,15 +130,15 @@ func (c *diskComparison) next() (more bool, err error) {
 		owns := c.d.owns(replication.NodeID(x.node.id), part)
 		switch {
 		case has && !owns:
-			return false, fmt.Errorf("%s is on %s, which does not own it", printable(user),
+			return false, fmt.Errorf("%s is on %s, which is not its replica", printable(user),
 				x.node.id)
 		case owns && !has:
-			return false, errors.Join(x.it.Err(), fmt.Errorf("%s is not on %s, which owns it",
+			return false, errors.Join(x.it.Err(), fmt.Errorf("%s is missing from replica %s",
 				printable(user), x.node.id))
 		case owns && first == nil:
 			first = x
 		case owns && !bytes.Equal(x.it.Value(), first.it.Value()):
-			return false, fmt.Errorf("%s and %s do not hold the same for %s", first.node.id,
+			return false, fmt.Errorf("replicas %s and %s differ for %s", first.node.id,
 				x.node.id, printable(user))
 		}
 	}
@@ -179,7 +180,7 @@ func (c *diskComparison) check(key string, data []byte) error {
 			c.came++
 		}
 	} else {
-		return fmt.Errorf("%s was never written", printable([]byte(key)))
+		return fmt.Errorf("%s is on disk but was never written", printable([]byte(key)))
 	}
 	if live := o.Values(); len(live) != 1 || !bytes.Equal(live[0].Value, want) {
 		return fmt.Errorf("%s does not have the value that was written", printable([]byte(key)))
@@ -190,11 +191,11 @@ func (c *diskComparison) check(key string, data []byte) error {
 // missing looks at what was written and not met.
 func (c *diskComparison) missing() error {
 	for name := range c.expected {
-		return fmt.Errorf("%s was imported and is lost", name)
+		return fmt.Errorf("data loss: %s was imported but is on no node", name)
 	}
 	for _, w := range c.pending {
 		if w.acknowledged {
-			return fmt.Errorf("%s was acknowledged and is lost", w.key)
+			return fmt.Errorf("data loss: %s was acknowledged but is on no node", w.key)
 		}
 		c.doubtful++
 	}

@@ -34,8 +34,7 @@ func (d *demo) bringBack(ctx context.Context) error {
 			return err
 		}
 	}
-	d.say("Started both again, n4 without its disk. The others keep hints for %s keys that they "+
-		"missed.", grouped(int64(owed)))
+	d.say("\nRestarted n2, and restarted n4 with an empty disk.")
 	if err := d.follow(ctx, "hints", owed, func() (int, error) {
 		left, err := d.owed(ctx)
 		return owed - left, err
@@ -55,8 +54,9 @@ func (d *demo) bringBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("All hints were handed over after %s. Comparing Merkle trees, nodes found %s objects "+
-		"(%s) that another lacked, and sent them; n4 had all of its %s keys again after %s.",
+	d.say("  Hinted handoff delivered %s hints in %s.\n"+
+		"  Anti-entropy compared Merkle trees and sent %s missing objects (%s).\n"+
+		"  n4 had recovered all of its %s keys after %s.", grouped(int64(owed)),
 		short(hinted), grouped(after.objects-before.objects), megabytes(after.bytes-before.bytes),
 		grouped(int64(due[empty])), short(took))
 	return d.figure("repair", map[string]any{"hints": owed, "hints_seconds": hinted.Seconds(),
@@ -91,7 +91,7 @@ func (d *demo) awaitKeys(ctx context.Context, doing string,
 func (d *demo) awaitCaughtUp(ctx context.Context) error {
 	const timeout = 2 * time.Minute
 	for start := time.Now(); ; {
-		err := d.checkCaughtUp(ctx)
+		err := d.queryCaughtUp(ctx)
 		if err == nil || time.Since(start) > timeout {
 			return err
 		}
@@ -101,8 +101,7 @@ func (d *demo) awaitCaughtUp(ctx context.Context) error {
 	}
 }
 
-// checkCaughtUp returns an error unless every node responds and none lacks data.
-func (d *demo) checkCaughtUp(ctx context.Context) error {
+func (d *demo) queryCaughtUp(ctx context.Context) error {
 	r, err := d.ring(ctx, d.nodes[0])
 	if err != nil {
 		return err
@@ -111,6 +110,11 @@ func (d *demo) checkCaughtUp(ctx context.Context) error {
 	defer cancel()
 	v := &clusterView{ring: &r}
 	closeOthers(d.p.queryNodes(ctx, v, nil), nil)
+	return checkCaughtUp(v)
+}
+
+// checkCaughtUp returns an error unless every node has responded and none lacks data.
+func checkCaughtUp(v *clusterView) error {
 	for id, err := range v.errs {
 		return fmt.Errorf("status of %s: %w", id, err)
 	}
@@ -140,7 +144,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 		case time.Since(grown) > patience && err != nil:
 			return err
 		case time.Since(grown) > patience:
-			return fmt.Errorf("%s: %d of %d keys, and no more within %s", doing, best, all,
+			return fmt.Errorf("%s: stalled at %d of %d keys for %s", doing, best, all,
 				patience)
 		}
 		select {
@@ -236,7 +240,7 @@ func addCounters(ctx context.Context, admin string, wanted map[string]*int64) er
 		return err
 	}
 	if found != len(wanted) {
-		return fmt.Errorf("%d of %d counters found", found, len(wanted))
+		return fmt.Errorf("found only %d of %d counters", found, len(wanted))
 	}
 	return nil
 }
