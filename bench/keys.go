@@ -40,13 +40,13 @@ type Keyspace struct {
 // orders.
 func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
 	if keyBytes < MinKeyBytes || keyBytes > MaxKeyBytes {
-		return nil, fmt.Errorf("bench: key size %d out of bounds: %d to %d bytes",
+		return nil, fmt.Errorf("key size %d is out of range: must be %d to %d bytes",
 			keyBytes, MinKeyBytes, MaxKeyBytes)
 	}
 	digits := min(keyBytes, 16)
 	most := uint64(1) << (4 * (digits - 1))
 	if keys == 0 || keys > most {
-		return nil, fmt.Errorf("bench: %d keys out of bounds: 1 to %d with keys of %d bytes",
+		return nil, fmt.Errorf("key count %d is out of range: must be 1 to %d for %d-byte keys",
 			keys, most, keyBytes)
 	}
 	return &Keyspace{keys, keyBytes, digits, NewPermutation(keys, seed)}, nil

@@ -73,11 +73,11 @@ func (l *Ledger) floor(i uint64) uint64 {
 // check judges the version that a read saw; floor was taken before the read began.
 func (l *Ledger) check(n Number, floor, version uint64) error {
 	if version < floor {
-		return &ValueError{n, fmt.Sprintf("stale: version %x, %x was acknowledged before",
+		return &ValueError{n, fmt.Sprintf("stale: read version %x after %x was acknowledged",
 			version, floor)}
 	}
 	if top := l.epoch | uint64(l.issued[n.Slot()].Load()); version > top {
-		return &ValueError{n, fmt.Sprintf("invented: version %x, none above %x was written",
+		return &ValueError{n, fmt.Sprintf("invented: read version %x, but the last written is %x",
 			version, top)}
 	}
 	return nil

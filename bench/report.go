@@ -123,10 +123,10 @@ func (r *Result) writeNotes(b *strings.Builder) {
 		}
 	}
 	if r.SettledSecs >= 0.05 {
-		note("background work went on for %s after the last write", duration(1e6*r.SettledSecs))
+		note("background work continued for %s after the last write", duration(1e6*r.SettledSecs))
 	}
 	if r.ComparedPing > 0 {
-		note("p50 of a read is %.2f times that of a ping", r.ComparedPing)
+		note("read p50 is %.2f times ping p50", r.ComparedPing)
 	}
 	if r.Hash != "" {
 		note("result hash %s", r.Hash)

@@ -225,24 +225,24 @@ func (r *runner) warnings(out *Result) []string {
 	var list []string
 	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
 	if ReadMachine().Race {
-		add("built with the race detector: no figure here is worth comparing")
+		add("built with the race detector: these results are not comparable")
 	}
 	if out.ClientLag > lagMicrosMax {
-		who := "processors saturated: goroutines waited %s for one at p99"
+		who := "processors saturated: p99 scheduling delay is %s"
 		if r.spec.Remote {
-			who = "client saturated: its goroutines waited %s for a processor at p99"
+			who = "client saturated: p99 scheduling delay is %s"
 		}
 		add(who, duration(out.ClientLag))
 	}
 	if r.spec.Remote && out.ClientBusy > clientBusyMax {
-		add("client saturated: it kept %.0f %% of its processors busy", 100*out.ClientBusy)
+		add("client saturated: it kept %.0f%% of its processors busy", 100*out.ClientBusy)
 	}
 	if out.Unstarted > 0 {
 		add("the target fell behind: %s operations were due and never started; "+
-			"the latencies leave them out", count(float64(out.Unstarted)))
+			"latencies exclude them", count(float64(out.Unstarted)))
 	}
 	if n := out.Errors(); n > 0 {
-		add("%s operations failed; the latencies leave them out", count(float64(n)))
+		add("%s operations failed; latencies exclude them", count(float64(n)))
 	}
 	read := out.Operation(Read)
 	if read != nil && read.Missing > 0 && r.load.Order != Absent {

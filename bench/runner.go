@@ -28,10 +28,10 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 		return nil, err
 	}
 	if _, ok := t.(Pinger); load.Share[Ping] > 0 && !ok {
-		return nil, fmt.Errorf("bench: %s cannot be pinged", s.Target)
+		return nil, fmt.Errorf("%s cannot be pinged", s.Target)
 	}
 	if _, ok := t.(Changer); load.Changes() && !ok {
-		return nil, fmt.Errorf("bench: %s has no keys that are changed under conditions", s.Target)
+		return nil, fmt.Errorf("%s does not support conditional writes", s.Target)
 	}
 	r, err := newRunner(t, s, load, sleep)
 	if err != nil {

@@ -53,7 +53,7 @@ func (w *worker) checkScan() error {
 		return w.wrong
 	case w.seen != w.outcome.entries || count >= 0 && w.seen > count:
 		return &ValueError{w.op.number, fmt.Sprintf(
-			"miscounted: a scan for %d pairs from here gave %d and says %d",
+			"miscounted: a scan with limit %d returned %d pairs but reported %d",
 			count, w.seen, w.outcome.entries)}
 	case w.seen == count:
 		return nil

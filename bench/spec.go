@@ -39,7 +39,7 @@ type Spec struct {
 func (s Spec) resolve() (Spec, Workload, error) {
 	load, ok := WorkloadByName(s.Workload)
 	if !ok {
-		return s, load, fmt.Errorf("bench: no workload %q; there are: %s",
+		return s, load, fmt.Errorf("unknown workload %q; choose from: %s",
 			s.Workload, WorkloadNames())
 	}
 	s.KeyBytes = orDefault(s.KeyBytes, DefaultKeyBytes)
@@ -81,25 +81,25 @@ func orDefault[T comparable](v, def T) T {
 func (s *Spec) check() error {
 	switch {
 	case s.ValueBytes < 0 || s.ValueBytes > MaxValueBytes:
-		return fmt.Errorf("bench: value size %d out of bounds: 0 to %d bytes",
+		return fmt.Errorf("value size %d is out of range: must be 0 to %d bytes",
 			s.ValueBytes, MaxValueBytes)
 	case s.Workers < 0 || s.Workers > MaxWorkers:
-		return fmt.Errorf("bench: %d workers out of bounds: 1 to %d", s.Workers, MaxWorkers)
+		return fmt.Errorf("worker count %d is out of range: must be 1 to %d", s.Workers, MaxWorkers)
 	case s.Rate < 0 || math.IsNaN(s.Rate) || s.Rate > 1e9:
-		return fmt.Errorf("bench: rate %v out of bounds: 0 to 1e9 per second", s.Rate)
+		return fmt.Errorf("rate %v is out of range: must be 0 to 1e9 per second", s.Rate)
 	case s.ReadRatio > 1 || math.IsNaN(s.ReadRatio):
-		return fmt.Errorf("bench: read ratio %v out of bounds: 0 to 1", s.ReadRatio)
+		return fmt.Errorf("read ratio %v is out of range: must be 0 to 1", s.ReadRatio)
 	case s.ScanKeys < 1:
-		return fmt.Errorf("bench: %d keys per scan: 1 is the least", s.ScanKeys)
+		return fmt.Errorf("%d keys per scan: must be at least 1", s.ScanKeys)
 	case s.Duration < 0 || s.Warmup < 0:
-		return fmt.Errorf("bench: a duration is negative")
+		return fmt.Errorf("durations must not be negative")
 	case s.Ledger != nil && s.ValueBytes < ValueHeaderBytes:
-		return fmt.Errorf("bench: values of %d bytes cannot be verified: %d is the least",
+		return fmt.Errorf("cannot verify %d-byte values: the minimum is %d bytes",
 			s.ValueBytes, ValueHeaderBytes)
 	case s.Ledger != nil && uint64(len(s.Ledger.issued)) != s.Keys:
-		return fmt.Errorf("bench: ledger of %d keys for %d keys", len(s.Ledger.issued), s.Keys)
+		return fmt.Errorf("the ledger has %d keys, not %d", len(s.Ledger.issued), s.Keys)
 	case s.Ledger != nil && uint64(s.Workers) > s.Keys:
-		return fmt.Errorf("bench: to verify, %d keys are too few for %d workers",
+		return fmt.Errorf("cannot verify %d keys with %d workers: too few keys",
 			s.Keys, s.Workers)
 	}
 	return nil

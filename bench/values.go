@@ -74,10 +74,10 @@ func (v *Values) Append(dst []byte, n Number, version uint64) []byte {
 // CheckValue says which version of key n value is, or a *ValueError.
 func CheckValue(n Number, value []byte) (version uint64, err error) {
 	if len(value) < ValueHeaderBytes {
-		return 0, &ValueError{n, fmt.Sprintf("damaged: %d bytes are too short", len(value))}
+		return 0, &ValueError{n, fmt.Sprintf("corrupt: only %d bytes long", len(value))}
 	}
 	if want, got := binary.BigEndian.Uint32(value[16:]), valueSum(value); want != got {
-		return 0, &ValueError{n, fmt.Sprintf("damaged: checksum %08x, bytes give %08x", want, got)}
+		return 0, &ValueError{n, fmt.Sprintf("corrupt: checksum %08x, computed %08x", want, got)}
 	}
 	if owner := binary.BigEndian.Uint64(value); owner != uint64(n) {
 		return 0, &ValueError{n, fmt.Sprintf("belongs to another key: %016x", owner)}
@@ -92,7 +92,7 @@ type ValueError struct {
 }
 
 func (e *ValueError) Error() string {
-	return fmt.Sprintf("bench: value of key %016x: %s", uint64(e.Number), e.Reason)
+	return fmt.Sprintf("value of key %016x: %s", uint64(e.Number), e.Reason)
 }
 
 // valueSum is the checksum over all bytes but the checksum's own.

@@ -178,7 +178,7 @@ func (w *worker) finish(end, took int64) {
 	if o.err != nil {
 		r.rec.failed(op.kind, end, o.err)
 		if w.inARow++; w.inARow >= errorsInARow {
-			r.fail(fmt.Errorf("bench: gave up after %d failures in a row, the last: %w",
+			r.fail(fmt.Errorf("stopped after %d consecutive failures; last error: %w",
 				w.inARow, o.err))
 		}
 		return
@@ -237,7 +237,7 @@ func (w *worker) checkRead() error {
 		case n.layer() == layerMissing:
 			return nil
 		case n.layer() == layerLoaded && w.floor == anyVersion:
-			return &ValueError{n, "lost: it was loaded"}
+			return &ValueError{n, "lost: the key was loaded before the run"}
 		case n.layer() == layerLoaded && w.floor != 0:
 			return &ValueError{n, fmt.Sprintf("lost: version %x was acknowledged", w.floor)}
 		case n.layer() != layerLoaded && w.run.front.failed.Load() == 0:
@@ -255,7 +255,7 @@ func (w *worker) judge(n Number, floor uint64, value []byte) error {
 	case err != nil:
 		return err
 	case n.layer() == layerMissing:
-		return &ValueError{n, "invented: nobody writes this key"}
+		return &ValueError{n, "invented: this key is never written"}
 	case n.layer() != layerLoaded:
 		return nil
 	}

@@ -55,25 +55,25 @@ func parse(args []string) (plan, error) {
 	f.IntVar(&p.Keys, "keys", 1_000_000, "pairs to load")
 	f.IntVar(&p.ValueBytes, "value", 100, "bytes of a value (at least 20)")
 	f.StringVar(&scale, "scale", "",
-		"numbers of keys by commas: time of one Get and one Put for each, no other rows")
+		"comma-separated key counts: measure only Get and Put at each size")
 	f.IntVar(&p.rounds, "rounds", 2, "rounds; the table shows medians")
-	f.StringVar(&names, "engines", "", "engines to run, by commas (default all)")
-	f.StringVar(&rowNames, "rows", "", "rows to run, parts of names by commas (default all)")
+	f.StringVar(&names, "engines", "", "comma-separated engines to run (default all)")
+	f.StringVar(&rowNames, "rows", "", "comma-separated substrings of row names (default all)")
 	f.StringVar(&p.json, "json", "", "also write every figure to this file")
 	f.StringVar(&p.markdown, "markdown", "", "also write the table to this file")
 	f.StringVar(&p.Dir, "dir", "", "where the databases live (default a new temporary directory)")
-	f.BoolVar(&quick, "quick", false, "100,000 keys, half a second per cell: a look, not a result")
+	f.BoolVar(&quick, "quick", false, "100,000 keys, half a second per cell; a smoke test only")
 	f.Int64Var(&cacheMB, "cache", 256, "block cache of every engine, MiB")
 	f.Int64Var(&memtableMB, "memtable", 64, "memtable of every engine, MiB")
 	f.Int64Var(&pretouchGB, "pretouch", 8, "memory to touch before each engine, GiB")
-	f.DurationVar(&p.Cell, "cell", 2*time.Second, "length of a row that runs for a time")
+	f.DurationVar(&p.Cell, "cell", 2*time.Second, "duration of each timed row")
 	f.DurationVar(&p.Cap, "cap", 0,
 		"a row that runs by count is cut off after this (default 10s, with --large or --scale 24h)")
-	f.BoolVar(&p.Large, "large", false, "the rows of a tree larger than memory, no others")
+	f.BoolVar(&p.Large, "large", false, "run only the larger-than-memory rows")
 	f.Int64Var(&limitMB, "limit", 0, "memory of each engine with its page cache, MiB (0: any)")
 	f.DurationVar(&p.Sustain, "sustain", 10*time.Minute, "length of a sustained overwrite")
 	f.Float64Var(&p.Pace, "pace", 100_000, "writes per second beside the reader of paced rows")
-	f.Uint64Var(&p.Seed, "seed", 1, "decides keys, values and orders")
+	f.Uint64Var(&p.Seed, "seed", 1, "random seed for keys, values and their order")
 	if err := f.Parse(args); err != nil {
 		return p, err
 	}
@@ -114,7 +114,7 @@ func parse(args []string) (plan, error) {
 func (p *plan) check() error {
 	switch {
 	case p.Large && p.Scale:
-		return errors.New("large and scale are runs of their own")
+		return errors.New("--large and --scale cannot be combined")
 	case p.Keys < leastKeys:
 		return fmt.Errorf("%d keys are too few: at least %d", p.Keys, leastKeys)
 	case p.ValueBytes < 20 || p.ValueBytes > 1<<20:
@@ -126,7 +126,7 @@ func (p *plan) check() error {
 	case p.CacheBytes < 1<<20 || p.MemtableBytes < 1<<20:
 		return errors.New("cache and memtable need at least 1 MiB")
 	case p.Cell <= 0 || p.Cap <= 0 || p.Sustain <= 0:
-		return errors.New("cell, cap and sustain must be longer than nothing")
+		return errors.New("cell, cap and sustain must be positive")
 	case p.Pace <= 0:
 		return errors.New("the pace must be above 0")
 	case p.Limit < 0:

@@ -31,7 +31,7 @@ func (c *counters) since(now lsm.Metrics) []bench.Stat {
 	}
 	hits := now.Cache.Hits - was.Cache.Hits
 	if reads := hits + now.Cache.Misses - was.Cache.Misses; reads > 0 {
-		add("block cache", "%.1f %% of %d found", 100*float64(hits)/float64(reads), reads)
+		add("block cache", "%.1f%% hits in %d lookups", 100*float64(hits)/float64(reads), reads)
 	}
 	if flushed := now.FlushedBytes - was.FlushedBytes; flushed > 0 {
 		written := now.CompactedWrittenBytes - was.CompactedWrittenBytes
@@ -43,7 +43,7 @@ func (c *counters) since(now lsm.Metrics) []bench.Stat {
 			(now.StallTime - was.StallTime).Round(time.Microsecond))
 	}
 	if paced := now.PaceTime - was.PaceTime; paced > 0 {
-		add("writes paced", "%v", paced.Round(time.Microsecond))
+		add("writes throttled", "%v", paced.Round(time.Microsecond))
 	}
 	if tree := shape(now); tree != "" {
 		add("tables", "%s", tree)

@@ -1,19 +1,19 @@
-// Command kvbench makes load on a kvd node or on the engine in its own process, checks what it
-// reads when asked to, and reports what it saw as a table, as JSON and as a page with pictures.
+// Command kvbench generates load against a kvd node, a cluster or an embedded engine. It can verify
+// every value that it reads, and reports its results as a table, as JSON or as HTML with charts.
 //
 //	kvbench fillrandom readrandom --target embedded:/tmp/db --keys 1M --durability nosync
 //	kvbench ping readrandom ycsb-a --target quic://127.0.0.1:7400 --workers 64 --html report.html
 //	kvbench ycsb-a --rate 20000 --duration 1m --verify
 //
-// Workloads run one after the other on the same keys. One that reads finds out first whether the
-// keys are there and loads them if not. Progress goes to stderr, results to stdout.
+// Workloads run one after another on the same keys. A workload that reads first loads the keys if
+// they do not exist. Progress goes to stderr and results go to stdout.
 //
-// The environment speaks where a flag does not, with the names that kvd uses: KVD_TARGET for
-// --target, or KVD_ADDR, the HOST:PORT of a node; KVD_KNOWN_NODES for --known-nodes.
+// If --target is not given, kvbench uses KVD_TARGET, or the node at KVD_ADDR. KVD_KNOWN_NODES is
+// the default for --known-nodes.
 //
-// An embedded target is a directory that holds a database, is empty, or does not exist yet. One
-// with files of another kind is left alone.
+// An embedded target is a directory that contains a database, is empty, or does not exist yet.
+// Any other directory is rejected.
 //
-// Exit codes: 0 done, 1 failed (also when a verified read was wrong or operations failed), 2 wrong
-// usage.
+// The exit code is 0 on success, 1 if an operation or a verification failed, and 2 for a usage
+// error.
 package main

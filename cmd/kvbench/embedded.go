@@ -63,8 +63,8 @@ func checkDirectory(dir string) error {
 		}
 	}
 	if foreign != "" {
-		return usagef("--target embedded:%s: the directory holds no database but other files, "+
-			"%s among them; name an empty or a new one", dir, foreign)
+		return usagef("--target embedded:%s: the directory is not a database and contains "+
+			"files such as %s; specify an empty or new directory", dir, foreign)
 	}
 	return nil
 }

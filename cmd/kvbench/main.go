@@ -45,8 +45,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	s := &settings{}
 	root := &cobra.Command{
 		Use:   "kvbench WORKLOAD...",
-		Short: "Make load on a key-value store and measure it",
-		Long: "Make load on a kvd node, or on the engine in this process, and measure it.\n\n" +
+		Short: "Generate load against kvd and measure throughput and latency",
+		Long: "Generate load against a node, a cluster or an embedded engine, and measure\n" +
+			"throughput and latency. kvbench does not delete the keys that it writes, so do\n" +
+			"not run it against production data.\n\n" +
 			list(),
 		Example: `  kvbench fillrandom readrandom --target embedded:/tmp/db --durability nosync
   kvbench ping readrandom ycsb-a --workers 64 --html report.html
@@ -94,11 +96,11 @@ func list() string {
 
 func checkWorkloads(args []string) error {
 	if len(args) == 0 {
-		return usagef("name at least one workload: %s", bench.WorkloadNames())
+		return usagef("specify at least one workload: %s", bench.WorkloadNames())
 	}
 	for _, name := range args {
 		if _, ok := bench.WorkloadByName(name); !ok {
-			return usagef("no workload %q; there are: %s", name, bench.WorkloadNames())
+			return usagef("unknown workload %q; choose from: %s", name, bench.WorkloadNames())
 		}
 	}
 	return nil

@@ -26,16 +26,16 @@ type networkSettings struct {
 }
 
 func (s *networkSettings) addTo(f *pflag.FlagSet) {
-	f.IntVar(&s.connections, "connections", 1, "connections to a node, used in turn")
-	f.IntVar(&s.lanes, "lanes", 1, "lanes per connection, used in turn")
+	f.IntVar(&s.connections, "connections", 1, "connections per node, used round-robin")
+	f.IntVar(&s.lanes, "lanes", 1, "QUIC streams per connection, used round-robin")
 	f.DurationVar(&s.timeout, "timeout", 10*time.Second,
-		"how long to wait for one answer of a node")
+		"timeout for each request")
 	f.StringVar(&s.knownNodes, "known-nodes", os.Getenv("KVD_KNOWN_NODES"),
-		"file that remembers the keys of nodes (KVD_KNOWN_NODES; else known_nodes in your kvd "+
+		"file of pinned node keys (default: $KVD_KNOWN_NODES, or known_nodes in your kvd "+
 			"config directory)")
-	f.StringVar(&s.tls, "tls", "", "a cluster's directory of certificates, with its ca.pem")
-	f.StringVar(&s.cert, "cert", "", "in a cluster: name of the certificate in --tls to show")
-	f.StringVar(&s.pin, "pin", "", "the node's public key, sha256:..., instead of that file")
+	f.StringVar(&s.tls, "tls", "", "certificate directory of the cluster (has ca.pem)")
+	f.StringVar(&s.cert, "cert", "", "name of the client certificate in the --tls directory")
+	f.StringVar(&s.pin, "pin", "", "expected public key of the node (sha256:...)")
 }
 
 // node is a kvd node. It may be used by many goroutines at once.
@@ -70,13 +70,13 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 // options are those of a connection.
 func (s *networkSettings) options() (o netquic.Options, err error) {
 	if s.timeout <= 0 || s.connections < 1 || s.lanes < 1 {
-		return o, usagef("--timeout, --connections and --lanes must be above zero")
+		return o, usagef("--timeout, --connections and --lanes must be positive")
 	}
 	o = netquic.Options{CallTimeout: s.timeout, Connections: s.connections, Lanes: s.lanes,
 		KnownServers: s.knownNodes}
 	switch {
 	case s.cert != "" && s.tls == "":
-		err = usagef("--cert %s needs --tls, the directory of certificates", s.cert)
+		err = usagef("--cert %s requires --tls, the certificate directory", s.cert)
 	case s.tls != "":
 		err = s.certificates(&o)
 	case s.pin != "":
@@ -86,7 +86,7 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 	case s.knownNodes == "":
 		dir, err := os.UserConfigDir()
 		if err != nil {
-			return o, fmt.Errorf("no place for the keys of known nodes: %w; give --known-nodes",
+			return o, fmt.Errorf("cannot locate the known-nodes file: %w; set --known-nodes",
 				err)
 		}
 		o.KnownServers = filepath.Join(dir, "kvd", "known_nodes")
@@ -146,7 +146,7 @@ func (n *node) metrics() (lsm.Metrics, error) {
 		Engine lsm.Metrics `json:"engine"`
 	}
 	if err := json.Unmarshal(text, &s); err != nil {
-		return lsm.Metrics{}, fmt.Errorf("status of the node: %w", err)
+		return lsm.Metrics{}, fmt.Errorf("cannot get the node status: %w", err)
 	}
 	return s.Engine, nil
 }

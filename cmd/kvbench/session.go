@@ -51,7 +51,7 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 		return &usageError{err}
 	}
 	if s.verify && s.valueBytes < bench.ValueHeaderBytes {
-		return usagef("--verify needs values of %d bytes or more", bench.ValueHeaderBytes)
+		return usagef("--verify requires values of at least %d bytes", bench.ValueHeaderBytes)
 	}
 	st, err := open(ctx, s)
 	if err != nil {
@@ -116,13 +116,13 @@ func (m *session) spec(name string) bench.Spec {
 func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	there, err := bench.Loaded(m.store, spec)
 	if err != nil {
-		return fmt.Errorf("looking for the keys: %w", err)
+		return fmt.Errorf("checking whether the keys exist: %w", err)
 	}
 	if there {
 		return nil
 	}
-	fmt.Fprintf(m.stderr, "%s reads keys that are not there: loading %s of them first "+
-		"(--no-load leaves it)\n", spec.Workload, m.keys.String())
+	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
+		"(--no-load skips this)\n", spec.Workload, m.keys.String())
 	name := spec.Workload
 	spec.Workload, spec.Ops, spec.Duration, spec.Rate = "fillrandom", 0, 0, 0
 	spec.Workers = max(spec.Workers, 16)
@@ -136,7 +136,7 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 		return fmt.Errorf("loading for %s: %w", name, err)
 	}
 	if n := result.Errors(); n > 0 {
-		return fmt.Errorf("loading for %s: %d writes failed, the first: %s", name, n,
+		return fmt.Errorf("loading for %s: %d writes failed; first error: %s", name, n,
 			result.FirstError)
 	}
 	return nil
@@ -170,7 +170,7 @@ func writeFile(name string, write func(io.Writer) error) error {
 func (m *session) failures() error {
 	for _, r := range m.report.Results {
 		if n := r.Errors(); n > 0 {
-			return fmt.Errorf("%s: %d operations failed, the first: %s",
+			return fmt.Errorf("%s: %d operations failed; first error: %s",
 				r.Workload, n, r.FirstError)
 		}
 	}

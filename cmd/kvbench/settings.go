@@ -42,32 +42,32 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	s.keys = 1_000_000
 	f.SortFlags = false
 	f.StringVar(&s.target, "target", targetFromEnvironment(),
-		"what to load: quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR (KVD_TARGET, or "+
-			"HOST:PORT in KVD_ADDR)")
-	f.Var(&s.r, "r", "of a cluster: replicas that have to answer a read")
-	f.Var(&s.w, "w", "of a cluster: replicas that have to hold a write")
-	f.Var(&s.keys, "keys", "number of keys, like 500k or 10M")
+		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR; also read from "+
+			"$KVD_TARGET, or as HOST:PORT from $KVD_ADDR")
+	f.Var(&s.r, "r", "read quorum (cluster targets only)")
+	f.Var(&s.w, "w", "write quorum (cluster targets only)")
+	f.Var(&s.keys, "keys", "number of keys, such as 500k or 10M")
 	f.IntVar(&s.keyBytes, "key-size", 16, "bytes per key")
 	f.IntVar(&s.valueBytes, "value-size", 100, "bytes per value")
-	f.IntVar(&s.workers, "workers", 16, "operations under way at once")
+	f.IntVar(&s.workers, "workers", 16, "number of concurrent operations")
 	f.DurationVar(&s.duration, "duration", 0,
 		"how long each workload runs (default 10s, unless --ops is given)")
-	f.Var(&s.ops, "ops", "how many operations each workload makes, all workers together")
-	f.Float64Var(&s.rate, "rate", 0, "operations to start per second, whether or not the store "+
-		"keeps up; latency counts from then (default: as fast as it goes)")
-	f.DurationVar(&s.warmup, "warmup", 0, "run each workload that long before measuring")
+	f.Var(&s.ops, "ops", "total number of operations per workload")
+	f.Float64Var(&s.rate, "rate", 0, "start this many operations per second and measure latency "+
+		"from the scheduled start (default: as fast as possible)")
+	f.DurationVar(&s.warmup, "warmup", 0, "warm-up time before each workload is measured")
 	f.Var(&s.durability, "durability", "what an acknowledged write survives: "+
-		"sync (power loss), async (death of the process), nosync (a clean stop)")
-	f.Float64Var(&s.readRatio, "read-ratio", 0.5, "share of reads in mixed")
+		"sync (power loss), async (process crash), nosync (a clean stop)")
+	f.Float64Var(&s.readRatio, "read-ratio", 0.5, "fraction of reads in the mixed workload")
 	f.IntVar(&s.scanKeys, "scan-keys", 10, "pairs per scan")
-	f.Uint64Var(&s.seed, "seed", 1, "decides keys, values and their order")
+	f.Uint64Var(&s.seed, "seed", 1, "random seed for keys, values and their order")
 	f.BoolVar(&s.verify, "verify", false,
-		"check every value read; fail on the first wrong or lost one")
-	f.BoolVar(&s.noLoad, "no-load", false, "do not write keys that a workload wants to read, "+
-		"nor count those as lost that were not there before")
+		"check every value read; fail on the first wrong or missing value")
+	f.BoolVar(&s.noLoad, "no-load", false, "do not load the keys that a read workload needs, "+
+		"and do not report initially missing keys as lost")
 	f.StringVar(&s.json, "json", "", "write the results to this file as JSON (- = stdout)")
-	f.StringVar(&s.html, "html", "", "write the results to this file as a page with pictures")
-	f.IntVar(&s.cacheMB, "cache", 64, "MiB of block cache of an embedded target")
+	f.StringVar(&s.html, "html", "", "write the results to this file as an HTML report with charts")
+	f.IntVar(&s.cacheMB, "cache", 64, "block cache size of an embedded target, in MiB")
 	s.network.addTo(f)
 }
 
@@ -88,7 +88,7 @@ func (s *settings) checkPaths() error {
 	dir, _ := strings.CutPrefix(s.target, "embedded:")
 	for _, path := range []string{dir, s.json, s.html, s.network.tls, s.network.knownNodes} {
 		if strings.HasPrefix(path, "~") {
-			return usagef("%s: write the home directory out, or ./%[1]s if that is meant", path)
+			return usagef("%s: ~ is not expanded; use the full path, or ./%[1]s", path)
 		}
 	}
 	return nil
@@ -98,19 +98,19 @@ func (s *settings) checkPaths() error {
 func (s *settings) check(workloads []string) error {
 	switch {
 	case s.keys == 0:
-		return usagef("--keys: at least 1")
+		return usagef("--keys must be at least 1")
 	case s.workers < 1:
-		return usagef("--workers %d: at least 1", s.workers)
+		return usagef("--workers %d: must be at least 1", s.workers)
 	case s.valueBytes < 0 || s.valueBytes > lsm.MaxValueBytes:
-		return usagef("--value-size %d: 0 to %d bytes", s.valueBytes, lsm.MaxValueBytes)
+		return usagef("--value-size %d: must be 0 to %d bytes", s.valueBytes, lsm.MaxValueBytes)
 	case s.duration < 0 || s.warmup < 0:
 		return usagef("--duration and --warmup cannot be negative")
 	case s.rate < 0 || s.readRatio < 0 || s.readRatio > 1:
-		return usagef("--rate must not be negative, --read-ratio between 0 and 1")
+		return usagef("--rate must not be negative, and --read-ratio must be between 0 and 1")
 	case s.scanKeys < 1:
-		return usagef("--scan-keys %d: at least 1", s.scanKeys)
+		return usagef("--scan-keys %d: must be at least 1", s.scanKeys)
 	case s.cacheMB < 0 || s.cacheMB > 1<<20:
-		return usagef("--cache %d: 0 to %d MiB", s.cacheMB, 1<<20)
+		return usagef("--cache %d: must be 0 to %d MiB", s.cacheMB, 1<<20)
 	}
 	if err := s.checkPaths(); err != nil {
 		return err
@@ -118,7 +118,7 @@ func (s *settings) check(workloads []string) error {
 	for _, name := range workloads {
 		w, _ := bench.WorkloadByName(name)
 		if w.Changes() && !strings.HasPrefix(s.target, "cluster:") {
-			return usagef("%s needs a cluster, which may be of one node: --target cluster://HOST:PORT",
+			return usagef("%s requires a cluster target: --target cluster://HOST:PORT",
 				name)
 		}
 	}
@@ -126,7 +126,7 @@ func (s *settings) check(workloads []string) error {
 	case kind == "embedded" && where != "":
 		for _, name := range workloads {
 			if w, _ := bench.WorkloadByName(name); w.Share[bench.Ping] > 0 {
-				return usagef("%s needs a node: an embedded target cannot be pinged", name)
+				return usagef("%s requires a node: an embedded target cannot be pinged", name)
 			}
 		}
 		return nil
@@ -170,7 +170,7 @@ func (c *countFlag) Set(s string) error {
 	v, err := strconv.ParseFloat(number, 64)
 	v *= factor
 	if err != nil || v < 0 || v > 1<<53 || v != math.Trunc(v) {
-		return fmt.Errorf("must be a whole number, like 1000, 500k or 10M")
+		return fmt.Errorf("must be a whole number, such as 1000, 500k or 10M")
 	}
 	*c = countFlag(v)
 	return nil

@@ -82,7 +82,7 @@ func etcdConditions(conns []*clientv3.Client) (func(int, []byte, []byte) error, 
 			If(clientv3.Compare(clientv3.ModRevision(key), "=", int64(version))).
 			Then(clientv3.OpPut(key, string(value))).Commit()
 		if err == nil && !r.Succeeded {
-			err = errors.New("somebody else has changed " + key)
+			err = errors.New("another client changed " + key)
 		}
 		if err != nil {
 			return 0, err

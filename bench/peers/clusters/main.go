@@ -1,13 +1,13 @@
-// Clusters measures three kvd nodes beside three of etcd and a Redis primary with one replica, all
-// on this machine, with the same keys, values and number of clients, in turn:
+// Clusters compares three kvd nodes with three etcd nodes and with a Redis primary and its replica.
+// The stores take turns on this machine, with the same keys, values and number of clients:
 //
 //	go build -o /tmp/kvd ../../cmd/kvd && go run ./clusters -kvd /tmp/kvd
 //
-// Several versions of kvd, with commas between them, are measured in turn, too.
+// To compare several kvd builds, pass a comma-separated list to -kvd.
 //
-// It needs etcd and redis-server (Debian: etcd-server, redis-server). Durability is that of an
-// fsync before the answer: kvd Sync at W nodes, etcd's log at a majority, Redis with appendfsync
-// always, and WAIT 1 for the replica. What each reads: see the table it prints.
+// It requires etcd and redis-server (Debian: etcd-server, redis-server). Every write is synced
+// before it is acknowledged: on W kvd nodes, on a majority of etcd nodes, and on the Redis primary
+// (appendfsync always) followed by WAIT 1. The table names the consistency of each read.
 package main
 
 import (
@@ -36,12 +36,12 @@ import (
 )
 
 var (
-	kvd     = flag.String("kvd", "kvd", "the kvd binary, or several with commas between")
-	only    = flag.String("only", "", "a regular expression of the stores that are wanted")
-	clients = flag.Int("clients", 64, "clients, each with one request under way")
+	kvd     = flag.String("kvd", "kvd", "comma-separated kvd binaries to measure")
+	only    = flag.String("only", "", "regular expression that selects the stores")
+	clients = flag.Int("clients", 64, "clients, each with one request in flight")
 	length  = flag.Duration("for", 4*time.Second, "how long each measurement takes")
-	rounds  = flag.Int("rounds", 3, "times that everything is measured; medians are printed")
-	keys    = flag.Int("keys", 20000, "keys, of 16 bytes, values of 100")
+	rounds  = flag.Int("rounds", 3, "number of rounds; medians are printed")
+	keys    = flag.Int("keys", 20000, "number of keys (16 bytes; values have 100)")
 )
 
 // workload is one row: what is done, and how each store does it.
@@ -122,7 +122,7 @@ func run() error {
 		all = append(all, w...)
 	}
 	if len(all) == 0 {
-		return fmt.Errorf("-only: no store is called %q; there are:%s", *only, there)
+		return fmt.Errorf("-only: no store matches %q; choose from:%s", *only, there)
 	}
 	results := make([][]measured, len(all))
 	for round := range *rounds {
@@ -302,7 +302,7 @@ func kvdWorkloads(c *replication.ClusterClient, n int) ([]workload, error) {
 	}
 	conditional, err := kvdConditions(c)
 	if conditional != nil {
-		all = append(all, workload{name: "PUT under a condition", do: conditional})
+		all = append(all, workload{name: "conditional PUT", do: conditional})
 	}
 	return all, err
 }
@@ -359,7 +359,7 @@ func startEtcd(temp string) ([]workload, func(), error) {
 		{name: "GET serializable (one replica)", do: get(clientv3.WithSerializable())},
 		{name: "GET (latest)", do: get()},
 		{name: "PUT (majority)", do: put},
-		{name: "PUT under a condition", do: conditional},
+		{name: "conditional PUT", do: conditional},
 	}, stop, err
 }
 

@@ -105,7 +105,7 @@ func (e *kvdEngine) measure(ctx context.Context, r row) (m measured, err error) 
 	cmd.Stdin, cmd.Stderr = bytes.NewReader(in), os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return m, fmt.Errorf("client: %w", err)
+		return m, fmt.Errorf("cannot create the client: %w", err)
 	}
 	return m, json.Unmarshal(out, &m)
 }

@@ -1,38 +1,39 @@
-// Wire measures one kvd daemon beside one Redis, both on one machine, with the same number of
-// callers, keys of 16 bytes and values of 100, in turn, and prints one table of medians:
+// Wire compares one kvd node with one Redis server. They take turns on this machine, with the same
+// number of clients, 16-byte keys and 100-byte values. The program prints a table of medians:
 //
 //	(cd ../.. && go build -o /tmp/kvd ./cmd/kvd) && go run ./wire -kvd /tmp/kvd
 //
-// It needs redis-server and redis-benchmark (Debian: redis-server, redis-tools) and Linux, whose
-// /proc tells the processor time of a server.
+// It requires redis-server and redis-benchmark (Debian: redis-server, redis-tools), and Linux,
+// because it reads the servers' CPU time from /proc.
 //
-// What is fair: every caller waits for its answer before it asks again; all keys are there and in
-// memory (kvd: in its block cache, flushed before each round; Redis: always); a PUT is on the
-// device before it is acknowledged (kvd Sync, Redis appendonly with appendfsync always), and both
-// share one sync between callers that overlap; clients are processes of their own, warmed up for a
-// tenth of the time; the order of the two turns from round to round.
+// # Equal conditions
 //
-// What is not, for kvd: it speaks TLS 1.3 in QUIC, in user space, Redis plain TCP. Redis keeps all
-// data in memory and a GET of it touches nothing that persists; kvd looks into an ordered store
-// that may be larger than memory.
+// Each client waits for a response before it sends the next request. All keys exist and are in
+// memory; kvd is flushed before each round and serves them from its block cache. A PUT is synced
+// before it is acknowledged (appendfsync always in Redis), and both servers use group commit.
+// Clients run in separate processes and warm up for a tenth of the time. The order of the two
+// servers alternates between rounds.
 //
-// What is not, for Redis: kvd's callers share one connection, and requests that wait at the same
-// time share a packet. redis-benchmark has a connection, and so a system call on both sides, for
-// each request of each caller; with -P it would send several together, but so that a caller has
-// several under way. The rows with many callers tell what kvd gains by this, the row with one
-// caller what a request costs on either wire. A client of Redis that lets callers share a
-// connection would do better than this table says.
+// # Differences that favor Redis
 //
-// kvd's client calls procs.Follow, as its daemon does: that gives a caller alone a fifth more
-// durable PUTs, and 256 callers a tenth; other rows stay as they are.
+// kvd uses QUIC with TLS 1.3 in user space, while Redis uses plain TCP. Redis keeps all data in
+// memory, while kvd reads from an ordered store that may be larger than memory. redis-benchmark is
+// a C event loop that does not generate new values, while kvd's client is the ordinary Go client
+// with a goroutine per caller.
 //
-// redis-benchmark is one thread of C with an event loop, which draws neither new values nor one
-// goroutine per caller; kvd's client is what a Go program would use. Redis executes commands in one
-// thread, kvd's daemon on all cores, so that with few cores its server and client compete. This is
-// why the processor time per request is in the table: it is what a request costs, whoever waits.
+// # Differences that favor kvd
 //
-// The processor time of a server comes in ticks of 10 ms and contains its background work. That of
-// redis-benchmark is of the whole process, so it contains its start.
+// kvd's clients share one connection, so concurrent requests share packets. redis-benchmark uses a
+// connection per client, and therefore a system call on each side per request. A Redis client that
+// multiplexes callers on one connection would do better than the table shows. The rows with many
+// clients show this gain, and the rows with one client show the cost of a single request.
+//
+// Redis executes commands on one thread, while kvd uses all cores and competes with its own client
+// on a small machine. The table therefore includes CPU time per request. kvd's client also calls
+// procs.Follow, as the daemon does, which raises the rate of durable PUTs.
+//
+// A server's CPU time has a resolution of 10 ms and includes background work. The CPU time of
+// redis-benchmark includes its startup.
 package main
 
 import (
@@ -58,9 +59,9 @@ const valueBytes = 100
 var (
 	kvdPath = flag.String("kvd", "kvd", "the kvd binary")
 	length  = flag.Duration("for", 3*time.Second, "how long each measurement takes")
-	rounds  = flag.Int("rounds", 3, "times that everything is measured; medians are printed")
-	callers = flag.String("callers", "1,16,64,256", "callers, each with one request under way")
-	keys    = flag.Int("keys", 20000, "keys, of 16 bytes, values of 100")
+	rounds  = flag.Int("rounds", 3, "number of rounds; medians are printed")
+	callers = flag.String("callers", "1,16,64,256", "callers, each with one request in flight")
+	keys    = flag.Int("keys", 20000, "number of keys (16 bytes; values have 100)")
 	dir     = flag.String("dir", "", "where the databases live (default: a temporary directory)")
 )
 
@@ -125,7 +126,7 @@ func run(ctx context.Context) (err error) {
 		return err
 	}
 	if *length <= 0 || *rounds < 1 || *keys < 1 || flag.NArg() > 0 {
-		return errors.New("-for, -rounds and -keys must be above zero, and there are only flags")
+		return errors.New("-for, -rounds and -keys must be positive, and no arguments are allowed")
 	}
 	temp, err := os.MkdirTemp(*dir, "wire")
 	if err != nil {
@@ -187,7 +188,7 @@ func parseCallers(list string) (counts []int, err error) {
 	for word := range strings.SplitSeq(list, ",") {
 		n, err := strconv.Atoi(strings.TrimSpace(word))
 		if err != nil || n < 1 {
-			return nil, fmt.Errorf("-callers %q: numbers above zero, by commas", list)
+			return nil, fmt.Errorf("-callers %q: must be comma-separated positive numbers", list)
 		}
 		counts = append(counts, n)
 	}

@@ -46,7 +46,7 @@ func (s *server) stop() {
 func (s *server) failed(err error) error {
 	text, _ := os.ReadFile(s.log)
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
-	return fmt.Errorf("%w; the server's last words: %s", err, lines[len(lines)-1])
+	return fmt.Errorf("%w; last server output: %s", err, lines[len(lines)-1])
 }
 
 func (s *server) port() string {

@@ -1,7 +1,7 @@
-// Goredis has go-redis talk to kvd: to a node by itself it sends a pipeline, scans, locks and
-// counts, and it writes to a cluster while one of its nodes dies.
+// Goredis tests kvd with go-redis. It runs pipelines, scans, locks and counters on a standalone
+// node, and writes to a cluster while one of its nodes is killed.
 //
-// It is started by the script run in the directory above, which also starts the nodes.
+// The script ../run starts the nodes and this program.
 package main
 
 import (

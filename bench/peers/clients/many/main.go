@@ -1,8 +1,7 @@
-// Many has thousands of connections talk to a node by itself as clients of Redis: what does an idle
-// one take of the node's memory, and does each of a thousand busy ones get all its answers, in
-// their order?
+// Many opens thousands of Redis connections to a standalone node. It measures the node's memory per
+// idle connection, and checks that each of 1,000 busy connections receives all responses in order.
 //
-// It is started by the script run in the directory above, which also starts the node.
+// The script ../run starts the node and this program.
 package main
 
 import (

@@ -1,7 +1,7 @@
-// Replicated times writes that more than one node has when they are answered: SET to a cluster of
-// kvd, and SET followed by WAIT 1 to the primary of Redis at $PRIMARY, in turn.
+// Replicated measures writes that reach more than one node before they are acknowledged. It
+// alternates between SET on a kvd cluster and SET followed by WAIT 1 on the Redis at $PRIMARY.
 //
-// It is started by redis-speed.sh in the directory above.
+// The script ../redis-speed.sh starts it.
 package main
 
 import (
@@ -77,7 +77,7 @@ func write(
 				line, err = in.ReadString('\n')
 			}
 			if err == nil && (i == 0 && line != "+OK\r\n" || i == 1 && line == ":0\r\n") {
-				err = fmt.Errorf("%s answers %q", address, line)
+				err = fmt.Errorf("%s responded with %q", address, line)
 			}
 		}
 		if err != nil {

@@ -1,7 +1,7 @@
-// Rueidis has the client of that name talk to kvd: to a node by itself it sends a pipeline, scans
-// and locks, and it writes to a cluster while one of its nodes dies.
+// Rueidis tests kvd with the rueidis client. It runs pipelines, scans and locks on a standalone
+// node, and writes to a cluster while one of its nodes is killed.
 //
-// It is started by the script run in the directory above, which also starts the nodes.
+// The script ../run starts the nodes and this program.
 package main
 
 import (
