@@ -6,6 +6,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"io/fs"
 	"net"
 	"os"
 	"os/exec"
@@ -20,14 +21,20 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// manual lists the pages whose blocks run. What a block is for stands behind its fence:
+// manualPages returns the README and every page of the manual. The language of a code block decides
+// how TestManual checks it:
 //
-//	sh       is pasted into a shell, as it stands; all blocks of a page go to the same one
-//	go       is a program, which runs at its place in the page, or a part of one, which compiles
-//	others   are to be read; the flags of kvd that they name exist, as do those amid the text
-var manual = []string{"README.md", "docs/cli.md", "docs/cluster.md", "docs/clients.md", "docs/http.md",
-	"docs/operations.md", "docs/monitoring.md", "docs/backup.md", "docs/object-stores.md",
-	"docs/from-pebble-or-badger.md"}
+//	sh       runs unchanged; all blocks of a page run in the same shell
+//	go       a program runs at its position in the page, and a fragment is compiled
+//	others   the kvd flags that the block names must exist, as must those in the prose
+func manualPages(t *testing.T) []string {
+	t.Helper()
+	pages, err := fs.Glob(os.DirFS(filepath.Join("..", "..")), "docs/*.md")
+	if err != nil || len(pages) < 10 {
+		t.Fatal(err, pages)
+	}
+	return append(pages, "README.md")
+}
 
 // pageScript is set in the process that becomes the shell of a page.
 const pageScript = "KVD_TEST_PAGE_SCRIPT"
@@ -46,7 +53,7 @@ func TestManual(t *testing.T) {
 	work := t.TempDir()
 	source := filepath.Join(work, "kvd") // the same for all pages: Go compiles anew what has moved
 	linkSource(t, source)
-	for _, name := range manual {
+	for _, name := range manualPages(t) {
 		pages = append(pages, readPage(t, name, source))
 	}
 	skipUnlessLong(t, "the flags on the pages exist; running their commands builds kvd twice")
@@ -231,11 +238,8 @@ func checkFlags(t *testing.T, at, line string) {
 
 // TestManualLinks: what the pages link to is there, headings too.
 func TestManualLinks(t *testing.T) {
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil || len(pages) < 10 {
-		t.Fatal(err, pages)
-	}
-	for _, page := range append(pages, "../../README.md") {
+	for _, name := range append(manualPages(t), "bench/peers/README.md") {
+		page := filepath.Join("..", "..", name)
 		text, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)
@@ -252,6 +256,28 @@ func TestManualLinks(t *testing.T) {
 				t.Errorf("%s: there is no %s", page, link[1])
 			}
 		}
+	}
+}
+
+// Help texts, alerts, configuration files and comments name pages of the manual.
+func TestSourcesNameExistingPages(t *testing.T) {
+	root := os.DirFS(filepath.Join("..", ".."))
+	reference := regexp.MustCompile(`\b(docs/[a-z-]+\.md)(?:#([a-z0-9-]+))?`)
+	err := fs.WalkDir(root, ".", func(name string, e fs.DirEntry, err error) error {
+		if err != nil || e.IsDir() || !regexp.MustCompile(`\.(go|toml|yml|json|html|service)$`).MatchString(name) {
+			return err
+		}
+		text, err := fs.ReadFile(root, name)
+		for _, m := range reference.FindAllStringSubmatch(string(text), -1) {
+			page := filepath.Join("..", "..", m[1])
+			if _, err := os.Stat(page); err != nil || m[2] != "" && !slices.Contains(headings(t, page), m[2]) {
+				t.Errorf("%s: %s does not exist", name, m[0])
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 }
 

@@ -12,10 +12,13 @@ import (
 	"testing"
 )
 
-// TestGuaranteesNameRealTests holds docs/guarantees.md to the source: every test it names is a link
-// to the file that has it, in the package it says, and every file it links to is there.
-func TestGuaranteesNameRealTests(t *testing.T) {
-	const page = "docs/guarantees.md"
+func TestGuaranteesNameRealTests(t *testing.T) { checkTestLinks(t, "docs/guarantees.md") }
+
+func TestTestingPageNamesRealTests(t *testing.T) { checkTestLinks(t, "docs/testing.md") }
+
+// checkTestLinks checks that every test named on a page is a link to the file and package that
+// declare it, and that every linked file exists.
+func checkTestLinks(t *testing.T, page string) {
 	text, err := os.ReadFile(filepath.Join("..", "..", filepath.FromSlash(page)))
 	if err != nil {
 		t.Fatal(err)
@@ -61,7 +64,7 @@ func TestGuaranteesNameRealTests(t *testing.T) {
 		t.Errorf("only %d tests are named", named)
 	}
 	// Whatever looks like the name of a test outside of a link is one of those in a link.
-	rest := links.ReplaceAllString(string(text), "")
+	rest := regexp.MustCompile("(?s)```.*?```").ReplaceAllString(links.ReplaceAllString(string(text), ""), "")
 	for _, name := range regexp.MustCompile(`\b(Test|Fuzz|Benchmark)[A-Z]\w*`).FindAllString(rest, -1) {
 		if !strings.Contains(string(text), "."+name+"`](") {
 			t.Errorf("%s is named without a link", name)

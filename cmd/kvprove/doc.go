@@ -1,21 +1,21 @@
-// Kvprove runs the programme of tests that look for lost, invented and silently wrong data, for as
-// long as it is given, and says what it ran:
+// Kvprove runs the randomized tests that search for lost or incorrect data, for a given time, and
+// reports what they covered:
 //
-//	go run ./cmd/kvprove -budget=2h       # everything, for two hours
-//	go run ./cmd/kvprove -only=crash      # one part
-//	go run ./cmd/kvprove -museum          # every seeded bug must be caught
+//	go run ./cmd/kvprove -budget=2h       # all suites, for two hours
+//	go run ./cmd/kvprove -only=crash      # one suite
+//	go run ./cmd/kvprove -museum          # check that the tests catch every seeded bug
 //
-// It is run in the root of the source tree and needs the go command.
+// Run it in the root of the source tree. It requires the go command.
 //
-// A part is a test that `go test` runs in seconds and that goes on with fresh seeds when it has a
-// -budget: see parts.go. Parts print figures ("proof: recoveries 123") that kvprove sums. With
-// -record the sums become a line of docs/ledger.jsonl and docs/ledger.md is made anew from it.
+// Each suite (see parts.go) is a test that takes seconds under go test and continues with new seeds
+// when it is given -budget. Suites print counters ("proof: recoveries 123"), which kvprove sums.
+// With -record, it appends the sums to results/ledger.jsonl and regenerates results/ledger.md.
 //
-// # The museum
+// # Seeded bugs
 //
-// The tests are tested too. Each exhibit is a bug of a kind that databases have shipped, as a patch
-// in museum/: see exhibit.go. Kvprove hands the patched files to the compiler with `go test
-// -overlay`, so the source itself has neither dead branches nor build tags, and runs the tests that
-// must find the bug. One that is not found within its budget is a hole in the tests. One that does
-// not apply any more is named, and wants to be made anew or removed. Their table is docs/museum.md.
+// The directory museum holds deliberate bugs as patches (see exhibit.go). With -museum, kvprove
+// applies each patch through go test -overlay, which leaves the source tree unchanged, and runs the
+// tests that must catch it. A bug that survives its time budget shows a gap in the tests. A patch
+// that no longer applies is reported and must be updated or removed. With -record, kvprove writes
+// the outcome to results/museum.md.
 package main

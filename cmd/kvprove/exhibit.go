@@ -94,13 +94,13 @@ func parseExhibit(name string, text []byte) (exhibit, error) {
 		x.files = append(x.files, string(m[1]))
 	}
 	if x.story == "" || x.run == "" || len(x.files) == 0 {
-		return x, errors.New("no story, no tests or no change")
+		return x, errors.New("the patch lacks a description, a tests line or a change")
 	}
 	return x, nil
 }
 
 // errStale is that the source has changed where the bug was: the patch wants to be made anew.
-var errStale = errors.New("does not apply any more")
+var errStale = errors.New("the patch no longer applies")
 
 // overlay writes the changed source files to dir, and the description of them that the go command
 // wants.

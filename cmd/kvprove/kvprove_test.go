@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -31,7 +32,7 @@ func TestExhibitsAreReadable(t *testing.T) {
 	}
 }
 
-const patchOfGrouped = `a thousand is written without its space
+const patchOfGrouped = `a thousand is written without its comma
 
 tests: ./cmd/kvprove ^TestGrouped$
 
@@ -41,7 +42,7 @@ tests: ./cmd/kvprove ^TestGrouped$
  	s := strconv.FormatInt(n, 10)
 -	for i := len(s) - 3; i > 0; i -= 3 {
 +	for i := len(s) - 4; i > 0; i -= 3 {
- 		s = s[:i] + " " + s[i:]
+ 		s = s[:i] + "," + s[i:]
  	}
  	return s
 `
@@ -107,7 +108,7 @@ func TestLedger(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"| kills | 3 | 3 |", "| recoveries | 1 234 | 234 |",
+	for _, want := range []string{"| kills | 3 | 3 |", "| recoveries | 1,234 | 234 |",
 		"| 2026-01-02 | abc | 1.5 | crash | none |", "| 2026-01-03 | def+ | 1.0 | crash, fuzz | fuzz |"} {
 		if !bytes.Contains(page, []byte(want+"\n")) {
 			t.Errorf("no line %s in\n%s", want, page)
@@ -130,8 +131,31 @@ func TestLedger(t *testing.T) {
 	}
 }
 
+// The Testing page quotes totals of the ledger and the number of seeded bugs.
+func TestTestingPageQuotesTheResults(t *testing.T) {
+	inRoot(t)
+	page, pageErr := os.ReadFile("docs/testing.md")
+	totals, totalsErr := os.ReadFile(ledgerPage)
+	bugs, err := readExhibits()
+	if err = errors.Join(err, pageErr, totalsErr); err != nil {
+		t.Fatal(err)
+	}
+	rows := regexp.MustCompile("(?m)^\\| ([0-9,]+) \\|[^|]+\\| `([a-z ]+)` \\|$").FindAllSubmatch(page, -1)
+	if len(rows) == 0 {
+		t.Error("docs/testing.md quotes no counter")
+	}
+	for _, row := range rows {
+		if !bytes.Contains(totals, fmt.Appendf(nil, "\n| %s | %s |", row[2], row[1])) {
+			t.Errorf("docs/testing.md has %s %s, which is not the total in %s", row[1], row[2], ledgerPage)
+		}
+	}
+	if want := fmt.Sprintf("| %d | deliberate bugs", len(bugs)); !bytes.Contains(page, []byte(want)) {
+		t.Errorf("docs/testing.md has no row %q", want)
+	}
+}
+
 func TestGrouped(t *testing.T) {
-	for n, want := range map[int64]string{0: "0", 999: "999", 1000: "1 000", 1234567: "1 234 567"} {
+	for n, want := range map[int64]string{0: "0", 999: "999", 1000: "1,000", 1234567: "1,234,567"} {
 		if got := grouped(n); got != want {
 			t.Errorf("%d is %q, want %q", n, got, want)
 		}

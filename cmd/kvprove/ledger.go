@@ -10,8 +10,8 @@ import (
 
 // The ledger keeps what long runs counted: one line of JSON for each, and a page made from all.
 const (
-	ledgerFile = "docs/ledger.jsonl"
-	ledgerPage = "docs/ledger.md"
+	ledgerFile = "cmd/kvprove/results/ledger.jsonl"
+	ledgerPage = "cmd/kvprove/results/ledger.md"
 )
 
 // entry is one run.
@@ -58,10 +58,10 @@ func renderLedger(data []byte) ([]byte, error) {
 		total.add(e.Figures)
 	}
 	var b bytes.Buffer
-	b.WriteString("# What long runs counted\n\n" +
-		"Made from [ledger.jsonl](ledger.jsonl) by `go run ./cmd/kvprove -record`. " +
-		"What the figures stand for: [guarantees.md](guarantees.md).\n\n" +
-		"| figure | all runs | last run that counted it |\n|---|---:|---:|\n")
+	b.WriteString("# Counters of recorded test runs\n\n" +
+		"Generated from [ledger.jsonl](ledger.jsonl) by `go run ./cmd/kvprove -record`. " +
+		"See [Testing](../../../docs/testing.md) for what the suites check.\n\n" +
+		"| counter | all runs | latest run |\n|---|---:|---:|\n")
 	for _, name := range sortedNames(total) {
 		last := int64(0)
 		for _, e := range entries {
@@ -71,7 +71,7 @@ func renderLedger(data []byte) ([]byte, error) {
 		}
 		fmt.Fprintf(&b, "| %s | %s | %s |\n", name, grouped(total[name]), grouped(last))
 	}
-	b.WriteString("\n| date | commit | minutes | parts | failed |\n|---|---|---:|---|---|\n")
+	b.WriteString("\n| date | commit | minutes | suites | failed |\n|---|---|---:|---|---|\n")
 	for _, e := range entries {
 		failed := "none"
 		if len(e.Failed) > 0 {

@@ -95,7 +95,7 @@ func conclude(s settings, results []result, took time.Duration) error {
 			e.Failed = append(e.Failed, r.part)
 		}
 	}
-	fmt.Printf("\nAll parts, %v at %s\n", took.Round(time.Second), e.Commit)
+	fmt.Printf("\nAll suites, %v at %s\n", took.Round(time.Second), e.Commit)
 	printFigures(os.Stdout, e.Figures)
 	if s.record {
 		if err := record(e); err != nil {
@@ -105,7 +105,7 @@ func conclude(s settings, results []result, took time.Duration) error {
 	if len(e.Failed) > 0 {
 		return fmt.Errorf("failed: %s", strings.Join(e.Failed, ", "))
 	}
-	fmt.Println("passed: nothing acknowledged was lost, nothing was silently wrong, nothing hung")
+	fmt.Println("passed: no lost writes, no incorrect results, no hangs")
 	return nil
 }
 
@@ -136,11 +136,11 @@ func sortedNames(f figures) []string {
 	return names
 }
 
-// grouped writes a number with spaces between thousands.
+// grouped writes a number with commas between thousands.
 func grouped(n int64) string {
 	s := strconv.FormatInt(n, 10)
 	for i := len(s) - 3; i > 0; i -= 3 {
-		s = s[:i] + " " + s[i:]
+		s = s[:i] + "," + s[i:]
 	}
 	return s
 }
