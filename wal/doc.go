@@ -1,40 +1,72 @@
-// Package wal is the commit log: an append-only stream of records that concurrent writers make
-// durable together, and its recovery. The manifest is a log of this kind too. The package knows no
-// names and no directories: creating, preparing, renaming, recycling and deleting segment files is
-// the business of the caller.
+// Package wal implements a write-ahead log (WAL): an append-only sequence of records with group
+// commit and crash recovery. The storage engine also stores its manifest in this format.
 //
-// # What it promises
+//	err := wal.WriteHeader(file, header)
+//	...
+//	w := wal.NewWriter(file, header, 0)
+//	pos := w.Append([]byte("record"))
+//	err = w.Sync(pos)
 //
-// A record is recovered whole or not at all, and only if all before it are. What Sync acknowledged
-// survives a power loss, what Write acknowledged survives the death of the process. No record comes
-// back that was not appended to this log: not from the previous life of a recycled file, not from
-// another place. Damage to what was acknowledged is an error that names the segment and the
-// offset; what a crash leaves behind the last acknowledged record is not, it is trimmed.
+// A log consists of segment files. The caller creates, names, recycles and deletes them, and passes
+// them to [Recover] to replay the records.
 //
-// # Positions
+// A [Pos] is a byte position in the record stream, counted from the first record of the log and
+// including each record's length prefix. Positions continue across segments and are never reset.
+// Append returns the position after the record. Write and Sync wait for all records before the
+// given position.
 //
-// A Pos counts the bytes of the record stream, each record's length prefix included, from the
-// first record of the log on. It runs through all segments and is never reset. Append returns the
-// position after the record; "everything below p" is what Write and Sync wait for.
+// # Concurrency
 //
-// # A segment
+// A [Writer] is safe for concurrent use. If the order of Append, Rotate and Close calls matters,
+// the caller must serialize them. The package starts no goroutines. The first caller that has to
+// wait becomes the leader, and writes and syncs the buffered records for the whole group.
+// Meanwhile, other callers fill a second buffer. The leader then wakes the callers that it served,
+// and one other caller to lead the next group.
 //
-// A segment file is a header page of 4096 bytes and frames. The header holds two copies of its 48
-// bytes, in different sectors, and it is synced before the file gets its name, so that a segment
-// without a header is damaged, not young. It holds a random nonce for this incarnation of the file
-// and the identity of the log, so that a segment of another log is told from one of this, and no
-// position: a segment is prepared before anybody knows where the stream will enter it.
+// # Durability
 //
-// A frame is what one group of writers shares: one write, and one sync if one of them asked for it.
-// See frame.go for its fields. The checksum covers nonce and file offset besides the frame. The
-// durable field says what had been synced when the frame was written. That is what recovery goes
-// by: it ends where no valid frame continues the stream, and if a frame anywhere beyond vouches for
-// more than that, data is lost (CorruptError); if none does, nothing that was acknowledged is.
-// A frame without payload is the END frame of a log that was closed; it vouches for everything.
+// Records acknowledged by Sync survive a power loss. Records acknowledged by Write survive a
+// process crash. A record is recovered entirely or not at all, and only if all earlier records are
+// recovered. Recovery never returns a record that was not appended to this log, even from a
+// recycled or misplaced file.
 //
-// This is a log of two syncs, the records "put a=1" and "put b=2" first and "delete a" next, then
-// closed. The file name is not part of it; the segment is number 1, its nonce 0x0123456789abcdef.
-// Each line is a file offset and the bytes there; what is left out is zero.
+// When writers sync, segments are extended with zeros ahead of the writes, because a sync that also
+// changes the file size is slower. Recycled segments already have their size.
+//
+// # Errors
+//
+// The first failed write or sync is permanent, and the Writer cannot make further records durable.
+// During recovery, corruption of acknowledged records is reported as a [*CorruptError] with the
+// segment and offset. A torn write after the last acknowledged record is discarded without an
+// error.
+//
+// # Format
+//
+// A segment is a 4096-byte header page followed by frames. The page holds two copies of the 48-byte
+// header, in different sectors. The header is synced before the file gets its final name, so a
+// segment without a valid header is corrupt rather than new. The header contains a random nonce
+// that identifies this use of the file, and a log ID that distinguishes segments of different logs.
+// It contains no position, because a segment is prepared before its starting position is known.
+//
+// A frame holds the records of one group commit. Integers are little-endian:
+//
+//	payloadLen u32 | sum u32 | pos u64 | durable u64 | payload | zeros to a multiple of 8
+//
+// The payload is a sequence of records, each prefixed with its length as a uvarint. The checksum
+// covers the nonce, the file offset and the frame. The durable field is the position up to which
+// the log had been synced when the frame was written. Closing the log writes an END frame, which
+// has no payload and marks all records as durable.
+//
+// Recovery stops where no valid frame continues the stream. If any later frame has a durable
+// position beyond that point, acknowledged data has been lost and recovery returns a CorruptError.
+// Otherwise the remainder is treated as a torn write.
+//
+// # Example segment
+//
+// This log has two synced frames and was then closed. The first frame holds "put a=1" and "put
+// b=2", and the second holds "delete a". The segment number is 1 and the nonce is
+// 0x0123456789abcdef. Each line shows a file offset and the bytes at that offset. Omitted bytes are
+// zero.
 //
 //	@0:    6b766477616c0d0a           magic, "kvdwal\r\n"
 //	@8:    01000000 00000000           version 1
@@ -60,13 +92,4 @@
 //	@4176: 00000000 0ebe6c09           END: no payload, sum
 //	@4184: 1900000000000000           position 25
 //	@4192: 1900000000000000           all below 25 is durable
-//
-// # Group sync
-//
-// There is no goroutine in the package. The first writer that has to wait leads: it takes the
-// buffer, in which room for the frame header was left, seals it in place, writes and syncs, while
-// the others fill the other buffer and wait for the next group. Two conditions, by the parity of
-// the group's number, let it wake exactly those it served, and one of the others to lead next.
-// Segments grow ahead of syncing writers in steps of zeros, because a sync that also has to log a
-// new file size is slower; recycled ones have their size already.
 package wal

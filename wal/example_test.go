@@ -25,7 +25,7 @@ func Example() {
 	check(err)
 	h := wal.Header{Segment: 1, Nonce: 0x5eed} // the nonce should be random
 	check(wal.WriteHeader(f, h))
-	check(os.Rename(name+".tmp", name)) // and then sync the directory
+	check(os.Rename(name+".tmp", name)) // a real caller also syncs the directory
 
 	w := wal.NewWriter(f, h, 0)
 	w.Append([]byte("first"))
@@ -51,7 +51,7 @@ func Example() {
 	// end 13 torn false
 }
 
-// A Reader shows a segment frame by frame, for tools that look inside.
+// A Reader iterates over the frames of a segment, for inspection tools.
 func ExampleReader() {
 	var f memory
 	h := wal.Header{Segment: 7, Nonce: 1}
@@ -78,7 +78,7 @@ func ExampleReader() {
 	// then: END frame
 }
 
-// memory is a file in memory.
+// memory is an in-memory file.
 type memory struct{ data []byte }
 
 func (m *memory) WriteAt(p []byte, off int64) (int, error) {

@@ -273,7 +273,7 @@ func (w *Writer) writePart(g *group, p *part) error {
 		g.padding += uint64(s.fresh - next)
 	}
 	if _, err := s.file.WriteAt(p.buf[contextBytes:], s.off); err != nil {
-		return fmt.Errorf("wal: write segment %d: %w", s.Segment, err)
+		return fmt.Errorf("write log segment %d: %w", s.Segment, err)
 	}
 	s.off = next
 	s.dirty = true
@@ -300,7 +300,7 @@ func (s *segment) prewrite(g *group) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("wal: extend segment %d: %w", s.Segment, err)
+		return fmt.Errorf("extend log segment %d: %w", s.Segment, err)
 	}
 	return nil
 }
@@ -311,7 +311,7 @@ func (s *segment) sync(g *group) error {
 		return nil
 	}
 	if err := s.file.Sync(); err != nil {
-		return fmt.Errorf("wal: sync segment %d: %w", s.Segment, err)
+		return fmt.Errorf("sync log segment %d: %w", s.Segment, err)
 	}
 	s.dirty = false
 	g.syncs++
@@ -335,7 +335,7 @@ func (w *Writer) retire(g *group) error {
 		w.old = append(w.old[:0], w.old[1:]...)
 		g.closes++
 		if err := s.file.Close(); err != nil {
-			return fmt.Errorf("wal: close segment %d: %w", s.Segment, err)
+			return fmt.Errorf("close log segment %d: %w", s.Segment, err)
 		}
 	}
 	return nil

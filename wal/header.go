@@ -71,10 +71,10 @@ var ErrVersion = errors.New("unknown format version")
 // its segment name only afterwards, so that a file of that name always has a header.
 func WriteHeader(f File, h Header) error {
 	if _, err := f.WriteAt(headerPage(h), 0); err != nil {
-		return fmt.Errorf("wal: write header of segment %d: %w", h.Segment, err)
+		return fmt.Errorf("write header of log segment %d: %w", h.Segment, err)
 	}
 	if err := f.Sync(); err != nil {
-		return fmt.Errorf("wal: sync header of segment %d: %w", h.Segment, err)
+		return fmt.Errorf("sync header of log segment %d: %w", h.Segment, err)
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func parseHeader(page []byte, s Segment) (Header, error) {
 			continue
 		}
 		if v := binary.LittleEndian.Uint32(p[8:]); v != headerVersion {
-			return Header{}, fmt.Errorf("wal: segment %d: %w %d", s.Number, ErrVersion, v)
+			return Header{}, fmt.Errorf("log segment %d: %w %d", s.Number, ErrVersion, v)
 		}
 		h := Header{
 			Segment: binary.LittleEndian.Uint64(p[16:]),
@@ -113,15 +113,15 @@ func parseHeader(page []byte, s Segment) (Header, error) {
 		}
 		if h.Segment != s.Number {
 			return Header{}, &CorruptError{s.Number, int64(at),
-				fmt.Sprintf("the header is that of segment %d", h.Segment)}
+				fmt.Sprintf("the header belongs to segment %d", h.Segment)}
 		}
 		if s.Log != 0 && h.Log != s.Log {
 			return Header{}, &CorruptError{s.Number, int64(at),
-				fmt.Sprintf("this is a segment of log %016x, not of %016x", h.Log, s.Log)}
+				fmt.Sprintf("the segment belongs to log %016x, not %016x", h.Log, s.Log)}
 		}
 		return h, nil
 	}
-	return Header{}, &CorruptError{s.Number, 0, "both copies of the header are damaged or missing"}
+	return Header{}, &CorruptError{s.Number, 0, "both header copies are corrupt or missing"}
 }
 
 // CorruptError says that a segment is damaged where it may not be: acknowledged data is gone.
@@ -133,5 +133,5 @@ type CorruptError struct {
 }
 
 func (e *CorruptError) Error() string {
-	return fmt.Sprintf("wal: segment %d is damaged at offset %d: %s", e.Segment, e.Offset, e.Reason)
+	return fmt.Sprintf("log segment %d is corrupt at offset %d: %s", e.Segment, e.Offset, e.Reason)
 }

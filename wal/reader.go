@@ -121,13 +121,13 @@ func (r *Reader) Next() bool {
 	h := parseFrameHead(p)
 	switch {
 	case h == frameHead{}:
-		r.stop = "nothing written"
+		r.stop = "unwritten space"
 		return false
 	case r.pos != NoPos && h.pos != r.pos:
-		r.stop = "no frame"
+		r.stop = "no frame at the expected position"
 		return false
 	case !r.fits(h, r.off):
-		r.stop = "not a frame header"
+		r.stop = "invalid frame header"
 		return false
 	}
 	return r.accept(h, r.off)
@@ -151,7 +151,7 @@ func (r *Reader) accept(h frameHead, off int64) bool {
 		return false
 	}
 	if !ok {
-		r.stop = "the checksum does not match"
+		r.stop = "checksum mismatch"
 		return false
 	}
 	r.off = off + h.bytes()
@@ -224,7 +224,7 @@ func (r *Reader) read(p []byte, off int64) error {
 	if err == nil || errors.Is(err, io.EOF) {
 		err = io.ErrUnexpectedEOF
 	}
-	return fmt.Errorf("wal: read segment %d at offset %d: %w", r.seg.Number, off, err)
+	return fmt.Errorf("read log segment %d at offset %d: %w", r.seg.Number, off, err)
 }
 
 // Resync looks for the next valid frame beyond the place where Next stopped, at any offset, and

@@ -35,7 +35,7 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 	c := recovery{segs: segments, fn: fn, x: start, at: -1, stopped: HeaderBytes}
 	for i, s := range segments {
 		if i > 0 && s.Number <= segments[i-1].Number {
-			return c.res, fmt.Errorf("wal: segment %d given after segment %d",
+			return c.res, fmt.Errorf("log segments out of order: %d follows %d",
 				s.Number, segments[i-1].Number)
 		}
 		// All headers first: a segment without one must not be found out by chance.
@@ -133,7 +133,7 @@ func (c *recovery) replay(i int) error {
 		for p := f.Payload; len(p) > 0; {
 			rec, rest, ok := NextRecord(p)
 			if !ok {
-				return &CorruptError{c.segs[i].Number, f.Offset, "a record is cut short"}
+				return &CorruptError{c.segs[i].Number, f.Offset, "truncated record"}
 			}
 			if err := c.fn(rec); err != nil {
 				return err
@@ -183,7 +183,8 @@ func (c *recovery) survey(i int) error {
 		f := r.Frame()
 		if c.at >= 0 && i > c.at && f.Offset == HeaderBytes && f.Pos < c.x {
 			return &CorruptError{c.segs[i].Number, f.Offset, fmt.Sprintf(
-				"it starts at position %d, but the segments before it reach %d", f.Pos, c.x)}
+				"the segment starts at position %d, but the previous segments end at %d",
+				f.Pos, c.x)}
 		}
 		c.note(f)
 	}
@@ -237,11 +238,11 @@ func (c *recovery) judge() error {
 		// What is lost stood at the start of a later segment.
 		e.Segment, e.Offset = w.lowest, HeaderBytes
 	}
-	place := "the log has no start"
+	place := "the start of the log is missing"
 	if c.x != NoPos {
 		place = fmt.Sprintf("the log ends here at position %d", c.x)
 	}
-	e.Reason = fmt.Sprintf("%s, but the frame at offset %d of segment %d says that everything "+
-		"below %d was synced", place, w.offset, w.segment, w.durable)
+	e.Reason = fmt.Sprintf("%s, but the frame at offset %d of segment %d shows that the log was "+
+		"synced up to %d", place, w.offset, w.segment, w.durable)
 	return e
 }

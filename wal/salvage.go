@@ -140,7 +140,7 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 func ReadHeader(r io.ReaderAt, size int64) (Header, error) {
 	page := make([]byte, min(HeaderBytes, max(size, 0)))
 	if n, err := r.ReadAt(page, 0); n < len(page) {
-		return Header{}, fmt.Errorf("wal: read a header: %w", err)
+		return Header{}, fmt.Errorf("read log segment header: %w", err)
 	}
 	number := uint64(0)
 	for at := 0; at+headerCopy <= len(page) && number == 0; at += headerTwin {

@@ -19,18 +19,18 @@ func VerifyHeader(s Segment) error {
 		return err
 	}
 	if len(page) < HeaderBytes {
-		return &CorruptError{s.Number, s.Size, "the file ends in its header page"}
+		return &CorruptError{s.Number, s.Size, "the header page is truncated"}
 	}
 	want := headerPage(h)
 	for at := 0; at < HeaderBytes; at += headerTwin {
 		if !bytes.Equal(page[at:at+headerCopy], want[at:at+headerCopy]) {
-			return &CorruptError{s.Number, int64(at), fmt.Sprintf("this copy of the header is "+
-				"damaged, the one at offset %d serves", headerTwin-at)}
+			return &CorruptError{s.Number, int64(at), fmt.Sprintf(
+				"this header copy is corrupt; the copy at offset %d is intact", headerTwin-at)}
 		}
 	}
 	for at, b := range page {
 		if b != want[at] {
-			return &CorruptError{s.Number, int64(at), "a byte of the header page is not zero"}
+			return &CorruptError{s.Number, int64(at), "nonzero padding in the header page"}
 		}
 	}
 	return nil

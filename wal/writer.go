@@ -9,10 +9,10 @@ import (
 )
 
 // ErrClosed is returned by a Writer after Close.
-var ErrClosed = errors.New("wal: closed")
+var ErrClosed = errors.New("log writer is closed")
 
 // errRecordSize fails a writer that was given a record no frame can hold.
-var errRecordSize = fmt.Errorf("wal: a record exceeds %d bytes", MaxFrame)
+var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
 
 const (
 	// bufferBytes is the first capacity of a buffer, unless the log grows in smaller steps.
@@ -190,7 +190,8 @@ func (w *Writer) Release(number uint64) error {
 	if number >= w.seg.Segment {
 		current := w.seg.Segment
 		w.mu.Unlock()
-		return fmt.Errorf("wal: release of segment %d while %d is current", number, current)
+		return fmt.Errorf("cannot release log segment %d while segment %d is current",
+			number, current)
 	}
 	w.released = max(w.released, number+1)
 	for w.oldest <= number && w.err == nil {
@@ -292,7 +293,7 @@ func (w *Writer) Close() error {
 	}
 	for _, s := range append(files, seg) {
 		if cerr := s.file.Close(); err == nil && cerr != nil {
-			err = fmt.Errorf("wal: close segment %d: %w", s.Segment, cerr)
+			err = fmt.Errorf("close log segment %d: %w", s.Segment, cerr)
 		}
 	}
 	return err
