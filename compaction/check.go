@@ -16,21 +16,21 @@ func (l *Levels) Check() error {
 	for i := range l {
 		for _, m := range l[i] {
 			if err := checkMeta(m); err != nil {
-				return fmt.Errorf("compaction: level %d: %w", i, err)
+				return fmt.Errorf("level %d: %w", i, err)
 			}
 			if was, dup := seen[m.Num]; dup {
-				return fmt.Errorf("compaction: table %d in level %d and %d", m.Num, was, i)
+				return fmt.Errorf("SSTable %d is in both level %d and level %d", m.Num, was, i)
 			}
 			seen[m.Num] = i
 		}
 	}
 	if err := checkRuns(l[0]); err != nil {
-		return fmt.Errorf("compaction: level 0: %w", err)
+		return fmt.Errorf("level 0: %w", err)
 	}
 	for i := 1; i < NumLevels; i++ {
 		for n := 1; n < len(l[i]); n++ {
 			if err := checkNeighbours(l[i][n-1], l[i][n]); err != nil {
-				return fmt.Errorf("compaction: level %d: %w", i, err)
+				return fmt.Errorf("level %d: %w", i, err)
 			}
 		}
 	}
@@ -43,14 +43,14 @@ func checkRuns(tables []*sstable.Meta) error {
 	for i, a := range tables {
 		for _, b := range tables[i+1:] {
 			if a.MaxSeq < b.MaxSeq {
-				return fmt.Errorf("table %d (seq <= %d) before newer table %d (seq <= %d)",
+				return fmt.Errorf("SSTable %d (seq <= %d) precedes newer SSTable %d (seq <= %d)",
 					a.Num, a.MaxSeq, b.Num, b.MaxSeq)
 			}
 			if a.MinSeq > b.MaxSeq {
 				break // and so are all that follow, or the next round finds out
 			}
 			if a.Overlaps(b.Smallest.User, b.Largest.User) {
-				return fmt.Errorf("tables %d and %d share keys and sequence numbers",
+				return fmt.Errorf("SSTables %d and %d overlap in both keys and sequence numbers",
 					a.Num, b.Num)
 			}
 		}
@@ -60,7 +60,7 @@ func checkRuns(tables []*sstable.Meta) error {
 
 func checkNeighbours(a, b *sstable.Meta) error {
 	if bytes.Compare(a.Largest.User, b.Smallest.User) >= 0 {
-		return fmt.Errorf("table %d ends at %v, not before table %d, which starts at %v",
+		return fmt.Errorf("SSTable %d ends at %v, not before SSTable %d, which starts at %v",
 			a.Num, a.Largest, b.Num, b.Smallest)
 	}
 	return nil
@@ -69,14 +69,14 @@ func checkNeighbours(a, b *sstable.Meta) error {
 func checkMeta(m *sstable.Meta) error {
 	switch {
 	case sstable.Compare(m.Smallest, m.Largest) > 0:
-		return fmt.Errorf("table %d: bounds %v and %v are reversed", m.Num, m.Smallest, m.Largest)
+		return fmt.Errorf("SSTable %d: bounds %v and %v are reversed", m.Num, m.Smallest, m.Largest)
 	case m.Entries == 0:
-		return fmt.Errorf("table %d has no entries", m.Num)
+		return fmt.Errorf("SSTable %d has no entries", m.Num)
 	case m.Tombstones > m.Entries:
-		return fmt.Errorf("table %d: %d tombstones among %d entries",
+		return fmt.Errorf("SSTable %d has %d tombstones but only %d entries",
 			m.Num, m.Tombstones, m.Entries)
 	case m.MinSeq > m.MaxSeq:
-		return fmt.Errorf("table %d: sequence bounds %d and %d are reversed",
+		return fmt.Errorf("SSTable %d: sequence bounds %d and %d are reversed",
 			m.Num, m.MinSeq, m.MaxSeq)
 	}
 	return nil
@@ -92,7 +92,7 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 		if got.Entries == 0 {
 			got.Smallest = k.Clone()
 		} else if sstable.Compare(prev, k) >= 0 {
-			return fmt.Errorf("compaction: table %d: %v is followed by %v", m.Num, prev, k)
+			return fmt.Errorf("SSTable %d: keys out of order: %v is followed by %v", m.Num, prev, k)
 		}
 		prev.User, prev.Trailer = append(prev.User[:0], k.User...), k.Trailer
 		got.MinSeq, got.MaxSeq = min(got.MinSeq, k.Seq()), max(got.MaxSeq, k.Seq())
@@ -107,7 +107,7 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 	}
 	got.Largest = prev
 	if !sameMeta(m, &got) {
-		return fmt.Errorf("compaction: table %d is described as %+v but holds %+v", m.Num, *m, got)
+		return fmt.Errorf("SSTable %d has metadata %+v but contains %+v", m.Num, *m, got)
 	}
 	return nil
 }

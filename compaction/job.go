@@ -131,10 +131,10 @@ func (j *Job) Check(l *Levels) error {
 	lo, hi := j.Range()
 	upLo, upHi := span(j.Inputs[0])
 	if len(j.Inputs[0]) == 0 {
-		return fmt.Errorf("compaction: %v has no inputs", j)
+		return fmt.Errorf("compaction %v has no inputs", j)
 	}
 	if j.Target < j.Level || j.Target >= NumLevels {
-		return fmt.Errorf("compaction: %v goes from level %d to %d", j, j.Level, j.Target)
+		return fmt.Errorf("compaction %v has invalid levels: from %d to %d", j, j.Level, j.Target)
 	}
 	if j.Drop {
 		return nil // nothing changes its place
@@ -142,27 +142,28 @@ func (j *Job) Check(l *Levels) error {
 	if j.Target == 0 {
 		at := slices.Index(l[0], j.Inputs[0][0])
 		if at < 0 || !slices.Equal(l[0][at:min(at+len(j.Inputs[0]), len(l[0]))], j.Inputs[0]) {
-			return fmt.Errorf("compaction: %v joins tables with others between them in age", j)
+			return fmt.Errorf("compaction %v merges SSTables that are not adjacent in age", j)
 		}
 		return nil
 	}
 	if j.Move && (len(j.Inputs[0]) != 1 || len(j.Inputs[1]) > 0) {
-		return fmt.Errorf("compaction: %v moves more than one table", j)
+		return fmt.Errorf("compaction %v moves more than one SSTable", j)
 	}
 	if j.leavesBehind(l.Overlaps(j.Level, upLo, upHi)) {
-		return fmt.Errorf("compaction: %v leaves some of its keys behind in level %d", j, j.Level)
+		return fmt.Errorf("compaction %v omits overlapping SSTables in level %d", j, j.Level)
 	}
 	for i := j.Level + 1; i < j.Target; i++ {
 		if len(l.Overlaps(i, lo, hi)) > 0 {
-			return fmt.Errorf("compaction: %v passes older tables in level %d", j, i)
+			return fmt.Errorf("compaction %v skips over older SSTables in level %d", j, i)
 		}
 	}
 	if j.Target != j.Level && !slices.Equal(l.Overlaps(j.Target, lo, hi), j.Inputs[1]) {
-		return fmt.Errorf("compaction: %v does not take all that overlaps in its target", j)
+		return fmt.Errorf("compaction %v omits overlapping SSTables in its target level", j)
 	}
 	for i, run := range j.Below {
 		if !slices.Equal(l.Overlaps(j.Target+1+i, lo, hi), run) {
-			return fmt.Errorf("compaction: %v is wrong about level %d", j, j.Target+1+i)
+			return fmt.Errorf("compaction %v has an incorrect list of SSTables in level %d",
+				j, j.Target+1+i)
 		}
 	}
 	return nil

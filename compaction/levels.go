@@ -135,7 +135,7 @@ func (l *Levels) Apply(c *Change) (Levels, error) {
 			next[i], err = spliceSorted(l[i], c.Removed[i], c.Added[i])
 		}
 		if err != nil {
-			return *l, fmt.Errorf("compaction: change of level %d: %w", i, err)
+			return *l, fmt.Errorf("apply change to level %d: %w", i, err)
 		}
 	}
 	return next, nil
@@ -154,7 +154,7 @@ func spliceRuns(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error)
 		}
 	}
 	if n := len(tables) - len(out); n != len(removed) {
-		return nil, fmt.Errorf("%d tables to remove, %d of them present", len(removed), n)
+		return nil, fmt.Errorf("cannot remove %d SSTables: only %d are present", len(removed), n)
 	}
 	out = append(out, added...)
 	sortRuns(out)
@@ -194,7 +194,7 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 			continue
 		}
 		if len(tables) == 0 || tables[0].Num != removed[0].Num {
-			return nil, fmt.Errorf("table %d to remove is not there", removed[0].Num)
+			return nil, fmt.Errorf("cannot remove SSTable %d: not present", removed[0].Num)
 		}
 		tables, removed = tables[1:], removed[1:]
 	}

@@ -17,7 +17,7 @@ const (
 	dropped          // a tombstone with nothing left to hide, or deleted by one of a range
 )
 
-var errOrder = errors.New("compaction: input keys out of order")
+var errOrder = errors.New("compaction input keys out of order")
 
 // reducer decides which versions survive a merge. It is fed all versions of all user keys of a
 // job in the order of sstable.Compare and knows nothing of files.

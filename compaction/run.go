@@ -79,7 +79,8 @@ type CountError struct {
 }
 
 func (e *CountError) Error() string {
-	return fmt.Sprintf("compaction: %s: want %d entries, got %d", e.What, e.Want, e.Got)
+	return fmt.Sprintf("compaction entry count mismatch (%s): expected %d, got %d",
+		e.What, e.Want, e.Got)
 }
 
 // Run merges the inputs of the job into new tables and returns them. It installs nothing. If it
@@ -139,7 +140,8 @@ func gather(j *Job, runners []*runner) (all Result, err error) {
 		for _, m := range r.added {
 			if n := len(all.Added); n > 0 &&
 				bytes.Compare(all.Added[n-1].Largest.User, m.Smallest.User) >= 0 {
-				return all, fmt.Errorf("compaction: output ends at %v, the next starts at %v",
+				return all, fmt.Errorf(
+					"compaction outputs overlap: one ends at %v, the next starts at %v",
 					all.Added[n-1].Largest, m.Smallest)
 			}
 			all.Added = append(all.Added, m)
@@ -326,7 +328,7 @@ func (r *runner) finish() error {
 		return &CountError{What: "finished table", Want: r.written, Got: m.Entries}
 	}
 	if sstable.Compare(m.Smallest, r.first) != 0 {
-		return fmt.Errorf("compaction: output starts at %v, written from %v", m.Smallest, r.first)
+		return fmt.Errorf("compaction output starts at %v, expected %v", m.Smallest, r.first)
 	}
 	r.added = append(r.added, m)
 	return nil

@@ -6,7 +6,7 @@ import (
 	"kvd/sstable"
 )
 
-var errForward = errors.New("compaction: inputs are read forward only")
+var errForward = errors.New("compaction inputs support only forward iteration")
 
 // source reads neighbouring tables of one level one after the other, each opened when its turn
 // comes. It moves forward only: First or SeekGE, then Next. Close may be called more than once.

@@ -87,7 +87,7 @@ func decodeBlock(b *block, data, table []byte) (reason string) {
 	b.data, b.table, b.prefix = data, table, uint32(prefix)
 	b.base = le.Uint64(data[8:])
 	if b.base > uint64(SeqMax) {
-		return "impossible sequence number in block header"
+		return "invalid sequence number in block header"
 	}
 	copy(b.lead[:], b.commonPrefix())
 	ends := data[blockHeaderBytes+prefix : blockHeaderBytes+prefix+width*n]
@@ -110,7 +110,7 @@ func decodeBlock(b *block, data, table []byte) (reason string) {
 		start = end
 	}
 	if start != len(data) {
-		return "bytes left over in block"
+		return "trailing bytes in block"
 	}
 	le.PutUint64(table[8*n:], uint64(start))
 	return ""

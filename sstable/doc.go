@@ -1,35 +1,39 @@
-// Package sstable is the sorted, immutable file of the engine: it writes entries that come in order
-// and finds them again by key, by position, forwards and backwards.
+// Package sstable reads and writes SSTables, the storage engine's immutable sorted files.
 //
-// It promises that a lookup of a key that is not there costs one cache line, that one which is
-// costs at most one read, unless its versions lie in several blocks and an old one is asked for,
-// and that nothing of a damaged table is ever taken for data: every part is checksummed with a seed
-// made of the table's identity and its own place in the file, so a block that is stale, misplaced
-// or of another table fails as surely as a flipped bit. Whatever the bytes of a file are, the
-// answer is right or a *CorruptError, and memory stays within the caps of the format and the size
-// of the file.
+//	w := sstable.NewWriter(file, sstable.WriterOptions{Num: 1, UID: uid})
+//	w.Add(sstable.MakeKey([]byte("apple"), 7, sstable.KindPut), []byte("red"))
+//	meta, err := w.Finish()
+//	...
+//	r, err := sstable.NewReader(file, size, sstable.ID{Num: meta.Num, UID: meta.UID}, cache)
 //
-// # How it works
+// An entry consists of an internal key (user key, sequence number and kind) and a value. Entries
+// are sorted by user key, with the newest version first. The versions of one key may span several
+// blocks.
 //
-// An entry is an internal key (a user key, a sequence number, a kind) and a value. Writer packs
-// entries into data blocks of about 4 KiB and remembers for each a separator, the shortest user key
-// it can find at or after the block's last and before the next one's first, and for each user key
-// its Hash. Finish turns these into the index and the filter.
+// A [Writer] packs sorted entries into data blocks of about 4 KiB, and adds an index and a bloom
+// filter. A [Reader] keeps the index and filter in memory, and shares a [Cache] of data blocks with
+// other readers. A [TableIter] iterates over one SSTable in either direction, and [Merge] combines
+// several iterators. A [Salvager] reads the intact blocks of a corrupt SSTable.
 //
-// Reader keeps index and filter in memory. Get asks the filter, then the index which block the key
-// would be in, then the block. An open table has one slot per data block, a number that says where
-// the Cache has it, so finding a cached block is a load and not a hash lookup. The Cache is one
-// piece of memory outside the Go heap, written round and round (cache.go, cachelog.go). Package rcu
-// tells it when nobody reads any more what it is about to overwrite, and package offheap has the
-// memory.
+// A lookup that the filter rejects touches one CPU cache line. A lookup of an existing key needs at
+// most one read, unless it requests an old version of a key that spans several blocks.
 //
-// TableIter walks one table, Merge walks several Iterators as one. The versions of a user key come
-// newest first, and may be spread over several blocks. Salvager walks what is left of a damaged
-// table.
+// # Concurrency and durability
+//
+// A Reader and a Cache are safe for concurrent use, but a Reader must be closed only after all
+// other uses have ended. A Writer or an iterator must be used by one goroutine at a time. The
+// Writer does not sync its file. The caller must do so after Finish.
+//
+// # Errors
+//
+// Corrupt data is never returned. Every checksum is seeded with the SSTable's UID and the offset of
+// the data, so stale or misplaced blocks, and blocks from another SSTable, are detected like bit
+// flips. For any file contents, a read returns either the correct result or a [*CorruptError].
+// Memory use is bounded by the limits of the format and the size of the file.
 //
 // # Format
 //
-// Integers are little-endian, varints are those of encoding/binary and minimal.
+// Integers are little-endian. Varints use the minimal encoding of encoding/binary.
 //
 //	file       = data blocks | zeros to a multiple of 64 | filter | index | properties | footer
 //	data block = payload | u8 type: 0 raw, 1 snappy | u32 low half of the checksum of both
@@ -46,20 +50,24 @@
 //	             properties | u32 version | u32 probes | u64 file size | u64 zero | u64 xxhash64
 //	             of the footer so far | 8 bytes magic
 //
-// The common prefix of a block is cut from its keys, that of the index from its separators. Blocks
-// have no restart points: with an end for each entry they are searched by bisection and walked
-// backwards as easily as forwards. base is the least sequence number in the block. Block lengths in
-// the index include the trailer of five bytes.
+// The index has one separator per block: a short user key that is at or after the block's last key
+// and before the next block's first key. If the versions of a key continue in the next block, the
+// separator is that key. Block lengths in the index include the five-byte trailer.
 //
-// Checksums are xxhash64 with the seed UID ^ offset*0x9e3779b97f4a7c15, offset being where the
-// summed bytes start.
+// The common prefix is removed from the keys of a block and from the separators of the index.
+// Blocks have no restart points. Each entry has an end offset instead, which allows binary search
+// and reverse iteration. base is the lowest sequence number in the block.
 //
-// The filter sets for each user key, with h its Hash, bits in line (h>>32)*lines>>32: x starts as
-// the low half of h, and probes times bit x>>23 is set and x multiplied by 0x9e3779b9 (mod 2^32).
+// Checksums are xxhash64 with the seed UID ^ offset*0x9e3779b97f4a7c15, where offset is the file
+// offset of the checksummed bytes.
 //
-// # An example
+// For a user key with [Hash] h, the filter sets bits in line (h>>32)*lines>>32. Let x be the low 32
+// bits of h. For each probe, the filter sets bit x>>23 and then multiplies x by 0x9e3779b9 modulo
+// 2^32.
 //
-// This is table 7 with UID 0x1122334455667788 and the entries apple#7,PUT = red, apple#3,DEL and
+// # Example file
+//
+// This is SSTable 7, with UID 0x1122334455667788 and the entries apple#7,PUT = red, apple#3,DEL and
 // apricot#5,PUT = orange.
 //
 //	00000000  03 00 00 00 02 00 00 00  03 00 00 00 00 00 00 00  |................|
@@ -84,10 +92,16 @@
 //	00000130  00 00 00 00 00 00 00 00  00 00 1b c4 bf d6 20 95  |.............. .|
 //	00000140  a0 78 6b 76 64 00 73 73  74 0a                    |.xkvd.sst.|
 //
-// At 00 the payload: 3 entries, common prefix of 2, no flags, base 3. At 10 the prefix "ap" and the
-// ends 0x20, 0x25, 0x32. At 18 the first entry: suffix of 3 bytes, 0x21 = (7-3)<<3|1, "ple", "red".
-// The second, a tombstone, is 03 00 "ple". At 32 the trailer: raw, checksum 0x5a2e9d4b. At 40 the
-// filter of one line, in which two keys have set up to 6 bits each. At 80 the index: one block,
-// whose separator "apricot" is all prefix; 0x37 bytes stored; an empty suffix that ends at 0. At 97
-// the properties, from 03 05 "apple", the smallest user key (number 1, required). At ca the footer.
+// By hexadecimal offset:
+//
+//   - 00: the block header, with 3 entries, a common prefix of 2 bytes, no flags and base 3.
+//   - 10: the prefix "ap" and the end offsets 0x20, 0x25 and 0x32.
+//   - 18: the first entry, with suffix length 3, 0x21 = (7-3)<<3|1, "ple" and "red". The second
+//     entry, a tombstone, is 03 00 "ple".
+//   - 32: the block trailer, with type raw and checksum 0x5a2e9d4b.
+//   - 40: the filter, a single line in which two keys have set up to 6 bits each.
+//   - 80: the index of one block. The separator "apricot" is entirely in the common prefix, the
+//     block length is 0x37, and the empty suffix ends at 0.
+//   - 97: the properties. The first is 03 05 "apple", the smallest user key (number 1, required).
+//   - ca: the footer.
 package sstable

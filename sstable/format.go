@@ -37,13 +37,13 @@ const (
 
 var (
 	// ErrOrder is wrapped by Writer.Add when a key does not come after the one before it.
-	ErrOrder = errors.New("sstable: key out of order")
+	ErrOrder = errors.New("SSTable key out of order")
 	// ErrEmpty is returned by Writer.Finish when nothing was added.
-	ErrEmpty = errors.New("sstable: table without entries")
+	ErrEmpty = errors.New("SSTable has no entries")
 	// ErrTooLarge is wrapped by Writer.Add for an entry over MaxKeyBytes or MaxEntryBytes.
-	ErrTooLarge = errors.New("sstable: entry too large")
+	ErrTooLarge = errors.New("SSTable entry too large")
 	// ErrClosed is returned by a Writer that is used after Finish.
-	ErrClosed = errors.New("sstable: writer is finished")
+	ErrClosed = errors.New("SSTable writer is already finished")
 )
 
 // ID names a table: the number in its file name and the random identity written in its footer.
@@ -58,7 +58,7 @@ type CorruptError struct {
 }
 
 func (e *CorruptError) Error() string {
-	return fmt.Sprintf("sstable: table %d is damaged at offset %d: %s", e.Num, e.Offset, e.Reason)
+	return fmt.Sprintf("SSTable %d is corrupt at offset %d: %s", e.Num, e.Offset, e.Reason)
 }
 
 // placeSeed makes checksums depend on the table and the offset, so that a block or section that was
@@ -108,34 +108,35 @@ func appendFooter(p []byte, f footer) []byte {
 func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 	le := binary.LittleEndian
 	if len(p) != footerBytes || string(p[120:]) != footerMagic {
-		return f, "not a table: no footer magic"
+		return f, "not an SSTable: no magic number in the footer"
 	}
 	if le.Uint64(p[112:]) != xxhash.Sum64(p[:112]) {
 		return f, "footer checksum mismatch"
 	}
 	if v := le.Uint32(p[88:]); v != formatVersion {
-		return f, fmt.Sprintf("format version %d, this build reads %d", v, formatVersion)
+		return f, fmt.Sprintf("unsupported format version %d; this build reads version %d",
+			v, formatVersion)
 	}
 	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}
 	for i, s := range [...]*section{&f.filter, &f.index, &f.properties} {
 		q := p[16+24*i:]
 		*s = section{le.Uint64(q), le.Uint64(q[8:]), le.Uint64(q[16:])}
 		if s.length > size || s.offset > size-s.length {
-			return f, "footer names a section outside of the file"
+			return f, "footer refers to a section outside the file"
 		}
 	}
 	f.probes, f.fileBytes = le.Uint32(p[92:]), le.Uint64(p[96:])
 	switch {
 	case f.fileBytes != size:
-		return f, fmt.Sprintf("file has %d bytes, its footer says %d", size, f.fileBytes)
+		return f, fmt.Sprintf("file has %d bytes, but its footer records %d", size, f.fileBytes)
 	case le.Uint64(p[104:]) != 0:
 		return f, "reserved footer bytes are not zero"
 	case f.filter.offset%lineBytes != 0, f.filter.length%lineBytes != 0,
 		(f.filter.length == 0) != (f.probes == 0), f.probes > maxProbes:
-		return f, "impossible filter in footer"
+		return f, "invalid filter parameters in footer"
 	case f.index.offset != f.filter.end(), f.properties.offset != f.index.end(),
 		f.properties.end() != size-footerBytes:
-		return f, "sections are not back to back"
+		return f, "sections are not contiguous"
 	case f.properties.length > maxPropertiesBytes:
 		return f, "properties are too long"
 	}
@@ -151,7 +152,7 @@ func readFull(f io.ReaderAt, p []byte, num uint64, off int64) error {
 	if err == nil || errors.Is(err, io.EOF) {
 		return &CorruptError{num, off, fmt.Sprintf("file ends after %d of %d bytes", n, len(p))}
 	}
-	return fmt.Errorf("sstable: table %d: read %d bytes at %d: %w", num, len(p), off, err)
+	return fmt.Errorf("SSTable %d: read %d bytes at offset %d: %w", num, len(p), off, err)
 }
 
 // uvarint decodes a minimal unsigned varint and returns its length, 0 if there is none.

@@ -227,10 +227,10 @@ func decodeIndex(p []byte) (x index, reason string) {
 	for i := range x.heads {
 		e, l := le.Uint32(ends[4*i:]), le.Uint32(lengths[4*i:])
 		if e < end || uint64(e) > uint64(len(x.keys)) || uint64(e-end)+prefix > MaxKeyBytes {
-			return x, "impossible separator in index"
+			return x, "invalid separator in index"
 		}
 		if l <= blockHeaderBytes/2 || l > MaxBlockBytes+trailerBytes {
-			return x, "impossible block length in index"
+			return x, "invalid block length in index"
 		}
 		x.ends[i] = e
 		x.heads[i] = Head(x.keys[end:e])
@@ -241,7 +241,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 		end = e
 	}
 	if int(end) != len(x.keys) {
-		return x, "bytes left over in index"
+		return x, "trailing bytes in index"
 	}
 	return x, ""
 }

@@ -127,7 +127,7 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 		last = tag >> 1
 		if last >= propEnd {
 			if tag&1 != 0 {
-				return p, fmt.Sprintf("required property %d is not known to this build", last)
+				return p, fmt.Sprintf("required property %d is not supported by this build", last)
 			}
 			p.Raw = p.Raw && last != propCompress
 			switch v, _ := uvarint(value); last {
@@ -149,7 +149,7 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 	switch {
 	case p.Entries == 0, p.Tombstones > p.Entries, p.MinSeq > p.MaxSeq, p.MaxSeq > SeqMax,
 		Compare(p.Smallest, p.Largest) > 0, p.FilterKeys > p.Entries, p.Blocks > p.Entries:
-		return p, "impossible properties"
+		return p, "invalid properties"
 	}
 	if p.FilterKeys > 0 {
 		p.Shadowed = p.Entries - p.FilterKeys

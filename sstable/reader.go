@@ -48,8 +48,8 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 		return nil, err
 	}
 	if foot.id != id {
-		return nil, r.corrupt(uint64(size-footerBytes), fmt.Sprintf("this is table %d with "+
-			"UID %016x, not the one with UID %016x", foot.id.Num, foot.id.UID, id.UID))
+		return nil, r.corrupt(uint64(size-footerBytes), fmt.Sprintf("file contains SSTable %d "+
+			"with UID %016x, expected UID %016x", foot.id.Num, foot.id.UID, id.UID))
 	}
 	if err := r.readSections(foot); err != nil {
 		return nil, err
@@ -95,7 +95,7 @@ func ReadID(f io.ReaderAt, size int64) (ID, error) {
 // readFooter reads and checks the footer of what is called table num.
 func readFooter(f io.ReaderAt, size int64, num uint64) (footer, error) {
 	if size < footerBytes {
-		reason := fmt.Sprintf("file of %d bytes is no table", size)
+		reason := fmt.Sprintf("file of %d bytes is too short to be an SSTable", size)
 		return footer{}, &CorruptError{Num: num, Offset: 0, Reason: reason}
 	}
 	var p [footerBytes]byte
@@ -218,7 +218,7 @@ func (r *Reader) Get(dst, user []byte, hash uint64, at Seq) (
 }
 
 // ErrNotCached is what TryGet returns instead of reading the file.
-var ErrNotCached = errors.New("sstable: block is not cached")
+var ErrNotCached = errors.New("SSTable block is not cached")
 
 // TryGet is Get, but a block that is not cached makes it fail with ErrNotCached, as it is.
 func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
@@ -315,7 +315,7 @@ func (r *Reader) unpack(i int, stored []byte, s *scratch) ([]byte, error) {
 	case blockSnappy:
 		size, err := snappy.DecodedLen(payload)
 		if err != nil || size > MaxBlockBytes {
-			return nil, r.corrupt(offset, "impossible length of compressed block")
+			return nil, r.corrupt(offset, "invalid length of compressed block")
 		}
 		s.plain = resize(s.plain, size)
 		if _, err := snappy.Decode(s.plain, payload); err != nil {

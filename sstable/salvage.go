@@ -108,11 +108,11 @@ func (s *Salvager) readEnd(known *Meta) error {
 	id := &s.r.id
 	end := s.size
 	if known != nil && int64(known.Bytes) < end && known.Bytes >= footerBytes {
-		s.note(int64(known.Bytes), "bytes after the end of the table")
+		s.note(int64(known.Bytes), "trailing bytes after the end of the SSTable")
 		end = int64(known.Bytes)
 	}
 	if end < footerBytes {
-		return s.withoutFooter("the file is too short for one")
+		return s.withoutFooter("the file is too short to contain a footer")
 	}
 	p, err := s.view(end-footerBytes, footerBytes)
 	if err != nil {
@@ -123,8 +123,8 @@ func (s *Salvager) readEnd(known *Meta) error {
 	case reason == "" && id.UID == 0:
 		*id = foot.id
 	case reason == "" && foot.id != *id:
-		return &CorruptError{id.Num, end - footerBytes, fmt.Sprintf("this is table %d with UID "+
-			"%016x, not the one with UID %016x", foot.id.Num, foot.id.UID, id.UID)}
+		return &CorruptError{id.Num, end - footerBytes, fmt.Sprintf("file contains SSTable %d "+
+			"with UID %016x, expected UID %016x", foot.id.Num, foot.id.UID, id.UID)}
 	case reason != "":
 		foot = guessFooter(p, end)
 		if id.UID == 0 {
@@ -142,7 +142,7 @@ func (s *Salvager) readEnd(known *Meta) error {
 func (s *Salvager) withoutFooter(reason string) error {
 	if s.r.id.UID == 0 {
 		return &CorruptError{s.r.id.Num, max(s.size-footerBytes, 0), reason +
-			"; nothing else tells the identity of the table"}
+			"; the UID of the SSTable cannot be determined"}
 	}
 	s.note(max(s.size-footerBytes, 0), "footer: "+reason)
 	return nil
@@ -280,7 +280,7 @@ func (s *Salvager) nextIndexed() bool {
 	for ; s.next < x.blocks(); s.next++ {
 		off, n := int64(x.offsets[s.next]), int64(x.offsets[s.next+1]-x.offsets[s.next])
 		if off+n > s.size {
-			s.startGap(off, n, "the file ends before it")
+			s.startGap(off, n, "the block extends past the end of the file")
 		} else if reason := s.open(off, n); reason != "" {
 			s.startGap(off, n, reason)
 		} else {

@@ -37,7 +37,7 @@ func (s *Salvager) nextWalked() bool {
 		}
 		if ok {
 			if off > start {
-				s.startGap(start, off-start, "no block that verifies")
+				s.startGap(start, off-start, "no valid block")
 			}
 			s.at = off + n
 			return true
@@ -47,7 +47,7 @@ func (s *Salvager) nextWalked() bool {
 		}
 	}
 	if !s.complete(start, end) {
-		s.startGap(start, max(end-start, 0), "no block that verifies up to the end")
+		s.startGap(start, max(end-start, 0), "no valid block up to the end of the data")
 	}
 	return false
 }

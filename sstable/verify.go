@@ -81,7 +81,7 @@ func (v *verifier) verifyBlock(i int) error {
 			return r.corrupt(offset, fmt.Sprintf("entry %d: %s", j, reason))
 		}
 		if j == 0 && i > 0 && r.separates(i-1, v.last.User) < 0 {
-			return r.corrupt(offset, "first key is before the separator of the last block")
+			return r.corrupt(offset, "first key is before the separator of the previous block")
 		}
 	}
 	if r.separates(i, v.last.User) > 0 {
@@ -100,7 +100,7 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 	p := &v.p
 	key := Key{slices.Concat(prefix, suffix), trailer}
 	if v.follows && Compare(v.last, key) >= 0 {
-		return "out of order"
+		return "key out of order"
 	}
 	if p.Entries == 0 {
 		p.Smallest = key
@@ -108,7 +108,7 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 	if !v.follows || !bytes.Equal(v.last.User, key.User) {
 		p.FilterKeys++
 		if !v.r.filter.mayContain(Hash(key.User)) {
-			return "the filter does not know the key"
+			return "key is missing from the bloom filter"
 		}
 	}
 	v.last, v.follows = key, true
@@ -132,10 +132,10 @@ func (v *verifier) compareProperties() error {
 	for i := uint64(1); i < propEnd; i++ {
 		if k := want.keyField(i); k != nil {
 			if !bytes.Equal(*k, *got.keyField(i)) {
-				return v.r.corrupt(0, fmt.Sprintf("property %d is not what the blocks hold", i))
+				return v.r.corrupt(0, fmt.Sprintf("property %d does not match the data blocks", i))
 			}
 		} else if *want.numberField(i) != *got.numberField(i) {
-			return v.r.corrupt(0, fmt.Sprintf("property %d is not what the blocks hold", i))
+			return v.r.corrupt(0, fmt.Sprintf("property %d does not match the data blocks", i))
 		}
 	}
 	return nil

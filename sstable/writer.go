@@ -130,7 +130,7 @@ func (w *Writer) check(k Key, value []byte, common int, fresh bool) error {
 			ErrTooLarge, len(k.User), len(value))
 	}
 	if k.Kind() > KindPut {
-		return fmt.Errorf("sstable: add: unknown %v", k.Kind())
+		return fmt.Errorf("add SSTable entry: unknown %v", k.Kind())
 	}
 	if w.props.Entries == 0 {
 		return nil
@@ -182,7 +182,7 @@ func (w *Writer) flush() error {
 		err = io.ErrShortWrite
 	}
 	if err != nil {
-		w.err = fmt.Errorf("sstable: table %d: write: %w", w.o.Num, err)
+		w.err = fmt.Errorf("write SSTable %d: %w", w.o.Num, err)
 		return w.err
 	}
 	w.out = w.out[:0]

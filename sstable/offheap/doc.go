@@ -1,6 +1,8 @@
-// Package offheap gives memory that the garbage collector neither scans nor counts into its goal,
-// which would let garbage grow to the same size. It must hold no Go pointers,
-// and whoever frees it vouches that nobody reads it any more: a late read is a fault, not garbage.
+// Package offheap allocates memory outside the Go heap. The garbage collector neither scans this
+// memory nor counts it toward the heap goal, so a large allocation does not allow an equal amount
+// of garbage to accumulate. The memtables and the block cache, which make up nearly all of a
+// database's memory, are allocated here.
 //
-// The memtables and the block cache, which are nearly all of the memory of a database, live in it.
+// The memory must not contain Go pointers. Before calling [Memory.Free], the caller must ensure
+// that no goroutine still uses it. An access after Free can crash the process.
 package offheap

@@ -1,6 +1,7 @@
-// Package rcu is read-copy-update with counted readers: a reader announces itself without writing
-// to memory that other readers write to, and whoever has unlinked something learns when no reader
-// can see it any more (McKenney's sleepable RCU).
+// Package rcu implements read-copy-update with reader counts, after McKenney's sleepable RCU.
+// Readers enter a [Domain] without writing to memory that other readers write to. After unlinking
+// an object, a writer can wait until no reader can still see it. A Domain is safe for concurrent
+// use.
 //
 //	cell := domain.Enter()
 //	use(shared.Load())
