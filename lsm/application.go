@@ -5,31 +5,32 @@ import (
 	"kvd/wal"
 )
 
-// ApplicationID says whose records a database holds, for a program that must not take those of
-// another for its own. It is not among the keys. 0 means that nobody has said.
+// ApplicationID identifies the application whose records a database holds, so that a program can
+// refuse a database that belongs to another. The ID is not stored as a key. Zero means that no ID
+// has been set.
 //
-// It is kept where a segment of the log has the identity of its log: in the header of the manifest.
-// Versions that know nothing of it open the database, and forget it: whatever an id says must be
-// safe to forget, or the id must have the bit ApplicationOnly.
+// The ID is stored in the manifest header, in the field that a WAL segment uses for its log ID.
+// Versions of this package without application IDs open the database and discard the ID. If
+// discarding it is unsafe, set the [ApplicationOnly] bit.
 type ApplicationID uint64
 
-// ApplicationOnly is the bit of an ApplicationID that has versions without ids refuse the database,
-// with ErrFormat: CURRENT names another format.
+// ApplicationOnly is a bit of an [ApplicationID]. Setting it changes the format name in CURRENT, so
+// that versions without application IDs refuse the database with [ErrFormat].
 const ApplicationOnly ApplicationID = 1 << 63
 
-// ApplicationID returns what SetApplicationID has said last of this database, or of the one that it
-// is a checkpoint or a salvage of.
+// ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
+// salvaged database inherits the ID of its source.
 func (db *DB) ApplicationID() ApplicationID {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	return db.manifest.application
 }
 
-// ID returns a random number that no other database has, but for the checkpoints and copies of this
-// one. A salvage makes another database.
+// ID returns the random number that identifies the database. Checkpoints and copies have the same
+// ID as their source. A salvaged database has a new ID.
 func (db *DB) ID() uint64 { return db.databaseID }
 
-// SetApplicationID says, durably, whose records the database holds.
+// SetApplicationID durably records which application owns the records in the database.
 func (db *DB) SetApplicationID(id ApplicationID) error {
 	db.installing.Lock() // all the while: a scrub compares CURRENT with the id
 	defer db.installing.Unlock()

@@ -9,18 +9,18 @@ import (
 	"kvd/compaction"
 )
 
-// Check verifies the invariants of the tree against the files and returns what is violated:
+// Check verifies the following invariants against the files on disk and returns any violations:
 //
-//   - tables of level 0 that share keys come newest first, those of each level below are sorted and
-//     disjoint, and none stands twice; levels are not compared with one another;
-//   - every table holds what the manifest says of it, in order, with bounds, counts and sequence
-//     numbers exact and every key in the filter;
-//   - the files of the directory are those in use, read by an iterator, being written, kept for
-//     reuse or known to have resisted removal: none is missing and none forgotten;
-//   - the counts of references that decide when a table is removed are what they should be.
+//   - Overlapping SSTables in level 0 are ordered newest first. SSTables in each deeper level are
+//     sorted and disjoint. No SSTable appears twice. Levels are not compared with each other.
+//   - Every SSTable is sorted and matches the bounds, counts and sequence numbers in the manifest.
+//     Every key is in its SSTable's bloom filter.
+//   - No required file is missing, and no file is orphaned. Every file is in use, held by an
+//     iterator, being written, kept for reuse, or recorded as a failed removal.
+//   - The reference counts that control the removal of SSTables are correct.
 //
-// It reads every table and is meant for tests and for operators who want to know. Everything else
-// may go on meanwhile; flushes and compactions wait while the directory is listed.
+// Check reads every SSTable and is intended for tests and diagnostics. It may run concurrently with
+// other operations. Flushes and compactions pause while it lists the directory.
 func (db *DB) Check() error {
 	if err := db.hold(); err != nil {
 		return err
@@ -61,7 +61,7 @@ func (t *table) check() error {
 		err = closeErr
 	}
 	if err != nil {
-		return fmt.Errorf("lsm: check %s: %w", t.name, inFile(err, t.name))
+		return fmt.Errorf("check %s: %w", t.name, inFile(err, t.name))
 	}
 	return nil
 }
@@ -101,7 +101,7 @@ func (db *DB) checkFiles(v *version) error {
 	for _, level := range v.tables {
 		for _, t := range level {
 			if !on[filepath.Base(t.name)] && !t.inBackup() {
-				return fmt.Errorf("lsm: %s is listed by the version, but missing", t.name)
+				return fmt.Errorf("%s is part of the current version but is missing", t.name)
 			}
 		}
 	}
@@ -200,17 +200,20 @@ func (c *stateCounts) add(s *readState) {
 func (c *stateCounts) check() error {
 	for v, n := range c.versions {
 		if got := v.states.Load(); got != n {
-			return fmt.Errorf("lsm: a version counts %d read states, but %d hold it", got, n)
+			return fmt.Errorf("version has reference count %d, but %d read states refer to it",
+				got, n)
 		}
 	}
 	for t, n := range c.tables {
 		if got := t.refs.Load(); got != n {
-			return fmt.Errorf("lsm: %s counts %d versions, but %d list it", t.name, got, n)
+			return fmt.Errorf("%s has reference count %d, but %d versions refer to it",
+				t.name, got, n)
 		}
 	}
 	for m, n := range c.mems {
 		if got := m.refs.Load(); got != n {
-			return fmt.Errorf("lsm: a memtable counts %d read states, but %d reach it", got, n)
+			return fmt.Errorf("memtable has reference count %d, but %d read states refer to it",
+				got, n)
 		}
 	}
 	return nil
@@ -226,15 +229,15 @@ func (db *DB) checkLog(
 ) error {
 	for _, num := range needed {
 		if !slices.Contains(taken, num) {
-			return fmt.Errorf("lsm: log segment %d is needed, but was retired", num)
+			return fmt.Errorf("WAL segment %d is still needed but was retired", num)
 		}
 	}
 	if extra := len(taken) - len(needed); extra > unretiredMax && db.failure.Load() == nil {
-		return fmt.Errorf("lsm: %d log segments are needed no more, but were not retired", extra)
+		return fmt.Errorf("%d obsolete WAL segments were not retired", extra)
 	}
 	for _, num := range known.segments {
 		if name := logName(db.dir, num); !on[filepath.Base(name)] {
-			return fmt.Errorf("lsm: %s is missing", name)
+			return fmt.Errorf("%s is missing", name)
 		}
 	}
 	return nil
@@ -264,11 +267,11 @@ func (db *DB) checkForgotten(known *knownFiles, names []string) error {
 			forgotten = settled || base != db.manifest.currentName()+tempSuffix
 		}
 		if _, ok := left[name]; forgotten && !ok {
-			errs = append(errs, fmt.Errorf("lsm: %s is there, but nobody needs it", name))
+			errs = append(errs, fmt.Errorf("%s is obsolete but was not removed", name))
 		}
 	}
 	if settled && !slices.Contains(names, filepath.Base(manifestName(db.dir, db.manifest.num))) {
-		errs = append(errs, fmt.Errorf("lsm: manifest %d is missing", db.manifest.num))
+		errs = append(errs, fmt.Errorf("manifest %d is missing", db.manifest.num))
 	}
 	return errors.Join(errs...)
 }

@@ -65,24 +65,24 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 		what, want string
 		do         func(*testing.T, *DB)
 	}{
-		{"a stray table", "000001.sst is there, but", create("000001.sst")},
-		{"a stray segment", "000001.wal is there, but", create("000001.wal")},
-		{"a stray manifest", "MANIFEST-000777 is there, but", create("MANIFEST-000777")},
-		{"a stray temporary file", "000009.wal.tmp is there, but", create("000009.wal.tmp")},
-		{"a lost table", "but missing", remove(func(db *DB) string { return bottom(db).name })},
+		{"a stray table", "000001.sst is obsolete but", create("000001.sst")},
+		{"a stray segment", "000001.wal is obsolete but", create("000001.wal")},
+		{"a stray manifest", "MANIFEST-000777 is obsolete but", create("MANIFEST-000777")},
+		{"a stray temporary file", "000009.wal.tmp is obsolete but", create("000009.wal.tmp")},
+		{"a lost table", "but is missing", remove(func(db *DB) string { return bottom(db).name })},
 		{"a lost segment", ".wal is missing", remove(func(db *DB) string {
 			return logName(db.dir, db.state.Load().mem.segment)
 		})},
 		{"a lost manifest", "manifest", remove(func(db *DB) string {
 			return manifestName(db.dir, db.manifest.num)
 		})},
-		{"a table counted twice", "versions, but", func(_ *testing.T, db *DB) {
+		{"a table counted twice", "versions refer to it", func(_ *testing.T, db *DB) {
 			bottom(db).refs.Add(1)
 		}},
-		{"a version counted twice", "read states, but", func(_ *testing.T, db *DB) {
+		{"a version counted twice", "version has reference count", func(_ *testing.T, db *DB) {
 			current(db).states.Add(1)
 		}},
-		{"a memtable counted twice", "reach it", func(_ *testing.T, db *DB) {
+		{"a memtable counted twice", "memtable has reference count", func(_ *testing.T, db *DB) {
 			db.state.Load().mem.refs.Add(1)
 		}},
 		{"segments not retired", "not retired", func(t *testing.T, db *DB) {
@@ -94,7 +94,7 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 				_ = s.file.Close()
 			}
 		}},
-		{"a segment retired too soon", "needed, but", func(t *testing.T, db *DB) {
+		{"a segment retired too soon", "still needed but", func(t *testing.T, db *DB) {
 			if err := db.segments.retire(db.state.Load().mem.segment); err != nil {
 				t.Fatal(err)
 			}

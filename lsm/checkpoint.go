@@ -11,10 +11,12 @@ import (
 	"kvd/sstable"
 )
 
-// Checkpoint makes dir a database of its own with the contents of this one: everything written
-// before the call and, of what is written meanwhile, a prefix. Tables are shared by hard links, so
-// it costs next to nothing and dir must be on the same file system. dir must not exist or be
-// empty. It is durable when Checkpoint returns.
+// Checkpoint creates an independent copy of the database in dir. The copy contains every write that
+// completed before the call and a prefix of the concurrent writes. It is durable when Checkpoint
+// returns.
+//
+// dir must be empty or not exist. SSTables are shared through hard links, so a checkpoint is cheap,
+// and dir must be on the same file system as the database.
 func (db *DB) Checkpoint(dir string) error {
 	if err := db.Flush(); err != nil {
 		return err
@@ -30,7 +32,7 @@ func (db *DB) Checkpoint(dir string) error {
 		err = db.checkpoint(dir, s)
 	}
 	if err != nil {
-		return fmt.Errorf("lsm: checkpoint to %s: %w", dir, err)
+		return fmt.Errorf("create checkpoint in %s: %w", dir, err)
 	}
 	return nil
 }

@@ -206,7 +206,8 @@ func (f *coldFile) reader(m *sstable.Meta, c *sstable.Cache) (*sstable.Reader, e
 	r, err := sstable.NewReader(f, int64(m.Bytes), sstable.ID{Num: m.Num, UID: m.UID}, c)
 	if err == nil && int64(r.Properties().DataBytes) != f.from {
 		_ = r.Close()
-		return nil, &sstable.CorruptError{Num: m.Num, Reason: "does not begin where the data ends"}
+		return nil, &sstable.CorruptError{Num: m.Num, Reason: "the local tail file does not " +
+			"start where the data blocks end"}
 	}
 	return r, err
 }
@@ -238,13 +239,13 @@ func (o objectOf) ReadAt(p []byte, off int64) (int, error) {
 			err = corruptAt(t.name, off, fmt.Sprintf("object %s is missing", t.cold.object))
 		}
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		err = corruptAt(t.name, off, fmt.Sprintf("object %s is cut short", t.cold.object))
+		err = corruptAt(t.name, off, fmt.Sprintf("object %s is truncated", t.cold.object))
 	}
 	return 0, err
 }
 
 // errCold is what a Get meets that may not wait where it is: see getCold.
-var errCold = errors.New("lsm: the table is in an object store")
+var errCold = errors.New("the SSTable is in an object store")
 
 // getCold is db.get where a cold table has to be asked. Nothing waits for who reads here, as the
 // cleaner does for other Gets: it has a reference to the state, as an iterator has.

@@ -292,7 +292,7 @@ func (c *chunkCache) request(name string, p []byte, off int64, isBulk bool) erro
 	return err
 }
 
-var errSilent = fmt.Errorf("%w: nor has it lately", ErrTierAway)
+var errSilent = fmt.Errorf("%w: request skipped because a recent request failed", ErrTierAway)
 
 // asAway makes ErrTierAway of every error that says nothing of the object: whether a store is not
 // there or refuses, because keys have expired perhaps, what it has may be had later.

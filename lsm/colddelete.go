@@ -47,7 +47,7 @@ func (db *DB) giveUpTails(dropped []droppedObject) {
 // errDeletionsPostponed marks the error of a survey that has done everything except delete. The
 // next survey tries again, and tables keep moving meanwhile: a bucket with a retention period
 // refuses every deletion for weeks.
-var errDeletionsPostponed = errors.New("lsm: unneeded objects stay in the object store for now")
+var errDeletionsPostponed = errors.New("deletion of obsolete objects is postponed")
 
 // survey compares what the store has with what the manifest says, deletes what was dropped for
 // long, and leaves a mark. Nothing is deleted but what the manifest has recorded: an object of ours
@@ -78,8 +78,8 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 		return err
 	}
 	if foreign != "" {
-		db.log.Warn("a copy of this database writes to the object store as well: neither "+
-			"deletes what both may need", "object", foreign)
+		db.log.Warn("a copy of this database writes to the same object store; objects that both "+
+			"may need will not be deleted", "object", foreign)
 		owner := randomUint64() | 1
 		if err := db.install(&edit{owner: owner, inode: known.inode}, nil); err != nil {
 			return err
@@ -100,7 +100,7 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	}
 	var postponed error
 	if omitted != "" { // the listing may have omitted the objects of a clone, too
-		postponed = fmt.Errorf("the listing lacks %s, which may exist", omitted)
+		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
 	} else {
 		postponed = db.deleteDropped(ctx, age, last)
 	}
@@ -121,7 +121,7 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 	db.chunks.requests.Add(1)
 	for o, err := range db.opts.Tier.Store.List(ctx, objectPrefix(owner)) {
 		if err != nil {
-			return nil, "", fmt.Errorf("lsm: list objects: %w", err)
+			return nil, "", fmt.Errorf("list objects: %w", err)
 		}
 		t, ok := recorded[o.Name]
 		if !ok && objectNamePattern.MatchString(o.Name) {
@@ -133,8 +133,8 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 	}
 	if archived > 0 {
 		db.chunks.failures.Add(1)
-		db.log.Error("tables in the object store are archived and cannot be read: remove the "+
-			"bucket's lifecycle rule, and restore them to a regular storage class",
+		db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
+			"lifecycle rule and restore them to a regular storage class",
 			"tables", archived, "prefix", objectPrefix(owner))
 	}
 	return there, "", nil
@@ -199,7 +199,8 @@ func (db *DB) acquireObjects() (objects, *readState) {
 }
 
 // errOtherStore says that the store answers, and is not the one that the database has used.
-var errOtherStore = fmt.Errorf("%w as it did: what was written there is missing", ErrTierAway)
+var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing; check that it "+
+	"is the same store", ErrTierAway)
 
 // lastMark returns the newest mark that is there.
 func (db *DB) lastMark(o objects, there map[string]bool) (last uint64) {
@@ -222,7 +223,7 @@ func (db *DB) leaveMark(ctx context.Context, age int64) error {
 	err := db.opts.Tier.Store.Put(ctx, objectName(markTable, id), text, text.Size())
 	if err != nil {
 		db.chunks.failures.Add(1)
-		return fmt.Errorf("lsm: write to the object store: %w", err)
+		return fmt.Errorf("write to the object store: %w", err)
 	}
 	db.mover.mark.Store(id.Number)
 	return nil
@@ -305,7 +306,7 @@ func (db *DB) removeTail(num uint64) {
 		}
 	}
 	if err := db.remover.remove(name); err != nil {
-		db.log.Warn("cannot remove the tail of a table", "file", name, "error", err)
+		db.log.Warn("cannot remove the tail file of a remote SSTable", "file", name, "error", err)
 	}
 }
 
@@ -331,15 +332,15 @@ func (db *DB) deleteObject(ctx context.Context, name string) error {
 	err := db.opts.Tier.Store.Delete(ctx, name)
 	if err != nil {
 		db.chunks.failures.Add(1)
-		return fmt.Errorf("lsm: delete object %s: %w", name, err)
+		return fmt.Errorf("delete object %s: %w", name, err)
 	}
 	db.mover.deleted.Add(1)
 	return nil
 }
 
-// RemoveObjects deletes the objects that the database has written, for one that is given up: it can
-// be closed then, and its directory removed, but what was there cannot be read any more. What a
-// checkpoint on the same disk needs stays.
+// RemoveObjects deletes the objects that the database has written to its object store, except those
+// that a checkpoint on the same disk needs. Call it before closing a database whose directory you
+// will delete. Data in remote SSTables is unreadable afterward.
 func (db *DB) RemoveObjects(ctx context.Context) error {
 	if db.opts.Tier.Store == nil {
 		return nil
@@ -386,7 +387,7 @@ func (db *DB) RemoveObjects(ctx context.Context) error {
 		}
 	}
 	if isNeeded {
-		db.log.Info("a checkpoint needs objects: they stay in the object store",
+		db.log.Info("keeping objects in the object store because a checkpoint needs them",
 			"prefix", objectPrefix(known.owner))
 		return nil
 	}

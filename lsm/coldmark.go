@@ -10,15 +10,18 @@ import (
 	"kvd/sstable"
 )
 
-// MarkCold says that nobody reads the keys in [lower, upper), of which about size bytes have just
-// been written: they were in the object store of the database that they are copied from, say. They
-// move to Tier.Store now, not after Tier.After. It returns at once, and does nothing without a
-// Tier.Store, or with an upper that is not behind lower.
+// MarkCold marks the keys in [lower, upper) as cold, so that they move to Tier.Store without
+// waiting for Tier.After. size is the approximate number of bytes just written to the range. A
+// typical caller is copying keys that were in the object store of another database. MarkCold
+// returns immediately. It does nothing if there is no Tier.Store or if upper <= lower.
 //
-// What is marked is gathered, flushed, merged into tables of its own and moved, in rounds of
-// Compaction.BaseBytes. A caller that waits while IsBehindMarks has some three rounds of it on the
-// disk. A mark is advice: when the database is closed before its round, or a merge fails, the keys
-// stay on the disk like any others; while the store does not answer they wait there.
+// Marked ranges are processed in rounds of Compaction.BaseBytes. Each round flushes the keys,
+// compacts them into separate SSTables and uploads those SSTables. A caller that pauses while
+// [DB.IsBehindMarks] is true keeps about three rounds of marked data on the local disk.
+//
+// Marks are advisory. If a compaction fails, or the database is closed before the round runs, the
+// keys are treated like any others. While the object store is unavailable, they remain on the local
+// disk.
 func (db *DB) MarkCold(lower, upper []byte, size int) {
 	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
 		return
@@ -38,8 +41,9 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 	}
 }
 
-// IsBehindMarks reports whether a whole round of what MarkCold was told waits for the one before.
-// Of each round it says so for ten minutes at most: a store may be very slow.
+// IsBehindMarks reports whether a full round of data marked by [DB.MarkCold] is waiting for the
+// previous round to finish. It reports true for at most ten minutes per round, so that a slow
+// object store cannot block the caller indefinitely.
 func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -145,7 +149,8 @@ func (db *DB) sinkMarked(ctx context.Context) {
 	m.round = nil
 	db.mu.Unlock()
 	if failed != nil && ctx.Err() == nil {
-		db.log.Warn("keys that nobody reads stay on the disk for now", "error", failed)
+		db.log.Warn("cannot move keys marked as cold; they remain on the local disk",
+			"error", failed)
 	}
 }
 

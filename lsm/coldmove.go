@@ -82,11 +82,11 @@ func (db *DB) drawOwner() error {
 	}
 	lock, err := vfs.StatInode(db.opts.FS, filepath.Join(db.dir, lockName))
 	if err != nil {
-		return fmt.Errorf("lsm: look at the lock: %w", err)
+		return fmt.Errorf("stat the lock file: %w", err)
 	}
 	if o := db.objects; o.owner == 0 || o.inode == 0 || o.inode != lock.ID {
 		if len(o.dropped) > 0 {
-			db.log.Warn("this is a copy of another database: objects of that one stay")
+			db.log.Warn("this database is a copy; it will not delete the original's objects")
 		}
 		db.objects = objects{owner: randomUint64() | 1, inode: lock.ID}
 	}
@@ -134,15 +134,15 @@ func (db *DB) tellAway(err error) {
 	case db.ctx.Err() != nil:
 	case errors.Is(err, ErrTierAway):
 		if !m.told {
-			db.log.Warn("the object store does not answer: reads of what is there fail",
+			db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
 				"error", err)
 		}
 		m.told = true
 	case err != nil:
-		db.log.Error("cannot move tables to or from the object store; trying again", "error", err)
+		db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
 	case m.told:
 		m.told = false
-		db.log.Info("the object store answers again")
+		db.log.Info("object store is available again")
 	}
 }
 
@@ -158,7 +158,7 @@ func (db *DB) moveTables(ctx context.Context, age int64) error {
 	}
 	if age-db.mover.listed >= seconds(db.opts.Tier.Keep/4) {
 		if err := db.survey(ctx, age); errors.Is(err, errDeletionsPostponed) {
-			db.log.Warn("cannot delete unneeded objects; trying again later", "error", err)
+			db.log.Warn("cannot delete obsolete objects; will retry later", "error", err)
 		} else if err != nil {
 			return err
 		}
@@ -349,15 +349,16 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 	}
 	if err != nil {
 		_ = db.remover.remove(tailName(db.dir, meta.Num))
-		return fmt.Errorf("lsm: keep the tail of %s: %w", t.name, err)
+		return fmt.Errorf("write the tail file of %s: %w", t.name, err)
 	}
 	if err := db.upload(ctx, objectName(meta.Num, meta.Object), t); err != nil {
 		_ = db.remover.remove(tailName(db.dir, meta.Num))
-		return fmt.Errorf("lsm: move %s to the object store: %w", t.name, err)
+		return fmt.Errorf("move %s to the object store: %w", t.name, err)
 	}
 	if db.opts.Tier.Stub != nil {
 		if _, err := db.writeStubs(ctx, verified); err != nil { // without room it has to move, too
-			db.log.Warn("a table moves without its stubs; they are made later", "error", err)
+			db.log.Warn("cannot write the stubs of a remote SSTable; will retry later",
+				"error", err)
 		}
 	}
 	err = db.install(&edit{
@@ -395,7 +396,7 @@ func (db *DB) upload(ctx context.Context, name string, t *table) error {
 		return err
 	}
 	if got != size {
-		return fmt.Errorf("%w: object %s has %d bytes, not %d", errUpload, name, got, size)
+		return fmt.Errorf("%w: object %s has %d bytes, expected %d", errUpload, name, got, size)
 	}
 	// The end has the footer; a stretch in the middle shows data that was put between.
 	for _, off := range []int64{max(size-lookBytes, 0), rand.Int64N(size)} {
@@ -416,7 +417,7 @@ func (db *DB) upload(ctx context.Context, name string, t *table) error {
 
 const lookBytes = 4096
 
-var errUpload = errors.New("the object store does not keep what it is given")
+var errUpload = errors.New("upload verification failed")
 
 // writeTail writes what a cold table has on the disk.
 func (db *DB) writeTail(t *table) error {

@@ -58,7 +58,8 @@ func (t *table) findObject() error {
 		}
 		return corruptAt(t.name, -1, fmt.Sprintf("object %s is missing", t.cold.object))
 	case err == nil && size != int64(t.meta.Bytes):
-		return corruptAt(t.name, size, fmt.Sprintf("object %s has %d bytes", t.cold.object, size))
+		return corruptAt(t.name, size, fmt.Sprintf("object %s has an unexpected size of %d bytes",
+			t.cold.object, size))
 	}
 	return asAway(err)
 }
@@ -96,12 +97,12 @@ func (db *DB) fetchTail(t *table) error {
 	tail := make([]byte, t.cold.bytes)
 	from := int64(t.meta.Bytes) - t.cold.bytes
 	if err := db.chunks.request(t.cold.object, tail, from, true); err != nil {
-		return fmt.Errorf("lsm: fetch the tail of %s: %w", t.name, err)
+		return fmt.Errorf("fetch the tail of %s: %w", t.name, err)
 	}
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	if got, err := sstable.ReadID(&coldFile{tail: bytes.NewReader(tail), from: from},
 		int64(t.meta.Bytes)); err != nil || got != id {
-		return corruptAt(t.name, -1, "the object is not that of the table")
+		return corruptAt(t.name, -1, "the object belongs to a different SSTable")
 	}
 	f, err := db.opts.FS.OpenReadWrite(t.name)
 	if err != nil {

@@ -24,10 +24,10 @@ const stubBlockBytes = 16 << 10
 const kindStub = ^sstable.Kind(0)
 
 // errStub comes with a stub, in place of a value.
-var errStub = errors.New("lsm: this is the stub of the value")
+var errStub = errors.New("only the stub of the value was read")
 
-// GetStub is GetTo for a caller to whom the stub of a value will do: see Tier.Stub. Where that
-// spares a request to the object store it appends the stub to dst, and says so.
+// GetStub is like [DB.GetTo], but may append the value's stub (see Tier.Stub) to dst instead of the
+// value. It does so when that avoids a request to the object store, and then isStub is true.
 func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 	value, err = db.get(dst, key, waitForDisks)
 	if err == errCold {
@@ -61,7 +61,7 @@ func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown
 // loseStubs has the mover make the stubs anew that had that size.
 func (t *table) loseStubs(size int64, why error) {
 	if t.cold.stubBytes.CompareAndSwap(size, 0) {
-		t.db.log.Warn("stubs are damaged, and will be made anew", "error", why)
+		t.db.log.Warn("stub file is corrupt and will be rebuilt", "error", why)
 	}
 }
 
@@ -137,7 +137,7 @@ func (db *DB) writeStubs(ctx context.Context, t *table) (size int64, err error) 
 	}
 	if err = errors.Join(err, file.Close()); err != nil {
 		db.removeStubs(t.meta.Num)
-		return 0, fmt.Errorf("lsm: keep stubs of %s: %w", t.name, err)
+		return 0, fmt.Errorf("write the stubs of %s: %w", t.name, err)
 	}
 	return out.off, nil
 }
@@ -161,7 +161,7 @@ func (db *DB) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
 func (db *DB) removeStubs(num uint64) {
 	name := stubsName(db.dir, num)
 	if err := db.remover.remove(name); err != nil {
-		db.log.Warn("cannot remove the stubs of a table", "file", name, "error", err)
+		db.log.Warn("cannot remove the stub file of an SSTable", "file", name, "error", err)
 	}
 }
 

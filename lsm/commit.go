@@ -13,23 +13,21 @@ import (
 	"kvd/wal"
 )
 
-// Apply makes all writes of the batch visible and durable together or not at all. The batch may be
-// reused afterwards. An empty batch changes nothing; with Sync it still waits until everything
-// before it is durable. Errors are those of Put.
+// Apply commits a batch atomically: either all of its writes become visible and durable, or none
+// do. The batch may be reused afterward. An empty batch changes nothing, but with [Sync] it waits
+// until all earlier writes are durable. Apply returns the same errors as [DB.Put].
 //
-// This is the hot path of writing, in one screen. Under the commit lock, which it holds for no I/O
-// but when the memtable is full, a commit takes its sequence numbers, its space in the memtable and
-// its place in the log buffer. The memtable is filled outside the lock, by many commits at once;
-// publish restores the order. Then the commit waits for its durability class, sharing the write or
-// sync with those beside it.
+// A commit holds a lock only to reserve its sequence numbers, memtable space and position in the
+// WAL buffer. It performs no I/O under the lock unless the memtable is full. Concurrent commits
+// fill the memtable in parallel, become visible in sequence order, and share WAL writes and syncs.
 func (db *DB) Apply(b *Batch, d Durability) error {
 	return db.ApplyContext(context.Background(), b, d)
 }
 
-// ApplyContext is Apply for a caller who gives up when ctx ends. Where commits are being slowed
-// down and its turn would not come 25 ms before the deadline of ctx it returns an error that is
-// ErrTooLate at once, and when ctx ends while it waits for its turn, within 20 ms: nothing was
-// written. A write whose turn has come is done, whatever ctx says.
+// ApplyContext is like [DB.Apply], but ctx limits how long the write may be throttled. If the
+// throttling delay would not end at least 25 ms before the deadline of ctx, ApplyContext returns
+// [ErrTooLate] immediately. If ctx ends during the delay, it returns ErrTooLate within 20 ms. In
+// both cases nothing is written. After the delay, the write proceeds regardless of ctx.
 func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	if b.Err() != nil {
 		return b.Err()
@@ -65,13 +63,15 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	return db.await(log, pos, d)
 }
 
-// TryApply is Apply with NoSync for a caller that must not wait for a disk: it returns false, and
-// has changed nothing, while commits are being slowed down, or wait for a flush, a new memtable or
-// the log. It may refuse when other commits are under way, and waits, as all do, for those before
-// it to be in the memtable, and always refuses a batch of more than 8 MiB or with a DeleteRange.
-// With done, err is that of Apply.
+// TryApply is like [DB.Apply] with [NoSync], but never waits for disk I/O. If done is true, err is
+// the result of Apply. If done is false, nothing was written. TryApply returns false:
 //
-// An Apply of an empty batch with Sync makes durable what it did.
+//   - while writes are throttled, or are waiting for a flush, a new memtable or the WAL;
+//   - for a batch that is larger than 8 MiB or contains a DeleteRange;
+//   - sometimes, when other commits are in progress.
+//
+// Like every commit, TryApply waits for earlier commits to finish their memtable inserts. To make
+// its writes durable, apply an empty batch with [Sync].
 func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
@@ -159,7 +159,7 @@ func (db *DB) await(log *wal.Writer, pos wal.Pos, d Durability) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("%w: %w", ErrInDoubt, db.fail("write the log", err))
+		return fmt.Errorf("%w: %w", ErrInDoubt, db.fail("write the WAL", err))
 	}
 	return nil
 }
@@ -219,7 +219,7 @@ func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	}
 	next, err := db.segments.take()
 	if err != nil {
-		return db.failForNow("start a log segment", err)
+		return db.failForNow("create a WAL segment", err)
 	}
 	mem, err := db.newMemtable(nodeBytes, uint64(entries))
 	if err != nil {
@@ -303,7 +303,7 @@ func (db *DB) refuse(doing string, err error, passes bool) error {
 			break
 		}
 	}
-	db.log.Error("writes are refused", "error", f.err, "for_now", f.passes)
+	db.log.Error("rejecting writes", "error", f.err, "for_now", f.passes)
 	db.mu.Lock()
 	db.work.Broadcast()
 	db.mu.Unlock()
@@ -367,7 +367,7 @@ func (db *DB) behindLoop() {
 		}
 		log := db.wal.Load()
 		if err := log.Write(log.End()); err != nil {
-			_ = db.fail("write the log", err) // every writer is told
+			_ = db.fail("write the WAL", err) // every writer is told
 		}
 	}
 }

@@ -193,13 +193,13 @@ func (db *DB) endJob(m *merge, err error) {
 	switch {
 	case len(damaged) > 0:
 		db.counters.corruptions.Add(1)
-		db.log.Error("compaction found damage; it leaves these tables as they are",
+		db.log.Error("compaction found corruption; excluding these SSTables from compaction",
 			"job", job.String(), "tables", damaged, "error", err)
 	case away: // the mover tells
 	case err != nil && !ended && job.Idle:
-		db.log.Error("compaction failed; it can wait", "job", job.String(), "error", err)
+		db.log.Error("idle compaction failed; postponing it", "job", job.String(), "error", err)
 	case err != nil && !ended:
-		db.log.Error("compaction failed; trying again", "job", job.String(), "error", err)
+		db.log.Error("compaction failed; retrying", "job", job.String(), "error", err)
 	}
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -382,7 +382,8 @@ func (db *DB) install(e *edit, flushed *memtable) error {
 	if err != nil {
 		db.dropOpened(base, opened)
 		db.removeTables(base.lacks(e.added))
-		return fmt.Errorf("lsm: edit of %d tables: %w", len(e.added)+len(e.removed), err)
+		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
+			len(e.added)+len(e.removed), err)
 	}
 	db.endRanges(e, next, opened)
 	e.nextFile = db.fileNum.Load()
@@ -396,7 +397,7 @@ func (db *DB) install(e *edit, flushed *memtable) error {
 		db.dropOpened(base, opened)
 		if !db.manifest.named { // the old one is in force: whoever wants the edit tries again
 			db.removeTables(base.lacks(e.added))
-			return fmt.Errorf("lsm: start a manifest: %w", err)
+			return fmt.Errorf("create a manifest: %w", err)
 		}
 		db.unsettled = append(db.unsettled, base.lacks(e.added)...)
 		return db.fail("write the manifest", err)
@@ -449,7 +450,7 @@ func (db *DB) dropOpened(base *version, opened map[uint64]*table) {
 	}
 	for _, t := range opened {
 		if err := t.close(); err != nil {
-			db.log.Warn("cannot close a table", "file", t.name, "error", err)
+			db.log.Warn("cannot close an SSTable", "file", t.name, "error", err)
 		}
 	}
 }
@@ -484,9 +485,10 @@ func (db *DB) wholeEdit(v *version, e *edit) *edit {
 	return whole
 }
 
-// Compact merges everything between lo and hi, both inclusive and nil meaning open, down to the
-// deepest level that has data. It returns when that is done, ctx ends or a job fails. The flush
-// that it begins with does not end with ctx. Writes that come meanwhile are not waited for.
+// Compact flushes the memtable, then compacts the keys from lo to hi, inclusive, into the deepest
+// level that has data. A nil bound is unbounded. Compact returns when it has finished, when ctx
+// ends or when a compaction fails. ctx does not interrupt the initial flush. Compact does not wait
+// for concurrent writes to be compacted.
 func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -525,10 +527,10 @@ func (db *DB) compactTables(ctx context.Context, lo, hi []byte,
 			return nil
 		case compaction.Blocked:
 			if db.jobs == 0 && db.mover.isAwayLocked() {
-				return fmt.Errorf("lsm: compact: %w", ErrTierAway)
+				return fmt.Errorf("compact range: %w", ErrTierAway)
 			}
 			if db.jobs == 0 {
-				return fmt.Errorf("lsm: compact: %w", errQuarantined)
+				return fmt.Errorf("compact range: %w", errQuarantined)
 			}
 			db.work.Wait()
 			continue
@@ -545,7 +547,7 @@ func (db *DB) compactTables(ctx context.Context, lo, hi []byte,
 	}
 }
 
-var errQuarantined = errors.New("tables in the range are damaged and left as they are")
+var errQuarantined = errors.New("corrupt SSTables in the range cannot be compacted")
 
 // runJobWithin is runJob until ctx ends or the DB closes, which is ErrClosed.
 func (db *DB) runJobWithin(ctx context.Context, m *merge) error {

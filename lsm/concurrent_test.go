@@ -517,7 +517,7 @@ func TestReadOnly(t *testing.T) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	if m := db.Metrics(); !strings.Contains(m.State, "read only") {
+	if m := db.Metrics(); !strings.Contains(m.State, "read-only") {
 		t.Errorf("State is %q", m.State)
 	}
 	mustClose(t, db)

@@ -54,7 +54,7 @@ func (l *crashLog) WithAttrs([]slog.Attr) slog.Handler { return l }
 func (l *crashLog) WithGroup(string) slog.Handler      { return l }
 
 func (l *crashLog) Handle(_ context.Context, r slog.Record) error {
-	if strings.HasPrefix(r.Message, "the end of the log was never synced") {
+	if strings.HasPrefix(r.Message, "discarded a torn, unsynced write") {
 		return nil
 	}
 	line := r.Message

@@ -53,7 +53,7 @@ func (db *DB) quarantine(t *table, e *CorruptError) bool {
 		return false
 	}
 	db.counters.corruptions.Add(1)
-	db.log.Error("a read met damage; what is damaged is not served",
+	db.log.Error("read found corruption; reads of the corrupt data will fail",
 		"file", e.File, "offset", e.Offset, "reason", e.Reason)
 	if !db.state.Load().has(t) {
 		return false

@@ -69,7 +69,7 @@ func TestReadReportsDamage(t *testing.T) {
 						t.Errorf("no scrub of that file: %+v", m.Scrub)
 					}
 				}
-				told := "a read met damage; what is damaged is not served\" file=" + name
+				told := "read found corruption; reads of the corrupt data will fail\" file=" + name
 				if strings.Count(log.String(), told) != 1 {
 					t.Errorf("%q is not logged once:\n%s", told, &log)
 				}
@@ -102,7 +102,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 			if m.Damaged != 0 || m.Corruptions != 1 || m.Scrub.Damages != 0 {
 				t.Errorf("%d corruptions, damaged: %v", m.Corruptions, m.DamagedFiles)
 			}
-			if flipped.Load() || !strings.Contains(log.String(), "reads well again") {
+			if flipped.Load() || !strings.Contains(log.String(), "is readable again") {
 				t.Errorf("the scrub has not looked:\n%s", &log)
 			}
 			s.holds("in the end", s.db)

@@ -21,10 +21,10 @@ import (
 	"kvd/wal"
 )
 
-// DB is an open database. Its methods may be called concurrently, Close included; after Close they
-// return ErrClosed.
+// DB is an open database. All methods, including Close, are safe for concurrent use. After Close
+// they return [ErrClosed].
 //
-// Locks are taken in this order: commit, installing, mu.
+// Internally, the lock order is commit, installing, mu.
 type DB struct {
 	// Fixed after Open.
 	dir        string
@@ -120,9 +120,11 @@ type DB struct {
 	cancel context.CancelFunc
 }
 
-// Put sets the value of key. Key and value are copied. The error is nil once the pair has the
-// durability asked for. An error that is ErrInDoubt says that the write may or may not be there,
-// but never in part; any other, such as *KeySizeError, that nothing was written.
+// Put sets the value of key. It copies both key and value, and returns nil once the write has the
+// requested durability.
+//
+// If the error matches [ErrInDoubt], the write may or may not have been applied, but it is never
+// applied partially. Any other error, such as a [*KeySizeError], means that nothing was written.
 func (db *DB) Put(key, value []byte, d Durability) error {
 	b := db.batch()
 	b.Put(key, value)
@@ -131,7 +133,7 @@ func (db *DB) Put(key, value []byte, d Durability) error {
 	return err
 }
 
-// Delete removes the value of key, if it has one. Errors are those of Put.
+// Delete removes key if it exists. It returns the same errors as [DB.Put].
 func (db *DB) Delete(key []byte, d Durability) error {
 	b := db.batch()
 	b.Delete(key)
@@ -169,10 +171,12 @@ func sortedUint(nums []uint64) []uint64 {
 	return nums
 }
 
-// Close stops the background work, syncs the log and releases the directory. Everything written
-// is there at the next Open, NoSync writes too. Iterators and snapshots should be closed before; an
-// error says how many are not. From now on snapshots fail, and iterators may, for want of what is
-// not in memory. A second Close returns ErrClosed.
+// Close stops background work, syncs the WAL and unlocks the directory. All writes, including
+// [NoSync] writes, are present at the next Open.
+//
+// Close iterators and snapshots first; otherwise Close returns an error that reports how many are
+// open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
+// memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
 	db.commit.Lock()
 	db.mu.Lock()
@@ -208,7 +212,7 @@ func (db *DB) Close() error {
 		if err := w.Close(); err == nil {
 			sealed = w.End()
 		} else if broken == nil {
-			errs = append(errs, fmt.Errorf("lsm: close the log: %w", err))
+			errs = append(errs, fmt.Errorf("close the WAL: %w", err))
 		}
 	}
 	db.awaitIdle()
@@ -232,7 +236,7 @@ func (db *DB) sealLog(end wal.Pos) {
 		}
 		whole := func() *edit { return db.wholeEdit(db.state.Load().version, e) }
 		if err := db.manifest.append(e, whole, db.newFileNum); err != nil {
-			db.log.Warn("the manifest does not vouch for the end of the log", "error", err)
+			db.log.Warn("cannot record the end of the WAL in the manifest", "error", err)
 		}
 	}
 	db.manifest.abandon()
@@ -293,7 +297,7 @@ func (db *DB) closeFiles() (errs []error) {
 		}
 	}
 	if n := len(db.snapshots); iterators > 0 || n > 0 {
-		errs = append(errs, fmt.Errorf("lsm: closed with %d iterators and %d snapshots open",
+		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",
 			iterators, n))
 	}
 	for t := range open {

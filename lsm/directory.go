@@ -138,7 +138,7 @@ func openDir(
 // directoryMark is a moment in the life of a directory.
 type directoryMark uint64
 
-var errNamesLost = errors.New("lsm: the directory failed to sync; new names in it may be lost")
+var errNamesLost = errors.New("directory sync failed; recently created files may be lost")
 
 func (d *directory) mark() directoryMark {
 	d.mu.Lock()

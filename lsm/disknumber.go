@@ -17,11 +17,13 @@ const (
 	diskFormat = "kvd-disk"
 )
 
-// DiskNumber returns a random number, never 0, that belongs to the database where it is: it stays
-// for as long as the database does, and no checkpoint or salvage of it has the same. Members of a
-// quorum need one, since a copy has forgotten what was promised after it was made. The first call
-// draws the number and makes it durable, in a file beside those of the engine. A copy that was made
-// of all files has that file, too: remove it there.
+// DiskNumber returns a random, nonzero number that identifies this instance of the database. The
+// number is stable for the lifetime of the database, and checkpoints and salvaged databases get
+// different numbers. A consensus protocol can use it to detect a member that was restored from a
+// copy and has therefore lost its later promises.
+//
+// The first call generates the number and stores it durably in the file "disk" in the data
+// directory. If you copy the whole directory, delete that file from the copy.
 func (db *DB) DiskNumber() (uint64, error) {
 	if err := db.hold(); err != nil {
 		return 0, err
@@ -32,10 +34,11 @@ func (db *DB) DiskNumber() (uint64, error) {
 	name := filepath.Join(db.dir, diskName)
 	text, err := readSmall(db.opts.FS, name)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return 0, fmt.Errorf("lsm: the number of the disk: %w", err)
+		return 0, fmt.Errorf("read the disk number: %w", err)
 	}
 	if text != "" && !strings.HasPrefix(text, diskFormat+" ") {
-		return 0, fmt.Errorf("%w: %s is another program's, or damaged; move it away", ErrFormat,
+		return 0, fmt.Errorf("%w: %s is corrupt or belongs to another program; move it out of "+
+			"the data directory", ErrFormat,
 			name)
 	}
 	var number, database uint64
@@ -45,16 +48,16 @@ func (db *DB) DiskNumber() (uint64, error) {
 		return number, nil
 	}
 	if err == nil && !isWhole {
-		db.log.Warn("the number of the disk is damaged: it gets another one", "file", name)
+		db.log.Warn("disk number file is corrupt; assigning a new number", "file", name)
 	}
 	if db.opts.ReadOnly {
-		return 0, fmt.Errorf("%w: the disk has no number yet", ErrReadOnly)
+		return 0, fmt.Errorf("%w: cannot assign a disk number", ErrReadOnly)
 	}
 	for number = 0; number == 0; {
 		number = randomUint64()
 	}
 	if _, err := replaceFile(db.names, diskName, diskText(number, db.databaseID)); err != nil {
-		return 0, fmt.Errorf("lsm: give the disk a number: %w", err)
+		return 0, fmt.Errorf("write the disk number: %w", err)
 	}
 	return number, nil
 }

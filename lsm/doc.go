@@ -1,80 +1,82 @@
-// Package lsm is the storage engine: an embedded, ordered key-value store with durable writes,
-// snapshots and iterators, as a log-structured merge tree.
+// Package lsm is an embedded, ordered key-value store built on a log-structured merge (LSM) tree.
+// It provides atomic batches, snapshots, iterators, range deletions, checkpoints, and tiering to an
+// object store. Keys and values are byte strings, and keys are sorted bytewise.
 //
 //	db, err := lsm.Open("data", lsm.Options{})
-//	err = db.Put([]byte("apple"), []byte("red"), lsm.Sync)
+//	if err != nil {
+//		return err
+//	}
+//	defer db.Close()
+//	if err := db.Put([]byte("apple"), []byte("red"), lsm.Sync); err != nil {
+//		return err
+//	}
 //	value, err := db.Get([]byte("apple"))
-//	err = db.Close()
 //
-// # What is promised
+// Writes go to a write-ahead log (WAL) and an in-memory table (memtable). Full memtables are
+// flushed to immutable sorted files (SSTables), which background compactions merge. Compactions
+// also reclaim the space of deleted and overwritten data, so there is no garbage collection to
+// call.
 //
-// A write is acknowledged with the [Durability] it asks for. A [Batch] is visible and durable as a
-// whole or not at all. After a crash the database holds a prefix of the order of commits, and in
-// it every write that was acknowledged as durable. A read sees every write that returned before it
-// began. Damage to a file is reported as a [CorruptError], never served. After a failed sync or
-// write of the log or the manifest the database is read only; on a full disk, or while a table
-// cannot be made for another reason, writes fail until it can.
+// # Concurrency
 //
-// # The life of a Put
+// A [DB] and a [Snapshot] are safe for concurrent use. An [Iter] or a [Batch] must be used by one
+// goroutine at a time. Only one DB at a time can have a directory open.
 //
-// commit.go is the whole of it: under one short lock a commit takes its sequence numbers, its space
-// in the memtable (memtable.go, nodes in an arena: node.go, arena.go) and its place in
-// the log buffer (package wal). It inserts its entries outside the lock, beside others. publish.go
-// makes commits visible in their order. Then the commit waits for its durability class; one write
-// or sync of the log serves all who wait.
+// Writes are committed in a total order. A read sees every write that returned before the read
+// began. All writes in a batch become visible together. When flushes or compactions fall behind,
+// writes are throttled gradually before they stall. [DB.ApplyContext] limits that delay.
 //
-// The memtable is a hash table first (pointindex.go), which is all that Put and Get need. Its order
-// is made when an iterator or the flush asks for it: what is there is sorted once (memrun.go), and
-// what comes later goes into a skip list as well (skiplist.go).
+// # Durability
 //
-// # The life of a Get
+// Each write selects a [Durability]:
 //
-// get.go takes the current read state (readstate.go): the memtable, the frozen memtables, the
-// version, which is the list of tables (version.go). It asks them newest first, and the first
-// answer is the answer. Package sstable/rcu lets it do so without a shared
-// counter.
+//   - [Sync] survives a power loss. Concurrent writers share one sync.
+//   - [Async] survives a process crash.
+//   - [NoSync] survives a clean [DB.Close].
 //
-// A goroutine that waits for a disk keeps a processor of Go's scheduler from the others for a
-// while. So a program with many readers of a database larger than memory gains by a GOMAXPROCS
-// above the number of cores: with 8 on two cores 16 and 64 readers of 2 GB in 750 MB got a third
-// more pairs.
+// After a crash, the database contains a prefix of the commit order. The prefix includes every
+// write whose durability level covers that kind of crash. A batch is recovered entirely or not at
+// all. [Open] discards an unsynced, torn tail of the WAL, but fails if synced data is corrupt.
 //
-// # Deleted ranges
+// # Errors
 //
-// DeleteRange writes one record, whatever is in the range. What it deletes is known to the tree as
-// a whole: a sorted list of ranges, each with the sequence number up to which it is deleted, stands
-// in the manifest and in the read state (rangedel.go). Reads compare; where nothing was deleted so,
-// there is no list. Tables that have only such keys are removed unread, others lose them when they
-// are merged, and then the range leaves the list.
+// Test errors with [errors.Is] and [errors.As]. A write that fails was not applied, unless the
+// error matches [ErrInDoubt].
 //
-// # Queues
+//   - [ErrNotFound]: the key does not exist.
+//   - [ErrInDoubt]: the outcome is unknown. The write was applied entirely or not at all.
+//   - [ErrDiskFull], [ErrSuspended]: a resource is exhausted. Writes resume automatically.
+//   - [ErrReadOnly]: the database was opened read-only, or a write or sync of the WAL or the
+//     manifest (the file that lists the SSTables) failed. Reads still work. Reopen the database to
+//     write again.
+//   - [ErrTierAway]: the object store is unavailable. A retry may succeed.
+//   - [*CorruptError]: a file is corrupt. Corrupt data is never returned.
 //
-// To take the first or the last pair costs the same however many were taken before it: where scans
-// met nothing but deletions, later ones seek past them (holes.go). It is a few microseconds. A
-// consumer that seeks behind the last key it took has less to do still.
+// # Corruption
 //
-// # Flush and compaction
+// A background scrub verifies every file once per Options.ScrubPeriod, bypassing the page cache. If
+// an intact copy of the data is still available, the scrub rewrites the manifest, CURRENT, the WAL
+// records or the SSTable. All corruption is logged with its file and offset and counted in
+// [Metrics], even if it is repaired.
 //
-// A full memtable is frozen and a new one takes its place, together with a new log segment
-// (segment.go). flush.go writes frozen memtables to tables of level 0. compact.go runs the jobs
-// that package compaction picks; idle.go has it merge level 0 when nobody writes. Either ends in
-// install: open the new tables, append an edit (edit.go) to the manifest (manifest.go), make the
-// new version current. Only then are inputs removed, and only when nobody reads them any more.
-// pace.go slows writers down by a little before they would have to stop.
+// An SSTable that cannot be repaired stays in place and is excluded from compaction. Only reads of
+// its corrupt parts fail. [Verify] checks a closed database, and [Salvage] copies the intact data
+// into a new one.
 //
-// # Scrub
+// # Performance
 //
-// scrub.go reads every file again within Options.ScrubPeriod, if reading for a quarter of the time
-// is enough, from the disk and not from the cache of the operating system, a little at a time:
-// damage is found while there is still something to mend it from. What memory has is written anew:
-// the manifest and CURRENT, the records of the log, a table whose blocks can still be had
-// (scrub_heal.go). Nothing is mended in silence: damage is logged, with file and offset, and
-// counted. A table that is beyond mending stays as it is. Reads of what is damaged in it fail, no
-// compaction uses it, and Metrics names it.
+// [DB.DeleteRange] writes one record regardless of the size of the range.
 //
-// # Opening
+// The database can serve as a queue. Scans remember key ranges that contain only tombstones and
+// skip them, so reading the first or last key does not slow down as keys are deleted. Seeking past
+// the last consumed key is faster still.
 //
-// open.go reads the manifest, opens the tables and replays the log (replay.go) into tables. A log
-// that ends in what was never synced is trimmed; damage below that is refused. Files are named in
-// files.go. salvage.go makes a new database of what is left of a damaged one.
+// A goroutine that waits for a disk read briefly holds one of the Go scheduler's processors. If
+// many goroutines read a database that is larger than memory, setting GOMAXPROCS above the number
+// of cores can increase throughput.
+//
+// # Related packages
+//
+// Package [kvd/lsm/backup] makes incremental backups. Package [kvd/lsm/tier] provides object
+// stores. Package [kvd/lsm/vfs] provides an in-memory file system with simulated crashes for tests.
 package lsm

@@ -89,7 +89,7 @@ const (
 	editCleared    = 16
 )
 
-var errEdit = errors.New("malformed edit")
+var errEdit = errors.New("malformed manifest edit")
 
 func (e *edit) encode(dst []byte) []byte {
 	u := binary.AppendUvarint
@@ -169,7 +169,7 @@ func decodeEdit(data []byte) (*edit, error) {
 		case editLog:
 			e.logSegment, e.logStart = r.uint(), wal.Pos(r.uint())
 			if e.logSegment == 0 {
-				r.fail("log segment 0")
+				r.fail("WAL segment number is 0")
 			}
 		case editLastSeq:
 			e.lastSeq = sstable.Seq(r.uint())
@@ -188,19 +188,20 @@ func decodeEdit(data []byte) (*edit, error) {
 		case editObject:
 			id := sstable.ObjectID{Owner: r.uint(), Number: r.uint()}
 			if len(e.added) == 0 || id.Owner == 0 {
-				return nil, fmt.Errorf("%w: an object of no table", errEdit)
+				return nil, fmt.Errorf("%w: object reference without an SSTable or owner", errEdit)
 			}
 			e.added[len(e.added)-1].meta.Object = id
 		case editCleared:
 			cleared := sstable.Seq(r.uint())
 			if len(e.added) == 0 || !e.added[len(e.added)-1].meta.Away() {
-				return nil, fmt.Errorf("%w: cleared, but in no object", errEdit)
+				return nil, fmt.Errorf("%w: cleared sequence number without a remote SSTable",
+					errEdit)
 			}
 			e.added[len(e.added)-1].meta.Cleared = cleared
 		case editOwner:
 			e.owner, e.inode = r.uint(), r.uint()
 			if e.owner == 0 {
-				r.fail("owner 0")
+				r.fail("object owner is 0")
 			}
 		case editDropped:
 			d := droppedObject{table: r.uint(), object: r.uint(), at: int64(r.uint())}
@@ -226,7 +227,7 @@ type editReader struct {
 func (r *editReader) uint() uint64 {
 	v, n := binary.Uvarint(r.data)
 	if n <= 0 {
-		r.fail("number cut short or too large")
+		r.fail("number is truncated or too large")
 		return 0
 	}
 	r.data = r.data[n:]
@@ -257,7 +258,7 @@ func (r *editReader) key() sstable.Key {
 func (r *editReader) user() []byte {
 	n := r.uint()
 	if n > sstable.MaxKeyBytes || n > uint64(len(r.data)) {
-		r.fail("key longer than the record or the limit")
+		r.fail("key is longer than the record or the size limit")
 		return nil
 	}
 	user := append([]byte(nil), r.data[:n]...)
@@ -272,7 +273,7 @@ func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.Rang
 	switch {
 	case r.err != nil:
 	case !before(t.Lower, t.Upper), t.Seq == 0, t.Seq > sstable.SeqMax:
-		r.fail("impossible range tombstone")
+		r.fail("invalid range tombstone")
 	case n > 0 && (list[n-1].Upper == nil || bytes.Compare(list[n-1].Upper, t.Lower) > 0):
 		r.fail("range tombstones out of order")
 	}
@@ -287,7 +288,7 @@ func (r *editReader) table() leveledTable {
 	m.MinSeq, m.MaxSeq = sstable.Seq(r.uint()), sstable.Seq(r.uint())
 	m.Entries, m.Tombstones, m.RawBytes = r.uint(), r.uint(), r.uint()
 	if r.err == nil && sstable.Compare(m.Smallest, m.Largest) > 0 {
-		r.fail("table bounds out of order")
+		r.fail("SSTable bounds out of order")
 	}
 	return t
 }
@@ -317,13 +318,13 @@ func (s *manifestState) apply(e *edit) error {
 	s.objects = s.objects.after(e)
 	for _, r := range e.removed {
 		if t, ok := s.tables[r.num]; !ok || t.level != r.level {
-			return fmt.Errorf("%w: removes table %d, which is not there", errEdit, r.num)
+			return fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.num)
 		}
 		delete(s.tables, r.num)
 	}
 	for _, a := range e.added {
 		if _, ok := s.tables[a.meta.Num]; ok {
-			return fmt.Errorf("%w: adds table %d twice", errEdit, a.meta.Num)
+			return fmt.Errorf("%w: adds SSTable %d twice", errEdit, a.meta.Num)
 		}
 		s.tables[a.meta.Num] = a
 	}

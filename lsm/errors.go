@@ -10,23 +10,24 @@ import (
 	"kvd/wal"
 )
 
-// What programs that only talk to an engine meet too is in package kv: see names.go.
+// Errors specific to the embedded engine. Errors shared with clients are defined in package kv.
 var (
-	// ErrTooLate says that writes are being slowed down, for flushes or compactions are behind, and
-	// that the turn of this one would not come before its caller gives up. Nothing was written.
-	ErrTooLate = errors.New("lsm: too many writes for now")
-	// ErrLocked says that another process, or another DB in this one, has the directory open.
+	// ErrTooLate means that writes are throttled because flushes or compactions have fallen behind,
+	// and that the delay would outlast the caller's context. Nothing was written.
+	ErrTooLate = errors.New("writes are throttled")
+	// ErrLocked means that another process, or another DB in this process, has the directory open.
 	ErrLocked = vfs.ErrLocked
-	// ErrTierAway says that the object store does not answer that has what was asked for. The same
-	// read may succeed later.
+	// ErrTierAway means that the requested data is in an object store that is unavailable. A retry
+	// may succeed.
 	ErrTierAway = tier.ErrAway
-	// ErrNoTier says that the database has tables in an object store, and that none was given.
-	ErrNoTier = errors.New("lsm: some of its tables are in an object store, which was not given")
-	// ErrRestoring says that a restore from a backup into the directory has not finished.
-	ErrRestoring = errors.New("lsm: a restore into this directory has not finished: run it " +
-		"again, or start the node if it serves meanwhile")
-	// ErrFormat says that the directory holds something that this version cannot read.
-	ErrFormat = errors.New("lsm: unknown format")
+	// ErrNoTier means that the database has remote SSTables, but Tier.Store is not set.
+	ErrNoTier = errors.New(
+		"the database has SSTables in an object store, but no object store is configured")
+	// ErrRestoring means that a restore from a backup into the directory has not finished.
+	ErrRestoring = errors.New("a restore into this directory has not finished; run the restore " +
+		"again or, if the node was serving during the restore, start the node")
+	// ErrFormat means that the directory is in a format that this version cannot read.
+	ErrFormat = errors.New("unsupported database format")
 )
 
 func corruptAt(file string, offset int64, reason string) *CorruptError {

@@ -21,8 +21,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// fruits opens a database in memory with a few pairs. Without FS the files are those of the
-// operating system.
+// fruits opens an in-memory database with a few pairs. Omit FS to store the files on disk.
 func fruits() *lsm.DB {
 	db := must(lsm.Open("data", lsm.Options{FS: vfs.NewMem()}))
 	for _, fruit := range []string{"apple", "banana", "cherry", "damson", "elder"} {
@@ -49,14 +48,14 @@ func Example() {
 	// true
 }
 
-// The zero Durability is Sync. The later a class acknowledges, the more it survives.
+// The zero Durability is Sync. Stronger levels acknowledge later and survive more kinds of failure.
 func ExampleDurability() {
 	db := fruits()
 	key := []byte("apple")
 	check(db.Put(key, []byte("survives a clean Close"), lsm.NoSync))
-	check(db.Put(key, []byte("survives the death of the process"), lsm.Async))
-	check(db.Put(key, []byte("survives a loss of power"), lsm.Sync))
-	// An empty batch with Sync makes durable what was written before it.
+	check(db.Put(key, []byte("survives a process crash"), lsm.Async))
+	check(db.Put(key, []byte("survives a power loss"), lsm.Sync))
+	// An empty batch with Sync makes all earlier writes durable.
 	check(db.Put(key, []byte("red"), lsm.NoSync))
 	check(db.Apply(new(lsm.Batch), lsm.Sync))
 	fmt.Printf("%s\n", must(db.Get(key)))
@@ -69,22 +68,22 @@ func ExampleDB_Apply() {
 	var b lsm.Batch
 	b.Delete([]byte("apple"))
 	b.Put([]byte("pear"), []byte("was an apple"))
-	check(db.Apply(&b, lsm.Sync)) // both or neither
+	check(db.Apply(&b, lsm.Sync)) // applies both writes atomically
 	_, err := db.Get([]byte("apple"))
 	fmt.Println(err)
 	fmt.Printf("%s\n", must(db.Get([]byte("pear"))))
 
-	b.Reset() // its memory is used again
+	b.Reset() // reuses the batch's memory
 	b.Put(nil, []byte("a key must not be empty"))
 	fmt.Println(db.Apply(&b, lsm.Sync))
 	check(db.Close())
 	// Output:
-	// lsm: not found
+	// key not found
 	// was an apple
-	// lsm: key of 0 bytes: must be 1 to 65536
+	// invalid key of 0 bytes: must be 1 to 65536
 }
 
-// GetTo reads into memory that the caller has.
+// GetTo appends the value to a buffer that the caller provides.
 func ExampleDB_GetTo() {
 	db := fruits()
 	buf := make([]byte, 0, 64)
@@ -111,7 +110,7 @@ func ExampleDB_NewIter() {
 	if it.SeekGE([]byte("c")) {
 		fmt.Printf("at or after c: %s\n", it.Key())
 	}
-	check(it.Close()) // and this is where an error of the moves comes out
+	check(it.Close()) // Close returns any iteration error
 	check(db.Close())
 	// Output:
 	// banana: a banana
@@ -180,7 +179,7 @@ func ExampleDB_Checkpoint() {
 	disk := vfs.NewMem()
 	db := must(lsm.Open("data", lsm.Options{FS: disk}))
 	check(db.Put([]byte("apple"), []byte("red"), lsm.NoSync))
-	check(db.Checkpoint("copy")) // shares the tables; costs next to nothing
+	check(db.Checkpoint("copy")) // cheap, because SSTables are shared through hard links
 	check(db.Put([]byte("apple"), []byte("green"), lsm.NoSync))
 
 	copied := must(lsm.Open("copy", lsm.Options{FS: disk, ReadOnly: true}))
@@ -197,10 +196,10 @@ func ExampleSalvage() {
 	disk := vfs.NewMem()
 	db := must(lsm.Open("/fruits", lsm.Options{FS: disk}))
 	check(db.Put([]byte("apple"), []byte("red"), lsm.Sync))
-	check(db.Flush()) // a table
+	check(db.Flush()) // writes an SSTable
 	check(db.Put([]byte("banana"), []byte("yellow"), lsm.Sync))
 	check(db.Close())
-	check(disk.Remove("/fruits/CURRENT")) // and the database does not open any more
+	check(disk.Remove("/fruits/CURRENT")) // the database can no longer be opened
 
 	report := must(lsm.Salvage(context.Background(), disk, "/fruits", "/saved", lsm.SalvageOptions{}))
 	fmt.Println("keys:", report.Keys, "losses:", len(report.Losses))

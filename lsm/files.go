@@ -16,24 +16,24 @@ import (
 	"kvd/sstable"
 )
 
-// A data directory holds
+// A data directory contains these files:
 //
-//	LOCK               held by the process that has it open
-//	CURRENT            one line: the format, the name of the manifest in force and their checksum
-//	MANIFEST-NNNNNN    the list of tables, as a log of edits
-//	NNNNNN.wal         segments of the commit log
-//	NNNNNN.sst         tables
-//	NNNNNN.tail        what is left here of a table whose data is in an object store: cold.go
-//	NNNNNN.stubs       and what a program wants kept of its values: coldstub.go
-//	CURRENT.tmp        the next CURRENT being written; removed when the directory is opened
-//	NNNNNN.wal.tmp     a segment being prepared; likewise
-//	CURRENT.restoring  CURRENT, as long as a restore from a backup has not written all else
-//	disk               the number of the disk, if a program has asked for it: disknumber.go
+//	LOCK               locked by the process that has the database open
+//	CURRENT            one line: the format, the name of the current manifest, and a checksum
+//	MANIFEST-NNNNNN    the list of SSTables, as a log of edits
+//	NNNNNN.wal         a WAL segment
+//	NNNNNN.sst         an SSTable
+//	NNNNNN.tail        the local part of a remote SSTable: filter, index, properties, footer
+//	NNNNNN.stubs       the value stubs of a remote SSTable; see Tier.Stub
+//	CURRENT.tmp        the next CURRENT while it is being written; removed by Open
+//	NNNNNN.wal.tmp     a WAL segment that is being prepared; removed by Open
+//	CURRENT.restoring  CURRENT, until a restore from a backup has written all other files
+//	disk               the disk number, once DB.DiskNumber has been called
 //
-// Files of other names, and what is no file, are not the engine's: it leaves them alone. All
+// The engine ignores files with other names and entries that are not regular files. All file
 // numbers come from one counter and are never reused.
 const (
-	// RestoringName is the name of CURRENT until a restore from a backup has written all else.
+	// RestoringName is the name that CURRENT has until a restore has written all other files.
 	RestoringName = currentName + restoringSuffix
 
 	lockName       = "LOCK"
@@ -103,7 +103,7 @@ const (
 	fileTemp
 )
 
-// OwnsName reports whether the engine gives such a name to files of a data directory.
+// OwnsName reports whether base is a file name that the engine uses in a data directory.
 func OwnsName(base string) bool {
 	kind, _ := parseName(base)
 	return kind != fileOther || base == lockName || base == currentName ||
@@ -214,11 +214,12 @@ func foreignManifest(fsys vfs.FS, dir string) string {
 // missingCurrent is the damage of a directory that has data but no CURRENT.
 func missingCurrent(dir, data string) error {
 	name := filepath.Join(dir, currentName)
-	return corruptAt(name, -1, fmt.Sprintf("missing, although there is %s", data))
+	return corruptAt(name, -1, fmt.Sprintf("the file is missing, but the directory contains %s",
+		data))
 }
 
 // errFamily says that CURRENT, whatever it is, was not written by any version of this.
-var errFamily = fmt.Errorf("%w: not of this kind of database", ErrFormat)
+var errFamily = fmt.Errorf("%w: not a kvd database", ErrFormat)
 
 // readCurrent returns the number of the manifest in force.
 func readCurrent(fsys vfs.FS, dir string) (manifest uint64, err error) {
@@ -255,19 +256,19 @@ func parseCurrent(name, line string) (manifest uint64, err error) {
 	}
 	fields := strings.Fields(line)
 	if len(fields) != 3 || line != strings.Join(fields, " ")+"\n" {
-		return 0, &CorruptError{File: name, Reason: "not one line of three words"}
+		return 0, &CorruptError{File: name, Reason: "expected one line with three fields"}
 	}
 	sum := fmt.Sprintf("%08x", crc32.Checksum([]byte(fields[0]+" "+fields[1]), crcTable))
 	if sum != fields[2] {
-		return 0, &CorruptError{File: name, Reason: "checksum does not match"}
+		return 0, &CorruptError{File: name, Reason: "checksum mismatch"}
 	}
 	if !slices.Contains(formats, fields[0]) {
-		return 0, fmt.Errorf("%w: %s says %q, this version reads %q",
+		return 0, fmt.Errorf("%w: %s has format %q, but this version supports %q",
 			ErrFormat, name, fields[0], formats)
 	}
 	kind, num := parseName(fields[1])
 	if kind != fileManifest {
-		return 0, &CorruptError{File: name, Reason: "names no manifest"}
+		return 0, &CorruptError{File: name, Reason: "the file does not name a manifest"}
 	}
 	return num, nil
 }

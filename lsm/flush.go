@@ -75,7 +75,7 @@ func (db *DB) flushAndPrepare() error {
 	var preparing sync.WaitGroup
 	preparing.Go(func() {
 		if err := db.segments.prepare(segmentsReady); err != nil {
-			db.log.Warn("cannot prepare a log segment", "error", err)
+			db.log.Warn("cannot prepare a WAL segment", "error", err)
 		}
 	})
 	defer preparing.Wait()
@@ -129,18 +129,18 @@ func (db *DB) retireSegments(number uint64) {
 	log := db.wal.Load()
 	err := log.Release(number)
 	if failed := log.Err(); failed != nil && !errors.Is(failed, wal.ErrClosed) {
-		_ = db.fail("write the log", failed) // before a writer is the one to find out
+		_ = db.fail("write the WAL", failed) // before a writer is the one to find out
 	}
 	if err == nil {
 		err = db.segments.retire(number)
 	}
 	if err != nil && !errors.Is(err, wal.ErrClosed) { // Close may come before this
-		db.log.Warn("cannot reuse a log segment", "segment", number, "error", err)
+		db.log.Warn("cannot recycle a WAL segment", "segment", number, "error", err)
 	}
 }
 
 // errEntriesLost says that memory is damaged.
-var errEntriesLost = errors.New("entries of the memtable are lost")
+var errEntriesLost = errors.New("memtable entries were lost")
 
 // writeMemtable writes a memtable as a table and returns its description, nil when it is empty.
 // Versions that no reader can want are left out, and deletions of what is not in older tables:
@@ -167,7 +167,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 	w.Clear(deleted.Newest())
 	read, written, err := copyNewest(w, it, snapshots, deleted, older, &yielder)
 	if err == nil && read != m.entries {
-		err = fmt.Errorf("%w: %d of %d are left", errEntriesLost, read, m.entries)
+		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
 	}
 	if err != nil || written == 0 {
 		w.Abort()
@@ -254,7 +254,7 @@ func copyNewest(
 	return read, written, nil
 }
 
-// Flush writes all that is in memory to tables and returns when they are durable.
+// Flush writes all memtables to SSTables and returns when the SSTables are durable.
 func (db *DB) Flush() error { return db.flush(false) }
 
 // flush is Flush. Afterwards no log segment that there was before is needed, if renew is set; else
@@ -319,11 +319,11 @@ func (db *DB) heal() error {
 	db.commit.Unlock()
 	old := db.failure.Load()
 	if old != nil && old.passes && db.failure.CompareAndSwap(old, nil) {
-		db.log.Info("the disk has room again, writes go on")
+		db.log.Info("accepting writes again")
 		// The log may have failed since replaceLog looked. Whoever met that left the failure that
 		// was there in place, and it is gone now.
 		if err := db.wal.Load().Err(); err != nil {
-			return db.fail("write the log", err)
+			return db.fail("write the WAL", err)
 		}
 	}
 	return nil

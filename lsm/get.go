@@ -2,8 +2,8 @@ package lsm
 
 import "kvd/sstable"
 
-// Get returns a copy of the value of key, or ErrNotFound. A *CorruptError says that the value
-// cannot be known because a file is damaged.
+// Get returns a copy of the value of key, or [ErrNotFound]. It returns a [*CorruptError] if a
+// corrupt file prevents it from determining the value.
 func (db *DB) Get(key []byte) ([]byte, error) {
 	value, err := db.GetTo(nil, key)
 	if err != nil {
@@ -15,12 +15,12 @@ func (db *DB) Get(key []byte) ([]byte, error) {
 	return value, nil
 }
 
-// GetTo appends the value of key to dst and returns the result, which is dst unchanged when there
-// is an error. It allocates nothing when dst has room and the block is cached.
+// GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
+// It does not allocate if dst has enough capacity and the data block is cached.
 func (db *DB) GetTo(dst, key []byte) ([]byte, error) { return db.get(dst, key, waitForFiles) }
 
-// TryGet is GetTo for a caller that must not wait for a disk: done is false when it would have to
-// read a file. dst then comes back as it was, and the GetTo that should follow may wait.
+// TryGet is the non-blocking form of [DB.GetTo]. If the lookup would have to read a file, TryGet
+// returns dst unchanged with done set to false. The caller can then fall back to GetTo.
 func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
 	value, err = db.get(dst, key, waitForNothing)
 	if err == sstable.ErrNotCached {
@@ -29,8 +29,8 @@ func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
 	return value, true, err
 }
 
-// GetHere is GetTo for a caller that waits for disks and for no object store: done is false when it
-// would have to ask one. dst then comes back as it was.
+// GetHere is like [DB.GetTo], but reads only memory and the local disk. If the lookup would need a
+// request to the object store, GetHere returns dst unchanged with done set to false.
 func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 	value, err = db.get(dst, key, waitForDisks)
 	if err == errCold {

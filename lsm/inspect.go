@@ -21,35 +21,35 @@ import (
 // know what is in them or whether all of it is sound. Nothing is changed and nothing is replayed,
 // so it works on a directory that Open refuses.
 
-// LevelTable is a table and its place in the tree.
+// LevelTable is an SSTable and its level in the LSM tree.
 type LevelTable struct {
 	Level int
 	Meta  *sstable.Meta
 }
 
-// Layout is what the manifest in force says of a directory.
+// Layout describes a data directory according to its current manifest.
 type Layout struct {
 	Dir        string
-	Manifest   string // path
+	Manifest   string // path of the manifest
 	Edits      int
 	DatabaseID uint64
 	Whose      ApplicationID
-	LogSegment uint64 // the oldest segment that recovery needs; 0 takes all there are
+	LogSegment uint64 // oldest WAL segment that recovery needs; 0 means all
 	LogStart   wal.Pos
-	LogEnd     wal.Pos     // where the log of a closed database ends; 0 if it was not closed
-	LastSeq    sstable.Seq // the last one in any table
+	LogEnd     wal.Pos     // end of the WAL after a clean Close; otherwise 0
+	LastSeq    sstable.Seq // highest sequence number in any SSTable
 	NextFile   uint64
-	Tables     []LevelTable // by level, then by file number
+	Tables     []LevelTable // sorted by level, then by file number
 	Deleted    compaction.RangeTombstones
-	Logs       []string // paths of the segments that recovery needs, in their order
-	OldLogs    []string // paths of those it does not need; they wait to be reused
+	Logs       []string // paths of the WAL segments that recovery needs, in order
+	OldLogs    []string // paths of obsolete WAL segments, kept for reuse
 
 	objects objects
 }
 
-// ManifestEdit is one record of a manifest. Numbers that the record does not change are 0.
+// ManifestEdit is one record of a manifest. Numeric fields that the record does not change are 0.
 type ManifestEdit struct {
-	Number     int // in the file, from 1
+	Number     int // position in the file, starting at 1
 	DatabaseID uint64
 	LogSegment uint64
 	LogStart   wal.Pos
@@ -59,22 +59,22 @@ type ManifestEdit struct {
 	Added      []LevelTable
 	Removed    []RemovedTable
 	Deleted    compaction.RangeTombstones
-	Ended      compaction.RangeTombstones // up to their sequence numbers nothing is left of them
+	Ended      compaction.RangeTombstones // range tombstones that no longer cover any data
 
 	edit *edit
 }
 
-// RemovedTable names a table that an edit takes out of the tree.
+// RemovedTable identifies an SSTable that an edit removes from the tree.
 type RemovedTable struct {
 	Level int
 	Num   uint64
 }
 
-// InspectLayout reads the manifest in force of dir. Damage in it is a *CorruptError.
+// InspectLayout reads the current manifest of dir. It reports corruption as a [*CorruptError].
 func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 	num, err := readCurrent(fsys, dir)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("lsm: no database in %s: %w", dir, fs.ErrNotExist)
+		return nil, fmt.Errorf("no database in %s: %w", dir, fs.ErrNotExist)
 	}
 	if err != nil {
 		return nil, err
@@ -97,13 +97,13 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 		l.objects = l.objects.after(e.edit)
 		for _, r := range e.Removed {
 			if t, ok := tables[r.Num]; !ok || t.Level != r.Level {
-				return fmt.Errorf("%w: removes table %d, which is not there", errEdit, r.Num)
+				return fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.Num)
 			}
 			delete(tables, r.Num)
 		}
 		for _, t := range e.Added {
 			if _, ok := tables[t.Meta.Num]; ok {
-				return fmt.Errorf("%w: adds table %d twice", errEdit, t.Meta.Num)
+				return fmt.Errorf("%w: adds SSTable %d twice", errEdit, t.Meta.Num)
 			}
 			tables[t.Meta.Num] = t
 		}
@@ -134,11 +134,11 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 	return l, err
 }
 
-// InspectManifest calls fn with every edit of a manifest file, in order.
+// InspectManifest calls fn for each edit in a manifest file, in order.
 func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) error {
 	kind, num := parseName(filepath.Base(name))
 	if kind != fileManifest {
-		return fmt.Errorf("lsm: %s: not the name of a manifest", name)
+		return fmt.Errorf("%s is not a manifest file name", name)
 	}
 	number := 0
 	return readManifest(fsys, filepath.Dir(name), num, func(e *edit) error {
@@ -165,37 +165,38 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 	})
 }
 
-// LogWrite is one write in a segment of the log. Key and Value are valid during the call.
+// LogWrite is one write in a WAL segment. Key and Value are valid only during the callback.
 type LogWrite struct {
-	Offset int64 // of its frame in the file
+	Offset int64 // file offset of the frame that contains the write
 	Seq    sstable.Seq
 	Kind   Kind
 	Key    []byte
 	Value  []byte
 }
 
-// LogInfo is what a segment holds.
+// LogInfo summarizes a WAL segment.
 type LogInfo struct {
 	Header          wal.Header
 	Frames, Records int
 	Writes          int
-	FirstPos, End   wal.Pos     // of the records
-	Durable         wal.Pos     // synced, by the word of the last frame
-	FirstSeq        sstable.Seq // 0 when there is no write
+	FirstPos, End   wal.Pos     // log positions at which the records start and end
+	Durable         wal.Pos     // synced position recorded in the last frame
+	FirstSeq        sstable.Seq // 0 if the segment has no writes
 	LastSeq         sstable.Seq
-	StopOffset      int64  // where no further frame continues
-	Stop            string // why
-	// Beyond counts valid frames after StopOffset. Zero is a normal end or a torn tail. Others are
-	// frames that a crash kept behind a torn one, or damage: Verify knows which.
+	StopOffset      int64  // file offset at which the sequence of frames ends
+	Stop            string // why the sequence ends there
+	// Beyond is the number of valid frames after StopOffset. It is zero after a normal end or a
+	// torn tail. A nonzero count means either corruption or frames that survived a crash after a
+	// torn frame. [Verify] distinguishes the two cases.
 	Beyond int
 }
 
-// InspectLog calls fn with every write of a segment file, up to where its frames end. A broken
-// batch in a valid frame, or a damaged header, is a *CorruptError.
+// InspectLog calls fn for each write in a WAL segment, until the sequence of valid frames ends. It
+// returns a [*CorruptError] for a corrupt header or for a malformed batch in a valid frame.
 func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo, err error) {
 	kind, num := parseName(filepath.Base(name))
 	if kind != fileLog {
-		return info, fmt.Errorf("lsm: %s: not the name of a log segment", name)
+		return info, fmt.Errorf("%s is not a WAL segment file name", name)
 	}
 	f, err := fsys.Open(name)
 	if err != nil {
@@ -237,7 +238,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
-			return corruptAt(name, f.Offset, "a valid frame holds a broken record")
+			return corruptAt(name, f.Offset, "malformed record in a valid frame")
 		}
 		p = rest
 		info.Records++
@@ -263,7 +264,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 	return nil
 }
 
-// Table returns the layout's table of that file; nil when the tree has none.
+// Table returns the SSTable with the given file name, or nil if it is not in the layout.
 func (l *Layout) Table(name string) *LevelTable {
 	for i, t := range l.Tables {
 		if filepath.Base(l.TableName(t)) == filepath.Base(name) {
@@ -273,11 +274,11 @@ func (l *Layout) Table(name string) *LevelTable {
 	return nil
 }
 
-// TableName returns the path of a table of the layout.
+// TableName returns the path of an SSTable in the layout.
 func (l *Layout) TableName(t LevelTable) string { return nameOf(l.Dir, t.Meta) }
 
-// InspectTable opens a table of l for fn. A damaged table is a *CorruptError. Of one whose data is
-// in an object store fn can read the filter, the index and the properties.
+// InspectTable opens an SSTable of l and passes it to fn. It returns a [*CorruptError] if the
+// SSTable is corrupt. For a remote SSTable, fn can read only the filter, index and properties.
 func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Reader) error) error {
 	name := l.TableName(t)
 	f, err := fsys.Open(name)
@@ -293,7 +294,8 @@ func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Read
 		return err
 	}
 	if size != int64(t.Meta.Bytes) && !t.Meta.Away() {
-		return corruptAt(name, size, fmt.Sprintf("the manifest says %d bytes", t.Meta.Bytes))
+		return corruptAt(name, size, fmt.Sprintf("wrong file size: the manifest records %d bytes",
+			t.Meta.Bytes))
 	}
 	r, err := openFile(f, size, t.Meta)
 	if err == nil {
@@ -318,24 +320,24 @@ type elsewhere struct{ object string }
 
 // ReadAt implements io.ReaderAt.
 func (e elsewhere) ReadAt([]byte, int64) (int, error) {
-	return 0, fmt.Errorf("the data is in an object store, as %s", e.object)
+	return 0, fmt.Errorf("the data blocks are in the object store, in object %s", e.object)
 }
 
-// Place is one version of a key and where it stands. Of a range tombstone over it Value is the key
-// behind the range.
+// Place is one version of a key and its location on disk. For a range tombstone that covers the
+// key, Value is the exclusive end of the range.
 type Place struct {
 	File   string
-	Level  int   // of the table; -1 for log and manifest
-	Offset int64 // of the frame in the log; -1 elsewhere
+	Level  int   // level of the SSTable; -1 for the WAL and the manifest
+	Offset int64 // file offset of the WAL frame; -1 for other files
 	Seq    sstable.Seq
 	Kind   Kind
-	Value  []byte // valid during the call
-	Old    bool   // in a segment that recovery does not need
+	Value  []byte // valid only during the callback
+	Old    bool   // the version is in an obsolete WAL segment
 }
 
-// Find calls fn with every version of key that is still on disk: what a Get returns, what it
-// hides, and what the log keeps of what is gone. Files that cannot be read are collected in the
-// error; the rest is searched all the same.
+// Find calls fn for every version of key that is still on disk: the current version, shadowed
+// versions, and versions that remain only in the WAL. If some files are unreadable, Find searches
+// the others and returns the combined errors.
 func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 	var errs []error
 	for _, t := range l.Tables {

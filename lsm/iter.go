@@ -5,31 +5,35 @@ import (
 	"iter"
 )
 
-// IterOptions bound an iterator.
+// IterOptions restricts the keys that an iterator returns.
 type IterOptions struct {
-	// Lower is the first key that the iterator may return, Upper the first that it may not. Nil or
-	// empty is open. They are copied.
+	// Lower is the inclusive lower bound and Upper is the exclusive upper bound. A nil or empty
+	// bound is unbounded. The iterator copies both.
 	Lower, Upper []byte
 
-	// Prefix is what all keys must begin with that the iterator returns, within the bounds.
+	// Prefix further restricts the iterator to keys that start with these bytes.
 	Prefix []byte
 }
 
-// Iter walks the pairs of one moment in key order, both ways. Moves report whether they landed on a
-// pair; when one did not, Err tells whether it was the end or an error. Key and Value may be
-// called after a move that landed, and what they return is valid until the next move or Close. It
-// is the memory of the database itself and must not be changed.
-// Moving on from an end does not land; First, Last or a seek start afresh.
+// Iter iterates over a point-in-time view of the database in key order, forward or backward.
 //
-// An Iter holds on to files and memory as of its creation: close it. It is used by one goroutine
-// at a time. What it works with is pooled, the Iter is not: a second Close finds nothing to close
-// and cannot hit the iterator of somebody else.
+// The positioning methods report whether the iterator is at a key-value pair. When one returns
+// false, [Iter.Err] distinguishes the end of the range from an error. After reaching either end,
+// Next and Prev return false until First, Last or a seek repositions the iterator.
+//
+// Call Key and Value only when the iterator is at a pair. The returned slices point into the
+// database's memory. They must not be modified, and are valid until the iterator moves or is
+// closed.
+//
+// An Iter pins the files and memtables that existed when it was created, so always close it.
+// Closing it twice is safe. An Iter is not safe for concurrent use.
 type Iter struct {
 	c   *cursor // nil once closed
 	err error   // after Close
 }
 
-// NewIter returns an iterator over the database as it is now. Errors wait in Err.
+// NewIter returns an iterator over the current state of the database. Errors are reported by
+// [Iter.Err].
 func (db *DB) NewIter(o IterOptions) *Iter { return db.newIter(o, nil) }
 
 func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
@@ -82,10 +86,10 @@ func (it *Iter) First() bool { return it.c != nil && it.c.first() }
 // Last moves to the last pair.
 func (it *Iter) Last() bool { return it.c != nil && it.c.last() }
 
-// SeekGE moves to the first pair whose key is at or after key.
+// SeekGE moves to the first pair whose key is greater than or equal to key.
 func (it *Iter) SeekGE(key []byte) bool { return it.c != nil && it.c.seekGE(key) }
 
-// SeekLT moves to the last pair whose key is before key.
+// SeekLT moves to the last pair whose key is less than key.
 func (it *Iter) SeekLT(key []byte) bool { return it.c != nil && it.c.seekLT(key) }
 
 // Next moves to the pair after the current one.
@@ -105,8 +109,9 @@ func (it *Iter) Value() []byte {
 	return it.c.merge.Value()
 }
 
-// IsCold reports whether First, SeekGE or Next has landed on a pair that is in the object store.
-// Who copies pairs to another database can tell that one: see DB.MarkCold.
+// IsCold reports whether the current pair is in a remote SSTable. It reports true only after First,
+// SeekGE or Next. A caller that copies pairs to another database can pass this information on with
+// [DB.MarkCold].
 func (it *Iter) IsCold() bool {
 	if it.c == nil || it.c.place != placeForward {
 		return false
@@ -115,7 +120,7 @@ func (it *Iter) IsCold() bool {
 	return isLevel && l.tables[l.at].inStore()
 }
 
-// Err returns what ended the iteration early, nil at an ordinary end.
+// Err returns the error that stopped the iteration, or nil if there was none.
 func (it *Iter) Err() error {
 	if it.c != nil {
 		return it.c.err
@@ -123,8 +128,8 @@ func (it *Iter) Err() error {
 	return it.err
 }
 
-// All ranges over the pairs from the first on. Key and value are valid in the loop body only and
-// must not be changed; look at Err afterwards.
+// All returns a sequence of all pairs, starting at the first. The key and value are valid only in
+// the loop body and must not be modified. Check [Iter.Err] after the loop.
 func (it *Iter) All() iter.Seq2[[]byte, []byte] {
 	return func(yield func(key, value []byte) bool) {
 		for ok := it.First(); ok && yield(it.Key(), it.Value()); {
@@ -136,7 +141,7 @@ func (it *Iter) All() iter.Seq2[[]byte, []byte] {
 // cursorKeepBytes bounds the memory that a pooled cursor holds on to.
 const cursorKeepBytes = 64 << 10
 
-// Close releases what the iterator holds and returns Err.
+// Close releases the iterator's resources and returns the result of [Iter.Err].
 func (it *Iter) Close() error {
 	c := it.c
 	if c == nil {

@@ -8,17 +8,17 @@ import (
 	"kvd/sstable"
 )
 
-// Elsewhere is a table whose data is in an object store.
+// Elsewhere describes a remote SSTable that a checkpoint needs as a local file.
 type Elsewhere struct {
-	File   string // that it has to have, without the directory
-	Object string // that is the same byte for byte
+	File   string // base name that the local file must have
+	Object string // name of the object, which has exactly the contents of the file
 	Bytes  int64
 }
 
-// Localize has the manifest of a checkpoint say that all tables are files of its directory, and
-// returns those that are not yet. With them the checkpoint is a database that needs no object
-// store; until then it is none. What it has of them stays, and keeps their objects from being
-// deleted.
+// Localize rewrites the manifest of a checkpoint to list all SSTables as local files, and returns
+// the SSTables that the caller must download. The checkpoint is not a valid database until those
+// files are in place. After that it needs no object store. The checkpoint keeps the tail files of
+// the remote SSTables, which protect their objects from deletion.
 func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	num, err := readCurrent(fsys, dir)
 	if err != nil {
@@ -50,7 +50,7 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 		remover: &remover{fs: fsys}, application: id, num: num}
 	defer m.abandon()
 	if err := m.restart(whole, next); err != nil {
-		return nil, fmt.Errorf("lsm: write the manifest of %s: %w", dir, err)
+		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)
 	}
 	return away, nil
 }

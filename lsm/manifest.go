@@ -143,7 +143,7 @@ func readManifest(fsys vfs.FS, dir string, num uint64, fn func(*edit) error) err
 	name := manifestName(dir, num)
 	f, err := fsys.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		return &CorruptError{File: name, Offset: -1, Reason: "CURRENT names it, but it is missing"}
+		return &CorruptError{File: name, Offset: -1, Reason: "named by CURRENT, but missing"}
 	}
 	if err != nil {
 		return err
@@ -169,7 +169,7 @@ func readManifest(fsys vfs.FS, dir string, num uint64, fn func(*edit) error) err
 	})
 	if err == nil && edits == 0 {
 		// The first edit is durable before CURRENT names the file: this is no torn tail.
-		err = &CorruptError{File: name, Offset: -1, Reason: "holds no edit"}
+		err = &CorruptError{File: name, Offset: -1, Reason: "the manifest contains no edits"}
 	}
 	return inFile(err, name)
 }

@@ -13,69 +13,70 @@ import (
 	"kvd/wal"
 )
 
-// Metrics is the state of a DB at one moment. Counters run from Open.
+// Metrics is a point-in-time view of a DB's statistics. Counters start at zero at Open.
 type Metrics struct {
 	Levels [compaction.NumLevels]LevelMetrics
 
-	MemtableBytes   int64 // of the memtable being filled
-	MemtablesFrozen int   // waiting for their flush
+	MemtableBytes   int64 // size of the active memtable
+	MemtablesFrozen int   // immutable memtables waiting to be flushed
 	Sequence        uint64
 	Snapshots       int
 
 	Log   wal.Metrics
 	Cache sstable.CacheMetrics
 
-	FlushedBytes          uint64 // tables written by flushes
+	FlushedBytes          uint64 // SSTable bytes written by flushes
 	Compactions           uint64
-	CompactionMoves       uint64 // of these, tables that changed level without being rewritten
+	CompactionMoves       uint64 // compactions that moved an SSTable without rewriting it
 	CompactionsRunning    int
 	CompactedReadBytes    uint64
 	CompactedWrittenBytes uint64
-	CompactionDebtBytes   uint64 // estimate of what compactions have left to do
-	// GarbageBytes is an estimate of what deletions, the pairs they delete, large values that small
-	// ones replaced, and old versions that were kept for snapshots take. Compactions free it by
-	// themselves, most of it when nobody writes, but for what an open snapshot sees.
+	CompactionDebtBytes   uint64 // estimated bytes of pending compaction work
+	// GarbageBytes estimates the space used by tombstones, deleted pairs, large values overwritten
+	// by small ones, and old versions kept for snapshots. Compactions reclaim it automatically,
+	// mostly while there are no writes. Data visible to an open snapshot is not reclaimed.
 	GarbageBytes uint64
 
-	Stalls    uint64        // times that a commit waited for a flush
-	StallTime time.Duration // all of them
-	PaceTime  time.Duration // sum of the delays that slow writers down smoothly
+	Stalls    uint64        // number of times a commit waited for a flush
+	StallTime time.Duration // total duration of the stalls
+	PaceTime  time.Duration // total delay added by write throttling
 
 	Tier         TierMetrics
-	Restore      RestoreMetrics // zero if there is none
+	Restore      RestoreMetrics // zero if no restore is in progress
 	Scrub        ScrubMetrics
-	Corruptions  uint64   // tables in which a read met damage, and compactions that did
-	Damaged      int      // damaged tables: no compaction uses them, reads of what is bad fail
-	DamagedFiles []string // the first 20 of them
-	State        string   // "healthy", or why writes are refused
+	Corruptions  uint64   // SSTables found corrupt by reads, plus such compactions
+	Damaged      int      // corrupt SSTables, which are excluded from compaction
+	DamagedFiles []string // names of the first 20 corrupt SSTables
+	State        string   // "healthy", or the reason why writes are rejected
 }
 
-// TierMetrics is what the object store has, and what was asked of it since Open. Sizes are without
-// what stays on the disk.
+// TierMetrics describes the remote SSTables and the object store requests made since Open. Sizes
+// exclude the local part of each SSTable, except for LocalBytes.
 type TierMetrics struct {
-	Tables       int    // whose data is there
-	Bytes        uint64 // of their data
-	LocalBytes   uint64 // what they take on the disk: filters, indexes and stubs
-	Waiting      int    // objects that no table needs and that are not deleted yet
-	MovedOut     uint64 // tables
-	MovedBack    uint64 // of which much was read
-	Deleted      uint64 // objects
+	Tables       int    // number of remote SSTables
+	Bytes        uint64 // size of their data in the object store
+	LocalBytes   uint64 // local size of their filters, indexes and stubs
+	Waiting      int    // obsolete objects waiting to be deleted
+	MovedOut     uint64 // SSTables moved to the object store
+	MovedBack    uint64 // SSTables moved back to the local disk because of reads
+	Deleted      uint64 // objects deleted
 	Requests     uint64
-	Errors       uint64 // requests that failed
+	Errors       uint64 // failed requests
 	FetchedBytes uint64
-	IsAway       bool // a compaction has found lately that the store does not answer
-	// Prefix begins the names of the objects that this database writes, and of no others.
+	IsAway       bool // a compaction recently found the object store unavailable
+	// Prefix is the name prefix of the objects that this database writes. It is unique to the
+	// database.
 	Prefix string
 }
 
-// ScrubMetrics is what the scrub has done since Open.
+// ScrubMetrics describes scrub activity since Open.
 type ScrubMetrics struct {
-	Passes   uint64        // in which every file was read
-	LastPass time.Duration // how long the last one took
-	Bytes    uint64        // read
-	Damages  uint64        // damaged places found; once in each pass until they are gone
-	Healed   uint64        // of these, healed
-	// BytesLeft is about what the pass under way has still to read, of BytesTotal.
+	Passes   uint64        // completed passes over all files
+	LastPass time.Duration // duration of the last pass
+	Bytes    uint64        // bytes read
+	Damages  uint64        // corrupt regions found; counted in every pass until repaired
+	Healed   uint64        // corrupt regions repaired
+	// BytesLeft estimates how many of the BytesTotal bytes the current pass has yet to read.
 	BytesLeft, BytesTotal int64
 }
 
@@ -98,7 +99,7 @@ type counters struct {
 	corruptions                     atomic.Uint64
 }
 
-// Metrics returns the state of the DB. After Close it is zero but for State.
+// Metrics returns the current statistics. After Close, all fields except State are zero.
 func (db *DB) Metrics() Metrics {
 	m := Metrics{State: "healthy"}
 	if f := db.failure.Load(); f != nil {
@@ -177,7 +178,8 @@ func (db *DB) scrubMetrics() ScrubMetrics {
 	return m
 }
 
-// WriteAmplification is the bytes written to tables for each byte flushed; 0 before a flush.
+// WriteAmplification returns the SSTable bytes written per byte flushed, or 0 before the first
+// flush.
 func (m *Metrics) WriteAmplification() float64 {
 	if m.FlushedBytes == 0 {
 		return 0
@@ -185,7 +187,7 @@ func (m *Metrics) WriteAmplification() float64 {
 	return float64(m.FlushedBytes+m.CompactedWrittenBytes) / float64(m.FlushedBytes)
 }
 
-// String draws the tree, one line a level.
+// String formats the metrics as a table with one row per nonempty level, followed by a summary.
 func (m Metrics) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "level  tables      bytes     entries\n")
@@ -195,8 +197,8 @@ func (m Metrics) String() string {
 				level, l.Tables, sizeText(l.Bytes), l.Entries)
 		}
 	}
-	fmt.Fprintf(&b, "memtable %s, %d frozen; write amplification %.1f, debt %s, "+
-		"garbage %s\n",
+	fmt.Fprintf(&b,
+		"memtable %s, %d immutable; write amplification %.1f, compaction debt %s, garbage %s\n",
 		sizeText(uint64(m.MemtableBytes)), m.MemtablesFrozen, m.WriteAmplification(),
 		sizeText(m.CompactionDebtBytes), sizeText(m.GarbageBytes))
 	fmt.Fprintf(&b, "state: %s\n", m.State)

@@ -5,19 +5,19 @@ import "kvd/lsm/kv"
 // What follows is defined in package kv, which a program that only talks to a node can link without
 // the engine. Each name means the same in both.
 
-// Limits of one pair and one batch. A write outside them gets a typed error before anything is
-// written.
+// Size limits for keys, values and batches. A write that exceeds a limit fails with a typed error,
+// and nothing is written.
 const (
 	MaxKeyBytes   = kv.MaxKeyBytes
 	MaxValueBytes = kv.MaxValueBytes
 	MaxBatchBytes = kv.MaxBatchBytes // encoded size of one Batch
 )
 
-// Batch is a list of writes that DB.Apply makes visible and durable together or not at all: Put,
-// Delete, DeleteRange and Reset fill and empty it. See kv.Batch.
+// Batch is a list of writes that [DB.Apply] commits atomically. Add writes with Put, Delete and
+// DeleteRange, and clear the batch with Reset. See [kv.Batch].
 type Batch = kv.Batch
 
-// Kind says what a write did: see Batch.Each.
+// Kind is the type of a write. See [kv.Batch.Each].
 type Kind = kv.Kind
 
 // The kinds of writes.
@@ -25,29 +25,29 @@ const (
 	KindDelete = kv.KindDelete
 	KindPut    = kv.KindPut
 
-	// KindDeleteRange is a Batch.DeleteRange: its key is the first of the range, its value the key
-	// behind it.
+	// KindDeleteRange is a range deletion. Its key is the inclusive start of the range, and its
+	// value is the exclusive end.
 	KindDeleteRange = kv.KindDeleteRange
 )
 
-// Durability says, at each write, when the write is acknowledged. The zero value is the safest. See
-// kv.Durability.
+// Durability selects when a write is acknowledged. The zero value, [Sync], is the safest. See
+// [kv.Durability].
 type Durability = kv.Durability
 
 const (
-	Sync   = kv.Sync   // the log is synced: survives power loss
-	Async  = kv.Async  // the operating system has it: survives the death of the process
-	NoSync = kv.NoSync // it will be written within milliseconds: survives a clean Close
+	Sync   = kv.Sync   // synced to the WAL; survives power loss
+	Async  = kv.Async  // written to the operating system; survives a process crash
+	NoSync = kv.NoSync // buffered for a few milliseconds; survives a clean Close
 )
 
-// Errors of the engine that nodes pass on to their clients.
+// Engine errors that a node also returns to its clients. See package [kv] for details.
 var (
-	ErrNotFound  = kv.ErrNotFound  // the key has no value
+	ErrNotFound  = kv.ErrNotFound  // the key does not exist
 	ErrClosed    = kv.ErrClosed    // the DB, snapshot or iterator is closed
-	ErrReadOnly  = kv.ErrReadOnly  // no writes: opened so, or after a failed sync
-	ErrInDoubt   = kv.ErrInDoubt   // the write may or may not have happened, whole
-	ErrDiskFull  = kv.ErrDiskFull  // no writes until there is room
-	ErrSuspended = kv.ErrSuspended // no writes until a file or memory can be had
+	ErrReadOnly  = kv.ErrReadOnly  // opened read-only, or a WAL or manifest write failed
+	ErrInDoubt   = kv.ErrInDoubt   // the write was applied either entirely or not at all
+	ErrDiskFull  = kv.ErrDiskFull  // writes fail until disk space is available
+	ErrSuspended = kv.ErrSuspended // writes fail until a file or memory can be allocated
 )
 
 type (
@@ -55,14 +55,14 @@ type (
 	KeySizeError = kv.KeySizeError
 	// ValueSizeError is returned for a value that is too long.
 	ValueSizeError = kv.ValueSizeError
-	// RangeError is returned for a range that ends before it begins.
+	// RangeError is returned for a range whose end is before its start.
 	RangeError = kv.RangeError
-	// BatchSizeError is returned for a batch that is too long.
+	// BatchSizeError is returned for a batch that is too large.
 	BatchSizeError = kv.BatchSizeError
-	// CorruptError says that a file does not hold what was written to it: which, where, and why.
+	// CorruptError reports the file, offset and nature of corruption.
 	CorruptError = kv.CorruptError
 
-	// ScrubReport is what DB.Scrub has read and found, Damage one place of it.
+	// ScrubReport is the result of [DB.Scrub]. Damage is one corrupt region in the report.
 	ScrubReport = kv.ScrubReport
 	Damage      = kv.Damage
 )

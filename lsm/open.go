@@ -16,11 +16,13 @@ import (
 	"kvd/wal"
 )
 
-// Open opens the database in dir, making it if there is none. The database stays in the directory
-// that dir is now, whatever the name leads to later. Open fails with ErrLocked when another process
-// has it open, with ErrFormat when the directory is of another format, with a *CorruptError when
-// acknowledged data is damaged: then nothing has been changed. ErrDiskFull says that recovery needs
-// room; nothing is lost, and Open succeeds once there is some.
+// Open opens the database in dir, creating it if necessary. The DB keeps using the same directory
+// even if the directory is later renamed or the path comes to refer to another one.
+//
+// Open fails with [ErrLocked] if the database is already open, with [ErrFormat] if its format is
+// unsupported, and with a [*CorruptError] if acknowledged data is corrupt. In these cases it
+// changes nothing. [ErrDiskFull] means that recovery needs disk space. No data is lost, and Open
+// succeeds once space is available.
 func Open(dir string, o Options) (*DB, error) {
 	o = o.withDefaults()
 	db := &DB{
@@ -77,13 +79,13 @@ func (db *DB) acquireDir() error {
 		return err // before a lock is left where it does not belong
 	case err == nil, damaged, errors.Is(err, ErrFormat): // told once the lock is taken
 	case !errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("lsm: look into %s: %w", db.dir, err)
+		return fmt.Errorf("read data directory %s: %w", db.dir, err)
 	case !db.opts.ReadOnly: // a directory with CURRENT was made durable before that was written
 		if name := foreignManifest(fsys, db.dir); name != "" {
 			return fmt.Errorf("%w: %s", errFamily, name)
 		}
 		if err := makeDir(fsys, db.dir, nil); err != nil {
-			return fmt.Errorf("lsm: make the data directory: %w", err)
+			return fmt.Errorf("create the data directory: %w", err)
 		}
 	}
 	take := openToWrite
@@ -92,7 +94,7 @@ func (db *DB) acquireDir() error {
 	}
 	db.outside = fsys
 	if db.opts.FS, db.lock, err = take(fsys, db.dir); err != nil {
-		return fmt.Errorf("lsm: %w", err)
+		return fmt.Errorf("open database: %w", err)
 	}
 	if fsys == vfs.OS {
 		db.lock = opened.Register(db, &opened.Database{Dir: db.dir, ReadOnly: db.opts.ReadOnly,
@@ -169,7 +171,7 @@ func (db *DB) create(names []string) error {
 		return missingCurrent(db.dir, data)
 	}
 	if db.opts.ReadOnly {
-		return fmt.Errorf("lsm: no database in %s: %w", db.dir, fs.ErrNotExist)
+		return fmt.Errorf("no database in %s: %w", db.dir, fs.ErrNotExist)
 	}
 	db.databaseID = randomUint64()
 	v := &version{}
@@ -305,7 +307,7 @@ func (db *DB) start(added []leveledTable) error {
 
 // startReadOnly serves what is there.
 func (db *DB) startReadOnly(frozen []*memtable) error {
-	db.failure.Store(&failure{err: fmt.Errorf("%w: opened so", ErrReadOnly)})
+	db.failure.Store(&failure{err: fmt.Errorf("%w: opened in read-only mode", ErrReadOnly)})
 	for _, m := range append(frozen, db.commit.mem) {
 		m.full.Store(true)
 	}

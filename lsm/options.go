@@ -10,74 +10,81 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Options are the parts and settings of a DB. The zero value works.
+// Options configures a DB. The zero value selects the defaults.
 type Options struct {
-	// FS is where the files live. Nil means the operating system's file system.
+	// FS is the file system that holds the database. Nil means the operating system's file system.
 	FS vfs.FS
-	// Logger receives what an operator wants to know: recovery, background errors. Nil discards.
+	// Logger receives operational events, such as recovery and background errors. Nil discards
+	// them.
 	Logger *slog.Logger
-	// MemtableBytes is the size of one memtable, at most 16 GiB, without its index, an eighth more.
-	// Up to three hold writes that are not in tables yet; while writes go on, the memory of two
-	// more is kept for reuse. 0 means 64 MiB.
+	// MemtableBytes is the size of one memtable, at most 16 GiB. The memtable's index adds one
+	// eighth to this size. Up to three memtables hold unflushed writes. During sustained writes,
+	// the memory of two more is kept for reuse. 0 means 64 MiB.
 	MemtableBytes int64
-	// CacheBytes is the budget for data blocks kept in memory. 0 means 64 MiB, negative no cache.
+	// CacheBytes is the size of the block cache. 0 means 64 MiB. A negative value disables it.
 	CacheBytes int64
 	// BlockBytes is the target size of a data block before compression. 0 means 4096.
 	BlockBytes int
-	// FilterBitsPerKey sizes the bloom filters. 0 means 10 (1 % false positives), negative none.
+	// FilterBitsPerKey sizes the bloom filters. 0 means 10, which gives 1% false positives. A
+	// negative value disables the filters.
 	FilterBitsPerKey int
-	// Compaction shapes the tree. Its zero value means the defaults written there.
+	// Compaction configures the shape of the LSM tree. See [compaction.Config] for the defaults.
 	Compaction compaction.Config
-	// ScrubPeriod is the time within which every file is read from the disk and checked, over and
-	// over, in the background; see DB.Scrub for doing so at once. It bounds for how long damage on
-	// the disk goes unnoticed, if reading for a quarter of the time is enough, and the database
-	// stays open for as long: one that is opened anew more often reads each file once in a period
-	// on average. 0 means 7 days, negative never. A database that is opened ReadOnly does not do
-	// it.
+	// ScrubPeriod is the interval within which the background scrub reads and verifies every file.
+	// 0 means 7 days. A negative value disables the background scrub, as does ReadOnly. Use
+	// [DB.Scrub] to scrub immediately.
+	//
+	// The period bounds how long corruption can go undetected, under two conditions. The scrub
+	// reads for at most a quarter of the time, which must be enough to read all files. The database
+	// must also stay open for the whole period. If it is reopened more often, each file is read
+	// once per period on average.
 	ScrubPeriod time.Duration
-	// Tier moves tables that nobody reads to an object store. Its zero value leaves all on the
-	// disk.
+	// Tier moves rarely read SSTables to an object store. The zero value disables tiering.
 	Tier Tier
-	// Restore goes on with a restore that has not finished, while the database serves. It is not
-	// used in a directory where there is none.
+	// Restore lets the database serve requests while it completes an unfinished restore. It is
+	// ignored if the directory has no unfinished restore.
 	Restore RestoreSource
-	// ReadOnly opens without changing a file: writes fail with ErrReadOnly, the log is replayed
-	// into memory, nothing is flushed or compacted. It takes the lock for itself all the same: with
-	// a database that is open elsewhere, to write or to read, Open fails with ErrLocked. Open a
-	// Checkpoint of it instead.
+	// ReadOnly opens the database without modifying any file. Writes fail with [ErrReadOnly], the
+	// WAL is replayed into memory, and nothing is flushed or compacted. The directory lock is still
+	// exclusive, so Open fails with [ErrLocked] if the database is open elsewhere, even read-only.
+	// To read a database that is in use, open a checkpoint of it.
 	ReadOnly bool
 }
 
-// Tier says which tables are kept in an object store and how. Such a table leaves its filter and
-// its index on the disk, a hundredth of it: a key that is not there costs no request, one that is
-// there one. Only tables of the deepest level move.
+// Tier configures tiering, which moves cold SSTables of the deepest level to an object store. A
+// remote SSTable keeps its bloom filter and index, about 1% of its size, on the local disk. A
+// lookup therefore needs one request for a key that exists and normally none for a missing key.
 //
-// Versions of this package that know nothing of it refuse a database that was opened with a Store.
-// One that has tables there cannot be opened without the store. The objects are of the
-// database that wrote them. A Checkpoint on the same file system keeps those that it needs; any
-// other copy of the directory has them for as long as Keep.
+// Once a database has been opened with a Store, versions of this package without tiering refuse it.
+// A database that has remote SSTables cannot be opened without its store.
+//
+// Objects belong to the database that wrote them. A checkpoint on the same file system protects the
+// objects that it needs from deletion. Any other copy of the directory can rely on them only for
+// the duration of Keep.
 type Tier struct {
-	// Store is where the objects are. Databases may share one. It is closed by whoever opened it.
+	// Store holds the objects. Several databases may share a store. The caller must close it.
 	Store tier.Store
-	// After is for how long nobody has read a sixteenth of a table when it moves. 0 means 30 days.
+	// After is how long an SSTable must be cold before it moves. An SSTable is cold while less than
+	// one sixteenth of it is read. 0 means 30 days.
 	After time.Duration
-	// Upper is the key from which on tables stay on the disk, whether they are read or not. Nil or
-	// empty: there is none.
+	// Upper is the exclusive upper bound of tiering. SSTables with keys at or above it stay on the
+	// local disk even if they are cold. Nil or empty means no bound.
 	Upper []byte
-	// DiskFull is which part of the disk may be in use, between 0 and 1: while more is, tables
-	// move before their time, those first that nobody has read for longest. 0 means 1.
+	// DiskFull is a disk usage threshold between 0 and 1. Above it, SSTables move without waiting
+	// for After, least recently read first. 0 means 1.
 	DiskFull float64
-	// CacheBytes is how much of the disk may be taken by what was read of objects. 0 means 256 MiB.
+	// CacheBytes is the size of the local disk cache for remote data. 0 means 256 MiB.
 	CacheBytes int64
-	// Keep is for how long objects stay that no table needs any more. 0 means a day.
+	// Keep is how long obsolete objects are retained before deletion. 0 means one day.
 	Keep time.Duration
-	// Stub appends to dst what is to stay on the disk of a value that moves, and returns the
-	// result: a version, say, which whoever replaces the value has to know. DB.GetStub returns it
-	// without a request. With nothing appended the value has no stub. It has to be a function of
-	// key and value alone, and must not keep them. Nil: nothing stays.
+	// Stub extracts the part of a value that stays on the local disk when the value moves, such as
+	// a version that writers need in order to replace the value. It appends that part to dst and
+	// returns the result. [DB.GetStub] returns the stub without an object store request. If Stub
+	// appends nothing, the value has no stub. The result must depend only on key and value, and
+	// Stub must not retain either slice. Nil disables stubs.
 	//
-	// Stubs are neither in a Checkpoint nor in a backup. A table that lacks them is read once from
-	// the store, in the background.
+	// Checkpoints and backups do not include stubs. Missing stubs are rebuilt in the background by
+	// reading the SSTable once from the object store.
 	Stub func(dst, key, value []byte) []byte
 }
 

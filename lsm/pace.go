@@ -74,7 +74,7 @@ func (db *DB) awaitPace(ctx context.Context, bytes int) error {
 		next := max(old, now) + share
 		d = time.Duration(next - now)
 		if limited && d >= paceQuantum && time.Until(deadline) < d+paceMargin {
-			return fmt.Errorf("%w: its turn would come in %v", ErrTooLate, d)
+			return fmt.Errorf("%w: a delay of %v would miss the deadline", ErrTooLate, d)
 		}
 		if p.free.CompareAndSwap(old, next) {
 			break
@@ -88,7 +88,7 @@ func (db *DB) awaitPace(ctx context.Context, bytes int) error {
 		if ctx.Err() != nil {
 			// Of another queue, should this one have ended meanwhile; that costs it one share.
 			p.free.Add(-share)
-			return fmt.Errorf("%w: its turn would have come in %v", ErrTooLate, left)
+			return fmt.Errorf("%w: request ended with %v of the delay remaining", ErrTooLate, left)
 		}
 		step := min(left, paceLook)
 		time.Sleep(step)

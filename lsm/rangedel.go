@@ -10,10 +10,12 @@ import (
 	"kvd/sstable"
 )
 
-// DeleteRange removes all keys from lower on and before upper, in one small write however many
-// there are. Nil or empty is open, as in IterOptions: both open empties the database. Reads see it
-// at once, snapshots never. Tables that have nothing else are removed without being read, after the
-// next flush. Errors are those of Put, and *RangeError for a range that ends before it begins.
+// DeleteRange removes all keys in [lower, upper) with one small write, regardless of their number.
+// A nil or empty bound is unbounded, so DeleteRange(nil, nil, d) empties the database. Reads see
+// the deletion immediately, and existing snapshots are unaffected. After the next flush, SSTables
+// that contain only deleted keys are removed without being read.
+//
+// DeleteRange returns the same errors as [DB.Put], and a [*RangeError] if upper is less than lower.
 func (db *DB) DeleteRange(lower, upper []byte, d Durability) error {
 	b := db.batch()
 	b.DeleteRange(lower, upper)
@@ -199,7 +201,7 @@ func (db *DB) admitRanges() error {
 	err := db.renewManifestLocked()
 	if err != nil {
 		db.manifest.ranged = false
-		return db.failForNow("start a manifest", err)
+		return db.failForNow("create a manifest", err)
 	}
 	return nil
 }

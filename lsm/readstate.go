@@ -213,7 +213,7 @@ func (db *DB) freeTables(v *version) {
 				err = removeErr
 			}
 			if err != nil {
-				db.log.Warn("cannot remove an obsolete table", "file", t.name, "error", err)
+				db.log.Warn("cannot remove an obsolete SSTable", "file", t.name, "error", err)
 			}
 		}
 	}

@@ -34,7 +34,7 @@ func (db *DB) replay() (*replayer, error) {
 	}
 	if db.logSegment != 0 && (len(r.segments) == 0 || r.segments[0].Number != db.logSegment) {
 		return nil, corruptAt(logName(db.dir, db.logSegment), -1,
-			"missing, but the manifest needs it")
+			"the file is missing, but the manifest needs it")
 	}
 	result, err := wal.Recover(r.segments, db.logStart, r.apply)
 	if err == nil && result.End < db.logEnd {
@@ -47,7 +47,7 @@ func (db *DB) replay() (*replayer, error) {
 		return nil, r.name(err)
 	}
 	if result.Torn {
-		db.log.Warn("the end of the log was never synced and is torn: trimmed",
+		db.log.Warn("discarded a torn, unsynced write at the end of the WAL",
 			"position", result.End, "bytes", result.Dropped)
 	}
 	db.logStart = result.End
@@ -110,7 +110,7 @@ func (r *replayer) name(err error) error {
 func (r *replayer) apply(record []byte) error {
 	ops, base, count, err := openBatch(record)
 	if err == nil && base != r.last+1 {
-		err = fmt.Errorf("lsm: a batch at sequence %d follows sequence %d", base, r.last)
+		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, r.last)
 	}
 	if err != nil {
 		return r.damaged(err)
@@ -124,7 +124,7 @@ func (r *replayer) apply(record []byte) error {
 		}
 	}
 	if ops.Err == nil && w.Count != count {
-		ops.Err = fmt.Errorf("lsm: a batch of %d writes says %d", w.Count, count)
+		ops.Err = fmt.Errorf("batch has %d writes, but its header records %d", w.Count, count)
 	}
 	if ops.Err != nil {
 		return r.damaged(ops.Err)

@@ -23,7 +23,7 @@ import (
 // Its methods must not be called concurrently.
 type Reserve struct{ db *DB }
 
-// Reserve returns the reserve of the database. It has no space until [Reserve.Allocate] is called.
+// Reserve returns the database's reserved space, which is empty until [Reserve.Allocate] is called.
 func (db *DB) Reserve() Reserve { return Reserve{db} }
 
 var reserveNames = [2]string{"reserve-0", "reserve-1"}
@@ -35,14 +35,14 @@ const (
 
 func (r Reserve) path(slot int) string { return filepath.Join(r.db.dir, reserveNames[slot]) }
 
-// Allocate makes sure of space for a record of size bytes. It keeps the current record.
+// Allocate ensures that there is space for a record of size bytes. It keeps the current record.
 func (r Reserve) Allocate(size int) error {
 	if r.db.opts.ReadOnly {
 		return ErrReadOnly
 	}
 	for slot := range reserveNames {
 		if err := r.allocate(slot, int64(reserveHeadBytes+size+reserveSumBytes)); err != nil {
-			return fmt.Errorf("lsm: allocate the reserve: %w", err)
+			return fmt.Errorf("allocate reserved space: %w", err)
 		}
 	}
 	return nil
@@ -128,7 +128,7 @@ func (r Reserve) latest() (last reserved, err error) {
 	for slot := range reserveNames {
 		b, err := r.readFile(slot)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return last, fmt.Errorf("lsm: read the reserve: %w", err)
+			return last, fmt.Errorf("read reserved space: %w", err)
 		}
 		if x := decodeReserved(b); x.sequence > last.sequence {
 			last, last.slot = x, slot

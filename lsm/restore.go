@@ -20,38 +20,39 @@ import (
 	"kvd/sstable"
 )
 
-// RestoreSource is the backup from which a directory is being restored. A database that is opened
-// with one serves before its tables are there: it reads them in the backup, and fetches them in the
-// background, those first that somebody reads.
+// RestoreSource is the backup from which a directory is being restored. A database opened with a
+// RestoreSource serves requests before its SSTables are local. It reads missing SSTables directly
+// from the backup and downloads them in the background, starting with those that are being read.
 //
-// Until all are there, the name of CURRENT is RestoringName. So nothing opens the directory that
-// does not know about the backup. A table whose file is missing is still in the backup; the
-// manifest says the same of both.
+// Until all SSTables are local, CURRENT is named [RestoringName], which prevents the directory from
+// being opened without the backup. The manifest does not record which SSTables have been
+// downloaded. An SSTable whose file is missing is read from the backup.
 //
-// All methods but Done may be called concurrently. A source can also have a method
-// AwaitReaders(context.Context): whole tables are fetched when that has returned.
+// All methods except Done may be called concurrently. If the source also has a method
+// AwaitReaders(context.Context), background downloads start only after that method returns.
 type RestoreSource interface {
-	// Bytes is the size of all tables of the backup.
+	// Bytes returns the total size of the SSTables in the backup.
 	Bytes() int64
 
-	// ReadAt fills p with the bytes of a table from off on. The name of its file has no directory.
-	// It fails with ErrTierAway while the backup cannot be reached.
+	// ReadAt fills p from an SSTable, starting at off. file is the base name of the SSTable. ReadAt
+	// fails with [ErrTierAway] while the backup is unreachable.
 	ReadAt(ctx context.Context, file string, p []byte, off int64) error
 
-	// Fetch writes a whole table to w. It fails with a *CorruptError if that is not what was saved.
+	// Fetch writes a whole SSTable to w. It fails with a [*CorruptError] if the data differs from
+	// what was backed up.
 	Fetch(ctx context.Context, file string, w io.Writer) error
 
-	// Done is called when the database needs the backup no more.
+	// Done is called when the database no longer needs the backup.
 	Done() error
 }
 
-// RestoreMetrics tells how far a restore is that goes on while the database serves.
+// RestoreMetrics reports the progress of a restore that runs while the database serves requests.
 type RestoreMetrics struct {
-	Tables int    // that are still in the backup
-	Bytes  uint64 // of these
-	Total  uint64 // bytes of all tables that the backup has
-	Failed int    // of Tables, those that are damaged in the backup, or gone from it
-	Error  string // why the last table could not be fetched; empty if it could
+	Tables int    // SSTables not yet downloaded
+	Bytes  uint64 // size of the SSTables not yet downloaded
+	Total  uint64 // size of all SSTables in the backup
+	Failed int    // SSTables, included in Tables, that are corrupt or missing in the backup
+	Error  string // error of the last download; empty if it succeeded
 }
 
 // restore is the work on a directory that is being restored.
@@ -158,7 +159,7 @@ func (db *DB) restoreLoop() {
 		}
 		r.mu.Lock()
 		if err != nil && r.err == nil {
-			db.log.Warn("cannot fetch tables from the backup; trying again", "error", err)
+			db.log.Warn("cannot fetch SSTables from the backup; retrying", "error", err)
 		}
 		r.err = err
 		isStuck := err == nil && !slices.ContainsFunc(left, func(t *table) bool {
@@ -269,7 +270,7 @@ func (r *restore) next(all []*table) (wanted *table) {
 
 // cannotFetch notes that a table is damaged in the backup.
 func (db *DB) cannotFetch(t *table, damage *CorruptError) {
-	db.log.Error("a table is damaged in the backup: what is damaged is not served",
+	db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
 		"file", damage.File, "reason", damage.Reason)
 	db.restore.mu.Lock()
 	db.restore.failed[t.meta.Num] = damage
@@ -317,14 +318,14 @@ func (db *DB) fetchTable(t *table, level int) error {
 // of a memtable. All tables that are fetched at the time have under bytes.
 func (db *DB) mayFetch(t *table, under int64) error {
 	if f := db.failure.Load(); f != nil { // which may be damage, but not of this table
-		return fmt.Errorf("lsm: fetch %s: %v", filepath.Base(t.name), f.err)
+		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
 	used, capacity, err := vfs.Usage(db.opts.FS, db.dir)
 	if err != nil || capacity == 0 { // nobody knows
 		return nil
 	}
 	if used+under+db.opts.MemtableBytes > capacity {
-		return fmt.Errorf("lsm: fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
+		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil
 }
@@ -378,12 +379,12 @@ func (db *DB) endRestore() error {
 		return err
 	}
 	if err := db.remover.remove(filepath.Join(db.dir, RestoringName)); err != nil {
-		db.log.Warn("cannot remove a file of the restore", "error", err) // the next Open does
+		db.log.Warn("cannot remove the restore marker file", "error", err) // the next Open does
 	}
 	if err := db.restore.source.Done(); err != nil {
-		db.log.Warn("cannot end the restore", "error", err)
+		db.log.Warn("cannot finish the restore", "error", err)
 	}
-	db.log.Info("all tables of the backup are here: it is needed no more")
+	db.log.Info("restore complete; the database no longer depends on the backup")
 	return nil
 }
 
@@ -429,8 +430,8 @@ func (s *readState) checkRestored() error {
 	return nil
 }
 
-var errStillRestoring = errors.New("the database is still being restored from a backup: try " +
-	"again when all its tables are here")
+var errStillRestoring = errors.New(
+	"the database is still being restored from a backup; try again when the restore has finished")
 
 // missingTable is what Open makes of a table whose file is not there.
 func (db *DB) missingTable(t *table, err error) error {

@@ -472,7 +472,7 @@ func TestRestoreLeavesRoomForWrites(t *testing.T) {
 		m = now
 		return m.Restore.Error != ""
 	})
-	if !strings.HasPrefix(m.Restore.Error, "lsm: fetch ") || m.Restore.Tables == 0 {
+	if !strings.HasPrefix(m.Restore.Error, "fetch ") || m.Restore.Tables == 0 {
 		t.Errorf("tables were written until the disk was full: %+v", m.Restore)
 	}
 	if err := db.Put(coldKey(1), coldValue(1), Sync); err != nil {

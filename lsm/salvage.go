@@ -12,74 +12,81 @@ import (
 	"kvd/sstable"
 )
 
-// ErrNothingSalvaged says that not one part of a directory could be read. Nothing was written.
-var ErrNothingSalvaged = errors.New("lsm: nothing to salvage: no manifest, table or log verifies")
+// ErrNothingSalvaged means that no part of the database was readable. Nothing was written.
+var ErrNothingSalvaged = errors.New(
+	"nothing to salvage: no valid manifest, SSTable or WAL data found")
 
-// SalvageOptions are the settings of a Salvage. The zero value works.
+// SalvageOptions configures [Salvage]. The zero value selects the defaults.
 type SalvageOptions struct {
-	// New shapes the database that is written. FS and ReadOnly are not looked at. From Tier.Store
-	// tables of the damaged database are read that are there; the new one has all on the disk.
+	// New holds the options for the new database. FS and ReadOnly are ignored. Tier.Store is used
+	// to read the remote SSTables of the source. The new database is entirely local.
 	New Options
-	// Wrote, which may be nil, is called after each pair that was written, with the bytes of its
-	// key and value.
+	// Wrote, if not nil, is called after each pair is written, with the combined size of its key
+	// and value.
 	Wrote func(bytes int)
 }
 
-// Loss is one unit of damage and what it costs.
+// Loss describes one corrupt region and the data lost with it.
 type Loss struct {
 	File   string
-	Offset int64 // in the file; -1 when the whole file is meant
+	Offset int64 // byte offset in the file; -1 for the whole file
 	Reason string
-	// The keys of what is lost lie in [From, To], both inclusive; nil is open. Of keys in it that
-	// are in the new database the value may be an older one, and one that was deleted may be back.
-	// From is a key and a zero byte when it is "after that key".
+	// From and To are the inclusive bounds of the lost keys. A nil bound is unbounded. Within this
+	// range, the new database may have stale values, and deleted keys may reappear. To express
+	// "after key k", From is k followed by a zero byte.
 	From, To []byte
-	Entries  uint64 // writes that are lost; 0 if nobody knows
-	// The sequence numbers of what is lost lie in [FirstSeq, LastSeq]. LastSeq is 0 if nobody
-	// knows, and for a table of which all have been forgotten.
+	Entries  uint64 // number of lost writes; 0 if unknown
+	// FirstSeq and LastSeq are the inclusive bounds of the lost sequence numbers. LastSeq is 0 if
+	// it is unknown, or if compaction has zeroed all sequence numbers of the SSTable.
 	FirstSeq, LastSeq sstable.Seq
-	// MayBeOld is at most how many keys of the new database this makes doubtful: in the range, and
-	// not known to be newer than what is lost.
+	// MayBeOld is an upper bound on the number of keys in the new database that may be stale: keys
+	// in the range that are not known to be newer than the lost data.
 	MayBeOld uint64
 }
 
-// SalvageReport says what a Salvage has done.
+// SalvageReport is the result of [Salvage].
 type SalvageReport struct {
-	// Manifest is the file that told which tables are live. It is empty when no manifest could
-	// tell: then all tables and log segments that are there were used.
+	// Manifest is the manifest that determined which SSTables are live. It is empty if no manifest
+	// was usable, in which case all existing SSTables and WAL segments were used.
 	Manifest string
-	Tables   int // of which anything was read
-	Segments int // of the log, likewise
+	Tables   int // SSTables from which data was read
+	Segments int // WAL segments from which data was read
 	Entries  uint64
-	Records  int    // batches taken from the log
-	Keys     uint64 // in the new database
-	// Losses are what is missing, or doubtful. Without any the new database has exactly the
-	// contents of the old one.
+	Records  int    // batches recovered from the WAL
+	Keys     uint64 // keys in the new database
+	// Losses lists the data that is missing or may be stale. If it is empty, the new database has
+	// exactly the contents of the source.
 	Losses []Loss
-	// LostEntries is how many entries of tables are known to be lost, including those of losses
-	// whose own Entries are 0.
+	// LostEntries is the number of SSTable entries known to be lost. It includes losses whose own
+	// Entries field is 0.
 	LostEntries uint64
-	// Notes are damage that cost nothing, and files that were left aside.
+	// Notes lists skipped files and corruption that caused no data loss.
 	Notes []CorruptError
 }
 
-// Salvage writes everything that still verifies in dir into a new database in to, and says what is
-// lost. It is for a directory that Open refuses or that Verify finds damaged; of a sound one it
-// makes a copy with the same contents. dir is only read, never changed, and must not be open
-// elsewhere. to must not exist or be empty, and not lie in dir; the database appears there, durable
-// and verified, when everything else is done. It is prepared beside it, in to with the suffix
-// ".partial", or if to exists in its directory "salvage.partial".
+// Salvage copies all intact data from the database in dir into a new database in the directory to,
+// and reports what was lost. Use it when [Open] refuses a directory or [Verify] finds corruption.
+// Salvaging an intact database produces a copy with the same contents.
 //
-// Of each table every data block that verifies is used, with or without index, filter and footer;
-// of the log every frame, also those beyond damage, so that a batch is there whole or not at all.
-// What cannot be read is in Losses: an older version of a key may show there, or a key that was
-// deleted. Without a readable manifest that holds for everything, because tables that a compaction
-// replaced cannot be told from live ones.
+// dir is never modified and must not be open elsewhere. The destination must be empty or not exist,
+// and must not be inside dir. The new database appears there only once it is complete, durable and
+// verified. It is built in to+".partial" or, if the destination exists, in its subdirectory
+// "salvage.partial".
 //
-// A read of dir that fails with EIO counts as damage. Other errors end the salvage: ErrLocked,
-// ErrFormat for a database of another version, fs.ErrNotExist when there is no database,
-// fs.ErrExist when to is taken, ErrDiskFull, ErrNothingSalvaged (with a report), the error of ctx.
-// Then to is as it was.
+// Salvage uses every SSTable block with a valid checksum, even if the index, filter or footer is
+// lost. It also uses every valid WAL frame, including frames after a corrupt region. Each batch is
+// recovered entirely or not at all. Unreadable data is listed in Losses. In those key ranges,
+// values may be stale and deleted keys may reappear. Without a readable manifest this applies to
+// all keys, because obsolete SSTables cannot be distinguished from live ones.
+//
+// A read from dir that fails with EIO is treated as corruption. Other errors stop the salvage and
+// leave the destination unchanged. They include:
+//
+//   - [ErrLocked], [ErrDiskFull] and the error of ctx;
+//   - [ErrFormat] for an unsupported format version;
+//   - [fs.ErrNotExist] if dir contains no database;
+//   - [fs.ErrExist] if the destination is not empty;
+//   - [ErrNothingSalvaged], which is returned together with a report.
 func Salvage(
 	ctx context.Context, fsys vfs.FS, dir, to string, o SalvageOptions,
 ) (*SalvageReport, error) {
@@ -95,7 +102,7 @@ func Salvage(
 	if err == nil || errors.Is(err, ErrNothingSalvaged) {
 		return &s.report, err
 	}
-	return nil, fmt.Errorf("lsm: salvage %s to %s: %w", dir, to, err)
+	return nil, fmt.Errorf("salvage %s to %s: %w", dir, to, err)
 }
 
 // The new database is prepared in a directory beside the one where it is to be, or in that if it is
@@ -224,7 +231,8 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 		return "", false, err
 	}
 	if inside {
-		return "", false, fmt.Errorf("%w: the new directory lies in the damaged one", fs.ErrInvalid)
+		return "", false, fmt.Errorf("%w: the destination is inside the source directory",
+			fs.ErrInvalid)
 	}
 	names, err := s.outside.List(to)
 	exists = err == nil
@@ -236,7 +244,7 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 	}
 	switch {
 	case exists && len(names) == 1 && names[0] == partialName, !exists && err == nil:
-		err = fmt.Errorf("%w: %s is what a salvage left that did not finish: remove it",
+		err = fmt.Errorf("%w: %s was left by an interrupted salvage; remove it",
 			fs.ErrExist, partial)
 	case exists && len(names) > 0:
 		err = fmt.Errorf("%w: %s is not empty", fs.ErrExist, to)
@@ -328,7 +336,7 @@ func (s *salvage) count() error {
 func (s *salvage) verify(partial string) error {
 	v, err := Verify(s.outside, partial, nil)
 	if err == nil && len(v.Damages) > 0 {
-		err = fmt.Errorf("the new database does not verify: %w", errors.Join(v.Damages...))
+		err = fmt.Errorf("the new database failed verification: %w", errors.Join(v.Damages...))
 	}
 	return err
 }

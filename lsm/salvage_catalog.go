@@ -107,12 +107,12 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 			f.manifests = append(f.manifests, num)
 		case fileStubs: // the new database makes its own
 		case fileTemp:
-			s.note(filepath.Join(s.dir, base), -1, "an unfinished file: left aside")
+			s.note(filepath.Join(s.dir, base), -1, "temporary file; skipped")
 		default:
 			current = current || base == currentName || base == RestoringName
 			if base != currentName && base != RestoringName && base != lockName &&
 				base != diskName && !slices.Contains(reserveNames[:], base) {
-				s.note(filepath.Join(s.dir, base), -1, "no file of the engine: left aside")
+				s.note(filepath.Join(s.dir, base), -1, "not a database file; skipped")
 			}
 		}
 	}
@@ -120,7 +120,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 		slices.Sort(nums)
 	}
 	if !current && len(f.tables)+len(f.tails)+len(f.logs)+len(f.manifests) == 0 {
-		return f, fmt.Errorf("no database there: %w", fs.ErrNotExist)
+		return f, fmt.Errorf("no database found: %w", fs.ErrNotExist)
 	}
 	return f, nil
 }
@@ -141,8 +141,8 @@ func (s *salvage) readCatalog() error {
 	if c.sound && s.behind(files) {
 		// Its last edits are missing, and look as if they had never been synced.
 		c.sound = false
-		s.doubt(s.report.Manifest, "it lists a file that is gone, while there are tables that it "+
-			"does not list: its last edits may be missing")
+		s.doubt(s.report.Manifest, "the manifest lists a missing file and omits existing "+
+			"SSTables, so its last edits may be lost")
 	}
 	if err := s.findTables(files); err != nil {
 		return err
@@ -177,8 +177,8 @@ const allKeys = ^uint64(0)
 // doubt lists that the set of tables is a guess.
 func (s *salvage) doubt(file, reason string) {
 	s.report.Manifest = ""
-	reason += "; all tables and log segments that no readable edit calls replaced were used, so " +
-		"deleted keys may be back and values may be old"
+	reason += "; salvage used every SSTable and WAL segment not known to be obsolete, so deleted " +
+		"keys may reappear and values may be stale"
 	s.lose(Loss{File: file, Offset: -1, Reason: reason, MayBeOld: allKeys})
 }
 
@@ -203,8 +203,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 	inForce := err == nil
 	if !inForce && len(files.manifests) > 0 {
 		num = files.manifests[len(files.manifests)-1]
-		s.note(current, -1, "cannot be read ("+reasonOf(err)+"): the newest manifest is taken "+
-			"to be in force")
+		s.note(current, -1, "cannot be read ("+reasonOf(err)+"); using the newest manifest")
 	}
 	if inForce || len(files.manifests) > 0 {
 		if err = s.readSound(num); err == nil {
@@ -261,7 +260,7 @@ func (s *salvage) readSound(num uint64) error {
 	err := readManifest(s.fs, s.dir, num, func(e *edit) error {
 		for _, r := range e.removed {
 			if t, ok := c.live[r.num]; !ok || t.level != r.level {
-				return fmt.Errorf("%w: removes table %d, which is not there", errEdit, r.num)
+				return fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.num)
 			}
 		}
 		c.edit(e, first)
@@ -364,7 +363,8 @@ func (s *salvage) findTables(files dirFiles) error {
 		num := a.meta.Num
 		if named[num] != t.id { // nor when damage hides who it is
 			if other, ok := byID[t.id]; ok {
-				s.note(tableName(s.dir, other), -1, fmt.Sprintf("this is table %d: used as such",
+				s.note(tableName(s.dir, other), -1, fmt.Sprintf(
+					"the file contains SSTable %d and was used as that SSTable",
 					num))
 				num = other
 			}
@@ -377,7 +377,8 @@ func (s *salvage) findTables(files dirFiles) error {
 	for _, num := range files.tails {
 		if !known[num] && !c.sound && !c.dead[num] {
 			c.tables = append(c.tables, &salvageTable{id: sstable.ID{Num: num}, level: -1,
-				name: tailName(s.dir, num), gone: "no manifest says which object has its data"})
+				name: tailName(s.dir, num), gone: "no readable manifest names the object that " +
+					"holds this SSTable's data"})
 		}
 	}
 	for _, num := range files.tables {
@@ -389,7 +390,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			dead = c.dead[id.Num]
 		}
 		if dead {
-			s.note(tableName(s.dir, num), -1, "the manifest does not need it: left aside")
+			s.note(tableName(s.dir, num), -1, "obsolete according to the manifest; skipped")
 			continue
 		}
 		if err := s.addUnlisted(num, named[num]); err != nil {

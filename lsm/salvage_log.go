@@ -51,8 +51,8 @@ func (s *salvage) writeLog() error {
 	case err == nil && len(l.absent) == 0 && result.End >= c.logEnd:
 		end = result.End
 		if result.Torn {
-			s.note(l.tail(), -1, fmt.Sprintf("the log is torn behind position %d: %d bytes were "+
-				"never synced, and are left out as when it is opened", end, result.Dropped))
+			s.note(l.tail(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
+				"unsynced bytes, as normal recovery does", end, result.Dropped))
 		}
 	case err == nil:
 	default:
@@ -84,7 +84,7 @@ func (l *salvageLog) open() error {
 	l.dropForeign()
 	if c.logSegment != 0 && l.files[c.logSegment] == nil && !l.isAbsent(c.logSegment) {
 		first := absentSegment{c.logSegment, logName(l.s.dir, c.logSegment),
-			"missing, but the manifest needs it", false}
+			"the file is missing, but the manifest needs it", false}
 		l.absent = slices.Insert(l.absent, 0, first)
 	}
 	return nil
@@ -101,7 +101,7 @@ func (l *salvageLog) dropForeign() {
 		foreign := id != 0 && g.Log != id
 		if foreign {
 			f := l.files[g.Number]
-			l.s.note(f.name, -1, fmt.Sprintf("a segment of log %016x, not of %016x: left aside",
+			l.s.note(f.name, -1, fmt.Sprintf("the segment belongs to WAL %016x, not %016x; skipped",
 				g.Log, id))
 			f.Close()
 			delete(l.files, g.Number)
@@ -131,16 +131,17 @@ func (l *salvageLog) openSegment(num uint64) error {
 	}
 	switch {
 	case reason != "" && num < need:
-		l.s.note(name, -1, "an old log segment that is not needed: left aside")
+		l.s.note(name, -1, "obsolete WAL segment; skipped")
 	case reason != "":
 		l.absent = append(l.absent, absentSegment{num: num, name: name, reason: reason})
 	case h.Segment < need:
-		l.s.note(name, -1, fmt.Sprintf("log segment %d is not needed: left aside", h.Segment))
+		l.s.note(name, -1, fmt.Sprintf("WAL segment %d is obsolete; skipped", h.Segment))
 	case l.files[h.Segment] != nil:
-		l.s.note(name, -1, fmt.Sprintf("log segment %d again: left aside", h.Segment))
+		l.s.note(name, -1, fmt.Sprintf("duplicate of WAL segment %d; skipped", h.Segment))
 	default:
 		if h.Segment != num {
-			l.s.note(name, -1, fmt.Sprintf("this is log segment %d: used as such", h.Segment))
+			l.s.note(name, -1, fmt.Sprintf(
+				"the file contains WAL segment %d and was used as that segment", h.Segment))
 		}
 		l.files[h.Segment] = f
 		l.segments = append(l.segments, wal.Segment{
@@ -179,10 +180,10 @@ func (l *salvageLog) close() {
 // gap takes in a stretch of the log that cannot be read.
 func (l *salvageLog) gap(g wal.Gap) error {
 	loss := Loss{File: logName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
-		"no frame verifies for the positions %d to %d of the log", g.From, g.To)}
+		"no valid frame between WAL positions %d and %d", g.From, g.To)}
 	if g.From == wal.NoPos {
 		loss.MayBeOld = allKeys
-		loss.Reason = fmt.Sprintf("no frame verifies before position %d of the log", g.To)
+		loss.Reason = fmt.Sprintf("no valid frame before WAL position %d", g.To)
 	}
 	if f := l.files[g.Segment]; f != nil {
 		loss.File = f.name
@@ -203,7 +204,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
-			l.broken(segment, f, "a valid frame holds a broken record")
+			l.broken(segment, f, "malformed record in a valid frame")
 			return nil
 		}
 		p = rest
@@ -213,7 +214,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 			n++
 		}
 		if err != nil || check.Err != nil || n != count {
-			l.broken(segment, f, "a valid frame holds a broken batch")
+			l.broken(segment, f, "malformed batch in a valid frame")
 			continue
 		}
 		l.settle(base, Loss{File: l.files[segment].name, Offset: f.Offset})
@@ -240,12 +241,12 @@ func (l *salvageLog) broken(segment uint64, f wal.Frame, reason string) {
 // stretch whose writes are all in tables is no loss.
 func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 	if base > l.last+1 && len(l.pending) == 0 && l.s.catalog.sound {
-		at.Reason = "the sequence numbers of the log jump"
+		at.Reason = "gap in the sequence numbers of the WAL"
 		l.pending = append(l.pending, &at)
 	}
 	for _, loss := range l.pending {
 		if base <= l.last+1 {
-			l.s.note(loss.File, loss.Offset, loss.Reason+"; its writes are in tables")
+			l.s.note(loss.File, loss.Offset, loss.Reason+"; its writes are already in SSTables")
 			continue
 		}
 		loss.FirstSeq, loss.LastSeq = l.last+1, base-1
@@ -286,8 +287,8 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 func (l *salvageLog) finish(x wal.Pos) {
 	end := l.s.catalog.logEnd
 	if end > 0 && (x == wal.NoPos || x < end) && len(l.pending) == 0 {
-		loss := Loss{File: l.s.report.Manifest, Offset: -1, Reason: fmt.Sprintf("the log ended at "+
-			"position %d when the database was closed, but only %d is left", end, x)}
+		loss := Loss{File: l.s.report.Manifest, Offset: -1, Reason: fmt.Sprintf("the WAL ended "+
+			"at position %d when the database was closed, but now ends at %d", end, x)}
 		if len(l.segments) > 0 {
 			loss.File = l.tail()
 		}
@@ -298,7 +299,7 @@ func (l *salvageLog) finish(x wal.Pos) {
 		switch {
 		case a.told:
 		case end > 0 && x != wal.NoPos && x >= end:
-			l.s.note(a.name, -1, a.reason+"; the log is complete without it")
+			l.s.note(a.name, -1, a.reason+"; the WAL is complete without this segment")
 		default:
 			l.pending = append(l.pending, &Loss{File: a.name, Offset: -1, Reason: a.reason})
 		}
@@ -306,7 +307,7 @@ func (l *salvageLog) finish(x wal.Pos) {
 	for _, f := range l.files {
 		if f.bad >= 0 {
 			l.pending = append(l.pending, &Loss{File: f.name, Offset: f.bad,
-				Reason: "the disk fails to read from here"})
+				Reason: "disk read error at this offset"})
 		}
 	}
 	for _, loss := range l.pending {

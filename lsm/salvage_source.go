@@ -82,7 +82,7 @@ var _ io.ReaderAt = (*source)(nil)
 // openObject opens the object of a table, which is all that its file was.
 func (s *salvage) openObject(t *salvageTable) (f *source, reason string, err error) {
 	if s.store == nil {
-		return nil, "its data is in an object store, which was not given", nil
+		return nil, "the SSTable is in an object store, but no object store is configured", nil
 	}
 	name := objectName(t.meta.Num, t.meta.Object)
 	size, err := s.store.Size(s.ctx, name)

@@ -139,7 +139,7 @@ func (s *salvage) endTable(t *salvageTable, r *sstable.Salvager, f *source) {
 		s.note(t.name, e.Offset, e.Reason)
 	}
 	if f.bad >= 0 {
-		s.note(t.name, f.bad, "the disk fails to read from here")
+		s.note(t.name, f.bad, "disk read error at this offset")
 	}
 }
 
@@ -228,7 +228,7 @@ func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
 			last = m.all[i]
 		}
 		last.To = l.To
-		last.Reason = "too many stretches to list; up to the last of them: " + l.Reason
+		last.Reason = "too many lost ranges to list separately; cause of the last: " + l.Reason
 		if !slices.Contains(m.active, last) {
 			m.active = append(m.active, last)
 		}

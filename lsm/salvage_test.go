@@ -598,8 +598,8 @@ func TestSalvageFindsTheTableBesideATornOne(t *testing.T) {
 	if !maps.Equal(got, m.truth) || len(report.Losses) > 0 {
 		t.Errorf("got %v, want %v; losses %+v", got, m.truth, report.Losses)
 	}
-	if notes := fmt.Sprint(report.Notes); !strings.Contains(notes, "this is table") ||
-		!strings.Contains(notes, "left aside") {
+	if notes := fmt.Sprint(report.Notes); !strings.Contains(notes, "was used as that SSTable") ||
+		!strings.Contains(notes, "; skipped") {
 		t.Errorf("notes %s", notes)
 	}
 }

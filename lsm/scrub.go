@@ -71,14 +71,17 @@ type scrubRequest struct {
 	err    error
 }
 
-// Scrub reads everything that the database needs, now and at full speed, as the background scrub
-// does in each period: every table block by block, the manifest, the log. What is damaged is healed
-// where memory or another reading has it. The error is for what kept it from reading all: ctx,
-// ErrClosed, ErrReadOnly for a database that was opened so. The report says what was read until
-// then. Damage is no error.
+// Scrub immediately verifies every SSTable block, the manifest and the WAL. It makes the same
+// checks as the background scrub, without a rate limit. It repairs corruption if an intact copy of
+// the data is in memory or a repeated read succeeds.
+//
+// Corruption is listed in the report and is not an error. An error means that the scrub did not
+// finish: ctx ended, the database was closed ([ErrClosed]), or it was opened read-only
+// ([ErrReadOnly]). The report then covers the files read so far.
 func (db *DB) Scrub(ctx context.Context) (ScrubReport, error) {
 	if db.opts.ReadOnly {
-		return ScrubReport{}, fmt.Errorf("%w: a scrub heals, Check does not", ErrReadOnly)
+		return ScrubReport{}, fmt.Errorf(
+			"%w: Scrub needs write access for repairs; use Check instead", ErrReadOnly)
 	}
 	r := &scrubRequest{ctx: ctx}
 	err := db.requestScrub(r)
@@ -122,8 +125,8 @@ const afterCrash = 16
 
 // What ends the reading of a file before its end.
 var (
-	errScrubGone      = errors.New("lsm: scrub: the file is not needed any more")
-	errScrubPreempted = errors.New("lsm: scrub: another one begins")
+	errScrubGone      = errors.New("scrub stopped: the file is obsolete")
+	errScrubPreempted = errors.New("scrub stopped: another scrub has started")
 )
 
 func (db *DB) scrubLoop() {
@@ -171,7 +174,7 @@ func (r *scrubRun) step() bool {
 		return false
 	}
 	if err != nil && !errors.Is(err, errScrubPreempted) {
-		r.db.log.Warn("a scrub cannot read a file now; it will try again",
+		r.db.log.Warn("scrub cannot read a file; will retry",
 			"file", items[0].name(r.db), "error", err)
 	}
 	r.endPass()

@@ -126,7 +126,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	}
 	err := f.open(t.fileBytes())
 	if err == nil && f.size != t.fileBytes() {
-		err = corruptAt(t.name, f.size, "size differs from the manifest's")
+		err = corruptAt(t.name, f.size, "size differs from the manifest")
 	}
 	var failed []error
 	if err == nil && t.cold != nil {
@@ -206,19 +206,19 @@ func (f *scrubFile) readRecords(
 	}
 	for pos := start; pos < end; {
 		if !r.Next() {
-			reason := fmt.Sprintf("the records from position %d to %d are gone: %s", pos, end,
+			reason := fmt.Sprintf("the records from position %d to %d are missing: %s", pos, end,
 				r.Stop())
 			return cmp.Or(r.Err(), error(corruptAt(f.name, r.Offset(), reason)))
 		}
 		frame := r.Frame()
 		if frame.Pos != pos {
-			reason := fmt.Sprintf("position %d where %d should be", frame.Pos, pos)
+			reason := fmt.Sprintf("frame has position %d, expected %d", frame.Pos, pos)
 			return corruptAt(f.name, frame.Offset, reason)
 		}
 		for p := frame.Payload; fn != nil && len(p) > 0; {
 			rec, rest, ok := wal.NextRecord(p)
 			if !ok {
-				return corruptAt(f.name, frame.Offset, "a record is cut short")
+				return corruptAt(f.name, frame.Offset, "truncated record")
 			}
 			if err := fn(rec); err != nil {
 				return corruptAt(f.name, frame.Offset, err.Error())
@@ -320,7 +320,7 @@ func (f *scrubFile) compareText(text string) error {
 		return err
 	}
 	if f.size != int64(len(text)) || string(got) != text {
-		return &CorruptError{File: f.name, Reason: "does not say what was written"}
+		return &CorruptError{File: f.name, Reason: "the contents differ from what was written"}
 	}
 	return nil
 }
@@ -338,7 +338,7 @@ func (f *scrubFile) compare(s stated) error {
 		return err
 	}
 	if !bytes.Equal(canonical(l.whole()), s.whole) {
-		return corruptAt(f.name, -1, "does not say what it was given")
+		return corruptAt(f.name, -1, "the manifest differs from the state in memory")
 	}
 	return nil
 }

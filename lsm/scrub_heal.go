@@ -22,7 +22,8 @@ import (
 func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 	db := r.db
 	for _, d := range found {
-		db.log.Error("scrub found damage", "file", d.File, "offset", d.Offset, "reason", d.Reason)
+		db.log.Error("scrub found corruption",
+			"file", d.File, "offset", d.Offset, "reason", d.Reason)
 	}
 	ctx := db.ctx
 	if r.request != nil {
@@ -43,12 +44,12 @@ func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 	db.scrub.damages.Add(uint64(len(found)))
 	if err == nil {
 		db.scrub.healed.Add(uint64(len(found)))
-		db.log.Warn("the damage is healed: what the file held is written anew elsewhere",
+		db.log.Warn("corruption repaired; the data was rewritten to a new file",
 			"file", found[0].File, "places", len(found))
 	} else if ctx.Err() != nil {
-		db.log.Warn("the damage was not healed: the scrub was ended", "file", found[0].File)
+		db.log.Warn("corruption not repaired because the scrub was canceled", "file", found[0].File)
 	} else if !errors.Is(err, ErrClosed) {
-		db.log.Error("the damage cannot be healed; what is damaged is not served",
+		db.log.Error("cannot repair corruption; reads of the corrupt data will fail",
 			"file", found[0].File, "places", len(found), "error", err)
 	}
 	if r.request == nil {
@@ -83,7 +84,7 @@ func (db *DB) renewManifestLocked() error {
 	whole := func() *edit { return db.wholeEdit(db.state.Load().version, &edit{}) }
 	if err := db.manifest.append(nil, whole, db.newFileNum); err != nil {
 		if !db.manifest.named { // nothing is lost: the next edit starts a manifest too
-			return fmt.Errorf("lsm: start a manifest: %w", err)
+			return fmt.Errorf("create a manifest: %w", err)
 		}
 		return db.fail("write the manifest", err)
 	}
@@ -141,7 +142,7 @@ func (db *DB) release(t *table) {
 	if db.damaged[t.meta.Num] != "" {
 		delete(db.damaged, t.meta.Num)
 		db.picker.Forget()
-		db.log.Warn("a damaged table reads well again", "file", t.name)
+		db.log.Warn("SSTable that was marked corrupt is readable again", "file", t.name)
 		db.work.Broadcast()
 	}
 }
@@ -174,7 +175,8 @@ func (db *DB) copyTable(t *table, level int) error {
 	w.Clear(t.meta.Cleared)
 	meta, err := w.Finish()
 	if err == nil && !sameContents(&meta, t.meta) {
-		err = &CorruptError{File: t.name, Offset: -1, Reason: "its entries are not what they were"}
+		err = &CorruptError{File: t.name, Offset: -1, Reason: "the rewritten entries do not " +
+			"match the manifest"}
 	}
 	if err == nil {
 		err = w.Sync()
@@ -184,7 +186,7 @@ func (db *DB) copyTable(t *table, level int) error {
 	}
 	if err != nil {
 		w.Abort()
-		return fmt.Errorf("lsm: write %s anew: %w", t.name, err)
+		return fmt.Errorf("rewrite %s: %w", t.name, err)
 	}
 	return db.install(&edit{
 		added:   []leveledTable{{level, &meta}},

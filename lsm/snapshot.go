@@ -7,16 +7,16 @@ import (
 	"kvd/sstable"
 )
 
-// Snapshot is the database as it was at one moment. Compactions keep what it can see until Close.
-// Its methods may be called concurrently.
+// Snapshot is a read-only, point-in-time view of the database. Compactions retain the data visible
+// to a snapshot until it is closed. Its methods are safe for concurrent use.
 type Snapshot struct {
 	db     *DB
 	seq    sstable.Seq
 	closed atomic.Bool
 }
 
-// NewSnapshot returns the database as it is now: it sees all writes that have returned, and of
-// those under way each whole or not at all.
+// NewSnapshot returns a snapshot of the current state. The snapshot includes every write that has
+// returned. It includes each concurrent write either entirely or not at all.
 func (db *DB) NewSnapshot() *Snapshot {
 	// Reading the sequence number and registering it are one step under mu, where compactions
 	// copy the list: none can start in between without knowing of this snapshot.
@@ -27,7 +27,7 @@ func (db *DB) NewSnapshot() *Snapshot {
 	return s
 }
 
-// Get returns a copy of the value that key had, or ErrNotFound.
+// Get returns a copy of the value of key in the snapshot, or [ErrNotFound].
 func (s *Snapshot) Get(key []byte) ([]byte, error) {
 	cell := s.db.readers.Enter()
 	state := s.db.state.Load()
@@ -47,7 +47,8 @@ func (s *Snapshot) Get(key []byte) ([]byte, error) {
 	return value, nil
 }
 
-// NewIter returns an iterator over the snapshot. It may outlive the snapshot's Close.
+// NewIter returns an iterator over the snapshot. The iterator remains valid after the snapshot is
+// closed.
 func (s *Snapshot) NewIter(o IterOptions) *Iter {
 	it := s.db.newIter(o, s)
 	if s.closed.Load() { // after the state was taken, as in Get
@@ -57,7 +58,8 @@ func (s *Snapshot) NewIter(o IterOptions) *Iter {
 	return it
 }
 
-// Close lets compactions drop what only this snapshot could see. A second Close returns ErrClosed.
+// Close releases the snapshot, so that compactions can drop data visible only to it. A second Close
+// returns [ErrClosed].
 func (s *Snapshot) Close() error {
 	if s.closed.Swap(true) {
 		return ErrClosed

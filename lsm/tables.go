@@ -166,7 +166,7 @@ func (db *DB) beginTable() uint64 {
 func (db *DB) removeMade(num uint64) {
 	name := tableName(db.dir, num)
 	if err := db.remover.remove(name); err != nil {
-		db.log.Warn("cannot remove a table", "file", name, "error", err)
+		db.log.Warn("cannot remove an SSTable", "file", name, "error", err)
 	}
 	db.mu.Lock()
 	delete(db.making, num)
@@ -194,7 +194,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	}
 	size, err := t.file.Size()
 	if err == nil && size != int64(meta.Bytes) {
-		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest's"}
+		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest"}
 	}
 	if err == nil {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}

@@ -22,7 +22,7 @@ func TestVerdictOnEachFailure(t *testing.T) {
 		healthy   = "healthy"
 		suspended = "writes suspended"
 		full      = "disk full"
-		final     = "read only"
+		final     = "database is read-only"
 	)
 	on := func(op vfs.OpKind, class faultClass) func(vfs.Op) bool {
 		return func(o vfs.Op) bool { return o.Kind == op && faultClassOf(o.Name) == class }
@@ -204,7 +204,7 @@ func testState(
 	} else {
 		acked = "v"
 	}
-	state := func() string { return strings.TrimPrefix(db.Metrics().State, "lsm: ") }
+	state := func() string { return db.Metrics().State }
 	synctest.Wait() // no log is being made ready, whose sync would be the one that fails
 	fsys.armed.Store(true)
 	err := do(db)

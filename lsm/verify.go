@@ -14,41 +14,45 @@ import (
 	"kvd/wal"
 )
 
-// Verification is what Verify has found.
+// Verification is the result of [Verify].
 type Verification struct {
-	Tables     int // sound ones, as TableBytes and Entries
+	Tables     int // intact SSTables; TableBytes and Entries also count only these
 	TableBytes uint64
 	Entries    uint64
-	// Away is how many tables have their data in an object store. Of these only what is on the disk
-	// was checked; they are not among the others.
+	// Away is the number of remote SSTables. Only their local parts were checked, and they are not
+	// included in the counts above.
 	Away      int
 	Segments  int
 	Records   int
 	LastSeq   sstable.Seq
-	TornBytes int64 // never synced and lost in a crash: no damage
-	// Damages has an error for each damage, with its file: mostly a *CorruptError, else what
-	// reading the file failed with. Of one file there are at most damagesMax.
+	TornBytes int64 // unsynced WAL bytes lost in a crash; this is not corruption
+	// Damages has one error for each corrupt region, at most 16 per file. Each error names the file
+	// and is either a [*CorruptError] or the error from reading the file.
 	Damages []error
-	// Leftovers are the files of a database that this one does not need: old segments of the log,
-	// tables and manifests out of use, what a crash left unfinished. Open removes them.
+	// Leftovers lists obsolete files: old WAL segments, unused SSTables and manifests, and
+	// temporary files left by a crash. [Open] removes them.
 	Leftovers []string
 }
 
 // damagesMax bounds the damages told of one file.
 const damagesMax = 16
 
-// Verify reads everything in dir that a database consists of and checks it: CURRENT and the
-// manifest, every block of every table against checksums, order, filter and what the manifest says
-// of it, each level for overlaps, every frame and batch of the log that is needed. It goes
-// on after damage, so Damages is all of it; when the manifest cannot be read, every file is
-// checked by itself. The error is for what keeps it from looking at all, such as ErrLocked, or that
-// there is no database. seen, which may be nil, is called for each table and segment before it is
-// read.
+// Verify reads and checks the whole database in dir:
+//
+//   - CURRENT and the manifest;
+//   - every SSTable block, against its checksum, the key order, the bloom filter and the manifest;
+//   - every level, for overlapping SSTables;
+//   - every WAL frame and batch that recovery needs.
+//
+// Verify continues after finding corruption and lists its findings in Damages. If the manifest is
+// unreadable, it checks each file independently. An error means that verification could not run,
+// for example because of [ErrLocked] or because dir contains no database. If seen is not nil, it is
+// called before each SSTable and WAL segment is read.
 func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, error) {
 	c := &checker{dir: dir, seen: seen}
 	fsys, held, err := openToRead(fsys, dir)
 	if err != nil {
-		return c.v, fmt.Errorf("lsm: %w", err)
+		return c.v, fmt.Errorf("verify database: %w", err)
 	}
 	defer held.Close()
 	c.fs = fsys
@@ -120,11 +124,11 @@ func (c *checker) layout() (*Layout, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		has := dataAmong(c.names)
 		if has == "" {
-			return nil, fmt.Errorf("lsm: no database in %s: %w", c.dir, fs.ErrNotExist)
+			return nil, fmt.Errorf("no database in %s: %w", c.dir, fs.ErrNotExist)
 		}
 		err = missingCurrent(c.dir, has)
 	case errors.Is(err, errFamily) && len(c.numbers(fileManifest)) > 0:
-		err = corruptAt(current, 0, "does not begin as this file does")
+		err = corruptAt(current, 0, "the file does not start with a kvd format name")
 	case errors.Is(err, ErrFormat), errors.Is(err, ErrRestoring):
 		return nil, err
 	}
@@ -271,14 +275,15 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 		id = sstable.ID{Num: m.Num, UID: m.UID}
 		if size != int64(m.Bytes) {
 			return nil, corruptAt(name, min(size, int64(m.Bytes)),
-				fmt.Sprintf("it has %d bytes, the manifest says %d", size, m.Bytes))
+				fmt.Sprintf("the file has %d bytes, but the manifest records %d", size, m.Bytes))
 		}
 	} else {
 		if id, err = sstable.ReadID(f, size); err != nil {
 			return nil, err
 		}
 		if id.Num != num {
-			return nil, corruptAt(name, -1, fmt.Sprintf("this is table %d", id.Num))
+			return nil, corruptAt(name, -1, fmt.Sprintf(
+				"the file contains a different SSTable, number %d", id.Num))
 		}
 	}
 	return sstable.NewReader(f, size, id, nil)

@@ -38,7 +38,7 @@ func (c *checker) log(l *Layout) {
 	whole := true
 	if first := logName(l.Dir, l.LogSegment); l.LogSegment != 0 &&
 		(len(l.Logs) == 0 || l.Logs[0] != first) {
-		c.damage(first, corruptAt(first, -1, "missing, but the manifest needs it"))
+		c.damage(first, corruptAt(first, -1, "the file is missing, but the manifest needs it"))
 		whole = false
 	}
 	var files []logFile
@@ -102,8 +102,8 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 
 // endsEarly is the damage of a log that ends before the place where it was closed.
 func endsEarly(dir string, r wal.Result, closed wal.Pos) error {
-	return corruptAt(logName(dir, r.Segment), r.Offset, fmt.Sprintf("the log ends at position "+
-		"%d, but when the database was closed it ended at %d", r.End, closed))
+	return corruptAt(logName(dir, r.Segment), r.Offset, fmt.Sprintf(
+		"the WAL ends at position %d, but ended at %d when the database was closed", r.End, closed))
 }
 
 // checkBatch decodes a record of the log, which continues after sequence number last if follows is
@@ -111,7 +111,7 @@ func endsEarly(dir string, r wal.Result, closed wal.Pos) error {
 func checkBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
 	ops, base, count, err := openBatch(rec)
 	if err == nil && follows && base != last+1 {
-		err = fmt.Errorf("a batch at sequence %d follows sequence %d", base, last)
+		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, last)
 	}
 	n := uint32(0)
 	for err == nil && ops.Next() {
@@ -121,7 +121,7 @@ func checkBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error)
 		err = ops.Err
 	}
 	if err == nil && n != count {
-		err = fmt.Errorf("a batch of %d writes says %d", n, count)
+		err = fmt.Errorf("batch has %d writes, but its header records %d", n, count)
 	}
 	return base + sstable.Seq(count) - 1, err
 }
@@ -142,7 +142,7 @@ func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	for _, at := range g.gaps {
 		if at.pos < g.vouched {
 			c.damage(at.file, corruptAt(at.file, at.offset, fmt.Sprintf(
-				"the records from position %d on are missing, and everything below %d was synced",
+				"the records from position %d are missing, although the WAL was synced up to %d",
 				at.pos, g.vouched)))
 		}
 	}
@@ -221,7 +221,7 @@ func (g *gapFinder) frame(f wal.Frame) error {
 	for p := f.Payload; len(p) > 0 && g.batches; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
-			return errors.New("a valid frame holds a broken record")
+			return errors.New("malformed record in a valid frame")
 		}
 		last, err := checkBatch(rec, g.last, g.follows)
 		if err != nil {

@@ -88,13 +88,13 @@ func (v *version) with(e *edit, tables map[uint64]*table) (*version, error) {
 	for _, r := range e.removed {
 		t := tables[r.num]
 		if t == nil {
-			return nil, fmt.Errorf("%w: removes table %d, which is not there", errEdit, r.num)
+			return nil, fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.num)
 		}
 		change.Removed[r.level] = append(change.Removed[r.level], t.meta)
 	}
 	for _, a := range e.added {
 		if tables[a.meta.Num] == nil {
-			return nil, fmt.Errorf("%w: table %d is not open", errEdit, a.meta.Num)
+			return nil, fmt.Errorf("%w: SSTable %d is not open", errEdit, a.meta.Num)
 		}
 		change.Added[a.level] = append(change.Added[a.level], a.meta)
 	}

@@ -342,13 +342,13 @@ func TestDamagedObject(t *testing.T) {
 	d.write(500, 200)
 	from := d.checkpoint()
 	for name, harm := range map[string]func(data []byte) []byte{
-		"other bytes": func(data []byte) []byte {
+		"does not match its checksum": func(data []byte) []byte {
 			data = bytes.Clone(data)
 			data[len(data)/2] ^= 1
 			return data
 		},
-		"too short": func(data []byte) []byte { return data[:len(data)-1] },
-		"gone":      nil,
+		"is truncated": func(data []byte) []byte { return data[:len(data)-1] },
+		"is missing":   nil,
 	} {
 		s := newMemory()
 		p, err := backup.Save(t.Context(), s, from, new(backup.Progress))
@@ -425,7 +425,7 @@ func TestDamagedTable(t *testing.T) {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
-	if err != nil || len(found) != 1 || !strings.Contains(found[0].Reason, "when it was saved") {
+	if err != nil || len(found) != 1 || !strings.Contains(found[0].Reason, "already corrupt when") {
 		t.Errorf("%+v, %v", found, err)
 	}
 	sound.Moment = broken.Moment.Add(time.Hour)
@@ -465,7 +465,7 @@ func TestDamagedList(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := backup.Prune(t.Context(), s, 1); err == nil || !strings.Contains(err.Error(), "no data are deleted") {
+	if _, err := backup.Prune(t.Context(), s, 1); err == nil || !strings.Contains(err.Error(), "no data is deleted") {
 		t.Error(err)
 	}
 }
@@ -582,7 +582,7 @@ func TestDamageIsNotInherited(t *testing.T) {
 		s.damage(p.Files[0].Object)
 		for range 2 {
 			found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
-			if err != nil || len(found) != 1 || strings.Contains(found[0].Reason, "cannot be marked") {
+			if err != nil || len(found) != 1 || strings.Contains(found[0].Reason, "cannot mark it") {
 				t.Fatalf("%+v, %v", found, err)
 			}
 		}

@@ -1,29 +1,64 @@
-// Package backup keeps databases of the engine in an object store ([tier.Store]) and brings them
-// back. A backup is of a moment. It has a part for each node: the files of a checkpoint of its
-// database.
+// Package backup stores incremental backups of [lsm] databases in an object store ([tier.Store])
+// and restores them.
 //
-// [SaveDB] backs up an open database, and [Save] a checkpoint or a closed one. [List], [Verify],
-// [Restore] and [Prune] work on the store.
+//	part, err := backup.SaveDB(ctx, store, db, nil)
+//	if err != nil {
+//		return err
+//	}
+//	err = backup.Restore(ctx, store, part, "restored", nil)
 //
-// Tables never change, so a part is written by sending those that the store does not have yet, and
-// then one object that lists them all. A table is the same as one of an earlier part when both have
-// the random identity that is in each table, or the same bytes. The second backup costs what has
-// changed.
+// A [Backup] is identified by a timestamp, its Moment. It has one [Part] per node, which lists the
+// files of a checkpoint of that node's database. [SaveDB] backs up an open database, and [Save]
+// backs up a checkpoint or a closed database. [List], [Verify], [Restore] and [Prune] need only the
+// store.
 //
-// # Objects
+// SSTables are immutable, so a backup uploads only those that the store does not have yet. An
+// SSTable is reused if an earlier part has one with the same random UID or the same contents.
 //
-//	files/NODE/SHA256-RANDOM    a file, by the hash of its bytes
-//	files/_clock/RANDOM         written to learn the time of the store, and deleted
-//	backups/MOMENT/NODE.json    a part: which files, under which names
-//	backups/probe/RANDOM        written to check that a listing reaches its end, and deleted
+// # Durability and errors
+//
+// A part is written after all the files that it lists, so an interrupted backup never appears as a
+// part. Requests are retried while the store is unavailable. An interrupted Save or Restore can be
+// run again, and reuses the files that were already transferred. Restore checks every file against
+// its SHA-256 hash.
+//
+// # Concurrency and pruning
+//
+// Save and Prune may run concurrently, even on different machines. They use no locks, and instead
+// rely on these time limits, measured by the store's clock:
+//
+//   - Prune first only marks a backup as pruned. Its objects are deleted after a grace period of
+//     seven days.
+//   - A file that no part references is deleted once it is older than the grace period.
+//   - Save may reuse the files of a backup that was not marked when Save began, and files that an
+//     interrupted Save uploaded within the last three days. Save fails if it takes more than three
+//     days. The two limits add up to less than the grace period, so every reused file still exists
+//     when Save finishes.
+//
+// Backups are ordered by the store's clock ([Part.Started]), never by the Moment, which a client
+// chooses.
+//
+// Prune deletes unreferenced files, so it must see every part. It stops if a listed part is
+// unreadable, and it does not rely on a single listing.
+//
+// # Storage format
+//
+// A store contains these objects:
+//
+//	files/NODE/SHA256-RANDOM    a database file, named by the hash of its contents
+//	files/_clock/RANDOM         temporary; used to read the store's clock
+//	backups/MOMENT/NODE.json    a part: the list of files and their objects
+//	backups/probe/RANDOM        temporary; used to check that a listing is complete
 //	index/MOMENT-NODE           empty; lets Prune find a part that a listing omits
-//	saving/...                  reserved for the nodes of a cluster, to coordinate a backup
-//	pruned/MOMENT               the backup of that moment is given up
-//	damaged/NODE/SHA256-RANDOM  the file of that name is damaged: no later part counts on it
+//	saving/...                  reserved for coordination among the nodes of a cluster
+//	pruned/MOMENT               marks the backup as pruned
 //
-// No name is used twice: the random end sees to it. A part is written last, so that where it is,
-// all that it lists is there too. It is lines of JSON, first what it is, then a line for each file;
-// keys are in base64:
+// In addition, an object named `damaged/NODE/SHA256-RANDOM` marks the corresponding file as
+// corrupt, so that later parts do not reuse it.
+//
+// The random suffix ensures that a file's object name is never reused. A part is in JSON Lines
+// format, with a header line followed by one line per file. Keys are base64-encoded. The lines in
+// this example are wrapped for display:
 //
 //	{"format":1,"moment":"2026-12-24T06:00:00Z","node":"n1","members":["n1","n2"],
 //	 "database":"5f1c02a7d83e9b46","whose":7451606215803872875,"kvd":"1.0","files":3,
@@ -33,22 +68,5 @@
 //	{"name":"MANIFEST-000013",...}
 //	{"name":"CURRENT",...}
 //
-// (each of them on one line). The sha256 of the first line is that of all lines behind it.
-//
-// # Giving up old backups
-//
-// There are no locks: whoever writes and whoever prunes may not even know of each other. What keeps
-// them apart is time, by the clock of the store:
-//
-//   - Prune only marks a backup at first. Its objects go after [grace].
-//   - A file that no part lists goes when it is older than that, too.
-//   - A part under way may use files of a backup that was not marked when it began, and those that
-//     a part which broke off has left within [leftoverMax]. It fails when it takes longer than
-//     [saveMax]. The sum of both is less than grace, so all that it uses is there when it is done.
-//
-// The order of backups also comes from the clock of the store ([Part.Started]), never from the
-// moment, which a client chooses.
-//
-// A file is deleted because no part references it, so Prune must know every part. It stops if a
-// listed part cannot be read, and it does not trust a single listing.
+// The sha256 field of the header is the hash of all following lines.
 package backup

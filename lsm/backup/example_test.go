@@ -36,9 +36,9 @@ func ExampleSaveDB() {
 	all, err := backup.List(ctx, store)
 	check(err)
 	latest := &all[len(all)-1].Parts[0]
-	damage, err := backup.Verify(ctx, store, latest, nil)
+	corrupt, err := backup.Verify(ctx, store, latest, nil)
 	check(err)
-	fmt.Println("damaged files:", len(damage))
+	fmt.Println("corrupt files:", len(corrupt))
 
 	check(backup.Restore(ctx, store, latest, filepath.Join(dir, "restored"), nil))
 	restored, err := lsm.Open(filepath.Join(dir, "restored"), lsm.Options{})
@@ -48,7 +48,7 @@ func ExampleSaveDB() {
 	check(err)
 	fmt.Println(string(value))
 	// Output:
-	// damaged files: 0
+	// corrupt files: 0
 	// hello
 }
 

@@ -13,7 +13,8 @@ import (
 	"kvd/lsm/tier"
 )
 
-// Backup is what there is of a moment: a part for each node that was saved, without its files.
+// Backup is one backup, identified by its timestamp. It has a [Part] for each node that was saved.
+// The parts do not include their file lists; see [Backup.Load].
 type Backup struct {
 	Moment time.Time
 	Parts  []Part
@@ -21,7 +22,7 @@ type Backup struct {
 	objects []tier.Object // of the parts
 }
 
-// Missing are the members of the cluster that have no part, or a damaged one.
+// Missing returns the cluster members whose part is missing or corrupt.
 func (b *Backup) Missing() (nodes []string) {
 	has := map[string]bool{}
 	for _, p := range b.Parts {
@@ -40,7 +41,7 @@ func (b *Backup) Missing() (nodes []string) {
 	return nodes
 }
 
-// Bytes is the size of all that was saved.
+// Bytes returns the total size of all parts.
 func (b *Backup) Bytes() (n int64) {
 	for _, p := range b.Parts {
 		n += p.Bytes
@@ -48,23 +49,23 @@ func (b *Backup) Bytes() (n int64) {
 	return n
 }
 
-// Load returns a part with its files.
+// Load returns the part of the given node, including its file list.
 func (b *Backup) Load(ctx context.Context, s tier.Store, node string) (Part, error) {
 	for _, p := range b.Parts {
 		if p.Node == node {
 			return loadPart(ctx, s, b.Moment, node)
 		}
 	}
-	return Part{}, fmt.Errorf("the backup has nothing of the node %s", node)
+	return Part{}, fmt.Errorf("the backup does not include node %s", node)
 }
 
-// List returns the backups in a store that are not pruned, in the order in which they were saved,
-// the oldest first. That is the order of their moments unless a client's clock was wrong.
+// List returns the backups in a store that have not been pruned, in the order in which they were
+// saved, oldest first. This is also timestamp order unless a client's clock was wrong.
 func List(ctx context.Context, s tier.Store) ([]Backup, error) {
 	return ListSince(ctx, s, time.Time{})
 }
 
-// ListSince is [List] without the backups whose Moment is before since. It does not read those.
+// ListSince is like [List], but skips backups whose Moment is before since without reading them.
 func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, error) {
 	marks, err := pruned(ctx, s) // first: a prune deletes the parts, and then the mark
 	if err != nil {

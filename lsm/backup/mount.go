@@ -16,9 +16,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Open opens the database of a part where it is, to be read from end to end: what is read is
-// fetched, and nothing is written anywhere. ctx is for all reads. The engine finds damage by
-// checksums of its own.
+// Open opens the database of a part directly in the store, for sequential reading. Data is fetched
+// on demand and nothing is written. ctx applies to all later reads. The engine's own checksums
+// detect corruption.
 func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
 	p, err := p.withFiles(ctx, s)
 	if err != nil {
@@ -197,7 +197,7 @@ func (f *mountedFile) ReadAt(p []byte, off int64) (n int, err error) {
 func (f *mountedFile) Size() (int64, error) { return f.f.Bytes, nil }
 func (f *mountedFile) Close() error         { return nil }
 
-var errMounted = errors.New("backup: a backup is never changed")
+var errMounted = errors.New("a backup is read-only")
 
 func (*mountedFile) WriteAt([]byte, int64) (int, error) { return 0, errMounted }
 func (*mountedFile) Truncate(int64) error               { return errMounted }

@@ -17,40 +17,41 @@ import (
 	"kvd/lsm/tier"
 )
 
-// Part is what a backup has of one node.
+// Part is one node's portion of a backup.
 type Part struct {
 	Format   int       `json:"format"`
-	Moment   time.Time `json:"moment"` // all that was acknowledged before it is there
+	Moment   time.Time `json:"moment"` // includes all writes acknowledged before this time
 	Node     string    `json:"node"`
-	Members  []string  `json:"members,omitempty"` // of the node's cluster
-	Database string    `json:"database"`          // its id
-	Whose    uint64    `json:"whose"`             // lsm.ApplicationID: what its keys are
-	Kvd      string    `json:"kvd"`               // the version that wrote it
+	Members  []string  `json:"members,omitempty"` // members of the node's cluster
+	Database string    `json:"database"`          // database ID
+	Whose    uint64    `json:"whose"`             // lsm.ApplicationID of the database
+	Kvd      string    `json:"kvd"`               // version of kvd that wrote the part
 	Count    int       `json:"files"`
 	Bytes    int64     `json:"bytes"`
-	Sum      string    `json:"sha256"` // of the lines behind the first
+	Sum      string    `json:"sha256"` // hash of all lines after the first
 	Files    []File    `json:"-"`      // nil in the results of List; see Backup.Load
 
-	// Started is when Save began, by the clock of the store, and later than in all backups that
-	// existed then. It orders backups. It is zero in parts that earlier versions wrote.
+	// Started is the time at which Save began, by the store's clock. It is later than that of every
+	// backup that existed then, and determines the order of backups. It is zero in parts written by
+	// older versions.
 	Started time.Time `json:"started,omitzero"`
 
-	Damaged bool `json:"-"` // the object cannot be read: only Moment and Node are known
+	Damaged bool `json:"-"` // the part is unreadable; only Moment and Node are set
 }
 
-// File is a file of a part. Object is empty if it could not be read.
+// File is one file of a part. Object is empty if the file was unreadable during the backup.
 type File struct {
 	Name   string `json:"name"`
 	Bytes  int64  `json:"bytes"`
 	Sum    string `json:"sha256"`
 	Object string `json:"object"`
 
-	// Of a table.
+	// The remaining fields are set only for SSTables.
 	UID     string `json:"uid,omitempty"`
-	From    []byte `json:"from,omitempty"` // its first key
-	To      []byte `json:"to,omitempty"`   // its last one
+	From    []byte `json:"from,omitempty"` // smallest key
+	To      []byte `json:"to,omitempty"`   // largest key
 	Entries uint64 `json:"entries,omitempty"`
-	Damaged string `json:"damaged,omitempty"` // it was when it was written: why
+	Damaged string `json:"damaged,omitempty"` // corruption found during the backup, if any
 }
 
 const (
@@ -72,10 +73,10 @@ const (
 )
 
 var (
-	// ErrFormat says that a part is of a later version.
-	ErrFormat = errors.New("backup: written by a later version of kvd")
+	// ErrFormat means that a part was written in a newer format.
+	ErrFormat = errors.New("the backup was written by a newer version of kvd")
 
-	errDamaged = errors.New("it is damaged")
+	errDamaged = errors.New("corrupt contents")
 )
 
 func momentName(moment time.Time) string { return moment.UTC().Format(momentForm) }
@@ -169,7 +170,7 @@ func loadPart(ctx context.Context, s tier.Store, moment time.Time, node string) 
 	p Part, err error) {
 	o := tier.Object{Name: partName(moment, node)}
 	if o.Size, err = sizeOf(ctx, s, o.Name); err != nil {
-		return p, fmt.Errorf("the list of files %s: %w", o.Name, err)
+		return p, fmt.Errorf("read backup file list %s: %w", o.Name, err)
 	}
 	return readListedPart(ctx, s, o, true)
 }
@@ -197,7 +198,7 @@ func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p P
 		}
 	}
 	if err != nil {
-		return p, fmt.Errorf("the list of files %s: %w", o.Name, err)
+		return p, fmt.Errorf("read backup file list %s: %w", o.Name, err)
 	}
 	return p, nil
 }

@@ -13,22 +13,24 @@ import (
 	"kvd/lsm/tier"
 )
 
-// Pruned is what a Prune has done.
+// Pruned is the result of [Prune].
 type Pruned struct {
-	Kept    int   // backups that are left
-	GivenUp int   // backups that this one has given up
-	Deleted int   // objects
-	Freed   int64 // bytes of these; a versioned bucket keeps them as noncurrent versions
-	Waiting int64 // bytes that nothing but backups under way may need: they go in a week
+	Kept    int   // backups that remain
+	GivenUp int   // backups that this call marked as pruned
+	Deleted int   // objects deleted
+	Freed   int64 // bytes deleted; a versioned bucket keeps them as noncurrent versions
+	Waiting int64 // bytes kept for a week in case a running backup needs them
 }
 
-// Prune keeps the last keep complete backups in the order of [List], all newer ones, and the last
-// one without missing or damaged files. It marks the others as pruned, and deletes what has been
-// unneeded for a week. It reads everything first: if a request fails, or the responses contradict
+// Prune removes old backups. It keeps the last keep complete backups in the order of [List], all
+// newer backups, and the last backup without missing or corrupt files. It marks the others as
+// pruned, and deletes objects that have been unneeded for a week.
+//
+// Prune reads all metadata first. If a request fails at that stage, or the responses contradict
 // each other, it deletes nothing.
 func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 	if keep < 1 {
-		return r, errors.New("one backup has to be kept at least")
+		return r, errors.New("at least one backup must be kept")
 	}
 	p := &pruner{store: s, files: map[string]*storedFile{}}
 	if err := p.read(ctx); err != nil {
@@ -42,7 +44,7 @@ func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 		err = p.sweep(ctx)
 	}
 	if err == nil && p.refusals > 0 {
-		err = fmt.Errorf("the store refused %d deletions, which the next prune tries again: %w",
+		err = fmt.Errorf("the store refused %d deletions, which the next prune will retry: %w",
 			p.refusals, p.refusal)
 	}
 	return p.result, err
@@ -188,7 +190,8 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 		part, err := readListedPart(ctx, p.store, o, true)
 		switch head := &b.Parts[i]; {
 		case err == nil && !head.Damaged && !head.Started.Equal(part.Started):
-			err = fmt.Errorf("two reads of %s differ", o.Name) // its first line has no checksum
+			err = fmt.Errorf("two reads of %s returned different data",
+				o.Name) // its first line has no checksum
 		case errors.Is(err, tier.ErrNotFound):
 			err = p.vanished(o)
 		case isUnreadable(err):
@@ -292,8 +295,8 @@ func (p *pruner) dropExpired(ctx context.Context) error {
 // sweep deletes the files that no part references and no backup in progress can need.
 func (p *pruner) sweep(ctx context.Context) error {
 	if p.unreadable != nil {
-		return fmt.Errorf("%w: the files of that backup are unknown, so no data are deleted "+
-			"until it has been pruned for a week", p.unreadable)
+		return fmt.Errorf("%w; the files of that backup are unknown, so no data is deleted until "+
+			"a week after that backup is pruned", p.unreadable)
 	}
 	for _, name := range slices.Sorted(maps.Keys(p.files)) {
 		f := p.files[name]

@@ -83,7 +83,8 @@ func findObject(all []tier.Object, name string) (tier.Object, bool) {
 
 // inconsistent is the error for an object that a store lists and at the same time reports missing.
 func inconsistent(name string) error {
-	return fmt.Errorf("%w consistently: it lists %s, but reports it missing", tier.ErrAway, name)
+	return fmt.Errorf("%w: inconsistent responses: it lists %s, but reports it missing",
+		tier.ErrAway, name)
 }
 
 // putSmall writes an object whose name is fixed. A failed attempt may have written it, so a retry
@@ -129,7 +130,7 @@ func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 		}
 		o, ok := findObject(all, probe)
 		if !ok {
-			return fmt.Errorf("%w completely: its listing lacks %s, which was just written",
+			return fmt.Errorf("%w: incomplete listing: it omits %s, which was just written",
 				tier.ErrAway, probe)
 		}
 		if now = o.Written; now.IsZero() {

@@ -25,11 +25,12 @@ import (
 // chunkBytes are asked for by one request.
 const chunkBytes = 8 << 20
 
-// Restore writes the database of a part into dir, which must not exist or be empty, or have what a
-// Restore of the same part has left. It is a database when all of it is there, compared and
-// durable: CURRENT gets its name last, and until then the engine says what to do
-// ([lsm.ErrRestoring]). Tables that were damaged when they were saved are written as they were.
-// p may come from [List], and show may be nil.
+// Restore writes the database of a part into dir. dir must be empty, not exist, or contain an
+// interrupted restore of the same part. p may come from [List], and show may be nil.
+//
+// CURRENT is put in place last, after all files are verified and durable. Until then, opening dir
+// fails with [lsm.ErrRestoring]. SSTables that were corrupt when they were backed up are restored
+// unchanged.
 func Restore(ctx context.Context, s tier.Store, p *Part, dir string, show *Progress) error {
 	show = cmp.Or(show, new(Progress))
 	p, err := p.withFiles(ctx, s)
@@ -146,11 +147,12 @@ func checkTarget(p *Part, dir string) error {
 	})
 	for _, e := range entries {
 		if isBegun && !ours[e.Name()] {
-			return fmt.Errorf("%s has what a restore of another backup has left, such as %s: go "+
-				"on with that backup, or give a new directory", dir, e.Name())
+			return fmt.Errorf("%s contains files from an interrupted restore of another backup, "+
+				"such as %s; resume that restore or use a new directory", dir, e.Name())
 		}
 		if !ours[e.Name()] || e.Name() == currentName {
-			return fmt.Errorf("%s is not empty (it has %s): give a new directory", dir, e.Name())
+			return fmt.Errorf("%s is not empty (it contains %s); use a new directory",
+				dir, e.Name())
 		}
 	}
 	return nil
@@ -164,14 +166,14 @@ func checkUnfinished(p *Part, dir string) error {
 		return err
 	}
 	if u.Part.Sum != p.Sum || !u.Part.Moment.Equal(p.Moment) || u.Part.Node != p.Node {
-		return fmt.Errorf("%s is being restored from another backup, that of %s at %s: go on "+
-			"with that, or give a new directory", dir, u.Part.Node,
+		return fmt.Errorf("%s is being restored from another backup (node %s at %s); resume that "+
+			"restore or use a new directory", dir, u.Part.Node,
 			u.Part.Moment.Format(time.RFC3339))
 	}
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
 	if i >= 0 && !isThere(filepath.Join(dir, lsm.RestoringName), &p.Files[i]) {
-		return fmt.Errorf("a node has begun to serve %s, and goes on with the restore by itself: "+
-			"start it, or give a new directory", dir)
+		return fmt.Errorf("a node has already started serving from %s; start that node to finish "+
+			"the restore, or use a new directory", dir)
 	}
 	return nil
 }
@@ -179,7 +181,7 @@ func checkUnfinished(p *Part, dir string) error {
 // restore writes one file, unless it is there already.
 func restore(ctx context.Context, s tier.Store, f *File, dir string, show *Progress) error {
 	if f.Name != filepath.Base(f.Name) || strings.HasPrefix(f.Name, ".") {
-		return fmt.Errorf("the backup has a file with the name %q", f.Name)
+		return fmt.Errorf("the backup contains an invalid file name %q", f.Name)
 	}
 	if f.Object == "" {
 		return nil // it could not be read when the backup was made
@@ -250,8 +252,8 @@ func isThere(name string, f *File) bool {
 }
 
 const (
-	otherBytes = "the object has other bytes than were saved"
-	objectGone = "the object is gone"
+	otherBytes = "the object does not match its checksum"
+	objectGone = "the object is missing"
 )
 
 // damageError says that the store has something else than was written.
@@ -261,7 +263,7 @@ type damageError struct {
 }
 
 func (e *damageError) Error() string {
-	return fmt.Sprintf("the backup is damaged: %s (%s): %s", e.file.Name, e.file.Object, e.reason)
+	return fmt.Sprintf("the backup is corrupt: %s (%s): %s", e.file.Name, e.file.Object, e.reason)
 }
 
 // twice does a fetch again that has found damage: it may have been one answer that was wrong. What
@@ -277,7 +279,7 @@ func twice(show *Progress, do func(*Progress) error) error {
 // fetch writes a file of a part to w. It fails with *damageError if that is not what was saved.
 func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, show *Progress) error {
 	if f.Object == "" {
-		return &damageError{f, "it could not be read when it was saved"}
+		return &damageError{f, "the file was unreadable when the backup was taken"}
 	}
 	hash := sha256.New()
 	buf := make([]byte, min(f.Bytes, chunkBytes))
@@ -304,7 +306,7 @@ func damageOf(f *File, err error) error {
 	case errors.Is(err, tier.ErrNotFound):
 		return &damageError{f, objectGone}
 	case errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, tier.ErrAway):
-		return &damageError{f, "the object is too short"}
+		return &damageError{f, "the object is truncated"}
 	}
 	return err
 }

@@ -28,17 +28,17 @@ type unfinishedHead struct {
 	Store  string `json:"store"`
 }
 
-// Unfinished is a restore that a node goes on with while it serves.
+// Unfinished is a restore that a node completes while it serves requests.
 type Unfinished struct {
-	Store string // its URL, as Prepare got it
+	Store string // URL of the store, as passed to Prepare
 	Part  Part
 
 	dir string
 }
 
-// Prepare makes a directory that [lsm.Open] can serve, with [Unfinished.From] as the
-// Options.Restore, however large the backup is: it writes all but the tables. where is the URL of
-// s. What Restore says of dir holds here, too.
+// Prepare restores everything except the SSTables, so that the database can serve requests without
+// waiting for the download. Pass the result of [Unfinished.From] to [lsm.Open] as Options.Restore.
+// where is the URL of s. The requirements on dir are the same as for [Restore].
 func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir string,
 	show *Progress) error {
 	show = cmp.Or(show, new(Progress))
@@ -107,8 +107,7 @@ func (p *Part) removeOthers(dir string) error {
 	return nil
 }
 
-// Resume returns the restore that a Prepare has begun in a directory; nil if there is none to go on
-// with.
+// Resume returns the restore that [Prepare] started in dir, or nil if there is none to resume.
 func Resume(dir string) (*Unfinished, error) {
 	name := filepath.Join(dir, restoreName)
 	data, err := os.ReadFile(name)
@@ -136,7 +135,7 @@ func Resume(dir string) (*Unfinished, error) {
 	return &Unfinished{Store: head.Store, Part: p, dir: dir}, nil
 }
 
-// From returns the tables of the part in its store.
+// From returns a source that reads the part's SSTables from s.
 func (u *Unfinished) From(s tier.Store) lsm.RestoreSource {
 	t := &tables{Unfinished: u, store: s, files: map[string]*File{}}
 	for i := range u.Part.Files {
@@ -211,10 +210,10 @@ func (t *tables) Done() error { return os.Remove(filepath.Join(t.dir, restoreNam
 func (t *tables) file(name string) (*File, error) {
 	f := t.files[name]
 	if f == nil {
-		return nil, t.damage(name, "neither the directory nor the backup has it")
+		return nil, t.damage(name, "the file is in neither the data directory nor the backup")
 	}
 	if f.Object == "" {
-		return nil, t.damage(name, "it could not be read when the backup was made")
+		return nil, t.damage(name, "the file was unreadable when the backup was taken")
 	}
 	return f, nil
 }
@@ -230,8 +229,8 @@ func (t *tables) explain(ctx context.Context, f *File, err error) error {
 	if damage.reason == objectGone {
 		_, err := t.store.Size(ctx, partName(t.Part.Moment, t.Part.Node))
 		if errors.Is(err, tier.ErrNotFound) {
-			return fmt.Errorf("%w as it did: it has nothing of the backup of %s: was that pruned, "+
-				"is the disk mounted?", tier.ErrAway, moment)
+			return fmt.Errorf("%w: the backup of %s is missing; check that it was not pruned and "+
+				"that the store's disk is mounted", tier.ErrAway, moment)
 		}
 		if err != nil {
 			return err

@@ -138,7 +138,7 @@ func TestServedWhileRestored(t *testing.T) {
 	}
 	isAway.Store(false)
 	err = backup.Restore(t.Context(), s, p, dir, show)
-	if err == nil || !strings.Contains(err.Error(), "a node has begun") {
+	if err == nil || !strings.Contains(err.Error(), "a node has already started") {
 		t.Error("restored over what was written since:", err)
 	}
 	db = serve(t, s, dir)
@@ -176,12 +176,12 @@ func TestGoneWhileRestored(t *testing.T) {
 	}
 	remove("files/")
 	err := backup.Prepare(t.Context(), s, "memory", p, t.TempDir(), new(backup.Progress))
-	if err == nil || !strings.Contains(err.Error(), "is gone") {
+	if err == nil || !strings.Contains(err.Error(), "the object is missing") {
 		t.Error("prepared from a backup without files:", err)
 	}
 	db := serve(t, s, dir)
 	err = readAll(db, d)
-	if _, ok := errors.AsType[*lsm.CorruptError](err); !ok || !strings.Contains(err.Error(), "is gone") {
+	if _, ok := errors.AsType[*lsm.CorruptError](err); !ok || !strings.Contains(err.Error(), "the object is missing") {
 		t.Error(err)
 	}
 	if err := db.Close(); err != nil {

@@ -25,38 +25,38 @@ const (
 // defaultNode is the name of a standalone database in its backups.
 const defaultNode = "node"
 
-// Source is a database to be saved. Only Dir is required.
+// Source describes a database to back up. Only Dir is required.
 type Source struct {
 	// Dir is a checkpoint, or a database that is closed or that this process has opened read-only.
 	// For a database that is open for writing, use [SaveDB].
 	Dir string
-	// Moment names the backup, to the second. All that was acknowledged before it is in Dir. The
-	// default is the current time.
+	// Moment is the timestamp that identifies the backup, with a resolution of one second. Dir must
+	// contain all writes acknowledged before it. The default is the current time.
 	Moment  time.Time
 	Node    string   // the default is "node"
-	Members []string // of the node's cluster
-	Version string   // of kvd
-	// Again is for an attempt after one with the same Moment that has failed. It may have written
-	// its part all the same, and only the answer was lost: then that part is the result.
+	Members []string // members of the node's cluster
+	Version string   // version of kvd
+	// Again marks a retry of a failed attempt with the same Moment. If that attempt wrote its part
+	// and only the response was lost, Save returns the existing part.
 	Again bool
-	// Tier is the object store that has tables of the database; nil if there is none. The backup
-	// gets its own copy of these tables.
+	// Tier is the object store that holds the database's remote SSTables, or nil if there is none.
+	// The backup gets its own copy of those SSTables.
 	Tier tier.Store
 }
 
-// Progress tells how far a transfer is. It may be read meanwhile.
+// Progress reports the progress of a transfer. It may be read while the transfer runs.
 type Progress struct {
-	Total atomic.Int64 // bytes of all files
-	Done  atomic.Int64 // of these, those in the store or compared
-	Sent  atomic.Int64 // of these, those that were not there yet
+	Total atomic.Int64 // total size of all files
+	Done  atomic.Int64 // bytes stored or verified so far
+	Sent  atomic.Int64 // bytes of Done that were not yet in the store
 }
 
 // errMomentTaken means that a backup needs another Source.Moment.
-var errMomentTaken = errors.New("there is a backup of that moment already")
+var errMomentTaken = errors.New("a backup with this timestamp already exists")
 
-// Save writes the part of a database and returns it. It does not change the directory, and fails
-// with [lsm.ErrLocked] if the database is open for writing. Tables that are damaged are saved as
-// they are, and say so in File.Damaged. show may be nil.
+// Save backs up a database directory and returns the new part. It does not modify the directory,
+// and fails with [lsm.ErrLocked] if the database is open for writing. Corrupt SSTables are saved
+// unchanged and flagged in File.Damaged. show may be nil.
 func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part, error) {
 	start := time.Now()
 	if from.Moment.IsZero() {
@@ -66,11 +66,11 @@ func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part
 		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version}
 	switch {
 	case from.Dir == "":
-		return nil, errors.New("backup: Source.Dir is empty")
+		return nil, errors.New("invalid backup source: Source.Dir is empty")
 	case p.Node == "." || p.Node == "..":
-		return nil, fmt.Errorf("backup: Source.Node must not be %q", p.Node)
+		return nil, fmt.Errorf("invalid backup source: Source.Node must not be %q", p.Node)
 	case p.Moment.Year() < 1 || p.Moment.Year() > 9999:
-		return nil, fmt.Errorf("backup: Source.Moment %v is out of range", p.Moment)
+		return nil, fmt.Errorf("invalid backup source: Source.Moment %v is out of range", p.Moment)
 	}
 	src, err := openSource(from.Dir, from.Tier)
 	if err != nil {
@@ -83,7 +83,7 @@ func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part
 		return nil, err
 	}
 	if _, isMarked := marks[momentName(p.Moment)]; isMarked { // the part would never be listed
-		return nil, fmt.Errorf("%w, which is pruned: %s", errMomentTaken, p.Moment)
+		return nil, fmt.Errorf("%w and has been pruned: %s", errMomentTaken, p.Moment)
 	}
 	if made, err := findPart(ctx, s, p, from.Again); made != nil || err != nil {
 		return made, err
@@ -141,8 +141,8 @@ func commit(ctx context.Context, s tier.Store, p *Part, start time.Time) error {
 		return err
 	}
 	if took := time.Since(start); took > saveMax {
-		return fmt.Errorf("the backup took %v, and some of what it needs may be gone by now: "+
-			"start it again, it goes on with what was sent", took.Round(time.Minute))
+		return fmt.Errorf("the backup took %v, so files that it needs may have been pruned; run "+
+			"it again to resume the upload", took.Round(time.Minute))
 	}
 	return putSmall(ctx, s, partName(p.Moment, p.Node), data)
 }

@@ -16,23 +16,26 @@ import (
 // checkpointName is the subdirectory of a database that SaveDB uses.
 const checkpointName = "backup-checkpoint"
 
-// SaveDB backs up an open database, which may be read and written meanwhile. The backup contains
-// every write that returned before the call, including those in tiered tables. Give each database a
-// store, or a prefix, of its own. show may be nil.
+// SaveDB backs up an open database without blocking reads or writes. The backup contains every
+// write that returned before the call, including data in remote SSTables. Give each database its
+// own store or prefix. show may be nil.
 //
-// SaveDB saves a checkpoint in the subdirectory backup-checkpoint and removes it afterwards. If the
-// process dies first, the next call removes it. Only one call at a time may back up a database.
+// SaveDB creates a checkpoint in the subdirectory backup-checkpoint and removes it afterward. If
+// the process crashes first, the next call removes it. Only one call at a time may back up a
+// database.
 //
-// If the database has damaged tables, SaveDB saves the rest and returns both the part and an error.
+// If the database has corrupt SSTables, SaveDB completes the backup and returns both the part and
+// an error.
 func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Part, error) {
 	d := opened.Find(db)
 	switch {
 	case d == nil:
-		return nil, errors.New("backup: the database is closed, or was opened with Options.FS")
+		return nil, errors.New(
+			"cannot back up a database that is closed or was opened with Options.FS")
 	case !d.IsAt(d.Dir):
-		return nil, fmt.Errorf("backup: %s was moved while the database was open", d.Dir)
+		return nil, fmt.Errorf("cannot back up %s: it was moved while the database was open", d.Dir)
 	case !d.Backup.TryLock():
-		return nil, errors.New("backup: another backup of the database is in progress")
+		return nil, errors.New("another backup of the database is in progress")
 	}
 	defer d.Backup.Unlock()
 	p, err := saveOpen(ctx, s, db, d, show)
@@ -49,7 +52,8 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Par
 	}
 	for _, f := range p.Files {
 		if f.Damaged != "" {
-			err = errors.Join(err, fmt.Errorf("backup: %s is damaged: %s", f.Name, f.Damaged))
+			err = errors.Join(err, fmt.Errorf("backed-up file %s is corrupt: %s",
+				f.Name, f.Damaged))
 		}
 	}
 	return p, err

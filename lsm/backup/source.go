@@ -49,7 +49,7 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	// A writer starts a log when it opens the database, and records its end when it closes it. In
 	// the other states, the holder of the lock can only be a reader.
 	if isHeld && (err != nil || s.layout.LogSegment != 0 && s.layout.LogEnd == 0) {
-		return nil, fmt.Errorf("backup: %s is open for writing (use SaveDB, or save a "+
+		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
 			"checkpoint): %w", dir, lsm.ErrLocked)
 	}
 	if err == nil {
@@ -89,8 +89,8 @@ func (s *source) close() {
 func (s *source) checkUnchanged() error {
 	now, err := lsm.InspectLayout(vfs.OS, s.dir)
 	if err == nil && (now.Manifest != s.layout.Manifest || now.Edits != s.layout.Edits) {
-		return fmt.Errorf("backup: %s changed while it was saved (use SaveDB, or save a "+
-			"checkpoint): %w", s.dir, lsm.ErrLocked)
+		return fmt.Errorf("%s changed during the backup (use SaveDB, or save a checkpoint): %w",
+			s.dir, lsm.ErrLocked)
 	}
 	return err
 }
@@ -107,7 +107,7 @@ func (s *source) checkLog() error {
 		return nil // a damaged table is saved and reported
 	}
 	if err != nil {
-		return fmt.Errorf("backup: %s is not a consistent database: %w", s.dir, err)
+		return fmt.Errorf("cannot back up %s: it is not a consistent database: %w", s.dir, err)
 	}
 	return db.Close()
 }
@@ -124,7 +124,7 @@ func (s *source) localize() error {
 		return nil
 	}
 	if s.tier == nil {
-		return fmt.Errorf("backup: %s has tables that have moved to an object store: set "+
+		return fmt.Errorf("cannot back up %s: it has SSTables in an object store; set "+
 			"Source.Tier to that store", s.dir)
 	}
 	const dir = "saved"
@@ -202,7 +202,7 @@ func (s *source) open(ctx context.Context, name string) (vfs.File, error) {
 	}
 	if err := s.download(ctx, t, file); err != nil {
 		_ = file.Close() // the first error is the one to report
-		return nil, fmt.Errorf("fetch %s, which is in an object store: %w", name, err)
+		return nil, fmt.Errorf("fetch remote SSTable %s: %w", name, err)
 	}
 	return file, nil
 }
@@ -261,8 +261,8 @@ func (s *source) confirmLoss(ctx context.Context, object string) error {
 	case isListed:
 		return inconsistent(object)
 	case len(siblings) == 0:
-		return errors.New("that store has no objects of this database: check that it is the " +
-			"database's tier, and that its disk is mounted")
+		return errors.New("the object store has no objects of this database; check that it is " +
+			"the database's tier and that its disk is mounted")
 	}
 	return &lostTableError{object}
 }
@@ -272,7 +272,7 @@ func (s *source) damage(name string, file vfs.File) string {
 	m := s.saved.Table(name).Meta
 	size, err := file.Size()
 	if err == nil && size != int64(m.Bytes) {
-		return fmt.Sprintf("the file has %d bytes, and the manifest says %d", size, m.Bytes)
+		return fmt.Sprintf("the file has %d bytes, but the manifest records %d", size, m.Bytes)
 	}
 	var r *sstable.Reader
 	if err == nil {

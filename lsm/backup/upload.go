@@ -46,8 +46,8 @@ func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) 
 		return err
 	}
 	if isOfAnotherDatabase(all, p) {
-		return errors.New("the backups there are of another database: give this one a place " +
-			"of its own, such as another prefix")
+		return errors.New("the destination holds backups of another database; use a separate " +
+			"location, such as another prefix")
 	}
 	if err := u.readLast(ctx, p, all); err != nil {
 		return err

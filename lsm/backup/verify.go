@@ -14,25 +14,25 @@ import (
 	"kvd/sstable"
 )
 
-// Damage is a file of a part that is not what it was.
+// Damage describes a corrupt or missing file of a part.
 type Damage struct {
 	File   File
 	Reason string
 
-	// Of a table of which something can be read: what cannot, in the order of the keys, and how
-	// many entries that are. There may be none: readers need more than entries.
+	// For a partly readable SSTable, IsReadable is true, Lost lists the unreadable key ranges in
+	// order, and LostEntries counts their entries. Lost is empty if only metadata is corrupt.
 	Lost        []KeyRange
 	LostEntries uint64
 	IsReadable  bool
 }
 
-// KeyRange is all keys from From to To, both inclusive.
+// KeyRange is the range of keys from From to To, inclusive.
 type KeyRange struct{ From, To []byte }
 
-// Verify reads all that a part needs and compares it with its hashes. The next Save of the node
-// sends again what is damaged in the store. The error is for what keeps it from looking.
+// Verify reads every file of a part and checks it against its hash. The node's next [Save] uploads
+// again any file that is corrupt in the store. An error means that verification could not finish.
 //
-// The list of files is read from the store as well, so p may come from [List]. show may be nil.
+// Verify reads the file list from the store, so p may come from [List]. show may be nil.
 func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damage, error) {
 	var found []Damage
 	name := partName(p.Moment, p.Node)
@@ -79,7 +79,7 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 			}
 		}
 		if o.Size != f.Bytes {
-			return &damageError{f, "the object has another size than was saved"}
+			return &damageError{f, "the object has the wrong size"}
 		}
 	}
 	return nil
@@ -92,12 +92,12 @@ func verify(ctx context.Context, s tier.Store, f *File, show *Progress) (d Damag
 		d.Reason, err = damage.reason, nil
 		if d.Reason == otherBytes { // else the next Save sees it
 			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
-				d.Reason += "; later backups use it, too, for it cannot be marked: " +
+				d.Reason += "; cannot mark it as corrupt, so later backups will reuse it: " +
 					failed.Error()
 			}
 		}
 	} else if err == nil && f.Damaged != "" {
-		d.Reason = "it was damaged on the disk when it was saved: " + f.Damaged
+		d.Reason = "the file was already corrupt when the backup was taken: " + f.Damaged
 	}
 	if err == nil && d.Reason != "" {
 		err = d.narrow(ctx, s)

@@ -6,30 +6,30 @@ import (
 	"fmt"
 )
 
-// Limits of one pair and one batch. A write outside them gets a typed error before anything is
-// written.
+// Size limits for keys, values and batches. A write that exceeds a limit fails with a typed error,
+// and nothing is written.
 const (
 	MaxKeyBytes   = 64 << 10
 	MaxValueBytes = 8 << 20
 	MaxBatchBytes = 64 << 20 // encoded size of one Batch
 )
 
-// What a layer between the engine and its users may put before a key and a value of the largest
-// size: see PutUnder.
+// Extra bytes that a layer above the engine may prepend to a key or value of the maximum size. See
+// [PutUnder].
 const (
 	KeyRoom   = 8
 	ValueRoom = 64
 )
 
-// Kind says what an entry means. The values are part of the file formats; do not change them.
+// Kind is the type of an entry. The values are part of the file formats and must not change.
 type Kind uint8
 
 const (
 	KindDelete Kind = 0 // a tombstone: the key has no value from this sequence number on
 	KindPut    Kind = 1 // the key has the entry's value from this sequence number on
 
-	// KindDeleteRange removes all keys from the key up to the value, which is not among them; an
-	// empty value is open. It stands in batches and in the log, never in tables.
+	// KindDeleteRange removes all keys from the entry's key, inclusive, to its value, exclusive. An
+	// empty value means no upper bound. It appears in batches and the WAL, never in SSTables.
 	KindDeleteRange Kind = 2
 )
 
@@ -45,48 +45,48 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind(%d)", uint8(k))
 }
 
-// BatchHeaderBytes is the size of the header of an encoded batch, which the engine fills in. A
-// batch is one record of the log and one atomic unit, little endian:
+// BatchHeaderBytes is the size of an encoded batch's header, which the engine fills in. A batch is
+// stored atomically as one WAL record. Integers are little-endian:
 //
 //	baseSeq u64 | count u32 | count x ( kind u8 | uvarint klen | key [ | uvarint vlen | value ] )
 //
-// Operation i has sequence number baseSeq+i. A delete has no value. {Put "k" "v"} at sequence 7,
-// and {DeleteRange "a" "c"} at 8:
+// Operation i has sequence number baseSeq+i. A delete has no value. These are the encodings of {Put
+// "k" "v"} at sequence number 7 and {DeleteRange "a" "c"} at sequence number 8:
 //
 //	07 00 00 00 00 00 00 00  01 00 00 00  01 01 6b 01 76
 //	08 00 00 00 00 00 00 00  01 00 00 00  02 01 61 01 63
 const BatchHeaderBytes = 12
 
-// Batch is a list of writes that DB.Apply makes visible and durable together or not at all. Later
-// writes win over earlier ones of the same key. The zero Batch is empty and ready. A Batch is
-// used by one goroutine at a time; after Apply it may be Reset and filled again.
+// Batch is a list of writes that DB.Apply commits atomically. A later write to a key overrides an
+// earlier one. The zero value is an empty batch. A Batch is not safe for concurrent use. After
+// Apply, it may be reset and reused.
 type Batch struct{ content Content }
 
-// Content is what the engine takes from a batch.
+// Content is the internal representation of a batch, for use by the engine.
 type Content struct {
-	Record []byte // header and writes; empty while the batch is
-	Count  uint32 // of the writes
-	Ranges uint32 // of the writes, those that delete a range
-	Words  int64  // of 8 bytes, which keys and values take when each pair begins a new one
-	Err    error  // the first write that was out of bounds; Apply returns it
+	Record []byte // encoded header and writes; empty for an empty batch
+	Count  uint32 // number of writes
+	Ranges uint32 // number of range deletions among the writes
+	Words  int64  // size of keys and values in 8-byte words, rounded up per pair
+	Err    error  // error of the first invalid write; Apply returns it
 }
 
-// ContentOf gives the engine what is in b. It is a function so that users of a Batch need not see
-// it among the methods.
+// ContentOf returns the internal representation of b. It is a function rather than a method to keep
+// it out of the API that users of Batch see.
 func ContentOf(b *Batch) *Content { return &b.content }
 
-// Weigh counts a write.
+// Weigh adds a write of the given size to Count and Words.
 func (c *Content) Weigh(keyBytes, valueBytes int) {
 	c.Count++
 	c.Words += (int64(keyBytes) + int64(valueBytes) + 7) / 8
 }
 
-// Put adds a pair. It copies key and value. A pair out of bounds makes Apply fail.
+// Put adds a key-value pair, copying both. A pair outside the size limits makes Apply fail.
 func (b *Batch) Put(key, value []byte) { PutUnder(b, nil, key, nil, value) }
 
-// PutUnder adds a pair whose key begins with under and whose value begins with head, of at most
-// KeyRoom and ValueRoom bytes. The limits are those of key and value. It is a function for the
-// reason that ContentOf is one.
+// PutUnder adds a pair with the key under+key and the value head+value. under may be at most
+// [KeyRoom] bytes long, and head at most [ValueRoom] bytes. The size limits apply to key and value
+// without these prefixes. Like [ContentOf], it is intended for layers above the engine.
 func PutUnder(b *Batch, under, key, head, value []byte) {
 	if len(value) > MaxValueBytes {
 		b.fail(&ValueSizeError{Bytes: len(value)})
@@ -99,17 +99,17 @@ func PutUnder(b *Batch, under, key, head, value []byte) {
 	}
 }
 
-// Delete adds the removal of key. It copies key. A key out of bounds makes Apply fail.
+// Delete adds a deletion of key, copying it. A key outside the size limits makes Apply fail.
 func (b *Batch) Delete(key []byte) { DeleteUnder(b, nil, key) }
 
-// DeleteUnder adds the removal of a key that begins with under.
+// DeleteUnder adds a deletion of the key under+key. See [PutUnder].
 func DeleteUnder(b *Batch, under, key []byte) { b.start(KindDelete, under, key, 0) }
 
-// DeleteRange adds the removal of all keys from lower on and before upper, however many there are.
-// Nil or empty is open: both open is every key. It copies both. A range that ends before it begins
-// makes Apply fail; one that ends where it begins has no keys, and nothing is added.
+// DeleteRange adds a deletion of all keys in [lower, upper), copying both bounds. A nil or empty
+// bound is unbounded. If upper is less than lower, Apply fails. If the bounds are equal and not
+// empty, nothing is added.
 //
-// It is for the engine: a node takes no batch with it.
+// Only the embedded engine supports range deletions. A node rejects a batch that contains one.
 func (b *Batch) DeleteRange(lower, upper []byte) {
 	if len(lower) == 0 {
 		lower = firstKey
@@ -147,7 +147,7 @@ func (b *Batch) Len() int { return int(b.content.Count) }
 // Bytes returns the encoded size.
 func (b *Batch) Bytes() int { return len(b.content.Record) }
 
-// Err returns the first Put or Delete that was out of bounds, which Apply would return.
+// Err returns the error of the first invalid write, which Apply would also return.
 func (b *Batch) Err() error { return b.content.Err }
 
 // Reset empties the batch and keeps its memory.
@@ -192,8 +192,8 @@ func (b *Batch) Each(fn func(kind Kind, key, value []byte) bool) {
 	}
 }
 
-// Writes walks the writes of a record. After Next returned false, Err tells whether the end was
-// reached (nil) or something that no Batch writes.
+// Writes iterates over the writes in an encoded batch. After Next returns false, Err is nil at the
+// end of the record and non-nil if the record is malformed.
 type Writes struct {
 	left  []byte
 	Kind  Kind
@@ -202,7 +202,7 @@ type Writes struct {
 	Err   error
 }
 
-// WritesOf walks a record, whose header is there. Nothing is copied.
+// WritesOf returns an iterator over record, which must include the header. It copies nothing.
 func WritesOf(record []byte) (w Writes) {
 	if len(record) > 0 {
 		w.left = record[BatchHeaderBytes:]
@@ -230,7 +230,7 @@ func (w *Writes) Next() bool {
 		ok = ok && (len(w.Value) == 0 || bytes.Compare(w.Key, w.Value) < 0)
 	}
 	if !ok {
-		w.Err = fmt.Errorf("lsm: batch is malformed %d bytes before its end", len(w.left))
+		w.Err = fmt.Errorf("batch is malformed %d bytes before its end", len(w.left))
 	}
 	return ok
 }

@@ -1,11 +1,15 @@
-// Package kv has what the engine and those who only talk to one have in common: the limits of a
-// pair, the batch of writes, how durable a write is, errors, the report of a scrub. It has no
-// engine, so a program that asks a node for its pairs does not link one.
+// Package kv defines the types that the storage engine shares with network clients: size limits,
+// write batches, durability levels, errors and scrub reports. It does not depend on the engine, so
+// a client program can use these types without linking it.
 //
-// Package lsm has all of it under the same names, and docs/guarantees.md says what they promise.
+//	var b kv.Batch
+//	b.Put([]byte("pear"), []byte("green"))
+//	b.Delete([]byte("apple"))
+//	err := db.Apply(&b, kv.Sync)
 //
-//	batch.go       Batch, its encoding, and what reads that
-//	durability.go  when a write is acknowledged
-//	errors.go      what a request may meet
-//	scrub.go       what a scrub has found
+// A [Batch] is not safe for concurrent use. [Durability] describes which failures a write survives.
+// Errors may be wrapped, so test them with [errors.Is] and [errors.As].
+//
+// Package kvd/lsm exports the user-facing types and errors under the same names. The manual's
+// docs/guarantees.md lists their guarantees.
 package kv

@@ -1,19 +1,20 @@
 package kv
 
-// Durability says, at each write, when the write is acknowledged. The zero value is the safest.
+// Durability selects when a write is acknowledged. The zero value, [Sync], is the safest. Writes
+// are ordered and atomic at every durability level.
 type Durability uint8
 
 const (
-	// Sync acknowledges when the log is fdatasync'ed up to the record: survives power loss.
-	// Callers that overlap share one sync.
+	// Sync acknowledges a write after the WAL has been synced with fdatasync. The write survives
+	// power loss. Concurrent writers share one sync.
 	Sync Durability = iota
-	// Async acknowledges when the operating system has the record: survives the death of the
-	// process. Concurrent callers share one write. A loss of power may take everything since the
-	// last Sync, Flush or flush of a memtable, however long ago that was: an empty Apply with Sync
-	// bounds it.
+	// Async acknowledges a write after passing it to the operating system. The write survives a
+	// process crash. Concurrent writers share one system call. A power loss may lose all writes
+	// since the last Sync write or memtable flush, however long ago that was. To bound the loss,
+	// periodically apply an empty batch with Sync.
 	Async
-	// NoSync acknowledges when the record is in the log buffer, which is written behind within
-	// 5 ms: survives a clean Close. The death of the process may take the last milliseconds, a loss
-	// of power as much as of Async. Order and atomicity are kept in every case.
+	// NoSync acknowledges a write once it is in the WAL buffer, which is passed to the operating
+	// system within 5 ms. The write survives a clean Close. A process crash may lose the last few
+	// milliseconds of writes, and a power loss may lose as much as with Async.
 	NoSync
 )

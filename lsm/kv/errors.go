@@ -7,70 +7,70 @@ import (
 )
 
 var (
-	// ErrNotFound says that the key has no value.
-	ErrNotFound = errors.New("lsm: not found")
-	// ErrClosed says that the DB, snapshot or iterator is closed.
-	ErrClosed = errors.New("lsm: closed")
-	// ErrReadOnly says that the DB takes no writes: opened so, or after a failed sync or write of
-	// the log or the manifest, which makes further promises impossible. Reads go on. The cause is
-	// wrapped.
-	ErrReadOnly = errors.New("lsm: read only")
-	// ErrInDoubt says that a write may or may not have happened, whole: it was made visible, but
-	// its durability could not be had. The cause is wrapped. A write that fails without it did
-	// not happen.
-	ErrInDoubt = errors.New("lsm: outcome unknown")
-	// ErrDiskFull says that the file system has no room. Writes fail fast until there is room, then
-	// resume by themselves.
-	ErrDiskFull = errors.New("lsm: disk full")
-	// ErrSuspended says that a table, a memtable or a log segment could not be made, for want of
-	// file handles say. Nothing is lost. Writes fail fast until it can, then resume by themselves.
-	// The cause is wrapped.
-	ErrSuspended = errors.New("lsm: writes suspended")
+	// ErrNotFound means that the key does not exist.
+	ErrNotFound = errors.New("key not found")
+	// ErrClosed means that the DB, snapshot or iterator is closed.
+	ErrClosed = errors.New("database, snapshot or iterator is closed")
+	// ErrReadOnly means that the DB rejects writes. Either it was opened read-only, or a write or
+	// sync of the WAL or manifest failed and durability can no longer be guaranteed. Reads still
+	// work. The returned error wraps the cause.
+	ErrReadOnly = errors.New("database is read-only")
+	// ErrInDoubt means that the outcome of a write is unknown. The write became visible, but could
+	// not be made durable, so it will survive either entirely or not at all. The returned error
+	// wraps the cause. A write that fails with any other error was not applied.
+	ErrInDoubt = errors.New("outcome unknown")
+	// ErrDiskFull means that the file system is full. Writes fail immediately until space is
+	// available, and then resume automatically.
+	ErrDiskFull = errors.New("disk full")
+	// ErrSuspended means that an SSTable, memtable or WAL segment could not be created, for example
+	// because the process has no free file descriptors. No data is lost. Writes fail immediately
+	// until a retry succeeds, and then resume. The returned error wraps the cause.
+	ErrSuspended = errors.New("writes suspended")
 )
 
-// KeySizeError is returned for a key of no bytes or more than MaxKeyBytes, or than Max where a
-// layer above allows less.
+// KeySizeError is returned for a key that is empty or too long. The limit is Max, which a higher
+// layer may set, or [MaxKeyBytes] if Max is 0.
 type KeySizeError struct{ Bytes, Max int }
 
 func (e *KeySizeError) Error() string {
-	return fmt.Sprintf("lsm: key of %d bytes: must be 1 to %d", e.Bytes,
+	return fmt.Sprintf("invalid key of %d bytes: must be 1 to %d", e.Bytes,
 		cmp.Or(e.Max, MaxKeyBytes))
 }
 
-// ValueSizeError is returned for a value of more than MaxValueBytes, or than Max where a layer
-// above allows less.
+// ValueSizeError is returned for a value that is too long. The limit is Max, which a higher layer
+// may set, or [MaxValueBytes] if Max is 0.
 type ValueSizeError struct{ Bytes, Max int }
 
 func (e *ValueSizeError) Error() string {
-	return fmt.Sprintf("lsm: value of %d bytes: must be at most %d", e.Bytes,
+	return fmt.Sprintf("invalid value of %d bytes: must be at most %d", e.Bytes,
 		cmp.Or(e.Max, MaxValueBytes))
 }
 
-// RangeError is returned for a range of keys that ends before it begins.
+// RangeError is returned for a key range whose end is before its start.
 type RangeError struct{ Lower, Upper []byte }
 
 func (e *RangeError) Error() string {
-	return fmt.Sprintf("lsm: the range from %q to %q ends before it begins", e.Lower, e.Upper)
+	return fmt.Sprintf("invalid range from %q to %q: the end is before the start", e.Lower, e.Upper)
 }
 
 // BatchSizeError is returned for a batch that encodes to more than MaxBatchBytes.
 type BatchSizeError struct{ Bytes int }
 
 func (e *BatchSizeError) Error() string {
-	return fmt.Sprintf("lsm: batch of %d bytes: must be at most %d", e.Bytes, MaxBatchBytes)
+	return fmt.Sprintf("invalid batch of %d bytes: must be at most %d", e.Bytes, MaxBatchBytes)
 }
 
-// CorruptError says that a file does not hold what was written to it. Nothing of the damaged
-// part is served.
+// CorruptError reports that a file does not contain what was written to it. Corrupt data is never
+// returned to the caller.
 type CorruptError struct {
-	File   string // path of the damaged file
-	Offset int64  // byte offset of the damaged block or frame; -1 when the whole file is meant
+	File   string // path of the corrupt file
+	Offset int64  // byte offset of the corrupt block or frame; -1 for the whole file
 	Reason string
 }
 
 func (e *CorruptError) Error() string {
 	if e.Offset < 0 {
-		return fmt.Sprintf("lsm: corrupt: %s: %s", e.File, e.Reason)
+		return fmt.Sprintf("corrupt file %s: %s", e.File, e.Reason)
 	}
-	return fmt.Sprintf("lsm: corrupt: %s at offset %d: %s", e.File, e.Offset, e.Reason)
+	return fmt.Sprintf("corrupt file %s at offset %d: %s", e.File, e.Offset, e.Reason)
 }

@@ -2,20 +2,20 @@ package kv
 
 import "time"
 
-// Damage is a place in a file that does not read as it was written.
+// Damage describes a corrupt region of a file.
 type Damage struct {
-	File   string // path
-	Offset int64  // in bytes; -1 when the whole file is meant
+	File   string // path of the file
+	Offset int64  // byte offset; -1 for the whole file
 	Reason string
-	Healed bool // written anew elsewhere, from what memory or another reading had
+	Healed bool // repaired by rewriting the data from memory or from a repeated read
 }
 
-// ScrubReport is what a scrub has read and found.
+// ScrubReport is the result of a scrub.
 type ScrubReport struct {
 	Files   int
 	Bytes   int64
 	Took    time.Duration
-	Found   int      // damaged places
-	Healed  int      // of these, healed
-	Damages []Damage // the first 100 of them
+	Found   int      // corrupt regions found
+	Healed  int      // corrupt regions repaired
+	Damages []Damage // the first 100 corrupt regions
 }

@@ -1,33 +1,37 @@
-// Package metamorphic tests kvd/lsm by what it promises and nothing else. It draws lists of
-// operations, replays each of them on databases that have little in common but the promises, and
-// compares everything that they answer.
+// Package metamorphic tests kvd/lsm against its documented behavior. It generates random operation
+// lists, replays each list on databases with very different options, and compares all results. The
+// package contains only tests:
 //
-// # What is compared
+//	go test ./lsm/metamorphic -budget=10m
 //
-// A list is replayed under about ten plans. A plan says with which options the database is opened
-// each time: blocks of one byte or 64 KiB, a memtable that holds three pairs or all, a tree of
-// seven levels or of one, with and without filters and cache, every write synced or none, and
-// plans whose options change with each Open. What the database answers to an operation is one line
-// of its history. Options are about speed, so all histories must be the same, byte for byte. What
-// it is that they must be says a model: a sorted list of pairs, copied when somebody takes a
-// snapshot. With the model the comparison is of each database with the one history, and stops
-// where they part.
+// Without -budget, only a few seeds run.
 //
-// What is not an answer is looked at on the way: DB.Check after flushes, compactions, checkpoints
-// and recoveries and now and then between writes, metrics that cannot be, files left open, and
-// what a compaction of everything leaves, which is one entry for each live key.
+// # Comparison
 //
-// # A loss of power
+// Each list is replayed under about ten plans. A plan gives the options for each Open. Plans vary
+// the block size from one byte to 64 KiB, the memtable from three pairs to all data, and the tree
+// from one level to seven. They also vary filters, caching and syncing, and some change the options
+// at every Open.
 //
-// A crash leaves less under one plan than under another. The replay asks that what is recovered is
-// what the model had after some operation, none earlier than the last one that was acknowledged as
-// durable. Then it writes again what was lost, and the histories go on as one. A checkpoint that
-// was open has to be there as it was.
+// The result of each operation is one line of a history. Options affect only performance, so all
+// histories must be identical. A reference model, a sorted list of pairs that is copied for each
+// snapshot, produces the expected history. A replay stops at the first difference.
 //
-// # A list
+// The replay also checks internal state. It runs DB.Check after flushes, compactions, checkpoints
+// and recoveries, and occasionally between writes. It checks for impossible metrics and leaked
+// files, and that a full compaction leaves exactly one entry per live key.
 //
-// A list is text, one operation a line, so that one that fails can be saved, read and replayed.
-// All verbs, in a list that fails nowhere:
+// # Power loss
+//
+// The amount of data that survives a crash depends on the plan. The recovered state must equal the
+// model's state after some operation, no earlier than the last write acknowledged as durable. The
+// replay then repeats the lost writes so that the histories agree again. An open checkpoint must
+// survive unchanged.
+//
+// # List format
+//
+// A list is a text file with one operation per line, so a failing list can be saved and replayed.
+// This list uses every operation and passes:
 //
 //	put db "k" 30:7 sync
 //	put db "\x00"*3+"\xff" 70000:8 nosync
@@ -60,24 +64,32 @@
 //	metrics
 //	scrub
 //
-// Words with a quote are keys: parts, joined with + and repeated with *. 30:7 is a value of 30
-// bytes that follow from the number 7; an odd number gives bytes that do not compress. A minus
-// sign is an open bound. take deletes so many pairs from the first on or from the last, in one
-// batch. Writes say their durability last, batches first. db is the database, c0
-// and c1 are open checkpoints, s0 to s3 snapshots, i0 to i5 iterators; to speak of one that is not
-// open does nothing, so that any part of a list is a list. compacting goes on beside what follows.
-// crash has the mode of vfs.Mem.Crash, its seed, and what is done before it to be safe (sync,
-// flush, none); peek looks read only at what is left, again loses the power a second time after
-// the recovery. Lines that begin with "options" are the plans to replay it under.
+// The operands are:
 //
-// # A failure
+//   - Keys are quoted strings. + concatenates strings and * repeats one. A minus sign is an open
+//     bound.
+//   - 30:7 is a value of 30 bytes generated from the seed 7. Odd seeds give incompressible bytes.
+//   - The durability level comes last in a write and before the writes in a batch.
+//   - db is the database, c0 and c1 are checkpoints, s0 to s3 are snapshots, and i0 to i5 are
+//     iterators. An operation on a handle that is not open does nothing, so any subset of a list is
+//     also a valid list.
 //
-// A list that fails is shrunk: parts of it are left out as long as it still fails, then keys,
-// values and flags are made simple. The failure prints what is left of it, the options, and the
-// command:
+// Some operations need explanation:
+//
+//   - "take" deletes the given number of pairs from the first or last end, in one batch.
+//   - "compacting" starts a compaction that runs concurrently with the following operations.
+//   - "crash" takes a mode of vfs.Mem.Crash, a seed, and the action before the crash (sync, flush
+//     or none). With "peek", the crashed database is first opened read-only. With "again", the
+//     power fails a second time after recovery.
+//   - "options" lines give the plans under which to replay the list.
+//
+// # Failures
+//
+// A failing list is shrunk by removing operations for as long as it still fails, and then by
+// simplifying keys, values and flags. The test prints the reduced list, the options and the command
+// to replay it:
 //
 //	go test ./lsm/metamorphic -run 'TestMetamorphic$' -metamorphic.replay=FILE
 //
-// That lists are found and get short is tested with databases that are wrong on purpose. More
-// seeds than the few of every day run with -budget=10m.
+// Detection and shrinking are themselves tested against deliberately faulty databases.
 package metamorphic

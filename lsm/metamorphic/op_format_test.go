@@ -79,7 +79,7 @@ func TestListOfDoc(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, list, _ := strings.Cut(string(text), "fails nowhere:\n//\n")
+	_, list, _ := strings.Cut(string(text), "every operation and passes:\n//\n")
 	list, _, _ = strings.Cut(list, "//\n")
 	ops, err := parseOps(strings.ReplaceAll(list, "//\t", ""))
 	if err != nil {

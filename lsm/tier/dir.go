@@ -16,12 +16,12 @@ import (
 	"syscall"
 )
 
-// Dir is a directory as a [Store]: of a large slow disk, or mounted from elsewhere. An object is a
-// file with its name.
+// Dir is a [Store] backed by a directory, typically on a large, slow disk or a network mount. Each
+// object is a file with the object's name.
 //
-// A file is written under another name, which ends in .part and a number, and renamed when it is
-// durable: under its own name an object is whole. What a Put leaves when the process dies is an
-// object like any other, which its owner finds by List.
+// Put writes to a temporary name that ends in .part and a number, and renames the file once it is
+// durable. An object is therefore always complete under its final name. A temporary file left by a
+// crash appears in List like any other object, so its owner can delete it.
 type Dir struct {
 	root string
 	turn chan struct{} // of the one object that is written
@@ -30,7 +30,7 @@ type Dir struct {
 // partInfix is between the name of an object and the random end of the file that becomes it.
 const partInfix = ".part"
 
-// OpenDir returns the store in a directory, which it makes if it is not there.
+// OpenDir opens the store in dir, creating the directory if necessary.
 func OpenDir(dir string) (*Dir, error) {
 	root, err := filepath.Abs(dir)
 	if err != nil {
@@ -65,7 +65,8 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 	}
 	n, err := io.Copy(&steadily{f: f}, &interrupted{ctx, io.NewSectionReader(r, 0, size)})
 	if err == nil && n != size {
-		err = fmt.Errorf("%s: %d of %d bytes could be read: %w", name, n, size, io.ErrUnexpectedEOF)
+		err = fmt.Errorf("upload %s: read only %d of %d bytes from the source: %w",
+			name, n, size, io.ErrUnexpectedEOF)
 	}
 	if err == nil {
 		err = f.Sync()
@@ -242,7 +243,7 @@ func (d *Dir) Close() error { return nil }
 
 func (d *Dir) path(name string) (string, error) {
 	if !fs.ValidPath(name) || name == "." {
-		return "", fmt.Errorf("tier: %q cannot name an object", name)
+		return "", fmt.Errorf("invalid object name %q", name)
 	}
 	return filepath.Join(d.root, filepath.FromSlash(name)), nil
 }

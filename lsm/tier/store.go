@@ -1,6 +1,14 @@
-// Package tier is what the engine and backups need of an object store: files that are written once,
-// read in part, and deleted by their owner alone. There are no conditions and no renames, so
-// every S3-compatible store will do, and so will a directory.
+// Package tier defines [Store], the object store interface that tiering and backups use, and
+// implements it for a local directory. Package kvd/lsm/tier/s3 implements it for S3.
+//
+//	store, err := tier.OpenDir("/mnt/cold")
+//	...
+//	db, err := lsm.Open("data", lsm.Options{Tier: lsm.Tier{Store: store}})
+//
+// Objects are written once, read by byte range, and deleted only by their owner. The interface
+// needs neither conditional writes nor renames, so any S3-compatible store can implement it. Stores
+// are safe for concurrent use, and an object is durable when Put returns. [ErrAway] marks failures
+// that are worth retrying.
 package tier
 
 import (
@@ -11,54 +19,54 @@ import (
 	"time"
 )
 
-// What the methods of a [Store] fail with, by errors.Is. Every other error says that the request
-// itself was wrong, such as one with a secret that the store does not accept.
+// Errors returned by the methods of a [Store]. Test for them with [errors.Is]. Any other error
+// means that the request itself was rejected, for example because of invalid credentials.
 var (
-	// ErrNotFound means that the store answered, and has no such object.
-	ErrNotFound = errors.New("tier: no such object")
+	// ErrNotFound means that the store responded and has no such object.
+	ErrNotFound = errors.New("no such object")
 
-	// ErrAway means that the store did not answer, or not in time: the same request may succeed
-	// later. It says nothing about the object.
-	ErrAway = errors.New("tier: the object store does not answer")
+	// ErrAway means that the store did not respond, or did not respond in time. A retry may
+	// succeed. The error does not indicate whether the object exists.
+	ErrAway = errors.New("object store is unavailable")
 
 	// ErrArchived means that the object exists, but is in an archive storage class and cannot be
 	// read until it has been restored with the tools of the store.
-	ErrArchived = errors.New("tier: the object is archived")
+	ErrArchived = errors.New("the object is archived")
 )
 
-// Store holds objects by name. All methods may be called concurrently.
+// Store holds objects by name. All methods are safe for concurrent use.
 //
-// Names are paths with slashes, without a leading one. An object is written once and never
-// changed: who writes takes a name that nobody has used, so no method needs a condition.
+// Names are slash-separated paths without a leading slash. Objects are immutable. Writers always
+// choose an unused name, so no method needs a precondition.
 type Store interface {
-	// Put stores size bytes of r as a new object. When it returns without an error, the object is
-	// durable and whole. After an error there may be an object of any length.
+	// Put stores size bytes from r as a new object. On success, the object is complete and durable.
+	// After an error, an object of any length may exist.
 	Put(ctx context.Context, name string, r io.ReaderAt, size int64) error
 
-	// ReadAt fills p from off on, with one request. Bytes beyond the end of the object are an
-	// error, io.ErrUnexpectedEOF.
+	// ReadAt fills p from the object, starting at off, with one request. Reading past the end of
+	// the object fails with [io.ErrUnexpectedEOF].
 	ReadAt(ctx context.Context, name string, p []byte, off int64) error
 
 	// Size returns the size of an object in bytes.
 	Size(ctx context.Context, name string) (int64, error)
 
-	// List goes through the objects whose names begin with prefix, in the order of their names
-	// if the store supports that. It ends after the first error. Some stores accept only a prefix
-	// that is empty or ends with a slash.
+	// List iterates over the objects whose names start with prefix, in name order if the store
+	// supports it. It stops after the first error. Some stores accept only a prefix that is empty
+	// or ends with a slash.
 	List(ctx context.Context, prefix string) iter.Seq2[Object, error]
 
-	// Delete removes an object. One that does not exist is no error.
+	// Delete removes an object. Deleting an object that does not exist is not an error.
 	Delete(ctx context.Context, name string) error
 
-	// Close lets go of connections. Objects stay.
+	// Close releases connections. It does not delete objects.
 	Close() error
 }
 
-// Object is what a list says of an object.
+// Object describes an object in a listing.
 type Object struct {
 	Name    string
 	Size    int64
-	Written time.Time // by the clock of the store
+	Written time.Time // modification time, by the store's clock
 
 	// Archived is set for an object in an archive storage class. It may be readable for the
 	// moment, through a temporary copy. Not every store reports this in its listings.

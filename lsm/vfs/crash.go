@@ -6,45 +6,45 @@ import (
 	"slices"
 )
 
-// CrashMode says what becomes of everything that is not durable when the power fails.
+// CrashMode selects what happens to unsynced changes in a simulated crash.
 type CrashMode uint8
 
 const (
-	// KeepAll keeps everything: the death of the process rather than of the machine.
+	// KeepAll keeps everything. It models a process crash rather than a power loss.
 	KeepAll CrashMode = iota
-	// KeepNone keeps only what is durable.
+	// KeepNone keeps only durable changes.
 	KeepNone
-	// Random keeps a random subset of changes to directories, of sectors, and of growths.
+	// Random keeps a random subset of directory changes, sector writes and size increases.
 	Random
-	// Torn is Random, and in each file one of the surviving sectors is new only in its first part.
+	// Torn is like Random, but one surviving sector in each file is only partly written.
 	Torn
-	// Garbage is Random, and sectors may hold random bytes where they were being changed.
+	// Garbage is like Random, but bytes that were being changed may hold random data.
 	Garbage
-	// LoseRemovals keeps everything but loses removals: what was renamed has both names.
+	// LoseRemovals loses only removals, so a renamed file has both names.
 	LoseRemovals
-	// LoseNames loses the changes to directories and keeps the files.
+	// LoseNames loses directory changes and keeps file changes.
 	LoseNames
-	// LoseFiles keeps the changes to directories and loses those of files: a rename persisted, and
-	// what was renamed did not.
+	// LoseFiles keeps directory changes and loses file changes. For example, a rename survives but
+	// the contents of the renamed file do not.
 	LoseFiles
-	// LoseContent loses only the bytes: what grew is zeros.
+	// LoseContent loses written bytes but keeps sizes, so appended regions read as zeros.
 	LoseContent
-	// LoseSizes loses only the sizes: what was written within the old ones is there.
+	// LoseSizes loses size changes but keeps writes within the old sizes.
 	LoseSizes
-	// LoseNewest loses what the file written last has not synced.
+	// LoseNewest loses the unsynced changes of the most recently written file.
 	LoseNewest
-	// LoseEarly loses what happened before some random moment and keeps what happened after it, as
-	// a disk does that writes late things first.
+	// LoseEarly loses changes made before a random point and keeps later ones, like a disk that
+	// reorders writes.
 	LoseEarly
-	// LoseLate keeps what happened before some random moment and loses what happened after it.
+	// LoseLate keeps changes made before a random point and loses later ones.
 	LoseLate
-	// LoseOne loses what one random operation did.
+	// LoseOne loses the effect of one random operation.
 	LoseOne
-	// KeepOne keeps what one random operation did.
+	// KeepOne keeps the effect of only one random operation.
 	KeepOne
 )
 
-// CrashModes is every CrashMode, for tests that go through them all.
+// CrashModes lists every CrashMode, for tests that iterate over them.
 var CrashModes = [...]CrashMode{KeepAll, KeepNone, Random, Torn, Garbage, LoseRemovals, LoseNames,
 	LoseFiles, LoseContent, LoseSizes, LoseNewest, LoseEarly, LoseLate, LoseOne, KeepOne}
 
@@ -59,7 +59,7 @@ func (c CrashMode) String() string {
 	return "CrashMode(?)"
 }
 
-// Draws reports whether the mode is one of chance, so that other seeds leave other disks.
+// Draws reports whether the mode is randomized, so that its result depends on the seed.
 func (c CrashMode) Draws() bool {
 	switch c {
 	case Random, Torn, Garbage, LoseEarly, LoseLate, LoseOne, KeepOne:
@@ -68,14 +68,14 @@ func (c CrashMode) Draws() bool {
 	return false
 }
 
-// Crash returns the disk that a loss of power at this moment would leave, as the first look after
-// the restart finds it: everything on it is durable, nothing is open or locked, the capacity is the
-// same. m goes on unharmed and shares nothing that either could see the other change. Operations
-// that run meanwhile are on it as a whole or not at all.
+// Crash simulates a power loss and returns the file system as it would be after a restart. In the
+// result, everything is durable, no file is open or locked, and the capacity is the same. m is
+// unaffected, and later changes to either file system are invisible to the other. Each concurrent
+// operation is included entirely or not at all.
 //
-// The result depends only on r, mode and the order of the operations so far. Modes that do not
-// draw accept a nil r. It costs a copy of the page tables, 24 bytes per 4 KiB, and of the pages
-// that are not synced.
+// The result depends only on r, mode and the order of the preceding operations. r may be nil for
+// modes that are not randomized. Crash copies the page tables (24 bytes per 4 KiB) and the unsynced
+// pages.
 func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()

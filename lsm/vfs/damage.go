@@ -8,8 +8,9 @@ import (
 // The methods in this file go behind the back of the code under test: they look at and change what
 // is on the disk, at once and durably, as a failing disk or another program would.
 
-// FlipByte damages a file: the byte at off changes by XOR, both where reads see it and where it
-// would survive. A handle that is open sees it too. It fails with syscall.EINVAL past the end.
+// FlipByte corrupts a file by XORing the byte at off with xor. It changes both the visible and the
+// durable contents, and open handles see the change. It fails with syscall.EINVAL if off is past
+// the end of the file.
 func (m *Mem) FlipByte(name string, off int64, xor byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -51,9 +52,9 @@ func (m *Mem) ReadFile(name string) ([]byte, error) {
 	return data, nil
 }
 
-// WriteFile gives a file exactly this content, creating it if need be; content and name are durable
-// at once, the directory it is in is not. Other names and handles of an existing file see the new
-// content.
+// WriteFile replaces the contents of a file, creating it if necessary. The contents and the name
+// become durable immediately, but the parent directory itself does not. Other links and open
+// handles to an existing file see the new contents.
 func (m *Mem) WriteFile(name string, data []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

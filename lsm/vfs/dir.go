@@ -7,19 +7,19 @@ import (
 	"path/filepath"
 )
 
-// DirOpener is what a file system may have besides the methods of FS: the means to stay in a
-// directory whatever becomes of its name.
+// DirOpener is an optional interface of an [FS] that can keep using a directory after its path
+// changes.
 type DirOpener interface {
-	// OpenDir returns the file system as seen from dir. There the names of dir itself and of what
-	// lies directly in it, written as filepath.Join(dir, base), lead to the directory that dir is
-	// now: also after it was renamed, after another one has taken its name, and after the process
-	// has changed its working directory. Files that are made there are for their owner, and for the
-	// group as far as dir is. Close the directory when nothing uses it any more.
+	// OpenDir returns a file system that is pinned to dir. In it, dir and paths of the form
+	// filepath.Join(dir, base) always refer to the directory that was opened. This holds even if
+	// that directory is renamed or replaced, or the process changes its working directory. New
+	// files are accessible to their owner, and to the group if dir is. Close the returned Closer
+	// when the file system is no longer in use.
 	OpenDir(dir string) (FS, io.Closer, error)
 }
 
-// OpenDir is fsys.OpenDir. Where there is no such way, as in memory, names go on to be looked up
-// from the root: it returns fsys.
+// OpenDir calls fsys.OpenDir if fsys implements [DirOpener]. Otherwise it returns fsys, which
+// continues to resolve paths from the root.
 func OpenDir(fsys FS, dir string) (FS, io.Closer, error) {
 	if o, ok := fsys.(DirOpener); ok {
 		return o.OpenDir(dir)
@@ -31,8 +31,8 @@ type nothing struct{}
 
 func (nothing) Close() error { return nil }
 
-// Link gives a file of one directory a name in another, each seen by the file system that OpenDir
-// returned for it: oldname may lead elsewhere in the second one.
+// Link creates a hard link between two directories. from and to are the file systems that [OpenDir]
+// returned for them. oldname is resolved in from, and newname in to.
 func Link(from FS, oldname string, to FS, newname string) error {
 	a, isOS := from.(system)
 	if b, ok := to.(system); ok && isOS {
@@ -41,10 +41,10 @@ func Link(from FS, oldname string, to FS, newname string) error {
 	return to.Link(oldname, newname)
 }
 
-// MkdirPrivate makes one directory, which must not exist, for its owner alone. like, which may be
-// nil, is what OpenDir returned for another one: the group may do in the new one what it may do
-// there. Without it the group may read if the parent passes its own group on (setgid). Only OS
-// knows of rights: of any other file system it is MkdirAll.
+// MkdirPrivate creates a directory, which must not exist, with access for its owner and none for
+// other users. If like is a file system returned by [OpenDir], the group gets the permissions that
+// it has on that directory. If like is nil, the group gets read access only if the parent has the
+// setgid bit. On file systems other than [OS], MkdirPrivate is equivalent to MkdirAll.
 func MkdirPrivate(fsys FS, dir string, like FS) error {
 	if _, ok := fsys.(system); !ok {
 		return fsys.MkdirAll(dir)
@@ -58,8 +58,8 @@ func MkdirPrivate(fsys FS, dir string, like FS) error {
 	return os.Mkdir(dir, perm)
 }
 
-// RemoveFile is fsys.Remove for a regular file. It fails for a directory, and for a symbolic link
-// and the like, which only the operating system has.
+// RemoveFile removes a regular file. It fails for directories, symbolic links and other special
+// files.
 func RemoveFile(fsys FS, name string) error {
 	if s, ok := fsys.(system); ok {
 		return s.in.removeFile(name)

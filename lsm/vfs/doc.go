@@ -1,60 +1,61 @@
-// Package vfs is the file system as the engine sees it: few operations, each with an exact promise
-// about what a loss of power may take away.
+// Package vfs is the file system interface of the storage engine. It has few operations, and each
+// specifies exactly what survives a power loss. There are three implementations:
 //
-// Three file systems keep that promise:
+//   - [OS] is the operating system's file system. [OpenDir] pins it to a directory, even if that
+//     directory is later renamed.
+//   - [Mem] is an in-memory file system that tracks the durability of every sector and directory
+//     entry. [Mem.Crash] simulates a power loss.
+//   - [Fault] wraps another file system and injects errors.
 //
-//   - [OS] is the real one. It can stay in a directory whose name leads elsewhere later: [OpenDir].
-//   - [Mem] holds files in memory and knows, for every sector and every directory entry, whether it
-//     would survive. [Mem.Crash] returns the disk that a loss of power would leave.
-//   - [Fault] wraps another one and fails the operations a test chooses.
+// All three are safe for concurrent use. Test their errors with [errors.Is] against fs.ErrNotExist,
+// syscall.ENOSPC and similar values.
 //
-// # What is durable
+// # Durability
 //
-// There are two kinds of durability and neither implies the other:
+// File contents and file names become durable independently:
 //
-//	File.Sync    the bytes and the size of the file
-//	FS.SyncDir   the names in one directory: creations, renames, links and removals
+//	File.Sync    the contents and size of a file
+//	FS.SyncDir   the entries of one directory: creations, renames, links and removals
 //
-// A new file therefore takes four steps before it can be relied on:
+// Creating a durable file therefore takes four steps:
 //
-//	f, err := fs.Create("db/000007.sst")  // the name may vanish, the content may vanish
-//	f.WriteAt(...)
-//	f.Sync()                              // the content stays, if the name does
-//	fs.SyncDir("db")                      // now both stay
+//	f, err := fs.Create("db/000007.sst")
+//	f.WriteAt(...)    // a power loss may lose both the name and the contents
+//	f.Sync()          // the contents survive if the name does
+//	fs.SyncDir("db")  // both survive
 //
-// and a file is replaced by writing the successor under another name, syncing it, renaming it over
-// the old one and syncing the directory. A directory is an entry of its parent: after MkdirAll it
-// is the parent that has to be synced, and the parent's parent if that is new too.
+// To replace a file atomically, write the new version under a temporary name, sync it, rename it
+// over the old one, and sync the directory. After MkdirAll, sync the parent of each new directory.
 //
-// # What a loss of power does
+// # Power loss model
 //
-// The model of [Mem], which is what code above this package may assume of a disk and no more:
+// [Mem] implements the following model. Code that uses this package must not assume stronger
+// guarantees of a real disk.
 //
-//   - Content is written in sectors of 512 bytes. Of the sectors written since the last Sync of the
-//     file each survives or reverts by itself, in no order.
-//   - The size is separate from the content. It may survive where the content did not, and the
-//     missing part reads as zeros. Of an unsynced growth a part may survive.
-//   - Of the changes to directories not yet synced any subset survives: a later one without an
-//     earlier one, a removal that did not happen, a creation that did not either.
-//   - A rename is atomic for its target: the name leads to the old file or to the new one. It does
-//     not lose the renamed file between its two names, but may leave it under both.
-//   - A sector that was being written may be torn, its first part new and the rest old
-//     ([Torn]), or hold anything where bytes were being changed ([Garbage]). Bytes of a sector
-//     that were not being changed are safe, as on any disk with sector checksums.
+//   - Contents are written in 512-byte sectors. Each sector written since the last Sync survives or
+//     reverts independently of the others.
+//   - The size is independent of the contents. If a size increase survives without its contents,
+//     the missing part reads as zeros. An unsynced size increase may survive in part.
+//   - Any subset of the unsynced directory changes may survive, regardless of their order.
+//   - A rename is atomic for its target, which refers to either the old file or the new one. The
+//     renamed file is never lost, but may remain under both names.
+//   - A sector that was being written may be partly new and partly old ([Torn]), or contain
+//     arbitrary data in the bytes that were being changed ([Garbage]). Its other bytes are
+//     preserved, as on any disk with sector checksums.
 //
-// A file synced as a whole under a name synced by SyncDir is exact in every mode.
+// A file whose contents and name were both synced is intact in every crash mode.
 //
-// # What a failed sync does
+// # Failed syncs
 //
-// Of what was to become durable any part may be, and a later sync need not make up for the rest. A
-// [Fault] can have a sync fail in three ways, and code has to be right under all of them:
+// After a failed sync, any part of the data may be durable, and a later sync need not write the
+// rest. A [Fault] can fail a sync in three ways, and callers must handle all of them:
 //
-//   - With a plain error the sync is not done. What is dirty stays dirty, and the next sync makes
+//   - With a plain error, the sync is not performed. The data stays dirty, and the next sync makes
 //     it durable.
-//   - With [LostSync] what is dirty counts as clean from then on, as on systems that give up what
-//     they could not write: the next sync succeeds and the data is not on the disk. Nothing shows
-//     it until the power fails. What is written again is dirty again.
-//   - With [EvictedSync] reads too see the old content from then on.
+//   - With [LostSync], the dirty data is marked clean without being written. The next sync
+//     succeeds, and the loss becomes visible only after a power loss. Data that is written again
+//     becomes dirty again.
+//   - With [EvictedSync], reads also return the old contents from then on.
 //
-// The same goes for the names in a directory and SyncDir.
+// The same applies to directory entries and SyncDir.
 package vfs

@@ -10,7 +10,7 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A file whose content was synced is lost with its name.
+// A synced file is still lost in a power loss if its directory was not synced.
 func ExampleMem_Crash() {
 	disk := vfs.NewMem()
 	f, err := disk.Create("f")
@@ -37,7 +37,7 @@ func ExampleMem_Crash() {
 	// after: precious <nil>
 }
 
-// The third operation, whatever it is, meets a full disk.
+// The third operation fails because the disk is full.
 func ExampleNewFault() {
 	f := vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
 		fmt.Println(op)

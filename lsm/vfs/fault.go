@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 )
 
-// OpKind is the kind of an operation on a Fault: a method of FS, or one of a File or of a lock.
+// OpKind identifies an operation on a [Fault]: a method of FS, of a File or of a lock.
 type OpKind uint8
 
 const (
@@ -19,13 +19,13 @@ const (
 	OpRemove
 	OpMkdirAll
 	OpList
-	OpSize // of a name
+	OpSize // FS.Size
 	OpSyncDir
 	OpLock
 	OpUnlock // Close of a lock
 	OpReadAt
 	OpWriteAt
-	OpFileSize // of an open file
+	OpFileSize // File.Size
 	OpTruncate
 	OpSync
 	OpClose
@@ -44,7 +44,7 @@ func (k OpKind) String() string {
 	return fmt.Sprintf("OpKind(%d)", uint8(k))
 }
 
-// Writes reports whether the operation may change what is on the disk or what of it is durable.
+// Writes reports whether the operation can change the contents of the disk or their durability.
 func (k OpKind) Writes() bool {
 	switch k {
 	case OpCreate, OpRename, OpLink, OpRemove, OpMkdirAll, OpSyncDir, OpLock,
@@ -57,11 +57,11 @@ func (k OpKind) Writes() bool {
 // Op describes an operation that is about to happen.
 type Op struct {
 	Kind    OpKind
-	Name    string // the file or directory; the old name of a Rename or Link
-	NewName string // of a Rename or Link
-	Off     int64  // of a ReadAt or WriteAt, in bytes
-	Len     int64  // of a ReadAt or WriteAt; the size of a Truncate
-	N       uint64 // the how many-th operation on this Fault, from 1
+	Name    string // file or directory; the old name for Rename and Link
+	NewName string // new name for Rename and Link
+	Off     int64  // byte offset for ReadAt and WriteAt
+	Len     int64  // length for ReadAt and WriteAt; new size for Truncate
+	N       uint64 // sequence number of the operation on this Fault, starting at 1
 }
 
 // String prints the operation as in "#12 WriteAt 000001.wal [512,1024)".
@@ -78,39 +78,39 @@ func (o Op) String() string {
 	return s
 }
 
-// ShortError asks a Fault to do a part of an operation; see ShortWrite.
+// ShortError makes a [Fault] perform only part of an operation. See [ShortWrite].
 type ShortError struct {
-	Bytes int   // how many bytes to transfer first
-	Err   error // what to fail with then
+	Bytes int   // number of bytes to transfer before failing
+	Err   error // error to return
 }
 
 func (e *ShortError) Error() string {
-	return fmt.Sprintf("vfs: to be cut short at %d bytes: %v", e.Bytes, e.Err)
+	return fmt.Sprintf("injected short transfer of %d bytes: %v", e.Bytes, e.Err)
 }
 
 // Unwrap returns Err.
 func (e *ShortError) Unwrap() error { return e.Err }
 
-// ShortWrite is what an inject function returns to have a WriteAt write its first n bytes and then
-// fail with err, or a ReadAt read so many. Every other operation just fails with err.
+// ShortWrite returns an error for use by an inject function. It makes a WriteAt or ReadAt transfer
+// n bytes and then fail with err. Any other operation simply fails with err.
 func ShortWrite(n int, err error) error { return &ShortError{Bytes: n, Err: err} }
 
-// Fault is a file system that passes everything on to another one, unless a test wants it to fail.
-// It is as safe for concurrent use as the other one is and adds no locking.
+// Fault wraps a file system and injects the failures that a test selects. It adds no locking, and
+// is safe for concurrent use if the wrapped file system is.
 type Fault struct {
 	fs     FS
 	inject func(Op) error
 	ops    atomic.Uint64
 }
 
-// NewFault wraps fs. Before every operation inject is called, concurrently if the operations are;
-// if it returns an error the operation fails with that and is not carried out. An operation is
-// anything done to the file system, to a file, or to a lock. Closing is the exception: the handle
-// is given back all the same, as the kernel does when close fails, so that a test can demand that
-// nothing leaks. A nil inject lets everything pass.
+// NewFault wraps fs. It calls inject before every operation on the file system, a file or a lock.
+// Concurrent operations call inject concurrently. If inject returns an error, the operation is not
+// performed and fails with that error. A nil inject allows all operations.
+//
+// A failed Close still releases the handle, as it does in the kernel, so tests can check for leaks.
 func NewFault(fs FS, inject func(Op) error) *Fault { return &Fault{fs: fs, inject: inject} }
 
-// Ops returns how many operations there have been: the N of the last.
+// Ops returns the number of operations so far, which is the N of the latest [Op].
 func (f *Fault) Ops() uint64 { return f.ops.Load() }
 
 // before counts an operation and asks whether it should fail; how many of its bytes to transfer

@@ -5,9 +5,8 @@ import (
 	"hash/maphash"
 )
 
-// Hash returns a number that two disks of the same content share: the same names that lead to the
-// same files, of the same sizes and bytes. What of it is durable does not count. Others share it
-// with the probability of a collision of 64 bits. It is the same within one process only.
+// Hash returns a 64-bit hash of the file system's names, hard links, file sizes and contents. It
+// ignores which changes are durable. Hashes are comparable only within one process.
 func (m *Mem) Hash(seed maphash.Seed) uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

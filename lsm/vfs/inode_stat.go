@@ -2,25 +2,26 @@ package vfs
 
 import "errors"
 
-// Inode is what a file is besides its name and content.
+// Inode holds the identity and link count of a file.
 type Inode struct {
-	// ID tells the file from every copy of it, for as long as it has a name; hard links have the
-	// same. 0 means that the file system cannot tell.
+	// ID distinguishes the file from its copies for as long as it has a name. Hard links share an
+	// ID. 0 means that the file system provides no IDs.
 	ID uint64
-	// Links is how many names the file has; 0 means that the file system does not count them.
+	// Links is the number of hard links. 0 means that the file system does not count them.
 	Links int
 }
 
-// InodeStater is what a file system may have besides the methods of FS.
+// InodeStater is an optional interface of an [FS] that reports inodes and disk usage.
 type InodeStater interface {
-	// StatInode describes a file that exists.
+	// StatInode describes an existing file.
 	StatInode(name string) (Inode, error)
-	// Usage returns how many bytes are in use on the disk that has dir, and how many it holds; 0
-	// and 0 when there is no limit.
+	// Usage returns the used and total bytes of the disk that contains dir. Both are 0 if the
+	// capacity is unlimited.
 	Usage(dir string) (used, capacity int64, err error)
 }
 
-// StatInode is fsys.StatInode. Where there is no such way it knows nothing, which is no error.
+// StatInode calls fsys.StatInode if fsys implements [InodeStater]. Otherwise it returns a zero
+// Inode and no error.
 func StatInode(fsys FS, name string) (Inode, error) {
 	if s, ok := fsys.(InodeStater); ok {
 		return s.StatInode(name)
@@ -28,7 +29,7 @@ func StatInode(fsys FS, name string) (Inode, error) {
 	return Inode{}, nil
 }
 
-// Usage is fsys.Usage, or an error where there is no such way.
+// Usage calls fsys.Usage if fsys implements [InodeStater]. Otherwise it returns an error.
 func Usage(fsys FS, dir string) (used, capacity int64, err error) {
 	if s, ok := fsys.(InodeStater); ok {
 		return s.Usage(dir)
@@ -54,10 +55,10 @@ func (m *Mem) Usage(string) (used, capacity int64, err error) {
 	return m.space.used, max(m.space.limit, 0), nil
 }
 
-// StatInode implements InodeStater. It is not among the operations that can fail.
+// StatInode implements InodeStater. It is not subject to fault injection.
 func (f *Fault) StatInode(name string) (Inode, error) { return StatInode(f.fs, name) }
 
-// Usage implements InodeStater, likewise.
+// Usage implements InodeStater. It is not subject to fault injection.
 func (f *Fault) Usage(dir string) (used, capacity int64, err error) { return Usage(f.fs, dir) }
 
 // Usage implements InodeStater. What is kept for the administrator counts as in use.

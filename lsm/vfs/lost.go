@@ -12,22 +12,23 @@ type lostSync struct {
 	evict bool
 }
 
-func (e *lostSync) Error() string { return "vfs: a sync that loses its data: " + e.err.Error() }
+func (e *lostSync) Error() string { return "injected lost sync: " + e.err.Error() }
 
 func (e *lostSync) Unwrap() error { return e.err }
 
-// LostSync is what an inject function returns to have a Sync or SyncDir fail with err the way it
-// does on systems that give up on what they could not write: what was to become durable counts as
-// clean from then on. Reads go on to see it, later syncs succeed and pass it over, and it is gone
-// after a loss of power. Only what is written again, in files all of the page, in directories the
-// name, is covered by the next sync. (Rebello et al., Can Applications Recover from fsync
-// Failures?, ATC 2020.) The file system below the Fault has to be a Mem; on others, and in every
-// other operation, it is just err.
+// LostSync returns an error for use by an inject function. It makes a Sync or SyncDir fail with err
+// and marks the unsynced changes as clean, as some operating systems do after a write error. Reads
+// still see the changes, but later syncs succeed without writing them, and a power loss discards
+// them. A later sync covers only the file pages and directory entries that are written again. See
+// Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020.
+//
+// The [Fault] must wrap a [Mem]. On other file systems, and for other operations, the operation
+// simply fails with err.
 func LostSync(err error) error { return &lostSync{err: err} }
 
-// EvictedSync is LostSync, and the lost pages have left the cache since: reads see again what was
-// durable before. The size of a file stays, what it has grown by reads as zeros. Names of files
-// lead to what they durably did; those of directories stay.
+// EvictedSync is like [LostSync], but also evicts the lost pages from the cache, so reads return
+// the last durable contents. A file keeps its size, and the appended region reads as zeros.
+// Directory entries for files revert to their durable state. Entries for directories are kept.
 func EvictedSync(err error) error { return &lostSync{err: err, evict: true} }
 
 // loseFile does with h, a file of a Mem, what err asks for and returns the error to fail with.

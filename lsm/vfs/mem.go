@@ -9,12 +9,12 @@ import (
 	"syscall"
 )
 
-// Mem is a file system in memory that knows what of it is durable; the package comment has the
-// model. It behaves like a Unix file system, down to the error values, with these differences:
-// relative names start at the root, names are cleaned as text before they are looked up, a file is
-// at most 16 GiB, and there are no permissions.
+// Mem is an in-memory file system that tracks which changes are durable, following the model in the
+// package comment. It behaves like a Unix file system and returns the same errors, with these
+// differences: relative paths start at the root, paths are cleaned lexically before lookup, files
+// are limited to 16 GiB, and there are no permissions.
 //
-// All methods may be called concurrently. Reads of one file run in parallel.
+// All methods are safe for concurrent use. Reads of one file run in parallel.
 type Mem struct {
 	space space         // has its own mutex, the last one taken
 	clock atomic.Uint64 // counts the changes of what is on the disk or of what of it is durable
@@ -36,24 +36,24 @@ func NewMem() *Mem {
 // inodes counts the files of all Mems.
 var inodes atomic.Uint64
 
-// Version counts the operations that changed what is on the disk or what of it is durable. While it
-// stands still, Crash of one mode and seed leaves the same disk.
+// Version counts the operations that changed the contents or their durability. While it is
+// unchanged, [Mem.Crash] returns the same result for the same mode and seed.
 func (m *Mem) Version() uint64 { return m.clock.Load() }
 
 // tick returns the time of a change.
 func (m *Mem) tick() uint64 { return m.clock.Add(1) }
 
-// SetCapacity limits the sum of the sizes of all files to a number of bytes; negative means no
-// limit, as at first. What would grow a file past the limit writes the part that fits and fails
-// with syscall.ENOSPC, until files are removed or cut or the limit is raised. A removed file counts
-// until its last handle is closed. Names are free, and so is overwriting.
+// SetCapacity limits the total size of all files. A negative value, the default, means no limit. A
+// write that would exceed the limit writes the part that fits and fails with syscall.ENOSPC. A
+// removed file counts toward the limit until its last handle is closed. Directory entries and
+// overwrites use no space.
 func (m *Mem) SetCapacity(bytes int64) {
 	m.space.mu.Lock()
 	defer m.space.mu.Unlock()
 	m.space.limit = bytes
 }
 
-// UsedBytes returns the sum of the sizes of all files, as SetCapacity counts it.
+// UsedBytes returns the total size of all files, as counted by [Mem.SetCapacity].
 func (m *Mem) UsedBytes() int64 {
 	m.space.mu.Lock()
 	defer m.space.mu.Unlock()

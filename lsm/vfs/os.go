@@ -11,9 +11,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OS is the file system of the operating system. Its errors are those of package os, unwrapped.
-// File.Sync is fdatasync on Linux, which also writes the size; elsewhere it is os.File.Sync, which
-// on macOS flushes the drive's cache as well.
+// OS is the operating system's file system. It returns the errors of package os without wrapping
+// them. On Linux, File.Sync is fdatasync, which also persists the file size. Elsewhere it is
+// os.File.Sync, which on macOS also flushes the drive's cache.
 var OS FS = system{}
 
 type system struct{ in *osDir } // the directory that it stays in; nil for OS

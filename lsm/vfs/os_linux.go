@@ -56,8 +56,8 @@ func (s system) SyncDir(dir string) error {
 	return err
 }
 
-// StartWriting has the operating system begin to write n bytes from off on to the disk. It is a
-// hint: it promises nothing, and an error will be seen by Sync.
+// StartWriting asks the operating system to start writing back n bytes at off. It is only a hint
+// and guarantees nothing. A later Sync reports any write error.
 func StartWriting(f File, off, n int64) {
 	if f, ok := f.(*osFile); ok {
 		_ = f.control("sync_file_range", func(fd int) error {

@@ -32,7 +32,7 @@ func (s system) SyncDir(dir string) error {
 	return err
 }
 
-// StartWriting does nothing where the system cannot be told.
+// StartWriting does nothing on this platform.
 func StartWriting(File, int64, int64) {}
 
 // hasName fails if the open file has been removed.

@@ -1,7 +1,7 @@
 // Package opened records which databases this process has open on the operating system's file
-// system. The engine writes the records and lsm/backup reads them: a file lock shows that a
-// directory is open, but not whether its holder may write, and a backup of an open database needs
-// its directory and its object store, which are not part of the engine's API.
+// system. The engine writes the records and lsm/backup reads them. A file lock shows that a
+// directory is open, but not whether it is open for writing. A backup of an open database also
+// needs the database's directory and object store, which the engine's API does not expose.
 package opened
 
 import (

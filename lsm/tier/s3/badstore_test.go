@@ -114,7 +114,7 @@ func untilItAnswers(t *testing.T, what string, do func() error) {
 		if err == nil {
 			return
 		}
-		if !errors.Is(err, tier.ErrAway) && !strings.Contains(err.Error(), "the store keeps other bytes") {
+		if !errors.Is(err, tier.ErrAway) && !strings.Contains(err.Error(), "differs from the data sent") {
 			t.Fatalf("%s: %v", what, err)
 		}
 		t.Log(what, err)

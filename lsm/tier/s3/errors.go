@@ -18,24 +18,24 @@ import (
 
 // reasons says in plain words what a store refuses a request for, by the code of its answer.
 var reasons = map[string]string{
-	minio.NoSuchBucket: "there is no such bucket: make it, or correct its name",
+	minio.NoSuchBucket: "no such bucket; create it or correct its name",
 
 	"InvalidAccessKeyId":    wrongKeys,
 	"SignatureDoesNotMatch": wrongKeys,
 	"ExpiredToken":          expired,
 	"ExpiredTokenException": expired,
 	"InvalidToken":          wrongToken,
-	minio.AccessDenied:      "the store does not allow this to the access key",
-	"RequestTimeTooSkewed":  "the clocks of this machine and the store differ by too much",
-	"QuotaExceeded":         "there is no room left in the bucket",
-	"XMinioStorageFull":     "there is no room left in the store",
+	minio.AccessDenied:      "access denied; check the permissions of the access key",
+	"RequestTimeTooSkewed":  "the clocks of this machine and the object store differ too much",
+	"QuotaExceeded":         "the bucket's quota is exceeded",
+	"XMinioStorageFull":     "the object store is out of space",
 }
 
 const (
-	wrongKeys = "the store does not accept the access key or its secret: check " +
-		"AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-	wrongToken = "the store does not accept the session token: check AWS_SESSION_TOKEN"
-	expired    = "the session token has expired: get new keys"
+	wrongKeys = "the object store rejected the credentials; check AWS_ACCESS_KEY_ID and " +
+		"AWS_SECRET_ACCESS_KEY"
+	wrongToken = "the object store rejected the session token; check AWS_SESSION_TOKEN"
+	expired    = "the session token has expired; obtain new credentials"
 )
 
 // isWrongRegion reports whether a request was signed for, or sent to, another region than the
@@ -85,10 +85,11 @@ func (s *Store) explain(ctx context.Context, name string, err error) error {
 	case answer.Code == minio.NoSuchKey:
 		return fmt.Errorf("%s: %w", at, tier.ErrNotFound)
 	case answer.StatusCode == http.StatusRequestedRangeNotSatisfiable:
-		return fmt.Errorf("%s ends before that: %w", at, io.ErrUnexpectedEOF)
+		return fmt.Errorf("%s: the requested range is past the end of the object: %w",
+			at, io.ErrUnexpectedEOF)
 	case answer.Code == "InvalidObjectState":
-		return fmt.Errorf("%s: %w: restore it with the tools of the store, and remove the "+
-			"lifecycle rule that archives it", at, tier.ErrArchived)
+		return fmt.Errorf("%s: %w; restore it with the provider's tools and remove the lifecycle "+
+			"rule that archives it", at, tier.ErrArchived)
 	case isWrongRegion(answer):
 		return fmt.Errorf("%s: the bucket is in another region: set region=%s in the URL", at,
 			cmp.Or(answer.Region, "REGION"))
@@ -100,7 +101,8 @@ func (s *Store) explain(ctx context.Context, name string, err error) error {
 	case busy:
 		return fmt.Errorf("%s: %w: %s", at, tier.ErrAway, answer.Code)
 	}
-	return fmt.Errorf("%s: the store refuses: %s (%s)", at, answer.Message, answer.Code)
+	return fmt.Errorf("%s: the object store rejected the request: %s (%s)",
+		at, answer.Message, answer.Code)
 }
 
 // unanswered is the meaning of an error that is not the store's.
@@ -117,10 +119,11 @@ func unanswered(err error) error {
 	case untrusted:
 		return err
 	case err.Error() == "http: server gave HTTP response to HTTPS client":
-		return errors.New("the store does not speak TLS: its endpoint begins with http://")
+		return errors.New(
+			"the object store does not use TLS; use an endpoint that starts with http://")
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		// Not wrapped: to callers that error means that the object is too short.
-		return fmt.Errorf("%w: the response was cut off", tier.ErrAway)
+		return fmt.Errorf("%w: the response was truncated", tier.ErrAway)
 	}
 	return fmt.Errorf("%w: %w", tier.ErrAway, err)
 }

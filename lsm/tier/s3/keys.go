@@ -13,19 +13,20 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
-// Keys finds the access key where the tools for S3 keep it: AWS_ACCESS_KEY_ID,
-// AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN in the environment, or else the file that
-// AWS_SHARED_CREDENTIALS_FILE names, ~/.aws/credentials without that, with the profile of
-// AWS_PROFILE. Only its owner may be able to read that file, unless it is a mounted secret: a file
-// of root that its group may read, or one on a read-only file system.
+// Keys loads credentials from the standard AWS locations. It first tries the environment variables
+// AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN. Otherwise it reads the profile
+// AWS_PROFILE from the file AWS_SHARED_CREDENTIALS_FILE, by default ~/.aws/credentials.
+//
+// The file must be readable only by its owner. Mounted secrets are exempt: a group-readable file
+// owned by root, or a file on a read-only file system.
 func Keys() (*credentials.Credentials, error) {
 	id, secret := os.Getenv("AWS_ACCESS_KEY_ID"), os.Getenv("AWS_SECRET_ACCESS_KEY")
 	if id != "" && secret != "" {
 		return credentials.NewStaticV4(id, secret, os.Getenv("AWS_SESSION_TOKEN")), nil
 	}
 	if id != "" || secret != "" {
-		return nil, errors.New("an object store needs both AWS_ACCESS_KEY_ID and " +
-			"AWS_SECRET_ACCESS_KEY, and only one of them is set")
+		return nil, errors.New("incomplete object store credentials: set both AWS_ACCESS_KEY_ID " +
+			"and AWS_SECRET_ACCESS_KEY")
 	}
 	file := os.Getenv("AWS_SHARED_CREDENTIALS_FILE")
 	if file == "" {
@@ -43,8 +44,8 @@ func Keys() (*credentials.Credentials, error) {
 	return keys, err
 }
 
-var errNoKeys = errors.New("an object store needs an access key: set AWS_ACCESS_KEY_ID and " +
-	"AWS_SECRET_ACCESS_KEY, or write them to ~/.aws/credentials")
+var errNoKeys = errors.New("no object store credentials found: set AWS_ACCESS_KEY_ID and " +
+	"AWS_SECRET_ACCESS_KEY, or add them to ~/.aws/credentials")
 
 // keyFile is a file of access keys. It is read anew every now and then, so that a program which
 // runs for months uses the keys of today.
@@ -67,14 +68,15 @@ func (f *keyFile) RetrieveWithCredContext(
 	}
 	stat, ok := info.Sys().(*syscall.Stat_t)
 	if tooOpen(info.Mode().Perm(), ok && stat.Uid == 0, isOnReadOnlyMount(f.path)) {
-		return v, fmt.Errorf("others may read the access keys in %s: chmod 600 %[1]s", f.path)
+		return v, fmt.Errorf(
+			"credentials file %s is accessible to other users; run chmod 600 %[1]s", f.path)
 	}
 	profile := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
 	v, err = (&credentials.FileAWSCredentials{Filename: f.path, Profile: profile}).
 		RetrieveWithCredContext(cc)
 	if err != nil || v.AccessKeyID == "" || v.SecretAccessKey == "" {
 		// The reason may quote the file.
-		return v, fmt.Errorf("%s has no access key of the profile %q", f.path, profile)
+		return v, fmt.Errorf("%s has no access key for profile %q", f.path, profile)
 	}
 	f.read = time.Now()
 	return v, nil

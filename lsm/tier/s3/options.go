@@ -14,12 +14,12 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 )
 
-// Options say which store, and where in it.
+// Options selects an S3 endpoint, bucket and prefix, and configures access to them.
 type Options struct {
 	Bucket   string
-	Prefix   string                   // before every name; may be empty
-	Endpoint string                   // http://HOST:PORT or https://HOST; empty for Amazon's
-	Region   string                   // empty: DefaultRegion, or else the store is asked
+	Prefix   string                   // prepended to every object name; may be empty
+	Endpoint string                   // http://HOST:PORT or https://HOST; empty for AWS
+	Region   string                   // if empty, DefaultRegion or discovered from the store
 	Keys     *credentials.Credentials // see [Keys]
 
 	// DefaultRegion is tried first if neither Region nor the endpoint's host names a region. Unlike
@@ -50,8 +50,7 @@ var addressings = map[string]minio.BucketLookupType{
 	"": minio.BucketLookupAuto, "path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS,
 }
 
-// Check says what is wrong with the options. It does not repeat the endpoint: somebody may have
-// written a secret into it.
+// Check validates the options. Its errors never quote the endpoint, which might contain a secret.
 func (o *Options) Check() error {
 	if _, err := o.endpoint(); err != nil {
 		return err
@@ -66,14 +65,14 @@ func (o *Options) endpoint() (*url.URL, error) {
 	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" ||
 		strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "" ||
 		at.Fragment != "" {
-		return nil, errors.New("the endpoint of an object store must be http://HOST:PORT or " +
-			"https://HOST, without a path")
+		return nil, errors.New(
+			"the object store endpoint must be http://HOST:PORT or https://HOST, without a path")
 	}
 	if err := s3utils.CheckValidBucketName(o.Bucket); err != nil {
 		return nil, fmt.Errorf("s3://%s: %w", o.Bucket, err)
 	}
 	if _, ok := addressings[o.Addressing]; !ok {
-		return nil, errors.New("the addressing of an object store must be path or virtual")
+		return nil, errors.New("the object store addressing style must be path or virtual")
 	}
 	return at, nil
 }

@@ -1,10 +1,14 @@
-// Package s3 is any S3-compatible object store as a [tier.Store]: Amazon's, Google's with HMAC
-// keys, MinIO, Ceph, Garage, versitygw. It is a package of its own so that a program which embeds
-// the engine links a client for S3 only if it uses one.
+// Package s3 implements [tier.Store] for S3-compatible object stores, such as Amazon S3, Google
+// Cloud Storage with HMAC keys, MinIO, Ceph, Garage and versitygw. It is a separate package so that
+// programs that embed the engine link an S3 client only if they need one.
 //
-// An object is written by one request, so that it appears whole or not at all. What arrived is
-// checked: the store compares a checksum, and the size and the end are read back, for there are
-// stores that keep something else and say OK.
+//	keys, err := s3.Keys()
+//	...
+//	store, err := s3.Open(s3.Options{Bucket: "backups", Prefix: "kvd", Keys: keys})
+//
+// A [Store] is safe for concurrent use. Each object is uploaded in one request, so it appears
+// atomically. The server verifies a checksum of the upload. Because some servers report success
+// after storing different data, Put also reads back the size and the end of the object.
 package s3
 
 import (
@@ -34,7 +38,7 @@ const (
 	tailBytes = 4 << 10 // of an object that was written are read back
 )
 
-// Store is a [tier.Store].
+// Store is a [tier.Store] backed by an S3 bucket.
 type Store struct {
 	options  Options
 	endpoint *url.URL
@@ -54,7 +58,7 @@ type client struct {
 
 var _ tier.Store = (*Store)(nil)
 
-// Open returns the store. It asks nothing yet: whether the bucket is there shows when it is used.
+// Open returns a Store. It sends no request, so a missing bucket is reported only on first use.
 func Open(o Options) (*Store, error) {
 	conns, err := newTransport(o.CAFile)
 	if err != nil {
@@ -137,7 +141,8 @@ func (s *Store) check(ctx context.Context, name string, r io.ReaderAt, size int6
 		return err
 	}
 	if stored != size {
-		return fmt.Errorf("%s: the store keeps %d bytes of %s, and not the %d that it was sent",
+		return fmt.Errorf(
+			"%s: upload verification failed: the store has %d bytes of %s, expected %d",
 			s.where, stored, name, size)
 	}
 	sent := make([]byte, min(size, tailBytes))
@@ -149,7 +154,8 @@ func (s *Store) check(ctx context.Context, name string, r io.ReaderAt, size int6
 		return err
 	}
 	if !bytes.Equal(sent, kept) {
-		return fmt.Errorf("%s: the store keeps other bytes of %s than it was sent", s.where, name)
+		return fmt.Errorf("%s: upload verification failed: %s differs from the data sent",
+			s.where, name)
 	}
 	return nil
 }
@@ -173,8 +179,8 @@ func (s *Store) ReadAt(ctx context.Context, name string, p []byte, off int64) er
 	return nil
 }
 
-// Size implements [tier.Store]. It reads the first byte: an answer to HEAD has no room for the
-// reason why there is no size.
+// Size implements [tier.Store]. It reads the first byte of the object instead of sending HEAD,
+// because a HEAD response has no body to explain an error.
 func (s *Store) Size(ctx context.Context, name string) (int64, error) {
 	body, got, err := s.get(ctx, name, 0, 1)
 	if errors.Is(err, io.ErrUnexpectedEOF) {
@@ -212,8 +218,8 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	}
 	if !ok || got.from != off {
 		_ = body.Close()
-		return nil, part{}, fmt.Errorf("%s: the store answers with other bytes of %s than it was "+
-			"asked for", s.where, name)
+		return nil, part{}, fmt.Errorf("%s: the object store returned the wrong byte range of %s",
+			s.where, name)
 	}
 	return body, got, nil
 }

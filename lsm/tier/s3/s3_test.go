@@ -80,12 +80,12 @@ func everything(t *testing.T, s tier.Store) map[string]error {
 // does not pass for a store that is away.
 func TestRefusals(t *testing.T) {
 	for code, want := range map[string]string{
-		"NoSuchBucket":          "there is no such bucket",
+		"NoSuchBucket":          "no such bucket; create it",
 		"SignatureDoesNotMatch": "AWS_SECRET_ACCESS_KEY",
 		"InvalidAccessKeyId":    "AWS_ACCESS_KEY_ID",
-		"AccessDenied":          "does not allow this",
-		"ExpiredToken":          "has expired: get new keys",
-		"SomethingElse":         "the store refuses: in its words (SomethingElse)",
+		"AccessDenied":          "access denied; check the permissions",
+		"ExpiredToken":          "has expired; obtain new credentials",
+		"SomethingElse":         "the object store rejected the request: in its words (SomethingElse)",
 	} {
 		s := open(t, func(w http.ResponseWriter, _ *http.Request, _ http.Handler) {
 			w.WriteHeader(map[bool]int{true: 404, false: 403}[code == "NoSuchBucket"])
@@ -171,7 +171,7 @@ func TestUploadsAreVerified(t *testing.T) {
 			next.ServeHTTP(w, r)
 		})
 		err := s.Put(t.Context(), "name", strings.NewReader(sent), int64(len(sent)))
-		if err == nil || !strings.Contains(err.Error(), "the store keeps") {
+		if err == nil || !strings.Contains(err.Error(), "upload verification failed") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

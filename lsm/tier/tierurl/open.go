@@ -1,13 +1,13 @@
-// Package tierurl opens an object store by its URL, as people write it on a command line:
+// Package tierurl opens an object store from a URL in one of these forms:
 //
 //	s3://BUCKET/PREFIX                                      Amazon S3
 //	s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION  any other S3-compatible store
 //	file:///DIR, or /DIR                                    a directory
 //
-// An S3 URL may also have the options addressing=path or virtual, sse=AES256 or aws:kms,
-// sse-kms-key-id=KEY and storage-class=CLASS: see [s3.Options].
+// An S3 URL also accepts the options addressing=path or virtual, sse=AES256 or aws:kms,
+// sse-kms-key-id=KEY and storage-class=CLASS. See [s3.Options].
 //
-// Access keys are no part of it: see [s3.Keys].
+// A URL never contains credentials. See [s3.Keys] for how they are found.
 package tierurl
 
 import (
@@ -23,8 +23,8 @@ import (
 	"kvd/lsm/tier/s3"
 )
 
-// Open opens the store at a URL. The endpoint and the region of one for S3 may also come from the
-// environment, AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL and AWS_REGION or AWS_DEFAULT_REGION.
+// Open opens the store at a URL. If an S3 URL has no endpoint, Open uses AWS_ENDPOINT_URL_S3 or
+// AWS_ENDPOINT_URL. If it has no region, Open first tries AWS_REGION or AWS_DEFAULT_REGION.
 // AWS_CA_BUNDLE names a file with additional CA certificates.
 func Open(where string) (tier.Store, error) {
 	p, err := parse(where)
@@ -46,7 +46,7 @@ func Open(where string) (tier.Store, error) {
 	return s3.Open(p.s3)
 }
 
-// Check says what is wrong with a URL. It opens nothing.
+// Check validates a URL without opening the store.
 func Check(where string) error {
 	p, err := parse(where)
 	if err != nil || p.dir != "" {
@@ -69,28 +69,29 @@ func parse(where string) (p place, err error) {
 		return place{dir: where}, nil
 	}
 	if !strings.Contains(where, "://") {
-		return p, errors.New("an object store " + forms)
+		return p, errors.New("the object store URL " + forms)
 	}
 	u, err := url.Parse(where)
 	switch {
 	case err != nil:
-		return p, errors.New("the URL of an object store cannot be read: it " + forms)
+		return p, errors.New("cannot parse the object store URL: it " + forms)
 	case u.User != nil:
-		return p, errors.New("the URL of an object store has no room for access keys: set " +
+		return p, errors.New("the object store URL must not contain credentials; set " +
 			"AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	case u.Scheme == "file":
 		if u.Host != "" && u.Host != "localhost" || u.Path == "" || u.RawQuery != "" {
-			return p, errors.New("the URL of a directory has three slashes: file:///DIR")
+			return p, errors.New(
+				"a directory URL must have the form file:///DIR, with three slashes")
 		}
 		return place{dir: u.Path}, nil
 	case u.Scheme != "s3":
-		return p, fmt.Errorf("there is no object store for %s:// : its URL %s", u.Scheme, forms)
+		return p, fmt.Errorf("unsupported object store scheme %s://; the URL %s", u.Scheme, forms)
 	case u.Host == "":
-		return p, errors.New("the URL of an object store names no bucket: s3://BUCKET/PREFIX")
+		return p, errors.New("the object store URL has no bucket; use s3://BUCKET/PREFIX")
 	}
 	query, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
-		return p, errors.New("what follows ? in the URL of an object store cannot be read")
+		return p, errors.New("cannot parse the query string of the object store URL")
 	}
 	p.s3 = s3.Options{Bucket: u.Host, Prefix: strings.Trim(u.Path, "/")}
 	for name, values := range query {
@@ -111,8 +112,8 @@ func parse(where string) (p place, err error) {
 		case "storage-class":
 			p.s3.StorageClass = values[0]
 		default:
-			return p, fmt.Errorf("the URL of an object store has the options endpoint=, region=, "+
-				"addressing=, sse=, sse-kms-key-id= and storage-class=, and not %s=", name)
+			return p, fmt.Errorf("unknown option %s= in the object store URL; the options are "+
+				"endpoint=, region=, addressing=, sse=, sse-kms-key-id= and storage-class=", name)
 		}
 	}
 	return p, nil

@@ -166,15 +166,15 @@ func TestWrongURLs(t *testing.T) {
 	for where, want := range map[string]string{
 		"bucket/prefix":                      "must be s3://BUCKET/PREFIX",
 		"s3://ab/prefix":                     "cannot be shorter",
-		"s3:///prefix":                       "names no bucket",
+		"s3:///prefix":                       "has no bucket",
 		"file://mnt/big":                     "three slashes",
-		"gs://bucket":                        "no object store for gs://",
-		"s3://id:hush@bucket/prefix":         "no room for access keys",
-		"s3://bucket?secret=hush":            "and not secret=",
-		"s3://id:hush%zz@bucket":             "cannot be read",
-		"s3://bucket?endpoint=http://h/hush": "endpoint of an object store must be",
-		"s3://bucket?endpoint=hush:hush@h":   "endpoint of an object store must be",
-		"s3://bucket?endpoint=http://h?hush": "endpoint of an object store must be",
+		"gs://bucket":                        "unsupported object store scheme gs://",
+		"s3://id:hush@bucket/prefix":         "must not contain credentials",
+		"s3://bucket?secret=hush":            "unknown option secret=",
+		"s3://id:hush%zz@bucket":             "cannot parse the object store URL",
+		"s3://bucket?endpoint=http://h/hush": "object store endpoint must be",
+		"s3://bucket?endpoint=hush:hush@h":   "object store endpoint must be",
+		"s3://bucket?endpoint=http://h?hush": "object store endpoint must be",
 	} {
 		t.Setenv("AWS_ACCESS_KEY_ID", "id")
 		t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
@@ -209,7 +209,7 @@ func TestKeys(t *testing.T) {
 		}
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "")
-	wrong("only one of them is set")
+	wrong("incomplete object store credentials")
 	t.Setenv("AWS_ACCESS_KEY_ID", "")
 	wrong("no such file")
 	text := "[default]\n[backups]\naws_access_key_id = id\naws_secret_access_key = hush\n"
@@ -224,5 +224,5 @@ func TestKeys(t *testing.T) {
 		t.Error(err)
 	}
 	t.Setenv("AWS_PROFILE", "another")
-	wrong(`no access key of the profile "another"`)
+	wrong(`no access key for profile "another"`)
 }
