@@ -55,7 +55,7 @@ func (b *addressBook) setFound(found map[string]string) {
 			delete(b.found, name)
 		default:
 			b.found[name] = addr
-			b.log.Info("found a member at another address", "node", name, "address", addr)
+			b.log.Info("found a member at a new address", "node", name, "address", addr)
 		}
 	}
 	b.publish()
@@ -64,7 +64,7 @@ func (b *addressBook) setFound(found map[string]string) {
 // publish gives the transport the current addresses. The caller holds mu.
 func (b *addressBook) publish() {
 	if err := b.update(b.addresses(b.members)); err != nil {
-		b.log.Error("the members of the cluster cannot be followed", "error", err)
+		b.log.Error("cannot update the addresses of the cluster's members", "error", err)
 	}
 }
 

@@ -18,21 +18,25 @@ func (p *program) adoptCommand() *cobra.Command {
 	var data, to string
 	cmd := &cobra.Command{
 		Use:   "adopt --data DIR --to NEWDIR",
-		Short: "Make a data directory that can grow into a cluster of one that cannot",
-		Long: `Nodes serve the directories of earlier versions as they are, but these cannot become
-those of a cluster. Adopt writes all pairs of such a directory, which no node may have open, to a
-new one, reads them back and compares them; the node's key comes along. DIR is only read. NEWDIR
-appears when it is complete; until then it is NEWDIR.partial, from where the same command goes on.`,
-		Args: noArgs,
+		Short: "Migrate a legacy data directory so that its node can be converted to a cluster",
+		Long: `A standalone node can serve a data directory in the legacy format, but it cannot
+be converted to a cluster. This command copies all keys to a new directory in
+the current format and verifies the copy. It also copies the node's private key.
+
+Stop the node first. DIR is not modified. The copy is written to NEWDIR.partial
+and renamed to NEWDIR when it is complete. If the command is interrupted, run it
+again to resume.`,
+		Example: "  kvd adopt --data kvd-data --to kvd-new && kvd --data kvd-new",
+		Args:    noArgs,
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the data directory of an earlier version")
-	cmd.Flags().StringVar(&to, "to", "", "the directory to make")
+	cmd.Flags().StringVar(&data, "data", "", "legacy data directory to read")
+	cmd.Flags().StringVar(&to, "to", "", "data directory to create")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch {
 		case data == "":
-			return usagef("--data is missing")
+			return usagef("--data is required")
 		case to == "":
-			return usagef("--to is missing")
+			return usagef("--to is required")
 		}
 		return p.adopt(cmd.Context(), filepath.Clean(data), filepath.Clean(to))
 	}
@@ -50,7 +54,8 @@ func (p *program) adopt(ctx context.Context, data, to string) error {
 	defer old.Close() // it was only read
 	from := replication.PairsOf(old)
 	if from.CanGrow() {
-		return usagef("%s can grow as it is: see kvd node invite", data)
+		return usagef("%s needs no migration; to convert its node to a cluster, run kvd node "+
+			"invite", data)
 	}
 	partial := to + ".partial"
 	db, err := openOffline(partial, false)
@@ -68,9 +73,9 @@ func (p *program) adopt(ctx context.Context, data, to string) error {
 		syncDir(filepath.Dir(to)) // who has read that it is there may remove the other one
 	}
 	if err != nil {
-		return fmt.Errorf("%w\n  %s is as it was; what is done is in %s", err, data, partial)
+		return fmt.Errorf("%w\n  %s is unchanged; the partial copy is in %s", err, data, partial)
 	}
-	return report.print(p, "adopted")
+	return report.print(p, "migrated")
 }
 
 // copyPairs goes on behind the last pair that an earlier run has copied, for they come in order.
@@ -112,8 +117,9 @@ func (p *program) copyPairs(ctx context.Context, from, to *replication.Pairs,
 	}
 	all.verify(int(copied.pairs))
 	if copied.pairs != all.pairs || copied.sum != all.sum {
-		return fmt.Errorf("the copy has %d pairs with the checksum %016x, not %d with %016x: "+
-			"remove it and begin anew", copied.pairs, copied.sum, all.pairs, all.sum)
+		return fmt.Errorf("verification failed: the copy has %d pairs with checksum %016x, but "+
+			"the original has %d with checksum %016x; delete the copy and run the command again",
+			copied.pairs, copied.sum, all.pairs, all.sum)
 	}
 	return nil
 }

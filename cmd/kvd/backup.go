@@ -17,30 +17,46 @@ import (
 	"kvd/replication"
 )
 
-const storeHelp = `URL is s3://BUCKET/PREFIX for Amazon S3, with ?endpoint=https://HOST&region=REGION
-for any other S3-compatible store, or file:///DIR for a directory. Access keys are taken from
-AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from ~/.aws/credentials.`
+const storeHelp = `URL names the backup location:
+
+  s3://BUCKET/PREFIX                                      Amazon S3
+  s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION  S3-compatible store
+  file:///DIR, or a path                                  directory
+
+S3 credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+from ~/.aws/credentials.`
 
 func (p *program) backupCommand() *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "backup URL",
-		Short: "Save a node, or all nodes of a cluster, into an object store or a directory",
-		Long: `Backup saves all that was acknowledged before it began, while the nodes go on
-serving. Each node sends what the store does not have yet, so the second backup costs what has
-changed. One that broke off is continued by the next. The backup of a cluster succeeds only if all
-members write to one place: a directory must be shared by all machines. To schedule backups, see
-kvd node settings, or --backup for a standalone node.
+		Short: "Back up a node or a cluster to an object store or a directory",
+		Long: `Back up a standalone node, or every member of a cluster, while the nodes keep
+serving. The backup contains all writes that were acknowledged before it
+started.
 
-` + storeHelp + ` These are
-those of the user that runs the node, which does the sending.`,
+Backups are incremental: each node uploads only the files that the backup
+location does not have yet. After an interruption, the next backup reuses the
+files that were already uploaded.
+
+The backup of a cluster is complete only if all members write to the same
+location, so a directory must be shared by all machines. The exit code is 1 if
+the backup is incomplete or contains a corrupt SSTable.
+
+To schedule backups, use "kvd node settings" in a cluster, or start a standalone
+node with --backup. See docs/backup.md.
+
+` + storeHelp + `
+
+Each node uploads its own data, so the credentials must be available to the node
+process. With --data, this command uploads the data and needs the credentials.`,
 		Example: "  kvd backup s3://backups/kvd\n  kvd backup ls s3://backups/kvd\n" +
 			"  kvd restore s3://backups/kvd --data kvd-data",
 		Args: exactly(1, "a URL"),
 	}
 	p.addClientFlags(cmd)
 	cmd.Flags().StringVar(&data, "data", "",
-		"save this data directory or checkpoint, without a node")
+		"back up this data directory or checkpoint instead of a running node")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		url, err := storeURL(args[0])
 		if err != nil {
@@ -102,8 +118,8 @@ func (p *program) backupDirectory(ctx context.Context, dir, url string) error {
 		return err
 	}
 	if len(from.Members) > 1 {
-		fmt.Fprintf(p.stderr, "kvd backup: this is only the part of %s; as a backup of its "+
-			"cluster (%s) it is incomplete\n", from.Node, strings.Join(from.Members, ", "))
+		fmt.Fprintf(p.stderr, "kvd backup: this backup contains only %s, so it is an incomplete "+
+			"backup of the cluster (%s)\n", from.Node, strings.Join(from.Members, ", "))
 	}
 	return p.printBackup([]backupReport{reportOf(part, show, start)})
 }
@@ -144,22 +160,22 @@ func (p *program) follow(g *progress, figure func() int64) (stop func()) {
 
 // printBackup prints what was done. A damaged table makes the exit code 1.
 func (p *program) printBackup(all []backupReport) error {
-	t := p.newTable("NODE", "MOMENT", "SIZE", "SENT", "TIME")
+	t := p.newTable("NODE", "TIMESTAMP", "SIZE", "UPLOADED", "DURATION")
 	damaged := 0
 	for _, r := range all {
 		t.add(r, r.Node, r.Moment.Format(time.RFC3339), megabytes(r.Bytes), megabytes(r.Sent),
 			short(time.Duration(r.Seconds*float64(time.Second))))
 		damaged += len(r.Damaged)
 		for _, what := range r.Damaged {
-			fmt.Fprintf(p.stderr, "kvd backup: damaged at %s, and so in the backup: %s\n", r.Node,
-				harmless(what))
+			fmt.Fprintf(p.stderr, "kvd backup: SSTable is corrupt on %s and in the backup: %s\n",
+				r.Node, harmless(what))
 		}
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
 	if damaged > 0 {
-		return fmt.Errorf("the backup is complete but for %s", plural(damaged, "damaged table"))
+		return fmt.Errorf("the backup contains %s", plural(damaged, "corrupt SSTable"))
 	}
 	return nil
 }
@@ -167,9 +183,9 @@ func (p *program) printBackup(all []backupReport) error {
 // keysOf says which keys of users a table of a part has.
 func keysOf(part *backup.Part, f *backup.File) string {
 	if f.UID == "" {
-		return "all keys: without this file there is no database"
+		return "all keys (the database cannot be opened without this file)"
 	}
-	return plural(f.Entries, "entry") + " of " + keysIn(part, f)
+	return plural(f.Entries, "entry") + " for " + keysIn(part, f)
 }
 
 // keysIn says where the keys of a table are.
@@ -188,16 +204,16 @@ func keysIn(part *backup.Part, f *backup.File) string {
 	case isFirst && isLast:
 		return fmt.Sprintf("keys in partitions %d to %d", first, last)
 	}
-	return "the cluster's records"
+	return "cluster metadata"
 }
 
 // lostKeys says which keys of users damage has taken.
 func lostKeys(part *backup.Part, d *backup.Damage) string {
 	if !d.IsReadable {
-		return "it has " + keysOf(part, &d.File)
+		return "affected: " + keysOf(part, &d.File)
 	}
 	if len(d.Lost) == 0 {
-		return "all its entries can be read"
+		return "all entries of the file are still readable"
 	}
 	const most = 10
 	var lost []string
@@ -209,8 +225,7 @@ func lostKeys(part *backup.Part, d *backup.Damage) string {
 	if n := len(d.Lost) - most; n > 0 {
 		lost = append(lost, fmt.Sprintf("and %d more ranges", n))
 	}
-	return fmt.Sprintf("it has lost %s of %s", plural(d.LostEntries, "entry"),
-		strings.Join(lost, ", "))
+	return fmt.Sprintf("lost: %s for %s", plural(d.LostEntries, "entry"), strings.Join(lost, ", "))
 }
 
 // openBackups opens a store of backups from here, with the keys of this user.

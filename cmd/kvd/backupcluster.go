@@ -19,7 +19,7 @@ import (
 func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
 	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
 		if err := os.RemoveAll(b.checkpointDir()); err != nil {
-			b.log.Warn("the checkpoint of an earlier backup stays", "error", err)
+			b.log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
 		}
 		b.turn.Unlock()
 	}
@@ -152,7 +152,7 @@ func (b *nodeBackups) inspect(ctx context.Context, url string, since time.Time) 
 	if b.listErr = ""; err != nil && ctx.Err() == nil {
 		b.failed++
 		b.listErr = err.Error()
-		b.log.Error("the store of the scheduled backups cannot be listed", "error", err)
+		b.log.Error("cannot list the location of scheduled backups", "error", err)
 	}
 	return seen, err
 }
@@ -203,7 +203,7 @@ func (b *nodeBackups) saveAndPrune(ctx context.Context, s backupSettings, moment
 	}
 	_, err = backup.Prune(ctx, to, s.keep)
 	if err != nil {
-		b.log.Error("old backups stay where they are", "error", err)
+		b.log.Error("cannot prune old backups", "error", err)
 	}
 	return nil
 }
@@ -237,7 +237,7 @@ func (b *nodeBackups) publish(ctx context.Context, flags backupSettings) {
 		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })
 	}
 	if flags.inCluster(cluster.Settings()) != flags {
-		b.log.Warn("settings of the cluster override the --backup flags: see kvd node settings")
+		b.log.Warn("cluster-wide settings override the --backup flags; see kvd node settings")
 	}
 	for sleep(ctx, backupPollMin) {
 		settings, merged := b.settings(), ring.Settings{}
@@ -261,12 +261,12 @@ func (b *nodeBackups) publish(ctx context.Context, flags backupSettings) {
 		err := cluster.Configure(request, wanted)
 		cancel()
 		if err == nil {
-			b.log.Info("members without --backup follow the schedule of this node from now on")
+			b.log.Info("published this node's backup schedule to the members without --backup")
 			return
 		}
 		if err.Error() != refusal && ctx.Err() == nil {
 			refusal = err.Error()
-			b.log.Info("the backup schedule cannot be published yet", "reason", err)
+			b.log.Info("cannot publish the backup schedule to the cluster yet", "reason", err)
 		}
 	}
 }

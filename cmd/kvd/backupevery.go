@@ -15,16 +15,17 @@ type backupSettings struct {
 }
 
 func (s *backupSettings) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&s.url, "backup", "", "send scheduled backups to this object store or directory; "+
-		"in a cluster, members without this flag follow it: see kvd node settings")
-	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod, "period of scheduled backups")
-	f.IntVar(&s.keep, "backup-keep", 0, "complete backups to keep; 0: all")
+	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups; in a "+
+		"cluster, also used by members without this flag, and overridden by kvd node settings")
+	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod,
+		"interval between scheduled backups")
+	f.IntVar(&s.keep, "backup-keep", 0, "number of complete backups to keep; 0 keeps all")
 	setting(f, "backup", "backup-every", "backup-keep")
 }
 
 func (s *backupSettings) check() error {
 	if s.every < time.Minute {
-		return usagef("backup-every %v: must be a minute at least", s.every)
+		return usagef("backup-every %v: must be at least one minute", s.every)
 	}
 	if s.keep < 0 {
 		return usagef("backup-keep %d: must not be negative", s.keep)

@@ -75,7 +75,7 @@ type savedPart struct {
 // aloneName is the name of a standalone node in its backups.
 const aloneName = "node"
 
-var errBackingUp = errors.New("the node makes a backup already: wait for that")
+var errBackingUp = errors.New("a backup is already in progress on this node; wait for it to finish")
 
 // Save saves the database into the object store at url. It is for a client that waits.
 func (b *nodeBackups) Save(ctx context.Context, url string, moment time.Time) (any, error) {
@@ -118,8 +118,8 @@ func checkMoment(ctx context.Context, url string, moment time.Time) error {
 	if err != nil || now.Sub(moment).Abs() <= backupTogether {
 		return err
 	}
-	return fmt.Errorf("the backup would be dated %s, but the time is %s: correct the clock of the "+
-		"client, or of the node that it contacted first", moment.UTC().Format(time.RFC3339),
+	return fmt.Errorf("the backup would be dated %s, but the current time is %s; correct the "+
+		"clock of the client, or of the node at --addr", moment.UTC().Format(time.RFC3339),
 		now.UTC().Format(time.RFC3339))
 }
 
@@ -152,7 +152,7 @@ func (b *nodeBackups) save(ctx context.Context, url string, moment time.Time) (
 	}
 	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
 	if at < 0 || !seen[at].hasOwn {
-		return r, errors.New("the store does not list the backup that was just saved")
+		return r, errors.New("the backup was uploaded, but the backup location does not list it")
 	}
 	r.Listed, r.Missing = true, seen[at].missing
 	return r, nil
@@ -237,7 +237,7 @@ func reportOf(p *backup.Part, show *backup.Progress, start time.Time) backupRepo
 }
 
 func (b *nodeBackups) begin(url string, show *backup.Progress) {
-	b.log.Info("backup", "to", url)
+	b.log.Info("backup started", "to", url)
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.show, b.status.URL = show, url
@@ -256,11 +256,11 @@ func (b *nodeBackups) end(moment time.Time, r *savedPart, err error) {
 		if r.Node == "" {
 			b.failedAt = moment
 		}
-		b.log.Error("the backup has failed; the next one goes on with what was sent", "error", err)
+		b.log.Error("backup failed; the next backup reuses the uploaded files", "error", err)
 		return
 	case len(r.Damaged) > 0:
-		b.status.Error = "it contains " + plural(len(r.Damaged), "damaged table")
-		b.log.Error("the backup contains damaged tables", "moment", moment, "tables", r.Damaged)
+		b.status.Error = "the backup contains " + plural(len(r.Damaged), "corrupt SSTable")
+		b.log.Error("the backup contains corrupt SSTables", "moment", moment, "tables", r.Damaged)
 	case len(r.Missing) > 0:
 		b.log.Info("this node's part of the backup is saved", "moment", moment,
 			"sent_bytes", b.status.Sent, "waiting_for", r.Missing)

@@ -31,7 +31,7 @@ func (p *program) backupNodes(ctx context.Context, url string) error {
 	for i, t := range targets {
 		wg.Go(func() {
 			if parts[i], errs[i] = p.backupNode(ctx, t.addr, url, moment, g); errs[i] != nil {
-				errs[i] = fmt.Errorf("%s was not saved: %w", t.name, errs[i])
+				errs[i] = fmt.Errorf("%s was not backed up: %w", t.name, errs[i])
 			}
 		})
 	}
@@ -101,19 +101,18 @@ func (p *program) checkOnePlace(ctx context.Context, url string, parts []savedPa
 		// The last node to finish may be of an earlier version, so the client has to look.
 		b, err := findBackup(ctx, url, best.Moment)
 		if err != nil {
-			fmt.Fprintf(p.stderr, "kvd backup: nodes of an earlier version do not check that the "+
-				"backup is complete, and it cannot be read from here (%v): run kvd backup verify "+
-				"where it can\n", err)
+			fmt.Fprintf(p.stderr, "kvd backup: cannot confirm that the backup is complete: some "+
+				"nodes run an older version that does not check this, and this machine cannot "+
+				"read the backup (%v). Run kvd backup verify on a machine that can read it\n", err)
 			return nil
 		}
 		if viewer, missing = "this machine", b.Missing(); len(missing) == 0 {
 			return nil
 		}
 	}
-	return fmt.Errorf("the backup is incomplete: %s finds no part of %s in %s. All nodes must "+
-		"write to one place: an object store, or a directory that all machines share. If a node "+
-		"has just joined, repeat the command",
-		viewer, strings.Join(missing, ", "), url)
+	return fmt.Errorf("the backup is incomplete: %s finds no data from %s in %s. All nodes must "+
+		"write to the same object store, or to a directory that all machines share. If a node "+
+		"has just joined, run the backup again", viewer, strings.Join(missing, ", "), url)
 }
 
 func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Backup, error) {
@@ -128,7 +127,7 @@ func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Back
 	}
 	at := slices.IndexFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(moment) })
 	if at < 0 {
-		return nil, errors.New("it is not listed")
+		return nil, errors.New("the backup location does not list the backup")
 	}
 	return &all[at], nil
 }
@@ -156,7 +155,7 @@ func (p *program) backupNode(ctx context.Context, addr, url string, moment time.
 	defer stop()
 	raw, err := c.Backup(ctx, url, moment)
 	if errors.Is(err, replication.ErrBadRequest) && strings.Contains(err.Error(), "unknown kind") {
-		return r, errors.New("it is of an earlier version, which makes no backups")
+		return r, errors.New("the node runs an older version that does not support backups")
 	}
 	if err != nil {
 		return r, err

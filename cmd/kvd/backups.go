@@ -28,7 +28,11 @@ func (p *program) backupListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls URL",
 		Short: "List the backups in an object store or a directory",
-		Args:  exactly(1, "a URL"),
+		Long: `List each backup with its timestamp, its nodes and its size. A backup that lacks
+the data of a member is marked as incomplete. See "kvd backup --help" for the
+forms of URL.`,
+		Example: "  kvd backup ls s3://backups/kvd",
+		Args:    exactly(1, "a URL"),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		s, err := openBackups(args[0])
@@ -40,7 +44,7 @@ func (p *program) backupListCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		t := p.newTable("MOMENT", "NODES", "SIZE", "")
+		t := p.newTable("TIMESTAMP", "NODES", "SIZE", "")
 		for _, b := range all {
 			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes()}
 			for _, part := range b.Parts {
@@ -50,7 +54,7 @@ func (p *program) backupListCommand() *cobra.Command {
 			}
 			note := ""
 			if row.Complete = len(row.Missing) == 0; !row.Complete {
-				note = "incomplete: without " + strings.Join(row.Missing, ", ")
+				note = "incomplete: missing " + strings.Join(row.Missing, ", ")
 			}
 			t.add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
 				megabytes(row.Bytes), note)
@@ -62,8 +66,8 @@ func (p *program) backupListCommand() *cobra.Command {
 
 // addMomentFlag chooses a backup.
 func addMomentFlag(cmd *cobra.Command, at *string) {
-	cmd.Flags().StringVar(at, "at", "", "the last backup at or before this time, such as "+
-		"2026-12-24T06:00:00Z (default: the last one)")
+	cmd.Flags().StringVar(at, "at", "", "use the latest backup taken at or before this time, "+
+		"such as 2026-12-24T06:00:00Z (default: the latest complete backup)")
 }
 
 // chooseBackup returns the backup of a time, which may be empty, and a later one that is
@@ -86,15 +90,16 @@ func (p *program) chooseBackup(ctx context.Context, s tier.Store, at string) (
 	b, newer = lastBackup(all, until)
 	switch {
 	case len(all) == 0:
-		return nil, nil, errors.New("there are no backups")
+		return nil, nil, errors.New("no backups found at this location")
 	case b == nil:
-		return nil, nil, fmt.Errorf("there is no backup from before %s; the first one is of %s",
-			at, all[0].Moment.Format(time.RFC3339))
+		return nil, nil,
+			fmt.Errorf("no backup was taken at or before %s; the oldest is from %s", at,
+				all[0].Moment.Format(time.RFC3339))
 	case newer != nil:
 		moment := newer.Moment.Format(time.RFC3339)
-		fmt.Fprintf(p.stderr, "kvd: the backup of %s lacks %s; taken is the last complete one, of "+
-			"%s (to take the other: --at %s)\n", moment, strings.Join(newer.Missing(), ", "),
-			b.Moment.Format(time.RFC3339), moment)
+		fmt.Fprintf(p.stderr, "kvd: the backup from %s is missing %s; using the latest complete "+
+			"backup, from %s (to use the incomplete backup, add --at %s)\n", moment,
+			strings.Join(newer.Missing(), ", "), b.Moment.Format(time.RFC3339), moment)
 	}
 	return b, newer, nil
 }
@@ -120,8 +125,15 @@ func (p *program) backupVerifyCommand() *cobra.Command {
 	var at string
 	cmd := &cobra.Command{
 		Use:   "verify URL",
-		Short: "Read a backup and check every byte; exit code 1 if it is damaged or incomplete",
-		Args:  exactly(1, "a URL"),
+		Short: "Check a backup for corruption and missing nodes",
+		Long: `Read a backup in full and verify its checksums. Each corrupt file is listed with
+the range of keys that it affects. The exit code is 1 if the backup is corrupt
+or incomplete.
+
+Without --at, the command verifies the latest complete backup. The exit code is
+then also 1 if a newer backup is incomplete.`,
+		Example: "  kvd backup verify s3://backups/kvd",
+		Args:    exactly(1, "a URL"),
 	}
 	addMomentFlag(cmd, &at)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -137,8 +149,8 @@ func (p *program) backupVerifyCommand() *cobra.Command {
 		if err := p.verifyBackup(cmd.Context(), s, b); err != nil || newer == nil || at != "" {
 			return err
 		}
-		return fmt.Errorf("the latest backup, of %s, is incomplete or still being saved: it "+
-			"lacks %s", newer.Moment.Format(time.RFC3339), strings.Join(newer.Missing(), ", "))
+		return fmt.Errorf("the latest backup, from %s, is incomplete or still in progress: it is "+
+			"missing %s", newer.Moment.Format(time.RFC3339), strings.Join(newer.Missing(), ", "))
 	}
 	return cmd
 }
@@ -171,14 +183,14 @@ func (p *program) verifyBackup(ctx context.Context, s tier.Store, b *backup.Back
 		damages += len(found)
 		for _, d := range found {
 			if d.File.Damaged == "" {
-				again = "; the next backup sends again what the nodes still have of these"
+				again = "; the next backup uploads these files again if the nodes still have them"
 			}
 			row := backupDamage{part.Node, d.File.Name, d.File.Object, d.Reason,
 				lostKeys(&part, &d)}
 			if p.output == outputJSON {
 				err = p.printJSON(row)
 			} else {
-				_, err = fmt.Fprintf(p.stdout, "damaged: %s of %s: %s (%s)\n  %s\n",
+				_, err = fmt.Fprintf(p.stdout, "corrupt: %s of %s: %s (%s)\n  %s\n",
 					row.File, row.Node, row.Reason, row.Object, row.Keys)
 			}
 			if err != nil {
@@ -187,17 +199,18 @@ func (p *program) verifyBackup(ctx context.Context, s tier.Store, b *backup.Back
 		}
 	}
 	if missing := b.Missing(); len(missing) > 0 {
-		return fmt.Errorf("the backup of %s is incomplete: it lacks %s",
+		return fmt.Errorf("the backup from %s is incomplete: it is missing %s",
 			b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
 	}
 	if damages > 0 {
-		return fmt.Errorf("the backup of %s has %s%s", b.Moment.Format(time.RFC3339),
-			plural(damages, "damaged file"), again)
+		return fmt.Errorf("the backup from %s has %s%s", b.Moment.Format(time.RFC3339),
+			plural(damages, "corrupt file"), again)
 	}
 	if p.output == outputJSON {
 		return p.printJSON(map[string]any{"moment": b.Moment, "bytes": b.Bytes(), "damages": 0})
 	}
-	_, err := fmt.Fprintf(p.stdout, "sound: the backup of %s, %s\n", b.Moment.Format(time.RFC3339),
+	_,
+		err := fmt.Fprintf(p.stdout, "ok: backup from %s, %s\n", b.Moment.Format(time.RFC3339),
 		megabytes(b.Bytes()))
 	return err
 }
@@ -206,16 +219,20 @@ func (p *program) backupPruneCommand() *cobra.Command {
 	var keep int
 	cmd := &cobra.Command{
 		Use:   "prune URL --keep N",
-		Short: "Give up all backups but the last N",
-		Long: `Prune gives up all backups but the last N that are complete. Their data go a week
-later, when the command is run again: until then a backup under way may need them. It may run at any
-time, also while nodes make backups.`,
-		Args: exactly(1, "a URL"),
+		Short: "Remove all but the latest N complete backups",
+		Long: `Remove all but the latest N complete backups. It is safe to prune at any time,
+even while nodes take a backup.
+
+Disk space is not freed immediately, because a backup or restore in progress may
+still need the files of a removed backup. These files are deleted when you prune
+again at least one week later.`,
+		Example: "  kvd backup prune s3://backups/kvd --keep 7",
+		Args:    exactly(1, "a URL"),
 	}
-	cmd.Flags().IntVar(&keep, "keep", 0, "complete backups to keep, 1 at least")
+	cmd.Flags().IntVar(&keep, "keep", 0, "number of complete backups to keep (at least 1)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if keep < 1 {
-			return usagef("--keep is missing: how many backups to keep, 1 at least")
+			return usagef("--keep is required: the number of backups to keep, at least 1")
 		}
 		s, err := openBackups(args[0])
 		if err != nil {
@@ -230,7 +247,8 @@ time, also while nodes make backups.`,
 			return p.printJSON(map[string]any{"kept": r.Kept, "given_up": r.GivenUp,
 				"deleted_bytes": r.Freed, "waiting_bytes": r.Waiting})
 		}
-		_, err = fmt.Fprintf(p.stdout, "%s kept, %d given up; %s deleted, %s go in a week\n",
+		_, err = fmt.Fprintf(p.stdout, "%s kept, %d removed; %s deleted, %s to be deleted by a "+
+			"prune after one week\n",
 			plural(r.Kept, "backup"), r.GivenUp, megabytes(r.Freed), megabytes(r.Waiting))
 		return err
 	}

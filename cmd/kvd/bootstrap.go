@@ -42,7 +42,7 @@ func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
 		return s.needsCluster(stored)
 	}
 	if stored == "" && isAlone(c.db) {
-		return &usageError{fmt.Errorf("%s holds the keys of a standalone node", s.data),
+		return &usageError{fmt.Errorf("%s contains the data of a standalone node", s.data),
 			"to convert it to the first node of a cluster, start it without --id and --tls and " +
 				"run: kvd node invite n2; to start an empty cluster, use another --data"}
 	}
@@ -96,8 +96,8 @@ func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession
 	if err = errors.Join(err, <-served, ctx.Err()); err != nil || c.seeds == nil {
 		return err
 	}
-	c.log.Warn("this node is a member of a running cluster and has lost its data: it joins that "+
-		"cluster instead of creating one", "address", c.seeds[0])
+	c.log.Warn("this node is a member of a running cluster and has lost its data; it rejoins "+
+		"that cluster instead of bootstrapping a new one", "address", c.seeds[0])
 	if err := saveMarker(c.s.data, rejoinMarker, c.seeds[0]); err != nil {
 		return err
 	}

@@ -18,10 +18,19 @@ import (
 func (p *program) certCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cert",
-		Short: "Make the certificates of a cluster's nodes and clients",
-		Long: `A cluster is an authority: a key that signs the certificates of its nodes and
-clients. Make one with init, in a directory of its own, and keep ca.key where certificates are made.
-A node gets a copy of ca.pem, NAME.pem and NAME.key; a client the same, with its own name.`,
+		Short: "Create and list the TLS certificates of a cluster",
+		Long: `Each cluster has its own certificate authority (CA), which signs the
+certificates of its nodes and clients. Create the CA in a dedicated directory
+with "kvd cert init". These commands need no running node.
+
+A node or client needs three files: ca.pem, NAME.pem and NAME.key. Keep the CA's
+private key, ca.key, only on the machine that issues certificates. Anyone who
+has ca.key can issue certificates for the cluster.
+
+"kvd --id" and "kvd --join" create the CA and the node certificate automatically
+where they can. See docs/security.md.`,
+		Example: "  kvd cert init --tls tls\n  kvd cert node n1 --tls tls\n" +
+			"  kvd cert client app --tls tls",
 	}
 	onlyCommands(cmd)
 	cmd.AddCommand(p.certInitCommand(), p.certIssueCommand(netquic.RoleNode),
@@ -31,13 +40,13 @@ A node gets a copy of ca.pem, NAME.pem and NAME.key; a client the same, with its
 
 // addTLSFlag is for all that work with a cluster's directory.
 func addTLSFlag(cmd *cobra.Command, dir *string) {
-	cmd.Flags().StringVar(dir, "tls", "", "directory of the cluster's certificates and keys")
+	cmd.Flags().StringVar(dir, "tls", "", "directory with the cluster's certificates and keys")
 	setting(cmd.Flags(), "tls")
 }
 
 func checkTLS(dir string) error {
 	if dir == "" {
-		return usagef("--tls is missing: the directory of the cluster's certificates and keys")
+		return usagef("--tls is required: the directory with the cluster's certificates and keys")
 	}
 	return nil
 }
@@ -66,8 +75,7 @@ func problem(m netquic.Member) string {
 	if m.Err == nil {
 		return ""
 	}
-	s := strings.TrimPrefix(m.Err.Error(), "netquic: ")
-	s = strings.TrimPrefix(s, m.File+": ")
+	s := strings.TrimPrefix(m.Err.Error(), m.File+": ")
 	return strings.TrimPrefix(s, "certificate refused: ")
 }
 
@@ -75,8 +83,10 @@ func (p *program) certInitCommand() *cobra.Command {
 	var dir string
 	cmd := &cobra.Command{
 		Use:   "init",
-		Short: "Make the authority of a new cluster",
-		Args:  noArgs,
+		Short: "Create the certificate authority (CA) of a new cluster",
+		Long: `Write the CA certificate, ca.pem, and its private key, ca.key, to the --tls
+directory. An existing CA is never overwritten.`,
+		Args: noArgs,
 	}
 	addTLSFlag(cmd, &dir)
 	cmd.RunE = func(*cobra.Command, []string) error {
@@ -90,8 +100,8 @@ func (p *program) certInitCommand() *cobra.Command {
 		if p.output == outputJSON {
 			return p.showMember(dir, "ca")
 		}
-		_, err = fmt.Fprintf(p.stdout, "%s is the authority of the new cluster %s; "+
-			"its key is ca.key beside it, and stays here\n",
+		_, err = fmt.Fprintf(p.stdout, "created %s, the CA certificate of the new cluster %s; "+
+			"keep its private key, ca.key, on this machine\n",
 			filepath.Join(dir, netquic.AuthorityCertFile), clusterName(a))
 		return err
 	}
@@ -106,10 +116,14 @@ func (p *program) certIssueCommand(role netquic.Role) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   string(role) + " NAME",
-		Short: "Make the key and the certificate of a " + string(role),
-		Long: fmt.Sprintf(`Makes NAME.key and NAME.pem of a %s in the directory of the authority,
-which must have its key there. A certificate that is there is not replaced. To renew one, delete
-NAME.pem: the key stays, and with it what the %[1]s is known by.`, role),
+		Short: "Issue the certificate and private key of a " + string(role),
+		Long: fmt.Sprintf(`Write NAME.pem and NAME.key for a %s to the --tls directory, which must
+contain ca.key. NAME identifies the %[1]s and is not checked against a host name.
+It consists of 1 to 64 letters, digits, ".", "_" or "-".
+
+The certificate is valid for ten years. An existing certificate is never
+overwritten. To renew a certificate, delete NAME.pem and run the command again.
+The private key is reused, so the %[1]s keeps its public key pin.`, role),
 		Args: exactly(1, "a name"),
 	}
 	addTLSFlag(cmd, &dir)
@@ -127,8 +141,8 @@ NAME.pem: the key stays, and with it what the %[1]s is known by.`, role),
 		if p.output == outputJSON {
 			return p.showMember(dir, name)
 		}
-		_, err := fmt.Fprintf(p.stdout, "%s is the certificate of the %s %s; it needs %s.key and "+
-			"ca.pem beside it\n", filepath.Join(dir, name+".pem"), role, name, name)
+		_, err := fmt.Fprintf(p.stdout, "created %s, the certificate of %s %s; install it "+
+			"together with %s.key and ca.pem\n", filepath.Join(dir, name+".pem"), role, name, name)
 		return err
 	}
 	return cmd
@@ -142,7 +156,7 @@ func (p *program) showMember(dir, name string) error {
 	}
 	i := slices.IndexFunc(list, func(m netquic.Member) bool { return m.Name == name })
 	if i < 0 {
-		return fmt.Errorf("%s is gone", filepath.Join(dir, name+".pem"))
+		return fmt.Errorf("%s was created but no longer exists", filepath.Join(dir, name+".pem"))
 	}
 	return p.printJSON(makeMemberJSON(a, list[i]))
 }
@@ -151,9 +165,11 @@ func (p *program) certListCommand() *cobra.Command {
 	var dir string
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "List the certificates of a cluster's directory",
-		Long: `Lists the authority and the certificates beside it. One that nobody would take is
-listed with what is wrong with it, and makes the exit code 1.`,
+		Short: "List the certificates in the --tls directory",
+		Long: `List the CA certificate and all other certificates in the --tls directory. The
+KEY column shows whether the private key is in the directory as well. If a
+certificate is unusable, the PROBLEM column gives the reason and the exit code
+is 1.`,
 		Args: noArgs,
 	}
 	addTLSFlag(cmd, &dir)
@@ -174,9 +190,9 @@ func (p *program) listMembers(dir string) error {
 	bad := 0
 	t := p.newTable("NAME", "ROLE", "EXPIRES", "KEY", "PIN", "PROBLEM")
 	for _, m := range list {
-		key, expires := "here", m.Expires.Format(time.DateOnly)
+		key, expires := "present", m.Expires.Format(time.DateOnly)
 		if !m.HasKey {
-			key = "elsewhere"
+			key = "absent"
 		}
 		if m.Role == netquic.RoleAuthority {
 			expires = "never"

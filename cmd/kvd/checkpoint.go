@@ -15,14 +15,22 @@ import (
 func (p *program) checkpointCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "checkpoint DIR",
-		Short: "Make a node write a consistent copy of its database to a new directory",
-		Long: `Checkpoint makes the node write a consistent copy of its database to DIR, on the
-node's machine. The copy shares its tables with the database by hard links: it is made in a moment,
-takes no space at first, and must be on the same disk. It is a data directory: copy it to
-another disk, look into it with --data, or start a node on it.
+		Short: "Create a consistent local copy of a node's database",
+		Long: `Create a consistent copy of a running node's database in the new directory DIR,
+on the node's machine. The checkpoint shares SSTables with the database through
+hard links. It is therefore fast and initially takes almost no space, but DIR
+must be on the same file system as the data directory.
 
-A table that is known to be damaged is damaged in the copy too: it is named, and the exit code
-is 1.`,
+A checkpoint is a data directory: you can start a node on it, or pass it to a
+command with --data. It does not contain the node's private key (the tls
+directory).
+
+To protect against a disk failure, copy the checkpoint to another disk. With
+tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"
+instead.
+
+If the node knows of corrupt SSTables, the checkpoint contains them too. The
+command then lists them and exits with code 1.`,
 		Example: "  kvd checkpoint /srv/kvd/today && cp -r /srv/kvd/today /backup/today",
 		Args:    exactly(1, "a directory"),
 	}
@@ -50,7 +58,8 @@ is 1.`,
 	return cmd
 }
 
-// checkpointDamage fails if the node knows of damaged tables: the checkpoint has them too.
+// checkpointDamage fails if the node knows of corrupt SSTables, which the checkpoint shares.
+// checkpointHint recognizes the error by the phrase "damaged table".
 func checkpointDamage(ctx context.Context, c *replication.Client, dir string) error {
 	s, err := statusOf(ctx, c)
 	if err != nil || s.Engine.Damaged == 0 {
@@ -63,18 +72,21 @@ func checkpointDamage(ctx context.Context, c *replication.Client, dir string) er
 	if s.Engine.Damaged > len(names) {
 		names = append(names, "...")
 	}
-	return fmt.Errorf("%s is complete but for %s: %s", dir,
-		plural(s.Engine.Damaged, "damaged table"), strings.Join(names, " "))
+	tables := plural(s.Engine.Damaged, "damaged table") // wire value
+	return fmt.Errorf("checkpoint %s was created, but it contains %s: %s", dir, tables,
+		strings.Join(names, " "))
 }
 
 func (p *program) compactCommand() *cobra.Command {
 	var keys keyRange
 	cmd := &cobra.Command{
 		Use:   "compact",
-		Short: "Make a node rewrite its tables to the bottom of the tree now",
-		Long: `Compact drops old versions and tombstones of a range of keys, or of everything, now
-instead of when the tree's shape asks for it. A node needs it never; a benchmark or a disk that
-is nearly full may.`,
+		Short: "Run a manual compaction on a node",
+		Long: `Compact all keys, or a range of keys, into the bottom level of the LSM tree.
+This discards overwritten values and tombstones.
+
+Nodes compact automatically, so normal operation never requires this command. It
+is useful before a benchmark, or to reclaim disk space sooner.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)

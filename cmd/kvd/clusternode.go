@@ -147,8 +147,8 @@ func (c *clusterNode) identify(ctx context.Context) error {
 
 // dismissal is why a node ends that the cluster has forgotten.
 func (s *serveSettings) dismissal() error {
-	return &usageError{fmt.Errorf("%s is no member of its cluster any more", s.id),
-		"to join it again, empty " + s.data + " and start the node with --join"}
+	return &usageError{fmt.Errorf("%s is no longer a member of its cluster", s.id),
+		"to rejoin, empty the data directory " + s.data + " and start the node with --join"}
 }
 
 func isMember(t *ring.Topology, id string) bool {
@@ -185,7 +185,7 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 	}
 	if c.addr, err = c.address(listed); err == nil && isGiven && c.known != nil &&
 		s.advertise == "" && s.listen != c.addr && !isAnyHost(s.listen) {
-		c.log.Info("others look for this node elsewhere than it listens", "listen", s.listen,
+		c.log.Info("the advertised address differs from the listen address", "listen", s.listen,
 			"address", c.addr, "to_change_it", "--advertise HOST:PORT")
 	}
 	return err
@@ -337,7 +337,7 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	}
 	peers.Store(n.peers)
 	c.book.start(n.peers.Update, members)
-	c.log.Info("node of a cluster", "id", c.s.id, "members", describeMembers(members))
+	c.log.Info("starting as a cluster member", "id", c.s.id, "members", describeMembers(members))
 	return n, nil
 }
 

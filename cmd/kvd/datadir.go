@@ -34,8 +34,8 @@ func checkDataDir(dir string) error {
 	})
 	for _, e := range entries {
 		if !belongs(e) && !(hasNumber && e.Name() == "disk") {
-			return fmt.Errorf("%s is not empty and not a data directory of kvd (it has %s); "+
-				"give another one with --data", dir, e.Name())
+			return fmt.Errorf("%s is not empty and is not a kvd data directory (it contains %s); "+
+				"choose another directory with --data", dir, e.Name())
 		}
 	}
 	return nil

@@ -19,7 +19,9 @@ import (
 func (p *program) debugCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "debug",
-		Short: "Look into the files of a database that no node has open",
+		Short: "Inspect, verify and salvage database files offline",
+		Long: `These commands read a checkpoint, or the data directory of a stopped node. They
+never modify the files that they read. See docs/corruption.md.`,
 	}
 	onlyCommands(cmd)
 	cmd.AddCommand(p.debugWalCommand(), p.debugTableCommand(), p.debugManifestCommand(),
@@ -90,7 +92,7 @@ func valueColumn(kind sstable.Kind, value []byte) string {
 func (p *program) debugWalCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "wal FILE...",
-		Short: "Print every write in segments of the log",
+		Short: "Print every write in write-ahead log (WAL) segments",
 		Args:  someFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
 			return eachFile(args, p.debugWal)
@@ -120,8 +122,8 @@ func (p *program) debugWal(name string) error {
 		info.Writes, info.FirstSeq, info.LastSeq, info.FirstPos, info.End, info.Durable)
 	fmt.Fprintf(p.stderr, "%s: ends at offset %d: %s", name, info.StopOffset, info.Stop)
 	if info.Beyond > 0 {
-		fmt.Fprintf(p.stderr, "; %d valid frames beyond that: a torn end, or damage "+
-			"(kvd debug verify tells which)", info.Beyond)
+		fmt.Fprintf(p.stderr, "; %d valid frames follow, which indicates a torn write or "+
+			"corruption (run kvd debug verify to find out which)", info.Beyond)
 	}
 	fmt.Fprintln(p.stderr)
 	return nil
@@ -131,10 +133,10 @@ func (p *program) debugTableCommand() *cobra.Command {
 	var entries bool
 	cmd := &cobra.Command{
 		Use:   "sst FILE...",
-		Short: "Print the properties of tables, check them, list their entries",
+		Short: "Verify SSTables and print their properties",
 		Args:  someFiles,
 	}
-	cmd.Flags().BoolVar(&entries, "entries", false, "list the entries too")
+	cmd.Flags().BoolVar(&entries, "entries", false, "also list the entries of each SSTable")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		return eachFile(args, func(name string) error { return p.debugTable(name, entries) })
 	}
@@ -151,7 +153,7 @@ func (p *program) debugTable(name string, entries bool) error {
 	}
 	table := layout.Table(name)
 	if table == nil {
-		return fmt.Errorf("%s does not list this table: it is left over, or not finished",
+		return fmt.Errorf("%s does not list this SSTable: the file is obsolete or unfinished",
 			layout.Manifest)
 	}
 	return layout.InspectTable(vfs.OS, *table, func(r *sstable.Reader) error {
@@ -166,7 +168,7 @@ func (p *program) debugTable(name string, entries bool) error {
 		if err := r.Verify(); err != nil {
 			return err
 		}
-		fmt.Fprintf(p.stderr, "%s: every block is sound\n", name)
+		fmt.Fprintf(p.stderr, "%s: all blocks verified\n", name)
 		return nil
 	})
 }
@@ -182,10 +184,10 @@ func (p *program) printTable(name string, level int, m sstable.Properties) error
 	}
 	row := func(name, format string, args ...any) { t.add(nil, name, fmt.Sprintf(format, args...)) }
 	row("number", "%d, UID %016x, level %d", m.Num, m.UID, level)
-	row("size", "%d bytes in %d blocks of data, %d before compression, %d of keys and values",
+	row("size", "%d bytes in %d data blocks, %d bytes uncompressed, %d bytes of keys and values",
 		m.Bytes, m.Blocks, m.BlockBytes, m.RawBytes)
-	row("entries", "%d, %d of them tombstones, %d keys in the filter", m.Entries, m.Tombstones,
-		m.FilterKeys)
+	row("entries", "%d, including %d tombstones; %d keys in the bloom filter", m.Entries,
+		m.Tombstones, m.FilterKeys)
 	row("keys", "%v to %v", m.Smallest, m.Largest)
 	row("sequence", "%d to %d", m.MinSeq, m.MaxSeq)
 	return t.flush()
@@ -206,7 +208,7 @@ func (p *program) printEntries(name string, whose lsm.ApplicationID, r *sstable.
 func (p *program) debugManifestCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "manifest FILE...",
-		Short: "Print every edit of manifests",
+		Short: "Print every edit in manifest files",
 		Args:  someFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
 			return eachFile(args, p.debugManifest)
@@ -226,7 +228,7 @@ func (p *program) debugManifest(name string) error {
 			add("database %016x", e.DatabaseID)
 		}
 		if e.LogSegment != 0 {
-			add("log from segment %06d, position %d", e.LogSegment, e.LogStart)
+			add("WAL starts at segment %06d, position %d", e.LogSegment, e.LogStart)
 		}
 		if e.LastSeq != 0 {
 			add("last sequence %d", e.LastSeq)
@@ -245,7 +247,7 @@ func (p *program) debugManifest(name string) error {
 			add("delete %v", t)
 		}
 		for _, t := range e.Ended {
-			add("nothing is left to delete of %v", t)
+			add("finished deleting %v", t)
 		}
 		return nil
 	})

@@ -15,13 +15,15 @@ func (p *program) debugFindCommand() *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "find KEY --data DIR",
-		Short: "Print every place where a key is or was: tables, log, what is hidden and deleted",
-		Args:  exactly(1, "a key"),
+		Short: "Print every stored version of a key",
+		Long: `Search the SSTables and the write-ahead log (WAL) for a key. The output includes
+overwritten values and tombstones. The exit code is 3 if no version is found.`,
+		Args: exactly(1, "a key"),
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the data directory or checkpoint")
+	cmd.Flags().StringVar(&data, "data", "", "data directory or checkpoint to search")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if data == "" {
-			return usagef("--data is missing")
+			return usagef("--data is required")
 		}
 		return p.debugFind(data, []byte(args[0]))
 	}
@@ -48,9 +50,9 @@ func (p *program) debugFind(dir string, key []byte) error {
 		case at.Offset < 0:
 			where = "manifest"
 		case at.Old:
-			e.Offset, where = &at.Offset, fmt.Sprintf("old log @%d", at.Offset)
+			e.Offset, where = &at.Offset, fmt.Sprintf("old WAL @%d", at.Offset)
 		default:
-			e.Offset, where = &at.Offset, fmt.Sprintf("log @%d", at.Offset)
+			e.Offset, where = &at.Offset, fmt.Sprintf("WAL @%d", at.Offset)
 		}
 		t.add(e, fmt.Sprint(at.Seq), at.Kind.String(), where, at.File,
 			valueColumn(at.Kind, at.Value))
@@ -69,13 +71,21 @@ func (p *program) debugVerifyCommand() *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "verify --data DIR",
-		Short: "Read and check every byte of a database; exit code 1 if any is damaged",
-		Args:  noArgs,
+		Short: "Check a data directory for corruption",
+		Long: `Read the manifest, the SSTables and the write-ahead log (WAL) in full and verify
+their checksums. The command lists all corruption with file and offset, and all
+files that the database no longer uses. It does not read SSTables that tiering
+has moved to an object store.
+
+The exit code is 1 if any corruption is found. To check a running node, use "kvd
+scrub".`,
+		Example: "  kvd debug verify --data kvd-data",
+		Args:    noArgs,
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the data directory or checkpoint")
+	cmd.Flags().StringVar(&data, "data", "", "data directory or checkpoint to check")
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if data == "" {
-			return usagef("--data is missing")
+			return usagef("--data is required")
 		}
 		return p.debugVerify(data)
 	}
@@ -91,7 +101,7 @@ func (p *program) debugVerify(dir string) error {
 	}
 	for _, d := range v.Damages {
 		if p.output != outputJSON {
-			fmt.Fprintf(p.stdout, "damaged: %v\n", d)
+			fmt.Fprintf(p.stdout, "error: %v\n", d)
 			continue
 		}
 		row := map[string]any{"damaged": d.Error()}
@@ -104,7 +114,7 @@ func (p *program) debugVerify(dir string) error {
 	}
 	for _, name := range v.Leftovers {
 		if p.output != outputJSON {
-			fmt.Fprintf(p.stdout, "left over: %s\n", name)
+			fmt.Fprintf(p.stdout, "unused file: %s\n", name)
 		} else if err := p.printJSON(map[string]any{"left_over": name}); err != nil {
 			return err
 		}
@@ -113,7 +123,7 @@ func (p *program) debugVerify(dir string) error {
 		return err
 	}
 	if len(v.Damages) > 0 {
-		return fmt.Errorf("%s: %s", dir, plural(len(v.Damages), "damage"))
+		return fmt.Errorf("found %s in %s", plural(len(v.Damages), "corruption"), dir)
 	}
 	return nil
 }
@@ -128,18 +138,18 @@ func (p *program) printVerified(v lsm.Verification) error {
 	}
 	var err error
 	if len(v.Damages) == 0 {
-		_, err = fmt.Fprintf(p.stdout, "sound: %s (%s, %s), %s in %s of the log; last "+
-			"sequence %d\n", plural(v.Tables, "table"), megabytes(int64(v.TableBytes)),
+		_, err = fmt.Fprintf(p.stdout, "ok: %s (%s, %s), %s in %s; last sequence %d\n",
+			plural(v.Tables, "SSTable"), megabytes(int64(v.TableBytes)),
 			plural(v.Entries, "entry"), plural(v.Records, "record"),
-			plural(v.Segments, "segment"), v.LastSeq)
+			plural(v.Segments, "WAL segment"), v.LastSeq)
 	}
 	if v.Away > 0 && err == nil {
-		_, err = fmt.Fprintf(p.stdout, "%s in an object store %s not read\n",
-			plural(v.Away, "table"), map[bool]string{true: "was", false: "were"}[v.Away == 1])
+		_, err = fmt.Fprintf(p.stdout, "not checked: %s in an object "+
+			"store\n", plural(v.Away, "SSTable"))
 	}
 	if v.TornBytes > 0 && err == nil {
-		_, err = fmt.Fprintf(p.stdout, "torn: %d bytes at the end of the log were never synced; "+
-			"the next start trims them\n", v.TornBytes)
+		_, err = fmt.Fprintf(p.stdout, "torn write: the last %d bytes of the WAL were never "+
+			"synced; the node discards them at its next start\n", v.TornBytes)
 	}
 	return err
 }

@@ -43,7 +43,7 @@ func (s *serveSettings) differences(t *ring.Topology) (all []difference) {
 		want.Weight = max(want.Weight, 1)
 		switch {
 		case !isMember:
-			add("start it with --join", "%s is in --cluster and no member of the cluster", want.ID)
+			add("start it with --join", "%s is listed in --cluster but is not a member", want.ID)
 		case want.Zone != m.Zone:
 			add(fmt.Sprintf("kvd node set %s --zone %q", m.ID, want.Zone),
 				"%s is in zone %q, not %q", m.ID, m.Zone, want.Zone)
@@ -54,16 +54,17 @@ func (s *serveSettings) differences(t *ring.Topology) (all []difference) {
 	}
 	if s.replicas != 0 && s.replicas != t.Replicas {
 		add(fmt.Sprintf("kvd node replicas %d", s.replicas),
-			"each key is to be on %d nodes, not %d", t.Replicas, s.replicas)
+			"the replication factor of the cluster is %d, not %d", t.Replicas, s.replicas)
 	}
 	next, err := t.With(ring.Change{Do: ring.Buckets, Buckets: s.buckets})
 	switch {
 	case s.buckets == "":
 	case err != nil:
-		add("kvd bucket set", "the buckets of the cluster are %q, not %q", t.Buckets, s.buckets)
-	case next.Rules().Digest() != t.Rules().Digest():
-		add("kvd node buckets "+s.buckets, "the buckets of the cluster are %q, not %q", t.Buckets,
+		add("kvd bucket set", "the bucket rules of the cluster are %q, not %q", t.Buckets,
 			s.buckets)
+	case next.Rules().Digest() != t.Rules().Digest():
+		add("kvd node buckets "+s.buckets, "the bucket rules of the cluster are %q, not %q",
+			t.Buckets, s.buckets)
 	}
 	return all
 }
@@ -79,7 +80,7 @@ func (s *serveSettings) unsuitableBuckets(buckets string) (all []difference) {
 		}
 		all = append(all, difference{
 			fmt.Sprintf("the bucket %s of --%s is not linearizable, so counters, locks and other "+
-				"conditional writes are refused; change that before clients write to it",
+				"conditional writes are refused; change its rule before clients write to it",
 				frontEnd.bucket, frontEnd.name),
 			fmt.Sprintf("kvd bucket set %s linearizable", frontEnd.bucket)})
 	}

@@ -52,7 +52,8 @@ func (n *servedNode) drainDoors(ctx context.Context, log *slog.Logger) {
 	drain := func(protocol string, shutdown func(ctx context.Context) error) {
 		all.Go(func() {
 			if err := shutdown(ctx); err != nil {
-				log.Warn("some requests were cut off", "protocol", protocol, "error", err)
+				log.Warn("aborted requests that did not finish before shutdown", "protocol",
+					protocol, "error", err)
 			}
 		})
 	}

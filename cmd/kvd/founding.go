@@ -24,8 +24,8 @@ const foundedFile = "founded"
 // something else. stored is the node that the data directory belongs to, "" if to none.
 func (s *serveSettings) checkFounding(stored string) error {
 	if isAnyHost(s.listen) && s.advertise == "" {
-		return usagef("listen %s: that is no address which others could use; say where they find "+
-			"this node: --advertise HOST:PORT", s.listen)
+		return usagef("listen %s: other nodes cannot connect to a wildcard address; set this "+
+			"node's address with --advertise HOST:PORT", s.listen)
 	}
 	mark := filepath.Join(s.tls, foundedFile)
 	text, err := os.ReadFile(mark)
@@ -36,10 +36,10 @@ func (s *serveSettings) checkFounding(stored string) error {
 	switch {
 	case err == nil && founder != stored:
 		return &usageError{
-			fmt.Errorf("%s belongs to a cluster that %s has founded, and %s has nothing of it",
-				s.tls, founder, s.data),
-			fmt.Sprintf("to join it: kvd --join %s --id %s --tls %s --data %s; if it is gone for "+
-				"good: rm %s", addr, s.id, s.tls, s.data, mark)}
+			fmt.Errorf("cannot bootstrap a cluster: %s belongs to the cluster that %s "+
+				"bootstrapped, and %s has no data of that cluster", s.tls, founder, s.data),
+			fmt.Sprintf("to join that cluster, run: kvd --join %s --id %s --tls %s --data %s; if "+
+				"the cluster no longer exists, run: rm %s", addr, s.id, s.tls, s.data, mark)}
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
@@ -70,7 +70,7 @@ func (s *serveSettings) checkAuthority() error {
 	}
 	own := s.ownCertificates()
 	if _, ownErr := os.Stat(filepath.Join(own, netquic.AuthorityCertFile)); ownErr == nil {
-		return &usageError{err, "the certificates of this node are in " + own + ": leave out --tls"}
+		return &usageError{err, "the certificates of this node are in " + own + "; omit --tls"}
 	}
 	return &usageError{err, tlsHint}
 }
@@ -80,7 +80,7 @@ func (s *serveSettings) checkAuthority() error {
 func (c *clusterNode) markFounded() {
 	text := fmt.Sprintf("%s %s\n", c.s.id, c.addr)
 	if err := os.WriteFile(filepath.Join(c.s.tls, foundedFile), []byte(text), 0o644); err != nil {
-		c.log.Info("it is not noted that the cluster was founded", "error", err)
+		c.log.Info("cannot record the bootstrap in the certificate directory", "error", err)
 	}
 }
 
@@ -122,7 +122,8 @@ func (c *clusterNode) lookAround(ctx context.Context) error {
 		}
 		return err
 	}
-	return &usageError{fmt.Errorf("%s is no member of the cluster at %s", c.s.id,
-		strings.Join(others, ", ")), fmt.Sprintf("to join it: kvd --join %s --tls %s --data %s",
-		others[0], c.s.tls, c.s.data)}
+	return &usageError{
+		fmt.Errorf("%s is not a member of the cluster at %s", c.s.id, strings.Join(others, ", ")),
+		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],
+			c.s.tls, c.s.data)}
 }

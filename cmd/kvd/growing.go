@@ -25,7 +25,7 @@ import (
 // address with the same key.
 
 // errGrown ends the service of a node by itself whose data are those of a cluster's.
-var errGrown = errors.New("the node goes on as one of a cluster")
+var errGrown = errors.New("the node is restarting as a cluster member")
 
 // growWhileServing ends when ctx does, or when all is copied.
 func (n *servedNode) growWhileServing(ctx context.Context) {
@@ -42,7 +42,7 @@ func (n *servedNode) growWhileServing(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		}
-		n.log.Error("the node stays by itself for a while, then tries again", "error", err)
+		n.log.Error("conversion to a cluster failed and will be retried", "error", err)
 		select {
 		case <-ctx.Done():
 			return
@@ -64,7 +64,8 @@ func (p *program) stopGrowing(ctx context.Context, c *replication.Client, onlyPl
 	if err != nil || onlyPlan {
 		return err
 	}
-	_, err = fmt.Fprintln(p.stdout, "the node stays by itself, and removes what it has copied")
+	_, err = fmt.Fprintln(p.stdout, "conversion canceled; the node remains standalone and "+
+		"deletes the copied data")
 	return err
 }
 
@@ -86,7 +87,7 @@ func (s *serveSettings) serveOn(ctx context.Context, db *lsm.DB, alone *servedNo
 	c.n.Store(n)
 	h.opened(db, n.node)
 	return s.live(ctx, n, h, log, func() {
-		log.Info("the node is the first of a cluster now", "id", s.id, "listen",
+		log.Info("converted to the first member of a cluster", "id", s.id, "listen",
 			n.server.Addr().String(), "certificates", s.tls)
 	})
 }
@@ -158,8 +159,9 @@ func (p *program) found(ctx context.Context, agreed bool) (tls string, err error
 		if _, err := n.client().Grow(ctx, firstNode, true); err != nil {
 			return "", growRefused(n.addr, err)
 		}
-		fmt.Fprintf(p.stderr, "The node at %s is by itself. It becomes %s, the first of a "+
-			"cluster, and stays that.\nA cluster takes no batches of several keys, and lists keys "+
+		fmt.Fprintf(p.stderr, "The standalone node at %s will be converted to %s, the first "+
+			"member of a new cluster.\nA completed conversion cannot be undone.\n"+
+			"In a cluster, all keys of a batch must share a {hash tag}, and scans return keys "+
 			"partition by partition.\n", n.addr, firstNode)
 		if err := p.confirm(); err != nil {
 			return "", err
@@ -193,9 +195,9 @@ func (p *program) foundToJoin(ctx context.Context, s *serveSettings) error {
 	}
 	if tls == "" {
 		return &usageError{
-			fmt.Errorf("the node at %s is one of a cluster: --tls is missing", s.join),
-			"it is the directory of the cluster's certificates: of a node that was by itself, " +
-				"tls in its data directory"}
+			fmt.Errorf("--tls is required, because the node at %s is a cluster member", s.join),
+			"set --tls to the cluster's certificate directory; for a converted standalone node, " +
+				"that is tls in its data directory"}
 	}
 	return s.takeCertificates(tls, addrs)
 }
@@ -214,8 +216,9 @@ func checkJoiner(data string) error {
 	}
 	last, err := replication.PairsOf(db).Last()
 	if err = errors.Join(err, db.Close()); err == nil && last != nil {
-		err = &usageError{fmt.Errorf("%s has the pairs of a node by itself, which cannot join",
-			data), "join with another --data; kvd export and kvd import bring the pairs"}
+		err = &usageError{
+			fmt.Errorf("cannot join a cluster: %s contains the data of a standalone node", data),
+			"join with another --data directory; copy the keys with kvd export and kvd import"}
 	}
 	return err
 }
@@ -247,9 +250,10 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 
 func growRefused(addr string, err error) error {
 	if errors.Is(err, client.ErrFixedMembers) {
-		return fmt.Errorf("the node at %s is by itself and of a version that cannot grow", addr)
+		return fmt.Errorf("cannot convert the standalone node at %s to a cluster: it runs an "+
+			"older version; upgrade it first", addr)
 	}
-	return fmt.Errorf("the node at %s cannot become one of a cluster: %w", addr, err)
+	return fmt.Errorf("cannot convert the node at %s to a cluster: %w", addr, err)
 }
 
 // tellGrowth fails if the growth was given up.
@@ -259,13 +263,13 @@ func (p *program) tellGrowth(ctx context.Context, n *reachedNode) error {
 	case err != nil: // it may be in its cluster by now
 		return nil
 	case !g.IsGrowing:
-		return fmt.Errorf("the node at %s was told to stay by itself", n.addr)
+		return fmt.Errorf("the conversion of the node at %s was canceled", n.addr)
 	}
 	waits := ""
 	if g.Waits != "" {
-		waits = "; waits: " + g.Waits
+		waits = "; waiting: " + g.Waits
 	}
-	fmt.Fprintf(p.stderr, "grow: %s copied%s\n", plural(g.Copied, "pair"), waits)
+	fmt.Fprintf(p.stderr, "converting: %s copied%s\n", plural(g.Copied, "pair"), waits)
 	return nil
 }
 

@@ -34,9 +34,10 @@ const (
 )
 
 func (h *httpSettings) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&h.addr, "http", defaultHTTP, "serve data here by HTTP, for curl; off: none")
+	f.StringVar(&h.addr, "http", defaultHTTP,
+		"listen address of the HTTP front end, host:port or off")
 	f.StringVar(&h.tokenFile, "http-token", "",
-		"file with the token that clients of --http have to show")
+		"file with the bearer token that HTTP clients must send")
 	setting(f, "http", "http-token")
 }
 
@@ -55,8 +56,8 @@ func (h *httpSettings) check(inCluster bool) error {
 	}
 	h.token = token
 	if h.token == "" && !inCluster && !netquic.IsLoopback(h.addr) {
-		return usagef("%s can be reached from other machines, and whoever does so could read and "+
-			"write all; take 127.0.0.1, or have clients show a token: --http-token FILE", h.addr)
+		return usagef("--http %s would give other machines unauthenticated access to all data; "+
+			"listen on 127.0.0.1, or require a token with --http-token FILE", h.addr)
 	}
 	return nil
 }
@@ -72,8 +73,9 @@ func readSecret(flag, file string) (string, error) {
 	}
 	secret := strings.TrimSpace(string(b))
 	if len(secret) < secretBytesMin || strings.ContainsAny(secret, " \t\r\n") {
-		return "", usagef("--%s %s: must have one word of %d characters at least", flag, file,
-			secretBytesMin)
+		return "",
+			usagef("--%s %s: the file must contain one word of at least %d characters", flag, file,
+				secretBytesMin)
 	}
 	return secret, nil
 }
@@ -102,7 +104,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, before *succession, n *ser
 		return nil
 	}
 	if err = errors.Join(err, d.Close()); !s.http.chosen {
-		log.Warn("there is no HTTP", "error", err)
+		log.Warn("cannot start the HTTP front end; continuing without it", "error", err)
 		return nil
 	}
 	return err

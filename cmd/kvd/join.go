@@ -37,8 +37,8 @@ func parseJoin(join string) (addrs []string, invitation *netquic.Invitation, err
 	}
 	invitation, err = netquic.ReadInvitation(join)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil, usagef("join %q: must be host:port of a node of the cluster, or the "+
-			"file of an invitation", join)
+		return nil, nil, usagef("join %q: must be the host:port of a cluster member, or an "+
+			"existing invitation file", join)
 	}
 	if err != nil {
 		return nil, nil, err
@@ -54,7 +54,8 @@ func (s *serveSettings) accept() ([]string, error) {
 		return addrs, err
 	}
 	if s.id != "" && s.id != invitation.Name {
-		return nil, usagef("%s invites the node %s, not %s", s.join, invitation.Name, s.id)
+		return nil,
+			usagef("%s is an invitation for node %s, but --id is %s", s.join, invitation.Name, s.id)
 	}
 	s.id = invitation.Name
 	return addrs, invitation.Unpack(s.tls)
@@ -74,11 +75,12 @@ func nameIn(dir string) (string, error) {
 		return names[0], nil
 	}
 	if len(names) == 0 {
-		return "", &usageError{fmt.Errorf("%s has no certificate of a node", dir),
-			"have one made where ca.key is: kvd node invite NAME"}
+		return "", &usageError{fmt.Errorf("%s contains no node certificate", dir),
+			"on the machine that has ca.key, create an invitation with: kvd node invite NAME"}
 	}
-	return "", usagef("--id is missing: which of the nodes %s is this one?",
-		strings.Join(names, ", "))
+	return "",
+		usagef("--id is required, because %s has the certificates of several nodes: %s", dir,
+			strings.Join(names, ", "))
 }
 
 // wayTo returns the address of this machine on the way to another one, without sending anything,
@@ -254,8 +256,8 @@ func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err erro
 		return err
 	})
 	if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && c.s.isInvited() {
-		err = &usageError{err, "an invitation is for one node; for another one: kvd node invite " +
-			"NAME"}
+		err = &usageError{err,
+			"an invitation is valid for one node; create another with: kvd node invite NAME"}
 	}
 	return m, err
 }
@@ -275,7 +277,7 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 		case x.ID == change.Node:
 			return nil // the answer was lost
 		case x.ID == old && x.Alive != "down" && c.ringAt(ctx, x.Addr) == nil:
-			return fmt.Errorf("%s does not answer, and is not known to be down yet", old)
+			return fmt.Errorf("%s is not responding, but has not been marked down yet", old)
 		case x.ID == old:
 			change.Dead = x.Alive == "down"
 		}

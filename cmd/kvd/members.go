@@ -19,13 +19,12 @@ func parseMembers(list string) (members []replication.Member, err error) {
 		item = strings.TrimSpace(item)
 		id, rest, ok := strings.Cut(item, "=")
 		if !ok {
-			return nil, usagef("cluster %q: must be id=host:port, with @zone and *weight if wanted",
-				item)
+			return nil, usagef("cluster %q: must be id=host:port[@zone][*weight]", item)
 		}
 		m := replication.Member{ID: replication.NodeID(id)}
 		if before, weight, ok := strings.Cut(rest, "*"); ok {
 			if m.Weight, err = strconv.Atoi(weight); err != nil || m.Weight < 1 {
-				return nil, usagef("cluster %q: the weight must be a number from 1", item)
+				return nil, usagef("cluster %q: the weight must be an integer of at least 1", item)
 			}
 			rest = before
 		}
@@ -64,7 +63,7 @@ func (s *serveSettings) placement() (*replication.Placement, replication.Member,
 	}
 	self, ok := p.Member(replication.NodeID(s.id))
 	if !ok {
-		return nil, self, usagef("--id %q is none of the nodes that --cluster lists", s.id)
+		return nil, self, usagef("--id %q is not listed in --cluster", s.id)
 	}
 	return p, self, nil
 }

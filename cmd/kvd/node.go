@@ -19,10 +19,20 @@ import (
 func (p *program) nodeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "node",
-		Short: "Show and change the nodes of a cluster while it runs",
-		Long: `A node joins a cluster when it is started with --join. From then on these commands
-say what it is to hold. Each change shows first what it moves. Data are served all the while; a node
-gives nothing away before others have it.`,
+		Short: "List and change the members of a running cluster",
+		Long: `These commands manage the members of a cluster and the placement of partitions.
+To add a node, start it with --join. The cluster keeps serving during
+rebalancing, and a node deletes a partition only after the new replicas have it.
+
+A command that changes the topology first prints a plan. The plan shows which
+partitions move, and what a node failure during rebalancing would cost. On a
+terminal, the command then asks for confirmation. In a script, pass --yes. Use
+--dry-run to print only the plan.
+
+A change is rejected with exit code 2 if it is invalid, or if the topology has
+changed since the plan was printed. A rejected change has no effect.
+
+See docs/scaling.md and docs/recovery.md for the procedures.`,
 	}
 	onlyCommands(cmd)
 	cmd.AddCommand(p.nodeListCommand(), p.nodeWatchCommand(), p.nodeInviteCommand(),
@@ -36,10 +46,12 @@ gives nothing away before others have it.`,
 func (p *program) nodeDrainCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "drain NODE",
-		Short: "Have other nodes take over all that a node holds",
-		Long: `The node stays a member that holds nothing, and serves requests by asking others. To
-give it a share again: kvd node set NODE --weight 1.`,
-		Args: exactly(1, "a node"),
+		Short: "Move all partitions off a node and keep it as a member",
+		Long: `Move all partitions of NODE to other members. The node remains a member and
+still coordinates client requests, but stores no partitions. To assign
+partitions to it again, run "kvd node set NODE --weight 1".`,
+		Example: "  kvd node drain n4 --dry-run\n  kvd node drain n4 --yes && kvd node watch",
+		Args:    exactly(1, "a node"),
 	}, func(args []string) (ring.Change, error) {
 		return ring.Change{Do: ring.Drain, Node: ring.NodeID(args[0])}, nil
 	})
@@ -49,19 +61,28 @@ give it a share again: kvd node set NODE --weight 1.`,
 func addLossFlags(cmd *cobra.Command, c *ring.Change) {
 	f := cmd.Flags()
 	f.BoolVar(&c.Dead, "dead", false,
-		"the node will not come back: others restore its share; its disk is not let in again")
+		"declare the node dead and rebuild its partitions from the other replicas")
 	f.BoolVar(&c.AcceptLoss, "accept-loss", false,
-		"with --dead: do it although writes are lost that only such nodes had")
+		"with --dead, proceed even if writes that exist only on dead nodes are lost")
 }
 
 func (p *program) nodeRemoveCommand() *cobra.Command {
 	var change ring.Change
 	cmd := p.changeCommand(&cobra.Command{
 		Use:   "remove NODE",
-		Short: "Have other nodes take over all that a node holds, and forget the node",
-		Long: `The process of the node ends by itself when it holds nothing any more. A node that is
-lost for good is removed with --dead.`,
-		Args: exactly(1, "a node"),
+		Short: "Decommission a node, or remove a dead node",
+		Long: `Move all partitions of NODE to other members, then remove it from the cluster.
+The node's process exits with code 0 when it has been removed.
+
+If the node is permanently lost, add --dead. The other members then rebuild its
+partitions from the remaining replicas. A node that was declared dead can rejoin
+only with an empty data directory.
+
+If a majority of a partition's replicas are on dead nodes, writes that reached
+only those nodes are lost. Such a change is rejected unless you add
+--accept-loss.`,
+		Example: "  kvd node remove n4\n  kvd node remove n4 --dead",
+		Args:    exactly(1, "a node"),
 	}, func(args []string) (ring.Change, error) {
 		change.Do, change.Node = ring.Remove, ring.NodeID(args[0])
 		return change, nil
@@ -74,10 +95,16 @@ func (p *program) nodeReplaceCommand() *cobra.Command {
 	var change ring.Change
 	cmd := p.changeCommand(&cobra.Command{
 		Use:   "replace NODE BY",
-		Short: "Have a member that holds nothing take exactly the place of another one",
-		Long: `NODE is removed when BY has all that it held. A node that is no member yet does this
-when it joins: kvd --join HOST:PORT --replace NODE.`,
-		Args: exactly(2, "a node and the one to take its place"),
+		Short: "Replace a node with a member that has no partitions",
+		Long: `Move exactly the partitions of NODE to the member BY, then remove NODE. BY must
+not have any partitions yet. If NODE is permanently lost, add --dead; see "kvd
+node remove --help" for the consequences.
+
+To replace NODE with a node that is not a member yet, start the new node with
+--join and --replace. If NODE is down at that time, it is declared dead.`,
+		Example: "  kvd node replace n3 n4 --dead\n" +
+			"  kvd --join 10.0.0.1:7400 --tls tls --data n4 --replace n3",
+		Args: exactly(2, "a node and its replacement"),
 	}, func(args []string) (ring.Change, error) {
 		change.Do, change.Node, change.By = ring.Replace, ring.NodeID(args[0]), ring.NodeID(args[1])
 		return change, nil
@@ -92,8 +119,11 @@ func (p *program) nodeSetCommand() *cobra.Command {
 	var cmd *cobra.Command
 	cmd = p.changeCommand(&cobra.Command{
 		Use:   "set NODE",
-		Short: "Change the weight, the zone or the addresses of a node",
-		Args:  exactly(1, "a node"),
+		Short: "Change the weight, zone or advertised addresses of a node",
+		Long: `Change the properties of a member. A new weight or zone can move partitions; the
+plan shows how many.`,
+		Example: "  kvd node set n2 --weight 2\n  kvd node set n2 --zone rack-b",
+		Args:    exactly(1, "a node"),
 	}, func(args []string) (ring.Change, error) {
 		c := ring.Change{Do: ring.Set, Node: ring.NodeID(args[0]), Weight: weight, Addr: address}
 		if cmd.Flags().Changed("zone") {
@@ -103,25 +133,29 @@ func (p *program) nodeSetCommand() *cobra.Command {
 			c.ClientAddr = &clientAddress
 		}
 		if cmd.Flags().Changed("weight") && weight < 1 {
-			return c, usagef("weight %d: must be 1 or more; kvd node drain has a node hold nothing",
-				weight)
+			return c, usagef("weight %d: must be at least 1; to move all partitions off a node, "+
+				"use kvd node drain", weight)
 		}
 		return c, nil
 	})
 	f := cmd.Flags()
-	f.IntVar(&weight, "weight", 0, "share of the data, relative to the other nodes")
-	f.StringVar(&zone, "zone", "", "what fails together with the node: a rack, a building")
-	f.StringVar(&address, "advertise", "", "where other nodes and clients find the node, host:port")
+	f.IntVar(&weight, "weight", 0, "the node's share of the data, relative to the other nodes")
+	f.StringVar(&zone, "zone", "", "failure domain (rack or availability zone) of the node")
+	f.StringVar(&address, "advertise", "",
+		"host:port at which other nodes and clients reach the node")
 	f.StringVar(&clientAddress, "advertise-clients", "",
-		"where clients find it, if elsewhere; '' for the same")
+		"separate host:port at which clients reach the node; '' removes it")
 	return cmd
 }
 
 func (p *program) nodeReplicasCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "replicas N",
-		Short: "Change how many nodes hold each key",
-		Args:  exactly(1, "a number"),
+		Short: "Change the replication factor",
+		Long: `Set the number of nodes that store each key, from 1 to 16. The cluster needs at
+least N members that can store partitions.`,
+		Example: "  kvd node replicas 5",
+		Args:    exactly(1, "a number"),
 	}, func(args []string) (ring.Change, error) {
 		n, err := strconv.Atoi(args[0])
 		if err != nil {
@@ -134,10 +168,17 @@ func (p *program) nodeReplicasCommand() *cobra.Command {
 func (p *program) nodeBucketsCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "buckets RULES",
-		Short: "Change what becomes of concurrent writes, by the first part of the key",
-		Long: `RULES are NAME=lww or NAME=siblings, with commas between. Buckets that are not named
-keep siblings; '' names none. Linearizable buckets stay what they are: kvd bucket changes them.`,
-		Args: exactly(1, "rules"),
+		Short: "Set the conflict resolution rules of all buckets at once",
+		Long: `A bucket is the part of a key before the first slash. Its rule decides how
+concurrent writes to a key are resolved: "siblings" keeps all values, and "lww"
+(last-write-wins) keeps the latest.
+
+RULES is a comma-separated list of NAME=lww or NAME=siblings. Every bucket that
+is not listed is reset to siblings, so an empty list ('') resets all buckets.
+Linearizable buckets are not affected. To change a single bucket or a
+linearizable bucket, use "kvd bucket set".`,
+		Example: "  kvd node buckets sessions=lww,cache=lww",
+		Args:    exactly(1, "a list of rules"),
 	}, func(args []string) (ring.Change, error) {
 		_, err := ring.CheckRules(args[0])
 		return ring.Change{Do: ring.Buckets, Buckets: args[0]}, err
@@ -147,7 +188,8 @@ keep siblings; '' names none. Linearizable buckets stay what they are: kvd bucke
 func (p *program) nodePauseCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "pause",
-		Short: "Have no partition move until kvd node resume",
+		Short: "Pause rebalancing",
+		Long:  `No partition moves between nodes until you run "kvd node resume".`,
 		Args:  noArgs,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Pause}, nil })
 }
@@ -155,7 +197,7 @@ func (p *program) nodePauseCommand() *cobra.Command {
 func (p *program) nodeResumeCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "resume",
-		Short: "Go on with what kvd node pause has held",
+		Short: "Resume paused rebalancing",
 		Args:  noArgs,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Resume}, nil })
 }
@@ -163,9 +205,12 @@ func (p *program) nodeResumeCommand() *cobra.Command {
 func (p *program) nodeAbortCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "abort",
-		Short: "Take back the moves that are not done",
-		Long: `Partitions that have moved stay where they are. Copies of nodes that are lost are
-restored all the same. A node by itself that is becoming the first of a cluster stays by itself.`,
+		Short: "Cancel rebalancing, or the conversion of a standalone node",
+		Long: `Cancel the partition moves that have not finished. Partitions that have already
+moved stay on their new nodes. The replicas of dead nodes are still rebuilt.
+
+On a standalone node that is being converted to a cluster, cancel the
+conversion. The node remains standalone.`,
 		Args: noArgs,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Abort}, nil })
 }
@@ -175,8 +220,8 @@ func (p *program) changeCommand(cmd *cobra.Command,
 	change func(args []string) (ring.Change, error)) *cobra.Command {
 	var agreed, onlyPlan bool
 	p.addClientFlags(cmd)
-	cmd.Flags().BoolVar(&agreed, "yes", false, "do it without a question")
-	cmd.Flags().BoolVar(&onlyPlan, "dry-run", false, "only show what it would do")
+	cmd.Flags().BoolVar(&agreed, "yes", false, "do not ask for confirmation")
+	cmd.Flags().BoolVar(&onlyPlan, "dry-run", false, "print the plan without applying it")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		c, err := change(args)
 		if err != nil {
@@ -201,7 +246,7 @@ func (p *program) change(ctx context.Context, client *replication.ClusterClient,
 		return err
 	}
 	if before.Plan == nil {
-		return errors.New("the node has made no plan")
+		return errors.New("the node returned no plan for this change")
 	}
 	if onlyPlan && p.output == outputJSON {
 		return p.printJSON(before.Plan)
@@ -241,9 +286,10 @@ var errNotAgreed = errors.New("nothing was changed")
 func (p *program) confirm() error {
 	in, ok := p.stdin.(*input)
 	if !ok || !isTerminal(in.from) || !isTerminal(p.stderr) {
-		return &usageError{errNotAgreed, "there is nobody to ask: say --yes to have it done"}
+		return &usageError{errNotAgreed,
+			"cannot ask for confirmation without a terminal; add --yes"}
 	}
-	fmt.Fprint(p.stderr, "Do it? [y/N] ")
+	fmt.Fprint(p.stderr, "Proceed? [y/N] ")
 	answer, err := bufio.NewReader(p.stdin).ReadString('\n')
 	if err != nil && err != io.EOF {
 		return err

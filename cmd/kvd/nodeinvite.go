@@ -15,22 +15,31 @@ import (
 func (p *program) nodeInviteCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "invite NAME",
-		Short: "Write the file by which a node on another machine joins",
-		Long: `Writes NAME.invite, with the certificates and the key that the node needs, and the
-addresses of the cluster. It takes the directory with the authority's key, ca.key. Bring the file to
-the machine of the node in a way that others cannot read, and run there:
+		Short: "Create an invitation file with which a new node joins",
+		Long: `Write NAME.invite to the current directory. The file contains the addresses of
+the members, the CA certificate, and the certificate and private key of the new
+node NAME. The --tls directory must contain the CA's private key, ca.key.
 
-  kvd --join NAME.invite --data DIR`,
-		Args: exactly(1, "a name"),
+Copy the file to the new machine over a secure channel, and start the node
+there:
+
+  kvd --join NAME.invite --data DIR
+
+If the node at --addr is a standalone node, run the command on its machine and
+omit --tls. After confirmation, the command converts that node to n1, the first
+member of a new cluster. See docs/scaling.md.`,
+		Example: "  kvd node invite n4 --tls tls --addr 10.0.0.1:7400",
+		Args:    exactly(1, "a name"),
 	}
 	p.addClientFlags(cmd)
 	var agreed bool
 	cmd.Flags().BoolVar(&agreed, "yes", false,
-		"have a node by itself become the first of a cluster without a question")
+		"convert a standalone node to a cluster without asking for confirmation")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if p.client.tls == "" {
 			if args[0] == firstNode {
-				return usagef("%s is the name of the node that is there: take another one", args[0])
+				return usagef("the name %s is reserved for the existing node; choose another name",
+					args[0])
 			}
 			err := netquic.CheckName(args[0])
 			if err != nil {
@@ -84,17 +93,18 @@ func (p *program) invite(ctx context.Context, name string) error {
 	if p.output == outputJSON {
 		return p.printJSON(invitationJSON{file, name, addrs})
 	}
-	_, err = fmt.Fprintf(p.stdout, `%s has what %s needs to join. Whoever has it can be %[2]s:
-bring it there in private, and delete it here. Then run there:
+	_, err = fmt.Fprintf(p.stdout, `created %s, the invitation for %s.
+The file contains the node's private key. Copy it to the new machine over a
+secure channel, delete it here, and then run on the new machine:
 
   kvd --join %[1]s --data DIR
 
 `, file, name)
 	for _, addr := range addrs {
 		if netquic.IsLoopback(addr) {
-			fmt.Fprintf(p.stderr, "%s cannot be reached from other machines: the invitation is of "+
-				"use on this one only; for others start that node with --listen HOST:PORT, and "+
-				"invite again\n", addr)
+			fmt.Fprintf(p.stderr, "warning: %s is a loopback address, so the invitation works "+
+				"only on this machine. To add other machines, restart the node at that address "+
+				"with --listen HOST:PORT and create the invitation again\n", addr)
 			break
 		}
 	}

@@ -17,15 +17,15 @@ func (p *program) showPlan(c *ring.Change, m *wire.ClusterMembers, r moveRate) e
 		return nil
 	}
 	if plan.Partitions == 0 {
-		fmt.Fprintln(p.stdout, "No partition moves for this.")
+		fmt.Fprintln(p.stdout, "No partitions will move.")
 	} else {
-		fmt.Fprintf(p.stdout, "%s of %d get other owners, with %s to make%s.\n",
-			plural(plan.Partitions, "partition"), ring.Partitions, copies(plan.Copies, plan.Bytes),
+		fmt.Fprintf(p.stdout, "%d of %d partitions will move, with %s to stream%s.\n",
+			plan.Partitions, ring.Partitions, copies(plan.Copies, plan.Bytes),
 			r.time(plan.Copies, plan.Bytes))
 	}
 	if len(plan.Nodes) > 0 {
 		fmt.Fprintln(p.stdout)
-		t := p.newTable("NODE", "GETS", "GIVES AWAY")
+		t := p.newTable("NODE", "GAINS", "LOSES")
 		for _, id := range slices.Sorted(maps.Keys(plan.Nodes)) {
 			f := plan.Nodes[id]
 			t.add(nil, string(id), flow(f.In, f.BytesIn), flow(f.Out, f.BytesOut))
@@ -41,12 +41,9 @@ func (p *program) showPlan(c *ring.Change, m *wire.ClusterMembers, r moveRate) e
 	return nil
 }
 
-// copies counts copies of partitions, and what they take if that is known.
+// copies formats a number of partition replicas, with their size if that is known.
 func copies(n int, bytes int64) string {
-	text := fmt.Sprintf("%d copies", n)
-	if n == 1 {
-		text = "1 copy"
-	}
+	text := plural(n, "replica")
 	if bytes > 0 {
 		text += fmt.Sprintf(" (%s)", megabytes(bytes))
 	}
@@ -67,27 +64,28 @@ func flow(partitions int, bytes int64) string {
 func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 	plan := m.Plan
 	if plan.Lost > 0 {
-		all = append(all, fmt.Sprintf("LOST: of %s most copies are on nodes that are given up. "+
-			"Writes that only these had are gone.", plural(plan.Lost, "partition")))
+		all = append(all, fmt.Sprintf("DATA LOSS: a majority of the replicas of %s are on dead "+
+			"nodes. Writes that reached only those nodes are lost.",
+			plural(plan.Lost, "partition")))
 	}
 	all = append(all, redundancyWarnings(plan)...)
 	if plan.Fragile > 0 {
-		all = append(all, fmt.Sprintf("If another node fails meanwhile, %s take no writes at "+
-			"QUORUM until it is back.", plural(plan.Fragile, "partition")))
+		all = append(all, fmt.Sprintf("If another node fails during rebalancing, %s will reject "+
+			"QUORUM writes until that node is back.", plural(plan.Fragile, "partition")))
 	}
 	if plan.Crowded > 0 {
-		all = append(all, fmt.Sprintf("%s will have two copies in one zone: there are too few "+
-			"nodes in the others.", plural(plan.Crowded, "partition")))
+		all = append(all, fmt.Sprintf("%s will have two replicas in one zone, because the other "+
+			"zones have too few nodes.", plural(plan.Crowded, "partition")))
 	}
 	for _, x := range m.Members {
 		if x.ID == c.Node && x.Alive == "down" && !c.Dead && (c.Do == ring.Drain ||
 			c.Do == ring.Remove || c.Do == ring.Replace) {
-			all = append(all, fmt.Sprintf("%s is down: its partitions move when it is back. If it "+
-				"will not come back: kvd node remove %[1]s --dead", x.ID))
+			all = append(all, fmt.Sprintf("%s is down, so its partitions will not move until it "+
+				"is back. If it is permanently lost, run: kvd node remove %[1]s --dead", x.ID))
 		}
 	}
 	if m.Paused && plan.Partitions > 0 {
-		all = append(all, "The moves are paused; they begin with: kvd node resume")
+		all = append(all, "Rebalancing is paused. To resume it, run: kvd node resume")
 	}
 	return all
 }
@@ -119,30 +117,31 @@ func redundancyWarnings(plan *ring.Plan) (all []string) {
 func outcomeOf(c *ring.Change, m *wire.ClusterMembers) string {
 	follow := ""
 	if m.Progress.Partitions > 0 {
-		follow = "; to follow the moves: kvd node watch"
+		follow = "; to follow rebalancing, run: kvd node watch"
 	}
 	switch c.Do {
 	case ring.Drain:
-		return fmt.Sprintf("%s gives away all that it holds%s", c.Node, follow)
+		return fmt.Sprintf("draining %s%s", c.Node, follow)
 	case ring.Remove:
 		if c.Dead {
-			return fmt.Sprintf("%s is given up%s", c.Node, follow)
+			return fmt.Sprintf("declared %s dead%s", c.Node, follow)
 		}
-		return fmt.Sprintf("%s leaves the cluster when it holds nothing any more%s", c.Node, follow)
+		return fmt.Sprintf("%s will leave the cluster when its partitions have moved%s", c.Node,
+			follow)
 	case ring.Replace:
-		return fmt.Sprintf("%s takes the place of %s%s", c.By, c.Node, follow)
+		return fmt.Sprintf("replacing %s with %s%s", c.Node, c.By, follow)
 	case ring.Set:
-		return fmt.Sprintf("%s is changed%s", c.Node, follow)
+		return fmt.Sprintf("updated %s%s", c.Node, follow)
 	case ring.Replicas:
-		return fmt.Sprintf("each key is to be on %s%s", plural(m.Replicas, "node"), follow)
+		return fmt.Sprintf("set the replication factor to %d%s", m.Replicas, follow)
 	case ring.Buckets:
-		return fmt.Sprintf("the buckets are %q", m.Buckets)
+		return fmt.Sprintf("set the bucket rules to %q", m.Buckets)
 	case ring.Pause:
-		return "no partition moves until: kvd node resume"
+		return "paused rebalancing; to resume it, run: kvd node resume"
 	case ring.Resume:
-		return "partitions may move" + follow
+		return "resumed rebalancing" + follow
 	}
-	return "the moves that were not done are taken back" + follow
+	return "canceled the unfinished partition moves" + follow
 }
 
 // moveRate is how fast copies are made, as two looks at the moves tell; zero if that is not known.
@@ -174,7 +173,7 @@ func (r moveRate) time(copies int, bytes int64) string {
 	if d == 0 {
 		return ""
 	}
-	return fmt.Sprintf(", about %v at the present rate", d)
+	return fmt.Sprintf(" (about %v at the current rate)", d)
 }
 
 // describeMoves says in a line what is under way, "" if nothing is.
@@ -183,10 +182,10 @@ func describeMoves(m *wire.ClusterMembers, r moveRate) string {
 	if left.Partitions == 0 {
 		return ""
 	}
-	text := fmt.Sprintf("%s on the move, %s to make", plural(left.Partitions, "partition"),
+	text := fmt.Sprintf("rebalancing %s: %s to stream", plural(left.Partitions, "partition"),
 		copies(left.Copies, left.Bytes))
 	if left.Copies == 0 {
-		text = fmt.Sprintf("all copies are made; %s to be dropped where they were",
+		text = fmt.Sprintf("streaming is complete; the previous replicas have %s to delete",
 			plural(left.Partitions, "partition"))
 	} else if r.bytes > 0 {
 		text += fmt.Sprintf(", %s/s", megabytes(int64(r.bytes)))
@@ -196,9 +195,9 @@ func describeMoves(m *wire.ClusterMembers, r moveRate) string {
 	}
 	switch {
 	case m.Paused:
-		text += "; paused, to go on: kvd node resume"
+		text += "; paused (to resume, run: kvd node resume)"
 	case m.Waits != "" && r.copies == 0: // else it only says what is being copied
-		text += "; waits: " + m.Waits
+		text += "; waiting: " + m.Waits
 	}
 	return text
 }
@@ -207,8 +206,8 @@ func describeMoves(m *wire.ClusterMembers, r moveRate) string {
 func awaitedNode(m *wire.ClusterMembers) string {
 	for _, x := range m.Members {
 		if m.Progress.Partitions > 0 && m.Waits != "" && x.Alive == "down" && x.State != "lost" {
-			return fmt.Sprintf("%s is down. Moves that it takes part in go on when it is back; if "+
-				"it will not come back: kvd node remove %[1]s --dead", x.ID)
+			return fmt.Sprintf("%s is down. Partition moves that involve it resume when it is "+
+				"back. If it is permanently lost, run: kvd node remove %[1]s --dead", x.ID)
 		}
 	}
 	return ""
@@ -228,6 +227,7 @@ func soleCopies(m *wire.ClusterMembers) string {
 	if full != 2 || idle == "" || m.Replicas < 3 || m.Progress.Partitions > 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s stands by and holds no copies before there is a third node: of two a "+
-		"write would need both. kvd node replicas 2 says otherwise.", idle)
+	return fmt.Sprintf("%s stands by and stores no partitions until a third node joins, because "+
+		"with two replicas every QUORUM request would need both nodes. To use two replicas "+
+		"anyway, run: kvd node replicas 2", idle)
 }

@@ -21,17 +21,17 @@ func TestMovesInWords(t *testing.T) {
 	}{
 		{wire.ClusterMembers{}, fast, ""},
 		{wire.ClusterMembers{Progress: after}, fast,
-			"10 partitions on the move, 10 copies (100.0 MB) to make, 50.0 MB/s, about 2s left"},
+			"rebalancing 10 partitions: 10 replicas (100.0 MB) to stream, 50.0 MB/s, about 2s left"},
 		{wire.ClusterMembers{Progress: after}, rateBetween(after, before, time.Second),
-			"10 partitions on the move, 10 copies (100.0 MB) to make"},
+			"rebalancing 10 partitions: 10 replicas (100.0 MB) to stream"},
 		{wire.ClusterMembers{Progress: ring.Progress{Partitions: 1, Copies: 1}, Waits: "n4 copies"},
 			rateBetween(ring.Progress{Copies: 2}, ring.Progress{Copies: 1}, 3*time.Second),
-			"1 partition on the move, 1 copy to make, about 3s left"},
+			"rebalancing 1 partition: 1 replica to stream, about 3s left"},
 		{wire.ClusterMembers{Progress: ring.Progress{Partitions: 1, Copies: 1}, Waits: "n4 is down"}, moveRate{},
-			"1 partition on the move, 1 copy to make; waits: n4 is down"},
+			"rebalancing 1 partition: 1 replica to stream; waiting: n4 is down"},
 		{wire.ClusterMembers{Progress: ring.Progress{Partitions: 3}, Paused: true, Waits: "paused"}, fast,
-			"all copies are made; 3 partitions to be dropped where they were; paused, to go on: " +
-				"kvd node resume"},
+			"streaming is complete; the previous replicas have 3 partitions to delete; " +
+				"paused (to resume, run: kvd node resume)"},
 	} {
 		if got := describeMoves(&c.m, c.r); got != c.want {
 			t.Errorf("%+v:\n%s, want\n%s", c.m, got, c.want)
@@ -44,8 +44,9 @@ func TestPlanWarns(t *testing.T) {
 	m := &wire.ClusterMembers{Plan: &ring.Plan{Partitions: 9, Lost: 1, Fragile: 2, Crowded: 3},
 		Members: []wire.MemberState{{ID: "n1", Alive: "alive"}, {ID: "n2", Alive: "down"}}}
 	all := strings.Join(planWarnings(&ring.Change{Do: ring.Drain, Node: "n2"}, m), "\n")
-	for _, want := range []string{"LOST: of 1 partition ", "2 partitions take no writes", "3 partitions will have two",
-		"n2 is down: its partitions move when it is back", "kvd node remove n2 --dead"} {
+	for _, want := range []string{"DATA LOSS: a majority of the replicas of 1 partition ",
+		"2 partitions will reject QUORUM writes", "3 partitions will have two",
+		"n2 is down, so its partitions will not move until it is back", "kvd node remove n2 --dead"} {
 		if !strings.Contains(all, want) {
 			t.Errorf("no %q in:\n%s", want, all)
 		}

@@ -18,23 +18,29 @@ func (p *program) nodeRecoverCommand() *cobra.Command {
 	var agreed, onlyPlan, acceptLoss bool
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Have a cluster go on that has lost most of its voters for good",
-		Long: `Without most of the voters (kvd node ls shows them) reads and writes go on, but no
-node can join, leave or be replaced. This command has the cluster go on without the nodes that
---dead names; all others have to run. A node that was named dead comes back with an empty
-directory only. When the command was interrupted, give it again.
+		Short: "Recover a cluster that has permanently lost a majority of its voters",
+		Long: `The voters are the members that agree on topology changes; "kvd node ls" shows
+them. Without a majority of the voters, the cluster still serves reads and
+writes, but no node can join, leave or be replaced.
 
-It is also for a cluster of which all nodes were put back from checkpoints, with nobody dead.`,
-		Args: noArgs,
+This command declares the nodes in --dead dead and appoints new voters. All
+other members must be running. A node that was declared dead can rejoin only
+with an empty data directory. If the command is interrupted, run it again.
+
+Also run this command, without --dead, after restoring all nodes of a cluster
+from checkpoints or from a backup. See docs/recovery.md.`,
+		Example: "  kvd node recover --dead n1,n2 --dry-run\n  kvd node recover --dead n1,n2",
+		Args:    noArgs,
 	}
 	p.addClientFlags(cmd)
 	f := cmd.Flags()
-	f.StringSliceVar(&dead, "dead", nil, "the nodes that will not come back: n1,n2")
-	f.StringSliceVar(&voters, "voters", nil, "who votes from then on (default: chosen)")
+	f.StringSliceVar(&dead, "dead", nil, "comma-separated list of the permanently lost nodes")
+	f.StringSliceVar(&voters, "voters", nil,
+		"comma-separated list of the new voters (default: chosen automatically)")
 	f.BoolVar(&acceptLoss, "accept-loss", false,
-		"do it although writes are lost that only dead nodes had")
-	f.BoolVar(&agreed, "yes", false, "do it without a question")
-	f.BoolVar(&onlyPlan, "dry-run", false, "only show what it would do")
+		"proceed even if writes that exist only on dead nodes are lost")
+	f.BoolVar(&agreed, "yes", false, "do not ask for confirmation")
+	f.BoolVar(&onlyPlan, "dry-run", false, "print the plan without applying it")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		c := ring.Change{Do: ring.Recover, Lost: nodeIDs(dead), Voters: nodeIDs(voters),
 			AcceptLoss: acceptLoss}
@@ -60,7 +66,7 @@ func (p *program) recover(ctx context.Context, client *replication.ClusterClient
 	}
 	isNeeded := m.Plan != nil
 	if isNeeded && p.output != outputJSON {
-		fmt.Fprintf(p.stdout, "From then on %s. ", voting(&m))
+		fmt.Fprintf(p.stdout, "Voters after recovery: %s.\n", voting(&m))
 		if err := p.showPlan(&c, &m, moveRate{}); err != nil {
 			return err
 		}
@@ -83,15 +89,15 @@ func (p *program) recover(ctx context.Context, client *replication.ClusterClient
 	case onlyPlan && isNeeded:
 		return nil
 	case isNeeded:
-		_, err = fmt.Fprintln(p.stdout, "the cluster is recovered; to follow the moves: "+
+		_, err = fmt.Fprintln(p.stdout, "the cluster is recovered; to follow rebalancing, run: "+
 			"kvd node watch")
 	default:
-		_, err = fmt.Fprintf(p.stdout, "nothing has to be recovered: %s\n", voting(&m))
+		_, err = fmt.Fprintf(p.stdout, "no recovery is needed; voters: %s\n", voting(&m))
 	}
 	return err
 }
 
-// voting says who votes.
+// voting returns the names of the voters.
 func voting(m *wire.ClusterMembers) string {
 	var names []string
 	for _, x := range m.Members {
@@ -99,8 +105,5 @@ func voting(m *wire.ClusterMembers) string {
 			names = append(names, string(x.ID))
 		}
 	}
-	if len(names) == 1 {
-		return names[0] + " votes"
-	}
-	return strings.Join(names, ", ") + " vote"
+	return strings.Join(names, ", ")
 }

@@ -25,12 +25,14 @@ type clusterSetting struct {
 
 var clusterSettings = []clusterSetting{
 	{ring.MoveRateMin, strconv.Itoa(ring.DefaultMoveRateMin),
-		"rate per node that moves get under any load", parseRate, formatRate},
-	{ring.MoveRateMax, "unlimited", "rate per node that moves never exceed", parseRate, formatRate},
-	{ring.BackupURL, backupsOff, "URL that all nodes send scheduled backups to, or off",
+		"streaming rate per node that rebalancing gets under any load", parseRate, formatRate},
+	{ring.MoveRateMax, "unlimited", "maximum streaming rate per node for rebalancing", parseRate,
+		formatRate},
+	{ring.BackupURL, backupsOff, "URL to which all nodes send scheduled backups, or off",
 		parseBackupURL, nil},
-	{ring.BackupEvery, defaultBackupPeriod.String(), "period of scheduled backups", nil, nil},
-	{ring.BackupKeep, "0", "complete backups to keep; 0 keeps all", nil, nil},
+	{ring.BackupEvery, defaultBackupPeriod.String(), "interval between scheduled backups", nil,
+		nil},
+	{ring.BackupKeep, "0", "number of complete backups to keep; 0 keeps all", nil, nil},
 }
 
 func parseRate(typed string) (string, error) {
@@ -76,10 +78,13 @@ func (p *program) nodeSettingsCommand() *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   "settings [NAME=VALUE]...",
-		Short: "Show or change the settings of the whole cluster",
-		Long: `These settings are stored in the cluster and apply to every member, including nodes
-that join later. All changes of one command take effect together, without a restart. NAME= restores
-the default. The first change needs all members up and of a version that has settings.
+		Short: "Show or change cluster-wide settings",
+		Long: `Cluster-wide settings are stored in the topology and apply to every member,
+including nodes that join later. Without arguments, the command prints them.
+
+All changes in one command take effect together, without a plan, a confirmation
+or a restart. NAME= with an empty value restores the default. For the first
+change, all members must be up and run a version that supports these settings.
 ` + list.String(),
 		Example: "  kvd node settings\n" +
 			"  kvd node settings move-rate-min=50MB move-rate-max=200MB\n" +
@@ -116,11 +121,11 @@ func parseSettings(args []string) (ring.Settings, error) {
 		at := slices.Index(names, name)
 		switch {
 		case at < 0:
-			return nil, usagef("there is no setting %q; the settings are %s", name,
-				strings.Join(names, ", "))
+			return nil,
+				usagef("unknown setting %q; the settings are %s", name, strings.Join(names, ", "))
 		case !hasValue:
-			return nil, usagef("%s lacks a value: write %[1]s=VALUE, or %[1]s= for the default",
-				name)
+			return nil,
+				usagef("missing value for %s: use %[1]s=VALUE, or %[1]s= for the default", name)
 		case name == ring.MoveRateMax && value == clusterSettings[at].byDefault:
 			value = ""
 		case value != "" && clusterSettings[at].parse != nil:

@@ -22,8 +22,13 @@ const (
 func (p *program) nodeListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "Show the members of a cluster, what each holds and what is under way",
-		Args:  noArgs,
+		Short: "List the members of a cluster and the progress of rebalancing",
+		Long: `List each member with its address, zone, weight and state, the number and size
+of its partitions, and whether it is a voter. Voters are the members that agree
+on topology changes. The output also shows the progress of rebalancing and of
+nodes that are catching up.`,
+		Example: "  kvd node ls --tls tls --addr 10.0.0.1:7400",
+		Args:    noArgs,
 	}
 	p.addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -84,7 +89,7 @@ func (v *clusterView) catchingUp() map[ring.NodeID]replication.CatchUp {
 
 func (p *program) listNodes(v *clusterView, r moveRate) error {
 	m, catchingUp := v.members, v.catchingUp()
-	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTES"}
+	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTER"}
 	if len(catchingUp) > 0 {
 		columns = append(columns, "NOTE") // last, so that the other columns keep their positions
 	}
@@ -103,7 +108,7 @@ func (p *program) listNodes(v *clusterView, r moveRate) error {
 		}
 		note := "-"
 		if progress, is := catchingUp[x.ID]; is {
-			note = fmt.Sprintf("catching up (%d %%)", catchUpPercent(&progress))
+			note = fmt.Sprintf("catching up (%d%%)", catchUpPercent(&progress))
 		}
 		t.add(x, []string{string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
 			fmt.Sprint(x.Partitions), megabytes(x.Bytes), votes, note}[:len(columns)]...)
@@ -148,7 +153,7 @@ func memberState(x *wire.MemberState) string {
 	case x.State == "full":
 		return x.Alive
 	case x.State == "lost":
-		return "given up"
+		return "declared dead"
 	case x.Alive == "alive":
 		return x.State
 	}
@@ -177,9 +182,10 @@ func (p *program) rateOf(ctx context.Context, c *replication.ClusterClient,
 func (p *program) nodeWatchCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "watch",
-		Short: "Show how far the moves are until all is done",
-		Long: `Watch ends with exit code 0 when every partition is where it is to be, and with 1
-when the moves are paused or the cluster does not answer.`,
+		Short: "Show the progress of rebalancing until it is complete",
+		Long: `Show the progress of rebalancing and wait for it to finish. The exit code is 0
+when all partitions have moved. It is 1 if rebalancing is paused or the cluster
+does not respond.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -230,7 +236,7 @@ func (p *program) watch(ctx context.Context, c *replication.ClusterClient) error
 			return err
 		}
 		if m.Paused && quiet == 0 {
-			return errors.New("the moves are paused; to go on: kvd node resume")
+			return errors.New("rebalancing is paused; to resume it, run: kvd node resume")
 		}
 		pause := lookPause
 		if quiet > 0 {
@@ -266,7 +272,7 @@ func (p *program) showMoves(m *wire.ClusterMembers, r moveRate, isDone bool,
 	text := describeMoves(m, r)
 	switch {
 	case isDone:
-		text = "every partition is where it is to be"
+		text = "rebalancing is complete"
 	case text == "":
 		for _, x := range m.Members {
 			if x.State == "joining" || x.State == "leaving" {

@@ -87,7 +87,7 @@ func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
 }
 
 // errRestored delays an address change: a copy changes nothing before it is recovered.
-var errRestored = errors.New("this node runs on a restored copy; when all nodes run, use: " +
+var errRestored = errors.New("this node runs on restored data; when all nodes are running, run: " +
 	"kvd node recover")
 
 // tellAddress has the cluster record where this node is found from now on. It retries until that is
@@ -109,12 +109,12 @@ func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
 			err = c.recordAddress(ctx, n, &own)
 		}
 		if err == nil {
-			c.log.Info("the cluster knows where this node is found", "address", c.addr)
+			c.log.Info("the cluster has recorded this node's new address", "address", c.addr)
 			return
 		}
 		if ctx.Err() == nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
-			c.log.Warn("the cluster does not know yet where this node is found", "error", err)
+			c.log.Warn("the cluster has not recorded this node's new address yet", "error", err)
 		}
 	}
 }
@@ -134,7 +134,7 @@ func (c *clusterNode) checkNoOriginal(ctx context.Context, own *wire.Ring) error
 	return &usageError{
 		fmt.Errorf("%s is running at %s, and %s is a copy of its data", own.Self, recorded,
 			c.s.data),
-		"to move the node, stop it there first; to try out a copy, give it certificates of " +
+		"to move the node, stop the original first; to test a copy, give it certificates from " +
 			"another CA"}
 }
 

@@ -45,13 +45,13 @@ func (r *renewal) look() {
 	switch {
 	case err != nil && err.Error() != r.told:
 		r.told = err.Error()
-		r.log.Warn("the certificate on disk cannot be used: the node keeps the one that it has",
+		r.log.Warn("the certificate on disk cannot be used; the node keeps its current certificate",
 			"error", err, "expires", r.id.Expires())
 	case err == nil:
 		r.told = ""
 	}
 	if changed {
-		r.log.Info("the node has another certificate", "expires", r.id.Expires(), "pin",
+		r.log.Info("loaded a new certificate", "expires", r.id.Expires(), "pin",
 			r.id.Pin().String())
 	}
 	if pin := r.id.Pin(); pin != before {

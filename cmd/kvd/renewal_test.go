@@ -40,7 +40,7 @@ func TestRenewalTellsOnce(t *testing.T) {
 	for range 3 {
 		r.look()
 	}
-	if strings.Count(log.String(), "has another certificate") != 1 {
+	if strings.Count(log.String(), "loaded a new certificate") != 1 {
 		t.Errorf("not renewed once:\n%s", &log)
 	}
 	if told != 0 {

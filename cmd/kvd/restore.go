@@ -29,21 +29,24 @@ func (p *program) restoreCommand() *cobra.Command {
 	var o restoreOptions
 	cmd := &cobra.Command{
 		Use:   "restore URL --data DIR | --running",
-		Short: "Bring a backup back, as a data directory or into a running node or cluster",
-		Long: `With --data restore writes the data directory that a node had when the backup was
-made. DIR must be new or empty; a restore that broke off is continued by the same command. Every
-byte is compared with what was saved before DIR becomes a data directory.
+		Short: "Restore a backup to a data directory, or into a running node or cluster",
+		Long: `With --data, recreate the data directory of one node as it was at the time of
+the backup. DIR must be new or empty. For the backup of a cluster, choose the
+node with --node. All files are verified before DIR becomes usable. If the
+restore is interrupted, run the same command again to resume it.
 
-With --on-demand it ends within seconds, however large the backup is: the node that is started on
-DIR serves at once and fetches the data meanwhile, first what somebody asks for. Until kvd status
-shows that all are there the node needs the backup, and the access keys to it.
+With --data and --on-demand, the command only prepares DIR, which takes seconds
+regardless of the size of the backup. A node started on DIR serves immediately
+and downloads the data in the background, requested keys first. The node needs
+access to the backup until "kvd status" no longer shows the restore.
 
-With --running it writes all pairs of the backup, of all its nodes, into the node or the cluster at
---addr, however many nodes that has. What keys have there is replaced, unless --prefix puts the
-restored ones beside them. Values that did not see each other, and the time when values end, stay as
-they were. The bucket rules of the backup are restored first; if one cannot be, no key is written.
+With --running, write all keys of the backup into the node or cluster at --addr,
+which may have any number of nodes. Existing keys are overwritten, unless
+--prefix gives the restored keys different names. Siblings and expiry times are
+preserved. Unless you pass --keep-rules, the bucket rules of the backup are
+applied first. If a rule cannot be applied, no key is written.
 
-` + storeHelp,
+See docs/backup.md for the procedures.` + "\n\n" + storeHelp,
 		Example: "  kvd restore s3://backups/kvd --data kvd-data && kvd --data kvd-data\n" +
 			"  kvd restore s3://backups/kvd --data kvd-data --on-demand && kvd --data kvd-data\n" +
 			"  kvd restore s3://backups/kvd --running --prefix yesterday/",
@@ -51,26 +54,27 @@ they were. The bucket rules of the backup are restored first; if one cannot be, 
 	}
 	p.addClientFlags(cmd)
 	f := cmd.Flags()
-	f.StringVar(&o.data, "data", "", "data directory to make")
-	f.StringVar(&o.node, "node", "", "of a cluster: whose data it is to be; with --running "+
-		"whose are read, with commas between (default: all)")
-	f.BoolVar(&o.running, "running", false, "write into the node or the cluster at --addr")
-	f.StringVar(&o.prefix, "prefix", "", "with --running: put this before every key")
-	f.BoolVar(&o.resume, "resume", false, "with --running: leave alone what is there already")
-	f.BoolVar(&o.keepRules, "keep-rules", false, "with --running: do not restore the bucket rules")
-	f.BoolVar(&o.onDemand, "on-demand", false, "with --data: leave the data to the node that is "+
-		"started there, which fetches them while it serves")
+	f.StringVar(&o.data, "data", "", "data directory to create")
+	f.StringVar(&o.node, "node", "", "node to restore from the backup of a cluster; with "+
+		"--running, a comma-separated list of nodes (default: all)")
+	f.BoolVar(&o.running, "running", false, "restore into the running node or cluster at --addr")
+	f.StringVar(&o.prefix, "prefix", "", "with --running, prepend this prefix to every key")
+	f.BoolVar(&o.resume, "resume", false,
+		"with --running, skip keys that already have the value from the backup")
+	f.BoolVar(&o.keepRules, "keep-rules", false, "with --running, do not restore the bucket rules")
+	f.BoolVar(&o.onDemand, "on-demand", false,
+		"with --data, let the node download the data while it serves")
 	addMomentFlag(cmd, &o.at)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if (o.data == "") != o.running {
-			return usagef("give one of --data, the directory to make, and --running, to write " +
-				"into the node or the cluster at --addr")
+			return usagef("specify either --data, to create a data directory, or --running, to " +
+				"restore into the node or cluster at --addr")
 		}
 		if !o.running && (o.prefix != "" || o.resume || o.keepRules) {
-			return usagef("--prefix, --resume and --keep-rules are for --running")
+			return usagef("--prefix, --resume and --keep-rules require --running")
 		}
 		if o.running && o.onDemand {
-			return usagef("--on-demand is for --data")
+			return usagef("--on-demand requires --data")
 		}
 		s, err := openBackups(args[0])
 		if err != nil {
@@ -100,7 +104,7 @@ func choosePart(ctx context.Context, s tier.Store, b *backup.Backup, node string
 		names = append(names, x.Node)
 	}
 	if node == "" && len(names) > 1 {
-		return part, usagef("the backup has several nodes: say which one with --node: %s",
+		return part, usagef("the backup contains several nodes; choose one with --node: %s",
 			strings.Join(names, ", "))
 	}
 	if node == "" {
@@ -116,8 +120,9 @@ func (p *program) restore(ctx context.Context, s tier.Store, b *backup.Backup,
 		return err
 	}
 	if missing := b.Missing(); len(missing) > 0 {
-		fmt.Fprintf(p.stderr, "kvd restore: the backup of %s lacks %s, and writes that only that "+
-			"had\n", b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
+		fmt.Fprintf(p.stderr, "kvd restore: the backup from %s is missing %s; writes that were "+
+			"stored only there cannot be restored\n", b.Moment.Format(time.RFC3339),
+			strings.Join(missing, ", "))
 	}
 	show := new(backup.Progress)
 	err = p.showing("restore", show, func() error {
@@ -138,13 +143,14 @@ func (p *program) restore(ctx context.Context, s tier.Store, b *backup.Backup,
 	for _, f := range part.Files {
 		if f.Damaged != "" {
 			damaged++
-			fmt.Fprintf(p.stderr, "kvd restore: damaged when it was saved: %s, with %s: %s\n",
-				f.Name, keysOf(&part, &f), harmless(f.Damaged))
+			fmt.Fprintf(p.stderr,
+				"kvd restore: %s (%s) was already corrupt when it was backed up: %s\n", f.Name,
+				keysOf(&part, &f), harmless(f.Damaged))
 		}
 	}
 	if damaged > 0 {
-		return fmt.Errorf("%s is restored but for %s; an earlier backup may have it whole: "+
-			"--at TIME", o.data, plural(damaged, "damaged table"))
+		return fmt.Errorf("%s was restored, but it contains %s; an earlier backup may be intact "+
+			"(select it with --at TIME)", o.data, plural(damaged, "corrupt SSTable"))
 	}
 	if p.output == outputJSON {
 		return p.printJSON(map[string]any{"data": o.data, "moment": part.Moment, "node": part.Node,
@@ -152,12 +158,13 @@ func (p *program) restore(ctx context.Context, s tier.Store, b *backup.Backup,
 	}
 	moment := part.Moment.Format("2006-01-02T15:04:05Z07:00")
 	if o.onDemand {
-		_, err = fmt.Fprintf(p.stdout, "%s is ready: a node that is started there serves what %s "+
-			"had at %s, and fetches its %s meanwhile\n", o.data, part.Node, moment,
-			megabytes(part.Bytes))
+		_, err = fmt.Fprintf(p.stdout, "prepared %s from the backup of %s at %s; a node started "+
+			"on it serves immediately and downloads %s in the background\n", o.data, part.Node,
+			moment, megabytes(part.Bytes))
 		return err
 	}
-	_, err = fmt.Fprintf(p.stdout, "%s has what %s had at %s: %s\n", o.data, part.Node, moment,
-		megabytes(part.Bytes))
+	_,
+		err = fmt.Fprintf(p.stdout, "restored %s from the backup of %s at %s (%s)\n", o.data,
+		part.Node, moment, megabytes(part.Bytes))
 	return err
 }

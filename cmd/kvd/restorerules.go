@@ -56,8 +56,8 @@ type ruleDifference struct {
 }
 
 func (d ruleDifference) String() string {
-	return fmt.Sprintf("bucket %s is %v here and %v in the backup", harmless(bucketName(d.bucket)),
-		d.has, d.saved)
+	return fmt.Sprintf("bucket %s has the rule %v in the target and %v in the backup",
+		harmless(bucketName(d.bucket)), d.has, d.saved)
 }
 
 // ruleDifferences compares the rules of a backup with those of the target, into which keys are
@@ -106,8 +106,8 @@ func (p *program) restoreRules(ctx context.Context, to store, dbs []*lsm.DB,
 		return err
 	}
 	if !isKnown {
-		fmt.Fprintln(p.stderr, "kvd restore: the backup does not record its bucket rules; "+
-			"compare them with kvd bucket ls")
+		fmt.Fprintln(p.stderr, "kvd restore: the backup does not record its bucket rules; check "+
+			"the rules of the target with kvd bucket ls")
 		return nil
 	}
 	target := fixedRules
@@ -123,13 +123,13 @@ func (p *program) restoreRules(ctx context.Context, to store, dbs []*lsm.DB,
 	}
 	for _, d := range ruleDifferences(saved, target, o.prefix) {
 		if !d.isRestored || !inCluster || o.keepRules {
-			fmt.Fprintf(p.stderr, "kvd restore: %v; it keeps its rule\n", d)
+			fmt.Fprintf(p.stderr, "kvd restore: %v; the rule is not changed\n", d)
 			continue
 		}
 		change := ring.Change{Do: ring.Bucket, Bucket: d.bucket, Rule: d.saved.String()}
 		if _, err := cluster.c.Members(ctx, &change, false); err != nil {
-			return fmt.Errorf("no key was restored: %v, and changing it failed: %w; to restore "+
-				"the keys under the present rules, add --keep-rules", d, err)
+			return fmt.Errorf("no key was restored: %v, and changing the rule failed: %w; to "+
+				"restore the keys under the current rules, add --keep-rules", d, err)
 		}
 		fmt.Fprintf(p.stderr, "kvd restore: bucket %s is now %v, as in the backup\n",
 			harmless(bucketName(d.bucket)), d.saved)

@@ -35,7 +35,7 @@ func (p *program) restoreRunning(ctx context.Context, s tier.Store, b *backup.Ba
 		}
 		db, err := backup.Open(ctx, s, &part)
 		if err != nil {
-			return fmt.Errorf("the backup of %s: %w", name, err)
+			return fmt.Errorf("open the backup of %s: %w", name, err)
 		}
 		dbs = append(dbs, db)
 	}
@@ -72,7 +72,7 @@ func (p *program) restoreRunning(ctx context.Context, s tier.Store, b *backup.Ba
 	show.stop()
 	did := "restored"
 	if err = errors.Join(err, to.Close()); err != nil {
-		did = "broke off (go on with --resume): wrote"
+		did = "stopped early (continue with --resume): wrote"
 	}
 	if err := report.conclude(p, "kvd restore", did, err); err != nil {
 		return err
@@ -89,8 +89,8 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 		names = append(names, part.Node)
 	}
 	if missing := b.Missing(); len(missing) > 0 {
-		return nil, usagef("the backup lacks %s, and writes that only that had: to restore what "+
-			"there is, say --node %s", strings.Join(missing, ", "),
+		return nil, usagef("the backup is missing %s, so writes that were stored only there "+
+			"cannot be restored; to restore the rest, add --node %s", strings.Join(missing, ", "),
 			strings.Join(slices.DeleteFunc(names, func(n string) bool {
 				return slices.Contains(missing, n)
 			}), ","))

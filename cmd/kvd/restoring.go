@@ -23,9 +23,9 @@ func openRestoring(dir string, log *slog.Logger) (r restoring, err error) {
 		return r, err
 	}
 	if r.store, err = openBackups(u.Store); err != nil {
-		return r, fmt.Errorf("the backup that it is restored from: %w", err)
+		return r, fmt.Errorf("open the backup for the on-demand restore: %w", err)
 	}
-	log.Info("serving while the data are fetched from a backup", "moment", u.Part.Moment,
+	log.Info("on-demand restore: downloading data in the background", "moment", u.Part.Moment,
 		"of", u.Part.Node, "store", u.Store, "bytes", u.Part.Bytes)
 	r.source = u.From(r.store)
 	return r, nil
@@ -43,14 +43,14 @@ func restoreStatus(m *lsm.RestoreMetrics) string {
 	const width = 20
 	left := min(float64(m.Bytes)/float64(max(m.Total, 1)), 1)
 	full := int(width * (1 - left))
-	text := fmt.Sprintf("[%s%s] %.0f %%; %s, %s to come", strings.Repeat("#", full),
-		strings.Repeat(".", width-full), 100*(1-left), plural(m.Tables, "table"),
+	text := fmt.Sprintf("[%s%s] %.0f%%; %s (%s) left to download", strings.Repeat("#", full),
+		strings.Repeat(".", width-full), 100*(1-left), plural(m.Tables, "SSTable"),
 		megabytes(int64(m.Bytes)))
 	if m.Failed > 0 {
-		text += fmt.Sprintf("; %s damaged in the backup", plural(m.Failed, "table"))
+		text += fmt.Sprintf("; %s corrupt in the backup", plural(m.Failed, "SSTable"))
 	}
 	if m.Error != "" {
-		text += "; trying again: " + harmless(m.Error)
+		text += "; retrying after error: " + harmless(m.Error)
 	}
 	return text
 }

@@ -12,8 +12,16 @@ import (
 func (p *program) ringCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ring",
-		Short: "Show the nodes of a cluster and what each holds",
-		Args:  noArgs,
+		Short: "Show how the partitions are distributed over the members",
+		Long: `Show the members of a cluster as one node sees them, and the progress of
+rebalancing. Besides the address, zone, weight and state, the columns are:
+
+  PARTITIONS  number of partitions of which the member is a replica
+  PRIMARY     number of partitions of which it is the first replica
+  HINTS       hints that the reporting node has pending for the member
+  RING        the member's share of the ring; each character covers 16
+              partitions, and a taller bar means that it stores more of them`,
+		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -43,10 +51,10 @@ func (p *program) ringCommand() *cobra.Command {
 // ring prints the members, and a line for each of them in which a mark is 16 partitions: the fuller
 // it is, the more of them the node holds.
 func (p *program) ring(r *replication.Ring) error {
-	fmt.Fprintf(p.stdout, "cluster %s, placement %d, %d partitions, %s of each key; "+
-		"as %s sees it\n\n", r.Cluster, r.Epoch, len(r.Owners), replicasOf(r), r.Self)
-	t := p.newTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "PRIMARY", "OWED",
-		"HOLDS")
+	fmt.Fprintf(p.stdout, "cluster %s, epoch %d, %d partitions, %s of each key; reported by %s\n\n",
+		r.Cluster, r.Epoch, len(r.Owners), replicasOf(r), r.Self)
+	t := p.newTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "PRIMARY", "HINTS",
+		"RING")
 	for i, m := range r.Members {
 		zone := m.Zone
 		if zone == "" {
@@ -76,7 +84,7 @@ func replicasOf(r *replication.Ring) string {
 	if least == r.Replicas {
 		return plural(least, "replica")
 	}
-	return fmt.Sprintf("%s (%d wanted)", plural(least, "replica"), r.Replicas)
+	return fmt.Sprintf("%s (%d configured)", plural(least, "replica"), r.Replicas)
 }
 
 func holdings(r *replication.Ring, member int) string {
@@ -100,8 +108,13 @@ func holdings(r *replication.Ring, member int) string {
 func (p *program) explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "explain KEY",
-		Short: "Show where a key of a cluster is, what each node has of it, and why this value won",
-		Args:  exactly(1, "a key"),
+		Short: "Show the replicas of a key and the versions that each one stores",
+		Long: `Show the partition of KEY in a cluster, its replicas and fallback replicas, and
+the versions of the key that each of them stores. The output also explains which
+value a read returns, and why. For a key in a linearizable bucket, it names the
+partition leader.`,
+		Example: "  kvd explain sessions/alice",
+		Args:    exactly(1, "a key"),
 	}
 	p.addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -122,13 +135,13 @@ func (p *program) explainCommand() *cobra.Command {
 }
 
 func (p *program) explain(x *replication.Explanation) error {
-	fmt.Fprintf(p.stdout, "%s is in partition %d (placement %d, policy %s), asked at %s\n\n",
+	fmt.Fprintf(p.stdout, "%s is in partition %d (epoch %d, rule %s); reported by %s\n\n",
 		printable([]byte(x.Key)), x.Partition, x.Epoch, x.Bucket, x.AnsweredBy)
-	t := p.newTable("NODE", "ROLE", "STATE", "HAS", "DIGEST", "WRITES")
+	t := p.newTable("NODE", "ROLE", "STATE", "RESPONSE", "DIGEST", "WRITES")
 	for i, r := range x.Replicas {
-		role := "stand-in"
+		role := "fallback"
 		if r.Owner {
-			role = fmt.Sprintf("owner %d", i+1)
+			role = fmt.Sprintf("replica %d", i+1)
 		}
 		var writes []string
 		for _, s := range r.Siblings {
@@ -154,13 +167,14 @@ func (p *program) explain(x *replication.Explanation) error {
 	if err := t.flush(); err != nil {
 		return err
 	}
-	fmt.Fprintf(p.stdout, "\nwhy: %s\n", x.WinnerWhy)
+	fmt.Fprintf(p.stdout, "\nresult: %s\n", x.WinnerWhy)
 	if r := x.Round; r != nil && r.Holder != "" {
-		fmt.Fprintf(p.stdout, "%s decides: %s of the owners have promised it round %d\n", r.Holder,
-			grouped(int64(len(r.Votes))), r.Round)
+		fmt.Fprintf(p.stdout, "%s is the partition leader: %s promised Paxos round %d\n", r.Holder,
+			plural(len(r.Votes), "replica"), r.Round)
 	}
 	for id, n := range x.HintsOwed {
-		fmt.Fprintf(p.stdout, "%s is owed %s keys by %s\n", id, grouped(int64(n)), x.AnsweredBy)
+		fmt.Fprintf(p.stdout, "pending hints on %s for %s (all keys): %s\n", x.AnsweredBy, id,
+			grouped(int64(n)))
 	}
 	return nil
 }

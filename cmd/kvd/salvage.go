@@ -22,26 +22,32 @@ func (p *program) debugSalvageCommand() *cobra.Command {
 	var cold tierSettings
 	cmd := &cobra.Command{
 		Use:   "salvage --data DIR --to NEWDIR",
-		Short: "Write all that still verifies to a new database; exit code 1 if anything is lost",
-		Long: `Salvage reads what is left of a damaged database, block by block, and writes
-everything that verifies to a new one. It needs neither CURRENT nor the manifest, nor the index of a
-table. DIR is only read. What is lost is listed with the range of keys it was in: keys there may be
-missing, show an older value, or be back after they were deleted. All else is exactly as it was.
+		Short: "Copy all intact data from a corrupt database to a new one",
+		Long: `Read a corrupt database block by block, and write all data with a valid checksum
+to a new database in NEWDIR. Salvage works without CURRENT, the manifest or the
+indexes of SSTables. DIR is not modified.
 
-Take a copy of a failing disk first, salvage to another disk, then start the node on NEWDIR. Files
-that are not the engine's, such as the node's key in tls, are not copied.`,
-		Args: noArgs,
+Each "lost" line reports corrupt data and the range of keys that it affects. A
+key in that range may be missing, may have an older value, or may reappear
+although it was deleted. All other keys are unchanged. A "note" line reports
+corruption that lost no data. The exit code is 1 if any data was lost.
+
+If the disk is failing, copy DIR first and put NEWDIR on another disk.
+Afterward, start the node on NEWDIR. Only database files are salvaged, so copy
+the node's private key (the tls directory) yourself. See docs/corruption.md.`,
+		Example: "  kvd debug salvage --data kvd-data --to kvd-saved",
+		Args:    noArgs,
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the damaged data directory")
-	cmd.Flags().StringVar(&to, "to", "", "the directory to make; it must not exist or be empty")
+	cmd.Flags().StringVar(&data, "data", "", "corrupt data directory to read")
+	cmd.Flags().StringVar(&to, "to", "", "data directory to create; must be new or empty")
 	cmd.Flags().StringVar(&cold.url, "tier", "off",
-		"the directory or s3:// URL where the node keeps old tables (its --tier)")
+		"the node's --tier URL; without it, remote SSTables are reported as lost")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch {
 		case data == "":
-			return usagef("--data is missing")
+			return usagef("--data is required")
 		case to == "":
-			return usagef("--to is missing")
+			return usagef("--to is required")
 		}
 		if err := cold.open(); err != nil {
 			return err
@@ -74,7 +80,8 @@ func (p *program) debugSalvage(ctx context.Context, data, to string, cold tier.S
 		return err
 	}
 	if len(r.Losses) > 0 {
-		return fmt.Errorf("%s: %s; the rest is in %s", data, plural(len(r.Losses), "loss"), to)
+		return fmt.Errorf("%s: %s; the remaining data is in %s", data,
+			plural(len(r.Losses), "loss"), to)
 	}
 	return nil
 }
@@ -130,12 +137,12 @@ func (p *program) printSalvage(r *lsm.SalvageReport, to string, wrote bool) erro
 			"tables": r.Tables, "entries": r.Entries, "log_segments": r.Segments,
 			"log_records": r.Records, "losses": len(r.Losses), "lost_entries": r.LostEntries})
 	}
-	result := "nothing is lost"
+	result := "no data lost"
 	if len(r.Losses) > 0 {
 		result = plural(len(r.Losses), "loss")
 	}
-	_, err := fmt.Fprintf(p.stdout, "salvaged: %s from %s and %s of the log; %s\n",
-		plural(r.Keys, "key"), plural(r.Tables, "table"), plural(r.Records, "record"), result)
+	_, err := fmt.Fprintf(p.stdout, "salvaged: %s from %s and %s; %s\n", plural(r.Keys, "key"),
+		plural(r.Tables, "SSTable"), plural(r.Records, "WAL record"), result)
 	return err
 }
 
@@ -181,13 +188,13 @@ func (p *program) printLoss(l *lsm.Loss) error {
 	}
 	entries := ""
 	if l.Entries > 0 {
-		entries = plural(l.Entries, "write") + " of "
+		entries = plural(l.Entries, "write") + " to "
 	}
 	if l.LastSeq > 0 {
 		keys += fmt.Sprintf(", sequence %d to %d", l.FirstSeq, l.LastSeq)
 	}
 	if l.MayBeOld > 0 {
-		keys += fmt.Sprintf("; up to %s with a later write may be old or deleted",
+		keys += fmt.Sprintf("; up to %s may be stale, because a later write or delete was lost",
 			plural(l.MayBeOld, "key"))
 	}
 	_, err := fmt.Fprintf(p.stdout, "lost: %s: %s: %s%s\n", place(l.File, l.Offset), l.Reason,

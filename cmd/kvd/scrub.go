@@ -14,11 +14,15 @@ import (
 func (p *program) scrubCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "scrub",
-		Short: "Make a node read and check everything it has on disk now; exit code 1 on damage",
-		Long: `Scrub makes the node read every table, its manifest and its log from the disk and
-check them, at full speed, while it goes on serving. A node does the same in the background, slowly,
-within each scrub-period. What is damaged is written anew from what the node has in memory, where it
-has it; the exit code is 1 all the same.`,
+		Short: "Check all files of a running node for corruption",
+		Long: `Make the node read its SSTables, manifest and write-ahead log (WAL) from disk
+and verify their checksums. The scrub runs at full speed while the node keeps
+serving. Every node also runs a throttled scrub in the background, once per
+--scrub-period.
+
+The node rewrites a corrupt file if it still has the contents in memory. The
+exit code is 1 if any corruption is found, even if it was repaired. See
+docs/corruption.md.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -55,7 +59,7 @@ func (p *program) scrub(ctx context.Context, c *replication.Client) error {
 		return err
 	}
 	if report.Found > 0 {
-		return fmt.Errorf("%s, %d of them healed", plural(report.Found, "damaged place"),
+		return fmt.Errorf("found %s, repaired %d", plural(report.Found, "corruption"),
 			report.Healed)
 	}
 	return nil
@@ -100,9 +104,9 @@ func (p *program) printScrub(r *lsm.ScrubReport) error {
 			}
 			continue
 		}
-		outcome := "damaged"
+		outcome := "corrupt"
 		if d.Healed {
-			outcome = "healed"
+			outcome = "repaired"
 		}
 		fmt.Fprintf(p.stdout, "%s: %s: %s\n", outcome, place(d.File, d.Offset),
 			harmless(d.Reason))
@@ -111,9 +115,9 @@ func (p *program) printScrub(r *lsm.ScrubReport) error {
 		return p.printJSON(map[string]any{"files": r.Files, "bytes": r.Bytes,
 			"seconds": r.Took.Seconds(), "damages": r.Found, "healed": r.Healed})
 	}
-	word := "sound"
+	word := "ok"
 	if r.Found > 0 {
-		word = "read"
+		word = "checked"
 	}
 	_, err := fmt.Fprintf(p.stdout, "%s: %s, %s in %s\n", word, plural(r.Files, "file"),
 		megabytes(r.Bytes), short(r.Took))

@@ -55,28 +55,30 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		to         *string
 		name, does string
 	}{
-		{&s.id, "id", "name of this node in its cluster; it makes a new one without --join or " +
-			"--cluster"},
-		{&s.join, "join", "join the cluster of the nodes at these addresses, host:port,..., or " +
-			"by an invitation, a file"},
-		{&s.replace, "replace", "with --join: take the place of this node, which leaves"},
-		{&s.advertise, "advertise", "where other nodes and clients find this one, host:port, if " +
-			"not at --listen"},
-		{&s.advertiseClients, "advertise-clients", "where clients find it, host:port, if " +
-			"elsewhere than other nodes do"},
-		{&s.zone, "zone", "of a node that joins: what fails together with it"},
-		{&s.cluster, "cluster", "make a new cluster of these nodes, the same on all: " +
-			"id=host:port[@zone][*weight],..."},
-		{&s.buckets, "buckets", "of a new cluster: what becomes of concurrent writes, by the " +
-			"first part of the key: NAME=lww|siblings,..."},
+		{&s.id, "id", "name of this node in its cluster; without --join or --cluster, a new node " +
+			"bootstraps a new cluster"},
+		{&s.join, "join", "join a cluster, given the addresses of members (host:port,...) or an " +
+			"invitation file"},
+		{&s.replace, "replace", "with --join, name of the member that this node replaces; that " +
+			"member is declared dead if it is down"},
+		{&s.advertise, "advertise", "host:port at which other nodes and clients reach this node " +
+			"(default: the --listen address)"},
+		{&s.advertiseClients, "advertise-clients",
+			"host:port at which clients reach this node (default: the --advertise address)"},
+		{&s.zone, "zone",
+			"failure domain (rack or availability zone) of this node, set when it joins"},
+		{&s.cluster, "cluster", "bootstrap a cluster from this member list, which must be the " +
+			"same on every node: id=host:port[@zone][*weight],..."},
+		{&s.buckets, "buckets",
+			"bucket rules of a new cluster: NAME=siblings|lww|linearizable,..."},
 	} {
 		f.StringVar(x.to, x.name, "", x.does)
 		setting(f, x.name)
 	}
-	f.IntVar(&s.weight, "weight", 0, "of a node that joins: its share of the data, relative to "+
-		"others (default 1)")
-	f.IntVar(&s.replicas, "replicas", 0, "of a new cluster: nodes that hold each key, as soon as "+
-		"there are so many (default 3)")
+	f.IntVar(&s.weight, "weight", 0,
+		"this node's share of the data relative to other nodes, set when it joins (default 1)")
+	f.IntVar(&s.replicas, "replicas", 0, "replication factor of a new cluster; applies once the "+
+		"cluster has that many nodes (default 3)")
 	addTLSFlag(cmd, &s.tls)
 	setting(f, "weight", "replicas")
 }
@@ -91,20 +93,21 @@ func (s *serveSettings) checkCluster() error {
 	if !s.inCluster() {
 		if s.replicas != 0 || s.buckets != "" || s.replace != "" || s.zone != "" ||
 			s.weight != 0 || s.advertise != "" || s.advertiseClients != "" {
-			return usagef("--replicas, --buckets, --replace, --zone, --weight and --advertise " +
-				"are for nodes of a cluster: --id, --join or --cluster is missing")
+			return usagef("--replicas, --buckets, --replace, --zone, --weight, --advertise and " +
+				"--advertise-clients apply only to cluster members; add --id, --join or --cluster")
 		}
 		return nil
 	}
 	if s.join != "" && s.cluster != "" {
-		return usagef("--cluster makes a new cluster and --join joins one: give one of them")
+		return usagef("--cluster and --join cannot be combined: --cluster bootstraps a new " +
+			"cluster, and --join joins an existing one")
 	}
 	if s.cluster != "" && (s.advertise != "" || s.zone != "" || s.weight != 0) {
-		return usagef("--cluster says where nodes are found, and their zones and weights: leave " +
-			"--advertise, --zone and --weight out")
+		return usagef("--cluster already sets the address, zone and weight of each node; omit " +
+			"--advertise, --zone and --weight")
 	}
 	if s.replace != "" && s.join == "" {
-		return usagef("--replace is for a node that joins: --join is missing")
+		return usagef("--replace requires --join")
 	}
 	for flag, addr := range map[string]string{"advertise": s.advertise,
 		"advertise-clients": s.advertiseClients} {
@@ -112,11 +115,13 @@ func (s *serveSettings) checkCluster() error {
 			continue
 		}
 		if err := checkAddress(flag, addr); err != nil || isAnyHost(addr) {
-			return cmp.Or(err, usagef("%s %q: must be host:port that others can use", flag, addr))
+			return cmp.Or(err, usagef("%s %q: must be a host:port that other machines can "+
+				"connect to, not a wildcard address", flag, addr))
 		}
 	}
 	if s.weight < 0 || s.replicas < 0 || s.replicas > replication.MaxReplicas {
-		return usagef("--weight must be 1 or more, --replicas 1 to %d", replication.MaxReplicas)
+		return usagef("--weight must be at least 1, and --replicas must be between 1 and %d",
+			replication.MaxReplicas)
 	}
 	_, err := policiesOf(s.buckets)
 	return err
@@ -128,7 +133,7 @@ func (s *serveSettings) checkOrigin() error {
 		return nil
 	}
 	if s.tls == "" {
-		return usagef("--tls is missing: the directory of the cluster's certificates")
+		return usagef("--tls is required: the directory with the cluster's certificates and keys")
 	}
 	hasData := hasDatabase(s.data)
 	if !hasData && s.join == "" {
@@ -138,7 +143,7 @@ func (s *serveSettings) checkOrigin() error {
 	}
 	if s.cluster != "" {
 		if s.id == "" {
-			return usagef("--id is missing: which of the nodes in --cluster is this one?")
+			return usagef("--id is required with --cluster: the name of this node in the list")
 		}
 		if _, _, err := s.placement(); err != nil {
 			return err
@@ -168,13 +173,15 @@ func (s *serveSettings) checkOrigin() error {
 // it has none.
 func (s *serveSettings) needsCluster(stored replication.NodeID) error {
 	if stored != "" {
-		return &usageError{fmt.Errorf("%s belongs to %s, which does not know its cluster yet",
-			s.data, stored), fmt.Sprintf("start it as before: with --join, or with --id %s and "+
-			"--cluster", stored)}
+		return &usageError{
+			fmt.Errorf("%s belongs to %s, which has not finished joining a cluster", s.data,
+				stored),
+			fmt.Sprintf("start the node as before: with --join, or with --id %s and --cluster",
+				stored)}
 	}
-	return &usageError{fmt.Errorf("%s knows of no cluster", s.data),
-		"to join one: --join HOST:PORT, with --id if it was a member before; to make a new one: " +
-			"--id NAME"}
+	return &usageError{fmt.Errorf("%s does not belong to a cluster", s.data),
+		"to join a cluster, add --join HOST:PORT (and --id for a former member); to bootstrap a " +
+			"new cluster, add --id NAME"}
 }
 
 // isInvited reports whether the node joins by the file of an invitation.

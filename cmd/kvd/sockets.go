@@ -47,11 +47,11 @@ func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
 		}
 		if ctx.Err() == nil && time.Since(told) > reminder {
 			told = time.Now()
-			log.Warn("waiting for a name to be known", "address", addr, "error", err)
+			log.Warn("waiting for a host name to resolve", "address", addr, "error", err)
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("stopped while waiting for the name of %s: %w", addr, ctx.Err())
+			return fmt.Errorf("stopped while waiting for %s to resolve: %w", addr, ctx.Err())
 		case <-time.After(pause):
 		}
 	}
@@ -60,8 +60,8 @@ func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
 // warnOfBuffer tells the operator once when the system gives the node's socket too little room.
 func (n *servedNode) warnOfBuffer(log *slog.Logger) {
 	if size := n.server.Buffer(); size > 0 && size < netquic.BufferWanted {
-		log.Warn("the system drops packets that come in bursts: its buffers for UDP are small; "+
-			"raise net.core.rmem_max and net.core.wmem_max with sysctl", "bytes", size, "wanted",
+		log.Warn("UDP socket buffers are small, so bursts of packets may be dropped; raise "+
+			"net.core.rmem_max and net.core.wmem_max with sysctl", "bytes", size, "wanted",
 			netquic.BufferWanted)
 	}
 }

@@ -28,12 +28,13 @@ type tcpSettings struct {
 // addFlags adds the flags of clients of store, which delete everything by the commands in flushes.
 func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 	s.name = name
-	whose := "clients of --" + name
-	f.StringVar(&s.addr, name, "off", "serve clients of "+store+" here, host:port; off: none")
+	clients := store + " clients"
+	f.StringVar(&s.addr, name, "off", "listen address of the "+store+" front end, host:port or off")
 	f.StringVar(&s.passwordFile, name+"-password", "",
-		"file with the password that "+whose+" have to show")
-	f.StringVar(&s.bucket, name+"-bucket", ring.Atomic, "bucket that "+whose+" read and write")
-	f.BoolVar(&s.flush, name+"-flush", false, "let "+whose+" delete everything: "+flushes)
+		"file with the password that "+clients+" must authenticate with")
+	f.StringVar(&s.bucket, name+"-bucket", ring.Atomic, "bucket that "+clients+" read and write")
+	f.BoolVar(&s.flush, name+"-flush", false,
+		"allow "+clients+" to delete all keys of their bucket with "+flushes)
 	setting(f, name, name+"-password", name+"-bucket", name+"-flush")
 }
 
@@ -47,16 +48,15 @@ func (s *tcpSettings) check(inCluster bool) error {
 		return err
 	}
 	if _, err := ring.CheckRules(s.bucket + "=lww"); err != nil || s.bucket == "" {
-		return usagef("--%s-bucket %q: must be the name of a bucket", s.name, s.bucket)
+		return usagef("--%s-bucket %q: not a valid bucket name", s.name, s.bucket)
 	}
 	password, err := readSecret(s.name+"-password", s.passwordFile)
 	if err != nil {
 		return err
 	}
 	if s.password = password; password == "" && !inCluster && !netquic.IsLoopback(s.addr) {
-		return usagef("%s can be reached from other machines, and whoever does so could read and "+
-			"write all; take 127.0.0.1, or have clients show a password: --%s-password FILE",
-			s.addr, s.name)
+		return usagef("--%s %s would give other machines unauthenticated access to the data; "+
+			"listen on 127.0.0.1, or require a password with --%[1]s-password FILE", s.name, s.addr)
 	}
 	return nil
 }

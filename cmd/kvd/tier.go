@@ -29,10 +29,12 @@ type tierSettings struct {
 func (t *tierSettings) addFlags(f *pflag.FlagSet) {
 	t.after, t.disk, t.cache = lifetime(30*24*time.Hour), 100, 256<<20
 	f.StringVar(&t.url, "tier", "off",
-		"keep tables that nobody reads here, s3://BUCKET/PREFIX or file:///DIR; off: none")
-	f.Var(&t.after, "tier-after", "how long nobody has read a table when it moves to --tier")
-	f.Var(&t.disk, "tier-disk", "while more of the disk is in use, tables move to --tier earlier")
-	f.Var(&t.cache, "tier-cache", "how much of the disk may hold what was read from --tier")
+		"object store for rarely read SSTables: s3://BUCKET/PREFIX, file:///DIR or off")
+	f.Var(&t.after, "tier-after",
+		"move an SSTable to --tier when less than 1/16 of it was read for this long")
+	f.Var(&t.disk, "tier-disk",
+		"disk usage above which SSTables move to --tier before --tier-after has passed")
+	f.Var(&t.cache, "tier-cache", "size of the local disk cache for data read from --tier")
 	setting(f, "tier", "tier-after", "tier-disk", "tier-cache")
 }
 
@@ -70,7 +72,7 @@ func (t *tierSettings) leave(db *lsm.DB, log *slog.Logger) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	if err := db.RemoveObjects(ctx); err != nil {
-		log.Warn("the object store does not answer", "error", err)
+		log.Warn("cannot delete this node's SSTables from the object store", "error", err)
 		t.leaveBehind(db, log)
 	}
 }
@@ -78,8 +80,8 @@ func (t *tierSettings) leave(db *lsm.DB, log *slog.Logger) {
 // leaveBehind says where the objects are of a node that was given up: its directory may be needed.
 func (t *tierSettings) leaveBehind(db *lsm.DB, log *slog.Logger) {
 	if t.store != nil {
-		log.Warn("objects of this node are left in the object store: remove them with its "+
-			"directory", "prefix", db.Metrics().Tier.Prefix)
+		log.Warn("this node's SSTables remain in the object store; delete them when you delete "+
+			"its data directory", "prefix", db.Metrics().Tier.Prefix)
 	}
 }
 
@@ -93,7 +95,7 @@ func (p *percent) Type() string { return "percent" }
 func (p *percent) Set(s string) error {
 	n, err := strconv.Atoi(strings.TrimSuffix(s, "%"))
 	if err != nil || n < 1 || n > 100 {
-		return fmt.Errorf("must be a part such as 80%%")
+		return fmt.Errorf("must be a percentage from 1%% to 100%%")
 	}
 	*p = percent(n)
 	return nil
