@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -17,7 +18,36 @@ import (
 )
 
 // backupTarget is a node that kvd backup asks to save itself.
-type backupTarget struct{ name, addr string }
+type backupTarget struct {
+	name, addr string
+	isMember   bool // addr comes from the topology, not from --addr
+}
+
+// unreachableMemberError is a failure to connect to a member. It does not unwrap to its cause,
+// because the general hints for connection errors refer to --addr, which did respond.
+type unreachableMemberError struct{ cause error }
+
+func (e *unreachableMemberError) Error() string { return e.cause.Error() }
+
+// isUnreachable reports whether a connection failed because no node responded at the address.
+func isUnreachable(err error) bool {
+	_, isLookup := errors.AsType[*net.DNSError](err)
+	return isLookup || errors.Is(err, netquic.ErrRefused) || errors.Is(err, netquic.ErrTimeout) ||
+		errors.Is(err, context.DeadlineExceeded)
+}
+
+// incompleteBackup is the error of a backup in which some targets failed. Its hint names the
+// members that could not be reached. errs has one entry for each target.
+func incompleteBackup(targets []backupTarget, errs []error) error {
+	text := "the backup is incomplete"
+	for i, t := range targets {
+		if _, ok := errors.AsType[*unreachableMemberError](errs[i]); ok {
+			text += fmt.Sprintf("\n  check that %s is running and reachable at %s, then run the "+
+				"backup again", t.name, t.addr)
+		}
+	}
+	return errors.New(text)
+}
 
 // backupNodes has each node save itself, and succeeds only if one store has all parts.
 func (p *program) backupNodes(ctx context.Context, url string) error {
@@ -30,7 +60,7 @@ func (p *program) backupNodes(ctx context.Context, url string) error {
 	parts, errs := make([]savedPart, len(targets)), make([]error, len(targets))
 	for i, t := range targets {
 		wg.Go(func() {
-			if parts[i], errs[i] = p.backupNode(ctx, t.addr, url, moment, g); errs[i] != nil {
+			if parts[i], errs[i] = p.backupNode(ctx, t, url, moment, g); errs[i] != nil {
 				errs[i] = fmt.Errorf("%s was not backed up: %w", t.name, errs[i])
 			}
 		})
@@ -47,7 +77,7 @@ func (p *program) backupNodes(ctx context.Context, url string) error {
 	case len(done) == 0:
 		return errors.Join(errs...)
 	case len(done) < len(targets):
-		errs = append(errs, errors.New("the backup is incomplete"))
+		errs = append(errs, incompleteBackup(targets, errs))
 	default:
 		errs = append(errs, p.checkOnePlace(ctx, url, parts))
 	}
@@ -71,7 +101,7 @@ func (p *program) backupTargets(ctx context.Context) (all []backupTarget, moment
 		moment = time.Now()
 	}
 	if s.Cluster == nil {
-		return []backupTarget{{"the node", n.addr}}, moment, nil
+		return []backupTarget{{name: "the node", addr: n.addr}}, moment, nil
 	}
 	client := p.clusterClient(n)
 	defer client.Close()
@@ -81,7 +111,7 @@ func (p *program) backupTargets(ctx context.Context) (all []backupTarget, moment
 		if !slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
 			return x.ID == m.ID && (x.State == "lost" || x.State == "joining")
 		}) {
-			all = append(all, backupTarget{string(m.ID), m.Addr})
+			all = append(all, backupTarget{name: string(m.ID), addr: m.Addr, isMember: true})
 		}
 	}
 	return all, moment, nil
@@ -135,9 +165,12 @@ func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Back
 // backupTimeout bounds the backup of a node, which gives up by itself.
 const backupTimeout = 4 * 24 * time.Hour
 
-func (p *program) backupNode(ctx context.Context, addr, url string, moment time.Time, g *progress) (
-	r savedPart, err error) {
-	conn, err := p.dialOne(ctx, addr)
+func (p *program) backupNode(ctx context.Context, t backupTarget, url string, moment time.Time,
+	g *progress) (r savedPart, err error) {
+	conn, err := p.dialOne(ctx, t.addr)
+	if t.isMember && isUnreachable(err) {
+		return r, &unreachableMemberError{err}
+	}
 	if err != nil {
 		return r, err
 	}
