@@ -5,15 +5,15 @@ section: database
 maintainer: kvd <kvd@localhost>
 description: |
   Distributed key-value store
-  put(key, value) and get(key) for small pairs on one or many equal nodes, the
-  consistency chosen request by request.
+  kvd is a Dynamo-style key-value store for small values. It runs as a
+  standalone node or as a cluster, with a consistency level for each request.
 license: Apache-2.0
 depends: [ca-certificates] # for object stores over HTTPS
 contents:
   - {src: "${OUT}/kvd", dst: /usr/bin/kvd, expand: true}
   - {src: "${OUT}/kvd.service", expand: true, dst: /usr/lib/systemd/system/kvd.service}
   - {src: "${OUT}/kvd.toml", dst: /etc/kvd/kvd.toml, expand: true, type: config|noreplace}
-  # The numbers of those who run the machine are higher, and count.
+  # The low number lets the administrator's own sysctl files override this one.
   - {src: "${OUT}/sysctl.conf", dst: /usr/lib/sysctl.d/30-kvd.conf, expand: true}
   - {src: "${OUT}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}
   - {src: "${OUT}/completion/kvd.bash", dst: /usr/share/bash-completion/completions/kvd, expand: true}
@@ -27,6 +27,6 @@ scripts:
   postinstall: postinstall.sh
   preremove: preremove.sh
   postremove: postremove.sh
-# The others run postinstall after an upgrade too.
+# deb and rpm run postinstall after an upgrade as well; apk and pacman need a separate hook.
 apk: {scripts: {postupgrade: postinstall.sh}}
 archlinux: {scripts: {postupgrade: postinstall.sh}}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# After an installation and after an upgrade, by dpkg, rpm, apk or pacman.
+# dpkg, rpm, apk and pacman run this script after an installation or an upgrade.
 set -e
 if ! id kvd >/dev/null 2>&1; then
 	if command -v useradd >/dev/null; then
@@ -12,15 +12,16 @@ fi
 install -d -o kvd -g kvd -m 750 /var/lib/kvd
 
 if [ -d /run/systemd/system ]; then
-	# All files that set it: the last one counts. A container may not.
+	# Apply all sysctl files, so that overrides keep their effect. This may fail in a container.
 	/usr/lib/systemd/systemd-sysctl --prefix=net/core/rmem_max --prefix=net/core/wmem_max || true
 	systemctl daemon-reload || true
-	# A node may wait for its cluster without limit. The start goes on after the timeout.
-	timeout 120 systemctl try-restart kvd || true # systemctl status tells why
+	# A node may wait indefinitely for its cluster. After the timeout, it keeps starting in the
+	# background.
+	timeout 120 systemctl try-restart kvd || true # systemctl status shows the cause
 elif [ -d /run/openrc ]; then
 	rc-service --ifstarted kvd restart || true
 fi
-# As Debian does with services: started at once and at each boot, unless somebody has said no.
+# Follow Debian policy: start the service now and at boot, unless the administrator disabled it.
 if [ "$1" = configure ] && command -v deb-systemd-helper >/dev/null; then
 	deb-systemd-helper unmask kvd.service >/dev/null || true
 	if deb-systemd-helper --quiet was-enabled kvd.service; then

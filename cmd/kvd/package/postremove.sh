@@ -1,5 +1,5 @@
 #!/bin/sh
-# The data in /var/lib/kvd stay, and the user that owns them with them.
+# Data in /var/lib/kvd is never deleted. A purge removes the user kvd only if there is no data.
 set -e
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 if [ "$1" = purge ]; then

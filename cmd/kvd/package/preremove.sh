@@ -1,6 +1,6 @@
 #!/bin/sh
-# Before the files go: "remove" of dpkg, which keeps whether it starts at boot until the purge, 0 of
-# rpm; apk and pacman give nothing of the kind.
+# Stops the service before the package is removed. dpkg passes "remove", and the service stays
+# enabled until a purge. rpm passes 0, or 1 for an upgrade. apk and pacman pass no action.
 set -e
 case "$1" in
 *upgrade | 1) exit 0 ;;
