@@ -279,7 +279,7 @@ func (g *growth) farewell(x *chaosNode) {
 		}
 		x.running = nil
 	}
-	if said := g.said(x, 100); !strings.Contains(said, "no member of") {
+	if said := g.said(x, 100); !strings.Contains(said, "is no longer a member of") {
 		g.t.Errorf("%s does not say why it has ended: %s", x.id, said)
 	}
 	g.drop(slices.Index(g.nodes, x))

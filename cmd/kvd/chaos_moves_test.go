@@ -46,7 +46,7 @@ func TestClusterReplacesDead(t *testing.T) {
 		}
 	}
 	dead.running = nil
-	if said := g.said(dead, 3); !strings.Contains(said, dead.id+" is no member of its cluster any more") {
+	if said := g.said(dead, 3); !strings.Contains(said, dead.id+" is no longer a member of its cluster") {
 		t.Errorf("the node that was replaced says: %s", said)
 	}
 	g.nodes = g.nodes[:4]

@@ -65,7 +65,7 @@ func TestDemoKeep(t *testing.T) {
 	}
 	kvd("", "put", "greeting", "hello")
 	kvd("n5", "ring")
-	kvd("owner 3", "explain", "greeting")
+	kvd("replica 3", "explain", "greeting")
 	if err := syscall.Kill(kept.Process, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
