@@ -80,7 +80,7 @@ func TestHealthOfCluster(t *testing.T) {
 		}, well, nil},
 		{"a disk is full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
-		}, warning, []string{"n4 takes no writes (lsm: disk full): free some space"}},
+		}, warning, []string{"n4 takes no writes (disk full): free some space"}},
 		{"two disks are full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
 			v.nodes["n5"].Engine.State = lsm.ErrReadOnly.Error()
@@ -174,7 +174,7 @@ func TestTroublesOfNode(t *testing.T) {
 	alone := nodeTroubles(aloneTitle, s, time.Now())
 	s.Cluster = &replication.Ring{Self: "n1"}
 	inCluster := nodeTroubles("n1", s, time.Now())
-	for i, says := range []string{"the node takes no writes (lsm: writes suspended)", "2 tables of the node",
+	for i, says := range []string{"the node takes no writes (writes suspended)", "2 tables of the node",
 		"the object store of the node does not answer", "still in the backup (no route)", "3 tables of the backup",
 		"the disk of the node has 10.7 GB free beside 107.4 GB of data", `(no such bucket\x1b[2J)`} {
 		if !strings.Contains(alone[i].What, says) {
