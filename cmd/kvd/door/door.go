@@ -1,7 +1,7 @@
-// Package door is the node as doors see it: the servers that let in clients of another protocol,
-// such as HTTP. A door translates; what it asks for is a request of package replication/client,
-// which the node answers without a network. A Store is the same whether the node is by itself or
-// one of a cluster, so no door has to know.
+// Package door connects a node to its front ends, the servers for the HTTP, Redis and memcached
+// protocols. A front end translates each command into requests of package replication/client, which
+// the node executes in-process. A [Store] has the same interface on a standalone node and on a
+// member of a cluster, so a front end can use the same code for both.
 package door
 
 import (

@@ -105,7 +105,7 @@ func (p *pending) options() (o client.WriteOptions) {
 }
 
 // isPast reports whether the store refused a write because its expiry has passed. The protocol has
-// no status of its own for that.
+// no status of its own for that, so the end of the message is part of the protocol.
 func isPast(err error) bool {
 	return errors.Is(err, client.ErrBadRequest) && strings.HasSuffix(err.Error(), "which is past")
 }

@@ -25,9 +25,9 @@ func ParseLifetime(s string) (time.Duration, error) {
 	}
 	switch {
 	case err != nil:
-		return 0, errors.New("must be a time such as 90s, 12h or 7d")
+		return 0, errors.New("must be a duration such as 90s, 12h or 7d")
 	case d <= 0:
-		return 0, errors.New("must be above 0")
+		return 0, errors.New("must be greater than 0")
 	}
 	return d, nil
 }

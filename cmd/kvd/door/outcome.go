@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"kvd/lsm/kv"
 	"kvd/replication/client"
@@ -43,6 +44,15 @@ func writeError(err error) error {
 func PartlyApplied(cause error) error {
 	return fmt.Errorf("%w: some of the keys were written before this error: %s", client.ErrInDoubt,
 		cause.Error())
+}
+
+// ErrorText returns the message of an error of the store without package prefixes. Nodes that run
+// an older version send such prefixes, and a few errors keep theirs for released clients.
+func ErrorText(err error) string {
+	parts := slices.DeleteFunc(strings.Split(err.Error(), ": "), func(part string) bool {
+		return part == "replication" || part == "lsm" || part == "node"
+	})
+	return strings.Join(parts, ": ")
 }
 
 func has[E error](err error) bool {

@@ -39,8 +39,8 @@ type Turn interface {
 
 // Errors of turns that Try has.
 var (
-	ErrTooMuch     = errors.New("that is too much at a time: ask for less")
-	ErrSeveralKeys = errors.New("in a cluster this needs one key")
+	ErrTooMuch     = errors.New("the request reads or writes too much data: split it up")
+	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
 )
 
 // AbreastMost is how many commands of a client are under way at the same time in a cluster.

@@ -15,6 +15,8 @@ import (
 	"kvd/replication/client"
 )
 
+var overloaded = "SERVER_ERROR " + door.ErrorText(client.ErrOverloaded)
+
 // unreadableStore refuses reads once it has served a number of them, and records the last TTL.
 type unreadableStore struct {
 	door.Store
@@ -56,9 +58,9 @@ func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 		want          string
 	}{
 		{"set k 0 1000 1\r\nx", 0, 1, "STORED"},
-		{"add k 0 0 1\r\ny", 0, 0, "SERVER_ERROR overloaded"},
-		{"gat 2000 k", 0, 0, "SERVER_ERROR overloaded"},
-		{"gats -1 k", 0, 0, "SERVER_ERROR overloaded"},
+		{"add k 0 0 1\r\ny", 0, 0, overloaded},
+		{"gat 2000 k", 0, 0, overloaded},
+		{"gats -1 k", 0, 0, overloaded},
 		{"gats 2000 k", 1, 1, "SERVER_ERROR outcome unknown"},
 	} {
 		store.reads.Store(test.reads)
@@ -103,7 +105,7 @@ func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 			}
 		}
 		c.Send(strings.Repeat("set k 0 0 1\r\nx\r\n", 2))
-		expect("SERVER_ERROR overloaded")
+		expect(overloaded)
 		expect("SERVER_ERROR not executed")
 		c.Send("get k\r\n")
 		expect("END")

@@ -53,7 +53,7 @@ var foreignAdvice = [...]string{
 		"configure the client for the text protocol",
 	metaProtocol: "a memcached client uses the meta commands (mg, ms, ...), which kvd does not " +
 		"support: use a client of the classic text protocol",
-	otherProtocol: "a client sent HTTP, TLS or other foreign data to the memcached port",
+	otherProtocol: "a client sent HTTP, TLS or another unsupported protocol to the memcached port",
 }
 
 // foreignLog holds when each protocol was last logged, in seconds since 1970. Clients reconnect in

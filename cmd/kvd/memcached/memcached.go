@@ -1,20 +1,20 @@
-// Package memcached is the door for clients of memcached: what a node holds, for programs that
-// speak its text protocol.
+// Package memcached is the front end for the classic memcached text protocol.
 //
-//	memcached.go  what all connections share
-//	reader.go     from bytes to commands, and arguments.go what these have behind their names
-//	session.go    one connection: from commands to answers
-//	command.go    the commands on keys: functions of what the keys have
-//	batch.go      commands that are done together, at a node by itself or in a cluster
-//	large.go      set of a value that may be too large
-//	foreign.go    the binary protocol and the meta commands, which are refused
-//	about.go      all others
+//	memcached.go  the server, and state shared by all connections
+//	reader.go     parsing of commands
+//	arguments.go  parsing of their arguments
+//	session.go    one connection: executes commands and writes replies
+//	command.go    commands on keys
+//	batch.go      execution of a batch of commands, on a standalone node or in a cluster
+//	large.go      set with a value that may exceed the size limit
+//	foreign.go    rejection of the binary protocol and the meta commands
+//	about.go      all other commands
 //
-// Keys are those of one bucket of kvd, and a value is what clients of Redis see as a string. Flags
-// are kept with it, see package door.
+// The front end serves the keys of one bucket. Its values are strings to Redis clients. The flags
+// of an item are stored with its value.
 //
-// Whoever can reach the listener gets in, or who has a certificate or a password. Requests of HTTP,
-// which a web page may have sent, end the connection.
+// Depending on the [Options], clients authenticate with a certificate, with a password or not at
+// all. An HTTP request closes the connection, because a web page may have sent it.
 package memcached
 
 import (

@@ -21,6 +21,7 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // eachWay tests the two ways that commands on keys go: as one change at a node by itself, and as in
@@ -337,8 +338,8 @@ func TestOtherClients(t *testing.T) {
 		t.Fatal(err)
 	}
 	story(t, c, `
-		get plain hash plain => CLIENT_ERROR the key has a hash of Redis
-		append hash 0 0 1|x => CLIENT_ERROR the key has a hash of Redis
+		get plain hash plain => CLIENT_ERROR the key holds a Redis hash
+		append hash 0 0 1|x => CLIENT_ERROR the key holds a Redis hash
 		add hash 0 0 1|x => NOT_STORED
 		set hash 0 0 1|x => STORED
 		get hash => VALUE hash 0 1 | x | END`)
@@ -348,8 +349,7 @@ func TestOtherClients(t *testing.T) {
 // possible.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}, false))
-	const refused = "SERVER_ERROR conditions and counters need a linearizable bucket: at a node by itself keys " +
-		"that begin with atomic/ are in one"
+	refused := "SERVER_ERROR " + door.ErrorText(wire.NotLinearizableAlone())
 	story(t, c, `
 		set k 1 100 1|1 => STORED
 		get k => VALUE k 1 1 | 1 | END
@@ -387,7 +387,7 @@ func testFlush(t *testing.T, d *Door) {
 	}
 	story(t, c, `
 		get 0 2099 => VALUE 0 0 1 | x | VALUE 2099 0 1 | x | END
-		flush_all 10 => CLIENT_ERROR flush_all is done at once: it takes no delay
+		flush_all 10 => CLIENT_ERROR flush_all with a delay is not supported
 		flush_all soon => CLIENT_ERROR invalid exptime argument
 		flush_all 0 noreply
 		get 0 2099 => END
@@ -476,7 +476,7 @@ func TestHalfACommandKeepsNobody(t *testing.T) {
 	story(t, c, `
 		get k => END
 		version => VERSION 1.5.22
-		get`+strings.Repeat(" k", wordsMost)+` => CLIENT_ERROR that is too much at a time: ask for fewer keys`)
+		get`+strings.Repeat(" k", wordsMost)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
 }
 
 // TestGoneClientIsLetGo: nobody goes on with a command whose answer cannot be sent.

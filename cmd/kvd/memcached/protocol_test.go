@@ -155,7 +155,7 @@ func TestTooLargeSetRemovesOldValue(t *testing.T) {
 	// "Too large" would imply that the old value is gone.
 	c := dial(t, serveLimited(t, 0))
 	c.do(storeCommand("set", 1))
-	if got := c.do(storeCommand("set", 2<<20+1)); got != "SERVER_ERROR overloaded" {
+	if got := c.do(storeCommand("set", 2<<20+1)); got != overloaded {
 		t.Error(got)
 	}
 	// No other command removes it.

@@ -36,11 +36,11 @@ const (
 )
 
 var (
-	errMore = errors.New("memcached: more is to come")
+	errMore = errors.New("incomplete command")
 	// errOther says that the other end speaks another protocol.
-	errOther = errors.New("memcached: that is another protocol")
+	errOther = errors.New("the client does not use the memcached protocol")
 	// errBinary says that the buffer begins with the header of a request of the binary protocol.
-	errBinary = errors.New("memcached: binary protocol")
+	errBinary = errors.New("the client uses the memcached binary protocol")
 )
 
 func newReader(r io.Reader) *reader { return &reader{Buffer: tcp.NewBuffer(r)} }

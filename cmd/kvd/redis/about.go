@@ -79,7 +79,7 @@ var settings = [][2]string{
 
 func config(s *session, r request) error {
 	if !is(r.args[1], "get") {
-		return refuse("ERR CONFIG %.128s is not possible: settings are those of kvd serve",
+		return refuse("ERR CONFIG %.128s is not supported: use the settings of kvd serve",
 			bytes.ToUpper(r.args[1]))
 	}
 	if len(r.args) < 3 {

@@ -23,8 +23,7 @@ const (
 	standaloneCursors cursor = 1 << 51
 	clusterCursors    cursor = 1 << 52
 
-	errUnknownCursor refusal = "ERR this node does not know the cursor any more: begin again " +
-		"with 0, and stay at one node"
+	errUnknownCursor refusal = "ERR unknown cursor: restart the scan with cursor 0"
 )
 
 func cursorOf(p *place, isCluster bool) cursor {

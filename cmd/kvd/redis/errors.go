@@ -28,20 +28,20 @@ const (
 	errOverflow    refusal = "ERR increment or decrement would overflow"
 	errNoAuth      refusal = "NOAUTH Authentication required."
 	errWrongPass   refusal = "WRONGPASS invalid username-password pair or user is disabled."
-	errDamagedHash refusal = "ERR the value of the key is no hash that can be read"
-	errTooMuch     refusal = "ERR that is too much at a time: ask for less, or try again"
+	errDamagedHash refusal = "ERR the hash stored at this key cannot be decoded"
+	errTooMuch     refusal = "ERR request or reply too large: request less data, or retry later"
 	errManyClients refusal = "ERR max number of clients reached"
 	errNoMemory    refusal = "TRYAGAIN too many large commands at the same time"
-	errNoScripts   refusal = "ERR kvd runs no scripts but those of common clients for locks; " +
-		"DELEX key IFEQ value releases one"
+	errNoScripts   refusal = "ERR Lua is not supported, except for the lock scripts of common " +
+		"clients; to release a lock, use DELEX key IFEQ value"
 	errNoSuchScript refusal = "NOSCRIPT No matching script. Please use EVAL."
 	errAborted      refusal = "EXECABORT Transaction discarded because of previous errors."
 	errNoSuchKey    refusal = "ERR no such key"
 	errNotFinite    refusal = "ERR increment would produce NaN or Infinity"
 	errSkipped      refusal = "ERR not executed: another command of the transaction failed"
 	errStalled      refusal = "TRYAGAIN not executed: an earlier command of the pipeline failed"
-	errWatchCluster refusal = "ERR in a cluster WATCH is for one key, which must be the only one " +
-		"that MULTI changes"
+	errWatchCluster refusal = "ERR in a cluster WATCH supports one key, which must be the only " +
+		"key of the transaction"
 )
 
 // The error codes after which clients retry a command. They are sent only if nothing was executed.
@@ -94,14 +94,16 @@ func codeOf(err error) string {
 	return "ERR"
 }
 
-var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "",
-	context.DeadlineExceeded.Error(), "timed out")
+// messageOf returns the message of an error of the store, without an error code.
+func messageOf(err error) string {
+	return strings.ReplaceAll(door.ErrorText(err), context.DeadlineExceeded.Error(), "timed out")
+}
 
 // wordsOf formats an error as a Redis error reply.
 func wordsOf(err error) string {
 	const unknown = "outcome unknown: "
 	if door.IsInDoubt(err) {
-		return "ERR " + unknown + strings.TrimPrefix(packages.Replace(err.Error()), unknown)
+		return "ERR " + unknown + strings.TrimPrefix(messageOf(err), unknown)
 	}
 	if e, ok := errors.AsType[refusal](err); ok {
 		return string(e)
@@ -109,7 +111,7 @@ func wordsOf(err error) string {
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
 		return string(errTooMuch)
 	}
-	return codeOf(err) + " " + packages.Replace(err.Error())
+	return codeOf(err) + " " + messageOf(err)
 }
 
 // withoutRetry rewrites an error reply for use inside the reply to EXEC. Some clients repeat the

@@ -191,9 +191,13 @@ func TestPartlyAppliedCommandIsNotRetryable(t *testing.T) {
 
 	large := strings.Repeat("v", wire.MaxObjectValueBytes+1)
 	c.Send(fmt.Sprintf("*5\r\n$4\r\nMSET\r\n$1\r\nx\r\n$1\r\n1\r\n$1\r\ny\r\n$%d\r\n%s\r\n", len(large), large))
-	wantPrefix(t, "MSET with a value that is too large", c.answer(), "-ERR value")
+	wantPrefix(t, "MSET with a value that is too large", c.answer(), valueTooLarge)
 	story(t, c, `EXISTS x y => :0`)
 }
+
+// valueTooLarge is the reply to a value that exceeds the limit of a cluster by one byte.
+var valueTooLarge = "-ERR " + door.ErrorText(
+	&client.ValueSizeError{Bytes: wire.MaxObjectValueBytes + 1, Max: wire.MaxObjectValueBytes})
 
 func TestOnlyRefusedWritesAreRetryable(t *testing.T) {
 	t.Parallel()

@@ -176,7 +176,7 @@ func nameOfType(h replication.Held) string {
 // tellSize is MEMORY USAGE key: the bytes of the key and its value.
 func tellSize(c *call) error {
 	if !is(c.args[1], "usage") {
-		return refuse("ERR unknown subcommand '%.128s': there is MEMORY USAGE key", c.args[1])
+		return refuse("ERR unknown subcommand '%.128s': only MEMORY USAGE is supported", c.args[1])
 	}
 	h := c.Get(c.key(c.args[2]))
 	if h.Version == 0 {

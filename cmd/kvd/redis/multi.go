@@ -57,14 +57,14 @@ func (s *session) checkQueued(r request) error {
 		return r.do(s, r) // it says what is wrong
 	}
 	if r.on == nil && r.flags&writes != 0 {
-		return refuse("ERR '%s' is not possible between MULTI and EXEC", r.name)
+		return refuse("ERR '%s' is not allowed inside a transaction", r.name)
 	}
 	const each = 64 // of memory beside the bytes
 	for _, a := range r.args {
 		s.multi.bytes += len(a) + each
 	}
 	if s.multi.bytes > limits.Bytes {
-		return refuse("ERR the commands between MULTI and EXEC have more than %d bytes",
+		return refuse("ERR the queued commands of the transaction exceed the limit of %d bytes",
 			limits.Bytes)
 	}
 	return nil
@@ -167,7 +167,7 @@ func watch(s *session, r request) error {
 	}
 	const most = 1000
 	if len(s.multi.watched)+len(r.args) > most {
-		return refuse("ERR WATCH is for %d keys at most", most)
+		return refuse("ERR too many watched keys: the limit is %d", most-1)
 	}
 	var now []watched
 	look := command{keys: all, flags: exact, on: func(c *call) error {

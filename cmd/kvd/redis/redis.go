@@ -1,23 +1,23 @@
-// Package redis is the door for clients of Redis: what a node holds, for programs that speak RESP2
-// or RESP3.
+// Package redis is the front end for Redis clients. It speaks RESP2 and RESP3.
 //
-//	redis.go       what all connections share
-//	session.go     one connection: from bytes to answers
-//	command.go     what a command is, and which there are
+//	redis.go       the server, and state shared by all connections
+//	session.go     one connection: executes commands and writes replies
+//	command.go     the command table
 //	text.go bits.go number.go hash.go key.go move.go
-//	               those on keys: functions of what the keys have
-//	script.go lock.go   scripts of clients, which are such functions too
-//	batch.go       commands that are done together, and a node by itself
-//	together.go    those of many connections, at a node by itself
-//	remote.go execute.go   the same in a cluster
+//	               commands on keys
+//	script.go lock.go      built-in equivalents of well-known lock scripts
+//	batch.go               execution of a batch of commands on a standalone node
+//	together.go            batches that combine the commands of several connections
+//	remote.go execute.go   execution in a cluster
 //	transaction.go         MULTI in a cluster
-//	scan.go scanner.go cursor.go   commands that list or delete all keys
-//	connection.go about.go multi.go slots.go   all others
+//	scan.go scanner.go cursor.go              commands that list or delete all keys
+//	connection.go about.go multi.go slots.go  all other commands
 //
-// Keys are those of one linearizable bucket of kvd: the door puts its name before them.
+// The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
+// prefixes each key with the name of the bucket and a slash.
 //
-// Whoever can reach the listener gets in, or who has a certificate or a password. Requests of HTTP,
-// which a web page may have sent, end the connection.
+// Depending on the [Options], clients authenticate with a certificate, with a password or not at
+// all. An HTTP request closes the connection, because a web page may have sent it.
 package redis
 
 import (

@@ -24,6 +24,7 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/netquic"
+	"kvd/replication/wire"
 )
 
 // asCluster has a door go the way of a cluster, whose keys are at one node: commands read, and
@@ -353,7 +354,7 @@ func testTogether(t *testing.T, d *Door) {
 		GET k => +QUEUED
 		EXEC => *[:1 +OK nil -ERR unknown subcommand 'KILL'. Try CLIENT HELP. *["0" *["k"]] "1"]
 		MULTI => +OK
-		FLUSHALL => -ERR 'flushall' is not possible between MULTI and EXEC
+		FLUSHALL => -ERR 'flushall' is not allowed inside a transaction
 		EXEC => -EXECABORT Transaction discarded because of previous errors.`)
 }
 
@@ -379,7 +380,7 @@ func testMoves(t *testing.T, d *Door) {
 		RENAME x y => -ERR no such key
 		RENAME a a => +OK`)
 	if d.o.Node == nil {
-		story(t, c, `RENAME a b => -CROSSSLOT in a cluster this needs one key`)
+		story(t, c, `RENAME a b => -CROSSSLOT in a cluster this command cannot operate on more than one key`)
 		return
 	}
 	story(t, c, `
@@ -415,7 +416,7 @@ func testLocks(t *testing.T, d *Door) {
 		EVAL "`+strings.Repeat(" ", 3000)+release[1:]+` 1 l me => -`+string(errNoScripts)+`
 		COMMAND INFO EVAL => *[*["eval" :-3 *[+movablekeys +write] :0 :0 :0]]
 		EVAL "--[[\n`+release[1:len(release)-1]+`\n--]]" 1 l me => -`+string(errNoScripts)+`
-		EVAL `+release+` 0 => -ERR the script needs a key, and arguments: 1
+		EVAL `+release+` 0 => -ERR the script requires a key and 1 argument(s)
 		EVAL `+release+` 3 l me => -ERR Number of keys can't be greater than number of args
 		FUNCTION FLUSH => +OK
 		SCRIPT FLUSH => +OK
@@ -508,9 +509,9 @@ func TestScanSeesEveryKeyOnce(t *testing.T) {
 		}
 	}
 	story(t, c, `
-		SCAN 12345 => -ERR this node does not know the cursor any more: begin again with 0, and stay at one node
+		SCAN 12345 => -ERR unknown cursor: restart the scan with cursor 0
 		SCAN x => -ERR invalid cursor
-		FLUSHALL => -ERR FLUSHALL would delete everything: the node allows it with --redis-flush`)
+		FLUSHALL => -ERR FLUSHALL is disabled: start the node with --redis-flush to allow it`)
 }
 
 // TestFlush deletes more than is deleted at a time.
@@ -599,8 +600,8 @@ func TestHalfACommandKeepsNobody(t *testing.T) {
 // possible.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}))
-	const refused = "-ERR conditions and counters need a linearizable bucket: at a node by itself keys " +
-		"that begin with atomic/ are in one"
+	notLinearizable := "-ERR " + door.ErrorText(wire.ErrNotLinearizable)
+	refused := "-ERR " + door.ErrorText(wire.NotLinearizableAlone())
 	story(t, c, `
 		SET k v EX 100 => +OK
 		GET k => "v"
@@ -619,7 +620,7 @@ func TestOtherBuckets(t *testing.T) {
 		INCR b => `+refused+`
 		APPEND b 1 => `+refused+`
 		SET b 1 XX => `+refused+`
-		WATCH b => -ERR conditions and counters need a linearizable bucket
+		WATCH b => `+notLinearizable+`
 		MULTI => +OK
 		INCR b => +QUEUED
 		EXEC => *[`+refused+`]
@@ -680,7 +681,7 @@ func TestSlowClientsAreLetGo(t *testing.T) {
 		d.Admit(there)
 		return d, &terminal{doortest.Talk(t, here)}
 	}
-	const late = "-ERR the command has not arrived in time"
+	const late = "-ERR timed out reading the command"
 	synctest.Test(t, func(t *testing.T) {
 		d, c := begin("")
 		time.Sleep(24 * time.Hour)

@@ -165,7 +165,7 @@ func countKeys(s *session, _ request) error {
 // flushKeys deletes all keys, a part at a time. Keys that are written meanwhile may stay.
 func flushKeys(s *session, r request) error {
 	if !s.door.o.Flush {
-		return refuse("ERR %s would delete everything: the node allows it with --redis-flush",
+		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",
 			bytes.ToUpper(r.args[0]))
 	}
 	if len(r.args) > 2 || len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async") {

@@ -89,7 +89,7 @@ func (s script) run(c *call) error {
 	case n > int64(len(rest)):
 		return refusal("ERR Number of keys can't be greater than number of args")
 	case n == 0 || len(rest)-int(n) < s.args:
-		return refuse("ERR the script needs a key, and arguments: %d", s.args)
+		return refuse("ERR the script requires a key and %d argument(s)", s.args)
 	}
 	return s.do(c, rest[:n], rest[n:])
 }

@@ -123,7 +123,7 @@ func (s *session) explain(err error) {
 		s.Error(wordsOf(errNoMemory))
 	}
 	if s.IsLate(err) {
-		s.Error("ERR the command has not arrived in time")
+		s.Error("ERR timed out reading the command")
 	}
 }
 

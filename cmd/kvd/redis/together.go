@@ -97,7 +97,7 @@ func (s *session) shared(err error) {
 // Flush reports whether all that has arrived is answered.
 func (s *session) Flush() bool { return s.flush() == nil && len(s.reqs) == 0 }
 
-var errFault = errors.New("redis: a command has a fault")
+var errFault = errors.New("internal error while executing a command")
 
 // sharedBytes are read or written in one turn for several clients. It is synced before the next.
 const sharedBytes = 8 << 20

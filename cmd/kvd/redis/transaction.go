@@ -84,8 +84,8 @@ func (t *transaction) command(i int) *batch {
 func (t *transaction) check(ctx context.Context) error {
 	reqs := t.batch.reqs
 	if len(reqs) > maxTransactionCommands {
-		return refuse("ERR in a cluster a transaction on several keys has at most %d commands: "+
-			"split it, or use a pipeline without MULTI", maxTransactionCommands)
+		return refuse("ERR in a cluster a transaction on several keys is limited to %d "+
+			"commands: split it, or use a pipeline without MULTI", maxTransactionCommands)
 	}
 	var commands []door.Command
 	sizes, total := make([]int, len(reqs)), 0 // of the replies

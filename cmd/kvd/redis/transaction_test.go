@@ -125,7 +125,7 @@ func TestTransactionIsRefusedBeforeItsFirstWrite(t *testing.T) {
 		return nil
 	})
 	for last, want := range map[string]string{
-		"APPEND full x":           "-ERR value",
+		"APPEND full x":           valueTooLarge,
 		"RENAME first b":          "-CROSSSLOT",
 		"SET down v":              "-CLUSTERDOWN",
 		"HSET down field v":       "-CLUSTERDOWN",
@@ -152,7 +152,8 @@ func TestFailureInsideTransaction(t *testing.T) {
 	})
 	wantPrefix(t, "nothing applied", c.transaction("GET a", "SET b 1", "SET c 1"), "-TRYAGAIN")
 	got := c.transaction("SET a 1", "PING", "HGET a f", "SET b 1", "SET c 1")
-	want := fmt.Sprintf("*[+OK +PONG -%s -ERR not executed: overloaded -%s]", errType, errSkipped)
+	want := fmt.Sprintf("*[+OK +PONG -%s -ERR not executed: %s -%s]", errType,
+		door.ErrorText(client.ErrOverloaded), errSkipped)
 	if got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

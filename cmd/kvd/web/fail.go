@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
-	"strings"
 
 	"kvd/cmd/kvd/door"
 	"kvd/replication/client"
@@ -81,10 +80,7 @@ type failure struct {
 	Error string `json:"error"`
 }
 
-// packages begin the texts of errors, and tell nobody anything who comes by HTTP.
-var packages = strings.NewReplacer("replication: ", "", "lsm: ", "", "node: ", "")
-
-func failureOf(err error) failure { return failure{packages.Replace(err.Error())} }
+func failureOf(err error) failure { return failure{door.ErrorText(err)} }
 
 func fail(w http.ResponseWriter, err error) {
 	if there, ok := errors.AsType[*client.ConditionError](err); ok {

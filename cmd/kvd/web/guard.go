@@ -10,18 +10,18 @@ import (
 // admit refuses who may not ask.
 func (d *Door) admit(r *http.Request) error {
 	if d.IsOpen() && !IsLocal(r.Host) {
-		return refuse(http.StatusForbidden, "%q is not this machine: ask localhost or 127.0.0.1, "+
-			"or have the node want a token (--http-token)", r.Host)
+		return refuse(http.StatusForbidden, "host %q is not allowed without authentication: "+
+			"use localhost or 127.0.0.1, or start the node with --http-token", r.Host)
 	}
 	if r.URL.Path == "/" {
 		return nil // it says nothing of the data
 	}
 	if IsForeign(r) {
-		return refuse(http.StatusForbidden, "web pages of other origins are not let in")
+		return refuse(http.StatusForbidden, "cross-origin requests are not allowed")
 	}
 	if d.o.Token != "" && !showsToken(r, d.o.Token) {
-		return refuse(http.StatusUnauthorized, "the node's token is missing or wrong: it goes "+
-			"into the header Authorization: Bearer TOKEN")
+		return refuse(http.StatusUnauthorized, "missing or invalid token: send the node's token "+
+			"in the header 'Authorization: Bearer TOKEN'")
 	}
 	return nil
 }

@@ -31,9 +31,9 @@ func (d *Door) route(w http.ResponseWriter, r *http.Request) error {
 	case r.URL.Path == pathOfAll:
 		return wrongMethod(w, "GET, HEAD, POST")
 	case !isKey:
-		return refuse(http.StatusNotFound, "there are /v1/kv/KEY, /v1/kv, and / to explain them")
+		return refuse(http.StatusNotFound, "unknown path: use /v1/kv/KEY or /v1/kv, or / for help")
 	case key == "":
-		return wrong("the key is missing: /v1/kv/KEY; /v1/kv lists all")
+		return wrong("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
 	case isRead(r):
 		return d.get(w, r, []byte(key))
 	case r.Method == http.MethodPut:
@@ -50,7 +50,7 @@ func isRead(r *http.Request) bool {
 
 func wrongMethod(w http.ResponseWriter, allowed string) error {
 	w.Header().Set("Allow", allowed)
-	return refuse(http.StatusMethodNotAllowed, "this takes %s", allowed)
+	return refuse(http.StatusMethodNotAllowed, "method not allowed: use one of %s", allowed)
 }
 
 // get answers with the value, or with all of them if writes did not see each other.
@@ -73,7 +73,7 @@ func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	showTag(w, tag)
 	switch {
 	case len(v.All) == 0:
-		return refuse(http.StatusNotFound, "the key has no value")
+		return refuse(http.StatusNotFound, "key not found")
 	case r.Header["If-Match"] != nil && !isListed(r, "If-Match", tag):
 		return refuse(http.StatusPreconditionFailed, "If-Match does not list the ETag of the key")
 	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
@@ -97,8 +97,8 @@ func (d *Door) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	}
 	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if kind == "multipart/form-data" {
-		return refuse(http.StatusUnsupportedMediaType, "the body is the value, and no form: with "+
-			"curl that is -T FILE, not -F")
+		return refuse(http.StatusUnsupportedMediaType, "multipart forms are not supported: send "+
+			"the value as the request body (with curl, use -T FILE instead of -F)")
 	}
 	value, err := readBody(w, r, kv.MaxValueBytes)
 	if err != nil {

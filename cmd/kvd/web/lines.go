@@ -32,7 +32,7 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	limit := 0
 	if q.Has("limit") {
 		if limit, err = strconv.Atoi(q.Get("limit")); err != nil || limit < 1 {
-			return wrong("limit=%s: must be a number above zero", q.Get("limit"))
+			return wrong("limit=%s: must be a positive integer", q.Get("limit"))
 		}
 	}
 	level, err := levelOf(q, "r")
@@ -76,8 +76,8 @@ func (d *Door) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) e
 	}
 	return d.o.Store.ScanValues(r.Context(), literal, door.PrefixEnd(literal), 1,
 		client.ReadOptions{Level: level}, func([]byte, client.Values) error {
-			return wrong("+ in a query is a space, and no key begins with %q, but some begin with "+
-				"%q: write %%2B for a plus sign, or %%20 for a space", prefix, literal)
+			return wrong("no key begins with %q, but some begin with %q: + in a query means a "+
+				"space, so write %%2B for a plus sign or %%20 for a space", prefix, literal)
 		})
 }
 
@@ -99,15 +99,15 @@ func (l *listWriter) Write(p []byte) (int, error) {
 // putLines writes the pairs of a body, or none if one of them makes no sense.
 func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 	if !isJSON(r.Header.Get("Content-Type")) {
-		return refuse(http.StatusUnsupportedMediaType, "the body must be lines of JSON, and say "+
-			"so; with curl: -H 'Content-Type: %s' --data-binary @FILE", linesType)
+		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
+			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
 	}
 	o, err := writeOptions(r)
 	if err != nil {
 		return err
 	}
 	if r.Header.Get("If-Match")+r.Header.Get("If-None-Match") != "" {
-		return wrong("If-Match and If-None-Match are for one key: PUT /v1/kv/KEY")
+		return wrong("If-Match and If-None-Match apply to a single key: use PUT /v1/kv/KEY")
 	}
 	body, err := readBody(w, r, kv.MaxValueBytes) // which fits one batch
 	if err != nil {
@@ -120,7 +120,7 @@ func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := context.WithTimeout(r.Context(), linesTime)
 	defer cancel()
 	if err := d.o.Store.PutAll(ctx, pairs, o, nil); err != nil {
-		return fmt.Errorf("not all pairs are written: %w", err)
+		return fmt.Errorf("some or all pairs may not have been written: %w", err)
 	}
 	answerJSON(w, http.StatusOK, struct {
 		Written int `json:"written"`
@@ -148,7 +148,7 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.
 			continue
 		}
 		if !utf8.Valid(line) {
-			return nil, wrong("line %d is not UTF-8: what is no text goes into "+
+			return nil, wrong("line %d is not valid UTF-8: put binary data in "+
 				"key_b64 and value_b64; nothing was written", number)
 		}
 		pair, err := parse(line)
@@ -156,7 +156,7 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.
 			return nil, wrong("line %d: %v; nothing was written", number, err)
 		}
 		if end := pair.Expires; !end.IsZero() && !end.After(time.Now()) {
-			return nil, wrong("line %d: the value has expired; nothing was written", number)
+			return nil, wrong("line %d: the value has already expired; nothing was written", number)
 		}
 		if at, again := places[string(pair.Key)]; again {
 			pairs[at] = pair

@@ -22,11 +22,11 @@ func parameters(r *http.Request, allowed ...string) (url.Values, error) {
 	}
 	for name, values := range q {
 		if !slices.Contains(allowed, name) {
-			return nil, wrong("unknown parameter %q; there are: %s", name,
+			return nil, wrong("unknown parameter %q; valid parameters: %s", name,
 				strings.Join(allowed, ", "))
 		}
 		if len(values) > 1 {
-			return nil, wrong("%s is there twice", name)
+			return nil, wrong("parameter %s is given more than once", name)
 		}
 	}
 	return q, nil
@@ -91,7 +91,7 @@ func readBody(w http.ResponseWriter, r *http.Request, most int64) ([]byte, error
 				"bytes; nothing was written", coding)
 		}
 	}
-	tooLarge := refuse(http.StatusRequestEntityTooLarge, "the body may have %d bytes", most)
+	tooLarge := refuse(http.StatusRequestEntityTooLarge, "the body exceeds %d bytes", most)
 	if r.ContentLength > most {
 		return nil, tooLarge
 	}
@@ -100,7 +100,7 @@ func readBody(w http.ResponseWriter, r *http.Request, most int64) ([]byte, error
 		return nil, tooLarge
 	}
 	if err != nil {
-		return nil, wrong("the body broke off: %v; nothing was written", err)
+		return nil, wrong("cannot read the request body: %v; nothing was written", err)
 	}
 	return body, nil
 }

@@ -64,9 +64,9 @@ func matchOf(r *http.Request) (m match, err error) {
 	is, isNot := r.Header["If-Match"], r.Header["If-None-Match"]
 	switch {
 	case len(is) > 0 && len(isNot) > 0:
-		return m, wrong("If-Match and If-None-Match: one of them is possible")
+		return m, wrong("If-Match and If-None-Match cannot be combined in a write")
 	case len(isNot) > 0 && strings.TrimSpace(strings.Join(isNot, ", ")) != "*":
-		return m, unsupported("If-None-Match of something else than *")
+		return m, unsupported("a write with If-None-Match other than *")
 	case len(isNot) > 0:
 		return match{when: client.IfAbsent, isCondition: true}, nil
 	case len(is) == 0:

@@ -1,12 +1,12 @@
-// Package web is the door for HTTP: what a node holds, for curl and for programs in any language.
+// Package web is the HTTP front end, for curl and for programs in any language.
 //
-//	GET|PUT|DELETE /v1/kv/KEY    one value, as it is (key.go)
-//	GET|POST       /v1/kv        many pairs, as lines of JSON (lines.go)
-//	GET            /             how to use it, with lines to paste (page.go)
+//	GET|PUT|DELETE /v1/kv/KEY    one value, as raw bytes (key.go)
+//	GET|POST       /v1/kv        many pairs, as JSON Lines (lines.go)
+//	GET            /             usage, with example commands (page.go)
 //
-// Whoever can reach the listener gets in, or who has a certificate or a token. A browser on the
-// same machine can reach it too, so requests that a web page of another origin may have made are
-// refused (guard.go).
+// Depending on the [Options], clients authenticate with a certificate, with a token or not at all.
+// A browser on the same machine can reach the listener too, so cross-origin requests are rejected
+// (guard.go).
 package web
 
 import (
@@ -91,7 +91,7 @@ func New(o Options) *Door {
 func (d *Door) Listen(addr string) error {
 	l, err := net.Listen("tcp", addr)
 	if err != nil {
-		return fmt.Errorf("http: %w", err)
+		return fmt.Errorf("start the HTTP front end: %w", err)
 	}
 	d.listener = netutil.LimitListener(l, connections)
 	if d.o.TLS != nil {
@@ -104,7 +104,7 @@ func (d *Door) Listen(addr string) error {
 func (d *Door) Start() {
 	go func() {
 		if err := d.server.Serve(d.listener); err != http.ErrServerClosed {
-			d.o.Logger.Error("http stopped", "error", err)
+			d.o.Logger.Error("the HTTP front end stopped accepting connections", "error", err)
 		}
 	}()
 }

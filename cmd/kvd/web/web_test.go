@@ -245,7 +245,8 @@ func TestListThatBreaksOffIsNoWholeList(t *testing.T) {
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	if err == nil || !bytes.HasSuffix(body, []byte("{\"error\":\"overloaded\"}\n")) {
+	lastLine := `{"error":"` + door.ErrorText(client.ErrOverloaded) + "\"}\n"
+	if err == nil || !bytes.HasSuffix(body, []byte(lastLine)) {
 		t.Errorf("%v after ...%q", err, body[max(0, len(body)-50):])
 	}
 }

@@ -1,8 +1,8 @@
-// Package doortest has what the tests of doors share: a node behind the door, and somebody who
-// types in front of it.
+// Package doortest provides helpers for the tests of front ends: a node to serve, and a [Terminal]
+// that sends commands as a client would.
 //
-// A test of a protocol adds to a Terminal how its answers are read, and compares them with what a
-// client would be told.
+// The tests of each protocol extend Terminal with a parser for replies, and compare the replies
+// with the expected text.
 package doortest
 
 import (

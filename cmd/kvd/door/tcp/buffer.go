@@ -28,7 +28,7 @@ const (
 )
 
 // ErrNoRoom says that Room has refused.
-var ErrNoRoom = errors.New("tcp: no memory for the command")
+var ErrNoRoom = errors.New("not enough memory to buffer the command")
 
 // NewBuffer makes one that is filled from r.
 func NewBuffer(r io.Reader) Buffer { return Buffer{r: r, Buf: make([]byte, 0, SmallBytes)} }

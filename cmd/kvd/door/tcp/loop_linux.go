@@ -46,7 +46,8 @@ func (s *Server) startLoops() {
 	for range max(procs.All()/2, 1) {
 		l, err := newLoop(s)
 		if err != nil {
-			s.o.Logger.Warn("clients share no goroutine", "protocol", s.o.Protocol, "error", err)
+			s.o.Logger.Warn("cannot start an event loop for client connections",
+				"protocol", s.o.Protocol, "error", err)
 			return
 		}
 		s.loops = append(s.loops, l)

@@ -31,4 +31,4 @@ const (
 
 // ErrIdle says that a client is silent between two commands, and that its connection needs no
 // goroutine.
-var ErrIdle = errors.New("tcp: nothing has arrived")
+var ErrIdle = errors.New("the connection is idle")

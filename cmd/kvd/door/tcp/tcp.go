@@ -1,16 +1,14 @@
-// Package tcp has what doors share whose clients stay connected and send one command after the
-// other, as those of Redis and memcached do: the listener, its connections, how long these may take
-// and how much memory.
+// Package tcp is the TCP server that the Redis and memcached front ends share. It accepts
+// long-lived connections and enforces their timeouts and memory limits. Each front end parses and
+// executes its own protocol in a [Session].
 //
-//	tcp.go            the listener, and what all connections share
+//	tcp.go            the listener, and state shared by all connections
 //	conn.go           one connection
-//	buffer.go         what has arrived on it
-//	outbox.go         replies that its client has not read yet
-//	session.go        what a door makes of it
-//	loop_linux.go     many connections that one goroutine waits for
-//	socket_linux.go   one of these
-//
-// What is sent, and what it means, is up to the door.
+//	buffer.go         the input buffer of a connection
+//	outbox.go         replies that the client has not read yet
+//	session.go        the interface that a front end implements
+//	loop_linux.go     an event loop that serves many connections on one goroutine
+//	socket_linux.go   one connection of an event loop
 package tcp
 
 import (
@@ -87,7 +85,7 @@ func New(o Options) *Server {
 // Listen takes the port. Who connects waits until Start.
 func (s *Server) Listen(addr string) (err error) {
 	if s.listener, err = net.Listen("tcp", addr); err != nil {
-		return fmt.Errorf("%s: %w", s.o.Protocol, err)
+		return fmt.Errorf("start the %s front end: %w", s.o.Protocol, err)
 	}
 	return nil
 }
@@ -114,7 +112,8 @@ func (s *Server) Start() {
 			case errors.Is(err, net.ErrClosed):
 				return
 			case err != nil: // too many files are open, say
-				s.o.Logger.Warn("a connection failed", "protocol", s.o.Protocol, "error", err)
+				s.o.Logger.Warn("cannot accept a client connection", "protocol", s.o.Protocol,
+					"error", err)
 				time.Sleep(100 * time.Millisecond)
 				continue
 			}
@@ -189,7 +188,7 @@ func (s *Server) serve(c *Conn) (isIdle bool) {
 }
 
 func (s *Server) logFault(why any) {
-	s.o.Logger.Error("a client was cut off by a fault of kvd", "protocol", s.o.Protocol,
+	s.o.Logger.Error("disconnected a client after an internal error", "protocol", s.o.Protocol,
 		"fault", why, "stack", string(debug.Stack()))
 }
 

@@ -1,8 +1,8 @@
-// Package resp reads and writes the protocol of Redis, RESP2 and RESP3, from the side of a server.
-// It knows the form of commands and answers, and none of them.
+// Package resp implements the server side of the Redis protocols RESP2 and RESP3. It parses
+// commands and encodes replies, but does not interpret them.
 //
-// A Reader finds commands in what has arrived and hands them out without a copy. Its memory grows
-// with that, never with what a client says is to come.
+// A [Reader] returns commands from its input buffer without copying them. The buffer grows with
+// the bytes received, never with a length that the client announces.
 package resp
 
 import (
@@ -24,11 +24,11 @@ type Limits struct {
 }
 
 // ErrMore says that the next command has not arrived whole.
-var ErrMore = errors.New("resp: more is to come")
+var ErrMore = errors.New("incomplete command")
 
 // ErrHTTP says that the other end speaks HTTP: a browser, most likely, that a web page has sent
 // here.
-var ErrHTTP = errors.New("resp: that is HTTP")
+var ErrHTTP = errors.New("the client sent an HTTP request")
 
 // ProtocolError says why what has arrived is no command. Nothing behind it can be read.
 type ProtocolError struct{ Reason string }

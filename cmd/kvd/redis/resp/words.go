@@ -43,7 +43,7 @@ func unquoteWord(text, line []byte) (longer, rest []byte, err error) {
 		b := line[i]
 		switch {
 		case b == quote && i+1 < len(line) && !isSpace(line[i+1]):
-			return nil, nil, fmt.Errorf("%.40q stands directly behind a closing quote", line[i+1:])
+			return nil, nil, fmt.Errorf("unexpected %.40q after a closing quote", line[i+1:])
 		case b == quote:
 			return text, line[i+1:], nil
 		case b != '\\' || i+1 == len(line):
@@ -60,7 +60,7 @@ func unquoteWord(text, line []byte) (longer, rest []byte, err error) {
 			i += n
 		}
 	}
-	return nil, nil, errors.New("a quote is not closed")
+	return nil, nil, errors.New("missing closing quote")
 }
 
 // unescape returns the byte that is escaped at the start of b, which stands behind a backslash
