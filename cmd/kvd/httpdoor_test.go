@@ -106,7 +106,7 @@ func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
 	}
 	args = append(args, "--http", taken.Addr().String())
 	n, err = startNode(args, filepath.Join(dir, "log"))
-	if err == nil || !strings.Contains(err.Error(), "http: listen tcp") {
+	if err == nil || !strings.Contains(err.Error(), "start the HTTP front end: listen tcp") {
 		t.Errorf("the port that was asked for is taken: %v", err)
 	}
 	if err == nil {
