@@ -35,7 +35,7 @@ func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
 	a := &admin{registry: prometheus.NewRegistry(), log: log}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name:        "kvd_build_info",
-		Help:        "The build of this node; always 1.",
+		Help:        "Always 1; the labels give the kvd version and the Go version.",
 		ConstLabels: prometheus.Labels{"version": version(), "goversion": runtime.Version()},
 	})
 	build.Set(1)
@@ -70,11 +70,11 @@ func (a *admin) listen(addr string) (err error) {
 		return nil
 	}
 	if a.listener, err = net.Listen("tcp", addr); err != nil {
-		return fmt.Errorf("admin: %w", err)
+		return fmt.Errorf("start the admin listener (--admin): %w", err)
 	}
 	go func() {
 		if err := a.server.Serve(a.listener); !errors.Is(err, http.ErrServerClosed) {
-			a.log.Error("admin stopped", "error", err)
+			a.log.Error("admin listener failed", "error", err)
 		}
 	}()
 	return nil
@@ -144,9 +144,9 @@ func (h *health) readyChecks() []check {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	checks := []check{
-		{"database-open", h.db != nil, "recovery is running"},
-		{"serving", h.serving, "not listening yet"},
-		{"not-draining", !h.draining, "the node is stopping"},
+		{"database-open", h.db != nil, "the database is still being opened"},
+		{"serving", h.serving, "the node is not accepting connections yet"},
+		{"not-draining", !h.draining, "the node is shutting down"},
 	}
 	if h.db != nil {
 		state := h.db.Metrics().State

@@ -32,23 +32,24 @@ type backupStatus struct {
 
 func (s *backupStatus) String() string {
 	if s.URL == "" && s.Suspended != "" {
-		return "the schedule to " + harmless(s.Suspended) + " is suspended in this restored copy"
+		return "scheduled backups to " + harmless(s.Suspended) + " are suspended, because this " +
+			"node was restored from a backup"
 	}
-	text := "no complete one yet"
+	text := "no complete backup yet"
 	if s.Last != nil {
-		text = fmt.Sprintf("the last is %s old", time.Since(*s.Last).Round(time.Second))
+		text = fmt.Sprintf("last complete backup %s ago", time.Since(*s.Last).Round(time.Second))
 	}
 	if s.Incomplete != nil {
-		text += fmt.Sprintf("; that of %s is incomplete, without %s",
+		text += fmt.Sprintf("; the backup taken at %s is incomplete, without %s",
 			s.Incomplete.Format(time.RFC3339), harmless(strings.Join(s.Missing, ", ")))
 	}
 	switch {
 	case s.Running:
-		text += fmt.Sprintf("; under way: %s of %s", megabytes(s.Done), megabytes(s.Total))
+		text += fmt.Sprintf("; in progress: %s of %s", megabytes(s.Done), megabytes(s.Total))
 	case s.Error != "":
-		text += "; it has failed since: " + harmless(s.Error)
+		text += "; the last attempt failed: " + harmless(s.Error)
 	}
-	return text + ", to " + s.URL
+	return text + "; destination " + s.URL
 }
 
 // observe updates the status from a listing of a store. Backups that are dated in the future are
@@ -92,9 +93,9 @@ func backupTroubles(nodes map[replication.NodeID]*nodeStatus) (all []trouble) {
 	}
 	if suspended != "" {
 		all = append(all, trouble{Severity: warning, What: "scheduled backups to " + suspended +
-			" are suspended, because this cluster is a restored copy",
-			Do: "resume them with kvd node settings backup=URL, at the same URL only if the " +
-				"original cluster is gone; or end them with backup=off"})
+			" are suspended, because this cluster was restored from a backup",
+			Do: "resume them with kvd node settings backup=URL, or disable them with backup=off; " +
+				"reuse the old URL only if the original cluster no longer exists"})
 	}
 	if latest == nil || !latest.Incomplete.After(complete) {
 		return all
@@ -107,8 +108,8 @@ func backupTroubles(nodes map[replication.NodeID]*nodeStatus) (all []trouble) {
 		return all
 	}
 	return append(all, trouble{Severity: warning,
-		What: fmt.Sprintf("the backup of %s is incomplete: it lacks %s",
+		What: fmt.Sprintf("the backup taken at %s is incomplete, without the data of %s",
 			latest.Incomplete.Format(time.RFC3339), harmless(strings.Join(latest.Missing, ", "))),
-		Do: "see that every member is up and writes to the same store (a directory must be " +
-			"shared by all machines); a scheduled backup is retried, kvd backup makes one now"})
+		Do: "check that every member is running and writes to the same destination (a directory " +
+			"must be shared by all machines); wait for the scheduled retry, or run kvd backup"})
 }

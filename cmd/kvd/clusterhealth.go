@@ -91,14 +91,14 @@ func (v *clusterView) damageTroubles(id replication.NodeID) []trouble {
 			areSound, isOnly = areSound && known, isOnly || readable == 0
 		}
 	}
-	bad, do := warning, "leave it as it is until kvd health shows all other nodes without "+
-		"trouble: it may have the last copy of something"
+	bad, do := warning, "keep its data directory until kvd health reports no issue on any "+
+		"other node, because it may have the last copy of some keys"
 	switch {
 	case isOnly:
 		bad, do = critical, useBackup
 	case areSound:
-		do = fmt.Sprintf("stop it, delete all in its data directory but tls, and start it with "+
-			"--id %s and --join: the other nodes bring back what it had", id)
+		do = fmt.Sprintf("stop the node, delete everything in its data directory except tls, and "+
+			"start it with --id %s and --join; the other replicas then restore its data", id)
 	}
 	return []trouble{damageTrouble(string(id), s, bad, do)}
 }
@@ -112,11 +112,11 @@ func (v *clusterView) silentNodes() (all []trouble) {
 		case v.isUp(m.ID):
 			all = append(all, v.unaskedNode(&m)...)
 		case v.isAwaited(m.ID):
-			all = append(all, trouble{warning, name, name + " does not answer", "start it again, " +
-				"and remove it only if its disk is lost: it may have the last copy of some writes"})
+			all = append(all, trouble{warning, name, name + " does not respond", "restart it; " +
+				"it may have the last copy of some writes, so remove it only if its disk is lost"})
 		default:
-			all = append(all, trouble{warning, name, name + " does not answer", fmt.Sprintf(
-				"start it again; if it will not come back: kvd node remove %s --dead", name)})
+			all = append(all, trouble{warning, name, name + " does not respond", fmt.Sprintf(
+				"restart it; if it is permanently lost, run kvd node remove %s --dead", name)})
 		}
 	}
 	return all
@@ -131,12 +131,12 @@ func (v *clusterView) unaskedNode(m *wire.RingMember) []trouble {
 	if isOther || isUnknown {
 		return nil
 	}
-	do := "see that it can be reached from here at " + m.Addr
+	do := "check that this machine can reach it at " + m.Addr
 	if _, ok := errors.AsType[*netquic.CertError](err); ok {
-		do = "give it a valid certificate: kvd cert node " + string(m.ID)
+		do = "issue a valid certificate with kvd cert node " + string(m.ID)
 	}
-	what := fmt.Sprintf("%s could not be asked, while %s hears it (%s)", m.ID, v.ring.Self,
-		harmless(fmt.Sprint(err)))
+	what := fmt.Sprintf("%s could not be queried, although %s reports it as alive (%s)", m.ID,
+		v.ring.Self, harmless(fmt.Sprint(err)))
 	return []trouble{{warning, string(m.ID), what, do}}
 }
 
@@ -144,6 +144,9 @@ func (v *clusterView) isGivenUp(id replication.NodeID) bool {
 	return v.members != nil && slices.ContainsFunc(v.members.Members,
 		func(m wire.MemberState) bool { return m.ID == id && m.State == "lost" })
 }
+
+// checkNetwork is the advice when running nodes cannot reach each other.
+const checkNetwork = "check that the network passes UDP between the nodes in both directions"
 
 // peerTroubles are those that a node has with others.
 func (v *clusterView) peerTroubles(r *replication.Ring) (all []trouble) {
@@ -153,15 +156,14 @@ func (v *clusterView) peerTroubles(r *replication.Ring) (all []trouble) {
 			unheard = append(unheard, string(m.ID))
 		}
 		if m.Hints > replication.HintsMax/2 {
-			all = append(all, trouble{warning, self, fmt.Sprintf("%s keeps %s keys for %s, and "+
-				"has room for %s", self, grouped(int64(m.Hints)), m.ID,
-				grouped(replication.HintsMax)), fmt.Sprintf("bring %s back, or replace it", m.ID)})
+			all = append(all, trouble{warning, self, fmt.Sprintf("%s stores %s hints for %s, and "+
+				"the limit is %s", self, grouped(int64(m.Hints)), m.ID,
+				grouped(replication.HintsMax)), fmt.Sprintf("restart or replace %s", m.ID)})
 		}
 	}
 	if len(unheard) > 0 {
-		all = append(all, trouble{warning, self, fmt.Sprintf("%s does not hear %s, though all of "+
-			"them run", self, strings.Join(unheard, ", ")), "look at the network between them, " +
-			"UDP in both directions"})
+		all = append(all, trouble{warning, self, fmt.Sprintf("%s cannot reach %s, although these "+
+			"nodes are running", self, strings.Join(unheard, ", ")), checkNetwork})
 	}
 	return all
 }

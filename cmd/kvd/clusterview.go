@@ -120,14 +120,14 @@ func (p *program) queryNodes(ctx context.Context, v *clusterView,
 func checkResponder(s *nodeStatus, id replication.NodeID, r *wire.Ring) error {
 	switch {
 	case s.Cluster == nil:
-		return errors.New("a standalone node answers at its address")
+		return errors.New("a standalone node responds at its address")
 	case s.Cluster.Self != id:
-		return fmt.Errorf("%s answers at its address", s.Cluster.Self)
+		return fmt.Errorf("%s responds at its address", s.Cluster.Self)
 	case r.Cluster != "" && s.Cluster.Cluster != r.Cluster:
-		return errors.New("a node of another cluster answers at its address")
+		return errors.New("a node of another cluster responds at its address")
 	case r.Generation != nil && s.Cluster.Generation != nil &&
 		*s.Cluster.Generation != *r.Generation:
-		return errors.New("the node at its address has not taken part in the same recovery")
+		return errors.New("the node at its address did not take part in the same forced recovery")
 	}
 	return nil
 }

@@ -13,12 +13,16 @@ import (
 func (p *program) healthCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "health",
-		Short: "Say what is wrong with a node or a cluster, and what to do about it",
-		Long: `Health asks the node at --addr, and in a cluster all others too, and prints a line
-for each thing that is wrong. The exit code is 0 when all is well: every node has its data, no
-partition is moving, and, with three replicas, the next node may be stopped or replaced. It is 5
-when something needs a look or has yet to finish, and 1 when some data cannot be read or written,
-or no node answers.`,
+		Short: "Check the health of a node or cluster and suggest fixes",
+		Long: `Check the node at --addr and, in a cluster, every other member. The command
+prints one line for each health issue, with the recommended action. It does not
+write any data.
+
+Exit codes:
+  0  Healthy. Every node has its data and no partition is moving. With three
+     replicas, it is safe to stop or replace one node.
+  5  Warning. An issue needs attention, or an operation is still in progress.
+  1  Critical. Some data cannot be read or written, or no node responds.`,
 		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -112,12 +116,12 @@ type healthError struct{ h *healthReport }
 
 func (e *healthError) Error() string {
 	if e.h.Health == critical {
-		return "some data cannot be read or written as it should be"
+		return "critical issues found; some data cannot be read or written"
 	}
 	if !e.h.Verified {
-		return "something needs a look, and some reads or writes may fail"
+		return "warnings found; some reads or writes may fail"
 	}
-	return "reads and writes work, and something needs a look"
+	return "warnings found; reads and writes work"
 }
 
 func (p *program) tellHealth(h *healthReport) (err error) {
@@ -135,10 +139,10 @@ func (p *program) tellHealth(h *healthReport) (err error) {
 			_, err = fmt.Fprintf(p.stdout, "all is well with %s\n", plural(h.Nodes, "node"))
 		case h.Answered == h.Nodes:
 			_, err = fmt.Fprintln(p.stdout, "no problem was found, but the nodes run an older "+
-				"version, which does not report whether they have their data")
+				"version of kvd, which does not report whether their data is complete")
 		default:
 			_, err = fmt.Fprintf(p.stdout, "no problem was found, but only %d of %s could be "+
-				"queried; --tls gives access to all\n", h.Answered, plural(h.Nodes, "node"))
+				"queried; use --tls to query all nodes\n", h.Answered, plural(h.Nodes, "node"))
 		}
 	}
 	if err != nil || h.Health == well {

@@ -69,52 +69,55 @@ func TestHealthOfCluster(t *testing.T) {
 	}{
 		{"nothing is wrong", func(*clusterView) {}, well, nil},
 		{"a node is down", func(v *clusterView) { v.kill("n2") }, warning,
-			[]string{"n2 does not answer: start it again; if it will not come back: kvd node remove n2"}},
+			[]string{"n2 does not respond: restart it; if it is permanently lost, run kvd node remove n2"}},
 		{"two neighbours are down", func(v *clusterView) { v.kill("n2", "n3") }, critical,
-			[]string{"n2, n3 do not answer, and with them most copies of 2 partitions", "n2 does", "n3 does"}},
+			[]string{"too many replicas of 2 partitions are down (n2, n3)", "n2 does", "n3 does"}},
 		{"most voters are down", func(v *clusterView) { v.kill("n1", "n3", "n5") }, critical,
-			[]string{"most copies of 4 partitions", "n1 does", "n3 does", "n5 does", "cannot be changed"}},
+			[]string{"replicas of 4 partitions are down", "n1 does", "n3 does", "n5 does", "cannot be changed"}},
 		{"a dead node was given up", func(v *clusterView) {
 			v.kill("n2")
 			v.members.Members[1] = wire.MemberState{ID: "n2", State: "lost", Alive: "down"}
 		}, well, nil},
 		{"a disk is full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
-		}, warning, []string{"n4 takes no writes (disk full): free some space"}},
+		}, warning, []string{"n4 takes no writes (" + lsm.ErrDiskFull.Error() + "): free disk space"}},
+		{"the disk of an older node is full", func(v *clusterView) {
+			v.nodes["n4"].Engine.State = "lsm: disk full"
+		}, warning, []string{"n4 takes no writes (lsm: disk full): free disk space"}},
 		{"two disks are full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
 			v.nodes["n5"].Engine.State = lsm.ErrReadOnly.Error()
-		}, critical, []string{"n4, n5 take no writes", "n4 takes no writes", "its log says why"}},
+		}, critical, []string{"refuse writes (n4, n5)", "n4 takes no writes", "fix it, and restart the node"}},
 		{"a node is reached by the others only", func(v *clusterView) {
 			v.unasked("n3", netquic.ErrRefused)
-		}, warning, []string{"n3 could not be asked, while n1 hears it"}},
+		}, warning, []string{"n3 could not be queried, although n1 reports it as alive"}},
 		{"the certificate of a node has expired", func(v *clusterView) {
 			v.unasked("n3", &netquic.CertError{Fault: netquic.CertExpired})
-		}, warning, []string{"n3 could not be asked, while n1 hears it (netquic: certificate refused: " +
-			"expired): give it a valid certificate"}},
+		}, warning, []string{"n3 could not be queried, although n1 reports it as alive (" +
+			(&netquic.CertError{Fault: netquic.CertExpired}).Error() + "): issue a valid certificate"}},
 		{"whoever asks knows the key of one node", func(v *clusterView) {
 			v.unasked("n2", fmt.Errorf("n2: %w", &netquic.PinMismatchError{}))
 			v.unasked("n3", &netquic.UnknownServerError{})
 		}, well, nil},
 		{"a node is stopping", func(v *clusterView) { v.nodes["n2"].Draining = true }, warning,
-			[]string{"n2 is stopping"}},
+			[]string{"n2 is shutting down"}},
 		{"two neighbours are stopping", func(v *clusterView) {
 			v.nodes["n2"].Draining, v.nodes["n3"].Draining = true, true
-		}, critical, []string{"most copies of 2 partitions", "n2 is", "n3 is"}},
+		}, critical, []string{"replicas of 2 partitions are down", "n2 is", "n3 is"}},
 		{"a node is damaged, and the others have all", func(v *clusterView) {
 			v.nodes["n2"].Engine.Damaged = 1
-		}, warning, []string{"1 table of n2 cannot be read in full: stop it, delete all in its data " +
-			"directory but tls"}},
+		}, warning, []string{"n2 has 1 corrupt SSTable: stop the node, delete everything in its data " +
+			"directory except tls"}},
 		{"a node is damaged, and another one may not have all", func(v *clusterView) {
 			v.nodes["n2"].Engine.Damaged = 1
 			v.kill("n4")
-		}, warning, []string{"n4 does not answer", "leave it as it is"}},
+		}, warning, []string{"n4 does not respond", "keep its data directory"}},
 		{"a node is damaged, and who tells it has not asked the others", func(v *clusterView) {
 			v.nodes["n2"].Engine.Damaged, v.nodes["n4"].Cluster = 1, nil
-		}, warning, []string{"leave it as it is"}},
+		}, warning, []string{"keep its data directory"}},
 		{"two neighbours are damaged", func(v *clusterView) {
 			v.nodes["n2"].Engine.Damaged, v.nodes["n3"].Engine.Damaged = 1, 1
-		}, warning, []string{"n2 cannot be read in full: leave it", "n3 cannot be read in full: leave it"}},
+		}, warning, []string{"n2 has 1 corrupt SSTable: keep its", "n3 has 1 corrupt SSTable: keep its"}},
 		{"all copies of something are damaged", func(v *clusterView) {
 			for _, id := range []replication.NodeID{"n1", "n2", "n3"} {
 				v.nodes[id].Engine.Damaged = 1
@@ -129,23 +132,23 @@ func TestHealthOfCluster(t *testing.T) {
 		{"two nodes do not hear each other", func(v *clusterView) {
 			v.nodes["n1"].Cluster.Members[1].State = "down"
 			v.nodes["n2"].Cluster.Members[0].State = "down"
-		}, warning, []string{"n1 does not hear n2", "n2 does not hear n1"}},
+		}, warning, []string{"n1 cannot reach n2", "n2 cannot reach n1"}},
 		{"a node is refused", func(v *clusterView) {
 			v.nodes["n1"].Cluster.Members[1].Refuses = true
-		}, warning, []string{"n1 is refused by n2"}},
+		}, warning, []string{"n1 is rejected by n2"}},
 		{"an id is used twice, as all see", func(v *clusterView) {
 			for _, s := range v.nodes {
 				s.Cluster.Members[4].Twins = []string{"10.0.0.1:7400", "10.0.0.2:7400"}
 			}
-		}, warning, []string{"two nodes have the id n5: stop one of them (10.0.0.1:7400, 10.0.0.2:7400)"}},
+		}, warning, []string{"two running nodes use the ID n5: stop one of them (10.0.0.1:7400, 10.0.0.2:7400)"}},
 		{"hints pile up", func(v *clusterView) {
 			v.nodes["n1"].Cluster.Members[1].Hints = 3e6
-		}, warning, []string{"n1 keeps 3 000 000 keys for n2"}},
+		}, warning, []string{"n1 stores " + grouped(3e6) + " hints for n2"}},
 		{"moves are paused", func(v *clusterView) {
 			v.members.Paused, v.members.Progress.Partitions = true, 7
 		}, warning, []string{"kvd node resume"}},
 		{"there are fewer copies than wanted", func(v *clusterView) { v.ring.Replicas = 4 }, warning,
-			[]string{"each key is on 3 nodes, and 4 are wanted"}},
+			[]string{"each key is stored on 3 nodes, but the replication factor is 4"}},
 		{"the node is of an older version", func(v *clusterView) { v.members = nil }, well, nil},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -174,9 +177,10 @@ func TestTroublesOfNode(t *testing.T) {
 	alone := nodeTroubles(aloneTitle, s, time.Now())
 	s.Cluster = &replication.Ring{Self: "n1"}
 	inCluster := nodeTroubles("n1", s, time.Now())
-	for i, says := range []string{"the node takes no writes (writes suspended)", "2 tables of the node",
-		"the object store of the node does not answer", "still in the backup (no route)", "3 tables of the backup",
-		"the disk of the node has 10.7 GB free beside 107.4 GB of data", `(no such bucket\x1b[2J)`} {
+	for i, says := range []string{"the node takes no writes (" + lsm.ErrSuspended.Error() + ")",
+		"the node has 2 corrupt SSTables", "the object store of the node does not respond",
+		"the backup that it is restoring (no route)", "3 SSTables of the backup",
+		"the disk of the node has only 10.7 GB free for 107.4 GB of data", `(no such bucket\x1b[2J)`} {
 		if !strings.Contains(alone[i].What, says) {
 			t.Errorf("%q does not say %q", alone[i].What, says)
 		}

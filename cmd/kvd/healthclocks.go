@@ -47,8 +47,8 @@ func (v *clusterView) clockTroubles() (all []trouble) {
 		}
 	}
 	if refusing > 0 && refusing == len(v.ring.Members) {
-		all = append(all, trouble{critical, "", "no majority of the clocks agrees, so writes " +
-			"with a TTL are refused", "synchronize the clocks (NTP)"})
+		all = append(all, trouble{critical, "", "no majority of the nodes agrees on the time, " +
+			"so writes with a TTL are refused", "synchronize the clocks with NTP"})
 	}
 	return all
 }
@@ -59,6 +59,6 @@ func clockTrouble(name string, skew time.Duration) trouble {
 		direction = "behind"
 	}
 	return trouble{warning, name, fmt.Sprintf("the clock of %s is %s %s the other nodes", name,
-		short(skew.Abs()), direction), "synchronize it (NTP); expiry and last-writer-wins " +
-		"depend on it"}
+		short(skew.Abs()), direction), "synchronize the clock with NTP, because TTLs and " +
+		"last-write-wins depend on it"}
 }

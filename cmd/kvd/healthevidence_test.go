@@ -52,31 +52,31 @@ func TestHealthNeedsEvidence(t *testing.T) {
 	}{
 		{"nothing is wrong", func(*clusterView) {}, well, true, nil},
 		{"a node is empty", func(v *clusterView) { v.empty("n3") }, warning, true,
-			[]string{"n3 is catching up, with 1 of 3 partitions complete (33 %): wait"}},
+			[]string{"n3 is catching up, with 1 of 3 partitions complete (33%): wait"}},
 		{"it knows how many keys it lacks", func(v *clusterView) {
 			v.empty("n3")
 			v.health("n3").CatchUp.Keys, v.health("n3").CatchUp.ExpectedKeys = 8200, 20000
-		}, warning, true, []string{"and 8 200 of about 20 000 keys (41 %)"}},
+		}, warning, true, []string{"and " + grouped(8200) + " of about " + grouped(20000) + " keys received (41%)"}},
 		{"its source is down", func(v *clusterView) { v.empty("n3"); v.kill("n1") }, warning, false,
-			[]string{"it may have the last copy", "it needs the data of n1"}},
+			[]string{"it may have the last copy", "restart n1, whose data it needs"}},
 		{"the only replica is lost", func(v *clusterView) { v.health("n2").LostPartitions = 2 }, critical, false,
-			[]string{"n2 has started with an empty disk and had the only replica of 2 partitions"}},
+			[]string{"n2 started with an empty disk and was the only replica of 2 partitions"}},
 		{"all nodes run an older version", func(v *clusterView) {
 			for _, s := range v.nodes {
 				s.Health = nil
 			}
 		}, well, false, nil},
 		{"most replicas are empty", func(v *clusterView) { v.empty("n3", "n4") }, critical, false,
-			[]string{"n3, n4 are catching up or unavailable and hold most replicas of 2", "n3 is", "n4 is"}},
+			[]string{"replicas of 2 partitions are catching up or unavailable (n3, n4)", "n3 is", "n4 is"}},
 		{"only a peer says that a node is empty", func(v *clusterView) {
 			v.nodes["n2"].Health, v.health("n1").PeersCatchingUp = nil, []ring.NodeID{"n2"}
 		}, warning, true, []string{"n2 is catching up, according to n1"}},
 		{"a node has restarted", func(v *clusterView) { v.health("n2").CatchUp.Unverified = 2 }, warning, true,
-			[]string{"n2 is catching up after its start, with 1 of 3 partitions compared"}},
+			[]string{"n2 is catching up after a restart, with 1 of 3 partitions checked"}},
 		{"a node has missed writes", func(v *clusterView) { v.nodes["n1"].Cluster.Members[1].Hints = 7 },
 			warning, true, []string{"n2 is catching up on missed writes, with 7 hints pending"}},
 		{"a voter has a new disk", func(v *clusterView) { v.health("n2").VoteLost = true }, warning, true,
-			[]string{"the new disk of n2 has no topology vote yet"}},
+			[]string{"n2 has a new disk and cannot vote on topology changes yet"}},
 		{"the voters change", func(v *clusterView) { v.health("n1").VotersChanging = true }, warning, true,
 			[]string{"choosing its voters"}},
 		{"an old version never votes", func(v *clusterView) {
@@ -84,17 +84,17 @@ func TestHealthNeedsEvidence(t *testing.T) {
 		}, well, true, nil},
 		{"most votes are lost", func(v *clusterView) {
 			v.eachHealth(func(h *replication.NodeHealth) { h.VoteLost = true })
-		}, warning, true, []string{"run: kvd node recover"}},
+		}, warning, true, []string{"run kvd node recover"}},
 		{"all disks are restored copies", func(v *clusterView) {
 			v.eachHealth(func(h *replication.NodeHealth) { h.VoteLost, h.DiskIsCopy = true, true })
-		}, critical, false, []string{"run: kvd node recover"}},
+		}, critical, false, []string{"run kvd node recover"}},
 		{"no node reaches another", func(v *clusterView) {
 			for _, s := range v.nodes {
 				for i := range s.Cluster.Members {
 					s.Cluster.Members[i].Connected = false
 				}
 			}
-		}, critical, false, []string{"cannot reach a majority of the replicas of 5 partitions"}},
+		}, critical, false, []string{"too many replicas of 5 partitions cannot reach each other"}},
 		{"a read fails through one node", func(v *clusterView) { v.probes["n2"] = refused }, warning, false,
 			[]string{"a quorum read through n2 failed (refused)"}},
 		{"no read succeeds", func(v *clusterView) { v.probes = map[replication.NodeID]error{"n1": refused} },
@@ -102,7 +102,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 		{"a majority is known only by hearsay", func(v *clusterView) {
 			v.unasked("n2", refused)
 			v.unasked("n3", refused)
-		}, warning, false, []string{"n2 could not be asked", "n3 could not be asked"}},
+		}, warning, false, []string{"n2 could not be queried", "n3 could not be queried"}},
 		{"a node knows that its clock is wrong", func(v *clusterView) { v.health("n2").ClockSkewSeconds = -90 },
 			warning, false, []string{"the clock of n2 is 1m30s behind"}},
 		{"it does not know", func(v *clusterView) { v.clocks["n2"] = clockReading{offset: 2 * time.Hour} },
@@ -127,9 +127,9 @@ func TestHealthNeedsEvidence(t *testing.T) {
 		}, warning, true, []string{"the move of 2 partitions is stuck because n4 cannot", "rebalancing 3"}},
 		{"the latest backup lacks a node", func(v *clusterView) {
 			v.nodes["n1"].Backup = &backupStatus{Incomplete: &v.now, Missing: []string{"n4"}}
-		}, warning, true, []string{"is incomplete: it lacks n4"}},
+		}, warning, true, []string{"is incomplete, without the data of n4"}},
 		{"the members are unknown", func(v *clusterView) { v.members, v.membersErr = nil, refused },
-			warning, true, []string{"the list of members could not be read"}},
+			warning, true, []string{"the member list could not be read"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			v := reportingCluster()
@@ -154,7 +154,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 func TestHealthChecksWhoAnswers(t *testing.T) {
 	for want, r := range map[string]*wire.Ring{
 		"standalone":      nil,
-		"n3 answers":      {Self: "n3", Cluster: "c"},
+		"n3 responds":     {Self: "n3", Cluster: "c"},
 		"another cluster": {Self: "n2", Cluster: "other"},
 		"recovery":        {Self: "n2", Cluster: "c", Generation: new(uint64(0))},
 	} {
@@ -194,7 +194,7 @@ func TestPageShowsCatchUp(t *testing.T) {
 	v := reportingCluster()
 	v.empty("n3")
 	got := tellTroubles(heardCluster(v.nodes["n3"], v.members, v.now).troubles())
-	if len(got) != 1 || got[0].What != "n3 is catching up, with 1 of 3 partitions complete (33 %)" {
+	if len(got) != 1 || got[0].What != "n3 is catching up, with 1 of 3 partitions complete (33%)" {
 		t.Errorf("the page says: %v", got)
 	}
 }

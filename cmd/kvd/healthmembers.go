@@ -22,7 +22,7 @@ func (v *clusterView) restoredTroubles() []trouble {
 	}
 	return []trouble{{critical, "", fmt.Sprintf("the disks of %s were restored from copies, so "+
 		"the nodes reject each other and quorum requests fail", joinNodes(restored)),
-		"start all restored nodes, then run: kvd node recover"}}
+		"start all restored nodes, then run kvd node recover"}}
 }
 
 // voters returns the number of voters, those that do not answer, and those with a new disk.
@@ -51,19 +51,19 @@ func (v *clusterView) voterTroubles() []trouble {
 	case n == 0 || 2*(len(down)+len(newDisk)) < n:
 		return nil
 	case 2*len(newDisk) >= n:
-		return []trouble{{warning, "", fmt.Sprintf("the votes of %s were lost when their disks "+
-			"were replaced or restored, so members cannot be changed", joinNodes(newDisk)),
-			"run: kvd node recover"}}
+		return []trouble{{warning, "", fmt.Sprintf("the topology cannot be changed, because too "+
+			"many voters lost their votes when their disks were replaced or restored (%s)",
+			joinNodes(newDisk)), "run kvd node recover"}}
 	}
-	what := joinNodes(down) + " do not answer"
+	what := "voters " + joinNodes(down) + " do not respond"
 	if len(down) == 1 {
-		what = joinNodes(down) + " does not answer"
+		what = "voter " + joinNodes(down) + " does not respond"
 	}
 	if len(newDisk) > 0 {
-		what += fmt.Sprintf(" and the new disk of %s has no vote", joinNodes(newDisk))
+		what += fmt.Sprintf(" and %s cannot vote after a disk replacement", joinNodes(newDisk))
 	}
-	return []trouble{{warning, "", what + ", so that members cannot be changed",
-		"start the voters; if they are lost for good: kvd node recover"}}
+	return []trouble{{warning, "", what + ", so the topology cannot be changed",
+		"restart the voters; if they are permanently lost, use kvd node recover"}}
 }
 
 // voterChangeTroubles says that the voters are being changed. Losing one more disk before that ends
@@ -81,8 +81,8 @@ func (v *clusterView) voterChangeTroubles() (all []trouble) {
 		}
 		isChanging = isChanging || h.VotersChanging
 		if h.VoteLost {
-			all = append(all, trouble{warning, string(m.ID), fmt.Sprintf("the new disk of %s has "+
-				"no topology vote yet", m.ID), keepOthers})
+			all = append(all, trouble{warning, string(m.ID), fmt.Sprintf("%s has a new disk and "+
+				"cannot vote on topology changes yet", m.ID), keepOthers})
 		}
 	}
 	// With a member of a version that does not vote, the first voters are never agreed on.
@@ -112,8 +112,8 @@ func (v *clusterView) stuckTroubles() (all []trouble) {
 }
 
 func (v *clusterView) stuckTrouble(s replication.StuckMove) trouble {
-	why, do := "is down", fmt.Sprintf("start it; if it will not come back: kvd node remove %s "+
-		"--dead", s.Node)
+	why, do := "is down", fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
+		"remove %s --dead", s.Node)
 	switch s.Cause {
 	case replication.StuckStoreFails:
 		why, do = "cannot read or write the data", "check its log and kvd status"
@@ -128,6 +128,9 @@ func (v *clusterView) stuckTrouble(s replication.StuckMove) trouble {
 		plural(s.Partitions, "partition"), s.Node, why), do}
 }
 
+// watchMoves is the advice while a change of the topology makes normal progress.
+const watchMoves = "wait for it to finish; kvd node watch shows the progress"
+
 // moveTroubles are about partitions that are not yet where they belong. An orderly move is reported
 // too, because a healthy result tells the operator that the next node may be taken.
 func (v *clusterView) moveTroubles() (all []trouble) {
@@ -136,7 +139,7 @@ func (v *clusterView) moveTroubles() (all []trouble) {
 	}
 	if v.members == nil {
 		if h := v.health(v.ring.Self); h != nil && v.membersErr != nil {
-			add("run kvd health again", "the list of members could not be read (%s)",
+			add("run kvd health again", "the member list could not be read (%s)",
 				harmless(v.membersErr.Error()))
 		}
 		return all
@@ -151,20 +154,21 @@ func (v *clusterView) moveTroubles() (all []trouble) {
 	}
 	switch {
 	case left.Partitions > 0 && v.members.Paused:
-		add("have them go on: kvd node resume", "the moves of %s are paused",
+		add("resume it with kvd node resume", "rebalancing is paused, with %s left to move",
 			plural(left.Partitions, "partition"))
 	case left.Partitions > 0 && v.underReplicated() > 0:
-		add(keepOthers, "replicas of %s are being restored, with %s to make",
+		add(keepOthers, "replicas of %s are being restored, with %s left to stream",
 			plural(v.underReplicated(), "partition"), copies(left.Copies, left.Bytes))
 	case left.Partitions > 0:
-		add("wait: kvd node watch", "the cluster is rebalancing %s, with %s to make",
+		add(watchMoves, "the cluster is rebalancing %s, with %s left to stream",
 			plural(left.Partitions, "partition"), copies(left.Copies, left.Bytes))
 	case changing >= 0:
 		m := v.members.Members[changing]
-		add("wait: kvd node watch", "%s is %s", m.ID, m.State)
+		add(watchMoves, "%s is %s", m.ID, m.State)
 	case least < v.ring.Replicas:
-		add(fmt.Sprintf("have nodes join, or say that it is enough: kvd node replicas %d", least),
-			"each key is on %s, and %d are wanted", plural(least, "node"), v.ring.Replicas)
+		add(fmt.Sprintf("add nodes, or lower the factor with kvd node replicas %d", least),
+			"each key is stored on %s, but the replication factor is %d", plural(least, "node"),
+			v.ring.Replicas)
 	}
 	return all
 }

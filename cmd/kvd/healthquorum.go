@@ -44,18 +44,18 @@ func (v *clusterView) quorumTroubles() []trouble {
 		works    replicaTest
 		what, do string
 	}{
-		{whole(v.isUp), "do not answer, and with them most copies of %s: linearizable buckets " +
-			"and --sloppy=false are refused there, and other reads may miss writes",
-			"start them again"},
-		{whole(v.takesWrites), "take no writes, and most copies of %s are theirs",
-			"look at each of them"},
-		{v.reachesQuorum(), "cannot reach a majority of the replicas of %s, so quorum requests " +
-			"fail there", "check the network between the nodes, UDP in both directions"},
-		{v.countsInQuorum, "are catching up or unavailable and hold most replicas of %s, so " +
-			"quorum requests may fail there", "wait, and start any node that is down"},
+		{whole(v.isUp), "too many replicas of %s are down (%s), so linearizable and " +
+			"--sloppy=false requests for their keys fail, and other reads may be stale",
+			"restart these nodes"},
+		{whole(v.takesWrites), "too many replicas of %s refuse writes (%s), so quorum writes " +
+			"may fail", "fix the issue reported for each of these nodes"},
+		{v.reachesQuorum(), "too many replicas of %s cannot reach each other (%s), so quorum " +
+			"requests fail", checkNetwork},
+		{v.countsInQuorum, "too many replicas of %s are catching up or unavailable (%s), so " +
+			"quorum requests may fail", "restart any node that is down, then wait"},
 	} {
 		if n, names := v.withoutQuorum(x.works); n > 0 {
-			what := names + " " + fmt.Sprintf(x.what, plural(n, "partition"))
+			what := fmt.Sprintf(x.what, plural(n, "partition"), names)
 			return []trouble{{critical, "", what, x.do}}
 		}
 	}

@@ -9,17 +9,17 @@ import (
 )
 
 // keepOthers is the advice while the data has fewer complete replicas than it should.
-const keepOthers = "wait, and do not stop or replace another node until then"
+const keepOthers = "wait for this to finish before you stop or replace another node"
 
 // catchUpProgress says how far a node is that lacks data.
 func catchUpProgress(p *replication.CatchUp) string {
 	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
 		plural(p.Partitions, "partition"))
 	if p.ExpectedKeys > 0 {
-		text += fmt.Sprintf(" and %s of about %s keys", grouped(int64(p.Keys)),
+		text += fmt.Sprintf(" and %s of about %s keys received", grouped(int64(p.Keys)),
 			grouped(int64(p.ExpectedKeys)))
 	}
-	return fmt.Sprintf("%s (%d %%)", text, catchUpPercent(p))
+	return fmt.Sprintf("%s (%d%%)", text, catchUpPercent(p))
 }
 
 func catchUpPercent(p *replication.CatchUp) int {
@@ -42,19 +42,20 @@ func catchUpTroubles(name string, h *replication.NodeHealth,
 	isUp func(replication.NodeID) bool) []trouble {
 	switch {
 	case h.LostPartitions > 0:
-		return []trouble{{critical, name, fmt.Sprintf("%s has started with an empty disk and had "+
+		return []trouble{{critical, name, fmt.Sprintf("%s started with an empty disk and was "+
 			"the only replica of %s", name, plural(h.LostPartitions, "partition")),
-			"restore a backup with kvd restore URL --running; restart the node to clear this"}}
+			"restore the lost data with kvd restore URL --running, then restart the node to " +
+				"clear this issue"}}
 	case h.CatchUp.Missing > 0:
 		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
 		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
-			return []trouble{{warning, name, what, fmt.Sprintf("it needs the data of %s; start "+
-				"what is down, and do not stop or replace another node", joinNodes(down))}}
+			return []trouble{{warning, name, what, fmt.Sprintf("restart %s, whose data it "+
+				"needs, and do not stop or replace another node", joinNodes(down))}}
 		}
 		return []trouble{{warning, name, what, keepOthers}}
 	case h.Starting:
-		return []trouble{{warning, name, name + " is starting with a new disk and accepts no " +
-			"writes yet", keepOthers}}
+		return []trouble{{warning, name, name + " is starting with a new disk and does not " +
+			"accept writes yet", keepOthers}}
 	}
 	return nil
 }
@@ -110,8 +111,8 @@ func (v *clusterView) missedWriteTroubles() (all []trouble) {
 			what = fmt.Sprintf("%s is catching up on missed writes, with %s pending", m.ID,
 				plural(hints[m.ID], "hint"))
 		case h != nil && h.CatchUp.Unverified > 0:
-			what = fmt.Sprintf("%s is catching up after its start, with %d of %s compared with "+
-				"the other replicas", m.ID, h.CatchUp.Partitions-h.CatchUp.Unverified,
+			what = fmt.Sprintf("%s is catching up after a restart, with %d of %s checked by "+
+				"anti-entropy", m.ID, h.CatchUp.Partitions-h.CatchUp.Unverified,
 				plural(h.CatchUp.Partitions, "partition"))
 		default:
 			continue
@@ -146,5 +147,5 @@ func (v *clusterView) zoneTroubles() []trouble {
 	}
 	return []trouble{{warning, "", fmt.Sprintf("all replicas of %s are in one zone (%s)",
 		plural(partitions, "partition"), strings.Join(zones, ", ")), "add a node in another " +
-		"zone; if one zone is intended, clear it on all nodes: kvd node set NODE --zone ''"}}
+		"zone, or stop using zones by running kvd node set NODE --zone '' for every node"}}
 }

@@ -19,8 +19,11 @@ import (
 func (p *program) statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show what a node is doing",
-		Args:  noArgs,
+		Short: "Show the state and statistics of one node",
+		Long: `Show the state of the node at --addr: request counts, hot keys, storage engine
+statistics, the last backup, and the health issues that this node knows about.
+Counts are totals since the node started. To check a whole cluster, use kvd health.`,
+		Args: noArgs,
 	}
 	p.addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -46,7 +49,7 @@ func statusOf(ctx context.Context, c *replication.Client) (s nodeStatus, err err
 		return s, err
 	}
 	if err := json.Unmarshal(raw, &s); err != nil {
-		return s, fmt.Errorf("status of the node: %w", err)
+		return s, fmt.Errorf("decode the status response: %w", err)
 	}
 	return s, nil
 }
@@ -61,7 +64,7 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 	}
 	var s nodeStatus
 	if err := json.Unmarshal(raw, &s); err != nil {
-		return fmt.Errorf("status of the node: %w", err)
+		return fmt.Errorf("decode the status response: %w", err)
 	}
 	t := p.newTable("NODE", p.client.addr)
 	add := func(name, format string, args ...any) {
@@ -82,7 +85,7 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 	for i, kind := range kinds {
 		kinds[i] = kind + " " + grouped(int64(s.Requests[kind]))
 	}
-	add("requests", "%s (%s)", grouped(int64(requests)), strings.Join(kinds, ", "))
+	add("requests", "%s in total (%s)", grouped(int64(requests)), strings.Join(kinds, ", "))
 	if s.Keys != nil {
 		statusOfKeys(s.Keys, add)
 	}
@@ -94,22 +97,23 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 		name = string(s.Cluster.Self)
 	}
 	for _, t := range nodeTroubles(name, &s, time.Now()) {
-		add("trouble", "%s", t)
+		add("issue", "%s", t)
 	}
 	if s.Cluster != nil && s.Health != nil {
 		v := heardCluster(&s, nil, time.Now())
 		for _, t := range slices.Concat(catchUpTroubles(name, s.Health, v.isUp),
 			v.clockTroubles()) {
-			add("trouble", "%s", t)
+			add("issue", "%s", t)
 		}
 	}
 	if s.Cluster != nil && s.Engine.Damaged > 0 {
-		add("trouble", "%s", damageTrouble(name, &s, warning, "kvd health says what to do"))
+		add("issue", "%s", damageTrouble(name, &s, warning, "run kvd health for advice"))
 	}
 	if s.DiskFreeBytes != nil {
 		add("disk", "%s free", megabytes(*s.DiskFreeBytes))
 	}
-	add("connections", "%d open, %d calls under way", s.Transport.Connections, s.Transport.InFlight)
+	add("connections", "%d open, %s in flight", s.Transport.Connections,
+		plural(int64(s.Transport.InFlight), "request"))
 	statusOfEngine(&s.Engine, add)
 	if s.Backup != nil {
 		add("backup", "%s", s.Backup)
@@ -121,7 +125,7 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 func statusOfKeys(f *replication.KeyFigures, add func(name, format string, args ...any)) {
 	const most = 5
 	for _, k := range f.Hot[:min(len(f.Hot), most)] {
-		add("hot key", "%s: %.0f %% of the requests, %s a second", shortened(k.Key()),
+		add("hot key", "%s: %.0f%% of requests, %s requests/s", shortened(k.Key()),
 			100*k.Share, grouped(int64(k.PerSecond)))
 	}
 	for _, k := range f.Large[:min(len(f.Large), most)] {
@@ -135,48 +139,50 @@ func statusOfCluster(r *replication.Ring, add func(name, format string, args ...
 	for _, m := range r.Members {
 		states[m.State]++
 		if m.Hints > 0 {
-			owed += fmt.Sprintf(", owes %s %s to %s", grouped(int64(m.Hints)),
-				noun(uint64(m.Hints), "key"), m.ID)
+			owed += fmt.Sprintf(", %s %s pending for %s", grouped(int64(m.Hints)),
+				noun(uint64(m.Hints), "hint"), m.ID)
 		}
 		if m.EqualSeconds != nil && *m.EqualSeconds < 60 {
 			equal++
 		}
 	}
-	add("cluster", "%s of %s: %d alive, %d suspect, %d down; %s %s here%s", r.Self,
-		plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"],
+	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s%s",
+		plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"], r.Self,
 		grouped(int64(r.Objects)), noun(uint64(r.Objects), "key"), owed)
-	add("replicas", "the same as %d of %d others within the last minute", equal, len(r.Members)-1)
+	add("replicas", "in sync with %d of %s, as checked by anti-entropy in the last minute", equal,
+		plural(len(r.Members)-1, "other node"))
 	for _, t := range identityTroubles(r) {
-		add("trouble", "%s", t)
+		add("issue", "%s", t)
 	}
 }
 
 func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) {
-	add("memtables", "%s filling, %d waiting for their flush", megabytes(m.MemtableBytes),
-		m.MemtablesFrozen)
+	add("memtables", "%s in the active memtable, %d waiting to be flushed",
+		megabytes(m.MemtableBytes), m.MemtablesFrozen)
 	for level, l := range m.Levels {
 		if l.Tables > 0 {
-			add(fmt.Sprintf("level %d", level), "%s, %s, %s %s", plural(l.Tables, "table"),
+			add(fmt.Sprintf("level %d", level), "%s, %s, %s %s", plural(l.Tables, "SSTable"),
 				megabytes(int64(l.Bytes)), grouped(int64(l.Entries)), noun(l.Entries, "entry"))
 		}
 	}
-	hits := "never asked"
+	hits := "no lookups yet"
 	if asked := m.Cache.Hits + m.Cache.Misses; asked > 0 {
-		hits = fmt.Sprintf("%.1f %% hits", 100*float64(m.Cache.Hits)/float64(asked))
+		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(asked))
 	}
-	add("cache", "%s of %s, %s; %s pinned by open tables", megabytes(m.Cache.UsedBytes),
-		megabytes(m.Cache.BudgetBytes), hits, megabytes(m.Cache.PinnedBytes))
-	add("log", "%s %s, %s, %s %s, typically %s records a sync",
+	add("cache", "%s of %s used, %s; %s of pinned filters and indexes",
+		megabytes(m.Cache.UsedBytes), megabytes(m.Cache.BudgetBytes), hits,
+		megabytes(m.Cache.PinnedBytes))
+	add("WAL", "%s %s, %s, %s %s; median records per sync: %s",
 		grouped(int64(m.Log.Records)), noun(m.Log.Records, "record"),
 		megabytes(int64(m.Log.Bytes)), grouped(int64(m.Log.Syncs)), noun(m.Log.Syncs, "sync"),
 		medianGroup(&m.Log))
-	add("compaction", "%d running, %s to do, %.1f bytes written per byte flushed",
+	add("compaction", "%d running, %s pending, write amplification %.1f",
 		m.CompactionsRunning, megabytes(int64(m.CompactionDebtBytes)), m.WriteAmplification())
-	add("stalls", "%d, %s in all; %s of smooth slowing", m.Stalls, short(m.StallTime),
-		short(m.PaceTime))
+	add("write stalls", "%d, lasting %s in total; writers throttled for %s in total", m.Stalls,
+		short(m.StallTime), short(m.PaceTime))
 	if t := &m.Tier; t.Requests > 0 || t.Tables > 0 {
-		add("object store", "%s, %s there, below %s, and %s here; %s %s, %d failed",
-			plural(t.Tables, "table"), megabytes(int64(t.Bytes)), t.Prefix,
+		add("object store", "%s, %s under the prefix %s, %s of local metadata; %s %s, %d failed",
+			plural(t.Tables, "remote SSTable"), megabytes(int64(t.Bytes)), t.Prefix,
 			megabytes(int64(t.LocalBytes)), grouped(int64(t.Requests)),
 			noun(t.Requests, "request"), t.Errors)
 	}
@@ -186,18 +192,18 @@ func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) 
 	s := &m.Scrub
 	passes := plural(s.Passes, "pass")
 	if s.Passes > 0 {
-		passes += fmt.Sprintf(", the last in %s", short(s.LastPass))
+		passes += fmt.Sprintf(" (the last took %s)", short(s.LastPass))
 	}
-	add("scrub", "%s; %s of %s to go in this one; %s found, %d healed", passes,
-		megabytes(s.BytesLeft), megabytes(s.BytesTotal), plural(s.Damages, "damage"), s.Healed)
+	add("scrub", "%s; %s of %s left in the current pass; %s found, %d repaired", passes,
+		megabytes(s.BytesLeft), megabytes(s.BytesTotal), plural(s.Damages, "corruption"), s.Healed)
 	damage := "none"
 	if m.Damaged > 0 {
-		damage = plural(m.Damaged, "table") + ": " + strings.Join(m.DamagedFiles, " ")
+		damage = plural(m.Damaged, "SSTable") + ": " + strings.Join(m.DamagedFiles, " ")
 		if m.Damaged > len(m.DamagedFiles) {
 			damage += " ..."
 		}
 	}
-	add("damage", "%s", damage)
+	add("corruption", "%s", damage)
 }
 
 // medianGroup returns the range that the median number of records per sync lies in.
@@ -215,5 +221,5 @@ func medianGroup(m *wal.Metrics) string {
 			return fmt.Sprintf("%d-%d", uint64(1)<<(i-1), uint64(1)<<i-1)
 		}
 	}
-	return "no"
+	return "none"
 }

@@ -42,7 +42,7 @@ func nodeTroubles(name string, s *nodeStatus, now time.Time) (all []trouble) {
 		all = append(all, trouble{bad, name, fmt.Sprintf(format, args...), do})
 	}
 	if s.Draining {
-		add(worst, "start it again when it has ended", "%s is stopping", name)
+		add(worst, "restart it after it has exited", "%s is shutting down", name)
 	}
 	if m.State != "healthy" {
 		add(worst, mendWrites(m.State), "%s takes no writes (%s)", name, harmless(m.State))
@@ -51,24 +51,25 @@ func nodeTroubles(name string, s *nodeStatus, now time.Time) (all []trouble) {
 		all = append(all, damageTrouble(name, s, critical, useBackup))
 	}
 	if m.Tier.IsAway {
-		add(worst, "see whether it can be reached, and the access keys",
-			"the object store of %s does not answer, and what is there cannot be read", name)
+		add(worst, "check the connection to the object store and the access keys",
+			"the object store of %s does not respond, so remote SSTables cannot be read", name)
 	}
 	if e := m.Restore.Error; e != "" {
-		add(worst, "mend that; the node tries again by itself",
-			"%s cannot fetch what is still in the backup (%s)", name, harmless(e))
+		add(worst, "fix the cause; the node retries automatically",
+			"%s cannot download data from the backup that it is restoring (%s)", name, harmless(e))
 	}
 	if n := m.Restore.Failed; n > 0 {
-		add(worst, "kvd backup verify names the keys; restore another backup if there is one",
-			"%s of the backup that %s is restored from cannot be read", plural(n, "table"), name)
+		add(worst, "list the affected keys with kvd backup verify, or restore another backup",
+			"%s cannot read %s of the backup that it is restoring", name, plural(n, "SSTable"))
 	}
 	used := localBytes(m)
 	if free := s.DiskFreeBytes; free != nil && *free < max(used/5, diskLeast) {
-		add(warning, "make room, or give it a larger disk: compactions need some", "the disk of "+
-			"%s has %s free beside %s of data", name, megabytes(*free), megabytes(used))
+		add(warning, "delete other files or enlarge the disk; compaction needs free space",
+			"the disk of %s has only %s free for %s of data", name, megabytes(*free),
+			megabytes(used))
 	}
 	if s.Backup != nil && s.Backup.Error != "" {
-		add(warning, "mend that; kvd backup tries again at once", "the last backup of %s has "+
+		add(warning, "fix the cause, then run kvd backup to retry", "the last backup of %s "+
 			"failed (%s)", name, harmless(s.Backup.Error))
 	}
 	return append(all, certificateTroubles(name, s.Transport.CertExpires, now)...)
@@ -78,12 +79,12 @@ func nodeTroubles(name string, s *nodeStatus, now time.Time) (all []trouble) {
 const diskLeast = 1.5e9
 
 // useBackup is what to do about damage when there is no other copy.
-const useBackup = "restore a backup, or stop it and write what is left to a new directory: kvd " +
-	"debug salvage"
+const useBackup = "restore a backup, or stop the node and copy the readable data to a new " +
+	"directory with kvd debug salvage"
 
 func damageTrouble(name string, s *nodeStatus, bad severity, do string) trouble {
-	return trouble{bad, name, fmt.Sprintf("%s of %s cannot be read in full",
-		plural(s.Engine.Damaged, "table"), name), do}
+	return trouble{bad, name, fmt.Sprintf("%s has %s", name,
+		plural(s.Engine.Damaged, "corrupt SSTable")), do}
 }
 
 // localBytes is what the tables of a node take on its disk: not what is in an object store, or
@@ -100,11 +101,11 @@ func localBytes(m *lsm.Metrics) int64 {
 func mendWrites(state string) string {
 	switch {
 	case strings.Contains(state, lsm.ErrDiskFull.Error()):
-		return "free some space, and writes go on by themselves"
+		return "free disk space; writes then resume automatically"
 	case strings.Contains(state, lsm.ErrSuspended.Error()):
-		return "it tries again by itself; its log says what it lacks"
+		return "check its log for the cause; the node retries automatically"
 	}
-	return "its log says why; mend that and restart it"
+	return "check its log for the cause, fix it, and restart the node"
 }
 
 // certificateTroubles says that a node's certificate is to be renewed; end is zero if it has none
@@ -117,10 +118,10 @@ func certificateTroubles(name string, end, now time.Time) []trouble {
 	what := fmt.Sprintf("the certificate of %s expires in %s", name,
 		plural(int(left/(24*time.Hour)), "day"))
 	if left <= 0 {
-		what = "the certificate of " + name + " has expired, and others let it in no more"
+		what = "the certificate of " + name + " has expired, so nodes and clients reject it"
 	}
-	return []trouble{{warning, name, what, "renew it with kvd cert node; it is taken within a " +
-		"minute, without a restart"}}
+	return []trouble{{warning, name, what, "renew it with kvd cert node; the node loads the new " +
+		"certificate within a minute, without a restart"}}
 }
 
 // identityTroubles are nodes of a cluster that are not taken for what they are, as one of them sees
@@ -132,14 +133,14 @@ func identityTroubles(r *replication.Ring) (all []trouble) {
 			refusing = append(refusing, string(m.ID))
 		}
 		if len(m.Twins) > 0 {
-			all = append(all, trouble{warning, string(m.ID), "two nodes have the id " +
+			all = append(all, trouble{warning, string(m.ID), "two running nodes use the ID " +
 				string(m.ID), "stop one of them (" + strings.Join(m.Twins, ", ") + ")"})
 		}
 	}
 	if len(refusing) > 0 {
-		all = append(all, trouble{warning, string(r.Self), fmt.Sprintf("%s is refused by %s",
-			r.Self, strings.Join(refusing, ", ")), "it is no member there, or --cluster lists, " +
-			"--buckets or certificates do not fit"})
+		all = append(all, trouble{warning, string(r.Self), fmt.Sprintf("%s is rejected by %s",
+			r.Self, strings.Join(refusing, ", ")), "check that it is still a member, and that " +
+			"all nodes have the same --cluster list, --buckets and certificate authority"})
 	}
 	return all
 }
