@@ -36,7 +36,8 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 	e.transport(n.server.Metrics())
 	e.backups(n.backups)
 	if free := n.node.DiskFreeBytes(); free != nil {
-		e.gauge("kvd_disk_free_bytes", "Room on the disk of the database.", float64(*free))
+		e.gauge("kvd_disk_free_bytes", "Free space on the file system of the data directory.",
+			float64(*free))
 	}
 	if n.cluster == nil {
 		e.counter(expiredTotal, expiredHelp, m.Expired)
@@ -49,7 +50,7 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 
 const (
 	expiredTotal = "kvd_values_expired_total"
-	expiredHelp  = "Expired values whose bytes were given back."
+	expiredHelp  = "Expired values that were purged from storage."
 )
 
 type emitter struct{ out chan<- prometheus.Metric }
@@ -75,14 +76,14 @@ func (e emitter) counter(name, help string, v uint64, labels ...string) {
 func (e emitter) requests(m replication.Metrics) {
 	for _, op := range m.Ops {
 		name := op.Kind.String()
-		const total, help = "kvd_requests_total", "Requests answered, by kind and result."
+		const total, help = "kvd_requests_total", "Completed requests, by operation and result."
 		e.counter(total, help, op.OK, "op", name, "result", "ok")
 		e.counter(total, help, op.Failed, "op", name, "result", "error")
 		e.durations(name, &op.Duration)
 	}
-	e.counter("kvd_requests_malformed_total", "Messages that are none of the protocol.",
-		m.Malformed)
-	e.counter("kvd_requests_refused_total", "Requests refused while draining.", m.Refused)
+	e.counter("kvd_requests_malformed_total", "Requests that could not be decoded.", m.Malformed)
+	e.counter("kvd_requests_refused_total", "Requests refused because the node was shutting down.",
+		m.Refused)
 }
 
 func (e emitter) durations(op string, h *replication.DurationHistogram) {
@@ -91,8 +92,8 @@ func (e emitter) durations(op string, h *replication.DurationHistogram) {
 		below += h.Buckets[i]
 		buckets[replication.BucketBound(i).Seconds()] = below
 	}
-	d := prometheus.NewDesc("kvd_request_duration_seconds",
-		"Time from a request's start, a durable write's arrival, to its answer, by kind.",
+	d := prometheus.NewDesc("kvd_request_duration_seconds", "Time to serve a request, by "+
+		"operation. For a durable write it is measured from the arrival of the request.",
 		[]string{"op"}, nil)
 	e.out <- prometheus.MustNewConstHistogram(d, h.Count(), h.Sum.Seconds(), buckets, op)
 }
@@ -100,58 +101,58 @@ func (e emitter) durations(op string, h *replication.DurationHistogram) {
 func (e emitter) engine(m lsm.Metrics) {
 	for level, l := range m.Levels {
 		label := strconv.Itoa(level)
-		e.gauge("kvd_engine_level_tables", "Tables of a level.", float64(l.Tables), "level", label)
-		e.gauge("kvd_engine_level_bytes", "Size of a level's tables.", float64(l.Bytes),
-			"level", label)
+		e.gauge("kvd_engine_level_tables", "SSTables in each level of the LSM tree.",
+			float64(l.Tables), "level", label)
+		e.gauge("kvd_engine_level_bytes", "Total size of the SSTables in each level.",
+			float64(l.Bytes), "level", label)
 		e.gauge("kvd_engine_level_entries",
-			"Entries of a level, tombstones and old versions included.",
+			"Entries in the SSTables of each level, including tombstones and old versions.",
 			float64(l.Entries), "level", label)
 	}
-	e.gauge("kvd_engine_local_bytes", "Size of all tables, without what is in an object store or "+
-		"still in a backup.", float64(localBytes(&m)))
+	e.gauge("kvd_engine_local_bytes", "Size of all SSTables on the local disk. Excludes data in "+
+		"an object store and data that a restore has not downloaded yet.", float64(localBytes(&m)))
 	healthy := 0.0
 	if m.State == "healthy" {
 		healthy = 1
 	}
-	e.gauge("kvd_engine_healthy", "1 while the engine takes writes.", healthy)
-	e.gauge("kvd_engine_memtable_bytes", "Size of the memtable being filled.",
-		float64(m.MemtableBytes))
-	e.gauge("kvd_engine_memtables_frozen", "Memtables waiting for their flush.",
+	e.gauge("kvd_engine_healthy", "1 if the storage engine accepts writes, otherwise 0.", healthy)
+	e.gauge("kvd_engine_memtable_bytes", "Size of the active memtable.", float64(m.MemtableBytes))
+	e.gauge("kvd_engine_memtables_frozen", "Immutable memtables waiting to be flushed.",
 		float64(m.MemtablesFrozen))
-	e.gauge("kvd_engine_snapshots", "Open snapshots.", float64(m.Snapshots))
-	e.gauge("kvd_engine_compactions_running", "Compactions under way.",
+	e.gauge("kvd_engine_snapshots", "Open snapshots of the storage engine.", float64(m.Snapshots))
+	e.gauge("kvd_engine_compactions_running", "Compactions in progress.",
 		float64(m.CompactionsRunning))
-	e.gauge("kvd_engine_compaction_debt_bytes", "Estimate of what compactions have left to do.",
+	e.gauge("kvd_engine_compaction_debt_bytes", "Estimated bytes of pending compaction work.",
 		float64(m.CompactionDebtBytes))
 	e.gauge("kvd_engine_garbage_bytes",
-		"Estimate of what deletions, what they delete, and old versions take.",
+		"Estimated space used by tombstones, deleted data and old versions.",
 		float64(m.GarbageBytes))
-	e.gauge("kvd_engine_write_amplification_ratio", "Bytes written to tables per byte flushed.",
+	e.gauge("kvd_engine_write_amplification_ratio",
+		"Bytes written by flushes and compactions, divided by the bytes written by flushes.",
 		m.WriteAmplification())
-	e.counter("kvd_engine_flushed_bytes_total", "Bytes of tables written by flushes.",
+	e.counter("kvd_engine_flushed_bytes_total", "Bytes written to SSTables by memtable flushes.",
 		m.FlushedBytes)
-	e.counter("kvd_engine_compactions_total", "Compactions finished.", m.Compactions)
-	e.counter("kvd_engine_compaction_moves_total", "Tables moved down without being rewritten.",
-		m.CompactionMoves)
+	e.counter("kvd_engine_compactions_total", "Completed compactions.", m.Compactions)
+	e.counter("kvd_engine_compaction_moves_total",
+		"SSTables moved to a lower level without being rewritten.", m.CompactionMoves)
 	e.counter("kvd_engine_compaction_read_bytes_total", "Bytes read by compactions.",
 		m.CompactedReadBytes)
 	e.counter("kvd_engine_compaction_written_bytes_total", "Bytes written by compactions.",
 		m.CompactedWrittenBytes)
-	e.counter("kvd_engine_write_stalls_total", "Times a commit waited for a flush.", m.Stalls)
-	e.seconds("kvd_engine_write_stall_seconds_total", "Time commits waited for flushes.",
-		m.StallTime)
-	e.seconds("kvd_engine_write_pace_seconds_total", "Time writers were slowed down smoothly.",
-		m.PaceTime)
+	e.counter("kvd_engine_write_stalls_total",
+		"Write stalls, in which a commit waited for a memtable flush.", m.Stalls)
+	e.seconds("kvd_engine_write_stall_seconds_total", "Time spent in write stalls.", m.StallTime)
+	e.seconds("kvd_engine_write_pace_seconds_total",
+		"Delay added by write throttling, summed over all writers.", m.PaceTime)
 	e.counter("kvd_engine_corruptions_total",
-		"Compactions that met a damaged table, and tables in which a read met damage.",
-		m.Corruptions)
-	e.gauge("kvd_engine_damaged_tables", "Tables that are damaged, and used by no compaction.",
+		"Corruption found by reads (counted once per SSTable) and by compactions.", m.Corruptions)
+	e.gauge("kvd_engine_damaged_tables", "Corrupt SSTables, which are excluded from compaction.",
 		float64(m.Damaged))
 	if m.Tier != (lsm.TierMetrics{}) {
 		e.tier(m.Tier)
 	}
-	e.gauge("kvd_restore_left_bytes", "Data that a restore has still to fetch from the backup.",
-		float64(m.Restore.Bytes))
+	e.gauge("kvd_restore_left_bytes",
+		"Bytes that a restore has not downloaded from the backup yet.", float64(m.Restore.Bytes))
 	e.scrub(m.Scrub)
 	e.log(m)
 }
@@ -159,59 +160,69 @@ func (e emitter) engine(m lsm.Metrics) {
 func (e emitter) backups(b *nodeBackups) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	const total, help = "kvd_backups_total", "Backups of this node, by result."
+	const total, help = "kvd_backups_total", "Backups attempted by this node, by result."
 	e.counter(total, help, b.made, "result", "ok")
 	e.counter(total, help, b.failed, "result", "error")
 	if b.every > 0 {
-		e.gauge("kvd_backup_every_seconds", "How often the node saves itself.", b.every.Seconds())
+		e.gauge("kvd_backup_every_seconds",
+			"Interval between scheduled backups. Absent if there is no schedule.",
+			b.every.Seconds())
 	}
 	if b.status.Last != nil {
-		e.gauge("kvd_backup_age_seconds", "Age of the last backup that has the parts of all "+
-			"members.", time.Since(*b.status.Last).Seconds())
+		e.gauge("kvd_backup_age_seconds", "Age of the last backup that includes all members. "+
+			"Absent if the node knows of no complete backup.", time.Since(*b.status.Last).Seconds())
 	}
-	e.gauge("kvd_backup_missing_nodes", "Members whose part the latest backup lacks.",
+	e.gauge("kvd_backup_missing_nodes", "Members that are missing from the latest backup.",
 		float64(len(b.status.Missing)))
 }
 
 func (e emitter) tier(m lsm.TierMetrics) {
-	e.gauge("kvd_tier_tables", "Tables whose data is in the object store.", float64(m.Tables))
-	e.gauge("kvd_tier_bytes", "Data of tables in the object store.", float64(m.Bytes))
-	e.gauge("kvd_tier_local_bytes", "Filters and indexes that these tables leave on the disk.",
+	e.gauge("kvd_tier_tables", "Remote SSTables, whose data is in the object store.",
+		float64(m.Tables))
+	e.gauge("kvd_tier_bytes", "Size of the data of remote SSTables in the object store.",
+		float64(m.Bytes))
+	e.gauge("kvd_tier_local_bytes",
+		"Local disk space used by the filters and indexes of remote SSTables.",
 		float64(m.LocalBytes))
-	e.gauge("kvd_tier_waiting_objects", "Objects that no table needs, to be deleted later.",
-		float64(m.Waiting))
-	e.counter("kvd_tier_moved_out_total", "Tables that moved to the object store.", m.MovedOut)
-	e.counter("kvd_tier_moved_back_total", "Tables that came back as they were read.", m.MovedBack)
-	e.counter("kvd_tier_deleted_objects_total", "Objects deleted.", m.Deleted)
+	e.gauge("kvd_tier_waiting_objects",
+		"Obsolete objects in the object store that are waiting to be deleted.", float64(m.Waiting))
+	e.counter("kvd_tier_moved_out_total", "SSTables moved to the object store.", m.MovedOut)
+	e.counter("kvd_tier_moved_back_total",
+		"Remote SSTables moved back to the local disk because they were read often.", m.MovedBack)
+	e.counter("kvd_tier_deleted_objects_total", "Objects deleted from the object store.", m.Deleted)
 	e.counter("kvd_tier_requests_total", "Requests to the object store.", m.Requests)
-	e.counter("kvd_tier_request_errors_total", "Of these, those that failed.", m.Errors)
+	e.counter("kvd_tier_request_errors_total", "Failed requests to the object store.", m.Errors)
 	e.counter("kvd_tier_fetched_bytes_total", "Bytes read from the object store.", m.FetchedBytes)
 }
 
 func (e emitter) scrub(m lsm.ScrubMetrics) {
-	e.counter("kvd_engine_scrub_passes_total", "Passes in which everything on disk was read.",
-		m.Passes)
+	e.counter("kvd_engine_scrub_passes_total", "Completed scrub passes over all files.", m.Passes)
 	e.counter("kvd_engine_scrub_bytes_total", "Bytes read by the scrub.", m.Bytes)
 	e.counter("kvd_engine_scrub_damages_total",
-		"Damaged places found, once in each pass until they are gone.", m.Damages)
-	e.counter("kvd_engine_scrub_healed_total", "Of these, healed.", m.Healed)
-	e.gauge("kvd_engine_scrub_left_bytes", "What the pass under way has still to read.",
+		"Corruptions found by the scrub. An unrepaired corruption is counted again in every pass.",
+		m.Damages)
+	e.counter("kvd_engine_scrub_healed_total", "Corruptions repaired by the scrub.", m.Healed)
+	e.gauge("kvd_engine_scrub_left_bytes", "Bytes left to read in the current scrub pass.",
 		float64(m.BytesLeft))
-	e.gauge("kvd_engine_scrub_last_pass_seconds", "Duration of the last complete pass.",
+	e.gauge("kvd_engine_scrub_last_pass_seconds", "Duration of the last completed scrub pass.",
 		m.LastPass.Seconds())
 }
 
 func (e emitter) log(m lsm.Metrics) {
-	e.counter("kvd_engine_wal_records_total", "Records appended to the log.", m.Log.Records)
-	e.counter("kvd_engine_wal_frames_total", "Frames written to the log.", m.Log.Frames)
-	e.counter("kvd_engine_wal_bytes_total", "Bytes written to the log.", m.Log.Bytes)
-	e.counter("kvd_engine_wal_syncs_total", "Syncs of the log.", m.Log.Syncs)
-	e.counter("kvd_engine_cache_hits_total", "Blocks found in the cache.", m.Cache.Hits)
-	e.counter("kvd_engine_cache_misses_total", "Blocks read from disk.", m.Cache.Misses)
-	e.counter("kvd_engine_cache_evictions_total", "Blocks dropped for others.", m.Cache.Evictions)
-	e.gauge("kvd_engine_cache_bytes", "Size of the cached blocks.", float64(m.Cache.UsedBytes))
-	e.gauge("kvd_engine_cache_budget_bytes", "Budget of the cache.", float64(m.Cache.BudgetBytes))
-	e.gauge("kvd_engine_pinned_bytes", "Filters and indexes of open tables.",
+	e.counter("kvd_engine_wal_records_total", "Records appended to the write-ahead log.",
+		m.Log.Records)
+	e.counter("kvd_engine_wal_frames_total", "Frames written to the write-ahead log.", m.Log.Frames)
+	e.counter("kvd_engine_wal_bytes_total", "Bytes written to the write-ahead log.", m.Log.Bytes)
+	e.counter("kvd_engine_wal_syncs_total", "Syncs of the write-ahead log to disk.", m.Log.Syncs)
+	e.counter("kvd_engine_cache_hits_total", "Block cache hits.", m.Cache.Hits)
+	e.counter("kvd_engine_cache_misses_total", "Block cache misses.", m.Cache.Misses)
+	e.counter("kvd_engine_cache_evictions_total", "Blocks evicted from the block cache.",
+		m.Cache.Evictions)
+	e.gauge("kvd_engine_cache_bytes", "Size of the blocks in the block cache.",
+		float64(m.Cache.UsedBytes))
+	e.gauge("kvd_engine_cache_budget_bytes", "Capacity of the block cache.",
+		float64(m.Cache.BudgetBytes))
+	e.gauge("kvd_engine_pinned_bytes", "Memory used by the filters and indexes of open SSTables.",
 		float64(m.Cache.PinnedBytes))
 }
 
@@ -220,41 +231,46 @@ func (e emitter) seconds(name, help string, d time.Duration) {
 }
 
 func (e emitter) certificate(end time.Time) {
-	e.gauge("kvd_certificate_left_seconds", "Time until the node's certificate expires.",
+	e.gauge("kvd_certificate_left_seconds",
+		"Time until this node's certificate expires. Absent if the certificate does not expire.",
 		time.Until(end).Seconds())
 }
 
 func (e emitter) transport(m netquic.Metrics) {
-	e.gauge("kvd_quic_connections", "Open connections, handshakes included.",
+	e.gauge("kvd_quic_connections",
+		"Open QUIC connections, including those that are still in the handshake.",
 		float64(m.Connections))
-	e.gauge("kvd_quic_handshakes", "Handshakes under way.", float64(m.Handshakes))
-	e.gauge("kvd_quic_calls_in_flight", "Calls being executed.", float64(m.InFlight))
-	e.counter("kvd_quic_connections_accepted_total", "Connections whose handshake completed.",
-		m.Accepted)
-	e.counter("kvd_quic_connections_refused_total", "Connections over the limit.", m.Refused)
-	e.counter("kvd_quic_handshake_failures_total", "Handshakes that failed, by reason.",
+	e.gauge("kvd_quic_handshakes", "QUIC handshakes in progress.", float64(m.Handshakes))
+	e.gauge("kvd_quic_calls_in_flight", "Requests over QUIC that are being executed.",
+		float64(m.InFlight))
+	e.counter("kvd_quic_connections_accepted_total",
+		"QUIC connections that completed the handshake.", m.Accepted)
+	e.counter("kvd_quic_connections_refused_total",
+		"QUIC connections refused because of the connection limit.", m.Refused)
+	e.counter("kvd_quic_handshake_failures_total", "Failed QUIC handshakes, by reason.",
 		m.HandshakesFailed-min(m.WrongProtocol, m.HandshakesFailed), "reason", "other")
-	e.counter("kvd_quic_handshake_failures_total", "Handshakes that failed, by reason.",
+	e.counter("kvd_quic_handshake_failures_total", "Failed QUIC handshakes, by reason.",
 		m.WrongProtocol, "reason", "protocol")
 	for reason, n := range m.CertsRefused {
 		e.counter("kvd_quic_certificates_refused_total",
-			"Certificates of clients and other nodes that were refused, by reason.", n,
-			"reason", reason)
+			"Certificates of clients and peers that this node rejected, by reason.",
+			n, "reason", reason)
 	}
 	if !m.CertExpires.IsZero() {
 		e.certificate(m.CertExpires)
 	}
-	e.counter("kvd_quic_calls_total", "Calls answered.", m.Calls)
-	e.counter("kvd_quic_calls_inline_total", "Of these, executed on the reading goroutine.",
-		m.Inline)
-	const refused, help = "kvd_quic_calls_refused_total", "Calls not executed, by reason."
+	e.counter("kvd_quic_calls_total", "Requests served over QUIC.", m.Calls)
+	e.counter("kvd_quic_calls_inline_total",
+		"Requests over QUIC that were executed directly on the goroutine that read them.", m.Inline)
+	const refused = "kvd_quic_calls_refused_total"
+	const help = "Requests over QUIC that were refused before execution, by reason."
 	e.counter(refused, help, m.Overloaded, "reason", "overloaded")
 	e.counter(refused, help, m.Drained, "reason", "draining")
 	e.counter(refused, help, m.Expired, "reason", "expired")
-	e.counter("kvd_quic_received_bytes_total", "Bytes of frames received.", m.BytesIn)
-	e.counter("kvd_quic_sent_bytes_total", "Bytes of frames sent.", m.BytesOut)
+	e.counter("kvd_quic_received_bytes_total", "Bytes received from clients over QUIC.", m.BytesIn)
+	e.counter("kvd_quic_sent_bytes_total", "Bytes sent to clients over QUIC.", m.BytesOut)
 	for reason, n := range m.Closed {
-		e.counter("kvd_quic_connections_closed_total", "Connections ended, by reason.", n,
-			"reason", reason)
+		e.counter("kvd_quic_connections_closed_total", "Closed QUIC connections, by reason.",
+			n, "reason", reason)
 	}
 }
