@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvd/page"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -60,13 +61,13 @@ func (p *nodePage) state(ctx context.Context) page.State {
 	s := page.State{Version: version(), Address: "kvd"}
 	c := p.node.Load()
 	if c == nil {
-		s.Waits = "The node opens its data, and serves when it has."
+		s.Waits = "The node is opening its database and does not serve requests yet."
 		return s
 	}
 	n := c.n.Load()
 	status := n.node.Status()
 	if status.Draining {
-		s.Waits = "The node stops. It lets requests under way finish."
+		s.Waits = "The node is shutting down and waits for requests in flight to finish."
 		return s
 	}
 	own := &nodeStatus{Status: status, Transport: n.server.Metrics()}
@@ -84,11 +85,13 @@ func (p *nodePage) state(ctx context.Context) page.State {
 		}
 	}
 	if n.cluster == nil {
+		s.KeyCount = new(n.node.EstimateKeys())
 		s.Troubles = tellTroubles(nodeTroubles(aloneTitle, own, time.Now()))
 		return s
 	}
 	r := n.cluster.Ring()
 	own.Cluster, s.Ring, s.Name = &r, &r, string(r.Self)
+	s.KeyCount = estimateClusterKeys(&r, own.Health)
 	if p.asked != n {
 		p.asked, p.members = n, n.client()
 	}
@@ -102,6 +105,20 @@ func (p *nodePage) state(ctx context.Context) page.State {
 	return s
 }
 
+// estimateClusterKeys extrapolates the number of keys in a cluster from the count that one node
+// keeps in its Merkle trees. It returns nil if that node has no complete partitions to count.
+func estimateClusterKeys(r *wire.Ring, h *replication.NodeHealth) *uint64 {
+	if h != nil && (h.Starting || h.CatchUp.Missing > 0) {
+		return nil
+	}
+	for _, m := range r.Members {
+		if m.ID == r.Self && m.Partitions > 0 {
+			return new(uint64(r.Objects) * ring.Partitions / uint64(m.Partitions))
+		}
+	}
+	return nil
+}
+
 // noteKeys says why keys stand out.
 func noteKeys(f *replication.KeyFigures) (all []page.KeyNote) {
 	const most = 3
@@ -112,10 +129,10 @@ func noteKeys(f *replication.KeyFigures) (all []page.KeyNote) {
 		all = append(all, page.KeyNote{Name: shortened(key), Typed: printable(key), Why: why})
 	}
 	for _, k := range f.Hot[:min(len(f.Hot), most)] {
-		add(k.Key(), fmt.Sprintf("%.0f %% of the requests", 100*k.Share))
+		add(k.Key(), fmt.Sprintf("hot key: %.0f%% of requests", 100*k.Share))
 	}
 	for _, k := range f.Large[:min(len(f.Large), most)] {
-		add(k.Key(), "large: "+megabytes(int64(k.Bytes)))
+		add(k.Key(), "large value: "+megabytes(int64(k.Bytes)))
 	}
 	return all
 }

@@ -96,12 +96,57 @@ func TestHeardCluster(t *testing.T) {
 	}
 	own.Cluster.Members[1].State = "down"
 	got := tellTroubles(heardCluster(own, nil, time.Now()).troubles())
-	if len(got) != 1 || got[0].What != "n2 does not answer" {
+	if len(got) != 1 || got[0].What != "n2 does not respond" {
 		t.Errorf("n2 is down: %v", got)
 	}
 	own.Cluster.Members[2].State = "down"
 	got = tellTroubles(heardCluster(own, nil, time.Now()).troubles())
-	if len(got) != 3 || got[1].What != "n2 does not answer" {
+	if len(got) != 3 || got[1].What != "n2 does not respond" {
 		t.Errorf("with most copies away that comes first: %v", got)
+	}
+}
+
+func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
+	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	if err := replication.FoundAlone(db); err != nil {
+		t.Fatal(err)
+	}
+	n := &servedNode{node: replication.NewNode(db, replication.NodeOptions{})}
+	store := n.store()
+	defer store.Close()
+	for i := range 300 { // every key is written three times
+		_, err := store.Put(t.Context(), fmt.Append(nil, i%100), []byte("v"), client.WriteOptions{TTL: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := n.node.EstimateKeys(); got != 100 {
+		t.Errorf("estimated %d keys, want 100", got)
+	}
+}
+
+func TestEstimateClusterKeys(t *testing.T) {
+	for name, x := range map[string]struct {
+		partitions, missing int
+		want                string
+	}{
+		"replica of every partition": {ring.Partitions, 0, "3000"},
+		"replica of a quarter":       {ring.Partitions / 4, 0, "12000"},
+		"no partitions":              {0, 0, "none"},
+		"catching up":                {ring.Partitions, 1, "none"},
+	} {
+		r := &wire.Ring{Self: "n2", Objects: 3000,
+			Members: []wire.RingMember{{ID: "n1", Partitions: 7}, {ID: "n2", Partitions: x.partitions}}}
+		got, h := "none", &replication.NodeHealth{CatchUp: replication.CatchUp{Missing: x.missing}}
+		if n := estimateClusterKeys(r, h); n != nil {
+			got = fmt.Sprint(*n)
+		}
+		if got != x.want {
+			t.Errorf("%s: estimated %s, want %s", name, got, x.want)
+		}
 	}
 }

@@ -20,7 +20,7 @@ func (p *nodePage) key(ctx context.Context, typed string) page.Key {
 	k := page.Key{Name: printable(key)}
 	c := p.node.Load()
 	if c == nil {
-		k.Error = "the node opens its data"
+		k.Error = "the node is still opening its database"
 		return k
 	}
 	n := c.n.Load()
@@ -59,8 +59,8 @@ func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 		k.Error = err.Error()
 		return
 	}
-	k.Where = fmt.Sprintf("Partition %d, policy %s. Why this answer: %s.", x.Partition, x.Bucket,
-		x.WinnerWhy)
+	k.Where = fmt.Sprintf("Partition %d, bucket policy %s. Reason for this result: %s.",
+		x.Partition, x.Bucket, x.WinnerWhy)
 	for i := range x.Replicas {
 		r := &x.Replicas[i]
 		has := []string{r.Answer}

@@ -138,7 +138,7 @@ func TestBrowser(t *testing.T) {
 		if isDown.Load() {
 			s.Ring.Members[1].State, s.Ring.Members[1].Hints = "down", 4_194_304
 			s.Ring.Members[2].State, s.Ring.Members[2].EqualSeconds = "suspect", nil
-			s.Troubles = []Trouble{{"n2 does not answer", "start it again"}}
+			s.Troubles = []Trouble{{"n2 does not respond", "restart it"}}
 		}
 		return s
 	})
@@ -146,7 +146,7 @@ func TestBrowser(t *testing.T) {
 	b.await("document.getElementById('contact')?.textContent === 'live'")
 	b.run("document.querySelector('input').value = 'half a k'")
 	isDown.Store(true)
-	b.await("document.querySelector('.trouble')?.innerText.includes('n2 does not answer')")
+	b.await("document.querySelector('.trouble')?.innerText.includes('n2 does not respond')")
 	for script, want := range map[string]string{
 		"document.querySelector('input').value":                                "half a k",
 		"document.querySelector('h3').innerText":                               "greeting",
@@ -168,5 +168,5 @@ func TestBrowser(t *testing.T) {
 	}
 	_ = server.Listener.Close() // first: the browser is not to come again
 	server.CloseClientConnections()
-	b.await("document.getElementById('contact').textContent.startsWith('no answer since')")
+	b.await("document.getElementById('contact').textContent.startsWith('no response since')")
 }

@@ -7,10 +7,11 @@ import (
 	"time"
 )
 
-// chart is a picture of the last hour. The page stretches it to the width that there is, so its
-// labels are beside it: those of its lines, from the top down, are evenly apart.
+// chart plots the recorded history, which is at most an hour long. The page stretches the picture
+// to the available width, so the labels are outside it, evenly spaced.
 type chart struct {
-	Labels []string
+	Window string    // length of the time axis
+	Labels []string  // labels of the value axis, from the top
 	Rules  []float64 // heights of the lines behind the curves
 	Curves []curve
 }
@@ -18,11 +19,24 @@ type chart struct {
 // curve is a path. Its class picks the colour.
 type curve struct{ Class, Path string }
 
-// The picture has a unit for each point in width.
+// The size of the viewBox in page.html.
 const (
-	chartWidth  = float64(hour)
+	chartWidth  = 360.0
 	chartHeight = 100.0
 )
+
+// window returns the time that points cover. Each point covers the Tick before it.
+func window(points []point) time.Duration {
+	if len(points) == 0 {
+		return Tick
+	}
+	return points[len(points)-1].at.Sub(points[0].at) + Tick
+}
+
+// newChart returns an empty chart whose time axis spans the window of points.
+func newChart(points []point) *chart {
+	return &chart{Window: period(window(points))}
+}
 
 func (c *chart) label(labels ...string) {
 	c.Labels = labels
@@ -42,24 +56,27 @@ func (c *chart) draw(class string, points []point, height func(*point) float64) 
 			verb = "M"
 			continue
 		}
-		fmt.Fprintf(&path, "%s%.1f %.1f", verb, across(points, i), chartHeight*(1-min(h, 1)))
+		y := chartHeight * (1 - min(h, 1))
+		if verb == "M" { // start where the point's interval starts, so that a single point shows
+			fmt.Fprintf(&path, "M%.1f %.1f", across(points, points[i].at.Add(-Tick)), y)
+		}
+		fmt.Fprintf(&path, "L%.1f %.1f", across(points, points[i].at), y)
 		verb = "L"
 	}
 	c.Curves = append(c.Curves, curve{class, path.String()})
 }
 
-// across is where a point is between the left, an hour ago, and the right, where the last one is.
-func across(points []point, i int) float64 {
-	ago := points[len(points)-1].at.Sub(points[i].at)
-	return max(chartWidth-ago.Seconds()/Tick.Seconds(), 0)
+// across returns the x coordinate of a time within the window of points.
+func across(points []point, at time.Time) float64 {
+	ago := points[len(points)-1].at.Sub(at)
+	return chartWidth * (1 - ago.Seconds()/window(points).Seconds())
 }
 
 // fill adds the area below the last curve, which has no breaks.
 func (c *chart) fill(class string, points []point) {
-	if len(points) > 1 {
+	if len(points) > 0 {
 		line := c.Curves[len(c.Curves)-1].Path
-		path := fmt.Sprintf("%sL%.1f %gL%.1f %[3]gZ", line, chartWidth,
-			chartHeight, across(points, 0))
+		path := fmt.Sprintf("%sL%.1f %gL0 %[3]gZ", line, chartWidth, chartHeight)
 		c.Curves = append(c.Curves, curve{class, path})
 	}
 }
@@ -72,8 +89,8 @@ func rateChart(points []point) *chart {
 		most = max(most, p.rate)
 	}
 	top := roundUp(most)
-	c := new(chart)
-	c.label(count(top), count(top/2), "0")
+	c := newChart(points)
+	c.label(count(top)+"/s", count(top/2)+"/s", "0")
 	c.draw("rate", points, func(p *point) float64 { return p.rate / top })
 	c.fill("below", points)
 	c.draw("failures", points, func(p *point) float64 {
@@ -109,7 +126,7 @@ func timeChart(points []point) *chart {
 		low, high = 5, 7 // 0.1 to 10 ms
 	}
 	high = max(high, low+1)
-	c := new(chart)
+	c := newChart(points)
 	var labels []string
 	for n := high; n >= low; n-- {
 		labels = append(labels, round(span(time.Duration(math.Pow(10, n)))))

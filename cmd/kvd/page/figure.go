@@ -50,7 +50,7 @@ func grouped(n int64) string {
 	if n < 1000 {
 		return strconv.FormatInt(n, 10)
 	}
-	return fmt.Sprintf("%d\u00a0%03d", n/1000, n%1000)
+	return fmt.Sprintf("%d,%03d", n/1000, n%1000)
 }
 
 func size(bytes float64) string {
@@ -72,10 +72,29 @@ func span(d time.Duration) string {
 	return fmt.Sprintf("%.0f\u00a0days", d.Hours()/24)
 }
 
+// period formats a length of the time axis: 45 s, 2.5 min, 30 min.
+func period(d time.Duration) string {
+	switch {
+	case d.Round(time.Second) < time.Minute:
+		return fmt.Sprintf("%.0f\u00a0s", d.Seconds())
+	case d < 10*time.Minute:
+		return round(fmt.Sprintf("%.1f\u00a0min", d.Minutes()))
+	}
+	return fmt.Sprintf("%.0f\u00a0min", d.Minutes())
+}
+
+// counted formats a number with its noun: 1 key, 2 keys.
+func counted(n uint64, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return count(float64(n)) + " " + noun
+}
+
 // share writes a part of a whole in hundredths.
 func share(part, whole float64) string {
 	if whole <= 0 {
-		return "0\u00a0%"
+		return "0%"
 	}
-	return strconv.FormatFloat(100*part/whole, 'f', 0, 64) + "\u00a0%"
+	return strconv.FormatFloat(100*part/whole, 'f', 0, 64) + "%"
 }

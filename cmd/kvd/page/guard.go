@@ -12,10 +12,10 @@ func Guard(serve http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch {
 		case isFromHere(r) && !web.IsLocal(r.Host):
-			http.Error(w, r.Host+" is not this machine: ask localhost or 127.0.0.1",
+			http.Error(w, "host "+r.Host+" is not allowed; use localhost or 127.0.0.1",
 				http.StatusForbidden)
 		case web.IsForeign(r) && !isVisit(r):
-			http.Error(w, "web pages of other origins are not let in", http.StatusForbidden)
+			http.Error(w, "cross-origin requests are not allowed", http.StatusForbidden)
 		default:
 			serve(w, r)
 		}

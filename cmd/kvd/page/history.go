@@ -22,6 +22,7 @@ type Counts struct {
 // point is how busy the node was between the one before and this one.
 type point struct {
 	at             time.Time
+	requests       uint64        // in total
 	rate, failures float64       // a second
 	half, tail     time.Duration // p50 and p99; 0: nothing was asked
 }
@@ -52,6 +53,7 @@ func (h *History) Add(now time.Time, c Counts) {
 	}
 	times := c.Times.Since(&before.Times)
 	h.points[h.next] = point{at: now,
+		requests: c.Answered - before.Answered,
 		rate:     float64(c.Answered-before.Answered) / seconds,
 		failures: float64(c.Failed-before.Failed) / seconds,
 		half:     time.Duration(times.Slowest(0.5)),

@@ -41,14 +41,14 @@ func TestHistoryForgets(t *testing.T) {
 func TestFigures(t *testing.T) {
 	const space = "\u00a0"
 	for _, x := range []struct{ got, want string }{
-		{count(0), "0"}, {count(0.3), "0.3"}, {count(12.4), "12"}, {count(12_345), "12" + space + "345"},
+		{count(0), "0"}, {count(0.3), "0.3"}, {count(12.4), "12"}, {count(12_345), "12,345"},
 		{count(123_456), "123" + space + "k"}, {count(1_234_567), "1.23" + space + "M"},
 		{size(0), "0" + space + "B"}, {size(999), "999" + space + "B"}, {size(999_700), "1.00" + space + "MB"},
 		{size(12_840_000_000), "12.8" + space + "GB"},
 		{span(147 * time.Microsecond), "147" + space + "µs"}, {span(1840 * time.Microsecond), "1.84" + space + "ms"},
 		{span(90 * time.Second), "90" + space + "s"}, {span(3 * time.Hour), "3" + space + "h"},
-		{span(80 * time.Hour), "3" + space + "days"}, {share(1, 0), "0" + space + "%"},
-		{count(roundUp(4100)), "6" + space + "000"}, {count(roundUp(10)), "10"},
+		{span(80 * time.Hour), "3" + space + "days"}, {share(1, 0), "0%"},
+		{count(roundUp(4100)), "6,000"}, {count(roundUp(10)), "10"},
 	} {
 		if x.got != x.want {
 			t.Errorf("%q, want %q", x.got, x.want)

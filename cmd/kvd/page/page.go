@@ -1,12 +1,12 @@
-// Package page is what a node shows in a browser: its ring, how busy it is, its storage.
+// Package page serves the read-only web page of a node, which shows the ring, request rates,
+// latencies and storage statistics.
 //
-//	GET /             the page (page.html), which needs no script
-//	GET /?key=KEY     the same, and what there is of a key
-//	GET /live         the same again and again, for the script that keeps it up to date (page.js)
+//	GET /             the page, which works without JavaScript
+//	GET /?key=KEY     the page with the values and replicas of one key
+//	GET /live         a stream of server-sent events that keeps an open page up to date
 //
-// It changes nothing. What there is to say comes as a State. view.go, ring.go and key.go put it
-// into words and pictures, history.go remembers the last hour, chart.go draws it. A web page of
-// somebody else that is open in the same browser gets nothing out of it (guard.go).
+// The caller supplies the node's [State] and records request counts in a [History]. [Guard] rejects
+// requests from web pages of other origins.
 package page
 
 import (
@@ -108,8 +108,8 @@ func (p *Page) serve(w http.ResponseWriter, r *http.Request) {
 		v.Key = p.explain(r.Context(), typed)
 	}
 	if err := templates.ExecuteTemplate(&out, "page.html", v); err != nil {
-		p.o.Logger.Error("the page cannot be shown", "error", err)
-		http.Error(w, "the page cannot be shown: see the log", http.StatusInternalServerError)
+		p.o.Logger.Error("cannot render the web page", "error", err)
+		http.Error(w, "cannot render the page; see the node's log", http.StatusInternalServerError)
 		return
 	}
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
@@ -125,7 +125,8 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	case p.followers <- struct{}{}:
 		defer func() { <-p.followers }()
 	default:
-		http.Error(w, "this page is open too often", http.StatusServiceUnavailable)
+		http.Error(w, "too many browser tabs are receiving live updates from this node",
+			http.StatusServiceUnavailable)
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
@@ -134,7 +135,7 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	for looks := 0; ; looks++ {
 		var main bytes.Buffer
 		if err := templates.ExecuteTemplate(&main, "live", p.view(r)); err != nil {
-			p.o.Logger.Error("the page cannot be shown", "error", err)
+			p.o.Logger.Error("cannot render the web page", "error", err)
 			return
 		}
 		if looks%looksMax == 0 || !bytes.Equal(main.Bytes(), told) {

@@ -38,7 +38,7 @@ function follow() {
   }
   source.onerror = () => {
     if (!document.body.classList.contains('lost')) {
-      contact.textContent = 'no answer since ' + new Date().toLocaleTimeString()
+      contact.textContent = 'no response since ' + new Date().toLocaleTimeString()
     }
     document.body.classList.add('lost')
     if (source.readyState === EventSource.CLOSED) again = setTimeout(follow, 5000)

@@ -84,17 +84,19 @@ func TestPageOfACluster(t *testing.T) {
 	s := State{Name: "n1", Address: "10.0.0.1:7400", Version: "v1", Engine: lsm.Metrics{State: "healthy"}}
 	s.Ring = cluster("alive", "down", "suspect", "alive")
 	s.Ring.Members[1].Hints, s.Ring.Members[1].EqualSeconds = 12_345, nil
-	s.Troubles = []Trouble{{"n2 does not answer", "start it again"}, {"the backup has failed", "see why"}}
+	s.Troubles = []Trouble{{"n2 does not respond", "restart it"}, {"the backup has failed", "see why"}}
 	server := served(t, func() State { return s })
 	_, page := get(t, server.URL)
 	got := words(page)
-	for _, want := range []string{"4 nodes", "1 down", "n2 down", "25 % – 12 345 –",
-		"n3 suspect", "n4 10.0.0.1:7400 25 % – 0 same", "n2 does not answer: start it again 1 more the backup has"} {
+	for _, want := range []string{"4 nodes", "1 down", "n2 down", "25% – 12,345 –",
+		"n3 suspect", "n4 10.0.0.1:7400 25% – 0 in sync",
+		"n2 does not respond: restart it 1 more the backup has"} {
 		if !strings.Contains(got, want) {
 			t.Errorf("the page does not say %q: %s", want, got)
 		}
 	}
-	if got := describeCopies(cluster("alive", "alive")); got != "2 copies of each key, 3 wanted" {
+	const want = "Each key has 2 replicas, but the replication factor is 3."
+	if got := describeCopies(cluster("alive", "alive")); got != want {
 		t.Errorf("two nodes have %s", got)
 	}
 }
@@ -193,7 +195,7 @@ func TestOtherPagesGetNothing(t *testing.T) {
 // TestOtherMachinesSeeNoKeys, where the page is shown to them at all.
 func TestOtherMachinesSeeNoKeys(t *testing.T) {
 	p := New(Options{History: new(History), State: func(context.Context) State {
-		return State{Keys: []KeyNote{{"secret", "secret", "33 % of the requests"}}}
+		return State{Keys: []KeyNote{{"secret", "secret", "hot key: 33% of requests"}}}
 	}, Key: func(context.Context, string) Key { return Key{Name: "secret"} }})
 	mux := http.NewServeMux()
 	p.Register(mux)

@@ -61,14 +61,14 @@ func describeCopies(r *wire.Ring) string {
 	for _, owners := range r.Owners {
 		least = min(least, len(owners))
 	}
-	text := fmt.Sprintf("%d copies of each key", least)
+	text := fmt.Sprintf("Each key has %d replicas", least)
 	if least == 1 {
-		text = "1 copy of each key"
+		text = "Each key has 1 replica"
 	}
 	if least < r.Replicas {
-		text += fmt.Sprintf(", %d wanted", r.Replicas)
+		text += fmt.Sprintf(", but the replication factor is %d", r.Replicas)
 	}
-	return text
+	return text + "."
 }
 
 // noteOf says what is unusual about a member.
@@ -78,7 +78,7 @@ func noteOf(x *wire.RingMember, m *wire.ClusterMembers) string {
 		notes = append(notes, s.State)
 	}
 	if x.State == "alive" && !x.Connected {
-		notes = append(notes, "no connection")
+		notes = append(notes, "not connected")
 	}
 	return strings.Join(notes, ", ")
 }
@@ -119,9 +119,9 @@ func equality(x *wire.RingMember, self ring.NodeID) string {
 	}
 	ago := time.Duration(*x.EqualSeconds * float64(time.Second))
 	if ago < lately {
-		return "same"
+		return "in sync"
 	}
-	return "same " + span(max(ago, 2*lately)) + " ago"
+	return "in sync " + span(max(ago, 2*lately)) + " ago"
 }
 
 // arc is a part of the circle, as the path of a line around it. from and to are turns.

@@ -22,6 +22,9 @@ type State struct {
 	Moves   []string             // what is on the move, in words
 
 	Keys []KeyNote // those that stand out
+	// KeyCount estimates the number of keys in the cluster, or on a standalone node. It is nil if
+	// the node cannot estimate it.
+	KeyCount *uint64
 
 	Engine lsm.Metrics
 	Free   *int64  // bytes on its disk; nil if nobody knows

@@ -3,6 +3,7 @@ package page
 import (
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	"kvd/lsm"
@@ -16,6 +17,7 @@ type view struct {
 	Up        string
 	Ring      *ringView
 	Traffic   trafficView
+	KeyCount  keyCountView
 	Engine    engineView
 	Backup    string
 	BackupErr string
@@ -33,28 +35,54 @@ func makeView(s *State, h *History, now time.Time) *view {
 		v.Ring = makeRing(s.Ring, s.Members)
 	}
 	v.Traffic = makeTraffic(h, now)
+	v.KeyCount = makeKeyCount(s)
 	v.Engine = makeEngine(&s.Engine, s.Free)
 	v.Backup, v.BackupErr = describeBackup(s.Backup, now)
 	if t := s.Engine.Tier; t.Tables > 0 || t.Requests > 0 {
-		v.Tier = fmt.Sprintf("%s in %s tables", size(float64(t.Bytes)), count(float64(t.Tables)))
+		v.Tier = size(float64(t.Bytes)) + " in " + counted(uint64(t.Tables), "remote SSTable")
 	}
 	return v
 }
 
+// keyCountView is the estimated number of keys, with a note on what the estimate counts.
+type keyCountView struct{ Count, Scope, Note string }
+
+func makeKeyCount(s *State) keyCountView {
+	if s.KeyCount == nil {
+		return keyCountView{"–", "keys", "No estimate is available until this node has its data."}
+	}
+	number, noun, _ := strings.Cut(counted(*s.KeyCount, "key"), " ")
+	if s.Ring == nil {
+		return keyCountView{number, noun + " (estimate)",
+			"Keys that were overwritten or have a TTL can be counted more than once."}
+	}
+	return keyCountView{number, noun + " in the cluster (estimate)",
+		"Counts each key once. Includes deleted keys that are not purged yet."}
+}
+
 type trafficView struct {
-	Rate, Failed, Half, Tail string
-	Requests, Times          *chart
+	Rate, FailureRate, Half, Tail string // of the last Tick
+	Tick, Window                  string
+	Total, Failed                 string // of the whole Window
+	Requests, Times               *chart
 }
 
 func makeTraffic(h *History, now time.Time) trafficView {
 	points, failed := h.hour(now)
-	t := trafficView{Rate: "0", Failed: count(float64(failed)), Half: "–", Tail: "–",
+	total := uint64(0)
+	for _, p := range points {
+		total += p.requests
+	}
+	t := trafficView{Rate: "–", FailureRate: "–", Half: "–", Tail: "–",
+		Tick: period(Tick), Window: period(window(points)),
+		Total: counted(total, "request"), Failed: count(float64(failed)),
 		Requests: rateChart(points), Times: timeChart(points)}
 	if len(points) == 0 {
 		return t
 	}
 	last := points[len(points)-1]
-	if t.Rate = count(last.rate); last.tail > 0 {
+	t.Rate, t.FailureRate = count(last.rate), count(last.failures)
+	if last.tail > 0 {
 		t.Half, t.Tail = span(last.half), span(last.tail)
 	}
 	return t
@@ -83,19 +111,19 @@ func makeEngine(m *lsm.Metrics, free *int64) engineView {
 		v.Levels = append(v.Levels, levelView{name, size(float64(bytes)),
 			barWidth(float64(bytes), float64(largest))})
 	}
-	add("Memory", uint64(m.MemtableBytes))
+	add("Memtable", uint64(m.MemtableBytes))
 	for i, l := range m.Levels {
 		if l.Tables > 0 {
 			add(fmt.Sprintf("Level %d", i), l.Bytes)
 		}
 	}
-	v.Debt = "nothing to do"
+	v.Debt = "none"
 	if m.CompactionDebtBytes > 0 {
-		v.Debt = size(float64(m.CompactionDebtBytes)) + " to do"
+		v.Debt = size(float64(m.CompactionDebtBytes))
 	}
-	v.Waited = "never"
+	v.Waited = "none"
 	if wait := m.StallTime + m.PaceTime; wait > 0 {
-		v.Waited = span(wait) + " in all"
+		v.Waited = span(wait) + " in total"
 	}
 	if asked := m.Cache.Hits + m.Cache.Misses; asked > 0 {
 		v.Cache = share(float64(m.Cache.Hits), float64(asked))
@@ -116,14 +144,14 @@ func barWidth(part, whole float64) float64 {
 
 func describeBackup(b *Backup, now time.Time) (text, failure string) {
 	if b == nil {
-		return "none by this node", ""
+		return "none taken by this node", ""
 	}
-	text = "none is complete"
+	text = "no complete backup yet"
 	if !b.Last.IsZero() {
 		text = span(now.Sub(b.Last)) + " ago, to " + b.URL
 	}
 	if b.Total > 0 {
-		text += fmt.Sprintf("; one is under way: %s", share(float64(b.Done), float64(b.Total)))
+		text += fmt.Sprintf("; backup in progress: %s", share(float64(b.Done), float64(b.Total)))
 	}
 	return text, b.Error
 }
