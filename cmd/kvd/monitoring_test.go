@@ -106,7 +106,7 @@ func TestAlertsCoverTheManual(t *testing.T) {
 	for _, r := range alertRules(t) {
 		queries[r.Alert] = r.Expr
 	}
-	_, section, _ := strings.Cut(string(manual), "## What to alert on")
+	_, section, _ := strings.Cut(string(manual), "\n## Alerts\n")
 	for line := range strings.Lines(section) {
 		if !strings.HasPrefix(line, "| `") {
 			continue
@@ -179,7 +179,7 @@ func exportedMetrics(t *testing.T) metricLabels {
 
 var (
 	metricName = regexp.MustCompile(`\b(kvd_\w+|process_\w+|go_\w+|up)\b({[^}]*})?`)
-	selector   = regexp.MustCompile(`(\w+)(=~|=)"([^"]*)"`)
+	selector   = regexp.MustCompile(`(\w+)(=~|=)["\x60]([^"\x60]*)["\x60]`) // \x60 is a backquote
 	grouping   = regexp.MustCompile(`\b(?:by|without) \(([^)]*)\)`)
 	inText     = regexp.MustCompile(`{{ *(?:\$labels\.)?(\w+) *}}`)
 )

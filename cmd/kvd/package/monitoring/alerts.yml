@@ -1,5 +1,5 @@
-# Alerts on kvd for Prometheus: list this file under rule_files. Each names what to do, and the
-# section of the manual that says more.
+# Prometheus alerting rules for kvd. List this file under rule_files, and name the scrape job "kvd".
+# Each alert has a recommended action and a link to the relevant section of the manual.
 groups:
   - name: kvd
     rules:
@@ -8,79 +8,79 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          action: Start it again. If it will not come back, replace it before a second one fails.
-          runbook: docs/operations.md#replacing-a-dead-node
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          action: "Restart the node. If it is permanently lost, replace it before a second node fails."
+          runbook: docs/recovery.md#replacing-a-dead-node
 
       - alert: KvdRequestsRefused
         expr: rate(kvd_requests_unavailable_total[5m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests, because too few replicas answer"
-          action: "Start the nodes that are down: kvd health names them."
-          runbook: docs/monitoring.md#is-all-well
+          summary: "{{ $labels.instance }} refuses requests because too few replicas respond"
+          action: "Run kvd health to find the nodes that are down, and restart them."
+          runbook: docs/monitoring.md#health-checks
 
       - alert: KvdTakesNoWrites
         expr: kvd_engine_healthy == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no writes"
-          action: "kvd health says why: make room on its disk, or see its log and restart it."
-          runbook: docs/monitoring.md#is-all-well
+          summary: "The storage engine of {{ $labels.instance }} refuses writes"
+          action: "Run kvd health for the cause. Free disk space, or fix the error in the log and restart the node."
+          runbook: docs/monitoring.md#storage-alerts
 
       - alert: KvdDataDamaged
         expr: kvd_engine_damaged_tables > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} tables that cannot be read in full"
-          action: "kvd health says whether other nodes have all of it, and what to do. Check the disk."
-          runbook: docs/cli.md#after-damage
+          summary: "{{ $labels.instance }} has {{ $value }} corrupt SSTables"
+          action: "Run kvd health to see whether the other replicas can restore the data. Check the disk."
+          runbook: docs/corruption.md#repairing-a-node
 
       - alert: KvdDiskNearlyFull
         expr: kvd_disk_free_bytes < clamp_min(kvd_engine_local_bytes / 5, 1.5e9)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free"
-          action: Make room or add a node. Writes stop when the disk is full.
-          runbook: docs/operations.md#capacity
+          summary: "The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
+          action: "Free disk space or add a node. Writes stop when the disk is full."
+          runbook: docs/deployment.md#capacity
 
       - alert: KvdWritesStall
         expr: rate(kvd_engine_write_stall_seconds_total[10m]) > 0.05
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes no writes for {{ $value | humanizePercentage }} of the time"
-          action: Its disk or processors are too slow for the writes. Add a node, or a faster disk.
-          runbook: docs/monitoring.md#what-to-alert-on
+          summary: "Writes on {{ $labels.instance }} are stalled {{ $value | humanizePercentage }} of the time"
+          action: "The disk or CPU is too slow for the write load. Add a node or use a faster disk."
+          runbook: docs/monitoring.md#storage-alerts
 
       - alert: KvdHintsPileUp
         expr: kvd_hints_pending > 2e6
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps {{ $value | humanize }} writes for {{ $labels.peer }}"
-          action: "Bring {{ $labels.peer }} back or replace it. Beyond 4 million hints are dropped."
-          runbook: docs/operations.md#replacing-a-dead-node
+          summary: "{{ $labels.instance }} stores {{ $value | humanize }} hints for {{ $labels.peer }}"
+          action: "Restart or replace {{ $labels.peer }}. Hints beyond the limit of about 4 million are dropped."
+          runbook: docs/recovery.md#replacing-a-dead-node
 
       - alert: KvdNodesDisagree
         expr: kvd_duplicate_ids > 0 or kvd_refusing_peers > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is refused by other nodes, or an id is used twice"
-          action: "kvd health names the nodes: stop the copy, or correct settings and certificates."
-          runbook: docs/monitoring.md#is-all-well
+          summary: "{{ $labels.instance }} is rejected by its peers or sees a duplicate node ID"
+          action: "Run kvd health to find the nodes. Stop the duplicate, or correct the settings and certificates."
+          runbook: docs/monitoring.md#cluster-alerts
 
       - alert: KvdCertificateExpires
         expr: kvd_certificate_left_seconds < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          action: Renew it and copy it to the node, which takes it without a restart.
-          runbook: docs/operations.md#certificates
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "Renew the certificate and copy it to the node, which loads it without a restart."
+          runbook: docs/security.md#certificates
 
       - alert: KvdBackupMissing
         expr: >-
@@ -89,18 +89,18 @@ groups:
           unless kvd_backup_age_seconds
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has missed two backups"
-          action: kvd status says why.
-          runbook: docs/backup.md#backup
+          summary: "{{ $labels.instance }} has seen no complete backup for two backup intervals"
+          action: "Run kvd status on the node for the cause."
+          runbook: docs/backup.md#scheduled-backups
 
       - alert: KvdFewFileHandles
         expr: process_open_fds{job="kvd"} / process_max_fds{job="kvd"} > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file handles"
-          action: Raise the limit (LimitNOFILE) and restart it. Without handles writes are refused.
-          runbook: docs/operations.md#capacity
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptor limit"
+          action: "Raise LimitNOFILE and restart the node. Writes are refused when no file descriptor is left."
+          runbook: docs/deployment.md#capacity
 
       - alert: KvdPeersDown
         expr: kvd_gossip_members{state="down"} > 0
@@ -108,52 +108,52 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} considers {{ $value }} members down"
-          action: "Start them. If only this node sees them down, check its network."
-          runbook: docs/monitoring.md#is-all-well
+          action: "Restart those members. If only this node considers them down, check its network."
+          runbook: docs/monitoring.md#cluster-alerts
 
       - alert: KvdWritesInDoubt
         expr: rate(kvd_requests_in_doubt_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "writes through {{ $labels.instance }} are not confirmed in time"
-          action: "Look for a slow or failing replica: kvd health. Clients have to retry these writes."
-          runbook: docs/monitoring.md#what-to-alert-on
+          summary: "Writes through {{ $labels.instance }} end with an unknown outcome"
+          action: "Run kvd health to find a slow or failing replica. Clients must retry these writes."
+          runbook: docs/monitoring.md#request-alerts
 
       - alert: KvdOverloaded
         expr: rate(kvd_requests_overloaded_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} rejects requests because too many are in flight"
-          action: "Reduce its load or add a node."
-          runbook: docs/monitoring.md#what-to-alert-on
+          summary: "{{ $labels.instance }} refuses requests because too many are in flight"
+          action: "Reduce the load on the node, or add a node."
+          runbook: docs/monitoring.md#request-alerts
 
       - alert: KvdStoreErrors
         expr: rate(kvd_store_errors_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the storage engine of {{ $labels.instance }} fails requests"
-          action: "Check its log and kvd status."
-          runbook: docs/monitoring.md#what-to-alert-on
+          summary: "Reads or writes of the storage engine on {{ $labels.instance }} fail"
+          action: "Check the node's log and kvd status."
+          runbook: docs/monitoring.md#storage-alerts
 
       - alert: KvdObjectStoreErrors
         expr: rate(kvd_tier_request_errors_total[5m]) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "requests of {{ $labels.instance }} to its object store fail"
-          action: "Check the store and the access keys. Reads of tiered data fail meanwhile."
+          summary: "Requests from {{ $labels.instance }} to its object store fail"
+          action: "Check the object store and the access keys. Reads of remote SSTables fail until it is reachable."
           runbook: docs/object-stores.md#when-the-store-fails
 
       - alert: KvdScrubFoundCorruption
         expr: increase(kvd_engine_scrub_damages_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "the scrub found corruption on {{ $labels.instance }}"
+          summary: "The scrub found corruption on {{ $labels.instance }}"
           action: "Check the disk, even if the corruption was repaired."
-          runbook: docs/cli.md#after-damage
+          runbook: docs/corruption.md#scrubbing
 
       - alert: KvdCompactionBehind
         expr: >-
@@ -162,9 +162,9 @@ groups:
         for: 3h
         labels: {severity: warning}
         annotations:
-          summary: "compaction on {{ $labels.instance }} has been falling behind for hours"
-          action: "Its disk or processors are too slow for the writes. Add a node, or a faster disk."
-          runbook: docs/monitoring.md#what-to-alert-on
+          summary: "Compaction on {{ $labels.instance }} has been falling behind for hours"
+          action: "The disk or CPU is too slow for the write load. Add a node or use a faster disk."
+          runbook: docs/monitoring.md#storage-alerts
 
       - alert: KvdHintsNotDelivered
         expr: >-
@@ -173,17 +173,17 @@ groups:
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "hints of {{ $labels.instance }} for {{ $labels.peer }} grow although no node is down"
+          summary: "Hints for {{ $labels.peer }} accumulate on {{ $labels.instance }} although no node is down"
           action: "Check the disk and the log of {{ $labels.peer }}."
-          runbook: docs/monitoring.md#what-to-alert-on
+          runbook: docs/monitoring.md#replication-alerts
 
       - alert: KvdHintsDropped
         expr: increase(kvd_hints_dropped_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops hints beyond its limit"
-          action: "Bring the missing node back or replace it. Anti-entropy then repairs it."
-          runbook: docs/operations.md#replacing-a-dead-node
+          summary: "{{ $labels.instance }} has reached its hint limit and drops new hints"
+          action: "Restart or replace the node that is down. Anti-entropy then repairs its data."
+          runbook: docs/recovery.md#replacing-a-dead-node
 
       - alert: KvdPeerMessagesDropped
         expr: >-
@@ -193,45 +193,45 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops messages to its peers although no node is down"
-          action: "Look for a slow or lossy network, or a slow peer."
-          runbook: docs/monitoring.md#what-to-alert-on
+          action: "Check for a slow or lossy network, or a slow peer."
+          runbook: docs/monitoring.md#cluster-alerts
 
       - alert: KvdPeerMessagesRefused
         expr: >-
           rate(kvd_peer_messages_refused_total{reason="wrong cluster"}[5m]) > 0
-          or rate(kvd_peer_messages_refused_total{reason="stranger"}[5m]) > 0
+          or rate(kvd_peer_messages_refused_total{reason=`stranger`}[5m]) > 0
           or rate(kvd_peer_messages_refused_total{reason="malformed"}[5m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses messages of other nodes ({{ $labels.reason }})"
+          summary: "{{ $labels.instance }} rejects messages from other nodes ({{ $labels.reason }})"
           action: "Compare the settings and versions of the nodes, and stop nodes that were removed."
-          runbook: docs/monitoring.md#what-to-alert-on
+          runbook: docs/monitoring.md#cluster-alerts
 
       - alert: KvdCertificatesRefused
         expr: rate(kvd_quic_certificates_refused_total[5m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses certificates"
-          action: "Its log names the client or node. Renew or replace that certificate."
-          runbook: docs/operations.md#certificates
+          summary: "{{ $labels.instance }} rejects certificates of clients or peers"
+          action: "Find the client or peer in the node's log, and renew or replace its certificate."
+          runbook: docs/security.md#certificates
 
       - alert: KvdBackupFailed
         expr: increase(kvd_backups_total{result="error"}[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "a backup of {{ $labels.instance }} has failed"
-          action: "kvd status says why."
-          runbook: docs/backup.md#backup
+          summary: "A backup of {{ $labels.instance }} failed"
+          action: "Run kvd status on the node for the cause."
+          runbook: docs/backup.md#taking-a-backup
 
       - alert: KvdBackupIncomplete
         expr: kvd_backup_missing_nodes > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "the latest backup lacks the parts of {{ $value }} members"
-          action: "kvd health names them. Every member must be up and write to the same store."
+          summary: "The latest backup is missing the data of {{ $value }} members"
+          action: "Run kvd health to list them. Every member must be running and write to the same destination."
           runbook: docs/backup.md#complete-backups
 
       - alert: KvdCatchingUp
@@ -240,7 +240,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is still catching up on {{ $value }} partitions"
-          action: "Do not stop or replace another node. kvd health says what it is waiting for."
+          action: "Do not stop or replace another node. Run kvd health to see what the node is waiting for."
           runbook: docs/monitoring.md#catching-up
 
       - alert: KvdTopologyVoteLost
@@ -248,33 +248,33 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the new disk of {{ $labels.instance }} has no topology vote"
-          action: "kvd health says whether to start other voters or to run kvd node recover."
-          runbook: docs/operations.md#most-voters-are-lost
+          summary: "{{ $labels.instance }} has a new disk and cannot vote on topology changes"
+          action: "Run kvd health to see whether to restart other voters or to run kvd node recover."
+          runbook: docs/recovery.md#losing-a-majority-of-voters
 
       - alert: KvdClockSkewed
         expr: abs(kvd_clock_skew_seconds) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "the clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          action: "Synchronize it (NTP)."
-          runbook: docs/cluster.md#values-that-expire
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+          action: "Synchronize the clock with NTP."
+          runbook: docs/consistency.md#expiry
 
       - alert: KvdMoveStuck
         expr: kvd_stuck_partitions > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the move of {{ $value }} partitions is blocked by one node"
-          action: "kvd node ls names the node and the cause."
-          runbook: docs/operations.md#adding-and-removing-nodes
+          summary: "One node blocks the rebalancing of {{ $value }} partitions"
+          action: "Run kvd node ls to find the node and the cause."
+          runbook: docs/scaling.md#rebalancing
 
       - alert: KvdMovesStalled
         expr: kvd_moving_partitions > 0 and changes(kvd_moving_partitions[1h]) == 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} partitions are moving, and none has finished for an hour"
-          action: "kvd health says whether the moves are paused or blocked."
-          runbook: docs/operations.md#adding-and-removing-nodes
+          summary: "Rebalancing has made no progress for an hour, with {{ $value }} partitions left"
+          action: "Run kvd health to see whether rebalancing is paused or blocked."
+          runbook: docs/scaling.md#rebalancing
