@@ -183,7 +183,7 @@ func TestBackupTroubles(t *testing.T) {
 		other *backupStatus
 		want  string
 	}{
-		"has no schedule": {nil, "is incomplete: it lacks b"},
+		"has no schedule": {nil, "is incomplete, without the data of b"},
 		"writes elsewhere": {&backupStatus{Verified: true, Incomplete: &now, Missing: []string{"a"}},
 			"is incomplete"},
 		"is of an earlier version": {&backupStatus{Last: &now}, "is incomplete"},

@@ -360,7 +360,7 @@ func (o *operator) restoreAll() {
 	o.writers.start()
 	o.await("restore all nodes", func() string {
 		why := o.whyNotHealthy()
-		if strings.Contains(why, "run: kvd node recover") {
+		if strings.Contains(why, "run kvd node recover") {
 			out, _ := o.kvd("node", "recover", "--yes")
 			why += out
 		}
