@@ -81,7 +81,7 @@ func (a *Authority) ID() uint64 {
 func LoadAuthority(path string) (*Authority, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read CA certificate: %w", err)
 	}
 	cert, err := parseCert(path, b)
 	if err != nil {
@@ -92,7 +92,7 @@ func LoadAuthority(path string) (*Authority, error) {
 
 func newAuthority(path string, cert *x509.Certificate) (*Authority, error) {
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
-		return nil, &IdentityError{path, "not the certificate of an authority"}
+		return nil, &IdentityError{path, "not a CA certificate"}
 	}
 	if err := cert.CheckSignatureFrom(cert); err != nil {
 		return nil, &IdentityError{path, err.Error()}
@@ -107,11 +107,11 @@ func newAuthority(path string, cert *x509.Certificate) (*Authority, error) {
 // is what a crash leaves; the certificate is then made anew, and the cluster is the same.
 func CreateAuthority(dir string) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("create CA directory: %w", err)
 	}
 	unlock, err := lockDir(dir)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
 	path := filepath.Join(dir, AuthorityCertFile)
@@ -159,7 +159,7 @@ func issue(dir, name string, role Role, notAfter time.Time) error {
 	}
 	unlock, err := lockDir(dir)
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
 	path := filepath.Join(dir, name+".pem")
@@ -198,7 +198,8 @@ func loadSigner(dir string) (*Authority, *ecdsa.PrivateKey, error) {
 		return nil, nil, err
 	}
 	if !key.PublicKey.Equal(a.cert.PublicKey) {
-		return nil, nil, &IdentityError{keyPath, "not the key of " + AuthorityCertFile}
+		return nil, nil, &IdentityError{keyPath, "the private key does not " +
+			"match " + AuthorityCertFile}
 	}
 	return a, key, nil
 }
@@ -206,7 +207,7 @@ func loadSigner(dir string) (*Authority, *ecdsa.PrivateKey, error) {
 func newTemplate(name string) (*x509.Certificate, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120))
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("generate certificate serial number: %w", err)
 	}
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
 		NotBefore: alwaysBegun}, nil
@@ -216,7 +217,7 @@ func writeCert(path string, template, parent *x509.Certificate, public *ecdsa.Pu
 	signer *ecdsa.PrivateKey) error {
 	der, err := x509.CreateCertificate(rand.Reader, template, parent, public, signer)
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("sign certificate: %w", err)
 	}
 	b := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	return writeFile(path, b, 0o644)
@@ -226,10 +227,10 @@ func writeCert(path string, template, parent *x509.Certificate, public *ecdsa.Pu
 func refuseExisting(path string) error {
 	_, err := os.Lstat(path)
 	if err == nil {
-		return fmt.Errorf("netquic: %s: %w; it is not replaced", path, fs.ErrExist)
+		return fmt.Errorf("%s: %w; refusing to overwrite it", path, fs.ErrExist)
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("check for an existing file: %w", err)
 	}
 	return nil
 }
@@ -238,8 +239,8 @@ func refuseExisting(path string) error {
 type NameError struct{ Name string }
 
 func (e *NameError) Error() string {
-	return fmt.Sprintf("netquic: name %q: must be 1 to %d letters, digits, '.', '_' or '-', "+
-		"and not %q", e.Name, maxNameBytes, authorityName)
+	return fmt.Sprintf("invalid name %q: must be 1 to %d letters, digits, '.', '_' or '-', and "+
+		"must not be %q", e.Name, maxNameBytes, authorityName)
 }
 
 // CheckName fails with *NameError for a name that no member of a cluster can have.
@@ -263,11 +264,11 @@ func CheckName(name string) error {
 func generateKey() (*ecdsa.PrivateKey, []byte, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, nil, fmt.Errorf("netquic: %w", err)
+		return nil, nil, fmt.Errorf("generate private key: %w", err)
 	}
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return nil, nil, fmt.Errorf("netquic: %w", err)
+		return nil, nil, fmt.Errorf("encode private key: %w", err)
 	}
 	return key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), nil
 }

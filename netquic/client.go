@@ -43,14 +43,14 @@ func NewClient(addr string, o Options) (*Client, error) {
 		o.Authority = o.ClientCert.authority
 	}
 	if _, _, err := net.SplitHostPort(addr); err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("invalid server address: %w", err)
 	}
 	o = o.withDefaults(15 * time.Second)
 	socket := o.socket
 	if socket == nil {
 		udp, err := net.ListenUDP("udp", nil)
 		if err != nil {
-			return nil, fmt.Errorf("netquic: %w", err)
+			return nil, fmt.Errorf("open UDP socket: %w", err)
 		}
 		socket = polling(udp)
 	}

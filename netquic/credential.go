@@ -53,7 +53,7 @@ type CertError struct {
 	Detail string
 }
 
-func (e *CertError) Error() string { return "netquic: certificate refused: " + e.reason() }
+func (e *CertError) Error() string { return "certificate refused: " + e.reason() }
 
 func (e *CertError) reason() string {
 	if e.Detail == "" {
@@ -64,7 +64,8 @@ func (e *CertError) reason() string {
 
 // ErrCertRefused says that the other end has refused this one's certificate, or wants one and got
 // none.
-var ErrCertRefused = errors.New("netquic: this end's certificate was refused by the other end")
+var ErrCertRefused = errors.New("the remote side rejected the certificate presented to it, or " +
+	"requires one")
 
 // verify checks the certificate that the other end has shown, and returns whose it is.
 func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
@@ -167,7 +168,8 @@ func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	}
 	if a.ID() != id.ID() {
 		return false, &IdentityError{filepath.Join(id.dir, AuthorityCertFile),
-			"another authority than that of the cluster; all nodes have to be started anew for it"}
+			"not the CA that the cluster is running with; changing the CA requires restarting " +
+				"all nodes"}
 	}
 	if cert.Leaf.Equal(id.cert.Load().Leaf) {
 		return false, nil
@@ -219,7 +221,7 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	// The keys of QUIC come from the node's own, which nobody else has either.
 	secret, err := key.Bytes()
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("encode private key: %w", err)
 	}
 	id, err := newIdentity(secret, key, cert.Certificate[0])
 	if err != nil {
@@ -251,7 +253,7 @@ func loadMember(dir, name string, want Role) (*Authority, tls.Certificate, error
 	path := filepath.Join(dir, name+".pem")
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return nil, none, fmt.Errorf("netquic: %w", err)
+		return nil, none, fmt.Errorf("read certificate: %w", err)
 	}
 	leaf, err := parseCert(path, b)
 	if err != nil {
@@ -263,19 +265,19 @@ func loadMember(dir, name string, want Role) (*Authority, tls.Certificate, error
 		return nil, none, err
 	}
 	if !key.PublicKey.Equal(leaf.PublicKey) {
-		return nil, none, &IdentityError{path, "not the certificate of " + name + ".key"}
+		return nil, none, &IdentityError{path, "the certificate does not match " + name + ".key"}
 	}
 	role, holder, err := a.check(leaf, time.Now())
 	if fault, ok := errors.AsType[*CertError](err); ok {
 		reason := fault.reason()
 		if fault.Fault == CertExpired {
-			reason += "; delete it and have it made anew, the key stays"
+			reason += "; delete the certificate and issue it again (the key is kept)"
 		}
 		return nil, none, &IdentityError{path, reason}
 	}
 	if holder != name || role != want && role != RoleNode {
 		return nil, none, &IdentityError{path, fmt.Sprintf(
-			"the certificate of the %s %s, not of the %s %s", role, holder, want, name)}
+			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
 	}
 	return a, tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: key, Leaf: leaf}, nil
 }

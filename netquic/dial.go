@@ -219,7 +219,7 @@ func (c *Client) tryDial() (*session, error) {
 	s, err := newSession(c, qc)
 	if err != nil {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("open stream: %w", err)
 	}
 	if err := s.greet(c.ctx); err != nil {
 		if !s.retired.Load() { // else it is closed already, and the server told why
@@ -244,5 +244,5 @@ func (c *Client) dialError(err error) error {
 	if errors.As(err, &te) && te.ErrorCode == alertNoProtocol {
 		return fmt.Errorf("%w (%s)", ErrWrongProtocol, c.addr)
 	}
-	return fmt.Errorf("netquic: connect to %s: %w", c.addr, closeCause(err))
+	return fmt.Errorf("connect to %s: %w", c.addr, closeCause(err))
 }

@@ -25,7 +25,7 @@ func TestWorkedBytes(t *testing.T) {
 	}
 }
 
-// upper answers with the request in capitals, without waiting for anything.
+// upper is a non-blocking Handler that responds with the request in upper case.
 type upper struct{}
 
 func (upper) TryCall(req, dst []byte) ([]byte, bool) {

@@ -42,26 +42,27 @@ func (r Reason) String() string {
 var (
 	// ErrInDoubt matches (errors.Is) a failed call that may have been executed: it was sent and no
 	// answer came. Every other failure of Call means that it certainly was not.
-	ErrInDoubt = errors.New("netquic: the call may have been executed")
+	ErrInDoubt = errors.New("the request may have been executed")
 	// ErrTimeout is the cause of a call that ended by its deadline without a context ending. It
 	// matches context.DeadlineExceeded too.
 	ErrTimeout error = timeoutError{}
 	// ErrOverloaded is the server's answer when it has as many calls in flight as it takes.
-	ErrOverloaded = errors.New("netquic: server overloaded")
+	ErrOverloaded = errors.New("server overloaded")
 	// ErrClosed is returned by a closed client or server.
-	ErrClosed = errors.New("netquic: closed")
+	ErrClosed = errors.New("client or server is closed")
 	// ErrRefused says that the address answered that nothing listens there.
-	ErrRefused = errors.New("netquic: nothing is listening")
+	ErrRefused = errors.New("nothing is listening at this address")
 	// ErrWrongProtocol says that the other end speaks none of our protocols.
-	ErrWrongProtocol = errors.New("netquic: the server does not speak " + Protocol)
+	ErrWrongProtocol = errors.New("the server does not support protocol " + Protocol)
 	// ErrAnswerTooLarge says that the call was executed, but its answer exceeds the frame limit.
-	ErrAnswerTooLarge = errors.New("netquic: the answer exceeds the frame limit")
+	ErrAnswerTooLarge = errors.New("the response exceeds the frame size limit")
 	// ErrNoPin is returned by NewClient when the options give no way to know the server.
-	ErrNoPin = errors.New("netquic: no Pin, Authority or KnownServers given")
+	ErrNoPin = errors.New("cannot authenticate the server: Options has no Pin, Authority or " +
+		"KnownServers")
 
-	errDraining = errors.New("netquic: server shutting down")
-	errLaneDead = errors.New("netquic: lane ended")
-	errExpired  = errors.New("netquic: deadline passed before the server started the call")
+	errDraining = errors.New("server shutting down")
+	errLaneDead = errors.New("stream closed")
+	errExpired  = errors.New("deadline passed before the server started the request")
 )
 
 // RemoteError is an error the server's Handler returned. Code and Message are the application's.
@@ -71,7 +72,7 @@ type RemoteError struct {
 }
 
 func (e *RemoteError) Error() string {
-	return fmt.Sprintf("netquic: remote error %d: %s", e.Code, e.Message)
+	return fmt.Sprintf("remote error %d: %s", e.Code, e.Message)
 }
 
 // CallError is a call that got no answer from the server's Handler.
@@ -84,9 +85,9 @@ type CallError struct {
 func (e *CallError) Error() string {
 	doubt := "not executed"
 	if e.InDoubt {
-		doubt = "in doubt"
+		doubt = "outcome unknown"
 	}
-	return fmt.Sprintf("netquic: call to %s (%s): %v", e.Addr, doubt, e.Err)
+	return fmt.Sprintf("request to %s (%s): %v", e.Addr, doubt, e.Err)
 }
 
 // Unwrap returns the cause.
@@ -103,11 +104,11 @@ type CloseError struct {
 }
 
 func (e *CloseError) Error() string {
-	who := "closed by this end"
+	who := "closed locally"
 	if e.Remote {
-		who = "closed by the other end"
+		who = "closed by the remote side"
 	}
-	s := fmt.Sprintf("netquic: connection %s: %s", who, e.Reason)
+	s := fmt.Sprintf("connection %s: %s", who, e.Reason)
 	if e.Detail != "" && e.Detail != e.Reason.String() {
 		s += " (" + e.Detail + ")"
 	}
@@ -120,7 +121,7 @@ type SizeError struct {
 }
 
 func (e *SizeError) Error() string {
-	return fmt.Sprintf("netquic: request frame of %d bytes, limit %d", e.Bytes, e.MaxBytes)
+	return fmt.Sprintf("request frame of %d bytes exceeds the limit of %d", e.Bytes, e.MaxBytes)
 }
 
 // closeCause turns the error a QUIC connection ended with into ours.
@@ -139,5 +140,5 @@ func closeCause(err error) error {
 
 type timeoutError struct{}
 
-func (timeoutError) Error() string        { return "netquic: deadline exceeded" }
+func (timeoutError) Error() string        { return "deadline exceeded" }
 func (timeoutError) Is(target error) bool { return target == context.DeadlineExceeded }

@@ -76,7 +76,7 @@ type FrameError struct {
 }
 
 func (e *FrameError) Error() string {
-	return fmt.Sprintf("netquic: %s: %s", e.Reason, e.Detail)
+	return fmt.Sprintf("protocol error: %s: %s", e.Reason, e.Detail)
 }
 
 // parseFrame reads the frame at the start of b, as the given side may receive it, and returns the
@@ -133,7 +133,7 @@ func checkStatus(status uint8, bodyBytes int) string {
 	case status >= statusCount:
 		return fmt.Sprintf("status %d", status)
 	case status == statusError && bodyBytes < errorBytes:
-		return fmt.Sprintf("error answer with a body of %d bytes", bodyBytes)
+		return fmt.Sprintf("error response with a body of %d bytes", bodyBytes)
 	case status > statusError && bodyBytes > 0:
 		return fmt.Sprintf("status %d followed by %d bytes", status, bodyBytes)
 	}

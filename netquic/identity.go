@@ -49,7 +49,7 @@ type IdentityError struct {
 	Reason string
 }
 
-func (e *IdentityError) Error() string { return "netquic: " + e.File + ": " + e.Reason }
+func (e *IdentityError) Error() string { return e.File + ": " + e.Reason }
 
 // EnsureIdentity reads the identity kept in dir, making what is missing at the first start. The
 // identity is refused if its private files are open to other users: see ReadPrivate.
@@ -57,7 +57,7 @@ func (e *IdentityError) Error() string { return "netquic: " + e.File + ": " + e.
 // identity that the next start completes under the same pin. One process at a time may use dir.
 func EnsureIdentity(dir string) (*Identity, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("create identity directory: %w", err)
 	}
 	secret, err := ensureSecret(filepath.Join(dir, secretFile))
 	if err != nil {
@@ -78,7 +78,7 @@ func EnsureIdentity(dir string) (*Identity, error) {
 func newIdentity(secret []byte, key *ecdsa.PrivateKey, der []byte) (*Identity, error) {
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("parse certificate: %w", err)
 	}
 	id := &Identity{cert: new(atomic.Pointer[tls.Certificate])}
 	id.cert.Store(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf})
@@ -87,7 +87,7 @@ func newIdentity(secret []byte, key *ecdsa.PrivateKey, der []byte) (*Identity, e
 	} {
 		k, err := hkdf.Key(sha256.New, secret, nil, info, len(dst))
 		if err != nil {
-			return nil, fmt.Errorf("netquic: %w", err)
+			return nil, fmt.Errorf("derive connection keys: %w", err)
 		}
 		copy(dst, k)
 	}
@@ -103,7 +103,8 @@ func ensureSecret(path string) ([]byte, error) {
 	}
 	if err == nil && len(b) != secretBytes {
 		return nil, &IdentityError{path, fmt.Sprintf(
-			"%d bytes instead of %d; delete it and it is made anew", len(b), secretBytes)}
+			"file has %d bytes, expected %d; delete it to have a new one generated",
+			len(b), secretBytes)}
 	}
 	return b, err
 }
@@ -145,8 +146,8 @@ func parseKey(path string, b []byte) (*ecdsa.PrivateKey, error) {
 func createKey(path, certPath string) (*ecdsa.PrivateKey, error) {
 	if _, err := os.Stat(certPath); err == nil {
 		cert := filepath.Base(certPath)
-		return nil, &IdentityError{path, "missing beside " + cert +
-			"; restore it, or delete " + cert + " for a new identity"}
+		return nil, &IdentityError{path, "the key file is missing, but " + cert +
+			" exists; restore the key, or delete " + cert + " to generate a new identity"}
 	}
 	key, b, err := generateKey()
 	if err != nil {
@@ -160,21 +161,21 @@ func ensureCert(path string, key *ecdsa.PrivateKey) ([]byte, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		der, err := selfSign(key)
 		if err != nil {
-			return nil, fmt.Errorf("netquic: %w", err)
+			return nil, fmt.Errorf("create self-signed certificate: %w", err)
 		}
 		b := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 		return der, writeFile(path, b, 0o644)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read certificate: %w", err)
 	}
 	leaf, err := parseCert(path, b)
 	if err != nil {
 		return nil, err
 	}
 	if !key.PublicKey.Equal(leaf.PublicKey) {
-		return nil, &IdentityError{path, "not the certificate of " + keyFile +
-			"; delete it and it is made anew"}
+		return nil, &IdentityError{path, "the certificate does not match " + keyFile +
+			"; delete the certificate to have a new one generated"}
 	}
 	return leaf.Raw, nil
 }
@@ -201,7 +202,7 @@ func selfSign(key *ecdsa.PrivateKey) ([]byte, error) {
 func parseCert(path string, b []byte) (*x509.Certificate, error) {
 	block, _ := pem.Decode(b)
 	if block == nil || block.Type != "CERTIFICATE" {
-		return nil, &IdentityError{path, "no certificate in PEM form"}
+		return nil, &IdentityError{path, "no PEM-encoded certificate found"}
 	}
 	leaf, err := x509.ParseCertificate(block.Bytes)
 	if err != nil {
@@ -216,14 +217,14 @@ func parseCert(path string, b []byte) (*x509.Certificate, error) {
 func ReadPrivate(path string) ([]byte, error) {
 	info, err := os.Stat(path)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read private file: %w", err)
 	}
 	if err := refuseOpen(path, info); err != nil {
 		return nil, err
 	}
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read private file: %w", err)
 	}
 	return b, nil
 }
@@ -238,8 +239,8 @@ func refuseOpen(path string, info fs.FileInfo) error {
 	if ownedByRoot(info) && os.Geteuid() != 0 {
 		right = 0o640 // for this process to read it
 	}
-	return &IdentityError{path, fmt.Sprintf("mode %#o lets others read it; run: chmod %o %s", perm,
-		right, path)}
+	return &IdentityError{path, fmt.Sprintf("mode %#o lets other users access the file; run: "+
+		"chmod %o %s", perm, right, path)}
 }
 
 // tooOpen reports whether a private file with this mode is refused.
@@ -255,7 +256,7 @@ func writeFile(path string, b []byte, perm fs.FileMode) error {
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, filepath.Base(path)+".tmp*")
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("write identity file: %w", err)
 	}
 	defer os.Remove(f.Name()) // fails once renamed
 	_, err = f.Write(b)
@@ -267,7 +268,7 @@ func writeFile(path string, b []byte, perm fs.FileMode) error {
 		err = syncDir(dir)
 	}
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("write identity file: %w", err)
 	}
 	return nil
 }

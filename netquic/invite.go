@@ -43,7 +43,7 @@ const (
 // earlier invitation of the same node is replaced, and no other file.
 func WriteInvitation(file, dir, name string, addrs []string) error {
 	if err := checkInvitationAddrs(addrs); err != nil {
-		return fmt.Errorf("netquic: invitation of %s: %w", name, err)
+		return fmt.Errorf("write invitation for %s: %w", name, err)
 	}
 	id, err := LoadCluster(dir, name)
 	if err != nil {
@@ -58,7 +58,7 @@ func WriteInvitation(file, dir, name string, addrs []string) error {
 	cert := id.cert.Load()
 	key, err := x509.MarshalPKCS8PrivateKey(cert.PrivateKey)
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("encode private key: %w", err)
 	}
 	i := &Invitation{name, addrs, id.authority, cert.Leaf, key}
 	return writeFile(file, i.encode(), 0o600)
@@ -67,11 +67,11 @@ func WriteInvitation(file, dir, name string, addrs []string) error {
 // checkInvitationAddrs refuses what leads to no node from elsewhere, or does not fit the line.
 func checkInvitationAddrs(addrs []string) error {
 	if len(addrs) == 0 {
-		return errors.New("no address of a node")
+		return errors.New("no node address given")
 	}
 	for _, addr := range addrs {
 		if checkAddr(addr) != nil || addr[0] == ':' || strings.ContainsAny(addr, ", \t\r\n") {
-			return fmt.Errorf("%q must be host:port of a node", addr)
+			return fmt.Errorf("invalid node address %q: must be host:port", addr)
 		}
 	}
 	return nil
@@ -95,8 +95,8 @@ func (i *Invitation) files() []invitedFile {
 
 func (i *Invitation) encode() []byte {
 	var b bytes.Buffer
-	fmt.Fprintf(&b, `%s of the node %s: on its machine run: kvd --join FILE --data DIR
-Whoever has this file can be %[2]s: keep it private, and delete it when %[2]s has joined.
+	fmt.Fprintf(&b, `%s for node %s. On that node's machine, run: kvd --join FILE --data DIR
+This file contains the private key of %[2]s. Keep it secret, and delete it after %[2]s has joined.
 %s %s
 `, invitationMark, i.Name, invitationNodes, strings.Join(i.Addrs, ", "))
 	for _, f := range i.files() {
@@ -110,22 +110,22 @@ Whoever has this file can be %[2]s: keep it private, and delete it when %[2]s ha
 func ReadInvitation(file string) (*Invitation, error) {
 	f, err := os.Open(file)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read invitation: %w", err)
 	}
 	defer f.Close()
 	info, err := f.Stat()
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read invitation: %w", err)
 	}
 	if info.IsDir() {
-		return nil, &IdentityError{file, "a directory, not the file of an invitation"}
+		return nil, &IdentityError{file, "is a directory, not an invitation file"}
 	}
 	b, err := io.ReadAll(io.LimitReader(f, invitationBytes+1))
 	if err != nil {
-		return nil, fmt.Errorf("netquic: %w", err)
+		return nil, fmt.Errorf("read invitation: %w", err)
 	}
 	if len(b) > invitationBytes || !bytes.Contains(b, []byte(invitationMark)) {
-		return nil, &IdentityError{file, "not an invitation to a cluster"}
+		return nil, &IdentityError{file, "not an invitation file"}
 	}
 	if err := refuseOpen(file, info); err != nil {
 		return nil, err
@@ -135,7 +135,7 @@ func ReadInvitation(file string) (*Invitation, error) {
 
 func parseInvitation(file string, b []byte) (*Invitation, error) {
 	fail := func(what string) (*Invitation, error) {
-		return nil, &IdentityError{file, "the invitation is damaged or cut off: " + what}
+		return nil, &IdentityError{file, "the invitation is corrupt or truncated: " + what}
 	}
 	i := &Invitation{}
 	for line := range strings.Lines(string(b)) {
@@ -154,7 +154,8 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 		blocks = append(blocks, block.Bytes)
 	}
 	if len(blocks) != 3 {
-		return fail(fmt.Sprintf("%d of 3 certificates and keys can be read", len(blocks)))
+		return fail(fmt.Sprintf("found %d PEM blocks, expected 3 (two certificates and a key)",
+			len(blocks)))
 	}
 	ca, err := x509.ParseCertificate(blocks[0])
 	if err != nil {
@@ -169,14 +170,15 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	i.key = blocks[1]
 	key, err := x509.ParsePKCS8PrivateKey(i.key)
 	if k, ok := key.(*ecdsa.PrivateKey); err != nil || !ok || !k.PublicKey.Equal(i.cert.PublicKey) {
-		return fail("the key is not that of the certificate")
+		return fail("the key does not match the certificate")
 	}
 	role, name, err := i.authority.check(i.cert, time.Now())
 	if fault, ok := errors.AsType[*CertError](err); ok {
-		return nil, &IdentityError{file, "the certificate in it: " + fault.reason()}
+		return nil, &IdentityError{file, "invalid certificate in the invitation: " + fault.reason()}
 	}
 	if role != RoleNode {
-		return nil, &IdentityError{file, fmt.Sprintf("it is for the %s %s, not a node", role, name)}
+		return nil, &IdentityError{file, fmt.Sprintf("the invitation is for %s %s, not for a node",
+			role, name)}
 	}
 	i.Name = name
 	return i, nil
@@ -187,11 +189,11 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 // than that of the invitation, Unpack fails and changes nothing.
 func (i *Invitation) Unpack(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("create certificate directory: %w", err)
 	}
 	unlock, err := lockDir(dir)
 	if err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
 	var missing []invitedFile
@@ -203,11 +205,11 @@ func (i *Invitation) Unpack(dir string) error {
 			continue
 		}
 		if err != nil {
-			return fmt.Errorf("netquic: %w", err)
+			return fmt.Errorf("unpack invitation: %w", err)
 		}
 		if have, _ := pem.Decode(b); have == nil || !bytes.Equal(have.Bytes, f.block.Bytes) {
-			return &IdentityError{path, "another one than in the invitation of " + i.Name +
-				"; it is not replaced"}
+			return &IdentityError{path, "differs from the file in the invitation for " + i.Name +
+				"; refusing to overwrite it"}
 		}
 	}
 	for _, f := range missing {

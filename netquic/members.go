@@ -35,7 +35,7 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 	}
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return nil, nil, fmt.Errorf("netquic: %w", err)
+		return nil, nil, fmt.Errorf("list certificates: %w", err)
 	}
 	list := []Member{newMember(dir, authorityName, a.cert)}
 	list[0].Role = RoleAuthority
@@ -89,7 +89,7 @@ func IssueNextNode(dir string) (name string, err error) {
 func nextNode(dir string) (string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return "", fmt.Errorf("netquic: %w", err)
+		return "", fmt.Errorf("list certificates: %w", err)
 	}
 	last := uint64(0)
 	for _, e := range entries {
@@ -141,7 +141,7 @@ func (a *Authority) readMember(dir, name string) Member {
 	case err != nil:
 		m.Err = err
 	case !key.PublicKey.Equal(leaf.PublicKey):
-		m.Err = errors.New("netquic: the key beside it is another one")
+		m.Err = errors.New("the key file does not match the certificate")
 	}
 	return m
 }

@@ -34,7 +34,7 @@ func (c *peerConn) run() {
 				break
 			}
 			if n == peerLanes {
-				c.close(ReasonMalformed, "a third lane")
+				c.close(ReasonMalformed, "too many streams")
 				break
 			}
 			wg.Go(newPeerLane(c, stream).read)
@@ -54,7 +54,7 @@ func (c *peerConn) welcome() error {
 			return stream.Close()
 		}
 	}
-	c.close(ReasonMalformed, "no stream for a welcome")
+	c.close(ReasonMalformed, "cannot open a stream for the welcome frame")
 	return err
 }
 
@@ -82,7 +82,7 @@ func (c *peerConn) readDatagrams() {
 		c.p.counters.bytesIn.Add(uint64(len(b)))
 		f, n, _, err := parseFrame(b, peerSide, c.p.s.o.MaxFrameBytes)
 		if err == nil && (n == 0 || n != len(b)) {
-			err = &FrameError{ReasonMalformed, "a datagram that is not one frame"}
+			err = &FrameError{ReasonMalformed, "datagram is not exactly one frame"}
 		}
 		if err != nil {
 			c.fail(err)

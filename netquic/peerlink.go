@@ -163,9 +163,9 @@ func (pr *peer) dialError(err error) error {
 	}
 	var te *quic.TransportError
 	if errors.As(err, &te) && te.ErrorCode == alertNoProtocol {
-		err = errors.New("it does not speak " + PeerProtocol)
+		err = errors.New("the peer does not support protocol " + PeerProtocol)
 	}
-	return fmt.Errorf("netquic: connect to peer %s at %s: %w", pr.name, pr.addr, closeCause(err))
+	return fmt.Errorf("connect to peer %s at %s: %w", pr.name, pr.addr, closeCause(err))
 }
 
 // readWelcome waits for the peer's word that it has let this node in.

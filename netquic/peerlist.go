@@ -47,10 +47,10 @@ func (p *Peers) check(peers map[string]string) error {
 			return err
 		}
 		if name == p.s.o.Cluster.name {
-			return fmt.Errorf("netquic: node %s among its own peers", name)
+			return fmt.Errorf("node %s is listed among its own peers", name)
 		}
 		if err := checkAddr(addr); err != nil {
-			return fmt.Errorf("netquic: peer %s: %w", name, err)
+			return fmt.Errorf("peer %s: %w", name, err)
 		}
 	}
 	return nil
@@ -86,7 +86,8 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 				removed = append(removed, c)
 			}
 		case addr != pr.addr:
-			p.endLocked(pr, &CloseError{Reason: ReasonDone, Detail: "it has another address"})
+			p.endLocked(pr, &CloseError{Reason: ReasonDone, Detail: "the peer's address has " +
+				"changed"})
 		default:
 			next.byName[name] = pr
 		}

@@ -91,7 +91,7 @@ type Peers struct {
 // Shutdown. Options.Cluster must be set. What comes from peers is taken once Serve runs.
 func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	if s.o.Cluster == nil {
-		return nil, errors.New("netquic: StartPeers without Options.Cluster")
+		return nil, errors.New("cannot start peers: Options.Cluster is not set")
 	}
 	orDefault(&o.RequestBytes, 8<<20)
 	orDefault(&o.BulkBytes, 8<<20)
@@ -107,7 +107,7 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 		return nil, ErrClosed
 	}
 	if s.peers.Load() != nil {
-		return nil, errors.New("netquic: StartPeers called twice")
+		return nil, errors.New("cannot start peers: StartPeers was already called")
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.list.Store(&peerList{})

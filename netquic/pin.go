@@ -36,7 +36,8 @@ func ParsePin(s string) (p Pin, err error) {
 			return p, nil
 		}
 	}
-	return p, fmt.Errorf("netquic: pin %q is not %q and %d hex digits", s, pinPrefix, 2*len(p))
+	return p, fmt.Errorf("invalid pin %q: must be %q followed by %d hex digits",
+		s, pinPrefix, 2*len(p))
 }
 
 // ReadPin returns the pin of the certificate in a PEM file, such as CertFile of a server's
@@ -44,7 +45,7 @@ func ParsePin(s string) (p Pin, err error) {
 func ReadPin(certPath string) (Pin, error) {
 	b, err := os.ReadFile(certPath)
 	if err != nil {
-		return Pin{}, fmt.Errorf("netquic: %w", err)
+		return Pin{}, fmt.Errorf("read certificate: %w", err)
 	}
 	leaf, err := parseCert(certPath, b)
 	if err != nil {
@@ -64,11 +65,11 @@ type PinMismatchError struct {
 }
 
 func (e *PinMismatchError) Error() string {
-	s := fmt.Sprintf("netquic: %s has key %s, not the expected %s", e.Addr, e.Got, e.Want)
+	s := fmt.Sprintf("the node at %s has public key %s, not the expected %s", e.Addr, e.Got, e.Want)
 	if e.File == "" {
 		return s
 	}
-	return s + "; if the node was set up anew, run:\n" + trustCommand(e.Addr, e.Got, e.File)
+	return s + "; if the node was reinstalled, run:\n" + trustCommand(e.Addr, e.Got, e.File)
 }
 
 // trustCommand is the line to paste that makes p the pin of addr.
@@ -87,8 +88,8 @@ type UnknownServerError struct {
 }
 
 func (e *UnknownServerError) Error() string {
-	return fmt.Sprintf("netquic: %s is unknown and has key %s; if its log says the same, run:\n%s",
-		e.Addr, e.Pin, trustCommand(e.Addr, e.Pin, e.File))
+	return fmt.Sprintf("the node at %s is unknown and has public key %s; if the node's log shows "+
+		"the same key, run:\n%s", e.Addr, e.Pin, trustCommand(e.Addr, e.Pin, e.File))
 }
 
 // verifier decides whether a server is the one meant. Immutable.
@@ -105,7 +106,7 @@ var knownServers sync.Mutex
 // verify runs for every handshake, resumed ones included.
 func (v *verifier) verify(cs tls.ConnectionState) error {
 	if len(cs.PeerCertificates) == 0 {
-		return errors.New("netquic: the server showed no certificate")
+		return errors.New("the server presented no certificate")
 	}
 	got := pinOf(cs.PeerCertificates[0])
 	if v.pin != (Pin{}) {
@@ -162,7 +163,7 @@ func Remember(file, addr string, p Pin) error {
 func rememberLocked(file, addr string, p Pin) error {
 	text, err := os.ReadFile(file)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("read known nodes file: %w", err)
 	}
 	var kept []byte
 	for line := range bytes.Lines(text) {
@@ -179,7 +180,7 @@ func rememberLocked(file, addr string, p Pin) error {
 		return nil
 	}
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
-		return fmt.Errorf("netquic: %w", err)
+		return fmt.Errorf("update known nodes file: %w", err)
 	}
 	return writeFile(file, kept, 0o600)
 }
@@ -190,7 +191,7 @@ func (v *verifier) lookup() (Pin, bool, error) {
 		return Pin{}, false, nil
 	}
 	if err != nil {
-		return Pin{}, false, fmt.Errorf("netquic: %w", err)
+		return Pin{}, false, fmt.Errorf("read known nodes file: %w", err)
 	}
 	return findPin(b, v.addr, v.file)
 }
@@ -205,7 +206,7 @@ func findPin(text []byte, addr, file string) (Pin, bool, error) {
 			continue
 		}
 		if len(fields) != 2 {
-			return Pin{}, false, fmt.Errorf("netquic: %s:%d: not an address and a pin", file, n)
+			return Pin{}, false, fmt.Errorf("%s:%d: expected an address and a pin", file, n)
 		}
 		pin, err := ParsePin(fields[1])
 		if err != nil {
@@ -214,7 +215,7 @@ func findPin(text []byte, addr, file string) (Pin, bool, error) {
 		return pin, true, nil
 	}
 	if err := lines.Err(); err != nil {
-		return Pin{}, false, fmt.Errorf("netquic: %s: %w", file, err)
+		return Pin{}, false, fmt.Errorf("read known nodes file %s: %w", file, err)
 	}
 	return Pin{}, false, nil
 }

@@ -68,15 +68,15 @@ func Listen(addr string, o Options) (*Server, error) {
 		o.Identity = &o.Cluster.Identity
 	}
 	if o.Identity == nil {
-		return nil, errors.New("netquic: Options.Identity is missing")
+		return nil, errors.New("cannot listen: Options.Identity is missing")
 	}
 	if o.RequireClientCert && o.Cluster == nil {
-		return nil, errors.New("netquic: Options.RequireClientCert without Options.Cluster")
+		return nil, errors.New("cannot listen: Options.RequireClientCert needs Options.Cluster")
 	}
 	o = o.withDefaults(30 * time.Second)
 	socket, err := o.listenSocket(addr)
 	if err != nil {
-		return nil, fmt.Errorf("netquic: listen %s: %w", addr, err)
+		return nil, fmt.Errorf("listen %s: %w", addr, err)
 	}
 	s := &Server{
 		o:       o,
@@ -101,7 +101,7 @@ func Listen(addr string, o Options) (*Server, error) {
 	conf.EnableDatagrams = o.Cluster != nil
 	s.listener, err = s.transport.Listen(s.tlsConfig(), conf)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("netquic: listen %s: %w", addr, err), socket.Close())
+		return nil, errors.Join(fmt.Errorf("listen %s: %w", addr, err), socket.Close())
 	}
 	return s, nil
 }
@@ -118,7 +118,7 @@ func (s *Server) admit(ctx context.Context, _ *quic.ClientInfo) (context.Context
 	if c.connections.Add(1) > s.maxConnections() {
 		c.connections.Add(-1)
 		c.refused.Add(1)
-		return nil, errors.New("netquic: too many connections")
+		return nil, errors.New("too many connections")
 	}
 	c.handshakes.Add(1)
 	a := &admission{server: s}
@@ -162,7 +162,7 @@ func (s *Server) Serve(ctx context.Context, h Handler) error {
 	}
 	if s.serving {
 		s.mu.Unlock()
-		return errors.New("netquic: Serve called twice")
+		return errors.New("cannot serve: Serve was already called")
 	}
 	s.serving = true
 	s.handler = h
@@ -191,7 +191,7 @@ func (s *Server) accept() error {
 		}
 		if err != nil {
 			go s.Shutdown(context.Background())
-			return fmt.Errorf("netquic: %w", err)
+			return fmt.Errorf("accept connection: %w", err)
 		}
 		if a, ok := qc.Context().Value(admissionKey{}).(*admission); ok {
 			a.accepted()

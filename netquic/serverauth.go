@@ -41,7 +41,7 @@ func (s *Server) tlsConfig() *tls.Config {
 			s.counters.wrongProtocol.Add(1)
 		case s.counters.connections.Load() > int64(s.o.MaxConnections):
 			s.counters.refused.Add(1)
-			return nil, errors.New("netquic: too many connections") // the rest is for peers
+			return nil, errors.New("too many connections") // the rest is for peers
 		}
 		return clients, nil // which has no protocol in common with a wrong one
 	}

@@ -311,7 +311,7 @@ func (l *serverLane) settle() {
 // finish completes the answer that starts at resp[start:] with an open response.
 func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 	if len(resp) < start+responseBytes {
-		panic("netquic: the handler did not append its answer to dst")
+		panic("netquic: the handler did not append its response to dst")
 	}
 	if len(resp)-start > maxBytes {
 		return appendStatus(resp[:start], id, statusTooLarge)

@@ -293,7 +293,7 @@ func (l *clientLane) ended(err error) {
 		l.s.close(fe.Reason, fe.Detail, err)
 	case errors.Is(err, io.EOF) && l.in.partial() > 0:
 		l.s.close(ReasonTruncated, ReasonTruncated.String(),
-			&FrameError{ReasonTruncated, "the lane ended inside a frame"})
+			&FrameError{ReasonTruncated, "the stream ended inside a frame"})
 	case errors.Is(err, io.EOF):
 		l.s.drain()
 		l.fail(errDraining, true)

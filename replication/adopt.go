@@ -21,7 +21,7 @@ import (
 // under the new stamp, or was refused.
 
 // errStale refuses work for owners that are others by now. Nothing has changed.
-var errStale = errors.New("replication: the owners of the partition have changed")
+var errStale = errors.New("the replicas of the partition have changed")
 
 // adoption is a topology on its way into the store.
 type adoption struct {

@@ -26,7 +26,8 @@ func (e aloneError) Unwrap() error { return wire.ErrBadRequest }
 
 func checkLevel(l ring.Level) error {
 	if _, err := l.Need(1); err != nil {
-		return aloneError(fmt.Sprintf("this node is by itself: it has one replica, not %d", l))
+		return aloneError(fmt.Sprintf("a standalone node has one replica, but the consistency "+
+			"level requires %d", l))
 	}
 	return nil
 }
@@ -134,8 +135,8 @@ func (n *Node) register(ctx context.Context, op *wire.Op, dst []byte, now int64)
 
 func (p *Pairs) notLinearizable() error {
 	if !p.isObjects {
-		return fmt.Errorf("%w: the data are in the layout of an earlier version, which has none: "+
-			"see kvd adopt", wire.ErrNotLinearizable)
+		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
+			"them: migrate it with kvd adopt", wire.ErrNotLinearizable)
 	}
 	return wire.NotLinearizableAlone()
 }

@@ -26,7 +26,8 @@ func (c *Core) refusesBatch(op *wire.Op) error {
 		isApart = isApart || c.cfg.Policy(w.Key) == version.Linearizable
 	}
 	if isApart {
-		return &wire.BatchError{Reason: "a linearizable bucket changes one key at a time"}
+		return &wire.BatchError{Reason: "linearizable buckets do not support batches; write one " +
+			"key at a time"}
 	}
 	return nil
 }

@@ -19,7 +19,7 @@ import (
 // a node that is down have held is then missed until that is back.
 
 // errBehind is why a page is not sent.
-var errBehind = errors.New("replication: what this node has of the partition is not all")
+var errBehind = errors.New("the replica is still catching up on this partition")
 
 // awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
 // A partition that awaits none has no entry.

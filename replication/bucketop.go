@@ -164,7 +164,7 @@ func (b *bucketOp) fault(c *Core) error {
 		case !c.reachable(m.ID):
 			who = append(who, fmt.Sprintf("%s is down", m.ID))
 		case !hasSaid && c.now.Since >= b.deadline:
-			who = append(who, fmt.Sprintf("%s does not answer", m.ID))
+			who = append(who, fmt.Sprintf("%s does not respond", m.ID))
 		case hasSaid && h != wire.Holding{}:
 			who = append(who, fmt.Sprintf("%s %v", m.ID, h))
 		}
@@ -172,8 +172,8 @@ func (b *bucketOp) fault(c *Core) error {
 	if len(who) == 0 {
 		return nil
 	}
-	return &ring.ChangeError{Reason: "a bucket becomes linearizable, or stops to be, only " +
-		"while it is empty and all nodes are up; " + strings.Join(who, "; ")}
+	return &ring.ChangeError{Reason: "a bucket can be changed to or from linearizable only while " +
+		"it is empty and all nodes are up; " + strings.Join(who, "; ")}
 }
 
 // open has the bucket opened: under its next policy unless something is against it.
@@ -202,7 +202,8 @@ func (b *bucketOp) open(c *Core, fault error) {
 			if err = fault; after.Rules().Rule(name).Policy.String() == b.change.Rule {
 				err = nil
 			} else if fault == nil {
-				err = &ring.ChangeError{Reason: "somebody else has changed the bucket meanwhile"}
+				err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another " +
+					"request"}
 			}
 		}
 		b.done(c, base, after, err)

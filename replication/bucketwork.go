@@ -20,7 +20,8 @@ func (r *Replica) policy(key []byte) version.Policy {
 
 // errClosed refuses to write into a bucket that is on its way to another policy. Nothing has
 // changed, and it takes a moment.
-var errClosed = fmt.Errorf("%w: the bucket of the key is being changed", wire.ErrOverloaded)
+var errClosed = fmt.Errorf("%w: the rule of the key's bucket is being changed; try again shortly",
+	wire.ErrOverloaded)
 
 // holding counts what there is of a bucket.
 func (r *Replica) holding(w *Work) error {
@@ -99,8 +100,8 @@ func checkKinds(store Store, rules ring.Rules) error {
 			err := r.eachOf(name, part, nil, func(key, object []byte) (more bool, err error) {
 				o, err := version.DecodeObject(object)
 				if _, isRecord := cas.RecordOf(o); err == nil && !isRecord {
-					err = fmt.Errorf("replication: the bucket %q has %q from before, and can "+
-						"become linearizable when it is empty: kvd bucket set", name, key)
+					err = fmt.Errorf("bucket %q cannot be linearizable because it already "+
+						"contains key %q; empty the bucket, then run kvd bucket set", name, key)
 				}
 				return err == nil, err
 			})

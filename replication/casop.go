@@ -37,7 +37,7 @@ const (
 )
 
 // errNotAsRead refuses a write with the context of a read. Released clients know this status.
-var errNotAsRead = fmt.Errorf("%w: the key has changed since it was read: read it again",
+var errNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read it again",
 	wire.ErrBadRequest)
 
 // isLinearizable reports whether one order of its writes is kept for a key.

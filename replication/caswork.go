@@ -62,7 +62,7 @@ func (r *Replica) loadPledges() error {
 	for it.Next() {
 		key, b := it.Key()[len(pledgePrefix):], it.Value()
 		if len(key) != 2 || len(b) < diskBytes || binary.BigEndian.Uint16(key) >= ring.Partitions {
-			damaged := errors.New("replication: what this node has promised is damaged")
+			damaged := errors.New("the Paxos promises stored on this node are corrupt")
 			return errors.Join(damaged, it.Close())
 		}
 		p, err := cas.DecodePledge(b[diskBytes:])
@@ -103,7 +103,7 @@ type question struct {
 func recordOf(o version.Object, key []byte) (cas.Record, error) {
 	rec, ok := cas.RecordOf(o)
 	if !ok {
-		return rec, &version.ObjectError{Reason: fmt.Sprintf("that of %q is no record of a "+
+		return rec, &version.ObjectError{Reason: fmt.Sprintf("key %q does not hold a record of a "+
 			"linearizable bucket", key)}
 	}
 	return rec, nil

@@ -202,13 +202,12 @@ func (c *Core) clockFault() error {
 	case v == clockRight:
 		return nil
 	case v == clockUnknown:
-		return fmt.Errorf("%w: %s has not heard yet from most nodes what time it is there",
+		return fmt.Errorf("%w: %s has not yet compared its clock with a majority of the nodes",
 			wire.ErrClock, c.self)
 	case ahead < 0:
-		return fmt.Errorf("%w: that of %s is %v behind other nodes", wire.ErrClock, c.self, -ahead)
+		return fmt.Errorf("%w: %s is %v behind other nodes", wire.ErrClock, c.self, -ahead)
 	default:
-		return fmt.Errorf("%w: that of %s is %v ahead of other nodes", wire.ErrClock, c.self,
-			ahead)
+		return fmt.Errorf("%w: %s is %v ahead of other nodes", wire.ErrClock, c.self, ahead)
 	}
 }
 

@@ -142,7 +142,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	}
 	r.takeTrees(&life)
 	if last > 0 && len(life.trees) == 0 {
-		o.Logger.Info("all objects are read once, to build the trees")
+		o.Logger.Info("reading all objects once to rebuild the Merkle trees")
 	}
 	seed := new(maphash.Hash).Sum64()
 	c := &Cluster{
@@ -209,7 +209,8 @@ func (c *Cluster) Run(ctx context.Context) error {
 	wg.Go(func() { c.tickLoop(ctx) })
 	wg.Go(func() {
 		if err := dropGrown(ctx, c.node.db); err != nil && ctx.Err() == nil {
-			c.options.Logger.Error("data from before the cluster are still there", "error", err)
+			c.options.Logger.Error("cannot delete the standalone data left over from the "+
+				"conversion to a cluster", "error", err)
 		}
 	})
 	wg.Go(func() { c.watchDamage(ctx) })
@@ -229,7 +230,7 @@ func (c *Cluster) giveUp() {
 		err := wire.ErrDraining
 		mayHave := p.kind == wire.KindWrite || p.kind == wire.KindBatch || p.kind == wire.KindChange
 		if mayHave { // some nodes may have it
-			err = fmt.Errorf("%w: the node stopped amid the write", wire.ErrInDoubt)
+			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
 		p.answer(wire.AppendError(nil, err, true))
 	}
@@ -254,8 +255,8 @@ func (c *Cluster) watchDamage(ctx context.Context) {
 // trustTrees has the next start take the trees, unless something is damaged.
 func (c *Cluster) trustTrees() {
 	if err := c.replica.trustTrees(c.node.db.Metrics().Damaged == 0); err != nil {
-		c.options.Logger.Warn("cannot note whether the next start may take the trees",
-			"error", err)
+		c.options.Logger.Warn("cannot record whether the stored Merkle trees are valid for the "+
+			"next start", "error", err)
 	}
 }
 
@@ -318,8 +319,8 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		}
 		if tell {
 			told = true
-			c.options.Logger.Warn("messages of a node are refused: its --cluster list or its " +
-				"--buckets differ from those of this one")
+			c.options.Logger.Warn("rejecting messages from a node whose --cluster list or " +
+				"--buckets differ from this node's")
 		}
 	}
 }
@@ -329,7 +330,7 @@ func (c *Cluster) logVerdict(o opinion) {
 	if o.is == Alive {
 		level = slog.LevelInfo
 	}
-	c.options.Logger.Log(context.Background(), level, "a node is "+o.is.String(),
+	c.options.Logger.Log(context.Background(), level, "peer is "+o.is.String(),
 		"node", string(o.id), "before", o.was.String())
 }
 
@@ -359,13 +360,13 @@ func (c *Cluster) PeerDown(name string, err error) {
 // PeerRefused is told that this node has refused the certificate of another one or, byPeer, that a
 // node has refused this one's.
 func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
-	why := "a certificate is refused"
+	why := "rejected a peer's certificate"
 	switch _, member := c.placement().Member(ring.NodeID(name)); {
 	case byPeer:
-		why = "a node refuses this one: it is no member there, or was given up, or its " +
-			"certificate is not valid there; that node's log says which"
+		why = "a peer rejects this node as a non-member, as declared dead, or for an invalid " +
+			"certificate; the peer's log has the reason"
 	case name != "" && !member:
-		why = "a node is refused: it is no member of the cluster, or was given up"
+		why = "rejected a node that is not a member of the cluster or was declared dead"
 	}
 	c.options.Logger.Warn(why, "node", name, "reason", err)
 	if byPeer {
@@ -427,7 +428,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return c.plain(ctx, req, dst), nil
 	case wire.KindScan:
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
-			Reason: "a cluster does this partition by partition"}, false), nil
+			Reason: "a cluster must be scanned partition by partition"}, false), nil
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
 		wire.KindRing, wire.KindMembers, wire.KindChange:
 	default:

@@ -153,20 +153,21 @@ func why(objects []version.Object, merged *version.Object, p version.Policy, now
 	live := len(merged.ValuesAt(now))
 	switch {
 	case len(objects) == 0:
-		return "no node that answered has the key"
+		return "none of the nodes that responded has the key"
 	case merged.HasExpired(now) && live == 0:
-		return "its value has expired"
+		return "the value has expired"
 	case merged.Deleted():
-		return "it was deleted: the tombstone has seen every value"
+		return "the key was deleted: the tombstone supersedes every value"
 	case live > 1:
-		return fmt.Sprintf("%d writes did not see each other: all are kept until one is made "+
-			"with the context of a read", live)
+		return fmt.Sprintf("%d writes were concurrent: all are kept as siblings until a write "+
+			"with the context of a read replaces them", live)
 	case same:
-		return "all nodes that have it agree"
+		return "all nodes that have the key agree"
 	case p == version.Linearizable:
-		return "it was decided last"
+		return "this is the latest value accepted through Paxos"
 	case p == version.LastWriterWins:
-		return "it has seen what the others hold, or was written later"
+		return "this value supersedes those of the other replicas, or has a later timestamp " +
+			"(last-write-wins)"
 	}
-	return "it has seen what the others hold"
+	return "this value supersedes those of the other replicas"
 }

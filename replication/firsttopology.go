@@ -63,8 +63,8 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 			return known, nil, err
 		}
 	case o.Placement == nil:
-		return known, nil, errors.New("replication: the database knows of no cluster, and " +
-			"neither a placement nor a topology is given")
+		return known, nil, errors.New("the database belongs to no cluster, and the options " +
+			"contain neither a placement nor a topology")
 	case o.Placement.Epoch != 1:
 		return known, nil, nil
 	default:
@@ -92,7 +92,7 @@ func (o *ClusterOptions) placeOf(t *ring.Topology) (*ring.Placement, error) {
 		}
 	}
 	if m, ok := place.Member(o.Self); !ok || m.State == ring.Lost {
-		return nil, fmt.Errorf("replication: %s is no member of the cluster", o.Self)
+		return nil, fmt.Errorf("%s is not a member of the cluster", o.Self)
 	}
 	return place, nil
 }

@@ -24,8 +24,8 @@ const (
 )
 
 // errDuplicate stops a node that no peer admits because another process has its name.
-var errDuplicate = errors.New("replication: another process is connected to the cluster under " +
-	"the ID of this node; a copy of a data directory cannot run beside the original")
+var errDuplicate = errors.New("another process is connected to the cluster under the ID of this " +
+	"node; a copy of a data directory cannot run beside the original")
 
 // streak tracks an event that repeats at every attempt to connect.
 type streak struct{ first, last time.Time }
@@ -127,8 +127,8 @@ type secondClusterError struct {
 }
 
 func (e *secondClusterError) Error() string {
-	return fmt.Sprintf("replication: this node is a cluster of one, but %s at %s belongs to "+
-		"another cluster that has %s as a member; if %[3]s lost its disk, stop it, empty its data "+
+	return fmt.Sprintf("this node is a single-node cluster, but %s at %s belongs to another "+
+		"cluster that has %s as a member; if %[3]s lost its disk, stop it, empty its data "+
 		"directory and start it with --join %[2]s", e.by, e.addr, e.self)
 }
 
@@ -144,7 +144,7 @@ func (c *Cluster) calledByStranger(name string, own peerClaim, from caller) {
 	}
 	err := &secondClusterError{string(c.options.Self), name, from.addr, time.Now()}
 	if c.secondCluster() == nil {
-		c.options.Logger.Error("clients are refused", "reason", err)
+		c.options.Logger.Error("rejecting client requests", "reason", err)
 	}
 	c.second.Store(err)
 }

@@ -81,7 +81,7 @@ func (g *growth) load(db *lsm.DB) {
 	g.course = course(d.Byte())
 	g.cursor = bytes.Clone(d.Field())
 	if err == nil && (d.Reason != "" || len(d.Rest) > 0 || self == "" || g.course >= courses) {
-		err = fmt.Errorf("replication: the record of a growing node cannot be read: %x", b)
+		err = fmt.Errorf("cannot decode the progress record of the conversion to a cluster: %x", b)
 	}
 	g.begin(self)
 	g.err, g.limited = err, g.course != takingBack
@@ -168,7 +168,7 @@ func (b *growingBatch) Delete(key []byte) {
 func (p *Pairs) StartGrowing(ctx context.Context, self ring.NodeID) error {
 	g := &p.growth
 	if !p.isObjects {
-		return errors.New("replication: the database is in the layout of an earlier version")
+		return errors.New("cannot convert to a cluster: the database has the legacy layout")
 	}
 	g.starting.Lock()
 	defer g.starting.Unlock()
@@ -329,7 +329,7 @@ func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
 // Nobody may write to it meanwhile, nor use p afterwards.
 func (p *Pairs) BecomeMember(o ClusterOptions) error {
 	if g := &p.growth; !p.isGrown() || g.self != o.Self {
-		return fmt.Errorf("replication: the database has not grown into that of %s", o.Self)
+		return fmt.Errorf("the database has not been converted for cluster member %s", o.Self)
 	}
 	if hasKeys(p.db, []byte{expiryPrefix}, []byte{expiryPrefix + 1}) {
 		o.level = ring.Expiry

@@ -31,8 +31,8 @@ type TooLargeError struct {
 }
 
 func (e *TooLargeError) Error() string {
-	return fmt.Sprintf("replication: %d pairs are too large for a cluster, which takes keys of %d "+
-		"and values of %d bytes", e.Pairs, wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes)
+	return fmt.Sprintf("%d key-value pairs are too large for a cluster, which limits keys to %d "+
+		"bytes and values to %d bytes", e.Pairs, wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes)
 }
 
 const tooLargeNamed = 10
@@ -74,8 +74,8 @@ const spareRoom = 250e6
 type RoomError struct{ Needed, Free int64 }
 
 func (e *RoomError) Error() string {
-	return fmt.Sprintf("a node that becomes one of a cluster copies its data first: for that its "+
-		"disk needs %d MB free, and has %d", e.Needed/1e6, e.Free/1e6)
+	return fmt.Sprintf("converting to a cluster copies the node's data, which needs %d MB of "+
+		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
 }
 
 // checkRoom fails with *RoomError if the disk has less free than that many bytes and some to spare.

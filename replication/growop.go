@@ -24,8 +24,8 @@ func (n *Node) growOp(ctx context.Context, req, dst []byte) []byte {
 	case n.draining.Load():
 		err = wire.ErrDraining
 	case !n.pairs.isObjects:
-		err = &ring.ChangeError{Reason: "the data are in the layout of an earlier version, which " +
-			"cannot grow: see kvd adopt"}
+		err = &ring.ChangeError{Reason: "the data directory has the legacy layout and cannot be " +
+			"converted to a cluster; migrate it with kvd adopt"}
 	case change.Do == ring.Abort && op.OnlyPlan:
 		err = n.pairs.CanStopGrowing()
 	case change.Do == ring.Abort:
@@ -80,8 +80,9 @@ func (e *TooLargeError) inWords() string {
 	if more := e.Pairs - len(keys); more > 0 {
 		keys = append(keys, fmt.Sprintf("and %d more", more))
 	}
-	return fmt.Sprintf("a cluster keeps keys of %d and values of %d bytes at most; too large "+
-		"are: %s", wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes, strings.Join(keys, ", "))
+	return fmt.Sprintf("a cluster limits keys to %d bytes and values to %d bytes; these keys "+
+		"exceed a limit: %s",
+		wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes, strings.Join(keys, ", "))
 }
 
 func (n *Node) tellGrowth() {

@@ -22,7 +22,7 @@ const HintsMax = 4 << 20
 
 // ErrHintsFull refuses to stand in for a node that is owed too much already, or by a node that is
 // to hold nothing any more.
-var ErrHintsFull = errors.New("replication: too many hints for one node")
+var ErrHintsFull = errors.New("too many pending hints for one node")
 
 // hintCounts are the numbers of hints in the store by the node they are for.
 type hintCounts struct {

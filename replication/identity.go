@@ -93,11 +93,11 @@ func hasPairsFromBefore(db *lsm.DB) bool {
 type OwnedError struct{ Node ring.NodeID }
 
 func (e *OwnedError) Error() string {
-	return fmt.Sprintf("replication: the data belongs to node %s of a cluster", e.Node)
+	return fmt.Sprintf("the data directory belongs to node %s of a cluster", e.Node)
 }
 
 // errProgram is for a database whose application id is another's.
-var errProgram = errors.New("replication: the data belongs to another program")
+var errProgram = errors.New("the data directory belongs to another program")
 
 // CheckUnowned fails with *OwnedError for the database of a node of a cluster, which only that node
 // can make sense of. It changes nothing. Damage where the answer would be is not told: it keeps
@@ -172,7 +172,7 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		return 0, errProgram
 	}
 	if !isOurs {
-		return 0, &IdentityError{"a node without a", "cluster", "node " + string(self)}
+		return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 	}
 	if last, err = claimStore(EngineStore{db}, self); err != nil {
 		return 0, err

@@ -198,7 +198,7 @@ func (r *Replica) loadDropped() error {
 	for it.Next() {
 		key, stamp := it.Key()[len(droppedPrefix):], it.Value()
 		if len(key) != 2 || len(stamp) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
-			damaged := errors.New("replication: the note of a dropped partition is damaged")
+			damaged := errors.New("the record of a dropped partition is corrupt")
 			return errors.Join(damaged, it.Close())
 		}
 		r.parts[binary.BigEndian.Uint16(key)].dropped = binary.BigEndian.Uint64(stamp)

@@ -61,10 +61,11 @@ func (c *Core) mayBegin(from origin, op wire.Op, raw []byte, deadline time.Durat
 	}
 	if c.topology == nil {
 		if op.Ends() {
-			c.refuse(from, &wire.ExpiryError{Reason: "the members of this cluster are fixed, and " +
-				"its values do not expire"})
+			c.refuse(from, &wire.ExpiryError{Reason: "expiry is not supported in a cluster with " +
+				"a fixed member list"})
 		} else {
-			c.refuse(from, &wire.BatchError{Reason: "the members of this cluster are fixed"})
+			c.refuse(from, &wire.BatchError{Reason: "batches are not supported in a cluster with " +
+				"a fixed member list"})
 		}
 		return false
 	}
@@ -93,9 +94,9 @@ func (e *levelOp) wake(c *Core) {
 		return
 	// Until then it is tried again: members that have just met know little of each other.
 	case isOver && !isRaised && r.failed != nil && r.level == need && r.at >= e.began:
-		what := "values cannot expire yet"
+		what := "expiry is not available yet"
 		if need == ring.Batches {
-			what = "the cluster takes no batches yet"
+			what = "batches are not available yet"
 		}
 		c.end(e.id)
 		c.refuse(e.from, fmt.Errorf("%s: %w", what, r.failed))
@@ -145,6 +146,6 @@ func (c *Core) canRaise(level uint64) error {
 	if len(old) == 0 {
 		return nil
 	}
-	return &ring.ChangeError{Reason: fmt.Sprintf("all members have to know of that, and "+
-		"these run an older version or are down: %s", strings.Join(old, ", "))}
+	return &ring.ChangeError{Reason: fmt.Sprintf("every member must support the feature, but "+
+		"these are down or run an older version: %s", strings.Join(old, ", "))}
 }

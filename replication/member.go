@@ -325,7 +325,7 @@ func decodeGossip(b []byte) (rows []gossipRow, wantReply bool, err error) {
 		r := gossipRow{number: d.Fixed32(), incarnation: d.Fixed32(), heartbeat: d.Uvarint()}
 		suspect := d.Byte()
 		if suspect > 1 {
-			d.Fail("unknown verdict")
+			d.Fail("unknown liveness state")
 		}
 		r.suspect = suspect == 1
 		rows = append(rows, r)

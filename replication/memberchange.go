@@ -87,16 +87,16 @@ func (c *Core) mayChange(change ring.Change) error {
 		case !isDead:
 			silent = append(silent, string(m.ID))
 		case c.known.Turn == 1: // the founding needs all
-			return &ring.ChangeError{Reason: fmt.Sprintf("the nodes of this cluster have not all "+
-				"met yet, and until then none can be given up: start %s once more by its name, "+
-				"with an empty directory if its disk is lost", m.ID)}
+			return &ring.ChangeError{Reason: fmt.Sprintf("no node can be declared dead until all "+
+				"initial members have connected to each other; start %s again under the same ID, "+
+				"with an empty data directory if its disk is lost", m.ID)}
 		}
 	}
 	if len(silent) == 0 {
 		return nil
 	}
-	return &ring.ChangeError{Reason: fmt.Sprintf("%s cannot follow the first change of the "+
-		"members: it runs an older version, or is down", strings.Join(silent, ", "))}
+	return &ring.ChangeError{Reason: fmt.Sprintf("the first membership change needs support from "+
+		"every member, but these are down or run an older version: %s", strings.Join(silent, ", "))}
 }
 
 // followsChanges reports whether a member runs a version whose members can change. One whose
@@ -108,7 +108,7 @@ func (c *Core) followsChanges(id ring.NodeID) bool {
 }
 
 // errFixed refuses changes where a program has fixed the members.
-var errFixed = &ring.ChangeError{Reason: "the members of this cluster are fixed"}
+var errFixed = &ring.ChangeError{Reason: "this cluster has a fixed member list"}
 
 func topologyOf(v register.Value) (*ring.Topology, error) {
 	t, err := ring.DecodeTopology(v.Data)
@@ -127,7 +127,8 @@ func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.D
 	var change ring.Change
 	if len(op.Change) > 0 {
 		if err := json.Unmarshal(op.Change, &change); err != nil {
-			c.refuse(from, &ring.ChangeError{Reason: "the change cannot be read: " + err.Error()})
+			c.refuse(from, &ring.ChangeError{Reason: "cannot decode the requested " +
+				"change: " + err.Error()})
 			return
 		}
 	}

@@ -11,13 +11,13 @@ import (
 
 // ErrReplaced is why a node ends whose disk was replaced by another one in the meantime. What it
 // holds may have been deleted since: it can join again with an empty directory.
-var ErrReplaced = errors.New("replication: the disk of this node was replaced by another one; " +
-	"empty its directory to use it again. If it is a restored copy, run it apart from the " +
-	"original cluster, or restore all nodes and run: kvd node recover")
+var ErrReplaced = errors.New("the disk of this node was replaced by another one; empty the data " +
+	"directory to use it again. If it is a restored copy, run it isolated from the original " +
+	"cluster, or restore all nodes and run: kvd node recover")
 
 // ErrGivenUp is why a node ends that was given up.
-var ErrGivenUp = errors.New("replication: this node was given up and its share restored " +
-	"elsewhere; empty its directory to join again")
+var ErrGivenUp = errors.New("this node was declared dead and its replicas were rebuilt on other " +
+	"nodes; empty its data directory to join again")
 
 // removalPause is how long a member that was removed keeps its connections: it is to learn that.
 const removalPause = 2 * time.Second

@@ -51,7 +51,7 @@ func mergeAt(its []*lsm.Iter, more []bool, key []byte, now int64,
 	fn func(key []byte, values []version.Sibling) error) error {
 	_, user, ok := ObjectKey(key)
 	if !ok {
-		return fmt.Errorf("replication: %q is no key of an object", key)
+		return fmt.Errorf("%q is not the storage key of an object", key)
 	}
 	var merged version.Object
 	for i, it := range its {

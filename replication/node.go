@@ -215,7 +215,7 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange:
 			return n.valuesOp(ctx, req, dst), nil
 		case wire.KindRing: // that is how clients find out what this is
-			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a node by itself has none"}
+			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
 			return wire.AppendError(dst, err, false), nil
 		}
 	}
@@ -284,7 +284,8 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		return dst, n.Checkpoint(filepath.Clean(dir))
 	case wire.KindBackup:
 		if n.options.Backups == nil {
-			return dst, &wire.MessageError{Kind: r.Kind, Reason: "this program makes no backups"}
+			return dst, &wire.MessageError{Kind: r.Kind, Reason: "this server does not support " +
+				"backups"}
 		}
 		report, err := n.options.Backups.Save(ctx, string(r.URL), time.Unix(int64(r.Moment), 0))
 		if err != nil {

@@ -51,9 +51,10 @@ func (c *Core) refusedBy() (ids []ring.NodeID) {
 type outsiderError struct{ by []ring.NodeID }
 
 func (e *outsiderError) Error() string {
-	return fmt.Sprintf("replication: this node is refused by %s: it was given up or removed, and "+
-		"can join again with an empty directory, or its --cluster list, --buckets or certificate "+
-		"do not fit theirs, or it is a copy of a running node", joinIDs(e.by))
+	return fmt.Sprintf("this node is rejected by %s. Possible causes: it was declared dead or "+
+		"removed (join again with an empty data directory); its --cluster list, --buckets or "+
+		"certificate does not match the cluster's; or it is a copy of a running node",
+		joinIDs(e.by))
 }
 
 func (e *outsiderError) Unwrap() error { return wire.ErrDraining }
@@ -98,10 +99,10 @@ func (c *Cluster) judgeSelf() {
 		*x = exclusion{since: time.Now()}
 	case is && !x.isTold && time.Since(x.since) > exclusionPause:
 		x.isTold = true
-		c.options.Logger.Error("clients are refused: the other nodes do not let this one in",
+		c.options.Logger.Error("rejecting client requests: the other members reject this node",
 			"reason", was)
 	case !is && was != nil && x.isTold:
-		c.options.Logger.Info("clients are served again: the other nodes let this one in")
+		c.options.Logger.Info("serving client requests again: the other members accept this node")
 	}
 	switch {
 	case is && (was == nil || len(was.by) != c.core.standings[refusing]):
@@ -143,7 +144,7 @@ func (c *Cluster) PeerTwins(name string, addrs []string) {
 	c.core.twins[id] = twins{addrs, now.Since}
 	c.mu.Unlock()
 	if !known || now.Since >= old.seen+twinsFor {
-		c.options.Logger.Error("two nodes have one id: stop one of them, or writes are lost",
-			"node", name, "addresses", strings.Join(addrs, ", "))
+		c.options.Logger.Error("two nodes use the same ID; stop one of them, or writes will be "+
+			"lost", "node", name, "addresses", strings.Join(addrs, ", "))
 	}
 }

@@ -45,7 +45,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	}
 }
 
-var errClockBack = errors.New("replication: the clock was set back")
+var errClockBack = errors.New("the system clock was set back")
 
 // sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
 // since 1970, 0 if it does not know any.

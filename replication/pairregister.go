@@ -69,7 +69,7 @@ func (o *order) load(db *lsm.DB) {
 	d := fields.Decoder{Rest: b}
 	o.last = cas.EndOf(d.Uvarint())
 	if err == nil && (d.Reason != "" || len(d.Rest) > 0) {
-		err = fmt.Errorf("replication: the record of the last versions cannot be read: %x", b)
+		err = fmt.Errorf("cannot decode the record of the latest key versions: %x", b)
 	}
 	o.err = err
 	for _, v := range []*atomic.Uint64{&o.begun, &o.applied, &o.durable} {

@@ -139,8 +139,8 @@ func (w *endingWrite) values() (o version.Object) {
 }
 
 // errPlain refuses what only objects can keep.
-var errPlain = &wire.ExpiryError{Reason: "the data are in the layout of an earlier version, " +
-	"which keeps neither when values end nor what a write has seen: see kvd adopt"}
+var errPlain = &wire.ExpiryError{Reason: "the data directory has the legacy layout, which " +
+	"supports neither expiry nor causal contexts; migrate it with kvd adopt"}
 
 // writeAll does writes, all or none. Each replaces what there is.
 func (p *Pairs) writeAll(ctx context.Context, writes []endingWrite, d lsm.Durability) error {

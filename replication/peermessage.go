@@ -98,7 +98,7 @@ type PeerMessageError struct {
 }
 
 func (e *PeerMessageError) Error() string {
-	return fmt.Sprintf("replication: malformed %v message between nodes: %s", e.Kind, e.Reason)
+	return fmt.Sprintf("malformed %v message between nodes: %s", e.Kind, e.Reason)
 }
 
 // peerMessage is any message between nodes; which fields count depends on the kind:
@@ -245,7 +245,7 @@ func (d *decoder) pulled(m *peerMessage) {
 	}
 	m.entries = d.entries(m.kind, m.part)
 	if m.kind == peerPulledCold && len(m.body) != (len(m.entries)+7)/8 {
-		d.Fail("not a bit for each object")
+		d.Fail("bitmap length does not match the number of objects")
 	}
 }
 
@@ -315,7 +315,7 @@ func decodePeerMessage(msg []byte) (m peerMessage, err error) {
 		peerLine:
 		m.body = d.Field()
 		if (m.kind == peerForwarded || m.kind == peerRegister) && len(m.body) == 0 {
-			d.Fail("nothing in it")
+			d.Fail("empty body")
 		}
 	case peerCas, peerRecords, peerCopies:
 		d.cas(&m)
@@ -359,7 +359,7 @@ func decodePeerMessage(msg []byte) (m peerMessage, err error) {
 func (d *decoder) entries(kind peerKind, part ring.Partition) (all []entry) {
 	for len(d.Rest) > 0 {
 		if len(all) == wire.MaxPageEntries {
-			d.Fail("more entries than there can be")
+			d.Fail("too many entries")
 			return nil
 		}
 		e := entry{part: part, key: d.objectKey()}
@@ -369,7 +369,7 @@ func (d *decoder) entries(kind peerKind, part ring.Partition) (all []entry) {
 			e.digest, e.stamp = d.Fixed64(), version.Stamp(d.Fixed64())
 		}
 		if kind == peerWrite && ring.PartitionOf(e.key) != part {
-			d.Fail("a batch of several partitions")
+			d.Fail("batch spans several partitions")
 		}
 		all = append(all, e)
 	}
@@ -379,7 +379,7 @@ func (d *decoder) entries(kind peerKind, part ring.Partition) (all []entry) {
 func (d *decoder) sums() []byte {
 	b := d.Field()
 	if len(b)%sumBytes != 0 {
-		d.Fail("half a hash")
+		d.Fail("truncated hash")
 	}
 	return b
 }
@@ -387,7 +387,7 @@ func (d *decoder) sums() []byte {
 func (d *decoder) objectKey() []byte {
 	key := d.Field()
 	if d.Reason == "" && (len(key) == 0 || len(key) > wire.MaxObjectKeyBytes) {
-		d.Fail("key of an impossible size")
+		d.Fail("invalid key size")
 	}
 	return key
 }

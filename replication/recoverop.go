@@ -117,8 +117,8 @@ func (o *recoverOp) next(c *Core) {
 	case !o.hasBegun:
 		o.decide(c, late)
 	case len(late) > 0:
-		o.end(c, fmt.Errorf("replication: the cluster is recovered, and these nodes have not "+
-			"followed yet: %s; the same command again tells when all have", joinIDs(late)))
+		o.end(c, fmt.Errorf("the cluster is recovered, but these nodes have not applied the "+
+			"recovery yet: %s; repeat the command to check again", joinIDs(late)))
 	default:
 		o.end(c, nil)
 	}
@@ -165,7 +165,7 @@ func (o *recoverOp) begin(c *Core) {
 		err = c.adopt(v)
 	}
 	if err == nil && c.line() != o.pledge { // this node has since taken the pledge of another
-		err = refusef("another recovery is under way: try again in a minute")
+		err = refusef("another recovery is in progress; try again in a minute")
 	}
 	if err != nil {
 		o.end(c, err)
@@ -231,28 +231,30 @@ func (o *recoverOp) refusal(c *Core, late []ring.NodeID) error {
 	there, all := len(o.there(c)), len(c.place.Members)
 	switch {
 	case len(living) > 0:
-		return refusef("nodes that answer are not dead: stop %s first", joinIDs(living))
+		return refusef("a node that responds cannot be declared dead; stop %s first",
+			joinIDs(living))
 	case o.isNeedless(c) && len(members) > 0:
-		return refusef("most voters are there, and give up a node by: kvd node remove %s --dead",
-			members[0])
+		return refusef("a majority of the voters is available, so no recovery is needed; to "+
+			"declare a node dead, run: kvd node remove %s --dead", members[0])
 	case o.isNeedless(c) && len(late) > 0:
-		return refusef("most voters are there, and nothing has to be recovered; but these nodes "+
-			"do not answer, or have yet to follow: %s", joinIDs(late))
+		return refusef("a majority of the voters is available, so no recovery is needed; "+
+			"however, these nodes do not respond or have not applied the last recovery yet: %s",
+			joinIDs(late))
 	case o.isNeedless(c):
 		return nil
 	case len(silent) > 0:
-		return refusef("no answer from %s: start these nodes, or name those dead that will not "+
-			"come back", joinIDs(silent))
+		return refusef("no response from %s; start these nodes, or list those that will not "+
+			"return in --dead", joinIDs(silent))
 	case len(behind) > 0:
-		return refusef("an earlier recovery has left behind %s: stop these nodes, and name them "+
-			"dead", joinIDs(behind))
+		return refusef("an earlier recovery excluded %s; stop these nodes and list them in --dead",
+			joinIDs(behind))
 	case len(late) > 0:
-		return refusef("another recovery is under way, with %s: try again in a minute",
+		return refusef("another recovery that involves %s is in progress; try again in a minute",
 			joinIDs(late))
 	case c.known.Turn == 1 && 2*there <= all:
-		return refusef("the cluster has never been complete, and only %d of its %d nodes are "+
-			"there: more than half have to be, or the others could begin a second cluster", there,
-			all)
+		return refusef("the cluster never finished bootstrapping, and only %d of its %d nodes "+
+			"are available; more than half are required, because the others could otherwise form "+
+			"a second cluster", there, all)
 	}
 	return o.checkDisks(c)
 }
@@ -275,11 +277,11 @@ func (o *recoverOp) checkDisks(c *Core) error {
 	}
 	switch {
 	case len(copies) > 0 && isAnySame:
-		return refusef("beside nodes that went on, others have copies of their disks, or disks "+
-			"that were replaced: stop %s, and name them dead", joinIDs(copies))
+		return refusef("some nodes run on their current disks, but others run on copied or "+
+			"replaced disks; stop %s and list them in --dead", joinIDs(copies))
 	case len(epochs) > 1 && !o.change.AcceptLoss:
-		return refusef("the disks are copies of different epochs, between which partitions have " +
-			"moved: put back copies of one epoch, or accept the loss")
+		return refusef("the disks are copies from different epochs, and partitions moved between " +
+			"those epochs; restore copies from a single epoch, or accept the loss")
 	}
 	return nil
 }
@@ -299,7 +301,8 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 	}
 	for _, id := range names {
 		if !slices.Contains(can, id) {
-			return nil, refusef("%s cannot vote, these can: %s", id, joinIDs(can))
+			return nil, refusef("%s cannot be a voter; the eligible nodes are: %s",
+				id, joinIDs(can))
 		}
 		voters = append(voters, register.Voter{Node: id, Disk: o.said[id].disk})
 	}

@@ -89,7 +89,7 @@ func decodeReport(b []byte) (*report, error) {
 		case what == hasFailed && node != 0 && p.faulty == 0:
 			p.faulty = node
 		default:
-			d.Fail("a report of nothing")
+			d.Fail("empty report")
 		}
 	}
 	if d.Reason != "" {

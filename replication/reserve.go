@@ -36,7 +36,7 @@ func growReserve(s Store, topologyBytes int) {
 	}
 }
 
-var errNoReserve = errors.New("replication: the topology cannot be kept in the reserve")
+var errNoReserve = errors.New("the topology cannot be stored in the reserved disk space")
 
 // reserveTopology stores the topology of an adoption that the engine has refused. The fences were
 // raised by that attempt. A new line is never stored here, because votes must be deleted with it.

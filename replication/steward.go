@@ -32,7 +32,7 @@ const (
 )
 
 // errMoved refuses a step that was thought out for an earlier topology.
-var errMoved = errors.New("replication: the topology has changed meanwhile")
+var errMoved = errors.New("the topology was changed concurrently")
 
 // steward returns who takes the steps, as far as this node can tell: nobody of an older version.
 func (c *Core) steward() ring.NodeID {

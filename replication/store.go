@@ -169,7 +169,7 @@ func after(prefix []byte) []byte {
 type IdentityError struct{ What, Have, Want string }
 
 func (e *IdentityError) Error() string {
-	return fmt.Sprintf("replication: the data belongs to %s %s, not to %s", e.What, e.Have, e.Want)
+	return fmt.Sprintf("the data directory belongs to %s %s, not to %s", e.What, e.Have, e.Want)
 }
 
 var (
@@ -189,7 +189,7 @@ func claimStore(s Store, self ring.NodeID) (last uint32, err error) {
 			return 0, err
 		}
 		if !isFree {
-			return 0, &IdentityError{"a node without a", "cluster", "node " + string(self)}
+			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 		}
 		var b lsm.Batch
 		b.Put(identityKey, []byte(self))
@@ -207,7 +207,8 @@ func claimStore(s Store, self ring.NodeID) (last uint32, err error) {
 		return 0, err
 	}
 	if len(text) != 4 {
-		return 0, fmt.Errorf("replication: incarnation of %d bytes in the store", len(text))
+		return 0, fmt.Errorf("the stored incarnation number has an invalid length of %d bytes",
+			len(text))
 	}
 	return binary.BigEndian.Uint32(text), nil
 }
@@ -227,7 +228,7 @@ func claimPlacement(s Store, p *ring.Placement) error {
 		return err
 	case !bytes.HasPrefix(have, digest):
 		return &IdentityError{"the cluster of", string(have[min(8, len(have)):]),
-			"that of " + p.String()}
+			"the cluster of " + p.String()}
 	}
 	return nil
 }

@@ -35,7 +35,7 @@ func (s EngineStore) GetStub(dst, key []byte) (value []byte, isStub bool, err er
 }
 
 // errNeedsValues ends a write by stubs that keeps one of the values. Nothing has changed.
-var errNeedsValues = errors.New("replication: a stub is not enough for the write")
+var errNeedsValues = errors.New("the write needs values that are in a remote SSTable")
 
 // hasStubsFor reports whether the work may meet stubs: what must not wait meets nothing cold.
 func (r *Replica) hasStubsFor(w *Work) bool {

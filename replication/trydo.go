@@ -9,7 +9,7 @@ import (
 )
 
 // errWouldWait is the outcome of work that must not wait and would have to.
-var errWouldWait = errors.New("replication: the work would have to wait")
+var errWouldWait = errors.New("the storage operation would block")
 
 // TryDo is Do for what is done in microseconds on the goroutine of whoever wants it: reads of what
 // is in memory, and writes of no great size while neither the partition nor the engine makes them

@@ -188,7 +188,7 @@ func (t *Turn) TTL(key []byte) (ttl int64, exists bool) {
 // available in Together and Share, before the turn has written the key.
 func (t *Turn) Revision(key []byte) uint64 {
 	if !t.ordered {
-		t.Fail(errors.New("replication: a read-only turn has no revisions"))
+		t.Fail(errors.New("revisions are not available in a read-only transaction"))
 		return 0
 	}
 	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.cold) > 0 {
@@ -298,7 +298,7 @@ func (t *Turn) written(key []byte) *turnWrite {
 }
 
 // ErrSlow is why a step fails that would hold up others: it needs a disk, or a large value.
-var ErrSlow = errors.New("replication: that takes long")
+var ErrSlow = errors.New("the operation would block")
 
 // hurriedBytes are those of a value that is not large.
 const hurriedBytes = 64 << 10
@@ -383,7 +383,7 @@ func (n *Node) checkTurn() error {
 }
 
 // errCold says that a Turn would have had others wait for a disk.
-var errCold = errors.New("replication: keys have to be read from the disk")
+var errCold = errors.New("the keys must first be read from disk")
 
 func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bool) error {
 	t := turns.Get().(*Turn)

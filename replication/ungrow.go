@@ -11,8 +11,10 @@ import (
 )
 
 var (
-	errNotGrowing = errors.New("the node is by itself, and nothing is under way")
-	errAllCopied  = errors.New("everything is copied: the node becomes the first of its cluster")
+	errNotGrowing = errors.New("nothing to abort: the node is standalone and is not being " +
+		"converted to a cluster")
+	errAllCopied = errors.New("too late to abort: all data is copied, and the node is becoming " +
+		"the first member of its cluster")
 )
 
 // StopGrowing gives up a pass: Grow goes back to where it began, and removes the copies.

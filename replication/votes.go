@@ -156,7 +156,7 @@ func loadVotes(s Store, disk uint64) (r register.Record, err error) {
 	case err != nil:
 		return r, err
 	case len(b) < diskBytes:
-		return r, fmt.Errorf("replication: a record of votes with %d bytes", len(b))
+		return r, fmt.Errorf("the stored voter record is too short (%d bytes)", len(b))
 	case binary.BigEndian.Uint64(b) != disk:
 		return r, nil
 	}

@@ -84,10 +84,10 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	case len(d.Rest) > 0:
 		d.Fail("trailing bytes")
 	case m.Kind == Accept && (m.Record.At.Round() != m.Round || m.Round == 0):
-		d.Fail("a record of another round")
+		d.Fail("record belongs to a different round")
 	}
 	if d.Reason != "" {
-		return Message{}, errors.New("replication: malformed message about a register: " + d.Reason)
+		return Message{}, errors.New("malformed Paxos message: " + d.Reason)
 	}
 	return m, nil
 }

@@ -168,7 +168,7 @@ func DecodePledge(b []byte) (p Pledge, err error) {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason != "" {
-		return Pledge{}, errors.New("replication: a pledge that cannot be read: " + d.Reason)
+		return Pledge{}, errors.New("cannot decode the stored Paxos promise: " + d.Reason)
 	}
 	return p, nil
 }

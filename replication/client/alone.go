@@ -12,7 +12,8 @@ import (
 // values as it would ask a cluster. What only a cluster has is ErrNoCluster.
 
 // errGrown ends a scan of all keys in their order.
-var errGrown = errors.New("replication: the node has become one of a cluster meanwhile: scan again")
+var errGrown = errors.New("the standalone node was converted to a cluster during the scan; start " +
+	"the scan again")
 
 // checkFor refuses a request that whoever is there could not do.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {

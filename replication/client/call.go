@@ -177,7 +177,7 @@ func isOfDisk(err error) bool {
 		errors.Is(err, kv.ErrReadOnly)
 }
 
-var errClientClosed = errors.New("replication: the client is closed")
+var errClientClosed = errors.New("the client is closed")
 
 // connError is a failure to reach a node, after which the request certainly had no effect.
 type connError struct {
@@ -186,7 +186,7 @@ type connError struct {
 }
 
 func (e *connError) Error() string {
-	return fmt.Sprintf("replication: node at %s: %v", e.addr, e.err)
+	return fmt.Sprintf("node at %s: %v", e.addr, e.err)
 }
 
 func (e *connError) Unwrap() error { return e.err }

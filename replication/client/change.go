@@ -174,8 +174,8 @@ func (c *ClusterClient) written(done wire.Outcome) Written {
 // explainChange says what it means when a node does not know such a request.
 func explainChange(err error) error {
 	if isUnknown(err) && !errors.Is(err, ErrNoCluster) {
-		return fmt.Errorf("%w, and a node of the cluster runs an older version, which has none: "+
-			"update all nodes", wire.ErrNotLinearizable)
+		return fmt.Errorf("%w, and a node of the cluster runs an older version that does not "+
+			"support them; upgrade all nodes", wire.ErrNotLinearizable)
 	}
 	return err
 }

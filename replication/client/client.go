@@ -136,13 +136,13 @@ func (c *Client) Scrub(ctx context.Context) (report kv.ScrubReport, err error) {
 		return report, err
 	}
 	if err := json.Unmarshal(out[1:], &report); err != nil {
-		return report, fmt.Errorf("replication: report of a scrub: %w", err)
+		return report, fmt.Errorf("decode scrub report: %w", err)
 	}
 	return report, nil
 }
 
 // ErrNoCluster says that a node is none of a cluster.
-var ErrNoCluster = errors.New("replication: the node is not one of a cluster")
+var ErrNoCluster = errors.New("the node is a standalone node, not a member of a cluster")
 
 // Ring asks the node for the cluster as it sees it. A node by itself gives ErrNoCluster.
 func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {

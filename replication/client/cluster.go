@@ -196,7 +196,8 @@ func (c *ClusterClient) Apply(ctx context.Context, b *kv.Batch, o WriteOptions) 
 		return Written{}, err
 	}
 	if o.Context != nil {
-		return Written{}, &wire.BatchError{Reason: "a context is for the write of one key"}
+		return Written{}, &wire.BatchError{Reason: "a causal context applies to a single key and " +
+			"cannot be used with a batch"}
 	}
 	return c.write(ctx, wire.NewBatch(b), o)
 }

@@ -11,7 +11,7 @@ import (
 	"kvd/replication/client"
 )
 
-// inProcess asks a node without a network. Over one, the caller is a netquic.Client.
+// inProcess is a Caller that invokes a node directly. To use a network, pass a netquic.Client.
 type inProcess struct{ *replication.Node }
 
 func (inProcess) Close() error { return nil }

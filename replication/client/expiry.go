@@ -47,8 +47,8 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 type SeveralError struct{ Values int }
 
 func (e *SeveralError) Error() string {
-	return fmt.Sprintf("replication: the key has %d values that were written without knowledge of "+
-		"each other; write the one to keep, with the context of a read", e.Values)
+	return fmt.Sprintf("the key has %d siblings (concurrent values); resolve them first by "+
+		"writing the value to keep with the context of a read", e.Values)
 }
 
 // expiry gives op the end that o wants for its value.
@@ -57,11 +57,11 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 	case o.TTL == 0 && o.Expires.IsZero():
 		return nil
 	case op.Kind == wire.KindWrite && op.Tombstone:
-		return &wire.ExpiryError{Reason: "a delete does not expire"}
+		return &wire.ExpiryError{Reason: "a delete cannot have a TTL or an expiry time"}
 	case o.TTL != 0 && !o.Expires.IsZero():
-		return &wire.ExpiryError{Reason: "a value expires after a time or at one, not both"}
+		return &wire.ExpiryError{Reason: "a write can have a TTL or an expiry time, but not both"}
 	case o.TTL < 0:
-		return &wire.ExpiryError{Reason: fmt.Sprintf("a value cannot live for %v", o.TTL)}
+		return &wire.ExpiryError{Reason: fmt.Sprintf("invalid TTL %v: must not be negative", o.TTL)}
 	case o.TTL > 0:
 		op.TTL = uint64((o.TTL-1)/time.Millisecond) + 1
 		return nil
@@ -88,13 +88,13 @@ func (c *ClusterClient) noteExpiry(op *wire.Op) {
 // explainOld says what it means when a node does not know such a write.
 func explainOld(op *wire.Op, err error) error {
 	if op.Kind == wire.KindBatch && isUnknown(err) {
-		return &wire.BatchError{Reason: "a node of the cluster runs an older version, which " +
-			"takes no batches: update all nodes"}
+		return &wire.BatchError{Reason: "a node of the cluster runs an older version that does " +
+			"not support batches; upgrade all nodes"}
 	}
 	if op.Ends() && errors.Is(err, wire.ErrBadRequest) &&
 		strings.Contains(err.Error(), "unknown flags") {
-		return &wire.ExpiryError{Reason: "a node of the cluster runs an older version, whose " +
-			"values do not expire: update all nodes"}
+		return &wire.ExpiryError{Reason: "a node of the cluster runs an older version that does " +
+			"not support expiry; upgrade all nodes"}
 	}
 	return err
 }

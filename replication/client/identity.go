@@ -14,7 +14,7 @@ import (
 
 // ErrOtherCluster says that a node belongs to another cluster than the client's other nodes, or to
 // a copy of that cluster. The client has sent it no reads or writes.
-var ErrOtherCluster = errors.New("replication: the nodes belong to different clusters")
+var ErrOtherCluster = errors.New("the nodes belong to different clusters")
 
 // checkedCaller is a Caller that reconnects by itself and can have each connection checked first.
 type checkedCaller interface {

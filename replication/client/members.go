@@ -64,7 +64,8 @@ func (c *Client) changeAlone(ctx context.Context, change ring.Change, onlyPlan b
 }
 
 // ErrFixedMembers says that no node could be asked that knows the request.
-var ErrFixedMembers = errors.New("replication: the node is of an older version, with a fixed list")
+var ErrFixedMembers = errors.New("the node runs an older version that does not support " +
+	"membership changes")
 
 // refusedChange returns the refusal of a change as it was where it was made.
 func refusedChange(err error) error {
@@ -78,9 +79,10 @@ func refusedChange(err error) error {
 	return &ring.ChangeError{Reason: e.Text}
 }
 
-// isUnknown reports whether a node of an older version does not know a request for the members.
+// isUnknown reports whether a node could not decode a request, as when it runs an older version.
+// Nodes of every version begin that message with the same words: see wire.MessageError.
 func isUnknown(err error) bool {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	return ok && errors.Is(e, wire.ErrBadRequest) &&
-		strings.HasPrefix(e.Text, "replication: malformed")
+		strings.HasPrefix(e.Text, "replication: malformed") // wire value
 }

@@ -36,7 +36,7 @@ const (
 	refreshEvery = time.Minute
 )
 
-var errNoNode = errors.New("replication: no node of the cluster can be reached")
+var errNoNode = errors.New("no node of the cluster can be reached")
 
 // known returns the ring, asking for it the first time.
 func (c *ClusterClient) known(ctx context.Context, deadline time.Time) (*wire.Ring, error) {

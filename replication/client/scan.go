@@ -28,7 +28,7 @@ func (c *Client) ScanKeys(ctx context.Context, lower, upper []byte, limit int,
 	return c.scan(ctx, r, limit, func(key, _ []byte) error { return fn(key) })
 }
 
-var errNegativeLimit = errors.New("replication: negative limit")
+var errNegativeLimit = errors.New("the scan limit must not be negative")
 
 // fetched is a page on its way from the goroutine that fetches to the one that reads.
 type fetched struct {

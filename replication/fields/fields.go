@@ -31,7 +31,7 @@ func (d *Decoder) Fail(reason string) {
 // Byte reads one byte.
 func (d *Decoder) Byte() byte {
 	if len(d.Rest) == 0 {
-		d.Fail("cut short")
+		d.Fail("truncated")
 		return 0
 	}
 	b := d.Rest[0]
@@ -43,7 +43,7 @@ func (d *Decoder) Byte() byte {
 func (d *Decoder) Uvarint() uint64 {
 	v, n := binary.Uvarint(d.Rest)
 	if n <= 0 {
-		d.Fail("cut short or overlong number")
+		d.Fail("truncated or overlong number")
 		return 0
 	}
 	if n > 1 && d.Rest[n-1] == 0 {
@@ -85,7 +85,7 @@ func (d *Decoder) Fixed64() uint64 {
 // Take reads n bytes. They are part of the message.
 func (d *Decoder) Take(n int) []byte {
 	if len(d.Rest) < n {
-		d.Fail("cut short")
+		d.Fail("truncated")
 		return nil
 	}
 	b := d.Rest[:n:n]

@@ -104,7 +104,7 @@ func (p *Proposal) Result() (Value, error) {
 func checkVoters(voters []Voter) error {
 	fault := votersFault(voters)
 	if fault == "" && (len(voters) == 0 || isFounding(voters)) {
-		fault = "no voters, or no numbers of their disks"
+		fault = "no voters, or voters without disk IDs"
 	}
 	if fault != "" {
 		return &FormatError{"value", fault}

@@ -36,7 +36,7 @@ type Message struct {
 type FormatError struct{ What, Reason string }
 
 func (e *FormatError) Error() string {
-	return fmt.Sprintf("replication: malformed %s of a register: %s", e.What, e.Reason)
+	return fmt.Sprintf("malformed register %s: %s", e.What, e.Reason)
 }
 
 // Numbers are uvarints in their shortest form, fields their length and their bytes:
@@ -91,10 +91,10 @@ func DecodeMessage(b []byte) (m Message, err error) {
 		m.Value = d.value()
 	}
 	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isFounding(m.Value.Voters)) {
-		d.Fail("a value without voters")
+		d.Fail("value has no voters")
 	}
 	if m.Kind != Prepare && m.Kind != Ask && m.Voter.Disk == 0 {
-		d.Fail("a voter without the number of its disk")
+		d.Fail("voter has no disk ID")
 	}
 	if err := d.end("message"); err != nil {
 		return Message{}, err
@@ -173,7 +173,7 @@ func (d *decoder) voter() Voter {
 func (d *decoder) made() (list []Ballot) {
 	n := d.Uvarint()
 	if n > MaxMade {
-		d.Fail("more changes than a value remembers")
+		d.Fail("too many recorded changes")
 	}
 	for ; n > 0 && d.Reason == ""; n-- {
 		list = append(list, d.ballot())

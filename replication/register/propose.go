@@ -9,10 +9,11 @@ import (
 )
 
 // ErrInDoubt says that a change may have been made, or may yet be, and that it is not known.
-var ErrInDoubt = errors.New("replication: register: it is not known whether the change was made")
+var ErrInDoubt = errors.New("outcome unknown: the topology change may or may not have been applied")
 
-// ErrNoMajority says that too few voters answered. The change was not made, and will not be.
-var ErrNoMajority = errors.New("replication: nothing was changed: too few voters answer")
+// ErrNoMajority means that too few voters responded. The change was not made, and never will be.
+// The CLI, including released versions, matches the last four words of the message.
+var ErrNoMajority = errors.New("nothing was changed: too few voters answer") // wire value
 
 // Proposal is a change of a register on its way. In each round it first asks voters to promise that
 // they accept nothing of an earlier ballot, and learns what they have accepted last. Then it asks

@@ -111,16 +111,16 @@ const MaxVoters = 16
 // twice would count twice in a majority.
 func votersFault(voters []Voter) string {
 	if len(voters) > MaxVoters {
-		return "more voters than there can be"
+		return "too many voters"
 	}
 	for i, v := range voters {
 		switch {
 		case v.Node == "":
-			return "a voter without a name"
+			return "voter has no name"
 		case (Voter{Node: v.Node}).isOneOf(voters[:i]):
-			return "a node votes twice"
+			return "duplicate voter"
 		case (v.Disk == 0) != isFounding(voters):
-			return "a voter without the number of its disk"
+			return "voter has no disk ID"
 		}
 	}
 	return ""

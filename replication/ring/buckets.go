@@ -40,7 +40,7 @@ func CheckRules(words string) (Rules, error) {
 	for _, name := range r.Buckets() {
 		switch rule := r.Rule(name); {
 		case rule.Changes():
-			return r, refusef("buckets %q: %v is no rule to begin with", name, rule)
+			return r, refusef("bucket %q: %v is not a valid initial rule", name, rule)
 		case isApart(rule) && Features < Linearizable:
 			return r, errNotServed
 		}
@@ -48,12 +48,12 @@ func CheckRules(words string) (Rules, error) {
 	return r, checkLength(words)
 }
 
-var errNotServed = refusef("this version has no linearizable buckets yet")
+var errNotServed = refusef("this version does not support linearizable buckets")
 
 func checkLength(words string) error {
 	if n := len(words); n > MaxBucketsBytes {
-		return refusef("the rules of all buckets take %d bytes, %d are possible: have keys that "+
-			"are to be treated alike begin alike", n, MaxBucketsBytes)
+		return refusef("the bucket rules take %d bytes, more than the limit of %d; use fewer "+
+			"buckets by giving keys with the same rule a common prefix", n, MaxBucketsBytes)
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func isApart(r Rule) bool {
 }
 
 func refuseRule(name string, r Rule) error {
-	return refusef("a bucket becomes linearizable, or stops to be, by itself: kvd bucket set %q %v",
+	return refusef("a change to or from linearizable needs its own command: kvd bucket set %q %v",
 		name, r)
 }
 
@@ -102,19 +102,19 @@ func (t *Topology) rule(c Change) error {
 	}
 	next, ok := version.ParsePolicy(c.Rule)
 	if !ok {
-		return refusef("%q is no rule for a bucket: there are siblings, lww and linearizable",
-			c.Rule)
+		return refusef("invalid bucket rule %q: must be siblings, lww or linearizable", c.Rule)
 	}
 	b, err := ParseRules(t.Buckets)
 	r := b.Rule(c.Bucket)
 	switch {
 	case err != nil:
-		return refusef("a program has rules of its own for the buckets of this cluster")
+		return refusef("the bucket rules of this cluster are defined by the program that embeds " +
+			"it and cannot be changed")
 	case next == version.Linearizable && Features < Linearizable:
 		return errNotServed
 	case r.Changes():
-		return refusef("the bucket %q is on its way from %v to %v: try again in a moment", c.Bucket,
-			r.Policy, r.Next)
+		return refusef("bucket %q is being changed from %v to %v; try again shortly",
+			c.Bucket, r.Policy, r.Next)
 	case r.Policy == next:
 		return nil
 	}

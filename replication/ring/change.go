@@ -103,7 +103,8 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	}
 	do := verbs[c.Do]
 	if do == nil {
-		return nil, refusef("there is no change %q", c.Do)
+		// The CLI, including released versions, matches `no change "NAME"`.
+		return nil, refusef("this version supports no change %q", c.Do)
 	}
 	next := t.next()
 	err := do(next, c)
@@ -141,7 +142,7 @@ func (t *Topology) basis() uint64 {
 
 func (t *Topology) checkBasis(basis uint64) error {
 	if basis != 0 && basis != t.basis() {
-		return refusef("the cluster has changed since the plan was made: look at it again")
+		return refusef("the cluster has changed since the plan was made; review the new plan")
 	}
 	return nil
 }
@@ -155,14 +156,15 @@ func (t *Topology) known(id NodeID) (*Member, error) {
 	for _, m := range t.Members {
 		names = append(names, string(m.ID))
 	}
-	return nil, refusef("%q is no member, these are: %s", id, strings.Join(names, " "))
+	return nil, refusef("%q is not a member; the members are: %s", id, strings.Join(names, " "))
 }
 
 // living returns a member that was not given up.
 func (t *Topology) living(id NodeID) (*Member, error) {
 	m, err := t.known(id)
 	if err == nil && m.State == Lost {
-		return nil, refusef("%s was given up: its share is being restored elsewhere", id)
+		return nil, refusef("%s was declared dead, and its replicas are being rebuilt on other "+
+			"nodes", id)
 	}
 	return m, err
 }
@@ -188,7 +190,7 @@ func (t *Topology) set(c Change) error {
 	case c.Zone != nil || c.Weight != 0:
 		return t.replan("", "")
 	case c.Addr == "" && c.ClientAddr == nil:
-		return refusef("say what to set of %s: weight, zone or address", c.Node)
+		return refusef("nothing to set for %s; specify a weight, a zone or an address", c.Node)
 	}
 	return nil
 }
@@ -202,10 +204,10 @@ func (t *Topology) replicate(c Change) error {
 	}
 	switch {
 	case c.Replicas < 1 || c.Replicas > MaxReplicas:
-		return refusef("%d copies are not possible, 1 to %d are", c.Replicas, MaxReplicas)
+		return refusef("invalid replication factor %d: must be 1 to %d", c.Replicas, MaxReplicas)
 	case c.Replicas > full && c.Replicas != t.Replicas:
-		return refusef("%d copies need as many members that hold data, there are %d: let others "+
-			"join first", c.Replicas, full)
+		return refusef("a replication factor of %d needs that many members that store data, but "+
+			"there are %d; add nodes first", c.Replicas, full)
 	}
 	t.Replicas = c.Replicas
 	return t.replan("", "")
@@ -239,9 +241,10 @@ func (t *Topology) abort(Change) error {
 	}
 	switch {
 	case !isAny && isOver:
-		return refusef("the moves under way are all but done and cannot be taken back")
+		return refusef("the partition moves in progress are almost complete and can no longer be " +
+			"aborted")
 	case !isAny:
-		return refusef("no move is planned or under way that could be taken back")
+		return refusef("nothing to abort: no partition move is planned or in progress")
 	}
 	for i := range t.Members {
 		if m := &t.Members[i]; stays[m.ID] && m.State != Lost {

@@ -21,7 +21,8 @@ const (
 // can.
 func (t *Topology) raise(c Change) error {
 	if c.Level > Features {
-		return refusef("level %d of features is not known here, %d is the last", c.Level, Features)
+		return refusef("feature level %d is not supported; this version supports levels up to %d",
+			c.Level, Features)
 	}
 	t.Level = max(t.Level, c.Level)
 	return nil

@@ -13,15 +13,16 @@ import (
 func (t *Topology) join(c Change) error {
 	switch {
 	case c.Level < t.Level:
-		return refusef("%s is too old to read the data of this cluster: update it", c.Node)
+		return refusef("%s runs a version that is too old to read the data of this cluster; "+
+			"upgrade it", c.Node)
 	case c.Disk == 0:
-		return refusef("%s does not say which disk it has", c.Node)
+		return refusef("%s did not report its disk ID", c.Node)
 	}
 	at, isMember := t.member(c.Node)
 	if !isMember {
 		if !c.Empty {
-			return refusef("%s is no member, and its disk holds data that may have been deleted "+
-				"since: empty its directory to join with it", c.Node)
+			return refusef("%s is not a member, and its disk holds data that the cluster may "+
+				"have deleted since; empty its data directory before it joins", c.Node)
 		}
 		m := Member{ID: c.Node, Weight: max(1, c.Weight), State: Joining, Disk: c.Disk}
 		if c.Zone != nil {
@@ -39,15 +40,15 @@ func (t *Topology) join(c Change) error {
 	m := &t.Members[at]
 	switch isOther := m.Disk != 0 && m.Disk != c.Disk; {
 	case m.State == Lost:
-		return refusef("%s was given up: it can join again, with an empty directory, when its "+
-			"share is restored elsewhere", c.Node)
+		return refusef("%s was declared dead; it can join again with an empty data directory "+
+			"after its replicas have been rebuilt on other nodes", c.Node)
 	case isOther && !c.Empty:
-		return refusef("the disk of %s was replaced by another, and what this one holds may have "+
-			"been deleted since: empty its directory to use it again", c.Node)
+		return refusef("the disk of %s was replaced, and this older disk holds data that the "+
+			"cluster may have deleted since; empty the data directory to use it again", c.Node)
 	case isOther && c.Addr != "" && c.Addr != m.Addr:
-		return refusef("%s is a member already, at %s: give this node another name. If it is to "+
-			"go on as %[1]s with an empty disk, run this first: kvd node set %[1]s --advertise "+
-			"%[3]s", c.Node, m.Addr, c.Addr)
+		return refusef("%s is already a member, at %s; give this node another ID. To have it "+
+			"continue as %[1]s with an empty disk, first run: kvd node set %[1]s --advertise %[3]s",
+			c.Node, m.Addr, c.Addr)
 	}
 	m.Disk = c.Disk
 	if err := m.move(c); err != nil {
@@ -65,9 +66,9 @@ func (t *Topology) freeAddress(c Change) error {
 	case holder.State == Lost:
 		holder.Addr = ""
 	default:
-		return refusef("%s: has the address of %q, %s; to take its place start the node with "+
-			"--replace %[2]s, or with --id %[2]s; otherwise give it another address", c.Node,
-			holder.ID, c.Addr)
+		return refusef("%s has the same address as %q, %s; to replace that member, start the "+
+			"node with --replace %[2]s or with --id %[2]s; otherwise give it another address",
+			c.Node, holder.ID, c.Addr)
 	}
 	return nil
 }
@@ -85,8 +86,8 @@ func (t *Topology) memberAt(addr string) *Member {
 // itself and is refused if that is not the member's disk.
 func (t *Topology) relocate(m *Member, c Change) error {
 	if c.Disk != 0 && m.Disk != 0 && c.Disk != m.Disk {
-		return refusef("%s runs on another disk than the cluster has recorded for it, and cannot "+
-			"change its address", m.ID)
+		return refusef("%s cannot change its address because its disk is not the one that the "+
+			"cluster has recorded for it", m.ID)
 	}
 	// Members that have exchanged addresses report their moves one at a time, and addresses must
 	// stay unique in between.
@@ -100,7 +101,8 @@ func (t *Topology) relocate(m *Member, c Change) error {
 func (t *Topology) checkDisk(id NodeID, disk uint64) error {
 	for _, m := range t.Members {
 		if m.ID != id && m.Disk == disk {
-			return refusef("%s has a copy of the directory of %s: give it an empty one", id, m.ID)
+			return refusef("%s runs on a copy of the data directory of %s; give it an empty data "+
+				"directory", id, m.ID)
 		}
 	}
 	return nil
@@ -131,7 +133,7 @@ func checkAddr(id NodeID, addr string) error {
 	isWrong := host == "" || err != nil || port == 0 || len(host) > 253 ||
 		strings.ContainsAny(host, ":/ \t\r\n")
 	if isWrong && addr != "" {
-		return refusef("the address of %s is to be host:port, not %q", id, addr)
+		return refusef("the address of %s must be host:port, not %q", id, addr)
 	}
 	return nil
 }

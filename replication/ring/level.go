@@ -19,14 +19,16 @@ const (
 	All    Level = 255
 )
 
-// LevelError refuses a level that the number of replicas cannot give.
+// LevelError reports a consistency level that needs more replicas than there are. The CLI,
+// including released versions, selects a hint by the first two words of the message.
 type LevelError struct {
 	Level    Level
 	Replicas int
 }
 
 func (e *LevelError) Error() string {
-	return fmt.Sprintf("replication: consistency %v of %d replicas", e.Level, e.Replicas)
+	const format = "replication: consistency level %v cannot be met with %d replicas" // wire value
+	return fmt.Sprintf(format, e.Level, e.Replicas)
 }
 
 // Need returns how many answers the level asks for of n replicas.

@@ -61,17 +61,17 @@ func (l LeafSum) AppendTo(dst []byte) []byte {
 // leaf has that is not empty: no entries, a hash without entries, and one entry without a hash.
 func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
-		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "cut short"}
+		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}
 	}
 	l := LeafSum{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint32(b[8:])}
 	reason := ""
 	switch {
 	case l == LeafSum{}:
-		reason = "empty, and said not to be"
+		reason = "empty, but marked as non-empty"
 	case l.Count == 0:
-		reason = "a hash of no entries"
+		reason = "has a hash but no entries"
 	case l.Count == 1 && l.Hash == 0:
-		reason = "an entry without a hash"
+		reason = "has an entry but no hash"
 	default:
 		return l, nil
 	}
@@ -167,9 +167,9 @@ type LeavesError struct {
 
 func (e *LeavesError) Error() string {
 	if e.Leaf < 0 {
-		return "replication: leaves: " + e.Reason
+		return "invalid Merkle tree leaves: " + e.Reason
 	}
-	return fmt.Sprintf("replication: leaf %d: %s", e.Leaf, e.Reason)
+	return fmt.Sprintf("invalid Merkle tree leaf %d: %s", e.Leaf, e.Reason)
 }
 
 // AppendLeaves appends leaves as a message carries them: a bit for each that is not empty, then
@@ -192,7 +192,7 @@ func AppendLeaves(dst []byte, leaves []LeafSum) []byte {
 // no tree has: see [DecodeLeaf].
 func DecodeLeaves(b []byte) ([]LeafSum, error) {
 	if len(b) < Leaves/8 {
-		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("%d bytes are too few", len(b))}
+		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
 	present, b := b[:Leaves/8], b[Leaves/8:]
 	leaves := make([]LeafSum, Leaves)

@@ -72,9 +72,9 @@ type PlacementError struct {
 
 func (e *PlacementError) Error() string {
 	if e.Member == "" {
-		return "replication: placement: " + e.Reason
+		return "invalid placement: " + e.Reason
 	}
-	return fmt.Sprintf("replication: placement: member %q: %s", e.Member, e.Reason)
+	return fmt.Sprintf("invalid placement: member %q: %s", e.Member, e.Reason)
 }
 
 // NewPlacement places n replicas of each partition from scratch. The order of the members does not
@@ -140,7 +140,8 @@ func checkReplicas(n, members int) error {
 	if n >= 1 && n <= MaxReplicas && n <= members {
 		return nil
 	}
-	return &PlacementError{Reason: fmt.Sprintf("%d replicas on %d members, 1 to %d are possible", n,
+	return &PlacementError{Reason: fmt.Sprintf("cannot place %d replicas on %d members; the "+
+		"replication factor must be 1 to %d", n,
 		members, min(MaxReplicas, members))}
 }
 
@@ -149,11 +150,11 @@ func describe(epoch uint64, members []Member, n int) (*Placement, error) {
 	p := &Placement{Epoch: epoch, N: n, Members: slices.Clone(members)}
 	switch {
 	case epoch == 0:
-		return nil, &PlacementError{Reason: "epochs count from 1"}
+		return nil, &PlacementError{Reason: "the epoch must be at least 1"}
 	case len(members) == 0:
 		return nil, &PlacementError{Reason: "no members"}
 	case len(members) > MaxMembers:
-		return nil, &PlacementError{Reason: fmt.Sprintf("%d members, %d are possible",
+		return nil, &PlacementError{Reason: fmt.Sprintf("%d members exceed the limit of %d",
 			len(members), MaxMembers)}
 	}
 	slices.SortFunc(p.Members, func(a, b Member) int { return cmp.Compare(a.ID, b.ID) })
@@ -169,15 +170,15 @@ func describe(epoch uint64, members []Member, n int) (*Placement, error) {
 			return nil, &PlacementError{Member: m.ID, Reason: reason}
 		}
 		if _, twice := p.index[m.ID]; twice {
-			return nil, &PlacementError{Member: m.ID, Reason: "named twice"}
+			return nil, &PlacementError{Member: m.ID, Reason: "listed twice"}
 		}
 		if other, twice := p.byNumber[m.ID.Number()]; twice {
 			return nil, &PlacementError{Member: m.ID, Reason: fmt.Sprintf(
-				"has the number of %q: give it another name", p.Members[other].ID)}
+				"its ID has the same hash as %q; choose another ID", p.Members[other].ID)}
 		}
 		if other, twice := addrs[m.Addr]; twice && m.Addr != "" {
 			return nil, &PlacementError{Member: m.ID,
-				Reason: fmt.Sprintf("has the address of %q", other)}
+				Reason: fmt.Sprintf("has the same address as %q", other)}
 		}
 		p.index[m.ID], p.byNumber[m.ID.Number()], addrs[m.Addr] = i, i, m.ID
 	}
@@ -188,13 +189,13 @@ func describe(epoch uint64, members []Member, n int) (*Placement, error) {
 func (m *Member) fault() string {
 	switch {
 	case m.ID == "":
-		return "has no name"
+		return "the node ID is empty"
 	case !plainName(string(m.ID)):
-		return "a name is at most 64 letters, digits, '.', '_' and '-'"
+		return "a node ID must be at most 64 letters, digits, '.', '_' or '-'"
 	case !plainName(m.Zone):
-		return "a zone is at most 64 letters, digits, '.', '_' and '-'"
+		return "a zone must be at most 64 letters, digits, '.', '_' or '-'"
 	case m.Weight < 1 || m.Weight > MaxWeight:
-		return fmt.Sprintf("weight %d is not in 1 to %d", m.Weight, MaxWeight)
+		return fmt.Sprintf("weight %d is outside the range 1 to %d", m.Weight, MaxWeight)
 	}
 	return ""
 }

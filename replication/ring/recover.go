@@ -59,12 +59,12 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	left, _ := next.sharers(func(part Partition) []NodeID { return next.Parts[part].aim() })
 	switch n := next.mostlyLost(); {
 	case len(left) == 0:
-		return nil, refusef("without %s there is no member that can hold data",
+		return nil, refusef("without %s no member that can store data would remain",
 			strings.Join(names, ", "))
 	case n > lost && !r.AcceptLoss:
-		return nil, refusef("without %s most copies of %d partitions are lost, and with them "+
-			"writes that no other node has. Bring one of the lost nodes back, or accept the loss",
-			strings.Join(names, ", "), n)
+		return nil, refusef("without %s a majority of the replicas of %d partitions is lost, "+
+			"including writes that no other node has. Bring one of the lost nodes back, or "+
+			"accept the loss", strings.Join(names, ", "), n)
 	}
 	next.withdraw()
 	return next, next.replan("", "")

@@ -35,12 +35,13 @@ func (t *Topology) replace(c Change) error {
 	case err != nil:
 		return err
 	case c.By == c.Node || c.By == "":
-		return refusef("name the node that is to take the place of %s", c.Node)
+		return refusef("specify the node that replaces %s", c.Node)
 	case c.Addr != "" && c.Addr == old.Addr && !c.Dead && old.State != Lost:
 		return refusef("%s is running at %s: stop it first, or give %s another address", c.Node,
 			c.Addr, c.By)
 	case old.State == Joining:
-		return refusef("%s holds nothing that another could take over: remove it", c.Node)
+		return refusef("%s stores no data, so there is nothing to replace; remove it instead",
+			c.Node)
 	}
 	if _, isMember := t.member(c.By); !isMember {
 		if c.Dead && c.Addr == old.Addr {
@@ -54,8 +55,8 @@ func (t *Topology) replace(c Change) error {
 	}
 	by, _ := t.known(c.By)
 	if by.State != Joining && by.State != Full || t.holds(c.By) {
-		return refusef("%s cannot take the place of %s: only a node that holds nothing yet can",
-			c.By, c.Node)
+		return refusef("%s cannot replace %s: the replacement must be a node that stores no data "+
+			"yet", c.By, c.Node)
 	}
 	old, _ = t.known(c.Node) // it is elsewhere when another has joined
 	by.State, by.Weight = Full, old.Weight
@@ -87,14 +88,14 @@ func (t *Topology) retire(m *Member, state MemberState, acceptLoss bool, by Node
 	left, fewer := t.sharers(now)
 	switch {
 	case len(left) == 0:
-		return refusef("%s is the only member that holds data: let another join first", m.ID)
+		return refusef("%s is the only member that stores data; add another node first", m.ID)
 	case fewer < copies && state != Lost:
-		return refusef("without %s only %d of %d copies have a place: let another join first, or "+
-			"ask for fewer copies", m.ID, fewer, copies)
+		return refusef("without %s only %d of %d replicas can be placed; add another node first, "+
+			"or lower the replication factor with kvd node replicas", m.ID, fewer, copies)
 	case t.mostlyLost() > lost && !acceptLoss:
-		return refusef("without %s most copies of %d partitions are lost, and with them writes "+
-			"that no other node has. Bring one of the lost nodes back, or accept the loss", m.ID,
-			t.mostlyLost())
+		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
+			"including writes that no other node has. Bring one of the lost nodes back, or "+
+			"accept the loss", m.ID, t.mostlyLost())
 	}
 	t.withdraw()
 	return t.replan(m.ID, by)

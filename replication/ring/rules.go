@@ -42,9 +42,12 @@ func (r Rule) String() string {
 // RulesError says what is wrong with a rule, or with the name of a bucket.
 type RulesError struct{ Item, Reason string }
 
-func (e *RulesError) Error() string { return fmt.Sprintf("buckets %q: %s", e.Item, e.Reason) }
+func (e *RulesError) Error() string {
+	return fmt.Sprintf("invalid bucket %q: %s",
+		e.Item, e.Reason)
+}
 
-const ruleForm = "must be NAME=lww or NAME=siblings, or NAME=linearizable"
+const ruleForm = "must be NAME=lww, NAME=siblings or NAME=linearizable"
 
 // ParseRules reads rules in words. The last one of a bucket counts.
 func ParseRules(words string) (Rules, error) {
@@ -71,7 +74,8 @@ func ParseRules(words string) (Rules, error) {
 	return r, nil
 }
 
-const notBeforeSlash = "a bucket is what is before the first slash of a key"
+const notBeforeSlash = "a bucket name is the part of a key before the first slash, and cannot " +
+	"contain a slash"
 
 // CheckBucket refuses a name that no rule can have. It fails with a [*RulesError].
 func CheckBucket(name string) error {
@@ -80,10 +84,10 @@ func CheckBucket(name string) error {
 	case strings.Contains(name, "/"):
 		return &RulesError{name, notBeforeSlash}
 	case strings.ContainsAny(name, ",="):
-		return &RulesError{name, "the name of a bucket with a rule has no , and no ="}
+		return &RulesError{name, "a bucket name must not contain ',' or '='"}
 	case strings.ContainsFunc(name, isHidden) || strings.TrimSpace(name) != name:
-		return &RulesError{name, "the name of a bucket with a rule is text that can be printed, " +
-			"and neither begins nor ends with a space"}
+		return &RulesError{name, "a bucket name must be printable text without leading or " +
+			"trailing spaces"}
 	}
 	return nil
 }
@@ -133,11 +137,11 @@ func (r Rules) WayOut() string {
 	}
 	for _, name := range r.Buckets() {
 		if r.of[name] == Steady(version.Linearizable) {
-			return fmt.Sprintf("keys that begin with %s/ are in one; to make another: "+
-				"kvd bucket set NAME linearizable", name)
+			return fmt.Sprintf("use a key that begins with %s/, or create another such bucket "+
+				"with: kvd bucket set NAME linearizable", name)
 		}
 	}
-	return "to make one: kvd bucket set NAME linearizable"
+	return "create one with: kvd bucket set NAME linearizable"
 }
 
 // String says it in words, and the same of all that mean the same.

@@ -135,7 +135,7 @@ func (t *Topology) configure(c Change) error {
 		check, value := settingChecks[name], c.Settings[name]
 		switch {
 		case check == nil:
-			return refusef("there is no setting %q", name)
+			return refusef("unknown setting %q", name)
 		case len(value) > maxSettingBytes:
 			return refusef("%s has %d bytes; the limit is %d", name, len(value), maxSettingBytes)
 		case value != "":

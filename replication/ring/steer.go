@@ -35,7 +35,7 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 		resumed := *t
 		resumed.Paused = false
 		if next, why = Steer(&resumed, v); next != nil || why != "" {
-			why = "moves are paused"
+			why = "rebalancing is paused"
 		}
 		return nil, why
 	}
@@ -106,13 +106,13 @@ func (s *steward) welcome() {
 		if m.State == Joining && s.Alive(m.ID) {
 			s.due().Members[i].State = Full
 		} else if m.State == Joining {
-			s.wait(waitsToJoin, "%s has joined and was not seen alive yet", m.ID)
+			s.wait(waitsToJoin, "%s has joined but has not been seen alive yet", m.ID)
 		}
 	}
 	isMoving := func(o Ownership) bool { return o.Moving() }
 	if s.next != nil || s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving) {
 		if err := s.due().replan("", ""); err != nil {
-			s.wait(waitsToSwitch, "no owners can be chosen: %v", err)
+			s.wait(waitsToSwitch, "cannot assign replicas: %v", err)
 			s.next = nil
 		}
 	}
@@ -156,9 +156,10 @@ func (s *steward) begin(planned []Partition) {
 		s.noteRestore(o)
 		switch {
 		case missing(part) == 0 && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring):
-			s.wait(waitsForOthers, "partition %d waits until lost replicas are restored", part)
+			s.wait(waitsForOthers, "partition %d waits until lost replicas are rebuilt", part)
 		case !s.mayBegin(part, o, false):
-			s.wait(waitsForOthers, "partition %d waits for others to be copied", part)
+			s.wait(waitsForOthers, "partition %d waits for other partitions to finish streaming",
+				part)
 		default:
 			next := &s.due().Parts[part]
 			next.Phase, next.Since = Copying, s.next.Epoch
@@ -243,8 +244,8 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 		stored := func(id NodeID) bool { return s.Stored(id) >= o.Since }
 		if !o.Sealed(stored, s.t.isLost) {
 			id := pick(s.t.notLost(o.From), func(id NodeID) bool { return !stored(id) })[0]
-			s.wait(waitsToSwitch, "%s is told that partition %d has other owners%s", id, part,
-				s.ifDown(id))
+			s.wait(waitsToSwitch, "%s has yet to store the topology that reassigns partition %d%s",
+				id, part, s.ifDown(id))
 			return next, false
 		}
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
@@ -252,8 +253,8 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 		next.Left = pick(s.t.notLost(o.Left), func(id NodeID) bool { return !s.Dropped(part, id) })
 		if len(next.Left) == len(o.Left) {
 			if len(o.Left) > 0 {
-				s.wait(waitsToDrop, "%s has yet to drop partition %d%s", o.Left[0], part,
-					s.ifDown(o.Left[0]))
+				s.wait(waitsToDrop, "%s has yet to delete its old replica of partition %d%s",
+					o.Left[0], part, s.ifDown(o.Left[0]))
 			}
 			return next, false
 		}
@@ -266,16 +267,16 @@ func (s *steward) waitForCopy(part Partition, o *Ownership, d *Duty) {
 	faulty := s.Faulty(part, d.Who)
 	s.isStuck = s.isStuck || faulty != "" || s.down(d.Whom, []NodeID{d.Who}) != ""
 	if faulty != "" {
-		s.wait(waitsForStore, "%s copies partition %d in vain: the store of %s fails, "+
-			"see its log and kvd status", d.Who, part, faulty)
+		s.wait(waitsForStore, "%s cannot receive partition %d because of storage errors on %s; "+
+			"see that node's log and kvd status", d.Who, part, faulty)
 	}
 	for _, id := range d.Whom {
 		if s.Alive(d.Who) && s.Stored(id) < o.Since {
-			s.wait(waitsToCopy, "%s copies partition %d once %s has stored the topology%s", d.Who,
-				part, id, s.ifDown(id))
+			s.wait(waitsToCopy, "before %s can receive partition %d, %s has to store the new "+
+				"topology%s", d.Who, part, id, s.ifDown(id))
 		}
 	}
-	s.wait(waitsToCopy, "%s copies partition %d%s", d.Who, part, s.ifDown(d.Who))
+	s.wait(waitsToCopy, "%s has yet to receive partition %d%s", d.Who, part, s.ifDown(d.Who))
 }
 
 // isBlocked reports whether too many are down for writes of a partition that is being copied, and
@@ -300,11 +301,12 @@ func (s *steward) forget() {
 		case m.State != Leaving && m.State != Lost:
 		case cmp.Or(s.next, s.t).holds(m.ID) && (m.State == Lost || !s.cannotDrop(m.ID)):
 		case s.Votes(m.ID):
-			s.wait(waitsToLeave, "%s leaves when others vote in its place", m.ID)
+			s.wait(waitsToLeave, "%s cannot leave until another node replaces it as a voter", m.ID)
 		case m.State == Leaving && s.Stored(m.ID) < s.t.Epoch:
-			s.wait(waitsToLeave, "%s is told that it leaves%s", m.ID, s.ifDown(m.ID))
+			s.wait(waitsToLeave, "%s has yet to store the topology that decommissions it%s",
+				m.ID, s.ifDown(m.ID))
 		case m.State == Leaving && s.KeepsHints(m.ID):
-			s.wait(waitsToLeave, "%s hands over what it keeps for others", m.ID)
+			s.wait(waitsToLeave, "%s has yet to deliver its pending hints", m.ID)
 		default:
 			next := s.due()
 			at, _ := next.member(m.ID)

@@ -44,7 +44,7 @@ const (
 // TopologyError says why bytes are no topology.
 type TopologyError struct{ Reason string }
 
-func (e *TopologyError) Error() string { return "replication: malformed topology: " + e.Reason }
+func (e *TopologyError) Error() string { return "malformed topology: " + e.Reason }
 
 // AppendTo appends the topology as it is stored and sent.
 func (t *Topology) AppendTo(dst []byte) []byte {
@@ -110,12 +110,13 @@ func (s Settings) appendTo(dst []byte) []byte {
 func DecodeTopology(b []byte) (*Topology, error) {
 	whole := len(b) - 8
 	if whole < 0 || binary.LittleEndian.Uint64(b[whole:]) != xxhash.Sum64(b[:whole]) {
-		return nil, &TopologyError{"damaged or cut short"}
+		return nil, &TopologyError{"corrupt or truncated"}
 	}
 	d := topologyDecoder{Decoder: fields.Decoder{Rest: b[:whole]}}
 	format := d.Byte()
 	if format != topologyFormat && format != leveledFormat {
-		return nil, &TopologyError{fmt.Sprintf("format %d, this version reads %d and %d", format,
+		return nil, &TopologyError{fmt.Sprintf("unsupported format %d; this version reads "+
+			"formats %d and %d", format,
 			topologyFormat, leveledFormat)}
 	}
 	flags := d.Byte()
@@ -129,9 +130,9 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	t.Birth, t.Epoch, t.Level = d.Fixed64(), d.Uvarint(), d.Uvarint()
 	switch {
 	case t.Level > Features:
-		d.Fail("the cluster keeps what only later versions can read: update this node")
+		d.Fail("the cluster uses features that only later versions support; upgrade this node")
 	case (t.Level > 0) != (format == leveledFormat):
-		d.Fail("a level that is not of this format")
+		d.Fail("the feature level does not match the format")
 	}
 	t.Replicas, t.Buckets = d.number(MaxReplicas), string(d.Field())
 	if t.Level >= ClusterSettings {
@@ -170,7 +171,7 @@ type topologyDecoder struct {
 func (d *topologyDecoder) number(most int) int {
 	n := d.Uvarint()
 	if n > uint64(most) {
-		d.Fail(fmt.Sprintf("%d where at most %d is possible", n, most))
+		d.Fail(fmt.Sprintf("value %d exceeds the limit of %d", n, most))
 		return 0
 	}
 	return int(n)
@@ -182,7 +183,7 @@ func (d *topologyDecoder) settings() Settings {
 	for n := d.number(maxSettings); n > 0 && d.Reason == ""; n-- {
 		name, value := string(d.Field()), string(d.Field())
 		if name <= previous || value == "" {
-			d.Fail("settings that are empty or out of order")
+			d.Fail("settings are empty or out of order")
 		}
 		s[name], previous = value, name
 	}
@@ -203,7 +204,7 @@ func (d *topologyDecoder) list() []NodeID {
 	for i := range list {
 		at := d.Uvarint()
 		if at >= uint64(len(d.members)) {
-			d.Fail("a node that is no member")
+			d.Fail("refers to a node that is not a member")
 			return nil
 		}
 		list[i] = d.members[at].ID

@@ -8,7 +8,7 @@ import (
 // fault returns what cannot be in a topology, "" if nothing: each node relies on all of it.
 func (t *Topology) fault() string {
 	if t.Replicas < 1 || t.Replicas > MaxReplicas {
-		return fmt.Sprintf("%d replicas", t.Replicas)
+		return fmt.Sprintf("invalid replication factor %d", t.Replicas)
 	}
 	known, err := describe(t.Epoch, t.Members, t.Replicas)
 	if err != nil {
@@ -17,7 +17,7 @@ func (t *Topology) fault() string {
 	for i, m := range t.Members {
 		switch {
 		case m.ID != known.Members[i].ID:
-			return "members are not in the order of their names"
+			return "members are not sorted by ID"
 		case m.Weight == 0:
 			return fmt.Sprintf("member %q has no weight", m.ID)
 		case m.State > Leaving:
@@ -41,32 +41,32 @@ func (o *Ownership) fault(epoch uint64, members *Placement) string {
 			m, isKnown := members.Member(id)
 			switch {
 			case !isKnown:
-				return fmt.Sprintf("is on %q, which is no member", id)
+				return fmt.Sprintf("is on %q, which is not a member", id)
 			case m.State == Joining:
-				return fmt.Sprintf("is on %q, which is only joining", id)
+				return fmt.Sprintf("is on %q, which is still joining", id)
 			case slices.Contains(list[:i], id):
-				return fmt.Sprintf("names %q twice", id)
+				return fmt.Sprintf("lists %q twice", id)
 			}
 		}
 	}
 	for _, id := range o.To {
 		if m, _ := members.Member(id); o.Phase != Switching && m.State != Full {
-			return fmt.Sprintf("is to move to %q, which is to hold nothing", id)
+			return fmt.Sprintf("is moving to %q, which must not receive data", id)
 		}
 	}
 	switch {
 	case o.Since == 0 || o.Since > epoch:
-		return fmt.Sprintf("has changed in epoch %d of %d", o.Since, epoch)
+		return fmt.Sprintf("was changed in epoch %d, but the topology has epoch %d", o.Since, epoch)
 	case o.Phase > Switching:
 		return "has an unknown phase"
 	case len(o.From) == 0:
 		return "has no owner"
 	case (o.Phase == Rest) != (len(o.To) == 0):
-		return "moves nowhere, or has an aim and does not move"
+		return "is moving without a target, or has a target but is not moving"
 	case o.Moving() && len(o.Left) > 0:
-		return "moves again before all who left have dropped it"
+		return "is moving again before all previous owners have deleted it"
 	case slices.ContainsFunc(o.Left, func(id NodeID) bool { return slices.Contains(o.From, id) }):
-		return "has an owner that left"
+		return "lists a node as both current and previous owner"
 	}
 	return ""
 }

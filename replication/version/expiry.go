@@ -139,13 +139,13 @@ func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	s.Tombstone, s.Emptied = what == whatTombstone, what == whatEmptied
 	if what >= whatExpires {
 		if s.Expires = d.Uvarint(); s.Expires == 0 {
-			d.Fail("a value that expires never")
+			d.Fail("expiring value without an expiry time")
 		}
 	}
 	if s.Emptied {
 		s.Sum = d.Fixed64()
 		if size>>2 != 0 {
-			d.Fail("emptied value with a length")
+			d.Fail("purged value with a length")
 		}
 		return
 	}

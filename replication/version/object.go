@@ -307,7 +307,7 @@ func DigestOf(encoding []byte) uint64 {
 // ObjectError says why bytes are no encoding of an object.
 type ObjectError struct{ Reason string }
 
-func (e *ObjectError) Error() string { return "replication: not an object: " + e.Reason }
+func (e *ObjectError) Error() string { return "invalid object encoding: " + e.Reason }
 
 // The fewest bytes that an entry of a clock and a sibling take, which a count is compared with, and
 // the most, without a value. An object by itself takes objectHeadMost.
@@ -330,7 +330,7 @@ func DecodeObject(b []byte) (Object, error) {
 	o.Clock = decodeClock(&d)
 	n := d.Uvarint()
 	if n > min(uint64(len(d.Rest)/siblingBytes), MaxMergedSiblings) {
-		d.Fail("more siblings than there can be")
+		d.Fail("too many siblings")
 		n = 0
 	}
 	if n > 0 {
@@ -371,7 +371,7 @@ func DecodeObject(b []byte) (Object, error) {
 		d.Fail("empty clock")
 	}
 	if d.Reason == "" && format == expiringFormat && !o.expires() {
-		d.Fail("nothing in it expires")
+		d.Fail("expiring format without an expiring value")
 	}
 	if d.Reason != "" {
 		return Object{}, &ObjectError{d.Reason}
@@ -420,10 +420,11 @@ func decodeClock(d *fields.Decoder) Clock {
 // write anyway.
 const contextFormat = 1
 
-// ContextError says why bytes are no context of this cluster.
+// ContextError reports an invalid causal context. The CLI, including released versions, selects a
+// hint by the prefix of the message.
 type ContextError struct{ Reason string }
 
-func (e *ContextError) Error() string { return "replication: context: " + e.Reason }
+func (e *ContextError) Error() string { return "replication: context: " + e.Reason } // wire value
 
 // EncodeContext makes the context of a clock, which may be empty, and the greatest stamp below it.
 func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
@@ -453,12 +454,12 @@ func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp,
 		return nil, 0, err
 	}
 	if len(b) < 11 {
-		return nil, 0, &ContextError{fmt.Sprintf("%d bytes are too few", len(b))}
+		return nil, 0, &ContextError{fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
 	body := b[:len(b)-8]
 	if binary.LittleEndian.Uint64(b[len(body):]) != contextSum(body, cluster, key) {
-		return nil, 0, &ContextError{"checksum does not match: cut, altered, or of another " +
-			"key or cluster"}
+		return nil, 0, &ContextError{"checksum mismatch; the context is truncated, was modified, " +
+			"or belongs to another key or cluster"}
 	}
 	d := fields.Decoder{Rest: body}
 	if d.Byte() != contextFormat {

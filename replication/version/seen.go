@@ -49,11 +49,12 @@ func (s Seen) Encode(key []byte) []byte {
 // DecodeSeen reads what Encode has made for the same key.
 func DecodeSeen(b, key []byte) (s Seen, err error) {
 	if len(b)%8 != 1 || len(b) < 9 || b[0] != seenFormat {
-		return nil, &ContextError{"not one of a node by itself"}
+		return nil, &ContextError{"not issued by a standalone node"}
 	}
 	body := b[:len(b)-8]
 	if binary.LittleEndian.Uint64(b[len(body):]) != contextSum(body, 0, key) {
-		return nil, &ContextError{"checksum does not match: cut, altered, or of another key"}
+		return nil, &ContextError{"checksum mismatch; the context is truncated, was modified, or " +
+			"belongs to another key"}
 	}
 	for at := 1; at < len(body); at += 8 {
 		s = append(s, binary.LittleEndian.Uint64(body[at:]))

@@ -36,7 +36,7 @@ func (o Object) AppendStub(dst []byte) []byte {
 // DecodeStub reads what AppendStub has made.
 func DecodeStub(b []byte) (Stub, error) {
 	if len(b) < stubHeadBytes || b[0] != stubFormat {
-		return Stub{}, &ObjectError{"a stub of unknown format"}
+		return Stub{}, &ObjectError{"unknown stub format"}
 	}
 	o, err := DecodeObject(b[stubHeadBytes:])
 	return Stub{o, binary.LittleEndian.Uint64(b[1:])}, err

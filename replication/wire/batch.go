@@ -35,14 +35,15 @@ const (
 // ErrBadRequest.
 type BatchError struct{ Reason string }
 
-func (e *BatchError) Error() string { return "replication: batch refused: " + e.Reason }
+func (e *BatchError) Error() string { return "batch rejected: " + e.Reason }
 
 func (e *BatchError) Unwrap() error { return ErrBadRequest }
 
 // CheckBatch returns why no node takes the batch of a client, whatever is in its cluster.
 func CheckBatch(b *kv.Batch) error {
 	if b.Err() == nil && kv.ContentOf(b).Ranges > 0 {
-		return &BatchError{"only the engine deletes ranges, a node deletes key by key"}
+		return &BatchError{"range deletes are supported only by the embedded engine; delete the " +
+			"keys individually"}
 	}
 	return b.Err()
 }
@@ -137,9 +138,9 @@ func (o *Op) checkBatch() error {
 			return &kv.KeySizeError{Bytes: len(w.Key), Max: MaxObjectKeyBytes}
 		}
 		if !bytes.Equal(ring.Tag(w.Key), ring.Tag(o.Key)) {
-			return &BatchError{fmt.Sprintf("a cluster writes keys together that have the same "+
-				"{hash tag}, and %s and %s have not; name them {x}a and {x}b, say, or write each "+
-				"by itself", quote(o.Key), quote(w.Key))}
+			return &BatchError{fmt.Sprintf("all keys of a batch must have the same {hash tag}, "+
+				"but %s and %s do not; use keys such as {x}a and {x}b, or write them separately",
+				quote(o.Key), quote(w.Key))}
 		}
 		size += len(w.Key) + len(w.Value)
 		keys = append(keys, w.Key)

@@ -72,31 +72,29 @@ type ConditionError struct{ Outcome }
 
 func (e *ConditionError) Error() string {
 	if e.Version == 0 {
-		return "replication: condition not met: the key has no value"
+		return "condition not met: the key has no value"
 	}
-	return fmt.Sprintf("replication: condition not met: the key has a value of version %d",
-		e.Version)
+	return fmt.Sprintf("condition not met: the key has a value with version %d", e.Version)
 }
 
 func (e *ConditionError) Unwrap() error { return ErrCondition }
 
 var (
-	ErrCondition = errors.New("replication: condition not met")
+	ErrCondition = errors.New("condition not met")
 	// ErrNotLinearizable refuses a condition or a counter where it could not be kept, because the
 	// key is in no linearizable bucket. Nothing was changed.
-	ErrNotLinearizable = errors.New("replication: conditions and counters need a linearizable " +
-		"bucket")
+	ErrNotLinearizable = errors.New("conditions and counters need a linearizable bucket")
 	// ErrNoNumber refuses to add to a value that is no whole number in decimal digits, ErrOverflow
 	// a sum beyond 64 bits. Nothing was changed.
-	ErrNoNumber = errors.New("replication: the value is no whole number")
-	ErrOverflow = errors.New("replication: the sum is beyond 64 bits")
+	ErrNoNumber = errors.New("the value is not an integer")
+	ErrOverflow = errors.New("the sum overflows a 64-bit integer")
 	// ErrFuture refuses a condition on a version that no key has had yet. Nothing was changed.
-	ErrFuture = errors.New("replication: there has not been such a version yet")
+	ErrFuture = errors.New("the version in the condition has not been assigned yet")
 )
 
 // NotLinearizableAlone is what a node by itself says, which has one linearizable bucket.
 func NotLinearizableAlone() error {
-	return fmt.Errorf("%w: at a node by itself keys that begin with %s/ are in one",
+	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/",
 		ErrNotLinearizable, ring.Atomic)
 }
 
@@ -105,7 +103,7 @@ func NotLinearizableAlone() error {
 type HolderError struct{ Node uint32 }
 
 func (e *HolderError) Error() string {
-	return fmt.Sprintf("replication: node %08x decides about this key", e.Node)
+	return fmt.Sprintf("node %08x is the partition leader for this key", e.Node)
 }
 
 // A request of KindChange, after the epoch:
@@ -188,7 +186,7 @@ func (d *Decoder) outcome() (o Outcome) {
 		o.HasValue = true
 		o.Value, o.Expires = d.Field(), d.Uvarint()
 	default:
-		d.Fail("neither a value nor none")
+		d.Fail("invalid value marker")
 	}
 	return o
 }

@@ -11,7 +11,7 @@ import (
 
 // ErrOverloaded refuses a request because too many are under way, or because the engine, which
 // slows writes down, would not come to it by its deadline. Nothing was executed.
-var ErrOverloaded = errors.New("replication: overloaded")
+var ErrOverloaded = errors.New("node is overloaded")
 
 // UnavailableError says that too few replicas answered, or can be reached at all. A write that
 // fails with it has not been begun.
@@ -19,10 +19,10 @@ type UnavailableError struct{ Need, Got int }
 
 func (e *UnavailableError) Error() string {
 	if e.Got >= e.Need {
-		return fmt.Sprintf("replication: unavailable: %d replicas, but while the data moves too "+
-			"few of its old owners or of the new ones", e.Got)
+		return fmt.Sprintf("unavailable: %d replicas are available, but the partition is moving "+
+			"and too few of them are among its old or its new replicas", e.Got)
 	}
-	return fmt.Sprintf("replication: unavailable: %d of %d replicas", e.Got, e.Need)
+	return fmt.Sprintf("unavailable: %d of %d required replicas are available", e.Got, e.Need)
 }
 
 // InDoubtError says that a write was begun and that fewer nodes than asked for are known to hold
@@ -30,8 +30,8 @@ func (e *UnavailableError) Error() string {
 type InDoubtError struct{ Need, Got int }
 
 func (e *InDoubtError) Error() string {
-	return fmt.Sprintf("replication: outcome unknown: %d of %d replicas are known to hold the "+
-		"write", e.Got, e.Need)
+	return fmt.Sprintf("outcome unknown: %d of %d required replicas acknowledged the write",
+		e.Got, e.Need)
 }
 
 func (e *InDoubtError) Unwrap() error { return ErrInDoubt }
@@ -40,7 +40,7 @@ func (e *InDoubtError) Unwrap() error { return ErrInDoubt }
 type EpochError struct{ Have, Want uint64 }
 
 func (e *EpochError) Error() string {
-	return fmt.Sprintf("replication: the request is of placement %d, the cluster is at %d",
+	return fmt.Sprintf("the request is for topology epoch %d, but the cluster is at epoch %d",
 		e.Have, e.Want)
 }
 

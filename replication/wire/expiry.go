@@ -17,20 +17,20 @@ const MaxExpires = 253_402_300_799_999
 // ErrBadRequest.
 type ExpiryError struct{ Reason string }
 
-func (e *ExpiryError) Error() string { return "replication: " + e.Reason }
+func (e *ExpiryError) Error() string { return e.Reason }
 
 func (e *ExpiryError) Unwrap() error { return ErrBadRequest }
 
 // ErrClock refuses a write that expires: the clock of the node is not that of the others. Nothing
 // was written.
-var ErrClock = errors.New("replication: the clock of the node is off")
+var ErrClock = errors.New("the node's clock is not synchronized with the cluster")
 
 // Ends reports whether a write has a value that expires.
 func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 }
 
 func (o *Op) checkExpiry() error {
 	if max(o.TTL, o.Expires) > MaxExpires {
-		return &ExpiryError{"a value can expire until the end of the year 9999"}
+		return &ExpiryError{"the expiry time must not be later than the year 9999"}
 	}
 	return nil
 }
@@ -47,7 +47,7 @@ func (o *Op) EndsAt(now int64) (uint64, error) {
 	}
 	switch {
 	case at > MaxExpires:
-		return 0, &ExpiryError{"a value can expire until the end of the year 9999"}
+		return 0, &ExpiryError{"the expiry time must not be later than the year 9999"}
 	case at <= uint64(max(now, 0)):
 		// Front ends recognize the last three words, also in the responses of other versions.
 		return 0, &ExpiryError{fmt.Sprintf("a value cannot expire at %s, which is past",
@@ -66,13 +66,13 @@ func (d *Decoder) expiry(o *Op, flags byte) {
 	case opTTL:
 		o.TTL = d.Uvarint()
 	default:
-		d.Fail("a value that ends twice")
+		d.Fail("both a TTL and an expiry time")
 	}
 	if !o.Ends() {
-		d.Fail("a value that ends at 0")
+		d.Fail("TTL or expiry time of 0")
 	}
 	if o.Tombstone {
-		d.Fail("a delete that ends")
+		d.Fail("delete with an expiry")
 	}
 }
 

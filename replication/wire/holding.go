@@ -21,7 +21,7 @@ const HoldingMost = 1000
 // String says it for people, behind the name of the node.
 func (h Holding) String() string {
 	if h.Fault != "" {
-		return "cannot say what it has: " + h.Fault
+		return "cannot count its keys: " + h.Fault
 	}
 	var has []string
 	add := func(n int, what, such string) {
@@ -30,15 +30,15 @@ func (h Holding) String() string {
 		}
 	}
 	add(h.Keys, "with a value", fmt.Sprintf(", such as %q", h.Such))
-	add(h.Deletions, "deleted", ", which are forgotten some minutes after all nodes have heard "+
-		"of it")
-	add(h.Others, "kept for other nodes", "")
+	add(h.Deletions, "deleted", " (tombstones are purged a few minutes after all replicas have "+
+		"received them)")
+	add(h.Others, "stored as a fallback replica for other nodes", "")
 	if len(has) == 0 {
 		return "has no keys"
 	}
 	text := "has keys: " + strings.Join(has, "; ")
 	if h.Keys+h.Deletions >= HoldingMost {
-		text += "; and maybe more"
+		text += "; and possibly more"
 	}
 	return text
 }

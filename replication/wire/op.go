@@ -318,7 +318,7 @@ const nodeBytes = 4 // of the number of a node
 func (d *Decoder) values(dst [][]byte) [][]byte {
 	n := d.Uvarint()
 	if n > min(uint64(len(d.Rest)), version.MaxMergedSiblings) {
-		d.Fail("more values than there can be")
+		d.Fail("too many values")
 		return nil
 	}
 	for range n {
@@ -335,7 +335,7 @@ func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	a.Context = d.Field()
 	n := d.Uvarint()
 	if n > uint64(len(d.Rest)/nodeBytes) {
-		d.Fail("more nodes than bytes")
+		d.Fail("node count exceeds the message length")
 		n = 0
 	}
 	for range n {

@@ -91,7 +91,7 @@ type MessageError struct {
 }
 
 func (e *MessageError) Error() string {
-	return fmt.Sprintf("replication: malformed %s message: %s", e.Kind, e.Reason)
+	return fmt.Sprintf("replication: malformed %s message: %s", e.Kind, e.Reason) // wire value
 }
 
 // Request is one request, taken apart. Which fields have a meaning depends on the kind. After
@@ -271,7 +271,7 @@ func (d *Decoder) Durability() kv.Durability {
 func (d *Decoder) operations() []byte {
 	all := d.Rest
 	if len(all) > MaxApplyBytes {
-		d.Fail("too many bytes of operations")
+		d.Fail("operations exceed the size limit")
 	}
 	for len(d.Rest) > 0 {
 		switch d.Byte() {

@@ -48,21 +48,22 @@ const (
 var (
 	// ErrDraining says that the node takes no requests: it is shutting down, or the other nodes of
 	// its cluster do not let it in. Nothing was executed.
-	ErrDraining = errors.New("replication: node is shutting down")
+	ErrDraining = errors.New("node is shutting down")
 	// ErrBadRequest refuses what no node of this cluster can do: a level of more replicas than
 	// there are, a context of something else. Nothing was executed.
-	ErrBadRequest = errors.New("replication: bad request")
+	ErrBadRequest = errors.New("bad request")
 	// ErrInDoubt says that a write may or may not have happened: the answer did not arrive, or the
 	// node could not tell. Writing the same again is harmless if nobody else writes the key
 	// meanwhile; else it replaces what they wrote. In a cluster a repetition with the context of a
 	// read before the first try leaves that as a sibling, unless only the last write is kept.
-	ErrInDoubt = errors.New("replication: outcome unknown")
+	ErrInDoubt = errors.New("outcome unknown")
 	// ErrTooManySiblings refuses a write that would make more than MaxSiblings concurrent values of
 	// one key, or more bytes of them than may be kept. Read the key and write with the context that
 	// came with it. A read fails with it when replicas hold more than fits into one answer: each by
 	// itself can be read at ONE.
-	ErrTooManySiblings = errors.New("replication: too many or too large concurrent values of " +
-		"this key; read it, at ONE if it fits no answer, and write with its context")
+	ErrTooManySiblings = errors.New("the key has too many siblings, or they are too large; read " +
+		"the key (at ONE if the siblings do not fit in a response) and write it with the " +
+		"returned context")
 )
 
 // RemoteError is a failure that the node reports. Its text is the node's. It unwraps to the
@@ -75,7 +76,7 @@ type RemoteError struct {
 	Sentinel error
 }
 
-func (e *RemoteError) Error() string { return "node: " + e.Text }
+func (e *RemoteError) Error() string { return e.Text }
 
 func (e *RemoteError) Unwrap() error { return e.Sentinel }
 
@@ -84,8 +85,8 @@ func (e *RemoteError) Unwrap() error { return e.Sentinel }
 type ApplySizeError struct{ Bytes int }
 
 func (e *ApplySizeError) Error() string {
-	return fmt.Sprintf("replication: batch of %d bytes: at most %d in one call", e.Bytes,
-		MaxApplyBytes)
+	return fmt.Sprintf("batch of %d bytes exceeds the limit of %d bytes per request",
+		e.Bytes, MaxApplyBytes)
 }
 
 // textStatuses are the failures that travel as a sentinel and a text.
@@ -159,7 +160,7 @@ func AppendText(dst []byte, s Status, err error) []byte {
 // DecodeAnswer splits an answer in its body, when the status is OK, and the error it tells.
 func DecodeAnswer(msg []byte) (body []byte, err error) {
 	if len(msg) == 0 {
-		return nil, &MessageError{Reason: "empty answer"}
+		return nil, &MessageError{Reason: "empty response"}
 	}
 	if Status(msg[0]) == StatusOK {
 		return msg[1:], nil
@@ -170,7 +171,8 @@ func DecodeAnswer(msg []byte) (body []byte, err error) {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason != "" {
-		return nil, &MessageError{Reason: fmt.Sprintf("answer %d: %s", msg[0], d.Reason)}
+		return nil, &MessageError{Reason: fmt.Sprintf("response with status %d: %s",
+			msg[0], d.Reason)}
 	}
 	return nil, err
 }
