@@ -20,10 +20,10 @@ import (
 	"time"
 )
 
-// The files of a cluster's directory. Beside these two it has NAME.pem and NAME.key of every node
-// and client that the directory's owner is.
+// File names in a cluster's certificate directory. Besides the CA's certificate and key, the
+// directory holds NAME.pem and NAME.key for each node and client that uses it.
 const (
-	AuthorityCertFile = "ca.pem" // the authority's certificate: who has it can check the others
+	AuthorityCertFile = "ca.pem" // the CA certificate, used to verify all others
 	authorityKeyFile  = "ca.key" // its private key, mode 0600: who has it can make members
 )
 
@@ -62,22 +62,22 @@ func endOf(leaf *x509.Certificate) time.Time {
 	return leaf.NotAfter
 }
 
-// Authority is the key that signs the certificates of one cluster's nodes and clients. It is that
-// cluster's identity. Immutable.
+// Authority is the certificate authority (CA) that signs the certificates of a cluster's nodes and
+// clients. It identifies the cluster. An Authority is immutable.
 type Authority struct {
 	cert *x509.Certificate
 	pool *x509.CertPool
 }
 
-// ID names the cluster: the first 8 bytes of the SHA-256 of the authority's public key
+// ID returns the cluster ID: the first 8 bytes of the SHA-256 hash of the CA's public key
 // (SubjectPublicKeyInfo).
 func (a *Authority) ID() uint64 {
 	sum := sha256.Sum256(a.cert.RawSubjectPublicKeyInfo)
 	return binary.LittleEndian.Uint64(sum[:])
 }
 
-// LoadAuthority reads an authority's certificate, such as AuthorityCertFile of a cluster's
-// directory. Its private key is not needed.
+// LoadAuthority reads a CA certificate, such as AuthorityCertFile in a certificate directory. It
+// does not need the CA's private key.
 func LoadAuthority(path string) (*Authority, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
@@ -102,9 +102,9 @@ func newAuthority(path string, cert *x509.Certificate) (*Authority, error) {
 	return a, nil
 }
 
-// CreateAuthority makes the authority of a new cluster in dir. It refuses a directory that has one:
-// another key would make every certificate of the cluster worthless. A key without its certificate
-// is what a crash leaves; the certificate is then made anew, and the cluster is the same.
+// CreateAuthority creates the CA of a new cluster in dir. It fails if dir already has a CA, because
+// a new key would invalidate all certificates of the cluster. If a crash left a key without a
+// certificate, it creates the certificate for that key, so the cluster ID stays the same.
 func CreateAuthority(dir string) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create CA directory: %w", err)
@@ -137,14 +137,14 @@ func CreateAuthority(dir string) (*Authority, error) {
 	return LoadAuthority(path)
 }
 
-// IssueNode makes the key and the certificate of a node called name, NAME.key and NAME.pem in dir,
-// which must hold the authority with its key. A certificate that is there is not replaced; a key
-// without a certificate is kept, and with it the pin.
+// IssueNode creates the key NAME.key and the certificate NAME.pem of a node in dir, which must
+// contain the CA and its private key. It never replaces an existing certificate. An existing key
+// without a certificate is reused, which preserves the node's pin.
 func IssueNode(dir, name string) error {
 	return issue(dir, name, RoleNode, certificateEnd(time.Now()))
 }
 
-// IssueClient is IssueNode for a client.
+// IssueClient is like IssueNode, but issues a client certificate.
 func IssueClient(dir, name string) error {
 	return issue(dir, name, RoleClient, certificateEnd(time.Now()))
 }
@@ -235,7 +235,7 @@ func refuseExisting(path string) error {
 	return nil
 }
 
-// NameError is a name that no member of a cluster can have.
+// NameError reports an invalid node or client name.
 type NameError struct{ Name string }
 
 func (e *NameError) Error() string {
@@ -243,7 +243,7 @@ func (e *NameError) Error() string {
 		"must not be %q", e.Name, maxNameBytes, authorityName)
 }
 
-// CheckName fails with *NameError for a name that no member of a cluster can have.
+// CheckName returns a *NameError if name is not a valid node or client name.
 func CheckName(name string) error {
 	valid := name != "" && len(name) <= maxNameBytes && !strings.EqualFold(name, authorityName)
 	for _, c := range []byte(name) {

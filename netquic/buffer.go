@@ -5,24 +5,23 @@ import (
 	"syscall"
 )
 
-// BufferWanted is how many bytes the socket of a server should hold until they are read. With less
-// a burst of packets is dropped, and sent again.
+// BufferWanted is the recommended size of a server's socket receive buffer, in bytes. With a
+// smaller buffer, bursts of packets are dropped and must be retransmitted.
 const BufferWanted = 7 << 20
 
 // bufferWarning is what quic-go looks at before it tells the standard logger that the system gives
 // less.
 const bufferWarning = "QUIC_GO_DISABLE_RECEIVE_BUFFER_WARNING"
 
-// NoBufferWarning keeps quic-go from writing of small buffers to the standard logger, unless the
-// environment says otherwise. It is for programs whose users expect no such line, and to be called
-// before anything connects or listens.
+// NoBufferWarning suppresses the warning about small socket buffers that quic-go writes to the
+// standard logger, unless the environment overrides this. Call it before connecting or listening.
 func NoBufferWarning() {
 	if _, set := os.LookupEnv(bufferWarning); !set {
 		_ = os.Setenv(bufferWarning, "true") // fails only for names that cannot be
 	}
 }
 
-// Buffer is how many bytes the socket holds until they are read, 0 where that is not known.
+// Buffer returns the size of the socket receive buffer in bytes, or 0 if it is unknown.
 func (s *Server) Buffer() int {
 	socket, ok := s.transport.Conn.(syscall.Conn)
 	if !ok {

@@ -13,8 +13,8 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// Client makes calls to one server over a few connections, which it opens at the first call and
-// again whenever they break. All methods may be called by any number of goroutines.
+// Client sends requests to one server. It opens its connections on the first request and reopens
+// them when they break. It is safe for concurrent use.
 type Client struct {
 	// Fixed after NewClient.
 	addr      string
@@ -34,7 +34,7 @@ type Client struct {
 	check    atomic.Pointer[serverCheck] // nil: none
 }
 
-// NewClient makes a client of the server at addr (host:port). It does not connect yet.
+// NewClient returns a client for the server at addr (host:port). It does not connect yet.
 func NewClient(addr string, o Options) (*Client, error) {
 	if o.Pin == (Pin{}) && o.KnownServers == "" && o.Authority == nil {
 		if o.ClientCert == nil {
@@ -78,13 +78,13 @@ func NewClient(addr string, o Options) (*Client, error) {
 	return c, nil
 }
 
-// Call sends one request and appends its answer to dst. It ends by the deadline of ctx, or by
-// Options.CallTimeout when ctx has none, whatever the server does. While there is no connection it
-// waits for one. What certainly had no effect is sent again by itself within the deadline.
+// Call sends a request and appends the response to dst. It returns by the deadline of ctx, or
+// within Options.CallTimeout if ctx has none, whatever the server does. If there is no connection,
+// Call waits for one. A request that is known to have had no effect is retried until the deadline.
 //
-// Errors: *RemoteError is the Handler's; *SizeError a request too large; *CallError everything
-// else, and errors.Is(err, ErrInDoubt) tells whether the call may have been executed. dst is then
-// returned as it was.
+// Call returns a *RemoteError if the Handler failed, a *SizeError if the request is too large, and
+// a *CallError otherwise. errors.Is(err, ErrInDoubt) reports whether the request may have been
+// executed. On error, dst is returned unchanged.
 func (c *Client) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	deadline, has := ctx.Deadline()
 	if !has {
@@ -93,8 +93,8 @@ func (c *Client) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.call(ctx, deadline, !has, req, dst)
 }
 
-// CallBy is Call for one who has a deadline of his own, and then gets ErrTimeout. A context made
-// for it would cost as much as all else that is done here.
+// CallBy is like Call with an explicit deadline, after which it fails with ErrTimeout. It avoids
+// the cost of creating a context for each request.
 func (c *Client) CallBy(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error) {
 	if own, has := ctx.Deadline(); has && !deadline.Before(own) {
 		return c.call(ctx, own, false, req, dst)
@@ -136,26 +136,26 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 	}
 }
 
-// Connected tells whether there is a connection: Connect would return nil at once.
+// Connected reports whether the client has a connection, so that Connect would return nil at once.
 func (c *Client) Connected() bool {
 	s := c.links[0].current.Load()
 	return s != nil && !s.retired.Load()
 }
 
-// Final reports whether no other attempt would mend err: one of the two ends does not take the
-// other for what it should be, or the client is closed.
+// Final reports whether err is permanent, so that retrying is pointless: one side failed to
+// authenticate the other, or the client is closed.
 func (c *Client) Final(err error) bool { return isFinal(err) }
 
-// Connect makes one attempt to open a connection, unless there is one, and returns its error at
-// once: a command that wants to say that the server is not there uses it before the first Call,
-// which would wait and try again until its deadline.
+// Connect makes a single connection attempt, unless the client is connected, and returns its error.
+// Use it before the first Call to report an unreachable server at once; Call would retry until its
+// deadline.
 func (c *Client) Connect(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, c.o.CallTimeout)
 	defer cancel()
 	return c.links[0].connect(ctx)
 }
 
-// Close ends all connections. Calls in flight fail with ErrClosed.
+// Close closes all connections. Requests in flight fail with ErrClosed.
 func (c *Client) Close() error {
 	var err error
 	c.closing.Do(func() {

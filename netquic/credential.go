@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// Role is what a certificate of a cluster lets its holder be.
+// Role is the role that a cluster certificate grants to its holder.
 type Role string
 
 const (
@@ -28,17 +28,17 @@ func memberURI(role Role, name string) *url.URL {
 	return &url.URL{Scheme: "kvd", Host: string(role), Path: "/" + name}
 }
 
-// CertFault is why a certificate was refused.
+// CertFault is the reason for rejecting a certificate.
 type CertFault uint8
 
 const (
-	CertMissing        CertFault = iota // none was shown
-	CertOtherAuthority                  // not signed by this cluster's authority
-	CertExpired                         // or not valid yet
+	CertMissing        CertFault = iota // no certificate was presented
+	CertOtherAuthority                  // not signed by this cluster's CA
+	CertExpired                         // expired or not yet valid
 	CertMalformed                       // does not name a node or a client
-	CertWrongRole                       // a client's where a node's is needed
-	CertWrongName                       // not the node that was called
-	CertUnknownName                     // of a node that is not among the peers
+	CertWrongRole                       // a client certificate where a node's is required
+	CertWrongName                       // not the node that was dialed
+	CertUnknownName                     // names a node that is not a peer
 	certFaultCount     = 7
 )
 
@@ -47,7 +47,7 @@ var certFaultNames = [certFaultCount]string{"no certificate", "other authority",
 
 func (f CertFault) String() string { return certFaultNames[f] }
 
-// CertError is the other end's certificate, refused by this one.
+// CertError means that this side rejected the certificate of the remote side.
 type CertError struct {
 	Fault  CertFault
 	Detail string
@@ -62,8 +62,8 @@ func (e *CertError) reason() string {
 	return e.Fault.String() + " (" + e.Detail + ")"
 }
 
-// ErrCertRefused says that the other end has refused this one's certificate, or wants one and got
-// none.
+// ErrCertRefused means that the remote side rejected this side's certificate, or requires a
+// certificate and received none.
 var ErrCertRefused = errors.New("the remote side rejected the certificate presented to it, or " +
 	"requires one")
 
@@ -132,35 +132,35 @@ func (a *Authority) verifyNodeOf(cs tls.ConnectionState, names []string, fault C
 	return err
 }
 
-// ClusterIdentity is what a node of a cluster is known by: a key and a certificate with its name,
-// signed by the authority.
+// ClusterIdentity holds the credentials of a cluster member: its key, and a certificate with its
+// name that the CA has signed.
 type ClusterIdentity struct {
 	Identity
 	authority *Authority
 	dir, name string
 }
 
-// ClientIdentity is what a client of a cluster is known by. Immutable.
+// ClientIdentity holds the credentials of a cluster's client. It is immutable.
 type ClientIdentity struct {
 	cert      tls.Certificate
 	authority *Authority
 }
 
-// Name of the node.
+// Name returns the name of the node.
 func (id *ClusterIdentity) Name() string { return id.name }
 
-// Authority of the node's cluster.
+// Authority returns the CA of the node's cluster.
 func (id *ClusterIdentity) Authority() *Authority { return id.authority }
 
-// ID names the cluster, as Authority.ID does.
+// ID returns the cluster ID. See [Authority.ID].
 func (id *ClusterIdentity) ID() uint64 { return id.authority.ID() }
 
-// Expires returns until when the node's certificate is valid.
+// Expires returns the expiry time of the node's certificate.
 func (id *ClusterIdentity) Expires() time.Time { return id.cert.Load().Leaf.NotAfter }
 
-// Renew reads the node's certificate and key again and shows them in all handshakes from then on,
-// if they have changed. Connections stay as they are. Files that cannot be used, because only one
-// of the two was replaced so far, say, leave the identity as it was.
+// Renew reloads the node's certificate and key. If they have changed, all later handshakes use
+// them. Existing connections are not affected. If the files are unusable, for example because only
+// one of them has been replaced so far, the identity stays unchanged.
 func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	a, cert, err := loadMember(id.dir, id.name, RoleNode)
 	if err != nil {
@@ -178,11 +178,11 @@ func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	return true, nil
 }
 
-// Authority of the client's cluster.
+// Authority returns the CA of the client's cluster.
 func (id *ClientIdentity) Authority() *Authority { return id.authority }
 
-// HTTPS is for a server of HTTP on this node, which has the same certificate there. With
-// clientCert it lets in whoever shows one that the cluster's authority has signed.
+// HTTPS returns a TLS configuration for an HTTP server that uses the node's certificate. If
+// clientCert is set, it authenticates clients by a certificate that the cluster's CA has signed.
 func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
 	c := id.baseConfig("http/1.1")
 	if clientCert {
@@ -195,8 +195,8 @@ func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
 	return c
 }
 
-// LoadCluster reads the identity of the node called name from a cluster's directory. When the node
-// has no certificate and the authority's key is there, it is made.
+// LoadCluster reads the identity of the named node from a certificate directory. If the node has no
+// certificate and the directory holds the CA's key, LoadCluster issues one.
 func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
@@ -230,8 +230,8 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	return &ClusterIdentity{Identity: *id, authority: a, dir: dir, name: name}, nil
 }
 
-// LoadClient reads the identity of the client called name from a cluster's directory; a node's does
-// too, as nodes are let in wherever clients are.
+// LoadClient reads the identity of the named client from a certificate directory. The name may also
+// be that of a node, because node certificates are accepted wherever client certificates are.
 func LoadClient(dir, name string) (*ClientIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err

@@ -1,122 +1,105 @@
-// Package netquic carries bytes over QUIC and knows nothing of what they mean: calls of clients, of
-// which a request goes out and an answer comes back by a deadline, and one-way messages between the
-// nodes of a cluster.
+// Package netquic is kvd's network transport, built on QUIC. It carries two kinds of opaque
+// messages: requests from clients with their responses, and one-way messages between the nodes of
+// a cluster.
 //
-// # What it promises
+// A server passes requests to a [Handler]:
 //
-// A call of [Client.Call] ends by its deadline whatever the server or the network does, and its
-// outcome is one of three: the answer; an error after which the request certainly had no effect;
-// or an error that matches [ErrInDoubt], when it was sent and nothing is known of it. Only the
-// second kind is ever sent again, by the client itself, within the deadline. An answer that comes
-// late is dropped, never given to another call.
+//	identity, err := netquic.EnsureIdentity(dir)
+//	...
+//	server, err := netquic.Listen("127.0.0.1:7400", netquic.Options{Identity: identity})
+//	...
+//	go server.Serve(ctx, handler)
 //
-// A [Server] answers as many calls at once as its limits say and refuses the rest at once.
-// [Server.Shutdown] loses nothing: what runs is finished and its answer delivered, and the client
-// is told that whatever is unanswered was never started.
+// A client authenticates the server and sends requests:
 //
-// Bad bytes close the connection with a [Reason], counted in [Metrics]. The memory they can take
-// is bounded by what has arrived, not by what a length field says.
+//	client, err := netquic.NewClient("127.0.0.1:7400", netquic.Options{Pin: identity.Pin()})
+//	...
+//	response, err := client.Call(ctx, []byte("hello"), nil)
 //
-// A message of [Peers.Send] is queued or dropped at once. Queued, it arrives once at most, in order
-// with the others of its [Class] and connection, unless that ends before; [Gossip] may get lost and
-// be overtaken besides. Two nodes find each other again by themselves after whatever kept them
-// apart, and [PeerHandler] is told. A peer that takes nothing costs what its queue may hold.
-// [Peers.Update] takes in and removes nodes while all others go on as they were.
+// # Requests and errors
 //
-// # How it works
+// [Client.Call] returns by its deadline, whatever the server or the network does. It has three
+// possible outcomes:
 //
-// A client holds one connection (or a few) and on it one lane (or a few): a bidirectional QUIC
-// stream that lives as long as the connection. Requests and answers are frames on a lane; answers
-// come in any order and find their caller by the request's id. Each end of a lane has a goroutine
-// that reads, with a buffer large enough to take many frames at a time, and one that writes
-// everything queued in one go, while the next group gathers (groupWriter). What an operation costs
-// is system calls and goroutine switches, and groups share them. A new connection is used when the
-// server has answered on it once (session.greet), which takes a round trip.
+//   - The handler's response arrives, or the handler's error as a [RemoteError].
+//   - The request fails and is known to have had no effect. Only in this case does the client
+//     retry, automatically and within the deadline.
+//   - The request was sent, but its outcome is unknown. The error matches [ErrInDoubt].
 //
-// The server's reading goroutine asks the Handler's TryCall first; answers it gives are queued
-// together at the end of the read batch. What only waits for a disk a [Deferrer] does at once as
-// well, and one goroutine of the lane waits for all such calls together, and a moment for those it
-// has just answered to join them (settler). What a [Starter] takes begins at the end of the batch,
-// together, and is answered later from wherever the answer comes. The rest go each to a goroutine
-// of a pool, and before they start wait until there is room for their answers (answerGate). Who has
-// an answer waits in turn for room in the queue of the lane, small ones not for large ones (room).
+// A response that arrives late is discarded, and is never delivered to another call.
 //
-// A client's call is a slot in its lane's table (call). The id of a request names the slot and how
-// often it has been used. Neither end allocates per call.
+// A [Server] rejects requests beyond its limits immediately. [Server.Shutdown] finishes running
+// requests and delivers their responses. It tells clients that all other requests were not started.
 //
-// Between nodes each end opens a connection of its own and sends on that only (peer, peerLink);
-// what the others send comes on theirs (peerConn). So there is nothing to agree on when both
-// connect at once. The writers are the same; a message that finds too much queued is dropped. Who
-// the peers are is an immutable list (peerList), which Update exchanges.
+// Invalid input closes the connection with a [Reason], which is counted in [Metrics]. Memory use is
+// bounded by the bytes that have arrived, not by the length that a frame declares.
 //
-// What is left is the price of waking threads. The calls that send and receive wake none
-// (datagramSocket), and package procs saves more: with procs.Follow, and a processor to spare, both
-// ends poll for a packet that is expected within half a millisecond (pollingSocket). Then nobody
-// sleeps between a request and its answer.
+// # Peer messages
 //
-// # Identity
+// [Peers.Send] queues or drops a message without blocking. A queued message is delivered at most
+// once, in order with the other messages of its [Class] and connection. It may be lost if the
+// connection closes. [Gossip] messages may also be lost or reordered at any time. A peer that stops
+// reading costs no more memory than its send queues hold.
 //
-// A server is its key: [EnsureIdentity] makes one at the first start. A client knows the key's
-// hash beforehand ([Options].Pin) or remembers it at first contact with a loopback address
-// ([Options].KnownServers). The reset key that is kept beside it lets a restarted server disown
-// connections of its former life at the first packet.
+// Nodes reconnect automatically after a failure and notify the [PeerHandler]. [Peers.Update] adds
+// and removes peers without affecting the other connections.
 //
-// A cluster is an [Authority] ([CreateAuthority]), which signs who is a node and who is a client
-// ([IssueNode], [IssueClient], [LoadCluster]). Nodes show each other their certificates, and who is
-// not in the list of peers is refused in the handshake. Clients may know a node by its pin, as
-// before, or by its authority ([Options].Authority), and may have to show a certificate themselves
-// ([Options].RequireClientCert).
+// # Concurrency
 //
-// Where the authority's key is, [IssueNextNode] names a further node and makes its certificate. For
-// a node elsewhere [WriteInvitation] puts all that it needs into one file. There [ReadInvitation]
-// reads it, and [Invitation.Unpack] makes the directory that [LoadCluster] wants.
+// [Client], [Server] and [Peers] are safe for concurrent use. A client multiplexes its requests
+// over long-lived streams, by default one stream on one connection. Concurrent requests share
+// system calls, so throughput grows with concurrency.
 //
-// # The format
+// The server first offers each request to the handler's TryCall method, on the goroutine that reads
+// the stream. A request that would block goes to Call on a pooled goroutine, unless the handler
+// accepts it as a [Deferrer] or a [Starter].
 //
-// All integers are little endian. A frame is
+// # Authentication
 //
-//	length u32   bytes after this field, at most the frame limit
-//	kind   u8    1 request (client to server), 2 answer (server to client)
-//	id     u64   chosen by the client, repeated in the answer
-//	request: u32 milliseconds the caller still has (0: do not execute), then the request
-//	answer:  u8 status, then
-//	           0 ok: the answer
-//	           1 error of the application: u32 code, then the message
-//	           2 overloaded, 3 draining, 4 expired: nothing; not executed
-//	           5 answer too large: nothing; executed
+// A standalone server is identified by its key, which [EnsureIdentity] creates on the first start.
+// A client either knows the hash of that key in advance ([Options].Pin), or records it on first use
+// if the address is a loopback address ([Options].KnownServers).
 //
-// A request "hi" with five seconds left on slot 3, its answer "hi", an application's error 7
-// "oops", and a refusal:
+// A cluster has a certificate authority, or CA ([CreateAuthority]), that issues node and client
+// certificates ([IssueNode], [IssueClient], [LoadCluster]). Nodes authenticate each other with
+// these certificates, and reject a node that is not a listed peer during the handshake. A client
+// authenticates a node by its pin or by the CA ([Options].Authority). A node can also require
+// client certificates ([Options].RequireClientCert).
+//
+// To add a node, call [IssueNextNode] on the machine that has the CA's key. [WriteInvitation] puts
+// the new node's credentials into one file. On the new node's machine, [ReadInvitation] reads that
+// file and [Invitation.Unpack] creates the directory for [LoadCluster].
+//
+// # Frame format
+//
+// All integers are little-endian. A frame between a client and a server has this layout:
+//
+//	length u32   number of bytes after this field, at most the frame limit
+//	kind   u8    1 request (client to server), 2 response (server to client)
+//	id     u64   chosen by the client, repeated in the response
+//	request:  u32 remaining timeout in milliseconds (0: do not execute), then the request
+//	response: u8 status, then
+//	            0 ok: the response
+//	            1 application error: u32 code, then the message
+//	            2 overloaded, 3 draining, 4 expired: no body; not executed
+//	            5 response too large: no body; executed
+//
+// The following frames are a request "hi" with a timeout of five seconds, its response "hi", an
+// application error with code 7 and message "oops", and a rejection because of overload:
 //
 //	0f000000 01 0300100000000000 88130000 6869
 //	0c000000 02 0300100000000000 00 6869
 //	12000000 02 0300100000000000 01 07000000 6f6f7073
 //	0a000000 02 0300100000000000 02
 //
-// Between nodes a frame has the length, the kind, 3, and the message; the node that was connected
-// to says by kind 4 that it has let the other in; a frame of kind 5 is ignored. A message "hi", the
-// welcome, and a probe of two bytes:
+// A frame between nodes consists of the length, the kind and a body. Kind 3 carries a message. Kind
+// 4 is the welcome, by which a node confirms that it has accepted an incoming connection. Kind 5 is
+// a probe, which the receiver ignores. The following frames are a message "hi", the welcome, and a
+// probe of two bytes:
 //
 //	03000000 03 6869
 //	01000000 04
 //	03000000 05 0000
 //
-// docs/wire.md has the whole protocol.
-//
-// # Measured
-//
-// BenchmarkEcho, 150 bytes, both ends in one process on two cores, in thousand calls a second:
-//
-//	callers       1    16    64   256
-//	TryCall      25   212   359   415
-//	Call         28   195   305   442
-//
-// BenchmarkPeerSend, messages of 150 bytes, each sender waiting until its message has arrived, in
-// thousand messages a second, and one that does not wait:
-//
-//	senders       1    16    64   one, not waiting
-//	             50   345   460   940
-//
-// What lost, in processor time per call with 64 callers, where one lane with waiting groups takes
-// 2.6 us: groups that do not wait 8.6 us, two lanes 4.8 us, two connections 8.0 us.
+// See docs/wire.md for the complete protocol.
 package netquic

@@ -8,22 +8,22 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// Reason is why an end closed a connection: the application error code of the QUIC
-// CONNECTION_CLOSE. Wire constants, never renumbered.
+// Reason is the reason for closing a connection, sent as the application error code of the QUIC
+// CONNECTION_CLOSE frame. The values are part of the wire format and are never renumbered.
 type Reason uint64
 
 const (
-	ReasonDone         Reason = 0  // the client has no more calls
+	ReasonDone         Reason = 0  // the client has no more requests
 	ReasonShutdown     Reason = 1  // the server stopped
-	ReasonFrameTooLong Reason = 2  // a length above the limit
-	ReasonUnknownKind  Reason = 3  // a kind this end does not take
-	ReasonMalformed    Reason = 4  // too short, an unknown status, or bytes behind a bare status
-	ReasonTruncated    Reason = 5  // the lane ended inside a frame
-	ReasonSlowFrame    Reason = 6  // a frame was begun and not completed in time
-	ReasonSlowReader   Reason = 7  // answers were not taken in time
-	ReasonUnstarted    Reason = 8  // the server stopped, having executed nothing on this connection
+	ReasonFrameTooLong Reason = 2  // the frame length exceeds the limit
+	ReasonUnknownKind  Reason = 3  // this side does not accept the frame kind
+	ReasonMalformed    Reason = 4  // too short, unknown status, or unexpected trailing bytes
+	ReasonTruncated    Reason = 5  // the stream ended inside a frame
+	ReasonSlowFrame    Reason = 6  // a frame was not completed in time
+	ReasonSlowReader   Reason = 7  // responses were not read in time
+	ReasonUnstarted    Reason = 8  // the server stopped; it executed none of the requests
 	ReasonReplaced     Reason = 9  // the peer has opened a newer connection
-	ReasonRemoved      Reason = 10 // the other end is no node of the cluster any more
+	ReasonRemoved      Reason = 10 // the remote side is no longer a member
 	reasonCount               = 11
 )
 
@@ -40,23 +40,24 @@ func (r Reason) String() string {
 }
 
 var (
-	// ErrInDoubt matches (errors.Is) a failed call that may have been executed: it was sent and no
-	// answer came. Every other failure of Call means that it certainly was not.
+	// ErrInDoubt matches (errors.Is) a failed request whose outcome is unknown: it was sent, but no
+	// response arrived. Any other failure to get a response means that it was not executed.
 	ErrInDoubt = errors.New("the request may have been executed")
-	// ErrTimeout is the cause of a call that ended by its deadline without a context ending. It
-	// matches context.DeadlineExceeded too.
+	// ErrTimeout is the cause of a request that reached its deadline while its context was not
+	// done. It also matches context.DeadlineExceeded.
 	ErrTimeout error = timeoutError{}
-	// ErrOverloaded is the server's answer when it has as many calls in flight as it takes.
+	// ErrOverloaded means that the server has reached its limit of requests in flight.
 	ErrOverloaded = errors.New("server overloaded")
 	// ErrClosed is returned by a closed client or server.
 	ErrClosed = errors.New("client or server is closed")
-	// ErrRefused says that the address answered that nothing listens there.
+	// ErrRefused means that the host reported that no server listens at the address.
 	ErrRefused = errors.New("nothing is listening at this address")
-	// ErrWrongProtocol says that the other end speaks none of our protocols.
+	// ErrWrongProtocol means that the remote side supports none of this package's protocols.
 	ErrWrongProtocol = errors.New("the server does not support protocol " + Protocol)
-	// ErrAnswerTooLarge says that the call was executed, but its answer exceeds the frame limit.
+	// ErrAnswerTooLarge means that the request was executed, but its response exceeds the frame
+	// size limit.
 	ErrAnswerTooLarge = errors.New("the response exceeds the frame size limit")
-	// ErrNoPin is returned by NewClient when the options give no way to know the server.
+	// ErrNoPin is returned by NewClient if the options give no way to authenticate the server.
 	ErrNoPin = errors.New("cannot authenticate the server: Options has no Pin, Authority or " +
 		"KnownServers")
 
@@ -65,7 +66,8 @@ var (
 	errExpired  = errors.New("deadline passed before the server started the request")
 )
 
-// RemoteError is an error the server's Handler returned. Code and Message are the application's.
+// RemoteError is an error that the server's Handler returned. The application defines Code and
+// Message.
 type RemoteError struct {
 	Code    uint32
 	Message string
@@ -75,10 +77,10 @@ func (e *RemoteError) Error() string {
 	return fmt.Sprintf("remote error %d: %s", e.Code, e.Message)
 }
 
-// CallError is a call that got no answer from the server's Handler.
+// CallError reports a request that received no response from the server's Handler.
 type CallError struct {
-	Addr    string // of the server
-	InDoubt bool   // it may have been executed; otherwise it certainly was not
+	Addr    string // the server's address
+	InDoubt bool   // the request may have been executed; if false, it was not
 	Err     error  // the cause: a context's error, ErrTimeout, ErrOverloaded, *CloseError, ...
 }
 
@@ -93,13 +95,13 @@ func (e *CallError) Error() string {
 // Unwrap returns the cause.
 func (e *CallError) Unwrap() error { return e.Err }
 
-// Is makes errors.Is(err, ErrInDoubt) tell whether the call may have been executed.
+// Is makes errors.Is(err, ErrInDoubt) report whether the request may have been executed.
 func (e *CallError) Is(target error) bool { return target == ErrInDoubt && e.InDoubt }
 
-// CloseError is a connection that one end closed on purpose.
+// CloseError reports that one side closed the connection deliberately.
 type CloseError struct {
 	Reason Reason
-	Remote bool // the other end closed it
+	Remote bool // the remote side closed it
 	Detail string
 }
 
@@ -115,7 +117,7 @@ func (e *CloseError) Error() string {
 	return s
 }
 
-// SizeError is a request that no frame holds. Nothing was sent.
+// SizeError reports a request that exceeds the frame size limit. Nothing was sent.
 type SizeError struct {
 	Bytes, MaxBytes int // of the whole frame
 }

@@ -7,9 +7,9 @@ import (
 	"path/filepath"
 )
 
-// FoundCluster makes a cluster of a server by itself, whose key EnsureIdentity has made in dir: an
-// authority, and the certificate of the first node, called name, for that same key. So who knows
-// the server by its pin knows the node. After a crash it is to be called again.
+// FoundCluster creates cluster credentials for a standalone server whose identity EnsureIdentity
+// has created in dir. It creates a CA, and issues the certificate of the first node for the
+// server's existing key, so the server's pin stays valid. After a crash, call it again.
 func FoundCluster(dir, name string) (*ClusterIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err

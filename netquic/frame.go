@@ -69,7 +69,7 @@ type frame struct {
 	body   []byte
 }
 
-// FrameError says why the bytes of a lane are not frames. The connection is closed with Reason.
+// FrameError reports invalid framing on a stream. The connection is closed with Reason.
 type FrameError struct {
 	Reason Reason
 	Detail string

@@ -22,7 +22,7 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// The files of an identity's directory.
+// File names in an identity directory.
 const (
 	CertFile   = "cert.pem"   // the certificate, public
 	keyFile    = "key.pem"    // its private key, mode 0600
@@ -31,19 +31,20 @@ const (
 
 const secretBytes = 32
 
-// Identity is what a server is known by: a key, a self-signed certificate, and the keys by which a
-// restarted server tells clients at once that their old connections are gone. Only the certificate
-// of a ClusterIdentity changes, when it is renewed.
+// Identity holds the credentials of a server: a key and a self-signed certificate. It also holds
+// the keys for QUIC stateless resets, by which a restarted server tells clients at once that their
+// connections are gone. An Identity is immutable, except that the certificate of a ClusterIdentity
+// can be renewed.
 type Identity struct {
 	cert  *atomic.Pointer[tls.Certificate]
 	reset quic.StatelessResetKey
 	token quic.TokenGeneratorKey
 }
 
-// Pin is what clients know this identity by.
+// Pin returns the public key hash by which clients authenticate this server.
 func (id *Identity) Pin() Pin { return pinOf(id.cert.Load().Leaf) }
 
-// IdentityError is an identity directory that cannot be used as it is.
+// IdentityError reports a key, certificate or invitation file that cannot be used.
 type IdentityError struct {
 	File   string
 	Reason string
@@ -51,10 +52,10 @@ type IdentityError struct {
 
 func (e *IdentityError) Error() string { return e.File + ": " + e.Reason }
 
-// EnsureIdentity reads the identity kept in dir, making what is missing at the first start. The
-// identity is refused if its private files are open to other users: see ReadPrivate.
-// Files appear whole and durable or not at all; a crash between two of them leaves an
-// identity that the next start completes under the same pin. One process at a time may use dir.
+// EnsureIdentity reads the identity in dir and creates any missing files. It fails if other users
+// can access the private files; see ReadPrivate. Each file is written atomically and durably. After
+// a crash, the next call completes the identity with the same pin. Only one process at a time may
+// use dir.
 func EnsureIdentity(dir string) (*Identity, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create identity directory: %w", err)

@@ -15,17 +15,18 @@ import (
 	"time"
 )
 
-// Invitation is what a node needs to join a cluster, and comes as one file to where it will run:
+// Invitation holds what a node needs to join a cluster. It is copied to the node's machine as a
+// single file that begins like this:
 //
-//	kvd invitation of the node n4: on its machine run: kvd --join FILE --data DIR
-//	Whoever has this file can be n4: keep it private, and delete it when n4 has joined.
+//	kvd invitation for node n4. On that node's machine, run: kvd --join FILE --data DIR
+//	This file contains the private key of n4. Keep it secret, and delete it after n4 has joined.
 //	Nodes: 10.0.0.1:7400, 10.0.0.2:7400
 //
-// followed by the certificates of the authority and of the node and its key, as PEM. The addresses
-// may be edited; nothing trusts them, since nodes show certificates.
+// The CA certificate and the node's key and certificate follow in PEM format. The addresses may be
+// edited. They need not be trusted, because nodes authenticate each other by certificate.
 type Invitation struct {
-	Name  string   // of the node
-	Addrs []string // host:port of nodes of the cluster
+	Name  string   // the name of the invited node
+	Addrs []string // host:port of existing members
 
 	authority *Authority
 	cert      *x509.Certificate
@@ -38,9 +39,9 @@ const (
 	invitationBytes = 1 << 20 // the largest: thousands of addresses
 )
 
-// WriteInvitation writes the invitation of a node to file, with mode 0600. dir is the cluster's
-// directory: if the node has no certificate there, it is made, which takes the authority's key. An
-// earlier invitation of the same node is replaced, and no other file.
+// WriteInvitation writes an invitation for the named node to file, with mode 0600. If the node has
+// no certificate in the certificate directory dir, WriteInvitation issues one, which requires the
+// CA's key. It overwrites file only if that is an earlier invitation for the same node.
 func WriteInvitation(file, dir, name string, addrs []string) error {
 	if err := checkInvitationAddrs(addrs); err != nil {
 		return fmt.Errorf("write invitation for %s: %w", name, err)
@@ -106,7 +107,7 @@ This file contains the private key of %[2]s. Keep it secret, and delete it after
 	return b.Bytes()
 }
 
-// ReadInvitation reads and checks the file of an invitation, which others may not read.
+// ReadInvitation reads and validates an invitation file. Other users must not have access to it.
 func ReadInvitation(file string) (*Invitation, error) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -184,9 +185,9 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	return i, nil
 }
 
-// Unpack puts the certificates and the key into a cluster's directory, from where LoadCluster takes
-// them. It makes the directory when there is none. A file that is there stays; if it is another one
-// than that of the invitation, Unpack fails and changes nothing.
+// Unpack writes the certificates and the key to the certificate directory dir, for use by
+// LoadCluster. It creates the directory if needed and keeps existing files. If an existing file
+// differs from the invitation's, Unpack fails and changes nothing.
 func (i *Invitation) Unpack(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return fmt.Errorf("create certificate directory: %w", err)

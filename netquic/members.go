@@ -12,22 +12,22 @@ import (
 	"time"
 )
 
-// Member is a certificate in a cluster's directory.
+// Member describes a certificate in a cluster's certificate directory.
 type Member struct {
-	Name    string // of the file, and unless there is an Err of the holder
+	Name    string // from the file name; also the subject's name if Err is nil
 	File    string
 	Role    Role // RoleAuthority for ca.pem
 	Pin     Pin
 	Expires time.Time
-	HasKey  bool  // the private key is beside it
-	Err     error // why nobody would take it; nil when it is good
+	HasKey  bool  // the private key is in the directory too
+	Err     error // why the certificate is invalid, or nil
 }
 
-// RoleAuthority is that of the authority's own certificate.
+// RoleAuthority is the role of the CA's own certificate.
 const RoleAuthority Role = "authority"
 
-// ListMembers returns the certificates in a cluster's directory, the authority's first, the others
-// in the order of their names. A bad one is listed with what is wrong with it.
+// ListMembers returns the certificates in a certificate directory: the CA's first, and the others
+// sorted by name. An invalid certificate is listed with its Err set.
 func ListMembers(dir string) (*Authority, []Member, error) {
 	a, err := LoadAuthority(filepath.Join(dir, AuthorityCertFile))
 	if err != nil {
@@ -48,8 +48,8 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 	return a, list, nil
 }
 
-// NodeNames returns the names of the nodes whose certificate and key are in a cluster's directory.
-// When there are only some that cannot be used, the error says what is wrong with the first.
+// NodeNames returns the names of the nodes that have a certificate and a key in a certificate
+// directory. If there are such nodes but none is usable, it returns the error of the first.
 func NodeNames(dir string) ([]string, error) {
 	_, list, err := ListMembers(dir)
 	if err != nil {
@@ -71,8 +71,8 @@ func NodeNames(dir string) ([]string, error) {
 	return names, err
 }
 
-// IssueNextNode is IssueNode for a node that needs a name: the one of n1, n2, ... that comes after
-// all in dir. Several processes may ask at once; each gets its own.
+// IssueNextNode is like IssueNode, but chooses the name: the first of n1, n2, ... that follows all
+// such names in dir. Concurrent processes receive different names.
 func IssueNextNode(dir string) (name string, err error) {
 	for {
 		name, err = nextNode(dir)

@@ -8,35 +8,35 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// Metrics of a Server. Counts run from Listen on.
+// Metrics are the statistics of a Server. Counters start at Listen.
 type Metrics struct {
-	Connections int64 // open now, handshakes included
-	Handshakes  int64 // under way now
-	InFlight    int64 // calls in Handler.Call or waiting for it, for Settle, or started now
+	Connections int64 // currently open, including handshakes
+	Handshakes  int64 // currently in progress
+	InFlight    int64 // requests queued for or in Handler.Call, Settle or Start
 
 	Accepted         uint64 // connections whose handshake completed
-	Refused          uint64 // over MaxConnections
-	HandshakesFailed uint64 // by whatever cause, WrongProtocol included
+	Refused          uint64 // rejected because of MaxConnections
+	HandshakesFailed uint64 // for any reason, including WrongProtocol
 	WrongProtocol    uint64 // clients that offered another ALPN or none
 
-	// CertsRefused counts certificates of clients and peers by what was wrong with them. Those of
-	// peers that this end has dialled are among them.
+	// CertsRefused counts rejected certificates of clients and peers by fault. It includes the
+	// certificates of peers that this side dialed.
 	CertsRefused map[string]uint64
 
-	// CertExpires is until when the certificate of a node of a cluster is valid; zero if it has no
-	// end.
+	// CertExpires is the expiry time of a cluster member's certificate, or zero if the certificate
+	// does not expire.
 	CertExpires time.Time `json:",omitzero"`
 
-	Calls      uint64 // requests answered by the Handler
+	Calls      uint64 // requests served by the Handler
 	Inline     uint64 // of these, by TryCall or TryDefer
-	Overloaded uint64 // requests refused over MaxInFlight or MaxInFlightBytes
-	Drained    uint64 // requests refused during Shutdown
+	Overloaded uint64 // requests rejected by MaxInFlight or MaxInFlightBytes
+	Drained    uint64 // requests rejected during Shutdown
 	Expired    uint64 // requests whose deadline had passed before they were started
 
 	BytesIn, BytesOut uint64 // frame bytes
 
-	// Closed counts ended connections: by the Reason when this end closed it for one, else
-	// "by client", "idle" or "transport error".
+	// Closed counts closed connections by cause: the Reason if this side closed the connection, and
+	// otherwise "by client", "idle" or "transport error".
 	Closed map[string]uint64
 }
 
@@ -89,7 +89,7 @@ func (c *closeCounts) byName() map[string]uint64 {
 	return m
 }
 
-// Metrics returns the counts of now.
+// Metrics returns the current statistics.
 func (s *Server) Metrics() Metrics {
 	c := &s.counters
 	m := Metrics{
@@ -119,19 +119,19 @@ func (s *Server) Metrics() Metrics {
 	return m
 }
 
-// ClientMetrics of a Client. Counts run from NewClient on.
+// ClientMetrics are the statistics of a Client. Counters start at NewClient.
 type ClientMetrics struct {
 	Dials        uint64 // connections attempted
 	DialFailures uint64
-	Retries      uint64 // calls sent again because the first sending certainly had no effect
-	Late         uint64 // answers to calls that had already ended
+	Retries      uint64 // requests resent because the first attempt had no effect
+	Late         uint64 // responses to requests that had already returned
 }
 
 type clientCounters struct {
 	dials, dialFailures, retries, late atomic.Uint64
 }
 
-// Metrics returns the counts of now.
+// Metrics returns the current statistics.
 func (c *Client) Metrics() ClientMetrics {
 	return ClientMetrics{
 		Dials:        c.counters.dials.Load(),

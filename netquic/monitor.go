@@ -1,4 +1,4 @@
 package netquic
 
-// KeepMonitorAwake does nothing: connections need no help of the kind any more.
+// KeepMonitorAwake does nothing. It exists for compatibility.
 func KeepMonitorAwake() {}

@@ -7,60 +7,60 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// The ALPN names of the protocols between a client and a server and between two servers. Wire
-// constants: a changed format gets another name.
+// The ALPN names of the client protocol and the peer protocol. They are part of the wire format: a
+// changed format gets a new name.
 const (
 	Protocol     = "kvd-client/1"
 	PeerProtocol = "kvd-peer/1"
 )
 
-// Options of a Server or a Client. A zero field takes its default.
+// Options configure a Server or a Client. A zero field selects the default.
 type Options struct {
-	// MaxFrameBytes bounds a frame, head included, in both directions. Default 9 MiB: a value of
-	// 8 MiB, a key of 64 KiB, and slack.
+	// MaxFrameBytes limits the size of a frame, including its header, in both directions. The
+	// default of 9 MiB fits an 8 MiB value and a 64 KiB key.
 	MaxFrameBytes int
-	// IdleTimeout closes a connection from which nothing has arrived for so long. Default 30 s at
-	// the server, 15 s at a client, which keeps its connections alive in a third of it.
+	// IdleTimeout closes a connection on which nothing has arrived for this long. The default is 30
+	// s for a server and 15 s for a client. A client sends keep-alives after a third of it.
 	IdleTimeout time.Duration
 
-	// Identity is the server's key and certificate. A server needs one, or Cluster.
+	// Identity is the server's key and certificate. A server needs either Identity or Cluster.
 	Identity *Identity
-	// Cluster makes the server a node of a cluster, known to its peers and its clients by the
-	// node's certificate.
+	// Cluster makes the server a cluster member, which presents the node's certificate to peers and
+	// clients.
 	Cluster *ClusterIdentity
-	// RequireClientCert lets a server with Cluster take calls only from clients, and nodes, with a
-	// certificate of the cluster.
+	// RequireClientCert makes a server with Cluster accept requests only from clients and nodes
+	// that present a certificate of the cluster.
 	RequireClientCert bool
-	// MaxConnections bounds the connections of a server, handshakes included. Default 1000.
+	// MaxConnections limits the connections of a server, including handshakes. Default 1000.
 	MaxConnections int
-	// MaxInFlight bounds the calls of one connection that run in Handler.Call, wait for it or for
-	// Settle, or were started; one more is answered with ErrOverloaded. Default 4096.
+	// MaxInFlight limits the requests of one connection that are running or queued in Handler.Call,
+	// Settle or Start. Further requests fail with ErrOverloaded. Default 4096.
 	MaxInFlight int
-	// MaxInFlightBytes bounds the bytes of these calls: their requests, and their answers that wait
-	// to be taken by the client. When answers are expected to take more than a quarter of it, calls
-	// wait with being started. Default 64 MiB.
+	// MaxInFlightBytes limits the total size of those requests and of the responses that the client
+	// has not read yet. New requests wait to start while responses are expected to take more than a
+	// quarter of the limit. Default 64 MiB.
 	MaxInFlightBytes int64
-	// FrameTimeout is how long a frame may take from its first byte to its last, and a batch of
-	// answers to be taken by the client; large ones get as much again for every 64 KiB read and
-	// 256 KiB written. Default 10 s.
+	// FrameTimeout limits the time from the first to the last byte of a frame, and the time that a
+	// client may take to read a batch of responses. It is extended by the same amount for every 64
+	// KiB read and every 256 KiB written. Default 10 s.
 	FrameTimeout time.Duration
 
-	// Pin is the server's public key, as Identity.Pin gives it. It goes before Authority, and that
-	// before KnownServers.
+	// Pin is the server's public key hash, as returned by Identity.Pin. Pin takes precedence over
+	// Authority, and Authority over KnownServers.
 	Pin Pin
-	// Authority of a cluster, to any of whose nodes the client then connects. Default that of
-	// ClientCert, when no other way to know the server is given.
+	// Authority makes the client accept any node of this CA's cluster. It defaults to the CA of
+	// ClientCert if no other way to authenticate the server is set.
 	Authority *Authority
-	// ClientCert is shown to servers that require one.
+	// ClientCert is presented to servers that require a client certificate.
 	ClientCert *ClientIdentity
-	// KnownServers names a file of "address pin" lines. An unknown server on a loopback address is
-	// added at first contact; any other one is refused until its line is there.
+	// KnownServers is the path of a file of "address pin" lines. An unknown server on a loopback
+	// address is added on first use. Any other unknown server is rejected until it is listed.
 	KnownServers string
-	// Connections of a client, used in turn. Default 1.
+	// Connections is the number of connections of a client, used round-robin. Default 1.
 	Connections int
-	// Lanes per connection, used in turn. Default 1, at most 8.
+	// Lanes is the number of streams per connection, used round-robin. Default 1, at most 8.
 	Lanes int
-	// CallTimeout is the deadline of a call whose context has none. Default 10 s.
+	// CallTimeout applies to requests whose context has no deadline. Default 10 s.
 	CallTimeout time.Duration
 
 	socket net.PacketConn // instead of opening one: simulated networks in tests

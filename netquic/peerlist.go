@@ -14,15 +14,15 @@ type peerList struct {
 	byName map[string]*peer
 }
 
-// Update makes these the other nodes of the cluster: their addresses by their names, as in
-// PeerOptions. A new one is connected to. Whoever is gone is let in no more, and its connections
-// are closed with ReasonRemoved. One with another address is connected to there, and the connection
-// to the old address ends. The others notice nothing. A connection that ends loses what is queued
-// on it, and PeerDown is told of one that PeerUp was told of.
+// Update replaces the set of peers, given as addresses by name as in PeerOptions. It connects to
+// new peers. It closes the connections of removed peers with ReasonRemoved and rejects them from
+// then on. If a peer's address has changed, it closes the old connection and connects to the new
+// address. Other peers are not affected. Messages queued on a closed connection are lost, and
+// PeerDown is called for it if PeerUp was.
 //
-// When Update returns, the handler may still be at work on messages of a node that is gone, or be
-// about to be told of it. A handler may call Update. A bad name or address is an error that leaves
-// all as it was.
+// After Update returns, the handler may still be processing messages from a removed peer, or
+// receive a notification about it. A handler may call Update. If a name or address is invalid,
+// Update returns an error and changes nothing.
 func (p *Peers) Update(peers map[string]string) error {
 	if err := p.check(peers); err != nil {
 		return err

@@ -5,24 +5,23 @@ import (
 	"time"
 )
 
-// PeerMetrics of Peers. Counts run from StartPeers on.
+// PeerMetrics are the statistics of Peers. Counters start at StartPeers.
 type PeerMetrics struct {
-	Connected int // peers that a message can be sent to now
-	Incoming  int // peers that can send one to this node now
+	Connected int // peers that this node can currently send to
+	Incoming  int // peers that can currently send to this node
 
 	Dials        uint64 // connections attempted
 	DialFailures uint64
 
-	Sent    map[string]uint64 // messages taken by Send, by class
-	Dropped map[string]uint64 // messages not taken by Send, by class
-	Lost    uint64            // messages taken that were not written when their connection ended
+	Sent    map[string]uint64 // messages accepted by Send, by class
+	Dropped map[string]uint64 // messages dropped by Send, by class
+	Lost    uint64            // accepted messages still unsent when their connection closed
 
 	Received                  uint64 // messages
 	BytesIn, BytesOut         uint64 // of frames
-	DatagramsIn, DatagramsOut uint64 // messages of gossip that were datagrams
+	DatagramsIn, DatagramsOut uint64 // gossip messages carried as datagrams
 
-	// Closed counts ended connections that peers had opened, as Metrics.Closed does those of
-	// clients.
+	// Closed counts closed incoming peer connections by cause, like Metrics.Closed.
 	Closed map[string]uint64
 }
 
@@ -35,7 +34,7 @@ type peerCounters struct {
 	closed                    closeCounts
 }
 
-// Metrics returns the counts of now.
+// Metrics returns the current statistics.
 func (p *Peers) Metrics() PeerMetrics {
 	c := &p.counters
 	m := PeerMetrics{
@@ -66,14 +65,14 @@ func (p *Peers) Metrics() PeerMetrics {
 	return m
 }
 
-// PeerStatus is the way to one peer.
+// PeerStatus is the state of the connection to one peer.
 type PeerStatus struct {
 	Name, Addr  string
 	Connected   bool
-	Since       time.Time     // of the last change, or attempt
+	Since       time.Time     // time of the last state change or connection attempt
 	Err         error         // why there is no connection; nil before the first attempt has ended
-	RTT         time.Duration // as QUIC has it
-	QueuedBytes int           // in both classes
+	RTT         time.Duration // as estimated by QUIC
+	QueuedBytes int           // Request and Bulk together
 }
 
 // Status returns the state of all peers, in the order of their names.

@@ -65,10 +65,11 @@ func (p *Peers) refuseCaller(cs tls.ConnectionState, err error) {
 	p.refuse(name, err)
 }
 
-// HostWatcher is a PeerHandler that wants to know of peers whose host nobody knows: they may not
-// have been started yet, or their addresses are wrong.
+// HostWatcher is an optional interface of a PeerHandler. It is notified of peers whose host name
+// cannot be resolved, because they have not started yet or their address is wrong.
 type HostWatcher interface {
-	// PeerHostUnknown is told once until messages to that peer are sent. It goes on being tried.
+	// PeerHostUnknown is called once, and not again until the peer has been connected. Connection
+	// attempts continue.
 	PeerHostUnknown(name string, err error)
 }
 

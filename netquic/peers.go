@@ -10,13 +10,13 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// Class of a message says how it travels.
+// Class is the traffic class of a peer message.
 type Class uint8
 
 const (
-	Request    Class = iota // lane 0
-	Bulk                    // lane 1: QUIC sends it when lane 0 has nothing to send
-	Gossip                  // a datagram, which may be lost; lane 0 when it does not fit one
+	Request    Class = iota // stream 0
+	Bulk                    // stream 1, sent only when stream 0 has nothing to send
+	Gossip                  // an unreliable datagram, or stream 0 if it is too large for one
 	classCount = 3
 )
 
@@ -24,36 +24,37 @@ var classNames = [classCount]string{"request", "bulk", "gossip"}
 
 func (c Class) String() string { return classNames[c] }
 
-// PeerHandler takes what comes from peers. All methods may be called by many goroutines at once,
-// except that PeerUp and PeerDown of one peer alternate.
+// PeerHandler receives messages and events from peers. Its methods may be called concurrently,
+// except that PeerUp and PeerDown alternate for each peer.
 type PeerHandler interface {
-	// HandlePeer takes messages that have come together, in their order, at least one. It runs on
-	// the goroutine that reads their lane: requests of one connection come one after the other, and
-	// so does bulk; a peer that connects anew has two connections for a moment. What waits behind
-	// them waits for its return; it must not wait for other messages. msgs and the messages are
-	// valid until return.
+	// HandlePeer receives one or more messages that arrived together, in order. It runs on the
+	// goroutine that reads their stream, so calls are sequential for each connection and class. A
+	// peer that reconnects briefly has two connections. HandlePeer must not wait for other
+	// messages, because they are not read until it returns. msgs and its elements are valid only
+	// during the call.
 	HandlePeer(from string, msgs [][]byte)
-	// PeerUp says that messages to a peer are sent from now on.
+	// PeerUp reports that messages can now be sent to a peer.
 	PeerUp(name string)
-	// PeerDown says that they are not any more, and why. What was queued or on its way may be lost.
+	// PeerDown reports that messages can no longer be sent to a peer, and why. Messages that were
+	// queued or in flight may be lost.
 	PeerDown(name string, err error)
-	// PeerRefused says that this node has refused the certificate of another one or, byPeer, that a
-	// peer has refused this node's: what a peer has to say against it, only the peer knows. It is
-	// told once for each name and reason until messages to that peer are sent. The name is empty
-	// when the certificate does not prove one.
+	// PeerRefused reports that this node rejected a peer's certificate or, if byPeer is set, that
+	// the peer rejected this node's. In that case only the peer knows the reason. It is called once
+	// per name and reason until the peer has been connected. The name is empty if the certificate
+	// does not prove one.
 	PeerRefused(name string, byPeer bool, err error)
 }
 
-// PeerOptions of Server.StartPeers. A zero field takes its default.
+// PeerOptions configure Server.StartPeers. A zero field selects the default.
 type PeerOptions struct {
-	// Peers are the addresses (host:port) of the other nodes by their names, which are those of
-	// their certificates. Nobody else is let in. There may be none, and Update changes them.
+	// Peers maps the names of the other nodes, as in their certificates, to their addresses
+	// (host:port). All other nodes are rejected. The map may be empty; Update changes it.
 	Peers map[string]string
-	// RequestBytes and BulkBytes bound what is queued for one peer and not yet taken by QUIC, the
-	// frames' heads included; one message is queued whatever its size. Default 8 MiB each.
+	// RequestBytes and BulkBytes limit the send queue of each class for one peer, including frame
+	// headers. An empty queue accepts one message of any size. Default 8 MiB each.
 	RequestBytes, BulkBytes int
-	// IdleTimeout is how long nothing may come from a peer before it is given up. When there is
-	// nothing to send, a third of it may pass before the peer is asked for a sign. Default 5 s.
+	// IdleTimeout closes the connection to a peer from which nothing has arrived for this long. An
+	// idle connection sends a keep-alive within a third of it. Default 5 s.
 	IdleTimeout time.Duration
 }
 
@@ -64,10 +65,9 @@ const (
 	gossipBytes        = 1200 // the largest message that is tried as a datagram
 )
 
-// Peers carries messages to and from the other nodes of a cluster, one way: nothing is answered or
-// repeated, and a message may be lost when its connection ends. It connects to each of them by
-// itself, from the beginning and again whenever a connection breaks. All methods may be called by
-// any number of goroutines.
+// Peers carries one-way messages between the nodes of a cluster. Messages are neither acknowledged
+// nor resent, and may be lost when a connection closes. Peers connects to each node at the start
+// and reconnects whenever a connection breaks. It is safe for concurrent use.
 type Peers struct {
 	// Fixed after StartPeers.
 	s      *Server
@@ -87,8 +87,8 @@ type Peers struct {
 	ending   map[string]<-chan struct{} // peers that were given up, each until it is closed
 }
 
-// StartPeers begins to exchange messages with the other nodes of the server's cluster, until
-// Shutdown. Options.Cluster must be set. What comes from peers is taken once Serve runs.
+// StartPeers starts exchanging messages with the other nodes of the cluster, until Shutdown.
+// Options.Cluster must be set. Incoming messages are accepted once Serve is running.
 func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	if s.o.Cluster == nil {
 		return nil, errors.New("cannot start peers: Options.Cluster is not set")
@@ -116,11 +116,13 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	return p, nil
 }
 
-// Send queues a copy of msg for a peer and never waits. It reports false when the message was
-// dropped: there is no connection at this moment, the queue of its class is full, or the message is
-// larger than a frame. With true it is sent, and arrives unless the connection ends before; gossip
-// may be lost at any time. To a peer that has connected to this node, and not the other way round
-// yet, requests and gossip are sent once there is a connection, if that comes soon.
+// Send queues a copy of msg for a peer and never blocks. It returns false if it dropped the
+// message, because there is no connection, the queue of the class is full, or the message exceeds
+// the frame size limit. A queued message arrives unless the connection closes first. Gossip may be
+// lost at any time.
+//
+// If the peer has connected to this node but the outgoing connection is not open yet, Request and
+// Gossip messages are held briefly and sent once it opens.
 func (p *Peers) Send(to string, class Class, msg []byte) bool {
 	sent := false
 	if pr := p.list.Load().byName[to]; pr != nil && messageBytes+len(msg) <= p.s.o.MaxFrameBytes {

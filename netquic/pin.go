@@ -17,16 +17,16 @@ import (
 	"sync"
 )
 
-// Pin identifies a server by its public key: the SHA-256 of the certificate's
-// SubjectPublicKeyInfo (RFC 7469). The pin is the identity: host names and validity dates of the
-// certificate are not looked at. The zero Pin identifies nobody.
+// Pin identifies a server by its public key. It is the SHA-256 hash of the certificate's
+// SubjectPublicKeyInfo (RFC 7469). Authentication by pin ignores the host names and validity dates
+// in the certificate. The zero Pin matches no server.
 type Pin [sha256.Size]byte
 
 const pinPrefix = "sha256:"
 
 func (p Pin) String() string { return pinPrefix + hex.EncodeToString(p[:]) }
 
-// ParsePin reads what Pin.String writes.
+// ParsePin parses the output of Pin.String.
 func ParsePin(s string) (p Pin, err error) {
 	h, ok := strings.CutPrefix(s, pinPrefix)
 	if ok {
@@ -56,8 +56,8 @@ func ReadPin(certPath string) (Pin, error) {
 
 func pinOf(leaf *x509.Certificate) Pin { return sha256.Sum256(leaf.RawSubjectPublicKeyInfo) }
 
-// PinMismatchError is a server with another key than the one known for its address: it was set up
-// anew, or somebody stands in between.
+// PinMismatchError reports a server whose key differs from the one known for its address. Either
+// the server was reinstalled, or the connection is being intercepted.
 type PinMismatchError struct {
 	Addr      string
 	Want, Got Pin
@@ -80,7 +80,7 @@ func trustCommand(addr string, p Pin, file string) string {
 	return fmt.Sprintf("  kvd trust %s %s --known-nodes %s", addr, p, file)
 }
 
-// UnknownServerError is a server that is neither known nor on a loopback address.
+// UnknownServerError reports a server that has no known pin and is not on a loopback address.
 type UnknownServerError struct {
 	Addr string
 	Pin  Pin
@@ -151,9 +151,9 @@ func (v *verifier) remember(cs tls.ConnectionState) error {
 	return rememberLocked(v.file, v.addr, got)
 }
 
-// Remember makes p the pin of addr in a known servers file, making the file if there is none. It
-// is for whoever knows the pin better than a first contact would: a server that starts on a
-// loopback address tells the clients of its user, so that setting it up anew needs no one's hand.
+// Remember records p as the pin of addr in a known servers file, creating the file if needed. A
+// server that starts on a loopback address uses it to register its pin with the clients of the same
+// user, so that reinstalling the server needs no manual step.
 func Remember(file, addr string, p Pin) error {
 	knownServers.Lock()
 	defer knownServers.Unlock()
@@ -220,8 +220,8 @@ func findPin(text []byte, addr, file string) (Pin, bool, error) {
 	return Pin{}, false, nil
 }
 
-// IsLoopback tells whether addr (host:port) can be reached from this machine only: its host is
-// localhost or a loopback IP address. Names are not resolved.
+// IsLoopback reports whether the host of addr (host:port) is localhost or a loopback IP address. It
+// does not resolve names.
 func IsLoopback(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {

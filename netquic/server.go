@@ -12,17 +12,18 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// Handler answers the calls of a Server. Both methods are called by many goroutines at once. A
-// Handler that is a Deferrer or a Starter as well has other ways to answer.
+// Handler serves the requests of a Server. Both methods are called concurrently. A Handler may also
+// implement [Deferrer] or [Starter].
 type Handler interface {
-	// TryCall answers a request that needs no waiting, on the goroutine that reads the lane: it
-	// appends the answer to dst and returns it with ok. With ok false the request goes to Call.
-	// It must not block: all calls behind it on the lane wait. req and dst are valid until return.
+	// TryCall serves a request that does not block, on the goroutine that reads the stream. It
+	// appends the response to dst and returns it with ok true. If ok is false, the request goes to
+	// Call. TryCall must not block, because all later requests on the stream wait for it. req and
+	// dst are valid only during the call.
 	TryCall(req, dst []byte) (resp []byte, ok bool)
-	// Call answers one request; it may block until ctx ends, which is when the caller's deadline
-	// passes or its connection breaks. It appends the answer to dst and returns it. req, dst and
-	// ctx are valid until return. A returned error reaches the caller as a *RemoteError: as it is
-	// when it is one, otherwise with code 0 and the error's text.
+	// Call serves one request, and returns dst with the response appended. It may block until ctx
+	// is done, which happens when the client's deadline passes or its connection breaks. req, dst
+	// and ctx are valid only during the call. The client receives an error as a *RemoteError. An
+	// error of any other type is sent with code 0 and its text.
 	Call(ctx context.Context, req, dst []byte) ([]byte, error)
 }
 
@@ -34,7 +35,8 @@ const (
 	lingerTimeout = 2 * time.Second
 )
 
-// Server answers calls on one UDP port. All methods may be called from any goroutine; Serve once.
+// Server serves requests on one UDP port. It is safe for concurrent use. Serve may be called only
+// once.
 type Server struct {
 	// Fixed after Listen.
 	o         Options
@@ -62,7 +64,7 @@ type Server struct {
 	conns   map[*serverConn]struct{}
 }
 
-// Listen opens the UDP port of a server. Connections are taken once Serve runs.
+// Listen opens the UDP port of a server. Connections are accepted once Serve is running.
 func Listen(addr string, o Options) (*Server, error) {
 	if o.Cluster != nil {
 		o.Identity = &o.Cluster.Identity
@@ -151,9 +153,9 @@ func (a *admission) closed() {
 	}
 }
 
-// Serve takes connections and answers their calls with h, until Shutdown is called or ctx ends.
-// The end of ctx closes everything at once; call Shutdown first to let calls finish. Serve returns
-// when all goroutines of the server have ended, with nil after either of these.
+// Serve accepts connections and serves their requests with h, until Shutdown is called or ctx is
+// done. In both cases it returns nil, after all goroutines of the server have exited. Canceling ctx
+// closes everything at once; call Shutdown first to let requests finish.
 func (s *Server) Serve(ctx context.Context, h Handler) error {
 	s.mu.Lock()
 	if s.closed {
@@ -235,11 +237,11 @@ func (s *Server) tellDrain() {
 	}
 }
 
-// Shutdown stops the server: from now on calls and connections are refused, which clients retry
-// elsewhere or later; calls that run are finished and their answers delivered; then messages to
-// peers that are queued are sent, connections are closed with ReasonShutdown, and the port is
-// released. When ctx ends first the rest is cut
-// off, and its error returned. Further calls wait for the first.
+// Shutdown stops the server gracefully. It rejects new requests and connections, which clients
+// retry elsewhere or later. It finishes running requests and delivers their responses. It then
+// sends queued peer messages, closes all connections with ReasonShutdown, and releases the port. If
+// ctx is done first, Shutdown aborts the remaining work and returns the context's error. Further
+// calls wait for the first.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.draining.Store(true)
 	s.shutdownMu.Lock()

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// CheckServer installs a check that every connection must pass before it carries a call, including
-// connections that are open already. The client reconnects by itself, and the process that answers
+// CheckServer installs a check that every connection must pass before it carries a request,
+// including connections that are already open. The client reconnects automatically, and the process
 // at the address may then be a different one with an equally valid certificate.
 //
-// The check sends its requests on the connection in question, with call. If it fails, so does the
-// call that needed the connection, without having been executed. The check runs again before each
-// call until it returns final as true.
+// The check uses call to send its requests on the connection being checked. If the check fails, the
+// request that needed the connection fails without being executed. The check runs again before each
+// request until it returns final as true.
 func (c *Client) CheckServer(
 	check func(call func(req []byte) ([]byte, error)) (final bool, err error)) {
 	c.check.Store((*serverCheck)(&check))

@@ -5,20 +5,20 @@ import (
 	"time"
 )
 
-// Deferrer is a Handler that can do what a request asks for without waiting, but must wait before
-// the answer may be given: for a disk, say. One wait then serves all requests that have come
-// meanwhile, and none of them needs a goroutine.
+// Deferrer is a Handler that can execute a request without blocking, but must wait before it
+// responds, for example for a disk sync. One wait then serves all requests that have arrived in the
+// meantime, and no request needs its own goroutine.
 type Deferrer interface {
 	Handler
-	// TryDefer is asked about requests that TryCall has declined, in the same way: on the goroutine
-	// that reads the lane, which it must not block. With ok it has done what was asked, and the
-	// answer it has appended to dst goes out after a Settle that begins later and is given the tag.
-	// With ok false the request goes to Call.
+	// TryDefer receives the requests that TryCall has declined. It runs on the goroutine that reads
+	// the stream and must not block. If ok is true, it has executed the request and appended the
+	// response to dst. The response is sent after a later call to Settle that includes tag. If ok
+	// is false, the request goes to Call.
 	TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool)
-	// Settle waits until answers may go out: those to requests with the given tags, which arrived
-	// at the given times. What it returns, unless it is nil, is given to all of them instead. It
-	// runs once at a time for each lane, and is not given up when callers or connections are gone.
-	// The slices are valid until return.
+	// Settle blocks until the responses to the requests with the given tags and arrival times may
+	// be sent. A non-nil result replaces all of these responses. Calls are sequential for each
+	// stream, and are not canceled when clients or connections go away. The slices are valid only
+	// during the call.
 	Settle(tags []byte, arrived []time.Time) (instead []byte)
 }
 

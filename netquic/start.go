@@ -2,21 +2,22 @@ package netquic
 
 import "time"
 
-// Starter is a Handler that can begin what a request asks for without waiting for anything, and
-// give the answer when it is there. Such a call needs no goroutine that waits, and the calls that
-// have come together stay together.
+// Starter is a Handler that can start a request without blocking and respond asynchronously. Such a
+// request needs no waiting goroutine, and requests that arrived together are started as a batch.
 type Starter interface {
 	Handler
-	// Starts tells whether Start takes a request that TryCall has declined. It must not block
-	// either; with false the request goes to Call.
+	// Starts reports whether Start accepts a request that TryCall has declined. It must not block.
+	// If it returns false, the request goes to Call.
 	Starts(req []byte) bool
-	// Start begins calls that have come together, at least one, on the goroutine that reads their
-	// lane, which it must not block. Each has to be answered by its deadline, by one call of its
-	// function in answers, which may come from any goroutine, also before Start returns. It copies
-	// the answer and never waits. The slices and the requests are valid until return.
+	// Start starts one or more requests that arrived together. It runs on the goroutine that reads
+	// their stream and must not block. The slices and requests are valid only during the call.
 	//
-	// Shutdown returns when all are answered, also after it has cut their callers off: whoever
-	// wants it to end sooner than the deadlines, which are the callers', answers then.
+	// For each request, the handler must call the matching function in `answers` exactly once, by
+	// the request's deadline. It may do so from any goroutine, even before Start returns. The
+	// function copies the response and never blocks.
+	//
+	// Shutdown waits for all these responses, even after it has disconnected the clients. To shut
+	// down before the clients' deadlines, the handler must respond early.
 	Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte))
 }
 

@@ -6,12 +6,13 @@ import (
 	"time"
 )
 
-// TwinHandler is a PeerHandler that is told when two nodes use one name. Each of them ends the
-// connections of the other and connects anew, so messages to them go astray.
+// TwinHandler is an optional interface of a PeerHandler. It is notified when two nodes use the same
+// name. Each of them displaces the other's connections by reconnecting, so messages may reach the
+// wrong node.
 type TwinHandler interface {
 	PeerHandler
-	// PeerTwins says where the two connect from, or nothing of that when the name is this node's
-	// own. It is told again every few seconds while it is so.
+	// PeerTwins reports the addresses of the two nodes, or none if the name is this node's own. It
+	// is called again every few seconds while the conflict lasts.
 	PeerTwins(name string, addrs []string)
 }
 

@@ -149,8 +149,8 @@ func (p *Pairs) context(key []byte, values []version.Sibling) []byte {
 	return version.SeenAll(values).Encode(key)
 }
 
-// PutAll writes pairs, all or none. Each replaces what there is. It takes no context. Its errors
-// are those that a client is told.
+// PutAll writes pairs atomically, replacing any existing values. It does not accept a causal
+// context. It returns the same errors that a client would receive.
 func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
 	if n.draining.Load() {
 		n.refused.Add(1)
@@ -171,8 +171,8 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	return err
 }
 
-// PutAll is that of a node. Of the options it takes durability, and when values end that do not say
-// so themselves.
+// PutAll implements [Node.PutAll]. It uses only the durability of o, and the expiry of o for pairs
+// that have no expiry time of their own.
 func (p *Pairs) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
 	writes := make([]endingWrite, len(pairs))
 	now := time.Now().UnixMilli()

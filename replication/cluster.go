@@ -17,44 +17,46 @@ import (
 	"kvd/replication/wire"
 )
 
-// ClusterOptions are what a node of a cluster is made of.
+// ClusterOptions configure a member of a cluster.
 type ClusterOptions struct {
 	Self ring.NodeID
-	// Placement founds a cluster. Once its members have changed it counts no more, and may be nil.
+	// Placement is the initial placement, used to bootstrap the cluster. After the first membership
+	// change it is ignored and may be nil.
 	Placement *ring.Placement
-	// Topology is what a cluster has told a node that joins it; nil for others.
+	// Topology is the encoded topology that a joining node received from the cluster. It is nil for
+	// other nodes.
 	Topology []byte
-	// Replicas is how many copies are wanted as soon as there are the members for them, if those of
-	// Placement are fewer. Buckets says in words what Policies is a digest of.
+	// Replicas is the replication factor to use once there are enough members, if that of Placement
+	// is lower. Buckets is the text of the bucket rules, of which Policies is the digest.
 	Replicas int
 	Buckets  string
-	// Members is told who is a member, this node too, whenever that changes. It never waits.
+	// Members is called with all members, including this node, whenever the membership changes. It
+	// must not block.
 	Members func([]ring.Member)
-	// Authority is what the nodes of one cluster share and others do not: the identity of whoever
-	// signs their certificates. With the placement it makes the identity of the cluster.
+	// Authority identifies the certificate authority that signs the certificates of the cluster.
+	// Together with the placement, it determines the cluster ID.
 	Authority uint64
-	// Policy says for each key what becomes of concurrent writes, where Buckets do not. Nil keeps
-	// siblings.
+	// Policy returns the conflict resolution policy for keys that Buckets does not cover. If it is
+	// nil, concurrent writes are kept as siblings.
 	Policy func(key []byte) version.Policy
-	// Policies is a digest of what Policy says, 0 for nil. Nodes with different ones do not talk to
-	// each other: the one that drops a value has all of them drop it.
+	// Policies is a digest of Policy, or 0 if Policy is nil. Nodes with different digests reject
+	// each other's messages, because a value that one node discards would be discarded by all.
 	Policies uint64
-	// Send gives a message to the network and never waits. Message is the network's to read during
-	// the call only. It may be called by any number of goroutines.
+	// Send passes a message to the transport. It must not block, must not retain the message, and
+	// must be safe for concurrent use.
 	Send func(to ring.NodeID, class Class, message []byte) bool
-	// Logger is told what an operator should know. Nil discards it.
+	// Logger receives log messages for the operator. If it is nil, they are discarded.
 	Logger *slog.Logger
-	// Node tells about the program around it.
+	// Node describes the program that embeds the node.
 	Node NodeOptions
 
 	level uint64   // of features, that the data of a node by itself need where it founds a cluster
 	off   switches // for tests
 }
 
-// Cluster is a node of a cluster: a core, the engine it works on, and the goroutines around them.
-// It is the handler of a transport for clients (TryCall, Start, Call) and for nodes (HandlePeer,
-// PeerUp, PeerDown), which it meets by shape. All methods may be called by any number of
-// goroutines.
+// Cluster is one member of a cluster. It combines a [Core], its storage engine and the goroutines
+// that drive them. It implements the transport's handler interfaces for clients (TryCall, Start,
+// Call) and for peers (HandlePeer, PeerUp, PeerDown). It is safe for concurrent use.
 type Cluster struct {
 	// Fixed after NewCluster.
 	node    *Node // what concerns this node alone
@@ -92,8 +94,8 @@ type pendingCall struct {
 	read   []byte            // the key, of a read whose answer is to be noted
 }
 
-// NewCluster makes a node on a database that is its own: an empty one becomes so. It starts
-// nothing; Run does.
+// NewCluster returns a member that stores its data in db. The database must belong to this node, or
+// be empty, in which case the node claims it. The node does nothing until Run is called.
 func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
@@ -194,7 +196,7 @@ const (
 	bulkWorkers = 4
 )
 
-// Run works until ctx ends. The database is to be closed after that.
+// Run runs the node until ctx is done. Close the database only after Run has returned.
 func (c *Cluster) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for range workers {
@@ -334,7 +336,7 @@ func (c *Cluster) logVerdict(o opinion) {
 		"node", string(o.id), "before", o.was.String())
 }
 
-// HandlePeer takes messages of another node. They are not kept.
+// HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	s := steppingPool.Get().(*stepping)
 	for _, msg := range msgs {
@@ -344,21 +346,21 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	c.drive(s)
 }
 
-// PeerUp is told that messages to a node are sent from now on.
+// PeerUp notifies the node that messages can now be sent to a peer.
 func (c *Cluster) PeerUp(name string) {
 	c.options.Logger.Info("connected", "node", name)
 	c.step(Event{Kind: EventLink, From: ring.NodeID(name), Up: true})
 	c.judgeSelf()
 }
 
-// PeerDown is told that they are not any more.
+// PeerDown notifies the node that messages can no longer be sent to a peer.
 func (c *Cluster) PeerDown(name string, err error) {
 	c.options.Logger.Info("connection lost", "node", name, "reason", err)
 	c.step(Event{Kind: EventLink, From: ring.NodeID(name)})
 }
 
-// PeerRefused is told that this node has refused the certificate of another one or, byPeer, that a
-// node has refused this one's.
+// PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
+// the peer rejected this node's certificate.
 func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 	why := "rejected a peer's certificate"
 	switch _, member := c.placement().Member(ring.NodeID(name)); {
@@ -377,11 +379,11 @@ func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 	}
 }
 
-// Drain makes the node refuse new requests of clients. Those under way go on, and so does what
-// other nodes ask.
+// Drain makes the node reject new client requests. Requests in flight and requests from peers are
+// still served.
 func (c *Cluster) Drain() { c.node.Drain() }
 
-// Node is the part that concerns this node alone.
+// Node returns the [Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *Node { return c.node }
 
 // readRooms hold the key and the object of a read until it is answered.
@@ -389,7 +391,8 @@ var readRooms = sync.Pool{New: func() any { return new([readRoomBytes]byte) }}
 
 const readRoomBytes = 16 << 10
 
-// TryCall answers at once what needs nobody else: reads with R = 1 of keys that are here.
+// TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
+// that is stored here.
 func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.closed() != nil {
 		return dst, false
@@ -417,7 +420,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	return resp, true
 }
 
-// Call answers any request. The error is always nil and there for the transport's interface.
+// Call serves any request. Failures are encoded in the response, so the error is always nil.
 func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) == 0 {
 		return c.node.Call(ctx, req, dst)
@@ -449,8 +452,8 @@ func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
 	return <-answer
 }
 
-// Starts tells that Start takes reads and writes, unless so much work waits that whoever brings
-// more may have to do it: that is for Call.
+// Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
+// so long that Start might block. The transport then uses Call.
 func (c *Cluster) Starts(req []byte) bool {
 	if len(req) == 0 || c.closed() != nil || len(c.work) > workQueue/2 {
 		return false
@@ -462,7 +465,7 @@ func (c *Cluster) Starts(req []byte) bool {
 	return false
 }
 
-// Start gives requests to the core. Each is answered by its deadline.
+// Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
 	now, reads := time.Now(), c.node.pairs.watch.noteRequests(reqs)
 	c.mu.Lock()
@@ -546,7 +549,7 @@ func (c *Cluster) health() NodeHealth {
 	return h
 }
 
-// Counts are those of the core, and of its replica.
+// Counts returns the counters of the core and its replica.
 func (c *Cluster) Counts() CoreCounts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -555,7 +558,7 @@ func (c *Cluster) Counts() CoreCounts {
 	return n
 }
 
-// LocalCaller is a Caller that asks this node without a network.
+// LocalCaller is a Caller that invokes this node directly, without a network.
 type LocalCaller struct{ Cluster *Cluster }
 
 func (l LocalCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {

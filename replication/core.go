@@ -9,57 +9,58 @@ import (
 	"kvd/replication/version"
 )
 
-// Instant is a moment as a node sees it: the time since it started, which only goes on, and the
-// time of day in milliseconds since 1970, which may jump and decides nothing but ties, in which
-// second no partition moves, and what has expired.
+// Instant is a point in time as a node sees it. Since is the monotonic time since the node started.
+// WallMillis is the wall clock in Unix milliseconds. It may jump, and is used only to break ties,
+// to schedule the one-second pauses of rebalancing, and to expire values.
 type Instant struct {
 	Since      time.Duration
 	WallMillis int64
 }
 
-// EventKind says what an Event is.
+// EventKind is the type of an Event.
 type EventKind uint8
 
 const (
 	EventTick    EventKind = iota + 1 // time has passed
-	EventRequest                      // a client asks
-	EventMessage                      // a node sent a message
-	EventWork                         // the store has done Work
-	EventLink                         // the connection to a node came up or broke
+	EventRequest                      // a client request arrived
+	EventMessage                      // a peer message arrived
+	EventWork                         // the store completed Work
+	EventLink                         // a peer connected or disconnected
 )
 
-// Event is what a Core reacts to. Request and Message are valid during the Step only.
+// Event is an input of a Core. Request and Message need to be valid only during the call to Step.
 type Event struct {
 	Kind     EventKind
-	Token    uint64        // request: names it in its answer
+	Token    uint64        // request: identifies it in the response
 	Request  []byte        // request: an encoded Op
-	Deadline time.Duration // request: answered by then
+	Deadline time.Duration // request: when the response is due
 	From     ring.NodeID   // message, link
 	Message  []byte        // message
 	Up       bool          // link
 	Work     *Work         // work
 }
 
-// Class is how a message travels.
+// Class is the traffic class of a peer message.
 type Class uint8
 
 const (
-	ClassRequest Class = iota // somebody waits
-	ClassBulk                 // repair: behind everything else
+	ClassRequest Class = iota // a client is waiting for the result
+	ClassBulk                 // repair and streaming; lowest priority
 	ClassGossip               // small, may be lost
 )
 
-// EffectKind says what an Effect is.
+// EffectKind is the type of an Effect.
 type EffectKind uint8
 
 const (
 	EffectSend    EffectKind = iota + 1 // send Message to To
-	EffectWork                          // do Work, give it back as an event
-	EffectAnswer                        // answer the request Token
-	EffectMembers                       // the other nodes of the cluster are Members from now on
+	EffectWork                          // execute Work, then report an EventWork
+	EffectAnswer                        // respond to the request Token
+	EffectMembers                       // the other members are now Members
 )
 
-// Effect is what a Core wants done. Message, Answer and Work are the receiver's to keep.
+// Effect is an action that a Core asks its caller to perform. The caller may retain Message, Answer
+// and Work.
 type Effect struct {
 	Kind    EffectKind
 	To      ring.NodeID
@@ -71,52 +72,51 @@ type Effect struct {
 	Members []ring.Member
 }
 
-// Config is what a Core is made of. Zero times take their defaults.
+// Config configures a Core. A zero duration selects the default.
 type Config struct {
 	Self      ring.NodeID
 	Placement *ring.Placement
-	Cluster   uint64 // identity of the cluster: messages of another are refused
-	// Incarnation of this life of the node, durable before the Core is made.
+	Cluster   uint64 // cluster ID; messages with another ID are rejected
+	// Incarnation is the node's incarnation number. It must be durable before NewCore is called.
 	Incarnation uint32
-	// Fresh says that the disk was empty, in this life or in one that ended before this was known:
-	// the node takes no writes before its peers have said which incarnation it last had, or
-	// FreshWait has passed.
+	// Fresh means that the node started with an empty disk and does not know its previous
+	// incarnation yet. It accepts no writes until its peers report it, or FreshWait has passed.
 	Fresh bool
-	// Empty says that there is nothing in the store yet.
+	// Empty means that the store holds no data yet.
 	Empty bool
-	// Behind says that the disk was empty, in this life or an earlier one, and may lack what others
-	// have: reads by this node do not count before that has come.
+	// Behind means that the node is catching up after this or an earlier start with an empty disk.
+	// Its reads do not count toward a quorum until it has received the missing data.
 	Behind bool
-	// Disk is the number of the disk, for its votes: see package register. 0: it has none.
+	// Disk is the disk ID under which the node votes (see package register), or 0 for none.
 	Disk uint64
-	// DataBytes is about how much the store holds. Nil: nobody knows.
+	// DataBytes estimates the size of the store. It is nil if the size is unknown.
 	DataBytes func() int64
-	// Requests counts those of clients by how long they took. Nil: nobody measures.
+	// Requests returns the latency histogram of client requests. It may be nil.
 	Requests func() RequestTimes
-	// Topology is what Known says, nil for a cluster whose placement never changes.
+	// Topology is the topology in Known, or nil for a cluster with a fixed placement.
 	Topology *ring.Topology
-	// Known is the last value of the register that the node knows to be chosen, or the one that the
-	// cluster is founded with; zero if it knows none.
+	// Known is the latest register value that the node knows to be chosen, or the bootstrap value.
+	// It is zero if the node knows neither.
 	Known  register.Value
 	Rand   *rand.Rand
-	Policy func(key []byte) version.Policy // of buckets for which Topology has no rule
-	// MaxPending bounds the client requests under way; one more is refused at once. Default 4096.
+	Policy func(key []byte) version.Policy // for buckets without a rule in Topology
+	// MaxPending limits client requests in flight; further ones are rejected. Default 4096.
 	MaxPending int
 	// GossipInterval is the time between heartbeats. Default 1 s.
 	GossipInterval time.Duration
-	// SyncInterval is the time between comparisons of trees with one peer. Default 1 s.
+	// SyncInterval is the time between anti-entropy rounds, each with one peer. Default 1 s.
 	SyncInterval time.Duration
-	// SettleTime is how long after the last change a partition is compared. Default 2 s.
+	// SettleTime is how long anti-entropy waits after a partition's last change. Default 2 s.
 	SettleTime time.Duration
-	// CollectInterval is the time between looks for tombstones to forget; CollectGrace is how long
-	// all nodes must have been up and the tombstone unchanged: longer than any message lives.
-	// Defaults 1 min and 10 min.
+	// CollectInterval is the time between scans for tombstones to purge. CollectGrace is how long
+	// all nodes must have been up and a tombstone unchanged before it is purged; it must exceed the
+	// lifetime of any message. Defaults 1 min and 10 min.
 	CollectInterval, CollectGrace time.Duration
-	// ClockGrace is how long after a start or a jump of the clock nothing is taken away that has
-	// expired. Default 10 min.
+	// ClockGrace is how long after a start or a clock jump the node refrains from purging expired
+	// values. Default 10 min.
 	ClockGrace time.Duration
-	// HintAge is how long a node may be away before owners stop making new hints for it: trees are
-	// compared when it is back. Who stands in for it goes on. Default 3 h.
+	// HintAge is how long a node may be down before replicas stop storing new hints for it and rely
+	// on anti-entropy instead. Fallback replicas continue to store hints. Default 3 h.
 	HintAge time.Duration
 	// FreshWait: see Fresh. Default 10 s.
 	FreshWait time.Duration
@@ -152,10 +152,10 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Core is the logic of a node of a cluster: what happened goes in, what is to be done comes out. It
-// starts no goroutine, reads no clock, draws no randomness but from Config.Rand and waits for
-// nothing, so a whole cluster of cores runs in one goroutine and does the same again for the same
-// seed. Not for concurrent use.
+// Core is the logic of a cluster member as a deterministic state machine that consumes events and
+// returns effects. It starts no goroutines, reads no clock, never blocks, and takes randomness only
+// from Config.Rand. A whole cluster can therefore be simulated reproducibly in one goroutine. A
+// Core is not safe for concurrent use.
 type Core struct {
 	// Fixed after NewCore.
 	cfg     Config
@@ -229,7 +229,7 @@ type operation interface {
 	wake(c *Core)
 }
 
-// NewCore makes a core for a replica that has claimed its store.
+// NewCore returns a core for a replica that has claimed its store.
 func NewCore(cfg Config, r *Replica) *Core {
 	cfg = cfg.withDefaults()
 	c := &Core{
@@ -276,7 +276,7 @@ func NewCore(cfg Config, r *Replica) *Core {
 	return c
 }
 
-// Step lets the core react to one event. The effects are valid until the next Step.
+// Step processes one event. The returned effects are valid until the next call to Step.
 func (c *Core) Step(now Instant, e Event) []Effect {
 	clear(c.effects) // keep nothing alive
 	c.effects = c.stepAll(c.effects[:0], now, []Event{e})
@@ -308,7 +308,7 @@ func (c *Core) react(e *Event) {
 	}
 }
 
-// NextWake is when the core wants a tick at the latest.
+// NextWake returns the latest time at which the core needs an EventTick.
 func (c *Core) NextWake() time.Duration {
 	return min(c.timers.next(), c.nextGossip(), c.sync.next, c.collect.next, c.nextStep(),
 		c.covering.next, c.leaving.next, c.nextClocks(), c.nextEmpty(), c.nextAbstains())
@@ -550,40 +550,40 @@ func (c *Core) passOn(w *Work) {
 	}
 }
 
-// CoreCounts count what a core has done.
+// CoreCounts are the counters of a Core.
 type CoreCounts struct {
-	Malformed       uint64     // messages that are none
-	Strangers       uint64     // messages of nodes that are no members
-	WrongCluster    uint64     // messages of another cluster
-	WrongEpoch      uint64     // messages of another placement
+	Malformed       uint64     // messages that could not be decoded
+	Strangers       uint64     // messages from non-members
+	WrongCluster    uint64     // messages from another cluster
+	WrongEpoch      uint64     // messages for another placement
 	NotOwned        uint64     // writes for partitions that this node does not own
-	LivesForgotten  uint64     // times others knew of a later life of this node
-	StoreErrors     uint64     // work that failed
-	Received        [21]uint64 // messages by kind, those about the members left out
-	Merged          uint64     // writes of peers that changed something
+	LivesForgotten  uint64     // times a peer knew a later incarnation of this node
+	StoreErrors     uint64     // storage operations that failed
+	Received        [21]uint64 // messages by kind, except membership messages
+	Merged          uint64     // writes from peers that changed the store
 	RepairsReceived uint64
 	RepairsSent     uint64 // read repair
 	HintsReceived   uint64
 	HintsSent       uint64
 	HintBytesSent   uint64 // keys and objects
-	HintsDropped    uint64 // by an owner, beyond HintsMax
-	SyncSent        uint64 // objects sent because trees differed
+	HintsDropped    uint64 // dropped by a replica because of HintsMax
+	SyncSent        uint64 // objects sent by anti-entropy
 	SyncBytesSent   uint64 // keys and objects
-	SyncRounds      uint64 // comparisons begun
-	SyncEqual       uint64 // that found nothing
-	Pulled          uint64 // objects taken in from who has all of a partition
+	SyncRounds      uint64 // anti-entropy rounds started
+	SyncEqual       uint64 // rounds that found no difference
+	Pulled          uint64 // objects received by streaming
 	PulledBytes     uint64 // keys and objects
-	Collected       uint64 // tombstones forgotten
-	Expired         uint64 // values whose bytes were taken away because they had ended
-	Overloaded      uint64 // requests refused at once
+	Collected       uint64 // tombstones purged
+	Expired         uint64 // expired values purged
+	Overloaded      uint64 // requests rejected because of overload
 	Unavailable     uint64
 	InDoubt         uint64
-	Looked          uint64 // writes before which others were asked what they have of the key
+	Looked          uint64 // writes that first read the key from other replicas
 	Hedged          uint64
-	StoodIn         uint64 // writes taken for another node
+	StoodIn         uint64 // writes accepted as a fallback replica
 	Forwarded       uint64
-	Shared          uint64 // reads that shared another's answers
-	Siblings        uint64 // reads answered with more than one value
+	Shared          uint64 // reads that reused the responses of another read
+	Siblings        uint64 // reads that returned more than one value
 }
 
 func (n *CoreCounts) received(k peerKind) {

@@ -1,74 +1,61 @@
-// Package replication makes nodes of engines, and clusters of nodes.
+// Package replication implements the server side of kvd: a standalone node, and a member of a
+// Dynamo-style cluster. Use it to embed a node in a program. A program that only sends requests
+// needs package kvd/replication/client instead.
 //
-// A [Node] serves one database to clients over a network. A [Cluster] is a node of many: keys are
-// spread over them, each on several, writes go on while some are down, and the consistency of a
-// request is what it asks for. A [Client] asks a node, a [ClusterClient] a cluster.
+// A [Node] serves one lsm database to clients. A [Cluster] is one member of a cluster. The cluster
+// divides keys into partitions, stores each partition on N replicas, and keeps accepting writes
+// while some nodes are down. Each request chooses its consistency level: the number of replicas
+// that must respond to a read (R) or acknowledge a write (W).
 //
-// # What a cluster promises
+// # Example
 //
-// A write that was acknowledged at W is durable on W nodes. It is lost only with all of them. It
-// stays until a write that had seen it replaces it: writes that have not seen each other are both
-// kept, or in a bucket that wants it so, the later one. With strict quorums and R + W > N a read
-// returns the latest acknowledged write, while those of its W nodes that have lost their disk or
-// are down are not all of them. After failures all replicas become equal by themselves.
-// docs/cluster.md says what each level means and what a failure looks like.
+// Neither type opens a network connection. Both are handlers for a transport such as package
+// netquic. This code serves a standalone node:
 //
-// # The life of a put
+//	db, err := lsm.Open("data", lsm.Options{})
+//	if err != nil {
+//		return err
+//	}
+//	defer db.Close()
+//	identity, err := netquic.EnsureIdentity("identity")
+//	if err != nil {
+//		return err
+//	}
+//	server, err := netquic.Listen("127.0.0.1:7400", netquic.Options{Identity: identity})
+//	if err != nil {
+//		return err
+//	}
+//	return server.Serve(ctx, replication.NewNode(db, replication.NodeOptions{}))
 //
-//	ClusterClient.Put ─ an owner of the key ─ Core.startPut ─ Replica.update: dot, merge, write
-//	                                            ├─ to the other owners ─ Replica.merge ─ ack
-//	                                            ├─ to who stands in for one that is down
-//	                                            └─ W acks: answer; late or none: a hint
+// For a cluster member, call [NewCluster], connect [ClusterOptions].Send and [Cluster.HandlePeer]
+// to the peer transport, and call [Cluster.Run].
 //
-// # Core and shell
+// # Guarantees
 //
-// [Core] is the logic of a node as a state machine: [Core.Step] takes an [Event] (a request, a
-// message, work done by the store, a connection, time) and returns [Effect]s (messages, work,
-// answers). It starts no goroutine, reads no clock and waits for nothing. Cluster is what is around
-// it: it gives the core what has come together, does the work on a [Replica], whose reads and
-// writes are those of the engine, at once unless it would have to wait, and shares one sync among
-// all that gathered during the last.
+//   - A write that was acknowledged at level W with the default durability is on the disks of W
+//     nodes. It is lost only if all of those disks are lost.
+//   - A value remains until a write that has seen it replaces it. Concurrent writes are all kept as
+//     siblings, except in a last-write-wins bucket, which keeps the later one.
+//   - With strict quorums and R + W > N, a read returns the latest acknowledged write, as long as
+//     at least one of the W nodes that acknowledged it is up and still has its disk.
+//   - After a failure, replicas converge automatically through hinted handoff, read repair and
+//     anti-entropy.
 //
-// So whole clusters run in one goroutine, on a simulated network (package simnet) and simulated
-// disks, and do the same again for the same seed. sim_test.go draws clusters and what befalls
-// them; sim_check_test.go says what must hold.
+// See docs/consistency.md for the consistency levels and docs/guarantees.md for the limits.
 //
-// # Reading order
+// # Concurrency
 //
-//	version/                   dots, clocks, siblings, contexts: what is known of a key
-//	ring/                      partitions, which nodes hold them (placement.go), how many have to
-//	                           answer, trees of what they have
-//	fields/                    the parts of messages
-//	register/                  a value that all nodes agree on
-//	store.go, replica.go       the read-merge-write of one node, its trees and hints (trydo.go,
-//	                           life.go: which of its lives a node is in; stub.go: writes over what
-//	                           is in an object store)
-//	node.go, pairs.go          a node by itself (pairvalues.go, pairexpiry.go: values that end;
-//	                           aloneop.go: requests that a cluster takes too)
-//	grow.go, growop.go         it becomes the first of a cluster (growcheck.go: what hinders;
-//	                           ungrow.go: it stays by itself after all)
-//	core.go                    events, effects (peer.go: what other nodes ask of this one)
-//	adopt.go, stamps.go        another topology takes the place of the one in force (reserve.go:
-//	                           while the disk is full; settings.go: cluster-wide settings)
-//	put.go, get.go             coordinating (look.go: a write by a node that may lack something;
-//	                           readrepair.go: replicas that are behind)
-//	member.go, detector.go     who is up
-//	hint.go, handoff.go        what is owed to nodes that were away
-//	sync.go                    what differs between replicas
-//	pull.go, take.go           taking in all that another node has of a partition (pace.go: how
-//	                           fast; coldcopy.go: what is in an object store)
-//	cover.go, leave.go         who has to while partitions move, and who then drops them
-//	trees.go                   the trees in the store, for the next start
-//	behind.go                  what a node may lack, after a start or without its disk
-//	health.go, stuck.go        readiness and catch-up progress; the node that blocks a move
-//	outsider.go                a node that the others refuse, and two with one id
-//	refusal.go                 who takes nothing of it: a full disk
-//	collect.go, tombstone.go   forgetting what was deleted
-//	expiry.go, expiryop.go     values that expire (clocks.go: whose clock can be trusted)
-//	cas/, casop.go, caslead.go keys of linearizable buckets: who decides about them (caswork.go,
-//	                           cascopy.go, cascover.go: the owners, who have a vote)
-//	votes.go, proposeop.go     the register of the cluster (foundop.go: of a new one)
-//	line.go, recoverop.go      the cluster goes on without most of the voters
-//	cluster.go, step.go        around the core (syncer.go: what has to be durable)
-//	wire/, client/             requests and answers; who asks
+// [Node] and [Cluster] are safe for concurrent use. They do not own the database; close it after
+// the transport and [Cluster.Run] have stopped.
+//
+// The logic of a cluster member is a deterministic state machine, [Core], which is not safe for
+// concurrent use. [Core.Step] takes an [Event] and returns the [Effect] values to perform. Cluster
+// drives the core and runs its storage operations on a [Replica]. Programs need these types only to
+// simulate a cluster.
+//
+// # Errors
+//
+// The failure of a request is encoded in its response, and the client decodes it to an error.
+// Opening a database that belongs to another node fails with an [IdentityError] or an [OwnedError].
+// [Cluster.Gone] reports that a node is no longer a member and must stop.
 package replication

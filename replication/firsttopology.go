@@ -12,9 +12,9 @@ import (
 // What a node knows of its cluster when it starts: what its store has, else what it was told when
 // it joined, else the list that the cluster is founded with.
 
-// StoredCluster returns which node of a cluster a database belongs to, and the last topology that
-// the node knew: nil if the database belongs to none, or was last opened by a version that knew of
-// none.
+// StoredCluster returns the ID of the cluster member that a database belongs to, and the last
+// topology that this member stored. The topology is nil if the database belongs to no cluster, or
+// was last opened by a version that stored no topology.
 func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	if CheckUnowned(db) == nil {
 		return "", nil, nil

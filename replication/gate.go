@@ -64,7 +64,8 @@ func (c *Cluster) PeerClaim() []byte {
 }
 
 // AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
-// and otherwise the reason why not. rival is the address of another connection with that name.
+// and otherwise the reason for rejecting it. rival is the address of another connection with the
+// same name.
 func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
 	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
 	c.mu.Lock()
@@ -90,7 +91,7 @@ func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection s
 	return rejection
 }
 
-// PeerRejected is told each time that a peer rejects a connection of this node.
+// PeerRejected is called each time a peer rejects a connection from this node.
 func (c *Cluster) PeerRejected(name, rejection string) {
 	lasted, isFirst := c.rejections.repeat(name, "rejects: "+rejection)
 	if isFirst {

@@ -162,9 +162,9 @@ func (b *growingBatch) Delete(key []byte) {
 	}
 }
 
-// StartGrowing begins to make the database that of the node self of a cluster. From then on pairs
-// that no cluster can keep are refused. If there are some it fails with *TooLargeError, and nothing
-// has changed. To begin twice does no harm.
+// StartGrowing starts converting the database to that of the cluster member self. From then on,
+// writes that exceed the size limits of a cluster are rejected. If existing pairs exceed them,
+// StartGrowing returns a *TooLargeError and changes nothing. It is idempotent.
 func (p *Pairs) StartGrowing(ctx context.Context, self ring.NodeID) error {
 	g := &p.growth
 	if !p.isObjects {
@@ -209,8 +209,8 @@ func (p *Pairs) turn(self ring.NodeID, to course) error {
 	return err
 }
 
-// Grow copies from where it was when it ended. It returns true when all is copied, and false when
-// the pass was given up and has removed its copies.
+// Grow copies the data to the cluster layout, resuming where it last stopped. It returns true when
+// all data is copied, and false when the conversion was aborted and the copies are deleted.
 func (p *Pairs) Grow(ctx context.Context) (isGrown bool, err error) {
 	pace := p.newPassPace()
 	for {
@@ -325,8 +325,8 @@ func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
 	return pairs, err
 }
 
-// BecomeMember makes a database of which all is copied that of a node of a cluster, which o founds.
-// Nobody may write to it meanwhile, nor use p afterwards.
+// BecomeMember completes the conversion after Grow has copied all data, and bootstraps the cluster
+// that o describes. The caller must not write to the database during the call, or use p afterward.
 func (p *Pairs) BecomeMember(o ClusterOptions) error {
 	if g := &p.growth; !p.isGrown() || g.self != o.Self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", o.Self)

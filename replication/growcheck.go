@@ -10,7 +10,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// CanGrowNow looks for what keeps the node from growing: *TooLargeError or *RoomError.
+// CanGrowNow checks that the node can be converted to a cluster. It returns a *TooLargeError or a
+// *RoomError if it cannot.
 func (p *Pairs) CanGrowNow(ctx context.Context) error {
 	if err := p.checkRoom(p.bytes()); err != nil {
 		return err
@@ -24,10 +25,11 @@ func checkPair(key, value []byte) error {
 	return op.Check()
 }
 
-// TooLargeError says why a node cannot grow into a cluster: it has pairs that no cluster can keep.
+// TooLargeError means that a node cannot be converted to a cluster because some of its pairs exceed
+// the size limits of a cluster.
 type TooLargeError struct {
-	Keys  [][]byte // the first of them
-	Pairs int      // all
+	Keys  [][]byte // the first few offending keys
+	Pairs int      // the total number of offending pairs
 }
 
 func (e *TooLargeError) Error() string {
@@ -70,7 +72,7 @@ func (p *Pairs) findTooLarge(ctx context.Context) error {
 // remove its copies if the pass is given up.
 const spareRoom = 250e6
 
-// RoomError says that the disk has no room for a second copy of all pairs.
+// RoomError means that there is not enough free disk space for a second copy of the data.
 type RoomError struct{ Needed, Free int64 }
 
 func (e *RoomError) Error() string {

@@ -92,9 +92,9 @@ func (n *Node) tellGrowth() {
 	}
 }
 
-// Grow waits until somebody wants this node to become the first of a cluster, and copies its data
-// to the partitions of one. It returns nil when all is copied: what is left is to stop the node,
-// and to call BecomeMember. After an error it can be called again, and goes on.
+// Grow waits for a request to convert this node to a cluster, and then copies its data into
+// partitions. It returns nil when all data is copied; the caller must then stop the node and call
+// BecomeMember. After an error, Grow can be called again to resume.
 func (n *Node) Grow(ctx context.Context) error {
 	if n.pairs.GrowsInto() != "" { // a life before has begun, or an earlier call
 		n.tellGrowth()
@@ -116,15 +116,15 @@ func (n *Node) Grow(ctx context.Context) error {
 	}
 }
 
-// GrowsInto is that of its database.
+// GrowsInto calls [Pairs.GrowsInto] on the node's database.
 func (n *Node) GrowsInto() ring.NodeID { return n.pairs.GrowsInto() }
 
-// BecomeMember makes the database of a node that has grown, and serves nobody any more, that of a
-// node of the cluster that o founds.
+// BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.
+// The node must have stopped serving requests.
 func (n *Node) BecomeMember(o ClusterOptions) error { return n.pairs.BecomeMember(o) }
 
-// GrowsInto returns which node of a cluster the database of a node by itself is to become, "" if
-// nobody has asked for that.
+// GrowsInto returns the member ID that the standalone node will have after its conversion to a
+// cluster, or "" if no conversion was requested.
 func (p *Pairs) GrowsInto() ring.NodeID {
 	p.growth.mu.RLock()
 	defer p.growth.mu.RUnlock()

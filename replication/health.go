@@ -11,15 +11,15 @@ import (
 // NodeHealth is what a node of a cluster knows about its own ability to serve as a replica and as a
 // voter. Readiness probes and cluster-wide health checks are built on it.
 type NodeHealth struct {
-	// NotReady says why the node should not be counted as available yet; it is empty when the node
-	// is ready. A node does not stay unready for something that only a node that is down, or an
-	// operator, could give it: a cluster has to be able to start in any order.
+	// NotReady is the reason why the node should not be counted as available yet, or empty if it is
+	// ready. Readiness never waits for a node that is down or for an operator, because the nodes of
+	// a cluster must be able to start in any order.
 	NotReady string `json:"not_ready,omitempty"`
 	// Starting is set while a node with a new disk asks its peers for its previous incarnation. It
 	// accepts no writes until then.
 	Starting bool    `json:"starting,omitempty"`
 	CatchUp  CatchUp `json:"catch_up"`
-	// PeersCatchingUp are the peers that have reported a new disk and not yet that it is complete.
+	// PeersCatchingUp lists the peers that have a new disk and have not finished catching up.
 	PeersCatchingUp []ring.NodeID `json:"peers_catching_up,omitempty"`
 
 	// LostPartitions counts the partitions whose only replica was on a disk that this node has
@@ -37,15 +37,16 @@ type NodeHealth struct {
 	// known to disagree with the majority; otherwise 0.
 	ClockSkewSeconds float64 `json:"clock_skew_seconds,omitempty"`
 
-	// MovingPartitions counts the partitions of the cluster whose move has not finished.
+	// MovingPartitions counts the partitions of the cluster that are still being moved.
 	MovingPartitions int `json:"moving_partitions,omitempty"`
-	// StuckMoves is reported only by the node that coordinates rebalancing.
+	// StuckMoves is reported only by the rebalance coordinator.
 	StuckMoves []StuckMove `json:"stuck_moves,omitempty"`
 }
 
-// CatchUp says how much of its data a node has.
+// CatchUp reports how much of its data a node has received.
 type CatchUp struct {
-	// Partitions counts those that the node owns, and under-replicated ones that are moving to it.
+	// Partitions counts the partitions that the node owns, plus under-replicated partitions that
+	// are moving to it.
 	Partitions int `json:"partitions"`
 	// Missing counts the partitions, among these, that the node has yet to receive in full, or for
 	// whose linearizable keys it cannot vote yet.
@@ -53,14 +54,15 @@ type CatchUp struct {
 	// Unverified counts further partitions that anti-entropy has not compared with every running
 	// replica since the node started. They may lack writes made while the node was down.
 	Unverified int `json:"unverified"`
-	// Keys is how many keys, tombstones included, the node has of about ExpectedKeys. Anti-entropy
-	// fills all partitions at once, so this shows progress long before the first one is complete.
-	// Both are 0 unless a node with a new disk has heard what its peers hold.
+	// Keys is the number of keys on the node, including tombstones, and ExpectedKeys is an estimate
+	// of the final number. Anti-entropy fills all partitions at once, so these show progress long
+	// before the first partition is complete. Both are 0 unless the node has a new disk and its
+	// peers have reported their key counts.
 	Keys         int `json:"keys,omitempty"`
 	ExpectedKeys int `json:"expected_keys,omitempty"`
 	// WaitsFor names the replicas that the missing partitions depend on.
 	WaitsFor []ring.NodeID `json:"waits_for,omitempty"`
-	// NoQuorum lists the owned partitions in which this replica does not count towards a quorum.
+	// NoQuorum lists the owned partitions in which this replica does not count toward a quorum.
 	NoQuorum []ring.Partition `json:"no_quorum,omitempty"`
 }
 

@@ -16,12 +16,13 @@ import (
 // it, the replica's own or one kept for the node, and what is handed over is the object as it is
 // then. A key that was written a thousand times while a node was away travels once.
 
-// HintsMax bounds the hints for one node. An owner beyond it counts what it drops, which the
-// comparison of trees finds again; a node that stands in refuses the write.
+// HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
+// drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the
+// write.
 const HintsMax = 4 << 20
 
-// ErrHintsFull refuses to stand in for a node that is owed too much already, or by a node that is
-// to hold nothing any more.
+// ErrHintsFull is returned by a fallback replica that has too many pending hints for the target
+// node, or that is itself no longer meant to store data.
 var ErrHintsFull = errors.New("too many pending hints for one node")
 
 // hintCounts are the numbers of hints in the store by the node they are for.

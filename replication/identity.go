@@ -25,9 +25,9 @@ const (
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
 )
 
-// FoundAlone makes an empty database that of a node by itself which can grow into a cluster.
-// Versions that know nothing of such refuse it. It leaves one that has keys, or has been said to be
-// somebody's, as it is.
+// FoundAlone initializes an empty database for a standalone node that can later be converted to a
+// cluster. Versions that predate this layout refuse to open it. A database that already has keys or
+// an application ID is left unchanged.
 func FoundAlone(db *lsm.DB) error {
 	if db.ApplicationID() != 0 || !isEmpty(db) {
 		return nil
@@ -35,8 +35,8 @@ func FoundAlone(db *lsm.DB) error {
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
 }
 
-// CheckRecords fails while what a node by itself has noted of itself is in a backup that does not
-// answer. PairsOf would take it for damaged.
+// CheckRecords returns an error while the internal records of a standalone node are in a backup
+// that is unreachable. PairsOf would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
 	for _, key := range [][]byte{growthKey, roundKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
@@ -49,8 +49,8 @@ func CheckRecords(db *lsm.DB) error {
 // hasObjects reports whether a database has the objects of a node by itself.
 func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == objectsID }
 
-// RecognizeObjects is for a database whose id was lost with its manifest: if all that it has can be
-// of a node by itself that can grow, or of one that has grown, that is what it is from then on.
+// RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
+// if all entries fit the layout of a convertible standalone node, or of a converted one.
 func RecognizeObjects(db *lsm.DB) error {
 	_, err := db.Get(growthKey)
 	isGrowing := err == nil
@@ -88,8 +88,8 @@ func hasPairsFromBefore(db *lsm.DB) bool {
 		all(db, underAlone, end, 1, isPair) && onlyRecordsFrom(db, end)
 }
 
-// OwnedError says that a data directory belongs to a node of a cluster: its keys are records of
-// the cluster, and not those of its users.
+// OwnedError means that a data directory belongs to a cluster member. Its keys are internal records
+// of the cluster, not user keys.
 type OwnedError struct{ Node ring.NodeID }
 
 func (e *OwnedError) Error() string {
@@ -99,9 +99,9 @@ func (e *OwnedError) Error() string {
 // errProgram is for a database whose application id is another's.
 var errProgram = errors.New("the data directory belongs to another program")
 
-// CheckUnowned fails with *OwnedError for the database of a node of a cluster, which only that node
-// can make sense of. It changes nothing. Damage where the answer would be is not told: it keeps
-// nobody from the rest.
+// CheckUnowned returns an *OwnedError if db belongs to a cluster member, which alone can interpret
+// it. It does not modify db. It ignores corruption of the ownership record, so that the remaining
+// data stays accessible.
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
@@ -124,9 +124,9 @@ func CheckUnowned(db *lsm.DB) error {
 	return &OwnedError{ring.NodeID(id)}
 }
 
-// ClaimAlone makes a database that of a node by itself, unless CheckUnowned refuses. It has to be
-// called again before the database is closed or copied: one with a user's key that is a cluster's
-// mark would be misread by versions that go by these marks, and is kept from them.
+// ClaimAlone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
+// again before closing or copying the database. If a user key equals the key that marks a cluster
+// member, older versions would misread the database, and ClaimAlone then locks them out.
 func ClaimAlone(db *lsm.DB) error {
 	if err := CheckUnowned(db); err != nil {
 		return err
@@ -141,8 +141,8 @@ func ClaimAlone(db *lsm.DB) error {
 	return db.SetApplicationID(id)
 }
 
-// Checkpoint makes a checkpoint of the database in dir: see [lsm.DB.Checkpoint]. The copy says
-// whose it is, as ClaimAlone asks for.
+// Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
+// its owner, as [ClaimAlone] requires.
 func (n *Node) Checkpoint(dir string) error {
 	if n.cluster == nil {
 		err := ClaimAlone(n.db)

@@ -7,10 +7,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// ClaimJoiner makes an empty database that of a node which is about to ask a cluster to let it in:
-// whatever happens then, it comes again by the same name. isEmpty says that the node has stored
-// nothing yet; until then another one may have the database. It fails if that is another node's, or
-// that of a node by itself.
+// ClaimJoiner claims an empty database for a node that is about to join a cluster, so that the node
+// uses the same ID if it has to retry. isEmpty reports that the node has stored no data yet; until
+// it has, another node may claim the database. ClaimJoiner fails if the database belongs to another
+// member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
 	_, err = db.Get(incarnationKey)

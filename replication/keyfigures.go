@@ -14,26 +14,26 @@ import (
 	"kvd/replication/wire"
 )
 
-// KeyFigures are the keys that stand out among those that a node is asked for.
+// KeyFigures lists the hot keys and large keys among the requests to a node.
 type KeyFigures struct {
 	Hot   []HotKey   `json:"hot,omitempty"`   // the hottest first
 	Large []LargeKey `json:"large,omitempty"` // the largest first
 }
 
-// HotKey is a key that at least every fiftieth request of the last minute or two was about.
+// HotKey is a key that received at least 2% of the requests in the last one to two minutes.
 type HotKey struct {
 	KeyText
-	Share     float64 `json:"share"`      // of all requests
+	Share     float64 `json:"share"`      // fraction of all requests
 	PerSecond float64 `json:"per_second"` // both are estimates
 }
 
-// LargeKey is a key whose value was large when it was last written or read, within the last hour.
+// LargeKey is a key whose value was large when it was last written or read, within the past hour.
 type LargeKey struct {
 	KeyText
 	Bytes int `json:"bytes"`
 }
 
-// KeyText is a key as JSON can have it: as text, or as base64 if it is none.
+// KeyText is the JSON form of a key: text if possible, and otherwise base64.
 type KeyText struct {
 	Text string `json:"key,omitempty"`
 	B64  []byte `json:"key_b64,omitempty"`
@@ -46,7 +46,7 @@ func makeKeyText(key []byte) KeyText {
 	return KeyText{B64: bytes.Clone(key)}
 }
 
-// Key returns the key itself.
+// Key returns the raw key.
 func (k *KeyText) Key() []byte {
 	if k.B64 != nil {
 		return k.B64

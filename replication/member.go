@@ -10,23 +10,25 @@ import (
 	"kvd/replication/ring"
 )
 
-// Verdict is what a node thinks of a member.
+// Verdict is the liveness state of a member, as seen by this node.
 type Verdict uint8
 
 const (
 	Alive   Verdict = iota
-	Suspect         // it is silent for longer than is usual
-	Down            // and others say so too: nothing is sent to it that somebody waits for
+	Suspect         // silent for longer than usual
+	Down            // confirmed by another member; no requests are sent to it
 )
 
 func (v Verdict) String() string { return [...]string{"alive", "suspect", "down"}[v] }
 
-// Membership is what a node knows of the lives of all members: heartbeat counters that everybody
-// raises for itself and passes on to a few others, as Dynamo's. It decides, it sends nothing.
+// Membership is the gossip-based failure detector of a node. As in Dynamo, each member increments
+// its own heartbeat counter and gossips the counters that it knows to a few peers. Membership only
+// computes state; the caller sends the messages.
 //
-// A member counts as down when it is silent here and at least one other member that is heard
-// reports the same. A broken link between two nodes takes nobody out of service: the heartbeats go
-// around it. Where nobody else is heard, there is nobody to ask.
+// A member is down if this node has not heard from it and at least one other live member reports
+// the same. A broken link between two nodes therefore takes neither out of service, because their
+// heartbeats travel through other members. If no other member is reachable, the node decides on its
+// own.
 type Membership struct {
 	// Fixed after newMembership.
 	self     int
@@ -84,7 +86,7 @@ func (m *Membership) index(id ring.NodeID) int {
 	return i
 }
 
-// Verdict is what is thought of a member since the last Tick, Receive or Heard.
+// Verdict returns the liveness state of a member as of the last Tick, Receive or Heard.
 func (m *Membership) Verdict(id ring.NodeID) Verdict {
 	if i := m.index(id); i >= 0 {
 		return m.table[i].verdict
@@ -136,7 +138,7 @@ func (m *Membership) follow(now time.Duration, ids []ring.NodeID) {
 
 func byID(x member, id ring.NodeID) int { return cmp.Compare(x.id, id) }
 
-// Incarnation of a member, 0 when nothing is known of it.
+// Incarnation returns the incarnation of a member, or 0 if it is unknown.
 func (m *Membership) Incarnation(id ring.NodeID) uint32 {
 	if i := m.index(id); i >= 0 {
 		return m.table[i].incarnation
@@ -144,12 +146,12 @@ func (m *Membership) Incarnation(id ring.NodeID) uint32 {
 	return 0
 }
 
-// Next is when Tick wants to be called.
+// Next returns the time at which Tick must be called next.
 func (m *Membership) Next() time.Duration { return m.next }
 
-// Tick raises the own heartbeat and says who is to get gossip: a few members that are not down, now
-// and then one that is, and when somebody has just come under suspicion some more, who will answer
-// what they think of it.
+// Tick increments this node's heartbeat and returns the members to gossip with: a few that are not
+// down, and occasionally one that is. When a member has just become suspect, Tick adds further
+// members, which respond with their own view of it.
 func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	late := now - m.next
 	if m.next == 0 {
@@ -249,7 +251,7 @@ func (m *Membership) allAlive() bool {
 	return true
 }
 
-// Heard takes in that a member has sent something.
+// Heard records that a message arrived from a member.
 func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	if i := m.index(id); i >= 0 {
 		m.table[i].detector.heard(now)
@@ -257,7 +259,8 @@ func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	}
 }
 
-// Lived takes in that a member has been in a life, whether or not anything was heard of it in that.
+// Lived records that a member has had the given incarnation, even if no heartbeat of that
+// incarnation was received.
 func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 	m.lived(id.Number(), incarnation)
 }
@@ -269,9 +272,10 @@ func (m *Membership) lived(number, incarnation uint32) {
 	}
 }
 
-// Gossip is the table as it travels: 19 bytes a member at most, so that fifty fit a datagram.
+// Gossip appends the encoded membership table to dst. Each member takes at most 19 bytes, so that
+// 50 members fit in a datagram.
 //
-//	flags u8 (1: answer with yours) |
+//	flags u8 (1: reply with your table) |
 //	n × (number u32 | incarnation u32 | heartbeat uvarint | suspect u8)
 func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	flag := byte(0)
@@ -336,8 +340,8 @@ func decodeGossip(b []byte) (rows []gossipRow, wantReply bool, err error) {
 	return rows, flag == 1, nil
 }
 
-// Receive takes in the table of another member: the greater incarnation and heartbeat of each row
-// is kept. It returns the incarnation that the other knows this node by, 0 for none.
+// Receive merges the table of another member, keeping the greater incarnation and heartbeat in each
+// row. It returns this node's incarnation as the sender knows it, or 0 if the sender knows none.
 func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []gossipRow) (own uint32) {
 	sender := m.index(from)
 	if sender < 0 {

@@ -9,13 +9,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// ErrReplaced is why a node ends whose disk was replaced by another one in the meantime. What it
-// holds may have been deleted since: it can join again with an empty directory.
+// ErrReplaced stops a node whose disk has been replaced by another one. The old disk may hold data
+// that has since been deleted, so the node can rejoin only with an empty data directory.
 var ErrReplaced = errors.New("the disk of this node was replaced by another one; empty the data " +
 	"directory to use it again. If it is a restored copy, run it isolated from the original " +
 	"cluster, or restore all nodes and run: kvd node recover")
 
-// ErrGivenUp is why a node ends that was given up.
+// ErrGivenUp stops a node that was declared dead.
 var ErrGivenUp = errors.New("this node was declared dead and its replicas were rebuilt on other " +
 	"nodes; empty its data directory to join again")
 
@@ -28,8 +28,8 @@ type followed struct {
 	told []ring.Member
 }
 
-// Gone yields once when the node is to end, because it is no member any more: nil when it has left
-// and holds nothing, else why.
+// Gone returns a channel that receives one value when the node is no longer a member and must stop.
+// The value is nil if the node was decommissioned and holds no data, and otherwise the reason.
 func (c *Cluster) Gone() <-chan error { return c.gone }
 
 // follow tells the transport who the members are, and this node when it is none of them any more.
@@ -76,15 +76,15 @@ func (c *Cluster) isReplaced() bool {
 	return c.core.isOut()
 }
 
-// Line is other than 0 after a recovery of the cluster, and greater after each: who is in a lesser
-// one was left behind.
+// Line returns the topology generation. It is 0 until the first forced recovery and increases with
+// each one. A node with a lower generation was excluded by a recovery.
 func (c *Cluster) Line() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.core.line()
 }
 
-// RefusedBy returns the members that do not let this node in, as far as it knows.
+// RefusedBy returns the members that are known to reject this node.
 func (c *Cluster) RefusedBy() []ring.Member {
 	c.mu.Lock()
 	by := c.core.refusedBy()
@@ -94,11 +94,11 @@ func (c *Cluster) RefusedBy() []ring.Member {
 	})
 }
 
-// Members are those of the cluster that were not given up, this node too.
+// Members returns the members that have not been declared dead, including this node.
 func (c *Cluster) Members() []ring.Member { return c.present() }
 
-// Buckets says what becomes of concurrent writes, in the words of ClusterOptions.Buckets. It may be
-// others whenever the members are told.
+// Buckets returns the bucket rules in the format of ClusterOptions.Buckets. The rules may have
+// changed each time ClusterOptions.Members is called.
 func (c *Cluster) Buckets() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

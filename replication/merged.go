@@ -10,10 +10,10 @@ import (
 	"kvd/replication/version"
 )
 
-// EachMerged calls fn with every key of a cluster and what it has, by what the databases of its
-// nodes know together: all values that no write has replaced, the one written last first. Keys come
-// partition by partition. What was acknowledged by a node whose database is missing is there if any
-// other node had it. key and values are valid during the call.
+// EachMerged merges the databases of a cluster's nodes and calls fn for each key, partition by
+// partition. It passes all values that no write has replaced, the most recently written first. If a
+// node's database is missing, the writes that it acknowledged are included if any other node has
+// them. The key and values are valid only during the call.
 func EachMerged(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error) error {
 	lower, upper := ObjectKeys()
 	its := make([]*lsm.Iter, 0, len(dbs))

@@ -20,7 +20,7 @@ func BucketBound(i int) time.Duration {
 	return time.Microsecond << i
 }
 
-// DurationHistogram counts durations by powers of two.
+// DurationHistogram is a histogram of durations whose bucket bounds are powers of two.
 type DurationHistogram struct {
 	Buckets [DurationBuckets]uint64 // not cumulative
 	Sum     time.Duration
@@ -34,22 +34,22 @@ func (h *DurationHistogram) Count() (n uint64) {
 	return n
 }
 
-// OpMetrics are the figures of one kind of request since the node was made.
+// OpMetrics are the statistics of one kind of request since the node was created.
 type OpMetrics struct {
 	Kind     wire.Kind
-	OK       uint64 // answered as asked; a Get that found nothing counts here
-	Failed   uint64 // answered with an error
+	OK       uint64 // succeeded, including a Get that found no value
+	Failed   uint64 // returned an error
 	Duration DurationHistogram
 }
 
-// Metrics are a node's counters since it was made. They are read one by one: a request under way
-// may be in some and not in others.
+// Metrics are a node's counters since it was created. They are not read atomically, so a request in
+// flight may be included in only some of them.
 type Metrics struct {
 	Ops       []OpMetrics // by Kind, ascending
-	Malformed uint64      // messages that are none of the protocol
-	Refused   uint64      // requests turned away while draining
+	Malformed uint64      // requests that could not be decoded
+	Refused   uint64      // requests rejected while draining
 	Draining  bool
-	Expired   uint64 // objects of a node by itself that values were taken from, for they had ended
+	Expired   uint64 // objects with expired values purged (standalone node only)
 }
 
 // counters are the live form of OpMetrics.
@@ -86,7 +86,7 @@ func partOf(d time.Duration) int {
 	return int(micros*2*bucketParts>>bits.Len64(micros)) % bucketParts
 }
 
-// RequestTimes counts requests of some kinds by how long they took.
+// RequestTimes returns the combined latency histogram of the given kinds of requests.
 func (n *Node) RequestTimes(kinds ...wire.Kind) (t RequestTimes) {
 	for _, k := range kinds {
 		for i := range t {

@@ -14,38 +14,37 @@ import (
 	"kvd/replication/wire"
 )
 
-// NodeOptions are what a Node tells about the program around it.
+// NodeOptions describe the program that embeds a Node.
 type NodeOptions struct {
-	// Version of the program, for Status.
+	// Version is the program version that Status reports.
 	Version string
-	// Transport returns the figures of the transport that carries the node's messages, something
-	// that encodes to JSON, for Status. Nil leaves them out.
+	// Transport returns the statistics of the transport for Status, as a value that can be encoded
+	// as JSON. It may be nil.
 	Transport func() any
-	// Backups saves the database into object stores. Nil if the program cannot.
+	// Backups saves the database to object stores. It is nil if backups are not supported.
 	Backups Backups
-	// Certificates is the directory that those of a cluster will be in, if a node by itself grows
-	// into one: clients on its machine need them.
+	// Certificates is the directory that will hold the cluster's certificates if the standalone
+	// node is converted to a cluster. Clients on the same machine need them.
 	Certificates string
-	// Free returns how many bytes the disk of the database has free. Nil if nobody knows.
+	// Free returns the free space on the database's disk, in bytes. It may be nil.
 	Free func() (int64, error)
 }
 
-// Backups is what a program has to save the database of its node. What the methods return encodes
-// to JSON.
+// Backups is implemented by a program that can back up its node's database. The results of its
+// methods must be encodable as JSON.
 type Backups interface {
-	// Save saves the database into the object store at url, with all that was acknowledged before
-	// moment.
+	// Save saves the database to the object store at url, including all writes that were
+	// acknowledged before moment.
 	Save(ctx context.Context, url string, moment time.Time) (report any, err error)
-	// Status tells of backups under way and of the last one; nil if there was none.
+	// Status describes the backups in progress and the last one, or is nil if there was none.
 	Status() any
 }
 
-// Node answers the requests of clients from one database. It is the handler of a transport, which
-// it meets by shape; TryCall, TryDefer, Settle and Call may be called from any number of
-// goroutines.
+// Node serves client requests from one database. It implements the transport's handler interfaces.
+// TryCall, TryDefer, Settle and Call are safe for concurrent use.
 //
-// The node does not own the database: whoever opened it closes it, after the transport has let
-// its last request go.
+// The node does not own the database. The caller closes it after the transport has finished its
+// last request.
 type Node struct {
 	// Fixed after NewNode.
 	db      *lsm.DB
@@ -65,7 +64,7 @@ type Node struct {
 	ops         [wire.Kinds]counters
 }
 
-// NewNode returns a node that serves db. It starts nothing.
+// NewNode returns a node that serves db. It starts no goroutines.
 func NewNode(db *lsm.DB, o NodeOptions) *Node {
 	n := &Node{db: db, pairs: PairsOf(db), options: o, started: time.Now(),
 		grows: make(chan struct{}, 1)}
@@ -77,17 +76,16 @@ func NewNode(db *lsm.DB, o NodeOptions) *Node {
 	return n
 }
 
-// Drain makes the node refuse every new request but Ping and Status with ErrDraining. Requests
-// under way go on.
+// Drain makes the node reject all new requests except Ping and Status with ErrDraining. Requests in
+// flight continue.
 func (n *Node) Drain() { n.draining.Store(true) }
 
-// TryCall answers a request that needs no waiting, and reports false for one that belongs in Call.
-// It runs on the goroutine that reads the connection, which spares small requests a hand-over of
-// about a microsecond, and what it waits for all other requests of the lane wait for too. So it
-// answers gets of what is in memory, and unsynced writes while commits do not have to wait.
+// TryCall serves a request that does not block, and returns false for a request that needs Call. It
+// runs on the goroutine that reads the connection, which saves a goroutine switch, but any delay
+// would hold up all other requests on the stream. It therefore serves only reads of data in memory,
+// and unsynced writes while commits are not stalled.
 //
-// The answer is appended to dst. Neither req nor dst is kept. Gets and puts allocate
-// nothing.
+// The response is appended to dst. Neither req nor dst is retained. Gets and puts do not allocate.
 func (n *Node) TryCall(req, dst []byte) ([]byte, bool) {
 	if len(req) < 2 {
 		return dst, false
@@ -125,9 +123,9 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	return resp, true
 }
 
-// TryDefer does a write without waiting for its durability: the answer may go out after Settle.
-// Its way is that of TryCall. Writes that would have to wait, because commits are being slowed down
-// say, and those with errors it leaves to Call, which alone answers them.
+// TryDefer applies a write without waiting for it to become durable. The response must not be sent
+// until Settle has returned. Like TryCall, TryDefer does not block: it leaves writes that would
+// block (during a write stall, for example) and writes that fail to Call.
 func (n *Node) TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool) {
 	if len(req) < 2 {
 		return dst, 0, false
@@ -183,9 +181,9 @@ var barrier = new(lsm.Batch)
 
 var batches = sync.Pool{New: func() any { return new(lsm.Batch) }}
 
-// Settle makes what TryDefer has done as durable as the strictest of the writes wants it: by one
-// sync, which those of other connections share, or by one write to the log's file. What it returns,
-// unless it is nil, is the answer to all of them.
+// Settle makes the writes of TryDefer durable, at the strictest durability that any of them
+// requested. This takes one sync, shared with other connections, or one write to the WAL file. A
+// non-nil result replaces the responses to all these writes.
 func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 	d := lsm.Async
 	for _, tag := range tags {
@@ -205,8 +203,8 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 	return wire.AppendError(nil, err, true)
 }
 
-// Call answers any request. Like every failure of a request, a malformed one is told in the
-// answer: the error of Call is always nil and there for the transport's interface.
+// Call serves any request. All failures, including malformed requests, are encoded in the response,
+// so the error is always nil.
 func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) > 0 && n.cluster == nil {
 		switch wire.Kind(req[0]) {
@@ -373,7 +371,7 @@ func bound(b []byte) []byte {
 	return b
 }
 
-// DiskFreeBytes returns how much room the disk of the database has, nil if nobody knows.
+// DiskFreeBytes returns the free space on the database's disk, or nil if it is unknown.
 func (n *Node) DiskFreeBytes() *int64 {
 	if n.options.Free == nil {
 		return nil
@@ -385,23 +383,23 @@ func (n *Node) DiskFreeBytes() *int64 {
 	return &free
 }
 
-// Status is a node's account of itself.
+// Status is the status report of a node.
 type Status struct {
 	Version       string            `json:"version"`
 	Time          time.Time         `json:"time"` // the node's wall clock
 	UptimeSeconds float64           `json:"uptime_seconds"`
 	Draining      bool              `json:"draining"`
-	Requests      map[string]uint64 `json:"requests"` // answered, by kind
+	Requests      map[string]uint64 `json:"requests"` // completed, by kind
 	Engine        lsm.Metrics       `json:"engine"`
-	DiskFreeBytes *int64            `json:"disk_free_bytes,omitempty"` // nil: nobody knows
+	DiskFreeBytes *int64            `json:"disk_free_bytes,omitempty"` // nil if unknown
 	Transport     any               `json:"transport,omitempty"`
 	Backup        any               `json:"backup,omitempty"`
-	Cluster       *wire.Ring        `json:"cluster,omitempty"` // of a node of one, without Owners
-	Health        *NodeHealth       `json:"health,omitempty"`  // likewise
-	Keys          *KeyFigures       `json:"keys,omitempty"`    // nil if none stands out
+	Cluster       *wire.Ring        `json:"cluster,omitempty"` // members only; no Owners
+	Health        *NodeHealth       `json:"health,omitempty"`  // members only
+	Keys          *KeyFigures       `json:"keys,omitempty"`    // nil if none is hot or large
 }
 
-// Status returns the node's account of itself.
+// Status returns the node's status report.
 func (n *Node) Status() Status {
 	s := Status{
 		Version:       n.options.Version,

@@ -129,8 +129,8 @@ func (c *Core) twinsOf(id ring.NodeID) []string {
 	return nil
 }
 
-// PeerTwins is told, again and again, that two nodes use one id, and where they are. Of the id of
-// this node it is not known where the other one is.
+// PeerTwins is called repeatedly while two nodes use the same ID, with their addresses. If the ID
+// is this node's own, the other node's address is unknown.
 func (c *Cluster) PeerTwins(name string, addrs []string) {
 	id := ring.NodeID(name)
 	if id == c.options.Self {

@@ -43,7 +43,7 @@ type pace struct {
 	busy  RequestTimes            // of the other seconds, since the rate was last changed
 }
 
-// RequestTimes counts requests by how long they took: see BucketBound and partOf.
+// RequestTimes is a latency histogram of requests. It subdivides the buckets of [BucketBound].
 type RequestTimes [DurationBuckets * bucketParts]uint64
 
 const (
@@ -188,7 +188,7 @@ func (t *RequestTimes) add(o *RequestTimes) {
 	}
 }
 
-// Since returns what has come since earlier counts.
+// Since returns the difference between t and an earlier histogram.
 func (t RequestTimes) Since(earlier *RequestTimes) RequestTimes {
 	for i := range t {
 		t[i] -= earlier[i]
@@ -203,8 +203,8 @@ func (t *RequestTimes) sum() (n uint64) {
 	return n
 }
 
-// Slowest returns the nanoseconds that a part of the requests took longer than, as if those that
-// are counted together were spread evenly over what they may have taken.
+// Slowest returns the latency, in nanoseconds, that the given fraction of requests exceeded: 0.01
+// gives p99. It interpolates linearly within a bucket.
 func (t *RequestTimes) Slowest(part float64) float64 {
 	left := part * float64(t.sum())
 	for i := len(t) - 1; i >= 0; i-- {

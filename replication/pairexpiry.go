@@ -19,7 +19,7 @@ import (
 // sweptObjects are those of a turn: writes wait while they are read again and written.
 const sweptObjects = 64
 
-// EmptyExpired gives back the bytes of values that have expired, until ctx ends.
+// EmptyExpired purges expired values to reclaim their disk space, until ctx is done.
 func (n *Node) EmptyExpired(ctx context.Context) {
 	if !n.pairs.isObjects {
 		return

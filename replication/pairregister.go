@@ -77,8 +77,8 @@ func (o *order) load(db *lsm.DB) {
 	}
 }
 
-// RaiseVersions has a database that was salvaged give out versions above all that it still has: the
-// note of the last round may be lost.
+// RaiseVersions makes a salvaged database assign versions above all those that it still contains.
+// This is needed because the record of the last round may have been lost.
 func RaiseVersions(db *lsm.DB) error {
 	p := PairsOf(db)
 	if !p.isObjects || p.order.err != nil {

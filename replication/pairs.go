@@ -15,21 +15,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// Pairs are those of the users of a node by itself, in its database. There are two layouts, and the
-// database says which it has (identity.go):
+// Pairs gives access to the user data in the database of a standalone node. The application ID of
+// the database selects one of two layouts:
 //
-//   - plain: keys and values as they are. It is that of databases which earlier versions or other
-//     programs have made.
-//   - objects in the order of their keys. Beside them there is room for records of other kinds, so
-//     the node can grow into a cluster.
+//   - The plain (legacy) layout stores keys and values unchanged. Databases created by earlier
+//     versions or by other programs have it.
+//   - The object layout stores objects in key order, and leaves key space for other records. A node
+//     with this layout can be converted to a cluster.
 //
-// Objects are what a cluster keeps too. One that was written without a look at what was there
-// before has a format of its own, for it is nothing but a value:
+// A cluster stores objects too. An object that was written without reading the previous one
+// consists of only a value, and has a compact format:
 //
 //	'a' key   00 | value
 //
-// 00 is also the status of an answer, so what is stored is the answer to a get. pairvalues.go has
-// the other format.
+// The byte 00 is also the success status of a response, so the stored bytes are the response to a
+// get. The other object format is described in pairvalues.go.
 type Pairs struct {
 	db        *lsm.DB
 	isObjects bool
@@ -54,7 +54,7 @@ var (
 	blindHead  = []byte{blindFormat}
 )
 
-// PairsOf returns the pairs in the database of a node by itself: see ClaimAlone.
+// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone].
 func PairsOf(db *lsm.DB) *Pairs {
 	p := &Pairs{db: db, isObjects: hasObjects(db)}
 	if p.isObjects {
@@ -135,7 +135,7 @@ func (p *Pairs) Get(dst, key []byte) ([]byte, error) {
 	return append(answer[:at], answer[at+1:]...), nil
 }
 
-// Apply does the writes of a batch, all or none.
+// Apply applies the writes of a batch atomically.
 func (p *Pairs) Apply(b *lsm.Batch, d lsm.Durability) error {
 	if !p.isObjects {
 		return p.db.Apply(b, d)
@@ -237,7 +237,7 @@ func settle(db *lsm.DB, d lsm.Durability) error {
 	return err
 }
 
-// Compact rewrites the pairs in [lower, upper) to the bottom of the tree.
+// Compact compacts the pairs in [lower, upper) into the bottom level.
 func (p *Pairs) Compact(ctx context.Context, lower, upper []byte) error {
 	if lower == nil && upper == nil {
 		return p.db.Compact(ctx, nil, nil)
@@ -260,7 +260,8 @@ func (p *Pairs) upper(key []byte) []byte {
 	return []byte{alonePrefix + 1}
 }
 
-// Iter walks the pairs in [lower, upper), nil being open, as they are at the time of the call.
+// Iter returns an iterator over a snapshot of the pairs in [lower, upper). A nil bound means
+// unbounded.
 func (p *Pairs) Iter(lower, upper []byte) *PairIter {
 	return p.iterAt(lower, upper, time.Now().UnixMilli())
 }
@@ -275,8 +276,8 @@ func (p *Pairs) iterAt(lower, upper []byte, now int64) *PairIter {
 	return it
 }
 
-// Last returns the greatest key, nil if there is none. One whose value has ended counts while it is
-// there: the database is that of a node by itself.
+// Last returns the greatest key, or nil if there is none. A key whose value has expired counts
+// until it is purged.
 func (p *Pairs) Last() (key []byte, err error) {
 	it := p.iterAt(nil, nil, 0)
 	for ok := it.it.Last(); ok && key == nil; ok = it.it.Prev() {
@@ -287,10 +288,10 @@ func (p *Pairs) Last() (key []byte, err error) {
 	return key, it.Close()
 }
 
-// CanGrow reports whether the node can become one of a cluster.
+// CanGrow reports whether the layout allows converting the node to a cluster.
 func (p *Pairs) CanGrow() bool { return p.isObjects }
 
-// PairIter walks forward. Key and Value are valid until the next move.
+// PairIter is a forward iterator. Key and Value are valid until the next call to Next.
 type PairIter struct {
 	it     *lsm.Iter
 	head   int // bytes before a key and before a value
@@ -301,8 +302,7 @@ type PairIter struct {
 	err    error
 }
 
-// Next moves to the next pair. After it returned false, Close tells whether an error ended the
-// walk.
+// Next advances to the next pair. After it returns false, Close reports any error.
 func (i *PairIter) Next() bool {
 	for {
 		ok := false
@@ -340,7 +340,7 @@ func (i *PairIter) Key() []byte { return i.it.Key()[i.head:] }
 // Value returns the value that was written last.
 func (i *PairIter) Value() []byte { return i.value }
 
-// Values returns all values, the one written last first, and when they end.
+// Values returns all values with their expiry times, the most recently written first.
 func (i *PairIter) Values() []version.Sibling {
 	if i.values != nil {
 		return i.values
@@ -357,11 +357,11 @@ func (i *PairIter) bytes() int {
 	return all.SiblingsBytes()
 }
 
-// Close ends the walk.
+// Close releases the iterator and returns the error that ended the iteration, if any.
 func (i *PairIter) Close() error { return errors.Join(i.err, i.it.Err(), i.it.Close()) }
 
-// EngineKey returns the key by which the database of a node by itself, of which id says whose it
-// is, has a pair of its users.
+// EngineKey returns the storage key of a user key in a standalone node's database that has the
+// application ID id.
 func EngineKey(id lsm.ApplicationID, key []byte) []byte {
 	if id&^lsm.ApplicationOnly != objectsID {
 		return key
@@ -369,7 +369,8 @@ func EngineKey(id lsm.ApplicationID, key []byte) []byte {
 	return append([]byte{alonePrefix}, key...)
 }
 
-// UserPair returns the pair of a user in an entry of such a database, and any other entry as it is.
+// UserPair returns the user key and value in an entry of a standalone node's database. It returns
+// any other entry unchanged.
 func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
 	if id&^lsm.ApplicationOnly != objectsID || len(key) == 0 || key[0] != alonePrefix {
 		return key, value

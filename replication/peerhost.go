@@ -1,7 +1,7 @@
 package replication
 
-// PeerHostUnknown is told that nobody knows the host of a node. It is tried for ever: names of
-// containers may be known later than the nodes in them run.
+// PeerHostUnknown is called when a peer's host name cannot be resolved. The transport retries
+// indefinitely, because the name of a container may be registered after its node has started.
 func (c *Cluster) PeerHostUnknown(name string, err error) {
 	c.options.Logger.Warn("cannot resolve the host name of a peer; retrying",
 		"node", name, "reason", err)

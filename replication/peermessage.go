@@ -91,7 +91,7 @@ const (
 	flagsKnown  = 1<<7 - 1
 )
 
-// PeerMessageError says why bytes are no message of this protocol.
+// PeerMessageError reports a peer message that cannot be decoded.
 type PeerMessageError struct {
 	Kind   peerKind
 	Reason string

@@ -7,8 +7,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// These names were released as names of this package, and are those of packages below it. Code of
-// this repository uses those.
+// The names in this file are aliases that keep the released API of this package working. New code
+// should use the subpackages that define them.
 
 type (
 	Actor            = version.Actor

@@ -15,12 +15,11 @@ import (
 	"kvd/replication/version"
 )
 
-// Replica keeps objects in a store: it reads, merges and writes under the lock of the partition,
-// and keeps the trees and the counts of hints that go with them. Do may be called by any number of
-// goroutines.
+// Replica stores objects in a [Store]. It reads, merges and writes them under the partition's lock,
+// and maintains the Merkle trees and hint counts. Do is safe for concurrent use.
 //
-// Invariants: a dot is given out once; the tree of a partition is that of what is applied; a hint
-// of a node for a key is in the store from before the write that it is about is acknowledged.
+// It maintains three invariants. No dot is assigned twice. The Merkle tree of a partition reflects
+// the applied writes. A hint is in the store before its write is acknowledged.
 type Replica struct {
 	// Fixed after newReplica.
 	self    ring.NodeID
@@ -97,8 +96,8 @@ func newReplica(self ring.NodeID, store Store, p *ring.Placement, incarnation ui
 	return r, r.hints.load(store)
 }
 
-// Do does the work up to the point where it is visible and tells whether it has to be made durable
-// by a Sync of the store before what waits for that may go on.
+// Do executes w and makes its result visible. It reports whether the store must be synced before
+// the operation that waits for w may continue.
 func (r *Replica) Do(w *Work) (sync bool) {
 	for i := range w.keys() {
 		w.at(i).Result = Result{}
@@ -174,8 +173,8 @@ func (r *Replica) do(w *Work) (sync bool) {
 	return sync
 }
 
-// TryRead returns the object of a key, the zero Object when there is none. done is false when it
-// would have to wait for a disk.
+// TryRead returns the object of a key, or the zero Object if there is none. done is false if the
+// read would block on disk I/O.
 func (r *Replica) TryRead(part ring.Partition, key []byte) (
 	o version.Object, done bool, err error,
 ) {

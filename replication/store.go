@@ -13,35 +13,34 @@ import (
 	"kvd/replication/wire"
 )
 
-// Store is the ordered map that a replica keeps its objects in: the engine in a node, a simulated
-// disk in the simulator. Everything that was applied before a Sync that returned nil survives a
-// crash; what was applied after it survives as a prefix, whole batches only. Methods may be called
-// by any number of goroutines.
+// Store is the ordered map that holds a replica's objects: the storage engine, or a simulated disk
+// in tests. Batches applied before a successful Sync survive a crash. Of later batches, a prefix
+// survives, and each batch is atomic. Implementations must be safe for concurrent use.
 type Store interface {
 	// Get appends the value of key to dst, or fails with lsm.ErrNotFound.
 	Get(dst, key []byte) ([]byte, error)
-	// TryGet is Get, or done is false when that would wait for a disk.
+	// TryGet is like Get, but returns with done false if it would block on disk I/O.
 	TryGet(dst, key []byte) (value []byte, done bool, err error)
-	// Apply makes all writes of b or none of them. They are visible at once and not yet durable.
+	// Apply applies b atomically. The writes are visible immediately, but not yet durable.
 	Apply(b *lsm.Batch) error
-	// TryApply is Apply, or done is false when that would have to wait: nothing has changed then.
+	// TryApply is like Apply, but if it would block, it changes nothing and done is false.
 	TryApply(b *lsm.Batch) (done bool, err error)
-	// Sync returns when everything applied before is as durable as d says.
+	// Sync returns when all earlier writes have the durability d.
 	Sync(d lsm.Durability) error
-	// Iter walks [lower, upper) as it is at the time of the call.
+	// Iter returns an iterator over a snapshot of [lower, upper).
 	Iter(lower, upper []byte) StoreIter
 }
 
-// StoreIter walks forward. Key and Value are valid until the next move.
+// StoreIter is a forward iterator. Key and Value are valid until the next call to Next.
 type StoreIter interface {
 	Next() bool
 	Key() []byte
 	Value() []byte
-	// Close ends the walk and tells whether an error did before.
+	// Close releases the iterator and returns the error that ended the iteration, if any.
 	Close() error
 }
 
-// EngineStore is a Store on the engine.
+// EngineStore implements Store on the storage engine.
 type EngineStore struct{ DB *lsm.DB }
 
 func (s EngineStore) Get(dst, key []byte) ([]byte, error) { return s.DB.GetTo(dst, key) }
@@ -51,8 +50,8 @@ func (s EngineStore) TryGet(dst, key []byte) (value []byte, done bool, err error
 func (s EngineStore) Apply(b *lsm.Batch) error            { return s.DB.Apply(b, lsm.NoSync) }
 func (s EngineStore) TryApply(b *lsm.Batch) (bool, error) { return s.DB.TryApply(b) }
 
-// Sync is an empty batch: the engine takes it as a barrier behind everything before it, and callers
-// share one sync of the log.
+// Sync applies an empty batch, which the engine treats as a barrier after all earlier writes.
+// Concurrent callers share one sync of the WAL.
 func (s EngineStore) Sync(d lsm.Durability) error {
 	if d == lsm.NoSync {
 		return nil
@@ -141,11 +140,11 @@ func appendHintKey(dst []byte, node uint32, part ring.Partition, key []byte) []b
 	return append(dst, key...)
 }
 
-// ObjectKeys is the range of an engine in which a replica keeps objects, and ObjectKey takes one of
-// its keys apart: for looking at what a stopped node has.
+// ObjectKeys returns the range of storage keys that holds a replica's objects. Use it with
+// [ObjectKey] to inspect the database of a stopped node.
 func ObjectKeys() (lower, upper []byte) { return []byte{dataPrefix}, []byte{dataPrefix + 1} }
 
-// ObjectKey returns the partition and the key of an object. They are parts of k.
+// ObjectKey splits a storage key into the partition and the user key. The key aliases k.
 func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) {
 	if len(k) <= dataHeadBytes || k[0] != dataPrefix {
 		return 0, nil, false
@@ -164,8 +163,8 @@ func after(prefix []byte) []byte {
 	return nil
 }
 
-// IdentityError says that a data directory belongs to another node or cluster than the one that
-// was to be started on it. Nothing was changed.
+// IdentityError means that a data directory belongs to a different node or cluster than the one
+// being started on it. Nothing was changed.
 type IdentityError struct{ What, Have, Want string }
 
 func (e *IdentityError) Error() string {

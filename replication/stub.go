@@ -13,7 +13,7 @@ import (
 // values there, as nearly every one does, makes no request, and goes on while the store is away. It
 // stores exactly what it would have stored after a request.
 
-// ObjectStub is the lsm.Tier.Stub of the database of a Cluster.
+// ObjectStub is the lsm.Tier.Stub function for the database of a Cluster.
 func ObjectStub(dst, key, value []byte) []byte {
 	if _, _, isObject := ObjectKey(key); !isObject {
 		return dst

@@ -7,7 +7,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// StuckMove names a node that keeps partitions from moving.
+// StuckMove identifies a node that blocks rebalancing.
 type StuckMove struct {
 	Node       ring.NodeID `json:"node"`
 	Cause      string      `json:"cause"` // one of the Stuck constants

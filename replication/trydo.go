@@ -11,9 +11,9 @@ import (
 // errWouldWait is the outcome of work that must not wait and would have to.
 var errWouldWait = errors.New("the storage operation would block")
 
-// TryDo is Do for what is done in microseconds on the goroutine of whoever wants it: reads of what
-// is in memory, and writes of no great size while neither the partition nor the engine makes them
-// wait. Everything else it leaves as it is: done is false.
+// TryDo is the non-blocking form of Do, for work that takes microseconds: reads of data in memory,
+// and small writes that wait for neither the partition lock nor the engine. For any other work it
+// does nothing, and done is false.
 func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	switch w.Kind {
 	case WorkRead:

@@ -18,11 +18,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// Turn is a number of reads and writes at a node by itself, of keys that have versions: those that
-// begin with atomic/. It sees its own writes. Slices that it returns are valid as long as it lasts,
-// and those that it is given have to be.
+// Turn is a transaction on a standalone node. It operates on versioned keys, which are those that
+// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
+// transaction ends, and the slices passed to it must remain valid as long.
 //
-// A Turn has steps, each of which fails by itself: see Step.
+// A transaction consists of steps that fail independently of each other. See [Turn.Step].
 type Turn struct {
 	p       *Pairs
 	now     int64 // ms since 1970
@@ -51,18 +51,18 @@ type lastRead struct {
 	end int64
 }
 
-// MaxTurnBytes bounds what a Turn reads, and what it writes. A step that wants more fails with a
-// *kv.BatchSizeError.
+// MaxTurnBytes limits the bytes that a Turn reads, and separately those that it writes. A step that
+// exceeds the limit fails with a *kv.BatchSizeError.
 const MaxTurnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 
-// Bytes is how much of that is taken.
+// Bytes returns how much of MaxTurnBytes the transaction has used.
 func (t *Turn) Bytes() int { return max(len(t.room), t.size) }
 
-// Held is what a key has.
+// Held is the state of a key in a Turn.
 type Held struct {
 	Value   []byte
-	Expires int64  // ms since 1970; 0: never
-	Version uint64 // 0: there is no value. Each change of a key has a greater one than all before
+	Expires int64  // Unix milliseconds; 0 means never
+	Version uint64 // increases with every change of the key; 0 if there is no value
 }
 
 type turnWrite struct {
@@ -95,14 +95,14 @@ func (w *turnWrite) size() int {
 	return len(w.key) + len(w.Value) + beside
 }
 
-// Now is the time of day by which values have ended, in ms since 1970.
+// Now returns the wall clock time by which the transaction judges expiry, in Unix milliseconds.
 func (t *Turn) Now() int64 { return t.now }
 
 // Fail makes the current step fail with err, unless it has already failed or err is nil.
 func (t *Turn) Fail(err error) { t.err = cmp.Or(t.err, err) }
 
-// Step ends a step and begins another. If the one before has failed, its writes are forgotten and
-// it returns why.
+// Step ends the current step and begins the next. If the current step has failed, Step discards its
+// writes and returns its error.
 func (t *Turn) Step() error {
 	err := t.err
 	if t.err = nil; err != nil {
@@ -117,7 +117,7 @@ func (t *Turn) Step() error {
 	return err
 }
 
-// Get returns what a key has. If it cannot be read the step fails.
+// Get returns the state of a key. If the key cannot be read, the step fails.
 func (t *Turn) Get(key []byte) Held {
 	if w := t.written(key); w != nil {
 		return w.Held
@@ -169,7 +169,7 @@ func (t *Turn) Get(key []byte) Held {
 	return h
 }
 
-// Has is Get without the value, which takes no memory of the turn.
+// Has is like Get, but omits the value, which then does not count toward MaxTurnBytes.
 func (t *Turn) Has(key []byte) Held {
 	at := len(t.room)
 	h := t.Get(key)
@@ -216,8 +216,8 @@ func heldOf(object, key []byte, now int64) (Held, error) {
 	return h, nil
 }
 
-// Put has a key keep a value, until a time in ms since 1970 if that is not 0. A time that has
-// passed deletes the key.
+// Put sets the value of a key. expires is the expiry time in Unix milliseconds, or 0 for none. A
+// time in the past deletes the key.
 func (t *Turn) Put(key, value []byte, expires int64) {
 	if expires > 0 && expires <= t.now {
 		t.Delete(key)
@@ -236,7 +236,7 @@ func (t *Turn) PutFor(key, value []byte, ttl int64) {
 	t.Put(key, value, min(t.now+min(ttl, wire.MaxExpires), wire.MaxExpires))
 }
 
-// Delete has a key keep nothing.
+// Delete deletes a key.
 func (t *Turn) Delete(key []byte) { t.write(turnWrite{key: key, before: t.endOf(key)}) }
 
 func (t *Turn) write(w turnWrite) {
@@ -297,14 +297,16 @@ func (t *Turn) written(key []byte) *turnWrite {
 	return nil
 }
 
-// ErrSlow is why a step fails that would hold up others: it needs a disk, or a large value.
+// ErrSlow is the error of a step that would delay other requests, because it needs disk I/O or a
+// value larger than 64 KiB.
 var ErrSlow = errors.New("the operation would block")
 
 // hurriedBytes are those of a value that is not large.
 const hurriedBytes = 64 << 10
 
-// Glance is Look for a caller who cannot wait. It returns false if that takes long, or if what was
-// read is not durable yet: then it does not count.
+// Glance is the non-blocking form of Look. A step that would block fails with ErrSlow. Glance
+// returns false if do read a write that is not yet durable, or if the node cannot run transactions.
+// The caller must then discard the results.
 func (n *Node) Glance(do func(t *Turn)) bool {
 	if n.checkTurn() != nil {
 		return false
@@ -322,7 +324,8 @@ func (n *Node) Glance(do func(t *Turn)) bool {
 	return true
 }
 
-// Look has do read, each key by itself. It returns when all that was read is durable.
+// Look runs do as a read-only transaction. Each key is read independently, not from a snapshot.
+// Look returns when all the data that was read is durable.
 func (n *Node) Look(do func(t *Turn)) error {
 	if err := n.checkTurn(); err != nil {
 		return err
@@ -340,9 +343,9 @@ func (n *Node) Look(do func(t *Turn)) error {
 	return err
 }
 
-// Together has do read and write as if nobody else did meanwhile: all its writes are made at once,
-// or none. It returns when they are durable. Do may be called several times, of which the last one
-// counts; an error of it is returned, and nothing is written.
+// Together runs do as an isolated, atomic transaction and returns when its writes are durable. It
+// may call do several times; only the last call takes effect. If do returns an error, nothing is
+// written and Together returns that error.
 func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
 	if err := n.checkTurn(); err != nil {
 		return err
@@ -353,8 +356,8 @@ func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
 	return tooLate(err)
 }
 
-// Share is Together for several callers, so that one sync is for all of them. Steps that take long
-// fail with ErrSlow. Do returns how many callers there are.
+// Share is like Together, but runs the steps of several callers, which then share one sync. A step
+// that would block fails with ErrSlow. do returns the number of callers, for the metrics.
 func (n *Node) Share(ctx context.Context, do func(t *Turn) (callers int, err error)) error {
 	if err := n.checkTurn(); err != nil {
 		return err

@@ -17,7 +17,7 @@ var (
 		"the first member of its cluster")
 )
 
-// StopGrowing gives up a pass: Grow goes back to where it began, and removes the copies.
+// StopGrowing aborts the conversion to a cluster. Grow then deletes the copies that it has made.
 func (p *Pairs) StopGrowing() error {
 	g := &p.growth
 	g.starting.Lock()
@@ -34,7 +34,7 @@ func (p *Pairs) StopGrowing() error {
 	return err
 }
 
-// CanStopGrowing fails if StopGrowing would.
+// CanStopGrowing returns the error that StopGrowing would return, without aborting anything.
 func (p *Pairs) CanStopGrowing() error {
 	p.growth.mu.RLock()
 	defer p.growth.mu.RUnlock()

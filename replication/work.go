@@ -10,80 +10,80 @@ import (
 	"kvd/replication/wire"
 )
 
-// WorkKind is what the core wants done with the store.
+// WorkKind is the type of a storage operation that the core requests.
 type WorkKind uint8
 
 const (
-	WorkUpdate      WorkKind = iota + 1 // read, give the write a dot, merge, write
-	WorkMerge                           // read, merge an object that came, write
+	WorkUpdate      WorkKind = iota + 1 // read, assign a dot to the write, merge, write
+	WorkMerge                           // read, merge a received object, write
 	WorkRead                            // read one object
-	WorkHint                            // note that Target is owed Key
-	WorkHintScan                        // a page of what Target is owed
-	WorkHintDone                        // Target has what Key held
-	WorkDigests                         // keys and digests of some leaves of a partition
-	WorkObjects                         // objects of some leaves of a partition, or of Entries
-	WorkBuild                           // make the tree of a partition
-	WorkDeleted                         // a page of the deleted keys
-	WorkAgreed                          // note that all had the same of some deleted objects
-	WorkCheck                           // which of some deleted objects are still the same
-	WorkDrop                            // forget deleted objects that are still the same
-	WorkScan                            // a page of a partition, for a client
-	WorkScanDigest                      // its digest
-	WorkIncarnation                     // settle which incarnation this life has
-	WorkCaughtUp                        // the store has what others have
-	WorkVote                            // answer a ballot of the register
-	WorkAdopt                           // another topology is in force
-	WorkHeirs                           // hints for nodes that hold a partition no more
-	WorkRelist                          // list the deleted keys of a partition
-	WorkFound                           // let this voter found the cluster
-	WorkSums                            // hashes of what there is of a partition
-	WorkLacking                         // a page of what a peer lacks of it
+	WorkHint                            // store a hint for Target and Key
+	WorkHintScan                        // read a page of the hints for Target
+	WorkHintDone                        // delete the hint that was delivered to Target
+	WorkDigests                         // read keys and digests of some Merkle leaves
+	WorkObjects                         // read objects of some Merkle leaves, or of Entries
+	WorkBuild                           // build the Merkle tree of a partition
+	WorkDeleted                         // read a page of the tombstones
+	WorkAgreed                          // record that all replicas agree on some tombstones
+	WorkCheck                           // check which tombstones are unchanged
+	WorkDrop                            // purge tombstones that are unchanged
+	WorkScan                            // read a page of a partition for a client
+	WorkScanDigest                      // compute the digest of such a page
+	WorkIncarnation                     // store the incarnation number
+	WorkCaughtUp                        // record that the node has caught up
+	WorkVote                            // vote on a ballot of the topology register
+	WorkAdopt                           // apply a new topology
+	WorkHeirs                           // retarget hints whose target is no longer a replica
+	WorkRelist                          // rebuild the tombstone list of a partition
+	WorkFound                           // store the bootstrap value as a voter
+	WorkSums                            // hash the objects of a partition
+	WorkLacking                         // read a page of the objects that a peer lacks
 	WorkTake                            // merge the objects of such a page
-	WorkKeepTree                        // keep the tree of a partition that was taken in
-	WorkLeave                           // drop a page of a partition that was left
-	WorkPledge                          // store to which line this node is pledged
-	WorkEmpty                           // take away the bytes of values that have expired
-	WorkHolding                         // count what there is of the bucket Key
-	WorkAnswer                          // answer a holder: see package cas
-	WorkRecords                         // a page of the records of registers
-	WorkTakeRecords                     // take in such a page, when this owner comes to vote
-	WorkTakeCopies                      // take in what repair has brought
-	WorkDropRecords                     // forget all of a partition
-	WorkComplete                        // this owner votes from then on
+	WorkKeepTree                        // store the Merkle tree of a streamed partition
+	WorkLeave                           // delete a page of a partition that has moved away
+	WorkPledge                          // store the recovery fence
+	WorkEmpty                           // purge expired values
+	WorkHolding                         // count the keys in the bucket Key
+	WorkAnswer                          // respond to a partition leader (package cas)
+	WorkRecords                         // read a page of Paxos records
+	WorkTakeRecords                     // apply such a page while recovering an acceptor
+	WorkTakeCopies                      // apply Paxos records received through repair
+	WorkDropRecords                     // delete all Paxos records of a partition
+	WorkComplete                        // let this replica vote from now on
 )
 
-// Work is one thing to do with the store, and which part of the core waits for it. The core makes
-// it, Replica.Do does it and fills Result in, and the core gets it back.
+// Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
+// the caller returns it to the core as an event.
 type Work struct {
 	Kind WorkKind
-	// Who waits: an operation of the core, or a peer that asked.
+	// ID, From and For identify the local operation or the peer that waits for the result.
 	ID   uint64
 	From ring.NodeID
 	For  purpose
 
 	Part       ring.Partition
-	Stamp      uint64 // of the partition, as the core knows it
+	Stamp      uint64 // partition epoch known to the core
 	Key        []byte
 	Durability lsm.Durability
-	WallMillis int64 // time of day, for the stamps of writes
+	WallMillis int64 // wall clock, for write timestamps
 
-	// Update: the value and what its writer had seen. A blind write has seen what is here as well.
+	// For an update: the value and its causal context. A blind write also replaces local values.
 	Value     []byte
 	Seen      version.Clock
-	Newest    version.Stamp // of what its writer had seen
+	Newest    version.Stamp // latest timestamp in the causal context
 	Blind     bool
 	Tombstone bool
-	Expires   uint64 // when the value ends, in ms since 1970; 0: never
+	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
 
-	// Update, merge, hint: what is done for other keys in the same batch of the store, so all or
-	// nothing. Of these only what is about their key counts, and the Result.
+	// Others is work on further keys that an update, merge or hint applies in the same atomic
+	// batch. Only the per-key fields and Result of these entries are used.
 	Others []*Work
 
 	Object  version.Object // merge
-	Targets []uint32       // update, merge: nodes that are owed the result; hints
+	Targets []uint32       // update, merge: nodes to store hints for
 	Target  uint32         // hint scan and done
-	Digest  uint64         // hint done: of the object that was handed over
-	After   []byte         // pages: start behind this key
+	Digest  uint64         // hint done: digest of the delivered object
+	After   []byte         // pages: start after this key
 	Lower   []byte         // scan
 	Upper   []byte
 	Limit   int                // entries of a page
@@ -91,17 +91,18 @@ type Work struct {
 	Leaves  *[ring.Leaves]bool // digests, objects
 	Entries []entry            // agreed, check, drop, take
 	Sums    sumSet             // lacking: what the peer has
-	Cold    []coldRun          // take: what the peer has in its object store
+	Cold    []coldRun          // take: the peer's remote SSTable data
 	Number  uint32             // incarnation
-	Gen     uint64             // drop: that of registers from then on
-	Due     *due               // empty: what has ended; the next Limit of it are taken
+	Gen     uint64             // drop: new generation of the Paxos records
+	Due     *due               // empty: expired values; Limit are purged
 	Ballot  *ballot            // vote, found
 	Known   *register.Value    // found
-	// Question of a holder: answer.
+	// Question is the partition leader's request, for WorkAnswer.
 	Question *question
-	// Copies: records and what follows.
+	// Copies holds the Paxos records for WorkRecords and the kinds after it.
 	Copies *copies
-	// Times of this life at which all agreed on tombstones: see Replica.deleted.
+	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
+	// See Replica.deleted.
 	Earliest, Latest time.Duration
 
 	onlyDigest bool // read: the Result needs no object
@@ -168,22 +169,22 @@ func (w *Work) at(i int) *Work {
 	return w.Others[i-1]
 }
 
-// Result is what came of a Work.
+// Result is the outcome of a Work.
 type Result struct {
 	Err     error
-	Object  version.Object // update, merge, read: what is there now
-	Encoded []byte         // its encoding, when it was at hand
+	Object  version.Object // update, merge, read: the current object
+	Encoded []byte         // its encoding, if available
 	Changed bool           // merge: the store changed
-	Durable bool           // phase: false when applied, true once as durable as was asked
+	Durable bool           // false when applied; true once durable as requested
 	Entries []entry        // pages
-	Ended   []entry        // empty: keys of linearizable buckets, which their holder deletes
-	More    bool           // pages: this was not all
-	Any     bool           // check: something stands against forgetting in this partition
+	Ended   []entry        // empty: linearizable keys for the partition leader to delete
+	More    bool           // pages: more entries follow
+	Any     bool           // check: something prevents purging in this partition
 	Digest  uint64         // read; scan digest: see pageSum
 	Holding wire.Holding   // holding
-	Gen     uint64         // objects: of forgotten deletions, before they were read
-	Later   bool           // sums: nothing more is to come now, see Replica.isBehindMarks
-	Read    int            // sums, lacking: bytes that were looked at
+	Gen     uint64         // objects: tombstone purge generation before the read
+	Later   bool           // sums: no more for now; see Replica.isBehindMarks
+	Read    int            // sums, lacking: bytes examined
 }
 
 // digestOf is o.Digest for who has its encoding at hand: most are hashed as they are.

@@ -1,28 +1,32 @@
-// Package cas makes the keys of a partition linearizable: each is a register that changes by
-// compare-and-set, agreed on by a majority of the partition's owners. The protocol is CASPaxos
-// (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018) with one promise for the
-// whole partition instead of one for each key. Package register is for the one value that says who
-// these owners are: there the value names its voters.
+// Package cas implements linearizable buckets. Each key is a register that changes by
+// compare-and-set, and a majority of the partition's replicas must accept each change. The protocol
+// is CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018), with one promise
+// for the whole partition instead of one for each key. Package register uses the same protocol for
+// the topology, which determines the replicas.
 //
-// An owner promises a round to a holder, and accepts nothing of an earlier one (pledge.go). The
-// holder alone proposes in its round. So it knows what it has seen chosen, and a change takes one
-// round trip and a read no more than the question whether the round still stands (lead.go).
+// Applications use this package through the conditional writes of package client.
 //
-//	at.go       the order of records, and versions
-//	record.go   what a key has, as an object among others of the partition
-//	change.go   what a request makes of that
-//	pledge.go   what an owner promises, accepts and takes as a copy
-//	cover.go    how an owner whose disk was lost comes to vote again
-//	lead.go     the holder: promises, keys, requests that wait (key.go: what it does with one key)
-//	message.go  what they say to each other
+// # Protocol
 //
-// All of it is functions of values: no clock, no chance, no store, no network. Whoever uses it
+// A replica promises a round to one node, the partition leader, and from then on rejects earlier
+// rounds. A [Pledge] is that promise, and a [Lead] is the state of the leader. Only the leader
+// proposes in its round, so it knows which values were chosen. A write therefore takes one round
+// trip. A read only has to confirm that the round is still current.
 //
-//   - makes the pledge and the records durable before an owner answers, if [Pledge.Answer] says so;
-//   - gives each life of a node another [Lead.Holder], over lost disks too;
-//   - ends a round when the owners change, and counts a majority of those before and after a move.
+// A record that arrives through repair does not count as a vote, because it may never have been
+// chosen. A replica that has lost its disk does not vote until it has copied all records from
+// enough replicas that every majority includes one of them.
 //
-// A copy that repair brings is not a vote: it may never have been chosen. A disk that was lost does
-// not vote before it has everything from so many owners that no majority is without one of them.
-// TestRules shows what goes wrong without each rule.
+// # Requirements on the caller
+//
+// The package is deterministic. It performs no I/O, uses no clock and no randomness, and its types
+// are not safe for concurrent use. The caller must:
+//
+//   - make the promise and the records durable before a replica responds, whenever [Pledge.Answer]
+//     requires it;
+//   - use a different [Lead.Holder] for each incarnation of a node, even after the loss of a disk;
+//   - end the round when the replicas change, and require majorities of both the old and the new
+//     replicas while a partition moves.
+//
+// TestRules shows the failure that results from breaking each rule.
 package cas

@@ -191,13 +191,15 @@ func (e *connError) Error() string {
 
 func (e *connError) Unwrap() error { return e.err }
 
-// Connector is a Caller that can be asked to connect, once and at once.
+// Connector is an optional interface of a [Caller]. Connect makes a single connection attempt and
+// returns its result without retrying.
 type Connector interface {
 	Connected() bool
 	Connect(ctx context.Context) error
 }
 
-// TimedCaller is a Caller that takes a deadline without a context for it.
+// TimedCaller is an optional interface of a [Caller] that accepts a deadline directly, which avoids
+// creating a context for each request.
 type TimedCaller interface {
 	CallBy(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
 }

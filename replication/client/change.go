@@ -15,29 +15,30 @@ import (
 // these changes. Elsewhere they fail with ErrNotLinearizable, which names the way out. Of
 // WriteOptions only TTL, Expires and Canonical count here.
 
-// Condition says when a change is made. The zero Condition is always met.
+// Condition is the precondition of a conditional write. The zero Condition is always met.
 type Condition struct{ change wire.Change }
 
-// IfAbsent is met by a key without a value, IfPresent by one with any.
+// IfAbsent is met if the key has no value. IfPresent is met if the key has a value.
 var (
 	IfAbsent  = Condition{wire.Change{If: wire.IfAbsent}}
 	IfPresent = Condition{wire.Change{If: wire.IfPresent}}
 )
 
-// IfValue is met by a key with this value.
+// IfValue returns a condition that is met if the key has the given value.
 func IfValue(value []byte) Condition {
 	return Condition{wire.Change{If: wire.IfValue, Have: value}}
 }
 
-// IfVersion is met by a key that nobody has changed since it had this version: that of Values, of
-// Written or of a ConditionError. Version 0 is that of a key without a value.
+// IfVersion returns a condition that is met if the key still has the given version, taken from
+// [Values], [Written] or a [ConditionError]. A key without a value has version 0.
 func IfVersion(version uint64) Condition {
 	return Condition{wire.Change{If: wire.IfVersion, At: version}}
 }
 
-// IfRevision is met by a key that has not changed since a Get with ReadOptions.Detail returned this
-// revision. Unlike IfVersion(0), it notices that an absent key was created and deleted again. For
-// an absent key it can also fail without a change, such as after a purge of tombstones: read again.
+// IfRevision returns a condition that is met if the key has not changed since a Get with
+// ReadOptions.Detail returned the given revision. Unlike IfVersion(0), it detects that an absent
+// key was created and deleted again. For an absent key the condition can also fail without a
+// change, for example after tombstones were purged; read the key again in that case.
 func IfRevision(revision uint64) Condition {
 	if revision == 0 { // reported by a node of an older version
 		return IfVersion(0)
@@ -45,9 +46,9 @@ func IfRevision(revision uint64) Condition {
 	return Condition{wire.Change{If: wire.IfRevision, At: revision}}
 }
 
-// PutIf writes a key if a condition is met, else it fails with a [*ConditionError], which has what
-// is there instead. The version of what is written is greater than all that the key had before:
-// whoever is shown it can tell an owner of today from one of yesterday.
+// PutIf writes a key in a linearizable bucket if the condition is met. Otherwise it returns a
+// [*ConditionError] that describes the current value. The new version is greater than every earlier
+// version of the key, so it can serve as a fencing token.
 func (c *ClusterClient) PutIf(ctx context.Context, key, value []byte, when Condition,
 	o WriteOptions) (Written, error) {
 	op := wire.Op{Key: key, Make: when.change}
@@ -59,7 +60,8 @@ func (c *ClusterClient) PutIf(ctx context.Context, key, value []byte, when Condi
 	return c.written(done), nil
 }
 
-// DeleteIf deletes a key if a condition is met, as PutIf writes it.
+// DeleteIf deletes a key in a linearizable bucket if the condition is met. Otherwise it returns a
+// [*ConditionError].
 func (c *ClusterClient) DeleteIf(ctx context.Context, key []byte, when Condition) error {
 	op := wire.Op{Key: key, Make: when.change}
 	op.Make.Do = wire.DoDelete
@@ -67,9 +69,10 @@ func (c *ClusterClient) DeleteIf(ctx context.Context, key []byte, when Condition
 	return err
 }
 
-// Add adds to the number that a key has as decimal digits, 0 if it has no value, and returns the
-// sum. It fails with ErrNoNumber if the value is none, and with ErrOverflow if the sum is none that
-// an int64 can have. Unless o says otherwise the value ends when it did before.
+// Add atomically adds by to the decimal integer stored at a key in a linearizable bucket and
+// returns the sum. A key without a value counts as 0. Add returns ErrNoNumber if the value is not
+// an integer, and ErrOverflow if the sum does not fit in an int64. The value keeps its expiry time
+// unless o sets one.
 func (c *ClusterClient) Add(ctx context.Context, key []byte, by int64, o WriteOptions) (sum int64,
 	err error) {
 	m := wire.Change{Do: wire.DoAdd, By: by, Canonical: o.Canonical}
@@ -83,10 +86,12 @@ func (c *ClusterClient) Add(ctx context.Context, key []byte, by int64, o WriteOp
 	return sum, err
 }
 
-// Update writes what change makes of the value of a key, until nobody else has changed the key
-// between the read and the write: change may be called several times. Old is nil if there is no
-// value, and a nil result deletes it. An error of change ends the update, and is returned. The
-// value ends when it did before.
+// Update performs an atomic read-modify-write of a key in a linearizable bucket. It calls change
+// with the current value, or nil if there is none, and writes the result. A nil result deletes the
+// key. The value keeps its expiry time.
+//
+// If another client changes the key between the read and the write, Update retries, so change may
+// be called several times. If change returns an error, Update stops and returns that error.
 func (c *ClusterClient) Update(ctx context.Context, key []byte,
 	change func(old []byte) ([]byte, error)) (Written, error) {
 	ctx, cancel := context.WithDeadline(ctx, wire.DeadlineOf(ctx, c.Timeout))

@@ -12,29 +12,31 @@ import (
 	"kvd/replication/wire"
 )
 
-// Caller carries one request to a node and brings its answer, appended to dst. It may be called
-// from many goroutines and keeps neither slice after it returned. Close ends it; calls under way
-// fail.
+// Caller is the transport to one node. Call sends a request and appends the response to dst. It
+// must be safe for concurrent use and must not retain either slice. Close closes the transport and
+// makes requests in flight fail.
 type Caller interface {
 	Call(ctx context.Context, req, dst []byte) ([]byte, error)
 	Close() error
 }
 
-// Client asks one node. Its methods may be called from many goroutines, which share one connection
-// and, in it, one write: many callers are what makes a client fast.
+// Client sends requests to a single node. It is safe for concurrent use. Concurrent requests share
+// one connection and are batched into network writes, so throughput grows with concurrency.
 //
-// The errors of the node's engine come through as they are: ErrNotFound, *KeySizeError,
-// *ValueSizeError, *CorruptError; ErrDiskFull, ErrReadOnly, ErrClosed, ErrOverloaded and
-// ErrDraining inside a *RemoteError. A write whose answer did not arrive fails with ErrInDoubt.
+// The errors ErrNotFound, *KeySizeError, *ValueSizeError and *CorruptError of the node's storage
+// engine are returned as they are. ErrDiskFull, ErrReadOnly, ErrClosed, ErrOverloaded and
+// ErrDraining are wrapped in a *RemoteError. A write that gets no response returns ErrInDoubt.
 type Client struct {
 	caller  Caller
 	inDoubt error
 	buffer  sync.Pool // of *[]byte: requests under way
 }
 
-// NewClient returns a client on c, which it closes when it is closed. The failures of c that match
-// inDoubt (by errors.Is) are those where the request may have been executed, the others those
-// where it certainly was not. A nil inDoubt says that c cannot tell: all of them are in doubt.
+// NewClient returns a client that uses the transport c and closes it on Close.
+//
+// An error of c that matches inDoubt (errors.Is) means that the request may have been executed. Any
+// other error means that it was not. If inDoubt is nil, every transport error is treated as an
+// unknown outcome.
 func NewClient(c Caller, inDoubt error) *Client {
 	return &Client{caller: c, inDoubt: inDoubt,
 		buffer: sync.Pool{New: func() any { return new([]byte) }}}
@@ -43,8 +45,8 @@ func NewClient(c Caller, inDoubt error) *Client {
 // Close closes the connection.
 func (c *Client) Close() error { return c.caller.Close() }
 
-// Get appends the value of key to dst. A key without a value is ErrNotFound; dst is returned
-// unchanged with every error.
+// Get appends the value of key to dst. It returns ErrNotFound if the key has no value. On any
+// error, dst is returned unchanged.
 func (c *Client) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
 	if err := checkKey(key); err != nil {
 		return dst, err
@@ -58,7 +60,7 @@ func (c *Client) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
 	return out[:len(out)-1], nil
 }
 
-// Put writes a pair. When it returns nil the pair is as durable as d says.
+// Put sets the value of key. If it returns nil, the write has the durability d.
 func (c *Client) Put(ctx context.Context, key, value []byte, d kv.Durability) error {
 	if err := checkKey(key); err != nil {
 		return err
@@ -69,7 +71,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, d kv.Durability) er
 	return c.write(ctx, &wire.Request{Kind: wire.KindPut, Durability: d, Key: key, Value: value})
 }
 
-// Delete removes key, which need not exist.
+// Delete deletes key. It is not an error if the key does not exist.
 func (c *Client) Delete(ctx context.Context, key []byte, d kv.Durability) error {
 	if err := checkKey(key); err != nil {
 		return err
@@ -77,9 +79,9 @@ func (c *Client) Delete(ctx context.Context, key []byte, d kv.Durability) error 
 	return c.write(ctx, &wire.Request{Kind: wire.KindDelete, Durability: d, Key: key})
 }
 
-// Apply makes all writes of b or none of them, in one message of at most MaxApplyBytes
-// (*ApplySizeError). It does not change b. One node of a cluster does what [ClusterClient.Apply]
-// says, at QUORUM.
+// Apply applies the writes of b atomically and does not modify b. It returns an *ApplySizeError if
+// the encoded batch exceeds wire.MaxApplyBytes. A member of a cluster executes the batch like
+// [ClusterClient.Apply] at QUORUM.
 func (c *Client) Apply(ctx context.Context, b *kv.Batch, d kv.Durability) error {
 	if err := wire.CheckBatch(b); err != nil {
 		return err
@@ -93,31 +95,32 @@ func (c *Client) Apply(ctx context.Context, b *kv.Batch, d kv.Durability) error 
 	return c.write(ctx, &wire.Request{Kind: wire.KindApply, Durability: d, Ops: *buf})
 }
 
-// Ping asks the node for a sign of life.
+// Ping checks that the node responds.
 func (c *Client) Ping(ctx context.Context) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindPing})
 }
 
-// Flush writes the node's memtable out. When it returns nil, everything written before it was
-// called is durable, whatever durability it was written with.
+// Flush writes the node's memtable to an SSTable. If it returns nil, all writes that preceded the
+// call are durable, whatever durability they requested.
 func (c *Client) Flush(ctx context.Context) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindFlush})
 }
 
-// Compact rewrites the tables that hold keys of [lower, upper) to the bottom of the tree. An empty
-// bound is open.
+// Compact compacts the SSTables that hold keys in [lower, upper) into the bottom level. An empty
+// bound means unbounded.
 func (c *Client) Compact(ctx context.Context, lower, upper []byte) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindCompact, Lower: lower, Upper: upper})
 }
 
-// Checkpoint makes the node write a consistent copy of its database to dir: an absolute path on
-// the node's machine, not existing yet, on the file system of the database.
+// Checkpoint makes the node write a consistent copy of its database to dir. The path must be
+// absolute and must not exist yet. It refers to the node's machine, and must be on the same file
+// system as the database.
 func (c *Client) Checkpoint(ctx context.Context, dir string) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindCheckpoint, Dir: []byte(dir)})
 }
 
-// Backup makes the node save its database into the object store at a URL, as a part of the backup
-// of a moment. The answer is what the program around the node says of it, as JSON.
+// Backup makes the node save its database to the object store at url, as its part of the backup
+// taken at the given moment. It returns the server's report as JSON.
 func (c *Client) Backup(ctx context.Context, url string, moment time.Time) (json.RawMessage,
 	error) {
 	out, err := c.roundTrip(ctx, &wire.Request{Kind: wire.KindBackup, URL: []byte(url),
@@ -128,8 +131,8 @@ func (c *Client) Backup(ctx context.Context, url string, moment time.Time) (json
 	return out[1:], nil
 }
 
-// Scrub makes the node read and check everything that it has on disk. Damage is in the report and
-// no error.
+// Scrub makes the node read and verify all its data on disk. Corruption is listed in the report and
+// is not returned as an error.
 func (c *Client) Scrub(ctx context.Context) (report kv.ScrubReport, err error) {
 	out, err := c.roundTrip(ctx, &wire.Request{Kind: wire.KindScrub}, nil)
 	if err != nil {
@@ -141,10 +144,10 @@ func (c *Client) Scrub(ctx context.Context) (report kv.ScrubReport, err error) {
 	return report, nil
 }
 
-// ErrNoCluster says that a node is none of a cluster.
+// ErrNoCluster is returned for a cluster request to a standalone node.
 var ErrNoCluster = errors.New("the node is a standalone node, not a member of a cluster")
 
-// Ring asks the node for the cluster as it sees it. A node by itself gives ErrNoCluster.
+// Ring returns the node's view of the cluster. It returns ErrNoCluster for a standalone node.
 func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {
 	op := wire.Op{Kind: wire.KindRing}
 	answer, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
@@ -161,7 +164,7 @@ func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {
 	return r, json.Unmarshal(body, &r)
 }
 
-// Status asks the node for its account of itself, as JSON: see Status.
+// Status returns the node's status, a replication.Status encoded as JSON.
 func (c *Client) Status(ctx context.Context) (json.RawMessage, error) {
 	out, err := c.roundTrip(ctx, &wire.Request{Kind: wire.KindStatus}, nil)
 	if err != nil {

@@ -16,18 +16,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// ClusterClient asks a cluster, or a node by itself if that is at the only address. It learns the
-// ring from any node, sends each request to a node that holds the key, and another one when that
-// does not answer. Any node takes any request, so it also works where it can reach only some, or at
-// other addresses than those of the ring. Its methods may be called by any number of goroutines.
+// ClusterClient sends requests to a cluster, or to a standalone node if that node's address is the
+// only one given. It is safe for concurrent use.
 //
-// What it does by itself when something fails: a read is tried at the next node until its deadline.
-// A write is tried again only where it certainly was not begun; otherwise ErrInDoubt is told.
+// The client fetches the ring from any node and sends each request to a replica of the key. If that
+// replica does not respond, the client tries another node. Every node can coordinate every request,
+// so the client also works if it can reach only some nodes, or reaches them at addresses other than
+// those in the ring.
+//
+// A failed read is retried on the next node until its deadline. A failed write is retried only if
+// it is known not to have started; otherwise it returns ErrInDoubt.
 type ClusterClient struct {
-	// Timeout is that of requests whose context has no deadline. It may be set before the first.
+	// Timeout applies to requests whose context has no deadline. Set it before the first request.
 	Timeout time.Duration
-	// UnavailableTimeout is how long a request is retried while nodes refuse it because too few
-	// replicas are reachable; 0: until its deadline. It may be set before the first request.
+	// UnavailableTimeout limits how long a request is retried while too few replicas are reachable.
+	// Zero means until its deadline. Set it before the first request.
 	UnavailableTimeout time.Duration
 
 	dial    func(addr string) (Caller, error)
@@ -56,8 +59,8 @@ type ClusterClient struct {
 	deciding map[ring.Partition]uint32 // nodes, by number: see change.go
 }
 
-// NewClusterClient makes a client that begins at any of the addresses. dial connects to one, and
-// inDoubt is as for NewClient.
+// NewClusterClient returns a client that discovers the cluster through any of the seed addresses
+// addrs. It calls dial to create the transport to a node. See [NewClient] for inDoubt.
 func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
 	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
@@ -86,61 +89,67 @@ func (c *ClusterClient) Close() error {
 	return errors.Join(errs...)
 }
 
-// ReadOptions of a Get or a Scan. The zero value reads at QUORUM and lets other nodes stand in for
-// owners that are down.
+// ReadOptions are the options of Get and Scan. The zero value reads at QUORUM and uses fallback
+// replicas in place of replicas that are down (a sloppy quorum).
 type ReadOptions struct {
 	Level  ring.Level
-	Strict bool // only owners count
-	// Detail asks for Revision, ReadAt and TTL in the Values of a Get. A node of an older version
-	// cannot report them: Revision is then the Version, and the others are zero.
+	Strict bool // strict quorum: do not count fallback replicas
+	// Detail requests Revision, ReadAt and TTL in the Values that Get returns. Nodes of older
+	// versions cannot report them; Revision then equals Version, and the other two are zero.
 	Detail bool
 }
 
-// WriteOptions of a Put or a Delete. The zero value writes at QUORUM and Sync, lets other nodes
-// stand in, and replaces what the coordinating node has.
+// WriteOptions are the options of a write. The zero value writes at QUORUM with Sync durability,
+// allows fallback replicas, and replaces the values that the coordinator has.
 type WriteOptions struct {
 	Level      ring.Level
 	Strict     bool
 	Durability kv.Durability
-	// Context is that of a read: the write replaces exactly what was read. Nil replaces what the
-	// coordinating node has. Both keep what neither has seen. In a linearizable bucket there is
-	// nothing to keep: if the key has changed since, the write fails with a ConditionError.
+	// Context is the causal context from an earlier read. The write replaces exactly the values
+	// that this read returned. If Context is nil, the write replaces the values that the
+	// coordinator has. In both cases, other concurrent values remain as siblings. A linearizable
+	// bucket has no siblings: there the write returns a ConditionError if the key has changed since
+	// the read.
 	Context []byte
-	// TTL has the value of a Put end after so long, by the clock of the node that coordinates it,
-	// Expires at a time. At most one of them is given; without any the value stays.
+	// TTL makes the value expire after a duration, measured by the coordinator's clock. Expires
+	// makes it expire at a point in time. Set at most one of them. By default a value does not
+	// expire.
 	TTL     time.Duration
 	Expires time.Time
-	// Canonical makes Add fail with ErrNoNumber unless the value is written as strconv.FormatInt
-	// writes it. A node of an older version refuses such a request with ErrNotLinearizable.
+	// Canonical makes Add return ErrNoNumber unless the stored value is formatted exactly as by
+	// strconv.FormatInt. Nodes of older versions reject such a request with ErrNotLinearizable.
 	Canonical bool
 }
 
-// Values are what a key has: none when it was never written or deleted, several when writes did not
-// see each other. The first was written last.
+// Values is the result of a read. All is empty if the key was never written or was deleted. It has
+// several values (siblings) if writes were concurrent, with the most recently written value first.
 type Values struct {
 	All     [][]byte
-	Expires []time.Time   // when each of All ends, zero for never; nil if none does
-	Context []byte        // for the write that replaces them
-	Nodes   []ring.NodeID // whose answers counted
-	Version uint64        // of the value in a linearizable bucket: see IfVersion; elsewhere 0
+	Expires []time.Time   // expiry time of each value, or zero; nil if no value expires
+	Context []byte        // causal context for a write that replaces these values
+	Nodes   []ring.NodeID // the nodes whose responses counted toward the quorum
+	Version uint64        // in a linearizable bucket (see IfVersion); otherwise 0
 
-	// These are set with ReadOptions.Detail.
+	// The following fields are set only with ReadOptions.Detail.
 	Revision uint64        // like Version, but an absent key has one too: see IfRevision
 	ReadAt   time.Time     // the time of the read, by the cluster's clock
 	TTL      time.Duration // from ReadAt until the first value expires; 0 if it never does
 }
 
-// Written is the success of a write.
+// Written is the result of a successful write.
 type Written struct {
-	// Context is for a later write that replaces this one, and all else that the key had when it
-	// was written. Who wants to keep values that he has not seen reads first.
+	// Context is the causal context for a later write. That write replaces this value and any
+	// siblings that the key had when this value was written. To avoid overwriting siblings that you
+	// have not seen, use the context of a read instead.
 	Context []byte
-	Nodes   []ring.NodeID // that are known to hold it
-	// Version is that of the value in a linearizable bucket: greater than all before it.
+	Nodes   []ring.NodeID // the nodes that acknowledged the write
+	// Version is the new version of a key in a linearizable bucket. It is greater than every
+	// earlier version of the key.
 	Version uint64
 }
 
-// Get reads a key. A key without a value gives no values and no error, and a Context all the same.
+// Get reads a key. If the key has no value, Get returns no values and no error, but still returns a
+// causal context.
 func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Values, error) {
 	op := wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
 		TellDetail: o.Detail}
@@ -176,21 +185,24 @@ func (v *Values) setDetail(d wire.Detail) {
 	}
 }
 
-// Put writes a key.
+// Put sets the value of a key.
 func (c *ClusterClient) Put(ctx context.Context, key, value []byte,
 	o WriteOptions) (Written, error) {
 	return c.write(ctx, &wire.Op{Kind: wire.KindWrite, Key: key, Value: value}, o)
 }
 
-// Delete deletes a key, which need not exist.
+// Delete deletes a key. It is not an error if the key does not exist.
 func (c *ClusterClient) Delete(ctx context.Context, key []byte, o WriteOptions) (Written, error) {
 	return c.write(ctx, &wire.Op{Kind: wire.KindWrite, Key: key, Tombstone: true}, o)
 }
 
-// Apply makes all writes of b: in the end each owner of the keys has all of them, or nobody has
-// any. Meanwhile a reader can see some. The keys have one {hash tag}, and each is there once; else,
-// or if there are too many, it fails with a *BatchError. Each write replaces what the coordinating
-// node has: a batch takes no context, and gives none. TTL and Expires are for all values in it.
+// Apply writes a batch. Eventually either every replica has all of its writes, or no replica has
+// any. The batch is not isolated: until then, a reader may see only some of the writes.
+//
+// All keys must have the same {hash tag}, and no key may occur twice. Apply returns a *BatchError
+// if they do not, or if the batch is too large. A batch neither accepts nor returns a causal
+// context; each write replaces the values that the coordinator has. TTL and Expires in o apply to
+// all values of the batch.
 func (c *ClusterClient) Apply(ctx context.Context, b *kv.Batch, o WriteOptions) (Written, error) {
 	if err := wire.CheckBatch(b); err != nil {
 		return Written{}, err
@@ -229,7 +241,8 @@ func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) 
 	return w, nil
 }
 
-// Explain tells where a key is and why it reads as it does.
+// Explain reports which nodes store a key, what each of them has, and why a read returns what it
+// does.
 func (c *ClusterClient) Explain(ctx context.Context, key []byte) (x wire.Explanation, err error) {
 	body, err := c.call(ctx, &wire.Op{Kind: wire.KindExplain, Key: key})
 	if err != nil {
@@ -238,7 +251,7 @@ func (c *ClusterClient) Explain(ctx context.Context, key []byte) (x wire.Explana
 	return x, json.Unmarshal(body, &x)
 }
 
-// Ring returns the cluster as one of its nodes sees it now.
+// Ring fetches the current view of the cluster from one of its nodes.
 func (c *ClusterClient) Ring(ctx context.Context) (wire.Ring, error) {
 	r, err := c.learn(ctx, wire.DeadlineOf(ctx, c.Timeout), true)
 	if err == nil && r.Alone {
@@ -250,17 +263,18 @@ func (c *ClusterClient) Ring(ctx context.Context) (wire.Ring, error) {
 	return *r, nil
 }
 
-// Pair is one of many.
+// Pair is a key-value pair for [ClusterClient.PutAll].
 type Pair struct {
 	Key, Value []byte
-	Expires    time.Time // when the value ends; zero: as WriteOptions say
+	Expires    time.Time // expiry time; if zero, the WriteOptions apply
 }
 
 // batchParallel is how many requests of a batch are under way together.
 const batchParallel = 64
 
-// PutAll writes many pairs, each by itself: there is no order between them, and an error, the first
-// that came, says nothing of the others. Many goroutines at once tell done of the pairs written.
+// PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
+// the first error, which implies nothing about the other pairs. If done is not nil, it is called
+// with the index of each pair that was written, from several goroutines at once.
 func (c *ClusterClient) PutAll(ctx context.Context, pairs []Pair, o WriteOptions,
 	done func(i int)) error {
 	return c.each(len(pairs), func(i int) error {
@@ -276,7 +290,7 @@ func (c *ClusterClient) PutAll(ctx context.Context, pairs []Pair, o WriteOptions
 	})
 }
 
-// GetAll reads many keys, each by itself. The values are in the order of the keys.
+// GetAll reads keys concurrently, as independent reads. The results are in the order of keys.
 func (c *ClusterClient) GetAll(ctx context.Context, keys [][]byte,
 	o ReadOptions) ([]Values, error) {
 	all := make([]Values, len(keys))

@@ -16,14 +16,16 @@ import (
 // read all of 400 MB had a thousand pages under way, and waited for one until the call timed out.
 const scanParallel = 16
 
-// Scan calls fn with every key of [lower, upper) and all its values, at most limit keys (0 = all),
-// until fn returns an error, which Scan returns. Partition by partition: within one the keys are in
-// order, and keys with the same {hash tag} are in one partition. When the bounds have such a tag in
-// common only its partition is read. Of a node by itself all keys come in order. Slices are valid
-// during the call.
+// Scan calls fn with each key in [lower, upper) and all its values. It stops after limit keys (0
+// means no limit), or when fn returns an error, which Scan then returns. The slices passed to fn
+// are valid only during the call.
 //
-// A key that is written during the scan is seen or not; one that is not is seen exactly once. Of
-// each partition two pages are read ahead at most, which have some 192 KiB.
+// A cluster is scanned partition by partition, and keys are sorted only within a partition. Keys
+// with the same {hash tag} are in the same partition. If the common prefix of the bounds contains a
+// hash tag, only that partition is read. A standalone node returns all keys in order.
+//
+// A key that is written during the scan may or may not be returned. Every other key is returned
+// exactly once. Scan prefetches at most two pages of about 192 KiB per partition.
 func (c *ClusterClient) Scan(ctx context.Context, lower, upper []byte, limit int, o ReadOptions,
 	fn func(key []byte, values [][]byte) error) error {
 	return c.ScanValues(ctx, lower, upper, limit, o, func(key []byte, v Values) error {
@@ -31,14 +33,15 @@ func (c *ClusterClient) Scan(ctx context.Context, lower, upper []byte, limit int
 	})
 }
 
-// ScanValues is Scan for who wants to know when values end: Values have All and Expires only.
+// ScanValues is like Scan, but also reports expiry times. Only All and Expires are set in the
+// Values passed to fn.
 func (c *ClusterClient) ScanValues(ctx context.Context, lower, upper []byte, limit int,
 	o ReadOptions, fn func(key []byte, v Values) error) error {
 	return c.ScanPartitions(ctx, scanPartitions(lower, upper), lower, upper, limit, o, fn)
 }
 
-// ScanPartitions is ScanValues for the keys of some partitions, one after the other. A node by
-// itself has only one, with all keys.
+// ScanPartitions is like ScanValues, but scans only the given partitions, in order. A standalone
+// node has a single partition that holds all keys.
 func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partition, lower,
 	upper []byte, limit int, o ReadOptions, fn func(key []byte, v Values) error) error {
 	if limit < 0 {

@@ -1,20 +1,60 @@
-// Package client is what a Go program links to talk to nodes: a [ClusterClient] asks a cluster, a
-// [Client] one node. It has no storage engine.
+// Package client is the Go client for kvd. It does not link the storage engine.
 //
-// Package netquic makes the connections:
+// Most programs use a [ClusterClient], which works with both a cluster and a standalone node. It
+// routes each request to a replica of the key, and supports consistency levels, siblings, expiry
+// and conditional writes. A [Client] talks to one specific node, and also has administrative
+// requests such as flush, checkpoint and scrub.
 //
+// # Example
+//
+// Package netquic provides the connections:
+//
+//	authority, err := netquic.LoadAuthority("certs/ca.pem")
+//	if err != nil {
+//		return err
+//	}
 //	dial := func(addr string) (client.Caller, error) {
 //		return netquic.NewClient(addr, netquic.Options{Authority: authority})
 //	}
 //	c := client.NewClusterClient([]string{"10.0.0.1:7400"}, dial, netquic.ErrInDoubt)
-//	_, err = c.Put(ctx, []byte("k"), []byte("v"), client.WriteOptions{Level: client.All})
+//	defer c.Close()
 //
-// docs/clients.md says what each request promises, and what to do about which error.
+//	key := []byte("greeting")
+//	v, err := c.Get(ctx, key, client.ReadOptions{})
+//	if err != nil {
+//		return err
+//	}
+//	// Replace exactly the values in v.All.
+//	_, err = c.Put(ctx, key, []byte("hello"), client.WriteOptions{Context: v.Context})
 //
-//	cluster.go                 requests to a cluster
-//	call.go, route.go          which node is asked, and who is asked next
-//	ring.go, alone.go          how a client learns who the nodes are
-//	clusterscan.go, members.go
-//	client.go, scan.go         requests to one node
-//	names.go                   names of other packages that go with these
+// Reads and writes use the consistency level [Quorum] by default.
+//
+// # Siblings
+//
+// Concurrent writes to a key are kept side by side as siblings, so a read can return several
+// values. To resolve them, write the value to keep with the causal context that the read returned.
+//
+// A bucket is the part of a key before the first slash, and can select a different rule. A
+// last-write-wins bucket keeps only the latest value. A linearizable bucket orders all writes to a
+// key, and is required for [ClusterClient.PutIf], [ClusterClient.DeleteIf], [ClusterClient.Add] and
+// [ClusterClient.Update].
+//
+// # Concurrency
+//
+// Both clients are safe for concurrent use. Share one client among goroutines, because concurrent
+// requests are batched on the same connection.
+//
+// # Errors
+//
+// Test errors with errors.Is and errors.As, not by their text. The most important ones are:
+//
+//   - [ErrInDoubt]: the outcome of a write is unknown. It may or may not have taken effect.
+//   - [UnavailableError]: too few replicas are reachable. A write was not started.
+//   - [ErrOverloaded], [ErrDraining]: the node rejected the request. It is safe to retry.
+//   - [ErrCondition]: the condition of a write was not met. See [ConditionError].
+//   - [ErrBadRequest]: the request is invalid. Nothing was executed.
+//
+// For a missing key, [Client.Get] returns [ErrNotFound], whereas [ClusterClient.Get] returns no
+// values and no error. See docs/clients.md for the guarantees of each request and for how to handle
+// each error.
 package client

@@ -15,9 +15,10 @@ import (
 // expiryLevel is that of clusters whose nodes tell when values end.
 const expiryLevel = ring.Expiry
 
-// Expire changes when the value of a key ends, as TTL or Expires of o say; without them it stays.
-// It writes the value that it reads again, so somebody who writes the key meanwhile loses nothing.
-// It fails with ErrNotFound if there is no value, and with a [SeveralError] if there are several.
+// Expire sets the expiry of a key's value to TTL or Expires in o. If neither is set, the value no
+// longer expires. Expire reads the value and writes it back with its causal context, so it does not
+// overwrite a concurrent write. It returns ErrNotFound if the key has no value, and a
+// [SeveralError] if the key has siblings.
 func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) (Written, error) {
 	if err := o.expiry(new(wire.Op)); err != nil {
 		return Written{}, err
@@ -43,7 +44,7 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 	return w, err
 }
 
-// SeveralError refuses to choose one of the values of a key. Nothing was written.
+// SeveralError is returned by Expire for a key that has siblings. Nothing was written.
 type SeveralError struct{ Values int }
 
 func (e *SeveralError) Error() string {

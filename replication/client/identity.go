@@ -12,8 +12,8 @@ import (
 // and bootstrapped a second cluster, and so does a restored copy of the cluster. A client stays
 // with the cluster whose ring it learned first, and checks every connection against that ring.
 
-// ErrOtherCluster says that a node belongs to another cluster than the client's other nodes, or to
-// a copy of that cluster. The client has sent it no reads or writes.
+// ErrOtherCluster means that a node belongs to a different cluster than the client's other nodes,
+// or to a restored copy of their cluster. The client has sent that node no reads or writes.
 var ErrOtherCluster = errors.New("the nodes belong to different clusters")
 
 // checkedCaller is a Caller that reconnects by itself and can have each connection checked first.

@@ -10,9 +10,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// Members asks a node who the members are, has the cluster make a change of them or, onlyPlan, asks
-// what that would do. A change that is refused is a [*ring.ChangeError], one whose answer was lost
-// ErrInDoubt. A nil change changes nothing.
+// Members returns the members of the cluster. If change is not nil, the cluster first applies the
+// change; with onlyPlan it only reports what the change would do. A rejected change returns a
+// [*ring.ChangeError]. If the response is lost, Members returns ErrInDoubt.
 func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (m wire.ClusterMembers, err error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
@@ -32,15 +32,17 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	return m, err
 }
 
-// Grow has a node by itself become the first of a cluster, called self, and tells how far that is.
-// With onlyPlan it only looks whether that can be. It is refused with a [*ring.ChangeError].
+// Grow starts converting a standalone node into the first member of a cluster, with the ID self,
+// and reports the progress. With onlyPlan it only checks that the conversion is possible. A
+// rejected request returns a [*ring.ChangeError].
 func (c *Client) Grow(ctx context.Context, self ring.NodeID, onlyPlan bool) (g wire.Growth,
 	err error) {
 	return c.changeAlone(ctx, ring.Change{Do: ring.Grow, Node: self}, onlyPlan)
 }
 
-// StopGrowing has a node that grows stay by itself, and remove what it has copied. With onlyPlan it
-// only looks whether that can be. It is refused with a [*ring.ChangeError].
+// StopGrowing aborts the conversion to a cluster. The node remains standalone and deletes the data
+// that it has copied. With onlyPlan it only checks that aborting is possible. A rejected request
+// returns a [*ring.ChangeError].
 func (c *Client) StopGrowing(ctx context.Context, onlyPlan bool) error {
 	_, err := c.changeAlone(ctx, ring.Change{Do: ring.Abort}, onlyPlan)
 	return err
@@ -63,7 +65,8 @@ func (c *Client) changeAlone(ctx context.Context, change ring.Change, onlyPlan b
 	return g, json.Unmarshal(body, &g)
 }
 
-// ErrFixedMembers says that no node could be asked that knows the request.
+// ErrFixedMembers means that the nodes that were reached run an older version, which has a fixed
+// member list and does not support membership requests.
 var ErrFixedMembers = errors.New("the node runs an older version that does not support " +
 	"membership changes")
 

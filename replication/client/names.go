@@ -6,9 +6,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// These names are those of the packages that define them. They are here too so that a program needs
-// one import.
+// The names in this file are re-exported so that a program needs only one import.
 
+// Types from packages ring, wire and kv, which document them.
 type (
 	Level  = ring.Level
 	NodeID = ring.NodeID
@@ -24,6 +24,7 @@ type (
 	ScrubReport = kv.ScrubReport
 )
 
+// Consistency levels (see [ring.Level]) and durability modes (see [kv.Durability]).
 const (
 	Quorum = ring.Quorum
 	One    = ring.One
@@ -35,6 +36,7 @@ const (
 	NoSync = kv.NoSync
 )
 
+// Errors to test for with errors.Is. Packages wire and kv document them.
 var (
 	ErrBadRequest      = wire.ErrBadRequest
 	ErrClock           = wire.ErrClock
@@ -55,6 +57,7 @@ var (
 	ErrSuspended = kv.ErrSuspended
 )
 
+// Error types to test for with errors.As. Packages wire and kv document them.
 type (
 	ApplySizeError   = wire.ApplySizeError
 	BatchError       = wire.BatchError

@@ -326,8 +326,8 @@ type finalError struct{ error }
 
 func (e *finalError) Unwrap() error { return e.error }
 
-// FinalCaller is a Caller that knows which of its errors no other attempt would mend: one of the
-// two ends does not take the other for what it should be.
+// FinalCaller is an optional interface of a [Caller]. Final reports whether an error is permanent,
+// so that retrying is pointless, as when one side fails to authenticate the other.
 type FinalCaller interface{ Final(err error) bool }
 
 func (c *ClusterClient) isFinal(addr string, err error) bool {

@@ -9,19 +9,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// Scan calls fn with every pair of [lower, upper) in the order of the keys, at most limit of them
-// (0 = all), until fn returns an error, which Scan returns. An empty bound is open. Key and value
-// are valid during the call of fn.
+// Scan calls fn with each key-value pair in [lower, upper), in key order. An empty bound means
+// unbounded. Scan stops after limit pairs (0 means no limit), or when fn returns an error, which
+// Scan then returns. The key and value are valid only during the call to fn.
 //
-// The pairs come in pages, the next fetched while fn works on the one before. Each page is a
-// moment of the database, the whole scan is not: a write during the scan is seen if it falls
-// behind the scan's position. For a moment of everything take a Checkpoint.
+// Pairs are fetched in pages, and the next page is prefetched while fn runs. Each page is a
+// consistent snapshot, but the whole scan is not: it sees a concurrent write to a key that it has
+// not fetched yet. For a snapshot of the whole database, use Checkpoint.
 func (c *Client) Scan(ctx context.Context, lower, upper []byte, limit int,
 	fn func(key, value []byte) error) error {
 	return c.scan(ctx, wire.Request{Lower: lower, Upper: upper}, limit, fn)
 }
 
-// ScanKeys is Scan without the values, which do not travel.
+// ScanKeys is like Scan, but does not transfer the values.
 func (c *Client) ScanKeys(ctx context.Context, lower, upper []byte, limit int,
 	fn func(key []byte) error) error {
 	r := wire.Request{Lower: lower, Upper: upper, KeysOnly: true}

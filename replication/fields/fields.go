@@ -1,8 +1,12 @@
-// Package fields reads and writes the parts that messages and records are made of: single bytes,
-// unsigned varints in their shortest form, numbers of fixed size, little endian, and fields, which
-// are their length as such a varint and their bytes. "ab" and then 300 are
+// Package fields encodes and decodes the primitive types of kvd's messages and stored records:
+// single bytes, unsigned varints in their shortest form, little-endian integers of fixed size, and
+// fields. A field is a varint length followed by that many bytes. The field "ab" followed by the
+// varint 300 is encoded as:
 //
 //	02 61 62  ac 02
+//
+// A [Decoder] records the first failure in its Reason, so the caller can read a whole message and
+// check for an error once. It is not safe for concurrent use.
 package fields
 
 import "encoding/binary"

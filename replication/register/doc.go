@@ -1,43 +1,58 @@
-// Package register holds a value that changes only by compare-and-set, agreed on by a majority of
-// voters: CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). There is no
-// log and no leader. Any node may propose, for any key.
+// Package register implements a replicated value that changes only by compare-and-set. A majority
+// of the voters must accept each change. kvd stores the cluster topology in such a register.
 //
-// A [Value] names its voters, and a voter is a node with its disk (value.go). A voter keeps a
-// [Record] and answers messages by it (voter.go). A [Proposal] is a change on its way: messages go
-// out, answers come in, until it is chosen (propose.go, choose.go). message.go has the bytes.
+// The protocol is CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). It
+// has no log and no leader, and any node may propose a change for any key.
 //
-// All of it is functions of values: no clock, no chance, no engine, no network. Whoever uses it
+// A [Value] lists its own voters. A voter is identified by its node ID together with its disk ID.
+// Each voter stores a [Record] and responds to messages with [Record.Vote]. A [Proposal] is a
+// change in progress: it sends messages and collects responses until a value is chosen.
 //
-//   - makes a Record durable before sending the answer that [Record.Vote] gives with it;
-//   - gives each disk a random number that no copy of the disk has: one that was put back from a
-//     copy has forgotten what it promised;
-//   - gives each [Proposal] a number that no other of the node has or had, over restarts and lost
-//     disks too;
-//   - hands on only what [Proposal.Result] returns: what a voter has accepted may never be chosen.
+// # Requirements on the caller
 //
-// # Change of voters
+// The package is deterministic. It performs no I/O, uses no clock and no randomness, and a Proposal
+// is not safe for concurrent use. The caller must:
 //
-// A value with other voters keeps the old ones in Before, and needs a majority of both lists.
-// Before is emptied only on a value that the same proposal has just seen chosen. Both rules are
-// needed, also where only one voter changes at a time. Voters change only on such a value, too: no
-// schedule is known that needs this, and no proof that there is none.
+//   - make the Record that [Record.Vote] returns durable before sending the response;
+//   - give each disk a random ID that no copy of the disk shares, because a disk restored from a
+//     copy has lost its later promises;
+//   - give each [Proposal] a number that the node has never used, even before a restart or the loss
+//     of a disk;
+//   - act only on the value that [Proposal.Result] returns, because a value that a voter has
+//     accepted may never be chosen.
 //
-// # Founding
+// # Errors
 //
-// The nodes of a new cluster know each other's names, but not the numbers of their disks. Each puts
-// the same [Founding] value into its Record, and the first proposal finds out the numbers. That
-// takes the answers of all nodes: the disk that two majorities share may have been emptied in
-// between. A node whose disk was emptied, or put back from a copy, takes part only if no other node
-// knows that the founding is over. It knows from a chosen value, or from one of turn 3 or more in
-// its Record. A node cannot tell whether its disk was emptied, so it has to [Ask] in any case,
-// before it puts the first value there.
+// [ErrNoMajority] means that the change was not made and never will be. [ErrInDoubt] means that its
+// outcome is unknown. Decoding invalid bytes returns a [FormatError].
+//
+// # Changing the voters
+//
+// A value that changes the voters keeps the old voters in Before, and needs a majority of both
+// lists. A proposal clears Before only on a value that it has itself just seen chosen. Both rules
+// are necessary even if only one voter changes at a time. As a precaution, the voters are also
+// changed only on such a value. No known schedule requires this, but there is no proof that none
+// does.
+//
+// # Bootstrap
+//
+// The nodes of a new cluster know each other's node IDs, but not their disk IDs. Each node puts the
+// same [Founding] value into its Record, and the first proposal collects the disk IDs. That
+// proposal needs responses from all nodes, because the one disk that two majorities share may have
+// been erased between them.
+//
+// A node whose disk was erased or restored from a copy may take part only if no other node knows
+// that bootstrap has finished. A node knows this if it has seen a chosen value, or if its Record
+// holds a value with Turn 3 or higher. A node cannot tell whether its own disk was erased, so it
+// must always query the others with [Ask] before it stores the first value.
 //
 // # Recovery
 //
-// When most voters are lost nothing is chosen any more. Then somebody makes a [Recovery] value, of
-// which it has to be certain by other means that there is no second one, and has all nodes know it.
-// It begins another register. Each voter begins with the zero Record in that, whatever it promised
-// and accepted before, and no message of the old register may come to the new one.
+// If a majority of the voters is lost, no further value can be chosen. The caller then creates a
+// [Recovery] value and distributes it to all nodes. It must ensure by other means that there is no
+// second such value. The value starts a new register, in which every voter begins with the zero
+// Record, whatever it had promised or accepted. No message of the old register may be delivered to
+// the new one.
 //
-// TestRules and TestMistakes show how a register splits when a rule is left out.
+// TestRules and TestMistakes show how the register diverges if a rule is broken.
 package register

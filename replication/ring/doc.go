@@ -1,15 +1,30 @@
-// Package ring divides the keys, says which nodes hold them, and sums up what replicas have.
+// Package ring assigns keys to partitions and partitions to nodes, plans rebalancing, and provides
+// the Merkle trees for anti-entropy.
 //
-// Keys are divided into [Partitions], and nodes have names (ring.go). A [Placement] says which
-// members of a cluster hold each partition (placement.go; shares.go: how many a member should have;
-// assign.go: which). A [Level] is how many of them have to answer (level.go). A [Tree] sums up the
-// entries of one partition, so that two nodes find out what only one of them has (merkle.go).
+// [PartitionOf] hashes a key to one of a fixed number of [Partitions]. A [Placement] lists the
+// members that own each partition, and a [Level] is the number of them that must respond to a
+// request. A [Tree] is the Merkle tree of one partition; two nodes compare trees to find the keys
+// in which they differ.
 //
-// A [Topology] says the same of a cluster that changes (topology.go; topologycheck.go: what holds
-// of any; topologybytes.go). A [Change] is what an operator wants (change.go; joining.go and
-// retire.go: members come and go; replan.go: new owners; plan.go: what it will take). [Steer] then
-// moves each partition by itself, step by step (steer.go; quorum.go: which nodes are enough
-// meanwhile; duties.go: what a step waits for), and [WantedVoters] says who decides (voters.go).
+//	level, err := ring.ParseLevel("QUORUM")
+//	if err != nil {
+//		return err
+//	}
+//	need, err := level.Need(3) // 2 of 3 replicas
 //
-// All of it is functions of values: no clock, no chance, no engine, no network.
+// # Topology changes
+//
+// A [Topology] is the state of a cluster whose membership changes: its members, the owners of each
+// partition, and the moves in progress. A [Change] is an operator's request, such as adding or
+// removing a node. [Steer] computes the next step of rebalancing, in which each partition moves
+// independently. [WantedVoters] selects the voters, which are the members that agree on each new
+// topology.
+//
+// # Concurrency and errors
+//
+// The package is deterministic. It performs no I/O, and uses no clock and no randomness. Values may
+// be read concurrently as long as no goroutine modifies them.
+//
+// A rejected change returns a [ChangeError], whose text is meant for the operator. Invalid input
+// returns a [PlacementError], [TopologyError], [RulesError], [LevelError] or [LeavesError].
 package ring

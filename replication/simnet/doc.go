@@ -1,16 +1,16 @@
-// Package simnet is a network and a clock for simulations. Everything happens in one goroutine, in
-// virtual time, in an order that the seed decides: what is simulated on it does exactly the same
-// again for the same seed, which Hash proves.
+// Package simnet provides a simulated network and clock for deterministic tests. A simulation runs
+// in one goroutine, in virtual time, and in an order that depends only on the seed. Two runs with
+// the same seed are identical, which [Net.Hash] can verify.
 //
-// A [Net] is a queue of events by time. [Net.After] adds one, [Net.Run] takes them out until a
-// moment. [Net.Send] is an event too, the delivery of a message, and it meets what a network does
-// to messages: it is late, lost, doubled, overtaken, or never gets through because the two ends
-// are cut off from each other, in both directions or in one.
+// A [Net] is a queue of events ordered by time. [Net.After] schedules an event, and [Net.Run]
+// executes events up to a given time. [Net.Send] schedules the delivery of a message. Messages can
+// be delayed, lost, duplicated or reordered, and a link can be cut in one or both directions.
 //
 //	n := simnet.New(seed)
-//	n.Cut("a", "b")                     // what a sends does not reach b
+//	n.Cut("a", "b") // messages from a no longer reach b
 //	n.Send("b", "a", msg, func(msg []byte) { ... })
 //	n.Run(time.Minute)
 //
-// Nodes that crash or stop are the business of the simulation: it drops or keeps what arrives.
+// The package does not model nodes. To simulate a crashed or paused node, the caller drops or
+// queues the messages that arrive for it. A Net is not safe for concurrent use.
 package simnet

@@ -1,9 +1,16 @@
-// Package version knows what is known of a key, and which write has seen which.
+// Package version tracks causality between the writes to a key, using dotted version vectors.
 //
-// Each write has a name, its [Dot]. A [Clock] says which dots were seen (version.go). An [Object]
-// is a clock and the writes that nothing has replaced, and [Merge] joins what two replicas know of
-// it (object.go). A context tells a client what it has read, so that its next write replaces just
-// that. object.go has the bytes of both.
+// A [Dot] uniquely identifies a write. A [Clock] is a vector clock: it records the dots that have
+// been seen. An [Object] is the state of a key on one replica. It consists of a clock and the
+// siblings, which are the writes that no other write has replaced. [Merge] combines the objects of
+// two replicas:
 //
-// All of it is functions of values: no clock of the machine, no chance, no engine, no network.
+//	merged := version.Merge(local, remote, version.KeepSiblings)
+//
+// A causal context is an encoded clock that a read returns to the client. A write that carries the
+// context replaces exactly the values that the client read. See [EncodeContext].
+//
+// The package is deterministic. It performs no I/O, and uses no system clock and no randomness.
+// Values may be read concurrently as long as no goroutine modifies them. Decoding invalid bytes
+// returns an [ObjectError] or a [ContextError].
 package version

@@ -18,28 +18,28 @@ import (
 //
 // The answer is that to a write, without a context.
 
-// Write is one of the writes of a batch.
+// Write is one write of a batch.
 type Write struct {
 	Key, Value []byte
 	Tombstone  bool // a delete
 }
 
 const (
-	// MaxBatchWrites and MaxBatchBytes, of keys and values, bound a batch: its nodes have all of it
-	// in memory, and other writes of the partition wait while they store it.
+	// MaxBatchWrites limits the writes of a batch, and MaxBatchBytes the size of its keys and
+	// values. A node holds the whole batch in memory and blocks other writes to the partition while
+	// it stores the batch.
 	MaxBatchWrites = 1000
 	MaxBatchBytes  = MaxObjectValueBytes
 )
 
-// BatchError says why a cluster does not take a batch. Nothing was written. It matches
-// ErrBadRequest.
+// BatchError reports why a batch was rejected. Nothing was written. It matches ErrBadRequest.
 type BatchError struct{ Reason string }
 
 func (e *BatchError) Error() string { return "batch rejected: " + e.Reason }
 
 func (e *BatchError) Unwrap() error { return ErrBadRequest }
 
-// CheckBatch returns why no node takes the batch of a client, whatever is in its cluster.
+// CheckBatch returns an error if b is invalid on every node, whether standalone or in a cluster.
 func CheckBatch(b *kv.Batch) error {
 	if b.Err() == nil && kv.ContentOf(b).Ranges > 0 {
 		return &BatchError{"range deletes are supported only by the embedded engine; delete the " +
@@ -48,7 +48,7 @@ func CheckBatch(b *kv.Batch) error {
 	return b.Err()
 }
 
-// NewBatch makes the request that writes what is in b.
+// NewBatch returns the request that applies the writes of b.
 func NewBatch(b *kv.Batch) *Op {
 	o := &Op{Kind: KindBatch}
 	b.Each(func(kind kv.Kind, key, value []byte) bool {
@@ -58,7 +58,7 @@ func NewBatch(b *kv.Batch) *Op {
 	return o
 }
 
-// Batch makes the request of a cluster that does what an Apply asks for.
+// Batch converts an Apply request to the equivalent cluster request.
 func (r *Request) Batch() *Op {
 	o := &Op{Kind: KindBatch, Durability: r.Durability}
 	d := Decode(r.Ops)

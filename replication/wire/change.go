@@ -10,27 +10,27 @@ import (
 	"kvd/replication/version"
 )
 
-// Change is what a request of KindChange does to one key of a linearizable bucket: if a condition
-// is met, and at once. When the value ends is said in Op, as for a write.
+// Change is the atomic, conditional operation of a KindChange request on one key of a linearizable
+// bucket. The expiry is set in the Op, as for a write.
 type Change struct {
 	Do    Do
 	If    If
-	Have  []byte // IfValue: the value that the key has to have
-	At    uint64 // IfVersion: its version; IfRevision: its revision
+	Have  []byte // IfValue: the expected value
+	At    uint64 // IfVersion: the expected version; IfRevision: the expected revision
 	Value []byte // DoPut
 	By    int64  // DoAdd
 	// Canonical makes DoAdd refuse a number with a plus sign or leading zeros, and "-0".
 	Canonical bool
 }
 
-// Do says what a Change does. The values are part of the wire format.
+// Do is the operation of a Change. The values are part of the wire format.
 type Do uint8
 
 const (
 	DoPut    Do = 0
 	DoDelete Do = 1
-	// DoAdd adds to a whole number in decimal digits, which is 0 if there is none. The value ends
-	// when it did before, unless the request says otherwise.
+	// DoAdd adds to a decimal integer; a key without a value counts as 0. The value keeps its
+	// expiry time unless the request sets one.
 	DoAdd Do = 2
 )
 
@@ -42,31 +42,31 @@ const (
 	IfAbsent  If = 1 // the key has no value
 	IfPresent If = 2
 	IfValue   If = 3
-	IfVersion If = 4 // nothing has changed the value since; version 0 is no value
+	IfVersion If = 4 // the version is unchanged; version 0 means no value
 	// IfRevision is met while the key has the Revision that a Detail reported. A delete under this
 	// condition counts as a change even if the key is absent.
 	IfRevision If = 5
 )
 
-// Outcome is what a key has after a request of KindChange. It answers one that was done, and one
-// whose condition was not met:
+// Outcome is the state of a key after a KindChange request. It is returned both on success and when
+// the condition was not met:
 //
 //	version uvarint | node u32 | what u8 | if what is 1: value field, expires uvarint
 type Outcome struct {
-	// Version of the value: 0 if there is none. Each change of a key has a greater one than all
-	// before, also if the key was deleted in between.
+	// Version is the version of the value, or 0 if there is none. It increases with every change of
+	// the key, even across deletes.
 	Version uint64
-	// Node is the number of the node that decides about changes of the key, and of others of its
-	// partition: the next is best sent there.
+	// Node is the number of the partition leader. The next change of any key in the partition is
+	// best sent there.
 	Node uint32
-	// HasValue says that the value is told: what a DoAdd has made, or what there is instead of what
-	// the condition wants.
+	// HasValue means that Value is set: to the result of a DoAdd, or to the current value if the
+	// condition was not met.
 	HasValue bool
 	Value    []byte
-	Expires  uint64 // when it ends, in milliseconds since 1970; 0: never
+	Expires  uint64 // expiry time in Unix milliseconds; 0 means never
 }
 
-// ConditionError says that the condition of a change was not met, and what the key has instead.
+// ConditionError reports that a condition was not met, along with the current state of the key.
 // Nothing was changed. It matches ErrCondition.
 type ConditionError struct{ Outcome }
 
@@ -81,25 +81,25 @@ func (e *ConditionError) Unwrap() error { return ErrCondition }
 
 var (
 	ErrCondition = errors.New("condition not met")
-	// ErrNotLinearizable refuses a condition or a counter where it could not be kept, because the
-	// key is in no linearizable bucket. Nothing was changed.
+	// ErrNotLinearizable rejects a condition or a counter on a key that is not in a linearizable
+	// bucket. Nothing was changed.
 	ErrNotLinearizable = errors.New("conditions and counters need a linearizable bucket")
-	// ErrNoNumber refuses to add to a value that is no whole number in decimal digits, ErrOverflow
-	// a sum beyond 64 bits. Nothing was changed.
+	// ErrNoNumber rejects adding to a value that is not a decimal integer. ErrOverflow rejects a
+	// sum that does not fit in 64 bits. Nothing was changed.
 	ErrNoNumber = errors.New("the value is not an integer")
 	ErrOverflow = errors.New("the sum overflows a 64-bit integer")
-	// ErrFuture refuses a condition on a version that no key has had yet. Nothing was changed.
+	// ErrFuture rejects a condition on a version that has not been assigned. Nothing was changed.
 	ErrFuture = errors.New("the version in the condition has not been assigned yet")
 )
 
-// NotLinearizableAlone is what a node by itself says, which has one linearizable bucket.
+// NotLinearizableAlone returns ErrNotLinearizable with advice for a standalone node, which has a
+// single linearizable bucket.
 func NotLinearizableAlone() error {
 	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/",
 		ErrNotLinearizable, ring.Atomic)
 }
 
-// HolderError refuses a change because another node decides about it: ask that one. Nothing was
-// changed.
+// HolderError redirects a change to the partition leader. Nothing was changed.
 type HolderError struct{ Node uint32 }
 
 func (e *HolderError) Error() string {
@@ -163,7 +163,7 @@ func (d *Decoder) change(o *Op) {
 	o.Tombstone = false
 }
 
-// AppendOutcome appends the answer to a change that was done.
+// AppendOutcome appends the response to a successful change.
 func AppendOutcome(dst []byte, o *Outcome) []byte {
 	return o.appendTo(append(dst, byte(StatusOK)))
 }
@@ -191,8 +191,7 @@ func (d *Decoder) outcome() (o Outcome) {
 	return o
 }
 
-// DecodeOutcome reads what follows the status of a change that was done. The value is a part of
-// body.
+// DecodeOutcome decodes the response body of a successful change. The value aliases body.
 func DecodeOutcome(body []byte) (Outcome, error) {
 	d := Decode(body)
 	o := d.outcome()
@@ -210,8 +209,8 @@ func DecodeOutcome(body []byte) (Outcome, error) {
 //	02 | version uvarint
 const versionFormat = 2
 
-// VersionOf returns the version that came in place of a context. ok is false if the key is in no
-// linearizable bucket.
+// VersionOf returns the version that a linearizable bucket sends in place of a causal context. ok
+// is false if the context is not from a linearizable bucket.
 func VersionOf(context []byte) (at uint64, ok bool) {
 	d := Decode(context)
 	if d.Byte() != versionFormat {
@@ -221,7 +220,7 @@ func VersionOf(context []byte) (at uint64, ok bool) {
 	return at, d.Reason == "" && len(d.Rest) == 0
 }
 
-// AppendReadOutcome appends the answer to a read of a key of a linearizable bucket.
+// AppendReadOutcome appends the response to a read in a linearizable bucket.
 func AppendReadOutcome(dst []byte, op *Op, o *Outcome) []byte {
 	var values []version.Sibling
 	if o.HasValue {
@@ -235,12 +234,12 @@ func AppendReadOutcome(dst []byte, op *Op, o *Outcome) []byte {
 	return dst
 }
 
-// AppendWriteOutcome appends the answer to a write of such a key.
+// AppendWriteOutcome appends the response to a write in a linearizable bucket.
 func AppendWriteOutcome(dst []byte, o *Outcome) []byte {
 	return appendVersion(append(dst, byte(StatusOK)), o)
 }
 
-// ContextOf returns what comes in place of a context for a version.
+// ContextOf encodes a version for use in place of a causal context.
 func ContextOf(version uint64) []byte {
 	return binary.AppendUvarint([]byte{versionFormat}, version)
 }

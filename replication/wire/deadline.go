@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// DefaultTimeout is for requests whose context has no deadline.
+// DefaultTimeout applies to requests whose context has no deadline.
 const DefaultTimeout = 10 * time.Second
 
-// DeadlineOf is when a request is given up.
+// DeadlineOf returns the deadline of a request with the given context and timeout.
 func DeadlineOf(ctx context.Context, timeout time.Duration) time.Time {
 	if deadline, ok := ctx.Deadline(); ok {
 		return deadline

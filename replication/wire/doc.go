@@ -1,28 +1,31 @@
-// Package wire has the requests of clients and their answers: what they say, and their bytes. Nodes
-// and clients share it, in this language; docs/protocol.md is for all others.
+// Package wire defines the requests and responses of kvd's client protocol and their encoding. It
+// is shared by the server and the Go client. Applications use package client instead. To implement
+// a client in another language, see docs/protocol.md.
 //
-// A request is a kind byte and what that kind needs; an answer is a status byte, 0 for success,
-// and a body. Numbers are unsigned varints in their shortest form; a field is its length as such
-// a number and its bytes. Nothing may follow the last part. Put "k" "v" with durability Sync (0),
-// and its answer:
+// # Format
+//
+// A request is a [Kind] byte followed by the arguments of that kind. A response is a [Status] byte,
+// 0 for success, followed by a body. Numbers are unsigned varints in their shortest form. A field
+// is a length, encoded as such a number, followed by that many bytes. Trailing bytes are an error.
+//
+// A put of the key "k" and the value "v" with durability Sync (0), and its response:
 //
 //	03 00 01 6b 01 76
 //	00
 //
-// Get "k", and the two answers it may have, "v" and not found:
+// A get of "k", and its two possible responses, the value "v" and not found:
 //
 //	02 01 6b
 //	00 76
 //	01
 //
-// A message holds at most [MaxMessageBytes]; a length in a message is only ever compared with the
-// bytes that are there, and counts of what takes more memory than bytes are bounded: so a message
-// costs no more than a few times its own size and 2 MiB.
+// A message is at most [MaxMessageBytes] long. Decoders check every length against the bytes that
+// are present, and limit the number of elements. Decoding a message therefore takes at most a few
+// times its size in memory, plus 2 MiB.
 //
-//	request.go             what one node is asked
-//	op.go, change.go       what a cluster is asked
-//	page.go                the answers to scans
-//	status.go, errors.go   what went wrong, and how that travels
-//	ring.go, members.go, explanation.go
-//	                       answers for people and programs, as JSON
+// # Concurrency and errors
+//
+// The package has no mutable global state. Decoded values alias the message. An invalid message
+// yields a [MessageError]. [AppendError] and [AppendOpError] encode an error as a response, and
+// [DecodeAnswer] turns the response back into an error that matches the same sentinel or type.
 package wire

@@ -9,12 +9,12 @@ import (
 	"kvd/replication/version"
 )
 
-// ErrOverloaded refuses a request because too many are under way, or because the engine, which
-// slows writes down, would not come to it by its deadline. Nothing was executed.
+// ErrOverloaded rejects a request because too many are in flight, or because a write stall would
+// delay it past its deadline. Nothing was executed.
 var ErrOverloaded = errors.New("node is overloaded")
 
-// UnavailableError says that too few replicas answered, or can be reached at all. A write that
-// fails with it has not been begun.
+// UnavailableError means that too few replicas responded or are reachable. A write that fails with
+// it was not started.
 type UnavailableError struct{ Need, Got int }
 
 func (e *UnavailableError) Error() string {
@@ -25,8 +25,9 @@ func (e *UnavailableError) Error() string {
 	return fmt.Sprintf("unavailable: %d of %d required replicas are available", e.Got, e.Need)
 }
 
-// InDoubtError says that a write was begun and that fewer nodes than asked for are known to hold
-// it. It may yet come to all of them, or be lost with those that do. It matches ErrInDoubt.
+// InDoubtError means that a write was started, but fewer replicas than required acknowledged it.
+// The write may still reach all replicas, or be lost with those that have it. It matches
+// ErrInDoubt.
 type InDoubtError struct{ Need, Got int }
 
 func (e *InDoubtError) Error() string {
@@ -36,7 +37,7 @@ func (e *InDoubtError) Error() string {
 
 func (e *InDoubtError) Unwrap() error { return ErrInDoubt }
 
-// EpochError refuses a request that was made for another placement.
+// EpochError rejects a request that was made for a different topology epoch.
 type EpochError struct{ Have, Want uint64 }
 
 func (e *EpochError) Error() string {
@@ -44,7 +45,7 @@ func (e *EpochError) Error() string {
 		e.Have, e.Want)
 }
 
-// AppendOpError appends the answer that says err.
+// AppendOpError appends the response that reports err for a cluster request.
 func AppendOpError(dst []byte, err error, write bool) []byte {
 	two := func(s Status, a, b uint64) []byte {
 		return binary.AppendUvarint(binary.AppendUvarint(append(dst, byte(s)), a), b)

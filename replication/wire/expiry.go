@@ -9,11 +9,10 @@ import (
 	"kvd/replication/version"
 )
 
-// MaxExpires is the last moment at which a value can end, in milliseconds since 1970: the end of
-// the year 9999.
+// MaxExpires is the latest possible expiry time, the end of the year 9999, in Unix milliseconds.
 const MaxExpires = 253_402_300_799_999
 
-// ExpiryError refuses a time at which no value can end. Nothing was written. It matches
+// ExpiryError rejects an invalid or unsupported expiry. Nothing was written. It matches
 // ErrBadRequest.
 type ExpiryError struct{ Reason string }
 
@@ -21,11 +20,11 @@ func (e *ExpiryError) Error() string { return e.Reason }
 
 func (e *ExpiryError) Unwrap() error { return ErrBadRequest }
 
-// ErrClock refuses a write that expires: the clock of the node is not that of the others. Nothing
-// was written.
+// ErrClock rejects a write with an expiry because the node's clock is not known to agree with the
+// other nodes' clocks. Nothing was written.
 var ErrClock = errors.New("the node's clock is not synchronized with the cluster")
 
-// Ends reports whether a write has a value that expires.
+// Ends reports whether the write has a TTL or an expiry time.
 func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 }
 
 func (o *Op) checkExpiry() error {
@@ -35,8 +34,8 @@ func (o *Op) checkExpiry() error {
 	return nil
 }
 
-// EndsAt returns when the value of a write ends that is made at a time of day, both in milliseconds
-// since 1970; 0: never.
+// EndsAt returns the expiry time of a write made at the wall clock time now, or 0 if the value does
+// not expire. Both times are in Unix milliseconds.
 func (o *Op) EndsAt(now int64) (uint64, error) {
 	if !o.Ends() {
 		return 0, nil

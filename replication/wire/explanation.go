@@ -2,7 +2,8 @@ package wire
 
 import "kvd/replication/ring"
 
-// Explanation says where a key lives, who has what of it, and why a read answers as it does.
+// Explanation describes which nodes store a key, what each has, and why a read returns what it
+// does.
 type Explanation struct {
 	Key        string              `json:"key"`
 	Partition  ring.Partition      `json:"partition"`
@@ -11,7 +12,7 @@ type Explanation struct {
 	Owners     []ring.NodeID       `json:"owners"`
 	Fallbacks  []ring.NodeID       `json:"fallbacks"`
 	Replicas   []ReplicaHas        `json:"replicas"`
-	HintsOwed  map[ring.NodeID]int `json:"hints_owed"` // by the node that answers, over all keys
+	HintsOwed  map[ring.NodeID]int `json:"hints_owed"` // on the responding node; all keys
 	Winner     []ExplainedItem     `json:"winner"`
 	WinnerWhy  string              `json:"why"`
 	Context    string              `json:"context"`
@@ -19,15 +20,15 @@ type Explanation struct {
 	Round      *ExplainedRound     `json:"round,omitempty"` // in a linearizable bucket
 }
 
-// ExplainedRound says who decides about a key in a linearizable bucket: whoever has the promises of
-// most owners for the last round.
+// ExplainedRound identifies the partition leader of a key in a linearizable bucket: the node that
+// holds promises for the latest round from a majority of the replicas.
 type ExplainedRound struct {
 	Holder ring.NodeID   `json:"holder"`
-	Round  uint64        `json:"round"` // 0: nobody has asked for one yet
-	Votes  []ring.NodeID `json:"votes"` // owners that have promised it
+	Round  uint64        `json:"round"` // 0 if no round has been started
+	Votes  []ring.NodeID `json:"votes"` // replicas that promised the round
 }
 
-// ReplicaHas is what one node holds of a key.
+// ReplicaHas is one node's copy of a key.
 type ReplicaHas struct {
 	Node     ring.NodeID     `json:"node"`
 	Owner    bool            `json:"owner"`
@@ -38,10 +39,10 @@ type ReplicaHas struct {
 	Siblings []ExplainedItem `json:"siblings,omitempty"`
 }
 
-// ExplainedItem is a sibling for people.
+// ExplainedItem is a human-readable description of a sibling.
 type ExplainedItem struct {
 	Dot       string `json:"dot"`
-	Written   string `json:"written"` // by the time of day of the node that coordinated it
+	Written   string `json:"written"` // by the coordinator's wall clock
 	Tombstone bool   `json:"tombstone,omitempty"`
 	Bytes     int    `json:"bytes"`
 	Expires   string `json:"expires,omitempty"`

@@ -5,20 +5,20 @@ import (
 	"strings"
 )
 
-// Holding is what one node has of a bucket. As JSON it answers a request of [KindMembers] whose
-// change is a ring.Holding. The zero Holding is nothing.
+// Holding counts the keys that one node has in a bucket. It is the JSON response to a [KindMembers]
+// request whose change is a ring.Holding. The zero Holding means that the bucket is empty.
 type Holding struct {
-	Keys      int    `json:"keys,omitempty"` // with values, at most HoldingMost of all
+	Keys      int    `json:"keys,omitempty"` // keys with a value; see HoldingMost
 	Deletions int    `json:"deletions,omitempty"`
-	Others    int    `json:"others,omitempty"` // of both, those that it keeps for other nodes
+	Others    int    `json:"others,omitempty"` // of both, those held as a fallback replica
 	Such      string `json:"such,omitempty"`   // one of the keys
-	Fault     string `json:"fault,omitempty"`  // why the node cannot say it
+	Fault     string `json:"fault,omitempty"`  // why the node cannot count
 }
 
-// HoldingMost is how many objects a node counts at most.
+// HoldingMost is the number of objects at which a node stops counting.
 const HoldingMost = 1000
 
-// String says it for people, behind the name of the node.
+// String returns a description that is meant to follow the name of the node.
 func (h Holding) String() string {
 	if h.Fault != "" {
 		return "cannot count its keys: " + h.Fault

@@ -5,49 +5,49 @@ import (
 	"kvd/replication/ring"
 )
 
-// ClusterMembers says who the members of a cluster are and what is under way between them. As JSON
-// it answers a request of [KindMembers].
+// ClusterMembers describes the members of a cluster and the rebalancing in progress. It is the JSON
+// response to a [KindMembers] request.
 type ClusterMembers struct {
-	Turn  uint64 `json:"turn"`  // counts the changes: a plan is for one of them
-	Epoch uint64 `json:"epoch"` // the turn in which members or owners last changed
-	// Line is other than 0 after a recovery, and greater after each: whoever is in another one was
-	// left behind.
+	Turn  uint64 `json:"turn"`  // topology version; a plan is valid for one version
+	Epoch uint64 `json:"epoch"` // version of the last change of members or replicas
+	// Line is the topology generation. It is 0 until the first forced recovery and increases with
+	// each one. Nodes of another generation were excluded by a recovery.
 	Line     uint64        `json:"line,omitempty,string"`
-	Paused   bool          `json:"paused"`   // no partition moves
-	Replicas int           `json:"replicas"` // copies that are wanted, once there are the members
+	Paused   bool          `json:"paused"`   // rebalancing is paused
+	Replicas int           `json:"replicas"` // target replication factor
 	Members  []MemberState `json:"members"`  // by ID
-	// Plan is that of the change that was asked for, or of what it would be. Nil without a change.
+	// Plan is the plan of the requested change. It is nil if no change was requested.
 	Plan     *ring.Plan    `json:"plan,omitempty"`
 	Progress ring.Progress `json:"progress"`
-	Waits    string        `json:"waits,omitempty"` // what the first move that waits does so for
-	// Topology and Buckets are for the node that joins: see ClusterOptions.
+	Waits    string        `json:"waits,omitempty"` // what the first blocked move is waiting for
+	// Topology and Buckets are sent to a joining node. See replication.ClusterOptions.
 	Topology []byte `json:"topology,omitempty"`
 	Buckets  string `json:"buckets,omitempty"`
 	// Settings are the cluster-wide settings that have a value.
 	Settings ring.Settings `json:"settings,omitempty"`
 }
 
-// Growth is how far a node by itself has become the first of a cluster. As JSON it answers a
-// request of [KindMembers] with [ring.Grow].
+// Growth is the progress of converting a standalone node to a cluster. It is the JSON response to a
+// [KindMembers] request with [ring.Grow].
 type Growth struct {
-	IsGrowing    bool   `json:"growing"`                // else it stays as it is
-	Copied       int64  `json:"copied"`                 // pairs, since the start of the node
-	Waits        string `json:"waits,omitempty"`        // why it does not get on
-	Certificates string `json:"certificates,omitempty"` // the directory that they will be in
+	IsGrowing    bool   `json:"growing"`                // a conversion is in progress
+	Copied       int64  `json:"copied"`                 // pairs, since the node started
+	Waits        string `json:"waits,omitempty"`        // why the conversion is blocked
+	Certificates string `json:"certificates,omitempty"` // future certificate directory
 }
 
-// MemberState is a member as the node that answers sees it.
+// MemberState describes a member as the responding node sees it.
 type MemberState struct {
 	ID         ring.NodeID `json:"id"`
 	Addr       string      `json:"addr"`
-	ClientAddr string      `json:"client_addr,omitempty"` // where clients find it, if elsewhere
+	ClientAddr string      `json:"client_addr,omitempty"` // if different from Addr
 	Zone       string      `json:"zone,omitempty"`
 	Weight     int         `json:"weight"`
 	State      string      `json:"state"` // full, joining, draining, lost or leaving
 	Alive      string      `json:"alive"` // alive, suspect or down
 	Partitions int         `json:"partitions"`
-	Bytes      int64       `json:"bytes"` // of these, as far as it is known
-	Voter      bool        `json:"voter"` // it has a say when members or owners change
+	Bytes      int64       `json:"bytes"` // size of its partitions, if known
+	Voter      bool        `json:"voter"` // it votes on topology changes
 }
 
 // A request of KindMembers, after the epoch:
@@ -72,8 +72,8 @@ func (d *Decoder) members(o *Op) {
 	o.Change = d.Field()
 }
 
-// Changes reports whether the request may change something: it is not repeated when its answer is
-// lost.
+// Changes reports whether the request may modify state. Such a request is not retried if its
+// response is lost.
 func (o *Op) Changes() bool {
 	return o.Kind == KindWrite || o.Kind == KindBatch || o.Kind == KindChange ||
 		o.Kind == KindMembers && len(o.Change) > 0 && !o.OnlyPlan

@@ -16,17 +16,17 @@ type Op struct {
 	Kind       Kind // from KindRead on
 	Epoch      uint64
 	Level      ring.Level
-	Strict     bool // only owners count: no sloppy quorum
+	Strict     bool // strict quorum: do not count fallback replicas
 	Durability kv.Durability
 	Tombstone  bool // write: delete
-	HasContext bool // write: Context says what was seen; without it what the coordinator has
+	HasContext bool // write: Context is set; otherwise replace the coordinator's values
 	Context    []byte
 	Key        []byte // batch: of its first write
 	Value      []byte
 	Others     []Write        // batch: its other writes
-	TTL        uint64         // write, change: ms after which the value ends; 0: see Expires
-	Expires    uint64         // write, change: when it ends, in ms since 1970; 0: never
-	TellExpiry bool           // read, page: the answer says when values end
+	TTL        uint64         // write, change: in milliseconds; if 0, Expires applies
+	Expires    uint64         // write, change: in Unix milliseconds; 0 means never
+	TellExpiry bool           // read, page: the response includes expiry times
 	TellDetail bool           // read: the response has a Detail; implies TellExpiry
 	Part       ring.Partition // page
 	Lower      []byte
@@ -36,8 +36,8 @@ type Op struct {
 	Change     []byte // members: a ring.Change as JSON, or nothing
 	Make       Change // change
 
-	// Patient is for the client alone: the node has to wait for others before it answers, so nobody
-	// else is asked meanwhile.
+	// Patient is used only by the client. It means that the node must wait for other nodes before
+	// it responds, so the client must not send the request elsewhere in the meantime.
 	Patient bool
 }
 
@@ -53,14 +53,14 @@ const (
 	opCanonical = 1 << 5 // change
 )
 
-// Encode returns the request as it travels.
+// Encode returns the encoded request.
 func (o *Op) Encode() []byte {
 	size := len(o.Context) + len(o.Key) + len(o.Value) + len(o.Lower) + len(o.Upper) +
 		len(o.Change) + len(o.Make.Have) + len(o.Make.Value)
 	return o.AppendTo(make([]byte, 0, size+64))
 }
 
-// AppendTo appends the request as it travels.
+// AppendTo appends the encoded request to dst.
 func (o *Op) AppendTo(dst []byte) []byte {
 	dst = append(dst, byte(o.Kind))
 	dst = binary.AppendUvarint(dst, o.Epoch)
@@ -117,7 +117,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// DecodeOp takes a request apart without copying: the slices are parts of msg.
+// DecodeOp decodes a request without copying. The slices in the result alias msg.
 func DecodeOp(msg []byte) (o Op, err error) {
 	d := Decode(msg)
 	o.Kind = Kind(d.Byte())
@@ -170,7 +170,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	return o, nil
 }
 
-// AllKeys is the partition of a node by itself. It has all keys, in their order.
+// AllKeys is the single partition of a standalone node. It holds all keys, in order.
 const AllKeys ring.Partition = 0xffff
 
 func (d *Decoder) pagePartition() ring.Partition {
@@ -205,10 +205,10 @@ func (d *Decoder) opFlags(o *Op, allowed byte) byte {
 	return flags
 }
 
-// Check refuses what no node of a cluster could do.
+// Check validates the request against the limits of a cluster.
 func (o *Op) Check() error { return o.check(MaxObjectKeyBytes, MaxObjectValueBytes) }
 
-// CheckAlone refuses what not even a node by itself could do, which takes larger pairs.
+// CheckAlone validates the request against the larger limits of a standalone node.
 func (o *Op) CheckAlone() error { return o.check(kv.MaxKeyBytes, kv.MaxValueBytes) }
 
 func (o *Op) check(keyMax, valueMax int) error {
@@ -231,22 +231,23 @@ func (o *Op) check(keyMax, valueMax int) error {
 }
 
 const (
-	// MaxObjectKeyBytes bounds the keys of a cluster: a node puts some bytes before them.
+	// MaxObjectKeyBytes limits keys in a cluster, where nodes add a prefix to each key.
 	MaxObjectKeyBytes = kv.MaxKeyBytes - 7
-	// MaxObjectValueBytes bounds a value in a cluster: what three owners have written at once, and
-	// what goes with it, has to fit one value of the engine and one message. See shareBytes.
+	// MaxObjectValueBytes limits values in a cluster. Concurrent writes on three replicas, with
+	// their metadata, must fit in one engine value and one message. See shareBytes.
 	MaxObjectValueBytes = 2 << 20
 )
 
-// The answer to a read, after the status byte: the values that there are, none for a key that was
-// deleted or never written, then the context to write with, then the nodes whose answers counted.
+// AppendReadAnswer appends the response to a read. After the status byte come the values (none for
+// a key that was deleted or never written), the causal context, and the nodes whose responses
+// counted toward the quorum:
 //
 //	n uvarint | n values | context | m uvarint | m node numbers u32
 //
-// If the request asks for that, there is for each value when it ends, a uvarint, 0 for never.
-// A Detail follows if the request asks for one.
+// If the request has TellExpiry, each value has an expiry time as a uvarint, 0 for never. A Detail
+// follows if the request asks for one.
 //
-// The answer to a write: the context of what it wrote, then the nodes that hold it.
+// The response to a write has the context of the written value, then the nodes that stored it.
 func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster uint64,
 	nodes []ring.NodeID) []byte {
 	var room [contextRoom]byte
@@ -281,12 +282,12 @@ func AppendWriteAnswer(dst []byte, seen version.Clock, newest version.Stamp, clu
 	return AppendWritten(dst, version.AppendContext(room[:0], seen, newest, cluster, key), nodes)
 }
 
-// AppendBatchAnswer is the answer to a batch: that to a write, without a context.
+// AppendBatchAnswer appends the response to a batch, which is that of a write without a context.
 func AppendBatchAnswer(dst []byte, nodes []ring.NodeID) []byte {
 	return AppendWritten(dst, nil, nodes)
 }
 
-// AppendWritten is the answer to a write.
+// AppendWritten appends the response to a write.
 func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
 	dst = slices.Grow(dst, answerHeadMost+len(context)+4*len(nodes))
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
@@ -303,13 +304,13 @@ func appendNodes(dst []byte, nodes []ring.NodeID) []byte {
 	return dst
 }
 
-// Answer is the answer to a read or a write, taken apart. Slices alias the message.
+// Answer is the decoded response to a read or a write. Its slices alias the message.
 type Answer struct {
 	Values  [][]byte
-	Expires []uint64 // of the values, if that was asked for
+	Expires []uint64 // expiry times of the values, if requested
 	Context []byte
 	Nodes   []uint32
-	Detail  Detail // if that was asked for
+	Detail  Detail // if requested
 }
 
 const nodeBytes = 4 // of the number of a node

@@ -16,7 +16,7 @@ import (
 // is, after each key, the number of its values, and the values, then when each ends if the request
 // asks for that.
 
-// AppendEntry appends a pair of a node by itself.
+// AppendEntry appends a key-value pair to a page of a standalone node.
 func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
 	dst = fields.AppendField(dst, key)
 	if !keysOnly {
@@ -25,7 +25,7 @@ func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
 	return dst
 }
 
-// AppendPair appends a key of a cluster.
+// AppendPair appends a key and its values to a page of a cluster.
 func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []byte {
 	dst = appendValues(fields.AppendField(dst, key), values)
 	if tellExpiry {
@@ -42,12 +42,12 @@ func appendValues(dst []byte, values []version.Sibling) []byte {
 	return dst
 }
 
-// AppendPageEnd appends where the next page starts.
+// AppendPageEnd appends the key at which the next page starts.
 func AppendPageEnd(dst, next []byte) []byte {
 	return fields.AppendField(append(dst, 0), next)
 }
 
-// Page walks the entries of a page. Key and value are parts of the page.
+// Page iterates over the entries of a page. Key and Value alias the page.
 type Page struct {
 	d          Decoder
 	keysOnly   bool
@@ -59,7 +59,7 @@ func ReadPage(body []byte, keysOnly bool) Page {
 	return Page{d: Decode(body), keysOnly: keysOnly}
 }
 
-// Next moves to the next entry. After it returned false, err tells why.
+// Next advances to the next entry. It returns false at the end of the page or on malformed data.
 func (p *Page) Next() bool {
 	p.Key = p.d.Field()
 	if p.d.Reason != "" {
@@ -85,8 +85,8 @@ func (p *Page) Err() error {
 	return &MessageError{Kind: KindScan, Reason: p.d.Reason}
 }
 
-// MeasurePage returns the number of entries of a page and a copy of the key that follows it. A
-// page that would not bring the scan forward is malformed: a client never loops on an answer.
+// MeasurePage returns the number of entries in a page and a copy of the key that follows it. A page
+// that does not advance the scan is malformed, so a client can never loop forever.
 func MeasurePage(body []byte, keysOnly bool, lower []byte) (int, []byte, error) {
 	p := ReadPage(body, keysOnly)
 	count := 0
@@ -105,18 +105,18 @@ func MeasurePage(body []byte, keysOnly bool, lower []byte) (int, []byte, error) 
 	return count, append([]byte(nil), p.following...), nil
 }
 
-// ClusterPage walks the keys of a page of a cluster, each with its values. They are parts of the
-// page; values is valid until the next call.
+// ClusterPage iterates over the keys and values in a page of a cluster. They alias the page, and
+// Values is valid until the next call.
 type ClusterPage struct {
 	d         Decoder
 	Key       []byte
 	Values    [][]byte
-	Expires   []uint64 // of the values, if the page tells it
+	Expires   []uint64 // expiry times of the values, if the page has them
 	tells     bool
 	following []byte // start of the next page, once next returned false
 }
 
-// ReadClusterPage reads the answer to a request with that TellExpiry.
+// ReadClusterPage returns an iterator over a page. tellExpiry must match the request.
 func ReadClusterPage(body []byte, tellExpiry bool) ClusterPage {
 	return ClusterPage{d: Decode(body), tells: tellExpiry}
 }
@@ -140,8 +140,8 @@ func (p *ClusterPage) Next() bool {
 	return p.d.Reason == ""
 }
 
-// MeasureClusterPage returns the number of pairs of a page and where the next one starts. A page
-// that would not bring the scan forward is malformed: a client never loops on an answer.
+// MeasureClusterPage returns the number of keys in a page and the start of the next page. A page
+// that does not advance the scan is malformed, so a client can never loop forever.
 func MeasureClusterPage(body, lower []byte, tellExpiry bool) (count int, following []byte,
 	err error) {
 	p := ReadClusterPage(body, tellExpiry)

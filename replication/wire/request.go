@@ -8,34 +8,34 @@ import (
 	"kvd/replication/fields"
 )
 
-// Kind is the first byte of a request and says what is asked. The values are part of the wire
-// format: they are never renumbered, a retired one is never given away again.
+// Kind is the type of a request and its first byte. The values are part of the wire format and are
+// never renumbered or reused.
 type Kind uint8
 
 const (
-	KindPing       Kind = 1  // nothing; answered by nothing
-	KindGet        Kind = 2  // key; answered by the value
+	KindPing       Kind = 1  // no arguments; empty response
+	KindGet        Kind = 2  // key; returns the value
 	KindPut        Kind = 3  // durability, key, value
 	KindDelete     Kind = 4  // durability, key
 	KindApply      Kind = 5  // durability, operations
-	KindScan       Kind = 6  // flags, lower and upper bound, entries and bytes at most; a page
-	KindStatus     Kind = 7  // nothing; answered by Status as JSON
-	KindFlush      Kind = 8  // nothing
+	KindScan       Kind = 6  // flags, bounds, entry and byte limits; returns a page
+	KindStatus     Kind = 7  // no arguments; returns Status as JSON
+	KindFlush      Kind = 8  // no arguments
 	KindCompact    Kind = 9  // lower and upper bound
 	KindCheckpoint Kind = 10 // absolute path of a directory on the node's machine
-	KindScrub      Kind = 11 // nothing; answered by kv.ScrubReport as JSON
+	KindScrub      Kind = 11 // no arguments; returns kv.ScrubReport as JSON
 
 	// Requests to a node of a cluster: see Op.
 	KindRead    Kind = 12 // values and context of a key
 	KindWrite   Kind = 13 // put or delete
 	KindPage    Kind = 14 // a page of a partition
-	KindExplain Kind = 15 // where a key is and why; answered by Explanation as JSON
-	KindRing    Kind = 16 // the cluster as the node sees it; answered by Ring as JSON
-	KindMembers Kind = 17 // members, or a change of them; answered as JSON
-	KindChange  Kind = 18 // one key of a linearizable bucket; answered by an Outcome
-	KindBatch   Kind = 19 // puts and deletes of keys with one tag, all or nothing
+	KindExplain Kind = 15 // key; returns Explanation as JSON
+	KindRing    Kind = 16 // returns the node's Ring as JSON
+	KindMembers Kind = 17 // lists or changes the members; returns JSON
+	KindChange  Kind = 18 // one key of a linearizable bucket; returns an Outcome
+	KindBatch   Kind = 19 // atomic puts and deletes of keys with one hash tag
 
-	KindBackup Kind = 20 // URL of an object store, and the moment; answered by JSON
+	KindBackup Kind = 20 // object store URL and backup time; returns JSON
 
 	// Kinds is one more than the largest Kind.
 	Kinds = 21
@@ -59,21 +59,18 @@ func (k Kind) Writes() bool { return k == KindPut || k == KindDelete || k == Kin
 
 // Limits of one message. They are part of the protocol.
 const (
-	// MaxApplyBytes bounds the operations of one Apply as they are encoded: room for one pair of
-	// the largest size.
+	// MaxApplyBytes limits the encoded operations of one Apply. It fits one pair of maximum size.
 	MaxApplyBytes = kv.MaxValueBytes + kv.MaxKeyBytes + 16
-	// MaxPageBytes bounds a page of a scan: a page ends before the entry that would pass it. A
-	// page of one entry may be larger. Buffers of netquic that have grown beyond 256 KiB are not
-	// kept, and append grows them a quarter beyond what is needed, so 240 KiB are too much. With
-	// 1 MiB, and new buffers for each page, eight callers got 130 MB/s instead of 200, one 77
-	// instead of 150.
+	// MaxPageBytes limits a page of a scan, except that a page with a single entry may be larger.
+	// Package netquic does not reuse buffers larger than 256 KiB, and append overallocates by a
+	// quarter, so larger pages would need a new buffer each and make scans slower.
 	MaxPageBytes = 192 << 10
 	// MaxPageEntries bounds the entries of a page.
 	MaxPageEntries = 16 << 10
 	// MaxPathBytes bounds the path of a checkpoint and the URL of a backup.
 	MaxPathBytes = 4096
-	// MaxMessageBytes bounds every request and every answer: a value of the largest size with the
-	// largest key, and what is wrapped around them. A transport must carry this much.
+	// MaxMessageBytes limits every request and response. It fits the largest key and value with
+	// their framing. A transport must support messages of this size.
 	MaxMessageBytes = kv.MaxValueBytes + 2*kv.MaxKeyBytes + 64
 )
 
@@ -84,9 +81,12 @@ const (
 	opPut    = 1 // key, value
 )
 
-// MessageError says why a message is not one of this protocol. Nothing of it was executed.
+// MessageError reports a message that is invalid or unsupported. Nothing was executed.
+//
+// Clients, including released versions, detect an unsupported request by the first two words of the
+// error text and by the reasons "unknown kind" and "unknown flags". These must not change.
 type MessageError struct {
-	Kind   Kind // 0 when not even that is known
+	Kind   Kind // 0 if unknown
 	Reason string
 }
 
@@ -94,10 +94,10 @@ func (e *MessageError) Error() string {
 	return fmt.Sprintf("replication: malformed %s message: %s", e.Kind, e.Reason) // wire value
 }
 
-// Request is one request, taken apart. Which fields have a meaning depends on the kind. After
-// DecodeRequest the slices are parts of the message, valid as long as that is.
+// Request is a decoded request. Kind determines which fields are used. After DecodeRequest, the
+// slices alias the message.
 //
-// The encoding is canonical: a message that decodes is the one that encode makes of the result.
+// The encoding is canonical: encoding a decoded request reproduces the message.
 type Request struct {
 	Kind       Kind
 	Durability kv.Durability
@@ -107,8 +107,8 @@ type Request struct {
 	Ops        []byte // apply: the operations, each checked to be well formed
 	Lower      []byte // scan, compact: empty = from the first key
 	Upper      []byte // scan, compact: exclusive, empty = to the last key
-	Entries    uint64 // scan: at most so many in the page, 0 = as many as the node likes
-	Bytes      uint64 // scan: likewise, of keys and values
+	Entries    uint64 // scan: entry limit of the page; 0 = the node chooses
+	Bytes      uint64 // scan: limit on key and value bytes; 0 = the node chooses
 	Dir        []byte // checkpoint
 	URL        []byte // backup: of the object store
 	Moment     uint64 // backup: seconds since 1970
@@ -152,9 +152,8 @@ func (r *Request) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// DecodeRequest takes a message apart without copying. It accepts keys and values of any length
-// that the message really has: whether they are in bounds is for the engine to say, whose error
-// names the limit.
+// DecodeRequest decodes a request without copying. It does not check the sizes of keys and values;
+// the engine does, and its error names the limit.
 func DecodeRequest(msg []byte) (r Request, err error) {
 	if len(msg) == 0 {
 		return r, &MessageError{Reason: "empty"}
@@ -222,13 +221,13 @@ func AppendOperations(dst []byte, b *kv.Batch) []byte {
 	return dst
 }
 
-// Writes takes writes that happen together, such as a kv.Batch.
+// Writes collects writes that are applied atomically. kv.Batch implements it.
 type Writes interface {
 	Put(key, value []byte)
 	Delete(key []byte)
 }
 
-// Fill adds what a request that writes asks for.
+// Fill adds the writes of the request to b.
 func (r *Request) Fill(b Writes) {
 	switch r.Kind {
 	case KindPut:
@@ -253,7 +252,7 @@ func fillBatch(b Writes, ops []byte) {
 	}
 }
 
-// Decoder reads what only this protocol has.
+// Decoder extends fields.Decoder with the types of this protocol.
 type Decoder struct{ fields.Decoder }
 
 func Decode(msg []byte) Decoder { return Decoder{fields.Decoder{Rest: msg}} }

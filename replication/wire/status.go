@@ -10,7 +10,8 @@ import (
 	"kvd/replication/fields"
 )
 
-// Status is the first byte of an answer. The values are part of the wire format: never renumbered.
+// Status is the first byte of a response. The values are part of the wire format and are never
+// renumbered.
 type Status uint8
 
 const (
@@ -30,8 +31,8 @@ const (
 	StatusSuspended  Status = 13 // text
 	StatusExpired    Status = 14 // text
 
-	StatusUnavailable Status = 15 // uvarint: needed, uvarint: there
-	StatusInDoubtOf   Status = 16 // uvarint: needed, uvarint: known to hold it
+	StatusUnavailable Status = 15 // uvarint: required, uvarint: available
+	StatusInDoubtOf   Status = 16 // uvarint: required, uvarint: acknowledged
 	StatusEpoch       Status = 17 // uvarint: of the request, uvarint: of the node
 	StatusOverloaded  Status = 18 // text
 	StatusSiblings    Status = 19 // text
@@ -46,31 +47,32 @@ const (
 )
 
 var (
-	// ErrDraining says that the node takes no requests: it is shutting down, or the other nodes of
-	// its cluster do not let it in. Nothing was executed.
+	// ErrDraining means that the node accepts no requests, because it is shutting down or the other
+	// members reject it. Nothing was executed.
 	ErrDraining = errors.New("node is shutting down")
-	// ErrBadRequest refuses what no node of this cluster can do: a level of more replicas than
-	// there are, a context of something else. Nothing was executed.
+	// ErrBadRequest rejects an invalid request, such as one with a consistency level above the
+	// replication factor or with the context of another key. Nothing was executed.
 	ErrBadRequest = errors.New("bad request")
-	// ErrInDoubt says that a write may or may not have happened: the answer did not arrive, or the
-	// node could not tell. Writing the same again is harmless if nobody else writes the key
-	// meanwhile; else it replaces what they wrote. In a cluster a repetition with the context of a
-	// read before the first try leaves that as a sibling, unless only the last write is kept.
+	// ErrInDoubt means that the outcome of a write is unknown: no response arrived, or the node
+	// could not determine the outcome. Repeating the write is safe unless another client has
+	// written the key in the meantime, in which case it replaces that value. In a cluster,
+	// repeating it with the context of a read made before the first attempt keeps the other value
+	// as a sibling, except in a last-write-wins bucket.
 	ErrInDoubt = errors.New("outcome unknown")
-	// ErrTooManySiblings refuses a write that would make more than MaxSiblings concurrent values of
-	// one key, or more bytes of them than may be kept. Read the key and write with the context that
-	// came with it. A read fails with it when replicas hold more than fits into one answer: each by
-	// itself can be read at ONE.
+	// ErrTooManySiblings rejects a write that would give a key more than MaxSiblings siblings, or
+	// siblings that are too large in total. Read the key and write it with the returned context. A
+	// read returns this error if the siblings of all replicas do not fit in one response; each
+	// replica can still be read at ONE.
 	ErrTooManySiblings = errors.New("the key has too many siblings, or they are too large; read " +
 		"the key (at ONE if the siblings do not fit in a response) and write it with the " +
 		"returned context")
 )
 
-// RemoteError is a failure that the node reports. Its text is the node's. It unwraps to the
-// sentinel that the node named (kv.ErrDiskFull, kv.ErrReadOnly, kv.ErrSuspended, kv.ErrClosed,
-// ErrDraining, ErrInDoubt, ErrOverloaded, ErrTooManySiblings, ErrBadRequest, ErrClock,
-// ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture, context.DeadlineExceeded), or to
-// nothing.
+// RemoteError is a failure that a node reported, with the node's message as Text. It unwraps to the
+// sentinel error for the response status, if there is one: kv.ErrDiskFull, kv.ErrReadOnly,
+// kv.ErrSuspended, kv.ErrClosed, ErrDraining, ErrInDoubt, ErrOverloaded, ErrTooManySiblings,
+// ErrBadRequest, ErrClock, ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture or
+// context.DeadlineExceeded.
 type RemoteError struct {
 	Text     string
 	Sentinel error
@@ -80,8 +82,8 @@ func (e *RemoteError) Error() string { return e.Text }
 
 func (e *RemoteError) Unwrap() error { return e.Sentinel }
 
-// ApplySizeError is returned by Client.Apply for a batch that does not fit a message. Nothing of
-// it was sent.
+// ApplySizeError is returned by Client.Apply for a batch that does not fit in one message. Nothing
+// was sent.
 type ApplySizeError struct{ Bytes int }
 
 func (e *ApplySizeError) Error() string {
@@ -111,8 +113,8 @@ var textStatuses = []struct {
 	{StatusFuture, ErrFuture},
 }
 
-// AppendError appends the answer that says err. A write whose error is none of the known ones is
-// in doubt: the engine cannot say how far it came.
+// AppendError appends the response that reports err. An unrecognized error of a write is reported
+// as an unknown outcome, because the engine cannot tell whether the write took effect.
 func AppendError(dst []byte, err error, write bool) []byte {
 	if errors.Is(err, kv.ErrNotFound) {
 		return append(dst, byte(StatusNotFound))
@@ -157,7 +159,7 @@ func AppendText(dst []byte, s Status, err error) []byte {
 	return fields.AppendField(append(dst, byte(s)), []byte(err.Error()))
 }
 
-// DecodeAnswer splits an answer in its body, when the status is OK, and the error it tells.
+// DecodeAnswer returns the body of a successful response, or the error that the response reports.
 func DecodeAnswer(msg []byte) (body []byte, err error) {
 	if len(msg) == 0 {
 		return nil, &MessageError{Reason: "empty response"}
