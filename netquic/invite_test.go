@@ -156,20 +156,20 @@ func TestForeignInvitation(t *testing.T) {
 		"a letter":         {"come at eight", 0o644, "not an invitation"},
 		"a certificate":    {contents(t, dir)["ca.pem"], 0o644, "not an invitation"},
 		"much":             {strings.Repeat(good, 1000), 0o600, "not an invitation"},
-		"open":             {good, 0o644, "mode 0644 lets others read it; run: chmod 600 "},
-		"no address":       {strings.Replace(good, "127.0.0.1:7400", "", 1), 0o600, `"" must be host:port`},
+		"open":             {good, 0o644, "mode 0644 lets other users access the file; run: chmod 600 "},
+		"no address":       {strings.Replace(good, "127.0.0.1:7400", "", 1), 0o600, `"": must be host:port`},
 		"half an address":  {strings.Replace(good, "127.0.0.1:7400", ":7400", 1), 0o600, "must be host:port"},
-		"a client":         {as("app"), 0o600, "it is for the client app"},
-		"expired":          {as("late"), 0o600, "the certificate in it: expired (valid from"},
-		"another's key":    {string(late.encode()), 0o600, "the key is not that of the certificate"},
-		"only its heading": {good[:200], 0o600, "damaged or cut off: 0 of 3"},
+		"a client":         {as("app"), 0o600, "the invitation is for client app"},
+		"expired":          {as("late"), 0o600, "certificate in the invitation: expired (valid from"},
+		"another's key":    {string(late.encode()), 0o600, "the key does not match the certificate"},
+		"only its heading": {good[:200], 0o600, "corrupt or truncated: found 0 PEM blocks"},
 	} {
 		file := filepath.Join(t.TempDir(), "file")
 		if err := os.WriteFile(file, []byte(c.text), c.mode); err != nil {
 			t.Fatal(err)
 		}
 		_, err := ReadInvitation(file)
-		if err == nil || !strings.HasPrefix(err.Error(), "netquic: "+file+": ") ||
+		if err == nil || !strings.HasPrefix(err.Error(), file+": ") ||
 			!strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v", name, err)
 		}

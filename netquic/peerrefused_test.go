@@ -18,9 +18,9 @@ func testRefusalIsToldOnce(t *testing.T) {
 	addr := old.s.Addr().String()
 	extra := startNode(t, "127.0.0.1:0", id("n4"), knows("n0", addr), &inbox{})
 
-	atNew := "n0 refuses: netquic: connect to peer n0 at " + addr +
-		": netquic: this end's certificate was refused by the other end"
-	const atOld = "n4: netquic: certificate refused: unknown name (n4)"
+	atNew := "n0 refuses: connect to peer n0 at " + addr +
+		": the remote side rejected the certificate presented to it, or requires one"
+	const atOld = "n4: certificate refused: unknown name (n4)"
 	told := func(old *node, atExtra string) {
 		t.Helper()
 		eventually(t, func() any { return old.s.Metrics() }, func() bool {

@@ -75,7 +75,7 @@ func TestOldMembersKeepBatchesOut(t *testing.T) {
 		n.core.reports.of[old.id].flags = 1 << reportsLevel
 	}
 	_, err := s.batch(s.nodes[0], "v", ring.One, "{t}a", "{t}b")
-	if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "or are down: "+string(old.id)) {
+	if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "an older version: "+string(old.id)) {
 		t.Error(err)
 	}
 	if err := s.putFor(s.nodes[0], "k", time.Minute); err != nil {

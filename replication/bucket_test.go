@@ -51,10 +51,10 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	put("b/k", false)
 	refused("with a key", `has keys: 1 with a value, such as "b/k"`)
 	put("b/k", true)
-	refused("with a deletion", "1 deleted, which are forgotten some minutes after")
+	refused("with a deletion", "1 deleted (tombstones are purged a few minutes after")
 	s.nodes[3].crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
-	refused("with a node down", "down: "+s.nodes[3].name)
+	refused("with a node down", "down or run an older version: "+s.nodes[3].name)
 	s.nodes[3].start()
 	s.until(t, "the deletion is forgotten", func() bool {
 		return !s.nodes[0].has("b/k") && !s.nodes[1].has("b/k") && !s.nodes[2].has("b/k") &&
@@ -146,7 +146,7 @@ func TestOldMemberKeepsBucketsFromBecomingLinearizable(t *testing.T) {
 		c.reports.of[m.nodes[0].id] = &report{flags: level << reportsLevel}
 		c.reports.of[m.nodes[2].id] = &report{flags: ring.Linearizable << reportsLevel}
 		isRefused := strings.HasPrefix(fmt.Sprint(c.mayChange(change)), "linearizable buckets: ")
-		isNamed := strings.HasSuffix(fmt.Sprint(c.mayChange(change)), "are down: n1")
+		isNamed := strings.HasSuffix(fmt.Sprint(c.mayChange(change)), "older version: n1")
 		if isOld := i == 0; isRefused != isOld || isNamed != isOld {
 			t.Errorf("n1 reads level %d: %v", level, c.mayChange(change))
 		}

@@ -468,7 +468,7 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	if _, err := NewCluster(db, o); !errors.As(err, &wrong) {
 		t.Errorf("the database of n1 of three for n1 of four: %v", err)
 	}
-	want := "replication: the data belongs to the cluster of n1 n2 n3, 3 replicas, not to that of " +
+	want := "the data directory belongs to the cluster of n1 n2 n3, 3 replicas, not to the cluster of " +
 		"n1 n2 n3 n4, 3 replicas"
 	if wrong.Error() != want {
 		t.Errorf("it says %q, want %q", wrong, want)

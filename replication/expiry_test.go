@@ -125,7 +125,7 @@ func TestOldMembersKeepExpiryOut(t *testing.T) {
 		t.Helper()
 		for _, n := range s.nodes[:2] {
 			err := s.putFor(n, "k", time.Minute)
-			if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "or are down: "+string(old.id)) {
+			if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "older version: "+string(old.id)) {
 				t.Errorf("%s, at %s: %v", why, n.id, err)
 			}
 			if n.has("k") || n.core.level() > 0 {

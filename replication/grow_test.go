@@ -440,7 +440,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	for _, onlyPlan := range []bool{true, false} {
 		_, err := client.Grow(t.Context(), "n1", onlyPlan)
 		_, isRefused := errors.AsType[*ring.ChangeError](err)
-		if !isRefused || !strings.Contains(err.Error(), "MB free, and has 250") {
+		if !isRefused || !strings.Contains(err.Error(), "MB of free disk space; only 250 MB") {
 			t.Fatalf("a disk without room: %v", err)
 		}
 	}

@@ -49,10 +49,10 @@ func TestRefusalsAreLogged(t *testing.T) {
 		byPeer bool
 		want   string
 	}{
-		{"n4", false, "a node is refused: it is no member of the cluster"},
-		{"n2", false, "a certificate is refused"},
-		{"", false, "a certificate is refused"},
-		{"n2", true, "a node refuses this one: it is no member there"},
+		{"n4", false, "rejected a node that is not a member of the cluster"},
+		{"n2", false, "rejected a peer's certificate"},
+		{"", false, "rejected a peer's certificate"},
+		{"n2", true, "a peer rejects this node as a non-member"},
 	} {
 		log.Reset()
 		c.PeerRefused(x.name, x.byPeer, reason)
@@ -128,7 +128,7 @@ func TestTwinsAreTold(t *testing.T) {
 		if !slices.Equal(r[1].Twins, []string{"a:1", "b:1"}) || len(r[0].Twins) != 2 || r[2].Twins != nil {
 			t.Errorf("twins: %v, %v, %v", r[0].Twins, r[1].Twins, r[2].Twins)
 		}
-		if n := strings.Count(log.String(), "two nodes have one id"); n != 2 {
+		if n := strings.Count(log.String(), "two nodes use the same ID"); n != 2 {
 			t.Errorf("logged %d times:\n%s", n, log.String())
 		}
 		time.Sleep(time.Minute)

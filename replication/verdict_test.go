@@ -65,9 +65,9 @@ func TestVerdictsAreLogged(t *testing.T) {
 		live(20, true, true)
 		stop()
 		<-ran
-		const want = `level=WARN msg="a node is suspect" node=n3 before=alive
-level=WARN msg="a node is down" node=n3 before=suspect
-level=INFO msg="a node is alive" node=n3 before=down
+		const want = `level=WARN msg="peer is suspect" node=n3 before=alive
+level=WARN msg="peer is down" node=n3 before=suspect
+level=INFO msg="peer is alive" node=n3 before=down
 `
 		if got := log.String(); got != want {
 			t.Errorf("logged:\n%s\nwant:\n%s", got, want)

@@ -27,12 +27,12 @@ func TestDecoderRefuses(t *testing.T) {
 		read   func(*Decoder)
 		reason string
 	}{
-		{nil, func(d *Decoder) { d.Byte() }, "cut short"},
-		{[]byte{0x80}, func(d *Decoder) { d.Uvarint() }, "cut short or overlong number"},
+		{nil, func(d *Decoder) { d.Byte() }, "truncated"},
+		{[]byte{0x80}, func(d *Decoder) { d.Uvarint() }, "truncated or overlong number"},
 		{[]byte{0x81, 0}, func(d *Decoder) { d.Uvarint() }, "number not in its shortest form"},
 		{[]byte{3, 1, 2}, func(d *Decoder) { d.Field() }, "field longer than the message"},
-		{[]byte{1, 2, 3}, func(d *Decoder) { d.Fixed32() }, "cut short"},
-		{[]byte{1, 2, 3, 4}, func(d *Decoder) { d.Fixed64() }, "cut short"},
+		{[]byte{1, 2, 3}, func(d *Decoder) { d.Fixed32() }, "truncated"},
+		{[]byte{1, 2, 3, 4}, func(d *Decoder) { d.Fixed64() }, "truncated"},
 	} {
 		d := Decoder{Rest: c.msg}
 		c.read(&d)

@@ -59,13 +59,13 @@ func TestDecodeRefuses(t *testing.T) {
 	for msg, reason := range map[string]string{
 		"08" + key + disk9:                               "unknown kind",
 		"01" + key + disk9 + "00":                        "trailing bytes",
-		"03" + key + disk9:                               "cut short",
-		"03" + key + disk9 + turn + "02" + disk9:         "cut short",
-		"04" + key + none:                                "a voter without the number of its disk",
-		"03" + key + disk9 + turn + "00 00 00":           "a value without voters",
-		"03" + key + disk9 + turn + "01" + none + "0000": "a value without voters",
-		"03" + key + disk9 + turn + "02" + disk9 + disk8: "a node votes twice",
-		"03" + key + disk9 + turn + "02" + disk9 + none:  "a node votes twice",
+		"03" + key + disk9:                               "truncated",
+		"03" + key + disk9 + turn + "02" + disk9:         "truncated",
+		"04" + key + none:                                "voter has no disk ID",
+		"03" + key + disk9 + turn + "00 00 00":           "value has no voters",
+		"03" + key + disk9 + turn + "01" + none + "0000": "value has no voters",
+		"03" + key + disk9 + turn + "02" + disk9 + disk8: "duplicate voter",
+		"03" + key + disk9 + turn + "02" + disk9 + none:  "duplicate voter",
 	} {
 		if _, err := DecodeMessage(unhex(msg)); err == nil || !strings.Contains(err.Error(), reason) {
 			t.Errorf("%s: %v, want %q", msg, err, reason)

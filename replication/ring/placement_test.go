@@ -356,28 +356,28 @@ func TestPlacementRefuses(t *testing.T) {
 		member  NodeID
 		says    string
 	}{
-		"no epoch":         {0, with(), 1, "", "epochs"},
+		"no epoch":         {0, with(), 1, "", "epoch must be at least 1"},
 		"nobody":           {1, nil, 1, "", "no members"},
 		"too many":         {1, someMembers(MaxMembers+1, 1), 1, "", "1025 members"},
-		"no replicas":      {1, with(), 0, "", "0 replicas on 2 members, 1 to 2"},
-		"more than there":  {1, with(), 3, "", "3 replicas on 2 members, 1 to 2"},
+		"no replicas":      {1, with(), 0, "", "0 replicas on 2 members; the replication factor must be 1 to 2"},
+		"more than there":  {1, with(), 3, "", "3 replicas on 2 members; the replication factor must be 1 to 2"},
 		"too many copies":  {1, someMembers(20, 1), 17, "", "1 to 16"},
-		"no name":          {1, with(Member{}), 1, "", "no name"},
-		"a bad name":       {1, with(Member{ID: "a b"}), 1, "a b", "a name is"},
-		"not ASCII":        {1, with(Member{ID: "é"}), 1, "é", "a name is"},
-		"a long name":      {1, with(Member{ID: NodeID(strings.Repeat("x", 65))}), 1, "*", "a name is"},
-		"a bad zone":       {1, with(Member{ID: "a", Zone: "z/1"}), 1, "a", "a zone is"},
+		"no name":          {1, with(Member{}), 1, "", "ID is empty"},
+		"a bad name":       {1, with(Member{ID: "a b"}), 1, "a b", "a node ID must"},
+		"not ASCII":        {1, with(Member{ID: "é"}), 1, "é", "a node ID must"},
+		"a long name":      {1, with(Member{ID: NodeID(strings.Repeat("x", 65))}), 1, "*", "a node ID must"},
+		"a bad zone":       {1, with(Member{ID: "a", Zone: "z/1"}), 1, "a", "a zone must"},
 		"negative weight":  {1, with(Member{ID: "a", Weight: -1}), 1, "a", "weight -1"},
 		"too much weight":  {1, with(Member{ID: "a", Weight: MaxWeight + 1}), 1, "a", "weight 1000001"},
 		"one name twice":   {1, with(Member{ID: "n1"}), 1, "n1", "twice"},
-		"an address twice": {1, with(Member{ID: "x", Addr: "host0:7400"}), 1, "x", `address of "n1"`},
-		"a number twice":   {1, with(Member{ID: twin}, Member{ID: otherTwin}), 1, "*", `number of "`},
+		"an address twice": {1, with(Member{ID: "x", Addr: "host0:7400"}), 1, "x", `same address as "n1"`},
+		"a number twice":   {1, with(Member{ID: twin}, Member{ID: otherTwin}), 1, "*", `same hash as "`},
 	} {
 		p, err := NewPlacement(c.epoch, c.members, c.n)
 		var typed *PlacementError
 		if p != nil || !errors.As(err, &typed) || !strings.Contains(err.Error(), c.says) ||
 			typed.Member != c.member && c.member != "*" ||
-			!strings.HasPrefix(err.Error(), "replication: placement: ") {
+			!strings.HasPrefix(err.Error(), "invalid placement: ") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

@@ -66,9 +66,9 @@ func TestRecoverRefuses(t *testing.T) {
 	topo := Found(mustPlace(t, someMembers(2, 1), 1), 1, "")
 	topo = must(t, topo, Change{Do: Join, Node: "new", Addr: "h:1", Disk: 3, Empty: true})
 	for reason, dead := range map[string][]NodeID{
-		`"n9" is no member`:                 {"n9"},
-		"no member that can hold data":      {"n1", "n2"},
-		"most copies of 512 partitions are": {"n1"},
+		`"n9" is not a member`:              {"n9"},
+		"no member that can store data":     {"n1", "n2"},
+		"the replicas of 512 partitions is": {"n1"},
 	} {
 		_, err := topo.Recover(Recovery{Line: 1, Dead: dead, Disk: disksFrom(1)})
 		if err == nil || !strings.Contains(err.Error(), reason) {

@@ -90,13 +90,13 @@ func TestBucketsChange(t *testing.T) {
 		t.Errorf("nothing is to change, and there is another topology, %v", err)
 	}
 	refused(Change{Do: Bucket, Bucket: "a/b", Rule: "lww"}, "before the first slash")
-	refused(Change{Do: Bucket, Bucket: "a,b", Rule: "lww"}, "no , and no =")
-	refused(Change{Do: Bucket, Bucket: "a\n", Rule: "lww"}, "can be printed")
-	refused(Change{Do: Bucket, Bucket: "a", Rule: "newest"}, `"newest" is no rule`)
-	refused(Change{Do: Bucket, Bucket: strings.Repeat("a", MaxBucketsBytes), Rule: "lww"}, "4096 are possible")
-	refused(Change{Do: Buckets, Buckets: strings.Repeat("a", MaxBucketsBytes) + "=lww"}, "4096 are possible")
+	refused(Change{Do: Bucket, Bucket: "a,b", Rule: "lww"}, "must not contain ',' or '='")
+	refused(Change{Do: Bucket, Bucket: "a\n", Rule: "lww"}, "printable text")
+	refused(Change{Do: Bucket, Bucket: "a", Rule: "newest"}, `invalid bucket rule "newest"`)
+	refused(Change{Do: Bucket, Bucket: strings.Repeat("a", MaxBucketsBytes), Rule: "lww"}, "limit of 4096")
+	refused(Change{Do: Buckets, Buckets: strings.Repeat("a", MaxBucketsBytes) + "=lww"}, "limit of 4096")
 	if Features < Linearizable {
-		refused(Change{Do: Bucket, Bucket: "l", Rule: "linearizable"}, "no linearizable buckets yet")
+		refused(Change{Do: Bucket, Bucket: "l", Rule: "linearizable"}, "does not support linearizable buckets")
 		return
 	}
 
@@ -108,7 +108,7 @@ func TestBucketsChange(t *testing.T) {
 	if closed := topo.Closed(); len(closed) != 1 || closed[0] != "l" || topo.Level != Linearizable {
 		t.Errorf("%q are closed, the level is %d", closed, topo.Level)
 	}
-	refused(Change{Do: Bucket, Bucket: "l", Rule: "lww"}, "try again in a moment")
+	refused(Change{Do: Bucket, Bucket: "l", Rule: "lww"}, "try again shortly")
 	if back := topo.Reopened("l", false); back.Buckets != "b=lww" || back.Epoch == topo.Epoch {
 		t.Errorf("the bucket was not empty: %q in epoch %d", back.Buckets, back.Epoch)
 	}

@@ -49,14 +49,14 @@ func TestSettingsChangeTheFormatOnlyWhenUsed(t *testing.T) {
 
 func TestInvalidSettingsAreRefused(t *testing.T) {
 	for reason, changes := range map[string]Settings{
-		`no setting "speed"`:     {"speed": "1"},
-		`no setting "backup-sus`: {BackupSuspended: "x"},
-		"at least 100000 bytes":  {MoveRateMin: "0"},
-		"would exceed":           {MoveRateMin: "6000000"},
-		"at least one minute":    {BackupEvery: "1s"},
-		"0 or more":              {FromFlags + BackupKeep: "-1"},
-		"printable":              {BackupURL: "/a\n"},
-		"the limit is 1024":      {BackupURL: strings.Repeat("a", 2000)},
+		`unknown setting "speed"`:     {"speed": "1"},
+		`unknown setting "backup-sus`: {BackupSuspended: "x"},
+		"at least 100000 bytes":       {MoveRateMin: "0"},
+		"would exceed":                {MoveRateMin: "6000000"},
+		"at least one minute":         {BackupEvery: "1s"},
+		"0 or more":                   {FromFlags + BackupKeep: "-1"},
+		"printable":                   {BackupURL: "/a\n"},
+		"the limit is 1024":           {BackupURL: strings.Repeat("a", 2000)},
 	} {
 		_, err := withSettings(t).With(Change{Do: Configure, Settings: changes})
 		if err == nil || !strings.Contains(err.Error(), reason) {

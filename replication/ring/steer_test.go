@@ -25,14 +25,14 @@ func TestSteerWaits(t *testing.T) {
 		phase Phase
 	}{
 		{"partition 5 waits for n3, which is down", func() { alive = true }, Copying},
-		{"n3 copies partition 5 once n1 has stored the topology", func() { stored = 1 << 60 }, Copying},
-		{"n3 copies partition 5", func() { covered, stored = true, 0 }, Switching},
-		{"n1 is told that partition 5 has other owners", func() { stored = 1 << 60 }, Rest},
-		{"n1 has yet to drop partition 5", func() { dropped = true }, Rest},
+		{"before n3 can receive partition 5, n1 has to store the new topology", func() { stored = 1 << 60 }, Copying},
+		{"n3 has yet to receive partition 5", func() { covered, stored = true, 0 }, Switching},
+		{"n1 has yet to store the topology that reassigns partition 5", func() { stored = 1 << 60 }, Rest},
+		{"n1 has yet to delete its old replica of partition 5", func() { dropped = true }, Rest},
 	} {
 		if step.phase == Switching {
 			faulty = "n2"
-			if _, why := Steer(topo, v); !strings.Contains(why, "in vain: the store of n2 fails") {
+			if _, why := Steer(topo, v); !strings.Contains(why, "because of storage errors on n2") {
 				t.Errorf("a store fails: %q", why)
 			}
 			faulty = ""
@@ -59,7 +59,7 @@ func TestSteerWaits(t *testing.T) {
 	if next, why := Steer(topo, v); next != nil || why != "" {
 		t.Errorf("paused at rest: %+v, %q", next, why)
 	}
-	if next, why := Steer(must(t, topo, joining(4)), v); next != nil || why != "moves are paused" {
+	if next, why := Steer(must(t, topo, joining(4)), v); next != nil || why != "rebalancing is paused" {
 		t.Errorf("paused: %+v, %q", next, why)
 	}
 }
@@ -71,7 +71,7 @@ func TestSteerTakesBackWhatBlocksWrites(t *testing.T) {
 	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
 		Phase: Copying}
 	v := willing(map[NodeID]bool{"n4": true})
-	if next, why := Steer(topo, v); next != nil || why != "n4 copies partition 0, but is down" {
+	if next, why := Steer(topo, v); next != nil || why != "n4 has yet to receive partition 0, but is down" {
 		t.Errorf("%+v, %q", next, why)
 	}
 	next, _ := Steer(topo, willing(map[NodeID]bool{"n4": true, "n3": true}))
@@ -140,7 +140,8 @@ func TestLeavingWaits(t *testing.T) {
 	for _, step := range []struct {
 		may  *bool
 		want string
-	}{{&votes, "n4 leaves when others vote"}, {&knows, "n4 is told that it leaves"}, {&hints, "n4 hands over"}} {
+	}{{&votes, "n4 cannot leave until another node"}, {&knows, "n4 has yet to store the topology that decommissions"},
+		{&hints, "n4 has yet to deliver"}} {
 		if topo, why = steerOn(t, topo, v); !strings.HasPrefix(why, step.want) {
 			t.Errorf("%q, want %q", why, step.want)
 		}

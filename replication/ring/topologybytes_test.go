@@ -72,27 +72,27 @@ func TestTopologyOfList(t *testing.T) {
 
 func TestDecodeTopologyRefuses(t *testing.T) {
 	for reason, breakIt := range map[string]func(*Topology){
-		"0 replicas":            func(t *Topology) { t.Replicas = 0 },
-		"epochs count from 1":   func(t *Topology) { t.Epoch = 0 },
-		"order of their names":  func(t *Topology) { t.Members[0], t.Members[1] = t.Members[1], t.Members[0] },
-		"named twice":           func(t *Topology) { t.Members[1].ID = "n1" },
-		"has no weight":         func(t *Topology) { t.Members[1].Weight = 0 },
-		"unknown state":         func(t *Topology) { t.Members[1].State = Leaving + 1 },
-		"only joining":          func(t *Topology) { t.Members[1].State = Joining },
-		`names "n1" twice`:      func(t *Topology) { t.Parts[0].From = []NodeID{"n1", "n1"} },
-		"changed in epoch 10":   func(t *Topology) { t.Parts[0].Since = 10 },
-		"changed in epoch 0":    func(t *Topology) { t.Parts[0].Since = 0 },
-		"unknown phase":         func(t *Topology) { t.Parts[0].Phase = Switching + 1 },
-		"no owner":              func(t *Topology) { t.Parts[0].From = nil },
-		"moves nowhere":         func(t *Topology) { t.Parts[0].To = nil },
-		"does not move":         func(t *Topology) { t.Parts[0].Phase = Rest },
-		"before all who left":   func(t *Topology) { t.Parts[1].Phase = Copying },
-		"an owner that left":    func(t *Topology) { t.Parts[1].Left = []NodeID{"n1"} },
-		"at most 16 is":         func(t *Topology) { t.Parts[1].Left = make([]NodeID, 17) },
-		"at most 1000000 is":    func(t *Topology) { t.Members[0].Weight = MaxWeight + 1 },
-		"a zone is at most":     func(t *Topology) { t.Members[0].Zone = "a b" },
-		"update this node":      func(t *Topology) { t.Level = Features + 1 },
-		"the address of \"n1\"": func(t *Topology) { t.Members[1].Addr = t.Members[0].Addr },
+		"replication factor 0":     func(t *Topology) { t.Replicas = 0 },
+		"epoch must be at least 1": func(t *Topology) { t.Epoch = 0 },
+		"not sorted by ID":         func(t *Topology) { t.Members[0], t.Members[1] = t.Members[1], t.Members[0] },
+		"listed twice":             func(t *Topology) { t.Members[1].ID = "n1" },
+		"has no weight":            func(t *Topology) { t.Members[1].Weight = 0 },
+		"unknown state":            func(t *Topology) { t.Members[1].State = Leaving + 1 },
+		"still joining":            func(t *Topology) { t.Members[1].State = Joining },
+		`lists "n1" twice`:         func(t *Topology) { t.Parts[0].From = []NodeID{"n1", "n1"} },
+		"changed in epoch 10":      func(t *Topology) { t.Parts[0].Since = 10 },
+		"changed in epoch 0":       func(t *Topology) { t.Parts[0].Since = 0 },
+		"unknown phase":            func(t *Topology) { t.Parts[0].Phase = Switching + 1 },
+		"no owner":                 func(t *Topology) { t.Parts[0].From = nil },
+		"without a target":         func(t *Topology) { t.Parts[0].To = nil },
+		"is not moving":            func(t *Topology) { t.Parts[0].Phase = Rest },
+		"before all previous":      func(t *Topology) { t.Parts[1].Phase = Copying },
+		"current and previous":     func(t *Topology) { t.Parts[1].Left = []NodeID{"n1"} },
+		"the limit of 16":          func(t *Topology) { t.Parts[1].Left = make([]NodeID, 17) },
+		"the limit of 1000000":     func(t *Topology) { t.Members[0].Weight = MaxWeight + 1 },
+		"a zone must be at most":   func(t *Topology) { t.Members[0].Zone = "a b" },
+		"upgrade this node":        func(t *Topology) { t.Level = Features + 1 },
+		"same address as \"n1\"":   func(t *Topology) { t.Members[1].Addr = t.Members[0].Addr },
 	} {
 		topo := aTopology(t)
 		breakIt(topo)
@@ -102,7 +102,7 @@ func TestDecodeTopologyRefuses(t *testing.T) {
 	}
 	b := aTopology(t).AppendTo(nil)
 	for _, b := range [][]byte{nil, b[:len(b)-1], append([]byte{3}, b[1:]...)} {
-		if _, err := DecodeTopology(b); err == nil || !strings.Contains(err.Error(), "damaged") {
+		if _, err := DecodeTopology(b); err == nil || !strings.Contains(err.Error(), "corrupt") {
 			t.Errorf("%d bytes: %v", len(b), err)
 		}
 	}

@@ -56,12 +56,12 @@ func TestBatchesThatMakeNoSense(t *testing.T) {
 	for want, b := range map[string]kv.Batch{
 		"":                 many(MaxBatchWrites, 2000),
 		"it has no writes": {},
-		`"{t}a" and "{u}b" have not; name them {x}a and {x}b`: of("{t}a", "{t}b", "{u}b"),
-		`"a" and "b" have not`:                                of("a", "b"),
-		`writes "{t}a" twice`:                                 of("{t}a", "{t}b", "{t}a"),
-		"more than 1000 writes":                               many(MaxBatchWrites+1, 0),
-		"more than 2097152":                                   many(3, 1<<20),
-		`"{t}` + strings.Repeat("a", 97) + `"... twice`:       of(long, long),
+		`"{t}a" and "{u}b" do not; use keys such as {x}a and {x}b`: of("{t}a", "{t}b", "{u}b"),
+		`"a" and "b" do not`:                            of("a", "b"),
+		`writes "{t}a" twice`:                           of("{t}a", "{t}b", "{t}a"),
+		"more than 1000 writes":                         many(MaxBatchWrites+1, 0),
+		"more than 2097152":                             many(3, 1<<20),
+		`"{t}` + strings.Repeat("a", 97) + `"... twice`: of(long, long),
 	} {
 		err := NewBatch(&b).Check()
 		if want == "" {

@@ -11,7 +11,7 @@ import (
 
 // ErrOverloaded rejects a request because too many are in flight, or because a write stall would
 // delay it past its deadline. Nothing was executed.
-var ErrOverloaded = errors.New("node is overloaded")
+var ErrOverloaded = errors.New("overloaded")
 
 // UnavailableError means that too few replicas responded or are reachable. A write that fails with
 // it was not started.

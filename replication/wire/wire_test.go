@@ -257,8 +257,8 @@ func TestUnavailableSaysWhatIsMissing(t *testing.T) {
 		err  UnavailableError
 		want string
 	}{
-		{UnavailableError{Need: 2, Got: 1}, "1 of 2 replicas"},
-		{UnavailableError{Need: 2, Got: 3}, "while the data moves"},
+		{UnavailableError{Need: 2, Got: 1}, "1 of 2 required replicas"},
+		{UnavailableError{Need: 2, Got: 3}, "the partition is moving"},
 	} {
 		if got := c.err.Error(); !strings.Contains(got, c.want) {
 			t.Errorf("%q, want %q in it", got, c.want)
