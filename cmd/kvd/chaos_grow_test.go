@@ -181,7 +181,8 @@ func (g *growth) joining(flags ...string) func() error {
 func (g *growth) remove(id string) error {
 	for began := time.Now(); ; {
 		err := g.command("node", "remove", id, "--yes")
-		if err == nil || strings.Contains(err.Error(), "is no member") {
+		if err == nil || strings.Contains(err.Error(), "is not a member") ||
+			strings.Contains(err.Error(), "is no member") { // from an older version
 			return nil
 		}
 		if time.Since(began) > movesMax {

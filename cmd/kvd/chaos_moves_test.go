@@ -51,7 +51,7 @@ func TestClusterReplacesDead(t *testing.T) {
 	}
 	g.nodes = g.nodes[:4]
 	if !slices.ContainsFunc(g.nodes, func(x *chaosNode) bool {
-		return strings.Contains(g.said(x, 100), `is refused`) && strings.Contains(g.said(x, 100), dead.id)
+		return strings.Contains(g.said(x, 100), `rejected a`) && strings.Contains(g.said(x, 100), dead.id)
 	}) {
 		t.Errorf("no node says that it has refused %s", dead.id)
 	}

@@ -225,7 +225,7 @@ func (o *operator) run(args ...string) {
 	o.t.Helper()
 	o.await("kvd "+strings.Join(args, " "), func() string {
 		out, err := o.kvd(args...)
-		if err == nil || strings.Contains(out, "is no member") { // an earlier attempt has removed it
+		if err == nil || strings.Contains(out, "is not a member") { // an earlier attempt has removed it
 			return ""
 		}
 		return fmt.Sprint(err, ": ", out)

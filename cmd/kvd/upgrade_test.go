@@ -40,7 +40,8 @@ func TestUpgradeFromList(t *testing.T) {
 				return g.commandAt(n.door.addr(), "node", "set", "n1", "--weight", "2", flag)
 			}
 			isRefused := func(err error) bool {
-				return err != nil && strings.Contains(err.Error(), old+" cannot follow the first change")
+				return err != nil && strings.Contains(err.Error(), "the first membership change") &&
+					strings.Contains(err.Error(), "run an older version: "+old)
 			}
 			g.await(n.id+" sees that "+old+" is of an older version", func() bool {
 				return isRefused(change("--dry-run"))
