@@ -26,8 +26,8 @@ func (p *program) aloneNode(n *reachedNode) aloneNode {
 // explain says why a node of an earlier version cannot do something.
 func (n aloneNode) explain(err error) error {
 	if errors.Is(err, client.ErrNoCluster) {
-		return fmt.Errorf("the node at %s is by itself and of an earlier version, which "+
-			"cannot do that: restart it with this one", n.addr)
+		return fmt.Errorf("the standalone node at %s runs an older version that does not "+
+			"support this operation; upgrade the node", n.addr)
 	}
 	return err
 }

@@ -15,9 +15,13 @@ import (
 func (p *program) bucketCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bucket",
-		Short: "Show and change what becomes of writes, by the first part of the key",
-		Long: `A bucket is all keys that begin alike, up to the first slash: cart/7 and cart/8 are
-in the bucket cart.`,
+		Short: "Show or change how buckets (key prefixes) handle concurrent writes",
+		Long: `A bucket is the set of keys that have the same prefix before the first slash. For
+example, cart/7 and cart/8 are in the bucket "cart". Each bucket has a rule that determines how
+concurrent writes to a key are handled: siblings (the default), lww or linearizable.
+
+These commands require a cluster. On a standalone node the rules are fixed, and "atomic" is the
+only linearizable bucket.`,
 	}
 	onlyCommands(cmd)
 	cmd.AddCommand(p.bucketListCommand(), p.bucketSetCommand())
@@ -26,9 +30,9 @@ in the bucket cart.`,
 
 // meanings says of each rule what it is for.
 var meanings = map[string]string{
-	"siblings":     "writes that did not see each other are all kept, until one replaces them",
-	"lww":          "of writes that did not see each other the last one is kept",
-	"linearizable": "all see one order of writes: conditions and counters can be relied on",
+	"siblings":     "concurrent writes are all kept as siblings until a later write replaces them",
+	"lww":          "the concurrent write with the latest timestamp is kept (last-write-wins)",
+	"linearizable": "strongly consistent; supports conditional writes and counters",
 }
 
 // bucketJSON is one line of kvd bucket ls.
@@ -41,7 +45,7 @@ type bucketJSON struct {
 func (p *program) bucketListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "List the buckets that have a rule",
+		Short: "List the bucket rules of the cluster",
 		Args:  noArgs,
 	}
 	p.addClientFlags(cmd)
@@ -55,7 +59,8 @@ func (p *program) bucketListCommand() *cobra.Command {
 			}
 			rules, err := ring.ParseRules(m.Buckets)
 			if err != nil {
-				return fmt.Errorf("a program has rules of its own for this cluster: %s", m.Buckets)
+				return fmt.Errorf("cannot list the bucket rules: the cluster uses custom rules "+
+					"defined by an application: %s", m.Buckets)
 			}
 			return p.listBuckets(rules)
 		})
@@ -64,14 +69,14 @@ func (p *program) bucketListCommand() *cobra.Command {
 }
 
 func (p *program) listBuckets(rules ring.Rules) error {
-	t := p.newTable("BUCKET", "RULE", "WHAT IT MEANS")
+	t := p.newTable("BUCKET", "RULE", "DESCRIPTION")
 	for _, name := range rules.Buckets() {
 		rule := rules.Rule(name)
 		j := bucketJSON{Bucket: name, Rule: rule.Policy.String()}
 		meaning := meanings[j.Rule]
 		if rule.Changes() {
 			j.Next = rule.Next.String()
-			meaning = fmt.Sprintf("it becomes %s, and takes nothing until then", j.Next)
+			meaning = fmt.Sprintf("changing to %s; unavailable until the change completes", j.Next)
 		}
 		t.add(j, bucketName(name), j.Rule, meaning)
 	}
@@ -84,15 +89,18 @@ func (p *program) listBuckets(rules ring.Rules) error {
 func (p *program) bucketSetCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME siblings|lww|linearizable",
-		Short: "Change the rule of a bucket while the cluster runs",
-		Long: `siblings      ` + meanings["siblings"] + `
-lww           ` + meanings["lww"] + `
-linearizable  ` + meanings["linearizable"] + `
+		Short: "Change the rule of a bucket in a running cluster",
+		Long: `Set changes how the bucket NAME handles concurrent writes. The rules are:
 
-A bucket becomes linearizable, or stops to be, only while it is empty and all nodes are up.`,
+  siblings      ` + meanings["siblings"] + `
+  lww           ` + meanings["lww"] + `
+  linearizable  ` + meanings["linearizable"] + `
+
+A bucket can be changed to or from linearizable only while it is empty and all nodes are up. An
+empty NAME ('') selects the keys that contain no slash.`,
 		Example: "  kvd bucket set locks linearizable\n" +
 			"  kvd put locks/backup \"$(hostname)\" --if-absent --ttl 10m",
-		Args: exactly(2, "the name of a bucket and a rule"),
+		Args: exactly(2, "a bucket name and a rule"),
 	}
 	p.addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -110,8 +118,8 @@ A bucket becomes linearizable, or stops to be, only while it is empty and all no
 			m, err := c.Members(ctx, &change, false)
 			if refused, ok := errors.AsType[*ring.ChangeError](err); ok &&
 				strings.Contains(refused.Reason, `no change "bucket"`) {
-				err = errors.New("a node of the cluster runs an older version, which does not " +
-					"know this: update all nodes")
+				err = errors.New("a cluster member runs an older version that cannot change " +
+					"bucket rules; upgrade all nodes")
 			}
 			if err != nil {
 				return err

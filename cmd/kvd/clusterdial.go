@@ -48,20 +48,22 @@ func (l *levelFlag) Type() string   { return "level" }
 func addConsistencyFlags(cmd *cobra.Command, c *consistency, read, write bool) {
 	f := cmd.Flags()
 	names := []string{"consistency", "sloppy"}
-	f.Var(&c.both, "consistency", "in a cluster: ONE, TWO, QUORUM, ALL or a number of replicas")
+	f.Var(&c.both, "consistency",
+		"consistency level in a cluster: ONE, TWO, QUORUM, ALL or a number of replicas")
 	f.BoolVar(&c.sloppy, "sloppy", true,
-		"in a cluster: other nodes may stand in for those that are down")
+		"in a cluster, use fallback replicas for replicas that are down (sloppy quorum)")
 	if read {
 		names = append(names, "r")
 		f.VarP(&c.r, "r", "r",
-			"in a cluster: replicas that have to answer, instead of --consistency")
+			"number or level of replicas that must respond to a read; overrides --consistency")
 	}
 	if write {
 		names = append(names, "w")
 		f.VarP(&c.w, "w", "w",
-			"in a cluster: replicas that have to hold it, instead of --consistency")
+			"number or level of replicas that must acknowledge a write; overrides --consistency")
 		f.StringVar(&c.context, "context", "",
-			"of the get whose values this replaces (get -o json); others stay beside it")
+			`causal context from "kvd get -o json"; the write replaces only the values that `+
+				"this read returned")
 	}
 	c.names, c.given = names, f.Changed
 }
@@ -93,7 +95,7 @@ func (c *consistency) write(d durabilityFlag) (o replication.WriteOptions, err e
 		Durability: lsm.Durability(d)}
 	if c.context != "" {
 		if o.Context, err = base64.RawURLEncoding.DecodeString(c.context); err != nil {
-			return o, usagef("context: %v", err)
+			return o, usagef("invalid --context: %v", err)
 		}
 	}
 	return o, nil
@@ -115,7 +117,7 @@ func (p *program) withValues(ctx context.Context, c *consistency, alone func(alo
 	}
 	switch {
 	case !n.inCluster && c != nil && c.used() != "":
-		err = usagef("--%s is for clusters, and the node at %s is by itself", c.used(), n.addr)
+		err = usagef("--%s requires a cluster, but the node at %s is standalone", c.used(), n.addr)
 	case !n.inCluster:
 		node := p.aloneNode(n)
 		err = errors.Join(alone(node), node.values.Close())
@@ -151,7 +153,8 @@ func (p *program) needCluster(ctx context.Context,
 }
 
 func (p *program) notInCluster() error {
-	return fmt.Errorf("the node at %s is by itself, and not one of a cluster", p.client.addr)
+	return fmt.Errorf("this command requires a cluster, but the node at %s is standalone",
+		p.client.addr)
 }
 
 // clusterStore is a cluster as a store of import and export: of several values the one that was

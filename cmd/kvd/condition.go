@@ -24,11 +24,12 @@ type condition struct {
 
 func (c *condition) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	const where = "in a linearizable bucket (kvd bucket): only if the key has "
-	f.BoolVar(&c.absent, "if-absent", false, where+"no value")
-	f.BoolVar(&c.present, "if-present", false, where+"one")
-	f.StringVar(&c.value, "if-value", "", where+"this one")
-	f.Uint64Var(&c.version, "if-version", 0, where+"this version (get -o json); 0 is no value")
+	const where = "apply only if the key "
+	f.BoolVar(&c.absent, "if-absent", false, where+"does not exist")
+	f.BoolVar(&c.present, "if-present", false, where+"exists")
+	f.StringVar(&c.value, "if-value", "", where+"has this value")
+	f.Uint64Var(&c.version, "if-version", 0,
+		where+`has this version, as shown by "kvd get -o json"; 0 is the same as --if-absent`)
 	c.given = f.Changed
 }
 
@@ -38,7 +39,7 @@ func (c *condition) when() (when client.Condition, ok bool, err error) {
 		"context"}, func(name string) bool { return !c.given(name) })
 	switch {
 	case len(names) > 1:
-		return when, false, usagef("--%s and --%s: one of them is possible", names[0], names[1])
+		return when, false, usagef("--%s and --%s cannot be used together", names[0], names[1])
 	case c.absent:
 		return client.IfAbsent, true, nil
 	case c.present:
@@ -119,15 +120,18 @@ func (p *program) incrCommand() *cobra.Command {
 	var e expiry
 	cmd := &cobra.Command{
 		Use:   "incr KEY [N]",
-		Short: "Add to a number, 1 unless N says otherwise, and print the sum",
-		Long: `The number is the value of a key in a linearizable bucket (kvd bucket), 0 if there is
-none. However many add at the same time, none is lost.`,
+		Short: "Atomically increment a counter and print the result",
+		Long: `Incr adds N (default 1) to the value of KEY and prints the new value. The value is a
+signed 64-bit integer in decimal, and a key that does not exist counts as 0. The key keeps its
+expiry time unless --ttl or --expires is given.
+
+KEY must be in a linearizable bucket, such as a key that starts with "atomic/" (see "kvd bucket").
+Concurrent increments are never lost.`,
 		Example: "  kvd incr atomic/visits\n" +
-			"  kvd incr atomic/stock -- -3     # what is behind -- is no flag",
+			"  kvd incr atomic/stock -- -3    # subtract 3; a negative number must follow --",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 && len(args) != 2 {
-				return usagef("takes a key, and a number if it is not 1; got %d arguments",
-					len(args))
+				return usagef("takes a key and an optional increment, got %d arguments", len(args))
 			}
 			return nil
 		},
@@ -139,7 +143,7 @@ none. However many add at the same time, none is lost.`,
 		if len(args) == 2 {
 			var err error
 			if by, err = strconv.ParseInt(args[1], 10, 64); err != nil {
-				return usagef("%q: must be a whole number of at most 63 bits", args[1])
+				return usagef("increment %q: must be a signed 64-bit integer", args[1])
 			}
 		}
 		ctx, cancel := p.whole(cmd.Context())

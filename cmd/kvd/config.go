@@ -136,8 +136,8 @@ func readConfig(path string, known []string) (map[string]string, error) {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
 	if info.Size() > configBytesMax {
-		return nil, fmt.Errorf("config file %s: %d bytes, more than %d", path, info.Size(),
-			configBytesMax)
+		return nil, fmt.Errorf("config file %s: size of %d bytes exceeds the limit of %d", path,
+			info.Size(), configBytesMax)
 	}
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -179,7 +179,7 @@ func didYouMean(name string, known []string) string {
 		}
 	}
 	if best == "" {
-		return "; the keys are " + strings.Join(known, ", ")
+		return "; valid keys: " + strings.Join(known, ", ")
 	}
 	return fmt.Sprintf("; did you mean %q?", best)
 }
@@ -216,8 +216,15 @@ func editDistance(a, b string) int {
 func (p *program) configCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "config",
-		Short: "Show every setting, its value and where it comes from",
-		Args:  noArgs,
+		Short: "Show the value and the source of every setting",
+		Long: `Config shows the settings that kvd would use in the current environment. It does not
+contact a running node.
+
+A setting is taken from the first of these sources that has it: the command-line flag (--listen),
+the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.`,
+		Example: "  kvd config\n" +
+			"  kvd config --config /etc/kvd/kvd.toml",
+		Args: noArgs,
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return p.showConfig(cmd) }
 	return cmd
@@ -234,7 +241,7 @@ type configRow struct {
 func (p *program) explainDefault(name, value string) string {
 	switch name {
 	case "replicas":
-		return "3, as soon as there are so many nodes"
+		return "3 (at most one per node)"
 	case "known-nodes":
 		if path, err := p.client.knownServers(); err == nil {
 			return path
@@ -271,7 +278,7 @@ func (p *program) showConfig(cmd *cobra.Command) error {
 	if err != nil {
 		return &usageError{err: err}
 	}
-	table := p.newTable("SETTING", "VALUE", "FROM")
+	table := p.newTable("SETTING", "VALUE", "SOURCE")
 	for _, name := range settingNames(cmd.Root()) {
 		row := rows[name]
 		if o := p.origins[name]; o == originFlag {

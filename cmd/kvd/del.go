@@ -12,8 +12,15 @@ func (p *program) delCommand() *cobra.Command {
 	var only condition
 	cmd := &cobra.Command{
 		Use:   "del KEY",
-		Short: "Remove a key; one that does not exist is fine",
-		Args:  exactly(1, "a key"),
+		Short: "Delete a key",
+		Long: `Del deletes KEY. Deleting a key that does not exist is not an error.
+
+With --context, del deletes only the values that an earlier "kvd get -o json" returned. The --if-*
+flags make the deletion conditional and require a key in a linearizable bucket (see "kvd bucket").
+If the condition is not met, nothing is deleted and the exit code is 4.`,
+		Example: "  kvd del greeting\n" +
+			"  kvd del atomic/leader --if-value n1    # only if the value is still n1",
+		Args: exactly(1, "a key"),
 	}
 	p.addClientFlags(cmd)
 	addDurabilityFlag(cmd, &durability)

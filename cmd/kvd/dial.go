@@ -38,20 +38,25 @@ type clientSettings struct {
 func (p *program) addClientFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&p.client.addr, "addr", defaultListen,
-		"address of the node, host:port; of a cluster's nodes also a list with commas")
-	p.addKnownNodesFlag(cmd)
-	f.StringVar(&p.client.pin, "pin", "", "the node's public key, sha256:..., instead of that file")
+		"address of the node (host:port), or a comma-separated list of cluster members")
+	p.addKnownNodesFlag(cmd, knownNodesUsage)
+	f.StringVar(&p.client.pin, "pin", "",
+		"expected public key of a standalone node (sha256:...); overrides --known-nodes")
 	addTLSFlag(cmd, &p.client.tls)
-	f.StringVar(&p.client.name, "cert", "", "in a cluster: name of the certificate in --tls")
+	f.StringVar(&p.client.name, "cert", "",
+		"name of the client certificate in the --tls directory, for a cluster that requires one")
 	f.DurationVar(&p.client.timeout, "timeout", 10*time.Second, timeoutUsage(cmd.Name()))
 	setting(f, "addr", "pin", "timeout", "cert")
+	groupFlags(f, clientFlagGroup)
 }
+
+const knownNodesUsage = "file with the trusted public keys of standalone nodes"
 
 // addKnownNodesFlag is for clients, which look a node's key up there, and for nodes, which leave
 // theirs there.
-func (p *program) addKnownNodesFlag(cmd *cobra.Command) {
+func (p *program) addKnownNodesFlag(cmd *cobra.Command, usage string) {
 	cmd.Flags().StringVar(&p.client.knownNodes, "known-nodes", "",
-		"file that remembers the keys of nodes (default: known_nodes in your kvd config directory)")
+		usage+" (default: kvd/known_nodes in the user's configuration directory)")
 	setting(cmd.Flags(), "known-nodes")
 }
 
@@ -71,7 +76,7 @@ func (s *clientSettings) check() error {
 		}
 	}
 	if s.timeout <= 0 {
-		return usagef("timeout %v: must be above zero", s.timeout)
+		return usagef("timeout %v: must be greater than zero", s.timeout)
 	}
 	return nil
 }
@@ -82,7 +87,7 @@ func (p *program) dial(ctx context.Context) (*replication.Client, error) {
 		return nil, err
 	}
 	if len(p.client.addrs()) > 1 {
-		return nil, usagef("addr %q: this command asks one node", p.client.addr)
+		return nil, usagef("addr %q: this command takes a single address", p.client.addr)
 	}
 	c, err := p.dialOne(ctx, p.client.addr)
 	if err != nil {
@@ -150,8 +155,8 @@ func (p *program) caller(addr string) (c *netquic.Client, err error) {
 	return netquic.NewClient(addr, o)
 }
 
-const tlsHint = "--tls is a directory with the cluster's ca.pem, and NAME.pem and NAME.key of " +
-	"who is to be let in; make one with: kvd cert init --tls DIR"
+const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.pem and NAME.key " +
+	"of this node or client; to create one for a new cluster, run: kvd cert init --tls DIR"
 
 // certificate has the client know the nodes of a cluster by their authority, and show a certificate
 // of its own if one is named.
@@ -170,8 +175,7 @@ func (s *clientSettings) knownServers() (string, error) {
 	}
 	dir, err := os.UserConfigDir()
 	if err != nil {
-		return "", fmt.Errorf("no place for the keys of known nodes: %w; name one: --known-nodes",
-			err)
+		return "", fmt.Errorf("cannot locate the known-nodes file: %w; set --known-nodes", err)
 	}
 	return filepath.Join(dir, "kvd", "known_nodes"), nil
 }
@@ -192,7 +196,7 @@ func checkAddress(flag, addr string) error {
 		return usagef("%s %q: must be host:port", flag, addr)
 	}
 	if _, err := net.LookupPort("udp", port); err != nil || host == "" && flag == "addr" {
-		return usagef("%s %q: must be host:port, the port from 0 to 65535", flag, addr)
+		return usagef("%s %q: must be host:port, with a port from 0 to 65535", flag, addr)
 	}
 	return nil
 }
@@ -216,8 +220,8 @@ func (d *durabilityFlag) String() string { return durabilityNames[*d] }
 func (d *durabilityFlag) Type() string   { return "class" }
 
 func addDurabilityFlag(cmd *cobra.Command, d *durabilityFlag) {
-	cmd.Flags().Var(d, "durability", "what an acknowledged write survives: "+
-		"sync (power loss), async (death of the process), nosync (a clean stop)")
+	cmd.Flags().Var(d, "durability", "durability of the write: sync (survives power loss), "+
+		"async (survives a process crash) or nosync (survives only a clean shutdown)")
 	setting(cmd.Flags(), "durability")
 }
 
@@ -229,7 +233,7 @@ func noArgs(cmd *cobra.Command, args []string) error {
 func exactly(n int, what string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		if len(args) != n {
-			return usagef("takes %s, got %d", what, len(args))
+			return usagef("takes %s, got %s", what, plural(len(args), "argument"))
 		}
 		return nil
 	}

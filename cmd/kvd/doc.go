@@ -1,16 +1,17 @@
-// Command kvd is the node and the command line in one binary.
+// Command kvd is a distributed key-value store in the style of Amazon's Dynamo. One binary contains
+// the server and its command-line client.
 //
-//	kvd                          serve ./kvd-data at 127.0.0.1:7400, admin at 127.0.0.1:7401
-//	kvd put | get | del | scan   the verbs
-//	kvd import | export          bulk, to and from directories of files and JSON lines
-//	kvd status | checkpoint      look after a node
-//	kvd cert ...                 the certificates of a cluster's nodes and clients
-//	kvd debug ...                look into the files of one, also when it is down
-//	kvd demo                     see it all work, kill -9 included, in some 40 seconds
+//	kvd                          run a node on ./kvd-data, listening on 127.0.0.1:7400
+//	kvd put | get | del | scan   read and write keys
+//	kvd import | export          load or dump many keys (CSV, JSON, directories of files)
+//	kvd status | health          inspect a node or a cluster
+//	kvd node | bucket | cert     manage the members, bucket rules and certificates of a cluster
+//	kvd backup | restore         back up to an object store, and restore from it
+//	kvd debug                    inspect the files of a stopped node
+//	kvd demo                     run a temporary cluster through node and disk failures
 //
-// There is a file per command. What commands share: config.go (flag, environment, file, default),
-// dial.go (the way to a node), output.go (-o table, json, raw), exit.go (errors and exit codes),
-// progress.go. Data goes to stdout; progress, logs and errors go to stderr.
+// Commands write data to stdout, and progress, logs and errors to stderr.
 //
-// docs/cli.md is the reference.
+// Run "kvd --help" for all commands. In the repository, docs/cli.md introduces the command line,
+// docs/commands.md describes every command, and docs/settings.md lists every setting.
 package main

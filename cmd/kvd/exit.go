@@ -18,6 +18,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // The exit codes. Scripts rely on them.
@@ -62,12 +63,33 @@ func (p *program) report(cmd *cobra.Command, err error) int {
 	if cmd != nil {
 		name = cmd.CommandPath()
 	}
-	text := strings.ReplaceAll(err.Error(), context.Canceled.Error(), errInterrupted.Error())
-	fmt.Fprintf(p.stderr, "%s: %s\n", name, strings.TrimSpace(text))
+	fmt.Fprintf(p.stderr, "%s: %s\n", name, errorText(err))
 	if h := p.hint(err, name); h != "" {
 		fmt.Fprintf(p.stderr, "  %s\n", h)
 	}
 	return exitCode(err)
+}
+
+// frozenPrefixes removes the package prefix from the errors that must keep it on the wire, because
+// released clients match the text including the prefix.
+var frozenPrefixes = strings.NewReplacer(
+	"replication: context:", "context:", // wire value
+	"replication: consistency", "consistency", // wire value
+	"replication: malformed", "malformed", // wire value
+)
+
+// serverPrefixes removes the package prefixes that older servers put into all of their errors.
+var serverPrefixes = strings.NewReplacer("replication: ", "", "lsm: ", "") // wire value
+
+// errorText returns the text of err as the user sees it. Only the text that a server sent loses
+// all package prefixes, because the rest can contain keys and paths.
+func errorText(err error) string {
+	text := err.Error()
+	if e, ok := errors.AsType[*wire.RemoteError](err); ok {
+		text = strings.Replace(text, e.Text, serverPrefixes.Replace(e.Text), 1)
+	}
+	text = strings.ReplaceAll(text, context.Canceled.Error(), errInterrupted.Error())
+	return strings.TrimSpace(frozenPrefixes.Replace(text))
 }
 
 func exitCode(err error) int {
@@ -105,21 +127,23 @@ func exitCode(err error) int {
 func insteadOf(command string) string {
 	switch {
 	case strings.HasPrefix(command, "kvd debug"):
-		return "stop it first, or take a checkpoint and look at that"
+		return "stop that process, or inspect a checkpoint instead (kvd checkpoint)"
 	case command == "kvd import", command == "kvd export":
-		return "stop it, or go through it without --data"
+		return "stop that process, or omit --data to use the running node"
 	}
-	return "stop it first, or give another one with --data"
+	return "stop that process, or choose another directory with --data"
 }
 
 // refusedHint says what to do about a setting that only the cluster could judge. Its errors come as
-// texts.
+// texts, with or without a package prefix.
 func refusedHint(text string) string {
 	switch {
-	case strings.Contains(text, "replication: context:"):
-		return "--context is what kvd get KEY -o json printed, for the same key of the same cluster"
-	case strings.Contains(text, "replication: consistency"):
-		return "ask for as many replicas as there are, at most; ALL is all of them"
+	case strings.Contains(text, "context:"):
+		return "--context must be the context that kvd get KEY -o json printed for the same key " +
+			"in the same cluster"
+	case strings.Contains(text, "consistency "):
+		return "the consistency level cannot exceed the number of replicas; use ALL to require " +
+			"every replica"
 	}
 	return ""
 }
@@ -128,11 +152,12 @@ func refusedHint(text string) string {
 func existsHint(command string) string {
 	switch {
 	case command == "kvd cert init":
-		return "this directory has an authority; kvd cert ls shows whom it has signed"
+		return "this directory already has a certificate authority; kvd cert ls lists its " +
+			"certificates"
 	case strings.HasPrefix(command, "kvd cert"):
-		return "to renew a certificate delete it first; the key beside it stays"
+		return "to renew a certificate, delete its .pem file first; the existing key is reused"
 	case command == "kvd debug salvage":
-		return "give --to a directory that does not exist yet"
+		return "set --to to a directory that does not exist yet"
 	}
 	return ""
 }
@@ -141,28 +166,30 @@ func existsHint(command string) string {
 func missingHint(command string) string {
 	switch {
 	case command == "kvd import":
-		return "FILE, --dir and --data are paths on this machine: is there a mistake in one?"
+		return "check FILE, --dir and --data; they are paths on this machine"
 	case command == "kvd export":
-		return "--data is a data directory or a checkpoint; the directory of --jsonl must exist"
+		return "--data must be a data directory or a checkpoint, and the parent directory of " +
+			"--jsonl must exist"
 	case strings.HasPrefix(command, "kvd debug"):
-		return "it wants files of a data directory or of a checkpoint on this machine"
+		return "check the path; kvd debug reads a data directory or a checkpoint on this machine"
 	}
 	return ""
 }
 
 // checkpointHint says what to do about a checkpoint that failed at the node, whose errors come as
-// texts.
+// texts. The phrase that reports corrupt SSTables is the same in all versions.
 func checkpointHint(text string) string {
 	switch {
 	case strings.Contains(text, "cross-device link"):
-		return "a checkpoint is made of hard links: choose a directory on the disk of the data, " +
-			"then copy it"
+		return "a checkpoint consists of hard links; create it on the file system of the data " +
+			"directory, then copy it"
 	case strings.Contains(text, fs.ErrExist.Error()):
-		return "name a directory that does not exist yet; it is on the node's machine"
+		return "choose a directory that does not exist yet; DIR is a path on the node's machine"
 	case strings.Contains(text, fs.ErrPermission.Error()):
-		return "DIR is on the node's machine: choose one that the node may write to"
-	case strings.Contains(text, "damaged table"):
-		return "what is sound of it is right; to get rid of damage: kvd debug salvage"
+		return "choose a directory that the node can write to; DIR is a path on the node's machine"
+	case strings.Contains(text, "damaged table"): // wire value
+		return "the rest of the checkpoint is valid; to make a copy without the corrupt blocks, " +
+			"run: kvd debug salvage"
 	}
 	return ""
 }
@@ -171,15 +198,16 @@ func checkpointHint(text string) string {
 func ownedHint(command string) string {
 	switch command {
 	case "kvd import", "kvd export":
-		return "it holds the cluster's records: start the node, then go through it without --data"
+		return "the directory belongs to a cluster member and cannot be used offline; start the " +
+			"node and omit --data"
 	}
-	return "start it with --tls, the directory of the cluster's certificates, or give another " +
-		"directory with --data"
+	return "start the node with --tls set to the cluster's certificate directory, or choose " +
+		"another directory with --data"
 }
 
 func unavailableHint(e *replication.UnavailableError) string {
 	if e.Got > 0 {
-		return "kvd ring shows which nodes are up; --consistency ONE needs one"
+		return "kvd ring shows which nodes are up; --consistency ONE needs only one replica"
 	}
 	return "kvd ring shows which nodes are up"
 }
@@ -187,10 +215,10 @@ func unavailableHint(e *replication.UnavailableError) string {
 // certificateHint says what to do when a node does not let this client in.
 func (p *program) certificateHint() string {
 	if p.client.name == "" {
-		return "it lets in who shows a certificate: give --cert NAME, of one made with kvd cert " +
-			"client NAME"
+		return "the node requires a client certificate; create one with kvd cert client NAME and " +
+			"pass --cert NAME"
 	}
-	return "the node's log says what is wrong with the certificate"
+	return "see the node's log for the reason why it rejected the certificate"
 }
 
 // secretHint says how a key gets the right mode where nobody can run chmod.
@@ -198,14 +226,14 @@ func secretHint(e *netquic.IdentityError) string {
 	if os.Getenv("KUBERNETES_SERVICE_HOST") == "" || !strings.Contains(e.Reason, "chmod") {
 		return ""
 	}
-	return "if it is from a secret: defaultMode: 0440 in its volume, and fsGroup in the pod's " +
-		"securityContext"
+	return "if the file comes from a Kubernetes secret, set defaultMode: 0440 on its volume and " +
+		"fsGroup in the pod's securityContext"
 }
 
 // interruptedHint says how to go on with a command that was interrupted.
 func interruptedHint(err error, command string) string {
 	if _, begun := errors.AsType[*partError](err); begun && command == "kvd import" {
-		return "the same with --resume goes on from there"
+		return "to continue the import, run the same command with --resume"
 	}
 	return ""
 }
@@ -223,28 +251,29 @@ func hintWithin(err error, command string) string {
 	}
 	e, ok := errors.AsType[*netquic.CertError](err)
 	if ok && e.Fault == netquic.CertOtherAuthority {
-		return "the node is of another cluster than the certificates in --tls, or of none"
+		return "the node is standalone, or belongs to a different cluster than the certificates " +
+			"in --tls"
 	}
 	if errors.Is(err, syscall.EISDIR) && command == "kvd import" {
-		return "that is a directory: the files of a directory are imported by --dir"
+		return "to import the files in a directory, use --dir"
 	}
 	if e, ok := errors.AsType[*lsm.KeySizeError](err); ok && e.Bytes == 0 {
-		return "a key cannot be empty; is it a variable of the shell that is not set?"
+		return "a key cannot be empty; check for an unset shell variable"
 	}
 	return ""
 }
 
 // changeHint says what to do about a change of the members that was not made, or of which nobody
-// knows. The first comes as a text.
+// knows. The first comes as a text, whose phrases are the same in all versions.
 func changeHint(err error) string {
 	switch {
-	case strings.Contains(err.Error(), "too few voters answer"):
-		return "kvd node ls shows who votes: start these nodes; if most of them are lost for " +
-			"good: kvd node recover"
+	case strings.Contains(err.Error(), "too few voters answer"): // wire value
+		return "start the voters that are down (kvd node ls lists them); if a majority of the " +
+			"voters is permanently lost, run: kvd node recover"
 	case strings.Contains(err.Error(), "accept the loss"):
-		return "to accept it: --accept-loss"
+		return "to accept the data loss, add --accept-loss"
 	case errors.Is(err, replication.ErrInDoubt):
-		return "it may have been made: kvd node ls shows the members"
+		return "the change may have been applied; check the members with kvd node ls"
 	}
 	return ""
 }
@@ -253,10 +282,11 @@ func changeHint(err error) string {
 func listenHint(err error) string {
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
-		return "another program has this port: stop it, or choose one with --listen and --admin"
+		return "another process is using this port; stop it, or choose other ports with --listen " +
+			"and --admin"
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
-		return "this machine has no such address: say where to listen with --listen; a node of a " +
-			"cluster that has moved tells the others by --advertise HOST:PORT"
+		return "this machine has no such address; set --listen to a local address, and if a " +
+			"cluster member has moved, announce its new address with --advertise HOST:PORT"
 	}
 	return ""
 }
@@ -273,41 +303,51 @@ func (p *program) hint(err error, command string) string {
 	case strings.HasPrefix(command, "kvd node") && changeHint(err) != "":
 		return changeHint(err)
 	case errors.Is(err, replication.ErrInDoubt):
-		return "it may have happened; repeating it is harmless unless others write the key"
+		return "the write may have been applied; retrying a put or del is safe unless other " +
+			"clients write the same key"
 	case isLookup && unknown.IsNotFound:
-		return "nobody knows the host " + unknown.Name + ": is --addr right?"
+		return "cannot resolve the host " + unknown.Name + "; check --addr"
 	case errors.Is(err, lsm.ErrLocked):
-		return "another kvd has this directory open: " + insteadOf(command)
+		return "another kvd process has this directory open; " + insteadOf(command)
 	case errors.Is(err, lsm.ErrFormat):
-		return "this directory is not a database of this kvd; give another one with --data"
+		return "this version of kvd cannot read the directory; choose another one with --data"
 	case errors.Is(err, lsm.ErrDiskFull) && (command == "kvd" || command == "kvd serve"):
-		return "nothing is lost: free some space and start it again"
+		return "no data is lost; free some disk space and start the node again"
 	case errors.Is(err, lsm.ErrDiskFull):
-		return "free some space: writes resume by themselves"
+		return "free some disk space; writes then resume automatically"
 	case errors.Is(err, lsm.ErrSuspended):
-		return "the node tries again by itself; its log says what it lacks"
+		return "the node retries automatically; see its log for the cause"
 	case errors.Is(err, lsm.ErrReadOnly):
-		return "the node's log says why it stopped taking writes; restart it once that is mended"
+		return "the node's log explains why it is read-only; fix the cause and restart the node"
 	case errors.Is(err, replication.ErrOverloaded):
-		return "the node has too much to do, try again later"
+		return "the node is overloaded; try again later"
 	case errors.Is(err, netquic.ErrRefused):
 		if p.client.addr == defaultListen {
 			return "is the node running? start one with: kvd"
 		}
-		return "nothing answers at " + p.client.addr + ": is --addr right, is the node running?"
+		return "no node is listening at " + p.client.addr + "; is the node running, and is " +
+			"--addr correct?"
 	case errors.Is(err, netquic.ErrCertRefused):
 		return p.certificateHint()
 	case errors.Is(err, replication.ErrBadRequest):
 		return refusedHint(err.Error())
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, netquic.ErrTimeout):
-		return "no answer in time; is --addr right, is the node running? (--timeout waits longer)"
+		return "no response in time; is the node running, and is --addr correct? To wait " +
+			"longer, raise --timeout"
 	case errors.Is(err, fs.ErrExist):
 		return existsHint(command)
 	case strings.HasPrefix(command, "kvd cert") && errors.Is(err, fs.ErrNotExist):
-		return "make an authority with: kvd cert init; certificates are made where ca.key is"
+		return "run this command where ca.key is, or create a certificate authority with: kvd " +
+			"cert init"
 	case errors.Is(err, fs.ErrPermission):
-		return "this user may not read and write there: change the owner, or choose another place"
+		return "the current user cannot read and write this path; change its owner, or choose " +
+			"another path"
 	}
+	return dataHint(err, command)
+}
+
+// dataHint is hint for errors that concern stored data or its replicas.
+func dataHint(err error, command string) string {
 	if command == "kvd checkpoint" {
 		if h := checkpointHint(err.Error()); h != "" {
 			return h
@@ -320,15 +360,15 @@ func (p *program) hint(err error, command string) string {
 		return ownedHint(command)
 	}
 	if _, ok := errors.AsType[*replication.IdentityError](err); ok {
-		return "start it as it was before, or give another directory with --data; kvd node " +
-			"changes the nodes of a cluster while it runs"
+		return "start the node with its previous flags, or choose another directory with --data; " +
+			"use kvd node to change the members of a running cluster"
 	}
 	if e, ok := errors.AsType[*replication.UnavailableError](err); ok {
 		return unavailableHint(e)
 	}
 	if e, ok := errors.AsType[*lsm.CorruptError](err); ok {
-		return "nothing damaged was served; restore " + e.File + " or the directory from a " +
-			"checkpoint, or write what is left to a new one: kvd debug salvage"
+		return "no corrupt data was served; restore " + e.File + " or the whole directory from a " +
+			"checkpoint, or copy the intact data to a new directory with: kvd debug salvage"
 	}
 	return ""
 }

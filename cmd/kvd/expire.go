@@ -21,8 +21,8 @@ type expiry struct {
 
 func (e *expiry) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.Var(&e.ttl, "ttl", "the value expires after so long, such as 90s, 12h or 7d")
-	f.Var(&e.expires, "expires", "it expires at this time, such as 2030-01-31T18:00:00Z")
+	f.Var(&e.ttl, "ttl", "time to live of the value, such as 90s, 12h or 7d")
+	f.Var(&e.expires, "expires", "expiry time of the value, such as 2030-01-31T18:00:00Z")
 }
 
 func (e *expiry) isGiven() bool { return e.ttl != 0 || !time.Time(e.expires).IsZero() }
@@ -34,7 +34,7 @@ func (e *expiry) fill(o *replication.WriteOptions) {
 // checkExpiry is for every command.
 func checkExpiry(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("ttl") && cmd.Flags().Changed("expires") {
-		return errors.New("give --ttl or --expires, not both")
+		return errors.New("--ttl and --expires cannot be used together")
 	}
 	return nil
 }
@@ -76,7 +76,7 @@ func (m *moment) Set(s string) error {
 			"2030-01-31T18:00:00+01:00")
 	}
 	if !t.After(time.Now()) {
-		return errors.New("is past: a value expires at a time to come")
+		return errors.New("must be in the future")
 	}
 	*m = moment(t)
 	return nil
@@ -88,20 +88,23 @@ func (p *program) expireCommand() *cobra.Command {
 	var e expiry
 	var never bool
 	cmd := &cobra.Command{
-		Use:   "expire KEY --ttl TIME | --expires TIME | --never",
-		Short: "Change when the value of a key expires",
+		Use:   "expire KEY --ttl DURATION | --expires TIME | --never",
+		Short: "Set or remove the expiry time of a key",
+		Long: `Expire changes when the value of KEY expires, without changing the value. If the key
+does not exist, the exit code is 3. If the key has siblings (concurrent values), the command fails;
+replace them with one value first.`,
 		Example: "  kvd expire session --ttl 30m\n" +
-			"  kvd expire session --never        # it stays",
+			"  kvd expire session --never    # remove the expiry time",
 		Args: exactly(1, "a key"),
 	}
 	p.addClientFlags(cmd)
 	addDurabilityFlag(cmd, &durability)
 	addConsistencyFlags(cmd, &o, false, true)
 	e.addFlags(cmd)
-	cmd.Flags().BoolVar(&never, "never", false, "the value stays until it is replaced or deleted")
+	cmd.Flags().BoolVar(&never, "never", false, "remove the expiry time of the value")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if never == e.isGiven() {
-			return usagef("give one of --ttl, --expires and --never")
+			return usagef("specify exactly one of --ttl, --expires and --never")
 		}
 		options, err := o.write(durability)
 		if err != nil {

@@ -12,8 +12,18 @@ import (
 func (p *program) getCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get KEY",
-		Short: "Print the value of a key, byte for byte; exit code 3 if it has none",
-		Args:  exactly(1, "a key"),
+		Short: "Print the value of a key",
+		Long: `Get writes the value of KEY to stdout, byte for byte. A final newline is added only
+on a terminal. If the key does not exist, the exit code is 3.
+
+Concurrent writes can leave a key with several values, called siblings. Get then prints the most
+recently written value on stdout and lists the others on stderr. With -o json, get prints all
+values and the causal context. To resolve the siblings, pass that context to "kvd put --context".`,
+		Example: "  kvd get greeting\n" +
+			"  kvd get photo > photo.jpg\n" +
+			"  kvd get cart/7 -o json              # with siblings, expiry time and context\n" +
+			"  kvd get cart/7 --consistency ALL    # read from every replica",
+		Args: exactly(1, "a key"),
 	}
 	var o consistency
 	p.addClientFlags(cmd)
@@ -84,12 +94,12 @@ func (p *program) writeValues(key []byte, v replication.Values) error {
 	if err := p.writeValue(v.All[0]); err != nil || len(v.All) == 1 {
 		return err
 	}
-	fmt.Fprintf(p.stderr, "kvd get: %d more values, written without knowledge of this one:\n",
-		len(v.All)-1)
+	fmt.Fprintf(p.stderr, "kvd get: the key also has %s from concurrent writes:\n",
+		plural(len(v.All)-1, "sibling value"))
 	for _, other := range v.All[1:] {
 		fmt.Fprintf(p.stderr, "  %s\n", printable(other))
 	}
-	fmt.Fprintf(p.stderr, "keep one, or join them: kvd put %s VALUE --context %s\n",
+	fmt.Fprintf(p.stderr, "to replace all of them with one value: kvd put %s VALUE --context %s\n",
 		printable(key), context)
 	return nil
 }

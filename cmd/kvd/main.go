@@ -67,37 +67,59 @@ func run(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	return code
 }
 
-// rootCommand is the parts list.
+const rootHelp = `kvd is a distributed key-value store in the style of Amazon's Dynamo.
+It runs as a standalone node, or as a cluster that partitions and replicates the data with tunable
+consistency. Applications connect with the Go client, HTTP, or a Redis or memcached client.
+
+This binary is both the server and the command-line client. Without a command, kvd runs a node,
+exactly as "kvd serve" does. The flags below, except for the global flags, configure that node.`
+
+const rootExample = `  kvd                         # run a standalone node on ./kvd-data
+  kvd put greeting hello      # in another terminal: write a key
+  kvd get greeting            # read it back
+  kvd demo                    # watch a temporary cluster survive failures`
+
+const completionHelp = `Completion prints a script that makes a shell complete kvd's commands, flags
+and flag values. The subcommands are bash, zsh, fish and powershell. The help of each one, such as
+"kvd completion bash --help", explains how to install the script.`
+
+// rootCommand builds the tree of all commands.
 func (p *program) rootCommand() *cobra.Command {
 	root := p.serveCommand()
 	root.Use = "kvd"
-	root.Short = "A key-value store: the node and its command line"
-	root.Long = "kvd without a command serves a node, as `kvd serve` does."
+	root.Short = "A distributed key-value store: server and command-line client"
+	root.Long = rootHelp
+	root.Example = rootExample
 	root.Version = version()
 	root.SilenceErrors = true
 	root.SilenceUsage = true
 	root.SuggestionsMinimumDistance = 2
 	root.PersistentPreRunE = p.configure
 	root.SetFlagErrorFunc(flagError)
+	root.SetUsageFunc(printUsage)
 
 	shared := root.PersistentFlags()
-	shared.StringVar(&p.configFile, "config", "", "read settings from this TOML file")
+	shared.StringVar(&p.configFile, "config", "", "TOML file to read settings from")
 	p.addOutputFlag(root)
 
-	root.AddCommand(
-		p.serveCommand(),
-		p.putCommand(), p.getCommand(), p.delCommand(), p.incrCommand(), p.expireCommand(),
-		p.scanCommand(),
-		p.importCommand(), p.exportCommand(),
-		p.statusCommand(), p.healthCommand(), p.checkpointCommand(), p.backupCommand(),
-		p.restoreCommand(), p.compactCommand(),
-		p.adoptCommand(),
-		p.scrubCommand(), p.ringCommand(), p.trustCommand(), p.explainCommand(), p.nodeCommand(),
-		p.bucketCommand(), p.certCommand(),
-		p.debugCommand(), p.demoCommand(), p.configCommand(), p.versionCommand(),
-	)
+	addCommandGroup(root, "Server", p.serveCommand(), p.demoCommand())
+	addCommandGroup(root, "Data", p.putCommand(), p.getCommand(), p.delCommand(), p.incrCommand(),
+		p.expireCommand(), p.scanCommand(), p.importCommand(), p.exportCommand())
+	addCommandGroup(root, "Monitoring", p.statusCommand(), p.healthCommand(), p.ringCommand(),
+		p.explainCommand())
+	addCommandGroup(root, "Cluster management", p.nodeCommand(), p.bucketCommand())
+	addCommandGroup(root, "Security", p.certCommand(), p.trustCommand())
+	addCommandGroup(root, "Backup", p.backupCommand(), p.restoreCommand(), p.checkpointCommand())
+	addCommandGroup(root, "Storage maintenance", p.compactCommand(), p.scrubCommand(),
+		p.debugCommand(), p.adoptCommand())
+	const other = "Other"
+	addCommandGroup(root, other, p.configCommand(), p.versionCommand())
+	root.SetHelpCommandGroupID(other)
+	root.SetCompletionCommandGroupID(other)
 	root.InitDefaultCompletionCmd()
 	if c, _, err := root.Find([]string{"completion"}); err == nil {
+		c.Short = "Print a completion script for bash, zsh, fish or PowerShell"
+		c.Long = completionHelp
 		onlyCommands(c)
 	}
 	completeValues(root)
@@ -108,8 +130,8 @@ func (p *program) rootCommand() *cobra.Command {
 func flagError(cmd *cobra.Command, err error) error {
 	e := &usageError{err: err}
 	if strings.Contains(cmd.Use, "KEY") && !strings.HasPrefix(err.Error(), "invalid argument") {
-		e.hint = "a key or a value that begins with - goes behind --, flags before it; see: " +
-			cmd.CommandPath() + " --help"
+		e.hint = `if a key or value starts with "-", put "--" before it and after all flags; ` +
+			"see: " + cmd.CommandPath() + " --help"
 	}
 	return e
 }
@@ -125,16 +147,17 @@ func onlyCommands(cmd *cobra.Command) {
 			}
 		}
 		if len(args) > 0 {
-			return usagef("unknown command %q; there are: %s", args[0], strings.Join(names, ", "))
+			return usagef("unknown command %q; available commands: %s", args[0],
+				strings.Join(names, ", "))
 		}
-		return usagef("needs one of its commands: %s", strings.Join(names, ", "))
+		return usagef("missing subcommand; available commands: %s", strings.Join(names, ", "))
 	}
 }
 
 func (p *program) versionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "Print the version, as --version does",
+		Short: "Print the version of kvd",
 		Args:  noArgs,
 		RunE: func(*cobra.Command, []string) error {
 			_, err := fmt.Fprintln(p.stdout, "kvd version", version())

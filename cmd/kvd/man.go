@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra/doc"
 )
 
-// With the tag man the binary has one job more: given a directory and nothing else it writes a man
-// page of each command there. It is for who makes packages; kvd itself needs none of what it takes.
+// A binary built with the tag man writes one man page per command if its only argument is an
+// absolute directory path. The tag keeps the dependencies of the generator out of release builds.
 func init() {
 	if len(os.Args) != 2 || !filepath.IsAbs(os.Args[1]) {
 		return

@@ -26,7 +26,7 @@ const (
 func (p *program) addOutputFlag(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringVarP(&p.output, "output", "o", outputTable,
-		"form of output: table, json (one object per line) or raw")
+		"output format: table, json (one object per line) or raw")
 	setting(flags, "output")
 }
 
@@ -139,11 +139,11 @@ func rate(bytes int64, d time.Duration) string {
 	return megabytes(int64(float64(bytes)/max(d.Seconds(), 1e-9))) + "/s"
 }
 
-// grouped prints a count with thousands apart: 12 345.
+// grouped formats a count with thousands separators: 12,345.
 func grouped(n int64) string {
 	s := strconv.FormatInt(n, 10)
 	for i := len(s) - 3; i > 0 && s[i-1] != '-'; i -= 3 {
-		s = s[:i] + " " + s[i:]
+		s = s[:i] + "," + s[i:]
 	}
 	return s
 }

@@ -18,17 +18,17 @@ func expandHome(path string) (string, error) {
 		return path, nil
 	}
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
-		return "", fmt.Errorf("there is one in this directory: write ./%s if that is meant, else "+
-			"write your home directory out", path)
+		return "", fmt.Errorf("the path is ambiguous because it also exists in the current "+
+			"directory; use ./%s for that one, or the full path of your home directory", path)
 	}
 	user, below, _ := strings.Cut(path[1:], "/")
 	if user != "" {
-		return "", fmt.Errorf("write the home directory of %s out, or ./%s for a name in this "+
-			"directory", user, path)
+		return "", fmt.Errorf("cannot expand the home directory of user %s; use the full path, or "+
+			"./%s for a name in the current directory", user, path)
 	}
 	home, err := os.UserHomeDir()
 	if err != nil {
-		return "", fmt.Errorf("no home directory is known (%w): write the path out", err)
+		return "", fmt.Errorf("cannot find your home directory (%w); use the full path", err)
 	}
 	return strings.TrimSuffix(home, "/") + "/" + below, nil
 }

@@ -320,7 +320,7 @@ func (l *lane) tryReopenFull(disk *smallDisk) bool {
 		}
 		l.events["not opened while full"]++
 		if !strings.Contains(err.Error(), "no space left on device") ||
-			!strings.Contains(err.Error(), "nothing is lost: free some space") {
+			!strings.Contains(err.Error(), "no data is lost; free some disk space") {
 			l.t.Fatalf("a node that does not start on a full disk says: %v", err)
 		}
 		l.verify()

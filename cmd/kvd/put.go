@@ -13,20 +13,36 @@ import (
 	"kvd/replication/wire"
 )
 
+const putHelp = `Put sets the value of KEY. If VALUE is "-", the value is read from stdin.
+Put "--" before a key or value that starts with "-", or that is a literal "-".
+
+In a cluster, put first reads the key and then replaces all values that the read returned. With
+--context, put replaces only the values that an earlier "kvd get -o json" returned. Under the
+default bucket rule, values written since that read are kept as siblings (concurrent values).
+--context also works on a standalone node.
+
+The --if-* flags make the write conditional. They require a key in a linearizable bucket, such as
+a key that starts with "atomic/" (see "kvd bucket"). If the condition is not met, nothing is
+written and the exit code is 4. The current value and version are then printed on stderr, and with
+-o json also on stdout.`
+
+const putExample = `  kvd put greeting 'hello, world'
+  kvd put photo - < photo.jpg                       # read the value from stdin
+  kvd put session 4711 --ttl 30m                    # expire after 30 minutes
+  kvd put atomic/leader n1 --if-absent --ttl 30s    # only one client succeeds
+  kvd put -- temperature -5                         # a value that starts with "-"`
+
 func (p *program) putCommand() *cobra.Command {
 	var durability durabilityFlag
 	var o consistency
 	var e expiry
 	var only condition
 	cmd := &cobra.Command{
-		Use:   "put KEY VALUE",
-		Short: "Write a value; - reads it from stdin",
-		Example: "  kvd put greeting 'hello, world'\n" +
-			"  kvd put photo - < photo.jpg\n" +
-			"  kvd put session 4711 --ttl 30m    # it is gone after that\n" +
-			"  kvd put atomic/leader n1 --if-absent --ttl 30s    # one of all who try\n" +
-			"  kvd put -- temperature -5     # what is behind -- is meant as it is, also a - alone",
-		Args: exactly(2, "a key and a value"),
+		Use:     "put KEY VALUE",
+		Short:   "Set the value of a key",
+		Long:    putHelp,
+		Example: putExample,
+		Args:    exactly(2, "a key and a value"),
 	}
 	p.addClientFlags(cmd)
 	addDurabilityFlag(cmd, &durability)
@@ -128,7 +144,7 @@ func makeWrittenJSON(key []byte, w replication.Written) writtenJSON {
 func (p *program) readValue() ([]byte, error) {
 	value, err := io.ReadAll(io.LimitReader(p.stdin, lsm.MaxValueBytes+1))
 	if err != nil {
-		return nil, fmt.Errorf("stdin: %w", err)
+		return nil, fmt.Errorf("read the value from stdin: %w", err)
 	}
 	if len(value) > lsm.MaxValueBytes {
 		return nil, usagef("the value on stdin is too long: must be at most %d bytes",

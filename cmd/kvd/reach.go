@@ -19,17 +19,17 @@ const (
 func timeoutUsage(command string) string {
 	switch command {
 	case "scan", "export":
-		return "how long to wait when nothing more comes"
+		return "how long to wait for more data before failing"
 	case "import":
-		return "how long to go on when nothing gets through; unless given, 2m once a node was " +
-			"reached"
+		return "how long to wait without progress before failing; if not set, the default " +
+			"applies to connecting and 2m to each request"
 	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
 		"pause", "resume", "abort", "recover":
-		return "how long to wait for an answer"
+		return "how long to wait for a response"
 	case "checkpoint", "compact", "scrub", "backup", "restore":
-		return "how long to wait for a connection; the work takes as long as it takes"
+		return "time limit for connecting; does not limit the operation itself"
 	}
-	return "how long all of it may take, connecting included"
+	return "time limit for the whole command, including connecting and retries"
 }
 
 // whole gives a command the time that it has: all that it asks is over by then.
@@ -124,7 +124,7 @@ func (p *program) reachOne(ctx context.Context, addr string) (*reachedNode, erro
 	if errors.Is(err, replication.ErrNoCluster) {
 		n.inCluster, err = false, nil
 		if len(p.client.addrs()) > 1 {
-			err = usagef("addr %q: the node at %s is by itself, a list is for the nodes of a "+
+			err = usagef("addr %q: the node at %s is standalone; a list of addresses requires a "+
 				"cluster", p.client.addr, addr)
 		}
 	}

@@ -19,24 +19,37 @@ type keyRange struct {
 
 func (r *keyRange) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&r.prefix, "prefix", "", "only keys that start so")
-	f.StringVar(&r.from, "from", "", "only keys at or after this one")
-	f.StringVar(&r.to, "to", "", "only keys before this one")
+	f.StringVar(&r.prefix, "prefix", "", "select only keys that start with this prefix")
+	f.StringVar(&r.from, "from", "", "start of the key range (inclusive)")
+	f.StringVar(&r.to, "to", "", "end of the key range (exclusive)")
 }
 
 // bounds returns the range as [lower, upper); an empty bound is open.
 func (r *keyRange) bounds() (lower, upper []byte, err error) {
 	if r.prefix == "" {
 		if r.from != "" && r.to != "" && r.from > r.to {
-			return nil, nil, usagef("--from %q is after --to %q", r.from, r.to)
+			return nil, nil, usagef("--from %q sorts after --to %q", r.from, r.to)
 		}
 		return []byte(r.from), []byte(r.to), nil
 	}
 	if r.from != "" || r.to != "" {
-		return nil, nil, usagef("--prefix excludes --from and --to")
+		return nil, nil, usagef("--prefix cannot be used with --from or --to")
 	}
 	return []byte(r.prefix), door.PrefixEnd([]byte(r.prefix)), nil
 }
+
+const scanHelp = `Scan prints one line per key, with a tab between the key and its value.
+
+A standalone node returns the keys in sorted order. A cluster returns one partition after another,
+so keys are sorted only within a partition. Keys with the same hash tag (the part in braces, as in
+{cart7}items) are in the same partition.
+
+If a key has siblings (concurrent values), scan prints the most recently written value and reports
+the number of such keys on stderr. With -o json, scan prints all values.`
+
+const scanExample = `  kvd scan --prefix user/
+  kvd scan --from a --to n --limit 100
+  kvd scan --keys-only`
 
 func (p *program) scanCommand() *cobra.Command {
 	var keys keyRange
@@ -44,15 +57,17 @@ func (p *program) scanCommand() *cobra.Command {
 	var keysOnly bool
 	var o consistency
 	cmd := &cobra.Command{
-		Use:   "scan",
-		Short: "List pairs in the order of their keys (in a cluster: partition by partition)",
-		Args:  noArgs,
+		Use:     "scan",
+		Short:   "List keys and their values",
+		Long:    scanHelp,
+		Example: scanExample,
+		Args:    noArgs,
 	}
 	p.addClientFlags(cmd)
 	keys.addFlags(cmd)
 	addConsistencyFlags(cmd, &o, true, false)
-	cmd.Flags().IntVar(&limit, "limit", 0, "at most so many (0: all)")
-	cmd.Flags().BoolVar(&keysOnly, "keys-only", false, "leave the values out")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list; 0 means no limit")
+	cmd.Flags().BoolVar(&keysOnly, "keys-only", false, "print keys without their values")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		lower, upper, err := keys.bounds()
 		if err != nil {
@@ -118,7 +133,7 @@ func (p *program) scan(keysOnly bool, walk func(print printValues) error) error 
 		err = errors.Join(err, flush)
 	}
 	if several > 0 {
-		fmt.Fprintf(p.stderr, "kvd scan: %s with more values than the one shown; see: "+
+		fmt.Fprintf(p.stderr, "kvd scan: found %s with sibling values that are not shown; see: "+
 			"kvd get %s\n", plural(several, "key"), first)
 	}
 	return err

@@ -42,16 +42,31 @@ type serveSettings struct {
 	isImplied bool            // tls: nobody has said that the node is one of a cluster
 }
 
+const serveHelp = `Serve runs a node. A new node is standalone unless --id, --join or --cluster
+makes it a member of a cluster. On its first start, the node creates its data directory. A
+standalone node also creates the key that identifies it to clients, in the subdirectory tls.
+
+On SIGTERM, SIGINT or SIGHUP, the node finishes the requests in progress and closes the database.
+A second SIGTERM or SIGINT ends the process immediately, without losing any write that was
+acknowledged as durable. If the data directory or a port is in use at startup, the node waits up
+to one second for it, so a killed node can be restarted right away.
+
+Each flag can also be set in the environment (--log-level is KVD_LOG_LEVEL) or in the TOML file
+named by --config.`
+
+const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standalone node
+  kvd serve --redis 127.0.0.1:6379             # also accept Redis clients
+  kvd serve --id n1 --tls tls --data n1        # bootstrap a new cluster
+  kvd serve --join 127.0.0.1:7400 --tls tls --data n2    # add a node on the same machine
+  kvd serve --join n3.invite                   # join with a file from "kvd node invite"`
+
 func (p *program) serveCommand() *cobra.Command {
 	s := serveSettings{memtable: 64 << 20, cache: 64 << 20, client: &p.client}
 	cmd := &cobra.Command{
-		Use:   "serve",
-		Short: "Run a node until SIGTERM or SIGINT",
-		Long: `Serve runs a node. The first start makes the data directory and, in its tls
-directory, the key that clients know the node by. SIGTERM, SIGINT or SIGHUP lets requests in
-progress finish and closes the database; a second SIGTERM or SIGINT ends the process at once, which
-loses nothing that was acknowledged as durable. A node waits up to a second for a directory and for
-ports in use, so that one that was just killed can be replaced at once.`,
+		Use:     "serve",
+		Short:   "Run a standalone node or a member of a cluster",
+		Long:    serveHelp,
+		Example: serveExample,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				return nil
@@ -65,30 +80,34 @@ ports in use, so that one that was just killed can be replaced at once.`,
 	}
 	f := cmd.Flags()
 	f.StringVar(&s.data, "data", "./kvd-data", "data directory")
-	f.StringVar(&s.listen, "listen", defaultListen, "serve clients here, QUIC on this UDP port")
+	f.StringVar(&s.listen, "listen", defaultListen,
+		"UDP address for the native QUIC protocol, used by clients and other nodes")
 	f.StringVar(&s.admin, "admin", defaultAdmin,
-		"a page for browsers, metrics, health and profiles here, HTTP; off: none")
+		`HTTP address for the web page, metrics, health checks and profiles, or "off"`)
 	s.http.addFlags(f)
 	s.redis.addFlags(f, "redis", "Redis", "FLUSHALL and FLUSHDB")
 	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
 	s.backups.addFlags(f)
 	s.tier.addFlags(f)
 	f.Var(&s.memtable, "memtable",
-		"size of one memtable; up to three hold writes, two more are kept for reuse")
-	f.Var(&s.cache, "cache", "memory for data blocks of tables")
+		"size of one memtable, 64KiB to 4GiB; a node keeps up to five in memory")
+	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it")
 	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
-		"how long requests under way may take when the node stops")
+		"how long to wait for requests in progress when the node shuts down")
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
-		"time within which everything on disk is read and checked, over and over; 0: never")
-	f.StringVar(&s.logLevel, "log-level", "info", "debug, info, warn or error")
+		"period in which the background scrub verifies all data on disk once; 0 disables it")
+	f.StringVar(&s.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.BoolVar(&s.anyClient, "insecure-any-client", false,
-		"listen beyond this machine although every client is let in")
+		"allow unauthenticated clients when --listen is not a loopback address")
 	f.BoolVar(&s.anyAdmin, "insecure-any-admin", false,
-		"show metrics and profiles to other machines, to all who reach the port")
-	f.BoolVar(&s.withStdin, "with-stdin", false, "stop when stdin ends")
+		"allow a non-loopback --admin address, which exposes metrics and profiles without "+
+			"authentication")
+	f.BoolVar(&s.withStdin, "with-stdin", false, "shut down when stdin is closed")
 	_ = f.MarkHidden("with-stdin") // fails only for a flag that does not exist
 	addClusterFlags(cmd, &s)
-	p.addKnownNodesFlag(cmd)
+	p.addKnownNodesFlag(cmd, "file in which a node on a loopback address records its public key "+
+		"for local clients")
+	groupFlags(f, serverFlagGroups...)
 	setting(f, "data", "listen", "admin", "memtable", "cache", "drain-timeout", "scrub-period",
 		"log-level", "insecure-any-client", "insecure-any-admin")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -126,7 +145,7 @@ func (s *serveSettings) check() error {
 		return usagef("memtable %v: must be 64KiB to 4GiB", &s.memtable)
 	}
 	if s.cache != 0 && s.cache < cacheMin {
-		return usagef("cache %v: must be 64KiB at least, or 0 for none", &s.cache)
+		return usagef("cache %v: must be at least 64KiB, or 0 to disable the cache", &s.cache)
 	}
 	if s.drain < 0 {
 		return usagef("drain-timeout %v: must not be negative", s.drain)
@@ -143,12 +162,13 @@ func (s *serveSettings) check() error {
 // checkReach refuses ports that would be open to other machines, unless one insists.
 func (s *serveSettings) checkReach() error {
 	if !s.inCluster() && !s.anyClient && !netquic.IsLoopback(s.listen) {
-		return usagef("%s can be reached from other machines and would let in every client there; "+
-			"listen on 127.0.0.1, or say --insecure-any-client", s.listen)
+		return usagef("%s can be reached from other machines, and a standalone node does not "+
+			"authenticate clients; listen on 127.0.0.1, or add --insecure-any-client", s.listen)
 	}
 	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
-		return usagef("%s can be reached from other machines and would show metrics and profiles "+
-			"to all there; take 127.0.0.1, or say --insecure-any-admin", s.admin)
+		return usagef("%s can be reached from other machines, and the admin listener does not "+
+			"authenticate clients; set --admin to 127.0.0.1:PORT, or add --insecure-any-admin",
+			s.admin)
 	}
 	if err := s.http.check(s.inCluster()); err != nil {
 		return err
@@ -247,7 +267,7 @@ func (s *serveSettings) openData(ctx context.Context, before *succession,
 			Tier: s.tier.options(s.inCluster()), Restore: s.restoring.source})
 	})
 	if errors.Is(err, lsm.ErrNoTier) {
-		err = fmt.Errorf("%w: say which by --tier", err)
+		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
 	}
 	if err == nil {
 		if err = replication.CheckRecords(db); err != nil {
@@ -301,7 +321,7 @@ func (s *serveSettings) live(ctx context.Context, n *servedNode, h *health, log 
 		return err // nobody asked it to stop
 	case why := <-n.gone():
 		if why == nil {
-			log.Info("this node holds nothing any more and is no member of the cluster")
+			log.Info("this node is decommissioned and is no longer a member of the cluster")
 			defer s.tier.leave(h.db, log)
 		} else if errors.Is(why, replication.ErrGivenUp) {
 			why = s.dismissal()
@@ -336,7 +356,7 @@ func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger
 		err = netquic.Remember(file, at.String(), pin)
 	}
 	if err != nil {
-		log.Warn("cannot leave the key of this node for its clients", "error", err)
+		log.Warn("cannot record this node's public key in the known-nodes file", "error", err)
 	}
 }
 
@@ -345,7 +365,7 @@ func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger
 // on until its client's deadline.
 func drain(s serveSettings, h *health, n *servedNode, served <-chan error, giveUp func(),
 	log *slog.Logger) error {
-	log.Info("stopping: no new requests from here on", "timeout", s.drain.String())
+	log.Info("shutting down; new requests are rejected", "timeout", s.drain.String())
 	h.drain()
 	ctx, cancel := context.WithTimeout(context.Background(), s.drain)
 	defer cancel()
@@ -353,7 +373,7 @@ func drain(s serveSettings, h *health, n *servedNode, served <-chan error, giveU
 	n.node.Drain()
 	defer context.AfterFunc(ctx, giveUp)()
 	if err := n.server.Shutdown(ctx); err != nil {
-		log.Warn("some requests were cut off", "error", err)
+		log.Warn("some requests were aborted at shutdown", "error", err)
 	}
 	return <-served
 }
@@ -421,10 +441,10 @@ func (p *program) greet(s serveSettings, n *servedNode, admin string, opened tim
 		byHTTP = "  curl " + url + "/\n"
 	}
 	if admin != "off" {
-		byHTTP += "\nIn a browser: " + pageURL(admin) + "\n"
+		byHTTP += "\nWeb page: " + pageURL(admin) + "\n"
 	}
-	_, err := fmt.Fprintf(p.stdout, `kvd serves %s at %s (HTTP: %s).
-Try, in another terminal:
+	_, err := fmt.Fprintf(p.stdout, `kvd is serving %s at %s (HTTP: %s).
+Try these commands in another terminal:
 
   kvd put greeting 'hello, world'%s
   kvd get greeting%s

@@ -9,15 +9,18 @@ import (
 func (p *program) trustCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "trust ADDR KEY",
-		Short: "Have this user's clients take the node at an address for the one with this key",
-		Long: `Trust writes the key of a node into the file of known nodes, in the place of
-another one that clients knew it by. That is for a node on another machine, and for one that was
-set up anew; the log of a node prints its key when it starts ("pin"). Nodes of a cluster need none
-of this.`,
+		Short: "Pin the public key of the standalone node at an address",
+		Long: `Trust records KEY as the public key of the node at ADDR in the known-nodes file,
+replacing any previous key for that address. Clients that use this file reject a node that presents
+a different key.
+
+Run it before you connect to a standalone node on another machine, and after the key of a node has
+changed. A node logs its key at startup, in the field "pin". Clusters do not need this command,
+because clients verify cluster members with the cluster's certificate authority (--tls).`,
 		Example: "  kvd trust 10.0.0.7:7400 sha256:5e20...",
 		Args:    exactly(2, "an address and a key"),
 	}
-	p.addKnownNodesFlag(cmd)
+	p.addKnownNodesFlag(cmd, knownNodesUsage)
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if err := checkAddress("addr", args[0]); err != nil {
 			return err

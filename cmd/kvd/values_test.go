@@ -62,7 +62,7 @@ func TestDidYouMean(t *testing.T) {
 	known := []string{"cache", "listen", "memtable"}
 	for name, want := range map[string]string{
 		"memtabel": `; did you mean "memtable"?`, "Listen": `; did you mean "listen"?`,
-		"wholly-else": "; the keys are cache, listen, memtable",
+		"wholly-else": "; valid keys: cache, listen, memtable",
 	} {
 		if got := didYouMean(name, known); got != want {
 			t.Errorf("%s%s, want %s", name, got, want)
@@ -94,8 +94,8 @@ func TestUnits(t *testing.T) {
 			t.Errorf("%d bytes print as %s, want %s", n, got, want)
 		}
 	}
-	for n, want := range map[int64]string{0: "0", 999: "999", 1000: "1 000",
-		-1234567: "-1 234 567"} {
+	for n, want := range map[int64]string{0: "0", 999: "999", 1000: "1,000",
+		-1234567: "-1,234,567"} {
 		if got := grouped(n); got != want {
 			t.Errorf("%d prints as %s, want %s", n, got, want)
 		}
@@ -192,7 +192,7 @@ func TestImportNoticesWhatTheStoreDoesWrong(t *testing.T) {
 		want  string
 	}{
 		"fails": {&stubborn{failAt: 3}, "no more"},
-		"loses": {&stubborn{lose: true}, "read k"},
+		"loses": {&stubborn{lose: true}, "verify k"},
 	} {
 		db, err := lsm.Open(t.TempDir(), lsm.Options{MemtableBytes: 1 << 20})
 		if err != nil {

@@ -1,0 +1,114 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"kvd/replication/wire"
+)
+
+// newRootCommand returns the command tree as "kvd --help" sees it.
+func newRootCommand() *cobra.Command {
+	root := (&program{origins: map[string]string{}}).rootCommand()
+	root.InitDefaultHelpCmd()
+	return root
+}
+
+// commandTree returns cmd and all of its visible descendants, parents first.
+func commandTree(cmd *cobra.Command) []*cobra.Command {
+	all := []*cobra.Command{cmd}
+	for _, c := range cmd.Commands() {
+		if c.IsAvailableCommand() {
+			all = append(all, commandTree(c)...)
+		}
+	}
+	return all
+}
+
+func findCommand(t *testing.T, root *cobra.Command, name string) *cobra.Command {
+	t.Helper()
+	cmd, _, err := root.Find([]string{name})
+	if err != nil || cmd.Name() != name {
+		t.Fatalf("command %s not found: %v", name, err)
+	}
+	return cmd
+}
+
+func TestEveryCommandHasAGroup(t *testing.T) {
+	root := newRootCommand()
+	for _, cmd := range root.Commands() {
+		if !root.ContainsGroup(cmd.GroupID) {
+			t.Errorf("%s has no group; add it with addCommandGroup in rootCommand", cmd.CommandPath())
+		}
+	}
+}
+
+func TestEveryServerFlagHasAGroup(t *testing.T) {
+	root := newRootCommand()
+	for _, cmd := range []*cobra.Command{root, findCommand(t, root, "serve")} {
+		own, _ := splitUngroupedFlags(cmd)
+		for _, f := range own {
+			t.Errorf("%s --%s has no group; add it to serverFlagGroups", cmd.CommandPath(), f.Name)
+		}
+	}
+}
+
+func TestHelpListsEveryFlagAndCommandOnce(t *testing.T) {
+	for _, cmd := range commandTree(newRootCommand()) {
+		var stdout, stderr bytes.Buffer
+		args := append(strings.Fields(cmd.CommandPath())[1:], "--help")
+		if code := run(args, strings.NewReader(""), &stdout, &stderr); code != exitDone || stderr.Len() > 0 {
+			t.Fatalf("%s --help: exit code %d, stderr %q", cmd.CommandPath(), code, &stderr)
+		}
+		help := stdout.String()
+		listed := map[string]int{}
+		for line := range strings.Lines(help) {
+			// The name of a flag starts in column 6; wrapped descriptions are indented further.
+			if len(line) > 8 && line[6:8] == "--" && (line[:6] == "      " || line[2] == '-') {
+				listed[strings.Fields(line[8:])[0]]++
+			}
+			if n := len(strings.TrimRight(line, "\n")); n > helpColumns && strings.HasPrefix(line, "      ") {
+				t.Errorf("%s --help has a flag description of %d columns: %s", cmd.CommandPath(), n, line)
+			}
+		}
+		_ = cmd.InheritedFlags() // adds them to cmd.Flags
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			if !f.Hidden && listed[f.Name] != 1 || f.Hidden && listed[f.Name] != 0 {
+				t.Errorf("%s --help lists --%s %d times", cmd.CommandPath(), f.Name, listed[f.Name])
+			}
+		})
+		for _, sub := range cmd.Commands() {
+			line := fmt.Sprintf("\n  %-*s %s\n", sub.NamePadding(), sub.Name(), sub.Short)
+			if n := strings.Count(help, line); n != 1 && sub.IsAvailableCommand() {
+				t.Errorf("%s --help lists %s %d times", cmd.CommandPath(), sub.Name(), n)
+			}
+		}
+	}
+}
+
+// Servers of different versions send the same error with and without a package prefix.
+func TestServerErrorsGetHintsAndLosePackagePrefixes(t *testing.T) {
+	for text, hint := range map[string]string{
+		"context: belongs to another key": "--context must be the context",
+		"consistency 5 of 3 replicas":     "cannot exceed the number of replicas",
+	} {
+		for _, prefix := range []string{"", "replication: "} {
+			var stderr bytes.Buffer
+			p := &program{stderr: &stderr}
+			code := p.report(nil, &wire.RemoteError{Text: prefix + text, Sentinel: wire.ErrBadRequest})
+			got := stderr.String()
+			if code != exitUsage || !strings.Contains(got, text) || !strings.Contains(got, hint) ||
+				strings.Contains(got, "replication: ") {
+				t.Errorf("%q: exit code %d, stderr %q", prefix+text, code, got)
+			}
+		}
+	}
+	if got := errorText(&notFoundError{[]byte("replication: lag")}); got != "not found: replication: lag" {
+		t.Errorf("a key was changed: %q", got)
+	}
+}
