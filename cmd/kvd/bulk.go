@@ -77,7 +77,8 @@ func openOffline(dir string, readOnly bool) (*lsm.DB, error) {
 	}
 	db, err := lsm.Open(dir, lsm.Options{ReadOnly: readOnly})
 	if errors.Is(err, lsm.ErrNoTier) {
-		return nil, fmt.Errorf("open %s: %w: start the node with --tier, and ask that", dir, err)
+		return nil, fmt.Errorf("open %s: %w; start the node with --tier, then run this command "+
+			"against the node", dir, err)
 	}
 	if err == nil && !readOnly {
 		err = replication.FoundAlone(db)
@@ -240,10 +241,10 @@ func (r *bulkReport) printNotes(p *program, command string) {
 		if i == shown && p.output != outputJSON {
 			break
 		}
-		fmt.Fprintf(p.stderr, "%s: left out: %v\n", command, n)
+		fmt.Fprintf(p.stderr, "%s: skipped: %v\n", command, n)
 	}
 	if more := r.failed + r.passed - shown; more > 0 && p.output != outputJSON {
-		fmt.Fprintf(p.stderr, "%s: left out: and %d more\n", command, more)
+		fmt.Fprintf(p.stderr, "%s: skipped: %d more\n", command, more)
 	}
 }
 
@@ -295,13 +296,13 @@ func (r *bulkReport) summary(did string) string {
 	defer r.mu.Unlock()
 	line := fmt.Sprintf("%s %s, %s", did, plural(r.pairs, "pair"), megabytes(r.bytes))
 	if r.equal > 0 {
-		line += fmt.Sprintf("; %d were there already", r.equal)
+		line += fmt.Sprintf("; %d already present", r.equal)
 	}
 	if r.verified > 0 {
-		line += fmt.Sprintf("; %d read back and compared", r.verified)
+		line += fmt.Sprintf("; %d verified", r.verified)
 	}
 	if n := r.failed + r.passed; n > 0 {
-		line += fmt.Sprintf("; %d left out", n)
+		line += fmt.Sprintf("; %d skipped", n)
 	}
 	return line
 }
@@ -313,5 +314,5 @@ func (r *bulkReport) outcome(what string) error {
 	if r.failed == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d of the %s could not be taken; see above", r.failed, what)
+	return fmt.Errorf("%d of the %s were skipped because of errors; see above", r.failed, what)
 }

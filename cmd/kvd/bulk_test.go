@@ -39,7 +39,7 @@ func TestExportToFile(t *testing.T) {
 		}
 	}
 	_, err := new(program).openSink(exportOptions{jsonl: name}, new(bulkReport))
-	if err == nil || !strings.Contains(err.Error(), "exists: give a new file") {
+	if err == nil || !strings.Contains(err.Error(), "already exists; remove it") {
 		t.Errorf("over a file: %v", err)
 	}
 }
@@ -59,7 +59,7 @@ func TestExportsDoNotMix(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = new(program).openSink(o, new(bulkReport))
-		if err == nil || !strings.Contains(err.Error(), "another process writes") {
+		if err == nil || !strings.Contains(err.Error(), "is locked by another process") {
 			t.Errorf("a second export at once: %v", err)
 		}
 		if err := first.finish(true); err != nil {
@@ -79,7 +79,7 @@ func TestExportsDoNotMix(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := new(program).openSink(exportOptions{jsonl: other}, new(bulkReport))
-		if err == nil || !strings.Contains(err.Error(), "is in the way") {
+		if err == nil || !strings.Contains(err.Error(), "was not left by an earlier run") {
 			t.Errorf("over somebody's %q: %v", text, err)
 		}
 		if got, err := os.ReadFile(other + ".partial"); err != nil || string(got) != text {
@@ -169,26 +169,26 @@ func TestParsePairRefuses(t *testing.T) {
 	for line, want := range map[string]string{
 		`{"key":"k","value":"v"}}`:           "more than one object",
 		`{"key":"k","value":"v"}]`:           "more than one object",
-		`{"key":"k","value":"\ud800"}`:       `\ud800 is half a character`,
-		`{"key":"k","value":"\\\udc00x"}`:    `\udc00 is half a character`,
-		`{"key":"\ud83d\u0041","value":"v"}`: `\ud83d is half a character`,
-		`{"key":"\uD83D","value":"v"}`:       `\uD83D is half a character`,
+		`{"key":"k","value":"\ud800"}`:       `\ud800 is an unpaired surrogate`,
+		`{"key":"k","value":"\\\udc00x"}`:    `\udc00 is an unpaired surrogate`,
+		`{"key":"\ud83d\u0041","value":"v"}`: `\ud83d is an unpaired surrogate`,
+		`{"key":"\uD83D","value":"v"}`:       `\uD83D is an unpaired surrogate`,
 
-		`{"key":"a","value":"b","key":"c"}`:          `"key" is there twice`,
-		`{"key":"a","value":"b","KEY":"c"}`:          `"KEY" is there twice`,
-		`{"key":7,"value":"v"}`:                      `"key" is a number and must be a string`,
-		`{"key":"k","value":true}`:                   `"value" is a boolean and must be`,
-		`{"key":"k","value":["a"],"ttl":1}`:          `"value" is an array and must be`,
-		`{"key":"k","value":{"key":"a"}}`:            `"value" is an object and must be`,
-		`{"key":"k","value":null}`:                   `needs one of "value" and "value_b64" that is not null`,
-		`{"key":"k","value":"v","value_b64":"dg=="}`: `needs one of "value"`,
+		`{"key":"a","value":"b","key":"c"}`:          `duplicate field "key"`,
+		`{"key":"a","value":"b","KEY":"c"}`:          `duplicate field "KEY"`,
+		`{"key":7,"value":"v"}`:                      `"key" is a number but must be a string`,
+		`{"key":"k","value":true}`:                   `"value" is a boolean but must be`,
+		`{"key":"k","value":["a"],"ttl":1}`:          `"value" is an array but must be`,
+		`{"key":"k","value":{"key":"a"}}`:            `"value" is an object but must be`,
+		`{"key":"k","value":null}`:                   `exactly one of "value" and "value_b64" must be set`,
+		`{"key":"k","value":"v","value_b64":"dg=="}`: `exactly one of "value"`,
 		`{"key":"k","value_b64":"%"}`:                `"value_b64" is not base64`,
 		`{"key":"k","value":"v","ttl":{}}`:           `unknown field "ttl"`,
 		`{"key":"k","value":"v`:                      "ends in the middle",
 		`{"key":"k","value":"v",`:                    "ends in the middle",
-		`{"key":"k","value":'v'}`:                    "no JSON at byte 20",
-		`k,v`:                                        "k,v is no JSON object",
-		``:                                           `"" is no JSON object`,
+		`{"key":"k","value":'v'}`:                    "invalid JSON at byte 20",
+		`k,v`:                                        "k,v is not a JSON object",
+		``:                                           `"" is not a JSON object`,
 		"{\"key\":\"k\",\"value\":\"Z\xfcrich\"}":    "save the file as UTF-8",
 	} {
 		_, _, _, err := parsePair([]byte(line))
@@ -237,7 +237,7 @@ func TestDirectorySinkTakesAnyName(t *testing.T) {
 		t.Fatal(err)
 	}
 	if report.failed != 0 {
-		t.Errorf("left out: %v", report.notes)
+		t.Errorf("skipped: %v", report.notes)
 	}
 	root, err := os.OpenRoot(dir)
 	if err != nil {
@@ -265,7 +265,7 @@ func TestBulkReportIsHarmlessToTerminals(t *testing.T) {
 	if err := r.conclude(p, "kvd import", "imported", nil); err != nil {
 		t.Fatal(err)
 	}
-	want := `kvd import: left out: "a\x1b[31m": open a\x1b[31m: no` + "\n"
+	want := `kvd import: skipped: "a\x1b[31m": open a\x1b[31m: no` + "\n"
 	if errs.String() != want {
 		t.Errorf("prints %q, want %q", errs.String(), want)
 	}

@@ -21,35 +21,46 @@ type exportOptions struct {
 	resume           bool
 }
 
+const exportHelp = `Export writes all keys and values, or a range of them, in one of two formats.
+With --jsonl, each key becomes one line of JSON in FILE, or on stdout if FILE is "-". With --dir,
+each key becomes a file under DIR; for example, the key "a/b" becomes DIR/a/b.
+
+With --dir, the following keys are skipped and the exit code is 1. Use --jsonl to export them.
+
+  - keys that are not valid relative paths, such as "../x", "/x" and "a//b"
+  - keys whose path conflicts with another key, such as "a" and "a/b"
+  - keys with an expiry time
+
+If a key has siblings (concurrent values), only the most recently written value is exported, and
+the exit code is 1. Run "kvd get KEY" to see the siblings and the command that resolves them.
+
+A running node keeps accepting writes during an export, so the result is not a point-in-time
+snapshot. For a snapshot of a standalone node, create a checkpoint and export it with --data.`
+
+const exportExample = `  kvd export --jsonl all.jsonl
+  kvd export --dir photos --prefix photo/
+  kvd export --data snapshot --jsonl -    # read a checkpoint without a running node`
+
 func (p *program) exportCommand() *cobra.Command {
 	var o exportOptions
 	cmd := &cobra.Command{
-		Use:   "export --dir DIR | --jsonl FILE",
-		Short: "Write the store out as a directory of files, or as lines of JSON",
-		Long: `Export writes every pair as a file below DIR: the key "a/b" becomes DIR/a/b. With
---jsonl every pair becomes a line of FILE (- is stdout).
-
-A key that is no path below DIR ("../x", "/x", "a//b"), or that needs a file where another key
-needs a directory, or whose value expires, is left out and makes the exit code 1: export such keys
-with --jsonl. Of several
-values that a key has the one that was written last is exported, and the exit code
-is 1: keep one or join them first (kvd get KEY says how).
-
-A running node is read page by page while it goes on taking writes. For one moment of everything,
-take a checkpoint and export that with --data.`,
-		Args: noArgs,
+		Use:     "export --dir DIR | --jsonl FILE",
+		Short:   "Dump keys to a JSON Lines file or a directory of files",
+		Long:    exportHelp,
+		Example: exportExample,
+		Args:    noArgs,
 	}
 	p.addClientFlags(cmd)
 	f := cmd.Flags()
-	f.StringVar(&o.dir, "dir", "", "write files below this directory, which must be new or empty")
-	f.StringVar(&o.jsonl, "jsonl", "", "write pairs to this new file, - for stdout")
-	f.StringVar(&o.data, "data", "", "read this data directory or checkpoint, without a node")
+	f.StringVar(&o.dir, "dir", "", "write one file per key to this new or empty directory")
+	f.StringVar(&o.jsonl, "jsonl", "", `write JSON Lines to this new file, or to stdout if "-"`)
+	f.StringVar(&o.data, "data", "", "read this data directory or checkpoint instead of a node")
 	f.BoolVar(&o.resume, "resume", false,
-		"DIR may hold files: equal ones stay, others are replaced")
+		"allow a non-empty --dir; existing files are overwritten only if their content differs")
 	o.keys.addFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if (o.dir == "") == (o.jsonl == "") {
-			return usagef("give one of --dir and --jsonl")
+			return usagef("specify exactly one of --dir and --jsonl")
 		}
 		return p.runExport(cmd.Context(), o)
 	}
@@ -80,8 +91,8 @@ func (p *program) runExport(ctx context.Context, o exportOptions) (err error) {
 	show := p.startProgress("export", -1)
 	err = s.scan(ctx, lower, upper, 0, func(key []byte, v replication.Values) error {
 		if others := len(v.All) - 1; others > 0 {
-			report.leaveOut(string(key), fmt.Sprintf("%s besides the one that was written "+
-				"last; see: kvd get %s", plural(others, "value"), printable(key)), true)
+			report.leaveOut(string(key), fmt.Sprintf("%s (only the latest value is exported); "+
+				"see: kvd get %s", plural(others, "sibling value"), printable(key)), true)
 		}
 		show.add(len(v.All[0]))
 		return to.write(key, v.All[0], endOf(v, 0))
@@ -93,7 +104,7 @@ func (p *program) runExport(ctx context.Context, o exportOptions) (err error) {
 	} else {
 		did := "exported"
 		if err != nil {
-			did = "broke off: wrote"
+			did = "export incomplete: wrote"
 		}
 		err = report.conclude(p, "kvd export", did, err)
 	}

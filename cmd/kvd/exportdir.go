@@ -43,7 +43,7 @@ func newDirectorySink(dir string, resume bool, report *bulkReport) (*directorySi
 		return nil, errors.Join(err, root.Close())
 	}
 	if servesData(root, ".") { // it has locked the directory too
-		err = fmt.Errorf("%s is the data directory of a running kvd: give another one", dir)
+		err = fmt.Errorf("%s is the data directory of a running kvd; choose another one", dir)
 	} else {
 		err = lockOutput(lock, dir)
 	}
@@ -69,7 +69,8 @@ func mustBeEmpty(dir string) error {
 		err = nil
 	}
 	if err == nil && len(names) > 0 {
-		err = fmt.Errorf("%s is not empty: give a new directory, or --resume to go on there", dir)
+		err = fmt.Errorf("%s is not empty; choose a new directory, or add --resume to continue "+
+			"an export", dir)
 	}
 	return errors.Join(err, f.Close())
 }
@@ -79,7 +80,7 @@ func mustBeEmpty(dir string) error {
 func (s *directorySink) write(key, value []byte, end time.Time) error {
 	name := string(key)
 	if !end.IsZero() {
-		s.report.leaveOut(name, "its value expires, which a file cannot say", true)
+		s.report.leaveOut(name, "a file cannot store the key's expiry time; use --jsonl", true)
 		return nil
 	}
 	if reason := notAPath(name); reason != "" {
@@ -102,8 +103,8 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 		return err
 	case errors.Is(err, syscall.ENOTDIR), errors.Is(err, syscall.EISDIR),
 		errors.Is(err, fs.ErrExist):
-		s.report.leaveOut(name, "another key needs a file where this one needs a "+
-			"directory, or the reverse: "+err.Error(), true)
+		s.report.leaveOut(name, "the path conflicts with the file or directory of another key: "+
+			err.Error(), true)
 	default:
 		s.report.leaveOut(name, err.Error(), true)
 	}
@@ -124,14 +125,14 @@ func (s *directorySink) holds(name string, value []byte) bool {
 // notAPath says why a key names no file below a directory; empty when it does.
 func notAPath(key string) string {
 	if strings.ContainsRune(key, 0) {
-		return "a file name cannot hold a zero byte"
+		return "a file name cannot contain a NUL byte"
 	}
 	for element := range strings.SplitSeq(key, "/") {
 		switch {
 		case element == "", element == ".", element == "..":
-			return "not a path below the directory"
+			return "the key is not a valid relative path"
 		case len(element) > nameMaxBytes:
-			return fmt.Sprintf("a file name of more than %d bytes", nameMaxBytes)
+			return fmt.Sprintf("a file name cannot be longer than %d bytes", nameMaxBytes)
 		}
 	}
 	return ""

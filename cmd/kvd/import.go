@@ -26,42 +26,48 @@ type importOptions struct {
 	skipLarge       bool
 }
 
+const importHelp = `Import loads key-value pairs from FILE, or from stdin if FILE is "-".
+The input may be compressed with gzip. Its format is detected automatically unless --form is given:
+
+  csv    a header with the columns key and value, then one pair per row; separated by , ; | or tab
+  tsv    the same, separated by tabs
+  json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
+  jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
+  redis  one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli
+
+With --dir, import loads every regular file under DIR. The key is the path of the file relative to
+DIR, and the value is its content.
+
+Invalid records are skipped and listed on stderr, and the exit code is then 1. When import reports
+success, all data is on disk, regardless of --durability. To continue an interrupted import, run
+the same command with --resume.`
+
+const importExample = `  kvd import users.csv --columns id,name
+  kvd import --dir /etc --prefix etc/
+  kvd export --jsonl - --addr old:7400 | kvd import --jsonl -`
+
 func (p *program) importCommand() *cobra.Command {
 	o := importOptions{durability: durabilityFlag(lsm.Async)}
 	var jsonl string
 	cmd := &cobra.Command{
-		Use:   "import FILE | --dir DIR",
-		Short: "Write the pairs of a file, or a directory of files, into the store",
-		Long: `Import writes the pairs of FILE (- is stdin), which may be compressed with gzip:
-
-  csv    a header with the columns key and value, and a pair a row; also with ; | or tabs
-  tsv    the same with tabs
-  json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
-  jsonl  {"key":"k","value":"v"} on each line, with key_b64 and value_b64 for what is not UTF-8
-  redis  SET KEY VALUE [EX SECONDS] on each line, quoted as for redis-cli
-
-With --dir it writes every regular file below DIR as a pair: the key is the path below DIR with
-slashes, the value is the content.
-
-When it reports success everything is durable, whatever --durability says: that is for the
-batches on the way. Each batch is read back and compared (--verify). An import that broke off is
-continued by --resume, which leaves alone what is there already.`,
-		Example: "  kvd import users.csv --columns id,name\n" +
-			"  kvd import --dir /etc --prefix etc/\n" +
-			"  kvd export --jsonl - --addr old:7400 | kvd import --jsonl -",
+		Use:     "import FILE | --dir DIR",
+		Short:   "Load keys from CSV, JSON, Redis commands or a directory of files",
+		Long:    importHelp,
+		Example: importExample,
 	}
 	p.addClientFlags(cmd)
 	f := cmd.Flags()
-	f.StringVar(&o.dir, "dir", "", "read the files below this directory")
-	f.StringVar(&jsonl, "jsonl", "", "read pairs from this file, as FILE --form jsonl does")
+	f.StringVar(&o.dir, "dir", "", "import every regular file under this directory")
+	f.StringVar(&jsonl, "jsonl", "", "import this JSON Lines file; the same as FILE --form jsonl")
 	o.read.addFlags(f)
-	f.StringVar(&o.data, "data", "", "write into this data directory, without a node")
-	f.StringVar(&o.prefix, "prefix", "", "put this before every key")
+	f.StringVar(&o.data, "data", "", "write directly to this data directory instead of a node")
+	f.StringVar(&o.prefix, "prefix", "", "prefix to add to every key")
 	f.Var(&o.durability, "durability",
-		"of each batch, by a node by itself: sync, async or nosync; a cluster syncs all")
-	f.BoolVar(&o.resume, "resume", false, "leave alone what is there already")
-	f.BoolVar(&o.verify, "verify", true, "read every pair back and compare")
-	f.BoolVar(&o.skipLarge, "skip-large", false, "files above the limit of a value are no failure")
+		"durability of each batch: sync, async or nosync; a cluster always uses sync")
+	f.BoolVar(&o.resume, "resume", false, "skip keys that already have the value to be imported")
+	f.BoolVar(&o.verify, "verify", true, "read every key back and compare it with the input")
+	f.BoolVar(&o.skipLarge, "skip-large", false,
+		"with --dir, do not fail because of files that exceed the maximum value size")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		o.chosen = cmd.Flags().Changed("durability")
 		if err := o.from(args, jsonl); err != nil {
@@ -76,7 +82,7 @@ continued by --resume, which leaves alone what is there already.`,
 func (o *importOptions) from(args []string, jsonl string) error {
 	if jsonl != "" {
 		if o.read.form != "" {
-			return usagef("--jsonl is a form by itself: leave out --form")
+			return usagef("--jsonl and --form cannot be used together")
 		}
 		args, o.read.form = append(args, jsonl), formJSONL
 	}
@@ -84,7 +90,7 @@ func (o *importOptions) from(args []string, jsonl string) error {
 		return usagef("takes one file, got %d", len(args))
 	}
 	if (o.dir == "") == (len(args) == 0) {
-		return usagef("give a file, or one of --dir and --jsonl")
+		return usagef("specify exactly one of FILE, --dir and --jsonl")
 	}
 	if len(args) == 1 {
 		o.file = args[0]
@@ -106,8 +112,8 @@ func (p *program) runImport(ctx context.Context, o importOptions) error {
 	}
 	if _, inCluster := s.(clusterStore); inCluster {
 		if o.chosen && lsm.Durability(o.durability) != lsm.Sync {
-			return errors.Join(usagef("--durability %v is for a node by itself: a cluster syncs "+
-				"every write of an import", &o.durability), s.Close())
+			return errors.Join(usagef("--durability %v requires a standalone node; a cluster "+
+				"syncs every write of an import", &o.durability), s.Close())
 		}
 		o.durability = durabilityFlag(lsm.Sync)
 	}
@@ -119,10 +125,10 @@ func (p *program) runImport(ctx context.Context, o importOptions) error {
 	closed := s.Close()
 	did, what := "imported", "files"
 	if err = errors.Join(err, closed); err != nil {
-		did = "broke off; not made durable: wrote"
+		did = "import incomplete and not synced to disk: wrote"
 		// A node keeps synced batches; a database of this process was synced by closing it.
 		if lsm.Durability(o.durability) == lsm.Sync || o.data != "" && closed == nil {
-			did = "broke off: wrote durably"
+			did = "import incomplete: durably wrote"
 		}
 	}
 	if err = report.conclude(p, "kvd import", did, err); err != nil {

@@ -75,15 +75,15 @@ func (r *rowReader) next() error {
 	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // of files put together
 	switch {
 	case isTooWide:
-		r.fail(r.line, 0, fmt.Sprintf("row of more than %d fields: check that the file has its "+
-			"line ends", maxRowFields))
+		r.fail(r.line, 0, fmt.Sprintf("row has more than %d fields; check the line endings of "+
+			"the file", maxRowFields))
 	case len(r.bytes) > maxPairBytes:
-		r.fail(r.line, 0, fmt.Sprintf("row of more than %d bytes", maxPairBytes))
+		r.fail(r.line, 0, fmt.Sprintf("row is longer than %d bytes", maxPairBytes))
 	case !utf8.Valid(r.bytes):
 		r.fail(r.line, 0, notText)
 	case bytes.IndexByte(r.bytes, 0) >= 0:
-		r.fail(r.line, 0, "a zero byte is no text: if this is UTF-16 say so, --encoding utf-16le "+
-			"or utf-16be")
+		r.fail(r.line, 0, "row contains a NUL byte; if the file is UTF-16, use --encoding "+
+			"utf-16le or utf-16be")
 	}
 	if r.wrong != nil {
 		return r.wrong
@@ -120,7 +120,7 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 		r.add(r.text.until(&quotedStops)...)
 		b, err := r.text.read()
 		if errors.Is(err, io.EOF) {
-			r.fail(line, column, "this quote is not closed, and takes in all behind it")
+			r.fail(line, column, "unterminated quote; the field extends to the end of the file")
 		}
 		if err != nil {
 			return r.end(b, err)
@@ -147,8 +147,8 @@ func (r *rowReader) behindQuote() (last bool, err error) {
 		case err != nil, b == '\n', b == '\r', b == r.separator && r.wrong == nil:
 			return r.end(b, err)
 		case b != ' ':
-			r.fail(r.text.line, r.text.column-1, "text behind a closing quote: a quote within a "+
-				"field is written twice")
+			r.fail(r.text.line, r.text.column-1, "unexpected text after a closing quote; write a "+
+				`quote inside a field as ""`)
 		}
 	}
 }
@@ -172,7 +172,7 @@ func (r *rowReader) backslash() {
 	next, err := r.text.peek()
 	if r.escapes != "true" || err != nil {
 		if r.escapes == "" && err == nil && strings.IndexByte(`\"ntrN`, next) >= 0 {
-			r.fail(line, column, fmt.Sprintf(`\%c can be an escape or two characters: say `+
+			r.fail(line, column, fmt.Sprintf(`\%c may be an escape or literal text; specify `+
 				`--escapes or --escapes=false`, next))
 		}
 		r.add('\\')
@@ -183,19 +183,19 @@ func (r *rowReader) backslash() {
 	case i >= 0:
 		r.add("\n\t\r\b\x00"[i])
 	case next == 'N':
-		r.fail(line, column, `\N (NULL) is no value`)
+		r.fail(line, column, `\N (NULL) cannot be imported`)
 	case next == 'x': // a character, as cqlsh writes it
 		digits, _ := r.text.r.Peek(2)
 		c, err := strconv.ParseUint(string(digits), 16, 8)
 		if err != nil || len(digits) < 2 {
-			r.fail(line, column, `\x without two digits`)
+			r.fail(line, column, `\x must be followed by two hexadecimal digits`)
 			break
 		}
 		r.add([]byte(string(rune(c)))...)
 		_, _ = r.text.read()
 		_, _ = r.text.read()
 	case 'a' <= next|0x20 && next|0x20 <= 'z', '1' <= next && next <= '9':
-		r.fail(line, column, fmt.Sprintf(`the escape \%c is not known`, next))
+		r.fail(line, column, fmt.Sprintf(`unknown escape \%c`, next))
 	default:
 		r.add(next)
 	}

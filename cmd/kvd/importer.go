@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -79,7 +78,7 @@ func (im *importer) run(ctx context.Context,
 // loss, also what an earlier import left and --resume found.
 func (im *importer) settle(ctx context.Context) error {
 	if err := im.store.Flush(ctx); err != nil {
-		return fmt.Errorf("make the import durable: %w", err)
+		return fmt.Errorf("sync the imported data to disk: %w", err)
 	}
 	return nil
 }
@@ -143,11 +142,11 @@ func (im *importer) fitting(it item) ([]byte, error) {
 	return value, err
 }
 
-var errExpired = errors.New("it has expired")
+var errExpired = errors.New("the value has already expired")
 
 // leaveOut reports an item that was not written.
 func (im *importer) leaveOut(it item, err error, failure bool) {
-	name, reason := it.file, strings.TrimPrefix(err.Error(), "lsm: ")
+	name, reason := it.file, err.Error()
 	if it.line > 0 {
 		name, reason = placeIn(im.file, it.line, it.column), shortened(it.key)+": "+reason
 	}
@@ -170,7 +169,7 @@ func (im *importer) write(ctx context.Context, b *importBatch) error {
 		defer func() { end(time.Since(start)) }()
 	}
 	if err := im.apply(ctx, b); err != nil {
-		return fmt.Errorf("write: %w (continue with --resume)", err)
+		return fmt.Errorf("write batch: %w (continue with --resume)", err)
 	}
 	if im.options.verify {
 		if err := im.readBack(ctx, b); err != nil {
@@ -244,12 +243,11 @@ func (im *importer) readBack(ctx context.Context, b *importBatch) error {
 			return nil
 		}
 		if err != nil {
-			return fmt.Errorf("read %s back: %w (continue with --resume)", printable(b.keys[i]),
-				err)
+			return fmt.Errorf("verify %s: %w (continue with --resume)", printable(b.keys[i]), err)
 		}
 		if !bytes.Equal(there, b.values[i]) {
-			return fmt.Errorf("%s reads back different from what was written; "+
-				"is somebody else writing it?", printable(b.keys[i]))
+			return fmt.Errorf("verify %s: the stored value differs from the imported value; "+
+				"another client may be writing this key", printable(b.keys[i]))
 		}
 		return nil
 	})

@@ -33,7 +33,7 @@ func (j *jsonReader) next() (item, error) {
 		end := j.within + 2 // } and ] in ASCII
 		switch {
 		case j.within == 0 && b != '{' && b != '[':
-			return item{}, j.broken("no object and no array begins here")
+			return item{}, j.broken("expected an object or an array")
 		case j.within == 0:
 			j.within, j.begun = b, false
 			_, err = j.text.read()
@@ -44,13 +44,13 @@ func (j *jsonReader) next() (item, error) {
 			j.begun = true
 			return j.pair()
 		case b != ',':
-			return item{}, j.broken("wanted is a comma")
+			return item{}, j.broken("expected a comma")
 		default:
 			if _, err = j.text.read(); err == nil {
 				b, err = j.space()
 			}
 			if err == nil && b == end {
-				return item{}, j.broken("nothing stands between a comma and the end")
+				return item{}, j.broken("trailing comma")
 			}
 			j.begun = false // as if this were the first
 		}
@@ -73,7 +73,7 @@ func (j *jsonReader) pair() (it item, err error) {
 	} else {
 		it.key, wrong = parseText(raw)
 		if b, err := j.space(); err == nil && b != ':' {
-			return it, j.broken("wanted is a colon and a value")
+			return it, j.broken("expected a colon and a value")
 		}
 		if _, err = j.text.read(); err == nil {
 			_, err = j.space()
@@ -109,7 +109,8 @@ func parseElement(raw []byte) (key, value []byte, end time.Time, err error) {
 		return nil, nil, end, err
 	}
 	if len(both) != 2 {
-		return nil, nil, end, fmt.Errorf("an array of %d, not of key and value", len(both))
+		return nil, nil, end, fmt.Errorf("expected [key, value], found an array with %s",
+			plural(len(both), "element"))
 	}
 	if key, err = parseText(both[0]); err == nil {
 		value, err = parseText(both[1])
@@ -126,8 +127,8 @@ func parseText(raw []byte) ([]byte, error) {
 	case '"':
 		return unquote(raw)
 	case '{', '[', 'n':
-		return nil, fmt.Errorf("%s is no string (jq 'map_values(tostring)' makes strings of all)",
-			shortened(raw))
+		return nil, fmt.Errorf("%s is not a string; convert the values with "+
+			"jq 'map_values(tostring)'", shortened(raw))
 	}
 	return bytes.Clone(raw), nil
 }
@@ -135,11 +136,11 @@ func parseText(raw []byte) ([]byte, error) {
 func checkJSON(raw []byte) error {
 	switch {
 	case len(raw) > maxPairBytes:
-		return fmt.Errorf("more than %d bytes", maxPairBytes)
+		return fmt.Errorf("JSON value is longer than %d bytes", maxPairBytes)
 	case !utf8.Valid(raw):
 		return errors.New(notText)
 	case !json.Valid(raw):
-		return fmt.Errorf("%s is no JSON", shortened(raw))
+		return fmt.Errorf("%s is not valid JSON", shortened(raw))
 	}
 	return nil
 }
@@ -158,7 +159,7 @@ func (j *jsonReader) value() ([]byte, error) {
 			ends := err == nil && strings.IndexByte(" \t\r\n,:]}", b) >= 0
 			switch {
 			case ends && len(j.raw) == 0:
-				return nil, j.broken("wanted is a value")
+				return nil, j.broken("expected a value")
 			case ends, errors.Is(err, io.EOF) && len(j.raw) > 0:
 				return j.raw, nil
 			}
@@ -211,5 +212,5 @@ func (j *jsonReader) space() (byte, error) {
 // broken is the error of a place from which the file cannot be read on.
 func (j *jsonReader) broken(reason string) error {
 	return &pairError{line: j.text.line, column: j.text.column, last: true,
-		reason: "no JSON: " + reason}
+		reason: "invalid JSON: " + reason}
 }

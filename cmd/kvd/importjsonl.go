@@ -65,7 +65,7 @@ func (l *lineReader) read() ([]byte, error) {
 			return nil, err
 		case read > maxPairBytes:
 			return nil, &pairError{line: l.number,
-				reason: fmt.Sprintf("line of more than %d bytes", maxPairBytes)}
+				reason: fmt.Sprintf("line is longer than %d bytes", maxPairBytes)}
 		case read > len(part):
 			l.long = append(l.long, part...)
 			part = l.long

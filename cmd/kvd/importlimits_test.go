@@ -11,8 +11,8 @@ func TestRowWithVeryManyFieldsIsSkippedInBoundedMemory(t *testing.T) {
 	for _, field := range []string{"1,", ",", "\"a\nb\","} {
 		row := strings.Repeat(field, 4*maxRowFields) + "\n"
 		got := readFile(t, "pairs.csv", "key,value\nfirst,1\n"+row+"last,2\n", fileOptions{})
-		want := "first = 1\nlast = 2\nleft out: pairs.csv:3: row of more than 65536 fields"
-		if !strings.HasPrefix(got, want) || strings.Count(got, "left out") != 1 {
+		want := "first = 1\nlast = 2\nskipped: pairs.csv:3: row has more than 65536 fields"
+		if !strings.HasPrefix(got, want) || strings.Count(got, "skipped") != 1 {
 			t.Errorf("fields like %q:\n%.300s", field, got)
 		}
 		rows := newRowReader(newText(bufio.NewReader(strings.NewReader(row))), ',', "")

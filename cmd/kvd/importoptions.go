@@ -19,12 +19,12 @@ const (
 
 // wanted says what a file of a form looks like.
 var wanted = map[string]string{
-	formCSV:  "wanted is a header with the columns key and value, and a pair a row",
-	formTSV:  "wanted is a header with the columns key and value, and a pair a row",
-	formJSON: `wanted is {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]`,
-	formJSONL: `wanted is one pair a line: {"key":"k","value":"v"} (jq -c . makes lines; with ` +
-		`--form json every member of an object is a pair)`,
-	formRedis: "wanted is one SET KEY VALUE [EX SECONDS] a line, quoted as for redis-cli",
+	formCSV:  "expected a header with the columns key and value, then one pair per row",
+	formTSV:  "expected a header with the columns key and value, then one pair per row",
+	formJSON: `expected {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]`,
+	formJSONL: `expected one {"key":"k","value":"v"} per line; use jq -c . to put each object on ` +
+		`one line, or --form json to import each field of an object as a key`,
+	formRedis: "expected one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli",
 }
 
 // fileOptions say how a file is read where it does not say so itself.
@@ -35,14 +35,18 @@ type fileOptions struct {
 
 func (o *fileOptions) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.form, "form", "",
-		"of FILE: csv, tsv, json, jsonl or redis; else what it looks like")
+		"input format: csv, tsv, json, jsonl or redis (default: detected from the input)")
 	f.StringVar(&o.encoding, "encoding", "",
-		"of FILE: utf-8, utf-16le, utf-16be or windows-1252; else UTF-8, or UTF-16 if it looks so")
+		"input encoding: utf-8, utf-16le, utf-16be or windows-1252 (default: UTF-8, or UTF-16 if "+
+			"detected)")
 	f.StringVar(&o.table.columns, "columns", "",
-		"of csv: where keys and values are, by name (id,city), or by number (1,2) without a header")
-	f.StringVar(&o.table.separator, "separator", "", "of csv: what is between two fields")
+		"CSV columns that hold the key and the value: two names (id,city), or two numbers (1,2) "+
+			"if there is no header")
+	f.StringVar(&o.table.separator, "separator", "",
+		"CSV field separator (default: detected from the input)")
 	escapes := f.VarPF(&o.table.escapes, "escapes", "",
-		`of csv: \\ is one backslash and \n a line end; with =false they are not`)
+		`interpret backslash escapes such as \n in CSV fields; --escapes=false keeps backslashes `+
+			"as they are")
 	escapes.NoOptDefVal = "true"
 }
 
@@ -66,18 +70,20 @@ func (o *fileOptions) check(noFile bool) error {
 	_, columnsErr := parseColumns(o.table.columns)
 	switch table := o.table != (tableOptions{}); {
 	case noFile && *o != (fileOptions{}):
-		return usagef("--dir has files as values: how a file of pairs is read does not matter")
+		return usagef("--dir cannot be used with --form, --encoding, --columns, --separator or " +
+			"--escapes")
 	case !form && o.form != "":
 		return usagef("form %q: must be csv, tsv, json, jsonl or redis", o.form)
 	case !encoding && o.encoding != "":
 		return usagef("encoding %q: must be utf-8, utf-16le, utf-16be or windows-1252", o.encoding)
 	case separator != "" && (len(separator) != 1 || separator[0] >= utf8.RuneSelf ||
 		strings.Contains("\\\"\r\n ", separator)):
-		return usagef(`separator %q: must be one character, as ";" or \t`, separator)
+		return usagef(`separator %q: must be a single character, such as ";" or \t`, separator)
 	case columnsErr != nil:
 		return columnsErr
 	case table && form && o.form != formCSV && o.form != formTSV:
-		return usagef("--columns, --separator and --escapes are for csv and tsv, not %s", o.form)
+		return usagef("--columns, --separator and --escapes apply only to csv and tsv, not to %s",
+			o.form)
 	}
 	return nil
 }

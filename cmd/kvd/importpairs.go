@@ -70,7 +70,8 @@ func openPairs(name string, in io.Reader, o fileOptions) (pairs pairReader, form
 		pairs = &jsonlReader{lines: newLineReader(r)}
 		start, _ := startOf(r) // an error comes again
 		if bytes.HasPrefix(bytes.TrimSpace(start), []byte("[")) {
-			err = &formError{name + " is a JSON array", "leave out --jsonl, or --form"}
+			err = &formError{name + " is a JSON array, not JSON Lines",
+				"pass it as FILE, without --jsonl or --form"}
 		}
 	}
 	return pairs, form, err
@@ -87,11 +88,11 @@ func formOf(name string, r *bufio.Reader, table bool) (string, error) {
 	base := strings.TrimSuffix(strings.ToLower(name), ".gz")
 	switch ext := filepath.Ext(base); {
 	case len(start) == 0:
-		return "", &formError{name + " is empty", "--form jsonl takes that for no pairs"}
+		return "", &formError{name + " is empty", "to accept empty input, use --form jsonl"}
 	case ext == ".tsv", ext == ".tab":
 		return formTSV, nil
 	case table && ext != ".csv" && isJSON(start):
-		return "", &formError{name + " is JSON, and --columns, --separator and --escapes are " +
+		return "", &formError{name + " is JSON, but --columns, --separator and --escapes are " +
 			"for CSV and TSV only", "to choose two fields of JSON records, convert them first: " +
 			"jq -c '.[] | {key: .id, value: .name}'"}
 	case ext == ".csv", table:
@@ -189,7 +190,7 @@ func readPairs(ctx context.Context, name, form string, pairs pairReader, emit fu
 		case isPair && wrong.last && !found:
 			return wrong.in(name, form)
 		case isPair && wrong.last:
-			wrong.reason += "; nothing from here on can be read"
+			wrong.reason += "; the rest of the file was not imported"
 			leaveOut(wrong)
 			return nil
 		case isPair && found:
@@ -234,7 +235,7 @@ func noPairs(name, form string, before []*pairError, failures int) error {
 	first := before[slices.IndexFunc(before, func(e *pairError) bool { return !e.harmless })]
 	whole := first.in(name, form)
 	if failures > 1 {
-		whole.reason += fmt.Sprintf("; none of %d is a pair", failures)
+		whole.reason += fmt.Sprintf("; none of the %d records is valid", failures)
 	}
 	return whole
 }

@@ -71,7 +71,7 @@ func readFile(t testing.TB, name, content string, o fileOptions) string {
 		}, report)
 	}
 	for _, n := range report.notes {
-		fmt.Fprintf(&all, "left out: %v\n", n)
+		fmt.Fprintf(&all, "skipped: %v\n", n)
 	}
 	if report.failed > 0 {
 		fmt.Fprintf(&all, "%d failed\n", report.failed)

@@ -32,7 +32,7 @@ func (r *redisReader) next() (item, error) {
 // parseSet returns the pair that a line with such a command writes, if that is done now.
 func parseSet(line []byte, now time.Time) (it item, err error) {
 	if !utf8.Valid(line) {
-		return it, errors.New(notText + `; what is no text is "\xff"`)
+		return it, errors.New(notText + `; write binary data as "\xff"`)
 	}
 	words, err := resp.SplitWords(line)
 	if err != nil {
@@ -42,19 +42,19 @@ func parseSet(line []byte, now time.Time) (it item, err error) {
 	option, hasTime := map[string]string{"SETEX": "EX", "PSETEX": "PX"}[command]
 	switch {
 	case command != "SET" && !hasTime:
-		return it, fmt.Errorf("%s is not SET, SETEX or PSETEX, the commands that are taken",
+		return it, fmt.Errorf("unsupported command %s; only SET, SETEX and PSETEX are imported",
 			shortened([]byte(command)))
 	case hasTime && len(words) != 4:
-		return it, fmt.Errorf("%s needs a key, a time and a value", command)
+		return it, fmt.Errorf("%s requires a key, a TTL and a value", command)
 	case hasTime:
 		end, ok := redis.EndOf([]byte(option), words[2], now.UnixMilli())
 		if !ok {
-			return it, fmt.Errorf("%s for %s: the time must be a number above 0", command,
-				shortened(words[2]))
+			return it, fmt.Errorf("%s has the invalid TTL %s; it must be a positive integer",
+				command, shortened(words[2]))
 		}
 		return item{key: words[1], value: words[3], end: time.UnixMilli(end)}, nil
 	case len(words) < 3:
-		return it, errors.New("SET without a value")
+		return it, errors.New("SET requires a key and a value")
 	}
 	it.key, it.value = words[1], words[2]
 	switch options := words[3:]; len(options) {
@@ -67,6 +67,6 @@ func parseSet(line []byte, now time.Time) (it item, err error) {
 		}
 	}
 	behind := shortened(bytes.Join(words[3:], []byte(" ")))
-	return it, fmt.Errorf("%s behind the value: only EX, PX, EXAT or PXAT with a number above 0 "+
-		"is taken, and a value with a space needs quotes", behind)
+	return it, fmt.Errorf("unexpected %s after the value; only EX, PX, EXAT or PXAT with a "+
+		"positive integer may follow, and a value with spaces must be quoted", behind)
 }

@@ -60,8 +60,8 @@ func parseColumns(s string) (c columns, err error) {
 	}
 	c.numbered = numbers == len(c.names)
 	if err != nil || len(names) != len(c.names) || numbers == 1 || c.names[0] == c.names[1] {
-		return c, usagef("columns %q: must be that of the keys and that of the values: two names, "+
-			"or two numbers for a table without a header", s)
+		return c, usagef("columns %q: must be the key column and the value column, as two names "+
+			"or, for a file without a header, as two numbers", s)
 	}
 	return c, nil
 }
@@ -120,8 +120,8 @@ func newTable(r *bufio.Reader, separator byte, c columns, escapes choice) *table
 // noTable is the error of a beginning that fits no separator, or several.
 func noTable(place string, window, fitting []byte, c columns) error {
 	if len(fitting) > 1 {
-		return &formError{fmt.Sprintf("%s: the separator can be %q or %q", place, fitting[0],
-			fitting[1]), fmt.Sprintf("say which: --separator %q", fitting[0])}
+		return &formError{fmt.Sprintf("%s: ambiguous separator: %q or %q", place, fitting[0],
+			fitting[1]), fmt.Sprintf("choose one, for example: --separator %q", fitting[0])}
 	}
 	end := bytes.IndexAny(window, "\r\n")
 	if end < 0 {
@@ -129,17 +129,18 @@ func noTable(place string, window, fitting []byte, c columns) error {
 	}
 	first := shortened(window[:end])
 	if c.numbered {
-		return &formError{fmt.Sprintf("%s: no separator gives all rows the columns %s and %s: %s",
-			place, c.names[0], c.names[1], first), "say what it is: --separator ';'"}
+		return &formError{fmt.Sprintf("%s: cannot detect a separator that yields rows of equal "+
+			"length with columns %s and %s; the first line is: %s", place, c.names[0], c.names[1],
+			first), "specify the separator, for example: --separator ';'"}
 	}
 	key, value := cmp.Or(c.names[0], "key"), cmp.Or(c.names[1], "value")
-	hint := "say which columns to take: --columns id,name, or 1,2 without a header; if it is no " +
-		"table, say its --form"
+	hint := "select the columns with --columns id,name (or 1,2 without a header); if the file " +
+		"is not CSV, specify --form"
 	if c.names[0] != "" {
 		hint = "use the names in the file's header, or column numbers such as 1,2 if it has none"
 	}
-	return &formError{fmt.Sprintf("%s: no header with the columns %s and %s, but: %s", place, key,
-		value, first), hint}
+	return &formError{fmt.Sprintf("%s: no header with the columns %s and %s; the first line is: %s",
+		place, key, value, first), hint}
 }
 
 // fits reports whether the separator makes a table of a sample, the last row of which is cut off
@@ -182,7 +183,7 @@ func (t *tableReader) readHeader() error {
 		if found, err := t.isHeader(); found || err != nil {
 			return err
 		}
-		t.note(shortened(t.rows.bytes) + " is above the header")
+		t.note("text before the header: " + shortened(t.rows.bytes))
 	}
 	return errNoHeader
 }
@@ -206,7 +207,7 @@ func (t *tableReader) isHeader() (bool, error) {
 		}
 		if found > 1 {
 			return false, &pairError{line: t.rows.line, last: true, reason: fmt.Sprintf(
-				"the column %s is there twice: rename one, or name others with --columns",
+				"duplicate column %s; rename one, or select other columns with --columns",
 				t.header[i])}
 		}
 	}
@@ -217,7 +218,7 @@ func (t *tableReader) isHeader() (bool, error) {
 		}
 		t.width = j + 1
 		if t.names[0] == "" && j != t.at[0] && j != t.at[1] {
-			t.note("the column " + shortened(name))
+			t.note("unused column " + shortened(name))
 		}
 		t.rows.trimBefore = t.rows.trimBefore || j > 0 && field[0] == ' '
 		t.rows.trimBehind = t.rows.trimBehind || field[len(field)-1] == ' '
@@ -247,11 +248,11 @@ func (t *tableReader) next() (item, error) {
 		switch {
 		case first && t.numbered && t.says("key", "value"):
 			return item{}, &pairError{line: t.rows.line, last: true,
-				reason: "this is a header: leave out --columns, or give the names that it has"}
+				reason: "the first row is a header; omit --columns, or select the columns by name"}
 		case first && isLine(t.rows.bytes):
 			continue
 		case !t.numbered && t.says(t.header[0], t.header[1]): // files put together
-			t.note("the header again")
+			t.note("repeated header")
 			continue
 		}
 		return t.pair()
@@ -284,19 +285,19 @@ func (t *tableReader) pair() (item, error) {
 	}
 	wrong := &pairError{line: t.rows.line}
 	if least := max(t.at[0], t.at[1]) + 1; len(fields) < least {
-		wrong.reason = fmt.Sprintf("%s where %d are wanted", plural(len(fields), "field"), least)
+		wrong.reason = fmt.Sprintf("expected %d fields, found %d", least, len(fields))
 		return item{}, wrong
 	}
 	for i := t.width; i < len(fields); i++ {
 		if len(fields[i]) > 0 {
-			wrong.reason = fmt.Sprintf("%d fields where %d are wanted: one with %q in it needs "+
-				"quotes", len(fields), t.width, t.rows.separator)
+			wrong.reason = fmt.Sprintf("expected %d fields, found %d; a field that contains %q "+
+				"must be quoted", t.width, len(fields), t.rows.separator)
 			return item{}, wrong
 		}
 	}
 	if key := fields[t.at[0]]; !t.rows.quoted[t.at[0]] && len(bytes.Trim(key, " ")) < len(key) {
-		wrong.reason = fmt.Sprintf("a space at the end of the key %q: put the key in quotes if it "+
-			"belongs to it", key)
+		wrong.reason = fmt.Sprintf("key %q starts or ends with a space; quote the key if the "+
+			"space is intended", key)
 		return item{}, wrong
 	}
 	var pair [2][]byte

@@ -19,7 +19,7 @@ const windowBytes = 64 << 10
 const (
 	byteOrderMark = "\ufeff" // what Windows tools put before UTF-8
 
-	notText = "bytes that are no characters: say the --encoding (windows-1252?) or save the file " +
+	notText = "invalid text encoding; specify --encoding (such as windows-1252) or save the file " +
 		"as UTF-8"
 )
 
@@ -57,8 +57,8 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 	if encoding == "" {
 		encoding = found
 	} else if marked(start) && encoding != found {
-		return nil, &formError{fmt.Sprintf("%s begins with the mark of %s, not of %s", name, found,
-			encoding), "leave out --encoding"}
+		return nil, &formError{fmt.Sprintf("%s has the byte order mark of %s, not of %s", name,
+			found, encoding), "omit --encoding"}
 	}
 	if next := encodings[encoding]; next != nil {
 		r = bufio.NewReaderSize(&decoder{r: r, next: next}, windowBytes)
@@ -75,7 +75,7 @@ type unzipped struct{ r *gzip.Reader }
 func (u unzipped) Read(p []byte) (int, error) {
 	n, err := u.r.Read(p)
 	if errors.Is(err, io.ErrUnexpectedEOF) {
-		err = errors.New("the compressed file is cut off")
+		err = errors.New("the compressed file is truncated")
 	}
 	return n, err
 }
@@ -122,14 +122,14 @@ func refuseBinary(name string, start []byte) error {
 		switch {
 		case !bytes.HasPrefix(start, []byte(b.sign)):
 		case strings.HasSuffix(lower, ".xlsx"), strings.HasSuffix(lower, ".ods"):
-			return &formError{name + " is a workbook of a spreadsheet", "save it as CSV UTF-8"}
+			return &formError{name + " is a spreadsheet workbook", "save it as CSV UTF-8"}
 		default:
 			return &formError{name + " is " + b.form, "try: " + through(b.command, name)}
 		}
 	}
 	if bytes.HasPrefix(start, []byte("REDIS0")) {
-		return &formError{name + " is a dump of Redis (RDB)",
-			"load it into a Redis; docs/cli.md has the commands that import from that"}
+		return &formError{name + " is a Redis RDB dump, which kvd cannot read",
+			"load it into a Redis server and import from there; see docs/import-export.md"}
 	}
 	return nil
 }

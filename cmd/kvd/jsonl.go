@@ -59,9 +59,9 @@ func endingJSON(key, value []byte, end time.Time) pairJSON {
 func parsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	switch {
 	case !utf8.Valid(line):
-		err = errors.New(notText + "; what is no text goes into key_b64 and value_b64")
+		err = errors.New(notText + "; put binary data in key_b64 or value_b64")
 	case len(line) == 0 || line[0] != '{':
-		err = fmt.Errorf("not a pair: %s is no JSON object", shortened(line))
+		err = fmt.Errorf("invalid record: %s is not a JSON object", shortened(line))
 	case !json.Valid(line):
 		err = notJSON(line)
 	}
@@ -78,7 +78,7 @@ func parsePair(line []byte) (key, value []byte, end time.Time, err error) {
 			return key, value, end, err
 		}
 		if err := p.set(name, raw); err != nil {
-			return nil, nil, end, fmt.Errorf("not a pair: %w", err)
+			return nil, nil, end, fmt.Errorf("invalid record: %w", err)
 		}
 	}
 }
@@ -95,9 +95,9 @@ func notJSON(line []byte) error {
 	case strings.Contains(err.Error(), "after top-level value"):
 		return errors.New("more than one object on the line")
 	case at >= int64(len(line)):
-		return errors.New("not a pair: the line ends in the middle of an object")
+		return errors.New("invalid record: the line ends in the middle of an object")
 	}
-	return fmt.Errorf("not a pair: no JSON at byte %d: %w", at, err)
+	return fmt.Errorf("invalid JSON at byte %d: %w", at, err)
 }
 
 // nextMember cuts the next member off the inside of a valid object whose values so far were strings
@@ -156,13 +156,13 @@ func (p *pairFields) set(name, raw []byte) error {
 	case i < 0:
 		return fmt.Errorf("unknown field %q", text)
 	case p[i] != nil:
-		return fmt.Errorf("%s is there twice", name)
+		return fmt.Errorf("duplicate field %s", name)
 	case string(raw) == "null":
 		return nil
 	case raw[0] != '"' && i == fieldExpires:
 		return errors.New(notTime([]byte(kindOfJSON(raw[0]))))
 	case raw[0] != '"':
-		return fmt.Errorf("%s is %s and must be a string (jq -c '.%s |= tostring' makes it one)",
+		return fmt.Errorf("%s is %s but must be a string; convert it with jq -c '.%s |= tostring'",
 			name, kindOfJSON(raw[0]), text)
 	}
 	if i == fieldKeyBase64 || i == fieldValueBase64 {
@@ -195,8 +195,8 @@ func unquote(raw []byte) ([]byte, error) {
 		return append([]byte{}, raw[1:len(raw)-1]...), nil
 	}
 	if half := loneSurrogate(raw); half != "" {
-		return nil, fmt.Errorf("%s is half a character; such bytes go into key_b64 and value_b64",
-			half)
+		return nil, fmt.Errorf("%s is an unpaired surrogate; put binary data in key_b64 or "+
+			"value_b64", half)
 	}
 	var s string
 	err := json.Unmarshal(raw, &s)
@@ -207,9 +207,9 @@ func unquote(raw []byte) ([]byte, error) {
 func (p *pairFields) pair() (key, value []byte, err error) {
 	switch {
 	case (p[fieldKey] == nil) == (p[fieldKeyBase64] == nil):
-		return nil, nil, errors.New(`needs one of "key" and "key_b64" that is not null`)
+		return nil, nil, errors.New(`exactly one of "key" and "key_b64" must be set`)
 	case (p[fieldValue] == nil) == (p[fieldValueBase64] == nil):
-		return nil, nil, errors.New(`needs one of "value" and "value_b64" that is not null`)
+		return nil, nil, errors.New(`exactly one of "value" and "value_b64" must be set`)
 	case p[fieldKey] == nil:
 		key = p[fieldKeyBase64]
 	default:
@@ -234,8 +234,8 @@ func (p *pairFields) end() (time.Time, error) {
 }
 
 func notTime(expires []byte) string {
-	return fmt.Sprintf("expires is %s and must be a time such as 2030-01-31T18:00:00Z, up to the "+
-		"end of the year 9999", shortened(expires))
+	return fmt.Sprintf("expires is %s but must be a time such as 2030-01-31T18:00:00Z, no later "+
+		"than the year 9999", shortened(expires))
 }
 
 // loneSurrogate returns the first escape in a line of well-formed JSON that is one half of a

@@ -50,7 +50,7 @@ func createOutput(name, begins string) (*outputFile, error) {
 func mustBeNew(name string) error {
 	_, err := os.Lstat(name)
 	if err == nil {
-		return fmt.Errorf("%s exists: give a new file, or remove it first", name)
+		return fmt.Errorf("%s already exists; remove it, or choose another name", name)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -62,8 +62,8 @@ func mustBeNew(name string) error {
 // a file system has no locks nobody is refused.
 func lockOutput(f *os.File, name string) error {
 	if unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB) == unix.EWOULDBLOCK {
-		return fmt.Errorf("another process writes %s (it has locked it): wait for it, or give "+
-			"another name", name)
+		return fmt.Errorf("%s is locked by another process; wait for that process to finish, or "+
+			"choose another name", name)
 	}
 	return nil
 }
@@ -92,7 +92,7 @@ func checkLeftover(f *os.File, name, begins string) error {
 	}
 	named, err := os.Lstat(name)
 	if err == nil && !os.SameFile(opened, named) {
-		err = fmt.Errorf("%s was replaced at this moment: try again", name)
+		err = fmt.Errorf("%s was replaced while it was being opened; try again", name)
 	}
 	if err != nil {
 		return err
@@ -101,8 +101,8 @@ func checkLeftover(f *os.File, name, begins string) error {
 	n, err := io.ReadFull(io.NewSectionReader(f, 0, int64(len(begins))), start)
 	ours := opened.Mode().IsRegular() && bytes.HasPrefix([]byte(begins), start[:n])
 	if !ours || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%s is in the way, and no earlier run has left it: rename it, or give "+
-			"another file", name)
+		return fmt.Errorf("%s already exists and was not left by an earlier run; rename it, or "+
+			"choose another output file", name)
 	}
 	return nil
 }
@@ -120,9 +120,9 @@ func (o *outputFile) finish(complete bool) error {
 		}
 	}
 	if err = errors.Join(err, o.Close()); err != nil {
-		return fmt.Errorf("what was exported is in %s: %w", o.partial, err)
+		return fmt.Errorf("the output so far is in %s: %w", o.partial, err)
 	}
-	return fmt.Errorf("what was exported is in %s", o.partial)
+	return fmt.Errorf("the output so far is in %s", o.partial)
 }
 
 // syncDir makes the names in a directory durable, where the file system can.
