@@ -167,6 +167,7 @@ func watch(s *session, r request) error {
 	}
 	const most = 1000
 	if len(s.multi.watched)+len(r.args) > most {
+		s.multi.hasFailedWatch = true
 		return refuse("ERR too many watched keys: the limit is %d", most-1)
 	}
 	var now []watched

@@ -185,6 +185,21 @@ func TestExecAfterAFailedWatchWritesNothing(t *testing.T) {
 	}
 }
 
+// A client that pipelines WATCH, MULTI and EXEC sees the error of WATCH only after EXEC has run.
+func TestExecAfterWatchingTooManyKeysWritesNothing(t *testing.T) {
+	t.Parallel()
+	eachWay(t, func(t *testing.T, d *Door) {
+		c := dial(t, d)
+		if got := c.do("WATCH" + strings.Repeat(" k", 1000)); !strings.HasPrefix(got, "-ERR too many watched") {
+			t.Fatalf("WATCH returned %s", got)
+		}
+		if got := c.transaction("SET k unguarded"); got != "nil array" {
+			t.Errorf("EXEC returned %s", got)
+		}
+		story(t, c, "EXISTS k => :0")
+	})
+}
+
 func TestWatchOfAKeyOnDisk(t *testing.T) {
 	t.Parallel()
 	d, db := serveDisk(t)
