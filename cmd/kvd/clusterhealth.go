@@ -95,7 +95,8 @@ func (v *clusterView) damageTroubles(id replication.NodeID) []trouble {
 		"other node, because it may have the last copy of some keys"
 	switch {
 	case isOnly:
-		bad, do = critical, useBackup
+		bad, do = critical, "keep its data directory, and restore a backup or salvage the "+
+			"cluster as described in docs/corruption.md"
 	case areSound:
 		do = fmt.Sprintf("stop the node, delete everything in its data directory except tls, and "+
 			"start it with --id %s and --join; the other replicas then restore its data", id)
