@@ -42,8 +42,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	s.keys = 1_000_000
 	f.SortFlags = false
 	f.StringVar(&s.target, "target", targetFromEnvironment(),
-		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR; also read from "+
-			"$KVD_TARGET, or as HOST:PORT from $KVD_ADDR")
+		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR. Without this flag, "+
+			"kvbench uses $KVD_TARGET, or else quic://$KVD_ADDR")
 	f.Var(&s.r, "r", "read quorum (cluster targets only)")
 	f.Var(&s.w, "w", "write quorum (cluster targets only)")
 	f.Var(&s.keys, "keys", "number of keys, such as 500k or 10M")
@@ -53,8 +53,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.DurationVar(&s.duration, "duration", 0,
 		"how long each workload runs (default 10s, unless --ops is given)")
 	f.Var(&s.ops, "ops", "total number of operations per workload")
-	f.Float64Var(&s.rate, "rate", 0, "start this many operations per second and measure latency "+
-		"from the scheduled start (default: as fast as possible)")
+	f.Float64Var(&s.rate, "rate", 0, "operations to start per second; latency is measured from "+
+		"the time at which each operation was due to start (default: as fast as possible)")
 	f.DurationVar(&s.warmup, "warmup", 0, "warm-up time before each workload is measured")
 	f.Var(&s.durability, "durability", "what an acknowledged write survives: "+
 		"sync (power loss), async (process crash), nosync (a clean stop)")
@@ -63,8 +63,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.Uint64Var(&s.seed, "seed", 1, "random seed for keys, values and their order")
 	f.BoolVar(&s.verify, "verify", false,
 		"check every value read; fail on the first wrong or missing value")
-	f.BoolVar(&s.noLoad, "no-load", false, "do not load the keys that a read workload needs, "+
-		"and do not report initially missing keys as lost")
+	f.BoolVar(&s.noLoad, "no-load", false, "do not write the keys before a read workload runs; "+
+		"keys that are missing when the workload starts do not count as lost")
 	f.StringVar(&s.json, "json", "", "write the results to this file as JSON (- = stdout)")
 	f.StringVar(&s.html, "html", "", "write the results to this file as an HTML report with charts")
 	f.IntVar(&s.cacheMB, "cache", 64, "block cache size of an embedded target, in MiB")

@@ -40,8 +40,9 @@ location does not have yet. After an interruption, the next backup reuses the
 files that were already uploaded.
 
 The backup of a cluster is complete only if all members write to the same
-location, so a directory must be shared by all machines. The exit code is 1 if
-the backup is incomplete or contains a corrupt SSTable.
+location. If the location is a directory, it must be on a file system that all
+machines share. The exit code is 1 if the backup is incomplete or contains a
+corrupt SSTable.
 
 To schedule backups, use "kvd node settings" in a cluster, or start a standalone
 node with --backup. See docs/backup.md.
@@ -49,7 +50,8 @@ node with --backup. See docs/backup.md.
 ` + storeHelp + `
 
 Each node uploads its own data, so the credentials must be available to the node
-process. With --data, this command uploads the data and needs the credentials.`,
+process. With --data, no node is involved, so the credentials must be available
+to the "kvd backup" process instead.`,
 		Example: "  kvd backup s3://backups/kvd\n  kvd backup ls s3://backups/kvd\n" +
 			"  kvd restore s3://backups/kvd --data kvd-data",
 		Args: exactly(1, "a URL"),

@@ -15,8 +15,9 @@ type backupSettings struct {
 }
 
 func (s *backupSettings) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups; in a "+
-		"cluster, also used by members without this flag, and overridden by kvd node settings")
+	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups. In a "+
+		"cluster, members without this flag also use this location. A location set with "+
+		`"kvd node settings" takes precedence`)
 	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod,
 		"interval between scheduled backups")
 	f.IntVar(&s.keep, "backup-keep", 0, "number of complete backups to keep; 0 keeps all")

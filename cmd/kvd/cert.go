@@ -27,8 +27,9 @@ A node or client needs three files: ca.pem, NAME.pem and NAME.key. Keep the CA's
 private key, ca.key, only on the machine that issues certificates. Anyone who
 has ca.key can issue certificates for the cluster.
 
-"kvd --id" and "kvd --join" create the CA and the node certificate automatically
-where they can. See docs/security.md.`,
+A node that bootstraps a cluster with --id creates the CA and its own
+certificate automatically. A node started with --join creates its own
+certificate if its --tls directory contains ca.key. See docs/security.md.`,
 		Example: "  kvd cert init --tls tls\n  kvd cert node n1 --tls tls\n" +
 			"  kvd cert client app --tls tls",
 	}
@@ -123,7 +124,8 @@ It consists of 1 to 64 letters, digits, ".", "_" or "-".
 
 The certificate is valid for ten years. An existing certificate is never
 overwritten. To renew a certificate, delete NAME.pem and run the command again.
-The private key is reused, so the %[1]s keeps its public key pin.`, role),
+The private key is reused, so the fingerprint of the %[1]s's public key (the PIN
+column of "kvd cert ls") does not change.`, role),
 		Args: exactly(1, "a name"),
 	}
 	addTLSFlag(cmd, &dir)

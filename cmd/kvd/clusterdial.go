@@ -55,15 +55,15 @@ func addConsistencyFlags(cmd *cobra.Command, c *consistency, read, write bool) {
 	if read {
 		names = append(names, "r")
 		f.VarP(&c.r, "r", "r",
-			"number or level of replicas that must respond to a read; overrides --consistency")
+			"read consistency level, or a number of replicas; overrides --consistency")
 	}
 	if write {
 		names = append(names, "w")
 		f.VarP(&c.w, "w", "w",
-			"number or level of replicas that must acknowledge a write; overrides --consistency")
+			"write consistency level, or a number of replicas; overrides --consistency")
 		f.StringVar(&c.context, "context", "",
-			`causal context from "kvd get -o json"; the write replaces only the values that `+
-				"this read returned")
+			`causal context printed by an earlier "kvd get -o json"; replace only the values `+
+				"that the earlier command returned")
 	}
 	c.names, c.given = names, f.Changed
 }

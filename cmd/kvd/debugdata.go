@@ -77,8 +77,8 @@ their checksums. The command lists all corruption with file and offset, and all
 files that the database no longer uses. It does not read SSTables that tiering
 has moved to an object store.
 
-The exit code is 1 if any corruption is found. To check a running node, use "kvd
-scrub".`,
+The exit code is 1 if any corruption is found. To check a running node, use
+"kvd scrub".`,
 		Example: "  kvd debug verify --data kvd-data",
 		Args:    noArgs,
 	}

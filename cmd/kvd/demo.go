@@ -46,7 +46,7 @@ press Ctrl-C, so that you can experiment with it.`,
 		},
 	}
 	cmd.Flags().DurationVar(&o.writing, "write-for", 3*time.Second,
-		"total time that clients write before and after two nodes are killed")
+		"how long clients write in step 2; the two nodes are killed after a third of this time")
 	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the cluster running until Ctrl-C")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) == 1 {

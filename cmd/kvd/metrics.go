@@ -93,7 +93,7 @@ func (e emitter) durations(op string, h *replication.DurationHistogram) {
 		buckets[replication.BucketBound(i).Seconds()] = below
 	}
 	d := prometheus.NewDesc("kvd_request_duration_seconds", "Time to serve a request, by "+
-		"operation. For a durable write it is measured from the arrival of the request.",
+		"operation. For a write, this includes the wait for the requested durability.",
 		[]string{"op"}, nil)
 	e.out <- prometheus.MustNewConstHistogram(d, h.Count(), h.Sum.Seconds(), buckets, op)
 }
@@ -179,7 +179,7 @@ func (e emitter) backups(b *nodeBackups) {
 func (e emitter) tier(m lsm.TierMetrics) {
 	e.gauge("kvd_tier_tables", "Remote SSTables, whose data is in the object store.",
 		float64(m.Tables))
-	e.gauge("kvd_tier_bytes", "Size of the data of remote SSTables in the object store.",
+	e.gauge("kvd_tier_bytes", "Size of the SSTable data that is in the object store.",
 		float64(m.Bytes))
 	e.gauge("kvd_tier_local_bytes",
 		"Local disk space used by the filters and indexes of remote SSTables.",
@@ -211,7 +211,8 @@ func (e emitter) scrub(m lsm.ScrubMetrics) {
 func (e emitter) log(m lsm.Metrics) {
 	e.counter("kvd_engine_wal_records_total", "Records appended to the write-ahead log.",
 		m.Log.Records)
-	e.counter("kvd_engine_wal_frames_total", "Frames written to the write-ahead log.", m.Log.Frames)
+	e.counter("kvd_engine_wal_frames_total", "Frames written to the write-ahead log. A frame "+
+		"holds the records of one group commit.", m.Log.Frames)
 	e.counter("kvd_engine_wal_bytes_total", "Bytes written to the write-ahead log.", m.Log.Bytes)
 	e.counter("kvd_engine_wal_syncs_total", "Syncs of the write-ahead log to disk.", m.Log.Syncs)
 	e.counter("kvd_engine_cache_hits_total", "Block cache hits.", m.Cache.Hits)

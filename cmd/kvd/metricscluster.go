@@ -50,7 +50,7 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 	}{
 		{"kvd_reads_hedged_total",
 			"Reads that queried an additional replica because a replica was slow.", c.Hedged},
-		{"kvd_reads_shared_total", "Reads that shared the replica responses of an identical read.",
+		{"kvd_reads_shared_total", "Reads that were coalesced with identical concurrent reads.",
 			c.Shared},
 		{"kvd_reads_siblings_total", "Reads that returned siblings (several concurrent values).",
 			c.Siblings},
@@ -78,8 +78,8 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 		{"kvd_antientropy_sent_total", "Keys sent to other replicas by anti-entropy.", c.SyncSent},
 		{"kvd_antientropy_sent_bytes_total", "Bytes of keys and values sent by anti-entropy.",
 			c.SyncBytesSent},
-		{"kvd_pulled_total", "Keys received by streaming partitions from other nodes.", c.Pulled},
-		{"kvd_pulled_bytes_total", "Bytes of keys and values received by streaming partitions.",
+		{"kvd_pulled_total", "Keys that other nodes streamed to this node.", c.Pulled},
+		{"kvd_pulled_bytes_total", "Bytes of keys and values streamed to this node.",
 			c.PulledBytes},
 		{"kvd_objects_merged_total",
 			"Writes received from other nodes that changed the local replica.", c.Merged},
@@ -109,7 +109,8 @@ func (e emitter) health(h *replication.NodeHealth) {
 		voteLost = 1
 	}
 	e.gauge("kvd_catchup_missing_partitions", "Partitions that this node has not fully received, "+
-		"or in which it cannot vote on linearizable keys yet.", float64(h.CatchUp.Missing))
+		"or for which it cannot yet take part in Paxos for linearizable keys.",
+		float64(h.CatchUp.Missing))
 	e.gauge("kvd_catchup_missing_keys",
 		"Estimated keys that this node must still receive after starting with a new disk.",
 		float64(h.CatchUp.ExpectedKeys-h.CatchUp.Keys))
@@ -122,8 +123,8 @@ func (e emitter) health(h *replication.NodeHealth) {
 	e.gauge("kvd_moving_partitions",
 		"Partitions in the cluster that are being moved by rebalancing.",
 		float64(h.MovingPartitions))
-	e.gauge("kvd_stuck_partitions", "Partitions whose move is blocked by one node. Only the "+
-		"rebalance coordinator reports a value above 0.", float64(stuck))
+	e.gauge("kvd_stuck_partitions", "Largest number of partition moves that any single node is "+
+		"blocking. Only the rebalance coordinator reports a value above 0.", float64(stuck))
 }
 
 // peers emits what the transport between nodes has counted.

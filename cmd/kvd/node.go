@@ -25,9 +25,9 @@ To add a node, start it with --join. The cluster keeps serving during
 rebalancing, and a node deletes a partition only after the new replicas have it.
 
 A command that changes the topology first prints a plan. The plan shows which
-partitions move, and what a node failure during rebalancing would cost. On a
-terminal, the command then asks for confirmation. In a script, pass --yes. Use
---dry-run to print only the plan.
+partitions move, and how many would reject QUORUM writes if a node failed during
+rebalancing. On a terminal, the command then asks for confirmation. In a script,
+pass --yes. Use --dry-run to print only the plan.
 
 A change is rejected with exit code 2 if it is invalid, or if the topology has
 changed since the plan was printed. A rejected change has no effect.
@@ -96,9 +96,10 @@ func (p *program) nodeReplaceCommand() *cobra.Command {
 	cmd := p.changeCommand(&cobra.Command{
 		Use:   "replace NODE BY",
 		Short: "Replace a node with a member that has no partitions",
-		Long: `Move exactly the partitions of NODE to the member BY, then remove NODE. BY must
-not have any partitions yet. If NODE is permanently lost, add --dead; see "kvd
-node remove --help" for the consequences.
+		Long: `BY names the member that replaces NODE. It must not have any partitions yet. The
+command moves all partitions of NODE to that member and then removes NODE. No
+other partitions move. If NODE is permanently lost, add --dead. For the
+consequences, see "kvd node remove --help".
 
 To replace NODE with a node that is not a member yet, start the new node with
 --join and --replace. If NODE is down at that time, it is declared dead.`,
@@ -189,7 +190,7 @@ func (p *program) nodePauseCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "pause",
 		Short: "Pause rebalancing",
-		Long:  `No partition moves between nodes until you run "kvd node resume".`,
+		Long:  `Stop moving partitions between nodes until you run "kvd node resume".`,
 		Args:  noArgs,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Pause}, nil })
 }
@@ -207,7 +208,8 @@ func (p *program) nodeAbortCommand() *cobra.Command {
 		Use:   "abort",
 		Short: "Cancel rebalancing, or the conversion of a standalone node",
 		Long: `Cancel the partition moves that have not finished. Partitions that have already
-moved stay on their new nodes. The replicas of dead nodes are still rebuilt.
+moved stay on their new nodes. Moves that rebuild the data of a dead node are
+not canceled.
 
 On a standalone node that is being converted to a cluster, cancel the
 conversion. The node remains standalone.`,

@@ -25,7 +25,7 @@ type clusterSetting struct {
 
 var clusterSettings = []clusterSetting{
 	{ring.MoveRateMin, strconv.Itoa(ring.DefaultMoveRateMin),
-		"streaming rate per node that rebalancing gets under any load", parseRate, formatRate},
+		"minimum streaming rate per node, even under heavy client load", parseRate, formatRate},
 	{ring.MoveRateMax, "unlimited", "maximum streaming rate per node for rebalancing", parseRate,
 		formatRate},
 	{ring.BackupURL, backupsOff, "URL to which all nodes send scheduled backups, or off",

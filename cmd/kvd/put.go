@@ -14,11 +14,13 @@ import (
 )
 
 const putHelp = `Put sets the value of KEY. If VALUE is "-", the value is read from stdin.
-Put "--" before a key or value that starts with "-", or that is a literal "-".
+If KEY or VALUE starts with "-", add the argument "--" before it. After "--", a VALUE of "-" is
+stored literally.
 
 In a cluster, put first reads the key and then replaces all values that the read returned. With
---context, put replaces only the values that an earlier "kvd get -o json" returned. Under the
-default bucket rule, values written since that read are kept as siblings (concurrent values).
+--context, put replaces only the values that an earlier "kvd get -o json" returned. Values written
+since that read are kept as siblings (concurrent values), unless the bucket of the key has another
+rule for concurrent writes (see "kvd bucket").
 --context also works on a standalone node.
 
 The --if-* flags make the write conditional. They require a key in a linearizable bucket, such as

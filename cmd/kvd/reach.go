@@ -21,8 +21,8 @@ func timeoutUsage(command string) string {
 	case "scan", "export":
 		return "how long to wait for more data before failing"
 	case "import":
-		return "how long to wait without progress before failing; if not set, the default " +
-			"applies to connecting and 2m to each request"
+		return "time limit for connecting and for each request; if not set, the limit for " +
+			"each request is 2m"
 	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
 		"pause", "resume", "abort", "recover":
 		return "how long to wait for a response"

@@ -55,8 +55,8 @@ See docs/backup.md for the procedures.` + "\n\n" + storeHelp,
 	p.addClientFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "data directory to create")
-	f.StringVar(&o.node, "node", "", "node to restore from the backup of a cluster; with "+
-		"--running, a comma-separated list of nodes (default: all)")
+	f.StringVar(&o.node, "node", "", "member whose data to restore from a cluster backup; "+
+		"--running accepts a comma-separated list (default: all members, with --running)")
 	f.BoolVar(&o.running, "running", false, "restore into the running node or cluster at --addr")
 	f.StringVar(&o.prefix, "prefix", "", "with --running, prepend this prefix to every key")
 	f.BoolVar(&o.resume, "resume", false,

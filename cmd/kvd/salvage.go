@@ -24,8 +24,8 @@ func (p *program) debugSalvageCommand() *cobra.Command {
 		Use:   "salvage --data DIR --to NEWDIR",
 		Short: "Copy all intact data from a corrupt database to a new one",
 		Long: `Read a corrupt database block by block, and write all data with a valid checksum
-to a new database in NEWDIR. Salvage works without CURRENT, the manifest or the
-indexes of SSTables. DIR is not modified.
+to a new database in NEWDIR. Salvage works even if the manifest, the file named
+CURRENT or the indexes of SSTables are lost. DIR is not modified.
 
 Each "lost" line reports corrupt data and the range of keys that it affects. A
 key in that range may be missing, may have an older value, or may reappear

@@ -44,7 +44,8 @@ type serveSettings struct {
 
 const serveHelp = `Serve runs a node. A new node is standalone unless --id, --join or --cluster
 makes it a member of a cluster. On its first start, the node creates its data directory. A
-standalone node also creates the key that identifies it to clients, in the subdirectory tls.
+standalone node also creates a TLS key pair in the subdirectory "tls". Clients verify the node by
+its public key.
 
 On SIGTERM, SIGINT or SIGHUP, the node finishes the requests in progress and closes the database.
 A second SIGTERM or SIGINT ends the process immediately, without losing any write that was
@@ -95,7 +96,7 @@ func (p *program) serveCommand() *cobra.Command {
 	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
 		"how long to wait for requests in progress when the node shuts down")
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
-		"period in which the background scrub verifies all data on disk once; 0 disables it")
+		"duration of one background scrub, which verifies all data on disk; 0 disables the scrub")
 	f.StringVar(&s.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.BoolVar(&s.anyClient, "insecure-any-client", false,
 		"allow unauthenticated clients when --listen is not a loopback address")

@@ -55,8 +55,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		to         *string
 		name, does string
 	}{
-		{&s.id, "id", "name of this node in its cluster; without --join or --cluster, a new node " +
-			"bootstraps a new cluster"},
+		{&s.id, "id", "name of this node in its cluster; a new node that has --id but neither " +
+			"--join nor --cluster bootstraps a new cluster"},
 		{&s.join, "join", "join a cluster, given the addresses of members (host:port,...) or an " +
 			"invitation file"},
 		{&s.replace, "replace", "with --join, name of the member that this node replaces; that " +

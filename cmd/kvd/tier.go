@@ -31,7 +31,7 @@ func (t *tierSettings) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&t.url, "tier", "off",
 		"object store for rarely read SSTables: s3://BUCKET/PREFIX, file:///DIR or off")
 	f.Var(&t.after, "tier-after",
-		"move an SSTable to --tier when less than 1/16 of it was read for this long")
+		"move an SSTable to --tier if less than 1/16 of its data was read during this period")
 	f.Var(&t.disk, "tier-disk",
 		"disk usage above which SSTables move to --tier before --tier-after has passed")
 	f.Var(&t.cache, "tier-cache", "size of the local disk cache for data read from --tier")
