@@ -411,6 +411,10 @@ func (n *Node) Status() Status {
 		DiskFreeBytes: n.DiskFreeBytes(),
 		Keys:          n.pairs.watch.figures(time.Now()),
 	}
+	if s.Engine.State != "healthy" {
+		// Released commands match the state, including this prefix, to choose their advice.
+		s.Engine.State = "lsm: " + s.Engine.State // wire value
+	}
 	for _, op := range n.Metrics().Ops {
 		if total := op.OK + op.Failed; total > 0 {
 			s.Requests[op.Kind.String()] = total

@@ -398,3 +398,21 @@ func BenchmarkNodePut(b *testing.B) {
 		}
 	}
 }
+
+// The health command of ac710e0 looks for "lsm: disk full" and "lsm: writes suspended" in the state.
+func TestStatusKeepsTheReleasedPrefixOfTheEngineState(t *testing.T) {
+	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := NewNode(db, NodeOptions{})
+	if got := n.Status().Engine.State; got != "healthy" {
+		t.Errorf("open database: %q", got)
+	}
+	if err := db.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := n.Status().Engine.State, "lsm: "+lsm.ErrClosed.Error(); got != want {
+		t.Errorf("closed database: %q, want %q", got, want)
+	}
+}

@@ -81,9 +81,9 @@ func TestHealthOfCluster(t *testing.T) {
 		{"a disk is full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
 		}, warning, []string{"n4 takes no writes (" + lsm.ErrDiskFull.Error() + "): free disk space"}},
-		{"the disk of an older node is full", func(v *clusterView) {
+		{"the state has the prefix that nodes send", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = "lsm: disk full"
-		}, warning, []string{"n4 takes no writes (lsm: disk full): free disk space"}},
+		}, warning, []string{"n4 takes no writes (disk full): free disk space"}},
 		{"two disks are full", func(v *clusterView) {
 			v.nodes["n4"].Engine.State = lsm.ErrDiskFull.Error()
 			v.nodes["n5"].Engine.State = lsm.ErrReadOnly.Error()

@@ -121,7 +121,7 @@ func (v *clusterView) stuckTrouble(s replication.StuckMove) trouble {
 		why, do = "has not stored the new topology", "check its log and kvd status"
 	}
 	if status := v.nodes[s.Node]; status != nil && status.Engine.State != "healthy" {
-		why += fmt.Sprintf(" (%s)", harmless(status.Engine.State))
+		why += fmt.Sprintf(" (%s)", engineState(status.Engine.State))
 		do = mendWrites(status.Engine.State)
 	}
 	return trouble{warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",

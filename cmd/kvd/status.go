@@ -73,7 +73,7 @@ func (p *program) status(ctx context.Context, c *replication.Client) error {
 	uptime := time.Duration(s.UptimeSeconds * float64(time.Second)).Round(time.Second)
 	add("version", "%s", s.Version)
 	add("uptime", "%v", uptime)
-	add("engine", "%s", s.Engine.State)
+	add("engine", "%s", engineState(s.Engine.State))
 	requests := uint64(0)
 	for _, n := range s.Requests {
 		requests += n

@@ -45,7 +45,7 @@ func nodeTroubles(name string, s *nodeStatus, now time.Time) (all []trouble) {
 		add(worst, "restart it after it has exited", "%s is shutting down", name)
 	}
 	if m.State != "healthy" {
-		add(worst, mendWrites(m.State), "%s takes no writes (%s)", name, harmless(m.State))
+		add(worst, mendWrites(m.State), "%s takes no writes (%s)", name, engineState(m.State))
 	}
 	if m.Damaged > 0 && s.Cluster == nil {
 		all = append(all, damageTrouble(name, s, critical, useBackup))
@@ -74,6 +74,9 @@ func nodeTroubles(name string, s *nodeStatus, now time.Time) (all []trouble) {
 	}
 	return append(all, certificateTroubles(name, s.Transport.CertExpires, now)...)
 }
+
+// engineState formats the state of a node's engine for display.
+func engineState(state string) string { return harmless(serverPrefixes.Replace(state)) }
 
 // diskLeast is what compactions may take for a while, however small the data are.
 const diskLeast = 1.5e9
