@@ -19,6 +19,9 @@ type NodeHealth struct {
 	// accepts no writes until then.
 	Starting bool    `json:"starting,omitempty"`
 	CatchUp  CatchUp `json:"catch_up"`
+	// BuildingTrees is set while the node rebuilds its Merkle trees from its data. Its key count is
+	// incomplete until then.
+	BuildingTrees bool `json:"building_trees,omitempty"`
 	// PeersCatchingUp lists the peers that have a new disk and have not finished catching up.
 	PeersCatchingUp []ring.NodeID `json:"peers_catching_up,omitempty"`
 
@@ -165,7 +168,7 @@ func (c *Core) nodeHealth() NodeHealth {
 	progress.Keys, progress.ExpectedKeys = c.keyProgress()
 	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.ready, CatchUp: progress,
 		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.lost),
-		LostPartitions: c.health.lostPartitions}
+		LostPartitions: c.health.lostPartitions, BuildingTrees: len(c.sync.unbuilt) > 0}
 	for _, m := range c.place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
 		r, l := c.reports.of[m.ID], c.link(m.ID)

@@ -106,9 +106,9 @@ func (p *nodePage) state(ctx context.Context) page.State {
 }
 
 // estimateClusterKeys extrapolates the number of keys in a cluster from the count that one node
-// keeps in its Merkle trees. It returns nil if that node has no complete partitions to count.
+// keeps in its Merkle trees. It returns nil if that count is incomplete.
 func estimateClusterKeys(r *wire.Ring, h *replication.NodeHealth) *uint64 {
-	if h != nil && (h.Starting || h.CatchUp.Missing > 0) {
+	if h != nil && (h.Starting || h.BuildingTrees || h.CatchUp.Missing > 0) {
 		return nil
 	}
 	for _, m := range r.Members {

@@ -148,5 +148,8 @@ func TestEstimateClusterKeys(t *testing.T) {
 		if got != x.want {
 			t.Errorf("%s: estimated %s, want %s", name, got, x.want)
 		}
+		if h.BuildingTrees = true; estimateClusterKeys(r, h) != nil {
+			t.Errorf("%s: estimated from incomplete Merkle trees", name)
+		}
 	}
 }
