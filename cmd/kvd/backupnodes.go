@@ -36,17 +36,17 @@ func isUnreachable(err error) bool {
 		errors.Is(err, context.DeadlineExceeded)
 }
 
-// incompleteBackup is the error of a backup in which some targets failed. Its hint names the
-// members that could not be reached. errs has one entry for each target.
-func incompleteBackup(targets []backupTarget, errs []error) error {
-	text := "the backup is incomplete"
+// unreachableAdvice has a line of advice for each member that could not be reached. It is nil if
+// there is no such member.
+func unreachableAdvice(targets []backupTarget, errs []error) error {
+	var lines []error
 	for i, t := range targets {
 		if _, ok := errors.AsType[*unreachableMemberError](errs[i]); ok {
-			text += fmt.Sprintf("\n  check that %s is running and reachable at %s, then run the "+
-				"backup again", t.name, t.addr)
+			lines = append(lines, fmt.Errorf("  check that %s is running and reachable at %s, "+
+				"then run the backup again", t.name, t.addr))
 		}
 	}
-	return errors.New(text)
+	return errors.Join(lines...)
 }
 
 // backupNodes has each node save itself, and succeeds only if one store has all parts.
@@ -75,9 +75,10 @@ func (p *program) backupNodes(ctx context.Context, url string) error {
 	}
 	switch {
 	case len(done) == 0:
-		return errors.Join(errs...)
+		return errors.Join(append(errs, unreachableAdvice(targets, errs))...)
 	case len(done) < len(targets):
-		errs = append(errs, incompleteBackup(targets, errs))
+		errs = append(errs, errors.New("the backup is incomplete"),
+			unreachableAdvice(targets, errs))
 	default:
 		errs = append(errs, p.checkOnePlace(ctx, url, parts))
 	}
