@@ -69,7 +69,7 @@ type Authority struct {
 	pool *x509.CertPool
 }
 
-// ID returns the cluster ID: the first 8 bytes of the SHA-256 hash of the CA's public key
+// ID identifies the CA: it is the first 8 bytes of the SHA-256 hash of the CA's public key
 // (SubjectPublicKeyInfo).
 func (a *Authority) ID() uint64 {
 	sum := sha256.Sum256(a.cert.RawSubjectPublicKeyInfo)
@@ -104,7 +104,7 @@ func newAuthority(path string, cert *x509.Certificate) (*Authority, error) {
 
 // CreateAuthority creates the CA of a new cluster in dir. It fails if dir already has a CA, because
 // a new key would invalidate all certificates of the cluster. If a crash left a key without a
-// certificate, it creates the certificate for that key, so the cluster ID stays the same.
+// certificate, it creates the certificate for that key, so the ID of the CA stays the same.
 func CreateAuthority(dir string) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create CA directory: %w", err)

@@ -152,7 +152,7 @@ func (id *ClusterIdentity) Name() string { return id.name }
 // Authority returns the CA of the node's cluster.
 func (id *ClusterIdentity) Authority() *Authority { return id.authority }
 
-// ID returns the cluster ID. See [Authority.ID].
+// ID returns the ID of the CA. See [Authority.ID].
 func (id *ClusterIdentity) ID() uint64 { return id.authority.ID() }
 
 // Expires returns the expiry time of the node's certificate.

@@ -57,14 +57,14 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 		"the time at which each operation was due to start (default: as fast as possible)")
 	f.DurationVar(&s.warmup, "warmup", 0, "warm-up time before each workload is measured")
 	f.Var(&s.durability, "durability", "what an acknowledged write survives: "+
-		"sync (power loss), async (process crash), nosync (a clean stop)")
+		"sync (power loss), async (process crash), nosync (a clean shutdown)")
 	f.Float64Var(&s.readRatio, "read-ratio", 0.5, "fraction of reads in the mixed workload")
 	f.IntVar(&s.scanKeys, "scan-keys", 10, "pairs per scan")
 	f.Uint64Var(&s.seed, "seed", 1, "random seed for keys, values and their order")
 	f.BoolVar(&s.verify, "verify", false,
 		"check every value read; fail on the first wrong or missing value")
 	f.BoolVar(&s.noLoad, "no-load", false, "do not write the keys before a read workload runs; "+
-		"keys that are missing when the workload starts do not count as lost")
+		"--verify then does not fail on keys that were already missing when the workload started")
 	f.StringVar(&s.json, "json", "", "write the results to this file as JSON (- = stdout)")
 	f.StringVar(&s.html, "html", "", "write the results to this file as an HTML report with charts")
 	f.IntVar(&s.cacheMB, "cache", 64, "block cache size of an embedded target, in MiB")

@@ -101,7 +101,7 @@ directory. An existing CA is never overwritten.`,
 		if p.output == outputJSON {
 			return p.showMember(dir, "ca")
 		}
-		_, err = fmt.Fprintf(p.stdout, "created %s, the CA certificate of the new cluster %s; "+
+		_, err = fmt.Fprintf(p.stdout, "created %s, the certificate of the new CA %s; "+
 			"keep its private key, ca.key, on this machine\n",
 			filepath.Join(dir, netquic.AuthorityCertFile), clusterName(a))
 		return err

@@ -62,8 +62,8 @@ func addConsistencyFlags(cmd *cobra.Command, c *consistency, read, write bool) {
 		f.VarP(&c.w, "w", "w",
 			"write consistency level, or a number of replicas; overrides --consistency")
 		f.StringVar(&c.context, "context", "",
-			`causal context printed by an earlier "kvd get -o json"; replace only the values `+
-				"that the earlier command returned")
+			`causal context from the output of "kvd get -o json"; the write affects only the `+
+				"values in that output")
 	}
 	c.names, c.given = names, f.Changed
 }

@@ -63,7 +63,8 @@ func (p *program) importCommand() *cobra.Command {
 	f.StringVar(&o.data, "data", "", "write directly to this data directory instead of a node")
 	f.StringVar(&o.prefix, "prefix", "", "prefix to add to every key")
 	f.Var(&o.durability, "durability",
-		"durability of each batch: sync, async or nosync; a cluster supports only sync")
+		"durability of each batch on a standalone node: sync, async or nosync; an import into "+
+			"a cluster always uses sync")
 	f.BoolVar(&o.resume, "resume", false, "skip keys that already have the value to be imported")
 	f.BoolVar(&o.verify, "verify", true, "read every key back and compare it with the input")
 	f.BoolVar(&o.skipLarge, "skip-large", false,

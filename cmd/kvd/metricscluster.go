@@ -108,8 +108,9 @@ func (e emitter) health(h *replication.NodeHealth) {
 	if h.VoteLost {
 		voteLost = 1
 	}
-	e.gauge("kvd_catchup_missing_partitions", "Partitions that this node has not fully received, "+
-		"or for which it cannot yet take part in Paxos for linearizable keys.",
+	e.gauge("kvd_catchup_missing_partitions", "Partitions on which this node is still catching "+
+		"up. A partition counts until the node has all of its data and can take part in Paxos "+
+		"for its linearizable keys.",
 		float64(h.CatchUp.Missing))
 	e.gauge("kvd_catchup_missing_keys",
 		"Estimated keys that this node must still receive after starting with a new disk.",
@@ -123,8 +124,9 @@ func (e emitter) health(h *replication.NodeHealth) {
 	e.gauge("kvd_moving_partitions",
 		"Partitions in the cluster that are being moved by rebalancing.",
 		float64(h.MovingPartitions))
-	e.gauge("kvd_stuck_partitions", "Largest number of partition moves that any single node is "+
-		"blocking. Only the rebalance coordinator reports a value above 0.", float64(stuck))
+	e.gauge("kvd_stuck_partitions", "Partition moves that are blocked by a node, for example "+
+		"because the node is down. If several nodes block moves, this is the highest count of "+
+		"any one node. Only the rebalance coordinator reports a value above 0.", float64(stuck))
 }
 
 // peers emits what the transport between nodes has counted.

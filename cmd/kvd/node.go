@@ -94,12 +94,12 @@ only those nodes are lost. Such a change is rejected unless you add
 func (p *program) nodeReplaceCommand() *cobra.Command {
 	var change ring.Change
 	cmd := p.changeCommand(&cobra.Command{
-		Use:   "replace NODE BY",
+		Use:   "replace NODE REPLACEMENT",
 		Short: "Replace a node with a member that has no partitions",
-		Long: `BY names the member that replaces NODE. It must not have any partitions yet. The
-command moves all partitions of NODE to that member and then removes NODE. No
-other partitions move. If NODE is permanently lost, add --dead. For the
-consequences, see "kvd node remove --help".
+		Long: `Move all partitions of NODE to the member REPLACEMENT, and then remove NODE.
+REPLACEMENT must not have any partitions yet. No other partitions move. If NODE
+is permanently lost, add --dead. For the consequences of declaring a node dead,
+see "kvd node remove --help".
 
 To replace NODE with a node that is not a member yet, start the new node with
 --join and --replace. If NODE is down at that time, it is declared dead.`,

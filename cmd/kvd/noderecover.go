@@ -23,9 +23,10 @@ func (p *program) nodeRecoverCommand() *cobra.Command {
 them. Without a majority of the voters, the cluster still serves reads and
 writes, but no node can join, leave or be replaced.
 
-This command declares the nodes in --dead dead and appoints new voters. All
-other members must be running. A node that was declared dead can rejoin only
-with an empty data directory. If the command is interrupted, run it again.
+List the permanently lost nodes in --dead. The command declares them dead and
+appoints new voters. All other members must be running. A node that was declared
+dead can rejoin only with an empty data directory. If the command is
+interrupted, run it again.
 
 Also run this command, without --dead, after restoring all nodes of a cluster
 from checkpoints or from a backup. See docs/recovery.md.`,

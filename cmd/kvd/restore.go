@@ -25,12 +25,7 @@ type restoreOptions struct {
 	onDemand       bool // leave the tables to the node
 }
 
-func (p *program) restoreCommand() *cobra.Command {
-	var o restoreOptions
-	cmd := &cobra.Command{
-		Use:   "restore URL --data DIR | --running",
-		Short: "Restore a backup to a data directory, or into a running node or cluster",
-		Long: `With --data, recreate the data directory of one node as it was at the time of
+const restoreHelp = `With --data, recreate the data directory of one node as it was at the time of
 the backup. DIR must be new or empty. For the backup of a cluster, choose the
 node with --node. All files are verified before DIR becomes usable. If the
 restore is interrupted, run the same command again to resume it.
@@ -40,13 +35,21 @@ regardless of the size of the backup. A node started on DIR serves immediately
 and downloads the data in the background, requested keys first. The node needs
 access to the backup until "kvd status" no longer shows the restore.
 
-With --running, write all keys of the backup into the node or cluster at --addr,
-which may have any number of nodes. Existing keys are overwritten, unless
---prefix gives the restored keys different names. Siblings and expiry times are
+With --running, write all keys of the backup into the node or cluster at --addr.
+The target does not need the same number of nodes as the backup. A restored key
+overwrites an existing key with the same name. To restore the keys under new
+names instead, add --prefix. Siblings (concurrent values) and expiry times are
 preserved. Unless you pass --keep-rules, the bucket rules of the backup are
 applied first. If a rule cannot be applied, no key is written.
 
-See docs/backup.md for the procedures.` + "\n\n" + storeHelp,
+See docs/backup.md for the procedures.`
+
+func (p *program) restoreCommand() *cobra.Command {
+	var o restoreOptions
+	cmd := &cobra.Command{
+		Use:   "restore URL --data DIR | --running",
+		Short: "Restore a backup to a data directory, or into a running node or cluster",
+		Long:  restoreHelp + "\n\n" + storeHelp,
 		Example: "  kvd restore s3://backups/kvd --data kvd-data && kvd --data kvd-data\n" +
 			"  kvd restore s3://backups/kvd --data kvd-data --on-demand && kvd --data kvd-data\n" +
 			"  kvd restore s3://backups/kvd --running --prefix yesterday/",
@@ -56,7 +59,7 @@ See docs/backup.md for the procedures.` + "\n\n" + storeHelp,
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "data directory to create")
 	f.StringVar(&o.node, "node", "", "member whose data to restore from a cluster backup; "+
-		"--running accepts a comma-separated list (default: all members, with --running)")
+		"with --running, this can be a comma-separated list, and omitting it restores all members")
 	f.BoolVar(&o.running, "running", false, "restore into the running node or cluster at --addr")
 	f.StringVar(&o.prefix, "prefix", "", "with --running, prepend this prefix to every key")
 	f.BoolVar(&o.resume, "resume", false,

@@ -96,7 +96,7 @@ func (p *program) serveCommand() *cobra.Command {
 	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
 		"how long to wait for requests in progress when the node shuts down")
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
-		"duration of one background scrub, which verifies all data on disk; 0 disables the scrub")
+		"the background scrub verifies all data on disk once per this period; 0 disables it")
 	f.StringVar(&s.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.BoolVar(&s.anyClient, "insecure-any-client", false,
 		"allow unauthenticated clients when --listen is not a loopback address")

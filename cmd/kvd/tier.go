@@ -33,7 +33,8 @@ func (t *tierSettings) addFlags(f *pflag.FlagSet) {
 	f.Var(&t.after, "tier-after",
 		"move an SSTable to --tier if less than 1/16 of its data was read during this period")
 	f.Var(&t.disk, "tier-disk",
-		"disk usage above which SSTables move to --tier before --tier-after has passed")
+		"while disk usage exceeds this percentage, move the least recently used SSTables to "+
+			"--tier regardless of --tier-after")
 	f.Var(&t.cache, "tier-cache", "size of the local disk cache for data read from --tier")
 	setting(f, "tier", "tier-after", "tier-disk", "tier-cache")
 }

@@ -117,7 +117,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes through {{ $labels.instance }} end with an unknown outcome"
-          action: "Run kvd health to find a slow or failing replica. Clients must retry these writes."
+          action: "Run kvd health to find a slow or failing replica. These writes may have been applied, so retry only idempotent ones."
           runbook: docs/monitoring.md#request-alerts
 
       - alert: KvdOverloaded
