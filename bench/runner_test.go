@@ -259,13 +259,13 @@ func TestVerifyFindsEachFault(t *testing.T) {
 		spoil      func(key, value []byte) []byte
 		drop, skip bool
 	}{
-		{load: "readrandom", want: "damaged", spoil: swap(append([]byte("x"), other[1:]...))},
+		{load: "readrandom", want: "corrupt", spoil: swap(append([]byte("x"), other[1:]...))},
 		{load: "readrandom", want: "another key", spoil: swap(other)},
 		{load: "readrandom", want: "stale", spoil: swap(old)},
 		{load: "readrandom", want: "invented", spoil: swap(future)},
 		{load: "readrandom", want: "lost", drop: true},
 		{load: "ycsb-f", want: "lost", drop: true},
-		{load: "scan", want: "damaged", spoil: swap([]byte("short"))},
+		{load: "scan", want: "corrupt", spoil: swap([]byte("short"))},
 		{load: "fullscan", want: "skipped", skip: true},
 		{load: "scan", want: "skipped", skip: true},
 		{load: "readmissing", want: "invented"},
@@ -334,16 +334,16 @@ func TestHashFollowsTheAnswers(t *testing.T) {
 
 func TestSpecRefuses(t *testing.T) {
 	for want, s := range map[string]Spec{
-		"no workload":        {Workload: "readrandm", Keys: 1},
-		"0 keys":             {Workload: "readrandom"},
-		"value size":         {Workload: "readrandom", Keys: 1, ValueBytes: MaxValueBytes + 1},
-		"workers":            {Workload: "readrandom", Keys: 1, Workers: -1},
-		"rate":               {Workload: "readrandom", Keys: 1, Rate: -1},
-		"read ratio":         {Workload: "mixed", Keys: 1, ReadRatio: 1.5},
-		"cannot be verified": {Workload: "scan", Keys: 1, ValueBytes: 9, Ledger: NewLedger(1, 1)},
-		"ledger of":          {Workload: "fillseq", Keys: 2, Ledger: NewLedger(1, 1)},
-		"too few":            {Workload: "ycsb-a", Keys: 2, Workers: 3, Ledger: NewLedger(2, 1)},
-		"negative":           {Workload: "ycsb-a", Keys: 2, Duration: -1},
+		"unknown workload":     {Workload: "readrandm", Keys: 1},
+		"key count 0":          {Workload: "readrandom"},
+		"value size":           {Workload: "readrandom", Keys: 1, ValueBytes: MaxValueBytes + 1},
+		"worker count":         {Workload: "readrandom", Keys: 1, Workers: -1},
+		"rate":                 {Workload: "readrandom", Keys: 1, Rate: -1},
+		"read ratio":           {Workload: "mixed", Keys: 1, ReadRatio: 1.5},
+		"cannot verify 9-byte": {Workload: "scan", Keys: 1, ValueBytes: 9, Ledger: NewLedger(1, 1)},
+		"the ledger has":       {Workload: "fillseq", Keys: 2, Ledger: NewLedger(1, 1)},
+		"too few":              {Workload: "ycsb-a", Keys: 2, Workers: 3, Ledger: NewLedger(2, 1)},
+		"negative":             {Workload: "ycsb-a", Keys: 2, Duration: -1},
 	} {
 		_, err := Run(t.Context(), newFake(), s)
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -25,23 +25,23 @@ func kvbench(t *testing.T, args ...string) (code int, stdout, stderr string) {
 
 func TestUsageErrors(t *testing.T) {
 	for _, c := range []struct{ args, want string }{
-		{"", "name at least one workload"},
-		{"readrandm", "no workload"},
+		{"", "specify at least one workload"},
+		{"readrandm", "unknown workload"},
 		{"readrandom --nosuch", "unknown flag"},
 		{"readrandom --durability always", "must be sync, async or nosync"},
 		{"readrandom --target tcp://x:1", "must be quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR"},
 		{"readrandom --target quic://x", "must be quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR"},
 		{"readrandom --target embedded:", "must be quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR"},
-		{"readrandom --target cluster://127.0.0.1:1 --cert app", "--cert app needs --tls"},
+		{"readrandom --target cluster://127.0.0.1:1 --cert app", "--cert app requires --tls"},
 		{"readrandom --keys 0", "at least 1"},
 		{"readrandom --keys many", "must be a whole number"},
 		{"readrandom --keys 1.5", "must be a whole number"},
-		{"readrandom --keys 1G --key-size 8", "out of bounds"},
+		{"readrandom --keys 1G --key-size 8", "out of range"},
 		{"readrandom --value-size 9000000", "0 to 8388608"},
 		{"readrandom --workers 0", "at least 1"},
-		{"readrandom --verify --value-size 10", "20 bytes or more"},
-		{"readrandom --target embedded:~/db", "~/db: write the home directory out"},
-		{"readrandom --json=~/r.json", "~/r.json: write the home directory out"},
+		{"readrandom --verify --value-size 10", "at least 20 bytes"},
+		{"readrandom --target embedded:~/db", "~/db: ~ is not expanded"},
+		{"readrandom --json=~/r.json", "~/r.json: ~ is not expanded"},
 		{"mixed --read-ratio 2", "between 0 and 1"},
 	} {
 		code, stdout, stderr := kvbench(t, strings.Fields(c.args)...)
@@ -73,7 +73,7 @@ func TestEmbeddedSession(t *testing.T) {
 	if code != exitDone {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
-	if !strings.Contains(stderr, "loading 2k of them first") {
+	if !strings.Contains(stderr, "loading 2k keys first") {
 		t.Errorf("loading was not told: %q", stderr)
 	}
 	for _, want := range []string{"readrandom", "update", "pairs read", "verified", "log"} {
