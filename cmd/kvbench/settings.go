@@ -63,8 +63,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.Uint64Var(&s.seed, "seed", 1, "random seed for keys, values and their order")
 	f.BoolVar(&s.verify, "verify", false,
 		"check every value read; fail on the first wrong or missing value")
-	f.BoolVar(&s.noLoad, "no-load", false, "do not write the keys before a read workload runs; "+
-		"--verify then does not fail on keys that were already missing when the workload started")
+	f.BoolVar(&s.noLoad, "no-load", false, "skip loading the keys before a read workload; with "+
+		"this flag, --verify ignores keys that were already missing when the workload started")
 	f.StringVar(&s.json, "json", "", "write the results to this file as JSON (- = stdout)")
 	f.StringVar(&s.html, "html", "", "write the results to this file as an HTML report with charts")
 	f.IntVar(&s.cacheMB, "cache", 64, "block cache size of an embedded target, in MiB")

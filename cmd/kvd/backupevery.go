@@ -16,8 +16,9 @@ type backupSettings struct {
 
 func (s *backupSettings) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups. In a "+
-		"cluster, members without this flag use the same location once this node has shared it "+
-		`(see docs/backup.md). A location set with "kvd node settings" takes precedence`)
+		"cluster, this node can publish the location to members that do not set this flag; "+
+		"docs/backup.md explains when it does. "+
+		`A location set with "kvd node settings" takes precedence`)
 	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod,
 		"interval between scheduled backups")
 	f.IntVar(&s.keep, "backup-keep", 0, "number of complete backups to keep; 0 keeps all")

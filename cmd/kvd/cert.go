@@ -23,9 +23,10 @@ func (p *program) certCommand() *cobra.Command {
 certificates of its nodes and clients. Create the CA in a dedicated directory
 with "kvd cert init". These commands need no running node.
 
-A node or client needs three files: ca.pem, NAME.pem and NAME.key. Keep the CA's
-private key, ca.key, only on the machine that issues certificates. Anyone who
-has ca.key can issue certificates for the cluster.
+A node needs three files: ca.pem, NAME.pem and NAME.key. A client needs the same
+files, or only ca.pem if the cluster does not require client certificates. Keep
+the CA's private key, ca.key, only on the machine that issues certificates.
+Anyone who has ca.key can issue certificates for the cluster.
 
 A node that bootstraps a cluster with --id creates the CA and its own
 certificate automatically. A node started with --join creates its own

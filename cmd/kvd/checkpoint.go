@@ -22,8 +22,9 @@ hard links. It is therefore fast and initially takes almost no space, but DIR
 must be on the same file system as the data directory.
 
 A checkpoint is a data directory: you can start a node on it, or pass it to a
-command with --data. It does not contain the node's private key (the tls
-directory).
+command with --data. However, "kvd import" and "kvd export" cannot open the
+checkpoint of a cluster member. A checkpoint does not contain the node's private
+key (the tls directory).
 
 To protect against a disk failure, copy the checkpoint to another disk. With
 tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"

@@ -51,7 +51,8 @@ func addConsistencyFlags(cmd *cobra.Command, c *consistency, read, write bool) {
 	f.Var(&c.both, "consistency",
 		"consistency level in a cluster: ONE, TWO, QUORUM, ALL or a number of replicas")
 	f.BoolVar(&c.sloppy, "sloppy", true,
-		"in a cluster, use fallback replicas for replicas that are down (sloppy quorum)")
+		"in a cluster, let other nodes (fallback replicas) serve the request in place of "+
+			"replicas that are down (sloppy quorum)")
 	if read {
 		names = append(names, "r")
 		f.VarP(&c.r, "r", "r",

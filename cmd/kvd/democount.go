@@ -65,7 +65,7 @@ func (c *demoCounter) check(value []byte) error {
 
 func (c *demoCounter) String() string {
 	return fmt.Sprintf("The counter %s is %s: each of the %s acknowledged increments was applied "+
-		"once. Increments with an unknown outcome: %d, of which %d were applied.",
+		"once. Increments with an unknown outcome: %d (%d applied).",
 		demoCounterKey, grouped(c.sum),
 		grouped(c.confirmed.Load()), c.inDoubt.Load(), c.sum-c.confirmed.Load())
 }

@@ -31,7 +31,7 @@ func (d *demo) prove(ctx context.Context) error {
 	d.say("\nStopped all six nodes and compared their disks in %s.\n"+
 		"  Each of the %s keys is stored on exactly three nodes, byte for byte identical.\n"+
 		"  All %s files and all %s acknowledged writes are present, with the correct values.\n"+
-		"  Writes that were not acknowledged: %d, of which %d were applied.\n  %s",
+		"  Writes that were not acknowledged: %d (%d applied anyway).\n  %s",
 		short(time.Since(start)), grouped(c.keys),
 		grouped(int64(c.files)), grouped(int64(c.acknowledged)), c.doubtful, c.came,
 		&d.counter)

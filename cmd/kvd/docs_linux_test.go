@@ -173,6 +173,7 @@ import (
 type iterator interface {
 	First() bool
 	Valid() bool
+	Error() error
 	Next() bool
 	Key() []byte
 	Value() []byte

@@ -32,7 +32,7 @@ With --dir, the following keys are skipped and the exit code is 1. Use --jsonl t
   - keys with an expiry time
 
 If a key has siblings (concurrent values), only the most recently written value is exported, and
-the exit code is 1. Run "kvd get KEY" to see the siblings and the command that resolves them.
+the exit code is 1. "kvd get KEY" lists the siblings and prints a command that resolves them.
 
 A running node keeps accepting writes during an export, so the result is not a point-in-time
 snapshot. For a snapshot of a standalone node, create a checkpoint and export it with --data.`

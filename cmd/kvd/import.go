@@ -30,7 +30,7 @@ const importHelp = `Import loads key-value pairs from FILE, or from stdin if FIL
 The input may be compressed with gzip. Its format is detected automatically unless --form is given:
 
   csv    a header with the columns key and value, then one pair per row; separated by , ; | or tab
-  tsv    the same, separated by tabs
+  tsv    the same as csv, but a file without a header is assumed to be separated by tabs
   json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
   jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
   redis  one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli

@@ -109,8 +109,8 @@ func (e emitter) health(h *replication.NodeHealth) {
 		voteLost = 1
 	}
 	e.gauge("kvd_catchup_missing_partitions", "Partitions on which this node is still catching "+
-		"up. A partition counts until the node has all of its data and can take part in Paxos "+
-		"for its linearizable keys.",
+		"up. The node has caught up on a partition when it has all of the partition's data and "+
+		"can take part in Paxos for the partition's linearizable keys.",
 		float64(h.CatchUp.Missing))
 	e.gauge("kvd_catchup_missing_keys",
 		"Estimated keys that this node must still receive after starting with a new disk.",
@@ -125,8 +125,9 @@ func (e emitter) health(h *replication.NodeHealth) {
 		"Partitions in the cluster that are being moved by rebalancing.",
 		float64(h.MovingPartitions))
 	e.gauge("kvd_stuck_partitions", "Partition moves that are blocked by a node, for example "+
-		"because the node is down. If several nodes block moves, this is the highest count of "+
-		"any one node. Only the rebalance coordinator reports a value above 0.", float64(stuck))
+		"because the node is down. If several nodes block moves, the value counts only the "+
+		"moves of the node that blocks the most. Only the rebalance coordinator reports a value "+
+		"above 0.", float64(stuck))
 }
 
 // peers emits what the transport between nodes has counted.
@@ -134,12 +135,14 @@ func (e emitter) peers(m netquic.PeerMetrics) {
 	e.gauge("kvd_peers_connected", "Peers to which this node has a connection.",
 		float64(m.Connected))
 	for class, n := range m.Sent {
-		e.counter("kvd_peer_messages_sent_total", "Messages sent to peers, by traffic class.",
+		e.counter("kvd_peer_messages_sent_total",
+			"Messages sent to peers, by traffic class (request, bulk or gossip).",
 			n, "class", class)
 	}
 	for class, n := range m.Dropped {
 		e.counter("kvd_peer_messages_dropped_total", "Messages to peers that were dropped "+
-			"because there was no connection or the send queue was full, by traffic class.",
+			"because there was no connection or the send queue was full, by traffic class "+
+			"(request, bulk or gossip).",
 			n, "class", class)
 	}
 	e.counter("kvd_peer_messages_received_total", "Messages received from peers.", m.Received)

@@ -26,8 +26,8 @@ func (p *program) nodeListCommand() *cobra.Command {
 		Long: `List each member with its address, zone, weight and state, the number and size
 of its partitions, and whether it is a voter. Voters are the members that agree
 on topology changes. The output also shows the progress of rebalancing and of
-nodes that are catching up.`,
-		Example: "  kvd node ls --tls tls --addr 10.0.0.1:7400",
+nodes that are catching up (receiving data that they lack, as after a disk loss).`,
+		Example: "  kvd node ls --tls tls --cert admin --addr 10.0.0.1:7400",
 		Args:    noArgs,
 	}
 	p.addClientFlags(cmd)

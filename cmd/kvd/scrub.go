@@ -20,8 +20,8 @@ and verify their checksums. The scrub runs at full speed while the node keeps
 serving. Every node also runs a throttled scrub in the background, once per
 --scrub-period.
 
-The node rewrites a corrupt file if it still has the contents in memory. The
-exit code is 1 if any corruption is found, even if it was repaired. See
+If the contents of a corrupt file are still in memory, the node rewrites the file.
+The exit code is 1 if any corruption is found, even if it was repaired. See
 docs/corruption.md.`,
 		Args: noArgs,
 	}
