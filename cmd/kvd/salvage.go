@@ -41,7 +41,8 @@ the node's private key (the tls directory) yourself. See docs/corruption.md.`,
 	cmd.Flags().StringVar(&data, "data", "", "corrupt data directory to read")
 	cmd.Flags().StringVar(&to, "to", "", "data directory to create; must be new or empty")
 	cmd.Flags().StringVar(&cold.url, "tier", "off",
-		"the node's --tier URL; without it, remote SSTables are reported as lost")
+		"URL or directory that the node used as --tier; without it, remote SSTables are "+
+			"reported as lost")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch {
 		case data == "":

@@ -100,8 +100,18 @@ func TestMalformedRequests(t *testing.T) {
 	}
 }
 
+// withText gives an error a fixed text. The status identifies an error and its text is free-form, so
+// the golden bytes must not depend on the current wording.
+type withText struct {
+	error
+	text string
+}
+
+func (e withText) Error() string { return e.text }
+func (e withText) Unwrap() error { return e.error }
+
 func TestAnswers(t *testing.T) {
-	disk := errors.Join(kv.ErrDiskFull)
+	disk := withText{kv.ErrDiskFull, "lsm: disk full"}
 	for _, c := range []struct {
 		err   error
 		write bool
@@ -113,9 +123,10 @@ func TestAnswers(t *testing.T) {
 		{&kv.ValueSizeError{Bytes: 1}, true, "03 01", nil},
 		{&kv.BatchSizeError{Bytes: 1}, true, "04 01", nil},
 		{disk, true, "05 0e 6c 73 6d 3a 20 64 69 73 6b 20 66 75 6c 6c", kv.ErrDiskFull},
-		{kv.ErrReadOnly, true, "06 0e 6c 73 6d 3a 20 72 65 61 64 20 6f 6e 6c 79", kv.ErrReadOnly},
+		{withText{kv.ErrReadOnly, "lsm: read only"}, true, "06 0e 6c 73 6d 3a 20 72 65 61 64 20 6f 6e 6c 79",
+			kv.ErrReadOnly},
 		{&kv.CorruptError{File: "f", Offset: -1, Reason: "r"}, false, "07 01 66 01 01 72", nil},
-		{kv.ErrClosed, false, "08 0b 6c 73 6d 3a 20 63 6c 6f 73 65 64", kv.ErrClosed},
+		{withText{kv.ErrClosed, "lsm: closed"}, false, "08 0b 6c 73 6d 3a 20 63 6c 6f 73 65 64", kv.ErrClosed},
 		{errors.New("x"), false, "0c 01 78", nil},
 	} {
 		want := unhex(t, c.hex)
