@@ -19,10 +19,11 @@ func (p *program) adoptCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "adopt --data DIR --to NEWDIR",
 		Short: "Migrate a legacy data directory so that its node can be converted to a cluster",
-		Long: `A legacy data directory is one that an early version of kvd or another program
-created. A standalone node can serve such a directory, but the node cannot be
-converted to a cluster. This command copies all keys to a new directory in the
-current format and verifies the copy. It also copies the node's private key.
+		Long: `A legacy data directory was created by an early version of kvd, or by a program
+that embeds the storage engine of kvd. A standalone node can serve such a
+directory, but the node cannot be converted to a cluster. This command copies
+all keys to a new directory in the current format and verifies the copy. It also
+copies the node's private key.
 
 Stop the node first. DIR is not modified. The copy is written to NEWDIR.partial
 and renamed to NEWDIR when it is complete. If the command is interrupted, run it

@@ -66,8 +66,10 @@ forms of URL.`,
 
 // addMomentFlag chooses a backup.
 func addMomentFlag(cmd *cobra.Command, at *string) {
-	cmd.Flags().StringVar(at, "at", "", "use the latest backup taken at or before this time, "+
-		"such as 2026-12-24T06:00:00Z (default: the latest complete backup)")
+	cmd.Flags().StringVar(at, "at", "", "use the latest complete backup taken at or before this "+
+		"time, such as 2026-12-24T06:00:00Z. An incomplete backup is used only if it has exactly "+
+		"this timestamp, or if no backup up to this time is complete "+
+		"(default: the latest complete backup)")
 }
 
 // chooseBackup returns the backup of a time, which may be empty, and a later one that is

@@ -125,9 +125,9 @@ func (e emitter) health(h *replication.NodeHealth) {
 		"Partitions in the cluster that are being moved by rebalancing.",
 		float64(h.MovingPartitions))
 	e.gauge("kvd_stuck_partitions", "Partition moves that are blocked by a node, for example "+
-		"because the node is down. If several nodes block moves, the value counts only the "+
-		"moves of the node that blocks the most. Only the rebalance coordinator reports a value "+
-		"above 0.", float64(stuck))
+		"because the node is down. If several nodes block moves, the value is the largest "+
+		"number of moves that any one node blocks. Only the rebalance coordinator reports a "+
+		"value above 0.", float64(stuck))
 }
 
 // peers emits what the transport between nodes has counted.

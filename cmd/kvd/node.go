@@ -25,9 +25,10 @@ To add a node, start it with --join. The cluster keeps serving during
 rebalancing, and a node deletes a partition only after the new replicas have it.
 
 A command that changes the topology first prints a plan. The plan shows which
-partitions move, and how many would reject QUORUM writes if a node failed during
-rebalancing. On a terminal, the command then asks for confirmation. In a script,
-pass --yes. Use --dry-run to print only the plan.
+partitions move. It also shows how many partitions would be unavailable for
+QUORUM writes if a node failed during rebalancing. On a terminal, the command
+then asks for confirmation. In a script, pass --yes. Use --dry-run to print only
+the plan.
 
 A change is rejected with exit code 2 if it is invalid, or if the topology has
 changed since the plan was printed. A rejected change has no effect.
@@ -170,13 +171,13 @@ func (p *program) nodeBucketsCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "buckets RULES",
 		Short: "Set the conflict resolution rules of all buckets at once",
-		Long: `A bucket is the part of a key before the first slash. Its rule decides how
-concurrent writes to a key are resolved: "siblings" keeps all values, and "lww"
-(last-write-wins) keeps the latest.
+		Long: `A bucket is the set of keys that have the same prefix before the first slash.
+The rule of a bucket decides how concurrent writes to a key are resolved:
+"siblings" keeps all values, and "lww" (last-write-wins) keeps the latest.
 
-RULES is a comma-separated list of NAME=lww or NAME=siblings. Every bucket that
-is not listed is reset to siblings, so an empty list ('') resets all buckets.
-Linearizable buckets are not affected. To change a single bucket or a
+RULES is a comma-separated list of NAME=lww or NAME=siblings. Every lww bucket
+that is not listed is reset to siblings, so an empty list ('') resets all lww
+buckets. Linearizable buckets are not affected. To change a single bucket or a
 linearizable bucket, use "kvd bucket set".`,
 		Example: "  kvd node buckets sessions=lww,cache=lww",
 		Args:    exactly(1, "a list of rules"),

@@ -19,9 +19,8 @@ stored literally.
 
 In a cluster, put first reads the key and then replaces all values that the read returned. With
 --context, put replaces only the values that an earlier "kvd get -o json" returned. Values written
-since that read are kept as siblings (concurrent values), unless the bucket of the key has another
-rule for concurrent writes (see "kvd bucket").
---context also works on a standalone node.
+after that get command are kept as siblings (concurrent values), unless the bucket of the key has
+another rule for concurrent writes (see "kvd bucket"). --context also works on a standalone node.
 
 The --if-* flags make the write conditional. They require a key in a linearizable bucket, such as
 a key that starts with "atomic/" (see "kvd bucket"). If the condition is not met, nothing is

@@ -21,8 +21,8 @@ func timeoutUsage(command string) string {
 	case "scan", "export":
 		return "how long to wait for more data before failing"
 	case "import":
-		return "time limit for connecting and for each request; without this flag, the limits " +
-			"are 10s for connecting and 2m for each request"
+		return "time limit for connecting and for each request; if you set no timeout, the " +
+			"default applies only to connecting, and each request may take up to 2m"
 	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
 		"pause", "resume", "abort", "recover":
 		return "how long to wait for a response"

@@ -121,7 +121,7 @@ var (
 	preformatted = regexp.MustCompile(`(?m)^\s|\S {2,}\S`)
 	indentation  = regexp.MustCompile(`(?m)^(  |\t)`)
 	// literalText matches quoted commands, flags, and words that Markdown would interpret.
-	literalText = regexp.MustCompile("`[^`]*`" + `|"kvd [^"]*"|\B--[a-z][a-z*-]*|\B-o json\b|[<>*\\]`)
+	literalText = regexp.MustCompile("`[^`]*`" + `|"kvd [^"]*"|\B--[a-z][a-z*-]*(?:=false)?|\B-o json\b|[<>*\\]`)
 )
 
 func unindent(s string) string { return indentation.ReplaceAllString(strings.TrimRight(s, "\n"), "") }

@@ -59,7 +59,7 @@ func (p *program) restoreCommand() *cobra.Command {
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "data directory to create")
 	f.StringVar(&o.node, "node", "", "member whose data to restore from a cluster backup; "+
-		"--running accepts a comma-separated list of members and restores all members by default")
+		"with --running, this flag accepts a comma-separated list and defaults to all members")
 	f.BoolVar(&o.running, "running", false, "restore into the running node or cluster at --addr")
 	f.StringVar(&o.prefix, "prefix", "", "with --running, prepend this prefix to every key")
 	f.BoolVar(&o.resume, "resume", false,

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Times the node by itself beside memcached, in turn, by memcslap with 50 clients: see run. A line has
+# Times the standalone node beside memcached, in turn, by memcslap with 50 clients: see run. A line has
 # requests a second and the processor time of the server for each.
 callers=50 each=${EACH:-2000}
 address=127.0.0.1:$((${PORT:-22400} + 9))

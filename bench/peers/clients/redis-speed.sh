@@ -1,5 +1,5 @@
 #!/bin/bash
-# Times the node by itself beside Redis with appendfsync always, in turn, by redis-benchmark with 50
+# Times the standalone node beside Redis with appendfsync always, in turn, by redis-benchmark with 50
 # clients; then the cluster beside a primary with two replicas: see run. A line has requests a second
 # and the processor time of the server for each.
 base=$((${PORT:-22400} + 4))
