@@ -67,8 +67,9 @@ forms of URL.`,
 // addMomentFlag chooses a backup.
 func addMomentFlag(cmd *cobra.Command, at *string) {
 	cmd.Flags().StringVar(at, "at", "", "use the latest complete backup taken at or before this "+
-		"time, such as 2026-12-24T06:00:00Z. An incomplete backup is used only if it has exactly "+
-		"this timestamp, or if no backup up to this time is complete "+
+		"time, such as 2026-12-24T06:00:00Z. To select an incomplete backup, give its exact "+
+		"timestamp. An incomplete backup is also used if no complete backup was taken by this "+
+		"time "+
 		"(default: the latest complete backup)")
 }
 
@@ -132,8 +133,9 @@ func (p *program) backupVerifyCommand() *cobra.Command {
 the range of keys that it affects. The exit code is 1 if the backup is corrupt
 or incomplete.
 
-Without --at, the command verifies the latest complete backup. The exit code is
-then also 1 if a newer backup is incomplete.`,
+Without --at, the command verifies the latest complete backup. If a newer,
+incomplete backup exists, the exit code is 1 even if the verified backup is
+intact.`,
 		Example: "  kvd backup verify s3://backups/kvd",
 		Args:    exactly(1, "a URL"),
 	}

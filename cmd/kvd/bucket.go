@@ -90,7 +90,7 @@ func (p *program) bucketSetCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME siblings|lww|linearizable",
 		Short: "Change the rule of a bucket in a running cluster",
-		Long: `Set changes how the bucket NAME handles concurrent writes. The rules are:
+		Long: `Change how the bucket NAME handles concurrent writes. The rules are:
 
   siblings      ` + meanings["siblings"] + `
   lww           ` + meanings["lww"] + `

@@ -24,7 +24,8 @@ must be on the same file system as the data directory.
 A checkpoint is a data directory: you can start a node on it, or pass it to a
 command with --data. However, "kvd import" and "kvd export" cannot open the
 checkpoint of a cluster member. A checkpoint does not contain the node's private
-key (the tls directory).
+key (the tls directory). To roll a cluster back to checkpoints, you must roll
+back all members together. See docs/backup.md.
 
 To protect against a disk failure, copy the checkpoint to another disk. With
 tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"

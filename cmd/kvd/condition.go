@@ -125,7 +125,8 @@ func (p *program) incrCommand() *cobra.Command {
 signed 64-bit integer in decimal, and a key that does not exist counts as 0. The key keeps its
 expiry time unless --ttl or --expires is given.
 
-KEY must be in a linearizable bucket, such as a key that starts with "atomic/" (see "kvd bucket").
+KEY must be in a linearizable bucket (see "kvd bucket"). By default, keys that start with "atomic/"
+are linearizable, except in a cluster that was bootstrapped with --cluster.
 Concurrent increments are never lost.`,
 		Example: "  kvd incr atomic/visits\n" +
 			"  kvd incr atomic/stock -- -3    # subtract 3; a negative number must follow --",

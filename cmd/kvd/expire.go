@@ -90,7 +90,7 @@ func (p *program) expireCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "expire KEY --ttl DURATION | --expires TIME | --never",
 		Short: "Set or remove the expiry time of a key",
-		Long: `Expire changes when the value of KEY expires, without changing the value. If the key
+		Long: `Change the expiry time of KEY without changing its value. If the key
 does not exist, the exit code is 3. If the key has siblings (concurrent values), the command fails;
 replace them with one value first.`,
 		Example: "  kvd expire session --ttl 30m\n" +

@@ -119,15 +119,16 @@ func (e emitter) health(h *replication.NodeHealth) {
 		"with all running replicas since this node started.", float64(h.CatchUp.Unverified))
 	e.gauge("kvd_topology_vote_lost", "1 if this node is a voter that cannot vote yet because "+
 		"its disk was replaced or restored, otherwise 0.", voteLost)
-	e.gauge("kvd_clock_skew_seconds", "Offset of this node's clock from the clocks of its peers; "+
-		"0 while the clock agrees with the majority.", h.ClockSkewSeconds)
+	e.gauge("kvd_clock_skew_seconds", "How far this node's clock is ahead of its peers' clocks "+
+		"(negative if it is behind). The value is 0 unless the clock is known to disagree with "+
+		"a majority of the members.", h.ClockSkewSeconds)
 	e.gauge("kvd_moving_partitions",
 		"Partitions in the cluster that are being moved by rebalancing.",
 		float64(h.MovingPartitions))
 	e.gauge("kvd_stuck_partitions", "Partition moves that are blocked by a node, for example "+
 		"because the node is down. If several nodes block moves, the value is the largest "+
-		"number of moves that any one node blocks. Only the rebalance coordinator reports a "+
-		"value above 0.", float64(stuck))
+		"number of moves that any one node blocks. Only the member that coordinates "+
+		"rebalancing reports a value above 0.", float64(stuck))
 }
 
 // peers emits what the transport between nodes has counted.

@@ -170,7 +170,7 @@ least N members that can store partitions.`,
 func (p *program) nodeBucketsCommand() *cobra.Command {
 	return p.changeCommand(&cobra.Command{
 		Use:   "buckets RULES",
-		Short: "Set the conflict resolution rules of all buckets at once",
+		Short: "Replace the list of buckets that use last-write-wins",
 		Long: `A bucket is the set of keys that have the same prefix before the first slash.
 The rule of a bucket decides how concurrent writes to a key are resolved:
 "siblings" keeps all values, and "lww" (last-write-wins) keeps the latest.

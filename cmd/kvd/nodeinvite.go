@@ -26,8 +26,9 @@ there:
   kvd --join NAME.invite --data DIR
 
 If the node at --addr is a standalone node, run the command on its machine and
-omit --tls. After confirmation, the command converts that node to n1, the first
-member of a new cluster. See docs/scaling.md.`,
+omit --tls. After confirmation, the command makes that node the first member of
+a new cluster and names it n1. If the node listens on a loopback address, other
+machines cannot use the invitation file. See docs/scaling.md.`,
 		Example: "  kvd node invite n4 --tls tls --addr 10.0.0.1:7400",
 		Args:    exactly(1, "a name"),
 	}

@@ -22,8 +22,9 @@ In a cluster, put first reads the key and then replaces all values that the read
 after that get command are kept as siblings (concurrent values), unless the bucket of the key has
 another rule for concurrent writes (see "kvd bucket"). --context also works on a standalone node.
 
-The --if-* flags make the write conditional. They require a key in a linearizable bucket, such as
-a key that starts with "atomic/" (see "kvd bucket"). If the condition is not met, nothing is
+The --if-* flags make the write conditional. They require a key in a linearizable bucket (see
+"kvd bucket"). By default, keys that start with "atomic/" are linearizable, except in a cluster
+that was bootstrapped with --cluster. If the condition is not met, nothing is
 written and the exit code is 4. The current value and version are then printed on stderr, and with
 -o json also on stdout.`
 

@@ -21,12 +21,15 @@ func timeoutUsage(command string) string {
 	case "scan", "export":
 		return "how long to wait for more data before failing"
 	case "import":
-		return "time limit for connecting and for each request; if you set no timeout, the " +
-			"default applies only to connecting, and each request may take up to 2m"
+		return "time limit for connecting and for each request. The default shown is for " +
+			"connecting; the default for each request is 2m"
+	case "restore":
+		return "with --running, time limit for connecting and for each request. The default " +
+			"shown is for connecting; the default for each request is 2m"
 	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
 		"pause", "resume", "abort", "recover":
 		return "how long to wait for a response"
-	case "checkpoint", "compact", "scrub", "backup", "restore":
+	case "checkpoint", "compact", "scrub", "backup":
 		return "time limit for connecting; does not limit the operation itself"
 	}
 	return "time limit for the whole command, including connecting and retries"
