@@ -16,8 +16,8 @@ type backupSettings struct {
 
 func (s *backupSettings) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups. In a "+
-		"cluster, this node can publish the location to members that do not set this flag; "+
-		"docs/backup.md explains when it does so. "+
+		"cluster, members that do not set this flag may also back up to this location; "+
+		"docs/backup.md explains when. "+
 		`A location set with "kvd node settings" takes precedence`)
 	f.DurationVar(&s.every, "backup-every", defaultBackupPeriod,
 		"interval between scheduled backups")

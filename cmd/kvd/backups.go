@@ -68,8 +68,8 @@ forms of URL.`,
 func addMomentFlag(cmd *cobra.Command, at *string) {
 	cmd.Flags().StringVar(at, "at", "", "use the latest complete backup taken at or before this "+
 		"time, such as 2026-12-24T06:00:00Z. To select an incomplete backup, give its exact "+
-		"timestamp. An incomplete backup is also used if no complete backup was taken by this "+
-		"time "+
+		"timestamp. If all backups up to the given time are incomplete, the command uses the "+
+		"latest of them "+
 		"(default: the latest complete backup)")
 }
 

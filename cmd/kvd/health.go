@@ -19,7 +19,7 @@ prints one line for each health issue, with the recommended action. It does not
 write any data.
 
 Exit codes:
-  0  Healthy. No node is missing data, and no partition is moving. With a
+  0  Healthy. Every node has all of its data, and no partition is moving. With a
      replication factor of 3, it is safe to stop or replace one node.
   5  Warning. An issue needs attention, or an operation is still in progress.
   1  Critical. Some data cannot be read or written, or no node responds.`,

@@ -145,7 +145,8 @@ func (e emitter) engine(m lsm.Metrics) {
 	e.seconds("kvd_engine_write_pace_seconds_total",
 		"Delay added by write throttling, summed over all writers.", m.PaceTime)
 	e.counter("kvd_engine_corruptions_total",
-		"SSTables in which a read found corruption, plus compactions that found corruption.",
+		"Corruptions found by reads and compactions. Increases by 1 when a read first finds "+
+			"corruption in an SSTable, and by 1 for each compaction that finds corruption.",
 		m.Corruptions)
 	e.gauge("kvd_engine_damaged_tables", "Corrupt SSTables, which are excluded from compaction.",
 		float64(m.Damaged))

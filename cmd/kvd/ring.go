@@ -18,7 +18,7 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
 
   PARTITIONS  number of partitions of which the member is a replica
   PRIMARY     number of partitions of which it is the first replica
-  HINTS       hints that the reporting node has pending for the member
+  HINTS       number of hints that the queried node stores for the member
   RING        a bar chart of the ring, with one bar for every 16 partitions;
               a bar's height shows how many of those 16 the member stores`,
 		Args: noArgs,
