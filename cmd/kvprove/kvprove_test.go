@@ -8,6 +8,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
+	"strings"
 	"testing"
 )
 
@@ -15,6 +17,45 @@ import (
 func inRoot(t *testing.T) {
 	t.Helper()
 	t.Chdir("../..")
+}
+
+// A seeded bug whose patch or test no longer exists checks nothing.
+func TestEverySeededBugApplies(t *testing.T) {
+	inRoot(t)
+	all, err := readExhibits()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, x := range all {
+		if _, err := x.overlay(t.Context(), t.TempDir()); err != nil {
+			t.Errorf("%s: %v", x.name, err)
+		}
+		top, _, _ := strings.Cut(x.run, "/")
+		if !slices.ContainsFunc(testNames(t, x.pkg), regexp.MustCompile(top).MatchString) {
+			t.Errorf("%s: no test in %s matches %s", x.name, x.pkg, x.run)
+		}
+	}
+}
+
+var testDeclaration = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(`)
+
+// testNames lists the tests of the package in dir.
+func testNames(t *testing.T, dir string) (names []string) {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join(dir, "*_test.go"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range testDeclaration.FindAllSubmatch(text, -1) {
+			names = append(names, string(m[1]))
+		}
+	}
+	return names
 }
 
 func TestExhibitsAreReadable(t *testing.T) {
