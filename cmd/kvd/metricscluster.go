@@ -82,7 +82,7 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 		{"kvd_pulled_bytes_total", "Bytes of keys and values streamed to this node.",
 			c.PulledBytes},
 		{"kvd_objects_merged_total",
-			"Writes received from other nodes that changed the local replica.", c.Merged},
+			"Writes that arrived from other nodes and changed the local replica.", c.Merged},
 		{"kvd_tombstones_collected_total", "Tombstones purged.", c.Collected},
 		{expiredTotal, expiredHelp, c.Expired},
 		{"kvd_store_errors_total", "Failed reads and writes of the local storage engine.",

@@ -78,8 +78,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	f.IntVar(&s.weight, "weight", 0,
 		"this node's share of the data relative to other nodes, set when it joins (default 1)")
 	f.IntVar(&s.replicas, "replicas", 0, "replication factor of a new cluster. A cluster "+
-		"with fewer nodes than this number keeps fewer copies. Without this flag, a cluster "+
-		"keeps one copy of each key until it has three nodes, and then three copies (default 3)")
+		"with fewer nodes than this number keeps fewer copies. With a factor of 3, a cluster "+
+		"that starts with one node keeps one copy of each key until it has three nodes (default 3)")
 	addTLSFlag(cmd, &s.tls)
 	setting(f, "weight", "replicas")
 }
