@@ -36,7 +36,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		way := c.route(ring, op)
 		for addr := way.another(); addr != "" && answers < refusalsMax; addr = way.another() {
 			sent := c.outageClock()
-			body, err := c.callNode(ctx, deadline, addr, op, tries)
+			body, err := c.callNode(ctx, deadline, addr, op, attemptLimit(ring, op, tries))
 			if err == nil {
 				if tries > 0 {
 					c.answered(addr)
@@ -116,6 +116,16 @@ func (c *ClusterClient) isOutage(op *wire.Op, err error, began, sent time.Time, 
 
 // readAttempt is how long a read may take at one node after so many failed attempts.
 func readAttempt(tries int) time.Duration { return attemptTimeout << min(tries, 5) }
+
+// attemptLimit is how long one node may take before the request goes to the next, or 0 if the node
+// has until the deadline. A standalone node has no alternative, and a repeated read would queue
+// behind the abandoned response, which the node still transmits.
+func attemptLimit(r *wire.Ring, op *wire.Op, tries int) time.Duration {
+	if op.Changes() || op.Patient || r.Alone {
+		return 0
+	}
+	return readAttempt(tries)
+}
 
 // refusalsMax is how many nodes are asked in a row that refuse: after some of them the rest is no
 // likelier to do better.
@@ -232,7 +242,7 @@ const (
 )
 
 func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr string, op *wire.Op,
-	tries int) ([]byte, error) {
+	limit time.Duration) ([]byte, error) {
 	conn, err := c.conn(addr)
 	if err != nil {
 		return nil, &connError{addr, err}
@@ -244,8 +254,8 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	// Whoever comes later asks others first. This request may be under way there, and waits.
 	slow := time.AfterFunc(slowAfter, func() { c.failed(addr, op.Key) })
 	defer slow.Stop()
-	if !op.Changes() && !op.Patient {
-		attempt := time.Now().Add(readAttempt(tries))
+	if limit > 0 {
+		attempt := time.Now().Add(limit)
 		if attempt.Before(deadline) {
 			deadline = attempt
 		}
@@ -343,6 +353,9 @@ func (c *ClusterClient) failed(addr string, key []byte) {
 	defer c.mu.Unlock()
 	if c.bad[addr] || c.closing.Err() != nil {
 		return
+	}
+	if c.ring != nil && c.ring.Alone {
+		return // there is no other node to prefer, and a probe would fetch the value again
 	}
 	c.bad[addr] = true
 	if len(key) == 0 {
