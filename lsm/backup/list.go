@@ -67,7 +67,7 @@ func List(ctx context.Context, s tier.Store) ([]Backup, error) {
 
 // ListSince is like [List], but skips backups whose Moment is before since without reading them.
 func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, error) {
-	marks, err := pruned(ctx, s) // first: a prune deletes the parts, and then the mark
+	marks, err := listPruneMarks(ctx, s) // first: a prune deletes the parts, and then the mark
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +125,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 // listing confirms that the object is gone. While the two disagree, the store counts as away.
 func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (
 	p Part, err error) {
-	err = patiently(ctx, func() error {
+	err = withRetry(ctx, func() error {
 		if p, err = readPart(ctx, s, o, whole); !errors.Is(err, tier.ErrNotFound) {
 			return err
 		}
@@ -144,7 +144,7 @@ func isUnreadable(err error) bool {
 }
 
 // pruned returns when backups were given up, by the name of their moment.
-func pruned(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
+func listPruneMarks(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
 	marks, err := listObjects(ctx, s, prunedPrefix)
 	at := map[string]time.Time{}
 	for _, o := range marks {
@@ -156,7 +156,7 @@ func pruned(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
 }
 
 // damagedFiles returns the files whose names begin with prefix and that a Verify has found damaged.
-func damagedFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
+func listDamagedFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
 	marks, err := listObjects(ctx, s, damageMark(prefix))
 	found := map[string]bool{}
 	for _, o := range marks {

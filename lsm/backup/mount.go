@@ -28,9 +28,9 @@ func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
 	return lsm.Open(mountDir, o)
 }
 
-func mount(ctx context.Context, s tier.Store, p *Part) *mounted {
-	m := &mounted{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{}}
-	m.most, m.ahead = chunksFor(overlap(p.Files))
+func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
+	m := &partFS{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{}}
+	m.maxChunks, m.readAhead = chunkBudget(maxOverlap(p.Files))
 	for i := range p.Files {
 		m.files[filepath.Join(mountDir, p.Files[i].Name)] = &p.Files[i]
 	}
@@ -44,23 +44,23 @@ const (
 
 	// mountAhead is how many chunks at most are fetched before somebody reads them who reads a file
 	// from end to end: a store far away takes longer to answer than to send one.
-	mountAhead = 3
+	maxReadAhead = 3
 
 	// mountChunks are kept of a part, or more if the tables that are read at a time need them.
-	mountChunks = 64
+	minCachedChunks = 64
 )
 
 // chunksFor returns how many chunks are kept when so many tables are read at a time, and how many
 // are fetched ahead of each. Each also needs the one that is read and the last, which has the
 // index: to fetch more ahead would push these out.
-func chunksFor(tables int) (most, ahead int) {
-	most = max(mountChunks, 2*tables)
-	return most, min(most/max(tables, 1)-2, mountAhead)
+func chunkBudget(tables int) (limit, ahead int) {
+	limit = max(minCachedChunks, 2*tables)
+	return limit, min(limit/max(tables, 1)-2, maxReadAhead)
 }
 
 // overlap returns how many tables a reader of all keys has open at a time, at most: those whose
 // ranges share a key.
-func overlap(files []File) (most int) {
+func maxOverlap(files []File) (limit int) {
 	var from, to [][]byte
 	for _, f := range files {
 		if f.UID != "" {
@@ -74,22 +74,22 @@ func overlap(files []File) (most int) {
 		for ended < begun && bytes.Compare(to[ended], key) < 0 {
 			ended++
 		}
-		most = max(most, begun+1-ended)
+		limit = max(limit, begun+1-ended)
 	}
-	return most
+	return limit
 }
 
 // mounted is a part as a file system that cannot be written.
-type mounted struct {
+type partFS struct {
 	ctx   context.Context
 	store tier.Store
 	files map[string]*File
 
-	most, ahead int // chunks, see chunksFor
+	maxChunks, readAhead int // chunks, see chunksFor
 
 	mu     sync.Mutex
 	chunks map[chunkKey]*chunk
-	order  []chunkKey // the least recently used first
+	lru    []chunkKey // the least recently used first
 }
 
 type chunkKey struct {
@@ -104,7 +104,7 @@ type chunk struct {
 	err  error
 }
 
-func (m *mounted) file(name string) (*File, error) {
+func (m *partFS) file(name string) (*File, error) {
 	f := m.files[filepath.Clean(name)]
 	if f == nil || f.Object == "" {
 		return nil, fmt.Errorf("%s: %w in the backup", name, fs.ErrNotExist)
@@ -112,15 +112,15 @@ func (m *mounted) file(name string) (*File, error) {
 	return f, nil
 }
 
-func (m *mounted) Open(name string) (vfs.File, error) {
+func (m *partFS) Open(name string) (vfs.File, error) {
 	f, err := m.file(name)
 	if err != nil {
 		return nil, err
 	}
-	return &mountedFile{m, f}, nil
+	return &partFile{m, f}, nil
 }
 
-func (m *mounted) Size(name string) (int64, error) {
+func (m *partFS) Size(name string) (int64, error) {
 	f, err := m.file(name)
 	if err != nil {
 		return 0, err
@@ -128,7 +128,7 @@ func (m *mounted) Size(name string) (int64, error) {
 	return f.Bytes, nil
 }
 
-func (m *mounted) List(string) (names []string, err error) {
+func (m *partFS) List(string) (names []string, err error) {
 	for _, f := range m.files {
 		names = append(names, f.Name)
 	}
@@ -137,11 +137,12 @@ func (m *mounted) List(string) (names []string, err error) {
 }
 
 // chunk returns a piece of a file.
-func (m *mounted) chunk(f *File, at int64) ([]byte, error) {
+func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 	m.mu.Lock()
 	c := m.fetchLocked(f, at)
 	if at == 0 || m.chunks[chunkKey{f, at - 1}] != nil { // somebody reads on
-		for next := at + 1; next <= at+int64(m.ahead) && next*mountChunkBytes < f.Bytes; next++ {
+		last := at + int64(m.readAhead)
+		for next := at + 1; next <= last && next*mountChunkBytes < f.Bytes; next++ {
 			m.fetchLocked(f, next)
 		}
 	}
@@ -152,18 +153,18 @@ func (m *mounted) chunk(f *File, at int64) ([]byte, error) {
 
 // fetchLocked begins to fetch a piece of a file, unless it is there or on its way. The caller holds
 // mu.
-func (m *mounted) fetchLocked(f *File, at int64) *chunk {
+func (m *partFS) fetchLocked(f *File, at int64) *chunk {
 	key := chunkKey{f, at}
 	if c := m.chunks[key]; c != nil {
-		i := slices.Index(m.order, key)
-		m.order = append(slices.Delete(m.order, i, i+1), key)
+		i := slices.Index(m.lru, key)
+		m.lru = append(slices.Delete(m.lru, i, i+1), key)
 		return c
 	}
 	c := &chunk{done: make(chan struct{})}
-	m.chunks[key], m.order = c, append(m.order, key)
-	if len(m.order) > m.most {
-		delete(m.chunks, m.order[0])
-		m.order = m.order[1:]
+	m.chunks[key], m.lru = c, append(m.lru, key)
+	if len(m.lru) > m.maxChunks {
+		delete(m.chunks, m.lru[0])
+		m.lru = m.lru[1:]
 	}
 	go func() {
 		defer close(c.done)
@@ -174,12 +175,12 @@ func (m *mounted) fetchLocked(f *File, at int64) *chunk {
 	return c
 }
 
-type mountedFile struct {
-	m *mounted
+type partFile struct {
+	m *partFS
 	f *File
 }
 
-func (f *mountedFile) ReadAt(p []byte, off int64) (n int, err error) {
+func (f *partFile) ReadAt(p []byte, off int64) (n int, err error) {
 	for n < len(p) {
 		if off >= f.f.Bytes {
 			return n, io.EOF
@@ -194,19 +195,19 @@ func (f *mountedFile) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-func (f *mountedFile) Size() (int64, error) { return f.f.Bytes, nil }
-func (f *mountedFile) Close() error         { return nil }
+func (f *partFile) Size() (int64, error) { return f.f.Bytes, nil }
+func (f *partFile) Close() error         { return nil }
 
-var errMounted = errors.New("a backup is read-only")
+var errReadOnly = errors.New("a backup is read-only")
 
-func (*mountedFile) WriteAt([]byte, int64) (int, error) { return 0, errMounted }
-func (*mountedFile) Truncate(int64) error               { return errMounted }
-func (*mountedFile) Sync() error                        { return errMounted }
-func (*mounted) Create(string) (vfs.File, error)        { return nil, errMounted }
-func (*mounted) OpenReadWrite(string) (vfs.File, error) { return nil, errMounted }
-func (*mounted) Rename(string, string) error            { return errMounted }
-func (*mounted) Link(string, string) error              { return errMounted }
-func (*mounted) Remove(string) error                    { return errMounted }
-func (*mounted) MkdirAll(string) error                  { return errMounted }
-func (*mounted) SyncDir(string) error                   { return errMounted }
-func (*mounted) Lock(string) (io.Closer, error)         { return nil, errMounted }
+func (*partFile) WriteAt([]byte, int64) (int, error)   { return 0, errReadOnly }
+func (*partFile) Truncate(int64) error                 { return errReadOnly }
+func (*partFile) Sync() error                          { return errReadOnly }
+func (*partFS) Create(string) (vfs.File, error)        { return nil, errReadOnly }
+func (*partFS) OpenReadWrite(string) (vfs.File, error) { return nil, errReadOnly }
+func (*partFS) Rename(string, string) error            { return errReadOnly }
+func (*partFS) Link(string, string) error              { return errReadOnly }
+func (*partFS) Remove(string) error                    { return errReadOnly }
+func (*partFS) MkdirAll(string) error                  { return errReadOnly }
+func (*partFS) SyncDir(string) error                   { return errReadOnly }
+func (*partFS) Lock(string) (io.Closer, error)         { return nil, errReadOnly }

@@ -55,7 +55,7 @@ func TestOverlap(t *testing.T) {
 		{2, []File{table("a", "b"), table("b", "d"), table("e", "f")}},
 		{3, []File{table("e", "f"), table("a", "z"), table("b", "c"), table("c", "d")}},
 	} {
-		if got := overlap(c.files); got != c.want {
+		if got := maxOverlap(c.files); got != c.want {
 			t.Errorf("%d tables overlap, not %d: %v", got, c.want, c.files)
 		}
 	}

@@ -65,11 +65,11 @@ const (
 	clockPrefix   = filesPrefix + "_clock/"
 	probePrefix   = partsPrefix + "probe/" // sorts after all moments
 
-	partSuffix = ".json"
-	momentForm = "20060102T150405Z"
+	partSuffix   = ".json"
+	momentLayout = "20060102T150405Z"
 
 	// headBytes are enough for the first line of a part of a cluster of thousands.
-	headBytes = 64 << 10
+	maxHeaderBytes = 64 << 10
 )
 
 var (
@@ -79,7 +79,7 @@ var (
 	errDamaged = errors.New("corrupt contents")
 )
 
-func momentName(moment time.Time) string { return moment.UTC().Format(momentForm) }
+func momentName(moment time.Time) string { return moment.UTC().Format(momentLayout) }
 
 func partName(moment time.Time, node string) string {
 	return partsPrefix + momentName(moment) + "/" + url.PathEscape(node) + partSuffix
@@ -104,7 +104,7 @@ func nodePrefix(node string) string { return filesPrefix + url.PathEscape(node) 
 // parsePartName reads the name of a part. What is no name of one is left alone.
 func parsePartName(name string) (moment time.Time, node string, ok bool) {
 	dir, base := path.Split(strings.TrimPrefix(name, partsPrefix))
-	moment, err := time.Parse(momentForm, strings.TrimSuffix(dir, "/"))
+	moment, err := time.Parse(momentLayout, strings.TrimSuffix(dir, "/"))
 	base, ok = strings.CutSuffix(base, partSuffix)
 	node, nodeErr := url.PathUnescape(base)
 	return moment, node, ok && err == nil && nodeErr == nil
@@ -131,7 +131,7 @@ func sumOf(b []byte) string {
 }
 
 // decodeHead reads the first line of a part, which may be followed by anything.
-func decodeHead(data []byte) (p Part, rest []byte, err error) {
+func decodeHeader(data []byte) (p Part, rest []byte, err error) {
 	head, rest, isWhole := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(head, &p); err != nil || !isWhole || p.Format < 1 {
 		return p, nil, errDamaged
@@ -144,7 +144,7 @@ func decodeHead(data []byte) (p Part, rest []byte, err error) {
 
 // decode reads a whole part.
 func decode(data []byte) (p Part, err error) {
-	p, lines, err := decodeHead(data)
+	p, lines, err := decodeHeader(data)
 	if err != nil {
 		return p, err
 	}
@@ -188,13 +188,13 @@ func (p *Part) withFiles(ctx context.Context, s tier.Store) (*Part, error) {
 func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p Part, err error) {
 	data := make([]byte, o.Size)
 	if !whole {
-		data = data[:min(o.Size, headBytes)]
+		data = data[:min(o.Size, maxHeaderBytes)]
 	}
 	if err = s.ReadAt(ctx, o.Name, data, 0); err == nil {
 		if whole {
 			p, err = decode(data)
 		} else {
-			p, _, err = decodeHead(data)
+			p, _, err = decodeHeader(data)
 		}
 	}
 	if err != nil {

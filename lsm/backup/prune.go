@@ -80,7 +80,7 @@ type storedFile struct {
 }
 
 // isOld reports whether the grace period after a time has passed. An unknown time is not old.
-func (p *pruner) isOld(at time.Time) bool { return !at.IsZero() && p.now.Sub(at) > grace }
+func (p *pruner) isOld(at time.Time) bool { return !at.IsZero() && p.now.Sub(at) > gracePeriod }
 
 // read collects all that the decisions depend on.
 func (p *pruner) read(ctx context.Context) error {
@@ -98,11 +98,11 @@ func (p *pruner) read(ctx context.Context) error {
 		}
 		return isExpired
 	})
-	all, err := readBackups(ctx, p.store, parts, p.vanished)
+	all, err := readBackups(ctx, p.store, parts, p.checkVanished)
 	if err != nil {
 		return err
 	}
-	damaged, err := damagedFiles(ctx, p.store, filesPrefix)
+	damaged, err := listDamagedFiles(ctx, p.store, filesPrefix)
 	if err != nil {
 		return err
 	}
@@ -131,7 +131,7 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 		return nil, err
 	}
 	defer func() { _ = p.store.Delete(ctx, probe) }() // or else a later prune deletes it
-	if p.marks, err = pruned(ctx, p.store); err != nil {
+	if p.marks, err = listPruneMarks(ctx, p.store); err != nil {
 		return nil, err
 	}
 	index, err := listObjects(ctx, p.store, indexPrefix)
@@ -174,7 +174,7 @@ func (p *pruner) findOmitted(ctx context.Context, index, parts []tier.Object) (
 
 // vanished judges a part that was listed and is gone. Only another prune may have deleted it, and
 // only if it is marked.
-func (p *pruner) vanished(o tier.Object) error {
+func (p *pruner) checkVanished(o tier.Object) error {
 	moment, _, _ := parsePartName(o.Name)
 	if _, isMarked := p.marks[momentName(moment)]; isMarked {
 		return nil
@@ -193,7 +193,7 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 			err = fmt.Errorf("two reads of %s returned different data",
 				o.Name) // its first line has no checksum
 		case errors.Is(err, tier.ErrNotFound):
-			err = p.vanished(o)
+			err = p.checkVanished(o)
 		case isUnreadable(err):
 			p.unreadable, c.isComplete, err = err, false, nil
 		}

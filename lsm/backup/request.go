@@ -17,13 +17,13 @@ import (
 // a backup or a restore runs for hours, and must outlast a broken connection or throttling.
 
 // awayMax is the last wait for a store that does not answer; half a minute in all.
-const awayMax = 16 * time.Second
+const maxBackoff = 16 * time.Second
 
 // patiently tries again while the store is away.
-func patiently(ctx context.Context, request func() error) error {
+func withRetry(ctx context.Context, request func() error) error {
 	for wait := time.Second; ; wait *= 2 {
 		err := request()
-		if !errors.Is(err, tier.ErrAway) || wait > awayMax {
+		if !errors.Is(err, tier.ErrAway) || wait > maxBackoff {
 			return err
 		}
 		select {
@@ -35,11 +35,11 @@ func patiently(ctx context.Context, request func() error) error {
 }
 
 func readAt(ctx context.Context, s tier.Store, name string, p []byte, off int64) error {
-	return patiently(ctx, func() error { return s.ReadAt(ctx, name, p, off) })
+	return withRetry(ctx, func() error { return s.ReadAt(ctx, name, p, off) })
 }
 
 func sizeOf(ctx context.Context, s tier.Store, name string) (size int64, err error) {
-	err = patiently(ctx, func() error {
+	err = withRetry(ctx, func() error {
 		size, err = s.Size(ctx, name)
 		return err
 	})
@@ -47,12 +47,12 @@ func sizeOf(ctx context.Context, s tier.Store, name string) (size int64, err err
 }
 
 func remove(ctx context.Context, s tier.Store, name string) error {
-	return patiently(ctx, func() error { return s.Delete(ctx, name) })
+	return withRetry(ctx, func() error { return s.Delete(ctx, name) })
 }
 
 // listObjects returns the objects under a prefix, sorted by name.
 func listObjects(ctx context.Context, s tier.Store, prefix string) (all []tier.Object, err error) {
-	err = patiently(ctx, func() error {
+	err = withRetry(ctx, func() error {
 		all, err = listOnce(ctx, s, prefix)
 		return err
 	})
@@ -91,7 +91,7 @@ func inconsistent(name string) error {
 // first checks whether it is there.
 func putSmall(ctx context.Context, s tier.Store, name string, data []byte) error {
 	isRetry := false
-	return patiently(ctx, func() error {
+	return withRetry(ctx, func() error {
 		if isRetry && hasContent(ctx, s, name, data) {
 			return nil
 		}
@@ -124,7 +124,7 @@ func putMark(ctx context.Context, s tier.Store, name string) error {
 // the current time by the clock of the store.
 func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 	all []tier.Object, now time.Time, err error) {
-	err = patiently(ctx, func() error {
+	err = withRetry(ctx, func() error {
 		if all, err = listOnce(ctx, s, prefix); err != nil {
 			return err
 		}

@@ -31,19 +31,19 @@ const chunkBytes = 8 << 20
 // CURRENT is put in place last, after all files are verified and durable. Until then, opening dir
 // fails with [lsm.ErrRestoring]. SSTables that were corrupt when they were backed up are restored
 // unchanged.
-func Restore(ctx context.Context, s tier.Store, p *Part, dir string, show *Progress) error {
-	show = cmp.Or(show, new(Progress))
+func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *Progress) error {
+	progress = cmp.Or(progress, new(Progress))
 	p, err := p.withFiles(ctx, s)
 	if err != nil {
 		return err
 	}
-	unlock, err := begin(ctx, s, p, dir, show)
+	unlock, err := beginRestore(ctx, s, p, dir, progress)
 	if err != nil {
 		return err
 	}
 	defer unlock.Close()
-	err = p.each(ctx, show, func(f *File) bool { return f.Name != currentName },
-		func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, show) })
+	err = p.forEachFile(ctx, progress, func(f *File) bool { return f.Name != currentName },
+		func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, progress) })
 	if err == nil {
 		err = syncDir(dir)
 	}
@@ -66,7 +66,7 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, show *Progr
 
 // begin makes a directory known as one that is being restored, and locks it: a node may go on with
 // what a Prepare has begun. The caller ends the lock.
-func begin(ctx context.Context, s tier.Store, p *Part, dir string, show *Progress) (
+func beginRestore(ctx context.Context, s tier.Store, p *Part, dir string, progress *Progress) (
 	unlock io.Closer, err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -83,12 +83,12 @@ func begin(ctx context.Context, s tier.Store, p *Part, dir string, show *Progres
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
 	if err = checkTarget(p, dir); err == nil {
-		err = mark(dir)
+		err = markRestoring(dir)
 	}
 	if err == nil {
-		err = twice(show, func(show *Progress) error {
-			return replace(filepath.Join(dir, lsm.RestoringName), func(w io.Writer) error {
-				return fetch(ctx, s, &p.Files[i], w, show)
+		err = retryOnDamage(progress, func(progress *Progress) error {
+			return replaceFile(filepath.Join(dir, lsm.RestoringName), func(w io.Writer) error {
+				return fetch(ctx, s, &p.Files[i], w, progress)
 			})
 		})
 	}
@@ -96,7 +96,7 @@ func begin(ctx context.Context, s tier.Store, p *Part, dir string, show *Progres
 		_ = lock.Close()
 		return nil, err
 	}
-	show.Total.Add(p.Files[i].Bytes)
+	progress.Total.Add(p.Files[i].Bytes)
 	return lock, nil
 }
 
@@ -109,13 +109,13 @@ const (
 )
 
 // each calls do for every file that is wanted, some at a time.
-func (p *Part) each(ctx context.Context, show *Progress, wanted func(*File) bool,
+func (p *Part) forEachFile(ctx context.Context, progress *Progress, wanted func(*File) bool,
 	do func(context.Context, *File) error) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(transfers)
+	group.SetLimit(maxTransfers)
 	for i := range p.Files {
 		if wanted(&p.Files[i]) {
-			show.Total.Add(p.Files[i].Bytes)
+			progress.Total.Add(p.Files[i].Bytes)
 		}
 	}
 	for i := range p.Files {
@@ -171,7 +171,7 @@ func checkUnfinished(p *Part, dir string) error {
 			u.Part.Moment.Format(time.RFC3339))
 	}
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
-	if i >= 0 && !isThere(filepath.Join(dir, lsm.RestoringName), &p.Files[i]) {
+	if i >= 0 && !fileMatches(filepath.Join(dir, lsm.RestoringName), &p.Files[i]) {
 		return fmt.Errorf("a node has already started serving from %s; start that node to finish "+
 			"the restore, or use a new directory", dir)
 	}
@@ -179,7 +179,7 @@ func checkUnfinished(p *Part, dir string) error {
 }
 
 // restore writes one file, unless it is there already.
-func restore(ctx context.Context, s tier.Store, f *File, dir string, show *Progress) error {
+func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
 	if f.Name != filepath.Base(f.Name) || strings.HasPrefix(f.Name, ".") {
 		return fmt.Errorf("the backup contains an invalid file name %q", f.Name)
 	}
@@ -187,27 +187,27 @@ func restore(ctx context.Context, s tier.Store, f *File, dir string, show *Progr
 		return nil // it could not be read when the backup was made
 	}
 	name := filepath.Join(dir, f.Name)
-	if isThere(name, f) {
-		show.Done.Add(f.Bytes)
+	if fileMatches(name, f) {
+		progress.Done.Add(f.Bytes)
 		return nil
 	}
-	if err := write(ctx, s, f, dir, show); err != nil {
+	if err := download(ctx, s, f, dir, progress); err != nil {
 		return err
 	}
 	return os.Rename(name+restoringSuffix, name)
 }
 
 // write writes a file under the name of one that is not whole.
-func write(ctx context.Context, s tier.Store, f *File, dir string, show *Progress) error {
-	return twice(show, func(show *Progress) error {
+func download(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
+	return retryOnDamage(progress, func(progress *Progress) error {
 		return writeFile(filepath.Join(dir, f.Name+restoringSuffix), func(w io.Writer) error {
-			return fetch(ctx, s, f, w, show)
+			return fetch(ctx, s, f, w, progress)
 		})
 	})
 }
 
 // mark has the engine know a directory as one that is being restored.
-func mark(dir string) error {
+func markRestoring(dir string) error {
 	name := filepath.Join(dir, lsm.RestoringName)
 	if _, err := os.Stat(name); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -219,7 +219,7 @@ func mark(dir string) error {
 const tempSuffix = ".tmp"
 
 // replace gives a file another content, all of it or none.
-func replace(name string, fill func(io.Writer) error) error {
+func replaceFile(name string, fill func(io.Writer) error) error {
 	err := writeFile(name+tempSuffix, fill)
 	if err == nil {
 		err = os.Rename(name+tempSuffix, name)
@@ -240,7 +240,7 @@ func writeFile(name string, fill func(io.Writer) error) error {
 }
 
 // isThere reports whether an earlier Restore has written the file.
-func isThere(name string, f *File) bool {
+func fileMatches(name string, f *File) bool {
 	file, err := os.Open(name)
 	if err != nil {
 		return false
@@ -252,8 +252,8 @@ func isThere(name string, f *File) bool {
 }
 
 const (
-	otherBytes = "the object does not match its checksum"
-	objectGone = "the object is missing"
+	reasonChecksum = "the object does not match its checksum"
+	reasonMissing  = "the object is missing"
 )
 
 // damageError says that the store has something else than was written.
@@ -268,8 +268,8 @@ func (e *damageError) Error() string {
 
 // twice does a fetch again that has found damage: it may have been one answer that was wrong. What
 // is done again is not shown.
-func twice(show *Progress, do func(*Progress) error) error {
-	err := do(show)
+func retryOnDamage(progress *Progress, do func(*Progress) error) error {
+	err := do(progress)
 	if _, isDamage := errors.AsType[*damageError](err); isDamage {
 		err = do(new(Progress))
 	}
@@ -277,7 +277,7 @@ func twice(show *Progress, do func(*Progress) error) error {
 }
 
 // fetch writes a file of a part to w. It fails with *damageError if that is not what was saved.
-func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, show *Progress) error {
+func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Progress) error {
 	if f.Object == "" {
 		return &damageError{f, "the file was unreadable when the backup was taken"}
 	}
@@ -285,26 +285,26 @@ func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, show *Progre
 	buf := make([]byte, min(f.Bytes, chunkBytes))
 	for off := int64(0); off < f.Bytes; off += int64(len(buf)) {
 		buf = buf[:min(f.Bytes-off, int64(len(buf)))]
-		if err := damageOf(f, readAt(ctx, s, f.Object, buf, off)); err != nil {
+		if err := asDamage(f, readAt(ctx, s, f.Object, buf, off)); err != nil {
 			return err
 		}
 		_, _ = hash.Write(buf) // never fails
 		if _, err := w.Write(buf); err != nil {
 			return err
 		}
-		show.Done.Add(int64(len(buf)))
+		progress.Done.Add(int64(len(buf)))
 	}
 	if hex.EncodeToString(hash.Sum(nil)) != f.Sum {
-		return &damageError{f, otherBytes}
+		return &damageError{f, reasonChecksum}
 	}
 	return nil
 }
 
 // damageOf makes damage of an answer which says that the object is not what it was.
-func damageOf(f *File, err error) error {
+func asDamage(f *File, err error) error {
 	switch {
 	case errors.Is(err, tier.ErrNotFound):
-		return &damageError{f, objectGone}
+		return &damageError{f, reasonMissing}
 	case errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, tier.ErrAway):
 		return &damageError{f, "the object is truncated"}
 	}

@@ -23,7 +23,7 @@ import (
 const restoreName = "RESTORE"
 
 // unfinishedHead is the first line of it.
-type unfinishedHead struct {
+type restoreHeader struct {
 	Format int    `json:"format"`
 	Store  string `json:"store"`
 }
@@ -40,13 +40,13 @@ type Unfinished struct {
 // waiting for the download. Pass the result of [Unfinished.From] to [lsm.Open] as Options.Restore.
 // where is the URL of s. The requirements on dir are the same as for [Restore].
 func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir string,
-	show *Progress) error {
-	show = cmp.Or(show, new(Progress))
+	progress *Progress) error {
+	progress = cmp.Or(progress, new(Progress))
 	p, err := p.withFiles(ctx, s)
 	if err != nil {
 		return err
 	}
-	unlock, err := begin(ctx, s, p, dir, show)
+	unlock, err := beginRestore(ctx, s, p, dir, progress)
 	if err != nil {
 		return err
 	}
@@ -55,16 +55,16 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 		return err
 	}
 	smallest := p.smallestTable()
-	err = p.each(ctx, show, func(f *File) bool {
+	err = p.forEachFile(ctx, progress, func(f *File) bool {
 		return f.Name != currentName && (f.UID == "" || f == smallest)
-	}, func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, show) })
+	}, func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, progress) })
 	if err == nil {
-		err = p.removeOthers(dir)
+		err = p.removeStaleTables(dir)
 	}
 	if err != nil {
 		return err
 	}
-	head, err := json.Marshal(unfinishedHead{format, where})
+	head, err := json.Marshal(restoreHeader{format, where})
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 	if err != nil {
 		return err
 	}
-	err = replace(filepath.Join(dir, restoreName), func(w io.Writer) error {
+	err = replaceFile(filepath.Join(dir, restoreName), func(w io.Writer) error {
 		_, err := w.Write(append(append(head, '\n'), list...))
 		return err
 	})
@@ -93,11 +93,11 @@ func (p *Part) smallestTable() (smallest *File) {
 
 // removeOthers removes tables that have the name of one of the part, and not its content: another
 // restore has left them. The engine takes a table that is there for the right one.
-func (p *Part) removeOthers(dir string) error {
+func (p *Part) removeStaleTables(dir string) error {
 	for i := range p.Files {
 		f := &p.Files[i]
 		name := filepath.Join(dir, f.Name)
-		if f.UID == "" || isThere(name, f) {
+		if f.UID == "" || fileMatches(name, f) {
 			continue
 		}
 		if err := os.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -120,7 +120,7 @@ func Resume(dir string) (*Unfinished, error) {
 	if _, err := os.Stat(filepath.Join(dir, currentName)); err == nil {
 		return nil, os.Remove(name) // the node has ended when it was done, and before this
 	}
-	var head unfinishedHead
+	var head restoreHeader
 	line, list, _ := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(line, &head); err != nil || head.Format < 1 {
 		return nil, fmt.Errorf("%s: %w", name, errDamaged)
@@ -137,7 +137,7 @@ func Resume(dir string) (*Unfinished, error) {
 
 // From returns a source that reads the part's SSTables from s.
 func (u *Unfinished) From(s tier.Store) lsm.RestoreSource {
-	t := &tables{Unfinished: u, store: s, files: map[string]*File{}}
+	t := &restoreSource{Unfinished: u, store: s, files: map[string]*File{}}
 	for i := range u.Part.Files {
 		if f := &u.Part.Files[i]; f.UID != "" {
 			t.files[f.Name] = f
@@ -148,66 +148,67 @@ func (u *Unfinished) From(s tier.Store) lsm.RestoreSource {
 }
 
 // tables are those of a part, for the engine.
-type tables struct {
+type restoreSource struct {
 	*Unfinished
 	store tier.Store
 	files map[string]*File
 	bytes int64
 
-	reads   atomic.Int64 // that have begun, in tables that are not fetched
-	reading atomic.Int64 // of these, those that have not ended
+	reads    atomic.Int64 // that have begun, in tables that are not fetched
+	inFlight atomic.Int64 // of these, those that have not ended
 }
 
-func (t *tables) Bytes() int64 { return t.bytes }
+func (t *restoreSource) Bytes() int64 { return t.bytes }
 
-func (t *tables) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
-	if len(p) < mergeBytes {
+func (t *restoreSource) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
+	if len(p) < compactionReadBytes {
 		t.reads.Add(1)
-		t.reading.Add(1)
-		defer t.reading.Add(-1)
+		t.inFlight.Add(1)
+		defer t.inFlight.Add(-1)
 	}
 	f, err := t.file(file)
 	if err != nil {
 		return err
 	}
-	return t.explain(ctx, f, damageOf(f, t.store.ReadAt(ctx, f.Object, p, off)))
+	return t.translateError(ctx, f, asDamage(f, t.store.ReadAt(ctx, f.Object, p, off)))
 }
 
-func (t *tables) Fetch(ctx context.Context, file string, w io.Writer) error {
+func (t *restoreSource) Fetch(ctx context.Context, file string, w io.Writer) error {
 	f, err := t.file(file)
 	if err != nil {
 		return err
 	}
-	return t.explain(ctx, f, fetch(ctx, t.store, f, w, new(Progress)))
+	return t.translateError(ctx, f, fetch(ctx, t.store, f, w, new(Progress)))
 }
 
 const (
-	readersPause = time.Second      // without a read, then nobody needs more at once
-	readersMost  = 10 * time.Second // then nobody waits for readers
-	mergeBytes   = 1 << 20          // from then on a read is one of a merge
+	readerIdleTime      = time.Second      // without a read, then nobody needs more at once
+	maxReaderWait       = 10 * time.Second // then nobody waits for readers
+	compactionReadBytes = 1 << 20          // from then on a read is one of a merge
 )
 
 // AwaitReaders lets a node that has just been started read what it needs for that, and for requests
 // that come at once: all that would wait behind whole tables.
-func (t *tables) AwaitReaders(ctx context.Context) {
-	const look = readersPause / 10
-	for all, idle := time.Duration(0), time.Duration(0); all < readersMost && idle < readersPause; {
+func (t *restoreSource) AwaitReaders(ctx context.Context) {
+	const poll = readerIdleTime / 10
+	var total, idle time.Duration
+	for total < maxReaderWait && idle < readerIdleTime {
 		before := t.reads.Load()
 		select {
-		case <-time.After(look):
+		case <-time.After(poll):
 		case <-ctx.Done():
 			return
 		}
-		all, idle = all+look, idle+look
-		if t.reading.Load() > 0 || t.reads.Load() != before {
+		total, idle = total+poll, idle+poll
+		if t.inFlight.Load() > 0 || t.reads.Load() != before {
 			idle = 0
 		}
 	}
 }
 
-func (t *tables) Done() error { return os.Remove(filepath.Join(t.dir, restoreName)) }
+func (t *restoreSource) Done() error { return os.Remove(filepath.Join(t.dir, restoreName)) }
 
-func (t *tables) file(name string) (*File, error) {
+func (t *restoreSource) file(name string) (*File, error) {
 	f := t.files[name]
 	if f == nil {
 		return nil, t.damage(name, "the file is in neither the data directory nor the backup")
@@ -220,13 +221,13 @@ func (t *tables) file(name string) (*File, error) {
 
 // explain makes damage of the engine's of that of a backup. Where the list of the part is gone as
 // well, it is not the file that is damaged.
-func (t *tables) explain(ctx context.Context, f *File, err error) error {
+func (t *restoreSource) translateError(ctx context.Context, f *File, err error) error {
 	damage, ok := errors.AsType[*damageError](err)
 	if !ok {
 		return err
 	}
 	moment := t.Part.Moment.Format(time.RFC3339)
-	if damage.reason == objectGone {
+	if damage.reason == reasonMissing {
 		_, err := t.store.Size(ctx, partName(t.Part.Moment, t.Part.Node))
 		if errors.Is(err, tier.ErrNotFound) {
 			return fmt.Errorf("%w: the backup of %s is missing; check that it was not pruned and "+
@@ -240,6 +241,6 @@ func (t *tables) explain(ctx context.Context, f *File, err error) error {
 		damage.reason))
 }
 
-func (t *tables) damage(name, reason string) error {
+func (t *restoreSource) damage(name, reason string) error {
 	return &lsm.CorruptError{File: filepath.Join(t.dir, name), Offset: -1, Reason: reason}
 }

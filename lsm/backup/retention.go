@@ -13,7 +13,7 @@ import (
 
 // A dating estimates when a part without Part.Started was saved. Such parts were written by earlier
 // versions, or cannot be read.
-type dating func(p *Part, o tier.Object) time.Time
+type timeEstimator func(p *Part, o tier.Object) time.Time
 
 // byMoment corrects a client clock that was ahead. It is right also in a copy of the store, where
 // all objects have the time of the copy.
@@ -28,7 +28,7 @@ func byMoment(p *Part, o tier.Object) time.Time {
 func byUpload(_ *Part, o tier.Object) time.Time { return o.Written }
 
 // started returns when the first part of a backup began.
-func (b *Backup) started(estimate dating) (first time.Time) {
+func (b *Backup) started(estimate timeEstimator) (first time.Time) {
 	for i := range b.Parts {
 		at := b.Parts[i].Started
 		if at.IsZero() {
@@ -41,7 +41,7 @@ func (b *Backup) started(estimate dating) (first time.Time) {
 	return first
 }
 
-func compareAge(a, b *Backup, estimate dating) int {
+func compareAge(a, b *Backup, estimate timeEstimator) int {
 	return cmp.Or(a.started(estimate).Compare(b.started(estimate)), a.Moment.Compare(b.Moment))
 }
 
@@ -68,7 +68,7 @@ type candidate struct {
 // retain sets isKept for the last keep complete backups, for all newer ones, and for the last
 // intact one. Where the two datings disagree, it keeps what either would keep.
 func retain(all []*candidate, keep int) {
-	for _, estimate := range []dating{byMoment, byUpload} {
+	for _, estimate := range []timeEstimator{byMoment, byUpload} {
 		slices.SortFunc(all, func(a, b *candidate) int {
 			return compareAge(b.Backup, a.Backup, estimate) // the newest first
 		})

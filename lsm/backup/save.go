@@ -15,11 +15,11 @@ const (
 	// grace is how long objects stay that nothing needs any more; leftoverMax how old a file may be
 	// that a part takes over from one which broke off; saveMax how long a part may take. See the
 	// package.
-	grace       = 7 * 24 * time.Hour
-	leftoverMax = 3 * 24 * time.Hour
-	saveMax     = 3 * 24 * time.Hour
+	gracePeriod     = 7 * 24 * time.Hour
+	maxLeftoverAge  = 3 * 24 * time.Hour
+	maxSaveDuration = 3 * 24 * time.Hour
 
-	transfers = 4 // at a time: a store takes long to answer, and has room for many
+	maxTransfers = 4 // at a time: a store takes long to answer, and has room for many
 )
 
 // defaultNode is the name of a standalone database in its backups.
@@ -57,7 +57,7 @@ var errMomentTaken = errors.New("a backup with this timestamp already exists")
 // Save backs up a database directory and returns the new part. It does not modify the directory,
 // and fails with [lsm.ErrLocked] if the database is open for writing. Corrupt SSTables are saved
 // unchanged and flagged in File.Damaged. show may be nil.
-func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part, error) {
+func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*Part, error) {
 	start := time.Now()
 	if from.Moment.IsZero() {
 		from.Moment = start
@@ -78,7 +78,7 @@ func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part
 	}
 	defer src.close()
 	p.Database, p.Whose = fmt.Sprintf("%016x", src.layout.DatabaseID), uint64(src.layout.Whose)
-	marks, err := pruned(ctx, s)
+	marks, err := listPruneMarks(ctx, s)
 	if err != nil {
 		return nil, err
 	}
@@ -89,8 +89,8 @@ func Save(ctx context.Context, s tier.Store, from Source, show *Progress) (*Part
 		return made, err
 	}
 	u := &upload{store: s, source: src, prefix: nodePrefix(p.Node),
-		show: cmp.Or(show, new(Progress))}
-	if err := u.look(ctx, p, marks); err != nil {
+		progress: cmp.Or(progress, new(Progress))}
+	if err := u.scanStore(ctx, p, marks); err != nil {
 		return nil, err
 	}
 	if p.Files, err = u.saveFiles(ctx); err != nil {
@@ -140,7 +140,7 @@ func commit(ctx context.Context, s tier.Store, p *Part, start time.Time) error {
 	if err := p.checkObjects(ctx, s); err != nil {
 		return err
 	}
-	if took := time.Since(start); took > saveMax {
+	if took := time.Since(start); took > maxSaveDuration {
 		return fmt.Errorf("the backup took %v, so files that it needs may have been pruned; run "+
 			"it again to resume the upload", took.Round(time.Minute))
 	}

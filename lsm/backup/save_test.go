@@ -13,7 +13,7 @@ func TestCancelledSaveReadsNoMore(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	log := iotest.ErrReader(errors.New("it is read"))
-	err := new(upload).read(ctx, &File{Name: "000001.wal"}, log)
+	err := new(upload).hashFile(ctx, &File{Name: "000001.wal"}, log)
 	if !errors.Is(err, context.Canceled) {
 		t.Error(err)
 	}

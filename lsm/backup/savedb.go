@@ -26,7 +26,7 @@ const checkpointName = "backup-checkpoint"
 //
 // If the database has corrupt SSTables, SaveDB completes the backup and returns both the part and
 // an error.
-func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Part, error) {
+func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, progress *Progress) (*Part, error) {
 	d := opened.Find(db)
 	switch {
 	case d == nil:
@@ -38,14 +38,14 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Par
 		return nil, errors.New("another backup of the database is in progress")
 	}
 	defer d.Backup.Unlock()
-	p, err := saveOpen(ctx, s, db, d, show)
+	p, err := saveOpen(ctx, s, db, d, progress)
 	if errors.Is(err, errMomentTaken) { // moments are whole seconds
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		case <-time.After(time.Second):
 		}
-		p, err = saveOpen(ctx, s, db, d, show)
+		p, err = saveOpen(ctx, s, db, d, progress)
 	}
 	if err != nil {
 		return nil, err
@@ -59,11 +59,11 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, show *Progress) (*Par
 	return p, err
 }
 
-func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database, show *Progress) (
-	*Part, error) {
+func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
+	progress *Progress) (*Part, error) {
 	from := Source{Dir: d.Dir, Moment: time.Now(), Tier: d.Tier}
 	if d.ReadOnly {
-		return Save(ctx, s, from, show)
+		return Save(ctx, s, from, progress)
 	}
 	from.Dir = filepath.Join(d.Dir, checkpointName)
 	if err := os.RemoveAll(from.Dir); err != nil {
@@ -73,5 +73,5 @@ func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 	if err := db.Checkpoint(from.Dir); err != nil {
 		return nil, err
 	}
-	return Save(ctx, s, from, show)
+	return Save(ctx, s, from, progress)
 }

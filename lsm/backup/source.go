@@ -100,7 +100,7 @@ func (s *source) checkLog() error {
 	if s.layout.LogSegment == 0 && len(s.layout.Logs) == 0 {
 		return nil // a checkpoint
 	}
-	db, err := lsm.Open(s.dir, lsm.Options{FS: unlocked{vfs.OS}, ReadOnly: true, CacheBytes: -1,
+	db, err := lsm.Open(s.dir, lsm.Options{FS: noLockFS{vfs.OS}, ReadOnly: true, CacheBytes: -1,
 		Tier: lsm.Tier{Store: s.tier}})
 	damage, ok := errors.AsType[*lsm.CorruptError](err)
 	if ok && s.layout.Table(damage.File) != nil {
@@ -113,9 +113,9 @@ func (s *source) checkLog() error {
 }
 
 // unlocked is a file system whose locks the caller holds already.
-type unlocked struct{ vfs.FS }
+type noLockFS struct{ vfs.FS }
 
-func (unlocked) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
+func (noLockFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
 // localize sets s.saved.
 func (s *source) localize() error {
@@ -217,19 +217,19 @@ func (s *source) tempFile() (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return anonymous{f}, os.Remove(f.Name())
+	return unlinkedFile{f}, os.Remove(f.Name())
 }
 
 // anonymous is a temporary file as a vfs.File.
-type anonymous struct{ *os.File }
+type unlinkedFile struct{ *os.File }
 
-func (f anonymous) Size() (int64, error) { return f.Seek(0, io.SeekEnd) }
+func (f unlinkedFile) Size() (int64, error) { return f.Seek(0, io.SeekEnd) }
 
 func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) error {
 	buf := make([]byte, min(t.Bytes, chunkBytes))
 	for off := int64(0); off < t.Bytes; off += int64(len(buf)) {
 		buf = buf[:min(t.Bytes-off, int64(len(buf)))]
-		err := patiently(ctx, func() error {
+		err := withRetry(ctx, func() error {
 			err := s.tier.ReadAt(ctx, t.Object, buf, off)
 			if errors.Is(err, tier.ErrNotFound) {
 				return s.confirmLoss(ctx, t.Object)
@@ -268,7 +268,7 @@ func (s *source) confirmLoss(ctx context.Context, object string) error {
 }
 
 // damage reads a whole table and says what is wrong with it, or "" if nothing is.
-func (s *source) damage(name string, file vfs.File) string {
+func (s *source) checkTable(name string, file vfs.File) string {
 	m := s.saved.Table(name).Meta
 	size, err := file.Size()
 	if err == nil && size != int64(m.Bytes) {

@@ -22,14 +22,14 @@ import (
 
 // upload transfers the files of one Save.
 type upload struct {
-	store  tier.Store
-	source *source
-	prefix string // of the node's files
-	show   *Progress
-	disk   sync.Mutex // held to read a whole file: the node's log needs the disk, too
+	store    tier.Store
+	source   *source
+	prefix   string // of the node's files
+	progress *Progress
+	diskMu   sync.Mutex // held to read a whole file: the node's log needs the disk, too
 
 	last      map[string]File    // tables of the node's last part, by their identity
-	there     map[string]int64   // size of the node's usable files, by the name of the object
+	existing  map[string]int64   // size of the node's usable files, by the name of the object
 	leftovers map[content]string // of these, those that can be taken over
 }
 
@@ -40,7 +40,7 @@ type content struct {
 }
 
 // look finds out what the store has of this node, and sets p.Started.
-func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) error {
+func (u *upload) scanStore(ctx context.Context, p *Part, marks map[string]time.Time) error {
 	all, err := listUnmarked(ctx, u.store, marks, time.Time{})
 	if err != nil {
 		return err
@@ -52,7 +52,7 @@ func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) 
 	if err := u.readLast(ctx, p, all); err != nil {
 		return err
 	}
-	damaged, err := damagedFiles(ctx, u.store, u.prefix)
+	damaged, err := listDamagedFiles(ctx, u.store, u.prefix)
 	if err != nil {
 		return err
 	}
@@ -62,14 +62,14 @@ func (u *upload) look(ctx context.Context, p *Part, marks map[string]time.Time) 
 	}
 	p.Started = nextStart(now, p.Moment, all)
 	files, err := listObjects(ctx, u.store, u.prefix)
-	u.there, u.leftovers = map[string]int64{}, map[content]string{}
+	u.existing, u.leftovers = map[string]int64{}, map[content]string{}
 	for _, o := range files {
 		if damaged[o.Name] || o.Archived {
 			continue
 		}
-		u.there[o.Name] = o.Size
+		u.existing[o.Name] = o.Size
 		sum, random, _ := strings.Cut(path.Base(o.Name), "-")
-		if now.Sub(o.Written) < leftoverMax && !strings.Contains(random, ".part") {
+		if now.Sub(o.Written) < maxLeftoverAge && !strings.Contains(random, ".part") {
 			u.leftovers[content{sum, o.Size}] = o.Name
 		}
 	}
@@ -118,10 +118,10 @@ func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
 		return nil, err
 	}
 	for _, f := range files {
-		u.show.Total.Add(f.Bytes)
+		u.progress.Total.Add(f.Bytes)
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(transfers)
+	group.SetLimit(maxTransfers)
 	for i := range files {
 		group.Go(func() error { return u.save(ctx, &files[i]) })
 	}
@@ -145,7 +145,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	if err := u.check(ctx, f, file); err != nil {
 		return err
 	}
-	if err := u.read(ctx, f, io.NewSectionReader(file, 0, math.MaxInt64)); err != nil {
+	if err := u.hashFile(ctx, f, io.NewSectionReader(file, 0, math.MaxInt64)); err != nil {
 		if f.Damaged == "" || ctx.Err() != nil {
 			return err
 		}
@@ -156,13 +156,13 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	}
 	// Each attempt has a new name. What a failed one has left is compared before any backup uses
 	// it, and deleted by Prune otherwise.
-	err = patiently(ctx, func() error {
+	err = withRetry(ctx, func() error {
 		f.Object = u.prefix + f.Sum + "-" + rand.Text()[:8]
 		return u.store.Put(ctx, f.Object, file, f.Bytes)
 	})
 	if err == nil {
-		u.show.Done.Add(f.Bytes)
-		u.show.Sent.Add(f.Bytes)
+		u.progress.Done.Add(f.Bytes)
+		u.progress.Sent.Add(f.Bytes)
 	}
 	return err
 }
@@ -171,7 +171,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 // The listing does not prove this: some archive tiers are not visible in it.
 func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	old, ok := u.last[f.UID]
-	if !ok || old.Bytes != f.Bytes || u.there[old.Object] != f.Bytes {
+	if !ok || old.Bytes != f.Bytes || u.existing[old.Object] != f.Bytes {
 		return false, nil
 	}
 	size, err := sizeOf(ctx, u.store, old.Object)
@@ -182,7 +182,7 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 		return false, err
 	}
 	f.Sum, f.Object = old.Sum, old.Object
-	u.show.Done.Add(f.Bytes)
+	u.progress.Done.Add(f.Bytes)
 	return true, nil
 }
 
@@ -198,7 +198,7 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 		return false, nil
 	}
 	if err == nil {
-		u.show.Done.Add(f.Bytes)
+		u.progress.Done.Add(f.Bytes)
 	}
 	return err == nil, err
 }
@@ -206,19 +206,19 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 // check sets f.Damaged if the file is a damaged table. Tables are checked before they are sent,
 // because later backups rely on them without reading them again.
 func (u *upload) check(ctx context.Context, f *File, file vfs.File) error {
-	u.disk.Lock()
-	defer u.disk.Unlock()
+	u.diskMu.Lock()
+	defer u.diskMu.Unlock()
 	err := ctx.Err()
 	if err == nil && f.UID != "" {
-		f.Damaged = u.source.damage(f.Name, file)
+		f.Damaged = u.source.checkTable(f.Name, file)
 	}
 	return err
 }
 
 // read finds out what the bytes of a file are.
-func (u *upload) read(ctx context.Context, f *File, file io.Reader) error {
-	u.disk.Lock()
-	defer u.disk.Unlock()
+func (u *upload) hashFile(ctx context.Context, f *File, file io.Reader) error {
+	u.diskMu.Lock()
+	defer u.diskMu.Unlock()
 	err := ctx.Err()
 	if err != nil { // else all that is left would be read for nothing
 		return err

@@ -33,7 +33,7 @@ type KeyRange struct{ From, To []byte }
 // again any file that is corrupt in the store. An error means that verification could not finish.
 //
 // Verify reads the file list from the store, so p may come from [List]. show may be nil.
-func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damage, error) {
+func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]Damage, error) {
 	var found []Damage
 	name := partName(p.Moment, p.Node)
 	switch stored, err := loadPart(ctx, s, p.Moment, p.Node); {
@@ -46,10 +46,10 @@ func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damag
 	default:
 		return nil, err
 	}
-	show = cmp.Or(show, new(Progress))
+	progress = cmp.Or(progress, new(Progress))
 	var mu sync.Mutex
-	err := p.each(ctx, show, anyFile, func(ctx context.Context, f *File) error {
-		d, err := verify(ctx, s, f, show)
+	err := p.forEachFile(ctx, progress, anyFile, func(ctx context.Context, f *File) error {
+		d, err := verify(ctx, s, f, progress)
 		if d.Reason != "" {
 			mu.Lock()
 			defer mu.Unlock()
@@ -63,7 +63,7 @@ func Verify(ctx context.Context, s tier.Store, p *Part, show *Progress) ([]Damag
 // checkObjects fails if a file of the part is missing, has another size or is archived. It takes
 // one listing, and one more request for each file that the listing casts doubt on.
 func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
-	there, err := listObjects(ctx, s, nodePrefix(p.Node))
+	listed, err := listObjects(ctx, s, nodePrefix(p.Node))
 	if err != nil {
 		return err
 	}
@@ -72,10 +72,10 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 		if f.Object == "" {
 			continue // it could not be read when the backup was made
 		}
-		o, ok := findObject(there, f.Object)
+		o, ok := findObject(listed, f.Object)
 		if !ok || o.Archived {
 			if o.Size, err = sizeOf(ctx, s, f.Object); err != nil {
-				return damageOf(f, err)
+				return asDamage(f, err)
 			}
 		}
 		if o.Size != f.Bytes {
@@ -85,12 +85,14 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 	return nil
 }
 
-func verify(ctx context.Context, s tier.Store, f *File, show *Progress) (d Damage, err error) {
+func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d Damage, err error) {
 	d.File = *f
-	err = twice(show, func(show *Progress) error { return fetch(ctx, s, f, io.Discard, show) })
+	err = retryOnDamage(progress, func(progress *Progress) error {
+		return fetch(ctx, s, f, io.Discard, progress)
+	})
 	if damage, ok := errors.AsType[*damageError](err); ok {
 		d.Reason, err = damage.reason, nil
-		if d.Reason == otherBytes { // else the next Save sees it
+		if d.Reason == reasonChecksum { // else the next Save sees it
 			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
 				d.Reason += "; cannot mark it as corrupt, so later backups will reuse it: " +
 					failed.Error()
@@ -100,13 +102,13 @@ func verify(ctx context.Context, s tier.Store, f *File, show *Progress) (d Damag
 		d.Reason = "the file was already corrupt when the backup was taken: " + f.Damaged
 	}
 	if err == nil && d.Reason != "" {
-		err = d.narrow(ctx, s)
+		err = d.findLostRanges(ctx, s)
 	}
 	return d, err
 }
 
 // narrow reads what is left of a damaged table, to tell which keys are not.
-func (d *Damage) narrow(ctx context.Context, s tier.Store) error {
+func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	f := &d.File
 	num, numErr := strconv.ParseUint(strings.TrimSuffix(f.Name, ".sst"), 10, 64)
 	uid, uidErr := strconv.ParseUint(f.UID, 16, 64)
@@ -121,7 +123,7 @@ func (d *Damage) narrow(ctx context.Context, s tier.Store) error {
 		return err
 	}
 	r, err := sstable.NewSalvager(objectReader{ctx, s, f.Object}, size,
-		sstable.ID{Num: num, UID: uid}, nil, d.lose)
+		sstable.ID{Num: num, UID: uid}, nil, d.addLostRange)
 	if err == nil {
 		for r.Next() {
 		}
@@ -139,7 +141,7 @@ func (d *Damage) narrow(ctx context.Context, s tier.Store) error {
 }
 
 // lose takes in a stretch that cannot be read. An open end is that of the table.
-func (d *Damage) lose(l sstable.Lost) {
+func (d *Damage) addLostRange(l sstable.Lost) {
 	if l.From == nil {
 		l.From = d.File.From
 	}

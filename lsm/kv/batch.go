@@ -112,7 +112,7 @@ func DeleteUnder(b *Batch, under, key []byte) { b.start(KindDelete, under, key, 
 // Only the embedded engine supports range deletions. A node rejects a batch that contains one.
 func (b *Batch) DeleteRange(lower, upper []byte) {
 	if len(lower) == 0 {
-		lower = firstKey
+		lower = minKey
 	}
 	for _, bound := range [][]byte{lower, upper} {
 		if len(bound) > maxBoundBytes {
@@ -136,7 +136,7 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 }
 
 // firstKey is the least key that there can be.
-var firstKey = []byte{0}
+var minKey = []byte{0}
 
 // maxBoundBytes lets a range end right behind the longest key: at that key and a zero byte.
 const maxBoundBytes = MaxKeyBytes + 1
@@ -195,7 +195,7 @@ func (b *Batch) Each(fn func(kind Kind, key, value []byte) bool) {
 // Writes iterates over the writes in an encoded batch. After Next returns false, Err is nil at the
 // end of the record and non-nil if the record is malformed.
 type Writes struct {
-	left  []byte
+	rest  []byte
 	Kind  Kind
 	Key   []byte
 	Value []byte
@@ -205,17 +205,17 @@ type Writes struct {
 // WritesOf returns an iterator over record, which must include the header. It copies nothing.
 func WritesOf(record []byte) (w Writes) {
 	if len(record) > 0 {
-		w.left = record[BatchHeaderBytes:]
+		w.rest = record[BatchHeaderBytes:]
 	}
 	return w
 }
 
 // Next moves to the next write.
 func (w *Writes) Next() bool {
-	if len(w.left) == 0 || w.Err != nil {
+	if len(w.rest) == 0 || w.Err != nil {
 		return false
 	}
-	w.Kind, w.left = Kind(w.left[0]), w.left[1:]
+	w.Kind, w.rest = Kind(w.rest[0]), w.rest[1:]
 	w.Value = nil
 	ok := w.Kind <= KindDeleteRange
 	if ok {
@@ -230,17 +230,17 @@ func (w *Writes) Next() bool {
 		ok = ok && (len(w.Value) == 0 || bytes.Compare(w.Key, w.Value) < 0)
 	}
 	if !ok {
-		w.Err = fmt.Errorf("batch is malformed %d bytes before its end", len(w.left))
+		w.Err = fmt.Errorf("batch is malformed %d bytes before its end", len(w.rest))
 	}
 	return ok
 }
 
 func (w *Writes) field(limit uint64) ([]byte, bool) {
-	n, width := binary.Uvarint(w.left)
-	if width <= 0 || n > limit || n > uint64(len(w.left)-width) {
+	n, width := binary.Uvarint(w.rest)
+	if width <= 0 || n > limit || n > uint64(len(w.rest)-width) {
 		return nil, false
 	}
-	field := w.left[width : width+int(n) : width+int(n)]
-	w.left = w.left[width+int(n):]
+	field := w.rest[width : width+int(n) : width+int(n)]
+	w.rest = w.rest[width+int(n):]
 	return field, true
 }

@@ -15,8 +15,8 @@ import (
 // A program that computes without a pause keeps the processor for milliseconds when it is offered.
 // While offers take that long on average, few turns make one.
 type Gatherer struct {
-	mean time.Duration // of the last offers
-	left int           // turns without one
+	mean      time.Duration // of the last offers
+	skipsLeft int           // turns without one
 }
 
 const (
@@ -24,13 +24,13 @@ const (
 	// goroutines.
 	gatherYields = 3
 	// gatherMost is half of the time slice of a program that computes.
-	gatherMost  = 1500 * time.Microsecond
-	gatherSkips = 255
+	maxMeanGather = 1500 * time.Microsecond
+	gatherSkips   = 255
 )
 
 // Gather lets goroutines and threads run that are waiting to. Without Follow it does nothing.
 func (g *Gatherer) Gather() {
-	if all.Load() == 0 || g.skips() {
+	if maxProcs.Load() == 0 || g.shouldSkip() {
 		return
 	}
 	began := time.Now()
@@ -38,20 +38,20 @@ func (g *Gatherer) Gather() {
 		runtime.Gosched()
 	}
 	yieldThread()
-	g.took(time.Since(began))
+	g.record(time.Since(began))
 }
 
-func (g *Gatherer) skips() bool {
-	if g.left == 0 {
+func (g *Gatherer) shouldSkip() bool {
+	if g.skipsLeft == 0 {
 		return false
 	}
-	g.left--
+	g.skipsLeft--
 	return true
 }
 
-func (g *Gatherer) took(d time.Duration) {
-	g.mean += (min(d, 4*gatherMost) - g.mean) / 16
-	if g.mean > gatherMost {
-		g.left = gatherSkips
+func (g *Gatherer) record(d time.Duration) {
+	g.mean += (min(d, 4*maxMeanGather) - g.mean) / 16
+	if g.mean > maxMeanGather {
+		g.skipsLeft = gatherSkips
 	}
 }

@@ -11,8 +11,8 @@ func TestGathererKeepsOutOfTheWay(t *testing.T) {
 	var g Gatherer
 	offers := func(turns int, each time.Duration) (n int) {
 		for range turns {
-			if !g.skips() {
-				g.took(each)
+			if !g.shouldSkip() {
+				g.record(each)
 				n++
 			}
 		}

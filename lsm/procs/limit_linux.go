@@ -10,12 +10,12 @@ import (
 
 // limit is how many processors' time the control groups of the process let it use, and infinite
 // without a limit.
-func limit() float64 { return limitIn("/") }
+func cpuLimit() float64 { return cpuLimitIn("/") }
 
 // limitIn looks below root, which is / but for tests. A group is limited by those around it too. In
 // a container the path of the group may begin outside of what is mounted there; the mount is then
 // the group itself, and is looked at in any case.
-func limitIn(root string) float64 {
+func cpuLimitIn(root string) float64 {
 	groups, err := os.ReadFile(filepath.Join(root, "proc/self/cgroup"))
 	if err != nil {
 		return math.Inf(1)

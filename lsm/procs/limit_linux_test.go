@@ -51,12 +51,12 @@ func TestLimit(t *testing.T) {
 			for name, text := range c.files {
 				write("sys/fs/cgroup/"+name, text)
 			}
-			if got := limitIn(root); got != c.want {
+			if got := cpuLimitIn(root); got != c.want {
 				t.Errorf("%g processors, want %g", got, c.want)
 			}
 		})
 	}
-	if got := limitIn(t.TempDir()); !math.IsInf(got, 1) {
+	if got := cpuLimitIn(t.TempDir()); !math.IsInf(got, 1) {
 		t.Errorf("%g processors where there are no groups", got)
 	}
 }

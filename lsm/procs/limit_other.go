@@ -4,4 +4,4 @@ package procs
 
 import "math"
 
-func limit() float64 { return math.Inf(1) }
+func cpuLimit() float64 { return math.Inf(1) }

@@ -13,30 +13,30 @@ import (
 // few is set before there are fewer processors than all, jobs counts what was announced and goes
 // on. Whoever changes one looks at the other afterwards, so that no job begins with few.
 var (
-	few  atomic.Bool
-	jobs atomic.Int64
-	now  atomic.Int32 // processors
-	all  atomic.Int32 // while Follow runs, else 0
+	reduced      atomic.Bool
+	jobs         atomic.Int64
+	currentProcs atomic.Int32 // processors
+	maxProcs     atomic.Int32 // while Follow runs, else 0
 
 	// Held over GOMAXPROCS, which waits until a garbage collection has ended. So Now and All do
 	// without. Only who holds it changes few.
 	mu sync.Mutex
 )
 
-func init() { now.Store(int32(runtime.GOMAXPROCS(0))) }
+func init() { currentProcs.Store(int32(runtime.GOMAXPROCS(0))) }
 
 // Now is how many processors goroutines run on. It is for use where it is called often: what the
 // program or the runtime sets, without Follow, is seen when All is called.
-func Now() int { return int(now.Load()) }
+func Now() int { return int(currentProcs.Load()) }
 
 // All is how many processors goroutines run on while there is work for them.
 func All() int {
-	before := now.Load()
-	if n := all.Load(); n > 0 {
+	before := currentProcs.Load()
+	if n := maxProcs.Load(); n > 0 {
 		return int(n)
 	}
 	n := runtime.GOMAXPROCS(0)
-	now.CompareAndSwap(before, int32(n)) // unless a Follow has begun meanwhile
+	currentProcs.CompareAndSwap(before, int32(n)) // unless a Follow has begun meanwhile
 	return n
 }
 
@@ -45,7 +45,7 @@ var polled atomic.Int64
 
 // Idle reports whether waiting may keep a processor busy: goroutines run on one and could have
 // more.
-func Idle() bool { return few.Load() && now.Load() == 1 }
+func Idle() bool { return reduced.Load() && currentProcs.Load() == 1 }
 
 // Polled tells Follow of processor time that was spent in waiting: more processors would not help.
 func Polled(d time.Duration) { polled.Add(int64(d)) }
@@ -58,10 +58,10 @@ func PolledSoFar() time.Duration { return time.Duration(polled.Load()) }
 // before.
 func Begin() {
 	jobs.Add(1)
-	if few.Load() {
+	if reduced.Load() {
 		mu.Lock()
 		defer mu.Unlock()
-		if few.Load() {
+		if reduced.Load() {
 			setAllLocked()
 		}
 	}
@@ -75,7 +75,7 @@ func End() { jobs.Add(-1) }
 // and while there is one processor, or a limit below two: polling would use up what a container
 // gets. The limit and the number of processors may change meanwhile. A second Follow returns at
 // once.
-func Follow(ctx context.Context) { follow(ctx, system{measure, limit, defaultProcessors}) }
+func Follow(ctx context.Context) { follow(ctx, system{measure, cpuLimit, defaultProcessors}) }
 
 // usage is what a process has used since its start.
 type usage struct {
@@ -106,13 +106,13 @@ func follow(ctx context.Context, sys system) {
 		return
 	}
 	defer stop()
-	var f fit
+	var f controller
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	at, limitAt, limited := time.Now(), time.Time{}, false
 	for {
-		f.all, f.now = All(), Now()
-		timer.Reset(f.pause())
+		f.all, f.current = All(), Now()
+		timer.Reset(f.interval())
 		select {
 		case <-ctx.Done():
 			return
@@ -123,19 +123,20 @@ func follow(ctx context.Context, sys system) {
 			return
 		}
 		over := time.Since(at)
-		if at.Add(over).Sub(limitAt) > limitEvery {
+		if at.Add(over).Sub(limitAt) > limitCheckInterval {
 			limitAt = at.Add(over)
 			limited = sys.limit() < 2
 			refresh()
 		}
-		f.all, f.now = All(), Now() // Begin may have changed them
+		f.all, f.current = All(), Now() // Begin may have changed them
 		n := f.all
 		if f.all > 1 && !limited {
-			waited := manyWaited(usedNow.blocks-used.blocks, over)
-			n = f.look(float64(usedNow.cpu-used.cpu)/float64(over), over, waited || jobs.Load() > 0)
+			ioBound := isIOBound(usedNow.blocks-used.blocks, over)
+			n = f.decide(float64(usedNow.cpu-used.cpu)/float64(over), over,
+				ioBound || jobs.Load() > 0)
 		}
 		at, used = at.Add(over), usedNow
-		if n != f.now {
+		if n != f.current {
 			set(n)
 			at = time.Now() // set may have waited
 			used, _ = sys.measure()
@@ -144,7 +145,7 @@ func follow(ctx context.Context, sys system) {
 }
 
 // limitEvery is the time between looks at the limit and, with all processors, at their number.
-const limitEvery = time.Second
+const limitCheckInterval = time.Second
 
 // reset is that of the Follow that runs.
 var reset func() int
@@ -153,12 +154,12 @@ var reset func() int
 func start(resets func() int) bool {
 	mu.Lock()
 	defer mu.Unlock()
-	if all.Load() != 0 {
+	if maxProcs.Load() != 0 {
 		return false
 	}
 	reset = resets
-	all.Store(int32(reset()))
-	now.Store(all.Load())
+	maxProcs.Store(int32(reset()))
+	currentProcs.Store(maxProcs.Load())
 	return true
 }
 
@@ -166,31 +167,31 @@ func start(resets func() int) bool {
 func refresh() {
 	mu.Lock()
 	defer mu.Unlock()
-	if !few.Load() {
+	if !reduced.Load() {
 		n := int32(runtime.GOMAXPROCS(0))
-		all.Store(n)
-		now.Store(n)
+		maxProcs.Store(n)
+		currentProcs.Store(n)
 	}
 }
 
 func stop() {
 	mu.Lock()
 	defer mu.Unlock()
-	if few.Load() {
+	if reduced.Load() {
 		setAllLocked()
 	}
-	all.Store(0)
+	maxProcs.Store(0)
 }
 
 // set is for the goroutine of Follow.
 func set(n int) {
 	mu.Lock()
 	defer mu.Unlock()
-	if n < int(all.Load()) {
-		few.Store(true)
+	if n < int(maxProcs.Load()) {
+		reduced.Store(true)
 		if jobs.Load() == 0 {
 			runtime.GOMAXPROCS(n)
-			now.Store(int32(n))
+			currentProcs.Store(int32(n))
 			return
 		}
 	}
@@ -199,7 +200,7 @@ func set(n int) {
 
 func setAllLocked() {
 	n := int32(reset())
-	now.Store(n)
-	all.Store(n)
-	few.Store(false) // not before there are all
+	currentProcs.Store(n)
+	maxProcs.Store(n)
+	reduced.Store(false) // not before there are all
 }

@@ -58,7 +58,7 @@ func following(t *testing.T) *load {
 		wg.Wait()
 		n, got := Now(), runtime.GOMAXPROCS(0)
 		runtime.SetDefaultGOMAXPROCS()
-		if n < 3 || got != n || few.Load() {
+		if n < 3 || got != n || reduced.Load() {
 			t.Errorf("%d processors are left, and said to be %d", got, n)
 		}
 		All()
@@ -67,7 +67,7 @@ func following(t *testing.T) *load {
 		l.end()
 		jobs.Store(0) // of a test that failed
 	})
-	await(t, "it does not follow", func() bool { return all.Load() == 4 })
+	await(t, "it does not follow", func() bool { return maxProcs.Load() == 4 })
 	return l
 }
 
@@ -101,7 +101,7 @@ func testFollow(t *testing.T) {
 		}
 	}
 	End()
-	time.Sleep(2 * patience)
+	time.Sleep(2 * settleDelay)
 	if Now() != 4 {
 		t.Errorf("work goes on with %d processors", Now())
 	}
@@ -110,11 +110,11 @@ func testFollow(t *testing.T) {
 	// The pause after that was still the long one, and then the look came too late for one.
 	await(t, "with few processors the looks come as seldom as with all", func() bool {
 		gap := time.Duration(l.gap.Swap(0))
-		if gap >= pauseAll {
+		if gap >= intervalAll {
 			Begin()
 			End()
 		}
-		return gap > 0 && gap < pauseAll
+		return gap > 0 && gap < intervalAll
 	})
 	await(t, "a light load keeps all processors", one)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -166,7 +166,7 @@ func testFollowGivesAllToMuchWaiting(t *testing.T) {
 	await(t, "a light load keeps all", func() bool { return Now() == 1 })
 	l.reads.Store(2000)
 	await(t, "much waiting gets no more than one", func() bool { return Now() == 4 })
-	time.Sleep(2 * patience)
+	time.Sleep(2 * settleDelay)
 	if n := Now(); n != 4 {
 		t.Errorf("%d processors while many wait", n)
 	}
@@ -204,7 +204,7 @@ func TestFollowLeavesAlone(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	told := true
-	sys := system{func() (usage, bool) { return usage{}, told }, limit, defaultProcessors}
+	sys := system{func() (usage, bool) { return usage{}, told }, cpuLimit, defaultProcessors}
 	t.Setenv("GOMAXPROCS", "2")
 	follow(ctx, sys)
 	os.Unsetenv("GOMAXPROCS")
@@ -227,7 +227,7 @@ func testSmallLimitsAreNotPolledAway(t *testing.T) {
 	await(t, "polling goes on under a limit of 1.5 processors", func() bool {
 		return !Idle() && Now() == 4
 	})
-	time.Sleep(2 * patience)
+	time.Sleep(2 * settleDelay)
 	if Idle() || Now() != 4 {
 		t.Errorf("%d processors under a limit of 1.5", Now())
 	}

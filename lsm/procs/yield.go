@@ -20,59 +20,59 @@ import (
 // million overwrites beside two merges and a flush 144 took longer than 20 ms, and 103 with such a
 // rule.
 type Yielder struct {
-	turn    time.Duration // of work, till the next yield
-	looked  time.Time
-	starved time.Duration // what long yields took, less a third of the work since
+	slice     time.Duration // of work, till the next yield
+	lastCheck time.Time
+	starved   time.Duration // what long yields took, less a third of the work since
 }
 
 const (
 	// longYield is what a yield takes when somebody had a turn. Others who yield are faster.
 	longYield = 2 * time.Millisecond
 	// turnMax is what the Go scheduler leaves a goroutine that does not yield.
-	turnMax = 10 * time.Millisecond
+	maxSlice = 10 * time.Millisecond
 	// stepMax is what counts of a step at most: one that took longer waited for a processor or for
 	// the disk.
-	stepMax = time.Millisecond
+	maxStep = time.Millisecond
 	// starvedLeast is where turns begin: at the third of three yields of 10 ms or more, not with
 	// one pause of the machine. starvedMost bounds how long a Yielder remembers.
-	starvedLeast = 25 * time.Millisecond
-	starvedMost  = 40 * time.Millisecond
+	minStarved = 25 * time.Millisecond
+	maxStarved = 40 * time.Millisecond
 )
 
 // turns is the work of all Yielders in their turns, in nanoseconds.
-var turns atomic.Int64
+var sliceWork atomic.Int64
 
 // Yield lets others run, unless it is this goroutine's turn.
 func (y *Yielder) Yield() {
 	if now := time.Now(); y.due(now) {
-		before := turns.Load()
+		before := sliceWork.Load()
 		runtime.Gosched()
-		theirs := time.Duration(turns.Load()-before) / time.Duration(Now()) // on one of them
-		y.resume(now, time.Now(), theirs)
+		otherSlices := time.Duration(sliceWork.Load()-before) / time.Duration(Now()) // per CPU
+		y.resume(now, time.Now(), otherSlices)
 	}
 }
 
 // due counts the work since the last look, and reports whether the turn is over.
 func (y *Yielder) due(now time.Time) bool {
-	step := min(now.Sub(y.looked), stepMax)
-	y.looked = now
+	step := min(now.Sub(y.lastCheck), maxStep)
+	y.lastCheck = now
 	y.starved = max(0, y.starved-step/3)
-	if y.turn <= 0 {
+	if y.slice <= 0 {
 		return true
 	}
-	turns.Add(int64(step))
-	y.turn -= step
+	sliceWork.Add(int64(step))
+	y.slice -= step
 	return false
 }
 
 // resume notes how long others ran, and how much of that were turns of Yielders.
-func (y *Yielder) resume(began, ended time.Time, theirs time.Duration) {
-	y.looked = ended
-	took := min(ended.Sub(began)-theirs, turnMax)
+func (y *Yielder) resume(began, ended time.Time, otherSlices time.Duration) {
+	y.lastCheck = ended
+	took := min(ended.Sub(began)-otherSlices, maxSlice)
 	if took < longYield {
 		return
 	}
-	if y.starved = min(y.starved+took, starvedMost); y.starved >= starvedLeast {
-		y.turn = took
+	if y.starved = min(y.starved+took, maxStarved); y.starved >= minStarved {
+		y.slice = took
 	}
 }

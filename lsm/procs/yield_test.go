@@ -32,12 +32,12 @@ func TestYielder(t *testing.T) {
 			if !y.due(now) {
 				t.Fatalf("%+v: not due", c)
 			}
-			y.starved = starvedMost
+			y.starved = maxStarved
 			began := now
 			now = now.Add(c.took)
 			y.resume(began, now, c.theirs)
-			got, before := 0, turns.Load()
-			for now = now.Add(c.step); y.turn > 0; now = now.Add(c.step) {
+			got, before := 0, sliceWork.Load()
+			for now = now.Add(c.step); y.slice > 0; now = now.Add(c.step) {
 				if y.due(now) {
 					t.Fatalf("%+v: due in its turn", c)
 				}
@@ -46,8 +46,8 @@ func TestYielder(t *testing.T) {
 			if got != c.want {
 				t.Errorf("%+v: %d steps", c, got)
 			}
-			worked := time.Duration(turns.Load() - before)
-			if worked != time.Duration(got)*min(c.step, stepMax) {
+			worked := time.Duration(sliceWork.Load() - before)
+			if worked != time.Duration(got)*min(c.step, maxStep) {
 				t.Errorf("%+v: others are told of %v", c, worked)
 			}
 		}
@@ -73,15 +73,15 @@ func TestYielderPutsUpWithSomeWaiting(t *testing.T) {
 		var y Yielder
 		now := time.Unix(1, 0)
 		yield := func(work, took time.Duration) string {
-			y.turn = 0
-			for ; work > 0; work -= stepMax {
-				now = now.Add(min(work, stepMax))
+			y.slice = 0
+			for ; work > 0; work -= maxStep {
+				now = now.Add(min(work, maxStep))
 				y.due(now)
 			}
 			began := now
 			now = began.Add(took)
 			y.resume(began, now, 0)
-			return map[bool]string{true: "T", false: "."}[y.turn > 0]
+			return map[bool]string{true: "T", false: "."}[y.slice > 0]
 		}
 		got := ""
 		for range 10 {
@@ -113,17 +113,17 @@ func TestYieldersDoNotEarnTurnsOfEachOther(t *testing.T) {
 			var ran, ended atomic.Bool
 			done.Go(func() {
 				ran.Store(true)
-				turns.Add(int64(worked))
+				sliceWork.Add(int64(worked))
 				for began := time.Now(); time.Since(began) < 8*time.Millisecond; {
 				}
 				ended.Store(true)
 			})
-			y := Yielder{starved: starvedMost}
+			y := Yielder{starved: maxStarved}
 			var took time.Duration
 			for !ran.Load() { // now and then the scheduler has this one go on
 				began := time.Now()
 				y.Yield()
-				took = y.looked.Sub(began)
+				took = y.lastCheck.Sub(began)
 			}
 			// On a busy machine the other goroutine may run by preemption, outside of any Yield.
 			whole := ended.Load() && took >= 8*time.Millisecond
@@ -131,8 +131,8 @@ func TestYieldersDoNotEarnTurnsOfEachOther(t *testing.T) {
 			if !whole && tries < 1000 {
 				continue // it was interrupted, and this one waited for a part of it
 			}
-			if earned := y.turn > 0; earned != (worked == 0) {
-				t.Errorf("beside a turn of %v: %v", worked, y.turn)
+			if earned := y.slice > 0; earned != (worked == 0) {
+				t.Errorf("beside a turn of %v: %v", worked, y.slice)
 			}
 			break
 		}

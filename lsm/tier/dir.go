@@ -23,8 +23,8 @@ import (
 // durable. An object is therefore always complete under its final name. A temporary file left by a
 // crash appears in List like any other object, so its owner can delete it.
 type Dir struct {
-	root string
-	turn chan struct{} // of the one object that is written
+	root    string
+	putSlot chan struct{} // of the one object that is written
 }
 
 // partInfix is between the name of an object and the random end of the file that becomes it.
@@ -51,65 +51,65 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 		return err
 	}
 	select {
-	case d.turn <- struct{}{}: // two at a time would not be faster
-		defer func() { <-d.turn }()
+	case d.putSlot <- struct{}{}: // two at a time would not be faster
+		defer func() { <-d.putSlot }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
-		return d.explain(err)
+		return d.translateError(err)
 	}
 	f, err := os.CreateTemp(filepath.Dir(to), filepath.Base(to)+partInfix)
 	if err != nil {
-		return d.explain(err)
+		return d.translateError(err)
 	}
-	n, err := io.Copy(&steadily{f: f}, &interrupted{ctx, io.NewSectionReader(r, 0, size)})
+	n, err := io.Copy(&writebackWriter{f: f}, &contextReader{ctx, io.NewSectionReader(r, 0, size)})
 	if err == nil && n != size {
 		err = fmt.Errorf("upload %s: read only %d of %d bytes from the source: %w",
 			name, n, size, io.ErrUnexpectedEOF)
 	}
 	if err == nil {
 		err = f.Sync()
-		forget(f)
+		dropCache(f)
 	}
 	if err = errors.Join(err, f.Close()); err == nil {
 		err = os.Rename(f.Name(), to)
 	}
 	if err != nil {
 		_ = os.Remove(f.Name()) // the owner finds it if it stays
-		return d.explain(err)
+		return d.translateError(err)
 	}
-	return d.explain(d.syncNames(filepath.Dir(to)))
+	return d.translateError(d.syncDirs(filepath.Dir(to)))
 }
 
 // steadily writes a file of which at most two steps wait for the disk. All of an object at once,
 // left to the sync at its end, held up whoever synced something small beside: a database its log.
-type steadily struct {
-	f         *os.File
-	off, told int64 // below told the disk writes, or has written
+type writebackWriter struct {
+	f            *os.File
+	off, started int64 // below told the disk writes, or has written
 }
 
-const stepBytes = 256 << 10
+const writebackBytes = 256 << 10
 
 // Write implements io.Writer.
-func (s *steadily) Write(p []byte) (int, error) {
+func (s *writebackWriter) Write(p []byte) (int, error) {
 	n, err := s.f.Write(p)
-	if s.off += int64(n); err != nil || s.off-s.told < stepBytes {
+	if s.off += int64(n); err != nil || s.off-s.started < writebackBytes {
 		return n, err
 	}
-	err = errors.Join(startWriting(s.f, s.told, s.off-s.told),
-		awaitWriting(s.f, max(s.told-stepBytes, 0), min(s.told, stepBytes)))
-	s.told = s.off
+	err = errors.Join(startWriteback(s.f, s.started, s.off-s.started),
+		awaitWriteback(s.f, max(s.started-writebackBytes, 0), min(s.started, writebackBytes)))
+	s.started = s.off
 	return n, err
 }
 
 // interrupted is a reader that ends when its context does.
-type interrupted struct {
+type contextReader struct {
 	ctx  context.Context
 	from io.Reader
 }
 
-func (r *interrupted) Read(p []byte) (int, error) {
+func (r *contextReader) Read(p []byte) (int, error) {
 	if err := r.ctx.Err(); err != nil {
 		return 0, err
 	}
@@ -118,7 +118,7 @@ func (r *interrupted) Read(p []byte) (int, error) {
 
 // syncNames makes the names in dir durable, and those of the directories on the way to it: whoever
 // made them may not have come to that yet.
-func (d *Dir) syncNames(dir string) error {
+func (d *Dir) syncDirs(dir string) error {
 	for {
 		f, err := os.Open(dir)
 		if err != nil {
@@ -145,7 +145,7 @@ func (d *Dir) ReadAt(_ context.Context, name string, p []byte, off int64) error 
 	}
 	f, err := os.Open(at)
 	if err != nil {
-		return d.explain(err)
+		return d.translateError(err)
 	}
 	n, err := f.ReadAt(p, off)
 	if n == len(p) {
@@ -153,7 +153,7 @@ func (d *Dir) ReadAt(_ context.Context, name string, p []byte, off int64) error 
 	} else if errors.Is(err, io.EOF) {
 		err = fmt.Errorf("%s ends before byte %d: %w", at, off+int64(len(p)), io.ErrUnexpectedEOF)
 	}
-	return errors.Join(d.explain(err), f.Close())
+	return errors.Join(d.translateError(err), f.Close())
 }
 
 // Size implements [Store].
@@ -164,7 +164,7 @@ func (d *Dir) Size(_ context.Context, name string) (int64, error) {
 	}
 	info, err := os.Stat(at)
 	if err != nil {
-		return 0, d.explain(err)
+		return 0, d.translateError(err)
 	}
 	if !info.Mode().IsRegular() {
 		return 0, fmt.Errorf("%s is not a file: %w", at, ErrNotFound)
@@ -188,7 +188,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 		if dir != "" && errors.Is(err, fs.ErrNotExist) {
 			return true // somebody has removed it meanwhile
 		}
-		yield(Object{}, d.explain(err))
+		yield(Object{}, d.translateError(err))
 		return false
 	}
 	// In the order of whole names a directory comes where its slash puts it.
@@ -216,7 +216,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 			continue // removed meanwhile
 		}
 		if err != nil {
-			yield(Object{}, d.explain(err))
+			yield(Object{}, d.translateError(err))
 			return false
 		}
 		if !yield(Object{Name: name, Size: info.Size(), Written: info.ModTime()}, nil) {
@@ -232,7 +232,7 @@ func (d *Dir) Delete(_ context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	if err := d.explain(os.Remove(at)); !errors.Is(err, ErrNotFound) {
+	if err := d.translateError(os.Remove(at)); !errors.Is(err, ErrNotFound) {
 		return err
 	}
 	return nil
@@ -249,7 +249,7 @@ func (d *Dir) path(name string) (string, error) {
 }
 
 // explain gives the errors of the file system their meaning for a [Store].
-func (d *Dir) explain(err error) error {
+func (d *Dir) translateError(err error) error {
 	switch {
 	case err == nil:
 		return nil

@@ -8,15 +8,15 @@ import (
 
 // forget has the system keep nothing in memory of a file that is on the disk. Nobody is to read it
 // soon, and it would take the place of what is read all the time.
-func forget(f *os.File) { _ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED) } // advice
+func dropCache(f *os.File) { _ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED) } // advice
 
 // startWriting has the disk begin to write a part of a file.
-func startWriting(f *os.File, off, n int64) error {
+func startWriteback(f *os.File, off, n int64) error {
 	return syncRange(f, off, n, unix.SYNC_FILE_RANGE_WRITE)
 }
 
 // awaitWriting returns when the disk has a part that it was told to write.
-func awaitWriting(f *os.File, off, n int64) error {
+func awaitWriteback(f *os.File, off, n int64) error {
 	if n == 0 { // it would be all that follows
 		return nil
 	}

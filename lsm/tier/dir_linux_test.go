@@ -15,13 +15,13 @@ func TestFailedPartIsTold(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(startWriting(f, 0, 10), awaitWriting(f, 0, 10), f.Close()); err != nil {
+	if err := errors.Join(startWriteback(f, 0, 10), awaitWriteback(f, 0, 10), f.Close()); err != nil {
 		t.Error(err)
 	}
-	if err := startWriting(f, 0, 10); !errors.Is(err, unix.EBADF) {
+	if err := startWriteback(f, 0, 10); !errors.Is(err, unix.EBADF) {
 		t.Errorf("a file that is closed: %v", err)
 	}
-	if err := awaitWriting(f, 0, 10); !errors.Is(err, unix.EBADF) {
+	if err := awaitWriteback(f, 0, 10); !errors.Is(err, unix.EBADF) {
 		t.Errorf("a file that is closed: %v", err)
 	}
 }

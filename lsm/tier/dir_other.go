@@ -4,7 +4,7 @@ package tier
 
 import "os"
 
-func forget(*os.File) {}
+func dropCache(*os.File) {}
 
-func startWriting(*os.File, int64, int64) error { return nil }
-func awaitWriting(*os.File, int64, int64) error { return nil }
+func startWriteback(*os.File, int64, int64) error { return nil }
+func awaitWriteback(*os.File, int64, int64) error { return nil }

@@ -82,20 +82,20 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 	c := crash{
 		r:     r,
 		mode:  mode,
-		names: map[*folder]map[string]entry{},
+		names: map[*dirNode]map[string]entry{},
 		files: map[*inode]*inode{},
 		disk:  NewMem(),
 	}
 	switch mode {
 	case LoseNewest, LoseEarly, LoseLate, LoseOne, KeepOne:
-		c.chooseMoment(m)
+		c.choosePivot(m)
 	}
 	for _, p := range m.pending {
 		for _, e := range c.survivors(p) {
 			e.apply(c.namesOf(e.dir))
 		}
 	}
-	c.disk.root = c.folder(m.root)
+	c.disk.root = c.rebuildDir(m.root)
 	m.space.mu.Lock()
 	defer m.space.mu.Unlock()
 	c.disk.space.limit = m.space.limit
@@ -104,22 +104,22 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 
 // crash is the work of one Mem.Crash.
 type crash struct {
-	r      *rand.Rand
-	mode   CrashMode
-	moment uint64 // what the modes of one moment, one operation or one file go by
-	disk   *Mem
+	r     *rand.Rand
+	mode  CrashMode
+	pivot uint64 // what the modes of one moment, one operation or one file go by
+	disk  *Mem
 
-	names map[*folder]map[string]entry // what the folders of the old disk are left with; nil if met
-	files map[*inode]*inode            // old to new: two names of a file stay two names of one
+	names map[*dirNode]map[string]entry // surviving entries per old directory; nil once visited
+	files map[*inode]*inode             // old to new: two names of a file stay two names of one
 }
 
 // chooseMoment picks an operation that is not durable, each as likely as any other; for LoseNewest
 // the last one on a file.
-func (c *crash) chooseMoment(m *Mem) {
+func (c *crash) choosePivot(m *Mem) {
 	times := map[uint64]bool{}
 	files := map[*inode]bool{}
 	for _, p := range m.pending {
-		times[p.made] = true
+		times[p.at] = true
 		for _, e := range p.edits {
 			e.to.collect(files)
 		}
@@ -129,7 +129,7 @@ func (c *crash) chooseMoment(m *Mem) {
 		n.mu.RLock()
 		if n.written != 0 {
 			times[n.written] = true
-			c.moment = max(c.moment, n.written)
+			c.pivot = max(c.pivot, n.written)
 		}
 		for i := range n.dirty {
 			for _, at := range n.dirty[i].written {
@@ -144,7 +144,7 @@ func (c *crash) chooseMoment(m *Mem) {
 		return
 	}
 	sorted := slices.Sorted(maps.Keys(times))
-	c.moment = sorted[c.r.IntN(len(sorted))]
+	c.pivot = sorted[c.r.IntN(len(sorted))]
 }
 
 // collect finds all files that an entry leads to, or did when it was last durable.
@@ -166,13 +166,13 @@ func (e entry) collect(files map[*inode]bool) {
 func (c *crash) keeps(at uint64) bool {
 	switch c.mode {
 	case LoseEarly:
-		return at >= c.moment
+		return at >= c.pivot
 	case LoseLate:
-		return at < c.moment
+		return at < c.pivot
 	case LoseOne:
-		return at != c.moment
+		return at != c.pivot
 	case KeepOne:
-		return at == c.moment
+		return at == c.pivot
 	}
 	return true
 }
@@ -188,7 +188,7 @@ func (c *crash) survivors(p *change) []edit {
 		})
 	case Random, Torn, Garbage:
 	default:
-		if c.keeps(p.made) {
+		if c.keeps(p.at) {
 			return p.edits
 		}
 		return nil
@@ -204,7 +204,7 @@ func (c *crash) survivors(p *change) []edit {
 	return p.edits
 }
 
-func (c *crash) namesOf(f *folder) map[string]entry {
+func (c *crash) namesOf(f *dirNode) map[string]entry {
 	names, ok := c.names[f]
 	if !ok {
 		names = make(map[string]entry, len(f.durable))
@@ -218,19 +218,19 @@ func (c *crash) namesOf(f *folder) map[string]entry {
 
 // folder rebuilds a folder and all below it. A folder that random edits have left in two places
 // stays in the first one.
-func (c *crash) folder(old *folder) *folder {
+func (c *crash) rebuildDir(old *dirNode) *dirNode {
 	names := c.namesOf(old)
 	c.names[old] = nil
-	f := newFolder()
+	f := newDirNode()
 	for _, name := range sortedNames(names) {
 		e := names[name]
 		if e.dir != nil {
-			if met, ok := c.names[e.dir]; ok && met == nil {
+			if visited, ok := c.names[e.dir]; ok && visited == nil {
 				continue
 			}
-			e.dir = c.folder(e.dir)
+			e.dir = c.rebuildDir(e.dir)
 		} else {
-			e.file = c.file(e.file)
+			e.file = c.rebuildFile(e.file)
 			e.file.links++
 		}
 		f.live[name], f.durable[name] = e, e
@@ -238,10 +238,10 @@ func (c *crash) folder(old *folder) *folder {
 	return f
 }
 
-func (c *crash) file(old *inode) *inode {
+func (c *crash) rebuildFile(old *inode) *inode {
 	n, ok := c.files[old]
 	if !ok {
-		n = c.content(old)
+		n = c.rebuildContent(old)
 		c.files[old] = n
 		c.disk.space.used += n.size
 	}

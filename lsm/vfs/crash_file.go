@@ -7,7 +7,7 @@ import (
 )
 
 // content builds what is left of a file.
-func (c *crash) content(old *inode) *inode {
+func (c *crash) rebuildContent(old *inode) *inode {
 	old.mu.RLock()
 	defer old.mu.RUnlock()
 	n := &inode{id: old.id, pages: slices.Clone(old.pages), size: c.size(old)}
@@ -38,7 +38,7 @@ func (c *crash) size(old *inode) int64 {
 	case KeepNone, LoseFiles, LoseSizes:
 		return durable
 	case LoseNewest:
-		if old.written == c.moment {
+		if old.written == c.pivot {
 			return durable
 		}
 		return live
@@ -120,7 +120,7 @@ func (c *crash) fate(written uint64, old *inode) fate {
 	case KeepNone, LoseFiles, LoseContent:
 		kept = false
 	case LoseNewest:
-		kept = old.written != c.moment
+		kept = old.written != c.pivot
 	}
 	if kept {
 		return fateKept

@@ -211,7 +211,7 @@ func (f *Fault) Size(name string) (int64, error) {
 // SyncDir implements FS.
 func (f *Fault) SyncDir(dir string) error {
 	if _, err := f.before(Op{Kind: OpSyncDir, Name: dir}); err != nil {
-		return loseNames(f.fs, dir, err)
+		return loseDirChanges(f.fs, dir, err)
 	}
 	return f.fs.SyncDir(dir)
 }

@@ -12,7 +12,7 @@ func (m *Mem) Hash(seed maphash.Seed) uint64 {
 	defer m.mu.RUnlock()
 	h := diskHash{files: map[*inode]uint64{}}
 	h.sum.SetSeed(seed)
-	h.folder(m.root)
+	h.dir(m.root)
 	return h.sum.Sum64()
 }
 
@@ -27,14 +27,14 @@ func (h *diskHash) number(n uint64) {
 	_, _ = h.sum.Write(b[:]) // never fails
 }
 
-func (h *diskHash) folder(f *folder) {
+func (h *diskHash) dir(f *dirNode) {
 	h.number(uint64(len(f.live)))
 	for _, name := range sortedNames(f.live) {
 		h.number(uint64(len(name)))
 		_, _ = h.sum.WriteString(name)
 		if e := f.live[name]; e.dir != nil {
 			h.number(^uint64(0)) // no file has that number
-			h.folder(e.dir)
+			h.dir(e.dir)
 		} else {
 			h.file(e.file)
 		}
@@ -42,7 +42,7 @@ func (h *diskHash) folder(f *folder) {
 }
 
 func (h *diskHash) file(n *inode) {
-	if number, met := h.files[n]; met {
+	if number, visited := h.files[n]; visited {
 		h.number(number)
 		return
 	}

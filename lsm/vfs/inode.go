@@ -10,7 +10,7 @@ const (
 	pageBytes   = 4096 // what is shared and copied as one in memory
 
 	// fileBytesMax bounds the page table of a file somebody writes far past the end of.
-	fileBytesMax = 1 << 34
+	maxFileBytes = 1 << 34
 )
 
 // block is the content of a page. It is immutable once more than one page or disk refers to it.
@@ -89,7 +89,7 @@ func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 		w := min(len(p), pageBytes-at)
 		if w == pageBytes && bytes.Equal(p[:w], zeroBlock[:]) {
 			// Logs grow ahead of themselves by zeros, which as a hole cost no memory.
-			n.cutLocked(i, now)
+			n.punchHoleLocked(i, now)
 			p, off = p[w:], off+int64(w)
 			continue
 		}
@@ -112,21 +112,21 @@ func (n *inode) truncateLocked(size int64, now uint64) {
 				clear(n.ownLocked(i, at, pageBytes, now)[at:])
 				continue
 			}
-			n.cutLocked(i, now)
+			n.punchHoleLocked(i, now)
 		}
 	}
 	n.size = size
 }
 
 // cutLocked makes page i a hole, as little durable as any other write.
-func (n *inode) cutLocked(i int, now uint64) {
-	n.reachLocked(i)
+func (n *inode) punchHoleLocked(i int, now uint64) {
+	n.growPagesLocked(i)
 	n.markLocked(i, 0, pageBytes, now)
 	n.pages[i].live, n.pages[i].owned = nil, false
 }
 
 // reachLocked makes the page table reach page i.
-func (n *inode) reachLocked(i int) {
+func (n *inode) growPagesLocked(i int) {
 	if i >= len(n.pages) {
 		n.pages = append(n.pages, make([]page, i+1-len(n.pages))...)
 	}
@@ -134,7 +134,7 @@ func (n *inode) reachLocked(i int) {
 
 // ownLocked returns the live block of page i for writing [from, to), which makes the page dirty.
 func (n *inode) ownLocked(i, from, to int, now uint64) *block {
-	n.reachLocked(i)
+	n.growPagesLocked(i)
 	n.markLocked(i, from, to, now)
 	g := &n.pages[i]
 	if !g.owned {

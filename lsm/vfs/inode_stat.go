@@ -62,7 +62,7 @@ func (f *Fault) StatInode(name string) (Inode, error) { return StatInode(f.fs, n
 func (f *Fault) Usage(dir string) (used, capacity int64, err error) { return Usage(f.fs, dir) }
 
 // Usage implements InodeStater. What is kept for the administrator counts as in use.
-func (s system) Usage(dir string) (used, capacity int64, err error) {
+func (s osFS) Usage(dir string) (used, capacity int64, err error) {
 	err = s.in.at("statfs", dir, func(dirfd int, base string) error {
 		used, capacity, err = statfs(dirfd, base)
 		return err

@@ -11,8 +11,8 @@ const MediumAlign = 4096
 // Unaligned reads, platforms without direct I/O, and file systems other than [OS] fall back to
 // normal reads.
 func OpenMedium(fsys FS, name string) (File, error) {
-	if s, ok := fsys.(system); ok {
-		return s.openMedium(name)
+	if s, ok := fsys.(osFS); ok {
+		return s.openDirect(name)
 	}
 	return fsys.Open(name)
 }

@@ -62,7 +62,7 @@ func TestOpenMediumReadsTheDisk(t *testing.T) {
 	}
 	if n := read(OpenMedium(OS, name)); n < 1<<20 {
 		medium, _ := OpenMedium(OS, name)
-		if _, ok := medium.(mediumFile); !ok {
+		if _, ok := medium.(directFile); !ok {
 			t.Skip("no direct reads on this file system")
 		}
 		t.Errorf("%d bytes from disk", n)

@@ -22,7 +22,7 @@ type Mem struct {
 	// Guarded by mu, which is taken before the mutex of an inode. Whoever changes the content of a
 	// file holds it for reading, so that Crash sees one moment of the whole disk.
 	mu      sync.RWMutex
-	root    *folder
+	root    *dirNode
 	pending []*change // not yet durable, oldest first
 	lost    bool      // some of them were given up by a sync that failed
 	open    int
@@ -30,11 +30,11 @@ type Mem struct {
 
 // NewMem returns an empty file system with no limit on its size.
 func NewMem() *Mem {
-	return &Mem{root: newFolder(), space: space{limit: -1}}
+	return &Mem{root: newDirNode(), space: space{limit: -1}}
 }
 
 // inodes counts the files of all Mems.
-var inodes atomic.Uint64
+var lastInodeID atomic.Uint64
 
 // Version counts the operations that changed the contents or their durability. While it is
 // unchanged, [Mem.Crash] returns the same result for the same mode and seed.
@@ -93,7 +93,7 @@ func (m *Mem) createLocked(name string) (*inode, error) {
 	case base == "" || e.dir != nil:
 		return nil, syscall.EISDIR
 	case !ok:
-		e.file = &inode{id: inodes.Add(1)}
+		e.file = &inode{id: lastInodeID.Add(1)}
 		m.changeLocked(edit{d, base, e})
 	}
 	return e.file, nil
@@ -170,7 +170,7 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 		return syscall.EEXIST
 	case exists && was == e: // two names of one file: Unix does nothing
 		return nil
-	case e.dir != nil && e.dir.holds(to):
+	case e.dir != nil && e.dir.contains(to):
 		return syscall.EINVAL
 	case exists && e.dir != nil:
 		return syscall.ENOTDIR

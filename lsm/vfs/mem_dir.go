@@ -24,7 +24,7 @@ func (m *Mem) MkdirAll(dir string) error {
 		e, ok := d.live[part]
 		switch {
 		case !ok:
-			e.dir = newFolder()
+			e.dir = newDirNode()
 			m.changeLocked(edit{d, part, e})
 		case e.dir == nil:
 			return fail(syscall.ENOTDIR)
@@ -38,7 +38,7 @@ func (m *Mem) MkdirAll(dir string) error {
 func (m *Mem) List(dir string) ([]string, error) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	d, err := m.folderLocked(dir)
+	d, err := m.dirLocked(dir)
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: dir, Err: err}
 	}
@@ -49,7 +49,7 @@ func (m *Mem) List(dir string) ([]string, error) {
 func (m *Mem) SyncDir(dir string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	d, err := m.folderLocked(dir)
+	d, err := m.dirLocked(dir)
 	if err != nil {
 		return &fs.PathError{Op: "sync", Path: dir, Err: err}
 	}

@@ -54,7 +54,7 @@ func (f *memFile) WriteAt(p []byte, off int64) (int, error) {
 		return 0, nil
 	case !f.writable:
 		return 0, f.fail("write", syscall.EBADF)
-	case off > fileBytesMax-int64(len(p)):
+	case off > maxFileBytes-int64(len(p)):
 		return 0, f.fail("write", syscall.EFBIG)
 	}
 	fits := f.m.space.grow(f.n.size, off, off+int64(len(p)))
@@ -84,7 +84,7 @@ func (f *memFile) Truncate(size int64) error {
 		return f.fail("truncate", os.ErrClosed)
 	case size < 0 || !f.writable:
 		return f.fail("truncate", syscall.EINVAL)
-	case size > fileBytesMax:
+	case size > maxFileBytes:
 		return f.fail("truncate", syscall.EFBIG)
 	}
 	if !f.m.space.resize(f.n.size, size) {

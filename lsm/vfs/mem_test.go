@@ -153,7 +153,7 @@ func TestReadOnlyHandle(t *testing.T) {
 func TestFarOffsetIsRefused(t *testing.T) {
 	m := NewMem()
 	f := create(t, m, "f")
-	for _, off := range []int64{fileBytesMax, 1 << 62, 1<<63 - 1} {
+	for _, off := range []int64{maxFileBytes, 1 << 62, 1<<63 - 1} {
 		if _, err := f.WriteAt([]byte("x"), off); !errors.Is(err, syscall.EFBIG) {
 			t.Errorf("WriteAt %d: %v, want EFBIG", off, err)
 		}

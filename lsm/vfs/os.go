@@ -14,18 +14,18 @@ import (
 // OS is the operating system's file system. It returns the errors of package os without wrapping
 // them. On Linux, File.Sync is fdatasync, which also persists the file size. Elsewhere it is
 // os.File.Sync, which on macOS also flushes the drive's cache.
-var OS FS = system{}
+var OS FS = osFS{}
 
-type system struct{ in *osDir } // the directory that it stays in; nil for OS
+type osFS struct{ in *osDir } // the directory that it stays in; nil for OS
 
-func (s system) Create(name string) (File, error) {
+func (s osFS) Create(name string) (File, error) {
 	return asFile(s.openFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC))
 }
 
 // Open leaves reading ahead to the system. Tried and lost: to say that reads will be at random
 // (posix_fadvise). Those of a tree five times the memory were no faster, and loading it a fifth
 // slower, since compaction then waits for each of its reads.
-func (s system) Open(name string) (File, error) {
+func (s osFS) Open(name string) (File, error) {
 	f, err := s.openFile(name, os.O_RDONLY)
 	if err != nil {
 		return nil, err
@@ -41,34 +41,34 @@ func (s system) Open(name string) (File, error) {
 	return f, nil
 }
 
-func (s system) OpenReadWrite(name string) (File, error) {
+func (s osFS) OpenReadWrite(name string) (File, error) {
 	return asFile(s.openFile(name, os.O_RDWR))
 }
 
-func (s system) Rename(oldname, newname string) error {
+func (s osFS) Rename(oldname, newname string) error {
 	if s.in != nil {
 		return s.in.rename(oldname, newname)
 	}
 	return os.Rename(oldname, newname)
 }
 
-func (s system) Remove(name string) error {
+func (s osFS) Remove(name string) error {
 	if s.in != nil {
 		return s.in.remove(name)
 	}
 	return os.Remove(name)
 }
 
-func (s system) Link(oldname, newname string) error {
+func (s osFS) Link(oldname, newname string) error {
 	if s.in != nil {
 		return link(s, oldname, s, newname)
 	}
 	return os.Link(oldname, newname)
 }
 
-func (system) MkdirAll(dir string) error { return os.MkdirAll(dir, 0o755) }
+func (osFS) MkdirAll(dir string) error { return os.MkdirAll(dir, 0o755) }
 
-func (s system) List(dir string) ([]string, error) {
+func (s osFS) List(dir string) ([]string, error) {
 	d, err := s.openFile(dir, os.O_RDONLY)
 	if err != nil {
 		return nil, err
@@ -84,7 +84,7 @@ func (s system) List(dir string) ([]string, error) {
 	return names, nil
 }
 
-func (s system) Size(name string) (int64, error) {
+func (s osFS) Size(name string) (int64, error) {
 	if s.in != nil {
 		return s.in.size(name)
 	}
@@ -104,7 +104,7 @@ func (s system) Size(name string) (int64, error) {
 //
 // The directory that s stays in is locked with it, where that can be done: people remove lock files
 // by hand.
-func (s system) Lock(name string) (io.Closer, error) {
+func (s osFS) Lock(name string) (io.Closer, error) {
 	f, denied := s.openFile(name, os.O_RDWR|os.O_CREATE)
 	if errors.Is(denied, fs.ErrPermission) || errors.Is(denied, syscall.EROFS) {
 		f, _ = s.openFile(name, os.O_RDONLY)
@@ -149,12 +149,12 @@ func (l lock) Close() error {
 
 // osFile is an os.File with the methods of File.
 type osFile struct {
-	file  *os.File
-	raw   syscall.RawConn
-	named bool // a Sync must find that it has a name still
+	file        *os.File
+	raw         syscall.RawConn
+	checkLinked bool // a Sync must find that it has a name still
 }
 
-func (s system) openFile(name string, flag int) (*osFile, error) {
+func (s osFS) openFile(name string, flag int) (*osFile, error) {
 	open := os.OpenFile
 	if s.in != nil {
 		open = s.in.open
@@ -170,7 +170,7 @@ func (s system) openFile(name string, flag int) (*osFile, error) {
 	}
 	of := &osFile{file: f, raw: raw}
 	if s.in != nil && flag&os.O_RDWR != 0 {
-		of.named = of.control("stat", hasName) == nil // some file systems count no names
+		of.checkLinked = of.control("stat", checkLinked) == nil // some file systems count no names
 	}
 	return of, nil
 }

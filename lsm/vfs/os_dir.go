@@ -19,12 +19,12 @@ type osDir struct {
 }
 
 // OpenDir implements DirOpener.
-func (s system) OpenDir(dir string) (FS, io.Closer, error) {
+func (s osFS) OpenDir(dir string) (FS, io.Closer, error) {
 	f, err := s.openFile(dir, os.O_RDONLY|syscall.O_DIRECTORY)
 	if err != nil {
 		return nil, nil, err
 	}
-	return system{in: &osDir{f, filepath.Clean(dir)}}, f, nil
+	return osFS{in: &osDir{f, filepath.Clean(dir)}}, f, nil
 }
 
 // at calls a system call with the descriptor that a name is looked up from, and with the rest of
@@ -52,7 +52,7 @@ var errRemoved = errors.New("the file was removed while it was in use")
 
 // asPathError gives the error of a system call the name that it lacks.
 func asPathError(op, name string, err error) error {
-	if _, ok := err.(syscall.Errno); ok || err == errRemoved || err == errNoFile {
+	if _, ok := err.(syscall.Errno); ok || err == errRemoved || err == errNotRegular {
 		return &fs.PathError{Op: op, Path: name, Err: err}
 	}
 	return err
@@ -112,7 +112,7 @@ func (d *osDir) remove(name string) error {
 	}))
 }
 
-var errNoFile = errors.New("not a regular file")
+var errNotRegular = errors.New("not a regular file")
 
 func (d *osDir) removeFile(name string) error {
 	return asPathError("remove", name, d.at("remove", name, func(dirfd int, base string) error {
@@ -121,7 +121,7 @@ func (d *osDir) removeFile(name string) error {
 			return err
 		}
 		if info.Mode&unix.S_IFMT != unix.S_IFREG {
-			return errNoFile
+			return errNotRegular
 		}
 		return unix.Unlinkat(dirfd, base, 0)
 	}))
@@ -145,7 +145,7 @@ func (d *osDir) rename(oldname, newname string) error {
 		})
 }
 
-func link(from system, oldname string, to system, newname string) error {
+func link(from osFS, oldname string, to osFS, newname string) error {
 	return bothAt("link", from.in, oldname, to.in, newname,
 		func(a int, oldname string, b int, newname string) error {
 			return unix.Linkat(a, oldname, b, newname, 0)

@@ -13,22 +13,22 @@ import (
 // journal of the file system for every sync of a file that does not grow.
 func (f *osFile) Sync() error {
 	sync := unix.Fdatasync
-	if f.named {
-		sync = syncNamed
+	if f.checkLinked {
+		sync = syncLinked
 	}
 	return asPathError("sync", f.file.Name(), f.control("sync", sync))
 }
 
-func syncNamed(fd int) error {
+func syncLinked(fd int) error {
 	if err := unix.Fdatasync(fd); err != nil {
 		return err
 	}
-	return hasName(fd)
+	return checkLinked(fd)
 }
 
 // hasName fails if the open file has been removed. It asks for what the system has in memory, which
 // never blocks, so Go's scheduler need not be told: that took half as long as a fast sync.
-func hasName(fd int) error {
+func checkLinked(fd int) error {
 	var info unix.Statx_t
 	var noName byte
 	_, _, errno := syscall.RawSyscall6(unix.SYS_STATX, uintptr(fd),
@@ -44,7 +44,7 @@ func hasName(fd int) error {
 }
 
 // SyncDir is fsync: to leave anything out would have to be right for directories too.
-func (s system) SyncDir(dir string) error {
+func (s osFS) SyncDir(dir string) error {
 	f, err := s.openFile(dir, os.O_RDONLY)
 	if err != nil {
 		return err
@@ -68,9 +68,9 @@ func StartWriting(f File, off, n int64) {
 
 // mediumFile reads by O_DIRECT. To drop the file from the cache before and after each read instead
 // (posix_fadvise) would take it from those who use it.
-type mediumFile struct{ *osFile }
+type directFile struct{ *osFile }
 
-func (s system) openMedium(name string) (File, error) {
+func (s osFS) openDirect(name string) (File, error) {
 	f, err := s.openFile(name, os.O_RDONLY|unix.O_DIRECT)
 	if errors.Is(err, syscall.EINVAL) { // not on this file system
 		return s.Open(name)
@@ -78,11 +78,11 @@ func (s system) openMedium(name string) (File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return mediumFile{f}, nil
+	return directFile{f}, nil
 }
 
 // ReadAt does without O_DIRECT from where that is refused.
-func (f mediumFile) ReadAt(p []byte, off int64) (int, error) {
+func (f directFile) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.osFile.ReadAt(p, off)
 	if !errors.Is(err, syscall.EINVAL) {
 		return n, err
@@ -100,7 +100,7 @@ func (f mediumFile) ReadAt(p []byte, off int64) (int, error) {
 
 // StatInode implements InodeStater. The number of an inode is used again, also by the copy of a
 // whole disk; with the moment of its birth, which no program can set, it is not.
-func (s system) StatInode(name string) (Inode, error) {
+func (s osFS) StatInode(name string) (Inode, error) {
 	var info unix.Statx_t
 	err := s.in.at("stat", name, func(dirfd int, base string) error {
 		return unix.Statx(dirfd, base, 0, unix.STATX_INO|unix.STATX_NLINK|unix.STATX_BTIME, &info)

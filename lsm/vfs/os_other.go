@@ -12,15 +12,15 @@ import (
 // Sync is os.File.Sync: F_FULLFSYNC on macOS, fsync elsewhere.
 func (f *osFile) Sync() error {
 	err := f.file.Sync()
-	if err == nil && f.named {
-		err = asPathError("sync", f.file.Name(), f.control("sync", hasName))
+	if err == nil && f.checkLinked {
+		err = asPathError("sync", f.file.Name(), f.control("sync", checkLinked))
 	}
 	return err
 }
 
-func (s system) openMedium(name string) (File, error) { return s.Open(name) }
+func (s osFS) openDirect(name string) (File, error) { return s.Open(name) }
 
-func (s system) SyncDir(dir string) error {
+func (s osFS) SyncDir(dir string) error {
 	d, err := s.openFile(dir, os.O_RDONLY)
 	if err != nil {
 		return err
@@ -36,7 +36,7 @@ func (s system) SyncDir(dir string) error {
 func StartWriting(File, int64, int64) {}
 
 // hasName fails if the open file has been removed.
-func hasName(fd int) error {
+func checkLinked(fd int) error {
 	var info unix.Stat_t
 	if err := unix.Fstat(fd, &info); err != nil {
 		return err
@@ -48,7 +48,7 @@ func hasName(fd int) error {
 }
 
 // StatInode implements InodeStater.
-func (s system) StatInode(name string) (Inode, error) {
+func (s osFS) StatInode(name string) (Inode, error) {
 	var info unix.Stat_t
 	err := s.in.at("stat", name, func(dirfd int, base string) error {
 		return unix.Fstatat(dirfd, base, &info, 0)

@@ -50,8 +50,8 @@ func isWrongRegion(r minio.ErrorResponse) bool {
 }
 
 // explainPut is explain for an upload, which a bucket policy may deny for more reasons.
-func (s *Store) explainPut(ctx context.Context, name string, err error) error {
-	explained := s.explain(ctx, name, err)
+func (s *Store) translatePut(ctx context.Context, name string, err error) error {
+	explained := s.translate(ctx, name, err)
 	if minio.ToErrorResponse(err).Code != minio.AccessDenied {
 		return explained
 	}
@@ -61,7 +61,7 @@ func (s *Store) explainPut(ctx context.Context, name string, err error) error {
 
 // explain gives an error its meaning for a [tier.Store], and says it in plain words. It repeats
 // nothing of the request but the name.
-func (s *Store) explain(ctx context.Context, name string, err error) error {
+func (s *Store) translate(ctx context.Context, name string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -72,41 +72,41 @@ func (s *Store) explain(ctx context.Context, name string, err error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return fmt.Errorf("%s: %w", at, context.Canceled)
 	}
-	answer, isAnswer := errors.AsType[minio.ErrorResponse](err)
-	if !isAnswer {
-		return fmt.Errorf("%s: %w", at, unanswered(err))
+	response, isResponse := errors.AsType[minio.ErrorResponse](err)
+	if !isResponse {
+		return fmt.Errorf("%s: %w", at, transportError(err))
 	}
-	busy := answer.StatusCode >= http.StatusInternalServerError ||
-		answer.StatusCode == http.StatusTooManyRequests ||
-		answer.StatusCode == http.StatusRequestTimeout ||
-		answer.Code == "RequestTimeout" // Amazon sends it with status 400
-	reason, known := reasons[answer.Code]
+	busy := response.StatusCode >= http.StatusInternalServerError ||
+		response.StatusCode == http.StatusTooManyRequests ||
+		response.StatusCode == http.StatusRequestTimeout ||
+		response.Code == "RequestTimeout" // Amazon sends it with status 400
+	reason, known := reasons[response.Code]
 	switch {
-	case answer.Code == minio.NoSuchKey:
+	case response.Code == minio.NoSuchKey:
 		return fmt.Errorf("%s: %w", at, tier.ErrNotFound)
-	case answer.StatusCode == http.StatusRequestedRangeNotSatisfiable:
+	case response.StatusCode == http.StatusRequestedRangeNotSatisfiable:
 		return fmt.Errorf("%s: the requested range is past the end of the object: %w",
 			at, io.ErrUnexpectedEOF)
-	case answer.Code == "InvalidObjectState":
+	case response.Code == "InvalidObjectState":
 		return fmt.Errorf("%s: %w; restore it with the provider's tools and remove the lifecycle "+
 			"rule that archives it", at, tier.ErrArchived)
-	case isWrongRegion(answer):
+	case isWrongRegion(response):
 		return fmt.Errorf("%s: the bucket is in another region: set region=%s in the URL", at,
-			cmp.Or(answer.Region, "REGION"))
-	case answer.Code == "PathStyleDomainForbidden", answer.Code == "SecondLevelDomainForbidden":
+			cmp.Or(response.Region, "REGION"))
+	case response.Code == "PathStyleDomainForbidden", response.Code == "SecondLevelDomainForbidden":
 		return fmt.Errorf("%s: the store requires the bucket in the host name: set "+
 			"addressing=virtual in the URL", at)
 	case known:
 		return fmt.Errorf("%s: %s", at, reason)
 	case busy:
-		return fmt.Errorf("%s: %w: %s", at, tier.ErrAway, answer.Code)
+		return fmt.Errorf("%s: %w: %s", at, tier.ErrAway, response.Code)
 	}
 	return fmt.Errorf("%s: the object store rejected the request: %s (%s)",
-		at, answer.Message, answer.Code)
+		at, response.Message, response.Code)
 }
 
 // unanswered is the meaning of an error that is not the store's.
-func unanswered(err error) error {
+func transportError(err error) error {
 	if request, ok := errors.AsType[*url.Error](err); ok {
 		err = request.Err // without the address, which is long
 	}

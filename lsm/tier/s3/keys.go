@@ -54,9 +54,9 @@ type keyFile struct {
 	read time.Time
 }
 
-const keyFileAge = time.Minute
+const keyReloadInterval = time.Minute
 
-func (f *keyFile) IsExpired() bool { return time.Since(f.read) > keyFileAge }
+func (f *keyFile) IsExpired() bool { return time.Since(f.read) > keyReloadInterval }
 
 func (f *keyFile) Retrieve() (credentials.Value, error) { return f.RetrieveWithCredContext(nil) }
 

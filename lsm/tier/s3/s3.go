@@ -33,7 +33,7 @@ import (
 const (
 	// attempts is how often a request is sent, which takes a second or two. Callers that can wait
 	// longer retry [tier.ErrAway] themselves.
-	attempts = 5
+	maxAttempts = 5
 
 	tailBytes = 4 << 10 // of an object that was written are read back
 )
@@ -91,7 +91,7 @@ func open(o Options, conns transport) (*Store, error) {
 func (s *Store) useRegion(region string, isGuess bool) error {
 	c, err := minio.New(s.endpoint.Host, &minio.Options{Creds: s.options.Keys,
 		Secure: s.endpoint.Scheme == "https", Region: region, Transport: validating{s.conns},
-		BucketLookup: addressings[s.options.Addressing], MaxRetries: attempts})
+		BucketLookup: addressings[s.options.Addressing], MaxRetries: maxAttempts})
 	if err != nil {
 		return err
 	}
@@ -129,13 +129,13 @@ func (s *Store) Put(ctx context.Context, name string, r io.ReaderAt, size int64)
 		return err
 	})
 	if err != nil {
-		return s.explainPut(ctx, name, err)
+		return s.translatePut(ctx, name, err)
 	}
-	return s.check(ctx, name, r, size)
+	return s.verifyUpload(ctx, name, r, size)
 }
 
 // check reads back the size and the end of an object that was written.
-func (s *Store) check(ctx context.Context, name string, r io.ReaderAt, size int64) error {
+func (s *Store) verifyUpload(ctx context.Context, name string, r io.ReaderAt, size int64) error {
 	stored, err := s.Size(ctx, name)
 	if err != nil {
 		return err
@@ -174,7 +174,7 @@ func (s *Store) ReadAt(ctx context.Context, name string, p []byte, off int64) er
 		return fmt.Errorf("%s: %s ends before byte %d: %w", s.where, name, end, io.ErrUnexpectedEOF)
 	}
 	if _, err := io.ReadFull(body, p); err != nil {
-		return s.explain(ctx, name, err) // broken off: the object is longer
+		return s.translate(ctx, name, err) // broken off: the object is longer
 	}
 	return nil
 }
@@ -193,14 +193,14 @@ func (s *Store) Size(ctx context.Context, name string) (int64, error) {
 }
 
 // part is which bytes of an object an answer has.
-type part struct{ from, total int64 }
+type byteRange struct{ from, total int64 }
 
 // get asks for a part of an object. The caller closes the body.
 func (s *Store) get(ctx context.Context, name string, off, size int64) (
-	io.ReadCloser, part, error) {
+	io.ReadCloser, byteRange, error) {
 	var o minio.GetObjectOptions
 	if err := o.SetRange(off, off+size-1); err != nil {
-		return nil, part{}, err
+		return nil, byteRange{}, err
 	}
 	var body io.ReadCloser
 	var info minio.ObjectInfo
@@ -210,22 +210,22 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 		return err
 	})
 	if err != nil {
-		return nil, part{}, s.explain(ctx, name, err)
+		return nil, byteRange{}, s.translate(ctx, name, err)
 	}
 	got, ok := parseRange(header.Get("Content-Range"))
 	if !ok && off == 0 && info.Size >= 0 {
-		got, ok = part{total: info.Size}, true // the whole object begins with the part
+		got, ok = byteRange{total: info.Size}, true // the whole object begins with the part
 	}
 	if !ok || got.from != off {
 		_ = body.Close()
-		return nil, part{}, fmt.Errorf("%s: the object store returned the wrong byte range of %s",
-			s.where, name)
+		return nil, byteRange{}, fmt.Errorf(
+			"%s: the object store returned the wrong byte range of %s", s.where, name)
 	}
 	return body, got, nil
 }
 
 // parseRange reads "bytes 5-9/100".
-func parseRange(s string) (p part, ok bool) {
+func parseRange(s string) (p byteRange, ok bool) {
 	s, ok = strings.CutPrefix(s, "bytes ")
 	span, total, slash := strings.Cut(s, "/")
 	from, _, dash := strings.Cut(span, "-")
@@ -255,7 +255,7 @@ func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, 
 			return ctx.Err() // minio-go ends a cancelled listing without an error
 		})
 		if err != nil {
-			yield(tier.Object{}, s.explain(ctx, prefix, err))
+			yield(tier.Object{}, s.translate(ctx, prefix, err))
 		}
 	}
 }
@@ -265,7 +265,7 @@ func (s *Store) Delete(ctx context.Context, name string) error {
 	err := s.do(func(c *client) error {
 		return c.RemoveObject(ctx, s.options.Bucket, s.prefix+name, minio.RemoveObjectOptions{})
 	})
-	if err = s.explain(ctx, name, err); errors.Is(err, tier.ErrNotFound) {
+	if err = s.translate(ctx, name, err); errors.Is(err, tier.ErrNotFound) {
 		return nil
 	}
 	return err

@@ -112,7 +112,7 @@ func isS3Listing(start []byte) bool {
 
 // silence is how long a connection may move no byte in either direction. A slow store is waited
 // for, a dead one is not.
-const silence = time.Minute
+const idleTimeout = time.Minute
 
 // dial makes a connection that fails when it has been silent for too long.
 func dial(ctx context.Context, network, addr string) (net.Conn, error) {
@@ -121,22 +121,22 @@ func dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &watched{c}, nil
+	return &idleTimeoutConn{c}, nil
 }
 
 // watched is a connection whose reads and writes are given more time by each byte that moves: while
 // a long upload is under way, its reader waits for the answer.
-type watched struct{ net.Conn }
+type idleTimeoutConn struct{ net.Conn }
 
-func (c *watched) Read(p []byte) (int, error) {
-	if err := c.SetDeadline(time.Now().Add(silence)); err != nil {
+func (c *idleTimeoutConn) Read(p []byte) (int, error) {
+	if err := c.SetDeadline(time.Now().Add(idleTimeout)); err != nil {
 		return 0, err
 	}
 	return c.Conn.Read(p)
 }
 
-func (c *watched) Write(p []byte) (int, error) {
-	if err := c.SetDeadline(time.Now().Add(silence)); err != nil {
+func (c *idleTimeoutConn) Write(p []byte) (int, error) {
+	if err := c.SetDeadline(time.Now().Add(idleTimeout)); err != nil {
 		return 0, err
 	}
 	return c.Conn.Write(p)

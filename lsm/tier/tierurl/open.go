@@ -56,7 +56,7 @@ func Check(where string) error {
 }
 
 // place is what a URL says: a directory, or else a bucket.
-type place struct {
+type location struct {
 	dir string
 	s3  s3.Options
 }
@@ -64,9 +64,9 @@ type place struct {
 const forms = "must be s3://BUCKET/PREFIX, file:///DIR or /DIR"
 
 // parse reads a URL. Its errors do not repeat it: somebody may have written a secret into it.
-func parse(where string) (p place, err error) {
+func parse(where string) (p location, err error) {
 	if filepath.IsAbs(where) {
-		return place{dir: where}, nil
+		return location{dir: where}, nil
 	}
 	if !strings.Contains(where, "://") {
 		return p, errors.New("the object store URL " + forms)
@@ -83,7 +83,7 @@ func parse(where string) (p place, err error) {
 			return p, errors.New(
 				"a directory URL must have the form file:///DIR, with three slashes")
 		}
-		return place{dir: u.Path}, nil
+		return location{dir: u.Path}, nil
 	case u.Scheme != "s3":
 		return p, fmt.Errorf("unsupported object store scheme %s://; the URL %s", u.Scheme, forms)
 	case u.Host == "":

@@ -32,7 +32,7 @@ func LostSync(err error) error { return &lostSync{err: err} }
 func EvictedSync(err error) error { return &lostSync{err: err, evict: true} }
 
 // loseFile does with h, a file of a Mem, what err asks for and returns the error to fail with.
-func loseFile(h File, err error) error {
+func loseFileChanges(h File, err error) error {
 	e, ok := errors.AsType[*lostSync](err)
 	if !ok {
 		return err
@@ -51,7 +51,7 @@ func loseFile(h File, err error) error {
 }
 
 // loseNames is loseFile for the names in dir.
-func loseNames(fs FS, dir string, err error) error {
+func loseDirChanges(fs FS, dir string, err error) error {
 	e, ok := errors.AsType[*lostSync](err)
 	if !ok {
 		return err
@@ -59,7 +59,7 @@ func loseNames(fs FS, dir string, err error) error {
 	if m, ok := fs.(*Mem); ok {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		if d, err := m.folderLocked(dir); err == nil {
+		if d, err := m.dirLocked(dir); err == nil {
 			m.loseLocked(d, e.evict)
 			m.tick()
 		}
@@ -87,7 +87,7 @@ func (n *inode) loseLocked(evict bool) {
 }
 
 // loseLocked has later syncs of d pass over the changes to it that are not durable yet.
-func (m *Mem) loseLocked(d *folder, evict bool) {
+func (m *Mem) loseLocked(d *dirNode, evict bool) {
 	for _, c := range m.pending {
 		if slices.ContainsFunc(c.edits, func(e edit) bool { return e.dir == d }) {
 			c.lost = append(c.lost, d)
@@ -110,7 +110,7 @@ func (m *Mem) loseLocked(d *folder, evict bool) {
 }
 
 // revertLocked makes a name lead to the file it durably leads to, or to nothing.
-func (m *Mem) revertLocked(d *folder, name string) {
+func (m *Mem) revertLocked(d *dirNode, name string) {
 	is, was := d.live[name], d.durable[name]
 	if is == was || was.dir != nil {
 		return
@@ -131,4 +131,4 @@ func (m *Mem) revertLocked(d *folder, name string) {
 }
 
 // lostIn reports whether a sync of d passes the change over.
-func (c *change) lostIn(d *folder) bool { return slices.Contains(c.lost, d) }
+func (c *change) lostIn(d *dirNode) bool { return slices.Contains(c.lost, d) }

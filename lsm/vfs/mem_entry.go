@@ -12,26 +12,26 @@ import (
 // entry is what a name leads to: a file, a folder, or nothing.
 type entry struct {
 	file *inode
-	dir  *folder
+	dir  *dirNode
 }
 
 // folder is a directory of a Mem. Guarded by Mem.mu.
-type folder struct {
+type dirNode struct {
 	live    map[string]entry // what a lookup sees
 	durable map[string]entry // what the last SyncDir made sure of
 }
 
-func newFolder() *folder {
-	return &folder{live: map[string]entry{}, durable: map[string]entry{}}
+func newDirNode() *dirNode {
+	return &dirNode{live: map[string]entry{}, durable: map[string]entry{}}
 }
 
 // holds reports whether d is f or lies in it.
-func (f *folder) holds(d *folder) bool {
+func (f *dirNode) contains(d *dirNode) bool {
 	if f == d {
 		return true
 	}
 	for _, e := range f.live {
-		if e.dir != nil && e.dir.holds(d) {
+		if e.dir != nil && e.dir.contains(d) {
 			return true
 		}
 	}
@@ -40,7 +40,7 @@ func (f *folder) holds(d *folder) bool {
 
 // edit makes a name of a folder lead to an entry; to nothing when the entry is zero.
 type edit struct {
-	dir  *folder
+	dir  *dirNode
 	name string
 	to   entry
 }
@@ -57,8 +57,8 @@ func (e edit) apply(names map[string]entry) {
 // the target first. Mem.pending has them in the order they happened.
 type change struct {
 	edits []edit
-	made  uint64    // when, by the clock of the disk
-	lost  []*folder // those whose sync failed and gave it up
+	at    uint64     // when, by the clock of the disk
+	lost  []*dirNode // those whose sync failed and gave it up
 }
 
 // renames returns the target and the source of a rename of which neither is durable.
@@ -82,13 +82,13 @@ func (m *Mem) changeLocked(edits ...edit) {
 			m.releaseLocked(was.file)
 		}
 	}
-	m.pending = append(m.pending, &change{edits: edits, made: m.tick()})
+	m.pending = append(m.pending, &change{edits: edits, at: m.tick()})
 }
 
 // syncDirLocked makes the changes to d durable. A rename out of d takes its target along even if
 // that is in another folder, because no file system loses a file between its two names; a renamed
 // folder takes both along, because it cannot be in two places.
-func (m *Mem) syncDirLocked(d *folder) {
+func (m *Mem) syncDirLocked(d *dirNode) {
 	was := len(m.pending)
 	for i, c := range m.pending {
 		target, source, ok := c.renames()
@@ -121,7 +121,7 @@ func (m *Mem) supersedeLocked(i int, e edit) {
 }
 
 // locateLocked finds the folder a name is in, and its base name there; that of the root is empty.
-func (m *Mem) locateLocked(name string) (*folder, string, error) {
+func (m *Mem) locateLocked(name string) (*dirNode, string, error) {
 	if name == "" {
 		return nil, "", syscall.ENOENT
 	}
@@ -169,7 +169,7 @@ func (m *Mem) fileLocked(name string) (*inode, error) {
 }
 
 // folderLocked returns the folder a name leads to.
-func (m *Mem) folderLocked(name string) (*folder, error) {
+func (m *Mem) dirLocked(name string) (*dirNode, error) {
 	e, err := m.lookupLocked(name)
 	if err == nil && e.dir == nil {
 		err = syscall.ENOTDIR

@@ -75,7 +75,7 @@ func (m *Mem) WriteFile(name string, data []byte) error {
 func (m *Mem) overwriteLocked(n *inode, data []byte) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if int64(len(data)) > fileBytesMax {
+	if int64(len(data)) > maxFileBytes {
 		return syscall.EFBIG
 	}
 	if !m.space.resize(n.size, int64(len(data))) {
