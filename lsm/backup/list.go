@@ -19,7 +19,7 @@ type Backup struct {
 	Moment time.Time
 	Parts  []Part
 
-	objects []tier.Object // of the parts
+	objects []tier.Object // objects[i] stores Parts[i]
 }
 
 // Missing returns the cluster members whose part is missing or corrupt.
@@ -67,7 +67,7 @@ func List(ctx context.Context, s tier.Store) ([]Backup, error) {
 
 // ListSince is like [List], but skips backups whose Moment is before since without reading them.
 func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, error) {
-	marks, err := listPruneMarks(ctx, s) // first: a prune deletes the parts, and then the mark
+	marks, err := listPruneMarks(ctx, s) // first, as Prune deletes a mark after its parts
 	if err != nil {
 		return nil, err
 	}
@@ -88,9 +88,9 @@ func listUnmarked(ctx context.Context, s tier.Store, marks map[string]time.Time,
 	return readBackups(ctx, s, parts, func(tier.Object) error { return nil })
 }
 
-// readBackups reads the first lines of parts and groups them into backups, the oldest first. It
-// ignores other objects. A part that has been deleted since the listing is passed to vanished, and
-// left out unless that returns an error.
+// readBackups reads the header of each part and groups the parts into backups, oldest first. It
+// ignores objects that are not parts. A part that was deleted after the listing is passed to
+// vanished, and is skipped unless vanished returns an error.
 func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 	vanished func(tier.Object) error) (all []Backup, err error) {
 	slices.SortFunc(parts, byName)
@@ -106,7 +106,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 				return nil, err
 			}
 			continue
-		case isUnreadable(err): // the others are worth all the more
+		case isUnreadable(err): // one unreadable part must not hide the others
 			p = Part{Moment: moment, Node: node, Damaged: true}
 		case err != nil:
 			return nil, err
@@ -121,8 +121,9 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 	return all, nil
 }
 
-// readListedPart is readPart for an object of a listing. It returns tier.ErrNotFound only if a new
-// listing confirms that the object is gone. While the two disagree, the store counts as away.
+// readListedPart is readPart for an object that appeared in a listing. It returns tier.ErrNotFound
+// only if a new listing confirms that the object is gone. While the read and the listing disagree,
+// it treats the store as unavailable and retries.
 func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (
 	p Part, err error) {
 	err = withRetry(ctx, func() error {
@@ -143,19 +144,19 @@ func isUnreadable(err error) bool {
 	return errors.Is(err, errDamaged) || errors.Is(err, tier.ErrArchived)
 }
 
-// pruned returns when backups were given up, by the name of their moment.
+// listPruneMarks returns the time at which each pruned backup was marked, keyed by momentName.
 func listPruneMarks(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
 	marks, err := listObjects(ctx, s, prunedPrefix)
 	at := map[string]time.Time{}
 	for _, o := range marks {
-		if moment := strings.TrimPrefix(o.Name, prunedPrefix); moment != "" { // no folder marker
+		if moment := strings.TrimPrefix(o.Name, prunedPrefix); moment != "" { // skip folder objects
 			at[moment] = o.Written
 		}
 	}
 	return at, err
 }
 
-// damagedFiles returns the files whose names begin with prefix and that a Verify has found damaged.
+// listDamagedFiles returns the set of objects under prefix that Verify has marked as corrupt.
 func listDamagedFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
 	marks, err := listObjects(ctx, s, damageMark(prefix))
 	found := map[string]bool{}
@@ -165,7 +166,7 @@ func listDamagedFiles(ctx context.Context, s tier.Store, prefix string) (map[str
 	return found, err
 }
 
-// damageMark is the name of the mark at the object of a file.
+// damageMark returns the name of the object that marks a file's object as corrupt.
 func damageMark(object string) string {
 	return damagedPrefix + strings.TrimPrefix(object, filesPrefix)
 }

@@ -42,24 +42,24 @@ const (
 
 	mountChunkBytes = 1 << 20
 
-	// mountAhead is how many chunks at most are fetched before somebody reads them who reads a file
-	// from end to end: a store far away takes longer to answer than to send one.
+	// maxReadAhead is the maximum number of chunks that are prefetched for a sequential reader. The
+	// latency of a remote store exceeds the time that it takes to transfer one chunk.
 	maxReadAhead = 3
 
-	// mountChunks are kept of a part, or more if the tables that are read at a time need them.
+	// minCachedChunks is the minimum capacity of the chunk cache. See chunkBudget.
 	minCachedChunks = 64
 )
 
-// chunksFor returns how many chunks are kept when so many tables are read at a time, and how many
-// are fetched ahead of each. Each also needs the one that is read and the last, which has the
-// index: to fetch more ahead would push these out.
+// chunkBudget returns the capacity of the chunk cache and the read-ahead per table, both in chunks,
+// when the given number of tables are read at once. Each table also needs its current chunk and its
+// last chunk, which holds the index. More read-ahead would evict those.
 func chunkBudget(tables int) (limit, ahead int) {
 	limit = max(minCachedChunks, 2*tables)
 	return limit, min(limit/max(tables, 1)-2, maxReadAhead)
 }
 
-// overlap returns how many tables a reader of all keys has open at a time, at most: those whose
-// ranges share a key.
+// maxOverlap returns the largest number of tables whose key ranges share a key. A full scan has at
+// most that many tables open at once.
 func maxOverlap(files []File) (limit int) {
 	var from, to [][]byte
 	for _, f := range files {
@@ -79,25 +79,26 @@ func maxOverlap(files []File) (limit int) {
 	return limit
 }
 
-// mounted is a part as a file system that cannot be written.
+// partFS is a read-only vfs.FS that serves the files of a part from the object store, through an
+// LRU cache of chunks.
 type partFS struct {
 	ctx   context.Context
 	store tier.Store
 	files map[string]*File
 
-	maxChunks, readAhead int // chunks, see chunksFor
+	maxChunks, readAhead int // in chunks; see chunkBudget
 
 	mu     sync.Mutex
 	chunks map[chunkKey]*chunk
-	lru    []chunkKey // the least recently used first
+	lru    []chunkKey // least recently used first
 }
 
 type chunkKey struct {
 	file *File
-	at   int64 // in chunks
+	at   int64 // chunk index
 }
 
-// chunk is a piece of a file. data and err are fixed once done is closed.
+// chunk holds up to mountChunkBytes of a file. data and err may be read only after done is closed.
 type chunk struct {
 	done chan struct{}
 	data []byte
@@ -136,11 +137,11 @@ func (m *partFS) List(string) (names []string, err error) {
 	return names, nil
 }
 
-// chunk returns a piece of a file.
+// chunk returns the chunk of f with index at, and waits for it to be fetched if necessary.
 func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 	m.mu.Lock()
 	c := m.fetchLocked(f, at)
-	if at == 0 || m.chunks[chunkKey{f, at - 1}] != nil { // somebody reads on
+	if at == 0 || m.chunks[chunkKey{f, at - 1}] != nil { // sequential access
 		last := at + int64(m.readAhead)
 		for next := at + 1; next <= last && next*mountChunkBytes < f.Bytes; next++ {
 			m.fetchLocked(f, next)
@@ -151,8 +152,8 @@ func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 	return c.data, c.err
 }
 
-// fetchLocked begins to fetch a piece of a file, unless it is there or on its way. The caller holds
-// mu.
+// fetchLocked starts fetching a chunk unless it is cached or in flight, and marks it as the most
+// recently used. The caller holds m.mu.
 func (m *partFS) fetchLocked(f *File, at int64) *chunk {
 	key := chunkKey{f, at}
 	if c := m.chunks[key]; c != nil {

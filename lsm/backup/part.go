@@ -68,7 +68,8 @@ const (
 	partSuffix   = ".json"
 	momentLayout = "20060102T150405Z"
 
-	// headBytes are enough for the first line of a part of a cluster of thousands.
+	// maxHeaderBytes is enough for the header line of a part, even if it lists thousands of
+	// members.
 	maxHeaderBytes = 64 << 10
 )
 
@@ -90,7 +91,7 @@ func indexName(moment time.Time, node string) string {
 	return indexPrefix + momentName(moment) + "-" + url.PathEscape(node)
 }
 
-// indexedPart returns the name of the part that an index entry stands for.
+// indexedPart returns the name of the part that an index entry refers to.
 func indexedPart(entry string) (name string, ok bool) {
 	moment, node, _ := strings.Cut(strings.TrimPrefix(entry, indexPrefix), "-")
 	name = partsPrefix + moment + "/" + node + partSuffix
@@ -101,7 +102,8 @@ func indexedPart(entry string) (name string, ok bool) {
 // nodePrefix is the prefix of a node's files.
 func nodePrefix(node string) string { return filesPrefix + url.PathEscape(node) + "/" }
 
-// parsePartName reads the name of a part. What is no name of one is left alone.
+// parsePartName is the inverse of partName. ok is false for any other name, and callers must leave
+// such objects alone.
 func parsePartName(name string) (moment time.Time, node string, ok bool) {
 	dir, base := path.Split(strings.TrimPrefix(name, partsPrefix))
 	moment, err := time.Parse(momentLayout, strings.TrimSuffix(dir, "/"))
@@ -130,7 +132,7 @@ func sumOf(b []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// decodeHead reads the first line of a part, which may be followed by anything.
+// decodeHeader decodes the first line of a part and returns the remaining bytes unchecked.
 func decodeHeader(data []byte) (p Part, rest []byte, err error) {
 	head, rest, isWhole := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(head, &p); err != nil || !isWhole || p.Format < 1 {
@@ -142,7 +144,7 @@ func decodeHeader(data []byte) (p Part, rest []byte, err error) {
 	return p, rest, nil
 }
 
-// decode reads a whole part.
+// decode decodes a complete part and verifies the checksum of its file list.
 func decode(data []byte) (p Part, err error) {
 	p, lines, err := decodeHeader(data)
 	if err != nil {
@@ -159,13 +161,13 @@ func decode(data []byte) (p Part, err error) {
 		}
 		p.Files = append(p.Files, f)
 	}
-	if len(p.Files) == 0 { // every database has files; there would be nothing to verify
+	if len(p.Files) == 0 { // every database has files; an empty list would always verify
 		return p, errDamaged
 	}
 	return p, nil
 }
 
-// loadPart reads a whole part by its name.
+// loadPart reads the given node's part of a backup, including its file list.
 func loadPart(ctx context.Context, s tier.Store, moment time.Time, node string) (
 	p Part, err error) {
 	o := tier.Object{Name: partName(moment, node)}
@@ -175,7 +177,8 @@ func loadPart(ctx context.Context, s tier.Store, moment time.Time, node string) 
 	return readListedPart(ctx, s, o, true)
 }
 
-// withFiles returns p if it has all its files. Otherwise, as for a part from List, it loads it.
+// withFiles returns p if it includes its complete file list. Otherwise, as for a part from List, it
+// loads the part from the store.
 func (p *Part) withFiles(ctx context.Context, s tier.Store) (*Part, error) {
 	if len(p.Files) > 0 && len(p.Files) >= p.Count {
 		return p, nil
@@ -184,7 +187,7 @@ func (p *Part) withFiles(ctx context.Context, s tier.Store) (*Part, error) {
 	return &whole, err
 }
 
-// readPart reads a part, or only its first line, with one request.
+// readPart reads a part with one request. Unless whole is set, it reads only the header.
 func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p Part, err error) {
 	data := make([]byte, o.Size)
 	if !whole {

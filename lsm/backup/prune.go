@@ -54,35 +54,35 @@ func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 type pruner struct {
 	store tier.Store
 
-	// now precedes all listings. A file that is older than grace by then is referenced by a listed
-	// part or by none, however long the prune takes.
+	// now is the store's time from before all listings. A file that is older than gracePeriod at
+	// that time is referenced either by a listed part or by none, however long Prune takes.
 	now time.Time
 
 	marks      map[string]time.Time   // when backups were marked as pruned, by moment
-	expired    []tier.Object          // parts whose mark is older than grace
+	expired    []tier.Object          // parts whose mark is older than gracePeriod
 	stale      []tier.Object          // probes, and index entries without a part
-	files      map[string]*storedFile // by the name of the object
+	files      map[string]*storedFile // by object name
 	candidates []*candidate
 	references map[*Backup][]*storedFile
-	unreadable error // of a part whose files are unknown
+	unreadable error // set if a part's file list could not be read
 
 	result   Pruned
 	refusals int
-	refusal  error // the last one
+	refusal  error // the last refused deletion
 }
 
 // storedFile is an object under filesPrefix.
 type storedFile struct {
 	tier.Object
-	isDamaged    bool // Verify has marked it
-	isReferenced bool // by a backup that has not expired
-	isKept       bool // by a backup that is kept
+	isDamaged    bool // marked as corrupt by Verify
+	isReferenced bool // referenced by a backup that has not expired
+	isKept       bool // referenced by a retained backup
 }
 
-// isOld reports whether the grace period after a time has passed. An unknown time is not old.
+// isOld reports whether more than gracePeriod has passed since at. A zero time is never old.
 func (p *pruner) isOld(at time.Time) bool { return !at.IsZero() && p.now.Sub(at) > gracePeriod }
 
-// read collects all that the decisions depend on.
+// read loads all the metadata that pruning depends on: parts, marks, files and references.
 func (p *pruner) read(ctx context.Context) error {
 	parts, err := p.listParts(ctx)
 	if err != nil {
@@ -122,15 +122,15 @@ func (p *pruner) read(ctx context.Context) error {
 	return nil
 }
 
-// listParts returns the objects under partsPrefix. An omitted part would lose its files, so one
-// listing is not trusted: there are two, each must reach a probe that sorts after all parts, and
-// the index supplies what both omit.
+// listParts returns the objects under partsPrefix. If it missed a part, that part's files would be
+// deleted, so it does not trust a single listing. It lists twice, requires each listing to include
+// a probe that sorts after all parts, and uses the index to find parts that both listings omit.
 func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error) {
 	probe := probePrefix + rand.Text()
 	if err := putSmall(ctx, p.store, probe, nil); err != nil {
 		return nil, err
 	}
-	defer func() { _ = p.store.Delete(ctx, probe) }() // or else a later prune deletes it
+	defer func() { _ = p.store.Delete(ctx, probe) }() // on failure, a later Prune deletes it
 	if p.marks, err = listPruneMarks(ctx, p.store); err != nil {
 		return nil, err
 	}
@@ -151,7 +151,8 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 	return append(parts, omitted...), err
 }
 
-// findOmitted returns the parts that the index names and the store has, but the listing lacks.
+// findOmitted returns the parts that are in the index and exist in the store, but are missing from
+// parts. It adds index entries whose part does not exist to p.stale.
 func (p *pruner) findOmitted(ctx context.Context, index, parts []tier.Object) (
 	omitted []tier.Object, err error) {
 	for _, entry := range index {
@@ -172,8 +173,8 @@ func (p *pruner) findOmitted(ctx context.Context, index, parts []tier.Object) (
 	return omitted, nil
 }
 
-// vanished judges a part that was listed and is gone. Only another prune may have deleted it, and
-// only if it is marked.
+// checkVanished checks a part that was listed but no longer exists. That is legitimate only if the
+// backup is marked as pruned, in which case a concurrent Prune may have deleted the part.
 func (p *pruner) checkVanished(o tier.Object) error {
 	moment, _, _ := parsePartName(o.Name)
 	if _, isMarked := p.marks[momentName(moment)]; isMarked {
@@ -182,7 +183,8 @@ func (p *pruner) checkVanished(o tier.Object) error {
 	return fmt.Errorf("%s was listed and is not pruned, but the store reports it missing", o.Name)
 }
 
-// readReferences reads which files a backup needs, and whether the store has them.
+// readReferences records the files that b references. Unless b is marked as pruned, it also adds b
+// to p.candidates, noting whether the store has all of those files intact.
 func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 	c := &candidate{Backup: b, isComplete: len(b.Missing()) == 0}
 	isSound := true
@@ -191,7 +193,7 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 		switch head := &b.Parts[i]; {
 		case err == nil && !head.Damaged && !head.Started.Equal(part.Started):
 			err = fmt.Errorf("two reads of %s returned different data",
-				o.Name) // its first line has no checksum
+				o.Name) // the header has no checksum
 		case errors.Is(err, tier.ErrNotFound):
 			err = p.checkVanished(o)
 		case isUnreadable(err):
@@ -222,10 +224,11 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 	return nil
 }
 
-// confirmMissing fails unless a file that the listing lacks is really gone. Otherwise a short
-// listing would make intact backups look broken, and a broken one could be kept in their place.
+// confirmMissing returns an error unless a file that the listing omits really does not exist.
+// Without this check, a truncated listing would make intact backups look broken, and a broken
+// backup could be kept in their place.
 func (p *pruner) confirmMissing(ctx context.Context, name string) error {
-	if name == "" { // it was lost before the backup
+	if name == "" { // the file was unreadable during the backup
 		return nil
 	}
 	switch _, err := sizeOf(ctx, p.store, name); {
@@ -237,7 +240,7 @@ func (p *pruner) confirmMissing(ctx context.Context, name string) error {
 	return fmt.Errorf("the store has %s, but omits it from the listing", name)
 }
 
-// mark marks the backups that are not kept as pruned.
+// mark applies the retention policy, and marks the backups that are not retained as pruned.
 func (p *pruner) mark(ctx context.Context, keep int) error {
 	retain(p.candidates, keep)
 	for _, c := range p.candidates {
@@ -256,10 +259,11 @@ func (p *pruner) mark(ctx context.Context, keep int) error {
 	return nil
 }
 
-// dropExpired deletes the parts whose mark is older than grace. A mark is deleted only after the
-// store has confirmed that its parts are gone: a part without its mark would be listed again.
+// dropExpired deletes the parts whose mark is older than gracePeriod, and then old stale objects. A
+// mark is deleted only after the store has confirmed that its parts are gone, because a part
+// without its mark would be listed again.
 func (p *pruner) dropExpired(ctx context.Context) error {
-	remaining := map[string]bool{} // moments
+	remaining := map[string]bool{} // backups that still have a part, by momentName
 	for _, o := range p.expired {
 		moment, node, _ := parsePartName(o.Name)
 		isGone, err := p.delete(ctx, o.Name)
@@ -308,7 +312,7 @@ func (p *pruner) sweep(ctx context.Context) error {
 			p.result.Waiting += f.Size
 			continue
 		}
-		if f.isDamaged { // the mark first: it would not be found without the file
+		if f.isDamaged { // delete the mark first, because it is found only through its file
 			if _, err := p.delete(ctx, damageMark(name)); err != nil {
 				return err
 			}
@@ -325,8 +329,8 @@ func (p *pruner) sweep(ctx context.Context) error {
 	return nil
 }
 
-// delete deletes an object. A refusal, as under a retention period, concerns only that object: it
-// is counted, and the prune continues.
+// delete deletes an object. A refusal, for example under a retention policy, affects only that
+// object, so it is counted in p.refusals and is not returned as an error.
 func (p *pruner) delete(ctx context.Context, name string) (isGone bool, err error) {
 	err = remove(ctx, p.store, name)
 	if err == nil || errors.Is(err, tier.ErrAway) || ctx.Err() != nil {

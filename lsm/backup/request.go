@@ -13,13 +13,14 @@ import (
 	"kvd/lsm/tier"
 )
 
-// This file has the requests to a store. All of them are retried while the store is unavailable:
-// a backup or a restore runs for hours, and must outlast a broken connection or throttling.
+// This file wraps the requests to a store. All of them are retried while the store is unavailable,
+// because a backup or restore can run for hours and must survive lost connections and throttling.
 
-// awayMax is the last wait for a store that does not answer; half a minute in all.
+// maxBackoff is the longest delay between retries. The delays add up to about half a minute.
 const maxBackoff = 16 * time.Second
 
-// patiently tries again while the store is away.
+// withRetry calls request, and retries it with exponential backoff while it fails with
+// tier.ErrAway.
 func withRetry(ctx context.Context, request func() error) error {
 	for wait := time.Second; ; wait *= 2 {
 		err := request()
@@ -59,7 +60,7 @@ func listObjects(ctx context.Context, s tier.Store, prefix string) (all []tier.O
 	return all, err
 }
 
-// listOnce is listObjects without retries. It sorts because not every store does.
+// listOnce is listObjects without retries. It sorts the result because not every store does.
 func listOnce(ctx context.Context, s tier.Store, prefix string) (all []tier.Object, err error) {
 	for o, err := range s.List(ctx, prefix) {
 		if err != nil {
@@ -87,8 +88,8 @@ func inconsistent(name string) error {
 		tier.ErrAway, name)
 }
 
-// putSmall writes an object whose name is fixed. A failed attempt may have written it, so a retry
-// first checks whether it is there.
+// putSmall writes a small object under a fixed name. A failed attempt may have succeeded in the
+// store, so a retry first checks whether the object already has the right contents.
 func putSmall(ctx context.Context, s tier.Store, name string, data []byte) error {
 	isRetry := false
 	return withRetry(ctx, func() error {
@@ -120,8 +121,8 @@ func putMark(ctx context.Context, s tier.Store, name string) error {
 }
 
 // listWithProbe lists a prefix under which the caller has just written the object probe. A listing
-// that lacks the probe is stale or truncated, and counts as no response. The time of the probe is
-// the current time by the clock of the store.
+// without the probe is stale or truncated, and is retried like an unavailable store. now is the
+// probe's modification time, which approximates the current time by the store's clock.
 func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 	all []tier.Object, now time.Time, err error) {
 	err = withRetry(ctx, func() error {
@@ -149,6 +150,6 @@ func StoreTime(ctx context.Context, s tier.Store) (time.Time, error) {
 		return time.Time{}, err
 	}
 	_, now, err := listWithProbe(ctx, s, clockPrefix, probe)
-	_ = s.Delete(ctx, probe) // if it stays, Prune deletes it like any unreferenced file
+	_ = s.Delete(ctx, probe) // on failure, Prune deletes it as an unreferenced file
 	return now, err
 }

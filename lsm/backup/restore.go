@@ -22,11 +22,11 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// chunkBytes are asked for by one request.
+// chunkBytes is the size of each ranged read when a file is downloaded.
 const chunkBytes = 8 << 20
 
 // Restore writes the database of a part into dir. dir must be empty, not exist, or contain an
-// interrupted restore of the same part. p may come from [List], and show may be nil.
+// interrupted restore of the same part. p may come from [List], and progress may be nil.
 //
 // CURRENT is put in place last, after all files are verified and durable. Until then, opening dir
 // fails with [lsm.ErrRestoring]. SSTables that were corrupt when they were backed up are restored
@@ -57,21 +57,22 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 	if err := syncDir(dir); err != nil {
 		return err
 	}
-	err = os.Remove(filepath.Join(dir, restoreName)) // it has no use beside CURRENT
+	err = os.Remove(filepath.Join(dir, restoreName)) // obsolete once CURRENT exists
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	return syncDir(filepath.Dir(dir))
 }
 
-// begin makes a directory known as one that is being restored, and locks it: a node may go on with
-// what a Prepare has begun. The caller ends the lock.
+// beginRestore checks and locks dir, and writes the part's CURRENT file as lsm.RestoringName, which
+// marks dir as being restored. The lock is needed because a node may be continuing a restore that
+// Prepare started. The caller must close unlock.
 func beginRestore(ctx context.Context, s tier.Store, p *Part, dir string, progress *Progress) (
 	unlock io.Closer, err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
-	if err := checkTarget(p, dir); err != nil { // before a lock is left where it does not belong
+	if err := checkTarget(p, dir); err != nil { // avoid leaving LOCK in an unrelated directory
 		return nil, err
 	}
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
@@ -104,11 +105,12 @@ const (
 	currentName = "CURRENT"
 	lockName    = "LOCK"
 
-	// restoringSuffix is that of a file which is not whole. With it CURRENT is lsm.RestoringName.
+	// restoringSuffix marks an incomplete file. lsm.RestoringName is CURRENT with this suffix.
 	restoringSuffix = ".restoring"
 )
 
-// each calls do for every file that is wanted, some at a time.
+// forEachFile calls do for every file that wanted selects, up to maxTransfers at a time. It first
+// adds the sizes of those files to progress.Total.
 func (p *Part) forEachFile(ctx context.Context, progress *Progress, wanted func(*File) bool,
 	do func(context.Context, *File) error) error {
 	group, ctx := errgroup.WithContext(ctx)
@@ -128,7 +130,8 @@ func (p *Part) forEachFile(ctx context.Context, progress *Progress, wanted func(
 
 func anyFile(*File) bool { return true }
 
-// checkTarget refuses a directory with anything that is not of this part.
+// checkTarget returns an error if dir contains a database, or files that do not belong to a restore
+// of p.
 func checkTarget(p *Part, dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -158,8 +161,8 @@ func checkTarget(p *Part, dir string) error {
 	return nil
 }
 
-// checkUnfinished refuses a directory that a Prepare of another part has made, or that a node goes
-// on with.
+// checkUnfinished returns an error if Prepare set up dir for a different part, or if a node has
+// already started to serve from dir.
 func checkUnfinished(p *Part, dir string) error {
 	u, err := Resume(dir)
 	if err != nil || u == nil {
@@ -178,13 +181,13 @@ func checkUnfinished(p *Part, dir string) error {
 	return nil
 }
 
-// restore writes one file, unless it is there already.
+// restore downloads one file into dir, unless dir already has a matching copy.
 func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
 	if f.Name != filepath.Base(f.Name) || strings.HasPrefix(f.Name, ".") {
 		return fmt.Errorf("the backup contains an invalid file name %q", f.Name)
 	}
 	if f.Object == "" {
-		return nil // it could not be read when the backup was made
+		return nil // the file was unreadable during the backup
 	}
 	name := filepath.Join(dir, f.Name)
 	if fileMatches(name, f) {
@@ -197,7 +200,7 @@ func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *P
 	return os.Rename(name+restoringSuffix, name)
 }
 
-// write writes a file under the name of one that is not whole.
+// download writes f into dir under a temporary name that ends in restoringSuffix.
 func download(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
 	return retryOnDamage(progress, func(progress *Progress) error {
 		return writeFile(filepath.Join(dir, f.Name+restoringSuffix), func(w io.Writer) error {
@@ -206,7 +209,8 @@ func download(ctx context.Context, s tier.Store, f *File, dir string, progress *
 	})
 }
 
-// mark has the engine know a directory as one that is being restored.
+// markRestoring durably creates lsm.RestoringName, if it does not exist, so that the engine
+// recognizes dir as an incomplete restore.
 func markRestoring(dir string) error {
 	name := filepath.Join(dir, lsm.RestoringName)
 	if _, err := os.Stat(name); !errors.Is(err, fs.ErrNotExist) {
@@ -215,10 +219,10 @@ func markRestoring(dir string) error {
 	return errors.Join(writeFile(name, func(io.Writer) error { return nil }), syncDir(dir))
 }
 
-// tempSuffix is that of the next content of a file.
+// tempSuffix ends the name of the temporary file that replaceFile writes.
 const tempSuffix = ".tmp"
 
-// replace gives a file another content, all of it or none.
+// replaceFile atomically and durably replaces a file's contents with what fill writes.
 func replaceFile(name string, fill func(io.Writer) error) error {
 	err := writeFile(name+tempSuffix, fill)
 	if err == nil {
@@ -227,7 +231,7 @@ func replaceFile(name string, fill func(io.Writer) error) error {
 	return errors.Join(err, syncDir(filepath.Dir(name)))
 }
 
-// writeFile makes a file durable.
+// writeFile creates a file, calls fill to write it, and syncs it. It does not sync the directory.
 func writeFile(name string, fill func(io.Writer) error) error {
 	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o644)
 	if err != nil {
@@ -239,7 +243,7 @@ func writeFile(name string, fill func(io.Writer) error) error {
 	return errors.Join(err, file.Close())
 }
 
-// isThere reports whether an earlier Restore has written the file.
+// fileMatches reports whether the named file exists and has the size and hash of f.
 func fileMatches(name string, f *File) bool {
 	file, err := os.Open(name)
 	if err != nil {
@@ -256,7 +260,7 @@ const (
 	reasonMissing  = "the object is missing"
 )
 
-// damageError says that the store has something else than was written.
+// damageError reports that a file's object is missing or differs from what was saved.
 type damageError struct {
 	file   *File
 	reason string
@@ -266,8 +270,8 @@ func (e *damageError) Error() string {
 	return fmt.Sprintf("the backup is corrupt: %s (%s): %s", e.file.Name, e.file.Object, e.reason)
 }
 
-// twice does a fetch again that has found damage: it may have been one answer that was wrong. What
-// is done again is not shown.
+// retryOnDamage calls do, and calls it once more if it fails with *damageError, because the cause
+// may be one corrupt response rather than a corrupt object. The retry is not counted in progress.
 func retryOnDamage(progress *Progress, do func(*Progress) error) error {
 	err := do(progress)
 	if _, isDamage := errors.AsType[*damageError](err); isDamage {
@@ -276,7 +280,8 @@ func retryOnDamage(progress *Progress, do func(*Progress) error) error {
 	return err
 }
 
-// fetch writes a file of a part to w. It fails with *damageError if that is not what was saved.
+// fetch copies a file of a part to w. It fails with *damageError if the object is missing or does
+// not match the recorded hash. In that case w may already have received data.
 func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Progress) error {
 	if f.Object == "" {
 		return &damageError{f, "the file was unreadable when the backup was taken"}
@@ -300,7 +305,8 @@ func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Pr
 	return nil
 }
 
-// damageOf makes damage of an answer which says that the object is not what it was.
+// asDamage converts an error that reports a missing or truncated object into *damageError. It
+// returns other errors unchanged.
 func asDamage(f *File, err error) error {
 	switch {
 	case errors.Is(err, tier.ErrNotFound):

@@ -18,11 +18,11 @@ import (
 	"kvd/lsm/tier"
 )
 
-// restoreName is the file that says from where the tables come which a directory still lacks: a
-// line of JSON, and then the part as the store has it. It is written when all else is there.
+// restoreName is the file that records where to fetch the SSTables that a directory still lacks. It
+// holds a restoreHeader as one line of JSON, followed by the encoded part. Prepare writes it last.
 const restoreName = "RESTORE"
 
-// unfinishedHead is the first line of it.
+// restoreHeader is the first line of the restoreName file.
 type restoreHeader struct {
 	Format int    `json:"format"`
 	Store  string `json:"store"`
@@ -51,7 +51,7 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 		return err
 	}
 	defer unlock.Close()
-	if err := p.checkObjects(ctx, s); err != nil { // before a node that needs them takes writes
+	if err := p.checkObjects(ctx, s); err != nil { // fail before the node accepts any writes
 		return err
 	}
 	smallest := p.smallestTable()
@@ -79,8 +79,8 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 	return errors.Join(err, syncDir(filepath.Dir(dir)))
 }
 
-// smallestTable returns the one that Prepare fetches as well: the first versions of the engine take
-// a directory without any table for an empty one. It is nil if there is none.
+// smallestTable returns the smallest readable SSTable of the part, or nil if there is none. Prepare
+// downloads it because early versions of the engine treat a directory without SSTables as empty.
 func (p *Part) smallestTable() (smallest *File) {
 	for i := range p.Files {
 		f := &p.Files[i]
@@ -91,8 +91,8 @@ func (p *Part) smallestTable() (smallest *File) {
 	return smallest
 }
 
-// removeOthers removes tables that have the name of one of the part, and not its content: another
-// restore has left them. The engine takes a table that is there for the right one.
+// removeStaleTables removes SSTables that have the name of one of the part's tables but different
+// contents. They were left by another restore, and the engine trusts any table that it finds.
 func (p *Part) removeStaleTables(dir string) error {
 	for i := range p.Files {
 		f := &p.Files[i]
@@ -118,7 +118,7 @@ func Resume(dir string) (*Unfinished, error) {
 		return nil, err
 	}
 	if _, err := os.Stat(filepath.Join(dir, currentName)); err == nil {
-		return nil, os.Remove(name) // the node has ended when it was done, and before this
+		return nil, os.Remove(name) // the restore finished, but the node stopped before Done
 	}
 	var head restoreHeader
 	line, list, _ := bytes.Cut(data, []byte("\n"))
@@ -147,15 +147,15 @@ func (u *Unfinished) From(s tier.Store) lsm.RestoreSource {
 	return t
 }
 
-// tables are those of a part, for the engine.
+// restoreSource implements lsm.RestoreSource for the SSTables of a part.
 type restoreSource struct {
 	*Unfinished
 	store tier.Store
 	files map[string]*File
 	bytes int64
 
-	reads    atomic.Int64 // that have begun, in tables that are not fetched
-	inFlight atomic.Int64 // of these, those that have not ended
+	reads    atomic.Int64 // foreground reads started on tables that are not yet local
+	inFlight atomic.Int64 // those of them that have not finished
 }
 
 func (t *restoreSource) Bytes() int64 { return t.bytes }
@@ -182,13 +182,14 @@ func (t *restoreSource) Fetch(ctx context.Context, file string, w io.Writer) err
 }
 
 const (
-	readerIdleTime      = time.Second      // without a read, then nobody needs more at once
-	maxReaderWait       = 10 * time.Second // then nobody waits for readers
-	compactionReadBytes = 1 << 20          // from then on a read is one of a merge
+	readerIdleTime      = time.Second      // time without a read that ends AwaitReaders
+	maxReaderWait       = 10 * time.Second // limit on the duration of AwaitReaders
+	compactionReadBytes = 1 << 20          // reads of at least this size come from compactions
 )
 
-// AwaitReaders lets a node that has just been started read what it needs for that, and for requests
-// that come at once: all that would wait behind whole tables.
+// AwaitReaders waits until foreground reads have been idle for readerIdleTime, but no longer than
+// maxReaderWait. The reads that a node needs for startup and for its first requests would otherwise
+// queue behind the downloads of whole tables.
 func (t *restoreSource) AwaitReaders(ctx context.Context) {
 	const poll = readerIdleTime / 10
 	var total, idle time.Duration
@@ -219,8 +220,9 @@ func (t *restoreSource) file(name string) (*File, error) {
 	return f, nil
 }
 
-// explain makes damage of the engine's of that of a backup. Where the list of the part is gone as
-// well, it is not the file that is damaged.
+// translateError converts a *damageError into an *lsm.CorruptError. If the part is missing as well
+// as the object, the whole backup was pruned or the store is not mounted. That does not prove the
+// file corrupt, so translateError returns tier.ErrAway instead.
 func (t *restoreSource) translateError(ctx context.Context, f *File, err error) error {
 	damage, ok := errors.AsType[*damageError](err)
 	if !ok {

@@ -11,12 +11,12 @@ import (
 // This file decides the order of backups and which of them Prune keeps. Moment comes from the clock
 // of a client and may be wrong by any amount, so the order is that of Part.Started.
 
-// A dating estimates when a part without Part.Started was saved. Such parts were written by earlier
-// versions, or cannot be read.
+// A timeEstimator estimates when a part without Part.Started was saved. Such a part was written by
+// an earlier version or is unreadable.
 type timeEstimator func(p *Part, o tier.Object) time.Time
 
-// byMoment corrects a client clock that was ahead. It is right also in a copy of the store, where
-// all objects have the time of the copy.
+// byMoment uses the part's Moment, capped at its upload time to correct for a client clock that was
+// ahead. It also works in a copy of the store, where all objects carry the time of the copy.
 func byMoment(p *Part, o tier.Object) time.Time {
 	if !o.Written.IsZero() && o.Written.Before(p.Moment) {
 		return o.Written
@@ -24,10 +24,11 @@ func byMoment(p *Part, o tier.Object) time.Time {
 	return p.Moment
 }
 
-// byUpload corrects a client clock that was behind, but is arbitrary in a copy of the store.
+// byUpload uses the upload time. This corrects for a client clock that was behind, but gives an
+// arbitrary order in a copy of the store.
 func byUpload(_ *Part, o tier.Object) time.Time { return o.Written }
 
-// started returns when the first part of a backup began.
+// started returns the earliest start time of the backup's parts.
 func (b *Backup) started(estimate timeEstimator) (first time.Time) {
 	for i := range b.Parts {
 		at := b.Parts[i].Started
@@ -61,16 +62,16 @@ func nextStart(now, moment time.Time, existing []Backup) time.Time {
 type candidate struct {
 	*Backup
 	isComplete bool // every member has a readable part
-	isIntact   bool // it is complete, and no file is known to be missing, archived or damaged
+	isIntact   bool // isComplete, and no file is known to be missing, archived or corrupt
 	isKept     bool
 }
 
 // retain sets isKept for the last keep complete backups, for all newer ones, and for the last
-// intact one. Where the two datings disagree, it keeps what either would keep.
+// intact one. Where the two estimators disagree about the order, it keeps what either would keep.
 func retain(all []*candidate, keep int) {
 	for _, estimate := range []timeEstimator{byMoment, byUpload} {
 		slices.SortFunc(all, func(a, b *candidate) int {
-			return compareAge(b.Backup, a.Backup, estimate) // the newest first
+			return compareAge(b.Backup, a.Backup, estimate) // newest first
 		})
 		left, hasIntact := keep, false
 		for _, c := range all {

@@ -12,14 +12,14 @@ import (
 )
 
 const (
-	// grace is how long objects stay that nothing needs any more; leftoverMax how old a file may be
-	// that a part takes over from one which broke off; saveMax how long a part may take. See the
-	// package.
+	// gracePeriod is how long Prune keeps unneeded objects. maxLeftoverAge is the maximum age of a
+	// file that Save may reuse from an interrupted Save, and maxSaveDuration limits how long Save
+	// may take. Their sum must be less than gracePeriod; see the package comment.
 	gracePeriod     = 7 * 24 * time.Hour
 	maxLeftoverAge  = 3 * 24 * time.Hour
 	maxSaveDuration = 3 * 24 * time.Hour
 
-	maxTransfers = 4 // at a time: a store takes long to answer, and has room for many
+	maxTransfers = 4 // concurrent file transfers, to hide the latency of the store
 )
 
 // defaultNode is the name of a standalone database in its backups.
@@ -56,7 +56,7 @@ var errMomentTaken = errors.New("a backup with this timestamp already exists")
 
 // Save backs up a database directory and returns the new part. It does not modify the directory,
 // and fails with [lsm.ErrLocked] if the database is open for writing. Corrupt SSTables are saved
-// unchanged and flagged in File.Damaged. show may be nil.
+// unchanged and flagged in File.Damaged. progress may be nil.
 func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*Part, error) {
 	start := time.Now()
 	if from.Moment.IsZero() {
@@ -105,8 +105,9 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	return p, nil
 }
 
-// findPart returns nil and no error if the name of p is free. With again, it returns the part that
-// an earlier attempt has written under that name.
+// findPart returns nil and no error if no part has the name of p. If again is set and an earlier
+// attempt on the same database wrote the part, it returns that part. Otherwise the name is taken,
+// and it fails with errMomentTaken.
 func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, error) {
 	switch _, err := sizeOf(ctx, s, partName(p.Moment, p.Node)); {
 	case errors.Is(err, tier.ErrNotFound):
@@ -128,7 +129,8 @@ func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, er
 	return nil, fmt.Errorf("%w: %s", errMomentTaken, p.Moment)
 }
 
-// commit checks that the store still has all files, and then writes the index entry and the part.
+// commit writes the index entry, checks that the store still has all files, and then writes the
+// part, which makes the backup visible.
 func commit(ctx context.Context, s tier.Store, p *Part, start time.Time) error {
 	data, err := p.encode()
 	if err != nil {

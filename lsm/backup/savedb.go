@@ -18,7 +18,7 @@ const checkpointName = "backup-checkpoint"
 
 // SaveDB backs up an open database without blocking reads or writes. The backup contains every
 // write that returned before the call, including data in remote SSTables. Give each database its
-// own store or prefix. show may be nil.
+// own store or prefix. progress may be nil.
 //
 // SaveDB creates a checkpoint in the subdirectory backup-checkpoint and removes it afterward. If
 // the process crashes first, the next call removes it. Only one call at a time may back up a
@@ -39,7 +39,7 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, progress *Progress) (
 	}
 	defer d.Backup.Unlock()
 	p, err := saveOpen(ctx, s, db, d, progress)
-	if errors.Is(err, errMomentTaken) { // moments are whole seconds
+	if errors.Is(err, errMomentTaken) { // timestamps have a resolution of one second
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()

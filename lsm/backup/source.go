@@ -21,18 +21,18 @@ import (
 // source is the directory that a Save reads. It is never written to.
 type source struct {
 	dir    string
-	layout *lsm.Layout // as on the disk
+	layout *lsm.Layout // layout of dir
 	locks  []*os.File
 
-	// A backup contains tiered tables as ordinary files, so it needs another manifest than the
-	// directory has. That manifest is built in memory.
-	saved   *lsm.Layout // as in the backup
-	savedFS vfs.FS      // has the manifest and CURRENT of saved
+	// A backup stores remote SSTables as ordinary files, so it needs a different manifest from the
+	// one in dir. localize builds that manifest in memory.
+	saved   *lsm.Layout // layout of the backup
+	savedFS vfs.FS      // holds the manifest and CURRENT of saved
 	tier    tier.Store
-	remote  map[string]lsm.Elsewhere // tiered tables, by the name of the file
+	remote  map[string]lsm.Elsewhere // remote SSTables, by file name
 }
 
-// openSource keeps writers out of a directory and checks that it holds a consistent database.
+// openSource locks dir against writers and checks that it holds a consistent database.
 func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return nil, err
@@ -46,8 +46,8 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	isReader := opened.IsReadOnly(dir)
 	isHeld := s.lock() && !isReader
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
-	// A writer starts a log when it opens the database, and records its end when it closes it. In
-	// the other states, the holder of the lock can only be a reader.
+	// A writer starts a WAL segment when it opens the database, and records the end of the WAL when
+	// it closes it. In any other state, the holder of the lock can only be a reader.
 	if isHeld && (err != nil || s.layout.LogSegment != 0 && s.layout.LogEnd == 0) {
 		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
 			"checkpoint): %w", dir, lsm.ErrLocked)
@@ -61,8 +61,9 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	return s, err
 }
 
-// lock takes shared locks on what the engine locks exclusively, and reports whether another holder
-// has prevented that. It creates no file. Where locks do not work, checkUnchanged remains.
+// lock takes shared locks on the directory and the LOCK file, which the engine locks exclusively.
+// It reports whether either is already held exclusively. It creates no file. On file systems
+// without working locks, checkUnchanged still detects a writer.
 func (s *source) lock() (isHeld bool) {
 	for _, name := range []string{s.dir, filepath.Join(s.dir, lockName)} {
 		f, err := os.Open(name)
@@ -78,7 +79,8 @@ func (s *source) lock() (isHeld bool) {
 
 func (s *source) close() {
 	for _, f := range s.locks {
-		// A child that is being forked shares the file, and would keep the lock until its exec.
+		// Unlock explicitly. A child process that is being forked shares the open file, and would
+		// keep the lock until it calls exec.
 		_ = syscall.Flock(int(f.Fd()), syscall.LOCK_UN)
 		_ = f.Close() // it was only read
 	}
@@ -95,7 +97,7 @@ func (s *source) checkUnchanged() error {
 	return err
 }
 
-// checkLog fails if the log is missing or damaged, because the restored database would not open.
+// checkLog fails if the WAL is missing or corrupt, because the restored database would not open.
 func (s *source) checkLog() error {
 	if s.layout.LogSegment == 0 && len(s.layout.Logs) == 0 {
 		return nil // a checkpoint
@@ -104,7 +106,7 @@ func (s *source) checkLog() error {
 		Tier: lsm.Tier{Store: s.tier}})
 	damage, ok := errors.AsType[*lsm.CorruptError](err)
 	if ok && s.layout.Table(damage.File) != nil {
-		return nil // a damaged table is saved and reported
+		return nil // a corrupt SSTable is saved and reported
 	}
 	if err != nil {
 		return fmt.Errorf("cannot back up %s: it is not a consistent database: %w", s.dir, err)
@@ -112,12 +114,13 @@ func (s *source) checkLog() error {
 	return db.Close()
 }
 
-// unlocked is a file system whose locks the caller holds already.
+// noLockFS is a file system whose Lock does nothing, for callers that already hold the lock.
 type noLockFS struct{ vfs.FS }
 
 func (noLockFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
-// localize sets s.saved.
+// localize sets s.saved. If the database has remote SSTables, it copies the manifest into memory
+// and rewrites the copy so that it lists them as local files.
 func (s *source) localize() error {
 	s.saved = s.layout
 	if !slices.ContainsFunc(s.layout.Tables, func(t lsm.LevelTable) bool { return t.Meta.Away() }) {
@@ -162,7 +165,7 @@ func copyFile(from string, fsys vfs.FS, to string) error {
 	return errors.Join(err, f.Close())
 }
 
-// files lists what the database consists of.
+// files lists the database's SSTables, WAL segments, manifest and CURRENT, without their hashes.
 func (s *source) files() (all []File, err error) {
 	for _, t := range s.saved.Tables {
 		m := t.Meta
@@ -181,7 +184,7 @@ func (s *source) files() (all []File, err error) {
 	return all, nil
 }
 
-// locate returns where a file is that is not a tiered table.
+// locate returns the file system and path of a file other than a remote SSTable.
 func (s *source) locate(name string) (vfs.FS, string) {
 	if name == currentName || name == filepath.Base(s.saved.Manifest) {
 		return s.savedFS, filepath.Join(s.saved.Dir, name)
@@ -189,7 +192,7 @@ func (s *source) locate(name string) (vfs.FS, string) {
 	return vfs.OS, filepath.Join(s.dir, name)
 }
 
-// open opens one of the files. It downloads a tiered table.
+// open opens a file of the database. A remote SSTable is first downloaded to a temporary file.
 func (s *source) open(ctx context.Context, name string) (vfs.File, error) {
 	t, ok := s.remote[name]
 	if !ok {
@@ -207,8 +210,9 @@ func (s *source) open(ctx context.Context, name string) (vfs.File, error) {
 	return file, nil
 }
 
-// tempFile returns a file without a name, which no crash leaves behind. The parent of the directory
-// is tried first: it is usually on the data disk, whereas the temporary directory may be in memory.
+// tempFile returns an unlinked temporary file, so that a crash leaves nothing behind. It tries the
+// parent of s.dir first, because that is usually on the data disk, whereas the system's temporary
+// directory may be in memory.
 func (s *source) tempFile() (vfs.File, error) {
 	f, err := os.CreateTemp(filepath.Dir(s.dir), "backup-table-")
 	if err != nil {
@@ -220,7 +224,7 @@ func (s *source) tempFile() (vfs.File, error) {
 	return unlinkedFile{f}, os.Remove(f.Name())
 }
 
-// anonymous is a temporary file as a vfs.File.
+// unlinkedFile adapts a temporary file to vfs.File.
 type unlinkedFile struct{ *os.File }
 
 func (f unlinkedFile) Size() (int64, error) { return f.Seek(0, io.SeekEnd) }
@@ -246,13 +250,15 @@ func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) 
 	return nil
 }
 
-// lostTableError means that the object of a tiered table is gone.
+// lostTableError means that the object of a remote SSTable no longer exists.
 type lostTableError struct{ object string }
 
 func (e *lostTableError) Error() string { return "object " + e.object + " is missing" }
 
-// confirmLoss judges an object that the tier reports missing. It is lost only if the listing agrees
-// and shows other objects of the database, which always leaves at least a mark there.
+// confirmLoss checks an object that the tier reported as missing. It returns *lostTableError only
+// if a listing also omits the object and shows other objects of the database. A database always
+// keeps at least a marker object in its tier, so an empty listing means the wrong store or an
+// unmounted one.
 func (s *source) confirmLoss(ctx context.Context, object string) error {
 	siblings, err := listOnce(ctx, s.tier, path.Dir(object)+"/")
 	switch _, isListed := findObject(siblings, object); {
@@ -267,7 +273,7 @@ func (s *source) confirmLoss(ctx context.Context, object string) error {
 	return &lostTableError{object}
 }
 
-// damage reads a whole table and says what is wrong with it, or "" if nothing is.
+// checkTable reads a whole SSTable and describes the corruption that it finds, or returns "".
 func (s *source) checkTable(name string, file vfs.File) string {
 	m := s.saved.Table(name).Meta
 	size, err := file.Size()

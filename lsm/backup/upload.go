@@ -24,13 +24,13 @@ import (
 type upload struct {
 	store    tier.Store
 	source   *source
-	prefix   string // of the node's files
+	prefix   string // object name prefix of the node's files
 	progress *Progress
-	diskMu   sync.Mutex // held to read a whole file: the node's log needs the disk, too
+	diskMu   sync.Mutex // serializes whole-file reads, to leave disk bandwidth for the WAL
 
-	last      map[string]File    // tables of the node's last part, by their identity
-	existing  map[string]int64   // size of the node's usable files, by the name of the object
-	leftovers map[content]string // of these, those that can be taken over
+	last      map[string]File    // SSTables of the node's last part, by UID
+	existing  map[string]int64   // sizes of the node's usable objects, by name
+	leftovers map[content]string // names of those that are recent enough to reuse
 }
 
 // content identifies the bytes of a file.
@@ -39,7 +39,7 @@ type content struct {
 	size int64
 }
 
-// look finds out what the store has of this node, and sets p.Started.
+// scanStore finds the node's objects that this Save may reuse, and sets p.Started.
 func (u *upload) scanStore(ctx context.Context, p *Part, marks map[string]time.Time) error {
 	all, err := listUnmarked(ctx, u.store, marks, time.Time{})
 	if err != nil {
@@ -89,7 +89,7 @@ func isOfAnotherDatabase(all []Backup, p *Part) bool {
 	return false
 }
 
-// readLast reads the tables of the node's last readable part.
+// readLast fills u.last with the intact SSTables of the node's last readable part.
 func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 	u.last = map[string]File{}
 	for _, b := range slices.Backward(all) {
@@ -111,7 +111,7 @@ func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 	return nil
 }
 
-// saveFiles makes sure that the store has all files of the source, and returns them.
+// saveFiles stores all files of the source and returns the file list for the part.
 func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
 	files, err := u.source.files()
 	if err != nil {
@@ -128,7 +128,8 @@ func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
 	return files, group.Wait()
 }
 
-// save makes sure that the store has a file.
+// save uploads a file, unless it can reuse an existing object, and fills in f.Sum and f.Object. For
+// an SSTable that is lost or unreadable, it sets f.Damaged and leaves f.Object empty.
 func (u *upload) save(ctx context.Context, f *File) error {
 	if ok, err := u.reuseLast(ctx, f); ok || err != nil {
 		return err
@@ -149,13 +150,13 @@ func (u *upload) save(ctx context.Context, f *File) error {
 		if f.Damaged == "" || ctx.Err() != nil {
 			return err
 		}
-		return nil // the rest is worth saving all the more
+		return nil // an unreadable SSTable must not prevent saving the other files
 	}
 	if ok, err := u.reuseLeftover(ctx, f); ok || err != nil {
 		return err
 	}
-	// Each attempt has a new name. What a failed one has left is compared before any backup uses
-	// it, and deleted by Prune otherwise.
+	// Each attempt uses a new name. An object left by a failed attempt is either verified by
+	// reuseLeftover before a backup references it, or deleted by Prune.
 	err = withRetry(ctx, func() error {
 		f.Object = u.prefix + f.Sum + "-" + rand.Text()[:8]
 		return u.store.Put(ctx, f.Object, file, f.Bytes)
@@ -167,8 +168,8 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	return err
 }
 
-// reuseLast references the object that the last part has for a table, if that can still be read.
-// The listing does not prove this: some archive tiers are not visible in it.
+// reuseLast reuses the object that the last part has for the same SSTable, if it is still readable.
+// That takes a request, because listings do not reveal every archive tier.
 func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	old, ok := u.last[f.UID]
 	if !ok || old.Bytes != f.Bytes || u.existing[old.Object] != f.Bytes {
@@ -186,8 +187,8 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	return true, nil
 }
 
-// reuseLeftover references a recent object with the same content. It compares all bytes, because
-// the backup that sent it may have ended before its upload was checked.
+// reuseLeftover reuses a recent object with the same hash and size. It reads the whole object,
+// because the Save that uploaded it may have stopped before the upload was verified.
 func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error) {
 	if f.Object = u.leftovers[content{f.Sum, f.Bytes}]; f.Object == "" {
 		return false, nil
@@ -203,8 +204,8 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 	return err == nil, err
 }
 
-// check sets f.Damaged if the file is a damaged table. Tables are checked before they are sent,
-// because later backups rely on them without reading them again.
+// check sets f.Damaged if the file is a corrupt SSTable. SSTables are checked before the upload,
+// because later backups reuse them without reading them again.
 func (u *upload) check(ctx context.Context, f *File, file vfs.File) error {
 	u.diskMu.Lock()
 	defer u.diskMu.Unlock()
@@ -215,12 +216,12 @@ func (u *upload) check(ctx context.Context, f *File, file vfs.File) error {
 	return err
 }
 
-// read finds out what the bytes of a file are.
+// hashFile reads the whole file and sets f.Bytes and f.Sum.
 func (u *upload) hashFile(ctx context.Context, f *File, file io.Reader) error {
 	u.diskMu.Lock()
 	defer u.diskMu.Unlock()
 	err := ctx.Err()
-	if err != nil { // else all that is left would be read for nothing
+	if err != nil { // do not read the remaining files after cancellation
 		return err
 	}
 	hash := sha256.New()

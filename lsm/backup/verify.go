@@ -32,7 +32,7 @@ type KeyRange struct{ From, To []byte }
 // Verify reads every file of a part and checks it against its hash. The node's next [Save] uploads
 // again any file that is corrupt in the store. An error means that verification could not finish.
 //
-// Verify reads the file list from the store, so p may come from [List]. show may be nil.
+// Verify reads the file list from the store, so p may come from [List]. progress may be nil.
 func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]Damage, error) {
 	var found []Damage
 	name := partName(p.Moment, p.Node)
@@ -60,8 +60,8 @@ func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]D
 	return found, err
 }
 
-// checkObjects fails if a file of the part is missing, has another size or is archived. It takes
-// one listing, and one more request for each file that the listing casts doubt on.
+// checkObjects fails if an object of the part is missing, has the wrong size or is archived. It
+// needs one listing, plus one request for each object that the listing omits or shows as archived.
 func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 	listed, err := listObjects(ctx, s, nodePrefix(p.Node))
 	if err != nil {
@@ -70,7 +70,7 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 	for i := range p.Files {
 		f := &p.Files[i]
 		if f.Object == "" {
-			continue // it could not be read when the backup was made
+			continue // the file was unreadable during the backup
 		}
 		o, ok := findObject(listed, f.Object)
 		if !ok || o.Archived {
@@ -92,7 +92,7 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 	})
 	if damage, ok := errors.AsType[*damageError](err); ok {
 		d.Reason, err = damage.reason, nil
-		if d.Reason == reasonChecksum { // else the next Save sees it
+		if d.Reason == reasonChecksum { // Save detects missing and truncated objects itself
 			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
 				d.Reason += "; cannot mark it as corrupt, so later backups will reuse it: " +
 					failed.Error()
@@ -107,7 +107,8 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 	return d, err
 }
 
-// narrow reads what is left of a damaged table, to tell which keys are not.
+// findLostRanges salvages a corrupt SSTable to determine which key ranges are unreadable. It sets
+// d.Lost, d.LostEntries and d.IsReadable, unless nothing can be read.
 func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	f := &d.File
 	num, numErr := strconv.ParseUint(strings.TrimSuffix(f.Name, ".sst"), 10, 64)
@@ -117,7 +118,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	}
 	size, err := sizeOf(ctx, s, f.Object)
 	if errors.Is(err, tier.ErrNotFound) || numErr != nil || uidErr != nil {
-		return nil // all of it is lost, or it is no table
+		return nil // the whole file is lost, or it is not an SSTable
 	}
 	if err != nil {
 		return err
@@ -140,7 +141,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	return nil
 }
 
-// lose takes in a stretch that cannot be read. An open end is that of the table.
+// addLostRange records an unreadable key range. A nil bound stands for the bound of the table.
 func (d *Damage) addLostRange(l sstable.Lost) {
 	if l.From == nil {
 		l.From = d.File.From
@@ -151,7 +152,7 @@ func (d *Damage) addLostRange(l sstable.Lost) {
 	d.Lost = append(d.Lost, KeyRange{l.From, l.To})
 }
 
-// objectReader is an object as the engine reads files.
+// objectReader adapts an object to io.ReaderAt, with retries.
 type objectReader struct {
 	ctx   context.Context
 	store tier.Store

@@ -135,10 +135,11 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 	}
 }
 
-// firstKey is the least key that there can be.
+// minKey is the smallest valid key.
 var minKey = []byte{0}
 
-// maxBoundBytes lets a range end right behind the longest key: at that key and a zero byte.
+// maxBoundBytes allows a range to end immediately after a key of the maximum length, that is, at
+// that key followed by a zero byte.
 const maxBoundBytes = MaxKeyBytes + 1
 
 // Len returns the number of writes.
@@ -166,7 +167,9 @@ func (b *Batch) start(kind Kind, under, key []byte, valueBytes int) bool {
 	return b.add(kind, under, key, valueBytes)
 }
 
-// add begins a write whose key is within bounds.
+// add appends the kind and key of a write whose key the caller has validated. If it returns true,
+// the caller appends the value, if any. It returns false if the batch has failed or would be too
+// large.
 func (b *Batch) add(kind Kind, under, key []byte, valueBytes int) bool {
 	c := &b.content
 	if size := len(c.Record) + len(under) + len(key) + valueBytes + 16; size > MaxBatchBytes {

@@ -6,30 +6,32 @@ import (
 )
 
 const (
-	// fill is how busy fewer processors may become. Threads that look for work in vain are part of
-	// what is measured with all; on one there are none.
+	// targetLoad is the highest utilization that the controller plans for with fewer processors.
+	// Usage measured with all processors includes spinning threads, which disappear with one.
 	targetLoad = 0.75
-	// full is how busy processors are that do not suffice. It is above fill, so that what was just
-	// enough does not become too little by chance.
+	// saturatedLoad is the utilization above which all processors are restored. It exceeds
+	// targetLoad so that random variation does not undo a reduction that was just sufficient.
 	saturatedLoad = 0.9
-	// idle is the use at which a process saves nothing by fewer processors: all of them need no
-	// frequent looks.
+	// idleLoad is the usage, in processors, below which a reduction saves nothing. An idle process
+	// keeps all processors, because it can then be sampled less often.
 	idleLoad = 0.02
 
-	settleDelay     = 150 * time.Millisecond // that fewer must have been enough
-	intervalAll     = 50 * time.Millisecond  // between looks while there are all processors
-	intervalReduced = 20 * time.Millisecond  // otherwise
+	settleDelay     = 150 * time.Millisecond // how long a new count must hold to take effect
+	intervalAll     = 50 * time.Millisecond  // sampling interval with all processors
+	intervalReduced = 20 * time.Millisecond  // sampling interval with fewer
 
-	// late is how long after the last one a look comes, with few processors, if the goroutine that
-	// looks has to wait for others, or its thread for those of other processes.
+	// lateSample is the delay between samples that indicates overload while the number of
+	// processors is reduced: the sampling goroutine had to wait for other goroutines, or its thread
+	// for other processes.
 	lateSample = 50 * time.Millisecond
 )
 
-// fit decides how many processors are enough.
+// controller decides how many processors the process needs. It reads no clock, so its decisions
+// depend only on its arguments.
 type controller struct {
 	all, current int
-	elapsed      time.Duration // for which another number would have been right
-	maxWanted    int           // the largest of those numbers
+	elapsed      time.Duration // how long the samples have called for a different count
+	maxWanted    int           // the largest count that those samples called for
 }
 
 func (f *controller) interval() time.Duration {
@@ -39,8 +41,9 @@ func (f *controller) interval() time.Duration {
 	return intervalAll
 }
 
-// look returns how many processors there should be, given how many were busy on average over the
-// time since the last look, and whether work was announced.
+// decide returns the number of processors to use. used is the average number of busy processors
+// during the last interval, and over is the length of that interval. announced forces all
+// processors.
 func (f *controller) decide(used float64, over time.Duration, announced bool) int {
 	want := min(f.all, max(1, int(math.Ceil(used/targetLoad))))
 	isReduced := f.current < f.all
@@ -64,14 +67,15 @@ func (f *controller) decide(used float64, over time.Duration, announced bool) in
 	return want
 }
 
-// manyBlocks is how much is read from disks, in blocks a second, where all processors are needed: a
-// thousand pages. Goroutines that wait for a disk hold processors for a while and use little of
-// them, so what they use does not tell: 64 callers over a network who read from a disk got 8
-// thousand pairs a second with one processor, which was said to be enough, and 13 with two.
+// ioBoundBlockRate is the disk read rate, in 512-byte blocks per second, above which a process gets
+// all processors. It equals 1,000 pages per second. Goroutines that wait for the disk hold
+// processors but use little CPU time, so CPU usage underestimates the need. With 64 network clients
+// reading from disk, one processor appeared sufficient and served 8,000 pairs per second, while two
+// served 13,000.
 //
-// Readers within a program gain from more processors than the machine has, for each that waits may
-// keep one. Callers over a network do not: 64 got no more with 8 on two cores, and 16 got 10.4 and
-// 11.2 thousand instead of 15.8 and 17.9.
+// Embedded readers benefit from more processors than the machine has cores, because each blocked
+// reader may hold one. Network clients do not. With 8 processors on two cores, 64 clients were no
+// faster, and 16 clients got 10,400 and 11,200 pairs per second instead of 15,800 and 17,900.
 const ioBoundBlockRate = 8 * 1000
 
 func isIOBound(blocks int64, over time.Duration) bool {

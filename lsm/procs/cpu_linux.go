@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// measure is what the process has used so far, without what it has polled for.
+// measure returns the resource usage of the process so far, excluding CPU time reported to Polled.
 func measure() (usage, bool) {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -17,6 +17,6 @@ func measure() (usage, bool) {
 	}, true
 }
 
-// yieldThread offers the processor to other threads. Go's scheduler is not told: it would wake its
-// monitor, for what mostly returns at once.
+// yieldThread yields the CPU to other threads. It uses a raw system call because a regular one
+// would wake the runtime's sysmon thread, for a call that usually returns immediately.
 func yieldThread() { _, _, _ = syscall.RawSyscall(syscall.SYS_SCHED_YIELD, 0, 0, 0) }

@@ -5,30 +5,32 @@ import (
 	"time"
 )
 
-// Gatherer is how one goroutine lets others go first before it begins something that all who have
-// come by then share, such as a sync. The zero Gatherer is ready.
+// Gatherer lets a goroutine yield before it starts a shared operation, such as a group commit, so
+// that more callers can join the group. The zero value is ready to use. A Gatherer is not safe for
+// concurrent use.
 //
-// Where nobody waits for the processor that returns at once. Where somebody does, the
-// machine is what limits, and larger groups save it work: three nodes and their 64 callers on two
-// cores make a fifth more durable writes, with a fifth fewer syncs.
+// If nothing else is runnable, the yield returns immediately. Otherwise the machine is CPU-bound,
+// and larger groups save work: three nodes and 64 clients on two cores complete 20% more durable
+// writes with 20% fewer syncs.
 //
-// A program that computes without a pause keeps the processor for milliseconds when it is offered.
-// While offers take that long on average, few turns make one.
+// A CPU-bound program keeps the processor for milliseconds after a yield. While yields take that
+// long on average, most calls of Gather skip the yield.
 type Gatherer struct {
-	mean      time.Duration // of the last offers
-	skipsLeft int           // turns without one
+	mean      time.Duration // moving average of the duration of a yield
+	skipsLeft int           // calls of Gather that will not yield
 }
 
 const (
-	// gatherYields lets what was just queued for the network reach the system: it passes three
-	// goroutines.
+	// gatherYields is the number of goroutines that a queued network message passes through before
+	// it reaches the kernel.
 	gatherYields = 3
-	// gatherMost is half of the time slice of a program that computes.
+	// maxMeanGather is half the time slice of a CPU-bound program. While the mean is higher, each
+	// yield is followed by gatherSkips calls that do not yield.
 	maxMeanGather = 1500 * time.Microsecond
 	gatherSkips   = 255
 )
 
-// Gather lets goroutines and threads run that are waiting to. Without Follow it does nothing.
+// Gather yields to runnable goroutines and threads. It does nothing unless [Follow] is running.
 func (g *Gatherer) Gather() {
 	if maxProcs.Load() == 0 || g.shouldSkip() {
 		return

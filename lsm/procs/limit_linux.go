@@ -8,13 +8,13 @@ import (
 	"strings"
 )
 
-// limit is how many processors' time the control groups of the process let it use, and infinite
-// without a limit.
+// cpuLimit returns the CPU quota of the process's cgroups, in processors, or +Inf if there is none.
 func cpuLimit() float64 { return cpuLimitIn("/") }
 
-// limitIn looks below root, which is / but for tests. A group is limited by those around it too. In
-// a container the path of the group may begin outside of what is mounted there; the mount is then
-// the group itself, and is looked at in any case.
+// cpuLimitIn is cpuLimit for the file system at root, which is "/" except in tests. A cgroup is
+// also limited by its ancestors, so it returns the minimum along the path. In a container, the
+// cgroup's path may not exist below the mount point. The mount point is then the cgroup itself, and
+// it is always checked.
 func cpuLimitIn(root string) float64 {
 	groups, err := os.ReadFile(filepath.Join(root, "proc/self/cgroup"))
 	if err != nil {
@@ -22,7 +22,7 @@ func cpuLimitIn(root string) float64 {
 	}
 	least := math.Inf(1)
 	for line := range strings.Lines(string(groups)) {
-		// 0::/path of version 2, 4:cpu,cpuacct:/path of version 1
+		// A line is "0::/path" in cgroup v2, and "4:cpu,cpuacct:/path" in cgroup v1.
 		_, rest, _ := strings.Cut(strings.TrimSpace(line), ":")
 		controllers, path, _ := strings.Cut(rest, ":")
 		mount, read := filepath.Join(root, "sys/fs/cgroup"), quotaOfVersion2
@@ -42,14 +42,15 @@ func cpuLimitIn(root string) float64 {
 	return least
 }
 
-// quotaOfVersion2 reads "50000 100000", half a processor, or "max 100000".
+// quotaOfVersion2 parses cpu.max, where "50000 100000" means half a processor and "max 100000"
+// means no limit.
 func quotaOfVersion2(group string) float64 {
 	text, _ := os.ReadFile(filepath.Join(group, "cpu.max"))
 	quota, period, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
 	return ratio(quota, period)
 }
 
-// quotaOfVersion1 reads the same from two files; without a limit the quota is -1.
+// quotaOfVersion1 reads the quota and the period from separate files. A quota of -1 means no limit.
 func quotaOfVersion1(group string) float64 {
 	quota, _ := os.ReadFile(filepath.Join(group, "cpu.cfs_quota_us"))
 	period, _ := os.ReadFile(filepath.Join(group, "cpu.cfs_period_us"))

@@ -10,52 +10,54 @@ import (
 	"time"
 )
 
-// few is set before there are fewer processors than all, jobs counts what was announced and goes
-// on. Whoever changes one looks at the other afterwards, so that no job begins with few.
+// reduced is set before GOMAXPROCS is lowered, and jobs counts the work between Begin and End.
+// Begin increments jobs and then reads reduced, while set stores reduced and then reads jobs. At
+// least one sees the other's write, so no job starts with a reduced number of processors.
 var (
 	reduced      atomic.Bool
 	jobs         atomic.Int64
-	currentProcs atomic.Int32 // processors
-	maxProcs     atomic.Int32 // while Follow runs, else 0
+	currentProcs atomic.Int32 // last known GOMAXPROCS
+	maxProcs     atomic.Int32 // processors available while Follow runs; otherwise 0
 
-	// Held over GOMAXPROCS, which waits until a garbage collection has ended. So Now and All do
-	// without. Only who holds it changes few.
+	// mu serializes changes of GOMAXPROCS and of reduced. Changing GOMAXPROCS waits for a running
+	// garbage collection, so Now and All do not take mu.
 	mu sync.Mutex
 )
 
 func init() { currentProcs.Store(int32(runtime.GOMAXPROCS(0))) }
 
-// Now is how many processors goroutines run on. It is for use where it is called often: what the
-// program or the runtime sets, without Follow, is seen when All is called.
+// Now returns the current number of processors, and is cheap enough for hot paths. Without
+// [Follow], it reflects a change of GOMAXPROCS only after the next call of [All].
 func Now() int { return int(currentProcs.Load()) }
 
-// All is how many processors goroutines run on while there is work for them.
+// All returns the number of processors that the process uses under full load.
 func All() int {
 	before := currentProcs.Load()
 	if n := maxProcs.Load(); n > 0 {
 		return int(n)
 	}
 	n := runtime.GOMAXPROCS(0)
-	currentProcs.CompareAndSwap(before, int32(n)) // unless a Follow has begun meanwhile
+	currentProcs.CompareAndSwap(before, int32(n)) // fails if Follow has changed it meanwhile
 	return n
 }
 
-// polled is for how long processors were busy with waiting.
+// polled is the total CPU time spent busy-waiting, in nanoseconds.
 var polled atomic.Int64
 
-// Idle reports whether waiting may keep a processor busy: goroutines run on one and could have
-// more.
+// Idle reports whether a caller may busy-wait, which is the case when [Follow] has reduced the
+// process to one processor and more are available.
 func Idle() bool { return reduced.Load() && currentProcs.Load() == 1 }
 
-// Polled tells Follow of processor time that was spent in waiting: more processors would not help.
+// Polled reports CPU time that was spent busy-waiting. [Follow] does not count it as load, because
+// more processors would not help.
 func Polled(d time.Duration) { polled.Add(int64(d)) }
 
-// PolledSoFar is the sum of all that Polled was told.
+// PolledSoFar returns the sum of all durations passed to [Polled].
 func PolledSoFar() time.Duration { return time.Duration(polled.Load()) }
 
-// Begin announces work that computes for more than a few milliseconds. It returns when that has all
-// processors to run on, until as many calls of End. A garbage collection that runs on fewer ends
-// before.
+// Begin announces work that computes for more than a few milliseconds. It restores all processors
+// before it returns, which may wait for a running garbage collection. They remain available until
+// every Begin has been matched by an [End].
 func Begin() {
 	jobs.Add(1)
 	if reduced.Load() {
@@ -67,31 +69,32 @@ func Begin() {
 	}
 }
 
-// End is the end of what Begin has announced.
+// End marks the end of the work that [Begin] announced.
 func End() { jobs.Add(-1) }
 
-// Follow changes GOMAXPROCS to what the process needs, until ctx ends. It leaves it alone, and then
-// nothing is polled for either, where GOMAXPROCS is in the environment, which is the user's word,
-// and while there is one processor, or a limit below two: polling would use up what a container
-// gets. The limit and the number of processors may change meanwhile. A second Follow returns at
-// once.
+// Follow adjusts GOMAXPROCS to the load of the process until ctx is done. It returns immediately if
+// another Follow is running, or if the user has set GOMAXPROCS in the environment.
+//
+// Follow does not reduce the number of processors, and [Idle] therefore stays false, while only one
+// processor is available or the CPU quota is below two. Polling would exhaust such a quota. The
+// quota and the number of processors may change while Follow runs.
 func Follow(ctx context.Context) { follow(ctx, system{measure, cpuLimit, defaultProcessors}) }
 
-// usage is what a process has used since its start.
+// usage is the cumulative resource usage of the process.
 type usage struct {
 	cpu    time.Duration
-	blocks int64 // of 512 bytes, read from disks
+	blocks int64 // 512-byte blocks read from disk
 }
 
-// system is what Follow asks and tells the system.
+// system is the interface of Follow to the operating system and the runtime. Tests replace it.
 type system struct {
-	measure func() (usage, bool) // false: not on this system
-	limit   func() float64       // of processors
-	reset   func() int           // sets GOMAXPROCS to what there is
+	measure func() (usage, bool) // false if unsupported on this platform
+	limit   func() float64       // CPU quota, in processors
+	reset   func() int           // restores the default GOMAXPROCS and returns it
 }
 
-// defaultProcessors has the runtime take as many processors as there are, and follow it when a
-// container is given more or fewer.
+// defaultProcessors restores the runtime's default GOMAXPROCS and returns it. The runtime then also
+// tracks changes of the container's CPU allocation.
 func defaultProcessors() int {
 	runtime.SetDefaultGOMAXPROCS()
 	return runtime.GOMAXPROCS(0)
@@ -138,19 +141,19 @@ func follow(ctx context.Context, sys system) {
 		at, used = at.Add(over), usedNow
 		if n != f.current {
 			set(n)
-			at = time.Now() // set may have waited
+			at = time.Now() // set may have waited for a garbage collection
 			used, _ = sys.measure()
 		}
 	}
 }
 
-// limitEvery is the time between looks at the limit and, with all processors, at their number.
+// limitCheckInterval is how often Follow rereads the CPU quota and calls refresh.
 const limitCheckInterval = time.Second
 
-// reset is that of the Follow that runs.
+// reset is the system.reset of the running Follow. It is guarded by mu.
 var reset func() int
 
-// start reports whether no other Follow runs.
+// start registers a call of Follow. It returns false if another is already running.
 func start(resets func() int) bool {
 	mu.Lock()
 	defer mu.Unlock()
@@ -163,7 +166,8 @@ func start(resets func() int) bool {
 	return true
 }
 
-// refresh sees whether the runtime has taken more or fewer processors. With few it does not look.
+// refresh picks up changes that the runtime has made to GOMAXPROCS. It does nothing while the count
+// is reduced, because the runtime does not update an explicit setting.
 func refresh() {
 	mu.Lock()
 	defer mu.Unlock()
@@ -183,7 +187,8 @@ func stop() {
 	maxProcs.Store(0)
 }
 
-// set is for the goroutine of Follow.
+// set lowers GOMAXPROCS to n. It restores all processors instead if n is not a reduction or a job
+// is running. Only Follow's goroutine calls it.
 func set(n int) {
 	mu.Lock()
 	defer mu.Unlock()
@@ -202,5 +207,5 @@ func setAllLocked() {
 	n := int32(reset())
 	currentProcs.Store(n)
 	maxProcs.Store(n)
-	reduced.Store(false) // not before there are all
+	reduced.Store(false) // last, because Begin skips mu once this is false
 }

@@ -6,43 +6,45 @@ import (
 	"time"
 )
 
-// Yielder is how one goroutine of background work offers its processor to others, between steps of
-// some 50 us, and gets its share all the same. The zero Yielder is ready.
+// Yielder lets a background goroutine yield its processor between steps of about 50 us without
+// being starved. The zero value is ready to use. A Yielder is not safe for concurrent use.
 //
-// Goroutines that compute without a pause, readers of what is cached say, have a processor for 10
-// ms each when it is their turn. With two of them on two processors, a flush that yielded after
-// each step got on by one step in 10 ms: writers stood still for seconds. So a yield that took
-// long, one in which somebody had a turn, is followed by a turn without. Turns of other Yielders do
-// not count: one disturbance would have all of them take turns for ever.
+// A CPU-bound goroutine, such as a reader of cached data, runs for 10 ms before it is preempted.
+// With two of them on two processors, a flush that yielded after every step would advance one step
+// per 10 ms and stall writers for seconds. A long yield therefore earns a time slice of the same
+// length, during which Yield does not yield. The slices of other Yielders do not count toward a
+// long yield, because one disturbance would otherwise make them earn slices from each other
+// forever.
 //
-// In such a turn others wait, a writer whose pause is over or who was preempted, and timers. So
-// there is none while long yields take less than a quarter of the time: when each earned one, of 9
-// million overwrites beside two merges and a flush 144 took longer than 20 ms, and 103 with such a
-// rule.
+// A slice delays timers, and writers that were throttled or preempted. Slices are therefore granted
+// only while long yields take more than a quarter of the time. Of 9 million overwrites during two
+// compactions and a flush, 144 took more than 20 ms without this rule, and 103 with it.
 type Yielder struct {
-	slice     time.Duration // of work, till the next yield
+	slice     time.Duration // work remaining until the next yield
 	lastCheck time.Time
-	starved   time.Duration // what long yields took, less a third of the work since
+	starved   time.Duration // time lost to long yields, minus a third of the work since
 }
 
 const (
-	// longYield is what a yield takes when somebody had a turn. Others who yield are faster.
+	// longYield is the duration from which a yield is assumed to have waited for a CPU-bound
+	// goroutine. Goroutines that yield themselves return the processor sooner.
 	longYield = 2 * time.Millisecond
-	// turnMax is what the Go scheduler leaves a goroutine that does not yield.
+	// maxSlice is how long the Go scheduler lets a goroutine run before it preempts it.
 	maxSlice = 10 * time.Millisecond
-	// stepMax is what counts of a step at most: one that took longer waited for a processor or for
-	// the disk.
+	// maxStep caps the work that is counted for one step. A longer step was waiting for a processor
+	// or for the disk.
 	maxStep = time.Millisecond
-	// starvedLeast is where turns begin: at the third of three yields of 10 ms or more, not with
-	// one pause of the machine. starvedMost bounds how long a Yielder remembers.
+	// minStarved is the value of starved from which slices are granted. Three yields of 10 ms or
+	// more reach it, but a single pause of the machine does not. maxStarved bounds how long a
+	// Yielder remembers starvation.
 	minStarved = 25 * time.Millisecond
 	maxStarved = 40 * time.Millisecond
 )
 
-// turns is the work of all Yielders in their turns, in nanoseconds.
+// sliceWork is the total work that all Yielders have done in their slices, in nanoseconds.
 var sliceWork atomic.Int64
 
-// Yield lets others run, unless it is this goroutine's turn.
+// Yield lets other goroutines run, unless the caller is within a time slice that it has earned.
 func (y *Yielder) Yield() {
 	if now := time.Now(); y.due(now) {
 		before := sliceWork.Load()
@@ -52,7 +54,7 @@ func (y *Yielder) Yield() {
 	}
 }
 
-// due counts the work since the last look, and reports whether the turn is over.
+// due accounts for the work since the last check, and reports whether the caller should yield.
 func (y *Yielder) due(now time.Time) bool {
 	step := min(now.Sub(y.lastCheck), maxStep)
 	y.lastCheck = now
@@ -65,7 +67,8 @@ func (y *Yielder) due(now time.Time) bool {
 	return false
 }
 
-// resume notes how long others ran, and how much of that were turns of Yielders.
+// resume accounts for a yield that lasted from began to ended, and may grant a slice. otherSlices
+// is the part of that time that other Yielders spent in their slices.
 func (y *Yielder) resume(began, ended time.Time, otherSlices time.Duration) {
 	y.lastCheck = ended
 	took := min(ended.Sub(began)-otherSlices, maxSlice)

@@ -24,10 +24,10 @@ import (
 // crash appears in List like any other object, so its owner can delete it.
 type Dir struct {
 	root    string
-	putSlot chan struct{} // of the one object that is written
+	putSlot chan struct{} // semaphore that admits one Put at a time
 }
 
-// partInfix is between the name of an object and the random end of the file that becomes it.
+// partInfix separates an object's name from the random suffix of its temporary file.
 const partInfix = ".part"
 
 // OpenDir opens the store in dir, creating the directory if necessary.
@@ -51,7 +51,7 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 		return err
 	}
 	select {
-	case d.putSlot <- struct{}{}: // two at a time would not be faster
+	case d.putSlot <- struct{}{}: // concurrent writes would not be faster
 		defer func() { <-d.putSlot }()
 	case <-ctx.Done():
 		return ctx.Err()
@@ -76,17 +76,18 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 		err = os.Rename(f.Name(), to)
 	}
 	if err != nil {
-		_ = os.Remove(f.Name()) // the owner finds it if it stays
+		_ = os.Remove(f.Name()) // on failure, the file appears in List for its owner to delete
 		return d.translateError(err)
 	}
 	return d.translateError(d.syncDirs(filepath.Dir(to)))
 }
 
-// steadily writes a file of which at most two steps wait for the disk. All of an object at once,
-// left to the sync at its end, held up whoever synced something small beside: a database its log.
+// writebackWriter writes a file and starts writeback every writebackBytes, so that at most two such
+// ranges are waiting for the disk. Leaving a whole object to the final sync would delay other small
+// syncs on the same disk, such as those of a database's WAL.
 type writebackWriter struct {
 	f            *os.File
-	off, started int64 // below told the disk writes, or has written
+	off, started int64 // bytes written, and bytes whose writeback has started
 }
 
 const writebackBytes = 256 << 10
@@ -103,7 +104,7 @@ func (s *writebackWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// interrupted is a reader that ends when its context does.
+// contextReader is a reader that fails once its context is done.
 type contextReader struct {
 	ctx  context.Context
 	from io.Reader
@@ -116,8 +117,8 @@ func (r *contextReader) Read(p []byte) (int, error) {
 	return r.from.Read(p)
 }
 
-// syncNames makes the names in dir durable, and those of the directories on the way to it: whoever
-// made them may not have come to that yet.
+// syncDirs syncs dir and its ancestors, up to the parent of the root. The ancestors may be new, and
+// the call that created them may not have synced them.
 func (d *Dir) syncDirs(dir string) error {
 	for {
 		f, err := os.Open(dir)
@@ -177,7 +178,8 @@ func (d *Dir) List(ctx context.Context, prefix string) iter.Seq2[Object, error] 
 	return func(yield func(Object, error) bool) { d.list(ctx, "", prefix, yield) }
 }
 
-// list goes through one directory and those below. It reports whether to go on.
+// list recursively yields the objects in dir that match prefix. It reports whether the iteration
+// should continue.
 func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, error) bool) bool {
 	if err := ctx.Err(); err != nil {
 		yield(Object{}, err)
@@ -186,12 +188,13 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 	entries, err := os.ReadDir(filepath.Join(d.root, filepath.FromSlash(dir)))
 	if err != nil {
 		if dir != "" && errors.Is(err, fs.ErrNotExist) {
-			return true // somebody has removed it meanwhile
+			return true // removed concurrently
 		}
 		yield(Object{}, d.translateError(err))
 		return false
 	}
-	// In the order of whole names a directory comes where its slash puts it.
+	// Sort each directory with its trailing slash, so that objects are yielded in the order of
+	// their full names.
 	full := func(e fs.DirEntry) string {
 		if e.IsDir() {
 			return path.Join(dir, e.Name()) + "/"
@@ -213,7 +216,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 		}
 		info, err := e.Info()
 		if errors.Is(err, fs.ErrNotExist) {
-			continue // removed meanwhile
+			continue // removed concurrently
 		}
 		if err != nil {
 			yield(Object{}, d.translateError(err))
@@ -248,7 +251,8 @@ func (d *Dir) path(name string) (string, error) {
 	return filepath.Join(d.root, filepath.FromSlash(name)), nil
 }
 
-// explain gives the errors of the file system their meaning for a [Store].
+// translateError maps file system errors to the errors of [Store]. A missing file is ErrNotFound
+// only if the root exists. Otherwise the disk may be unmounted, which is ErrAway.
 func (d *Dir) translateError(err error) error {
 	switch {
 	case err == nil:

@@ -102,19 +102,19 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 	return c.disk
 }
 
-// crash is the work of one Mem.Crash.
+// crash holds the state of one call of Mem.Crash.
 type crash struct {
 	r     *rand.Rand
 	mode  CrashMode
-	pivot uint64 // what the modes of one moment, one operation or one file go by
+	pivot uint64 // clock value of the operation selected by choosePivot
 	disk  *Mem
 
 	names map[*dirNode]map[string]entry // surviving entries per old directory; nil once visited
-	files map[*inode]*inode             // old to new: two names of a file stay two names of one
+	files map[*inode]*inode             // old inode to new inode, to preserve hard links
 }
 
-// chooseMoment picks an operation that is not durable, each as likely as any other; for LoseNewest
-// the last one on a file.
+// choosePivot sets c.pivot to the time of an unsynced operation, chosen uniformly at random. For
+// LoseNewest, it chooses the most recent write or truncation of any file.
 func (c *crash) choosePivot(m *Mem) {
 	times := map[uint64]bool{}
 	files := map[*inode]bool{}
@@ -147,7 +147,7 @@ func (c *crash) choosePivot(m *Mem) {
 	c.pivot = sorted[c.r.IntN(len(sorted))]
 }
 
-// collect finds all files that an entry leads to, or did when it was last durable.
+// collect adds all files that are reachable from e through live or durable entries.
 func (e entry) collect(files map[*inode]bool) {
 	if e.file != nil {
 		files[e.file] = true
@@ -162,7 +162,8 @@ func (e entry) collect(files map[*inode]bool) {
 	}
 }
 
-// keeps decides, in the modes of one moment, over what an operation at some time did.
+// keeps reports whether the operation at clock value at survives, in the modes that compare it with
+// c.pivot. It returns true in all other modes.
 func (c *crash) keeps(at uint64) bool {
 	switch c.mode {
 	case LoseEarly:
@@ -216,8 +217,8 @@ func (c *crash) namesOf(f *dirNode) map[string]entry {
 	return names
 }
 
-// folder rebuilds a folder and all below it. A folder that random edits have left in two places
-// stays in the first one.
+// rebuildDir builds the surviving tree below old. If the surviving edits leave a directory in two
+// places, it appears only in the first one visited.
 func (c *crash) rebuildDir(old *dirNode) *dirNode {
 	names := c.namesOf(old)
 	c.names[old] = nil

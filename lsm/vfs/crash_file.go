@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// content builds what is left of a file.
+// rebuildContent returns a new inode with the surviving size and contents of old.
 func (c *crash) rebuildContent(old *inode) *inode {
 	old.mu.RLock()
 	defer old.mu.RUnlock()
@@ -30,7 +30,7 @@ func (c *crash) rebuildContent(old *inode) *inode {
 
 func (d dirtyPage) compare(e dirtyPage) int { return cmp.Compare(d.index, e.index) }
 
-// size picks the size a file is left with.
+// size chooses the size that a file has after the crash.
 func (c *crash) size(old *inode) int64 {
 	durable, live := old.durableSize, old.size
 	switch c.mode {
@@ -62,7 +62,7 @@ func (c *crash) size(old *inode) int64 {
 	return live
 }
 
-// page decides over the unsynced sectors of page d of a file and returns its new block.
+// page decides the fate of each unsynced sector of a dirty page, and returns the resulting block.
 func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 	var live, durable block
 	if g.live != nil {
@@ -78,7 +78,8 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 	for at := 0; at < pageBytes; at += sectorBytes {
 		was, is := durable[at:at+sectorBytes], live[at:at+sectorBytes]
 		from, to := changed(was, is)
-		// What a cut took off comes back whole if it comes back: it was not written over.
+		// Skip unchanged sectors and those past the live size. Truncation does not overwrite data,
+		// so if the old size survives, the truncated sectors reappear intact.
 		if from == to || int64(d.index)*pageBytes+int64(at) >= old.size {
 			continue
 		}
@@ -98,7 +99,7 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 	return &left
 }
 
-// fate is what becomes of a sector.
+// fate is the outcome of a crash for one unsynced sector.
 type fate uint8
 
 const (
@@ -107,7 +108,7 @@ const (
 	fateGarbage
 )
 
-// fate decides over a sector of a file, written at some time.
+// fate decides the outcome for a sector of old that was last written at clock value written.
 func (c *crash) fate(written uint64, old *inode) fate {
 	kept := c.keeps(written)
 	switch c.mode {
@@ -140,12 +141,12 @@ func changed(was, is []byte) (from, to int) {
 	return from, to
 }
 
-// tear picks one of the surviving sectors of a file, each as likely as any other.
+// tear selects the sector to tear uniformly from a file's surviving sectors, by reservoir sampling.
 type tear struct {
 	seen     int
 	page     int
 	from, to int    // the bytes of the page that changed
-	was      []byte // what was there
+	was      []byte // their previous contents
 }
 
 func (t *tear) offer(r *rand.Rand, page, from, to int, was []byte) {
@@ -156,13 +157,13 @@ func (t *tear) offer(r *rand.Rand, page, from, to int, was []byte) {
 	}
 }
 
-// apply undoes the last part of the change, at least one byte of it and not all.
+// apply reverts a random suffix of the changed bytes. At least one byte is kept and one reverted.
 func (t *tear) apply(r *rand.Rand, pages []page) {
 	keep := 1 + r.IntN(t.to-t.from-1)
 	copy(pages[t.page].live[t.from+keep:], t.was[keep:])
 }
 
-// trim cuts content past the size off.
+// trim discards the contents beyond n.size.
 func (n *inode) trim() {
 	first, at := int(n.size/pageBytes), int(n.size%pageBytes)
 	if first >= len(n.pages) {

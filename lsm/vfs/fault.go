@@ -30,7 +30,7 @@ const (
 	OpSync
 	OpClose
 
-	opKinds // how many there are
+	opKinds // number of kinds
 )
 
 var opNames = [opKinds]string{"Create", "Open", "OpenReadWrite", "Rename", "Link", "Remove",
@@ -113,8 +113,8 @@ func NewFault(fs FS, inject func(Op) error) *Fault { return &Fault{fs: fs, injec
 // Ops returns the number of operations so far, which is the N of the latest [Op].
 func (f *Fault) Ops() uint64 { return f.ops.Load() }
 
-// before counts an operation and asks whether it should fail; how many of its bytes to transfer
-// even so is 0 but for a ShortWrite.
+// before numbers an operation and passes it to f.inject. If err is not nil, the operation must fail
+// after transferring short bytes. short is 0 unless the error came from ShortWrite.
 func (f *Fault) before(o Op) (short int, err error) {
 	o.N = f.ops.Add(1)
 	if f.inject == nil {

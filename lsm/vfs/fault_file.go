@@ -25,7 +25,7 @@ func (f *faultFile) WriteAt(p []byte, off int64) (int, error) {
 	return partial(f.file.WriteAt, p[:short], off, err)
 }
 
-// partial transfers p and fails with err, or with the transfer's own error if that comes first.
+// partial transfers p and then fails with err. An error from the transfer itself takes precedence.
 func partial(
 	transfer func([]byte, int64) (int, error), p []byte, off int64, err error,
 ) (int, error) {

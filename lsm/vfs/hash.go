@@ -18,7 +18,7 @@ func (m *Mem) Hash(seed maphash.Seed) uint64 {
 
 type diskHash struct {
 	sum   maphash.Hash
-	files map[*inode]uint64 // those met, numbered
+	files map[*inode]uint64 // visited files, numbered from 1, to hash hard links
 }
 
 func (h *diskHash) number(n uint64) {
@@ -33,7 +33,7 @@ func (h *diskHash) dir(f *dirNode) {
 		h.number(uint64(len(name)))
 		_, _ = h.sum.WriteString(name)
 		if e := f.live[name]; e.dir != nil {
-			h.number(^uint64(0)) // no file has that number
+			h.number(^uint64(0)) // marks a directory; no file has this number
 			h.dir(e.dir)
 		} else {
 			h.file(e.file)
@@ -49,7 +49,7 @@ func (h *diskHash) file(n *inode) {
 	h.files[n] = uint64(len(h.files) + 1)
 	n.mu.RLock()
 	defer n.mu.RUnlock()
-	h.number(0) // not met
+	h.number(0) // marks the first visit of a file
 	h.number(uint64(n.size))
 	for i := range int((n.size + pageBytes - 1) / pageBytes) {
 		b := &zeroBlock

@@ -6,31 +6,31 @@ import (
 )
 
 const (
-	sectorBytes = 512  // what a disk writes as one
-	pageBytes   = 4096 // what is shared and copied as one in memory
+	sectorBytes = 512  // unit of atomic disk writes
+	pageBytes   = 4096 // unit of copy-on-write sharing
 
-	// fileBytesMax bounds the page table of a file somebody writes far past the end of.
+	// maxFileBytes bounds the size of the page table after a write far beyond the end of a file.
 	maxFileBytes = 1 << 34
 )
 
 // block is the content of a page. It is immutable once more than one page or disk refers to it.
 type block [pageBytes]byte
 
-// page is 4 KiB of a file: what a read sees and what would survive. A nil block is all zeros.
+// page is 4 KiB of a file. Reads see live, and durable survives a crash. A nil block is all zeros.
 //
 // Invariant: a page that is not dirty has live == durable, and does not own the block.
 type page struct {
 	live, durable *block
-	dirty         int32 // where inode.dirty has it, from 1; 0 when not written since the last sync
-	owned         bool  // live is referred to by nothing else and may be written in place
+	dirty         int32 // 1 + index in inode.dirty; 0 if clean
+	owned         bool  // live is not shared and may be written in place
 }
 
-// dirtyPage says which sectors of a page were written since the last sync, and when by the clock of
-// the disk; 0 is not at all.
+// dirtyPage records, for each sector of a page, the value of Mem.clock at its last write. 0 means
+// that the sector has not been written since the last sync.
 type dirtyPage struct {
 	index   int
 	written [pageBytes / sectorBytes]uint64
-	lost    bool // a sync failed and gave it up: it is durable only if it is written again
+	lost    bool // dropped by a failed sync; later syncs skip it until it is rewritten
 }
 
 // inode is the content of one file of a Mem. Sharing blocks by copy on write makes a crashed disk
@@ -39,7 +39,7 @@ type dirtyPage struct {
 // Invariants: live bytes at or past size are zero, durable bytes at or past durableSize are zero;
 // pages past the end of the table are holes; dirty lists the dirty pages, each once.
 type inode struct {
-	id uint64 // fixed; the same after a crash
+	id uint64 // immutable; preserved by a crash
 
 	// Guarded by mu, which is taken after Mem.mu.
 	mu          sync.RWMutex
@@ -47,8 +47,8 @@ type inode struct {
 	dirty       []dirtyPage
 	size        int64
 	durableSize int64
-	sizeLost    bool   // as in dirtyPage
-	written     uint64 // when the last write or truncation was; 0 when none since the last sync
+	sizeLost    bool   // like dirtyPage.lost, for the size
+	written     uint64 // time of the last write or truncation; 0 if fully synced
 
 	// Guarded by Mem.mu.
 	links   int // directory entries
@@ -56,8 +56,8 @@ type inode struct {
 	locked  bool
 }
 
-// readLocked copies the live bytes from off on and returns how many there were. The caller holds mu
-// for reading.
+// readLocked copies live bytes at off into p and returns their number. The caller holds n.mu at
+// least for reading.
 func (n *inode) readLocked(p []byte, off int64) int {
 	if off >= n.size {
 		return 0
@@ -76,8 +76,8 @@ func (n *inode) readLocked(p []byte, off int64) int {
 	return len(p)
 }
 
-// writeLocked puts p at off and grows the file if need be. Room has been made sure of. Writing
-// nothing does nothing, however far out. The caller holds mu.
+// writeLocked writes p at off and extends the file if necessary. An empty write never extends it.
+// The caller holds n.mu and has reserved the space.
 func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 	if len(p) == 0 {
 		return
@@ -88,7 +88,7 @@ func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 		i, at := int(off/pageBytes), int(off%pageBytes)
 		w := min(len(p), pageBytes-at)
 		if w == pageBytes && bytes.Equal(p[:w], zeroBlock[:]) {
-			// Logs grow ahead of themselves by zeros, which as a hole cost no memory.
+			// The WAL is preallocated by writing zeros. Store them as a hole to save memory.
 			n.punchHoleLocked(i, now)
 			p, off = p[w:], off+int64(w)
 			continue
@@ -98,8 +98,8 @@ func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 	}
 }
 
-// truncateLocked sets the size. What is cut off turns to zeros that are as little durable as any
-// other write. The caller holds mu.
+// truncateLocked sets the size. It zeroes the truncated bytes, which is an unsynced change like any
+// other write. The caller holds n.mu.
 func (n *inode) truncateLocked(size int64, now uint64) {
 	n.written, n.sizeLost = now, false
 	if size < n.size {
@@ -118,21 +118,22 @@ func (n *inode) truncateLocked(size int64, now uint64) {
 	n.size = size
 }
 
-// cutLocked makes page i a hole, as little durable as any other write.
+// punchHoleLocked replaces page i with a hole. This is an unsynced change like any other write.
 func (n *inode) punchHoleLocked(i int, now uint64) {
 	n.growPagesLocked(i)
 	n.markLocked(i, 0, pageBytes, now)
 	n.pages[i].live, n.pages[i].owned = nil, false
 }
 
-// reachLocked makes the page table reach page i.
+// growPagesLocked extends the page table to include page i.
 func (n *inode) growPagesLocked(i int) {
 	if i >= len(n.pages) {
 		n.pages = append(n.pages, make([]page, i+1-len(n.pages))...)
 	}
 }
 
-// ownLocked returns the live block of page i for writing [from, to), which makes the page dirty.
+// ownLocked marks bytes [from, to) of page i as dirty and returns the live block for writing. It
+// copies the block first if it is shared.
 func (n *inode) ownLocked(i, from, to int, now uint64) *block {
 	n.growPagesLocked(i)
 	n.markLocked(i, from, to, now)
@@ -160,7 +161,8 @@ func (n *inode) markLocked(i, from, to int, now uint64) {
 	}
 }
 
-// syncLocked makes the content durable and reports whether it was not. The caller holds mu.
+// syncLocked makes the contents and size durable, except for what a failed sync has dropped. It
+// reports whether the file had unsynced changes. The caller holds n.mu.
 func (n *inode) syncLocked() bool {
 	if n.written == 0 {
 		return false

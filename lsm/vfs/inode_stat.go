@@ -61,7 +61,8 @@ func (f *Fault) StatInode(name string) (Inode, error) { return StatInode(f.fs, n
 // Usage implements InodeStater. It is not subject to fault injection.
 func (f *Fault) Usage(dir string) (used, capacity int64, err error) { return Usage(f.fs, dir) }
 
-// Usage implements InodeStater. What is kept for the administrator counts as in use.
+// Usage implements InodeStater. Blocks reserved for root count as neither used nor available, so
+// capacity excludes them.
 func (s osFS) Usage(dir string) (used, capacity int64, err error) {
 	err = s.in.at("statfs", dir, func(dirfd int, base string) error {
 		used, capacity, err = statfs(dirfd, base)

@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// lostSync is what an inject function returns to have a sync fail and lose what it was to make
-// durable.
+// lostSync is the error that an inject function returns to make a sync fail and drop the unsynced
+// changes. See LostSync and EvictedSync.
 type lostSync struct {
 	err   error
 	evict bool
@@ -31,7 +31,8 @@ func LostSync(err error) error { return &lostSync{err: err} }
 // Directory entries for files revert to their durable state. Entries for directories are kept.
 func EvictedSync(err error) error { return &lostSync{err: err, evict: true} }
 
-// loseFile does with h, a file of a Mem, what err asks for and returns the error to fail with.
+// loseFileChanges drops the unsynced changes of h if err is a *lostSync and h belongs to a Mem. It
+// returns the error that the sync should fail with.
 func loseFileChanges(h File, err error) error {
 	e, ok := errors.AsType[*lostSync](err)
 	if !ok {
@@ -50,7 +51,7 @@ func loseFileChanges(h File, err error) error {
 	return e.err
 }
 
-// loseNames is loseFile for the names in dir.
+// loseDirChanges is loseFileChanges for the entries of dir.
 func loseDirChanges(fs FS, dir string, err error) error {
 	e, ok := errors.AsType[*lostSync](err)
 	if !ok {
@@ -67,12 +68,14 @@ func loseDirChanges(fs FS, dir string, err error) error {
 	return e.err
 }
 
-// loseLocked has later syncs pass over what is not durable yet. The caller holds mu.
+// loseLocked makes later syncs skip the file's unsynced changes. With evict, it reverts the live
+// pages to their durable contents instead. The caller holds n.mu.
 func (n *inode) loseLocked(evict bool) {
 	kept := n.dirty[:0]
 	for _, d := range n.dirty {
 		g := &n.pages[d.index]
-		// A page with the end of a file that was cut stays: its old bytes lie beyond the end.
+		// After an unsynced truncation, pages that extend past the new size are not evicted. Their
+		// durable contents would break the invariant that live bytes past the size are zero.
 		whole := n.size >= n.durableSize || int64(d.index+1)*pageBytes <= n.size
 		if evict && whole {
 			g.live, g.dirty, g.owned = g.durable, 0, false
@@ -86,7 +89,8 @@ func (n *inode) loseLocked(evict bool) {
 	n.sizeLost = n.size != n.durableSize
 }
 
-// loseLocked has later syncs of d pass over the changes to it that are not durable yet.
+// loseLocked makes later syncs of d skip its pending changes. With evict, it also reverts the
+// entries of files to their durable state.
 func (m *Mem) loseLocked(d *dirNode, evict bool) {
 	for _, c := range m.pending {
 		if slices.ContainsFunc(c.edits, func(e edit) bool { return e.dir == d }) {
@@ -109,7 +113,7 @@ func (m *Mem) loseLocked(d *dirNode, evict bool) {
 	m.pending = slices.DeleteFunc(m.pending, func(c *change) bool { return len(c.edits) == 0 })
 }
 
-// revertLocked makes a name lead to the file it durably leads to, or to nothing.
+// revertLocked resets the live entry of a name to its durable entry, unless that is a directory.
 func (m *Mem) revertLocked(d *dirNode, name string) {
 	is, was := d.live[name], d.durable[name]
 	if is == was || was.dir != nil {
@@ -130,5 +134,5 @@ func (m *Mem) revertLocked(d *dirNode, name string) {
 	}
 }
 
-// lostIn reports whether a sync of d passes the change over.
+// lostIn reports whether a failed sync of d dropped the change, so that later syncs of d skip it.
 func (c *change) lostIn(d *dirNode) bool { return slices.Contains(c.lost, d) }

@@ -16,15 +16,15 @@ import (
 //
 // All methods are safe for concurrent use. Reads of one file run in parallel.
 type Mem struct {
-	space space         // has its own mutex, the last one taken
-	clock atomic.Uint64 // counts the changes of what is on the disk or of what of it is durable
+	space space         // has its own mutex, which is last in the lock order
+	clock atomic.Uint64 // counts changes to the contents or to their durability
 
-	// Guarded by mu, which is taken before the mutex of an inode. Whoever changes the content of a
-	// file holds it for reading, so that Crash sees one moment of the whole disk.
+	// Guarded by mu, which is taken before inode.mu. Operations that change a file's contents hold
+	// mu for reading, so that Crash sees a consistent state of the whole disk.
 	mu      sync.RWMutex
 	root    *dirNode
 	pending []*change // not yet durable, oldest first
-	lost    bool      // some of them were given up by a sync that failed
+	lost    bool      // a failed sync has dropped a pending change
 	open    int
 }
 
@@ -33,14 +33,14 @@ func NewMem() *Mem {
 	return &Mem{root: newDirNode(), space: space{limit: -1}}
 }
 
-// inodes counts the files of all Mems.
+// lastInodeID is the most recently assigned inode ID. IDs are unique across all Mems.
 var lastInodeID atomic.Uint64
 
 // Version counts the operations that changed the contents or their durability. While it is
 // unchanged, [Mem.Crash] returns the same result for the same mode and seed.
 func (m *Mem) Version() uint64 { return m.clock.Load() }
 
-// tick returns the time of a change.
+// tick advances the logical clock and returns the timestamp for a change.
 func (m *Mem) tick() uint64 { return m.clock.Add(1) }
 
 // SetCapacity limits the total size of all files. A negative value, the default, means no limit. A
@@ -82,7 +82,7 @@ func (m *Mem) Create(name string) (File, error) {
 	return m.openLocked(n, name, true), nil
 }
 
-// createLocked returns the file of that name, a new one if there is none.
+// createLocked returns the named file, creating it if it does not exist.
 func (m *Mem) createLocked(name string) (*inode, error) {
 	d, base, err := m.locateLocked(name)
 	if err != nil {
@@ -121,15 +121,15 @@ func (m *Mem) openLocked(n *inode, name string, writable bool) *memFile {
 	return &memFile{m: m, n: n, name: name, writable: writable}
 }
 
-// closeLocked gives a handle back.
+// closeLocked releases one handle of n.
 func (m *Mem) closeLocked(n *inode) {
 	m.open--
 	n.handles--
 	m.releaseLocked(n)
 }
 
-// releaseLocked stops counting the bytes of a file that nothing leads to any more. Its content is
-// kept as long as a loss of power could bring its name back.
+// releaseLocked frees the space of n if it has no links and no handles. The contents are kept,
+// because a crash may undo the removal.
 func (m *Mem) releaseLocked(n *inode) {
 	if n.links == 0 && n.handles == 0 {
 		n.mu.RLock()
@@ -168,7 +168,7 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 	switch {
 	case newbase == "" || was.dir != nil:
 		return syscall.EEXIST
-	case exists && was == e: // two names of one file: Unix does nothing
+	case exists && was == e: // links to the same file: POSIX specifies a no-op
 		return nil
 	case e.dir != nil && e.dir.contains(to):
 		return syscall.EINVAL

@@ -9,23 +9,23 @@ import (
 	"syscall"
 )
 
-// entry is what a name leads to: a file, a folder, or nothing.
+// entry is the target of a name: a file or a directory. The zero value means that there is none.
 type entry struct {
 	file *inode
 	dir  *dirNode
 }
 
-// folder is a directory of a Mem. Guarded by Mem.mu.
+// dirNode is a directory of a Mem. It is guarded by Mem.mu.
 type dirNode struct {
-	live    map[string]entry // what a lookup sees
-	durable map[string]entry // what the last SyncDir made sure of
+	live    map[string]entry // entries visible to lookups
+	durable map[string]entry // entries that survive any crash
 }
 
 func newDirNode() *dirNode {
 	return &dirNode{live: map[string]entry{}, durable: map[string]entry{}}
 }
 
-// holds reports whether d is f or lies in it.
+// contains reports whether d is f or one of its descendants.
 func (f *dirNode) contains(d *dirNode) bool {
 	if f == d {
 		return true
@@ -38,7 +38,7 @@ func (f *dirNode) contains(d *dirNode) bool {
 	return false
 }
 
-// edit makes a name of a folder lead to an entry; to nothing when the entry is zero.
+// edit sets a name in a directory to an entry, or removes the name if the entry is zero.
 type edit struct {
 	dir  *dirNode
 	name string
@@ -53,15 +53,15 @@ func (e edit) apply(names map[string]entry) {
 	}
 }
 
-// change is one operation on directories that is not durable yet: one edit, or the two of a rename,
-// the target first. Mem.pending has them in the order they happened.
+// change is a directory operation that is not yet durable. It has one edit, or two for a rename,
+// with the target first. Mem.pending holds the changes in chronological order.
 type change struct {
 	edits []edit
-	at    uint64     // when, by the clock of the disk
-	lost  []*dirNode // those whose sync failed and gave it up
+	at    uint64     // value of Mem.clock at the change
+	lost  []*dirNode // directories whose failed sync dropped the change
 }
 
-// renames returns the target and the source of a rename of which neither is durable.
+// renames returns the two edits of c if it is a rename and neither edit is durable yet.
 func (c *change) renames() (target, source edit, ok bool) {
 	if len(c.edits) != 2 {
 		return edit{}, edit{}, false
@@ -69,7 +69,8 @@ func (c *change) renames() (target, source edit, ok bool) {
 	return c.edits[0], c.edits[1], true
 }
 
-// changeLocked carries out edits as one change, to be made durable by a later SyncDir.
+// changeLocked applies edits to the live entries, and records them as one pending change that a
+// later SyncDir makes durable.
 func (m *Mem) changeLocked(edits ...edit) {
 	for _, e := range edits {
 		was := e.dir.live[e.name]
@@ -85,9 +86,10 @@ func (m *Mem) changeLocked(edits ...edit) {
 	m.pending = append(m.pending, &change{edits: edits, at: m.tick()})
 }
 
-// syncDirLocked makes the changes to d durable. A rename out of d takes its target along even if
-// that is in another folder, because no file system loses a file between its two names; a renamed
-// folder takes both along, because it cannot be in two places.
+// syncDirLocked makes the pending changes to d durable. For a rename out of d, the target becomes
+// durable too, even in another directory, because no file system loses a file between its two
+// names. For a renamed directory, syncing either side makes both edits durable, because a directory
+// cannot be in two places.
 func (m *Mem) syncDirLocked(d *dirNode) {
 	was := len(m.pending)
 	for i, c := range m.pending {
@@ -105,13 +107,13 @@ func (m *Mem) syncDirLocked(d *dirNode) {
 		})
 	}
 	if was > 0 {
-		m.tick() // one too many if none of them was of d
+		m.tick() // may be spurious, if no pending change concerned d
 		m.pending = slices.DeleteFunc(m.pending, func(c *change) bool { return len(c.edits) == 0 })
 	}
 }
 
-// supersedeLocked forgets what changes before the i-th had in store for a name whose durable entry
-// e has just decided.
+// supersedeLocked drops the edits in m.pending[:i] that concern the same name as e. e has just
+// become durable, so a crash or a later sync must not apply older edits over it.
 func (m *Mem) supersedeLocked(i int, e edit) {
 	for _, c := range m.pending[:i] {
 		c.edits = slices.DeleteFunc(c.edits, func(o edit) bool {
@@ -120,7 +122,8 @@ func (m *Mem) supersedeLocked(i int, e edit) {
 	}
 }
 
-// locateLocked finds the folder a name is in, and its base name there; that of the root is empty.
+// locateLocked returns the parent directory and the base name of a path. For the root, it returns
+// the root and an empty base name.
 func (m *Mem) locateLocked(name string) (*dirNode, string, error) {
 	if name == "" {
 		return nil, "", syscall.ENOENT
@@ -143,7 +146,7 @@ func (m *Mem) locateLocked(name string) (*dirNode, string, error) {
 	}
 }
 
-// lookupLocked returns what a name leads to.
+// lookupLocked resolves a path to its entry.
 func (m *Mem) lookupLocked(name string) (entry, error) {
 	d, base, err := m.locateLocked(name)
 	if err != nil {
@@ -159,7 +162,7 @@ func (m *Mem) lookupLocked(name string) (entry, error) {
 	return e, nil
 }
 
-// fileLocked returns the file a name leads to.
+// fileLocked resolves a path that must be a file.
 func (m *Mem) fileLocked(name string) (*inode, error) {
 	e, err := m.lookupLocked(name)
 	if err == nil && e.dir != nil {
@@ -168,7 +171,7 @@ func (m *Mem) fileLocked(name string) (*inode, error) {
 	return e.file, err
 }
 
-// folderLocked returns the folder a name leads to.
+// dirLocked resolves a path that must be a directory.
 func (m *Mem) dirLocked(name string) (*dirNode, error) {
 	e, err := m.lookupLocked(name)
 	if err == nil && e.dir == nil {

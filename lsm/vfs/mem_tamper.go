@@ -5,8 +5,8 @@ import (
 	"syscall"
 )
 
-// The methods in this file go behind the back of the code under test: they look at and change what
-// is on the disk, at once and durably, as a failing disk or another program would.
+// The methods in this file bypass the FS interface. They inspect and change the disk immediately
+// and durably, as a failing disk or another program would.
 
 // FlipByte corrupts a file by XORing the byte at off with xor. It changes both the visible and the
 // durable contents, and open handles see the change. It fails with syscall.EINVAL if off is past
@@ -65,7 +65,7 @@ func (m *Mem) WriteFile(name string, data []byte) error {
 	if err != nil {
 		return &fs.PathError{Op: "write", Path: name, Err: err}
 	}
-	d, base, _ := m.locateLocked(name) // createLocked has found it
+	d, base, _ := m.locateLocked(name) // cannot fail after createLocked
 	e := edit{d, base, entry{file: n}}
 	e.apply(d.durable)
 	m.supersedeLocked(len(m.pending), e)

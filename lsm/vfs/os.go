@@ -16,15 +16,15 @@ import (
 // os.File.Sync, which on macOS also flushes the drive's cache.
 var OS FS = osFS{}
 
-type osFS struct{ in *osDir } // the directory that it stays in; nil for OS
+type osFS struct{ in *osDir } // in is the directory pinned by OpenDir; nil for OS
 
 func (s osFS) Create(name string) (File, error) {
 	return asFile(s.openFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC))
 }
 
-// Open leaves reading ahead to the system. Tried and lost: to say that reads will be at random
-// (posix_fadvise). Those of a tree five times the memory were no faster, and loading it a fifth
-// slower, since compaction then waits for each of its reads.
+// Open keeps the kernel's default read-ahead. Advising random access with posix_fadvise does not
+// speed up reads of a database five times the size of memory, and makes loading it 20% slower,
+// because compaction then waits for each read.
 func (s osFS) Open(name string) (File, error) {
 	f, err := s.openFile(name, os.O_RDONLY)
 	if err != nil {
@@ -98,12 +98,13 @@ func (s osFS) Size(name string) (int64, error) {
 	return info.Size(), nil
 }
 
-// Lock uses flock, which belongs to the open file and not to the process: a second Lock within the
-// process is refused like one from outside, and the kernel releases it however the process ends.
-// It takes no right to write: who may only read the file must see too that it is locked.
+// Lock uses flock, which belongs to the open file rather than the process. A second Lock in the
+// same process therefore fails like one in another process, and the kernel releases the lock
+// however the process ends. Lock does not need write permission, so that a user who may only read
+// the database also detects the lock.
 //
-// The directory that s stays in is locked with it, where that can be done: people remove lock files
-// by hand.
+// If s is pinned to a directory, Lock also locks that directory where possible, because operators
+// sometimes delete lock files by hand.
 func (s osFS) Lock(name string) (io.Closer, error) {
 	f, denied := s.openFile(name, os.O_RDWR|os.O_CREATE)
 	if errors.Is(denied, fs.ErrPermission) || errors.Is(denied, syscall.EROFS) {
@@ -122,23 +123,23 @@ func (s osFS) Lock(name string) (io.Closer, error) {
 	_ = f.file.Close()
 	if err == unix.EWOULDBLOCK {
 		err = ErrLocked
-	} else if denied != nil { // NFS locks only what it may write
+	} else if denied != nil { // NFS needs write access for an exclusive lock
 		return nil, denied
 	}
 	return nil, &fs.PathError{Op: "lock", Path: name, Err: err}
 }
 
-// lock is a file held by flock, and its directory, if not nil.
+// lock holds an flock on the file f, and on the directory in unless that is nil.
 type lock struct {
 	f  *osFile
 	in *osDir
 }
 
-// Close unlocks before it closes: a child being forked at this moment still shares the open file,
-// and would keep the lock until its exec.
+// Close unlocks explicitly before it closes the file. A child process that is being forked shares
+// the open file, and would keep the lock until it calls exec.
 func (l lock) Close() error {
 	if l.in != nil {
-		_ = l.in.flock(unix.LOCK_UN) // fails where it could not be locked
+		_ = l.in.flock(unix.LOCK_UN) // fails if the directory could not be locked
 	}
 	err := l.f.flock(unix.LOCK_UN)
 	if closeErr := l.f.file.Close(); err == nil {
@@ -151,7 +152,7 @@ func (l lock) Close() error {
 type osFile struct {
 	file        *os.File
 	raw         syscall.RawConn
-	checkLinked bool // a Sync must find that it has a name still
+	checkLinked bool // Sync fails if the file has been unlinked
 }
 
 func (s osFS) openFile(name string, flag int) (*osFile, error) {
@@ -170,12 +171,12 @@ func (s osFS) openFile(name string, flag int) (*osFile, error) {
 	}
 	of := &osFile{file: f, raw: raw}
 	if s.in != nil && flag&os.O_RDWR != 0 {
-		of.checkLinked = of.control("stat", checkLinked) == nil // some file systems count no names
+		of.checkLinked = of.control("stat", checkLinked) == nil // some file systems count no links
 	}
 	return of, nil
 }
 
-// asFile keeps a nil *osFile from becoming a File that is not nil.
+// asFile converts the result of openFile, so that a nil *osFile does not become a non-nil File.
 func asFile(f *osFile, err error) (File, error) {
 	if err != nil {
 		return nil, err
@@ -203,8 +204,9 @@ func (f *osFile) flock(how int) error {
 	return f.control("flock", func(fd int) error { return unix.Flock(fd, how) })
 }
 
-// control runs a system call on the descriptor. It goes through the RawConn because that holds the
-// descriptor: a concurrent Close cannot hand the number to another file meanwhile.
+// control runs a system call on the file's descriptor, and retries it on EINTR. It uses the
+// RawConn, which holds a reference to the descriptor, so that a concurrent Close cannot let another
+// file reuse the number.
 func (f *osFile) control(op string, call func(fd int) error) error {
 	var callErr error
 	err := f.raw.Control(func(fd uintptr) {
@@ -214,7 +216,7 @@ func (f *osFile) control(op string, call func(fd int) error) error {
 			}
 		}
 	})
-	if err != nil { // the one reason there is
+	if err != nil { // Control fails only if the file is closed
 		return &fs.PathError{Op: op, Path: f.file.Name(), Err: os.ErrClosed}
 	}
 	return callErr

@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// osDir is an open directory of the operating system. Names in it are looked up from its
-// descriptor, and all others as the system always does.
+// osDir is a directory pinned by OpenDir. The directory and its direct children are resolved
+// through its descriptor. All other paths are resolved as usual.
 type osDir struct {
 	*osFile
-	name string // as it was opened, clean
+	name string // cleaned path at the time of OpenDir
 }
 
 // OpenDir implements DirOpener.
@@ -27,8 +27,8 @@ func (s osFS) OpenDir(dir string) (FS, io.Closer, error) {
 	return osFS{in: &osDir{f, filepath.Clean(dir)}}, f, nil
 }
 
-// at calls a system call with the descriptor that a name is looked up from, and with the rest of
-// the name.
+// at runs a system call of the *at family, with the directory descriptor and the relative path that
+// resolve name. If d is nil or name is not in d, it passes AT_FDCWD and name.
 func (d *osDir) at(op, name string, call func(dirfd int, name string) error) error {
 	base := ""
 	if d != nil && filepath.Clean(name) == d.name {
@@ -46,11 +46,11 @@ func (d *osDir) at(op, name string, call func(dirfd int, name string) error) err
 	}
 }
 
-// errRemoved is what a sync fails with when the file has no name any more: nobody will find again
-// what it holds.
+// errRemoved is returned by a sync of an unlinked file, whose data could not be found after a
+// restart.
 var errRemoved = errors.New("the file was removed while it was in use")
 
-// asPathError gives the error of a system call the name that it lacks.
+// asPathError adds the operation and path to a bare errno, errRemoved or errNotRegular.
 func asPathError(op, name string, err error) error {
 	if _, ok := err.(syscall.Errno); ok || err == errRemoved || err == errNotRegular {
 		return &fs.PathError{Op: op, Path: name, Err: err}
@@ -58,7 +58,7 @@ func asPathError(op, name string, err error) error {
 	return err
 }
 
-// groupAccess returns the bits of the directory's mode that say what its group may do there.
+// groupAccess returns the group permission bits of the directory, or 0 if they are unknown.
 func (d *osDir) groupAccess() fs.FileMode {
 	var info unix.Stat_t
 	if d == nil || d.control("stat", func(fd int) error { return unix.Fstat(fd, &info) }) != nil {
@@ -67,8 +67,9 @@ func (d *osDir) groupAccess() fs.FileMode {
 	return fs.FileMode(info.Mode) & 0o070
 }
 
-// open makes files for the owner, and for the group as far as the directory is: who shares one need
-// not do so again with each file in it.
+// open opens a file. A new file is accessible to its owner, and to the group as far as the
+// directory is, so that sharing a directory also shares the files in it. perm is ignored for new
+// files.
 func (d *osDir) open(name string, flag int, perm fs.FileMode) (*os.File, error) {
 	if flag&os.O_CREATE != 0 {
 		perm = 0o600 | d.groupAccess()&0o060
@@ -98,11 +99,11 @@ func (d *osDir) size(name string) (int64, error) {
 	return info.Size, nil
 }
 
-// remove removes an empty directory too, as os.Remove does.
+// remove removes a file or an empty directory, like os.Remove.
 func (d *osDir) remove(name string) error {
 	return asPathError("remove", name, d.at("remove", name, func(dirfd int, base string) error {
 		err := unix.Unlinkat(dirfd, base, 0)
-		if err != unix.EISDIR && err != unix.EPERM { // what Linux and others say of a directory
+		if err != unix.EISDIR && err != unix.EPERM { // a directory: EISDIR on Linux, else EPERM
 			return err
 		}
 		if dirErr := unix.Unlinkat(dirfd, base, unix.AT_REMOVEDIR); dirErr != unix.ENOTDIR {
@@ -129,7 +130,7 @@ func (d *osDir) removeFile(name string) error {
 
 func isDir(info *unix.Stat_t) bool { return info.Mode&unix.S_IFMT == unix.S_IFDIR }
 
-// rename never replaces a directory, as os.Rename does not.
+// rename refuses to replace a directory, like os.Rename.
 func (d *osDir) rename(oldname, newname string) error {
 	return bothAt("rename", d, oldname, d, newname,
 		func(a int, oldname string, b int, newname string) error {
@@ -152,7 +153,7 @@ func link(from osFS, oldname string, to osFS, newname string) error {
 		})
 }
 
-// bothAt is at for a system call with two names.
+// bothAt is osDir.at for a system call that takes two paths.
 func bothAt(op string, from *osDir, oldname string, to *osDir, newname string,
 	call func(olddirfd int, oldname string, newdirfd int, newname string) error) error {
 	err := from.at(op, oldname, func(a int, oldbase string) error {

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Sync is fdatasync. It leaves out the modification time, which would cost one more write to the
-// journal of the file system for every sync of a file that does not grow.
+// Sync calls fdatasync. Unlike fsync, it does not persist the modification time, which would add a
+// journal write to every sync of a file that does not grow.
 func (f *osFile) Sync() error {
 	sync := unix.Fdatasync
 	if f.checkLinked {
@@ -26,8 +26,9 @@ func syncLinked(fd int) error {
 	return checkLinked(fd)
 }
 
-// hasName fails if the open file has been removed. It asks for what the system has in memory, which
-// never blocks, so Go's scheduler need not be told: that took half as long as a fast sync.
+// checkLinked returns errRemoved if the open file has been unlinked. It reads only cached
+// attributes and never blocks, so it uses a raw system call. Notifying the Go scheduler would cost
+// half as much as a fast sync.
 func checkLinked(fd int) error {
 	var info unix.Statx_t
 	var noName byte
@@ -43,7 +44,7 @@ func checkLinked(fd int) error {
 	return nil
 }
 
-// SyncDir is fsync: to leave anything out would have to be right for directories too.
+// SyncDir calls fsync, because the metadata that fdatasync may skip could matter for a directory.
 func (s osFS) SyncDir(dir string) error {
 	f, err := s.openFile(dir, os.O_RDONLY)
 	if err != nil {
@@ -66,13 +67,13 @@ func StartWriting(f File, off, n int64) {
 	}
 }
 
-// mediumFile reads by O_DIRECT. To drop the file from the cache before and after each read instead
-// (posix_fadvise) would take it from those who use it.
+// directFile reads with O_DIRECT. Evicting the file with posix_fadvise before and after each read
+// would also reach the disk, but would take the cached pages away from other readers.
 type directFile struct{ *osFile }
 
 func (s osFS) openDirect(name string) (File, error) {
 	f, err := s.openFile(name, os.O_RDONLY|unix.O_DIRECT)
-	if errors.Is(err, syscall.EINVAL) { // not on this file system
+	if errors.Is(err, syscall.EINVAL) { // the file system does not support O_DIRECT
 		return s.Open(name)
 	}
 	if err != nil {
@@ -81,7 +82,8 @@ func (s osFS) openDirect(name string) (File, error) {
 	return directFile{f}, nil
 }
 
-// ReadAt does without O_DIRECT from where that is refused.
+// ReadAt turns off O_DIRECT for the file if a direct read is rejected, and completes the read
+// through the page cache.
 func (f directFile) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.osFile.ReadAt(p, off)
 	if !errors.Is(err, syscall.EINVAL) {
@@ -98,8 +100,8 @@ func (f directFile) ReadAt(p []byte, off int64) (int, error) {
 	return n + more, err
 }
 
-// StatInode implements InodeStater. The number of an inode is used again, also by the copy of a
-// whole disk; with the moment of its birth, which no program can set, it is not.
+// StatInode implements InodeStater. Inode numbers alone are not unique: they are reused, and recur
+// in a copy of a whole disk. The ID therefore includes the birth time, which no program can set.
 func (s osFS) StatInode(name string) (Inode, error) {
 	var info unix.Statx_t
 	err := s.in.at("stat", name, func(dirfd int, base string) error {

@@ -35,7 +35,7 @@ func (s osFS) SyncDir(dir string) error {
 // StartWriting does nothing on this platform.
 func StartWriting(File, int64, int64) {}
 
-// hasName fails if the open file has been removed.
+// checkLinked returns errRemoved if the open file has been unlinked.
 func checkLinked(fd int) error {
 	var info unix.Stat_t
 	if err := unix.Fstat(fd, &info); err != nil {

@@ -5,11 +5,12 @@ import "sync"
 // space counts the bytes of all files of a Mem against its capacity.
 type space struct {
 	mu    sync.Mutex
-	limit int64 // negative: none
+	limit int64 // negative means unlimited
 	used  int64
 }
 
-// resize accounts for a file going from one size to another, or reports that it does not fit.
+// resize accounts for a change in a file's size. It returns false, and changes nothing, if the
+// growth would exceed the limit.
 func (s *space) resize(from, to int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -20,15 +21,15 @@ func (s *space) resize(from, to int64) bool {
 	return true
 }
 
-// restore counts the bytes of a file that is back, whether they fit or not.
+// restore accounts for a file whose removal was undone, even if that exceeds the limit.
 func (s *space) restore(bytes int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.used += bytes
 }
 
-// grow reserves what a write of [off, end) to a file of size bytes adds to it and returns how many
-// bytes of the write fit.
+// grow reserves the space for a write of [off, end) to a file of the given size. It returns the
+// number of bytes of the write that fit.
 func (s *space) grow(size, off, end int64) int {
 	if end <= size {
 		return int(end - off)
@@ -38,7 +39,7 @@ func (s *space) grow(size, off, end int64) int {
 	if s.limit >= 0 {
 		end = min(end, size+max(s.limit-s.used, 0))
 	}
-	if end <= off { // not even the gap before it
+	if end <= off { // the space runs out before off
 		return 0
 	}
 	s.used += max(end-size, 0)

@@ -61,11 +61,12 @@ type FS interface {
 // os.ErrClosed, although zero-length reads and writes may succeed. A File has no current position,
 // so every read and write takes a byte offset.
 type File interface {
-	// ReadAt is io.ReaderAt: fewer bytes than asked come with an error, io.EOF at the end.
+	// ReadAt implements io.ReaderAt. A short read returns an error, which is io.EOF at the end of
+	// the file.
 	io.ReaderAt
 
-	// WriteAt is io.WriterAt. Writing past the end grows the file, a gap reads as zeros. When it
-	// fails, any part of p may have been written.
+	// WriteAt implements io.WriterAt. Writing past the end extends the file, and any gap reads as
+	// zeros. After a failure, any part of p may have been written.
 	io.WriterAt
 
 	// Size returns the current size in bytes.

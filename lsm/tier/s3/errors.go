@@ -16,7 +16,7 @@ import (
 	"kvd/lsm/tier"
 )
 
-// reasons says in plain words what a store refuses a request for, by the code of its answer.
+// reasons maps S3 error codes to messages for the user.
 var reasons = map[string]string{
 	minio.NoSuchBucket: "no such bucket; create it or correct its name",
 
@@ -38,7 +38,7 @@ const (
 	expired    = "the session token has expired; obtain new credentials"
 )
 
-// isWrongRegion reports whether a request was signed for, or sent to, another region than the
+// isWrongRegion reports whether a request was signed for, or sent to, a region other than the
 // bucket's.
 func isWrongRegion(r minio.ErrorResponse) bool {
 	switch r.Code {
@@ -49,7 +49,7 @@ func isWrongRegion(r minio.ErrorResponse) bool {
 	return r.StatusCode == http.StatusMovedPermanently && r.Region != ""
 }
 
-// explainPut is explain for an upload, which a bucket policy may deny for more reasons.
+// translatePut is translate for an upload, which a bucket policy may deny for additional reasons.
 func (s *Store) translatePut(ctx context.Context, name string, err error) error {
 	explained := s.translate(ctx, name, err)
 	if minio.ToErrorResponse(err).Code != minio.AccessDenied {
@@ -59,8 +59,8 @@ func (s *Store) translatePut(ctx context.Context, name string, err error) error 
 		"class, set sse=, sse-kms-key-id= or storage-class= in the URL", explained)
 }
 
-// explain gives an error its meaning for a [tier.Store], and says it in plain words. It repeats
-// nothing of the request but the name.
+// translate maps a client error to the errors of [tier.Store], with a message for the user. It
+// includes nothing from the request except the object name.
 func (s *Store) translate(ctx context.Context, name string, err error) error {
 	if err == nil {
 		return nil
@@ -105,10 +105,11 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 		at, response.Message, response.Code)
 }
 
-// unanswered is the meaning of an error that is not the store's.
+// transportError translates an error that is not an S3 error response. TLS configuration errors are
+// permanent. All others become tier.ErrAway.
 func transportError(err error) error {
 	if request, ok := errors.AsType[*url.Error](err); ok {
-		err = request.Err // without the address, which is long
+		err = request.Err // drop the URL, which is long
 	}
 	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)

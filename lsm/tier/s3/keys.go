@@ -40,15 +40,15 @@ func Keys() (*credentials.Credentials, error) {
 		}
 	}
 	keys := credentials.New(&keyFile{path: file})
-	_, err := keys.GetWithContext(nil) // a mistake in it is told before anything is asked
+	_, err := keys.GetWithContext(nil) // report a bad file before the first request
 	return keys, err
 }
 
 var errNoKeys = errors.New("no object store credentials found: set AWS_ACCESS_KEY_ID and " +
 	"AWS_SECRET_ACCESS_KEY, or add them to ~/.aws/credentials")
 
-// keyFile is a file of access keys. It is read anew every now and then, so that a program which
-// runs for months uses the keys of today.
+// keyFile is a credentials.Provider that reads an AWS credentials file. It rereads the file after
+// keyReloadInterval, so that a long-running process picks up rotated keys.
 type keyFile struct {
 	path string
 	read time.Time
@@ -75,7 +75,7 @@ func (f *keyFile) RetrieveWithCredContext(
 	v, err = (&credentials.FileAWSCredentials{Filename: f.path, Profile: profile}).
 		RetrieveWithCredContext(cc)
 	if err != nil || v.AccessKeyID == "" || v.SecretAccessKey == "" {
-		// The reason may quote the file.
+		// Omit err, because it may quote secrets from the file.
 		return v, fmt.Errorf("%s has no access key for profile %q", f.path, profile)
 	}
 	f.read = time.Now()

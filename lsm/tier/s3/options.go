@@ -59,7 +59,7 @@ func (o *Options) Check() error {
 	return err
 }
 
-// endpoint checks the options that locate the bucket and returns where the store is.
+// endpoint validates the options that locate the bucket, and returns the endpoint's URL.
 func (o *Options) endpoint() (*url.URL, error) {
 	at, err := url.Parse(cmp.Or(o.Endpoint, amazon))
 	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" ||

@@ -31,11 +31,11 @@ import (
 )
 
 const (
-	// attempts is how often a request is sent, which takes a second or two. Callers that can wait
-	// longer retry [tier.ErrAway] themselves.
+	// maxAttempts is how many times a request is sent, which takes a second or two in total.
+	// Callers that can wait longer retry [tier.ErrAway] themselves.
 	maxAttempts = 5
 
-	tailBytes = 4 << 10 // of an object that was written are read back
+	tailBytes = 4 << 10 // bytes at the end of an upload that are read back
 )
 
 // Store is a [tier.Store] backed by an S3 bucket.
@@ -44,8 +44,8 @@ type Store struct {
 	endpoint *url.URL
 	put      minio.PutObjectOptions
 	conns    transport
-	prefix   string // empty or with a slash at its end
-	where    string // for errors
+	prefix   string // empty, or ends with a slash
+	where    string // bucket and host, for error messages
 
 	client atomic.Pointer[client]
 }
@@ -81,13 +81,14 @@ func open(o Options, conns transport) (*Store, error) {
 		return nil, err
 	}
 	region, isGuess := o.Region, false
-	if region == "" && s3utils.GetRegionFromURL(*at) == "" { // else minio-go takes the host's
+	if region == "" && s3utils.GetRegionFromURL(*at) == "" { // otherwise minio-go uses the host's
 		region, isGuess = o.DefaultRegion, o.DefaultRegion != ""
 	}
 	return s, s.useRegion(region, isGuess)
 }
 
-// useRegion replaces the client. With an empty region it asks the store for the bucket's.
+// useRegion replaces the client with one for region. If region is empty, the new client asks the
+// store for the bucket's region.
 func (s *Store) useRegion(region string, isGuess bool) error {
 	c, err := minio.New(s.endpoint.Host, &minio.Options{Creds: s.options.Keys,
 		Secure: s.endpoint.Scheme == "https", Region: region, Transport: validating{s.conns},
@@ -134,7 +135,8 @@ func (s *Store) Put(ctx context.Context, name string, r io.ReaderAt, size int64)
 	return s.verifyUpload(ctx, name, r, size)
 }
 
-// check reads back the size and the end of an object that was written.
+// verifyUpload reads back the size and the last tailBytes of an uploaded object, and compares them
+// with the source.
 func (s *Store) verifyUpload(ctx context.Context, name string, r io.ReaderAt, size int64) error {
 	stored, err := s.Size(ctx, name)
 	if err != nil {
@@ -174,7 +176,7 @@ func (s *Store) ReadAt(ctx context.Context, name string, p []byte, off int64) er
 		return fmt.Errorf("%s: %s ends before byte %d: %w", s.where, name, end, io.ErrUnexpectedEOF)
 	}
 	if _, err := io.ReadFull(body, p); err != nil {
-		return s.translate(ctx, name, err) // broken off: the object is longer
+		return s.translate(ctx, name, err) // the response was truncated, not the object
 	}
 	return nil
 }
@@ -184,7 +186,7 @@ func (s *Store) ReadAt(ctx context.Context, name string, p []byte, off int64) er
 func (s *Store) Size(ctx context.Context, name string) (int64, error) {
 	body, got, err := s.get(ctx, name, 0, 1)
 	if errors.Is(err, io.ErrUnexpectedEOF) {
-		return 0, nil // not even a first byte
+		return 0, nil // the object is empty
 	}
 	if err != nil {
 		return 0, err
@@ -192,10 +194,10 @@ func (s *Store) Size(ctx context.Context, name string) (int64, error) {
 	return got.total, body.Close()
 }
 
-// part is which bytes of an object an answer has.
+// byteRange holds the start offset of a response and the total size of the object.
 type byteRange struct{ from, total int64 }
 
-// get asks for a part of an object. The caller closes the body.
+// get requests size bytes of an object, starting at off. The caller must close the body.
 func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	io.ReadCloser, byteRange, error) {
 	var o minio.GetObjectOptions
@@ -214,7 +216,7 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	}
 	got, ok := parseRange(header.Get("Content-Range"))
 	if !ok && off == 0 && info.Size >= 0 {
-		got, ok = byteRange{total: info.Size}, true // the whole object begins with the part
+		got, ok = byteRange{total: info.Size}, true // the store sent the whole object
 	}
 	if !ok || got.from != off {
 		_ = body.Close()
@@ -224,7 +226,7 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	return body, got, nil
 }
 
-// parseRange reads "bytes 5-9/100".
+// parseRange parses a Content-Range header, such as "bytes 5-9/100".
 func parseRange(s string) (p byteRange, ok bool) {
 	s, ok = strings.CutPrefix(s, "bytes ")
 	span, total, slash := strings.Cut(s, "/")

@@ -37,7 +37,7 @@ func newTransport(caFile string) (*http.Transport, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the CA bundle of the object store: %w", err)
 	}
-	roots := t.TLSClientConfig.RootCAs // set if SSL_CERT_FILE is
+	roots := t.TLSClientConfig.RootCAs // non-nil if SSL_CERT_FILE is set
 	if roots == nil {
 		if roots, err = x509.SystemCertPool(); err != nil {
 			roots = x509.NewCertPool()
@@ -110,11 +110,11 @@ func isS3Listing(start []byte) bool {
 	}
 }
 
-// silence is how long a connection may move no byte in either direction. A slow store is waited
-// for, a dead one is not.
+// idleTimeout is how long a connection may transfer nothing in either direction. Unlike a request
+// timeout, it tolerates a slow store and still detects a dead one.
 const idleTimeout = time.Minute
 
-// dial makes a connection that fails when it has been silent for too long.
+// dial opens a connection that fails after idleTimeout without traffic.
 func dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	d := net.Dialer{Timeout: 10 * time.Second}
 	c, err := d.DialContext(ctx, network, addr)
@@ -124,8 +124,8 @@ func dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	return &idleTimeoutConn{c}, nil
 }
 
-// watched is a connection whose reads and writes are given more time by each byte that moves: while
-// a long upload is under way, its reader waits for the answer.
+// idleTimeoutConn extends both deadlines on every read and write. Writes must extend the read
+// deadline too, because the transport is already waiting for the response during a long upload.
 type idleTimeoutConn struct{ net.Conn }
 
 func (c *idleTimeoutConn) Read(p []byte) (int, error) {

@@ -55,7 +55,7 @@ func Check(where string) error {
 	return p.s3.Check()
 }
 
-// place is what a URL says: a directory, or else a bucket.
+// location is a parsed URL. It names a directory if dir is set, and otherwise a bucket.
 type location struct {
 	dir string
 	s3  s3.Options
@@ -63,7 +63,7 @@ type location struct {
 
 const forms = "must be s3://BUCKET/PREFIX, file:///DIR or /DIR"
 
-// parse reads a URL. Its errors do not repeat it: somebody may have written a secret into it.
+// parse parses a URL. Its errors do not quote the URL, because it might contain a secret.
 func parse(where string) (p location, err error) {
 	if filepath.IsAbs(where) {
 		return location{dir: where}, nil
