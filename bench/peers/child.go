@@ -13,21 +13,22 @@ import (
 	"time"
 )
 
-// childVariable carries the config of a child process, which runs one session and prints its
-// records on stdout, a JSON object per line.
+// childVariable is the environment variable that carries the config of a child process. The child
+// runs one session and prints its records on stdout, one JSON object per line.
 const childVariable = "KVD_PEERS_SESSION"
 
-// record is one thing a child says.
+// record is one message from a child process to its parent.
 type record struct {
 	Name  string  `json:",omitempty"` // a row or a fact
 	Value float64 `json:",omitempty"`
-	CPU   float64 `json:",omitempty"` // microseconds of processor per operation of a row
-	GC    float64 `json:",omitempty"` // percent of that which the Go collector took
-	Took  float64 `json:",omitempty"` // seconds, of a slow write
+	CPU   float64 `json:",omitempty"` // CPU microseconds per operation of a row
+	GC    float64 `json:",omitempty"` // percentage of CPU spent in garbage collection
+	Took  float64 `json:",omitempty"` // duration of a slow write, in seconds
 	Note  string  `json:",omitempty"`
 }
 
-// childMain runs the session named by the environment; false means this process is no child.
+// childMain runs the session that the environment describes. It returns false if this process is
+// not a child.
 func childMain() bool {
 	encoded, ok := os.LookupEnv(childVariable)
 	if !ok {
@@ -67,14 +68,14 @@ func runChild(encoded []byte, out io.Writer) error {
 	return s.engine.run(s)
 }
 
-// measured is what one engine gave in one round.
+// measured holds the results of one engine in one round.
 type measured struct {
 	Engine string
 	Round  int
 	Keys   int
 	Cells  map[string]float64 // rows and facts
-	CPU    map[string]float64 // rows: microseconds of processor per operation
-	GC     map[string]float64 // rows: percent of that which the Go collector took
+	CPU    map[string]float64 // by row: CPU microseconds per operation
+	GC     map[string]float64 // by row: percentage of CPU time spent in GC
 	Notes  []string
 	Failed string `json:",omitempty"`
 }
@@ -87,9 +88,9 @@ func newMeasured(c config) measured {
 	}
 }
 
-// runSession runs one engine for one round in a process of its own, so that neither memory nor the
-// state of a garbage collector passes from one to the next. Touching memory is done there too: a
-// process keeps the peak of the one it was forked from.
+// runSession runs one engine for one round in a separate process, so that engines share neither
+// memory nor garbage collector state. Pretouching runs in a child as well, because a process
+// inherits the peak RSS of its parent.
 func runSession(ctx context.Context, c config, progress func(record),
 ) (_ measured, fail error) {
 	m := newMeasured(c)

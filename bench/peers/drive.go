@@ -13,23 +13,23 @@ import (
 	"kvd/bench"
 )
 
-// The loops here are closed and read the clock once in 64 operations, unlike those of kvd/bench,
-// which read it twice per operation: with engines that answer in 300 ns the clock would be a
-// quarter of what is compared. Keys and values are made inside the clock, alike for everyone; the
-// header of the report says what that costs.
+// clockEvery is the number of operations between clock reads. The closed loops in this file differ
+// from those of kvd/bench, which read the clock twice per operation. For an engine that responds in
+// 300 ns, that would be a quarter of the measured time. Keys and values are generated inside the
+// timed region for every engine, and the report's header gives that cost.
 const clockEvery = 64
 
-// sampleEvery is how many reads go by between two whose value is checked byte by byte. That the
-// key was found, or was not, is checked at every read.
+// sampleEvery is the number of reads between full checks of a value. Every read checks whether the
+// key was found.
 const sampleEvery = 64
 
-// data is what all engines are given: it follows from the seed alone.
+// data is the data set that every engine receives. It is generated deterministically from the seed.
 type data struct {
 	keys       uint64
 	space      *bench.Keyspace
 	values     *bench.Values
 	zipf       bench.Zipf
-	second     bench.Permutation // the order of overwrite
+	second     bench.Permutation // key order of the overwrite row
 	seed       uint64
 	valueBytes int
 }
@@ -50,7 +50,7 @@ func newData(c config) (*data, error) {
 	}, nil
 }
 
-// order gives the number of the i-th key to write.
+// order returns the number of the i-th key to write.
 type order func(i uint64) bench.Number
 
 func (d *data) ascending() order { return d.space.Loaded }
@@ -63,27 +63,27 @@ func (d *data) overwriting() order {
 
 func (d *data) random(salt uint64) *rand.Rand { return bench.NewRand(d.seed, salt) }
 
-// buffers returns room for a key and a value, for one goroutine.
+// buffers returns a key buffer and a value buffer for one goroutine.
 func (d *data) buffers() (key, value []byte) {
 	return bench.NewBuffer(0), bench.NewBuffer(d.valueBytes)
 }
 
-// outcome of a timed loop.
+// outcome is the result of a timed loop.
 type outcome struct {
 	ops  uint64
 	took time.Duration
 	used usage
 }
 
-// cpuMicros is the processor time of one operation. It hardly depends on what else the machine
-// does, so it is what to look at when the machine was not idle.
+// cpuMicros returns the CPU time per operation. It is nearly independent of other load, so it is
+// the better metric on a machine that was not idle.
 func (o outcome) cpuMicros() float64 { return o.used.cpu.Seconds() * 1e6 / float64(max(o.ops, 1)) }
 
 func (o outcome) rate() float64 { return float64(o.ops) / max(o.took.Seconds(), 1e-9) }
 
-// write puts every key once, in the given order, shared out to writers by residue. It stops early
-// after limit, which only engines meet that are slow by design; with one writer the keys written
-// are then the first outcome.ops of the order.
+// write puts every key once, in the given order, dividing the keys among the writers round-robin.
+// It stops early after limit, which only engines that are slow by design reach. With one writer,
+// the keys written are then the first outcome.ops of the order.
 func (d *data) write(t store, writers int, o order, version uint64,
 	limit time.Duration,
 ) (outcome, error) {
@@ -106,7 +106,7 @@ func (d *data) write(t store, writers int, o order, version uint64,
 	})
 }
 
-// rest writes what write left over, outside the clock.
+// rest writes the keys that write did not reach. It is not timed.
 func (d *data) rest(t store, o order, version, done uint64) error {
 	var key, value []byte
 	pair := func(i int) ([]byte, []byte) {
@@ -127,7 +127,8 @@ func (d *data) rest(t store, o order, version, done uint64) error {
 	return nil
 }
 
-// writeFor puts random keys for a time, reading the clock at each: for writes that sync.
+// writeFor puts random keys until limit has passed. It reads the clock before every write, so it is
+// meant for synced writes.
 func (d *data) writeFor(t store, writers int, version uint64,
 	limit time.Duration,
 ) (outcome, error) {
@@ -152,12 +153,12 @@ func (d *data) writeFor(t store, writers int, version uint64,
 type reader struct {
 	*data
 	t        store
-	low, top uint64 // versions a value may have
+	low, top uint64 // range of valid value versions
 	random   *rand.Rand
 	drawn    []bench.Number // Zipfian numbers, drawn before the clock starts
 	count    uint64
 	key, buf []byte
-	_        [128]byte // no cache line is shared with the next reader
+	_        [128]byte // padding against false sharing between readers
 }
 
 func (d *data) newReader(t store, low, top, salt uint64) *reader {
@@ -169,7 +170,7 @@ func (d *data) newReader(t store, low, top, salt uint64) *reader {
 // operation is what a reader repeats.
 type operation func(*reader) error
 
-// readFor repeats op in readers goroutines for a time.
+// readFor repeats op in the given number of goroutines until limit has passed.
 func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint64,
 	zipfian bool, op operation,
 ) (outcome, error) {
@@ -193,7 +194,8 @@ func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint6
 	})
 }
 
-// draw makes a million Zipfian numbers. Drawing inside the clock would cost two powers per read.
+// draw precomputes a million Zipfian numbers. Generating them in the timed loop would add two
+// exponentiations to every read.
 func (r *reader) draw() {
 	r.drawn = make([]bench.Number, 1<<20)
 	for i := range r.drawn {
@@ -209,7 +211,7 @@ func readZipfian(r *reader) error {
 	return r.read(r.t.Get, r.drawn[r.count%uint64(len(r.drawn))])
 }
 
-// getter is the shape of Target.Get.
+// getter is the signature of Target.Get.
 type getter = func(dst, key []byte) ([]byte, bool, error)
 
 func (r *reader) read(get getter, n bench.Number) error {
@@ -240,7 +242,7 @@ func (r *reader) check(n bench.Number, value []byte) error {
 	return nil
 }
 
-// missWith reads keys that do not exist.
+// missWith returns an operation that reads keys that do not exist.
 func missWith(get getter) operation {
 	return func(r *reader) error {
 		n := r.space.Missing(r.random.Uint64N(r.keys))
@@ -256,10 +258,11 @@ func missWith(get getter) operation {
 	}
 }
 
-// seekPairs is how many pairs a short scan reads: the one it seeks and the next ten.
+// seekPairs is the length of a short scan: the pair that it seeks and the next ten.
 const seekPairs = 11
 
-// seekTen makes an iterator, seeks a key that exists, moves on ten times and drops the iterator.
+// seekTen creates an iterator, seeks to an existing key, advances ten times and closes the
+// iterator.
 func seekTen(r *reader) error {
 	i := r.random.Uint64N(r.keys)
 	n := r.space.Loaded(i)
@@ -282,7 +285,7 @@ func seekTen(r *reader) error {
 	return bad
 }
 
-// pair checks that a scan met the key it should.
+// pair checks that a scan returned the expected key and a valid value.
 func (r *reader) pair(want bench.Number, key, value []byte) error {
 	if n, ok := r.space.Parse(key); !ok || n != want {
 		return fmt.Errorf("peers: scan met key %q, not %s", key, r.space.AppendKey(nil, want))
@@ -313,8 +316,8 @@ func (d *data) scanAll(t store, readers int, low, top uint64) (outcome, error) {
 	})
 }
 
-// pacer lets a writer make so many writes per second. It sleeps only when it is a millisecond
-// ahead: shorter sleeps are not kept, and a writer that fell behind makes up for it.
+// pacer limits a writer to rate writes per second. It sleeps only when the writer is at least a
+// millisecond ahead, because shorter sleeps are inaccurate. A writer that falls behind catches up.
 type pacer struct {
 	start time.Time
 	rate  float64 // 0: full speed
@@ -330,8 +333,8 @@ func (p pacer) wait(done uint64) {
 	}
 }
 
-// beside runs one reader, timed at each read, next to one writer of so many writes per second; 0 is
-// full speed.
+// beside runs one reader concurrently with one writer, and records the latency of every read. pace
+// is the write rate per second, or 0 for full speed.
 func (d *data) beside(t store, limit time.Duration, low, version uint64, pace float64,
 ) (reads, writes outcome, latency *hdrhistogram.Histogram, err error) {
 	latency = hdrhistogram.New(1, int64(time.Minute), 3)
@@ -369,11 +372,11 @@ func (d *data) beside(t store, limit time.Duration, low, version uint64, pace fl
 	return reads, writes, latency, err
 }
 
-// parallel runs fn in n goroutines and sums what they did; the time ends with the last of them.
+// parallel runs fn in n goroutines and sums their operation counts. Timing ends with the last one.
 func parallel(n int, fn func(w int, start time.Time) (uint64, error)) (outcome, error) {
 	var all sync.WaitGroup
 	done, errs := make([]uint64, n), make([]error, n)
-	runtime.GC() // the garbage of the row before is no part of this one
+	runtime.GC() // do not charge this row for the previous row's garbage
 	start, used := time.Now(), usedNow()
 	for w := range n {
 		all.Go(func() { done[w], errs[w] = fn(w, start) })

@@ -9,32 +9,31 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hiccups measures how long the machine keeps somebody waiting who wants next to nothing: on each
-// processor a thread of the otherwise idle parent process sleeps for a millisecond, again and
-// again. What it oversleeps, because a virtual processor was taken away or the kernel was busy,
-// somebody who was running there stood still as well, and no engine can be blamed for. (The idea is
-// that of jHiccup.)
+// hiccups measures scheduling pauses of the machine, as jHiccup does. On each processor, a thread
+// of the otherwise idle parent process repeatedly sleeps for a millisecond. If it oversleeps,
+// because the virtual CPU was descheduled or the kernel was busy, anything else on that processor
+// was also paused, and the delay is not the engine's fault.
 type hiccups struct {
-	// Of whoever hears the child.
-	done chan struct{} // nil while there is no watch
+	// Owned by the goroutine that reads the child's records.
+	done chan struct{} // nil while not monitoring
 	all  sync.WaitGroup
-	slow []span // writes that the child found slow
+	slow []span // slow writes reported by the child
 
 	mu     sync.Mutex
-	pauses []span // of all processors, since the watch began
+	pauses []span // pauses on all processors since start
 }
 
-// span is a time, in seconds of Unix time.
+// span is an interval, in seconds since the Unix epoch.
 type span struct{ from, to float64 }
 
 func (s span) seconds() float64 { return s.to - s.from }
 
 const (
 	nap   = time.Millisecond
-	pause = 5 * time.Millisecond // overslept by less is nothing
+	pause = 5 * time.Millisecond // shorter delays are ignored
 )
 
-// start begins to note what is overslept by more than least.
+// start begins recording pauses that are longer than least.
 func (h *hiccups) start(least time.Duration) {
 	h.stop()
 	done := make(chan struct{})
@@ -44,7 +43,7 @@ func (h *hiccups) start(least time.Duration) {
 	}
 }
 
-// stop ends the watch, if there is one.
+// stop ends the monitoring, if it is running.
 func (h *hiccups) stop() {
 	if h.done != nil {
 		close(h.done)
@@ -54,10 +53,10 @@ func (h *hiccups) stop() {
 }
 
 func (h *hiccups) run(cpu int, least time.Duration, done chan struct{}) {
-	runtime.LockOSThread() // and never unlocked: the thread ends with the goroutine
+	runtime.LockOSThread() // never unlocked, so the pinned thread exits with the goroutine
 	var only unix.CPUSet
 	only.Set(cpu)
-	_ = unix.SchedSetaffinity(0, &only) // refused, it watches whatever processor there is
+	_ = unix.SchedSetaffinity(0, &only) // on failure, the thread runs unpinned
 	sleep := unix.NsecToTimespec(int64(nap))
 	for {
 		select {
@@ -78,20 +77,20 @@ func (h *hiccups) run(cpu int, least time.Duration, done chan struct{}) {
 
 func seconds(t time.Time) float64 { return float64(t.UnixNano()) / 1e9 }
 
-// A child says when it is to be watched, and what it found slow.
+// Names of the records with which a child starts and stops the monitoring, and reports slow writes.
 const (
 	watchBegins = "watch begins"
 	watchEnds   = "watch ends"
 	watchSlow   = "slow write"
 )
 
-// watch has the parent process look out for hiccups until the function that it returns is called.
+// watch makes the parent process monitor hiccups until the returned function is called.
 func (s *session) watch() (end func()) {
 	s.emit(record{Name: watchBegins})
 	return func() { s.emit(record{Name: watchEnds}) }
 }
 
-// hear takes a record of the child; ok says that it was for the watch.
+// hear handles a record from the child, and reports whether it was one of the watch records.
 func (h *hiccups) hear(r record, cells map[string]float64) (ok bool) {
 	switch r.Name {
 	case watchBegins:
@@ -115,11 +114,11 @@ func longest(spans []span) (most float64) {
 	return most
 }
 
-// blamed counts the writes that would have been slow without the pauses that they met.
+// blamed counts the writes that are still slow after subtracting the pauses that overlap them.
 func blamed(writes, pauses []span, slow float64) (n int) {
 	slices.SortFunc(pauses, func(a, b span) int { return int(1e6 * (a.from - b.from)) })
 	for _, w := range writes {
-		left, seen := w.seconds(), w.from // seen: up to here pauses are counted
+		left, seen := w.seconds(), w.from // pauses before seen are already subtracted
 		for _, p := range pauses {
 			if over := min(p.to, w.to) - max(p.from, seen); over > 0 {
 				left -= over

@@ -8,17 +8,17 @@ import (
 	"kvd/bench"
 )
 
-// longestSettle bounds the wait for background work after writing more than memory holds.
+// longestSettle bounds the wait for background work after writing a database larger than memory.
 const longestSettle = time.Hour
 
-// largeReads are the rows that read a tree larger than memory.
+// largeReads are the rows that read a database larger than memory.
 var largeReads = []struct {
 	row     string
 	readers int
 }{{rowLargeRead1, 1}, {rowLargeRead16, 16}, {rowLargeRead64, 64}}
 
-// stageLarge loads a tree that memory does not hold, reads it and overwrites it. No step goes
-// through the whole tree but the load, and what a block takes to read is what is measured.
+// stageLarge loads, reads and overwrites a database larger than memory. Only the load touches all
+// of the data, so the reads measure the cost of fetching blocks from disk.
 func (s *session) stageLarge(open opener) error {
 	return s.fresh(open, s.base, "large", func(t store, dir string) error {
 		if err := s.loadLarge(t, dir, rowLargeLoad); err != nil {
@@ -35,8 +35,8 @@ func (s *session) stageLarge(open opener) error {
 	})
 }
 
-// loadLarge puts every key in random order and waits for the end of background work. An empty row
-// is none.
+// loadLarge puts every key in random order and waits for background work to finish. It reports the
+// rate as row, unless row is empty.
 func (s *session) loadLarge(t store, dir, row string) error {
 	whole := true
 	all, err := s.amplify(dir, "load", func() (outcome, error) {
@@ -59,7 +59,8 @@ func (s *session) loadLarge(t store, dir, row string) error {
 	return s.verify(t, s.shuffled(), s.keys, 1, 1)
 }
 
-// readLarge fills the caches with a cell of random reads and measures by numbers of readers.
+// readLarge warms the caches with random reads for s.Cell, and then measures each number of
+// readers.
 func (s *session) readLarge(t store) error {
 	if !s.wants(rowLargeRead1, rowLargeRead16, rowLargeRead64) {
 		return nil
@@ -102,9 +103,9 @@ func (s *session) overwriteLarge(t store, dir, row string) error {
 	return s.verify(t, s.shuffled(), s.keys, 1, 2)
 }
 
-// amplify runs fn, which writes, and waits until background work is over. It tells how many bytes
-// went to the device for each byte of key and value that fn wrote, and how many lie there for each
-// of all pairs. The outcome includes the background work.
+// amplify runs fn, which writes, and waits for background work to finish. It reports the write
+// amplification (bytes sent to the device per byte that fn wrote) and the space amplification
+// (bytes on disk per byte of live data). The returned outcome includes the background work.
 func (s *session) amplify(dir, what string, fn func() (outcome, error)) (outcome, error) {
 	written := writtenBytes()
 	o, err := fn()
@@ -122,12 +123,12 @@ func (s *session) amplify(dir, what string, fn func() (outcome, error)) (outcome
 	s.fact(what+settleSuffix, took.Seconds())
 	s.fact(what+writeSuffix, float64(writtenBytes()-written)/(pair*float64(max(o.ops, 1))))
 	s.fact(what+spaceSuffix, float64(diskBytes(dir))/(pair*float64(s.keys)))
-	syscall.Sync() // what reads next shall not compete with dirty pages
+	syscall.Sync() // keep writeback from competing with later reads
 	return o, nil
 }
 
-// writtenBytes is what this process and the children it has waited for sent to the device so far.
-// Pages of files that were deleted before they got there do not count.
+// writtenBytes returns the bytes that this process and its reaped children have sent to the device.
+// It excludes pages of files that were deleted before writeback.
 func writtenBytes() int64 {
 	return int64(number(field("/proc/self/io", "write_bytes")) -
 		number(field("/proc/self/io", "cancelled_write_bytes")))

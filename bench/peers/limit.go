@@ -14,15 +14,15 @@ import (
 	"time"
 )
 
-// memoryGroup is a memory cgroup for one child. What the kernel caches of the child's files counts
-// like what the child allocates, so no engine reads from the page cache what it may not hold.
+// memoryGroup is a memory cgroup for one child. The child's page cache counts toward the limit like
+// its allocations, so an engine cannot use the page cache to exceed its memory budget.
 type memoryGroup struct {
 	Dir  string
-	Knob string // the file that takes the limit
+	Knob string // name of the control file that sets the limit
 }
 
-// newMemoryGroup makes a group that may use so many bytes, of cgroup v1 or v2, whichever has the
-// memory controller here.
+// newMemoryGroup creates a cgroup that is limited to the given number of bytes. It uses cgroup v1
+// or v2, whichever provides the memory controller.
 func newMemoryGroup(bytes int64) (*memoryGroup, error) {
 	root, swap := "/sys/fs/cgroup/memory", "memory.swappiness"
 	g := &memoryGroup{Knob: "memory.limit_in_bytes"}
@@ -38,7 +38,7 @@ func newMemoryGroup(bytes int64) (*memoryGroup, error) {
 	if err := g.set(bytes); err != nil {
 		return nil, errors.Join(err, g.remove())
 	}
-	_ = g.write(swap, 0) // the file is absent where there is no swap to forbid
+	_ = g.write(swap, 0) // disable swap; the file is absent if there is none
 	return g, nil
 }
 
@@ -46,7 +46,7 @@ func (g *memoryGroup) write(name string, v int64) error {
 	return os.WriteFile(filepath.Join(g.Dir, name), []byte(strconv.FormatInt(v, 10)), 0o644)
 }
 
-// set changes the limit; the kernel drops cached pages to get there.
+// set changes the limit. The kernel evicts cached pages to meet a lower one.
 func (g *memoryGroup) set(bytes int64) error {
 	if err := g.write(g.Knob, bytes); err != nil {
 		return fmt.Errorf("peers: limiting memory: %w", err)
@@ -54,14 +54,14 @@ func (g *memoryGroup) set(bytes int64) error {
 	return nil
 }
 
-// command is program, which enters the group before its first instruction.
+// command returns a command that joins the cgroup and then executes program.
 func (g *memoryGroup) command(ctx context.Context, program string) *exec.Cmd {
 	const enter = `echo $$ >"$1" && exec "$0"`
 	return exec.CommandContext(ctx, "/bin/sh", "-c", enter, program,
 		filepath.Join(g.Dir, "cgroup.procs"))
 }
 
-// explain adds to the error of a child that the kernel killed one of the group for its memory.
+// explain annotates a child's error if the OOM killer ended a process in the cgroup.
 func (g *memoryGroup) explain(err error) error {
 	for _, name := range []string{"memory.oom_control", "memory.events"} {
 		for line := range strings.Lines(contents(filepath.Join(g.Dir, name))) {
@@ -73,7 +73,8 @@ func (g *memoryGroup) explain(err error) error {
 	return err
 }
 
-// remove takes the group away. The kernel needs a moment after the last process has gone.
+// remove deletes the cgroup. It retries because the cgroup stays busy briefly after its last
+// process has exited.
 func (g *memoryGroup) remove() error {
 	err := syscall.Rmdir(g.Dir)
 	for try := 0; err == syscall.EBUSY && try < 50; try++ {
@@ -86,7 +87,7 @@ func (g *memoryGroup) remove() error {
 	return nil
 }
 
-// killable makes the end of a context end what the command started too.
+// killable makes cancellation of cmd's context kill its whole process group.
 func killable(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }

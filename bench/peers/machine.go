@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// machine says where and how the table was made.
+// machine describes the machine and the build that produced a report.
 type machine struct {
 	CPU        string
 	Cores      int
@@ -20,11 +20,11 @@ type machine struct {
 	Kernel     string
 	Go         string
 	GOMAXPROCS int
-	Build      string // settings of the binary that change speed
+	Build      string // build settings that affect speed
 	Load       string // load average when the run began
 	Versions   map[string]string
-	WriteNanos float64 // what making one key and value costs the harness
-	ReadNanos  float64 // what choosing and making one key costs
+	WriteNanos float64 // harness time to generate one key and value
+	ReadNanos  float64 // harness time to choose and generate one key
 }
 
 func describe(d *data) machine {
@@ -61,7 +61,7 @@ func describe(d *data) machine {
 	return m
 }
 
-// harnessNanos measures what is inside the clock and not the engine's.
+// harnessNanos measures the per-operation overhead of the harness inside the timed loops.
 func (d *data) harnessNanos() (write, read float64) {
 	const count = 200_000
 	var key, value []byte
@@ -80,10 +80,9 @@ func (d *data) harnessNanos() (write, read float64) {
 	return write, float64(time.Since(start)) / count
 }
 
-// pretouch makes the machine hand over bytes of memory, so that the first row of an engine does not
-// pay for pages that a virtual machine has never touched, or has given back since they were freed.
-// That doubled the time of the fastest first rows in some rounds. It takes at most half of what is
-// available.
+// pretouch faults in the given amount of memory, up to half of what is available, and releases it.
+// In a virtual machine, the first access to a page that the host has not backed, or has reclaimed,
+// is expensive. Without pretouch, that can double the time of an engine's first rows.
 func pretouch(bytes int64) (int64, error) {
 	kb, err := strconv.ParseInt(firstField(field("/proc/meminfo", "MemAvailable")), 10, 64)
 	if err != nil {
@@ -109,7 +108,7 @@ func pretouch(bytes int64) (int64, error) {
 	return touched, nil
 }
 
-// busyTime is how long all cores together were busy since boot, in units of 10 ms.
+// busyTime returns the total busy time of all cores since boot, with a resolution of 10 ms.
 func busyTime() time.Duration {
 	fields := strings.Fields(contents("/proc/stat"))
 	busy := int64(0)
@@ -121,7 +120,7 @@ func busyTime() time.Duration {
 	return time.Duration(busy) * 10 * time.Millisecond
 }
 
-// residentMegabytes is the memory of this process.
+// residentMegabytes returns the resident set size of this process.
 func residentMegabytes() float64 {
 	kb, err := strconv.ParseFloat(firstField(field("/proc/self/status", "VmRSS")), 64)
 	if err != nil {
@@ -130,7 +129,7 @@ func residentMegabytes() float64 {
 	return kb * 1024 / 1e6
 }
 
-// field is the value of the first line "name : value" of a file of /proc.
+// field returns the value of the first "name : value" line in a file under /proc.
 func field(path, name string) string {
 	lines := bufio.NewScanner(strings.NewReader(contents(path)))
 	for lines.Scan() {

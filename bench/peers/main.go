@@ -13,15 +13,15 @@ import (
 	"time"
 )
 
-// leastKeys is the smallest tree of which a figure means anything.
+// leastKeys is the smallest number of keys that gives meaningful results.
 const leastKeys = 1000
 
-// plan is the command line.
+// plan holds the parsed command line.
 type plan struct {
 	config
 	engines        []string
 	rounds         int
-	sizes          []int // numbers of keys to load one after the other
+	sizes          []int // key counts to run, in order
 	json, markdown string
 }
 
@@ -86,7 +86,7 @@ func parse(args []string) (plan, error) {
 	p.CacheBytes, p.MemtableBytes, p.Pretouch = cacheMB<<20, memtableMB<<20, pretouchGB<<30
 	p.Limit = limitMB << 20
 	if p.Large {
-		p.Pretouch = 0 // what it would touch is dropped for file pages anyway
+		p.Pretouch = 0 // the page cache would reclaim the touched memory anyway
 	}
 	sizes, err := sizes(scale)
 	if err != nil {
@@ -154,8 +154,8 @@ func split(s string) []string {
 	return strings.Split(s, ",")
 }
 
-// run measures everything and prints the table. An engine that fails loses its cells, not the
-// table; the error says so at the end.
+// run measures all engines and prints the report. If an engine fails, its remaining cells stay
+// empty, and run returns the error after printing the report.
 func run(ctx context.Context, p plan) error {
 	if p.Dir == "" {
 		dir, err := os.MkdirTemp("", "peers")
@@ -189,8 +189,8 @@ func run(ctx context.Context, p plan) error {
 	return errors.Join(failures...)
 }
 
-// rotate runs the rounds. Each starts with another engine, so that none is always first after a
-// pause or always last on a full disk.
+// rotate runs the rounds. It rotates the order of the engines between rounds, so that no engine is
+// always first after a pause or always last on a full disk.
 func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 	start := time.Now()
 	for round := range p.rounds {
@@ -202,7 +202,7 @@ func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 			c.Round = round + 1
 			c.Engine = p.engines[(i+round*max(1, len(p.engines)/2))%len(p.engines)]
 			c.Dir = filepath.Join(p.Dir, c.Engine)
-			syscall.Sync() // dirty pages of the one before are not this one's
+			syscall.Sync() // flush the previous engine's dirty pages
 			if c.Pretouch > 0 {
 				if _, err := runSession(ctx, c, func(record) {}); err != nil {
 					return append(failures, err)

@@ -9,7 +9,7 @@ import (
 	"text/tabwriter"
 )
 
-// report is everything that was measured, as it is written to --json.
+// report holds all measurements, in the form that --json writes.
 type report struct {
 	Machine  machine
 	Config   config
@@ -19,15 +19,15 @@ type report struct {
 	Measured []measured
 }
 
-// spread is the figures of one engine in one row over the rounds.
+// spread summarizes the results of one engine in one row across rounds.
 type spread struct{ median, low, high float64 }
 
-// spreadOf gives false when no round has the figure.
+// spreadOf returns false if no round has a result for the row.
 func (r *report) spreadOf(engine, name string) (spread, bool) {
 	return r.over(engine, func(m measured) (float64, bool) { v, ok := m.Cells[name]; return v, ok })
 }
 
-// cpuOf is spreadOf for processor time.
+// cpuOf is spreadOf for CPU time.
 func (r *report) cpuOf(engine, name string) (spread, bool) {
 	return r.over(engine, func(m measured) (float64, bool) { v, ok := m.CPU[name]; return v, ok })
 }
@@ -51,17 +51,17 @@ func (r *report) over(engine string, of func(measured) (float64, bool)) (spread,
 	return spread{median, all[0], all[len(all)-1]}, true
 }
 
-// ours is the column the ratios are about; rival is the peer that has a ratio of its own.
+// ours is the engine that all ratios refer to. rival is the peer that gets its own ratio column.
 const (
 	ours  = "kvd"
 	rival = "pebble"
 )
 
-// even is how far from 1 a ratio may be and still say nothing.
+// even is the largest deviation of a ratio from 1 that counts as a tie.
 const even = 0.03
 
-// ratios of one row: how many times better ours is than the best peer and than the rival. Zero is
-// unknown.
+// ratios compares ours with the best peer and with rival in one row. Above 1, ours is better. Zero
+// means unknown.
 type ratios struct {
 	best, rival float64
 	bestName    string
@@ -92,7 +92,7 @@ func (r *report) ratiosOf(line row) ratios {
 	return out
 }
 
-// mark says at a glance who is ahead of the best peer.
+// mark summarizes the ratio to the best peer in one word.
 func mark(ratio float64) string {
 	switch {
 	case ratio == 0:
@@ -105,7 +105,7 @@ func mark(ratio float64) string {
 	return "even"
 }
 
-// table is a grid of text, the first line of which is its head.
+// table is a grid of text whose first row is the header.
 type table [][]string
 
 func (r *report) measuredRows() []row {
@@ -138,7 +138,7 @@ func (r *report) main() table {
 	return t
 }
 
-// heading stars the engines that load in a stronger class than ours does.
+// heading adds an asterisk to engines that load with stronger durability than ours.
 func (r *report) heading(name string) string {
 	if e, err := engineNamed(name); err == nil && e.loadClass() != buffered {
 		return name + "*"
@@ -176,7 +176,8 @@ func (r *report) spreads() table {
 	return t
 }
 
-// costs is the table of processor time, whose ratio too is above 1 where ours is better.
+// costs returns the table of CPU time per operation. Its ratio is also above 1 where ours is
+// better.
 func (r *report) costs() table {
 	head := append([]string{"CPU us per operation"}, r.Engines...)
 	t := table{append(head, rival+"/"+ours)}
@@ -198,8 +199,8 @@ func (r *report) costs() table {
 	return t
 }
 
-// collected is the table of the Go collector's share. It tells what memory that is handed out and
-// dropped costs beside the work itself.
+// collected returns the table of the garbage collector's share of CPU time, which shows the cost of
+// an engine's allocations.
 func (r *report) collected() table {
 	t := table{append([]string{"GC % of CPU"}, r.Engines...)}
 	tenths := func(v float64) string { return fmt.Sprintf("%.1f", v) }
@@ -229,7 +230,7 @@ func (r *report) factsTable() table {
 	return t
 }
 
-// cells is a line of medians; false when no engine has the figure.
+// cells returns a table row with each engine's median, and whether any engine has a result.
 func (r *report) cells(title string, format func(float64) string,
 	of func(measured) (float64, bool),
 ) (line []string, any bool) {
@@ -253,7 +254,7 @@ func ratio(v float64) string {
 	return fmt.Sprintf("%.2f", v)
 }
 
-// significant prints three digits.
+// significant formats v with about three significant digits.
 func significant(v float64) string {
 	switch {
 	case v >= 100:
@@ -264,7 +265,7 @@ func significant(v float64) string {
 	return fmt.Sprintf("%.2f", v)
 }
 
-// header is what a reader needs before a figure means anything.
+// header returns the lines that describe the machine, the data and each engine's settings.
 func (r *report) header() []string {
 	m, c := r.Machine, r.Config
 	lines := []string{
@@ -304,7 +305,7 @@ func limited(bytes int64) string {
 	return fmt.Sprintf("at most %d MiB", bytes>>20)
 }
 
-// notes are what went otherwise than planned, each once.
+// notes returns the report's footnotes, such as failures and skipped rows, without duplicates.
 func (r *report) notes() []string {
 	out := []string{
 		"* has no buffered class: its unsynced rows survive kill -9, ours need not",
@@ -347,7 +348,7 @@ func (r *report) notes() []string {
 	return out
 }
 
-// tables in the order in which they are printed.
+// tables returns the tables in the order in which they are printed.
 func (r *report) tables() []table {
 	if r.Config.Scale {
 		return []table{r.scaleTable()}
@@ -359,7 +360,7 @@ func (r *report) tables() []table {
 	return append(t, r.costs(), r.collected(), r.factsTable())
 }
 
-// charts are drawn with characters, below the tables.
+// charts returns the text charts that are printed below the tables.
 func (r *report) charts() []string {
 	if !r.Config.Scale {
 		return nil

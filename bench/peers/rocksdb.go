@@ -40,8 +40,8 @@ func rocksdbEngine() *engine {
 const dbBench = "db_bench"
 
 // runRocksDB drives db_bench through the same stages as runStore. Its keys are eight binary bytes
-// and padding and its values come from its own generator, of the same sizes and about the same
-// compressibility; it makes both inside its clock, as the harness here does.
+// plus padding, and its values come from its own generator, with the same sizes and about the same
+// compressibility. Like this harness, db_bench generates both inside the timed region.
 func runRocksDB(s *session) error {
 	if _, err := exec.LookPath(dbBench); err != nil {
 		s.note("%s is not installed (Debian: rocksdb-tools)", dbBench)
@@ -116,9 +116,9 @@ func (s *session) rocksFill(benchmark, row string, flags ...string) error {
 	return nil
 }
 
-// rocksTree is stageTree. One process loads, reads what the load left, compacts and reads again;
-// overwriting and reading beside a writer need other thread counts, so each opens the same
-// directory anew.
+// rocksTree is the db_bench equivalent of stageTree. One process loads, reads, compacts and reads
+// again. Overwriting and reading during writes need other thread counts, so each reopens the
+// directory in a new process.
 func rocksTree(s *session) error {
 	dir := filepath.Join(s.Dir, "tree")
 	defer os.RemoveAll(dir)
@@ -146,14 +146,14 @@ func rocksTree(s *session) error {
 	}
 	for _, p := range plan {
 		if p.benchmark == "waitforcompaction" {
-			continue // prints no figure
+			continue // prints no result
 		}
 		if len(cells) == 0 || cells[0].name != p.benchmark {
 			return fmt.Errorf("peers: db_bench printed nothing for %s", p.benchmark)
 		}
 		s.show(p.row, cells[0].rate)
 		if p.row == rowMissCompact {
-			s.show(rowMissLastLevel, cells[0].rate) // its Get asks every filter anyway
+			s.show(rowMissLastLevel, cells[0].rate) // RocksDB's Get always checks every filter
 		}
 		cells = cells[1:]
 	}
@@ -195,7 +195,7 @@ func (s *session) seconds(d time.Duration) string {
 	return fmt.Sprintf("--duration=%d", max(1, int(math.Ceil(d.Seconds()))))
 }
 
-// dbBench runs benchmarks in one process and returns what each printed.
+// dbBench runs benchmarks in one db_bench process and returns the result of each.
 func (s *session) dbBench(dir, benchmarks string, flags ...string) ([]dbBenchCell, error) {
 	args := append([]string{
 		"--benchmarks=" + benchmarks,
@@ -215,7 +215,7 @@ func (s *session) dbBench(dir, benchmarks string, flags ...string) ([]dbBenchCel
 		"--max_background_jobs=2",
 		"--level_compaction_dynamic_level_bytes=1",
 	}, flags...)
-	if err := os.MkdirAll(s.Dir, 0o755); err != nil { // db_bench makes the last part only
+	if err := os.MkdirAll(s.Dir, 0o755); err != nil { // db_bench does not create parents
 		return nil, err
 	}
 	var out, progress bytes.Buffer
@@ -245,11 +245,11 @@ func (s *session) dbBench(dir, benchmarks string, flags ...string) ([]dbBenchCel
 type dbBenchCell struct {
 	name             string
 	rate, seconds    float64
-	found, looked    int64   // of "(found of looked found)", both -1 without
+	found, looked    int64   // from "(N of M found)"; both -1 if absent
 	percentile, tail float64 // p99 and p99.9 in microseconds
 	longest          float64 // microseconds
 	slow             float64 // operations that took longer than slowWrite
-	writes           float64 // of the process until then, from "stats"
+	writes           float64 // cumulative writes of the process, from "stats"
 }
 
 var (
@@ -262,7 +262,7 @@ var (
 	dbBenchWrites     = regexp.MustCompile(`^Cumulative writes: (\d+)([KMG]?) writes`)
 )
 
-// parseDBBench reads the figures and the warnings of db_bench's output.
+// parseDBBench extracts the results and warnings from the output of db_bench.
 func parseDBBench(out string) (cells []dbBenchCell, warnings []string) {
 	for line := range strings.Lines(out) {
 		line = strings.TrimSpace(line)
@@ -303,7 +303,7 @@ func parseDBBench(out string) (cells []dbBenchCell, warnings []string) {
 	return cells, warnings
 }
 
-// check is the verification db_bench offers: how many keys its reads found.
+// check verifies the number of keys that the reads found, the only check that db_bench allows.
 func (c dbBenchCell) check() error {
 	switch {
 	case c.looked < 0:
@@ -316,7 +316,7 @@ func (c dbBenchCell) check() error {
 	return fmt.Errorf("peers: db_bench %s found %d of %d", c.name, c.found, c.looked)
 }
 
-// number parses what a pattern of digits matched.
+// number parses a decimal number, and returns 0 if s is invalid.
 func number(s string) float64 {
 	f, err := strconv.ParseFloat(s, 64)
 	if err != nil {

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// rocksLarge is stageLarge. Each number of threads needs a process, which opens the directory anew
-// and reads for a cell before the one that counts, since its cache begins empty.
+// rocksLarge is the db_bench equivalent of stageLarge. Each thread count needs a new process, whose
+// cache starts empty, so it runs readrandom once as a warm-up before the measured run.
 func rocksLarge(s *session) error {
 	dir := filepath.Join(s.Dir, "large")
 	defer os.RemoveAll(dir)
@@ -34,10 +34,10 @@ func rocksLarge(s *session) error {
 	return s.rocksOverwriteLarge(dir, rowLargeOverwrite)
 }
 
-// rocksLoadLarge counts the time from the start of the process until the last table was written,
-// since db_bench does not time background work and sleeps for five seconds to wait for it. It holds
-// the order of the keys in memory, eight bytes for each, which are no memory of the engine's: the
-// limit is higher by so much until the load is over.
+// rocksLoadLarge measures from the start of the process until the last SSTable was written, because
+// db_bench does not time background work and sleeps for five seconds to wait for it. db_bench keeps
+// the key order in memory, at eight bytes per key. That is not the engine's memory, so the limit is
+// raised by that amount during the load.
 func (s *session) rocksLoadLarge(dir, row string) error {
 	all, err := s.amplify(dir, "load", func() (o outcome, err error) {
 		if s.Group != nil {
@@ -63,7 +63,7 @@ func (s *session) rocksLoadLarge(dir, row string) error {
 	return err
 }
 
-// rocksSustained is stageSustained.
+// rocksSustained is the db_bench equivalent of stageSustained.
 func rocksSustained(s *session) error {
 	if !s.wants(sustainedRows(rowSustained)...) {
 		return nil
@@ -108,7 +108,7 @@ func newestTable(dir string) (newest time.Time) {
 	return newest
 }
 
-// windowsOf gathers the lines "second,operations" of db_bench's report file into whole windows.
+// windowsOf averages the "second,operations" lines of db_bench's report file over complete windows.
 func windowsOf(report string, window time.Duration) []float64 {
 	width := max(1, int(window.Seconds()))
 	var out []float64
@@ -117,7 +117,7 @@ func windowsOf(report string, window time.Duration) []float64 {
 		_, ops, ok := strings.Cut(strings.TrimSpace(line), ",")
 		v, err := strconv.ParseFloat(ops, 64)
 		if !ok || err != nil {
-			continue // the head
+			continue // the header line
 		}
 		sum += v
 		if seen++; seen == width {

@@ -10,7 +10,7 @@ type row struct {
 	latency bool
 }
 
-// Names of rows, as --rows takes them and as JSON carries them.
+// Row names, as used by --rows and in the JSON output.
 const (
 	rowFillSeq       = "fillseq"
 	rowFillRandom    = "fillrandom"
@@ -40,7 +40,7 @@ const (
 	rowPacedLatency  = "paced-p99"
 	rowPacedTail     = "paced-p99.9"
 
-	// On request only, for it takes ten minutes.
+	// Run only on request, because it takes ten minutes.
 	rowSustained = "sustained"
 
 	rowLargeLoad      = "large-load"
@@ -53,7 +53,7 @@ const (
 	rowScalePut = "scale-put"
 )
 
-// rows are the lines of the table that this run can have.
+// rows returns the rows that this configuration can produce.
 func (c *config) rows() []row {
 	if c.Scale {
 		return []row{
@@ -102,7 +102,7 @@ func (c *config) rows() []row {
 	return append(lines, sustainedLines(rowSustained, "sustained overwrite")...)
 }
 
-// selection is the set of rows asked for: names or parts of names.
+// selection is the set of requested rows, given as names or substrings of names.
 type selection []string
 
 func (s selection) has(name string) bool {
@@ -117,7 +117,7 @@ func (s selection) has(name string) bool {
 	return false
 }
 
-// Facts are figures beside the rows: sizes and times that explain them.
+// Facts are supplementary measurements, such as sizes and times, that help to explain the rows.
 const (
 	factSettle      = "settle s"
 	factCompact     = "compact s"
@@ -129,7 +129,7 @@ const (
 	factCollector   = "GC % of CPU, all"
 )
 
-// Facts of loading and of overwriting a tree for long.
+// Facts of the large load and the sustained overwrite.
 const (
 	settleSuffix = " settle s"
 	writeSuffix  = " write amplification"

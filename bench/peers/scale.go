@@ -9,8 +9,8 @@ import (
 	"text/tabwriter"
 )
 
-// stageScale measures one read and one write of a compacted tree. The run repeats it over trees of
-// growing size, with the same cache and memtable.
+// stageScale measures the mean time of a read and of a write in a compacted database. The run
+// repeats it for each size in --scale, with the same cache and memtable.
 func (s *session) stageScale(open opener) error {
 	return s.fresh(open, s.base, "scale", func(t store, dir string) error {
 		o, err := s.write(t, 1, s.shuffled(), 1, s.Cap)
@@ -23,18 +23,18 @@ func (s *session) stageScale(open opener) error {
 		if err := s.compact(t, dir, longestSettle); err != nil {
 			return err
 		}
-		// A scan fills the cache if it holds the tree, and if not the reads after it do.
+		// The scan warms the cache if the database fits in it. Otherwise the first reads do.
 		if _, err := t.Scan(nil, -1, func(_, _ []byte) bool { return true }); err != nil {
 			return err
 		}
-		for range 2 { // the first is not counted
+		for range 2 { // the first pass is a warm-up
 			if o, err = s.readFor(t, 1, s.Cell, 1, 1, false, readUniform); err != nil {
 				return err
 			}
 		}
 		s.show(rowScaleGet, 1e9/o.rate())
 		version, all := uint64(1), outcome{}
-		for all.took < s.Cell { // a small tree is overwritten more than once
+		for all.took < s.Cell { // a small database is overwritten more than once
 			version++
 			if o, err = s.write(t, 1, s.overwriting(), version, s.Cell-all.took); err != nil {
 				return err
@@ -47,7 +47,7 @@ func (s *session) stageScale(open opener) error {
 	})
 }
 
-// rocksScale is stageScale.
+// rocksScale is the db_bench equivalent of stageScale.
 func rocksScale(s *session) error {
 	dir := filepath.Join(s.Dir, "scale")
 	defer os.RemoveAll(dir)
@@ -63,7 +63,7 @@ func rocksScale(s *session) error {
 	return nil
 }
 
-// sizes parses the numbers of keys of --scale.
+// sizes parses the key counts of --scale.
 func sizes(s string) ([]int, error) {
 	var out []int
 	for _, part := range split(s) {
@@ -84,7 +84,7 @@ func (r *report) scaled(engine, row string, keys int) (float64, bool) {
 	return v.median, ok
 }
 
-// scaleTable has a line for each number of keys.
+// scaleTable returns a table with one row per key count.
 func (r *report) scaleTable() table {
 	head := []string{"keys"}
 	for _, e := range r.Engines {
@@ -107,7 +107,7 @@ func (r *report) scaleTable() table {
 	return t
 }
 
-// scaleChart draws a bar for each engine and number of keys, all of a row to one scale.
+// scaleChart draws one bar per engine and key count, all to the same scale.
 func (r *report) scaleChart(title, row string) string {
 	const width = 50
 	longest := 0.0

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// config says what to run. It travels to the child processes as JSON.
+// config describes what to run. It is passed to child processes as JSON.
 type config struct {
 	Engine        string
 	Round         int
@@ -18,20 +18,20 @@ type config struct {
 	CacheBytes    int64
 	MemtableBytes int64
 	Rows          selection
-	Cell          time.Duration // of rows that run for a time
-	Cap           time.Duration // after which a row that runs by count is cut off
+	Cell          time.Duration // duration of each time-based row
+	Cap           time.Duration // time limit of each count-based row
 	Dir           string
 	Seed          uint64
-	Pretouch      int64 // not zero: touch so much memory and run no engine
-	Large         bool  // the rows of a tree larger than memory instead of the ordinary ones
-	Scale         bool  // the rows of one size of a tree that grows
+	Pretouch      int64 // if nonzero, only touch this many bytes and run no engine
+	Large         bool  // run the larger-than-memory rows instead of the usual ones
+	Scale         bool  // run the rows of --scale for one size
 	Sustain       time.Duration
 	Pace          float64      // writes per second of a paced writer
 	Limit         int64        // bytes of memory a session may use; 0: no limit
-	Group         *memoryGroup `json:",omitempty"` // what limits it
+	Group         *memoryGroup `json:",omitempty"` // the cgroup that enforces Limit
 }
 
-// session is one engine in one round: it runs in a process of its own.
+// session runs one engine for one round, in its own process.
 type session struct {
 	config
 	*data
@@ -56,7 +56,7 @@ func newSession(c config) (*session, error) {
 	return s, nil
 }
 
-// wants reports whether any of the rows was asked for and makes sense in this engine.
+// wants reports whether any of the rows was requested and applies to this engine.
 func (s *session) wants(names ...string) bool {
 	for _, n := range names {
 		if s.Rows.has(n) && s.engine.row(n) {
@@ -66,14 +66,14 @@ func (s *session) wants(names ...string) bool {
 	return false
 }
 
-// show emits a row if it was asked for.
+// show emits a row if it was requested.
 func (s *session) show(name string, value float64) {
 	if s.wants(name) {
 		s.emit(record{Name: name, Value: value})
 	}
 }
 
-// showRate emits a row that ran here, with what it cost.
+// showRate emits the rate of a row that ran in this process, with its CPU cost.
 func (s *session) showRate(name string, o outcome) {
 	if s.wants(name) {
 		share := o.used.collectorPercent()
@@ -83,12 +83,13 @@ func (s *session) showRate(name string, o outcome) {
 
 func (s *session) fact(name string, value float64) { s.emit(record{Name: name, Value: value}) }
 
-// note says something that the reader of the table must know.
+// note emits a footnote for the report.
 func (s *session) note(format string, a ...any) {
 	s.emit(record{Note: fmt.Sprintf(format, a...)})
 }
 
-// runStore runs all rows on an engine of this process. Each stage has a fresh directory.
+// runStore runs all stages on an engine that is linked into this process. Each stage uses a new
+// directory.
 func runStore(s *session, open opener) error {
 	stages := []func(opener) error{
 		s.stageSequential, s.stageSystem, s.stageWriters, s.stageTree, s.stageSynced,
@@ -101,7 +102,7 @@ func runStore(s *session, open opener) error {
 		stages = []func(opener) error{s.stageScale}
 	}
 	for _, stage := range stages {
-		debug.FreeOSMemory() // what an earlier stage left is no part of this one
+		debug.FreeOSMemory() // do not charge this stage for earlier ones
 		if err := stage(open); err != nil {
 			return err
 		}
@@ -110,7 +111,7 @@ func runStore(s *session, open opener) error {
 	return nil
 }
 
-// fresh runs fn on a new store in an empty directory and removes it.
+// fresh runs fn on a new store in an empty directory, and removes the directory afterward.
 func (s *session) fresh(open opener, o settings, name string,
 	fn func(t store, dir string) error,
 ) error {
@@ -124,7 +125,7 @@ func (s *session) fresh(open opener, o settings, name string,
 		return fmt.Errorf("open: %w", err)
 	}
 	if err := fn(t, dir); err != nil {
-		_ = t.Close() // the first error is the one to tell
+		_ = t.Close() // report the first error
 		return fmt.Errorf("%s: %w", name, err)
 	}
 	if err := t.Close(); err != nil {
@@ -147,7 +148,8 @@ func (s *session) stageSequential(open opener) error {
 	})
 }
 
-// stageSystem loads in the class that survives kill -9, where that is another one.
+// stageSystem loads with the durability class that survives kill -9, unless the engine already uses
+// that class for its normal load.
 func (s *session) stageSystem(open opener) error {
 	_, has := s.engine.acks[system]
 	if !s.wants(rowFillSystem) || !has || s.base.Class == system {
@@ -207,8 +209,8 @@ func (s *session) stageSynced(open opener) error {
 	return nil
 }
 
-// stageTree loads in random order and reads what came of it, before and after full compaction,
-// then overwrites it, reads beside a writer, closes, opens and looks once more.
+// stageTree loads keys in random order, and reads them before and after a full compaction. It then
+// overwrites them, reads concurrently with a writer, reopens the database and verifies it.
 func (s *session) stageTree(open opener) error {
 	low, top := uint64(1), uint64(1)
 	fn := func(t store, dir string) error {
@@ -235,7 +237,7 @@ func (s *session) stageTree(open opener) error {
 		[]string{rowFillRandom, rowFillQuiet, rowOverwrite})...) {
 		return nil
 	}
-	// The directory outlives the first store: the second one opens it again.
+	// The directory is opened twice, the second time to verify it after a restart.
 	dir := filepath.Join(s.Dir, "tree")
 	defer os.RemoveAll(dir)
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -249,7 +251,7 @@ func (s *session) stageTree(open opener) error {
 			return fmt.Errorf("open: %w", err)
 		}
 		if err := fn(t, dir); err != nil {
-			_ = t.Close() // the first error is the one to tell
+			_ = t.Close() // report the first error
 			return fmt.Errorf("tree: %w", err)
 		}
 		if err := t.Close(); err != nil {
@@ -303,7 +305,7 @@ func (s *session) compact(t store, dir string, longest time.Duration) error {
 	return nil
 }
 
-// treeRows are the reading rows of one state of the tree; an empty name is no row.
+// treeRows names the read rows for one state of the LSM tree. An empty name skips the row.
 type treeRows struct{ uniform, zipf, miss, filtered, seek, scan string }
 
 var (
@@ -323,7 +325,7 @@ func (r treeRows) all() []string {
 	return names
 }
 
-// readers is how many goroutines read in the rows that only read.
+// readers is the number of goroutines in the read-only rows.
 const readers = 2
 
 func (s *session) readTree(t store, rows treeRows) error {
@@ -364,7 +366,7 @@ func (s *session) readTree(t store, rows treeRows) error {
 	return s.scanFor(t, rows.scan)
 }
 
-// scanFor repeats the full scan until a cell's time is filled.
+// scanFor repeats the full scan until s.Cell has passed.
 func (s *session) scanFor(t store, row string) error {
 	var all outcome
 	for all.took < s.Cell {
@@ -380,7 +382,7 @@ func (s *session) scanFor(t store, row string) error {
 	return nil
 }
 
-// warm brings the tree into the caches: one full scan and a quarter of a cell of random reads.
+// warm fills the caches with one full scan and with random reads for a quarter of s.Cell.
 func (s *session) warm(t store) error {
 	if _, err := s.scanAll(t, 1, 1, 1); err != nil {
 		return err
@@ -389,8 +391,8 @@ func (s *session) warm(t store) error {
 	return err
 }
 
-// changeTree overwrites every key, then reads beside a writer. It returns the versions that values
-// may have afterwards.
+// changeTree overwrites every key, and then reads concurrently with a writer. It returns the range
+// of versions that values may have afterward.
 func (s *session) changeTree(t store) (low, top uint64, err error) {
 	low, top = 1, 1
 	if s.wants(rowOverwrite) {
@@ -427,7 +429,7 @@ func (s *session) changeTree(t store) (low, top uint64, err error) {
 	return low, top, nil
 }
 
-// besideRows are the rows of one reader beside one writer.
+// besideRows names the rows for one reader that runs concurrently with one writer.
 type besideRows struct {
 	reads, writes, latency, tail string
 	pace                         float64 // writes per second, 0: full speed
@@ -442,7 +444,7 @@ func besides(pace float64) []besideRows {
 	}
 }
 
-// besideNames are the names of all rows that read beside a writer.
+// besideNames returns the names of all rows in besides.
 func besideNames() (names []string) {
 	for _, b := range besides(0) {
 		names = append(names, b.all()...)
@@ -450,13 +452,13 @@ func besideNames() (names []string) {
 	return names
 }
 
-// verify reads a thousand of the first count keys of an order, and as many that do not exist, and
-// compares every byte.
+// verify reads up to 1,000 random keys among the first count keys of an order, and checks their
+// values in full. It also reads the same number of keys that must not exist.
 func (s *session) verify(t store, o order, count, low, top uint64) error {
 	r := s.newReader(t, low, top, 3000)
 	miss := missWith(t.Get)
 	for range min(count, 1000) {
-		r.count = 0 // every one is of the sample
+		r.count = 0 // makes read check every value
 		if err := r.read(t.Get, o(r.random.Uint64N(count))); err != nil {
 			return err
 		}

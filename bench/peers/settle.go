@@ -13,15 +13,15 @@ const (
 	quietWindow  = 100 * time.Millisecond
 	quietWindows = 3
 	quietCPU     = 5 * time.Millisecond // per window
-	quietMax     = 90 * time.Second     // of a tree that memory holds
+	quietMax     = 90 * time.Second     // for a database that fits in memory
 )
 
-// settle waits until the engine's background work is over and returns how long that took.
+// settle waits for the engine's background work to finish, and returns how long that took.
 //
-// The rule knows nothing of any engine, so that it is the same for all: the work is over when,
-// for three windows of 100 ms in a row, the process used less than 5 % of a core and no file of
-// the directory appeared, vanished or was written. The windows are not counted. The second
-// result is false when the process was still busy after longest.
+// For fairness, the rule is the same for all engines. The work is finished when, for three
+// consecutive windows of 100 ms, the process used less than 5% of a core and no file in dir was
+// created, removed or modified. Those windows are not counted. The second result is false if the
+// process was still busy after longest.
 func settle(dir string, longest time.Duration) (time.Duration, bool) {
 	start := time.Now()
 	files, cpu, quiet := listing(dir), processCPU(), 0
@@ -44,7 +44,7 @@ func settle(dir string, longest time.Duration) (time.Duration, bool) {
 	}
 }
 
-// quiet is the directory of a store whose Settle follows the rule above.
+// quiet is a store's directory. A store embeds it to implement Settle with settle.
 type quiet string
 
 // Settle returns when the background work is over, or after 90 s.
@@ -55,7 +55,7 @@ func (q quiet) Settle() error {
 	return nil
 }
 
-// listing is the names and times of change below dir as one comparable string.
+// listing returns the names and modification times of the files under dir as a comparable string.
 func listing(dir string) string {
 	var b strings.Builder
 	walk(dir, func(path string, info os.FileInfo) {
@@ -67,7 +67,8 @@ func listing(dir string) string {
 	return b.String()
 }
 
-// diskBytes is what dir occupies: blocks, not lengths, since engines preallocate and truncate.
+// diskBytes returns the disk space that dir uses. It counts allocated blocks rather than file
+// sizes, because engines preallocate and truncate files.
 func diskBytes(dir string) int64 {
 	total := int64(0)
 	walk(dir, func(_ string, info os.FileInfo) {
@@ -80,7 +81,7 @@ func diskBytes(dir string) int64 {
 
 func walk(dir string, visit func(path string, info os.FileInfo)) {
 	_ = filepath.Walk(dir, func(path string, info os.FileInfo, err error) error {
-		if err == nil && !info.IsDir() { // a file may vanish under the walk
+		if err == nil && !info.IsDir() { // a file may be removed during the walk
 			visit(path, info)
 		}
 		return nil

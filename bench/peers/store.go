@@ -6,12 +6,13 @@ import (
 	"kvd/bench"
 )
 
-// class says what an acknowledged write survives. Throughput may only be compared within one
-// class, so every engine states its own for each and the report prints them.
+// class is a durability class, which defines the failures that an acknowledged write survives.
+// Throughput is comparable only within one class, so each engine describes how it implements each
+// class, and the report prints those descriptions.
 type class uint8
 
 const (
-	// buffered: the write sits in a buffer of the process; a kill -9 may lose the last of them.
+	// buffered: the write is in a buffer of the process; kill -9 may lose the most recent writes.
 	buffered class = iota
 	// system: the operating system has the write; it survives kill -9, not power loss.
 	system
@@ -21,27 +22,27 @@ const (
 
 func (c class) String() string { return [...]string{"buffered", "system", "synced"}[c] }
 
-// settings are what every engine gets alike.
+// settings are the options that every engine receives.
 type settings struct {
 	Class         class
 	CacheBytes    int64
 	MemtableBytes int64
-	Writers       int // goroutines that will write at once, for engines that batch by count
+	Writers       int // concurrent writers, for engines that batch by count
 }
 
-// store is one open database of one engine under load. Target.Settle is the same rule for all (see
-// settle.go). Compact and Close are called only when nothing else runs.
+// store is an open database of one engine. All engines implement Target.Settle by the same rule
+// (see settle.go). Compact and Close are never called concurrently with other methods.
 type store interface {
 	bench.Target
 	// Compact merges everything that was written into the engine's most compact form.
 	Compact() error
 }
 
-// opener makes a store in an empty directory, or opens the one that is there.
+// opener opens the store in dir, creating it if dir is empty.
 type opener func(dir string, o settings) (store, error)
 
-// bulkLoader is met by engines whose single writes are so slow that the rest of a load, after a
-// row was cut off, is better written in large transactions.
+// bulkLoader is implemented by engines whose individual writes are slow. When a load reaches its
+// time limit, Load writes the remaining pairs in large transactions.
 type bulkLoader interface {
 	Load(n int, pair func(i int) (key, value []byte)) error
 }
@@ -50,14 +51,14 @@ type bulkLoader interface {
 type engine struct {
 	name   string
 	module string // import path whose version is reported; empty for db_bench
-	// acks says what each class means in this engine; a class it has not is absent.
+	// acks describes each durability class that the engine supports.
 	acks map[class]string
-	// skip gives the reason for a row that makes no sense here.
+	// skip maps the rows that do not apply to this engine to the reason.
 	skip map[string]string
 	run  func(*session) error
 }
 
-// loadClass is the class in which the engine runs the unsynced rows: the weakest it has.
+// loadClass returns the engine's weakest durability class, in which it runs the unsynced rows.
 func (e *engine) loadClass() class {
 	if _, ok := e.acks[buffered]; ok {
 		return buffered
@@ -67,7 +68,7 @@ func (e *engine) loadClass() class {
 
 func (e *engine) row(name string) bool { _, out := e.skip[name]; return !out }
 
-// engines lists the columns, ours first.
+// engines returns all engines in column order, with kvd first.
 func engines() []*engine {
 	return []*engine{
 		kvdEngine(), pebbleEngine(), badgerEngine(), goleveldbEngine(), bboltEngine(),

@@ -23,9 +23,9 @@ type badgerStore struct {
 	opts badger.Options
 }
 
-// openBadger keeps values in the tree (they are far below the value log's threshold), drops the
-// detection of conflicts, which a plain put does not need, and runs two compactors, the fewest
-// Badger allows.
+// openBadger keeps values in the LSM tree, as they are far below the value log threshold. It
+// disables conflict detection, which a plain put does not need, and runs two compactors, the
+// minimum that Badger allows.
 func openBadger(dir string, o settings) (store, error) {
 	opts := badger.DefaultOptions(dir).
 		WithLogger(nil).
@@ -82,7 +82,7 @@ func (s *badgerStore) Load(n int, pair func(i int) (key, value []byte)) error {
 	return wb.Flush()
 }
 
-// Scan does not prefetch values: they lie in the tree beside their keys.
+// Scan does not prefetch values, because they are stored with their keys in the LSM tree.
 func (s *badgerStore) Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error) {
 	count := 0
 	err := s.db.View(func(txn *badger.Txn) error {
@@ -107,7 +107,8 @@ func (s *badgerStore) Scan(start []byte, n int, fn func(key, value []byte) bool)
 	return count, err
 }
 
-// Compact closes and opens, the only way to flush the memtable, and flattens the levels.
+// Compact reopens the database, which is the only way to flush the memtable, and flattens the
+// levels.
 func (s *badgerStore) Compact() error {
 	if err := s.db.Close(); err != nil {
 		return err

@@ -24,11 +24,11 @@ var bboltBucket = []byte("pairs")
 type bboltStore struct {
 	quiet
 	db     *bolt.DB
-	single bool // one writer: Update; more: Batch
+	single bool // use Update for a single writer, and Batch otherwise
 }
 
-// openBbolt has no cache to size: bbolt reads through mmap. A batch closes as soon as every
-// writer has joined it, since each waits for its own before it comes back.
+// openBbolt sets no cache size, because bbolt reads through mmap. A batch commits as soon as every
+// writer has joined it, since no writer can submit another write before then.
 func openBbolt(dir string, o settings) (store, error) {
 	db, err := bolt.Open(filepath.Join(dir, "data.db"), 0o644, &bolt.Options{
 		NoSync:          o.Class != synced,

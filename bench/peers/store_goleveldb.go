@@ -33,7 +33,7 @@ func openGoleveldb(dir string, o settings) (store, error) {
 		Filter:                 filter.NewBloomFilter(10),
 		Compression:            opt.SnappyCompression,
 		OpenFilesCacheCapacity: 4096,
-		CompactionTableSize:    8 << 20, // 2 MiB, the default, makes four times the files
+		CompactionTableSize:    8 << 20, // the default of 2 MiB creates four times as many files
 		DisableSeeksCompaction: true,
 	})
 	if err != nil {

@@ -27,9 +27,9 @@ type pebbleStore struct {
 	wo *pebble.WriteOptions
 }
 
-// openPebble tunes as CockroachDB does (level-0 thresholds, four memtables, large index blocks),
-// with the block size, cache, memtable and filters every engine here gets. It takes its memtables
-// out of the cache: the one in use, and one that it keeps for the next.
+// openPebble uses CockroachDB's tuning (level-0 thresholds, four memtables, large index blocks),
+// with the same block size, cache, memtable and filters as the other engines. Pebble charges the
+// active memtable and one recycled memtable to the cache, so the cache is enlarged by both.
 func openPebble(dir string, o settings) (store, error) {
 	cache := pebble.NewCache(o.CacheBytes + 2*o.MemtableBytes)
 	defer cache.Unref() // the DB holds its own reference
@@ -75,8 +75,8 @@ func (s *pebbleStore) Get(dst, key []byte) ([]byte, bool, error) {
 	return dst, true, closer.Close()
 }
 
-// getFiltered asks the last level's filter too, which Get never does: the way a user who expects
-// misses would ask.
+// getFiltered is like Get, but also checks the filters of the last level, which Get skips. An
+// application that expects misses would read this way.
 func (s *pebbleStore) getFiltered(dst, key []byte) ([]byte, bool, error) {
 	it, err := s.db.NewIter(&pebble.IterOptions{UseL6Filters: true})
 	if err != nil {
@@ -111,7 +111,7 @@ func (s *pebbleStore) Compact() error {
 
 func (s *pebbleStore) Close() error { return s.db.Close() }
 
-// silent drops what engines log.
+// silent is a logger that discards everything except fatal errors.
 type silent struct{}
 
 func (silent) Infof(string, ...any)      {}

@@ -6,29 +6,29 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// slowWrite is how long a write takes that a caller would call a stall.
+// slowWrite is the latency above which a write counts as a stall.
 const slowWrite = 50 * time.Millisecond
 
-// steady is what one writer saw that overwrote random keys for long.
+// steady holds the results of a sustained overwrite of random keys by one writer.
 type steady struct {
 	outcome
-	windows       []float64 // operations per second of each minute or tenth
+	windows       []float64 // operations per second in each sustainWindow
 	tail, longest float64   // p99.9 and the longest write, microseconds
 	slow          []span    // writes that took longer than slowWrite
-	slowWrites    float64   // their number
+	slowWrites    float64   // number of such writes
 }
 
-// Suffixes of the rows beside the mean rate of a sustained overwrite. The debt of compaction shows
-// in the third minute at the earliest: the first ones fill the memtables and the upper levels.
+// Suffixes of the rows that accompany the mean rate of a sustained overwrite. Compaction debt shows
+// in the third minute at the earliest, because the first two fill the memtables and upper levels.
 const (
 	thirdSuffix   = "-third"
 	lastSuffix    = "-last"
 	tailSuffix    = "-p99.9"
 	longestSuffix = "-max"
-	quietSuffix   = "-quiet" // the mean again, with the time until background work was over
+	quietSuffix   = "-quiet" // the mean rate, including the wait for background work
 )
 
-// sustainedRows are the names of all rows of a sustained overwrite.
+// sustainedRows returns the names of all rows of a sustained overwrite.
 func sustainedRows(name string) []string {
 	return []string{
 		name, name + quietSuffix, name + thirdSuffix, name + lastSuffix, name + tailSuffix,
@@ -47,10 +47,10 @@ func sustainedLines(name, title string) []row {
 	}
 }
 
-// sustainWindow is a minute, or a tenth of a run that is too short for minutes.
+// sustainWindow returns one minute, or a tenth of d if that is shorter.
 func sustainWindow(d time.Duration) time.Duration { return min(time.Minute, d/10) }
 
-// overwriteFor overwrites random keys for a time, timing each write.
+// overwriteFor overwrites random keys until limit has passed, and times each write.
 func (d *data) overwriteFor(t store, version uint64, limit time.Duration) (steady, error) {
 	latency, longest := hdrhistogram.New(1, int64(time.Hour), 3), time.Duration(0)
 	window := sustainWindow(limit)
@@ -90,7 +90,7 @@ func (d *data) overwriteFor(t store, version uint64, limit time.Duration) (stead
 
 func micros(d time.Duration) float64 { return d.Seconds() * 1e6 }
 
-// showSteady emits the rows of a sustained overwrite but the mean.
+// showSteady emits the rows of a sustained overwrite other than the mean rate.
 func (s *session) showSteady(name string, o steady) {
 	if len(o.windows) > 2 {
 		s.note("%s: %.0f a second, every %v", name, o.windows, sustainWindow(s.Sustain))
@@ -106,7 +106,7 @@ func (s *session) showSteady(name string, o steady) {
 	s.fact(factSlow, o.slowWrites)
 }
 
-// stageSustained loads a tree and overwrites it for long.
+// stageSustained loads a database and overwrites it for s.Sustain.
 func (s *session) stageSustained(open opener) error {
 	if !s.wants(sustainedRows(rowSustained)...) {
 		return nil

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// usage is processor time of this process, background work included.
+// usage is CPU time of this process, including background work.
 type usage struct {
 	cpu time.Duration
-	gc  time.Duration // the part of it that the Go collector took
+	gc  time.Duration // the part spent in garbage collection
 }
 
 func usedNow() usage {
@@ -26,8 +26,8 @@ func (u usage) plus(v usage) usage { return usage{u.cpu + v.cpu, u.gc + v.gc} }
 
 func (u usage) minus(v usage) usage { return usage{u.cpu - v.cpu, u.gc - v.gc} }
 
-// collectorPercent is the share of the collector. The runtime counts its pauses as if they kept all
-// processors busy, so the share may exceed what it took by a little.
+// collectorPercent returns the garbage collector's share of the CPU time. It may be slightly too
+// high, because the runtime counts a pause as if it kept all processors busy.
 func (u usage) collectorPercent() float64 {
 	return 100 * u.gc.Seconds() / max(u.cpu.Seconds(), 1e-9)
 }

@@ -1,8 +1,8 @@
-// Package clients has what the checks of clients in Go share: how a result is printed, where the
-// nodes are, and writing while one of them dies.
+// Package clients holds the code that the Go client checks share: reporting results, locating the
+// nodes, and writing while a node is killed.
 //
-// The script run beside this file starts the nodes and all checks, those of clients in other
-// languages too.
+// The script named run in this directory starts the nodes and all checks, including those for
+// clients in other languages.
 package clients
 
 import (
@@ -18,7 +18,7 @@ import (
 
 var isFailed bool
 
-// Check prints whether something is as it should be, and what was seen if not.
+// Check prints the result of a check. On failure, it also prints the observed values.
 func Check(name string, isGood bool, seen ...any) {
 	if isGood {
 		fmt.Println("ok  ", name)
@@ -28,14 +28,14 @@ func Check(name string, isGood bool, seen ...any) {
 	fmt.Println("FAIL", name, fmt.Sprint(seen...))
 }
 
-// Finish ends the program.
+// Finish exits with status 1 if any check has failed.
 func Finish() {
 	if isFailed {
 		os.Exit(1)
 	}
 }
 
-// Cluster returns where its nodes are.
+// Cluster returns the addresses of the cluster's nodes.
 func Cluster() []string { return strings.Split(os.Getenv("CLUSTER"), ",") }
 
 // Release is the script that releases a lock.
@@ -76,7 +76,7 @@ func (k Keyspace) Check(name string) {
 	Check(name+", FLUSHDB", err == nil && !isLeft, err)
 }
 
-// Dies writes while the last node dies, and reads what it was told is written.
+// Dies writes while the last node is killed, and then reads back every acknowledged write.
 func Dies(set func(k, v string) error, get func(k string) (string, error)) {
 	DiesAt(Cluster()[len(Cluster())-1], set, get)
 }

@@ -14,15 +14,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// Writes under a condition: each client has keys of its own and knows their versions, so that no
-// write is refused.
+// In the conditional write workload, each client has its own keys and knows their versions, so no
+// condition fails.
 const (
-	conditionKeys = 50 // of a client
+	conditionKeys = 50 // per client
 	bucket        = "counted"
 )
 
-// underCondition returns writes of keys in turn, by a function that writes one if it has a version
-// and returns its next. Every key is written once at first.
+// underCondition returns a workload in which each client cycles through its keys. write must write
+// a key if it has the given version, and return the new version. underCondition first writes every
+// key once.
 func underCondition(write func(client int, key string, value []byte, version uint64) (uint64,
 	error)) (func(client int, key, value []byte) error, error) {
 	versions := make([][conditionKeys]uint64, *clients)
@@ -44,10 +45,10 @@ func underCondition(write func(client int, key string, value []byte, version uin
 	return put, nil
 }
 
-// unknown is in the refusals of versions without linearizable buckets.
+// unknown matches the errors of kvd versions that lack linearizable buckets.
 var unknown = regexp.MustCompile(`no change "bucket"|no linearizable buckets`)
 
-// kvdConditions is nil for a version that has no conditions.
+// kvdConditions returns the conditional write workload, or nil if this kvd does not support it.
 func kvdConditions(c *replication.ClusterClient) (func(int, []byte, []byte) error, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -66,7 +67,7 @@ func kvdConditions(c *replication.ClusterClient) (func(int, []byte, []byte) erro
 		case !isRefused || ctx.Err() != nil:
 			return nil, fmt.Errorf("a linearizable bucket: %w", err)
 		}
-		time.Sleep(100 * time.Millisecond) // the nodes have to meet first
+		time.Sleep(100 * time.Millisecond) // wait for the cluster to form
 	}
 	return underCondition(func(_ int, key string, value []byte, version uint64) (uint64, error) {
 		w, err := c.PutIf(context.Background(), []byte(key), value, client.IfVersion(version),

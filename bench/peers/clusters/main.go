@@ -44,7 +44,7 @@ var (
 	keys    = flag.Int("keys", 20000, "number of keys (16 bytes; values have 100)")
 )
 
-// workload is one row: what is done, and how each store does it.
+// workload is one row of the table: a request type and its implementation for one store.
 type workload struct {
 	store, name string
 	do          func(client int, key, value []byte) error
@@ -56,7 +56,7 @@ type measured struct {
 	p50, p99  time.Duration
 }
 
-// store is what is measured. Its workloads do not name it.
+// store is a system under test. The workloads that start returns leave workload.store empty.
 type store struct {
 	name  string
 	start func(temp string) ([]workload, func(), error)
@@ -192,7 +192,7 @@ func load(put func(client int, key, value []byte) error) error {
 	return errors.Join(errs...)
 }
 
-// process starts a program that is ended by stop.
+// process starts a program with its output in the file log. stop kills it.
 func process(log, name string, args ...string) (stop func(), err error) {
 	cmd := exec.Command(name, args...)
 	f, err := os.Create(log)
@@ -271,7 +271,7 @@ func startKVD(dir, binary string, n int) ([]workload, func(), error) {
 	return w, stop, err
 }
 
-// kvdWorkloads loads the keys and says what is measured.
+// kvdWorkloads loads the keys and returns the workloads for a cluster of n nodes.
 func kvdWorkloads(c *replication.ClusterClient, n int) ([]workload, error) {
 	ctx := context.Background()
 	put := func(w replication.Level) func(int, []byte, []byte) error {
@@ -331,7 +331,7 @@ func startEtcd(temp string) ([]workload, func(), error) {
 		}
 		stops = append(stops, s)
 	}
-	var conns []*clientv3.Client // one connection each for eight clients, as etcd's own tool has it
+	var conns []*clientv3.Client // eight clients per connection, as in etcd's benchmark
 	for range (*clients + 7) / 8 {
 		c, err := clientv3.New(clientv3.Config{Endpoints: urls, DialTimeout: 20 * time.Second,
 			Logger: zap.NewNop()})
@@ -389,7 +389,7 @@ func startRedis(temp string) ([]workload, func(), error) {
 		}
 		stops = append(stops, s)
 	}
-	time.Sleep(3 * time.Second) // the replica joins
+	time.Sleep(3 * time.Second) // wait for the replica to connect
 	conns := make([]*resp, *clients)
 	for i := range conns {
 		c, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", ports[0]))
@@ -414,13 +414,13 @@ func startRedis(temp string) ([]workload, func(), error) {
 	}, stop, nil
 }
 
-// resp speaks the protocol of Redis.
+// resp is a minimal client for the Redis protocol.
 type resp struct {
 	in  *bufio.Reader
 	out io.Writer
 }
 
-// call sends commands together and reads their answers.
+// call pipelines the commands and reads their responses.
 func (r *resp) call(commands ...[]string) error {
 	var b strings.Builder
 	for _, c := range commands {

@@ -20,7 +20,7 @@ import (
 	"kvd/replication"
 )
 
-// kvdEngine is a daemon and the client that loaded it.
+// kvdEngine is a kvd server and the client that loaded its data.
 type kvdEngine struct {
 	*server
 	client *replication.Client
@@ -75,11 +75,11 @@ func dialKVD(addr, known string) (*replication.Client, error) {
 	return replication.NewClient(c, netquic.ErrInDoubt), nil
 }
 
-// settle flushes, so that reads of every round find the keys in cached blocks, not those of the
-// later rounds in the memtable of the writes before.
+// settle flushes the memtable, so that every round reads from cached blocks. Otherwise later rounds
+// would read the previous round's writes from the memtable.
 func (e *kvdEngine) settle(ctx context.Context) error { return e.client.Flush(ctx) }
 
-// check has nothing to do: the client fails at a key that is not there.
+// check does nothing, because the client already fails on a missing key.
 func (e *kvdEngine) check() error { return nil }
 
 func (e *kvdEngine) stop() {
@@ -89,8 +89,8 @@ func (e *kvdEngine) stop() {
 	}
 }
 
-// measure lets another process of this program make the load, so that its processor time is that
-// of the client alone.
+// measure generates the load in a child process, so that the client's CPU time can be measured
+// separately.
 func (e *kvdEngine) measure(ctx context.Context, r row) (m measured, err error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -113,17 +113,17 @@ func (e *kvdEngine) measure(ctx context.Context, r row) (m measured, err error) 
 // clientArg, as the only argument, makes this program a client.
 const clientArg = "as-client"
 
-// task is what a client is to do.
+// task describes the load that a client process generates.
 type task struct {
 	Addr, Known string
-	Server      int // its process
+	Server      int // process ID of the server
 	Put         bool
 	Callers     int
 	Keys        int
 	For         time.Duration
 }
 
-// runClient reads a task and writes what it measured.
+// runClient reads a task from in, runs it, and writes the measurement to out.
 func runClient(ctx context.Context, in io.Reader, out io.Writer) error {
 	var t task
 	if err := json.NewDecoder(in).Decode(&t); err != nil {
@@ -140,7 +140,7 @@ func runClient(ctx context.Context, in io.Reader, out io.Writer) error {
 	return json.NewEncoder(out).Encode(m)
 }
 
-// measure makes the load twice: the first time, shorter, opens the connection and warms up.
+// measure runs the load twice. The first, shorter run opens the connection and warms up.
 func (t task) measure(ctx context.Context, c *replication.Client) (m measured, err error) {
 	if _, _, err := t.load(ctx, c, t.For/10); err != nil {
 		return m, err
@@ -164,7 +164,7 @@ func (t task) measure(ctx context.Context, c *replication.Client) (m measured, e
 	}, nil
 }
 
-// load keeps every caller busy for a time and returns how long each request took.
+// load runs all callers for length, and returns the latency of each request and the elapsed time.
 func (t task) load(ctx context.Context, c *replication.Client, length time.Duration) (
 	[]time.Duration, time.Duration, error) {
 	value := newValue()
@@ -189,7 +189,7 @@ func (t task) load(ctx context.Context, c *replication.Client, length time.Durat
 	return slices.Concat(times...), time.Since(began), err
 }
 
-// together runs fn so many times at once.
+// together runs fn in n goroutines and returns the first error, by index.
 func together(n int, fn func(i int) error) error {
 	var wg sync.WaitGroup
 	errs := make([]error, n)
@@ -199,18 +199,18 @@ func together(n int, fn func(i int) error) error {
 	wg.Wait()
 	for _, err := range errs {
 		if err != nil {
-			return err // the others most likely say the same
+			return err // the other errors are probably the same
 		}
 	}
 	return nil
 }
 
-// keyFormat is that of redis-benchmark, of 16 bytes.
+// keyFormat is the 16-byte key format of redis-benchmark.
 const keyFormat = "key:%012d"
 
 func keyOf(i int) []byte { return fmt.Appendf(nil, keyFormat, i) }
 
-// newValue is made like those of redis-benchmark, of 64 different characters at random.
+// newValue returns a value like those of redis-benchmark, drawn randomly from 64 characters.
 func newValue() []byte {
 	value := make([]byte, valueBytes)
 	for i := range value {

@@ -78,19 +78,19 @@ func (r row) String() string {
 	return "GET, cached"
 }
 
-// measured is one measurement. Processor time is per request.
+// measured is one measurement. CPU times are per request.
 type measured struct {
 	PerSecond            float64
 	P50, P99             time.Duration
 	ServerCPU, ClientCPU time.Duration
 }
 
-// engine is one of the two.
+// engine is a server under test: kvd or Redis.
 type engine interface {
-	// settle brings the data to where reads are meant to find it.
+	// settle prepares the data for a round of reads.
 	settle(context.Context) error
 	measure(context.Context, row) (measured, error)
-	// check says whether what was measured was what was meant.
+	// check verifies that the measured requests did the intended work.
 	check() error
 	stop()
 }
@@ -108,7 +108,7 @@ func main() {
 	context.AfterFunc(ctx, stop)
 	var err error
 	if len(os.Args) == 2 && os.Args[1] == clientArg {
-		go procs.Follow(ctx) // likewise
+		go procs.Follow(ctx) // as the kvd server does
 		err = runClient(ctx, os.Stdin, os.Stdout)
 	} else {
 		flag.Parse()
@@ -195,7 +195,8 @@ func parseCallers(list string) (counts []int, err error) {
 	return counts, nil
 }
 
-// median is the measurement with the median throughput, so that its figures belong together.
+// median returns the measurement with the median throughput, so that all values in a row come from
+// the same run.
 func median(all []measured) measured {
 	sorted := slices.SortedFunc(slices.Values(all), func(a, b measured) int {
 		return cmp.Compare(a.PerSecond, b.PerSecond)

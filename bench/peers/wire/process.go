@@ -13,21 +13,21 @@ import (
 	"time"
 )
 
-// server is a process that serves on a port of the loopback.
+// server is a server process that listens on a loopback port.
 type server struct {
 	cmd  *exec.Cmd
 	log  string
 	addr string
 }
 
-// startServer starts a program whose words go to a file beside its data.
+// startServer starts a program and redirects its output to a log file in temp.
 func startServer(temp, name, addr, path string, args ...string) (*server, error) {
 	log := filepath.Join(temp, name+".log")
 	f, err := os.Create(log)
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close() // the process has its own
+	defer f.Close() // the child has its own descriptor
 	cmd := exec.Command(path, args...)
 	cmd.Stdout, cmd.Stderr = f, f
 	if err := cmd.Start(); err != nil {
@@ -36,13 +36,13 @@ func startServer(temp, name, addr, path string, args ...string) (*server, error)
 	return &server{cmd, log, addr}, nil
 }
 
-// stop kills: nobody needs the data any more.
+// stop kills the server. Its data is no longer needed, so there is no clean shutdown.
 func (s *server) stop() {
 	_ = s.cmd.Process.Kill()
 	_ = s.cmd.Wait()
 }
 
-// failed adds what the server said last, which tells more than that nobody answered.
+// failed adds the last line of the server's log to err, which is often only a connection failure.
 func (s *server) failed(err error) error {
 	text, _ := os.ReadFile(s.log)
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
@@ -56,7 +56,7 @@ func (s *server) port() string {
 
 func (s *server) cpu() (time.Duration, error) { return processCPU(s.cmd.Process.Pid) }
 
-// processCPU is the user and system time of a process, of all its threads.
+// processCPU returns the user and system time of all threads of a process.
 func processCPU(pid int) (time.Duration, error) {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
@@ -65,9 +65,9 @@ func processCPU(pid int) (time.Duration, error) {
 	return parseStat(string(stat))
 }
 
-// parseStat reads fields 14 and 15 of /proc/PID/stat, in ticks of which Linux shows programs 100 a
-// second on every machine. Fields are counted from the last parenthesis: the name of the program,
-// in parentheses before it, may contain anything.
+// parseStat sums fields 14 and 15 of /proc/PID/stat. Linux reports them in ticks of 10 ms on every
+// machine. Fields are counted from the last closing parenthesis, because the program name before it
+// may contain any character.
 func parseStat(stat string) (time.Duration, error) {
 	const before, tick = 11, 10 * time.Millisecond // fields 3 to 13
 	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
@@ -79,14 +79,14 @@ func parseStat(stat string) (time.Duration, error) {
 	return time.Duration(user+system) * tick, errors.Join(err1, err2)
 }
 
-// ownCPU is the user and system time of this process.
+// ownCPU returns the user and system time of this process.
 func ownCPU() (time.Duration, error) {
 	var u syscall.Rusage
 	err := syscall.Getrusage(syscall.RUSAGE_SELF, &u)
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano()), err
 }
 
-// freeAddr is an address of the loopback that nobody listens on, yet.
+// freeAddr returns a loopback address that is currently unused.
 func freeAddr(network string) (string, error) {
 	if network == "udp" {
 		c, err := net.ListenPacket("udp", "127.0.0.1:0")

@@ -18,7 +18,7 @@ import (
 	"time"
 )
 
-// redisEngine is a Redis, and how fast it was at each row.
+// redisEngine is a Redis server and its last measured rate for each row.
 type redisEngine struct {
 	*server
 	benchmark string
@@ -64,7 +64,7 @@ func startRedis(ctx context.Context, temp string) (_ engine, err error) {
 	return e, nil
 }
 
-// preload writes the keys that redis-benchmark will draw, a thousand at a time.
+// preload writes the keys that redis-benchmark will request, in pipelines of 1,000.
 func preload(c io.ReadWriter) error {
 	in, value := bufio.NewReader(c), newValue()
 	for batch := range slices.Chunk(numbers(*keys), 1000) {
@@ -96,7 +96,7 @@ func numbers(n int) []int {
 	return all
 }
 
-// appendCommand appends a command in the protocol of Redis.
+// appendCommand appends a command in the Redis protocol.
 func appendCommand(b []byte, words ...string) []byte {
 	b = fmt.Appendf(b, "*%d\r\n", len(words))
 	for _, word := range words {
@@ -105,10 +105,10 @@ func appendCommand(b []byte, words ...string) []byte {
 	return b
 }
 
-// settle has nothing to do: Redis has everything in memory.
+// settle does nothing, because Redis keeps all data in memory.
 func (e *redisEngine) settle(context.Context) error { return nil }
 
-// check fails if a GET found nothing: redis-benchmark counts that like an answer.
+// check fails if any GET missed, because redis-benchmark counts a miss as a successful request.
 func (e *redisEngine) check() error {
 	c, err := net.Dial("tcp", e.addr)
 	if err != nil {
@@ -133,8 +133,8 @@ func (e *redisEngine) check() error {
 	}
 }
 
-// measure asks redis-benchmark, which wants to be told how many requests, not how long: shorter
-// runs, which are also the warm-up, find out how fast it is.
+// measure runs redis-benchmark, which takes a request count rather than a duration. Shorter runs
+// first estimate the rate, and also serve as the warm-up.
 func (e *redisEngine) measure(ctx context.Context, r row) (m measured, err error) {
 	short := length.Seconds() / 10
 	rate := e.rates[r]
@@ -182,7 +182,7 @@ func (e *redisEngine) once(ctx context.Context, r row, n int) (m measured, err e
 	return m, nil
 }
 
-// parseCSV reads a line of redis-benchmark's --csv by the names above it.
+// parseCSV parses the --csv output of redis-benchmark, locating columns by their header names.
 func parseCSV(out []byte, command string) (m measured, err error) {
 	lines, err := csv.NewReader(bytes.NewReader(out)).ReadAll()
 	if err != nil {

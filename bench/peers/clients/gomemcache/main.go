@@ -1,6 +1,8 @@
-// Gomemcache has the checks of gomemcache: many callers with keys of their own and with one number,
-// expiry, and a node of a cluster that dies. It takes one server for each key, so a program has to
-// tell it which ones are left. The script run starts the nodes.
+// Gomemcache tests kvd with the gomemcache client. It covers concurrent callers on separate keys
+// and on one counter, expiry, and the failure of a cluster node. gomemcache maps each key to one
+// server, so the application must update the server list after a failure.
+//
+// The script ../run starts the nodes and this program.
 package main
 
 import (
@@ -62,7 +64,7 @@ func main() {
 	clients.Finish()
 }
 
-// many writes keys by many callers, and reads them at once.
+// many writes keys from concurrent callers, and reads them with a multi-key get.
 func many(c *memcache.Client) {
 	const keys = 2000
 	var wg sync.WaitGroup
@@ -91,7 +93,7 @@ func many(c *memcache.Client) {
 	clients.Check("2000 keys at once, with flags", equal == keys, equal, err)
 }
 
-// cas has many callers add to a number that each reads before.
+// cas increments one counter from concurrent callers with compare-and-swap.
 func cas(c *memcache.Client) {
 	var wg sync.WaitGroup
 	for range callers {
@@ -113,7 +115,7 @@ func cas(c *memcache.Client) {
 	clients.Check("50 callers add by cas", err == nil && string(seen.Value) == "92", seen, err)
 }
 
-// dies has a client go on when a node dies: it takes the others from then on.
+// dies checks that a client can continue with the remaining nodes after one is killed.
 func dies() {
 	servers := strings.Split(os.Getenv("MEMCACHED_CLUSTER"), ",")
 	c, list := dial(servers...)

@@ -68,7 +68,7 @@ func checkCluster(ctx context.Context) {
 	plain := redis.NewClient(&redis.Options{Addr: clients.Cluster()[0]})
 	keyspace(ctx, plain, func(fn nodeFunc) error { return fn(ctx, plain) }).Check("one address")
 
-	// It would go on asking a dead node for a minute.
+	// By default, go-redis keeps sending requests to a dead node for a minute.
 	all := redis.NewClusterClient(&redis.ClusterOptions{Addrs: clients.Cluster(),
 		ClusterStateReloadInterval: 2 * time.Second})
 	k := keyspace(ctx, all, func(fn nodeFunc) error { return all.ForEachMaster(ctx, fn) })

@@ -22,7 +22,7 @@ import (
 const (
 	idle  = 10_000
 	busy  = 1000
-	turns = 100 // of each busy one
+	turns = 100 // per busy connection
 )
 
 func main() {
@@ -72,7 +72,7 @@ func main() {
 	clients.Finish()
 }
 
-// client is a connection that sends one command after the other.
+// client is a connection that sends one command at a time.
 type client struct {
 	net.Conn
 	in *bufio.Reader
@@ -90,7 +90,7 @@ func dial() (*client, error) {
 	return c, nil
 }
 
-// do returns the answer to a command, "" if there is none.
+// do sends a command and returns the response, or "" if there is none.
 func (c *client) do(args ...string) string {
 	_ = c.SetDeadline(time.Now().Add(time.Minute))
 	if _, err := c.Write([]byte(strings.Join(args, " ") + "\r\n")); err != nil {
@@ -106,7 +106,7 @@ func (c *client) do(args ...string) string {
 	return strings.TrimSuffix(line, "\r\n")
 }
 
-// memory is that of the node, in KiB.
+// memory returns the resident set size of the node, in KiB.
 func memory() float64 {
 	status, _ := os.ReadFile("/proc/" + os.Getenv("NODE") + "/status")
 	_, rest, _ := strings.Cut(string(status), "VmRSS:")

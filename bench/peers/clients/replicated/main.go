@@ -21,7 +21,7 @@ import (
 const (
 	callers = 50
 	rounds  = 5
-	length  = 3 * time.Second // of a round
+	length  = 3 * time.Second // duration of a round
 )
 
 func main() {
@@ -32,8 +32,8 @@ func main() {
 	clients.Finish()
 }
 
-// measure has each caller write values of 100 bytes, one after the other, with what follows it and
-// so many answers for both.
+// measure makes each caller write 100-byte values, one at a time. Each SET is pipelined with the
+// commands in following, and answers is the total number of responses to expect.
 func measure(what string, addresses []string, following string, answers int) {
 	var mu sync.Mutex
 	var all []time.Duration
@@ -67,7 +67,7 @@ func write(
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close() // nothing is to be lost
+	defer conn.Close() // no unsent data remains
 	in, value := bufio.NewReader(conn), strings.Repeat("v", 100)
 	for began := time.Now(); began.Before(end); began = time.Now() {
 		_, err := fmt.Fprintf(conn, "SET key:%d %s\r\n%s", rand.IntN(100_000), value, following)

@@ -17,7 +17,7 @@ import (
 
 func main() {
 	ctx := context.Background()
-	// Without DisableCache it wants to be told of changes, which kvd does not do.
+	// Client-side caching needs invalidation messages, which kvd does not send.
 	c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{os.Getenv("ONE")},
 		DisableCache: true})
 	if err != nil {
@@ -86,7 +86,7 @@ func checkCluster(ctx context.Context) {
 		return
 	}
 	clients.Check("cluster mode", len(c.Nodes()) == len(clients.Cluster()), len(c.Nodes()))
-	// It sends a command without a key to any node, so a scan changes nodes between its steps.
+	// rueidis sends keyless commands to any node, so a scan changes nodes between its steps.
 	k := clients.Keyspace{
 		Set: func(k, v string) error {
 			return c.Do(ctx, c.B().Set().Key(k).Value(v).Build()).Error()
