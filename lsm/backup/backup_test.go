@@ -112,7 +112,7 @@ func compare(t *testing.T, dir string, want map[string]string) {
 }
 
 // TestSecondBackupSendsWhatIsNew: and both can be restored.
-func TestSecondBackupSendsWhatIsNew(t *testing.T) {
+func TestSecondBackupIsIncremental(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	for from := range 10 {
 		d.write(from*200, 200)
@@ -138,7 +138,7 @@ func TestSecondBackupSendsWhatIsNew(t *testing.T) {
 
 // TestFailureAnywhere: a backup that fails at any operation says so, leaves the one before whole, and
 // the next one is complete and sends nothing again that had arrived.
-func TestFailureAnywhere(t *testing.T) {
+func TestSaveFailureAtEveryRequest(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
 	d.write(500, 200)
@@ -181,7 +181,7 @@ func TestFailureAnywhere(t *testing.T) {
 }
 
 // TestAnswerIsLost: the part was written, and its node does not know. The next attempt finds it.
-func TestAnswerIsLost(t *testing.T) {
+func TestSaveRetryAfterLostResponse(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
 	from := d.checkpoint()
@@ -208,7 +208,7 @@ func TestAnswerIsLost(t *testing.T) {
 
 // TestRestoreGoesOn: after a failure at any operation the directory is no database, and the next
 // try completes it.
-func TestRestoreGoesOn(t *testing.T) {
+func TestRestoreResumes(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
 	d.write(500, 200)
@@ -249,7 +249,7 @@ func TestRestoreGoesOn(t *testing.T) {
 }
 
 // TestRestoreOfAnotherBackupGoesOn: two backups do not mix in a directory, and who tries is told why.
-func TestRestoreOfAnotherBackupGoesOn(t *testing.T) {
+func TestRestoreRejectsPartialRestoreOfAnotherBackup(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	var parts []*backup.Part
 	for i := range 2 {
@@ -306,7 +306,7 @@ func TestOpenReadsAhead(t *testing.T) {
 }
 
 // TestStoreAwayAtTimes: a read that gets no answer is tried again.
-func TestStoreAwayAtTimes(t *testing.T) {
+func TestReadsRetryWhileStoreIsUnavailable(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
 	from := d.checkpoint()
@@ -511,7 +511,7 @@ func TestPruneWithDamagedList(t *testing.T) {
 }
 
 // TestClockOfStore: a store whose clock is behind does not look as if all in it were old.
-func TestClockOfStore(t *testing.T) {
+func TestStoreClockSkew(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	s.slow = 30 * 24 * time.Hour
 	for i := range 2 {
@@ -528,7 +528,7 @@ func TestClockOfStore(t *testing.T) {
 }
 
 // TestListBesidePrune: a part that is deleted while backups are listed is left out.
-func TestListBesidePrune(t *testing.T) {
+func TestListDuringPrune(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 1)
 	for range 2 {
@@ -621,7 +621,7 @@ func TestAnotherDatabase(t *testing.T) {
 
 // TestPruneBesideBackups: nodes save and others prune, each request takes up to hours, some fail. All
 // backups that are listed are whole at any time, and what nothing needs goes in the end.
-func TestPruneBesideBackups(t *testing.T) {
+func TestConcurrentPruneAndSave(t *testing.T) {
 	d := newDatabase(t)
 	var states []backup.Source
 	for i := range 12 {

@@ -44,7 +44,7 @@ func TestManyTablesAreFetchedOnce(t *testing.T) {
 	}
 }
 
-func TestOverlap(t *testing.T) {
+func TestMaxOverlap(t *testing.T) {
 	table := func(from, to string) File { return File{UID: "1", From: []byte(from), To: []byte(to)} }
 	for _, c := range []struct {
 		want  int

@@ -100,7 +100,7 @@ func TestPrepare(t *testing.T) {
 }
 
 // TestServedWhileRestored: and the directory belongs to the node from then on.
-func TestServedWhileRestored(t *testing.T) {
+func TestServeDuringRestore(t *testing.T) {
 	s, d, p := saved(t)
 	other, err := backup.Save(t.Context(), s, d.checkpoint(), new(backup.Progress))
 	if err != nil {
@@ -161,7 +161,7 @@ func readAll(db *lsm.DB, d *database) error {
 
 // TestGoneWhileRestored: an object that is gone is damage; where nothing is left of the backup it was
 // pruned, or the disk is not mounted, and nothing is said against the data. Who begins is told before.
-func TestGoneWhileRestored(t *testing.T) {
+func TestObjectMissingDuringRestore(t *testing.T) {
 	s, d, p := saved(t)
 	dir := t.TempDir()
 	if err := backup.Prepare(t.Context(), s, "memory", p, dir, new(backup.Progress)); err != nil {
@@ -291,7 +291,7 @@ func (p *patient) Fetch(ctx context.Context, file string, w io.Writer) error {
 }
 
 // A node that was started on a restore had its first answer after 6 s: whole tables came first.
-func TestReadersComeBeforeWholeTables(t *testing.T) {
+func TestReadsPrecedeBackgroundDownloads(t *testing.T) {
 	s, _, p := saved(t)
 	dir := filepath.Join(t.TempDir(), "restored")
 	if err := backup.Prepare(t.Context(), s, "memory", p, dir, new(backup.Progress)); err != nil {

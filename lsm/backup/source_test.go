@@ -161,7 +161,7 @@ func TestSaveAcceptsADirectoryThatItsCallerHolds(t *testing.T) {
 	}
 }
 
-func TestSaveNoticesAWriterAfterItsCallerLetsGo(t *testing.T) {
+func TestSaveDetectsWriterAfterCallerUnlocks(t *testing.T) {
 	t.Parallel()
 	s, d := newMemory(), newDatabase(t)
 	must(t, d.db.Close())

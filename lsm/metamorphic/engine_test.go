@@ -53,13 +53,13 @@ type openIter struct {
 }
 
 // figures count what replays did.
-type figures struct {
+type stats struct {
 	operations, recoveries, crashes, lost int64
 
 	levels map[string]int // by plan: a bit for each level that had tables
 }
 
-func (f *figures) add(g *figures) {
+func (f *stats) add(g *stats) {
 	f.operations += g.operations
 	f.recoveries += g.recoveries
 	f.crashes += g.crashes
@@ -85,12 +85,12 @@ type engine struct {
 	snaps   map[string]*lsm.Snapshot
 	iters   map[string]*openIter
 
-	heldBack bool // a snapshot may have made a compaction keep what is not live
+	hadSnapshot bool // a snapshot may have made a compaction keep what is not live
 
 	// How many ops are safe: from a loss of power, from the death of the process.
 	durable, written int
 
-	figures
+	stats
 }
 
 // mismatch is where a database differs from the model.
@@ -108,20 +108,20 @@ func (m *mismatch) String() string {
 
 // replay runs a list under a plan and returns the first difference to the model, nil if there is
 // none.
-func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *figures) *mismatch {
+func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *mismatch {
 	e := &engine{plan: p, wrap: wrap, trace: t, mem: vfs.NewMem()}
 	e.targets = map[string]*opened{}
 	e.snaps = map[string]*lsm.Snapshot{}
 	e.iters = map[string]*openIter{}
 	e.levels = map[string]int{}
-	defer func() { f.add(&e.figures) }()
+	defer func() { f.add(&e.stats) }()
 	end := op{"the end"}
 	if err := e.open("db", "data", false); err != nil {
 		return &mismatch{p, -1, op{"open"}, err.Error(), "ok"}
 	}
 	for i, o := range ops {
 		e.step = i
-		if got := e.guarded(o); got != t.history[i] {
+		if got := e.doRecovering(o); got != t.history[i] {
 			if !strings.HasPrefix(got, "panic") {
 				_ = e.closeAll() // the mismatch is the one to tell
 			}
@@ -137,14 +137,14 @@ func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *figures)
 }
 
 // guarded turns a panic into a result, so that the list that leads to it can be shrunk.
-func (e *engine) guarded(o op) (result string) {
+func (e *engine) doRecovering(o op) (result string) {
 	defer func() {
 		if r := recover(); r != nil {
 			result = fmt.Sprintf("panic: %v", r)
 		}
 	}()
 	result = e.do(o)
-	if e.checks(o) {
+	if e.shouldCheck(o) {
 		if err := e.check(); err != nil {
 			return fmt.Sprintf("%s, but check finds: %v", result, err)
 		}
@@ -154,7 +154,7 @@ func (e *engine) guarded(o op) (result string) {
 
 // checks says whether the tree is looked at after an op: always when the op is about the tree, now
 // and then when it is a write that may have started something.
-func (e *engine) checks(o op) bool {
+func (e *engine) shouldCheck(o op) bool {
 	switch o[0] {
 	case "flush", "compact", "checkpoint", "reopen", "crash":
 		return true
@@ -251,7 +251,7 @@ func (e *engine) finish() error {
 	return errors.Join(err, e.check(), e.closeAll())
 }
 
-func (e *engine) safe() { e.durable, e.written = e.step+1, e.step+1 }
+func (e *engine) markDurable() { e.durable, e.written = e.step+1, e.step+1 }
 
 // result is what an op without an answer gives.
 func result(err error) string {
@@ -287,7 +287,7 @@ func (e *engine) do(o op) string {
 			_ = s.Close()
 		}
 		e.snaps[o[1]] = e.targets["db"].NewSnapshot()
-		e.heldBack = true
+		e.hadSnapshot = true
 		return "ok"
 	case "drop":
 		s := e.snaps[o[1]]
@@ -313,7 +313,7 @@ func (e *engine) do(o op) string {
 		}
 		return listing(pairs)
 	case "flush":
-		e.safe()
+		e.markDurable()
 		return result(e.targets["db"].Flush())
 	case "compact":
 		return e.compact(o)
@@ -325,13 +325,13 @@ func (e *engine) do(o op) string {
 	case "leave":
 		return e.leave(o[1])
 	case "reopen":
-		e.safe()
+		e.markDurable()
 		if err := e.close("db"); err != nil {
 			return err.Error()
 		}
 		return e.openAndList("db", "data", false)
 	case "readonly":
-		return e.lookReadOnly()
+		return e.reopenReadOnly()
 	case "crash":
 		return e.crash(o)
 	case "metrics":
@@ -525,7 +525,7 @@ func (e *engine) iterate(o op) string {
 // compact also knows what a whole compaction leaves: one level, and in it one version of each live
 // key. Older versions that a snapshot held back stay until their table is merged again.
 func (e *engine) compact(o op) string {
-	e.safe()
+	e.markDurable()
 	t := e.targets["db"]
 	err := t.Compact(context.Background(), boundOf(o[1]), boundOf(o[2]))
 	if err != nil || o[1] != "-" || o[2] != "-" {
@@ -551,7 +551,7 @@ func (e *engine) compacted(t *opened, again bool) string {
 		return e.compacted(t, false)
 	}
 	live := len(e.trace.after[e.step+1])
-	if levels > 1 || entries < uint64(live) || entries > uint64(live) && !e.heldBack {
+	if levels > 1 || entries < uint64(live) || entries > uint64(live) && !e.hadSnapshot {
 		return fmt.Sprintf("%d entries in %d levels of %d live keys\n%v", entries, levels, live, m)
 	}
 	return "ok"
@@ -583,7 +583,7 @@ func (e *engine) openAndList(name, dir string, readOnly bool) string {
 
 func (e *engine) checkpoint(o op) string {
 	e.leave(o[1])
-	e.safe()
+	e.markDurable()
 	dir := fmt.Sprintf("copies/%s-%d", o[1], e.step)
 	if err := e.targets["db"].Checkpoint(dir); err != nil {
 		return err.Error()
@@ -607,8 +607,8 @@ func (e *engine) leave(name string) string {
 }
 
 // lookReadOnly opens the database read only in between.
-func (e *engine) lookReadOnly() string {
-	e.safe()
+func (e *engine) reopenReadOnly() string {
+	e.markDurable()
 	if err := e.close("db"); err != nil {
 		return err.Error()
 	}
@@ -789,7 +789,7 @@ func (e *engine) restore(got []pair, lo int) (string, error) {
 	if err := db.Apply(new(lsm.Batch), lsm.Sync); err != nil {
 		return "", err
 	}
-	e.safe()
+	e.markDurable()
 	pairs, err := pairsOf(db.NewIter(lsm.IterOptions{}), "reverse")
 	slices.Reverse(pairs)
 	return listing(pairs), err

@@ -18,16 +18,16 @@ var (
 
 // generator draws a list from a seed.
 type generator struct {
-	r    *rand.Rand
-	keys []string // texts
-	big  int      // 1 in big values is larger than most memtables
-	held bool     // there are snapshots
+	r            *rand.Rand
+	keys         []string // texts
+	big          int      // 1 in big values is larger than most memtables
+	useSnapshots bool     // there are snapshots
 }
 
 func generate(seed uint64, n int) []op {
 	g := &generator{r: rand.New(rand.NewPCG(seed, 0))}
 	g.big = pick(g.r, 50, 200, 1000)
-	g.held = g.r.IntN(3) > 0
+	g.useSnapshots = g.r.IntN(3) > 0
 	g.drawKeys(pick(g.r, 10, 60, 200, 500))
 	var ops []op
 	for len(ops) < n {
@@ -101,14 +101,14 @@ func (g *generator) bound() string {
 }
 
 // written is the target of a write, view that of a read.
-func (g *generator) written() string {
+func (g *generator) writeTarget() string {
 	if g.r.IntN(12) == 0 {
 		return pick(g.r, copies...)
 	}
 	return "db"
 }
 
-func (g *generator) view() string {
+func (g *generator) readTarget() string {
 	switch n := g.r.IntN(10); {
 	case n < 6:
 		return "db"
@@ -124,23 +124,23 @@ func (g *generator) op() op {
 		weight int
 		draw   func() op
 	}{
-		{260, func() op { return op{"put", g.written(), g.key(), g.value(), g.durability()} }},
-		{80, func() op { return op{"delete", g.written(), g.key(), g.durability()} }},
+		{260, func() op { return op{"put", g.writeTarget(), g.key(), g.value(), g.durability()} }},
+		{80, func() op { return op{"delete", g.writeTarget(), g.key(), g.durability()} }},
 		{10, func() op {
 			lo, hi := g.span()
-			return op{"deleterange", g.written(), lo, hi, g.durability()}
+			return op{"deleterange", g.writeTarget(), lo, hi, g.durability()}
 		}},
 		{10, func() op {
 			n := strconv.Itoa(pick(g.r, 1, 10, 100, 300))
-			return op{"take", g.written(), n, pick(g.r, "first", "last"), g.durability()}
+			return op{"take", g.writeTarget(), n, pick(g.r, "first", "last"), g.durability()}
 		}},
 		{80, g.batch},
-		{112, func() op { return op{"get", g.view(), g.key()} }},
+		{112, func() op { return op{"get", g.readTarget(), g.key()} }},
 		{60, func() op {
-			return op{"scan", g.view(), g.bound(), g.bound(), pick(g.r, "forward", "reverse", "all")}
+			return op{"scan", g.readTarget(), g.bound(), g.bound(), pick(g.r, "forward", "reverse", "all")}
 		}},
 		{50, func() op {
-			return op{"iter", pick(g.r, iterSlots...), g.view(), g.bound(), g.bound()}
+			return op{"iter", pick(g.r, iterSlots...), g.readTarget(), g.bound(), g.bound()}
 		}},
 		{180, g.move},
 		{10, func() op { return op{"close", pick(g.r, iterSlots...)} }},
@@ -158,7 +158,7 @@ func (g *generator) op() op {
 		{16, g.crash},
 		{12, func() op { return op{"metrics"} }},
 		{4, func() op { return op{"scrub"} }},
-		{4, g.refused},
+		{4, g.invalidOp},
 	} {
 		if n -= w.weight; n < 0 {
 			return w.draw()
@@ -168,7 +168,7 @@ func (g *generator) op() op {
 }
 
 func (g *generator) batch() op {
-	o := op{"batch", g.written(), g.durability()}
+	o := op{"batch", g.writeTarget(), g.durability()}
 	n := pick(g.r, 0, 1, 2, 5, 10, 40)
 	few := []string{g.key(), g.key(), g.key()}
 	for range n {
@@ -244,30 +244,30 @@ func (g *generator) crash() op {
 }
 
 func (g *generator) snapshot() op {
-	if !g.held {
+	if !g.useSnapshots {
 		return op{"compact", "-", "-"}
 	}
 	return op{"snapshot", pick(g.r, snapSlots...)}
 }
 
 // refused draws a write that is out of bounds.
-func (g *generator) refused() op {
+func (g *generator) invalidOp() op {
 	long := fmt.Sprintf(`"x"*%d`, lsm.MaxKeyBytes+1)
 	huge := value{size: lsm.MaxValueBytes + 1}.String()
 	switch g.r.IntN(7) {
 	case 0:
-		return op{"put", g.written(), long, g.value(), "sync"}
+		return op{"put", g.writeTarget(), long, g.value(), "sync"}
 	case 6:
-		return op{"deleterange", g.written(), `"b"`, `"a"`, "sync"}
+		return op{"deleterange", g.writeTarget(), `"b"`, `"a"`, "sync"}
 	case 1:
-		return op{"put", g.written(), `""`, g.value(), "sync"}
+		return op{"put", g.writeTarget(), `""`, g.value(), "sync"}
 	case 2:
-		return op{"delete", g.written(), pick(g.r, `""`, long), "sync"}
+		return op{"delete", g.writeTarget(), pick(g.r, `""`, long), "sync"}
 	case 3:
-		return op{"put", g.written(), g.key(), huge, "sync"}
+		return op{"put", g.writeTarget(), g.key(), huge, "sync"}
 	case 4:
-		return op{"get", g.view(), pick(g.r, `""`, long)}
+		return op{"get", g.readTarget(), pick(g.r, `""`, long)}
 	}
-	return op{"batch", g.written(), "sync", "put", g.key(), g.value(), "put", `""`, g.value(),
+	return op{"batch", g.writeTarget(), "sync", "put", g.key(), g.value(), "put", `""`, g.value(),
 		"delete", g.key()}
 }

@@ -51,7 +51,7 @@ func TestMetamorphic(t *testing.T) {
 		first, n = *seedFlag, 1
 	}
 	began := time.Now()
-	var all figures
+	var all stats
 	seeds := int64(0)
 	// One list does not always make the deep tree use every level: there are more until it has.
 	for seed := first; seed < first+n ||
@@ -74,7 +74,7 @@ func TestMetamorphic(t *testing.T) {
 }
 
 // checkCoverage fails when the plans are not the corners that they are meant to be.
-func checkCoverage(t *testing.T, f *figures) {
+func checkCoverage(t *testing.T, f *stats) {
 	if got := f.levels["deep"]; got != everyLevel {
 		t.Errorf("the deep tree used the levels %07b", got)
 	}
@@ -87,7 +87,7 @@ func checkCoverage(t *testing.T, f *figures) {
 }
 
 func plansOf(seed uint64) []plan {
-	plans := corners()
+	plans := fixedPlans()
 	r := rand.New(rand.NewPCG(seed, 2))
 	for i := range plansRandom {
 		plans = append(plans, randomPlan(r, fmt.Sprint("drawn", i)))
@@ -96,7 +96,7 @@ func plansOf(seed uint64) []plan {
 }
 
 // runSeed replays one list under all plans, some at a time.
-func runSeed(t *testing.T, seed uint64, f *figures) {
+func runSeed(t *testing.T, seed uint64, f *stats) {
 	t.Helper()
 	ops, plans := generate(seed, *opsFlag), plansOf(seed)
 	repeat := fmt.Sprintf("-metamorphic.seed=%d -metamorphic.ops=%d", seed, *opsFlag)
@@ -106,7 +106,7 @@ func runSeed(t *testing.T, seed uint64, f *figures) {
 }
 
 // runPlans returns the first mismatch of any plan.
-func runPlans(ops []op, plans []plan, repeat string, f *figures) *mismatch {
+func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 	watchdog := time.AfterFunc(5*time.Minute, func() {
 		buf := make([]byte, 1<<20)
 		panic(fmt.Sprintf("a replay hangs: %s\n%s", repeat, buf[:runtime.Stack(buf, true)]))
@@ -121,7 +121,7 @@ func runPlans(ops []op, plans []plan, repeat string, f *figures) *mismatch {
 		turn <- struct{}{}
 		running.Go(func() {
 			defer func() { <-turn }()
-			var mine figures
+			var mine stats
 			m := replay(ops, trace, p, nil, &mine)
 			mu.Lock()
 			defer mu.Unlock()
@@ -164,12 +164,12 @@ func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, re
 }
 
 // Some failures need luck with what runs in the background.
-const triesOnce, triesLucky = 1, 10
+const triesOnce, triesFlaky = 1, 10
 
 func failure(ops []op, p plan, wrap func(*lsm.DB) database, tries int) *mismatch {
 	trace := runModel(ops)
 	for range tries {
-		if m := replay(ops, trace, p, wrap, new(figures)); m != nil {
+		if m := replay(ops, trace, p, wrap, new(stats)); m != nil {
 			return m
 		}
 	}
@@ -186,7 +186,7 @@ func shrinkFailure(
 	}
 	for range 3 {
 		if failure(ops, p, wrap, 1) == nil {
-			tries = triesLucky
+			tries = triesFlaky
 		}
 	}
 	for i, s := range p.sets {
@@ -214,13 +214,13 @@ func replayFile(t *testing.T, name string) {
 		t.Fatal(err)
 	}
 	if len(plans) == 0 {
-		plans = corners()
+		plans = fixedPlans()
 	}
 	for i, result := range runModel(ops).history {
 		t.Logf("%4d %s: %s", i+1, ops[i], result)
 	}
 	for _, p := range plans {
-		if m := failure(ops, p, nil, triesLucky); m != nil {
+		if m := failure(ops, p, nil, triesFlaky); m != nil {
 			t.Errorf("%v", m)
 		}
 	}

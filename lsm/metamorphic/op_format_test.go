@@ -11,11 +11,11 @@ import (
 )
 
 // A list that is written and read again is the same list.
-func TestListIsText(t *testing.T) {
+func TestListRoundTrip(t *testing.T) {
 	for seed := range uint64(5) {
 		ops := generate(seed, 500)
 		var text strings.Builder
-		plans := append(corners(), randomPlan(rand.New(rand.NewPCG(seed, 2)), "drawn"))
+		plans := append(fixedPlans(), randomPlan(rand.New(rand.NewPCG(seed, 2)), "drawn"))
 		text.WriteString("# a comment\n\n")
 		for _, p := range plans {
 			text.WriteString(p.String() + "\n")
@@ -34,7 +34,7 @@ func TestListIsText(t *testing.T) {
 	}
 }
 
-func TestListIsRefused(t *testing.T) {
+func TestInvalidListIsRejected(t *testing.T) {
 	for _, line := range []string{
 		"jump", "put db k 1:1 sync", `put db "k" 1 sync`, `put db "k" 1:1 fast`, `put db "k" 1:1`,
 		`delete db "k"*x sync`, `get db "k"x`, `next i0 -1`, `batch db sync put "k"`,
@@ -74,7 +74,7 @@ func TestKeysAndValues(t *testing.T) {
 }
 
 // The list of the package comment has every verb and fails nowhere.
-func TestListOfDoc(t *testing.T) {
+func TestListInPackageComment(t *testing.T) {
 	text, err := os.ReadFile("doc.go")
 	if err != nil {
 		t.Fatal(err)
@@ -99,7 +99,7 @@ func TestListOfDoc(t *testing.T) {
 			t.Error("the list speaks of something that is not open")
 		}
 	}
-	if m := runPlans(ops, corners(), "the list of doc.go", new(figures)); m != nil {
+	if m := runPlans(ops, fixedPlans(), "the list of doc.go", new(stats)); m != nil {
 		t.Error(m)
 	}
 }

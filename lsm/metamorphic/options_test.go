@@ -98,7 +98,7 @@ func parsePlans(text string) ([]plan, error) {
 }
 
 // corners are the plans that every seed runs under.
-func corners() []plan {
+func fixedPlans() []plan {
 	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1}
 	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync)}
 	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync)}

@@ -6,7 +6,7 @@ import (
 )
 
 // TestFit is the life of a node with eight processors.
-func TestFit(t *testing.T) {
+func TestController(t *testing.T) {
 	f := controller{all: 8, current: 8}
 	for i, c := range []struct {
 		used      float64 // processors

@@ -7,7 +7,7 @@ import (
 
 // Beside a program that keeps the processor whenever it is offered, hardly any turn waits for it;
 // when that has ended, all gather again.
-func TestGathererKeepsOutOfTheWay(t *testing.T) {
+func TestGathererSkipsSlowYields(t *testing.T) {
 	var g Gatherer
 	offers := func(turns int, each time.Duration) (n int) {
 		for range turns {

@@ -127,7 +127,7 @@ func testFollow(t *testing.T) {
 }
 
 // TestNoWorkBeginsWithFew: whatever is taken away or given at the same time.
-func TestNoWorkBeginsWithFew(t *testing.T) {
+func TestBeginRestoresAllProcessors(t *testing.T) {
 	following(t)
 	var done atomic.Bool
 	var wg sync.WaitGroup
@@ -158,9 +158,9 @@ func TestNoWorkBeginsWithFew(t *testing.T) {
 
 // Goroutines that wait for a disk use little of the processors they hold. With one of them, 64
 // callers who read from the disk got half of what they get with two, and one was said to be enough.
-func TestFollowGivesAllToMuchWaiting(t *testing.T) { synctest.Test(t, testFollowGivesAllToMuchWaiting) }
+func TestFollowRestoresAllWhenIOBound(t *testing.T) { synctest.Test(t, testFollowRestoresAllWhenIOBound) }
 
-func testFollowGivesAllToMuchWaiting(t *testing.T) {
+func testFollowRestoresAllWhenIOBound(t *testing.T) {
 	l := following(t)
 	l.Store(40)
 	await(t, "a light load keeps all", func() bool { return Now() == 1 })
@@ -175,7 +175,7 @@ func testFollowGivesAllToMuchWaiting(t *testing.T) {
 }
 
 // When Follow ended while work waited to begin, there were said to be no processors at all.
-func TestWorkBeginsAtTheEnd(t *testing.T) {
+func TestBeginWhileFollowStops(t *testing.T) {
 	for range 20 {
 		l := following(t)
 		l.Store(30)
@@ -200,7 +200,7 @@ func TestWorkBeginsAtTheEnd(t *testing.T) {
 
 // TestFollowLeavesAlone what is said in the environment, and a system that does not tell the
 // processor time.
-func TestFollowLeavesAlone(t *testing.T) {
+func TestFollowDisabled(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	told := true
@@ -217,9 +217,9 @@ func TestFollowLeavesAlone(t *testing.T) {
 
 // A container that got half of a processor spent it on polling: one answer in a thousand took 30 ms
 // instead of 3.
-func TestSmallLimitsAreNotPolledAway(t *testing.T) { synctest.Test(t, testSmallLimitsAreNotPolledAway) }
+func TestNoPollingUnderSmallQuota(t *testing.T) { synctest.Test(t, testNoPollingUnderSmallQuota) }
 
-func testSmallLimitsAreNotPolledAway(t *testing.T) {
+func testNoPollingUnderSmallQuota(t *testing.T) {
 	l := following(t)
 	l.Store(30)
 	await(t, "a light load keeps all processors", Idle)
@@ -236,9 +236,9 @@ func testSmallLimitsAreNotPolledAway(t *testing.T) {
 }
 
 // TestProcessorsComeAndGo: a container is given more processors while it runs, and then fewer.
-func TestProcessorsComeAndGo(t *testing.T) { synctest.Test(t, testProcessorsComeAndGo) }
+func TestProcessorCountChanges(t *testing.T) { synctest.Test(t, testProcessorCountChanges) }
 
-func testProcessorsComeAndGo(t *testing.T) {
+func testProcessorCountChanges(t *testing.T) {
 	l := following(t)
 	for _, n := range []int64{7, 3} {
 		l.Store(0)

@@ -55,7 +55,7 @@ func TestYielder(t *testing.T) {
 }
 
 // TestYielderPutsUpWithSomeWaiting: turns are for who waits for more than a quarter of the time.
-func TestYielderPutsUpWithSomeWaiting(t *testing.T) {
+func TestYielderToleratesShortWaits(t *testing.T) {
 	const us, ms = time.Microsecond, time.Millisecond
 	for _, c := range []struct {
 		name       string
@@ -105,7 +105,7 @@ func TestYielderPutsUpWithSomeWaiting(t *testing.T) {
 
 // TestYieldersDoNotEarnTurnsOfEachOther: what runs when this one yields is another Yielder in its
 // turn, or it is not.
-func TestYieldersDoNotEarnTurnsOfEachOther(t *testing.T) {
+func TestYieldersDoNotEarnSlicesFromEachOther(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	for _, worked := range []time.Duration{0, time.Hour} {
 		for tries := 1; ; tries++ {

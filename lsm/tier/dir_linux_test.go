@@ -10,7 +10,7 @@ import (
 )
 
 // A part that the disk had not taken was told to nobody: neither then nor by the sync at the end.
-func TestFailedPartIsTold(t *testing.T) {
+func TestWritebackErrorIsReported(t *testing.T) {
 	f, err := os.Create(filepath.Join(t.TempDir(), "object"))
 	if err != nil {
 		t.Fatal(err)

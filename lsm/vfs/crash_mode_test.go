@@ -71,7 +71,7 @@ func TestCrashModes(t *testing.T) {
 }
 
 // TestVersionMovesWithTheDisk does what changes a disk, and what does not.
-func TestVersionMovesWithTheDisk(t *testing.T) {
+func TestVersionTracksChanges(t *testing.T) {
 	m := unsynced(t)
 	f, err := m.OpenReadWrite("log")
 	must(t, err)
@@ -108,7 +108,7 @@ func TestVersionMovesWithTheDisk(t *testing.T) {
 }
 
 // TestHashTellsDisksApart compares the hashes of disks that differ in one thing.
-func TestHashTellsDisksApart(t *testing.T) {
+func TestHashDistinguishesDisks(t *testing.T) {
 	seed := maphash.MakeSeed()
 	base := func() *Mem {
 		m := NewMem()
@@ -139,7 +139,7 @@ func TestHashTellsDisksApart(t *testing.T) {
 
 // A crash used to look at one file after the other: one that was synced meanwhile could be lost
 // while a file that was written and synced later was kept.
-func TestCrashSeesOneMoment(t *testing.T) {
+func TestCrashIsAtomicAcrossFiles(t *testing.T) {
 	m := NewMem()
 	a, b := create(t, m, "a"), create(t, m, "b")
 	must(t, m.SyncDir("/"))

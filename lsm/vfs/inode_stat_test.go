@@ -12,7 +12,7 @@ import (
 
 // A database knows by its lock file whether it is a copy: the number must survive renames, restarts
 // and crashes, and no copy may have it.
-func TestInodeTellsFilesFromCopies(t *testing.T) {
+func TestInodeDistinguishesCopies(t *testing.T) {
 	for name, fsys := range map[string]vfs.FS{"memory": vfs.NewMem(), "system": vfs.OS} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()

@@ -180,7 +180,7 @@ func list(t *testing.T, m *Mem, want string) {
 }
 
 // Asked of another operation, or of a file system that is no Mem, it is a plain error.
-func TestLostSyncOfAnythingElse(t *testing.T) {
+func TestLostSyncFallsBackToPlainError(t *testing.T) {
 	m := NewMem()
 	f := NewFault(NewFault(m, nil), func(o Op) error {
 		if o.Kind != OpCreate && o.Kind != OpClose {

@@ -46,7 +46,7 @@ func content(t testing.TB, m *Mem, name string) string {
 	return string(data)
 }
 
-func TestReadAtEnds(t *testing.T) {
+func TestReadAtBoundaries(t *testing.T) {
 	m := NewMem()
 	f := create(t, m, "f")
 	write(t, f, 0, "0123456789")
@@ -116,7 +116,7 @@ func TestClosedHandle(t *testing.T) {
 	}
 }
 
-func TestRemovedFileLivesOnInItsHandle(t *testing.T) {
+func TestRemovedFileStaysUsableWhileOpen(t *testing.T) {
 	m := NewMem()
 	f := create(t, m, "f")
 	write(t, f, 0, "old")

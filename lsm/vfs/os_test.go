@@ -146,7 +146,7 @@ func TestUnlockWithADuplicateOpen(t *testing.T) {
 	must(t, l.Close())
 }
 
-func TestSyncOfTheSystem(t *testing.T) {
+func TestOSSync(t *testing.T) {
 	dir := t.TempDir()
 	f := create(t, OS, dir+"/f")
 	write(t, f, 0, "abc")
@@ -278,7 +278,7 @@ func (s *side) doFile(kind, slot int, off int64, size int, fill byte) outcome {
 
 // TestMemBehavesLikeTheSystem runs the same random operations on Mem and on OS, with every second
 // seed on OS as seen from the directory.
-func TestMemBehavesLikeTheSystem(t *testing.T) {
+func TestMemMatchesOS(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}

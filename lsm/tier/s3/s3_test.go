@@ -78,7 +78,7 @@ func everything(t *testing.T, s tier.Store) map[string]error {
 
 // TestRefusals: what the store refuses is said in plain words, is no word about the object, and
 // does not pass for a store that is away.
-func TestRefusals(t *testing.T) {
+func TestRejectedRequests(t *testing.T) {
 	for code, want := range map[string]string{
 		"NoSuchBucket":          "no such bucket; create it",
 		"SignatureDoesNotMatch": "AWS_SECRET_ACCESS_KEY",
@@ -101,7 +101,7 @@ func TestRefusals(t *testing.T) {
 }
 
 // TestAway: a store that is busy, breaks off its answers or is not there may do better later.
-func TestAway(t *testing.T) {
+func TestUnavailableStore(t *testing.T) {
 	silent := open(t, func(http.ResponseWriter, *http.Request, http.Handler) {
 		panic(http.ErrAbortHandler)
 	})
@@ -122,7 +122,7 @@ func TestAway(t *testing.T) {
 }
 
 // TestBrokenOff: an answer that ends too soon says nothing about the size of the object.
-func TestBrokenOff(t *testing.T) {
+func TestTruncatedResponse(t *testing.T) {
 	breaks := false
 	s := open(t, func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		if !breaks {
@@ -179,7 +179,7 @@ func TestUploadsAreVerified(t *testing.T) {
 
 // TestHangs: whoever has a deadline is told by then that the store is away, whether its answer does
 // not begin or does not end.
-func TestHangs(t *testing.T) {
+func TestHungRequestHonorsDeadline(t *testing.T) {
 	for name, begins := range map[string]bool{"no answer": false, "half an answer": true} {
 		hangs := false
 		s := open(t, func(w http.ResponseWriter, r *http.Request, next http.Handler) {

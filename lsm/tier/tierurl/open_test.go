@@ -162,7 +162,7 @@ func testEnded(t *testing.T, s tier.Store) {
 }
 
 // TestWrongURLs: each says what is wrong, and repeats no secret.
-func TestWrongURLs(t *testing.T) {
+func TestInvalidURLs(t *testing.T) {
 	for where, want := range map[string]string{
 		"bucket/prefix":                      "must be s3://BUCKET/PREFIX",
 		"s3://ab/prefix":                     "cannot be shorter",

@@ -15,17 +15,17 @@ import (
 // test must find every one of them, and shrink what it found to a list that a reader can follow.
 
 // forgetful drops deletes after a flush.
-type forgetful struct {
+type dropsDeletes struct {
 	*lsm.DB
 	flushed bool
 }
 
-func (f *forgetful) Flush() error {
+func (f *dropsDeletes) Flush() error {
 	f.flushed = true
 	return f.DB.Flush()
 }
 
-func (f *forgetful) Delete(key []byte, d lsm.Durability) error {
+func (f *dropsDeletes) Delete(key []byte, d lsm.Durability) error {
 	if f.flushed {
 		return nil
 	}
@@ -33,9 +33,9 @@ func (f *forgetful) Delete(key []byte, d lsm.Durability) error {
 }
 
 // hasty acknowledges a synced write before it is synced.
-type hasty struct{ *lsm.DB }
+type earlyAck struct{ *lsm.DB }
 
-func (h *hasty) Put(key, value []byte, d lsm.Durability) error {
+func (h *earlyAck) Put(key, value []byte, d lsm.Durability) error {
 	return h.DB.Put(key, value, max(d, lsm.Async))
 }
 
@@ -48,9 +48,9 @@ func (u *unbounded) NewIter(o lsm.IterOptions) *lsm.Iter {
 }
 
 // merging lets the first write of a key in a batch win.
-type merging struct{ *lsm.DB }
+type firstWriteWins struct{ *lsm.DB }
 
-func (m *merging) Apply(b *lsm.Batch, d lsm.Durability) error {
+func (m *firstWriteWins) Apply(b *lsm.Batch, d lsm.Durability) error {
 	var firsts lsm.Batch
 	seen := map[string]bool{}
 	b.Each(func(kind sstable.Kind, key, value []byte) bool {
@@ -74,9 +74,9 @@ func (m *merging) Apply(b *lsm.Batch, d lsm.Durability) error {
 }
 
 // compacted loses an empty value when it compacts a range that is bounded.
-type compacted struct{ *lsm.DB }
+type dropsEmptyValue struct{ *lsm.DB }
 
-func (c *compacted) Compact(ctx context.Context, lo, hi []byte) error {
+func (c *dropsEmptyValue) Compact(ctx context.Context, lo, hi []byte) error {
 	if lo != nil {
 		it := c.NewIter(lsm.IterOptions{Lower: lo, Upper: hi})
 		var lost []byte
@@ -99,18 +99,18 @@ func (c *compacted) Compact(ctx context.Context, lo, hi []byte) error {
 }
 
 func TestFindsAndShrinks(t *testing.T) {
-	middle := corners()[4]
+	middle := fixedPlans()[4]
 	for _, c := range []struct {
 		name string
 		wrap func(*lsm.DB) database
 		most int    // ops of the list in the end
 		has  string // an op of it
 	}{
-		{"forgetful", func(db *lsm.DB) database { return &forgetful{DB: db} }, 5, "delete"},
-		{"hasty", func(db *lsm.DB) database { return &hasty{db} }, 4, "crash"},
+		{"forgetful", func(db *lsm.DB) database { return &dropsDeletes{DB: db} }, 5, "delete"},
+		{"hasty", func(db *lsm.DB) database { return &earlyAck{db} }, 4, "crash"},
 		{"unbounded", func(db *lsm.DB) database { return &unbounded{db} }, 4, `"`},
-		{"merging", func(db *lsm.DB) database { return &merging{db} }, 2, "batch"},
-		{"compacted", func(db *lsm.DB) database { return &compacted{db} }, 4, "compact"},
+		{"merging", func(db *lsm.DB) database { return &firstWriteWins{db} }, 2, "batch"},
+		{"compacted", func(db *lsm.DB) database { return &dropsEmptyValue{db} }, 4, "compact"},
 	} {
 		if raceDetector && c.name != "forgetful" {
 			continue
