@@ -35,8 +35,7 @@ func tiny(t *testing.T, engine string) config {
 	}
 }
 
-// TestEngines runs every row of every engine: each read of a session checks what it got, so a
-// wrong value fails it.
+// TestEngines runs every row on every engine. A session checks its reads, so a wrong value fails the test.
 func TestEngines(t *testing.T) {
 	for _, e := range engines() {
 		t.Run(e.name, func(t *testing.T) {
@@ -66,7 +65,7 @@ func TestEngines(t *testing.T) {
 	}
 }
 
-// TestSustained runs the rows that take part on request only.
+// TestSustained runs the rows that are off by default.
 func TestSustained(t *testing.T) {
 	e := kvdEngine()
 	c := tiny(t, e.name)
@@ -88,7 +87,7 @@ func TestPacer(t *testing.T) {
 	pacer{time.Now(), 0}.wait(1 << 40) // full speed never waits
 }
 
-// TestScale compares trees of two sizes.
+// TestScale runs --scale with two sizes.
 func TestScale(t *testing.T) {
 	r := report{Engines: []string{"kvd", "bbolt"}, Sizes: []int{1000, 3000}}
 	r.Config.Scale = true
@@ -114,7 +113,7 @@ func TestScale(t *testing.T) {
 	}
 }
 
-// TestUsage makes the collector work.
+// TestUsage checks that garbage collection time is measured.
 func TestUsage(t *testing.T) {
 	live := make([]*[64]byte, 200_000)
 	for i := range live {
@@ -156,7 +155,7 @@ func runRows(t *testing.T, e *engine, c config) map[string]float64 {
 	return cells
 }
 
-// TestMemoryLimit starts a program that says which group it is in.
+// TestMemoryLimit starts a program that prints its cgroup.
 func TestMemoryLimit(t *testing.T) {
 	g, err := newMemoryGroup(64 << 20)
 	if err != nil {
@@ -178,7 +177,7 @@ func TestMemoryLimit(t *testing.T) {
 	}
 }
 
-// mayLack tells the rows that an engine's class or its slowness leaves empty.
+// mayLack reports whether a row may be empty because of the engine's durability classes or its speed.
 func mayLack(e *engine, line row) bool {
 	_, hasSystem := e.acks[system]
 	return line.name == rowFillSystem && !hasSystem || line.name == rowFillQuiet
@@ -215,7 +214,7 @@ func runInside(t *testing.T, c config) map[string]float64 {
 	return m.Cells
 }
 
-// lying breaks a store in one way.
+// lying wraps a store and injects one kind of wrong result.
 type lying struct {
 	store
 	how string
@@ -242,7 +241,7 @@ func (l lying) Scan(start []byte, n int, fn func(k, v []byte) bool) (int, error)
 	return l.store.Scan(start, n, fn)
 }
 
-// TestLiesAreSeen makes sure that the checks can fail.
+// TestLiesAreSeen verifies that the harness detects wrong results.
 func TestLiesAreSeen(t *testing.T) {
 	for _, how := range []string{"lost", "invented", "damaged", "short"} {
 		t.Run(how, func(t *testing.T) {
@@ -364,7 +363,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
-// TestSettle waits for a writer to the directory to end.
+// TestSettle checks that settle waits until writes to the directory have stopped.
 func TestSettle(t *testing.T) {
 	dir := t.TempDir()
 	done := make(chan struct{})
@@ -408,7 +407,7 @@ func TestOrders(t *testing.T) {
 	}
 }
 
-// TestHiccups: a write is blamed for what no pause of a processor explains.
+// A slow write counts against the engine only for the time that no pause of a processor explains.
 func TestHiccups(t *testing.T) {
 	var h hiccups
 	cells := map[string]float64{}
@@ -435,7 +434,7 @@ func TestHiccups(t *testing.T) {
 	}
 }
 
-// TestHiccupsAreFound: whoever sleeps for a millisecond oversleeps a little, and it is noticed.
+// A sleep of one millisecond always overshoots slightly, and the monitor records that.
 func TestHiccupsAreFound(t *testing.T) {
 	var h hiccups
 	began := seconds(time.Now())

@@ -21,7 +21,7 @@ import (
 
 var moment = time.Date(2026, 12, 24, 6, 0, 0, 0, time.UTC)
 
-// database is a small one with many tables, and what is in it.
+// database is a small database with many SSTables, together with its expected contents.
 type database struct {
 	t    *testing.T
 	db   *lsm.DB
@@ -45,7 +45,7 @@ func newDatabase(t *testing.T) *database {
 	return d
 }
 
-// write overwrites the keys from, from+1, ... in a table of their own.
+// write overwrites n keys, starting at from, and flushes them to a new SSTable.
 func (d *database) write(from, n int) {
 	d.t.Helper()
 	for i := range n {
@@ -62,7 +62,7 @@ func (d *database) write(from, n int) {
 	}
 }
 
-// checkpoint returns a directory to be saved, as of one hour after the last.
+// checkpoint returns a source to save, whose Moment is one hour after the previous one.
 func (d *database) checkpoint() backup.Source {
 	d.t.Helper()
 	d.n++
@@ -73,7 +73,7 @@ func (d *database) checkpoint() backup.Source {
 	return backup.Source{Dir: dir, Moment: moment.Add(time.Duration(d.n) * time.Hour), Node: "node"}
 }
 
-// restored restores the last backup and compares it.
+// restored restores the last backup and compares it with want.
 func restored(t *testing.T, s *memory, want map[string]string) {
 	t.Helper()
 	all, err := backup.List(t.Context(), s)
@@ -111,7 +111,7 @@ func compare(t *testing.T, dir string, want map[string]string) {
 	}
 }
 
-// TestSecondBackupSendsWhatIsNew: and both can be restored.
+// A second backup uploads only new files, and both backups can be restored.
 func TestSecondBackupIsIncremental(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	for from := range 10 {
@@ -136,8 +136,8 @@ func TestSecondBackupIsIncremental(t *testing.T) {
 	restored(t, s, d.want)
 }
 
-// TestFailureAnywhere: a backup that fails at any operation says so, leaves the one before whole, and
-// the next one is complete and sends nothing again that had arrived.
+// A backup that fails at any request reports the error and leaves the previous backup intact. The next backup is
+// complete and does not upload files that had already arrived.
 func TestSaveFailureAtEveryRequest(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
@@ -170,7 +170,7 @@ func TestSaveFailureAtEveryRequest(t *testing.T) {
 		if !errors.Is(err, errTest) {
 			t.Fatalf("operation %d: %v", at, err)
 		}
-		if len(s.names("backups/")) == 1 { // else only the answer was lost
+		if len(s.names("backups/")) == 1 { // otherwise only the response was lost
 			restored(t, s, before)
 		}
 		if _, err := backup.Save(t.Context(), s, third, new(backup.Progress)); err != nil {
@@ -180,7 +180,7 @@ func TestSaveFailureAtEveryRequest(t *testing.T) {
 	}
 }
 
-// TestAnswerIsLost: the part was written, and its node does not know. The next attempt finds it.
+// If the part was written but the response was lost, the retry finds the existing part.
 func TestSaveRetryAfterLostResponse(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -206,8 +206,8 @@ func TestSaveRetryAfterLostResponse(t *testing.T) {
 	restored(t, s, d.want)
 }
 
-// TestRestoreGoesOn: after a failure at any operation the directory is no database, and the next
-// try completes it.
+// After a failure at any request, the directory does not open as a database, and the next attempt completes the
+// restore.
 func TestRestoreResumes(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -228,7 +228,7 @@ func TestRestoreResumes(t *testing.T) {
 		}
 		err := backup.Restore(t.Context(), s, p, dir, new(backup.Progress))
 		if _, there := os.Stat(filepath.Join(dir, "CURRENT")); err == nil {
-			break // it has all from the tries before
+			break // earlier attempts restored everything
 		} else if !errors.Is(err, errTest) || there == nil {
 			t.Fatalf("%v; CURRENT: %v", err, there)
 		}
@@ -248,7 +248,7 @@ func TestRestoreResumes(t *testing.T) {
 	}
 }
 
-// TestRestoreOfAnotherBackupGoesOn: two backups do not mix in a directory, and who tries is told why.
+// Restore does not mix two backups in one directory, and its error explains why.
 func TestRestoreRejectsPartialRestoreOfAnotherBackup(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	var parts []*backup.Part
@@ -271,7 +271,7 @@ func TestRestoreRejectsPartialRestoreOfAnotherBackup(t *testing.T) {
 	}
 }
 
-// TestOpenReadsAhead: who reads a table from end to end does not wait for each piece of it.
+// A sequential read of an SSTable does not wait for each chunk in turn.
 func TestOpenReadsAhead(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 9000)
@@ -305,7 +305,7 @@ func TestOpenReadsAhead(t *testing.T) {
 	}
 }
 
-// TestStoreAwayAtTimes: a read that gets no answer is tried again.
+// A read that gets no response is retried.
 func TestReadsRetryWhileStoreIsUnavailable(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
@@ -335,7 +335,7 @@ func TestReadsRetryWhileStoreIsUnavailable(t *testing.T) {
 	})
 }
 
-// TestDamagedObject: verify says which keys it concerns, and restore writes no database.
+// Verify reports the keys that a corrupt object affects, and Restore does not produce a database.
 func TestDamagedObject(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
@@ -379,7 +379,7 @@ func TestDamagedObject(t *testing.T) {
 	}
 }
 
-// TestVerifyNamesLostKeys: those of the damaged block, not of the whole table.
+// Verify reports the key range of the corrupt block, not of the whole SSTable.
 func TestVerifyNamesLostKeys(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -402,8 +402,8 @@ func TestVerifyNamesLostKeys(t *testing.T) {
 	}
 }
 
-// TestDamagedTable: a table that is damaged on the disk is saved as it is and told; when it is well
-// again, the next backup does not count on the damaged one.
+// An SSTable that is corrupt on disk is saved unchanged and reported. Once it is repaired, the next backup does not
+// reuse the corrupt copy.
 func TestDamagedTable(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -435,7 +435,7 @@ func TestDamagedTable(t *testing.T) {
 	restored(t, s, d.want)
 }
 
-// TestDamagedList: it is shown, and keeps nobody from making backups, but prune from deleting.
+// A corrupt part is listed and does not prevent new backups, but it stops Prune from deleting files.
 func TestDamagedList(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -459,7 +459,7 @@ func TestDamagedList(t *testing.T) {
 		restored(t, s, d.want)
 		name := s.names("backups/")[len(s.names("backups/"))-1]
 		data := bytes.Clone(s.objects[name].data)
-		data[len(data)-10] ^= 1 // its first line is sound
+		data[len(data)-10] ^= 1 // the header stays valid
 		s.objects[name] = object{data, time.Now()}
 		if _, err := backup.Verify(t.Context(), s, p, new(backup.Progress)); err != nil {
 			t.Fatal(err)
@@ -470,8 +470,8 @@ func TestDamagedList(t *testing.T) {
 	}
 }
 
-// TestPruneWithDamagedList: such a backup does not count as one that is kept, and when others are,
-// it goes like any other.
+// A backup with a corrupt part does not count toward the number to keep. Once enough other backups exist, it is pruned
+// like any other.
 func TestPruneWithDamagedList(t *testing.T) {
 	d := newDatabase(t)
 	var states []backup.Source
@@ -490,7 +490,7 @@ func TestPruneWithDamagedList(t *testing.T) {
 		save(states[1])
 		name := s.names("backups/")[1]
 		data := bytes.Clone(s.objects[name].data)
-		data[len(data)-10] ^= 1 // its first line is sound
+		data[len(data)-10] ^= 1 // the header stays valid
 		s.objects[name] = object{data, time.Now()}
 		r, err := backup.Prune(t.Context(), s, 1)
 		if err == nil || r.GivenUp != 0 {
@@ -510,7 +510,7 @@ func TestPruneWithDamagedList(t *testing.T) {
 	})
 }
 
-// TestClockOfStore: a store whose clock is behind does not look as if all in it were old.
+// If the store's clock is behind, its objects are not mistaken for old ones.
 func TestStoreClockSkew(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	s.slow = 30 * 24 * time.Hour
@@ -527,7 +527,7 @@ func TestStoreClockSkew(t *testing.T) {
 	}
 }
 
-// TestListBesidePrune: a part that is deleted while backups are listed is left out.
+// List skips a part that is deleted during the listing.
 func TestListDuringPrune(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 1)
@@ -551,7 +551,7 @@ func TestListDuringPrune(t *testing.T) {
 	}
 }
 
-// TestDamagedLeftover: what a backup that broke off has left is compared before another counts on it.
+// An object left by an interrupted backup is verified before another backup reuses it.
 func TestDamagedLeftover(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
@@ -567,8 +567,8 @@ func TestDamagedLeftover(t *testing.T) {
 	restored(t, s, d.want)
 }
 
-// TestDamageIsNotInherited: what a Verify has found damaged is sent again by the next backup, and its
-// mark goes with it.
+// The next backup uploads again a file that Verify found corrupt, and the damage mark is deleted with the corrupt
+// object.
 func TestDamageIsNotInherited(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
@@ -604,7 +604,7 @@ func TestDamageIsNotInherited(t *testing.T) {
 	})
 }
 
-// TestAnotherDatabase: two nodes that were given the same place do not mix their backups.
+// Two databases that are given the same location do not mix their backups.
 func TestAnotherDatabase(t *testing.T) {
 	s, one, other := newMemory(), newDatabase(t), newDatabase(t)
 	one.write(0, 1)
@@ -619,8 +619,8 @@ func TestAnotherDatabase(t *testing.T) {
 	}
 }
 
-// TestPruneBesideBackups: nodes save and others prune, each request takes up to hours, some fail. All
-// backups that are listed are whole at any time, and what nothing needs goes in the end.
+// Saves and prunes run concurrently, with requests that take up to hours and sometimes fail. Every listed backup is
+// intact at all times, and unreferenced objects are eventually deleted.
 func TestConcurrentPruneAndSave(t *testing.T) {
 	d := newDatabase(t)
 	var states []backup.Source

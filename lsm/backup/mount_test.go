@@ -9,7 +9,7 @@ import (
 	"kvd/lsm/tier"
 )
 
-// countingStore has every object, and counts what is fetched.
+// countingStore serves any object name and counts the fetches.
 type countingStore struct {
 	tier.Store
 	requests atomic.Int64
@@ -20,8 +20,8 @@ func (s *countingStore) ReadAt(context.Context, string, []byte, int64) error {
 	return nil
 }
 
-// TestManyTablesAreFetchedOnce: what was read ahead of some tables pushed out what was needed of
-// others, and a backup was fetched many times over.
+// Read-ahead for some SSTables must not evict the chunks that others need, or a scan would fetch the backup many times
+// over.
 func TestManyTablesAreFetchedOnce(t *testing.T) {
 	for _, tables := range []int{1, 12, 20, 50} {
 		const chunks, reads = 5, 4 // of each table, and of each chunk

@@ -100,7 +100,7 @@ func aged(t *testing.T, states []backup.Source) *memory {
 
 func (m *memory) clone() *memory { return &memory{objects: maps.Clone(m.objects)} }
 
-// asReleased rewrites a store as the released versions write it: without index and start times.
+// asReleased rewrites a store in the format of the released versions, which has no index and no start times.
 func asReleased(s *memory) {
 	started := regexp.MustCompile(`,"started":"[^"]*"`)
 	for name, o := range s.objects {
@@ -112,8 +112,8 @@ func asReleased(s *memory) {
 	}
 }
 
-// A false "not found" for a part made Prune delete the files of a live backup. Here each request in
-// turn fails in each way, either once or from then on.
+// A false "not found" for a part must not make Prune delete the files of a live backup. Each request in turn fails in
+// each possible way, either once or from then on.
 func TestPruneDeletesNothingNeededAfterAFailedResponse(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 3)
@@ -141,7 +141,7 @@ func TestPruneDeletesNothingNeededAfterAFailedResponse(t *testing.T) {
 	})
 }
 
-// A listing that reported success but lacked a part made Prune delete that part's files.
+// A listing that succeeds but omits a part must not make Prune delete that part's files.
 func TestPruneDeletesNothingNeededAfterAnIncompleteListing(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 3)
@@ -184,7 +184,7 @@ func TestPruneDeletesNothingNeededAfterAnIncompleteListing(t *testing.T) {
 	}
 }
 
-// One wrong digit in a response made the last backup look like the oldest.
+// One wrong digit in a response must not make the latest backup look like the oldest.
 func TestPruneDeletesNothingAfterAWrongResponse(t *testing.T) {
 	t.Parallel()
 	s, states := newMemory(), checkpoints(t, 2)
@@ -207,7 +207,7 @@ func TestPruneDeletesNothingAfterAWrongResponse(t *testing.T) {
 	}
 }
 
-// A deletion that was acknowledged but not done brought a pruned backup back, without its files.
+// A deletion that is acknowledged but not performed must not bring back a pruned backup without its files.
 func TestPrunedBackupStaysHiddenUntilItsPartIsGone(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 3)
@@ -245,8 +245,8 @@ func TestPruneContinuesAfterRefusedDeletions(t *testing.T) {
 	})
 }
 
-// A backup from a client whose clock was behind was pruned at once, and one from a client whose clock
-// was ahead displaced all later ones.
+// A backup from a client whose clock is behind must not be pruned immediately, and one from a client whose clock is
+// ahead must not displace later backups.
 func TestClientClockDoesNotDecideWhatIsKept(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 3)
@@ -255,7 +255,7 @@ func TestClientClockDoesNotDecideWhatIsKept(t *testing.T) {
 	} {
 		for _, variant := range []string{"plain", "coarse", "copied", "released", "released and copied"} {
 			if name != "right" && variant == "released and copied" {
-				continue // no time is left that could be trusted
+				continue // no reliable timestamp remains
 			}
 			t.Run(name+"/"+variant, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
@@ -290,7 +290,7 @@ func TestClientClockDoesNotDecideWhatIsKept(t *testing.T) {
 	}
 }
 
-// A new backup took the moment of a pruned one, reported success and was never listed.
+// A backup with the timestamp of a pruned one would never be listed, so Save must reject it.
 func TestMomentOfAPrunedBackupIsRefused(t *testing.T) {
 	t.Parallel()
 	s, states := newMemory(), checkpoints(t, 2)
@@ -303,7 +303,7 @@ func TestMomentOfAPrunedBackupIsRefused(t *testing.T) {
 	}
 }
 
-// Prune gave up the only backup that could be restored in favour of one with a missing file.
+// Prune must not drop the only restorable backup in favor of one with a missing file.
 func TestPruneKeepsTheLastIntactBackup(t *testing.T) {
 	t.Parallel()
 	s, states := newMemory(), checkpoints(t, 3)
@@ -317,7 +317,7 @@ func TestPruneKeepsTheLastIntactBackup(t *testing.T) {
 	}
 }
 
-// List left out a backup after one false "not found", so that a restore took an older one.
+// One false "not found" must not make List omit a backup, or a restore would use an older one.
 func TestListDoesNotTrustOneNotFound(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 1)
@@ -362,7 +362,7 @@ func TestStoreWithUnorderedListings(t *testing.T) {
 	checkListed(t, s.memory, states[1])
 }
 
-// New backups referenced archived tables and reported success.
+// A new backup must not reference archived SSTables.
 func TestArchivedObjectsAreSentAgain(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 2)
@@ -396,7 +396,7 @@ func TestArchivedObjectsAreSentAgain(t *testing.T) {
 	}
 }
 
-// One archived part kept all backups from being listed, saved and restored.
+// One archived part must not prevent other backups from being listed, saved or restored.
 func TestArchivedPartDoesNotHideOtherBackups(t *testing.T) {
 	t.Parallel()
 	s, states := newMemory(), checkpoints(t, 2)
@@ -415,7 +415,7 @@ func TestArchivedPartDoesNotHideOtherBackups(t *testing.T) {
 	}
 }
 
-// Throttling of a few seconds aborted a backup. Here it begins at each request in turn.
+// A backup survives a few seconds of throttling, which begins at each request in turn.
 func TestSaveOutlastsThrottling(t *testing.T) {
 	t.Parallel()
 	states := checkpoints(t, 2)
@@ -455,7 +455,7 @@ func (o overwriting) Put(ctx context.Context, name string, r io.ReaderAt, size i
 	return o.memory.Put(ctx, name, r, size)
 }
 
-// A file that was deleted during a backup went unnoticed until the restore.
+// Save detects a file that was deleted from the store during the backup.
 func TestSaveChecksItsFilesBeforeItSucceeds(t *testing.T) {
 	t.Parallel()
 	s, states := newMemory(), checkpoints(t, 1)

@@ -29,7 +29,7 @@ func saved(t *testing.T) (*memory, *database, *backup.Part) {
 	return s, d, p
 }
 
-// serve opens what Prepare has made, as a node does.
+// serve opens a directory that Prepare has set up, as a node does.
 func serve(t *testing.T, s *memory, dir string) *lsm.DB {
 	t.Helper()
 	u, err := backup.Resume(dir)
@@ -43,8 +43,8 @@ func serve(t *testing.T, s *memory, dir string) *lsm.DB {
 	return db
 }
 
-// TestPrepare: after a failure at any operation the next try makes a directory that is served, or one
-// that Restore completes. Who uses it otherwise is told what it is.
+// After a failure at any request, the next Prepare yields a directory that can be served or that Restore can complete.
+// Any other use of the directory fails with an explanation.
 func TestPrepare(t *testing.T) {
 	s, d, p := saved(t)
 	dir := filepath.Join(t.TempDir(), "restored")
@@ -73,7 +73,7 @@ func TestPrepare(t *testing.T) {
 			t.Fatal(err, u, resumeErr)
 		}
 	}
-	for n := 0; ; n++ { // tried again, it leaves what there is
+	for n := 0; ; n++ { // a retry keeps existing files
 		left := n
 		s.fail = func(string, string) error {
 			if left--; left < 0 {
@@ -99,7 +99,7 @@ func TestPrepare(t *testing.T) {
 	}
 }
 
-// TestServedWhileRestored: and the directory belongs to the node from then on.
+// A database serves requests during the restore, and the directory belongs to the node from then on.
 func TestServeDuringRestore(t *testing.T) {
 	s, d, p := saved(t)
 	other, err := backup.Save(t.Context(), s, d.checkpoint(), new(backup.Progress))
@@ -159,8 +159,8 @@ func readAll(db *lsm.DB, d *database) error {
 	return nil
 }
 
-// TestGoneWhileRestored: an object that is gone is damage; where nothing is left of the backup it was
-// pruned, or the disk is not mounted, and nothing is said against the data. Who begins is told before.
+// A missing object is corruption. If the whole backup is missing, it was pruned or its disk is not mounted, and the
+// data is not reported as corrupt. Prepare reports missing objects up front.
 func TestObjectMissingDuringRestore(t *testing.T) {
 	s, d, p := saved(t)
 	dir := t.TempDir()
@@ -195,12 +195,11 @@ func TestObjectMissingDuringRestore(t *testing.T) {
 	}
 }
 
-// TestPrepareWithUnreadableTable: a table that could not be read when the backup was made kept all
-// others from being served.
+// An SSTable that was unreadable during the backup does not prevent the others from being served.
 func TestPrepareWithUnreadableTable(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	for i := range 3 {
-		d.write(i*200, 200) // each key once, so that any table has some that no other has
+		d.write(i*200, 200) // distinct keys, so that every SSTable has keys of its own
 	}
 	p, err := backup.Save(t.Context(), s, d.checkpoint(), new(backup.Progress))
 	if err != nil {
@@ -239,7 +238,7 @@ func TestPrepareWithUnreadableTable(t *testing.T) {
 	}
 }
 
-// TestLeftoversOfAnotherRestore: a table of the same name is not taken for that of the backup.
+// An existing SSTable with the same name is not mistaken for the one in the backup.
 func TestLeftoversOfAnotherRestore(t *testing.T) {
 	s, d, p := saved(t)
 	dir := t.TempDir()
@@ -266,7 +265,7 @@ func TestLeftoversOfAnotherRestore(t *testing.T) {
 	}
 }
 
-// awaitRestored returns when a directory needs its backup no more.
+// awaitRestored waits until a directory no longer needs its backup.
 func awaitRestored(dir string) {
 	for {
 		if _, err := os.Stat(filepath.Join(dir, "RESTORE")); errors.Is(err, os.ErrNotExist) {
@@ -276,7 +275,7 @@ func awaitRestored(dir string) {
 	}
 }
 
-// patient is a source of which nothing is fetched before somebody says so.
+// patient is a restore source that delays background downloads until the test releases them.
 type patient struct {
 	lsm.RestoreSource
 	free    chan struct{}
@@ -290,7 +289,8 @@ func (p *patient) Fetch(ctx context.Context, file string, w io.Writer) error {
 	return p.RestoreSource.Fetch(ctx, file, w)
 }
 
-// A node that was started on a restore had its first answer after 6 s: whole tables came first.
+// Foreground reads take priority over downloads of whole SSTables, which would otherwise delay a node's first response
+// by seconds.
 func TestReadsPrecedeBackgroundDownloads(t *testing.T) {
 	s, _, p := saved(t)
 	dir := filepath.Join(t.TempDir(), "restored")

@@ -7,8 +7,7 @@ import (
 	"testing/iotest"
 )
 
-// TestCancelledSaveReadsNoMore: nobody waited for the backup any more, and each table that was left
-// was read from end to end all the same.
+// A cancelled Save does not read the remaining SSTables.
 func TestCancelledSaveReadsNoMore(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -40,7 +40,7 @@ func (d *database) crashImage() string {
 	return dir
 }
 
-// newTiered returns a database all of whose tables are in objects. It needs simulated time.
+// newTiered returns a database whose SSTables are all stored in objects. It needs simulated time.
 func newTiered(t *testing.T, objects tier.Store) *database {
 	d := newDatabase(t)
 	d.write(0, 50)
@@ -67,7 +67,7 @@ func contents(t *testing.T, dir string) map[string]string {
 	return all
 }
 
-// Verify passed a part from List without reading anything, and Restore and Open rejected it.
+// Verify, Restore and Open load the file list of a part that comes from List.
 func TestListedPartIsLoaded(t *testing.T) {
 	t.Parallel()
 	s, d := newMemory(), newDatabase(t)
@@ -118,7 +118,7 @@ func TestSaveDefaults(t *testing.T) {
 	}
 }
 
-// The backup of an open database succeeded, and lacked the writes that were still in memory.
+// Save rejects an open database, because the backup would lack the writes that are still in memory.
 func TestSaveRefusesAnOpenDatabase(t *testing.T) {
 	t.Parallel()
 	s, d := newMemory(), newDatabase(t)
@@ -187,7 +187,7 @@ func TestSaveDetectsWriterAfterCallerUnlocks(t *testing.T) {
 	}
 }
 
-// The backup of a directory without its log succeeded, and the restored database did not open.
+// Save rejects a directory without its WAL, because the restored database would not open.
 func TestSaveRefusesADirectoryWithoutItsLog(t *testing.T) {
 	t.Parallel()
 	d := newDatabase(t)
@@ -202,7 +202,7 @@ func TestSaveRefusesADirectoryWithoutItsLog(t *testing.T) {
 	}
 }
 
-// Save rewrote the manifest of a tiered database, which then did not open any more.
+// Save must not rewrite the manifest of a tiered database.
 func TestSaveDoesNotChangeItsSource(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -223,7 +223,7 @@ func TestSaveDoesNotChangeItsSource(t *testing.T) {
 	})
 }
 
-// A false "not found" from the tier, or the wrong tier, gave a successful backup without the table.
+// A false "not found" from the tier, or the wrong tier, must not produce a successful backup without the SSTable.
 func TestSaveConfirmsThatATieredTableIsLost(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -16,8 +16,8 @@ import (
 	"kvd/lsm/tier"
 )
 
-// memory is an object store of a test. fail, which may be nil, is asked before each operation: its
-// error is that of the operation. A Put that fails has stored half of a file, or all of a list.
+// memory is an in-memory object store. If fail is not nil, it is called before each operation, and the operation fails
+// with its error. A failed Put stores half of a database file, or all of a part.
 type memory struct {
 	fail func(op, name string) error
 	slow time.Duration // how far its clock is behind

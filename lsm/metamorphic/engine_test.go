@@ -17,7 +17,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// database is what a list can do to a database: lsm.DB, or one of those that are wrong on purpose.
+// database is the interface that a list runs against. It is implemented by lsm.DB and by the deliberately faulty
+// wrappers in faulty_test.go.
 type database interface {
 	Put(key, value []byte, d lsm.Durability) error
 	Delete(key []byte, d lsm.Durability) error
@@ -41,10 +42,10 @@ type opened struct {
 	database
 	dir      string
 	readOnly bool
-	sequence uint64 // of the last Metrics
+	sequence uint64 // from the last call of Metrics
 
 	compacting sync.WaitGroup
-	compactErr atomic.Pointer[error] // of one of them
+	compactErr atomic.Pointer[error] // error of any background compaction
 }
 
 type openIter struct {
@@ -52,7 +53,7 @@ type openIter struct {
 	of string
 }
 
-// figures count what replays did.
+// stats counts the work done by replays.
 type stats struct {
 	operations, recoveries, crashes, lost int64
 
@@ -75,7 +76,7 @@ func (f *stats) add(g *stats) {
 // engine replays a list against a database under one plan.
 type engine struct {
 	plan  plan
-	wrap  func(*lsm.DB) database // nil leaves it as it is
+	wrap  func(*lsm.DB) database // nil for the unmodified database
 	trace *trace
 	mem   *vfs.Mem
 	opens int
@@ -85,18 +86,18 @@ type engine struct {
 	snaps   map[string]*lsm.Snapshot
 	iters   map[string]*openIter
 
-	hadSnapshot bool // a snapshot may have made a compaction keep what is not live
+	hadSnapshot bool // a snapshot may have made a compaction keep old versions
 
-	// How many ops are safe: from a loss of power, from the death of the process.
+	// The number of operations that survive a power loss, and a process crash.
 	durable, written int
 
 	stats
 }
 
-// mismatch is where a database differs from the model.
+// mismatch describes a result that differs from the model's.
 type mismatch struct {
 	plan      plan
-	at        int // index of the op; behind the last when it shows at the end
+	at        int // index of the operation; len(ops) for the final check
 	op        op
 	got, want string
 }
@@ -106,8 +107,7 @@ func (m *mismatch) String() string {
 		m.got, m.want)
 }
 
-// replay runs a list under a plan and returns the first difference to the model, nil if there is
-// none.
+// replay runs a list under a plan. It returns the first difference from the model, or nil.
 func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *mismatch {
 	e := &engine{plan: p, wrap: wrap, trace: t, mem: vfs.NewMem()}
 	e.targets = map[string]*opened{}
@@ -123,7 +123,7 @@ func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *
 		e.step = i
 		if got := e.doRecovering(o); got != t.history[i] {
 			if !strings.HasPrefix(got, "panic") {
-				_ = e.closeAll() // the mismatch is the one to tell
+				_ = e.closeAll() // report the mismatch instead
 			}
 			return &mismatch{p, i, o, got, t.history[i]}
 		}
@@ -136,7 +136,7 @@ func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *
 	return nil
 }
 
-// guarded turns a panic into a result, so that the list that leads to it can be shrunk.
+// doRecovering runs an operation and converts a panic into a result, so that the list can be shrunk.
 func (e *engine) doRecovering(o op) (result string) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -152,8 +152,8 @@ func (e *engine) doRecovering(o op) (result string) {
 	return result
 }
 
-// checks says whether the tree is looked at after an op: always when the op is about the tree, now
-// and then when it is a write that may have started something.
+// shouldCheck reports whether to run DB.Check after an operation. It does so after every operation that changes the LSM
+// tree, and periodically after those that may trigger background work.
 func (e *engine) shouldCheck(o op) bool {
 	switch o[0] {
 	case "flush", "compact", "checkpoint", "reopen", "crash":
@@ -199,7 +199,7 @@ func (e *engine) open(name, dir string, readOnly bool) error {
 	return nil
 }
 
-// close closes a target and all that hangs on it.
+// close closes a target, with its iterators and snapshots.
 func (e *engine) close(name string) error {
 	var errs []error
 	for slot, it := range e.iters {
@@ -235,7 +235,7 @@ func (e *engine) closeAll() error {
 	return errors.Join(errs...)
 }
 
-// finish is the end of a list: a close, an open that finds everything, a close.
+// finish closes and reopens the database at the end of a list, checks its contents, and closes it again.
 func (e *engine) finish() error {
 	if err := e.closeAll(); err != nil {
 		return err
@@ -253,7 +253,7 @@ func (e *engine) finish() error {
 
 func (e *engine) markDurable() { e.durable, e.written = e.step+1, e.step+1 }
 
-// result is what an op without an answer gives.
+// result returns the history line for an operation that returns only an error.
 func result(err error) string {
 	if err == nil {
 		return "ok"
@@ -360,7 +360,7 @@ func (e *engine) write(o op) string {
 		d = lsm.Durability(forced)
 	}
 	if o[1] != "db" {
-		d = lsm.Sync // so that what a crash leaves of a checkpoint is known
+		d = lsm.Sync // makes a checkpoint's contents after a crash predictable
 	}
 	var err error
 	switch o[0] {
@@ -522,8 +522,8 @@ func (e *engine) iterate(o op) string {
 	return "on" + b.String()
 }
 
-// compact also knows what a whole compaction leaves: one level, and in it one version of each live
-// key. Older versions that a snapshot held back stay until their table is merged again.
+// compact runs a manual compaction. After a full one, it checks that one level remains, with one version of each live
+// key. Older versions that a snapshot pinned may remain until their SSTable is compacted again.
 func (e *engine) compact(o op) string {
 	e.markDurable()
 	t := e.targets["db"]
@@ -534,8 +534,8 @@ func (e *engine) compact(o op) string {
 	return e.compacted(t, true)
 }
 
-// compacted checks what a whole compaction has left. The engine's own may have begun a deeper level
-// when it was at its end: then another one finds nobody beside it.
+// compacted checks the result of a full compaction. An automatic compaction may have started a deeper level just as the
+// manual one ended. In that case, if again is set, it compacts once more.
 func (e *engine) compacted(t *opened, again bool) string {
 	levels, entries, m := 0, uint64(0), t.Metrics()
 	for _, l := range m.Levels {
@@ -557,7 +557,8 @@ func (e *engine) compacted(t *opened, again bool) string {
 	return "ok"
 }
 
-// compacting compacts while the list goes on, until the database is closed if need be.
+// compacting starts a compaction that runs concurrently with the rest of the list, until it finishes or the database is
+// closed.
 func (e *engine) compacting(o op) {
 	t := e.targets["db"]
 	t.compacting.Go(func() {
@@ -569,7 +570,7 @@ func (e *engine) compacting(o op) {
 	})
 }
 
-// openAndList opens a target and says what it holds.
+// openAndList opens a target and returns a listing of its contents.
 func (e *engine) openAndList(name, dir string, readOnly bool) string {
 	if err := e.open(name, dir, readOnly); err != nil {
 		return err.Error()
@@ -606,7 +607,7 @@ func (e *engine) leave(name string) string {
 	return result(err)
 }
 
-// lookReadOnly opens the database read only in between.
+// reopenReadOnly reopens the database read-only, checks it, and then reopens it for writing.
 func (e *engine) reopenReadOnly() string {
 	e.markDurable()
 	if err := e.close("db"); err != nil {
@@ -662,9 +663,9 @@ func (e *engine) metrics() string {
 	return "ok"
 }
 
-// crash goes on with the disk that a loss of power leaves. What is recovered must be the contents
-// after some op, and no safe one may be missing. What was lost is written again, so that the
-// history goes on as under the other plans.
+// crash simulates a power loss and continues with the surviving disk. The recovered contents must equal those after
+// some operation, and include every durable one. Lost writes are then repeated, so that the history continues as under
+// the other plans.
 func (e *engine) crash(o op) string {
 	seed, _ := strconv.ParseUint(o[2], 10, 64)
 	r := rand.New(rand.NewPCG(seed, 1))
@@ -718,8 +719,8 @@ func (e *engine) losePower(r *rand.Rand, mode vfs.CrashMode) error {
 	return err
 }
 
-// recoverAll opens what the loss of power left, first read only if flags ask for it, and again
-// after a second loss.
+// recoverAll opens the crashed database and returns its contents. With the flag "peek", it first opens it read-only.
+// With "again", it recovers once more after a second power loss.
 func (e *engine) recoverAll(flags []string, r *rand.Rand) (got []pair, err error) {
 	look := func(readOnly bool) ([]pair, error) {
 		if err := e.open("db", "data", readOnly); err != nil {
@@ -757,7 +758,7 @@ func (e *engine) recoverAll(flags []string, r *rand.Rand) (got []pair, err error
 	return got, nil
 }
 
-// restore brings back what was lost. got must be the contents after op lo or a later one.
+// restore repeats the writes that a crash lost. got must equal the contents after operation lo or a later one.
 func (e *engine) restore(got []pair, lo int) (string, error) {
 	want := e.trace.after[e.step]
 	at := e.step
@@ -795,7 +796,7 @@ func (e *engine) restore(got []pair, lo int) (string, error) {
 	return listing(pairs), err
 }
 
-// difference says where two contents differ.
+// difference describes how got differs from want.
 func difference(got, want []pair) string {
 	var b strings.Builder
 	for _, p := range want {

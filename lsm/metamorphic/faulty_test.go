@@ -11,10 +11,10 @@ import (
 	"kvd/sstable"
 )
 
-// The databases here are wrong on purpose, each in one way that needs some history to show. The
-// test must find every one of them, and shrink what it found to a list that a reader can follow.
+// Each database in this file has one deliberate bug that needs a sequence of operations to show. The test must find
+// every bug and shrink the list to a readable length.
 
-// forgetful drops deletes after a flush.
+// dropsDeletes ignores deletes after a flush.
 type dropsDeletes struct {
 	*lsm.DB
 	flushed bool
@@ -32,7 +32,7 @@ func (f *dropsDeletes) Delete(key []byte, d lsm.Durability) error {
 	return f.DB.Delete(key, d)
 }
 
-// hasty acknowledges a synced write before it is synced.
+// earlyAck acknowledges a Sync write before it is synced.
 type earlyAck struct{ *lsm.DB }
 
 func (h *earlyAck) Put(key, value []byte, d lsm.Durability) error {
@@ -47,7 +47,7 @@ func (u *unbounded) NewIter(o lsm.IterOptions) *lsm.Iter {
 	return u.DB.NewIter(o)
 }
 
-// merging lets the first write of a key in a batch win.
+// firstWriteWins keeps the first write of a key in a batch instead of the last.
 type firstWriteWins struct{ *lsm.DB }
 
 func (m *firstWriteWins) Apply(b *lsm.Batch, d lsm.Durability) error {
@@ -73,7 +73,7 @@ func (m *firstWriteWins) Apply(b *lsm.Batch, d lsm.Durability) error {
 	return m.DB.Apply(&firsts, d)
 }
 
-// compacted loses an empty value when it compacts a range that is bounded.
+// dropsEmptyValue loses an empty value when it compacts a bounded range.
 type dropsEmptyValue struct{ *lsm.DB }
 
 func (c *dropsEmptyValue) Compact(ctx context.Context, lo, hi []byte) error {
@@ -103,8 +103,8 @@ func TestFindsAndShrinks(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		wrap func(*lsm.DB) database
-		most int    // ops of the list in the end
-		has  string // an op of it
+		most int    // maximum length of the shrunk list
+		has  string // text that the shrunk list must contain
 	}{
 		{"forgetful", func(db *lsm.DB) database { return &dropsDeletes{DB: db} }, 5, "delete"},
 		{"hasty", func(db *lsm.DB) database { return &earlyAck{db} }, 4, "crash"},
@@ -143,7 +143,7 @@ func TestFindsAndShrinks(t *testing.T) {
 	}
 }
 
-// A list is minimal when no op can be left out, whatever the failure hangs on.
+// shrink removes every operation that the failure does not depend on, and stops at the deadline.
 func TestShrink(t *testing.T) {
 	ops := generate(1, 300)
 	needed := []op{{"flush"}, {"reopen"}, {"flush"}}

@@ -9,19 +9,19 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Names that lists use. A slot that is taken again is closed first.
+// Handle names that lists use. Reusing a name closes its previous handle.
 var (
 	copies    = []string{"c0", "c1"}
 	snapSlots = []string{"s0", "s1", "s2", "s3"}
 	iterSlots = []string{"i0", "i1", "i2", "i3", "i4", "i5"}
 )
 
-// generator draws a list from a seed.
+// generator generates a random list from a seed.
 type generator struct {
 	r            *rand.Rand
-	keys         []string // texts
-	big          int      // 1 in big values is larger than most memtables
-	useSnapshots bool     // there are snapshots
+	keys         []string // in list syntax
+	big          int      // one value in big is larger than most memtables
+	useSnapshots bool     // the list uses snapshots
 }
 
 func generate(seed uint64, n int) []op {
@@ -36,8 +36,8 @@ func generate(seed uint64, n int) []op {
 	return ops
 }
 
-// drawKeys fills the pool: short ones, runs of the least and the greatest byte, long shared
-// prefixes, prefixes of one another, and a few of the greatest length.
+// drawKeys fills the key pool with short keys, runs of 0x00 and 0xff, keys with long shared prefixes, keys that are
+// prefixes of each other, and a few keys of the maximum length.
 func (g *generator) drawKeys(n int) {
 	have := map[string]bool{}
 	for i := 0; len(g.keys) < n; i++ {
@@ -100,7 +100,7 @@ func (g *generator) bound() string {
 	return g.key()
 }
 
-// written is the target of a write, view that of a read.
+// writeTarget chooses the target of a write.
 func (g *generator) writeTarget() string {
 	if g.r.IntN(12) == 0 {
 		return pick(g.r, copies...)
@@ -174,7 +174,7 @@ func (g *generator) batch() op {
 	for range n {
 		key := g.key()
 		if g.r.IntN(3) == 0 {
-			key = pick(g.r, few...) // again and again
+			key = pick(g.r, few...) // repeat keys within the batch
 		}
 		switch g.r.IntN(16) {
 		case 0:
@@ -208,10 +208,10 @@ func (g *generator) compact() op {
 	return op{"compact", lo, hi}
 }
 
-// span draws a range to delete: mostly few keys, seldom none or all.
+// span chooses a range to delete. It usually covers a few keys, and rarely none or all.
 func (g *generator) span() (lo, hi string) {
 	lo, hi = g.key(), g.key()
-	for range g.r.IntN(6) { // nearer
+	for range g.r.IntN(6) { // narrow the range
 		if next := g.key(); !reversed(lo, next) && reversed(next, hi) {
 			hi = next
 		}
@@ -250,7 +250,7 @@ func (g *generator) snapshot() op {
 	return op{"snapshot", pick(g.r, snapSlots...)}
 }
 
-// refused draws a write that is out of bounds.
+// invalidOp generates an operation with an invalid key, value or range.
 func (g *generator) invalidOp() op {
 	long := fmt.Sprintf(`"x"*%d`, lsm.MaxKeyBytes+1)
 	huge := value{size: lsm.MaxValueBytes + 1}.String()

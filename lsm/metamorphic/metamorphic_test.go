@@ -29,15 +29,15 @@ func allSeeds() bool {
 	return os.Getenv("KVD_TEST_LONG") != "" && !raceDetector && !testing.Short()
 }
 
-// plansRandom is how many plans are drawn for each seed beside the corners.
+// plansRandom is the number of random plans for each seed, in addition to fixedPlans.
 const plansRandom = 2
 
 const shrinkTime = time.Minute
 
-const everyLevel = 1<<7 - 1 // a bit for each
+const everyLevel = 1<<7 - 1 // one bit per level
 
-// TestMetamorphic replays drawn lists under many options. Every database must answer as the model
-// does. What fails is shrunk, saved, and printed with the command that repeats it.
+// TestMetamorphic replays random lists under many options, and compares every result with the model. A failing list is
+// shrunk, saved, and printed with the command that replays it.
 func TestMetamorphic(t *testing.T) {
 	if *replayFlag != "" {
 		replayFile(t, *replayFlag)
@@ -53,7 +53,7 @@ func TestMetamorphic(t *testing.T) {
 	began := time.Now()
 	var all stats
 	seeds := int64(0)
-	// One list does not always make the deep tree use every level: there are more until it has.
+	// One list does not always make the "deep" plan use every level, so add seeds until it has.
 	for seed := first; seed < first+n ||
 		*seedFlag == 0 && seed < first+seedsShort && all.levels["deep"] != everyLevel; seed++ {
 		runSeed(t, seed, &all)
@@ -73,7 +73,8 @@ func TestMetamorphic(t *testing.T) {
 	}
 }
 
-// checkCoverage fails when the plans are not the corners that they are meant to be.
+// checkCoverage fails if the fixed plans do not produce the extreme tree shapes that they are meant to, or if no crash
+// lost any data.
 func checkCoverage(t *testing.T, f *stats) {
 	if got := f.levels["deep"]; got != everyLevel {
 		t.Errorf("the deep tree used the levels %07b", got)
@@ -95,7 +96,7 @@ func plansOf(seed uint64) []plan {
 	return plans
 }
 
-// runSeed replays one list under all plans, some at a time.
+// runSeed replays one list under all plans, several at a time.
 func runSeed(t *testing.T, seed uint64, f *stats) {
 	t.Helper()
 	ops, plans := generate(seed, *opsFlag), plansOf(seed)
@@ -116,7 +117,7 @@ func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 	var mu sync.Mutex
 	var found *mismatch
 	var running sync.WaitGroup
-	turn := make(chan struct{}, 2*runtime.GOMAXPROCS(0)) // replays also wait
+	turn := make(chan struct{}, 2*runtime.GOMAXPROCS(0)) // replays also block
 	for _, p := range plans {
 		turn <- struct{}{}
 		running.Go(func() {
@@ -135,13 +136,13 @@ func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 	return found
 }
 
-// report shrinks a list that fails, saves it and tells how to repeat it.
+// report shrinks a failing list, saves it, and prints the command that replays it.
 func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, repeat string) {
 	t.Helper()
 	short, p := shrinkFailure(ops, m, wrap, shrinkTime)
 	last := failure(short, p, wrap, triesOnce)
 	if last == nil {
-		last = m // it does not fail every time
+		last = m // the failure is intermittent
 	}
 	var list strings.Builder
 	fmt.Fprintln(&list, p)
@@ -163,7 +164,7 @@ func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, re
 		m, len(ops), len(short), list.String(), last, file, repeat)
 }
 
-// Some failures need luck with what runs in the background.
+// Some failures depend on the timing of background work, and need several attempts to reproduce.
 const triesOnce, triesFlaky = 1, 10
 
 func failure(ops []op, p plan, wrap func(*lsm.DB) database, tries int) *mismatch {
@@ -176,7 +177,8 @@ func failure(ops []op, p plan, wrap func(*lsm.DB) database, tries int) *mismatch
 	return nil
 }
 
-// shrinkFailure returns a short list that fails, and the simplest part of the plan that it needs.
+// shrinkFailure returns a short list that still fails. It also reduces the plan to one set of options if that is
+// enough.
 func shrinkFailure(
 	ops []op, m *mismatch, wrap func(*lsm.DB) database, within time.Duration,
 ) ([]op, plan) {

@@ -10,14 +10,14 @@ import (
 	"kvd/lsm"
 )
 
-// contents is a sorted list of pairs that is copied before it is changed if anyone else has it.
+// contents is a sorted, copy-on-write list of pairs.
 type contents struct {
 	pairs    []pair
 	shared   bool
 	readOnly bool
 }
 
-// freeze returns the pairs of now; nobody changes them.
+// freeze returns an immutable view of the current pairs.
 func (c *contents) freeze() []pair {
 	c.shared = true
 	return c.pairs
@@ -72,7 +72,7 @@ func within(pairs []pair, lo, hi string) []pair {
 	return pairs
 }
 
-// modelIter is an iterator of the model: where it is in what it saw at its creation.
+// modelIter is an iterator of the model: a position in the pairs that it saw at its creation.
 type modelIter struct {
 	pairs []pair
 	at    int
@@ -80,20 +80,20 @@ type modelIter struct {
 	of    string // the database
 }
 
-// model is the database as the documentation describes it, in a sorted list.
+// model is the reference implementation of the documented behavior, based on sorted lists.
 type model struct {
 	targets map[string]*contents // db, and the open checkpoints
 	snaps   map[string][]pair
 	iters   map[string]*modelIter
 }
 
-// trace is what the model says of a list.
+// trace is the model's result for a list.
 type trace struct {
 	history []string
 	after   [][]pair // contents of db before the first op and after each
 }
 
-// runModel is the history that every database must have.
+// runModel computes the history that every database must reproduce.
 func runModel(ops []op) *trace {
 	m := &model{
 		targets: map[string]*contents{"db": {}},
@@ -108,7 +108,7 @@ func runModel(ops []op) *trace {
 	return t
 }
 
-const skipped = "skipped" // the op speaks of something that is not open
+const skipped = "skipped" // the operation refers to a handle that is not open
 
 func (m *model) do(o op) string {
 	switch o[0] {
@@ -131,7 +131,7 @@ func (m *model) do(o op) string {
 		if _, ok := m.snaps[o[1]]; !ok {
 			return skipped
 		}
-		delete(m.snaps, o[1]) // iterators over it live on
+		delete(m.snaps, o[1]) // its iterators stay usable
 	case "iter":
 		pairs, ok := m.view(o[2])
 		if !ok {
@@ -270,10 +270,10 @@ func (m *model) take(o op) string {
 // write is one write of a put, a delete or a batch.
 type write struct {
 	verb       string
-	key, value string // texts; of a deleterange its bounds
+	key, value string // in list syntax; the bounds for a deleterange
 }
 
-// words is the write as a batch has it.
+// words returns the write in the syntax of a batch.
 func (w write) words() []string { return []string{w.verb, w.key, w.value}[:1+len(inBatch[w.verb])] }
 
 // reversed reports whether a range ends before it begins.

@@ -10,7 +10,7 @@ import (
 	"kvd/lsm"
 )
 
-// A list that is written and read again is the same list.
+// Formatting and parsing a list yields the same list.
 func TestListRoundTrip(t *testing.T) {
 	for seed := range uint64(5) {
 		ops := generate(seed, 500)
@@ -73,7 +73,7 @@ func TestKeysAndValues(t *testing.T) {
 	}
 }
 
-// The list of the package comment has every verb and fails nowhere.
+// The list in the package comment uses every operation and passes.
 func TestListInPackageComment(t *testing.T) {
 	text, err := os.ReadFile("doc.go")
 	if err != nil {

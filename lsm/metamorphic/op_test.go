@@ -14,13 +14,13 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// op is one line of a list: words separated by spaces. doc.go has the language.
+// op is one line of a list, split into words. doc.go describes the syntax.
 type op []string
 
 func (o op) String() string { return strings.Join(o, " ") }
 
-// words says what follows each verb: t a target, k a key, v a value, d a durability, b a bound,
-// n a number, and other letters that only this table and check know. * is "any number of writes".
+// words gives the operands of each verb: t is a target, k a key, v a value, d a durability level, b a bound, n a number
+// and m a crash mode. checkWord accepts anything for the other letters. * allows any number of further words.
 var words = map[string]string{
 	"put": "tkvd", "delete": "tkd", "deleterange": "tbbd", "batch": "td*", "take": "tnwd", "get": "tk",
 	"snapshot": "s", "drop": "s",
@@ -30,7 +30,7 @@ var words = map[string]string{
 	"reopen": "", "readonly": "", "crash": "mnx*", "metrics": "", "scrub": "",
 }
 
-// inBatch says what follows the verbs of a batch.
+// inBatch gives the operands of the verbs within a batch.
 var inBatch = map[string]string{"put": "kv", "delete": "k", "deleterange": "bb"}
 
 // parseOps reads a list. Empty lines and lines that begin with # are skipped; lines that begin
@@ -119,7 +119,8 @@ var crashModes = func() map[string]vfs.CrashMode {
 	return m
 }()
 
-// A key is written as quoted parts, each with how often it is repeated: "ab"*3+"c" is abababc.
+// keys caches the results of parseKey. A key is written as quoted strings with optional repeat counts, so "ab"*3+"c" is
+// abababc.
 var keys sync.Map // from text to string
 
 func parseKey(text string) (string, error) {
@@ -132,7 +133,7 @@ func parseKey(text string) (string, error) {
 		if err != nil {
 			return "", fmt.Errorf("no key: %s", text)
 		}
-		part, _ := strconv.Unquote(quoted) // just found to be quoted
+		part, _ := strconv.Unquote(quoted) // cannot fail after QuotedPrefix
 		rest = rest[len(quoted):]
 		times := 1
 		if after, ok := strings.CutPrefix(rest, "*"); ok {
@@ -172,13 +173,12 @@ func boundOf(text string) []byte {
 	return keyOf(text)
 }
 
-// keyText is a key of one part.
+// keyText formats a key as one quoted string.
 func keyText(key string) string {
 	return strings.ReplaceAll(strconv.QuoteToASCII(key), " ", `\x20`)
 }
 
-// value is a value as a list writes it, SIZE:FILL: its bytes follow from the two. An odd FILL does
-// not compress.
+// value is a value in the list syntax SIZE:FILL, which determines its bytes. An odd FILL gives incompressible bytes.
 type value struct {
 	size int
 	fill uint64
@@ -225,7 +225,7 @@ func valueOf(text string) []byte {
 	return v.bytes()
 }
 
-// digests of values, by their text.
+// digests caches the digests of values, by their text.
 var digests sync.Map
 
 func digestOf(text string) string {
@@ -239,7 +239,7 @@ func digestOf(text string) string {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// digest stands for a value in a history.
+// digest returns the short form that represents a value in a history.
 func digest(b []byte) string {
 	var text [32]byte
 	out := strconv.AppendInt(text[:0], int64(len(b)), 10)
@@ -247,14 +247,14 @@ func digest(b []byte) string {
 	return string(strconv.AppendUint(out, uint64(crc32.Checksum(b, castagnoli)), 16))
 }
 
-// pair is a key and the digest of its value. The model also knows what the list says of the value.
+// pair is a key and the digest of its value. In the model, text is the value in list syntax.
 type pair struct{ key, value, text string }
 
 func samePairs(a, b []pair) bool {
 	return slices.EqualFunc(a, b, func(p, q pair) bool { return p.key == q.key && p.value == q.value })
 }
 
-// listing is the contents of a range in a history: all of it when short, else its number and a sum.
+// listing formats pairs for a history: in full if there are few, and otherwise as a count and a checksum.
 func listing(pairs []pair) string {
 	const shown = 4
 	if len(pairs) <= shown {

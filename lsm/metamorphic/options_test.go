@@ -11,8 +11,7 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// settings are the options of one Open, and the durability that overrides that of every write; -1
-// leaves it as the list says.
+// settings are the options of one Open. durability overrides that of every write, unless it is -1.
 type settings struct {
 	memtable, cache   int64
 	block, filter     int
@@ -56,8 +55,7 @@ func (s settings) options(fsys vfs.FS) lsm.Options {
 	}
 }
 
-// plan is what one replay of a list runs under: the settings of the first Open, of the second, and
-// so on, from the front again after the last.
+// plan holds the settings for one replay. Successive calls of Open cycle through sets.
 type plan struct {
 	name string
 	sets []settings
@@ -97,7 +95,7 @@ func parsePlans(text string) ([]plan, error) {
 	return plans, nil
 }
 
-// corners are the plans that every seed runs under.
+// fixedPlans returns the plans that every seed runs under.
 func fixedPlans() []plan {
 	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1}
 	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync)}
@@ -116,7 +114,7 @@ func fixedPlans() []plan {
 	}
 }
 
-// randomPlan draws one more.
+// randomPlan returns a plan with random settings.
 func randomPlan(r *rand.Rand, name string) plan {
 	p := plan{name: name}
 	for range 1 + r.IntN(4) {

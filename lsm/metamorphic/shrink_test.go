@@ -8,15 +8,15 @@ import (
 	"time"
 )
 
-// shrinker makes a failing list short. fails runs a candidate; it is asked until the deadline.
+// shrinker minimizes a failing list. It calls fails on candidates until the deadline.
 type shrinker struct {
 	fails    func([]op) bool
 	deadline time.Time
-	ops      []op // the shortest that fails
+	ops      []op // the shortest failing list so far
 }
 
-// shrink returns a list that still fails and that loses its failure with any of its ops, or the
-// shortest that was found by the deadline. ops fails.
+// shrink returns a failing list from which no operation can be removed, or the shortest one that it found by the
+// deadline. ops must fail.
 func shrink(ops []op, fails func([]op) bool, within time.Duration) []op {
 	s := &shrinker{fails: fails, deadline: time.Now().Add(within), ops: ops}
 	for again := true; again; {
@@ -35,8 +35,8 @@ func (s *shrinker) try(candidate []op) bool {
 	return true
 }
 
-// dropChunks leaves out halves, then quarters, down to single ops, from the end: what comes after
-// the failure goes first.
+// dropChunks tries to remove halves, then quarters, and so on down to single operations. It starts at the end, so that
+// operations after the failure are removed first.
 func (s *shrinker) dropChunks() (shorter bool) {
 	for size := max(1, len(s.ops)/2); ; size /= 2 {
 		for end := len(s.ops); end > 0; end -= size {
@@ -51,7 +51,7 @@ func (s *shrinker) dropChunks() (shorter bool) {
 	}
 }
 
-// simplify makes the words of ops simpler.
+// simplify simplifies the operands of the operations.
 func (s *shrinker) simplify() (simpler bool) {
 	if s.renameKeys() {
 		simpler = true
@@ -72,8 +72,8 @@ func (s *shrinker) simplify() (simpler bool) {
 	return simpler
 }
 
-// simplerOps returns what an op could be replaced by, boldest first. Every step makes it shorter in
-// a way that no other step undoes, so that simplify ends.
+// simplerOps returns possible replacements for an operation, the most aggressive first. No replacement undoes another,
+// so simplify terminates.
 func simplerOps(o op) (list []op) {
 	with := func(i int, word string) {
 		if i < len(o) && o[i] != word {
@@ -169,7 +169,8 @@ func simplerValues(text string) []string {
 	return list
 }
 
-// renameKeys gives all keys short names in the same order, or as many as leaves the failure.
+// renameKeys replaces the keys with short ones in the same order. If the list then passes, it replaces as many as it
+// can while the list still fails.
 func (s *shrinker) renameKeys() bool {
 	texts := map[string]string{} // key to text
 	for _, o := range s.ops {
@@ -210,7 +211,7 @@ func (s *shrinker) renameKeys() bool {
 	return some
 }
 
-// keyWords returns where the keys of an op are.
+// keyWords returns the indexes of an operation's keys.
 func keyWords(o op) (at []int) {
 	for i, word := range o {
 		if word[0] == '"' {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Beside a program that keeps the processor whenever it is offered, hardly any turn waits for it;
-// when that has ended, all gather again.
+// While a CPU-bound program makes every yield slow, almost all calls skip the yield. When the program ends, every call
+// yields again.
 func TestGathererSkipsSlowYields(t *testing.T) {
 	var g Gatherer
 	offers := func(turns int, each time.Duration) (n int) {

@@ -11,14 +11,14 @@ import (
 	"time"
 )
 
-// load is how many hundredths of a processor the process seems to use.
+// load simulates the system for follow. CPU usage is in hundredths of a processor.
 type load struct {
 	atomic.Int64
-	limit atomic.Int64 // hundredths of a processor that it may use
-	there atomic.Int64 // processors
-	reads atomic.Int64 // pages read from disks in a second
+	limit atomic.Int64 // CPU quota, in hundredths of a processor
+	there atomic.Int64 // available processors
+	reads atomic.Int64 // pages read from disk per second
 	end   func()
-	gap   atomic.Int64 // how long after processors were taken away the next look came; 0: not yet
+	gap   atomic.Int64 // time from a reduction to the next sample; 0 until then
 }
 
 // following runs follow with four processors until the end of the test.
@@ -65,7 +65,7 @@ func following(t *testing.T) *load {
 	})
 	t.Cleanup(func() {
 		l.end()
-		jobs.Store(0) // of a test that failed
+		jobs.Store(0) // left over if the test failed
 	})
 	await(t, "it does not follow", func() bool { return maxProcs.Load() == 4 })
 	return l
@@ -80,7 +80,7 @@ func await(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// TestFollow: a light load gets one processor, announced work all of them before it begins.
+// A light load gets one processor. Announced work gets all processors before it starts.
 func TestFollow(t *testing.T) { synctest.Test(t, testFollow) }
 
 func testFollow(t *testing.T) {
@@ -107,7 +107,7 @@ func testFollow(t *testing.T) {
 	}
 	End()
 	await(t, "a light load keeps what work has left", one)
-	// The pause after that was still the long one, and then the look came too late for one.
+	// After a reduction, the next sample must use the short interval. With the long one, it would count as late.
 	await(t, "with few processors the looks come as seldom as with all", func() bool {
 		gap := time.Duration(l.gap.Swap(0))
 		if gap >= intervalAll {
@@ -126,7 +126,7 @@ func testFollow(t *testing.T) {
 	await(t, "more load gets no more processors", func() bool { return Now() == 4 })
 }
 
-// TestNoWorkBeginsWithFew: whatever is taken away or given at the same time.
+// Begin returns with all processors, even if Follow is changing their number concurrently.
 func TestBeginRestoresAllProcessors(t *testing.T) {
 	following(t)
 	var done atomic.Bool
@@ -156,9 +156,11 @@ func TestBeginRestoresAllProcessors(t *testing.T) {
 	wg.Wait()
 }
 
-// Goroutines that wait for a disk use little of the processors they hold. With one of them, 64
-// callers who read from the disk got half of what they get with two, and one was said to be enough.
-func TestFollowRestoresAllWhenIOBound(t *testing.T) { synctest.Test(t, testFollowRestoresAllWhenIOBound) }
+// Goroutines that wait for the disk hold processors but use little CPU time. One processor would appear sufficient,
+// although 64 clients that read from disk get twice the throughput with two.
+func TestFollowRestoresAllWhenIOBound(t *testing.T) {
+	synctest.Test(t, testFollowRestoresAllWhenIOBound)
+}
 
 func testFollowRestoresAllWhenIOBound(t *testing.T) {
 	l := following(t)
@@ -174,7 +176,7 @@ func testFollowRestoresAllWhenIOBound(t *testing.T) {
 	await(t, "all are kept when few wait", func() bool { return Now() == 1 })
 }
 
-// When Follow ended while work waited to begin, there were said to be no processors at all.
+// If Follow stops while Begin is waiting, the number of processors must not be reported as zero.
 func TestBeginWhileFollowStops(t *testing.T) {
 	for range 20 {
 		l := following(t)
@@ -198,8 +200,7 @@ func TestBeginWhileFollowStops(t *testing.T) {
 	}
 }
 
-// TestFollowLeavesAlone what is said in the environment, and a system that does not tell the
-// processor time.
+// Follow does nothing if GOMAXPROCS is set in the environment, or if the platform does not report CPU time.
 func TestFollowDisabled(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -215,8 +216,8 @@ func TestFollowDisabled(t *testing.T) {
 	}
 }
 
-// A container that got half of a processor spent it on polling: one answer in a thousand took 30 ms
-// instead of 3.
+// A container with half a processor must not spend its quota on polling, which raises the p99.9 latency from 3 ms to 30
+// ms.
 func TestNoPollingUnderSmallQuota(t *testing.T) { synctest.Test(t, testNoPollingUnderSmallQuota) }
 
 func testNoPollingUnderSmallQuota(t *testing.T) {
@@ -235,7 +236,7 @@ func testNoPollingUnderSmallQuota(t *testing.T) {
 	await(t, "all processors are kept without the limit", Idle)
 }
 
-// TestProcessorsComeAndGo: a container is given more processors while it runs, and then fewer.
+// Follow adapts when a running container is given more processors, and then fewer.
 func TestProcessorCountChanges(t *testing.T) { synctest.Test(t, testProcessorCountChanges) }
 
 func testProcessorCountChanges(t *testing.T) {
@@ -254,7 +255,7 @@ func testProcessorCountChanges(t *testing.T) {
 	}
 }
 
-// TestPolled: what was spent in waiting is no load.
+// CPU time spent busy-waiting does not count as load.
 func TestPolled(t *testing.T) {
 	before, ok := measure()
 	if !ok {

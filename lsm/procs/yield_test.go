@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// TestYielder counts the steps, of 100 us but for some, that follow a yield without another, when it
-// had to wait a lot before.
+// TestYielder counts the steps that an already starved Yielder runs after one yield before it yields again. Most steps
+// take 100 us.
 func TestYielder(t *testing.T) {
 	const step = 100 * time.Microsecond
 	for _, c := range []struct {
@@ -20,15 +20,15 @@ func TestYielder(t *testing.T) {
 		{longYield - 1, 0, step, 0},
 		{longYield, 0, step, 20},
 		{8 * time.Millisecond, 0, step, 80},
-		{20 * time.Millisecond, 19 * time.Millisecond, step, 0}, // two others had a turn
+		{20 * time.Millisecond, 19 * time.Millisecond, step, 0}, // two other Yielders ran their slices
 		{20 * time.Millisecond, 12 * time.Millisecond, step, 80},
 		{time.Second, 0, 900 * time.Microsecond, 12},
-		{time.Second, 0, step, 100},                 // everybody else had several: one is due
-		{time.Second, 0, 20 * time.Millisecond, 10}, // steps that the disk made long, or others
+		{time.Second, 0, step, 100},                 // capped at maxSlice
+		{time.Second, 0, 20 * time.Millisecond, 10}, // slow steps are capped at maxStep
 	} {
 		var y Yielder
 		now := time.Unix(1, 0)
-		for range 2 { // what is left of one turn does not add to the next
+		for range 2 { // the rest of one slice does not extend the next
 			if !y.due(now) {
 				t.Fatalf("%+v: not due", c)
 			}
@@ -54,13 +54,13 @@ func TestYielder(t *testing.T) {
 	}
 }
 
-// TestYielderPutsUpWithSomeWaiting: turns are for who waits for more than a quarter of the time.
+// A Yielder earns slices only if it waits for more than a quarter of the time.
 func TestYielderToleratesShortWaits(t *testing.T) {
 	const us, ms = time.Microsecond, time.Millisecond
 	for _, c := range []struct {
 		name       string
-		took, work time.Duration // of each yield, and before it
-		want       string        // of ten yields, those that earn a turn
+		took, work time.Duration // duration of each yield, and of the work before it
+		want       string        // which of ten yields earn a slice
 	}{
 		{"busy goroutines on all processors", 10 * ms, 50 * us, "..TTTTTTTT"},
 		{"many of them", 80 * ms, 50 * us, "..TTTTTTTT"},
@@ -93,7 +93,7 @@ func TestYielderToleratesShortWaits(t *testing.T) {
 		for range 1000 {
 			yield(c.work, c.took)
 		}
-		// All is forgotten after work for 120 ms, and one pause of the machine is nothing.
+		// 120 ms of work clears the starvation, and a single pause of the machine earns no slice.
 		if got := yield(120*ms, time.Second); got != "." {
 			t.Errorf("%s: a pause of the machine earned a turn", c.name)
 		}
@@ -103,8 +103,7 @@ func TestYielderToleratesShortWaits(t *testing.T) {
 	}
 }
 
-// TestYieldersDoNotEarnTurnsOfEachOther: what runs when this one yields is another Yielder in its
-// turn, or it is not.
+// A long yield earns no slice if the time went to another Yielder's slice, and earns one otherwise.
 func TestYieldersDoNotEarnSlicesFromEachOther(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	for _, worked := range []time.Duration{0, time.Hour} {
@@ -120,7 +119,7 @@ func TestYieldersDoNotEarnSlicesFromEachOther(t *testing.T) {
 			})
 			y := Yielder{starved: maxStarved}
 			var took time.Duration
-			for !ran.Load() { // now and then the scheduler has this one go on
+			for !ran.Load() { // the scheduler sometimes resumes this goroutine first
 				began := time.Now()
 				y.Yield()
 				took = y.lastCheck.Sub(began)
@@ -129,7 +128,7 @@ func TestYieldersDoNotEarnSlicesFromEachOther(t *testing.T) {
 			whole := ended.Load() && took >= 8*time.Millisecond
 			done.Wait()
 			if !whole && tries < 1000 {
-				continue // it was interrupted, and this one waited for a part of it
+				continue // the other goroutine was preempted, so this yield covered only part of it
 			}
 			if earned := y.slice > 0; earned != (worked == 0) {
 				t.Errorf("beside a turn of %v: %v", worked, y.slice)

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// BenchmarkPut writes objects of 64 MiB beside somebody who syncs a page after the other, as the log
-// of a database is, and prints how long these syncs take.
+// BenchmarkPut writes 64 MiB objects while another goroutine syncs one page at a time, like a WAL. It reports the
+// latency of those syncs.
 func BenchmarkPut(b *testing.B) {
 	s, err := OpenDir(filepath.Join(b.TempDir(), "store"))
 	if err != nil {

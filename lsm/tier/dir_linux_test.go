@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A part that the disk had not taken was told to nobody: neither then nor by the sync at the end.
+// A writeback error must be reported when it occurs, because the final sync does not report it again.
 func TestWritebackErrorIsReported(t *testing.T) {
 	f, err := os.Create(filepath.Join(t.TempDir(), "object"))
 	if err != nil {

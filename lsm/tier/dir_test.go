@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// TestDirWritesOneAtATime: more objects at a time only made each other, and all who use the disk
-// besides, wait longer. Who waits for the turn does not outlast the context.
+// Dir writes one object at a time, because concurrent writes only delay each other and other users of the disk. A
+// waiting Put returns when its context is done.
 func TestDirWritesOneAtATime(t *testing.T) {
 	d, err := OpenDir(t.TempDir())
 	if err != nil {
@@ -49,7 +49,7 @@ type readerAt func(p []byte, off int64) (int, error)
 
 func (f readerAt) ReadAt(p []byte, off int64) (int, error) { return f(p, off) }
 
-// A deletion in a directory that had vanished was reported as done, and the object forgotten.
+// Delete must fail if the root directory is missing, or the caller would forget an object that still exists.
 func TestDirDeleteWithoutTheDirectory(t *testing.T) {
 	root := filepath.Join(t.TempDir(), "store")
 	d, err := OpenDir(root)

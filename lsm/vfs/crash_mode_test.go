@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// unsynced is a disk with a file that was overwritten and grown, then one that was created, then
-// one that was replaced by it, nothing of all this synced.
+// unsynced returns a disk with three unsynced changes: a file was overwritten and extended, a second was created, and
+// the second was renamed over a third.
 func unsynced(t *testing.T) *Mem {
 	m := NewMem()
 	must(t, m.WriteFile("log", []byte("old")))
@@ -25,7 +25,7 @@ func unsynced(t *testing.T) *Mem {
 	return m
 }
 
-// TestCrashModes shows what each mode leaves of the same disk.
+// TestCrashModes checks what each mode preserves of the same disk.
 func TestCrashModes(t *testing.T) {
 	const (
 		nothing = `/head "1" /log "old"`
@@ -40,7 +40,7 @@ func TestCrashModes(t *testing.T) {
 		LoseContent:  {`/head "\x00" /log "old\x00\x00"`},
 		LoseSizes:    {`/head "" /log "new"`},
 		LoseNewest:   {`/head "" /log "newer"`},
-		// The write of the log, the creation, the write of the file, the renaming.
+		// The operations are: write the log, create the file, write it, rename it.
 		LoseLate: {nothing, `/head "1" /log "newer"`, `/head "1" /log "newer" /temp ""`,
 			`/head "1" /log "newer" /temp "2"`},
 		LoseEarly: {all, `/head "2" /log "old"`, `/head "" /log "old"`},
@@ -70,7 +70,7 @@ func TestCrashModes(t *testing.T) {
 	}
 }
 
-// TestVersionMovesWithTheDisk does what changes a disk, and what does not.
+// Version advances with operations that change the disk, and with no others.
 func TestVersionTracksChanges(t *testing.T) {
 	m := unsynced(t)
 	f, err := m.OpenReadWrite("log")
@@ -107,7 +107,7 @@ func TestVersionTracksChanges(t *testing.T) {
 	}
 }
 
-// TestHashTellsDisksApart compares the hashes of disks that differ in one thing.
+// Disks that differ in a single property have different hashes.
 func TestHashDistinguishesDisks(t *testing.T) {
 	seed := maphash.MakeSeed()
 	base := func() *Mem {
@@ -137,8 +137,8 @@ func TestHashDistinguishesDisks(t *testing.T) {
 	}
 }
 
-// A crash used to look at one file after the other: one that was synced meanwhile could be lost
-// while a file that was written and synced later was kept.
+// Crash must capture all files at one instant. Otherwise it could lose a synced file while keeping one that was written
+// and synced later.
 func TestCrashIsAtomicAcrossFiles(t *testing.T) {
 	m := NewMem()
 	a, b := create(t, m, "a"), create(t, m, "b")
@@ -152,7 +152,7 @@ func TestCrashIsAtomicAcrossFiles(t *testing.T) {
 				return
 			default:
 			}
-			for _, f := range []File{b, a} { // the order in which a crash does not look at them
+			for _, f := range []File{b, a} { // the reverse of the order in which Crash visits them
 				_, _ = f.WriteAt([]byte{i}, 0)
 				_ = f.Sync()
 			}

@@ -33,11 +33,11 @@ func dump(t testing.TB, m *Mem) string {
 	return s.String()
 }
 
-// durabilityCases are short histories of a disk.
+// durabilityCases are short operation sequences and their durable results.
 var durabilityCases = []struct {
 	name string
 	do   func(t *testing.T, m *Mem)
-	want string // the names and contents a loss of power leaves
+	want string // names and contents after a power loss
 }{
 	{"nothing synced", func(t *testing.T, m *Mem) {
 		write(t, create(t, m, "f"), 0, "x")
@@ -177,7 +177,7 @@ func TestCrashedDiskIsIndependentAndDurable(t *testing.T) {
 	}
 }
 
-// TestRenameIsAtomic replaces a file as the package comment says and looks at many crashes.
+// TestRenameIsAtomic replaces a file as the package comment describes, and checks many random crashes.
 func TestRenameIsAtomic(t *testing.T) {
 	m := NewMem()
 	must(t, m.WriteFile("f", []byte("old")))
@@ -194,7 +194,7 @@ func TestRenameIsAtomic(t *testing.T) {
 		}
 		seen[s]++
 	}
-	// tmp as a name never was durable, the creation may be lost by itself.
+	// The name tmp was never durable, so its creation may be lost independently.
 	for _, want := range []string{"old", "old tmp=new", "new", "new tmp=new"} {
 		if seen[want] < 5 {
 			t.Errorf("%q seen %d times", want, seen[want])
@@ -212,7 +212,7 @@ func TestRenameIsAtomic(t *testing.T) {
 	}
 }
 
-// TestSectorsAreIndependent counts what becomes of four sectors written over four others.
+// TestSectorsAreIndependent overwrites four sectors and counts the outcomes of random crashes.
 func TestSectorsAreIndependent(t *testing.T) {
 	m := NewMem()
 	must(t, m.WriteFile("f", bytes.Repeat([]byte("a"), 4*sectorBytes)))
@@ -257,7 +257,7 @@ func TestSectorsAreIndependent(t *testing.T) {
 	}
 }
 
-// TestNeighboursOfUnsyncedBytesAreSafe appends to a synced part within one sector.
+// An unsynced append does not endanger the synced bytes in the same sector.
 func TestNeighboursOfUnsyncedBytesAreSafe(t *testing.T) {
 	m := NewMem()
 	f := create(t, m, "f")
@@ -299,8 +299,8 @@ func TestCrashIsDeterministic(t *testing.T) {
 	}
 }
 
-// TestRenamedDirectoriesStayATree moves directories around without a sync: whatever subset of it
-// survives, a directory is in one place at most and nothing runs in circles.
+// Whichever subset of unsynced directory renames survives, each directory is in at most one place and there are no
+// cycles.
 func TestRenamedDirectoriesStayATree(t *testing.T) {
 	m := NewMem()
 	must(t, m.MkdirAll("a/x"))
@@ -323,7 +323,7 @@ func TestRenamedDirectoriesStayATree(t *testing.T) {
 	}
 }
 
-// TestGrowthMaySurviveInPart looks at the sizes a crash leaves of an unsynced growth and cut.
+// TestGrowthMaySurviveInPart checks the file sizes that a crash can leave after an unsynced extension or truncation.
 func TestGrowthMaySurviveInPart(t *testing.T) {
 	m := NewMem()
 	must(t, m.WriteFile("grown", make([]byte, 1000)))

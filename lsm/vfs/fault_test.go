@@ -11,8 +11,8 @@ import (
 
 var errInjected = errors.New("injected")
 
-// everyKind does one operation of every kind, in the order of OpKind but for what must be open
-// first, going on after errors. It returns what each operation returned.
+// everyKind performs one operation of every kind, in the order of OpKind except where a handle must be opened first. It
+// continues after errors, and returns the result of each operation.
 func everyKind(f FS) map[OpKind]error {
 	got := map[OpKind]error{}
 	open := func(kind OpKind, open func(string) (File, error)) File {
@@ -88,7 +88,7 @@ func TestEveryKindPassesAndFails(t *testing.T) {
 	}
 }
 
-// TestEveryOperationFails lets each single operation of a run fail in turn.
+// TestEveryOperationFails fails each operation of a run in turn.
 func TestEveryOperationFails(t *testing.T) {
 	count := NewFault(NewMem(), nil)
 	everyKind(count)
@@ -106,7 +106,7 @@ func TestEveryOperationFails(t *testing.T) {
 		for _, err := range everyKind(f) {
 			seen = seen || err == errInjected
 		}
-		// The two Closes after Open and OpenReadWrite are the ones whose error nobody looks at.
+		// everyKind ignores the errors of the two Close calls after Open and OpenReadWrite.
 		if !seen && at.Kind != OpClose {
 			t.Errorf("%v failed and nobody noticed", at)
 		}

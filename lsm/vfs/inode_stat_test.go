@@ -10,8 +10,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A database knows by its lock file whether it is a copy: the number must survive renames, restarts
-// and crashes, and no copy may have it.
+// A database uses the ID of its lock file to detect that it is a copy. The ID must survive renames, restarts and
+// crashes, and a copy must have a different one.
 func TestInodeDistinguishesCopies(t *testing.T) {
 	for name, fsys := range map[string]vfs.FS{"memory": vfs.NewMem(), "system": vfs.OS} {
 		t.Run(name, func(t *testing.T) {
@@ -42,7 +42,7 @@ func TestInodeDistinguishesCopies(t *testing.T) {
 			if a.ID == 0 {
 				t.Skip("the file system does not know when files were made")
 			}
-			write("a") // content, not identity
+			write("a") // changes the contents, not the ID
 			write("b")
 			if err := fsys.Link(at("a"), at("c")); err != nil {
 				t.Fatal(err)

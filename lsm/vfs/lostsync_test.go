@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// losing returns a Fault over m whose next sync fails as lose says, once it is armed.
+// losing returns a Fault over m. Once armed is set, its next sync fails with the error that lose returns.
 func losing(m *Mem, lose func(error) error, armed *bool) *Fault {
 	return NewFault(m, func(o Op) error {
 		if *armed && (o.Kind == OpSync || o.Kind == OpSyncDir) {
@@ -17,7 +17,7 @@ func losing(m *Mem, lose func(error) error, armed *bool) *Fault {
 	})
 }
 
-// A failed sync that loses its pages: the next one succeeds and does not cover them.
+// After a failed sync drops its pages, the next sync succeeds without making them durable.
 func TestLostSync(t *testing.T) {
 	for _, evict := range []bool{false, true} {
 		t.Run(fmt.Sprintf("evict=%v", evict), func(t *testing.T) {
@@ -69,7 +69,7 @@ func TestLostSync(t *testing.T) {
 	}
 }
 
-// What was cut off is not back within the file, whatever the sync lost.
+// Truncated bytes do not reappear within the file, whatever the failed sync dropped.
 func TestLostSyncOfTruncate(t *testing.T) {
 	for _, lose := range []func(error) error{LostSync, EvictedSync} {
 		m, armed := NewMem(), false
@@ -103,8 +103,7 @@ func TestLostSyncOfTruncate(t *testing.T) {
 	}
 }
 
-// A failed sync of a directory that loses the names: a later one does not cover them, a name that
-// is made again it does.
+// After a failed SyncDir drops its entries, a later one makes only recreated entries durable.
 func TestLostSyncDir(t *testing.T) {
 	for _, evict := range []bool{false, true} {
 		t.Run(fmt.Sprintf("evict=%v", evict), func(t *testing.T) {
@@ -146,9 +145,9 @@ func TestLostSyncDir(t *testing.T) {
 			live, _ := m.List(".")
 			list(t, m.Crash(nil, KeepAll), fmt.Sprint(live))
 			for seed := range uint64(50) {
-				m.Crash(rand.New(rand.NewPCG(seed, 0)), Random) // anything goes, but no panic
+				m.Crash(rand.New(rand.NewPCG(seed, 0)), Random) // any result is valid, but it must not panic
 			}
-			// Made again, the names are durable, and what was lost does not come back over them.
+			// The recreated entries are durable, and the dropped changes do not overwrite them.
 			must(t, m.WriteFile("temp", []byte("three")))
 			must(t, f.Rename("temp", "current"))
 			if !evict {
@@ -179,7 +178,7 @@ func list(t *testing.T, m *Mem, want string) {
 	}
 }
 
-// Asked of another operation, or of a file system that is no Mem, it is a plain error.
+// For other operations, and on file systems other than Mem, LostSync is a plain error.
 func TestLostSyncFallsBackToPlainError(t *testing.T) {
 	m := NewMem()
 	f := NewFault(NewFault(m, nil), func(o Op) error {

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// diskReads returns how many bytes this process has had read from disks.
+// diskReads returns the number of bytes that this process has read from disk.
 func diskReads(t testing.TB) (bytes int64) {
 	text, err := os.ReadFile("/proc/self/io")
 	if err != nil {
@@ -24,8 +24,8 @@ func diskReads(t testing.TB) (bytes int64) {
 	return bytes
 }
 
-// TestOpenMediumReadsTheDisk reads a file that the operating system has in its cache: from there,
-// past it, and from there again.
+// TestOpenMediumReadsTheDisk reads a cached file three times: from the page cache, bypassing it, and from the page
+// cache again.
 func TestOpenMediumReadsTheDisk(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "f")
 	want := make([]byte, 1<<20+1000)
@@ -72,7 +72,7 @@ func TestOpenMediumReadsTheDisk(t *testing.T) {
 	}
 }
 
-// Reads that no disk can do directly, and other file systems, are served all the same.
+// OpenMedium also supports unaligned reads and other file systems.
 func TestOpenMediumAnyRead(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "f")
 	want := []byte(strings.Repeat("0123456789", 2000))

@@ -14,7 +14,7 @@ import (
 	"testing"
 )
 
-// must fails the test on an error of a step that is only preparation.
+// must fails the test if a setup step returns an error.
 func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
@@ -250,7 +250,7 @@ func TestCapacity(t *testing.T) {
 	if got := after.UsedBytes(); got != 0 {
 		t.Errorf("with no name left UsedBytes = %d", got)
 	}
-	m.SetCapacity(5) // below what there is: nothing grows, everything else goes on
+	m.SetCapacity(5) // below the current usage: growth fails, other operations succeed
 	must(t, f.Truncate(100))
 	if n, _ := f.WriteAt([]byte("xy"), 99); n != 1 {
 		t.Errorf("wrote %d bytes, want the one that was there", n)

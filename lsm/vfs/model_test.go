@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// The model of a Mem: files as plain byte slices, directories as a history of edits.
+// The reference model of a Mem stores files as byte slices and directories as a history of edits.
 
 type modelFile struct {
 	live, durable []byte
@@ -18,7 +18,7 @@ type modelFile struct {
 
 type modelEdit struct {
 	name    string     // with its directory
-	to      *modelFile // nil: nothing
+	to      *modelFile // nil for a removal
 	from    string     // directory of the source, for the target of a rename
 	durable bool
 }
@@ -27,7 +27,7 @@ type model struct {
 	history []*modelEdit
 }
 
-// lookup returns what a name leads to, taking only durable edits if asked so.
+// lookup resolves a name. If durable is set, it considers only durable edits.
 func (m *model) lookup(name string, durable bool) *modelFile {
 	for _, e := range slices.Backward(m.history) {
 		if e.name == name && (e.durable || !durable) {
@@ -37,7 +37,7 @@ func (m *model) lookup(name string, durable bool) *modelFile {
 	return nil
 }
 
-// candidates returns everything a name may lead to after a crash.
+// candidates returns every file that a name may refer to after a crash.
 func (m *model) candidates(name string) []*modelFile {
 	var all []*modelFile
 	for _, e := range slices.Backward(m.history) {
@@ -83,7 +83,7 @@ func (f *modelFile) sync() {
 	clear(f.dirty)
 }
 
-// sector returns sector s of content as it reads in a file of a given size.
+// sector returns sector s of data, as it reads in a file of the given size.
 func sector(data []byte, s, size int) []byte {
 	b := make([]byte, sectorBytes)
 	if s*sectorBytes < len(data) {
@@ -92,7 +92,7 @@ func sector(data []byte, s, size int) []byte {
 	return b[:min(sectorBytes, size-s*sectorBytes)]
 }
 
-// admits says what is wrong with got as what a crash has left of f, if anything.
+// admits returns an error unless got is a valid state of f after a crash in the given mode.
 func (f *modelFile) admits(got []byte, mode CrashMode) error {
 	low, high := min(len(f.durable), len(f.live)), max(len(f.durable), len(f.live))
 	if len(got) < low || len(got) > high {
@@ -136,7 +136,7 @@ func (f *modelFile) admits(got []byte, mode CrashMode) error {
 
 var modelNames = []string{"/x", "/y", "/d/x", "/d/y", "/d/z"}
 
-// step does one random operation on both.
+// step applies one random operation to both the model and mem.
 func (m *model) step(t *testing.T, r *rand.Rand, mem *Mem, open map[*modelFile]File) {
 	name, other := modelNames[r.IntN(len(modelNames))], modelNames[r.IntN(len(modelNames))]
 	f := m.lookup(name, false)
@@ -191,7 +191,7 @@ func (m *model) step(t *testing.T, r *rand.Rand, mem *Mem, open map[*modelFile]F
 	}
 }
 
-// check crashes the disk in a mode and compares what is left.
+// check crashes mem in the given mode and checks the result against the model.
 func (m *model) check(mem *Mem, r *rand.Rand, mode CrashMode) error {
 	after := mem.Crash(r, mode)
 	for _, name := range modelNames {
@@ -232,8 +232,8 @@ func (m *model) check(mem *Mem, r *rand.Rand, mode CrashMode) error {
 	return nil
 }
 
-// TestModel runs random operations on a Mem and on the model, crashing the disk in every mode after
-// each, and going on with what a crash has left now and then.
+// TestModel applies random operations to a Mem and to the model. After each, it crashes the disk in every mode. It
+// occasionally continues from the crashed disk.
 func TestModel(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -257,7 +257,7 @@ func TestModel(t *testing.T) {
 	}
 }
 
-// restart takes a crashed disk as the beginning of a new history.
+// restart starts a new history from a crashed disk.
 func (m *model) restart(t *testing.T, mem *Mem) (*Mem, *model, map[*modelFile]File) {
 	after, open := &model{}, map[*modelFile]File{}
 	same := map[*inode]*modelFile{}

@@ -17,16 +17,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lockVariable makes the test binary take the lock it names, say so, and hold it until killed.
+// lockVariable makes the test binary lock the named file, report the result, and hold the lock until it is killed.
 const lockVariable = "VFS_TEST_LOCK"
 
-// otherUserVariable makes it do so as a user who may do little, if it runs as root.
+// otherUserVariable makes that process switch to an unprivileged user first, if it runs as root.
 const otherUserVariable = "VFS_TEST_OTHER_USER"
 
 func TestMain(m *testing.M) {
 	if name := os.Getenv(lockVariable); name != "" {
 		if os.Getenv(otherUserVariable) != "" {
-			_ = syscall.Setuid(65534) // who is not root is such a user
+			_ = syscall.Setuid(65534) // fails unless root, but then the user is already unprivileged
 		}
 		if _, err := OS.Lock(name); err != nil {
 			fmt.Println("refused:", errors.Is(err, ErrLocked))
@@ -39,7 +39,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// lockElsewhere tries to take a lock in another process and returns what that says.
+// lockElsewhere tries to take a lock in another process, and returns that process's output.
 func lockElsewhere(t *testing.T, name string, env ...string) (string, *exec.Cmd) {
 	t.Helper()
 	self, err := os.Executable()
@@ -85,7 +85,7 @@ func TestLockAcrossProcesses(t *testing.T) {
 	}
 }
 
-// TestLockWithoutWriting: who may only read the file is refused while it is locked, and can lock it.
+// A user who may only read the lock file is refused while it is locked, and can lock it otherwise.
 func TestLockWithoutWriting(t *testing.T) {
 	dir := t.TempDir()
 	must(t, errors.Join(os.Chmod(filepath.Dir(dir), 0o755), os.Chmod(dir, 0o755)))
@@ -127,8 +127,7 @@ func TestLockWithinTheProcess(t *testing.T) {
 	}
 }
 
-// TestUnlockWithADuplicateOpen stands for a fork at the wrong moment: the child has the open file
-// until its exec.
+// TestUnlockWithADuplicateOpen simulates a concurrent fork, whose child shares the open file until it calls exec.
 func TestUnlockWithADuplicateOpen(t *testing.T) {
 	name := t.TempDir() + "/LOCK"
 	l, err := OS.Lock(name)
@@ -162,13 +161,13 @@ func TestOSSync(t *testing.T) {
 	}
 }
 
-// outcome is what one operation did on one file system.
+// outcome is the result of one operation on one file system.
 type outcome struct {
 	what string
 	err  error
 }
 
-// alike reports whether two outcomes are one to a caller: same result, same error number.
+// alike reports whether two outcomes have the same result and the same errno.
 func alike(a, b outcome) bool {
 	var x, y syscall.Errno
 	errors.As(a.err, &x)
@@ -182,15 +181,15 @@ func alike(a, b outcome) bool {
 	return a.what == b.what && (a.err == nil) == (b.err == nil) && sameNumber
 }
 
-// side is one of the two file systems with the handles opened on it.
+// side is one of the two file systems under comparison, with its open handles.
 type side struct {
 	fs    FS
 	files []File
 	locks []io.Closer
 }
 
-// do carries out one random operation. Both sides are given equal sources of randomness, and r is
-// drawn from the same way whatever the outcome.
+// do performs one random operation. Both sides get identically seeded generators, and do consumes r in the same way
+// regardless of the outcome.
 func (s *side) do(r *rand.Rand, dir string) outcome {
 	paths := []string{"a", "b", "c", "d", "d/a", "d/b", "d/e", "d/e/a", "a/x", "none/x", "LOCK"}
 	name, other := dir+"/"+paths[r.IntN(len(paths))], dir+"/"+paths[r.IntN(len(paths))]
@@ -276,8 +275,7 @@ func (s *side) doFile(kind, slot int, off int64, size int, fill byte) outcome {
 	return outcome{"Sync", f.Sync()}
 }
 
-// TestMemBehavesLikeTheSystem runs the same random operations on Mem and on OS, with every second
-// seed on OS as seen from the directory.
+// TestMemMatchesOS runs the same random operations on Mem and on OS. For every second seed, OS is pinned with OpenDir.
 func TestMemMatchesOS(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -299,7 +297,7 @@ func TestMemMatchesOS(t *testing.T) {
 		for i := range 600 {
 			a, b := sides[0].do(random[0], dir), sides[1].do(random[1], dir)
 			if errors.Is(a.err, errRemoved) {
-				a.err = nil // Mem makes durable what no name leads to
+				a.err = nil // Mem can sync an unlinked file
 			}
 			if !alike(a, b) {
 				t.Fatalf("seed %d, step %d:\nOS:  %.200s: %v\nMem: %.200s: %v",

@@ -21,17 +21,16 @@ import (
 	"kvd/lsm/tier"
 )
 
-// badStore answers as stores do under load and behind bad lines: one request in seven is refused
-// for now, gets no answer, a late one, one that trickles, half of one, a wrong one, or its answer
-// is lost when all is done.
+// badStore behaves like an overloaded store on an unreliable network. One request in seven is throttled, or gets a
+// response that is missing, late, slow, truncated, corrupt, or lost after the request was executed.
 type badStore struct {
 	mu       sync.Mutex
 	requests int
 	met      int             // faults so far
-	wrong    map[string]bool // objects that had a wrong answer: each has one
+	wrong    map[string]bool // objects that have had their one corrupt response
 }
 
-// slowness is long beside an answer, and short for who waits.
+// slowness is long compared with a normal response, and short compared with the client's timeouts.
 const slowness = 20 * time.Millisecond
 
 const (
@@ -42,15 +41,15 @@ const (
 	trickle
 	halfAnswer
 	wrongAnswer
-	faults // how many there are
+	faults // number of fault kinds
 	sound  = -1
 )
 
-// next returns what is to become of a request.
+// next returns the fault to inject into a request.
 func (b *badStore) next(r *http.Request) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	fault, isRead := b.met%faults, r.Header.Get("Range") != "" // no checksum tells of damage in a list
+	fault, isRead := b.met%faults, r.Header.Get("Range") != "" // listings have no checksum to detect corruption
 	if b.requests++; b.requests%7 > 0 || !isRead && fault >= halfAnswer ||
 		fault == wrongAnswer && b.wrong[r.URL.Path] {
 		return sound
@@ -105,8 +104,8 @@ func (b *badStore) answer(w http.ResponseWriter, r *http.Request, next http.Hand
 	w.Write(body)
 }
 
-// untilItAnswers does something again, as people do, when the store was away or has seemed to keep
-// something else than it was sent.
+// untilItAnswers retries an operation, as an operator would, while the store is unavailable or appears to have stored
+// the wrong data.
 func untilItAnswers(t *testing.T, what string, do func() error) {
 	t.Helper()
 	for {
@@ -133,7 +132,7 @@ func pairsOf(t *testing.T, db *lsm.DB) (pairs map[string]string) {
 		if err == nil {
 			return pairs
 		}
-		// A wrong answer is damage as well, until the table was read again.
+		// A corrupt response is reported as corruption until the SSTable is read again.
 		if _, ok := errors.AsType[*lsm.CorruptError](err); !ok && !errors.Is(err, tier.ErrAway) {
 			t.Fatal(err)
 		}
@@ -142,10 +141,10 @@ func pairsOf(t *testing.T, db *lsm.DB) (pairs map[string]string) {
 	}
 }
 
-// TestBadStore: a backup, a restore, one that goes on while the database serves, and a database
-// with tables in the store come through all that, and have what was written.
+// Backup, restore, on-demand restore and tiering all survive the faults of badStore and return the data that was
+// written.
 func TestBadStore(t *testing.T) {
-	t.Parallel() // it waits more than it works
+	t.Parallel() // mostly waits
 	bad := &badStore{wrong: map[string]bool{}}
 	s := open(t, bad.answer)
 	dir, want := t.TempDir(), map[string]string{}

@@ -23,8 +23,7 @@ import (
 	"kvd/lsm/tier/s3"
 )
 
-// open returns a store with a bucket behind answer, which may do as it likes with a request, and
-// pass it on to next.
+// open returns a store whose requests pass through answer, which may handle a request itself or forward it to next.
 func open(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, next http.Handler)) *s3.Store {
 	t.Helper()
 	memory := s3mem.New()
@@ -44,7 +43,7 @@ func open(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, next
 	return s
 }
 
-// everything calls each method that can fail, side by side, and returns what came of it.
+// everything concurrently calls each method that can fail, and returns the errors by method name.
 func everything(t *testing.T, s tier.Store) map[string]error {
 	calls := map[string]func() error{
 		"Put":    func() error { return s.Put(t.Context(), "name", strings.NewReader("data"), 4) },
@@ -76,8 +75,8 @@ func everything(t *testing.T, s tier.Store) map[string]error {
 	return got
 }
 
-// TestRefusals: what the store refuses is said in plain words, is no word about the object, and
-// does not pass for a store that is away.
+// A rejected request produces a readable message. It is reported neither as a missing object nor as an unavailable
+// store.
 func TestRejectedRequests(t *testing.T) {
 	for code, want := range map[string]string{
 		"NoSuchBucket":          "no such bucket; create it",
@@ -100,7 +99,7 @@ func TestRejectedRequests(t *testing.T) {
 	}
 }
 
-// TestAway: a store that is busy, breaks off its answers or is not there may do better later.
+// A store that is busy, truncates its responses or is unreachable is reported as unavailable, so that callers retry.
 func TestUnavailableStore(t *testing.T) {
 	silent := open(t, func(http.ResponseWriter, *http.Request, http.Handler) {
 		panic(http.ErrAbortHandler)
@@ -121,7 +120,7 @@ func TestUnavailableStore(t *testing.T) {
 	}
 }
 
-// TestBrokenOff: an answer that ends too soon says nothing about the size of the object.
+// A truncated response is not mistaken for a short object.
 func TestTruncatedResponse(t *testing.T) {
 	breaks := false
 	s := open(t, func(w http.ResponseWriter, r *http.Request, next http.Handler) {
@@ -150,8 +149,8 @@ func TestTruncatedResponse(t *testing.T) {
 	}
 }
 
-// TestUploadsAreVerified: there are stores that keep something else than they were sent and say OK.
-// One of them takes the signatures between the chunks for data.
+// Some stores report success after storing different data. One of them stores the signatures of a chunked upload as
+// data.
 func TestUploadsAreVerified(t *testing.T) {
 	sent := strings.Repeat("data", 100)
 	for name, kept := range map[string]string{
@@ -177,8 +176,7 @@ func TestUploadsAreVerified(t *testing.T) {
 	}
 }
 
-// TestHangs: whoever has a deadline is told by then that the store is away, whether its answer does
-// not begin or does not end.
+// A caller with a deadline gets ErrAway by that deadline, whether the response never starts or never ends.
 func TestHungRequestHonorsDeadline(t *testing.T) {
 	for name, begins := range map[string]bool{"no answer": false, "half an answer": true} {
 		hangs := false

@@ -50,8 +50,8 @@ func listError(t *testing.T, s *Store) (last error) {
 	return last
 }
 
-// A proxy's 404 meant "no such object" or "deleted", its HTML page was an empty listing, and a response
-// that was cut off meant an empty or short object.
+// A proxy's 404 must not mean "no such object" or "deleted", its HTML page must not be an empty listing, and a
+// truncated response must not mean an empty or short object.
 func TestForeignResponsesSayNothingAboutObjects(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -96,7 +96,7 @@ func TestForeignResponsesSayNothingAboutObjects(t *testing.T) {
 	}
 }
 
-// Requests for Amazon went to the dual-stack host, or to the region of the environment.
+// Requests for an Amazon endpoint must not go to the dual-stack host or to the region in the environment.
 func TestRequestsGoToTheGivenEndpoint(t *testing.T) {
 	t.Parallel()
 	const regional = "https://s3.eu-west-1.amazonaws.com"
@@ -124,7 +124,7 @@ func TestRequestsGoToTheGivenEndpoint(t *testing.T) {
 	}
 }
 
-// The region of the host, from AWS_REGION, made a bucket in another region unusable.
+// A default region from AWS_REGION must not make a bucket in another region unusable.
 func TestDefaultRegionIsCorrected(t *testing.T) {
 	t.Parallel()
 	for code, named := range map[string]string{

@@ -21,7 +21,7 @@ import (
 	"kvd/lsm/tier/tierurl"
 )
 
-// bucketURL starts an S3-compatible store in the test with a bucket, and returns a URL into that.
+// bucketURL starts an in-process S3-compatible store with one bucket, and returns a URL in that bucket.
 func bucketURL(t *testing.T) string {
 	t.Helper()
 	store := s3mem.New()
@@ -35,7 +35,7 @@ func bucketURL(t *testing.T) string {
 	return "s3://bucket/some/prefix?region=us-east-1&endpoint=" + server.URL
 }
 
-// TestStores: every store keeps what the interface promises.
+// Every store meets the contract of tier.Store.
 func TestStores(t *testing.T) {
 	for name, where := range map[string]string{
 		"directory": "file://" + filepath.Join(t.TempDir(), "not", "there", "yet"),
@@ -64,7 +64,7 @@ func put(t *testing.T, s tier.Store, name string, data []byte) {
 	}
 }
 
-// testObjects writes objects of many sizes and reads them back, whole and in drawn parts.
+// testObjects writes objects of many sizes and reads them back, whole and in random ranges.
 func testObjects(t *testing.T, s tier.Store) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for _, size := range []int{0, 1, 4095, 4096, 4097, 1 << 20} {
@@ -112,10 +112,10 @@ func testAbsent(t *testing.T, s tier.Store) {
 	}
 }
 
-// testList: the order is that of whole names, in which a slash is a byte like any other.
+// testList checks that objects are listed in the order of their full names, with the slash as an ordinary byte.
 func testList(t *testing.T, s tier.Store) {
 	names := []string{"l/a-b", "l/a.b/c", "l/a/b", "l/a/b/c1", "l/a0", "l/b", "m"}
-	names = slices.DeleteFunc(names, func(n string) bool { return n == "l/a/b" }) // no file and directory
+	names = slices.DeleteFunc(names, func(n string) bool { return n == "l/a/b" }) // cannot be a file and a directory
 	for _, i := range rand.New(rand.NewPCG(3, 4)).Perm(len(names)) {
 		put(t, s, names[i], []byte(names[i]))
 	}
@@ -140,11 +140,11 @@ func testList(t *testing.T, s tier.Store) {
 		}
 	}
 	for range s.List(t.Context(), "") {
-		break // and nothing goes on behind it
+		break // the iterator must stop here
 	}
 }
 
-// testEnded: what was given up is no word about the store.
+// testEnded checks that a cancelled request is not reported as a condition of the store.
 func testEnded(t *testing.T, s tier.Store) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -161,7 +161,7 @@ func testEnded(t *testing.T, s tier.Store) {
 	}
 }
 
-// TestWrongURLs: each says what is wrong, and repeats no secret.
+// The error for each invalid URL names the problem and quotes no secret.
 func TestInvalidURLs(t *testing.T) {
 	for where, want := range map[string]string{
 		"bucket/prefix":                      "must be s3://BUCKET/PREFIX",
@@ -188,7 +188,7 @@ func TestInvalidURLs(t *testing.T) {
 	}
 }
 
-// TestKeys: a file of keys serves who has none in the environment, unless others may read it.
+// Without keys in the environment, the credentials file is used, unless other users can read it.
 func TestKeys(t *testing.T) {
 	where := bucketURL(t)
 	file := filepath.Join(t.TempDir(), "credentials")

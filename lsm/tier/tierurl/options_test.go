@@ -19,7 +19,8 @@ func setKeys(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 }
 
-// A bucket policy that requires an encryption header denied every upload, and the error blamed the key.
+// The URL's options satisfy a bucket policy that requires an encryption header. Without them, the error points to those
+// options.
 func TestUploadOptions(t *testing.T) {
 	setKeys(t)
 	headers := make(chan http.Header, 1)
