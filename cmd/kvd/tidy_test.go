@@ -93,7 +93,7 @@ var pure = []string{
 	"compaction/pace.go", "compaction/manual.go", "compaction/levels.go", "compaction/job.go",
 	"compaction/split.go", "compaction/zero.go", "compaction/join.go", "compaction/limits.go",
 	"compaction/garbage.go",
-	"lsm/edit.go", "lsm/batch.go", "lsm/kv/batch.go", "lsm/procs/fit.go",
+	"lsm/edit.go", "lsm/batch.go", "lsm/kv/batch.go", "lsm/procs/controller.go",
 	"replication/ring/ring.go", "replication/ring/merkle.go", "replication/ring/level.go",
 	"replication/ring/placement.go", "replication/ring/shares.go", "replication/ring/assign.go",
 	"replication/ring/topology.go", "replication/ring/quorum.go",
