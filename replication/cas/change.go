@@ -28,34 +28,34 @@ type Request struct {
 	// IsGone says that nobody waits for it any more.
 	IsGone bool
 
-	isFresh bool // it came before the owners were asked what they have
-	wasSent bool // in an earlier round
+	precedesLearn bool // it came before the owners were asked what they have
+	sentEarlier   bool // in an earlier round
 }
 
 // Change is what a request makes of old, which has not expired, where nobody else has to agree.
 // What it changes gets the place at.
 func (r *Request) Change(old Record, at At) (next Record, isChanged bool) {
-	next = r.make(old, at, at.Round())
+	next = r.apply(old, at, at.Round())
 	return next, next.At != old.At
 }
 
-// make returns the record that the request makes of old, which has not expired, under at. It is old
+// apply returns the record that the request makes of old, which has not expired, under at. It is old
 // if nothing changes. round is that of the holder.
-func (r *Request) make(old Record, at At, round uint64) Record {
+func (r *Request) apply(old Record, at At, round uint64) Record {
 	r.Err, r.Outcome, r.Revision = nil, wire.Outcome{}, old.Revision(r.Generation)
 	if old.Exists() {
 		r.Outcome.Version = uint64(old.Version)
 	}
 	if r.IsRead {
-		r.tell(old)
+		r.reportValue(old)
 		return old
 	}
 	if r.Make.If == wire.IfVersion && At(r.Make.At).Round() > round {
 		r.Err = wire.ErrFuture
 		return old
 	}
-	if !r.isMet(&old) {
-		r.tell(old)
+	if !r.conditionHolds(&old) {
+		r.reportValue(old)
 		r.Err = &wire.ConditionError{Outcome: r.Outcome}
 		return old
 	}
@@ -72,7 +72,7 @@ func (r *Request) make(old Record, at At, round uint64) Record {
 		next.Value = r.Make.Value
 		r.Outcome.Version = uint64(at)
 	case wire.DoAdd:
-		sum, err := add(old, r.Make.By, r.Make.Canonical)
+		sum, err := addToCounter(old, r.Make.By, r.Make.Canonical)
 		if err != nil {
 			r.Err = err
 			return old
@@ -81,19 +81,19 @@ func (r *Request) make(old Record, at At, round uint64) Record {
 		if r.Ends == 0 && old.Exists() {
 			next.Expires = old.Expires
 		}
-		r.tell(next)
+		r.reportValue(next)
 	}
 	return next
 }
 
-func (r *Request) tell(rec Record) {
+func (r *Request) reportValue(rec Record) {
 	if rec.Exists() {
 		r.Outcome.Version = uint64(rec.Version)
 		r.Outcome.HasValue, r.Outcome.Value, r.Outcome.Expires = true, rec.Value, rec.Expires
 	}
 }
 
-func (r *Request) isMet(old *Record) bool {
+func (r *Request) conditionHolds(old *Record) bool {
 	switch c := &r.Make; c.If {
 	case wire.IfAbsent:
 		return !old.Exists()
@@ -109,8 +109,8 @@ func (r *Request) isMet(old *Record) bool {
 	return true
 }
 
-// add returns the sum of the number that a key has, 0 if it has none, and another one.
-func add(old Record, by int64, canonical bool) (int64, error) {
+// addToCounter returns the sum of the number that a key has, 0 if it has none, and another one.
+func addToCounter(old Record, by int64, canonical bool) (int64, error) {
 	have := int64(0)
 	if old.Exists() {
 		var err error

@@ -11,17 +11,17 @@ import (
 // of before could still count what this owner had accepted, together with somebody who accepts when
 // everything was taken from him. Then it takes in what they have, and votes.
 type Cover struct {
-	Round       uint64
-	whole, rest []ring.NodeID // have closed the round, and vote or do not
+	Round             uint64
+	voting, nonVoting []ring.NodeID // have closed the round, and vote or do not
 }
 
 // HasClosed notes that an owner has closed the round.
-func (c *Cover) HasClosed(id ring.NodeID, isWhole bool) {
-	c.rest = slices.DeleteFunc(c.rest, func(o ring.NodeID) bool { return o == id })
-	if isWhole {
-		c.whole = add1(c.whole, id)
+func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
+	c.nonVoting = slices.DeleteFunc(c.nonVoting, func(o ring.NodeID) bool { return o == id })
+	if isVoting {
+		c.voting = appendUnique(c.voting, id)
 	} else {
-		c.rest = add1(c.rest, id)
+		c.nonVoting = appendUnique(c.nonVoting, id)
 	}
 }
 
@@ -35,26 +35,26 @@ func (c *Cover) HasClosed(id ring.NodeID, isWhole bool) {
 func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring.NodeID) bool) (
 	from []ring.NodeID, keepsOwn, ok bool,
 ) {
-	whole, closed, left := 0, 0, 0
+	voting, closed, remaining := 0, 0, 0
 	for _, id := range owners {
 		if id == self || isLost(id) {
 			continue
 		}
-		left++
+		remaining++
 		if c.Has(id) {
-			closed, whole = closed+1, whole+1
-		} else if slices.Contains(c.rest, id) {
+			closed, voting = closed+1, voting+1
+		} else if slices.Contains(c.nonVoting, id) {
 			closed++
 		}
 	}
 	switch {
-	case whole > 0 && whole >= min(len(owners)-len(owners)/2, left):
-		return c.whole, false, true
-	case closed == left:
-		return slices.Concat(c.whole, c.rest), true, true
+	case voting > 0 && voting >= min(len(owners)-len(owners)/2, remaining):
+		return c.voting, false, true
+	case closed == remaining:
+		return slices.Concat(c.voting, c.nonVoting), true, true
 	}
 	return nil, false, false
 }
 
 // Has reports whether an owner that votes has closed the round. Others may vote soon.
-func (c *Cover) Has(id ring.NodeID) bool { return slices.Contains(c.whole, id) }
+func (c *Cover) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }

@@ -172,11 +172,11 @@ func (w *world) upkeep(i int8) {
 	}
 	if !n.live.Whole {
 		if n.cover == nil || !w.exact && w.rng.IntN(6) == 0 {
-			n.lead.heard = max(n.lead.heard, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
-			n.cover, n.coverGen = &Cover{Round: n.lead.heard}, 0
+			n.lead.highestRound = max(n.lead.highestRound, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
+			n.cover, n.coverGen = &Cover{Round: n.lead.highestRound}, 0
 		}
 		m := msg{kind: mCover, gen: n.coverGen, about: Message{Round: n.cover.Round}}
-		w.toSome(i, m, all&^(1<<i|setOf(n.cover.whole)))
+		w.toSome(i, m, all&^(1<<i|setOf(n.cover.voting)))
 		return
 	}
 	if c.to&(1<<i) != 0 && (w.exact || w.rng.IntN(2) == 0) {

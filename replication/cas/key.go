@@ -8,22 +8,22 @@ import (
 	"kvd/replication/wire"
 )
 
-// key is one key of a partition, as its holder sees it.
-type key struct {
-	state  keyState
-	id     uint64        // of the question that is out
-	gen    uint64        // learning: that of the answers that count
-	heard  []ring.NodeID // who has answered it
-	failed []ring.NodeID // who cannot
-	isNew  bool          // it was not repeated yet
-	same   []ring.NodeID // learning: who has voted for the record found
-	rec    Record        // learning: the latest that was found; else what was chosen last
-	next   Record        // accepting
-	queue  []*Request    // wait
-	flying []*Request    // are done when next is chosen
-	tried  *tried        // what an earlier round has left
+// activeKey is one key of a partition, as its holder sees it.
+type activeKey struct {
+	state      keyState
+	id         uint64              // of the question that is out
+	gen        uint64              // learning: that of the answers that count
+	responded  []ring.NodeID       // who has answered it
+	failed     []ring.NodeID       // who cannot
+	justSent   bool                // it was not repeated yet
+	votes      []ring.NodeID       // learning: who has voted for the record found
+	rec        Record              // learning: the latest that was found; else what was chosen last
+	next       Record              // accepting
+	queue      []*Request          // wait
+	inFlight   []*Request          // are done when next is chosen
+	unresolved *unresolvedProposal // what an earlier round has left
 
-	isRepeated bool // a record was sent twice, so whoever refused it may yet accept it
+	resent bool // a record was sent twice, so whoever refused it may yet accept it
 }
 
 type keyState uint8
@@ -35,33 +35,33 @@ const (
 	accepting          // next is on its way
 )
 
-// tried is a record that was proposed in a round that has ended. It may yet be chosen.
-type tried struct {
-	requests   []*Request
-	base, mine At // versions before it and of it
-	gen        uint64
+// unresolvedProposal is a record that was proposed in a round that has ended. It may yet be chosen.
+type unresolvedProposal struct {
+	requests       []*Request
+	base, proposed At // versions before it and of it
+	gen            uint64
 }
 
-// end forgets what was known in a round.
-func (k *key) end(l *Lead) {
-	isSent := slices.ContainsFunc(k.flying, func(r *Request) bool { return r.IsSent })
+// endRound forgets what was known in a round.
+func (k *activeKey) endRound(l *Lead) {
+	isSent := slices.ContainsFunc(k.inFlight, func(r *Request) bool { return r.IsSent })
 	if k.state == accepting && isSent {
-		k.tried = &tried{k.flying, k.rec.Version, k.next.Version, l.gen}
+		k.unresolved = &unresolvedProposal{k.inFlight, k.rec.Version, k.next.Version, l.gen}
 	} else {
-		k.queue = append(k.flying, k.queue...)
+		k.queue = append(k.inFlight, k.queue...)
 	}
-	k.flying = nil
+	k.inFlight = nil
 	if k.state != known || !l.off.staleKnown {
 		k.state = unknown
 	}
 }
 
-// pump goes on with a key for which something waits.
-func (l *Lead) pump(name string, k *key, now int64) {
-	if !l.IsLeading || len(k.queue) == 0 && k.tried == nil {
+// advance goes on with a key for which something waits.
+func (l *Lead) advance(name string, k *activeKey, now int64) {
+	if !l.IsLeading || len(k.queue) == 0 && k.unresolved == nil {
 		return
 	}
-	if l.count >= recordsMost {
+	if l.count >= maxRecordsPerRound {
 		l.End() // the next round begins to count anew
 		return
 	}
@@ -69,23 +69,23 @@ func (l *Lead) pump(name string, k *key, now int64) {
 	case unknown:
 		l.lastID++
 		k.state, k.id, k.gen, k.rec = learning, l.lastID, l.gen, Record{}
-		k.heard, k.same, k.failed, k.isNew = nil, nil, nil, true
+		k.responded, k.votes, k.failed, k.justSent = nil, nil, nil, true
 		for _, r := range k.queue {
-			r.isFresh = true
+			r.precedesLearn = true
 		}
-		if k.tried != nil {
-			for _, r := range k.tried.requests {
-				r.isFresh = true
+		if k.unresolved != nil {
+			for _, r := range k.unresolved.requests {
+				r.precedesLearn = true
 			}
 		}
-		k.ask(l, name)
+		k.sendRequest(l, name)
 	case known:
 		k.decide(l, name, true, now)
 	}
 }
 
-// ask asks the owners that have not answered.
-func (k *key) ask(l *Lead, name string) {
+// sendRequest asks the owners that have not answered.
+func (k *activeKey) sendRequest(l *Lead, name string) {
 	m := Message{ID: k.id, Key: []byte(name)}
 	switch k.state {
 	case learning:
@@ -95,74 +95,74 @@ func (k *key) ask(l *Lead, name string) {
 	default:
 		return
 	}
-	l.send(Send{Message: m, But: k.heard})
+	l.send(Send{Message: m, But: k.responded})
 }
 
-// take takes in the answer of an owner to the question that is out.
-func (k *key) take(l *Lead, from ring.NodeID, m *Message, now int64) {
+// handleResponse takes in the answer of an owner to the question that is out.
+func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
 	name := string(m.Key)
 	switch {
 	case m.Verdict == Forgotten && k.state == accepting:
 		l.gen = max(l.gen, m.Gen)
 		l.send(Send{Message: Message{Kind: Accept, ID: k.id, Key: m.Key, Record: k.next}, To: from})
 	case m.Verdict == Failed:
-		k.failed = add1(k.failed, from)
-		if k.cannot(l) && len(k.heard)+len(k.failed) >= len(l.Owners()) { // else Again does it
+		k.failed = appendUnique(k.failed, from)
+		if k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners()) { // else Again does it
 			k.fail(l, name)
 		}
 	case m.Verdict != Done:
 	case m.Kind == Learned && k.state == learning:
-		k.learned(l, from, m)
-		if l.Enough(k.heard) {
-			k.decide(l, name, l.Enough(k.same), now)
+		k.handleLearned(l, from, m)
+		if l.Enough(k.responded) {
+			k.decide(l, name, l.Enough(k.votes), now)
 		}
 	case m.Kind == Accepted && k.state == accepting:
-		if k.heard = add1(k.heard, from); l.Enough(k.heard) {
+		if k.responded = appendUnique(k.responded, from); l.Enough(k.responded) {
 			k.rec, k.state = k.next, known
-			l.Done = append(l.Done, k.flying...)
-			k.flying = nil
-			l.pump(name, k, now)
-			l.settle(name, k)
+			l.Done = append(l.Done, k.inFlight...)
+			k.inFlight = nil
+			l.advance(name, k, now)
+			l.releaseIfIdle(name, k)
 		}
 	}
 }
 
-// learned takes in what an owner has. Answers of before and after a deletion was forgotten do not
+// handleLearned takes in what an owner has. Answers of before and after a deletion was forgotten do not
 // go together.
-func (k *key) learned(l *Lead, from ring.NodeID, m *Message) {
+func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 	switch {
 	case m.Gen < k.gen && !l.off.gensMix:
 		return // it is asked again
 	case m.Gen > k.gen && !l.off.gensMix:
-		k.gen, k.heard, k.same, k.rec = m.Gen, nil, nil, Record{}
+		k.gen, k.responded, k.votes, k.rec = m.Gen, nil, nil, Record{}
 		l.gen = max(l.gen, m.Gen)
 	}
-	k.heard = add1(k.heard, from)
+	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {
-		k.rec, k.same = m.Record, nil
+		k.rec, k.votes = m.Record, nil
 		k.rec.Value = bytes.Clone(m.Record.Value)
 	}
 	if m.Record.At == k.rec.At && m.IsVote {
-		k.same = add1(k.same, from)
+		k.votes = appendUnique(k.votes, from)
 	}
 }
 
 // decide makes the next record of what the key has, for all that wait. A record that most owners
 // have not voted for was left half done by an earlier holder: it is proposed anew before anybody is
 // told of it.
-func (k *key) decide(l *Lead, name string, isChosen bool, now int64) {
+func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 	k.state = known
-	if t := k.tried; t != nil {
-		if k.rec.Version == t.mine && !isChosen {
+	if t := k.unresolved; t != nil {
+		if k.rec.Version == t.proposed && !isChosen {
 			k.propose(l, name, k.rec, nil)
 			return
 		}
 		isChosen = k.resolve(l) && isChosen
 	}
 	next := k.rec
-	if next.hasEnded(now) {
+	if next.hasExpired(now) {
 		if err := l.clockFault(); err != nil { // by other clocks it may be there
-			k.refuse(l, name, err)
+			k.reject(l, name, err)
 			return
 		}
 		next = Record{At: l.nextAt(), Version: l.nextAt(), Deleted: true}
@@ -172,7 +172,7 @@ func (k *key) decide(l *Lead, name string, isChosen bool, now int64) {
 	k.queue = nil
 	for _, r := range queue {
 		r.Generation = l.gen
-		made := r.make(next, l.nextAt(), l.Round)
+		made := r.apply(next, l.nextAt(), l.Round)
 		if made.At != next.At {
 			l.count++
 			r.IsSent = true
@@ -184,17 +184,17 @@ func (k *key) decide(l *Lead, name string, isChosen bool, now int64) {
 		return
 	}
 	for _, r := range queue {
-		if r.isFresh || l.off.readAlone || l.off.refuseAlone && r.Err != nil {
+		if r.precedesLearn || l.off.readAlone || l.off.refuseAlone && r.Err != nil {
 			l.Done = append(l.Done, r)
 		} else {
 			l.confirm(name, r)
 		}
 	}
-	l.settle(name, k)
+	l.releaseIfIdle(name, k)
 }
 
 // propose has the owners accept a record, after which some requests are done.
-func (k *key) propose(l *Lead, name string, next Record, requests []*Request) {
+func (k *activeKey) propose(l *Lead, name string, next Record, requests []*Request) {
 	if next.At == k.rec.At { // the same version, under a place in this round
 		next.At = l.nextAt()
 		l.count++
@@ -203,36 +203,36 @@ func (k *key) propose(l *Lead, name string, next Record, requests []*Request) {
 		}
 	}
 	l.lastID++
-	k.state, k.id, k.next, k.flying, k.heard = accepting, l.lastID, next, requests, nil
-	k.failed, k.isNew, k.isRepeated = nil, true, false
-	k.ask(l, name)
+	k.state, k.id, k.next, k.inFlight, k.responded = accepting, l.lastID, next, requests, nil
+	k.failed, k.justSent, k.resent = nil, true, false
+	k.sendRequest(l, name)
 }
 
 // resolve finds out what has become of a record of an earlier round. If the key has it, its
 // requests are done. If the key has what was there before, they wait again, and isOver is false:
 // the record cannot be chosen any more once a later one is. Else nobody can tell.
-func (k *key) resolve(l *Lead) (isOver bool) {
-	t := k.tried
-	k.tried = nil
+func (k *activeKey) resolve(l *Lead) (resolved bool) {
+	t := k.unresolved
+	k.unresolved = nil
 	switch isSame := l.gen == t.gen || l.off.tryForgotten; {
-	case k.rec.Version == t.base && isSame, l.off.tryAgain && k.rec.Version != t.mine:
+	case k.rec.Version == t.base && isSame, l.off.tryAgain && k.rec.Version != t.proposed:
 		for _, r := range t.requests {
-			r.wasSent = r.IsSent
+			r.sentEarlier = r.IsSent
 		}
 		k.queue = append(t.requests, k.queue...)
 		return false
-	case k.rec.Version == t.mine:
+	case k.rec.Version == t.proposed:
 		l.Done = append(l.Done, t.requests...)
 		return true
 	}
-	k.tried = t
-	k.doubt(l)
+	k.unresolved = t
+	k.failInDoubt(l)
 	return true
 }
 
-// doubt tells those whose changes are in a record of an earlier round that nobody knows about it.
-func (k *key) doubt(l *Lead) {
-	for _, r := range k.tried.requests {
+// failInDoubt tells those whose changes are in a record of an earlier round that nobody knows about it.
+func (k *activeKey) failInDoubt(l *Lead) {
+	for _, r := range k.unresolved.requests {
 		if !r.IsSent {
 			k.queue = append(k.queue, r)
 			continue
@@ -240,34 +240,34 @@ func (k *key) doubt(l *Lead) {
 		r.Err = &wire.InDoubtError{Need: 1}
 		l.Done = append(l.Done, r)
 	}
-	k.tried = nil
+	k.unresolved = nil
 }
 
-// cannot reports whether too few owners can do what they are asked.
-func (k *key) cannot(l *Lead) bool {
+// quorumImpossible reports whether too few owners can do what they are asked.
+func (k *activeKey) quorumImpossible(l *Lead) bool {
 	return len(k.failed) > 0 && !l.Enough(without(l.Owners(), k.failed))
 }
 
 // fail ends what was asked when too few owners can do it.
-func (k *key) fail(l *Lead, name string) {
+func (k *activeKey) fail(l *Lead, name string) {
 	owners, why := l.Owners(), l.Failure
 	if l.Failure = nil; why == nil {
 		why = &wire.UnavailableError{Need: len(owners)/2 + 1, Got: len(owners) - len(k.failed)}
 	}
-	if k.state == accepting && len(k.failed) == len(owners) && !k.isRepeated { // nobody has it
-		for _, r := range k.flying {
-			r.IsSent = r.wasSent
+	if k.state == accepting && len(k.failed) == len(owners) && !k.resent { // nobody has it
+		for _, r := range k.inFlight {
+			r.IsSent = r.sentEarlier
 		}
 	}
-	if k.tried != nil {
-		k.doubt(l)
+	if k.unresolved != nil {
+		k.failInDoubt(l)
 	}
-	k.queue, k.flying = append(k.flying, k.queue...), nil
-	k.refuse(l, name, why)
+	k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
+	k.reject(l, name, why)
 }
 
-// refuse answers all that wait for a key, and forgets what it has.
-func (k *key) refuse(l *Lead, name string, why error) {
+// reject answers all that wait for a key, and forgets what it has.
+func (k *activeKey) reject(l *Lead, name string, why error) {
 	for _, r := range k.queue {
 		if r.Err = why; r.IsSent {
 			r.Err = &wire.InDoubtError{Need: 1}
@@ -275,5 +275,5 @@ func (k *key) refuse(l *Lead, name string, why error) {
 		l.Done = append(l.Done, r)
 	}
 	k.queue, k.state = nil, unknown
-	l.settle(name, k)
+	l.releaseIfIdle(name, k)
 }

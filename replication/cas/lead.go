@@ -30,20 +30,20 @@ type Lead struct {
 	Sends     []Send
 	Done      []*Request
 
-	gen      uint64 // of forgotten deletions, as far as owners have told
-	heard    uint64 // the last round that anybody has told of
-	count    uint32 // of records in this round
-	lastID   uint64
-	promised []ring.NodeID
-	keys     map[string]*key   // with which something is done
-	known    map[string]Record // what others had last, as seen in this round
-	bytes    int               // of known
-	confirms confirms
-	off      switches
+	gen          uint64 // of forgotten deletions, as far as owners have told
+	highestRound uint64 // the last round that anybody has told of
+	count        uint32 // of records in this round
+	lastID       uint64
+	promised     []ring.NodeID
+	keys         map[string]*activeKey // with which something is done
+	cache        map[string]Record     // what others had last, as seen in this round
+	cacheBytes   int                   // of known
+	confirms     confirmBatch
+	off          ruleSwitches
 }
 
-// switches turn rules off, so that tests can show what each is for.
-type switches struct {
+// ruleSwitches turn rules off, so that tests can show what each is for.
+type ruleSwitches struct {
 	readAlone, refuseAlone, noWriteBack, staleKnown, tryAgain, tryForgotten, gensMix bool
 }
 
@@ -54,28 +54,28 @@ type Send struct {
 	But []ring.NodeID
 }
 
-// confirms are requests whose outcome is known and counts if the round still stands. Those that
+// confirmBatch are requests whose outcome is known and counts if the round still stands. Those that
 // come while a question is out wait for the next one.
-type confirms struct {
-	id              uint64 // of the question; 0: none is out
-	isNew           bool   // it was not repeated yet
-	heard           []ring.NodeID
-	asked, next     []*Request
-	askedOf, nextOf []string // the keys of these
+type confirmBatch struct {
+	id                 uint64 // of the question; 0: none is out
+	justSent           bool   // it was not repeated yet
+	responded          []ring.NodeID
+	sent, next         []*Request
+	sentKeys, nextKeys []string // the keys of these
 }
 
 const (
-	recordsMost = 1<<countBits - 1<<16 // in one round; the rest is for what is queued by then
-	knownMost   = 64 << 10             // bytes of keys and values that are remembered
-	known1Most  = 4 << 10              // of one key
+	maxRecordsPerRound = 1<<countBits - 1<<16 // in one round; the rest is for what is queued by then
+	maxCacheBytes      = 64 << 10             // bytes of keys and values that are remembered
+	maxCacheEntryBytes = 4 << 10              // of one key
 )
 
 // Begin asks for the promises of the round after all that were heard of, promised by the owner
 // that this node is among them.
 func (l *Lead) Begin(promised uint64) {
 	l.End()
-	l.heard = max(l.heard, promised) + 1
-	l.Round = l.heard
+	l.highestRound = max(l.highestRound, promised) + 1
+	l.Round = l.highestRound
 	l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}})
 }
 
@@ -84,26 +84,26 @@ func (l *Lead) Begin(promised uint64) {
 func (l *Lead) End() {
 	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
 	if !l.off.staleKnown {
-		l.known, l.bytes = nil, 0
+		l.cache, l.cacheBytes = nil, 0
 	}
 	c := l.confirms
-	l.confirms = confirms{}
+	l.confirms = confirmBatch{}
 	for name, k := range l.keys {
-		k.end(l)
-		l.settle(name, k)
+		k.endRound(l)
+		l.releaseIfIdle(name, k)
 	}
-	all := slices.Concat(c.asked, c.next)
-	for i, name := range slices.Concat(c.askedOf, c.nextOf) {
-		k := l.key(name)
+	all := slices.Concat(c.sent, c.next)
+	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
+		k := l.activate(name)
 		k.queue = append(k.queue, all[i])
 	}
 }
 
 // Add has a request done, as soon as there is a round.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
-	k := l.key(string(name))
+	k := l.activate(string(name))
 	k.queue = append(k.queue, r)
-	l.pump(string(name), k, now)
+	l.advance(string(name), k, now)
 }
 
 // Unsent takes out the requests that can be given to another node: no record of theirs is on its
@@ -113,7 +113,7 @@ func (l *Lead) Unsent() (requests []*Request) {
 		k := l.keys[name]
 		requests = append(requests, k.queue...)
 		k.queue = nil
-		l.settle(name, k)
+		l.releaseIfIdle(name, k)
 	}
 	return requests
 }
@@ -123,39 +123,39 @@ func (l *Lead) Unsent() (requests []*Request) {
 func (l *Lead) GiveUp() {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
-		if k.tried != nil {
-			k.doubt(l)
-			l.settle(name, k)
+		if k.unresolved != nil {
+			k.failInDoubt(l)
+			l.releaseIfIdle(name, k)
 		}
 	}
 }
 
 // Drop ends all that is done with keys that are no registers any more.
-func (l *Lead) Drop(isOver func(key string) bool, why error) {
+func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		if k := l.keys[name]; isOver(name) {
-			if k.tried != nil {
-				k.doubt(l)
+		if k := l.keys[name]; isDropped(name) {
+			if k.unresolved != nil {
+				k.failInDoubt(l)
 			}
-			k.queue, k.flying = append(k.flying, k.queue...), nil
-			k.refuse(l, name, why)
+			k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
+			k.reject(l, name, why)
 		}
 	}
-	maps.DeleteFunc(l.known, func(name string, _ Record) bool { return isOver(name) })
+	maps.DeleteFunc(l.cache, func(name string, _ Record) bool { return isDropped(name) })
 }
 
 // IsAsked reports whether anybody waits for a key.
 func (l *Lead) IsAsked(key []byte) bool { return l.keys[string(key)] != nil }
 
 // IsBusy reports whether anybody waits for something.
-func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.asked) > 0 }
+func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 }
 
 // Again repeats the questions that have been out since the last time, to those who have not
 // answered, and forgets requests for which nobody waits.
 func (l *Lead) Again() {
 	for name, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
-		l.settle(name, k)
+		l.releaseIfIdle(name, k)
 	}
 	if l.Round != 0 && !l.IsLeading {
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, But: l.promised})
@@ -163,25 +163,25 @@ func (l *Lead) Again() {
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		switch k := l.keys[name]; {
-		case k.cannot(l):
+		case k.quorumImpossible(l):
 			k.fail(l, name)
-		case k.isNew:
-			k.isNew = false
+		case k.justSent:
+			k.justSent = false
 		default:
-			k.isRepeated = true
-			k.ask(l, name)
+			k.resent = true
+			k.sendRequest(l, name)
 		}
 	}
-	if c := &l.confirms; c.isNew {
-		c.isNew = false
+	if c := &l.confirms; c.justSent {
+		c.justSent = false
 	} else if c.id != 0 {
-		l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, But: c.heard})
+		l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, But: c.responded})
 	}
 }
 
 // Take takes in what an owner answers.
 func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
-	l.heard = max(l.heard, m.Last)
+	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
 		return
 	}
@@ -193,25 +193,25 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	case m.Verdict == Later: // it was away when the others promised
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, To: from})
 	case m.Kind == Promised:
-		l.isPromised(from, m, now)
+		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:
-		l.isConfirmed(from, m)
+		l.handleConfirmed(from, m)
 	default:
 		if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
-			k.take(l, from, m, now)
+			k.handleResponse(l, from, m, now)
 		}
 	}
 }
 
-func (l *Lead) isPromised(from ring.NodeID, m *Message, now int64) {
-	l.promised = add1(l.promised, from)
+func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
+	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
 	if l.IsLeading || !l.Enough(l.promised) {
 		return
 	}
 	l.IsLeading = true
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		l.pump(name, l.keys[name], now)
+		l.advance(name, l.keys[name], now)
 	}
 }
 
@@ -219,31 +219,31 @@ func (l *Lead) isPromised(from ring.NodeID, m *Message, now int64) {
 // promise, so nobody else can have answered anybody by what came after.
 func (l *Lead) confirm(name string, r *Request) {
 	c := &l.confirms
-	c.next, c.nextOf = append(c.next, r), append(c.nextOf, name)
-	l.askConfirm()
+	c.next, c.nextKeys = append(c.next, r), append(c.nextKeys, name)
+	l.sendConfirm()
 }
 
-func (l *Lead) askConfirm() {
+func (l *Lead) sendConfirm() {
 	c := &l.confirms
 	if c.id != 0 || len(c.next) == 0 {
 		return
 	}
 	l.lastID++
-	*c = confirms{id: l.lastID, isNew: true, asked: c.next, askedOf: c.nextOf}
+	*c = confirmBatch{id: l.lastID, justSent: true, sent: c.next, sentKeys: c.nextKeys}
 	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}})
 }
 
-func (l *Lead) isConfirmed(from ring.NodeID, m *Message) {
+func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 	c := &l.confirms
 	if m.ID != c.id {
 		return
 	}
-	if c.heard = add1(c.heard, from); !l.Enough(c.heard) {
+	if c.responded = appendUnique(c.responded, from); !l.Enough(c.responded) {
 		return
 	}
-	l.Done = append(l.Done, c.asked...)
-	*c = confirms{next: c.next, nextOf: c.nextOf}
-	l.askConfirm()
+	l.Done = append(l.Done, c.sent...)
+	*c = confirmBatch{next: c.next, nextKeys: c.nextKeys}
+	l.sendConfirm()
 }
 
 func (l *Lead) send(s Send) {
@@ -251,28 +251,28 @@ func (l *Lead) send(s Send) {
 	l.Sends = append(l.Sends, s)
 }
 
-func (l *Lead) key(name string) *key {
+func (l *Lead) activate(name string) *activeKey {
 	k := l.keys[name]
 	if k == nil {
 		if l.keys == nil {
-			l.keys = make(map[string]*key)
+			l.keys = make(map[string]*activeKey)
 		}
-		k = &key{}
+		k = &activeKey{}
 		l.keys[name] = k
-		if rec, ok := l.known[name]; ok {
+		if rec, ok := l.cache[name]; ok {
 			k.state, k.rec = known, rec
-			delete(l.known, name)
-			l.bytes -= len(name) + len(rec.Value)
+			delete(l.cache, name)
+			l.cacheBytes -= len(name) + len(rec.Value)
 		}
 	}
 	return k
 }
 
-// settle remembers what a key has when nothing is done with it any more. That is bounded: the
+// releaseIfIdle remembers what a key has when nothing is done with it any more. That is bounded: the
 // owners know it too.
-func (l *Lead) settle(name string, k *key) {
-	isUnderWay := k.state == learning || k.state == accepting
-	if isUnderWay || len(k.queue) > 0 || k.tried != nil || l.keys[name] != k {
+func (l *Lead) releaseIfIdle(name string, k *activeKey) {
+	isBusy := k.state == learning || k.state == accepting
+	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[name] != k {
 		return
 	}
 	delete(l.keys, name)
@@ -280,20 +280,20 @@ func (l *Lead) settle(name string, k *key) {
 		return
 	}
 	size := len(name) + len(k.rec.Value)
-	if size > known1Most {
+	if size > maxCacheEntryBytes {
 		return
 	}
-	if l.bytes += size; l.bytes > knownMost || l.known == nil {
-		l.known, l.bytes = make(map[string]Record), size
+	if l.cacheBytes += size; l.cacheBytes > maxCacheBytes || l.cache == nil {
+		l.cache, l.cacheBytes = make(map[string]Record), size
 	}
-	l.known[name] = k.rec
+	l.cache[name] = k.rec
 }
 
 // nextAt is the place of the next record.
 func (l *Lead) nextAt() At { return makeAt(l.Round, l.count+1) }
 
-// add1 adds a node that is not there yet.
-func add1(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
+// appendUnique adds a node that is not there yet.
+func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
 	if slices.Contains(nodes, id) {
 		return nodes
 	}

@@ -37,29 +37,29 @@ const (
 // Answer is what an owner answers to a question of a holder. next is the record that it is to have
 // then. What isBinding has to be durable before the answer goes out, together with all before it;
 // the answer to a Learn only as long as the promise itself is not.
-func (p *Pledge) Answer(m *Message, have Record) (answer Message, next Record, isBinding bool) {
-	answer = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
-	next = have
+func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, needsSync bool) {
+	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
+	next = stored
 	switch m.Kind {
 	case Promise:
-		answer.Verdict = p.promise(m.Round, m.Holder)
-		answer.IsVote, isBinding = p.Whole, true
+		resp.Verdict = p.promise(m.Round, m.Holder)
+		resp.IsVote, needsSync = p.Whole, true
 	case Learn:
-		if answer.Verdict = p.stands(m.Round); answer.Verdict == Done {
+		if resp.Verdict = p.checkRound(m.Round); resp.Verdict == Done {
 			p.Gen = max(p.Gen, m.Gen) // only answers of one Gen count together
-			answer.Record = have
-			answer.IsVote = have.At == 0 || have.At.Round() > p.Copied
+			resp.Record = stored
+			resp.IsVote = stored.At == 0 || stored.At.Round() > p.Copied
 		}
 	case Accept:
-		if answer.Verdict = p.accept(m, have.At); answer.Verdict == Done && m.Record.At > have.At {
+		if resp.Verdict = p.accept(m, stored.At); resp.Verdict == Done && m.Record.At > stored.At {
 			next = m.Record
 		}
-		isBinding = true
+		needsSync = true
 	case Confirm:
-		answer.Verdict = p.stands(m.Round)
+		resp.Verdict = p.checkRound(m.Round)
 	}
-	answer.Gen, answer.Last, answer.Holder = p.Gen, p.Promised, p.Holder
-	return answer, next, isBinding && answer.Verdict == Done
+	resp.Gen, resp.Last, resp.Holder = p.Gen, p.Promised, p.Holder
+	return resp, next, needsSync && resp.Verdict == Done
 }
 
 // promise gives a round to who asks for it, unless that or a later one was given to somebody else.
@@ -76,8 +76,8 @@ func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 	return Done
 }
 
-// stands reports whether a round is the one that is promised.
-func (p *Pledge) stands(round uint64) Verdict {
+// checkRound reports whether a round is the one that is promised.
+func (p *Pledge) checkRound(round uint64) Verdict {
 	switch {
 	case !p.Whole:
 		return NotWhole
@@ -87,13 +87,13 @@ func (p *Pledge) stands(round uint64) Verdict {
 	return Done
 }
 
-func (p *Pledge) accept(m *Message, have At) Verdict {
+func (p *Pledge) accept(m *Message, stored At) Verdict {
 	switch {
 	case !p.Whole:
 		return NotWhole
 	case m.Round < p.Promised:
 		return Later
-	case have == 0 && m.Gen < p.Gen: // it may have been on its way since before the deletion
+	case stored == 0 && m.Gen < p.Gen: // it may have been on its way since before the deletion
 		return Forgotten
 	}
 	p.raise(m.Round)
@@ -110,9 +110,9 @@ func (p *Pledge) raise(round uint64) {
 // Copy reports whether to store a record that another owner had under a Gen, in place of one that
 // is here. It is a vote only if it could have been accepted. Of a deletion that was forgotten here
 // the other owner has not heard: it comes back, and goes when all have it again.
-func (p *Pledge) Copy(r *Record, gen uint64, have At) bool {
+func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
-	if !p.Whole || at <= have || have == 0 && gen < p.Gen && !r.Deleted {
+	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen && !r.Deleted {
 		return false
 	}
 	if at.Round() >= p.Promised {

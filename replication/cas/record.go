@@ -28,8 +28,8 @@ func (r *Record) Revision(generation uint64) uint64 {
 	return absent | unrecorded | generation
 }
 
-// hasEnded reports whether there is a value that has expired at a time of day.
-func (r *Record) hasEnded(now int64) bool {
+// hasExpired reports whether there is a value that has expired at a time of day.
+func (r *Record) hasExpired(now int64) bool {
 	return r.Exists() && r.Expires != 0 && r.Expires <= uint64(max(now, 0))
 }
 

@@ -39,7 +39,7 @@ func TestRevisionNoticesCreateAndDelete(t *testing.T) {
 		}
 		do(Request{Make: wire.Change{Do: wire.DoDelete}})
 		if purges {
-			recs, l.known = [2]Record{}, nil
+			recs, l.cache = [2]Record{}, nil
 			owners[0].Gen++
 			owners[1].Gen++
 		}

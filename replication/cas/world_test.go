@@ -134,7 +134,7 @@ type rules struct {
 	stampsIgnored, keepRound                       bool
 	forgetAtMajority, acceptNoGen, pushNoGen       bool
 	mergeRefused                                   bool
-	lead                                           switches
+	lead                                           ruleSwitches
 }
 
 type conf struct{ from, to set }
@@ -439,7 +439,7 @@ func (w *world) closedBy(i int8, m *msg) {
 		return
 	}
 	if m.state == nil { // it has promised a later round
-		n.lead.heard = max(n.lead.heard, m.about.Last)
+		n.lead.highestRound = max(n.lead.highestRound, m.about.Last)
 		n.cover = nil
 		return
 	}
@@ -450,8 +450,8 @@ func (w *world) closedBy(i int8, m *msg) {
 	n.came[m.from] = m.state
 	from := w.conf(l.stamp).from // whatever was chosen, a majority of these held it
 	sources, keepsOwn, ok := c.Sources(names[i], list(from), func(ring.NodeID) bool { return false })
-	if w.r.lostWithItself && maj(setOf(c.whole)|1<<i, from) {
-		sources, ok = c.whole, true
+	if w.r.lostWithItself && maj(setOf(c.voting)|1<<i, from) {
+		sources, ok = c.voting, true
 	}
 	if !ok {
 		return

@@ -14,34 +14,34 @@ func Read(v Value) (Value, error) { return v, nil }
 
 // outcome is what has become of a change.
 type outcome struct {
-	isTried bool     // voters were asked to accept it
-	base    []Ballot // Made of the value that it would have followed
-	isReady bool     // it is made or refused once the value of this round is chosen
-	isOver  bool     // it is made or refused
-	isDone  bool     // and Before is empty
-	err     error    // why it is refused
+	isProposed bool     // voters were asked to accept it
+	base       []Ballot // Made of the value that it would have followed
+	isReady    bool     // it is made or refused once the value of this round is chosen
+	isDecided  bool     // it is made or refused
+	isDone     bool     // and Before is empty
+	err        error    // why it is refused
 }
 
 // choose makes the value to propose of the one that was found.
 func (p *Proposal) choose() Value {
-	v, isSure := p.found, p.foundAt == p.sure && p.sure != Ballot{}
+	v, isChosen := p.found, p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
 	p.isReady = false
 	switch {
-	case isFounding(v.Voters):
-		v.Turn, v.Voters = v.Turn+1, withDisks(v.Voters, p.answered)
+	case isBootstrap(v.Voters):
+		v.Turn, v.Voters = v.Turn+1, withDisks(v.Voters, p.responded)
 		return v
-	case len(v.Before) > 0 && (isSure || p.off.confirm):
+	case len(v.Before) > 0 && (isChosen || p.off.confirm):
 		v.Turn, v.Before = v.Turn+1, nil
 		return v
-	case p.isOver:
+	case p.isDecided:
 		return v
 	}
-	return p.apply(v, isSure)
+	return p.apply(v, isChosen)
 }
 
 // apply makes the change, unless that has happened: when a try comes to a few voters only, another
 // proposal may find it there and have it chosen.
-func (p *Proposal) apply(v Value, isSure bool) Value {
+func (p *Proposal) apply(v Value, isChosen bool) Value {
 	isMade := slices.ContainsFunc(v.Made, func(b Ballot) bool {
 		return b.Node == p.ballot.Node && b.Proposal == p.ballot.Proposal
 	})
@@ -49,7 +49,7 @@ func (p *Proposal) apply(v Value, isSure bool) Value {
 	case isMade && !p.off.made:
 		p.isReady, p.err = true, nil
 		return v
-	case p.isTried && !v.remembersSince(p.base):
+	case p.isProposed && !v.remembersSince(p.base):
 		p.isReady, p.err = true, ErrInDoubt
 		return v
 	}
@@ -58,18 +58,18 @@ func (p *Proposal) apply(v Value, isSure bool) Value {
 		err = checkVoters(next.Voters)
 	}
 	isSame := slices.Equal(next.Voters, v.Voters)
-	if err == nil && !isSame && !isSure {
+	if err == nil && !isSame && !isChosen {
 		return v // voters change only on a value that was seen chosen
 	}
-	if err == nil && !isSame && !isEnough(next.Voters, p.answered) {
-		p.newcomers = next.Voters
+	if err == nil && !isSame && !isQuorum(next.Voters, p.responded) {
+		p.newVoters = next.Voters
 		return v
 	}
 	p.isReady, p.err = true, err
 	if err != nil || isSame && bytes.Equal(next.Data, v.Data) {
 		return v // also a refusal counts only once what it is about is chosen
 	}
-	p.isTried, p.base = true, v.Made
+	p.isProposed, p.base = true, v.Made
 	next.Turn, next.Before = v.Turn+1, v.Before
 	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
 	if !isSame && !p.off.before {
@@ -78,11 +78,11 @@ func (p *Proposal) apply(v Value, isSure bool) Value {
 	return next
 }
 
-// chosen takes in that the value of this round is chosen.
-func (p *Proposal) chosen() {
-	p.known, p.sure, p.tries = p.next, p.ballot, 0
-	p.isOver = p.isOver || p.isReady
-	p.isDone = p.isOver && len(p.known.Before) == 0
+// handleChosen takes in that the value of this round is chosen.
+func (p *Proposal) handleChosen() {
+	p.known, p.chosenAt, p.tries = p.next, p.ballot, 0
+	p.isDecided = p.isDecided || p.isReady
+	p.isDone = p.isDecided && len(p.known.Before) == 0
 }
 
 // IsDone reports whether there is a result.
@@ -93,17 +93,17 @@ func (p *Proposal) IsDone() bool { return p.isDone }
 // change is made and only Before is not empty yet: the next proposal sees to that.
 func (p *Proposal) Result() (Value, error) {
 	switch {
-	case p.isOver:
+	case p.isDecided:
 		return p.known, p.err
-	case p.isTried:
+	case p.isProposed:
 		return p.known, ErrInDoubt
 	}
 	return p.known, ErrNoMajority
 }
 
 func checkVoters(voters []Voter) error {
-	fault := votersFault(voters)
-	if fault == "" && (len(voters) == 0 || isFounding(voters)) {
+	fault := validateVoters(voters)
+	if fault == "" && (len(voters) == 0 || isBootstrap(voters)) {
 		fault = "no voters, or voters without disk IDs"
 	}
 	if fault != "" {

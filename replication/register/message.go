@@ -90,7 +90,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	if m.Kind == Promised || m.Kind == Accept {
 		m.Value = d.value()
 	}
-	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isFounding(m.Value.Voters)) {
+	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isBootstrap(m.Value.Voters)) {
 		d.Fail("value has no voters")
 	}
 	if m.Kind != Prepare && m.Kind != Ask && m.Voter.Disk == 0 {
@@ -185,7 +185,7 @@ func (d *decoder) voters() (list []Voter) {
 	for n := d.Uvarint(); n > 0 && d.Reason == "" && len(list) <= MaxVoters; n-- {
 		list = append(list, d.voter())
 	}
-	if fault := votersFault(list); fault != "" {
+	if fault := validateVoters(list); fault != "" {
 		d.Fail(fault)
 	}
 	return list

@@ -14,7 +14,7 @@ import (
 type scene struct {
 	disks     map[string]*sceneDisk
 	proposals []*sceneProposal
-	off       switches
+	off       ruleSwitches
 }
 
 type sceneDisk struct {

@@ -13,7 +13,7 @@ import (
 // mistakes are rules that a schedule leaves out: those of proposals, and those of whoever uses this
 // package.
 type mistakes struct {
-	off switches
+	off ruleSwitches
 
 	breaksPromises bool // a voter forgets its promise when it is asked to accept
 	hidesAccepted  bool // a voter does not say when it accepted what it has
@@ -226,7 +226,7 @@ func (s *schedule) empty(i int) {
 	}
 	old := s.nodes[i].copy
 	s.nodes[i] = node{self: self, isTold: isTold}
-	if s.rng.IntN(4) == 0 && !isFounding(old.Value.Voters) {
+	if s.rng.IntN(4) == 0 && !isBootstrap(old.Value.Voters) {
 		s.nodes[i].record, s.nodes[i].durable = old, old
 	} else if n := &s.nodes[i]; i < firstVoters && s.founding.Turn > 0 && !isTold {
 		n.record.Value, n.durable.Value, n.known = s.founding, s.founding, s.founding
@@ -376,19 +376,19 @@ func (s *schedule) answer(w *work, m *Message) {
 	if m.Kind == Refused && m.Ballot == w.ballot && s.rng.IntN(s.eager) == 0 {
 		s.send(w, w.Next())
 	}
-	if w.sure == w.seen {
+	if w.chosenAt == w.seen {
 		return
 	}
-	w.seen = w.sure
-	s.chosen(w.sure)
-	if !w.isOver {
+	w.seen = w.chosenAt
+	s.chosen(w.chosenAt)
+	if !w.isDecided {
 		return
 	}
-	if !s.follows(w.sure, w.begun) {
-		s.failf("%v had ended before %v began, which does not follow it", w.begun, w.sure)
+	if !s.follows(w.chosenAt, w.begun) {
+		s.failf("%v had ended before %v began, which does not follow it", w.begun, w.chosenAt)
 	}
-	if w.sure.Compare(s.ended) > 0 {
-		s.ended = w.sure
+	if w.chosenAt.Compare(s.ended) > 0 {
+		s.ended = w.chosenAt
 	}
 	if w.IsDone() {
 		s.works[slot] = nil
@@ -425,7 +425,7 @@ func (s *schedule) heal() {
 	last := s.rounds[s.last].value
 	for i := range s.nodes {
 		for _, v := range []*Value{&last, &s.nodes[i].record.Value} {
-			if isFounding(last.Voters) || !isMost(v.Voters, alive) || !isMost(v.Before, alive) {
+			if isBootstrap(last.Voters) || !isMost(v.Voters, alive) || !isMost(v.Before, alive) {
 				return
 			}
 		}

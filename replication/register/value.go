@@ -76,40 +76,40 @@ func Recovery(turn uint64, voters []Voter, data []byte) (Value, error) {
 	return Value{Turn: turn, Voters: voters, Data: data}, checkVoters(voters)
 }
 
-// isFounding reports whether the numbers of the disks are not known yet.
-func isFounding(voters []Voter) bool { return len(voters) > 0 && voters[0].Disk == 0 }
+// isBootstrap reports whether the numbers of the disks are not known yet.
+func isBootstrap(voters []Voter) bool { return len(voters) > 0 && voters[0].Disk == 0 }
 
-// isAfterFounding reports whether the value follows one with the numbers of the disks, which is
+// isAfterBootstrap reports whether the value follows one with the numbers of the disks, which is
 // that of turn 2. Whoever has it knows that the founding is over.
-func (v *Value) isAfterFounding() bool { return v.Turn > 2 }
+func (v *Value) isAfterBootstrap() bool { return v.Turn > 2 }
 
 // missing counts the voters that have not answered.
-func missing(voters, answered []Voter) (n int) {
+func missing(voters, responded []Voter) (n int) {
 	for _, v := range voters {
-		if !v.isOneOf(answered) {
+		if !v.isOneOf(responded) {
 			n++
 		}
 	}
 	return n
 }
 
-// isEnough reports whether those who have answered decide for a list of voters.
-func isEnough(voters, answered []Voter) bool {
-	n := missing(voters, answered)
-	return n == 0 || n*2 < len(voters) && !isFounding(voters)
+// isQuorum reports whether those who have answered decide for a list of voters.
+func isQuorum(voters, responded []Voter) bool {
+	n := missing(voters, responded)
+	return n == 0 || n*2 < len(voters) && !isBootstrap(voters)
 }
 
 // CanChange reports whether some voters are enough to have another value chosen.
-func (v *Value) CanChange(there []Voter) bool {
-	return isEnough(v.Voters, there) && isEnough(v.Before, there)
+func (v *Value) CanChange(available []Voter) bool {
+	return isQuorum(v.Voters, available) && isQuorum(v.Before, available)
 }
 
 // MaxVoters bounds a list of voters.
 const MaxVoters = 16
 
-// votersFault says what is wrong with a list of voters, "" if nothing is. A node that is there
+// validateVoters says what is wrong with a list of voters, "" if nothing is. A node that is there
 // twice would count twice in a majority.
-func votersFault(voters []Voter) string {
+func validateVoters(voters []Voter) string {
 	if len(voters) > MaxVoters {
 		return "too many voters"
 	}
@@ -119,7 +119,7 @@ func votersFault(voters []Voter) string {
 			return "voter has no name"
 		case (Voter{Node: v.Node}).isOneOf(voters[:i]):
 			return "duplicate voter"
-		case (v.Disk == 0) != isFounding(voters):
+		case (v.Disk == 0) != isBootstrap(voters):
 			return "voter has no disk ID"
 		}
 	}

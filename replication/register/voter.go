@@ -10,33 +10,33 @@ type Record struct {
 // Vote is the answer of a voter to a message, if it is to give one, and its record afterwards. That
 // has to be durable before the answer is sent, also when the message came before and changes
 // nothing, unless the answer is [Refused] or [Open].
-func (r Record) Vote(self Voter, m *Message) (next Record, answer Message, ok bool) {
-	if !r.isMeant(self, m) {
+func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool) {
+	if !r.isAddressee(self, m) {
 		return r, Message{}, false
 	}
-	answer = Message{Key: m.Key, Ballot: m.Ballot, Voter: self}
+	resp = Message{Key: m.Key, Ballot: m.Ballot, Voter: self}
 	switch {
 	case m.Kind == Ask:
-		answer.Kind = Open
+		resp.Kind = Open
 	case m.Ballot.Compare(r.Promised) < 0:
-		answer.Kind, answer.Last = Refused, r.Promised
+		resp.Kind, resp.Last = Refused, r.Promised
 	case m.Kind == Prepare:
-		answer.Kind, answer.Last, answer.Value = Promised, r.Accepted, r.Value
+		resp.Kind, resp.Last, resp.Value = Promised, r.Accepted, r.Value
 		r.Promised = m.Ballot
 	default:
-		answer.Kind = Accepted
+		resp.Kind = Accepted
 		r = Record{Promised: m.Ballot, Accepted: m.Ballot, Value: m.Value}
 	}
-	return r, answer, true
+	return r, resp, true
 }
 
-// isMeant reports whether a message is for this node and this disk. Any disk will do while a
+// isAddressee reports whether a message is for this node and this disk. Any disk will do while a
 // cluster is founded, if the node takes part in that: a disk that was emptied later does not. Who
 // has accepted a value of after the founding is silent when asked for that.
-func (r Record) isMeant(self Voter, m *Message) bool {
+func (r Record) isAddressee(self Voter, m *Message) bool {
 	switch {
 	case m.Kind == Ask:
-		return m.Voter.Node == self.Node && !r.Value.isAfterFounding()
+		return m.Voter.Node == self.Node && !r.Value.isAfterBootstrap()
 	case m.Kind == Prepare && m.Voter.Disk == 0:
 		return m.Voter.Node == self.Node && len(r.Value.Voters) > 0
 	}

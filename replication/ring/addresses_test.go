@@ -7,10 +7,10 @@ import (
 
 func addressOf(t *testing.T, topo *Topology, id NodeID) string {
 	t.Helper()
-	if fault := topo.fault(); fault != "" {
+	if fault := topo.validate(); fault != "" {
 		t.Fatal(fault)
 	}
-	m, err := topo.known(id)
+	m, err := topo.findMember(id)
 	if err != nil {
 		t.Fatal(err)
 	}

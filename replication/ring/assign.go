@@ -18,7 +18,7 @@ type assignment struct {
 	owners    [Partitions][]int
 	first     [Partitions]int // the owner asked first, or nobody
 	holds     []PartitionSet  // of each member
-	held      []PartitionSet  // holds, as settle found it
+	initial   []PartitionSet  // holds, as settle found it
 	have      []int           // of each member: its replicas
 	zoneHave  []int           // of each zone: the sum over its members
 	inZone    [Partitions][]int
@@ -26,7 +26,7 @@ type assignment struct {
 	haveFirst []int           // of each member: its first places
 }
 
-const nobody = -1
+const noMember = -1
 
 // partitionSet is a set of partitions.
 type PartitionSet [Partitions / 64]uint64
@@ -55,7 +55,7 @@ func (s *PartitionSet) each(f func(part int) bool) {
 }
 
 func newAssignment(members []Member, n int) *assignment {
-	a := &assignment{shares: shareOut(members, n), n: n}
+	a := &assignment{shares: computeShares(members, n), n: n}
 	a.holds = make([]PartitionSet, len(members))
 	a.have, a.haveFirst = make([]int, len(members)), make([]int, len(members))
 	zones := len(a.lower)
@@ -63,7 +63,7 @@ func newAssignment(members []Member, n int) *assignment {
 	counts := make([]int, Partitions*zones)
 	for part := range Partitions {
 		a.inZone[part], counts = counts[:zones:zones], counts[zones:]
-		a.first[part] = nobody
+		a.first[part] = noMember
 	}
 	return a
 }
@@ -93,7 +93,7 @@ func (a *assignment) remove(part, i int) {
 
 // replace puts y in the place of x, which may be nobody: a place that is empty.
 func (a *assignment) replace(part, x, y int) {
-	if x != nobody {
+	if x != noMember {
 		a.remove(part, x)
 	}
 	a.add(part, y)
@@ -107,7 +107,7 @@ func (a *assignment) fits(part, x, y int) bool {
 // admits reports whether the place of x, or an empty one, may go to a zone.
 func (a *assignment) admits(part, x, zone int) bool {
 	extra := a.extra[part]
-	if x != nobody {
+	if x != noMember {
 		left := a.zoneOf[x]
 		if left == zone {
 			return true
@@ -123,36 +123,36 @@ func (a *assignment) admits(part, x, zone int) bool {
 // surplus is how many replicas a member has beyond its share.
 func (a *assignment) surplus(i int) int { return a.have[i] - a.replicas[i] }
 
-// settle makes the assignment whole and balanced. Empty places are filled with members that are
+// solve makes the assignment whole and balanced. Empty places are filled with members that are
 // short of replicas, then members that have too many hand some to members that are short. Both is
 // done directly as long as that is possible, then through others. From an empty assignment the
 // direct way alone is exact (zones and members by what they still lack: Gale, 1957).
-func (a *assignment) settle() {
-	a.held = slices.Clone(a.holds)
+func (a *assignment) solve() {
+	a.initial = slices.Clone(a.holds)
 	for part := range Partitions {
 		a.evict(part)
 	}
 	for part := range Partitions {
-		a.fill(part, func() bool { return a.chain(part, stepsFree) })
+		a.fill(part, func() bool { return a.augment(part, stepsFree) })
 	}
 	for part := range Partitions {
-		a.fill(part, func() bool { return a.chain(part, stepsAny) })
+		a.fill(part, func() bool { return a.augment(part, stepsAny) })
 	}
-	for a.chain(nobody, stepsBack) {
+	for a.augment(noMember, stepsBack) {
 	}
-	for a.handOver() {
+	for a.transferSurplus() {
 	}
-	for a.chain(nobody, stepsFree) {
+	for a.augment(noMember, stepsFree) {
 	}
-	for a.chain(nobody, stepsAny) {
+	for a.augment(noMember, stepsAny) {
 	}
-	a.settleFirsts()
+	a.balanceFirsts()
 }
 
 // fill fills the empty places of a partition, as far as it and the given other way go.
 func (a *assignment) fill(part int, otherwise func() bool) {
 	for len(a.owners[part]) < a.n {
-		if y := a.neediest(part, nobody); y != nobody {
+		if y := a.neediest(part, noMember); y != noMember {
 			a.add(part, y)
 		} else if !otherwise() {
 			return
@@ -164,16 +164,16 @@ func (a *assignment) fill(part int, otherwise func() bool) {
 // surplus. What an earlier placement said may do so when zones or N have changed.
 func (a *assignment) evict(part int) {
 	evictFrom := func(crowded func(zone int) bool) bool {
-		out := nobody
+		out := noMember
 		for _, i := range a.owners[part] {
-			if crowded(a.zoneOf[i]) && (out == nobody || a.surplus(i) > a.surplus(out)) {
+			if crowded(a.zoneOf[i]) && (out == noMember || a.surplus(i) > a.surplus(out)) {
 				out = i
 			}
 		}
-		if out != nobody {
+		if out != noMember {
 			a.remove(part, out)
 		}
-		return out != nobody
+		return out != noMember
 	}
 	in := a.inZone[part]
 	for evictFrom(func(zone int) bool { return in[zone] > a.upper[zone] }) {
@@ -185,9 +185,9 @@ func (a *assignment) evict(part int) {
 
 // neediest returns who should take the place of x, nobody if no one who fits is short of replicas.
 func (a *assignment) neediest(part, x int) int {
-	best := nobody
+	best := noMember
 	for y := range a.have {
-		if a.surplus(y) >= 0 || best != nobody && !a.needier(part, y, best) {
+		if a.surplus(y) >= 0 || best != noMember && !a.needier(part, y, best) {
 			continue
 		}
 		if a.fits(part, x, y) {
@@ -217,9 +217,9 @@ func (a *assignment) needier(part, y, than int) bool {
 	return rendezvous(part, a.hashes[y]) > rendezvous(part, a.hashes[than])
 }
 
-// handOver lets members with a surplus give partitions to members that are short of replicas, and
+// transferSurplus lets members with a surplus give partitions to members that are short of replicas, and
 // reports whether any could.
-func (a *assignment) handOver() bool {
+func (a *assignment) transferSurplus() bool {
 	any := false
 	var givers []int
 	for part := range Partitions {
@@ -234,7 +234,7 @@ func (a *assignment) handOver() bool {
 				cmp.Compare(rendezvous(part, a.hashes[x]), rendezvous(part, a.hashes[y])))
 		})
 		for _, x := range givers {
-			if y := a.neediest(part, x); y != nobody {
+			if y := a.neediest(part, x); y != noMember {
 				a.replace(part, x, y)
 				any = true
 			}
@@ -253,7 +253,7 @@ const (
 	stepsAny               // each copies
 )
 
-// chain moves one replica to a member that is short of replicas by way of others: each takes a
+// augment moves one replica to a member that is short of replicas by way of others: each takes a
 // partition from the one before and gives another to the one after. It starts at an empty place of
 // a partition or, for nobody, at the members with a surplus, and takes the shortest way; it
 // reports whether there is one. As long as shares are not reached there is one of stepsAny, since
@@ -262,71 +262,71 @@ const (
 // All steps can be done together. When two of them are in one partition, a direct step from the
 // first's giver to the second's taker would have been shorter; since it does not fit, the two are
 // in different zones and neither uses the room of the other.
-func (a *assignment) chain(part int, steps steps) bool {
+func (a *assignment) augment(part int, steps steps) bool {
 	type step struct{ part, from int }
 	came := make([]step, len(a.have))
 	unseen := make([][]int, len(a.zoneHave)) // members by zone
 	var queue []int
 	for x, zone := range a.zoneOf {
-		if part == nobody && a.surplus(x) > 0 {
-			came[x] = step{nobody, nobody}
+		if part == noMember && a.surplus(x) > 0 {
+			came[x] = step{noMember, noMember}
 			queue = append(queue, x)
 		} else {
 			unseen[zone] = append(unseen[zone], x)
 		}
 	}
-	end := nobody
+	end := noMember
 	visit := func(part, x int) bool {
 		for zone, members := range unseen {
 			if len(members) == 0 || !a.admits(part, x, zone) {
 				continue
 			}
 			unseen[zone] = slices.DeleteFunc(members, func(y int) bool {
-				if a.holds[y].Has(part) || steps == stepsBack && !a.held[y].Has(part) {
+				if a.holds[y].Has(part) || steps == stepsBack && !a.initial[y].Has(part) {
 					return false
 				}
 				came[y] = step{part, x}
 				queue = append(queue, y)
-				if a.surplus(y) < 0 && end == nobody {
+				if a.surplus(y) < 0 && end == noMember {
 					end = y
 				}
 				return true
 			})
 		}
-		return end == nobody
+		return end == noMember
 	}
-	if part != nobody {
-		visit(part, nobody)
+	if part != noMember {
+		visit(part, noMember)
 	}
-	for at := 0; at < len(queue) && end == nobody; at++ {
+	for at := 0; at < len(queue) && end == noMember; at++ {
 		x := queue[at]
 		parts := a.holds[x]
-		if steps == stepsFree && came[x].part != nobody {
-			parts.subtract(&a.held[x])
+		if steps == stepsFree && came[x].part != noMember {
+			parts.subtract(&a.initial[x])
 		}
 		parts.each(func(part int) bool { return visit(part, x) })
 	}
-	if end == nobody {
+	if end == noMember {
 		return false
 	}
-	for y := end; y != nobody && came[y].part != nobody; y = came[y].from {
+	for y := end; y != noMember && came[y].part != noMember; y = came[y].from {
 		a.replace(came[y].part, came[y].from, y)
 	}
 	return true
 }
 
-// settleFirsts chooses the first place of each partition among its owners. Those that have it keep
+// balanceFirsts chooses the first place of each partition among its owners. Those that have it keep
 // it unless the balance demands otherwise.
-func (a *assignment) settleFirsts() {
+func (a *assignment) balanceFirsts() {
 	for part, i := range a.first {
-		if i == nobody || !a.holds[i].Has(part) {
-			a.first[part] = nobody
+		if i == noMember || !a.holds[i].Has(part) {
+			a.first[part] = noMember
 		} else {
 			a.haveFirst[i]++
 		}
 	}
 	for part := range a.first {
-		if a.first[part] == nobody {
+		if a.first[part] == noMember {
 			i := slices.MinFunc(a.owners[part], func(x, y int) int {
 				return cmp.Or(cmp.Compare(a.firstSurplus(x), a.firstSurplus(y)),
 					cmp.Compare(rendezvous(part, a.hashes[y]), rendezvous(part, a.hashes[x])))
@@ -358,8 +358,8 @@ func (a *assignment) takeFirst(y int) bool {
 	seen := make([]bool, len(a.have))
 	seen[y] = true
 	queue := []int{y}
-	giver := nobody
-	for at := 0; at < len(queue) && (giver == nobody || a.firstSurplus(giver) <= 0); at++ {
+	giver := noMember
+	for at := 0; at < len(queue) && (giver == noMember || a.firstSurplus(giver) <= 0); at++ {
 		to := queue[at]
 		a.holds[to].each(func(part int) bool {
 			x := a.first[part]
@@ -369,13 +369,13 @@ func (a *assignment) takeFirst(y int) bool {
 			seen[x], came[x] = true, step{part, to}
 			queue = append(queue, x)
 			if a.firstSurplus(x) > 0 || a.weaker(x, a.haveFirst[x], y, a.haveFirst[y]) &&
-				(giver == nobody || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1)) {
+				(giver == noMember || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1)) {
 				giver = x
 			}
 			return a.firstSurplus(x) <= 0
 		})
 	}
-	if giver == nobody {
+	if giver == noMember {
 		return false
 	}
 	a.haveFirst[y]++
@@ -401,8 +401,8 @@ func (a *assignment) order(part int) []int {
 	})
 }
 
-// fault returns what a settled assignment lacks, "" if nothing. It would be a mistake of this file.
-func (a *assignment) fault() string {
+// validate returns what a settled assignment lacks, "" if nothing. It would be a mistake of this file.
+func (a *assignment) validate() string {
 	for part, owners := range a.owners {
 		if len(owners) != a.n {
 			return fmt.Sprintf("partition %d is on %d members, not %d", part, len(owners), a.n)

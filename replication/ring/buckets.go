@@ -15,13 +15,13 @@ const MaxBucketsBytes = 4096
 const Atomic = "atomic"
 
 // WithAtomic adds its rule to those that a cluster is founded with, unless they say something else.
-func WithAtomic(words string) string {
-	rules, err := ParseRules(words)
+func WithAtomic(spec string) string {
+	rules, err := ParseRules(spec)
 	_, isNamed := rules.Of([]byte(Atomic + "/"))
 	if err != nil || isNamed || Features < Linearizable {
-		return words
+		return spec
 	}
-	return strings.TrimPrefix(words+","+Atomic+"=linearizable", ",")
+	return strings.TrimPrefix(spec+","+Atomic+"=linearizable", ",")
 }
 
 // Rules returns what becomes of the writes of each key. A program may have founded the cluster with
@@ -32,8 +32,8 @@ func (t *Topology) Rules() Rules {
 }
 
 // CheckRules refuses rules that a cluster cannot be founded with, or be given.
-func CheckRules(words string) (Rules, error) {
-	r, err := ParseRules(words)
+func CheckRules(spec string) (Rules, error) {
+	r, err := ParseRules(spec)
 	if err != nil {
 		return r, refusef("%v", err)
 	}
@@ -41,51 +41,51 @@ func CheckRules(words string) (Rules, error) {
 		switch rule := r.Rule(name); {
 		case rule.Changes():
 			return r, refusef("bucket %q: %v is not a valid initial rule", name, rule)
-		case isApart(rule) && Features < Linearizable:
-			return r, errNotServed
+		case involvesLinearizable(rule) && Features < Linearizable:
+			return r, errLinearizableUnsupported
 		}
 	}
-	return r, checkLength(words)
+	return r, checkLength(spec)
 }
 
-var errNotServed = refusef("this version does not support linearizable buckets")
+var errLinearizableUnsupported = refusef("this version does not support linearizable buckets")
 
-func checkLength(words string) error {
-	if n := len(words); n > MaxBucketsBytes {
+func checkLength(spec string) error {
+	if n := len(spec); n > MaxBucketsBytes {
 		return refusef("the bucket rules take %d bytes, more than the limit of %d; use fewer "+
 			"buckets by giving keys with the same rule a common prefix", n, MaxBucketsBytes)
 	}
 	return nil
 }
 
-// rules changes what becomes of concurrent writes of all buckets but the linearizable ones, which
+// setRules changes what becomes of concurrent writes of all buckets but the linearizable ones, which
 // change one by one. For a moment some nodes drop values that others keep, which is what the one
 // rule or the other does anyway.
-func (t *Topology) rules(c Change) error {
+func (t *Topology) setRules(c Change) error {
 	want, err := CheckRules(c.Buckets)
 	if err != nil {
 		return err
 	}
-	words, have := []string{c.Buckets}, t.Rules()
+	items, have := []string{c.Buckets}, t.Rules()
 	for _, name := range have.Buckets() {
-		if r := have.Rule(name); isApart(r) && want.Rule(name) != r {
+		if r := have.Rule(name); involvesLinearizable(r) && want.Rule(name) != r {
 			if _, isNamed := want.Of([]byte(name + "/")); isNamed {
 				return refuseRule(name, want.Rule(name))
 			}
-			words = append(words, name+"="+r.String())
+			items = append(items, name+"="+r.String())
 		}
 	}
 	for _, name := range want.Buckets() {
-		if r := want.Rule(name); isApart(r) && have.Rule(name) != r {
+		if r := want.Rule(name); involvesLinearizable(r) && have.Rule(name) != r {
 			return refuseRule(name, r)
 		}
 	}
-	t.Buckets = strings.Join(slices.DeleteFunc(words, func(s string) bool { return s == "" }), ",")
+	t.Buckets = strings.Join(slices.DeleteFunc(items, func(s string) bool { return s == "" }), ",")
 	return checkLength(t.Buckets)
 }
 
-// isApart reports whether a rule is that of a bucket which only an empty one can get or lose.
-func isApart(r Rule) bool {
+// involvesLinearizable reports whether a rule is that of a bucket which only an empty one can get or lose.
+func involvesLinearizable(r Rule) bool {
 	return r.Policy == version.Linearizable || r.Next == version.Linearizable
 }
 
@@ -94,9 +94,9 @@ func refuseRule(name string, r Rule) error {
 		name, r)
 }
 
-// rule changes what becomes of the writes of one bucket. If it becomes linearizable, or stops to
+// setRule changes what becomes of the writes of one bucket. If it becomes linearizable, or stops to
 // be, it is closed first, until somebody has made sure that it is empty: see [Topology.Reopened].
-func (t *Topology) rule(c Change) error {
+func (t *Topology) setRule(c Change) error {
 	if err := CheckBucket(c.Bucket); err != nil {
 		return refusef("%v", err)
 	}
@@ -111,14 +111,14 @@ func (t *Topology) rule(c Change) error {
 		return refusef("the bucket rules of this cluster are defined by the program that embeds " +
 			"it and cannot be changed")
 	case next == version.Linearizable && Features < Linearizable:
-		return errNotServed
+		return errLinearizableUnsupported
 	case r.Changes():
 		return refusef("bucket %q is being changed from %v to %v; try again shortly",
 			c.Bucket, r.Policy, r.Next)
 	case r.Policy == next:
 		return nil
 	}
-	if r.Next = next; !isApart(r) {
+	if r.Next = next; !involvesLinearizable(r) {
 		r = Steady(next)
 	}
 	if next == version.Linearizable {

@@ -96,9 +96,9 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	}
 	verbs := map[Verb]func(*Topology, Change) error{
 		Join: (*Topology).join, Drain: (*Topology).drain, Remove: (*Topology).remove,
-		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).replicate,
+		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).setReplicas,
 		Pause: (*Topology).pause, Resume: (*Topology).pause, Abort: (*Topology).abort,
-		Buckets: (*Topology).rules, Bucket: (*Topology).rule, Raise: (*Topology).raise,
+		Buckets: (*Topology).setRules, Bucket: (*Topology).setRule, Raise: (*Topology).raiseLevel,
 		Configure: (*Topology).configure,
 	}
 	do := verbs[c.Do]
@@ -109,7 +109,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	next := t.next()
 	err := do(next, c)
 	if err == nil {
-		_, err = describe(next.Epoch, next.Members, next.Replicas)
+		_, err = newUnassigned(next.Epoch, next.Members, next.Replicas)
 	}
 	if fault := (*PlacementError)(nil); errors.As(err, &fault) {
 		err = refusef("%s: %s", cmp.Or(string(fault.Member), "the cluster"), fault.Reason)
@@ -147,8 +147,8 @@ func (t *Topology) checkBasis(basis uint64) error {
 	return nil
 }
 
-// known returns a member.
-func (t *Topology) known(id NodeID) (*Member, error) {
+// findMember returns a member.
+func (t *Topology) findMember(id NodeID) (*Member, error) {
 	if at, ok := t.member(id); ok {
 		return &t.Members[at], nil
 	}
@@ -159,9 +159,9 @@ func (t *Topology) known(id NodeID) (*Member, error) {
 	return nil, refusef("%q is not a member; the members are: %s", id, strings.Join(names, " "))
 }
 
-// living returns a member that was not given up.
-func (t *Topology) living(id NodeID) (*Member, error) {
-	m, err := t.known(id)
+// findNotLost returns a member that was not given up.
+func (t *Topology) findNotLost(id NodeID) (*Member, error) {
+	m, err := t.findMember(id)
 	if err == nil && m.State == Lost {
 		return nil, refusef("%s was declared dead, and its replicas are being rebuilt on other "+
 			"nodes", id)
@@ -170,7 +170,7 @@ func (t *Topology) living(id NodeID) (*Member, error) {
 }
 
 func (t *Topology) set(c Change) error {
-	m, err := t.living(c.Node)
+	m, err := t.findNotLost(c.Node)
 	if err != nil {
 		return err
 	}
@@ -195,7 +195,7 @@ func (t *Topology) set(c Change) error {
 	return nil
 }
 
-func (t *Topology) replicate(c Change) error {
+func (t *Topology) setReplicas(c Change) error {
 	full := 0
 	for _, m := range t.Members {
 		if m.State == Full {
@@ -222,28 +222,28 @@ func (t *Topology) pause(c Change) error {
 // Who was to give its share away keeps what it still has. The next change plans for all again.
 func (t *Topology) abort(Change) error {
 	stays := map[NodeID]bool{}
-	isAny, isOver, isRestored := false, false, false
+	anyCancelled, anySwitching, anyRestoring := false, false, false
 	for part := range t.Parts {
 		o := &t.Parts[part]
 		if o.Phase == Switching {
-			isOver = true
+			anySwitching = true
 		}
 		hasLost := slices.ContainsFunc(o.From, t.isLost)
-		isRestored = isRestored || hasLost
+		anyRestoring = anyRestoring || hasLost
 		if o.Phase != Planned && o.Phase != Copying || hasLost {
 			continue
 		}
 		for _, id := range o.From {
 			stays[id] = true
 		}
-		isAny = true
-		t.takeBack(o)
+		anyCancelled = true
+		t.cancelMove(o)
 	}
 	switch {
-	case !isAny && isOver:
+	case !anyCancelled && anySwitching:
 		return refusef("the partition moves in progress are almost complete and can no longer be " +
 			"aborted")
-	case !isAny:
+	case !anyCancelled:
 		return refusef("nothing to abort: no partition move is planned or in progress")
 	}
 	for i := range t.Members {
@@ -251,6 +251,6 @@ func (t *Topology) abort(Change) error {
 			m.State = Full
 		}
 	}
-	t.Replan = t.Replan && isRestored
+	t.Replan = t.Replan && anyRestoring
 	return nil
 }

@@ -28,7 +28,7 @@ func checkFollows(t *testing.T, before, after *Topology) {
 	if before == after {
 		return
 	}
-	if reason := after.fault(); reason != "" {
+	if reason := after.validate(); reason != "" {
 		t.Fatalf("turn %d: %s", after.Turn, reason)
 	}
 	if after.Turn != before.Turn+1 || after.Epoch != after.Turn && after.Epoch != before.Epoch {
@@ -114,9 +114,9 @@ func owned(topo *Topology) map[NodeID]int {
 // far as counts say, and that no change of nothing moves any.
 func checkSettled(t *testing.T, topo *Topology) {
 	t.Helper()
-	members, n := topo.sharers(func(part Partition) []NodeID { return topo.Parts[part].aim() })
+	members, n := topo.dataMembers(func(part Partition) []NodeID { return topo.Parts[part].committedOwners() })
 	scratch := mustPlace(t, members, n)
-	place, err := describe(1, members, n)
+	place, err := newUnassigned(1, members, n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func checkSettled(t *testing.T, topo *Topology) {
 		}
 		place.owners[part] = o.From
 	}
-	place.finish()
+	place.indexHeld()
 	checkPlacement(t, place)
 	got, _ := tally(place)
 	want, _ := tally(scratch)

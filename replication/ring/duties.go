@@ -14,7 +14,7 @@ type Duty struct {
 
 // IsDone reports whether Who has covered enough.
 func (d *Duty) IsDone(covered func(whom NodeID) bool) bool {
-	return least(d.Whom, covered, len(d.Whom)) && least(d.Others, covered, d.Least)
+	return atLeast(d.Whom, covered, len(d.Whom)) && atLeast(d.Others, covered, d.Least)
 }
 
 // Duties returns what has to be covered while a partition is being copied, and by whom. Those who
@@ -22,16 +22,16 @@ func (d *Duty) IsDone(covered func(whom NodeID) bool) bool {
 // of the owners, of which one at least has any write that was acknowledged. Who is lost is not
 // asked; if there is no majority without the lost, all others are.
 func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
-	leave, come := without(o.From, o.To), without(o.To, o.From)
-	who := come
-	if len(come) < len(leave) {
-		who = o.To
+	outgoing, incoming := without(o.From, o.To), without(o.To, o.From)
+	receivers := incoming
+	if len(incoming) < len(outgoing) {
+		receivers = o.To
 	}
 	var duties []Duty
-	for _, id := range who {
-		d := Duty{Who: id, Whom: slices.DeleteFunc(slices.Clone(leave), lost)}
+	for _, id := range receivers {
+		d := Duty{Who: id, Whom: slices.DeleteFunc(slices.Clone(outgoing), lost)}
 		need := majority(o.From) - len(d.Whom)
-		for _, other := range without(o.From, leave) {
+		for _, other := range without(o.From, outgoing) {
 			if other == id {
 				need--
 			} else if !lost(other) {
@@ -48,26 +48,26 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 // or takes writes for the old owners any more. That is so when all who leave have stored the switch
 // and with them a majority of the old owners; who is lost is not asked.
 func (o *Ownership) Sealed(stored, lost func(NodeID) bool) bool {
-	leave := slices.DeleteFunc(without(o.From, o.To), lost)
-	return least(leave, stored, len(leave)) && mostly(o.From, stored, lost)
+	outgoing := slices.DeleteFunc(without(o.From, o.To), lost)
+	return atLeast(outgoing, stored, len(outgoing)) && majorityOf(o.From, stored, lost)
 }
 
 // Relieved reports whether who left may drop the partition: most owners have pulled from it once
 // more, since it left. One is not enough, for it may be the one that had a late write already.
 func (o *Ownership) Relieved(pulled, lost func(NodeID) bool) bool {
-	return mostly(o.Readers(), pulled, lost)
+	return majorityOf(o.Readers(), pulled, lost)
 }
 
 func majority(nodes []NodeID) int { return len(nodes)/2 + 1 }
 
-// mostly reports whether something is true of a majority of nodes, or of all that are not lost.
-func mostly(nodes []NodeID, is, lost func(NodeID) bool) bool {
+// majorityOf reports whether something is true of a majority of nodes, or of all that are not lost.
+func majorityOf(nodes []NodeID, is, lost func(NodeID) bool) bool {
 	living := slices.DeleteFunc(slices.Clone(nodes), lost)
-	return least(living, is, min(majority(nodes), len(living)))
+	return atLeast(living, is, min(majority(nodes), len(living)))
 }
 
-// least reports whether something is true of n nodes at least.
-func least(nodes []NodeID, is func(NodeID) bool, n int) bool {
+// atLeast reports whether something is true of n nodes at least.
+func atLeast(nodes []NodeID, is func(NodeID) bool, n int) bool {
 	for _, id := range nodes {
 		if n > 0 && is(id) {
 			n--
@@ -78,11 +78,11 @@ func least(nodes []NodeID, is func(NodeID) bool, n int) bool {
 
 // without returns the nodes that are not among others.
 func without(nodes, others []NodeID) []NodeID {
-	return pick(nodes, func(id NodeID) bool { return !slices.Contains(others, id) })
+	return filter(nodes, func(id NodeID) bool { return !slices.Contains(others, id) })
 }
 
-// pick returns the nodes of which something is true, nil if there are none.
-func pick(nodes []NodeID, is func(NodeID) bool) (picked []NodeID) {
+// filter returns the nodes of which something is true, nil if there are none.
+func filter(nodes []NodeID, is func(NodeID) bool) (picked []NodeID) {
 	for _, id := range nodes {
 		if is(id) {
 			picked = append(picked, id)

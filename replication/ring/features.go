@@ -17,9 +17,9 @@ const (
 	Features = ClusterSettings
 )
 
-// raise has the cluster keep what members of a level can read. Whoever asks has made sure that all
+// raiseLevel has the cluster keep what members of a level can read. Whoever asks has made sure that all
 // can.
-func (t *Topology) raise(c Change) error {
+func (t *Topology) raiseLevel(c Change) error {
 	if c.Level > Features {
 		return refusef("feature level %d is not supported; this version supports levels up to %d",
 			c.Level, Features)

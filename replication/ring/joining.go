@@ -28,7 +28,7 @@ func (t *Topology) join(c Change) error {
 		if c.Zone != nil {
 			m.Zone = *c.Zone
 		}
-		if err := m.move(c); err != nil {
+		if err := m.setAddresses(c); err != nil {
 			return err
 		}
 		if err := t.freeAddress(c); err != nil {
@@ -51,7 +51,7 @@ func (t *Topology) join(c Change) error {
 			c.Node, m.Addr, c.Addr)
 	}
 	m.Disk = c.Disk
-	if err := m.move(c); err != nil {
+	if err := m.setAddresses(c); err != nil {
 		return err
 	}
 	return t.checkDisk(c.Node, c.Disk)
@@ -94,7 +94,7 @@ func (t *Topology) relocate(m *Member, c Change) error {
 	if holder := t.memberAt(c.Addr); holder != nil && (c.Swap || holder.State == Lost) {
 		holder.Addr = m.Addr
 	}
-	return m.move(c)
+	return m.setAddresses(c)
 }
 
 // checkDisk refuses a copy of a disk that another member has.
@@ -108,8 +108,8 @@ func (t *Topology) checkDisk(id NodeID, disk uint64) error {
 	return nil
 }
 
-// move gives a member the addresses that a change names.
-func (m *Member) move(c Change) error {
+// setAddresses gives a member the addresses that a change names.
+func (m *Member) setAddresses(c Change) error {
 	if c.Addr != "" {
 		m.Addr = c.Addr
 	}

@@ -260,7 +260,7 @@ func (w *world) enough(s *snapshot, holds []Held, strict bool) bool {
 		holds = slices.DeleteFunc(slices.Clone(holds), func(h Held) bool { return h.Node != h.Owner })
 	}
 	if w.off.twice {
-		for _, list := range [][]NodeID{s.From, s.aim()} {
+		for _, list := range [][]NodeID{s.From, s.committedOwners()} {
 			var in nodeSet
 			for _, h := range holds {
 				if slices.Contains(list, h.Owner) {

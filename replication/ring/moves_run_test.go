@@ -49,9 +49,9 @@ func (w *world) lose() {
 	next := w.topo.next()
 	at, _ := next.member(nameOf(i))
 	next.Members[at].State = Lost
-	next.withdraw()
+	next.cancelInvalidMoves()
 	if o := &next.Parts[0]; o.Phase == Planned && has(s.to, i) {
-		next.takeBack(o)
+		next.cancelMove(o)
 	}
 	w.change(next, "given up")
 }

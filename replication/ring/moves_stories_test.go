@@ -78,7 +78,7 @@ func (w *world) handsOver(id NodeID) {
 // isReadable sees to it that no majority of the owners lacks a write that a strict read has to see.
 func (w *world) isReadable() {
 	for x := range w.writes {
-		lacks := pick(w.now().Readers(), func(id NodeID) bool { return !w.fine(&w.node[numberOf(id)].o, x) })
+		lacks := filter(w.now().Readers(), func(id NodeID) bool { return !w.fine(&w.node[numberOf(id)].o, x) })
 		if w.must>>x&1 == 1 && len(lacks) >= majority(w.now().Readers()) {
 			w.fault = fmt.Sprintf("stale: %v lack write %d", lacks, x)
 		}

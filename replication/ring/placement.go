@@ -19,7 +19,7 @@ const (
 	MaxReplicas = 16
 	MaxWeight   = 1_000_000
 
-	nameBytesMax = 64
+	maxNameBytes = 64
 )
 
 // Member is one node of the cluster.
@@ -80,7 +80,7 @@ func (e *PlacementError) Error() string {
 // NewPlacement places n replicas of each partition from scratch. The order of the members does not
 // matter. It fails with a [*PlacementError].
 func NewPlacement(epoch uint64, members []Member, n int) (*Placement, error) {
-	p, err := describe(epoch, members, n)
+	p, err := newUnassigned(epoch, members, n)
 	if err == nil {
 		err = checkReplicas(n, len(members))
 	}
@@ -99,14 +99,14 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 		return nil, 0, &PlacementError{
 			Reason: fmt.Sprintf("epoch %d does not follow %d", epoch, p.Epoch)}
 	}
-	next, err := describe(epoch, members, n)
+	next, err := newUnassigned(epoch, members, n)
 	if err == nil {
 		err = checkReplicas(n, len(members))
 	}
 	if err != nil {
 		return nil, 0, err
 	}
-	if err := next.follow(p.Owners); err != nil {
+	if err := next.assignFrom(p.Owners); err != nil {
 		return nil, 0, err
 	}
 	moved := 0
@@ -120,8 +120,8 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 	return next, moved, nil
 }
 
-// follow gives p its owners: those before, but for what the balance demands.
-func (p *Placement) follow(before func(Partition) []NodeID) error {
+// assignFrom gives p its owners: those before, but for what the balance demands.
+func (p *Placement) assignFrom(before func(Partition) []NodeID) error {
 	a := newAssignment(p.Members, p.N)
 	for part := range Partitions {
 		for place, id := range before(Partition(part)) {
@@ -145,8 +145,8 @@ func checkReplicas(n, members int) error {
 		members, min(MaxReplicas, members))}
 }
 
-// describe checks the members and returns a placement that lacks the owners.
-func describe(epoch uint64, members []Member, n int) (*Placement, error) {
+// newUnassigned checks the members and returns a placement that lacks the owners.
+func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 	p := &Placement{Epoch: epoch, N: n, Members: slices.Clone(members)}
 	switch {
 	case epoch == 0:
@@ -166,7 +166,7 @@ func describe(epoch uint64, members []Member, n int) (*Placement, error) {
 		if m.Weight == 0 {
 			m.Weight = 1
 		}
-		if reason := m.fault(); reason != "" {
+		if reason := m.validate(); reason != "" {
 			return nil, &PlacementError{Member: m.ID, Reason: reason}
 		}
 		if _, twice := p.index[m.ID]; twice {
@@ -185,14 +185,14 @@ func describe(epoch uint64, members []Member, n int) (*Placement, error) {
 	return p, nil
 }
 
-// fault returns what is wrong with a member seen alone, "" if nothing is.
-func (m *Member) fault() string {
+// validate returns what is wrong with a member seen alone, "" if nothing is.
+func (m *Member) validate() string {
 	switch {
 	case m.ID == "":
 		return "the node ID is empty"
-	case !plainName(string(m.ID)):
+	case !isValidName(string(m.ID)):
 		return "a node ID must be at most 64 letters, digits, '.', '_' or '-'"
-	case !plainName(m.Zone):
+	case !isValidName(m.Zone):
 		return "a zone must be at most 64 letters, digits, '.', '_' or '-'"
 	case m.Weight < 1 || m.Weight > MaxWeight:
 		return fmt.Sprintf("weight %d is outside the range 1 to %d", m.Weight, MaxWeight)
@@ -200,8 +200,8 @@ func (m *Member) fault() string {
 	return ""
 }
 
-func plainName(s string) bool {
-	return len(s) <= nameBytesMax && strings.IndexFunc(s, func(r rune) bool {
+func isValidName(s string) bool {
+	return len(s) <= maxNameBytes && strings.IndexFunc(s, func(r rune) bool {
 		switch {
 		case 'A' <= r && r <= 'Z', 'a' <= r && r <= 'z', '0' <= r && r <= '9':
 			return false
@@ -212,8 +212,8 @@ func plainName(s string) bool {
 
 // assign completes a with what it does not say yet and takes the owners from it.
 func (p *Placement) assign(a *assignment) error {
-	a.settle()
-	if reason := a.fault(); reason != "" {
+	a.solve()
+	if reason := a.validate(); reason != "" {
 		return &PlacementError{Reason: reason}
 	}
 	all := make([]NodeID, 0, Partitions*p.N)
@@ -224,12 +224,12 @@ func (p *Placement) assign(a *assignment) error {
 		}
 		p.owners[part] = all[from:len(all):len(all)]
 	}
-	p.finish()
+	p.indexHeld()
 	return nil
 }
 
-// finish makes what follows from the owners.
-func (p *Placement) finish() {
+// indexHeld makes what follows from the owners.
+func (p *Placement) indexHeld() {
 	p.held = make([][]Partition, len(p.Members))
 	for part, owners := range p.owners {
 		for _, id := range owners {

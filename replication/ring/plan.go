@@ -54,7 +54,7 @@ type Flow struct {
 // PlanOf says what it takes to get from a topology to what a change makes of it. Nodes that join
 // count as seen alive. bytes is the size of a partition, negative if it is not known.
 func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
-	after = after.welcomed()
+	after = after.withJoinersAdmitted()
 	p := Plan{Basis: before.basis(), Nodes: map[NodeID]Flow{}}
 	if from, to := voterCount(before.fullMembers()), voterCount(after.fullMembers()); to < from {
 		p.FewerVoters = &Reduction{From: from, To: to}
@@ -72,29 +72,29 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		}
 		p.Partitions++
 		size := max(0, bytes(part))
-		come, leave := without(o.To, o.From), without(o.From, o.To)
-		p.Copies += len(come)
-		p.Bytes += size * int64(len(come))
-		for _, id := range come {
+		incoming, outgoing := without(o.To, o.From), without(o.From, o.To)
+		p.Copies += len(incoming)
+		p.Bytes += size * int64(len(incoming))
+		for _, id := range incoming {
 			f := p.Nodes[id]
 			p.Nodes[id] = Flow{f.In + 1, f.Out, f.BytesIn + size, f.BytesOut}
 		}
-		for _, id := range leave {
+		for _, id := range outgoing {
 			f := p.Nodes[id]
 			p.Nodes[id] = Flow{f.In, f.Out + 1, f.BytesIn, f.BytesOut + size}
 		}
 		if after.isFragile(o) {
 			p.Fragile++
 		}
-		if least(o.From, after.isLost, majority(o.From)) {
+		if atLeast(o.From, after.isLost, majority(o.From)) {
 			p.Lost++
 		}
 	}
 	return p
 }
 
-// welcomed returns t as it will be when all who join were seen alive.
-func (t *Topology) welcomed() *Topology {
+// withJoinersAdmitted returns t as it will be when all who join were seen alive.
+func (t *Topology) withJoinersAdmitted() *Topology {
 	next, isAny := t.next(), false
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State == Joining {
@@ -168,9 +168,9 @@ func (t *Topology) Progress(bytes func(Partition) int64) (p Progress) {
 			p.Partitions++
 		}
 		if o.Phase == Planned || o.Phase == Copying {
-			come := len(without(o.To, o.From))
-			p.Copies += come
-			p.Bytes += max(0, bytes(part)) * int64(come)
+			incoming := len(without(o.To, o.From))
+			p.Copies += incoming
+			p.Bytes += max(0, bytes(part)) * int64(incoming)
 		}
 	}
 	return p

@@ -7,7 +7,7 @@ type Held struct{ Node, Owner NodeID }
 
 // Placement returns what a topology says of who holds what.
 func (t *Topology) Placement() (*Placement, error) {
-	p, err := describe(t.Epoch, t.Members, t.Replicas)
+	p, err := newUnassigned(t.Epoch, t.Members, t.Replicas)
 	if err != nil {
 		return nil, err
 	}
@@ -19,7 +19,7 @@ func (t *Topology) Placement() (*Placement, error) {
 			p.moves[Partition(part)] = o
 		}
 	}
-	p.finish()
+	p.indexHeld()
 	return p, nil
 }
 
@@ -64,22 +64,22 @@ func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeI
 
 func (p *Placement) enough(nodes []NodeID, part Partition, l Level, holds []Held) ([]NodeID, bool) {
 	if o := p.moves[part]; o != nil && o.Moving() {
-		nodes, before := count(nodes, o.From, l, holds)
-		nodes, after := count(nodes, o.To, l, holds)
+		nodes, before := countReplicas(nodes, o.From, l, holds)
+		nodes, after := countReplicas(nodes, o.To, l, holds)
 		return nodes, before && after
 	}
-	return count(nodes, p.owners[part], l, holds)
+	return countReplicas(nodes, p.owners[part], l, holds)
 }
 
-// count adds the nodes that count for a list of owners, and reports whether they are enough.
-func count(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, bool) {
+// countReplicas adds the nodes that count for a list of owners, and reports whether they are enough.
+func countReplicas(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, bool) {
 	var space [MaxReplicas]Held
 	counted := space[:0]
 	for _, h := range holds {
-		isAgain := slices.ContainsFunc(counted, func(o Held) bool {
+		isDuplicate := slices.ContainsFunc(counted, func(o Held) bool {
 			return o.Node == h.Node || o.Owner == h.Owner
 		})
-		if isAgain || !slices.Contains(owners, h.Owner) {
+		if isDuplicate || !slices.Contains(owners, h.Owner) {
 			continue
 		}
 		if counted = append(counted, h); !slices.Contains(nodes, h.Node) {

@@ -285,12 +285,12 @@ func TestMoveModelNeeds(t *testing.T) {
 		}},
 		{"who leaves has stored the switch", allOne, func(r *moveRules, o *Ownership, lost func(NodeID) bool) {
 			for s := range nodeSet(64) {
-				r.sealed[s] = mostly(o.From, isIn(s), lost)
+				r.sealed[s] = majorityOf(o.From, isIn(s), lost)
 			}
 		}},
 		{"a majority has stored it", growTo3, func(r *moveRules, o *Ownership, lost func(NodeID) bool) {
 			for s := range nodeSet(64) {
-				r.sealed[s] = least(without(o.From, o.To), isIn(s), len(without(o.From, o.To)))
+				r.sealed[s] = atLeast(without(o.From, o.To), isIn(s), len(without(o.From, o.To)))
 			}
 		}},
 		{"who leaves is covered", exchange, func(r *moveRules, o *Ownership, lost func(NodeID) bool) {

@@ -64,7 +64,7 @@ func mustMove(before, after *Placement) int {
 // of zones, at the least: the minimal cost of a flow from partitions by way of zones to members.
 // Partitions with the same owners before are one vertex, so it is only for small clusters.
 func leastMoves(before, after *Placement) int {
-	s := shareOut(after.Members, after.N)
+	s := computeShares(after.Members, after.N)
 	kinds := map[string]int{}
 	kindOwners := map[string][]NodeID{}
 	for part := range Partition(Partitions) {

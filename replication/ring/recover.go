@@ -28,11 +28,11 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
 	}
-	next, lost := t.next(), t.mostlyLost()
+	next, lost := t.next(), t.countMajorityLost()
 	next.Line, next.Fork = r.Line, Fork{t.Line, t.Turn}
 	var names []string
 	for _, id := range r.Dead {
-		m, err := next.known(id)
+		m, err := next.findMember(id)
 		if err != nil {
 			return nil, err
 		}
@@ -56,8 +56,8 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if len(r.Dead) == 0 {
 		return next, nil
 	}
-	left, _ := next.sharers(func(part Partition) []NodeID { return next.Parts[part].aim() })
-	switch n := next.mostlyLost(); {
+	left, _ := next.dataMembers(func(part Partition) []NodeID { return next.Parts[part].committedOwners() })
+	switch n := next.countMajorityLost(); {
 	case len(left) == 0:
 		return nil, refusef("without %s no member that can store data would remain",
 			strings.Join(names, ", "))
@@ -66,7 +66,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", strings.Join(names, ", "), n)
 	}
-	next.withdraw()
+	next.cancelInvalidMoves()
 	return next, next.replan("", "")
 }
 

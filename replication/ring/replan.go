@@ -8,17 +8,17 @@ import "slices"
 // one, go to by.
 func (t *Topology) replan(old, by NodeID) error {
 	before := func(part Partition) []NodeID {
-		owners := t.Parts[part].aim()
+		owners := t.Parts[part].committedOwners()
 		if at := slices.Index(owners, old); at >= 0 && !slices.Contains(owners, by) {
 			owners = slices.Clone(owners)
 			owners[at] = by
 		}
 		return owners
 	}
-	members, n := t.sharers(before)
-	place, err := describe(t.Epoch, members, n)
+	members, n := t.dataMembers(before)
+	place, err := newUnassigned(t.Epoch, members, n)
 	if err == nil {
-		err = place.follow(before)
+		err = place.assignFrom(before)
 	}
 	if err != nil {
 		return err
@@ -40,12 +40,12 @@ func (t *Topology) replan(old, by NodeID) error {
 	return nil
 }
 
-// sharers returns the members that partitions are shared out to, and how many copies each has.
+// dataMembers returns the members that partitions are shared out to, and how many copies each has.
 //
 // With fewer members than copies wanted there are as many copies as tolerate a failure best, an odd
 // number: of two copies a majority is both, so the second would only add a node that may fail. But
 // no copy that exists is given up for that. As long as there is a single one it stays where it is.
-func (t *Topology) sharers(owners func(Partition) []NodeID) (members []Member, n int) {
+func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Member, n int) {
 	for _, m := range t.Members {
 		if m.State == Full {
 			members = append(members, m)
@@ -72,23 +72,23 @@ func (t *Topology) sharers(owners func(Partition) []NodeID) (members []Member, n
 	return members, n
 }
 
-// withdraw takes back what is being copied where a member is among the owners that is to hold
+// cancelInvalidMoves takes back what is being copied where a member is among the owners that is to hold
 // nothing any more.
-func (t *Topology) withdraw() {
+func (t *Topology) cancelInvalidMoves() {
 	for part := range t.Parts {
 		o := &t.Parts[part]
-		isFutile := slices.ContainsFunc(o.To, func(id NodeID) bool {
+		isInvalid := slices.ContainsFunc(o.To, func(id NodeID) bool {
 			at, _ := t.member(id)
 			return t.Members[at].State != Full
 		})
-		if o.Phase == Copying && isFutile {
-			t.takeBack(o)
+		if o.Phase == Copying && isInvalid {
+			t.cancelMove(o)
 		}
 	}
 }
 
-// takeBack ends a move that has not switched over. Who was to come drops what it has.
-func (t *Topology) takeBack(o *Ownership) {
+// cancelMove ends a move that has not switched over. Who was to come drops what it has.
+func (t *Topology) cancelMove(o *Ownership) {
 	left := o.Left
 	if o.Phase == Copying {
 		left = t.notLost(without(o.To, o.From))

@@ -3,7 +3,7 @@ package ring
 import "slices"
 
 func (t *Topology) drain(c Change) error {
-	m, err := t.living(c.Node)
+	m, err := t.findNotLost(c.Node)
 	switch {
 	case err != nil:
 		return err
@@ -11,26 +11,26 @@ func (t *Topology) drain(c Change) error {
 		m.State = Draining
 		return nil
 	}
-	return t.retire(m, Draining, false, "")
+	return t.decommission(m, Draining, false, "")
 }
 
 func (t *Topology) remove(c Change) error {
-	m, err := t.known(c.Node)
+	m, err := t.findMember(c.Node)
 	switch {
 	case err != nil:
 		return err
 	case c.Dead:
-		return t.retire(m, Lost, c.AcceptLoss, "")
+		return t.decommission(m, Lost, c.AcceptLoss, "")
 	case m.State == Leaving || m.State == Lost:
 		return nil
 	}
-	return t.retire(m, Leaving, false, "")
+	return t.decommission(m, Leaving, false, "")
 }
 
 // replace gives the places of a member to a node that holds nothing, which may join with that. It
 // need not be seen alive first: the moves wait for it.
 func (t *Topology) replace(c Change) error {
-	old, err := t.known(c.Node)
+	old, err := t.findMember(c.Node)
 	switch {
 	case err != nil:
 		return err
@@ -53,17 +53,17 @@ func (t *Topology) replace(c Change) error {
 			return err
 		}
 	}
-	by, _ := t.known(c.By)
+	by, _ := t.findMember(c.By)
 	if by.State != Joining && by.State != Full || t.holds(c.By) {
 		return refusef("%s cannot replace %s: the replacement must be a node that stores no data "+
 			"yet", c.By, c.Node)
 	}
-	old, _ = t.known(c.Node) // it is elsewhere when another has joined
+	old, _ = t.findMember(c.Node) // it is elsewhere when another has joined
 	by.State, by.Weight = Full, old.Weight
 	if c.Dead || old.State == Lost {
-		return t.retire(old, Lost, c.AcceptLoss, c.By)
+		return t.decommission(old, Lost, c.AcceptLoss, c.By)
 	}
-	return t.retire(old, Leaving, false, c.By)
+	return t.decommission(old, Leaving, false, c.By)
 }
 
 // holds reports whether a node has, or may have, anything of a partition.
@@ -74,38 +74,38 @@ func (t *Topology) holds(id NodeID) bool {
 	})
 }
 
-// retire lets others take the share of a member; by, if that is one, exactly its places.
-func (t *Topology) retire(m *Member, state MemberState, acceptLoss bool, by NodeID) error {
+// decommission lets others take the share of a member; by, if that is one, exactly its places.
+func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, by NodeID) error {
 	if m.State == Joining { // it never had anything
 		id := m.ID
 		t.Members = slices.DeleteFunc(t.Members, func(m Member) bool { return m.ID == id })
 		return nil
 	}
-	now := func(part Partition) []NodeID { return t.Parts[part].aim() }
-	_, copies := t.sharers(now)
-	lost := t.mostlyLost()
+	now := func(part Partition) []NodeID { return t.Parts[part].committedOwners() }
+	_, copies := t.dataMembers(now)
+	lost := t.countMajorityLost()
 	m.State = state
-	left, fewer := t.sharers(now)
+	left, fewer := t.dataMembers(now)
 	switch {
 	case len(left) == 0:
 		return refusef("%s is the only member that stores data; add another node first", m.ID)
 	case fewer < copies && state != Lost:
 		return refusef("without %s only %d of %d replicas can be placed; add another node first, "+
 			"or lower the replication factor with kvd node replicas", m.ID, fewer, copies)
-	case t.mostlyLost() > lost && !acceptLoss:
+	case t.countMajorityLost() > lost && !acceptLoss:
 		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
-			"accept the loss", m.ID, t.mostlyLost())
+			"accept the loss", m.ID, t.countMajorityLost())
 	}
-	t.withdraw()
+	t.cancelInvalidMoves()
 	return t.replan(m.ID, by)
 }
 
-// mostlyLost counts the partitions of which a majority of the owners was given up.
-func (t *Topology) mostlyLost() (n int) {
+// countMajorityLost counts the partitions of which a majority of the owners was given up.
+func (t *Topology) countMajorityLost() (n int) {
 	for part := range t.Parts {
 		owners := t.Parts[part].Readers()
-		if least(owners, t.isLost, majority(owners)) {
+		if atLeast(owners, t.isLost, majority(owners)) {
 			n++
 		}
 	}

@@ -47,18 +47,18 @@ func (e *RulesError) Error() string {
 		e.Item, e.Reason)
 }
 
-const ruleForm = "must be NAME=lww, NAME=siblings or NAME=linearizable"
+const reasonSyntax = "must be NAME=lww, NAME=siblings or NAME=linearizable"
 
 // ParseRules reads rules in words. The last one of a bucket counts.
-func ParseRules(words string) (Rules, error) {
+func ParseRules(spec string) (Rules, error) {
 	r := Rules{make(map[string]Rule)}
-	for item := range strings.SplitSeq(words, ",") {
+	for item := range strings.SplitSeq(spec, ",") {
 		if item = strings.TrimSpace(item); item == "" {
 			continue
 		}
 		name, rule, _ := strings.Cut(item, "=")
 		if strings.Contains(name, "/") {
-			return Rules{}, &RulesError{item, notBeforeSlash}
+			return Rules{}, &RulesError{item, reasonSlash}
 		}
 		is, next, changes := strings.Cut(rule, ">")
 		if !changes {
@@ -67,14 +67,14 @@ func ParseRules(words string) (Rules, error) {
 		from, isOne := version.ParsePolicy(is)
 		to, isOther := version.ParsePolicy(next)
 		if !isOne || !isOther {
-			return Rules{}, &RulesError{item, ruleForm}
+			return Rules{}, &RulesError{item, reasonSyntax}
 		}
 		r.of[name] = Rule{from, to}
 	}
 	return r, nil
 }
 
-const notBeforeSlash = "a bucket name is the part of a key before the first slash, and cannot " +
+const reasonSlash = "a bucket name is the part of a key before the first slash, and cannot " +
 	"contain a slash"
 
 // CheckBucket refuses a name that no rule can have. It fails with a [*RulesError].
@@ -82,7 +82,7 @@ func CheckBucket(name string) error {
 	isHidden := func(r rune) bool { return !unicode.IsPrint(r) || r == utf8.RuneError }
 	switch {
 	case strings.Contains(name, "/"):
-		return &RulesError{name, notBeforeSlash}
+		return &RulesError{name, reasonSlash}
 	case strings.ContainsAny(name, ",="):
 		return &RulesError{name, "a bucket name must not contain ',' or '='"}
 	case strings.ContainsFunc(name, isHidden) || strings.TrimSpace(name) != name:
@@ -133,7 +133,7 @@ func (r Rules) Buckets() (names []string) {
 // WayOut says where conditions and counters can be relied on.
 func (r Rules) WayOut() string {
 	if Features < Linearizable {
-		return errNotServed.Error()
+		return errLinearizableUnsupported.Error()
 	}
 	for _, name := range r.Buckets() {
 		if r.of[name] == Steady(version.Linearizable) {

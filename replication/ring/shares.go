@@ -16,8 +16,8 @@ type shares struct {
 	extras       int
 }
 
-// shareOut computes the shares of the members, which are in an order that all agree on.
-func shareOut(members []Member, n int) *shares {
+// computeShares computes the shares of the members, which are in an order that all agree on.
+func computeShares(members []Member, n int) *shares {
 	s := &shares{claims: newClaims(members)}
 	s.replicas, s.firsts = make([]int, len(members)), make([]int, len(members))
 	s.divideZones(members, n)

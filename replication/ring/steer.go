@@ -24,8 +24,8 @@ type View struct {
 // How much may move at once, into a node and out of it: some partitions, or more while they are
 // small. So an empty cluster takes a node in within seconds, and a full one is not choked.
 const (
-	movesAtOnce     = 2
-	moveBytesAtOnce = 256 << 20
+	maxConcurrentMoves = 2
+	maxConcurrentBytes = 256 << 20
 )
 
 // Steer returns the topology in which all steps are taken that are due. If there are none it
@@ -39,11 +39,11 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 		}
 		return nil, why
 	}
-	s := &steward{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{},
+	s := &rebalancer{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{},
 		restoring: map[NodeID]bool{}}
-	if s.welcome(); s.next == nil {
-		s.moves()
-		s.forget()
+	if s.admitJoiners(); s.next == nil {
+		s.advanceMoves()
+		s.removeDeparted()
 	}
 	if s.next != nil {
 		return s.next, ""
@@ -56,19 +56,19 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 	return nil, ""
 }
 
-type steward struct {
+type rebalancer struct {
 	View
 	t       *Topology
-	next    *Topology       // nil as long as nothing is due
-	waits   [reasons]string // the first reason of each kind
+	next    *Topology              // nil as long as nothing is due
+	waits   [numWaitReasons]string // the first reason of each kind
 	in, out map[NodeID]load
 
 	restoring map[NodeID]bool // nodes that restore replicas, or are about to
 	isStuck   bool            // a copy waits for a node that is down or whose store fails
 }
 
-// due returns the next topology, to take a step in.
-func (s *steward) due() *Topology {
+// mutableNext returns the next topology, to take a step in.
+func (s *rebalancer) mutableNext() *Topology {
 	if s.next == nil {
 		s.next = s.t.next()
 	}
@@ -90,36 +90,36 @@ const (
 	waitsToLeave
 	waitsToJoin
 	waitsForOthers
-	reasons
+	numWaitReasons
 )
 
-func (s *steward) wait(reason int, format string, args ...any) {
+func (s *rebalancer) wait(reason int, format string, args ...any) {
 	if s.waits[reason] == "" {
 		s.waits[reason] = fmt.Sprintf(format, args...)
 	}
 }
 
-// welcome gives a share to those who join and are alive, and chooses owners anew when all moves
+// admitJoiners gives a share to those who join and are alive, and chooses owners anew when all moves
 // have ended that were under way when that was done last.
-func (s *steward) welcome() {
+func (s *rebalancer) admitJoiners() {
 	for i, m := range s.t.Members {
 		if m.State == Joining && s.Alive(m.ID) {
-			s.due().Members[i].State = Full
+			s.mutableNext().Members[i].State = Full
 		} else if m.State == Joining {
 			s.wait(waitsToJoin, "%s has joined but has not been seen alive yet", m.ID)
 		}
 	}
 	isMoving := func(o Ownership) bool { return o.Moving() }
 	if s.next != nil || s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving) {
-		if err := s.due().replan("", ""); err != nil {
+		if err := s.mutableNext().replan("", ""); err != nil {
 			s.wait(waitsToSwitch, "cannot assign replicas: %v", err)
 			s.next = nil
 		}
 	}
 }
 
-// moves takes the step of each partition that is due. Those that have lost a copy begin first.
-func (s *steward) moves() {
+// advanceMoves takes the step of each partition that is due. Those that have lost a copy begin first.
+func (s *rebalancer) advanceMoves() {
 	var wait []Partition
 	for part := range Partition(Partitions) {
 		o := &s.t.Parts[part]
@@ -127,29 +127,29 @@ func (s *steward) moves() {
 			continue
 		}
 		if o.Phase == Copying {
-			s.mayBegin(part, o, true)
+			s.reserve(part, o, true)
 			s.noteRestore(o)
 		}
 		if o.Phase == Planned && len(o.Left) == 0 {
 			wait = append(wait, part)
 		} else if next, isDue := s.step(part, o); isDue {
-			next.Since = s.due().Epoch
+			next.Since = s.mutableNext().Epoch
 			s.next.Parts[part] = next
 		}
 	}
-	s.begin(wait)
+	s.startMoves(wait)
 }
 
-// begin starts the planned moves that there is room for. Restoring replicas goes before
+// startMoves starts the planned moves that there is room for. Restoring replicas goes before
 // rebalancing: a node that has replicas to restore, as source or target, begins no other move. That
 // holds only while no move is stuck, since restores may be queued behind it indefinitely.
-func (s *steward) begin(planned []Partition) {
+func (s *rebalancer) startMoves(planned []Partition) {
 	missing := func(part Partition) int { return s.t.Parts[part].Missing(s.t.isLost) }
 	slices.SortStableFunc(planned, func(a, b Partition) int { return missing(b) - missing(a) })
 	isRestoring := func(id NodeID) bool { return s.restoring[id] }
 	for _, part := range planned {
 		o := &s.t.Parts[part]
-		if down := s.down(o.From, o.To); down != "" {
+		if down := s.firstDown(o.From, o.To); down != "" {
 			s.wait(waitsToBegin, "partition %d waits for %s, which is down", part, down)
 			continue
 		}
@@ -157,18 +157,18 @@ func (s *steward) begin(planned []Partition) {
 		switch {
 		case missing(part) == 0 && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring):
 			s.wait(waitsForOthers, "partition %d waits until lost replicas are rebuilt", part)
-		case !s.mayBegin(part, o, false):
+		case !s.reserve(part, o, false):
 			s.wait(waitsForOthers, "partition %d waits for other partitions to finish streaming",
 				part)
 		default:
-			next := &s.due().Parts[part]
+			next := &s.mutableNext().Parts[part]
 			next.Phase, next.Since = Copying, s.next.Epoch
 		}
 	}
 }
 
 // noteRestore marks the nodes of a move as restoring if it restores replicas.
-func (s *steward) noteRestore(o *Ownership) {
+func (s *rebalancer) noteRestore(o *Ownership) {
 	if o.Missing(s.t.isLost) > 0 {
 		for _, id := range s.busyWith(o) {
 			s.restoring[id] = true
@@ -177,12 +177,12 @@ func (s *steward) noteRestore(o *Ownership) {
 }
 
 // busyWith returns the nodes that send or receive most of a move.
-func (s *steward) busyWith(o *Ownership) []NodeID {
+func (s *rebalancer) busyWith(o *Ownership) []NodeID {
 	return slices.Concat(s.sources(o), without(o.To, o.From))
 }
 
-// down returns the first node of lists that is not alive, and not lost either.
-func (s *steward) down(lists ...[]NodeID) NodeID {
+// firstDown returns the first node of lists that is not alive, and not lost either.
+func (s *rebalancer) firstDown(lists ...[]NodeID) NodeID {
 	for _, id := range slices.Concat(lists...) {
 		if !s.Alive(id) && !s.t.isLost(id) {
 			return id
@@ -191,19 +191,19 @@ func (s *steward) down(lists ...[]NodeID) NodeID {
 	return ""
 }
 
-// mayBegin reports whether the nodes that a partition moves between have room for one move more,
+// reserve reports whether the nodes that a partition moves between have room for one move more,
 // and counts it if so, or in any case.
-func (s *steward) mayBegin(part Partition, o *Ownership, anyway bool) bool {
+func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 	size := s.Bytes(part)
 	if size < 0 {
-		size = moveBytesAtOnce
+		size = maxConcurrentBytes
 	}
-	hasRoom := func(l load) bool {
-		return l.moves < movesAtOnce || l.bytes+size <= moveBytesAtOnce
+	hasCapacity := func(l load) bool {
+		return l.moves < maxConcurrentMoves || l.bytes+size <= maxConcurrentBytes
 	}
 	from, to := s.sources(o), without(o.To, o.From)
-	if !anyway && (slices.ContainsFunc(from, func(id NodeID) bool { return !hasRoom(s.out[id]) }) ||
-		slices.ContainsFunc(to, func(id NodeID) bool { return !hasRoom(s.in[id]) })) {
+	if !force && (slices.ContainsFunc(from, func(id NodeID) bool { return !hasCapacity(s.out[id]) }) ||
+		slices.ContainsFunc(to, func(id NodeID) bool { return !hasCapacity(s.in[id]) })) {
 		return false
 	}
 	for _, id := range from {
@@ -216,16 +216,16 @@ func (s *steward) mayBegin(part Partition, o *Ownership, anyway bool) bool {
 }
 
 // sources returns who gives most of what is copied: those who leave, else the first owner.
-func (s *steward) sources(o *Ownership) []NodeID {
-	if leave := s.t.notLost(without(o.From, o.To)); len(leave) > 0 {
-		return leave
+func (s *rebalancer) sources(o *Ownership) []NodeID {
+	if outgoing := s.t.notLost(without(o.From, o.To)); len(outgoing) > 0 {
+		return outgoing
 	}
 	stay := s.t.notLost(o.From)
 	return stay[:min(1, len(stay))]
 }
 
 // step takes a partition that does not wait to be copied one step on, if that is due.
-func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool) {
+func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue bool) {
 	next = *o
 	switch o.Phase {
 	case Copying:
@@ -243,18 +243,18 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 	case Switching:
 		stored := func(id NodeID) bool { return s.Stored(id) >= o.Since }
 		if !o.Sealed(stored, s.t.isLost) {
-			id := pick(s.t.notLost(o.From), func(id NodeID) bool { return !stored(id) })[0]
+			id := filter(s.t.notLost(o.From), func(id NodeID) bool { return !stored(id) })[0]
 			s.wait(waitsToSwitch, "%s has yet to store the topology that reassigns partition %d%s",
-				id, part, s.ifDown(id))
+				id, part, s.downSuffix(id))
 			return next, false
 		}
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
 	default:
-		next.Left = pick(s.t.notLost(o.Left), func(id NodeID) bool { return !s.Dropped(part, id) })
+		next.Left = filter(s.t.notLost(o.Left), func(id NodeID) bool { return !s.Dropped(part, id) })
 		if len(next.Left) == len(o.Left) {
 			if len(o.Left) > 0 {
 				s.wait(waitsToDrop, "%s has yet to delete its old replica of partition %d%s",
-					o.Left[0], part, s.ifDown(o.Left[0]))
+					o.Left[0], part, s.downSuffix(o.Left[0]))
 			}
 			return next, false
 		}
@@ -263,9 +263,9 @@ func (s *steward) step(part Partition, o *Ownership) (next Ownership, isDue bool
 }
 
 // waitForCopy notes why a duty is not done.
-func (s *steward) waitForCopy(part Partition, o *Ownership, d *Duty) {
+func (s *rebalancer) waitForCopy(part Partition, o *Ownership, d *Duty) {
 	faulty := s.Faulty(part, d.Who)
-	s.isStuck = s.isStuck || faulty != "" || s.down(d.Whom, []NodeID{d.Who}) != ""
+	s.isStuck = s.isStuck || faulty != "" || s.firstDown(d.Whom, []NodeID{d.Who}) != ""
 	if faulty != "" {
 		s.wait(waitsForStore, "%s cannot receive partition %d because of storage errors on %s; "+
 			"see that node's log and kvd status", d.Who, part, faulty)
@@ -273,29 +273,29 @@ func (s *steward) waitForCopy(part Partition, o *Ownership, d *Duty) {
 	for _, id := range d.Whom {
 		if s.Alive(d.Who) && s.Stored(id) < o.Since {
 			s.wait(waitsToCopy, "before %s can receive partition %d, %s has to store the new "+
-				"topology%s", d.Who, part, id, s.ifDown(id))
+				"topology%s", d.Who, part, id, s.downSuffix(id))
 		}
 	}
-	s.wait(waitsToCopy, "%s has yet to receive partition %d%s", d.Who, part, s.ifDown(d.Who))
+	s.wait(waitsToCopy, "%s has yet to receive partition %d%s", d.Who, part, s.downSuffix(d.Who))
 }
 
 // isBlocked reports whether too many are down for writes of a partition that is being copied, and
 // not too many for writes that its old owners take alone. What was copied is lost then.
-func (s *steward) isBlocked(o *Ownership) bool {
+func (s *rebalancer) isBlocked(o *Ownership) bool {
 	isUp := func(id NodeID) bool { return !s.Down(id) && !s.t.isLost(id) }
-	return !least(o.To, isUp, majority(o.To)) && least(o.From, isUp, majority(o.From))
+	return !atLeast(o.To, isUp, majority(o.To)) && atLeast(o.From, isUp, majority(o.From))
 }
 
-func (s *steward) ifDown(id NodeID) string {
+func (s *rebalancer) downSuffix(id NodeID) string {
 	if s.Alive(id) {
 		return ""
 	}
 	return ", but is down"
 }
 
-// forget lets members go that are to leave and hold nothing. One that was not given up has to know
+// removeDeparted lets members go that are to leave and hold nothing. One that was not given up has to know
 // that it leaves, and so stands in for nobody any more, and to have handed over what it kept.
-func (s *steward) forget() {
+func (s *rebalancer) removeDeparted() {
 	for _, m := range s.t.Members {
 		switch {
 		case m.State != Leaving && m.State != Lost:
@@ -304,11 +304,11 @@ func (s *steward) forget() {
 			s.wait(waitsToLeave, "%s cannot leave until another node replaces it as a voter", m.ID)
 		case m.State == Leaving && s.Stored(m.ID) < s.t.Epoch:
 			s.wait(waitsToLeave, "%s has yet to store the topology that decommissions it%s",
-				m.ID, s.ifDown(m.ID))
+				m.ID, s.downSuffix(m.ID))
 		case m.State == Leaving && s.KeepsHints(m.ID):
 			s.wait(waitsToLeave, "%s has yet to deliver its pending hints", m.ID)
 		default:
-			next := s.due()
+			next := s.mutableNext()
 			at, _ := next.member(m.ID)
 			next.Members = slices.Delete(next.Members, at, at+1)
 			for part := range next.Parts {
@@ -323,7 +323,7 @@ func (s *steward) forget() {
 // cannotDrop reports whether all that is left for a member to do is to delete partitions that their
 // owners have taken over completely, and its store refuses that: its disk is full, typically. Such
 // a member can be removed with the data on its disk, because only an empty disk may join again.
-func (s *steward) cannotDrop(id NodeID) bool {
+func (s *rebalancer) cannotDrop(id NodeID) bool {
 	if s.next != nil {
 		return false // reports are about the stamps of s.t
 	}

@@ -57,7 +57,7 @@ func Found(p *Placement, birth uint64, buckets string) *Topology {
 		t.Parts[part] = Ownership{Since: 1, From: p.owners[part]}
 	}
 	if rules := t.Rules(); slices.ContainsFunc(rules.Buckets(), func(name string) bool {
-		return isApart(rules.Rule(name))
+		return involvesLinearizable(rules.Rule(name))
 	}) {
 		t.Level = Linearizable
 	}
@@ -86,7 +86,7 @@ func (t *Topology) isLost(id NodeID) bool {
 }
 
 func (t *Topology) notLost(nodes []NodeID) []NodeID {
-	return pick(nodes, func(id NodeID) bool { return !t.isLost(id) })
+	return filter(nodes, func(id NodeID) bool { return !t.isLost(id) })
 }
 
 // Ownership says who holds a partition.
@@ -98,8 +98,8 @@ type Ownership struct {
 	Left  []NodeID // were owners, or were to be, and have not dropped the partition yet
 }
 
-// aim returns the owners that there will be when what cannot be taken back is done.
-func (o *Ownership) aim() []NodeID {
+// committedOwners returns the owners that there will be when what cannot be taken back is done.
+func (o *Ownership) committedOwners() []NodeID {
 	if o.Moving() {
 		return o.To
 	}

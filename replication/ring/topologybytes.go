@@ -134,14 +134,14 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	case (t.Level > 0) != (format == leveledFormat):
 		d.Fail("the feature level does not match the format")
 	}
-	t.Replicas, t.Buckets = d.number(MaxReplicas), string(d.Field())
+	t.Replicas, t.Buckets = d.boundedInt(MaxReplicas), string(d.Field())
 	if t.Level >= ClusterSettings {
 		t.Settings = d.settings()
 	}
 	d.members = make([]Member, 0, min(MaxMembers, len(d.Rest)))
-	for n := d.number(MaxMembers); n > 0 && d.Reason == ""; n-- {
+	for n := d.boundedInt(MaxMembers); n > 0 && d.Reason == ""; n-- {
 		d.members = append(d.members, Member{ID: NodeID(d.Field()), Addr: string(d.Field()),
-			ClientAddr: string(d.Field()), Zone: string(d.Field()), Weight: d.number(MaxWeight),
+			ClientAddr: string(d.Field()), Zone: string(d.Field()), Weight: d.boundedInt(MaxWeight),
 			State: MemberState(d.Byte()), Disk: d.Fixed64()})
 	}
 	t.Members = slices.Clip(d.members)
@@ -153,7 +153,7 @@ func DecodeTopology(b []byte) (*Topology, error) {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason == "" {
-		d.Reason = t.fault()
+		d.Reason = t.validate()
 	}
 	if d.Reason != "" {
 		return nil, &TopologyError{d.Reason}
@@ -167,11 +167,11 @@ type topologyDecoder struct {
 	ids     []NodeID // room for lists
 }
 
-// number reads a number up to a limit.
-func (d *topologyDecoder) number(most int) int {
+// boundedInt reads a number up to a limit.
+func (d *topologyDecoder) boundedInt(limit int) int {
 	n := d.Uvarint()
-	if n > uint64(most) {
-		d.Fail(fmt.Sprintf("value %d exceeds the limit of %d", n, most))
+	if n > uint64(limit) {
+		d.Fail(fmt.Sprintf("value %d exceeds the limit of %d", n, limit))
 		return 0
 	}
 	return int(n)
@@ -180,7 +180,7 @@ func (d *topologyDecoder) number(most int) int {
 // settings reads the settings; nil if there are none.
 func (d *topologyDecoder) settings() Settings {
 	s, previous := Settings{}, ""
-	for n := d.number(maxSettings); n > 0 && d.Reason == ""; n-- {
+	for n := d.boundedInt(maxSettings); n > 0 && d.Reason == ""; n-- {
 		name, value := string(d.Field()), string(d.Field())
 		if name <= previous || value == "" {
 			d.Fail("settings are empty or out of order")
@@ -192,7 +192,7 @@ func (d *topologyDecoder) settings() Settings {
 
 // list reads a list of nodes; nil if it is empty.
 func (d *topologyDecoder) list() []NodeID {
-	n := d.number(MaxReplicas)
+	n := d.boundedInt(MaxReplicas)
 	if n == 0 {
 		return nil
 	}

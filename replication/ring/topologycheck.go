@@ -5,12 +5,12 @@ import (
 	"slices"
 )
 
-// fault returns what cannot be in a topology, "" if nothing: each node relies on all of it.
-func (t *Topology) fault() string {
+// validate returns what cannot be in a topology, "" if nothing: each node relies on all of it.
+func (t *Topology) validate() string {
 	if t.Replicas < 1 || t.Replicas > MaxReplicas {
 		return fmt.Sprintf("invalid replication factor %d", t.Replicas)
 	}
-	known, err := describe(t.Epoch, t.Members, t.Replicas)
+	known, err := newUnassigned(t.Epoch, t.Members, t.Replicas)
 	if err != nil {
 		return err.Error()
 	}
@@ -25,14 +25,14 @@ func (t *Topology) fault() string {
 		}
 	}
 	for part := range t.Parts {
-		if reason := t.Parts[part].fault(t.Epoch, known); reason != "" {
+		if reason := t.Parts[part].validate(t.Epoch, known); reason != "" {
 			return fmt.Sprintf("partition %d %s", part, reason)
 		}
 	}
 	return ""
 }
 
-func (o *Ownership) fault(epoch uint64, members *Placement) string {
+func (o *Ownership) validate(epoch uint64, members *Placement) string {
 	for _, list := range [][]NodeID{o.From, o.To, o.Left} {
 		if len(list) > MaxReplicas {
 			return fmt.Sprintf("is on %d nodes", len(list))

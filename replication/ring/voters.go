@@ -19,25 +19,25 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 		}
 	}
 	full := 0
-	var may []Member
+	var candidates []Member
 	for _, m := range t.Members {
 		if m.State != Full {
 			continue
 		}
 		full++
 		if slices.Contains(now, m.ID) || owners[m.ID] && alive(m.ID) {
-			may = append(may, m)
+			candidates = append(candidates, m)
 		}
 	}
-	if len(may) == 0 {
+	if len(candidates) == 0 {
 		return now
 	}
 	want := voterCount(full)
-	can := (len(may) - 1) | 1
-	if can < min(want, len(now)) {
+	feasible := (len(candidates) - 1) | 1
+	if feasible < min(want, len(now)) {
 		return now // who leaves votes until another one can: of fewer voters more can fail
 	}
-	want = min(want, can)
+	want = min(want, feasible)
 	var voters []NodeID
 	voting := map[string]int{} // by zone
 	rank := func(is bool) int {
@@ -46,8 +46,8 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 		}
 		return 1
 	}
-	for len(voters) < want && len(may) > 0 {
-		best := slices.MinFunc(may, func(a, b Member) int {
+	for len(voters) < want && len(candidates) > 0 {
+		best := slices.MinFunc(candidates, func(a, b Member) int {
 			return cmp.Or(
 				cmp.Compare(rank(!downLong(a.ID)), rank(!downLong(b.ID))),
 				cmp.Compare(voting[a.Zone], voting[b.Zone]),
@@ -57,7 +57,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 		})
 		voters = append(voters, best.ID)
 		voting[best.Zone]++
-		may = slices.DeleteFunc(may, func(m Member) bool { return m.ID == best.ID })
+		candidates = slices.DeleteFunc(candidates, func(m Member) bool { return m.ID == best.ID })
 	}
 	slices.Sort(voters)
 	return voters

@@ -21,11 +21,11 @@ type Net struct {
 	Rand   *rand.Rand // the one source of everything drawn
 	Faults Faults
 
-	now    time.Duration
-	queue  events
-	number uint64 // of events: order among those of one moment
-	cut    map[[2]string]bool
-	trace  hash.Hash64
+	now   time.Duration
+	queue events
+	seq   uint64 // of events: order among those of one moment
+	cut   map[[2]string]bool
+	trace hash.Hash64
 
 	Delivered, Lost uint64
 }
@@ -44,8 +44,8 @@ func (n *Net) Now() time.Duration { return n.now }
 
 // After calls fn when d has passed.
 func (n *Net) After(d time.Duration, fn func()) {
-	n.number++
-	heap.Push(&n.queue, event{n.now + max(d, 0), n.number, fn})
+	n.seq++
+	heap.Push(&n.queue, event{n.now + max(d, 0), n.seq, fn})
 }
 
 // Run lets time pass until the moment, or until nothing is left to happen.
@@ -114,9 +114,9 @@ func (n *Net) Trace(what ...string) {
 func (n *Net) Hash() uint64 { return n.trace.Sum64() }
 
 type event struct {
-	at     time.Duration
-	number uint64
-	fn     func()
+	at  time.Duration
+	seq uint64
+	fn  func()
 }
 
 // events is a heap by time, then by number.
@@ -124,7 +124,7 @@ type events []event
 
 func (q events) Len() int { return len(q) }
 func (q events) Less(i, j int) bool {
-	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].number < q[j].number
+	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].seq < q[j].seq
 }
 func (q events) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
 func (q *events) Push(x any)   { *q = append(*q, x.(event)) }

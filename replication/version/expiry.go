@@ -36,10 +36,10 @@ import (
 const expiringFormat = 2
 
 const (
-	whatValue = iota
-	whatTombstone
-	whatExpires
-	whatEmptied
+	kindValue = iota
+	kindTombstone
+	kindExpiring
+	kindPurged
 )
 
 // MayExpire reports whether an encoded object has a value that ends.
@@ -82,13 +82,13 @@ func (o Object) Emptied(until int64) Object {
 	o.Siblings = slices.Clone(o.Siblings)
 	for i := range o.Siblings {
 		if s := &o.Siblings[i]; s.Expires != 0 && s.expired(until) {
-			*s = s.emptied()
+			*s = s.purged()
 		}
 	}
 	return o
 }
 
-func (s *Sibling) emptied() Sibling {
+func (s *Sibling) purged() Sibling {
 	e := *s
 	if !e.Emptied {
 		e.Emptied, e.Sum, e.Value = true, xxhash.Sum64(e.Value), nil
@@ -103,19 +103,19 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 	for i := range o.Siblings {
 		s := o.Siblings[i]
 		if forDigest && s.Expires != 0 {
-			s = s.emptied()
+			s = s.purged()
 		}
-		dst = o.appendHead(dst, &s)
-		what := uint64(whatValue)
+		dst = o.appendHeader(dst, &s)
+		kind := uint64(kindValue)
 		switch {
 		case s.Tombstone:
-			what = whatTombstone
+			kind = kindTombstone
 		case s.Emptied:
-			what = whatEmptied
+			kind = kindPurged
 		case s.Expires != 0:
-			what = whatExpires
+			kind = kindExpiring
 		}
-		dst = binary.AppendUvarint(dst, uint64(len(s.Value))<<2|what)
+		dst = binary.AppendUvarint(dst, uint64(len(s.Value))<<2|kind)
 		if s.Expires != 0 {
 			dst = binary.AppendUvarint(dst, s.Expires)
 		}
@@ -135,9 +135,9 @@ func (o *Object) digestExpiring() uint64 {
 // decodeExpiring reads what a sibling has after its stamp.
 func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	size := d.Uvarint()
-	what := size & 3
-	s.Tombstone, s.Emptied = what == whatTombstone, what == whatEmptied
-	if what >= whatExpires {
+	kind := size & 3
+	s.Tombstone, s.Emptied = kind == kindTombstone, kind == kindPurged
+	if kind >= kindExpiring {
 		if s.Expires = d.Uvarint(); s.Expires == 0 {
 			d.Fail("expiring value without an expiry time")
 		}
@@ -149,5 +149,5 @@ func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 		}
 		return
 	}
-	s.takeValue(d, size>>2)
+	s.decodeValue(d, size>>2)
 }

@@ -68,8 +68,8 @@ const (
 	// MaxMergedSiblings bounds the siblings of an object: MaxSiblings of each of MaxReplicas
 	// owners, and more than as many again of others in their places.
 	MaxMergedSiblings = 4096
-	// clockRoomBytes is left for the clock: 3 600 actors.
-	clockRoomBytes = 64 << 10
+	// reservedClockBytes is left for the clock: 3 600 actors.
+	reservedClockBytes = 64 << 10
 )
 
 // MaxBytes bounds the encoding of an object: it is the largest value of the engine.
@@ -78,12 +78,12 @@ const MaxBytes = 8 << 20
 // ShareBytes bounds what the siblings of a key may take after a write on one of n replicas. With up
 // to three replicas the shares are as large as the largest value; with more, a value by itself may
 // be larger than a share, so that what a client may write does not depend on n.
-func ShareBytes(n int) int { return (MaxBytes - clockRoomBytes) / max(n, 3) }
+func ShareBytes(n int) int { return (MaxBytes - reservedClockBytes) / max(n, 3) }
 
 // SiblingsBytes is what the siblings take in an encoding, or a little more.
 func (o Object) SiblingsBytes() (n int) {
 	for i := range o.Siblings {
-		n += len(o.Siblings[i].Value) + siblingHeadMost
+		n += len(o.Siblings[i].Value) + maxSiblingHeaderBytes
 	}
 	return n
 }
@@ -95,7 +95,7 @@ func (o Object) Fits() bool {
 
 // BytesMost is what the encoding takes, or a little more.
 func (o Object) BytesMost() int {
-	return objectHeadMost + len(o.Clock)*clockEntryMost + o.SiblingsBytes()
+	return maxObjectHeaderBytes + len(o.Clock)*maxClockEntryBytes + o.SiblingsBytes()
 }
 
 // Merge joins what two replicas know: a sibling stays when both have it, or when the other has not
@@ -130,7 +130,7 @@ func Merge(a, b Object, p Policy) Object {
 			x, y = x[1:], y[1:]
 		}
 	}
-	o.settle(p)
+	o.applyPolicy(p)
 	return o
 }
 
@@ -148,13 +148,13 @@ func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 		return compareDots(x.Dot, d)
 	})
 	next.Siblings = slices.Insert(next.Siblings, at, s)
-	next.settle(p)
+	next.applyPolicy(p)
 	return next
 }
 
-// settle keeps one sibling where the policy wants that: the last by stamp, then by dot. The clock
+// applyPolicy keeps one sibling where the policy wants that: the last by stamp, then by dot. The clock
 // covers the others, which therefore count as replaced wherever the object comes.
-func (o *Object) settle(p Policy) {
+func (o *Object) applyPolicy(p Policy) {
 	if p != LastWriterWins || len(o.Siblings) < 2 {
 		return
 	}
@@ -239,13 +239,13 @@ func (o Object) AppendTo(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(o.Siblings)))
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		dst = append(appendSize(o.appendHead(dst, s), s), s.Value...)
+		dst = append(appendSize(o.appendHeader(dst, s), s), s.Value...)
 	}
 	return dst
 }
 
-// appendHead appends which write a sibling is.
-func (o *Object) appendHead(dst []byte, s *Sibling) []byte {
+// appendHeader appends which write a sibling is.
+func (o *Object) appendHeader(dst []byte, s *Sibling) []byte {
 	at, _ := slices.BinarySearchFunc(o.Clock, s.Dot.Actor, func(x Dot, a Actor) int {
 		return compareDots(Dot{Actor: x.Actor}, Dot{Actor: a})
 	})
@@ -288,7 +288,7 @@ func (o Object) Digest() uint64 {
 	d.Write(b)
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		d.Write(appendSize(o.appendHead(space[:0], s), s))
+		d.Write(appendSize(o.appendHeader(space[:0], s), s))
 		d.Write(s.Value)
 	}
 	return max(d.Sum64(), 1)
@@ -310,13 +310,13 @@ type ObjectError struct{ Reason string }
 func (e *ObjectError) Error() string { return "invalid object encoding: " + e.Reason }
 
 // The fewest bytes that an entry of a clock and a sibling take, which a count is compared with, and
-// the most, without a value. An object by itself takes objectHeadMost.
+// the most, without a value. An object by itself takes maxObjectHeaderBytes.
 const (
-	clockEntryBytes = 9
-	siblingBytes    = 4
-	clockEntryMost  = 18
-	siblingHeadMost = 48
-	objectHeadMost  = 21
+	minClockEntryBytes    = 9
+	minSiblingBytes       = 4
+	maxClockEntryBytes    = 18
+	maxSiblingHeaderBytes = 48
+	maxObjectHeaderBytes  = 21
 )
 
 // DecodeObject reads an encoding. Values are parts of b. What it accepts, AppendTo makes again.
@@ -329,7 +329,7 @@ func DecodeObject(b []byte) (Object, error) {
 	var o Object
 	o.Clock = decodeClock(&d)
 	n := d.Uvarint()
-	if n > min(uint64(len(d.Rest)/siblingBytes), MaxMergedSiblings) {
+	if n > min(uint64(len(d.Rest)/minSiblingBytes), MaxMergedSiblings) {
 		d.Fail("too many siblings")
 		n = 0
 	}
@@ -345,7 +345,7 @@ func DecodeObject(b []byte) (Object, error) {
 		} else {
 			size := d.Uvarint()
 			s.Tombstone = size&1 != 0
-			s.takeValue(&d, size>>1)
+			s.decodeValue(&d, size>>1)
 		}
 		if d.Reason != "" {
 			break
@@ -379,7 +379,7 @@ func DecodeObject(b []byte) (Object, error) {
 	return o, nil
 }
 
-func (s *Sibling) takeValue(d *fields.Decoder, size uint64) {
+func (s *Sibling) decodeValue(d *fields.Decoder, size uint64) {
 	if size > uint64(len(d.Rest)) {
 		d.Fail("value longer than the object")
 		return
@@ -389,7 +389,7 @@ func (s *Sibling) takeValue(d *fields.Decoder, size uint64) {
 
 func decodeClock(d *fields.Decoder) Clock {
 	n := d.Uvarint()
-	if n > uint64(len(d.Rest)/clockEntryBytes) {
+	if n > uint64(len(d.Rest)/minClockEntryBytes) {
 		d.Fail("clock longer than its message")
 		return nil
 	}
@@ -428,7 +428,7 @@ func (e *ContextError) Error() string { return "replication: context: " + e.Reas
 
 // EncodeContext makes the context of a clock, which may be empty, and the greatest stamp below it.
 func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	return AppendContext(make([]byte, 0, 20+len(c)*(clockEntryBytes+2)+8), c, newest, cluster, key)
+	return AppendContext(make([]byte, 0, 20+len(c)*(minClockEntryBytes+2)+8), c, newest, cluster, key)
 }
 
 // AppendContext appends what EncodeContext makes.

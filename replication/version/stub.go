@@ -19,8 +19,8 @@ type Stub struct {
 }
 
 const (
-	stubFormat    = 1
-	stubHeadBytes = 9
+	stubFormat      = 1
+	stubHeaderBytes = 9
 )
 
 // AppendStub appends the stub of the object.
@@ -35,10 +35,10 @@ func (o Object) AppendStub(dst []byte) []byte {
 
 // DecodeStub reads what AppendStub has made.
 func DecodeStub(b []byte) (Stub, error) {
-	if len(b) < stubHeadBytes || b[0] != stubFormat {
+	if len(b) < stubHeaderBytes || b[0] != stubFormat {
 		return Stub{}, &ObjectError{"unknown stub format"}
 	}
-	o, err := DecodeObject(b[stubHeadBytes:])
+	o, err := DecodeObject(b[stubHeaderBytes:])
 	return Stub{o, binary.LittleEndian.Uint64(b[1:])}, err
 }
 
@@ -46,25 +46,25 @@ func DecodeStub(b []byte) (Stub, error) {
 // the object has.
 func (s Stub) Merge(other Object, p Policy) (next Object, ok bool) {
 	next = Merge(other, s.Object, p) // of what both have, the bytes of the first are taken
-	return next, !s.lacks(next, other)
+	return next, !s.needsRemoteValue(next, other)
 }
 
 // Update is [Object.Update] of the object. ok is false if one of its values stays.
 func (s Stub) Update(seen Clock, write Sibling, p Policy) (next Object, ok bool) {
 	next = s.Object.Update(seen, write, p)
-	return next, !s.lacks(next, Object{})
+	return next, !s.needsRemoteValue(next, Object{})
 }
 
-// lacks reports whether next has a value of the object whose bytes have not come with other.
-func (s Stub) lacks(next, other Object) bool {
+// needsRemoteValue reports whether next has a value of the object whose bytes have not come with other.
+func (s Stub) needsRemoteValue(next, other Object) bool {
 	return slices.ContainsFunc(next.Siblings, func(x Sibling) bool {
 		return !x.Tombstone && !x.Emptied && s.Object.has(x.Dot) && !other.has(x.Dot)
 	})
 }
 
 func (o *Object) has(d Dot) bool {
-	_, there := slices.BinarySearchFunc(o.Siblings, d, func(x Sibling, d Dot) int {
+	_, found := slices.BinarySearchFunc(o.Siblings, d, func(x Sibling, d Dot) int {
 		return compareDots(x.Dot, d)
 	})
-	return there
+	return found
 }

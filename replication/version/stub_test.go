@@ -69,7 +69,7 @@ func FuzzDecodeStub(f *testing.F) {
 	s.Expires = 1000
 	f.Add(Object{}.Update(nil, s, KeepSiblings).AppendStub(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if stub, err := DecodeStub(b); err == nil && !bytes.Equal(stub.Object.AppendTo(nil), b[stubHeadBytes:]) {
+		if stub, err := DecodeStub(b); err == nil && !bytes.Equal(stub.Object.AppendTo(nil), b[stubHeaderBytes:]) {
 			t.Errorf("%x is read as %+v", b, stub)
 		}
 	})

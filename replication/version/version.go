@@ -46,10 +46,10 @@ const (
 
 // Covers reports whether d has been seen.
 func (c Clock) Covers(d Dot) bool {
-	i, there := slices.BinarySearchFunc(c, d.Actor, func(x Dot, a Actor) int {
+	i, found := slices.BinarySearchFunc(c, d.Actor, func(x Dot, a Actor) int {
 		return cmp.Compare(x.Actor, a)
 	})
-	return there && c[i].Seq >= d.Seq
+	return found && c[i].Seq >= d.Seq
 }
 
 // Compare relates two clocks.
