@@ -2,22 +2,23 @@ package cas
 
 import "fmt"
 
-// At is the place of a record in the order in which records are proposed in a partition: a round,
-// and a count in it. No two records have the same. That under which a change was made is the
-// version of what it made.
+// At is the position of a record in the proposal order of its partition: a round (the Paxos ballot)
+// in the high bits, and a sequence number within that round in the low bits. Each position is used
+// for at most one record. The position at which a change was first proposed is the version of the
+// resulting value.
 type At uint64
 
-// countBits hold the records of one round. The 29 bits for rounds that a number in JSON has above
-// them are enough for 500 million changes of the holder.
+// countBits is the width of the sequence number in an At. A JSON number has 53 exact bits, which
+// leaves 29 bits for the round: enough for 500 million leader changes.
 const countBits = 24
 
-// Round is the one in which the record was proposed.
+// Round returns the round in which the record was proposed.
 func (a At) Round() uint64 { return uint64(a) >> countBits }
 
-// String is the round and the place in it.
+// String formats the position as "round.sequence".
 func (a At) String() string { return fmt.Sprintf("%d.%d", a.Round(), uint64(a)&(1<<countBits-1)) }
 
-// EndOf is the last place of a round.
+// EndOf returns the last position in a round.
 func EndOf(round uint64) At { return makeAt(round, 1<<countBits-1) }
 
 func makeAt(round uint64, n uint32) At { return At(round<<countBits | uint64(n)) }

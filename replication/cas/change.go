@@ -7,40 +7,43 @@ import (
 	"kvd/replication/wire"
 )
 
-// Request is a read or a change of one key, and in the end its outcome. Value and Have of the
-// change are not to be changed by others as long as it is under way.
+// Request is a read or a conditional write of one key. It also receives the result. The caller must
+// not modify Make.Value or Make.Have while the request is in progress.
 type Request struct {
 	IsRead bool
-	Make   wire.Change
-	Ends   uint64 // when the value ends, in milliseconds since 1970; 0: never
-	Of     any    // whose it is
+	Make   wire.Change // the write, unless IsRead is set
+	Ends   uint64      // expiry time in Unix milliseconds; 0 means never
+	Of     any         // opaque to this package; lets the caller identify the request
 
-	// Generation stands in for the tombstone of a key that has no record. It must differ from all
-	// its earlier values once a record of the key has been purged. A Lead sets it.
+	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
+	// from all its earlier values once a record of the key has been purged. A Lead sets it.
 	Generation uint64
 
-	Outcome  wire.Outcome // when it is done
-	Revision uint64       // of the record that the request found: see wire.Detail
-	Err      error        // why nothing was changed, or that this is not known
-	// IsSent says that a record with what it changes is on its way: whoever gives it up must not
-	// say that nothing was changed.
+	Outcome  wire.Outcome // valid once the request is done
+	Revision uint64       // revision of the record that the request found; see wire.Detail
+	Err      error        // why nothing was changed, or that the outcome is unknown
+	// IsSent is set once a record that contains this write has been proposed. That record may still
+	// be chosen, so a caller that abandons the request must report an unknown outcome.
 	IsSent bool
-	// IsGone says that nobody waits for it any more.
+	// IsGone is set by the caller to cancel a request whose client no longer waits.
 	IsGone bool
 
-	precedesLearn bool // it came before the owners were asked what they have
-	sentEarlier   bool // in an earlier round
+	// precedesLearn is set if the request was queued before a Learn was sent for its key. The
+	// responses to that Learn then confirm the round, and the request needs no Confirm.
+	precedesLearn bool
+	sentEarlier   bool // IsSent was set in an earlier round
 }
 
-// Change is what a request makes of old, which has not expired, where nobody else has to agree.
-// What it changes gets the place at.
+// Change applies the request to old without running Paxos, for a node that decides alone. old must
+// not have expired. If the request changes the key, the new record has the position at.
 func (r *Request) Change(old Record, at At) (next Record, isChanged bool) {
 	next = r.apply(old, at, at.Round())
 	return next, next.At != old.At
 }
 
-// apply returns the record that the request makes of old, which has not expired, under at. It is old
-// if nothing changes. round is that of the holder.
+// apply evaluates the request against old, which must not have expired, and sets the result fields
+// of r. It returns the new record, with the position at, or old if nothing changes. round is the
+// leader's round: a condition on a version from a later round fails with wire.ErrFuture.
 func (r *Request) apply(old Record, at At, round uint64) Record {
 	r.Err, r.Outcome, r.Revision = nil, wire.Outcome{}, old.Revision(r.Generation)
 	if old.Exists() {
@@ -109,7 +112,8 @@ func (r *Request) conditionHolds(old *Record) bool {
 	return true
 }
 
-// addToCounter returns the sum of the number that a key has, 0 if it has none, and another one.
+// addToCounter returns by plus the decimal integer in old. An absent key counts as 0. If canonical
+// is set, the stored text must be exactly what strconv.FormatInt produces.
 func addToCounter(old Record, by int64, canonical bool) (int64, error) {
 	have := int64(0)
 	if old.Exists() {

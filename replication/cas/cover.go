@@ -6,16 +6,24 @@ import (
 	"kvd/replication/ring"
 )
 
-// Cover is how an owner comes to vote whose disk is new, was lost, or was put back from a copy. It
-// has the other owners close a round: they accept nothing of an earlier one any more. Else a holder
-// of before could still count what this owner had accepted, together with somebody who accepts when
-// everything was taken from him. Then it takes in what they have, and votes.
+// Cover tracks the recovery of an acceptor whose disk is new, was lost, or was restored from a
+// copy. Such an acceptor may have forgotten promises and votes, so it must not vote until it has
+// recovered:
+//
+//   - It asks the other owners to promise Round to [Closed], after which they reject all earlier
+//     rounds.
+//   - It copies all records from the owners that [Cover.Sources] returns.
+//
+// The first step must come first. Otherwise an earlier leader could form a majority from a vote
+// that this acceptor cast before the loss and a vote that another owner casts after its records
+// were copied. The chosen record would then be stored on less than a majority.
 type Cover struct {
 	Round             uint64
-	voting, nonVoting []ring.NodeID // have closed the round, and vote or do not
+	voting, nonVoting []ring.NodeID // the owners that have closed Round, by Pledge.Whole
 }
 
-// HasClosed notes that an owner has closed the round.
+// HasClosed records that an owner has closed the round, and whether that owner is a voting
+// acceptor.
 func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
 	c.nonVoting = slices.DeleteFunc(c.nonVoting, func(o ring.NodeID) bool { return o == id })
 	if isVoting {
@@ -25,13 +33,16 @@ func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
 	}
 }
 
-// Sources returns from whom to take in everything, when that is known. It is enough to ask so many
-// of those who vote that no majority is without one of them, or all that are left when others were
-// given up. What is on the own disk is then worth nothing: it may have been deleted and forgotten.
+// Sources returns the owners from which to copy all records. ok is false until enough owners have
+// closed the round.
 //
-// If fewer than that vote, nothing is chosen: the cluster is new, or was put back from copies, or
-// most disks are lost. Then all there is counts, also what is on the own disk, and all have to be
-// asked.
+// Normally the sources are voting acceptors: enough of them to intersect every majority, or all
+// remaining ones if too many owners were declared dead. keepsOwn is then false. The acceptor must
+// discard its local records, because their keys may have been deleted and the tombstones purged.
+//
+// If there are too few voting acceptors, no record can be chosen. This happens when the cluster is
+// new, was restored from copies, or has lost a majority of its disks. Then all remaining owners are
+// sources, and keepsOwn is true because the local records may be the only copies.
 func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring.NodeID) bool) (
 	from []ring.NodeID, keepsOwn, ok bool,
 ) {
@@ -56,5 +67,6 @@ func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring
 	return nil, false, false
 }
 
-// Has reports whether an owner that votes has closed the round. Others may vote soon.
+// Has reports whether an owner has closed the round as a voting acceptor. An owner that has closed
+// it as a non-voting acceptor may finish its own recovery soon.
 func (c *Cover) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }

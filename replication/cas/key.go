@@ -8,41 +8,47 @@ import (
 	"kvd/replication/wire"
 )
 
-// activeKey is one key of a partition, as its holder sees it.
+// activeKey is the leader's state for a key with pending work. At most one Learn or Accept is
+// outstanding for a key, and client requests queue behind it.
 type activeKey struct {
 	state      keyState
-	id         uint64              // of the question that is out
-	gen        uint64              // learning: that of the answers that count
-	responded  []ring.NodeID       // who has answered it
-	failed     []ring.NodeID       // who cannot
-	justSent   bool                // it was not repeated yet
-	votes      []ring.NodeID       // learning: who has voted for the record found
-	rec        Record              // learning: the latest that was found; else what was chosen last
-	next       Record              // accepting
-	queue      []*Request          // wait
-	inFlight   []*Request          // are done when next is chosen
-	unresolved *unresolvedProposal // what an earlier round has left
+	id         uint64              // ID of the outstanding Learn or Accept
+	gen        uint64              // learning: the purge generation of the counted responses
+	responded  []ring.NodeID       // acceptors that have responded successfully
+	failed     []ring.NodeID       // acceptors that have responded with Failed
+	justSent   bool                // sent since the last Lead.Again, so not yet due for a resend
+	votes      []ring.NodeID       // learning: acceptors that have voted for rec
+	rec        Record              // learning: the latest record found; else the last chosen
+	next       Record              // accepting: the proposed record
+	queue      []*Request          // requests that have not been evaluated
+	inFlight   []*Request          // requests that are done once next is chosen
+	unresolved *unresolvedProposal // a proposal left over from an earlier round, or nil
 
-	resent bool // a record was sent twice, so whoever refused it may yet accept it
+	// resent is set once the message has been sent again. An acceptor that failed to store one copy
+	// of an Accept may still accept the other.
+	resent bool
 }
 
 type keyState uint8
 
 const (
-	unknown   keyState = iota
-	learning           // owners are asked what they have
-	known              // rec is what the key has
-	accepting          // next is on its way
+	unknown   keyState = iota // the current record must be learned first
+	learning                  // a Learn is outstanding
+	known                     // rec is the current record
+	accepting                 // an Accept for next is outstanding
 )
 
-// unresolvedProposal is a record that was proposed in a round that has ended. It may yet be chosen.
+// unresolvedProposal is a record that was proposed in a round that ended before the record was seen
+// chosen. It may have been chosen, or may still be.
 type unresolvedProposal struct {
 	requests       []*Request
-	base, proposed At // versions before it and of it
-	gen            uint64
+	base, proposed At     // the versions of the key before and after the proposal
+	gen            uint64 // purge generation when the round ended
 }
 
-// endRound forgets what was known in a round.
+// endRound invalidates the state of the key, because another leader may now change it. An
+// outstanding proposal that contains a client's write becomes unresolved. Other requests in flight
+// are queued again.
 func (k *activeKey) endRound(l *Lead) {
 	isSent := slices.ContainsFunc(k.inFlight, func(r *Request) bool { return r.IsSent })
 	if k.state == accepting && isSent {
@@ -56,13 +62,14 @@ func (k *activeKey) endRound(l *Lead) {
 	}
 }
 
-// advance goes on with a key for which something waits.
+// advance starts the next step for a key that has queued requests or an unresolved proposal, unless
+// a message for the key is outstanding.
 func (l *Lead) advance(name string, k *activeKey, now int64) {
 	if !l.IsLeading || len(k.queue) == 0 && k.unresolved == nil {
 		return
 	}
 	if l.count >= maxRecordsPerRound {
-		l.End() // the next round begins to count anew
+		l.End() // a new round restarts the sequence numbers
 		return
 	}
 	switch k.state {
@@ -84,7 +91,7 @@ func (l *Lead) advance(name string, k *activeKey, now int64) {
 	}
 }
 
-// sendRequest asks the owners that have not answered.
+// sendRequest sends the outstanding Learn or Accept to the acceptors that have not responded.
 func (k *activeKey) sendRequest(l *Lead, name string) {
 	m := Message{ID: k.id, Key: []byte(name)}
 	switch k.state {
@@ -98,7 +105,7 @@ func (k *activeKey) sendRequest(l *Lead, name string) {
 	l.send(Send{Message: m, But: k.responded})
 }
 
-// handleResponse takes in the answer of an owner to the question that is out.
+// handleResponse processes an acceptor's response to the outstanding Learn or Accept.
 func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
 	name := string(m.Key)
 	switch {
@@ -107,7 +114,8 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 		l.send(Send{Message: Message{Kind: Accept, ID: k.id, Key: m.Key, Record: k.next}, To: from})
 	case m.Verdict == Failed:
 		k.failed = appendUnique(k.failed, from)
-		if k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners()) { // else Again does it
+		// If some acceptors have not responded yet, Lead.Again fails the key instead.
+		if k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners()) {
 			k.fail(l, name)
 		}
 	case m.Verdict != Done:
@@ -127,12 +135,13 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 	}
 }
 
-// handleLearned takes in what an owner has. Answers of before and after a deletion was forgotten do not
-// go together.
+// handleLearned counts a response to a Learn. All counted responses must have the same purge
+// generation. Otherwise a delayed response with a deleted value could outrank the empty response of
+// an acceptor that has since purged the tombstone, and the value would be resurrected.
 func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 	switch {
 	case m.Gen < k.gen && !l.off.gensMix:
-		return // it is asked again
+		return // Lead.Again resends the Learn to this acceptor
 	case m.Gen > k.gen && !l.off.gensMix:
 		k.gen, k.responded, k.votes, k.rec = m.Gen, nil, nil, Record{}
 		l.gen = max(l.gen, m.Gen)
@@ -147,9 +156,10 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 	}
 }
 
-// decide makes the next record of what the key has, for all that wait. A record that most owners
-// have not voted for was left half done by an earlier holder: it is proposed anew before anybody is
-// told of it.
+// decide evaluates all queued requests in order, starting from k.rec, and proposes the result as
+// one record. isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader
+// may have left it on a minority, where a later read could miss it. It is therefore proposed again
+// before any client sees it.
 func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 	k.state = known
 	if t := k.unresolved; t != nil {
@@ -161,7 +171,9 @@ func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 	}
 	next := k.rec
 	if next.hasExpired(now) {
-		if err := l.clockFault(); err != nil { // by other clocks it may be there
+		// Expiry is a deletion that the leader proposes. A leader that distrusts its clock must not
+		// propose it, because the value may still be live according to the other nodes.
+		if err := l.clockFault(); err != nil {
 			k.reject(l, name, err)
 			return
 		}
@@ -193,12 +205,12 @@ func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 	l.releaseIfIdle(name, k)
 }
 
-// propose has the owners accept a record, after which some requests are done.
+// propose sends an Accept for next. The requests are done once next is chosen.
 func (k *activeKey) propose(l *Lead, name string, next Record, requests []*Request) {
-	if next.At == k.rec.At { // the same version, under a place in this round
+	if next.At == k.rec.At { // re-proposal: keep the version, take a position in this round
 		next.At = l.nextAt()
 		l.count++
-		if k.rec.At == 0 { // a record of nothing is a deletion
+		if k.rec.At == 0 { // the absence of a record is proposed as a tombstone
 			next.Version, next.Deleted = next.At, true
 		}
 	}
@@ -208,9 +220,14 @@ func (k *activeKey) propose(l *Lead, name string, next Record, requests []*Reque
 	k.sendRequest(l, name)
 }
 
-// resolve finds out what has become of a record of an earlier round. If the key has it, its
-// requests are done. If the key has what was there before, they wait again, and isOver is false:
-// the record cannot be chosen any more once a later one is. Else nobody can tell.
+// resolve determines the outcome of the unresolved proposal from the learned record:
+//
+//   - If the key has the proposed version, the requests have succeeded.
+//   - If the key has the base version, and no tombstone was purged in between, the requests are
+//     queued again and resolve returns false. The caller must then propose a record in this round,
+//     which ensures that the earlier proposal can never be chosen.
+//   - Otherwise the proposal may or may not have been applied before a later write, and its outcome
+//     is unknown.
 func (k *activeKey) resolve(l *Lead) (resolved bool) {
 	t := k.unresolved
 	k.unresolved = nil
@@ -230,7 +247,8 @@ func (k *activeKey) resolve(l *Lead) (resolved bool) {
 	return true
 }
 
-// failInDoubt tells those whose changes are in a record of an earlier round that nobody knows about it.
+// failInDoubt abandons the unresolved proposal. Requests whose writes it contains fail with an
+// unknown outcome. The other requests changed nothing, and are queued again.
 func (k *activeKey) failInDoubt(l *Lead) {
 	for _, r := range k.unresolved.requests {
 		if !r.IsSent {
@@ -243,18 +261,19 @@ func (k *activeKey) failInDoubt(l *Lead) {
 	k.unresolved = nil
 }
 
-// quorumImpossible reports whether too few owners can do what they are asked.
+// quorumImpossible reports whether so many acceptors have failed that the rest are not a quorum.
 func (k *activeKey) quorumImpossible(l *Lead) bool {
 	return len(k.failed) > 0 && !l.Enough(without(l.Owners(), k.failed))
 }
 
-// fail ends what was asked when too few owners can do it.
+// fail fails all requests for the key when a quorum is impossible.
 func (k *activeKey) fail(l *Lead, name string) {
 	owners, why := l.Owners(), l.Failure
 	if l.Failure = nil; why == nil {
 		why = &wire.UnavailableError{Need: len(owners)/2 + 1, Got: len(owners) - len(k.failed)}
 	}
-	if k.state == accepting && len(k.failed) == len(owners) && !k.resent { // nobody has it
+	// If every acceptor has rejected the only copy of the Accept, the record can never be chosen.
+	if k.state == accepting && len(k.failed) == len(owners) && !k.resent {
 		for _, r := range k.inFlight {
 			r.IsSent = r.sentEarlier
 		}
@@ -266,7 +285,8 @@ func (k *activeKey) fail(l *Lead, name string) {
 	k.reject(l, name, why)
 }
 
-// reject answers all that wait for a key, and forgets what it has.
+// reject fails all queued requests with why, or with an unknown outcome if their writes have been
+// proposed, and invalidates the state of the key.
 func (k *activeKey) reject(l *Lead, name string, why error) {
 	for _, r := range k.queue {
 		if r.Err = why; r.IsSent {

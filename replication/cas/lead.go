@@ -8,70 +8,77 @@ import (
 	"kvd/replication/version"
 )
 
-// Lead is a node as the holder of a partition, or as one that wants to be. Requests are added,
-// answers of owners taken in; Sends are to be sent, and what is Done is to be answered. Call Again
-// now and then: messages may be lost.
+// Lead is the Paxos proposer of one partition: the state of a node that is the partition leader or
+// is trying to become it. The caller passes client requests to [Lead.Add] and the responses of
+// acceptors to [Lead.Take]. It then drains Sends and Done. Because messages can be lost, it must
+// also call [Lead.Again] periodically.
 //
-// In its round nobody else proposes. So what it has seen chosen there is what a key has, as long as
-// most owners still have its round as their promise: they confirm that for all reads that wait.
+// No other node proposes in the leader's round. A record that the leader has seen chosen in that
+// round therefore remains current for as long as a majority has promised no later round. One
+// Confirm establishes this for all waiting reads.
 type Lead struct {
-	Holder version.Actor // the node in this life
-	// Enough reports whether nodes are a majority of the owners, and while the partition moves one
-	// of those after the move as well.
+	Holder version.Actor // this node in its current incarnation
+	// Enough reports whether nodes are a quorum: a majority of the owners and, while the partition
+	// moves, also a majority of the new owners.
 	Enough func(nodes []ring.NodeID) bool
-	// Owners are all that are asked.
+	// Owners returns all acceptors of the partition.
 	Owners func() []ring.NodeID
-	// ClockFault says why the clock of this node does not tell what has expired; nil if it does.
+	// ClockFault returns an error if this node's clock cannot be trusted to expire values. It may
+	// be nil.
 	ClockFault func() error
-	Failure    error // why this node as an owner could not do what it was asked
+	Failure    error // why the local acceptor failed; reported if no quorum is possible
 
-	Round     uint64 // 0: it has none
-	IsLeading bool   // most owners have promised it
-	Sends     []Send
-	Done      []*Request
+	Round     uint64     // the current ballot; 0 if there is none
+	IsLeading bool       // a quorum has promised Round
+	Sends     []Send     // messages for the caller to send
+	Done      []*Request // completed requests for the caller to respond to
 
-	gen          uint64 // of forgotten deletions, as far as owners have told
-	highestRound uint64 // the last round that anybody has told of
-	count        uint32 // of records in this round
-	lastID       uint64
-	promised     []ring.NodeID
-	keys         map[string]*activeKey // with which something is done
-	cache        map[string]Record     // what others had last, as seen in this round
-	cacheBytes   int                   // of known
+	gen          uint64                // highest purge generation that an acceptor has reported
+	highestRound uint64                // highest round that this node has seen
+	count        uint32                // positions used in this round
+	lastID       uint64                // ID of the last Learn, Accept or Confirm
+	promised     []ring.NodeID         // acceptors that have promised Round
+	keys         map[string]*activeKey // keys with pending work
+	cache        map[string]Record     // current records of idle keys; valid for this round only
+	cacheBytes   int                   // size of the keys and values added to cache
 	confirms     confirmBatch
 	off          ruleSwitches
 }
 
-// ruleSwitches turn rules off, so that tests can show what each is for.
+// ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
 type ruleSwitches struct {
 	readAlone, refuseAlone, noWriteBack, staleKnown, tryAgain, tryForgotten, gensMix bool
 }
 
-// Send is a message on its way: to one owner, or to all but some.
+// Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
+// in But.
 type Send struct {
 	Message
-	To  ring.NodeID // "": all
+	To  ring.NodeID
 	But []ring.NodeID
 }
 
-// confirmBatch are requests whose outcome is known and counts if the round still stands. Those that
-// come while a question is out wait for the next one.
+// confirmBatch holds requests that change nothing and whose results are valid only if the round is
+// still current. A Confirm proves this only for requests that were evaluated before it was sent, so
+// later requests wait for the next Confirm.
 type confirmBatch struct {
-	id                 uint64 // of the question; 0: none is out
-	justSent           bool   // it was not repeated yet
+	id                 uint64 // ID of the outstanding Confirm; 0 if there is none
+	justSent           bool   // sent since the last Lead.Again, so not yet due for a resend
 	responded          []ring.NodeID
-	sent, next         []*Request
-	sentKeys, nextKeys []string // the keys of these
+	sent, next         []*Request // requests of the outstanding and of the next Confirm
+	sentKeys, nextKeys []string   // the keys of those requests
 }
 
 const (
-	maxRecordsPerRound = 1<<countBits - 1<<16 // in one round; the rest is for what is queued by then
-	maxCacheBytes      = 64 << 10             // bytes of keys and values that are remembered
-	maxCacheEntryBytes = 4 << 10              // of one key
+	// maxRecordsPerRound ends a round before its sequence numbers overflow. The margin is for
+	// requests that are already queued.
+	maxRecordsPerRound = 1<<countBits - 1<<16
+	maxCacheBytes      = 64 << 10 // total size of the keys and values in Lead.cache
+	maxCacheEntryBytes = 4 << 10  // size of one key and its value
 )
 
-// Begin asks for the promises of the round after all that were heard of, promised by the owner
-// that this node is among them.
+// Begin starts Paxos phase 1 with a round higher than any that this node has seen. promised is the
+// round that the local acceptor has promised.
 func (l *Lead) Begin(promised uint64) {
 	l.End()
 	l.highestRound = max(l.highestRound, promised) + 1
@@ -79,8 +86,9 @@ func (l *Lead) Begin(promised uint64) {
 	l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}})
 }
 
-// End gives up the round. All that was known is unknown. What was proposed and not seen chosen is
-// tried again in the next round, if nothing else has come of the key by then.
+// End abandons the round and invalidates all cached records. Requests that wait for a Confirm are
+// queued again. A proposal that was not seen chosen is retried in the next round, provided that its
+// key has not changed by then.
 func (l *Lead) End() {
 	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
 	if !l.off.staleKnown {
@@ -99,15 +107,16 @@ func (l *Lead) End() {
 	}
 }
 
-// Add has a request done, as soon as there is a round.
+// Add queues a request for the key name. The request runs as soon as this node is the leader. now
+// is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
 	k := l.activate(string(name))
 	k.queue = append(k.queue, r)
 	l.advance(string(name), k, now)
 }
 
-// Unsent takes out the requests that can be given to another node: no record of theirs is on its
-// way.
+// Unsent removes and returns the queued requests, which are not part of an outstanding or
+// unresolved proposal, so that the caller can forward them to another node.
 func (l *Lead) Unsent() (requests []*Request) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
@@ -118,8 +127,8 @@ func (l *Lead) Unsent() (requests []*Request) {
 	return requests
 }
 
-// GiveUp ends all that an earlier round has left, when this node can have no round any more: nobody
-// can tell what has come of it.
+// GiveUp fails the writes that earlier rounds left unresolved with an unknown outcome. The caller
+// uses it when this node can no longer become the leader, and so cannot resolve them.
 func (l *Lead) GiveUp() {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
@@ -130,7 +139,8 @@ func (l *Lead) GiveUp() {
 	}
 }
 
-// Drop ends all that is done with keys that are no registers any more.
+// Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
+// returns true. The caller uses it for keys whose bucket is no longer linearizable.
 func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		if k := l.keys[name]; isDropped(name) {
@@ -144,14 +154,15 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 	maps.DeleteFunc(l.cache, func(name string, _ Record) bool { return isDropped(name) })
 }
 
-// IsAsked reports whether anybody waits for a key.
+// IsAsked reports whether a key has pending work.
 func (l *Lead) IsAsked(key []byte) bool { return l.keys[string(key)] != nil }
 
-// IsBusy reports whether anybody waits for something.
+// IsBusy reports whether any key has pending work or any request waits for a Confirm.
 func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 }
 
-// Again repeats the questions that have been out since the last time, to those who have not
-// answered, and forgets requests for which nobody waits.
+// Again resends each message that has been outstanding since the previous call to the acceptors
+// that have not responded. It also discards cancelled requests, and fails the keys for which no
+// quorum is possible.
 func (l *Lead) Again() {
 	for name, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
@@ -179,7 +190,7 @@ func (l *Lead) Again() {
 	}
 }
 
-// Take takes in what an owner answers.
+// Take processes a response from an acceptor. Responses for other rounds are ignored.
 func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
@@ -189,8 +200,10 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	case m.Verdict == NotWhole, m.Verdict == Failed && len(m.Key) == 0:
 	case m.Verdict == Later && (m.Last > l.Round || m.Kind == Promised && !l.IsLeading):
 		l.End()
-	case m.Verdict == Later && m.Kind == Promised: // a record has told it of the round meanwhile
-	case m.Verdict == Later: // it was away when the others promised
+	// The acceptor has already learned of this round from a record.
+	case m.Verdict == Later && m.Kind == Promised:
+	// The acceptor missed phase 1 and still has an earlier promise.
+	case m.Verdict == Later:
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, To: from})
 	case m.Kind == Promised:
 		l.handlePromised(from, m, now)
@@ -215,8 +228,8 @@ func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// confirm answers a request when the round is known to stand: most owners still have it as their
-// promise, so nobody else can have answered anybody by what came after.
+// confirm completes r once a quorum has confirmed that the round is still current. This proves that
+// no later leader had completed a write when r was evaluated, so the result is not stale.
 func (l *Lead) confirm(name string, r *Request) {
 	c := &l.confirms
 	c.next, c.nextKeys = append(c.next, r), append(c.nextKeys, name)
@@ -251,6 +264,8 @@ func (l *Lead) send(s Send) {
 	l.Sends = append(l.Sends, s)
 }
 
+// activate returns the state of a key. It creates the state if necessary, from the cache if
+// possible.
 func (l *Lead) activate(name string) *activeKey {
 	k := l.keys[name]
 	if k == nil {
@@ -268,8 +283,8 @@ func (l *Lead) activate(name string) *activeKey {
 	return k
 }
 
-// releaseIfIdle remembers what a key has when nothing is done with it any more. That is bounded: the
-// owners know it too.
+// releaseIfIdle discards the state of a key without pending work and caches its record. The cache
+// is simply cleared when it is full, because any record can be learned again from the acceptors.
 func (l *Lead) releaseIfIdle(name string, k *activeKey) {
 	isBusy := k.state == learning || k.state == accepting
 	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[name] != k {
@@ -289,10 +304,10 @@ func (l *Lead) releaseIfIdle(name string, k *activeKey) {
 	l.cache[name] = k.rec
 }
 
-// nextAt is the place of the next record.
+// nextAt returns the position for the next record. A caller that uses it must increment l.count.
 func (l *Lead) nextAt() At { return makeAt(l.Round, l.count+1) }
 
-// appendUnique adds a node that is not there yet.
+// appendUnique appends id unless nodes already contains it.
 func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
 	if slices.Contains(nodes, id) {
 		return nodes

@@ -8,43 +8,44 @@ import (
 	"kvd/replication/version"
 )
 
-// Kind is a question of a holder, or the answer to it, which is the next one. Wire values.
+// Kind is the type of a Message. Requests from the leader are odd, and the response to a request is
+// the next number. The values are part of the wire format.
 type Kind uint8
 
 const (
-	Promise   Kind = 1 // me this round
+	Promise   Kind = 1 // Paxos prepare: requests a promise for Round
 	Promised  Kind = 2
-	Learn     Kind = 3 // what have you of this key?
+	Learn     Kind = 3 // requests the acceptor's record of Key
 	Learned   Kind = 4
-	Accept    Kind = 5 // this record
+	Accept    Kind = 5 // Paxos accept: proposes Record for Key
 	Accepted  Kind = 6
-	Confirm   Kind = 7 // is my round still the one that you have promised?
+	Confirm   Kind = 7 // checks that Round is still the promised round
 	Confirmed Kind = 8
 )
 
-// IsAnswer reports whether a message is for a holder.
+// IsAnswer reports whether k is a response from an acceptor.
 func (k Kind) IsAnswer() bool { return k%2 == 0 }
 
-// Message goes from a holder to an owner, or back.
+// Message is a request from a leader to an acceptor, or the response to it.
 type Message struct {
 	Kind    Kind
-	Verdict Verdict       // answers
-	IsVote  bool          // Learned: the owner has accepted Record, and no copy; Promised: it votes
-	Round   uint64        // of the question
-	ID      uint64        // of the question; an answer repeats it
-	Holder  version.Actor // Promise: who asks; answers: to whom the last round was promised
-	Gen     uint64        // Accept: known to the holder; answers: that of the owner
-	Last    uint64        // answers: the round that is promised
-	Key     []byte        // Learn, Accept, and their answers
+	Verdict Verdict       // responses only
+	IsVote  bool          // Learned: Record is a vote, not a copy; Promised: the acceptor votes
+	Round   uint64        // round of the request
+	ID      uint64        // ID of the request, which the response repeats
+	Holder  version.Actor // Promise: the proposer; responses: the holder of the current promise
+	Gen     uint64        // the purge generation that the sender knows; see Pledge.Gen
+	Last    uint64        // responses: the round that the acceptor has promised
+	Key     []byte        // Learn, Accept, and their responses
 	Record  Record        // Accept, Learned
 }
 
-// The encoding of a message: numbers are uvarints in their shortest form, holder 8 bytes little
-// endian, fields their length and their bytes.
+// Encoding of a message. Numbers are minimal uvarints, holder is 8 bytes little-endian, and a field
+// is a length followed by that many bytes.
 //
 //	kind u8 | verdict u8 | vote u8 | round | id | holder | gen | last | key field | object field
 
-// AppendTo appends the message as it travels.
+// AppendTo appends the wire encoding of the message.
 func (m *Message) AppendTo(dst []byte) []byte {
 	vote := byte(0)
 	if m.IsVote {
@@ -61,7 +62,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	return fields.AppendField(dst, m.Record.Object().AppendTo(nil))
 }
 
-// DecodeMessage reads what AppendTo appends. Key and value are parts of b.
+// DecodeMessage decodes the output of [Message.AppendTo]. Key and Record.Value alias b.
 func DecodeMessage(b []byte) (m Message, err error) {
 	d := fields.Decoder{Rest: b}
 	m.Kind, m.Verdict = Kind(d.Byte()), Verdict(d.Byte())

@@ -8,35 +8,48 @@ import (
 	"kvd/replication/version"
 )
 
-// Pledge is what an owner keeps of a partition. Of the zero Pledge nothing is known: the disk is
-// new, or was lost.
+// Pledge is the durable state of a Paxos acceptor for one partition. Its promise applies to all
+// keys of the partition. The zero Pledge belongs to an acceptor whose disk is new or was lost, and
+// which does not vote.
 type Pledge struct {
-	Promised uint64        // nothing of an earlier round is accepted
-	Holder   version.Actor // to whom: a node in one of its lives; 0: it was heard of otherwise
-	Copied   uint64        // records of rounds up to this may be copies, which are no votes
-	Gen      uint64        // counts the deletions that were forgotten
-	// Whole says that the owner has all that it may have voted for. Else it does not vote.
+	// Promised is the highest round (ballot) that was promised. Earlier rounds are rejected.
+	Promised uint64
+	// Holder is the node incarnation to which Promised was promised. It is 0 if the acceptor
+	// learned of the round in another way.
+	Holder version.Actor
+	// Copied is the highest round of a record that may have arrived through repair or recovery.
+	// Records up to this round are not reported as votes.
+	Copied uint64
+	// Gen is the purge generation, which increases whenever tombstones are purged. It keeps delayed
+	// messages from resurrecting a key that no longer has a tombstone.
+	Gen uint64
+	// Whole reports whether the acceptor has every record that it may have voted for. It votes only
+	// if so; see [Cover].
 	Whole bool
 }
 
-// Closed is the Holder of a round that nobody gets: who covers has the others promise it, so that
-// nothing of an earlier one is chosen any more behind its back.
+// Closed is the Holder of a round in which no node proposes. A recovering acceptor has the other
+// owners promise such a round, so that no record of an earlier round can be chosen while it copies
+// their records.
 const Closed version.Actor = 1
 
-// Verdict is what an owner makes of a question. Wire values.
+// Verdict is the status of an acceptor's response. The values are part of the wire format.
 type Verdict uint8
 
 const (
-	Done      Verdict = 0
-	Later     Verdict = 1 // the round that is promised is another one
-	NotWhole  Verdict = 2
-	Forgotten Verdict = 3 // a deletion was forgotten since: propose it again under this Gen
-	Failed    Verdict = 4 // the owner cannot: its disk is full, or what it has is damaged
+	Done      Verdict = 0 // the request succeeded
+	Later     Verdict = 1 // the acceptor has promised another round or another proposer
+	NotWhole  Verdict = 2 // the acceptor has not recovered, and does not vote
+	Forgotten Verdict = 3 // tombstones were purged; resend the Accept with the response's Gen
+	Failed    Verdict = 4 // storage error, such as a full disk or corruption
 )
 
-// Answer is what an owner answers to a question of a holder. next is the record that it is to have
-// then. What isBinding has to be durable before the answer goes out, together with all before it;
-// the answer to a Learn only as long as the promise itself is not.
+// Answer processes a leader's request as an acceptor, and updates p. stored is the acceptor's
+// record of m.Key, and next is the record that it must store afterwards.
+//
+// If needsSync is true, p, next and all earlier changes must be durable before resp is sent.
+// Otherwise a crash could revoke a promise or a vote that the leader has counted. The response to a
+// Learn has to wait only until the promise itself is durable.
 func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, needsSync bool) {
 	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
 	next = stored
@@ -46,7 +59,7 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 		resp.IsVote, needsSync = p.Whole, true
 	case Learn:
 		if resp.Verdict = p.checkRound(m.Round); resp.Verdict == Done {
-			p.Gen = max(p.Gen, m.Gen) // only answers of one Gen count together
+			p.Gen = max(p.Gen, m.Gen) // the leader counts only responses of the same generation
 			resp.Record = stored
 			resp.IsVote = stored.At == 0 || stored.At.Round() > p.Copied
 		}
@@ -62,9 +75,10 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 	return resp, next, needsSync && resp.Verdict == Done
 }
 
-// promise gives a round to who asks for it, unless that or a later one was given to somebody else.
-// It may ask twice. Owners that do not vote close rounds, too: they may be whole when a late
-// acceptance comes.
+// promise grants a round to a proposer, unless a later round was promised or the same round was
+// promised to another proposer. Each round therefore has at most one leader. Repeating a request is
+// harmless. A non-voting acceptor promises only to Closed. It must do that much, because it may
+// have recovered by the time a delayed Accept arrives.
 func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
@@ -76,7 +90,7 @@ func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 	return Done
 }
 
-// checkRound reports whether a round is the one that is promised.
+// checkRound returns Done if the acceptor votes and round is exactly the promised round.
 func (p *Pledge) checkRound(round uint64) Verdict {
 	switch {
 	case !p.Whole:
@@ -93,23 +107,29 @@ func (p *Pledge) accept(m *Message, stored At) Verdict {
 		return NotWhole
 	case m.Round < p.Promised:
 		return Later
-	case stored == 0 && m.Gen < p.Gen: // it may have been on its way since before the deletion
+	// The Accept may predate a deletion whose tombstone was purged, and would resurrect the key.
+	case stored == 0 && m.Gen < p.Gen:
 		return Forgotten
 	}
 	p.raise(m.Round)
 	return Done
 }
 
-// raise notes a round that was promised elsewhere: nobody gets it here a second time.
+// raise records a round that was promised elsewhere, so that this acceptor never grants it to a
+// second proposer.
 func (p *Pledge) raise(round uint64) {
 	if round > p.Promised {
 		p.Promised, p.Holder = round, 0
 	}
 }
 
-// Copy reports whether to store a record that another owner had under a Gen, in place of one that
-// is here. It is a vote only if it could have been accepted. Of a deletion that was forgotten here
-// the other owner has not heard: it comes back, and goes when all have it again.
+// Copy reports whether a record received through repair should replace the local record, whose
+// position is stored, and updates p if so. gen is the sender's purge generation.
+//
+// The record counts as a vote only if the acceptor could have accepted it, that is, if its round is
+// at least Promised. Otherwise Copy raises Copied. A value from an earlier generation is rejected
+// if there is no local record, because it may have been deleted. A tombstone is stored even then:
+// the sender has missed the purge, which is repeated once all owners have the tombstone again.
 func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
 	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen && !r.Deleted {
@@ -123,27 +143,28 @@ func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	return true
 }
 
-// Cover takes in what another owner had promised and forgotten, with all its records. The latest of
-// them is last.
+// Cover merges the promise and the purge generation of another owner into p, when that owner's
+// records are streamed to this acceptor. last is the highest position among those records, which do
+// not count as votes.
 func (p *Pledge) Cover(o Pledge, last At) {
 	p.raise(o.Promised)
 	p.Gen = max(p.Gen, o.Gen)
 	p.Copied = max(p.Copied, last.Round())
 }
 
-// Complete has an owner vote that has taken in everything after others had closed a round. It has
-// not voted for what it has.
+// Complete ends recovery, so that the acceptor votes. The acceptor must have copied all records
+// from its sources after they closed round. None of those records counts as a vote.
 func (p *Pledge) Complete(round uint64) {
 	p.raise(round)
 	p.Copied, p.Whole = max(p.Copied, round), true
 }
 
-// The encoding of a pledge; numbers are uvarints, holder 8 bytes little endian:
+// Encoding of a Pledge. Numbers are uvarints, and holder is 8 bytes little-endian:
 //
 //	format u8 = 1 | promised | holder | copied | gen | whole u8
 const pledgeFormat = 1
 
-// AppendTo appends the pledge as it is stored.
+// AppendTo appends the stored encoding of p.
 func (p *Pledge) AppendTo(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, pledgeFormat), p.Promised)
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Holder))
@@ -154,7 +175,7 @@ func (p *Pledge) AppendTo(dst []byte) []byte {
 	return append(dst, 0)
 }
 
-// DecodePledge reads what AppendTo appends.
+// DecodePledge decodes the output of [Pledge.AppendTo].
 func DecodePledge(b []byte) (p Pledge, err error) {
 	d := fields.Decoder{Rest: b}
 	if d.Byte() != pledgeFormat {

@@ -2,14 +2,14 @@ package cas
 
 import "kvd/replication/version"
 
-// Record is what a key has. The zero Record is that of a key that never had a value, or whose
-// deletion was forgotten.
+// Record is the state of one key on an acceptor. The zero Record means that the key has never had a
+// value, or that its tombstone was purged.
 type Record struct {
-	At      At // when it was proposed, the last time
-	Version At // when the change was that made it
+	At      At // position of the latest proposal of this record
+	Version At // position of its first proposal; a re-proposal does not change it
 	Deleted bool
 	Value   []byte
-	Expires uint64 // when the value ends, in milliseconds since 1970; 0: never
+	Expires uint64 // expiry time in Unix milliseconds; 0 means never
 }
 
 // Exists reports whether the key has a value.
@@ -28,15 +28,17 @@ func (r *Record) Revision(generation uint64) uint64 {
 	return absent | unrecorded | generation
 }
 
-// hasExpired reports whether there is a value that has expired at a time of day.
+// hasExpired reports whether the record has a value that has expired at now, in Unix milliseconds.
 func (r *Record) hasExpired(now int64) bool {
 	return r.Exists() && r.Expires != 0 && r.Expires <= uint64(max(now, 0))
 }
 
-// Actor gives out the dots of registers. No node is that actor.
+// Actor is the reserved actor in the dots of all records. It differs from the actor of every node,
+// whose incarnation is at least 1.
 const Actor version.Actor = 0
 
-// Object is the record as a replica stores it: of two that are merged the later one stays.
+// Object converts the record to the form in which replicas store it. At becomes the sequence number
+// of the only dot, so [version.Merge] keeps the later of two records.
 func (r *Record) Object() version.Object {
 	if r.At == 0 {
 		return version.Object{}
@@ -46,7 +48,7 @@ func (r *Record) Object() version.Object {
 		Stamp: version.Stamp(r.Version), Tombstone: r.Deleted, Value: r.Value, Expires: r.Expires}}}
 }
 
-// RecordOf takes an object apart. ok is false for one that is no record of a register.
+// RecordOf is the inverse of [Record.Object]. ok is false if o does not represent a record.
 func RecordOf(o version.Object) (r Record, ok bool) {
 	if len(o.Clock) == 0 {
 		return Record{}, true

@@ -5,24 +5,28 @@ import (
 	"slices"
 )
 
-// Change makes the next value of the last one, or refuses with an error. Only Voters and Data of
-// the result count. It may be called several times, and must give the same for the same value.
+// Change computes the next value from the current one, or rejects the change with an error. Only
+// Voters and Data of the result are used. A Change must be deterministic, because a proposal may
+// call it in several rounds.
 type Change func(Value) (Value, error)
 
-// Read is the change that changes nothing.
+// Read is the identity Change. Proposing it performs a linearizable read.
 func Read(v Value) (Value, error) { return v, nil }
 
-// outcome is what has become of a change.
+// outcome tracks the progress of a proposal's change across rounds.
 type outcome struct {
-	isProposed bool     // voters were asked to accept it
-	base       []Ballot // Made of the value that it would have followed
-	isReady    bool     // it is made or refused once the value of this round is chosen
-	isDecided  bool     // it is made or refused
-	isDone     bool     // and Before is empty
-	err        error    // why it is refused
+	isProposed bool     // an Accept with the change was sent, so the change may be chosen
+	base       []Ballot // Made of the value to which the change was last applied
+	isReady    bool     // choosing the value of this round decides the change
+	isDecided  bool     // the change has been applied or rejected
+	isDone     bool     // isDecided, and Before is empty in the chosen value
+	err        error    // why the change was rejected, or ErrInDoubt
 }
 
-// choose makes the value to propose of the one that was found.
+// choose returns the value to propose in phase 2, given the value found in phase 1. Finishing
+// bootstrap and finishing a change of voters take precedence over the caller's change. Before is
+// cleared only if this proposal has itself seen the found value chosen. Otherwise the new voters
+// could decide alone while a majority of the old voters is still unaware of them.
 func (p *Proposal) choose() Value {
 	v, isChosen := p.found, p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
 	p.isReady = false
@@ -39,8 +43,10 @@ func (p *Proposal) choose() Value {
 	return p.apply(v, isChosen)
 }
 
-// apply makes the change, unless that has happened: when a try comes to a few voters only, another
-// proposal may find it there and have it chosen.
+// apply applies the change to v, at most once across all rounds. An earlier attempt that reached
+// only a minority may have been found and completed by another proposer, in which case v.Made lists
+// it. If v.Made no longer reaches back far enough to tell, the outcome is ErrInDoubt. isChosen
+// reports whether this proposal has seen v chosen.
 func (p *Proposal) apply(v Value, isChosen bool) Value {
 	isMade := slices.ContainsFunc(v.Made, func(b Ballot) bool {
 		return b.Node == p.ballot.Node && b.Proposal == p.ballot.Proposal
@@ -59,7 +65,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	}
 	isSame := slices.Equal(next.Voters, v.Voters)
 	if err == nil && !isSame && !isChosen {
-		return v // voters change only on a value that was seen chosen
+		return v // get v chosen first: the voters change only on a chosen value
 	}
 	if err == nil && !isSame && !isQuorum(next.Voters, p.responded) {
 		p.newVoters = next.Voters
@@ -67,7 +73,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	}
 	p.isReady, p.err = true, err
 	if err != nil || isSame && bytes.Equal(next.Data, v.Data) {
-		return v // also a refusal counts only once what it is about is chosen
+		return v // a rejection or a no-op is valid only once v is chosen
 	}
 	p.isProposed, p.base = true, v.Made
 	next.Turn, next.Before = v.Turn+1, v.Before
@@ -78,19 +84,20 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	return next
 }
 
-// handleChosen takes in that the value of this round is chosen.
+// handleChosen records that a quorum has accepted the value of this round.
 func (p *Proposal) handleChosen() {
 	p.known, p.chosenAt, p.tries = p.next, p.ballot, 0
 	p.isDecided = p.isDecided || p.isReady
 	p.isDone = p.isDecided && len(p.known.Before) == 0
 }
 
-// IsDone reports whether there is a result.
+// IsDone reports whether the proposal has finished.
 func (p *Proposal) IsDone() bool { return p.isDone }
 
-// Result is the last value that is known to be chosen, and the error of the change if it refused.
-// A proposal that is given up before it is done fails with ErrInDoubt or ErrNoMajority, unless its
-// change is made and only Before is not empty yet: the next proposal sees to that.
+// Result returns the last value known to be chosen, and the error of the Change if it rejected that
+// value. If the proposal has not finished, Result returns ErrInDoubt or ErrNoMajority. The
+// exception is a change that has been decided while Before is not yet cleared: its result is final,
+// and the next proposal clears Before.
 func (p *Proposal) Result() (Value, error) {
 	switch {
 	case p.isDecided:
@@ -112,7 +119,7 @@ func checkVoters(voters []Voter) error {
 	return nil
 }
 
-// withDisks names the voters of a cluster that is founded by the disks that have promised.
+// withDisks returns the bootstrap voters with the disk IDs from their promises.
 func withDisks(voters, promised []Voter) (all []Voter) {
 	for _, v := range voters {
 		for _, p := range promised {

@@ -9,37 +9,38 @@ import (
 	"kvd/replication/ring"
 )
 
-// Kind says what a Message is. Wire values: never renumbered.
+// Kind is the type of a Message. The values are part of the wire format and must not change.
 type Kind uint8
 
 const (
-	Prepare  Kind = 1 // promise me this ballot
-	Promised Kind = 2 // with what was accepted last
-	Accept   Kind = 3 // a value
+	Prepare  Kind = 1 // phase 1: requests a promise for Ballot
+	Promised Kind = 2 // grants the promise, and reports the last accepted value
+	Accept   Kind = 3 // phase 2: proposes Value
 	Accepted Kind = 4
-	Refused  Kind = 5 // a later ballot is promised
-	Ask      Kind = 6 // is the founding over? The ballot only names the question
-	Open     Kind = 7 // not that this node knows
+	Refused  Kind = 5 // the acceptor has promised a higher ballot
+	Ask      Kind = 6 // asks whether bootstrap has finished; Ballot is only a request ID
+	Open     Kind = 7 // response to Ask: the node does not know that it has finished
 )
 
-// Message goes from a proposal to a voter, or back. A node that gets its own need not encode it.
+// Message is a request from a proposer to an acceptor, or the response to it. A message that a node
+// sends to itself need not be encoded.
 type Message struct {
 	Kind   Kind
-	Key    string // which register
-	Ballot Ballot // of the round; an answer repeats it
-	Voter  Voter  // who is asked, or who answers
-	Last   Ballot // Promised: of Value. Refused: what is promised
+	Key    string // name of the register
+	Ballot Ballot // ballot of the request, which the response repeats
+	Voter  Voter  // the acceptor: recipient of a request, or sender of a response
+	Last   Ballot // Promised: the ballot of Value; Refused: the promised ballot
 	Value  Value  // Promised, Accept
 }
 
-// FormatError says why bytes are no message, or no record of a voter.
+// FormatError reports an invalid message, record or value.
 type FormatError struct{ What, Reason string }
 
 func (e *FormatError) Error() string {
 	return fmt.Sprintf("malformed register %s: %s", e.What, e.Reason)
 }
 
-// Numbers are uvarints in their shortest form, fields their length and their bytes:
+// Encodings. Numbers are minimal uvarints, and a field is a length followed by that many bytes:
 //
 //	message  kind u8 | key field | ballot | voter | last, if Promised or Refused | value, if
 //	         Promised or Accept
@@ -48,13 +49,14 @@ func (e *FormatError) Error() string {
 //	voter    node field | disk u64, little endian
 //	value    turn | n, n × ballot made | n, n × voter | n, n × voter before | data field
 //
-// In round 2 proposal 7 of node "a" asks disk 9 of node "b" to accept "hi", for the register "k":
+// For example, in round 2, proposal 7 of node "a" asks disk 9 of node "b" to accept "hi" for the
+// register "k":
 //
 //	03  01 6b  02 01 61 07  01 62 09 00 00 00 00 00 00 00             accept, key, ballot, voter
 //	02  01 02 01 61 07  01 01 62 09 00 00 00 00 00 00 00              turn 2, made, voters
 //	00  02 68 69                                                      none before, data
 //
-// What "b" keeps then:
+// Node "b" then stores this record:
 //
 //	01  02 01 61 07  02 01 61 07                                      format, promised, accepted
 //	02  01 02 01 61 07  01 01 62 09 00 00 00 00 00 00 00              the value, as above
@@ -62,7 +64,7 @@ func (e *FormatError) Error() string {
 
 const recordFormat = 1
 
-// AppendTo appends the message as it travels.
+// AppendTo appends the wire encoding of the message.
 func (m *Message) AppendTo(dst []byte) []byte {
 	dst = fields.AppendField(append(dst, byte(m.Kind)), []byte(m.Key))
 	dst = appendVoter(appendBallot(dst, m.Ballot), m.Voter)
@@ -75,7 +77,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// DecodeMessage reads what AppendTo appends. The message shares no memory with b.
+// DecodeMessage decodes the output of [Message.AppendTo]. The result does not alias b.
 func DecodeMessage(b []byte) (m Message, err error) {
 	d := decoder{fields.Decoder{Rest: b}}
 	m.Kind = Kind(d.Byte())
@@ -102,13 +104,13 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	return m, nil
 }
 
-// AppendTo appends the record as it is stored.
+// AppendTo appends the stored encoding of the record.
 func (r *Record) AppendTo(dst []byte) []byte {
 	dst = appendBallot(append(dst, recordFormat), r.Promised)
 	return appendValue(appendBallot(dst, r.Accepted), &r.Value)
 }
 
-// DecodeRecord reads what AppendTo appends. The record shares no memory with b.
+// DecodeRecord decodes the output of [Record.AppendTo]. The result does not alias b.
 func DecodeRecord(b []byte) (r Record, err error) {
 	d := decoder{fields.Decoder{Rest: b}}
 	if d.Byte() != recordFormat {
@@ -121,10 +123,11 @@ func DecodeRecord(b []byte) (r Record, err error) {
 	return r, nil
 }
 
-// AppendTo appends the value by itself, as nodes hand it on: a format, then as above.
+// AppendTo appends the encoding in which nodes exchange a value outside a Paxos message: a format
+// byte, followed by the value.
 func (v *Value) AppendTo(dst []byte) []byte { return appendValue(append(dst, recordFormat), v) }
 
-// DecodeValue reads what AppendTo of a value appends. The value shares no memory with b.
+// DecodeValue decodes the output of [Value.AppendTo]. The result does not alias b.
 func DecodeValue(b []byte) (v Value, err error) {
 	d := decoder{fields.Decoder{Rest: b}}
 	if d.Byte() != recordFormat {

@@ -8,55 +8,59 @@ import (
 	"kvd/replication/ring"
 )
 
-// ErrInDoubt says that a change may have been made, or may yet be, and that it is not known.
+// ErrInDoubt means that the outcome is unknown: the change may have been applied, or may still be.
 var ErrInDoubt = errors.New("outcome unknown: the topology change may or may not have been applied")
 
 // ErrNoMajority means that too few voters responded. The change was not made, and never will be.
 // The CLI, including released versions, matches the last four words of the message.
 var ErrNoMajority = errors.New("nothing was changed: too few voters answer") // wire value
 
-// Proposal is a change of a register on its way. In each round it first asks voters to promise that
-// they accept nothing of an earlier ballot, and learns what they have accepted last. Then it asks
-// them to accept what the change makes of that. A change of voters takes up to four rounds.
+// Proposal is the Paxos proposer for one change of a register. Each round has two phases. In phase
+// 1, a quorum of acceptors promises to reject lower ballots and reports the values that it has
+// accepted. In phase 2, the proposer applies the change to the value with the highest ballot and
+// asks the acceptors to accept the result. A change of voters takes up to four rounds.
 //
-// Send what Next and Answer return. Call Next again after each Pause, until IsDone or a deadline:
-// messages may be lost, and two proposals may be in each other's way.
+// The caller sends the messages that [Proposal.Next] and [Proposal.Answer] return. Messages can be
+// lost and proposers can preempt each other, so the caller calls Next again after each
+// [Proposal.Pause], until [Proposal.IsDone] returns true or its deadline passes.
 type Proposal struct {
 	key    string
 	change Change
-	ballot Ballot // of this round
-	known  Value  // the last that is known to be chosen
+	ballot Ballot // ballot of the current round
+	known  Value  // the last value known to be chosen
 
-	// Of this round.
-	expected  Kind    // Promised or Accepted
-	found     Value   // the last that was accepted, by those who have promised
-	foundAt   Ballot  // when
-	next      Value   // what is proposed, once enough have promised
-	responded []Voter // who has done what is expected
-	contacted []Voter // to do it
-	// newVoters are to vote after the change, and too few of them have promised. A register whose
-	// voters were chosen while most of them were down would be lost with their disks.
+	// State of the current round.
+	expected  Kind    // Promised in phase 1, Accepted in phase 2
+	found     Value   // value with the highest ballot among the promises; initially known
+	foundAt   Ballot  // ballot in which found was accepted
+	next      Value   // value proposed in phase 2
+	responded []Voter // acceptors that have responded in this phase
+	contacted []Voter // acceptors that were sent the request of this phase
+	// newVoters holds the voters after the change while less than a quorum of them has promised.
+	// The change waits for that quorum: if it installed voters whose disks are lost, the register
+	// could never change again.
 	newVoters []Voter
 
-	highestRound uint64 // round that was heard of
-	tries        int
-	isRetry      bool   // this round follows from a refusal
-	chosenAt     Ballot // of the last value that this proposal saw chosen
+	highestRound uint64 // highest round seen so far
+	tries        int    // calls of Next since a value was last chosen, for the backoff
+	isRetry      bool   // this round is an immediate retry after a refusal
+	chosenAt     Ballot // ballot of the last value that this proposal saw chosen
 	outcome
 	off ruleSwitches
 }
 
-// ruleSwitches turn rules off, so that tests can show what each is for.
+// ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
 type ruleSwitches struct{ found, all, confirm, before, made bool }
 
-// NewProposal makes a proposal with a number that no other of the node has or had. known is the
-// last value that the node knows to be chosen, or the one that the cluster is founded with.
+// NewProposal returns a proposal of the change c. number must differ from that of every other
+// proposal of the node, past or present, which makes its ballots unique. known is the last value
+// that the node knows to be chosen, or the bootstrap value.
 func NewProposal(key string, node ring.NodeID, number uint64, known Value, c Change) *Proposal {
 	return &Proposal{key: key, change: c, known: known, highestRound: known.lastMade().Round,
 		ballot: Ballot{Node: node, Proposal: number}}
 }
 
-// Next begins a round and returns its first messages.
+// Next starts a new round and returns its Prepare messages, or nil if the proposal is done.
 func (p *Proposal) Next() []Message {
 	if p.isDone {
 		return nil
@@ -73,26 +77,27 @@ func (p *Proposal) startRound() []Message {
 	return p.startPhase(Promised)
 }
 
-// Pause is how long to wait after Next before it is called again: 50 to 200 ms, and twice as long
-// each time up to 1.6 s. chance, from 0 to 1, keeps two proposals out of each other's way.
+// Pause returns how long to wait before the next call of Next: initially 50 to 200 ms, doubling
+// with each attempt up to a maximum of 1.6 s. jitter is a random number from 0 to 1, which keeps
+// competing proposers from preempting each other indefinitely.
 func (p *Proposal) Pause(jitter float64) time.Duration {
 	const minPause, maxPause = 50 * time.Millisecond, 200 * time.Millisecond
 	return (minPause + time.Duration(jitter*float64(maxPause-minPause))) << min(max(p.tries, 1)-1, 3)
 }
 
-// Answer takes in what a voter answers and returns the messages that follow from it.
+// Answer processes a response from an acceptor and returns the messages to send next.
 func (p *Proposal) Answer(m *Message) []Message {
 	if m.Kind == Refused {
 		p.highestRound = max(p.highestRound, m.Last.Round)
 		if !p.isDone && m.Ballot == p.ballot && p.expected == Promised && !p.isRetry {
-			// Others have come further during the pause. To wait for another one would not help:
-			// they would have again.
+			// Other proposers have raised the ballot during the pause. Retry once immediately,
+			// because they would raise it again during another pause.
 			p.isRetry = true
 			return p.startRound()
 		}
 	}
 	if p.isDone || m.Ballot != p.ballot || m.Kind != p.expected {
-		return nil // late, or it comes once more
+		return nil // stale response
 	}
 	if !m.Voter.isOneOf(p.responded) {
 		p.responded = append(p.responded, m.Voter)
@@ -102,7 +107,7 @@ func (p *Proposal) Answer(m *Message) []Message {
 	}
 	switch {
 	case !p.hasQuorum():
-		return p.pendingRequests() // what was found may name others
+		return p.pendingRequests() // the found value may name additional voters
 	case m.Kind == Promised:
 		p.newVoters = nil
 		if p.next = p.choose(); p.newVoters != nil {
@@ -111,13 +116,17 @@ func (p *Proposal) Answer(m *Message) []Message {
 		return p.startPhase(Accepted)
 	}
 	p.handleChosen()
-	return p.Next() // nothing if that was all
+	return p.Next() // nil if the proposal is done
 }
 
-// quorumLists are the voters of whom a majority has to answer: for a promise those of the value that was
-// known and of the one that was found, to accept those of the value before and after the change.
-// Who knows only what the cluster was founded with need not have all of these once the founding is
-// over: one of them may have lost its disk since, and would be missing for ever.
+// quorumLists returns the voter lists that must each supply a majority in the current phase. Phase
+// 1 needs the lists of the known and the found value, and phase 2 those of the found and the
+// proposed value. This joint quorum intersects the quorums of proposers on either side of a change
+// of voters.
+//
+// The bootstrap list, which requires all of its voters, is omitted once the found value shows that
+// bootstrap has finished. One of those voters may have lost its disk since, and would block the
+// proposal forever.
 func (p *Proposal) quorumLists() (all [][]Voter) {
 	if !p.off.found {
 		all = append(all, p.found.Voters, p.found.Before)
@@ -132,8 +141,8 @@ func (p *Proposal) quorumLists() (all [][]Voter) {
 	return append(all, p.next.Voters, p.next.Before)
 }
 
-// hasQuorum reports whether a majority of each list has answered, and all of one that a cluster is
-// founded with.
+// hasQuorum reports whether a majority of each list has responded. A bootstrap list requires
+// responses from all of its voters.
 func (p *Proposal) hasQuorum() bool {
 	for _, list := range p.quorumLists() {
 		n := missing(list, p.responded)
@@ -149,7 +158,8 @@ func (p *Proposal) startPhase(k Kind) []Message {
 	return p.pendingRequests()
 }
 
-// pendingRequests returns messages to all voters that were not asked yet.
+// pendingRequests returns the request of the current phase for each voter that has not been sent
+// it, and marks those voters as contacted.
 func (p *Proposal) pendingRequests() (out []Message) {
 	m := Message{Kind: Prepare, Key: p.key, Ballot: p.ballot}
 	if p.expected == Accepted {
@@ -157,7 +167,7 @@ func (p *Proposal) pendingRequests() (out []Message) {
 	}
 	for _, v := range slices.Concat(p.quorumLists()...) {
 		if v.isOneOf(p.contacted) || m.Kind == Accept && v.Disk == 0 {
-			continue // next has the number of that disk
+			continue // a voter without a disk ID appears in p.next with its disk ID
 		}
 		p.contacted = append(p.contacted, v)
 		m.Voter = v

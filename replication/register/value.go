@@ -7,46 +7,47 @@ import (
 	"kvd/replication/ring"
 )
 
-// Ballot orders the rounds of all proposals; no two rounds have the same. The zero Ballot is before
-// all others.
+// Ballot is a Paxos ballot. Ballots are totally ordered, and each round of each proposal has a
+// different one. The zero Ballot is lower than all others.
 type Ballot struct {
 	Round    uint64
-	Node     ring.NodeID // who proposes
-	Proposal uint64      // which of the proposals of the node
+	Node     ring.NodeID // the proposer
+	Proposal uint64      // distinguishes the proposals of Node
 }
 
-// Compare is negative if b is before o, and 0 if they are the same.
+// Compare returns -1, 0 or +1 if b is lower than, equal to or higher than o.
 func (b Ballot) Compare(o Ballot) int {
 	return cmp.Or(cmp.Compare(b.Round, o.Round), cmp.Compare(b.Node, o.Node),
 		cmp.Compare(b.Proposal, o.Proposal))
 }
 
-// Voter is a node with its disk. An emptied disk has another number, so it is another voter.
+// Voter identifies a Paxos acceptor by its node and its disk. An erased disk gets a new ID and is a
+// different voter, because it has lost the promises of the old disk.
 type Voter struct {
 	Node ring.NodeID
-	Disk uint64 // 0: whichever it has; only while a cluster is founded
+	Disk uint64 // 0 matches any disk, and is valid only during bootstrap
 }
 
-// isOneOf reports whether v, or the node with any disk if v names none, is in a list.
+// isOneOf reports whether list contains v. If v has no disk ID, any disk of its node matches.
 func (v Voter) isOneOf(list []Voter) bool {
 	return slices.ContainsFunc(list, func(o Voter) bool {
 		return o.Node == v.Node && (o.Disk == v.Disk || v.Disk == 0)
 	})
 }
 
-// Value is what a register holds. Values are never changed in place.
+// Value is the content of a register. Values are immutable.
 type Value struct {
-	Turn   uint64   // counts the values: of two that were chosen, the later one has the higher turn
-	Made   []Ballot // of the last changes, the latest first: so a proposal finds its own
+	Turn   uint64   // version: of two chosen values, the later one has the higher Turn
+	Made   []Ballot // ballots of the latest changes, newest first; prevents applying one twice
 	Voters []Voter
-	Before []Voter // the voters before these, until the new ones are known to be chosen
+	Before []Voter // the previous voters, until the change to Voters is known to be chosen
 	Data   []byte
 }
 
-// MaxMade bounds how many changes a value remembers.
+// MaxMade is the maximum length of Value.Made.
 const MaxMade = 8
 
-// lastMade is the ballot of the last change; zero if there was none.
+// lastMade returns the ballot of the last change, or the zero Ballot if there was none.
 func (v *Value) lastMade() (b Ballot) {
 	if len(v.Made) > 0 {
 		b = v.Made[0]
@@ -54,14 +55,14 @@ func (v *Value) lastMade() (b Ballot) {
 	return b
 }
 
-// remembersSince reports whether all changes are in Made that can have followed a value that was
-// made by these: all there were, or all since one of them.
+// remembersSince reports whether v.Made lists every change that can have followed the value whose
+// Made was made. This holds if v.Made has never been truncated or still overlaps made.
 func (v *Value) remembersSince(made []Ballot) bool {
 	return len(v.Made) < MaxMade ||
 		slices.ContainsFunc(made, func(b Ballot) bool { return slices.Contains(v.Made, b) })
 }
 
-// Founding is the first value of a cluster, the same on all its nodes.
+// Founding returns the bootstrap value of a cluster, which must be the same on all its nodes.
 func Founding(nodes []ring.NodeID, data []byte) Value {
 	v := Value{Turn: 1, Data: data}
 	for _, id := range nodes {
@@ -70,20 +71,20 @@ func Founding(nodes []ring.NodeID, data []byte) Value {
 	return v
 }
 
-// Recovery is the first value after most voters were lost. It fails with a [*FormatError] if the
-// new ones could not decide.
+// Recovery returns the first value of a new register, after a majority of the voters was lost. It
+// returns a [*FormatError] if voters is not a valid list of voters with disk IDs.
 func Recovery(turn uint64, voters []Voter, data []byte) (Value, error) {
 	return Value{Turn: turn, Voters: voters, Data: data}, checkVoters(voters)
 }
 
-// isBootstrap reports whether the numbers of the disks are not known yet.
+// isBootstrap reports whether voters is a bootstrap list, which has no disk IDs yet.
 func isBootstrap(voters []Voter) bool { return len(voters) > 0 && voters[0].Disk == 0 }
 
-// isAfterBootstrap reports whether the value follows one with the numbers of the disks, which is
-// that of turn 2. Whoever has it knows that the founding is over.
+// isAfterBootstrap reports whether v proves that bootstrap has finished. Turn 2 adds the disk IDs,
+// so any later value has a predecessor that contains them.
 func (v *Value) isAfterBootstrap() bool { return v.Turn > 2 }
 
-// missing counts the voters that have not answered.
+// missing returns the number of voters that have not responded.
 func missing(voters, responded []Voter) (n int) {
 	for _, v := range voters {
 		if !v.isOneOf(responded) {
@@ -93,22 +94,23 @@ func missing(voters, responded []Voter) (n int) {
 	return n
 }
 
-// isQuorum reports whether those who have answered decide for a list of voters.
+// isQuorum reports whether responded contains a majority of voters, or all of them if voters is a
+// bootstrap list. An empty list is always satisfied.
 func isQuorum(voters, responded []Voter) bool {
 	n := missing(voters, responded)
 	return n == 0 || n*2 < len(voters) && !isBootstrap(voters)
 }
 
-// CanChange reports whether some voters are enough to have another value chosen.
+// CanChange reports whether the available voters are a quorum that can choose a successor of v.
 func (v *Value) CanChange(available []Voter) bool {
 	return isQuorum(v.Voters, available) && isQuorum(v.Before, available)
 }
 
-// MaxVoters bounds a list of voters.
+// MaxVoters is the maximum length of a list of voters.
 const MaxVoters = 16
 
-// validateVoters says what is wrong with a list of voters, "" if nothing is. A node that is there
-// twice would count twice in a majority.
+// validateVoters returns the reason why a list of voters is invalid, or "" if it is valid. A node
+// must not appear twice, because it would count twice toward a majority.
 func validateVoters(voters []Voter) string {
 	if len(voters) > MaxVoters {
 		return "too many voters"

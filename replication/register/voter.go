@@ -1,15 +1,19 @@
 package register
 
-// Record is what a voter keeps of a register. The zero Record has promised and accepted nothing.
+// Record is the durable state of a Paxos acceptor (a voter) for one register. The zero Record has
+// promised and accepted nothing.
 type Record struct {
-	Promised Ballot // nothing of an earlier ballot is accepted
-	Accepted Ballot // of Value
+	Promised Ballot // lower ballots are rejected
+	Accepted Ballot // ballot in which Value was accepted
 	Value    Value
 }
 
-// Vote is the answer of a voter to a message, if it is to give one, and its record afterwards. That
-// has to be durable before the answer is sent, also when the message came before and changes
-// nothing, unless the answer is [Refused] or [Open].
+// Vote processes a request as the acceptor self, and returns the new record and the response. ok is
+// false if the acceptor must not respond.
+//
+// Unless the response is [Refused] or [Open], next must be durable before the response is sent, or
+// a crash could revoke a promise or a vote that the proposer has counted. This also holds for a
+// duplicate request that changes nothing, because the first write may not have been synced yet.
 func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool) {
 	if !r.isAddressee(self, m) {
 		return r, Message{}, false
@@ -30,9 +34,12 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 	return r, resp, true
 }
 
-// isAddressee reports whether a message is for this node and this disk. Any disk will do while a
-// cluster is founded, if the node takes part in that: a disk that was emptied later does not. Who
-// has accepted a value of after the founding is silent when asked for that.
+// isAddressee reports whether the acceptor self may respond to m. A request must name both its node
+// and its disk, so that an erased disk cannot vote in place of the disk whose promises it has lost.
+//
+// During bootstrap the disk IDs are unknown. A Prepare without a disk ID is valid for any disk that
+// holds a value, which excludes a disk that was erased later. An acceptor that knows that bootstrap
+// has finished does not respond to Ask.
 func (r Record) isAddressee(self Voter, m *Message) bool {
 	switch {
 	case m.Kind == Ask:

@@ -7,34 +7,35 @@ import (
 	"slices"
 )
 
-// assignment is who holds what, in the making. Members are numbers, in the order of their names.
+// assignment is the working state of the placement algorithm. Members are identified by their index
+// in the list that is sorted by ID. A partition has n slots, each of which holds one replica.
 //
-// It starts empty, or with what an earlier placement said, and settle turns that into one in which
-// each partition has its replicas and each member exactly its share.
+// An assignment starts empty or with the owners of an earlier placement. solve then fills all slots
+// and gives each member exactly its share.
 type assignment struct {
 	*shares
 	n int
 
 	owners    [Partitions][]int
-	first     [Partitions]int // the owner asked first, or nobody
-	holds     []PartitionSet  // of each member
-	initial   []PartitionSet  // holds, as settle found it
-	have      []int           // of each member: its replicas
-	zoneHave  []int           // of each zone: the sum over its members
-	inZone    [Partitions][]int
-	extra     [Partitions]int // replicas beyond the lower bounds of zones
-	haveFirst []int           // of each member: its first places
+	first     [Partitions]int   // first owner in preference order, or noMember
+	holds     []PartitionSet    // partitions of each member
+	initial   []PartitionSet    // holds at the start of solve
+	have      []int             // number of replicas on each member
+	zoneHave  []int             // number of replicas in each zone
+	inZone    [Partitions][]int // number of the partition's replicas in each zone
+	extra     [Partitions]int   // replicas beyond the lower bounds of the zones
+	haveFirst []int             // number of partitions whose first owner each member is
 }
 
 const noMember = -1
 
-// partitionSet is a set of partitions.
+// PartitionSet is a bit set of partitions.
 type PartitionSet [Partitions / 64]uint64
 
-// has reports whether a partition is in the set.
+// Has reports whether a partition is in the set.
 func (s *PartitionSet) Has(part int) bool { return s[part/64]>>(part%64)&1 != 0 }
 
-// flip puts a partition in, or takes it out.
+// Flip adds a partition if it is absent, and removes it otherwise.
 func (s *PartitionSet) Flip(part int) { s[part/64] ^= 1 << (part % 64) }
 
 func (s *PartitionSet) subtract(o *PartitionSet) {
@@ -43,7 +44,7 @@ func (s *PartitionSet) subtract(o *PartitionSet) {
 	}
 }
 
-// each calls f with every partition of the set until it returns false.
+// each calls f for the partitions in the set, in ascending order, until f returns false.
 func (s *PartitionSet) each(f func(part int) bool) {
 	for i, word := range s {
 		for ; word != 0; word &= word - 1 {
@@ -91,7 +92,7 @@ func (a *assignment) remove(part, i int) {
 	}
 }
 
-// replace puts y in the place of x, which may be nobody: a place that is empty.
+// replace gives the slot of x to y. If x is noMember, y takes an empty slot.
 func (a *assignment) replace(part, x, y int) {
 	if x != noMember {
 		a.remove(part, x)
@@ -99,12 +100,13 @@ func (a *assignment) replace(part, x, y int) {
 	a.add(part, y)
 }
 
-// fits reports whether y may take the place of x, or an empty place if x is nobody.
+// fits reports whether y may take the slot of x, or an empty slot if x is noMember.
 func (a *assignment) fits(part, x, y int) bool {
 	return !a.holds[y].Has(part) && a.admits(part, x, a.zoneOf[y])
 }
 
-// admits reports whether the place of x, or an empty one, may go to a zone.
+// admits reports whether the zone bounds allow a member of zone to take the slot of x, or an empty
+// slot if x is noMember.
 func (a *assignment) admits(part, x, zone int) bool {
 	extra := a.extra[part]
 	if x != noMember {
@@ -120,13 +122,15 @@ func (a *assignment) admits(part, x, zone int) bool {
 	return in < a.lower[zone] || in < a.upper[zone] && extra < a.extras
 }
 
-// surplus is how many replicas a member has beyond its share.
+// surplus returns the number of replicas that a member has beyond its share. A negative surplus is
+// a deficit.
 func (a *assignment) surplus(i int) int { return a.have[i] - a.replicas[i] }
 
-// solve makes the assignment whole and balanced. Empty places are filled with members that are
-// short of replicas, then members that have too many hand some to members that are short. Both is
-// done directly as long as that is possible, then through others. From an empty assignment the
-// direct way alone is exact (zones and members by what they still lack: Gale, 1957).
+// solve completes and balances the assignment. It first fills empty slots with members that have a
+// deficit, and then transfers replicas from members that have a surplus. It prefers direct
+// transfers and paths that copy no additional data to arbitrary augmenting paths. For an empty
+// assignment, the greedy choice of the zone and member with the largest deficit is sufficient
+// (Gale, 1957).
 func (a *assignment) solve() {
 	a.initial = slices.Clone(a.holds)
 	for part := range Partitions {
@@ -149,7 +153,8 @@ func (a *assignment) solve() {
 	a.balanceFirsts()
 }
 
-// fill fills the empty places of a partition, as far as it and the given other way go.
+// fill fills the empty slots of a partition. If no member with a deficit fits, it calls otherwise,
+// and stops if that fails too.
 func (a *assignment) fill(part int, otherwise func() bool) {
 	for len(a.owners[part]) < a.n {
 		if y := a.neediest(part, noMember); y != noMember {
@@ -160,8 +165,9 @@ func (a *assignment) fill(part int, otherwise func() bool) {
 	}
 }
 
-// evict empties places that break a bound of the partition, those of the members with the largest
-// surplus. What an earlier placement said may do so when zones or N have changed.
+// evict removes the replicas of a partition that violate the zone bounds, starting with the members
+// that have the largest surplus. An earlier placement can violate the bounds if the zones or N have
+// changed.
 func (a *assignment) evict(part int) {
 	evictFrom := func(crowded func(zone int) bool) bool {
 		out := noMember
@@ -183,7 +189,7 @@ func (a *assignment) evict(part int) {
 	}
 }
 
-// neediest returns who should take the place of x, nobody if no one who fits is short of replicas.
+// neediest returns the best member with a deficit that may take the slot of x, or noMember.
 func (a *assignment) neediest(part, x int) int {
 	best := noMember
 	for y := range a.have {
@@ -197,8 +203,9 @@ func (a *assignment) neediest(part, x int) int {
 	return best
 }
 
-// needier orders candidates: whose zone must have a replica, whose zone lacks most, who lacks most
-// itself, and among equals whom the partition likes.
+// needier reports whether y is a better candidate for a partition than the member than. The
+// criteria are, in order: a zone below its lower bound, the deficit of the zone, the deficit of the
+// member, and the rendezvous hash.
 func (a *assignment) needier(part, y, than int) bool {
 	zy, zt := a.zoneOf[y], a.zoneOf[than]
 	if zy != zt {
@@ -217,8 +224,8 @@ func (a *assignment) needier(part, y, than int) bool {
 	return rendezvous(part, a.hashes[y]) > rendezvous(part, a.hashes[than])
 }
 
-// transferSurplus lets members with a surplus give partitions to members that are short of replicas, and
-// reports whether any could.
+// transferSurplus transfers replicas directly from members with a surplus to members with a
+// deficit, and reports whether it transferred any.
 func (a *assignment) transferSurplus() bool {
 	any := false
 	var givers []int
@@ -243,25 +250,25 @@ func (a *assignment) transferSurplus() bool {
 	return any
 }
 
-// steps says which steps a chain may have, by what they cost: a replica is copied when a member
-// ends up with a partition that it did not hold when settle began.
+// steps restricts the transfers in an augmenting path by their cost. A replica has to be copied if
+// a member ends up with a partition that it did not hold at the start of solve.
 type steps int
 
 const (
-	stepsBack steps = iota // to members that held the partition and lost it: nothing is copied
-	stepsFree              // the first copies; then only what members were given by settle goes on
-	stepsAny               // each copies
+	stepsBack steps = iota // only return partitions to initial holders, which copies nothing
+	stepsFree              // after the first step, only pass on partitions assigned by solve
+	stepsAny               // every step may cost a copy
 )
 
-// augment moves one replica to a member that is short of replicas by way of others: each takes a
-// partition from the one before and gives another to the one after. It starts at an empty place of
-// a partition or, for nobody, at the members with a surplus, and takes the shortest way; it
-// reports whether there is one. As long as shares are not reached there is one of stepsAny, since
-// they can be: it is an augmenting path.
+// augment gives one more replica to a member with a deficit along a shortest augmenting path, and
+// reports whether it found a path. Each member on the path takes a partition from its predecessor
+// and gives another to its successor. The path starts at an empty slot of part or, if part is
+// noMember, at a member with a surplus. The shares are feasible, so a path with stepsAny exists
+// until they are met.
 //
-// All steps can be done together. When two of them are in one partition, a direct step from the
-// first's giver to the second's taker would have been shorter; since it does not fit, the two are
-// in different zones and neither uses the room of the other.
+// The steps of a path do not conflict. If two steps concern the same partition, a direct step from
+// the first giver to the second taker would have been shorter. Since that step did not fit, the two
+// steps are in different zones, and neither uses the capacity that the other needs.
 func (a *assignment) augment(part int, steps steps) bool {
 	type step struct{ part, from int }
 	came := make([]step, len(a.have))
@@ -315,8 +322,8 @@ func (a *assignment) augment(part int, steps steps) bool {
 	return true
 }
 
-// balanceFirsts chooses the first place of each partition among its owners. Those that have it keep
-// it unless the balance demands otherwise.
+// balanceFirsts selects the first owner of each partition among its owners. An existing first owner
+// is kept unless the balance requires a change.
 func (a *assignment) balanceFirsts() {
 	for part, i := range a.first {
 		if i == noMember || !a.holds[i].Has(part) {
@@ -347,11 +354,13 @@ func (a *assignment) balanceFirsts() {
 
 func (a *assignment) firstSurplus(i int) int { return a.haveFirst[i] - a.firsts[i] }
 
-// takeFirst gives y one first place more, and reports whether it could. It comes from a member that
-// has too many, by way of others if need be: each takes the first place of a partition from the
-// next. Where no such member is in reach, because the weights are out of proportion to what zones
-// let members hold or because few partitions connect them, it comes from the one in reach with the
-// weakest claim, if that is weaker than y's.
+// takeFirst makes y the first owner of one more partition, and reports whether it could. It
+// searches for a path to a member with a surplus of first ownerships, along which each member takes
+// one from the next.
+//
+// No such member may be reachable, if the weights are disproportionate to what the zones allow or
+// if the members share few partitions. The giver is then the reachable member with the weakest
+// claim, provided that its claim is weaker than that of y.
 func (a *assignment) takeFirst(y int) bool {
 	type step struct{ part, to int }
 	came := make([]step, len(a.have))
@@ -386,8 +395,8 @@ func (a *assignment) takeFirst(y int) bool {
 	return true
 }
 
-// order returns the owners of a partition as they are asked: the first, then by rendezvous hash,
-// so that the order says nothing of the past.
+// order returns the owners of a partition in preference order: the first owner, then the others by
+// rendezvous hash, so that their order does not depend on earlier placements.
 func (a *assignment) order(part int) []int {
 	return slices.SortedFunc(slices.Values(a.owners[part]), func(x, y int) int {
 		if x == a.first[part] || y == a.first[part] {
@@ -401,7 +410,8 @@ func (a *assignment) order(part int) []int {
 	})
 }
 
-// validate returns what a settled assignment lacks, "" if nothing. It would be a mistake of this file.
+// validate returns the invariant that a solved assignment violates, or "" if there is none. A
+// violation is a bug in solve.
 func (a *assignment) validate() string {
 	for part, owners := range a.owners {
 		if len(owners) != a.n {

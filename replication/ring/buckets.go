@@ -7,14 +7,16 @@ import (
 	"kvd/replication/version"
 )
 
-// MaxBucketsBytes bounds the rules of buckets in words. They travel with each topology, which nodes
-// send each other at each step of a move: no more of it than what it says of the partitions.
+// MaxBucketsBytes is the maximum length of the bucket rules as text. Nodes exchange the whole
+// topology at each step of a move, so the rules should not be larger than its partition table.
 const MaxBucketsBytes = 4096
 
-// Atomic is the bucket in which a cluster has conditions and counters from its first moment on.
+// Atomic is the name of the default linearizable bucket, which makes conditional writes and
+// counters available in a new cluster.
 const Atomic = "atomic"
 
-// WithAtomic adds its rule to those that a cluster is founded with, unless they say something else.
+// WithAtomic adds the rule for [Atomic] to the bootstrap rules in spec. It returns spec unchanged
+// if spec is invalid or already has a rule for that bucket.
 func WithAtomic(spec string) string {
 	rules, err := ParseRules(spec)
 	_, isNamed := rules.Of([]byte(Atomic + "/"))
@@ -24,14 +26,14 @@ func WithAtomic(spec string) string {
 	return strings.TrimPrefix(spec+","+Atomic+"=linearizable", ",")
 }
 
-// Rules returns what becomes of the writes of each key. A program may have founded the cluster with
-// words of its own, which say nothing here.
+// Rules returns the parsed bucket rules. A program that embeds the cluster may have bootstrapped it
+// with text in its own syntax, in which case there are no rules.
 func (t *Topology) Rules() Rules {
 	r, _ := ParseRules(t.Buckets)
 	return r
 }
 
-// CheckRules refuses rules that a cluster cannot be founded with, or be given.
+// CheckRules parses spec and checks that it is valid for bootstrap or for a [Buckets] change.
 func CheckRules(spec string) (Rules, error) {
 	r, err := ParseRules(spec)
 	if err != nil {
@@ -58,9 +60,9 @@ func checkLength(spec string) error {
 	return nil
 }
 
-// setRules changes what becomes of concurrent writes of all buckets but the linearizable ones, which
-// change one by one. For a moment some nodes drop values that others keep, which is what the one
-// rule or the other does anyway.
+// setRules replaces the rules of all buckets except the linearizable ones, which only setRule may
+// change. While the change propagates, some nodes discard siblings that others keep. This needs no
+// coordination, because one of the two rules permits each outcome.
 func (t *Topology) setRules(c Change) error {
 	want, err := CheckRules(c.Buckets)
 	if err != nil {
@@ -84,7 +86,8 @@ func (t *Topology) setRules(c Change) error {
 	return checkLength(t.Buckets)
 }
 
-// involvesLinearizable reports whether a rule is that of a bucket which only an empty one can get or lose.
+// involvesLinearizable reports whether a rule is linearizable or is changing to or from
+// linearizable. Only an empty bucket may make such a change.
 func involvesLinearizable(r Rule) bool {
 	return r.Policy == version.Linearizable || r.Next == version.Linearizable
 }
@@ -94,8 +97,8 @@ func refuseRule(name string, r Rule) error {
 		name, r)
 }
 
-// setRule changes what becomes of the writes of one bucket. If it becomes linearizable, or stops to
-// be, it is closed first, until somebody has made sure that it is empty: see [Topology.Reopened].
+// setRule changes the rule of one bucket. A change to or from linearizable first closes the bucket,
+// until the cluster has checked that it is empty; see [Topology.Reopened].
 func (t *Topology) setRule(c Change) error {
 	if err := CheckBucket(c.Bucket); err != nil {
 		return refusef("%v", err)
@@ -128,8 +131,8 @@ func (t *Topology) setRule(c Change) error {
 	return checkLength(t.Buckets)
 }
 
-// Closed returns the buckets that are closed, because they are to change as soon as somebody has
-// made sure that they are empty.
+// Closed returns the buckets that are closed while the cluster checks that they are empty and can
+// change their policy.
 func (t *Topology) Closed() (names []string) {
 	if !strings.Contains(t.Buckets, ">") {
 		return nil
@@ -138,8 +141,8 @@ func (t *Topology) Closed() (names []string) {
 	return slices.DeleteFunc(b.Buckets(), func(name string) bool { return !b.Rule(name).Changes() })
 }
 
-// Reopened returns the topology in which a closed bucket has its next policy if it is empty, else
-// the one that it had.
+// Reopened returns a topology in which the closed bucket name is open again: with its new policy if
+// isEmpty is set, and otherwise with its old policy. It returns t if the bucket is not closed.
 func (t *Topology) Reopened(name string, isEmpty bool) *Topology {
 	b := t.Rules()
 	r := b.Rule(name)

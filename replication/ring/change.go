@@ -14,68 +14,70 @@ import (
 	"kvd/replication/fields"
 )
 
-// Verb says what a [Change] does.
+// Verb is the operation of a [Change].
 type Verb string
 
 const (
-	Join     Verb = "join"     // Node becomes a member, and gets its share when it is seen alive
-	Drain    Verb = "drain"    // Node gives away all that it holds, and stays a member
-	Remove   Verb = "remove"   // Node gives away all that it holds, and is forgotten
-	Replace  Verb = "replace"  // By takes the place of Node, which is removed
-	Set      Verb = "set"      // Weight, Zone or addresses of Node; who drains takes a share again
-	Replicas Verb = "replicas" // how many copies are wanted
-	Pause    Verb = "pause"    // no move takes a step
+	Join     Verb = "join"     // add Node; it receives its share once it is seen alive
+	Drain    Verb = "drain"    // move all data off Node, which remains a member
+	Remove   Verb = "remove"   // move all data off Node, then remove it
+	Replace  Verb = "replace"  // move the partitions of Node to By, then remove Node
+	Set      Verb = "set"      // set weight, zone or addresses; a weight also ends draining
+	Replicas Verb = "replicas" // set the replication factor
+	Pause    Verb = "pause"    // pause rebalancing
 	Resume   Verb = "resume"
-	Abort    Verb = "abort"   // takes back the moves that have not switched over
-	Buckets  Verb = "buckets" // what becomes of concurrent writes
-	Bucket   Verb = "bucket"  // the rule of one bucket
-	Holding  Verb = "holding" // no change: what the node that is asked has of a bucket
-	Raise    Verb = "raise"   // the cluster may keep what only members of Level can read
-	Grow     Verb = "grow"    // a node by itself becomes Node, the first of a cluster
+	Abort    Verb = "abort"   // cancel the moves that have not reached Switching
+	Buckets  Verb = "buckets" // replace the bucket rules
+	Bucket   Verb = "bucket"  // set the rule of one bucket
+	Holding  Verb = "holding" // a query: count what the receiving node stores in a bucket
+	Raise    Verb = "raise"   // raise the feature level to Level
+	Grow     Verb = "grow"    // convert a standalone node to Node, a cluster's first member
 	// Configure changes cluster-wide settings.
 	Configure Verb = "configure"
-	// Recover has the cluster go on when most voters of its register are lost: see
-	// [Topology.Recover]. With does not make it, for it is not chosen by voters.
+	// Recover forces a new topology after a majority of the voters is lost. It bypasses the voters,
+	// so [Topology.Recover] applies it instead of [Topology.With].
 	Recover Verb = "recover"
 )
 
-// Change is what an operator, or a node that joins, wants of a cluster. As JSON it is part of the
-// protocol for clients.
+// Change is a request from an operator or a joining node to change the topology. Its JSON encoding
+// is part of the client protocol.
 type Change struct {
 	Do Verb `json:"do"`
-	// Basis is that of the plan that was agreed to. The change is refused if there was another one
-	// since. 0: make it in any case.
+	// Basis is the Plan.Basis of the plan that the operator approved. The change is rejected if the
+	// members or the replication factor have changed since. 0 disables the check.
 	Basis uint64 `json:"basis,omitempty,string"`
 	Node  NodeID `json:"node,omitempty"`
-	By    NodeID `json:"by,omitempty"` // Replace; who is no member joins, as Addr to Empty say
+	By    NodeID `json:"by,omitempty"` // Replace: the successor; joins first if not a member
 
 	Addr       string  `json:"addr,omitempty"`
-	ClientAddr *string `json:"client_addr,omitempty"` // as Zone; empty: that of nodes
-	Zone       *string `json:"zone,omitempty"`        // nil: as it is; none for who joins
+	ClientAddr *string `json:"client_addr,omitempty"` // nil: unchanged; "": use Addr
+	Zone       *string `json:"zone,omitempty"`        // nil: unchanged, or no zone in a Join
 	Weight     int     `json:"weight,omitempty"`
-	Disk       uint64  `json:"disk,omitempty,string"` // Join, Set by Node itself: its disk
-	Empty      bool    `json:"empty,omitempty"`       // Join: there is nothing on the disk
+	Disk       uint64  `json:"disk,omitempty,string"` // Join, or Set by Node: its disk ID
+	Empty      bool    `json:"empty,omitempty"`       // Join: the disk holds no data
 	// Swap, for a Set, gives a member that has Addr the previous address of Node.
 	Swap bool `json:"swap,omitempty"`
 
-	Dead       bool `json:"dead,omitempty"`        // Remove, Replace: Node will not come back
-	AcceptLoss bool `json:"accept_loss,omitempty"` // and what only such nodes held is lost
+	Dead       bool `json:"dead,omitempty"`        // Remove, Replace: declare Node dead
+	AcceptLoss bool `json:"accept_loss,omitempty"` // allow losing a majority of replicas
 	Replicas   int  `json:"replicas,omitempty"`
 
-	Buckets string `json:"buckets,omitempty"` // as Topology.Buckets
-	Bucket  string `json:"bucket,omitempty"`  // Bucket: its name
+	Buckets string `json:"buckets,omitempty"` // Buckets: all rules, as in Topology.Buckets
+	Bucket  string `json:"bucket,omitempty"`  // Bucket: the name of the bucket
 	Rule    string `json:"rule,omitempty"`    // Bucket: siblings, lww or linearizable
 
 	Settings Settings `json:"settings,omitempty"` // Configure: an empty value removes a setting
 
-	Lost   []NodeID `json:"lost,omitempty"`   // Recover: these will not come back
-	Voters []NodeID `json:"voters,omitempty"` // Recover: who votes from then on; none: chosen
+	Lost   []NodeID `json:"lost,omitempty"`   // Recover: the members to declare dead
+	Voters []NodeID `json:"voters,omitempty"` // Recover: the new voters; empty: automatic
 
-	// Level is that of the features that the node can read (Join), or all members (Raise).
+	// Level is the feature level that the joining node supports (Join), or that all members support
+	// (Raise).
 	Level uint64 `json:"level,omitempty"`
 }
 
-// ChangeError says why a change was refused, and what to do instead. Nothing has changed.
+// ChangeError reports why a change was rejected and what the operator can do instead. The topology
+// is unchanged.
 type ChangeError struct{ Reason string }
 
 func (e *ChangeError) Error() string { return e.Reason }
@@ -84,12 +86,12 @@ func refusef(format string, args ...any) error {
 	return &ChangeError{fmt.Sprintf(format, args...)}
 }
 
-// With returns the topology that a change makes of t; t itself if there is nothing to change. It
-// fails with a [*ChangeError].
+// With returns the topology that results from applying c to t, or t itself if c changes nothing.
+// Errors have the type [*ChangeError].
 //
-// There are as many copies as are wanted (Replicas) once there are the members for them. With one
-// or two members there is one copy, unless two are asked for: a majority of two is both, so the
-// second would only add a node that may fail.
+// Partitions get Replicas replicas once there are enough members. Until then, a cluster of two
+// members keeps one replica: a majority of two replicas is both of them, so the second replica
+// would reduce availability. Setting Replicas to 2 overrides this.
 func (t *Topology) With(c Change) (*Topology, error) {
 	if err := t.checkBasis(c.Basis); err != nil {
 		return nil, err
@@ -125,11 +127,12 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	if next.Paused == t.Paused {
 		return t, nil
 	}
-	next.Epoch = t.Epoch // nodes need not know
+	next.Epoch = t.Epoch // pausing does not affect how nodes serve requests
 	return next, nil
 }
 
-// basis stands for what changes are about: who is to hold how much. Moves do not change it.
+// basis returns a nonzero hash of the inputs of a plan: the replication factor, and the ID, zone,
+// weight and state of each member. It excludes Parts, so a plan stays valid while moves progress.
 func (t *Topology) basis() uint64 {
 	b := binary.AppendUvarint(nil, uint64(t.Replicas))
 	for _, m := range t.Members {
@@ -147,7 +150,7 @@ func (t *Topology) checkBasis(basis uint64) error {
 	return nil
 }
 
-// findMember returns a member.
+// findMember returns the member id, or an error that lists the members.
 func (t *Topology) findMember(id NodeID) (*Member, error) {
 	if at, ok := t.member(id); ok {
 		return &t.Members[at], nil
@@ -159,7 +162,7 @@ func (t *Topology) findMember(id NodeID) (*Member, error) {
 	return nil, refusef("%q is not a member; the members are: %s", id, strings.Join(names, " "))
 }
 
-// findNotLost returns a member that was not given up.
+// findNotLost is like findMember, but also rejects a member that was declared dead.
 func (t *Topology) findNotLost(id NodeID) (*Member, error) {
 	m, err := t.findMember(id)
 	if err == nil && m.State == Lost {
@@ -218,8 +221,10 @@ func (t *Topology) pause(c Change) error {
 	return nil
 }
 
-// abort takes back what has not switched over, but for moves that restore copies of lost members.
-// Who was to give its share away keeps what it still has. The next change plans for all again.
+// abort cancels the moves that have not reached Switching, except those that restore the replicas
+// of dead members. A draining or leaving member whose move is cancelled becomes Full again, and
+// keeps the partitions that it still has. The next change that replans rebalances the whole
+// cluster.
 func (t *Topology) abort(Change) error {
 	stays := map[NodeID]bool{}
 	anyCancelled, anySwitching, anyRestoring := false, false, false

@@ -1,8 +1,11 @@
 package ring
 
-// WithDisks returns a topology in which members have the disks with the given numbers, t itself if
-// they have. Owners stay: what a new disk lacks comes to it as after any loss. All nodes are told,
-// for they refuse disks that they do not know, unless nothing has changed since the founding.
+// WithDisks returns a topology that records the disk IDs that number reports, or t itself if none
+// has changed. number returns 0 for an unknown disk. The owners do not change: a new disk catches
+// up as after any data loss.
+//
+// Nodes reject disks that they do not know, so the epoch advances to distribute the change. The
+// exception is a cluster that is still in its bootstrap epoch, 1.
 func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
 	next, isNew := t.next(), false
 	if t.Epoch == 1 {

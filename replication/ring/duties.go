@@ -2,25 +2,31 @@ package ring
 
 import "slices"
 
-// Duty says from whom a node has to pull a partition that is being copied, before reads go to the
-// new owners. To cover a node is to hold durably all that it held at some moment after it had
-// stored that the partition is being copied: what it takes later is written to both lists.
+// Duty lists the owners from which a node must stream a partition in phase Copying, before reads
+// switch to the new owners.
+//
+// A node has covered a source once it durably holds everything that the source held at some time
+// after the source stored the Copying phase. The source accepts later writes only if they also go
+// to the new owners, so no write is missed.
 type Duty struct {
-	Who    NodeID
-	Whom   []NodeID // each of these: the owners that leave
-	Others []NodeID // and Least of these: the owners that stay
+	Who    NodeID   // the receiving node
+	Whom   []NodeID // outgoing owners, all of which Who must cover
+	Others []NodeID // remaining owners, of which Who must cover Least
 	Least  int
 }
 
-// IsDone reports whether Who has covered enough.
+// IsDone reports whether Who has covered all the sources that it needs.
 func (d *Duty) IsDone(covered func(whom NodeID) bool) bool {
 	return atLeast(d.Whom, covered, len(d.Whom)) && atLeast(d.Others, covered, d.Least)
 }
 
-// Duties returns what has to be covered while a partition is being copied, and by whom. Those who
-// come do so; when fewer come than go, those who stay as well. With itself each covers a majority
-// of the owners, of which one at least has any write that was acknowledged. Who is lost is not
-// asked; if there is no majority without the lost, all others are.
+// Duties returns the streaming that must finish before the partition enters Switching. Each
+// incoming owner has a duty. If the number of owners decreases, the remaining owners have one too.
+//
+// Each receiver covers all outgoing owners and, counting itself, a majority of the old owners. That
+// majority intersects every write quorum, so the receiver gets every write that was acknowledged at
+// QUORUM. Dead owners are skipped. If the others are not a majority, the receiver covers all of
+// them.
 func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 	outgoing, incoming := without(o.From, o.To), without(o.To, o.From)
 	receivers := incoming
@@ -44,29 +50,32 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 	return duties
 }
 
-// Sealed reports whether a partition that is switching over may come to rest: nobody answers reads
-// or takes writes for the old owners any more. That is so when all who leave have stored the switch
-// and with them a majority of the old owners; who is lost is not asked.
+// Sealed reports whether a partition in phase Switching may enter Rest, after which writes no
+// longer go to the old owners. That is safe once the old owners can no longer serve a read or
+// acknowledge a write on their own: all outgoing owners, and a majority of the old owners, must
+// have stored the Switching phase. Dead owners are skipped.
 func (o *Ownership) Sealed(stored, lost func(NodeID) bool) bool {
 	outgoing := slices.DeleteFunc(without(o.From, o.To), lost)
 	return atLeast(outgoing, stored, len(outgoing)) && majorityOf(o.From, stored, lost)
 }
 
-// Relieved reports whether who left may drop the partition: most owners have pulled from it once
-// more, since it left. One is not enough, for it may be the one that had a late write already.
+// Relieved reports whether a former owner may delete the partition. A late write may exist on that
+// node, so a majority of the owners must have streamed from it again since it left. One owner is
+// not enough: it may be the one that already has the write, and a copy would be lost.
 func (o *Ownership) Relieved(pulled, lost func(NodeID) bool) bool {
 	return majorityOf(o.Readers(), pulled, lost)
 }
 
 func majority(nodes []NodeID) int { return len(nodes)/2 + 1 }
 
-// majorityOf reports whether something is true of a majority of nodes, or of all that are not lost.
+// majorityOf reports whether is holds for a majority of nodes. A lost node never satisfies it. If
+// less than a majority remains, it must hold for all remaining nodes.
 func majorityOf(nodes []NodeID, is, lost func(NodeID) bool) bool {
 	living := slices.DeleteFunc(slices.Clone(nodes), lost)
 	return atLeast(living, is, min(majority(nodes), len(living)))
 }
 
-// atLeast reports whether something is true of n nodes at least.
+// atLeast reports whether is holds for at least n of the nodes.
 func atLeast(nodes []NodeID, is func(NodeID) bool, n int) bool {
 	for _, id := range nodes {
 		if n > 0 && is(id) {
@@ -76,12 +85,12 @@ func atLeast(nodes []NodeID, is func(NodeID) bool, n int) bool {
 	return n <= 0
 }
 
-// without returns the nodes that are not among others.
+// without returns the nodes that are not in others.
 func without(nodes, others []NodeID) []NodeID {
 	return filter(nodes, func(id NodeID) bool { return !slices.Contains(others, id) })
 }
 
-// filter returns the nodes of which something is true, nil if there are none.
+// filter returns the nodes for which is holds, or nil if there are none.
 func filter(nodes []NodeID, is func(NodeID) bool) (picked []NodeID) {
 	for _, id := range nodes {
 		if is(id) {

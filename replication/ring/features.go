@@ -1,24 +1,24 @@
 package ring
 
-// Levels of features. Topology.Level says what the data of a cluster and the messages between its
-// nodes may hold. It is raised when
-// that is first asked for and every member can read it, and never goes down: an older version that
-// would join is refused, and one that is started on the data of a member does not open it.
+// Feature levels. Topology.Level determines which features the stored data and the messages between
+// nodes may use. It is raised when a feature is first requested and all members support it, and it
+// never decreases. A version that does not support the level cannot join the cluster or open a
+// member's data directory.
 const (
-	// Expiry is the level from which on values may expire.
+	// Expiry is the first level at which values may expire.
 	Expiry = 1
-	// Batches is the level from which on nodes send each other the writes of a batch together.
+	// Batches is the first level at which nodes replicate the writes of a batch together.
 	Batches = 2
-	// Linearizable is the level from which on there are linearizable buckets.
+	// Linearizable is the first level with linearizable buckets.
 	Linearizable = 3
-	// ClusterSettings is the level from which on the topology has [Settings].
+	// ClusterSettings is the first level at which the topology has [Settings].
 	ClusterSettings = 4
-	// Features is the level that this version reads.
+	// Features is the highest level that this version supports.
 	Features = ClusterSettings
 )
 
-// raiseLevel has the cluster keep what members of a level can read. Whoever asks has made sure that all
-// can.
+// raiseLevel raises the feature level to c.Level. The caller must have checked that all members
+// support that level.
 func (t *Topology) raiseLevel(c Change) error {
 	if c.Level > Features {
 		return refusef("feature level %d is not supported; this version supports levels up to %d",

@@ -6,10 +6,12 @@ import (
 	"strings"
 )
 
-// join makes a node a member, or takes in that a member has come again: with its disk, or with an
-// empty one in place of that. The same disk number twice is a copy of a directory; a number that
-// was replaced, or one of a node that was forgotten, is of a disk that missed what was deleted
-// since.
+// join adds a new member, or readmits an existing member with its recorded disk or with an empty
+// replacement disk.
+//
+// It rejects a non-empty disk that was replaced or whose member was removed. Such a disk has missed
+// deletions whose tombstones may have been purged, and would resurrect those keys. It also rejects
+// the disk ID of another member, which indicates a copied data directory.
 func (t *Topology) join(c Change) error {
 	switch {
 	case c.Level < t.Level:
@@ -97,7 +99,7 @@ func (t *Topology) relocate(m *Member, c Change) error {
 	return m.setAddresses(c)
 }
 
-// checkDisk refuses a copy of a disk that another member has.
+// checkDisk rejects a disk ID that another member has, which indicates a copied data directory.
 func (t *Topology) checkDisk(id NodeID, disk uint64) error {
 	for _, m := range t.Members {
 		if m.ID != id && m.Disk == disk {
@@ -108,7 +110,7 @@ func (t *Topology) checkDisk(id NodeID, disk uint64) error {
 	return nil
 }
 
-// setAddresses gives a member the addresses that a change names.
+// setAddresses applies the addresses that c specifies to m, and validates them.
 func (m *Member) setAddresses(c Change) error {
 	if c.Addr != "" {
 		m.Addr = c.Addr
@@ -122,7 +124,7 @@ func (m *Member) setAddresses(c Change) error {
 	return checkAddr(c.Node, m.ClientAddr)
 }
 
-// checkAddr refuses what cannot be the address of a node; none at all may be.
+// checkAddr returns an error unless addr is empty or has the form host:port.
 func checkAddr(id NodeID, addr string) error {
 	colon := strings.LastIndexByte(addr, ':')
 	host := addr[:max(0, colon)]

@@ -7,11 +7,12 @@ import (
 	"strings"
 )
 
-// Level says how many replicas have to answer before a request is answered: for reads R, for writes
-// W. A read at R sees every write acknowledged at W when R + W > N and only owners count (Strict).
+// Level is a consistency level: the number of replicas that must respond to a read (R) or
+// acknowledge a write (W). With a strict quorum, in which only owners count, a read sees every
+// acknowledged write if R + W > N.
 type Level uint8
 
-// Numbers from 1 are themselves. The values are part of the wire format.
+// A Level from 1 to 254 is that number of replicas. The values are part of the wire format.
 const (
 	Quorum Level = 0 // more than half of the owners; the default
 	One    Level = 1
@@ -31,7 +32,8 @@ func (e *LevelError) Error() string {
 	return fmt.Sprintf(format, e.Level, e.Replicas)
 }
 
-// Need returns how many answers the level asks for of n replicas.
+// Need returns the number of responses that the level requires from n replicas. It returns a
+// [*LevelError] if that number exceeds n.
 func (l Level) Need(n int) (int, error) {
 	switch {
 	case l == Quorum:
@@ -60,7 +62,7 @@ func (l Level) String() string {
 
 var errLevel = errors.New("must be ONE, TWO, QUORUM, ALL or a number of replicas")
 
-// ParseLevel reads what String writes, in any case.
+// ParseLevel parses the output of [Level.String], ignoring case.
 func ParseLevel(s string) (Level, error) {
 	switch strings.ToUpper(s) {
 	case "ONE":

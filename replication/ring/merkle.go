@@ -18,8 +18,8 @@ const (
 	LeavesBytes = Leaves * LeafBytes
 )
 
-// EntryHash is what a key counts in its leaf of a [Tree] when its object has that digest. It is 0
-// only for the digest 0, that of an object of which nothing is known: no entry.
+// EntryHash returns the hash that a key contributes to its [Tree] leaf, given the digest of its
+// object. It is 0, which means no entry, only for the digest 0 of the zero object.
 func EntryHash(key []byte, digest uint64) uint64 {
 	if digest == 0 {
 		return 0
@@ -33,14 +33,14 @@ func EntryHash(key []byte, digest uint64) uint64 {
 	return max(d.Sum64(), 1)
 }
 
-// LeafSum is all the entries of one leaf: the exclusive or of their hashes, and how many there are.
+// LeafSum summarizes the entries of one leaf by the XOR of their hashes and by their number.
 type LeafSum struct {
 	Hash  uint64
 	Count uint32
 }
 
-// With returns the sum without the entry hash before and with the one after; 0 stands for no entry.
-// See [EntryHash].
+// With returns the sum after the [EntryHash] before is replaced with after. A hash of 0 means no
+// entry.
 func (l LeafSum) With(before, after uint64) LeafSum {
 	l.Hash ^= before ^ after
 	if before != 0 {
@@ -57,8 +57,8 @@ func (l LeafSum) AppendTo(dst []byte) []byte {
 	return binary.LittleEndian.AppendUint32(binary.LittleEndian.AppendUint64(dst, l.Hash), l.Count)
 }
 
-// DecodeLeaf reads the LeafBytes at the beginning of b. It refuses with a [*LeavesError] what no
-// leaf has that is not empty: no entries, a hash without entries, and one entry without a hash.
+// DecodeLeaf decodes a non-empty leaf from the first LeafBytes of b. It returns a [*LeavesError] if
+// b is too short, or if the leaf is empty, has a hash but no entries, or has one entry but no hash.
 func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
 		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}
@@ -78,25 +78,27 @@ func DecodeLeaf(b []byte) (LeafSum, error) {
 	return LeafSum{}, &LeavesError{Leaf: -1, Reason: reason}
 }
 
-// Tree sums up the entries of one partition, so that two nodes find out whether they hold the same
-// and, if not, in which 256th of the keys they differ (Merkle, 1987; two levels). A leaf is an
-// exclusive or, so an entry goes in and out in constant time and in any order; the count tells
-// apart what the exclusive or cannot, such as nothing and the same entry twice. It is a check
-// against loss and drift, not against someone who chooses values to deceive it.
+// Tree is the two-level Merkle tree of one partition (Merkle, 1987). Two nodes compare their trees
+// to determine whether their entries are equal and, if not, which of the 256 leaves differ.
 //
-// The zero Tree is empty. It has no lock: whoever changes the entries has one.
+// A leaf is an XOR of entry hashes, so entries can be added and removed in constant time and in any
+// order. The count distinguishes cases that the XOR cannot, such as no entry and the same entry
+// twice. The tree detects lost writes and divergence, but not values that an attacker has chosen to
+// collide.
+//
+// The zero Tree is empty. A Tree has no lock; the caller's lock on the entries must protect it.
 type Tree struct {
-	// Each leaf as it is encoded: a write touches one cache line, and the root is one hash of all.
+	// The leaves are stored in encoded form, so that an update usually touches one cache line
+	// and the root is a single hash of the array.
 	leaves [LeavesBytes]byte
 }
 
-// Update takes the entry hash before out of a leaf and puts the one after in: see [LeafSum.With]
-// and [LeafOf].
+// Update replaces the entry hash before with after in a leaf. See [LeafSum.With] and [LeafOf].
 func (t *Tree) Update(leaf int, before, after uint64) {
 	t.SetLeaf(leaf, t.Leaf(leaf).With(before, after))
 }
 
-// Join puts all entries of o in, of which t has none.
+// Join adds all entries of o to t. The two trees must have no entries in common.
 func (t *Tree) Join(o *Tree) {
 	for i := range Leaves {
 		a, b := t.Leaf(i), o.Leaf(i)
@@ -113,7 +115,7 @@ func (t *Tree) Entries() int {
 	return n
 }
 
-// Root sums up the tree. It is equal for equal leaves, and 0 for the empty tree only.
+// Root returns the root hash. It is equal for equal leaves, and 0 only for the empty tree.
 func (t *Tree) Root() uint64 {
 	for i := range Leaves {
 		if t.Leaf(i).Count != 0 {
@@ -123,13 +125,13 @@ func (t *Tree) Root() uint64 {
 	return 0
 }
 
-// Leaf returns a leaf.
+// Leaf returns leaf i.
 func (t *Tree) Leaf(i int) LeafSum {
 	b := t.leaves[i*LeafBytes:][:LeafBytes]
 	return LeafSum{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint32(b[8:])}
 }
 
-// SetLeaf gives a leaf other entries.
+// SetLeaf overwrites leaf i.
 func (t *Tree) SetLeaf(i int, l LeafSum) { l.AppendTo(t.leaves[i*LeafBytes:][:0]) }
 
 // Leaves returns a copy of the leaves.
@@ -141,7 +143,8 @@ func (t *Tree) Leaves() []LeafSum {
 	return leaves
 }
 
-// Diff returns the leaves in which two trees differ, ascending. What a list lacks counts as empty.
+// Diff returns the indexes of the leaves that differ, in ascending order. Leaves beyond the end of
+// the shorter list count as empty.
 func Diff(a, b []LeafSum) []int {
 	var diff []int
 	for i := range max(len(a), len(b)) {
@@ -159,9 +162,9 @@ func Diff(a, b []LeafSum) []int {
 	return diff
 }
 
-// LeavesError says why bytes are not the leaves of a tree.
+// LeavesError reports an invalid encoding of Merkle tree leaves.
 type LeavesError struct {
-	Leaf   int // -1 when it is not about one
+	Leaf   int // index of the invalid leaf, or -1
 	Reason string
 }
 
@@ -172,9 +175,9 @@ func (e *LeavesError) Error() string {
 	return fmt.Sprintf("invalid Merkle tree leaf %d: %s", e.Leaf, e.Reason)
 }
 
-// AppendLeaves appends leaves as a message carries them: a bit for each that is not empty, then
-// each of these. The tree of a partition with few keys, or of a node that has lost its disk, is
-// small.
+// AppendLeaves appends the wire encoding of leaves: a bitmap of the non-empty leaves, followed by
+// those leaves. The encoding is therefore small for a partition with few keys, or for a node that
+// has lost its disk.
 func AppendLeaves(dst []byte, leaves []LeafSum) []byte {
 	at := len(dst)
 	dst = append(dst, make([]byte, Leaves/8)...)
@@ -188,8 +191,8 @@ func AppendLeaves(dst []byte, leaves []LeafSum) []byte {
 	return dst
 }
 
-// DecodeLeaves returns the leaves of one tree, all of them. It refuses with a [*LeavesError] what
-// no tree has: see [DecodeLeaf].
+// DecodeLeaves decodes the output of [AppendLeaves] and returns all leaves of the tree. Errors have
+// the type [*LeavesError]; see [DecodeLeaf].
 func DecodeLeaves(b []byte) ([]LeafSum, error) {
 	if len(b) < Leaves/8 {
 		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("too short (%d bytes)", len(b))}
@@ -219,8 +222,8 @@ type PartitionRoot struct {
 	Root      uint64
 }
 
-// Summary sums up the trees of many partitions: two nodes that hold the same in all the partitions
-// they share learn so from one number. The roots are in ascending order of partitions.
+// Summary hashes the roots of several partitions, so that two nodes can verify with one number that
+// all their shared partitions are equal. roots must be sorted by partition.
 func Summary(roots []PartitionRoot) uint64 {
 	var d xxhash.Digest
 	d.Reset()

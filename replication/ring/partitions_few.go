@@ -2,6 +2,6 @@
 
 package ring
 
-// With 64 partitions a simulation of a cluster whose members change is seven times as fast. It is
-// for that only: such a program cannot read the data of any other.
+// With 64 partitions, simulations of membership changes run seven times as fast. The build tag is
+// for tests only: such a build cannot read the data of a regular build.
 const partitionBits = 6

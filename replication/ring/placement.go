@@ -15,7 +15,7 @@ import (
 
 // Limits of a placement.
 const (
-	MaxMembers  = Partitions // at equal weights each has a partition to be the first of
+	MaxMembers  = Partitions // with equal weights, each member is first owner of a partition
 	MaxReplicas = 16
 	MaxWeight   = 1_000_000
 
@@ -25,48 +25,52 @@ const (
 // Member is one node of the cluster.
 type Member struct {
 	ID NodeID
-	// Addr is where the node listens. No decision depends on it: a node may move. Empty where
-	// nobody connects.
+	// Addr is the address at which other nodes reach the member. Placement does not depend on it,
+	// so it can change. It is empty if no node connects to the member.
 	Addr string
-	// ClientAddr is where clients find it, if elsewhere: they may be in another network.
+	// ClientAddr is the address for clients, if it differs from Addr, as it may when clients are in
+	// another network.
 	ClientAddr string
-	// Zone is what fails together: a rack, a building. Members that name none share one zone.
+	// Zone is the failure domain, such as a rack or a building. All members without a zone are in
+	// the same zone.
 	Zone string
-	// Weight is the share of the data the node is given, relative to the others. 0 means 1.
+	// Weight is the member's share of the data, relative to the other members. 0 means 1.
 	Weight int
-	// State and Disk count in a Topology only. Disk is the number of the disk that the member has:
-	// 0 until it is known.
+	// State and Disk are meaningful only in a Topology. Disk is the ID of the member's disk, or 0
+	// until that is known.
 	State MemberState
 	Disk  uint64
 }
 
-// Placement says which nodes hold which partition. Every node computes it for itself, from the
-// same list of members, and comes to the same: [Placement.Digest] is compared when nodes meet.
+// Placement maps each partition to its owners. It is computed deterministically, so all nodes
+// derive the same placement from the same member list. Nodes verify this by comparing
+// [Placement.Digest].
 //
-// Each partition is on N distinct members, and those are in N distinct zones; with fewer zones
-// than that, spread over them as evenly as their sizes allow. Within this, replicas are shared out
-// by weight, exactly but for rounding to whole partitions, and so are the first places. A member
-// can hold a partition only once: what a weight asks for beyond that is shared by the others.
+// Each partition has N distinct owners in N distinct zones. With fewer than N zones, the owners are
+// spread over the zones as evenly as the zone sizes allow. Within these constraints, the replicas
+// are distributed in proportion to the weights, exactly except for rounding to whole partitions. So
+// is the role of first owner. A member holds at most one replica of a partition, and any share
+// beyond that goes to the other members.
 //
-// A Placement does not change once made, so any number of goroutines may use it. It is used by
-// pointer. The slices are not to be changed.
+// A Placement is immutable and safe for concurrent use. It must not be copied, and the caller must
+// not modify its slices.
 type Placement struct {
-	Epoch   uint64   // counts the changes of the members, from 1
+	Epoch   uint64   // increases with each membership change, starting at 1
 	N       int      // replicas of each partition
-	Members []Member // by ID; weights as they count, from 1
+	Members []Member // sorted by ID; a weight of 0 is normalized to 1
 
-	index     map[NodeID]int // into Members
-	byNumber  map[uint32]int
-	owners    [Partitions][]NodeID // the first first
-	held      [][]Partition        // by each of the members, ascending
+	index     map[NodeID]int       // index into Members
+	byNumber  map[uint32]int       // index into Members, by NodeID.Number
+	owners    [Partitions][]NodeID // in preference order
+	held      [][]Partition        // partitions of each member, ascending
 	moves     map[Partition]*Ownership
-	stamps    *[Partitions]uint64                  // nil: all have the stamp 1
-	fallbacks [Partitions]atomic.Pointer[[]NodeID] // each made when first asked for
+	stamps    *[Partitions]uint64                  // partition epochs; nil if all equal Epoch
+	fallbacks [Partitions]atomic.Pointer[[]NodeID] // computed on first use
 }
 
-// PlacementError says why there can be no such placement.
+// PlacementError reports an invalid member list, epoch or replication factor.
 type PlacementError struct {
-	Member NodeID // whom it is about, if it is about one
+	Member NodeID // the invalid member, if the error concerns one
 	Reason string
 }
 
@@ -78,7 +82,7 @@ func (e *PlacementError) Error() string {
 }
 
 // NewPlacement places n replicas of each partition from scratch. The order of the members does not
-// matter. It fails with a [*PlacementError].
+// matter. Errors have the type [*PlacementError].
 func NewPlacement(epoch uint64, members []Member, n int) (*Placement, error) {
 	p, err := newUnassigned(epoch, members, n)
 	if err == nil {
@@ -90,10 +94,10 @@ func NewPlacement(epoch uint64, members []Member, n int) (*Placement, error) {
 	return p, p.assign(newAssignment(p.Members, n))
 }
 
-// Reassign returns the placement that follows p when the members, their weights or n are others,
-// and how many replicas have to be copied to a member that did not hold them under p. It is as
-// balanced as one from scratch, and moves little more than the balance demands. It depends on p,
-// not on the members alone.
+// Reassign returns the successor of p for new members, weights or n, and the number of replicas
+// that must be copied to a new owner. The result is as balanced as a placement from scratch, and
+// moves close to the minimum number of replicas. It therefore depends on p, not only on the
+// members.
 func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement, int, error) {
 	if epoch <= p.Epoch {
 		return nil, 0, &PlacementError{
@@ -120,7 +124,8 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 	return next, moved, nil
 }
 
-// assignFrom gives p its owners: those before, but for what the balance demands.
+// assignFrom assigns the owners of p. It starts from the owners that before returns, and changes
+// them as needed to restore the balance.
 func (p *Placement) assignFrom(before func(Partition) []NodeID) error {
 	a := newAssignment(p.Members, p.N)
 	for part := range Partitions {
@@ -145,7 +150,7 @@ func checkReplicas(n, members int) error {
 		members, min(MaxReplicas, members))}
 }
 
-// newUnassigned checks the members and returns a placement that lacks the owners.
+// newUnassigned validates the members and returns a placement that has no owners yet.
 func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 	p := &Placement{Epoch: epoch, N: n, Members: slices.Clone(members)}
 	switch {
@@ -185,7 +190,7 @@ func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 	return p, nil
 }
 
-// validate returns what is wrong with a member seen alone, "" if nothing is.
+// validate returns the reason why the member's own fields are invalid, or "" if they are valid.
 func (m *Member) validate() string {
 	switch {
 	case m.ID == "":
@@ -210,7 +215,7 @@ func isValidName(s string) bool {
 	}) < 0
 }
 
-// assign completes a with what it does not say yet and takes the owners from it.
+// assign solves the partial assignment a and stores the resulting owners in p.
 func (p *Placement) assign(a *assignment) error {
 	a.solve()
 	if reason := a.validate(); reason != "" {
@@ -228,7 +233,7 @@ func (p *Placement) assign(a *assignment) error {
 	return nil
 }
 
-// indexHeld makes what follows from the owners.
+// indexHeld derives p.held from p.owners.
 func (p *Placement) indexHeld() {
 	p.held = make([][]Partition, len(p.Members))
 	for part, owners := range p.owners {
@@ -239,8 +244,8 @@ func (p *Placement) indexHeld() {
 	}
 }
 
-// Digest is equal on two nodes when they agree on the epoch, on N, on the members with their zones
-// and weights, and on who holds what. Addresses are not in it.
+// Digest returns a hash of the epoch, N, the members with their zones and weights, and the owners
+// of all partitions. It does not depend on addresses.
 func (p *Placement) Digest() uint64 {
 	b := binary.AppendUvarint(nil, Partitions)
 	b = binary.AppendUvarint(b, p.Epoch)
@@ -259,7 +264,7 @@ func (p *Placement) Digest() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// String names what the owners of the keys depend on: "n1 n2@zone*2 n3, 3 replicas".
+// String lists the inputs of the placement, for example "n1 n2@zone*2 n3, 3 replicas".
 func (p *Placement) String() string {
 	var b strings.Builder
 	for _, m := range p.Members {
@@ -275,16 +280,16 @@ func (p *Placement) String() string {
 	return fmt.Sprintf("%s, %d replicas", strings.TrimSuffix(b.String(), " "), p.N)
 }
 
-// Owners returns the members that hold a partition, in the order in which they are asked. While it
-// moves these are the ones to read from. Nothing is allocated.
+// Owners returns the owners of a partition in preference order. During a move, these are the owners
+// that serve reads. It does not allocate.
 func (p *Placement) Owners(part Partition) []NodeID { return p.owners[part] }
 
-// Owns reports whether a member holds a partition.
+// Owns reports whether a member is among the [Placement.Owners] of a partition.
 func (p *Placement) Owns(id NodeID, part Partition) bool {
 	return slices.Contains(p.Owners(part), id)
 }
 
-// Owned returns the partitions that a member holds, ascending.
+// Owned returns the partitions that a member owns, in ascending order.
 func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
 // HoldsData reports whether a member owns at least one partition. A standby node owns none.
@@ -293,7 +298,8 @@ func (p *Placement) HoldsData(id NodeID) bool {
 	return member && len(p.held[i]) > 0
 }
 
-// Shared returns the partitions that two members both hold, ascending: those they compare.
+// Shared returns the partitions that both members own, in ascending order. These are the partitions
+// that they compare in anti-entropy.
 func (p *Placement) Shared(a, b NodeID) []Partition {
 	i, member := p.index[a]
 	if !member {
@@ -308,11 +314,13 @@ func (p *Placement) Shared(a, b NodeID) []Partition {
 	return parts
 }
 
-// Fallbacks returns all the members that do not hold a partition, and are not about to, in the
-// order in which they stand in for owners that fail: first one of each zone that has no owner, so
-// that the stand-ins fail together neither with owners nor with each other, then the rest, both by
-// rendezvous hash, so that the load of a failed node is spread over all. The list is made once and
-// then shared.
+// Fallbacks returns the fallback replicas of a partition for a sloppy quorum, in preference order.
+// These are all full members that are not among its [Placement.Writers].
+//
+// The list starts with one member from each zone that has no owner, so that those fallback replicas
+// fail independently of the owners and of each other. Both parts of the list are ordered by
+// rendezvous hash, which spreads the load of a failed node over the cluster. The list is cached,
+// and the caller must not modify it.
 func (p *Placement) Fallbacks(part Partition) []NodeID {
 	if made := p.fallbacks[part].Load(); made != nil {
 		return *made
@@ -343,11 +351,11 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 		}
 	}
 	list = append(list, rest...)
-	p.fallbacks[part].Store(&list) // whoever is second stores the same
+	p.fallbacks[part].Store(&list) // concurrent callers store equal lists
 	return list
 }
 
-// Member returns the member of that name.
+// Member returns the member with the given ID.
 func (p *Placement) Member(id NodeID) (Member, bool) {
 	i, ok := p.index[id]
 	if !ok {
@@ -356,7 +364,7 @@ func (p *Placement) Member(id NodeID) (Member, bool) {
 	return p.Members[i], true
 }
 
-// ByNumber returns the member whose ID has that number.
+// ByNumber returns the member with the given [NodeID.Number].
 func (p *Placement) ByNumber(number uint32) (Member, bool) {
 	i, ok := p.byNumber[number]
 	if !ok {
@@ -367,9 +375,9 @@ func (p *Placement) ByNumber(number uint32) (Member, bool) {
 
 func nameHash(id NodeID) uint64 { return xxhash.Sum64String(string(id)) }
 
-// rendezvous is how much a partition likes a member (Thaler and Ravishankar, "Using name-based
-// mappings to increase hit rates", 1998): a number that looks drawn, and that nothing else about
-// the cluster enters. The mixing is that of splitmix64.
+// rendezvous returns the rendezvous hash of a partition and a member's nameHash (Thaler and
+// Ravishankar, "Using name-based mappings to increase hit rates", 1998). It is a pseudorandom score
+// that is independent of all other members. The mixing function is that of splitmix64.
 func rendezvous(part int, member uint64) uint64 {
 	h := member + uint64(part+1)*0x9e3779b97f4a7c15
 	h = (h ^ h>>30) * 0xbf58476d1ce4e5b9

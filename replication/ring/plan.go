@@ -2,18 +2,21 @@ package ring
 
 import "slices"
 
-// Plan is what a change would do, in numbers. As JSON it is part of the protocol for clients.
+// Plan summarizes the effects of a change. Its JSON encoding is part of the client protocol.
 type Plan struct {
-	Basis      uint64          `json:"basis,string"` // that the change has to name
-	Partitions int             `json:"partitions"`   // that get other owners
-	Copies     int             `json:"copies"`       // that have to be made of them, on other nodes
-	Bytes      int64           `json:"bytes"`        // of these copies, as far as sizes are known
+	Basis      uint64          `json:"basis,string"` // pass as Change.Basis to apply this plan
+	Partitions int             `json:"partitions"`   // partitions whose owners change
+	Copies     int             `json:"copies"`       // replicas to copy to other nodes
+	Bytes      int64           `json:"bytes"`        // size of those replicas, where known
 	Nodes      map[NodeID]Flow `json:"nodes,omitempty"`
-	// Crowded partitions will have two copies in one zone, though there are several zones.
+	// Crowded counts the partitions that will have two replicas in one zone, although the cluster
+	// has several zones.
 	Crowded int `json:"crowded,omitempty"`
-	// Fragile partitions take no writes at QUORUM if one node more fails while they move.
+	// Fragile counts the partitions for which one more node failure during the move would block
+	// QUORUM writes.
 	Fragile int `json:"fragile,omitempty"`
-	// Lost partitions had most of their copies on nodes that are given up: writes may be gone.
+	// Lost counts the partitions that had a majority of their replicas on dead nodes, and may have
+	// lost writes.
 	Lost int `json:"lost,omitempty"`
 	// FewerReplicas and FewerVoters are set if the change lowers these numbers. FewerZones is set
 	// if it leaves the replicas of some partitions in fewer zones.
@@ -30,7 +33,7 @@ type Reduction struct {
 	Partitions int `json:"partitions,omitempty"` // that are affected; 0 for voters
 }
 
-// add returns r with one more partition if that goes down from one number to another.
+// add returns r with one more affected partition if to is less than from. r may be nil.
 func (r *Reduction) add(from, to int) *Reduction {
 	switch {
 	case to >= from:
@@ -43,7 +46,7 @@ func (r *Reduction) add(from, to int) *Reduction {
 	return &Reduction{r.From, r.To, r.Partitions + 1}
 }
 
-// Flow is what a node gets and gives away.
+// Flow is the data that a node receives and gives up under a plan.
 type Flow struct {
 	In       int   `json:"in"` // partitions
 	Out      int   `json:"out"`
@@ -51,8 +54,8 @@ type Flow struct {
 	BytesOut int64 `json:"bytes_out"`
 }
 
-// PlanOf says what it takes to get from a topology to what a change makes of it. Nodes that join
-// count as seen alive. bytes is the size of a partition, negative if it is not known.
+// PlanOf returns the plan for the change from before to after. It assumes that joining members will
+// be seen alive. bytes returns the size of a partition, or a negative number if that is unknown.
 func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	after = after.withJoinersAdmitted()
 	p := Plan{Basis: before.basis(), Nodes: map[NodeID]Flow{}}
@@ -93,7 +96,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	return p
 }
 
-// withJoinersAdmitted returns t as it will be when all who join were seen alive.
+// withJoinersAdmitted returns t as it will be once all joining members have been seen alive.
 func (t *Topology) withJoinersAdmitted() *Topology {
 	next, isAny := t.next(), false
 	for i := range next.Members {
@@ -115,7 +118,7 @@ func (o *Ownership) target() []NodeID {
 	return o.To
 }
 
-// zonesOf counts the zones that some members are in.
+// zonesOf returns the number of distinct zones among owners.
 func (t *Topology) zonesOf(owners []NodeID) int {
 	zones := map[string]bool{}
 	for _, id := range owners {
@@ -135,7 +138,8 @@ func (t *Topology) fullMembers() (n int) {
 	return n
 }
 
-// isCrowded reports whether a partition will have two copies in one zone, of several.
+// isCrowded reports whether a partition will have two replicas in one zone, although the cluster
+// has several zones.
 func (t *Topology) isCrowded(o *Ownership) bool {
 	owners := o.target()
 	return t.zonesOf(owners) < len(owners) && slices.ContainsFunc(t.Members, func(m Member) bool {
@@ -143,7 +147,8 @@ func (t *Topology) isCrowded(o *Ownership) bool {
 	})
 }
 
-// isFragile reports whether there is a node without which a partition that moves takes no writes.
+// isFragile reports whether one more node failure can block QUORUM writes to a partition during its
+// move.
 func (t *Topology) isFragile(o *Ownership) bool {
 	for _, owners := range [][]NodeID{o.From, o.To} {
 		if len(t.notLost(owners)) <= majority(owners) {
@@ -153,14 +158,14 @@ func (t *Topology) isFragile(o *Ownership) bool {
 	return false
 }
 
-// Progress is what is left of the moves under way.
+// Progress is the remaining work of rebalancing.
 type Progress struct {
-	Partitions int   `json:"partitions"` // that are not where they are to be, or not dropped yet
-	Copies     int   `json:"copies"`
-	Bytes      int64 `json:"bytes"` // of these copies, as far as sizes are known
+	Partitions int   `json:"partitions"` // still to move, or to be deleted by former owners
+	Copies     int   `json:"copies"`     // replicas still to copy
+	Bytes      int64 `json:"bytes"`      // size of those replicas, where known
 }
 
-// Progress returns what is left to do; bytes is as for [PlanOf].
+// Progress returns the remaining work. bytes has the same meaning as for [PlanOf].
 func (t *Topology) Progress(bytes func(Partition) int64) (p Progress) {
 	for part := range Partition(Partitions) {
 		o := &t.Parts[part]

@@ -2,10 +2,11 @@ package ring
 
 import "slices"
 
-// Held says that a node holds something for an owner: for itself, or as one that stands in.
+// Held records that Node stores a write on behalf of Owner. The two are equal unless Node is a
+// fallback replica.
 type Held struct{ Node, Owner NodeID }
 
-// Placement returns what a topology says of who holds what.
+// Placement returns the placement that the topology describes, including its moves.
 func (t *Topology) Placement() (*Placement, error) {
 	p, err := newUnassigned(t.Epoch, t.Members, t.Replicas)
 	if err != nil {
@@ -23,7 +24,7 @@ func (t *Topology) Placement() (*Placement, error) {
 	return p, nil
 }
 
-// Stamp is the epoch in which the owners of a partition last changed.
+// Stamp returns the partition epoch: the epoch in which the partition's [Ownership] last changed.
 func (p *Placement) Stamp(part Partition) uint64 {
 	if p.stamps == nil {
 		return p.Epoch
@@ -31,15 +32,15 @@ func (p *Placement) Stamp(part Partition) uint64 {
 	return p.stamps[part]
 }
 
-// Move returns how a partition moves, or who has left it and not dropped it yet; nil when there is
-// nothing of that kind.
+// Move returns the ownership of a partition that has a planned or running move, or whose former
+// owners have yet to delete it. Otherwise it returns nil.
 func (p *Placement) Move(part Partition) *Ownership { return p.moves[part] }
 
-// IsMoving reports whether any partition moves, or was left by somebody who has not dropped it yet.
+// IsMoving reports whether [Placement.Move] is non-nil for any partition.
 func (p *Placement) IsMoving() bool { return len(p.moves) > 0 }
 
-// Writers returns the nodes that are to hold every write of a partition: the owners, and while it
-// moves those before and those after.
+// Writers returns the nodes that must receive every write to a partition: its owners or, during a
+// move, both its old and its new owners.
 func (p *Placement) Writers(part Partition) []NodeID {
 	if o := p.moves[part]; o != nil && o.Moving() {
 		return o.Writers()
@@ -47,18 +48,20 @@ func (p *Placement) Writers(part Partition) []NodeID {
 	return p.owners[part]
 }
 
-// Writes reports whether a member is to hold every write of a partition.
+// Writes reports whether a member is among the [Placement.Writers] of a partition.
 func (p *Placement) Writes(id NodeID, part Partition) bool {
 	return slices.Contains(p.Writers(part), id)
 }
 
-// Enough reports whether a write that is held so is acknowledged at a level, or something that was
-// found can be read at it, and which nodes count for that: of the owners as many as the level asks
-// for, and while the partition moves as many of those after the move as well. A node counts once,
-// and so does an owner, for whoever comes first in holds: who stood in for an owner that answers
-// late soon forgets its copy.
+// Enough reports whether holds is a quorum at level l, so that a write may be acknowledged or a
+// read may return what it found. It also returns the nodes that count.
+//
+// During a move, the level must be met among both the old and the new owners, so that a read sees
+// the write whichever of the two it uses. Within each list, every node and every owner counts at
+// most once, for its first entry in holds. In particular, a slow owner and its fallback replica
+// count as one, because the fallback replica deletes its copy after handoff.
 func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
-	// Short enough to be inlined: the list is on the stack of a caller that does not keep it.
+	// This wrapper is inlined, so the slice stays on the stack if the caller does not retain it.
 	return p.enough(make([]NodeID, 0, 4), part, l, holds)
 }
 
@@ -71,7 +74,8 @@ func (p *Placement) enough(nodes []NodeID, part Partition, l Level, holds []Held
 	return countReplicas(nodes, p.owners[part], l, holds)
 }
 
-// countReplicas adds the nodes that count for a list of owners, and reports whether they are enough.
+// countReplicas appends to nodes those that count for one list of owners, and reports whether they
+// meet level l. A list that is shorter than l requires is satisfied by all of its owners.
 func countReplicas(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, bool) {
 	var space [MaxReplicas]Held
 	counted := space[:0]

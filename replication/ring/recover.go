@@ -5,25 +5,25 @@ import (
 	"strings"
 )
 
-// Fork is where a line of topologies left the one before it.
+// Fork identifies the topology from which a forced recovery started a new generation.
 type Fork struct {
-	Line uint64 // the one before
-	Turn uint64 // its last one that this line goes on from
+	Line uint64 // the previous generation
+	Turn uint64 // the Turn in that generation from which the new one continues
 }
 
-// Recovery says how a cluster goes on when most voters of its register are lost.
+// Recovery holds the parameters of a forced recovery after the loss of a majority of the voters.
 type Recovery struct {
-	Line       uint64              // greater than that of any topology before
-	Dead       []NodeID            // members that will not come back
-	Disk       func(NodeID) uint64 // the number of the disk that each of the others has
-	AcceptLoss bool                // what only dead nodes held is lost
-	Basis      uint64              // as that of a Change
+	Line       uint64              // the new generation; higher than all earlier ones
+	Dead       []NodeID            // members to declare dead
+	Disk       func(NodeID) uint64 // returns the current disk ID of each other member
+	AcceptLoss bool                // allow losing a majority of a partition's replicas
+	Basis      uint64              // see Change.Basis
 }
 
-// Recover returns the first topology of another line. There may be voters left of the line before
-// that have more chosen, so the lines are told apart by their numbers: nodes of different lines do
-// not talk to each other, and a node follows to a line only if it knows nothing that this does not
-// begin from: see [Topology.Follows].
+// Recover returns the first topology of a new generation (Line). Surviving voters of the old
+// generation may still choose further topologies, so the generations must stay separate. Nodes of
+// different generations do not communicate, and a node switches to a new generation only if that
+// includes everything that the node knows; see [Topology.Follows].
 func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
@@ -41,7 +41,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	}
 	next.Members = slices.DeleteFunc(next.Members, func(m Member) bool {
 		at, _ := t.member(m.ID)
-		return m.State == Lost && t.Members[at].State == Joining // it never had anything
+		return m.State == Lost && t.Members[at].State == Joining // it never held data
 	})
 	isCopy := true // no member still has the disk that the topology names
 	for i := range next.Members {
@@ -70,8 +70,9 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	return next, next.replan("", "")
 }
 
-// Follows reports whether a node that knows o, and nothing later, can go on with t. All lines go on
-// from what the cluster was founded with.
+// Follows reports whether a node whose latest topology is o may apply t. Within a generation, t
+// must be newer. Otherwise t must have forked from the generation of o, at o or later. Every
+// generation follows the bootstrap topology.
 func (t *Topology) Follows(o *Topology) bool {
 	if t.Line == o.Line {
 		return t.Turn > o.Turn

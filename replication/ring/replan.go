@@ -2,10 +2,12 @@ package ring
 
 import "slices"
 
-// replan chooses the owners of all partitions anew: as balanced as from scratch, with as little to
-// copy as that allows. What is being copied already goes on; where that does not lead to the owners
-// that are chosen, Replan says so, and it is done again at the end. The places of old, if that is
-// one, go to by.
+// replan recomputes the owners of all partitions, and plans the necessary moves. The result is as
+// balanced as a placement from scratch, and copies close to the minimum. If old is not empty, by
+// inherits its replicas before balancing.
+//
+// Moves in progress continue unchanged. If one of them does not lead to the computed owners, replan
+// sets Replan, so that Steer plans again after they have finished.
 func (t *Topology) replan(old, by NodeID) error {
 	before := func(part Partition) []NodeID {
 		owners := t.Parts[part].committedOwners()
@@ -40,11 +42,12 @@ func (t *Topology) replan(old, by NodeID) error {
 	return nil
 }
 
-// dataMembers returns the members that partitions are shared out to, and how many copies each has.
+// dataMembers returns the members that receive partitions, and the effective replication factor.
 //
-// With fewer members than copies wanted there are as many copies as tolerate a failure best, an odd
-// number: of two copies a majority is both, so the second would only add a node that may fail. But
-// no copy that exists is given up for that. As long as there is a single one it stays where it is.
+// With fewer full members than Replicas, the factor is the largest odd number that fits, because an
+// even number tolerates no more failures and needs a larger majority. However, it is never lowered
+// below the number of replicas that exist on full members. With a single replica, the data stays on
+// the members that have it, and the others are standby nodes.
 func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Member, n int) {
 	for _, m := range t.Members {
 		if m.State == Full {
@@ -72,8 +75,8 @@ func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Membe
 	return members, n
 }
 
-// cancelInvalidMoves takes back what is being copied where a member is among the owners that is to hold
-// nothing any more.
+// cancelInvalidMoves cancels the moves in phase Copying whose new owners include a member that is
+// no longer Full.
 func (t *Topology) cancelInvalidMoves() {
 	for part := range t.Parts {
 		o := &t.Parts[part]
@@ -87,7 +90,8 @@ func (t *Topology) cancelInvalidMoves() {
 	}
 }
 
-// cancelMove ends a move that has not switched over. Who was to come drops what it has.
+// cancelMove cancels a move that has not reached Switching. Incoming owners that may have received
+// data are listed in Left, so that they delete it.
 func (t *Topology) cancelMove(o *Ownership) {
 	left := o.Left
 	if o.Phase == Copying {

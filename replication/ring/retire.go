@@ -7,7 +7,7 @@ func (t *Topology) drain(c Change) error {
 	switch {
 	case err != nil:
 		return err
-	case m.State == Joining || m.State == Draining: // it holds nothing, or is told already
+	case m.State == Joining || m.State == Draining: // it holds no data, or is already draining
 		m.State = Draining
 		return nil
 	}
@@ -27,8 +27,8 @@ func (t *Topology) remove(c Change) error {
 	return t.decommission(m, Leaving, false, "")
 }
 
-// replace gives the places of a member to a node that holds nothing, which may join with that. It
-// need not be seen alive first: the moves wait for it.
+// replace gives the partitions of c.Node to c.By, which must hold no data and joins if it is not a
+// member. c.By need not have been seen alive, because the moves wait for it.
 func (t *Topology) replace(c Change) error {
 	old, err := t.findMember(c.Node)
 	switch {
@@ -58,7 +58,7 @@ func (t *Topology) replace(c Change) error {
 		return refusef("%s cannot replace %s: the replacement must be a node that stores no data "+
 			"yet", c.By, c.Node)
 	}
-	old, _ = t.findMember(c.Node) // it is elsewhere when another has joined
+	old, _ = t.findMember(c.Node) // join may have inserted a member, which invalidates the pointer
 	by.State, by.Weight = Full, old.Weight
 	if c.Dead || old.State == Lost {
 		return t.decommission(old, Lost, c.AcceptLoss, c.By)
@@ -66,7 +66,7 @@ func (t *Topology) replace(c Change) error {
 	return t.decommission(old, Leaving, false, c.By)
 }
 
-// holds reports whether a node has, or may have, anything of a partition.
+// holds reports whether a node has, or may have, data of any partition.
 func (t *Topology) holds(id NodeID) bool {
 	return slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
 		return slices.Contains(o.From, id) || slices.Contains(o.Left, id) ||
@@ -74,9 +74,10 @@ func (t *Topology) holds(id NodeID) bool {
 	})
 }
 
-// decommission lets others take the share of a member; by, if that is one, exactly its places.
+// decommission puts m into the given state and plans the moves of its partitions to other members.
+// If by is not empty, that member inherits them. A joining member is removed immediately.
 func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, by NodeID) error {
-	if m.State == Joining { // it never had anything
+	if m.State == Joining { // it never held data
 		id := m.ID
 		t.Members = slices.DeleteFunc(t.Members, func(m Member) bool { return m.ID == id })
 		return nil
@@ -101,7 +102,8 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 	return t.replan(m.ID, by)
 }
 
-// countMajorityLost counts the partitions of which a majority of the owners was given up.
+// countMajorityLost returns the number of partitions in which a majority of the owners was declared
+// dead.
 func (t *Topology) countMajorityLost() (n int) {
 	for part := range t.Parts {
 		owners := t.Parts[part].Readers()

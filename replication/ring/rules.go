@@ -12,24 +12,26 @@ import (
 	"kvd/replication/version"
 )
 
-// Rules say what becomes of the writes of each key. A key is in the bucket that its name begins
-// with, up to the first slash; a key without a slash is in the bucket without a name. What has no
-// rule keeps siblings. In words a rule is NAME=siblings, NAME=lww or NAME=linearizable, with commas
-// between two; NAME=siblings>linearizable is that of a bucket on its way from one to the other.
+// Rules maps buckets to their conflict resolution policies. The bucket of a key is the part before
+// its first slash. A key without a slash is in the bucket with the empty name. A bucket without a
+// rule keeps siblings.
 //
-// Rules are not changed once made. The zero Rules have none.
+// As text, rules are a comma-separated list of NAME=siblings, NAME=lww or NAME=linearizable. The
+// form NAME=siblings>linearizable denotes a bucket that is changing its policy.
+//
+// Rules are immutable. The zero value has no rules.
 type Rules struct{ of map[string]Rule }
 
-// Rule is that of one bucket.
+// Rule is the rule of one bucket.
 type Rule struct {
-	Policy version.Policy // as long as the bucket does not change
-	Next   version.Policy // what it is to be; Policy if it does not change
+	Policy version.Policy // the current policy
+	Next   version.Policy // the policy after a pending change; otherwise equal to Policy
 }
 
-// Steady is the rule of a bucket that stays as it is.
+// Steady returns the rule for a bucket with policy p and no pending change.
 func Steady(p version.Policy) Rule { return Rule{p, p} }
 
-// Changes reports whether the bucket is on its way to another policy. It takes nothing meanwhile.
+// Changes reports whether the bucket is changing its policy. It accepts no writes in the meantime.
 func (r Rule) Changes() bool { return r.Policy != r.Next }
 
 func (r Rule) String() string {
@@ -39,7 +41,7 @@ func (r Rule) String() string {
 	return r.Policy.String()
 }
 
-// RulesError says what is wrong with a rule, or with the name of a bucket.
+// RulesError reports an invalid rule or bucket name.
 type RulesError struct{ Item, Reason string }
 
 func (e *RulesError) Error() string {
@@ -49,7 +51,7 @@ func (e *RulesError) Error() string {
 
 const reasonSyntax = "must be NAME=lww, NAME=siblings or NAME=linearizable"
 
-// ParseRules reads rules in words. The last one of a bucket counts.
+// ParseRules parses the text form of [Rules]. If a bucket has several rules, the last one applies.
 func ParseRules(spec string) (Rules, error) {
 	r := Rules{make(map[string]Rule)}
 	for item := range strings.SplitSeq(spec, ",") {
@@ -77,7 +79,7 @@ func ParseRules(spec string) (Rules, error) {
 const reasonSlash = "a bucket name is the part of a key before the first slash, and cannot " +
 	"contain a slash"
 
-// CheckBucket refuses a name that no rule can have. It fails with a [*RulesError].
+// CheckBucket returns a [*RulesError] if name is not a valid bucket name.
 func CheckBucket(name string) error {
 	isHidden := func(r rune) bool { return !unicode.IsPrint(r) || r == utf8.RuneError }
 	switch {
@@ -92,10 +94,11 @@ func CheckBucket(name string) error {
 	return nil
 }
 
-// BucketOf returns the name of the bucket that a key is in.
+// BucketOf returns the name of the bucket that contains key.
 func BucketOf(key []byte) []byte { return key[:max(0, bytes.IndexByte(key, '/'))] }
 
-// Of returns what becomes of the writes of a key. ok is false if its bucket has no rule.
+// Of returns the policy for a key, which is [version.Closed] while its bucket changes. ok is false
+// if the bucket has no rule.
 func (r Rules) Of(key []byte) (p version.Policy, ok bool) {
 	if len(r.of) == 0 {
 		return version.KeepSiblings, false
@@ -107,10 +110,10 @@ func (r Rules) Of(key []byte) (p version.Policy, ok bool) {
 	return rule.Policy, ok
 }
 
-// Rule returns that of one bucket.
+// Rule returns the rule of a bucket.
 func (r Rules) Rule(bucket string) Rule { return r.of[bucket] }
 
-// With returns the rules with another one for a bucket.
+// With returns a copy of r in which bucket has the given rule.
 func (r Rules) With(bucket string, rule Rule) Rules {
 	of := maps.Clone(r.of)
 	if of == nil {
@@ -120,7 +123,7 @@ func (r Rules) With(bucket string, rule Rule) Rules {
 	return Rules{of}
 }
 
-// Buckets are the names of those that do not simply keep siblings, sorted.
+// Buckets returns the sorted names of the buckets whose rule is not the default.
 func (r Rules) Buckets() (names []string) {
 	for _, name := range slices.Sorted(maps.Keys(r.of)) {
 		if r.of[name] != Steady(version.KeepSiblings) {
@@ -130,7 +133,8 @@ func (r Rules) Buckets() (names []string) {
 	return names
 }
 
-// WayOut says where conditions and counters can be relied on.
+// WayOut returns advice for a user who needs conditional writes or counters: which linearizable
+// bucket to use, or how to create one.
 func (r Rules) WayOut() string {
 	if Features < Linearizable {
 		return errLinearizableUnsupported.Error()
@@ -144,7 +148,7 @@ func (r Rules) WayOut() string {
 	return "create one with: kvd bucket set NAME linearizable"
 }
 
-// String says it in words, and the same of all that mean the same.
+// String returns the canonical text form, which is the same for equivalent rules.
 func (r Rules) String() string {
 	var items []string
 	for _, name := range r.Buckets() {
@@ -153,7 +157,8 @@ func (r Rules) String() string {
 	return strings.Join(items, ",")
 }
 
-// Digest is the same for all rules that mean the same, and 0 if there are none.
+// Digest returns a hash that is the same for equivalent rules, and 0 if all buckets have the
+// default rule.
 func (r Rules) Digest() uint64 {
 	items := r.Buckets()
 	for i, name := range items {
@@ -164,5 +169,5 @@ func (r Rules) Digest() uint64 {
 	if len(items) == 0 {
 		return 0
 	}
-	return KeyHash([]byte(strings.Join(items, "/"))) // which is in no item
+	return KeyHash([]byte(strings.Join(items, "/"))) // no item contains a slash
 }

@@ -1,29 +1,32 @@
 package ring
 
-// shares is how many replicas and first places each member should have. All of it is arithmetic on
-// integers: floating point would not give the same on every machine.
+// shares holds the target numbers of replicas and first ownerships for each member. It uses only
+// integer arithmetic, because floating-point results can differ between machines and all nodes must
+// compute the same placement.
 type shares struct {
 	*claims
-	replicas []int // of each member
-	firsts   []int
+	replicas []int // target number of replicas of each member
+	firsts   []int // target number of first ownerships of each member
 
-	zoneOf       []int // of each member
-	zoneReplicas []int // of each zone: the sum over its members
+	zoneOf       []int // zone index of each member
+	zoneReplicas []int // sum of replicas over the members of each zone
 
-	// A partition has between lower and upper replicas in each zone; they differ by one at most.
-	// Beyond the lower bounds it has extras replicas, each in another zone.
+	// Each partition has between lower[z] and upper[z] replicas in zone z, and the two bounds
+	// differ by at most one. It has extras replicas beyond the lower bounds, each in a different
+	// zone.
 	lower, upper []int
 	extras       int
 }
 
-// computeShares computes the shares of the members, which are in an order that all agree on.
+// computeShares computes the shares for n replicas. All nodes must pass the members in the same
+// order.
 func computeShares(members []Member, n int) *shares {
 	s := &shares{claims: newClaims(members)}
 	s.replicas, s.firsts = make([]int, len(members)), make([]int, len(members))
 	s.divideZones(members, n)
 
-	// A polymatroid: giving seats away one by one to the best claim that the bounds admit is
-	// optimal, once the lower bounds are met.
+	// The constraints form a polymatroid. Once the lower bounds are met, it is therefore optimal to
+	// give each replica in turn to the member with the best claim that the bounds allow.
 	s.zoneReplicas = make([]int, len(s.lower))
 	give := func(count int, open func(i int) bool) {
 		for ; count > 0; count-- {
@@ -50,9 +53,9 @@ func computeShares(members []Member, n int) *shares {
 	return s
 }
 
-// divideZones says how many of n replicas a partition has in each zone: as if they were dealt out
-// zone by zone, round after round, skipping the zones that have no member left. Whoever gets one
-// in the last round is left open.
+// divideZones computes the bounds on a partition's replicas in each zone. It deals n replicas to
+// the zones round-robin, and skips a zone once all of its members have one. The bounds leave open
+// which zones receive a replica in the last round.
 func (s *shares) divideZones(members []Member, n int) {
 	number := map[string]int{}
 	var sizes []int
@@ -79,10 +82,10 @@ func (s *shares) divideZones(members []Member, n int) {
 	}
 }
 
-// claims compares what members have a right to.
+// claims apportions seats, which are replicas or first ownerships, to members by weight.
 type claims struct {
 	weights []uint64
-	hashes  []uint64 // of the names: who comes first among equals
+	hashes  []uint64 // hashes of the node IDs, to break ties
 }
 
 func newClaims(members []Member) *claims {
@@ -94,15 +97,16 @@ func newClaims(members []Member) *claims {
 	return c
 }
 
-// weaker reports whether x has less of a right to the last of its seats than y to one more.
+// weaker reports whether the claim of x to the last of its seats is weaker than the claim of y to
+// one more seat.
 func (c *claims) weaker(x, seatsX, y, seatsY int) bool {
 	return c.weights[x]*uint64(2*seatsY+1) < c.weights[y]*uint64(2*seatsX-1)
 }
 
-// best returns the member with the best claim to one seat more, among those that are open to it:
-// the one with the most weight for the seats it would have, the last counted half (Webster, 1832).
-// Of the methods without bias this is the one under which a new member takes seats from others but
-// never makes them exchange any. There must be an open one.
+// best returns the member with the best claim to one more seat, among those for which open returns
+// true. There must be at least one. It maximizes weight / (seats + 1/2), which is Webster's method
+// (1832). This is the unbiased method under which a new member takes seats from the others but
+// never causes them to exchange seats.
 func (c *claims) best(seats []int, open func(i int) bool) int {
 	best := -1
 	var weight, halves uint64

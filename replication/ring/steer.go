@@ -6,30 +6,36 @@ import (
 	"slices"
 )
 
-// View is what the steward knows of the members. Whatever it does not know for sure is false or 0.
+// View is the rebalance coordinator's knowledge of the members. When a fact is unknown, each
+// function must return the value that makes Steer wait: normally false or 0.
 type View struct {
 	Alive      func(NodeID) bool
-	Down       func(NodeID) bool   // for sure, not only silent for a moment
-	Stored     func(NodeID) uint64 // the last epoch that the member says it has stored
-	KeepsHints func(NodeID) bool   // as the member says since it stored that epoch
-	Votes      func(NodeID) bool   // a voter of the register, or one before the last change of them
-	// Covered and Dropped are reports that name the partition's present stamp, of the disk that the
-	// member has: who holds all that whom held; who has dropped the partition.
+	Down       func(NodeID) bool   // confirmed down, not merely suspect
+	Stored     func(NodeID) uint64 // last epoch that the member reports as durable
+	KeepsHints func(NodeID) bool   // has pending hints as of that epoch; true if unknown
+	Votes      func(NodeID) bool   // is a current voter, or a previous one during a voter change
+	// Covered reports whether who has streamed all of whom's data of the partition (see [Duty]),
+	// and Dropped whether who has deleted the partition. Only reports for the current partition
+	// epoch and from the member's current disk may count.
 	Covered func(part Partition, who, whom NodeID) bool
 	Dropped func(part Partition, who NodeID) bool
-	Faulty  func(part Partition, who NodeID) NodeID // whose store keeps who from copying it
-	Bytes   func(Partition) int64                   // negative if not known
+	// Faulty returns the node whose storage errors keep who from receiving or deleting the
+	// partition.
+	Faulty func(part Partition, who NodeID) NodeID
+	Bytes  func(Partition) int64 // size of the partition; negative if unknown
 }
 
-// How much may move at once, into a node and out of it: some partitions, or more while they are
-// small. So an empty cluster takes a node in within seconds, and a full one is not choked.
+// Limits on the concurrent moves into and out of each node. A move may start if either limit allows
+// it. Many small partitions can therefore move at once, so that a node joins an empty cluster
+// within seconds, while large partitions do not overload the nodes.
 const (
 	maxConcurrentMoves = 2
 	maxConcurrentBytes = 256 << 20
 )
 
-// Steer returns the topology in which all steps are taken that are due. If there are none it
-// returns nil, and why the first move that waits does so, in words for people; "" if nothing moves.
+// Steer returns the topology after all rebalancing steps whose preconditions hold. If there is no
+// such step, next is nil and why tells the operator what rebalancing is waiting for. why is empty
+// if there is nothing to rebalance.
 func Steer(t *Topology, v View) (next *Topology, why string) {
 	if t.Paused {
 		resumed := *t
@@ -56,18 +62,19 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 	return nil, ""
 }
 
+// rebalancer holds the state of one call of Steer.
 type rebalancer struct {
 	View
 	t       *Topology
-	next    *Topology              // nil as long as nothing is due
-	waits   [numWaitReasons]string // the first reason of each kind
+	next    *Topology              // nil until a step is taken
+	waits   [numWaitReasons]string // the first message for each wait reason
 	in, out map[NodeID]load
 
 	restoring map[NodeID]bool // nodes that restore replicas, or are about to
 	isStuck   bool            // a copy waits for a node that is down or whose store fails
 }
 
-// mutableNext returns the next topology, to take a step in.
+// mutableNext returns the next topology, which it creates on first use.
 func (s *rebalancer) mutableNext() *Topology {
 	if s.next == nil {
 		s.next = s.t.next()
@@ -80,7 +87,8 @@ type load struct {
 	bytes int64
 }
 
-// What moves wait for: what needs somebody's help, then the nearest to its end first.
+// Reasons for waiting, in the order in which Steer prefers to report them. A problem that needs the
+// operator comes first, followed by the moves that are closest to completion.
 const (
 	waitsForStore = iota
 	waitsToSwitch
@@ -99,8 +107,8 @@ func (s *rebalancer) wait(reason int, format string, args ...any) {
 	}
 }
 
-// admitJoiners gives a share to those who join and are alive, and chooses owners anew when all moves
-// have ended that were under way when that was done last.
+// admitJoiners promotes the joining members that are alive to Full, and replans to give them their
+// shares. It also replans if Replan is set and no move is in progress any more.
 func (s *rebalancer) admitJoiners() {
 	for i, m := range s.t.Members {
 		if m.State == Joining && s.Alive(m.ID) {
@@ -118,7 +126,8 @@ func (s *rebalancer) admitJoiners() {
 	}
 }
 
-// advanceMoves takes the step of each partition that is due. Those that have lost a copy begin first.
+// advanceMoves advances each partition by at most one step. It counts the load of the moves in
+// progress before it starts planned ones.
 func (s *rebalancer) advanceMoves() {
 	var wait []Partition
 	for part := range Partition(Partitions) {
@@ -140,9 +149,10 @@ func (s *rebalancer) advanceMoves() {
 	s.startMoves(wait)
 }
 
-// startMoves starts the planned moves that there is room for. Restoring replicas goes before
-// rebalancing: a node that has replicas to restore, as source or target, begins no other move. That
-// holds only while no move is stuck, since restores may be queued behind it indefinitely.
+// startMoves starts the planned moves that fit within the concurrency limits. Restoring replicas
+// takes priority over rebalancing: a node that has replicas to restore, as source or target, starts
+// no other move. The priority is suspended while a move is stuck, because restores may be queued
+// behind that move indefinitely.
 func (s *rebalancer) startMoves(planned []Partition) {
 	missing := func(part Partition) int { return s.t.Parts[part].Missing(s.t.isLost) }
 	slices.SortStableFunc(planned, func(a, b Partition) int { return missing(b) - missing(a) })
@@ -181,7 +191,7 @@ func (s *rebalancer) busyWith(o *Ownership) []NodeID {
 	return slices.Concat(s.sources(o), without(o.To, o.From))
 }
 
-// firstDown returns the first node of lists that is not alive, and not lost either.
+// firstDown returns the first node in lists that is neither alive nor declared dead, or "".
 func (s *rebalancer) firstDown(lists ...[]NodeID) NodeID {
 	for _, id := range slices.Concat(lists...) {
 		if !s.Alive(id) && !s.t.isLost(id) {
@@ -191,8 +201,8 @@ func (s *rebalancer) firstDown(lists ...[]NodeID) NodeID {
 	return ""
 }
 
-// reserve reports whether the nodes that a partition moves between have room for one move more,
-// and counts it if so, or in any case.
+// reserve adds a move to the load of its sources and targets if all of them have capacity for it,
+// or if force is set. It reports whether it did. A partition of unknown size counts as large.
 func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 	size := s.Bytes(part)
 	if size < 0 {
@@ -215,7 +225,8 @@ func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 	return true
 }
 
-// sources returns who gives most of what is copied: those who leave, else the first owner.
+// sources returns the nodes that send most of the data of a move: the outgoing owners or, if none
+// remains, the first owner that was not declared dead.
 func (s *rebalancer) sources(o *Ownership) []NodeID {
 	if outgoing := s.t.notLost(without(o.From, o.To)); len(outgoing) > 0 {
 		return outgoing
@@ -224,12 +235,13 @@ func (s *rebalancer) sources(o *Ownership) []NodeID {
 	return stay[:min(1, len(stay))]
 }
 
-// step takes a partition that does not wait to be copied one step on, if that is due.
+// step returns the next state of a partition, and whether the preconditions for that state hold.
+// startMoves handles the transition from Planned to Copying.
 func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue bool) {
 	next = *o
 	switch o.Phase {
 	case Copying:
-		if s.isBlocked(o) { // no write would succeed: it is begun anew when they are back
+		if s.isBlocked(o) { // suspend the move to keep writes available; it restarts later
 			next.Phase, next.Left = Planned, without(o.To, o.From)
 			return next, true
 		}
@@ -262,7 +274,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 	return next, true
 }
 
-// waitForCopy notes why a duty is not done.
+// waitForCopy records why the duty d is not done.
 func (s *rebalancer) waitForCopy(part Partition, o *Ownership, d *Duty) {
 	faulty := s.Faulty(part, d.Who)
 	s.isStuck = s.isStuck || faulty != "" || s.firstDown(d.Whom, []NodeID{d.Who}) != ""
@@ -279,8 +291,9 @@ func (s *rebalancer) waitForCopy(part Partition, o *Ownership, d *Duty) {
 	s.wait(waitsToCopy, "%s has yet to receive partition %d%s", d.Who, part, s.downSuffix(d.Who))
 }
 
-// isBlocked reports whether too many are down for writes of a partition that is being copied, and
-// not too many for writes that its old owners take alone. What was copied is lost then.
+// isBlocked reports whether a move is the only reason why QUORUM writes fail: a majority of the old
+// owners is up, but no majority of the new owners. Suspending such a move discards the data that it
+// has copied.
 func (s *rebalancer) isBlocked(o *Ownership) bool {
 	isUp := func(id NodeID) bool { return !s.Down(id) && !s.t.isLost(id) }
 	return !atLeast(o.To, isUp, majority(o.To)) && atLeast(o.From, isUp, majority(o.From))
@@ -293,8 +306,9 @@ func (s *rebalancer) downSuffix(id NodeID) string {
 	return ", but is down"
 }
 
-// removeDeparted lets members go that are to leave and hold nothing. One that was not given up has to know
-// that it leaves, and so stands in for nobody any more, and to have handed over what it kept.
+// removeDeparted removes the leaving and dead members that hold no data and are not voters. A
+// leaving member must also have stored the current epoch, so that it no longer acts as a fallback
+// replica, and must have delivered its hints. Otherwise it could leave with an acknowledged write.
 func (s *rebalancer) removeDeparted() {
 	for _, m := range s.t.Members {
 		switch {
@@ -320,12 +334,13 @@ func (s *rebalancer) removeDeparted() {
 	}
 }
 
-// cannotDrop reports whether all that is left for a member to do is to delete partitions that their
-// owners have taken over completely, and its store refuses that: its disk is full, typically. Such
-// a member can be removed with the data on its disk, because only an empty disk may join again.
+// cannotDrop reports whether a member's only remaining task is to delete partitions that their
+// owners have fully streamed, and its storage fails to do so, typically because the disk is full.
+// Such a member can safely be removed with the data on its disk, because only an empty disk may
+// rejoin.
 func (s *rebalancer) cannotDrop(id NodeID) bool {
 	if s.next != nil {
-		return false // reports are about the stamps of s.t
+		return false // the reports refer to the partition epochs in s.t
 	}
 	fails := false
 	for part := range Partition(Partitions) {

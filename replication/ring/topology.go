@@ -5,52 +5,53 @@ import (
 	"slices"
 )
 
-// Topology says who is a member of a cluster and who holds each partition, also while partitions
-// move. There is one for each cluster, changed only by compare-and-set: see package register. A
-// Topology is not changed once made.
+// Topology records the members of a cluster, the owners of each partition, and the moves in
+// progress. The cluster replaces its topology only by compare-and-set; see package register. A
+// Topology is immutable once it has been published.
 type Topology struct {
-	Turn     uint64 // counts the values of the register
-	Epoch    uint64 // the turn in which members or owners last changed: what nodes act on
-	Line     uint64 // other than 0 after a recovery: see [Topology.Recover]
-	Fork     Fork   // where this line began; zero in the first one
-	Birth    uint64 // the identity of the cluster, for contexts and messages; never changes
-	Level    uint64 // of features: what every member can read
-	Replicas int    // wanted; with fewer full members a partition has as many as there are
-	Buckets  string // what becomes of concurrent writes, as --buckets says it
-	Paused   bool   // no step of a move is taken
-	Replan   bool   // moves were under way when owners were last chosen: do it again at their end
+	Turn     uint64 // version of the register value; increases with every change
+	Epoch    uint64 // Turn of the last change that nodes must act on
+	Line     uint64 // generation: nonzero after a forced recovery; see [Topology.Recover]
+	Fork     Fork   // origin of this generation; zero in the first generation
+	Birth    uint64 // cluster ID, used in causal contexts and messages; never changes
+	Level    uint64 // feature level, which every member supports
+	Replicas int    // target replication factor; too few full members means fewer replicas
+	Buckets  string // bucket rules, in the syntax of [ParseRules]
+	Paused   bool   // rebalancing is paused
+	Replan   bool   // moves in progress differ from the last plan; plan again when they finish
 	Settings Settings
 	Members  []Member
 	Parts    [Partitions]Ownership
 }
 
-// MemberState says what a member is to hold.
+// MemberState is the lifecycle state of a member, which determines whether it receives data.
 type MemberState uint8
 
 const (
-	Full     MemberState = iota // its share
-	Joining                     // nothing yet: it has not been seen alive
-	Draining                    // nothing any more, and it stands in for nobody
-	Lost                        // given up: it is asked for nothing, and not let in
-	Leaving                     // as Draining, and it is forgotten when it holds nothing
+	Full     MemberState = iota // owns its share of the partitions
+	Joining                     // owns nothing, because it has not been seen alive yet
+	Draining                    // gives up its partitions, and is not a fallback replica
+	Lost                        // declared dead: not contacted, and not admitted
+	Leaving                     // like Draining, but is removed once it holds no data
 )
 
-// Phase is how far a partition has moved from its owners to others.
+// Phase is the stage of a partition's move from its old owners to its new owners.
 type Phase uint8
 
 const (
-	Rest      Phase = iota // it does not move
-	Planned                // it will: all is as at rest
-	Copying                // written to both lists, read from the old owners
-	Switching              // written to both lists, read from the new owners
+	Rest      Phase = iota // no move
+	Planned                // not started; reads and writes use the old owners
+	Copying                // writes go to the old and new owners, reads to the old owners
+	Switching              // writes go to the old and new owners, reads to the new owners
 )
 
-// Found returns the first topology of a cluster: each node makes the same of the same list. The
-// caller sets Replicas if more copies are wanted as soon as there are the members for them.
+// Found returns the bootstrap topology of a cluster. It is deterministic, so all nodes derive the
+// same topology from the same member list. The caller may raise Replicas, which takes effect once
+// there are enough members.
 func Found(p *Placement, birth uint64, buckets string) *Topology {
 	t := &Topology{Turn: 1, Epoch: 1, Birth: birth, Replicas: p.N, Buckets: buckets,
 		Members: slices.Clone(p.Members)}
-	for i := range t.Members { // a list says nothing of them
+	for i := range t.Members { // a member list specifies neither state nor disk
 		t.Members[i].State, t.Members[i].Disk = Full, 0
 	}
 	for part := range t.Parts {
@@ -64,7 +65,8 @@ func Found(p *Placement, birth uint64, buckets string) *Topology {
 	return t
 }
 
-// next returns a copy to make the topology of the next turn of, in which members or owners change.
+// next returns a mutable copy of t with the next Turn and a new Epoch. The node lists in Parts are
+// still shared with t, and must be replaced rather than modified.
 func (t *Topology) next() *Topology {
 	next := *t
 	next.Turn++
@@ -72,14 +74,14 @@ func (t *Topology) next() *Topology {
 	return &next
 }
 
-// member returns the place of a member in Members, and whether there is one of that name.
+// member returns the index of id in Members. If ok is false, at is the insertion point.
 func (t *Topology) member(id NodeID) (at int, ok bool) {
 	return slices.BinarySearchFunc(t.Members, id, func(m Member, id NodeID) int {
 		return cmp.Compare(m.ID, id)
 	})
 }
 
-// isLost reports whether a node was given up, or is no member.
+// isLost reports whether a node was declared dead or is not a member.
 func (t *Topology) isLost(id NodeID) bool {
 	at, isMember := t.member(id)
 	return !isMember || t.Members[at].State == Lost
@@ -89,16 +91,17 @@ func (t *Topology) notLost(nodes []NodeID) []NodeID {
 	return filter(nodes, func(id NodeID) bool { return !t.isLost(id) })
 }
 
-// Ownership says who holds a partition.
+// Ownership records the owners of a partition and the state of its move.
 type Ownership struct {
-	Since uint64   // the stamp: the epoch in which anything here last changed
-	From  []NodeID // the owners, in the order in which they are asked; those before, while it moves
-	To    []NodeID // the owners after the move; nil at rest
+	Since uint64   // partition epoch: the Epoch in which this Ownership last changed
+	From  []NodeID // the owners in preference order; during a move, the old owners
+	To    []NodeID // the new owners; nil in phase Rest
 	Phase Phase
-	Left  []NodeID // were owners, or were to be, and have not dropped the partition yet
+	Left  []NodeID // former owners and cancelled targets that have yet to delete their data
 }
 
-// committedOwners returns the owners that there will be when what cannot be taken back is done.
+// committedOwners returns the owners after the move in progress, if any, has finished. It ignores a
+// move that is only planned, because planning may still change it.
 func (o *Ownership) committedOwners() []NodeID {
 	if o.Moving() {
 		return o.To
@@ -106,7 +109,7 @@ func (o *Ownership) committedOwners() []NodeID {
 	return o.From
 }
 
-// Moving reports whether writes go to both lists.
+// Moving reports whether a move is in progress, so that writes go to both From and To.
 func (o *Ownership) Moving() bool { return o.Phase == Copying || o.Phase == Switching }
 
 // Missing returns the number of replicas that the move restores: those on lost nodes, or those that
@@ -121,12 +124,12 @@ func (o *Ownership) Missing(lost func(NodeID) bool) int {
 	return max(missing, 0)
 }
 
-// Stays reports whether a node is an owner before and after the move.
+// Stays reports whether a node is an owner both before and after the move.
 func (o *Ownership) Stays(id NodeID) bool {
 	return slices.Contains(o.From, id) && slices.Contains(o.To, id)
 }
 
-// Readers are the owners that reads ask and that coordinate writes.
+// Readers returns the owners that serve reads and coordinate writes.
 func (o *Ownership) Readers() []NodeID {
 	if o.Phase == Switching {
 		return o.To
@@ -134,7 +137,7 @@ func (o *Ownership) Readers() []NodeID {
 	return o.From
 }
 
-// Writers are the nodes that are to hold every write.
+// Writers returns the nodes that must receive every write, starting with the Readers.
 func (o *Ownership) Writers() []NodeID {
 	if !o.Moving() {
 		return o.From

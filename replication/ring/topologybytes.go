@@ -11,8 +11,8 @@ import (
 	"kvd/replication/fields"
 )
 
-// A topology in bytes. Numbers are uvarints in their shortest form unless said otherwise, numbers
-// of fixed size little endian, fields their length and their bytes:
+// Encoding of a topology. Numbers are minimal uvarints unless a size is given, fixed-size numbers
+// are little-endian, and a field is a length followed by that many bytes:
 //
 //	format u8 | flags u8 (1: paused, 2: replan) | line u64
 //	unless line is 0: the line before u64 | its last turn
@@ -23,11 +23,12 @@ import (
 //	1024 × partition: since | phase u8 | from | to | left
 //	xxhash64 of all before, u64
 //
-// A list of nodes (from, to, left) is its length and, for each, the place among the members, from
-// 0. Turn is not in it: it is that of the register's value that the bytes are in. The format is 1,
-// and 2 where the level is above 0: versions that do not look at the level refuse that one.
+// A list of nodes (from, to, left) is a length followed by zero-based indexes into the members.
+// Turn is not encoded, because the enclosing register value has it. The format is 1 at feature
+// level 0, and 2 otherwise, so that versions that do not check the level reject the topology.
 //
-// Partition 0 of members "a" and "b", on its way from "a" to both since epoch 7, is
+// For example, with members "a" and "b", a partition that has been moving from "a" to both members
+// since epoch 7 is:
 //
 //	07 02  01 00  02 00 01  00                    since, copying, from, to, left
 
@@ -41,12 +42,12 @@ const (
 	flagReplan
 )
 
-// TopologyError says why bytes are no topology.
+// TopologyError reports an invalid encoding of a topology.
 type TopologyError struct{ Reason string }
 
 func (e *TopologyError) Error() string { return "malformed topology: " + e.Reason }
 
-// AppendTo appends the topology as it is stored and sent.
+// AppendTo appends the encoding of the topology, which is used both on disk and on the wire.
 func (t *Topology) AppendTo(dst []byte) []byte {
 	start := len(dst)
 	var flags byte
@@ -105,8 +106,8 @@ func (s Settings) appendTo(dst []byte) []byte {
 	return dst
 }
 
-// DecodeTopology reads what AppendTo appends. It fails with a [*TopologyError], also where the
-// bytes say what cannot be. The topology shares no memory with b.
+// DecodeTopology decodes the output of [Topology.AppendTo]. It returns a [*TopologyError] if the
+// encoding is malformed or the topology violates an invariant. The result does not alias b.
 func DecodeTopology(b []byte) (*Topology, error) {
 	whole := len(b) - 8
 	if whole < 0 || binary.LittleEndian.Uint64(b[whole:]) != xxhash.Sum64(b[:whole]) {
@@ -164,10 +165,10 @@ func DecodeTopology(b []byte) (*Topology, error) {
 type topologyDecoder struct {
 	fields.Decoder
 	members []Member
-	ids     []NodeID // room for lists
+	ids     []NodeID // preallocated space from which list takes its results
 }
 
-// boundedInt reads a number up to a limit.
+// boundedInt reads a uvarint that must not exceed limit.
 func (d *topologyDecoder) boundedInt(limit int) int {
 	n := d.Uvarint()
 	if n > uint64(limit) {

@@ -5,7 +5,8 @@ import (
 	"slices"
 )
 
-// validate returns what cannot be in a topology, "" if nothing: each node relies on all of it.
+// validate returns the invariant that t violates, or "" if there is none. Nodes rely on these
+// invariants in every topology that they decode.
 func (t *Topology) validate() string {
 	if t.Replicas < 1 || t.Replicas > MaxReplicas {
 		return fmt.Sprintf("invalid replication factor %d", t.Replicas)

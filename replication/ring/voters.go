@@ -5,12 +5,15 @@ import (
 	"slices"
 )
 
-// WantedVoters returns which members should vote on the topology, by name, given those that do:
-// one, or three from three members on, or five from seven on, in different zones if possible. Who
-// votes goes on to unless it leaves, was given up, has long been down while another could vote, or
-// shares a zone where another would not. Only who owns a partition begins to vote: it has shown
-// that it works. Of more voters than are wanted those stay that are up. There are never two or
-// four, of whom more can fail than of one or three.
+// WantedVoters returns the members that should be the voters, given the current voters now. It
+// selects one voter, three if there are at least three full members, or five if there are at least
+// seven, from different zones if possible. It does not select two or four, which would tolerate no
+// more failures than one or three.
+//
+// A current voter is kept unless it is no longer a full member, has been down for a long time while
+// another member could vote, or shares a zone that another candidate would not. A new voter must be
+// alive and own a partition, which shows that it works. When the number of voters decreases, those
+// that are up are preferred.
 func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) []NodeID {
 	owners := map[NodeID]bool{}
 	for part := range t.Parts {
@@ -35,7 +38,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 	want := voterCount(full)
 	feasible := (len(candidates) - 1) | 1
 	if feasible < min(want, len(now)) {
-		return now // who leaves votes until another one can: of fewer voters more can fail
+		return now // keep a departing voter until it can be replaced, to preserve fault tolerance
 	}
 	want = min(want, feasible)
 	var voters []NodeID
@@ -63,7 +66,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 	return voters
 }
 
-// voterCount returns how many voters a cluster with so many full members has.
+// voterCount returns the target number of voters for a number of full members.
 func voterCount(full int) int {
 	switch {
 	case full >= 7:

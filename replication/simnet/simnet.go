@@ -8,29 +8,29 @@ import (
 	"time"
 )
 
-// Faults are what a network does to messages.
+// Faults configures the faults that a Net injects into message delivery.
 type Faults struct {
-	Delay  time.Duration // of every message, at least
-	Jitter time.Duration // and up to so much more, each for itself: messages overtake each other
+	Delay  time.Duration // minimum delay of every message
+	Jitter time.Duration // maximum additional random delay, which reorders messages
 	Loss   float64       // probability that a message is lost
-	Double float64       // probability that it arrives twice
+	Double float64       // probability that a message that is not lost is duplicated
 }
 
-// Net is a simulated network with its clock. Not for concurrent use.
+// Net is a simulated network with a virtual clock. It is not safe for concurrent use.
 type Net struct {
-	Rand   *rand.Rand // the one source of everything drawn
+	Rand   *rand.Rand // must be the only source of randomness in the simulation
 	Faults Faults
 
 	now   time.Duration
 	queue events
-	seq   uint64 // of events: order among those of one moment
+	seq   uint64 // last event number; orders events that have the same time
 	cut   map[[2]string]bool
 	trace hash.Hash64
 
 	Delivered, Lost uint64
 }
 
-// New returns a network that decides by seed.
+// New returns a network whose random decisions are determined by seed.
 func New(seed uint64) *Net {
 	return &Net{
 		Rand:  rand.New(rand.NewPCG(seed, 0x6b7664)),
@@ -39,16 +39,18 @@ func New(seed uint64) *Net {
 	}
 }
 
-// Now is the virtual time since New.
+// Now returns the virtual time that has elapsed since New.
 func (n *Net) Now() time.Duration { return n.now }
 
-// After calls fn when d has passed.
+// After schedules fn to run after d of virtual time. Events with the same time run in the order in
+// which they were scheduled.
 func (n *Net) After(d time.Duration, fn func()) {
 	n.seq++
 	heap.Push(&n.queue, event{n.now + max(d, 0), n.seq, fn})
 }
 
-// Run lets time pass until the moment, or until nothing is left to happen.
+// Run executes all events up to and including the virtual time until, and advances the clock to
+// that time.
 func (n *Net) Run(until time.Duration) {
 	for len(n.queue) > 0 && n.queue[0].at <= until {
 		e := heap.Pop(&n.queue).(event)
@@ -58,17 +60,17 @@ func (n *Net) Run(until time.Duration) {
 	n.now = max(n.now, until)
 }
 
-// Cut stops what from sends to to. The other direction is not affected.
+// Cut drops the messages from one node to another. The opposite direction is not affected.
 func (n *Net) Cut(from, to string) { n.cut[[2]string{from, to}] = true }
 
-// Heal ends all cuts.
+// Heal restores all links that were cut.
 func (n *Net) Heal() { clear(n.cut) }
 
-// IsCut reports whether what from sends to to is stopped.
+// IsCut reports whether the link from one node to another is cut in that direction.
 func (n *Net) IsCut(from, to string) bool { return n.cut[[2]string{from, to}] }
 
-// Send has msg delivered, or not. A message that is under way when a cut begins is lost when the
-// cut is still there at its arrival.
+// Send schedules a call of deliver with msg, subject to Faults. The message is lost if the link is
+// cut when the message arrives, regardless of the state of the link when it was sent.
 func (n *Net) Send(from, to string, msg []byte, deliver func([]byte)) {
 	times := 1
 	if n.Rand.Float64() < n.Faults.Loss {
@@ -97,7 +99,7 @@ func (n *Net) Send(from, to string, msg []byte, deliver func([]byte)) {
 	}
 }
 
-// Trace adds something that happened to the hash.
+// Trace adds the current time and a description of an event to the trace hash.
 func (n *Net) Trace(what ...string) {
 	var b [8]byte
 	for i := range b {
@@ -110,7 +112,7 @@ func (n *Net) Trace(what ...string) {
 	}
 }
 
-// Hash is that of everything that has happened.
+// Hash returns the hash of all deliveries and all calls of Trace so far.
 func (n *Net) Hash() uint64 { return n.trace.Sum64() }
 
 type event struct {
@@ -119,7 +121,7 @@ type event struct {
 	fn  func()
 }
 
-// events is a heap by time, then by number.
+// events is a min-heap, ordered by time and then by seq.
 type events []event
 
 func (q events) Len() int { return len(q) }

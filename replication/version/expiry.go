@@ -9,30 +9,31 @@ import (
 	"kvd/replication/fields"
 )
 
-// A value may expire. When, is a part of its sibling and the same on all replicas: whoever
-// coordinates a read compares it with his clock. Later the replicas empty the sibling, each when it
-// comes to that, and an object of which nothing else is left goes as a tombstone does.
+// The expiry time of a value is part of its sibling, and is the same on all replicas. The
+// coordinator of a read compares it with its own wall clock. Each replica later purges the bytes of
+// the expired value independently, which sets Sibling.Emptied. An object without remaining values
+// is garbage-collected like a tombstone.
 //
-// An object with such a sibling is encoded like any other, but for the format, and for what a
-// sibling has after its stamp:
+// An object with an expiring sibling uses format 2, which differs from format 1 only in the fields
+// that follow the timestamp of a sibling:
 //
-//	format u8 = 2 | ... | length × 4 + what | then, by what:
+//	format u8 = 2 | ... | length × 4 + kind | then, by kind:
 //	0 value               value
 //	1 tombstone           nothing
 //	2 value that expires  expires uvarint | value
-//	3 emptied             expires uvarint | xxhash64 of the value, u64 little endian
+//	3 purged value        expires uvarint | xxhash64 of the value, u64 little endian
 //
-// The length is 0 unless there is a value. The value "v" that expires one second after 1970 began,
-// written as the first by the actor 0x0000000200000001:
+// The length is 0 unless there is a value. This example is the value "v", written as the first
+// write of actor 0x0000000200000001, which expires one second after the Unix epoch:
 //
 //	02 01 0100000002000000 01 01 00 01 00 06 e807 76
 //
-// and emptied
+// After the value has been purged:
 //
 //	02 01 0100000002000000 01 01 00 01 00 03 e807 c17ef14136d493a2
 //
-// The digest is that of the encoding with all values emptied that expire: so it stays what it is
-// when they are.
+// The digest is computed as if all expiring values had been purged. Purging therefore does not
+// change it, and replicas that purge at different times still have equal digests.
 const expiringFormat = 2
 
 const (
@@ -42,17 +43,17 @@ const (
 	kindPurged
 )
 
-// MayExpire reports whether an encoded object has a value that ends.
+// MayExpire reports whether an encoded object has a sibling with an expiry time.
 func MayExpire(encoding []byte) bool {
 	return len(encoding) > 0 && encoding[0] == expiringFormat
 }
 
-// expired reports whether the value has ended at a time of day.
+// expired reports whether the value has been purged or has expired at now, in Unix milliseconds.
 func (s *Sibling) expired(now int64) bool {
 	return s.Emptied || s.Expires != 0 && s.Expires <= uint64(max(now, 0))
 }
 
-// expires reports whether any sibling has a value that ends.
+// expires reports whether any sibling has an expiry time.
 func (o *Object) expires() bool {
 	for i := range o.Siblings {
 		if o.Siblings[i].Expires != 0 {
@@ -62,12 +63,13 @@ func (o *Object) expires() bool {
 	return false
 }
 
-// HasExpired reports whether any value has ended at a time of day.
+// HasExpired reports whether any value has been purged or has expired at now, in Unix milliseconds.
 func (o Object) HasExpired(now int64) bool {
 	return slices.ContainsFunc(o.Siblings, func(s Sibling) bool { return s.expired(now) })
 }
 
-// NextExpiry is when the first value ends whose bytes are still there; 0: none ends.
+// NextExpiry returns the earliest expiry time among the values that have not been purged, or 0 if
+// none of them expires.
 func (o Object) NextExpiry() (first uint64) {
 	for i := range o.Siblings {
 		if s := &o.Siblings[i]; s.Expires != 0 && !s.Emptied && (first == 0 || s.Expires < first) {
@@ -77,7 +79,8 @@ func (o Object) NextExpiry() (first uint64) {
 	return first
 }
 
-// Emptied is the object without the bytes of the values that have ended by a time of day.
+// Emptied returns a copy of the object in which the values that have expired at until, in Unix
+// milliseconds, are purged.
 func (o Object) Emptied(until int64) Object {
 	o.Siblings = slices.Clone(o.Siblings)
 	for i := range o.Siblings {
@@ -96,7 +99,8 @@ func (s *Sibling) purged() Sibling {
 	return e
 }
 
-// appendExpiring appends the encoding; with forDigest all values that expire are emptied in it.
+// appendExpiring appends the encoding in expiringFormat. If forDigest is set, it encodes every
+// expiring value as purged.
 func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 	dst = appendClock(append(dst, expiringFormat), o.Clock)
 	dst = binary.AppendUvarint(dst, uint64(len(o.Siblings)))
@@ -132,7 +136,7 @@ func (o *Object) digestExpiring() uint64 {
 	return max(xxhash.Sum64(o.appendExpiring(space[:0], true)), 1)
 }
 
-// decodeExpiring reads what a sibling has after its stamp.
+// decodeExpiring decodes the fields that follow the timestamp of a sibling in expiringFormat.
 func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	size := d.Uvarint()
 	kind := size & 3

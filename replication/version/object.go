@@ -10,77 +10,82 @@ import (
 	"kvd/replication/fields"
 )
 
-// An object is all that is known of one key: a dotted version vector set (Almeida et al., Scalable
-// and Accurate Causality Tracking for Eventually Consistent Stores, 2014). Its clock says which
-// writes have been seen, its siblings are those of them that no seen write has replaced. A dot that
-// the clock covers and no sibling has belongs to a write that was replaced; that is what a replica
-// which still has it learns from a merge.
+// An object is a dotted version vector set (Almeida et al., "Scalable and Accurate Causality
+// Tracking for Eventually Consistent Stores", 2014). Its clock records which writes have been seen,
+// and its siblings are the seen writes that no other seen write has replaced. A dot that the clock
+// covers but that no sibling has therefore belongs to a replaced write. This is how a merge tells a
+// stale replica to discard that write.
 
-// Stamp is a time by a hybrid logical clock (Kulkarni et al., 2014): milliseconds since 1970
-// shifted by 16 bits, and a counter below. It decides between concurrent writes of a bucket that
-// keeps only one, and orders siblings for people; nothing else.
+// Stamp is a hybrid logical clock timestamp (Kulkarni et al., 2014): Unix milliseconds in the high
+// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes under
+// LastWriterWins, and orders siblings for display. It does not determine causality.
 type Stamp uint64
 
-// Sibling is a write that nothing has replaced.
+// Sibling is a write that no other write has replaced.
 type Sibling struct {
 	Dot       Dot
 	Stamp     Stamp
-	Tombstone bool // a delete; it has no value
+	Tombstone bool // the write is a delete, and has no value
 	Value     []byte
-	Expires   uint64 // when the value ends, in milliseconds since 1970; 0: never
-	Emptied   bool   // it has ended and its bytes are gone: see expiry.go
-	Sum       uint64 // if emptied: the hash of the bytes
+	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
+	Emptied   bool   // the value has expired and its bytes were purged; see expiry.go
+	Sum       uint64 // hash of the purged bytes, if Emptied is set
 }
 
-// Object is what a replica knows of a key. The zero Object knows nothing. Siblings are sorted by
-// their dots and the clock covers each of them. Objects are never changed in place.
+// Object is the state of a key on one replica. The zero Object has seen no writes. Siblings are
+// sorted by dot, and Clock covers all of them. Objects are immutable, so they may share memory.
 type Object struct {
 	Clock    Clock
 	Siblings []Sibling
 }
 
-// Policy says what becomes of writes that have not seen each other.
+// Policy determines how concurrent writes to a key are resolved.
 type Policy uint8
 
 const (
-	KeepSiblings   Policy = iota // all are kept until a write has seen them
-	LastWriterWins               // the one with the greatest stamp is kept
-	Linearizable                 // there are none: a register orders all writes of a key
-	Closed                       // nothing is written: the bucket is on its way to another policy
+	KeepSiblings   Policy = iota // keep all until a later write replaces them
+	LastWriterWins               // keep the write with the highest timestamp
+	Linearizable                 // Paxos orders all writes, so none are concurrent
+	Closed                       // reject writes while the bucket changes its policy
 )
 
 var policyNames = [...]string{"siblings", "lww", "linearizable", "closed"}
 
 func (p Policy) String() string { return policyNames[p] }
 
-// ParsePolicy reads the name of a policy that a bucket can have.
+// ParsePolicy returns the policy with the given name. It does not accept "closed", which a user
+// cannot select.
 func ParsePolicy(name string) (p Policy, ok bool) {
 	i := slices.Index(policyNames[:Closed], name)
 	return Policy(max(i, 0)), i >= 0
 }
 
-// MaxSiblings bounds the siblings of a key: a write that would make more is refused.
+// MaxSiblings is the maximum number of siblings after a write. A write that would exceed it is
+// rejected.
 const MaxSiblings = 100
 
-// What owners took apart has to fit into one object when they meet, because all of it was
-// acknowledged. So each takes its share only; see the shares of one value below.
+// A merge cannot be rejected, because the writes on both sides may have been acknowledged.
+// Everything that replicas accept independently must therefore fit into one object, and each
+// replica may use only a share of the limits; see ShareBytes.
 const (
-	// MaxMergedSiblings bounds the siblings of an object: MaxSiblings of each of MaxReplicas
-	// owners, and more than as many again of others in their places.
+	// MaxMergedSiblings is the maximum number of siblings in an object. It allows MaxSiblings from
+	// each of ring.MaxReplicas owners, and more than as many again from fallback replicas.
 	MaxMergedSiblings = 4096
-	// reservedClockBytes is left for the clock: 3 600 actors.
+	// reservedClockBytes is the part of MaxBytes that is reserved for the clock: about 3,600
+	// actors.
 	reservedClockBytes = 64 << 10
 )
 
-// MaxBytes bounds the encoding of an object: it is the largest value of the engine.
+// MaxBytes is the maximum size of an encoded object. It equals the storage engine's limit on the
+// size of a value.
 const MaxBytes = 8 << 20
 
-// ShareBytes bounds what the siblings of a key may take after a write on one of n replicas. With up
-// to three replicas the shares are as large as the largest value; with more, a value by itself may
-// be larger than a share, so that what a client may write does not depend on n.
+// ShareBytes returns the maximum size of a key's siblings after a write on one of n replicas. With
+// up to three replicas, a share holds the largest permitted value. With more replicas, a single
+// value may exceed the share, so that the value limit for clients does not depend on n.
 func ShareBytes(n int) int { return (MaxBytes - reservedClockBytes) / max(n, 3) }
 
-// SiblingsBytes is what the siblings take in an encoding, or a little more.
+// SiblingsBytes returns an upper bound on the encoded size of the siblings.
 func (o Object) SiblingsBytes() (n int) {
 	for i := range o.Siblings {
 		n += len(o.Siblings[i].Value) + maxSiblingHeaderBytes
@@ -88,18 +93,20 @@ func (o Object) SiblingsBytes() (n int) {
 	return n
 }
 
-// Fits reports whether the object can be stored and sent. The zero Object and one value always do.
+// Fits reports whether the object is within the limits for storage and transmission. The zero
+// Object and an object with one value always are.
 func (o Object) Fits() bool {
 	return len(o.Siblings) <= MaxMergedSiblings && o.BytesMost() <= MaxBytes
 }
 
-// BytesMost is what the encoding takes, or a little more.
+// BytesMost returns an upper bound on the encoded size of the object.
 func (o Object) BytesMost() int {
 	return maxObjectHeaderBytes + len(o.Clock)*maxClockEntryBytes + o.SiblingsBytes()
 }
 
-// Merge joins what two replicas know: a sibling stays when both have it, or when the other has not
-// seen it. It is commutative, associative and idempotent. The result may share memory with both.
+// Merge combines the objects of two replicas. A sibling survives if both objects have it, or if the
+// object that lacks it has not seen it. Merge is commutative, associative and idempotent, so
+// replicas converge in any order of delivery. The result may share memory with a and b.
 func Merge(a, b Object, p Policy) Object {
 	switch {
 	case len(a.Clock) == 0:
@@ -123,7 +130,7 @@ func Merge(a, b Object, p Policy) Object {
 			y = y[1:]
 		default:
 			both := x[0]
-			if y[0].Emptied { // the bytes do not come back
+			if y[0].Emptied { // a merge must not restore purged bytes
 				both = y[0]
 			}
 			o.Siblings = append(o.Siblings, both)
@@ -134,8 +141,8 @@ func Merge(a, b Object, p Policy) Object {
 	return o
 }
 
-// Update is the object after a write that had seen the writes that seen covers: it replaces those
-// and stays beside the others. The dot of s must be a new one.
+// Update returns the object after the write s, whose causal context is seen. The write replaces the
+// siblings that seen covers, and becomes a sibling of the others. The dot of s must be new.
 func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 	next := Object{Clock: o.Clock.Merge(seen).With(s.Dot)}
 	next.Siblings = make([]Sibling, 0, len(o.Siblings)+1)
@@ -152,8 +159,9 @@ func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 	return next
 }
 
-// applyPolicy keeps one sibling where the policy wants that: the last by stamp, then by dot. The clock
-// covers the others, which therefore count as replaced wherever the object comes.
+// applyPolicy keeps only the sibling with the highest timestamp if p is LastWriterWins. The higher
+// dot breaks a tie. The clock still covers the discarded siblings, so every replica that merges the
+// object treats them as replaced.
 func (o *Object) applyPolicy(p Policy) {
 	if p != LastWriterWins || len(o.Siblings) < 2 {
 		return
@@ -167,11 +175,12 @@ func (o *Object) applyPolicy(p Policy) {
 	o.Siblings = []Sibling{o.Siblings[best]}
 }
 
-// Values are the siblings that are no tombstones, the one written last first, also those that have
-// expired while their bytes are there.
+// Values returns the siblings that are not tombstones, newest first. It includes expired values
+// that have not been purged yet.
 func (o Object) Values() []Sibling { return o.ValuesAt(0) }
 
-// ValuesAt are the values that there are at a time of day, in milliseconds since 1970.
+// ValuesAt is like [Object.Values], but omits the values that have expired at now, in Unix
+// milliseconds.
 func (o Object) ValuesAt(now int64) []Sibling {
 	var live []Sibling
 	for _, s := range o.Siblings {
@@ -197,7 +206,7 @@ func compareStamps(a, b Stamp) int {
 	return 1
 }
 
-// Deleted reports whether all that is left are tombstones, and values whose bytes are gone.
+// Deleted reports whether the object has siblings, and all of them are tombstones or purged values.
 func (o Object) Deleted() bool {
 	for _, s := range o.Siblings {
 		if !s.Tombstone && !s.Emptied {
@@ -207,7 +216,7 @@ func (o Object) Deleted() bool {
 	return len(o.Siblings) > 0
 }
 
-// MaxStamp is the greatest stamp of the siblings.
+// MaxStamp returns the highest timestamp among the siblings.
 func (o Object) MaxStamp() (m Stamp) {
 	for _, s := range o.Siblings {
 		m = max(m, s.Stamp)
@@ -215,21 +224,21 @@ func (o Object) MaxStamp() (m Stamp) {
 	return m
 }
 
-// The encoding of an object. Numbers are uvarints in their shortest form, actors 8 bytes little
-// endian:
+// Encoding of an object. Numbers are minimal uvarints, and actors are 8 bytes little-endian:
 //
 //	format u8 = 1 | actors n | n × (actor, seq) | siblings m |
 //	m × (index of the actor in the clock, seq, stamp, length × 2 + tombstone, value)
 //
-// An object with one value "v", written as the first by the actor 0x0000000200000001:
+// This example is an object with the value "v", written as the first write of actor
+// 0x0000000200000001:
 //
 //	01 01 0100000002000000 01 01 00 01 00 02 76
 //
-// There is one encoding of an object, so equal objects have equal digests. An object with a value
-// that expires has another format: see expiry.go.
+// The encoding is canonical, so equal objects have equal digests. An object with an expiring value
+// uses expiringFormat instead.
 const objectFormat = 1
 
-// AppendTo appends the encoding.
+// AppendTo appends the encoding of the object.
 func (o Object) AppendTo(dst []byte) []byte {
 	if o.expires() {
 		return o.appendExpiring(dst, false)
@@ -244,7 +253,8 @@ func (o Object) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// appendHeader appends which write a sibling is.
+// appendHeader appends the dot and the timestamp of a sibling. The actor is encoded as an index
+// into the clock.
 func (o *Object) appendHeader(dst []byte, s *Sibling) []byte {
 	at, _ := slices.BinarySearchFunc(o.Clock, s.Dot.Actor, func(x Dot, a Actor) int {
 		return compareDots(Dot{Actor: x.Actor}, Dot{Actor: a})
@@ -271,7 +281,7 @@ func appendClock(dst []byte, c Clock) []byte {
 	return dst
 }
 
-// Digest is equal for equal objects, and 0 for the zero Object only.
+// Digest returns a hash that is equal for equal objects. It is 0 only for the zero Object.
 func (o Object) Digest() uint64 {
 	switch {
 	case len(o.Clock) == 0:
@@ -294,7 +304,7 @@ func (o Object) Digest() uint64 {
 	return max(d.Sum64(), 1)
 }
 
-// DigestOf is the digest of the object with an encoding that DecodeObject accepts.
+// DigestOf returns the [Object.Digest] of an encoded object. The encoding must be valid.
 func DigestOf(encoding []byte) uint64 {
 	if MayExpire(encoding) {
 		if o, err := DecodeObject(encoding); err == nil {
@@ -304,13 +314,13 @@ func DigestOf(encoding []byte) uint64 {
 	return max(xxhash.Sum64(encoding), 1)
 }
 
-// ObjectError says why bytes are no encoding of an object.
+// ObjectError reports an invalid encoding of an object.
 type ObjectError struct{ Reason string }
 
 func (e *ObjectError) Error() string { return "invalid object encoding: " + e.Reason }
 
-// The fewest bytes that an entry of a clock and a sibling take, which a count is compared with, and
-// the most, without a value. An object by itself takes maxObjectHeaderBytes.
+// Bounds on encoded sizes, excluding values. The decoder uses the minimums to reject impossible
+// counts before it allocates. BytesMost uses the maximums.
 const (
 	minClockEntryBytes    = 9
 	minSiblingBytes       = 4
@@ -319,7 +329,8 @@ const (
 	maxObjectHeaderBytes  = 21
 )
 
-// DecodeObject reads an encoding. Values are parts of b. What it accepts, AppendTo makes again.
+// DecodeObject decodes an object, whose values alias b. It accepts only canonical encodings, so
+// [Object.AppendTo] reproduces b.
 func DecodeObject(b []byte) (Object, error) {
 	d := fields.Decoder{Rest: b}
 	format := d.Byte()
@@ -406,17 +417,19 @@ func decodeClock(d *fields.Decoder) Clock {
 	return c
 }
 
-// A context is what a client gets with a read and gives back with a write, to say what the write
-// has seen: the clock of the object, in a form that it cannot make by itself or mix up.
+// A causal context is an opaque token that a client receives from a read and passes to a write. It
+// contains the clock of the object that was read:
 //
 //	format u8 = 1 | clock | stamp uvarint | checksum u64 little endian
 //
-// The stamp is the greatest of what was read: that of the write has to be above it, or where only
-// the last write is kept, one could win over another that has seen it, and replicas that merge in
-// different orders would end up with different ones. The checksum is the xxhash64 of the identity
-// of the cluster, all before it and the key: dots count per partition, so the context of another
-// key would claim what nobody has seen. It is refused, as is one of another cluster, or one that
-// was cut or changed by accident. Someone who wants to deceive can, and harms only keys that he may
+// stamp is the highest timestamp that was read, and the write must get a higher one. Otherwise,
+// under LastWriterWins, a write could win against a write that has seen it, and replicas that merge
+// in different orders would diverge.
+//
+// checksum is the xxhash64 of the preceding bytes and the key, seeded with the cluster ID. Dots are
+// numbered per partition, so the context of another key would cover writes that the client has
+// never seen. The checksum rejects such a context, a context from another cluster, and accidental
+// corruption. It does not prevent forgery, but a forged context harms only keys that the client may
 // write anyway.
 const contextFormat = 1
 
@@ -426,12 +439,13 @@ type ContextError struct{ Reason string }
 
 func (e *ContextError) Error() string { return "replication: context: " + e.Reason } // wire value
 
-// EncodeContext makes the context of a clock, which may be empty, and the greatest stamp below it.
+// EncodeContext returns the causal context for a read of key. c is the clock of the object and may
+// be empty. newest is the highest timestamp that was read.
 func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
 	return AppendContext(make([]byte, 0, 20+len(c)*(minClockEntryBytes+2)+8), c, newest, cluster, key)
 }
 
-// AppendContext appends what EncodeContext makes.
+// AppendContext is like [EncodeContext], but appends the context to dst.
 func AppendContext(dst []byte, c Clock, newest Stamp, cluster uint64, key []byte) []byte {
 	b := appendClock(append(dst, contextFormat), c)
 	b = binary.AppendUvarint(b, uint64(newest))
@@ -446,8 +460,8 @@ func contextSum(b []byte, cluster uint64, key []byte) uint64 {
 	return d.Sum64()
 }
 
-// DecodeContext reads what EncodeContext made for the same cluster. That of a node by itself has
-// seen nothing.
+// DecodeContext decodes a context that [EncodeContext] returned for the same cluster and key. A
+// valid context from a standalone node decodes as an empty clock.
 func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp, err error) {
 	if len(b) > 0 && b[0] == seenFormat {
 		_, err := DecodeSeen(b, key)

@@ -7,19 +7,19 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A node by itself keeps no clocks: it knows the values of a key by their hashes. So its context is
-// those of the values that were read or written:
+// A standalone node has no vector clocks, and identifies the values of a key by their hashes. Its
+// causal context lists the hashes of the values that were read or written:
 //
 //	format u8 = 3 | n × (hash u64) | checksum u64, all little endian
 //
-// The checksum is that of other contexts, without a cluster. A node that has become one of a
-// cluster takes such a context for that of a read which has seen nothing: what was there stays.
+// The checksum is computed as for contextFormat, with cluster ID 0. After the node has been
+// converted to a cluster, it treats such a context as empty, so the write replaces no value.
 const seenFormat = 3
 
-// Seen is which values of a key somebody has seen.
+// Seen is the causal context of a standalone node: the hashes of the values that a client has seen.
 type Seen []uint64
 
-// SeenAll is for whoever has seen all these values.
+// SeenAll returns the context that covers all the given values.
 func SeenAll(values []Sibling) (s Seen) {
 	for i := range values {
 		s = append(s, hashOf(&values[i]))
@@ -34,10 +34,10 @@ func hashOf(v *Sibling) uint64 {
 	return d.Sum64()
 }
 
-// Covers reports whether a value is among them.
+// Covers reports whether the context includes v.
 func (s Seen) Covers(v *Sibling) bool { return len(s) > 0 && slices.Contains(s, hashOf(v)) }
 
-// Encode makes the context.
+// Encode returns the encoded context, which is valid only for key.
 func (s Seen) Encode(key []byte) []byte {
 	b := append(make([]byte, 0, 1+8*len(s)+8), seenFormat)
 	for _, hash := range s {
@@ -46,7 +46,7 @@ func (s Seen) Encode(key []byte) []byte {
 	return binary.LittleEndian.AppendUint64(b, contextSum(b, 0, key))
 }
 
-// DecodeSeen reads what Encode has made for the same key.
+// DecodeSeen decodes a context that [Seen.Encode] returned for the same key.
 func DecodeSeen(b, key []byte) (s Seen, err error) {
 	if len(b)%8 != 1 || len(b) < 9 || b[0] != seenFormat {
 		return nil, &ContextError{"not issued by a standalone node"}

@@ -5,12 +5,13 @@ import (
 	"slices"
 )
 
-// Stub is an object without the bytes of its values: what stays on the disk of one that is in an
-// object store. It is enough for a write that replaces all these values.
+// Stub is an object without the bytes of its values. It stays on the local disk when the object is
+// tiered to an object store, so that a write that replaces all values needs no remote read.
 //
 //	format u8 = 1 | digest of the object u64 little endian | the object, each value of length 0
 //
-// That of the object with one value "v", written as the first by the actor 0x0000000200000001:
+// This example is the stub of an object with the value "v", written as the first write of actor
+// 0x0000000200000001:
 //
 //	01 bb6440f91db96677 01 01 0100000002000000 01 01 00 01 00 00
 type Stub struct {
@@ -23,7 +24,7 @@ const (
 	stubHeaderBytes = 9
 )
 
-// AppendStub appends the stub of the object.
+// AppendStub appends the encoded stub of the object.
 func (o Object) AppendStub(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(append(dst, stubFormat), o.Digest())
 	o.Siblings = slices.Clone(o.Siblings)
@@ -33,7 +34,7 @@ func (o Object) AppendStub(dst []byte) []byte {
 	return o.AppendTo(dst)
 }
 
-// DecodeStub reads what AppendStub has made.
+// DecodeStub decodes the output of [Object.AppendStub].
 func DecodeStub(b []byte) (Stub, error) {
 	if len(b) < stubHeaderBytes || b[0] != stubFormat {
 		return Stub{}, &ObjectError{"unknown stub format"}
@@ -42,20 +43,22 @@ func DecodeStub(b []byte) (Stub, error) {
 	return Stub{o, binary.LittleEndian.Uint64(b[1:])}, err
 }
 
-// Merge is [Merge] of the object with another one. ok is false if the result has a value that only
-// the object has.
+// Merge applies [Merge] to the stubbed object and other. ok is false if the result contains a value
+// whose bytes only the stubbed object has. The caller must then read the full object.
 func (s Stub) Merge(other Object, p Policy) (next Object, ok bool) {
-	next = Merge(other, s.Object, p) // of what both have, the bytes of the first are taken
+	next = Merge(other, s.Object, p) // for a shared sibling, Merge takes the bytes from other
 	return next, !s.needsRemoteValue(next, other)
 }
 
-// Update is [Object.Update] of the object. ok is false if one of its values stays.
+// Update applies [Object.Update] to the stubbed object. ok is false if the write does not replace
+// all of its values. The caller must then read the full object.
 func (s Stub) Update(seen Clock, write Sibling, p Policy) (next Object, ok bool) {
 	next = s.Object.Update(seen, write, p)
 	return next, !s.needsRemoteValue(next, Object{})
 }
 
-// needsRemoteValue reports whether next has a value of the object whose bytes have not come with other.
+// needsRemoteValue reports whether next retains a value of the stubbed object whose bytes other
+// does not supply.
 func (s Stub) needsRemoteValue(next, other Object) bool {
 	return slices.ContainsFunc(next.Siblings, func(x Sibling) bool {
 		return !x.Tombstone && !x.Emptied && s.Object.has(x.Dot) && !other.has(x.Dot)

@@ -5,21 +5,22 @@ import (
 	"slices"
 )
 
-// Actor is who gives out dots: a node in one of its lives. A node that has lost its disk, or just
-// what was not synced, is another actor afterwards and can never give out a dot again that it has
-// forgotten (what riak_kv#679 was about).
+// Actor identifies the issuer of dots: one incarnation of a node. A node that loses its disk or its
+// unsynced writes continues as a new actor, so it never reuses a dot that it has forgotten. Reusing
+// a dot would make replicas discard the new write as already seen (see riak_kv#679).
 type Actor uint64
 
-// MakeActor joins the number of a node and its incarnation, which is at least 1.
+// MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
 func MakeActor(node, incarnation uint32) Actor { return Actor(node)<<32 | Actor(incarnation) }
 
-// Node is the number of the node: NodeID.Number.
+// Node returns the node number, as computed by ring.NodeID.Number.
 func (a Actor) Node() uint32 { return uint32(a >> 32) }
 
-// Incarnation is that of the node's life.
+// Incarnation returns the incarnation of the node.
 func (a Actor) Incarnation() uint32 { return uint32(a) }
 
-// Dot is the name of one write: the Seq-th, from 1, that the actor coordinated in one partition.
+// Dot identifies a write within a partition. Seq numbers the writes that Actor has coordinated in
+// that partition, starting at 1.
 type Dot struct {
 	Actor Actor
 	Seq   uint64
@@ -29,22 +30,22 @@ func compareDots(a, b Dot) int {
 	return cmp.Or(cmp.Compare(a.Actor, b.Actor), cmp.Compare(a.Seq, b.Seq))
 }
 
-// Clock is a version vector: for each actor the last of its dots that was seen, and with it all
-// before that. It is sorted by actor, has an actor once and no Seq of 0. Clocks are never changed
-// in place, so they may share memory.
+// Clock is a version vector. For each actor it holds the highest dot seen, which also covers all
+// earlier dots of that actor. It is sorted by actor, has at most one entry per actor, and has no
+// Seq of 0. Clocks are immutable, so they may share memory.
 type Clock []Dot
 
-// Order is how two clocks, or what they stand for, relate.
+// Order is the causal relation of one clock to another.
 type Order uint8
 
 const (
 	Equal      Order = iota
-	Before           // the other has seen everything that this one has, and more
-	After            // the other way round
-	Concurrent       // each has seen what the other has not
+	Before           // the other clock covers all dots of this one, and more
+	After            // this clock covers all dots of the other, and more
+	Concurrent       // each clock covers a dot that the other does not
 )
 
-// Covers reports whether d has been seen.
+// Covers reports whether the clock has seen d.
 func (c Clock) Covers(d Dot) bool {
 	i, found := slices.BinarySearchFunc(c, d.Actor, func(x Dot, a Actor) int {
 		return cmp.Compare(x.Actor, a)
@@ -52,7 +53,7 @@ func (c Clock) Covers(d Dot) bool {
 	return found && c[i].Seq >= d.Seq
 }
 
-// Compare relates two clocks.
+// Compare returns the causal relation of c to o.
 func (c Clock) Compare(o Clock) Order {
 	less, more := false, false
 	for len(c) > 0 && len(o) > 0 {
@@ -80,7 +81,7 @@ func (c Clock) Compare(o Clock) Order {
 	return Equal
 }
 
-// Merge has seen what either has. It may return one of the two.
+// Merge returns the smallest clock that covers both c and o. The result may alias either of them.
 func (c Clock) Merge(o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:
@@ -103,7 +104,7 @@ func (c Clock) Merge(o Clock) Clock {
 	return append(append(all, c...), o...)
 }
 
-// With has seen d too.
+// With returns a clock that covers c and d.
 func (c Clock) With(d Dot) Clock {
 	one := [1]Dot{d}
 	m := c.Merge(one[:])
