@@ -82,7 +82,8 @@ func (p *Proposal) startRound() []Message {
 // competing proposers from preempting each other indefinitely.
 func (p *Proposal) Pause(jitter float64) time.Duration {
 	const minPause, maxPause = 50 * time.Millisecond, 200 * time.Millisecond
-	return (minPause + time.Duration(jitter*float64(maxPause-minPause))) << min(max(p.tries, 1)-1, 3)
+	pause := minPause + time.Duration(jitter*float64(maxPause-minPause))
+	return pause << min(max(p.tries, 1)-1, 3)
 }
 
 // Answer processes a response from an acceptor and returns the messages to send next.

@@ -56,7 +56,9 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if len(r.Dead) == 0 {
 		return next, nil
 	}
-	left, _ := next.dataMembers(func(part Partition) []NodeID { return next.Parts[part].committedOwners() })
+	left, _ := next.dataMembers(func(part Partition) []NodeID {
+		return next.Parts[part].committedOwners()
+	})
 	switch n := next.countMajorityLost(); {
 	case len(left) == 0:
 		return nil, refusef("without %s no member that can store data would remain",

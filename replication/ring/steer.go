@@ -212,8 +212,9 @@ func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 		return l.moves < maxConcurrentMoves || l.bytes+size <= maxConcurrentBytes
 	}
 	from, to := s.sources(o), without(o.To, o.From)
-	if !force && (slices.ContainsFunc(from, func(id NodeID) bool { return !hasCapacity(s.out[id]) }) ||
-		slices.ContainsFunc(to, func(id NodeID) bool { return !hasCapacity(s.in[id]) })) {
+	cannotSend := func(id NodeID) bool { return !hasCapacity(s.out[id]) }
+	cannotReceive := func(id NodeID) bool { return !hasCapacity(s.in[id]) }
+	if !force && (slices.ContainsFunc(from, cannotSend) || slices.ContainsFunc(to, cannotReceive)) {
 		return false
 	}
 	for _, id := range from {
@@ -262,7 +263,9 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 		}
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
 	default:
-		next.Left = filter(s.t.notLost(o.Left), func(id NodeID) bool { return !s.Dropped(part, id) })
+		next.Left = filter(s.t.notLost(o.Left), func(id NodeID) bool {
+			return !s.Dropped(part, id)
+		})
 		if len(next.Left) == len(o.Left) {
 			if len(o.Left) > 0 {
 				s.wait(waitsToDrop, "%s has yet to delete its old replica of partition %d%s",

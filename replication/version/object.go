@@ -442,7 +442,8 @@ func (e *ContextError) Error() string { return "replication: context: " + e.Reas
 // EncodeContext returns the causal context for a read of key. c is the clock of the object and may
 // be empty. newest is the highest timestamp that was read.
 func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	return AppendContext(make([]byte, 0, 20+len(c)*(minClockEntryBytes+2)+8), c, newest, cluster, key)
+	dst := make([]byte, 0, 20+len(c)*(minClockEntryBytes+2)+8)
+	return AppendContext(dst, c, newest, cluster, key)
 }
 
 // AppendContext is like [EncodeContext], but appends the context to dst.
