@@ -7,8 +7,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// Of five owners one was given up and one has lost its disk: what both had voted for is on one more
-// disk, and any two of the three may lack it.
+// Of five owners, one was declared dead and one has lost its disk. A record that both voted for may
+// exist on only one of the other three, so recovery must copy from all three.
 func TestCoverBesideOneWhoWasGivenUp(t *testing.T) {
 	isLost := func(id ring.NodeID) bool { return id == names[0] }
 	c := Cover{Round: 1}

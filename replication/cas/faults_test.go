@@ -43,14 +43,14 @@ func (w *world) faults() {
 		w.steward()
 	case 4:
 		w.check(i)
-	default: // repair: ask another node for a key
+	default: // repair: request a key from another node
 		if n.up && n.live.Whole {
 			w.repair(i)
 		}
 	}
 }
 
-// loseDisk empties a disk, or puts an old copy of it back, when the others still have everything.
+// loseDisk erases a disk or restores an old copy of it, provided that no chosen record is lost.
 func (w *world) loseDisk(i int8) {
 	n := &w.ns[i]
 	top := uint8(len(w.confs) - 1)
@@ -82,7 +82,7 @@ func (w *world) loseDisk(i int8) {
 	n.live = n.disk
 }
 
-// check asks all owners whether a key is deleted everywhere.
+// check starts a purge by asking all owners whether they have the tombstone of a key.
 func (w *world) check(i int8) {
 	n := &w.ns[i]
 	if c := w.conf(n.live.stamp); n.up && n.live.Whole && c.to == 0 {
@@ -103,7 +103,7 @@ func (w *world) repair(i int8) {
 	}
 }
 
-// steward moves the partition.
+// steward acts as the rebalance coordinator: it starts a move, or finishes one if it can.
 func (w *world) steward() {
 	top := uint8(len(w.confs) - 1)
 	c := w.confs[top]
@@ -115,7 +115,7 @@ func (w *world) steward() {
 		for next == 0 || bits.OnesCount8(next) == 2 && w.rng.IntN(2) == 0 {
 			next = set(w.rng.IntN(1 << nodes))
 		}
-		for j := range w.ns { // who comes has dropped what it once had
+		for j := range w.ns { // incoming owners must have deleted their old data
 			if (next&^c.from)&(1<<j) != 0 && w.ns[j].disk.stamp != top {
 				return
 			}
@@ -135,7 +135,7 @@ func (w *world) steward() {
 			return
 		}
 		if join&(1<<j) == 0 && bits.OnesCount8(join) >= bits.OnesCount8(leave) || w.r.uncovered {
-			continue // as many come as go: who stays need not cover
+			continue // remaining owners stream only if the number of owners decreases
 		}
 		have := n.disk.covered
 		if c.from&(1<<j) != 0 || w.r.coverWithItself {
@@ -221,14 +221,15 @@ func (w *world) issue(kind opKind, key int8) *op {
 	return o
 }
 
-// settle lets one side of a cut work until nothing moves, or breaks off amid it.
+// settle delivers messages on each side of the network partition for a few rounds, or until limit
+// messages have been delivered.
 func (w *world) settle(limit int) {
 	for round := 0; round < 12 && limit > 0; round++ {
 		for k := 0; k < len(w.pool) && limit > 0; k++ {
 			m := w.pool[k]
 			if w.side>>m.from&1 != w.side>>m.to&1 || !w.exact && w.rng.IntN(16) == 0 ||
 				m.kind == w.late && m.about.Kind == w.lateAbout && w.lateTo>>m.to&1 != 0 {
-				continue // late
+				continue // the message is delayed
 			}
 			w.pool = append(w.pool[:k], w.pool[k+1:]...)
 			k--
@@ -253,8 +254,9 @@ func (w *world) settle(limit int) {
 	}
 }
 
-// story is a schedule of larger steps: who can speak to whom, one thing that happens, what of it
-// gets through. It finds what takes several of them in a certain order.
+// story runs a random schedule of coarse steps. Each step selects a network partition and one
+// event, and delivers some of the resulting messages. It finds bugs that need several events in a
+// particular order.
 func story(seed uint64, r rules, st *stats) string {
 	w := begin(seed, r, st)
 	limits := []int{4, 10, 20, 400, 400, 400}
@@ -298,12 +300,12 @@ func story(seed uint64, r rules, st *stats) string {
 	return w.judge()
 }
 
-// begin draws how a run will be.
+// begin returns a world with random parameters.
 func begin(seed uint64, r rules, st *stats) *world {
 	w := &world{r: r, rng: rand.New(rand.NewPCG(seed, 1)), stats: st}
 	first := []set{0b00111, 0b00111, 0b11111, 0b00001, 0b00011, 0b01111}[w.rng.IntN(6)]
 	w.confs = []conf{{from: first}}
-	isNew := w.rng.IntN(8) == 0 // nobody has ever covered
+	isNew := w.rng.IntN(8) == 0 // a new cluster, in which no acceptor has recovered yet
 	for i := range w.ns {
 		w.ns[i] = node{up: true, life: 1}
 		w.ns[i].live.Whole = !isNew || first>>i&1 == 0
@@ -322,7 +324,7 @@ func begin(seed uint64, r rules, st *stats) *world {
 		w.mix[i] = []int{1, 1, 4}[w.rng.IntN(3)]
 	}
 	w.mix[oRead] += 2
-	if w.rng.IntN(4) == 0 { // deletions are forgotten soon
+	if w.rng.IntN(4) == 0 { // purge tombstones early
 		w.mix = [5]int{4, 2, 2, 1, 6}
 		w.odds = [6]int{1, w.rng.IntN(3), 0, 0, 12, 9}
 		w.stormy = 3 + w.rng.IntN(4)
@@ -336,7 +338,7 @@ func begin(seed uint64, r rules, st *stats) *world {
 	return w
 }
 
-// run is a schedule of single messages, syncs and faults.
+// run runs a random schedule of individual messages, syncs and faults.
 func run(seed uint64, r rules, st *stats) string {
 	w := begin(seed, r, st)
 	const length = 900
@@ -372,14 +374,14 @@ func run(seed uint64, r rules, st *stats) string {
 	return w.judge()
 }
 
-// happen does one thing.
+// happen executes one random event.
 func (w *world) happen() {
 	switch x := w.rng.IntN(24); {
 	case x < 13 && len(w.pool) > 0:
 		k := w.rng.IntN(len(w.pool))
 		m := w.pool[k]
 		isCut := w.side>>m.from&1 != w.side>>m.to&1
-		if isCut && w.rng.IntN(4) == 0 || !isCut && w.rng.IntN(12) != 0 { // else it stays, or comes again
+		if isCut && w.rng.IntN(4) == 0 || !isCut && w.rng.IntN(12) != 0 { // else it is delayed or duplicated
 			w.pool[k] = w.pool[len(w.pool)-1]
 			w.pool = w.pool[:len(w.pool)-1]
 		}

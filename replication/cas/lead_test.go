@@ -7,8 +7,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A change that nobody has accepted when its round ends, and that its client gives up before the
-// next one, leaves no value behind.
+// A write leaves no value behind if no acceptor has accepted it when its round ends, and its client
+// cancels it before the next round.
 func TestGivenUpChangeLeavesNothing(t *testing.T) {
 	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
 	owners, recs := [2]Pledge{{Whole: true}, {Whole: true}}, [2]Record{}

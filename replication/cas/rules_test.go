@@ -8,7 +8,8 @@ import (
 
 var budget = flag.Duration("budget", 0, "go on with fresh schedules for so long")
 
-// judge looks for an order of the operations on each key, and at the versions.
+// judge checks that the history of each key is linearizable and that its versions increase. It
+// returns the kind of violation, or "".
 func (w *world) judge() string {
 	for k := range int8(keys) {
 		var h []*op
@@ -79,7 +80,8 @@ func linear(h []*op) bool {
 	return try(point{})
 }
 
-// after is the value after an operation, and whether that can have had its answer.
+// after returns the value after applying o to val, and whether that is consistent with o's
+// response.
 func (o *op) after(val int) (next int, fits bool) {
 	switch o.kind {
 	case oPut:
@@ -100,8 +102,9 @@ func (o *op) after(val int) (next int, fits bool) {
 	return val, o.res == val
 }
 
-// ruleSets has one rule left out in each. seen is about how many of 100,000 schedules show it; 0 where
-// there is a scene, or where other rules hide it nearly always.
+// ruleSets lists the protocol rules, each with the switch that disables it. seen is the approximate
+// number of failures in 100,000 random schedules without the rule. It is 0 if the rule has a scene,
+// or if other rules almost always mask its absence.
 var ruleSets = []struct {
 	rules
 	seen int
@@ -136,7 +139,7 @@ var ruleSets = []struct {
 	{rules{name: "copies below the promise are refused", mergeRefused: true}, 0},
 }
 
-// With all rules no schedule is wrong. -budget goes on with fresh ones.
+// With all rules enabled, every random schedule is linearizable. -budget runs fresh seeds instead.
 func TestSchedules(t *testing.T) {
 	first, runs := uint64(1), uint64(3000)
 	if testing.Short() {
@@ -159,7 +162,7 @@ func TestSchedules(t *testing.T) {
 	t.Logf("%d seeds: %+v", seeds, st)
 }
 
-// Without any one of the rules something goes wrong: in a scene, or soon in what is drawn.
+// Every protocol rule is necessary: without it, a scene or a random schedule fails.
 func TestRules(t *testing.T) {
 	for _, r := range ruleSets {
 		if scenes[r.name] != nil {
@@ -172,7 +175,7 @@ func TestRules(t *testing.T) {
 			continue
 		}
 		if r.seen == 0 || r.seen < 1000 && *budget == 0 {
-			continue // it takes long to find
+			continue // a failure is too rare to find in a normal run
 		}
 		var st stats
 		at, most := uint64(1), uint64(1_000_000/r.seen)

@@ -1,7 +1,7 @@
 package cas
 
-// do has a node begin an operation on the first key, while those in reach can speak to each other
-// and acceptances wait for some of them.
+// do starts an operation on the first key at a node. The nodes in reach can communicate, and Accept
+// messages to the nodes in waits are delayed.
 func (w *world) do(node int8, kind opKind, reach, waits set) {
 	if !w.ns[node].up {
 		w.upkeep(node)
@@ -14,7 +14,7 @@ func (w *world) do(node int8, kind opKind, reach, waits set) {
 	w.let(reach, Accept, waits)
 }
 
-// let lets time pass while messages about something wait for some nodes.
+// let runs the world while messages of the kind late are delayed for the nodes in lateTo.
 func (w *world) let(reach set, late Kind, lateTo set) {
 	w.side, w.late, w.lateAbout, w.lateTo = ^reach, mRegister, late, lateTo
 	for i := range int8(nodes) {
@@ -38,7 +38,8 @@ func (w *world) gone(nodes ...int8) {
 	w.pool = nil
 }
 
-// forgetThen deletes and forgets the key before late messages come.
+// forgetThen deletes the key, purges its tombstone, delivers the delayed messages, and reads the
+// key.
 func (w *world) forgetThen(late []msg) {
 	w.pool = nil
 	w.do(0, oDel, 0b111, 0)
@@ -50,8 +51,9 @@ func (w *world) forgetThen(late []msg) {
 	w.do(2, oRead, 0b110, 0)
 }
 
-// scenes are what chance finds once in a million schedules. Nodes 0, 1 and 2 are the owners. Each
-// must hold with all rules and break without the one that it is named by.
+// scenes are scripted schedules for failures that random search finds about once in a million runs.
+// Nodes 0, 1 and 2 are the owners. Each scene must pass with all rules, and fail without the rule
+// that it is named after.
 var scenes = map[string]func(w *world){
 	"a record is told before the promise is synced": func(w *world) {
 		w.do(0, oRead, 0b011, 0)

@@ -10,12 +10,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// A world is the registers of one partition: five nodes, of which one to five own it, two keys, any
-// node as holder. Drawn are duelling holders, messages that are lost, late or come twice, cuts,
-// crashes that lose what was not synced, disks that are lost or put back from an old copy, moves
-// between any two sets of owners, copies by repair, deletions that are forgotten, and requests that
-// are tried again. Each key's history must have an order in which every answer is right, and its
-// versions must rise.
+// A world simulates one partition with two keys on five nodes. One to five of the nodes are owners,
+// and any node may try to lead. Schedules include competing leaders, lost, delayed and duplicated
+// messages, network partitions, crashes that lose unsynced state, disks that are lost or restored
+// from a copy, moves between any two sets of owners, repair, tombstone purges and retries. The
+// history of each key must be linearizable, and its versions must increase.
 
 const (
 	nodes = 5
@@ -36,11 +35,11 @@ func setOf(ids []ring.NodeID) (s set) {
 	return s
 }
 
-// part is what a node keeps of the partition.
+// part is a node's state of the partition.
 type part struct {
 	Pledge
 	stamp   uint8
-	covered set // during a move: whose records it has
+	covered set // during a move: the nodes whose records were streamed
 	recs    [keys]Record
 }
 
@@ -82,9 +81,9 @@ type node struct {
 	live, disk part
 	old        part // a copy of the disk
 	copied     bool
-	held       []msg // answers that wait for the sync
+	held       []msg // responses that wait for the next sync
 	lead       Lead
-	cover      *Cover // while it comes back after a loss
+	cover      *Cover // non-nil while the acceptor recovers
 	coverGen   uint64
 	came       [nodes]*part
 	checked    set
@@ -112,14 +111,14 @@ type op struct {
 	life       uint8
 	begin, end int
 	done, over bool
-	given      bool // to the lead of its node
+	given      bool // passed to the Lead of its node
 	ok         bool
 	res        int
 	ver        uint64
 	r          *Request
 }
 
-// rules are switched off one at a time.
+// rules holds the switches that disable protocol rules. Tests set one at a time.
 type rules struct {
 	name string
 
@@ -151,25 +150,25 @@ type world struct {
 	last            [keys]int
 	calm            bool
 	stats           *stats
-	odds            [6]int     // of each kind of fault
-	slow            [nodes]int // how rarely a disk syncs
-	mix             [5]int     // of operations
-	from            set        // nodes that are asked
+	odds            [6]int     // weight of each kind of fault
+	slow            [nodes]int // a disk syncs with probability 1/slow
+	mix             [5]int     // weight of each kind of operation
+	from            set        // nodes that receive client requests
 	stormy, restart int
 	hot             bool
-	side            set     // who cannot be reached by the others
-	late            msgKind // messages of this kind
-	lateAbout       Kind    // and about this
-	lateTo          set     // to these nodes wait
-	exact           bool    // a scene: nothing is left to chance
-	lazy, frozen    set     // disks that do not sync, nodes whose operations wait
+	side            set     // nodes that are cut off from the others
+	late            msgKind // messages are delayed if they have this kind,
+	lateAbout       Kind    // this Paxos kind,
+	lateTo          set     // and one of these recipients
+	exact           bool    // a scene: no random decisions
+	lazy, frozen    set     // disks that do not sync; nodes whose operations are paused
 }
 
 type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies int }
 
 func maj(s, of set) bool { return of == 0 || bits.OnesCount8(s&of) > bits.OnesCount8(of)/2 }
 
-// blocks: no majority of the list is without one of s.
+// blocks reports whether s intersects every majority of the set of.
 func blocks(s, of set) bool {
 	n := bits.OnesCount8(of)
 	return bits.OnesCount8(s&of) >= n-n/2
@@ -232,7 +231,7 @@ func (w *world) adopt(i int8, stamp uint8) {
 	w.sync(n)
 }
 
-// newLead begins the life of a holder.
+// newLead gives a node the Lead of a new incarnation.
 func (w *world) newLead(i int8) {
 	n := &w.ns[i]
 	actor := version.MakeActor(uint32(i)+1, uint32(n.life)+1)
@@ -244,7 +243,7 @@ func (w *world) newLead(i int8) {
 	}}
 }
 
-// flush sends what a holder wants to send, and takes in what is done.
+// flush sends the outgoing messages of a node's Lead and records its completed requests.
 func (w *world) flush(i int8) {
 	l := &w.ns[i].lead
 	sends, done := l.Sends, l.Done
@@ -274,12 +273,12 @@ func (w *world) toSome(i int8, m msg, to set) {
 func (w *world) finish(r *Request) {
 	o := r.Of.(*op)
 	if o.r != r || o.over {
-		return // it was passed on
+		return // the request was forwarded
 	}
 	_, unmet := r.Err.(*wire.ConditionError)
 	o.over = true
 	if r.Err != nil && !unmet {
-		return // in doubt
+		return // outcome unknown
 	}
 	o.done, o.end, o.ok, o.ver = true, w.now, !unmet, r.Outcome.Version
 	switch {
@@ -291,7 +290,7 @@ func (w *world) finish(r *Request) {
 	w.last[o.key] = o.res
 }
 
-// take is a repair: the record comes from another node's disk.
+// take applies a record that repair has copied from another node.
 func (w *world) take(n *node, k int, r Record, gen uint64) {
 	l := &n.live
 	if w.r.mergeRefused && r.At.Round() < l.Promised {
@@ -362,7 +361,7 @@ func (w *world) deliver(m msg) {
 	}
 }
 
-// asked has an owner answer a question of a holder.
+// asked makes an acceptor respond to a leader's request.
 func (w *world) asked(n *node, m *msg, reply msg) {
 	l, k := &n.live, 0
 	if len(m.about.Key) > 0 {
@@ -378,7 +377,7 @@ func (w *world) asked(n *node, m *msg, reply msg) {
 	answer, next, isBinding := l.Answer(&m.about, l.recs[k])
 	l.Promised, l.recs[k] = max(l.Promised, promised), next
 	if m.about.Kind == Learn && answer.Verdict == Done {
-		// What counts was applied before the promise, so it is durable when that is.
+		// The record was stored before the promise, so it is durable once the promise is.
 		isBinding = n.disk.Promised != m.about.Round && !w.r.learnUnsynced
 	}
 	unsynced := m.about.Kind == Promise && w.r.promiseUnsynced || m.about.Kind == Accept && w.r.acceptUnsynced
@@ -402,7 +401,7 @@ func (w *world) askedToCover(n *node, m *msg, reply msg) {
 	w.hold(n, reply, false)
 }
 
-// coveredBy takes in all that another node holds.
+// coveredBy applies the state that was streamed from another node.
 func (w *world) coveredBy(i int8, m *msg) {
 	n := &w.ns[i]
 	s, l := m.state, &n.live
@@ -431,24 +430,25 @@ func (w *world) coveredBy(i int8, m *msg) {
 	w.sync(n)
 }
 
-// closedBy goes on with a lost disk: nothing counts before all that it needs is here.
+// closedBy advances the recovery of a lost disk. Nothing is applied until all sources have
+// responded.
 func (w *world) closedBy(i int8, m *msg) {
 	n := &w.ns[i]
 	l, c := &n.live, n.cover
 	if c == nil || m.about.Round != c.Round {
 		return
 	}
-	if m.state == nil { // it has promised a later round
+	if m.state == nil { // the source has promised a later round
 		n.lead.highestRound = max(n.lead.highestRound, m.about.Last)
 		n.cover = nil
 		return
 	}
-	if m.state.Gen > n.coverGen { // a deletion was forgotten in between
+	if m.state.Gen > n.coverGen { // a tombstone was purged in the meantime
 		*c, n.coverGen = Cover{Round: c.Round}, m.state.Gen
 	}
 	c.HasClosed(names[m.from], m.state.Whole)
 	n.came[m.from] = m.state
-	from := w.conf(l.stamp).from // whatever was chosen, a majority of these held it
+	from := w.conf(l.stamp).from // every chosen record was on a majority of these
 	sources, keepsOwn, ok := c.Sources(names[i], list(from), func(ring.NodeID) bool { return false })
 	if w.r.lostWithItself && maj(setOf(c.voting)|1<<i, from) {
 		sources, ok = c.voting, true
@@ -500,7 +500,7 @@ func (w *world) checked(i int8, m *msg) {
 	}
 }
 
-// advance goes on with an operation: gives it to a holder, or has its node become one.
+// advance passes an operation to a leader, or makes the operation's node try to become the leader.
 func (w *world) advance(o *op) {
 	n := &w.ns[o.node]
 	switch {
@@ -511,7 +511,7 @@ func (w *world) advance(o *op) {
 		return
 	case w.all(n.live.stamp)&(1<<o.node) == 0 || !n.live.Whole:
 		if o.r.IsSent {
-			o.over = true // in doubt
+			o.over = true // outcome unknown
 			return
 		}
 		o.r.IsGone = true
@@ -521,7 +521,7 @@ func (w *world) advance(o *op) {
 	}
 	l := &n.lead
 	if l.Round == 0 && !o.r.IsSent {
-		for j := range w.ns { // pass it on
+		for j := range w.ns { // forward it to a leader
 			isThere := w.ns[j].up && w.side>>j&1 == w.side>>o.node&1
 			if !w.exact && isThere && w.ns[j].lead.IsLeading && w.rng.IntN(4) != 0 {
 				o.r.IsGone = true
@@ -542,7 +542,7 @@ func (w *world) advance(o *op) {
 	w.flush(o.node)
 }
 
-// request is what an operation asks for.
+// request returns the Request for an operation.
 func (w *world) request(o *op) *Request {
 	r := &Request{IsRead: o.kind == oRead, Of: o}
 	r.Make.Value = strconv.AppendInt(nil, int64(o.y), 10)

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The bytes that message.go explains.
+// The example encodings in message.go.
 const (
 	messageBytes = "03 01 6b  02 01 61 07  01 62 09 00 00 00 00 00 00 00" + valueBytes
 	recordBytes  = "01  02 01 61 07  02 01 61 07" + valueBytes

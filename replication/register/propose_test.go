@@ -17,7 +17,7 @@ var (
 	onlySeed = flag.Uint64("schedule.seed", 0, "run the schedule of this seed only")
 )
 
-const scheduleSeeds = 3000 // of the everyday form
+const scheduleSeeds = 3000 // in a normal run
 
 func TestSchedules(t *testing.T) {
 	began := time.Now()
@@ -48,7 +48,8 @@ func TestSchedules(t *testing.T) {
 	}
 }
 
-// TestMistakes: the schedules find a rule that is left out. TestRules has those that take more luck.
+// Random schedules detect each of these disabled rules. TestRules covers the rules whose absence
+// they rarely detect.
 func TestMistakes(t *testing.T) {
 	const seeds = 5000
 	for _, c := range []struct {
@@ -86,7 +87,7 @@ func TestPause(t *testing.T) {
 	}
 }
 
-// TestPausesEndDuels: five nodes want to change a register at the same moment, and each comes to it.
+// Five nodes propose changes at the same time, and the backoff lets all of them succeed.
 func TestPausesEndDuels(t *testing.T) {
 	const duels, nodes = 200, 5
 	var longest time.Duration
@@ -146,7 +147,7 @@ func TestPausesEndDuels(t *testing.T) {
 	}
 }
 
-// TestResult is about proposals that are given up.
+// Result reports the right outcome for proposals that are abandoned.
 func TestResult(t *testing.T) {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}
@@ -167,8 +168,8 @@ func TestResult(t *testing.T) {
 	}
 }
 
-// TestChangeIsFinishedByAnother: x reaches one voter only, y finds it there and has it chosen, and x
-// is not made again.
+// The change x reaches only one voter. Proposal y finds it there and gets it chosen, and x is not
+// applied a second time.
 func TestChangeIsFinishedByAnother(t *testing.T) {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}
@@ -186,8 +187,8 @@ func TestChangeIsFinishedByAnother(t *testing.T) {
 	}
 }
 
-// TestChangeInDoubt: x reaches one voter only, and more changes than a value remembers follow without
-// that voter. One of them may have followed x.
+// The change x reaches only one voter, and more than MaxMade changes follow without that voter. The
+// outcome of x is unknown, because one of them may have been based on it.
 func TestChangeInDoubt(t *testing.T) {
 	for others, want := range map[int]error{MaxMade - 1: nil, MaxMade: ErrInDoubt} {
 		s := newScene("abc", Record{})
@@ -205,7 +206,7 @@ func TestChangeInDoubt(t *testing.T) {
 	}
 }
 
-// TestVoters: a change that names voters who could not decide is refused.
+// A change to an invalid list of voters is rejected.
 func TestVoters(t *testing.T) {
 	known := Value{Turn: 1, Voters: []Voter{{"a", 1}}}
 	for _, voters := range [][]Voter{nil, {{"a", 0}}, {{"a", 1}, {"a", 2}}, {{"", 1}}, {{"a", 1}, {"b", 0}},
@@ -224,8 +225,9 @@ func TestVoters(t *testing.T) {
 	}
 }
 
-// TestWhoKnowsTheFoundingOnly: x founds the cluster and is gone, and so is the disk of c. Nobody else
-// knows that the founding is over, but a and b have a later value: y can go on with these two.
+// Proposal x bootstraps the cluster and disappears, and c loses its disk. Proposal y knows only the
+// bootstrap value. It can proceed with a and b, because their values show that bootstrap has
+// finished.
 func TestWhoKnowsTheFoundingOnly(t *testing.T) {
 	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
@@ -238,8 +240,8 @@ func TestWhoKnowsTheFoundingOnly(t *testing.T) {
 	}
 }
 
-// TestRecovery: b and c are lost while a change is on its way, of which a has heard. The cluster goes
-// on with a, d and e. If a kept its record, they would look for b and c.
+// Voters b and c are lost during a change that has reached a. The cluster continues with a, d and
+// e. If a kept its record, proposals would wait for b and c.
 func TestRecovery(t *testing.T) {
 	for _, keeps := range []bool{false, true} {
 		s := newScene("abcde", Record{})

@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// A scene is a fixed order of events: which messages reach whom. Nodes are letters, and so are the
-// changes that proposals make.
+// A scene is a scripted schedule that specifies which messages reach which nodes. Nodes and changes
+// are identified by letters.
 type scene struct {
 	disks     map[string]*sceneDisk
 	proposals []*sceneProposal
@@ -27,7 +27,7 @@ type sceneProposal struct {
 	out []Message
 }
 
-// newScene has a disk for each letter, all with the same record.
+// newScene returns a scene with one node for each letter, all of which start with the record r.
 func newScene(nodes string, r Record) *scene {
 	s := &scene{disks: map[string]*sceneDisk{}}
 	for i, id := range strings.Split(nodes, "") {
@@ -46,7 +46,7 @@ func (s *scene) voters(nodes string) (all []Voter) {
 // empty replaces the disk of a node.
 func (s *scene) empty(id string, r Record) { s.disks[id] = &sceneDisk{Voter{ring.NodeID(id), 99}, r} }
 
-// propose begins a proposal that adds a letter, and changes the voters if it names any.
+// propose starts a proposal that appends a letter and, if voters is not empty, changes the voters.
 func (s *scene) propose(letter string, number uint64, known Value, voters string) *sceneProposal {
 	p := &sceneProposal{Proposal: NewProposal("k", "z", number, known, func(v Value) (Value, error) {
 		v.Data = append(slices.Clip(v.Data), letter...)
@@ -61,7 +61,8 @@ func (s *scene) propose(letter string, number uint64, known Value, voters string
 	return p
 }
 
-// deliver has the messages of a kind reach some nodes, and their answers the proposal.
+// deliver delivers the proposal's messages of kind k to the given nodes, and returns their
+// responses to the proposal.
 func (s *scene) deliver(p *sceneProposal, k Kind, nodes string) {
 	for i := 0; i < len(p.out); i++ {
 		m := p.out[i]
@@ -76,7 +77,7 @@ func (s *scene) deliver(p *sceneProposal, k Kind, nodes string) {
 	}
 }
 
-// rounds has a proposal reach the same nodes again and again, until it is done or has to give up.
+// rounds runs eight rounds of a proposal, in which only the given nodes are reachable.
 func (s *scene) rounds(p *sceneProposal, nodes string) {
 	for range 8 {
 		s.deliver(p, Prepare, nodes)
@@ -87,7 +88,7 @@ func (s *scene) rounds(p *sceneProposal, nodes string) {
 
 func (p *sceneProposal) again() { p.out = append(p.out, p.Next()...) }
 
-// isSplit reports whether two changes were made of which neither has seen the other.
+// isSplit reports whether two changes have succeeded although neither is based on the other.
 func (s *scene) isSplit() bool {
 	var made [][]byte
 	for _, p := range s.proposals {
@@ -104,7 +105,7 @@ func (s *scene) isSplit() bool {
 	return false
 }
 
-// TestRules: each rule holds a register together in a scene in which it splits without it.
+// Every protocol rule is necessary: without it, the register diverges in the rule's scene.
 func TestRules(t *testing.T) {
 	for _, c := range []struct {
 		rule string
@@ -126,8 +127,8 @@ func TestRules(t *testing.T) {
 	}
 }
 
-// x makes d the only voter, which reaches c and d, and then empties Before, which reaches d. From
-// then on d decides by itself, and a and b know nothing of it.
+// Proposal x makes d the only voter, which reaches c and d. It then clears Before, which reaches
+// only d. From then on d decides alone, and a and b do not know that.
 func playConfirm(isLeftOut bool) *scene {
 	s := newScene("abcd", Record{})
 	s.off.confirm = isLeftOut
@@ -145,8 +146,8 @@ func playConfirm(isLeftOut bool) *scene {
 	return s
 }
 
-// x makes e a voter in place of a, which reaches c and e. They are a majority of the new voters, and
-// a and b are one of the old.
+// Proposal x replaces voter a with e, which reaches c and e. These are a majority of the new
+// voters, while a and b are a majority of the old voters.
 func playBefore(isLeftOut bool) *scene {
 	s := newScene("abce", Record{})
 	s.off.before = isLeftOut
@@ -165,7 +166,8 @@ func playBefore(isLeftOut bool) *scene {
 	return s
 }
 
-// x founds a cluster with a, b and c. Then a has an empty disk, and founds another with d and e.
+// Proposal x bootstraps a cluster with a, b and c. The disk of a is then erased, and a bootstraps a
+// second cluster with d and e.
 func playAll(isLeftOut bool) *scene {
 	founding := Founding([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
 	s := newScene("abcde", Record{Value: founding})
@@ -179,7 +181,8 @@ func playAll(isLeftOut bool) *scene {
 	return s
 }
 
-// All promise, but c does not hear of the numbers, and all others are emptied.
+// All nodes promise, but c does not receive the disk IDs. The disks of the other nodes are then
+// erased.
 func playAccept(isLeftOut bool) *scene {
 	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
@@ -193,7 +196,7 @@ func playAccept(isLeftOut bool) *scene {
 	return s
 }
 
-// a founds a cluster, b becomes its only voter, and then a has an empty disk.
+// Node a bootstraps a cluster, b becomes the only voter, and then the disk of a is erased.
 func playLate(isLeftOut bool) *scene {
 	founding := Founding([]ring.NodeID{"a"}, nil)
 	s := newScene("ab", Record{Value: founding})
@@ -206,7 +209,7 @@ func playLate(isLeftOut bool) *scene {
 	return s
 }
 
-// x reaches a, and then its node is started again: y reaches b and c.
+// Proposal x reaches only a. Its node restarts, and proposal y reaches b and c.
 func playNumber(isLeftOut bool) *scene {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}
@@ -224,8 +227,8 @@ func playNumber(isLeftOut bool) *scene {
 	return s
 }
 
-// TestVotersWhoAreDownAreNotChosen: a cluster made a node its only voter that had just lost its
-// disk, and could never change again.
+// A change of voters needs promises from the new voters. Otherwise a node that has just lost its
+// disk could become the only voter, and the register could never change again.
 func TestVotersWhoAreDownAreNotChosen(t *testing.T) {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}

@@ -10,47 +10,47 @@ import (
 	"kvd/replication/ring"
 )
 
-// mistakes are rules that a schedule leaves out: those of proposals, and those of whoever uses this
-// package.
+// mistakes lists the rules that a schedule disables: rules of the proposer, and requirements on the
+// caller of this package.
 type mistakes struct {
 	off ruleSwitches
 
-	breaksPromises bool // a voter forgets its promise when it is asked to accept
-	hidesAccepted  bool // a voter does not say when it accepted what it has
-	syncsLate      bool // an answer does not wait for the record
-	keepsNumber    bool // an emptied disk has the number that it had
-	returnsToCopy  bool // a disk goes back to a copy of itself
+	breaksPromises bool // an acceptor ignores its promise when it receives an Accept
+	hidesAccepted  bool // an acceptor does not report the ballot of its value
+	syncsLate      bool // a response is sent before the record is durable
+	keepsNumber    bool // an erased disk keeps its ID
+	returnsToCopy  bool // a disk is restored from a copy and keeps its ID
 }
 
 const (
 	scheduleNodes = 5
 	scheduleSteps = 400
-	firstVoters   = 3 // the nodes that vote at first, or found the cluster
+	firstVoters   = 3 // number of initial voters
 	messagesMax   = 60
 )
 
-// A schedule is a register on five nodes, of which three vote at first, and what befalls it, drawn
-// from one seed: messages that are late, lost or come twice, disks that are lost one after another,
-// nodes that stop and start again. The nodes change its data, which is the list of these changes,
-// and its voters. Of two values that are chosen, one has to follow the other.
+// A schedule is a random run of one register on five nodes, three of which vote initially. The seed
+// determines delayed, lost and duplicated messages, successive disk losses, and restarts. Proposals
+// change the voters and the data, which is the list of all changes. Of any two chosen values, one
+// must be based on the other.
 type schedule struct {
 	rng      *rand.Rand
 	wrong    mistakes
-	founding Value // what the cluster is founded with, if it is
+	founding Value // the bootstrap value, if the run includes bootstrap
 	nodes    [scheduleNodes]node
 	works    [3]*work
 	messages []sent
-	disks    uint64 // numbers that were given out
+	disks    uint64 // last disk ID that was assigned
 	changes  uint32
 	rounds   map[Ballot]*round
-	last     Ballot // the last that was chosen
-	ended    Ballot // the last with which a change was made
+	last     Ballot // highest chosen ballot
+	ended    Ballot // highest ballot that has decided a change
 	figures  figures
 	failure  string
 
-	isEncoded bool // messages travel as bytes
-	// How restless it is: one of quit proposals gives way to another, one of lose messages is lost,
-	// one overtakes up to late others, and one of eager refusals is followed by the next round.
+	isEncoded bool // messages are encoded and decoded
+	// Fault rates: one in quit proposals is replaced by another, one in lose messages is lost, a
+	// message overtakes up to late others, and one in eager refusals starts the next round.
 	quit, lose, late, eager int
 }
 
@@ -63,19 +63,19 @@ func (f *figures) add(o figures) {
 
 type node struct {
 	self    Voter
-	record  Record // of its voter
-	durable Record // what is left of that after a stop
+	record  Record // the acceptor's state
+	durable Record // the state that survives a restart
 	copy    Record
-	known   Value // the last that it knows to be chosen
-	isTold  bool  // that the founding is over
+	known   Value // last value that the node knows to be chosen
+	isTold  bool  // the node knows that bootstrap has finished
 }
 
-// work is a proposal of a node.
+// work is a running proposal of a node.
 type work struct {
 	*Proposal
 	node  int
-	begun Ballot // what had ended before
-	seen  Ballot // chosen, by its own count
+	begun Ballot // schedule.ended when the proposal started
+	seen  Ballot // last ballot that the proposal considers chosen
 }
 
 type sent struct {
@@ -83,7 +83,7 @@ type sent struct {
 	msg  Message
 }
 
-// round is what was proposed under one ballot.
+// round records what was proposed in one ballot.
 type round struct {
 	parent        Ballot
 	value, before Value
@@ -153,7 +153,7 @@ func (s *schedule) run() {
 			if s.wrong.returnsToCopy {
 				n.record = n.copy
 			}
-		case k < 30: // what is chosen is told
+		case k < 30: // gossip a chosen value
 			if o := &s.nodes[s.rng.IntN(scheduleNodes)]; o.known.Turn > n.known.Turn {
 				n.known = o.known
 			}
@@ -166,11 +166,11 @@ func (s *schedule) run() {
 	s.heal()
 }
 
-// begin has a node propose something.
+// begin starts a proposal on a node.
 func (s *schedule) begin(slot, i int) {
 	n := &s.nodes[i]
 	if n.known.Turn == 0 {
-		return // nobody has told it yet
+		return // the node knows no value yet
 	}
 	s.changes++
 	p := NewProposal("k", n.self.Node, uint64(s.changes), n.known, s.change(s.changes))
@@ -202,8 +202,8 @@ func (s *schedule) change(number uint32) Change {
 	}
 }
 
-// empty replaces the disk of a node by an empty one or by a copy of it, if most of the last voters
-// live on. While a cluster is founded there is nothing to lose.
+// empty replaces the disk of a node with an empty disk or a copy, provided that a majority of the
+// voters survives. During bootstrap there is nothing to lose, so any disk may be replaced.
 func (s *schedule) empty(i int) {
 	var others []Voter
 	isTold := false
@@ -235,7 +235,7 @@ func (s *schedule) empty(i int) {
 	}
 }
 
-// isMost counts anew, not as proposals do.
+// isMost is a quorum check that is independent of the code under test.
 func isMost(voters, of []Voter) bool {
 	n := 0
 	for _, v := range voters {
@@ -252,7 +252,7 @@ func isMost(voters, of []Voter) bool {
 	return n > len(voters)/2 || len(voters) == 0
 }
 
-// stop ends a node and starts it again.
+// stop restarts a node.
 func (s *schedule) stop(i int) {
 	if s.wrong.syncsLate {
 		s.nodes[i].record = s.nodes[i].durable
@@ -264,7 +264,7 @@ func (s *schedule) stop(i int) {
 	}
 }
 
-// send gives messages of a proposal to the network, and notes what is proposed.
+// send passes the messages of a proposal to the network, and records the proposed value.
 func (s *schedule) send(w *work, all []Message) {
 	for _, m := range all {
 		if m.Kind == Accept && s.rounds[m.Ballot] == nil {
@@ -281,14 +281,14 @@ func (s *schedule) post(m sent) {
 	s.messages = append(s.messages, m)
 }
 
-// deliver has one of the messages that are under way come.
+// deliver delivers one of the messages in flight.
 func (s *schedule) deliver() {
 	if len(s.messages) == 0 {
 		return
 	}
 	i := len(s.messages) - 1 - s.rng.IntN(min(len(s.messages), s.late))
 	m := s.messages[i]
-	if s.rng.IntN(8) > 0 { // else it comes once more
+	if s.rng.IntN(8) > 0 { // else it is duplicated
 		s.messages = slices.Delete(s.messages, i, i+1)
 	}
 	if s.rng.IntN(s.lose) > 0 {
@@ -327,7 +327,7 @@ func (s *schedule) receive(m sent) {
 	s.post(sent{m.work, answer})
 }
 
-// accepted notes that a voter has accepted what was proposed under a ballot.
+// accepted records that a voter has accepted the value of a ballot.
 func (s *schedule) accepted(b Ballot, by Voter) {
 	r := s.rounds[b]
 	if slices.Contains(r.accepted, by) {
@@ -366,7 +366,7 @@ func (s *schedule) follows(late, early Ballot) bool {
 	return late == early
 }
 
-// answer gives a proposal an answer, and looks at what it takes for chosen.
+// answer passes a response to a proposal, and checks the value that the proposal considers chosen.
 func (s *schedule) answer(w *work, m *Message) {
 	slot := slices.Index(s.works[:], w)
 	if slot < 0 {
@@ -416,7 +416,8 @@ func (s *schedule) done(w *work) {
 	}
 }
 
-// heal ends all troubles: a read has to succeed, if most of all voters that may count live on.
+// heal stops all faults, and checks that a read succeeds if a majority of each relevant list of
+// voters has survived.
 func (s *schedule) heal() {
 	var alive []Voter
 	for i := range s.nodes {

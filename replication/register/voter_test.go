@@ -6,7 +6,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// TestVote is about whom a message is for.
+// An acceptor responds only to messages that are addressed to it.
 func TestVote(t *testing.T) {
 	self, other := Voter{"a", 1}, Voter{"a", 2}
 	founding := Record{Value: Founding([]ring.NodeID{"a"}, nil)}

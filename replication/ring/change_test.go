@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// must makes a change and checks what comes of it.
+// must applies a change and checks the resulting topology.
 func must(t *testing.T, topo *Topology, c Change) *Topology {
 	t.Helper()
 	next, err := topo.With(c)
@@ -22,7 +22,7 @@ func must(t *testing.T, topo *Topology, c Change) *Topology {
 	return next
 }
 
-// checkFollows checks what holds between any two topologies of which one follows the other.
+// checkFollows checks the invariants between a topology and its successor.
 func checkFollows(t *testing.T, before, after *Topology) {
 	t.Helper()
 	if before == after {
@@ -44,7 +44,7 @@ func checkFollows(t *testing.T, before, after *Topology) {
 	}
 }
 
-// willing is the view of a cluster in which all but the dead do at once what they have to.
+// willing returns the view of a cluster in which all live nodes complete their work immediately.
 func willing(dead map[NodeID]bool) View {
 	alive := func(id NodeID) bool { return !dead[id] }
 	return View{
@@ -65,7 +65,7 @@ func willing(dead map[NodeID]bool) View {
 	}
 }
 
-// steerOn steers until nothing is due.
+// steerOn calls Steer until no step remains.
 func steerOn(t *testing.T, topo *Topology, v View) (*Topology, string) {
 	t.Helper()
 	for range 1000 {
@@ -80,7 +80,7 @@ func steerOn(t *testing.T, topo *Topology, v View) (*Topology, string) {
 	return nil, ""
 }
 
-// founded returns a cluster that wants three copies, with n members.
+// founded returns a balanced cluster of n members with a replication factor of 3.
 func founded(t *testing.T, n int) *Topology {
 	t.Helper()
 	topo := Found(mustPlace(t, []Member{{ID: "n1", Addr: "n1:1"}}, 1), 1, "")
@@ -97,7 +97,7 @@ func joining(i int) Change {
 	return Change{Do: Join, Node: id, Addr: string(id) + ":1", Disk: uint64(i), Empty: true}
 }
 
-// owned counts the partitions at rest that each node owns.
+// owned counts each node's partitions in phase Rest.
 func owned(topo *Topology) map[NodeID]int {
 	n := map[NodeID]int{}
 	for _, o := range topo.Parts {
@@ -110,8 +110,8 @@ func owned(topo *Topology) map[NodeID]int {
 	return n
 }
 
-// checkSettled checks that all partitions are at rest where they would be placed from scratch, as
-// far as counts say, and that no change of nothing moves any.
+// checkSettled checks that no partition is moving, that each member has as many replicas as in a
+// placement from scratch, and that replanning moves nothing.
 func checkSettled(t *testing.T, topo *Topology) {
 	t.Helper()
 	members, n := topo.dataMembers(func(part Partition) []NodeID { return topo.Parts[part].committedOwners() })
@@ -139,11 +139,11 @@ func checkSettled(t *testing.T, topo *Topology) {
 	}
 }
 
-// TestClusterGrowsAndShrinks goes the way of most clusters: one node, two, three, more, and back.
+// TestClusterGrowsAndShrinks scales a cluster out from one node, and back in.
 func TestClusterGrowsAndShrinks(t *testing.T) {
 	for n, want := range []map[NodeID]int{
 		1: {"n1": 1024},
-		2: {"n1": 1024}, // the second stands in; two copies would need both nodes
+		2: {"n1": 1024}, // the second node is a standby; two replicas would need both nodes
 		3: {"n1": 1024, "n2": 1024, "n3": 1024},
 		4: {"n1": 768, "n2": 768, "n3": 768, "n4": 768},
 	} {
@@ -178,7 +178,7 @@ func isRefusal(err error) bool {
 	return errors.As(err, &refusal)
 }
 
-// anyChange draws a change of a cluster, sensible or not.
+// anyChange returns a random change, which may be invalid.
 func anyChange(rng *rand.Rand, topo *Topology, joined *int) Change {
 	of := func() NodeID { return topo.Members[rng.IntN(len(topo.Members))].ID }
 	zones := []string{"", "a", "b", "c"}
@@ -210,8 +210,8 @@ func anyChange(rng *rand.Rand, topo *Topology, joined *int) Change {
 	return Change{Do: []Verb{Pause, Resume}[rng.IntN(2)]}
 }
 
-// TestAnyChangesSettle: whatever is asked of a cluster, at any moment, and whoever dies, in the end
-// all rests where it would be placed from scratch.
+// After any sequence of changes and node failures, rebalancing ends with a placement that is as
+// balanced as one from scratch.
 func TestAnyChangesSettle(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -257,7 +257,7 @@ func TestAnyChangesSettle(t *testing.T) {
 	}
 }
 
-// TestChangeAsJSON: programs in other languages write this.
+// Clients in other languages depend on the JSON encoding of Change.
 func TestChangeAsJSON(t *testing.T) {
 	zone := ""
 	for text, c := range map[string]Change{
@@ -320,9 +320,8 @@ func TestChangeRefuses(t *testing.T) {
 	}
 }
 
-// TestAbort: owners stay as they were, who was to leave goes on, and the next change plans anew.
-// Partitions move by ten steps a second while somebody reads a plan. It can be agreed to all the same,
-// until somebody else has changed who is to hold what.
+// A plan stays valid while partitions move, which can happen ten times a second as the operator
+// reads it. Only another change of the members or their shares invalidates it.
 func TestPlanOutlivesMoves(t *testing.T) {
 	topo := must(t, founded(t, 5), Change{Do: Drain, Node: "n5"})
 	plan := PlanOf(topo, must(t, topo, Change{Do: Drain, Node: "n4"}), func(Partition) int64 { return 0 })
@@ -338,6 +337,7 @@ func TestPlanOutlivesMoves(t *testing.T) {
 	}
 }
 
+// After an abort, the owners are unchanged, a departing member stays, and the next change replans.
 func TestAbort(t *testing.T) {
 	before := must(t, founded(t, 4), joining(5))
 	topo, _ := Steer(before, willing(nil))

@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// TestTreeAgainstRebuilt changes the entries of a tree at random and compares it with one built
-// from what is there in the end, in another order: the way is forgotten.
+// TestTreeAgainstRebuilt changes entries at random, and compares the tree with one that is built
+// from the final entries in another order. A tree must not depend on its history.
 func TestTreeAgainstRebuilt(t *testing.T) {
 	for seed := range uint64(50) {
 		r := rand.New(rand.NewPCG(seed, 1))
@@ -46,7 +46,7 @@ func TestTreeAgainstRebuilt(t *testing.T) {
 			t.Fatalf("seed %d: the tree is not that of its %d entries", seed, len(keys))
 		}
 
-		// One key more differs in its leaf alone; one by one the keys lead back to nothing.
+		// An additional key changes only its own leaf, and removing all keys leaves an empty tree.
 		extra := []byte("one more")
 		set(&rebuilt, string(extra), 0, 7)
 		diff := Diff(tree.Leaves(), rebuilt.Leaves())
@@ -62,7 +62,7 @@ func TestTreeAgainstRebuilt(t *testing.T) {
 	}
 }
 
-// TestTreeCounts: what the exclusive or does not tell apart the count does.
+// The entry count distinguishes leaves that have the same XOR.
 func TestTreeCounts(t *testing.T) {
 	var none, twice Tree
 	twice.Update(9, 0, 77)
@@ -100,7 +100,7 @@ func TestEntryHash(t *testing.T) {
 	}
 }
 
-// TestTreeGolden: nodes of different releases compare these numbers.
+// The hashes must not change, because nodes of different releases compare them.
 func TestTreeGolden(t *testing.T) {
 	var tree Tree
 	for _, key := range []string{"apple", "pear", "plum"} {
@@ -108,7 +108,7 @@ func TestTreeGolden(t *testing.T) {
 	}
 	b := AppendLeaves(nil, tree.Leaves())
 	leaf := LeafOf(KeyHash([]byte("apple")))
-	apple := Leaves / 8 // behind the bits and the leaves before it
+	apple := Leaves / 8 // offset after the bitmap and the preceding leaves
 	for _, l := range tree.Leaves()[:leaf] {
 		if l.Count > 0 {
 			apple += LeafBytes
@@ -188,7 +188,7 @@ func TestDecodeLeavesRefuses(t *testing.T) {
 	}
 }
 
-// FuzzLeaves: whatever decodes is what the encoder makes of the result.
+// FuzzLeaves checks that every input that decodes is reproduced by the encoder.
 func FuzzLeaves(f *testing.F) {
 	var tree Tree
 	f.Add(AppendLeaves(nil, tree.Leaves()))

@@ -7,17 +7,21 @@ import (
 	"slices"
 )
 
-// A model of one key in one partition while its owners change again and again: five nodes, each
-// with the topology that it stored last, its object with clock and siblings, its hints, lives and
-// dots; late, lost and repeated messages; restarts; strict and sloppy writes with and without a
-// context, deletes, strict reads; plans, aborts, nodes that are given up, that leave and come back.
-// Topologies come from With and Steer, and what counts from Enough and Relieved: only nodes are
-// modelled.
+// This is a model of one key in a partition whose owners change repeatedly. Each of five nodes has
+// its last stored topology, its object, its hints, its incarnation and its dot counter. Schedules
+// include delayed, lost and duplicated messages, restarts, strict and sloppy writes with and
+// without a context, deletes, strict reads, aborted moves, and nodes that die, leave and rejoin.
+// Only the nodes are modelled: topologies come from With and Steer, and quorums from Enough and
+// Relieved.
 //
-// Faults: an acknowledged write is lost when all has come to rest ("lost"), or is on fewer than two
-// nodes on the way ("thin", with three owners); a strict read misses what was acknowledged or read
-// before it began ("stale"); what an acknowledged write had replaced is there again ("back"); a
-// node that is no owner keeps an object ("left over"); the moves do not end ("stuck").
+// The model reports these violations:
+//
+//   - "lost": an acknowledged write is missing at the end.
+//   - "thin": with three owners, an acknowledged write is at some point on fewer than two nodes.
+//   - "stale": a strict read misses a write that was acknowledged or read before it began.
+//   - "back": a value that an acknowledged write had replaced is resurrected.
+//   - "left over": a node that is not an owner keeps an object.
+//   - "stuck": the moves do not finish.
 
 const (
 	modelNodes = 5
@@ -39,8 +43,8 @@ func setOf(ids []NodeID) (s nodeSet) {
 	return s
 }
 
-// object is a clock with siblings. Writes are numbered; truth is what was really merged
-// into it.
+// object is a clock with siblings. Writes are numbered, and truth is the set of writes that were
+// actually merged into the object.
 type object struct {
 	clock      [modelNodes * modelLives]uint8
 	sib, truth uint64
@@ -48,12 +52,12 @@ type object struct {
 
 func (v *object) isEmpty() bool { return v.clock == [modelNodes * modelLives]uint8{} }
 
-// snapshot is what a topology says of the partition.
+// snapshot is the state of the partition in one topology.
 type snapshot struct {
 	Ownership
 	epoch                uint64
 	from, to, left, lost nodeSet
-	out                  nodeSet // members that are to hold nothing, and stand in for nobody
+	out                  nodeSet // members that are not Full, and so are not fallback replicas
 }
 
 func (s *snapshot) readers() nodeSet { return setOf(s.Readers()) }
@@ -61,25 +65,25 @@ func (s *snapshot) writers() nodeSet { return setOf(s.Writers()) }
 
 type modelNode struct {
 	up        bool
-	at        int // the last topology that it has stored
+	at        int // index of the last topology that the node has stored
 	o         object
 	hints     nodeSet
 	life, seq uint8
-	forgot    bool    // it has dropped objects: its next write is of a new life
-	covered   nodeSet // under the stamp coveredAt
+	forgot    bool    // it has deleted objects, so its next write needs a new incarnation
+	covered   nodeSet // sources covered in the partition epoch coveredAt
 	coveredAt uint64
-	pulledBy  nodeSet // owners that have pulled once more from it, since it left
+	pulledBy  nodeSet // owners that have streamed from this node since it left
 	pulledAt  uint64
 	droppedAt uint64
 }
 
 type modelMessage struct {
-	from, to, at int // at: the topology that the sender has
+	from, to, at int // at: index of the sender's topology
 	o            object
-	owner        int // for whom it is to hold
-	op           int // the put that waits for the answer; -1: none
+	owner        int // the owner on whose behalf the recipient stores the object
+	op           int // the put that waits for the response, or -1
 	ack          bool
-	hintFor      int // whose hint is handed over; -1: none
+	hintFor      int // the target of the hint that is delivered, or -1
 	isPage       bool
 }
 
@@ -108,11 +112,11 @@ type modelCollect struct {
 	o     object
 }
 
-// choices are what a schedule draws, kept so that it can be repeated and made shorter.
+// choices records the random decisions of a schedule, so that it can be replayed and minimized.
 type choices struct {
 	c      []byte
 	at     int
-	rng    *rand.Rand // nil: repeat what is in c
+	rng    *rand.Rand // nil: replay c
 	isOver bool
 }
 
@@ -128,14 +132,14 @@ func (c *choices) n(k int) int {
 	return int(c.c[c.at-1]) % k
 }
 
-// scene is what happens in a schedule.
+// scene selects the kinds of events in a schedule.
 type scene struct {
 	name                                 string
 	sloppy, deletes, lose, three, aborts bool
-	verbs                                bool // operators change the cluster; else any owners follow any
+	verbs                                bool // use operator changes instead of arbitrary new owners
 }
 
-// mistakes leave out rules; moves_stories_test.go says which.
+// mistakes disables protocol rules, which moves_stories_test.go describes.
 type mistakes struct {
 	twice, careless, oneOwed, unpulled, pulledOnce, forgetful bool
 	sameLife, fullDisk, eager, anyStamp, sudden, obliging     bool
@@ -147,7 +151,7 @@ type world struct {
 	off     mistakes
 	topo    *Topology
 	hist    []snapshot
-	place   *Placement // of the moment, for Enough
+	place   *Placement // scratch placement for Enough
 	node    [modelNodes]modelNode
 	msgs    []modelMessage
 	puts    []modelPut
@@ -159,8 +163,8 @@ type world struct {
 	tomb    uint64
 	writes  int
 	acked   uint64
-	must    uint64 // strict reads have to see these
-	gone    uint64 // covered by forgotten tombstones
+	must    uint64 // writes that strict reads must see
+	gone    uint64 // writes covered by purged tombstones
 	ctx     object
 	lostOne bool
 	log     func(string, ...any)
@@ -171,7 +175,7 @@ func (w *world) now() *snapshot               { return &w.hist[len(w.hist)-1] }
 func (w *world) known(i int) *snapshot        { return &w.hist[w.node[i].at] }
 func (w *world) covers(o *object, x int) bool { return o.clock[w.actor[x]] >= w.seq[x] }
 
-// change makes a topology the present one.
+// change makes t the current topology.
 func (w *world) change(t *Topology, why string) {
 	s := snapshot{Ownership: t.Parts[0], epoch: t.Epoch, lost: everybody}
 	s.from, s.to, s.left = setOf(s.From), setOf(s.To), setOf(s.Left)
@@ -191,7 +195,7 @@ func (w *world) change(t *Topology, why string) {
 		s.To, s.Left, s.Phase, nodesOf(s.lost), nodesOf(s.out))
 }
 
-// outsider holds all partitions but the first, where operators have no say.
+// outsider owns all partitions except the first in scenes without operator changes.
 const outsider NodeID = "Z"
 
 func (w *world) merge(a, b *object) object {
@@ -214,7 +218,7 @@ func (w *world) merge(a, b *object) object {
 	return m
 }
 
-// pick draws one of a set.
+// pick returns a random member of a set.
 func (w *world) pick(s nodeSet) int {
 	if s == 0 {
 		return w.n(modelNodes)
@@ -233,15 +237,15 @@ func (w *world) learn(i, at int) {
 	n.at = at
 	w.log("%s stores topology %d", nameOf(i), at)
 	writers := w.hist[at].writers()
-	for k := range w.puts { // running operations follow
+	for k := range w.puts { // running writes switch to the new topology
 		if p := &w.puts[k]; p.at == i && !p.done {
 			p.held = slices.DeleteFunc(p.held, func(h Held) bool { return !has(writers, numberOf(h.Owner)) })
 		}
 	}
 }
 
-// takes tells whether a node takes work about the partition from another, by their stamps. If the
-// other has a later one, the node has it then, too.
+// takes reports whether node i accepts a request from another node, based on their partition
+// epochs. If the sender's epoch is later, node i stores the sender's topology.
 func (w *world) takes(i, from, at int) bool {
 	n, sent := &w.node[i], &w.hist[at]
 	own := w.known(i)
@@ -254,7 +258,7 @@ func (w *world) takes(i, from, at int) bool {
 	return true
 }
 
-// enough asks the function of that name; only owners count if strict.
+// enough calls Placement.Enough. If strict is set, fallback replicas do not count.
 func (w *world) enough(s *snapshot, holds []Held, strict bool) bool {
 	if strict {
 		holds = slices.DeleteFunc(slices.Clone(holds), func(h Held) bool { return h.Node != h.Owner })
@@ -286,11 +290,11 @@ func (w *world) standIns(s *snapshot) nodeSet {
 	return all
 }
 
-// view is what the steward hears.
+// view returns the View of the rebalance coordinator.
 func (w *world) view() View {
 	report := func(part Partition, id NodeID) *modelNode {
 		if part != 0 || id == outsider {
-			return nil // willing
+			return nil // not modelled, so the work counts as done
 		}
 		return &w.node[numberOf(id)]
 	}
@@ -324,14 +328,14 @@ func (w *world) steer() {
 	}
 }
 
-// try makes a change if it is not refused.
+// try applies a change unless it is rejected.
 func (w *world) try(c Change) {
 	if next, err := w.topo.With(c); err == nil && next != w.topo {
 		w.change(next, fmt.Sprintf("%s %s %s", c.Do, c.Node, c.By))
 	}
 }
 
-// fine tells whether an object has a write, or one that replaced it.
+// fine reports whether an object contains the write x, or a write that replaced it.
 func (w *world) fine(o *object, x int) bool {
 	if (o.sib|w.gone)>>x&1 == 1 {
 		return true
@@ -344,7 +348,7 @@ func (w *world) fine(o *object, x int) bool {
 	return false
 }
 
-// copies sees to it that each acknowledged write is on two nodes, or on one after a loss.
+// copies checks that each acknowledged write is on two nodes, or on one after a node was lost.
 func (w *world) copies() {
 	if !w.three || w.fault != "" {
 		return

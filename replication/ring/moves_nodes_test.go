@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// What nodes do in the world of moves_model_test.go: writes, hints, pulls, reads, and the forgetting
-// of tombstones.
+// Node behavior for the model in moves_model_test.go: writes, hints, streaming, reads and tombstone
+// purges.
 
 func (w *world) startWrite(i int, sloppy, blind, del bool) {
 	n, s := &w.node[i], w.known(i)
@@ -18,7 +18,7 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 		if !sloppy || !has(w.standIns(s), i) {
 			return
 		}
-		away := s.readers() // those that it believes to be away: they may only be slow
+		away := s.readers() // owners that the node considers down, which may only be slow
 		for range w.n(modelNodes) {
 			if a := away & (away - 1); a != 0 {
 				away = a
@@ -63,7 +63,7 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 		n.life, n.seq, del, w.saw[x], nameOf(owner))
 }
 
-// goOn lets a put send to somebody or answer.
+// goOn advances a put: it sends the write to one more node, or acknowledges it.
 func (w *world) goOn(k int) {
 	p := &w.puts[k]
 	s := w.known(p.at)
@@ -148,7 +148,7 @@ func (w *world) deliver(k int) {
 	}
 }
 
-// handed forgets a hint whose object has arrived.
+// handed deletes a hint whose object has been delivered.
 func (w *world) handed(i, target int, o *object) {
 	n, s := &w.node[i], w.known(i)
 	if !n.up || n.o != *o || !has(n.hints, target) {
@@ -195,7 +195,7 @@ func (w *world) handoff(i int) {
 	w.send(modelMessage{from: i, to: to, o: n.o, owner: to, op: -1, hintFor: target})
 }
 
-// pull lets a newcomer cover somebody, or an owner pull from who left.
+// pull streams the partition to an incoming owner, or from a former owner to a current one.
 func (w *world) pull(i, x int) {
 	n, s := &w.node[i], w.known(i)
 	if i == x || !n.up || !w.node[x].up || has(s.lost, x) || has(s.lost, i) || w.known(x).Since > s.Since {
@@ -209,7 +209,7 @@ func (w *world) pull(i, x int) {
 	}
 }
 
-// pulled notes that a page has come, which is all there is.
+// pulled records the arrival of a page. In the model, one page is the whole partition.
 func (w *world) pulled(i, x int) {
 	n, s := &w.node[i], w.known(i)
 	if s.Phase != Copying {
@@ -258,7 +258,7 @@ func (w *world) startRead(i int) {
 	}
 }
 
-// readOn asks one more owner, or sends what was found to one that lacks it, or answers.
+// readOn advances a read: it queries one more owner, performs one read repair, or responds.
 func (w *world) readOn(k int) {
 	r := &w.reads[k]
 	if r.at < 0 || !w.node[r.at].up {
@@ -294,7 +294,7 @@ func (w *world) readOn(k int) {
 	r.at = -1
 }
 
-// entropy lets two owners compare the partition.
+// entropy runs anti-entropy from one owner to another.
 func (w *world) entropy(i, x int) {
 	n, s := &w.node[i], w.known(i)
 	if i != x && n.up && has(s.readers()&^s.lost, i) && has(s.readers()&^s.lost, x) && !n.o.isEmpty() {
@@ -302,7 +302,7 @@ func (w *world) entropy(i, x int) {
 	}
 }
 
-// compare lets all owners compare the partition with each other.
+// compare runs anti-entropy between all pairs of owners.
 func (w *world) compare() {
 	s := w.now()
 	if s.Moving() {
@@ -318,8 +318,8 @@ func (w *world) compare() {
 	}
 }
 
-// collects looks for a tombstone that all owners have and nobody has a hint for, twice, with longer
-// between than a message lives, and forgets it.
+// collects advances the purge of a tombstone. All owners must have the tombstone, and no node may
+// have a hint, in two checks that are further apart than the lifetime of a message.
 func (w *world) collects() {
 	c, s := w.collect, w.now()
 	if c != nil && c.since != s.Since {
@@ -362,7 +362,8 @@ func (w *world) collects() {
 	w.collect = nil
 }
 
-// pass lets more time go by than a message or a request lives: each arrives or is lost.
+// pass advances time beyond the lifetime of all messages and requests. Each message is delivered or
+// lost.
 func (w *world) pass() {
 	for len(w.msgs) > 0 {
 		if w.n(2) == 0 {

@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-// What happens in the world of moves_model_test.go, and the tests that let it happen.
+// Events and random schedules for the model in moves_model_test.go.
 
-// plan lets other nodes own the partition: any, or whom an operator's change leads to.
+// plan plans a move, either to arbitrary owners or through an operator's change.
 func (w *world) plan() {
 	s := w.now()
 	if len(w.hist) > 80 {
@@ -39,7 +39,8 @@ func (w *world) plan() {
 	}
 }
 
-// lose gives up a node, which may live on behind a cut. It chooses no new owners: plan does.
+// lose declares a node dead, although it may keep running behind a network partition. Selecting new
+// owners is left to plan.
 func (w *world) lose() {
 	i, s := w.n(modelNodes), w.now()
 	if !w.scene.lose || w.lostOne || size(s.from) < 3 || s.Moving() && size(s.to) < 3 {
@@ -67,7 +68,7 @@ func (w *world) remove() {
 	}
 }
 
-// comeBack lets a node that was forgotten join again, with an empty disk.
+// comeBack rejoins a removed node with an empty disk.
 func (w *world) comeBack() {
 	for i := range w.node {
 		n := &w.node[i]
@@ -154,7 +155,7 @@ func (w *world) act() {
 	}
 }
 
-// someMessage arrives, or is lost, or arrives and comes again.
+// someMessage delivers, loses or duplicates a random message.
 func (w *world) someMessage() {
 	if len(w.msgs) == 0 {
 		return
@@ -170,7 +171,7 @@ func (w *world) someMessage() {
 	w.deliver(m)
 }
 
-// somePut that is not answered goes on.
+// somePut advances a random unacknowledged put.
 func (w *world) somePut() {
 	var open []int
 	for k := range w.puts {
@@ -196,7 +197,7 @@ func (w *world) somePull() {
 	}
 }
 
-// settle lets everything come to rest: all nodes up, no message lost.
+// settle runs the world to quiescence with all nodes up and no message loss, and checks the result.
 func (w *world) settle() {
 	w.log("-- all comes to rest")
 	w.choices = &choices{rng: rand.New(rand.NewPCG(uint64(len(w.c)), 1))}
@@ -256,7 +257,7 @@ func (w *world) settle() {
 	}
 }
 
-// foundings are the first topologies, by copies less one.
+// foundings holds the bootstrap topologies, indexed by the replication factor minus one.
 var foundings = [3]func() *Topology{founding(1), founding(2), founding(3)}
 
 func founding(copies int) func() *Topology {
@@ -287,7 +288,7 @@ func newWorld(c *choices, sc scene, off mistakes, owners nodeSet, log func(strin
 	return w
 }
 
-// runSchedule returns the fault that a schedule ends with, "" if there is none.
+// runSchedule returns the violation that a schedule causes, or "" if there is none.
 func runSchedule(c *choices, sc scene, off mistakes, owners nodeSet, log func(string, ...any)) string {
 	w := newWorld(c, sc, off, owners, log)
 	for range 900 {
@@ -307,7 +308,8 @@ func quiet(string, ...any) {}
 
 func faultKind(s string) string { return strings.SplitN(s, ":", 2)[0] }
 
-// shorter drops choices as long as the same kind of fault shows, for some seconds.
+// shorter minimizes a failing schedule for a few seconds, by removing choices while the same kind
+// of violation occurs.
 func shorter(c []byte, sc scene, off mistakes, owners nodeSet, want string) []byte {
 	fails := func(c []byte) bool {
 		return faultKind(runSchedule(&choices{c: slices.Clone(c)}, sc, off, owners, quiet)) == want
@@ -339,7 +341,7 @@ var scenes = []scene{
 	{name: "operators", sloppy: true, deletes: true, verbs: true},
 }
 
-// drawn returns the schedule of a seed, and who owns the partition at first.
+// drawn returns the schedule for a seed, and the initial owners of the partition.
 func drawn(seed uint64, sc scene) (*choices, nodeSet) {
 	owners := []nodeSet{0b111, 0b111, 0b1, 0b11}[seed%4]
 	if sc.three {
@@ -364,7 +366,7 @@ func TestMoves(t *testing.T) {
 	for end := seed + seeds; seed < end && (*budget == 0 || time.Since(began) < *budget); seed++ {
 		for _, sc := range scenes {
 			if sc.verbs && seed%8 != 0 {
-				continue // it takes longer
+				continue // these schedules are slow
 			}
 			n++
 			c, owners := drawn(seed, sc)

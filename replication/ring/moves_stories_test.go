@@ -6,9 +6,10 @@ import (
 	"testing"
 )
 
-// Stories of the world of moves_model_test.go. Each ends well, and badly without one of the rules.
+// Scripted schedules for the model in moves_model_test.go. Each passes with all rules, and fails if
+// one particular rule is disabled.
 
-// told lets all nodes store the present topology.
+// told makes all nodes store the current topology.
 func (w *world) told() {
 	for i := range w.node {
 		w.learn(i, len(w.hist)-1)
@@ -22,7 +23,7 @@ func (w *world) steps(n int) {
 	}
 }
 
-// planTo has the partition move to others; begin lets copying begin, too.
+// planTo plans a move to the given owners. begin also starts it.
 func (w *world) planTo(to ...NodeID) {
 	next, s := w.topo.next(), w.now()
 	next.Parts[0] = Ownership{Since: next.Epoch, From: s.From, To: to, Phase: Planned, Left: s.Left}
@@ -45,19 +46,20 @@ func (w *world) pulls(who, whom NodeID) {
 	w.deliver(len(w.msgs) - 1)
 }
 
-// write begins one at a node, without a context.
+// write starts a write without a context at a node.
 func (w *world) write(at NodeID, sloppy, del bool) { w.startWrite(numberOf(at), sloppy, true, del) }
 
 func (w *world) drops(id NodeID) { w.drop(numberOf(id)) }
 
-// give sends the last write to an owner; the answer is under way then.
+// give delivers the last write to an owner, and leaves the response in flight.
 func (w *world) give(to NodeID) {
 	k, i := len(w.puts)-1, numberOf(to)
 	w.send(modelMessage{from: w.puts[k].at, to: i, o: w.puts[k].o, owner: i, op: k, hintFor: -1})
 	w.deliver(len(w.msgs) - 1)
 }
 
-// given also lets the answer arrive, and then the write be acknowledged if that is enough.
+// given is like give, but also delivers the responses, and acknowledges the write if it has a
+// quorum.
 func (w *world) given(to ...NodeID) {
 	for _, id := range to {
 		w.give(id)
@@ -75,7 +77,7 @@ func (w *world) handsOver(id NodeID) {
 	}
 }
 
-// isReadable sees to it that no majority of the owners lacks a write that a strict read has to see.
+// isReadable checks that no majority of the owners lacks a write that a strict read must see.
 func (w *world) isReadable() {
 	for x := range w.writes {
 		lacks := filter(w.now().Readers(), func(id NodeID) bool { return !w.fine(&w.node[numberOf(id)].o, x) })
@@ -92,7 +94,7 @@ var stories = []struct {
 	tell  func(w *world)
 }{
 	{"an owner counts once in a list", mistakes{twice: true}, "thin", func(w *world) {
-		w.write("D", true, false) // D stands in for A, which is only slow
+		w.write("D", true, false) // D is the fallback replica for A, which is only slow
 		w.given("A")
 		w.handsOver("D")
 	}},
@@ -101,7 +103,7 @@ var stories = []struct {
 		w.takesBack()
 		w.pulls("A", "D")
 		w.pulls("B", "D")
-		w.write("D", true, false) // D stands in for A
+		w.write("D", true, false) // D is the fallback replica for A
 		w.given("B")
 		w.drops("D")
 	}},
@@ -112,12 +114,12 @@ var stories = []struct {
 		w.pulls("E", "A")
 		w.pulls("E", "C")
 		w.steps(2)
-		w.handsOver("D") // to B alone, which has the write already
+		w.handsOver("D") // only to B, which already has the write
 	}},
 	{"owners pull before anything is dropped", mistakes{unpulled: true}, "thin", lateAnswer},
 	{"and not one, but a majority of them", mistakes{pulledOnce: true}, "thin", lateAnswer},
 	{"a newcomer that hands over its last hint keeps the object", mistakes{forgetful: true}, "stale", func(w *world) {
-		w.write("E", true, false) // E stands in for A, and is to take its place
+		w.write("E", true, false) // E is the fallback replica for A, and then replaces it
 		w.begin("B", "C", "E")
 		w.pulls("E", "A")
 		w.pulls("E", "B")
@@ -138,7 +140,7 @@ var stories = []struct {
 		w.pulls("B", "C")
 		w.drops("C")
 		w.steps(1)
-		w.write("C", true, false) // C stands in, and has nothing that the first write could be seen in
+		w.write("C", true, false) // C is a fallback replica, and has no trace of the first write
 		w.handsOver("C")
 		w.settle()
 	}},
@@ -186,7 +188,7 @@ var stories = []struct {
 		next := w.topo.next()
 		next.Members[numberOf("D")].State = Leaving
 		w.change(next, "D leaves")
-		w.write("D", true, false) // D stands in for A, and does not know yet
+		w.write("D", true, false) // D is the fallback replica for A, unaware that it is leaving
 		w.given("B")
 		w.steer()
 	}},
@@ -195,8 +197,8 @@ var stories = []struct {
 		next.Members[numberOf("D")].State = Leaving
 		w.change(next, "D leaves")
 		w.learn(numberOf("D"), 1)
-		w.steer()                 // D is forgotten
-		w.write("B", true, false) // B knows nothing of it
+		w.steer()                 // D is removed
+		w.write("B", true, false) // B has not learned of the removal
 		k := w.puts[0]
 		w.send(modelMessage{from: k.at, to: numberOf("D"), o: k.o, owner: numberOf("A"), hintFor: -1})
 		for len(w.msgs) > 0 {
@@ -206,8 +208,8 @@ var stories = []struct {
 	}},
 }
 
-// lateAnswer: D is to take the place of C, and takes a write; its answer is late. The move is taken
-// back and made again, and D covers B and C. Then the answer comes.
+// In lateAnswer, D is replacing C and stores a write, but its response is delayed. The move is
+// aborted and repeated, and D streams from B and C. Then the response arrives.
 func lateAnswer(w *world) {
 	w.begin("A", "B", "D")
 	w.write("A", false, false)

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// someMembers returns n members in zones taken in turn, with the weights taken in turn.
+// someMembers returns n members, whose zones and weights are assigned round-robin.
 func someMembers(n, zones int, weights ...int) []Member {
 	members := make([]Member, n)
 	for i := range members {
@@ -36,7 +36,7 @@ func mustPlace(t testing.TB, members []Member, n int) *Placement {
 	return p
 }
 
-// tally is what each member has.
+// tally counts the replicas and the first ownerships of each member.
 func tally(p *Placement) (replicas, firsts map[NodeID]int) {
 	replicas, firsts = map[NodeID]int{}, map[NodeID]int{}
 	for part := range Partition(Partitions) {
@@ -50,9 +50,10 @@ func tally(p *Placement) (replicas, firsts map[NodeID]int) {
 	return replicas, firsts
 }
 
-// fairShares returns what each member should have by the definition: in proportion to its weight,
-// at most one replica of a partition, and within what its zone may have and must have. The common
-// factor is searched by halving. Without zones in the way, firsts are in proportion to the weights.
+// fairShares returns the ideal shares, computed independently of the code under test: in proportion
+// to the weights, with at most one replica of a partition per member, and within the zone bounds.
+// It finds the common factor by bisection. Unless zones interfere, first ownerships are also
+// proportional to the weights.
 func fairShares(p *Placement) (replicas, firsts map[NodeID]float64) {
 	sizes, byZone := map[string]float64{}, map[string][]Member{}
 	total := 0.0
@@ -61,7 +62,7 @@ func fairShares(p *Placement) (replicas, firsts map[NodeID]float64) {
 		byZone[m.Zone] = append(byZone[m.Zone], m)
 		total += float64(m.Weight)
 	}
-	level := 0.0 // the most replicas of a partition in one zone
+	level := 0.0 // maximum number of a partition's replicas in one zone
 	for room := 0.0; room < float64(p.N); {
 		level++
 		room = 0
@@ -107,13 +108,13 @@ func fairShares(p *Placement) (replicas, firsts map[NodeID]float64) {
 	return replicas, firsts
 }
 
-// near: within 5 % of the ideal, or not a whole partition away from it.
+// near reports whether a count is within 5% of the ideal, or less than one partition from it.
 func near(got int, ideal float64) bool {
 	off := math.Abs(float64(got) - ideal)
 	return off < 1.001 || off <= 0.05*ideal
 }
 
-// checkPlacement: N distinct owners, zones as even as can be, shares as they should be.
+// checkPlacement checks for N distinct owners, the most even spread over zones, and fair shares.
 func checkPlacement(t *testing.T, p *Placement) {
 	t.Helper()
 	sizes := map[string]int{}
@@ -150,7 +151,7 @@ func checkPlacement(t *testing.T, p *Placement) {
 			t.Errorf("%s, weight %d, zone %s: %d replicas, fair are %.1f", m.ID, m.Weight, m.Zone,
 				replicas[m.ID], wantReplicas[m.ID])
 		}
-		// A zone may let a member hold less than it should be the first of.
+		// Zone bounds may leave a member with fewer replicas than its share of first ownerships.
 		want := min(wantFirsts[m.ID], float64(replicas[m.ID]))
 		if !near(firsts[m.ID], want) {
 			t.Errorf("%s, weight %d, zone %s: the first of %d, fair are %.1f", m.ID, m.Weight,
@@ -159,7 +160,8 @@ func checkPlacement(t *testing.T, p *Placement) {
 	}
 }
 
-// oneGoroutine leaves out, with the race detector, a long test that has nothing for it.
+// oneGoroutine skips a long single-goroutine test under the race detector, which cannot find
+// anything in it.
 func oneGoroutine(t *testing.T) {
 	if raceEnabled {
 		t.Skip("one goroutine; it runs without the race detector")
@@ -209,7 +211,7 @@ func TestPlacementByWeight(t *testing.T) {
 	}
 }
 
-// TestPlacementAtRandom tries drawn clusters, most of them lopsided.
+// TestPlacementAtRandom checks random clusters, most of which are unbalanced.
 func TestPlacementAtRandom(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -234,8 +236,8 @@ func drawMembers(r *rand.Rand, n int) []Member {
 	return members
 }
 
-// TestPlacementSpreads: a member shares its partitions with all others about equally, so that what
-// it held is copied, after it is lost, from all to all.
+// A member shares about equally many partitions with each other member, so that all members take
+// part in rebuilding its replicas.
 func TestPlacementSpreads(t *testing.T) {
 	p := mustPlace(t, someMembers(12, 1), 3)
 	for _, a := range p.Members {
@@ -251,8 +253,8 @@ func TestPlacementSpreads(t *testing.T) {
 	}
 }
 
-// TestPlacementGolden: all nodes must come to the same, whatever machine and release they are. If
-// this fails, nodes of this release refuse those of the last; a new algorithm needs a new way in.
+// All nodes must compute the same placement, on any machine and in any release. If this test fails,
+// nodes of this release reject nodes of the previous one. A new algorithm needs a migration path.
 func TestPlacementGolden(t *testing.T) {
 	for _, c := range []struct {
 		members []Member
@@ -297,7 +299,7 @@ func TestPlacementOrderOfMembers(t *testing.T) {
 	}
 }
 
-// TestPlacementDigest: it tells apart all that nodes must agree on, and nothing else.
+// The digest depends on everything that nodes must agree on, and on nothing else.
 func TestPlacementDigest(t *testing.T) {
 	base := mustPlace(t, someMembers(5, 2), 3)
 	change := func(f func(m *Member)) []Member {
@@ -329,7 +331,7 @@ func TestPlacementDigest(t *testing.T) {
 			t.Errorf("%s: the same digest: %t", name, same)
 		}
 	}
-	// Other owners of the same members, as a placement with another past has them.
+	// The same members with different owners, as in a placement with a different history.
 	other, _, err := mustPlace(t, someMembers(6, 2), 3).Reassign(2, someMembers(5, 2), 3)
 	if err != nil {
 		t.Fatal(err)
@@ -346,7 +348,7 @@ func TestPlacementDigest(t *testing.T) {
 }
 
 func TestPlacementRefuses(t *testing.T) {
-	// Two names with one number, found by trying.
+	// Two IDs with the same Number, found by search.
 	const twin, otherTwin = "t42122", "t132206"
 	with := func(m ...Member) []Member { return append(someMembers(2, 1), m...) }
 	for name, c := range map[string]struct {
@@ -416,7 +418,8 @@ func TestPlacementLookups(t *testing.T) {
 	}
 }
 
-// TestFallbacks: all others, first one of each zone without an owner, and spread evenly.
+// The fallback replicas are all non-owners, starting with one from each zone without an owner, and
+// are evenly distributed.
 func TestFallbacks(t *testing.T) {
 	p := mustPlace(t, someMembers(30, 6), 3)
 	firstCount := map[NodeID]int{}
@@ -445,7 +448,7 @@ func TestFallbacks(t *testing.T) {
 	if list := mustPlace(t, someMembers(3, 1), 3).Fallbacks(0); len(list) != 0 {
 		t.Errorf("fallbacks %v where all are owners", list)
 	}
-	// Whoever asks at the same time gets the same.
+	// Concurrent callers get the same list.
 	p = mustPlace(t, someMembers(30, 6), 3)
 	var lists [8][]NodeID
 	var group sync.WaitGroup
@@ -460,8 +463,8 @@ func TestFallbacks(t *testing.T) {
 	}
 }
 
-// TestPlacementIsQuick: a node computes it at its start. The limits are far above what it takes, a
-// slow machine is no failure.
+// A node computes the placement at startup, so that must be fast. The limits are generous, so that
+// the test passes on a slow machine.
 func TestPlacementIsQuick(t *testing.T) {
 	for _, c := range []struct {
 		members []Member

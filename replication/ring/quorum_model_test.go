@@ -5,13 +5,13 @@ import (
 	"testing"
 )
 
-// A model of one write, one read that begins later and one move of a partition, in which every
-// order of events is tried. Who counts, who covers whom and when a switch is over are the functions
-// that nodes use. Nodes and coordinators may be at any earlier step; a node takes work of its own
-// step or a later one, which it then knows.
+// This model explores all interleavings of one write, one later read and one partition move. It
+// uses the production functions Enough, Duties and Sealed. Nodes and coordinators may lag behind at
+// any earlier step of the move. A node accepts requests from its own step or a later one, and
+// advances to that step.
 //
-// It breaks when a read that began after the acknowledgement has a quorum of answers without the
-// write, or when no owner has the write in the end.
+// The model fails if a read that began after the acknowledgment gets a quorum of responses without
+// the write, or if no owner has the write at the end.
 
 // nodeSet is a set of nodes, numbered from 0.
 type nodeSet = uint8
@@ -27,15 +27,15 @@ func isIn(s nodeSet) func(NodeID) bool {
 	return func(id NodeID) bool { return s>>(id[0]-'A')&1 == 1 }
 }
 
-// move is what one partition goes through.
+// move describes the move of one partition.
 type move struct {
 	name     string
 	old, new nodeSet
-	lost     nodeSet // given up, and alive behind a cut
+	lost     nodeSet // declared dead, but running behind a network partition
 	w, r     Level
 }
 
-// The steps of a move in the model, as what a node has stored.
+// The steps of a move that a node can have stored.
 const (
 	stepBefore = iota
 	stepCopying
@@ -43,13 +43,13 @@ const (
 	stepDone
 )
 
-// moveRules are the answers of the functions under test, for every set of nodes. Tests weaken them.
+// moveRules tabulates the functions under test for every set of nodes. Tests weaken the tables.
 type moveRules struct {
-	enough    [4][64]bool // by step: a write that these hold is acknowledged
-	read      [4][64]bool // these have answered a read
-	covered   [6][64]bool // a node has done its duty when it has covered these
-	sealed    [64]bool    // these have stored the switch
-	fenceless bool        // who is covered need not have stored that the partition is copied
+	enough    [4][64]bool // by step: a write stored on these nodes is acknowledged
+	read      [4][64]bool // by step: responses from these nodes complete a read
+	covered   [6][64]bool // by node: its duty is done once it has covered these nodes
+	sealed    [64]bool    // the move may finish once these nodes have stored Switching
+	fenceless bool        // a source need not have stored Copying before it is covered
 }
 
 func rulesOf(t *testing.T, m move) *moveRules {
@@ -110,17 +110,18 @@ func (r *moveRules) cover(duties []Duty) {
 
 type moveState struct {
 	stored  [6]uint8 // step that each node has stored
-	step    uint8    // that the register has chosen
+	step    uint8    // step that the register has chosen
 	holds   nodeSet
 	covers  [6]nodeSet
 	writeAt uint8 // step that the coordinator of the write knows
 	acked   bool
 	reading bool
 	readAt  uint8
-	without nodeSet // have answered the read, and lack the write
+	without nodeSet // nodes that have responded to the read without the write
 }
 
-// breaks tries all orders of events and returns the first state that is wrong, and how many it saw.
+// breaks explores all interleavings. It returns the first invalid state, if any, and the number of
+// states visited.
 func (m move) breaks(r *moveRules) (*moveState, int) {
 	seen := map[moveState]bool{{}: true}
 	stack := []moveState{{}}
@@ -213,7 +214,7 @@ func (m move) cover(r *moveRules, s moveState, push func(moveState)) {
 	}
 }
 
-// read lets one begin at any step so far, or one more node answer it without the write.
+// read starts the read at any step so far, or lets one more node respond without the write.
 func (m move) read(s moveState, push func(moveState)) {
 	if s.acked && !s.reading {
 		for at := range s.step + 1 {
@@ -258,7 +259,7 @@ func TestMoveModel(t *testing.T) {
 		for _, levels := range [][2]Level{{Quorum, Quorum}, {All, One}, {One, All}} {
 			m.w, m.r = levels[0], levels[1]
 			if m.lost != 0 && m.w != Quorum {
-				continue // what only a lost node has is lost
+				continue // a write that only a dead node has is lost by design
 			}
 			bad, states := m.breaks(rulesOf(t, m))
 			if t.Logf("%s, W=%v R=%v: %d states", m.name, m.w, m.r, states); bad != nil {
@@ -268,7 +269,7 @@ func TestMoveModel(t *testing.T) {
 	}
 }
 
-// TestMoveModelNeeds leaves out one rule at a time, and the model breaks.
+// Every rule of a move is necessary: the model fails if any one of them is disabled.
 func TestMoveModelNeeds(t *testing.T) {
 	allOne := exchange
 	allOne.w, allOne.r = All, One

@@ -13,7 +13,8 @@ func ids(letters string) (all []NodeID) {
 	return all
 }
 
-// TestEnough: each pair is a node and the owner that it holds the write for.
+// In the cases of TestEnough, each pair of letters is a node and the owner for which it stores the
+// write.
 func TestEnough(t *testing.T) {
 	for _, c := range []struct {
 		from, to string
@@ -24,10 +25,10 @@ func TestEnough(t *testing.T) {
 	}{
 		{"abc", "", Quorum, "aa bb", "ab", true},
 		{"abc", "", Quorum, "aa", "a", false},
-		{"abc", "", All, "aa bb db ec", "abe", true}, // b has answered late, c not at all
+		{"abc", "", All, "aa bb db ec", "abe", true}, // b responded late, and c did not respond
 		{"abc", "", Quorum, "aa db da", "ad", true},
-		{"abc", "", Two, "da db", "d", false}, // one node is one copy
-		{"a", "", Two, "aa", "a", true},       // as many as there are
+		{"abc", "", Two, "da db", "d", false}, // one node counts once
+		{"a", "", Two, "aa", "a", true},       // all owners suffice
 		{"abc", "abd", Quorum, "aa bb", "ab", true},
 		{"abc", "abd", Quorum, "aa cc", "ac", false},
 		{"abc", "abd", Quorum, "aa cc dd", "acd", true},
@@ -35,7 +36,7 @@ func TestEnough(t *testing.T) {
 		{"a", "abc", Quorum, "aa", "a", false},
 		{"a", "abc", Quorum, "aa cc", "ac", true},
 		{"abc", "def", Quorum, "aa bb dd ee", "abde", true},
-		{"abc", "abd", Quorum, "aa ed ec", "ae", true}, // e stands in for both
+		{"abc", "abd", Quorum, "aa ed ec", "ae", true}, // e is the fallback replica for both
 	} {
 		p := &Placement{moves: map[Partition]*Ownership{}}
 		p.owners[0] = ids(c.from)

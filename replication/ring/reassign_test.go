@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// reassign calls Reassign and checks what it returns: as fair as one from scratch, and moved is
-// the number of owners that were none.
+// reassign calls Reassign, and checks that the result is as balanced as a placement from scratch
+// and that moved is the number of new owners.
 func reassign(t *testing.T, p *Placement, members []Member, n int) (*Placement, int) {
 	t.Helper()
 	before := p.owners
@@ -48,8 +48,8 @@ func reassign(t *testing.T, p *Placement, members []Member, n int) (*Placement, 
 	return next, moved
 }
 
-// mustMove is how many replicas must move if only counts mattered: what members have more than
-// before, from wherever.
+// mustMove returns a lower bound on the replicas that must move: the total increase in the members'
+// replica counts.
 func mustMove(before, after *Placement) int {
 	had, _ := tally(before)
 	have, _ := tally(after)
@@ -60,9 +60,10 @@ func mustMove(before, after *Placement) int {
 	return need
 }
 
-// leastMoves is how many replicas must move to get the members' counts of after within the bounds
-// of zones, at the least: the minimal cost of a flow from partitions by way of zones to members.
-// Partitions with the same owners before are one vertex, so it is only for small clusters.
+// leastMoves returns the minimum number of replicas that must move to reach the replica counts of
+// after within the zone bounds. It computes a minimum-cost flow from partitions through zones to
+// members. Each distinct set of previous owners is one vertex, so it is feasible only for small
+// clusters.
 func leastMoves(before, after *Placement) int {
 	s := computeShares(after.Members, after.N)
 	kinds := map[string]int{}
@@ -110,7 +111,7 @@ func leastMoves(before, after *Placement) int {
 	return cost
 }
 
-// flow is a network; arcs 2i and 2i+1 are each other's reverse.
+// flow is a flow network. Arcs 2i and 2i+1 are each other's reverse.
 type flow struct {
 	out            [][]int
 	to, room, cost []int
@@ -129,7 +130,7 @@ func (f *flow) arc(from, to, room, cost int) {
 	f.cost = append(f.cost, cost, -cost)
 }
 
-// cheapest sends as much as possible as cheaply as possible: by cheapest paths (Bellman-Ford).
+// cheapest computes a minimum-cost maximum flow by successive shortest paths (Bellman-Ford).
 func (f *flow) cheapest(source, sink int) (amount, cost int) {
 	for {
 		dist, via := make([]int, len(f.out)), make([]int, len(f.out))
@@ -168,8 +169,8 @@ func (f *flow) cheapest(source, sink int) (amount, cost int) {
 	}
 }
 
-// TestReassignMovesLittle adds and removes one member of clusters of all sizes. Where zones do not
-// interfere exactly what must move does.
+// TestReassignMovesLittle adds and removes one member in clusters of various sizes. Unless zones
+// interfere, exactly the minimum number of replicas moves.
 func TestReassignMovesLittle(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -196,8 +197,8 @@ func TestReassignMovesLittle(t *testing.T) {
 	}
 }
 
-// TestReassignAgainstOptimum changes small clusters in every way and compares with the fewest
-// moves there can be, in the end also over a long series.
+// TestReassignAgainstOptimum applies all kinds of changes to small clusters and compares the moves
+// with the optimum, both for single changes and over a long series.
 func TestReassignAgainstOptimum(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -241,7 +242,7 @@ func TestReassignAgainstOptimum(t *testing.T) {
 	}
 }
 
-// TestReassignZones: members that learn their zones, and zones that come and go.
+// TestReassignZones assigns zones to existing members, and adds and removes zones.
 func TestReassignZones(t *testing.T) {
 	p := mustPlace(t, someMembers(12, 1), 3)
 	for _, zones := range []int{3, 2, 4, 12, 1} {
@@ -264,7 +265,7 @@ func TestReassignNothing(t *testing.T) {
 	}
 }
 
-// TestReassignKeepsFirsts: a first place is given up only for the sake of balance.
+// The first owner of a partition changes only if the balance requires it.
 func TestReassignKeepsFirsts(t *testing.T) {
 	p := mustPlace(t, someMembers(9, 3), 3)
 	next, _ := reassign(t, p, someMembers(10, 3), 3)
@@ -274,7 +275,7 @@ func TestReassignKeepsFirsts(t *testing.T) {
 			changed++
 		}
 	}
-	if changed > 160 { // the new one has 102; some had to leave a partition where they were first
+	if changed > 160 { // the new member is first owner of 102; some first owners lost their replica
 		t.Errorf("%d first places changed", changed)
 	}
 }

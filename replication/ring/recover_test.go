@@ -7,12 +7,12 @@ import (
 	"testing"
 )
 
-// disksFrom numbers the disks of members from n on.
+// disksFrom assigns disk IDs to the members, starting at n.
 func disksFrom(n uint64) func(NodeID) uint64 {
 	return func(id NodeID) uint64 { return n + uint64(id[1]-'0') }
 }
 
-// Three of seven nodes are lost. The others take over what these held, and the cluster moves on.
+// Three of seven nodes are lost. The others take over their partitions, and the cluster continues.
 func TestRecover(t *testing.T) {
 	topo := Found(mustPlace(t, someMembers(7, 1), 3), 1, "")
 	r := Recovery{Line: 5, Dead: []NodeID{"n1", "n2", "n3"}, Disk: disksFrom(10)}
@@ -50,7 +50,7 @@ func TestRecover(t *testing.T) {
 	}
 }
 
-// All disks were put back from copies: nothing moves.
+// If all disks were restored from copies, recovery moves no partition.
 func TestRecoverWithNobodyDead(t *testing.T) {
 	topo := Found(mustPlace(t, someMembers(3, 1), 3), 1, "")
 	next, err := topo.Recover(Recovery{Line: 1, Disk: disksFrom(20)})
@@ -81,7 +81,8 @@ func TestRecoverRefuses(t *testing.T) {
 	}
 }
 
-// TestFollows: who knows something that a line does not go on from is left behind.
+// A node does not follow a new generation if it knows a topology that the generation does not
+// include.
 func TestFollows(t *testing.T) {
 	at := func(line, turn, from, last uint64) *Topology {
 		return &Topology{Line: line, Turn: turn, Fork: Fork{from, last}}
@@ -94,10 +95,10 @@ func TestFollows(t *testing.T) {
 		{at(0, 5, 0, 0), at(0, 5, 0, 0), false},
 		{at(7, 9, 0, 5), at(0, 5, 0, 0), true},
 		{at(8, 9, 7, 8), at(0, 1, 0, 0), true},
-		{at(7, 9, 0, 5), at(0, 6, 0, 0), false}, // the old line went on
-		{at(0, 9, 0, 0), at(7, 8, 0, 5), false}, // there is no way back
-		{at(8, 9, 7, 8), at(0, 5, 0, 0), false}, // given up by the line between
-		{at(8, 9, 0, 5), at(7, 6, 0, 5), false}, // two recoveries of the same line
+		{at(7, 9, 0, 5), at(0, 6, 0, 0), false}, // the old generation has advanced past the fork
+		{at(0, 9, 0, 0), at(7, 8, 0, 5), false}, // no return to an old generation
+		{at(8, 9, 7, 8), at(0, 5, 0, 0), false}, // a generation was skipped
+		{at(8, 9, 0, 5), at(7, 6, 0, 5), false}, // two recoveries from the same generation
 	} {
 		if got := c.next.Follows(c.known); got != c.want {
 			t.Errorf("%d/%d follows %d/%d: %v", c.next.Line, c.next.Turn, c.known.Line, c.known.Turn, got)

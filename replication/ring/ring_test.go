@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestPartitionOf: the values are for ever, data is stored by them.
+// The partition of a key must never change, because stored data depends on it.
 func TestPartitionOf(t *testing.T) {
 	for _, c := range []struct {
 		key       string
@@ -52,8 +52,8 @@ func TestHashTag(t *testing.T) {
 	}
 }
 
-// TestKeysSpread: keys that differ little are spread evenly over partitions and leaves, and keys
-// of one tag over the leaves of their partition.
+// Similar keys are spread evenly over partitions and leaves, and keys with the same hash tag over
+// the leaves of their partition.
 func TestKeysSpread(t *testing.T) {
 	const each = 100
 	var partitions [Partitions]int

@@ -7,7 +7,7 @@ import (
 	"kvd/replication/version"
 )
 
-// What rules say in words comes back, and means the same however it was written.
+// Rules survive a round trip through their text form, and equivalent texts give equal rules.
 func TestRulesInWords(t *testing.T) {
 	for words, want := range map[string]string{
 		"":                                "",
@@ -55,7 +55,7 @@ func TestRuleOfKey(t *testing.T) {
 	}
 }
 
-// One bucket changes and the others stay, whichever of the two ways they are changed.
+// Changing the rule of one bucket leaves the others unchanged, with both Bucket and Buckets.
 func TestBucketsChange(t *testing.T) {
 	topo := founded(t, 3)
 	do := func(c Change) error {
@@ -100,7 +100,8 @@ func TestBucketsChange(t *testing.T) {
 		return
 	}
 
-	// A linearizable bucket is closed on its way, and stays what it is beside the others.
+	// A bucket is closed while it becomes linearizable, and keeps that rule when other rules
+	// change.
 	if err := do(Change{Do: Bucket, Bucket: "l", Rule: "linearizable"}); err != nil {
 		t.Fatal(err)
 	}

@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// Rebalancing took the free slot of a node while a restore to that node waited for its source.
+// Rebalancing must not take the free capacity of a node while a restore to that node waits for its
+// source.
 func TestRestoresGoBeforeRebalancing(t *testing.T) {
 	topo := founded(t, 6)
 	topo.Members[0].State = Lost

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// TestSteerWaits follows one partition, and what is said of it to whoever waits.
+// TestSteerWaits follows the move of one partition, and checks the reason reported at each wait.
 func TestSteerWaits(t *testing.T) {
 	topo := founded(t, 3)
 	topo.Parts[5] = Ownership{Since: 1, From: []NodeID{"n1", "n2"}, To: []NodeID{"n2", "n3"}, Phase: Planned}
@@ -64,8 +64,8 @@ func TestSteerWaits(t *testing.T) {
 	}
 }
 
-// TestSteerTakesBackWhatBlocksWrites: a newcomer and an owner that stays are down, and with the old
-// owners alone there is a majority.
+// A move is suspended if an incoming and a remaining owner are down, while the old owners still
+// have a majority.
 func TestSteerTakesBackWhatBlocksWrites(t *testing.T) {
 	topo := founded(t, 4)
 	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
@@ -84,8 +84,8 @@ func TestSteerTakesBackWhatBlocksWrites(t *testing.T) {
 	}
 }
 
-// TestMovesAtOnce: large partitions move two at a time into and out of each node, small ones all
-// together, and those that have lost a copy first.
+// Large partitions move two at a time into and out of each node, and small ones all at once.
+// Partitions that have lost a replica go first.
 func TestMovesAtOnce(t *testing.T) {
 	topo := must(t, founded(t, 5), Change{Do: Remove, Node: "n1", Dead: true})
 	topo = must(t, topo, joining(6))
@@ -119,8 +119,8 @@ func TestMovesAtOnce(t *testing.T) {
 	}
 }
 
-// TestLeavingWaits: who is to leave is forgotten when it knows that, keeps nothing for others and
-// has no vote.
+// A leaving member is removed only once it has stored that state, has no pending hints, and is not
+// a voter.
 func TestLeavingWaits(t *testing.T) {
 	topo := must(t, founded(t, 4), Change{Do: Remove, Node: "n4"})
 	v := willing(nil)
@@ -152,8 +152,8 @@ func TestLeavingWaits(t *testing.T) {
 	}
 }
 
-// TestReplace: a node that takes the place of another gets what that had, but for rounding, and the
-// others keep what they have.
+// A replacement receives the partitions of the node that it replaces, except for rounding, and the
+// other members keep theirs.
 func TestReplace(t *testing.T) {
 	for _, dead := range []bool{false, true} {
 		topo := founded(t, 5)
@@ -174,7 +174,7 @@ func TestReplace(t *testing.T) {
 }
 
 func TestPlan(t *testing.T) {
-	size := func(part Partition) int64 { return 1 - 2*int64(part%2) } // half of them are not known
+	size := func(part Partition) int64 { return 1 - 2*int64(part%2) } // half of the sizes are unknown
 	topo := founded(t, 3)
 	next := must(t, topo, joining(4))
 	want := Plan{Basis: topo.basis(), Partitions: 768, Copies: 768, Nodes: map[NodeID]Flow{"n4": {In: 768}}}
@@ -195,7 +195,8 @@ func TestPlan(t *testing.T) {
 	if p := PlanOf(topo, topo, size); p.Crowded != Partitions || p.Partitions != 0 {
 		t.Errorf("three copies in two zones: %+v", p)
 	}
-	// Of 3 072 copies on four nodes n4 has 768. With one of three lost, the next failure counts.
+	// n4 has 768 of the 3,072 replicas. With one of three replicas lost, another failure blocks
+	// writes.
 	topo = founded(t, 4)
 	after := must(t, topo, Change{Do: Remove, Node: "n4", Dead: true})
 	if p := PlanOf(topo, after, size); p.Fragile != 768 || p.Lost != 0 {
@@ -242,14 +243,15 @@ func TestWantedVoters(t *testing.T) {
 			t.Errorf("%s: %v", why, got)
 		}
 	}
-	// One of the voters gives its share away, and who could vote in its place is silent for a moment.
+	// A voter is draining, and the member that could replace it is briefly unresponsive.
 	four, three := founded(t, 4), []NodeID{"n1", "n2", "n4"}
 	four.Members[0].State = Draining
 	isHeard := func(id NodeID) bool { return id != "n3" }
 	if got := WantedVoters(four, three, isHeard, none); !slices.Equal(got, three) {
 		t.Errorf("n1 drains while n3 is silent: %v", got)
 	}
-	// One vote is left of three, and a node that is down must not have it: that might be for good.
+	// The voters drop from three to one. That must not be a node that is down, since it may never
+	// return.
 	for _, down := range []NodeID{"n1", "n2"} {
 		isUp := func(id NodeID) bool { return id != down }
 		two := must(t, founded(t, 3), Change{Do: Replicas, Replicas: 2})
@@ -264,7 +266,7 @@ func TestWantedVoters(t *testing.T) {
 	if got := WantedVoters(topo, now, all, none); fmt.Sprint(got) != "[n1 n3 n5]" && fmt.Sprint(got) != "[n2 n3 n5]" {
 		t.Errorf("zones a a b b c: %v", got)
 	}
-	// The only holder is replaced by a node that has nothing yet.
+	// The only owner is replaced by a node that has no data yet.
 	c := joining(2)
 	c.Do, c.Node, c.By = Replace, "n1", "n2"
 	if got := WantedVoters(must(t, founded(t, 1), c), []NodeID{"n1"}, all, none); !slices.Equal(got, []NodeID{"n1"}) {

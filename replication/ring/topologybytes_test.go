@@ -11,7 +11,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// aTopology has something in every field.
+// aTopology returns a topology in which every field is set.
 func aTopology(t testing.TB) *Topology {
 	t.Helper()
 	topo := Found(mustPlace(t, someMembers(6, 3, 1, 2), 3), 0xb1, "a=lww")
@@ -54,8 +54,8 @@ func TestTopologyBytes(t *testing.T) {
 	}
 }
 
-// TestTopologyOfList: nodes that are founded by the same list, in any order, have the same bytes,
-// and place as a list did before there were topologies.
+// Nodes that bootstrap from the same member list, in any order, get the same encoded topology. Its
+// owners are those that NewPlacement computes for the list.
 func TestTopologyOfList(t *testing.T) {
 	members := someMembers(7, 3, 1, 2, 3)
 	p := mustPlace(t, members, 3)
@@ -112,11 +112,11 @@ func TestDecodeTopologyRefuses(t *testing.T) {
 	}
 }
 
-// sealed appends the hash that a topology ends with.
+// sealed appends the checksum that ends an encoded topology.
 func sealed(b []byte) []byte { return binary.LittleEndian.AppendUint64(b, xxhash.Sum64(b)) }
 
-// FuzzDecodeTopology tries what comes before the partitions, and the first of these. The others rest
-// on the first member, so that an input is small.
+// FuzzDecodeTopology fuzzes the header, the members and the first partition. The other partitions
+// are assigned to the first member, which keeps the inputs small.
 func FuzzDecodeTopology(f *testing.F) {
 	others := bytes.Repeat([]byte{1, byte(Rest), 1, 0, 0, 0}, Partitions-1)
 	for _, topo := range []*Topology{aTopology(f), withSettings(f), Found(mustPlace(f, someMembers(1, 1), 1), 1, "")} {

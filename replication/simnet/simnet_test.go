@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// run sends a hundred messages both ways and returns the hash of what happened.
+// run sends a hundred messages in both directions and returns the trace hash.
 func run(seed uint64) (hash, delivered uint64) {
 	n := New(seed)
 	n.Faults = Faults{Delay: time.Millisecond, Jitter: 5 * time.Millisecond, Loss: 0.1, Double: 0.1}

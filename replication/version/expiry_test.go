@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// What was written before values could expire keeps its bytes and its digest, which all replicas,
-// trees and hints rely on.
+// Objects without an expiry time keep their encoding and digest, on which replicas, Merkle trees
+// and hints rely.
 func TestObjectsWithoutExpiryKeepTheirBytes(t *testing.T) {
 	a, b := MakeActor(2, 1), MakeActor(3, 7)
 	for _, x := range []struct {
@@ -53,7 +53,7 @@ func TestExpiringObjectGolden(t *testing.T) {
 	}
 }
 
-// drawExpiry gives some siblings a time at which they end, the same wherever they are.
+// drawExpiry gives some siblings an expiry time, which is the same on all replicas.
 func drawExpiry(o Object) Object {
 	o.Siblings = append([]Sibling(nil), o.Siblings...)
 	for i := range o.Siblings {
@@ -64,7 +64,8 @@ func drawExpiry(o Object) Object {
 	return o
 }
 
-// Replicas empty values each in its time. That changes no digest, and merging brings no bytes back.
+// Replicas purge expired values at different times. Purging changes no digest, and merging does not
+// restore purged bytes.
 func TestEmptiedValuesStayEmptied(t *testing.T) {
 	for seed := range uint64(300) {
 		h := newHistory(seed, 3, KeepSiblings)
@@ -106,7 +107,7 @@ func TestDecodeExpiringRefuses(t *testing.T) {
 	for _, text := range []string{
 		"0201010000000200000001010001000476",              // nothing expires
 		"020101000000020000000101000100060076",            // expires at 0
-		"020101000000020000000101000100" + "07e80776",     // emptied, with a length
+		"020101000000020000000101000100" + "07e80776",     // purged, with a length
 		"020101000000020000000101000100" + "03e807000000", // half a hash
 		"020101000000020000000101000100" + "0576",         // tombstone with a value
 	} {

@@ -71,8 +71,8 @@ func TestObjectGolden(t *testing.T) {
 	}
 }
 
-// TestContextOfANodeByItself covers the values that were seen, and is for their key alone. A cluster
-// takes it for that of a read which has seen nothing.
+// The context of a standalone node covers the values that were seen, and is valid only for their
+// key. A cluster treats it as an empty context.
 func TestContextOfANodeByItself(t *testing.T) {
 	v, key := Sibling{Value: []byte("v")}, []byte("k")
 	context := SeenAll([]Sibling{v}).Encode(key)
@@ -93,8 +93,8 @@ func TestContextOfANodeByItself(t *testing.T) {
 	}
 }
 
-// history is replicas of one key that write, delete and merge in a random order, and beside each
-// object what it should know: the writes seen, each with what it had seen itself.
+// history simulates replicas of one key that write, delete and merge in random order. For each
+// replica it tracks the causal history: the writes it has seen, and what each of those had seen.
 type history struct {
 	rng     *rand.Rand
 	policy  Policy
@@ -129,7 +129,7 @@ func (h *history) step() {
 		}
 		return
 	}
-	// The writer has read here or at another replica, or nowhere.
+	// The writer has read from this replica, from another one, or not at all.
 	seen, what := Clock(nil), map[Dot]bool{}
 	if k := h.rng.IntN(len(h.objects) + 1); k < len(h.objects) {
 		seen = h.objects[k].Clock
@@ -139,7 +139,7 @@ func (h *history) step() {
 	}
 	h.seq[i]++
 	newest := h.objects[i].MaxStamp()
-	for d := range what { // a stamp is above those of all that its write has seen
+	for d := range what { // a write's timestamp exceeds those of all writes that it has seen
 		newest = max(newest, h.writes[d].stamp)
 	}
 	s := Sibling{Dot: Dot{MakeActor(uint32(i), 1), h.seq[i]}, Stamp: newest + 1 + Stamp(h.rng.IntN(9)),
@@ -155,7 +155,7 @@ func (h *history) step() {
 	h.known[i][s.Dot] = true
 }
 
-// expected are the dots that must be left of what a replica knows: those that no known write had
+// expected returns the dots that a replica must retain: the known writes that no known write has
 // seen.
 func (h *history) expected(known map[Dot]bool) (left []Dot) {
 	for d := range known {

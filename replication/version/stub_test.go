@@ -17,8 +17,8 @@ func TestStubGolden(t *testing.T) {
 	}
 }
 
-// Three replicas write, delete, empty and merge. Whatever a stub is said to be enough for comes out
-// as with the object; and it is enough whenever none of the values stays.
+// Three replicas write, delete, purge and merge. Whenever a stub reports success, its result equals
+// that of the full object. It reports success whenever none of its values survives.
 func TestStubDoesWhatTheObjectDoes(t *testing.T) {
 	enough := map[bool]int{}
 	for seed := range uint64(300) {
