@@ -9,7 +9,7 @@ import (
 
 // Of five owners, one was declared dead and one has lost its disk. A record that both voted for may
 // exist on only one of the other three, so recovery must copy from all three.
-func TestCoverBesideOneWhoWasGivenUp(t *testing.T) {
+func TestRecoveryWithDeadOwner(t *testing.T) {
 	isLost := func(id ring.NodeID) bool { return id == names[0] }
 	c := Cover{Round: 1}
 	for i, isEnough := range []bool{false, false, true} {

@@ -40,9 +40,9 @@ func (w *world) faults() {
 			n.old, n.copied = n.disk, true
 		}
 	case 3:
-		w.steward()
+		w.rebalance()
 	case 4:
-		w.check(i)
+		w.startPurge(i)
 	default: // repair: request a key from another node
 		if n.up && n.live.Whole {
 			w.repair(i)
@@ -62,30 +62,30 @@ func (w *world) loseDisk(i int8) {
 	}
 	whole &^= 1 << i
 	c := w.conf(top)
-	if (c.from|c.to)&(1<<i) == 0 || n.live.stamp != top || !blocks(whole, c.from) {
+	if (c.from|c.to)&(1<<i) == 0 || n.live.epoch != top || !intersectsMajorities(whole, c.from) {
 		return
 	}
 	w.stats.losses++
 	if n.up {
 		w.crash(i)
 	}
-	stamp := n.disk.stamp
-	if n.copied && n.old.stamp == stamp && w.rng.IntN(2) == 0 {
+	stamp := n.disk.epoch
+	if n.copied && n.old.epoch == stamp && w.rng.IntN(2) == 0 {
 		n.disk = n.old
 		n.disk.Whole = w.r.restoredVotes
 		if !w.r.restoredKeeps && !w.r.restoredVotes {
-			n.disk = part{stamp: stamp}
+			n.disk = part{epoch: stamp}
 		}
 	} else {
-		n.disk = part{stamp: stamp, Pledge: Pledge{Whole: w.r.lostVotes}}
+		n.disk = part{epoch: stamp, Pledge: Pledge{Whole: w.r.lostVotes}}
 	}
 	n.live = n.disk
 }
 
-// check starts a purge by asking all owners whether they have the tombstone of a key.
-func (w *world) check(i int8) {
+// startPurge starts a purge by asking all owners whether they have the tombstone of a key.
+func (w *world) startPurge(i int8) {
 	n := &w.ns[i]
-	if c := w.conf(n.live.stamp); n.up && n.live.Whole && c.to == 0 {
+	if c := w.conf(n.live.epoch); n.up && n.live.Whole && c.to == 0 {
 		n.checkID++
 		n.checked, n.checkGen, n.checkKey = 0, 0, int8(w.rng.IntN(keys))
 		if w.exact {
@@ -98,13 +98,13 @@ func (w *world) check(i int8) {
 func (w *world) repair(i int8) {
 	n := &w.ns[i]
 	j := int8(w.rng.IntN(nodes))
-	if j != i && w.all(n.live.stamp)&(1<<j) != 0 {
-		w.send(msg{kind: mWant, from: i, to: j, stamp: n.live.stamp, key: int8(w.rng.IntN(keys)), gen: n.live.Gen})
+	if j != i && w.all(n.live.epoch)&(1<<j) != 0 {
+		w.send(msg{kind: mWant, from: i, to: j, epoch: n.live.epoch, key: int8(w.rng.IntN(keys)), gen: n.live.Gen})
 	}
 }
 
-// steward acts as the rebalance coordinator: it starts a move, or finishes one if it can.
-func (w *world) steward() {
+// rebalance acts as the rebalance coordinator: it starts a move, or finishes one if it can.
+func (w *world) rebalance() {
 	top := uint8(len(w.confs) - 1)
 	c := w.confs[top]
 	if c.to == 0 {
@@ -116,7 +116,7 @@ func (w *world) steward() {
 			next = set(w.rng.IntN(1 << nodes))
 		}
 		for j := range w.ns { // incoming owners must have deleted their old data
-			if (next&^c.from)&(1<<j) != 0 && w.ns[j].disk.stamp != top {
+			if (next&^c.from)&(1<<j) != 0 && w.ns[j].disk.epoch != top {
 				return
 			}
 		}
@@ -131,7 +131,7 @@ func (w *world) steward() {
 		if c.to&(1<<j) == 0 {
 			continue
 		}
-		if n.disk.stamp != top || !n.disk.Whole {
+		if n.disk.epoch != top || !n.disk.Whole {
 			return
 		}
 		if join&(1<<j) == 0 && bits.OnesCount8(join) >= bits.OnesCount8(leave) || w.r.uncovered {
@@ -155,18 +155,18 @@ func (w *world) upkeep(i int8) {
 	if !n.up {
 		if w.calm || w.exact || w.rng.IntN(3) == 0 {
 			n.up = true
-			n.life++
+			n.incarnation++
 			w.newLead(i)
-			if !w.exact && n.live.stamp < top && w.rng.IntN(2) == 0 {
-				w.adopt(i, top)
+			if !w.exact && n.live.epoch < top && w.rng.IntN(2) == 0 {
+				w.applyEpoch(i, top)
 			}
 		}
 		return
 	}
-	if !w.exact && n.live.stamp < top && (w.calm || w.rng.IntN(4) == 0) {
-		w.adopt(i, top)
+	if !w.exact && n.live.epoch < top && (w.calm || w.rng.IntN(4) == 0) {
+		w.applyEpoch(i, top)
 	}
-	all, c := w.all(n.live.stamp), w.conf(n.live.stamp)
+	all, c := w.all(n.live.epoch), w.conf(n.live.epoch)
 	if all&(1<<i) == 0 {
 		return
 	}
@@ -182,7 +182,7 @@ func (w *world) upkeep(i int8) {
 	if c.to&(1<<i) != 0 && (w.exact || w.rng.IntN(2) == 0) {
 		for j := range int8(nodes) {
 			if j != i && c.from&^n.live.covered&(1<<j) != 0 && (w.exact || w.rng.IntN(2) == 0) {
-				w.send(msg{kind: mCover, from: i, to: j, stamp: n.live.stamp, id: uint32(n.life)})
+				w.send(msg{kind: mCover, from: i, to: j, epoch: n.live.epoch, id: uint32(n.incarnation)})
 			}
 		}
 	}
@@ -215,7 +215,7 @@ func (w *world) issue(kind opKind, key int8) *op {
 			o.x = 0
 		}
 	}
-	o.life = w.ns[o.node].life
+	o.incarnation = w.ns[o.node].incarnation
 	o.r = w.request(o)
 	w.ops = append(w.ops, o)
 	return o
@@ -281,7 +281,7 @@ func story(seed uint64, r rules, st *stats) string {
 		}
 		if w.rng.IntN(2) == 0 && len(w.ops) < 15 {
 			o := w.issue(w.draw(), 0)
-			o.node, o.life = i, w.ns[i].life
+			o.node, o.incarnation = i, w.ns[i].incarnation
 		} else {
 			w.calm = false
 			w.faults()
@@ -292,12 +292,12 @@ func story(seed uint64, r rules, st *stats) string {
 	for range 3 {
 		w.side = 0
 		w.settle(300)
-		w.steward()
+		w.rebalance()
 		w.side = 1 << w.rng.IntN(nodes)
 		w.issue(oRead, 0)
 		w.settle(400)
 	}
-	return w.judge()
+	return w.checkHistory()
 }
 
 // begin returns a world with random parameters.
@@ -307,7 +307,7 @@ func begin(seed uint64, r rules, st *stats) *world {
 	w.confs = []conf{{from: first}}
 	isNew := w.rng.IntN(8) == 0 // a new cluster, in which no acceptor has recovered yet
 	for i := range w.ns {
-		w.ns[i] = node{up: true, life: 1}
+		w.ns[i] = node{up: true, incarnation: 1}
 		w.ns[i].live.Whole = !isNew || first>>i&1 == 0
 		w.ns[i].disk = w.ns[i].live
 		w.newLead(int8(i))
@@ -369,13 +369,13 @@ func run(seed uint64, r rules, st *stats) string {
 				w.issue(oRead, k)
 			}
 		}
-		w.happen()
+		w.randomEvent()
 	}
-	return w.judge()
+	return w.checkHistory()
 }
 
-// happen executes one random event.
-func (w *world) happen() {
+// randomEvent executes one random event.
+func (w *world) randomEvent() {
 	switch x := w.rng.IntN(24); {
 	case x < 13 && len(w.pool) > 0:
 		k := w.rng.IntN(len(w.pool))
@@ -402,6 +402,6 @@ func (w *world) happen() {
 	case !w.calm && w.rng.IntN(w.stormy) < 3:
 		w.faults()
 	case w.calm:
-		w.steward()
+		w.rebalance()
 	}
 }

@@ -9,7 +9,7 @@ import (
 
 // A write leaves no value behind if no acceptor has accepted it when its round ends, and its client
 // cancels it before the next round.
-func TestGivenUpChangeLeavesNothing(t *testing.T) {
+func TestCancelledWriteLeavesNoValue(t *testing.T) {
 	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
 	owners, recs := [2]Pledge{{Whole: true}, {Whole: true}}, [2]Record{}
 	settle := func() {

@@ -8,9 +8,9 @@ import (
 
 var budget = flag.Duration("budget", 0, "go on with fresh schedules for so long")
 
-// judge checks that the history of each key is linearizable and that its versions increase. It
+// checkHistory checks that the history of each key is linearizable and that its versions increase. It
 // returns the kind of violation, or "".
-func (w *world) judge() string {
+func (w *world) checkHistory() string {
 	for k := range int8(keys) {
 		var h []*op
 		for _, o := range w.ops {
@@ -32,7 +32,7 @@ func (w *world) judge() string {
 				}
 			}
 		}
-		if !linear(h) {
+		if !isLinearizable(h) {
 			return "order"
 		}
 	}
@@ -44,7 +44,7 @@ type point struct {
 	val  int
 }
 
-func linear(h []*op) bool {
+func isLinearizable(h []*op) bool {
 	var must uint32
 	for i := range h {
 		if h[i].done {

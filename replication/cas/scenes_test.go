@@ -8,7 +8,7 @@ func (w *world) do(node int8, kind opKind, reach, waits set) {
 	}
 	w.now++
 	w.value++
-	o := &op{kind: kind, begin: w.now, end: 1 << 30, node: node, life: w.ns[node].life, y: w.value * 10}
+	o := &op{kind: kind, begin: w.now, end: 1 << 30, node: node, incarnation: w.ns[node].incarnation, y: w.value * 10}
 	o.r = w.request(o)
 	w.ops = append(w.ops, o)
 	w.let(reach, Accept, waits)
@@ -38,12 +38,12 @@ func (w *world) gone(nodes ...int8) {
 	w.pool = nil
 }
 
-// forgetThen deletes the key, purges its tombstone, delivers the delayed messages, and reads the
+// purgeThenDeliver deletes the key, purges its tombstone, delivers the delayed messages, and reads the
 // key.
-func (w *world) forgetThen(late []msg) {
+func (w *world) purgeThenDeliver(late []msg) {
 	w.pool = nil
 	w.do(0, oDel, 0b111, 0)
-	w.check(0)
+	w.startPurge(0)
 	w.let(0b111, Accept, 0)
 	w.pool = late
 	w.let(0b111, Accept, 0)
@@ -106,7 +106,7 @@ var scenes = map[string]func(w *world){
 		w.do(0, oPut, 0b111, 0)
 		old := w.ns[2].disk
 		w.do(0, oDel, 0b111, 0)
-		w.check(0)
+		w.startPurge(0)
 		w.let(0b111, Accept, 0)
 		old.Whole = false
 		if !w.r.restoredKeeps {
@@ -121,13 +121,13 @@ var scenes = map[string]func(w *world){
 		w.confs = append(w.confs, conf{0b00111, 0b11100}, conf{from: 0b11100})
 		for i := range int8(nodes) {
 			if i > 0 {
-				w.adopt(i, 1)
+				w.applyEpoch(i, 1)
 			}
 		}
 		w.let(0b11110, Accept, 0)
 		for i := range int8(nodes) {
 			if i > 1 {
-				w.adopt(i, 2)
+				w.applyEpoch(i, 2)
 			}
 		}
 		w.do(2, oPut, 0b11100, 0)
@@ -138,24 +138,24 @@ var scenes = map[string]func(w *world){
 		w.frozen = 0b00100
 		w.do(0, oPut, 0b00111, 0)
 		w.do(0, oDel, 0b00111, 0)
-		w.check(0)
+		w.startPurge(0)
 		w.let(0b00111, Accept, 0)
 		w.confs = append(w.confs, conf{0b00111, 0b11010}, conf{from: 0b11010})
 		for i := range int8(nodes) {
-			w.adopt(i, 1)
+			w.applyEpoch(i, 1)
 		}
 		w.frozen = 0
 		w.do(2, oPut, 0b11100, 0)
 		w.pool, w.frozen = nil, 0b00100
 		w.let(0b11011, Accept, 0)
 		for _, i := range []int8{1, 3, 4} {
-			w.adopt(i, 2)
+			w.applyEpoch(i, 2)
 		}
 		w.do(1, oRead, 0b11010, 0)
 	},
 	"a late acceptance after forgetting": func(w *world) {
 		w.do(0, oPut, 0b111, 0b100)
-		w.forgetThen(append([]msg(nil), w.pool...))
+		w.purgeThenDeliver(append([]msg(nil), w.pool...))
 	},
 	"a late copy after forgetting": func(w *world) {
 		w.do(0, oPut, 0b111, 0b100)
@@ -163,21 +163,21 @@ var scenes = map[string]func(w *world){
 		w.send(msg{kind: mWant, from: 2, to: 0})
 		w.side, w.late, w.lateAbout, w.lateTo = ^set(0b111), mPush, 0, 0b100
 		w.settle(400)
-		w.forgetThen(append([]msg(nil), w.pool...))
+		w.purgeThenDeliver(append([]msg(nil), w.pool...))
 	},
 	"answers from before and after a forgetting": func(w *world) {
 		w.do(2, oPut, 0b111, 0)
 		w.do(2, oDel, 0b110, 0)
 		w.pool = nil
 		w.now++
-		o := &op{kind: oRead, begin: w.now, end: 1 << 30, life: 1}
+		o := &op{kind: oRead, begin: w.now, end: 1 << 30, incarnation: 1}
 		o.r = w.request(o)
 		w.ops = append(w.ops, o)
 		w.let(0b111, Learn, 0b110)
 		w.frozen = 0b111
 		w.send(msg{kind: mWant, from: 0, to: 2})
 		w.let(0b111, Learn, 0b110)
-		w.check(2)
+		w.startPurge(2)
 		w.let(0b111, Learn, 0b110)
 		w.let(0b111, Accept, 0)
 		w.frozen = 0
@@ -189,7 +189,7 @@ var scenes = map[string]func(w *world){
 		w.frozen = 0b001
 		w.do(2, oRead, 0b110, 0)
 		w.do(2, oDel, 0b111, 0)
-		w.check(2)
+		w.startPurge(2)
 		w.let(0b111, Accept, 0)
 		w.frozen = 0
 		w.let(0b111, Accept, 0)
@@ -205,5 +205,5 @@ func scene(name string, r rules) string {
 	}
 	w.exact = true
 	scenes[name](w)
-	return w.judge()
+	return w.checkHistory()
 }

@@ -38,7 +38,7 @@ func setOf(ids []ring.NodeID) (s set) {
 // part is a node's state of the partition.
 type part struct {
 	Pledge
-	stamp   uint8
+	epoch   uint8
 	covered set // during a move: the nodes whose records were streamed
 	recs    [keys]Record
 }
@@ -66,7 +66,7 @@ const (
 type msg struct {
 	kind     msgKind
 	from, to int8
-	stamp    uint8
+	epoch    uint8
 	about    Message
 	key      int8
 	gen      uint64
@@ -76,21 +76,21 @@ type msg struct {
 }
 
 type node struct {
-	up         bool
-	life       uint8
-	live, disk part
-	old        part // a copy of the disk
-	copied     bool
-	held       []msg // responses that wait for the next sync
-	lead       Lead
-	cover      *Cover // non-nil while the acceptor recovers
-	coverGen   uint64
-	came       [nodes]*part
-	checked    set
-	checkKey   int8
-	checkRec   Record
-	checkGen   uint64
-	checkID    uint32
+	up          bool
+	incarnation uint8
+	live, disk  part
+	old         part // a copy of the disk
+	copied      bool
+	held        []msg // responses that wait for the next sync
+	lead        Lead
+	cover       *Cover // non-nil while the acceptor recovers
+	coverGen    uint64
+	came        [nodes]*part
+	checked     set
+	checkKey    int8
+	checkRec    Record
+	checkGen    uint64
+	checkID     uint32
 }
 
 type opKind uint8
@@ -104,18 +104,18 @@ const (
 )
 
 type op struct {
-	kind       opKind
-	key        int8
-	x, y       int
-	node       int8
-	life       uint8
-	begin, end int
-	done, over bool
-	given      bool // passed to the Lead of its node
-	ok         bool
-	res        int
-	ver        uint64
-	r          *Request
+	kind        opKind
+	key         int8
+	x, y        int
+	node        int8
+	incarnation uint8
+	begin, end  int
+	done, over  bool
+	given       bool // passed to the Lead of its node
+	ok          bool
+	res         int
+	ver         uint64
+	r           *Request
 }
 
 // rules holds the switches that disable protocol rules. Tests set one at a time.
@@ -166,10 +166,10 @@ type world struct {
 
 type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies int }
 
-func maj(s, of set) bool { return of == 0 || bits.OnesCount8(s&of) > bits.OnesCount8(of)/2 }
+func isMajority(s, of set) bool { return of == 0 || bits.OnesCount8(s&of) > bits.OnesCount8(of)/2 }
 
-// blocks reports whether s intersects every majority of the set of.
-func blocks(s, of set) bool {
+// intersectsMajorities reports whether s intersects every majority of the set of.
+func intersectsMajorities(s, of set) bool {
 	n := bits.OnesCount8(of)
 	return bits.OnesCount8(s&of) >= n-n/2
 }
@@ -177,7 +177,7 @@ func blocks(s, of set) bool {
 func (w *world) conf(stamp uint8) conf { return w.confs[stamp] }
 func (w *world) enough(s set, stamp uint8) bool {
 	c := w.conf(stamp)
-	return maj(s, c.from) && (w.r.acceptOldOnly || maj(s, c.to))
+	return isMajority(s, c.from) && (w.r.acceptOldOnly || isMajority(s, c.to))
 }
 func (w *world) all(stamp uint8) set { c := w.conf(stamp); return c.from | c.to }
 
@@ -212,15 +212,15 @@ func (w *world) sync(n *node) {
 	n.held = n.held[:0]
 }
 
-func (w *world) adopt(i int8, stamp uint8) {
+func (w *world) applyEpoch(i int8, stamp uint8) {
 	n := &w.ns[i]
-	for n.live.stamp < stamp {
-		before := w.all(n.live.stamp)&(1<<i) != 0
-		n.live.stamp++
+	for n.live.epoch < stamp {
+		before := w.all(n.live.epoch)&(1<<i) != 0
+		n.live.epoch++
 		n.live.covered = 0
-		in := w.all(n.live.stamp)&(1<<i) != 0
+		in := w.all(n.live.epoch)&(1<<i) != 0
 		if !in || !before {
-			n.live = part{stamp: n.live.stamp, Pledge: Pledge{Whole: true}}
+			n.live = part{epoch: n.live.epoch, Pledge: Pledge{Whole: true}}
 		}
 		n.cover = nil
 	}
@@ -234,12 +234,12 @@ func (w *world) adopt(i int8, stamp uint8) {
 // newLead gives a node the Lead of a new incarnation.
 func (w *world) newLead(i int8) {
 	n := &w.ns[i]
-	actor := version.MakeActor(uint32(i)+1, uint32(n.life)+1)
+	actor := version.MakeActor(uint32(i)+1, uint32(n.incarnation)+1)
 	if w.r.holderIsNode {
 		actor = version.MakeActor(uint32(i)+1, 1)
 	}
 	n.lead = Lead{Holder: actor, off: w.r.lead, Enough: func(ids []ring.NodeID) bool {
-		return w.enough(setOf(ids), n.live.stamp)
+		return w.enough(setOf(ids), n.live.epoch)
 	}}
 }
 
@@ -249,7 +249,7 @@ func (w *world) flush(i int8) {
 	sends, done := l.Sends, l.Done
 	l.Sends, l.Done = nil, nil
 	for _, s := range sends {
-		to := w.all(w.ns[i].live.stamp) &^ setOf(s.But)
+		to := w.all(w.ns[i].live.epoch) &^ setOf(s.But)
 		if s.To != "" {
 			to = setOf([]ring.NodeID{s.To})
 		}
@@ -261,7 +261,7 @@ func (w *world) flush(i int8) {
 }
 
 func (w *world) toSome(i int8, m msg, to set) {
-	m.from, m.stamp = i, w.ns[i].live.stamp
+	m.from, m.epoch = i, w.ns[i].live.epoch
 	for t := range int8(nodes) {
 		if to&(1<<t) != 0 {
 			m.to = t
@@ -290,8 +290,8 @@ func (w *world) finish(r *Request) {
 	w.last[o.key] = o.res
 }
 
-// take applies a record that repair has copied from another node.
-func (w *world) take(n *node, k int, r Record, gen uint64) {
+// applyRepair applies a record that repair has copied from another node.
+func (w *world) applyRepair(n *node, k int, r Record, gen uint64) {
 	l := &n.live
 	if w.r.mergeRefused && r.At.Round() < l.Promised {
 		return
@@ -314,19 +314,19 @@ func (w *world) deliver(m msg) {
 	if !n.up {
 		return
 	}
-	if m.stamp > n.live.stamp {
-		w.adopt(m.to, m.stamp)
+	if m.epoch > n.live.epoch {
+		w.applyEpoch(m.to, m.epoch)
 	}
-	if m.stamp < n.live.stamp && !w.r.stampsIgnored {
+	if m.epoch < n.live.epoch && !w.r.stampsIgnored {
 		return
 	}
 	l := &n.live
-	reply := msg{from: m.to, to: m.from, stamp: l.stamp, id: m.id, key: m.key}
+	reply := msg{from: m.to, to: m.from, epoch: l.epoch, id: m.id, key: m.key}
 	if w.r.stampsIgnored {
-		reply.stamp = m.stamp
+		reply.epoch = m.epoch
 	}
 	switch isAnswer := m.kind == mRegister && m.about.Kind.IsAnswer(); {
-	case w.all(l.stamp)&(1<<m.to) == 0:
+	case w.all(l.epoch)&(1<<m.to) == 0:
 	case isAnswer:
 		wasLeading := n.lead.IsLeading
 		n.lead.Take(names[m.from], &m.about, 0)
@@ -335,7 +335,7 @@ func (w *world) deliver(m msg) {
 		}
 		w.flush(m.to)
 	case m.kind == mRegister:
-		w.asked(n, &m, reply)
+		w.handleRequest(n, &m, reply)
 	case m.kind == mCover:
 		w.askedToCover(n, &m, reply)
 	case m.kind == mCovered:
@@ -346,7 +346,7 @@ func (w *world) deliver(m msg) {
 		reply.kind, reply.rec, reply.gen = mPush, l.recs[m.key], l.Gen
 		w.send(reply)
 	case m.kind == mPush:
-		w.take(n, int(m.key), m.rec, m.gen)
+		w.applyRepair(n, int(m.key), m.rec, m.gen)
 	case m.kind == mCheck:
 		reply.kind, reply.rec, reply.gen = mChecked, l.recs[m.key], l.Gen
 		w.hold(n, reply, false)
@@ -361,8 +361,8 @@ func (w *world) deliver(m msg) {
 	}
 }
 
-// asked makes an acceptor respond to a leader's request.
-func (w *world) asked(n *node, m *msg, reply msg) {
+// handleRequest makes an acceptor respond to a leader's request.
+func (w *world) handleRequest(n *node, m *msg, reply msg) {
 	l, k := &n.live, 0
 	if len(m.about.Key) > 0 {
 		k = int(m.about.Key[0] - 'a')
@@ -409,7 +409,7 @@ func (w *world) coveredBy(i int8, m *msg) {
 		w.closedBy(i, m)
 		return
 	}
-	if !l.Whole || w.conf(l.stamp).to == 0 || uint8(m.id) != n.life {
+	if !l.Whole || w.conf(l.epoch).to == 0 || uint8(m.id) != n.incarnation {
 		return
 	}
 	copied := l.Copied
@@ -448,9 +448,9 @@ func (w *world) closedBy(i int8, m *msg) {
 	}
 	c.HasClosed(names[m.from], m.state.Whole)
 	n.came[m.from] = m.state
-	from := w.conf(l.stamp).from // every chosen record was on a majority of these
+	from := w.conf(l.epoch).from // every chosen record was on a majority of these
 	sources, keepsOwn, ok := c.Sources(names[i], list(from), func(ring.NodeID) bool { return false })
-	if w.r.lostWithItself && maj(setOf(c.voting)|1<<i, from) {
+	if w.r.lostWithItself && isMajority(setOf(c.voting)|1<<i, from) {
 		sources, ok = c.voting, true
 	}
 	if !ok {
@@ -490,11 +490,11 @@ func (w *world) checked(i int8, m *msg) {
 	}
 	n.checked |= 1 << m.from
 	n.checkGen = max(n.checkGen, m.gen)
-	c := w.conf(n.live.stamp)
-	if c.to != 0 || m.stamp != n.live.stamp {
+	c := w.conf(n.live.epoch)
+	if c.to != 0 || m.epoch != n.live.epoch {
 		return
 	}
-	if n.checked == c.from || w.r.forgetAtMajority && maj(n.checked, c.from) {
+	if n.checked == c.from || w.r.forgetAtMajority && isMajority(n.checked, c.from) {
 		w.toSome(i, msg{kind: mForget, key: n.checkKey, rec: n.checkRec, gen: n.checkGen + 1}, c.from)
 		n.checkID++
 	}
@@ -506,17 +506,17 @@ func (w *world) advance(o *op) {
 	switch {
 	case o.over:
 		return
-	case !n.up || n.life != o.life:
+	case !n.up || n.incarnation != o.incarnation:
 		o.over = true
 		return
-	case w.all(n.live.stamp)&(1<<o.node) == 0 || !n.live.Whole:
+	case w.all(n.live.epoch)&(1<<o.node) == 0 || !n.live.Whole:
 		if o.r.IsSent {
 			o.over = true // outcome unknown
 			return
 		}
 		o.r.IsGone = true
 		o.node, o.given = int8(w.rng.IntN(nodes)), false
-		o.life, o.r = w.ns[o.node].life, w.request(o)
+		o.incarnation, o.r = w.ns[o.node].incarnation, w.request(o)
 		return
 	}
 	l := &n.lead
@@ -525,7 +525,7 @@ func (w *world) advance(o *op) {
 			isThere := w.ns[j].up && w.side>>j&1 == w.side>>o.node&1
 			if !w.exact && isThere && w.ns[j].lead.IsLeading && w.rng.IntN(4) != 0 {
 				o.r.IsGone = true
-				o.node, o.life, o.given, o.r = int8(j), w.ns[j].life, false, w.request(o)
+				o.node, o.incarnation, o.given, o.r = int8(j), w.ns[j].incarnation, false, w.request(o)
 				return
 			}
 		}

@@ -28,7 +28,7 @@ func TestSchedules(t *testing.T) {
 	if *onlySeed > 0 {
 		first, seeds = *onlySeed, 1
 	}
-	var all figures
+	var all stats
 	seed := first
 	for ; seed < first+seeds && (*budget == 0 || time.Since(began) < *budget); seed++ {
 		s := newSchedule(seed, mistakes{})
@@ -88,7 +88,7 @@ func TestPause(t *testing.T) {
 }
 
 // Five nodes propose changes at the same time, and the backoff lets all of them succeed.
-func TestPausesEndDuels(t *testing.T) {
+func TestBackoffResolvesContention(t *testing.T) {
 	const duels, nodes = 200, 5
 	var longest time.Duration
 	doubtful := 0
@@ -228,11 +228,11 @@ func TestVoters(t *testing.T) {
 // Proposal x bootstraps the cluster and disappears, and c loses its disk. Proposal y knows only the
 // bootstrap value. It can proceed with a and b, because their values show that bootstrap has
 // finished.
-func TestWhoKnowsTheFoundingOnly(t *testing.T) {
+func TestProposerWithOnlyBootstrapValue(t *testing.T) {
 	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
 	s.rounds(s.propose("x", 1, founding, ""), "abc")
-	s.empty("c", Record{})
+	s.eraseDisk("c", Record{})
 	y := s.propose("y", 2, founding, "")
 	s.rounds(y, "abc")
 	if v, err := y.Result(); err != nil || string(v.Data) != "xy" {

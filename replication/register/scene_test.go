@@ -43,8 +43,10 @@ func (s *scene) voters(nodes string) (all []Voter) {
 	return all
 }
 
-// empty replaces the disk of a node.
-func (s *scene) empty(id string, r Record) { s.disks[id] = &sceneDisk{Voter{ring.NodeID(id), 99}, r} }
+// eraseDisk replaces the disk of a node.
+func (s *scene) eraseDisk(id string, r Record) {
+	s.disks[id] = &sceneDisk{Voter{ring.NodeID(id), 99}, r}
+}
 
 // propose starts a proposal that appends a letter and, if voters is not empty, changes the voters.
 func (s *scene) propose(letter string, number uint64, known Value, voters string) *sceneProposal {
@@ -175,7 +177,7 @@ func playAll(isLeftOut bool) *scene {
 	x, y := s.propose("x", 1, founding, ""), s.propose("y", 2, founding, "")
 	s.deliver(x, Prepare, "abc")
 	s.deliver(x, Accept, "abc")
-	s.empty("a", Record{Value: founding})
+	s.eraseDisk("a", Record{Value: founding})
 	s.rounds(y, "ade")
 	s.rounds(x, "bc")
 	return s
@@ -190,8 +192,8 @@ func playAccept(isLeftOut bool) *scene {
 	x := s.propose("x", 1, founding, "")
 	s.deliver(x, Prepare, "abc")
 	s.rounds(x, "ab")
-	s.empty("a", Record{Value: founding})
-	s.empty("b", Record{Value: founding})
+	s.eraseDisk("a", Record{Value: founding})
+	s.eraseDisk("b", Record{Value: founding})
 	s.rounds(s.propose("y", 2, founding, ""), "abc")
 	return s
 }
@@ -201,7 +203,7 @@ func playLate(isLeftOut bool) *scene {
 	founding := Founding([]ring.NodeID{"a"}, nil)
 	s := newScene("ab", Record{Value: founding})
 	s.rounds(s.propose("x", 1, founding, "b"), "ab")
-	s.empty("a", Record{})
+	s.eraseDisk("a", Record{})
 	if isLeftOut {
 		s.disks["a"].record.Value = founding
 	}
@@ -229,7 +231,7 @@ func playNumber(isLeftOut bool) *scene {
 
 // A change of voters needs promises from the new voters. Otherwise a node that has just lost its
 // disk could become the only voter, and the register could never change again.
-func TestVotersWhoAreDownAreNotChosen(t *testing.T) {
+func TestNewVotersMustBeReachable(t *testing.T) {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "a")

@@ -26,7 +26,7 @@ const (
 	scheduleNodes = 5
 	scheduleSteps = 400
 	firstVoters   = 3 // number of initial voters
-	messagesMax   = 60
+	maxMessages   = 60
 )
 
 // A schedule is a random run of one register on five nodes, three of which vote initially. The seed
@@ -45,7 +45,7 @@ type schedule struct {
 	rounds   map[Ballot]*round
 	last     Ballot // highest chosen ballot
 	ended    Ballot // highest ballot that has decided a change
-	figures  figures
+	figures  stats
 	failure  string
 
 	isEncoded bool // messages are encoded and decoded
@@ -54,20 +54,20 @@ type schedule struct {
 	quit, lose, late, eager int
 }
 
-type figures struct{ made, refused, doubtful, voters, lost, healed int }
+type stats struct{ made, refused, doubtful, voters, lost, healed int }
 
-func (f *figures) add(o figures) {
+func (f *stats) add(o stats) {
 	f.made, f.refused, f.doubtful = f.made+o.made, f.refused+o.refused, f.doubtful+o.doubtful
 	f.voters, f.lost, f.healed = f.voters+o.voters, f.lost+o.lost, f.healed+o.healed
 }
 
 type node struct {
-	self    Voter
-	record  Record // the acceptor's state
-	durable Record // the state that survives a restart
-	copy    Record
-	known   Value // last value that the node knows to be chosen
-	isTold  bool  // the node knows that bootstrap has finished
+	self              Voter
+	record            Record // the acceptor's state
+	durable           Record // the state that survives a restart
+	copy              Record
+	known             Value // last value that the node knows to be chosen
+	knowsBootstrapped bool  // the node knows that bootstrap has finished
 }
 
 // work is a running proposal of a node.
@@ -142,9 +142,9 @@ func (s *schedule) run() {
 				s.send(w, w.Next())
 			}
 		case k < 21:
-			s.empty(i)
+			s.eraseDisk(i)
 		case k < 22:
-			s.stop(i)
+			s.restart(i)
 		case k < 23:
 			for i := range s.nodes {
 				s.nodes[i].copy = s.nodes[i].record
@@ -202,30 +202,30 @@ func (s *schedule) change(number uint32) Change {
 	}
 }
 
-// empty replaces the disk of a node with an empty disk or a copy, provided that a majority of the
+// eraseDisk replaces the disk of a node with an empty disk or a copy, provided that a majority of the
 // voters survives. During bootstrap there is nothing to lose, so any disk may be replaced.
-func (s *schedule) empty(i int) {
+func (s *schedule) eraseDisk(i int) {
 	var others []Voter
 	isTold := false
 	for j := range s.nodes {
 		if o := &s.nodes[j]; j != i {
 			others = append(others, o.self)
-			isTold = isTold || o.isTold || o.known.Turn > 1 || o.record.Value.Turn > 2
+			isTold = isTold || o.knowsBootstrapped || o.known.Turn > 1 || o.record.Value.Turn > 2
 		}
 	}
 	last := &s.rounds[s.last].value
-	if last.Voters[0].Disk != 0 && !(isMost(last.Voters, others) && isMost(last.Before, others)) {
+	if last.Voters[0].Disk != 0 && !(hasMajority(last.Voters, others) && hasMajority(last.Before, others)) {
 		return
 	}
 	s.figures.lost++
-	s.stop(i)
+	s.restart(i)
 	self := s.nodes[i].self
 	if !s.wrong.keepsNumber {
 		s.disks++
 		self.Disk = s.disks
 	}
 	old := s.nodes[i].copy
-	s.nodes[i] = node{self: self, isTold: isTold}
+	s.nodes[i] = node{self: self, knowsBootstrapped: isTold}
 	if s.rng.IntN(4) == 0 && !isBootstrap(old.Value.Voters) {
 		s.nodes[i].record, s.nodes[i].durable = old, old
 	} else if n := &s.nodes[i]; i < firstVoters && s.founding.Turn > 0 && !isTold {
@@ -235,8 +235,8 @@ func (s *schedule) empty(i int) {
 	}
 }
 
-// isMost is a quorum check that is independent of the code under test.
-func isMost(voters, of []Voter) bool {
+// hasMajority is a quorum check that is independent of the code under test.
+func hasMajority(voters, of []Voter) bool {
 	n := 0
 	for _, v := range voters {
 		for _, o := range of {
@@ -252,8 +252,8 @@ func isMost(voters, of []Voter) bool {
 	return n > len(voters)/2 || len(voters) == 0
 }
 
-// stop restarts a node.
-func (s *schedule) stop(i int) {
+// restart restarts a node.
+func (s *schedule) restart(i int) {
 	if s.wrong.syncsLate {
 		s.nodes[i].record = s.nodes[i].durable
 	}
@@ -275,7 +275,7 @@ func (s *schedule) send(w *work, all []Message) {
 }
 
 func (s *schedule) post(m sent) {
-	if len(s.messages) == messagesMax {
+	if len(s.messages) == maxMessages {
 		s.messages = slices.Delete(s.messages, 0, 1)
 	}
 	s.messages = append(s.messages, m)
@@ -334,8 +334,8 @@ func (s *schedule) accepted(b Ballot, by Voter) {
 		return
 	}
 	r.accepted = append(r.accepted, by)
-	if isMost(r.value.Voters, r.accepted) && isMost(r.value.Before, r.accepted) &&
-		isMost(r.before.Voters, r.accepted) && isMost(r.before.Before, r.accepted) {
+	if hasMajority(r.value.Voters, r.accepted) && hasMajority(r.value.Before, r.accepted) &&
+		hasMajority(r.before.Voters, r.accepted) && hasMajority(r.before.Before, r.accepted) {
 		s.chosen(b)
 	}
 }
@@ -426,7 +426,7 @@ func (s *schedule) heal() {
 	last := s.rounds[s.last].value
 	for i := range s.nodes {
 		for _, v := range []*Value{&last, &s.nodes[i].record.Value} {
-			if isBootstrap(last.Voters) || !isMost(v.Voters, alive) || !isMost(v.Before, alive) {
+			if isBootstrap(last.Voters) || !hasMajority(v.Voters, alive) || !hasMajority(v.Before, alive) {
 				return
 			}
 		}

@@ -44,8 +44,8 @@ func checkFollows(t *testing.T, before, after *Topology) {
 	}
 }
 
-// willing returns the view of a cluster in which all live nodes complete their work immediately.
-func willing(dead map[NodeID]bool) View {
+// idealView returns the view of a cluster in which all live nodes complete their work immediately.
+func idealView(dead map[NodeID]bool) View {
 	alive := func(id NodeID) bool { return !dead[id] }
 	return View{
 		Alive: alive,
@@ -65,8 +65,8 @@ func willing(dead map[NodeID]bool) View {
 	}
 }
 
-// steerOn calls Steer until no step remains.
-func steerOn(t *testing.T, topo *Topology, v View) (*Topology, string) {
+// steerUntilIdle calls Steer until no step remains.
+func steerUntilIdle(t *testing.T, topo *Topology, v View) (*Topology, string) {
 	t.Helper()
 	for range 1000 {
 		next, why := Steer(topo, v)
@@ -88,7 +88,7 @@ func founded(t *testing.T, n int) *Topology {
 	for i := 2; i <= n; i++ {
 		topo = must(t, topo, joining(i))
 	}
-	topo, _ = steerOn(t, topo, willing(nil))
+	topo, _ = steerUntilIdle(t, topo, idealView(nil))
 	return topo
 }
 
@@ -156,7 +156,7 @@ func TestClusterGrowsAndShrinks(t *testing.T) {
 		}
 	}
 	topo := founded(t, 4)
-	topo, _ = steerOn(t, must(t, topo, Change{Do: Remove, Node: "n1"}), willing(nil))
+	topo, _ = steerUntilIdle(t, must(t, topo, Change{Do: Remove, Node: "n1"}), idealView(nil))
 	if got := owned(topo); len(got) != 3 || got["n1"] != 0 || len(topo.Members) != 3 {
 		t.Errorf("after n1 has left: %v, %v", got, topo.Members)
 	}
@@ -164,9 +164,9 @@ func TestClusterGrowsAndShrinks(t *testing.T) {
 	if _, err := topo.With(Change{Do: Drain, Node: "n2"}); err == nil {
 		t.Error("a copy of everything is given up without a word")
 	}
-	topo, _ = steerOn(t, must(t, topo, Change{Do: Replicas, Replicas: 1}), willing(nil))
+	topo, _ = steerUntilIdle(t, must(t, topo, Change{Do: Replicas, Replicas: 1}), idealView(nil))
 	topo = must(t, must(t, topo, Change{Do: Remove, Node: "n2"}), Change{Do: Drain, Node: "n4"})
-	topo, _ = steerOn(t, topo, willing(nil))
+	topo, _ = steerUntilIdle(t, topo, idealView(nil))
 	if got := owned(topo); len(got) != 1 || got["n3"] != 1024 || len(topo.Members) != 2 {
 		t.Errorf("in the end: %v, %v", got, topo.Members)
 	}
@@ -212,7 +212,7 @@ func anyChange(rng *rand.Rand, topo *Topology, joined *int) Change {
 
 // After any sequence of changes and node failures, rebalancing ends with a placement that is as
 // balanced as one from scratch.
-func TestAnyChangesSettle(t *testing.T) {
+func TestRandomChangesConverge(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}
@@ -221,7 +221,7 @@ func TestAnyChangesSettle(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		topo, joined := founded(t, 1+rng.IntN(5)), 5
 		dead := map[NodeID]bool{}
-		v := willing(dead)
+		v := idealView(dead)
 		v.Covered = func(Partition, NodeID, NodeID) bool { return rng.IntN(3) > 0 }
 		v.Dropped = func(Partition, NodeID) bool { return rng.IntN(3) > 0 }
 		for range 60 {
@@ -246,10 +246,10 @@ func TestAnyChangesSettle(t *testing.T) {
 		}
 		clear(dead)
 		topo = must(t, topo, Change{Do: Resume})
-		topo, _ = steerOn(t, topo, willing(nil))
+		topo, _ = steerUntilIdle(t, topo, idealView(nil))
 		at := slices.IndexFunc(topo.Members, func(m Member) bool { return m.State == Full })
 		topo = must(t, topo, Change{Do: Set, Node: topo.Members[at].ID, Weight: 1}) // after an abort
-		topo, why := steerOn(t, topo, willing(nil))
+		topo, why := steerUntilIdle(t, topo, idealView(nil))
 		if why != "" {
 			t.Fatalf("seed %d: settled, but %s", seed, why)
 		}
@@ -326,7 +326,7 @@ func TestPlanOutlivesMoves(t *testing.T) {
 	topo := must(t, founded(t, 5), Change{Do: Drain, Node: "n5"})
 	plan := PlanOf(topo, must(t, topo, Change{Do: Drain, Node: "n4"}), func(Partition) int64 { return 0 })
 	agreed := Change{Do: Drain, Node: "n4", Basis: plan.Basis}
-	moved, _ := steerOn(t, topo, willing(nil))
+	moved, _ := steerUntilIdle(t, topo, idealView(nil))
 	if moved.Turn == topo.Turn {
 		t.Fatal("nothing has moved")
 	}
@@ -340,21 +340,21 @@ func TestPlanOutlivesMoves(t *testing.T) {
 // After an abort, the owners are unchanged, a departing member stays, and the next change replans.
 func TestAbort(t *testing.T) {
 	before := must(t, founded(t, 4), joining(5))
-	topo, _ := Steer(before, willing(nil))
+	topo, _ := Steer(before, idealView(nil))
 	topo = must(t, topo, Change{Do: Remove, Node: "n1"})
-	topo, _ = Steer(topo, willing(nil))
+	topo, _ = Steer(topo, idealView(nil))
 	if topo.Parts[0].Phase != Copying && topo.Progress(func(Partition) int64 { return 0 }).Copies == 0 {
 		t.Fatal("nothing is copied")
 	}
 	topo = must(t, topo, Change{Do: Abort})
-	topo, why := steerOn(t, topo, willing(nil))
+	topo, why := steerUntilIdle(t, topo, idealView(nil))
 	if !reflect.DeepEqual(owned(topo), owned(before)) || why != "" {
 		t.Errorf("%v, %q, before %v", owned(topo), why, owned(before))
 	}
 	if at, _ := topo.member("n1"); topo.Members[at].State != Full {
 		t.Error("n1 still leaves")
 	}
-	topo, _ = steerOn(t, must(t, topo, Change{Do: Replicas, Replicas: 3}), willing(nil))
+	topo, _ = steerUntilIdle(t, must(t, topo, Change{Do: Replicas, Replicas: 3}), idealView(nil))
 	if checkSettled(t, topo); len(owned(topo)) != 5 {
 		t.Errorf("%v", owned(topo))
 	}

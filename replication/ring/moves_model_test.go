@@ -24,9 +24,9 @@ import (
 //   - "stuck": the moves do not finish.
 
 const (
-	modelNodes = 5
-	modelLives = 6
-	everybody  = nodeSet(1<<modelNodes - 1)
+	modelNodes        = 5
+	modelIncarnations = 6
+	allNodes          = nodeSet(1<<modelNodes - 1)
 )
 
 func bit(i int) nodeSet         { return 1 << i }
@@ -46,11 +46,11 @@ func setOf(ids []NodeID) (s nodeSet) {
 // object is a clock with siblings. Writes are numbered, and truth is the set of writes that were
 // actually merged into the object.
 type object struct {
-	clock      [modelNodes * modelLives]uint8
+	clock      [modelNodes * modelIncarnations]uint8
 	sib, truth uint64
 }
 
-func (v *object) isEmpty() bool { return v.clock == [modelNodes * modelLives]uint8{} }
+func (v *object) isEmpty() bool { return v.clock == [modelNodes * modelIncarnations]uint8{} }
 
 // snapshot is the state of the partition in one topology.
 type snapshot struct {
@@ -64,17 +64,17 @@ func (s *snapshot) readers() nodeSet { return setOf(s.Readers()) }
 func (s *snapshot) writers() nodeSet { return setOf(s.Writers()) }
 
 type modelNode struct {
-	up        bool
-	at        int // index of the last topology that the node has stored
-	o         object
-	hints     nodeSet
-	life, seq uint8
-	forgot    bool    // it has deleted objects, so its next write needs a new incarnation
-	covered   nodeSet // sources covered in the partition epoch coveredAt
-	coveredAt uint64
-	pulledBy  nodeSet // owners that have streamed from this node since it left
-	pulledAt  uint64
-	droppedAt uint64
+	up               bool
+	at               int // index of the last topology that the node has stored
+	o                object
+	hints            nodeSet
+	incarnation, seq uint8
+	forgot           bool    // it has deleted objects, so its next write needs a new incarnation
+	covered          nodeSet // sources covered in the partition epoch coveredAt
+	coveredAt        uint64
+	pulledBy         nodeSet // owners that have streamed from this node since it left
+	pulledAt         uint64
+	droppedAt        uint64
 }
 
 type modelMessage struct {
@@ -177,7 +177,7 @@ func (w *world) covers(o *object, x int) bool { return o.clock[w.actor[x]] >= w.
 
 // change makes t the current topology.
 func (w *world) change(t *Topology, why string) {
-	s := snapshot{Ownership: t.Parts[0], epoch: t.Epoch, lost: everybody}
+	s := snapshot{Ownership: t.Parts[0], epoch: t.Epoch, lost: allNodes}
 	s.from, s.to, s.left = setOf(s.From), setOf(s.To), setOf(s.Left)
 	for _, m := range t.Members {
 		if m.ID == outsider {
@@ -244,9 +244,9 @@ func (w *world) learn(i, at int) {
 	}
 }
 
-// takes reports whether node i accepts a request from another node, based on their partition
+// accepts reports whether node i accepts a request from another node, based on their partition
 // epochs. If the sender's epoch is later, node i stores the sender's topology.
-func (w *world) takes(i, from, at int) bool {
+func (w *world) accepts(i, from, at int) bool {
 	n, sent := &w.node[i], &w.hist[at]
 	own := w.known(i)
 	if !n.up || sent.Since < own.Since || has(own.lost|sent.lost, i) || has(own.lost, from) {
@@ -282,8 +282,8 @@ func (w *world) enough(s *snapshot, holds []Held, strict bool) bool {
 	return ok
 }
 
-func (w *world) standIns(s *snapshot) nodeSet {
-	all := everybody &^ s.writers() &^ s.lost
+func (w *world) fallbacks(s *snapshot) nodeSet {
+	all := allNodes &^ s.writers() &^ s.lost
 	if !w.off.sudden {
 		all &^= s.out
 	}
@@ -335,8 +335,8 @@ func (w *world) try(c Change) {
 	}
 }
 
-// fine reports whether an object contains the write x, or a write that replaced it.
-func (w *world) fine(o *object, x int) bool {
+// containsWrite reports whether an object contains the write x, or a write that replaced it.
+func (w *world) containsWrite(o *object, x int) bool {
 	if (o.sib|w.gone)>>x&1 == 1 {
 		return true
 	}
@@ -356,7 +356,7 @@ func (w *world) copies() {
 	for x := range w.writes {
 		have := 0
 		for i := range w.node {
-			if !has(w.now().lost, i) && w.fine(&w.node[i].o, x) {
+			if !has(w.now().lost, i) && w.containsWrite(&w.node[i].o, x) {
 				have++
 			}
 		}

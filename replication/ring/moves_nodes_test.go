@@ -15,7 +15,7 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 	}
 	owner := i
 	if !has(s.readers(), i) {
-		if !sloppy || !has(w.standIns(s), i) {
+		if !sloppy || !has(w.fallbacks(s), i) {
 			return
 		}
 		away := s.readers() // owners that the node considers down, which may only be slow
@@ -27,10 +27,10 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 		owner = first(away)
 	}
 	if n.forgot {
-		if n.life+1 >= modelLives {
+		if n.incarnation+1 >= modelIncarnations {
 			return
 		}
-		n.life++
+		n.incarnation++
 		n.forgot = false
 	}
 	x := w.writes
@@ -40,7 +40,7 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 		seen = w.ctx
 	}
 	n.seq++
-	w.actor[x], w.seq[x], w.saw[x] = i*modelLives+int(n.life), n.seq, seen.truth
+	w.actor[x], w.seq[x], w.saw[x] = i*modelIncarnations+int(n.incarnation), n.seq, seen.truth
 	if del {
 		w.tomb |= 1 << x
 	}
@@ -60,11 +60,11 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 	}
 	w.puts = append(w.puts, modelPut{id: x, at: i, o: next, held: []Held{{nameOf(i), nameOf(owner)}}, sloppy: sloppy})
 	w.log("%s (topology %d) begins write %d as %d.%d, delete %v, replaces %b, for %s", nameOf(i), n.at, x,
-		n.life, n.seq, del, w.saw[x], nameOf(owner))
+		n.incarnation, n.seq, del, w.saw[x], nameOf(owner))
 }
 
-// goOn advances a put: it sends the write to one more node, or acknowledges it.
-func (w *world) goOn(k int) {
+// advancePut advances a put: it sends the write to one more node, or acknowledges it.
+func (w *world) advancePut(k int) {
 	p := &w.puts[k]
 	s := w.known(p.at)
 	if p.done || !w.node[p.at].up {
@@ -98,7 +98,7 @@ func (w *world) goOn(k int) {
 	owner := to
 	if !has(s.writers(), to) {
 		owner = w.pick(lacks)
-		if !p.sloppy || !has(w.standIns(s), to) || !has(s.writers(), owner) || owner == p.at {
+		if !p.sloppy || !has(w.fallbacks(s), to) || !has(s.writers(), owner) || owner == p.at {
 			return
 		}
 	}
@@ -124,7 +124,7 @@ func (w *world) deliver(k int) {
 		}
 		return
 	}
-	if !w.takes(m.to, m.from, m.at) {
+	if !w.accepts(m.to, m.from, m.at) {
 		return
 	}
 	n, s := &w.node[m.to], w.known(m.to)
@@ -258,8 +258,8 @@ func (w *world) startRead(i int) {
 	}
 }
 
-// readOn advances a read: it queries one more owner, performs one read repair, or responds.
-func (w *world) readOn(k int) {
+// advanceRead advances a read: it queries one more owner, performs one read repair, or responds.
+func (w *world) advanceRead(k int) {
 	r := &w.reads[k]
 	if r.at < 0 || !w.node[r.at].up {
 		return
@@ -270,14 +270,14 @@ func (w *world) readOn(k int) {
 	}
 	owners := s.readers()
 	if size(r.got&owners) < size(owners)/2+1 {
-		if x := w.pick(owners &^ r.got); has(owners&^s.lost, x) && w.takes(x, r.at, w.node[r.at].at) {
+		if x := w.pick(owners &^ r.got); has(owners&^s.lost, x) && w.accepts(x, r.at, w.node[r.at].at) {
 			r.got |= bit(x)
 			r.o = w.merge(&r.o, &w.node[x].o)
 		}
 		return
 	}
 	if !w.enough(s, r.holds, true) {
-		if x := w.pick(s.writers()); has(s.writers()&^s.lost, x) && w.takes(x, r.at, w.node[r.at].at) {
+		if x := w.pick(s.writers()); has(s.writers()&^s.lost, x) && w.accepts(x, r.at, w.node[r.at].at) {
 			w.node[x].o = w.merge(&w.node[x].o, &r.o)
 			r.holds = append(r.holds, Held{nameOf(x), nameOf(x)})
 		}
@@ -285,7 +285,7 @@ func (w *world) readOn(k int) {
 	}
 	w.log("%s reads %b from %v", nameOf(r.at), r.o.sib, nodesOf(r.got))
 	for x := range w.writes {
-		if r.must>>x&1 == 1 && !w.fine(&r.o, x) {
+		if r.must>>x&1 == 1 && !w.containsWrite(&r.o, x) {
 			w.fault = fmt.Sprintf("stale: write %d was acknowledged before a read", x)
 		}
 	}
@@ -294,8 +294,8 @@ func (w *world) readOn(k int) {
 	r.at = -1
 }
 
-// entropy runs anti-entropy from one owner to another.
-func (w *world) entropy(i, x int) {
+// antiEntropy runs anti-entropy from one owner to another.
+func (w *world) antiEntropy(i, x int) {
 	n, s := &w.node[i], w.known(i)
 	if i != x && n.up && has(s.readers()&^s.lost, i) && has(s.readers()&^s.lost, x) && !n.o.isEmpty() {
 		w.send(modelMessage{from: i, to: x, o: n.o, owner: x, op: -1, hintFor: -1})
@@ -311,7 +311,7 @@ func (w *world) compare() {
 	for i := range w.node {
 		for x := range w.node {
 			isPair := has(s.from&^s.lost, i) && has(s.from&^s.lost, x) && w.node[i].up
-			if isPair && w.takes(x, i, w.node[i].at) {
+			if isPair && w.accepts(x, i, w.node[i].at) {
 				w.node[x].o = w.merge(&w.node[x].o, &w.node[i].o)
 			}
 		}
@@ -335,12 +335,12 @@ func (w *world) collects() {
 		w.collect = &modelCollect{by: by, since: s.Since, o: *o}
 		return
 	}
-	if c.asked|s.lost != everybody {
+	if c.asked|s.lost != allNodes {
 		x := w.n(modelNodes)
 		if has(c.asked|s.lost, x) {
 			return
 		}
-		if !w.takes(x, c.by, w.node[c.by].at) || w.node[x].hints != 0 || has(s.from, x) && w.node[x].o != c.o {
+		if !w.accepts(x, c.by, w.node[c.by].at) || w.node[x].hints != 0 || has(s.from, x) && w.node[x].o != c.o {
 			w.collect = nil
 			return
 		}
@@ -355,7 +355,7 @@ func (w *world) collects() {
 	w.gone |= c.o.truth
 	w.log("tombstone %b is forgotten", c.o.sib)
 	for i := range w.node {
-		if has(s.from, i) && w.takes(i, c.by, w.node[c.by].at) && w.node[i].o == c.o {
+		if has(s.from, i) && w.accepts(i, c.by, w.node[c.by].at) && w.node[i].o == c.o {
 			w.node[i].o = object{}
 		}
 	}

@@ -27,10 +27,10 @@ func (w *world) plan() {
 		}[w.n(7)])
 		return
 	}
-	to := nodeSet(w.n(int(everybody)+1)) &^ (s.out | s.lost)
+	to := nodeSet(w.n(int(allNodes)+1)) &^ (s.out | s.lost)
 	if w.three {
 		a := w.n(modelNodes)
-		to = everybody &^ bit(a) &^ bit((a+1+w.n(modelNodes-1))%modelNodes) &^ (s.out | s.lost)
+		to = allNodes &^ bit(a) &^ bit((a+1+w.n(modelNodes-1))%modelNodes) &^ (s.out | s.lost)
 	}
 	if s.Phase == Rest && to != 0 && size(to) <= 3 && (!w.three || size(to) == 3) && to != s.from {
 		next := w.topo.next()
@@ -68,11 +68,11 @@ func (w *world) remove() {
 	}
 }
 
-// comeBack rejoins a removed node with an empty disk.
-func (w *world) comeBack() {
+// rejoin rejoins a removed node with an empty disk.
+func (w *world) rejoin() {
 	for i := range w.node {
 		n := &w.node[i]
-		if _, isMember := w.topo.member(nameOf(i)); isMember || n.life+1 >= modelLives {
+		if _, isMember := w.topo.member(nameOf(i)); isMember || n.incarnation+1 >= modelIncarnations {
 			continue
 		}
 		w.try(Change{Do: Join, Node: nameOf(i), Disk: uint64(len(w.hist)), Empty: true})
@@ -83,7 +83,7 @@ func (w *world) comeBack() {
 			w.change(next, "is seen")
 		}
 		w.endOps(i)
-		*n = modelNode{up: true, at: len(w.hist) - 1, life: n.life + 1, o: n.o, hints: n.hints}
+		*n = modelNode{up: true, at: len(w.hist) - 1, incarnation: n.incarnation + 1, o: n.o, hints: n.hints}
 		if !w.off.fullDisk {
 			n.o, n.hints = object{}, 0
 		}
@@ -95,8 +95,8 @@ func (w *world) restart(i int) {
 	n := &w.node[i]
 	if !n.up {
 		n.up = true
-	} else if n.life+1 < modelLives {
-		n.up, n.life, n.seq, n.forgot = false, n.life+1, 0, false
+	} else if n.incarnation+1 < modelIncarnations {
+		n.up, n.incarnation, n.seq, n.forgot = false, n.incarnation+1, 0, false
 		w.endOps(i)
 		w.collect = nil
 		w.log("%s stops", nameOf(i))
@@ -132,7 +132,7 @@ func (w *world) act() {
 	case k < 52:
 		w.handoff(i)
 	case k < 53:
-		w.entropy(i, w.n(modelNodes))
+		w.antiEntropy(i, w.n(modelNodes))
 	case k < 54:
 		if w.n(3) == 0 || !w.node[i].up {
 			w.restart(i)
@@ -141,10 +141,10 @@ func (w *world) act() {
 		w.startRead(i)
 	case k < 60:
 		if len(w.reads) > 0 {
-			w.readOn(w.n(len(w.reads)))
+			w.advanceRead(w.n(len(w.reads)))
 		}
 	case k < 61:
-		[]func(){w.remove, w.lose, w.comeBack, w.comeBack}[w.n(4)]()
+		[]func(){w.remove, w.lose, w.rejoin, w.rejoin}[w.n(4)]()
 	case w.deletes:
 		if w.collect == nil && w.n(2) == 0 {
 			w.compare()
@@ -180,7 +180,7 @@ func (w *world) somePut() {
 		}
 	}
 	if len(open) > 0 {
-		w.goOn(open[w.n(len(open))])
+		w.advancePut(open[w.n(len(open))])
 	}
 }
 
@@ -217,7 +217,7 @@ func (w *world) settle() {
 		for i := range w.node {
 			for x := range w.node {
 				w.pull(i, x)
-				w.entropy(i, x)
+				w.antiEntropy(i, x)
 				for len(w.msgs) > 0 {
 					w.deliver(0)
 				}
@@ -229,7 +229,7 @@ func (w *world) settle() {
 		if len(w.hist) != before || len(w.msgs) > 0 {
 			still = 0
 		}
-		w.comeBack()
+		w.rejoin()
 	}
 	s := w.now()
 	if s.Phase != Rest || s.left != 0 {
@@ -246,7 +246,7 @@ func (w *world) settle() {
 		}
 	}
 	for x := range w.writes {
-		if w.acked>>x&1 == 1 && !w.fine(&all, x) {
+		if w.acked>>x&1 == 1 && !w.containsWrite(&all, x) {
 			w.fault = fmt.Sprintf("lost: acknowledged write %d", x)
 		}
 		for y := range w.writes {
@@ -308,9 +308,9 @@ func quiet(string, ...any) {}
 
 func faultKind(s string) string { return strings.SplitN(s, ":", 2)[0] }
 
-// shorter minimizes a failing schedule for a few seconds, by removing choices while the same kind
+// minimize minimizes a failing schedule for a few seconds, by removing choices while the same kind
 // of violation occurs.
-func shorter(c []byte, sc scene, off mistakes, owners nodeSet, want string) []byte {
+func minimize(c []byte, sc scene, off mistakes, owners nodeSet, want string) []byte {
 	fails := func(c []byte) bool {
 		return faultKind(runSchedule(&choices{c: slices.Clone(c)}, sc, off, owners, quiet)) == want
 	}
@@ -375,7 +375,7 @@ func TestMoves(t *testing.T) {
 				continue
 			}
 			t.Errorf("%s, seed %d: %s", sc.name, seed, fault)
-			less := shorter(c.c, sc, mistakes{}, owners, faultKind(fault))
+			less := minimize(c.c, sc, mistakes{}, owners, faultKind(fault))
 			t.Fatal(runSchedule(&choices{c: less}, sc, mistakes{}, owners, t.Logf))
 		}
 	}

@@ -9,8 +9,8 @@ import (
 // Scripted schedules for the model in moves_model_test.go. Each passes with all rules, and fails if
 // one particular rule is disabled.
 
-// told makes all nodes store the current topology.
-func (w *world) told() {
+// broadcastTopology makes all nodes store the current topology.
+func (w *world) broadcastTopology() {
 	for i := range w.node {
 		w.learn(i, len(w.hist)-1)
 	}
@@ -19,7 +19,7 @@ func (w *world) told() {
 func (w *world) steps(n int) {
 	for range n {
 		w.steer()
-		w.told()
+		w.broadcastTopology()
 	}
 }
 
@@ -28,7 +28,7 @@ func (w *world) planTo(to ...NodeID) {
 	next, s := w.topo.next(), w.now()
 	next.Parts[0] = Ownership{Since: next.Epoch, From: s.From, To: to, Phase: Planned, Left: s.Left}
 	w.change(next, "planned")
-	w.told()
+	w.broadcastTopology()
 }
 
 func (w *world) begin(to ...NodeID) {
@@ -36,9 +36,9 @@ func (w *world) begin(to ...NodeID) {
 	w.steps(1)
 }
 
-func (w *world) takesBack() {
+func (w *world) abortMove() {
 	w.try(Change{Do: Abort})
-	w.told()
+	w.broadcastTopology()
 }
 
 func (w *world) pulls(who, whom NodeID) {
@@ -65,7 +65,7 @@ func (w *world) given(to ...NodeID) {
 		w.give(id)
 		w.deliver(len(w.msgs) - 1)
 	}
-	w.goOn(len(w.puts) - 1)
+	w.advancePut(len(w.puts) - 1)
 }
 
 func (w *world) handsOver(id NodeID) {
@@ -80,7 +80,7 @@ func (w *world) handsOver(id NodeID) {
 // isReadable checks that no majority of the owners lacks a write that a strict read must see.
 func (w *world) isReadable() {
 	for x := range w.writes {
-		lacks := filter(w.now().Readers(), func(id NodeID) bool { return !w.fine(&w.node[numberOf(id)].o, x) })
+		lacks := filter(w.now().Readers(), func(id NodeID) bool { return !w.containsWrite(&w.node[numberOf(id)].o, x) })
 		if w.must>>x&1 == 1 && len(lacks) >= majority(w.now().Readers()) {
 			w.fault = fmt.Sprintf("stale: %v lack write %d", lacks, x)
 		}
@@ -100,7 +100,7 @@ var stories = []struct {
 	}},
 	{"dropping spares what is owed to others", mistakes{careless: true}, "thin", func(w *world) {
 		w.begin("A", "B", "D")
-		w.takesBack()
+		w.abortMove()
 		w.pulls("A", "D")
 		w.pulls("B", "D")
 		w.write("D", true, false) // D is the fallback replica for A
@@ -153,14 +153,14 @@ var stories = []struct {
 		w.pulls("D", "B")
 		w.pulls("D", "C")
 		w.steps(3)
-		w.comeBack()
+		w.rejoin()
 		w.settle()
 	}},
 	{"tombstones wait until all who left have dropped the partition", mistakes{eager: true}, "back", func(w *world) {
 		w.begin("A", "B", "D")
 		w.write("A", false, false)
 		w.given("B", "C", "D")
-		w.takesBack() // D still has the write
+		w.abortMove() // D still has the write
 		w.write("A", false, true)
 		w.given("B", "C")
 		w.planTo("A", "B", "D")
@@ -174,7 +174,7 @@ var stories = []struct {
 		w.begin("B", "C", "D")
 		w.pulls("D", "A")
 		w.pulls("D", "B")
-		w.takesBack()
+		w.abortMove()
 		w.pulls("A", "D")
 		w.pulls("B", "D")
 		w.drops("D")
@@ -204,7 +204,7 @@ var stories = []struct {
 		for len(w.msgs) > 0 {
 			w.deliver(0)
 		}
-		w.goOn(0)
+		w.advancePut(0)
 	}},
 }
 
@@ -216,7 +216,7 @@ func lateAnswer(w *world) {
 	w.give("D")
 	late := w.msgs[0]
 	w.msgs = nil
-	w.takesBack()
+	w.abortMove()
 	if !w.off.unpulled {
 		w.pulls("A", "D")
 	}
@@ -231,10 +231,10 @@ func lateAnswer(w *world) {
 	w.steps(2)
 	w.msgs = []modelMessage{late}
 	w.deliver(0)
-	w.goOn(0)
+	w.advancePut(0)
 }
 
-func TestStoriesOfMoves(t *testing.T) {
+func TestMoveScenarios(t *testing.T) {
 	for _, s := range stories {
 		for _, off := range []mistakes{{}, s.off} {
 			var log []string

@@ -270,7 +270,7 @@ func TestMoveModel(t *testing.T) {
 }
 
 // Every rule of a move is necessary: the model fails if any one of them is disabled.
-func TestMoveModelNeeds(t *testing.T) {
+func TestMoveModelRulesAreNecessary(t *testing.T) {
 	allOne := exchange
 	allOne.w, allOne.r = All, One
 	for _, c := range []struct {

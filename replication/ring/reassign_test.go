@@ -60,11 +60,11 @@ func mustMove(before, after *Placement) int {
 	return need
 }
 
-// leastMoves returns the minimum number of replicas that must move to reach the replica counts of
+// minMoves returns the minimum number of replicas that must move to reach the replica counts of
 // after within the zone bounds. It computes a minimum-cost flow from partitions through zones to
 // members. Each distinct set of previous owners is one vertex, so it is feasible only for small
 // clusters.
-func leastMoves(before, after *Placement) int {
+func minMoves(before, after *Placement) int {
 	s := computeShares(after.Members, after.N)
 	kinds := map[string]int{}
 	kindOwners := map[string][]NodeID{}
@@ -113,8 +113,8 @@ func leastMoves(before, after *Placement) int {
 
 // flow is a flow network. Arcs 2i and 2i+1 are each other's reverse.
 type flow struct {
-	out            [][]int
-	to, room, cost []int
+	out                [][]int
+	to, capacity, cost []int
 }
 
 func (f *flow) vertex() int {
@@ -126,7 +126,7 @@ func (f *flow) arc(from, to, room, cost int) {
 	f.out[from] = append(f.out[from], len(f.to))
 	f.out[to] = append(f.out[to], len(f.to)+1)
 	f.to = append(f.to, to, from)
-	f.room = append(f.room, room, 0)
+	f.capacity = append(f.capacity, room, 0)
 	f.cost = append(f.cost, cost, -cost)
 }
 
@@ -144,7 +144,7 @@ func (f *flow) cheapest(source, sink int) (amount, cost int) {
 			queued[v] = false
 			for _, arc := range f.out[v] {
 				w := f.to[arc]
-				if f.room[arc] == 0 || dist[v]+f.cost[arc] >= dist[w] {
+				if f.capacity[arc] == 0 || dist[v]+f.cost[arc] >= dist[w] {
 					continue
 				}
 				dist[w], via[w] = dist[v]+f.cost[arc], arc
@@ -159,11 +159,11 @@ func (f *flow) cheapest(source, sink int) (amount, cost int) {
 		}
 		send := math.MaxInt
 		for v := sink; v != source; v = f.to[via[v]^1] {
-			send = min(send, f.room[via[v]])
+			send = min(send, f.capacity[via[v]])
 		}
 		for v := sink; v != source; v = f.to[via[v]^1] {
-			f.room[via[v]] -= send
-			f.room[via[v]^1] += send
+			f.capacity[via[v]] -= send
+			f.capacity[via[v]^1] += send
 		}
 		amount, cost = amount+send, cost+send*dist[sink]
 	}
@@ -227,7 +227,7 @@ func TestReassignAgainstOptimum(t *testing.T) {
 				n = 1 + r.IntN(min(len(members), 4))
 			}
 			next, moved := reassign(t, p, members, n)
-			optimum := leastMoves(p, next)
+			optimum := minMoves(p, next)
 			if optimum < mustMove(p, next) || moved < optimum || moved*10 > optimum*12+10 {
 				t.Errorf("seed %d, step %d (%d): %d moved, %d must: %v to %v, N = %d to %d", seed,
 					step, what, moved, optimum, p.Members, members, p.N, n)
@@ -266,7 +266,7 @@ func TestReassignNothing(t *testing.T) {
 }
 
 // The first owner of a partition changes only if the balance requires it.
-func TestReassignKeepsFirsts(t *testing.T) {
+func TestReassignKeepsFirstOwners(t *testing.T) {
 	p := mustPlace(t, someMembers(9, 3), 3)
 	next, _ := reassign(t, p, someMembers(10, 3), 3)
 	changed := 0

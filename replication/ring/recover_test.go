@@ -30,7 +30,7 @@ func TestRecover(t *testing.T) {
 	}
 	dead := map[NodeID]bool{"n1": true, "n2": true, "n3": true}
 	for range 10_000 {
-		after, why := Steer(next, willing(dead))
+		after, why := Steer(next, idealView(dead))
 		if after == nil {
 			if why != "" {
 				t.Fatal(why)
@@ -51,7 +51,7 @@ func TestRecover(t *testing.T) {
 }
 
 // If all disks were restored from copies, recovery moves no partition.
-func TestRecoverWithNobodyDead(t *testing.T) {
+func TestRecoverWithoutDeadMembers(t *testing.T) {
 	topo := Found(mustPlace(t, someMembers(3, 1), 3), 1, "")
 	next, err := topo.Recover(Recovery{Line: 1, Disk: disksFrom(20)})
 	if err != nil {

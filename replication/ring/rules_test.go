@@ -8,7 +8,7 @@ import (
 )
 
 // Rules survive a round trip through their text form, and equivalent texts give equal rules.
-func TestRulesInWords(t *testing.T) {
+func TestRulesTextRoundTrip(t *testing.T) {
 	for words, want := range map[string]string{
 		"":                                "",
 		"b=lww, a=lww,,c=siblings":        "a=lww,b=lww",

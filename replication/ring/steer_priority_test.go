@@ -18,7 +18,7 @@ func TestRestoresGoBeforeRebalancing(t *testing.T) {
 	plan(2, []NodeID{"n1", "n2"}, []NodeID{"n4", "n2"})
 	plan(3, []NodeID{"n1", "n2"}, []NodeID{"n4", "n2"})
 	plan(4, []NodeID{"n1", "n2"}, []NodeID{"n5", "n2"}) // waits for n2
-	v := willing(map[NodeID]bool{"n1": true})
+	v := idealView(map[NodeID]bool{"n1": true})
 	v.Bytes = func(Partition) int64 { return 1 << 30 }
 	v.Covered = func(Partition, NodeID, NodeID) bool { return false }
 	steer := func() (copying []int) {
@@ -43,17 +43,17 @@ func TestRestoresGoBeforeRebalancing(t *testing.T) {
 
 // A member that cannot delete its partitions is removed only when their owners have pulled them.
 func TestFullMemberIsRemovedAfterTheLastPull(t *testing.T) {
-	v := willing(nil)
+	v := idealView(nil)
 	v.Dropped = func(_ Partition, who NodeID) bool { return who != "n4" }
-	topo, _ := steerOn(t, must(t, founded(t, 4), Change{Do: Remove, Node: "n4"}), v)
+	topo, _ := steerUntilIdle(t, must(t, founded(t, 4), Change{Do: Remove, Node: "n4"}), v)
 	last := Partition(slices.IndexFunc(topo.Parts[:], func(o Ownership) bool { return len(o.Left) > 0 }))
 	v.Faulty = func(_ Partition, who NodeID) NodeID { return who }
 	v.Covered = func(part Partition, who, _ NodeID) bool { return part != last || who == "n1" }
-	if topo, _ = steerOn(t, topo, v); len(topo.Members) != 4 {
+	if topo, _ = steerUntilIdle(t, topo, v); len(topo.Members) != 4 {
 		t.Fatal("n4 was removed before a majority of the owners had pulled from it")
 	}
-	v.Covered = willing(nil).Covered
-	if topo, why := steerOn(t, topo, v); len(topo.Members) != 3 || why != "" {
+	v.Covered = idealView(nil).Covered
+	if topo, why := steerUntilIdle(t, topo, v); len(topo.Members) != 3 || why != "" {
 		t.Errorf("%d members; waits: %q", len(topo.Members), why)
 	}
 }

@@ -13,7 +13,7 @@ func TestSteerWaits(t *testing.T) {
 	topo := founded(t, 3)
 	topo.Parts[5] = Ownership{Since: 1, From: []NodeID{"n1", "n2"}, To: []NodeID{"n2", "n3"}, Phase: Planned}
 	alive, covered, stored, dropped, faulty := false, false, uint64(0), false, NodeID("")
-	v := willing(nil)
+	v := idealView(nil)
 	v.Alive = func(id NodeID) bool { return alive || id != "n3" }
 	v.Covered = func(Partition, NodeID, NodeID) bool { return covered }
 	v.Faulty = func(Partition, NodeID) NodeID { return faulty }
@@ -66,19 +66,19 @@ func TestSteerWaits(t *testing.T) {
 
 // A move is suspended if an incoming and a remaining owner are down, while the old owners still
 // have a majority.
-func TestSteerTakesBackWhatBlocksWrites(t *testing.T) {
+func TestSteerSuspendsMoveThatBlocksWrites(t *testing.T) {
 	topo := founded(t, 4)
 	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
 		Phase: Copying}
-	v := willing(map[NodeID]bool{"n4": true})
+	v := idealView(map[NodeID]bool{"n4": true})
 	if next, why := Steer(topo, v); next != nil || why != "n4 has yet to receive partition 0, but is down" {
 		t.Errorf("%+v, %q", next, why)
 	}
-	next, _ := Steer(topo, willing(map[NodeID]bool{"n4": true, "n3": true}))
+	next, _ := Steer(topo, idealView(map[NodeID]bool{"n4": true, "n3": true}))
 	if next == nil || next.Parts[0].Phase != Planned || !slices.Equal(next.Parts[0].Left, []NodeID{"n4"}) {
 		t.Fatalf("%+v", next)
 	}
-	topo, _ = steerOn(t, next, willing(nil))
+	topo, _ = steerUntilIdle(t, next, idealView(nil))
 	if !slices.Equal(topo.Parts[0].From, []NodeID{"n2", "n3", "n4"}) {
 		t.Errorf("%+v", topo.Parts[0])
 	}
@@ -86,11 +86,11 @@ func TestSteerTakesBackWhatBlocksWrites(t *testing.T) {
 
 // Large partitions move two at a time into and out of each node, and small ones all at once.
 // Partitions that have lost a replica go first.
-func TestMovesAtOnce(t *testing.T) {
+func TestConcurrentMoveLimits(t *testing.T) {
 	topo := must(t, founded(t, 5), Change{Do: Remove, Node: "n1", Dead: true})
 	topo = must(t, topo, joining(6))
 	for size, most := range map[int64]int{-1: 2, 1 << 30: 2, 100 << 20: 2, 50 << 20: 5, 0: Partitions} {
-		v := willing(map[NodeID]bool{"n1": true})
+		v := idealView(map[NodeID]bool{"n1": true})
 		v.Bytes = func(Partition) int64 { return size }
 		next, _ := Steer(topo, v) // n6 gets a share
 		next, _ = Steer(next, v)
@@ -123,7 +123,7 @@ func TestMovesAtOnce(t *testing.T) {
 // a voter.
 func TestLeavingWaits(t *testing.T) {
 	topo := must(t, founded(t, 4), Change{Do: Remove, Node: "n4"})
-	v := willing(nil)
+	v := idealView(nil)
 	var votes, hints, knows bool
 	v.Votes = func(id NodeID) bool { return !votes && id == "n4" }
 	v.KeepsHints = func(NodeID) bool { return !hints }
@@ -134,7 +134,7 @@ func TestLeavingWaits(t *testing.T) {
 		return 1 << 60
 	}
 	knows = true
-	topo, _ = steerOn(t, topo, v)
+	topo, _ = steerUntilIdle(t, topo, v)
 	knows = false
 	var why string
 	for _, step := range []struct {
@@ -142,12 +142,12 @@ func TestLeavingWaits(t *testing.T) {
 		want string
 	}{{&votes, "n4 cannot leave until another node"}, {&knows, "n4 has yet to store the topology that decommissions"},
 		{&hints, "n4 has yet to deliver"}} {
-		if topo, why = steerOn(t, topo, v); !strings.HasPrefix(why, step.want) {
+		if topo, why = steerUntilIdle(t, topo, v); !strings.HasPrefix(why, step.want) {
 			t.Errorf("%q, want %q", why, step.want)
 		}
 		*step.may = true
 	}
-	if topo, why = steerOn(t, topo, v); len(topo.Members) != 3 || why != "" {
+	if topo, why = steerUntilIdle(t, topo, v); len(topo.Members) != 3 || why != "" {
 		t.Errorf("%v, %q", topo.Members, why)
 	}
 }
@@ -165,7 +165,7 @@ func TestReplace(t *testing.T) {
 		if p.Nodes["n7"].In < had-1 || p.Copies > had+1 || p.Bytes != int64(p.Copies)*10 || p.Lost > 0 {
 			t.Errorf("%d partitions were on n2: %+v", had, p)
 		}
-		topo, _ = steerOn(t, next, willing(map[NodeID]bool{"n2": dead}))
+		topo, _ = steerUntilIdle(t, next, idealView(map[NodeID]bool{"n2": dead}))
 		if _, isMember := topo.member("n2"); isMember {
 			t.Error("n2 is still a member")
 		}
@@ -187,7 +187,7 @@ func TestPlan(t *testing.T) {
 	if !reflect.DeepEqual(got, want) || n4.BytesIn < 300 || n4.BytesIn > 468 {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	if next, _ = Steer(next, willing(nil)); next.Progress(size) != (Progress{768, 768, n4.BytesIn}) {
+	if next, _ = Steer(next, idealView(nil)); next.Progress(size) != (Progress{768, 768, n4.BytesIn}) {
 		t.Errorf("%+v", next.Progress(size))
 	}
 	zone := "b"
@@ -204,7 +204,7 @@ func TestPlan(t *testing.T) {
 	}
 	one := founded(t, 1)
 	one = must(t, must(t, one, joining(2)), Change{Do: Set, Node: "n2", Weight: 1})
-	one, _ = steerOn(t, one, willing(nil))
+	one, _ = steerUntilIdle(t, one, idealView(nil))
 	after = must(t, one, Change{Do: Remove, Node: "n1", Dead: true, AcceptLoss: true})
 	if p := PlanOf(one, after, size); p.Lost != Partitions || p.Fragile != Partitions {
 		t.Errorf("%+v", p)

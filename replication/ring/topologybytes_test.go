@@ -56,7 +56,7 @@ func TestTopologyBytes(t *testing.T) {
 
 // Nodes that bootstrap from the same member list, in any order, get the same encoded topology. Its
 // owners are those that NewPlacement computes for the list.
-func TestTopologyOfList(t *testing.T) {
+func TestBootstrapTopology(t *testing.T) {
 	members := someMembers(7, 3, 1, 2, 3)
 	p := mustPlace(t, members, 3)
 	first := Found(p, 1, "")

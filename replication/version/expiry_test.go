@@ -66,7 +66,7 @@ func drawExpiry(o Object) Object {
 
 // Replicas purge expired values at different times. Purging changes no digest, and merging does not
 // restore purged bytes.
-func TestEmptiedValuesStayEmptied(t *testing.T) {
+func TestPurgedValuesStayPurged(t *testing.T) {
 	for seed := range uint64(300) {
 		h := newHistory(seed, 3, KeepSiblings)
 		for range 40 {

@@ -73,7 +73,7 @@ func TestObjectGolden(t *testing.T) {
 
 // The context of a standalone node covers the values that were seen, and is valid only for their
 // key. A cluster treats it as an empty context.
-func TestContextOfANodeByItself(t *testing.T) {
+func TestStandaloneContext(t *testing.T) {
 	v, key := Sibling{Value: []byte("v")}, []byte("k")
 	context := SeenAll([]Sibling{v}).Encode(key)
 	seen, err := DecodeSeen(context, key)

@@ -19,7 +19,7 @@ func TestStubGolden(t *testing.T) {
 
 // Three replicas write, delete, purge and merge. Whenever a stub reports success, its result equals
 // that of the full object. It reports success whenever none of its values survives.
-func TestStubDoesWhatTheObjectDoes(t *testing.T) {
+func TestStubMatchesFullObject(t *testing.T) {
 	enough := map[bool]int{}
 	for seed := range uint64(300) {
 		r, policy := rand.New(rand.NewPCG(seed, 5)), Policy(seed%2)
