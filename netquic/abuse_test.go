@@ -234,7 +234,7 @@ func testLaneChurn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for range maxLanes {
+	for range maxStreams {
 		stream, err := qc.OpenStreamSync(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -246,7 +246,7 @@ func testLaneChurn(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 	if _, err := qc.OpenStreamSync(ctx); err == nil {
-		t.Errorf("more than %d lanes", maxLanes)
+		t.Errorf("more than %d lanes", maxStreams)
 	}
 	if _, err := qc.OpenUniStream(); err == nil {
 		t.Error("a unidirectional stream was allowed")

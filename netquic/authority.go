@@ -31,32 +31,32 @@ const (
 	authorityName = "ca" // whose files are the authority's
 	maxNameBytes  = 64
 
-	certificateLife = 10 * 365 * 24 * time.Hour // of nodes and clients
+	certificateLifetime = 10 * 365 * 24 * time.Hour // of nodes and clients
 )
 
 // Whatever the clock says: a machine without a battery starts in 1970. Keys of an authority are
 // for the life of its cluster.
 var (
-	alwaysBegun = time.Unix(0, 0).UTC()
-	neverEnds   = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
+	validFrom = time.Unix(0, 0).UTC()
+	noExpiry  = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
 )
 
-// firstYear is when there was no kvd yet: a clock from before it is wrong.
-var firstYear = time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC)
+// minPlausibleTime is when there was no kvd yet: a clock from before it is wrong.
+var minPlausibleTime = time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// certificateEnd is until when a certificate that is made now is valid. When the clock is wrong
+// certificateExpiry is until when a certificate that is made now is valid. When the clock is wrong
 // nobody knows when that will be, and the certificate has no end.
-func certificateEnd(now time.Time) time.Time {
-	if now.Before(firstYear) {
-		return neverEnds
+func certificateExpiry(now time.Time) time.Time {
+	if now.Before(minPlausibleTime) {
+		return noExpiry
 	}
-	return now.Add(certificateLife)
+	return now.Add(certificateLifetime)
 }
 
-// endOf returns when a certificate expires, zero if it never does: one that was made while the
+// expiryOf returns when a certificate expires, zero if it never does: one that was made while the
 // clock was wrong has no end.
-func endOf(leaf *x509.Certificate) time.Time {
-	if leaf.NotAfter.Before(firstYear) || !leaf.NotAfter.Before(neverEnds) {
+func expiryOf(leaf *x509.Certificate) time.Time {
+	if leaf.NotAfter.Before(minPlausibleTime) || !leaf.NotAfter.Before(noExpiry) {
 		return time.Time{}
 	}
 	return leaf.NotAfter
@@ -127,7 +127,7 @@ func CreateAuthority(dir string) (*Authority, error) {
 		return nil, err
 	}
 	template.Subject = pkix.Name{CommonName: "kvd authority"}
-	template.NotAfter = neverEnds
+	template.NotAfter = noExpiry
 	template.IsCA, template.BasicConstraintsValid = true, true
 	template.MaxPathLenZero = true // it signs members, not authorities
 	template.KeyUsage = x509.KeyUsageCertSign
@@ -141,12 +141,12 @@ func CreateAuthority(dir string) (*Authority, error) {
 // contain the CA and its private key. It never replaces an existing certificate. An existing key
 // without a certificate is reused, which preserves the node's pin.
 func IssueNode(dir, name string) error {
-	return issue(dir, name, RoleNode, certificateEnd(time.Now()))
+	return issue(dir, name, RoleNode, certificateExpiry(time.Now()))
 }
 
 // IssueClient is like IssueNode, but issues a client certificate.
 func IssueClient(dir, name string) error {
-	return issue(dir, name, RoleClient, certificateEnd(time.Now()))
+	return issue(dir, name, RoleClient, certificateExpiry(time.Now()))
 }
 
 func issue(dir, name string, role Role, notAfter time.Time) error {
@@ -210,7 +210,7 @@ func newTemplate(name string) (*x509.Certificate, error) {
 		return nil, fmt.Errorf("generate certificate serial number: %w", err)
 	}
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
-		NotBefore: alwaysBegun}, nil
+		NotBefore: validFrom}, nil
 }
 
 func writeCert(path string, template, parent *x509.Certificate, public *ecdsa.PublicKey,

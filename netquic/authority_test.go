@@ -37,7 +37,7 @@ func TestAuthorityIsKept(t *testing.T) {
 		t.Error("two nodes share an identity")
 	}
 	if node.Name() != "n1" || node.ID() != a.ID() || node.ID() == 0 ||
-		node.Expires().Before(time.Now().Add(certificateLife-time.Hour)) {
+		node.Expires().Before(time.Now().Add(certificateLifetime-time.Hour)) {
 		t.Errorf("%+v", node)
 	}
 	if info, err := os.Stat(filepath.Join(dir, "n1.key")); err != nil || info.Mode().Perm() != 0o600 {
@@ -231,7 +231,7 @@ func TestServerOfAnotherCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	app := &Identity{cert: new(atomic.Pointer[tls.Certificate])}
-	app.cert.Store(new(member(t, dir, "app", RoleClient, neverEnds)))
+	app.cert.Store(new(member(t, dir, "app", RoleClient, noExpiry)))
 	for _, o := range []Options{
 		{Cluster: clusterIdentity(t, elsewhere, "n1")},
 		{Identity: identity(t)},
@@ -254,12 +254,12 @@ func TestServerOfAnotherCluster(t *testing.T) {
 // TestCertificateOfAMachineWithoutClock: what is made in 1970 is good when the clock is right, also
 // one that says it ended in 1980.
 func TestCertificateOfAMachineWithoutClock(t *testing.T) {
-	if end := certificateEnd(time.Unix(100, 0)); !end.Equal(neverEnds) {
+	if end := certificateExpiry(time.Unix(100, 0)); !end.Equal(noExpiry) {
 		t.Errorf("made in 1970, it ends %v", end)
 	}
 	dir := authority(t)
 	for name, end := range map[string]time.Time{
-		"n1": certificateEnd(time.Unix(100, 0)), "n2": time.Unix(100, 0).Add(certificateLife),
+		"n1": certificateExpiry(time.Unix(100, 0)), "n2": time.Unix(100, 0).Add(certificateLifetime),
 	} {
 		if err := issue(dir, name, RoleNode, end); err != nil {
 			t.Fatal(err)

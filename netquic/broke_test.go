@@ -32,7 +32,7 @@ func (f *failingStream) Close() error { return nil }
 func TestCallsOfALaneWhoseWriterFailedFirstEnd(t *testing.T) {
 	s := &session{}
 	f := &failingStream{make(chan struct{}), make(chan struct{})}
-	l := &clientLane{s: s, out: newGroupWriter(f, &s.waiting)}
+	l := &clientStream{s: s, out: newGroupWriter(f, &s.waiting)}
 	l.slots.Store(new([]*call))
 	ran := make(chan error, 1)
 	go func() { ran <- l.out.run() }()

@@ -10,14 +10,14 @@ import (
 // call is one call in flight on a client lane: a slot that is used again and again. Its id is new
 // with every use, so that an answer to an earlier use finds nobody.
 //
-// The caller owns all fields, except that whoever changes state from id to callTaken (the lane's
+// The caller owns all fields, except that whoever changes state from id to callClaimed (the lane's
 // reader with an answer, or fail) owns them until it signals done. A caller that gives up changes
 // state from id to callFree; when that fails somebody else is about to signal, and it waits.
 type call struct {
 	index uint64        // of the slot, fixed
 	done  chan struct{} // one token per taken call
 
-	state atomic.Uint64 // the id while an answer is awaited, else callFree or callTaken
+	state atomic.Uint64 // the id while an answer is awaited, else callFree or callClaimed
 	timer *time.Timer   // stopped between uses
 
 	id     uint64
@@ -32,15 +32,15 @@ type call struct {
 }
 
 const (
-	callFree  = 0
-	callTaken = math.MaxUint64
+	callFree    = 0
+	callClaimed = math.MaxUint64
 
 	slotBits = 20 // of an id; the rest counts the uses of the slot
 	maxSlots = 1 << slotBits
 )
 
-// take makes the taker the owner of the call if it still waits under this id.
-func (k *call) take(id uint64) bool { return k.state.CompareAndSwap(id, callTaken) }
+// claim makes the taker the owner of the call if it still waits under this id.
+func (k *call) claim(id uint64) bool { return k.state.CompareAndSwap(id, callClaimed) }
 
 // abandon is the caller's taking: after it nobody touches the call any more.
 func (k *call) abandon() bool { return k.state.CompareAndSwap(k.id, callFree) }

@@ -262,12 +262,12 @@ func TestCallsAllocateNothing(t *testing.T) {
 		s.workers.jobs = make(chan *job)
 		conn := &serverConn{s: s, ctx: context.Background()}
 		requests := &chunks{}
-		sl := &serverLane{c: conn, in: newFrameReader(requests, serverSide, s.o.MaxFrameBytes),
+		sl := &serverStream{c: conn, in: newFrameReader(requests, serverSide, s.o.MaxFrameBytes),
 			out: newGroupWriter(&sink{}, &conn.calls)}
 		sl.slow.timer = stoppedTimer(func() {})
 		sess := &session{c: &Client{}}
 		responses := &chunks{}
-		cl := &clientLane{s: sess, in: newFrameReader(responses, clientSide, 9<<20),
+		cl := &clientStream{s: sess, in: newFrameReader(responses, clientSide, 9<<20),
 			out: newGroupWriter(&sink{}, &sess.waiting)}
 		cl.slots.Store(new([]*call))
 
@@ -319,7 +319,7 @@ func TestCallsAllocateNothing(t *testing.T) {
 // execute it, and the caller knows.
 func TestWithdraw(t *testing.T) {
 	sess := &session{c: &Client{}}
-	l := &clientLane{s: sess, out: newGroupWriter(&sink{}, &sess.waiting)}
+	l := &clientStream{s: sess, out: newGroupWriter(&sink{}, &sess.waiting)}
 	l.slots.Store(new([]*call))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

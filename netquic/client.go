@@ -128,7 +128,7 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 		} else if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
-		resp, retry, err := s.lane().call(ctx, deadline, timed, req, dst)
+		resp, retry, err := s.nextStream().call(ctx, deadline, timed, req, dst)
 		if !retry {
 			return resp, err
 		}

@@ -77,7 +77,7 @@ func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
 
 // check is verify for one certificate at a time.
 func (a *Authority) check(leaf *x509.Certificate, now time.Time) (Role, string, error) {
-	if endOf(leaf).IsZero() {
+	if expiryOf(leaf).IsZero() {
 		now = leaf.NotAfter
 	}
 	_, err := leaf.Verify(x509.VerifyOptions{

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	firstBackoff = 10 * time.Millisecond
-	lastBackoff  = time.Second
+	minBackoff = 10 * time.Millisecond
+	maxBackoff = time.Second
 )
 
 // link is one of a client's connections through time: a session, or the attempts to get one.
@@ -29,7 +29,7 @@ type link struct {
 	dialing  bool
 	waiters  int           // callers that need a session
 	changed  chan struct{} // closed and replaced when an attempt ended
-	ended    int           // attempts
+	attempts int           // attempts
 	err      error         // of the last attempt that ended
 	final    bool          // it failed for good: waiting is useless
 	backoff  time.Duration // before the next attempt; of dialLoop while dialing
@@ -44,7 +44,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 	defer timer.Stop()
 	l.mu.Lock()
 	l.waiters++
-	before := l.ended
+	before := l.attempts
 	defer func() {
 		l.mu.Lock()
 		l.waiters--
@@ -70,7 +70,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		}
 		l.mu.Lock()
 		err, final := l.err, l.final
-		if l.ended == before {
+		if l.attempts == before {
 			err, final = nil, false // of another time
 		}
 		if over != nil || final {
@@ -120,7 +120,7 @@ func (l *link) dialLocked() {
 		return
 	}
 	l.dialing = true
-	if time.Since(l.since) > lastBackoff {
+	if time.Since(l.since) > maxBackoff {
 		l.backoff = 0
 	}
 	l.c.wg.Add(1)
@@ -141,7 +141,7 @@ func (l *link) dialLoop() {
 				pause.Stop()
 			}
 		}
-		l.backoff = min(max(2*l.backoff, firstBackoff), lastBackoff)
+		l.backoff = min(max(2*l.backoff, minBackoff), maxBackoff)
 		s, err := l.c.dial()
 		l.mu.Lock()
 		if err == nil && l.c.ctx.Err() != nil {
@@ -151,7 +151,7 @@ func (l *link) dialLoop() {
 		if err == nil {
 			l.replaceLocked(s)
 		}
-		l.ended++
+		l.attempts++
 		l.err, l.final = err, isFinal(err)
 		close(l.changed)
 		l.changed = make(chan struct{})

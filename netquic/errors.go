@@ -61,9 +61,9 @@ var (
 	ErrNoPin = errors.New("cannot authenticate the server: Options has no Pin, Authority or " +
 		"KnownServers")
 
-	errDraining = errors.New("server shutting down")
-	errLaneDead = errors.New("stream closed")
-	errExpired  = errors.New("deadline passed before the server started the request")
+	errDraining     = errors.New("server shutting down")
+	errStreamClosed = errors.New("stream closed")
+	errExpired      = errors.New("deadline passed before the server started the request")
 )
 
 // RemoteError is an error that the server's Handler returned. The application defines Code and

@@ -7,13 +7,13 @@ import (
 
 // What is expected follows what was, and one wait does not decide.
 func TestExpectation(t *testing.T) {
-	e := nothing
+	e := initialWaitEstimate
 	if e.soon() {
 		t.Error("a packet is expected before there was one")
 	}
 	after := func(d time.Duration, soon bool) (n int) {
 		for e.soon() != soon {
-			e.waited(d)
+			e.observe(d)
 			if n++; n > 100 {
 				t.Fatalf("after %d waits of %v soon is %v", n, d, !soon)
 			}
@@ -30,13 +30,13 @@ func TestExpectation(t *testing.T) {
 		{450 * time.Microsecond, true, 12},
 		{time.Hour, false, 1},
 		{0, true, 3},
-		{pollMost, false, 0},
+		{maxPoll, false, 0},
 	} {
 		if c.n == 0 {
 			for range 1000 {
-				e.waited(c.wait)
+				e.observe(c.wait)
 			}
-			if e < expectation(pollMost*9/10) {
+			if e < waitEstimate(maxPoll*9/10) {
 				t.Errorf("a thousand waits of %v: %v is expected", c.wait, time.Duration(e))
 			}
 		} else if n := after(c.wait, c.soon); n != c.n {
@@ -47,7 +47,7 @@ func TestExpectation(t *testing.T) {
 
 // One who passes by costs a poll, a crowd nearly all of them, until it has gone.
 func TestCrowd(t *testing.T) {
-	var c crowd
+	var c pollBackoff
 	skipped := func() (n int) {
 		for c.skip() {
 			n++
@@ -57,21 +57,21 @@ func TestCrowd(t *testing.T) {
 	if skipped() != 0 {
 		t.Error("nobody was met")
 	}
-	c.met()
+	c.increase()
 	if n := skipped(); n != 1 {
 		t.Errorf("%d waits are skipped for one who passed by", n)
 	}
-	c.gone()
+	c.decrease()
 	for _, want := range []int{1, 3, 7, 15, 31, 63, 63} {
-		c.met()
+		c.increase()
 		if n := skipped(); n != want {
 			t.Errorf("%d waits are skipped, not %d", n, want)
 		}
 	}
 	for range 6 {
-		c.gone()
+		c.decrease()
 	}
-	c.met()
+	c.increase()
 	if n := skipped(); n != 1 {
 		t.Errorf("%d waits are skipped after the crowd has gone", n)
 	}

@@ -44,13 +44,13 @@ const (
 	dialerSide side = kindWelcome
 )
 
-// takes tells whether the side accepts frames of this kind.
-func (s side) takes(kind byte) bool {
+// accepts tells whether the side accepts frames of this kind.
+func (s side) accepts(kind byte) bool {
 	return kind == byte(s) || s == peerSide && kind == kindProbe
 }
 
-// head returns the size of the smallest frame the side accepts.
-func (s side) head() int {
+// headerBytes returns the size of the smallest frame the side accepts.
+func (s side) headerBytes() int {
 	switch s {
 	case serverSide:
 		return requestBytes
@@ -84,7 +84,7 @@ func (e *FrameError) Error() string {
 // as far as b tells. Length and kind are judged as soon as they are there, before any of the body
 // is waited for. No more than maxBytes are ever asked for.
 func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error) {
-	head := s.head()
+	head := s.headerBytes()
 	if len(b) < lengthBytes {
 		return f, 0, min(head, prefixBytes), nil
 	}
@@ -93,7 +93,7 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		return f, 0, 0, &FrameError{ReasonFrameTooLong,
 			fmt.Sprintf("%d bytes declared, limit %d", length+lengthBytes, maxBytes)}
 	}
-	if len(b) > lengthBytes && !s.takes(b[lengthBytes]) {
+	if len(b) > lengthBytes && !s.accepts(b[lengthBytes]) {
 		return f, 0, 0, &FrameError{ReasonUnknownKind, fmt.Sprintf("kind %d", b[lengthBytes])}
 	}
 	need = lengthBytes + int(length)

@@ -6,12 +6,12 @@ import (
 )
 
 const (
-	answerShare = 4  // answers may take this part of MaxInFlightBytes
-	firstShare  = 16 // and one of an unknown kind is expected to take this part of that
-	meanWeight  = 8  // a mean follows the last so many answers
+	responseShare = 4  // answers may take this part of MaxInFlightBytes
+	initialShare  = 16 // and one of an unknown kind is expected to take this part of that
+	meanWeight    = 8  // a mean follows the last so many answers
 )
 
-// answerGate bounds the answers of a connection that Handler.Call or Starter.Start has given or is
+// responseGate bounds the answers of a connection that Handler.Call or Starter.Start has given or is
 // about to give and its client has not taken: while they exceed the limit, further calls wait
 // before they start, and hold their requests only. How large it will be is known afterwards, so a
 // call reserves what answers to its kind of request took of late: calls with small answers run
@@ -21,7 +21,7 @@ const (
 //
 // One call may always run. Those who wait are let in in turn, the small ones before pages. All
 // methods may be called by many goroutines; they allocate nothing but for those who wait.
-type answerGate struct {
+type responseGate struct {
 	limit int64 // fixed by open
 
 	means [256]atomic.Int64 // bytes of an answer, of late, by kind
@@ -39,21 +39,21 @@ func (q *jobQueue) push(j *job) {
 	if q.first == nil {
 		q.first = j
 	} else {
-		q.last.behind = j
+		q.last.next = j
 	}
 	q.last = j
 }
 
 func (q *jobQueue) pop() *job {
 	j := q.first
-	q.first, j.behind = j.behind, nil
+	q.first, j.next = j.next, nil
 	return j
 }
 
-func (g *answerGate) open(limit int64) {
+func (g *responseGate) init(limit int64) {
 	g.limit = limit
 	for i := range g.means {
-		g.means[i].Store(limit / firstShare)
+		g.means[i].Store(limit / initialShare)
 	}
 }
 
@@ -65,15 +65,15 @@ func kindOf(req []byte) byte {
 	return req[0]
 }
 
-// tryEnter lets the call start if nobody waits and there is room for its answer.
-func (g *answerGate) tryEnter(j *job) bool {
+// tryAcquire lets the call start if nobody waits and there is room for its answer.
+func (g *responseGate) tryEnter(j *job) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.small.first == nil && g.large.first == nil && g.reserveLocked(j)
 }
 
 // enter waits until the call may start.
-func (g *answerGate) enter(j *job) {
+func (g *responseGate) enter(j *job) {
 	g.mu.Lock()
 	q := &g.large
 	if g.means[j.kind].Load() <= smallBytes {
@@ -83,14 +83,14 @@ func (g *answerGate) enter(j *job) {
 		g.mu.Unlock()
 		return
 	}
-	j.turn = make(chan struct{}, 1)
+	j.admitted = make(chan struct{}, 1)
 	q.push(j)
 	g.mu.Unlock()
-	<-j.turn
+	<-j.admitted
 }
 
 // reserveLocked takes what j is expected to need, if there is as much.
-func (g *answerGate) reserveLocked(j *job) bool {
+func (g *responseGate) reserveLocked(j *job) bool {
 	n, held := g.means[j.kind].Load(), g.held.Load()
 	if held > 0 && held+n > g.limit && !g.ended {
 		return false
@@ -100,11 +100,11 @@ func (g *answerGate) reserveLocked(j *job) bool {
 	return true
 }
 
-// answered replaces the reservation of a call by the bytes of its answer. What the handler has not
+// recordResponse replaces the reservation of a call by the bytes of its answer. What the handler has not
 // given, an error or that the call had expired, says nothing of its kind: forty in a row let 3328
 // pages in at once.
-func (g *answerGate) answered(j *job, bytes int64) {
-	if j.called {
+func (g *responseGate) recordResponse(j *job, bytes int64) {
+	if j.handled {
 		mean := &g.means[j.kind]
 		last := mean.Load()
 		mean.Store(last + (bytes-last)/meanWeight) // a lost update of two at once does no harm
@@ -113,29 +113,29 @@ func (g *answerGate) answered(j *job, bytes int64) {
 }
 
 // leave takes an answer out that the lane's writer has, or that nobody wants any more.
-func (g *answerGate) leave(bytes int64) { g.add(-bytes) }
+func (g *responseGate) leave(bytes int64) { g.add(-bytes) }
 
-func (g *answerGate) add(bytes int64) {
+func (g *responseGate) add(bytes int64) {
 	g.mu.Lock()
 	g.held.Add(bytes)
-	g.letInLocked()
+	g.admitLocked()
 	g.mu.Unlock()
 }
 
-// letInLocked starts those who have waited longest, as far as there is room.
-func (g *answerGate) letInLocked() {
+// admitLocked starts those who have waited longest, as far as there is room.
+func (g *responseGate) admitLocked() {
 	for _, q := range [...]*jobQueue{&g.small, &g.large} {
 		for q.first != nil && g.reserveLocked(q.first) {
-			q.pop().turn <- struct{}{}
+			q.pop().admitted <- struct{}{}
 		}
 	}
 }
 
 // end starts all who wait, and lets nobody wait any more: the connection has ended, and calls see
 // that by themselves.
-func (g *answerGate) end() {
+func (g *responseGate) end() {
 	g.mu.Lock()
 	g.ended = true
-	g.letInLocked()
+	g.admitLocked()
 	g.mu.Unlock()
 }

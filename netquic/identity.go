@@ -220,7 +220,7 @@ func ReadPrivate(path string) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read private file: %w", err)
 	}
-	if err := refuseOpen(path, info); err != nil {
+	if err := checkPrivateMode(path, info); err != nil {
 		return nil, err
 	}
 	b, err := os.ReadFile(path)
@@ -230,8 +230,8 @@ func ReadPrivate(path string) ([]byte, error) {
 	return b, nil
 }
 
-// refuseOpen fails when others may read a private file.
-func refuseOpen(path string, info fs.FileInfo) error {
+// checkPrivateMode fails when others may read a private file.
+func checkPrivateMode(path string, info fs.FileInfo) error {
 	perm := info.Mode().Perm()
 	if !tooOpen(perm, isGroupTrusted(info)) {
 		return nil

@@ -128,7 +128,7 @@ func ReadInvitation(file string) (*Invitation, error) {
 	if len(b) > invitationBytes || !bytes.Contains(b, []byte(invitationMark)) {
 		return nil, &IdentityError{file, "not an invitation file"}
 	}
-	if err := refuseOpen(file, info); err != nil {
+	if err := checkPrivateMode(file, info); err != nil {
 		return nil, err
 	}
 	return parseInvitation(file, b)

@@ -251,7 +251,7 @@ func TestServerThatStartsNothing(t *testing.T) {
 		t.Errorf("the call: %v", err)
 	}
 	most := uint64(2) // one at once, one after the last pause begun
-	for pause := firstBackoff / 2; pause < time.Since(begun); pause += min(pause, lastBackoff/2) {
+	for pause := minBackoff / 2; pause < time.Since(begun); pause += min(pause, maxBackoff/2) {
 		most++
 	}
 	if got := c.Metrics().Dials; got > most {

@@ -114,7 +114,7 @@ func (s *Server) Metrics() Metrics {
 		m.CertsRefused[CertFault(i).String()] = c.certs[i].Load()
 	}
 	if s.o.Cluster != nil {
-		m.CertExpires = endOf(s.o.Cluster.cert.Load().Leaf)
+		m.CertExpires = expiryOf(s.o.Cluster.cert.Load().Leaf)
 	}
 	return m
 }

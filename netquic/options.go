@@ -68,7 +68,7 @@ type Options struct {
 
 const (
 	connectionIDBytes = 8
-	maxLanes          = 8 // per connection, for its whole life
+	maxStreams        = 8 // per connection, for its whole life
 	handshakeTimeout  = 5 * time.Second
 
 	// initialPacketBytes is the smallest UDP payload that QUIC allows, so it passes tunnels with an
@@ -96,7 +96,7 @@ func (o Options) withDefaults(idle time.Duration) Options {
 	orDefault(&o.FrameTimeout, 10*time.Second)
 	orDefault(&o.Connections, 1)
 	orDefault(&o.Lanes, 1)
-	o.Lanes = min(o.Lanes, maxLanes)
+	o.Lanes = min(o.Lanes, maxStreams)
 	orDefault(&o.CallTimeout, 10*time.Second)
 	return o
 }

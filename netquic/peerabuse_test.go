@@ -74,7 +74,7 @@ func lonely(t *testing.T, o Options) (n *node, dir string, n1 tls.Certificate) {
 	o.Cluster = clusterIdentity(t, dir, "n0")
 	po := PeerOptions{Peers: map[string]string{"n1": silent(t)}}
 	n = startNode(t, "127.0.0.1:0", o, po, &inbox{})
-	return n, dir, member(t, dir, "n1", RoleNode, neverEnds)
+	return n, dir, member(t, dir, "n1", RoleNode, noExpiry)
 }
 
 // heap returns what is in use after everything else is gone.
@@ -98,12 +98,12 @@ func TestStrangersAreNoPeers(t *testing.T) {
 		certs []tls.Certificate
 	}{
 		{CertMissing, nil},
-		{CertOtherAuthority, []tls.Certificate{member(t, elsewhere, "n1", RoleNode, neverEnds)}},
+		{CertOtherAuthority, []tls.Certificate{member(t, elsewhere, "n1", RoleNode, noExpiry)}},
 		{CertOtherAuthority, []tls.Certificate{*identity(t).cert.Load()}},
 		{CertExpired, []tls.Certificate{
 			member(t, dir, "late", RoleNode, time.Now().Add(-time.Hour))}},
-		{CertWrongRole, []tls.Certificate{member(t, dir, "someone", RoleClient, neverEnds)}},
-		{CertUnknownName, []tls.Certificate{member(t, dir, "n2", RoleNode, neverEnds)}},
+		{CertWrongRole, []tls.Certificate{member(t, dir, "someone", RoleClient, noExpiry)}},
+		{CertUnknownName, []tls.Certificate{member(t, dir, "n2", RoleNode, noExpiry)}},
 		{CertUnknownName, []tls.Certificate{*n.s.o.Cluster.cert.Load()}}, // its own
 	} {
 		t.Run(fmt.Sprintf("%v of %d", c.fault, len(c.certs)), func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestStrangersAreNoPeers(t *testing.T) {
 func TestNoPeersWithoutStart(t *testing.T) {
 	dir := authority(t)
 	s := serve(t, echo{true}, Options{Cluster: clusterIdentity(t, dir, "n0")})
-	if _, err := rawPeer(t, s, PeerProtocol, member(t, dir, "n1", RoleNode, neverEnds)); err == nil {
+	if _, err := rawPeer(t, s, PeerProtocol, member(t, dir, "n1", RoleNode, noExpiry)); err == nil {
 		t.Error("let in")
 	}
 	waitFor(t, s, func(m Metrics) bool { return m.WrongProtocol == 1 && m.Connections == 0 })
@@ -165,7 +165,7 @@ func TestNodeWithoutPeers(t *testing.T) {
 	dir := authority(t)
 	n := startNode(t, "127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, "n0")},
 		PeerOptions{}, &inbox{})
-	qc, err := rawPeer(t, n.s, PeerProtocol, member(t, dir, "n1", RoleNode, neverEnds))
+	qc, err := rawPeer(t, n.s, PeerProtocol, member(t, dir, "n1", RoleNode, noExpiry))
 	if err == nil {
 		<-qc.Context().Done()
 		err = context.Cause(qc.Context())
@@ -193,7 +193,7 @@ func TestStrangerPastTheHandshake(t *testing.T) {
 	p.list.Store(&peerList{names: []string{"n1"}}) // which the handshake looks at
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(t.Context(), echo{true}) }()
-	qc, err := rawPeer(t, s, PeerProtocol, member(t, dir, "n1", RoleNode, neverEnds))
+	qc, err := rawPeer(t, s, PeerProtocol, member(t, dir, "n1", RoleNode, noExpiry))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,9 +238,9 @@ func TestDialledNodeIsAnother(t *testing.T) {
 		fault CertFault
 		cert  tls.Certificate
 	}{
-		{CertOtherAuthority, member(t, elsewhere, "n1", RoleNode, neverEnds)},
-		{CertWrongName, member(t, dir, "n7", RoleNode, neverEnds)},
-		{CertWrongRole, member(t, dir, "x", RoleClient, neverEnds)},
+		{CertOtherAuthority, member(t, elsewhere, "n1", RoleNode, noExpiry)},
+		{CertWrongName, member(t, dir, "n7", RoleNode, noExpiry)},
+		{CertWrongRole, member(t, dir, "x", RoleClient, noExpiry)},
 		{CertExpired, member(t, dir, "n1", RoleNode, time.Now().Add(-time.Hour))},
 	} {
 		l, err := quic.ListenAddr("127.0.0.1:0", &tls.Config{
@@ -272,7 +272,7 @@ func TestHalfAWelcome(t *testing.T) { inSimulatedTime(t, testHalfAWelcome) }
 func testHalfAWelcome(t *testing.T) {
 	dir := authority(t)
 	l, err := quic.Listen(simSocket(t, "127.0.0.1:0"), &tls.Config{NextProtos: []string{PeerProtocol},
-		Certificates: []tls.Certificate{member(t, dir, "n1", RoleNode, neverEnds)}}, nil)
+		Certificates: []tls.Certificate{member(t, dir, "n1", RoleNode, noExpiry)}}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -295,7 +295,7 @@ func testHalfAWelcome(t *testing.T) {
 	})
 	begun := time.Now()
 	n.stop()
-	if d := time.Since(begun); d > peerWelcome/2 {
+	if d := time.Since(begun); d > peerWelcomeTimeout/2 {
 		t.Errorf("stopped after %v", d)
 	}
 }
@@ -391,7 +391,7 @@ func TestPeerOpensTooMuch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for range peerLanes + 1 {
+	for range peerStreams + 1 {
 		stream, err := qc.OpenStream()
 		if err != nil {
 			t.Fatal(err)

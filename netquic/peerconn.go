@@ -33,17 +33,17 @@ func (c *peerConn) run() {
 			if err != nil {
 				break
 			}
-			if n == peerLanes {
+			if n == peerStreams {
 				c.close(ReasonMalformed, "too many streams")
 				break
 			}
-			wg.Go(newPeerLane(c, stream).read)
+			wg.Go(newPeerStream(c, stream).read)
 		}
 	}
 	<-c.qc.Context().Done()
 	wg.Wait()
 	c.p.counters.closed.count(context.Cause(c.qc.Context()))
-	c.p.forget(c)
+	c.p.removeConn(c)
 }
 
 // welcome tells the peer that it has been let in.
@@ -97,28 +97,28 @@ func (c *peerConn) readDatagrams() {
 	}
 }
 
-// peerLane is one long-lived stream of messages. One goroutine uses it.
-type peerLane struct {
+// peerStream is one long-lived stream of messages. One goroutine uses it.
+type peerStream struct {
 	c     *peerConn
 	in    *frameReader
-	slow  slowFrame
+	slow  frameTimer
 	batch [][]byte // the messages of the read buffer
 }
 
-func newPeerLane(c *peerConn, stream *quic.Stream) *peerLane {
-	l := &peerLane{c: c, in: newFrameReader(stream, peerSide, c.p.s.o.MaxFrameBytes)}
+func newPeerStream(c *peerConn, stream *quic.Stream) *peerStream {
+	l := &peerStream{c: c, in: newFrameReader(stream, peerSide, c.p.s.o.MaxFrameBytes)}
 	l.slow.limit = c.p.s.o.FrameTimeout
 	l.slow.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
 	return l
 }
 
-func (l *peerLane) read() {
+func (l *peerStream) read() {
 	defer l.slow.timer.Stop()
 	for {
 		n, err := l.in.fill()
 		if err == nil {
 			l.c.p.counters.bytesIn.Add(uint64(n))
-			err = l.handOn()
+			err = l.deliver()
 		}
 		if err != nil {
 			l.end(err)
@@ -127,8 +127,8 @@ func (l *peerLane) read() {
 	}
 }
 
-// handOn gives the handler all whole frames of the read buffer.
-func (l *peerLane) handOn() error {
+// deliver gives the handler all whole frames of the read buffer.
+func (l *peerStream) deliver() error {
 	l.batch = l.batch[:0]
 	var f frame
 	var ok bool
@@ -137,7 +137,7 @@ func (l *peerLane) handOn() error {
 		if f, ok, err = l.in.next(); !ok || err != nil {
 			break
 		}
-		l.slow.whole()
+		l.slow.stop()
 		if !f.probe {
 			l.batch = append(l.batch, f.body)
 		}
@@ -148,19 +148,19 @@ func (l *peerLane) handOn() error {
 		clear(l.batch) // it may be the last reference to a large buffer
 	}
 	if err == nil {
-		l.slow.rest(l.in.partial())
+		l.slow.update(l.in.partial())
 	}
 	return err
 }
 
 // end handles the end of the lane. A peer that shuts down ends both, and has then been read whole.
-func (l *peerLane) end(err error) {
+func (l *peerStream) end(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):
 		l.c.fail(err)
 	case l.in.partial() > 0:
 		l.c.close(ReasonTruncated, "")
-	case l.c.ended.Add(1) == peerLanes:
+	case l.c.ended.Add(1) == peerStreams:
 		l.c.close(ReasonDone, "")
 	}
 }

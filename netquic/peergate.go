@@ -73,8 +73,8 @@ func (p *Peers) rejection(name string, qc *quic.Conn) string {
 	return gate.AdmitPeer(name, addr, rival, claimIn(qc.ConnectionState().TLS.ServerName))
 }
 
-// watchesStranger reports whether a caller whose certificate failed with err may go on.
-func (p *Peers) watchesStranger(err error) bool {
+// watchesNonMember reports whether a caller whose certificate failed with err may go on.
+func (p *Peers) watchesNonMember(err error) bool {
 	fault, ok := errors.AsType[*CertError](err)
 	gate, isGate := p.h.(PeerGate)
 	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()

@@ -5,14 +5,14 @@ import (
 	"time"
 )
 
-// heldFor is how long a message waits for a connection. Attempts to get one follow each other
-// within lastPeerBackoff, and at once when the peer itself has connected.
-const heldFor = lastPeerBackoff
+// maxHoldTime is how long a message waits for a connection. Attempts to get one follow each other
+// within maxPeerBackoff, and at once when the peer itself has connected.
+const maxHoldTime = maxPeerBackoff
 
-// held are messages for a peer that has a connection to this node while there is none to it: it was
+// heldQueue are messages for a peer that has a connection to this node while there is none to it: it was
 // faster with connecting, or one of the two has broken. What is sent then are answers to what it
 // asks, for which it would wait in vain.
-type held struct {
+type heldQueue struct {
 	messages []heldMessage
 	bytes    int
 	since    time.Time // of the first
@@ -38,9 +38,9 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 		return l.send(class, msg)
 	}
 	h := &pr.held
-	if len(h.messages) == 0 || time.Since(h.since) > heldFor {
+	if len(h.messages) == 0 || time.Since(h.since) > maxHoldTime {
 		pr.p.counters.lost.Add(uint64(len(h.messages)))
-		*h = held{since: time.Now()}
+		*h = heldQueue{since: time.Now()}
 	}
 	if h.bytes > 0 && h.bytes+messageBytes+len(msg) > pr.p.o.RequestBytes {
 		return false
@@ -55,11 +55,11 @@ func (pr *peer) open(l *peerLink) {
 	pr.mu.Lock()
 	defer pr.mu.Unlock()
 	for _, m := range pr.held.messages {
-		if time.Since(pr.held.since) > heldFor || !l.send(m.class, m.msg) {
+		if time.Since(pr.held.since) > maxHoldTime || !l.send(m.class, m.msg) {
 			pr.p.counters.lost.Add(1)
 		}
 	}
-	pr.held = held{}
+	pr.held = heldQueue{}
 	pr.current.Store(l)
 }
 
@@ -67,7 +67,7 @@ func (pr *peer) open(l *peerLink) {
 func (pr *peer) dropHeld() {
 	pr.mu.Lock()
 	pr.p.counters.lost.Add(uint64(len(pr.held.messages)))
-	pr.held = held{}
+	pr.held = heldQueue{}
 	pr.mu.Unlock()
 }
 

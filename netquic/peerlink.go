@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	firstPeerBackoff = 50 * time.Millisecond
-	lastPeerBackoff  = 2 * time.Second
-	peerHandshake    = 2 * time.Second // without a packet
-	peerWelcome      = 5 * time.Second // from the handshake on
+	minPeerBackoff       = 50 * time.Millisecond
+	maxPeerBackoff       = 2 * time.Second
+	peerHandshakeTimeout = 2 * time.Second // without a packet
+	peerWelcomeTimeout   = 5 * time.Second // from the handshake on
 )
 
 // peer is the way to one other node: a connection, or the attempts to get one.
@@ -37,7 +37,7 @@ type peer struct {
 	mu    sync.Mutex
 	since time.Time // of the present state
 	err   error     // of the last attempt or connection
-	held  held
+	held  heldQueue
 }
 
 func newPeer(p *Peers, name, addr string, after <-chan struct{}) *peer {
@@ -63,15 +63,15 @@ func (pr *peer) run() {
 	if pr.after != nil {
 		<-pr.after
 	}
-	backoff := firstPeerBackoff
+	backoff := minPeerBackoff
 	for pr.ctx.Err() == nil {
 		pr.p.counters.dials.Add(1)
 		l, err := pr.dial()
 		if err == nil {
 			begun := time.Now()
 			err = pr.use(l)
-			if time.Since(begun) > lastPeerBackoff {
-				backoff = firstPeerBackoff
+			if time.Since(begun) > maxPeerBackoff {
+				backoff = minPeerBackoff
 			}
 		} else {
 			pr.p.counters.dialFailures.Add(1)
@@ -88,7 +88,7 @@ func (pr *peer) run() {
 		case <-pr.ctx.Done():
 		}
 		pause.Stop()
-		backoff = min(2*backoff, lastPeerBackoff)
+		backoff = min(2*backoff, maxPeerBackoff)
 	}
 }
 
@@ -128,7 +128,7 @@ func (pr *peer) dial() (*peerLink, error) {
 	conf := s.o.quicConfig()
 	conf.MaxIdleTimeout = pr.p.o.IdleTimeout
 	conf.KeepAlivePeriod = pr.p.o.IdleTimeout / 3
-	conf.HandshakeIdleTimeout = peerHandshake
+	conf.HandshakeIdleTimeout = peerHandshakeTimeout
 	conf.EnableDatagrams = true
 	conf.MaxIncomingUniStreams = 1 // the welcome
 	h := handshaker{s.transport, pr.tlsConfig(), conf, s.o.socket == nil}
@@ -170,7 +170,7 @@ func (pr *peer) dialError(err error) error {
 
 // readWelcome waits for the peer's word that it has let this node in.
 func readWelcome(ctx context.Context, qc *quic.Conn) error {
-	ctx, cancel := context.WithTimeout(ctx, peerWelcome)
+	ctx, cancel := context.WithTimeout(ctx, peerWelcomeTimeout)
 	defer cancel()
 	stream, err := qc.AcceptUniStream(ctx)
 	if err != nil {
@@ -190,16 +190,16 @@ func readWelcome(ctx context.Context, qc *quic.Conn) error {
 
 // peerLink is one established connection to a peer.
 type peerLink struct {
-	pr     *peer
-	qc     *quic.Conn
-	lanes  [peerLanes]*groupWriter
-	budget [peerLanes]int
-	gossip chan []byte // nil: the peer takes no datagrams
+	pr      *peer
+	qc      *quic.Conn
+	streams [peerStreams]*groupWriter
+	budget  [peerStreams]int
+	gossip  chan []byte // nil: the peer takes no datagrams
 }
 
 func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
 	l := &peerLink{pr: pr, qc: qc, budget: [...]int{pr.p.o.RequestBytes, pr.p.o.BulkBytes}}
-	for i := range l.lanes {
+	for i := range l.streams {
 		stream, err := qc.OpenStream()
 		if err != nil {
 			return nil, err
@@ -207,9 +207,9 @@ func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
 		if Class(i) == Bulk {
 			stream.SetPriority(bulkUrgency, true)
 		}
-		l.lanes[i] = newGroupWriter(&countedStream{stream, &pr.p.counters.bytesOut}, nil)
-		l.lanes[i].limit = pr.p.s.o.FrameTimeout
-		l.lanes[i].stall = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
+		l.streams[i] = newGroupWriter(&countedStream{stream, &pr.p.counters.bytesOut}, nil)
+		l.streams[i].limit = pr.p.s.o.FrameTimeout
+		l.streams[i].stall = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
 	}
 	if qc.ConnectionState().SupportsDatagrams.Remote {
 		l.gossip = make(chan []byte, gossipQueue)
@@ -246,9 +246,9 @@ func (l *peerLink) close(reason Reason, detail string) {
 func (l *peerLink) send(class Class, msg []byte) bool {
 	switch {
 	case class == Bulk:
-		return l.lanes[1].tryMessage(kindMessage, msg, l.budget[1])
+		return l.streams[1].tryMessage(kindMessage, msg, l.budget[1])
 	case class == Request || l.gossip == nil || messageBytes+len(msg) > gossipBytes:
-		return l.lanes[0].tryMessage(kindMessage, msg, l.budget[0])
+		return l.streams[0].tryMessage(kindMessage, msg, l.budget[0])
 	}
 	select {
 	case l.gossip <- appendMessage(nil, kindMessage, msg):
@@ -264,13 +264,13 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 // first message on it was lost. Behind other messages there is no need for it.
 func (l *peerLink) probe() {
 	const budget = 0 // goes into an empty lane only
-	l.lanes[Request].tryMessage(kindProbe, make([]byte, probeBytes), budget)
+	l.streams[Request].tryMessage(kindProbe, make([]byte, probeBytes), budget)
 }
 
 // run sends until the connection ends, and returns why.
 func (l *peerLink) run() error {
 	var wg sync.WaitGroup
-	for _, w := range l.lanes {
+	for _, w := range l.streams {
 		wg.Go(func() {
 			if err := w.run(); err != nil {
 				w.stall.Stop()
@@ -280,13 +280,13 @@ func (l *peerLink) run() error {
 	}
 	wg.Go(l.sendGossip)
 	<-l.qc.Context().Done()
-	for _, w := range l.lanes {
+	for _, w := range l.streams {
 		w.mu.Lock()
-		w.dieLocked()
+		w.abortLocked()
 		w.mu.Unlock()
 	}
 	wg.Wait()
-	for _, w := range l.lanes {
+	for _, w := range l.streams {
 		l.pr.p.counters.lost.Add(uint64(w.sends))
 	}
 	return closeCause(context.Cause(l.qc.Context()))
@@ -307,16 +307,16 @@ func (l *peerLink) sendGossip() {
 				l.pr.p.counters.datagramsOut.Add(1)
 				l.pr.p.counters.bytesOut.Add(uint64(len(b)))
 			case errors.As(err, &large):
-				l.lanes[0].tryMessage(kindMessage, b[messageBytes:], l.budget[0])
+				l.streams[0].tryMessage(kindMessage, b[messageBytes:], l.budget[0])
 			}
 		}
 	}
 }
 
-// endLanes ends both lanes once what is queued on them is written. The peer, having read it, closes
+// endStreams ends both lanes once what is queued on them is written. The peer, having read it, closes
 // the connection.
-func (l *peerLink) endLanes() {
-	for _, w := range l.lanes {
+func (l *peerLink) endStreams() {
+	for _, w := range l.streams {
 		w.close()
 	}
 }

@@ -114,7 +114,7 @@ func (p *Peers) endLocked(pr *peer, why *CloseError) {
 	p.ending[pr.name] = pr.done
 	pr.end(why)
 	p.refusals.forget(pr.name)
-	p.twins.forget(pr.name)
+	p.duplicates.forget(pr.name)
 }
 
 // ended is called when nothing of a peer that was given up is under way any more.

@@ -87,7 +87,7 @@ func (p *Peers) Status() []PeerStatus {
 		if l := pr.current.Load(); l != nil {
 			st.Connected = true
 			st.RTT = l.qc.ConnectionStats().SmoothedRTT
-			for _, w := range l.lanes {
+			for _, w := range l.streams {
 				st.QueuedBytes += w.queued()
 			}
 		}

@@ -10,8 +10,8 @@ import (
 // refusals are those that the handler has been told of: whoever is refused dials again and again.
 // Names come from certificates of the authority or from the peers, so there are not many.
 type refusals struct {
-	mu   sync.Mutex
-	told map[refusal]struct{}
+	mu       sync.Mutex
+	reported map[refusal]struct{}
 }
 
 type refusal struct {
@@ -25,13 +25,13 @@ type refusal struct {
 func (r *refusals) first(x refusal) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, told := r.told[x]; told {
+	if _, told := r.reported[x]; told {
 		return false
 	}
-	if r.told == nil {
-		r.told = map[refusal]struct{}{}
+	if r.reported == nil {
+		r.reported = map[refusal]struct{}{}
 	}
-	r.told[x] = struct{}{}
+	r.reported[x] = struct{}{}
 	return true
 }
 
@@ -39,9 +39,9 @@ func (r *refusals) first(x refusal) bool {
 func (r *refusals) forget(name string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for x := range r.told {
+	for x := range r.reported {
 		if x.name == name {
-			delete(r.told, x)
+			delete(r.reported, x)
 		}
 	}
 }

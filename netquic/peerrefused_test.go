@@ -57,9 +57,9 @@ func TestRefusalOfAStrangerHasNoName(t *testing.T) {
 	}
 	elsewhere := authority(t)
 	for _, name := range []string{"n1", "n2", "n3"} {
-		knock(member(t, elsewhere, name, RoleNode, neverEnds))
+		knock(member(t, elsewhere, name, RoleNode, noExpiry))
 	}
-	knock(member(t, dir, "someone", RoleClient, neverEnds))
+	knock(member(t, dir, "someone", RoleClient, noExpiry))
 	n.in.mu.Lock()
 	defer n.in.mu.Unlock()
 	if r := n.in.refused; len(r) != 2 || r[0][0] != ':' || r[1][0] != ':' {

@@ -59,7 +59,7 @@ type PeerOptions struct {
 }
 
 const (
-	peerLanes          = 2
+	peerStreams        = 2
 	connectionsPerPeer = 4 // one each way, their successors, and attempts under way
 	gossipQueue        = 64
 	gossipBytes        = 1200 // the largest message that is tried as a datagram
@@ -77,10 +77,10 @@ type Peers struct {
 	cancel context.CancelCauseFunc
 
 	// Own synchronisation.
-	list     atomic.Pointer[peerList] // changed under the server's mu
-	counters peerCounters
-	refusals refusals
-	twins    twins
+	list       atomic.Pointer[peerList] // changed under the server's mu
+	counters   peerCounters
+	refusals   refusals
+	duplicates duplicateDetector
 
 	mu       sync.Mutex                 // taken after the server's
 	incoming map[string]*peerConn       // the newest connection of each peer
@@ -177,7 +177,7 @@ func (p *Peers) accept(qc *quic.Conn) {
 	go c.run()
 }
 
-func (p *Peers) forget(c *peerConn) {
+func (p *Peers) removeConn(c *peerConn) {
 	p.mu.Lock()
 	if p.incoming[c.name] == c {
 		delete(p.incoming, c.name)
@@ -193,7 +193,7 @@ func (p *Peers) close(ctx context.Context) {
 	var links []*peerLink
 	for _, pr := range p.list.Load().byName {
 		if l := pr.current.Load(); l != nil {
-			l.endLanes()
+			l.endStreams()
 			links = append(links, l)
 		}
 	}

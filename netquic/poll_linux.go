@@ -26,13 +26,13 @@ import (
 // goroutines at each look, and to other threads that want the processor.
 type pollingSocket struct {
 	*datagramSocket
-	look     func(fd uintptr) bool // for what is ready, true in any case
-	expected expectation
-	crowd    crowd
+	tryReceive func(fd uintptr) bool // for what is ready, true in any case
+	expected   waitEstimate
+	backoff    pollBackoff
 }
 
-// wanted is how long giving the processor to another thread takes when there was one.
-const wanted = 10 * time.Microsecond
+// contendedYield is how long giving the processor to another thread takes when there was one.
+const contendedYield = 10 * time.Microsecond
 
 // polling makes a socket a pollingSocket.
 func polling(c *net.UDPConn) net.PacketConn {
@@ -40,8 +40,8 @@ func polling(c *net.UDPConn) net.PacketConn {
 	if err != nil {
 		return c
 	}
-	s := &pollingSocket{datagramSocket: d, expected: nothing}
-	s.look = func(fd uintptr) bool { s.in.receive(fd); return true }
+	s := &pollingSocket{datagramSocket: d, expected: initialWaitEstimate}
+	s.tryReceive = func(fd uintptr) bool { s.in.receive(fd); return true }
 	return s
 }
 
@@ -49,24 +49,24 @@ func polling(c *net.UDPConn) net.PacketConn {
 func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	start := time.Now()
 	s.in.prepare(ms, flags)
-	if s.expected.soon() && procs.Idle() && !s.crowd.skip() {
+	if s.expected.soon() && procs.Idle() && !s.backoff.skip() {
 		if s.poll(start) {
-			s.crowd.met()
+			s.backoff.increase()
 		} else {
-			s.crowd.gone()
+			s.backoff.decrease()
 		}
 	}
 	n, err := s.finish(ms)
-	s.expected.waited(time.Since(start))
+	s.expected.observe(time.Since(start))
 	return n, err
 }
 
 // poll returns when there is something to read or nothing is to be expected any more, or because
 // another thread wanted the processor.
 func (s *pollingSocket) poll(start time.Time) (crowded bool) {
-	for now := start; now.Sub(start) < pollMost && !crowded; {
+	for now := start; now.Sub(start) < maxPoll && !crowded; {
 		// Read minds the deadline, by which quic-go ends reading while packets come.
-		if s.raw.Read(s.look) != nil || s.in.ready {
+		if s.raw.Read(s.tryReceive) != nil || s.in.ready {
 			break
 		}
 		runtime.Gosched()
@@ -74,25 +74,25 @@ func (s *pollingSocket) poll(start time.Time) (crowded bool) {
 		// As the others are done, see datagramSocket.
 		_, _, _ = syscall.RawSyscall(syscall.SYS_SCHED_YIELD, 0, 0, 0)
 		now = time.Now()
-		crowded = now.Sub(before) > wanted
-		turns.took(now)
+		crowded = now.Sub(before) > contendedYield
+		pollTimes.tick(now)
 	}
 	return crowded
 }
 
-// turns are those of all polls of the process, one at a time, for there is one processor: a client
+// pollTimes are those of all polls of the process, one at a time, for there is one processor: a client
 // of a cluster polls a socket for each node.
-var turns turnClock
+var pollTimes pollClock
 
-// turnClock tells procs of the time from each turn to the next.
-type turnClock struct{ last atomic.Int64 } // since polledFrom
+// pollClock tells procs of the time from each turn to the next.
+type pollClock struct{ last atomic.Int64 } // since pollEpoch
 
-var polledFrom = time.Now()
+var pollEpoch = time.Now()
 
-func (c *turnClock) took(now time.Time) {
-	at := now.Sub(polledFrom)
+func (c *pollClock) tick(now time.Time) {
+	at := now.Sub(pollEpoch)
 	// Within more than that goroutines or threads had something to do.
-	if d := at - time.Duration(c.last.Swap(int64(at))); d > 0 && d < wanted/2 {
+	if d := at - time.Duration(c.last.Swap(int64(at))); d > 0 && d < contendedYield/2 {
 		procs.Polled(d)
 	}
 }

@@ -17,7 +17,7 @@ import (
 // is connected goes on, and who comes by QUIC or by HTTPS is shown the new one as soon as key and
 // certificate are both there.
 func TestCertificateIsRenewedAmidConnections(t *testing.T) {
-	dir, later := authority(t), time.Now().Add(2*certificateLife)
+	dir, later := authority(t), time.Now().Add(2*certificateLifetime)
 	id := clusterIdentity(t, dir, "n1")
 	s := serve(t, echo{true}, Options{Cluster: id})
 	c := dial(t, s, Options{Pin: id.Pin()})

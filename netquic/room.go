@@ -12,27 +12,30 @@ const (
 
 	// Inserts beside 256 callers who scan 50 KB at a time took 2.9, 4.8 and 7.4 ms with 128, 256
 	// and 512 KiB. The scans were as fast; those of 1 MiB were 4 % faster with 512.
-	largeRoomBytes = 128 << 10
-	smallRoomBytes = 1 << 20
+	largeQuotaBytes = 128 << 10
+	smallQuotaBytes = 1 << 20
 )
 
-// room bounds the bytes of small or of large frames that are queued on a lane, so that small ones
+// sendQuota bounds the bytes of small or of large frames that are queued on a lane, so that small ones
 // do not wait for large ones. Who finds none waits, and is let in in turn. When all who waited
 // raced for it, of 256 callers who scan 50 KB at a time, in 100 ms on average, one in a hundred
 // waited for a second, some for four, and inserts as long: nobody read their lane meanwhile.
-type room struct {
+type sendQuota struct {
 	free   *semaphore.Weighted
 	bytes  int64
 	queued int64 // taken by what is queued; guarded by groupWriter.mu
 }
 
-func newRoom(bytes int64) room { return room{free: semaphore.NewWeighted(bytes), bytes: bytes} }
+func newSendQuota(bytes int64) sendQuota {
+	return sendQuota{free: semaphore.NewWeighted(bytes), bytes: bytes}
+}
 
-// enter waits until a frame of n bytes may be queued, and returns how much it takes: all there is,
+// acquire waits until a frame of n bytes may be queued, and returns how much it takes: all there is,
 // if it is larger. The caller adds that to queued, or releases it. It gives up when ctx ends or the
 // deadline, if there is one, passes.
-func (r *room) enter(ctx context.Context, deadline time.Time, n int) (taken int64, err error) {
-	taken, ok := r.tryEnter(n)
+func (r *sendQuota) acquire(ctx context.Context, deadline time.Time, n int) (
+	taken int64, err error) {
+	taken, ok := r.tryAcquire(n)
 	if ok {
 		return taken, nil
 	}
@@ -51,14 +54,14 @@ func (r *room) enter(ctx context.Context, deadline time.Time, n int) (taken int6
 	return 0, ErrTimeout
 }
 
-// tryEnter is enter, unless that would have to wait.
-func (r *room) tryEnter(n int) (taken int64, ok bool) {
+// tryAcquire is enter, unless that would have to wait.
+func (r *sendQuota) tryAcquire(n int) (taken int64, ok bool) {
 	taken = min(int64(n), r.bytes)
 	return taken, r.free.TryAcquire(taken)
 }
 
-// clearLocked lets those who wait have the room of what was queued.
-func (r *room) clearLocked() {
+// releaseQuotasLocked lets those who wait have the room of what was queued.
+func (r *sendQuota) releaseQueuedLocked() {
 	r.free.Release(r.queued)
 	r.queued = 0
 }

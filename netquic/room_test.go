@@ -38,7 +38,7 @@ func TestLargeAnswersAreQueuedInTurn(t *testing.T) {
 		go w.run()
 		const answers, ahead = 200, 100
 		for i := range answers {
-			go w.send(bytes.Repeat([]byte{byte(i)}, largeRoomBytes))
+			go w.send(bytes.Repeat([]byte{byte(i)}, largeQuotaBytes))
 			synctest.Wait()
 			if i >= ahead {
 				s.takes <- struct{}{}
@@ -50,7 +50,7 @@ func TestLargeAnswersAreQueuedInTurn(t *testing.T) {
 		}
 		synctest.Wait()
 		for i := range answers {
-			if got := s.got[i*largeRoomBytes]; got != byte(i) {
+			if got := s.got[i*largeQuotaBytes]; got != byte(i) {
 				t.Fatalf("answer %d was written in place of %d", got, i)
 			}
 		}
@@ -66,7 +66,7 @@ func TestSmallAnswersDoNotWaitForLarge(t *testing.T) {
 		w := newGroupWriter(s, nil)
 		go w.run()
 		for range 10 {
-			go w.send(make([]byte, largeRoomBytes/2+1)) // no two find room
+			go w.send(make([]byte, largeQuotaBytes/2+1)) // no two find room
 			synctest.Wait()
 		}
 		var queued atomic.Int32
@@ -80,16 +80,16 @@ func TestSmallAnswersDoNotWaitForLarge(t *testing.T) {
 			t.Error("small answers wait for large ones")
 		}
 		go func() { // their own room is bounded too: a client that reads nothing gets no further
-			for range 2 * smallRoomBytes / (64 << 10) {
+			for range 2 * smallQuotaBytes / (64 << 10) {
 				w.sendSwap(make([]byte, 64<<10), 1)
 				queued.Add(1)
 			}
 		}()
 		synctest.Wait()
-		if n := int(queued.Load()); n > smallRoomBytes/(64<<10) {
+		if n := int(queued.Load()); n > smallQuotaBytes/(64<<10) {
 			t.Errorf("%d batches are queued", n)
 		}
-		w.die() // everybody returns, or the bubble tells
+		w.abort() // everybody returns, or the bubble tells
 		close(s.takes)
 	})
 }
@@ -100,12 +100,12 @@ func TestCallerThatWaitsForRoomGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
 		sess := &session{c: &Client{}}
-		l := &clientLane{s: sess, out: newGroupWriter(s, &sess.waiting)}
+		l := &clientStream{s: sess, out: newGroupWriter(s, &sess.waiting)}
 		l.slots.Store(new([]*call))
 		go l.out.run()
 		ctx, cancel := context.WithCancel(t.Context())
 		begin := func(ctx context.Context, after time.Duration, want error) {
-			req := make([]byte, largeRoomBytes)
+			req := make([]byte, largeQuotaBytes)
 			if _, err := l.begin(ctx, time.Now().Add(after), req, nil); !errors.Is(err, want) {
 				t.Errorf("%v, want %v", err, want)
 			}
@@ -127,7 +127,7 @@ func TestCallerThatWaitsForRoomGivesUp(t *testing.T) {
 			s.takes <- struct{}{}
 			synctest.Wait()
 		}
-		if n := len(s.got); n < 3*largeRoomBytes {
+		if n := len(s.got); n < 3*largeQuotaBytes {
 			t.Errorf("%d bytes were written", n)
 		}
 		for range 2 { // and two behind them who find no room before the lane ends
@@ -137,7 +137,7 @@ func TestCallerThatWaitsForRoomGivesUp(t *testing.T) {
 		go begin(t.Context(), time.Hour, errDraining)
 		go begin(t.Context(), time.Hour, errDraining)
 		synctest.Wait()
-		l.out.die()
+		l.out.abort()
 		synctest.Wait()
 		close(s.takes)
 	})
@@ -149,16 +149,16 @@ func jobOf(kind byte) *job {
 }
 
 // pass runs j with an answer of n bytes through the gate.
-func (g *answerGate) pass(j *job, n int64) {
+func (g *responseGate) pass(j *job, n int64) {
 	g.enter(j)
-	j.called = true
-	g.answered(j, n)
+	j.handled = true
+	g.recordResponse(j, n)
 	g.leave(n)
 }
 
 func TestAnswerGate(t *testing.T) {
-	var g answerGate
-	g.open(100)
+	var g responseGate
+	g.init(100)
 	j := jobOf(0)
 	for range 50 {
 		g.pass(j, 60)
@@ -176,8 +176,8 @@ func TestAnswerGate(t *testing.T) {
 func TestAnswerGateLetsInInTurn(t *testing.T) {
 	const pageBytes, pages = 1 << 20, 50
 	synctest.Test(t, func(t *testing.T) {
-		var g answerGate
-		g.open(2*pageBytes + 100)
+		var g responseGate
+		g.init(2*pageBytes + 100)
 		const page, pair = 1, 2
 		for range 100 {
 			g.pass(jobOf(page), pageBytes)
@@ -199,7 +199,7 @@ func TestAnswerGateLetsInInTurn(t *testing.T) {
 				t.Fatalf("page %d came in the place of %d", got, i)
 			}
 			g.pass(jobOf(pair), 10) // though pages wait
-			g.answered(jobs[i], pageBytes)
+			g.recordResponse(jobs[i], pageBytes)
 			g.leave(pageBytes)
 			synctest.Wait()
 		}
@@ -209,7 +209,7 @@ func TestAnswerGateLetsInInTurn(t *testing.T) {
 		g.end()
 		for i := pages / 2; i < pages; i++ {
 			<-entered
-			g.answered(jobs[i], 0)
+			g.recordResponse(jobs[i], 0)
 		}
 		if n := g.held.Load(); n != 0 {
 			t.Errorf("held %d at the end", n)
@@ -222,8 +222,8 @@ func TestAnswerGateLetsInInTurn(t *testing.T) {
 func TestSmallAnswersGoBeforePages(t *testing.T) {
 	const pageBytes = 1 << 20
 	synctest.Test(t, func(t *testing.T) {
-		var g answerGate
-		g.open(2 * pageBytes)
+		var g responseGate
+		g.init(2 * pageBytes)
 		const page, pair = 1, 2
 		for range 100 {
 			g.pass(jobOf(page), pageBytes)
@@ -243,7 +243,7 @@ func TestSmallAnswersGoBeforePages(t *testing.T) {
 		for range 5 {
 			enter(page)
 		}
-		g.answered(first, pageBytes+1000) // more than there was room for
+		g.recordResponse(first, pageBytes+1000) // more than there was room for
 		enter(pair)
 		enter(pair)
 		if n := len(entered); n != 2 {
@@ -263,13 +263,13 @@ func TestSmallAnswersGoBeforePages(t *testing.T) {
 
 // TestExpiredCallsSayNothingOfTheirKind: forty in a row made pages of 1 MiB count as small.
 func TestExpiredCallsSayNothingOfTheirKind(t *testing.T) {
-	var g answerGate
-	g.open(64 << 20)
+	var g responseGate
+	g.init(64 << 20)
 	before := g.means[1].Load()
 	for range 40 {
 		j := jobOf(1)
 		g.enter(j)
-		g.answered(j, 10) // a status
+		g.recordResponse(j, 10) // a status
 		g.leave(10)
 	}
 	if got, held := g.means[1].Load(), g.held.Load(); got != before || held != 0 {

@@ -28,9 +28,9 @@ type Handler interface {
 }
 
 const (
-	// handshakesUnchecked is how many handshakes may be under way before new clients must first
+	// maxUnvalidatedHandshakes is how many handshakes may be under way before new clients must first
 	// prove their address by a round trip (Retry), which costs the server no memory.
-	handshakesUnchecked = 64
+	maxUnvalidatedHandshakes = 64
 	// lingerTimeout is how long a drained connection may take to deliver its last answers.
 	lingerTimeout = 2 * time.Second
 )
@@ -93,12 +93,12 @@ func Listen(addr string, o Options) (*Server, error) {
 		StatelessResetKey:  &o.Identity.reset,
 		TokenGeneratorKey:  &o.Identity.token,
 		VerifySourceAddress: func(net.Addr) bool {
-			return s.counters.handshakes.Load() >= handshakesUnchecked
+			return s.counters.handshakes.Load() >= maxUnvalidatedHandshakes
 		},
 		ConnContext: s.admit,
 	}
 	conf := o.quicConfig()
-	conf.MaxIncomingStreams = maxLanes
+	conf.MaxIncomingStreams = maxStreams
 	conf.RequireStreamCreditRelease = true // never released: no more lanes by ending old ones
 	conf.EnableDatagrams = o.Cluster != nil
 	s.listener, err = s.transport.Listen(s.tlsConfig(), conf)
@@ -149,7 +149,7 @@ func (a *admission) closed() {
 		a.server.counters.handshakesFailed.Add(1)
 	}
 	if a.server.counters.connections.Add(-1) == 0 {
-		a.server.tellDrain()
+		a.server.notifyDrain()
 	}
 }
 
@@ -223,12 +223,12 @@ func (s *Server) enter() { s.inFlight.Add(1) }
 
 func (s *Server) leave() {
 	if s.inFlight.Add(-1) == 0 {
-		s.tellDrain()
+		s.notifyDrain()
 	}
 }
 
-// tellDrain wakes Shutdown, if it waits, to look again at what it waits for.
-func (s *Server) tellDrain() {
+// notifyDrain wakes Shutdown, if it waits, to look again at what it waits for.
+func (s *Server) notifyDrain() {
 	if s.draining.Load() {
 		select {
 		case s.idle <- struct{}{}:
@@ -266,7 +266,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	s.wg.Wait()
 	s.workers.stop()
 	err = errors.Join(err, s.transport.Close(), s.transport.Conn.Close())
-	s.uncounted()
+	s.awaitZeroConnections()
 	close(s.stopped)
 	return err
 }
@@ -285,7 +285,7 @@ func (s *Server) drain(ctx context.Context) error {
 	}
 	conns := s.connections()
 	for _, c := range conns {
-		if !c.endLanes() {
+		if !c.endStreams() {
 			c.close(ReasonUnstarted, "")
 		}
 	}
@@ -301,10 +301,10 @@ func (s *Server) drain(ctx context.Context) error {
 	return nil
 }
 
-// uncounted waits until the metrics show no connection: each is uncounted by a goroutine of its
+// awaitZeroConnections waits until the metrics show no connection: each is uncounted by a goroutine of its
 // own once it has ended, see admit. The wait has a bound because quic-go forgets to end a
 // connection whose identifier is taken already, which chance does not bring about.
-func (s *Server) uncounted() {
+func (s *Server) awaitZeroConnections() {
 	linger := time.NewTimer(lingerTimeout)
 	defer linger.Stop()
 	for s.counters.connections.Load() > 0 {
@@ -326,7 +326,7 @@ func (s *Server) connections() []*serverConn {
 	return conns
 }
 
-func (s *Server) forget(c *serverConn) {
+func (s *Server) removeConn(c *serverConn) {
 	s.mu.Lock()
 	delete(s.conns, c)
 	s.mu.Unlock()

@@ -26,7 +26,7 @@ func (s *Server) tlsConfig() *tls.Config {
 		if err != nil {
 			p.refuseCaller(cs, err)
 		}
-		if p.watchesStranger(err) {
+		if p.watchesNonMember(err) {
 			s.counters.certs[CertUnknownName].Add(1)
 			return nil // Peers.accept closes the connection
 		}

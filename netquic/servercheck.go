@@ -41,7 +41,7 @@ func (s *session) verify(ctx context.Context, deadline time.Time, timed bool) (r
 		return false, nil
 	}
 	final, err := (*check)(func(req []byte) (resp []byte, err error) {
-		resp, retry, err = s.lane().call(ctx, deadline, timed, req, nil)
+		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil)
 		if e, ok := err.(*CallError); ok {
 			err = e.Err // the check may be in doubt, but the caller's request was not sent
 		}

@@ -22,16 +22,16 @@ type serverConn struct {
 	calls atomic.Int64 // in Handler.Call, or waiting for it or for Settle, or started
 	bytes atomic.Int64 // of their requests
 
-	answers answerGate // of calls that Handler.Call answers, or that were started
+	gate responseGate // of calls that Handler.Call answers, or that were started
 
-	mu    sync.Mutex
-	lanes []*serverLane
-	ended bool // endLanes was called: new lanes end at once
+	mu      sync.Mutex
+	streams []*serverStream
+	ended   bool // endStreams was called: new lanes end at once
 }
 
 func newServerConn(s *Server, qc *quic.Conn) *serverConn {
 	c := &serverConn{s: s, qc: qc, ctx: qc.Context()}
-	c.answers.open(s.o.MaxInFlightBytes / answerShare)
+	c.gate.init(s.o.MaxInFlightBytes / responseShare)
 	return c
 }
 
@@ -43,9 +43,9 @@ func (c *serverConn) run() {
 		if err != nil {
 			break
 		}
-		l := newServerLane(c, stream)
+		l := newServerStream(c, stream)
 		c.mu.Lock()
-		c.lanes = append(c.lanes, l)
+		c.streams = append(c.streams, l)
 		ended := c.ended
 		c.mu.Unlock()
 		if ended {
@@ -56,9 +56,9 @@ func (c *serverConn) run() {
 		go l.write()
 	}
 	<-c.ctx.Done()
-	c.answers.end()
+	c.gate.end()
 	c.s.counters.closed.count(context.Cause(c.ctx))
-	c.s.forget(c)
+	c.s.removeConn(c)
 }
 
 func (c *serverConn) close(reason Reason, detail string) {
@@ -68,22 +68,22 @@ func (c *serverConn) close(reason Reason, detail string) {
 	c.qc.CloseWithError(quic.ApplicationErrorCode(reason), detail)
 }
 
-// endLanes ends all lanes once what is queued on them is written: the client then knows that
+// endStreams ends all lanes once what is queued on them is written: the client then knows that
 // whatever it got no answer for was not executed. It tells whether there were any.
-func (c *serverConn) endLanes() bool {
+func (c *serverConn) endStreams() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = true
-	for _, l := range c.lanes {
+	for _, l := range c.streams {
 		l.out.close()
 	}
-	return len(c.lanes) > 0
+	return len(c.streams) > 0
 }
 
 // admit takes a call of this connection in, or tells that there are too many.
 func (c *serverConn) admit(bytes int) bool {
 	calls, held := c.calls.Add(1), c.bytes.Add(int64(bytes))
-	held += c.answers.held.Load()
+	held += c.gate.held.Load()
 	if calls == 1 || calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes {
 		c.s.enter()
 		c.s.counters.inFlight.Add(1)
@@ -101,27 +101,27 @@ func (c *serverConn) release(bytes int) {
 	c.s.leave()
 }
 
-// serverLane is one long-lived stream of calls. Its reading goroutine parses requests, answers
+// serverStream is one long-lived stream of calls. Its reading goroutine parses requests, answers
 // what needs no waiting, does what only waits for a disk, whose answers its settling goroutine lets
 // out, begins what is answered later, and hands the rest to workers; its writing goroutine sends
 // the answers.
-type serverLane struct {
-	c      *serverConn
-	stream *quic.Stream
-	in     *frameReader
-	out    *groupWriter
+type serverStream struct {
+	c   *serverConn
+	qs  *quic.Stream
+	in  *frameReader
+	out *groupWriter
 
 	// Of the reading goroutine.
-	answers  []byte   // of the current read batch, not yet queued
-	count    int      // of answers
-	deferred deferred // of the current read batch
-	settler  *settler // nil before the first of them
-	starting starting // of the current read batch
-	slow     slowFrame
+	responses []byte   // of the current read batch, not yet queued
+	count     int      // of answers
+	deferred  deferred // of the current read batch
+	settler   *settler // nil before the first of them
+	starting  starting // of the current read batch
+	slow      frameTimer
 }
 
-func newServerLane(c *serverConn, stream *quic.Stream) *serverLane {
-	l := &serverLane{c: c, stream: stream}
+func newServerStream(c *serverConn, stream *quic.Stream) *serverStream {
+	l := &serverStream{c: c, qs: stream}
 	l.in = newFrameReader(stream, serverSide, c.s.o.MaxFrameBytes)
 	l.out = newGroupWriter(stream, &c.calls)
 	l.out.limit = c.s.o.FrameTimeout
@@ -137,16 +137,16 @@ func stoppedTimer(f func()) *time.Timer {
 	return t
 }
 
-func (l *serverLane) write() {
+func (l *serverStream) write() {
 	defer l.c.s.wg.Done()
 	if err := l.out.run(); err != nil {
 		l.out.stall.Stop()
-		l.stream.CancelRead(0) // a lane that cannot answer takes no requests
+		l.qs.CancelRead(0) // a lane that cannot answer takes no requests
 	}
 }
 
 // read is the reading goroutine.
-func (l *serverLane) read() {
+func (l *serverStream) read() {
 	defer l.c.s.wg.Done()
 	defer l.slow.timer.Stop()
 	defer func() {
@@ -166,32 +166,32 @@ func (l *serverLane) read() {
 			if errors.As(err, &fe) {
 				l.c.close(fe.Reason, fe.Detail)
 			}
-			l.out.die()
+			l.out.abort()
 			return
 		}
 	}
 }
 
 // ended handles the end of what the client sends on this lane.
-func (l *serverLane) ended(err error) {
+func (l *serverStream) ended(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):
-		l.out.die()
+		l.out.abort()
 	case l.in.partial() > 0:
-		l.out.die()
+		l.out.abort()
 		l.c.close(ReasonTruncated, "")
 	default:
 		l.out.close() // answers of calls still running are dropped: nobody reads them
 	}
 }
 
-// settleAfter is for how long what has been deferred, or is to be started, waits for the rest of
+// maxBatchDelay is for how long what has been deferred, or is to be started, waits for the rest of
 // its batch at most.
-const settleAfter = 200 * time.Microsecond
+const maxBatchDelay = 200 * time.Microsecond
 
 // batch handles all whole frames of the read buffer and queues their answers at once, those that
 // have to wait with the settler.
-func (l *serverLane) batch(now time.Time) error {
+func (l *serverStream) batch(now time.Time) error {
 	s := l.c.s
 	s.enter()
 	defer s.leave()
@@ -207,17 +207,17 @@ func (l *serverLane) batch(now time.Time) error {
 		if !ok {
 			break
 		}
-		l.slow.whole()
+		l.slow.stop()
 		l.count++
 		switch {
 		case draining:
 			s.counters.drained.Add(1)
-			l.answers = appendStatus(l.answers, f.id, statusDraining)
+			l.responses = appendStatus(l.responses, f.id, statusDraining)
 		case f.millis == 0:
 			if len(f.body) > 0 { // else a client greets
 				s.counters.expired.Add(1)
 			}
-			l.answers = appendStatus(l.answers, f.id, statusExpired)
+			l.responses = appendStatus(l.responses, f.id, statusExpired)
 		default:
 			calls++
 			switch {
@@ -226,7 +226,7 @@ func (l *serverLane) batch(now time.Time) error {
 			case !l.c.admit(len(f.body)):
 				calls--
 				s.counters.overloaded.Add(1)
-				l.answers = appendStatus(l.answers, f.id, statusOverloaded)
+				l.responses = appendStatus(l.responses, f.id, statusOverloaded)
 			case l.tryDefer(f, now):
 				inline++
 				l.count--
@@ -237,12 +237,12 @@ func (l *serverLane) batch(now time.Time) error {
 				l.count--
 			}
 		}
-		if len(l.answers) >= readBufferBytes {
+		if len(l.responses) >= readBufferBytes {
 			l.flush()
 		}
 		// The rest of the batch may take long. The clock is for every 16th frame.
 		if frames%16 == 0 && len(l.deferred.ids)+len(l.starting.reqs) > 0 &&
-			time.Since(now) > settleAfter {
+			time.Since(now) > maxBatchDelay {
 			l.start()
 			l.settle()
 		}
@@ -250,7 +250,7 @@ func (l *serverLane) batch(now time.Time) error {
 	l.flush()
 	l.start()
 	l.settle()
-	l.slow.rest(l.in.partial())
+	l.slow.update(l.in.partial())
 	if calls > 0 {
 		s.counters.calls.Add(calls)
 	}
@@ -261,34 +261,34 @@ func (l *serverLane) batch(now time.Time) error {
 }
 
 // tryCall lets the handler answer straight into the batch of answers.
-func (l *serverLane) tryCall(f frame) bool {
-	start := len(l.answers)
-	head := openResponse(l.answers, f.id, statusOK)
+func (l *serverStream) tryCall(f frame) bool {
+	start := len(l.responses)
+	head := openResponse(l.responses, f.id, statusOK)
 	resp, ok := l.c.s.handler.TryCall(f.body, head)
 	if !ok {
-		l.answers = head[:start]
+		l.responses = head[:start]
 		return false
 	}
-	l.answers = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
+	l.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
 	return true
 }
 
 // tryDefer lets the handler answer a call that has been admitted into the batch of answers that
 // wait for Settle.
-func (l *serverLane) tryDefer(f frame, now time.Time) bool {
+func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 	d := l.c.s.deferrer
 	if d == nil {
 		return false
 	}
 	w := &l.deferred
-	start := len(w.answers)
-	head := openResponse(w.answers, f.id, statusOK)
+	start := len(w.responses)
+	head := openResponse(w.responses, f.id, statusOK)
 	resp, tag, ok := d.TryDefer(f.body, head)
 	if !ok {
-		w.answers = head[:start]
+		w.responses = head[:start]
 		return false
 	}
-	w.answers = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
+	w.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
 	w.ids, w.tags = append(w.ids, f.id), append(w.tags, tag)
 	w.arrived = append(w.arrived, now)
 	l.c.bytes.Add(-int64(len(f.body))) // nobody needs the request any more
@@ -296,7 +296,7 @@ func (l *serverLane) tryDefer(f frame, now time.Time) bool {
 }
 
 // settle hands what the batch has deferred to the goroutine that settles it.
-func (l *serverLane) settle() {
+func (l *serverStream) settle() {
 	if len(l.deferred.ids) == 0 {
 		return
 	}
@@ -321,8 +321,8 @@ func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 }
 
 // dispatch hands a request that has been admitted to a worker.
-func (l *serverLane) dispatch(f frame, now time.Time) {
-	j := takeJob(l, f)
+func (l *serverStream) dispatch(f frame, now time.Time) {
+	j := newJob(l, f)
 	j.req = append(j.req[:0], f.body...)
 	j.ctx.parent = l.c.ctx
 	j.ctx.deadline = deadlineOf(f, now)
@@ -334,14 +334,14 @@ func deadlineOf(f frame, now time.Time) time.Time {
 	return now.Add(time.Duration(f.millis) * time.Millisecond)
 }
 
-func (l *serverLane) flush() {
-	if len(l.answers) == 0 {
+func (l *serverStream) flush() {
+	if len(l.responses) == 0 {
 		return
 	}
-	l.c.s.counters.bytesOut.Add(uint64(len(l.answers)))
-	l.answers = l.out.sendSwap(l.answers, l.count)
+	l.c.s.counters.bytesOut.Add(uint64(len(l.responses)))
+	l.responses = l.out.sendSwap(l.responses, l.count)
 	l.count = 0
-	if cap(l.answers) > retainBufferBytes {
-		l.answers = nil
+	if cap(l.responses) > retainBufferBytes {
+		l.responses = nil
 	}
 }

@@ -14,9 +14,9 @@ import (
 // session is one established connection of a client.
 type session struct {
 	// Fixed after newSession.
-	c     *Client
-	qc    *quic.Conn
-	lanes []*clientLane
+	c       *Client
+	qc      *quic.Conn
+	streams []*clientStream
 
 	// Own synchronisation.
 	next     atomic.Uint32 // lane of the next call
@@ -36,13 +36,13 @@ func newSession(c *Client, qc *quic.Conn) (*session, error) {
 		if err != nil {
 			return nil, err
 		}
-		l := &clientLane{s: s}
+		l := &clientStream{s: s}
 		l.in = newFrameReader(stream, clientSide, c.o.MaxFrameBytes)
 		l.out = newGroupWriter(stream, &s.waiting)
 		l.slots.Store(new([]*call))
-		s.lanes = append(s.lanes, l)
+		s.streams = append(s.streams, l)
 	}
-	for _, l := range s.lanes {
+	for _, l := range s.streams {
 		c.wg.Add(2)
 		go l.read()
 		go l.write()
@@ -57,7 +57,7 @@ func newSession(c *Client, qc *quic.Conn) (*session, error) {
 func (s *session) greet(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, handshakeTimeout, ErrTimeout)
 	defer cancel()
-	_, _, err := s.lanes[0].call(ctx, time.Time{}, false, nil, nil)
+	_, _, err := s.streams[0].call(ctx, time.Time{}, false, nil, nil)
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -70,11 +70,11 @@ func (s *session) greet(ctx context.Context) error {
 	return err
 }
 
-func (s *session) lane() *clientLane {
-	if len(s.lanes) == 1 {
-		return s.lanes[0]
+func (s *session) nextStream() *clientStream {
+	if len(s.streams) == 1 {
+		return s.streams[0]
 	}
-	return s.lanes[s.next.Add(1)%uint32(len(s.lanes))]
+	return s.streams[s.next.Add(1)%uint32(len(s.streams))]
 }
 
 // drain notes that the server is shutting down. When the last call has ended the connection is
@@ -88,7 +88,7 @@ func (s *session) drain() {
 // that comes in between began after the server stopped executing, so it may be sent again.
 func (s *session) closeIfDrained() {
 	if s.draining.Load() && s.waiting.Load() == 0 {
-		for _, l := range s.lanes {
+		for _, l := range s.streams {
 			l.fail(errDraining, true)
 		}
 		s.close(ReasonDone, ReasonDone.String(), errDraining)
@@ -98,7 +98,7 @@ func (s *session) closeIfDrained() {
 // close ends the connection; waiting calls fail with cause.
 func (s *session) close(reason Reason, detail string, cause error) {
 	s.retired.Store(true)
-	for _, l := range s.lanes {
+	for _, l := range s.streams {
 		l.fail(cause, false)
 	}
 	s.qc.CloseWithError(quic.ApplicationErrorCode(reason), detail)
@@ -106,9 +106,9 @@ func (s *session) close(reason Reason, detail string, cause error) {
 
 func (s *session) ended() bool { return s.qc.Context().Err() != nil }
 
-// clientLane is one long-lived stream of calls. Callers queue their requests on out; the reading
+// clientStream is one long-lived stream of calls. Callers queue their requests on out; the reading
 // goroutine hands each answer to the caller that waits under its id.
-type clientLane struct {
+type clientStream struct {
 	s   *session
 	in  *frameReader
 	out *groupWriter
@@ -121,27 +121,27 @@ type clientLane struct {
 
 // begin queues a request and returns its call. While too much is queued it waits, but not longer
 // than the caller may. A lane that takes no more calls returns errDraining.
-func (l *clientLane) begin(ctx context.Context, deadline time.Time, req, dst []byte) (
+func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst []byte) (
 	*call, error) {
 	w := l.out
 	bytes := requestBytes + len(req)
-	room := w.roomFor(bytes)
-	taken, err := room.enter(ctx, deadline, bytes)
+	quota := w.quotaFor(bytes)
+	taken, err := quota.acquire(ctx, deadline, bytes)
 	if err != nil {
 		return nil, err
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.state != writerOpen {
-		room.free.Release(taken)
+		quota.free.Release(taken)
 		return nil, errDraining
 	}
 	k := l.slotLocked()
 	if k == nil {
-		room.free.Release(taken)
+		quota.free.Release(taken)
 		return nil, ErrOverloaded
 	}
-	room.queued += taken
+	quota.queued += taken
 	k.id += maxSlots // the next use of this slot
 	k.dst, k.err, k.retry, k.inDoubt = dst, nil, false, false
 	k.batch, k.offset = w.taken, len(w.out)
@@ -154,7 +154,7 @@ func (l *clientLane) begin(ctx context.Context, deadline time.Time, req, dst []b
 }
 
 // slotLocked returns a free slot, nil when there are no more.
-func (l *clientLane) slotLocked() *call {
+func (l *clientStream) slotLocked() *call {
 	if n := len(l.free); n > 0 {
 		k := l.free[n-1]
 		l.free = l.free[:n-1]
@@ -179,7 +179,7 @@ func (l *clientLane) slotLocked() *call {
 }
 
 // end gives the slot back.
-func (l *clientLane) end(k *call) {
+func (l *clientStream) end(k *call) {
 	k.dst, k.err = nil, nil
 	k.state.Store(callFree)
 	l.out.mu.Lock()
@@ -192,7 +192,7 @@ func (l *clientLane) end(k *call) {
 
 // call makes one call on this lane. With retry it certainly had no effect and may be made on
 // another connection.
-func (l *clientLane) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
+func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
 	resp []byte, retry bool, err error) {
 	k, err := l.begin(ctx, deadline, req, dst)
 	if err == errDraining {
@@ -232,7 +232,7 @@ func (l *clientLane) call(ctx context.Context, deadline time.Time, timed bool, r
 
 // withdraw makes a request that still waits to be written one that the server will not execute, by
 // setting the time it has left to zero. It tells whether it came in time.
-func (l *clientLane) withdraw(k *call) bool {
+func (l *clientStream) withdraw(k *call) bool {
 	w := l.out
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -243,15 +243,15 @@ func (l *clientLane) withdraw(k *call) bool {
 	return true
 }
 
-func (l *clientLane) write() {
+func (l *clientStream) write() {
 	defer l.s.c.wg.Done()
-	if err := l.out.run(); err != nil && err != errLaneDead {
+	if err := l.out.run(); err != nil && err != errStreamClosed {
 		l.s.close(ReasonDone, "", l.cause(err))
 	}
 }
 
 // read is the reading goroutine.
-func (l *clientLane) read() {
+func (l *clientStream) read() {
 	defer l.s.c.wg.Done()
 	for {
 		_, err := l.in.fill()
@@ -271,10 +271,10 @@ func (l *clientLane) read() {
 }
 
 // deliver hands an answer to its caller. Answers nobody waits for any more are counted.
-func (l *clientLane) deliver(f frame) {
+func (l *clientStream) deliver(f frame) {
 	slots := *l.slots.Load()
 	i := f.id % maxSlots
-	if i >= uint64(len(slots)) || f.id < maxSlots || !slots[i].take(f.id) {
+	if i >= uint64(len(slots)) || f.id < maxSlots || !slots[i].claim(f.id) {
 		l.s.c.counters.late.Add(1)
 		return
 	}
@@ -286,7 +286,7 @@ func (l *clientLane) deliver(f frame) {
 
 // ended handles the end of the lane. A clean one says that the server shuts down and that what it
 // has not answered it has not executed.
-func (l *clientLane) ended(err error) {
+func (l *clientStream) ended(err error) {
 	var fe *FrameError
 	switch {
 	case errors.As(err, &fe):
@@ -303,7 +303,7 @@ func (l *clientLane) ended(err error) {
 	}
 }
 
-func (l *clientLane) cause(err error) error {
+func (l *clientStream) cause(err error) error {
 	if cause := context.Cause(l.s.qc.Context()); cause != nil {
 		err = cause
 	}
@@ -314,15 +314,15 @@ func (l *clientLane) cause(err error) error {
 // vouched for not having executed them, or when they had not been given to the stream yet. It may
 // be called more than once, and must do its work on a dead lane too: a writer that noticed first
 // has ended the lane, but has woken nobody.
-func (l *clientLane) fail(cause error, vouched bool) {
+func (l *clientStream) fail(cause error, vouched bool) {
 	w := l.out
 	w.mu.Lock()
 	taken := w.taken
-	w.dieLocked()
+	w.abortLocked()
 	w.mu.Unlock()
 	for _, k := range *l.slots.Load() {
 		id := k.state.Load()
-		if id == callFree || id == callTaken || !k.take(id) {
+		if id == callFree || id == callClaimed || !k.claim(id) {
 			continue
 		}
 		k.err = cause

@@ -24,35 +24,35 @@ type Deferrer interface {
 
 // deferred are calls of one lane whose answers wait for Settle.
 type deferred struct {
-	ids     []uint64
-	tags    []byte
-	arrived []time.Time
-	answers []byte // whole frames, in the same order
+	ids       []uint64
+	tags      []byte
+	arrived   []time.Time
+	responses []byte // whole frames, in the same order
 }
 
 func (d *deferred) add(other *deferred) {
 	d.ids = append(d.ids, other.ids...)
 	d.tags = append(d.tags, other.tags...)
 	d.arrived = append(d.arrived, other.arrived...)
-	d.answers = append(d.answers, other.answers...)
+	d.responses = append(d.responses, other.responses...)
 }
 
 // reset empties it and keeps its memory, unless that is much.
 func (d *deferred) reset() {
-	if cap(d.answers) > retainBufferBytes || cap(d.ids) > retainBufferBytes/responseBytes {
+	if cap(d.responses) > retainBufferBytes || cap(d.ids) > retainBufferBytes/responseBytes {
 		*d = deferred{}
 	}
 	d.ids, d.tags, d.arrived = d.ids[:0], d.tags[:0], d.arrived[:0]
-	d.answers = d.answers[:0]
+	d.responses = d.responses[:0]
 }
 
 // replace gives all calls the same answer.
 func (d *deferred) replace(answer []byte, maxBytes int) {
-	d.answers = d.answers[:0]
+	d.responses = d.responses[:0]
 	for _, id := range d.ids {
-		start := len(d.answers)
-		d.answers = append(openResponse(d.answers, id, statusOK), answer...)
-		d.answers = finish(d.answers, start, id, maxBytes)
+		start := len(d.responses)
+		d.responses = append(openResponse(d.responses, id, statusOK), answer...)
+		d.responses = finish(d.responses, start, id, maxBytes)
 	}
 }
 
@@ -64,7 +64,7 @@ func (d *deferred) replace(answer []byte, maxBytes int) {
 // Durable PUTs over loopback by 8, 16 and 64 callers, in turn, twice, in thousands a second: 17.7
 // 18.2, 31.9 34.0, 95.5 95.2 without; 20.0 20.1, 36.4 37.5, 102 101 with it.
 type settler struct {
-	l *serverLane
+	l *serverStream
 
 	mu     sync.Mutex
 	work   sync.Cond
@@ -74,35 +74,35 @@ type settler struct {
 	ended  bool // no more will come
 
 	// Of the goroutine that runs.
-	all    int // calls answered last, and those gathered by then: joinEnough at most
-	timer  *time.Timer
-	futile int // groups that will not wait, since one did in vain
-	again  int // so many the next time
+	target    int // calls answered last, and those gathered by then: maxJoinTarget at most
+	timer     *time.Timer
+	skips     int // groups that will not wait, since one did in vain
+	nextSkips int // so many the next time
 }
 
 const (
 	// The longest wait for those just answered; where nothing else runs, timers come after 1 ms.
-	joinAfter = 300 * time.Microsecond
+	maxJoinWait = 300 * time.Microsecond
 	// So many are enough: 128 and 256 callers who wait for all get 7 and 12 % fewer answers.
-	joinEnough = 64
+	maxJoinTarget = 64
 	// What takes less to settle is done for each group as it has come: handing the log to the
 	// operating system, say, and not a sync.
-	joinWorth = 50 * time.Microsecond
+	minSettleToJoin = 50 * time.Microsecond
 	// Groups between two that wait in vain: this many, and twice as many each time up to the other.
-	joinFutileMin = 16
-	joinFutileMax = 256
+	minJoinSkips = 16
+	maxJoinSkips = 256
 )
 
-func newSettler(l *serverLane) *settler {
-	s := &settler{l: l, enough: 1, again: joinFutileMin}
+func newSettler(l *serverStream) *settler {
+	s := &settler{l: l, enough: 1, nextSkips: minJoinSkips}
 	s.work.L = &s.mu
-	s.timer = time.AfterFunc(time.Hour, s.tooLate)
+	s.timer = time.AfterFunc(time.Hour, s.onTimeout)
 	s.timer.Stop()
 	return s
 }
 
-// tooLate may come when take waits for another group already. That one then counts as in vain.
-func (s *settler) tooLate() {
+// onTimeout may come when take waits for another group already. That one then counts as in vain.
+func (s *settler) onTimeout() {
 	s.mu.Lock()
 	s.late = true
 	s.work.Signal()
@@ -141,22 +141,22 @@ func (s *settler) run() {
 		if instead := c.s.deferrer.Settle(group.tags, group.arrived); instead != nil {
 			group.replace(instead, c.s.o.MaxFrameBytes)
 		}
-		s.count(&group, time.Since(began))
-		c.s.counters.bytesOut.Add(uint64(len(group.answers)))
-		group.answers = s.l.out.sendSwap(group.answers, len(group.ids))
+		s.setTarget(&group, time.Since(began))
+		c.s.counters.bytesOut.Add(uint64(len(group.responses)))
+		group.responses = s.l.out.sendSwap(group.responses, len(group.ids))
 		for range group.ids {
 			c.release(0)
 		}
 	}
 }
 
-// count notes how many the next group waits for, before the callers of this one, which took so long
+// setTarget notes how many the next group waits for, before the callers of this one, which took so long
 // to settle, are answered and some of them are back.
-func (s *settler) count(group *deferred, took time.Duration) {
+func (s *settler) setTarget(group *deferred, took time.Duration) {
 	s.mu.Lock()
-	s.all = 0
-	if took >= joinWorth {
-		s.all = min(len(group.ids)+len(s.next.ids), joinEnough)
+	s.target = 0
+	if took >= minSettleToJoin {
+		s.target = min(len(group.ids)+len(s.next.ids), maxJoinTarget)
 	}
 	s.mu.Unlock()
 }
@@ -168,17 +168,17 @@ func (s *settler) take(group *deferred) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.awaitLocked(1)
-	if s.futile > 0 {
-		s.futile--
-	} else if len(s.next.ids) < s.all && !s.ended {
-		s.timer.Reset(joinAfter)
-		s.awaitLocked(s.all)
+	if s.skips > 0 {
+		s.skips--
+	} else if len(s.next.ids) < s.target && !s.ended {
+		s.timer.Reset(maxJoinWait)
+		s.awaitLocked(s.target)
 		s.timer.Stop()
-		if len(s.next.ids) >= s.all {
-			s.again = joinFutileMin
+		if len(s.next.ids) >= s.target {
+			s.nextSkips = minJoinSkips
 		} else {
-			s.futile = s.again
-			s.again = min(2*s.again, joinFutileMax)
+			s.skips = s.nextSkips
+			s.nextSkips = min(2*s.nextSkips, maxJoinSkips)
 		}
 	}
 	s.next, *group = *group, s.next

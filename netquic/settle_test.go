@@ -265,9 +265,9 @@ func TestAnsweredCallersJoinTheNextGroup(t *testing.T) {
 		settled := func(n int) { // the group, and those that come meanwhile
 			arrive(n, 0)
 			synctest.Wait()
-			s.count(&group, joinWorth)
+			s.setTarget(&group, minSettleToJoin)
 		}
-		const soon = joinAfter / 3
+		const soon = maxJoinWait / 3
 		arrive(8, soon)
 		take(8, soon) // the first group knows of nobody else
 		settled(8)
@@ -279,27 +279,27 @@ func TestAnsweredCallersJoinTheNextGroup(t *testing.T) {
 		take(16, 2*soon)
 		settled(0)
 		arrive(12, soon) // four are gone
-		take(12, soon+joinAfter)
-		for n := joinFutileMin; n <= 2*joinFutileMax; n *= 2 {
-			for range min(n, joinFutileMax) { // what was in vain is not done again at once
-				s.all = 12
+		take(12, soon+maxJoinWait)
+		for n := minJoinSkips; n <= 2*maxJoinSkips; n *= 2 {
+			for range min(n, maxJoinSkips) { // what was in vain is not done again at once
+				s.target = 12
 				arrive(6, soon)
 				take(6, soon)
 			}
-			s.all = 12
+			s.target = 12
 			arrive(6, soon)
-			take(6, soon+joinAfter)
+			take(6, soon+maxJoinWait)
 		}
-		s.futile, s.all = 0, 12
+		s.skips, s.target = 0, 12
 		arrive(6, soon)
 		arrive(6, 2*soon)
 		take(12, 2*soon)
-		if s.again != joinFutileMin {
-			t.Errorf("after one that was not in vain, one in %d waits", s.again)
+		if s.nextSkips != minJoinSkips {
+			t.Errorf("after one that was not in vain, one in %d waits", s.nextSkips)
 		}
 		arrive(6, 0)
 		synctest.Wait()
-		s.count(&group, joinWorth-1)
+		s.setTarget(&group, minSettleToJoin-1)
 		take(6, 0) // to settle six more is less than to wait for them
 		settled(100)
 		take(100, 0) // enough, although twelve more may come

@@ -21,25 +21,25 @@ type Starter interface {
 	Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte))
 }
 
-// startMost is how many calls wait at most for the rest of their read batch before they begin.
-const startMost = 64
+// maxStartBatch is how many calls wait at most for the rest of their read batch before they begin.
+const maxStartBatch = 64
 
 // starting are calls of one read batch that are about to begin.
 type starting struct {
-	reqs      [][]byte
-	deadlines []time.Time
-	answers   []func(resp []byte)
+	reqs       [][]byte
+	deadlines  []time.Time
+	responders []func(resp []byte)
 }
 
 // tryStart puts a call that has been admitted with those that are about to begin, unless it is not
 // for Start or there is no room for its answer: then it has to wait as a job.
-func (l *serverLane) tryStart(f frame, now time.Time) bool {
+func (l *serverStream) tryStart(f frame, now time.Time) bool {
 	s := l.c.s.starter
 	if s == nil || !s.Starts(f.body) {
 		return false
 	}
-	j := takeJob(l, f)
-	if !l.c.answers.tryEnter(j) {
+	j := newJob(l, f)
+	if !l.c.gate.tryEnter(j) {
 		j.recycle()
 		return false
 	}
@@ -47,33 +47,33 @@ func (l *serverLane) tryStart(f frame, now time.Time) bool {
 	w := &l.starting
 	w.reqs = append(w.reqs, f.body)
 	w.deadlines = append(w.deadlines, deadlineOf(f, now))
-	w.answers = append(w.answers, j.give)
-	if len(w.reqs) >= startMost {
+	w.responders = append(w.responders, j.respond)
+	if len(w.reqs) >= maxStartBatch {
 		l.start()
 	}
 	return true
 }
 
 // start begins the calls that have gathered.
-func (l *serverLane) start() {
+func (l *serverStream) start() {
 	w := &l.starting
 	if len(w.reqs) == 0 {
 		return
 	}
-	l.c.s.starter.Start(w.reqs, w.deadlines, w.answers)
+	l.c.s.starter.Start(w.reqs, w.deadlines, w.responders)
 	clear(w.reqs)
-	clear(w.answers)
-	w.reqs, w.deadlines, w.answers = w.reqs[:0], w.deadlines[:0], w.answers[:0]
+	clear(w.responders)
+	w.reqs, w.deadlines, w.responders = w.reqs[:0], w.deadlines[:0], w.responders[:0]
 }
 
-// answerStarted queues the answer of a call that was started. While there is no room for it in the
+// respondAsync queues the answer of a call that was started. While there is no room for it in the
 // queue of the lane a worker waits with it.
-func (j *job) answerStarted(resp []byte) {
-	l := j.lane
-	j.called, j.given = true, true
+func (j *job) respondAsync(resp []byte) {
+	l := j.stream
+	j.handled, j.async = true, true
 	head := openResponse(j.resp[:0], j.id, statusOK)
 	j.resp = finish(append(head, resp...), 0, j.id, l.c.s.o.MaxFrameBytes)
-	l.c.answers.answered(j, int64(len(j.resp)))
+	l.c.gate.recordResponse(j, int64(len(j.resp)))
 	if !l.out.trySend(j.resp) {
 		l.c.s.workers.start(j)
 		return

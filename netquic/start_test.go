@@ -154,7 +154,7 @@ func TestStartedCallsComeTogether(t *testing.T) {
 	h := new(starts)
 	s := serveStarts(t, h, Options{})
 	_, stream := rawStream(t, s)
-	const calls = 3 * startMost
+	const calls = 3 * maxStartBatch
 	id := uint64(0)
 	request := func(dst []byte) []byte {
 		id += maxSlots
@@ -176,7 +176,7 @@ func TestStartedCallsComeTogether(t *testing.T) {
 	for _, call := range h.wait(t, calls) {
 		call.answer(nil)
 	}
-	if h.largest < 2 || h.largest > startMost {
+	if h.largest < 2 || h.largest > maxStartBatch {
 		t.Errorf("the largest group of %d calls has %d", calls, h.largest)
 	}
 }
@@ -201,7 +201,7 @@ func (h *slowBeside) TryCall(req, dst []byte) ([]byte, bool) {
 			break
 		}
 	}
-	time.Sleep(settleAfter / 10)
+	time.Sleep(maxBatchDelay / 10)
 	return append(dst, "beside"...), true
 }
 
@@ -329,7 +329,7 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 	time.Sleep(50 * time.Millisecond) // whatever does not wait for room is answered by now
 	given := h.given.Load()
 	// Besides the limit there is what lane and QUIC hold, and the guess at what the first take.
-	const most = 2 * (8 << 20) / answerShare / answerBytes
+	const most = 2 * (8 << 20) / responseShare / answerBytes
 	if given == 0 || given > most {
 		t.Errorf("%d answers given while none was read, want up to %d", given, most)
 	}

@@ -16,46 +16,46 @@ type TwinHandler interface {
 	PeerTwins(name string, addrs []string)
 }
 
-// twins notices by the connections that are replaced when two nodes take turns. A node that is
+// duplicateDetector notices by the connections that are replaced when two nodes take turns. A node that is
 // started anew or moves replaces its own once.
-type twins struct {
+type duplicateDetector struct {
 	mu   sync.Mutex
-	last map[string]replaced // by name
+	last map[string]replacement // by name
 }
 
-// replaced is how a connection ended: by another one of the same name. Addresses are empty for this
+// replacement is how a connection ended: by another one of the same name. Addresses are empty for this
 // node's own connections, which only another process can replace.
-type replaced struct {
+type replacement struct {
 	old, new string
 	at       time.Time
-	turns    int // in a row
+	count    int // in a row
 }
 
 const (
-	twinTurns = 3
-	turnPause = 10 * time.Second // more than a node waits before it connects again
+	minAlternations   = 3
+	maxAlternationGap = 10 * time.Second // more than a node waits before it connects again
 )
 
-// turn notes that a connection was replaced and reports whether two nodes take turns.
-func (t *twins) turn(name string, r replaced) bool {
+// observe notes that a connection was replaced and reports whether two nodes take turns.
+func (t *duplicateDetector) observe(name string, r replacement) bool {
 	if r.old == r.new && r.new != "" {
 		return false
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.last == nil {
-		t.last = map[string]replaced{}
+		t.last = map[string]replacement{}
 	}
-	r.turns = 1
-	if last := t.last[name]; last.old == r.new && last.new == r.old && last.turns > 0 &&
-		r.at.Sub(last.at) < turnPause {
-		r.turns = last.turns + 1
+	r.count = 1
+	if last := t.last[name]; last.old == r.new && last.new == r.old && last.count > 0 &&
+		r.at.Sub(last.at) < maxAlternationGap {
+		r.count = last.count + 1
 	}
 	t.last[name] = r
-	return r.turns >= twinTurns
+	return r.count >= minAlternations
 }
 
-func (t *twins) forget(name string) {
+func (t *duplicateDetector) forget(name string) {
 	t.mu.Lock()
 	delete(t.last, name)
 	t.mu.Unlock()
@@ -65,7 +65,7 @@ func (t *twins) forget(name string) {
 func (c *peerConn) replacedBy(next *peerConn) {
 	old, addr := c.qc.RemoteAddr().String(), next.qc.RemoteAddr().String()
 	h, ok := c.p.h.(TwinHandler)
-	if ok && c.p.twins.turn(c.name, replaced{old: old, new: addr, at: time.Now()}) {
+	if ok && c.p.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
 		h.PeerTwins(c.name, []string{old, addr})
 	}
 }
@@ -77,7 +77,7 @@ func (p *Peers) linkEnded(err error) {
 		return
 	}
 	name := p.s.o.Cluster.name
-	if h, ok := p.h.(TwinHandler); ok && p.twins.turn(name, replaced{at: time.Now()}) {
+	if h, ok := p.h.(TwinHandler); ok && p.duplicates.observe(name, replacement{at: time.Now()}) {
 		h.PeerTwins(name, nil)
 	}
 }

@@ -42,11 +42,11 @@ func TestTurns(t *testing.T) {
 		{"moves every minute", []string{"a", "b", "a", "b", "a"}, time.Minute, false},
 		{"two", []string{"a", "b", "a", "b"}, 3 * time.Second, true},
 	} {
-		var w twins
+		var w duplicateDetector
 		told := false
 		for i := range x.from[1:] {
 			now = now.Add(x.pause)
-			told = w.turn("n", replaced{old: x.from[i], new: x.from[i+1], at: now})
+			told = w.observe("n", replacement{old: x.from[i], new: x.from[i+1], at: now})
 		}
 		if told != x.twins {
 			t.Errorf("%s: two nodes: %v", x.name, told)

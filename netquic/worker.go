@@ -55,46 +55,46 @@ func (w *workers) stop() {
 // job is one call on its way through Handler.Call or Starter.Start. Jobs are pooled with their
 // buffers.
 type job struct {
-	lane  *serverLane
-	id    uint64
-	kind  byte   // of the request
-	bytes int    // of the request
-	req   []byte // for Handler.Call
-	resp  []byte
-	ctx   *callContext
-	give  func(resp []byte) // answerStarted: made once
+	stream  *serverStream
+	id      uint64
+	kind    byte   // of the request
+	bytes   int    // of the request
+	req     []byte // for Handler.Call
+	resp    []byte
+	ctx     *callContext
+	respond func(resp []byte) // respondAsync: made once
 
-	called bool // the handler has given resp
-	given  bool // it was Start
+	handled bool // the handler has given resp
+	async   bool // it was Start
 
-	// Of the answerGate.
+	// Of the responseGate.
 	reserved int64
-	turn     chan struct{} // one token when it need wait no longer; of this wait
-	behind   *job          // waits next
+	admitted chan struct{} // one token when it need wait no longer; of this wait
+	next     *job          // waits next
 }
 
 var jobs = sync.Pool{New: func() any {
 	return &job{ctx: new(callContext)}
 }}
 
-func takeJob(l *serverLane, f frame) *job {
+func newJob(l *serverStream, f frame) *job {
 	j := jobs.Get().(*job)
-	if j.give == nil {
-		j.give = j.answerStarted
+	if j.respond == nil {
+		j.respond = j.respondAsync
 	}
-	j.lane, j.id, j.kind, j.bytes = l, f.id, kindOf(f.body), len(f.body)
-	j.called, j.given = false, false
+	j.stream, j.id, j.kind, j.bytes = l, f.id, kindOf(f.body), len(f.body)
+	j.handled, j.async = false, false
 	return j
 }
 
 // serve runs the call, unless its answer is there already, and queues the answer.
 func (j *job) serve() {
-	l := j.lane
-	if !j.given {
-		gate := &l.c.answers
+	l := j.stream
+	if !j.async {
+		gate := &l.c.gate
 		gate.enter(j)
-		j.resp = j.answer()
-		gate.answered(j, int64(len(j.resp)))
+		j.resp = j.callHandler()
+		gate.recordResponse(j, int64(len(j.resp)))
 	}
 	l.out.send(j.resp)
 	j.sent()
@@ -102,9 +102,9 @@ func (j *job) serve() {
 
 // sent ends a call whose answer has been queued.
 func (j *job) sent() {
-	c, started := j.lane.c, j.given
+	c, started := j.stream.c, j.async
 	c.s.counters.bytesOut.Add(uint64(len(j.resp)))
-	c.answers.leave(int64(len(j.resp)))
+	c.gate.leave(int64(len(j.resp)))
 	c.release(j.bytes)
 	j.recycle()
 	if started {
@@ -120,22 +120,22 @@ func (j *job) recycle() {
 	if cap(j.resp) > retainBufferBytes {
 		j.resp = nil
 	}
-	j.lane = nil
+	j.stream = nil
 	if j.ctx.end() {
 		j.ctx = new(callContext)
 	}
 	jobs.Put(j)
 }
 
-func (j *job) answer() []byte {
-	s := j.lane.c.s
+func (j *job) callHandler() []byte {
+	s := j.stream.c.s
 	head := openResponse(j.resp[:0], j.id, statusOK)
 	if j.ctx.Err() != nil {
 		s.counters.expired.Add(1)
 		return appendStatus(head[:0], j.id, statusExpired)
 	}
 	resp, err := s.handler.Call(j.ctx, j.req, head)
-	j.called = err == nil
+	j.handled = err == nil
 	if err == nil {
 		return finish(resp, 0, j.id, s.o.MaxFrameBytes)
 	}

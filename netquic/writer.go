@@ -12,9 +12,9 @@ import (
 const (
 	writeBytes = 256 << 10 // one Write: the unit in which a slow reader must make progress
 
-	gatherYields = 2 // of the processor, before a batch is taken
-	longYield    = time.Millisecond
-	hastyBatches = 64 // taken without a yield after one that took long
+	gatherYields   = 2 // of the processor, before a batch is taken
+	longYield      = time.Millisecond
+	noYieldBatches = 64 // taken without a yield after one that took long
 )
 
 // groupWriter sends what many goroutines queue on one lane: whoever has something appends it to
@@ -30,18 +30,18 @@ type groupWriter struct {
 	limit time.Duration // how long one Write may take
 	calls *atomic.Int64 // in flight on the connection: whether a group may gather; or nil
 
-	mu    sync.Mutex
-	work  sync.Cond // the writing goroutine waits here
-	out   []byte
-	spare []byte // the previous batch's buffer
-	given int    // bytes of the batch that is being written
-	sends int    // that make up out; of a dead lane, those that were not written
-	last  int    // that made up the previous batch
-	hasty int    // batches to take without a yield
-	taken uint64 // batches given to the stream; a frame of batch n is unsent while n == taken
-	state writerState
+	mu      sync.Mutex
+	work    sync.Cond // the writing goroutine waits here
+	out     []byte
+	spare   []byte // the previous batch's buffer
+	writing int    // bytes of the batch that is being written
+	sends   int    // that make up out; of a dead lane, those that were not written
+	last    int    // that made up the previous batch
+	noYield int    // batches to take without a yield
+	taken   uint64 // batches given to the stream; a frame of batch n is unsent while n == taken
+	state   writerState
 
-	small, large room // for what is queued
+	small, large sendQuota // for what is queued
 }
 
 type writerState uint8
@@ -54,12 +54,12 @@ const (
 
 func newGroupWriter(dst io.WriteCloser, calls *atomic.Int64) *groupWriter {
 	w := &groupWriter{dst: dst, calls: calls,
-		small: newRoom(smallRoomBytes), large: newRoom(largeRoomBytes)}
+		small: newSendQuota(smallQuotaBytes), large: newSendQuota(largeQuotaBytes)}
 	w.work.L = &w.mu
 	return w
 }
 
-// run writes until the writer is closed or fails. It returns nil after a clean close, errLaneDead
+// run writes until the writer is closed or fails. It returns nil after a clean close, errStreamClosed
 // when somebody else has ended the lane.
 func (w *groupWriter) run() error {
 	w.mu.Lock()
@@ -70,7 +70,7 @@ func (w *groupWriter) run() error {
 		w.gatherLocked()
 		if w.state == writerDead {
 			w.mu.Unlock()
-			return errLaneDead
+			return errStreamClosed
 		}
 		if len(w.out) == 0 {
 			w.state = writerDead
@@ -83,10 +83,10 @@ func (w *groupWriter) run() error {
 		err := w.write(batch)
 
 		w.mu.Lock()
-		w.given = 0
+		w.writing = 0
 		if err != nil {
 			w.sends += w.last // they were not written
-			w.dieLocked()
+			w.abortLocked()
 			w.mu.Unlock()
 			return err
 		}
@@ -102,15 +102,15 @@ func (w *groupWriter) takeLocked() []byte {
 	w.last = w.sends
 	w.out, w.spare, w.sends = w.spare[:0], nil, 0
 	w.taken++
-	w.given = len(batch)
-	w.clearLocked()
+	w.writing = len(batch)
+	w.releaseQuotasLocked()
 	return batch
 }
 
-// clearLocked is called when nothing is queued any more.
-func (w *groupWriter) clearLocked() {
-	w.small.clearLocked()
-	w.large.clearLocked()
+// releaseQuotasLocked is called when nothing is queued any more.
+func (w *groupWriter) releaseQuotasLocked() {
+	w.small.releaseQueuedLocked()
+	w.large.releaseQueuedLocked()
 }
 
 // gatherLocked lets goroutines that are about to queue something do so before the batch is taken.
@@ -122,12 +122,12 @@ func (w *groupWriter) clearLocked() {
 // on two processors: median of 64 callers 63 ms without yields, 239 ms with). So a yield that took
 // long is not repeated for a while. It unlocks mu meanwhile.
 func (w *groupWriter) gatherLocked() {
-	if w.hasty > 0 {
-		w.hasty--
+	if w.noYield > 0 {
+		w.noYield--
 		return
 	}
 	for range gatherYields {
-		if w.sends <= 1 && !w.crowdedLocked() {
+		if w.sends <= 1 && !w.expectMoreLocked() {
 			return
 		}
 		w.mu.Unlock()
@@ -136,15 +136,15 @@ func (w *groupWriter) gatherLocked() {
 		took := time.Since(begun)
 		w.mu.Lock()
 		if took > longYield {
-			w.hasty = hastyBatches
+			w.noYield = noYieldBatches
 			return
 		}
 	}
 }
 
-// crowdedLocked tells whether more is to be expected behind the first one that is queued. Messages
+// expectMoreLocked tells whether more is to be expected behind the first one that is queued. Messages
 // that are not answered leave no calls in flight: as many came of late, as many will come.
-func (w *groupWriter) crowdedLocked() bool {
+func (w *groupWriter) expectMoreLocked() bool {
 	if w.calls == nil {
 		return w.last > 1
 	}
@@ -168,8 +168,8 @@ func (w *groupWriter) write(b []byte) error {
 	return nil
 }
 
-// roomFor returns the room that a frame of n bytes needs. It is to be entered before it is queued.
-func (w *groupWriter) roomFor(n int) *room {
+// quotaFor returns the room that a frame of n bytes needs. It is to be entered before it is queued.
+func (w *groupWriter) quotaFor(n int) *sendQuota {
 	if n <= smallBytes {
 		return &w.small
 	}
@@ -178,30 +178,30 @@ func (w *groupWriter) roomFor(n int) *room {
 
 // send queues a copy of b, waiting while there is no room for it. On a dead lane it does nothing.
 func (w *groupWriter) send(b []byte) {
-	room := w.roomFor(len(b))
-	taken, _ := room.enter(context.Background(), time.Time{}, len(b))
-	w.queue(b, room, taken)
+	quota := w.quotaFor(len(b))
+	taken, _ := quota.acquire(context.Background(), time.Time{}, len(b))
+	w.queue(b, quota, taken)
 }
 
 // trySend is send, unless that would have to wait.
 func (w *groupWriter) trySend(b []byte) bool {
-	room := w.roomFor(len(b))
-	taken, ok := room.tryEnter(len(b))
+	quota := w.quotaFor(len(b))
+	taken, ok := quota.tryAcquire(len(b))
 	if ok {
-		w.queue(b, room, taken)
+		w.queue(b, quota, taken)
 	}
 	return ok
 }
 
 // queue queues a copy of b, which has room.
-func (w *groupWriter) queue(b []byte, room *room, taken int64) {
+func (w *groupWriter) queue(b []byte, quota *sendQuota, taken int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.state != writerOpen {
-		room.free.Release(taken)
+		quota.free.Release(taken)
 		return
 	}
-	room.queued += taken
+	quota.queued += taken
 	w.out = append(w.out, b...)
 	w.sends++
 	w.work.Signal()
@@ -212,7 +212,7 @@ func (w *groupWriter) queue(b []byte, room *room, taken int64) {
 func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	held := len(w.out) + w.given
+	held := len(w.out) + w.writing
 	if w.state != writerOpen || held > 0 && held+messageBytes+len(msg) > budget {
 		return false
 	}
@@ -226,14 +226,14 @@ func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
 func (w *groupWriter) queued() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return len(w.out) + w.given
+	return len(w.out) + w.writing
 }
 
 // sendSwap queues b, which holds n answers, like send, and returns a buffer to gather the next
 // answers in: when nothing is queued the buffers are swapped instead of copied. It never waits for
 // large frames: requests of all kinds are behind who reads the lane.
 func (w *groupWriter) sendSwap(b []byte, n int) []byte {
-	taken, _ := w.small.enter(context.Background(), time.Time{}, len(b))
+	taken, _ := w.small.acquire(context.Background(), time.Time{}, len(b))
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.state != writerOpen {
@@ -261,16 +261,16 @@ func (w *groupWriter) close() {
 	w.mu.Unlock()
 }
 
-// die drops what is queued and wakes everyone.
-func (w *groupWriter) die() {
+// abort drops what is queued and wakes everyone.
+func (w *groupWriter) abort() {
 	w.mu.Lock()
-	w.dieLocked()
+	w.abortLocked()
 	w.mu.Unlock()
 }
 
-func (w *groupWriter) dieLocked() {
+func (w *groupWriter) abortLocked() {
 	w.state = writerDead
 	w.out, w.spare = nil, nil
 	w.work.Signal()
-	w.clearLocked()
+	w.releaseQuotasLocked()
 }
