@@ -11,11 +11,11 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// attemptDelay is the head start of a handshake over the one with the next address (RFC 8305).
+// attemptDelay is how long a handshake runs before the next address is also tried (RFC 8305).
 const attemptDelay = 250 * time.Millisecond
 
 // resolve returns all addresses of host:port in the order in which to try them. Unlike
-// net.ResolveUDPAddr it ends with ctx, because a name server may be silent.
+// net.ResolveUDPAddr, it returns when ctx is done, because a name server may never respond.
 func resolve(ctx context.Context, addr string) ([]*net.UDPAddr, error) {
 	host, service, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -71,9 +71,9 @@ func (h handshaker) dial(ctx context.Context, addr string) (*quic.Conn, error) {
 	return h.dialAny(ctx, addrs)
 }
 
-// dialAny starts one handshake after another, each when the one before has failed or has had its
-// head start. All of them have ended when it returns. A server that responds with a refusal ends
-// the search; if no address responds, the error is that of the first one.
+// dialAny tries the addresses in order. It starts the next handshake when one fails or attemptDelay
+// has passed. All handshakes have ended when it returns. A rejection (see isRefusal) ends the
+// search. If no address responds, dialAny returns the error of the first address.
 func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Conn, error) {
 	type result struct {
 		index int
@@ -132,10 +132,10 @@ func (h handshaker) dialOne(ctx context.Context, addr *net.UDPAddr) (*quic.Conn,
 	return h.transport.Dial(ctx, addr, h.tls, h.conf)
 }
 
-// probe finds out at once when nothing listens at addr, which QUIC by itself notices only when the
-// handshake times out: a connected UDP socket is told of ICMP "port unreachable". The one byte it
-// sends is no QUIC packet and is dropped by a server. stop must be called; refused may be called
-// until then.
+// probe detects immediately that nothing listens at addr, which QUIC notices only when the
+// handshake times out. It uses a connected UDP socket, which receives ICMP "port unreachable"
+// errors. The single byte that it sends is not a QUIC packet, so a server drops it. The caller must
+// call stop; refused may be called until stop returns.
 func probe(addr *net.UDPAddr, refused func()) (stop func()) {
 	conn, err := net.DialUDP("udp", nil, addr)
 	if err != nil {

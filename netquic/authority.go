@@ -24,28 +24,29 @@ import (
 // directory holds NAME.pem and NAME.key for each node and client that uses it.
 const (
 	AuthorityCertFile = "ca.pem" // the CA certificate, used to verify all others
-	authorityKeyFile  = "ca.key" // its private key, mode 0600: who has it can make members
+	authorityKeyFile  = "ca.key" // its private key, mode 0600; needed to issue certificates
 )
 
 const (
-	authorityName = "ca" // whose files are the authority's
+	authorityName = "ca" // base name of the CA's files
 	maxNameBytes  = 64
 
 	certificateLifetime = 10 * 365 * 24 * time.Hour // of nodes and clients
 )
 
-// Whatever the clock says: a machine without a battery starts in 1970. Keys of an authority are
-// for the life of its cluster.
+// The widest validity period of a certificate. Certificates are valid from 1970, because a machine
+// without a clock battery starts at that date. The CA certificate never expires, because its key
+// must last as long as the cluster.
 var (
 	validFrom = time.Unix(0, 0).UTC()
 	noExpiry  = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
 )
 
-// minPlausibleTime is when there was no kvd yet: a clock from before it is wrong.
+// minPlausibleTime predates kvd, so a clock that shows an earlier time is wrong.
 var minPlausibleTime = time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// certificateExpiry is until when a certificate that is made now is valid. When the clock is wrong
-// nobody knows when that will be, and the certificate has no end.
+// certificateExpiry returns the expiry time of a certificate that is issued at now. If the clock is
+// wrong, a meaningful expiry time cannot be computed, and the certificate never expires.
 func certificateExpiry(now time.Time) time.Time {
 	if now.Before(minPlausibleTime) {
 		return noExpiry
@@ -53,8 +54,8 @@ func certificateExpiry(now time.Time) time.Time {
 	return now.Add(certificateLifetime)
 }
 
-// expiryOf returns when a certificate expires, zero if it never does: one that was made while the
-// clock was wrong has no end.
+// expiryOf returns the expiry time of a certificate, or zero if it never expires. A certificate
+// that was issued while the clock was wrong never expires.
 func expiryOf(leaf *x509.Certificate) time.Time {
 	if leaf.NotAfter.Before(minPlausibleTime) || !leaf.NotAfter.Before(noExpiry) {
 		return time.Time{}
@@ -129,7 +130,7 @@ func CreateAuthority(dir string) (*Authority, error) {
 	template.Subject = pkix.Name{CommonName: "kvd authority"}
 	template.NotAfter = noExpiry
 	template.IsCA, template.BasicConstraintsValid = true, true
-	template.MaxPathLenZero = true // it signs members, not authorities
+	template.MaxPathLenZero = true // no intermediate CAs
 	template.KeyUsage = x509.KeyUsageCertSign
 	if err := writeCert(path, template, template, &key.PublicKey, key); err != nil {
 		return nil, err
@@ -180,12 +181,12 @@ func issue(dir, name string, role Role, notAfter time.Time) error {
 	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if role == RoleNode {
 		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
-		template.DNSNames = []string{"kvd"} // what clients call every server
+		template.DNSNames = []string{"kvd"} // the TLS server name that clients send
 	}
 	return writeCert(path, template, a.cert, &key.PublicKey, signer)
 }
 
-// loadSigner reads the authority and its private key.
+// loadSigner reads the CA certificate and its private key.
 func loadSigner(dir string) (*Authority, *ecdsa.PrivateKey, error) {
 	certPath := filepath.Join(dir, AuthorityCertFile)
 	a, err := LoadAuthority(certPath)
@@ -223,7 +224,7 @@ func writeCert(path string, template, parent *x509.Certificate, public *ecdsa.Pu
 	return writeFile(path, b, 0o644)
 }
 
-// refuseExisting fails when there is a file, with an error that matches fs.ErrExist.
+// refuseExisting returns an error that matches fs.ErrExist if path exists.
 func refuseExisting(path string) error {
 	_, err := os.Lstat(path)
 	if err == nil {
@@ -260,7 +261,7 @@ func CheckName(name string) error {
 	return nil
 }
 
-// generateKey makes a key and its PEM form.
+// generateKey returns a new private key and its PEM encoding.
 func generateKey() (*ecdsa.PrivateKey, []byte, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

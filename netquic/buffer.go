@@ -9,15 +9,15 @@ import (
 // smaller buffer, bursts of packets are dropped and must be retransmitted.
 const BufferWanted = 7 << 20
 
-// bufferWarning is what quic-go looks at before it tells the standard logger that the system gives
-// less.
+// bufferWarning is the environment variable that stops quic-go from logging a warning when the
+// operating system grants a smaller buffer than requested.
 const bufferWarning = "QUIC_GO_DISABLE_RECEIVE_BUFFER_WARNING"
 
 // NoBufferWarning suppresses the warning about small socket buffers that quic-go writes to the
 // standard logger, unless the environment overrides this. Call it before connecting or listening.
 func NoBufferWarning() {
 	if _, set := os.LookupEnv(bufferWarning); !set {
-		_ = os.Setenv(bufferWarning, "true") // fails only for names that cannot be
+		_ = os.Setenv(bufferWarning, "true") // fails only for an invalid variable name
 	}
 }
 

@@ -2,5 +2,6 @@
 
 package netquic
 
-// receiveBuffer is known on Linux only, where its limit is low.
+// receiveBuffer returns 0 (unknown). The size is reported only on Linux, whose default limit is
+// low.
 func receiveBuffer(uintptr) int { return 0 }

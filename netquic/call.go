@@ -7,27 +7,28 @@ import (
 	"time"
 )
 
-// call is one call in flight on a client lane: a slot that is used again and again. Its id is new
-// with every use, so that an answer to an earlier use finds nobody.
+// call is a reusable slot for one request in flight on a clientStream. Each use has a new id, so a
+// late response to an earlier use matches no call.
 //
-// The caller owns all fields, except that whoever changes state from id to callClaimed (the lane's
-// reader with an answer, or fail) owns them until it signals done. A caller that gives up changes
-// state from id to callFree; when that fails somebody else is about to signal, and it waits.
+// The caller owns all fields, with one exception: the goroutine that changes state from id to
+// callClaimed (in clientStream.deliver or clientStream.fail) owns them until it signals done. A
+// caller that stops waiting changes state from id to callFree. If that fails, another goroutine has
+// claimed the call, and the caller must wait for done.
 type call struct {
-	index uint64        // of the slot, fixed
-	done  chan struct{} // one token per taken call
+	index uint64        // position in clientStream.slots; immutable
+	done  chan struct{} // receives one token each time the call is claimed
 
-	state atomic.Uint64 // the id while an answer is awaited, else callFree or callClaimed
+	state atomic.Uint64 // id while a response is awaited, else callFree or callClaimed
 	timer *time.Timer   // stopped between uses
 
 	id     uint64
 	batch  uint64 // groupWriter.taken when the request was queued
-	offset int    // of the request's frame in that batch
+	offset int    // position of the request's frame in that batch
 
-	dst     []byte // the answer is appended here
+	dst     []byte // the response is appended here
 	status  uint8
-	err     error // instead of a status
-	retry   bool  // the call certainly had no effect and may be sent again elsewhere
+	err     error // set instead of status if the stream failed
+	retry   bool  // the request had no effect and may be resent on another connection
 	inDoubt bool
 }
 
@@ -35,18 +36,20 @@ const (
 	callFree    = 0
 	callClaimed = math.MaxUint64
 
-	slotBits = 20 // of an id; the rest counts the uses of the slot
+	slotBits = 20 // low bits of an id, which hold the slot index; the high bits count its uses
 	maxSlots = 1 << slotBits
 )
 
-// claim makes the taker the owner of the call if it still waits under this id.
+// claim takes ownership of the call if it is still waiting with the given id.
 func (k *call) claim(id uint64) bool { return k.state.CompareAndSwap(id, callClaimed) }
 
-// abandon is the caller's taking: after it nobody touches the call any more.
+// abandon frees the call on behalf of its caller, after which no other goroutine accesses it. It
+// returns false if the call has already been claimed.
 func (k *call) abandon() bool { return k.state.CompareAndSwap(k.id, callFree) }
 
-// wait waits for the answer. It returns nil when the call was answered or failed, and the reason
-// when the caller gave up before. timed says that ctx has no deadline, so that ours counts.
+// wait waits for the response. It returns nil if the call received a response or its stream failed,
+// and an error if ctx or the deadline ended the wait first. timed means that ctx does not enforce
+// the deadline, so wait needs its own timer.
 func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 	var expired <-chan time.Time
 	if timed {
@@ -70,12 +73,12 @@ func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 	if k.abandon() {
 		return err
 	}
-	<-k.done // the answer is being handed over at this moment
+	<-k.done // another goroutine has claimed the call and is about to complete it
 	return nil
 }
 
-// millisLeft is what a request says about its deadline: at least 1, for 0 means expired, as one is
-// that has no deadline.
+// millisLeft returns the timeout field of a request. It is at least 1 for any non-zero deadline,
+// because 0 tells the server not to execute the request. The zero deadline yields 0.
 func millisLeft(deadline time.Time) uint32 {
 	if deadline.IsZero() {
 		return 0

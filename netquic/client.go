@@ -16,22 +16,22 @@ import (
 // Client sends requests to one server. It opens its connections on the first request and reopens
 // them when they break. It is safe for concurrent use.
 type Client struct {
-	// Fixed after NewClient.
+	// Immutable after NewClient.
 	addr      string
 	o         Options
 	transport *quic.Transport
 	tls       *tls.Config
 	verifier  *verifier
 	links     []*link
-	ctx       context.Context // ends with Close
+	ctx       context.Context // canceled by Close
 	cancel    context.CancelFunc
 
-	// Own synchronisation.
+	// Safe for concurrent use.
 	counters clientCounters
-	next     atomic.Uint32  // link of the next call
-	wg       sync.WaitGroup // dials and lanes
+	next     atomic.Uint32  // round-robin counter for links
+	wg       sync.WaitGroup // goroutines of dials and streams
 	closing  sync.Once
-	check    atomic.Pointer[serverCheck] // nil: none
+	check    atomic.Pointer[serverCheck] // set by CheckServer, or nil
 }
 
 // NewClient returns a client for the server at addr (host:port). It does not connect yet.
@@ -65,7 +65,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 		MinVersion:         tls.VersionTLS13,
 		ServerName:         "kvd",
 		NextProtos:         []string{Protocol},
-		InsecureSkipVerify: true, // the pin or the authority decides, in the next line
+		InsecureSkipVerify: true, // VerifyConnection checks the pin or the CA instead
 		VerifyConnection:   c.verifier.verify,
 	}
 	if o.ClientCert != nil {
@@ -105,7 +105,8 @@ func (c *Client) CallBy(ctx context.Context, deadline time.Time, req, dst []byte
 	return c.call(ctx, deadline, true, req, dst)
 }
 
-// call makes a call that ends by its deadline. timed says that ctx does not end by then.
+// call sends a request, and retries it until the deadline while it is known to have had no effect.
+// timed means that ctx does not enforce the deadline.
 func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
 	[]byte, error) {
 	if n := requestBytes + len(req); n > c.o.MaxFrameBytes {

@@ -23,7 +23,8 @@ const (
 	RoleClient Role = "client"
 )
 
-// memberURI is how a certificate names its holder: kvd://node/NAME or kvd://client/NAME.
+// memberURI returns the URI that names a certificate's holder: kvd://node/NAME or
+// kvd://client/NAME.
 func memberURI(role Role, name string) *url.URL {
 	return &url.URL{Scheme: "kvd", Host: string(role), Path: "/" + name}
 }
@@ -67,7 +68,7 @@ func (e *CertError) reason() string {
 var ErrCertRefused = errors.New("the remote side rejected the certificate presented to it, or " +
 	"requires one")
 
-// verify checks the certificate that the other end has shown, and returns whose it is.
+// verify validates the certificate of the remote side and returns the role and name in it.
 func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
 	if len(cs.PeerCertificates) == 0 {
 		return "", "", &CertError{Fault: CertMissing}
@@ -75,7 +76,7 @@ func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
 	return a.check(cs.PeerCertificates[0], time.Now())
 }
 
-// check is verify for one certificate at a time.
+// check validates leaf at the time now and returns the role and name in it.
 func (a *Authority) check(leaf *x509.Certificate, now time.Time) (Role, string, error) {
 	if expiryOf(leaf).IsZero() {
 		now = leaf.NotAfter
@@ -100,7 +101,7 @@ func (a *Authority) check(leaf *x509.Certificate, now time.Time) (Role, string, 
 	return role, name, nil
 }
 
-// memberOf reads whom a certificate names.
+// memberOf returns the role and name in a certificate, without validating its signature.
 func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	if leaf.IsCA || len(leaf.URIs) != 1 {
 		return "", "", false
@@ -114,7 +115,7 @@ func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	return role, name, true
 }
 
-// verifyNode checks that the other end is a node of the cluster, and returns its name.
+// verifyNode checks that the remote side is a node of the cluster, and returns its name.
 func (a *Authority) verifyNode(cs tls.ConnectionState) (string, error) {
 	role, name, err := a.verify(cs)
 	if err == nil && role != RoleNode {
@@ -123,7 +124,8 @@ func (a *Authority) verifyNode(cs tls.ConnectionState) (string, error) {
 	return name, err
 }
 
-// verifyNodeOf checks that the other end is one of these nodes of the cluster.
+// verifyNodeOf checks that the remote side is a node of the cluster with one of the given names. It
+// reports any other node with fault.
 func (a *Authority) verifyNodeOf(cs tls.ConnectionState, names []string, fault CertFault) error {
 	name, err := a.verifyNode(cs)
 	if err == nil && !slices.Contains(names, name) {
@@ -204,7 +206,7 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	_, err := os.Stat(filepath.Join(dir, name+".pem"))
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(filepath.Join(dir, authorityKeyFile)); err == nil {
-			// Another process may make it at this moment.
+			// Another process may issue the certificate concurrently.
 			if err := IssueNode(dir, name); err != nil && !errors.Is(err, fs.ErrExist) {
 				return nil, err
 			}
@@ -218,7 +220,7 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	if !ok {
 		return nil, &IdentityError{filepath.Join(dir, name+".key"), "not an ECDSA key"}
 	}
-	// The keys of QUIC come from the node's own, which nobody else has either.
+	// Derive the QUIC reset and token keys from the private key, which only this node has.
 	secret, err := key.Bytes()
 	if err != nil {
 		return nil, fmt.Errorf("encode private key: %w", err)
@@ -243,7 +245,8 @@ func LoadClient(dir, name string) (*ClientIdentity, error) {
 	return &ClientIdentity{cert: cert, authority: a}, nil
 }
 
-// loadMember reads the authority, and the key and the certificate of a member that has the role.
+// loadMember reads the CA certificate and the key and certificate of the named member. The
+// certificate must have the role want or RoleNode.
 func loadMember(dir, name string, want Role) (*Authority, tls.Certificate, error) {
 	var none tls.Certificate
 	a, err := LoadAuthority(filepath.Join(dir, AuthorityCertFile))

@@ -13,18 +13,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// datagramSocket sends and receives as a *net.UDPConn does, but with system calls that Go's
-// scheduler is not told of. It has to know of those that may block. These do not: the socket is
-// non-blocking, and who finds nothing there waits like every goroutine that reads from a socket.
+// datagramSocket sends and receives like a *net.UDPConn, but uses raw system calls, which bypass
+// the Go scheduler. This is safe because the calls never block: the socket is non-blocking, and a
+// goroutine that finds it empty waits in the network poller as usual.
 //
-// Telling costs much where a process is often idle for less than a millisecond, as one that asks or
-// answers is: the first such call after an idle moment wakes the monitor thread of the runtime,
-// which then looks around every 20 us for the next millisecond. Without, three nodes on two
-// processors answer 1.3 times as many quorum reads, and one node a tenth more PUTs.
+// Notifying the scheduler is expensive in a process that is often idle for less than a millisecond,
+// as clients and servers are. The first ordinary system call after an idle period wakes the
+// runtime's monitor thread (sysmon), which then runs every 20 us for the next millisecond. With raw
+// calls, three nodes on two CPUs serve 1.3 times as many quorum reads, and one node serves 10% more
+// PUTs.
 type datagramSocket struct {
 	*net.UDPConn
 	raw  syscall.RawConn
-	ipv6 bool // what addresses of the socket look like; IPv4 has a form in IPv6
+	ipv6 bool // the socket uses IPv6 addresses, including IPv4-mapped ones
 	in   incoming
 	out  sync.Pool // of *outgoing
 }
@@ -49,39 +50,42 @@ func newDatagramSocket(c *net.UDPConn) (*datagramSocket, error) {
 	return s, errors.Join(controlErr, err)
 }
 
-// multiMessage is the struct mmsghdr of the system.
+// multiMessage is the kernel's struct mmsghdr.
 type multiMessage struct {
 	unix.Msghdr
 	bytes uint32
 }
 
-// incoming is what a call of ReadBatch works with. The system knows the addresses of all of it.
+// incoming holds the arguments and results of recvmmsg for ReadBatch. The kernel receives pointers
+// into it.
 type incoming struct {
 	headers []multiMessage
 	buffers []unix.Iovec
 	names   []unix.RawSockaddrInet6 // large enough for both families
 	senders []sender
 	flags   int
-	try     func(fd uintptr) bool // receive
-	ready   bool                  // what came is in n or errno
+	try     func(fd uintptr) bool // the method value of receive, allocated once
+	ready   bool                  // n and errno hold a result
 	n       int
 	errno   syscall.Errno
 }
 
-// sender is who sent the last packet in its place, who often sends the next.
+// sender caches the source address of the last packet at one batch position. The next packet often
+// has the same source, which saves an allocation.
 type sender struct {
 	name unix.RawSockaddrInet6
 	addr *net.UDPAddr
 }
 
-// ReadBatch waits for packets and reads as many as there are and have room. It is for one goroutine
-// at a time; each message has one buffer.
+// ReadBatch waits for packets and reads as many as are available and fit into ms. It must not be
+// called concurrently. Each message must have exactly one buffer.
 func (s *datagramSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	s.in.prepare(ms, flags)
 	return s.finish(ms)
 }
 
-// finish waits unless there was something already.
+// finish completes a read that prepare has set up. It waits for packets unless polling has already
+// received some.
 func (s *datagramSocket) finish(ms []ipv4.Message) (int, error) {
 	if !s.in.ready {
 		if err := s.raw.Read(s.in.try); err != nil {
@@ -127,7 +131,7 @@ func setBuffer(h *unix.Msghdr, v *unix.Iovec, buffer, control []byte) {
 	h.Flags = 0
 }
 
-// receive reports false when there is nothing yet.
+// receive calls recvmmsg without blocking. It returns false if no packet is available.
 func (in *incoming) receive(fd uintptr) bool {
 	for {
 		n, _, errno := syscall.RawSyscall6(unix.SYS_RECVMMSG, fd,
@@ -152,7 +156,7 @@ func (in *incoming) deliver(ms []ipv4.Message) {
 }
 
 func addressOf(name *unix.RawSockaddrInet6) *net.UDPAddr {
-	port := (*[2]byte)(unsafe.Pointer(&name.Port)) // first byte first, whatever the processor
+	port := (*[2]byte)(unsafe.Pointer(&name.Port)) // network byte order
 	addr := &net.UDPAddr{Port: int(port[0])<<8 | int(port[1])}
 	if name.Family == unix.AF_INET {
 		four := (*unix.RawSockaddrInet4)(unsafe.Pointer(name)).Addr
@@ -161,13 +165,13 @@ func addressOf(name *unix.RawSockaddrInet6) *net.UDPAddr {
 	}
 	sixteen := name.Addr
 	addr.IP = sixteen[:]
-	if name.Scope_id != 0 { // a number needs no look at the interfaces for each packet
+	if name.Scope_id != 0 { // a numeric zone avoids an interface lookup for each packet
 		addr.Zone = strconv.FormatUint(uint64(name.Scope_id), 10)
 	}
 	return addr
 }
 
-// outgoing is what a call of WriteMsgUDP works with.
+// outgoing holds the arguments and results of sendmsg for WriteMsgUDP.
 type outgoing struct {
 	header unix.Msghdr
 	buffer unix.Iovec
@@ -188,7 +192,7 @@ func (s *datagramSocket) WriteMsgUDP(b, control []byte, to *net.UDPAddr) (
 	}
 	setBuffer(&o.header, &o.buffer, b, control)
 	err = s.raw.Write(o.try)
-	o.buffer.Base, o.header.Control = nil, nil // they are the caller's
+	o.buffer.Base, o.header.Control = nil, nil // do not retain the caller's buffers
 	if err != nil {
 		return 0, 0, err
 	}
@@ -198,7 +202,8 @@ func (s *datagramSocket) WriteMsgUDP(b, control []byte, to *net.UDPAddr) (
 	return o.n, len(control), nil
 }
 
-// address reports false for what package net had better find the words or the interface for.
+// address sets the destination. It returns false if the address is invalid or has a named zone. The
+// caller then falls back to package net, which reports the error or looks up the interface.
 func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 	if to == nil {
 		return false
@@ -233,7 +238,7 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 	return true
 }
 
-// send reports false when the socket has no room.
+// send calls sendmsg without blocking. It returns false if the send buffer is full.
 func (o *outgoing) send(fd uintptr) bool {
 	for {
 		n, _, errno := syscall.RawSyscall(unix.SYS_SENDMSG, fd,

@@ -18,24 +18,25 @@ const (
 	maxBackoff = time.Second
 )
 
-// link is one of a client's connections through time: a session, or the attempts to get one.
+// link maintains one of a client's connections. It holds the current session and dials a new one
+// when needed.
 type link struct {
 	c       *Client
 	current atomic.Pointer[session]
 
 	mu       sync.Mutex
-	since    time.Time  // of the current session
-	replaced []*session // perhaps not ended: calls are under way on one that drains
+	since    time.Time  // when the current session was established
+	replaced []*session // earlier sessions that may still be draining calls
 	dialing  bool
 	waiters  int           // callers that need a session
-	changed  chan struct{} // closed and replaced when an attempt ended
-	attempts int           // attempts
-	err      error         // of the last attempt that ended
-	final    bool          // it failed for good: waiting is useless
-	backoff  time.Duration // before the next attempt; of dialLoop while dialing
+	changed  chan struct{} // closed and replaced after each dial attempt
+	attempts int           // number of completed dial attempts
+	err      error         // result of the last completed attempt
+	final    bool          // err is permanent; see isFinal
+	backoff  time.Duration // delay before the next attempt; owned by dialLoop while dialing
 }
 
-// acquire returns a session that takes calls, waiting for one until the call's deadline.
+// acquire returns a session that accepts calls, waiting for one until the deadline.
 func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error) {
 	if s := l.current.Load(); s != nil && !s.retired.Load() {
 		return s, nil
@@ -71,7 +72,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		l.mu.Lock()
 		err, final := l.err, l.final
 		if l.attempts == before {
-			err, final = nil, false // of another time
+			err, final = nil, false // ignore the result of an attempt that predates this call
 		}
 		if over != nil || final {
 			l.mu.Unlock()
@@ -80,7 +81,8 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 	}
 }
 
-// waitError joins the end of a call's patience with why there is no connection.
+// waitError combines the reason that a wait ended (over) with the last dial error (cause). Either
+// may be nil.
 func waitError(over, cause error) error {
 	switch {
 	case over == nil:
@@ -91,7 +93,7 @@ func waitError(over, cause error) error {
 	return fmt.Errorf("%w while connecting: %w", over, cause)
 }
 
-// connect waits for the end of one attempt.
+// connect waits for one dial attempt and returns its error. It returns nil if already connected.
 func (l *link) connect(ctx context.Context) error {
 	l.mu.Lock()
 	if s := l.current.Load(); s != nil && !s.retired.Load() {
@@ -113,8 +115,8 @@ func (l *link) connect(ctx context.Context) error {
 	return l.err
 }
 
-// dialLocked starts the attempts unless they are under way. It leaves the result of the last one:
-// who waited for that may not have seen it yet.
+// dialLocked starts dialLoop unless it is running. It keeps the result of the last attempt, because
+// a waiter may not have read it yet.
 func (l *link) dialLocked() {
 	if l.dialing || l.c.ctx.Err() != nil {
 		return
@@ -127,9 +129,9 @@ func (l *link) dialLocked() {
 	go l.dialLoop()
 }
 
-// dialLoop tries until there is a session, the failure is final, or nobody waits any more. A
-// session that soon ends is no better than an attempt that failed: a server may let clients in and
-// then execute nothing.
+// dialLoop dials until it has a session, the error is permanent, or there are no waiters. A
+// short-lived session does not reset the backoff, because a server may accept connections and then
+// execute nothing.
 func (l *link) dialLoop() {
 	defer l.c.wg.Done()
 	for {
@@ -172,7 +174,7 @@ func (l *link) replaceLocked(s *session) {
 	}
 }
 
-// isFinal tells errors that another attempt would not mend.
+// isFinal reports whether err is permanent, so that another dial attempt would also fail.
 func isFinal(err error) bool {
 	var mismatch *PinMismatchError
 	var unknown *UnknownServerError
@@ -195,7 +197,7 @@ func (l *link) close() {
 	}
 }
 
-// dial makes one attempt.
+// dial makes one connection attempt and counts it.
 func (c *Client) dial() (*session, error) {
 	c.counters.dials.Add(1)
 	s, err := c.tryDial()
@@ -222,7 +224,7 @@ func (c *Client) tryDial() (*session, error) {
 		return nil, fmt.Errorf("open stream: %w", err)
 	}
 	if err := s.greet(c.ctx); err != nil {
-		if !s.retired.Load() { // else it is closed already, and the server told why
+		if !s.retired.Load() { // a retired session is already closed, with the server's reason
 			s.close(ReasonDone, "", err)
 		}
 		return nil, c.dialError(err)
@@ -232,7 +234,7 @@ func (c *Client) tryDial() (*session, error) {
 
 // TLS alerts as QUIC error codes (RFC 9001, 4.8).
 const (
-	alertBadCertificate quic.TransportErrorCode = 0x100 + 42 // what VerifyConnection refuses
+	alertBadCertificate quic.TransportErrorCode = 0x100 + 42 // sent when VerifyConnection fails
 	alertNoProtocol     quic.TransportErrorCode = 0x100 + 120
 )
 

@@ -126,7 +126,7 @@ func (e *SizeError) Error() string {
 	return fmt.Sprintf("request frame of %d bytes exceeds the limit of %d", e.Bytes, e.MaxBytes)
 }
 
-// closeCause turns the error a QUIC connection ended with into ours.
+// closeCause converts the error that ended a QUIC connection into an error of this package.
 func closeCause(err error) error {
 	var app *quic.ApplicationError
 	if errors.As(err, &app) {

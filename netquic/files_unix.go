@@ -10,7 +10,7 @@ import (
 	"syscall"
 )
 
-// ownedByRoot reports whether a file is root's.
+// ownedByRoot reports whether root owns the file.
 func ownedByRoot(info fs.FileInfo) bool {
 	s, ok := info.Sys().(*syscall.Stat_t)
 	return ok && s.Uid == 0
@@ -27,8 +27,8 @@ func isGroupTrusted(info fs.FileInfo) bool {
 	return s.Uid == 0 || slices.Contains(append(groups, os.Getegid()), int(s.Gid))
 }
 
-// lockDir has processes that make files in dir take turns. Where a file system has no locks they
-// do not.
+// lockDir serializes processes that create files in dir. It has no effect on a file system that
+// does not support flock.
 func lockDir(dir string) (unlock func(), err error) {
 	d, err := os.Open(dir)
 	if err != nil {

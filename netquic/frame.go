@@ -5,23 +5,23 @@ import (
 	"fmt"
 )
 
-// Wire constants: never renumbered.
+// Frame kinds. The values are part of the wire format and are never renumbered.
 const (
 	kindRequest  = 1 // client to server
 	kindResponse = 2 // server to client
-	kindMessage  = 3 // peer to peer: no answer
-	kindWelcome  = 4 // peer to the peer that has connected: it has been let in
-	kindProbe    = 5 // peer to peer: to be ignored
+	kindMessage  = 3 // peer to peer; has no response
+	kindWelcome  = 4 // to the peer that dialed: its connection was admitted
+	kindProbe    = 5 // peer to peer; ignored by the receiver
 )
 
-// Status of a response: wire constants, never renumbered.
+// Response statuses. The values are part of the wire format and are never renumbered.
 const (
-	statusOK         = 0 // body: the answer
+	statusOK         = 0 // body: the response
 	statusError      = 1 // body: u32 code, then the message
 	statusOverloaded = 2 // no body; not executed
 	statusDraining   = 3 // no body; not executed
 	statusExpired    = 4 // no body; the deadline had passed on arrival, not executed
-	statusTooLarge   = 5 // no body; executed, but the answer exceeds the frame limit
+	statusTooLarge   = 5 // no body; executed, but the response exceeds the frame limit
 	statusCount      = 6
 )
 
@@ -34,7 +34,7 @@ const (
 	errorBytes    = 4                // u32 code before the message of statusError
 )
 
-// side tells which kind of frame an end accepts.
+// side identifies a receiver by the kind of frame that it accepts.
 type side uint8
 
 const (
@@ -44,12 +44,12 @@ const (
 	dialerSide side = kindWelcome
 )
 
-// accepts tells whether the side accepts frames of this kind.
+// accepts reports whether the side accepts frames of this kind.
 func (s side) accepts(kind byte) bool {
 	return kind == byte(s) || s == peerSide && kind == kindProbe
 }
 
-// headerBytes returns the size of the smallest frame the side accepts.
+// headerBytes returns the size of the smallest frame that the side accepts.
 func (s side) headerBytes() int {
 	switch s {
 	case serverSide:
@@ -63,9 +63,9 @@ func (s side) headerBytes() int {
 // frame is one parsed frame. body points into the read buffer and is valid until it is refilled.
 type frame struct {
 	id     uint64
-	millis uint32 // requests: milliseconds the caller still has
-	status uint8  // responses
-	probe  bool   // whether this is no message
+	millis uint32 // requests only: the remaining timeout in milliseconds
+	status uint8  // responses only
+	probe  bool   // the frame is a probe, not a message
 	body   []byte
 }
 
@@ -79,10 +79,10 @@ func (e *FrameError) Error() string {
 	return fmt.Sprintf("protocol error: %s: %s", e.Reason, e.Detail)
 }
 
-// parseFrame reads the frame at the start of b, as the given side may receive it, and returns the
-// bytes it took. With an incomplete frame it returns n == 0 and need, the size of the whole frame
-// as far as b tells. Length and kind are judged as soon as they are there, before any of the body
-// is waited for. No more than maxBytes are ever asked for.
+// parseFrame parses the frame at the start of b for the receiver s, and returns its size n. If the
+// frame is incomplete, it returns n == 0 and need, the size of the whole frame as far as b reveals
+// it. need never exceeds maxBytes. The length and the kind are validated as soon as they have
+// arrived, without waiting for the body.
 func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error) {
 	head := s.headerBytes()
 	if len(b) < lengthBytes {
@@ -127,7 +127,8 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 	return f, need, need, nil
 }
 
-// checkStatus says what is wrong with a response of this status and body length, or nothing.
+// checkStatus describes why a response with this status and body length is malformed. It returns ""
+// for a valid response.
 func checkStatus(status uint8, bodyBytes int) string {
 	switch {
 	case status >= statusCount:
@@ -149,15 +150,15 @@ func appendRequest(dst []byte, id uint64, millis uint32, body []byte) []byte {
 	return append(dst, body...)
 }
 
-// appendMessage appends a whole frame to a peer.
+// appendMessage appends a complete peer frame.
 func appendMessage(dst []byte, kind byte, body []byte) []byte {
 	dst = binary.LittleEndian.AppendUint32(dst, uint32(messageBytes-lengthBytes+len(body)))
 	dst = append(dst, kind)
 	return append(dst, body...)
 }
 
-// openResponse appends the head of a response whose body is appended next; closeResponse then sets
-// the length.
+// openResponse appends a response header. The caller appends the body and then calls closeResponse
+// to set the length.
 func openResponse(dst []byte, id uint64, status uint8) []byte {
 	dst = append(dst, 0, 0, 0, 0, kindResponse)
 	dst = binary.LittleEndian.AppendUint64(dst, id)

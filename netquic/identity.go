@@ -142,8 +142,8 @@ func parseKey(path string, b []byte) (*ecdsa.PrivateKey, error) {
 	return key, nil
 }
 
-// createKey makes the key of a first start. A certificate without its key is no first start: a new
-// key would silently break every client's pin.
+// createKey creates the key on the first start. It fails if the certificate exists: the key was
+// then lost, and a new key would silently invalidate every client's pin.
 func createKey(path, certPath string) (*ecdsa.PrivateKey, error) {
 	if _, err := os.Stat(certPath); err == nil {
 		cert := filepath.Base(certPath)
@@ -181,8 +181,9 @@ func ensureCert(path string, key *ecdsa.PrivateKey) ([]byte, error) {
 	return leaf.Raw, nil
 }
 
-// selfSign makes the certificate. The key is the identity, so it neither expires in practice nor
-// names a host; no intermediate, so that the handshake's first flight fits three packets.
+// selfSign creates a self-signed certificate. Clients authenticate only the key, so the certificate
+// names no real host and in practice never expires. There is no intermediate certificate, so the
+// first flight of the handshake fits into three packets.
 func selfSign(key *ecdsa.PrivateKey) ([]byte, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120))
 	if err != nil {
@@ -192,7 +193,7 @@ func selfSign(key *ecdsa.PrivateKey) ([]byte, error) {
 		SerialNumber: serial,
 		Subject:      pkix.Name{CommonName: "kvd"},
 		DNSNames:     []string{"kvd"},
-		NotBefore:    time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC), // whatever the clock says
+		NotBefore:    time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC), // independent of the clock
 		NotAfter:     time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
 		KeyUsage:     x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
@@ -230,7 +231,7 @@ func ReadPrivate(path string) ([]byte, error) {
 	return b, nil
 }
 
-// checkPrivateMode fails when others may read a private file.
+// checkPrivateMode returns an error if other users can access a private file.
 func checkPrivateMode(path string, info fs.FileInfo) error {
 	perm := info.Mode().Perm()
 	if !tooOpen(perm, isGroupTrusted(info)) {
@@ -238,7 +239,7 @@ func checkPrivateMode(path string, info fs.FileInfo) error {
 	}
 	right := 0o600
 	if ownedByRoot(info) && os.Geteuid() != 0 {
-		right = 0o640 // for this process to read it
+		right = 0o640 // this process needs group access to read the file
 	}
 	return &IdentityError{path, fmt.Sprintf("mode %#o lets other users access the file; run: "+
 		"chmod %o %s", perm, right, path)}
@@ -252,7 +253,7 @@ func tooOpen(perm fs.FileMode, isGroupTrusted bool) bool {
 	return perm&0o077 != 0
 }
 
-// writeFile makes path hold b, durably and atomically.
+// writeFile replaces the contents of path with b, atomically and durably.
 func writeFile(path string, b []byte, perm fs.FileMode) error {
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, filepath.Base(path)+".tmp*")
@@ -282,8 +283,8 @@ func syncDir(dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// tlsConfig is the server's towards clients. onWrongProtocol is called when a client offers no
-// protocol of ours; the handshake then fails by itself.
+// tlsConfig returns a server's TLS configuration for client connections. It calls onWrongProtocol
+// when a client does not offer Protocol; crypto/tls then fails the handshake.
 func (id *Identity) tlsConfig(onWrongProtocol func()) *tls.Config {
 	conf := id.baseConfig(Protocol)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -295,7 +296,8 @@ func (id *Identity) tlsConfig(onWrongProtocol func()) *tls.Config {
 	return conf
 }
 
-// baseConfig shows at each handshake the certificate of that moment, as a server and as a client.
+// baseConfig returns a TLS configuration for either role. It loads the certificate at each
+// handshake, so a renewal takes effect immediately.
 func (id *Identity) baseConfig(protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,

@@ -36,7 +36,7 @@ type Invitation struct {
 const (
 	invitationMark  = "kvd invitation"
 	invitationNodes = "Nodes:"
-	invitationBytes = 1 << 20 // the largest: thousands of addresses
+	invitationBytes = 1 << 20 // maximum file size, enough for thousands of addresses
 )
 
 // WriteInvitation writes an invitation for the named node to file, with mode 0600. If the node has
@@ -65,7 +65,8 @@ func WriteInvitation(file, dir, name string, addrs []string) error {
 	return writeFile(file, i.encode(), 0o600)
 }
 
-// checkInvitationAddrs refuses what leads to no node from elsewhere, or does not fit the line.
+// checkInvitationAddrs rejects addresses that another machine cannot dial, such as ":7400", and
+// addresses that would break the comma-separated list in the file.
 func checkInvitationAddrs(addrs []string) error {
 	if len(addrs) == 0 {
 		return errors.New("no node address given")
@@ -78,14 +79,15 @@ func checkInvitationAddrs(addrs []string) error {
 	return nil
 }
 
-// invitedFile is a file of a cluster's directory.
+// invitedFile is a file that an invitation adds to a certificate directory.
 type invitedFile struct {
 	name  string
 	perm  fs.FileMode
 	block pem.Block
 }
 
-// files of the node, in the order in which they are written: a certificate comes after its key.
+// files returns the node's files in the order in which to write them. The key precedes its
+// certificate, because a certificate without a key is an error.
 func (i *Invitation) files() []invitedFile {
 	return []invitedFile{
 		{AuthorityCertFile, 0o644, pem.Block{Type: "CERTIFICATE", Bytes: i.authority.cert.Raw}},
@@ -150,7 +152,7 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	if err := checkInvitationAddrs(i.Addrs); err != nil {
 		return fail(err.Error())
 	}
-	var blocks [][]byte // as files has them
+	var blocks [][]byte // in the order of Invitation.files
 	for block, rest := pem.Decode(b); block != nil; block, rest = pem.Decode(rest) {
 		blocks = append(blocks, block.Bytes)
 	}

@@ -85,7 +85,8 @@ func IssueNextNode(dir string) (name string, err error) {
 	}
 }
 
-// nextNode counts keys as well: their certificates may be about to be made, or to be renewed.
+// nextNode returns the next unused name of the form nN. A key without a certificate also reserves
+// its name, because the certificate may be about to be issued or renewed.
 func nextNode(dir string) (string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -93,7 +94,7 @@ func nextNode(dir string) (string, error) {
 	}
 	last := uint64(0)
 	for _, e := range entries {
-		name := strings.ToLower(e.Name()) // some file systems know no difference
+		name := strings.ToLower(e.Name()) // some file systems are case-insensitive
 		ext := filepath.Ext(name)
 		number, ok := strings.CutPrefix(strings.TrimSuffix(name, ext), "n")
 		if n, err := strconv.ParseUint(number, 10, 32); ok && err == nil &&

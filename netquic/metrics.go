@@ -40,7 +40,7 @@ type Metrics struct {
 	Closed map[string]uint64
 }
 
-// Ends of connections that are no Reason of ours.
+// Causes of a closed connection other than a Reason that this side sent.
 const (
 	closedByClient = reasonCount + iota
 	closedIdle

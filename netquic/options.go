@@ -63,12 +63,12 @@ type Options struct {
 	// CallTimeout applies to requests whose context has no deadline. Default 10 s.
 	CallTimeout time.Duration
 
-	socket net.PacketConn // instead of opening one: simulated networks in tests
+	socket net.PacketConn // replaces the UDP socket; tests use it for simulated networks
 }
 
 const (
 	connectionIDBytes = 8
-	maxStreams        = 8 // per connection, for its whole life
+	maxStreams        = 8 // per connection, over its whole lifetime
 	handshakeTimeout  = 5 * time.Second
 
 	// initialPacketBytes is the smallest UDP payload that QUIC allows, so it passes tunnels with an
@@ -101,7 +101,7 @@ func (o Options) withDefaults(idle time.Duration) Options {
 	return o
 }
 
-// quicConfig is what both ends share.
+// quicConfig returns the QUIC settings that all connections share.
 func (o *Options) quicConfig() *quic.Config {
 	return &quic.Config{
 		Versions:                       []quic.Version{quic.Version1},
@@ -117,7 +117,7 @@ func (o *Options) quicConfig() *quic.Config {
 	}
 }
 
-// listenSocket opens the UDP socket of a server, or takes the one given.
+// listenSocket opens the UDP socket of a server, or returns o.socket if that is set.
 func (o *Options) listenSocket(addr string) (net.PacketConn, error) {
 	if o.socket != nil {
 		return o.socket, nil

@@ -10,19 +10,19 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// peerConn is one connection that a peer has opened. What it sends is read and handed on; nothing
-// but the welcome is sent.
+// peerConn is an incoming connection from a peer. It passes the peer's messages to the PeerHandler,
+// and sends nothing except the welcome frame.
 type peerConn struct {
-	// Fixed.
+	// Immutable.
 	p    *Peers
 	qc   *quic.Conn
 	name string
 
-	// Own synchronisation.
-	ended atomic.Int64 // lanes
+	// Safe for concurrent use.
+	ended atomic.Int64 // number of streams that the peer has closed cleanly
 }
 
-// run takes the peer's lanes until the connection ends.
+// run accepts the peer's streams until the connection closes.
 func (c *peerConn) run() {
 	defer c.p.s.wg.Done()
 	var wg sync.WaitGroup
@@ -46,7 +46,7 @@ func (c *peerConn) run() {
 	c.p.removeConn(c)
 }
 
-// welcome tells the peer that it has been let in.
+// welcome notifies the peer that its connection has been admitted.
 func (c *peerConn) welcome() error {
 	stream, err := c.qc.OpenUniStream()
 	if err == nil {
@@ -65,17 +65,17 @@ func (c *peerConn) close(reason Reason, detail string) {
 	c.qc.CloseWithError(quic.ApplicationErrorCode(reason), detail)
 }
 
-// fail closes the connection for bytes that are no frames.
+// fail closes the connection if err is a *FrameError.
 func (c *peerConn) fail(err error) {
 	if fe, ok := errors.AsType[*FrameError](err); ok {
 		c.close(fe.Reason, fe.Detail)
 	}
 }
 
-// readDatagrams takes datagrams, each of which is one whole frame.
+// readDatagrams receives datagrams, each of which must be exactly one frame.
 func (c *peerConn) readDatagrams() {
 	for {
-		b, err := c.qc.ReceiveDatagram(context.Background()) // ends with the connection
+		b, err := c.qc.ReceiveDatagram(context.Background()) // fails when the connection closes
 		if err != nil {
 			return
 		}
@@ -97,7 +97,7 @@ func (c *peerConn) readDatagrams() {
 	}
 }
 
-// peerStream is one long-lived stream of messages. One goroutine uses it.
+// peerStream reads one long-lived stream of peer messages. It is used by a single goroutine.
 type peerStream struct {
 	c     *peerConn
 	in    *frameReader
@@ -127,7 +127,7 @@ func (l *peerStream) read() {
 	}
 }
 
-// deliver gives the handler all whole frames of the read buffer.
+// deliver passes all complete messages in the read buffer to the handler.
 func (l *peerStream) deliver() error {
 	l.batch = l.batch[:0]
 	var f frame
@@ -153,7 +153,8 @@ func (l *peerStream) deliver() error {
 	return err
 }
 
-// end handles the end of the lane. A peer that shuts down ends both, and has then been read whole.
+// end handles the end of the stream. A peer that shuts down closes both of its streams. Once both
+// have been read to the end, no message is outstanding and the connection is closed.
 func (l *peerStream) end(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):

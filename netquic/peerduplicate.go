@@ -16,27 +16,27 @@ type TwinHandler interface {
 	PeerTwins(name string, addrs []string)
 }
 
-// duplicateDetector notices by the connections that are replaced when two nodes take turns. A node that is
-// started anew or moves replaces its own once.
+// duplicateDetector detects two nodes with the same name, which repeatedly replace each other's
+// connections. A node that restarts or changes its address replaces its connection only once.
 type duplicateDetector struct {
 	mu   sync.Mutex
 	last map[string]replacement // by name
 }
 
-// replacement is how a connection ended: by another one of the same name. Addresses are empty for this
-// node's own connections, which only another process can replace.
+// replacement records that a connection was replaced by another with the same node name. The
+// addresses are empty for this node's outgoing connections, which only another process can replace.
 type replacement struct {
 	old, new string
 	at       time.Time
-	count    int // in a row
+	count    int // consecutive alternations between the two addresses
 }
 
 const (
 	minAlternations   = 3
-	maxAlternationGap = 10 * time.Second // more than a node waits before it connects again
+	maxAlternationGap = 10 * time.Second // longer than the dial backoff of a node
 )
 
-// observe notes that a connection was replaced and reports whether two nodes take turns.
+// observe records a replacement and reports whether two nodes are alternating under name.
 func (t *duplicateDetector) observe(name string, r replacement) bool {
 	if r.old == r.new && r.new != "" {
 		return false
@@ -61,7 +61,8 @@ func (t *duplicateDetector) forget(name string) {
 	t.mu.Unlock()
 }
 
-// replacedBy is told that a connection of a peer was still in use when another one came.
+// replacedBy is called when next replaces c while c is still registered. It notifies the
+// TwinHandler if that reveals a duplicate name.
 func (c *peerConn) replacedBy(next *peerConn) {
 	old, addr := c.qc.RemoteAddr().String(), next.qc.RemoteAddr().String()
 	h, ok := c.p.h.(TwinHandler)
@@ -70,7 +71,8 @@ func (c *peerConn) replacedBy(next *peerConn) {
 	}
 }
 
-// linkEnded looks whether a connection of this node was ended by another process of its name.
+// linkEnded checks whether an outgoing connection was replaced by another process with this node's
+// name, and notifies the TwinHandler if that keeps happening.
 func (p *Peers) linkEnded(err error) {
 	ce, ok := errors.AsType[*CloseError](err)
 	if !ok || !ce.Remote || ce.Reason != ReasonReplaced {

@@ -57,7 +57,7 @@ func claimIn(serverName string) []byte {
 	return claim
 }
 
-// rejection asks the gate about an incoming connection. It returns "" if that is admitted.
+// rejection returns the PeerGate's reason for rejecting an incoming connection, or "" to admit it.
 func (p *Peers) rejection(name string, qc *quic.Conn) string {
 	gate, ok := p.h.(PeerGate)
 	if !ok {
@@ -73,14 +73,15 @@ func (p *Peers) rejection(name string, qc *quic.Conn) string {
 	return gate.AdmitPeer(name, addr, rival, claimIn(qc.ConnectionState().TLS.ServerName))
 }
 
-// watchesNonMember reports whether a caller whose certificate failed with err may go on.
+// watchesNonMember reports whether the handshake may continue although verification failed with
+// err. See PeerGate.WatchesStrangers.
 func (p *Peers) watchesNonMember(err error) bool {
 	fault, ok := errors.AsType[*CertError](err)
 	gate, isGate := p.h.(PeerGate)
 	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()
 }
 
-// reportRejection tells the gate if a failed attempt to connect was rejected by the peer's gate.
+// reportRejection calls PeerRejected if a dial failed because the remote PeerGate rejected it.
 func (p *Peers) reportRejection(name string, err error) {
 	closed, ok := errors.AsType[*CloseError](err)
 	gate, isGate := p.h.(PeerGate)

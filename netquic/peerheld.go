@@ -5,17 +5,17 @@ import (
 	"time"
 )
 
-// maxHoldTime is how long a message waits for a connection. Attempts to get one follow each other
-// within maxPeerBackoff, and at once when the peer itself has connected.
+// maxHoldTime is how long a held message waits for a connection. Dial attempts are about
+// maxPeerBackoff apart at most, and one starts immediately when the peer connects to this node.
 const maxHoldTime = maxPeerBackoff
 
-// heldQueue are messages for a peer that has a connection to this node while there is none to it: it was
-// faster with connecting, or one of the two has broken. What is sent then are answers to what it
-// asks, for which it would wait in vain.
+// heldQueue buffers messages for a peer that has an incoming connection but no outgoing one,
+// because the peer connected first or the outgoing connection broke. Such messages are typically
+// responses to the peer's requests, which would time out if they were dropped.
 type heldQueue struct {
 	messages []heldMessage
 	bytes    int
-	since    time.Time // of the first
+	since    time.Time // when the first message was added
 }
 
 type heldMessage struct {
@@ -23,8 +23,9 @@ type heldMessage struct {
 	msg   []byte
 }
 
-// hold keeps a copy of a message until there is a connection, if the peer has one to this node and
-// there is room. Repair is not kept: whoever lacks it asks again.
+// hold buffers a copy of msg until the outgoing connection opens. It returns false if the peer has
+// no incoming connection or the buffer is full. Bulk messages are not held, because a node that
+// misses repair data requests it again.
 func (pr *peer) hold(class Class, msg []byte) bool {
 	if class == Bulk || !pr.p.connectedFrom(pr.name) {
 		return false
@@ -34,7 +35,7 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 	if pr.ctx.Err() != nil {
 		return false
 	}
-	if l := pr.current.Load(); l != nil { // it has just come
+	if l := pr.current.Load(); l != nil { // the connection has just opened
 		return l.send(class, msg)
 	}
 	h := &pr.held
@@ -50,7 +51,7 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 	return true
 }
 
-// open has messages sent on l from now on, first those that were held.
+// open sends the held messages on l and makes l the current connection.
 func (pr *peer) open(l *peerLink) {
 	pr.mu.Lock()
 	defer pr.mu.Unlock()
@@ -63,7 +64,7 @@ func (pr *peer) open(l *peerLink) {
 	pr.current.Store(l)
 }
 
-// dropHeld is called when there will be no connection any more.
+// dropHeld discards the held messages of a peer that has been stopped.
 func (pr *peer) dropHeld() {
 	pr.mu.Lock()
 	pr.p.counters.lost.Add(uint64(len(pr.held.messages)))

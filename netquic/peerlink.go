@@ -16,26 +16,26 @@ import (
 const (
 	minPeerBackoff       = 50 * time.Millisecond
 	maxPeerBackoff       = 2 * time.Second
-	peerHandshakeTimeout = 2 * time.Second // without a packet
-	peerWelcomeTimeout   = 5 * time.Second // from the handshake on
+	peerHandshakeTimeout = 2 * time.Second // idle timeout during the handshake
+	peerWelcomeTimeout   = 5 * time.Second // measured from the end of the handshake
 )
 
-// peer is the way to one other node: a connection, or the attempts to get one.
+// peer maintains the outgoing connection to one other node, and redials when it closes.
 type peer struct {
-	// Fixed.
+	// Immutable.
 	p          *Peers
 	name, addr string
-	ctx        context.Context // ends when it is given up; its cause is a *CloseError
+	ctx        context.Context // canceled with a *CloseError when the peer is stopped
 	end        context.CancelCauseFunc
-	after      <-chan struct{} // closed when whoever had the name before has ended; or nil
-	done       chan struct{}   // closed when this one has
+	after      <-chan struct{} // done channel of the previous peer with this name, or nil
+	done       chan struct{}   // closed when run has finished
 
-	// Own synchronisation.
+	// Safe for concurrent use.
 	current atomic.Pointer[peerLink]
-	woken   chan struct{} // cuts a pause between attempts short
+	woken   chan struct{} // interrupts the backoff between attempts
 
 	mu    sync.Mutex
-	since time.Time // of the present state
+	since time.Time // time of the last state change
 	err   error     // of the last attempt or connection
 	held  heldQueue
 }
@@ -54,8 +54,9 @@ func (pr *peer) wake() {
 	}
 }
 
-// run connects again and again until the peer is given up. A connection that soon ends is no better
-// than an attempt that failed: two nodes with one name, say, which replace each other.
+// run dials and serves connections until the peer is stopped. A short-lived connection does not
+// reset the backoff. Otherwise two nodes with the same name, for example, would replace each
+// other's connections in a tight loop.
 func (pr *peer) run() {
 	defer pr.p.s.wg.Done()
 	defer pr.p.ended(pr)
@@ -98,12 +99,12 @@ func (pr *peer) note(err error) {
 	pr.mu.Unlock()
 }
 
-// use sends on a connection until it ends, and returns why it did.
+// use sends messages on l until the connection closes, and returns the cause.
 func (pr *peer) use(l *peerLink) error {
 	pr.note(nil)
 	pr.p.refusals.forget(pr.name)
 	select {
-	case <-pr.woken: // by a connection that came before this one
+	case <-pr.woken: // discard a wake-up that predates this connection
 	default:
 	}
 	pr.open(l)
@@ -120,9 +121,9 @@ func (pr *peer) use(l *peerLink) error {
 	return err
 }
 
-// dial makes one attempt. The handshake alone does not tell whether the peer lets this node in: in
-// TLS 1.3 the one who dials has finished before the other end has seen its certificate. The welcome
-// does.
+// dial makes one connection attempt. A completed handshake does not prove that the peer admits this
+// node, because a TLS 1.3 client finishes before the server has seen its certificate. dial
+// therefore also waits for the welcome frame.
 func (pr *peer) dial() (*peerLink, error) {
 	s := pr.p.s
 	conf := s.o.quicConfig()
@@ -150,7 +151,7 @@ func (pr *peer) dial() (*peerLink, error) {
 func (pr *peer) tlsConfig() *tls.Config {
 	conf := pr.p.s.o.Identity.baseConfig(PeerProtocol)
 	conf.ServerName = pr.p.serverName()
-	conf.InsecureSkipVerify = true // no host names: the next lines decide
+	conf.InsecureSkipVerify = true // VerifyConnection checks the node name instead of a host name
 	conf.VerifyConnection = pr.p.s.counted(func(cs tls.ConnectionState) error {
 		return pr.p.s.o.Cluster.authority.verifyNodeOf(cs, []string{pr.name}, CertWrongName)
 	})
@@ -168,7 +169,7 @@ func (pr *peer) dialError(err error) error {
 	return fmt.Errorf("connect to peer %s at %s: %w", pr.name, pr.addr, closeCause(err))
 }
 
-// readWelcome waits for the peer's word that it has let this node in.
+// readWelcome waits for the welcome frame, which confirms that the peer has admitted this node.
 func readWelcome(ctx context.Context, qc *quic.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, peerWelcomeTimeout)
 	defer cancel()
@@ -194,7 +195,7 @@ type peerLink struct {
 	qc      *quic.Conn
 	streams [peerStreams]*groupWriter
 	budget  [peerStreams]int
-	gossip  chan []byte // nil: the peer takes no datagrams
+	gossip  chan []byte // nil if the peer does not support datagrams
 }
 
 func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
@@ -217,13 +218,15 @@ func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
 	return l, nil
 }
 
-// probeBytes, with the heads of frame and packet, exceed the 42 bytes of a stateless reset.
+// probeBytes is the size of a probe's body. With the frame and packet headers, the packet exceeds
+// the 42 bytes of a stateless reset, so the receiver can respond with one.
 const probeBytes = 32
 
-// bulkUrgency of RFC 9218: larger is later; other streams have 3.
+// bulkUrgency is the RFC 9218 urgency of the Bulk stream. Larger values are sent later, and other
+// streams have 3.
 const bulkUrgency = 5
 
-// countedStream counts the bytes that QUIC has taken.
+// countedStream counts the bytes written to a QUIC stream.
 type countedStream struct {
 	*quic.Stream
 	bytes *atomic.Uint64
@@ -242,7 +245,7 @@ func (l *peerLink) close(reason Reason, detail string) {
 	l.qc.CloseWithError(quic.ApplicationErrorCode(reason), detail)
 }
 
-// send queues a message, or tells that there is no room.
+// send queues a message. It returns false if the queue is full or closed.
 func (l *peerLink) send(class Class, msg []byte) bool {
 	switch {
 	case class == Bulk:
@@ -258,23 +261,23 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 	}
 }
 
-// probe lets a peer that does not know this connection disown it: one that was killed and started
-// again. The pings of QUIC do not: it answers no packet as small as these, 29 bytes, with a reset,
-// so that an idle connection to the process that was lived on for the idle timeout of 5 s, and the
-// first message on it was lost. Behind other messages there is no need for it.
+// probe provokes a stateless reset from a peer that was killed and restarted, and therefore does
+// not know this connection. QUIC pings (29 bytes) are too small to provoke one. Without a probe, an
+// idle connection to the old process would survive until the idle timeout (5 s by default), and the
+// first message on it would be lost. No probe is needed if other messages are queued.
 func (l *peerLink) probe() {
-	const budget = 0 // goes into an empty lane only
+	const budget = 0 // queue the probe only if the stream's queue is empty
 	l.streams[Request].tryMessage(kindProbe, make([]byte, probeBytes), budget)
 }
 
-// run sends until the connection ends, and returns why.
+// run writes queued messages until the connection closes, and returns the cause.
 func (l *peerLink) run() error {
 	var wg sync.WaitGroup
 	for _, w := range l.streams {
 		wg.Go(func() {
 			if err := w.run(); err != nil {
 				w.stall.Stop()
-				l.close(ReasonDone, "") // unless it was the connection that ended
+				l.close(ReasonDone, "") // no effect if the connection is already closed
 			}
 		})
 	}
@@ -292,8 +295,8 @@ func (l *peerLink) run() error {
 	return closeCause(context.Cause(l.qc.Context()))
 }
 
-// sendGossip sends datagrams from a goroutine of its own, because QUIC makes the sender wait when
-// many are queued. What turns out not to fit goes to lane 0.
+// sendGossip sends datagrams. It runs on its own goroutine, because SendDatagram blocks when many
+// are queued. A message that is too large for a datagram goes to stream 0.
 func (l *peerLink) sendGossip() {
 	for {
 		select {
@@ -313,8 +316,8 @@ func (l *peerLink) sendGossip() {
 	}
 }
 
-// endStreams ends both lanes once what is queued on them is written. The peer, having read it, closes
-// the connection.
+// endStreams closes both streams after their queued messages have been written. The peer closes the
+// connection when it has read them.
 func (l *peerLink) endStreams() {
 	for _, w := range l.streams {
 		w.close()

@@ -8,7 +8,7 @@ import (
 	"strconv"
 )
 
-// peerList says who the peers are. Immutable, so that Send can look into it without a lock.
+// peerList is the set of peers. It is immutable, so Send can read it without a lock.
 type peerList struct {
 	names  []string // sorted
 	byName map[string]*peer
@@ -40,7 +40,7 @@ func (p *Peers) Update(peers map[string]string) error {
 	return nil
 }
 
-// check tells what is wrong with a list of peers.
+// check validates the names and addresses of peers.
 func (p *Peers) check(peers map[string]string) error {
 	for name, addr := range peers {
 		if err := CheckName(name); err != nil {
@@ -56,7 +56,7 @@ func (p *Peers) check(peers map[string]string) error {
 	return nil
 }
 
-// checkAddr refuses what can be nobody's address, whatever the resolver knows.
+// checkAddr rejects a syntactically invalid address. It does not resolve names.
 func checkAddr(addr string) error {
 	_, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -68,9 +68,9 @@ func checkAddr(addr string) error {
 	return nil
 }
 
-// changeLocked exchanges the list, and returns the connections of those who are not in it any more,
-// for the caller to close. The server's mu is held: so accept lets nobody in meanwhile, and
-// Shutdown waits for all who are connected to from now on.
+// changeLocked replaces the peer list and returns the incoming connections of removed peers, which
+// the caller must close. Server.mu must be held, so that accept admits no connection during the
+// change and Shutdown waits for the goroutines of all new peers.
 func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 	old := p.list.Load().byName
 	next := &peerList{slices.Sorted(maps.Keys(addrs)), make(map[string]*peer, len(addrs))}
@@ -108,8 +108,8 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 	return removed
 }
 
-// endLocked gives a peer up. The next one of its name begins when it has ended, so that PeerUp and
-// PeerDown alternate.
+// endLocked stops a peer. A later peer with the same name starts only after this one has finished,
+// so that PeerUp and PeerDown alternate.
 func (p *Peers) endLocked(pr *peer, why *CloseError) {
 	p.ending[pr.name] = pr.done
 	pr.end(why)
@@ -117,12 +117,12 @@ func (p *Peers) endLocked(pr *peer, why *CloseError) {
 	p.duplicates.forget(pr.name)
 }
 
-// ended is called when nothing of a peer that was given up is under way any more.
+// ended is called when a stopped peer has finished all its work.
 func (p *Peers) ended(pr *peer) {
 	close(pr.done)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.ending[pr.name] == pr.done { // and not another one's that had the name after it
+	if p.ending[pr.name] == pr.done { // the entry may belong to a later peer with the same name
 		delete(p.ending, pr.name)
 	}
 }

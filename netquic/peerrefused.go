@@ -7,8 +7,9 @@ import (
 	"sync"
 )
 
-// refusals are those that the handler has been told of: whoever is refused dials again and again.
-// Names come from certificates of the authority or from the peers, so there are not many.
+// refusals records the rejections that have been reported to the handler, to suppress duplicates
+// when a rejected node keeps redialing. The set stays small, because names come only from
+// certificates that the CA has signed and from the peer list.
 type refusals struct {
 	mu       sync.Mutex
 	reported map[refusal]struct{}
@@ -17,11 +18,11 @@ type refusals struct {
 type refusal struct {
 	name   string
 	byPeer bool
-	noHost bool      // nobody knows its host
-	fault  CertFault // of neither
+	noHost bool      // the peer's host name could not be resolved
+	fault  CertFault // used if neither byPeer nor noHost is set
 }
 
-// first notes a refusal and reports whether it was not told yet.
+// first records x and reports whether it is new.
 func (r *refusals) first(x refusal) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -35,7 +36,7 @@ func (r *refusals) first(x refusal) bool {
 	return true
 }
 
-// forget has the next refusal of a peer told again.
+// forget clears the records of a peer, so that its next rejection is reported again.
 func (r *refusals) forget(name string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -46,7 +47,7 @@ func (r *refusals) forget(name string) {
 	}
 }
 
-// refuse tells the handler of a certificate that this node has refused.
+// refuse notifies the handler that this node has rejected a certificate, if err is a *CertError.
 func (p *Peers) refuse(name string, err error) {
 	fault, ok := errors.AsType[*CertError](err)
 	if ok && p.refusals.first(refusal{name: name, fault: fault.Fault}) {
@@ -54,12 +55,12 @@ func (p *Peers) refuse(name string, err error) {
 	}
 }
 
-// refuseCaller tells of one who has called.
+// refuseCaller is like refuse for an incoming connection.
 func (p *Peers) refuseCaller(cs tls.ConnectionState, err error) {
 	name := ""
 	fault, ok := errors.AsType[*CertError](err)
 	if ok && (fault.Fault == CertExpired || fault.Fault == CertUnknownName) {
-		// The authority has signed the name; with other faults it could be made up.
+		// The CA has signed this name. With any other fault, the name could be forged.
 		_, name, _ = memberOf(cs.PeerCertificates[0])
 	}
 	p.refuse(name, err)
@@ -73,8 +74,8 @@ type HostWatcher interface {
 	PeerHostUnknown(name string, err error)
 }
 
-// dialFailed tells of an attempt to connect to a peer that one of the two has refused, or for which
-// there was no address.
+// dialFailed notifies the handler if a dial failed because either side rejected the other or the
+// host name could not be resolved.
 func (p *Peers) dialFailed(name string, err error) {
 	p.reportRejection(name, err)
 	if _, unknown := errors.AsType[*net.DNSError](err); unknown {

@@ -60,7 +60,7 @@ type PeerOptions struct {
 
 const (
 	peerStreams        = 2
-	connectionsPerPeer = 4 // one each way, their successors, and attempts under way
+	connectionsPerPeer = 4 // one in each direction, plus replacements and attempts in progress
 	gossipQueue        = 64
 	gossipBytes        = 1200 // the largest message that is tried as a datagram
 )
@@ -69,22 +69,22 @@ const (
 // nor resent, and may be lost when a connection closes. Peers connects to each node at the start
 // and reconnects whenever a connection breaks. It is safe for concurrent use.
 type Peers struct {
-	// Fixed after StartPeers.
+	// Immutable after StartPeers.
 	s      *Server
 	o      PeerOptions
 	h      PeerHandler
-	ctx    context.Context // ends with close; its cause is a *CloseError
+	ctx    context.Context // canceled by close with a *CloseError
 	cancel context.CancelCauseFunc
 
-	// Own synchronisation.
-	list       atomic.Pointer[peerList] // changed under the server's mu
+	// Safe for concurrent use.
+	list       atomic.Pointer[peerList] // written under Server.mu
 	counters   peerCounters
 	refusals   refusals
 	duplicates duplicateDetector
 
-	mu       sync.Mutex                 // taken after the server's
+	mu       sync.Mutex                 // lock order: Server.mu, then mu
 	incoming map[string]*peerConn       // the newest connection of each peer
-	ending   map[string]<-chan struct{} // peers that were given up, each until it is closed
+	ending   map[string]<-chan struct{} // done channels of stopped peers that have not finished
 }
 
 // StartPeers starts exchanging messages with the other nodes of the cluster, until Shutdown.
@@ -140,7 +140,7 @@ func (p *Peers) Send(to string, class Class, msg []byte) bool {
 	return sent
 }
 
-// accept takes a connection of a peer, whose certificate the handshake has checked.
+// accept registers an incoming peer connection whose certificate the handshake has verified.
 func (p *Peers) accept(qc *quic.Conn) {
 	_, name, _ := memberOf(qc.ConnectionState().TLS.PeerCertificates[0])
 	c := &peerConn{p: p, qc: qc, name: name}
@@ -155,13 +155,14 @@ func (p *Peers) accept(qc *quic.Conn) {
 		c.close(ReasonShutdown, "")
 		return
 	}
-	if pr == nil { // a stranger, or removed since the handshake
+	if pr == nil { // a non-member, or removed since the handshake
 		p.s.mu.Unlock()
 		c.close(ReasonRemoved, "")
 		return
 	}
 	p.s.wg.Add(1)
-	p.mu.Lock() // before close can end ctx, or Update the peer: they then look for whom to close
+	// Register c while Server.mu is held. If close or Update runs later, it finds c and closes it.
+	p.mu.Lock()
 	old := p.incoming[name]
 	p.incoming[name] = c
 	p.mu.Unlock()
@@ -171,9 +172,9 @@ func (p *Peers) accept(qc *quic.Conn) {
 		old.close(ReasonReplaced, "")
 	}
 	if l := pr.current.Load(); l != nil {
-		l.probe() // it may be another process than the one this link leads to
+		l.probe() // the peer may have restarted since l was opened
 	}
-	pr.wake() // it is there: no need to wait with connecting to it
+	pr.wake() // the peer is up, so skip the dial backoff
 	go c.run()
 }
 
@@ -185,8 +186,8 @@ func (p *Peers) removeConn(c *peerConn) {
 	p.mu.Unlock()
 }
 
-// close ends all connections, those to peers after what is queued on them has been sent, for which
-// there is until ctx ends and lingerTimeout at most. Shutdown waits for their goroutines.
+// close closes all peer connections. It first waits for queued messages to be sent, until ctx is
+// done or lingerTimeout has passed. Shutdown waits for the goroutines of the connections.
 func (p *Peers) close(ctx context.Context) {
 	linger, cancel := context.WithTimeout(ctx, lingerTimeout)
 	defer cancel()
@@ -203,7 +204,7 @@ func (p *Peers) close(ctx context.Context) {
 		case <-linger.Done():
 		}
 	}
-	p.s.mu.Lock() // accept adds no more to wg
+	p.s.mu.Lock() // after this, accept no longer adds to Server.wg
 	p.cancel(&CloseError{Reason: ReasonShutdown})
 	p.s.mu.Unlock()
 	p.mu.Lock()

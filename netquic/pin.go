@@ -72,9 +72,9 @@ func (e *PinMismatchError) Error() string {
 	return s + "; if the node was reinstalled, run:\n" + trustCommand(e.Addr, e.Got, e.File)
 }
 
-// trustCommand is the line to paste that makes p the pin of addr.
+// trustCommand returns the shell command that records p as the pin of addr.
 func trustCommand(addr string, p Pin, file string) string {
-	if strings.ContainsAny(file, " \t'\"\\$`&;|<>()*?[]{}#~!") { // words and signs of a shell
+	if strings.ContainsAny(file, " \t'\"\\$`&;|<>()*?[]{}#~!") { // needs shell quoting
 		file = "'" + strings.ReplaceAll(file, "'", `'\''`) + "'"
 	}
 	return fmt.Sprintf("  kvd trust %s %s --known-nodes %s", addr, p, file)
@@ -92,15 +92,15 @@ func (e *UnknownServerError) Error() string {
 		"the same key, run:\n%s", e.Addr, e.Pin, trustCommand(e.Addr, e.Pin, e.File))
 }
 
-// verifier decides whether a server is the one meant. Immutable.
+// verifier authenticates a server by pin, by CA or by the known servers file. It is immutable.
 type verifier struct {
-	addr      string     // as the caller named it: the key of the known servers file
-	pin       Pin        // zero: ask the authority
-	authority *Authority // nil: look into file
+	addr      string     // as passed to NewClient; the lookup key in file
+	pin       Pin        // if zero, authority is used
+	authority *Authority // if nil, file is used
 	file      string
 }
 
-// knownServers serialises changes of known servers files by this process.
+// knownServers serializes this process's updates of known servers files.
 var knownServers sync.Mutex
 
 // verify runs for every handshake, resumed ones included.
@@ -131,7 +131,8 @@ func (v *verifier) verify(cs tls.ConnectionState) error {
 	return nil
 }
 
-// remember adds a server to the file, after a handshake in which it proved to hold its key.
+// remember adds a server to the known servers file. It must be called after the handshake, which
+// proves that the server has the private key.
 func (v *verifier) remember(cs tls.ConnectionState) error {
 	if v.pin != (Pin{}) || v.authority != nil {
 		return nil
@@ -143,7 +144,7 @@ func (v *verifier) remember(cs tls.ConnectionState) error {
 	switch {
 	case err != nil:
 		return err
-	case known && want != got: // another process has learned it since verify looked
+	case known && want != got: // another process has added an entry since verify ran
 		return &PinMismatchError{Addr: v.addr, Want: want, Got: got, File: v.file}
 	case known:
 		return nil

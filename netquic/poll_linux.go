@@ -12,29 +12,29 @@ import (
 	"kvd/lsm/procs"
 )
 
-// pollingSocket looks for the next packet again and again while that is expected soon, and does not
-// go to sleep for it. A thread that sleeps has to be woken, a processor without a thread too, which
-// takes 40 to 60 us on a virtual machine: of the 150 us that a GET of one caller took, 110 were
-// that. It reads for one goroutine, of quic-go.
+// pollingSocket busy-polls for the next packet instead of sleeping, if that packet is expected
+// soon. Waking a sleeping thread and an idle CPU takes 40 to 60 us on a virtual machine, and
+// accounted for 110 of the 150 us of a single caller's GET. Only quic-go's receive goroutine reads
+// from the socket.
 //
-// While goroutines are ready only the runtime's monitor looks at the other sockets of a process,
-// every 10 ms at the latest. A node has the one for all requests, and others for metrics, which
-// were answered 0.5 ms later in the worst of 20 cases. A program with several clients has them
-// wait for each other at most so long.
+// Polling delays the other sockets of the process: while goroutines are runnable, only the
+// runtime's monitor thread checks them, at least every 10 ms. A node uses this socket for all
+// requests. Its metrics endpoint responded 0.5 ms later in the worst of 20 trials. Several clients
+// in one program delay each other by at most that interval.
 //
-// It does so where [procs.Idle] says that the process has a processor to spare, and gives way: to
-// goroutines at each look, and to other threads that want the processor.
+// The socket polls only if [procs.Idle] reports a spare CPU. It yields to other goroutines after
+// each attempt, and stops polling when another thread needs the CPU.
 type pollingSocket struct {
 	*datagramSocket
-	tryReceive func(fd uintptr) bool // for what is ready, true in any case
+	tryReceive func(fd uintptr) bool // one non-blocking read; always returns true
 	expected   waitEstimate
 	backoff    pollBackoff
 }
 
-// contendedYield is how long giving the processor to another thread takes when there was one.
+// contendedYield is the duration above which sched_yield is assumed to have run another thread.
 const contendedYield = 10 * time.Microsecond
 
-// polling makes a socket a pollingSocket.
+// polling wraps c in a pollingSocket. It returns c itself if that fails.
 func polling(c *net.UDPConn) net.PacketConn {
 	d, err := newDatagramSocket(c)
 	if err != nil {
@@ -45,7 +45,7 @@ func polling(c *net.UDPConn) net.PacketConn {
 	return s
 }
 
-// ReadBatch is what quic-go reads by.
+// ReadBatch reads a batch of packets. quic-go uses it in place of ReadFrom.
 func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	start := time.Now()
 	s.in.prepare(ms, flags)
@@ -61,17 +61,18 @@ func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	return n, err
 }
 
-// poll returns when there is something to read or nothing is to be expected any more, or because
-// another thread wanted the processor.
+// poll spins until a read has a result, maxPoll has passed, or another thread needs the CPU. It
+// returns true in the last case.
 func (s *pollingSocket) poll(start time.Time) (crowded bool) {
 	for now := start; now.Sub(start) < maxPoll && !crowded; {
-		// Read minds the deadline, by which quic-go ends reading while packets come.
+		// raw.Read honors the read deadline, which quic-go sets to stop reading even while packets
+		// keep arriving.
 		if s.raw.Read(s.tryReceive) != nil || s.in.ready {
 			break
 		}
 		runtime.Gosched()
 		before := time.Now()
-		// As the others are done, see datagramSocket.
+		// A raw system call, for the reason given at datagramSocket.
 		_, _, _ = syscall.RawSyscall(syscall.SYS_SCHED_YIELD, 0, 0, 0)
 		now = time.Now()
 		crowded = now.Sub(before) > contendedYield
@@ -80,18 +81,18 @@ func (s *pollingSocket) poll(start time.Time) (crowded bool) {
 	return crowded
 }
 
-// pollTimes are those of all polls of the process, one at a time, for there is one processor: a client
-// of a cluster polls a socket for each node.
+// pollTimes is shared by all sockets of the process; a cluster client polls one socket per node.
+// Their polling iterations do not overlap, because the process polls with a single processor.
 var pollTimes pollClock
 
-// pollClock tells procs of the time from each turn to the next.
-type pollClock struct{ last atomic.Int64 } // since pollEpoch
+// pollClock reports the time between consecutive polling iterations to [procs.Polled].
+type pollClock struct{ last atomic.Int64 } // nanoseconds since pollEpoch
 
 var pollEpoch = time.Now()
 
 func (c *pollClock) tick(now time.Time) {
 	at := now.Sub(pollEpoch)
-	// Within more than that goroutines or threads had something to do.
+	// A longer interval means that other goroutines or threads did real work.
 	if d := at - time.Duration(c.last.Swap(int64(at))); d > 0 && d < contendedYield/2 {
 		procs.Polled(d)
 	}

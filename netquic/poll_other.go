@@ -4,5 +4,5 @@ package netquic
 
 import "net"
 
-// polling leaves a socket as it is: [procs.Follow] is there on Linux only.
+// polling returns c unchanged, because polling depends on [procs.Follow], which needs Linux.
 func polling(c *net.UDPConn) net.PacketConn { return c }

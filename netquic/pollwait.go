@@ -2,31 +2,32 @@ package netquic
 
 import "time"
 
-// maxPoll is how long a wait for a packet may be polled for. A durable write of one caller keeps
-// the packets of both ends apart by 200 to 400 us. With 200 us here PUTs by one and 16 callers were
-// 2.4 and 34 thousand a second, with 500 4.2 and 49, without 2.1 and 31. (Seastar polls for 200 us
-// before it sleeps.)
+// maxPoll is the longest time to busy-poll for a packet. With one caller making durable writes,
+// packets arrive 200 to 400 us apart. Throughput with 1 and 16 callers, in thousands of PUTs per
+// second, was 2.1 and 31 without polling, 2.4 and 34 with 200 us (Seastar's value), and 4.2 and 49
+// with 500 us.
 const maxPoll = 500 * time.Microsecond
 
-// waitEstimate is how long the wait for the next packet is likely to be: the mean of the last few.
+// waitEstimate predicts the wait for the next packet, as a moving average of recent waits.
 type waitEstimate time.Duration
 
-// maxWaitSample bounds what one wait counts for: one long wait says little of the next.
+// maxWaitSample caps each sample, because one long wait says little about the next.
 const maxWaitSample = 4 * maxPoll
 
-// initialWaitEstimate is what is expected before there was a packet.
+// initialWaitEstimate applies before the first packet, and is too long to enable polling.
 const initialWaitEstimate = waitEstimate(maxWaitSample)
 
 func (e *waitEstimate) observe(d time.Duration) {
 	*e += (waitEstimate(min(d, maxWaitSample)) - *e) / 8
 }
 
-// soon reports whether it is likely to be short enough.
+// soon reports whether the next packet is expected within maxPoll.
 func (e waitEstimate) soon() bool { return time.Duration(e) < maxPoll }
 
-// pollBackoff is how many waits are not polled for because other threads wanted the processor: more each
-// time that a poll finds it so, up to maxSkippedPolls, and half as many when one does not. Where nobody
-// sleeps, waking is cheap: three nodes and a client on two processors lost 4 to 10 % by polling on.
+// pollBackoff suspends polling while other threads compete for the CPU. The number of waits to skip
+// doubles, up to maxSkippedPolls, after each poll that detects contention, and halves after each
+// poll that does not. Wake-ups are cheap on a busy CPU: without this backoff, three nodes and a
+// client on two CPUs lost 4 to 10% of their throughput.
 type pollBackoff struct{ last, left int }
 
 const maxSkippedPolls = 63
@@ -38,7 +39,7 @@ func (c *pollBackoff) increase() {
 
 func (c *pollBackoff) decrease() { c.last /= 2 }
 
-// skip reports whether the next wait is one of them.
+// skip reports whether the next wait should not poll, and counts that wait.
 func (c *pollBackoff) skip() bool {
 	if c.left == 0 {
 		return false

@@ -6,15 +6,15 @@ import (
 )
 
 const (
-	readBufferBytes   = 64 << 10  // what one read of a busy lane takes
-	firstBufferBytes  = 8 << 10   // what an idle lane holds
-	retainBufferBytes = 256 << 10 // a buffer grown beyond this for a large frame is given back
+	readBufferBytes   = 64 << 10  // buffer size of a busy stream
+	firstBufferBytes  = 8 << 10   // initial buffer size, which an idle stream keeps
+	retainBufferBytes = 256 << 10 // larger buffers are released after use
 )
 
-// frameReader cuts a lane into frames. One goroutine uses it.
+// frameReader splits a stream into frames. It is used by a single goroutine.
 //
-// Invariant: the buffer is never larger than twice the bytes that have arrived of the frame being
-// read, or readBufferBytes: a length field reserves nothing.
+// Invariant: the buffer grows beyond readBufferBytes only to twice the bytes of the current frame
+// that have arrived. A length field alone never causes an allocation.
 type frameReader struct {
 	src      io.Reader
 	side     side
@@ -29,8 +29,8 @@ func newFrameReader(src io.Reader, s side, maxBytes int) *frameReader {
 	return &frameReader{src: src, side: s, maxBytes: maxBytes, buf: make([]byte, firstBufferBytes)}
 }
 
-// fill reads once and returns the number of bytes that arrived. Frames returned before are
-// overwritten.
+// fill reads once and returns the number of bytes read. It invalidates all frames that next has
+// returned.
 func (r *frameReader) fill() (int, error) {
 	full := r.w == len(r.buf)
 	if r.r > 0 {
@@ -41,14 +41,14 @@ func (r *frameReader) fill() (int, error) {
 	case r.w == 0 && len(r.buf) > retainBufferBytes:
 		r.buf = make([]byte, readBufferBytes)
 	case full && len(r.buf) < readBufferBytes:
-		r.resize(readBufferBytes) // a read filled it whole: the lane is busy
+		r.resize(readBufferBytes) // the last read filled the buffer, so the stream is busy
 	case r.w == len(r.buf):
 		r.resize(min(2*len(r.buf), max(r.need, readBufferBytes)))
 	}
 	n, err := r.src.Read(r.buf[r.w:])
 	r.w += n
 	if n > 0 {
-		return n, nil // an error comes again with the next read
+		return n, nil // the next read returns any error again
 	}
 	return 0, err
 }
@@ -73,9 +73,9 @@ func (r *frameReader) next() (f frame, ok bool, err error) {
 // partial returns how many bytes of an incomplete frame are held.
 func (r *frameReader) partial() int { return r.w - r.r }
 
-// frameTimer is a timer that runs while a frame is incomplete: it gives it the limit from its first
-// byte, and again for every 64 KiB of it that arrive. A timer of its own, because a read deadline
-// would cost an allocation and two locks per read.
+// frameTimer enforces Options.FrameTimeout while a frame is incomplete. The timer starts at the
+// frame's first byte and restarts after every 64 KiB. A read deadline would instead cost an
+// allocation and two locks per read.
 type frameTimer struct {
 	timer *time.Timer
 	limit time.Duration
@@ -83,7 +83,8 @@ type frameTimer struct {
 	kept  int // bytes of the incomplete frame when the timer was last set
 }
 
-// stop notes that a frame is complete: what is behind it is new, and this end may be slow now.
+// stop stops the timer when a frame is complete. Later bytes belong to a new frame, and the time
+// that this side takes to handle the frame must not count against the sender.
 func (s *frameTimer) stop() {
 	if s.armed {
 		s.timer.Stop()
@@ -91,7 +92,8 @@ func (s *frameTimer) stop() {
 	}
 }
 
-// update notes that n bytes of an incomplete frame are held.
+// update starts, restarts or stops the timer, given that n bytes of an incomplete frame are
+// buffered.
 func (s *frameTimer) update(n int) {
 	switch {
 	case n == 0:

@@ -6,33 +6,35 @@ import (
 )
 
 const (
-	responseShare = 4  // answers may take this part of MaxInFlightBytes
-	initialShare  = 16 // and one of an unknown kind is expected to take this part of that
-	meanWeight    = 8  // a mean follows the last so many answers
+	responseShare = 4  // responses may use 1/responseShare of MaxInFlightBytes
+	initialShare  = 16 // the initial size estimate is 1/initialShare of that limit
+	meanWeight    = 8  // each response has the weight 1/meanWeight in the moving average
 )
 
-// responseGate bounds the answers of a connection that Handler.Call or Starter.Start has given or is
-// about to give and its client has not taken: while they exceed the limit, further calls wait
-// before they start, and hold their requests only. How large it will be is known afterwards, so a
-// call reserves what answers to its kind of request took of late: calls with small answers run
-// together in thousands, 16 at a time those that read a page of 1 MiB. Requests are of a kind when
-// their first bytes are equal, which is a guess; it costs nothing when it is wrong but a worse
-// estimate. One mean for all kinds let 300 pages through at once behind small answers.
+// responseGate bounds the memory for one connection's responses from Handler.Call and Starter.Start
+// that are being produced or have not been queued for sending. While they exceed the limit, further
+// calls wait before they start, and hold only their requests.
 //
-// One call may always run. Those who wait are let in in turn, the small ones before pages. All
-// methods may be called by many goroutines; they allocate nothing but for those who wait.
+// The size of a response is not known in advance, so a call reserves the recent mean for its kind
+// of request. Thousands of calls with small responses can then run concurrently, but only 16 that
+// each read a page of 1 MiB. The kind is the first byte of the request. This is a heuristic, and a
+// wrong guess only worsens the estimate. A single mean for all kinds would admit hundreds of pages
+// at once after a run of small responses.
+//
+// One call may always run. Waiting calls are admitted in FIFO order, those with small responses
+// first. All methods are safe for concurrent use, and allocate only when a call has to wait.
 type responseGate struct {
-	limit int64 // fixed by open
+	limit int64 // immutable after init
 
-	means [256]atomic.Int64 // bytes of an answer, of late, by kind
-	held  atomic.Int64      // bytes, reserved or of answers; changed under mu
+	means [256]atomic.Int64 // moving average of the response size, by kind of request
+	held  atomic.Int64      // bytes of reservations and responses; written under mu
 
 	mu           sync.Mutex
-	small, large jobQueue // those who wait
-	ended        bool     // nobody waits any more
+	small, large jobQueue // waiting calls, by expected response size
+	ended        bool     // the connection has closed, so calls no longer wait
 }
 
-// jobQueue is jobs in the order of their coming, linked by job.behind.
+// jobQueue is a FIFO queue of jobs, linked by job.next.
 type jobQueue struct{ first, last *job }
 
 func (q *jobQueue) push(j *job) {
@@ -65,7 +67,7 @@ func kindOf(req []byte) byte {
 	return req[0]
 }
 
-// tryAcquire lets the call start if nobody waits and there is room for its answer.
+// tryEnter admits j without waiting, if no other call waits and its expected response fits.
 func (g *responseGate) tryEnter(j *job) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -89,7 +91,7 @@ func (g *responseGate) enter(j *job) {
 	<-j.admitted
 }
 
-// reserveLocked takes what j is expected to need, if there is as much.
+// reserveLocked reserves the expected size of j's response. It returns false if that does not fit.
 func (g *responseGate) reserveLocked(j *job) bool {
 	n, held := g.means[j.kind].Load(), g.held.Load()
 	if held > 0 && held+n > g.limit && !g.ended {
@@ -100,19 +102,19 @@ func (g *responseGate) reserveLocked(j *job) bool {
 	return true
 }
 
-// recordResponse replaces the reservation of a call by the bytes of its answer. What the handler has not
-// given, an error or that the call had expired, says nothing of its kind: forty in a row let 3328
-// pages in at once.
+// recordResponse replaces the reservation of j by the actual size of its response. Errors and
+// expired requests do not update the mean, because they say nothing about the usual size: a run of
+// 40 would lower it enough to admit thousands of pages at once.
 func (g *responseGate) recordResponse(j *job, bytes int64) {
 	if j.handled {
 		mean := &g.means[j.kind]
 		last := mean.Load()
-		mean.Store(last + (bytes-last)/meanWeight) // a lost update of two at once does no harm
+		mean.Store(last + (bytes-last)/meanWeight) // losing a concurrent update is harmless
 	}
 	g.add(bytes - j.reserved)
 }
 
-// leave takes an answer out that the lane's writer has, or that nobody wants any more.
+// leave releases the bytes of a response that was queued on its stream or discarded.
 func (g *responseGate) leave(bytes int64) { g.add(-bytes) }
 
 func (g *responseGate) add(bytes int64) {
@@ -122,7 +124,7 @@ func (g *responseGate) add(bytes int64) {
 	g.mu.Unlock()
 }
 
-// admitLocked starts those who have waited longest, as far as there is room.
+// admitLocked admits waiting calls in FIFO order for as long as their responses fit.
 func (g *responseGate) admitLocked() {
 	for _, q := range [...]*jobQueue{&g.small, &g.large} {
 		for q.first != nil && g.reserveLocked(q.first) {
@@ -131,8 +133,8 @@ func (g *responseGate) admitLocked() {
 	}
 }
 
-// end starts all who wait, and lets nobody wait any more: the connection has ended, and calls see
-// that by themselves.
+// end admits all waiting and future calls. It is called when the connection has closed, which the
+// calls detect through their contexts.
 func (g *responseGate) end() {
 	g.mu.Lock()
 	g.ended = true

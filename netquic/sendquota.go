@@ -8,31 +8,34 @@ import (
 )
 
 const (
-	smallBytes = 16 << 10 // a frame up to this is small: a pair, not a page of many
+	smallBytes = 16 << 10 // largest frame that counts as small: one value, not a scan page
 
-	// Inserts beside 256 callers who scan 50 KB at a time took 2.9, 4.8 and 7.4 ms with 128, 256
-	// and 512 KiB. The scans were as fast; those of 1 MiB were 4 % faster with 512.
+	// With 256 callers scanning 50 KB at a time, concurrent inserts took 2.9, 4.8 and 7.4 ms with a
+	// quota of 128, 256 and 512 KiB. These scans were equally fast with each quota; scans of 1 MiB
+	// were 4% faster with 512 KiB.
 	largeQuotaBytes = 128 << 10
 	smallQuotaBytes = 1 << 20
 )
 
-// sendQuota bounds the bytes of small or of large frames that are queued on a lane, so that small ones
-// do not wait for large ones. Who finds none waits, and is let in in turn. When all who waited
-// raced for it, of 256 callers who scan 50 KB at a time, in 100 ms on average, one in a hundred
-// waited for a second, some for four, and inserts as long: nobody read their lane meanwhile.
+// sendQuota bounds the bytes queued on a stream. Small and large frames have separate quotas, so
+// that small frames do not wait behind large ones.
+//
+// Waiters are served in FIFO order to bound tail latency. If they race instead, 256 callers that
+// scan 50 KB at a time wait 100 ms on average, but 1 s at the 99th percentile and up to 4 s.
+// Inserts wait just as long, because their stream is not read in the meantime.
 type sendQuota struct {
 	free   *semaphore.Weighted
 	bytes  int64
-	queued int64 // taken by what is queued; guarded by groupWriter.mu
+	queued int64 // quota held by queued frames; guarded by groupWriter.mu
 }
 
 func newSendQuota(bytes int64) sendQuota {
 	return sendQuota{free: semaphore.NewWeighted(bytes), bytes: bytes}
 }
 
-// acquire waits until a frame of n bytes may be queued, and returns how much it takes: all there is,
-// if it is larger. The caller adds that to queued, or releases it. It gives up when ctx ends or the
-// deadline, if there is one, passes.
+// acquire waits until a frame of n bytes may be queued, and returns the amount of quota taken. A
+// frame that is larger than the quota takes all of it. The caller must add the amount to queued or
+// release it. acquire fails when ctx is done or a non-zero deadline passes.
 func (r *sendQuota) acquire(ctx context.Context, deadline time.Time, n int) (
 	taken int64, err error) {
 	taken, ok := r.tryAcquire(n)
@@ -54,13 +57,13 @@ func (r *sendQuota) acquire(ctx context.Context, deadline time.Time, n int) (
 	return 0, ErrTimeout
 }
 
-// tryAcquire is enter, unless that would have to wait.
+// tryAcquire is the non-blocking form of acquire.
 func (r *sendQuota) tryAcquire(n int) (taken int64, ok bool) {
 	taken = min(int64(n), r.bytes)
 	return taken, r.free.TryAcquire(taken)
 }
 
-// releaseQuotasLocked lets those who wait have the room of what was queued.
+// releaseQueuedLocked releases the quota held by queued frames.
 func (r *sendQuota) releaseQueuedLocked() {
 	r.free.Release(r.queued)
 	r.queued = 0

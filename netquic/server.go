@@ -28,35 +28,35 @@ type Handler interface {
 }
 
 const (
-	// maxUnvalidatedHandshakes is how many handshakes may be under way before new clients must first
-	// prove their address by a round trip (Retry), which costs the server no memory.
+	// maxUnvalidatedHandshakes is the number of concurrent handshakes at which new clients must
+	// first validate their address with a QUIC Retry round trip, which costs the server no memory.
 	maxUnvalidatedHandshakes = 64
-	// lingerTimeout is how long a drained connection may take to deliver its last answers.
+	// lingerTimeout is how long a drained connection may take to deliver its last responses.
 	lingerTimeout = 2 * time.Second
 )
 
 // Server serves requests on one UDP port. It is safe for concurrent use. Serve may be called only
 // once.
 type Server struct {
-	// Fixed after Listen.
+	// Immutable after Listen.
 	o         Options
 	transport *quic.Transport
 	listener  *quic.Listener
-	handler   Handler  // fixed by Serve
-	deferrer  Deferrer // the same, or nil when it is none
-	starter   Starter  // likewise
+	handler   Handler  // set once, by Serve
+	deferrer  Deferrer // handler, if it implements Deferrer
+	starter   Starter  // handler, if it implements Starter
 
 	peers atomic.Pointer[Peers] // set once, by StartPeers
 
-	// Own synchronisation.
+	// Safe for concurrent use.
 	counters   counters
 	workers    workers
-	wg         sync.WaitGroup // connections, lanes with their settlers, started calls
-	inFlight   atomic.Int64   // calls and read batches under way on the whole server
+	wg         sync.WaitGroup // connections, streams, settlers and calls in Starter.Start
+	inFlight   atomic.Int64   // calls and read batches in progress on all connections
 	draining   atomic.Bool
-	idle       chan struct{} // gets a token when inFlight or connections reach zero, draining
+	idle       chan struct{} // signaled while draining when inFlight or connections reach zero
 	stopped    chan struct{} // closed at the end of Shutdown
-	shutdownMu sync.Mutex    // one Shutdown at a time
+	shutdownMu sync.Mutex    // serializes Shutdown
 
 	mu      sync.Mutex
 	serving bool
@@ -99,7 +99,7 @@ func Listen(addr string, o Options) (*Server, error) {
 	}
 	conf := o.quicConfig()
 	conf.MaxIncomingStreams = maxStreams
-	conf.RequireStreamCreditRelease = true // never released: no more lanes by ending old ones
+	conf.RequireStreamCreditRelease = true // never released, so maxStreams is a lifetime limit
 	conf.EnableDatagrams = o.Cluster != nil
 	s.listener, err = s.transport.Listen(s.tlsConfig(), conf)
 	if err != nil {
@@ -111,7 +111,7 @@ func Listen(addr string, o Options) (*Server, error) {
 // Addr returns the address the server listens on.
 func (s *Server) Addr() net.Addr { return s.transport.Conn.LocalAddr() }
 
-// admit is asked before a connection costs anything; an error refuses it.
+// admit is called by quic-go before it allocates a connection. An error rejects the connection.
 func (s *Server) admit(ctx context.Context, _ *quic.ClientInfo) (context.Context, error) {
 	if s.draining.Load() {
 		return nil, errDraining
@@ -128,10 +128,10 @@ func (s *Server) admit(ctx context.Context, _ *quic.ClientInfo) (context.Context
 	return context.WithValue(ctx, admissionKey{}, a), nil
 }
 
-// admission counts one connection from its first packet to its end.
+// admission tracks one connection in the counters, from its first packet until it closes.
 type admission struct {
 	server   *Server
-	complete atomic.Bool // the handshake
+	complete atomic.Bool // the handshake has been counted as accepted or failed
 }
 
 type admissionKey struct{}
@@ -204,7 +204,7 @@ func (s *Server) accept() error {
 		}
 		c := newServerConn(s, qc)
 		s.mu.Lock()
-		if s.draining.Load() { // before mu was taken: else drain sees the connection
+		if s.draining.Load() { // checked under mu, so that drain sees every registered connection
 			s.mu.Unlock()
 			c.close(ReasonUnstarted, "")
 			s.counters.closed[ReasonUnstarted].Add(1)
@@ -217,8 +217,8 @@ func (s *Server) accept() error {
 	}
 }
 
-// enter and leave bracket work that Shutdown waits for. Whoever enters and then sees draining
-// unset is waited for, because Shutdown sets draining before it looks at inFlight.
+// enter and leave bracket work that Shutdown waits for. If a goroutine calls enter and then finds
+// draining unset, Shutdown waits for it, because Shutdown sets draining before it reads inFlight.
 func (s *Server) enter() { s.inFlight.Add(1) }
 
 func (s *Server) leave() {
@@ -227,7 +227,7 @@ func (s *Server) leave() {
 	}
 }
 
-// notifyDrain wakes Shutdown, if it waits, to look again at what it waits for.
+// notifyDrain wakes a waiting Shutdown so that it checks its condition again.
 func (s *Server) notifyDrain() {
 	if s.draining.Load() {
 		select {
@@ -271,10 +271,10 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return err
 }
 
-// drain waits until nothing is in flight, ends all lanes, and waits until their clients, having
-// read everything, have closed the connections. Connections on which nothing was ever sent have no
-// lanes to end, but a request may be on its way: the reason they are closed with tells the client
-// that it was not executed.
+// drain waits until no request is in flight, closes all streams, and waits until the clients have
+// read everything and closed their connections. A connection on which nothing has arrived has no
+// streams to close, but a request may be in transit. drain closes it with ReasonUnstarted, which
+// tells the client that the request was not executed.
 func (s *Server) drain(ctx context.Context) error {
 	for s.inFlight.Load() > 0 {
 		select {
@@ -301,9 +301,9 @@ func (s *Server) drain(ctx context.Context) error {
 	return nil
 }
 
-// awaitZeroConnections waits until the metrics show no connection: each is uncounted by a goroutine of its
-// own once it has ended, see admit. The wait has a bound because quic-go forgets to end a
-// connection whose identifier is taken already, which chance does not bring about.
+// awaitZeroConnections waits until the connection gauge is zero. A separate goroutine decrements
+// the gauge after each connection has closed; see admit. The wait is bounded, because quic-go never
+// ends a connection whose ID is already in use, although that does not happen by chance.
 func (s *Server) awaitZeroConnections() {
 	linger := time.NewTimer(lingerTimeout)
 	defer linger.Stop()

@@ -6,13 +6,14 @@ import (
 	"slices"
 )
 
-// tlsConfig picks by protocol what a server asks of the other end: nothing of clients, unless
-// RequireClientCert; of peers the certificate of a node that is among them. Everything is decided
-// in the handshake, before a frame is read.
+// tlsConfig returns a TLS configuration that authenticates the remote side according to its ALPN
+// protocol. A client needs a certificate only with RequireClientCert. A peer needs the certificate
+// of a node in the peer list. These checks complete in the handshake, before any frame is read.
 func (s *Server) tlsConfig() *tls.Config {
 	clients := s.o.Identity.baseConfig(Protocol)
 	if s.o.RequireClientCert {
-		clients.ClientAuth = tls.RequestClientCert // a missing one is refused below, and counted
+		// VerifyConnection rejects and counts a missing one.
+		clients.ClientAuth = tls.RequestClientCert
 		clients.VerifyConnection = s.counted(func(cs tls.ConnectionState) error {
 			_, _, err := s.o.Cluster.authority.verify(cs)
 			return err
@@ -41,16 +42,16 @@ func (s *Server) tlsConfig() *tls.Config {
 			s.counters.wrongProtocol.Add(1)
 		case s.counters.connections.Load() > int64(s.o.MaxConnections):
 			s.counters.refused.Add(1)
-			return nil, errors.New("too many connections") // the rest is for peers
+			return nil, errors.New("too many connections") // the remainder is reserved for peers
 		}
-		return clients, nil // which has no protocol in common with a wrong one
+		return clients, nil // crypto/tls fails the handshake if the protocol is wrong
 	}
 	return conf
 }
 
-// maxConnections is how many connections there may be, handshakes included. Connected clients
-// cannot keep peers out. Handshakes under way can, until they time out: whose they are is not known
-// before they are complete.
+// maxConnections returns the connection limit, including handshakes. It adds a reserve for peers,
+// so connected clients cannot lock peers out. Incomplete handshakes can do so until they time out,
+// because their origin is not known before they complete.
 func (s *Server) maxConnections() int64 {
 	n := s.o.MaxConnections
 	if p := s.peers.Load(); p != nil {
@@ -59,7 +60,7 @@ func (s *Server) maxConnections() int64 {
 	return int64(n)
 }
 
-// counted counts the faults that verify finds.
+// counted wraps verify so that it counts rejected certificates by fault.
 func (s *Server) counted(verify func(tls.ConnectionState) error) func(tls.ConnectionState) error {
 	return func(cs tls.ConnectionState) error {
 		err := verify(cs)

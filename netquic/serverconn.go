@@ -11,22 +11,22 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// serverConn is one connection of a client.
+// serverConn is the server side of one client connection.
 type serverConn struct {
-	// Fixed after newServerConn.
+	// Immutable after newServerConn.
 	s   *Server
 	qc  *quic.Conn
-	ctx context.Context // ends with the connection
+	ctx context.Context // canceled when the connection closes
 
-	// Own synchronisation.
-	calls atomic.Int64 // in Handler.Call, or waiting for it or for Settle, or started
-	bytes atomic.Int64 // of their requests
+	// Safe for concurrent use.
+	calls atomic.Int64 // admitted calls that are queued for or in Call, Settle or Start
+	bytes atomic.Int64 // total size of their requests
 
-	gate responseGate // of calls that Handler.Call answers, or that were started
+	gate responseGate // bounds the responses of Handler.Call and Starter.Start
 
 	mu      sync.Mutex
 	streams []*serverStream
-	ended   bool // endStreams was called: new lanes end at once
+	ended   bool // endStreams was called, so new streams are closed immediately
 }
 
 func newServerConn(s *Server, qc *quic.Conn) *serverConn {
@@ -35,7 +35,7 @@ func newServerConn(s *Server, qc *quic.Conn) *serverConn {
 	return c
 }
 
-// run takes the client's lanes until the connection ends.
+// run accepts the client's streams until the connection closes.
 func (c *serverConn) run() {
 	defer c.s.wg.Done()
 	for {
@@ -68,8 +68,9 @@ func (c *serverConn) close(reason Reason, detail string) {
 	c.qc.CloseWithError(quic.ApplicationErrorCode(reason), detail)
 }
 
-// endStreams ends all lanes once what is queued on them is written: the client then knows that
-// whatever it got no answer for was not executed. It tells whether there were any.
+// endStreams closes all streams after their queued responses have been written. The client then
+// knows that every request without a response was not executed. endStreams reports whether the
+// connection has any streams.
 func (c *serverConn) endStreams() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -80,7 +81,8 @@ func (c *serverConn) endStreams() bool {
 	return len(c.streams) > 0
 }
 
-// admit takes a call of this connection in, or tells that there are too many.
+// admit counts a call as in flight. It returns false if the call would exceed MaxInFlight or
+// MaxInFlightBytes, unless it is the only call of the connection.
 func (c *serverConn) admit(bytes int) bool {
 	calls, held := c.calls.Add(1), c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
@@ -101,22 +103,22 @@ func (c *serverConn) release(bytes int) {
 	c.s.leave()
 }
 
-// serverStream is one long-lived stream of calls. Its reading goroutine parses requests, answers
-// what needs no waiting, does what only waits for a disk, whose answers its settling goroutine lets
-// out, begins what is answered later, and hands the rest to workers; its writing goroutine sends
-// the answers.
+// serverStream serves one long-lived stream of requests. Its reader goroutine parses each request
+// and offers it to Handler.TryCall, Deferrer.TryDefer and Starter.Starts, in that order. A request
+// that all of them decline goes to a worker. The settler goroutine releases deferred responses, and
+// the writer goroutine sends all responses.
 type serverStream struct {
 	c   *serverConn
 	qs  *quic.Stream
 	in  *frameReader
 	out *groupWriter
 
-	// Of the reading goroutine.
-	responses []byte   // of the current read batch, not yet queued
-	count     int      // of answers
-	deferred  deferred // of the current read batch
-	settler   *settler // nil before the first of them
-	starting  starting // of the current read batch
+	// Owned by the reader goroutine.
+	responses []byte   // responses of the current read batch that are not queued yet
+	count     int      // number of frames in responses
+	deferred  deferred // deferred calls of the current read batch
+	settler   *settler // nil until the first call is deferred
+	starting  starting // calls of the current read batch that await Starter.Start
 	slow      frameTimer
 }
 
@@ -141,11 +143,11 @@ func (l *serverStream) write() {
 	defer l.c.s.wg.Done()
 	if err := l.out.run(); err != nil {
 		l.out.stall.Stop()
-		l.qs.CancelRead(0) // a lane that cannot answer takes no requests
+		l.qs.CancelRead(0) // stop reading requests that cannot get a response
 	}
 }
 
-// read is the reading goroutine.
+// read runs the reader goroutine.
 func (l *serverStream) read() {
 	defer l.c.s.wg.Done()
 	defer l.slow.timer.Stop()
@@ -172,7 +174,7 @@ func (l *serverStream) read() {
 	}
 }
 
-// ended handles the end of what the client sends on this lane.
+// ended handles the end of the client's side of the stream.
 func (l *serverStream) ended(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):
@@ -181,16 +183,16 @@ func (l *serverStream) ended(err error) {
 		l.out.abort()
 		l.c.close(ReasonTruncated, "")
 	default:
-		l.out.close() // answers of calls still running are dropped: nobody reads them
+		l.out.close() // responses of calls that are still running are dropped
 	}
 }
 
-// maxBatchDelay is for how long what has been deferred, or is to be started, waits for the rest of
-// its batch at most.
+// maxBatchDelay limits how long calls that await Settle or Start wait for the rest of their read
+// batch.
 const maxBatchDelay = 200 * time.Microsecond
 
-// batch handles all whole frames of the read buffer and queues their answers at once, those that
-// have to wait with the settler.
+// batch handles all complete frames in the read buffer. It queues the immediate responses together,
+// and passes the deferred ones to the settler.
 func (l *serverStream) batch(now time.Time) error {
 	s := l.c.s
 	s.enter()
@@ -201,7 +203,7 @@ func (l *serverStream) batch(now time.Time) error {
 		f, ok, err := l.in.next()
 		if err != nil {
 			l.start()
-			l.settle() // what has been done
+			l.settle() // calls that were already executed must still be settled
 			return err
 		}
 		if !ok {
@@ -214,7 +216,7 @@ func (l *serverStream) batch(now time.Time) error {
 			s.counters.drained.Add(1)
 			l.responses = appendStatus(l.responses, f.id, statusDraining)
 		case f.millis == 0:
-			if len(f.body) > 0 { // else a client greets
+			if len(f.body) > 0 { // an empty request is a greeting; see session.greet
 				s.counters.expired.Add(1)
 			}
 			l.responses = appendStatus(l.responses, f.id, statusExpired)
@@ -240,7 +242,7 @@ func (l *serverStream) batch(now time.Time) error {
 		if len(l.responses) >= readBufferBytes {
 			l.flush()
 		}
-		// The rest of the batch may take long. The clock is for every 16th frame.
+		// The rest of the batch may be slow. Read the clock only at every 16th frame.
 		if frames%16 == 0 && len(l.deferred.ids)+len(l.starting.reqs) > 0 &&
 			time.Since(now) > maxBatchDelay {
 			l.start()
@@ -260,7 +262,7 @@ func (l *serverStream) batch(now time.Time) error {
 	return nil
 }
 
-// tryCall lets the handler answer straight into the batch of answers.
+// tryCall offers a request to Handler.TryCall, which appends its response directly to l.responses.
 func (l *serverStream) tryCall(f frame) bool {
 	start := len(l.responses)
 	head := openResponse(l.responses, f.id, statusOK)
@@ -273,8 +275,8 @@ func (l *serverStream) tryCall(f frame) bool {
 	return true
 }
 
-// tryDefer lets the handler answer a call that has been admitted into the batch of answers that
-// wait for Settle.
+// tryDefer offers an admitted request to Deferrer.TryDefer, which appends its response directly to
+// the responses that wait for Settle.
 func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 	d := l.c.s.deferrer
 	if d == nil {
@@ -291,11 +293,11 @@ func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 	w.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
 	w.ids, w.tags = append(w.ids, f.id), append(w.tags, tag)
 	w.arrived = append(w.arrived, now)
-	l.c.bytes.Add(-int64(len(f.body))) // nobody needs the request any more
+	l.c.bytes.Add(-int64(len(f.body))) // the request is not retained
 	return true
 }
 
-// settle hands what the batch has deferred to the goroutine that settles it.
+// settle passes the deferred calls of the current batch to the settler, starting it if needed.
 func (l *serverStream) settle() {
 	if len(l.deferred.ids) == 0 {
 		return
@@ -308,7 +310,8 @@ func (l *serverStream) settle() {
 	l.settler.add(&l.deferred)
 }
 
-// finish completes the answer that starts at resp[start:] with an open response.
+// finish completes the response that openResponse began at resp[start:]. It replaces a response
+// that exceeds maxBytes with statusTooLarge.
 func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 	if len(resp) < start+responseBytes {
 		panic("netquic: the handler did not append its response to dst")
@@ -320,7 +323,7 @@ func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 	return resp
 }
 
-// dispatch hands a request that has been admitted to a worker.
+// dispatch passes an admitted request to a worker.
 func (l *serverStream) dispatch(f frame, now time.Time) {
 	j := newJob(l, f)
 	j.req = append(j.req[:0], f.body...)
@@ -329,7 +332,7 @@ func (l *serverStream) dispatch(f frame, now time.Time) {
 	l.c.s.workers.start(j)
 }
 
-// deadlineOf returns when the caller gives up.
+// deadlineOf returns the deadline of a request that arrived at now.
 func deadlineOf(f frame, now time.Time) time.Time {
 	return now.Add(time.Duration(f.millis) * time.Millisecond)
 }

@@ -13,22 +13,22 @@ import (
 
 // session is one established connection of a client.
 type session struct {
-	// Fixed after newSession.
+	// Immutable after newSession.
 	c       *Client
 	qc      *quic.Conn
 	streams []*clientStream
 
-	// Own synchronisation.
-	next     atomic.Uint32 // lane of the next call
-	retired  atomic.Bool   // takes no new calls: the server is shutting down, or it is over
-	draining atomic.Bool   // the server has said that it executes nothing new
+	// Safe for concurrent use.
+	next     atomic.Uint32 // round-robin counter for streams
+	retired  atomic.Bool   // accepts no new calls, because it is draining or closed
+	draining atomic.Bool   // the server has announced that it executes no new requests
 	waiting  atomic.Int64  // calls in flight
 
 	verified  atomic.Bool   // it has passed the check of Client.CheckServer
 	verifying chan struct{} // holds a token while that check runs
 }
 
-// newSession opens the lanes of a connection.
+// newSession opens the streams of a connection and starts their goroutines.
 func newSession(c *Client, qc *quic.Conn) (*session, error) {
 	s := &session{c: c, qc: qc, verifying: make(chan struct{}, 1)}
 	for range c.o.Lanes {
@@ -50,10 +50,10 @@ func newSession(c *Client, qc *quic.Conn) (*session, error) {
 	return s, nil
 }
 
-// greet sends a request that is not to be executed, and waits for the answer. Before that no call
-// is made: a server that stops without having looked at a connection says so when it closes that,
-// but the packet may get lost, or the next server's stateless reset may overtake it. All calls on
-// the connection would then be in doubt.
+// greet sends a request with a zero timeout, which the server does not execute, and waits for the
+// response. No call is made before that. A server that stops before it has served a connection
+// closes it with ReasonUnstarted, but that packet may be lost or overtaken by the next server's
+// stateless reset. The outcome of all calls on the connection would then be unknown.
 func (s *session) greet(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, handshakeTimeout, ErrTimeout)
 	defer cancel()
@@ -64,7 +64,7 @@ func (s *session) greet(ctx context.Context) error {
 	if e, ok := errors.AsType[*CallError](err); ok {
 		err = e.Err
 	}
-	if err == errExpired { // what a server says to a request that has no time left
+	if err == errExpired { // the expected response to a zero timeout
 		return nil
 	}
 	return err
@@ -77,15 +77,14 @@ func (s *session) nextStream() *clientStream {
 	return s.streams[s.next.Add(1)%uint32(len(s.streams))]
 }
 
-// drain notes that the server is shutting down. When the last call has ended the connection is
-// closed.
+// drain records that the server is shutting down. The connection is closed when its last call ends.
 func (s *session) drain() {
 	s.retired.Store(true)
 	s.draining.Store(true)
 }
 
-// closeIfDrained closes a connection without calls in flight to a server that shuts down. A call
-// that comes in between began after the server stopped executing, so it may be sent again.
+// closeIfDrained closes a draining connection that has no calls in flight. A call that races with
+// it began after the server stopped executing requests, so that call may be retried.
 func (s *session) closeIfDrained() {
 	if s.draining.Load() && s.waiting.Load() == 0 {
 		for _, l := range s.streams {
@@ -106,8 +105,8 @@ func (s *session) close(reason Reason, detail string, cause error) {
 
 func (s *session) ended() bool { return s.qc.Context().Err() != nil }
 
-// clientStream is one long-lived stream of calls. Callers queue their requests on out; the reading
-// goroutine hands each answer to the caller that waits under its id.
+// clientStream multiplexes calls over one long-lived stream. Callers queue their requests on out.
+// The reader goroutine delivers each response to the call with the matching id.
 type clientStream struct {
 	s   *session
 	in  *frameReader
@@ -119,8 +118,8 @@ type clientStream struct {
 	free []*call
 }
 
-// begin queues a request and returns its call. While too much is queued it waits, but not longer
-// than the caller may. A lane that takes no more calls returns errDraining.
+// begin queues a request and returns its call. It waits for send quota until ctx is done or the
+// deadline passes. It returns errDraining if the stream accepts no more calls.
 func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst []byte) (
 	*call, error) {
 	w := l.out
@@ -153,7 +152,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst [
 	return k, nil
 }
 
-// slotLocked returns a free slot, nil when there are no more.
+// slotLocked returns a free slot, or nil if all maxSlots are in use.
 func (l *clientStream) slotLocked() *call {
 	if n := len(l.free); n > 0 {
 		k := l.free[n-1]
@@ -178,7 +177,7 @@ func (l *clientStream) slotLocked() *call {
 	return k
 }
 
-// end gives the slot back.
+// end returns the slot of k to the free list.
 func (l *clientStream) end(k *call) {
 	k.dst, k.err = nil, nil
 	k.state.Store(callFree)
@@ -190,8 +189,8 @@ func (l *clientStream) end(k *call) {
 	}
 }
 
-// call makes one call on this lane. With retry it certainly had no effect and may be made on
-// another connection.
+// call sends one request on this stream and waits for its response. If retry is true, the request
+// had no effect and may be resent on another connection.
 func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
 	resp []byte, retry bool, err error) {
 	k, err := l.begin(ctx, deadline, req, dst)
@@ -230,8 +229,8 @@ func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool,
 	}
 }
 
-// withdraw makes a request that still waits to be written one that the server will not execute, by
-// setting the time it has left to zero. It tells whether it came in time.
+// withdraw cancels a request that has not been written yet. It sets the request's timeout to zero,
+// so that the server does not execute it. withdraw returns false if it is too late for that.
 func (l *clientStream) withdraw(k *call) bool {
 	w := l.out
 	w.mu.Lock()
@@ -250,7 +249,7 @@ func (l *clientStream) write() {
 	}
 }
 
-// read is the reading goroutine.
+// read runs the reader goroutine.
 func (l *clientStream) read() {
 	defer l.s.c.wg.Done()
 	for {
@@ -270,7 +269,7 @@ func (l *clientStream) read() {
 	}
 }
 
-// deliver hands an answer to its caller. Answers nobody waits for any more are counted.
+// deliver passes a response to its call. If no call is waiting, it counts the response as late.
 func (l *clientStream) deliver(f frame) {
 	slots := *l.slots.Load()
 	i := f.id % maxSlots
@@ -284,8 +283,8 @@ func (l *clientStream) deliver(f frame) {
 	k.done <- struct{}{}
 }
 
-// ended handles the end of the lane. A clean one says that the server shuts down and that what it
-// has not answered it has not executed.
+// ended handles the end of the stream. A clean EOF means that the server is shutting down and has
+// executed none of the requests that have no response.
 func (l *clientStream) ended(err error) {
 	var fe *FrameError
 	switch {
@@ -310,10 +309,10 @@ func (l *clientStream) cause(err error) error {
 	return closeCause(err)
 }
 
-// fail ends the lane and all calls waiting on it. Calls may be sent again when the server has
-// vouched for not having executed them, or when they had not been given to the stream yet. It may
-// be called more than once, and must do its work on a dead lane too: a writer that noticed first
-// has ended the lane, but has woken nobody.
+// fail aborts the stream and fails all calls that wait on it. A call may be retried if the server
+// guarantees that it was not executed (vouched), or if its request was never written. fail may be
+// called more than once. It must also run on an aborted stream, because a writer that sees the
+// error first aborts the stream without waking the calls.
 func (l *clientStream) fail(cause error, vouched bool) {
 	w := l.out
 	w.mu.Lock()

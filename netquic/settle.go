@@ -22,7 +22,7 @@ type Deferrer interface {
 	Settle(tags []byte, arrived []time.Time) (instead []byte)
 }
 
-// deferred are calls of one lane whose answers wait for Settle.
+// deferred holds the calls of one stream whose responses wait for Settle.
 type deferred struct {
 	ids       []uint64
 	tags      []byte
@@ -37,7 +37,7 @@ func (d *deferred) add(other *deferred) {
 	d.responses = append(d.responses, other.responses...)
 }
 
-// reset empties it and keeps its memory, unless that is much.
+// reset empties d. It keeps the buffers unless they are large.
 func (d *deferred) reset() {
 	if cap(d.responses) > retainBufferBytes || cap(d.ids) > retainBufferBytes/responseBytes {
 		*d = deferred{}
@@ -46,7 +46,7 @@ func (d *deferred) reset() {
 	d.responses = d.responses[:0]
 }
 
-// replace gives all calls the same answer.
+// replace gives all calls the same response.
 func (d *deferred) replace(answer []byte, maxBytes int) {
 	d.responses = d.responses[:0]
 	for _, id := range d.ids {
@@ -56,39 +56,43 @@ func (d *deferred) replace(answer []byte, maxBytes int) {
 	}
 }
 
-// settler settles what was deferred on one lane: a group at a time, while the next one gathers.
+// settler calls Settle for the deferred calls of one stream. It settles one group at a time while
+// the next group accumulates, as in group commit.
 //
-// Callers who ask again when they are answered would stay two groups for ever, each gathering while
-// the other is settled, and every group costs a sync, packets and waking threads. So the next group
-// waits for those just answered to join it, as long as that works and the last one took long.
-// Durable PUTs over loopback by 8, 16 and 64 callers, in turn, twice, in thousands a second: 17.7
-// 18.2, 31.9 34.0, 95.5 95.2 without; 20.0 20.1, 36.4 37.5, 102 101 with it.
+// Callers that send a new request after each response would stay split into two alternating groups,
+// and every group costs a sync, packets and thread wake-ups. The next group therefore waits briefly
+// for the callers of the previous one to join it, provided that the last Settle was slow and such
+// waits have been succeeding. In two runs of durable PUTs over loopback, this raised the throughput
+// of 8, 16 and 64 callers from about 18, 33 and 95 to 20, 37 and 101 thousand per second.
 type settler struct {
 	l *serverStream
 
 	mu     sync.Mutex
 	work   sync.Cond
 	next   deferred
-	enough int  // take is waiting for so many calls
-	late   bool // and has waited long enough
-	ended  bool // no more will come
+	enough int  // number of calls that take is waiting for
+	late   bool // the timer of that wait has fired
+	ended  bool // no more calls will be added
 
-	// Of the goroutine that runs.
-	target    int // calls answered last, and those gathered by then: maxJoinTarget at most
+	// Owned by the run goroutine.
+	target    int // group size to wait for; see setTarget
 	timer     *time.Timer
-	skips     int // groups that will not wait, since one did in vain
-	nextSkips int // so many the next time
+	skips     int // number of groups that will not wait, because a wait timed out
+	nextSkips int // value of skips after the next timeout
 }
 
 const (
-	// The longest wait for those just answered; where nothing else runs, timers come after 1 ms.
+	// maxJoinWait limits the wait for callers to join. In an idle process, timers take 1 ms to
+	// fire.
 	maxJoinWait = 300 * time.Microsecond
-	// So many are enough: 128 and 256 callers who wait for all get 7 and 12 % fewer answers.
+	// maxJoinTarget limits the group size to wait for. Waiting for all of 128 or 256 callers lowers
+	// throughput by 7 or 12%.
 	maxJoinTarget = 64
-	// What takes less to settle is done for each group as it has come: handing the log to the
-	// operating system, say, and not a sync.
+	// If Settle takes less than minSettleToJoin, the next group does not wait. That is the case
+	// when Settle only writes the log to the operating system and does not sync it.
 	minSettleToJoin = 50 * time.Microsecond
-	// Groups between two that wait in vain: this many, and twice as many each time up to the other.
+	// After a wait times out, minJoinSkips groups do not wait. The number doubles with each
+	// consecutive timeout, up to maxJoinSkips.
 	minJoinSkips = 16
 	maxJoinSkips = 256
 )
@@ -101,7 +105,8 @@ func newSettler(l *serverStream) *settler {
 	return s
 }
 
-// onTimeout may come when take waits for another group already. That one then counts as in vain.
+// onTimeout ends the wait in take. It may fire late, when take is already waiting for another
+// group. That wait then counts as timed out.
 func (s *settler) onTimeout() {
 	s.mu.Lock()
 	s.late = true
@@ -109,7 +114,7 @@ func (s *settler) onTimeout() {
 	s.mu.Unlock()
 }
 
-// add takes the calls of a read batch, and leaves d empty.
+// add moves the calls of a read batch into the next group, and leaves d empty.
 func (s *settler) add(d *deferred) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -124,7 +129,7 @@ func (s *settler) add(d *deferred) {
 	}
 }
 
-// end lets run return when everything is settled.
+// end makes run return once all calls are settled.
 func (s *settler) end() {
 	s.mu.Lock()
 	s.ended = true
@@ -150,8 +155,9 @@ func (s *settler) run() {
 	}
 }
 
-// setTarget notes how many the next group waits for, before the callers of this one, which took so long
-// to settle, are answered and some of them are back.
+// setTarget sets the size that the next group waits for: the calls of group, whose Settle lasted
+// took, plus those that have accumulated since. It must run before the responses of group are sent,
+// or callers that return quickly would be counted twice.
 func (s *settler) setTarget(group *deferred, took time.Duration) {
 	s.mu.Lock()
 	s.target = 0
@@ -161,8 +167,8 @@ func (s *settler) setTarget(group *deferred, took time.Duration) {
 	s.mu.Unlock()
 }
 
-// take replaces a group that is done by the one that has gathered. It waits for one, and returns
-// false when none will come.
+// take waits for the next group and swaps it with the finished one. It returns false if the stream
+// has ended and no calls remain.
 func (s *settler) take(group *deferred) bool {
 	group.reset()
 	s.mu.Lock()
@@ -185,7 +191,8 @@ func (s *settler) take(group *deferred) bool {
 	return len(group.ids) > 0
 }
 
-// awaitLocked waits for n calls.
+// awaitLocked waits until the next group has n calls or the stream ends. If n > 1, the timer also
+// ends the wait.
 func (s *settler) awaitLocked(n int) {
 	s.enough, s.late = n, false
 	for len(s.next.ids) < n && !s.ended && !(s.late && n > 1) {

@@ -21,18 +21,18 @@ type Starter interface {
 	Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte))
 }
 
-// maxStartBatch is how many calls wait at most for the rest of their read batch before they begin.
+// maxStartBatch is the maximum number of requests in one call of Starter.Start.
 const maxStartBatch = 64
 
-// starting are calls of one read batch that are about to begin.
+// starting collects the arguments of the next call of Starter.Start.
 type starting struct {
 	reqs       [][]byte
 	deadlines  []time.Time
 	responders []func(resp []byte)
 }
 
-// tryStart puts a call that has been admitted with those that are about to begin, unless it is not
-// for Start or there is no room for its answer: then it has to wait as a job.
+// tryStart adds an admitted request to l.starting. It returns false if the Starter declines the
+// request or the responseGate is full. The request must then go to a worker, which can wait.
 func (l *serverStream) tryStart(f frame, now time.Time) bool {
 	s := l.c.s.starter
 	if s == nil || !s.Starts(f.body) {
@@ -54,7 +54,7 @@ func (l *serverStream) tryStart(f frame, now time.Time) bool {
 	return true
 }
 
-// start begins the calls that have gathered.
+// start passes the collected requests to Starter.Start.
 func (l *serverStream) start() {
 	w := &l.starting
 	if len(w.reqs) == 0 {
@@ -66,8 +66,8 @@ func (l *serverStream) start() {
 	w.reqs, w.deadlines, w.responders = w.reqs[:0], w.deadlines[:0], w.responders[:0]
 }
 
-// respondAsync queues the answer of a call that was started. While there is no room for it in the
-// queue of the lane a worker waits with it.
+// respondAsync queues the response to a request that went to Starter.Start. It never blocks: if the
+// stream has no send quota left, a worker waits for the quota instead.
 func (j *job) respondAsync(resp []byte) {
 	l := j.stream
 	j.handled, j.async = true, true

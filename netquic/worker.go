@@ -8,11 +8,12 @@ import (
 	"time"
 )
 
-// maxIdleWorkers is how many goroutines wait for the next call of Handler.Call; their stacks have
-// grown to what calls need.
+// maxIdleWorkers limits the idle goroutines that are kept for Handler.Call. Reusing a goroutine
+// avoids growing a new stack.
 const maxIdleWorkers = 256
 
-// workers runs calls that may block, each on a goroutine of its own, reused after it.
+// workers is a pool of goroutines for calls that may block. Each running call has its own
+// goroutine.
 type workers struct {
 	jobs chan *job // unbuffered: a send succeeds only when a worker waits
 	idle atomic.Int64
@@ -46,31 +47,31 @@ func (w *workers) run(j *job) {
 	}
 }
 
-// stop ends idle workers and waits for all. No start may come later.
+// stop ends the idle workers and waits for all workers. start must not be called afterwards.
 func (w *workers) stop() {
 	close(w.jobs)
 	w.wg.Wait()
 }
 
-// job is one call on its way through Handler.Call or Starter.Start. Jobs are pooled with their
+// job is the state of one request in Handler.Call or Starter.Start. Jobs are pooled with their
 // buffers.
 type job struct {
 	stream  *serverStream
 	id      uint64
-	kind    byte   // of the request
-	bytes   int    // of the request
+	kind    byte   // see kindOf
+	bytes   int    // size of the request
 	req     []byte // for Handler.Call
 	resp    []byte
 	ctx     *callContext
-	respond func(resp []byte) // respondAsync: made once
+	respond func(resp []byte) // the method value of respondAsync, allocated once
 
-	handled bool // the handler has given resp
-	async   bool // it was Start
+	handled bool // resp is a successful response from the handler
+	async   bool // resp came from Starter.Start
 
-	// Of the responseGate.
+	// Used by responseGate.
 	reserved int64
-	admitted chan struct{} // one token when it need wait no longer; of this wait
-	next     *job          // waits next
+	admitted chan struct{} // receives one token on admission; created for each wait
+	next     *job          // next job in the jobQueue
 }
 
 var jobs = sync.Pool{New: func() any {
@@ -87,7 +88,7 @@ func newJob(l *serverStream, f frame) *job {
 	return j
 }
 
-// serve runs the call, unless its answer is there already, and queues the answer.
+// serve calls the handler, unless Starter.Start has already responded, and queues the response.
 func (j *job) serve() {
 	l := j.stream
 	if !j.async {
@@ -100,7 +101,7 @@ func (j *job) serve() {
 	j.sent()
 }
 
-// sent ends a call whose answer has been queued.
+// sent releases the resources of a call whose response has been queued.
 func (j *job) sent() {
 	c, started := j.stream.c, j.async
 	c.s.counters.bytesOut.Add(uint64(len(j.resp)))
@@ -112,7 +113,7 @@ func (j *job) sent() {
 	}
 }
 
-// recycle gives the job back.
+// recycle returns the job to the pool.
 func (j *job) recycle() {
 	if cap(j.req) > retainBufferBytes {
 		j.req = nil
@@ -150,9 +151,9 @@ func (j *job) callHandler() []byte {
 	return appendError(head[:0], j.id, remote.Code, message)
 }
 
-// callContext is the context of one call: it ends with the caller's deadline or connection. It
-// makes a timer and a channel only for a handler that asks for Done, so that the others pay
-// nothing, and only for these it is not reused.
+// callContext is the context of one call. It is done when the client's deadline passes or the
+// connection closes. It allocates a timer and a channel only if the handler calls Done. Otherwise
+// it costs nothing and is reused.
 type callContext struct {
 	parent   context.Context
 	deadline time.Time
@@ -197,8 +198,8 @@ func (c *callContext) Value(key any) any {
 	return nil
 }
 
-// end ends the context with its call. It tells whether the handler asked for Done: then somebody
-// may still hold the context, and it cannot be used again.
+// end cancels the context when its call ends. It reports whether Done was called. In that case
+// another goroutine may still hold the context, so it must not be reused.
 func (c *callContext) end() (used bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

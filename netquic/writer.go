@@ -10,38 +10,38 @@ import (
 )
 
 const (
-	writeBytes = 256 << 10 // one Write: the unit in which a slow reader must make progress
+	// Maximum size of one Write, which must complete within groupWriter.limit.
+	writeBytes = 256 << 10
 
-	gatherYields   = 2 // of the processor, before a batch is taken
+	gatherYields   = 2 // maximum number of yields before a batch is taken
 	longYield      = time.Millisecond
-	noYieldBatches = 64 // taken without a yield after one that took long
+	noYieldBatches = 64 // batches taken without yielding after a yield that exceeded longYield
 )
 
-// groupWriter sends what many goroutines queue on one lane: whoever has something appends it to
-// out, and the lane's writing goroutine takes everything queued and issues one Write, while the
-// next group gathers. Under load many small frames thus share a packet and a system call.
+// groupWriter batches the frames that many goroutines send on one stream. Senders append to out.
+// The writer goroutine takes everything that is queued and writes it while the next batch
+// accumulates. Under load, many small frames therefore share a packet and a system call.
 //
-// Tried and lost: that who is alone, or has gathered already, gives a packet's worth to the stream
-// itself if that takes it at once. Of two runs each, one caller made 3 % more GETs, and no row of
-// PUTs or of more callers was outside the noise.
+// Senders never write to the stream themselves, even if that would not block. In benchmarks, that
+// gained only 3% for the GETs of a single caller, and nothing for PUTs or for more callers.
 type groupWriter struct {
 	dst   io.WriteCloser
-	stall *time.Timer   // fires when the peer does not take a Write in time; nil: never
+	stall *time.Timer   // fires if a Write exceeds limit; nil disables the timeout
 	limit time.Duration // how long one Write may take
-	calls *atomic.Int64 // in flight on the connection: whether a group may gather; or nil
+	calls *atomic.Int64 // calls in flight on the connection, or nil; see expectMoreLocked
 
 	mu      sync.Mutex
-	work    sync.Cond // the writing goroutine waits here
+	work    sync.Cond // wakes the writer goroutine
 	out     []byte
 	spare   []byte // the previous batch's buffer
-	writing int    // bytes of the batch that is being written
-	sends   int    // that make up out; of a dead lane, those that were not written
-	last    int    // that made up the previous batch
+	writing int    // size of the batch that is being written
+	sends   int    // frames in out; after an abort, the frames that were not written
+	last    int    // frames in the previous batch
 	noYield int    // batches to take without a yield
-	taken   uint64 // batches given to the stream; a frame of batch n is unsent while n == taken
+	taken   uint64 // number of batches taken; a frame of batch n is unsent while n == taken
 	state   writerState
 
-	small, large sendQuota // for what is queued
+	small, large sendQuota // bound the size of out; see quotaFor
 }
 
 type writerState uint8
@@ -59,8 +59,8 @@ func newGroupWriter(dst io.WriteCloser, calls *atomic.Int64) *groupWriter {
 	return w
 }
 
-// run writes until the writer is closed or fails. It returns nil after a clean close, errStreamClosed
-// when somebody else has ended the lane.
+// run writes batches until the writer is closed or fails. It returns nil after a clean close, and
+// errStreamClosed if another goroutine has aborted the writer.
 func (w *groupWriter) run() error {
 	w.mu.Lock()
 	for {
@@ -85,7 +85,7 @@ func (w *groupWriter) run() error {
 		w.mu.Lock()
 		w.writing = 0
 		if err != nil {
-			w.sends += w.last // they were not written
+			w.sends += w.last // count the failed batch as unwritten
 			w.abortLocked()
 			w.mu.Unlock()
 			return err
@@ -96,7 +96,7 @@ func (w *groupWriter) run() error {
 	}
 }
 
-// takeLocked takes everything queued, and gives its room to those who wait.
+// takeLocked removes and returns all queued frames, and releases their quota.
 func (w *groupWriter) takeLocked() []byte {
 	batch := w.out
 	w.last = w.sends
@@ -107,20 +107,20 @@ func (w *groupWriter) takeLocked() []byte {
 	return batch
 }
 
-// releaseQuotasLocked is called when nothing is queued any more.
+// releaseQuotasLocked releases the quota of all queued frames. It is called when out is emptied.
 func (w *groupWriter) releaseQuotasLocked() {
 	w.small.releaseQueuedLocked()
 	w.large.releaseQueuedLocked()
 }
 
-// gatherLocked lets goroutines that are about to queue something do so before the batch is taken.
-// A system call per packet is what calls cost most: BenchmarkEcho with 64 callers takes 2.6 us of
-// processor time per call with it and 8.6 us without; one yield instead of two 2.9 us. A single
-// caller has nobody to wait for and does not wait.
+// gatherLocked yields so that runnable goroutines can queue their frames before the batch is taken.
+// The system call per packet dominates the cost of a call: BenchmarkEcho with 64 callers uses 8.6
+// us of CPU time per call without yields, 2.9 us with one and 2.6 us with two. With a single caller
+// there is nothing to gather, so gatherLocked does not yield.
 //
-// Where goroutines compute without a pause, a yield costs 10 ms each of them instead (two of them
-// on two processors: median of 64 callers 63 ms without yields, 239 ms with). So a yield that took
-// long is not repeated for a while. It unlocks mu meanwhile.
+// A yield can cost 10 ms for each CPU-bound goroutine. With two of those on two CPUs, the median
+// latency of 64 callers rose from 63 ms to 239 ms. A slow yield therefore disables yielding for
+// noYieldBatches batches. gatherLocked releases mu while it yields.
 func (w *groupWriter) gatherLocked() {
 	if w.noYield > 0 {
 		w.noYield--
@@ -142,8 +142,8 @@ func (w *groupWriter) gatherLocked() {
 	}
 }
 
-// expectMoreLocked tells whether more is to be expected behind the first one that is queued. Messages
-// that are not answered leave no calls in flight: as many came of late, as many will come.
+// expectMoreLocked reports whether more frames are likely to follow the first queued one. Peer
+// messages have no calls in flight to count, so the size of the previous batch is the estimate.
 func (w *groupWriter) expectMoreLocked() bool {
 	if w.calls == nil {
 		return w.last > 1
@@ -168,7 +168,7 @@ func (w *groupWriter) write(b []byte) error {
 	return nil
 }
 
-// quotaFor returns the room that a frame of n bytes needs. It is to be entered before it is queued.
+// quotaFor returns the quota that a frame of n bytes must acquire before it is queued.
 func (w *groupWriter) quotaFor(n int) *sendQuota {
 	if n <= smallBytes {
 		return &w.small
@@ -176,14 +176,14 @@ func (w *groupWriter) quotaFor(n int) *sendQuota {
 	return &w.large
 }
 
-// send queues a copy of b, waiting while there is no room for it. On a dead lane it does nothing.
+// send queues a copy of b, waiting for quota if needed. It drops b if the writer is not open.
 func (w *groupWriter) send(b []byte) {
 	quota := w.quotaFor(len(b))
 	taken, _ := quota.acquire(context.Background(), time.Time{}, len(b))
 	w.queue(b, quota, taken)
 }
 
-// trySend is send, unless that would have to wait.
+// trySend is the non-blocking form of send. It returns false if there is not enough quota.
 func (w *groupWriter) trySend(b []byte) bool {
 	quota := w.quotaFor(len(b))
 	taken, ok := quota.tryAcquire(len(b))
@@ -193,7 +193,7 @@ func (w *groupWriter) trySend(b []byte) bool {
 	return ok
 }
 
-// queue queues a copy of b, which has room.
+// queue queues a copy of b, for which the caller has acquired taken bytes of quota.
 func (w *groupWriter) queue(b []byte, quota *sendQuota, taken int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -207,8 +207,9 @@ func (w *groupWriter) queue(b []byte, quota *sendQuota, taken int64) {
 	w.work.Signal()
 }
 
-// tryMessage queues a frame with a message to a peer unless it would then hold more than budget
-// bytes, what is being written included. It never waits. One message always finds room.
+// tryMessage queues a peer frame without blocking. It returns false if the writer is not open or
+// would hold more than budget bytes, including the batch that is being written. An empty writer
+// accepts one message of any size.
 func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -222,16 +223,16 @@ func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
 	return true
 }
 
-// queued returns how many bytes are held.
+// queued returns the number of bytes that are queued or being written.
 func (w *groupWriter) queued() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.out) + w.writing
 }
 
-// sendSwap queues b, which holds n answers, like send, and returns a buffer to gather the next
-// answers in: when nothing is queued the buffers are swapped instead of copied. It never waits for
-// large frames: requests of all kinds are behind who reads the lane.
+// sendSwap queues b, which holds n responses, and returns an empty buffer for the next responses.
+// If nothing is queued, it swaps buffers instead of copying. It always uses the small quota: the
+// stream's reader must not wait for large frames, because that would delay all later requests.
 func (w *groupWriter) sendSwap(b []byte, n int) []byte {
 	taken, _ := w.small.acquire(context.Background(), time.Time{}, len(b))
 	w.mu.Lock()
@@ -261,7 +262,7 @@ func (w *groupWriter) close() {
 	w.mu.Unlock()
 }
 
-// abort drops what is queued and wakes everyone.
+// abort drops all queued frames and wakes the writer goroutine and all waiters for quota.
 func (w *groupWriter) abort() {
 	w.mu.Lock()
 	w.abortLocked()
