@@ -7,8 +7,8 @@ import (
 	"kvd/replication/client"
 )
 
-// alone is the store of a node by itself.
-type alone struct {
+// standaloneStore is the store of a node by itself.
+type standaloneStore struct {
 	*client.ClusterClient
 	node *replication.Node
 }
@@ -16,7 +16,7 @@ type alone struct {
 // Alone is the store of a node by itself.
 func Alone(n *replication.Node) Store {
 	here := func(string) (client.Caller, error) { return nodeCaller{n}, nil }
-	return alone{client.NewClusterClient([]string{"here"}, here, nil), n}
+	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
 }
 
 // nodeCaller asks a node without a network.
@@ -28,7 +28,7 @@ func (c nodeCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 func (nodeCaller) Close() error { return nil }
 
-func (a alone) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
+func (a standaloneStore) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
 	done func(i int)) error {
 	err := a.node.PutAll(ctx, pairs, o)
 	for i := range pairs {

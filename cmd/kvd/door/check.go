@@ -37,7 +37,7 @@ func Check(ctx context.Context, s Store, commands []Command) error {
 	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
 		return err
 	}
-	t.fetch(plan.dry.reads, readBytesMax)
+	t.fetch(plan.dry.reads, maxReadBytes)
 	for _, c := range commands {
 		t.rules = c.Rules
 		if err := t.run(c.Do); err != nil {
@@ -99,13 +99,13 @@ func (t *try) probe(keys [][]byte) error {
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
 func (t *try) simulateCommit() error {
 	for _, k := range t.order {
-		if k.usedIn == t.runs && !k.isExact && !t.rules.IsLoose {
+		if k.usedIn == t.runs && !k.isLinearizable && !t.rules.IsLoose {
 			return client.ErrNotLinearizable
 		}
 		t.bytes += len(k.next.Value) - len(k.was.Value)
 		k.was = t.written(k)
 	}
-	if t.bytes > readBytesMax {
+	if t.bytes > maxReadBytes {
 		return ErrTooMuch
 	}
 	return nil

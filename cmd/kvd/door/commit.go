@@ -94,7 +94,7 @@ func (t *try) isConflict(k *tryKey, err error) bool {
 // send writes one key. An expiry that the store finds to be in the past makes the write a delete,
 // unless it is the expiry that was read: then the value has expired under the command.
 func (t *try) send(k *tryKey) (err error) {
-	isBlind := !k.isRead || t.rules.IsLoose && !k.isExact
+	isBlind := !k.isRead || t.rules.IsLoose && !k.isLinearizable
 	when := client.IfVersion(k.was.Version)
 	if k.hasRevision && k.was.Version == 0 {
 		when = client.IfRevision(k.revision)

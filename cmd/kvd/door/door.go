@@ -42,17 +42,17 @@ func InCluster(c *replication.Cluster) Store {
 	here := func(string) (client.Caller, error) { return replication.LocalCaller{Cluster: c}, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
 	local.UnavailableTimeout = unavailableTimeout
-	return inCluster{local}
+	return clusterStore{local}
 }
 
 // unavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive
 // before the client gives up and repeats the command, or both might be executed later.
 const unavailableTimeout = time.Second
 
-type inCluster struct{ *client.ClusterClient }
+type clusterStore struct{ *client.ClusterClient }
 
 // PutAll writes nothing if one of the pairs could never be written.
-func (c inCluster) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
+func (c clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
 	done func(i int)) error {
 	for _, p := range pairs {
 		op := wire.Op{Kind: wire.KindWrite, Key: p.Key, Value: p.Value}

@@ -17,8 +17,8 @@ func IsInDoubt(err error) bool {
 	return errors.Is(err, client.ErrInDoubt) || errors.Is(err, kv.ErrInDoubt)
 }
 
-// refusals are the errors with which a store rejects a write before it begins it.
-var refusals = []error{
+// rejectionErrors are the errors with which a store rejects a write before it begins it.
+var rejectionErrors = []error{
 	client.ErrBadRequest, client.ErrClock, client.ErrCondition, client.ErrDraining,
 	client.ErrFuture, client.ErrNoNumber, client.ErrNotLinearizable, client.ErrOverflow,
 	client.ErrOverloaded, client.ErrTooManySiblings, client.ErrClosed, client.ErrDiskFull,
@@ -30,7 +30,7 @@ var refusals = []error{
 func writeError(err error) error {
 	switch {
 	case err == nil, IsInDoubt(err),
-		slices.ContainsFunc(refusals, func(e error) bool { return errors.Is(err, e) }),
+		slices.ContainsFunc(rejectionErrors, func(e error) bool { return errors.Is(err, e) }),
 		has[*client.RemoteError](err), has[*client.UnavailableError](err),
 		has[*client.EpochError](err), has[*wire.HolderError](err), has[*kv.CorruptError](err),
 		has[*kv.KeySizeError](err), has[*kv.ValueSizeError](err):

@@ -20,8 +20,8 @@ type Rules struct {
 }
 
 const (
-	// readBytesMax bounds what a turn reads.
-	readBytesMax = 64 << 20
+	// maxReadBytes bounds what a turn reads.
+	maxReadBytes = 64 << 20
 	// fetchBytes are read at the same time.
 	fetchBytes = 1 << 20
 	// storeTimeout bounds a command. A command with many keys gets it anew whenever it makes
@@ -82,14 +82,14 @@ type try struct {
 
 // tryKey is a key as a turn has read it, and what it makes of it.
 type tryKey struct {
-	key         []byte
-	isRead      bool
-	usedIn      int  // the last run that depended on what was read
-	isExact     bool // its bucket has conditions
-	was         replication.Held
-	context     []byte
-	hasRevision bool
-	revision    uint64
+	key            []byte
+	isRead         bool
+	usedIn         int  // the last run that depended on what was read
+	isLinearizable bool // its bucket has conditions
+	was            replication.Held
+	context        []byte
+	hasRevision    bool
+	revision       uint64
 
 	pending
 	isDone bool // the write is made: what follows is the same as before
@@ -135,7 +135,7 @@ func (t *try) run(do func(t Turn) error) error {
 	if err = cmp.Or(t.readErr, err, t.Step()); err != nil {
 		return err
 	}
-	if t.rules.IsOrdered && !t.isExact() {
+	if t.rules.IsOrdered && !t.readsAreLinearizable() {
 		return client.ErrNotLinearizable
 	}
 	return t.check()
@@ -156,10 +156,10 @@ func (t *try) Step() error {
 	return err
 }
 
-// isExact reports whether all keys that were read are in a bucket with conditions.
-func (t *try) isExact() bool {
+// readsAreLinearizable reports whether all keys that were read are in a bucket with conditions.
+func (t *try) readsAreLinearizable() bool {
 	for _, k := range t.keys {
-		if k.isRead && !k.isExact {
+		if k.isRead && !k.isLinearizable {
 			return false
 		}
 	}
@@ -195,7 +195,7 @@ func (t *try) fetch(keys [][]byte, maxBytes int) {
 
 // read sends one read. It reports false if this read or an earlier one has failed.
 func (t *try) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
-	if t.bytes > readBytesMax {
+	if t.bytes > maxReadBytes {
 		t.readErr = cmp.Or(t.readErr, ErrTooMuch)
 	}
 	if t.readErr == nil {
@@ -236,7 +236,7 @@ func (t *try) load(k *tryKey, withDetail bool) {
 func (t *try) remember(k *tryKey, v *client.Values) {
 	t.bytes -= len(k.was.Value)
 	k.isRead, k.context, k.was = true, v.Context, replication.Held{}
-	_, k.isExact = wire.VersionOf(v.Context)
+	_, k.isLinearizable = wire.VersionOf(v.Context)
 	if len(v.All) == 0 {
 		return
 	}

@@ -15,7 +15,7 @@ import (
 //	00 'k' 'v' 'd' 00 | 'f' | flags u32 big-endian | string
 //
 // A string that begins like a head gets one, too.
-var typeHead = []byte("\x00kvd\x00")
+var typeMagic = []byte("\x00kvd\x00")
 
 // Types of values.
 const (
@@ -27,10 +27,10 @@ const (
 
 // TypeOf returns the type of a value, the flags of a string and the content.
 func TypeOf(value []byte) (kind byte, flags uint32, content []byte) {
-	if len(value) <= len(typeHead) || !bytes.HasPrefix(value, typeHead) {
+	if len(value) <= len(typeMagic) || !bytes.HasPrefix(value, typeMagic) {
 		return TextType, 0, value
 	}
-	kind, content = value[len(typeHead)], value[len(typeHead)+1:]
+	kind, content = value[len(typeMagic)], value[len(typeMagic)+1:]
 	if kind == flaggedType && len(content) >= flagsBytes {
 		return TextType, binary.BigEndian.Uint32(content), content[flagsBytes:]
 	}
@@ -38,16 +38,16 @@ func TypeOf(value []byte) (kind byte, flags uint32, content []byte) {
 }
 
 // HeadOf returns what stands before the content of a type.
-func HeadOf(kind byte) []byte { return append(bytes.Clone(typeHead), kind) }
+func HeadOf(kind byte) []byte { return append(bytes.Clone(typeMagic), kind) }
 
 // Text returns how a string with flags is stored.
 func Text(s []byte, flags uint32) []byte {
 	switch {
 	case flags != 0:
-		head := make([]byte, 0, len(typeHead)+1+flagsBytes+len(s))
-		head = append(append(head, typeHead...), flaggedType)
+		head := make([]byte, 0, len(typeMagic)+1+flagsBytes+len(s))
+		head = append(append(head, typeMagic...), flaggedType)
 		return append(binary.BigEndian.AppendUint32(head, flags), s...)
-	case bytes.HasPrefix(s, typeHead):
+	case bytes.HasPrefix(s, typeMagic):
 		return append(HeadOf(TextType), s...)
 	}
 	return s

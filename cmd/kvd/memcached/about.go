@@ -19,19 +19,19 @@ import (
 // two letters.
 const serverVersion = "1.5.22"
 
-func tellVersion(*session, *request) (string, error) {
+func versionCommand(*session, *request) (string, error) {
 	return "VERSION " + serverVersion, nil
 }
 
 func quit(s *session, _ *request) (string, error) {
-	s.isOver = true
+	s.isClosing = true
 	return "", nil
 }
 
 // verbosity has no effect here.
 func verbosity(*session, *request) (string, error) { return "OK", nil }
 
-func tellStats(s *session, q *request) (string, error) {
+func statsCommand(s *session, q *request) (string, error) {
 	d := s.door
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	connections := strconv.Itoa(tcp.Connections)
@@ -77,15 +77,15 @@ func tellStats(s *session, q *request) (string, error) {
 // is there before.
 func touchAndGet(s *session, q *request) (string, error) {
 	read := *commands["get"]
-	read.traits |= q.traits & numbered
+	read.traits |= q.traits & versioned
 	if len(q.keys) > 1 {
 		read.traits |= continues
 	}
 	look := request{command: &read, arguments: q.arguments}
 	// Only gats takes two steps: it returns the version that the touch assigns, if the value stays.
 	// The local clock only chooses between the two forms. The store decides what has expired.
-	e := expiryOf(q.lifetime)
-	if q.traits&numbered == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
+	e := expiryOf(q.exptime)
+	if q.traits&versioned == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
 		read.traits, read.on = read.traits|writes|loose, getAndTouch
 		return "", s.run([]request{look})
 	}
@@ -106,7 +106,7 @@ func flushAll(s *session, q *request) (string, error) {
 	if len(q.words) > 0 {
 		delay, err := strconv.ParseInt(string(q.words[0]), 10, 64)
 		if err != nil || len(q.words) > 1 {
-			return "", errNoLifetime
+			return "", errExptime
 		}
 		if delay > 0 {
 			return "", errFlushDelay

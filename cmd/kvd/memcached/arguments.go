@@ -10,24 +10,24 @@ import (
 
 // arguments are what stands behind the name of a command.
 type arguments struct {
-	keys     [][]byte
-	words    [][]byte // of a command that is about no key
-	flags    uint32
-	lifetime int64  // see expiryOf
-	number   uint64 // what is added, or the one that cas wants
-	size     int    // of the value, -1 if there is none
+	keys    [][]byte
+	words   [][]byte // of a command that is about no key
+	flags   uint32
+	exptime int64  // see expiryOf
+	number  uint64 // what is added, or the one that cas wants
+	size    int    // of the value, -1 if there is none
 
 	isDiscarded bool // the command does not need its value
 }
 
-const keyMost = 250
+const maxKeyBytes = 250
 
 func (a *arguments) readKeys(words [][]byte) error {
 	if len(words) == 0 {
 		return errUnknown
 	}
 	for _, key := range words {
-		if len(key) > keyMost {
+		if len(key) > maxKeyBytes {
 			return errBadLine
 		}
 	}
@@ -49,7 +49,7 @@ func (a *arguments) readStore(words [][]byte) error {
 		return err
 	}
 	flags, err := strconv.ParseUint(string(words[flagsAt]), 10, 32)
-	if err != nil || a.readLifetime(words[lifetimeAt]) != nil {
+	if err != nil || a.readExptime(words[lifetimeAt]) != nil {
 		return errBadLine
 	}
 	a.flags = uint32(flags)
@@ -96,7 +96,7 @@ func (a *arguments) readTouch(words [][]byte) error {
 	if len(words) != 2 {
 		return errUnknown
 	}
-	if err := a.readLifetime(words[1]); err != nil {
+	if err := a.readExptime(words[1]); err != nil {
 		return err
 	}
 	return a.readKeys(words[:1])
@@ -107,7 +107,7 @@ func (a *arguments) readTouchKeys(words [][]byte) error {
 	if len(words) < 2 {
 		return errUnknown
 	}
-	if err := a.readLifetime(words[0]); err != nil {
+	if err := a.readExptime(words[0]); err != nil {
 		return err
 	}
 	return a.readKeys(words[1:])
@@ -148,9 +148,9 @@ func (a *arguments) readWords(words [][]byte) error {
 	return nil
 }
 
-func (a *arguments) readLifetime(word []byte) (err error) {
-	if a.lifetime, err = strconv.ParseInt(string(word), 10, 64); err != nil {
-		return errNoLifetime
+func (a *arguments) readExptime(word []byte) (err error) {
+	if a.exptime, err = strconv.ParseInt(string(word), 10, 64); err != nil {
+		return errExptime
 	}
 	return nil
 }

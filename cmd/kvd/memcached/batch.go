@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	storeTime = 10 * time.Second
-	// After enoughBytes of answers, or of what was read or written, the rest is another batch.
-	enoughBytes = 1 << 20
+	storeTimeout = 10 * time.Second
+	// After maxBatchBytes of answers, or of what was read or written, the rest is another batch.
+	maxBatchBytes = 1 << 20
 )
 
 // batch is a number of commands on keys that have arrived together, and their answers.
@@ -36,19 +36,19 @@ func (b *batch) writes() bool {
 // work does commands in a turn, as many as there is room for, and one key at least. It may be
 // called again, from the beginning.
 func (b *batch) work(t door.Turn) {
-	b.Turn, b.out, b.room = t, b.out[:b.start], b.room[:0]
-	b.done, b.part, b.lost, b.looks, b.hits = 0, 0, nil, 0, 0
+	b.Turn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
+	b.done, b.part, b.lost, b.lookups, b.hits = 0, 0, nil, 0, 0
 	hasWritten := false
 	for ; b.done < len(b.reqs); b.done++ {
 		b.request = &b.reqs[b.done]
-		if hasWritten && b.traits&numbered != 0 {
+		if hasWritten && b.traits&versioned != 0 {
 			return // what this turn writes has no number yet
 		}
 		hasWritten = hasWritten || b.traits&writes != 0
 		start, err := len(b.out), error(nil)
 		for i, key := range b.keys {
 			isFirst := b.done == 0 && i == 0
-			if !isFirst && max(t.Bytes(), len(b.out)-b.start) > enoughBytes {
+			if !isFirst && max(t.Bytes(), len(b.out)-b.start) > maxBatchBytes {
 				if b.part = i; b.isQuiet {
 					b.out = b.out[:start]
 				}
@@ -79,7 +79,7 @@ func (b *batch) finish(start int, err error) {
 		b.lost = err
 	case b.isQuiet:
 	case err != nil:
-		_ = b.say(wordsOf(err))
+		_ = b.reply(formatError(err))
 	default:
 		b.out = append(b.out, b.end...)
 	}
@@ -88,7 +88,7 @@ func (b *batch) finish(start int, err error) {
 // isLoss reports whether an error means that something was not written although the client has done
 // all right.
 func isLoss(err error) bool {
-	_, isRefused := errors.AsType[refusal](err)
+	_, isRefused := errors.AsType[replyError](err)
 	return err != nil && (!isRefused || err == errTooLarge)
 }
 
@@ -110,10 +110,10 @@ func (b *batch) fail(err error) {
 func (d *Door) run(b *batch) {
 	var err error
 	switch {
-	case !d.isAlone:
-		d.abreast(b)
+	case !d.isStandalone:
+		d.runConcurrently(b)
 	case b.writes():
-		err = d.o.Node.Together(door.Within(d.Life, storeTime), func(t *replication.Turn) error {
+		err = d.o.Node.Together(door.Within(d.Life, storeTimeout), func(t *replication.Turn) error {
 			b.work(t)
 			return nil
 		})
@@ -123,13 +123,13 @@ func (d *Door) run(b *batch) {
 	if err != nil {
 		b.fail(err)
 	}
-	d.stats.gets.Add(uint64(b.looks))
+	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))
 	d.stats.commands.Add(uint64(b.done))
 }
 
-// abreast does commands of a cluster, each by itself, and those of different keys at the same time.
-func (d *Door) abreast(b *batch) {
+// runConcurrently does commands of a cluster, each by itself, and those of different keys at the same time.
+func (d *Door) runConcurrently(b *batch) {
 	ctx := d.Life // door.Try sets the timeout
 	if len(b.reqs[0].keys) > 1 {
 		d.split(ctx, b)
@@ -189,7 +189,7 @@ func (d *Door) each(ctx context.Context, b *batch, reqs []request) []batch {
 		}
 	})
 	for i := range parts {
-		b.looks, b.hits = b.looks+parts[i].looks, b.hits+parts[i].hits
+		b.lookups, b.hits = b.lookups+parts[i].lookups, b.hits+parts[i].hits
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
 	return parts

@@ -28,8 +28,8 @@ const (
 	// loose commands may write what they have read before without a condition, where there are
 	// none: whoever writes at the same time may be undone.
 	loose
-	// numbered commands are about the numbers of values, which these have when they are written.
-	numbered
+	// versioned commands are about the numbers of values, which these have when they are written.
+	versioned
 	// continues marks a part of a client's command that may run after another part has written.
 	continues
 )
@@ -45,11 +45,11 @@ func init() {
 	}
 	for name, c := range map[string]command{
 		"cas": {read: (*arguments).readCas, hasValue: true, canBeQuiet: true,
-			traits: writes | numbered, on: cas},
+			traits: writes | versioned, on: cas},
 		"get":  {read: (*arguments).readKeys, on: get, end: "END\r\n"},
-		"gets": {read: (*arguments).readKeys, traits: numbered, on: get, end: "END\r\n"},
+		"gets": {read: (*arguments).readKeys, traits: versioned, on: get, end: "END\r\n"},
 		"gat":  {read: (*arguments).readTouchKeys, do: touchAndGet},
-		"gats": {read: (*arguments).readTouchKeys, traits: numbered, do: touchAndGet},
+		"gats": {read: (*arguments).readTouchKeys, traits: versioned, do: touchAndGet},
 		"incr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, on: incr},
 		"decr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, on: decr},
 		"touch": {read: (*arguments).readTouch, canBeQuiet: true, traits: writes | loose,
@@ -58,8 +58,8 @@ func init() {
 			on: del},
 		"flush_all": {read: (*arguments).readWords, canBeQuiet: true, do: flushAll},
 		"verbosity": {read: (*arguments).readLevel, canBeQuiet: true, do: verbosity},
-		"version":   {read: (*arguments).readNothing, do: tellVersion},
-		"stats":     {read: (*arguments).readWords, do: tellStats},
+		"version":   {read: (*arguments).readNothing, do: versionCommand},
+		"stats":     {read: (*arguments).readWords, do: statsCommand},
 		"quit":      {read: (*arguments).readNothing, do: quit},
 	} {
 		commands[name] = &c
@@ -71,21 +71,21 @@ func init() {
 type call struct {
 	door.Turn
 	*request
-	prefix []byte // of keys in the store
-	room   []byte // of keys
-	out    []byte
-	looks  int // for a value
-	hits   int // of these
+	prefix  []byte // of keys in the store
+	keyBuf  []byte // of keys
+	out     []byte
+	lookups int // for a value
+	hits    int // of these
 }
 
-// whole is the key of the store for one of a client. It is valid as long as the turn lasts.
-func (c *call) whole(key []byte) []byte {
-	at := len(c.room)
-	c.room = append(append(c.room, c.prefix...), key...)
-	return c.room[at:len(c.room):len(c.room)]
+// storeKey is the key of the store for one of a client. It is valid as long as the turn lasts.
+func (c *call) storeKey(key []byte) []byte {
+	at := len(c.keyBuf)
+	c.keyBuf = append(append(c.keyBuf, c.prefix...), key...)
+	return c.keyBuf[at:len(c.keyBuf):len(c.keyBuf)]
 }
 
-func (c *call) say(line string) error {
+func (c *call) reply(line string) error {
 	c.out = append(append(c.out, line...), '\r', '\n')
 	return nil
 }
@@ -100,8 +100,8 @@ func text(h replication.Held) (s []byte, flags uint32, err error) {
 }
 
 func get(c *call, key []byte) error {
-	h := c.Get(c.whole(key))
-	c.looks++
+	h := c.Get(c.storeKey(key))
+	c.lookups++
 	if h.Version == 0 {
 		return nil
 	}
@@ -113,7 +113,7 @@ func get(c *call, key []byte) error {
 	c.out = append(append(append(c.out, "VALUE "...), key...), ' ')
 	c.out = append(strconv.AppendUint(c.out, uint64(flags), 10), ' ')
 	c.out = strconv.AppendInt(c.out, int64(len(s)), 10)
-	if c.traits&numbered != 0 {
+	if c.traits&versioned != 0 {
 		c.out = strconv.AppendUint(append(c.out, ' '), h.Version, 10)
 	}
 	c.out = append(append(append(c.out, '\r', '\n'), s...), '\r', '\n')
@@ -121,37 +121,37 @@ func get(c *call, key []byte) error {
 }
 
 func (c *call) store(key []byte) error {
-	expiryOf(c.lifetime).Put(c, key, door.Text(c.value, c.flags))
-	return c.say("STORED")
+	expiryOf(c.exptime).Put(c, key, door.Text(c.value, c.flags))
+	return c.reply("STORED")
 }
 
-func set(c *call, key []byte) error { return c.store(c.whole(key)) }
+func set(c *call, key []byte) error { return c.store(c.storeKey(key)) }
 
 func add(c *call, key []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	if c.Get(whole).Version > 0 {
-		return c.say("NOT_STORED")
+		return c.reply("NOT_STORED")
 	}
 	return c.store(whole)
 }
 
 func replace(c *call, key []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	if c.Get(whole).Version == 0 {
-		return c.say("NOT_STORED")
+		return c.reply("NOT_STORED")
 	}
 	return c.store(whole)
 }
 
 func cas(c *call, key []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	switch c.Get(whole).Version {
 	case 0:
-		return c.say("NOT_FOUND")
+		return c.reply("NOT_FOUND")
 	case c.number:
 		return c.store(whole)
 	}
-	return c.say("EXISTS")
+	return c.reply("EXISTS")
 }
 
 func appendTo(c *call, key []byte) error {
@@ -164,17 +164,17 @@ func prependTo(c *call, key []byte) error {
 
 // change replaces a string, and leaves its flags and its end.
 func (c *call) change(key []byte, to func(s []byte) []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	h := c.Get(whole)
 	if h.Version == 0 {
-		return c.say("NOT_STORED")
+		return c.reply("NOT_STORED")
 	}
 	s, flags, err := text(h)
 	if err != nil {
 		return err
 	}
 	c.Put(whole, door.Text(to(s), flags), h.Expires)
-	return c.say("STORED")
+	return c.reply("STORED")
 }
 
 func incr(c *call, key []byte) error {
@@ -186,10 +186,10 @@ func decr(c *call, key []byte) error {
 }
 
 func (c *call) count(key []byte, next func(n uint64) uint64) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	h := c.Get(whole)
 	if h.Version == 0 {
-		return c.say("NOT_FOUND")
+		return c.reply("NOT_FOUND")
 	}
 	s, flags, err := text(h)
 	if err != nil {
@@ -201,22 +201,22 @@ func (c *call) count(key []byte, next func(n uint64) uint64) error {
 	}
 	sum := strconv.AppendUint(nil, next(n), 10)
 	c.Put(whole, door.Text(sum, flags), h.Expires)
-	return c.say(string(sum))
+	return c.reply(string(sum))
 }
 
 func touch(c *call, key []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	h := c.Get(whole)
 	if h.Version == 0 {
-		return c.say("NOT_FOUND")
+		return c.reply("NOT_FOUND")
 	}
 	c.renew(whole, h)
-	return c.say("TOUCHED")
+	return c.reply("TOUCHED")
 }
 
 // renew gives a value the expiry of the command.
 func (c *call) renew(whole []byte, h replication.Held) {
-	if end := expiryOf(c.lifetime); h.Version > 0 && (end.TTL != 0 || end.At != h.Expires) {
+	if end := expiryOf(c.exptime); h.Version > 0 && (end.TTL != 0 || end.At != h.Expires) {
 		end.Put(c, whole, h.Value)
 	}
 }
@@ -224,24 +224,24 @@ func (c *call) renew(whole []byte, h replication.Held) {
 // getAndTouch is gat for one key. If get fails, the step fails and the touch is discarded.
 func getAndTouch(c *call, key []byte) error {
 	err := get(c, key)
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	c.renew(whole, c.Get(whole))
 	return err
 }
 
 // touchText is touch for gats, which must not change a key for which it then reports an error.
 func touchText(c *call, key []byte) error {
-	if _, _, err := text(c.Get(c.whole(key))); err != nil {
+	if _, _, err := text(c.Get(c.storeKey(key))); err != nil {
 		return nil
 	}
 	return touch(c, key)
 }
 
 func del(c *call, key []byte) error {
-	whole := c.whole(key)
+	whole := c.storeKey(key)
 	if c.Has(whole).Version == 0 {
-		return c.say("NOT_FOUND")
+		return c.reply("NOT_FOUND")
 	}
 	c.Delete(whole)
-	return c.say("DELETED")
+	return c.reply("DELETED")
 }

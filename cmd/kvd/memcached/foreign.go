@@ -23,7 +23,7 @@ const (
 // refuseBinary appends an error response for each binary request whose header is in received.
 func refuseBinary(out, received []byte) []byte {
 	const opcodeAt, statusAt, lengthAt, opaqueAt, casAt = 1, 6, 8, 12, 16
-	for i := 0; i < pipelineMost && len(received) >= binaryHeaderBytes; i++ {
+	for i := 0; i < maxPipeline && len(received) >= binaryHeaderBytes; i++ {
 		header := [binaryHeaderBytes]byte{binaryResponse, received[opcodeAt]}
 		binary.BigEndian.PutUint16(header[statusAt:], binaryNotSupported)
 		binary.BigEndian.PutUint32(header[lengthAt:], uint32(len(binaryRefusal)))

@@ -32,21 +32,21 @@ type Options = door.Options
 // this order.
 type Door struct {
 	*tcp.Server
-	o       Options
-	prefix  []byte
-	isAlone bool // keys have turns of package replication
-	started time.Time
-	foreign foreignLog
-	stats   struct{ commands, gets, hits atomic.Uint64 }
+	o            Options
+	prefix       []byte
+	isStandalone bool // keys have turns of package replication
+	started      time.Time
+	foreign      foreignLog
+	stats        struct{ commands, gets, hits atomic.Uint64 }
 }
 
 // New makes a door that listens nowhere yet.
 func New(o Options) *Door {
-	d := &Door{o: o, prefix: o.Prefix(), isAlone: o.IsAlone(), started: time.Now()}
+	d := &Door{o: o, prefix: o.Prefix(), isStandalone: o.IsAlone(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
 			s := &session{Conn: c, door: d, in: newReader(c)}
-			s.in.isIn, s.in.Room = o.Password == "", c.TakeMemory
+			s.in.isAuthenticated, s.in.Room = o.Password == "", c.TakeMemory
 			return s
 		}})
 	return d

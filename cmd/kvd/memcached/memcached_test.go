@@ -414,7 +414,7 @@ func TestPassword(t *testing.T) {
 		get k => END`)
 	c := dial(t, d)
 	c.Send("set k 0 0 2000\r\n")
-	if got := c.answer(); got != string(errNotIn) {
+	if got := c.answer(); got != string(errNoAuth) {
 		t.Error(got)
 	}
 }
@@ -424,7 +424,7 @@ func TestPassword(t *testing.T) {
 func TestBadInput(t *testing.T) {
 	d := serve(t, Options{}, false)
 	const injected = "set stray 0 0 1\r\nx\r\n"
-	long := strings.Repeat("k", keyMost+1)
+	long := strings.Repeat("k", maxKeyBytes+1)
 	for _, c := range []struct{ in, want string }{
 		{"set " + long + " 0 0 18\r\n" + injected, "CLIENT_ERROR bad command line format | END"},
 		{"\r\n", "ERROR | END"},
@@ -437,7 +437,7 @@ func TestBadInput(t *testing.T) {
 		{"set k 0 0 -1\r\n" + injected, "CLIENT_ERROR bad command line format | EOF"},
 		{"set k 0 0\r\n" + injected, "ERROR | EOF"},
 		{"set my key 0 0 18\r\n" + injected, "CLIENT_ERROR bad command line format | EOF"},
-		{strings.Repeat("a", lineMost+1), "CLIENT_ERROR bad command line format | EOF"},
+		{strings.Repeat("a", maxLineBytes+1), "CLIENT_ERROR bad command line format | EOF"},
 		{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"POST /x HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"host: x\r\n\r\n" + injected, "EOF"},
@@ -476,7 +476,7 @@ func TestHalfACommandKeepsNobody(t *testing.T) {
 	story(t, c, `
 		get k => END
 		version => VERSION 1.5.22
-		get`+strings.Repeat(" k", wordsMost)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
+		get`+strings.Repeat(" k", maxWords)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
 }
 
 // TestGoneClientIsLetGo: nobody goes on with a command whose answer cannot be sent.

@@ -30,7 +30,7 @@ func TestDataBlockIsNeverExecuted(t *testing.T) {
 		"ms k S22 T0": false, "ms k": false, "ms k -22": false, "ms k 1": false, "ms my key 22": false,
 		"SET k 0 0 22": false, "Set k": false, "MS k": false, "set\tk\t0\t0\t22": false, "lset k 7 0 0 22": false,
 		"set k x 0 1": false, "set k 0 0 22 noreply x": false, "cas k 0 0 22": false, "set k 0 0 4294967318": false,
-		"getset" + strings.Repeat(" 22", wordsMost): false,
+		"getset" + strings.Repeat(" 22", maxWords): false,
 	} {
 		c := dial(t, d)
 		c.Send(line + "\r\n" + data + "\r\nversion\r\n")
@@ -203,7 +203,7 @@ func TestErrorsInDoubtSaySo(t *testing.T) {
 	for _, err := range []error{kv.ErrInDoubt, &client.InDoubtError{Need: 2, Got: 1},
 		fmt.Errorf("%w: %w", context.DeadlineExceeded, kv.ErrInDoubt),
 		fmt.Errorf("%w: %w", client.ErrInDoubt, door.ErrTooMuch)} {
-		if got := wordsOf(err); !strings.HasPrefix(got, "SERVER_ERROR outcome unknown") {
+		if got := formatError(err); !strings.HasPrefix(got, "SERVER_ERROR outcome unknown") {
 			t.Errorf("%v: %s", err, got)
 		}
 	}

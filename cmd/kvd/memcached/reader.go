@@ -20,19 +20,19 @@ type request struct {
 // reader finds commands in what has arrived, and hands them out without a copy.
 type reader struct {
 	tcp.Buffer
-	isIn  bool // the client may do everything; else little is read
-	need  int  // bytes of the command that is looked for, if they are known
-	skip  int  // bytes to come of a value that is discarded, with its line ending
-	words [][]byte
+	isAuthenticated bool // the client may do everything; else little is read
+	need            int  // bytes of the command that is looked for, if they are known
+	skip            int  // bytes to come of a value that is discarded, with its line ending
+	words           [][]byte
 }
 
 const (
-	lineMost     = 2 << 10
-	manyKeysMost = 1 << 20 // of a line that asks for keys
-	secretMost   = 1 << 10 // of a value that is a password
-	wordsMost    = 16 << 10
-	keptWords    = 1024 // that memory is kept for
-	newline      = "\r\n"
+	maxLineBytes     = 2 << 10
+	maxGetLineBytes  = 1 << 20 // of a line that asks for keys
+	maxPasswordBytes = 1 << 10 // of a value that is a password
+	maxWords         = 16 << 10
+	keptWords        = 1024 // that memory is kept for
+	newline          = "\r\n"
 )
 
 var (
@@ -45,8 +45,8 @@ var (
 
 func newReader(r io.Reader) *reader { return &reader{Buffer: tcp.NewBuffer(r)} }
 
-// isHalf reports whether a part of a command has arrived.
-func (r *reader) isHalf() bool { return r.Pending() || r.skip > 0 }
+// isPartial reports whether a part of a command has arrived.
+func (r *reader) isPartial() bool { return r.Pending() || r.skip > 0 }
 
 func (r *reader) fill() error {
 	r.forget()
@@ -62,7 +62,7 @@ func (r *reader) forget() {
 }
 
 // isFull reports whether the commands that next has returned are enough to begin with.
-func (r *reader) isFull() bool { return len(r.words) > wordsMost }
+func (r *reader) isFull() bool { return len(r.words) > maxWords }
 
 // next returns the next command, or errMore if it is not there. A refusal is about this command,
 // and any other error ends the connection.
@@ -87,7 +87,7 @@ func (r *reader) next() (q request, err error) {
 	if end += r.At - r.From; !isWhole {
 		end, r.At = len(held), len(r.Buf)
 	}
-	if end > r.lineMost(held) {
+	if end > r.lineLimit(held) {
 		return q, errLongLine
 	}
 	if !isWhole {
@@ -147,19 +147,19 @@ func (r *reader) take(n int) {
 // isOther reports whether no text begins so: it is TLS, for example.
 func isOther(c byte) bool { return c >= 0x80 || c < ' ' && c != '\r' && c != '\n' }
 
-// lineMost bounds a line by how it begins.
-func (r *reader) lineMost(line []byte) int {
+// lineLimit bounds a line by how it begins.
+func (r *reader) lineLimit(line []byte) int {
 	isLook := bytes.HasPrefix(line, []byte("get")) || bytes.HasPrefix(line, []byte("gat"))
-	if isLook && r.isIn {
-		return manyKeysMost
+	if isLook && r.isAuthenticated {
+		return maxGetLineBytes
 	}
-	return lineMost
+	return maxLineBytes
 }
 
 // parse reads a line. It returns how many bytes the value has that follows, -1 if there is none.
 func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	first := len(r.words)
-	for rest := line; len(rest) > 0 && len(r.words)-first <= wordsMost; {
+	for rest := line; len(rest) > 0 && len(r.words)-first <= maxWords; {
 		var word []byte
 		if word, rest, _ = bytes.Cut(rest, []byte(" ")); len(word) > 0 {
 			r.words = append(r.words, word)
@@ -172,10 +172,10 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	c := commandNamed(words[0])
 	switch {
 	case c == nil && mayHaveValue(words[0], line):
-		return -1, lastWords{errUnknown}
+		return -1, fatalError{errUnknown}
 	case c == nil:
 		return -1, errUnknown
-	case len(words) > wordsMost:
+	case len(words) > maxWords:
 		return -1, errManyKeys
 	}
 	words = words[1:]
@@ -187,12 +187,12 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	q.command, q.size = c, -1
 	err = c.read(&q.arguments, words)
 	most := kv.MaxValueBytes
-	if !r.isIn {
-		most = secretMost
+	if !r.isAuthenticated {
+		most = maxPasswordBytes
 	}
 	switch {
 	case c.hasValue && q.size < 0: // what follows cannot be told from commands
-		err = lastWords{err}
+		err = fatalError{err}
 	case err == nil && q.size > most:
 		err = errTooLarge
 	}

@@ -15,7 +15,7 @@ import (
 // readAll returns the commands in what r reads, and what ended them.
 func readAll(r io.Reader) (all []string, err error) {
 	in := newReader(r)
-	in.isIn = true
+	in.isAuthenticated = true
 	for {
 		q, err := in.next()
 		if err == errMore {
@@ -23,14 +23,14 @@ func readAll(r io.Reader) (all []string, err error) {
 				continue
 			}
 		}
-		if _, isRefused := errors.AsType[refusal](err); isRefused {
+		if _, isRefused := errors.AsType[replyError](err); isRefused {
 			all = append(all, err.Error())
 			continue
 		}
 		if err != nil {
 			return all, err
 		}
-		all = append(all, fmt.Sprintf("%q %q %q %v %v %v %v", q.keys, q.words, q.value, q.flags, q.lifetime,
+		all = append(all, fmt.Sprintf("%q %q %q %v %v %v %v", q.keys, q.words, q.value, q.flags, q.exptime,
 			q.number, q.isQuiet))
 	}
 }
@@ -49,7 +49,7 @@ func FuzzReader(f *testing.F) {
 		if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
 			t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
 		}
-		if _, isSaid := errors.AsType[lastWords](err); !isSaid && err != errOther && err != errBinary &&
+		if _, isSaid := errors.AsType[fatalError](err); !isSaid && err != errOther && err != errBinary &&
 			err != io.EOF {
 			t.Errorf("ended by %v", err)
 		}
@@ -74,7 +74,7 @@ func (s *shreds) Read(p []byte) (int, error) {
 // TestMemoryIsForWhatHasArrived: a client that announces much has none of it kept free.
 func TestMemoryIsForWhatHasArrived(t *testing.T) {
 	r := newReader(strings.NewReader("set k 0 0 8000000\r\n" + strings.Repeat("v", 1000)))
-	r.isIn = true
+	r.isAuthenticated = true
 	for err := error(nil); err == nil; err = r.fill() {
 		if _, err := r.next(); err != errMore {
 			t.Fatal(err)
@@ -89,9 +89,9 @@ func TestMemoryIsForWhatHasArrived(t *testing.T) {
 func TestManyKeysAreTakenInParts(t *testing.T) {
 	d := serve(t, Options{}, false)
 	c := dial(t, d)
-	line := "get" + strings.Repeat(" k", wordsMost-1) + "\r\n"
+	line := "get" + strings.Repeat(" k", maxWords-1) + "\r\n"
 	const lines = 40
-	go c.Send("get " + strings.Repeat(" ", manyKeysMost-10) + "k\r\n" + strings.Repeat(line, lines))
+	go c.Send("get " + strings.Repeat(" ", maxGetLineBytes-10) + "k\r\n" + strings.Repeat(line, lines))
 	for range 1 + lines {
 		if got := c.answer(); got != "END" {
 			t.Fatal(got)

@@ -14,25 +14,25 @@ import (
 // together are done together.
 type session struct {
 	*tcp.Conn
-	door   *Door
-	in     *reader
-	out    []byte // answers
-	isOver bool   // after what is in out
+	door      *Door
+	in        *reader
+	out       []byte // answers
+	isClosing bool   // after what is in out
 
-	reqs  []request // that have arrived
-	room  []byte    // for the keys of a batch
-	stall door.Stall
+	reqs   []request // that have arrived
+	keyBuf []byte    // for the keys of a batch
+	stall  door.Stall
 }
 
-// pipelineMost is how many commands are taken at once.
-const pipelineMost = 256
+// maxPipeline is how many commands are taken at once.
+const maxPipeline = 256
 
 func (s *session) Serve() (isIdle bool) {
-	for !s.isOver {
+	for !s.isClosing {
 		err := s.gather()
-		s.answer()
+		s.executeAll()
 		if err != nil {
-			s.explain(err)
+			s.closeWithError(err)
 		}
 		if s.flush() != nil {
 			return false
@@ -48,14 +48,14 @@ func (s *session) gather() error {
 	clear(s.reqs) // they hold what had arrived
 	s.reqs = s.reqs[:0]
 	s.in.forget()
-	for len(s.reqs) < pipelineMost && !s.in.isFull() {
+	for len(s.reqs) < maxPipeline && !s.in.isFull() {
 		q, err := s.in.next()
-		_, isRefused := errors.AsType[refusal](err)
+		_, isRefused := errors.AsType[replyError](err)
 		switch {
 		case err == errMore && len(s.reqs) > 0:
 			return nil
 		case err == errMore:
-			if err = s.Await(s.in.isHalf(), s.in.isIn); err == nil {
+			if err = s.Await(s.in.isPartial(), s.in.isAuthenticated); err == nil {
 				err = s.in.fill()
 			}
 			if err != nil {
@@ -71,17 +71,17 @@ func (s *session) gather() error {
 		}
 		s.Arrived()
 		s.reqs = append(s.reqs, q)
-		if !s.in.isIn { // what is possible next depends on this one
+		if !s.in.isAuthenticated { // what is possible next depends on this one
 			return nil
 		}
 	}
 	return nil
 }
 
-// explain ends the session, and says why if the client can do something about it.
-func (s *session) explain(err error) {
-	s.isOver = true
-	why, isSaid := errors.AsType[lastWords](err)
+// closeWithError ends the session, and says why if the client can do something about it.
+func (s *session) closeWithError(err error) {
+	s.isClosing = true
+	why, isSaid := errors.AsType[fatalError](err)
 	switch {
 	case err == errBinary:
 		s.out = refuseBinary(s.out, s.in.Buf[s.in.From:])
@@ -91,47 +91,47 @@ func (s *session) explain(err error) {
 	case s.IsLate(err):
 		why, isSaid = errLate, true
 	case err == tcp.ErrNoRoom:
-		why, isSaid = lastWords{errNoMemory}, true
+		why, isSaid = fatalError{errNoMemory}, true
 	}
 	if isSaid {
-		s.say(why.Error())
+		s.reply(why.Error())
 	}
 }
 
-func (s *session) say(line string) { s.out = append(append(s.out, line...), '\r', '\n') }
+func (s *session) reply(line string) { s.out = append(append(s.out, line...), '\r', '\n') }
 
-// answer does the commands that were gathered.
-func (s *session) answer() {
+// executeAll does the commands that were gathered.
+func (s *session) executeAll() {
 	defer s.stall.Reset()
-	for i := 0; i < len(s.reqs) && !s.isOver; {
+	for i := 0; i < len(s.reqs) && !s.isClosing; {
 		end := i
-		for s.in.isIn && end < len(s.reqs) && s.reqs[end].on != nil {
+		for s.in.isAuthenticated && end < len(s.reqs) && s.reqs[end].on != nil {
 			end++
 		}
 		if end == i {
-			s.one(&s.reqs[i])
+			s.executeOne(&s.reqs[i])
 			i++
 			continue
 		}
-		s.isOver = s.run(s.reqs[i:end]) != nil || s.isOver
+		s.isClosing = s.run(s.reqs[i:end]) != nil || s.isClosing
 		i = end
 	}
 }
 
-// one does a command that is about no key.
-func (s *session) one(q *request) {
+// executeOne does a command that is about no key.
+func (s *session) executeOne(q *request) {
 	do := q.do
-	if !s.in.isIn && q.command != commands["quit"] {
+	if !s.in.isAuthenticated && q.command != commands["quit"] {
 		do = logIn
 	}
 	answer, err := do(s, q)
 	switch {
 	case q.isQuiet: // there is no other way to tell the client
-		s.isOver = s.isOver || isLoss(err) || err != nil && q.command == commands["flush_all"]
+		s.isClosing = s.isClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
 	case err != nil:
-		s.say(wordsOf(err))
+		s.reply(formatError(err))
 	case answer != "":
-		s.say(answer)
+		s.reply(answer)
 	}
 }
 
@@ -140,7 +140,7 @@ func (s *session) one(q *request) {
 func (s *session) run(reqs []request) error {
 	for len(reqs) > 0 {
 		b := batch{reqs: reqs, start: len(s.out)}
-		b.prefix, b.room, b.out = s.door.prefix, s.room, s.out
+		b.prefix, b.keyBuf, b.out = s.door.prefix, s.keyBuf, s.out
 		isExecuted := false
 		s.stall.Run(func() bool {
 			s.door.run(&b)
@@ -154,8 +154,8 @@ func (s *session) run(reqs []request) error {
 			b.fail(errNoRoom)
 		}
 		s.out = b.out
-		if s.room = b.room; cap(s.room) > tcp.KeptBytes {
-			s.room = nil
+		if s.keyBuf = b.keyBuf; cap(s.keyBuf) > tcp.KeptBytes {
+			s.keyBuf = nil
 		}
 		if b.lost != nil {
 			return b.lost
@@ -174,9 +174,9 @@ func (s *session) run(reqs []request) error {
 
 // flush sends the answers. It ends the session if that fails.
 func (s *session) flush() (err error) {
-	s.AllowQueue(s.in.isIn)
+	s.AllowQueue(s.in.isAuthenticated)
 	if s.out, err = s.Send(s.out); err != nil {
-		s.isOver = true
+		s.isClosing = true
 	}
 	return err
 }
@@ -185,13 +185,13 @@ func (s *session) flush() (err error) {
 // space and the password.
 func logIn(s *session, q *request) (string, error) {
 	if q.on == nil || !q.hasValue {
-		return "", errNotIn
+		return "", errNoAuth
 	}
 	user, password, _ := bytes.Cut(q.value, []byte(" "))
 	want, got := sha256.Sum256([]byte(s.door.o.Password)), sha256.Sum256(password)
 	if string(user) != "default" || subtle.ConstantTimeCompare(want[:], got[:]) != 1 {
 		return "", errWrongPass
 	}
-	s.in.isIn = true
+	s.in.isAuthenticated = true
 	return "STORED", nil
 }

@@ -117,9 +117,9 @@ func roundUp(v float64) float64 {
 func timeChart(points []point) *chart {
 	low, high := math.Inf(1), math.Inf(-1)
 	for _, p := range points {
-		if p.tail > 0 {
-			low = min(low, math.Floor(math.Log10(float64(p.half))))
-			high = max(high, math.Ceil(math.Log10(float64(p.tail))))
+		if p.p99 > 0 {
+			low = min(low, math.Floor(math.Log10(float64(p.p50))))
+			high = max(high, math.Ceil(math.Log10(float64(p.p99))))
 		}
 	}
 	if low > high {
@@ -136,11 +136,11 @@ func timeChart(points []point) *chart {
 		class string
 		of    func(*point) time.Duration
 	}{
-		{"tail", func(p *point) time.Duration { return p.tail }},
-		{"half", func(p *point) time.Duration { return p.half }},
+		{"tail", func(p *point) time.Duration { return p.p99 }},
+		{"half", func(p *point) time.Duration { return p.p50 }},
 	} {
 		c.draw(line.class, points, func(p *point) float64 {
-			if p.tail == 0 {
+			if p.p99 == 0 {
 				return -1
 			}
 			return (math.Log10(float64(line.of(p))) - low) / (high - low)

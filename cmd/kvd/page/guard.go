@@ -11,10 +11,10 @@ import (
 func Guard(serve http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch {
-		case isFromHere(r) && !web.IsLocal(r.Host):
+		case isFromLoopback(r) && !web.IsLocal(r.Host):
 			http.Error(w, "host "+r.Host+" is not allowed; use localhost or 127.0.0.1",
 				http.StatusForbidden)
-		case web.IsForeign(r) && !isVisit(r):
+		case web.IsForeign(r) && !isNavigation(r):
 			http.Error(w, "cross-origin requests are not allowed", http.StatusForbidden)
 		default:
 			serve(w, r)
@@ -37,16 +37,16 @@ func confined(serve http.HandlerFunc) http.HandlerFunc {
 	})
 }
 
-// isFromHere reports whether a request comes from this machine.
-func isFromHere(r *http.Request) bool {
+// isFromLoopback reports whether a request comes from this machine.
+func isFromLoopback(r *http.Request) bool {
 	host, _, err := net.SplitHostPort(r.RemoteAddr)
 	ip := net.ParseIP(host)
 	return err == nil && ip != nil && ip.IsLoopback()
 }
 
-// isVisit reports whether somebody follows a link to this page. The page that has the link sees
+// isNavigation reports whether somebody follows a link to this page. The page that has the link sees
 // nothing of it.
-func isVisit(r *http.Request) bool {
+func isNavigation(r *http.Request) bool {
 	return r.Header.Get("Sec-Fetch-Mode") == "navigate" &&
 		r.Header.Get("Sec-Fetch-Dest") == "document"
 }

@@ -24,7 +24,7 @@ type point struct {
 	at             time.Time
 	requests       uint64        // in total
 	rate, failures float64       // a second
-	half, tail     time.Duration // p50 and p99; 0: nothing was asked
+	p50, p99       time.Duration // p50 and p99; 0: nothing was asked
 }
 
 // History remembers the last hour. Its methods may be called concurrently.
@@ -56,8 +56,8 @@ func (h *History) Add(now time.Time, c Counts) {
 		requests: c.Answered - before.Answered,
 		rate:     float64(c.Answered-before.Answered) / seconds,
 		failures: float64(c.Failed-before.Failed) / seconds,
-		half:     time.Duration(times.Slowest(0.5)),
-		tail:     time.Duration(times.Slowest(0.01)),
+		p50:      time.Duration(times.Slowest(0.5)),
+		p99:      time.Duration(times.Slowest(0.01)),
 	}
 	h.failed[h.next] = c.Failed - before.Failed
 	h.next = (h.next + 1) % hour

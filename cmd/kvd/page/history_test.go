@@ -29,7 +29,7 @@ func TestHistoryForgets(t *testing.T) {
 		if i == len(points)-1 {
 			want = 50
 		}
-		if p.rate != want || p.half < 512*time.Microsecond || p.tail > 1024*time.Microsecond {
+		if p.rate != want || p.p50 < 512*time.Microsecond || p.p99 > 1024*time.Microsecond {
 			t.Errorf("point %d: %+v", i, p)
 		}
 	}

@@ -27,7 +27,7 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 			w.Expires = "expires in " + span(max(time.Until(x.Expires), 0))
 		}
 		if x.Data != nil {
-			text, left := beginning(x.Data)
+			text, left := preview(x.Data)
 			if w.Text = text; left > 0 {
 				w.More = size(float64(left)) + " more"
 			}
@@ -37,9 +37,9 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 	return v
 }
 
-// beginning returns what a screen has room for of a value, and how many bytes that leaves out. Text
+// preview returns what a screen has room for of a value, and how many bytes that leaves out. Text
 // is shown as it is, all else in quotes as in Go.
-func beginning(value []byte) (text string, left int) {
+func preview(value []byte) (text string, left int) {
 	const most = 2000
 	shown := value
 	if len(shown) > most {

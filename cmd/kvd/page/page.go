@@ -40,30 +40,30 @@ type Page struct {
 	o         Options
 	pause     time.Duration // between two looks of a browser that follows the page
 	followers chan struct{} // has one for each of these
-	life      context.Context
-	end       context.CancelFunc
+	ctx       context.Context
+	cancel    context.CancelFunc
 
-	mu     sync.Mutex
-	state  State // that all browsers see
-	looked time.Time
+	mu        sync.Mutex
+	state     State // that all browsers see
+	refreshed time.Time
 }
 
 const (
-	// followersMax bounds what pages that were left open cost.
-	followersMax = 32
-	// lookTime is for a node that waits for others.
-	lookTime = 500 * time.Millisecond
+	// maxFollowers bounds what pages that were left open cost.
+	maxFollowers = 32
+	// stateTimeout is for a node that waits for others.
+	stateTimeout = 500 * time.Millisecond
 )
 
 // New makes a page.
 func New(o Options) *Page {
-	p := &Page{o: o, pause: 2 * time.Second, followers: make(chan struct{}, followersMax)}
-	p.life, p.end = context.WithCancel(context.Background())
+	p := &Page{o: o, pause: 2 * time.Second, followers: make(chan struct{}, maxFollowers)}
+	p.ctx, p.cancel = context.WithCancel(context.Background())
 	return p
 }
 
 // Close ends what browsers follow.
-func (p *Page) Close() { p.end() }
+func (p *Page) Close() { p.cancel() }
 
 // Register has mux serve the page.
 func (p *Page) Register(mux *http.ServeMux) {
@@ -76,26 +76,26 @@ func (p *Page) Register(mux *http.ServeMux) {
 	}
 }
 
-// look returns the state of the node, which is found out once for all who look at about the same
+// currentState returns the state of the node, which is found out once for all who look at about the same
 // time.
-func (p *Page) look() State {
+func (p *Page) currentState() State {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if time.Since(p.looked) >= p.pause/2 {
-		ctx, cancel := context.WithTimeout(p.life, lookTime)
+	if time.Since(p.refreshed) >= p.pause/2 {
+		ctx, cancel := context.WithTimeout(p.ctx, stateTimeout)
 		defer cancel()
-		p.state, p.looked = p.o.State(ctx), time.Now()
+		p.state, p.refreshed = p.o.State(ctx), time.Now()
 	}
 	return p.state
 }
 
 func (p *Page) view(r *http.Request) *view {
-	s := p.look()
-	if !isFromHere(r) { // other machines may see how a node is, and nothing of its keys
+	s := p.currentState()
+	if !isFromLoopback(r) { // other machines may see how a node is, and nothing of its keys
 		s.Keys = nil
 	}
 	v := makeView(&s, p.o.History, time.Now())
-	if isFromHere(r) {
+	if isFromLoopback(r) {
 		v.Key = new(keyView)
 	}
 	return v
@@ -116,8 +116,8 @@ func (p *Page) serve(w http.ResponseWriter, r *http.Request) {
 	_, _ = out.WriteTo(w) // who has gone needs no answer
 }
 
-// looksMax is after how many looks a browser hears something, whether it has changed or not.
-const looksMax = 8
+// keepAlivePolls is after how many looks a browser hears something, whether it has changed or not.
+const keepAlivePolls = 8
 
 // serveLive sends what the page has under its header each time that it has changed.
 func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
@@ -138,7 +138,7 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 			p.o.Logger.Error("cannot render the web page", "error", err)
 			return
 		}
-		if looks%looksMax == 0 || !bytes.Equal(main.Bytes(), told) {
+		if looks%keepAlivePolls == 0 || !bytes.Equal(main.Bytes(), told) {
 			told = main.Bytes()
 			if writeEvent(w, string(told)) != nil || out.Flush() != nil {
 				return // the browser has gone
@@ -147,7 +147,7 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 		select {
 		case <-r.Context().Done():
 			return
-		case <-p.life.Done():
+		case <-p.ctx.Done():
 			return
 		case <-time.After(p.pause):
 		}

@@ -154,7 +154,7 @@ func TestBeginningOfValues(t *testing.T) {
 		"x" + long:           "x" + long[:1998],
 		"\xff" + long + "\n": strconv.Quote("\xff" + long[:1999]),
 	} {
-		text, left := beginning([]byte(value))
+		text, left := preview([]byte(value))
 		if text != want {
 			t.Errorf("%q is shown as %q, want %q", value, text, want)
 		}
@@ -249,13 +249,13 @@ func TestManyPagesLookOnce(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(p.serveLive))
 	defer server.Close()
 	defer p.Close()
-	for i := range followersMax + 1 {
+	for i := range maxFollowers + 1 {
 		resp, err := http.Get(server.URL)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer resp.Body.Close()
-		if isFull := resp.StatusCode == http.StatusServiceUnavailable; isFull != (i == followersMax) {
+		if isFull := resp.StatusCode == http.StatusServiceUnavailable; isFull != (i == maxFollowers) {
 			t.Fatalf("page %d: %d", i, resp.StatusCode)
 		}
 	}

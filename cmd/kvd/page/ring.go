@@ -42,7 +42,7 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 		part := float64(x.Partitions) / max(float64(total), 1)
 		v.Members = append(v.Members, memberView{ID: string(x.ID), Addr: x.Addr,
 			State: x.State, Note: noteOf(x, m), Share: share(part, 1), Arc: arc(turn, turn+part),
-			Data: dataOf(x.ID, m), Owed: owed(x, r.Self), Equal: equality(x, r.Self)})
+			Data: dataOf(x.ID, m), Owed: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
 		turn += part
 	}
 	v.Summary = "all alive"
@@ -101,15 +101,15 @@ func dataOf(id ring.NodeID, m *wire.ClusterMembers) string {
 	return "–"
 }
 
-func owed(x *wire.RingMember, self ring.NodeID) string {
+func pendingHints(x *wire.RingMember, self ring.NodeID) string {
 	if x.ID == self {
 		return "–"
 	}
 	return count(float64(x.Hints))
 }
 
-// equality says whether a member has the same as the node that answers.
-func equality(x *wire.RingMember, self ring.NodeID) string {
+// syncStatus says whether a member has the same as the node that answers.
+func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 	const lately = time.Minute
 	switch {
 	case x.ID == self || x.Partitions == 0 || x.State == "down":

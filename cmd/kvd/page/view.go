@@ -82,8 +82,8 @@ func makeTraffic(h *History, now time.Time) trafficView {
 	}
 	last := points[len(points)-1]
 	t.Rate, t.FailureRate = count(last.rate), count(last.failures)
-	if last.tail > 0 {
-		t.Half, t.Tail = span(last.half), span(last.tail)
+	if last.p99 > 0 {
+		t.Half, t.Tail = span(last.p50), span(last.p99)
 	}
 	return t
 }

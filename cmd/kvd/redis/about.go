@@ -14,7 +14,7 @@ import (
 )
 
 // Commands about the server.
-var aboutCommands = []command{
+var serverCommands = []command{
 	{name: "info", arity: -1, do: info},
 	{name: "config", arity: -2, do: config},
 	{name: "command", arity: -1, do: describeCommands},
@@ -27,9 +27,9 @@ var aboutCommands = []command{
 
 // mode is how clients are to go about it.
 func (d *Door) mode() string {
-	ctx, cancel := context.WithTimeout(d.Life, storeTime)
+	ctx, cancel := context.WithTimeout(d.Life, storeTimeout)
 	defer cancel()
-	if c, err := d.space.describe(ctx); err != nil || c != nil {
+	if c, err := d.executor.describe(ctx); err != nil || c != nil {
 		return "cluster"
 	}
 	return "standalone"
@@ -136,7 +136,7 @@ func describeCommands(s *session, r request) error {
 		}
 		keys := c.keys.of(r.args[2:])
 		if len(keys) == 0 {
-			return refusal("ERR The command has no key arguments")
+			return replyError("ERR The command has no key arguments")
 		}
 		s.Array(len(keys))
 		for _, k := range keys {

@@ -10,9 +10,9 @@ import (
 	"kvd/replication"
 )
 
-// space does commands on keys. That of a node by itself does many together, that of a cluster each
+// executor does commands on keys. That of a node by itself does many together, that of a cluster each
 // by itself.
-type space interface {
+type executor interface {
 	// run does requests from the first on, as many as it likes, and notes how many in b.
 	run(ctx context.Context, b *batch) error
 	// describe is what clients are told of the cluster; nil if there is none.
@@ -21,15 +21,15 @@ type space interface {
 
 // batch is a number of commands on keys that have arrived together, and their answers.
 type batch struct {
-	call    call // that of the request which is done
-	reqs    []request
-	w       *resp.Writer
-	prefix  []byte
-	done    int  // how many have an answer
-	isOne   bool // they are those between MULTI and EXEC
-	watched []watched
-	isStale bool  // somebody has changed what was watched: nothing was done
-	err     error // why none of what isOne has been done
+	call          call // that of the request which is done
+	reqs          []request
+	w             *resp.Writer
+	prefix        []byte
+	done          int  // how many have an answer
+	isTransaction bool // they are those between MULTI and EXEC
+	watched       []watched
+	isStale       bool  // somebody has changed what was watched: nothing was done
+	err           error // why none of what isTransaction has been done
 
 	hasStoreFailed bool // for a request that has this as its reply
 }
@@ -40,8 +40,8 @@ type watched struct {
 	revision uint64
 }
 
-// After enoughBytes of answers, or of what was read or written, the rest is another batch.
-const enoughBytes = 1 << 20
+// After maxBatchBytes of answers, or of what was read or written, the rest is another batch.
+const maxBatchBytes = 1 << 20
 
 func (b *batch) writes() bool {
 	return slices.ContainsFunc(b.reqs, func(r request) bool { return r.flags&writes != 0 })
@@ -60,7 +60,7 @@ func (b *batch) readsInOrder() bool {
 func (b *batch) work(t door.Turn) error {
 	start := len(b.w.Out)
 	b.call.Turn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
-	b.call.room = b.call.room[:0]
+	b.call.keyBuf = b.call.keyBuf[:0]
 	for b.done = 0; b.done < len(b.reqs); {
 		before := len(b.w.Out)
 		err := b.step(t, &b.reqs[b.done])
@@ -69,15 +69,15 @@ func (b *batch) work(t door.Turn) error {
 			return nil
 		}
 		b.done++
-		_, isRefusal := errors.AsType[refusal](err)
-		switch isEnough := max(t.Bytes(), len(b.w.Out)-start) > enoughBytes; {
-		case b.isOne && b.w.Full:
+		_, isRefusal := errors.AsType[replyError](err)
+		switch isEnough := max(t.Bytes(), len(b.w.Out)-start) > maxBatchBytes; {
+		case b.isTransaction && b.w.Full:
 			return errTooMuch
-		case b.isOne && err != nil && !isRefusal:
+		case b.isTransaction && err != nil && !isRefusal:
 			// A failure of the store aborts the transaction. A command's own error, such as
 			// WRONGTYPE, fails only that command, as in Redis.
 			return err
-		case !b.isOne && isEnough:
+		case !b.isTransaction && isEnough:
 			return nil
 		}
 	}
@@ -99,20 +99,20 @@ func (b *batch) workIfUnchanged(t door.Turn) error {
 func (b *batch) step(t door.Turn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request = *r
-	room := b.w.Room
+	reserve := b.w.Room
 	if r.flags&writes != 0 {
 		b.w.Room = nil // what is done is answered, whatever that takes
 	}
 	t.Fail(r.on(&b.call))
-	b.w.Room = room
-	if b.w.Full && !b.isOne {
+	b.w.Room = reserve
+	if b.w.Full && !b.isTransaction {
 		b.w.Full = false
 		t.Fail(errTooMuch)
 	}
 	err := t.Step()
 	if err != nil {
 		b.w.Out = b.w.Out[:start]
-		b.w.Error(wordsOf(err))
+		b.w.Error(formatError(err))
 	}
 	return err
 }
@@ -121,29 +121,29 @@ func (b *batch) step(t door.Turn, r *request) error {
 func (b *batch) fail(start int, err error) {
 	b.w.Out, b.w.Full = b.w.Out[:start], false
 	b.done = max(b.done, 1)
-	if b.err = err; b.isOne {
+	if b.err = err; b.isTransaction {
 		return
 	}
-	text := wordsOf(err)
+	text := formatError(err)
 	for range b.done {
 		b.w.Error(text)
 	}
 }
 
-// alone is the space of a node by itself, for keys that have versions.
-type alone struct {
+// standaloneExecutor is the space of a node by itself, for keys that have versions.
+type standaloneExecutor struct {
 	node *replication.Node
 }
 
-func (a *alone) run(ctx context.Context, b *batch) error {
+func (a *standaloneExecutor) run(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
-	if !b.isOne && !b.writes() && !b.readsInOrder() {
+	if !b.isTransaction && !b.writes() && !b.readsInOrder() {
 		return a.node.Look(func(t *replication.Turn) { _ = b.work(t) })
 	}
-	return a.node.Together(door.Within(ctx, storeTime), func(t *replication.Turn) error {
+	return a.node.Together(door.Within(ctx, storeTimeout), func(t *replication.Turn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
 		return b.workIfUnchanged(t)
 	})
 }
 
-func (a *alone) describe(context.Context) (*cluster, error) { return nil, nil }
+func (a *standaloneExecutor) describe(context.Context) (*cluster, error) { return nil, nil }

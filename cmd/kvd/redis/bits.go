@@ -13,7 +13,7 @@ var bitCommands = []command{
 	{name: "bitcount", arity: -2, keys: one, on: countBits},
 }
 
-const errBitOffset refusal = "ERR bit offset is not an integer or out of range"
+const errBitOffset replyError = "ERR bit offset is not an integer or out of range"
 
 // bitAt returns the byte of a bit, and the bit in it.
 func bitAt(arg []byte) (at int, bit byte, err error) {
@@ -31,7 +31,7 @@ func setBit(c *call) error {
 	}
 	isSet := string(c.args[3]) == "1"
 	if !isSet && string(c.args[3]) != "0" {
-		return refusal("ERR bit is not an integer or out of range")
+		return replyError("ERR bit is not an integer or out of range")
 	}
 	key := c.key(c.args[1])
 	h := c.Get(key)

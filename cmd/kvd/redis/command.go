@@ -14,14 +14,14 @@ type call struct {
 	*resp.Writer
 	request
 	prefix []byte // of keys in the store
-	room   []byte // of keys
+	keyBuf []byte // of keys
 }
 
 // key is that of the store for one of a client. It is valid as long as the turn lasts.
 func (c *call) key(k []byte) []byte {
-	at := len(c.room)
-	c.room = append(append(c.room, c.prefix...), k...)
-	return c.room[at:len(c.room):len(c.room)]
+	at := len(c.keyBuf)
+	c.keyBuf = append(append(c.keyBuf, c.prefix...), k...)
+	return c.keyBuf[at:len(c.keyBuf):len(c.keyBuf)]
 }
 
 // command is one that clients may send.
@@ -95,8 +95,8 @@ type request struct {
 var commands = map[string]*command{}
 
 func init() {
-	for _, list := range [][]command{textCommands, bitCommands, numberCommands, keyCommands,
-		moveCommands, hashCommands, connectionCommands, aboutCommands, togetherCommands,
+	for _, list := range [][]command{stringCommands, bitCommands, numberCommands, keyCommands,
+		moveCommands, hashCommands, connectionCommands, serverCommands, multiCommands,
 		scriptCommands, slotCommands} {
 		for i := range list {
 			commands[list[i].name] = &list[i]
@@ -108,8 +108,8 @@ const longestName = 32
 
 // find returns the command that a client means, or why there is none.
 func find(args [][]byte) (*command, error) {
-	var room [longestName]byte
-	name := room[:0]
+	var keyBuf [longestName]byte
+	name := keyBuf[:0]
 	if len(args[0]) <= longestName {
 		for _, c := range args[0] {
 			if c >= 'A' && c <= 'Z' {

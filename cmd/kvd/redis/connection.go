@@ -17,8 +17,8 @@ var connectionCommands = []command{
 	{name: "select", arity: 2, on: selectDatabase},
 	{name: "ping", arity: -1, on: ping},
 	{name: "echo", arity: 2, on: echo},
-	{name: "time", arity: 1, on: tellTime},
-	{name: "client", arity: -2, do: tellClient},
+	{name: "time", arity: 1, on: timeCommand},
+	{name: "client", arity: -2, do: clientCommand},
 }
 
 // serverVersion is that of Redis whose commands these are: programs look at it.
@@ -34,9 +34,9 @@ func hello(s *session, r request) error {
 			isV3 = true
 		default:
 			if _, err := parseInt(options[0]); err != nil {
-				return refusal("ERR Protocol version is not an integer or out of range")
+				return replyError("ERR Protocol version is not an integer or out of range")
 			}
-			return refusal("NOPROTO unsupported protocol version")
+			return replyError("NOPROTO unsupported protocol version")
 		}
 		options = options[1:]
 	}
@@ -57,8 +57,8 @@ func hello(s *session, r request) error {
 			return refuse("ERR Syntax error in HELLO option '%s'", options[0])
 		}
 	}
-	if !s.isIn {
-		return refusal("NOAUTH HELLO must be called with the client already authenticated, " +
+	if !s.isAuthenticated {
+		return replyError("NOAUTH HELLO must be called with the client already authenticated, " +
 			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
 			"the client and select the RESP protocol version at the same time")
 	}
@@ -93,7 +93,7 @@ func auth(s *session, r request) error {
 		return errSyntax
 	}
 	if s.door.o.Password == "" {
-		return refusal("ERR AUTH <password> called without any password configured for the " +
+		return replyError("ERR AUTH <password> called without any password configured for the " +
 			"default user. Are you sure your configuration is correct?")
 	}
 	if err := s.logIn(user, r.args[len(r.args)-1]); err != nil {
@@ -111,20 +111,20 @@ func (s *session) logIn(user, password []byte) error {
 	if len(user) > 0 && string(user) != "default" || !isRight {
 		return errWrongPass
 	}
-	s.isIn = true
+	s.isAuthenticated = true
 	s.setLimits()
 	return nil
 }
 
 func quit(s *session, _ request) error {
-	s.isOver = true
+	s.isClosing = true
 	s.Status("OK")
 	return nil
 }
 
 func reset(s *session, _ request) error {
 	s.multi, s.name, s.V3 = multi{}, nil, false
-	s.isIn = s.door.o.Password == ""
+	s.isAuthenticated = s.door.o.Password == ""
 	s.setLimits()
 	s.Status("RESET")
 	return nil
@@ -134,9 +134,9 @@ func selectDatabase(c *call) error {
 	n, err := parseInt(c.args[1])
 	switch {
 	case err != nil:
-		return refusal("ERR invalid DB index")
+		return replyError("ERR invalid DB index")
 	case n != 0:
-		return refusal("ERR DB index is out of range")
+		return replyError("ERR DB index is out of range")
 	}
 	c.Status("OK")
 	return nil
@@ -159,7 +159,7 @@ func echo(c *call) error {
 	return nil
 }
 
-func tellTime(c *call) error {
+func timeCommand(c *call) error {
 	now := time.Now()
 	c.Array(2)
 	c.Text(strconv.FormatInt(now.Unix(), 10))
@@ -167,7 +167,7 @@ func tellTime(c *call) error {
 	return nil
 }
 
-const errClientName refusal = "ERR Client names cannot contain spaces, newlines or special " +
+const errClientName replyError = "ERR Client names cannot contain spaces, newlines or special " +
 	"characters."
 
 func isName(name []byte) bool {
@@ -175,7 +175,7 @@ func isName(name []byte) bool {
 		!bytes.ContainsFunc(name, func(r rune) bool { return r < '!' || r > '~' })
 }
 
-func tellClient(s *session, r request) error {
+func clientCommand(s *session, r request) error {
 	what := string(bytes.ToLower(r.args[1]))
 	want, isKnown := map[string]int{"id": 2, "getname": 2, "info": 2, "setname": 3, "setinfo": 4,
 		"no-evict": 3, "no-touch": 3}[what]

@@ -23,10 +23,10 @@ const (
 	standaloneCursors cursor = 1 << 51
 	clusterCursors    cursor = 1 << 52
 
-	errUnknownCursor refusal = "ERR unknown cursor: restart the scan with cursor 0"
+	errUnknownCursor replyError = "ERR unknown cursor: restart the scan with cursor 0"
 )
 
-func cursorOf(p *place, isCluster bool) cursor {
+func cursorOf(p *scanPosition, isCluster bool) cursor {
 	hash := cursor(xxhash.Sum64(p.after))
 	if !isCluster {
 		return standaloneCursors | hash%standaloneCursors
@@ -60,9 +60,9 @@ type cursorCache struct {
 }
 
 type cachedCursor struct {
-	cursor  cursor
-	place   *place
-	holders int // scans that have not continued from it yet; it is in open while there are any
+	cursor   cursor
+	position *scanPosition
+	holders  int // scans that have not continued from it yet; it is in open while there are any
 }
 
 const (
@@ -71,11 +71,11 @@ const (
 )
 
 // issue returns the cursor for a place.
-func (c *cursorCache) issue(p *place, isCluster bool) cursor {
+func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	id := cursorOf(p, isCluster)
-	for c.entries[id] != nil && !bytes.Equal(c.entry(id).place.after, p.after) {
+	for c.entries[id] != nil && !bytes.Equal(c.entry(id).position.after, p.after) {
 		// Two keys have one hash. Take another number of the same kind and partition.
 		id = id&^(standaloneCursors-1) | (id+ring.Partitions)%standaloneCursors
 	}
@@ -94,14 +94,14 @@ func (c *cursorCache) issue(p *place, isCluster bool) cursor {
 }
 
 // use returns the place of a cursor that a client continues from, or nil if it is not cached.
-func (c *cursorCache) use(id cursor) *place {
+func (c *cursorCache) use(id cursor) *scanPosition {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.entries[id] == nil {
 		return nil
 	}
 	c.hold(id, -1)
-	return c.entry(id).place
+	return c.entry(id).position
 }
 
 func (c *cursorCache) entry(id cursor) *cachedCursor { return c.entries[id].Value.(*cachedCursor) }
@@ -128,5 +128,5 @@ func (c *cursorCache) evict() {
 	}
 	e := from.Remove(from.Front()).(*cachedCursor)
 	delete(c.entries, e.cursor)
-	c.bytes -= len(e.place.after)
+	c.bytes -= len(e.position.after)
 }

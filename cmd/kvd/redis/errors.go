@@ -13,34 +13,35 @@ import (
 	"kvd/replication/wire"
 )
 
-// refusal is an error as clients are told it. They go by its first word, and some by all of it.
-type refusal string
+// replyError is an error as clients are told it. They go by its first word, and some by all of it.
+type replyError string
 
-func (e refusal) Error() string { return string(e) }
+func (e replyError) Error() string { return string(e) }
 
-func refuse(format string, args ...any) error { return refusal(fmt.Sprintf(format, args...)) }
+func refuse(format string, args ...any) error { return replyError(fmt.Sprintf(format, args...)) }
 
 const (
-	errType        refusal = "WRONGTYPE Operation against a key holding the wrong kind of value"
-	errSyntax      refusal = "ERR syntax error"
-	errNoInt       refusal = "ERR value is not an integer or out of range"
-	errNoFloat     refusal = "ERR value is not a valid float"
-	errOverflow    refusal = "ERR increment or decrement would overflow"
-	errNoAuth      refusal = "NOAUTH Authentication required."
-	errWrongPass   refusal = "WRONGPASS invalid username-password pair or user is disabled."
-	errDamagedHash refusal = "ERR the hash stored at this key cannot be decoded"
-	errTooMuch     refusal = "ERR request or reply too large: request less data, or retry later"
-	errManyClients refusal = "ERR max number of clients reached"
-	errNoMemory    refusal = "TRYAGAIN too many large commands at the same time"
-	errNoScripts   refusal = "ERR Lua is not supported, except for the lock scripts of common " +
+	errType        replyError = "WRONGTYPE Operation against a key holding the wrong kind of value"
+	errSyntax      replyError = "ERR syntax error"
+	errNoInt       replyError = "ERR value is not an integer or out of range"
+	errNoFloat     replyError = "ERR value is not a valid float"
+	errOverflow    replyError = "ERR increment or decrement would overflow"
+	errNoAuth      replyError = "NOAUTH Authentication required."
+	errWrongPass   replyError = "WRONGPASS invalid username-password pair or user is disabled."
+	errCorruptHash replyError = "ERR the hash stored at this key cannot be decoded"
+	errTooMuch     replyError = "ERR request or reply too large: request less data, or retry later"
+	errManyClients replyError = "ERR max number of clients reached"
+	errNoMemory    replyError = "TRYAGAIN too many large commands at the same time"
+	errNoScripts   replyError = "ERR Lua is not supported, except for the lock scripts of common " +
 		"clients; to release a lock, use DELEX key IFEQ value"
-	errNoSuchScript refusal = "NOSCRIPT No matching script. Please use EVAL."
-	errAborted      refusal = "EXECABORT Transaction discarded because of previous errors."
-	errNoSuchKey    refusal = "ERR no such key"
-	errNotFinite    refusal = "ERR increment would produce NaN or Infinity"
-	errSkipped      refusal = "ERR not executed: another command of the transaction failed"
-	errStalled      refusal = "TRYAGAIN not executed: an earlier command of the pipeline failed"
-	errWatchCluster refusal = "ERR in a cluster WATCH supports one key, which must be the only " +
+	errNoSuchScript replyError = "NOSCRIPT No matching script. Please use EVAL."
+	errAborted      replyError = "EXECABORT Transaction discarded because of previous errors."
+	errNoSuchKey    replyError = "ERR no such key"
+	errNotFinite    replyError = "ERR increment would produce NaN or Infinity"
+	errSkipped      replyError = "ERR not executed: another command of the transaction failed"
+	errStalled      replyError = "TRYAGAIN not executed: an earlier command of the pipeline failed"
+
+	errWatchKeys replyError = "ERR in a cluster WATCH supports one key, which must be the only " +
 		"key of the transaction"
 )
 
@@ -71,7 +72,7 @@ var codes = []struct {
 
 // isStoreFailure reports whether an error is not the fault of the command.
 func isStoreFailure(err error) bool {
-	_, isRefusal := errors.AsType[refusal](err)
+	_, isRefusal := errors.AsType[replyError](err)
 	return err != nil && !isRefusal && !errors.Is(err, client.ErrNotLinearizable)
 }
 
@@ -99,13 +100,13 @@ func messageOf(err error) string {
 	return strings.ReplaceAll(door.ErrorText(err), context.DeadlineExceeded.Error(), "timed out")
 }
 
-// wordsOf formats an error as a Redis error reply.
-func wordsOf(err error) string {
+// formatError formats an error as a Redis error reply.
+func formatError(err error) string {
 	const unknown = "outcome unknown: "
 	if door.IsInDoubt(err) {
 		return "ERR " + unknown + strings.TrimPrefix(messageOf(err), unknown)
 	}
-	if e, ok := errors.AsType[refusal](err); ok {
+	if e, ok := errors.AsType[replyError](err); ok {
 		return string(e)
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {

@@ -9,8 +9,8 @@ import (
 	"kvd/replication/client"
 )
 
-func (r *remote) run(ctx context.Context, b *batch) error {
-	if b.isOne {
+func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
+	if b.isTransaction {
 		return r.transact(ctx, b)
 	}
 	parts := make([]batch, door.Apart(len(b.reqs), func(i int) [][]byte {
@@ -35,7 +35,7 @@ func (r *remote) run(ctx context.Context, b *batch) error {
 }
 
 // one does a batch that fails as a whole, and answers so.
-func (r *remote) one(ctx context.Context, b *batch) {
+func (r *clusterExecutor) one(ctx context.Context, b *batch) {
 	start := len(b.w.Out)
 	if err := r.try(ctx, b); err != nil {
 		b.fail(start, err)
@@ -43,16 +43,16 @@ func (r *remote) one(ctx context.Context, b *batch) {
 }
 
 // try does a batch, again and again until nobody has changed its keys meanwhile.
-func (r *remote) try(ctx context.Context, b *batch) error {
+func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
-	if !b.isOne && b.reqs[0].add != nil {
+	if !b.isTransaction && b.reqs[0].add != nil {
 		add := b.reqs[0].add
 		if isDone, err := r.add(ctx, b, add); isDone || err != nil {
 			return err
 		}
 	}
 	var first [][]byte
-	if !b.isOne {
+	if !b.isTransaction {
 		first = b.readTogether()
 	}
 	return door.Try(ctx, r.store, b.rules(), first, func(t door.Turn) error {
@@ -63,7 +63,7 @@ func (r *remote) try(ctx context.Context, b *batch) error {
 
 func (b *batch) rules() (rules door.Rules) {
 	for i := range b.reqs {
-		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isOne
+		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isTransaction
 		rules.IsAtOnce = rules.IsAtOnce || b.reqs[i].flags&atOnce != 0
 		rules.IsOrdered = rules.IsOrdered || b.reqs[i].flags&exact != 0
 	}
@@ -77,11 +77,11 @@ func (b *batch) readTogether() [][]byte {
 	if len(keys) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
 		return nil
 	}
-	return b.wholeKeys()
+	return b.storeKeys()
 }
 
-// wholeKeys returns the keys of the first command as the store names them.
-func (b *batch) wholeKeys() (whole [][]byte) {
+// storeKeys returns the keys of the first command as the store names them.
+func (b *batch) storeKeys() (whole [][]byte) {
 	for _, k := range b.reqs[0].keys.of(b.reqs[0].args) {
 		whole = append(whole, append(append([]byte{}, b.prefix...), k...))
 	}
@@ -90,8 +90,8 @@ func (b *batch) wholeKeys() (whole [][]byte) {
 
 // add has the owners of a number add to it, which many clients can do at once. It leaves to Try a
 // value that is not a plain number, and a leader that is too old to check the number's form.
-func (r *remote) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (isDone bool,
-	err error) {
+func (r *clusterExecutor) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (
+	isDone bool, err error) {
 	n, err := by(b.reqs[0].args)
 	if err != nil {
 		return false, err

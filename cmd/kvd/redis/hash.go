@@ -30,16 +30,16 @@ var hashCommands = []command{
 
 // hash is one that a command may change.
 type hash struct {
-	key    []byte
-	end    int64
-	fields []field
-	places map[string]int // of the fields, once there is more than one to find
+	key     []byte
+	expires int64
+	fields  []field
+	index   map[string]int // of the fields, once there is more than one to find
 }
 
 func (c *call) hash() (h hash, err error) {
 	h.key = c.key(c.args[1])
 	held := c.Get(h.key)
-	h.end = held.Expires
+	h.expires = held.Expires
 	h.fields, err = hashOf(held)
 	return h, err
 }
@@ -50,13 +50,13 @@ func (h *hash) find(name []byte) int {
 
 // findMany is find for a command that looks for many.
 func (h *hash) findMany(name []byte) int {
-	if h.places == nil {
-		h.places = make(map[string]int, len(h.fields))
+	if h.index == nil {
+		h.index = make(map[string]int, len(h.fields))
 		for i, f := range h.fields {
-			h.places[string(f.name)] = i
+			h.index[string(f.name)] = i
 		}
 	}
-	if i, ok := h.places[string(name)]; ok {
+	if i, ok := h.index[string(name)]; ok {
 		return i
 	}
 	return -1
@@ -75,8 +75,8 @@ func (h *hash) set(i int, name, value []byte) {
 		h.fields[i].value = value
 		return
 	}
-	if h.fields = append(h.fields, field{name, value}); h.places != nil {
-		h.places[string(name)] = len(h.fields) - 1
+	if h.fields = append(h.fields, field{name, value}); h.index != nil {
+		h.index[string(name)] = len(h.fields) - 1
 	}
 }
 
@@ -86,7 +86,7 @@ func (h *hash) store(c *call) {
 		c.Delete(h.key)
 		return
 	}
-	c.Put(h.key, storedHash(h.fields), h.end)
+	c.Put(h.key, storedHash(h.fields), h.expires)
 }
 
 func hset(c *call) error {
@@ -231,7 +231,7 @@ func hincrBy(c *call) error {
 	switch err {
 	case nil:
 	case errNoInt:
-		return refusal("ERR hash value is not an integer")
+		return replyError("ERR hash value is not an integer")
 	default:
 		return err
 	}
@@ -247,7 +247,7 @@ func hincrByFloat(c *call) error {
 	case err != nil:
 		return err
 	case by.IsInf():
-		return refusal("ERR value is NaN or Infinity")
+		return replyError("ERR value is NaN or Infinity")
 	}
 	h, err := c.hash()
 	if err != nil {
@@ -258,7 +258,7 @@ func hincrByFloat(c *call) error {
 	switch err {
 	case nil:
 	case errNoFloat:
-		return refusal("ERR hash value is not a float")
+		return replyError("ERR hash value is not a float")
 	default:
 		return err
 	}
@@ -325,7 +325,7 @@ func hrandField(c *call) error {
 	var picks []int
 	switch size := len(h.fields); {
 	case n < -most:
-		return refusal("ERR value is out of range")
+		return replyError("ERR value is out of range")
 	case n >= 0:
 		if picks = rand.Perm(size); n < int64(size) {
 			picks = picks[:n]

@@ -18,7 +18,7 @@ var keyCommands = []command{
 	{name: "exists", arity: -2, keys: all, on: exists},
 	{name: "touch", arity: -2, keys: all, on: exists},
 	{name: "type", arity: 2, keys: one, on: typeName},
-	{name: "memory", arity: -3, keys: keys{first: 2, last: 2, step: 1}, on: tellSize},
+	{name: "memory", arity: -3, keys: keys{first: 2, last: 2, step: 1}, on: memoryCommand},
 	{name: "expire", arity: -3, keys: one, flags: writes | loose, on: expire(unit{size: second})},
 	{name: "pexpire", arity: -3, keys: one, flags: writes | loose, on: expire(unit{size: 1})},
 	{name: "expireat", arity: -3, keys: one, flags: writes | loose,
@@ -26,10 +26,10 @@ var keyCommands = []command{
 	{name: "pexpireat", arity: -3, keys: one, flags: writes | loose,
 		on: expire(unit{size: 1, isTime: true})},
 	{name: "persist", arity: 2, keys: one, flags: writes | loose, on: persist},
-	{name: "ttl", arity: 2, keys: one, on: left(unit{size: second})},
-	{name: "pttl", arity: 2, keys: one, on: left(unit{size: 1})},
-	{name: "expiretime", arity: 2, keys: one, on: left(unit{size: second, isTime: true})},
-	{name: "pexpiretime", arity: 2, keys: one, on: left(unit{size: 1, isTime: true})},
+	{name: "ttl", arity: 2, keys: one, on: ttlCommand(unit{size: second})},
+	{name: "pttl", arity: 2, keys: one, on: ttlCommand(unit{size: 1})},
+	{name: "expiretime", arity: 2, keys: one, on: ttlCommand(unit{size: second, isTime: true})},
+	{name: "pexpiretime", arity: 2, keys: one, on: ttlCommand(unit{size: 1, isTime: true})},
 }
 
 const second = 1000 // ms
@@ -55,15 +55,15 @@ func unitOf(option []byte) unit {
 	return unit{}
 }
 
-// end parses the expiry of a value that is written, which must be positive.
-func (u unit) end(c *call, arg []byte) (door.Expiry, error) {
+// parseExpiry parses the expiry of a value that is written, which must be positive.
+func (u unit) parseExpiry(c *call, arg []byte) (door.Expiry, error) {
 	n, err := parseInt(arg)
 	if err != nil {
 		return door.Expiry{}, err
 	}
 	end, ok := u.expiry(n)
 	if n <= 0 || !ok {
-		return door.Expiry{}, invalidEnd(c)
+		return door.Expiry{}, invalidExpiry(c)
 	}
 	return end, nil
 }
@@ -101,7 +101,7 @@ func (u unit) expiry(n int64) (e door.Expiry, ok bool) {
 	return e, true
 }
 
-func invalidEnd(c *call) error {
+func invalidExpiry(c *call) error {
 	return refuse("ERR invalid expire time in '%s' command", bytes.ToLower(c.args[0]))
 }
 
@@ -173,8 +173,8 @@ func nameOfType(h replication.Held) string {
 	return "string"
 }
 
-// tellSize is MEMORY USAGE key: the bytes of the key and its value.
-func tellSize(c *call) error {
+// memoryCommand is MEMORY USAGE key: the bytes of the key and its value.
+func memoryCommand(c *call) error {
 	if !is(c.args[1], "usage") {
 		return refuse("ERR unknown subcommand '%.128s': only MEMORY USAGE is supported", c.args[1])
 	}
@@ -195,9 +195,9 @@ func expire(u unit) func(c *call) error {
 		}
 		end, ok := u.expiry(n)
 		if !ok {
-			return invalidEnd(c)
+			return invalidExpiry(c)
 		}
-		isMet, err := endCondition(c.args[3:])
+		isMet, err := expiryCondition(c.args[3:])
 		if err != nil {
 			return err
 		}
@@ -212,9 +212,9 @@ func expire(u unit) func(c *call) error {
 	}
 }
 
-// endCondition reads NX, XX, GT and LT: when an end may be replaced by another. One of 0 is never.
+// expiryCondition reads NX, XX, GT and LT: when an end may be replaced by another. One of 0 is never.
 // The new one is computed only for a comparison, because that may need the store's clock.
-func endCondition(options [][]byte) (func(old int64, next func() int64) bool, error) {
+func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool, error) {
 	var nx, xx, gt, lt bool
 	for _, o := range options {
 		switch {
@@ -231,10 +231,11 @@ func endCondition(options [][]byte) (func(old int64, next func() int64) bool, er
 		}
 	}
 	if nx && (xx || gt || lt) {
-		return nil, refusal("ERR NX and XX, GT or LT options at the same time are not compatible")
+		return nil, replyError(
+			"ERR NX and XX, GT or LT options at the same time are not compatible")
 	}
 	if gt && lt {
-		return nil, refusal("ERR GT and LT options at the same time are not compatible")
+		return nil, replyError("ERR GT and LT options at the same time are not compatible")
 	}
 	return func(old int64, next func() int64) bool {
 		return !(nx && old != 0 || xx && old == 0 || gt && (old == 0 || next() <= old) ||
@@ -252,7 +253,7 @@ func persist(c *call) error {
 	return nil
 }
 
-func left(u unit) func(c *call) error {
+func ttlCommand(u unit) func(c *call) error {
 	return func(c *call) error {
 		const none, never = -2, -1
 		key := c.key(c.args[1])

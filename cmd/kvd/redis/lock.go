@@ -137,7 +137,7 @@ func extendOrLock(c *call, keys, args [][]byte) error {
 
 // hold has all keys be locks of the first argument, for the ms of the second.
 func (c *call) hold(keys, args [][]byte) error {
-	end, err := unit{size: 1}.end(c, args[1])
+	end, err := unit{size: 1}.parseExpiry(c, args[1])
 	if err != nil {
 		return err
 	}

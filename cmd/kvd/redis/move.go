@@ -58,14 +58,14 @@ func copyValue(c *call) error {
 				return err
 			}
 			if n != 0 {
-				return refusal("ERR DB index is out of range")
+				return replyError("ERR DB index is out of range")
 			}
 		default:
 			return errSyntax
 		}
 	}
 	if bytes.Equal(c.args[1], c.args[2]) {
-		return refusal("ERR source and destination objects are the same")
+		return replyError("ERR source and destination objects are the same")
 	}
 	h := c.Get(c.key(c.args[1]))
 	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)

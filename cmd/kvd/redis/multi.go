@@ -19,7 +19,7 @@ type multi struct {
 	hasFailedWatch bool
 }
 
-var togetherCommands = []command{
+var multiCommands = []command{
 	{name: "multi", arity: 1, flags: unqueued, do: begin},
 	{name: "exec", arity: 1, flags: unqueued, do: exec},
 	{name: "discard", arity: 1, flags: unqueued, do: discard},
@@ -29,7 +29,7 @@ var togetherCommands = []command{
 
 func begin(s *session, _ request) error {
 	if s.multi.isOpen {
-		return refusal("ERR MULTI calls can not be nested")
+		return replyError("ERR MULTI calls can not be nested")
 	}
 	s.multi.isOpen = true
 	s.Status("OK")
@@ -73,7 +73,7 @@ func (s *session) checkQueued(r request) error {
 func exec(s *session, _ request) error {
 	m := s.multi
 	if !m.isOpen {
-		return refusal("ERR EXEC without MULTI")
+		return replyError("ERR EXEC without MULTI")
 	}
 	s.multi = multi{}
 	if m.isBroken {
@@ -85,7 +85,8 @@ func exec(s *session, _ request) error {
 	}
 	start := len(s.Out)
 	reqs, at := keyed(m.reqs)
-	b := batch{reqs: reqs, w: &s.Writer, prefix: s.door.prefix, isOne: true, watched: m.watched}
+	b := batch{reqs: reqs, w: &s.Writer, prefix: s.door.prefix, isTransaction: true,
+		watched: m.watched}
 	s.Array(len(m.reqs))
 	if len(m.reqs)+len(m.watched) == 0 {
 		return nil
@@ -136,7 +137,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 				continue
 			}
 			start := len(s.Out)
-			s.one(r)
+			s.executeOne(r)
 			s.forbidRetry(start)
 		}
 	}
@@ -154,7 +155,7 @@ func (s *session) forbidRetry(start int) {
 
 func discard(s *session, _ request) error {
 	if !s.multi.isOpen {
-		return refusal("ERR DISCARD without MULTI")
+		return replyError("ERR DISCARD without MULTI")
 	}
 	s.multi = multi{}
 	s.Status("OK")
@@ -163,7 +164,7 @@ func discard(s *session, _ request) error {
 
 func watch(s *session, r request) error {
 	if s.multi.isOpen {
-		return refusal("ERR WATCH inside MULTI is not allowed")
+		return replyError("ERR WATCH inside MULTI is not allowed")
 	}
 	const most = 1000
 	if len(s.multi.watched)+len(r.args) > most {
@@ -185,7 +186,8 @@ func watch(s *session, r request) error {
 	switch reply := s.Out[start:]; {
 	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)
-	case !bytes.HasPrefix(reply[1:], []byte(wordsOf(client.ErrNotLinearizable))): // it never works
+	case !bytes.HasPrefix(reply[1:],
+		[]byte(formatError(client.ErrNotLinearizable))): // it never works
 		s.multi.hasFailedWatch = true
 	}
 	return nil

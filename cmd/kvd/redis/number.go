@@ -25,7 +25,7 @@ func given(args [][]byte) (int64, error) { return parseInt(args[2]) }
 func taken(args [][]byte) (int64, error) {
 	by, err := parseInt(args[2])
 	if by == math.MinInt64 {
-		return 0, refusal("ERR decrement would overflow")
+		return 0, replyError("ERR decrement would overflow")
 	}
 	return -by, err
 }

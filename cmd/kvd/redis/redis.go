@@ -37,7 +37,7 @@ type Door struct {
 	*tcp.Server
 	o        Options
 	prefix   []byte
-	space    space
+	executor executor
 	scanner  scanner
 	cursors  cursorCache
 	started  time.Time
@@ -49,13 +49,14 @@ func New(o Options) *Door {
 	d := &Door{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{Conn: c, door: d, in: resp.NewReader(c), isIn: o.Password == ""}
+			s := &session{Conn: c, door: d, in: resp.NewReader(c),
+				isAuthenticated: o.Password == ""}
 			s.in.Room, s.Room = c.TakeMemory, c.TakeFor
 			s.setLimits()
 			return s
 		}}
 	if o.IsAlone() {
-		options.Together = d.together
+		options.Together = d.executeShared
 	}
 	d.Server = tcp.New(options)
 	return d
@@ -67,9 +68,9 @@ func (d *Door) Listen(addr string) error {
 		return err
 	}
 	if d.o.IsAlone() {
-		d.space = &alone{d.o.Node}
+		d.executor = &standaloneExecutor{d.o.Node}
 	} else {
-		d.space = &remote{d.o.Store, d.Server.Addr()}
+		d.executor = &clusterExecutor{d.o.Store, d.Server.Addr()}
 	}
 	return nil
 }
@@ -78,7 +79,7 @@ func (d *Door) Listen(addr string) error {
 func (d *Door) Addr() string { return d.Server.Addr().String() }
 
 func (s *session) setLimits() {
-	if s.in.Limits = limits; !s.isIn {
+	if s.in.Limits = limits; !s.isAuthenticated {
 		s.in.Limits = resp.BeforeAuth
 	}
 }

@@ -631,9 +631,9 @@ func TestOtherBuckets(t *testing.T) {
 func TestIdleClientsHoldNothing(t *testing.T) { eachWay(t, testIdle) }
 
 func testIdle(t *testing.T, d *Door) {
-	s := &session{door: d, Conn: &tcp.Conn{}, isIn: true}
+	s := &session{door: d, Conn: &tcp.Conn{}, isAuthenticated: true}
 	s.reqs = []request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}}
-	s.answer()
+	s.executeAll()
 	if string(s.Out) != "$-1\r\n" || s.batch.call.Turn != nil || s.batch.reqs != nil {
 		t.Errorf("%q, and still has %+v", s.Out, s.batch)
 	}
@@ -655,7 +655,7 @@ func TestNoMemoryForAnswers(t *testing.T) {
 		}
 		w := resp.Writer{Room: func(int) bool { return false }}
 		b := batch{reqs: []request{{command, args}}, w: &w, prefix: d.prefix}
-		if err := d.space.run(t.Context(), &b); err != nil || string(w.Out) != c.want {
+		if err := d.executor.run(t.Context(), &b); err != nil || string(w.Out) != c.want {
 			t.Errorf("%s: %q, %v, want %q", c.line, w.Out, err, c.want)
 		}
 	}
@@ -809,14 +809,14 @@ func TestManyKeysAreOfOneMoment(t *testing.T) {
 }
 
 // faulty is a space with a fault.
-type faulty struct{ space }
+type faulty struct{ executor }
 
 func (faulty) run(context.Context, *batch) error { panic("a fault") }
 
 // TestFaultEndsOneConnection, and not the node.
 func TestFaultEndsOneConnection(t *testing.T) {
 	d := New(Options{Logger: slog.New(slog.DiscardHandler)})
-	d.space = faulty{}
+	d.executor = faulty{}
 	begin := func() *terminal {
 		here, there := net.Pipe()
 		d.Admit(there)

@@ -22,7 +22,7 @@ func (o *scanOptions) matches(b []byte) bool { return o.pattern == nil || matche
 
 func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err error) {
 	if o.cursor, err = strconv.ParseUint(string(cursor), 10, 64); err != nil {
-		return o, refusal("ERR invalid cursor")
+		return o, replyError("ERR invalid cursor")
 	}
 	o.count = 10
 	for i := 0; i < len(options); i++ {
@@ -94,9 +94,9 @@ func scan(s *session, r request) error {
 
 // resume returns the place at which a SCAN continues. After a long search for that place it raises
 // o.count, so that a client which changes nodes at every step does not take quadratic time.
-func (d *Door) resume(ctx context.Context, o *scanOptions) (*place, error) {
+func (d *Door) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
 	if o.cursor == 0 {
-		return &place{}, nil
+		return &scanPosition{}, nil
 	}
 	if at := d.cursors.use(cursor(o.cursor)); at != nil {
 		return at, nil
@@ -114,8 +114,8 @@ func (d *Door) prefixOf(o *scanOptions) []byte {
 }
 
 // scan calls fn with the keys that o wants among the next ones, limit of them at most (0: all).
-func (s *session) scan(from *place, o *scanOptions, limit int,
-	fn func(key []byte)) (*place, error) {
+func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
+	fn func(key []byte)) (*scanPosition, error) {
 	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
 	defer cancel()
 	d, bytesRead := s.door, 0
@@ -123,24 +123,24 @@ func (s *session) scan(from *place, o *scanOptions, limit int,
 		key = key[len(d.prefix):]
 		isWanted := o.matches(key) &&
 			(o.kind == "" || o.kind == nameOfType(replication.Held{Value: value, Version: 1}))
-		if isWanted && bytesRead <= enoughKeyBytes {
+		if isWanted && bytesRead <= maxListBytes {
 			bytesRead += len(key) + 24
 			fn(bytes.Clone(key))
 		}
 	})
-	if err == nil && bytesRead > enoughKeyBytes {
+	if err == nil && bytesRead > maxListBytes {
 		err = errTooMuch
 	}
 	return next, err
 }
 
-// enoughKeyBytes bounds what one command lists.
-const enoughKeyBytes = 64 << 20
+// maxListBytes bounds what one command lists.
+const maxListBytes = 64 << 20
 
 func listKeys(s *session, r request) error {
 	var found [][]byte
 	o := scanOptions{pattern: shortened(r.args[1])}
-	_, err := s.scan(&place{}, &o, 0, func(key []byte) { found = append(found, key) })
+	_, err := s.scan(&scanPosition{}, &o, 0, func(key []byte) { found = append(found, key) })
 	if err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func countKeys(s *session, _ request) error {
 	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
 	defer cancel()
 	n := int64(0)
-	_, err := s.door.scanner.scan(ctx, &place{}, s.door.prefix, 0, func(_, _ []byte) { n++ })
+	_, err := s.door.scanner.scan(ctx, &scanPosition{}, s.door.prefix, 0, func(_, _ []byte) { n++ })
 	if err == nil {
 		s.Int(n)
 	}
@@ -173,7 +173,7 @@ func flushKeys(s *session, r request) error {
 	}
 	const part = 1000
 	hasBegun := false
-	for at := (&place{}); at != nil; {
+	for at := (&scanPosition{}); at != nil; {
 		args := [][]byte{[]byte("del")}
 		o, err := scanOptions{}, error(nil)
 		at, err = s.scan(at, &o, part, func(key []byte) { args = append(args, key) })
@@ -182,7 +182,7 @@ func flushKeys(s *session, r request) error {
 		}
 		if err != nil && hasBegun { // the cause alone might read as "not executed"
 			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",
-				bytes.ToUpper(r.args[0]), wordsOf(err))
+				bytes.ToUpper(r.args[0]), formatError(err))
 		}
 		if err != nil {
 			return err
@@ -198,7 +198,7 @@ func (s *session) deleteSilently(args [][]byte) error {
 	defer func() { s.Out = s.Out[:start] }()
 	s.run(&batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.door.prefix})
 	if reply := s.Out[start:]; reply[0] == '-' {
-		return refusal(bytes.TrimSpace(reply[1:]))
+		return replyError(bytes.TrimSpace(reply[1:]))
 	}
 	return nil
 }

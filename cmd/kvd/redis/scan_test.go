@@ -176,7 +176,7 @@ func TestCursorOfDeletedKeySkipsNothing(t *testing.T) {
 func TestFastScanDoesNotEvictSlowCursor(t *testing.T) {
 	t.Parallel()
 	var cache cursorCache
-	at := func(i int) *place { return &place{after: fmt.Append(nil, i)} }
+	at := func(i int) *scanPosition { return &scanPosition{after: fmt.Append(nil, i)} }
 	slow := cache.issue(at(0), false)
 	for i := range 2 * maxCursors { // it passes the same place
 		if cache.use(cache.issue(at(i), false)) == nil {
@@ -198,9 +198,9 @@ func TestKeysWithOneHashGetDifferentCursors(t *testing.T) {
 	t.Parallel()
 	for _, isCluster := range []bool{false, true} {
 		var cache cursorCache
-		p := placeAfter([]byte("k"), isCluster)
+		p := positionAfter([]byte("k"), isCluster)
 		first := cache.issue(p, isCluster)
-		cache.entry(first).place = &place{[]byte("a key with the same hash"), p.part}
+		cache.entry(first).position = &scanPosition{[]byte("a key with the same hash"), p.part}
 		second := cache.issue(p, isCluster)
 		if second == first || cache.use(second) != p || !second.isValid(isCluster) || second.partition() != p.part {
 			t.Errorf("%x after %x", second, first)
@@ -228,14 +228,14 @@ func TestClusterIsOneShard(t *testing.T) {
 	t.Parallel()
 	s := memberStore(nil, "b", "10.0.0.1")
 	s.ring.Members[2].State = "down"
-	r := &remote{store: s, addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 6401}}
+	r := &clusterExecutor{store: s, addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 6401}}
 	d := New(Options{Logger: slog.New(slog.DiscardHandler)})
-	d.space = r
+	d.executor = r
 	here, there := net.Pipe()
 	d.Admit(there)
 	defer d.Server.Close()
 	c := &terminal{doortest.Talk(t, here)}
-	a, b := (&clusterNode{id: "a"}).number(), (&clusterNode{id: "b"}).number()
+	a, b := (&clusterNode{id: "a"}).redisID(), (&clusterNode{id: "b"}).redisID()
 	primary := b + " 10.0.0.1:6401@6401 myself,master - 0 0 1 connected 0-16383"
 	replica := a + " 10.0.0.1:6400@6400 slave " + b + " 0 0 1 connected"
 	story(t, c, `
@@ -249,7 +249,7 @@ func TestClusterIsOneShard(t *testing.T) {
 		t.Error(shards)
 	}
 	// Clients of a loopback listener cannot reach the other nodes.
-	local := remote{store: s, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6379}}
+	local := clusterExecutor{store: s, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6379}}
 	if c, err := local.describe(t.Context()); c != nil || err != nil {
 		t.Errorf("%+v, %v", c, err)
 	}

@@ -11,8 +11,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// place is a position in a scan. The zero value is the beginning.
-type place struct {
+// scanPosition is a position in a scan. The zero value is the beginning.
+type scanPosition struct {
 	after []byte         // the last key that was visited; nil: none of part
 	part  ring.Partition // always 0 on a standalone node
 }
@@ -41,8 +41,8 @@ func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
 
 // scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
 // place to continue at, or nil after the last key.
-func (s *scanner) scan(ctx context.Context, from *place, prefix []byte, limit int,
-	fn func(key, value []byte)) (next *place, err error) {
+func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, limit int,
+	fn func(key, value []byte)) (next *scanPosition, err error) {
 	isCluster, err := s.isPartitioned(ctx)
 	if err != nil {
 		return nil, err
@@ -50,7 +50,7 @@ func (s *scanner) scan(ctx context.Context, from *place, prefix []byte, limit in
 	count := 0
 	visit := func(key []byte, v client.Values) error {
 		if count++; count == limit {
-			next = placeAfter(bytes.Clone(key), isCluster)
+			next = positionAfter(bytes.Clone(key), isCluster)
 		}
 		fn(key, v.All[0])
 		return nil
@@ -75,19 +75,19 @@ func (s *scanner) scan(ctx context.Context, from *place, prefix []byte, limit in
 	return next, err
 }
 
-func placeAfter(key []byte, isCluster bool) *place {
+func positionAfter(key []byte, isCluster bool) *scanPosition {
 	if isCluster {
-		return &place{key, ring.PartitionOf(key)}
+		return &scanPosition{key, ring.PartitionOf(key)}
 	}
-	return &place{after: key}
+	return &scanPosition{after: key}
 }
 
 // locate finds the place of a cursor that is not cached, by searching the cursor's partition for
 // the key that the cursor was computed from. If that key has been deleted, or is too far in, the
 // scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any.
 // It also returns the number of keys that it has searched.
-func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (at *place, searched int,
-	err error) {
+func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
+	at *scanPosition, searched int, err error) {
 	const maxSearched = 1 << 20
 	isCluster, err := s.isPartitioned(ctx)
 	if err != nil {
@@ -96,11 +96,11 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (at *plac
 	if !c.isValid(isCluster) {
 		return nil, 0, errUnknownCursor
 	}
-	at = &place{part: c.partition()}
+	at = &scanPosition{part: c.partition()}
 	errFound := errors.New("found")
 	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, door.PrefixEnd(prefix),
 		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
-			if searched++; cursorOf(&place{key, at.part}, isCluster) != c {
+			if searched++; cursorOf(&scanPosition{key, at.part}, isCluster) != c {
 				return nil
 			}
 			at.after = bytes.Clone(key)

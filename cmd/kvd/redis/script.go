@@ -11,8 +11,8 @@ import (
 var scriptCommands = []command{
 	{name: "eval", arity: -3, keys: listed, flags: writes | atOnce, on: eval},
 	{name: "evalsha", arity: -3, keys: listed, flags: writes | atOnce, on: evalHash},
-	{name: "script", arity: -2, do: tellScripts},
-	{name: "function", arity: -2, do: tellFunctions},
+	{name: "script", arity: -2, do: scriptCommand},
+	{name: "function", arity: -2, do: functionCommand},
 }
 
 // loaded are the scripts that clients have sent, by the hash of their text. It means the same to
@@ -85,16 +85,16 @@ func (s script) run(c *call) error {
 	case err != nil:
 		return err
 	case n < 0:
-		return refusal("ERR Number of keys can't be negative")
+		return replyError("ERR Number of keys can't be negative")
 	case n > int64(len(rest)):
-		return refusal("ERR Number of keys can't be greater than number of args")
+		return replyError("ERR Number of keys can't be greater than number of args")
 	case n == 0 || len(rest)-int(n) < s.args:
 		return refuse("ERR the script requires a key and %d argument(s)", s.args)
 	}
 	return s.do(c, rest[:n], rest[n:])
 }
 
-func tellScripts(s *session, r request) error {
+func scriptCommand(s *session, r request) error {
 	switch {
 	case is(r.args[1], "load") && len(r.args) == 3:
 		_, hash, err := loaded.add(r.args[2])
@@ -118,8 +118,8 @@ func tellScripts(s *session, r request) error {
 	return nil
 }
 
-// tellFunctions says that there are none.
-func tellFunctions(s *session, r request) error {
+// functionCommand says that there are none.
+func functionCommand(s *session, r request) error {
 	switch {
 	case is(r.args[1], "flush"):
 		s.Status("OK")

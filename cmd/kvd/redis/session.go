@@ -14,25 +14,25 @@ import (
 type session struct {
 	resp.Writer
 	*tcp.Conn
-	door   *Door
-	in     *resp.Reader
-	name   []byte // by CLIENT SETNAME
-	isIn   bool   // it may do everything
-	isOver bool   // after what is in Out
+	door            *Door
+	in              *resp.Reader
+	name            []byte // by CLIENT SETNAME
+	isAuthenticated bool   // it may do everything
+	isClosing       bool   // after what is in Out
 
-	reqs  []request // that have arrived
-	late  error     // why nothing can follow them
-	apart int       // how often Try leaves them to Serve
-	batch batch     // that is done, here so that none is allocated
-	room  []byte    // for its keys
-	multi multi
-	stall door.Stall
+	reqs          []request // that have arrived
+	readErr       error     // why nothing can follow them
+	dedicatedRuns int       // how often Try leaves them to Serve
+	batch         batch     // that is done, here so that none is allocated
+	keyBuf        []byte    // for its keys
+	multi         multi
+	stall         door.Stall
 }
 
 const (
-	storeTime = 10 * time.Second
-	// pipelineMost is how many commands are taken at once.
-	pipelineMost = 256
+	storeTimeout = 10 * time.Second
+	// maxPipeline is how many commands are taken at once.
+	maxPipeline = 256
 )
 
 // limits of one command of who is let in. A value has up to 8 MiB.
@@ -40,15 +40,15 @@ var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
 // Serve begins with what Try has left.
 func (s *session) Serve() (isIdle bool) {
-	for err := s.late; ; err = s.gather() {
+	for err := s.readErr; ; err = s.gather() {
 		if err == tcp.ErrIdle {
 			return true
 		}
-		s.answer()
+		s.executeAll()
 		if err != nil {
-			s.explain(err)
+			s.closeWithError(err)
 		}
-		if s.flush() != nil || s.isOver {
+		if s.flush() != nil || s.isClosing {
 			return false
 		}
 	}
@@ -72,7 +72,7 @@ func (s *session) gather() error {
 func (s *session) take() error {
 	clear(s.reqs) // they hold what had arrived
 	s.reqs = s.reqs[:0]
-	for len(s.reqs) < pipelineMost {
+	for len(s.reqs) < maxPipeline {
 		args, err := s.in.Next()
 		if limit, ok := err.(*resp.LimitError); ok {
 			s.Arrived()
@@ -93,7 +93,7 @@ func (s *session) take() error {
 			r.command = refused(err)
 		}
 		s.reqs = append(s.reqs, r)
-		if !s.isIn { // what is possible next depends on this one
+		if !s.isAuthenticated { // what is possible next depends on this one
 			return nil
 		}
 	}
@@ -107,33 +107,33 @@ func refused(err error) *command {
 
 // fill waits for more. A client may be silent for ever between two commands, but not within one.
 func (s *session) fill() error {
-	if err := s.Await(s.in.Pending(), s.isIn); err != nil {
+	if err := s.Await(s.in.Pending(), s.isAuthenticated); err != nil {
 		return err
 	}
 	return s.in.Fill()
 }
 
-// explain ends the session, and says why if the client can do something about it.
-func (s *session) explain(err error) {
-	s.isOver = true
+// closeWithError ends the session, and says why if the client can do something about it.
+func (s *session) closeWithError(err error) {
+	s.isClosing = true
 	if e, ok := errors.AsType[*resp.ProtocolError](err); ok {
 		s.Error("ERR " + e.Error())
 	}
 	if err == tcp.ErrNoRoom {
-		s.Error(wordsOf(errNoMemory))
+		s.Error(formatError(errNoMemory))
 	}
 	if s.IsLate(err) {
 		s.Error("ERR timed out reading the command")
 	}
 }
 
-// answer does the commands that were gathered.
-func (s *session) answer() {
+// executeAll does the commands that were gathered.
+func (s *session) executeAll() {
 	defer s.stall.Reset()
-	for i := 0; i < len(s.reqs) && !s.isOver; {
+	for i := 0; i < len(s.reqs) && !s.isClosing; {
 		r := s.reqs[i]
-		if r.on == nil || s.multi.isOpen || !s.isIn {
-			s.one(r)
+		if r.on == nil || s.multi.isOpen || !s.isAuthenticated {
+			s.executeOne(r)
 			i++
 		} else {
 			end := i + 1
@@ -146,7 +146,7 @@ func (s *session) answer() {
 			s.batch = batch{} // it has what was read, and the client may be silent for long
 		}
 		if len(s.Out) > tcp.KeptBytes && s.flush() != nil {
-			s.isOver = true
+			s.isClosing = true
 		}
 	}
 }
@@ -154,10 +154,10 @@ func (s *session) answer() {
 // run has the space do a batch, at least one of it.
 func (s *session) run(b *batch) {
 	start := len(s.Out)
-	b.call.room = s.room
+	b.call.keyBuf = s.keyBuf
 	err := error(errStalled)
 	s.stall.Run(func() bool {
-		err = s.door.space.run(s.door.Life, b)
+		err = s.door.executor.run(s.door.Life, b)
 		return b.hasStoreFailed || isStoreFailure(err)
 	})
 	s.finish(b, start, err)
@@ -168,8 +168,8 @@ func (s *session) finish(b *batch, start int, err error) {
 	if err != nil {
 		b.fail(start, err)
 	}
-	if s.room = b.call.room; cap(s.room) > tcp.KeptBytes {
-		s.room = nil
+	if s.keyBuf = b.call.keyBuf; cap(s.keyBuf) > tcp.KeptBytes {
+		s.keyBuf = nil
 	}
 	if !s.TakeAnswer(s.Out) && !b.writes() {
 		b.fail(start, errNoMemory)
@@ -177,13 +177,13 @@ func (s *session) finish(b *batch, start int, err error) {
 	s.door.commands.Add(uint64(b.done))
 }
 
-// one does a command that is about the connection, or puts it on the list of MULTI.
-func (s *session) one(r request) {
+// executeOne does a command that is about the connection, or puts it on the list of MULTI.
+func (s *session) executeOne(r request) {
 	start := len(s.Out)
 	s.door.commands.Add(1)
 	var err error
 	switch {
-	case !s.isIn && r.flags&open == 0:
+	case !s.isAuthenticated && r.flags&open == 0:
 		err = errNoAuth
 	case s.multi.isOpen && r.flags&unqueued == 0:
 		err = s.queue(r)
@@ -195,13 +195,13 @@ func (s *session) one(r request) {
 	}
 	if err != nil {
 		s.Out = s.Out[:start]
-		s.Error(wordsOf(err))
+		s.Error(formatError(err))
 	}
 }
 
 // flush sends the answers.
 func (s *session) flush() (err error) {
-	s.AllowQueue(s.isIn)
+	s.AllowQueue(s.isAuthenticated)
 	s.Out, err = s.Send(s.Out)
 	return err
 }

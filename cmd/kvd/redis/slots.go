@@ -40,7 +40,7 @@ const slots = 16384
 
 // clusterOf returns nil if clients could not go to the other nodes. All of them have their door as
 // far from the port of the node as this one has.
-func (r *remote) clusterOf(known *wire.Ring) *cluster {
+func (r *clusterExecutor) clusterOf(known *wire.Ring) *cluster {
 	self := slices.IndexFunc(known.Members, func(m wire.RingMember) bool {
 		return m.ID == known.Self
 	})
@@ -72,33 +72,33 @@ func portOf(addr string) int {
 	return n
 }
 
-// number is the name of a node in the form that Redis has for one.
-func (n *clusterNode) number() string {
+// redisID is the name of a node in the form that Redis has for one.
+func (n *clusterNode) redisID() string {
 	sum := sha1.Sum([]byte(n.id))
 	return hex.EncodeToString(sum[:])
 }
 
 var slotCommands = []command{
-	{name: "cluster", arity: -2, do: tellCluster},
-	{name: "readonly", arity: 1, on: agree},
-	{name: "readwrite", arity: 1, on: agree},
+	{name: "cluster", arity: -2, do: clusterCommand},
+	{name: "readonly", arity: 1, on: replyOK},
+	{name: "readwrite", arity: 1, on: replyOK},
 }
 
-// agree does what has no effect here.
-func agree(c *call) error {
+// replyOK does what has no effect here.
+func replyOK(c *call) error {
 	c.Status("OK")
 	return nil
 }
 
-func tellCluster(s *session, r request) error {
-	ctx, cancel := context.WithTimeout(s.door.Life, storeTime)
+func clusterCommand(s *session, r request) error {
+	ctx, cancel := context.WithTimeout(s.door.Life, storeTimeout)
 	defer cancel()
-	c, err := s.door.space.describe(ctx)
+	c, err := s.door.executor.describe(ctx)
 	if err != nil {
 		return err
 	}
 	if c == nil {
-		return refusal("ERR This instance has cluster support disabled")
+		return replyError("ERR This instance has cluster support disabled")
 	}
 	switch what := string(bytes.ToLower(r.args[1])); {
 	case what == "slots" && len(r.args) == 2:
@@ -112,12 +112,12 @@ func tellCluster(s *session, r request) error {
 			"cluster_slots_ok:%[1]d\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n"+
 			"cluster_known_nodes:%d\r\ncluster_size:1\r\n", slots, len(c.nodes)))
 	case what == "myid" && len(r.args) == 2:
-		s.Text(c.nodes[0].number())
+		s.Text(c.nodes[0].redisID())
 	case what == "keyslot" && len(r.args) == 3:
 		s.Int(int64(slotOf(r.args[2])))
 	case (what == "replicas" || what == "slaves") && len(r.args) == 3:
 		var replicas []string
-		if string(r.args[2]) == c.nodes[0].number() {
+		if string(r.args[2]) == c.nodes[0].redisID() {
 			replicas = c.lines()[1:]
 		}
 		s.Array(len(replicas))
@@ -140,7 +140,7 @@ func (s *session) slots(c *cluster) {
 		s.Array(3)
 		s.Text(n.host)
 		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port))))
-		s.Text(n.number())
+		s.Text(n.redisID())
 	}
 }
 
@@ -163,7 +163,7 @@ func (s *session) shards(c *cluster) {
 			role = "master"
 		}
 		s.Map(7)
-		for _, pair := range [][2]string{{"id", n.number()}, {"ip", n.host}, {"endpoint", n.host},
+		for _, pair := range [][2]string{{"id", n.redisID()}, {"ip", n.host}, {"endpoint", n.host},
 			{"role", role}, {"health", "online"}} {
 			s.Text(pair[0])
 			s.Text(pair[1])
@@ -179,11 +179,11 @@ func (s *session) shards(c *cluster) {
 func (c *cluster) lines() []string {
 	lines := make([]string, len(c.nodes))
 	for i, n := range c.nodes {
-		role, owned := "slave "+c.nodes[0].number(), ""
+		role, owned := "slave "+c.nodes[0].redisID(), ""
 		if i == 0 {
 			role, owned = "myself,master -", fmt.Sprintf(" 0-%d", slots-1)
 		}
-		lines[i] = fmt.Sprintf("%s %s@%s %s 0 0 1 connected%s", n.number(),
+		lines[i] = fmt.Sprintf("%s %s@%s %s 0 0 1 connected%s", n.redisID(),
 			net.JoinHostPort(n.host, n.port), n.port, role, owned)
 	}
 	return lines

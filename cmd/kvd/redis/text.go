@@ -10,7 +10,7 @@ import (
 )
 
 // Commands on strings.
-var textCommands = []command{
+var stringCommands = []command{
 	{name: "get", arity: 2, keys: one, on: get},
 	{name: "set", arity: -3, keys: one, flags: writes, on: set},
 	{name: "setnx", arity: 3, keys: one, flags: writes, on: setNX},
@@ -48,9 +48,9 @@ func (c *call) bulkOrNull(s []byte) {
 
 // setOptions are those behind the value.
 type setOptions struct {
-	isGet, ifAbsent, ifPresent, keepsEnd bool
-	ifEqual                              []byte // nil: any
-	end                                  door.Expiry
+	isGet, ifAbsent, ifPresent, keepTTL bool
+	ifEqual                             []byte // nil: any
+	expiry                              door.Expiry
 }
 
 // parseSet reads the options from an argument on.
@@ -68,14 +68,14 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 		case is(a, "get"):
 			o.isGet = true
 		case is(a, "keepttl") && timed.size == 0:
-			o.keepsEnd = true
+			o.keepTTL = true
 		case is(a, "ifeq") && hasNext && o.ifEqual == nil:
 			i++
 			o.ifEqual = c.args[i]
-		case unit.size > 0 && hasNext && (timed.size == 0 || timed == unit) && !o.keepsEnd:
+		case unit.size > 0 && hasNext && (timed.size == 0 || timed == unit) && !o.keepTTL:
 			i++
 			timed = unit
-			if o.end, err = unit.end(c, c.args[i]); err != nil {
+			if o.expiry, err = unit.parseExpiry(c, c.args[i]); err != nil {
 				return o, err
 			}
 		default:
@@ -97,7 +97,7 @@ func set(c *call) error {
 	var old replication.Held
 	var text []byte
 	hasCondition := o.ifAbsent || o.ifPresent || o.ifEqual != nil
-	if hasCondition || o.isGet || o.keepsEnd {
+	if hasCondition || o.isGet || o.keepTTL {
 		old = c.Get(key)
 	}
 	if o.isGet || o.ifEqual != nil {
@@ -107,11 +107,11 @@ func set(c *call) error {
 	}
 	isMet := !(o.ifAbsent && old.Version > 0 || o.ifPresent && old.Version == 0 ||
 		o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual)))
-	if o.keepsEnd {
-		o.end.At = old.Expires
+	if o.keepTTL {
+		o.expiry.At = old.Expires
 	}
 	if isMet {
-		o.end.Put(c, key, stored(c.args[2]))
+		o.expiry.Put(c, key, stored(c.args[2]))
 	}
 	switch {
 	case o.isGet:
@@ -145,7 +145,7 @@ func (c *call) count(is bool) {
 
 func setFor(size int64) func(c *call) error {
 	return func(c *call) error {
-		end, err := unit{size: size}.end(c, c.args[2])
+		end, err := unit{size: size}.parseExpiry(c, c.args[2])
 		if err == nil {
 			end.Put(c, c.key(c.args[1]), stored(c.args[3]))
 			c.Status("OK")
@@ -184,7 +184,7 @@ func getEx(c *call) error {
 		if o, err = parseSet(c, 2); err != nil {
 			return err
 		}
-		if o.end == (door.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
+		if o.expiry == (door.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
 			return errSyntax
 		}
 	}
@@ -194,8 +194,8 @@ func getEx(c *call) error {
 	if err != nil {
 		return err
 	}
-	if s != nil && !isKept && (o.end != door.Expiry{} || h.Expires > 0) {
-		o.end.Put(c, key, h.Value)
+	if s != nil && !isKept && (o.expiry != door.Expiry{} || h.Expires > 0) {
+		o.expiry.Put(c, key, h.Value)
 	}
 	c.bulkOrNull(s)
 	return nil
@@ -267,7 +267,7 @@ func setRange(c *call) error {
 	case err != nil:
 		return err
 	case at < 0:
-		return refusal("ERR offset is out of range")
+		return replyError("ERR offset is out of range")
 	}
 	key, part := c.key(c.args[1]), c.args[3]
 	h := c.Get(key)
@@ -280,7 +280,7 @@ func setRange(c *call) error {
 		return nil
 	}
 	if at > kv.MaxValueBytes || at+int64(len(part)) > kv.MaxValueBytes {
-		return refusal("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+		return replyError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 	}
 	next := make([]byte, max(len(s), int(at)+len(part)))
 	copy(next, s)
@@ -334,7 +334,7 @@ func msetNX(c *call) error {
 func msetEx(c *call) error {
 	n, err := parseInt(c.args[1])
 	if err != nil || n < 1 || n > int64(len(c.args)-2)/2 {
-		return refusal("ERR invalid numkeys value")
+		return replyError("ERR invalid numkeys value")
 	}
 	end := 2 + 2*int(n)
 	o, err := parseSet(c, end)
@@ -352,10 +352,10 @@ func msetEx(c *call) error {
 	}
 	for i := 2; i < end; i += 2 {
 		key := c.key(c.args[i])
-		if o.keepsEnd {
-			o.end.At = c.Get(key).Expires
+		if o.keepTTL {
+			o.expiry.At = c.Get(key).Expires
 		}
-		o.end.Put(c, key, stored(c.args[i+1]))
+		o.expiry.Put(c, key, stored(c.args[i+1]))
 	}
 	c.Int(1)
 	return nil

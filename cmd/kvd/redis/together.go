@@ -17,31 +17,31 @@ import (
 
 // Try answers reads of what is in memory and durable.
 func (s *session) Try() tcp.Next {
-	if s.late = s.in.Fill(); s.late == tcp.ErrIdle {
+	if s.readErr = s.in.Fill(); s.readErr == tcp.ErrIdle {
 		return tcp.Answered
 	}
-	for s.late == nil && s.in.IsFull() && s.in.Fill() == nil {
+	for s.readErr == nil && s.in.IsFull() && s.in.Fill() == nil {
 	} // an error comes again at the next Fill
-	if s.late == nil {
-		s.late = s.take()
+	if s.readErr == nil {
+		s.readErr = s.take()
 	}
-	if s.late == resp.ErrMore {
-		s.late = nil
+	if s.readErr == resp.ErrMore {
+		s.readErr = nil
 		return tcp.Apart
 	}
 	kind := s.kind()
-	if s.apart > 0 {
-		s.apart--
+	if s.dedicatedRuns > 0 {
+		s.dedicatedRuns--
 		return tcp.Apart
 	}
-	if s.late != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Apart {
+	if s.readErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Apart {
 		return tcp.Apart
 	}
 	s.batch = batch{reqs: s.reqs, w: &s.Writer, prefix: s.door.prefix}
-	if kind == tcp.Joins || !s.glance() {
+	if kind == tcp.Joins || !s.tryNonBlocking() {
 		return tcp.Joins
 	}
-	s.shared(nil)
+	s.finishShared(nil)
 	return tcp.Answered
 }
 
@@ -63,7 +63,7 @@ func (s *session) kind() tcp.Next {
 	return kind
 }
 
-func (s *session) glance() (isDone bool) {
+func (s *session) tryNonBlocking() (isDone bool) {
 	defer func() { isDone = recover() == nil && isDone }()
 	return s.door.o.Node.Glance(s.work)
 }
@@ -71,23 +71,23 @@ func (s *session) glance() (isDone bool) {
 // work does the commands in a turn, from the first on.
 func (s *session) work(t *replication.Turn) {
 	s.Out, s.Full = s.Out[:0], false
-	s.batch.call.room = s.room
+	s.batch.call.keyBuf = s.keyBuf
 	_ = s.batch.work(t)
 }
 
-// apartMost is how often a client has a goroutine after it has sent what takes long. It is likely
+// maxDedicatedRuns is how often a client has a goroutine after it has sent what takes long. It is likely
 // to send more of that, and to find out that a value is large takes a moment of all others.
-const apartMost = 16
+const maxDedicatedRuns = 16
 
-// shared ends a turn for others, too. What it has not done is left to Serve. So is everything after
+// finishShared ends a turn for others, too. What it has not done is left to Serve. So is everything after
 // an error, which may be about the command of somebody else, unless a write is in doubt.
-func (s *session) shared(err error) {
+func (s *session) finishShared(err error) {
 	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.writes() && s.batch.done > 0) {
 		s.Out, s.Full, s.batch = s.Out[:0], false, batch{}
 		return
 	}
 	if s.batch.done < len(s.reqs) {
-		s.apart = apartMost
+		s.dedicatedRuns = maxDedicatedRuns
 	}
 	s.finish(&s.batch, 0, err)
 	s.reqs = slices.Delete(s.reqs, 0, s.batch.done)
@@ -99,20 +99,20 @@ func (s *session) Flush() bool { return s.flush() == nil && len(s.reqs) == 0 }
 
 var errFault = errors.New("internal error while executing a command")
 
-// sharedBytes are read or written in one turn for several clients. It is synced before the next.
-const sharedBytes = 8 << 20
+// maxSharedBytes are read or written in one turn for several clients. It is synced before the next.
+const maxSharedBytes = 8 << 20
 
-// together does what the first of several clients have sent as one batch, and returns how many.
-func (d *Door) together(all []tcp.Session) int {
+// executeShared does what the first of several clients have sent as one batch, and returns how many.
+func (d *Door) executeShared(all []tcp.Session) int {
 	done := len(all)
-	ctx := door.Within(d.Life, storeTime)
+	ctx := door.Within(d.Life, storeTimeout)
 	err := d.o.Node.Share(ctx, func(t *replication.Turn) (_ int, err error) {
 		defer func() {
 			if recover() != nil {
 				err = errFault
 			}
 		}()
-		for done = 0; done < len(all) && t.Bytes() < sharedBytes; done++ {
+		for done = 0; done < len(all) && t.Bytes() < maxSharedBytes; done++ {
 			all[done].(*session).work(t)
 		}
 		return done, nil
@@ -121,7 +121,7 @@ func (d *Door) together(all []tcp.Session) int {
 		done = len(all)
 	}
 	for _, s := range all[:done] {
-		s.(*session).shared(err)
+		s.(*session).finishShared(err)
 	}
 	return done
 }

@@ -17,15 +17,15 @@ const (
 	// maxSequential commands run strictly in order. A longer transaction is a bulk load, which
 	// keeps the order only within each hash tag so that its writes can share syncs.
 	maxSequential = 100
-	// transactionLanes is how many commands of a long transaction are in flight.
-	transactionLanes = 64
+	// transactionWorkers is how many commands of a long transaction are in flight.
+	transactionWorkers = 64
 	// maxTransactionCommands keeps EXEC within the time for which a client can be expected to wait.
 	maxTransactionCommands = 50_000
 )
 
 // transact executes the commands between MULTI and EXEC. On one key they are one atomic write. On
 // several keys they are first checked as a whole, and then applied one by one.
-func (r *remote) transact(ctx context.Context, b *batch) error {
+func (r *clusterExecutor) transact(ctx context.Context, b *batch) error {
 	if b.hasOneKey() {
 		start := len(b.w.Out)
 		err := r.try(ctx, b)
@@ -35,9 +35,9 @@ func (r *remote) transact(ctx context.Context, b *batch) error {
 		b.w.Out = b.w.Out[:start] // what was answered has not been done
 	}
 	if len(b.watched) > 0 {
-		return errWatchCluster
+		return errWatchKeys
 	}
-	t := transaction{remote: r, batch: b, results: make([]result, len(b.reqs))}
+	t := transaction{executor: r, batch: b, results: make([]result, len(b.reqs))}
 	if err := t.check(ctx); err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func (b *batch) hasOneKey() bool {
 
 // transaction is the execution of a MULTI on several keys in a cluster.
 type transaction struct {
-	remote     *remote
+	executor   *clusterExecutor
 	batch      *batch
 	results    []result
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
@@ -94,10 +94,10 @@ func (t *transaction) check(ctx context.Context) error {
 			continue
 		}
 		commands = append(commands, door.Command{Rules: t.command(i).rules(),
-			Keys: t.command(i).wholeKeys(),
+			Keys: t.command(i).storeKeys(),
 			Do: func(turn door.Turn) error {
 				b := t.command(i)
-				b.isOne = true // a reply that is too large fails the transaction
+				b.isTransaction = true // a reply that is too large fails the transaction
 				err := b.work(turn)
 				total += len(b.w.Out) - sizes[i]
 				if sizes[i] = len(b.w.Out); total > resp.MaxBytes {
@@ -109,28 +109,28 @@ func (t *transaction) check(ctx context.Context) error {
 	if len(commands) < 2 && t.batch.hasOneKey() {
 		return nil // a single write checks itself
 	}
-	return door.Check(ctx, t.remote.store, commands)
+	return door.Check(ctx, t.executor.store, commands)
 }
 
 // apply runs the commands. Those on one hash tag share a lane, in which they keep their order. A
 // command that spans lanes waits for all before it.
 func (t *transaction) apply(ctx context.Context) {
 	reqs := t.batch.reqs
-	lanes := make([][]int, transactionLanes)
+	queues := make([][]int, transactionWorkers)
 	drain := func() {
-		busy := slices.DeleteFunc(slices.Clone(lanes), func(l []int) bool { return len(l) == 0 })
-		door.Abreast(len(busy), func(lane int) {
-			for _, i := range busy[lane] {
+		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
+		door.Abreast(len(busy), func(worker int) {
+			for _, i := range busy[worker] {
 				t.execute(ctx, i)
 			}
 		})
-		clear(lanes)
+		clear(queues)
 	}
 	for i := range reqs {
-		switch lane, ok := laneOf(&reqs[i]); {
+		switch worker, ok := workerOf(&reqs[i]); {
 		case reqs[i].isPlaceholder():
 		case ok && len(reqs) > maxSequential:
-			lanes[lane] = append(lanes[lane], i)
+			queues[worker] = append(queues[worker], i)
 		default:
 			drain()
 			t.execute(ctx, i)
@@ -139,16 +139,16 @@ func (t *transaction) apply(ctx context.Context) {
 	drain()
 }
 
-// laneOf returns the lane of a command, if all its keys have the same.
-func laneOf(r *request) (lane int, ok bool) {
+// workerOf returns the lane of a command, if all its keys have the same.
+func workerOf(r *request) (worker int, ok bool) {
 	for i, key := range r.keys.of(r.args) {
-		next := int(ring.PartitionOf(key)) % transactionLanes
-		if i > 0 && next != lane {
+		next := int(ring.PartitionOf(key)) % transactionWorkers
+		if i > 0 && next != worker {
 			return 0, false
 		}
-		lane = next
+		worker = next
 	}
-	return lane, true
+	return worker, true
 }
 
 func (t *transaction) execute(ctx context.Context, i int) {
@@ -156,7 +156,7 @@ func (t *transaction) execute(ctx context.Context, i int) {
 		return
 	}
 	b := t.command(i)
-	err := t.remote.try(ctx, b)
+	err := t.executor.try(ctx, b)
 	t.results[i] = result{b.w.Out, err}
 	if b.writes() && (err == nil || door.IsInDoubt(err)) {
 		t.hasWritten.Store(true)
@@ -180,7 +180,7 @@ func (t *transaction) reply() error {
 		case b.reqs[i].isPlaceholder():
 			_ = b.reqs[i].on(&call{Writer: b.w}) // it only records the position
 		case r.err != nil:
-			b.w.Error(withoutRetry(wordsOf(r.err)))
+			b.w.Error(withoutRetry(formatError(r.err)))
 		case r.reply == nil:
 			b.w.Error(string(errSkipped))
 		default:

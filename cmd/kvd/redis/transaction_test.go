@@ -219,7 +219,7 @@ func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &hookedStore{Store: door.Alone(doortest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
-		d.space = &remote{store: store} // as Listen would
+		d.executor = &clusterExecutor{store: store} // as Listen would
 		defer d.Close()
 		conn, served := net.Pipe()
 		d.Admit(served)

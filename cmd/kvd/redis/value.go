@@ -84,10 +84,10 @@ func hashOf(h replication.Held) ([]field, error) {
 		var f field
 		var ok bool
 		if f.name, b, ok = cutField(b); !ok {
-			return nil, errDamagedHash
+			return nil, errCorruptHash
 		}
 		if f.value, b, ok = cutField(b); !ok {
-			return nil, errDamagedHash
+			return nil, errCorruptHash
 		}
 		fields = append(fields, f)
 	}

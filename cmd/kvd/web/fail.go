@@ -13,20 +13,20 @@ import (
 	"kvd/replication/client"
 )
 
-// refusal is a request that makes no sense here, or none with these parameters.
-type refusal struct {
+// statusError is a request that makes no sense here, or none with these parameters.
+type statusError struct {
 	status int
 	text   string
 }
 
-func (e *refusal) Error() string { return e.text }
+func (e *statusError) Error() string { return e.text }
 
 func refuse(status int, format string, args ...any) error {
-	return &refusal{status, fmt.Sprintf(format, args...)}
+	return &statusError{status, fmt.Sprintf(format, args...)}
 }
 
-// wrong refuses what a client should have written in another way.
-func wrong(format string, args ...any) error {
+// badRequest refuses what a client should have written in another way.
+func badRequest(format string, args ...any) error {
 	return refuse(http.StatusBadRequest, format, args...)
 }
 
@@ -52,7 +52,7 @@ var statuses = []struct {
 }
 
 func statusOf(err error) int {
-	if e, ok := errors.AsType[*refusal](err); ok {
+	if e, ok := errors.AsType[*statusError](err); ok {
 		return e.status
 	}
 	if door.IsInDoubt(err) { // whatever else the error matches
@@ -84,7 +84,7 @@ func failureOf(err error) failure { return failure{door.ErrorText(err)} }
 
 func fail(w http.ResponseWriter, err error) {
 	if there, ok := errors.AsType[*client.ConditionError](err); ok {
-		showTag(w, versionTag(there.Version))
+		setETag(w, versionTag(there.Version))
 	}
 	status := statusOf(err)
 	switch status {
@@ -93,11 +93,11 @@ func fail(w http.ResponseWriter, err error) {
 	case http.StatusServiceUnavailable:
 		w.Header().Set("Retry-After", "1")
 	}
-	answerJSON(w, status, failureOf(err))
+	respondJSON(w, status, failureOf(err))
 }
 
-// answerJSON writes v as one line.
-func answerJSON(w http.ResponseWriter, status int, v any) {
+// respondJSON writes v as one line.
+func respondJSON(w http.ResponseWriter, status int, v any) {
 	var body bytes.Buffer
 	e := json.NewEncoder(&body)
 	e.SetEscapeHTML(false)

@@ -19,7 +19,7 @@ func (d *Door) admit(r *http.Request) error {
 	if IsForeign(r) {
 		return refuse(http.StatusForbidden, "cross-origin requests are not allowed")
 	}
-	if d.o.Token != "" && !showsToken(r, d.o.Token) {
+	if d.o.Token != "" && !hasToken(r, d.o.Token) {
 		return refuse(http.StatusUnauthorized, "missing or invalid token: send the node's token "+
 			"in the header 'Authorization: Bearer TOKEN'")
 	}
@@ -58,7 +58,7 @@ func IsForeign(r *http.Request) bool {
 	return false
 }
 
-func showsToken(r *http.Request, token string) bool {
+func hasToken(r *http.Request, token string) bool {
 	kind, shown, _ := strings.Cut(r.Header.Get("Authorization"), " ")
 	return strings.EqualFold(kind, "Bearer") &&
 		subtle.ConstantTimeCompare([]byte(strings.TrimSpace(shown)), []byte(token)) == 1

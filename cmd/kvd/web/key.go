@@ -33,7 +33,7 @@ func (d *Door) route(w http.ResponseWriter, r *http.Request) error {
 	case !isKey:
 		return refuse(http.StatusNotFound, "unknown path: use /v1/kv/KEY or /v1/kv, or / for help")
 	case key == "":
-		return wrong("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
+		return badRequest("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
 	case isRead(r):
 		return d.get(w, r, []byte(key))
 	case r.Method == http.MethodPut:
@@ -63,14 +63,14 @@ func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTime)
+	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
 	v, err := d.o.Store.Get(ctx, key, client.ReadOptions{Level: level})
 	if err != nil {
 		return err
 	}
 	tag := tagOf(v.Context, v.Version)
-	showTag(w, tag)
+	setETag(w, tag)
 	switch {
 	case len(v.All) == 0:
 		return refuse(http.StatusNotFound, "key not found")
@@ -81,7 +81,7 @@ func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	case len(v.All) == 1:
 		respond(w, http.StatusOK, typeOf(v.All[0]), v.All[0])
 	default:
-		answerJSON(w, http.StatusMultipleChoices, d.o.Lines.Pair(key, v))
+		respondJSON(w, http.StatusMultipleChoices, d.o.Lines.Pair(key, v))
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func (d *Door) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTime)
+	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
 	if m.isCondition {
 		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
@@ -124,7 +124,7 @@ func (d *Door) delete(w http.ResponseWriter, r *http.Request, key []byte) error 
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTime)
+	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
 	if m.isCondition {
 		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
@@ -138,7 +138,7 @@ func (d *Door) delete(w http.ResponseWriter, r *http.Request, key []byte) error 
 func written(w http.ResponseWriter) func(client.Written, error) error {
 	return func(done client.Written, err error) error {
 		if err == nil {
-			showTag(w, tagOf(done.Context, done.Version))
+			setETag(w, tagOf(done.Context, done.Version))
 			w.WriteHeader(http.StatusNoContent)
 		}
 		return err

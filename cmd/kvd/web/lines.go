@@ -32,7 +32,7 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	limit := 0
 	if q.Has("limit") {
 		if limit, err = strconv.Atoi(q.Get("limit")); err != nil || limit < 1 {
-			return wrong("limit=%s: must be a positive integer", q.Get("limit"))
+			return badRequest("limit=%s: must be a positive integer", q.Get("limit"))
 		}
 	}
 	level, err := levelOf(q, "r")
@@ -76,8 +76,9 @@ func (d *Door) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) e
 	}
 	return d.o.Store.ScanValues(r.Context(), literal, door.PrefixEnd(literal), 1,
 		client.ReadOptions{Level: level}, func([]byte, client.Values) error {
-			return wrong("no key begins with %q, but some begin with %q: + in a query means a "+
-				"space, so write %%2B for a plus sign or %%20 for a space", prefix, literal)
+			return badRequest(
+				"no key begins with %q, but some begin with %q: + in a query means a "+
+					"space, so write %%2B for a plus sign or %%20 for a space", prefix, literal)
 		})
 }
 
@@ -90,7 +91,7 @@ type listWriter struct {
 
 func (l *listWriter) Write(p []byte) (int, error) {
 	l.begun = true
-	if err := l.control.SetWriteDeadline(time.Now().Add(listTime)); err != nil {
+	if err := l.control.SetWriteDeadline(time.Now().Add(listTimeout)); err != nil {
 		return 0, err
 	}
 	return l.w.Write(p)
@@ -107,7 +108,7 @@ func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if r.Header.Get("If-Match")+r.Header.Get("If-None-Match") != "" {
-		return wrong("If-Match and If-None-Match apply to a single key: use PUT /v1/kv/KEY")
+		return badRequest("If-Match and If-None-Match apply to a single key: use PUT /v1/kv/KEY")
 	}
 	body, err := readBody(w, r, kv.MaxValueBytes) // which fits one batch
 	if err != nil {
@@ -117,12 +118,12 @@ func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), linesTime)
+	ctx, cancel := context.WithTimeout(r.Context(), bulkTimeout)
 	defer cancel()
 	if err := d.o.Store.PutAll(ctx, pairs, o, nil); err != nil {
 		return fmt.Errorf("some or all pairs may not have been written: %w", err)
 	}
-	answerJSON(w, http.StatusOK, struct {
+	respondJSON(w, http.StatusOK, struct {
 		Written int `json:"written"`
 	}{len(pairs)})
 	return nil
@@ -148,15 +149,16 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.
 			continue
 		}
 		if !utf8.Valid(line) {
-			return nil, wrong("line %d is not valid UTF-8: put binary data in "+
+			return nil, badRequest("line %d is not valid UTF-8: put binary data in "+
 				"key_b64 and value_b64; nothing was written", number)
 		}
 		pair, err := parse(line)
 		if err != nil {
-			return nil, wrong("line %d: %v; nothing was written", number, err)
+			return nil, badRequest("line %d: %v; nothing was written", number, err)
 		}
 		if end := pair.Expires; !end.IsZero() && !end.After(time.Now()) {
-			return nil, wrong("line %d: the value has already expired; nothing was written", number)
+			return nil, badRequest("line %d: the value has already expired; nothing was written",
+				number)
 		}
 		if at, again := places[string(pair.Key)]; again {
 			pairs[at] = pair

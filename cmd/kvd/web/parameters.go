@@ -18,15 +18,15 @@ func parameters(r *http.Request, allowed ...string) (url.Values, error) {
 	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {
-		return nil, wrong("%v", err)
+		return nil, badRequest("%v", err)
 	}
 	for name, values := range q {
 		if !slices.Contains(allowed, name) {
-			return nil, wrong("unknown parameter %q; valid parameters: %s", name,
+			return nil, badRequest("unknown parameter %q; valid parameters: %s", name,
 				strings.Join(allowed, ", "))
 		}
 		if len(values) > 1 {
-			return nil, wrong("parameter %s is given more than once", name)
+			return nil, badRequest("parameter %s is given more than once", name)
 		}
 	}
 	return q, nil
@@ -48,7 +48,7 @@ func levelOf(q url.Values, name string) (level ring.Level, err error) {
 		return ring.Quorum, nil
 	}
 	if level, err = ring.ParseLevel(q.Get(name)); err != nil {
-		return 0, wrong("%s=%s: %v", name, q.Get(name), err)
+		return 0, badRequest("%s=%s: %v", name, q.Get(name), err)
 	}
 	return level, nil
 }
@@ -61,7 +61,7 @@ func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
 	}
 	if q.Has("ttl") {
 		if o.TTL, err = door.ParseLifetime(q.Get("ttl")); err != nil {
-			return o, wrong("ttl=%s: %v", q.Get("ttl"), err)
+			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)
 		}
 	}
 	if o.Level, err = levelOf(q, "w"); err != nil {
@@ -82,7 +82,7 @@ func unsupported(name string) error {
 }
 
 // readBody reads all of a body, and no more than it may have.
-func readBody(w http.ResponseWriter, r *http.Request, most int64) ([]byte, error) {
+func readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
 	for _, coding := range listOf(r, "Content-Encoding") {
 		if !strings.EqualFold(coding, "identity") { // readers would get the encoded bytes
 			w.Header().Set("Accept-Encoding", "identity")
@@ -91,16 +91,16 @@ func readBody(w http.ResponseWriter, r *http.Request, most int64) ([]byte, error
 				"bytes; nothing was written", coding)
 		}
 	}
-	tooLarge := refuse(http.StatusRequestEntityTooLarge, "the body exceeds %d bytes", most)
-	if r.ContentLength > most {
+	tooLarge := refuse(http.StatusRequestEntityTooLarge, "the body exceeds %d bytes", limit)
+	if r.ContentLength > limit {
 		return nil, tooLarge
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, most))
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
 	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
 		return nil, tooLarge
 	}
 	if err != nil {
-		return nil, wrong("cannot read the request body: %v; nothing was written", err)
+		return nil, badRequest("cannot read the request body: %v; nothing was written", err)
 	}
 	return body, nil
 }

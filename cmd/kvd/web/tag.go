@@ -32,7 +32,7 @@ func tagOf(context []byte, version uint64) string {
 
 func versionTag(version uint64) string { return `"` + strconv.FormatUint(version, 10) + `"` }
 
-func showTag(w http.ResponseWriter, tag string) {
+func setETag(w http.ResponseWriter, tag string) {
 	if tag != "" {
 		w.Header().Set("ETag", tag)
 	}
@@ -64,7 +64,7 @@ func matchOf(r *http.Request) (m match, err error) {
 	is, isNot := r.Header["If-Match"], r.Header["If-None-Match"]
 	switch {
 	case len(is) > 0 && len(isNot) > 0:
-		return m, wrong("If-Match and If-None-Match cannot be combined in a write")
+		return m, badRequest("If-Match and If-None-Match cannot be combined in a write")
 	case len(isNot) > 0 && strings.TrimSpace(strings.Join(isNot, ", ")) != "*":
 		return m, unsupported("a write with If-None-Match other than *")
 	case len(isNot) > 0:
@@ -91,8 +91,9 @@ func matchOf(r *http.Request) (m match, err error) {
 		m.context, err = base64.RawURLEncoding.DecodeString(originalTag(tags[0]))
 	}
 	if err != nil || len(m.context) == 0 {
-		return m, wrong("If-Match: must be the ETag of a response for the same key, a list of " +
-			"versions, or *")
+		return m, badRequest(
+			"If-Match: must be the ETag of a response for the same key, a list of " +
+				"versions, or *")
 	}
 	return m, nil
 }

@@ -45,16 +45,16 @@ type Lines struct {
 // What a client may take. One that is slow or stuck holds a connection and a place among the
 // requests no longer than this.
 const (
-	headerTime  = 5 * time.Second
-	bodyTime    = time.Minute      // for a whole request to arrive
-	answerTime  = 3 * time.Minute  // for that, for what it asks, and for its answer to be taken
-	listTime    = 30 * time.Second // for the next part of a list to be taken
-	idleTime    = time.Minute
-	placeTime   = 5 * time.Second  // until a request that finds no place is refused
-	storeTime   = 10 * time.Second // for what a request asks, as commands have by default
-	linesTime   = time.Minute      // the same, of one that writes many pairs
-	connections = 512
-	places      = 128 // requests under way
+	headerTimeout   = 5 * time.Second
+	bodyTimeout     = time.Minute      // for a whole request to arrive
+	responseTimeout = 3 * time.Minute  // for that, for what it asks, and for its answer to be taken
+	listTimeout     = 30 * time.Second // for the next part of a list to be taken
+	idleTimeout     = time.Minute
+	slotTimeout     = 5 * time.Second  // until a request that finds no place is refused
+	storeTimeout    = 10 * time.Second // for what a request asks, as commands have by default
+	bulkTimeout     = time.Minute      // the same, of one that writes many pairs
+	maxConnections  = 512
+	maxRequests     = 128 // requests under way
 
 	// headerBytes is room for the longest key with each byte as %XX.
 	headerBytes = 256 << 10
@@ -65,24 +65,24 @@ type Door struct {
 	o        Options
 	server   *http.Server
 	listener net.Listener
-	places   chan struct{} // has one for each request under way
-	life     context.Context
-	end      context.CancelFunc
+	slots    chan struct{} // has one for each request under way
+	ctx      context.Context
+	cancel   context.CancelFunc
 }
 
 // New makes a door that listens nowhere yet.
 func New(o Options) *Door {
-	d := &Door{o: o, places: make(chan struct{}, places)}
-	d.life, d.end = context.WithCancel(context.Background())
+	d := &Door{o: o, slots: make(chan struct{}, maxRequests)}
+	d.ctx, d.cancel = context.WithCancel(context.Background())
 	d.server = &http.Server{
 		Handler:           d,
-		ReadHeaderTimeout: headerTime,
-		ReadTimeout:       bodyTime,
-		WriteTimeout:      answerTime,
-		IdleTimeout:       idleTime,
+		ReadHeaderTimeout: headerTimeout,
+		ReadTimeout:       bodyTimeout,
+		WriteTimeout:      responseTimeout,
+		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    headerBytes,
 		ErrorLog:          slog.NewLogLogger(o.Logger.Handler(), slog.LevelWarn),
-		BaseContext:       func(net.Listener) context.Context { return d.life },
+		BaseContext:       func(net.Listener) context.Context { return d.ctx },
 	}
 	return d
 }
@@ -93,7 +93,7 @@ func (d *Door) Listen(addr string) error {
 	if err != nil {
 		return fmt.Errorf("start the HTTP front end: %w", err)
 	}
-	d.listener = netutil.LimitListener(l, connections)
+	d.listener = netutil.LimitListener(l, maxConnections)
 	if d.o.TLS != nil {
 		d.listener = tls.NewListener(d.listener, d.o.TLS)
 	}
@@ -123,12 +123,12 @@ func (d *Door) Shutdown(ctx context.Context) error { return d.server.Shutdown(ct
 // Close cuts off what is under way. When it returns, nothing asks the store any more.
 func (d *Door) Close() error {
 	err := d.server.Close()
-	d.end()
+	d.cancel()
 	if d.listener != nil {
 		_ = d.listener.Close() // the server has closed it already, if it was started
 	}
-	for range cap(d.places) {
-		d.places <- struct{}{}
+	for range cap(d.slots) {
+		d.slots <- struct{}{}
 	}
 	return errors.Join(err, d.o.Store.Close())
 }
@@ -143,23 +143,23 @@ func (d *Door) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("Cache-Control", "no-store")
 	err := d.admit(r)
 	if err == nil {
-		err = d.takePlace(r.Context())
+		err = d.acquireSlot(r.Context())
 	}
 	if err != nil {
 		fail(w, err)
 		return
 	}
-	defer func() { <-d.places }()
+	defer func() { <-d.slots }()
 	if err := d.route(w, r); err != nil {
 		fail(w, err)
 	}
 }
 
-func (d *Door) takePlace(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, placeTime)
+func (d *Door) acquireSlot(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, slotTimeout)
 	defer cancel()
 	select {
-	case d.places <- struct{}{}:
+	case d.slots <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return client.ErrOverloaded

@@ -41,7 +41,7 @@ func (b *Buffer) IsFull() bool { return len(b.Buf) == cap(b.Buf) && cap(b.Buf) <
 
 // Fill waits for more bytes. Slices of Buf are not valid any more.
 func (b *Buffer) Fill() error {
-	if err := b.makeRoom(); err != nil {
+	if err := b.reserve(); err != nil {
 		return err
 	}
 	n, err := b.r.Read(b.Buf[len(b.Buf):cap(b.Buf)])
@@ -52,7 +52,7 @@ func (b *Buffer) Fill() error {
 	return err
 }
 
-func (b *Buffer) makeRoom() error {
+func (b *Buffer) reserve() error {
 	held := b.Buf[b.From:]
 	size := cap(b.Buf)
 	switch {

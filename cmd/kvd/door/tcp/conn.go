@@ -14,15 +14,15 @@ type Conn struct {
 	net.Conn
 	ID int64 // no other has it
 
-	server  *Server
-	session Session
-	outbox  *outbox   // has the connection beneath TLS
-	writer  io.Writer // the outbox, or TLS on top of it
-	loop    *loop     // that waits for it while it is idle; nil: a goroutine does
-	isHasty bool      // Read and Write do not wait, but return ErrIdle
-	held    int64     // of the memory for answers
-	isTimed bool      // the client has begun what must not take long
-	isNew   bool      // a whole command has arrived since
+	server        *Server
+	session       Session
+	outbox        *outbox   // has the connection beneath TLS
+	writer        io.Writer // the outbox, or TLS on top of it
+	loop          *loop     // that waits for it while it is idle; nil: a goroutine does
+	isNonBlocking bool      // Read and Write do not wait, but return ErrIdle
+	held          int64     // of the memory for answers
+	hasDeadline   bool      // the client has begun what must not take long
+	hasNewCommand bool      // a whole command has arrived since
 }
 
 const (
@@ -35,24 +35,26 @@ const (
 )
 
 // Arrived notes that a whole command has.
-func (c *Conn) Arrived() { c.isNew = true }
+func (c *Conn) Arrived() { c.hasNewCommand = true }
 
-// Await sets how long the next bytes may take: those of a command that isHalf there, and all of a
+// Await sets how long the next bytes may take: those of a command that isPartial there, and all of a
 // client that is not in yet, have a time; others may come when they like. It returns io.EOF when
 // the server takes no more commands, and ErrIdle when Serve is to return.
-func (c *Conn) Await(isHalf, isIn bool) error {
+func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	switch {
-	case isHalf && c.isNew && isIn, !c.isTimed && (isHalf || !isIn):
-		c.isTimed, c.isNew = true, false
+	case isPartial && c.hasNewCommand && isAuthenticated,
+		!c.hasDeadline && (isPartial || !isAuthenticated):
+		c.hasDeadline, c.hasNewCommand = true, false
 		_ = c.SetReadDeadline(time.Now().Add(CommandTime))
-	case c.isTimed && !isHalf && isIn:
-		c.isTimed = false
+	case c.hasDeadline && !isPartial && isAuthenticated:
+		c.hasDeadline = false
 		_ = c.SetReadDeadline(time.Time{})
 	}
 	switch {
-	case c.server.isEnding.Load():
+	case c.server.isClosing.Load():
 		return io.EOF
-	case c.loop != nil && !isHalf && isIn && !c.outbox.isSending(): // the loop bypasses the outbox
+	case c.loop != nil && !isPartial && isAuthenticated &&
+		!c.outbox.isSending(): // the loop bypasses the outbox
 		return ErrIdle
 	}
 	return nil
@@ -64,17 +66,17 @@ func (c *Conn) AllowQueue(isAllowed bool) { c.outbox.isMinimal = !isAllowed }
 
 // IsLate reports whether an error says that a command took too long to arrive.
 func (c *Conn) IsLate(err error) bool {
-	return errors.Is(err, os.ErrDeadlineExceeded) && !c.server.isEnding.Load()
+	return errors.Is(err, os.ErrDeadlineExceeded) && !c.server.isClosing.Load()
 }
 
 // TakeMemory takes some of what all connections share for commands, or gives it back. It is the
 // Room of a Buffer.
 func (c *Conn) TakeMemory(change int) bool {
 	if change < 0 {
-		c.server.arriving.Release(int64(-change))
+		c.server.commandMemory.Release(int64(-change))
 		return true
 	}
-	return c.server.arriving.TryAcquire(int64(change))
+	return c.server.commandMemory.TryAcquire(int64(change))
 }
 
 // TakeAnswer counts the memory of a large answer, until it is sent, to what all connections share.
@@ -87,7 +89,7 @@ func (c *Conn) TakeFor(size int) bool {
 	if extra <= 0 {
 		return true
 	}
-	if !c.server.answers.TryAcquire(extra) {
+	if !c.server.replyMemory.TryAcquire(extra) {
 		return false
 	}
 	c.held += extra
@@ -100,7 +102,7 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 		return out, nil
 	}
 	w := c.writer
-	if c.isHasty {
+	if c.isNonBlocking {
 		w = c.Conn
 	}
 	n, err := w.Write(out)
@@ -110,7 +112,7 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	if out = out[:0]; cap(out) > KeptBytes {
 		out = nil
 	}
-	c.server.answers.Release(c.held)
+	c.server.replyMemory.Release(c.held)
 	c.held = 0
 	return out, err
 }
@@ -125,7 +127,7 @@ func (c *Conn) endReading() {
 }
 
 func (c *Conn) release() {
-	c.server.answers.Release(c.held)
+	c.server.replyMemory.Release(c.held)
 	var discarding sync.WaitGroup
 	if c.outbox.isSending() {
 		// The client may not read the last replies before it has sent the rest of its pipeline.

@@ -2,4 +2,4 @@
 
 package tcp
 
-func files() int { return 2 * connectionsMost }
+func maxOpenFiles() int { return 2 * maxConnections }

@@ -29,16 +29,16 @@ type loop struct {
 	raw    syscall.RawConn
 	fd     int
 	waker  int // eventfd, for wake
-	events [eventsMost]unix.EpollEvent
+	events [maxEvents]unix.EpollEvent
 
 	mu        sync.Mutex
 	sockets   map[int]*socket
 	joining   []*Conn
 	isJoining bool // a goroutine does those
-	isEnding  bool // the loop ends with its last socket
+	isClosing bool // the loop ends with its last socket
 }
 
-const eventsMost = 256
+const maxEvents = 256
 
 // startLoops starts a loop for every two processors: the others are for syncs, for commands that
 // take time, and for the system's side of the network.
@@ -81,12 +81,12 @@ func (l *loop) run() {
 	var ready, answered, joining []*Conn
 	n, hasWaited := 0, true
 	var began, gaveWay time.Time
-	most := busyMost
+	most := maxBusyTime
 	look := func(uintptr) bool {
 		if hasWaited {
-			began, most = time.Now(), busyMost
+			began, most = time.Now(), maxBusyTime
 			if !gaveWay.IsZero() {
-				most = min(max(most, began.Sub(gaveWay)), 10*busyMost)
+				most = min(max(most, began.Sub(gaveWay)), 10*maxBusyTime)
 				gaveWay = time.Time{}
 			}
 		} else if now := time.Now(); now.Sub(began) > most {
@@ -94,7 +94,7 @@ func (l *loop) run() {
 			hasWaited, gaveWay = true, now
 			return false
 		}
-		n = l.look()
+		n = l.pollEvents()
 		hasWaited = n == 0
 		return n > 0
 	}
@@ -120,10 +120,10 @@ func (l *loop) run() {
 	}
 }
 
-// busyMost is about how long a loop is busy before it waits like every goroutine does. Only then
+// maxBusyTime is about how long a loop is busy before it waits like every goroutine does. Only then
 // does Go's scheduler look whether others have something to read, if no processor is idle. Beside
 // work that computes that can take 10 ms: the loop is then busy for as long as it has waited.
-const busyMost = time.Millisecond
+const maxBusyTime = time.Millisecond
 
 // wake has the poller find that something is there.
 func (l *loop) wake() { _, _ = unix.Write(l.waker, []byte{1, 0, 0, 0, 0, 0, 0, 0}) }
@@ -138,10 +138,10 @@ func (l *loop) try(c *Conn) (next Next) {
 	return c.session.(Shared).Try()
 }
 
-// look returns how many sockets are ready. It does not wait, so Go's scheduler needs not know.
-func (l *loop) look() int {
+// pollEvents returns how many sockets are ready. It does not wait, so Go's scheduler needs not know.
+func (l *loop) pollEvents() int {
 	n, _, errno := syscall.RawSyscall6(syscall.SYS_EPOLL_PWAIT, uintptr(l.fd),
-		uintptr(unsafe.Pointer(&l.events[0])), eventsMost, 0, 0, 0)
+		uintptr(unsafe.Pointer(&l.events[0])), maxEvents, 0, 0, 0)
 	if errno != 0 {
 		return 0
 	}
@@ -169,7 +169,7 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 				s.ready = nil
 			}
 		default:
-			s.isTaken, s.conn.isHasty = true, true
+			s.isTaken, s.conn.isNonBlocking = true, true
 			ready = append(ready, s.conn)
 		}
 	}
@@ -209,7 +209,7 @@ func (l *loop) giveBack(c *Conn) error {
 // everybody in the end: it tells them.
 func (l *loop) send(answered []*Conn) {
 	for _, c := range answered {
-		if !l.flush(c) || l.server.isEnding.Load() || l.giveBack(c) != nil {
+		if !l.flush(c) || l.server.isClosing.Load() || l.giveBack(c) != nil {
 			l.server.start(c)
 		}
 	}
@@ -230,12 +230,12 @@ func (l *loop) join(all []*Conn) {
 	l.joining = append(l.joining, all...)
 	if !l.isJoining {
 		l.isJoining = true
-		l.server.running.Go(l.together)
+		l.server.running.Go(l.runJoined)
 	}
 }
 
-// together does what connections join for, until there are none.
-func (l *loop) together() {
+// runJoined does what connections join for, until there are none.
+func (l *loop) runJoined() {
 	for {
 		l.mu.Lock()
 		all := l.joining
@@ -246,16 +246,16 @@ func (l *loop) together() {
 			return
 		}
 		for len(all) > 0 {
-			done := l.answer(all)
+			done := l.executeJoined(all)
 			l.send(all[:done])
 			all = all[done:]
 		}
 	}
 }
 
-// answer does what the first connections join for, and returns how many. After a fault nobody knows
+// executeJoined does what the first connections join for, and returns how many. After a fault nobody knows
 // what was done, so it ends them.
-func (l *loop) answer(all []*Conn) (done int) {
+func (l *loop) executeJoined(all []*Conn) (done int) {
 	defer func() {
 		if why := recover(); why != nil {
 			l.server.logFault(why)
@@ -288,12 +288,12 @@ func (l *loop) forget(c *Conn) {
 func (l *loop) end() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.isEnding = true
+	l.isClosing = true
 	l.endIfEmpty()
 }
 
 func (l *loop) endIfEmpty() {
-	if l.isEnding && len(l.sockets) == 0 {
+	if l.isClosing && len(l.sockets) == 0 {
 		_ = l.poll.Close()
 	}
 }

@@ -18,8 +18,8 @@ type socket struct {
 	loop          *loop
 	conn          *Conn
 	local, remote net.Addr
-	readBy        atomic.Int64 // when Read gives up, in ns since began; 0: never
-	writeBy       atomic.Int64
+	readDeadline  atomic.Int64 // when Read gives up, in ns since began; 0: never
+	writeDeadline atomic.Int64
 
 	// Under loop.mu:
 	isTaken bool          // somebody uses it, so the loop does not
@@ -55,7 +55,7 @@ func (s *Server) share(c *Conn) {
 
 func (s *socket) Read(p []byte) (int, error) {
 	for {
-		if s.isLate(&s.readBy) {
+		if s.isLate(&s.readDeadline) {
 			return 0, os.ErrDeadlineExceeded
 		}
 		n, err := s.try(unix.SYS_READ, p)
@@ -67,10 +67,10 @@ func (s *socket) Read(p []byte) (int, error) {
 		case err != unix.EAGAIN:
 			return 0, err
 		}
-		if s.conn.isHasty {
+		if s.conn.isNonBlocking {
 			return 0, ErrIdle
 		}
-		if err := s.await(unix.EPOLLIN, s.readBy.Load()); err != nil {
+		if err := s.await(unix.EPOLLIN, s.readDeadline.Load()); err != nil {
 			return 0, err
 		}
 	}
@@ -78,7 +78,7 @@ func (s *socket) Read(p []byte) (int, error) {
 
 func (s *socket) Write(p []byte) (done int, err error) {
 	for {
-		if s.isLate(&s.writeBy) {
+		if s.isLate(&s.writeDeadline) {
 			return done, os.ErrDeadlineExceeded
 		}
 		n, err := s.try(unix.SYS_WRITE, p[done:])
@@ -88,10 +88,10 @@ func (s *socket) Write(p []byte) (done int, err error) {
 		if err != nil && err != unix.EAGAIN {
 			return done, err
 		}
-		if s.conn.isHasty {
+		if s.conn.isNonBlocking {
 			return done, ErrIdle
 		}
-		if err := s.await(unix.EPOLLOUT, s.writeBy.Load()); err != nil {
+		if err := s.await(unix.EPOLLOUT, s.writeDeadline.Load()); err != nil {
 			return done, err
 		}
 	}
@@ -116,7 +116,7 @@ func (s *socket) try(call uintptr, p []byte) (int, error) {
 // isLate reports whether a deadline is over. The loop asks for none.
 func (s *socket) isLate(by *atomic.Int64) bool {
 	at := time.Duration(by.Load())
-	return !s.conn.isHasty && at != 0 && time.Since(began) >= at
+	return !s.conn.isNonBlocking && at != 0 && time.Since(deadlineEpoch) >= at
 }
 
 // await waits for an event of the socket or until by. It may return early: the caller checks its
@@ -136,7 +136,7 @@ func (s *socket) await(event uint32, by int64) error {
 	}
 	var late <-chan time.Time
 	if by != 0 {
-		late = time.After(time.Duration(by) - time.Since(began))
+		late = time.After(time.Duration(by) - time.Since(deadlineEpoch))
 	}
 	select {
 	case <-ready:
@@ -166,22 +166,22 @@ func (s *socket) SetDeadline(t time.Time) error {
 }
 
 func (s *socket) SetReadDeadline(t time.Time) error {
-	setTime(&s.readBy, t)
+	setTime(&s.readDeadline, t)
 	return nil
 }
 
 func (s *socket) SetWriteDeadline(t time.Time) error {
-	setTime(&s.writeBy, t)
+	setTime(&s.writeDeadline, t)
 	return nil
 }
 
-// began is when this process did. Times from there on do not jump with the clock.
-var began = time.Now()
+// deadlineEpoch is when this process did. Times from there on do not jump with the clock.
+var deadlineEpoch = time.Now()
 
 func setTime(at *atomic.Int64, t time.Time) {
 	if t.IsZero() {
 		at.Store(0)
 		return
 	}
-	at.Store(int64(t.Sub(began)))
+	at.Store(int64(t.Sub(deadlineEpoch)))
 }

@@ -41,16 +41,16 @@ type Options struct {
 }
 
 const (
-	connectionsMost = 16 << 10
-	// commandBytes are for commands above 64 KiB of all connections, answerBytes for answers.
+	maxConnections = 16 << 10
+	// commandBytes are for commands above 64 KiB of all connections, replyBytes for answers.
 	commandBytes = 256 << 20
-	answerBytes  = 512 << 20
-	// handshakeTime is for that of TLS.
-	handshakeTime = 10 * time.Second
+	replyBytes   = 512 << 20
+	// handshakeTimeout is for that of TLS.
+	handshakeTimeout = 10 * time.Second
 )
 
 // Connections is how many there can be. They leave half of the files to the store.
-var Connections = min(connectionsMost, files()/2)
+var Connections = min(maxConnections, maxOpenFiles()/2)
 
 // Server is a listener and its connections. Listen, Start, Shutdown and Close are called in this
 // order.
@@ -58,13 +58,13 @@ type Server struct {
 	// Life ends at Close.
 	Life context.Context
 
-	o        Options
-	end      context.CancelFunc
-	listener net.Listener
-	arriving *semaphore.Weighted
-	answers  *semaphore.Weighted
-	queued   *semaphore.Weighted
-	isEnding atomic.Bool
+	o             Options
+	end           context.CancelFunc
+	listener      net.Listener
+	commandMemory *semaphore.Weighted
+	replyMemory   *semaphore.Weighted
+	queued        *semaphore.Weighted
+	isClosing     atomic.Bool
 
 	mu      sync.Mutex
 	conns   map[*Conn]bool
@@ -75,8 +75,8 @@ type Server struct {
 
 // New makes a server that listens nowhere yet.
 func New(o Options) *Server {
-	s := &Server{o: o, arriving: semaphore.NewWeighted(commandBytes),
-		answers: semaphore.NewWeighted(answerBytes), conns: make(map[*Conn]bool),
+	s := &Server{o: o, commandMemory: semaphore.NewWeighted(commandBytes),
+		replyMemory: semaphore.NewWeighted(replyBytes), conns: make(map[*Conn]bool),
 		queued: semaphore.NewWeighted(maxTotalQueuedBytes)}
 	s.Life, s.end = context.WithCancel(context.Background())
 	return s
@@ -128,7 +128,7 @@ func (s *Server) Admit(conn net.Conn) { s.admit(conn, nil) }
 func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.conns) >= Connections || s.isEnding.Load() {
+	if len(s.conns) >= Connections || s.isClosing.Load() {
 		if config != nil {
 			conn = tls.Server(conn, config)
 		}
@@ -158,7 +158,7 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 
 // start has a goroutine serve a connection until it is idle or over.
 func (s *Server) start(c *Conn) {
-	c.isHasty = false
+	c.isNonBlocking = false
 	s.running.Go(func() {
 		if s.serve(c) && c.loop.giveBack(c) == nil {
 			return
@@ -178,7 +178,7 @@ func (s *Server) serve(c *Conn) (isIdle bool) {
 		}
 	}()
 	if t, ok := c.Conn.(*tls.Conn); ok {
-		ctx, cancel := context.WithTimeout(s.Life, handshakeTime)
+		ctx, cancel := context.WithTimeout(s.Life, handshakeTimeout)
 		defer cancel()
 		if t.HandshakeContext(ctx) != nil {
 			return false // it says why to the other end
@@ -194,7 +194,7 @@ func (s *Server) logFault(why any) {
 
 // Shutdown takes no new commands, and waits for those under way until ctx ends.
 func (s *Server) Shutdown(ctx context.Context) error {
-	s.isEnding.Store(true)
+	s.isClosing.Store(true)
 	err := s.listener.Close()
 	s.mu.Lock()
 	for c := range s.conns {
@@ -219,7 +219,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 
 // Close cuts off what is under way. When it returns, nothing is served any more.
 func (s *Server) Close() {
-	s.isEnding.Store(true)
+	s.isClosing.Store(true)
 	s.end()
 	if s.listener != nil {
 		_ = s.listener.Close() // Shutdown has done it, if it was called
