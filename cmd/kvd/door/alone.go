@@ -7,19 +7,19 @@ import (
 	"kvd/replication/client"
 )
 
-// standaloneStore is the store of a node by itself.
+// standaloneStore is the Store of a standalone node.
 type standaloneStore struct {
 	*client.ClusterClient
 	node *replication.Node
 }
 
-// Alone is the store of a node by itself.
+// Alone returns the Store of a standalone node.
 func Alone(n *replication.Node) Store {
 	here := func(string) (client.Caller, error) { return nodeCaller{n}, nil }
 	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
 }
 
-// nodeCaller asks a node without a network.
+// nodeCaller sends requests to a node in the same process.
 type nodeCaller struct{ node *replication.Node }
 
 func (c nodeCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {

@@ -8,10 +8,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// Command is the arguments of one call of Try.
+// Command holds the arguments of one call of Try.
 type Command struct {
 	Rules Rules
-	Keys  [][]byte // all that it may use, whatever the data are
+	Keys  [][]byte // every key that Do may access, regardless of the stored data
 	Do    func(t Turn) error
 }
 

@@ -20,7 +20,7 @@ func (t *try) check() error {
 	for _, k := range t.order {
 		op := wire.Op{Kind: wire.KindWrite, Key: k.key, Value: k.next.Value}
 		err := op.Check()
-		if err != nil && t.isStandalone() { // which accepts larger keys and values
+		if err != nil && t.isStandalone() { // a standalone node accepts larger keys and values
 			err = op.CheckAlone()
 		}
 		if err != nil {
@@ -54,7 +54,7 @@ func (t *try) commit() (isDone bool, err error) {
 				t.progressed()
 			case t.isConflict(k, errs[i]):
 				isDone = false
-			case !IsInDoubt(err): // a refusal must not hide a write that is in doubt
+			case !IsInDoubt(err): // a rejection must not hide a write with an unknown outcome
 				err = errs[i]
 			}
 		}
@@ -121,8 +121,8 @@ func (t *try) send(k *tryKey) (err error) {
 	return t.store.DeleteIf(t.ctx, k.key, when)
 }
 
-// Add has the store add to a counter in canonical decimal form. Unlike Try, it does not conflict
-// with concurrent increments.
+// Add increments a counter in canonical decimal form, inside the store. Unlike Try, it does not
+// conflict with concurrent increments.
 func Add(ctx context.Context, s Store, key []byte, by int64) (sum int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
 	defer cancel()

@@ -15,8 +15,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// Store is what a door asks. Its methods, which are those of a client.ClusterClient, may be called
-// by any number of goroutines.
+// Store is the data store that a front end serves. Its methods are those of client.ClusterClient,
+// and are safe for concurrent use.
 type Store interface {
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
 	Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error)
@@ -26,7 +26,7 @@ type Store interface {
 	DeleteIf(ctx context.Context, key []byte, when client.Condition) error
 	Add(ctx context.Context, key []byte, by int64, o client.WriteOptions) (sum int64, err error)
 	GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) ([]client.Values, error)
-	// PutAll writes many pairs. No key is there twice. A node by itself writes all or none.
+	// PutAll writes many pairs, whose keys must be distinct. On a standalone node it is atomic.
 	PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions, done func(i int)) error
 	ScanValues(ctx context.Context, lower, upper []byte, limit int, o client.ReadOptions,
 		fn func(key []byte, v client.Values) error) error
@@ -36,8 +36,8 @@ type Store interface {
 	Close() error
 }
 
-// InCluster is the store of a node of a cluster. That node takes each request, and asks the owners
-// of the key.
+// InCluster returns the Store of a cluster member. That node receives each request and contacts the
+// replicas of the key.
 func InCluster(c *replication.Cluster) Store {
 	here := func(string) (client.Caller, error) { return replication.LocalCaller{Cluster: c}, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
@@ -51,7 +51,7 @@ const unavailableTimeout = time.Second
 
 type clusterStore struct{ *client.ClusterClient }
 
-// PutAll writes nothing if one of the pairs could never be written.
+// PutAll validates all pairs first, so that an invalid pair causes no partial write.
 func (c clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
 	done func(i int)) error {
 	for _, p := range pairs {
@@ -63,7 +63,8 @@ func (c clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client.
 	return c.ClusterClient.PutAll(ctx, pairs, o, done)
 }
 
-// PrefixEnd returns the first key after all that start with prefix; empty when there is none.
+// PrefixEnd returns the smallest key that is greater than all keys with the prefix, or nil if there
+// is no such key.
 func PrefixEnd(prefix []byte) []byte {
 	end := slices.Clone(prefix)
 	for len(end) > 0 {

@@ -16,7 +16,7 @@ import (
 // never.
 type Expiry struct {
 	At  int64 // in milliseconds since 1970
-	TTL int64 // in milliseconds from now; negative: at once
+	TTL int64 // in milliseconds from now; a negative TTL has already expired
 }
 
 // Put writes a value with this expiry.

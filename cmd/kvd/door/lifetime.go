@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// ParseLifetime reads for how long a value is to live: 90s, 12h, 7d, or a number of seconds.
+// ParseLifetime parses a TTL such as 90s, 12h, 7d, or a number of seconds.
 func ParseLifetime(s string) (time.Duration, error) {
 	d, err := time.ParseDuration(s)
 	for unit, size := range map[string]time.Duration{"d": 24 * time.Hour, "": time.Second} {

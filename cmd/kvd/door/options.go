@@ -8,19 +8,19 @@ import (
 	"kvd/replication/ring"
 )
 
-// Options are what a door for clients of another store serves, and to whom.
+// Options configure the Redis or memcached front end.
 type Options struct {
 	Store    Store
-	Node     *replication.Node // of a node by itself; nil in a cluster
-	Bucket   string            // of the keys; "": atomic
-	Password string            // whoever asks has to show it; "": nobody has to
-	TLS      *tls.Config       // nil: none. It says who gets in by certificate
-	Flush    bool              // clients may delete everything
-	Version  string            // of kvd
+	Node     *replication.Node // set on a standalone node; nil in a cluster
+	Bucket   string            // the bucket to serve; "" selects "atomic"
+	Password string            // required from clients, unless empty
+	TLS      *tls.Config       // nil disables TLS; may require client certificates
+	Flush    bool              // allows the commands that delete all keys
+	Version  string            // the version of kvd
 	Logger   *slog.Logger
 }
 
-// Prefix is what keys have in the store before that of clients.
+// Prefix returns the bucket prefix that is added to each client key.
 func (o *Options) Prefix() []byte {
 	if o.Bucket == "" {
 		return []byte(ring.Atomic + "/")
@@ -28,7 +28,8 @@ func (o *Options) Prefix() []byte {
 	return []byte(o.Bucket + "/")
 }
 
-// IsAlone reports whether keys have turns of package replication. Others have those of Try.
+// IsAlone reports whether commands run as native transactions of a standalone node
+// (replication.Turn). Otherwise they run through Try.
 func (o *Options) IsAlone() bool {
 	return o.Node != nil && string(o.Prefix()) == ring.Atomic+"/"
 }

@@ -17,7 +17,7 @@ func IsInDoubt(err error) bool {
 	return errors.Is(err, client.ErrInDoubt) || errors.Is(err, kv.ErrInDoubt)
 }
 
-// rejectionErrors are the errors with which a store rejects a write before it begins it.
+// rejectionErrors are the errors with which a store rejects a write before starting it.
 var rejectionErrors = []error{
 	client.ErrBadRequest, client.ErrClock, client.ErrCondition, client.ErrDraining,
 	client.ErrFuture, client.ErrNoNumber, client.ErrNotLinearizable, client.ErrOverflow,

@@ -20,5 +20,5 @@ func (s *Stall) Run(execute func() (hasFailed bool)) {
 	}
 }
 
-// Reset is called when the gathered commands have their replies.
+// Reset is called when all gathered commands have their replies.
 func (s *Stall) Reset() { s.hasStalled = false }

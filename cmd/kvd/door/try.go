@@ -12,17 +12,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// Rules are what the commands of a turn need of it.
+// Rules are the consistency requirements of a transaction that Try runs.
 type Rules struct {
-	IsLoose   bool // what was read may be replaced where there are no conditions
-	IsAtOnce  bool // several keys have to change together
-	IsOrdered bool // changes of what was read have to have an order
+	IsLoose   bool // may write unconditionally after a read in a non-linearizable bucket
+	IsAtOnce  bool // writes to several keys that depend on a read must be atomic
+	IsOrdered bool // all keys that are read must be linearizable
 }
 
 const (
-	// maxReadBytes bounds what a turn reads.
+	// maxReadBytes limits the data that one transaction reads.
 	maxReadBytes = 64 << 20
-	// fetchBytes are read at the same time.
+	// fetchBytes is the amount of data after which Try stops prefetching.
 	fetchBytes = 1 << 20
 	// storeTimeout bounds a command. A command with many keys gets it anew whenever it makes
 	// progress, so that its size alone cannot leave it half applied.
@@ -57,20 +57,20 @@ func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) 
 	}
 }
 
-// try is a Turn of Try. It buffers writes until commit. It never judges expiry by the local clock:
-// a value that the store returns has not expired.
+// try implements Turn for Try. It buffers writes until commit. It never judges expiry by the local
+// clock: a value that the store returns has not expired.
 type try struct {
 	parent, ctx context.Context // ctx adds storeTimeout
 	cancel      context.CancelFunc
 
 	store Store
 	keys  map[string]*tryKey
-	order []*tryKey // in which they were written
-	last  *tryKey   // that was accessed
+	order []*tryKey // keys with a buffered write, in the order written
+	last  *tryKey   // the most recently accessed key
 	now   int64     // the store's clock in this attempt; 0: not requested yet
 	runs  int       // calls of run so far
 	rules Rules
-	bytes int     // that were read
+	bytes int     // total size of the values read
 	dry   *dryRun // nil except in Check
 
 	readErr    error // the first failed read; it fails the whole transaction
@@ -80,25 +80,25 @@ type try struct {
 	undo    []undo // the writes of the current step
 }
 
-// tryKey is a key as a turn has read it, and what it makes of it.
+// tryKey holds what a transaction has read from a key, and its buffered write.
 type tryKey struct {
 	key            []byte
 	isRead         bool
 	usedIn         int  // the last run that depended on what was read
-	isLinearizable bool // its bucket has conditions
+	isLinearizable bool // the key's bucket supports conditional writes
 	was            replication.Held
 	context        []byte
 	hasRevision    bool
 	revision       uint64
 
 	pending
-	isDone bool // the write is made: what follows is the same as before
+	isDone bool // the write has been applied, so a retry skips it
 }
 
 // pending is the buffered write of a key.
 type pending struct {
 	isWritten bool
-	next      replication.Held // Version 0: it is deleted
+	next      replication.Held // Version 0 means a delete
 	ttl       int64            // if not 0, it is sent in place of next.Expires
 }
 
@@ -156,7 +156,7 @@ func (t *try) Step() error {
 	return err
 }
 
-// readsAreLinearizable reports whether all keys that were read are in a bucket with conditions.
+// readsAreLinearizable reports whether all keys that were read are in a linearizable bucket.
 func (t *try) readsAreLinearizable() bool {
 	for _, k := range t.keys {
 		if k.isRead && !k.isLinearizable {

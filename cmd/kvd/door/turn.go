@@ -11,20 +11,20 @@ import (
 	"kvd/replication/ring"
 )
 
-// Turn is what commands on keys read and write, such as those of Redis. A command is a function of
-// a Turn, so it is the same for a node by itself, whose turns are those of package replication, and
-// for a cluster, which has those of Try.
+// Turn is the transaction through which Redis and memcached commands read and write keys. A command
+// is a function of a Turn, so the same code runs on a standalone node, which provides a
+// replication.Turn, and in a cluster, where Try provides the Turn.
 type Turn interface {
 	// Now is the store's clock, in ms since 1970. In a cluster it costs a read; see Expiry.
 	Now() int64
 	Get(key []byte) replication.Held
-	Has(key []byte) replication.Held // without the value
+	Has(key []byte) replication.Held // like Get, but omits the value
 	// TTL returns the ms until the value of a key expires, 0 if it never does.
 	TTL(key []byte) (ttl int64, exists bool)
 	// Revision returns a number that changes with every write of a key, even if the key is absent
 	// before and after. It must be called before the turn writes the key.
 	Revision(key []byte) uint64
-	Bytes() int // that it has read or written
+	Bytes() int // amount of data read or written so far
 	// Put writes a value that expires at a time in ms since 1970; 0: never. A time that has passed
 	// deletes the key.
 	Put(key, value []byte, expires int64)
@@ -37,16 +37,16 @@ type Turn interface {
 	Step() error
 }
 
-// Errors of turns that Try has.
+// Errors of transactions that Try runs.
 var (
 	ErrTooMuch     = errors.New("the request reads or writes too much data: split it up")
 	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
 )
 
-// AbreastMost is how many commands of a client are under way at the same time in a cluster.
+// AbreastMost is the maximum number of one client's commands that run concurrently in a cluster.
 const AbreastMost = 16
 
-// Apart returns how many of n commands can be done abreast: the first ones whose keys have
+// Apart returns how many of the first n commands can run concurrently, because their keys have
 // different hash tags. Commands on one hash tag must take effect in the order sent.
 func Apart(n int, keys func(i int) [][]byte) int {
 	seen := map[string]bool{}
@@ -64,8 +64,8 @@ func Apart(n int, keys func(i int) [][]byte) int {
 	return min(n, AbreastMost)
 }
 
-// Abreast calls do for each of n at the same time. A panic is that of the caller: it ends one
-// connection, not the node.
+// Abreast calls do(0) to do(n-1) concurrently and waits for them. It re-raises a panic on the
+// caller's goroutine, where it closes one connection instead of crashing the node.
 func Abreast(n int, do func(i int)) {
 	if n == 1 {
 		do(0)
@@ -89,8 +89,8 @@ func Abreast(n int, do func(i int)) {
 	}
 }
 
-// Within is a context that ends after a time, and without a timer: that the end is near is enough
-// for a node by itself.
+// Within returns a context that reports a deadline d from now, but has no timer and is not canceled
+// at that deadline. This suffices for a standalone node, which checks the deadline itself.
 func Within(ctx context.Context, d time.Duration) context.Context {
 	return deadline{ctx, time.Now().Add(d)}
 }

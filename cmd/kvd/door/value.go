@@ -5,16 +5,16 @@ import (
 	"encoding/binary"
 )
 
-// Clients of Redis and memcached keep a string as it is, so that all clients of kvd see the same
-// value. What is no string, or has more to it, has a head that says its type:
+// The Redis and memcached front ends store a plain string unchanged, so that all clients of kvd see
+// the same value. Any other value begins with a header that gives its type:
 //
 //	00 'k' 'v' 'd' 00 | type u8 | content
 //
-// The content of a TextType that has flags, which clients of memcached give it, begins with these:
+// A string with memcached flags has this layout:
 //
 //	00 'k' 'v' 'd' 00 | 'f' | flags u32 big-endian | string
 //
-// A string that begins like a head gets one, too.
+// A plain string that begins with typeMagic also gets a header, to avoid ambiguity.
 var typeMagic = []byte("\x00kvd\x00")
 
 // Types of values.
@@ -25,7 +25,7 @@ const (
 	flagsBytes  = 4
 )
 
-// TypeOf returns the type of a value, the flags of a string and the content.
+// TypeOf decodes a stored value into its type, its memcached flags and its content.
 func TypeOf(value []byte) (kind byte, flags uint32, content []byte) {
 	if len(value) <= len(typeMagic) || !bytes.HasPrefix(value, typeMagic) {
 		return TextType, 0, value
@@ -37,10 +37,10 @@ func TypeOf(value []byte) (kind byte, flags uint32, content []byte) {
 	return kind, 0, content
 }
 
-// HeadOf returns what stands before the content of a type.
+// HeadOf returns the header of a value of the given type.
 func HeadOf(kind byte) []byte { return append(bytes.Clone(typeMagic), kind) }
 
-// Text returns how a string with flags is stored.
+// Text encodes a string and its memcached flags as a stored value.
 func Text(s []byte, flags uint32) []byte {
 	switch {
 	case flags != 0:

@@ -15,8 +15,8 @@ import (
 	"kvd/replication/client"
 )
 
-// serverVersion is that of memcached whose commands these are: the last without those of one and
-// two letters.
+// serverVersion is the memcached version that the server reports: the last one without the meta
+// commands.
 const serverVersion = "1.5.22"
 
 func versionCommand(*session, *request) (string, error) {
@@ -28,7 +28,7 @@ func quit(s *session, _ *request) (string, error) {
 	return "", nil
 }
 
-// verbosity has no effect here.
+// verbosity is accepted for compatibility and has no effect.
 func verbosity(*session, *request) (string, error) { return "OK", nil }
 
 func statsCommand(s *session, q *request) (string, error) {
@@ -55,7 +55,7 @@ func statsCommand(s *session, q *request) (string, error) {
 		case "settings":
 			stats = [][2]string{{"maxconns", connections},
 				{"item_size_max", strconv.Itoa(kv.MaxValueBytes)}, {"evictions", "off"}}
-		case "items", "slabs", "sizes", "conns": // of a memory that is not here
+		case "items", "slabs", "sizes", "conns": // memcached internals that kvd does not have
 			stats = nil
 		case "reset":
 			d.stats.commands.Store(0)
@@ -73,8 +73,8 @@ func statsCommand(s *session, q *request) (string, error) {
 	return answer.String() + "END", nil
 }
 
-// touchAndGet is gat and gats. What is touched has another number only then, and what ends by that
-// is there before.
+// touchAndGet implements gat and gats. A touch assigns a new CAS value, which gats must return. A
+// value that the touch expires is still returned.
 func touchAndGet(s *session, q *request) (string, error) {
 	read := *commands["get"]
 	read.traits |= q.traits & versioned
@@ -98,7 +98,7 @@ func touchAndGet(s *session, q *request) (string, error) {
 	return "", s.run([]request{look})
 }
 
-// flushAll deletes all keys. Those that are written meanwhile may stay.
+// flushAll implements flush_all. Keys that are written concurrently may survive.
 func flushAll(s *session, q *request) (string, error) {
 	if !s.door.o.Flush {
 		return "", errNoFlush

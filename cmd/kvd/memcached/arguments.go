@@ -8,16 +8,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// arguments are what stands behind the name of a command.
+// arguments are the parsed arguments of a command.
 type arguments struct {
 	keys    [][]byte
-	words   [][]byte // of a command that is about no key
+	words   [][]byte // the raw arguments of a command without keys
 	flags   uint32
 	exptime int64  // see expiryOf
-	number  uint64 // what is added, or the one that cas wants
-	size    int    // of the value, -1 if there is none
+	number  uint64 // the delta of incr and decr, or the expected CAS value
+	size    int    // length of the data block, or -1 if there is none
 
-	isDiscarded bool // the command does not need its value
+	isDiscarded bool // the data block is skipped
 }
 
 const maxKeyBytes = 250
@@ -35,8 +35,8 @@ func (a *arguments) readKeys(words [][]byte) error {
 	return nil
 }
 
-// readStore reads "key flags lifetime size". The size counts even if the rest is wrong: so many
-// bytes follow.
+// readStore parses "key flags exptime size". It sets size even if another argument is invalid,
+// because the data block still follows and must be skipped.
 func (a *arguments) readStore(words [][]byte) error {
 	const keyAt, flagsAt, lifetimeAt, sizeAt, all = 0, 1, 2, 3, 4
 	switch {
@@ -65,7 +65,7 @@ func (a *arguments) readSize(word []byte) error {
 	return nil
 }
 
-// readCas reads "key flags lifetime size number".
+// readCas parses "key flags exptime size cas".
 func (a *arguments) readCas(words [][]byte) (err error) {
 	last := len(words) - 1
 	if last < 0 {
@@ -80,7 +80,7 @@ func (a *arguments) readCas(words [][]byte) (err error) {
 	return nil
 }
 
-// readAdd reads "key number".
+// readAdd parses "key delta".
 func (a *arguments) readAdd(words [][]byte) (err error) {
 	if len(words) != 2 {
 		return errUnknown
@@ -91,7 +91,7 @@ func (a *arguments) readAdd(words [][]byte) (err error) {
 	return a.readKeys(words[:1])
 }
 
-// readTouch reads "key lifetime".
+// readTouch parses "key exptime".
 func (a *arguments) readTouch(words [][]byte) error {
 	if len(words) != 2 {
 		return errUnknown
@@ -102,7 +102,7 @@ func (a *arguments) readTouch(words [][]byte) error {
 	return a.readKeys(words[:1])
 }
 
-// readTouchKeys reads "lifetime key ...".
+// readTouchKeys parses "exptime key ...".
 func (a *arguments) readTouchKeys(words [][]byte) error {
 	if len(words) < 2 {
 		return errUnknown
@@ -113,7 +113,7 @@ func (a *arguments) readTouchKeys(words [][]byte) error {
 	return a.readKeys(words[1:])
 }
 
-// readDelete reads "key", behind which old clients send a 0.
+// readDelete parses "key", optionally followed by the 0 that old clients send.
 func (a *arguments) readDelete(words [][]byte) error {
 	switch {
 	case len(words) == 0:
@@ -131,7 +131,7 @@ func (a *arguments) readNothing(words [][]byte) error {
 	return nil
 }
 
-// readLevel reads a number that has no effect here.
+// readLevel validates and ignores the argument of verbosity.
 func (a *arguments) readLevel(words [][]byte) error {
 	if len(words) == 0 {
 		return errUnknown
@@ -142,7 +142,7 @@ func (a *arguments) readLevel(words [][]byte) error {
 	return nil
 }
 
-// readWords leaves what they mean to the command.
+// readWords keeps the arguments for the command to interpret.
 func (a *arguments) readWords(words [][]byte) error {
 	a.words = words
 	return nil

@@ -12,19 +12,19 @@ import (
 
 const (
 	storeTimeout = 10 * time.Second
-	// After maxBatchBytes of answers, or of what was read or written, the rest is another batch.
+	// A batch ends when its replies, or the data that it has read or written, exceed maxBatchBytes.
 	maxBatchBytes = 1 << 20
 )
 
-// batch is a number of commands on keys that have arrived together, and their answers.
+// batch is a sequence of pipelined key commands and their replies.
 type batch struct {
 	call
 	reqs  []request
-	start int   // of the answers in out
-	done  int   // commands that have an answer
-	part  int   // keys of the next one that have theirs
+	start int   // offset of the batch's replies in out
+	done  int   // number of completed commands
+	part  int   // number of completed keys of the next command
 	err   error // of the last command
-	// lost is why a command failed whose client wants no answer.
+	// lost is the error of a noreply command that failed; see isLoss.
 	lost           error
 	hasStoreFailed bool // for any of the commands
 }
@@ -33,8 +33,8 @@ func (b *batch) writes() bool {
 	return slices.ContainsFunc(b.reqs, func(q request) bool { return q.traits&writes != 0 })
 }
 
-// work does commands in a turn, as many as there is room for, and one key at least. It may be
-// called again, from the beginning.
+// work executes commands in the transaction t until the batch is full, and processes at least one
+// key. It starts over on each call, because the transaction may be retried.
 func (b *batch) work(t door.Turn) {
 	b.Turn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
 	b.done, b.part, b.lost, b.lookups, b.hits = 0, 0, nil, 0, 0
@@ -42,7 +42,7 @@ func (b *batch) work(t door.Turn) {
 	for ; b.done < len(b.reqs); b.done++ {
 		b.request = &b.reqs[b.done]
 		if hasWritten && b.traits&versioned != 0 {
-			return // what this turn writes has no number yet
+			return // the writes of this transaction have no CAS values yet
 		}
 		hasWritten = hasWritten || b.traits&writes != 0
 		start, err := len(b.out), error(nil)
@@ -63,7 +63,7 @@ func (b *batch) work(t door.Turn) {
 	}
 }
 
-// finish ends the answer of a command, which begins at start.
+// finish completes the reply of the current command, which begins at out[start].
 func (b *batch) finish(start int, err error) {
 	// A refusal of one key, such as a Redis hash, does not undo the touch of the others.
 	isFailed := isLoss(err) || err != nil && (b.traits&writes != 0 || len(b.keys) > 1)
@@ -85,14 +85,13 @@ func (b *batch) finish(start int, err error) {
 	}
 }
 
-// isLoss reports whether an error means that something was not written although the client has done
-// all right.
+// isLoss reports whether err means that a valid command was not applied.
 func isLoss(err error) bool {
 	_, isRefused := errors.AsType[replyError](err)
 	return err != nil && (!isRefused || err == errTooLarge)
 }
 
-// fail answers all that was done by an error, because it was not.
+// fail replaces the replies of the batch with err, after its transaction has failed.
 func (b *batch) fail(err error) {
 	b.out = b.out[:b.start]
 	if b.part > 0 || b.done == 0 {
@@ -105,8 +104,8 @@ func (b *batch) fail(err error) {
 	}
 }
 
-// run does commands on keys from the first on, as many as it likes, and notes how many in b. Those
-// of a node by itself are one change, and share a sync.
+// run executes a prefix of the batch and records its length in b.done and b.part. On a standalone
+// node, these commands form one transaction and share a sync.
 func (d *Door) run(b *batch) {
 	var err error
 	switch {
@@ -128,7 +127,8 @@ func (d *Door) run(b *batch) {
 	d.stats.commands.Add(uint64(b.done))
 }
 
-// runConcurrently does commands of a cluster, each by itself, and those of different keys at the same time.
+// runConcurrently executes a prefix of the batch through door.Try. Each command is a separate
+// transaction, and commands on different hash tags run concurrently.
 func (d *Door) runConcurrently(b *batch) {
 	ctx := d.Life // door.Try sets the timeout
 	if len(b.reqs[0].keys) > 1 {
@@ -147,7 +147,7 @@ func (d *Door) runConcurrently(b *batch) {
 	}
 }
 
-// split does a command of several keys, as many of them as can be under way at the same time.
+// split executes a multi-key command for up to door.AbreastMost of its keys concurrently.
 func (d *Door) split(ctx context.Context, b *batch) {
 	b.request = &b.reqs[0]
 	quiet := *b.command
@@ -173,7 +173,7 @@ func (d *Door) split(ctx context.Context, b *batch) {
 	}
 }
 
-// each does commands of one key at the same time.
+// each executes single-key commands concurrently, and returns one batch per command.
 func (d *Door) each(ctx context.Context, b *batch, reqs []request) []batch {
 	parts := make([]batch, len(reqs))
 	door.Abreast(len(parts), func(i int) {

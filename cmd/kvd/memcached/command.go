@@ -9,15 +9,15 @@ import (
 	"kvd/replication"
 )
 
-// command is one that clients may send.
+// command describes how to parse and execute a memcached command.
 type command struct {
 	read       func(a *arguments, words [][]byte) error
-	hasValue   bool // one follows the line
-	canBeQuiet bool // by noreply
+	hasValue   bool // a data block follows the command line
+	canBeQuiet bool // accepts noreply
 	traits     traits
-	on         func(c *call, key []byte) error // a command on keys, for each of them
-	end        string                          // what is said after the last key
-	// do is any other command. It returns what is said to the client, if that is anything.
+	on         func(c *call, key []byte) error // executes a key command; called for each key
+	end        string                          // sent after the last key
+	// do executes a command that has no on function. It returns the reply, or "" for none.
 	do func(s *session, q *request) (answer string, err error)
 }
 
@@ -25,10 +25,10 @@ type traits uint8
 
 const (
 	writes traits = 1 << iota
-	// loose commands may write what they have read before without a condition, where there are
-	// none: whoever writes at the same time may be undone.
+	// loose commands may write unconditionally after a read in a non-linearizable bucket, and can
+	// then overwrite a concurrent write.
 	loose
-	// versioned commands are about the numbers of values, which these have when they are written.
+	// versioned commands use CAS values, which a value receives only when its write commits.
 	versioned
 	// continues marks a part of a client's command that may run after another part has written.
 	continues
@@ -37,7 +37,7 @@ const (
 var commands = map[string]*command{}
 
 func init() {
-	// Those with a value.
+	// Storage commands, which have a data block.
 	for name, on := range map[string]func(c *call, key []byte) error{"set": set, "add": add,
 		"replace": replace, "append": appendTo, "prepend": prependTo} {
 		commands[name] = &command{read: (*arguments).readStore, hasValue: true, canBeQuiet: true,
@@ -66,19 +66,19 @@ func init() {
 	}
 }
 
-// call is a command on keys, with what it reads, writes and answers. The same call may be done
-// again from its beginning.
+// call is one execution of a key command, with its transaction and reply buffer. It may be repeated
+// from the beginning if the transaction is retried.
 type call struct {
 	door.Turn
 	*request
-	prefix  []byte // of keys in the store
-	keyBuf  []byte // of keys
+	prefix  []byte // the bucket prefix
+	keyBuf  []byte // backing memory for storeKey
 	out     []byte
-	lookups int // for a value
-	hits    int // of these
+	lookups int // keys looked up, for stats
+	hits    int // keys found, for stats
 }
 
-// storeKey is the key of the store for one of a client. It is valid as long as the turn lasts.
+// storeKey returns key with the bucket prefix. The result is valid until the transaction ends.
 func (c *call) storeKey(key []byte) []byte {
 	at := len(c.keyBuf)
 	c.keyBuf = append(append(c.keyBuf, c.prefix...), key...)
@@ -90,7 +90,7 @@ func (c *call) reply(line string) error {
 	return nil
 }
 
-// text returns the string that a key has, and its flags.
+// text decodes a stored string and its flags. It fails for any other type.
 func text(h replication.Held) (s []byte, flags uint32, err error) {
 	kind, flags, s := door.TypeOf(h.Value)
 	if kind != door.TextType {
@@ -162,7 +162,7 @@ func prependTo(c *call, key []byte) error {
 	return c.change(key, func(s []byte) []byte { return slices.Concat(c.value, s) })
 }
 
-// change replaces a string, and leaves its flags and its end.
+// change replaces a string with to(s), and keeps its flags and expiry.
 func (c *call) change(key []byte, to func(s []byte) []byte) error {
 	whole := c.storeKey(key)
 	h := c.Get(whole)
@@ -178,7 +178,8 @@ func (c *call) change(key []byte, to func(s []byte) []byte) error {
 }
 
 func incr(c *call, key []byte) error {
-	return c.count(key, func(n uint64) uint64 { return n + c.number }) // from the largest to 0
+	// Wraps around, as in memcached.
+	return c.count(key, func(n uint64) uint64 { return n + c.number })
 }
 
 func decr(c *call, key []byte) error {

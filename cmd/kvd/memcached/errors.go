@@ -9,18 +9,22 @@ import (
 	"kvd/lsm/kv"
 )
 
-// replyError is an error as clients are told it, by the words of memcached where it has some.
+// replyError is an error that is sent to the client verbatim. It uses memcached's wording where
+// memcached has the same error.
 type replyError string
 
 func (e replyError) Error() string { return string(e) }
 
-// fatalError are a refusal that ends the connection: nothing behind it can be read.
+// fatalError is an error reply that also closes the connection, because the input that follows
+// cannot be parsed.
 type fatalError struct{ error }
 
 const (
-	errUnknown    replyError = "ERROR"
-	errBadLine    replyError = "CLIENT_ERROR bad command line format"
-	errBadDelete  replyError = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]"
+	errUnknown replyError = "ERROR"
+	errBadLine replyError = "CLIENT_ERROR bad command line format"
+
+	errBadDelete replyError = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]"
+
 	errManyKeys   replyError = "CLIENT_ERROR too many keys in one command: request fewer keys"
 	errExptime    replyError = "CLIENT_ERROR invalid exptime argument"
 	errNoDelta    replyError = "CLIENT_ERROR invalid numeric delta argument"
@@ -42,13 +46,14 @@ var (
 	errLate     = fatalError{replyError("CLIENT_ERROR timed out reading the command")}
 )
 
-// errStalled is no refusal, so that a client that asked for no reply is disconnected.
+// errStalled is not a replyError, so that a client that sent noreply is disconnected.
 var errStalled = errors.New("not executed: an earlier command of the pipeline failed")
 
 var oneLine = strings.NewReplacer("\n", " ", "\r", " ")
 
-// formatError says an error in the way of memcached. A command may have taken effect only if the reply
-// begins with "SERVER_ERROR outcome unknown", except that a set which is too large deletes the key.
+// formatError formats an error as a memcached reply. A command may have taken effect only if the
+// reply begins with "SERVER_ERROR outcome unknown", except that a set which is too large deletes
+// the key.
 func formatError(err error) string {
 	if e, ok := errors.AsType[replyError](err); ok {
 		return string(e)

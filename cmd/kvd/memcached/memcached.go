@@ -25,22 +25,22 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 )
 
-// Options are those of all doors.
+// Options configure the front end.
 type Options = door.Options
 
-// Door is a server of memcached's text protocol. Listen, Start, Shutdown and Close are called in
-// this order.
+// Door is a server for the memcached text protocol. Listen, Start, Shutdown and Close must be
+// called in this order.
 type Door struct {
 	*tcp.Server
 	o            Options
 	prefix       []byte
-	isStandalone bool // keys have turns of package replication
+	isStandalone bool // see door.Options.IsAlone
 	started      time.Time
 	foreign      foreignLog
 	stats        struct{ commands, gets, hits atomic.Uint64 }
 }
 
-// New makes a door that listens nowhere yet.
+// New returns a server that is not listening yet.
 func New(o Options) *Door {
 	d := &Door{o: o, prefix: o.Prefix(), isStandalone: o.IsAlone(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
@@ -52,10 +52,10 @@ func New(o Options) *Door {
 	return d
 }
 
-// Addr is where the door is.
+// Addr returns the listening address.
 func (d *Door) Addr() string { return d.Server.Addr().String() }
 
-// Close cuts off what is under way. When it returns, nothing asks the store any more.
+// Close aborts running commands, waits for them to end, and closes the store.
 func (d *Door) Close() error {
 	d.Server.Close()
 	return d.o.Store.Close()

@@ -9,7 +9,7 @@ import (
 	"kvd/lsm/kv"
 )
 
-// request is a command as it has arrived. Its slices are valid until the reader forgets it.
+// request is a parsed command. Its slices are valid until reader.forget.
 type request struct {
 	*command
 	arguments
@@ -17,27 +17,27 @@ type request struct {
 	isQuiet bool // noreply
 }
 
-// reader finds commands in what has arrived, and hands them out without a copy.
+// reader parses commands from the input buffer without copying them.
 type reader struct {
 	tcp.Buffer
-	isAuthenticated bool // the client may do everything; else little is read
-	need            int  // bytes of the command that is looked for, if they are known
-	skip            int  // bytes to come of a value that is discarded, with its line ending
+	isAuthenticated bool // if false, tighter size limits apply
+	need            int  // total size of the incomplete command, if known
+	skip            int  // remaining bytes of a discarded data block, including CRLF
 	words           [][]byte
 }
 
 const (
 	maxLineBytes     = 2 << 10
-	maxGetLineBytes  = 1 << 20 // of a line that asks for keys
-	maxPasswordBytes = 1 << 10 // of a value that is a password
+	maxGetLineBytes  = 1 << 20 // for get, gets, gat and gats
+	maxPasswordBytes = 1 << 10 // for a data block before authentication
 	maxWords         = 16 << 10
-	keptWords        = 1024 // that memory is kept for
+	keptWords        = 1024 // a larger words slice is not reused
 	newline          = "\r\n"
 )
 
 var (
 	errMore = errors.New("incomplete command")
-	// errOther says that the other end speaks another protocol.
+	// errOther means that the client speaks another protocol.
 	errOther = errors.New("the client does not use the memcached protocol")
 	// errBinary says that the buffer begins with the header of a request of the binary protocol.
 	errBinary = errors.New("the client uses the memcached binary protocol")
@@ -53,7 +53,7 @@ func (r *reader) fill() error {
 	return r.Fill()
 }
 
-// forget lets go of the commands that next has returned.
+// forget invalidates the commands that next has returned.
 func (r *reader) forget() {
 	clear(r.words)
 	if r.words = r.words[:0]; cap(r.words) > keptWords {
@@ -61,11 +61,11 @@ func (r *reader) forget() {
 	}
 }
 
-// isFull reports whether the commands that next has returned are enough to begin with.
+// isFull reports whether the parsed commands should be executed before more are parsed.
 func (r *reader) isFull() bool { return len(r.words) > maxWords }
 
-// next returns the next command, or errMore if it is not there. A refusal is about this command,
-// and any other error ends the connection.
+// next returns the next command, or errMore if it is incomplete. A replyError rejects only this
+// command. Any other error closes the connection.
 func (r *reader) next() (q request, err error) {
 	if err := r.discard(); err != nil {
 		return q, err
@@ -144,10 +144,10 @@ func (r *reader) take(n int) {
 	r.At, r.need = r.From, 0
 }
 
-// isOther reports whether no text begins so: it is TLS, for example.
+// isOther reports whether c cannot begin a text command. It may begin a TLS handshake, for example.
 func isOther(c byte) bool { return c >= 0x80 || c < ' ' && c != '\r' && c != '\n' }
 
-// lineLimit bounds a line by how it begins.
+// lineLimit returns the maximum length of a command line, which depends on the command.
 func (r *reader) lineLimit(line []byte) int {
 	isLook := bytes.HasPrefix(line, []byte("get")) || bytes.HasPrefix(line, []byte("gat"))
 	if isLook && r.isAuthenticated {
@@ -156,7 +156,8 @@ func (r *reader) lineLimit(line []byte) int {
 	return maxLineBytes
 }
 
-// parse reads a line. It returns how many bytes the value has that follows, -1 if there is none.
+// parse parses a command line into q. It returns the size of the data block that follows, or -1 if
+// there is none.
 func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	first := len(r.words)
 	for rest := line; len(rest) > 0 && len(r.words)-first <= maxWords; {
@@ -191,7 +192,7 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 		most = maxPasswordBytes
 	}
 	switch {
-	case c.hasValue && q.size < 0: // what follows cannot be told from commands
+	case c.hasValue && q.size < 0: // the data block cannot be told apart from commands
 		err = fatalError{err}
 	case err == nil && q.size > most:
 		err = errTooLarge

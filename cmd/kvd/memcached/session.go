@@ -10,21 +10,20 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 )
 
-// session is one connection. Its commands are done one after the other; those that have arrived
-// together are done together.
+// session is the state of one connection. Pipelined commands are executed in batches.
 type session struct {
 	*tcp.Conn
 	door      *Door
 	in        *reader
-	out       []byte // answers
-	isClosing bool   // after what is in out
+	out       []byte // replies that have not been sent
+	isClosing bool   // close the connection after sending out
 
-	reqs   []request // that have arrived
-	keyBuf []byte    // for the keys of a batch
+	reqs   []request // parsed commands that await execution
+	keyBuf []byte    // reused as call.keyBuf
 	stall  door.Stall
 }
 
-// maxPipeline is how many commands are taken at once.
+// maxPipeline is the maximum number of commands that are parsed before they are executed.
 const maxPipeline = 256
 
 func (s *session) Serve() (isIdle bool) {
@@ -43,9 +42,9 @@ func (s *session) Serve() (isIdle bool) {
 
 func (s *session) End() { s.in.Release() }
 
-// gather takes the commands that have arrived, and waits for the first.
+// gather parses the commands that have arrived into reqs, waiting for at least one.
 func (s *session) gather() error {
-	clear(s.reqs) // they hold what had arrived
+	clear(s.reqs) // drop references to the input buffer
 	s.reqs = s.reqs[:0]
 	s.in.forget()
 	for len(s.reqs) < maxPipeline && !s.in.isFull() {
@@ -71,14 +70,14 @@ func (s *session) gather() error {
 		}
 		s.Arrived()
 		s.reqs = append(s.reqs, q)
-		if !s.in.isAuthenticated { // what is possible next depends on this one
+		if !s.in.isAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
 	}
 	return nil
 }
 
-// closeWithError ends the session, and says why if the client can do something about it.
+// closeWithError ends the session. It replies with the cause if the client can act on it.
 func (s *session) closeWithError(err error) {
 	s.isClosing = true
 	why, isSaid := errors.AsType[fatalError](err)
@@ -100,7 +99,7 @@ func (s *session) closeWithError(err error) {
 
 func (s *session) reply(line string) { s.out = append(append(s.out, line...), '\r', '\n') }
 
-// executeAll does the commands that were gathered.
+// executeAll executes the commands in reqs.
 func (s *session) executeAll() {
 	defer s.stall.Reset()
 	for i := 0; i < len(s.reqs) && !s.isClosing; {
@@ -118,7 +117,7 @@ func (s *session) executeAll() {
 	}
 }
 
-// executeOne does a command that is about no key.
+// executeOne executes a command that does not run in a batch.
 func (s *session) executeOne(q *request) {
 	do := q.do
 	if !s.in.isAuthenticated && q.command != commands["quit"] {
@@ -126,7 +125,7 @@ func (s *session) executeOne(q *request) {
 	}
 	answer, err := do(s, q)
 	switch {
-	case q.isQuiet: // there is no other way to tell the client
+	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
 		s.isClosing = s.isClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
 	case err != nil:
 		s.reply(formatError(err))
@@ -135,8 +134,8 @@ func (s *session) executeOne(q *request) {
 	}
 }
 
-// run does commands on keys, and sends answers when there are many. It returns why one of them
-// failed whose client wants no answer, or why nobody takes answers any more.
+// run executes key commands, and flushes whenever the replies exceed tcp.KeptBytes. It returns the
+// error of a failed noreply command or of a failed flush.
 func (s *session) run(reqs []request) error {
 	for len(reqs) > 0 {
 		b := batch{reqs: reqs, start: len(s.out)}
@@ -172,7 +171,7 @@ func (s *session) run(reqs []request) error {
 	return nil
 }
 
-// flush sends the answers. It ends the session if that fails.
+// flush sends the replies. It ends the session if that fails.
 func (s *session) flush() (err error) {
 	s.AllowQueue(s.in.isAuthenticated)
 	if s.out, err = s.Send(s.out); err != nil {
@@ -181,8 +180,8 @@ func (s *session) flush() (err error) {
 	return err
 }
 
-// logIn is what a client has to do first if there is a password: to set any key to "default", a
-// space and the password.
+// logIn authenticates a client if the server has a password. The first command must set any key to
+// "default PASSWORD".
 func logIn(s *session, q *request) (string, error) {
 	if q.on == nil || !q.hasValue {
 		return "", errNoAuth

@@ -81,9 +81,9 @@ func (c *chart) fill(class string, points []point) {
 	}
 }
 
-// rateChart shows requests, and those that failed, a second.
+// rateChart plots requests and failures per second.
 func rateChart(points []point) *chart {
-	const least = 10.0 // a node that does next to nothing draws no mountains
+	const least = 10.0 // keeps the curve of an almost idle node flat
 	most := least
 	for _, p := range points {
 		most = max(most, p.rate)
@@ -97,12 +97,12 @@ func rateChart(points []point) *chart {
 		if p.failures == 0 {
 			return -1
 		}
-		return max(p.failures/top, 0.02) // a single one is seen
+		return max(p.failures/top, 0.02) // keep a single failure visible
 	})
 	return c
 }
 
-// roundUp returns a round number from v on, of which the half is round too.
+// roundUp returns the smallest round number that is at least v and whose half is also round.
 func roundUp(v float64) float64 {
 	unit := math.Pow(10, math.Floor(math.Log10(v)))
 	for _, n := range []float64{1, 2, 4, 6, 8} {
@@ -113,7 +113,7 @@ func roundUp(v float64) float64 {
 	return 10 * unit
 }
 
-// timeChart shows how long requests took, by the logarithm: in each step ten times as long.
+// timeChart plots the p50 and p99 latencies on a logarithmic axis.
 func timeChart(points []point) *chart {
 	low, high := math.Inf(1), math.Inf(-1)
 	for _, p := range points {

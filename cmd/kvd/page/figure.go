@@ -8,9 +8,10 @@ import (
 	"time"
 )
 
-// Figures have three digits, whatever they are of, and keep their width while they change.
+// Numbers are formatted with three significant digits, so that their width stays stable as they
+// change.
 
-// scaled writes v with the unit that leaves 1 to 999 of it.
+// scaled formats v with the unit that brings it into the range 1 to 999.
 func scaled(v float64, units []string) string {
 	i := 0
 	for v >= 999.5 && i < len(units)-1 {
@@ -26,7 +27,7 @@ func scaled(v float64, units []string) string {
 	return strconv.FormatFloat(v, 'f', fraction, 64) + "\u00a0" + units[i]
 }
 
-// round takes the zeros out of a figure that is round: on an axis it does not change.
+// round removes trailing zeros from a formatted number, for axis labels, which do not change.
 func round(figure string) string {
 	number, unit, _ := strings.Cut(figure, "\u00a0")
 	if strings.Contains(number, ".") {
@@ -35,12 +36,12 @@ func round(figure string) string {
 	return number + "\u00a0" + unit
 }
 
-// count writes a number of things, or how many there are a second.
+// count formats a count or a rate.
 func count(v float64) string {
 	if v > 0 && v < 9.995 && v != math.Trunc(v) {
 		return strconv.FormatFloat(v, 'f', 1, 64)
 	}
-	if v < 99_999.5 { // no shorter with a unit
+	if v < 99_999.5 { // a unit would not make it shorter
 		return grouped(int64(math.Round(v)))
 	}
 	return scaled(v, []string{"", "k", "M", "G", "T"})
@@ -57,7 +58,7 @@ func size(bytes float64) string {
 	return scaled(math.Round(bytes), []string{"B", "kB", "MB", "GB", "TB", "PB"})
 }
 
-// span writes how long something takes, or has taken: 1.25 ms, 12 s, 3 min, 5 h, 12 days.
+// span formats a duration: 1.25 ms, 12 s, 3 min, 5 h, 12 days.
 func span(d time.Duration) string {
 	switch {
 	case d < 10*time.Second:
@@ -91,7 +92,7 @@ func counted(n uint64, noun string) string {
 	return count(float64(n)) + " " + noun
 }
 
-// share writes a part of a whole in hundredths.
+// share formats part as a percentage of whole.
 func share(part, whole float64) string {
 	if whole <= 0 {
 		return "0%"

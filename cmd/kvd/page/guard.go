@@ -7,7 +7,8 @@ import (
 	"kvd/cmd/kvd/web"
 )
 
-// Guard keeps web pages of others away that are open in a browser on this machine.
+// Guard rejects requests that a page of another origin makes through a browser, including DNS
+// rebinding attacks on a loopback address.
 func Guard(serve http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch {
@@ -22,7 +23,7 @@ func Guard(serve http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// confined has browsers do nothing with what is served but what this page needs.
+// confined wraps serve in Guard and adds security headers that allow only what the page needs.
 func confined(serve http.HandlerFunc) http.HandlerFunc {
 	return Guard(func(w http.ResponseWriter, r *http.Request) {
 		h := w.Header()
@@ -44,8 +45,8 @@ func isFromLoopback(r *http.Request) bool {
 	return err == nil && ip != nil && ip.IsLoopback()
 }
 
-// isNavigation reports whether somebody follows a link to this page. The page that has the link sees
-// nothing of it.
+// isNavigation reports whether the user is following a link to this page. The linking page cannot
+// read the response.
 func isNavigation(r *http.Request) bool {
 	return r.Header.Get("Sec-Fetch-Mode") == "navigate" &&
 		r.Header.Get("Sec-Fetch-Dest") == "document"

@@ -13,31 +13,32 @@ const (
 	hour = int(time.Hour / Tick) // in points
 )
 
-// Counts are what a node has answered since its start.
+// Counts are a node's cumulative request statistics.
 type Counts struct {
-	Answered, Failed uint64 // the failed ones are among the answered
+	Answered, Failed uint64 // Answered includes Failed
 	Times            replication.RequestTimes
 }
 
-// point is how busy the node was between the one before and this one.
+// point holds the request statistics of the interval that ends at the time at.
 type point struct {
 	at             time.Time
 	requests       uint64        // in total
-	rate, failures float64       // a second
-	p50, p99       time.Duration // p50 and p99; 0: nothing was asked
+	rate, failures float64       // per second
+	p50, p99       time.Duration // 0 if there were no requests
 }
 
-// History remembers the last hour. Its methods may be called concurrently.
+// History records the request statistics of the last hour. It is safe for concurrent use.
 type History struct {
 	mu     sync.Mutex
 	points [hour]point
 	next   int
-	at     time.Time // of last
+	at     time.Time // when last was recorded
 	last   Counts
 	failed [hour]uint64 // by point
 }
 
-// Add looks at the counts, which begin anew when a node has become one of a cluster.
+// Add records a point for the interval since the previous call. The counts may restart from zero,
+// which happens when a standalone node is converted to a cluster.
 func (h *History) Add(now time.Time, c Counts) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

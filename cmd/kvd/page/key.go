@@ -9,16 +9,16 @@ import (
 	"unicode/utf8"
 )
 
-// keyView is a Key in words.
+// keyView is a Key formatted for the template.
 type keyView struct {
 	Key
-	Asked  string // as it was typed
+	Asked  string // the user's input
 	Values []valueView
 }
 
 type valueView struct{ Size, Expires, Text, More string }
 
-// explain says what there is of the key that somebody has typed.
+// explain looks up the key that the user has entered.
 func (p *Page) explain(ctx context.Context, typed string) *keyView {
 	v := &keyView{Key: p.o.Key(ctx, typed), Asked: typed}
 	for _, x := range v.Key.Values {
@@ -37,14 +37,14 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 	return v
 }
 
-// preview returns what a screen has room for of a value, and how many bytes that leaves out. Text
-// is shown as it is, all else in quotes as in Go.
+// preview returns the beginning of a value and the number of bytes omitted. Printable text is
+// returned unchanged, and anything else as a quoted Go string.
 func preview(value []byte) (text string, left int) {
 	const most = 2000
 	shown := value
 	if len(shown) > most {
 		shown = shown[:most]
-		for i := 1; i < utf8.UTFMax && !utf8.Valid(shown); i++ { // it may end amid a character
+		for i := 1; i < utf8.UTFMax && !utf8.Valid(shown); i++ { // do not split a character
 			shown = value[:most-i]
 		}
 		if !utf8.Valid(shown) {

@@ -27,45 +27,45 @@ var files embed.FS
 
 var templates = template.Must(template.ParseFS(files, "page.html"))
 
-// Options are what a Page shows.
+// Options provide the data that a Page shows.
 type Options struct {
-	State   func(ctx context.Context) State // called once at a time
+	State   func(ctx context.Context) State // never called concurrently
 	Key     func(ctx context.Context, typed string) Key
 	History *History
 	Logger  *slog.Logger
 }
 
-// Page answers browsers.
+// Page serves the web page.
 type Page struct {
 	o         Options
-	pause     time.Duration // between two looks of a browser that follows the page
-	followers chan struct{} // has one for each of these
+	pause     time.Duration // interval between live updates
+	followers chan struct{} // semaphore with one token per live stream
 	ctx       context.Context
 	cancel    context.CancelFunc
 
 	mu        sync.Mutex
-	state     State // that all browsers see
+	state     State // cached for all browsers
 	refreshed time.Time
 }
 
 const (
-	// maxFollowers bounds what pages that were left open cost.
+	// maxFollowers limits the live streams, and so the cost of pages that are left open.
 	maxFollowers = 32
-	// stateTimeout is for a node that waits for others.
+	// stateTimeout limits Options.State, which may wait for other nodes.
 	stateTimeout = 500 * time.Millisecond
 )
 
-// New makes a page.
+// New returns a Page. Call Register to serve it.
 func New(o Options) *Page {
 	p := &Page{o: o, pause: 2 * time.Second, followers: make(chan struct{}, maxFollowers)}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	return p
 }
 
-// Close ends what browsers follow.
+// Close ends all live streams.
 func (p *Page) Close() { p.cancel() }
 
-// Register has mux serve the page.
+// Register adds the page's handlers to mux.
 func (p *Page) Register(mux *http.ServeMux) {
 	mux.HandleFunc("GET /{$}", confined(p.serve))
 	mux.HandleFunc("GET /live", confined(p.serveLive))
@@ -76,8 +76,8 @@ func (p *Page) Register(mux *http.ServeMux) {
 	}
 }
 
-// currentState returns the state of the node, which is found out once for all who look at about the same
-// time.
+// currentState returns the state of the node. It is cached briefly, so that concurrent viewers
+// share one call of Options.State.
 func (p *Page) currentState() State {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -91,7 +91,7 @@ func (p *Page) currentState() State {
 
 func (p *Page) view(r *http.Request) *view {
 	s := p.currentState()
-	if !isFromLoopback(r) { // other machines may see how a node is, and nothing of its keys
+	if !isFromLoopback(r) { // remote viewers see the node's state, but no keys
 		s.Keys = nil
 	}
 	v := makeView(&s, p.o.History, time.Now())
@@ -113,13 +113,13 @@ func (p *Page) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
-	_, _ = out.WriteTo(w) // who has gone needs no answer
+	_, _ = out.WriteTo(w) // a client that has disconnected needs no response
 }
 
-// keepAlivePolls is after how many looks a browser hears something, whether it has changed or not.
+// keepAlivePolls is the number of intervals after which an update is sent even if nothing changed.
 const keepAlivePolls = 8
 
-// serveLive sends what the page has under its header each time that it has changed.
+// serveLive streams the body of the page as server-sent events whenever it changes.
 func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	select {
 	case p.followers <- struct{}{}:
@@ -141,7 +141,7 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 		if looks%keepAlivePolls == 0 || !bytes.Equal(main.Bytes(), told) {
 			told = main.Bytes()
 			if writeEvent(w, string(told)) != nil || out.Flush() != nil {
-				return // the browser has gone
+				return // the browser has disconnected
 			}
 		}
 		select {
@@ -154,12 +154,12 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// writeEvent sends a text on one line, as JSON.
+// writeEvent sends text as one event. It is encoded as JSON to fit on a single line.
 func writeEvent(w io.Writer, text string) error {
 	event := bytes.NewBufferString("data: ")
 	e := json.NewEncoder(event)
 	e.SetEscapeHTML(false)
-	_ = e.Encode(text) // a text can be encoded
+	_ = e.Encode(text) // encoding a string cannot fail
 	event.WriteByte('\n')
 	_, err := event.WriteTo(w)
 	return err

@@ -14,19 +14,19 @@ type ringView struct {
 	Count   string
 	Summary string
 	Members []memberView
-	IsLong  bool // so many members that their lines are closer together
+	IsLong  bool // there are many members, so the rows are compact
 	Facts   string
 }
 
 type memberView struct {
 	ID, Addr string
 	State    string // alive, suspect or down
-	Note     string // what else is unusual about it
-	Share    string // of all copies
-	Arc      string // the same, as a part of the circle
+	Note     string // see noteOf
+	Share    string // percentage of all partition replicas
+	Arc      string // Share as an SVG path
 	Data     string
 	Owed     string
-	Equal    string // whether it has the same as the node that answers
+	Equal    string // see syncStatus
 }
 
 func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
@@ -55,7 +55,8 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 	return v
 }
 
-// describeCopies says how many there are of each key, and how many there will be with more nodes.
+// describeCopies describes the current number of replicas, and the replication factor if that is
+// higher.
 func describeCopies(r *wire.Ring) string {
 	least := r.Replicas
 	for _, owners := range r.Owners {
@@ -71,7 +72,7 @@ func describeCopies(r *wire.Ring) string {
 	return text + "."
 }
 
-// noteOf says what is unusual about a member.
+// noteOf describes an unusual membership or connection state, or returns "".
 func noteOf(x *wire.RingMember, m *wire.ClusterMembers) string {
 	var notes []string
 	if s := stateOf(x.ID, m); s != nil && s.State != "full" {
@@ -108,7 +109,7 @@ func pendingHints(x *wire.RingMember, self ring.NodeID) string {
 	return count(float64(x.Hints))
 }
 
-// syncStatus says whether a member has the same as the node that answers.
+// syncStatus describes when a member was last known to be in sync with this node.
 func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 	const lately = time.Minute
 	switch {
@@ -124,7 +125,7 @@ func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 	return "in sync " + span(max(ago, 2*lately)) + " ago"
 }
 
-// arc is a part of the circle, as the path of a line around it. from and to are turns.
+// arc returns the SVG path of a segment of the ring. from and to are fractions of a full circle.
 func arc(from, to float64) string {
 	const middle, radius, gap = 50.0, 42.0, 0.004
 	if to-from > 1-gap {

@@ -7,68 +7,68 @@ import (
 	"kvd/replication/wire"
 )
 
-// State is what there is to say of a node at a moment.
+// State is a snapshot of a node's status.
 type State struct {
-	Name    string // its id in a cluster, else ""
-	Address string // where clients find it
+	Name    string // the node ID in a cluster, else ""
+	Address string // the address for clients
 	Version string
 	Up      time.Duration
-	Waits   string // what it does instead of serving, "" if it serves
-	// Troubles are what somebody has to do something about, the most urgent one first.
+	Waits   string // why the node is not serving, or ""
+	// Troubles are the health issues that need an operator, the most urgent first.
 	Troubles []Trouble
 
-	Ring    *wire.Ring           // nil for a node by itself
-	Members *wire.ClusterMembers // with Ring; nil if there was no answer
-	Moves   []string             // what is on the move, in words
+	Ring    *wire.Ring           // nil on a standalone node
+	Members *wire.ClusterMembers // nil without Ring, or if the request for it failed
+	Moves   []string             // descriptions of the data movements in progress
 
-	Keys []KeyNote // those that stand out
+	Keys []KeyNote // notable keys
 	// KeyCount estimates the number of keys in the cluster, or on a standalone node. It is nil if
 	// the node cannot estimate it.
 	KeyCount *uint64
 
 	Engine lsm.Metrics
-	Free   *int64  // bytes on its disk; nil if nobody knows
+	Free   *int64  // free disk space in bytes; nil if unknown
 	Backup *Backup // nil if there was none
 }
 
-// Trouble is what is wrong, and what to do about it.
+// Trouble is a health issue and its remedy.
 type Trouble struct{ What, Do string }
 
-// KeyNote is why a key stands out.
+// KeyNote describes why a key is notable.
 type KeyNote struct{ Name, Typed, Why string } // Typed is what Options.Key takes
 
-// Backup is the last backup of the node, or the one under way.
+// Backup describes the node's last backup and the one in progress.
 type Backup struct {
 	URL         string
 	Last        time.Time // zero if none is complete
-	Done, Total int64     // of the one under way; Total is 0 without one
+	Done, Total int64     // progress of the running backup; Total is 0 if there is none
 	Error       string    // why the last one failed, if it did
 }
 
-// Key is what there is to say of a key.
+// Key is the result of looking up a key.
 type Key struct {
-	Name     string // for people
-	Error    string // what could not be found out
+	Name     string // for display
+	Error    string // why the lookup is incomplete
 	Values   []Value
-	IsHidden bool // the values are not for who asks, only their sizes
+	IsHidden bool // the viewer may see only the sizes of the values
 
 	// In a cluster:
 
-	Where  string // where it is, and why the values are these
+	Where  string // explains the key's placement and its values
 	Copies []Copy
 }
 
-// Value is one of those that a key has. There are several if writes did not see each other.
+// Value is one value of a key. Concurrent writes produce several (siblings).
 type Value struct {
 	Bytes   int
 	Expires time.Time // zero: never
 	Data    []byte    // nil if it is hidden
 }
 
-// Copy is what a node of the cluster has of a key.
+// Copy describes what one node stores for a key.
 type Copy struct {
 	Node    string
-	IsOwner bool   // else it stands in for one
+	IsOwner bool   // false for a fallback replica
 	State   string // of the node
 	Has     string
 }

@@ -9,7 +9,7 @@ import (
 	"kvd/lsm"
 )
 
-// view is a State in words and pictures. The template only prints it.
+// view is a State formatted for display, so that the template needs no logic.
 type view struct {
 	State
 	Title     string
@@ -22,7 +22,7 @@ type view struct {
 	Backup    string
 	BackupErr string
 	Tier      string
-	Key       *keyView // nil: who looks is not to ask for any
+	Key       *keyView // nil if the viewer may not look up keys
 }
 
 func makeView(s *State, h *History, now time.Time) *view {
@@ -98,7 +98,7 @@ type engineView struct {
 
 type levelView struct {
 	Name, Size string
-	Width      float64 // hundredths of the largest
+	Width      float64 // percentage of the largest level
 }
 
 func makeEngine(m *lsm.Metrics, free *int64) engineView {
@@ -134,7 +134,8 @@ func makeEngine(m *lsm.Metrics, free *int64) engineView {
 	return v
 }
 
-// barWidth is in hundredths, and enough to be seen of what there is.
+// barWidth returns part as a percentage of whole, with a minimum that keeps a non-empty bar
+// visible.
 func barWidth(part, whole float64) float64 {
 	if part <= 0 || whole <= 0 {
 		return 0

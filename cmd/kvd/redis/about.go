@@ -25,7 +25,7 @@ var serverCommands = []command{
 	{name: "flushall", arity: -1, flags: writes, do: flushKeys},
 }
 
-// mode is how clients are to go about it.
+// mode returns the server mode that INFO and HELLO report.
 func (d *Door) mode() string {
 	ctx, cancel := context.WithTimeout(d.Life, storeTimeout)
 	defer cancel()
@@ -69,7 +69,7 @@ func info(s *session, r request) error {
 	return nil
 }
 
-// settings are what programs ask for by the names of Redis, with what is so here.
+// settings are the Redis parameters that CONFIG GET reports, with values that describe kvd.
 var settings = [][2]string{
 	{"appendfsync", "always"}, {"appendonly", "yes"}, {"databases", "1"},
 	{"maxclients", strconv.Itoa(tcp.Connections)}, {"maxmemory", "0"},
@@ -148,7 +148,7 @@ func describeCommands(s *session, r request) error {
 	return nil
 }
 
-// describe says what clients need to know of a command: where its keys are, above all.
+// describe writes the COMMAND INFO entry of c. Clients mainly use it to find the key arguments.
 func (s *session) describe(c *command) {
 	if c == nil {
 		s.NullArray()

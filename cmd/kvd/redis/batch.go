@@ -10,37 +10,37 @@ import (
 	"kvd/replication"
 )
 
-// executor does commands on keys. That of a node by itself does many together, that of a cluster each
-// by itself.
+// executor executes key commands. A standalone node combines many commands into one transaction. A
+// cluster executes each command separately.
 type executor interface {
-	// run does requests from the first on, as many as it likes, and notes how many in b.
+	// run executes a prefix of the batch and records its length in b.done.
 	run(ctx context.Context, b *batch) error
-	// describe is what clients are told of the cluster; nil if there is none.
+	// describe returns the cluster layout to report to clients, or nil if there is none.
 	describe(ctx context.Context) (*cluster, error)
 }
 
-// batch is a number of commands on keys that have arrived together, and their answers.
+// batch is a sequence of pipelined key commands and their replies.
 type batch struct {
-	call          call // that of the request which is done
+	call          call // the request that is being executed
 	reqs          []request
 	w             *resp.Writer
 	prefix        []byte
-	done          int  // how many have an answer
-	isTransaction bool // they are those between MULTI and EXEC
+	done          int  // number of requests that have a reply
+	isTransaction bool // reqs are the commands between MULTI and EXEC
 	watched       []watched
-	isStale       bool  // somebody has changed what was watched: nothing was done
-	err           error // why none of what isTransaction has been done
+	isStale       bool  // a watched key has changed, so nothing was executed
+	err           error // why the batch as a whole failed
 
-	hasStoreFailed bool // for a request that has this as its reply
+	hasStoreFailed bool // the reply of a request is a store failure
 }
 
-// watched is a key as it was at WATCH.
+// watched is a key and its revision at the time of WATCH.
 type watched struct {
 	key      []byte
 	revision uint64
 }
 
-// After maxBatchBytes of answers, or of what was read or written, the rest is another batch.
+// A batch ends when its replies, or the data that it has read or written, exceed maxBatchBytes.
 const maxBatchBytes = 1 << 20
 
 func (b *batch) writes() bool {
@@ -55,8 +55,9 @@ func (b *batch) readsInOrder() bool {
 	})
 }
 
-// work does the requests in one turn, up to one that takes too long for that. It may be called
-// again, from the beginning.
+// work executes the requests in the transaction t. It stops early at a request that would block
+// (replication.ErrSlow) or when the batch is full. It starts over on each call, because the
+// transaction may be retried.
 func (b *batch) work(t door.Turn) error {
 	start := len(b.w.Out)
 	b.call.Turn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
@@ -95,13 +96,14 @@ func (b *batch) workIfUnchanged(t door.Turn) error {
 	return b.work(t)
 }
 
-// step does one request and writes its answer, or why it was not done, which it also returns.
+// step executes one request and writes its reply. If the request fails, step writes an error reply
+// and returns the error.
 func (b *batch) step(t door.Turn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request = *r
 	reserve := b.w.Room
 	if r.flags&writes != 0 {
-		b.w.Room = nil // what is done is answered, whatever that takes
+		b.w.Room = nil // a write must get its reply even if reply memory is exhausted
 	}
 	t.Fail(r.on(&b.call))
 	b.w.Room = reserve
@@ -117,7 +119,8 @@ func (b *batch) step(t door.Turn, r *request) error {
 	return err
 }
 
-// fail answers all that was done by an error, because it was not.
+// fail replaces the replies from offset start with err, after the batch has failed. For MULTI it
+// only records err, which becomes the reply to EXEC.
 func (b *batch) fail(start int, err error) {
 	b.w.Out, b.w.Full = b.w.Out[:start], false
 	b.done = max(b.done, 1)
@@ -130,7 +133,7 @@ func (b *batch) fail(start int, err error) {
 	}
 }
 
-// standaloneExecutor is the space of a node by itself, for keys that have versions.
+// standaloneExecutor executes commands in the linearizable bucket of a standalone node.
 type standaloneExecutor struct {
 	node *replication.Node
 }

@@ -6,7 +6,7 @@ import (
 	"kvd/lsm/kv"
 )
 
-// Commands on the bits of strings. The first one is the highest of the first byte.
+// Bitmap commands. Bit 0 is the most significant bit of the first byte.
 var bitCommands = []command{
 	{name: "setbit", arity: 4, keys: one, flags: writes, on: setBit},
 	{name: "getbit", arity: 3, keys: one, on: getBit},
@@ -15,7 +15,7 @@ var bitCommands = []command{
 
 const errBitOffset replyError = "ERR bit offset is not an integer or out of range"
 
-// bitAt returns the byte of a bit, and the bit in it.
+// bitAt parses a bit offset into a byte index and a mask.
 func bitAt(arg []byte) (at int, bit byte, err error) {
 	n, err := parseInt(arg)
 	if err != nil || n < 0 || n >= 8*kv.MaxValueBytes {
@@ -77,7 +77,7 @@ func countBits(c *call) error {
 		return err
 	}
 	from, to = within(from, to, int64(len(s))*8/unit)
-	from, to = from*unit, to*unit // bits, without the one at to
+	from, to = from*unit, to*unit // the half-open range in bits
 	n := 0
 	for i := from / 8; i*8 < to; i++ {
 		b := s[i]

@@ -7,56 +7,56 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// call is a command on keys, with what it reads, writes and answers. The same call may be done
-// again from its beginning.
+// call is one execution of a key command, with its transaction and reply writer. It may be repeated
+// from the beginning if the transaction is retried.
 type call struct {
 	door.Turn
 	*resp.Writer
 	request
-	prefix []byte // of keys in the store
-	keyBuf []byte // of keys
+	prefix []byte // the bucket prefix
+	keyBuf []byte // backing memory for key
 }
 
-// key is that of the store for one of a client. It is valid as long as the turn lasts.
+// key returns k with the bucket prefix. The result is valid until the transaction ends.
 func (c *call) key(k []byte) []byte {
 	at := len(c.keyBuf)
 	c.keyBuf = append(append(c.keyBuf, c.prefix...), k...)
 	return c.keyBuf[at:len(c.keyBuf):len(c.keyBuf)]
 }
 
-// command is one that clients may send.
+// command is an entry of the command table.
 type command struct {
 	name  string
-	arity int // how many arguments it has with its name; -n: n at least
+	arity int // number of arguments, including the name; -n means at least n
 	flags flags
 	keys  keys
-	on    func(c *call) error                // a command on keys
-	add   func(args [][]byte) (int64, error) // what it adds to a number, if it does nothing else
-	do    func(s *session, r request) error  // any other
+	on    func(c *call) error                // executes a command inside a transaction
+	add   func(args [][]byte) (int64, error) // parses the delta of a pure increment; else nil
+	do    func(s *session, r request) error  // executes a command that has no on function
 }
 
 type flags uint8
 
 const (
 	writes flags = 1 << iota
-	// loose commands may write what they have read before without a condition, where there are
-	// none: whoever writes at the same time may be undone.
+	// loose commands may write unconditionally after a read in a non-linearizable bucket, and can
+	// then overwrite a concurrent write.
 	loose
-	// atOnce commands depend on all their keys together.
+	// atOnce commands must be atomic across all their keys.
 	atOnce
-	// exact commands are possible only where changes have an order.
+	// exact commands require a linearizable bucket.
 	exact
-	// open commands are there for clients that have not shown a password.
+	// open commands are allowed before authentication.
 	open
-	// unqueued commands are done at once after MULTI.
+	// unqueued commands are executed immediately, even after MULTI.
 	unqueued
 )
 
-// keys says which arguments are keys: from the first to the last, a negative one counted from the
-// end, each step. The zero value has none.
+// keys locates the key arguments of a command: every step-th argument from first to last. A
+// negative last counts from the end. The zero value means no keys.
 type keys struct {
 	first, last, step int
-	isCounted         bool // the argument before the first says how many there are, not last
+	isCounted         bool // the argument before first gives the number of keys; last is ignored
 }
 
 var (
@@ -77,7 +77,7 @@ func (k keys) of(args [][]byte) (found [][]byte) {
 		last += len(args)
 	}
 	if k.isCounted {
-		n, _ := parseInt(args[k.first-1]) // the command says if it is none
+		n, _ := parseInt(args[k.first-1]) // the command itself reports an invalid count
 		last = k.first + int(min(max(n, 0), int64(len(args))))*k.step - 1
 	}
 	for i := k.first; i <= last && i < len(args); i += k.step {
@@ -106,7 +106,7 @@ func init() {
 
 const longestName = 32
 
-// find returns the command that a client means, or why there is none.
+// find looks up the command that args[0] names, and checks its arity.
 func find(args [][]byte) (*command, error) {
 	var keyBuf [longestName]byte
 	name := keyBuf[:0]
@@ -149,7 +149,7 @@ func unknown(name string, args [][]byte) error {
 		args[0][:min(len(args[0]), most)], b.String())
 }
 
-// is reports whether an argument is a word, in any case.
+// is reports whether arg equals word, ignoring case.
 func is(arg []byte, word string) bool {
 	return len(arg) == len(word) && strings.EqualFold(string(arg), word)
 }

@@ -21,7 +21,7 @@ var connectionCommands = []command{
 	{name: "client", arity: -2, do: clientCommand},
 }
 
-// serverVersion is that of Redis whose commands these are: programs look at it.
+// serverVersion is the Redis version that the server reports. Clients use it to detect features.
 const serverVersion = "7.2.0"
 
 func hello(s *session, r request) error {
@@ -103,8 +103,8 @@ func auth(s *session, r request) error {
 	return nil
 }
 
-// logIn lets the client in that knows the password. There is one user, who has no name in some
-// addresses: redis://:password@host.
+// logIn authenticates the client. The only user is "default". An empty user name is also accepted,
+// because URLs of the form redis://:password@host produce one.
 func (s *session) logIn(user, password []byte) error {
 	want, got := sha256.Sum256([]byte(s.door.o.Password)), sha256.Sum256(password)
 	isRight := subtle.ConstantTimeCompare(want[:], got[:]) == 1 || s.door.o.Password == ""
@@ -206,6 +206,6 @@ func clientCommand(s *session, r request) error {
 		}
 		s.name = bytes.Clone(r.args[2])
 	}
-	s.Status("OK") // nothing is evicted, and nobody asks which library it is
+	s.Status("OK") // NO-EVICT, NO-TOUCH and SETINFO have no effect in kvd
 	return nil
 }

@@ -10,8 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// cursor is the number that a client holds for a place. It is computed from the last key that was
-// visited, so any node can find the place again, also after a restart:
+// cursor is the number that represents a scanPosition to a client. It is computed from the last key
+// visited, so any node can find the position again, even after a restart:
 //
 //	standalone node   0 1 | hash of the key, 51 bits
 //	cluster           1   | hash of the key and, in the low bits, its partition: 52 bits
@@ -49,7 +49,7 @@ func (c cursor) partition() ring.Partition {
 	return ring.Partition(c % ring.Partitions)
 }
 
-// cursorCache remembers the places of recent cursors, which saves the search of scanner.locate.
+// cursorCache maps recent cursors to their positions, which saves the search in scanner.locate.
 // Cursors that every client has moved past are evicted first, so a fast scan does not displace the
 // cursor of a slow one.
 type cursorCache struct {
@@ -70,7 +70,7 @@ const (
 	maxCursorBytes = 64 << 20
 )
 
-// issue returns the cursor for a place.
+// issue returns the cursor for a position.
 func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -93,7 +93,7 @@ func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 	return id
 }
 
-// use returns the place of a cursor that a client continues from, or nil if it is not cached.
+// use returns the position of a cursor that a client continues from, or nil if it is not cached.
 func (c *cursorCache) use(id cursor) *scanPosition {
 	c.mu.Lock()
 	defer c.mu.Unlock()

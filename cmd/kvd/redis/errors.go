@@ -13,7 +13,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// replyError is an error as clients are told it. They go by its first word, and some by all of it.
+// replyError is an error that is sent to the client verbatim. Clients match its first word, and
+// some match the whole text.
 type replyError string
 
 func (e replyError) Error() string { return string(e) }

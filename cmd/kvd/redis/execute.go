@@ -34,7 +34,7 @@ func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
 	return nil
 }
 
-// one does a batch that fails as a whole, and answers so.
+// one executes a batch as a unit. If that fails, it writes the error as the reply.
 func (r *clusterExecutor) one(ctx context.Context, b *batch) {
 	start := len(b.w.Out)
 	if err := r.try(ctx, b); err != nil {
@@ -42,7 +42,7 @@ func (r *clusterExecutor) one(ctx context.Context, b *batch) {
 	}
 }
 
-// try does a batch, again and again until nobody has changed its keys meanwhile.
+// try executes a batch as an optimistic transaction, which is retried after each conflict.
 func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
 	if !b.isTransaction && b.reqs[0].add != nil {
@@ -88,8 +88,9 @@ func (b *batch) storeKeys() (whole [][]byte) {
 	return whole
 }
 
-// add has the owners of a number add to it, which many clients can do at once. It leaves to Try a
-// value that is not a plain number, and a leader that is too old to check the number's form.
+// add increments a counter on its replicas, which avoids conflicts between concurrent clients. It
+// returns false, so that the caller falls back to door.Try, if the value is not a plain number or
+// the leader is too old to check the number's form.
 func (r *clusterExecutor) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (
 	isDone bool, err error) {
 	n, err := by(b.reqs[0].args)

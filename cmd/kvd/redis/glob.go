@@ -1,8 +1,8 @@
 package redis
 
-// matches reports whether s matches a pattern of Redis: * any bytes, ? one, [a-c] or [^a-c] one of
-// these or none of them, \ the next one as it is. It goes back to the last * only, so it takes no
-// longer than the product of both lengths.
+// matches reports whether s matches a Redis glob pattern: * matches any bytes, ? one byte, [a-c] or
+// [^a-c] one byte inside or outside a set, and \ escapes the next byte. It backtracks only to the
+// last *, so it takes O(len(pattern) * len(s)) time.
 func matches(pattern, s []byte) bool {
 	p, i := 0, 0
 	star, mark := -1, 0
@@ -30,7 +30,7 @@ func matches(pattern, s []byte) bool {
 	return p == len(pattern)
 }
 
-// matchOne matches one byte, and returns where the pattern goes on.
+// matchOne matches b against the element at pattern[p], and returns the index of the next element.
 func matchOne(pattern []byte, p int, b byte) (next int, ok bool) {
 	switch c := pattern[p]; {
 	case c == '?':
@@ -61,7 +61,7 @@ func matchOne(pattern []byte, p int, b byte) (next int, ok bool) {
 	return min(p+1, len(pattern)), ok != isNot
 }
 
-// shortened is a pattern for the same strings, in which each run of * and ? has one * at most.
+// shortened returns an equivalent pattern in which each run of * and ? has at most one *.
 func shortened(pattern []byte) []byte {
 	short := make([]byte, 0, len(pattern))
 	for p := 0; p < len(pattern); {
@@ -83,7 +83,7 @@ func shortened(pattern []byte) []byte {
 	return short
 }
 
-// literal returns what all that matches a pattern begins with.
+// literal returns the prefix of a pattern that precedes its first special character.
 func literal(pattern []byte) []byte {
 	for i, c := range pattern {
 		if c == '*' || c == '?' || c == '[' || c == '\\' {

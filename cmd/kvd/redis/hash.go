@@ -7,8 +7,7 @@ import (
 	"strconv"
 )
 
-// Commands on hashes. One is stored as one value, so that each command on it is one change of a
-// key.
+// Commands on hashes. A hash is stored as a single value, so each command is atomic.
 var hashCommands = []command{
 	{name: "hset", arity: -4, keys: one, flags: writes, on: hset},
 	{name: "hmset", arity: -4, keys: one, flags: writes, on: hset},
@@ -28,12 +27,12 @@ var hashCommands = []command{
 	{name: "hscan", arity: -3, keys: one, on: hscan},
 }
 
-// hash is one that a command may change.
+// hash is a decoded hash that a command may modify.
 type hash struct {
 	key     []byte
 	expires int64
 	fields  []field
-	index   map[string]int // of the fields, once there is more than one to find
+	index   map[string]int // field positions by name; built by findMany
 }
 
 func (c *call) hash() (h hash, err error) {
@@ -48,7 +47,7 @@ func (h *hash) find(name []byte) int {
 	return slices.IndexFunc(h.fields, func(f field) bool { return bytes.Equal(f.name, name) })
 }
 
-// findMany is find for a command that looks for many.
+// findMany is like find, but builds an index for repeated lookups.
 func (h *hash) findMany(name []byte) int {
 	if h.index == nil {
 		h.index = make(map[string]int, len(h.fields))
@@ -62,7 +61,7 @@ func (h *hash) findMany(name []byte) int {
 	return -1
 }
 
-// value returns that of a field, nil if there is none.
+// value returns the value of field i, or nil if i is negative.
 func (h *hash) value(i int) []byte {
 	if i < 0 {
 		return nil
@@ -80,7 +79,7 @@ func (h *hash) set(i int, name, value []byte) {
 	}
 }
 
-// store has the key keep the hash. One without fields is none.
+// store writes the hash to its key. An empty hash deletes the key.
 func (h *hash) store(c *call) {
 	if len(h.fields) == 0 {
 		c.Delete(h.key)
@@ -268,7 +267,8 @@ func hincrByFloat(c *call) error {
 	return nil
 }
 
-// hscan answers with all of the hash at once, as Redis does for small ones: it was read whole.
+// hscan returns all matching fields in one reply, as Redis does for small hashes, because the whole
+// hash has been read anyway.
 func hscan(c *call) error {
 	o, err := parseScan(c.args[2], c.args[3:], true)
 	if err != nil {
@@ -299,7 +299,8 @@ func hscan(c *call) error {
 	return nil
 }
 
-// hrandField is HRANDFIELD key [count [WITHVALUES]]: some fields, each once, or any -count of them.
+// hrandField implements HRANDFIELD key [count [WITHVALUES]]. A positive count returns distinct
+// fields, and a negative count allows repeats.
 func hrandField(c *call) error {
 	withValues := len(c.args) == 4 && is(c.args[3], "withvalues")
 	if len(c.args) > 3 && !withValues {
@@ -330,7 +331,7 @@ func hrandField(c *call) error {
 		if picks = rand.Perm(size); n < int64(size) {
 			picks = picks[:n]
 		} else {
-			slices.Sort(picks) // all, in the order of HGETALL: there is nothing to choose
+			slices.Sort(picks) // all fields, in the order of HGETALL
 		}
 	case size > 0:
 		for range -n {

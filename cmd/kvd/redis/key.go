@@ -34,13 +34,13 @@ var keyCommands = []command{
 
 const second = 1000 // ms
 
-// unit is how a command says when a value ends.
+// unit is the form in which a command gives an expiry.
 type unit struct {
-	size   int64 // ms
-	isTime bool  // since 1970, not from now on
+	size   int64 // milliseconds per unit
+	isTime bool  // a Unix time, not a TTL
 }
 
-// unitOf returns that of an option, the zero unit if it is none.
+// unitOf returns the unit of EX, PX, EXAT or PXAT, and the zero unit for any other option.
 func unitOf(option []byte) unit {
 	switch {
 	case is(option, "ex"):
@@ -68,8 +68,8 @@ func (u unit) parseExpiry(c *call, arg []byte) (door.Expiry, error) {
 	return end, nil
 }
 
-// EndOf reads an option of SET that says when the value ends, such as EX 60, at the time now. Both
-// are in ms since 1970.
+// EndOf converts an expiry option of SET, such as EX 60, to an expiry time. Both now and the result
+// are in milliseconds since 1970.
 func EndOf(option, number []byte, now int64) (end int64, ok bool) {
 	u := unitOf(option)
 	n, err := parseInt(number)
@@ -117,7 +117,7 @@ func del(c *call) error {
 	return nil
 }
 
-// delEx deletes a key if its value is another or not: DELEX key [IFEQ value | IFNE value].
+// delEx implements DELEX key [IFEQ value | IFNE value], a conditional delete.
 func delEx(c *call) error {
 	if len(c.args) == 2 {
 		return del(c)
@@ -173,7 +173,7 @@ func nameOfType(h replication.Held) string {
 	return "string"
 }
 
-// memoryCommand is MEMORY USAGE key: the bytes of the key and its value.
+// memoryCommand implements MEMORY USAGE key. It reports the size of the key and its value.
 func memoryCommand(c *call) error {
 	if !is(c.args[1], "usage") {
 		return refuse("ERR unknown subcommand '%.128s': only MEMORY USAGE is supported", c.args[1])
@@ -212,8 +212,8 @@ func expire(u unit) func(c *call) error {
 	}
 }
 
-// expiryCondition reads NX, XX, GT and LT: when an end may be replaced by another. One of 0 is never.
-// The new one is computed only for a comparison, because that may need the store's clock.
+// expiryCondition parses NX, XX, GT and LT into a predicate on the old expiry (0 for none) and the
+// new one. The new one is computed only for a comparison, because that may need the store's clock.
 func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool, error) {
 	var nx, xx, gt, lt bool
 	for _, o := range options {

@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// script is what a known one does with its keys and arguments.
+// script is the Go implementation of a known Lua script.
 type script struct {
-	args int // that it needs, beside a key
+	args int // number of required arguments, besides a key
 	do   func(c *call, keys, args [][]byte) error
 }
 
@@ -32,7 +32,7 @@ var locks = map[string]script{
 	"8a72da013f428c24ddb8974f7603558ae0cfbb59": {2, extendOrLock},
 }
 
-// The text that most programs have of their own: if the key has this value, do one thing with it.
+// Register the common application-written scripts that run one command if a key has a given value.
 func init() {
 	const same = `redis.call('get', KEYS[1]) == ARGV[1]`
 	for _, then := range []struct {
@@ -57,15 +57,14 @@ var (
 	luaSpace   = regexp.MustCompile(`\s*([^\w\s])\s*`)
 )
 
-// plainHash is the same for texts that differ in spaces, comments, quotes and the case of letters
-// only.
+// plainHash hashes a script, ignoring differences in whitespace, comments, quotes and case.
 func plainHash(text string) string {
 	text = luaComment.ReplaceAllString(text, "\n")
 	text = luaSpace.ReplaceAllString(strings.NewReplacer(`"`, "'", ";", " ").Replace(text), "$1")
 	return scriptHash([]byte(strings.ToLower(strings.Join(strings.Fields(text), " "))))
 }
 
-// scriptHash is by what clients name a script.
+// scriptHash returns the SHA-1 hash by which clients identify a script.
 func scriptHash(text []byte) string {
 	sum := sha1.Sum(text)
 	return hex.EncodeToString(sum[:])
@@ -77,14 +76,14 @@ func (c *call) isSame(key, value []byte) (bool, error) {
 	return s != nil && bytes.Equal(s, value), err
 }
 
-// also does another command in place of the script.
+// also executes the named command in place of the script.
 func (c *call) also(name string, args ...[]byte) error {
 	c.args = append([][]byte{[]byte(name)}, args...)
 	return commands[name].on(c)
 }
 
-// ifSame is a script that does a command on the key if that has the value of the first argument.
-// The command has those behind it.
+// ifSame returns a script that runs the named command on its key if the key's value equals the
+// first argument. The command receives the remaining arguments.
 func ifSame(name string, args int) script {
 	return script{args, func(c *call, keys, with [][]byte) error {
 		isSame, err := c.isSame(keys[0], with[0])
@@ -96,7 +95,8 @@ func ifSame(name string, args int) script {
 	}}
 }
 
-// extendMore extends a lock by some time, or to it if the third argument is not 0.
+// extendMore adds the second argument to the TTL of a lock, or replaces the TTL with it if the
+// third argument is not 0.
 func extendMore(c *call, keys, args [][]byte) error {
 	isSame, err := c.isSame(keys[0], args[0])
 	if err != nil {
@@ -118,7 +118,7 @@ func extendMore(c *call, keys, args [][]byte) error {
 	return c.also("pexpire", keys[0], strconv.AppendInt(nil, left, 10))
 }
 
-// unlockKnown is as ifSame of del, but says by -1 that there is no lock.
+// unlockKnown is like ifSame("del", 1), but replies with -1 if the lock does not exist.
 func unlockKnown(c *call, keys, args [][]byte) error {
 	if c.Has(c.key(keys[0])).Version == 0 {
 		c.Int(-1)
@@ -127,7 +127,7 @@ func unlockKnown(c *call, keys, args [][]byte) error {
 	return ifSame("del", 1).do(c, keys, args)
 }
 
-// extendOrLock extends a lock, or takes it if nobody has it.
+// extendOrLock extends a lock, or acquires it if it is free.
 func extendOrLock(c *call, keys, args [][]byte) error {
 	if c.Has(c.key(keys[0])).Version == 0 {
 		return c.hold(keys, args)
@@ -135,7 +135,7 @@ func extendOrLock(c *call, keys, args [][]byte) error {
 	return ifSame("pexpire", 2).do(c, keys, args)
 }
 
-// hold has all keys be locks of the first argument, for the ms of the second.
+// hold sets all keys to args[0], with a TTL of args[1] milliseconds.
 func (c *call) hold(keys, args [][]byte) error {
 	end, err := unit{size: 1}.parseExpiry(c, args[1])
 	if err != nil {

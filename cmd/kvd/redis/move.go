@@ -6,7 +6,7 @@ import (
 	"kvd/replication"
 )
 
-// Commands that give a value to another key, with its end.
+// Commands that move or copy a value to another key, together with its expiry.
 var moveCommands = []command{
 	{name: "rename", arity: 3, keys: all, flags: writes | atOnce, on: rename},
 	{name: "renamenx", arity: 3, keys: all, flags: writes | atOnce, on: renameNX},

@@ -8,7 +8,7 @@ import (
 	"kvd/replication/client"
 )
 
-// multi are the commands between MULTI and EXEC, and the keys of WATCH.
+// multi holds the commands queued since MULTI, and the keys of WATCH.
 type multi struct {
 	isOpen, isBroken bool
 	reqs             []request
@@ -43,7 +43,7 @@ func (s *session) queue(r request) error {
 		s.multi.isBroken = true
 		return err
 	}
-	args := make([][]byte, len(r.args)) // what has arrived is overwritten by what follows
+	args := make([][]byte, len(r.args)) // the input buffer will be overwritten
 	for i, a := range r.args {
 		args[i] = bytes.Clone(a)
 	}
@@ -54,12 +54,12 @@ func (s *session) queue(r request) error {
 
 func (s *session) checkQueued(r request) error {
 	if r.name == "" {
-		return r.do(s, r) // it says what is wrong
+		return r.do(s, r) // returns the parse error; see refused
 	}
 	if r.on == nil && r.flags&writes != 0 {
 		return refuse("ERR '%s' is not allowed inside a transaction", r.name)
 	}
-	const each = 64 // of memory beside the bytes
+	const each = 64 // memory overhead per argument
 	for _, a := range r.args {
 		s.multi.bytes += len(a) + each
 	}
@@ -103,8 +103,8 @@ func exec(s *session, _ request) error {
 	return nil
 }
 
-// keyed returns requests that leave the answers of those to be filled in that are not about keys,
-// and where each of these goes.
+// keyed returns a copy of reqs in which a placeholder replaces each command without an on function.
+// When it runs, placeholder i records in at[i] the offset at which fillIn must insert the reply.
 func keyed(reqs []request) (on []request, at []int) {
 	on, at = slices.Clone(reqs), make([]int, len(reqs))
 	for i, r := range reqs {
@@ -121,7 +121,7 @@ func keyed(reqs []request) (on []request, at []int) {
 // isPlaceholder reports whether keyed has put the request in the place of one without keys.
 func (r *request) isPlaceholder() bool { return r.name == "" }
 
-// fillIn does the requests that are not about keys, after all others.
+// fillIn executes the commands that keyed replaced, after all others, and inserts their replies.
 func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
 		return
@@ -187,7 +187,7 @@ func watch(s *session, r request) error {
 	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)
 	case !bytes.HasPrefix(reply[1:],
-		[]byte(formatError(client.ErrNotLinearizable))): // it never works
+		[]byte(formatError(client.ErrNotLinearizable))): // WATCH never works in this bucket
 		s.multi.hasFailedWatch = true
 	}
 	return nil

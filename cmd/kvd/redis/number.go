@@ -50,7 +50,7 @@ func add(c *call) error {
 	return nil
 }
 
-// sumOf adds to a number as it is stored, which is 0 if there is none.
+// sumOf returns the stored integer s plus by. A nil s counts as 0.
 func sumOf(s []byte, by int64) (int64, error) {
 	var n int64
 	var err error
@@ -85,8 +85,8 @@ func incrByFloat(c *call) error {
 	return nil
 }
 
-// floatSumOf adds to a number as it is stored, which is 0 if there is none. Like Redis it has 64
-// bits for the digits, and shows 17 behind the point: 0.1 and 0.2 are 0.3.
+// floatSumOf returns the stored number s plus by. A nil s counts as 0. Like Redis, it uses a 64-bit
+// mantissa and prints up to 17 decimal places, so that 0.1 + 0.2 is 0.3.
 func floatSumOf(s []byte, by *big.Float) (string, error) {
 	n := new(big.Float).SetPrec(floatBits)
 	if s != nil {

@@ -29,10 +29,11 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// Options are those of all doors.
+// Options configure the front end.
 type Options = door.Options
 
-// Door is a server of RESP. Listen, Start, Shutdown and Close are called in this order.
+// Door is a server for Redis clients. Listen, Start, Shutdown and Close must be called in this
+// order.
 type Door struct {
 	*tcp.Server
 	o        Options
@@ -41,10 +42,10 @@ type Door struct {
 	scanner  scanner
 	cursors  cursorCache
 	started  time.Time
-	commands atomic.Uint64 // that were done
+	commands atomic.Uint64 // number of commands processed
 }
 
-// New makes a door that listens nowhere yet.
+// New returns a server that is not listening yet.
 func New(o Options) *Door {
 	d := &Door{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
@@ -62,7 +63,7 @@ func New(o Options) *Door {
 	return d
 }
 
-// Listen takes the port. Who connects waits until Start.
+// Listen binds the port. Clients that connect wait until Start.
 func (d *Door) Listen(addr string) error {
 	if err := d.Server.Listen(addr); err != nil {
 		return err
@@ -75,7 +76,7 @@ func (d *Door) Listen(addr string) error {
 	return nil
 }
 
-// Addr is where the door is.
+// Addr returns the listening address.
 func (d *Door) Addr() string { return d.Server.Addr().String() }
 
 func (s *session) setLimits() {
@@ -84,7 +85,7 @@ func (s *session) setLimits() {
 	}
 }
 
-// Close cuts off what is under way. When it returns, nothing asks the store any more.
+// Close aborts running commands, waits for them to end, and closes the store.
 func (d *Door) Close() error {
 	d.Server.Close()
 	return d.o.Store.Close()

@@ -9,16 +9,16 @@ import (
 	"kvd/replication/client"
 )
 
-// clusterExecutor is the space of a cluster, and of any bucket without an order of its changes. There a
-// command reads what it needs, and writes on condition that this is still so; else it is done
-// again. So a command of one key is exact. One of several keys is so for each of them, but others
-// may see one key changed and the next not yet.
+// clusterExecutor executes commands in a cluster, and in any non-linearizable bucket. A command
+// reads its keys and writes on the condition that they are unchanged, and is retried otherwise. A
+// single-key command is therefore atomic. A multi-key command is atomic for each key, but other
+// clients may see one key changed before the next.
 type clusterExecutor struct {
 	store door.Store
-	addr  net.Addr // where this door is
+	addr  net.Addr // the listening address of this front end
 }
 
-// describe asks for the nodes that are up.
+// describe returns the live nodes of the cluster, or nil on a standalone node.
 func (r *clusterExecutor) describe(ctx context.Context) (*cluster, error) {
 	known, err := r.store.Ring(ctx)
 	if errors.Is(err, client.ErrNoCluster) {

@@ -92,8 +92,8 @@ func scan(s *session, r request) error {
 	return nil
 }
 
-// resume returns the place at which a SCAN continues. After a long search for that place it raises
-// o.count, so that a client which changes nodes at every step does not take quadratic time.
+// resume returns the position at which a SCAN continues. After a long search for that position it
+// raises o.count, so that a client which changes nodes at every step does not take quadratic time.
 func (d *Door) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
 	if o.cursor == 0 {
 		return &scanPosition{}, nil
@@ -108,12 +108,12 @@ func (d *Door) resume(ctx context.Context, o *scanOptions) (*scanPosition, error
 	return at, err
 }
 
-// prefixOf returns what all keys of the store that can match begin with.
+// prefixOf returns the prefix that all matching keys have in the store.
 func (d *Door) prefixOf(o *scanOptions) []byte {
 	return append(bytes.Clone(d.prefix), literal(o.pattern)...)
 }
 
-// scan calls fn with the keys that o wants among the next ones, limit of them at most (0: all).
+// scan visits up to limit keys (0 for all) after from, and calls fn for those that match o.
 func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 	fn func(key []byte)) (*scanPosition, error) {
 	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
@@ -134,7 +134,7 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 	return next, err
 }
 
-// maxListBytes bounds what one command lists.
+// maxListBytes limits the total size of the keys that one command lists.
 const maxListBytes = 64 << 20
 
 func listKeys(s *session, r request) error {
@@ -162,7 +162,8 @@ func countKeys(s *session, _ request) error {
 	return err
 }
 
-// flushKeys deletes all keys, a part at a time. Keys that are written meanwhile may stay.
+// flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. Keys that are written
+// concurrently may survive.
 func flushKeys(s *session, r request) error {
 	if !s.door.o.Flush {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",

@@ -13,7 +13,7 @@ import (
 
 // scanPosition is a position in a scan. The zero value is the beginning.
 type scanPosition struct {
-	after []byte         // the last key that was visited; nil: none of part
+	after []byte         // the last key visited; nil at the start of part
 	part  ring.Partition // always 0 on a standalone node
 }
 
@@ -40,7 +40,7 @@ func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
 }
 
 // scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
-// place to continue at, or nil after the last key.
+// position to continue at, or nil after the last key.
 func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, limit int,
 	fn func(key, value []byte)) (next *scanPosition, err error) {
 	isCluster, err := s.isPartitioned(ctx)
@@ -82,10 +82,10 @@ func positionAfter(key []byte, isCluster bool) *scanPosition {
 	return &scanPosition{after: key}
 }
 
-// locate finds the place of a cursor that is not cached, by searching the cursor's partition for
+// locate finds the position of a cursor that is not cached, by searching the cursor's partition for
 // the key that the cursor was computed from. If that key has been deleted, or is too far in, the
-// scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any.
-// It also returns the number of keys that it has searched.
+// scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any. It
+// also returns the number of keys that it has searched.
 func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	at *scanPosition, searched int, err error) {
 	const maxSearched = 1 << 20

@@ -5,8 +5,9 @@ import (
 	"sync"
 )
 
-// kvd runs no Lua. But clients release and extend locks by a few scripts, because Redis had no
-// commands for that. lock.go knows what those do, and they are done like any other command.
+// kvd has no Lua interpreter. However, clients use a few well-known scripts to release and extend
+// locks, because Redis had no commands for that. lock.go implements those scripts, and they run
+// like any other command.
 
 var scriptCommands = []command{
 	{name: "eval", arity: -3, keys: listed, flags: writes | atOnce, on: eval},
@@ -15,8 +16,8 @@ var scriptCommands = []command{
 	{name: "function", arity: -2, do: functionCommand},
 }
 
-// loaded are the scripts that clients have sent, by the hash of their text. It means the same to
-// all, so they share them. When there are many they are forgotten, and sent again.
+// loaded caches the scripts that clients have sent, by hash. All connections share it, because a
+// hash means the same to all. It is cleared when full, and clients then send their scripts again.
 var loaded scripts
 
 type scripts struct {
@@ -31,7 +32,7 @@ func (l *scripts) find(hash string) (script, bool) {
 	return s, ok
 }
 
-// add returns the script that has a text, and the hash by which find knows it from then on.
+// add recognizes and caches a script. It returns the script and its hash, for use with find.
 func (l *scripts) add(text []byte) (s script, hash string, err error) {
 	const longest = 2 << 10
 	if len(text) > longest {
@@ -77,7 +78,7 @@ func evalHash(c *call) error {
 	return s.run(c)
 }
 
-// run does a script as the command EVAL script number key ... argument ...
+// run executes a script with the arguments of EVAL script numkeys key ... arg ...
 func (s script) run(c *call) error {
 	n, err := parseInt(c.args[2])
 	rest := c.args[3:]
@@ -118,7 +119,7 @@ func scriptCommand(s *session, r request) error {
 	return nil
 }
 
-// functionCommand says that there are none.
+// functionCommand implements FUNCTION for a server that has no functions.
 func functionCommand(s *session, r request) error {
 	switch {
 	case is(r.args[1], "flush"):

@@ -9,36 +9,35 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// session is one connection. Its commands are done one after the other; those that have arrived
-// together are done together.
+// session is the state of one connection. Pipelined commands are executed in batches.
 type session struct {
 	resp.Writer
 	*tcp.Conn
 	door            *Door
 	in              *resp.Reader
-	name            []byte // by CLIENT SETNAME
-	isAuthenticated bool   // it may do everything
-	isClosing       bool   // after what is in Out
+	name            []byte // set by CLIENT SETNAME
+	isAuthenticated bool   // all commands are allowed
+	isClosing       bool   // close the connection after sending Out
 
-	reqs          []request // that have arrived
-	readErr       error     // why nothing can follow them
-	dedicatedRuns int       // how often Try leaves them to Serve
-	batch         batch     // that is done, here so that none is allocated
-	keyBuf        []byte    // for its keys
+	reqs          []request // parsed commands that await execution
+	readErr       error     // the error that Try met after reqs, for Serve to handle
+	dedicatedRuns int       // number of times that Try will still defer to Serve
+	batch         batch     // the current batch, kept here to avoid an allocation
+	keyBuf        []byte    // reused as call.keyBuf
 	multi         multi
 	stall         door.Stall
 }
 
 const (
 	storeTimeout = 10 * time.Second
-	// maxPipeline is how many commands are taken at once.
+	// maxPipeline is the maximum number of commands that are parsed before they are executed.
 	maxPipeline = 256
 )
 
-// limits of one command of who is let in. A value has up to 8 MiB.
+// limits apply to each command of an authenticated client. They allow a value of 8 MiB.
 var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
-// Serve begins with what Try has left.
+// Serve implements tcp.Session. It first executes the commands that Try has left in reqs.
 func (s *session) Serve() (isIdle bool) {
 	for err := s.readErr; ; err = s.gather() {
 		if err == tcp.ErrIdle {
@@ -56,7 +55,7 @@ func (s *session) Serve() (isIdle bool) {
 
 func (s *session) End() { s.in.Release() }
 
-// gather takes the commands that have arrived, and waits for the first.
+// gather parses the commands that have arrived into reqs, waiting for at least one.
 func (s *session) gather() error {
 	for {
 		if err := s.take(); err != resp.ErrMore {
@@ -68,9 +67,9 @@ func (s *session) gather() error {
 	}
 }
 
-// take takes the commands that have arrived. If there is none it returns resp.ErrMore.
+// take parses the buffered commands into reqs. If there are none, it returns resp.ErrMore.
 func (s *session) take() error {
-	clear(s.reqs) // they hold what had arrived
+	clear(s.reqs) // drop references to the input buffer
 	s.reqs = s.reqs[:0]
 	for len(s.reqs) < maxPipeline {
 		args, err := s.in.Next()
@@ -93,7 +92,7 @@ func (s *session) take() error {
 			r.command = refused(err)
 		}
 		s.reqs = append(s.reqs, r)
-		if !s.isAuthenticated { // what is possible next depends on this one
+		if !s.isAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
 	}
@@ -105,7 +104,7 @@ func refused(err error) *command {
 	return &command{do: func(*session, request) error { return err }}
 }
 
-// fill waits for more. A client may be silent for ever between two commands, but not within one.
+// fill reads more input. A client may be idle indefinitely between commands, but not within one.
 func (s *session) fill() error {
 	if err := s.Await(s.in.Pending(), s.isAuthenticated); err != nil {
 		return err
@@ -113,7 +112,7 @@ func (s *session) fill() error {
 	return s.in.Fill()
 }
 
-// closeWithError ends the session, and says why if the client can do something about it.
+// closeWithError ends the session. It replies with the cause if the client can act on it.
 func (s *session) closeWithError(err error) {
 	s.isClosing = true
 	if e, ok := errors.AsType[*resp.ProtocolError](err); ok {
@@ -127,7 +126,7 @@ func (s *session) closeWithError(err error) {
 	}
 }
 
-// executeAll does the commands that were gathered.
+// executeAll executes the commands in reqs.
 func (s *session) executeAll() {
 	defer s.stall.Reset()
 	for i := 0; i < len(s.reqs) && !s.isClosing; {
@@ -143,7 +142,7 @@ func (s *session) executeAll() {
 			s.batch = batch{reqs: s.reqs[i:end], w: &s.Writer, prefix: s.door.prefix}
 			s.run(&s.batch)
 			i += s.batch.done
-			s.batch = batch{} // it has what was read, and the client may be silent for long
+			s.batch = batch{} // do not retain values while the client is idle
 		}
 		if len(s.Out) > tcp.KeptBytes && s.flush() != nil {
 			s.isClosing = true
@@ -151,7 +150,7 @@ func (s *session) executeAll() {
 	}
 }
 
-// run has the space do a batch, at least one of it.
+// run executes at least one request of b.
 func (s *session) run(b *batch) {
 	start := len(s.Out)
 	b.call.keyBuf = s.keyBuf
@@ -163,7 +162,7 @@ func (s *session) run(b *batch) {
 	s.finish(b, start, err)
 }
 
-// finish ends a batch whose answers begin at start.
+// finish completes a batch whose replies begin at Out[start].
 func (s *session) finish(b *batch, start int, err error) {
 	if err != nil {
 		b.fail(start, err)
@@ -177,7 +176,7 @@ func (s *session) finish(b *batch, start int, err error) {
 	s.door.commands.Add(uint64(b.done))
 }
 
-// executeOne does a command that is about the connection, or puts it on the list of MULTI.
+// executeOne executes a command that does not run in a batch, or queues a command after MULTI.
 func (s *session) executeOne(r request) {
 	start := len(s.Out)
 	s.door.commands.Add(1)
@@ -199,7 +198,7 @@ func (s *session) executeOne(r request) {
 	}
 }
 
-// flush sends the answers.
+// flush sends the replies.
 func (s *session) flush() (err error) {
 	s.AllowQueue(s.isAuthenticated)
 	s.Out, err = s.Send(s.Out)

@@ -26,7 +26,7 @@ import (
 // The responding node names itself, not an agreed primary. It is certainly up and listening, and
 // clients that start from different nodes use different ones. No node ever replies with MOVED.
 
-// cluster is what clients are told of the nodes.
+// cluster is the cluster layout that is reported to clients.
 type cluster struct {
 	nodes []clusterNode // the primary, which is this node, then the other live nodes by name
 }
@@ -38,8 +38,8 @@ type clusterNode struct {
 
 const slots = 16384
 
-// clusterOf returns nil if clients could not go to the other nodes. All of them have their door as
-// far from the port of the node as this one has.
+// clusterOf returns the cluster layout, or nil if clients could not reach the other nodes. It
+// assumes that every node's Redis port has the same offset from its node port as this node's.
 func (r *clusterExecutor) clusterOf(known *wire.Ring) *cluster {
 	self := slices.IndexFunc(known.Members, func(m wire.RingMember) bool {
 		return m.ID == known.Self
@@ -72,7 +72,7 @@ func portOf(addr string) int {
 	return n
 }
 
-// redisID is the name of a node in the form that Redis has for one.
+// redisID returns the node's ID in the Redis format of 40 hex digits.
 func (n *clusterNode) redisID() string {
 	sum := sha1.Sum([]byte(n.id))
 	return hex.EncodeToString(sum[:])
@@ -84,7 +84,7 @@ var slotCommands = []command{
 	{name: "readwrite", arity: 1, on: replyOK},
 }
 
-// replyOK does what has no effect here.
+// replyOK implements commands that have no effect in kvd.
 func replyOK(c *call) error {
 	c.Status("OK")
 	return nil

@@ -46,16 +46,16 @@ func (c *call) bulkOrNull(s []byte) {
 	c.Bulk(s)
 }
 
-// setOptions are those behind the value.
+// setOptions are the options of SET, which GETEX and MSETEX also use.
 type setOptions struct {
 	isGet, ifAbsent, ifPresent, keepTTL bool
-	ifEqual                             []byte // nil: any
+	ifEqual                             []byte // the value of IFEQ, or nil
 	expiry                              door.Expiry
 }
 
-// parseSet reads the options from an argument on.
+// parseSet parses the options in c.args[from:].
 func parseSet(c *call, from int) (o setOptions, err error) {
-	var timed unit // the option may be there again: the last one counts
+	var timed unit // an expiry option may be repeated, and the last one counts
 	for i := from; i < len(c.args); i++ {
 		a := c.args[i]
 		hasNext := i+1 < len(c.args)
@@ -134,7 +134,7 @@ func setNX(c *call) error {
 	return nil
 }
 
-// count answers 1 or 0.
+// count replies with 1 for true and 0 for false.
 func (c *call) count(is bool) {
 	if is {
 		c.Int(1)
@@ -243,8 +243,8 @@ func textAndRange(c *call) (s []byte, from, to int64, err error) {
 	return s, from, to, err
 }
 
-// within returns what of size is from one place to another, from the first up to, without, the
-// last. Negative ones are counted from the end.
+// within converts the inclusive range [from, to] into a half-open range that is clamped to size.
+// Negative positions count from the end.
 func within(from, to, size int64) (first, end int64) {
 	if from < 0 && to < 0 && from > to {
 		return 0, 0
@@ -295,7 +295,7 @@ func mget(c *call) error {
 	for _, k := range c.args[1:] {
 		s, err := textOf(c.Get(c.key(k)))
 		if err != nil {
-			s = nil // what is no string counts as nothing
+			s = nil // MGET replies with null for a value of another type
 		}
 		c.bulkOrNull(s)
 	}
@@ -330,7 +330,7 @@ func msetNX(c *call) error {
 	return nil
 }
 
-// msetEx is MSETEX number key value ... [NX | XX] and when all end.
+// msetEx implements MSETEX numkeys key value ... [NX | XX] [expiry option].
 func msetEx(c *call) error {
 	n, err := parseInt(c.args[1])
 	if err != nil || n < 1 || n > int64(len(c.args)-2)/2 {

@@ -11,17 +11,17 @@ import (
 	"kvd/replication"
 )
 
-// At a node by itself most commands take microseconds, so connections share a goroutine. A command
-// that would hold up the others is done again by a goroutine of its connection. So is one with a
-// fault, which ends its own connection there.
+// On a standalone node most commands take microseconds, so connections share an event loop. A
+// command that would delay other connections is executed again on its connection's own goroutine.
+// So is a command that panics, which then closes only its own connection.
 
-// Try answers reads of what is in memory and durable.
+// Try implements tcp.Shared. It serves reads whose data is in memory and durable.
 func (s *session) Try() tcp.Next {
 	if s.readErr = s.in.Fill(); s.readErr == tcp.ErrIdle {
 		return tcp.Answered
 	}
 	for s.readErr == nil && s.in.IsFull() && s.in.Fill() == nil {
-	} // an error comes again at the next Fill
+	} // the next Fill returns any error again
 	if s.readErr == nil {
 		s.readErr = s.take()
 	}
@@ -45,9 +45,9 @@ func (s *session) Try() tcp.Next {
 	return tcp.Answered
 }
 
-// kind is how the commands that have arrived can be done. A read of one key with a fixed number of
-// arguments is short: it goes through the value once. Other reads may take any time, and nobody who
-// reads several keys should wait for writes.
+// kind chooses how to execute the commands in reqs. A single-key read with fixed arity is short,
+// because it makes one pass over the value. Other reads get their own goroutine: they may take
+// arbitrarily long, and a multi-key read should not wait for a batch of writes.
 func (s *session) kind() tcp.Next {
 	kind := tcp.Answered
 	for _, r := range s.reqs {
@@ -68,19 +68,21 @@ func (s *session) tryNonBlocking() (isDone bool) {
 	return s.door.o.Node.Glance(s.work)
 }
 
-// work does the commands in a turn, from the first on.
+// work executes the session's batch in t, discarding the replies of any earlier attempt.
 func (s *session) work(t *replication.Turn) {
 	s.Out, s.Full = s.Out[:0], false
 	s.batch.call.keyBuf = s.keyBuf
 	_ = s.batch.work(t)
 }
 
-// maxDedicatedRuns is how often a client has a goroutine after it has sent what takes long. It is likely
-// to send more of that, and to find out that a value is large takes a moment of all others.
+// maxDedicatedRuns is how many times a client gets its own goroutine after it has sent a slow
+// command. It is likely to send more of them, and even detecting a large value delays other
+// clients.
 const maxDedicatedRuns = 16
 
-// finishShared ends a turn for others, too. What it has not done is left to Serve. So is everything after
-// an error, which may be about the command of somebody else, unless a write is in doubt.
+// finishShared completes the session's part of a shared transaction, and leaves unexecuted commands
+// to Serve. After an error, which another client's command may have caused, it leaves all commands
+// to Serve, unless the outcome of this session's write is unknown.
 func (s *session) finishShared(err error) {
 	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.writes() && s.batch.done > 0) {
 		s.Out, s.Full, s.batch = s.Out[:0], false, batch{}
@@ -94,15 +96,18 @@ func (s *session) finishShared(err error) {
 	s.batch = batch{}
 }
 
-// Flush reports whether all that has arrived is answered.
+// Flush implements tcp.Shared. It reports whether all commands have been executed and their replies
+// sent.
 func (s *session) Flush() bool { return s.flush() == nil && len(s.reqs) == 0 }
 
 var errFault = errors.New("internal error while executing a command")
 
-// maxSharedBytes are read or written in one turn for several clients. It is synced before the next.
+// maxSharedBytes limits the data that one shared transaction reads or writes. Each transaction is
+// synced before the next begins.
 const maxSharedBytes = 8 << 20
 
-// executeShared does what the first of several clients have sent as one batch, and returns how many.
+// executeShared executes the commands of a prefix of all in one transaction, and returns the length
+// of that prefix.
 func (d *Door) executeShared(all []tcp.Session) int {
 	done := len(all)
 	ctx := door.Within(d.Life, storeTimeout)

@@ -32,7 +32,7 @@ func (r *clusterExecutor) transact(ctx context.Context, b *batch) error {
 		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
 			return err
 		}
-		b.w.Out = b.w.Out[:start] // what was answered has not been done
+		b.w.Out = b.w.Out[:start] // discard the replies, because nothing was applied
 	}
 	if len(b.watched) > 0 {
 		return errWatchKeys
@@ -112,8 +112,8 @@ func (t *transaction) check(ctx context.Context) error {
 	return door.Check(ctx, t.executor.store, commands)
 }
 
-// apply runs the commands. Those on one hash tag share a lane, in which they keep their order. A
-// command that spans lanes waits for all before it.
+// apply runs the commands. Those on one hash tag go to the same worker, which keeps their order. A
+// command that spans workers waits for all commands before it.
 func (t *transaction) apply(ctx context.Context) {
 	reqs := t.batch.reqs
 	queues := make([][]int, transactionWorkers)
@@ -139,7 +139,7 @@ func (t *transaction) apply(ctx context.Context) {
 	drain()
 }
 
-// workerOf returns the lane of a command, if all its keys have the same.
+// workerOf returns the worker for a command, if all its keys map to the same one.
 func workerOf(r *request) (worker int, ok bool) {
 	for i, key := range r.keys.of(r.args) {
 		next := int(ring.PartitionOf(key)) % transactionWorkers

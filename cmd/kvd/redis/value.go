@@ -10,17 +10,17 @@ import (
 	"kvd/replication"
 )
 
-// stored is how a string is stored.
+// stored encodes a string as a stored value.
 func stored(s []byte) []byte { return door.Text(s, 0) }
 
-// changed is how a string is stored that was made of what the key had: with its flags, by which
-// clients of memcached know what it is.
+// changed encodes s as the modified version of h. It keeps the flags of h, which memcached clients
+// need to interpret the value.
 func changed(h replication.Held, s []byte) []byte {
 	_, flags, _ := door.TypeOf(h.Value)
 	return door.Text(s, flags)
 }
 
-// textOf returns the string that a key has, nil if it has nothing.
+// textOf returns the string in h, or nil if the key does not exist.
 func textOf(h replication.Held) ([]byte, error) {
 	if h.Version == 0 {
 		return nil, nil
@@ -35,7 +35,7 @@ func textOf(h replication.Held) ([]byte, error) {
 	return s, nil
 }
 
-// parseInt takes whole numbers in the one form that Redis has for each.
+// parseInt parses an integer. Like Redis, it accepts only the canonical decimal form.
 func parseInt(b []byte) (int64, error) {
 	if len(b) == 0 || len(b) > 20 || b[0] == '+' || b[0] == '0' && len(b) > 1 ||
 		b[0] == '-' && (len(b) == 1 || b[1] == '0') {
@@ -54,7 +54,7 @@ func parseFloat(b []byte) (*big.Float, error) {
 	if len(b) == 0 || len(b) > 256 || bytes.ContainsAny(b, "_xXpPbBoO") {
 		return nil, errNoFloat
 	}
-	// What a float64 cannot have is refused, and would take long to write out.
+	// Reject numbers outside the range of a float64, which would also be slow to format.
 	if _, err := strconv.ParseFloat(string(b), 64); err != nil {
 		return nil, errNoFloat
 	}
@@ -65,12 +65,12 @@ func parseFloat(b []byte) (*big.Float, error) {
 	return f, nil
 }
 
-// field is one of a hash, which is stored as its fields in the order in which they were made:
+// field is one field of a hash. A hash is stored as its fields in insertion order:
 //
 //	( length uvarint | name | length uvarint | value )*
 type field struct{ name, value []byte }
 
-// hashOf returns the fields that a key has, none if it has nothing.
+// hashOf decodes the fields in h. It returns none if the key does not exist.
 func hashOf(h replication.Held) ([]field, error) {
 	if h.Version == 0 {
 		return nil, nil

@@ -13,7 +13,7 @@ import (
 	"kvd/replication/client"
 )
 
-// statusError is a request that makes no sense here, or none with these parameters.
+// statusError rejects a request with a specific HTTP status.
 type statusError struct {
 	status int
 	text   string
@@ -25,12 +25,12 @@ func refuse(status int, format string, args ...any) error {
 	return &statusError{status, fmt.Sprintf(format, args...)}
 }
 
-// badRequest refuses what a client should have written in another way.
+// badRequest returns an error with status 400.
 func badRequest(format string, args ...any) error {
 	return refuse(http.StatusBadRequest, format, args...)
 }
 
-// statuses are the errors of the store, the first that matches.
+// statuses maps errors of the store to HTTP statuses. The first match applies.
 var statuses = []struct {
 	err    error
 	status int
@@ -75,7 +75,7 @@ func statusOf(err error) int {
 	return http.StatusInternalServerError
 }
 
-// failure is the body of an answer that is an error.
+// failure is the body of an error response.
 type failure struct {
 	Error string `json:"error"`
 }
@@ -96,7 +96,7 @@ func fail(w http.ResponseWriter, err error) {
 	respondJSON(w, status, failureOf(err))
 }
 
-// respondJSON writes v as one line.
+// respondJSON writes v as one line of JSON.
 func respondJSON(w http.ResponseWriter, status int, v any) {
 	var body bytes.Buffer
 	e := json.NewEncoder(&body)

@@ -7,14 +7,14 @@ import (
 	"strings"
 )
 
-// admit refuses who may not ask.
+// admit checks the host, the origin and the token of a request.
 func (d *Door) admit(r *http.Request) error {
 	if d.IsOpen() && !IsLocal(r.Host) {
 		return refuse(http.StatusForbidden, "host %q is not allowed without authentication: "+
 			"use localhost or 127.0.0.1, or start the node with --http-token", r.Host)
 	}
 	if r.URL.Path == "/" {
-		return nil // it says nothing of the data
+		return nil // the usage page reveals no data
 	}
 	if IsForeign(r) {
 		return refuse(http.StatusForbidden, "cross-origin requests are not allowed")
@@ -26,12 +26,12 @@ func (d *Door) admit(r *http.Request) error {
 	return nil
 }
 
-// IsOpen reports whether nobody who reaches the door has to show anything.
+// IsOpen reports whether the server accepts requests without authentication.
 func (d *Door) IsOpen() bool { return d.o.Token == "" && d.o.TLS == nil }
 
-// IsLocal reports whether a request was meant for this machine. A web page can have the name of its
-// own server stand for 127.0.0.1, and is then of the same origin as this door (DNS rebinding); but
-// its requests still name that server.
+// IsLocal reports whether a Host header names this machine. It defends against DNS rebinding: a web
+// page can make its own host name resolve to 127.0.0.1 and so share this server's origin, but its
+// requests still carry that host name.
 func IsLocal(host string) bool {
 	if name, _, err := net.SplitHostPort(host); err == nil {
 		host = name
@@ -41,8 +41,9 @@ func IsLocal(host string) bool {
 	return host == "" || strings.EqualFold(host, "localhost") || ip != nil && ip.IsLoopback()
 }
 
-// IsForeign reports whether a web page of another origin may have made a request. Browsers say so
-// in Sec-Fetch-Site; those that do not send that have Origin with all that could change something.
+// IsForeign reports whether a web page of another origin may have made a request. Browsers indicate
+// that in Sec-Fetch-Site. Those without that header send Origin with every request that can modify
+// data.
 func IsForeign(r *http.Request) bool {
 	for _, site := range r.Header["Sec-Fetch-Site"] {
 		if site != "same-origin" && site != "none" {

@@ -16,7 +16,8 @@ const (
 	pathOfKey = "/v1/kv/"
 )
 
-// route has a request done. http.ServeMux would take a//b and a/../b for other keys.
+// route dispatches a request. It avoids http.ServeMux, which would rewrite keys such as a//b and
+// a/../b.
 func (d *Door) route(w http.ResponseWriter, r *http.Request) error {
 	key, isKey := strings.CutPrefix(r.URL.Path, pathOfKey)
 	switch {
@@ -53,7 +54,7 @@ func wrongMethod(w http.ResponseWriter, allowed string) error {
 	return refuse(http.StatusMethodNotAllowed, "method not allowed: use one of %s", allowed)
 }
 
-// get answers with the value, or with all of them if writes did not see each other.
+// get responds with the value of a key, or with all its siblings.
 func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	q, err := parameters(r, "r")
 	if err != nil {
@@ -145,7 +146,8 @@ func written(w http.ResponseWriter) func(client.Written, error) error {
 	}
 }
 
-// typeOf has text shown as text. Nothing is ever a page or a script.
+// typeOf returns the content type of a value. It is never one that a browser renders as a page or
+// executes.
 func typeOf(value []byte) string {
 	if utf8.Valid(value) {
 		return "text/plain; charset=utf-8"

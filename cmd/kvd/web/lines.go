@@ -23,7 +23,7 @@ import (
 
 const linesType = "application/x-ndjson"
 
-// list writes the pairs whose keys have a prefix, one a line, as it comes by them.
+// list streams the pairs whose keys have a prefix, one per line.
 func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	q, err := parameters(r, "prefix", "limit", "r")
 	if err != nil {
@@ -57,12 +57,13 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if err != nil {
-		// The client has been told that all is well: it must not take a part for the whole.
+		// Status 200 has been sent. Abort the response, so that the client cannot mistake the
+		// partial list for a complete one.
 		_ = encoder.Encode(failureOf(err))
 		_ = out.Flush()
 		panic(http.ErrAbortHandler)
 	}
-	_ = out.Flush() // who has gone needs no answer
+	_ = out.Flush() // a client that has disconnected needs no response
 	return nil
 }
 
@@ -82,7 +83,7 @@ func (d *Door) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) e
 		})
 }
 
-// listWriter gives each part of a list its own time.
+// listWriter renews the write deadline for each part of a list.
 type listWriter struct {
 	w       http.ResponseWriter
 	control *http.ResponseController
@@ -97,7 +98,7 @@ func (l *listWriter) Write(p []byte) (int, error) {
 	return l.w.Write(p)
 }
 
-// putLines writes the pairs of a body, or none if one of them makes no sense.
+// putLines writes the pairs in the request body. It writes nothing if any line is invalid.
 func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 	if !isJSON(r.Header.Get("Content-Type")) {
 		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
@@ -129,19 +130,19 @@ func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// isJSON reports whether a body says that it is JSON. A form of a web page cannot say that, nor can
-// a script without asking first, which is refused.
+// isJSON reports whether a content type is JSON or JSON Lines. An HTML form cannot send such a
+// type, and a cross-origin script needs a preflight request, which is rejected.
 func isJSON(contentType string) bool {
 	kind, _, err := mime.ParseMediaType(contentType)
 	return err == nil && slices.Contains([]string{linesType, "application/json",
 		"application/jsonl", "application/ndjson"}, kind)
 }
 
-// parseLines reads a pair a line. The last one of a key counts.
+// parseLines parses one pair per line. If a key is repeated, its last line wins.
 func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.Pair, error) {
 	var pairs []client.Pair
 	places := map[string]int{}
-	body = bytes.TrimPrefix(body, []byte("\ufeff")) // some editors begin a file so
+	body = bytes.TrimPrefix(body, []byte("\ufeff")) // some editors add a byte order mark
 	number := 0
 	for line := range bytes.Lines(body) {
 		number++

@@ -21,11 +21,11 @@ var asPage = template.Must(template.New("").Parse(`<!DOCTYPE html>
 <pre style="white-space: pre-wrap">{{.}}</pre>
 `))
 
-// servePage explains the door: a browser gets a page, others the text of it.
+// servePage serves the usage text, as HTML for browsers and as plain text otherwise.
 func (d *Door) servePage(w http.ResponseWriter, r *http.Request) error {
 	addr := d.listener.Addr()
 	if own, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
-		addr = own // it may listen on all addresses of the machine
+		addr = own // the listener's address may be a wildcard
 	}
 	text := strings.NewReplacer("CURL", d.curl(addr), "BASE", d.base(r.Host, addr)).Replace(page)
 	if strings.Contains(r.Header.Get("Accept"), "text/html") {
@@ -37,7 +37,7 @@ func (d *Door) servePage(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// curl is the command with what it takes to be let in.
+// curl returns a curl command with the options needed to authenticate.
 func (d *Door) curl(addr net.Addr) string {
 	command := "curl"
 	if d.o.TLS != nil {
@@ -55,8 +55,8 @@ func (d *Door) curl(addr net.Addr) string {
 
 var plainHost = regexp.MustCompile(`^[A-Za-z0-9.:\[\]-]+$`)
 
-// base is where the reader finds this door: under the name that he has used, or with certificates
-// under that which all nodes have there.
+// base returns the server's base URL. It uses the host that the client sent or, with TLS, the name
+// that all node certificates contain.
 func (d *Door) base(host string, addr net.Addr) string {
 	if d.o.TLS != nil {
 		_, port, _ := net.SplitHostPort(addr.String())

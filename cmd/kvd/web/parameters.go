@@ -13,7 +13,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// parameters returns what stands behind the ? of an address, and refuses all but the allowed names.
+// parameters parses the query string, and rejects unknown and repeated parameters.
 func parameters(r *http.Request, allowed ...string) (url.Values, error) {
 	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
@@ -42,7 +42,7 @@ func listOf(r *http.Request, name string) (elements []string) {
 	return elements
 }
 
-// levelOf reads how many replicas have to answer.
+// levelOf parses a consistency level. The default is QUORUM.
 func levelOf(q url.Values, name string) (level ring.Level, err error) {
 	if !q.Has(name) {
 		return ring.Quorum, nil
@@ -53,7 +53,7 @@ func levelOf(q url.Values, name string) (level ring.Level, err error) {
 	return level, nil
 }
 
-// writeOptions reads what a write wants besides its value.
+// writeOptions parses the parameters of a write.
 func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
 	q, err := parameters(r, "w", "ttl")
 	if err != nil {
@@ -67,7 +67,8 @@ func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
 	if o.Level, err = levelOf(q, "w"); err != nil {
 		return o, err
 	}
-	// People take these for locks, or would find a part of a value in the place of the whole.
+	// Ignoring these headers would silently drop a precondition, or replace a whole value with a
+	// part.
 	for _, name := range []string{"If-Unmodified-Since", "Content-Range"} {
 		if r.Header.Get(name) != "" {
 			return o, unsupported(name)
@@ -76,12 +77,12 @@ func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
 	return o, nil
 }
 
-// unsupported refuses to write what would be there in another way than was asked.
+// unsupported rejects a write that cannot be applied as requested.
 func unsupported(name string) error {
 	return refuse(http.StatusNotImplemented, "%s is not supported; nothing was written", name)
 }
 
-// readBody reads all of a body, and no more than it may have.
+// readBody reads the whole request body, which must not exceed limit bytes.
 func readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
 	for _, coding := range listOf(r, "Content-Encoding") {
 		if !strings.EqualFold(coding, "identity") { // readers would get the encoded bytes

@@ -13,10 +13,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// The ETag of a key in a linearizable bucket is its version, a number, and If-Match and
-// If-None-Match are conditions there. Elsewhere it is the context of what was read or written, in
-// base64, which never begins with a digit; If-Match has a write replace just that, and refuses
-// nothing.
+// In a linearizable bucket, the ETag of a key is its version number, and If-Match and If-None-Match
+// make a write conditional. In other buckets, the ETag is the causal context in base64, which never
+// begins with a digit. If-Match then selects the values that a write replaces, and never fails.
 
 // tagOf returns the ETag for what was read or written, "" if there is none.
 func tagOf(context []byte, version uint64) string {
@@ -38,12 +37,12 @@ func setETag(w http.ResponseWriter, tag string) {
 	}
 }
 
-// match is what a write wants to find.
+// match holds the parsed If-Match or If-None-Match header of a write.
 type match struct {
-	context     []byte           // to replace
+	context     []byte           // causal context of the values to replace
 	when        client.Condition // if isCondition
 	isCondition bool
-	versions    []uint64 // that If-Match lists, ascending; when is the first
+	versions    []uint64 // listed in If-Match, ascending; when holds the first
 }
 
 // apply makes a conditional write. The store checks one version at a time, so if it reports another
@@ -81,7 +80,7 @@ func matchOf(r *http.Request) (m match, err error) {
 			m.versions = append(m.versions, version)
 		}
 	}
-	if len(m.versions) > 0 { // tags that are no versions match no key that has one
+	if len(m.versions) > 0 { // other tags cannot match a versioned key
 		slices.Sort(m.versions)
 		m.versions = slices.Compact(m.versions)
 		m.when, m.isCondition = client.IfVersion(m.versions[0]), true
@@ -113,8 +112,8 @@ var proxySuffix = regexp.MustCompile(`^(\d+)-br$|-(?:gzip|deflate|zstd)$`)
 // originalTag returns the bare tag that kvd has sent.
 func originalTag(tag string) string { return proxySuffix.ReplaceAllString(bareTag(tag), "$1") }
 
-// bareTag returns an ETag without its quotes. A proxy may have put W/ before it, a shell may have
-// taken the quotes.
+// bareTag returns an ETag without its quotes. It tolerates a W/ prefix, which a proxy may add, and
+// missing quotes, which a shell may have removed.
 func bareTag(tag string) string {
 	tag = strings.TrimPrefix(strings.TrimSpace(tag), "W/")
 	if inner, ok := strings.CutPrefix(tag, `"`); ok {

@@ -25,52 +25,51 @@ import (
 	"kvd/replication/client"
 )
 
-// Options are what a Door serves, and to whom.
+// Options configure the HTTP front end.
 type Options struct {
 	Store  door.Store
 	Lines  Lines
-	Token  string      // whoever asks has to show it; "": nobody has to
-	TLS    *tls.Config // nil: plain HTTP. It says who gets in by certificate
+	Token  string      // bearer token required from clients, unless empty
+	TLS    *tls.Config // nil for plain HTTP; may require client certificates
 	Logger *slog.Logger
 }
 
-// Lines is the form of pairs as lines of JSON.
+// Lines converts between pairs and JSON Lines.
 type Lines struct {
-	// Pair is what a line says of a key and its values, for package json to encode.
+	// Pair returns the object that encoding/json encodes as the line of a key.
 	Pair func(key []byte, v client.Values) any
 	// Parse reads a line with one value.
 	Parse func(line []byte) (client.Pair, error)
 }
 
-// What a client may take. One that is slow or stuck holds a connection and a place among the
-// requests no longer than this.
+// Limits that keep slow or stuck clients from holding connections and request slots.
 const (
 	headerTimeout   = 5 * time.Second
-	bodyTimeout     = time.Minute      // for a whole request to arrive
-	responseTimeout = 3 * time.Minute  // for that, for what it asks, and for its answer to be taken
-	listTimeout     = 30 * time.Second // for the next part of a list to be taken
+	bodyTimeout     = time.Minute      // to receive a whole request
+	responseTimeout = 3 * time.Minute  // to receive, execute and respond to a request
+	listTimeout     = 30 * time.Second // to send each part of a list
 	idleTimeout     = time.Minute
-	slotTimeout     = 5 * time.Second  // until a request that finds no place is refused
-	storeTimeout    = 10 * time.Second // for what a request asks, as commands have by default
-	bulkTimeout     = time.Minute      // the same, of one that writes many pairs
+	slotTimeout     = 5 * time.Second  // to wait for a free request slot
+	storeTimeout    = 10 * time.Second // for a store request; the default of the CLI
+	bulkTimeout     = time.Minute      // for a store request that writes many pairs
 	maxConnections  = 512
-	maxRequests     = 128 // requests under way
+	maxRequests     = 128 // requests in flight
 
-	// headerBytes is room for the longest key with each byte as %XX.
+	// headerBytes fits the longest key with every byte percent-encoded.
 	headerBytes = 256 << 10
 )
 
-// Door is a server of HTTP. Listen, Start, Shutdown and Close are called in this order.
+// Door is the HTTP server. Listen, Start, Shutdown and Close must be called in this order.
 type Door struct {
 	o        Options
 	server   *http.Server
 	listener net.Listener
-	slots    chan struct{} // has one for each request under way
+	slots    chan struct{} // semaphore with one token per request in flight
 	ctx      context.Context
 	cancel   context.CancelFunc
 }
 
-// New makes a door that listens nowhere yet.
+// New returns a server that is not listening yet.
 func New(o Options) *Door {
 	d := &Door{o: o, slots: make(chan struct{}, maxRequests)}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
@@ -87,7 +86,7 @@ func New(o Options) *Door {
 	return d
 }
 
-// Listen takes the port. Who connects waits until Start.
+// Listen binds the port. Clients that connect wait until Start.
 func (d *Door) Listen(addr string) error {
 	l, err := net.Listen("tcp", addr)
 	if err != nil {
@@ -100,7 +99,7 @@ func (d *Door) Listen(addr string) error {
 	return nil
 }
 
-// Start serves from now on.
+// Start begins serving in the background.
 func (d *Door) Start() {
 	go func() {
 		if err := d.server.Serve(d.listener); err != http.ErrServerClosed {
@@ -109,7 +108,7 @@ func (d *Door) Start() {
 	}()
 }
 
-// URL is where the door is.
+// URL returns the base URL of the server.
 func (d *Door) URL() string {
 	if d.o.TLS != nil {
 		return "https://" + d.listener.Addr().String()
@@ -117,10 +116,10 @@ func (d *Door) URL() string {
 	return "http://" + d.listener.Addr().String()
 }
 
-// Shutdown takes no new requests, and waits for those under way until ctx ends.
+// Shutdown stops accepting requests, and waits for running ones until ctx is done.
 func (d *Door) Shutdown(ctx context.Context) error { return d.server.Shutdown(ctx) }
 
-// Close cuts off what is under way. When it returns, nothing asks the store any more.
+// Close aborts running requests, waits for them to end, and closes the store.
 func (d *Door) Close() error {
 	err := d.server.Close()
 	d.cancel()
@@ -133,10 +132,10 @@ func (d *Door) Close() error {
 	return errors.Join(err, d.o.Store.Close())
 }
 
-// ServeHTTP answers one request.
+// ServeHTTP serves one request.
 func (d *Door) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
-	// What users store is never a document or a script of this origin.
+	// Browsers must never treat stored values as documents or scripts of this origin.
 	h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; sandbox")
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")

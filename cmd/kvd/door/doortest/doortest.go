@@ -18,7 +18,8 @@ import (
 	"kvd/replication"
 )
 
-// Node makes a node by itself, in memory. It ends after whatever the test cleans up later.
+// Node returns an in-memory standalone node. It is closed after any cleanup that the test registers
+// later.
 func Node(t testing.TB) *replication.Node {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
@@ -33,19 +34,19 @@ func Node(t testing.TB) *replication.Node {
 	return replication.NewNode(db, replication.NodeOptions{})
 }
 
-// Terminal speaks to a door as somebody who types.
+// Terminal is a raw text connection to a front end.
 type Terminal struct {
 	T testing.TB
 	net.Conn
 	In *bufio.Reader
 }
 
-// Talk types into a connection.
+// Talk returns a Terminal for an existing connection.
 func Talk(t testing.TB, conn net.Conn) *Terminal {
 	return &Terminal{t, conn, bufio.NewReader(conn)}
 }
 
-// Dial connects to a door, for a minute at most.
+// Dial connects to a front end. The connection has a deadline of one minute.
 func Dial(t testing.TB, addr string) *Terminal {
 	t.Helper()
 	conn, err := net.Dial("tcp", addr)
@@ -57,7 +58,7 @@ func Dial(t testing.TB, addr string) *Terminal {
 	return Talk(t, conn)
 }
 
-// Send types text.
+// Send writes text to the connection.
 func (c *Terminal) Send(text string) {
 	if _, err := io.WriteString(c, text); err != nil {
 		c.T.Error(err)

@@ -6,40 +6,41 @@ import (
 	"io"
 )
 
-// Buffer has what has arrived. Its memory grows with that, never with what a client says is to
-// come.
+// Buffer is the input buffer of a connection. It grows with the bytes received, never with a length
+// that the client announces.
 type Buffer struct {
-	// Room is asked before the buffer grows beyond LargeBytes, and told when it is small again. It
-	// may be nil.
+	// Room reserves memory before the buffer grows beyond LargeBytes, and releases it (with a
+	// negative change) when the buffer shrinks. It may be nil.
 	Room func(change int) bool
 
 	Buf  []byte
-	From int // where the command begins that is looked for
-	At   int // up to where that was looked at
+	From int // start of the command that is being parsed
+	At   int // how far parsing has advanced
 
 	r io.Reader
 }
 
 const (
-	// SmallBytes is the size of a buffer of which little is asked.
+	// SmallBytes is the initial size of a buffer.
 	SmallBytes = 2 << 10
-	// LargeBytes is up to where nobody counts.
+	// LargeBytes is the size above which a buffer counts against the shared memory limit.
 	LargeBytes = 64 << 10
 )
 
-// ErrNoRoom says that Room has refused.
+// ErrNoRoom means that Buffer.Room has refused to let the buffer grow.
 var ErrNoRoom = errors.New("not enough memory to buffer the command")
 
-// NewBuffer makes one that is filled from r.
+// NewBuffer returns a Buffer that reads from r.
 func NewBuffer(r io.Reader) Buffer { return Buffer{r: r, Buf: make([]byte, 0, SmallBytes)} }
 
 // Pending reports whether a part of a command has arrived.
 func (b *Buffer) Pending() bool { return b.From < len(b.Buf) }
 
-// IsFull reports whether more may have arrived than there was room for. A large buffer never is.
+// IsFull reports whether the last read filled the buffer, so that more input may be waiting. It is
+// always false for a buffer of LargeBytes or more.
 func (b *Buffer) IsFull() bool { return len(b.Buf) == cap(b.Buf) && cap(b.Buf) < LargeBytes }
 
-// Fill waits for more bytes. Slices of Buf are not valid any more.
+// Fill reads more bytes, waiting if necessary. It invalidates all slices of Buf.
 func (b *Buffer) Fill() error {
 	if err := b.reserve(); err != nil {
 		return err
@@ -75,7 +76,7 @@ func (b *Buffer) reserve() error {
 	return nil
 }
 
-// Release gives back all memory. Nothing can be read after it.
+// Release frees the buffer and its reservation. The Buffer must not be used afterwards.
 func (b *Buffer) Release() {
 	if b.Room != nil && cap(b.Buf) > LargeBytes {
 		b.Room(LargeBytes - cap(b.Buf))
@@ -83,8 +84,8 @@ func (b *Buffer) Release() {
 	b.Buf = nil
 }
 
-// IsHTTP reports whether a line is the first one of a request of HTTP, or one of its headers that
-// all have: a browser, most likely, that a web page has sent here.
+// IsHTTP reports whether line is an HTTP request line or a Host header. Such input most likely
+// comes from a browser that a web page has directed to this port.
 func IsHTTP(line []byte) bool {
 	const host, versionAt = "host:", len(" HTTP/1.1")
 	isFirst := len(line) > versionAt &&

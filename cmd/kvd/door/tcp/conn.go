@@ -12,34 +12,35 @@ import (
 // Conn is one connection. It is used by one goroutine at a time.
 type Conn struct {
 	net.Conn
-	ID int64 // no other has it
+	ID int64 // unique within the server
 
 	server        *Server
 	session       Session
-	outbox        *outbox   // has the connection beneath TLS
+	outbox        *outbox   // wraps the connection beneath TLS
 	writer        io.Writer // the outbox, or TLS on top of it
-	loop          *loop     // that waits for it while it is idle; nil: a goroutine does
-	isNonBlocking bool      // Read and Write do not wait, but return ErrIdle
-	held          int64     // of the memory for answers
-	hasDeadline   bool      // the client has begun what must not take long
-	hasNewCommand bool      // a whole command has arrived since
+	loop          *loop     // watches the idle connection; nil if it has its own goroutine
+	isNonBlocking bool      // Read and Write return ErrIdle instead of blocking
+	held          int64     // bytes reserved from Server.replyMemory
+	hasDeadline   bool      // the CommandTime read deadline is set
+	hasNewCommand bool      // a command has been completed since the deadline was set
 }
 
 const (
-	// CommandTime is for a command to arrive that has begun, and for a password.
+	// CommandTime limits the time to send the rest of a command, and the time to authenticate.
 	CommandTime = time.Minute
 	// AnswerTime is how long queued replies wait for a client that makes no progress.
 	AnswerTime = time.Minute
-	// KeptBytes of answers keep their memory when they are sent.
+	// KeptBytes is the largest reply buffer that is reused after sending.
 	KeptBytes = 64 << 10
 )
 
-// Arrived notes that a whole command has.
+// Arrived records that a complete command has been received.
 func (c *Conn) Arrived() { c.hasNewCommand = true }
 
-// Await sets how long the next bytes may take: those of a command that isPartial there, and all of a
-// client that is not in yet, have a time; others may come when they like. It returns io.EOF when
-// the server takes no more commands, and ErrIdle when Serve is to return.
+// Await sets the deadline for the next read. A partial command and an unauthenticated client are
+// limited by CommandTime; an authenticated client may be idle indefinitely between commands. Await
+// returns io.EOF if the server is shutting down, and ErrIdle if Serve should return the connection
+// to its event loop.
 func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	switch {
 	case isPartial && c.hasNewCommand && isAuthenticated,
@@ -69,8 +70,8 @@ func (c *Conn) IsLate(err error) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded) && !c.server.isClosing.Load()
 }
 
-// TakeMemory takes some of what all connections share for commands, or gives it back. It is the
-// Room of a Buffer.
+// TakeMemory reserves memory from the limit for commands that all connections share, or releases it
+// if change is negative. It is meant to be used as Buffer.Room.
 func (c *Conn) TakeMemory(change int) bool {
 	if change < 0 {
 		c.server.commandMemory.Release(int64(-change))
@@ -79,11 +80,11 @@ func (c *Conn) TakeMemory(change int) bool {
 	return c.server.commandMemory.TryAcquire(int64(change))
 }
 
-// TakeAnswer counts the memory of a large answer, until it is sent, to what all connections share.
-// It reports whether there was enough.
+// TakeAnswer reserves memory for a large reply buffer from the limit that all connections share.
+// Send releases it. TakeAnswer reports whether enough memory was available.
 func (c *Conn) TakeAnswer(out []byte) bool { return c.TakeFor(cap(out)) }
 
-// TakeFor is TakeAnswer of one that will have so many bytes.
+// TakeFor is like TakeAnswer for a buffer that will have size bytes.
 func (c *Conn) TakeFor(size int) bool {
 	extra := int64(max(size-KeptBytes, 0)) - c.held
 	if extra <= 0 {
@@ -96,7 +97,8 @@ func (c *Conn) TakeFor(size int) bool {
 	return true
 }
 
-// Send sends answers, and returns the memory for more: with what is left if the error is ErrIdle.
+// Send writes replies and returns a buffer for the next ones. If the error is ErrIdle, that buffer
+// holds the bytes that have not been sent.
 func (c *Conn) Send(out []byte) ([]byte, error) {
 	if len(out) == 0 {
 		return out, nil
@@ -117,7 +119,7 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	return out, err
 }
 
-// endReading has whoever waits for a command end.
+// endReading interrupts a read that is waiting for a command.
 func (c *Conn) endReading() {
 	if c.loop != nil {
 		c.loop.endReading(c)

@@ -4,7 +4,7 @@ package tcp
 
 import "syscall"
 
-// maxOpenFiles is how many this process may have open, connections among them.
+// maxOpenFiles returns the process's limit of open files, capped at twice maxConnections.
 func maxOpenFiles() int {
 	var limit syscall.Rlimit
 	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) != nil {

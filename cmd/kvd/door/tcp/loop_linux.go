@@ -14,18 +14,18 @@ import (
 	"kvd/lsm/procs"
 )
 
-// loop waits for many connections at once. It has them do what takes no waiting, one after the
-// other, and then sends all answers. So a busy node reads once for each command, switches to no
-// other goroutine, and wakes clients that run on the same machine less often.
+// loop is an epoll event loop. It runs the non-blocking commands of all ready connections in
+// sequence, and then sends all replies. A busy node therefore needs one read per command, avoids
+// goroutine switches, and wakes clients on the same machine less often.
 //
-// A connection is with the loop as long as it is idle. Who takes it is the only one who uses it,
-// until giveBack:
+// The loop owns a connection while it is idle. It can hand the connection to one of two owners,
+// which has exclusive use of it until giveBack:
 //
-//   - a goroutine for all that join: what they have sent is one batch, with one sync;
-//   - a goroutine of its own: for commands that have not arrived whole, or that take time.
+//   - the runJoined goroutine, which executes the commands of many connections with one sync;
+//   - a dedicated goroutine, for commands that are incomplete or slow.
 type loop struct {
 	server *Server
-	poll   *os.File // epoll, for which Go's own poller waits
+	poll   *os.File // the epoll descriptor, on which the Go poller waits
 	raw    syscall.RawConn
 	fd     int
 	waker  int // eventfd, for wake
@@ -34,14 +34,14 @@ type loop struct {
 	mu        sync.Mutex
 	sockets   map[int]*socket
 	joining   []*Conn
-	isJoining bool // a goroutine does those
-	isClosing bool // the loop ends with its last socket
+	isJoining bool // a runJoined goroutine is running
+	isClosing bool // the loop exits when its last socket closes
 }
 
 const maxEvents = 256
 
-// startLoops starts a loop for every two processors: the others are for syncs, for commands that
-// take time, and for the system's side of the network.
+// startLoops starts one loop for every two processors. That leaves CPU time for syncs, slow
+// commands and the kernel's network stack.
 func (s *Server) startLoops() {
 	for range max(procs.All()/2, 1) {
 		l, err := newLoop(s)
@@ -60,7 +60,7 @@ func newLoop(s *Server) (*loop, error) {
 	if err != nil {
 		return nil, os.NewSyscallError("epoll_create1", err)
 	}
-	_ = unix.SetNonblock(fd, true) // so that Go's poller takes it
+	_ = unix.SetNonblock(fd, true) // required for registration with the Go poller
 	l := &loop{server: s, fd: fd, sockets: make(map[int]*socket),
 		poll: os.NewFile(uintptr(fd), "epoll")}
 	if l.waker, err = unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK); err != nil {
@@ -99,7 +99,7 @@ func (l *loop) run() {
 		return n > 0
 	}
 	defer func() { _ = unix.Close(l.waker) }()
-	for l.raw.Read(look) == nil { // else it is closed
+	for l.raw.Read(look) == nil { // fails once the loop is closed
 		ready, answered, joining = l.take(ready[:0], n), answered[:0], joining[:0]
 		for _, c := range ready {
 			switch l.try(c) {
@@ -113,22 +113,23 @@ func (l *loop) run() {
 		}
 		l.join(joining)
 		l.send(answered)
-		clear(ready) // they may end while the loop waits
+		clear(ready) // do not retain connections that close while the loop waits
 		clear(answered)
 		clear(joining)
-		runtime.Gosched() // there may always be something to do
+		runtime.Gosched() // a busy loop might otherwise never yield
 	}
 }
 
-// maxBusyTime is about how long a loop is busy before it waits like every goroutine does. Only then
-// does Go's scheduler look whether others have something to read, if no processor is idle. Beside
-// work that computes that can take 10 ms: the loop is then busy for as long as it has waited.
+// maxBusyTime is roughly how long a loop runs before it parks in the Go poller. If no processor is
+// idle, the scheduler checks the sockets of other goroutines only then. Parking can take 10 ms
+// beside CPU-bound work, so the loop then runs for as long as it was parked.
 const maxBusyTime = time.Millisecond
 
-// wake has the poller find that something is there.
+// wake makes the epoll descriptor readable, so that the Go poller resumes the loop.
 func (l *loop) wake() { _, _ = unix.Write(l.waker, []byte{1, 0, 0, 0, 0, 0, 0, 0}) }
 
-// try leaves a fault to Serve, which ends one connection.
+// try calls Shared.Try. After a panic it leaves the command to Serve, where a second panic closes
+// only that connection.
 func (l *loop) try(c *Conn) (next Next) {
 	defer func() {
 		if recover() != nil {
@@ -138,7 +139,8 @@ func (l *loop) try(c *Conn) (next Next) {
 	return c.session.(Shared).Try()
 }
 
-// pollEvents returns how many sockets are ready. It does not wait, so Go's scheduler needs not know.
+// pollEvents returns the number of ready sockets. It never blocks, so it uses a raw system call
+// that bypasses the Go scheduler.
 func (l *loop) pollEvents() int {
 	n, _, errno := syscall.RawSyscall6(syscall.SYS_EPOLL_PWAIT, uintptr(l.fd),
 		uintptr(unsafe.Pointer(&l.events[0])), maxEvents, 0, 0, 0)
@@ -148,8 +150,9 @@ func (l *loop) pollEvents() int {
 	return int(n)
 }
 
-// take returns the connections that have something to read, of n events. A socket that somebody
-// else has is not watched any more, until he waits for it or gives it back.
+// take claims the connections of the first n events and appends them to ready. If another goroutine
+// owns a socket, take wakes any waiter and stops watching the socket until its owner calls await or
+// giveBack.
 func (l *loop) take(ready []*Conn, n int) []*Conn {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -161,7 +164,7 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 		}
 		s := l.sockets[fd]
 		switch {
-		case s == nil: // it was closed since
+		case s == nil: // closed since the event
 		case s.isTaken:
 			_ = l.watch(s, 0)
 			if s.ready != nil {
@@ -176,7 +179,7 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 	return ready
 }
 
-// watch has the loop wait for an event of a socket; 0: for none. It is called under mu.
+// watch sets the events that the loop waits for on a socket; 0 means none. mu must be held.
 func (l *loop) watch(s *socket, event uint32) error {
 	op := unix.EPOLL_CTL_MOD
 	switch {
@@ -194,7 +197,7 @@ func (l *loop) watch(s *socket, event uint32) error {
 	return err
 }
 
-// giveBack has the loop wait for the next command of a connection.
+// giveBack returns a connection to the loop, which waits for its next command.
 func (l *loop) giveBack(c *Conn) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -205,8 +208,9 @@ func (l *loop) giveBack(c *Conn) error {
 	return err
 }
 
-// send sends the answers of connections. Who does not take them all gets a goroutine, and so does
-// everybody in the end: it tells them.
+// send flushes the replies of the connections and returns them to the loop. A connection gets its
+// own goroutine instead if it cannot be flushed completely, or if the server is shutting down and
+// the session has to end.
 func (l *loop) send(answered []*Conn) {
 	for _, c := range answered {
 		if !l.flush(c) || l.server.isClosing.Load() || l.giveBack(c) != nil {
@@ -220,7 +224,7 @@ func (l *loop) flush(c *Conn) (isAll bool) {
 	return c.session.(Shared).Flush()
 }
 
-// join adds connections to those that are done together next.
+// join queues connections for the next shared batch, and starts runJoined if needed.
 func (l *loop) join(all []*Conn) {
 	if len(all) == 0 {
 		return
@@ -234,7 +238,7 @@ func (l *loop) join(all []*Conn) {
 	}
 }
 
-// runJoined does what connections join for, until there are none.
+// runJoined executes shared batches until no connection is queued.
 func (l *loop) runJoined() {
 	for {
 		l.mu.Lock()
@@ -253,8 +257,8 @@ func (l *loop) runJoined() {
 	}
 }
 
-// executeJoined does what the first connections join for, and returns how many. After a fault nobody knows
-// what was done, so it ends them.
+// executeJoined executes the commands of a prefix of all, and returns its length. After a panic
+// their outcome is unknown, so it closes all the connections.
 func (l *loop) executeJoined(all []*Conn) (done int) {
 	defer func() {
 		if why := recover(); why != nil {
@@ -274,7 +278,7 @@ func (l *loop) executeJoined(all []*Conn) (done int) {
 
 func (l *loop) endReading(c *Conn) { _ = c.Conn.(*socket).shutdown(unix.SHUT_RD) }
 
-// forget closes a connection that is over.
+// forget removes a finished connection and closes its descriptor.
 func (l *loop) forget(c *Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -284,7 +288,7 @@ func (l *loop) forget(c *Conn) {
 	l.endIfEmpty()
 }
 
-// end has the loop end with its last connection.
+// end makes the loop exit when its last connection closes.
 func (l *loop) end() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -2,7 +2,7 @@
 
 package tcp
 
-// loop is for systems with epoll. Elsewhere there is none.
+// loop is a stub on systems without epoll, where each connection has its own goroutine.
 type loop struct{}
 
 func (s *Server) startLoops()        {}

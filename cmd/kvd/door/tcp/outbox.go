@@ -36,7 +36,7 @@ type outbox struct {
 	armed     time.Time
 
 	mu      sync.Mutex
-	changed sync.Cond // chunks has decreased
+	changed sync.Cond // signaled when chunks decreases
 	queue   [][]byte
 	chunks  int   // those in queue and the one being sent; the goroutine runs while there are any
 	err     error // why sending has failed

@@ -2,25 +2,26 @@ package tcp
 
 import "errors"
 
-// Session is what a door makes of a connection.
+// Session is the protocol state of one connection. Each front end implements it.
 type Session interface {
-	// Serve does commands until the connection is over, or until Await says ErrIdle: then it
-	// returns true, and is called again when more has arrived.
+	// Serve executes commands until the connection ends or Conn.Await returns ErrIdle. In the
+	// latter case it returns true, and is called again when more input has arrived.
 	Serve() (isIdle bool)
-	// End gives back what the session holds.
+	// End releases the resources of the session.
 	End()
 }
 
-// Shared is a Session that takes no goroutine for what is done at once.
+// Shared is a Session that can run non-blocking commands on an event loop, without a goroutine of
+// its own.
 type Shared interface {
 	Session
-	// Try does what has arrived, if nobody has to wait for that.
+	// Try executes the commands that have arrived, if it can do so without blocking.
 	Try() Next
-	// Flush sends answers as far as the client takes them, and reports whether that is all.
+	// Flush sends replies without blocking, and reports whether the session has no work left.
 	Flush() bool
 }
 
-// Next is what follows Try.
+// Next tells the event loop what to call after Shared.Try.
 type Next int
 
 const (
@@ -29,6 +30,6 @@ const (
 	Apart                // Serve, in a goroutine of its own
 )
 
-// ErrIdle says that a client is silent between two commands, and that its connection needs no
-// goroutine.
+// ErrIdle means that the connection cannot make progress without blocking, typically because the
+// client is idle between commands and needs no goroutine.
 var ErrIdle = errors.New("the connection is idle")

@@ -12,22 +12,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// socket is the net.Conn of a connection that a loop waits for, instead of Go's poller.
+// socket is a net.Conn that is watched by a loop instead of the Go poller.
 type socket struct {
 	fd            int
 	loop          *loop
 	conn          *Conn
 	local, remote net.Addr
-	readDeadline  atomic.Int64 // when Read gives up, in ns since began; 0: never
+	readDeadline  atomic.Int64 // in nanoseconds since deadlineEpoch; 0 means none
 	writeDeadline atomic.Int64
 
-	// Under loop.mu:
-	isTaken bool          // somebody uses it, so the loop does not
-	event   uint32        // that the loop waits for
+	// Guarded by loop.mu.
+	isTaken bool          // the socket is in use, so the loop must not claim it
+	event   uint32        // the events that the loop waits for
 	ready   chan struct{} // closed at the next event; a reader and a writer may both wait
 }
 
-// share gives a connection to a loop, if there is one for it.
+// share moves a TCP connection to an event loop, if the server has any.
 func (s *Server) share(c *Conn) {
 	conn, isTCP := c.Conn.(*net.TCPConn)
 	if !isTCP || len(s.loops) == 0 {
@@ -46,7 +46,7 @@ func (s *Server) share(c *Conn) {
 	l := s.loops[int(c.ID)%len(s.loops)]
 	k := &socket{fd: fd, loop: l, conn: c, local: conn.LocalAddr(), remote: conn.RemoteAddr(),
 		isTaken: true}
-	_ = conn.Close() // Go's poller does not wake for it any more
+	_ = conn.Close() // removes the connection from the Go poller
 	c.Conn, c.loop = k, l
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -97,8 +97,8 @@ func (s *socket) Write(p []byte) (done int, err error) {
 	}
 }
 
-// try makes a system call of which Go's scheduler is not told, since it does not wait: telling it
-// wakes its monitor, which then looks around all the time.
+// try makes a raw read or write system call, which is safe because it never blocks. An ordinary
+// system call would wake the runtime's monitor thread, which then polls continuously.
 func (s *socket) try(call uintptr, p []byte) (int, error) {
 	for {
 		n, _, errno := syscall.RawSyscall(call, uintptr(s.fd),
@@ -113,7 +113,7 @@ func (s *socket) try(call uintptr, p []byte) (int, error) {
 	}
 }
 
-// isLate reports whether a deadline is over. The loop asks for none.
+// isLate reports whether a deadline has passed. Deadlines do not apply in non-blocking mode.
 func (s *socket) isLate(by *atomic.Int64) bool {
 	at := time.Duration(by.Load())
 	return !s.conn.isNonBlocking && at != 0 && time.Since(deadlineEpoch) >= at
@@ -145,8 +145,8 @@ func (s *socket) await(event uint32, by int64) error {
 	return nil
 }
 
-// Close ends the connection for both sides, whoever uses it. It keeps its number, which another
-// file would get, until the loop forgets it.
+// Close shuts down both directions, and may be called from any goroutine. The descriptor stays open
+// until loop.forget, so that its number is not reused while the socket is still in use.
 func (s *socket) Close() error { return s.shutdown(unix.SHUT_RDWR) }
 
 func (s *socket) shutdown(how int) error {
@@ -175,7 +175,7 @@ func (s *socket) SetWriteDeadline(t time.Time) error {
 	return nil
 }
 
-// deadlineEpoch is when this process did. Times from there on do not jump with the clock.
+// deadlineEpoch is the origin of socket deadlines. Durations from it use the monotonic clock.
 var deadlineEpoch = time.Now()
 
 func setTime(at *atomic.Int64, t time.Time) {

@@ -26,36 +26,38 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// Options are those of a Server.
+// Options configure a Server.
 type Options struct {
-	Protocol string      // as people call it
-	TLS      *tls.Config // nil: none. It says who gets in by certificate
+	Protocol string      // the name used in logs and errors
+	TLS      *tls.Config // nil disables TLS; may require client certificates
 	Logger   *slog.Logger
-	// Open begins to serve a connection.
+	// Open creates the session of a new connection.
 	Open func(c *Conn) Session
-	// Together does what the first of several sessions join for, and returns how many. All are
-	// Shared then. If it is nil, each connection has a goroutine.
+	// Together executes the pending commands of a prefix of all as one batch, and returns the
+	// length of that prefix. If it is set, every session must implement Shared. If it is nil, each
+	// connection has its own goroutine.
 	Together func(all []Session) int
-	// TooMany is what a client is told when there are as many as can be.
+	// TooMany is sent to a client that is rejected because of the connection limit.
 	TooMany string
 }
 
 const (
 	maxConnections = 16 << 10
-	// commandBytes are for commands above 64 KiB of all connections, replyBytes for answers.
+	// commandBytes limits the memory that all connections together use for commands beyond 64 KiB
+	// each. replyBytes is the same limit for replies.
 	commandBytes = 256 << 20
 	replyBytes   = 512 << 20
-	// handshakeTimeout is for that of TLS.
+	// handshakeTimeout limits the TLS handshake.
 	handshakeTimeout = 10 * time.Second
 )
 
-// Connections is how many there can be. They leave half of the files to the store.
+// Connections is the connection limit. It leaves half of the file descriptors to the store.
 var Connections = min(maxConnections, maxOpenFiles()/2)
 
 // Server is a listener and its connections. Listen, Start, Shutdown and Close are called in this
 // order.
 type Server struct {
-	// Life ends at Close.
+	// Life is canceled by Close.
 	Life context.Context
 
 	o             Options
@@ -68,12 +70,12 @@ type Server struct {
 
 	mu      sync.Mutex
 	conns   map[*Conn]bool
-	last    int64 // ID of a connection
+	last    int64 // the last connection ID assigned
 	loops   []*loop
 	running sync.WaitGroup
 }
 
-// New makes a server that listens nowhere yet.
+// New returns a server that is not listening yet.
 func New(o Options) *Server {
 	s := &Server{o: o, commandMemory: semaphore.NewWeighted(commandBytes),
 		replyMemory: semaphore.NewWeighted(replyBytes), conns: make(map[*Conn]bool),
@@ -82,7 +84,7 @@ func New(o Options) *Server {
 	return s
 }
 
-// Listen takes the port. Who connects waits until Start.
+// Listen binds the port. Clients that connect wait until Start.
 func (s *Server) Listen(addr string) (err error) {
 	if s.listener, err = net.Listen("tcp", addr); err != nil {
 		return fmt.Errorf("start the %s front end: %w", s.o.Protocol, err)
@@ -90,7 +92,7 @@ func (s *Server) Listen(addr string) (err error) {
 	return nil
 }
 
-// Addr is where the server is.
+// Addr returns the listening address.
 func (s *Server) Addr() net.Addr { return s.listener.Addr() }
 
 // Count returns how many clients are connected.
@@ -100,7 +102,7 @@ func (s *Server) Count() int {
 	return len(s.conns)
 }
 
-// Start serves from now on.
+// Start begins accepting connections in the background.
 func (s *Server) Start() {
 	if s.o.Together != nil && s.o.TLS == nil {
 		s.startLoops()
@@ -111,7 +113,7 @@ func (s *Server) Start() {
 			switch {
 			case errors.Is(err, net.ErrClosed):
 				return
-			case err != nil: // too many files are open, say
+			case err != nil: // for example, too many open files
 				s.o.Logger.Warn("cannot accept a client connection", "protocol", s.o.Protocol,
 					"error", err)
 				time.Sleep(100 * time.Millisecond)
@@ -156,7 +158,7 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	s.start(c)
 }
 
-// start has a goroutine serve a connection until it is idle or over.
+// start serves a connection on a new goroutine until it is idle or closed.
 func (s *Server) start(c *Conn) {
 	c.isNonBlocking = false
 	s.running.Go(func() {
@@ -181,7 +183,7 @@ func (s *Server) serve(c *Conn) (isIdle bool) {
 		ctx, cancel := context.WithTimeout(s.Life, handshakeTimeout)
 		defer cancel()
 		if t.HandshakeContext(ctx) != nil {
-			return false // it says why to the other end
+			return false // the TLS alert tells the client why
 		}
 	}
 	return c.session.Serve()
@@ -192,13 +194,13 @@ func (s *Server) logFault(why any) {
 		"fault", why, "stack", string(debug.Stack()))
 }
 
-// Shutdown takes no new commands, and waits for those under way until ctx ends.
+// Shutdown stops accepting commands, and waits for running ones until ctx is done.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.isClosing.Store(true)
 	err := s.listener.Close()
 	s.mu.Lock()
 	for c := range s.conns {
-		c.endReading() // whoever waits for a command ends
+		c.endReading() // wakes a session that is waiting for a command
 	}
 	for _, l := range s.loops {
 		l.end()
@@ -217,12 +219,13 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	}
 }
 
-// Close cuts off what is under way. When it returns, nothing is served any more.
+// Close aborts running commands and closes all connections. It returns when all goroutines have
+// exited.
 func (s *Server) Close() {
 	s.isClosing.Store(true)
 	s.end()
 	if s.listener != nil {
-		_ = s.listener.Close() // Shutdown has done it, if it was called
+		_ = s.listener.Close() // already closed if Shutdown was called
 	}
 	s.mu.Lock()
 	for c := range s.conns {

@@ -18,19 +18,19 @@ import (
 
 // Limits bound one command.
 type Limits struct {
-	Args     int // with its name
-	ArgBytes int // of one
-	Bytes    int // of all as they arrive
+	Args     int // number of arguments, including the name
+	ArgBytes int // size of one argument
+	Bytes    int // size of the encoded command
 }
 
-// ErrMore says that the next command has not arrived whole.
+// ErrMore means that the next command is incomplete.
 var ErrMore = errors.New("incomplete command")
 
-// ErrHTTP says that the other end speaks HTTP: a browser, most likely, that a web page has sent
-// here.
+// ErrHTTP means that the client sent HTTP. It is most likely a browser that a web page has directed
+// to this port.
 var ErrHTTP = errors.New("the client sent an HTTP request")
 
-// ProtocolError says why what has arrived is no command. Nothing behind it can be read.
+// ProtocolError reports malformed input. Nothing after it can be parsed.
 type ProtocolError struct{ Reason string }
 
 func (e *ProtocolError) Error() string { return "Protocol error: " + e.Reason }
@@ -41,24 +41,24 @@ type LimitError struct{ Reason string }
 
 func (e *LimitError) Error() string { return e.Reason }
 
-// Reader reads commands. Next returns those that are there, Fill gets more.
+// Reader parses commands. Next returns the buffered commands, and Fill reads more input.
 type Reader struct {
 	tcp.Buffer
 	Limits Limits // may be changed between two commands
 	args   []span
-	left   int // arguments to come of a command that is an array
-	bulk   int // bytes of the next argument, -1 if they are not known yet
+	left   int // remaining arguments of the current array
+	bulk   int // length of the next argument, or -1 if not known yet
 	out    [][]byte
 
-	isRefused bool // the arguments to come are discarded
-	skip      int  // bytes to come of an argument that is discarded
+	isRefused bool // the remaining arguments are discarded
+	skip      int  // remaining bytes of a discarded argument
 }
 
 type span struct{ from, to int } // relative to where the command begins
 
 const (
-	lineBytes = 64 << 10 // of a command that is a line
-	keptArgs  = 1024     // that memory is kept for
+	lineBytes = 64 << 10 // maximum length of an inline command
+	keptArgs  = 1024     // larger argument slices are not reused
 
 	// Redis itself takes larger lengths for protocol errors.
 	maxArrayLength = math.MaxInt32
@@ -70,7 +70,7 @@ func NewReader(r io.Reader) *Reader {
 	return &Reader{Buffer: tcp.NewBuffer(r), bulk: -1}
 }
 
-// Fill waits for more bytes. What Next has returned is not valid any more.
+// Fill reads more bytes, waiting if necessary. It invalidates the results of Next.
 func (r *Reader) Fill() error {
 	clear(r.out)
 	if r.out = r.out[:0]; cap(r.out) > keptArgs {
@@ -82,8 +82,8 @@ func (r *Reader) Fill() error {
 // Pending reports whether a command has arrived in part.
 func (r *Reader) Pending() bool { return r.isRefused || r.Buffer.Pending() }
 
-// Next returns the next command: its name and its arguments, which are valid until Fill. It is
-// empty if the client has sent an empty line. If it is not there it returns ErrMore.
+// Next returns the name and arguments of the next command, which are valid until Fill. The result
+// is empty for an empty line. If the command is incomplete, Next returns ErrMore.
 func (r *Reader) Next() ([][]byte, error) {
 	if r.isRefused {
 		if err := r.discard(); err != nil {
@@ -209,10 +209,10 @@ func (r *Reader) number(what string, limit, maxValid int, short string) (int, er
 	return n, nil
 }
 
-// BeforeAuth bounds commands of clients that have not shown a password yet.
+// BeforeAuth are the limits for clients that have not authenticated.
 var BeforeAuth = Limits{Args: 10, ArgBytes: 16 << 10, Bytes: 64 << 10}
 
-// take returns the command that ends here.
+// take consumes and returns the command that ends at r.At.
 func (r *Reader) take() [][]byte {
 	first := len(r.out)
 	for _, a := range r.args {
@@ -223,7 +223,7 @@ func (r *Reader) take() [][]byte {
 	return r.out[first:len(r.out):len(r.out)]
 }
 
-// line reads a command that somebody has typed.
+// line parses an inline command.
 func (r *Reader) line() ([][]byte, error) {
 	line := r.Buf[r.From:]
 	end := bytes.IndexByte(line, '\n')

@@ -8,10 +8,10 @@ import (
 	"strings"
 )
 
-// SplitWords cuts a line into words as redis-cli does. A quote may begin within a word; the one
-// that ends it ends the word.
+// SplitWords splits a line into words as redis-cli does. An opening quote may appear inside a word,
+// but a closing quote must end the word.
 func SplitWords(line []byte) (words [][]byte, err error) {
-	text := make([]byte, 0, len(line)) // of all words
+	text := make([]byte, 0, len(line)) // backing memory for all words
 	for {
 		line = bytes.TrimLeft(line, spaceBytes)
 		if len(line) == 0 {
@@ -36,7 +36,7 @@ const spaceBytes = " \t\r\n\v\f"
 
 func isSpace(b byte) bool { return strings.IndexByte(spaceBytes, b) >= 0 }
 
-// unquoteWord appends to text what the quotes at the start of line hold.
+// unquoteWord appends the quoted string at the start of line to text, and returns the rest of line.
 func unquoteWord(text, line []byte) (longer, rest []byte, err error) {
 	quote := line[0]
 	for i := 1; i < len(line); i++ {
@@ -63,8 +63,8 @@ func unquoteWord(text, line []byte) (longer, rest []byte, err error) {
 	return nil, nil, errors.New("missing closing quote")
 }
 
-// unescape returns the byte that is escaped at the start of b, which stands behind a backslash
-// in double quotes, and how many bytes of b it takes.
+// unescape decodes the escape sequence at the start of b, which follows a backslash inside double
+// quotes. It returns the decoded byte and the number of bytes consumed.
 func unescape(b []byte) (byte, int) {
 	if len(b) >= 3 && b[0] == 'x' {
 		if n, err := strconv.ParseUint(string(b[1:3]), 16, 8); err == nil {

@@ -5,13 +5,13 @@ import (
 	"strings"
 )
 
-// Writer collects answers. What only RESP3 can say is written to others as RESP2 has it.
+// Writer buffers replies. Unless V3 is set, it encodes RESP3 types as their RESP2 equivalents.
 type Writer struct {
 	Out []byte
 	V3  bool
-	// Room is asked before Bulk has Out grow to a size. It may be nil.
+	// Room reserves memory before Bulk grows Out to size. It may be nil.
 	Room func(size int) bool
-	// Full says that Bulk has left something out: Out would have more than MaxBytes, or no Room.
+	// Full is set when Bulk has dropped a value, because Out would exceed MaxBytes or Room refused.
 	Full bool
 }
 
@@ -26,10 +26,10 @@ func (w *Writer) count(kind byte, n int64) {
 	w.Out = append(strconv.AppendInt(append(w.Out, kind), n, 10), '\r', '\n')
 }
 
-// Status is a short text, such as OK.
+// Status writes a simple string, such as OK.
 func (w *Writer) Status(text string) { w.line('+', text) }
 
-// Error begins with a word in capitals, which clients go by.
+// Error writes an error reply. text must begin with an upper-case error code, which clients match.
 func (w *Writer) Error(text string) {
 	w.line('-', strings.Map(func(c rune) rune {
 		if c == '\r' || c == '\n' {
@@ -39,10 +39,10 @@ func (w *Writer) Error(text string) {
 	}, text))
 }
 
-// Int is a whole number.
+// Int writes an integer.
 func (w *Writer) Int(n int64) { w.count(':', n) }
 
-// Bulk is any bytes.
+// Bulk writes a bulk string, or sets Full if it does not fit.
 func (w *Writer) Bulk(b []byte) {
 	size := len(w.Out) + len(b)
 	if size > MaxBytes || size > cap(w.Out) && w.Room != nil && !w.Room(size) {
@@ -53,13 +53,13 @@ func (w *Writer) Bulk(b []byte) {
 	w.Out = append(append(w.Out, b...), '\r', '\n')
 }
 
-// Text is Bulk.
+// Text writes s as a bulk string, without checking the size limits.
 func (w *Writer) Text(s string) {
 	w.count('$', int64(len(s)))
 	w.Out = append(append(w.Out, s...), '\r', '\n')
 }
 
-// Null is a value that there is not.
+// Null writes a null value.
 func (w *Writer) Null() {
 	if w.V3 {
 		w.Out = append(w.Out, "_\r\n"...)
@@ -68,7 +68,7 @@ func (w *Writer) Null() {
 	w.Out = append(w.Out, "$-1\r\n"...)
 }
 
-// NullArray is an array that there is not.
+// NullArray writes a null array.
 func (w *Writer) NullArray() {
 	if w.V3 {
 		w.Null()
@@ -77,7 +77,7 @@ func (w *Writer) NullArray() {
 	w.Out = append(w.Out, "*-1\r\n"...)
 }
 
-// Array begins an array of n.
+// Array begins an array of n elements.
 func (w *Writer) Array(n int) { w.count('*', int64(n)) }
 
 // Map begins a map of n pairs.
@@ -89,7 +89,7 @@ func (w *Writer) Map(n int) {
 	w.Array(2 * n)
 }
 
-// Set begins a set of n.
+// Set begins a set of n elements.
 func (w *Writer) Set(n int) {
 	if w.V3 {
 		w.count('~', int64(n))
@@ -98,7 +98,7 @@ func (w *Writer) Set(n int) {
 	w.Array(n)
 }
 
-// Bool is 0 or 1 in RESP2.
+// Bool writes a boolean, which is 0 or 1 in RESP2.
 func (w *Writer) Bool(is bool) {
 	switch {
 	case w.V3 && is:
