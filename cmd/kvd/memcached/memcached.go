@@ -1,14 +1,14 @@
 // Package memcached is the front end for the classic memcached text protocol.
 //
-//	memcached.go  the server, and state shared by all connections
-//	reader.go     parsing of commands
-//	arguments.go  parsing of their arguments
-//	session.go    one connection: executes commands and writes replies
-//	command.go    commands on keys
-//	batch.go      execution of a batch of commands, on a standalone node or in a cluster
-//	large.go      set with a value that may exceed the size limit
-//	foreign.go    rejection of the binary protocol and the meta commands
-//	about.go      all other commands
+//	memcached.go       the server, and state shared by all connections
+//	reader.go          parsing of commands
+//	arguments.go       parsing of their arguments
+//	session.go         one connection: executes commands and writes replies
+//	command.go         commands on keys
+//	batch.go           execution of a batch of commands, on a standalone node or in a cluster
+//	largeset.go        set with a value that may exceed the size limit
+//	unsupported.go     rejection of the binary protocol and the meta commands
+//	servercommands.go  all other commands
 //
 // The front end serves the keys of one bucket. Its values are strings to Redis clients. The flags
 // of an item are stored with its value.

@@ -1,17 +1,15 @@
 // Package redis is the front end for Redis clients. It speaks RESP2 and RESP3.
 //
-//	redis.go       the server, and state shared by all connections
-//	session.go     one connection: executes commands and writes replies
-//	command.go     the command table
-//	text.go bits.go number.go hash.go key.go move.go
-//	               commands on keys
-//	script.go lock.go      built-in equivalents of well-known lock scripts
-//	batch.go               execution of a batch of commands on a standalone node
-//	together.go            batches that combine the commands of several connections
-//	remote.go execute.go   execution in a cluster
-//	transaction.go         MULTI in a cluster
-//	scan.go scanner.go cursor.go              commands that list or delete all keys
-//	connection.go about.go multi.go slots.go  all other commands
+//	redis.go                   the server, and state shared by all connections
+//	session.go                 one connection: executes commands and writes replies
+//	command.go                 the command table
+//	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
+//	lockscripts.go             built-in equivalents of well-known lock scripts
+//	batch.go                   execution of a batch of commands on a standalone node
+//	eventloop.go               batches that combine the commands of several connections
+//	cluster.go clusterexec.go  execution in a cluster
+//	clustermulti.go            MULTI in a cluster
+//	scanner.go cursor.go       iteration over all keys, for SCAN, KEYS, DBSIZE and FLUSHDB
 //
 // The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
 // prefixes each key with the name of the bucket and a slash.

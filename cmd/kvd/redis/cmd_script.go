@@ -6,8 +6,8 @@ import (
 )
 
 // kvd has no Lua interpreter. However, clients use a few well-known scripts to release and extend
-// locks, because Redis had no commands for that. lock.go implements those scripts, and they run
-// like any other command.
+// locks, because Redis had no commands for that. lockscripts.go implements those scripts,
+// and they run like any other command.
 
 var scriptCommands = []command{
 	{name: "eval", arity: -3, keys: listed, flags: writes | atOnce, on: eval},

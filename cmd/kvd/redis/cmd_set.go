@@ -1,0 +1,178 @@
+package redis
+
+import (
+	"bytes"
+
+	"kvd/cmd/kvd/door"
+	"kvd/replication"
+)
+
+// setOptions are the options of SET, which GETEX and MSETEX also use.
+type setOptions struct {
+	isGet, ifAbsent, ifPresent, keepTTL bool
+	ifEqual                             []byte // the value of IFEQ, or nil
+	expiry                              door.Expiry
+}
+
+// parseSet parses the options in c.args[from:].
+func parseSet(c *call, from int) (o setOptions, err error) {
+	var timed unit // an expiry option may be repeated, and the last one counts
+	for i := from; i < len(c.args); i++ {
+		a := c.args[i]
+		hasNext := i+1 < len(c.args)
+		unit := unitOf(a)
+		switch {
+		case is(a, "nx"):
+			o.ifAbsent = true
+		case is(a, "xx"):
+			o.ifPresent = true
+		case is(a, "get"):
+			o.isGet = true
+		case is(a, "keepttl") && timed.size == 0:
+			o.keepTTL = true
+		case is(a, "ifeq") && hasNext && o.ifEqual == nil:
+			i++
+			o.ifEqual = c.args[i]
+		case unit.size > 0 && hasNext && (timed.size == 0 || timed == unit) && !o.keepTTL:
+			i++
+			timed = unit
+			if o.expiry, err = unit.parseExpiry(c, c.args[i]); err != nil {
+				return o, err
+			}
+		default:
+			return o, errSyntax
+		}
+	}
+	if o.ifAbsent && o.ifPresent || o.ifEqual != nil && (o.ifAbsent || o.ifPresent) {
+		return o, errSyntax
+	}
+	return o, nil
+}
+
+// set implements SET key value [NX | XX | IFEQ value] [GET] [expiry option | KEEPTTL]. It reads the
+// key only if an option needs the old value.
+func set(c *call) error {
+	o, err := parseSet(c, 3)
+	if err != nil {
+		return err
+	}
+	key := c.key(c.args[1])
+	var old replication.Held
+	var text []byte
+	hasCondition := o.ifAbsent || o.ifPresent || o.ifEqual != nil
+	if hasCondition || o.isGet || o.keepTTL {
+		old = c.Get(key)
+	}
+	if o.isGet || o.ifEqual != nil {
+		if text, err = textOf(old); err != nil {
+			return err
+		}
+	}
+	isMet := !(o.ifAbsent && old.Version > 0 || o.ifPresent && old.Version == 0 ||
+		o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual)))
+	if o.keepTTL {
+		o.expiry.At = old.Expires
+	}
+	if isMet {
+		o.expiry.Put(c, key, stored(c.args[2]))
+	}
+	switch {
+	case o.isGet:
+		c.bulkOrNull(text)
+	case isMet:
+		c.Status("OK")
+	default:
+		c.Null()
+	}
+	return nil
+}
+
+func setNX(c *call) error {
+	key := c.key(c.args[1])
+	isAbsent := c.Get(key).Version == 0
+	if isAbsent {
+		c.Put(key, stored(c.args[2]), 0)
+	}
+	c.count(isAbsent)
+	return nil
+}
+
+func setFor(size int64) func(c *call) error {
+	return func(c *call) error {
+		end, err := unit{size: size}.parseExpiry(c, c.args[2])
+		if err == nil {
+			end.Put(c, c.key(c.args[1]), stored(c.args[3]))
+			c.Status("OK")
+		}
+		return err
+	}
+}
+
+func getSet(c *call) error {
+	key := c.key(c.args[1])
+	old, err := textOf(c.Get(key))
+	if err == nil {
+		c.Put(key, stored(c.args[2]), 0)
+		c.bulkOrNull(old)
+	}
+	return err
+}
+
+func mset(c *call) error {
+	if len(c.args)%2 == 0 {
+		return wrongNumber("mset")
+	}
+	for i := 1; i < len(c.args); i += 2 {
+		c.Put(c.key(c.args[i]), stored(c.args[i+1]), 0)
+	}
+	c.Status("OK")
+	return nil
+}
+
+func msetNX(c *call) error {
+	if len(c.args)%2 == 0 {
+		return wrongNumber("msetnx")
+	}
+	for i := 1; i < len(c.args); i += 2 {
+		if c.Get(c.key(c.args[i])).Version > 0 {
+			c.Int(0)
+			return nil
+		}
+	}
+	for i := 1; i < len(c.args); i += 2 {
+		c.Put(c.key(c.args[i]), stored(c.args[i+1]), 0)
+	}
+	c.Int(1)
+	return nil
+}
+
+// msetEx implements MSETEX numkeys key value ... [NX | XX] [expiry option].
+func msetEx(c *call) error {
+	n, err := parseInt(c.args[1])
+	if err != nil || n < 1 || n > int64(len(c.args)-2)/2 {
+		return replyError("ERR invalid numkeys value")
+	}
+	end := 2 + 2*int(n)
+	o, err := parseSet(c, end)
+	switch {
+	case err != nil:
+		return err
+	case o.isGet || o.ifEqual != nil:
+		return errSyntax
+	}
+	for i := 2; i < end && (o.ifAbsent || o.ifPresent); i += 2 {
+		if isAbsent := c.Get(c.key(c.args[i])).Version == 0; isAbsent != o.ifAbsent {
+			c.Int(0)
+			return nil
+		}
+	}
+	for i := 2; i < end; i += 2 {
+		key := c.key(c.args[i])
+		if o.keepTTL {
+			o.expiry.At = c.Get(key).Expires
+		}
+		o.expiry.Put(c, key, stored(c.args[i+1]))
+	}
+	c.Int(1)
+	return nil
+}
