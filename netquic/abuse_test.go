@@ -134,7 +134,7 @@ func TestSlowSender(t *testing.T) {
 		})
 }
 
-// TestSlowReader asks for much and reads nothing.
+// TestSlowReader requests large responses and reads none of them.
 func TestSlowReader(t *testing.T) { inSimulatedTime(t, testSlowReader) }
 
 func testSlowReader(t *testing.T) {
@@ -225,8 +225,9 @@ func TestTooManyConnections(t *testing.T) {
 	}
 }
 
-// TestLaneChurn ends lanes and opens others: their number is limited for the connection's life.
-func TestLaneChurn(t *testing.T) { inSimulatedTime(t, testLaneChurn) }
+// TestStreamLimitIsPerConnectionLifetime closes streams and opens new ones until it reaches the
+// limit.
+func TestStreamLimitIsPerConnectionLifetime(t *testing.T) { inSimulatedTime(t, testLaneChurn) }
 
 func testLaneChurn(t *testing.T) {
 	s := serve(t, echo{true}, Options{})
@@ -253,7 +254,7 @@ func testLaneChurn(t *testing.T) {
 	}
 }
 
-// TestGarbageDatagrams throws bytes that are no QUIC at the port.
+// TestGarbageDatagrams sends datagrams that are not QUIC packets to the server's port.
 func TestGarbageDatagrams(t *testing.T) {
 	s := serve(t, echo{true}, Options{})
 	conn, err := net.Dial("udp", s.Addr().String())
@@ -271,7 +272,7 @@ func TestGarbageDatagrams(t *testing.T) {
 	}
 }
 
-// badServer answers a client with bytes that are no answers.
+// TestBadServer checks a client against a server that sends malformed responses.
 func TestBadServer(t *testing.T) {
 	id := identity(t)
 	for name, c := range map[string]struct {

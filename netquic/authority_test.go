@@ -173,7 +173,7 @@ func clientIdentity(t testing.TB, dir, name string) *ClientIdentity {
 	return id
 }
 
-// TestClientCertificates calls a node that asks for one.
+// TestClientCertificates calls a node that requires a client certificate.
 func TestClientCertificates(t *testing.T) {
 	dir, elsewhere := authority(t), authority(t)
 	if err := errors.Join(IssueClient(dir, "app"), IssueClient(elsewhere, "app")); err != nil {
@@ -223,7 +223,7 @@ func TestClientCertificates(t *testing.T) {
 	}
 }
 
-// TestServerOfAnotherCluster calls servers that the client's authority has not signed.
+// TestServerOfAnotherCluster calls servers whose certificates the client's CA has not signed.
 func TestServerOfAnotherCluster(t *testing.T) {
 	dir, elsewhere := authority(t), authority(t)
 	a, err := LoadAuthority(filepath.Join(dir, AuthorityCertFile))
@@ -251,8 +251,8 @@ func TestServerOfAnotherCluster(t *testing.T) {
 	}
 }
 
-// TestCertificateOfAMachineWithoutClock: what is made in 1970 is good when the clock is right, also
-// one that says it ended in 1980.
+// TestCertificateOfAMachineWithoutClock checks that a certificate issued with the clock at 1970 is
+// valid once the clock is correct, even if it states an expiry in 1980.
 func TestCertificateOfAMachineWithoutClock(t *testing.T) {
 	if end := certificateExpiry(time.Unix(100, 0)); !end.Equal(noExpiry) {
 		t.Errorf("made in 1970, it ends %v", end)
@@ -270,9 +270,9 @@ func TestCertificateOfAMachineWithoutClock(t *testing.T) {
 	}
 }
 
-// TestCertificatesMadeAtOnce: of several processes that make the same one, one does, and the key is
-// that of the certificate.
-func TestCertificatesMadeAtOnce(t *testing.T) {
+// TestConcurrentCertificateIssuance checks that exactly one of several concurrent attempts to issue
+// a certificate succeeds, and that the key matches the certificate.
+func TestConcurrentCertificateIssuance(t *testing.T) {
 	dir := t.TempDir()
 	onlyOne := func(fn func() error) {
 		t.Helper()

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestFoundClusterKeepsTheKey: clients that know a server by its pin go on when it has become a
-// node of a cluster, also if it had to begin twice.
+// TestFoundClusterKeepsTheKey checks that a server's pin stays valid when the server becomes a
+// cluster node, even if FoundCluster runs twice.
 func TestFoundClusterKeepsTheKey(t *testing.T) {
 	dir := t.TempDir()
 	alone, err := EnsureIdentity(dir)

@@ -29,7 +29,7 @@ func (f *failingStream) Write([]byte) (int, error) {
 
 func (f *failingStream) Close() error { return nil }
 
-func TestCallsOfALaneWhoseWriterFailedFirstEnd(t *testing.T) {
+func TestCallsFailAfterWriterAbortsStream(t *testing.T) {
 	s := &session{}
 	f := &failingStream{make(chan struct{}), make(chan struct{})}
 	l := &clientStream{s: s, out: newGroupWriter(f, &s.waiting)}
@@ -63,8 +63,9 @@ func TestCallsOfALaneWhoseWriterFailedFirstEnd(t *testing.T) {
 	}
 }
 
-// A client that always has a frame in the middle, each of which takes 20 ms.
-func TestBusyClientIsNoSlowSender(t *testing.T) {
+// TestBusyClientIsNotASlowSender uses a client that always has an incomplete frame in transit, but
+// completes each within 20 ms.
+func TestBusyClientIsNotASlowSender(t *testing.T) {
 	simulateRaw(t, Options{FrameTimeout: 250 * time.Millisecond},
 		func(t *testing.T, open func() (*quic.Conn, *quic.Stream)) {
 			qc, stream := open()
@@ -85,7 +86,8 @@ func TestBusyClientIsNoSlowSender(t *testing.T) {
 		})
 }
 
-// A call whose connection the server has not accepted yet when it begins to shut down.
+// TestShutdownPutsNoCallOfAFreshConnectionInDoubt covers a call whose connection the server has not
+// accepted yet when it begins to shut down.
 func TestShutdownPutsNoCallOfAFreshConnectionInDoubt(t *testing.T) {
 	o := Options{Identity: identity(t)}
 	s, err := Listen("127.0.0.1:0", o)
@@ -134,8 +136,9 @@ func (a *addressee) WriteMsgUDP(b, control []byte, to *net.UDPAddr) (int, int, e
 	return a.UDPConn.WriteMsgUDP(b, control, to)
 }
 
-// A server took a connection in and ended, having executed nothing. The client heard of that from the
-// next server only, which disowned the connection.
+// TestRestartPutsNoCallOfAFreshConnectionInDoubt covers a server that accepts a connection and
+// exits without executing anything. The client learns of that only from the next server's stateless
+// reset.
 func TestRestartPutsNoCallOfAFreshConnectionInDoubt(t *testing.T) {
 	o := Options{Identity: identity(t)}
 	s, err := Listen("127.0.0.1:0", o)
@@ -190,8 +193,9 @@ func TestShutdownTellsUnusedConnectionsThatNothingWasStarted(t *testing.T) {
 	}
 }
 
-// A client that asks for many large answers and takes none, and then breaks off.
-func TestAnswersNobodyTakesAreBounded(t *testing.T) {
+// TestUnreadResponsesAreBounded uses a client that requests many large responses, reads none, and
+// then disconnects.
+func TestUnreadResponsesAreBounded(t *testing.T) {
 	const asked, limit = 300, 32
 	var executed atomic.Int64
 	page := make([]byte, 1<<20)
@@ -241,7 +245,7 @@ func TestAnswersNobodyTakesAreBounded(t *testing.T) {
 	}
 }
 
-func TestPinThatBecameKnownMeanwhileIsCompared(t *testing.T) {
+func TestConcurrentlyRecordedPinIsChecked(t *testing.T) {
 	cert, err := x509.ParseCertificate(identity(t).cert.Load().Certificate[0])
 	if err != nil {
 		t.Fatal(err)

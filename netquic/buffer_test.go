@@ -20,8 +20,9 @@ func TestBufferOfServer(t *testing.T) {
 	}
 }
 
-// Who wants to read of small buffers has said so.
-func TestBufferWarningIsAsTheEnvironmentSays(t *testing.T) {
+// TestBufferWarningRespectsEnvironment checks that NoBufferWarning does not override an explicit
+// setting.
+func TestBufferWarningRespectsEnvironment(t *testing.T) {
 	t.Setenv(bufferWarning, "false")
 	NoBufferWarning()
 	if v := os.Getenv(bufferWarning); v != "false" {

@@ -88,8 +88,8 @@ func TestHandlerErrors(t *testing.T) {
 	}
 }
 
-// TestDeadlines calls a handler that hangs: the caller returns by its deadline, the handler's
-// context ends too.
+// TestDeadlines calls a handler that hangs. The call must return by its deadline, and the handler's
+// context must be done too.
 func TestDeadlines(t *testing.T) {
 	var ended chan error
 	h := handler(func(ctx context.Context, _, dst []byte) ([]byte, error) {
@@ -161,9 +161,9 @@ func testDeadlines(t *testing.T, c *Client, ended chan error) {
 	}
 }
 
-// TestLateAnswers makes many calls that time out around the moment of their answers. An answer may
-// be late, but never another call's.
-func TestLateAnswers(t *testing.T) {
+// TestLateResponses makes many calls that time out just as their responses arrive. A response may
+// be late, but must never reach another call.
+func TestLateResponses(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
 	s := serve(t, handler(func(_ context.Context, req, dst []byte) ([]byte, error) {
@@ -254,7 +254,8 @@ type sink struct{ n int }
 func (s *sink) Write(b []byte) (int, error) { s.n += len(b); return len(b), nil }
 func (s *sink) Close() error                { return nil }
 
-// TestCallsAllocateNothing runs both ends of calls without QUIC between them.
+// TestCallsAllocateNothing connects a client and a server without QUIC, and checks that calls do
+// not allocate.
 func TestCallsAllocateNothing(t *testing.T) {
 	for _, h := range []Handler{echo{true}, echo{false}, startEcho{echo{false}}} {
 		s := &Server{o: Options{}.withDefaults(time.Second), handler: h}
@@ -315,8 +316,8 @@ func TestCallsAllocateNothing(t *testing.T) {
 	}
 }
 
-// TestWithdraw gives up a call whose request still waits to be written: the server will not
-// execute it, and the caller knows.
+// TestWithdraw cancels a call whose request has not been written yet. The server must not execute
+// it, and the caller must be told so.
 func TestWithdraw(t *testing.T) {
 	sess := &session{c: &Client{}}
 	l := &clientStream{s: sess, out: newGroupWriter(&sink{}, &sess.waiting)}

@@ -13,7 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestDatagrams has each kind of socket talk to a *net.UDPConn and to another one of its own.
+// TestDatagrams exchanges packets between each kind of socket and both a *net.UDPConn and a socket
+// of the same kind.
 func TestDatagrams(t *testing.T) {
 	for _, c := range []struct{ network, listen, dial string }{
 		{"udp4", "127.0.0.1:0", "127.0.0.1"},
@@ -79,8 +80,8 @@ func newDatagrams(t *testing.T, network string, listen *net.UDPAddr) *datagramSo
 	return s
 }
 
-// TestDatagramsTogether reads several packets of several senders at once, and control data.
-func TestDatagramsTogether(t *testing.T) {
+// TestDatagramBatch reads packets from several senders in one batch, with control data.
+func TestDatagramBatch(t *testing.T) {
 	loopback := &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)}
 	s := newDatagrams(t, "udp", loopback)
 	if err := ipv4.NewPacketConn(s.UDPConn).SetControlMessage(ipv4.FlagDst, true); err != nil {
@@ -118,7 +119,8 @@ func TestDatagramsTogether(t *testing.T) {
 	}
 }
 
-// TestDatagramErrors sees that quic-go can tell them apart, as it does by the call and the number.
+// TestDatagramErrors checks that errors carry the system call and errno, by which quic-go
+// classifies them.
 func TestDatagramErrors(t *testing.T) {
 	s := newDatagrams(t, "udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	to := s.LocalAddr().(*net.UDPAddr)
@@ -141,8 +143,8 @@ func TestDatagramErrors(t *testing.T) {
 	}
 }
 
-// TestDatagramAddressesReturn answers whom a packet came from, over the same interface.
-func TestDatagramAddressesReturn(t *testing.T) {
+// TestDatagramReplyAddress replies to the source address of a packet, over the same interface.
+func TestDatagramReplyAddress(t *testing.T) {
 	for _, a := range []*net.UDPAddr{
 		{IP: net.ParseIP("fe80::1"), Port: 7400, Zone: "70000"},
 		{IP: net.ParseIP("2001:db8::1"), Port: 1},

@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// TestWorkedBytes looks for the golden frames in the texts that show them.
-func TestWorkedBytes(t *testing.T) {
+// TestDocumentedFramesMatchGolden checks that the documentation shows the golden frames.
+func TestDocumentedFramesMatchGolden(t *testing.T) {
 	peers := golden[len(golden)-3:]
 	for file, frames := range map[string][]goldenFrame{
 		"doc.go": append(golden[:4:4], peers...), "../docs/wire.md": golden} {

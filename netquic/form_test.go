@@ -8,10 +8,10 @@ import (
 
 // slowTests are those that cost the most time in the short form.
 const slowTests = `
-	TestBulkGivesWay TestConcurrentCalls TestDrain TestEcho TestPeerThatHangsIsGivenUp
+	TestBulkYieldsToRequests TestConcurrentCalls TestConcurrentUpdates TestDrain
+	TestDuplicateNodeNameIsReported TestEcho TestHungPeerIsDisconnected TestNonMembersAreRejected
 	TestPeersArePartitioned TestPeersDeliver TestPollsAreCountedOnce TestServerThatStartsNothing
-	TestStartedCallsOfSlowReader TestStrangersAreNoPeers TestTwoNodesOfOneNameAreTold
-	TestUpdatesBesideAll`
+	TestStartedCallsOfSlowReader`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
 func skipSlowTestsIfShort() {

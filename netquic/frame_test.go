@@ -134,8 +134,9 @@ func TestBadFrames(t *testing.T) {
 	}
 }
 
-// FuzzFrame feeds arbitrary bytes in arbitrary pieces: no panic, no frame above the limit, no
-// buffer beyond what has arrived, and what is accepted encodes to the very bytes it came from.
+// FuzzFrame feeds arbitrary bytes in arbitrary pieces. The reader must not panic, accept a frame
+// above the limit, or allocate ahead of the bytes received. Accepted frames must encode back to the
+// same bytes.
 func FuzzFrame(f *testing.F) {
 	for _, g := range golden[:len(golden)-3] {
 		f.Add(unhex(f, g.hex), g.side == serverSide, uint64(1))
@@ -151,7 +152,7 @@ func FuzzFrame(f *testing.F) {
 	})
 }
 
-// FuzzPeerFrame is FuzzFrame for what peers send.
+// FuzzPeerFrame is like FuzzFrame for peer frames.
 func FuzzPeerFrame(f *testing.F) {
 	for _, g := range golden[len(golden)-3:] {
 		f.Add(unhex(f, g.hex), g.side == peerSide, uint64(1))
@@ -223,8 +224,8 @@ func (p *pieces) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// TestReaderMemory declares large frames and sends little of them: the buffer follows what has
-// arrived, and is given back after a large frame.
+// TestReaderMemory declares large frames and sends only a little of them. The buffer must grow with
+// the bytes received, and shrink after a large frame.
 func TestReaderMemory(t *testing.T) {
 	const size = 4 << 20
 	whole := appendRequest(nil, 1, 1, make([]byte, size))

@@ -64,7 +64,7 @@ func TestIdentityAfterCrash(t *testing.T) {
 	}
 }
 
-func TestWhoMayReadKeys(t *testing.T) {
+func TestKeyFilePermissions(t *testing.T) {
 	for _, c := range []struct {
 		perm             fs.FileMode
 		foreign, trusted bool // refused, by the group of the file

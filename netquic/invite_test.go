@@ -47,7 +47,7 @@ func invite(t *testing.T, dir, name string, addrs ...string) *Invitation {
 	return i
 }
 
-// TestInvitedNodeJoins a cluster of one, from a directory without the authority's key.
+// TestInvitedNodeJoins joins a cluster of one node, from a directory without the CA's key.
 func TestInvitedNodeJoins(t *testing.T) {
 	home, away := authority(t), filepath.Join(t.TempDir(), "deep", "tls")
 	n1 := alone(t, home, "n1")
@@ -88,8 +88,9 @@ func TestInvitedNodeJoins(t *testing.T) {
 	waitLinks(t, 1, n1, n2)
 }
 
-// TestDamagedInvitation: whatever is cut off or changed, it is refused or invites the same node.
-func TestDamagedInvitation(t *testing.T) {
+// TestCorruptInvitation checks that a truncated or modified invitation is either rejected or still
+// invites the same node.
+func TestCorruptInvitation(t *testing.T) {
 	i := invite(t, authority(t), "n1", "127.0.0.1:7400")
 	whole := i.encode()
 	check := func(what string, b []byte) {
@@ -119,7 +120,8 @@ func TestDamagedInvitation(t *testing.T) {
 	}
 }
 
-// TestForeignInvitation: what is none, or for somebody else, is refused in the user's words.
+// TestForeignInvitation checks the errors for files that are not invitations or are meant for
+// another holder.
 func TestForeignInvitation(t *testing.T) {
 	dir := authority(t)
 	good := string(invite(t, dir, "n1", "127.0.0.1:7400").encode())
@@ -182,8 +184,8 @@ func TestForeignInvitation(t *testing.T) {
 	}
 }
 
-// TestInvitationReplacesNothing of somebody else, neither where it is written nor where it is
-// unpacked.
+// TestInvitationReplacesNothing checks that neither writing nor unpacking an invitation overwrites
+// unrelated files.
 func TestInvitationReplacesNothing(t *testing.T) {
 	dir := authority(t)
 	addrs := []string{"127.0.0.1:7400"}
@@ -224,7 +226,7 @@ func TestInvitationReplacesNothing(t *testing.T) {
 	}
 }
 
-// TestNextNode gives names to many who ask at once, behind all that are taken.
+// TestNextNode checks that concurrent callers receive distinct names that follow all existing ones.
 func TestNextNode(t *testing.T) {
 	dir := authority(t)
 	if names, err := NodeNames(dir); err != nil || len(names) != 0 {
@@ -259,9 +261,9 @@ func TestNextNode(t *testing.T) {
 	}
 }
 
-// TestNodeNamesSaysWhatIsWrong when the only certificate has expired: it would look as if there were
-// none.
-func TestNodeNamesSaysWhatIsWrong(t *testing.T) {
+// TestNodeNamesReportsExpiredCertificate checks that an expired certificate yields an error, not an
+// empty list.
+func TestNodeNamesReportsExpiredCertificate(t *testing.T) {
 	dir := authority(t)
 	if err := issue(dir, "n1", RoleNode, time.Now().Add(-time.Hour)); err != nil {
 		t.Fatal(err)

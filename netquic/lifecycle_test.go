@@ -77,8 +77,8 @@ func testClientReconnects(t *testing.T, how string) {
 	wait()
 }
 
-// TestDrain shuts a server down under load, again and again: every call executed is answered, none
-// is executed twice, none fails.
+// TestDrain repeatedly shuts a server down under load. Every executed call must get its response,
+// and no call may run twice or fail.
 func TestDrain(t *testing.T) { inBothTimes(t, testDrain) }
 
 func testDrain(t *testing.T) {
@@ -133,8 +133,8 @@ func testDrain(t *testing.T) {
 	wait()
 }
 
-// TestConnectionCountedAfterShutdown: a connection is uncounted by a goroutine of its own, which
-// nobody waited for, so metrics read after Shutdown now and then showed it still open.
+// TestConnectionCountedAfterShutdown checks that Shutdown waits for the goroutine that decrements
+// the connection gauge.
 func TestConnectionCountedAfterShutdown(t *testing.T) {
 	inSimulatedTime(t, testConnectionCountedAfterShutdown)
 }
@@ -166,7 +166,7 @@ func testConnectionCountedAfterShutdown(t *testing.T) {
 	wait()
 }
 
-func TestShutdownCutsOff(t *testing.T) {
+func TestShutdownAbortsCalls(t *testing.T) {
 	entered := make(chan struct{})
 	h := handler(func(ctx context.Context, _, dst []byte) ([]byte, error) {
 		close(entered)
@@ -200,7 +200,7 @@ func TestShutdownCutsOff(t *testing.T) {
 	}
 }
 
-func TestNobodyListens(t *testing.T) {
+func TestNoServerListening(t *testing.T) {
 	s, wait := start(t, "127.0.0.1:0", echo{true}, Options{Identity: identity(t)})
 	c := dial(t, s, Options{CallTimeout: 200 * time.Millisecond})
 	s.Shutdown(t.Context())
@@ -223,7 +223,8 @@ func TestNobodyListens(t *testing.T) {
 	}
 }
 
-// TestServerThatStartsNothing is not dialled again as fast as handshakes go: the pauses grow.
+// TestServerThatStartsNothing checks that the dial backoff grows if a server accepts connections
+// but executes nothing.
 func TestServerThatStartsNothing(t *testing.T) {
 	id := identity(t)
 	l, err := quic.ListenAddr("127.0.0.1:0", id.baseConfig(Protocol), nil)
@@ -259,8 +260,8 @@ func TestServerThatStartsNothing(t *testing.T) {
 	}
 }
 
-// TestFailedAttemptIsSeen: the next attempt begins before those who waited for the last one look.
-// Connect said then that it had connected.
+// TestFailedAttemptIsSeen checks that Connect reports a failed attempt even if the next attempt has
+// already begun.
 func TestFailedAttemptIsSeen(t *testing.T) {
 	s, wait := start(t, "127.0.0.1:0", echo{true}, Options{Identity: identity(t)})
 	c := dial(t, s, Options{})
@@ -280,7 +281,7 @@ func TestFailedAttemptIsSeen(t *testing.T) {
 	}
 }
 
-// TestSilentNameServer: Close and Shutdown do not wait for it.
+// TestSilentNameServer checks that Close and Shutdown do not wait for an unresponsive name server.
 func TestSilentNameServer(t *testing.T) {
 	for what, begin := range map[string]func(*testing.T) (end func() error){
 		"Close": func(t *testing.T) func() error {
@@ -333,7 +334,7 @@ func TestSilentNameServer(t *testing.T) {
 	}
 }
 
-// TestResolve finds what net.ResolveUDPAddr does.
+// TestResolve compares resolve with net.ResolveUDPAddr.
 func TestResolve(t *testing.T) {
 	for _, addr := range []string{"127.0.0.1:7400", "localhost:7400", "[::1]:7400", ":7400",
 		"[fe80::1%lo]:7400", "[::ffff:127.0.0.1]:7400", "[::]:0", "127.0.0.1:domain",
@@ -371,8 +372,8 @@ func TestClose(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.Closed["by client"] == 1 && m.InFlight == 0 })
 }
 
-// TestCloseEndsReplacedSession: calls may be under way with a server that drains when the client
-// has a connection to the next one already. Close waited for their end.
+// TestCloseEndsReplacedSession checks that Close aborts calls on a draining session after the
+// client has connected to the next server.
 func TestCloseEndsReplacedSession(t *testing.T) {
 	entered, goOn := make(chan struct{}), make(chan struct{})
 	o := Options{Identity: identity(t)}

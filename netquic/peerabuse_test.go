@@ -88,9 +88,9 @@ func heap() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// TestStrangersAreNoPeers knocks with every wrong certificate, many times: each is refused in the
-// handshake and counted, and nothing is left of it.
-func TestStrangersAreNoPeers(t *testing.T) {
+// TestNonMembersAreRejected connects repeatedly with every kind of invalid certificate. Each
+// attempt must be rejected in the handshake, be counted, and leave no state behind.
+func TestNonMembersAreRejected(t *testing.T) {
 	n, dir, n1 := lonely(t, Options{})
 	elsewhere := authority(t)
 	for _, c := range []struct {
@@ -150,7 +150,7 @@ func TestStrangersAreNoPeers(t *testing.T) {
 	}
 }
 
-// TestNoPeersWithoutStart: a server that has no peers does not speak their protocol.
+// TestNoPeersWithoutStart checks that a server does not offer the peer protocol before StartPeers.
 func TestNoPeersWithoutStart(t *testing.T) {
 	dir := authority(t)
 	s := serve(t, echo{true}, Options{Cluster: clusterIdentity(t, dir, "n0")})
@@ -160,7 +160,8 @@ func TestNoPeersWithoutStart(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.WrongProtocol == 1 && m.Connections == 0 })
 }
 
-// TestNodeWithoutPeers is not ended by another node of its authority, which it does not know.
+// TestNodeWithoutPeers checks that a node with no peers survives a connection from an unknown node
+// of the same CA.
 func TestNodeWithoutPeers(t *testing.T) {
 	dir := authority(t)
 	n := startNode(t, "127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, "n0")},
@@ -178,8 +179,9 @@ func TestNodeWithoutPeers(t *testing.T) {
 	})
 }
 
-// TestStrangerPastTheHandshake: one that was removed since the handshake is closed.
-func TestStrangerPastTheHandshake(t *testing.T) {
+// TestPeerRemovedAfterHandshake checks that the connection is closed if its peer was removed after
+// the handshake.
+func TestPeerRemovedAfterHandshake(t *testing.T) {
 	dir := authority(t)
 	s, err := Listen("127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, "n0")})
 	if err != nil {
@@ -205,9 +207,9 @@ func TestStrangerPastTheHandshake(t *testing.T) {
 	}
 }
 
-// TestShutdownBesideAccept: a connection that is let in and not noted yet keeps Shutdown from looking
-// for those it has to close. It went unseen, and Shutdown waited for its end.
-func TestShutdownBesideAccept(t *testing.T) {
+// TestShutdownDuringAccept checks that Shutdown closes a connection that has been admitted but not
+// yet registered, instead of waiting for it.
+func TestShutdownDuringAccept(t *testing.T) {
 	n, _, n1 := lonely(t, Options{})
 	n.peers.mu.Lock()
 	unlock := sync.OnceFunc(n.peers.mu.Unlock)
@@ -231,8 +233,8 @@ func TestShutdownBesideAccept(t *testing.T) {
 	<-down
 }
 
-// TestDialledNodeIsAnother connects to servers that are not the node meant.
-func TestDialledNodeIsAnother(t *testing.T) {
+// TestDialReachesWrongNode connects to servers that are not the intended node.
+func TestDialReachesWrongNode(t *testing.T) {
 	dir, elsewhere := authority(t), authority(t)
 	for _, c := range []struct {
 		fault CertFault
@@ -266,8 +268,9 @@ func TestDialledNodeIsAnother(t *testing.T) {
 	}
 }
 
-// TestHalfAWelcome: a peer that does not complete it does not keep this node from stopping.
-func TestHalfAWelcome(t *testing.T) { inSimulatedTime(t, testHalfAWelcome) }
+// TestIncompleteWelcome checks that a peer that never completes the welcome frame does not block
+// shutdown.
+func TestIncompleteWelcome(t *testing.T) { inSimulatedTime(t, testHalfAWelcome) }
 
 func testHalfAWelcome(t *testing.T) {
 	dir := authority(t)
@@ -300,7 +303,7 @@ func testHalfAWelcome(t *testing.T) {
 	}
 }
 
-// TestBadPeersAreClosed sends bytes that are no messages, as the right node.
+// TestBadPeersAreClosed sends malformed frames from an authenticated peer.
 func TestBadPeersAreClosed(t *testing.T) { inSimulatedTime(t, testBadPeersAreClosed) }
 
 func testBadPeersAreClosed(t *testing.T) {
@@ -384,8 +387,8 @@ func testSlowPeer(t *testing.T) {
 	}
 }
 
-// TestThirdLane and a second connection of the same peer.
-func TestPeerOpensTooMuch(t *testing.T) {
+// TestPeerOpensTooManyStreams opens a third stream and a second connection from the same peer.
+func TestPeerOpensTooManyStreams(t *testing.T) {
 	n, _, n1 := lonely(t, Options{})
 	qc, err := rawPeer(t, n.s, PeerProtocol, n1)
 	if err != nil {
@@ -414,7 +417,8 @@ func TestPeerOpensTooMuch(t *testing.T) {
 	}
 }
 
-// TestPeerThatHangs takes nothing: Send never waits, and what is queued keeps to its limit.
+// TestPeerThatHangs uses a peer that reads nothing. Send must not block, and the queues must stay
+// within their limits.
 func TestPeerThatHangs(t *testing.T) {
 	const budget = 1 << 20
 	nodes := cluster(t, 2, Options{}, PeerOptions{RequestBytes: budget, BulkBytes: budget})
@@ -452,8 +456,8 @@ func TestPeerThatHangs(t *testing.T) {
 	}
 }
 
-// TestPeerThatHangsIsGivenUp: what it does not take in time ends the connection.
-func TestPeerThatHangsIsGivenUp(t *testing.T) {
+// TestHungPeerIsDisconnected checks that the connection closes if the peer does not read in time.
+func TestHungPeerIsDisconnected(t *testing.T) {
 	nodes := cluster(t, 2, Options{FrameTimeout: 300 * time.Millisecond}, PeerOptions{})
 	release := make(chan struct{})
 	nodes[1].in.handle(func(string, []byte) { <-release })
@@ -469,8 +473,8 @@ func TestPeerThatHangsIsGivenUp(t *testing.T) {
 	}
 }
 
-// TestBulkGivesWay: when both lanes have more to send than there is room for, requests go first.
-func TestBulkGivesWay(t *testing.T) {
+// TestBulkYieldsToRequests checks that Request messages go first when both streams are backlogged.
+func TestBulkYieldsToRequests(t *testing.T) {
 	nodes := cluster(t, 2, Options{}, PeerOptions{})
 	var got [2]atomic.Int64
 	nodes[1].in.handle(func(_ string, msg []byte) { got[msg[0]].Add(1) })
@@ -513,7 +517,7 @@ func TestBulkGivesWay(t *testing.T) {
 	t.Error("bulk does not give way")
 }
 
-// TestClientsCannotKeepPeersOut: the last connections are for peers.
+// TestClientsCannotKeepPeersOut checks that some connections are reserved for peers.
 func TestClientsCannotKeepPeersOut(t *testing.T) {
 	n, _, n1 := lonely(t, Options{MaxConnections: 3})
 	for range 3 {
@@ -572,8 +576,8 @@ type brokenStream struct{}
 func (brokenStream) Write([]byte) (int, error) { return 0, io.ErrClosedPipe }
 func (brokenStream) Close() error              { return nil }
 
-// TestUnwrittenMessagesAreLost: those that were being written when the connection ended were not
-// counted, so after a peer that hung, nothing was said to be lost.
+// TestUnwrittenMessagesAreLost checks that messages count as lost if they were being written when
+// the connection closed.
 func TestUnwrittenMessagesAreLost(t *testing.T) {
 	w := newGroupWriter(brokenStream{}, nil)
 	for range 3 {

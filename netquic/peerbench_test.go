@@ -18,9 +18,9 @@ func processorTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkPeerSend sends messages of 150 bytes to another node of this process. "paced" senders
-// wait for the arrival of their message, as those who ask a replica do for its answer; the others
-// send as fast as there is room, and rest when there is none.
+// BenchmarkPeerSend sends messages of 150 bytes to another node in this process. "paced" senders
+// wait for each message to arrive, as a coordinator waits for a replica. The others send as fast as
+// the queue allows, and pause when it is full.
 func BenchmarkPeerSend(b *testing.B) {
 	for _, paced := range []bool{false, true} {
 		for _, senders := range []int{1, 16, 64} {

@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// Two nodes of one name replaced each other's connections for ever, and nobody said a word.
-func TestTwoNodesOfOneNameAreTold(t *testing.T) {
+// TestDuplicateNodeNameIsReported checks that the handler is notified when two nodes with the same
+// name keep replacing each other's connections.
+func TestDuplicateNodeNameIsReported(t *testing.T) {
 	dir := authority(t)
 	start := func(name string, peers map[string]string) *node {
 		return startNode(t, "127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, name)},
@@ -26,8 +27,9 @@ func TestTwoNodesOfOneNameAreTold(t *testing.T) {
 	}
 }
 
-// One that is started anew, or moves, is one.
-func TestTurns(t *testing.T) {
+// TestDuplicateDetector checks that a node that restarts or changes its address is not taken for a
+// duplicate.
+func TestDuplicateDetector(t *testing.T) {
 	now := time.Unix(0, 0)
 	for _, x := range []struct {
 		name  string

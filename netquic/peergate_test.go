@@ -57,7 +57,7 @@ func TestRejectedCopyLeavesOriginalConnected(t *testing.T) {
 	}
 }
 
-func TestGateSeesStrangersButCannotAdmitThem(t *testing.T) {
+func TestGateSeesNonMembersButCannotAdmitThem(t *testing.T) {
 	t.Parallel()
 	dir := authority(t)
 	host, stranger := &gate{strangers: true}, &gate{claim: "original"}
@@ -80,7 +80,8 @@ func FuzzClaimIn(f *testing.F) {
 	})
 }
 
-// A client that reconnected by itself sent its next call to whichever process had the address.
+// TestServerCheckRunsOnEveryConnection checks that a client that reconnects automatically verifies
+// the new process before it sends a call.
 func TestServerCheckRunsOnEveryConnection(t *testing.T) {
 	t.Parallel()
 	o := Options{Identity: identity(t)}

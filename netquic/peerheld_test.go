@@ -2,9 +2,10 @@ package netquic
 
 import "testing"
 
-// Of two nodes that connect to each other one is first, and asks at once. The answer was lost when
-// the other had no connection yet, and who had asked waited for it until his deadline.
-func TestAnswerWaitsForConnection(t *testing.T) {
+// TestMessageIsHeldUntilConnected covers two nodes that connect to each other, of which the faster
+// one sends a request immediately. The response must be held until the other node's outgoing
+// connection opens.
+func TestMessageIsHeldUntilConnected(t *testing.T) {
 	nodes := cluster(t, 2, Options{}, PeerOptions{})
 	p, to := nodes[0].peers, nodes[0].peers.list.Load().byName["n1"]
 	l := to.current.Swap(nil)

@@ -43,8 +43,8 @@ func waitLinks(t testing.TB, count int, nodes ...*node) {
 	}
 }
 
-// TestClusterGrowsAndShrinks from one node to three and back to two, while the first two talk: they
-// notice nothing.
+// TestClusterGrowsAndShrinks goes from one node to three and back to two. Traffic between the first
+// two nodes must be unaffected.
 func TestClusterGrowsAndShrinks(t *testing.T) {
 	dir := authority(t)
 	a, b, c := alone(t, dir, "a"), alone(t, dir, "b"), alone(t, dir, "c")
@@ -102,7 +102,8 @@ func TestClusterGrowsAndShrinks(t *testing.T) {
 	}
 }
 
-// TestRemovedPeer is told why its connections end, and is let in no more.
+// TestRemovedPeer checks that a removed peer learns why its connections close, and is rejected
+// afterwards.
 func TestRemovedPeer(t *testing.T) {
 	dir := authority(t)
 	a, b := alone(t, dir, "a"), alone(t, dir, "b")
@@ -128,7 +129,7 @@ func TestRemovedPeer(t *testing.T) {
 	waitLinks(t, 1, a, b)
 }
 
-// TestPeerMoves to another address, where another process has its name.
+// TestPeerMoves changes a peer's address to one where another process has its name.
 func TestPeerMoves(t *testing.T) {
 	dir := authority(t)
 	a, old, next := alone(t, dir, "a"), alone(t, dir, "b"), alone(t, dir, "b")
@@ -151,7 +152,7 @@ func TestPeerMoves(t *testing.T) {
 	}
 }
 
-// TestBadUpdate changes nothing.
+// TestBadUpdate checks that an invalid Update changes nothing.
 func TestBadUpdate(t *testing.T) {
 	nodes := cluster(t, 2, Options{}, PeerOptions{})
 	p := nodes[0].peers
@@ -174,9 +175,9 @@ func TestBadUpdate(t *testing.T) {
 	}
 }
 
-// TestUpdatesBesideAll has several change the lists of three nodes at once, while everything else
-// goes on. In the end the last list counts, and each handler was told of ups and downs in turn.
-func TestUpdatesBesideAll(t *testing.T) {
+// TestConcurrentUpdates changes the peer lists of three nodes concurrently, under traffic. The last
+// list must win, and PeerUp and PeerDown must alternate.
+func TestConcurrentUpdates(t *testing.T) {
 	dir := authority(t)
 	var nodes []*node
 	addrs := map[string]string{}

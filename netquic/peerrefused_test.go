@@ -5,8 +5,9 @@ import (
 	"testing"
 )
 
-// A node that was not among the peers of another one dialled it for ever, and neither said a word.
-func TestRefusalIsToldOnce(t *testing.T) { inSimulatedTime(t, testRefusalIsToldOnce) }
+// TestRejectionIsReportedOnce checks that both sides report it once when a node keeps dialing
+// another that does not list it as a peer.
+func TestRejectionIsReportedOnce(t *testing.T) { inSimulatedTime(t, testRefusalIsToldOnce) }
 
 func testRefusalIsToldOnce(t *testing.T) {
 	dir := authority(t)
@@ -46,9 +47,9 @@ func testRefusalIsToldOnce(t *testing.T) {
 	told(old, atNew+", "+atNew)
 }
 
-// Of a stranger whose certificate the authority has not signed no name is told, or it could have as
-// many told as it likes.
-func TestRefusalOfAStrangerHasNoName(t *testing.T) {
+// TestRejectionOmitsUnverifiedName checks that a name is not reported unless the CA has signed it.
+// Otherwise a caller could cause any number of reports.
+func TestRejectionOmitsUnverifiedName(t *testing.T) {
 	n, dir, _ := lonely(t, Options{})
 	knock := func(cert tls.Certificate) {
 		if qc, err := briefPeer(t, n.s, PeerProtocol, cert); err == nil {

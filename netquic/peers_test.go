@@ -232,8 +232,8 @@ func waitPeers(t testing.TB, n *node, ok func(PeerMetrics) bool) {
 		func() bool { return ok(n.peers.Metrics()) })
 }
 
-// TestPeersDeliver sends messages of all classes and sizes among three nodes: all arrive, in order
-// within a lane.
+// TestPeersDeliver sends messages of all classes and sizes among three nodes. All must arrive, in
+// order within each stream.
 func TestPeersDeliver(t *testing.T) {
 	nodes := cluster(t, 3, Options{}, PeerOptions{})
 	var refused []uint64 // connections to a node that did not take peers yet
@@ -311,7 +311,7 @@ func TestPeersServeClients(t *testing.T) {
 	}
 }
 
-// TestGossip sends what fits as datagrams and the rest on lane 0.
+// TestGossip checks that small messages travel as datagrams, and larger ones on stream 0.
 func TestGossip(t *testing.T) {
 	nodes := cluster(t, 2, Options{}, PeerOptions{})
 	a, b := nodes[0], nodes[1]
@@ -402,7 +402,7 @@ func testPeerRestarts(t *testing.T, how string) {
 	}
 }
 
-// TestShutdownSendsWhatIsQueued: a node that stops delivers what it has taken.
+// TestShutdownSendsWhatIsQueued checks that a node delivers its queued messages before it stops.
 func TestShutdownSendsWhatIsQueued(t *testing.T) { inSimulatedTime(t, testShutdownSendsWhatIsQueued) }
 
 func testShutdownSendsWhatIsQueued(t *testing.T) {

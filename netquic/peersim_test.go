@@ -10,8 +10,9 @@ import (
 	"github.com/quic-go/quic-go/testutils/simnet"
 )
 
-// TestPeersArePartitioned cuts the network between two nodes in virtual time: both notice within
-// the idle timeout and a third, Send reports it from then on, and after healing they find each other again.
+// TestPeersArePartitioned cuts the network between two nodes in virtual time. Both must notice
+// within 4/3 of the idle timeout, Send must then fail, and the nodes must reconnect after the
+// network heals.
 func TestPeersArePartitioned(t *testing.T) {
 	dir := authority(t)
 	ids := []*ClusterIdentity{clusterIdentity(t, dir, "n0"), clusterIdentity(t, dir, "n1")}

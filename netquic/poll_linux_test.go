@@ -33,8 +33,8 @@ func oneMessage() []ipv4.Message {
 	return []ipv4.Message{{Buffers: [][]byte{make([]byte, 1500)}}}
 }
 
-// A poll ends with the first packet, which is read then, at its limit, and when the socket is
-// closed. Goroutines run meanwhile, on the only processor too.
+// TestPoll checks that a poll ends at the first packet, at maxPoll, and when the socket closes.
+// Other goroutines must run meanwhile, even on a single processor.
 func TestPoll(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	s, to := newPolling(t)
@@ -69,7 +69,7 @@ func TestPoll(t *testing.T) {
 	}
 }
 
-// Closing a transport waited for as long as packets came without a pause.
+// TestPollEndsAtTheDeadline checks that a transport can close while packets keep arriving.
 func TestPollEndsAtTheDeadline(t *testing.T) {
 	s, to := newPolling(t)
 	if _, err := to.Write([]byte("packet")); err != nil {
@@ -85,7 +85,7 @@ func TestPollEndsAtTheDeadline(t *testing.T) {
 	}
 }
 
-// What several sockets of a client of a cluster have polled for was counted once for each of them.
+// TestPollsAreCountedOnce checks that polling time is counted once, even if several sockets poll.
 func TestPollsAreCountedOnce(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	before, start := procs.PolledSoFar(), time.Now()
@@ -106,8 +106,8 @@ func TestPollsAreCountedOnce(t *testing.T) {
 	}
 }
 
-// A poll ends when other threads want the processor.
-func TestPollGivesWay(t *testing.T) {
+// TestPollYieldsToOtherThreads checks that a poll ends when other threads need the CPU.
+func TestPollYieldsToOtherThreads(t *testing.T) {
 	s, _ := newPolling(t)
 	s.in.prepare(oneMessage(), 0)
 	var stop atomic.Bool

@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// What is expected follows what was, and one wait does not decide.
-func TestExpectation(t *testing.T) {
+// TestWaitEstimate checks that the estimate follows recent waits, and that a single wait does not
+// dominate it.
+func TestWaitEstimate(t *testing.T) {
 	e := initialWaitEstimate
 	if e.soon() {
 		t.Error("a packet is expected before there was one")
@@ -45,8 +46,9 @@ func TestExpectation(t *testing.T) {
 	}
 }
 
-// One who passes by costs a poll, a crowd nearly all of them, until it has gone.
-func TestCrowd(t *testing.T) {
+// TestPollBackoff checks that brief contention skips one poll, and that sustained contention skips
+// nearly all until it ends.
+func TestPollBackoff(t *testing.T) {
 	var c pollBackoff
 	skipped := func() (n int) {
 		for c.skip() {

@@ -28,8 +28,9 @@ func TestRememberReplacesOnlyItsLine(t *testing.T) {
 	}
 }
 
-// Clients of one process share the file, and lost each other's lines.
-func TestRememberTogether(t *testing.T) {
+// TestRememberConcurrently checks that concurrent clients in one process do not lose each other's
+// lines.
+func TestRememberConcurrently(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "known")
 	const addrs = 32
 	cs := state(t, identity(t))

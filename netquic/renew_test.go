@@ -13,9 +13,9 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// TestCertificateIsRenewedAmidConnections renews the certificate of a node under another key: who
-// is connected goes on, and who comes by QUIC or by HTTPS is shown the new one as soon as key and
-// certificate are both there.
+// TestCertificateIsRenewedAmidConnections renews a node's certificate with a new key. Existing
+// connections must continue. New QUIC and HTTPS connections must see the new certificate as soon as
+// both files are in place.
 func TestCertificateIsRenewedAmidConnections(t *testing.T) {
 	dir, later := authority(t), time.Now().Add(2*certificateLifetime)
 	id := clusterIdentity(t, dir, "n1")
@@ -71,9 +71,9 @@ func TestCertificateIsRenewedAmidConnections(t *testing.T) {
 	}
 }
 
-// TestRenewedNodeIsLetInAgain: a node whose certificate has expired is refused by the others until
-// it has read another one, and need not be started anew.
-func TestRenewedNodeIsLetInAgain(t *testing.T) {
+// TestRenewedNodeIsReadmitted checks that a node with an expired certificate is rejected until it
+// loads a new one, and needs no restart.
+func TestRenewedNodeIsReadmitted(t *testing.T) {
 	dir := authority(t)
 	late := member(t, dir, "n1", RoleNode, time.Now().Add(-time.Hour))
 	if err := os.Remove(filepath.Join(dir, "n1.pem")); err != nil {

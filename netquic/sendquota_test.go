@@ -29,9 +29,9 @@ func (s *slowStream) Write(b []byte) (int, error) {
 
 func (s *slowStream) Close() error { return nil }
 
-// TestLargeAnswersAreQueuedInTurn has a hundred answers wait for a lane, each as large as its room,
-// and others come all the time. In a race for it some were overtaken for seconds.
-func TestLargeAnswersAreQueuedInTurn(t *testing.T) {
+// TestLargeResponsesAreQueuedInOrder makes a hundred responses wait for a stream, each as large as
+// the quota, while more keep arriving. None may be overtaken.
+func TestLargeResponsesAreQueuedInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
 		w := newGroupWriter(s, nil)
@@ -58,9 +58,9 @@ func TestLargeAnswersAreQueuedInTurn(t *testing.T) {
 	})
 }
 
-// TestSmallAnswersDoNotWaitForLarge queues, while large ones wait for room, a pair, and what the
-// reading goroutine of the lane has answered.
-func TestSmallAnswersDoNotWaitForLarge(t *testing.T) {
+// TestSmallResponsesDoNotWaitForLarge queues a small response and the reader's inline responses
+// while large responses wait for quota.
+func TestSmallResponsesDoNotWaitForLarge(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
 		w := newGroupWriter(s, nil)
@@ -94,9 +94,9 @@ func TestSmallAnswersDoNotWaitForLarge(t *testing.T) {
 	})
 }
 
-// TestCallerThatWaitsForRoomGivesUp at its deadline, or when its context ends, without taking the
-// room from those behind it.
-func TestCallerThatWaitsForRoomGivesUp(t *testing.T) {
+// TestQuotaWaitIsCancelable checks that a wait for quota ends at the deadline or when the context
+// is done, without taking quota from later waiters.
+func TestQuotaWaitIsCancelable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
 		sess := &session{c: &Client{}}
@@ -156,7 +156,7 @@ func (g *responseGate) pass(j *job, n int64) {
 	g.leave(n)
 }
 
-func TestAnswerGate(t *testing.T) {
+func TestResponseGate(t *testing.T) {
 	var g responseGate
 	g.init(100)
 	j := jobOf(0)
@@ -171,9 +171,9 @@ func TestAnswerGate(t *testing.T) {
 	}
 }
 
-// TestAnswerGateLetsInInTurn has pages and pairs asked for, of which the first come in turn and the
-// others need not wait for them, until the connection ends, when nobody waits any more.
-func TestAnswerGateLetsInInTurn(t *testing.T) {
+// TestResponseGateAdmitsInOrder checks that large responses are admitted in FIFO order, that small
+// ones do not wait for them, and that all waits end with the connection.
+func TestResponseGateAdmitsInOrder(t *testing.T) {
 	const pageBytes, pages = 1 << 20, 50
 	synctest.Test(t, func(t *testing.T) {
 		var g responseGate
@@ -217,9 +217,9 @@ func TestAnswerGateLetsInInTurn(t *testing.T) {
 	})
 }
 
-// TestSmallAnswersGoBeforePages: a pair that finds no room waits for some, and not for the pages
-// that wait already.
-func TestSmallAnswersGoBeforePages(t *testing.T) {
+// TestSmallResponsesGoBeforePages checks that a waiting small response is admitted before large
+// ones that have waited longer.
+func TestSmallResponsesGoBeforePages(t *testing.T) {
 	const pageBytes = 1 << 20
 	synctest.Test(t, func(t *testing.T) {
 		var g responseGate
@@ -261,8 +261,9 @@ func TestSmallAnswersGoBeforePages(t *testing.T) {
 	})
 }
 
-// TestExpiredCallsSayNothingOfTheirKind: forty in a row made pages of 1 MiB count as small.
-func TestExpiredCallsSayNothingOfTheirKind(t *testing.T) {
+// TestExpiredCallsDoNotLowerSizeEstimate checks that a run of expired calls does not make pages of
+// 1 MiB count as small.
+func TestExpiredCallsDoNotLowerSizeEstimate(t *testing.T) {
 	var g responseGate
 	g.init(64 << 20)
 	before := g.means[1].Load()

@@ -70,9 +70,9 @@ func waitUntil(t *testing.T, ok func() bool) {
 	}
 }
 
-// TestDeferredAnswersWait: what has been done is answered after a Settle that began later, and
-// whatever else comes on the lane meanwhile is answered at once.
-func TestDeferredAnswersWait(t *testing.T) {
+// TestDeferredResponsesWait checks that a deferred response is sent only after a Settle that began
+// later, and that other requests on the stream are served meanwhile.
+func TestDeferredResponsesWait(t *testing.T) {
 	h := newDeferring()
 	s := serve(t, h, Options{})
 	c := dial(t, s, Options{})
@@ -116,8 +116,8 @@ func TestDeferredAnswersWait(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.InFlight == 0 && m.Calls == 5 && m.Inline == 4 })
 }
 
-// TestDeferredOverload: calls that wait for Settle count as others, and one too many is refused
-// before it is done.
+// TestDeferredOverload checks that calls that wait for Settle count as in flight, and that an
+// excess call is rejected before it is executed.
 func TestDeferredOverload(t *testing.T) {
 	h := newDeferring()
 	s := serve(t, h, Options{MaxInFlight: 3})
@@ -147,7 +147,7 @@ func TestDeferredOverload(t *testing.T) {
 	}
 }
 
-// TestShutdownSettles: what has been done is answered before the server is gone.
+// TestShutdownSettles checks that Shutdown delivers the responses of deferred calls.
 func TestShutdownSettles(t *testing.T) {
 	h := newDeferring()
 	s, wait := start(t, "127.0.0.1:0", h, Options{Identity: identity(t)})
@@ -177,8 +177,8 @@ func TestShutdownSettles(t *testing.T) {
 	wait()
 }
 
-// TestDeferredBeforeGarbage: bytes that are no frame end the connection, and what came before them
-// is settled: a server that forgot it would never shut down.
+// TestDeferredBeforeGarbage checks that calls that precede a malformed frame are still settled.
+// Otherwise the server could never shut down.
 func TestDeferredBeforeGarbage(t *testing.T) {
 	h := newDeferring()
 	close(h.tokens)
@@ -194,8 +194,8 @@ func TestDeferredBeforeGarbage(t *testing.T) {
 	}
 }
 
-// TestDeferredUnderLoad: many callers, groups of every size, some of which fail: each call gets its
-// own answer, or what its group was given instead.
+// TestDeferredUnderLoad runs many callers in groups of every size, some of which fail. Each call
+// must get its own response or the replacement for its group.
 func TestDeferredUnderLoad(t *testing.T) {
 	h := newDeferring()
 	s := serve(t, h, Options{})
@@ -243,8 +243,9 @@ func TestDeferredUnderLoad(t *testing.T) {
 	}
 }
 
-// Sixteen callers who asked again when they were answered stayed two groups of eight for ever.
-func TestAnsweredCallersJoinTheNextGroup(t *testing.T) {
+// TestReturningCallersJoinTheNextGroup checks that sixteen callers in a closed loop do not stay
+// split into two groups of eight.
+func TestReturningCallersJoinTheNextGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSettler(nil)
 		var group deferred

@@ -83,7 +83,7 @@ func simulateRaw(t *testing.T, so Options,
 	})
 }
 
-// TestCallTakesOneRoundTrip: neither side waits for company on an idle lane.
+// TestCallTakesOneRoundTrip checks that neither side delays a frame for batching on an idle stream.
 func TestCallTakesOneRoundTrip(t *testing.T) {
 	simulate(t, echo{false}, Options{}, Options{},
 		func(t *testing.T, _ *simRouter, _ *Server, c *Client) {
@@ -102,8 +102,9 @@ func TestCallTakesOneRoundTrip(t *testing.T) {
 		})
 }
 
-// TestPartition cuts the network under a client: calls end by their deadlines and say what they
-// know, the dead connection is noticed, and after healing calls are served again by themselves.
+// TestPartition cuts a client's network. Calls must end by their deadlines with an accurate
+// outcome, the dead connection must be detected, and calls must succeed again after the network
+// heals.
 func TestPartition(t *testing.T) {
 	simulate(t, echo{false}, Options{}, Options{CallTimeout: 2 * time.Second},
 		func(t *testing.T, r *simRouter, s *Server, c *Client) {
@@ -148,8 +149,8 @@ func TestPartition(t *testing.T) {
 		})
 }
 
-// TestIdleConnectionStays: a client without calls keeps its connection; one that has vanished
-// loses it.
+// TestIdleConnectionStays checks that an idle client keeps its connection, and that a vanished
+// client loses it.
 func TestIdleConnectionStays(t *testing.T) {
 	simulate(t, echo{true}, Options{}, Options{},
 		func(t *testing.T, r *simRouter, s *Server, c *Client) {
@@ -166,8 +167,8 @@ func TestIdleConnectionStays(t *testing.T) {
 		})
 }
 
-// TestHungHandler hangs in every call for an hour: callers return at their deadline to the
-// millisecond, and the handlers' contexts end then, so that nothing piles up.
+// TestHungHandler blocks every call for an hour. Callers must return exactly at their deadlines,
+// and the handlers' contexts must end then, so that calls do not accumulate.
 func TestHungHandler(t *testing.T) {
 	var running atomic.Int64
 	h := handler(func(ctx context.Context, _, dst []byte) ([]byte, error) {

@@ -91,8 +91,8 @@ func (h *starts) wait(t *testing.T, n int) []startedCall {
 	return all
 }
 
-// TestStartedCalls: answers find their callers in whatever order and from wherever they come, and
-// what is not for Start goes to Call.
+// TestStartedCalls checks that responses reach their callers in any order and from any goroutine,
+// and that declined requests go to Call.
 func TestStartedCalls(t *testing.T) {
 	h := new(starts)
 	s := serveStarts(t, h, Options{MaxFrameBytes: testMaxFrame})
@@ -149,8 +149,9 @@ func (startEcho) Start(reqs [][]byte, _ []time.Time, answers []func([]byte)) {
 	}
 }
 
-// TestStartedCallsComeTogether: the calls of one packet are one group, and a group has an end.
-func TestStartedCallsComeTogether(t *testing.T) {
+// TestStartedCallsAreBatched checks that the calls of one packet start as one batch of bounded
+// size.
+func TestStartedCallsAreBatched(t *testing.T) {
 	h := new(starts)
 	s := serveStarts(t, h, Options{})
 	_, stream := rawStream(t, s)
@@ -205,8 +206,8 @@ func (h *slowBeside) TryCall(req, dst []byte) ([]byte, bool) {
 	return append(dst, "beside"...), true
 }
 
-// TestStartedCallDoesNotWaitForLongBatch: of a batch of 33 requests the first begins before the
-// others, which take long, are all answered.
+// TestStartedCallDoesNotWaitForLongBatch checks that the first of 33 requests starts before the
+// other, slow ones have all been served.
 func TestStartedCallDoesNotWaitForLongBatch(t *testing.T) {
 	h := new(slowBeside)
 	s := serve(t, h, Options{})
@@ -226,8 +227,8 @@ func TestStartedCallDoesNotWaitForLongBatch(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.Calls == 33 && m.InFlight == 0 })
 }
 
-// TestStartedCallBeforeBadFrame: what came before the bytes for which a connection is closed begins
-// like any other call, and is no longer in flight when it has been answered.
+// TestStartedCallBeforeBadFrame checks that a call that precedes a malformed frame starts normally,
+// and is no longer in flight after its response.
 func TestStartedCallBeforeBadFrame(t *testing.T) {
 	h := new(starts)
 	s := serveStarts(t, h, Options{})
@@ -245,8 +246,8 @@ func TestStartedCallBeforeBadFrame(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.InFlight == 0 && m.Connections == 0 })
 }
 
-// TestShutdownWaitsForStartedCalls, and delivers their answers; a call whose client is gone by then
-// may still be answered.
+// TestShutdownWaitsForStartedCalls also checks that their responses are delivered, and that the
+// handler may respond after the client has disconnected.
 func TestShutdownWaitsForStartedCalls(t *testing.T) {
 	h := new(starts)
 	s := serveStarts(t, h, Options{})
@@ -281,8 +282,8 @@ func TestShutdownWaitsForStartedCalls(t *testing.T) {
 	}
 }
 
-// TestStartedCallsOfSlowReader: answers that a client does not take keep nobody waiting, are held
-// up to the limit only, and arrive when it takes them.
+// TestStartedCallsOfSlowReader checks that unread responses do not block the handler, stay within
+// the limit, and arrive when the client reads.
 func TestStartedCallsOfSlowReader(t *testing.T) {
 	const calls, answerBytes = 400, 64 << 10
 	h := &starts{bytes: answerBytes}

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// Some numbers far below zero wrapped around and were taken for a moment to live.
+// TestParseLifetime includes large negative numbers, which must not overflow into a valid TTL.
 func TestParseLifetime(t *testing.T) {
 	for s, want := range map[string]time.Duration{
 		"90s": 90 * time.Second, "1h30m": 90 * time.Minute, "7d": 7 * 24 * time.Hour,

@@ -220,7 +220,7 @@ func numberOf(c *terminal, command string) string {
 	return words[4]
 }
 
-// TestCas: a value is replaced only if it is the one that the client has seen.
+// TestCas checks that a value is replaced only if it is the version that the client has seen.
 func TestCas(t *testing.T) { eachWay(t, testCas) }
 
 func testCas(t *testing.T, d *Door) {
@@ -249,7 +249,7 @@ func testCas(t *testing.T, d *Door) {
 	}
 }
 
-// TestNothingIsCountedTwice: whatever many clients do at the same time, by counters or by cas.
+// TestNothingIsCountedTwice runs concurrent increments, with counters and with cas.
 func TestNothingIsCountedTwice(t *testing.T) { eachWay(t, testCounters) }
 
 func testCounters(t *testing.T, d *Door) {
@@ -285,7 +285,7 @@ func testCounters(t *testing.T, d *Door) {
 		get c => VALUE c 0 3 | %d | END`, clients*rounds*4, clients*rounds))
 }
 
-// TestManyLargeValues: what many keys have is sent a part at a time.
+// TestManyLargeValues checks that the values of many keys are sent in parts.
 func TestManyLargeValues(t *testing.T) { eachWay(t, testManyLarge) }
 
 func testManyLarge(t *testing.T, d *Door) {
@@ -317,7 +317,8 @@ func testManyLarge(t *testing.T, d *Door) {
 	story(t, c, `get 1 => VALUE 1 0 1 | x | END`)
 }
 
-// TestOtherClients: Redis and kvd see a value without flags as it is, and memcached sees theirs.
+// TestOtherClients checks that a value without flags is the same for memcached, Redis and kvd
+// clients.
 func TestOtherClients(t *testing.T) {
 	d := serve(t, Options{}, false)
 	c := dial(t, d)
@@ -345,8 +346,8 @@ func TestOtherClients(t *testing.T) {
 		get hash => VALUE hash 0 1 | x | END`)
 }
 
-// TestOtherBuckets: where changes have no order, what needs one is refused and all else is
-// possible.
+// TestOtherBuckets checks that a non-linearizable bucket rejects only the commands that need
+// linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}, false))
 	refused := "SERVER_ERROR " + door.ErrorText(wire.NotLinearizableAlone())
@@ -367,7 +368,7 @@ func TestOtherBuckets(t *testing.T) {
 	}
 }
 
-// TestFlush deletes more than is deleted at a time.
+// TestFlush deletes more keys than fit into one batch.
 func TestFlush(t *testing.T) {
 	for _, asCluster := range []bool{false, true} {
 		t.Run(fmt.Sprint(asCluster), func(t *testing.T) {
@@ -402,7 +403,7 @@ func testFlush(t *testing.T, d *Door) {
 	}
 }
 
-// TestPassword: without it nothing is possible, and little is read.
+// TestPassword checks that an unauthenticated client cannot access data and has tight input limits.
 func TestPassword(t *testing.T) {
 	const password = "0123456789abcdef"
 	d := serve(t, Options{Password: password}, false)
@@ -419,8 +420,8 @@ func TestPassword(t *testing.T) {
 	}
 }
 
-// TestBadInput: each refusal is that of memcached. Where nobody can tell what follows, the
-// connection ends: data must not be taken for commands.
+// TestBadInput checks that errors match those of memcached. If the rest of the input is ambiguous,
+// the connection must close, so that data is never executed as commands.
 func TestBadInput(t *testing.T) {
 	d := serve(t, Options{}, false)
 	const injected = "set stray 0 0 1\r\nx\r\n"
@@ -462,9 +463,9 @@ func TestBadInput(t *testing.T) {
 	story(t, dial(t, d), `get stray => END`)
 }
 
-// TestHalfACommandKeepsNobody: who sends one, or takes no answers, is no hindrance to others, and
-// is gone when the door closes.
-func TestHalfACommandKeepsNobody(t *testing.T) {
+// TestStalledClientDoesNotBlockOthers covers clients that send a partial command or read no
+// replies. They must not delay other clients or the closing of the server.
+func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	d := serve(t, Options{}, false)
 	half, slow, c := dial(t, d), dial(t, d), dial(t, d)
 	half.Send("set k 0 0 5000000\r\nv")
@@ -479,8 +480,9 @@ func TestHalfACommandKeepsNobody(t *testing.T) {
 		get`+strings.Repeat(" k", maxWords)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
 }
 
-// TestGoneClientIsLetGo: nobody goes on with a command whose answer cannot be sent.
-func TestGoneClientIsLetGo(t *testing.T) {
+// TestCommandStopsWhenClientDisconnects checks that a command does not continue once its reply
+// cannot be sent.
+func TestCommandStopsWhenClientDisconnects(t *testing.T) {
 	d := serve(t, Options{}, false)
 	var log bytes.Buffer
 	broken := New(Options{Store: d.o.Store, Node: d.o.Node, Logger: slog.New(slog.NewTextHandler(&log, nil))})
@@ -501,8 +503,9 @@ func TestGoneClientIsLetGo(t *testing.T) {
 	}
 }
 
-// TestSlowClientsAreLetGo: a client may be silent between two commands, but not within one.
-func TestSlowClientsAreLetGo(t *testing.T) {
+// TestSlowClientsAreDisconnected checks that a client may be idle between commands, but not within
+// one.
+func TestSlowClientsAreDisconnected(t *testing.T) {
 	begin := func(password string) (*Door, *terminal) {
 		d := New(Options{Store: emptyStore{}, Password: password, Logger: slog.New(slog.DiscardHandler)})
 		here, there := net.Pipe()

@@ -209,7 +209,7 @@ func TestErrorsInDoubtSaySo(t *testing.T) {
 	}
 }
 
-// A client used to wait a minute for the connection to close.
+// TestQuitNeedsNoPassword checks that quit closes an unauthenticated connection immediately.
 func TestQuitNeedsNoPassword(t *testing.T) {
 	t.Parallel()
 	story(t, dial(t, serve(t, Options{Password: "0123456789abcdef"}, false)), `quit => EOF`)

@@ -35,7 +35,8 @@ func readAll(r io.Reader) (all []string, err error) {
 	}
 }
 
-// FuzzReader: any bytes are commands, refusals or an end, the same however they arrive.
+// FuzzReader checks that any input yields commands or errors, regardless of how it is split into
+// reads.
 func FuzzReader(f *testing.F) {
 	for _, s := range []string{"get a b\r\n", "set k 1 2 3\r\nabc\r\nget k\r\n", "set k 1 2 3 noreply\r\nabcd\r\n",
 		"cas k 1 2 1 5\r\na\r\n", "set k x 0 5\r\nhello\r\nincr k 1\n", "set k 0 0 9999999\r\nabc", "\r\n \r\n",
@@ -71,8 +72,9 @@ func (s *shreds) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// TestMemoryIsForWhatHasArrived: a client that announces much has none of it kept free.
-func TestMemoryIsForWhatHasArrived(t *testing.T) {
+// TestAnnouncedLengthAllocatesNothing checks that the buffer does not grow for bytes that have not
+// arrived.
+func TestAnnouncedLengthAllocatesNothing(t *testing.T) {
 	r := newReader(strings.NewReader("set k 0 0 8000000\r\n" + strings.Repeat("v", 1000)))
 	r.isAuthenticated = true
 	for err := error(nil); err == nil; err = r.fill() {
@@ -85,7 +87,8 @@ func TestMemoryIsForWhatHasArrived(t *testing.T) {
 	}
 }
 
-// TestManyKeysAreTakenInParts: lines that ask for keys take more memory as words than as bytes.
+// TestManyKeysAreTakenInParts bounds the parsed keys of a pipeline, which take more memory than
+// their input.
 func TestManyKeysAreTakenInParts(t *testing.T) {
 	d := serve(t, Options{}, false)
 	c := dial(t, d)

@@ -128,8 +128,8 @@ func (b *browser) await(condition string) {
 		") ? done() : setTimeout(look, 10); look() })")
 }
 
-// TestBrowser: in a real browser the page follows the node, and leaves alone what its reader does.
-// It fits on a phone.
+// TestBrowser checks in a real browser that the page updates without disturbing the user's input,
+// and that it fits on a phone.
 func TestBrowser(t *testing.T) {
 	var isDown atomic.Bool
 	server := served(t, func() State {

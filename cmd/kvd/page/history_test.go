@@ -12,8 +12,9 @@ func (c Counts) after(answered, failed uint64, bucket int) Counts {
 	return c
 }
 
-// TestHistoryForgets what is older than an hour, and goes on when counts begin anew.
-func TestHistoryForgets(t *testing.T) {
+// TestHistoryDropsOldPoints checks that points expire after an hour, and that recording continues
+// when the counts restart.
+func TestHistoryDropsOldPoints(t *testing.T) {
 	h, now, c := new(History), time.Now(), Counts{}
 	for range hour + 100 {
 		h.Add(now, c)
@@ -38,7 +39,7 @@ func TestHistoryForgets(t *testing.T) {
 	}
 }
 
-func TestFigures(t *testing.T) {
+func TestNumberFormats(t *testing.T) {
 	const space = "\u00a0"
 	for _, x := range []struct{ got, want string }{
 		{count(0), "0"}, {count(0.3), "0.3"}, {count(12.4), "12"}, {count(12_345), "12,345"},

@@ -79,7 +79,7 @@ func cluster(states ...string) *wire.Ring {
 	return r
 }
 
-// TestPageOfACluster: it tells who is there, what each has, and what is to be done.
+// TestPageOfACluster checks that the page shows the members, their data and the health issues.
 func TestPageOfACluster(t *testing.T) {
 	s := State{Name: "n1", Address: "10.0.0.1:7400", Version: "v1", Engine: lsm.Metrics{State: "healthy"}}
 	s.Ring = cluster("alive", "down", "suspect", "alive")
@@ -101,8 +101,8 @@ func TestPageOfACluster(t *testing.T) {
 	}
 }
 
-// TestPageOfANodeByItself: it has no ring, and nothing is wrong.
-func TestPageOfANodeByItself(t *testing.T) {
+// TestPageOfAStandaloneNode checks that the page shows no ring and no health issues.
+func TestPageOfAStandaloneNode(t *testing.T) {
 	free := int64(322e9)
 	s := State{Address: "127.0.0.1:7400", Free: &free, Up: 50 * time.Hour,
 		Backup: &Backup{URL: "s3://b/kvd", Last: time.Now().Add(-3 * time.Hour)}}
@@ -120,8 +120,9 @@ func TestPageOfANodeByItself(t *testing.T) {
 	}
 }
 
-// TestTextStaysText: whatever somebody has called a zone, a directory or a key is no HTML.
-func TestTextStaysText(t *testing.T) {
+// TestNamesAreEscaped checks that the names of zones, directories and keys are never interpreted as
+// HTML.
+func TestNamesAreEscaped(t *testing.T) {
 	const evil = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>\r\n\x00\u202e"
 	s := State{Name: evil, Address: evil, Version: evil, Moves: []string{evil}, Keys: []KeyNote{{evil, evil, evil}},
 		Ring:     cluster("alive"),
@@ -141,8 +142,8 @@ func TestTextStaysText(t *testing.T) {
 	}
 }
 
-// TestBeginningOfValues: text is shown as it is, and anything else without a surprise.
-func TestBeginningOfValues(t *testing.T) {
+// TestValuePreview checks that text is shown unchanged, and that other values are quoted.
+func TestValuePreview(t *testing.T) {
 	long := strings.Repeat("é", 1500)
 	for value, want := range map[string]string{
 		"":                   "",
@@ -164,8 +165,8 @@ func TestBeginningOfValues(t *testing.T) {
 	}
 }
 
-// TestOtherPagesGetNothing: a page of somebody else that is open in a browser on this machine asks
-// in vain, also when its name stands for 127.0.0.1. People who follow a link get in.
+// TestOtherPagesGetNothing checks that requests from pages of other origins are rejected, including
+// through DNS rebinding. Following a link must still work.
 func TestOtherPagesGetNothing(t *testing.T) {
 	server := served(t, func() State { return State{Name: "secret"} })
 	for _, x := range []struct {
@@ -192,7 +193,7 @@ func TestOtherPagesGetNothing(t *testing.T) {
 	}
 }
 
-// TestOtherMachinesSeeNoKeys, where the page is shown to them at all.
+// TestOtherMachinesSeeNoKeys checks that the page shows no keys to remote viewers.
 func TestOtherMachinesSeeNoKeys(t *testing.T) {
 	p := New(Options{History: new(History), State: func(context.Context) State {
 		return State{Keys: []KeyNote{{"secret", "secret", "hot key: 33% of requests"}}}
@@ -210,8 +211,8 @@ func TestOtherMachinesSeeNoKeys(t *testing.T) {
 	}
 }
 
-// TestPageFollowsTheNode: who looks at it hears of a change without asking.
-func TestPageFollowsTheNode(t *testing.T) {
+// TestPageReceivesLiveUpdates checks that changes are pushed to an open page.
+func TestPageReceivesLiveUpdates(t *testing.T) {
 	var looks atomic.Int64
 	server := served(t, func() State {
 		if looks.Add(1) == 1 {
@@ -240,9 +241,9 @@ func TestPageFollowsTheNode(t *testing.T) {
 	}
 }
 
-// TestManyPagesLookOnce: pages that were left open cost the node next to nothing, and there is an end
-// to how many can be.
-func TestManyPagesLookOnce(t *testing.T) {
+// TestOpenPagesShareState checks that open pages share one state lookup, and that their number is
+// limited.
+func TestOpenPagesShareState(t *testing.T) {
 	var looks atomic.Int64
 	p := New(Options{State: func(context.Context) State { looks.Add(1); return State{} }, History: new(History)})
 	p.pause = time.Hour
@@ -264,8 +265,8 @@ func TestManyPagesLookOnce(t *testing.T) {
 	}
 }
 
-// TestStillPageIsNotSentAgain: while no point is added the curves stay what they are.
-func TestStillPageIsNotSentAgain(t *testing.T) {
+// TestUnchangedPageIsNotResent checks that the charts do not change until a point is added.
+func TestUnchangedPageIsNotResent(t *testing.T) {
 	h, at := new(History), time.Now()
 	for i := range 5 {
 		h.Add(at.Add(time.Duration(i)*Tick), Counts{}.after(uint64(i*1000), 0, 40))

@@ -39,7 +39,7 @@ func serveDisk(t *testing.T) (*Door, *lsm.DB) {
 	return d, db
 }
 
-// TestKeysOnTheDisk: commands that have to wait for a disk are done once, in their order.
+// TestKeysOnTheDisk checks that commands that wait for the disk run exactly once and in order.
 func TestKeysOnTheDisk(t *testing.T) {
 	d, db := serveDisk(t)
 	c := dial(t, d)
@@ -70,8 +70,9 @@ func init() {
 	}}
 }
 
-// TestNobodyHoldsUpOthers: clients that send half a command, take no answers or meet a fault.
-func TestNobodyHoldsUpOthers(t *testing.T) {
+// TestEventLoopIsNotBlockedByOneClient covers clients that send a partial command, read no replies
+// or cause a panic.
+func TestEventLoopIsNotBlockedByOneClient(t *testing.T) {
 	d := serve(t, Options{})
 	story(t, dial(t, d), "SET large "+strings.Repeat("v", 50_000)+" => +OK")
 	half, deaf := dial(t, d), dial(t, d)
@@ -109,8 +110,9 @@ func TestNobodyHoldsUpOthers(t *testing.T) {
 	<-gone
 }
 
-// TestShutdownLetsClientsGo, whether they are silent or always have a command under way.
-func TestShutdownLetsClientsGo(t *testing.T) {
+// TestShutdownDisconnectsClients covers both idle clients and clients that always have a command in
+// flight.
+func TestShutdownDisconnectsClients(t *testing.T) {
 	d := serve(t, Options{})
 	idle, half := dial(t, d), dial(t, d)
 	story(t, idle, `SET k v => +OK`)
@@ -143,8 +145,9 @@ func TestShutdownLetsClientsGo(t *testing.T) {
 	}
 }
 
-// TestNodeThatEndsSaysSo: nobody waits for a node that takes no commands any more.
-func TestNodeThatEndsSaysSo(t *testing.T) {
+// TestDrainingNodeRejectsCommands checks that clients do not wait for a node that accepts no more
+// commands.
+func TestDrainingNodeRejectsCommands(t *testing.T) {
 	d := serve(t, Options{})
 	c := dial(t, d)
 	d.o.Node.Drain()
@@ -156,7 +159,8 @@ func TestNodeThatEndsSaysSo(t *testing.T) {
 	}
 }
 
-// TestOnlyShortReadsAreShared: others would keep every client waiting, and wait for writes.
+// TestOnlyShortReadsAreShared checks that long reads stay off the event loop, where they would
+// delay all clients and wait for writes.
 func TestOnlyShortReadsAreShared(t *testing.T) {
 	for line, want := range map[string]tcp.Next{
 		"GET k": tcp.Answered, "HGET h f": tcp.Answered, "TTL k": tcp.Answered,

@@ -7,8 +7,9 @@ import (
 	"kvd/replication/client"
 )
 
-// TestFlagsOfOthersStay: a client of memcached finds its number still to be one.
-func TestFlagsOfOthersStay(t *testing.T) { eachWay(t, testFlags) }
+// TestMemcachedFlagsArePreserved checks that Redis commands keep the flags by which a memcached
+// client recognizes a number.
+func TestMemcachedFlagsArePreserved(t *testing.T) { eachWay(t, testFlags) }
 
 func testFlags(t *testing.T, d *Door) {
 	const flags = 2

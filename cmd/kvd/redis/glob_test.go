@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// TestShortenedPatterns: a pattern matches the same strings when it is shortened.
+// TestShortenedPatterns checks that a shortened pattern matches the same strings.
 func TestShortenedPatterns(t *testing.T) {
 	chance := rand.New(rand.NewPCG(1, 0))
 	word := func(from string, most int) []byte {

@@ -39,7 +39,8 @@ func TestQueuedRepliesArriveAfterQuit(t *testing.T) {
 	}
 }
 
-// An oversized command used to be a protocol error that closed the connection.
+// TestOversizedCommandIsRefusedAndSkipped checks that an oversized command does not close the
+// connection.
 func TestOversizedCommandIsRefusedAndSkipped(t *testing.T) {
 	t.Parallel()
 	c := dial(t, serve(t, Options{}))

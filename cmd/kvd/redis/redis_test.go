@@ -179,7 +179,7 @@ func testStrings(t *testing.T, d *Door) {
 		TYPE h => +string`)
 }
 
-// TestBits counts in each range as one bit after the other.
+// TestBits compares BITCOUNT with a bit-by-bit count for every range.
 func TestBits(t *testing.T) { eachWay(t, testBits) }
 
 func testBits(t *testing.T, d *Door) {
@@ -303,9 +303,9 @@ func testHashes(t *testing.T, d *Door) {
 		GET none => nil`)
 }
 
-// TestTogether: commands between MULTI and EXEC are done at once, and only if nobody has changed
-// what was watched.
-func TestTogether(t *testing.T) { eachWay(t, testTogether) }
+// TestMultiExec checks that the commands between MULTI and EXEC are atomic, and run only if no
+// watched key has changed.
+func TestMultiExec(t *testing.T) { eachWay(t, testTogether) }
 
 func testTogether(t *testing.T, d *Door) {
 	c, other := dial(t, d), dial(t, d)
@@ -358,8 +358,8 @@ func testTogether(t *testing.T, d *Door) {
 		EXEC => -EXECABORT Transaction discarded because of previous errors.`)
 }
 
-// TestMoves: a value goes to another key as it is, with its end.
-func TestMoves(t *testing.T) { eachWay(t, testMoves) }
+// TestRenameAndCopy checks that the destination key receives the same value and expiry.
+func TestRenameAndCopy(t *testing.T) { eachWay(t, testMoves) }
 
 func testMoves(t *testing.T, d *Door) {
 	c := dial(t, d)
@@ -391,8 +391,8 @@ func testMoves(t *testing.T, d *Door) {
 		MGET a b c => *[nil nil "1"]`)
 }
 
-// TestLocks: the scripts that clients have for locks do what their text says, however it is
-// written.
+// TestLocks checks that the lock scripts of clients behave like their Lua source, however that is
+// formatted.
 func TestLocks(t *testing.T) { eachWay(t, testLocks) }
 
 func testLocks(t *testing.T, d *Door) {
@@ -450,7 +450,7 @@ func testLocks(t *testing.T, d *Door) {
 		EXISTS l => :0`)
 }
 
-// TestCountersAreExact: whatever many clients send together, each step counts once.
+// TestCountersAreExact checks that each increment of many concurrent clients counts exactly once.
 func TestCountersAreExact(t *testing.T) { eachWay(t, testCounters) }
 
 func testCounters(t *testing.T, d *Door) {
@@ -478,7 +478,7 @@ func testCounters(t *testing.T, d *Door) {
 	}
 }
 
-// TestScanSeesEveryKeyOnce: in parts, and with a pattern.
+// TestScanSeesEveryKeyOnce scans in several steps, and with a pattern.
 func TestScanSeesEveryKeyOnce(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
 	const keys = 500
@@ -514,7 +514,7 @@ func TestScanSeesEveryKeyOnce(t *testing.T) {
 		FLUSHALL => -ERR FLUSHALL is disabled: start the node with --redis-flush to allow it`)
 }
 
-// TestFlush deletes more than is deleted at a time.
+// TestFlush deletes more keys than fit into one batch.
 func TestFlush(t *testing.T) {
 	c := dial(t, serve(t, Options{Flush: true}))
 	for i := range 3 {
@@ -533,7 +533,7 @@ func TestFlush(t *testing.T) {
 		DBSIZE => :0`)
 }
 
-// TestPassword: without it nothing is possible, and little is read.
+// TestPassword checks that an unauthenticated client cannot access data and has tight input limits.
 func TestPassword(t *testing.T) {
 	d := serve(t, Options{Password: "0123456789abcdef"})
 	story(t, dial(t, d), `
@@ -557,7 +557,8 @@ func TestPassword(t *testing.T) {
 	}
 }
 
-// TestBadInputEndsTheConnection, and says why, unless it is a browser that asks.
+// TestBadInputEndsTheConnection also checks that the client receives the reason, unless it has sent
+// HTTP.
 func TestBadInputEndsTheConnection(t *testing.T) {
 	d := serve(t, Options{})
 	for in, want := range map[string]string{
@@ -579,9 +580,9 @@ func TestBadInputEndsTheConnection(t *testing.T) {
 	story(t, dial(t, d), `GET stray => nil`)
 }
 
-// TestHalfACommandKeepsNobody: who sends one, or takes no answers, is no hindrance to others, and
-// is gone when the door closes.
-func TestHalfACommandKeepsNobody(t *testing.T) {
+// TestStalledClientDoesNotBlockOthers covers clients that send a partial command or read no
+// replies. They must not delay other clients or the closing of the server.
+func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	d := serve(t, Options{})
 	half, slow, c := dial(t, d), dial(t, d), dial(t, d)
 	half.Send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5000000\r\nv")
@@ -596,8 +597,8 @@ func TestHalfACommandKeepsNobody(t *testing.T) {
 		PING => +PONG`)
 }
 
-// TestOtherBuckets: where changes have no order, what needs one is refused and all else is
-// possible.
+// TestOtherBuckets checks that a non-linearizable bucket rejects only the commands that need
+// linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}))
 	notLinearizable := "-ERR " + door.ErrorText(wire.ErrNotLinearizable)
@@ -627,7 +628,7 @@ func TestOtherBuckets(t *testing.T) {
 		GET b => "2"`)
 }
 
-// TestIdleClientsHoldNothing: what a command has read is not kept until the next one.
+// TestIdleClientsHoldNothing checks that a session does not retain values between commands.
 func TestIdleClientsHoldNothing(t *testing.T) { eachWay(t, testIdle) }
 
 func testIdle(t *testing.T, d *Door) {
@@ -639,9 +640,9 @@ func testIdle(t *testing.T, d *Door) {
 	}
 }
 
-// TestNoMemoryForAnswers: a command that reads is refused before its answer is made; one that has
-// written says so.
-func TestNoMemoryForAnswers(t *testing.T) {
+// TestReplyMemoryExhausted checks that a read is rejected before its reply is built, and that a
+// write still gets its reply.
+func TestReplyMemoryExhausted(t *testing.T) {
 	d := serve(t, Options{})
 	story(t, dial(t, d), `SET k old => +OK`)
 	for _, c := range []struct{ line, want string }{
@@ -661,9 +662,8 @@ func TestNoMemoryForAnswers(t *testing.T) {
 	}
 }
 
-// TestAnswersOfMultiAreBounded: what is asked between MULTI and EXEC may be much larger than the
-// question.
-func TestAnswersOfMultiAreBounded(t *testing.T) {
+// TestExecReplyIsBounded covers a small transaction with a very large reply.
+func TestExecReplyIsBounded(t *testing.T) {
 	s := &session{door: serve(t, Options{})}
 	s.Out = make([]byte, resp.MaxBytes+1)
 	s.fillIn([]request{{command: commands["command"], args: [][]byte{[]byte("command")}}}, []int{len(s.Out)})
@@ -672,9 +672,9 @@ func TestAnswersOfMultiAreBounded(t *testing.T) {
 	}
 }
 
-// TestSlowClientsAreLetGo: a client may be silent between two commands, but not within one, and not
-// before it has shown the password.
-func TestSlowClientsAreLetGo(t *testing.T) {
+// TestSlowClientsAreDisconnected checks that a client may be idle between commands, but not within
+// a command or before authentication.
+func TestSlowClientsAreDisconnected(t *testing.T) {
 	begin := func(password string) (*Door, *terminal) {
 		d := New(Options{Password: password, Logger: slog.New(slog.DiscardHandler)})
 		here, there := net.Pipe()
@@ -727,7 +727,8 @@ func TestSlowClientsAreLetGo(t *testing.T) {
 	})
 }
 
-// TestCertificates: a cluster's door lets in who has a certificate of the cluster.
+// TestCertificates checks that the front end of a cluster admits clients with a certificate of that
+// cluster.
 func TestCertificates(t *testing.T) {
 	dir := t.TempDir()
 	_, err := netquic.CreateAuthority(dir)
@@ -767,7 +768,8 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// TestLargeValuesInAPipeline: what would be too much for one batch is several.
+// TestLargeValuesInAPipeline checks that a pipeline that is too large for one batch is split into
+// several.
 func TestLargeValuesInAPipeline(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
 	const times = 10
@@ -790,8 +792,8 @@ func TestLargeValuesInAPipeline(t *testing.T) {
 	story(t, c, `TTL k => :-1`)
 }
 
-// TestManyKeysAreOfOneMoment: nobody sees half of an MSET.
-func TestManyKeysAreOfOneMoment(t *testing.T) {
+// TestMultiKeyReadsAreAtomic checks that no client sees a partly applied MSET.
+func TestMultiKeyReadsAreAtomic(t *testing.T) {
 	d := serve(t, Options{})
 	writer, reader := dial(t, d), dial(t, d)
 	var wg sync.WaitGroup
@@ -813,7 +815,7 @@ type faulty struct{ executor }
 
 func (faulty) run(context.Context, *batch) error { panic("a fault") }
 
-// TestFaultEndsOneConnection, and not the node.
+// TestFaultEndsOneConnection checks that a panic closes one connection and does not crash the node.
 func TestFaultEndsOneConnection(t *testing.T) {
 	d := New(Options{Logger: slog.New(slog.DiscardHandler)})
 	d.executor = faulty{}

@@ -119,8 +119,8 @@ func scanAll(next func() *terminal, count int) (all []string) {
 	}
 }
 
-// A node used to cover a third of the keys. If its peers were unreachable for clients, it resumed
-// a scan in key order and skipped keys.
+// TestEveryNodeCoversAllKeys checks that each node lists the keys of the whole cluster, even if
+// clients cannot reach its peers.
 func TestEveryNodeCoversAllKeys(t *testing.T) {
 	t.Parallel()
 	for _, host := range []string{"127.0.0.1", "10.0.0.1"} {

@@ -123,8 +123,8 @@ func open(t *testing.T, o Options) (*Door, *memory) {
 	return d, m
 }
 
-// FuzzRequests: whatever is asked, a web page of another origin does not get through to the store,
-// a value comes back as it was sent, and an error is JSON.
+// FuzzRequests checks that no cross-origin request reaches the store, that values are returned
+// unchanged, and that errors are JSON.
 func FuzzRequests(f *testing.F) {
 	f.Add("PUT", "/v1/kv/a%20b%00?w=ALL", "127.0.0.1:7480", "", "", "", "", "value")
 	f.Add("GET", "/v1/kv?prefix=a&limit=3", "localhost", "", "same-origin", "", "", "")
@@ -186,8 +186,9 @@ type fixedAddr struct{ net.Listener }
 
 func (fixedAddr) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 7480} }
 
-// Conditions are those of the protocol, and a version is a number that people can type.
-func TestConditionsByHTTP(t *testing.T) {
+// TestConditionalRequests checks that conditions use the standard headers, with plain version
+// numbers as ETags.
+func TestConditionalRequests(t *testing.T) {
 	d, _ := testDoor(Options{})
 	d.listener = fixedAddr{}
 	for _, c := range []struct {
@@ -222,8 +223,9 @@ func TestConditionsByHTTP(t *testing.T) {
 	}
 }
 
-// TestListThatBreaksOffIsNoWholeList: a client must not take the first part for everything.
-func TestListThatBreaksOffIsNoWholeList(t *testing.T) {
+// TestInterruptedListIsAborted checks that a client cannot mistake a partial list for a complete
+// one.
+func TestInterruptedListIsAborted(t *testing.T) {
 	d, m := open(t, Options{})
 	many := 0
 	m.scan = func(fn func(key []byte, v client.Values) error) error {
@@ -251,7 +253,8 @@ func TestListThatBreaksOffIsNoWholeList(t *testing.T) {
 	}
 }
 
-// TestCertificates: a cluster's door lets in who has a certificate of the cluster.
+// TestCertificates checks that the front end of a cluster admits clients with a certificate of that
+// cluster.
 func TestCertificates(t *testing.T) {
 	dir := t.TempDir()
 	_, err := netquic.CreateAuthority(dir)

@@ -56,8 +56,9 @@ func connected(t *testing.T, open func(*Conn) Session) net.Conn {
 	return c
 }
 
-// TestSocketsGiveUp: a socket of a loop has deadlines as those of Go have.
-func TestSocketsGiveUp(t *testing.T) {
+// TestSocketDeadlines checks that the sockets of an event loop honor deadlines like those of
+// package net.
+func TestSocketDeadlines(t *testing.T) {
 	ended := make(chan error)
 	c := connected(t, func(c *Conn) Session { return &talker{c, ended} })
 	if err := <-ended; !errors.Is(err, os.ErrDeadlineExceeded) {
@@ -86,8 +87,8 @@ func (b *busy) Try() Next {
 	return Answered
 }
 
-// TestBusyLoopLetsOthersRead: on one processor clients of other doors waited for 10 ms each time,
-// until Go's monitor had a look.
+// TestBusyLoopLetsOthersRead checks that a busy loop on a single processor does not make other
+// sockets wait 10 ms for the runtime's monitor thread.
 func TestBusyLoopLetsOthersRead(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	client := new(busy)

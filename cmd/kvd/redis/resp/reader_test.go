@@ -109,9 +109,9 @@ func (a *announcer) Read(p []byte) (int, error) {
 	return 1, nil
 }
 
-// TestMemoryIsForWhatHasArrived: a client that announces a million bytes has none of them kept
-// free.
-func TestMemoryIsForWhatHasArrived(t *testing.T) {
+// TestAnnouncedLengthAllocatesNothing checks that the buffer does not grow for bytes that have not
+// arrived.
+func TestAnnouncedLengthAllocatesNothing(t *testing.T) {
 	r := NewReader(&announcer{})
 	r.Limits = wide
 	if _, err := readAll(r); err != io.EOF || cap(r.Buf) > tcp.SmallBytes {
@@ -119,8 +119,8 @@ func TestMemoryIsForWhatHasArrived(t *testing.T) {
 	}
 }
 
-// TestRoomIsTakenAndGivenBack: large commands are told to whoever counts the memory of all.
-func TestRoomIsTakenAndGivenBack(t *testing.T) {
+// TestMemoryIsReservedAndReleased checks that large commands are reported to Buffer.Room.
+func TestMemoryIsReservedAndReleased(t *testing.T) {
 	taken := 0
 	large := fmt.Sprintf("*1\r\n$%d\r\n%s\r\n", 1<<20, strings.Repeat("a", 1<<20))
 	r := NewReader(strings.NewReader(large + "PING\r\n"))
@@ -149,7 +149,8 @@ func TestRoomIsTakenAndGivenBack(t *testing.T) {
 	}
 }
 
-// FuzzReader: any bytes are commands or an error, the same however they arrive.
+// FuzzReader checks that any input yields commands or an error, regardless of how it is split into
+// reads.
 func FuzzReader(f *testing.F) {
 	for _, s := range []string{"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", "SET k 'v w'\r\n", "*1\r\n$-1\r\n",
 		"*2\r\n$1\r\na\r\n$9999999\r\n", "\r\n\r\n*0\r\n", "\"\\x0g\"\n", "*\r\n",
