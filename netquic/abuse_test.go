@@ -13,7 +13,7 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// rawDial opens a connection that keeps to no rule of ours.
+// rawDial opens a plain QUIC connection, on which a test can violate the protocol.
 func rawDial(t *testing.T, s *Server, protocols ...string) (*quic.Conn, error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -213,7 +213,7 @@ func TestTooManyConnections(t *testing.T) {
 	}
 	conns[0].CloseWithError(0, "")
 	waitFor(t, s, func(m Metrics) bool { return m.Connections-m.Handshakes == 2 && m.Refused >= 1 })
-	// A packet of the fourth that comes only now takes the place until its handshake has timed out.
+	// A delayed packet of the fourth client occupies the slot until its handshake times out.
 	for end := time.Now().Add(2 * handshakeTimeout); ; time.Sleep(10 * time.Millisecond) {
 		_, err := rawDial(t, s, Protocol)
 		if err == nil {
@@ -306,7 +306,7 @@ func TestBadServer(t *testing.T) {
 						stream.Write(appendStatus(nil, id, statusExpired))
 						stream.Read(greeting)
 					}
-					// An answer to nobody comes first and is ignored.
+					// The client must ignore a response with an unknown ID.
 					stream.Write(appendStatus(nil, 1<<40, statusOverloaded))
 					stream.Write(unhex(t, c.send))
 				}

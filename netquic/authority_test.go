@@ -49,7 +49,7 @@ func TestAuthorityIsKept(t *testing.T) {
 	if err := IssueClient(dir, "n1"); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("issued to a client too: %v", err)
 	}
-	// What a crash or a renewal leaves: the keys are kept, and who is known stays known.
+	// After a crash or a renewal, the keys remain, so pins and the CA's ID stay valid.
 	os.Remove(filepath.Join(dir, "n1.pem"))
 	os.Remove(filepath.Join(dir, AuthorityCertFile))
 	if b, err := CreateAuthority(dir); err != nil || b.ID() != a.ID() {
@@ -185,7 +185,7 @@ func TestClientCertificates(t *testing.T) {
 		id.authority}
 	for name, c := range map[string]struct {
 		o     Options
-		fault string // that the server counts; empty when it lets the client in
+		fault string // that the server counts; empty if it admits the client
 	}{
 		"client": {Options{ClientCert: clientIdentity(t, dir, "app")}, ""},
 		"node":   {Options{ClientCert: clientIdentity(t, dir, "n1")}, ""},
@@ -301,7 +301,7 @@ func TestConcurrentCertificateIssuance(t *testing.T) {
 	}
 }
 
-// atOnce runs fn eight times at once.
+// atOnce runs fn eight times concurrently.
 func atOnce(fn func() error) []error {
 	results := make([]error, 8)
 	var group sync.WaitGroup

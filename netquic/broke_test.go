@@ -16,7 +16,7 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// These tests are named after what was once broken.
+// This file contains regression tests.
 
 // failingStream fails its first Write once fail is closed.
 type failingStream struct{ entered, fail chan struct{} }
@@ -120,7 +120,7 @@ func TestShutdownPutsNoCallOfAFreshConnectionInDoubt(t *testing.T) {
 	wait()
 }
 
-// addressee knows the identifier that a client's last packet had, by which the server knows the
+// addressee records the connection ID in a client's last packet, by which the server identifies the
 // connection.
 type addressee struct {
 	*net.UDPConn

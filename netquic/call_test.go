@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// handler is a Handler made of a function; nothing is answered inline.
+// handler adapts a function to Handler. It serves no request inline.
 type handler func(ctx context.Context, req, dst []byte) ([]byte, error)
 
 func (h handler) TryCall(_, _ []byte) ([]byte, bool) { return nil, false }
@@ -193,7 +193,7 @@ func TestLateResponses(t *testing.T) {
 					!errors.Is(err, errExpired):
 					t.Error(err)
 				case err != nil:
-					clear(dst[:cap(dst)]) // a late answer must not be written here
+					clear(dst[:cap(dst)]) // a late response must not be written here
 					for _, b := range dst[:cap(dst)] {
 						if b != 0 {
 							t.Error("dst written after return")
@@ -248,7 +248,7 @@ func TestOverload(t *testing.T) {
 	}
 }
 
-// sink is a stream that swallows what is written.
+// sink is a stream that discards what is written.
 type sink struct{ n int }
 
 func (s *sink) Write(b []byte) (int, error) { s.n += len(b); return len(b), nil }

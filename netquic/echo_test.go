@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// echo answers with the request, inline or not.
+// echo responds with the request, from TryCall if inline is set and otherwise from Call.
 type echo struct{ inline bool }
 
 func (e echo) TryCall(req, dst []byte) ([]byte, bool) {

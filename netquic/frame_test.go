@@ -20,7 +20,7 @@ type goldenFrame struct {
 	f    frame
 }
 
-// golden frames: the worked bytes of doc.go and docs/wire.md.
+// golden are the example frames of doc.go and docs/wire.md.
 var golden = []goldenFrame{
 	{"request", serverSide,
 		"0f000000 01 0300100000000000 88130000 6869",
@@ -169,7 +169,7 @@ func FuzzPeerFrame(f *testing.F) {
 	})
 }
 
-// readFrames reads data in random pieces as one side would, and checks all there is to check.
+// readFrames reads data in random pieces as the side s, and checks the reader's invariants.
 func readFrames(t *testing.T, data []byte, s side, seed uint64) {
 	src := &pieces{data: data, rng: rand.New(rand.NewPCG(seed, 0))}
 	r := newFrameReader(src, s, testMaxFrame)

@@ -116,7 +116,7 @@ func TestBadIdentity(t *testing.T) {
 	}
 }
 
-// garbage is a PEM block of the right type around nothing.
+// garbage returns a PEM block of the given type with invalid contents.
 func garbage(kind string) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: []byte("hello")}))
 }
@@ -159,7 +159,7 @@ func FuzzFindPin(f *testing.F) {
 	})
 }
 
-// state is a handshake with the server of this identity.
+// state returns the TLS state of a handshake with a server that has this identity.
 func state(t *testing.T, id *Identity) tls.ConnectionState {
 	t.Helper()
 	leaf, err := x509.ParseCertificate(id.cert.Load().Certificate[0])

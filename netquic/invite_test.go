@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// contents of the files in a directory.
+// contents returns the contents of the files in a directory, by name.
 func contents(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	entries, err := os.ReadDir(dir)

@@ -31,7 +31,7 @@ func start(t *testing.T, addr string, h Handler, o Options) (*Server, func()) {
 	}
 }
 
-// crash ends a server as a kill would: nobody is told.
+// crash stops a server as if its process were killed, without notifying clients.
 func crash(s *Server) {
 	s.transport.Close()
 	s.transport.Conn.Close()
@@ -63,8 +63,8 @@ func testClientReconnects(t *testing.T, how string) {
 		wait()
 		s, wait = start(t, addr, echo{true}, o)
 		if how == "crash" {
-			// The restarted server disowns the old connection at the first packet; the
-			// call that carried it is in doubt, the next one is served.
+			// The restarted server resets the old connection at the first packet. The outcome of
+			// the call in that packet is unknown, and the next call succeeds.
 			begun := time.Now()
 			_, err := c.Call(t.Context(), []byte("x"), nil)
 			checkDuration(t, "the call", begun, 2*time.Second)
@@ -394,7 +394,7 @@ func TestCloseEndsReplacedSession(t *testing.T) {
 	go old.Shutdown(t.Context())
 	waitUntil(t, old.draining.Load)
 	c.links[0].mu.Lock()
-	c.addr = next.Addr().String() // the name leads to another machine now
+	c.addr = next.Addr().String() // the name now resolves to another machine
 	c.links[0].mu.Unlock()
 	if _, err := c.Call(t.Context(), nil, nil); err != nil {
 		t.Fatal(err)
@@ -463,7 +463,7 @@ func TestBadOptions(t *testing.T) {
 	if _, err := Listen("127.0.0.1:70000", Options{Identity: identity(t)}); err == nil {
 		t.Error("impossible address accepted")
 	}
-	// A server that never serves is shut down all the same.
+	// Shutdown must also work if Serve was never called.
 	s, err := Listen("127.0.0.1:0", Options{Identity: identity(t)})
 	if err != nil {
 		t.Fatal(err)

@@ -19,7 +19,7 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// member loads what a node or client of the directory would show.
+// member returns the certificate that a node or client of the directory would present.
 func member(t testing.TB, dir, name string, role Role, notAfter time.Time) tls.Certificate {
 	t.Helper()
 	if err := issue(dir, name, role, notAfter); err != nil {
@@ -33,7 +33,7 @@ func member(t testing.TB, dir, name string, role Role, notAfter time.Time) tls.C
 	return cert
 }
 
-// rawPeer opens a connection on the peers' protocol that keeps to no rule of ours.
+// rawPeer opens a plain QUIC connection as a peer, on which a test can violate the protocol.
 func rawPeer(t *testing.T, s *Server, protocol string, certs ...tls.Certificate) (*quic.Conn,
 	error) {
 	t.Helper()
@@ -54,7 +54,7 @@ func briefPeer(t *testing.T, s *Server, protocol string, certs ...tls.Certificat
 	return dialQUIC(ctx, t, s, conf, &quic.Config{EnableDatagrams: true})
 }
 
-// silent returns an address that takes packets and answers none.
+// silent returns an address that receives packets and never responds.
 func silent(t testing.TB) string {
 	t.Helper()
 	if c := simSocket(t, "127.0.0.1:0"); c != nil {
@@ -68,7 +68,7 @@ func silent(t testing.TB) string {
 	return c.LocalAddr().String()
 }
 
-// lonely starts a node whose one peer, n1, is not there; n1's place is taken by the test.
+// lonely starts a node whose only peer, n1, is absent, so that the test can act as n1.
 func lonely(t *testing.T, o Options) (n *node, dir string, n1 tls.Certificate) {
 	dir = authority(t)
 	o.Cluster = clusterIdentity(t, dir, "n0")
@@ -77,7 +77,7 @@ func lonely(t *testing.T, o Options) (n *node, dir string, n1 tls.Certificate) {
 	return n, dir, member(t, dir, "n1", RoleNode, noExpiry)
 }
 
-// heap returns what is in use after everything else is gone.
+// heap returns the heap size after garbage collection.
 func heap() int64 {
 	var m runtime.MemStats
 	for range 3 {
@@ -114,7 +114,7 @@ func TestNonMembersAreRejected(t *testing.T) {
 					start = heap()
 				}
 				qc, err := briefPeer(t, n.s, PeerProtocol, c.certs...)
-				if err == nil { // TLS 1.3 lets the dialling end believe so at first
+				if err == nil { // a TLS 1.3 client finishes before the server verifies it
 					if stream, err := qc.OpenStream(); err == nil {
 						stream.Write(appendMessage(nil, kindMessage, make([]byte, 1000)))
 					}
@@ -219,7 +219,7 @@ func TestShutdownDuringAccept(t *testing.T) {
 	}
 	waitFor(t, n.s, func(m Metrics) bool { return m.Accepted == 1 })
 	eventually(t, func() any { return "free" }, func() bool {
-		free := n.s.mu.TryLock() // nobody but accept holds it now
+		free := n.s.mu.TryLock() // only accept can hold it now
 		if free {
 			n.s.mu.Unlock()
 		}
@@ -446,7 +446,7 @@ func TestPeerThatHangs(t *testing.T) {
 	if dropped < 30000 {
 		t.Errorf("only %d were dropped", dropped)
 	}
-	if slowest > 5*time.Second { // one that waits does so until the peer is given up, after ten
+	if slowest > 5*time.Second { // a blocked Send would wait for the 10 s timeout
 		t.Errorf("Send took %v", slowest)
 	}
 	// Four buffers of 1.25 budgets, and the receiver's windows: 6 MiB a lane and as much again in
@@ -502,8 +502,8 @@ func TestBulkYieldsToRequests(t *testing.T) {
 	defer close(stop)
 	eventually(t, func() any { return "not full" },
 		func() bool { return full[0].Load() && full[1].Load() })
-	// On a busy machine a sender that gets no processor leaves its lane empty, and the other one has
-	// all: so the best of some hundreds counts.
+	// On a busy machine, a sender that gets no CPU time leaves its stream empty, and the other
+	// stream gets all the bandwidth. Use the best of several measurements.
 	for range 12 {
 		requests, bulk := got[0].Load(), got[1].Load()
 		eventually(t, func() any { return "too few" },
@@ -570,7 +570,7 @@ func TestBadPeerOptions(t *testing.T) {
 	os.Remove(filepath.Join(dir, authorityKeyFile))
 }
 
-// brokenStream takes nothing.
+// brokenStream fails every write.
 type brokenStream struct{}
 
 func (brokenStream) Write([]byte) (int, error) { return 0, io.ErrClosedPipe }

@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// update gives a node these peers, itself left out.
+// update sets the peers of n to nodes, excluding n itself.
 func (n *node) update(t testing.TB, nodes ...*node) {
 	t.Helper()
 	peers := map[string]string{}
@@ -27,7 +27,7 @@ func (n *node) update(t testing.TB, nodes ...*node) {
 	}
 }
 
-// alone starts a node that has no peers yet. It gives none up because the machine is busy.
+// alone starts a node that has no peers yet. Its timeouts are long enough for a busy machine.
 func alone(t testing.TB, dir, name string) *node {
 	t.Helper()
 	return startNode(t, "127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, name)},
@@ -133,7 +133,7 @@ func TestRemovedPeer(t *testing.T) {
 func TestPeerMoves(t *testing.T) {
 	dir := authority(t)
 	a, old, next := alone(t, dir, "a"), alone(t, dir, "b"), alone(t, dir, "b")
-	for _, b := range []*node{old, next} { // they let it in, and do not connect to it
+	for _, b := range []*node{old, next} { // they admit it, but do not connect to it
 		if err := b.peers.Update(map[string]string{"a": silent(t)}); err != nil {
 			t.Fatal(err)
 		}
@@ -232,7 +232,7 @@ func TestConcurrentUpdates(t *testing.T) {
 	waitLinks(t, 2, nodes...)
 	over.Store(true)
 
-	for i, n := range nodes { // the end comes beside changes as well
+	for i, n := range nodes { // shutdown also races with updates
 		r := rand.New(rand.NewPCG(uint64(i), 2))
 		wg.Go(func() {
 			for change(r, n) == nil {

@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// inbox is a PeerHandler that keeps what it gets.
+// inbox is a PeerHandler that records the messages and events that it receives.
 type inbox struct {
 	mu       sync.Mutex
 	messages map[string][][]byte // by sender
@@ -22,7 +22,7 @@ type inbox struct {
 	slow     time.Duration // how long PeerDown takes; fixed
 	refused  []string
 	twins    map[string][]string           // addresses by name
-	hook     func(from string, msg []byte) // instead of keeping
+	hook     func(from string, msg []byte) // if set, messages go here and are not recorded
 }
 
 func (b *inbox) HandlePeer(from string, msgs [][]byte) {
@@ -47,7 +47,7 @@ func (b *inbox) take(from string, msg []byte) {
 	b.messages[from] = append(b.messages[from], bytes.Clone(msg))
 }
 
-// handle hands messages on from now on instead of keeping them.
+// handle passes all later messages to hook instead of recording them.
 func (b *inbox) handle(hook func(from string, msg []byte)) {
 	b.mu.Lock()
 	b.hook = hook
@@ -131,7 +131,7 @@ type node struct {
 	stop  func() // once; by Shutdown
 }
 
-// authority makes a directory with an authority in it.
+// authority returns a new directory that contains a CA.
 func authority(t testing.TB) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
@@ -213,7 +213,7 @@ func cluster(t testing.TB, count int, o Options, po PeerOptions) []*node {
 	return nodes
 }
 
-// patience is when what a test waits for hangs: a busy machine may take far longer than usual.
+// patience is how long a test waits before it assumes a hang. It is generous, for busy machines.
 const patience = 3 * time.Minute
 
 // eventually waits until ok.
@@ -329,7 +329,7 @@ func TestGossip(t *testing.T) {
 	if m := b.peers.Metrics(); m.DatagramsIn < 10 {
 		t.Errorf("%+v", m)
 	}
-	// One that fits no packet of this connection is found out by QUIC.
+	// QUIC rejects a datagram that does not fit into a packet of this connection.
 	l := a.peers.list.Load().byName["n1"].current.Load()
 	l.gossip <- appendMessage(nil, kindMessage, make([]byte, 1<<14))
 	eventually(t, func() any { return len(b.in.from("n0")) }, func() bool {
@@ -390,8 +390,8 @@ func testPeerRestarts(t *testing.T, how string) {
 		}
 		begun := time.Now()
 		b = startNode(t, addr, o, b.peers.o, &inbox{})
-		// The restarted node connects, and thereby has the other one try its own connection,
-		// which ends at the first packet.
+		// The restarted node connects, which makes the other node probe its old connection. That
+		// connection is reset at the first packet.
 		waitPeers(t, b, func(m PeerMetrics) bool {
 			return strings.Count(a.in.history(), "up n1") == round+2 && m.Connected == 1
 		})

@@ -67,7 +67,7 @@ func TestPeersArePartitioned(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			router.cut.Store(false)
-			time.Sleep(6 * time.Second) // a pause, and what an attempt under way takes
+			time.Sleep(6 * time.Second) // the dial backoff plus an attempt in progress
 			if !up() {
 				t.Fatalf("%+v, %+v", nodes[0].peers.Status(), nodes[1].peers.Status())
 			}

@@ -113,7 +113,7 @@ func TestPollYieldsToOtherThreads(t *testing.T) {
 	var stop atomic.Bool
 	defer stop.Store(true)
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(4 * runtime.NumCPU()))
-	for range 2 * runtime.NumCPU() { // so many threads that some have to take turns with this one
+	for range 2 * runtime.NumCPU() { // enough threads that some must share this one's CPU
 		go func() {
 			runtime.LockOSThread()
 			for !stop.Load() {

@@ -97,7 +97,7 @@ func TestRenewedNodeIsReadmitted(t *testing.T) {
 	waitPeers(t, n, func(m PeerMetrics) bool { return m.Connected == 1 })
 }
 
-// shownBy returns when the certificates end that a node shows to who connects by QUIC and by HTTPS.
+// shownBy returns the expiry times of the certificates that a node presents over QUIC and HTTPS.
 func shownBy(t *testing.T, s *Server, id *ClusterIdentity) (ends []int64) {
 	t.Helper()
 	note := func(cs tls.ConnectionState) error {

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// slowStream takes a write when it is told to.
+// slowStream completes each Write only when the test allows it.
 type slowStream struct {
 	takes chan struct{}
 
@@ -66,7 +66,7 @@ func TestSmallResponsesDoNotWaitForLarge(t *testing.T) {
 		w := newGroupWriter(s, nil)
 		go w.run()
 		for range 10 {
-			go w.send(make([]byte, largeQuotaBytes/2+1)) // no two find room
+			go w.send(make([]byte, largeQuotaBytes/2+1)) // no two of these fit into the quota
 			synctest.Wait()
 		}
 		var queued atomic.Int32
@@ -89,7 +89,7 @@ func TestSmallResponsesDoNotWaitForLarge(t *testing.T) {
 		if n := int(queued.Load()); n > smallQuotaBytes/(64<<10) {
 			t.Errorf("%d batches are queued", n)
 		}
-		w.abort() // everybody returns, or the bubble tells
+		w.abort() // synctest reports any goroutine that stays blocked
 		close(s.takes)
 	})
 }
@@ -143,12 +143,12 @@ func TestQuotaWaitIsCancelable(t *testing.T) {
 	})
 }
 
-// jobOf makes a call of a kind.
+// jobOf returns a job for the given kind of request.
 func jobOf(kind byte) *job {
 	return &job{kind: kind}
 }
 
-// pass runs j with an answer of n bytes through the gate.
+// pass runs j with a response of n bytes through the gate.
 func (g *responseGate) pass(j *job, n int64) {
 	g.enter(j)
 	j.handled = true
@@ -243,7 +243,7 @@ func TestSmallResponsesGoBeforePages(t *testing.T) {
 		for range 5 {
 			enter(page)
 		}
-		g.recordResponse(first, pageBytes+1000) // more than there was room for
+		g.recordResponse(first, pageBytes+1000) // more than the reservation
 		enter(pair)
 		enter(pair)
 		if n := len(entered); n != 2 {

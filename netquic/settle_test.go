@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// deferring defers requests that begin with 'd', and answers others at once. A Settle waits for a
-// token, which says what is answered instead.
+// deferring defers requests that begin with 'd', and serves others immediately. Each Settle waits
+// for a token, which is its result.
 type deferring struct {
 	did     atomic.Int64
 	settles chan []byte // the tags of each Settle, when it begins
@@ -48,7 +48,7 @@ func (h *deferring) Call(_ context.Context, req, dst []byte) ([]byte, error) {
 	return append(dst, req...), nil
 }
 
-// ask makes a call and sends its answer, or its error, to the channel returned.
+// ask makes a call and sends its response or error to the returned channel.
 func ask(t *testing.T, c *Client, req string) chan string {
 	done := make(chan string, 1)
 	go func() {
@@ -282,7 +282,7 @@ func TestReturningCallersJoinTheNextGroup(t *testing.T) {
 		arrive(12, soon) // four are gone
 		take(12, soon+maxJoinWait)
 		for n := minJoinSkips; n <= 2*maxJoinSkips; n *= 2 {
-			for range min(n, maxJoinSkips) { // what was in vain is not done again at once
+			for range min(n, maxJoinSkips) { // after a timeout, groups do not wait
 				s.target = 12
 				arrive(6, soon)
 				take(6, soon)

@@ -64,7 +64,7 @@ func simulate(t *testing.T, h Handler, so, co Options,
 	})
 }
 
-// simulateRaw is simulate for a client that keeps to no rule of ours.
+// simulateRaw is like simulate, but with a plain QUIC client that can violate the protocol.
 func simulateRaw(t *testing.T, so Options,
 	test func(t *testing.T, open func() (*quic.Conn, *quic.Stream))) {
 	simulate(t, echo{true}, so, Options{}, func(t *testing.T, _ *simRouter, s *Server, c *Client) {
@@ -129,7 +129,7 @@ func TestPartition(t *testing.T) {
 					t.Errorf("a call took %v", d)
 				}
 			}
-			// 15 s until the client gives the connection up, in calls of 2 s.
+			// The client closes the connection after 15 s, and each call takes 2 s.
 			if doubtful < 7 || doubtful > 9 || certain < 20 {
 				t.Errorf("%d in doubt, %d certain", doubtful, certain)
 			}

@@ -14,13 +14,13 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// starts takes requests that begin with 's' and keeps them until they are answered; others go to
-// Call, which says so.
+// starts is a Starter that accepts requests that begin with 's' and holds them until the test
+// responds. Other requests go to Call, whose response identifies it.
 type starts struct {
 	mu      sync.Mutex
 	begun   []startedCall
-	largest int // group
-	total   int // begun, answered or not
+	largest int // size of the largest batch
+	total   int // number of started requests
 
 	bytes int          // of an answer of Call to such a request, else it says that it was called
 	given atomic.Int64 // such answers
@@ -54,7 +54,7 @@ func (h *starts) Start(reqs [][]byte, deadlines []time.Time, answers []func([]by
 	}
 }
 
-// serveStarts serves h, and lets no test that has failed wait for answers.
+// serveStarts serves h, and ensures that a failed test does not hang on outstanding responses.
 func serveStarts(t *testing.T, h *starts, o Options) *Server {
 	s := serve(t, h, o)
 	t.Cleanup(func() {
@@ -67,7 +67,8 @@ func serveStarts(t *testing.T, h *starts, o Options) *Server {
 	return s
 }
 
-// small tells the server that answers to calls of c are small, by some that are: it expects more.
+// small lowers the server's initial estimate of the response size for c, by making calls with small
+// responses.
 func (h *starts) small(t *testing.T, c *Client) {
 	for range 30 {
 		done := ask(t, c, "s")
@@ -138,7 +139,7 @@ func TestStartedCalls(t *testing.T) {
 	}
 }
 
-// startEcho answers what it is asked, as it begins.
+// startEcho echoes each request from within Start.
 type startEcho struct{ echo }
 
 func (startEcho) Starts([]byte) bool { return true }
@@ -182,8 +183,8 @@ func TestStartedCallsAreBatched(t *testing.T) {
 	}
 }
 
-// slowBeside is starts where everything else is answered at once, which takes its time; the last of
-// it waits until a call has begun.
+// slowBeside is like starts, but serves all other requests inline and slowly. The last of them
+// waits until a call has been started.
 type slowBeside struct {
 	starts
 	tries int
@@ -235,7 +236,7 @@ func TestStartedCallBeforeBadFrame(t *testing.T) {
 	qc, stream := rawStream(t, s)
 	packet := appendRequest(nil, maxSlots, 60000, []byte("s"))
 	bad := appendRequest(nil, 2*maxSlots, 60000, []byte("s"))
-	bad[4] = 99 // no kind
+	bad[4] = 99 // an invalid frame kind
 	if _, err := stream.Write(append(packet, bad...)); err != nil {
 		t.Fatal(err)
 	}
@@ -327,9 +328,9 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 		}
 	}
 	waitFor(t, s, func(m Metrics) bool { return m.Calls == calls })
-	time.Sleep(50 * time.Millisecond) // whatever does not wait for room is answered by now
+	time.Sleep(50 * time.Millisecond) // calls that are not waiting for quota have completed by now
 	given := h.given.Load()
-	// Besides the limit there is what lane and QUIC hold, and the guess at what the first take.
+	// Allow for the buffers of the stream and of QUIC, and for the initial size estimate.
 	const most = 2 * (8 << 20) / responseShare / answerBytes
 	if given == 0 || given > most {
 		t.Errorf("%d answers given while none was read, want up to %d", given, most)

@@ -24,14 +24,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// eachWay tests the two ways that commands on keys go: as one change at a node by itself, and as in
-// a cluster, where they read, and write on condition.
+// eachWay runs test on both the standalone code path, which uses native transactions, and the
+// cluster code path, which reads and then writes conditionally.
 func eachWay(t *testing.T, test func(t *testing.T, d *Door)) {
 	t.Run("alone", func(t *testing.T) { test(t, serve(t, Options{}, false)) })
 	t.Run("cluster", func(t *testing.T) { test(t, serve(t, Options{}, true)) })
 }
 
-// byPartition has the keys of a node in the order in which a cluster has them.
+// byPartition lists the keys of a standalone node in the order of a cluster.
 type byPartition struct{ door.Store }
 
 func (s byPartition) ScanValues(ctx context.Context, lower, upper []byte, limit int, o client.ReadOptions,
@@ -50,7 +50,7 @@ func (s byPartition) ScanValues(ctx context.Context, lower, upper []byte, limit 
 	return err
 }
 
-// serve starts a door of a node by itself.
+// serve starts a front end on a standalone node.
 func serve(t testing.TB, o Options, asCluster bool) *Door {
 	t.Helper()
 	node := doortest.Node(t)
@@ -78,7 +78,7 @@ func dial(t testing.TB, d *Door) *terminal {
 	return &terminal{doortest.Dial(t, d.Addr())}
 }
 
-// answer returns the next answer on one line.
+// answer returns the next reply, formatted on one line.
 func (c *terminal) answer() string {
 	var all []string
 	for {
@@ -102,8 +102,8 @@ func (c *terminal) answer() string {
 	}
 }
 
-// story sends each command and compares the answer: "command => answer" a line. In a command | ends
-// a line. What has no answer is told by the next one.
+// story runs a script with one "command => reply" per line, and checks each reply. In a command, |
+// ends a line. A command without a reply is checked through the next one.
 func story(t *testing.T, c *terminal, lines string) {
 	t.Helper()
 	for line := range strings.SplitSeq(strings.TrimSpace(lines), "\n") {
@@ -209,7 +209,7 @@ func testExpiry(t *testing.T, d *Door) {
 	}
 }
 
-// numberOf returns what cas wants of a key.
+// numberOf returns the CAS value in the reply to a command.
 func numberOf(c *terminal, command string) string {
 	got := c.do(command)
 	words := strings.Fields(strings.Split(got, " | ")[0])
@@ -238,7 +238,7 @@ func testCas(t *testing.T, d *Door) {
 		cas k 6 0 1 `+first+`|c => EXISTS
 		cas k 6 0 1 x|c => CLIENT_ERROR bad command line format
 		get k => VALUE k 6 1 | a | END`)
-	// What was written together with them has a number as well.
+	// A value that was written in the same pipeline also has a CAS value.
 	c.Send("set k 0 0 1\r\nz\r\ngets k\r\nset k 0 0 1\r\ny\r\n")
 	c.answer()
 	words := strings.Fields(c.answer())
@@ -453,7 +453,7 @@ func TestBadInput(t *testing.T) {
 		if !strings.Contains(got, "EOF") && !strings.Contains(got, "reset") {
 			got += " | " + conn.answer()
 		}
-		if at := strings.Index(got, "read tcp"); at >= 0 { // it was reset, with something unread
+		if at := strings.Index(got, "read tcp"); at >= 0 { // reset because of unread input
 			got = got[:at] + "EOF"
 		}
 		if got != c.want {
@@ -473,7 +473,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	if got := c.answer(); got != "STORED" {
 		t.Fatal(got)
 	}
-	slow.Send(strings.Repeat("get large\r\n", 100)) // 400 MB that nobody takes
+	slow.Send(strings.Repeat("get large\r\n", 100)) // 400 MB of replies that are never read
 	story(t, c, `
 		get k => END
 		version => VERSION 1.5.22
@@ -538,7 +538,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 	})
 }
 
-// endAt is when a value with an expiry ends that is written at now.
+// endAt returns the expiry time of a value that is written at now.
 func endAt(e door.Expiry, now int64) int64 {
 	if e.TTL == 0 {
 		return e.At

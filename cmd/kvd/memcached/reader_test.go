@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/door/tcp"
 )
 
-// readAll returns the commands in what r reads, and what ended them.
+// readAll returns the commands parsed from r, and the error that ended them.
 func readAll(r io.Reader) (all []string, err error) {
 	in := newReader(r)
 	in.isAuthenticated = true
@@ -57,7 +57,7 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-// shreds gives its bytes a few at a time.
+// shreds is a reader that returns a few bytes at a time.
 type shreds struct {
 	left   []byte
 	chance *rand.Rand

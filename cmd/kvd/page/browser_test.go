@@ -78,12 +78,12 @@ func browse(t *testing.T, url string) *browser {
 	}
 	t.Cleanup(func() { _ = conn.Close() })
 	b := &browser{t: t, conn: conn}
-	b.call("Page.bringToFront", nil) // the page follows nothing while nobody sees it
+	b.call("Page.bringToFront", nil) // a hidden page receives no live updates
 	b.call("Page.navigate", map[string]any{"url": url})
 	return b
 }
 
-// call has the browser do something, and returns what came of it.
+// call sends a DevTools command to the browser and returns its result.
 func (b *browser) call(method string, params map[string]any) (result json.RawMessage) {
 	b.t.Helper()
 	b.last++
@@ -106,7 +106,7 @@ func (b *browser) call(method string, params map[string]any) (result json.RawMes
 	}
 }
 
-// run returns the text that a script comes to.
+// run evaluates a script and returns its result as text.
 func (b *browser) run(script string) string {
 	b.t.Helper()
 	var x struct {
@@ -166,7 +166,7 @@ func TestBrowser(t *testing.T) {
 	if wide != "" {
 		t.Errorf("wider than a phone with 340 pixels: %s", wide)
 	}
-	_ = server.Listener.Close() // first: the browser is not to come again
+	_ = server.Listener.Close() // first, so that the browser cannot reconnect
 	server.CloseClientConnections()
 	b.await("document.getElementById('contact').textContent.startsWith('no response since')")
 }

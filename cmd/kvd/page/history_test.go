@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// after returns the counts with more requests, of which each took about so long.
+// after returns c with additional requests, whose latencies fall into the given histogram bucket.
 func (c Counts) after(answered, failed uint64, bucket int) Counts {
 	c.Answered, c.Failed = c.Answered+answered, c.Failed+failed
 	c.Times[bucket] += answered
@@ -20,7 +20,7 @@ func TestHistoryDropsOldPoints(t *testing.T) {
 		h.Add(now, c)
 		now, c = now.Add(Tick), c.after(1000, 10, 40)
 	}
-	h.Add(now, Counts{}.after(500, 0, 40)) // the node has become one of a cluster
+	h.Add(now, Counts{}.after(500, 0, 40)) // the node was converted to a cluster
 	points, failed := h.hour(now)
 	if len(points) != hour || failed != uint64(hour-1)*10 {
 		t.Errorf("%d points with %d failures", len(points), failed)

@@ -21,7 +21,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// served is a page of a node that is in a state.
+// served serves the page of a node with the given state.
 func served(t *testing.T, state func() State) *httptest.Server {
 	t.Helper()
 	key := func(_ context.Context, typed string) Key {
@@ -61,7 +61,7 @@ func get(t *testing.T, url string, headers ...string) (status int, body string) 
 	return resp.StatusCode, text.String()
 }
 
-// words is the text of a page as one reads it.
+// words returns the visible text of a page.
 func words(page string) string {
 	page = regexp.MustCompile(`(?s)<[^>]*>`).ReplaceAllString(page, " ")
 	return strings.Join(strings.Fields(strings.ReplaceAll(page, "\u00a0", " ")), " ")

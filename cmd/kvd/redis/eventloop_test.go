@@ -18,7 +18,7 @@ import (
 	"kvd/replication"
 )
 
-// serveDisk starts a door of a node by itself that keeps nothing in memory after a flush.
+// serveDisk starts a front end on a standalone node that keeps nothing in memory after a flush.
 func serveDisk(t *testing.T) (*Door, *lsm.DB) {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: -1})
@@ -62,7 +62,7 @@ func TestKeysOnTheDisk(t *testing.T) {
 		TTL s2 => :100`)
 }
 
-// FAULT key is a command that has one.
+// Register the command FAULT key, which panics.
 func init() {
 	commands["fault"] = &command{name: "fault", arity: 2, on: func(c *call) error {
 		c.Put(c.key(c.args[1]), []byte("v"), 0)
@@ -80,7 +80,7 @@ func TestEventLoopIsNotBlockedByOneClient(t *testing.T) {
 	gone := make(chan struct{})
 	go func() {
 		defer close(gone)
-		for range 1000 { // until nothing more fits into the buffers of the system
+		for range 1000 { // until the socket buffers are full
 			if _, err := deaf.Write([]byte(strings.Repeat("GET large\r\n", 100))); err != nil {
 				return
 			}
@@ -121,7 +121,7 @@ func TestShutdownDisconnectsClients(t *testing.T) {
 		t.Error(got)
 	}
 	var wg sync.WaitGroup
-	for range 20 { // somebody always has a command under way
+	for range 20 { // keep a command in flight at all times
 		busy := dial(t, d)
 		busy.Send("GET k\r\nGET k\r\n")
 		wg.Go(func() {

@@ -27,18 +27,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// asCluster has a door go the way of a cluster, whose keys are at one node: commands read, and
-// write on condition.
+// asCluster makes a front end use the cluster code path on a single node, so that commands read and
+// then write conditionally.
 const asCluster = "atomic"
 
-// eachWay tests the two ways that commands on keys go.
+// eachWay runs test on both the standalone and the cluster code path.
 func eachWay(t *testing.T, test func(t *testing.T, d *Door)) {
 	for name, bucket := range map[string]string{"alone": "", "cluster": asCluster} {
 		t.Run(name, func(t *testing.T) { test(t, serve(t, Options{Bucket: bucket})) })
 	}
 }
 
-// serve starts a door of a node by itself.
+// serve starts a front end on a standalone node.
 func serve(t testing.TB, o Options) *Door {
 	t.Helper()
 	node := doortest.Node(t)
@@ -66,7 +66,7 @@ func dial(t testing.TB, d *Door) *terminal {
 	return &terminal{doortest.Dial(t, d.Addr())}
 }
 
-// do sends a line and returns the answer on one line.
+// do sends a command and returns the reply, formatted on one line.
 func (c *terminal) do(line string) string {
 	c.Send(line + "\r\n")
 	return c.answer()
@@ -105,7 +105,7 @@ func (c *terminal) answer() string {
 	return line
 }
 
-// story does each command and compares the answer: "command => answer" a line.
+// story runs a script with one "command => reply" per line, and checks each reply.
 func story(t *testing.T, c *terminal, lines string) {
 	t.Helper()
 	for line := range strings.SplitSeq(strings.TrimSpace(lines), "\n") {
@@ -464,7 +464,8 @@ func testCounters(t *testing.T, d *Door) {
 				for range pipelined {
 					sum, got := c.answer(), c.answer()
 					if want := `"` + strings.TrimPrefix(sum, ":") + `"`; got != want && d.o.Node != nil {
-						t.Errorf("%s follows %s", got, sum) // at a lone node nobody comes between
+						// On a standalone node, no other command intervenes.
+						t.Errorf("%s follows %s", got, sum)
 					}
 				}
 				c.answer()
@@ -590,7 +591,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	if got := c.answer(); got != "+OK" {
 		t.Fatal(got)
 	}
-	slow.Send(strings.Repeat("GET large\r\n", 100)) // 400 MB that nobody takes
+	slow.Send(strings.Repeat("GET large\r\n", 100)) // 400 MB of replies that are never read
 	story(t, c, `
 		GET k => nil
 		MGET`+strings.Repeat(" large", 20)+` => -`+string(errTooMuch)+`
@@ -686,7 +687,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		d, c := begin("")
 		time.Sleep(24 * time.Hour)
 		story(t, c, `CLIENT GETNAME => nil`)
-		for range 10 { // always half a command, but never for long
+		for range 10 { // a command is always incomplete, but never for long
 			c.Send("CLIENT GET")
 			time.Sleep(tcp.CommandTime / 2)
 			c.Send("NAME\r\nCLIENT GET")
@@ -715,7 +716,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		}
 		d.Server.Close()
 	})
-	synctest.Test(t, func(t *testing.T) { // answers that nobody takes
+	synctest.Test(t, func(t *testing.T) { // replies that are never read
 		d, c := begin("")
 		c.Send("CLIENT GETNAME\r\n")
 		time.Sleep(tcp.AnswerTime)
@@ -786,7 +787,7 @@ func TestLargeValuesInAPipeline(t *testing.T) {
 	for range 1 + 2*times {
 		c.answer()
 	}
-	if got := c.answer(); !strings.HasPrefix(got, "-ERR") { // it cannot be one change
+	if got := c.answer(); !strings.HasPrefix(got, "-ERR") { // too large for one transaction
 		t.Error(got)
 	}
 	story(t, c, `TTL k => :-1`)
@@ -810,7 +811,7 @@ func TestMultiKeyReadsAreAtomic(t *testing.T) {
 	wg.Wait()
 }
 
-// faulty is a space with a fault.
+// faulty is an executor that panics.
 type faulty struct{ executor }
 
 func (faulty) run(context.Context, *batch) error { panic("a fault") }

@@ -26,7 +26,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// memory is a store that counts who gets through to it.
+// memory is an in-memory store that counts the requests that reach it.
 type memory struct {
 	door.Store
 	pairs map[string][]byte
@@ -90,7 +90,7 @@ func (m *memory) ScanValues(_ context.Context, _, _ []byte, _ int, _ client.Read
 
 func (m *memory) Close() error { return nil }
 
-// testDoor has pairs as {"k":"v"}.
+// testDoor returns a front end that encodes pairs as {"k":"v"}.
 func testDoor(o Options) (*Door, *memory) {
 	m := &memory{pairs: map[string][]byte{}}
 	o.Store, o.Logger = m, slog.New(slog.DiscardHandler)
@@ -107,7 +107,7 @@ func testDoor(o Options) (*Door, *memory) {
 	return New(o), m
 }
 
-// open starts a door on a port of its own.
+// open starts a front end on a free port.
 func open(t *testing.T, o Options) (*Door, *memory) {
 	t.Helper()
 	d, m := testDoor(o)
@@ -174,10 +174,10 @@ func FuzzRequests(f *testing.F) {
 	})
 }
 
-// hasLetter matches names, but no addresses of IPv4.
+// hasLetter matches host names, but not IPv4 addresses.
 var hasLetter = regexp.MustCompile(`[a-z]`)
 
-// timed is a recorder that takes deadlines, as connections do.
+// timed is a ResponseRecorder that accepts deadlines, as a connection does.
 type timed struct{ *httptest.ResponseRecorder }
 
 func (timed) SetWriteDeadline(time.Time) error { return nil }

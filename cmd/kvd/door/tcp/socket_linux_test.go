@@ -38,7 +38,7 @@ func (k *talker) End()        {}
 func (k *talker) Try() Next   { return Apart }
 func (k *talker) Flush() bool { return false }
 
-// connected returns the client of a server that has sessions made by open.
+// connected returns a client connection to a server that creates its sessions with open.
 func connected(t *testing.T, open func(*Conn) Session) net.Conn {
 	t.Helper()
 	s := New(Options{Protocol: "test", Logger: slog.New(slog.DiscardHandler), Open: open,

@@ -15,7 +15,7 @@ import (
 
 var wide = Limits{Args: 1000, ArgBytes: 1 << 20, Bytes: 2 << 20}
 
-// readAll returns the commands in s, and what ended them.
+// readAll returns the commands that r parses, and the error that ended them.
 func readAll(r *Reader) (all [][]string, err error) {
 	for {
 		args, err := r.Next()
@@ -92,7 +92,7 @@ func TestLimitsBeforeAuth(t *testing.T) {
 	}
 }
 
-// announcer says that much is to come, and sends little.
+// announcer announces a large command and sends little of it.
 type announcer struct{ sent int }
 
 func (a *announcer) Read(p []byte) (int, error) {
@@ -173,7 +173,7 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-// shreds gives its bytes a few at a time.
+// shreds is a reader that returns a few bytes at a time.
 type shreds struct {
 	left   []byte
 	chance *rand.Rand
