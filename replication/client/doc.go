@@ -7,16 +7,12 @@
 //
 // # Example
 //
-// Package netquic provides the connections:
+// Package kvd/replication/connect creates a ClusterClient from a URL:
 //
-//	authority, err := netquic.LoadAuthority("certs/ca.pem")
+//	c, err := connect.Dial(ctx, "kvd://10.0.0.1:7400?tls=certs")
 //	if err != nil {
 //		return err
 //	}
-//	dial := func(addr string) (client.Caller, error) {
-//		return netquic.NewClient(addr, netquic.Options{Authority: authority})
-//	}
-//	c := client.NewClusterClient([]string{"10.0.0.1:7400"}, dial, netquic.ErrInDoubt)
 //	defer c.Close()
 //
 //	key := []byte("greeting")

@@ -1,0 +1,22 @@
+// Package connect connects a Go program to a standalone node or a cluster in one call:
+//
+//	c, err := connect.Dial(ctx, "kvd://10.0.0.1:7400,10.0.0.2:7400?tls=certs&cert=app")
+//
+// The result is a [client.ClusterClient], whose package documents the requests and their errors.
+// [Dial] takes a URL, and [Config.Dial] takes the same settings as a struct. Like package client,
+// this package does not link the storage engine.
+//
+// # Authenticating the server
+//
+// There is no option to disable authentication of the server. A client uses one of three methods,
+// as the kvd command does:
+//
+//   - A certificate authority (tls=DIR) identifies all members of a cluster.
+//   - A pinned public key (pin=sha256:...) identifies one standalone node.
+//   - A known-nodes file (known-nodes=FILE) lists the public keys of standalone nodes by address.
+//     This is the default method. A node on a loopback address that is not listed yet is trusted on
+//     first use, and its key is added to the file. Any other node must already be listed.
+//
+// Programs that need other transport options can pass their own dial function to
+// [client.NewClusterClient] instead.
+package connect

@@ -1,0 +1,56 @@
+package connect_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/connect"
+)
+
+func ExampleDial() {
+	url, stop := startStandalone() // kvd://127.0.0.1:PORT?pin=sha256:...
+	defer stop()
+	ctx := context.Background()
+
+	c, err := connect.Dial(ctx, url)
+	check(err)
+	defer c.Close()
+	visits, err := c.Add(ctx, []byte("atomic/visits"), 1, client.WriteOptions{})
+	fmt.Println(visits, err)
+	// Output: 1 <nil>
+}
+
+// startStandalone runs a standalone node with an in-memory database on a loopback port.
+func startStandalone() (url string, stop func()) {
+	dir, err := os.MkdirTemp("", "kvd-example")
+	check(err)
+	defer os.RemoveAll(dir)
+	identity, err := netquic.EnsureIdentity(dir)
+	check(err)
+	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
+	check(err)
+	check(replication.FoundAlone(db))
+	server, err := netquic.Listen("127.0.0.1:0", netquic.Options{Identity: identity})
+	check(err)
+	ctx, cancel := context.WithCancel(context.Background())
+	served := make(chan error)
+	go func() { served <- server.Serve(ctx, replication.NewNode(db, replication.NodeOptions{})) }()
+	return fmt.Sprintf("kvd://%s?pin=%s", server.Addr(), identity.Pin()), func() {
+		cancel()
+		check(<-served)
+		check(db.Close())
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
