@@ -44,10 +44,10 @@ func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
 			keyBytes, MinKeyBytes, MaxKeyBytes)
 	}
 	digits := min(keyBytes, 16)
-	most := uint64(1) << (4 * (digits - 1))
-	if keys == 0 || keys > most {
+	maxKeys := uint64(1) << (4 * (digits - 1))
+	if keys == 0 || keys > maxKeys {
 		return nil, fmt.Errorf("key count %d is out of range: must be 1 to %d for %d-byte keys",
-			keys, most, keyBytes)
+			keys, maxKeys, keyBytes)
 	}
 	return &Keyspace{keys, keyBytes, digits, NewPermutation(keys, seed)}, nil
 }

@@ -8,10 +8,10 @@ import (
 )
 
 const (
-	longest = int64(3600e9) // ns: what a histogram can tell apart; longer counts as this
+	maxLatency = int64(3600e9) // ns: what a histogram can tell apart; longer counts as this
 
-	samplesHeld = 128        // by a worker before it merges them
-	samplesAge  = int64(1e8) // ns after which it merges them anyway
+	maxBufferedSamples = 128        // by a worker before it merges them
+	maxSampleAge       = int64(1e8) // ns after which it merges them anyway
 
 	// maxIntervals bounds the series: when it is full, neighbours merge and intervals double.
 	maxIntervals = 1024
@@ -42,7 +42,7 @@ type interval struct {
 }
 
 // recorder collects the samples of all workers. Its methods may be called from any goroutine; the
-// workers come by once per samplesHeld operations. (A histogram per worker and kind cost 220 KB
+// workers come by once per maxBufferedSamples operations. (A histogram per worker and kind cost 220 KB
 // each and a merge of all of them per second, for the same 10 ns per sample.)
 type recorder struct {
 	mu     sync.Mutex
@@ -65,7 +65,7 @@ func (r *recorder) merge(samples []sample) {
 	defer r.mu.Unlock()
 	for i := range samples {
 		s := &samples[i]
-		took := min(max(s.took, 1), longest)
+		took := min(max(s.took, 1), maxLatency)
 		k := r.kindLocked(s.kind)
 		k.ops++
 		k.entries += uint64(s.entries)
@@ -86,7 +86,7 @@ func (r *recorder) merge(samples []sample) {
 func (r *recorder) kindLocked(kind Kind) *tally {
 	k := &r.kinds[kind]
 	if k.took == nil {
-		k.took = hdrhistogram.New(1, longest, 3)
+		k.took = hdrhistogram.New(1, maxLatency, 3)
 	}
 	return k
 }
@@ -100,7 +100,7 @@ func (r *recorder) intervalLocked(end int64) *interval {
 	}
 	i := int(end / r.width)
 	for len(r.series) <= i {
-		r.series = append(r.series, &interval{took: hdrhistogram.New(1, longest, 2)})
+		r.series = append(r.series, &interval{took: hdrhistogram.New(1, maxLatency, 2)})
 	}
 	return r.series[i]
 }
@@ -140,9 +140,9 @@ func (r *recorder) lag(ns int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.late == nil {
-		r.late = hdrhistogram.New(1, longest, 2)
+		r.late = hdrhistogram.New(1, maxLatency, 2)
 	}
-	_ = r.late.RecordValue(min(max(ns, 1), longest))
+	_ = r.late.RecordValue(min(max(ns, 1), maxLatency))
 }
 
 // second is what ended in the i-th second, or in the longer interval around it.
@@ -151,10 +151,10 @@ func (r *recorder) second(i int64) Interval {
 	defer r.mu.Unlock()
 	at := i * 1e9
 	v := r.intervalLocked(at)
-	return v.shown(at/r.width*r.width, r.width)
+	return v.summary(at/r.width*r.width, r.width)
 }
 
-func (v *interval) shown(at, width int64) Interval {
+func (v *interval) summary(at, width int64) Interval {
 	seconds := float64(width) / 1e9
 	return Interval{
 		StartSeconds: float64(at) / 1e9,

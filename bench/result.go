@@ -167,7 +167,7 @@ func (r *recorder) fill(out *Result) {
 	}
 	for k := range r.kinds {
 		if t := &r.kinds[k]; t.took != nil {
-			out.Operations = append(out.Operations, t.shown(Kind(k), out.Seconds))
+			out.Operations = append(out.Operations, t.summary(Kind(k), out.Seconds))
 		}
 	}
 	// The last interval is seldom whole; a sliver counts to the one before.
@@ -181,14 +181,14 @@ func (r *recorder) fill(out *Result) {
 		if i == len(r.series)-1 {
 			width = max(1, last)
 		}
-		out.Series = append(out.Series, v.shown(int64(i)*r.width, width))
+		out.Series = append(out.Series, v.summary(int64(i)*r.width, width))
 	}
 	if r.late != nil {
 		out.ClientLag = max(out.ClientLag, micros(r.late.ValueAtQuantile(99)))
 	}
 }
 
-func (t *tally) shown(k Kind, seconds float64) Operation {
+func (t *tally) summary(k Kind, seconds float64) Operation {
 	o := Operation{
 		Kind: k.String(), Ops: t.ops, Errors: t.failed, Missing: t.missing, Entries: t.entries,
 		Bytes: t.bytes, MaxMicros: micros(t.max),
@@ -217,8 +217,8 @@ func (t *tally) shown(k Kind, seconds float64) Operation {
 
 // Above these the client is part of what was measured.
 const (
-	lagMicrosMax  = 1000
-	clientBusyMax = 0.9
+	maxLagMicros  = 1000
+	maxClientBusy = 0.9
 )
 
 func (r *runner) warnings(out *Result) []string {
@@ -227,14 +227,14 @@ func (r *runner) warnings(out *Result) []string {
 	if ReadMachine().Race {
 		add("built with the race detector: these results are not comparable")
 	}
-	if out.ClientLag > lagMicrosMax {
-		who := "processors saturated: p99 scheduling delay is %s"
+	if out.ClientLag > maxLagMicros {
+		format := "processors saturated: p99 scheduling delay is %s"
 		if r.spec.Remote {
-			who = "client saturated: p99 scheduling delay is %s"
+			format = "client saturated: p99 scheduling delay is %s"
 		}
-		add(who, duration(out.ClientLag))
+		add(format, duration(out.ClientLag))
 	}
-	if r.spec.Remote && out.ClientBusy > clientBusyMax {
+	if r.spec.Remote && out.ClientBusy > maxClientBusy {
 		add("client saturated: it kept %.0f%% of its processors busy", 100*out.ClientBusy)
 	}
 	if out.Unstarted > 0 {

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// errorsInARow is after how many failures without a success a worker gives the run up: the store is
+// maxConsecutiveErrors is after how many failures without a success a worker gives the run up: the store is
 // gone and the rest would measure nothing.
-const errorsInARow = 100
+const maxConsecutiveErrors = 100
 
 // Run runs one workload on t and returns what it saw. Failed operations are counted, not returned;
 // the error says that the run itself was impossible, given up or cancelled, or that a verified read
@@ -111,7 +111,7 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 		// The overwriting worker belongs to no loop: it writes until the readers are done.
 		overwrite, _ := WorkloadByName("overwrite")
 		w := r.newWorker(s.Workers, &overwrite, zipf)
-		w.choose.own, w.choose.of = 0, min(1, w.choose.of)
+		w.choose.shard, w.choose.shards = 0, min(1, w.choose.shards)
 		w.background = true
 		r.workers = append(r.workers, w)
 	}
@@ -119,13 +119,13 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 }
 
 func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
-	w := &worker{run: r, samples: make([]sample, 0, samplesHeld), choose: chooser{
+	w := &worker{run: r, samples: make([]sample, 0, maxBufferedSamples), choose: chooser{
 		load: load, space: r.space, front: &r.front, sequence: &r.sequence, limit: r.spec.Ops,
 		random: NewRand(r.spec.Seed, uint64(i)+1), zipf: zipf,
 	}}
 	w.key, w.value, w.read = NewBuffer(0), NewBuffer(r.values.bytes), NewBuffer(r.values.bytes)
 	if r.spec.Ledger != nil {
-		w.choose.own, w.choose.of = uint64(i), uint64(r.spec.Workers)
+		w.choose.shard, w.choose.shards = uint64(i), uint64(r.spec.Workers)
 	}
 	w.pinger, _ = r.target.(Pinger)
 	w.changer, _ = r.target.(Changer)

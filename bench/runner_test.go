@@ -154,7 +154,7 @@ func TestFrontierSurvivesTheWarmup(t *testing.T) {
 		}
 		r.phase(t.Context(), s.Warmup, 0)
 		r.phase(t.Context(), s.Duration, 0)
-		if n := len(r.front.under); n != 0 || r.front.known.Load() != r.front.taken {
+		if n := len(r.front.inFlight); n != 0 || r.front.known.Load() != r.front.taken {
 			t.Errorf("%d inserts under way after the run, known %d of %d", n,
 				r.front.known.Load(), r.front.taken)
 		}
@@ -185,7 +185,7 @@ func TestGivesUpOnADeadStore(t *testing.T) {
 	dead := errors.New("fake: dead")
 	f.before = func([]byte) error { return dead }
 	r, err := Run(t.Context(), f, Spec{Workload: "ycsb-a", Keys: 100, Ops: 1e9, Workers: 3})
-	if !errors.Is(err, dead) || r == nil || r.Errors() < errorsInARow {
+	if !errors.Is(err, dead) || r == nil || r.Errors() < maxConsecutiveErrors {
 		t.Errorf("%v, %+v", err, r)
 	}
 }

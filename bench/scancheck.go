@@ -10,12 +10,12 @@ import (
 // loaded keys, so the floors stand still (TestNoWorkloadScansWhatItUpdates).
 
 func (w *worker) beginScan() {
-	w.seen, w.last, w.cut, w.wrong = 0, w.last[:0], false, nil
-	w.due = dueAt(w.op.number)
+	w.seen, w.last, w.interrupted, w.scanErr = 0, w.last[:0], false, nil
+	w.due = firstSlotFrom(w.op.number)
 }
 
-// dueAt is the slot of the first loaded key at or after n.
-func dueAt(n Number) uint64 {
+// firstSlotFrom is the slot of the first loaded key at or after n.
+func firstSlotFrom(n Number) uint64 {
 	if n.layer() == layerLoaded {
 		return n.Slot()
 	}
@@ -33,7 +33,7 @@ func (w *worker) checkPair(key, value []byte) error {
 		return &ValueError{n, fmt.Sprintf("out of order in a scan: after %q", w.last)}
 	}
 	w.last = append(w.last[:0], key...)
-	if err := w.checkSkipped(dueAt(n), "a scan skipped it"); err != nil {
+	if err := w.checkSkipped(firstSlotFrom(n), "a scan skipped it"); err != nil {
 		return err
 	}
 	w.due = n.Slot() + 1
@@ -41,7 +41,7 @@ func (w *worker) checkPair(key, value []byte) error {
 	if n.layer() == layerLoaded {
 		floor = w.run.spec.Ledger.floor(n.Slot())
 	}
-	return w.judge(n, floor, value)
+	return w.checkVersion(n, floor, value)
 }
 
 // checkScan judges a scan as a whole: how many pairs there were and, when there were fewer than
@@ -49,8 +49,8 @@ func (w *worker) checkPair(key, value []byte) error {
 func (w *worker) checkScan() error {
 	count := w.op.count
 	switch {
-	case w.wrong != nil || w.cut:
-		return w.wrong
+	case w.scanErr != nil || w.interrupted:
+		return w.scanErr
 	case w.seen != w.outcome.entries || count >= 0 && w.seen > count:
 		return &ValueError{w.op.number, fmt.Sprintf(
 			"miscounted: a scan with limit %d returned %d pairs but reported %d",

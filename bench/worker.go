@@ -8,15 +8,15 @@ import (
 // worker does operations one after the other. It belongs to one goroutine and allocates nothing
 // after its buffers have grown.
 type worker struct {
-	run        *runner
-	choose     chooser
-	pinger     Pinger
-	changer    Changer
-	background bool
-	samples    []sample
-	serial     uint64 // of the writes of a run without ledger
-	inARow     int    // failures since the last success
-	hash       uint64
+	run               *runner
+	choose            chooser
+	pinger            Pinger
+	changer           Changer
+	background        bool
+	samples           []sample
+	serial            uint64 // of the writes of a run without ledger
+	consecutiveErrors int    // failures since the last success
+	hash              uint64
 
 	key, value, read []byte
 	op               operation
@@ -24,14 +24,14 @@ type worker struct {
 	outcome          outcome
 
 	// Of the scan under way.
-	visit func(key, value []byte) bool // visitPair, bound once
-	seen  int                          // pairs visited, also those of other key spaces
-	due   uint64                       // slot of the first loaded key that may still follow
-	last  []byte                       // key of the pair before
-	cut   bool                         // the run ended before the scan did
-	wrong error
+	visit       func(key, value []byte) bool // visitPair, bound once
+	seen        int                          // pairs visited, also those of other key spaces
+	due         uint64                       // slot of the first loaded key that may still follow
+	last        []byte                       // key of the pair before
+	interrupted bool                         // the run ended before the scan did
+	scanErr     error
 
-	_ [lineBytes]byte // not shared with the next worker
+	_ [paddingBytes]byte // not shared with the next worker
 }
 
 // outcome is what one operation did.
@@ -159,11 +159,11 @@ func (w *worker) visitPair(key, value []byte) bool {
 	if len(value) >= 8 {
 		w.fold(binary.LittleEndian.Uint64(value[len(value)-8:]))
 	}
-	if w.run.spec.Ledger != nil && w.wrong == nil {
-		w.wrong = w.checkPair(key, value)
+	if w.run.spec.Ledger != nil && w.scanErr == nil {
+		w.scanErr = w.checkPair(key, value)
 	}
-	w.cut = w.op.count < 0 && w.run.stopped.Load()
-	return w.wrong == nil && !w.cut
+	w.interrupted = w.op.count < 0 && w.run.stopped.Load()
+	return w.scanErr == nil && !w.interrupted
 }
 
 // fold mixes x into the hash over all that was read.
@@ -177,13 +177,13 @@ func (w *worker) finish(end, took int64) {
 	}
 	if o.err != nil {
 		r.rec.failed(op.kind, end, o.err)
-		if w.inARow++; w.inARow >= errorsInARow {
+		if w.consecutiveErrors++; w.consecutiveErrors >= maxConsecutiveErrors {
 			r.fail(fmt.Errorf("stopped after %d consecutive failures; last error: %w",
-				w.inARow, o.err))
+				w.consecutiveErrors, o.err))
 		}
 		return
 	}
-	w.inARow = 0
+	w.consecutiveErrors = 0
 	if r.hashing {
 		w.fold(uint64(op.kind))
 		w.foldRead()
@@ -194,7 +194,7 @@ func (w *worker) finish(end, took int64) {
 	w.samples = append(w.samples, sample{
 		end: end, took: took, entries: o.entries, bytes: o.bytes, kind: op.kind, missing: o.missing,
 	})
-	if len(w.samples) == cap(w.samples) || end-w.samples[0].end > samplesAge {
+	if len(w.samples) == cap(w.samples) || end-w.samples[0].end > maxSampleAge {
 		w.flush()
 	}
 }
@@ -245,11 +245,11 @@ func (w *worker) checkRead() error {
 		}
 		return nil
 	}
-	return w.judge(n, w.floor, w.read)
+	return w.checkVersion(n, w.floor, w.read)
 }
 
 // judge checks a value that was read for n.
-func (w *worker) judge(n Number, floor uint64, value []byte) error {
+func (w *worker) checkVersion(n Number, floor uint64, value []byte) error {
 	version, err := CheckValue(n, value)
 	switch {
 	case err != nil:

@@ -136,14 +136,14 @@ type operation struct {
 
 // chooser chooses the operations of one worker. It allocates nothing after newChooser.
 type chooser struct {
-	load     *Workload
-	space    *Keyspace
-	front    *frontier      // shared by the workers
-	sequence *atomic.Uint64 // shared by the workers: next place of a fill
-	limit    uint64         // end of sequence
-	random   *rand.Rand
-	zipf     Zipf
-	own, of  uint64 // update only keys with index % of == own; of == 0: any
+	load          *Workload
+	space         *Keyspace
+	front         *frontier      // shared by the workers
+	sequence      *atomic.Uint64 // shared by the workers: next place of a fill
+	limit         uint64         // end of sequence
+	random        *rand.Rand
+	zipf          Zipf
+	shard, shards uint64 // update only keys with index % of == own; of == 0: any
 }
 
 // next chooses an operation. It reports false when a fill is complete.
@@ -171,8 +171,8 @@ func (c *chooser) next(op *operation) bool {
 	default:
 		op.number = c.space.Loaded(c.random.Uint64N(c.space.keys))
 	}
-	if c.of != 0 && (op.kind == Update || op.kind == ReadModifyWrite) {
-		op.number = c.mine(op.number)
+	if c.shards != 0 && (op.kind == Update || op.kind == ReadModifyWrite) {
+		op.number = c.nearestOwned(op.number)
 	}
 	return true
 }
@@ -228,11 +228,11 @@ func (c *chooser) place(i uint64) Number {
 }
 
 // mine is the key nearest to n that this worker alone updates.
-func (c *chooser) mine(n Number) Number {
+func (c *chooser) nearestOwned(n Number) Number {
 	i := n.Slot()
-	i = i - i%c.of + c.own
+	i = i - i%c.shards + c.shard
 	if i >= c.space.keys {
-		i -= c.of
+		i -= c.shards
 	}
 	return c.space.Loaded(i)
 }
@@ -244,9 +244,9 @@ type frontier struct {
 	known  atomic.Uint64
 	failed atomic.Uint64 // inserts that failed: the keys may be missing
 
-	mu    sync.Mutex
-	taken uint64   // guarded by mu: the next place
-	under []uint64 // guarded by mu: places of the inserts under way
+	mu       sync.Mutex
+	taken    uint64   // guarded by mu: the next place
+	inFlight []uint64 // guarded by mu: places of the inserts under way
 }
 
 func (f *frontier) start(keys uint64) {
@@ -259,7 +259,7 @@ func (f *frontier) take() uint64 {
 	defer f.mu.Unlock()
 	place := f.taken
 	f.taken++
-	f.under = append(f.under, place)
+	f.inFlight = append(f.inFlight, place)
 	return place
 }
 
@@ -270,12 +270,12 @@ func (f *frontier) finish(place uint64, ok bool) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	last := len(f.under) - 1
-	f.under[slices.Index(f.under, place)] = f.under[last]
-	f.under = f.under[:last]
+	last := len(f.inFlight) - 1
+	f.inFlight[slices.Index(f.inFlight, place)] = f.inFlight[last]
+	f.inFlight = f.inFlight[:last]
 	if place == f.known.Load() { // it was the oldest
 		oldest := f.taken
-		for _, p := range f.under {
+		for _, p := range f.inFlight {
 			oldest = min(oldest, p)
 		}
 		f.known.Store(oldest)

@@ -130,8 +130,8 @@ func TestFrontierWaitsForTheOldest(t *testing.T) {
 	for range 10_000 { // a stuck insert holds the frontier however many others end
 		f.finish(f.take(), true)
 	}
-	if f.known.Load() != 0 || len(f.under) != 1 {
-		t.Errorf("known %d, %d under way, while the first is stuck", f.known.Load(), len(f.under))
+	if f.known.Load() != 0 || len(f.inFlight) != 1 {
+		t.Errorf("known %d, %d under way, while the first is stuck", f.known.Load(), len(f.inFlight))
 	}
 	f.finish(a, true)
 	if f.known.Load() != 10_003 {
@@ -163,7 +163,7 @@ func TestOwnKeysAreDisjoint(t *testing.T) {
 	owner := map[Number]uint64{}
 	for w := range uint64(workers) {
 		c := testChooser(t, "overwrite", keys)
-		c.own, c.of = w, workers
+		c.shard, c.shards = w, workers
 		var op operation
 		for range 2000 {
 			c.next(&op)

@@ -54,7 +54,7 @@ func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
 
 func (c *cluster) remote() bool { return true }
 
-func (c *cluster) with(d lsm.Durability) bench.Target {
+func (c *cluster) withDurability(d lsm.Durability) bench.Target {
 	other := *c
 	other.write.Durability = d
 	return &other
@@ -80,11 +80,11 @@ func (c *cluster) Scan(start []byte, limit int, fn func(key, value []byte) bool)
 		func(key []byte, values [][]byte) error {
 			seen++
 			if !fn(key, values[0]) {
-				return errEnough
+				return errStopScan
 			}
 			return nil
 		})
-	if errors.Is(err, errEnough) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 	return seen, err
@@ -102,13 +102,13 @@ func (c *cluster) Swap(key, value []byte) error {
 		}
 		when := client.IfVersion(version)
 		w, err := c.client.PutIf(c.ctx, key, value, when, client.WriteOptions{})
-		there, isOther := errors.AsType[*client.ConditionError](err)
-		if isOther {
-			w.Version = there.Version
+		current, conflict := errors.AsType[*client.ConditionError](err)
+		if conflict {
+			w.Version = current.Version
 		} else if err != nil {
 			return err
 		}
-		if c.seen.Store(string(key), w.Version); !isOther {
+		if c.seen.Store(string(key), w.Version); !conflict {
 			return nil
 		}
 	}

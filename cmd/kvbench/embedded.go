@@ -71,7 +71,7 @@ func checkDirectory(dir string) error {
 
 func (e *embedded) remote() bool { return false }
 
-func (e *embedded) with(d lsm.Durability) bench.Target {
+func (e *embedded) withDurability(d lsm.Durability) bench.Target {
 	return &embedded{e.ctx, e.db, d, e.counters}
 }
 
@@ -106,18 +106,18 @@ func (e *embedded) Close() error        { return e.db.Close() }
 
 // settle flushes and waits until no compaction runs or is about to. It looks now and then: a node
 // can be asked in no other way.
-func settle(ctx context.Context, flush func() error, look func() (lsm.Metrics, error)) error {
-	const pause, quietLooks = 20 * time.Millisecond, 3
+func settle(ctx context.Context, flush func() error, poll func() (lsm.Metrics, error)) error {
+	const pause, idlePolls = 20 * time.Millisecond, 3
 	if err := flush(); err != nil {
 		return err
 	}
-	for quiet := 0; quiet < quietLooks; quiet++ {
-		m, err := look()
+	for idle := 0; idle < idlePolls; idle++ {
+		m, err := poll()
 		if err != nil {
 			return err
 		}
 		if m.CompactionsRunning > 0 || m.MemtablesFrozen > 0 {
-			quiet = -1
+			idle = -1
 		}
 		select {
 		case <-time.After(pause):

@@ -96,7 +96,7 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 
 func (n *node) remote() bool { return true }
 
-func (n *node) with(d lsm.Durability) bench.Target {
+func (n *node) withDurability(d lsm.Durability) bench.Target {
 	return &node{n.ctx, n.client, d, n.counters}
 }
 
@@ -112,19 +112,19 @@ func (n *node) Get(dst, key []byte) ([]byte, bool, error) {
 	return v, err == nil, err
 }
 
-// errEnough ends a scan that the runner wants no more of.
-var errEnough = errors.New("enough")
+// errStopScan ends a scan that the runner wants no more of.
+var errStopScan = errors.New("enough")
 
 func (n *node) Scan(start []byte, limit int, fn func(key, value []byte) bool) (int, error) {
 	seen := 0
 	err := n.client.Scan(n.ctx, start, nil, max(limit, 0), func(key, value []byte) error {
 		seen++
 		if !fn(key, value) {
-			return errEnough
+			return errStopScan
 		}
 		return nil
 	})
-	if errors.Is(err, errEnough) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 	return seen, err

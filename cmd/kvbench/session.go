@@ -21,7 +21,7 @@ type store interface {
 	bench.Reporter
 	remote() bool
 	// with is the same store, its writes acknowledged in another class. It is not to be closed.
-	with(d lsm.Durability) bench.Target
+	withDurability(d lsm.Durability) bench.Target
 }
 
 func open(ctx context.Context, s *settings) (store, error) {
@@ -114,11 +114,11 @@ func (m *session) spec(name string) bench.Spec {
 // load writes the keys if they are not there. The class of these writes does not matter: Settle
 // makes them durable.
 func (m *session) load(ctx context.Context, spec bench.Spec) error {
-	there, err := bench.Loaded(m.store, spec)
+	loaded, err := bench.Loaded(m.store, spec)
 	if err != nil {
 		return fmt.Errorf("checking whether the keys exist: %w", err)
 	}
-	if there {
+	if loaded {
 		return nil
 	}
 	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
@@ -130,7 +130,7 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 		spec.Workers = min(spec.Workers, int(min(spec.Keys, 1<<14)))
 	}
 	m.progress.begin("loading")
-	result, err := bench.Run(ctx, m.store.with(lsm.Async), spec)
+	result, err := bench.Run(ctx, m.store.withDurability(lsm.Async), spec)
 	m.progress.end()
 	if err != nil {
 		return fmt.Errorf("loading for %s: %w", name, err)

@@ -41,7 +41,7 @@ type settings struct {
 func (s *settings) addTo(f *pflag.FlagSet) {
 	s.keys = 1_000_000
 	f.SortFlags = false
-	f.StringVar(&s.target, "target", targetFromEnvironment(),
+	f.StringVar(&s.target, "target", defaultTarget(),
 		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR. Without this flag, "+
 			"kvbench uses $KVD_TARGET, or else quic://$KVD_ADDR")
 	f.Var(&s.r, "r", "read quorum (cluster targets only)")
@@ -71,9 +71,9 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	s.network.addTo(f)
 }
 
-// targetFromEnvironment is the target when no flag names one. KVD_ADDR is where kvd itself looks
+// defaultTarget is the target when no flag names one. KVD_ADDR is where kvd itself looks
 // for its node.
-func targetFromEnvironment() string {
+func defaultTarget() string {
 	if target := os.Getenv("KVD_TARGET"); target != "" {
 		return target
 	}

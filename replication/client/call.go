@@ -23,7 +23,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 	var last error
 	tries := 0 // nodes asked
 	for try := 0; ; try++ {
-		ring, err := c.known(ctx, deadline)
+		ring, err := c.currentRing(ctx, deadline)
 		if err != nil {
 			return nil, errors.Join(last, err)
 		}
@@ -32,14 +32,14 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		}
 		op.Epoch = ring.Epoch
 		op.TellExpiry = ring.Level >= expiryLevel && !op.Changes()
-		answers := 0 // of nodes that refused
-		way := c.route(ring, op)
-		for addr := way.another(); addr != "" && answers < refusalsMax; addr = way.another() {
+		rejections := 0 // of nodes that refused
+		order := c.route(ring, op)
+		for addr := order.next(); addr != "" && rejections < maxRejections; addr = order.next() {
 			sent := c.outageClock()
 			body, err := c.callNode(ctx, deadline, addr, op, attemptLimit(ring, op, tries))
 			if err == nil {
 				if tries > 0 {
-					c.answered(addr)
+					c.setSpare(addr)
 				}
 				return body, nil
 			}
@@ -47,30 +47,31 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 				return nil, err
 			}
 			tries++
-			if ctx.Err() == context.Canceled || !c.again(op, err) || ring.Alone && isOfDisk(err) {
-				return nil, c.explainAlone(ctx, deadline, ring, err)
+			if ctx.Err() == context.Canceled || !c.canRetry(op, err) ||
+				ring.Alone && isDiskError(err) {
+				return nil, c.explainStandalone(ctx, deadline, ring, err)
 			}
 			if _, broken := errors.AsType[*connError](err); !broken {
-				answers++
+				rejections++
 			}
 			if other, ok := errors.AsType[*wire.HolderError](err); ok {
-				c.decides(op.Key, other.Node)
-				way = c.route(ring, op)
+				c.noteLeader(op.Key, other.Node)
+				order = c.route(ring, op)
 			}
-			last = worst(last, err)
+			last = mostInformative(last, err)
 			if ctx.Err() != nil || c.closing.Err() != nil || !time.Now().Before(deadline) {
 				return nil, last
 			}
 			if _, stale := errors.AsType[*wire.EpochError](err); stale {
-				c.outdated()
+				c.markStale()
 				break
 			}
 		}
-		if op.Kind == wire.KindMembers && isUnknown(last) {
+		if op.Kind == wire.KindMembers && isUnsupported(last) {
 			return nil, last // they will not learn it
 		}
-		if answers == 0 {
-			c.outdated() // they may have moved
+		if rejections == 0 {
+			c.markStale() // they may have moved
 		}
 		if errors.Is(last, wire.ErrClock) {
 			return nil, last // clocks are not mended soon
@@ -111,11 +112,11 @@ func (c *ClusterClient) isOutage(op *wire.Op, err error, began, sent time.Time, 
 	if !isUnavailable || c.UnavailableTimeout == 0 || time.Since(began) < c.UnavailableTimeout {
 		return false
 	}
-	return op.Changes() || op.Patient || time.Since(sent) < readAttempt(tries)*3/4
+	return op.Changes() || op.Patient || time.Since(sent) < readAttemptTimeout(tries)*3/4
 }
 
-// readAttempt is how long a read may take at one node after so many failed attempts.
-func readAttempt(tries int) time.Duration { return attemptTimeout << min(tries, 5) }
+// readAttemptTimeout is how long a read may take at one node after so many failed attempts.
+func readAttemptTimeout(tries int) time.Duration { return attemptTimeout << min(tries, 5) }
 
 // attemptLimit is how long one node may take before the request goes to the next, or 0 if the node
 // has until the deadline. A standalone node has no alternative, and a repeated read would queue
@@ -124,32 +125,32 @@ func attemptLimit(r *wire.Ring, op *wire.Op, tries int) time.Duration {
 	if op.Changes() || op.Patient || r.Alone {
 		return 0
 	}
-	return readAttempt(tries)
+	return readAttemptTimeout(tries)
 }
 
-// refusalsMax is how many nodes are asked in a row that refuse: after some of them the rest is no
+// maxRejections is how many nodes are asked in a row that refuse: after some of them the rest is no
 // likelier to do better.
-const refusalsMax = 8
+const maxRejections = 8
 
 // worst is the one of two refusals to tell of, the later one if they tell as much. What a node says
 // of the others tells most, then that the time was up, then that a node is not there or whom to
 // ask instead.
-func worst(last, err error) error {
-	if tells(err) < tells(last) {
+func mostInformative(last, err error) error {
+	if errorRank(err) < errorRank(last) {
 		return last
 	}
 	return err
 }
 
-func tells(err error) int {
+func errorRank(err error) int {
 	if err == nil {
 		return 0
 	}
 	_, broken := errors.AsType[*connError](err)
 	_, stale := errors.AsType[*wire.EpochError](err)
-	_, decides := errors.AsType[*wire.HolderError](err)
+	_, redirect := errors.AsType[*wire.HolderError](err)
 	switch {
-	case broken || stale || decides:
+	case broken || stale || redirect:
 		return 1
 	case errors.Is(err, context.DeadlineExceeded):
 		return 2
@@ -158,14 +159,14 @@ func tells(err error) int {
 }
 
 // again reports whether the request may be sent to somebody else after err.
-func (c *ClusterClient) again(op *wire.Op, err error) bool {
+func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
 	if errors.Is(err, wire.ErrInDoubt) {
 		return false
 	}
 	if _, broken := errors.AsType[*connError](err); broken {
 		return true // also when the time for connecting was up: nothing was sent
 	}
-	if op.Kind == wire.KindMembers && isUnknown(err) {
+	if op.Kind == wire.KindMembers && isUnsupported(err) {
 		return true // while a cluster is upgraded others know it
 	}
 	if errors.Is(err, context.Canceled) {
@@ -176,13 +177,13 @@ func (c *ClusterClient) again(op *wire.Op, err error) bool {
 	}
 	_, unavailable := errors.AsType[*wire.UnavailableError](err)
 	_, stale := errors.AsType[*wire.EpochError](err)
-	_, decides := errors.AsType[*wire.HolderError](err)
-	return unavailable || stale || decides || errors.Is(err, wire.ErrOverloaded) ||
-		errors.Is(err, wire.ErrClock) || errors.Is(err, wire.ErrDraining) || isOfDisk(err)
+	_, redirect := errors.AsType[*wire.HolderError](err)
+	return unavailable || stale || redirect || errors.Is(err, wire.ErrOverloaded) ||
+		errors.Is(err, wire.ErrClock) || errors.Is(err, wire.ErrDraining) || isDiskError(err)
 }
 
-// isOfDisk reports whether a node takes no writes for now. Another one may.
-func isOfDisk(err error) bool {
+// isDiskError reports whether a node takes no writes for now. Another one may.
+func isDiskError(err error) bool {
 	return errors.Is(err, kv.ErrDiskFull) || errors.Is(err, kv.ErrSuspended) ||
 		errors.Is(err, kv.ErrReadOnly)
 }
@@ -248,11 +249,11 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 		return nil, &connError{addr, err}
 	}
 	if err := c.connect(ctx, deadline, addr, conn); err != nil {
-		c.blame(ctx, addr, op.Key)
+		c.noteFailure(ctx, addr, op.Key)
 		return nil, &connError{addr, err}
 	}
 	// Whoever comes later asks others first. This request may be under way there, and waits.
-	slow := time.AfterFunc(slowAfter, func() { c.failed(addr, op.Key) })
+	slow := time.AfterFunc(slowAfter, func() { c.markFailed(addr, op.Key) })
 	defer slow.Stop()
 	if limit > 0 {
 		attempt := time.Now().Add(limit)
@@ -260,15 +261,15 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 			deadline = attempt
 		}
 	}
-	answer, err := callBy(ctx, deadline, conn, op.Encode())
+	resp, err := callBy(ctx, deadline, conn, op.Encode())
 	if err != nil {
-		c.blame(ctx, addr, op.Key)
+		c.noteFailure(ctx, addr, op.Key)
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
 			return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 		}
 		return nil, &connError{addr, err}
 	}
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeAnswer(resp)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed && op.Changes() {
 		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the node has answered, but what?
 	}
@@ -283,11 +284,11 @@ func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr st
 	if !ok || to.Connected() {
 		return nil
 	}
-	patience := connectTimeout
+	timeout := connectTimeout
 	if c.hasSpare(addr) {
-		patience = spareTimeout
+		timeout = spareTimeout
 	}
-	if latest := time.Now().Add(patience); latest.Before(deadline) {
+	if latest := time.Now().Add(timeout); latest.Before(deadline) {
 		deadline = latest
 	}
 	dialing, cancel := context.WithDeadline(ctx, deadline)
@@ -296,7 +297,7 @@ func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr st
 }
 
 // answered notes who has answered when others had not.
-func (c *ClusterClient) answered(addr string) {
+func (c *ClusterClient) setSpare(addr string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.spare = addr
@@ -315,9 +316,9 @@ func (c *ClusterClient) hasSpare(addr string) bool {
 
 // blame has an address asked last after an attempt that failed, unless the caller has given it up:
 // a scan that had found enough blamed all nodes it was reading ahead from.
-func (c *ClusterClient) blame(ctx context.Context, addr string, key []byte) {
+func (c *ClusterClient) noteFailure(ctx context.Context, addr string, key []byte) {
 	if ctx.Err() != context.Canceled {
-		c.failed(addr, key)
+		c.markFailed(addr, key)
 	}
 }
 
@@ -330,7 +331,7 @@ func (c *ClusterClient) conn(addr string) (Caller, error) {
 	}
 	conn, err := c.dial(addr)
 	if err != nil {
-		c.failed(addr, nil)
+		c.markFailed(addr, nil)
 		return nil, err
 	}
 	c.mu.Lock()
@@ -348,7 +349,7 @@ func (c *ClusterClient) conn(addr string) (Caller, error) {
 // failed has an address asked last until a read of the key at QUORUM succeeds there: a node that
 // answers by itself but is cut off from the others is of no use either. The connection stays, and
 // mends itself.
-func (c *ClusterClient) failed(addr string, key []byte) {
+func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.bad[addr] || c.closing.Err() != nil {
@@ -373,9 +374,9 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 			return
 		}
 		c.mu.Lock()
-		isLeft := !c.bad[addr]
+		departed := !c.bad[addr]
 		c.mu.Unlock()
-		if isLeft {
+		if departed {
 			return // its node is no member any more
 		}
 		conn, err := c.conn(addr)
@@ -383,10 +384,10 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(c.closing, probeTimeout)
-		answer, err := conn.Call(ctx, request, nil)
+		resp, err := conn.Call(ctx, request, nil)
 		cancel()
 		if err == nil {
-			_, err = wire.DecodeAnswer(answer)
+			_, err = wire.DecodeAnswer(resp)
 		}
 		if err == nil {
 			c.mu.Lock()

@@ -98,9 +98,9 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 	defer cancel()
 	old, err := c.outcome(ctx, key)
 	for err == nil {
-		next, failed := change(old.Value)
-		if failed != nil {
-			return Written{}, failed
+		next, changeErr := change(old.Value)
+		if changeErr != nil {
+			return Written{}, changeErr
 		}
 		op := wire.Op{Key: key, Expires: old.Expires,
 			Make: wire.Change{If: wire.IfVersion, At: old.Version, Value: next}}
@@ -167,7 +167,7 @@ func (c *ClusterClient) change(ctx context.Context, op *wire.Op, o WriteOptions)
 	if err != nil {
 		return done, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	}
-	c.decides(op.Key, done.Node)
+	c.noteLeader(op.Key, done.Node)
 	return done, nil
 }
 
@@ -178,7 +178,7 @@ func (c *ClusterClient) written(done wire.Outcome) Written {
 
 // explainChange says what it means when a node does not know such a request.
 func explainChange(err error) error {
-	if isUnknown(err) && !errors.Is(err, ErrNoCluster) {
+	if isUnsupported(err) && !errors.Is(err, ErrNoCluster) {
 		return fmt.Errorf("%w, and a node of the cluster runs an older version that does not "+
 			"support them; upgrade all nodes", wire.ErrNotLinearizable)
 	}
@@ -199,28 +199,29 @@ func (c *ClusterClient) notLinearizable() error {
 func (c *ClusterClient) versionOf(key []byte, a *wire.Answer) uint64 {
 	at, ok := wire.VersionOf(a.Context)
 	if ok && len(a.Nodes) > 0 {
-		c.decides(key, a.Nodes[0])
+		c.noteLeader(key, a.Nodes[0])
 	}
 	return at
 }
 
 // decides notes which node decides about a key, and with it about all of its partition.
-func (c *ClusterClient) decides(key []byte, node uint32) {
+func (c *ClusterClient) noteLeader(key []byte, node uint32) {
 	part := ring.PartitionOf(key)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.deciding == nil {
-		c.deciding = make(map[ring.Partition]uint32)
+	if c.leaders == nil {
+		c.leaders = make(map[ring.Partition]uint32)
 	}
-	c.deciding[part] = node
+	c.leaders[part] = node
 }
 
-// firstFor returns which of the owners of a partition is asked first: for changes, and for reads of
+// firstReplica returns which of the owners of a partition is asked first: for changes, and for reads of
 // what is changed so, the one that decides.
-func (c *ClusterClient) firstFor(r *wire.Ring, op *wire.Op, part ring.Partition, owners []int) int {
+func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
+	owners []int) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	node, isKnown := c.deciding[part]
+	node, isKnown := c.leaders[part]
 	if !isKnown || len(op.Key) == 0 {
 		return 0
 	}

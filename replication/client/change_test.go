@@ -20,15 +20,15 @@ import (
 type registers struct {
 	ring []byte
 
-	mu      sync.Mutex
-	last    uint64 // version
-	decides ring.NodeID
-	keys    map[string]wire.Outcome
-	asked   map[ring.NodeID]int
+	mu     sync.Mutex
+	last   uint64 // version
+	leader ring.NodeID
+	keys   map[string]wire.Outcome
+	asked  map[ring.NodeID]int
 }
 
 func newRegisters(t *testing.T, addrs ...string) (*registers, *ClusterClient) {
-	r := &registers{decides: ring.NodeID("n" + addrs[0]), keys: map[string]wire.Outcome{},
+	r := &registers{leader: ring.NodeID("n" + addrs[0]), keys: map[string]wire.Outcome{},
 		asked: map[ring.NodeID]int{}}
 	var known wire.Ring
 	err := json.Unmarshal(scriptedRing(1, addrs...)[1:], &known)
@@ -58,8 +58,8 @@ func (r *registers) answer(node ring.NodeID, op *wire.Op) []byte {
 	switch {
 	case !strings.HasPrefix(string(op.Key), "l/"):
 		return wire.AppendOpError(nil, wire.ErrNotLinearizable, false)
-	case node != r.decides:
-		return wire.AppendOpError(nil, &wire.HolderError{Node: r.decides.Number()}, false)
+	case node != r.leader:
+		return wire.AppendOpError(nil, &wire.HolderError{Node: r.leader.Number()}, false)
 	case op.Kind == wire.KindRead:
 		return wire.AppendReadOutcome(nil, op, &have)
 	}
@@ -70,7 +70,7 @@ func (r *registers) answer(node ring.NodeID, op *wire.Op) []byte {
 		return wire.AppendOpError(nil, &wire.ConditionError{Outcome: have}, true)
 	}
 	r.last++
-	next := wire.Outcome{Version: r.last, Node: r.decides.Number(), HasValue: true, Value: bytes.Clone(m.Value),
+	next := wire.Outcome{Version: r.last, Node: r.leader.Number(), HasValue: true, Value: bytes.Clone(m.Value),
 		Expires: max(op.Expires, op.TTL)}
 	switch m.Do {
 	case wire.DoDelete:
@@ -188,8 +188,8 @@ func TestContextOfLinearizableKeyIsCondition(t *testing.T) {
 func TestClientRemembersWhoDecides(t *testing.T) {
 	r, c := newRegisters(t, "a", "b", "c")
 	key := []byte("l/k")
-	for _, decides := range []ring.NodeID{"nb", "nc"} {
-		r.decides = decides
+	for _, leader := range []ring.NodeID{"nb", "nc"} {
+		r.leader = leader
 		r.asked = map[ring.NodeID]int{}
 		for range 10 {
 			if _, err := c.Add(t.Context(), key, 1, WriteOptions{}); err != nil {
@@ -199,8 +199,8 @@ func TestClientRemembersWhoDecides(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if r.asked[decides] != 20 || len(r.asked) != 2 {
-			t.Errorf("%s decides, and these were asked: %v", decides, r.asked)
+		if r.asked[leader] != 20 || len(r.asked) != 2 {
+			t.Errorf("%s decides, and these were asked: %v", leader, r.asked)
 		}
 	}
 }

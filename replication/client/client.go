@@ -150,11 +150,11 @@ var ErrNoCluster = errors.New("the node is a standalone node, not a member of a 
 // Ring returns the node's view of the cluster. It returns ErrNoCluster for a standalone node.
 func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {
 	op := wire.Op{Kind: wire.KindRing}
-	answer, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
+	resp, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
 	if err != nil {
 		return r, err
 	}
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeAnswer(resp)
 	if errors.Is(err, wire.ErrBadRequest) {
 		return r, ErrNoCluster
 	}
@@ -223,12 +223,12 @@ func (c *Client) roundTrip(ctx context.Context, r *wire.Request, dst []byte) ([]
 	return out, nil
 }
 
-// recycledBytes is the largest buffer kept for reuse, so that one large value does not stay in
+// maxRecycledBytes is the largest buffer kept for reuse, so that one large value does not stay in
 // memory for ever.
-const recycledBytes = 256 << 10
+const maxRecycledBytes = 256 << 10
 
 func (c *Client) recycle(buf *[]byte) {
-	if cap(*buf) <= recycledBytes {
+	if cap(*buf) <= maxRecycledBytes {
 		c.buffer.Put(buf)
 	}
 }

@@ -44,19 +44,19 @@ type ClusterClient struct {
 
 	refreshEvery time.Duration // of tests; 0: the constant
 
-	mu      sync.Mutex
-	refresh *time.Timer     // until the ring is asked for again
-	left    map[string]bool // addresses of connections to nodes that are no members any more
-	ring    *wire.Ring
-	ids     map[uint32]ring.NodeID // of its members, by their numbers
-	rules   ring.Rules             // of its buckets
-	stale   bool                   // a node has told of another placement than that of ring
-	asking  *ringQuestion          // under way
-	conns   map[string]Caller
-	bad     map[string]bool // addresses that are asked last, until a probe has succeeded
-	spare   string          // an address that has answered when others had not
+	mu       sync.Mutex
+	refresh  *time.Timer     // until the ring is asked for again
+	departed map[string]bool // addresses of connections to nodes that are no members any more
+	ring     *wire.Ring
+	ids      map[uint32]ring.NodeID // of its members, by their numbers
+	rules    ring.Rules             // of its buckets
+	stale    bool                   // a node has told of another placement than that of ring
+	fetching *ringFetch             // under way
+	conns    map[string]Caller
+	bad      map[string]bool // addresses that are asked last, until a probe has succeeded
+	spare    string          // an address that has answered when others had not
 
-	deciding map[ring.Partition]uint32 // nodes, by number: see change.go
+	leaders map[ring.Partition]uint32 // nodes, by number: see change.go
 }
 
 // NewClusterClient returns a client that discovers the cluster through any of the seed addresses
@@ -65,7 +65,7 @@ func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
 	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
 		conns: make(map[string]Caller), bad: make(map[string]bool)}
-	c.dial = c.checking(dial)
+	c.dial = c.withServerCheck(dial)
 	c.closing, c.close = context.WithCancel(context.Background())
 	return c
 }
@@ -154,7 +154,7 @@ func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Val
 	op := wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
 		TellDetail: o.Detail}
 	body, err := c.call(ctx, &op)
-	if op.TellDetail && isUnknown(err) {
+	if op.TellDetail && isUnsupported(err) {
 		op.TellDetail = false
 		body, err = c.call(ctx, &op)
 	}
@@ -225,7 +225,7 @@ func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) 
 	}
 	body, err := c.call(ctx, op)
 	if err != nil {
-		return Written{}, explainOld(op, err)
+		return Written{}, explainUnsupported(op, err)
 	}
 	c.noteExpiry(op)
 	a, err := wire.DecodeOpAnswer(body, false)
@@ -253,7 +253,7 @@ func (c *ClusterClient) Explain(ctx context.Context, key []byte) (x wire.Explana
 
 // Ring fetches the current view of the cluster from one of its nodes.
 func (c *ClusterClient) Ring(ctx context.Context) (wire.Ring, error) {
-	r, err := c.learn(ctx, wire.DeadlineOf(ctx, c.Timeout), true)
+	r, err := c.awaitRing(ctx, wire.DeadlineOf(ctx, c.Timeout), true)
 	if err == nil && r.Alone {
 		err = ErrNoCluster
 	}
@@ -269,8 +269,8 @@ type Pair struct {
 	Expires    time.Time // expiry time; if zero, the WriteOptions apply
 }
 
-// batchParallel is how many requests of a batch are under way together.
-const batchParallel = 64
+// bulkConcurrency is how many requests of a batch are under way together.
+const bulkConcurrency = 64
 
 // PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
 // the first error, which implies nothing about the other pairs. If done is not nil, it is called
@@ -306,7 +306,7 @@ func (c *ClusterClient) each(n int, do func(i int) error) error {
 	var mu sync.Mutex
 	var first error
 	next := 0
-	for range min(n, batchParallel) {
+	for range min(n, bulkConcurrency) {
 		wg.Go(func() {
 			for {
 				mu.Lock()

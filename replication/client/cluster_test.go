@@ -256,7 +256,7 @@ func TestBatchTellsItsErrorOnce(t *testing.T) {
 			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1}, false)
 		}}}, "a")
 		c.Timeout = 100 * time.Millisecond
-		pairs := make([]Pair, batchParallel)
+		pairs := make([]Pair, bulkConcurrency)
 		for i := range pairs {
 			pairs[i].Key = fmt.Append(nil, i)
 		}

@@ -11,10 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// scanParallel is how many partitions the scans of a client read together, each at least one. A
+// scanConcurrency is how many partitions the scans of a client read together, each at least one. A
 // scan gets to its share of them once it has gone through as many. With 16 for each, 64 callers who
 // read all of 400 MB had a thousand pages under way, and waited for one until the call timed out.
-const scanParallel = 16
+const scanConcurrency = 16
 
 // Scan calls fn with each key in [lower, upper) and all its values. It stops after limit keys (0
 // means no limit), or when fn returns an error, which Scan then returns. The slices passed to fn
@@ -47,7 +47,7 @@ func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partiti
 	if limit < 0 {
 		return errNegativeLimit
 	}
-	r, err := c.known(ctx, wire.DeadlineOf(ctx, c.Timeout))
+	r, err := c.currentRing(ctx, wire.DeadlineOf(ctx, c.Timeout))
 	if err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partiti
 	defer c.scans.Add(-1)
 	// One at first, then twice as many each time: most scans with a limit find enough in the first.
 	// With 16 at once, 64 callers who scan 50 pairs got 55 a second instead of 800.
-	ahead, window := make([]chan fetched, 0, scanParallel), 1
+	ahead, window := make([]chan fetched, 0, scanConcurrency), 1
 	for i, begun, count := 0, 0, 0; i < len(parts); i++ {
 		for ; begun < len(parts) && len(ahead) < window; begun++ {
 			pages := make(chan fetched, 1)
@@ -80,7 +80,7 @@ func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partiti
 				}
 				return cmp.Or(ctx.Err(), page.err)
 			}
-			p := wire.ReadClusterPage(page.answer, page.tellsExpiry)
+			p := wire.ReadClusterPage(page.resp, page.hasExpiry)
 			for p.Next() {
 				count++
 				if err := fn(p.Key, distinct(p.Values, p.Expires)); err != nil {
@@ -95,7 +95,7 @@ func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partiti
 			return err
 		}
 		ahead = ahead[:copy(ahead, ahead[1:])]
-		window = min(2*window, max(scanParallel/int(c.scans.Load()), 1))
+		window = min(2*window, max(scanConcurrency/int(c.scans.Load()), 1))
 	}
 	return nil
 }
@@ -109,8 +109,8 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 	if end > 1 && upper != nil && bytes.HasPrefix(upper, lower[:open+end]) {
 		tagged := lower[:open+end+1]
 		// All keys between two that begin with the tag begin with it, if both really do.
-		behind := append(bytes.Clone(lower[:open+end]), '}'+1)
-		if bytes.Compare(upper, behind) <= 0 {
+		afterTag := append(bytes.Clone(lower[:open+end]), '}'+1)
+		if bytes.Compare(upper, afterTag) <= 0 {
 			return []ring.Partition{ring.PartitionOf(tagged)}
 		}
 	}

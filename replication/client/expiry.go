@@ -86,9 +86,9 @@ func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	c.stale = c.stale || c.ring != nil && c.ring.Level < expiryLevel
 }
 
-// explainOld says what it means when a node does not know such a write.
-func explainOld(op *wire.Op, err error) error {
-	if op.Kind == wire.KindBatch && isUnknown(err) {
+// explainUnsupported says what it means when a node does not know such a write.
+func explainUnsupported(op *wire.Op, err error) error {
+	if op.Kind == wire.KindBatch && isUnsupported(err) {
 		return &wire.BatchError{Reason: "a node of the cluster runs an older version that does " +
 			"not support batches; upgrade all nodes"}
 	}

@@ -22,7 +22,7 @@ type checkedCaller interface {
 }
 
 // checking returns a dial function whose connections are checked.
-func (c *ClusterClient) checking(
+func (c *ClusterClient) withServerCheck(
 	dial func(addr string) (Caller, error)) func(addr string) (Caller, error) {
 	return func(addr string) (Caller, error) {
 		conn, err := dial(addr)
@@ -45,11 +45,11 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 		// Only requests for the ring are sent so far. A sole seed defines the cluster.
 		return len(slices.Compact(slices.Clone(c.seeds))) == 1, nil
 	}
-	answer, err := call((&wire.Op{Kind: wire.KindRing}).AppendTo(nil))
+	resp, err := call((&wire.Op{Kind: wire.KindRing}).AppendTo(nil))
 	if err != nil {
 		return false, err
 	}
-	r, err := decodeRing(answer)
+	r, err := decodeRing(resp)
 	if err != nil {
 		// The request that waits for this check was not sent, so the status is not its outcome.
 		return false, errors.New(err.Error())
@@ -98,11 +98,11 @@ func onlyOneIsRestored(a, b *wire.Ring) bool {
 }
 
 // checkSeeds fails if two seeds disagree. The client cannot know which of them is meant.
-func checkSeeds(a, b ringAnswer) error {
+func checkSeeds(a, b ringResponse) error {
 	if a.ring.Cluster == b.ring.Cluster && !onlyOneIsRestored(a.ring, b.ring) {
 		return nil
 	}
-	describe := func(x ringAnswer) string {
+	describe := func(x ringResponse) string {
 		if x.ring.Restored {
 			return fmt.Sprintf("%s at %s is a restored copy of a node of cluster %s", x.ring.Self,
 				x.addr, x.ring.Cluster)

@@ -24,10 +24,10 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	}
 	body, err := c.call(ctx, &op)
 	if err != nil {
-		return m, refusedChange(err)
+		return m, changeError(err)
 	}
 	if err = json.Unmarshal(body, &m); err == nil {
-		c.outdatedBefore(m.Epoch)
+		c.markStaleBefore(m.Epoch)
 	}
 	return m, err
 }
@@ -37,30 +37,30 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 // rejected request returns a [*ring.ChangeError].
 func (c *Client) Grow(ctx context.Context, self ring.NodeID, onlyPlan bool) (g wire.Growth,
 	err error) {
-	return c.changeAlone(ctx, ring.Change{Do: ring.Grow, Node: self}, onlyPlan)
+	return c.changeStandalone(ctx, ring.Change{Do: ring.Grow, Node: self}, onlyPlan)
 }
 
 // StopGrowing aborts the conversion to a cluster. The node remains standalone and deletes the data
 // that it has copied. With onlyPlan it only checks that aborting is possible. A rejected request
 // returns a [*ring.ChangeError].
 func (c *Client) StopGrowing(ctx context.Context, onlyPlan bool) error {
-	_, err := c.changeAlone(ctx, ring.Change{Do: ring.Abort}, onlyPlan)
+	_, err := c.changeStandalone(ctx, ring.Change{Do: ring.Abort}, onlyPlan)
 	return err
 }
 
-func (c *Client) changeAlone(ctx context.Context, change ring.Change, onlyPlan bool) (g wire.Growth,
-	err error) {
+func (c *Client) changeStandalone(ctx context.Context, change ring.Change,
+	onlyPlan bool) (g wire.Growth, err error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
 	if op.Change, err = json.Marshal(change); err != nil {
 		return g, err
 	}
-	answer, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
+	resp, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
 	if err != nil {
 		return g, err
 	}
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeAnswer(resp)
 	if err != nil {
-		return g, refusedChange(err)
+		return g, changeError(err)
 	}
 	return g, json.Unmarshal(body, &g)
 }
@@ -70,21 +70,21 @@ func (c *Client) changeAlone(ctx context.Context, change ring.Change, onlyPlan b
 var ErrFixedMembers = errors.New("the node runs an older version that does not support " +
 	"membership changes")
 
-// refusedChange returns the refusal of a change as it was where it was made.
-func refusedChange(err error) error {
+// changeError returns the refusal of a change as it was where it was made.
+func changeError(err error) error {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	switch {
 	case !ok || !errors.Is(e, wire.ErrBadRequest):
 		return err
-	case isUnknown(err):
+	case isUnsupported(err):
 		return ErrFixedMembers
 	}
 	return &ring.ChangeError{Reason: e.Text}
 }
 
-// isUnknown reports whether a node could not decode a request, as when it runs an older version.
+// isUnsupported reports whether a node could not decode a request, as when it runs an older version.
 // Nodes of every version begin that message with the same words: see wire.MessageError.
-func isUnknown(err error) bool {
+func isUnsupported(err error) bool {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	return ok && errors.Is(e, wire.ErrBadRequest) &&
 		strings.HasPrefix(e.Text, "replication: malformed") // wire value

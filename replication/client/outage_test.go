@@ -20,7 +20,7 @@ func TestUnavailableTimeout(t *testing.T) {
 				if reads++; reads > 3 {
 					return serve(op)
 				}
-				time.Sleep(readAttempt(reads-1) * 9 / 10)
+				time.Sleep(readAttemptTimeout(reads-1) * 9 / 10)
 			}
 			if op.Kind == wire.KindRing {
 				return serve(op)

@@ -13,10 +13,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// ringQuestion is a question for the ring. All who need the answer wait for the same one: when each
+// ringFetch is a question for the ring. All who need the answer wait for the same one: when each
 // asked for himself, 512 requests that began together asked 512 times, and the last answers came
 // when nobody waited any more.
-type ringQuestion struct {
+type ringFetch struct {
 	done chan struct{} // closed when the rest is there
 	ring *wire.Ring
 	err  error
@@ -25,8 +25,8 @@ type ringQuestion struct {
 const (
 	// ringHedge is when the next node is asked as well. An answer to the first one still counts.
 	ringHedge = 250 * time.Millisecond
-	// ringPatience is how long a question is waited for by those who know a ring that may be old.
-	ringPatience = time.Second
+	// staleRingWait is how long a question is waited for by those who know a ring that may be old.
+	staleRingWait = time.Second
 
 	firstRingPause = 10 * time.Millisecond
 	lastRingPause  = time.Second
@@ -39,19 +39,19 @@ const (
 var errNoNode = errors.New("no node of the cluster can be reached")
 
 // known returns the ring, asking for it the first time.
-func (c *ClusterClient) known(ctx context.Context, deadline time.Time) (*wire.Ring, error) {
+func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*wire.Ring, error) {
 	c.mu.Lock()
 	r, stale := c.ring, c.stale
 	c.mu.Unlock()
 	if r == nil {
-		return c.learn(ctx, deadline, true)
+		return c.awaitRing(ctx, deadline, true)
 	}
 	if stale {
-		latest := time.Now().Add(ringPatience)
+		latest := time.Now().Add(staleRingWait)
 		if deadline.Before(latest) {
 			latest = deadline
 		}
-		if fresh, err := c.learn(ctx, latest, false); err == nil {
+		if fresh, err := c.awaitRing(ctx, latest, false); err == nil {
 			return fresh, nil
 		} // the old one is better than none: its nodes may be back soon
 	}
@@ -59,14 +59,14 @@ func (c *ClusterClient) known(ctx context.Context, deadline time.Time) (*wire.Ri
 }
 
 // outdated has the ring asked for again. Its addresses are kept for that: the seeds may be away.
-func (c *ClusterClient) outdated() {
+func (c *ClusterClient) markStale() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stale = true
 }
 
-// outdatedBefore has the ring asked for again if it is older than an epoch that a node has told.
-func (c *ClusterClient) outdatedBefore(epoch uint64) {
+// markStaleBefore has the ring asked for again if it is older than an epoch that a node has told.
+func (c *ClusterClient) markStaleBefore(epoch uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stale = c.stale || c.ring != nil && c.ring.Epoch < epoch
@@ -74,28 +74,28 @@ func (c *ClusterClient) outdatedBefore(epoch uint64) {
 
 // learn waits for the ring. With patient it asks again and again until the deadline, unless all
 // nodes refuse in a way that no other attempt would mend.
-func (c *ClusterClient) learn(ctx context.Context, deadline time.Time, patient bool) (*wire.Ring,
+func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry bool) (*wire.Ring,
 	error) {
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
 	last := errNoNode
 	for pause := firstRingPause; ; pause = min(2*pause, lastRingPause) {
-		q := c.askForRing()
-		if q == nil {
+		fetch := c.startRingFetch()
+		if fetch == nil {
 			return nil, errClientClosed
 		}
 		select {
-		case <-q.done:
-			if q.err == nil {
-				return q.ring, nil
+		case <-fetch.done:
+			if fetch.err == nil {
+				return fetch.ring, nil
 			}
-			last = q.err
+			last = fetch.err
 		case <-ctx.Done():
 			return nil, errors.Join(last, ctx.Err())
 		case <-timer.C:
 			return nil, errors.Join(last, context.DeadlineExceeded)
 		}
-		if _, final := errors.AsType[*finalError](last); final || !patient {
+		if _, final := errors.AsType[*finalError](last); final || !retry {
 			return nil, last
 		}
 		select {
@@ -108,40 +108,40 @@ func (c *ClusterClient) learn(ctx context.Context, deadline time.Time, patient b
 	}
 }
 
-// askForRing returns the question that is under way, or begins one. A closed client asks nothing.
-func (c *ClusterClient) askForRing() *ringQuestion {
+// startRingFetch returns the question that is under way, or begins one. A closed client asks nothing.
+func (c *ClusterClient) startRingFetch() *ringFetch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing.Err() != nil {
 		return nil
 	}
-	if c.asking != nil {
-		return c.asking
+	if c.fetching != nil {
+		return c.fetching
 	}
-	q := &ringQuestion{done: make(chan struct{})}
-	c.asking = q
-	addrs, isFirst := c.everybodyLocked(), c.ring == nil
+	fetch := &ringFetch{done: make(chan struct{})}
+	c.fetching = fetch
+	addrs, isFirst := c.addressesLocked(), c.ring == nil
 	c.probes.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
 		addr := ""
-		q.ring, addr, q.err = c.askInTurn(ctx, addrs, isFirst)
+		fetch.ring, addr, fetch.err = c.fetchRing(ctx, addrs, isFirst)
 		c.mu.Lock()
-		if c.asking = nil; q.err == nil {
-			c.ring, c.stale, c.spare = q.ring, false, addr
-			c.rules, _ = ring.ParseRules(q.ring.Buckets) // a program may have its own
-			c.ids = make(map[uint32]ring.NodeID, len(q.ring.Members))
-			for i := range q.ring.Members {
-				id := q.ring.Members[i].ID
+		if c.fetching = nil; fetch.err == nil {
+			c.ring, c.stale, c.spare = fetch.ring, false, addr
+			c.rules, _ = ring.ParseRules(fetch.ring.Buckets) // a program may have its own
+			c.ids = make(map[uint32]ring.NodeID, len(fetch.ring.Members))
+			for i := range fetch.ring.Members {
+				id := fetch.ring.Members[i].ID
 				c.ids[id.Number()] = id
 			}
-			c.endLeftLocked()
+			c.closeDepartedLocked()
 		}
 		c.refreshLaterLocked()
 		c.mu.Unlock()
-		close(q.done)
+		close(fetch.done)
 	})
-	return q
+	return fetch
 }
 
 func (c *ClusterClient) refreshLaterLocked() {
@@ -149,22 +149,22 @@ func (c *ClusterClient) refreshLaterLocked() {
 	switch {
 	case c.closing.Err() != nil:
 	case c.refresh == nil:
-		c.refresh = time.AfterFunc(every, func() { c.askForRing() })
+		c.refresh = time.AfterFunc(every, func() { c.startRingFetch() })
 	default:
 		c.refresh.Reset(every)
 	}
 }
 
-// endLeftLocked closes the connections to nodes that were no members the last time either: what was
+// closeDepartedLocked closes the connections to nodes that were no members the last time either: what was
 // under way then is answered.
-func (c *ClusterClient) endLeftLocked() {
-	members, before := c.everybodyLocked(), c.left
-	c.left = make(map[string]bool)
+func (c *ClusterClient) closeDepartedLocked() {
+	members, before := c.addressesLocked(), c.departed
+	c.departed = make(map[string]bool)
 	for addr, conn := range c.conns {
 		switch {
 		case slices.Contains(members, addr):
 		case !before[addr]:
-			c.left[addr] = true
+			c.departed[addr] = true
 		default:
 			delete(c.conns, addr)
 			delete(c.bad, addr)
@@ -173,19 +173,19 @@ func (c *ClusterClient) endLeftLocked() {
 	}
 }
 
-// everybodyLocked lists all addresses, those that failed lately last.
-func (c *ClusterClient) everybodyLocked() (addrs []string) {
+// addressesLocked lists all addresses, those that failed lately last.
+func (c *ClusterClient) addressesLocked() (addrs []string) {
 	all := slices.Clone(c.seeds)
 	if c.ring != nil {
 		for i := range c.ring.Members {
 			all = append(all, c.ring.Members[i].Addr)
 		}
 	}
-	there := make(map[string]bool, len(all))
+	seen := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
-			if addr != "" && c.bad[addr] == bad && !there[addr] {
-				there[addr] = true
+			if addr != "" && c.bad[addr] == bad && !seen[addr] {
+				seen[addr] = true
 				addrs = append(addrs, addr)
 			}
 		}
@@ -193,8 +193,8 @@ func (c *ClusterClient) everybodyLocked() (addrs []string) {
 	return addrs
 }
 
-// ringAnswer is the response of one node to a request for the ring.
-type ringAnswer struct {
+// ringResponse is the response of one node to a request for the ring.
+type ringResponse struct {
 	addr string
 	ring *wire.Ring
 	err  error
@@ -207,39 +207,39 @@ const comparedSeeds = 5
 // the first. More seeds than members suggest that the first has bootstrapped a second cluster.
 func compareTime(first *wire.Ring, seeds int) time.Duration {
 	if len(first.Members) < seeds {
-		return ringPatience
+		return staleRingWait
 	}
 	return ringHedge
 }
 
-// askInTurn asks one node after the other for the ring, the next one when the last has failed or
+// fetchRing asks one node after the other for the ring, the next one when the last has failed or
 // takes long. The first answer counts. With compare, several nodes are asked at once, and those
 // that answer within compareTime of the start must belong to one cluster.
-func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string, compare bool) (*wire.Ring,
+func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare bool) (*wire.Ring,
 	string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers, asked := make(chan ringAnswer, len(addrs)), 0
-	askNext := func() {
-		addr := addrs[asked]
-		asked++
+	responses, started := make(chan ringResponse, len(addrs)), 0
+	startNext := func() {
+		addr := addrs[started]
+		started++
 		c.probes.Go(func() {
 			r, err := c.ringOf(ctx, addr)
-			answers <- ringAnswer{addr, r, err}
+			responses <- ringResponse{addr, r, err}
 		})
 	}
-	for asked < len(addrs) && (asked == 0 || compare && asked < comparedSeeds) {
-		askNext()
+	for started < len(addrs) && (started == 0 || compare && started < comparedSeeds) {
+		startNext()
 	}
 	errs, final := []error{errNoNode}, len(addrs) > 0
 	hedge, began := time.NewTimer(ringHedge), time.Now()
 	defer hedge.Stop()
 	for len(errs) <= len(addrs) {
 		select {
-		case a := <-answers:
+		case a := <-responses:
 			if a.err == nil && compare {
 				until := began.Add(compareTime(a.ring, len(addrs)))
-				return a.ring, a.addr, compareSeeds(a, answers, asked-len(errs), until)
+				return a.ring, a.addr, compareSeeds(a, responses, started-len(errs), until)
 			}
 			if a.err == nil {
 				return a.ring, a.addr, nil
@@ -247,8 +247,8 @@ func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string, compare b
 			errs, final = append(errs, a.err), final && c.isFinal(a.addr, a.err)
 			hedge.Reset(0)
 		case <-hedge.C:
-			if asked < len(addrs) {
-				askNext()
+			if started < len(addrs) {
+				startNext()
 				hedge.Reset(ringHedge)
 			}
 		case <-ctx.Done():
@@ -266,12 +266,13 @@ func (c *ClusterClient) askInTurn(ctx context.Context, addrs []string, compare b
 }
 
 // compareSeeds checks the first ring against the pending answers that arrive in time.
-func compareSeeds(first ringAnswer, answers <-chan ringAnswer, pending int, until time.Time) error {
+func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int,
+	until time.Time) error {
 	timeout := time.NewTimer(time.Until(until))
 	defer timeout.Stop()
 	for range pending {
 		select {
-		case a := <-answers:
+		case a := <-responses:
 			if a.err != nil {
 				continue
 			}
@@ -294,23 +295,23 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 	if to, ok := conn.(Connector); ok && !to.Connected() {
 		err = to.Connect(ctx)
 	}
-	var answer []byte
+	var resp []byte
 	if err == nil {
-		answer, err = conn.Call(ctx, (&wire.Op{Kind: wire.KindRing}).AppendTo(nil), nil)
+		resp, err = conn.Call(ctx, (&wire.Op{Kind: wire.KindRing}).AppendTo(nil), nil)
 	}
 	if err != nil {
-		c.blame(ctx, addr, nil)
+		c.noteFailure(ctx, addr, nil)
 		return nil, &connError{addr, err}
 	}
-	r, err := decodeRing(answer)
+	r, err := decodeRing(resp)
 	if err != nil {
 		return nil, err
 	}
 	return r, c.checkRing(addr, r)
 }
 
-func decodeRing(answer []byte) (*wire.Ring, error) {
-	body, err := wire.DecodeAnswer(answer)
+func decodeRing(resp []byte) (*wire.Ring, error) {
+	body, err := wire.DecodeAnswer(resp)
 	if errors.Is(err, wire.ErrBadRequest) {
 		err = errors.Join(ErrNoCluster, err)
 	}

@@ -169,16 +169,16 @@ func TestRouteOfLargeClusterIsShort(t *testing.T) {
 	looks := 0
 	if n := testing.AllocsPerRun(100, func() {
 		w := c.route(r, op)
-		if w.another() != r.Members[owners[1]].Addr {
+		if w.next() != r.Members[owners[1]].Addr {
 			t.Error("not the first owner that is well")
 		}
-		looks = w.next
+		looks = w.pos
 	}); n > 0 || looks != 2 {
 		t.Errorf("%v allocations, %d places looked at", n, looks)
 	}
 	seen := map[string]bool{}
 	w := c.route(r, op)
-	for addr := w.another(); addr != ""; addr = w.another() {
+	for addr := w.next(); addr != ""; addr = w.next() {
 		if seen[addr] {
 			t.Fatalf("%s twice", addr)
 		}
@@ -202,7 +202,7 @@ func BenchmarkRouteAmongThousand(b *testing.B) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte("k")}
 	for b.Loop() {
 		w := c.route(r, op)
-		w.another()
+		w.next()
 	}
 }
 

@@ -19,8 +19,8 @@ type route struct {
 	first  int // of the owners
 	begin  int // among the members
 	bad    bool
-	next   int      // place in the order
-	asked  []string // before the last
+	pos    int      // place in the order
+	tried  []string // before the last
 	last   string
 }
 
@@ -32,28 +32,28 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	w := route{c: c, ring: r}
 	if int(part) < len(r.Owners) {
 		w.owners = r.Owners[part]
-		w.first = c.firstFor(r, op, part, w.owners)
+		w.first = c.firstReplica(r, op, part, w.owners)
 	}
 	return w
 }
 
 // another returns the next address, "" after the last.
-func (w *route) another() string {
+func (w *route) next() string {
 	if w.last != "" {
-		w.asked = append(w.asked, w.last)
+		w.tried = append(w.tried, w.last)
 	}
 	w.c.mu.Lock()
 	defer w.c.mu.Unlock()
 	for {
-		addr, end := w.at(w.next)
-		w.next++
+		addr, end := w.at(w.pos)
+		w.pos++
 		switch {
 		case end && w.bad:
 			w.last = ""
 			return ""
 		case end:
-			w.bad, w.next = true, 0
-		case addr != "" && w.c.bad[addr] == w.bad && !slices.Contains(w.asked, addr):
+			w.bad, w.pos = true, 0
+		case addr != "" && w.c.bad[addr] == w.bad && !slices.Contains(w.tried, addr):
 			w.last = addr
 			return addr
 		}

@@ -32,9 +32,9 @@ var errNegativeLimit = errors.New("the scan limit must not be negative")
 
 // fetched is a page on its way from the goroutine that fetches to the one that reads.
 type fetched struct {
-	answer      []byte
-	err         error
-	tellsExpiry bool // of a cluster: see wire.Op
+	resp      []byte
+	err       error
+	hasExpiry bool // of a cluster: see wire.Op
 }
 
 func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
@@ -65,7 +65,7 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 		if page.err != nil {
 			return cmp.Or(ctx.Err(), page.err) // the node's word for an ended context is a text
 		}
-		p := wire.ReadPage(page.answer[1:], r.KeysOnly)
+		p := wire.ReadPage(page.resp[1:], r.KeysOnly)
 		for p.Next() {
 			if err := fn(p.Key, p.Value); err != nil {
 				return err
@@ -74,7 +74,7 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 		if err := p.Err(); err != nil {
 			return err
 		}
-		spare <- page.answer
+		spare <- page.resp
 	}
 	return ctx.Err()
 }
@@ -91,13 +91,13 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 			return
 		}
 		r.Entries = uint64(left)
-		answer, err := c.roundTrip(ctx, &r, buf[:0])
+		resp, err := c.roundTrip(ctx, &r, buf[:0])
 		count, following := 0, []byte(nil)
 		if err == nil {
-			count, following, err = wire.MeasurePage(answer[1:], r.KeysOnly, r.Lower)
+			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
 		select {
-		case pages <- fetched{answer: answer, err: err}:
+		case pages <- fetched{resp: resp, err: err}:
 		case <-ctx.Done():
 			return
 		}

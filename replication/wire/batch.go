@@ -160,9 +160,9 @@ func (o *Op) checkBatch() error {
 
 // quote is a key as an error shows it.
 func quote(key []byte) string {
-	const most = 100
-	if len(key) > most {
-		return fmt.Sprintf("%q...", key[:most])
+	const maxBytes = 100
+	if len(key) > maxBytes {
+		return fmt.Sprintf("%q...", key[:maxBytes])
 	}
 	return fmt.Sprintf("%q", key)
 }

@@ -42,15 +42,15 @@ type Op struct {
 }
 
 const (
-	opStrict    = 1 << 0
-	opTombstone = 1 << 1
-	opContext   = 1 << 2
-	opExpires   = 1 << 3
-	opTTL       = 1 << 4
-	opTell      = 1 << 3 // read, page
-	opDetail    = 1 << 4 // read
-	opFlags     = 1<<5 - 1
-	opCanonical = 1 << 5 // change
+	opStrict     = 1 << 0
+	opTombstone  = 1 << 1
+	opContext    = 1 << 2
+	opExpires    = 1 << 3
+	opTTL        = 1 << 4
+	opWithExpiry = 1 << 3 // read, page
+	opDetail     = 1 << 4 // read
+	opFlags      = 1<<5 - 1
+	opCanonical  = 1 << 5 // change
 )
 
 // Encode returns the encoded request.
@@ -83,7 +83,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	switch o.Kind {
 	case KindRead:
 		if o.TellDetail {
-			flags |= opTell | opDetail
+			flags |= opWithExpiry | opDetail
 		}
 		dst = append(dst, flags, byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
@@ -124,8 +124,8 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	o.Epoch = d.Uvarint()
 	switch o.Kind {
 	case KindRead:
-		flags := d.opFlags(&o, opStrict|opTell|opDetail)
-		o.TellExpiry, o.TellDetail = flags&opTell != 0, flags&opDetail != 0
+		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail)
+		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
 		if o.TellDetail && !o.TellExpiry {
 			d.Fail("unknown flags")
 		}
@@ -146,7 +146,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	case KindBatch:
 		d.batch(&o)
 	case KindPage:
-		o.TellExpiry = d.opFlags(&o, opStrict|opTell)&opTell != 0
+		o.TellExpiry = d.opFlags(&o, opStrict|opWithExpiry)&opWithExpiry != 0
 		o.Level = ring.Level(d.Byte())
 		o.Part = d.pagePartition()
 		o.Lower, o.Upper = d.Field(), d.Field()
@@ -211,20 +211,20 @@ func (o *Op) Check() error { return o.check(MaxObjectKeyBytes, MaxObjectValueByt
 // CheckAlone validates the request against the larger limits of a standalone node.
 func (o *Op) CheckAlone() error { return o.check(kv.MaxKeyBytes, kv.MaxValueBytes) }
 
-func (o *Op) check(keyMax, valueMax int) error {
+func (o *Op) check(maxKey, maxValue int) error {
 	switch o.Kind {
 	case KindBatch:
 		if err := o.checkBatch(); err != nil {
 			return err
 		}
 	case KindRead, KindWrite, KindExplain, KindChange:
-		if len(o.Key) == 0 || len(o.Key) > keyMax {
-			return &kv.KeySizeError{Bytes: len(o.Key), Max: keyMax}
+		if len(o.Key) == 0 || len(o.Key) > maxKey {
+			return &kv.KeySizeError{Bytes: len(o.Key), Max: maxKey}
 		}
 	}
 	for _, value := range [][]byte{o.Value, o.Make.Value, o.Make.Have} {
-		if len(value) > valueMax {
-			return &kv.ValueSizeError{Bytes: len(value), Max: valueMax}
+		if len(value) > maxValue {
+			return &kv.ValueSizeError{Bytes: len(value), Max: maxValue}
 		}
 	}
 	return o.checkExpiry()
@@ -250,8 +250,8 @@ const (
 // The response to a write has the context of the written value, then the nodes that stored it.
 func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster uint64,
 	nodes []ring.NodeID) []byte {
-	var room [contextRoom]byte
-	context := version.AppendContext(room[:0], o.Clock, o.MaxStamp(), cluster, op.Key)
+	var scratch [contextScratchBytes]byte
+	context := version.AppendContext(scratch[:0], o.Clock, o.MaxStamp(), cluster, op.Key)
 	values := o.Siblings
 	if len(values) != 1 || values[0].Tombstone || values[0].Expires != 0 {
 		values = o.ValuesAt(now)
@@ -259,12 +259,12 @@ func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster 
 	return Detail{Now: now}.AppendTo(AppendValuesAnswer(dst, op, values, context, nodes), op)
 }
 
-// contextRoom holds the context of a clock of some eight actors.
-const contextRoom = 128
+// contextScratchBytes holds the context of a clock of some eight actors.
+const contextScratchBytes = 128
 
 func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []byte,
 	nodes []ring.NodeID) []byte {
-	size := answerHeadMost + len(context) + 4*len(nodes)
+	size := responseOverheadBytes + len(context) + 4*len(nodes)
 	for i := range values {
 		size += len(values[i].Value) + binary.MaxVarintLen32
 	}
@@ -278,8 +278,8 @@ func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []
 
 func AppendWriteAnswer(dst []byte, seen version.Clock, newest version.Stamp, cluster uint64,
 	key []byte, nodes []ring.NodeID) []byte {
-	var room [contextRoom]byte
-	return AppendWritten(dst, version.AppendContext(room[:0], seen, newest, cluster, key), nodes)
+	var scratch [contextScratchBytes]byte
+	return AppendWritten(dst, version.AppendContext(scratch[:0], seen, newest, cluster, key), nodes)
 }
 
 // AppendBatchAnswer appends the response to a batch, which is that of a write without a context.
@@ -289,12 +289,12 @@ func AppendBatchAnswer(dst []byte, nodes []ring.NodeID) []byte {
 
 // AppendWritten appends the response to a write.
 func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
-	dst = slices.Grow(dst, answerHeadMost+len(context)+4*len(nodes))
+	dst = slices.Grow(dst, responseOverheadBytes+len(context)+4*len(nodes))
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
 }
 
-// answerHeadMost is room for the status and the counts of an answer, so that it is allocated once.
-const answerHeadMost = 8
+// responseOverheadBytes is room for the status and the counts of an answer, so that it is allocated once.
+const responseOverheadBytes = 8
 
 func appendNodes(dst []byte, nodes []ring.NodeID) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(nodes)))

@@ -112,13 +112,13 @@ type ClusterPage struct {
 	Key       []byte
 	Values    [][]byte
 	Expires   []uint64 // expiry times of the values, if the page has them
-	tells     bool
+	hasExpiry bool
 	following []byte // start of the next page, once next returned false
 }
 
 // ReadClusterPage returns an iterator over a page. tellExpiry must match the request.
 func ReadClusterPage(body []byte, tellExpiry bool) ClusterPage {
-	return ClusterPage{d: Decode(body), tells: tellExpiry}
+	return ClusterPage{d: Decode(body), hasExpiry: tellExpiry}
 }
 
 func (p *ClusterPage) Next() bool {
@@ -134,7 +134,7 @@ func (p *ClusterPage) Next() bool {
 		return false
 	}
 	p.Values = p.d.values(p.Values)
-	if p.tells {
+	if p.hasExpiry {
 		p.Expires = p.d.expiries(p.Expires, len(p.Values))
 	}
 	return p.d.Reason == ""
