@@ -5,11 +5,11 @@ import (
 	"math/rand/v2"
 )
 
-// paddingBytes is two cache lines: processors fetch them in pairs.
+// paddingBytes is the size of two cache lines, because CPUs prefetch lines in pairs.
 const paddingBytes = 128
 
-// NewRand returns a generator that shares no cache line with another. Two that lie side by side
-// made a read that takes 60 ns half as fast: each draw took the line away from the other core.
+// NewRand returns a generator that is padded to avoid false sharing. With adjacent generators on
+// different cores, a 60 ns read took twice as long.
 func NewRand(seed, salt uint64) *rand.Rand {
 	g := new(struct {
 		_ [paddingBytes]byte
@@ -20,8 +20,8 @@ func NewRand(seed, salt uint64) *rand.Rand {
 	return rand.New(&g.PCG)
 }
 
-// NewBuffer returns an empty slice with room for size bytes that shares no cache line with another:
-// the allocator aligns what is a power of two large.
+// NewBuffer returns an empty slice with a capacity of at least size that shares no cache line with
+// other data. The capacity is a power of two, which the allocator aligns.
 func NewBuffer(size int) []byte {
 	return make([]byte, 0, max(paddingBytes, 1<<bits.Len(uint(size))))
 }

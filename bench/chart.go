@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// chart is a picture worked out down to coordinates; the page only prints it. Charts are values:
-// the same report gives the same bytes.
+// chart is an SVG chart with all coordinates computed, so the template only prints it. Rendering is
+// deterministic: the same report produces the same bytes.
 type chart struct {
 	Title, Note    string
 	Width, Height  float64
@@ -16,7 +16,7 @@ type chart struct {
 	Top, Bottom    float64
 	XTicks, YTicks []tick
 	Lines          []line
-	Empty          string // why there is nothing to see
+	Empty          string // message to show instead of a chart without data
 }
 
 type tick struct {
@@ -35,7 +35,7 @@ type dot struct {
 	Tip  string
 }
 
-// maxDots is how many points a line may have and still show them one by one.
+// maxDots is the largest number of points for which a line has individual markers.
 const maxDots = 120
 
 func newChart(title, note string) chart {
@@ -43,7 +43,7 @@ func newChart(title, note string) chart {
 		Left: 64, Right: 608, Top: 14, Bottom: 264}
 }
 
-// scale maps [lo, hi] to pixels, evenly or by the logarithm.
+// scale maps [lo, hi] to the pixel range [from, to], linearly or logarithmically.
 type scale struct {
 	lo, hi, from, to float64
 	log              bool
@@ -60,7 +60,8 @@ func (s scale) at(v float64) float64 {
 	return math.Round((s.from+(v-lo)/(hi-lo)*(s.to-s.from))*10) / 10
 }
 
-// logScale covers the values with whole decades, or with halves of them when they are few.
+// logScale returns a logarithmic scale that covers [lo, hi]. It has ticks at 1, 2 and 5 times each
+// power of ten, or only at the powers if the range spans more than three decades.
 func logScale(lo, hi, from, to float64) (scale, []tick) {
 	lo, hi = max(lo, 0.001), max(hi, 0.002)
 	steps := []float64{1, 2, 5}
@@ -88,7 +89,7 @@ func logScale(lo, hi, from, to float64) (scale, []tick) {
 	return s, ticks
 }
 
-// tickDuration is a round number of microseconds without needless digits.
+// tickDuration formats microseconds like duration, without trailing zeros.
 func tickDuration(us float64) string {
 	number, unit, _ := strings.Cut(duration(us), " ")
 	if strings.Contains(number, ".") {
@@ -97,7 +98,7 @@ func tickDuration(us float64) string {
 	return number + " " + unit
 }
 
-// evenScale covers [0, hi] in about parts round steps.
+// evenScale returns a linear scale that covers [0, hi] in at most parts round steps.
 func evenScale(hi, from, to float64, parts int) (scale, []tick) {
 	hi = max(hi, 1e-9)
 	step := math.Pow(10, math.Floor(math.Log10(hi/float64(parts))))
@@ -116,7 +117,7 @@ func evenScale(hi, from, to float64, parts int) (scale, []tick) {
 	return s, ticks
 }
 
-// short writes a number in few characters: 1.5M, 200k, 30.
+// short formats a number with an SI suffix: 1.5M, 200k, 30.
 func short(v float64) string {
 	for _, u := range []struct {
 		size float64
@@ -129,7 +130,8 @@ func short(v float64) string {
 	return strconv.FormatFloat(v, 'g', 4, 64)
 }
 
-// draw joins the dots. Long lines keep the path only. With area, the space below is filled too.
+// draw adds a line through dots, with markers if there are at most maxDots. If area is set, the
+// region below the line is filled.
 func (c *chart) draw(name, class string, dots []dot, area bool) {
 	var path strings.Builder
 	for i, d := range dots {
@@ -149,8 +151,8 @@ func (c *chart) draw(name, class string, dots []dot, area bool) {
 	c.Lines = append(c.Lines, l)
 }
 
-// percentileChart shows the whole distribution of each kind of operation. Each step to the right is
-// one nine more, so the tail gets the room it deserves.
+// percentileChart plots the latency distribution of each kind of operation. Each step on the x-axis
+// adds a nine to the percentile (90, 99, 99.9), which makes the tail readable.
 func percentileChart(r *Result) chart {
 	c := newChart("Latency by percentile", r.Loop())
 	lo, hi, nines := math.Inf(1), 0.0, 1.0
@@ -183,7 +185,7 @@ func percentileChart(r *Result) chart {
 	return c
 }
 
-// percent writes a quantile with as many digits as it has nines.
+// percent formats a quantile as a percentage, with enough digits to show all its nines.
 func percent(q float64) string {
 	if q <= 0 {
 		return "0 %"
@@ -199,7 +201,7 @@ func percent(q float64) string {
 	return text + " %"
 }
 
-// timeAxis prepares the axis that the charts over time share: from 0 to the end of the run.
+// timeAxis adds the ticks of an x-axis from 0 to the end of the run, and returns its scale.
 func timeAxis(c *chart, r *Result) scale {
 	end := 1.0
 	for _, v := range r.Series {
@@ -216,7 +218,7 @@ func timeAxis(c *chart, r *Result) scale {
 	return x
 }
 
-// middle is where an interval is drawn.
+// middle returns the midpoint of the interval, at which it is plotted.
 func (v *Interval) middle() float64 { return v.StartSeconds + v.Seconds/2 }
 
 func throughputChart(r *Result) chart {
@@ -267,7 +269,7 @@ func latencyChart(r *Result) chart {
 		var dots []dot
 		for i := range r.Series {
 			v := &r.Series[i]
-			if v.MaxMicros > 0 { // an interval in which nothing ended has no latency
+			if v.MaxMicros > 0 { // an interval without completed operations has no latency
 				dots = append(dots, dot{x.at(v.middle()), y.at(l.of(v)),
 					fmt.Sprintf("%s at %g s: %s", l.name, v.StartSeconds, duration(l.of(v)))})
 			}

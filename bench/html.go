@@ -15,7 +15,7 @@ var page = template.Must(template.New("report").Funcs(template.FuncMap{
 	"count": count, "duration": duration, "ops": func(n uint64) string { return count(float64(n)) },
 }).Parse(pageText))
 
-// pageData is what the page shows.
+// pageData is the input of the HTML template.
 type pageData struct {
 	*Report
 	Facts []Stat
@@ -36,7 +36,7 @@ type pageRow struct {
 	Bar   float64  // width of the bar behind ops/s in percent
 }
 
-// WriteHTML writes the report as one page that needs nothing else: no script, no network.
+// WriteHTML writes the report as a self-contained page, without scripts or external resources.
 func (p *Report) WriteHTML(w io.Writer) error {
 	top := 0.0
 	for _, r := range p.Results {
@@ -78,7 +78,7 @@ func (m *Machine) facts() []Stat {
 	return facts
 }
 
-// facts are the settings of a run.
+// facts lists the settings and summary statistics of a run.
 func (r *Result) facts() []Stat {
 	facts := []Stat{
 		{"Target", r.Target},

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 )
 
-// Limits of a key space. Keys shorter than MinKeyBytes leave no room for a useful count.
+// Limits of a key space. A key shorter than MinKeyBytes has too few digits for a useful key count.
 const (
 	DefaultKeyBytes = 16
 	MinKeyBytes     = 8
@@ -20,7 +20,8 @@ const (
 	layerCount    = 16
 )
 
-// Number is the place of a key in the key space: 16 * slot + layer. Numbers order as their keys do.
+// Number is the position of a key in the key space: 16 * slot + layer. Numbers sort in the same
+// order as their keys.
 type Number uint64
 
 // Slot is the index of the loaded key at or before n.
@@ -28,7 +29,7 @@ func (n Number) Slot() uint64 { return uint64(n) / layerCount }
 
 func (n Number) layer() uint64 { return uint64(n) % layerCount }
 
-// Keyspace maps indexes to keys and back. It holds no state: any goroutine may use it.
+// Keyspace maps indexes to keys and back. It is immutable and safe for concurrent use.
 type Keyspace struct {
 	keys   uint64
 	bytes  int
@@ -36,8 +37,8 @@ type Keyspace struct {
 	order  Permutation
 }
 
-// NewKeyspace makes a space of keys loaded keys of keyBytes bytes each; seed decides the random
-// orders.
+// NewKeyspace returns a key space with the given number of loaded keys, each keyBytes long. The
+// seed determines the shuffled order.
 func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
 	if keyBytes < MinKeyBytes || keyBytes > MaxKeyBytes {
 		return nil, fmt.Errorf("key size %d is out of range: must be %d to %d bytes",
@@ -55,7 +56,7 @@ func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
 // Loaded is the number of loaded key i, in key order.
 func (s *Keyspace) Loaded(i uint64) Number { return Number(i * layerCount) }
 
-// Shuffled is the number of the loaded key that stands at place i of a random order.
+// Shuffled is the number of the loaded key at position i of the shuffled order.
 func (s *Keyspace) Shuffled(i uint64) Number { return s.Loaded(s.order.At(i)) }
 
 // Missing is the number of a key that no run writes, right after loaded key i.
@@ -80,7 +81,7 @@ func (s *Keyspace) AppendKey(dst []byte, n Number) []byte {
 	return dst
 }
 
-// Parse is the reverse of AppendKey. It reports false for a key that is not of this space.
+// Parse is the inverse of AppendKey. It returns false for a key outside this key space.
 func (s *Keyspace) Parse(key []byte) (Number, bool) {
 	if len(key) != s.bytes {
 		return 0, false
@@ -99,14 +100,14 @@ func (s *Keyspace) Parse(key []byte) (Number, bool) {
 	return n, n.Slot() < s.keys
 }
 
-// Permutation is a bijection of [0, n) on itself that looks random. It needs no memory: it mixes
-// the bits of the next power of two and walks the cycle until it is back inside.
+// Permutation is a pseudorandom bijection on [0, n) that needs no table. It permutes the range up
+// to the next power of two, and repeats until the result is below n (cycle walking).
 type Permutation struct {
 	n, mask, seed uint64
 	shift         uint
 }
 
-// NewPermutation makes the permutation of [0, n) that seed names. n is at least 1.
+// NewPermutation returns the permutation of [0, n) for seed. n must be at least 1.
 func NewPermutation(n, seed uint64) Permutation {
 	width := uint(bits.Len64(n - 1))
 	return Permutation{
@@ -114,10 +115,10 @@ func NewPermutation(n, seed uint64) Permutation {
 	}
 }
 
-// At is where i goes. i must be below n. It takes about 10 ns (BenchmarkPermutation).
+// At returns the image of i, which must be below n. It takes about 10 ns (BenchmarkPermutation).
 func (p Permutation) At(i uint64) uint64 {
 	for {
-		// Odd factors and right shifts onto the same word are bijections of the masked range.
+		// Multiplying by an odd number and XORing with a right shift are bijections under the mask.
 		i = (i + p.seed) * 0x9e3779b97f4a7c15 & p.mask
 		i ^= i >> p.shift
 		i = (i + p.seed>>17) * 0xbf58476d1ce4e5b9 & p.mask

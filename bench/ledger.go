@@ -5,20 +5,21 @@ import (
 	"sync/atomic"
 )
 
-// Ledger remembers which version of each loaded key was given out and which was acknowledged, so
-// that a read can be judged. One ledger serves all runs on a store, one after the other; inside a
-// run all workers use it at once. It takes 8 bytes per key.
+// Ledger records the last issued and the last acknowledged version of each loaded key, so that
+// reads can be verified. Consecutive runs on a store share one Ledger, and the workers of a run use
+// it concurrently. It takes 8 bytes per key.
 //
-// A version is epoch<<32 | count. Epochs grow from process to process (seconds since 1970 will do),
-// so a value of an earlier process is recognised as older. A key has one writer at a time.
+// A version is epoch<<32 | count. Each process must use a greater epoch than the previous one (Unix
+// seconds suffice), so that values of an earlier process compare as older. A key must have only one
+// writer at a time.
 //
-// Of keys that an earlier process wrote it knows nothing until Loaded finds them there: from then
-// on a loaded key that is missing is lost.
+// Keys that an earlier process wrote are unknown to the Ledger until Loaded finds them. From then
+// on, a missing loaded key is reported as lost.
 type Ledger struct {
-	epoch  uint64 // changes between runs only, before the first version is given out
-	loaded bool   // changes between runs only: every loaded key was there, in some version
+	epoch  uint64 // changes only between runs, before the first version is issued
+	loaded bool   // changes only between runs; all loaded keys are assumed to exist
 
-	issued, acked []atomic.Uint32 // count of the last version given out, acknowledged; 0 = none
+	issued, acked []atomic.Uint32 // count of the last such version, by key; 0 = none
 }
 
 // NewLedger makes a ledger for the given number of loaded keys.
@@ -30,18 +31,19 @@ func NewLedger(keys uint64, epoch uint32) *Ledger {
 	}
 }
 
-// begin gives out the version for the next write of key i.
+// begin issues the version for the next write of key i.
 func (l *Ledger) begin(i uint64) uint64 { return l.epoch | uint64(l.issued[i].Add(1)) }
 
 // acknowledge notes that the write of that version succeeded.
 func (l *Ledger) acknowledge(i, version uint64) { l.acked[i].Store(uint32(version)) }
 
-// anyVersion is the floor of a key that must be there in a version nobody knows. Versions start
-// at 1, also those written without a ledger.
+// anyVersion is the floor of a key that must exist but whose version is unknown. Versions start at
+// 1, including those written without a Ledger.
 const anyVersion = 1
 
-// present notes that all loaded keys were found, the newest of those looked at in that version. A
-// process that follows another within the second has the same epoch: it takes a later one.
+// present records that the loaded keys exist; newest is the highest version that Loaded saw. If the
+// previous process started within the same second, it used the same epoch, so the Ledger advances
+// its own.
 func (l *Ledger) present(newest uint64) {
 	if !l.loaded && newest >= l.epoch && !l.used() {
 		l.epoch = (newest>>32 + 1) << 32
@@ -49,7 +51,7 @@ func (l *Ledger) present(newest uint64) {
 	l.loaded = true
 }
 
-// used reports whether any version was given out.
+// used reports whether any version has been issued.
 func (l *Ledger) used() bool {
 	for i := range l.issued {
 		if l.issued[i].Load() != 0 {
@@ -59,7 +61,8 @@ func (l *Ledger) used() bool {
 	return false
 }
 
-// floor is the version that a read starting now must at least see; 0 when the key may be missing.
+// floor returns the lowest version of key i that a read starting now may return, or 0 if the key
+// may be missing.
 func (l *Ledger) floor(i uint64) uint64 {
 	if count := l.acked[i].Load(); count != 0 {
 		return l.epoch | uint64(count)
@@ -70,7 +73,7 @@ func (l *Ledger) floor(i uint64) uint64 {
 	return 0
 }
 
-// check judges the version that a read saw; floor was taken before the read began.
+// check verifies the version that a read returned. The caller took floor before the read began.
 func (l *Ledger) check(n Number, floor, version uint64) error {
 	if version < floor {
 		return &ValueError{n, fmt.Sprintf("stale: read version %x after %x was acknowledged",

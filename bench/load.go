@@ -1,11 +1,11 @@
 package bench
 
-// loadProbes is how many keys Loaded looks for.
+// loadProbes is the number of keys that Loaded samples.
 const loadProbes = 64
 
-// Loaded reports whether t seems to hold the loaded keys of s: the first, the last, and some
-// between them are there. If they are, the ledger of s, if it has one, counts a loaded key that is
-// missing from then on as lost. No run may be under way.
+// Loaded reports whether t appears to hold the loaded keys of s, by reading the first key, the last
+// key and a sample in between. If so, s.Ledger, if any, treats a missing loaded key as lost from
+// then on. Loaded must not be called during a run.
 func Loaded(t Target, s Spec) (bool, error) {
 	s, _, err := s.resolve()
 	if err != nil {
@@ -31,7 +31,7 @@ func Loaded(t Target, s Spec) (bool, error) {
 			return false, err
 		}
 		if version, err := CheckValue(space.Loaded(at), value); err == nil {
-			newest = max(newest, version) // a damaged one is for a read to find
+			newest = max(newest, version) // a corrupt value is left for the run to report
 		}
 	}
 	if s.Ledger != nil {

@@ -10,7 +10,7 @@ import (
 	"kvd/lsm/procs"
 )
 
-// Machine is where a figure was made: without it the figure says little.
+// Machine describes the hardware and the build that produced a report.
 type Machine struct {
 	CPU         string `json:"cpu"`
 	Cores       int    `json:"cores"`
@@ -21,12 +21,12 @@ type Machine struct {
 	Governor    string `json:"governor,omitempty"`
 	Go          string `json:"go"`
 	Arch        string `json:"arch"`
-	Commit      string `json:"commit,omitempty"` // of this program; + = built from a changed tree
+	Commit      string `json:"commit,omitempty"` // of this program; ends in + for a modified tree
 	Race        bool   `json:"race,omitempty"`   // built with the race detector
 }
 
-// ReadMachine gathers what this machine and this program tell about themselves. What cannot be
-// found out stays empty.
+// ReadMachine describes the current machine and program. Fields that cannot be determined are
+// empty.
 func ReadMachine() Machine {
 	m := Machine{
 		CPU:      cpuModel(readLine("/proc/cpuinfo", "model name")),
@@ -67,8 +67,8 @@ func (m *Machine) addBuild(settings []debug.BuildSetting) {
 	}
 }
 
-// readLine is the value after "field: " in a file of the kernel; of its first line when field is
-// empty. It is empty when there is none.
+// readLine returns the value after "field:" in a /proc or /sys file, or the first line if field is
+// empty. It returns "" if the file or the field is missing.
 func readLine(name, field string) string {
 	text, err := os.ReadFile(name)
 	if err != nil {

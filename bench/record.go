@@ -8,12 +8,13 @@ import (
 )
 
 const (
-	maxLatency = int64(3600e9) // ns: what a histogram can tell apart; longer counts as this
+	maxLatency = int64(3600e9) // ns; histograms clamp longer latencies to this
 
-	maxBufferedSamples = 128        // by a worker before it merges them
-	maxSampleAge       = int64(1e8) // ns after which it merges them anyway
+	maxBufferedSamples = 128        // samples that a worker buffers before it merges them
+	maxSampleAge       = int64(1e8) // ns after which it merges a partial buffer
 
-	// maxIntervals bounds the series: when it is full, neighbours merge and intervals double.
+	// maxIntervals bounds the length of the time series. When it is reached, adjacent intervals are
+	// merged and the interval width doubles.
 	maxIntervals = 1024
 )
 
@@ -26,7 +27,7 @@ type sample struct {
 	missing   bool
 }
 
-// tally is all operations of one kind.
+// tally aggregates all operations of one kind.
 type tally struct {
 	took                          *hdrhistogram.Histogram // ns
 	ops, failed, missing, entries uint64
@@ -34,16 +35,16 @@ type tally struct {
 	sum, max                      int64 // ns
 }
 
-// interval is all operations that ended in one stretch of time.
+// interval aggregates the operations that completed in one interval of the time series.
 type interval struct {
 	took        *hdrhistogram.Histogram // ns, 2 digits
 	ops, failed uint64
 	max         int64
 }
 
-// recorder collects the samples of all workers. Its methods may be called from any goroutine; the
-// workers come by once per maxBufferedSamples operations. (A histogram per worker and kind cost 220 KB
-// each and a merge of all of them per second, for the same 10 ns per sample.)
+// recorder collects the samples of all workers. It is safe for concurrent use, and workers take its
+// lock only once per maxBufferedSamples operations. Histograms per worker and kind would cost the
+// same 10 ns per sample, but need 220 KB each and a merge every second.
 type recorder struct {
 	mu     sync.Mutex
 	kinds  [kindCount]tally
@@ -75,7 +76,7 @@ func (r *recorder) merge(samples []sample) {
 		if s.missing {
 			k.missing++
 		}
-		_ = k.took.RecordValue(took) // in bounds by construction, as below
+		_ = k.took.RecordValue(took) // cannot fail here or below: took is clamped
 		v := r.intervalLocked(s.end)
 		v.ops++
 		v.max = max(v.max, s.took)
@@ -105,7 +106,7 @@ func (r *recorder) intervalLocked(end int64) *interval {
 	return r.series[i]
 }
 
-// halveLocked merges neighbours of the series.
+// halveLocked merges each pair of adjacent intervals and doubles the width.
 func (r *recorder) halveLocked() {
 	half := r.series[:0]
 	for i := 0; i < len(r.series); i += 2 {
@@ -124,7 +125,7 @@ func (v *interval) add(o *interval) {
 	v.ops, v.failed, v.max = v.ops+o.ops, v.failed+o.failed, max(v.max, o.max)
 }
 
-// failed counts an operation that ended with an error. Its time is not a latency.
+// failed counts an operation that returned an error. Its duration is excluded from the latencies.
 func (r *recorder) failed(kind Kind, end int64, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -135,7 +136,7 @@ func (r *recorder) failed(kind Kind, end int64, err error) {
 	}
 }
 
-// lag records by how much the open loop woke too late.
+// lag records how late the dispatcher of the open loop woke up.
 func (r *recorder) lag(ns int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -145,7 +146,7 @@ func (r *recorder) lag(ns int64) {
 	_ = r.late.RecordValue(min(max(ns, 1), maxLatency))
 }
 
-// second is what ended in the i-th second, or in the longer interval around it.
+// second returns the statistics of the interval that contains second i.
 func (r *recorder) second(i int64) Interval {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -167,5 +168,5 @@ func (v *interval) summary(at, width int64) Interval {
 	}
 }
 
-// micros is ns in µs, to the nanosecond.
+// micros converts nanoseconds to microseconds.
 func micros(ns int64) float64 { return math.Round(float64(ns)) / 1e3 }

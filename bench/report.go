@@ -16,7 +16,7 @@ func (p *Report) WriteJSON(w io.Writer) error {
 	return e.Encode(p)
 }
 
-// WriteText writes the report as a table for people.
+// WriteText writes the report as a human-readable table.
 func (p *Report) WriteText(w io.Writer) error {
 	var b strings.Builder
 	m := &p.Machine
@@ -37,7 +37,7 @@ func (p *Report) WriteText(w io.Writer) error {
 	return err
 }
 
-// setting is what results must share to be compared.
+// setting describes the parameters that must be equal for results to be comparable.
 func (r *Result) setting() string {
 	var parts []string
 	add := func(format string, args ...any) { parts = append(parts, fmt.Sprintf(format, args...)) }
@@ -90,7 +90,7 @@ func (o *Operation) cells(seconds float64) []string {
 	}
 }
 
-// writeTable aligns columns: the first two to the left, figures to the right.
+// writeTable writes rows with the first two columns aligned left and the others aligned right.
 func writeTable(b *strings.Builder, rows [][]string) {
 	width := make([]int, len(rows[0]))
 	for _, row := range rows {
@@ -148,7 +148,7 @@ func (r *Result) writeNotes(b *strings.Builder) {
 	}
 }
 
-// count writes a count or rate with its thousands apart.
+// count formats a count or a rate with thousands separators.
 func count(v float64) string {
 	if v != 0 && v < 100 && v != math.Trunc(v) {
 		return strconv.FormatFloat(v, 'f', 1, 64)
@@ -160,7 +160,7 @@ func count(v float64) string {
 	return s
 }
 
-// duration writes microseconds with three digits and the unit that suits them.
+// duration formats microseconds with three significant digits and a suitable unit.
 func duration(us float64) string {
 	ns := us * 1e3
 	switch {

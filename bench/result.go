@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// Report is all results of one session on one machine.
+// Report holds the results of one session on one machine.
 type Report struct {
 	Machine Machine   `json:"machine"`
 	Results []*Result `json:"results"`
 }
 
-// Result is what one run saw. Latencies are in microseconds.
+// Result holds the measurements of one run. Latencies are in microseconds.
 type Result struct {
 	Workload   string  `json:"workload"`
 	About      string  `json:"about"`
@@ -22,21 +22,21 @@ type Result struct {
 	KeyBytes   int     `json:"key_bytes"`
 	ValueBytes int     `json:"value_bytes"`
 	Workers    int     `json:"workers"`
-	Rate       float64 `json:"rate,omitempty"` // per second, asked for; 0 = closed loop
+	Rate       float64 `json:"rate,omitempty"` // requested ops/s; 0 = closed loop
 	WarmupSecs float64 `json:"warmup_seconds,omitempty"`
 	Seed       uint64  `json:"seed"`
 	Verified   bool    `json:"verified"`
 
 	Started      time.Time   `json:"started"`
 	Seconds      float64     `json:"seconds"`
-	SettledSecs  float64     `json:"settled_seconds,omitempty"` // debt paid after the clock
-	Unstarted    uint64      `json:"unstarted,omitempty"`       // were due, never started
+	SettledSecs  float64     `json:"settled_seconds,omitempty"` // time in Target.Settle
+	Unstarted    uint64      `json:"unstarted,omitempty"`       // due, but never started
 	Operations   []Operation `json:"operations"`
 	Series       []Interval  `json:"series"`
 	Hash         string      `json:"hash,omitempty"`
 	Offence      string      `json:"offence,omitempty"` // the first wrong read
 	FirstError   string      `json:"first_error,omitempty"`
-	ClientBusy   float64     `json:"client_busy"` // share of its processors
+	ClientBusy   float64     `json:"client_busy"` // CPU utilization, 0 to 1
 	ClientLag    float64     `json:"client_lag_p99_us"`
 	AllocsPerOp  float64     `json:"allocs_per_op"`
 	Warnings     []string    `json:"warnings,omitempty"`
@@ -44,7 +44,7 @@ type Result struct {
 	ComparedPing float64     `json:"p50_per_ping,omitempty"` // p50 of the reads / p50 of ping
 }
 
-// Operation is what one kind of operation saw.
+// Operation holds the statistics of one kind of operation.
 type Operation struct {
 	Kind          string  `json:"kind"`
 	Ops           uint64  `json:"ops"`
@@ -63,13 +63,14 @@ type Operation struct {
 	EntriesPerSec float64 `json:"entries_per_second,omitempty"`
 }
 
-// Point says that the given share of the operations took no longer than Micros.
+// Point is a point of a latency distribution: the fraction Quantile of the operations took at most
+// Micros.
 type Point struct {
 	Quantile float64 `json:"quantile"`
 	Micros   float64 `json:"us"`
 }
 
-// Interval is what ended in one stretch of a run, all kinds together.
+// Interval holds the statistics of all operations that completed in one interval of a run.
 type Interval struct {
 	StartSeconds float64 `json:"start_seconds"`
 	Seconds      float64 `json:"seconds"`
@@ -80,7 +81,7 @@ type Interval struct {
 	MaxMicros    float64 `json:"max_us"`
 }
 
-// Loop says how operations were started, and so what their latencies are.
+// Loop describes how operations were scheduled, which determines what the latencies measure.
 func (r *Result) Loop() string {
 	if r.Rate > 0 {
 		return fmt.Sprintf("open loop at %s/s, response time", count(r.Rate))
@@ -88,7 +89,7 @@ func (r *Result) Loop() string {
 	return "closed loop, service time"
 }
 
-// Ops is how many operations succeeded.
+// Ops returns the number of successful operations.
 func (r *Result) Ops() uint64 {
 	var n uint64
 	for i := range r.Operations {
@@ -97,7 +98,7 @@ func (r *Result) Ops() uint64 {
 	return n
 }
 
-// Errors is how many operations failed.
+// Errors returns the number of failed operations.
 func (r *Result) Errors() uint64 {
 	var n uint64
 	for i := range r.Operations {
@@ -106,7 +107,7 @@ func (r *Result) Errors() uint64 {
 	return n
 }
 
-// Operation finds what one kind saw, or nil.
+// Operation returns the statistics of kind k, or nil if the run had no such operation.
 func (r *Result) Operation(k Kind) *Operation {
 	for i := range r.Operations {
 		if r.Operations[i].Kind == k.String() {
@@ -116,7 +117,7 @@ func (r *Result) Operation(k Kind) *Operation {
 	return nil
 }
 
-// ComparePing fills in, for the results of reads, how many times the p50 of a ping theirs is.
+// ComparePing sets ComparedPing in each result that has reads, if the report includes a ping run.
 func (p *Report) ComparePing() {
 	var floor float64
 	for _, r := range p.Results {
@@ -131,7 +132,7 @@ func (p *Report) ComparePing() {
 	}
 }
 
-// result gathers what the run saw.
+// result builds the Result of a finished run.
 func (r *runner) result() *Result {
 	s := &r.spec
 	out := &Result{
@@ -170,7 +171,8 @@ func (r *recorder) fill(out *Result) {
 			out.Operations = append(out.Operations, t.summary(Kind(k), out.Seconds))
 		}
 	}
-	// The last interval is seldom whole; a sliver counts to the one before.
+	// The last interval is usually partial. If it is less than half as wide, it is merged into the
+	// previous one.
 	last := int64(out.Seconds*1e9) - int64(len(r.series)-1)*r.width
 	if n := len(r.series); n > 1 && last < r.width/2 {
 		r.series[n-2].add(r.series[n-1])
@@ -203,7 +205,7 @@ func (t *tally) summary(k Kind, seconds float64) Operation {
 		o.OpsPerSecond = float64(t.ops) / seconds
 		o.EntriesPerSec = float64(t.entries) / seconds
 	}
-	// Eight points per nine, as far as the count of operations carries.
+	// Take eight points per decade of the tail, for as long as the tail has at least one operation.
 	for step := 0; ; step++ {
 		rest := math.Pow(10, -float64(step)/8)
 		if rest*float64(t.ops) < 1 || step > 64 {
@@ -215,7 +217,7 @@ func (t *tally) summary(k Kind, seconds float64) Operation {
 	return o
 }
 
-// Above these the client is part of what was measured.
+// Above these thresholds the load generator distorts the results, and the report warns of it.
 const (
 	maxLagMicros  = 1000
 	maxClientBusy = 0.9

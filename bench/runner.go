@@ -9,15 +9,15 @@ import (
 	"time"
 )
 
-// maxConsecutiveErrors is after how many failures without a success a worker gives the run up: the store is
-// gone and the rest would measure nothing.
+// maxConsecutiveErrors is the number of consecutive failures of one worker that aborts the run. The
+// store is then presumed down, so further measurements would be meaningless.
 const maxConsecutiveErrors = 100
 
-// Run runs one workload on t and returns what it saw. Failed operations are counted, not returned;
-// the error says that the run itself was impossible, given up or cancelled, or that a verified read
-// was wrong (*ValueError). A result comes with the error when anything was measured.
+// Run runs one workload on t. Failed operations are counted in the Result, not returned. An error
+// means that the run could not start, was aborted or canceled, or that a verified read was wrong
+// (*ValueError). If the run started, a Result is returned even with an error.
 //
-// Keys that a run inserts beyond the loaded ones start at the same place in every run.
+// Every run inserts the same sequence of keys beyond the loaded ones.
 func Run(ctx context.Context, t Target, s Spec) (*Result, error) {
 	return run(ctx, t, s, sleep)
 }
@@ -43,7 +43,7 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 	if r.failure() == nil && ctx.Err() == nil {
 		r.reset()
 		if t, ok := t.(Reporter); ok {
-			t.Stats() // what came before does not count
+			t.Stats() // discard the counts from before the measured phase
 		}
 		before := readUsage()
 		r.phase(ctx, s.Duration, s.Ops)
@@ -61,7 +61,7 @@ func (w *Workload) writes() bool {
 	return w.Writer || w.Changes() || w.Share[Update]+w.Share[Insert]+w.Share[ReadModifyWrite] > 0
 }
 
-// runner is one run. Workers share it.
+// runner is the state of one run, shared by its workers.
 type runner struct {
 	// Fixed after newRunner.
 	target  Target
@@ -74,23 +74,23 @@ type runner struct {
 	hashing bool
 
 	// Fixed during a phase.
-	base    time.Time // the clock's zero
+	base    time.Time // start of the phase
 	until   int64     // ns after base; 0 = no limit
 	elapsed time.Duration
 	settled time.Duration
 	usage   usage
 	late    uint64     // operations of the open loop that were due and never started
-	tickets chan int64 // of the open loop: intended starts, ns after base
+	tickets chan int64 // open loop: scheduled start times, in ns after base
 	done    chan struct{}
 
-	// With synchronisation of their own.
+	// Safe for concurrent use.
 	front    frontier
 	sequence atomic.Uint64
 	stopped  atomic.Bool
 	rec      recorder
 
 	mu  sync.Mutex
-	err error // guarded by mu: the first reason to give up
+	err error // guarded by mu: the error that aborted the run
 }
 
 func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*runner, error) {
@@ -108,7 +108,8 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 		r.workers = append(r.workers, r.newWorker(i, &r.load, zipf))
 	}
 	if load.Writer {
-		// The overwriting worker belongs to no loop: it writes until the readers are done.
+		// The extra writer ignores the rate and the operation limit. It runs until the readers
+		// finish.
 		overwrite, _ := WorkloadByName("overwrite")
 		w := r.newWorker(s.Workers, &overwrite, zipf)
 		w.choose.shard, w.choose.shards = 0, min(1, w.choose.shards)
@@ -145,7 +146,8 @@ func (r *runner) reset() {
 // now is the time since the phase began in ns.
 func (r *runner) now() int64 { return int64(time.Since(r.base)) }
 
-// phase runs all workers until the time is over, ops operations are done, or ctx ends.
+// phase runs all workers until d has passed, ops operations are done, or ctx is done. A zero d or
+// ops means no limit.
 func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 	r.base, r.until = time.Now(), int64(d)
 	r.done = make(chan struct{})
@@ -181,7 +183,7 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 	}
 }
 
-// share is the part of n that the i-th of k workers does.
+// share returns how many of n operations worker i of k executes.
 func share(n, i, k uint64) uint64 {
 	if i < n%k {
 		return n/k + 1
@@ -189,8 +191,9 @@ func share(n, i, k uint64) uint64 {
 	return n / k
 }
 
-// dispatch hands out the starts of the open loop when they are due. It sleeps alone for all
-// workers; when they are all busy it blocks, and what it hands out late keeps its intended start.
+// dispatch sends the scheduled start times of the open loop to the workers as they become due. It
+// blocks while all workers are busy. A delayed operation keeps its scheduled start time, so its
+// latency includes the delay (no coordinated omission).
 func (r *runner) dispatch(ctx context.Context, ops uint64) {
 	defer close(r.tickets)
 	gap := 1e9 / r.spec.Rate
@@ -220,7 +223,8 @@ func (r *runner) dispatch(ctx context.Context, ops uint64) {
 	}
 }
 
-// wait sleeps for d, the last part of it by the precise sleep. It reports false when the run ended.
+// wait sleeps for d, using the precise r.sleep for the last part. It returns false if the run
+// ended.
 func (r *runner) wait(ctx context.Context, d time.Duration) bool {
 	// Go's timers wake an idle process up to 1 ms late: the poller counts in milliseconds.
 	const precise = 1500 * time.Microsecond
@@ -243,7 +247,8 @@ func (r *runner) wait(ctx context.Context, d time.Duration) bool {
 	return true
 }
 
-// report calls Progress a moment after each second, when the workers have merged their samples.
+// report passes the statistics of each second to Progress. It lags by one second, so that the
+// workers have merged their samples.
 func (r *runner) report() {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -259,7 +264,7 @@ func (r *runner) report() {
 	}
 }
 
-// fail ends the run for the first error it is given.
+// fail aborts the run if err is not nil. The first error is kept.
 func (r *runner) fail(err error) {
 	if err == nil {
 		return

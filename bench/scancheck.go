@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// A scan is judged by the floors as they are while it runs, not as they were when it began: that
-// would take a copy of the ledger per scan. It is right because no workload both scans and writes
-// loaded keys, so the floors stand still (TestNoWorkloadScansWhatItUpdates).
+// A scan is verified against the ledger's current floors, because taking them at its start would
+// require a copy of the ledger per scan. This is correct because no workload both scans and writes
+// loaded keys, so the floors do not change (TestNoWorkloadScansWhatItUpdates).
 
 func (w *worker) beginScan() {
 	w.seen, w.last, w.interrupted, w.scanErr = 0, w.last[:0], false, nil
@@ -22,8 +22,8 @@ func firstSlotFrom(n Number) uint64 {
 	return n.Slot() + 1
 }
 
-// checkPair judges one pair of a scan: its order, its value, and whether an acknowledged key should
-// have stood between it and the pair before. Keys that are not of the key space are left alone.
+// checkPair verifies one pair of a scan: its order, its value, and that no acknowledged key was
+// skipped since the previous pair. It ignores keys outside the key space.
 func (w *worker) checkPair(key, value []byte) error {
 	n, ok := w.run.space.Parse(key)
 	if !ok {
@@ -44,8 +44,8 @@ func (w *worker) checkPair(key, value []byte) error {
 	return w.checkVersion(n, floor, value)
 }
 
-// checkScan judges a scan as a whole: how many pairs there were and, when there were fewer than
-// asked for, that no acknowledged key follows the last of them.
+// checkScan verifies the number of pairs of a finished scan. If the scan returned fewer than its
+// limit, no acknowledged key may follow the last pair.
 func (w *worker) checkScan() error {
 	count := w.op.count
 	switch {
@@ -61,7 +61,7 @@ func (w *worker) checkScan() error {
 	return w.checkSkipped(w.run.spec.Keys, "a scan ended before it")
 }
 
-// checkSkipped looks for an acknowledged key from the first that is due up to slot end.
+// checkSkipped returns an error if any loaded key in the slots [w.due, end) must exist.
 func (w *worker) checkSkipped(end uint64, how string) error {
 	for i := w.due; i < end; i++ {
 		if w.run.spec.Ledger.floor(i) != 0 {

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// sleep sleeps for a short time. The kernel's own timer is about 60 µs late on an idle machine;
-// time.Sleep was up to 1 ms late there, which would count as latency of the store.
+// sleep sleeps precisely. On an idle machine nanosleep wakes about 60 µs late, but time.Sleep up to
+// 1 ms late, which the open loop would count as latency of the store.
 func sleep(d time.Duration) {
 	t := syscall.NsecToTimespec(int64(d))
-	_ = syscall.Nanosleep(&t, nil) // cut short by a signal: the caller is early by a little
+	_ = syscall.Nanosleep(&t, nil) // after EINTR the caller is only slightly early
 }

@@ -6,36 +6,36 @@ import (
 	"time"
 )
 
-// Limits of a run. They bound what the runner itself needs.
+// Limits of a run. They bound the resources that the runner itself uses.
 const (
 	MaxValueBytes = 8 << 20
 	MaxWorkers    = 1 << 14
 )
 
-// Spec says what to run. Keys is required; the zero value of everything else works.
+// Spec configures a run. Workload and Keys are required; all other fields have defaults.
 type Spec struct {
 	Workload   string        // one of Workloads
 	Keys       uint64        // loaded keys
 	KeyBytes   int           // default 16
 	ValueBytes int           // default 100
 	Workers    int           // default 1
-	Duration   time.Duration // of the measured part; a fill ends earlier when it is complete
-	Ops        uint64        // operations of all workers together, instead of or beside Duration
-	Rate       float64       // operations per second, started on time: the open loop; 0 = closed
+	Duration   time.Duration // of the measured phase; a fill may complete earlier
+	Ops        uint64        // limit on total operations; may be combined with Duration
+	Rate       float64       // operations to start per second (open loop); 0 = closed loop
 	Warmup     time.Duration // run before measuring; fills have none
 	ReadRatio  float64       // share of reads in mixed; default 0.5, negative = none
 	ScanKeys   int           // pairs per scan; default 10
 	Seed       uint64
-	Ledger     *Ledger // not nil: verify every read against it
+	Ledger     *Ledger // if not nil, every read is verified against it
 
-	Target     string // how the report calls the store
-	Durability string // how the report calls the durability of writes
+	Target     string // name of the store in the report
+	Durability string // name of the durability class in the report
 	Remote     bool   // the store runs in another process
 
 	Progress func(Interval) // called about once per second from one goroutine
 }
 
-// resolve fills in the defaults and refuses what makes no sense.
+// resolve applies the defaults, validates the result and looks up the workload.
 func (s Spec) resolve() (Spec, Workload, error) {
 	load, ok := WorkloadByName(s.Workload)
 	if !ok {

@@ -1,38 +1,37 @@
 package bench
 
-// Target is a store under load. Its methods are called by all workers at once. How durable a write
-// is was decided when the target was made.
+// Target is a store under load. All workers call its methods concurrently. The durability of writes
+// is fixed when the Target is created.
 type Target interface {
-	// Put writes one pair. The slices are the caller's again when it returns.
+	// Put writes one pair. It must not retain the slices.
 	Put(key, value []byte) error
-	// Get appends the value to dst. A key without value is found == false and no error.
+	// Get appends the value to dst. A missing key is not an error; found is then false.
 	Get(dst, key []byte) (value []byte, found bool, err error)
 	// Scan calls fn for up to n pairs at or after start in key order (all of them when n < 0)
 	// until it returns false, and returns how many there were. The slices are valid inside fn only.
 	Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error)
-	// Settle returns when the store has no background work left that earlier writes caused.
+	// Settle waits until the store has finished the background work that earlier writes caused.
 	Settle() error
 	Close() error
 }
 
-// Pinger is a Target that can answer with nothing at all: the floor under every other latency.
+// Pinger is a Target that supports an empty request, whose latency is a lower bound for all others.
 type Pinger interface{ Ping() error }
 
-// Changer is a Target with keys that many can change at a time and nothing is lost. They are others
-// than those of Put.
+// Changer is a Target that supports atomic updates. They use a different set of keys than Put.
 type Changer interface {
-	// Swap writes a pair if nobody has changed the key since this target last saw it. If somebody
-	// has, it looks at it and tries again.
+	// Swap writes a pair with compare-and-set on the version that this Target last saw. After a
+	// conflict, it retries with the current version.
 	Swap(key, value []byte) error
-	// Add adds 1 to a number.
+	// Add atomically increments a counter.
 	Add(key []byte) error
 }
 
-// Reporter is a Target with counters of its own to show after a run. Stats says what was counted
-// since it was last called; the runner calls it before measuring and after.
+// Reporter is a Target with its own statistics for the report. Stats returns the changes since its
+// previous call. The runner calls it before and after the measured phase.
 type Reporter interface{ Stats() []Stat }
 
-// Stat is one line of what a target tells about itself.
+// Stat is a named, formatted value in a report.
 type Stat struct {
 	Name  string `json:"name"`
 	Value string `json:"value"`

@@ -10,12 +10,12 @@ import (
 	"kvd/lsm/procs"
 )
 
-// usage is what this process consumed so far, or between two moments.
+// usage is the resource usage of this process, either cumulative or over a period (see since).
 type usage struct {
 	at        time.Time
-	wall, cpu time.Duration // cpu without what was spent in waiting for packets
+	wall, cpu time.Duration // cpu excludes busy-polling for packets
 	mallocs   uint64
-	waits     []uint64 // how many goroutines waited how long for a processor, by bucket
+	waits     []uint64 // histogram of scheduling latencies, with buckets in bounds
 	bounds    []float64
 }
 
@@ -39,7 +39,7 @@ func readUsage() usage {
 	return u
 }
 
-// since is what was consumed from before to u.
+// since returns the usage between before and u.
 func (u usage) since(before usage) usage {
 	u.wall = u.at.Sub(before.at)
 	u.cpu -= before.cpu
@@ -50,16 +50,16 @@ func (u usage) since(before usage) usage {
 	return u
 }
 
-// busy is the share of the processors open to this process that it kept busy.
+// busy returns the CPU utilization, as a fraction of the CPUs available to this process.
 func (u usage) busy() float64 {
 	if u.wall <= 0 {
 		return 0
 	}
-	// What is polled for is told a little before the system counts it.
+	// Polling time is reported slightly before the kernel accounts for it, so cpu can be negative.
 	return max(0, float64(u.cpu)/float64(u.wall)/float64(procs.All()))
 }
 
-// wait is the q-quantile of the times that goroutines were ready and waited for a processor.
+// wait returns the q-quantile of the scheduling latency of goroutines.
 func (u usage) wait(q float64) time.Duration {
 	var total, seen uint64
 	for _, n := range u.waits {
@@ -73,7 +73,7 @@ func (u usage) wait(q float64) time.Duration {
 	return 0
 }
 
-// bound is the upper end of a bucket, or the lower one where it has no upper.
+// bound returns the upper bound of a histogram bucket, or the lower bound if the upper is infinite.
 func bound(lo, hi float64) time.Duration {
 	if math.IsInf(hi, 1) {
 		hi = lo

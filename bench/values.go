@@ -7,28 +7,30 @@ import (
 	"math/rand/v2"
 )
 
-// ValueHeaderBytes is the smallest value that can say whose it is.
+// ValueHeaderBytes is the size of a value's header: key number, version and checksum. Shorter
+// values cannot be verified.
 const ValueHeaderBytes = 20
 
-// pieceBytes is what a body is made of, at most: random bytes, and the same once more, as db_bench
-// does. In longer pieces a compressor that has begun to skip finds no repetition.
+// pieceBytes is the maximum size of the pieces that make up a value's body. A piece is random bytes
+// followed by a copy of them, so it compresses to half, as in db_bench. In longer pieces, a
+// compressor that has started to skip incompressible input would miss the copy.
 const pieceBytes = 100
 
-// poolPieces is how many pieces the bodies of all values are cut from, one body from pieces that
-// follow each other: enough that few values in one block of a table share one, few enough to stay
-// in cache.
+// poolPieces is the number of pieces in the pool. Each body is a run of consecutive pieces. The
+// pool is large enough that values in one SSTable block rarely share a piece, and small enough to
+// stay in the CPU cache.
 const poolPieces = 5000
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Values makes values. It does not change after NewValues: any goroutine may use it.
+// Values generates values. It is immutable and safe for concurrent use.
 type Values struct {
 	bytes int
-	piece int // bytes of one in the pool
+	piece int // size of each piece in pool
 	pool  []byte
 }
 
-// NewValues makes a maker of values of the given size.
+// NewValues returns a generator for values of the given size.
 func NewValues(valueBytes int, seed uint64) *Values {
 	v := &Values{bytes: valueBytes}
 	body := v.bodyBytes()
@@ -45,7 +47,7 @@ func NewValues(valueBytes int, seed uint64) *Values {
 	return v
 }
 
-// bodyBytes is what a value has behind its header.
+// bodyBytes returns the size of a value without its header.
 func (v *Values) bodyBytes() int {
 	if v.bytes < ValueHeaderBytes {
 		return v.bytes
@@ -71,7 +73,8 @@ func (v *Values) Append(dst []byte, n Number, version uint64) []byte {
 	return dst
 }
 
-// CheckValue says which version of key n value is, or a *ValueError.
+// CheckValue returns the version in value. It returns a *ValueError if value is corrupt or does not
+// belong to key n.
 func CheckValue(n Number, value []byte) (version uint64, err error) {
 	if len(value) < ValueHeaderBytes {
 		return 0, &ValueError{n, fmt.Sprintf("corrupt: only %d bytes long", len(value))}
@@ -85,7 +88,7 @@ func CheckValue(n Number, value []byte) (version uint64, err error) {
 	return binary.BigEndian.Uint64(value[8:]), nil
 }
 
-// ValueError says what is wrong with what was read for a key.
+// ValueError reports a read that failed verification.
 type ValueError struct {
 	Number Number
 	Reason string

@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// worker does operations one after the other. It belongs to one goroutine and allocates nothing
-// after its buffers have grown.
+// worker executes operations sequentially on one goroutine. It does not allocate once its buffers
+// have grown.
 type worker struct {
 	run               *runner
 	choose            chooser
@@ -14,7 +14,7 @@ type worker struct {
 	changer           Changer
 	background        bool
 	samples           []sample
-	serial            uint64 // of the writes of a run without ledger
+	serial            uint64 // version of the last write that the ledger does not track
 	consecutiveErrors int    // failures since the last success
 	hash              uint64
 
@@ -23,18 +23,18 @@ type worker struct {
 	version, floor   uint64
 	outcome          outcome
 
-	// Of the scan under way.
+	// State of the current scan.
 	visit       func(key, value []byte) bool // visitPair, bound once
 	seen        int                          // pairs visited, also those of other key spaces
 	due         uint64                       // slot of the first loaded key that may still follow
-	last        []byte                       // key of the pair before
+	last        []byte                       // key of the previous pair
 	interrupted bool                         // the run ended before the scan did
 	scanErr     error
 
-	_ [paddingBytes]byte // not shared with the next worker
+	_ [paddingBytes]byte // prevents false sharing with the next worker
 }
 
-// outcome is what one operation did.
+// outcome is the result of one operation.
 type outcome struct {
 	err     error
 	missing bool
@@ -42,12 +42,13 @@ type outcome struct {
 	bytes   int // of keys and values, both directions
 }
 
-// closed does quota operations (0: no limit) back to back.
+// closed runs the closed loop: it executes quota operations back to back. Zero means no limit.
 func (w *worker) closed(quota uint64) {
 	r := w.run
 	end := int64(0)
 	for n := uint64(0); quota == 0 || n < quota; n++ {
-		// What was prepared is done: an insert that was chosen holds its place in the frontier.
+		// Check for the end before prepare. A prepared insert has a position in the frontier, which
+		// could not advance if the insert were never executed.
 		if r.stopped.Load() || r.until > 0 && end >= r.until || !w.prepare() {
 			return
 		}
@@ -58,7 +59,7 @@ func (w *worker) closed(quota uint64) {
 	}
 }
 
-// open does operations when they are due and measures from then.
+// open runs the open loop, and measures each latency from the operation's scheduled start.
 func (w *worker) open() {
 	for due := range w.run.tickets {
 		if w.run.stopped.Load() || !w.prepare() {
@@ -91,7 +92,7 @@ func (w *worker) prepare() bool {
 	return true
 }
 
-// tracked reports whether the ledger knows the key of the operation.
+// tracked reports whether the ledger tracks the key of the current operation.
 func (w *worker) tracked() bool {
 	return w.run.spec.Ledger != nil && w.op.number.layer() == layerLoaded && !w.run.load.Changes()
 }
@@ -106,7 +107,7 @@ func (w *worker) makeValue() {
 	w.value = w.run.values.Append(w.value[:0], w.op.number, w.version)
 }
 
-// do does the operation: what happens here is what is measured.
+// do executes the prepared operation. It is the timed part of the closed loop.
 func (w *worker) do() {
 	o := &w.outcome
 	switch w.op.kind {
@@ -147,8 +148,8 @@ func (w *worker) get() {
 	}
 }
 
-// visitPair takes one pair of a scan. It touches key and value, so that a store cannot get away
-// with not loading them.
+// visitPair is the callback of a scan. It reads bytes of the key and the value, so that a store
+// cannot avoid loading them.
 func (w *worker) visitPair(key, value []byte) bool {
 	w.seen++
 	w.outcome.bytes += len(key) + len(value)
@@ -166,10 +167,10 @@ func (w *worker) visitPair(key, value []byte) bool {
 	return w.scanErr == nil && !w.interrupted
 }
 
-// fold mixes x into the hash over all that was read.
+// fold mixes x into the hash of all data that the worker has read.
 func (w *worker) fold(x uint64) { w.hash = (w.hash ^ x) * 0x9e3779b97f4a7c15 }
 
-// finish judges the operation after the clock stopped and records it.
+// finish verifies and records the operation, outside the timed part.
 func (w *worker) finish(end, took int64) {
 	r, op, o := w.run, &w.op, &w.outcome
 	if op.kind == Insert && !w.choose.load.Fill {
@@ -214,7 +215,7 @@ func (w *worker) flush() {
 	w.samples = w.samples[:0]
 }
 
-// verify judges what a successful operation read, and tells the ledger what it wrote.
+// verify checks what a successful operation read, and acknowledges its write in the ledger.
 func (w *worker) verify() error {
 	l, op := w.run.spec.Ledger, &w.op
 	var err error
@@ -248,7 +249,7 @@ func (w *worker) checkRead() error {
 	return w.checkVersion(n, w.floor, w.read)
 }
 
-// judge checks a value that was read for n.
+// checkVersion verifies a value that was read for key n, and its version against floor.
 func (w *worker) checkVersion(n Number, floor uint64, value []byte) error {
 	version, err := CheckValue(n, value)
 	switch {

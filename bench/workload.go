@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 )
 
-// Kind is what one operation does.
+// Kind is the type of an operation.
 type Kind uint8
 
 // The kinds of operation. A read-modify-write is one operation: a Get, then a Put of a new value.
@@ -18,7 +18,7 @@ const (
 	Insert
 	Scan
 	ReadModifyWrite
-	Swap // write if nobody else has changed the key since it was last seen, else see and try again
+	Swap // compare-and-set, retried after a conflict
 	Add
 	Ping
 	kindCount
@@ -28,12 +28,12 @@ var kindNames = [kindCount]string{"read", "update", "insert", "scan", "rmw", "ca
 
 func (k Kind) String() string { return kindNames[k] }
 
-// Order says how an operation finds its key.
+// Order is the distribution from which operations choose their keys.
 type Order uint8
 
-// The orders. Zipfian is scrambled: the hot keys lie scattered over the whole space.
+// The key distributions. Zipfian is scrambled, so the hot keys are spread over the key space.
 const (
-	Uniform    Order = iota // any loaded key, all alike
+	Uniform    Order = iota // every loaded key with equal probability
 	Zipfian                 // few loaded keys get most requests
 	Latest                  // the keys inserted last get most requests
 	Absent                  // keys that do not exist, between those that do
@@ -49,15 +49,15 @@ type Workload struct {
 	ScanMin     int  // pairs per scan, drawn evenly from [ScanMin, ScanMax]; -1 = to the end
 	ScanMax     int  // 0 = Spec.ScanKeys
 	Fill        bool // writes each loaded key once, then ends
-	Writer      bool // one more worker updates random keys all the while
-	NeedsData   bool // expects the loaded keys to be there
+	Writer      bool // an extra worker updates random keys during the run
+	NeedsData   bool // requires the loaded keys to exist
 }
 
 // Changes reports whether the workload needs a Changer.
 func (w *Workload) Changes() bool { return w.Share[Swap]+w.Share[Add] > 0 }
 
-// Workloads are all there are, in the order in which they are usually run. The six of YCSB are the
-// core workloads of Cooper et al., "Benchmarking cloud serving systems with YCSB" (SoCC 2010).
+// Workloads returns all workloads, in the order in which they are usually run. The six YCSB
+// workloads are from Cooper et al., "Benchmarking cloud serving systems with YCSB" (SoCC 2010).
 func Workloads() []Workload {
 	only := func(k Kind) (s [kindCount]float64) { s[k] = 1; return s }
 	both := func(a Kind, share float64, b Kind) (s [kindCount]float64) {
@@ -126,24 +126,25 @@ func WorkloadNames() string {
 	return strings.Join(names, " ")
 }
 
-// operation is one thing to do, chosen before the clock starts.
+// operation holds the parameters of one operation, which are chosen before it is timed.
 type operation struct {
 	kind   Kind
 	number Number
-	place  uint64 // of an insert beyond the loaded keys: its place in the frontier
+	place  uint64 // position in the frontier, for an insert beyond the loaded keys
 	count  int    // pairs of a scan
 }
 
-// chooser chooses the operations of one worker. It allocates nothing after newChooser.
+// chooser chooses the operations of one worker. It does not allocate.
 type chooser struct {
-	load          *Workload
-	space         *Keyspace
-	front         *frontier      // shared by the workers
-	sequence      *atomic.Uint64 // shared by the workers: next place of a fill
-	limit         uint64         // end of sequence
-	random        *rand.Rand
-	zipf          Zipf
-	shard, shards uint64 // update only keys with index % of == own; of == 0: any
+	load     *Workload
+	space    *Keyspace
+	front    *frontier      // shared by the workers
+	sequence *atomic.Uint64 // shared by the workers: next place of a fill
+	limit    uint64         // end of sequence
+	random   *rand.Rand
+	zipf     Zipf
+	// The worker updates only keys whose index % shards == shard, or any key if shards is 0.
+	shard, shards uint64
 }
 
 // next chooses an operation. It reports false when a fill is complete.
@@ -193,7 +194,7 @@ func (c *chooser) kind() Kind {
 			return Kind(k)
 		}
 	}
-	// Rounding left a sliver above the last share.
+	// The shares summed to slightly less than 1 because of rounding.
 	for k := kindCount - 1; ; k-- {
 		if c.load.Share[k] > 0 {
 			return k
@@ -218,8 +219,8 @@ func (c *chooser) insert(op *operation) bool {
 	return true
 }
 
-// place is the key at place i of the order in which all keys came to be: the loaded ones, shuffled,
-// then the inserted ones.
+// place returns the key at position i in insertion order: first the loaded keys, shuffled, and then
+// the inserted keys.
 func (c *chooser) place(i uint64) Number {
 	if i < c.space.keys {
 		return c.space.Shuffled(i)
@@ -227,7 +228,8 @@ func (c *chooser) place(i uint64) Number {
 	return c.space.Inserted(i - c.space.keys)
 }
 
-// mine is the key nearest to n that this worker alone updates.
+// nearestOwned returns a key near n in this worker's shard. The Ledger requires a single writer per
+// key.
 func (c *chooser) nearestOwned(n Number) Number {
 	i := n.Slot()
 	i = i - i%c.shards + c.shard
@@ -237,16 +239,17 @@ func (c *chooser) nearestOwned(n Number) Number {
 	return c.space.Loaded(i)
 }
 
-// frontier counts the keys that exist: those below known were all acknowledged, as the
-// acknowledged counter of YCSB does it, so that a reader of the latest key finds it. It remembers
-// the inserts under way, never more than there are workers, so a stuck one costs no memory.
+// frontier tracks which inserts have completed, like YCSB's acknowledged counter. All inserts at
+// positions below known have finished, so a reader of the latest key finds it unless its insert
+// failed. Only the inserts in flight are stored, at most one per worker, so a stuck insert does not
+// make the frontier grow.
 type frontier struct {
 	known  atomic.Uint64
 	failed atomic.Uint64 // inserts that failed: the keys may be missing
 
 	mu       sync.Mutex
 	taken    uint64   // guarded by mu: the next place
-	inFlight []uint64 // guarded by mu: places of the inserts under way
+	inFlight []uint64 // guarded by mu: positions of the inserts in flight
 }
 
 func (f *frontier) start(keys uint64) {
@@ -263,7 +266,7 @@ func (f *frontier) take() uint64 {
 	return place
 }
 
-// finish notes the outcome of the insert at a place. A failed one is passed over.
+// finish records the outcome of the insert at place. The frontier also advances past a failed one.
 func (f *frontier) finish(place uint64, ok bool) {
 	if !ok {
 		f.failed.Add(1)

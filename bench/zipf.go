@@ -9,9 +9,9 @@ import (
 // the hottest percent about two thirds.
 const ZipfTheta = 0.99
 
-// Zipf draws ranks from [0, n), rank 0 the most often, by the method of Gray et al., "Quickly
-// generating billion-record synthetic databases" (SIGMOD 1994), which YCSB uses too. It is a value
-// without state: the caller brings the randomness.
+// Zipf draws ranks from [0, n), of which 0 is the most frequent. It uses the method of Gray et al.,
+// "Quickly generating billion-record synthetic databases" (SIGMOD 1994), as YCSB does. It is
+// immutable; the caller supplies the random number generator.
 type Zipf struct {
 	n                       uint64
 	total, eta, alpha, pair float64
@@ -37,8 +37,8 @@ func (z *Zipf) Next(r *rand.Rand) uint64 {
 	return min(rank, z.n-1)
 }
 
-// zeta is the sum of k^-theta for k in 1..n. Beyond the first ten thousand terms it uses the
-// Euler-Maclaurin formula, exact to 12 digits, so that a billion keys need no billion powers.
+// zeta returns the sum of k^-theta for k in 1..n. Beyond the first 10,000 terms it uses the
+// Euler-Maclaurin formula, which is accurate to 12 digits, so its cost does not grow with n.
 func zeta(n uint64, theta float64) float64 {
 	const exact = 10_000
 	sum := 0.0

@@ -26,13 +26,13 @@ func (l *levelFlag) Set(s string) error {
 func (l *levelFlag) String() string { return replication.Level(*l).String() }
 func (l *levelFlag) Type() string   { return "level" }
 
-// cluster is a kvd cluster, by a client that goes to the nodes that hold a key.
+// cluster is a store that uses a ClusterClient, which routes each request to a replica of its key.
 type cluster struct {
 	ctx    context.Context
 	client *replication.ClusterClient
 	read   replication.ReadOptions
 	write  replication.WriteOptions
-	seen   *sync.Map // the last version of a key, by the key: see Swap
+	seen   *sync.Map // last known version of each key, for Swap
 }
 
 func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
@@ -73,7 +73,7 @@ func (c *cluster) Get(dst, key []byte) ([]byte, bool, error) {
 	return append(dst, v.All[0]...), true, nil
 }
 
-// Scan goes through the partitions, in which keys are in order, from the first that has any.
+// Scan reads partition by partition, so keys are sorted only within each partition.
 func (c *cluster) Scan(start []byte, limit int, fn func(key, value []byte) bool) (int, error) {
 	seen := 0
 	err := c.client.Scan(c.ctx, start, nil, max(limit, 0), c.read,
@@ -90,7 +90,7 @@ func (c *cluster) Scan(start []byte, limit int, fn func(key, value []byte) bool)
 	return seen, err
 }
 
-// atomicKey is a key of the bucket in which changes have conditions.
+// atomicKey maps key into the linearizable bucket, which Swap and Add require.
 func atomicKey(key []byte) []byte { return append([]byte("atomic/bench/"), key...) }
 
 func (c *cluster) Swap(key, value []byte) error {
@@ -124,12 +124,12 @@ func (c *cluster) Ping() error {
 	return err
 }
 
-func (c *cluster) Settle() error       { return nil } // every node does in its own time
+func (c *cluster) Settle() error       { return nil } // does not wait for the nodes' compactions
 func (c *cluster) Stats() []bench.Stat { return nil }
 func (c *cluster) Close() error        { return c.client.Close() }
 
-// certificates has clients know the nodes of a cluster by who signed their certificates, and show
-// one of their own if it is named.
+// certificates configures o to authenticate nodes with the cluster's CA, and to present the client
+// certificate if --cert is set.
 func (s *networkSettings) certificates(o *netquic.Options) (err error) {
 	if s.cert != "" {
 		if o.ClientCert, err = netquic.LoadClient(s.tls, s.cert); err != nil {

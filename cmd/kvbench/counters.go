@@ -9,12 +9,13 @@ import (
 	"kvd/lsm"
 )
 
-// counters tell what an engine did during one run. They are read between runs, by one goroutine.
+// counters computes the engine statistics of one run from cumulative metrics. It is used only
+// between runs, and is not safe for concurrent use.
 type counters struct {
 	last lsm.Metrics
 }
 
-// since lists what was counted since it was last called, and the shape of the tree now.
+// since returns the changes since its previous call, and the current shape of the LSM tree.
 func (c *counters) since(now lsm.Metrics) []bench.Stat {
 	was := c.last
 	c.last = now

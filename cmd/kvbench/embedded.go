@@ -14,7 +14,7 @@ import (
 	"kvd/lsm"
 )
 
-// embedded is the engine in this process. It may be used by many goroutines at once.
+// embedded is a store that runs the engine in this process. It is safe for concurrent use.
 type embedded struct {
 	ctx        context.Context
 	db         *lsm.DB
@@ -37,8 +37,8 @@ func openEmbedded(ctx context.Context, dir string, d lsm.Durability,
 	return &embedded{ctx, db, d, &counters{last: db.Metrics()}}, nil
 }
 
-// checkDirectory refuses to put a database among the files of somebody else. What an engine leaves
-// that died before it wrote CURRENT is its own to judge.
+// checkDirectory refuses to create a database in a directory that holds unrelated files. It accepts
+// the files of an engine that crashed before it wrote CURRENT, and leaves those to lsm.Open.
 func checkDirectory(dir string) error {
 	files, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -104,8 +104,8 @@ func (e *embedded) Settle() error {
 func (e *embedded) Stats() []bench.Stat { return e.counters.since(e.db.Metrics()) }
 func (e *embedded) Close() error        { return e.db.Close() }
 
-// settle flushes and waits until no compaction runs or is about to. It looks now and then: a node
-// can be asked in no other way.
+// settle flushes the memtable, and waits until several consecutive polls find no flush or
+// compaction in progress. It polls because a remote node offers no notification.
 func settle(ctx context.Context, flush func() error, poll func() (lsm.Metrics, error)) error {
 	const pause, idlePolls = 20 * time.Millisecond, 3
 	if err := flush(); err != nil {

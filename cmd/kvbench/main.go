@@ -23,7 +23,7 @@ const (
 	exitUsage  = 2
 )
 
-// usageError is a mistake in the command line: nothing was done.
+// usageError is an invalid command line. It results in exitUsage, before any workload has run.
 type usageError struct{ err error }
 
 func (e *usageError) Error() string { return e.err.Error() }
@@ -40,7 +40,7 @@ func main() {
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// run is main as a function: it returns the exit code.
+// run executes the command and returns its exit code.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	s := &settings{}
 	root := &cobra.Command{
@@ -84,7 +84,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return exitFailed
 }
 
-// list says what each workload does.
+// list returns the help text that describes the workloads.
 func list() string {
 	var b strings.Builder
 	b.WriteString("Workloads:\n")

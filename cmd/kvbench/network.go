@@ -17,7 +17,7 @@ import (
 	"kvd/replication"
 )
 
-// networkSettings say how to reach a node.
+// networkSettings are the flags for connecting to a node or a cluster.
 type networkSettings struct {
 	knownNodes, pin    string
 	tls, cert          string // of a cluster
@@ -38,7 +38,7 @@ func (s *networkSettings) addTo(f *pflag.FlagSet) {
 	f.StringVar(&s.pin, "pin", "", "expected public key of the node (sha256:...)")
 }
 
-// node is a kvd node. It may be used by many goroutines at once.
+// node is a store that sends all requests to one kvd node. It is safe for concurrent use.
 type node struct {
 	ctx        context.Context
 	client     *replication.Client
@@ -67,7 +67,7 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 	return n, nil
 }
 
-// options are those of a connection.
+// options validates the flags and returns the transport options.
 func (s *networkSettings) options() (o netquic.Options, err error) {
 	if s.timeout <= 0 || s.connections < 1 || s.lanes < 1 {
 		return o, usagef("--timeout, --connections and --lanes must be positive")
@@ -112,7 +112,7 @@ func (n *node) Get(dst, key []byte) ([]byte, bool, error) {
 	return v, err == nil, err
 }
 
-// errStopScan ends a scan that the runner wants no more of.
+// errStopScan stops a scan when the runner's callback returns false.
 var errStopScan = errors.New("enough")
 
 func (n *node) Scan(start []byte, limit int, fn func(key, value []byte) bool) (int, error) {
@@ -136,7 +136,7 @@ func (n *node) Settle() error {
 	return settle(n.ctx, func() error { return n.client.Flush(n.ctx) }, n.metrics)
 }
 
-// metrics asks the node for the counters of its engine.
+// metrics fetches the metrics of the node's storage engine.
 func (n *node) metrics() (lsm.Metrics, error) {
 	text, err := n.client.Status(n.ctx)
 	if err != nil {

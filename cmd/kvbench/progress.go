@@ -11,15 +11,15 @@ import (
 	"kvd/bench"
 )
 
-// progress shows each second of a run on stderr: in one line that is written over on a terminal,
-// as a line of its own elsewhere. interval may be called from any goroutine.
+// progress prints the statistics of each second to stderr. On a terminal it overwrites one line;
+// otherwise it prints a line per second. It is safe for concurrent use.
 type progress struct {
 	w        io.Writer
 	terminal bool
 
 	mu   sync.Mutex
 	name string // guarded by mu
-	open bool   // guarded by mu: the line has no end yet
+	open bool   // guarded by mu: the terminal shows an unterminated line
 }
 
 func newProgress(w io.Writer) *progress {
@@ -49,7 +49,7 @@ func (p *progress) interval(v bench.Interval) {
 	fmt.Fprintln(p.w, line)
 }
 
-// end clears the line that was written over.
+// end erases the progress line on a terminal.
 func (p *progress) end() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

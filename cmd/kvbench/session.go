@@ -14,13 +14,14 @@ import (
 	"kvd/lsm/procs"
 )
 
-// store is a target with what a session needs to know about it. There are two: the engine in this
-// process and a node.
+// store is a bench.Target with the additional methods that a session needs. It is implemented by
+// embedded, node and cluster.
 type store interface {
 	bench.Target
 	bench.Reporter
 	remote() bool
-	// with is the same store, its writes acknowledged in another class. It is not to be closed.
+	// withDurability returns a view of the store that writes with durability d. The view shares the
+	// store's resources and must not be closed.
 	withDurability(d lsm.Durability) bench.Target
 }
 
@@ -35,7 +36,7 @@ func open(ctx context.Context, s *settings) (store, error) {
 	return dialNode(ctx, addr, lsm.Durability(s.durability), &s.network)
 }
 
-// session runs workloads one after the other on one store.
+// session runs workloads sequentially on one store.
 type session struct {
 	*settings
 	store    store
@@ -45,7 +46,7 @@ type session struct {
 	report   bench.Report
 }
 
-// measure runs the workloads and writes the results, also those of a session cut short.
+// measure runs the workloads and writes the results, even if the session ends early.
 func measure(ctx context.Context, s *settings, names []string, stdout, stderr io.Writer) error {
 	if _, err := bench.NewKeyspace(uint64(s.keys), s.keyBytes, s.seed); err != nil {
 		return &usageError{err}
@@ -58,7 +59,7 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 		return err
 	}
 	if st.remote() {
-		go procs.Follow(ctx) // as a node does: both ends of a connection gain by it
+		go procs.Follow(ctx) // as in kvd; both ends of a connection benefit from it
 	}
 	m := &session{settings: s, store: st, progress: newProgress(stderr), stderr: stderr,
 		report: bench.Report{Machine: bench.ReadMachine(), Results: []*bench.Result{}}}
@@ -77,7 +78,7 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 	return errors.Join(m.write(stdout), err, m.failures())
 }
 
-// workload runs one workload, on loaded keys if it wants some.
+// workload runs one workload, and first loads the keys if the workload needs them.
 func (m *session) workload(ctx context.Context, name string) error {
 	spec := m.spec(name)
 	if w, _ := bench.WorkloadByName(name); w.NeedsData && !m.noLoad {
@@ -111,8 +112,8 @@ func (m *session) spec(name string) bench.Spec {
 	}
 }
 
-// load writes the keys if they are not there. The class of these writes does not matter: Settle
-// makes them durable.
+// load writes the keys unless they already exist. It uses Async durability, because Settle flushes
+// an engine or a single node afterwards.
 func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	loaded, err := bench.Loaded(m.store, spec)
 	if err != nil {
@@ -142,7 +143,7 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	return nil
 }
 
-// write puts the results where they were asked for.
+// write writes the report to stdout and to the files that --json and --html name.
 func (m *session) write(stdout io.Writer) error {
 	m.report.ComparePing()
 	var err error
@@ -166,7 +167,7 @@ func writeFile(name string, write func(io.Writer) error) error {
 	return errors.Join(write(f), f.Close())
 }
 
-// failures is an error when operations failed: a script should not take the figures for good.
+// failures returns an error if any operation failed, so that scripts do not accept the results.
 func (m *session) failures() error {
 	for _, r := range m.report.Results {
 		if n := r.Errors(); n > 0 {

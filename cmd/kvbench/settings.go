@@ -71,8 +71,7 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	s.network.addTo(f)
 }
 
-// defaultTarget is the target when no flag names one. KVD_ADDR is where kvd itself looks
-// for its node.
+// defaultTarget returns the default of --target. It honors KVD_ADDR, as the kvd command does.
 func defaultTarget() string {
 	if target := os.Getenv("KVD_TARGET"); target != "" {
 		return target
@@ -83,7 +82,7 @@ func defaultTarget() string {
 	return "quic://127.0.0.1:7400"
 }
 
-// checkPaths refuses a ~ that no shell has replaced: it would name a directory in this one.
+// checkPaths rejects a leading ~ that the shell did not expand, which would name a directory "~".
 func (s *settings) checkPaths() error {
 	dir, _ := strings.CutPrefix(s.target, "embedded:")
 	for _, path := range []string{dir, s.json, s.html, s.network.tls, s.network.knownNodes} {
@@ -94,7 +93,7 @@ func (s *settings) checkPaths() error {
 	return nil
 }
 
-// check refuses what makes no sense, before anything is opened.
+// check validates the flags before anything is opened.
 func (s *settings) check(workloads []string) error {
 	switch {
 	case s.keys == 0:
@@ -157,7 +156,7 @@ func (d *durabilityFlag) Set(s string) error {
 func (d *durabilityFlag) String() string { return durabilityNames[*d] }
 func (d *durabilityFlag) Type() string   { return "class" }
 
-// countFlag is a number of things: 1000, 500k, 10M, 1e6.
+// countFlag is a count with an optional suffix or exponent: 1000, 500k, 10M, 1e6.
 type countFlag uint64
 
 func (c *countFlag) Set(s string) error {

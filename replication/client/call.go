@@ -11,9 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// call sends a request to a node that holds its key, then to the next, until one has answered or
-// the time is up. It makes no context of its own: with those for the request, for each attempt and
-// for connecting, a client took 26 % more processor time per put, and 70 % more per get at R = 1.
+// call sends op to the nodes of its route, one at a time, until one succeeds, an error rules out a
+// retry, or the deadline passes. It passes deadlines as values instead of deriving contexts:
+// contexts for the request, each attempt and each connect cost 26 % more client CPU per put, and 70
+// % more per get at R = 1.
 func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 	if err := op.CheckAlone(); err != nil {
 		return nil, err
@@ -21,7 +22,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 	deadline := wire.DeadlineOf(ctx, c.Timeout)
 	began := c.outageClock()
 	var last error
-	tries := 0 // nodes asked
+	tries := 0 // failed attempts, over all rounds
 	for try := 0; ; try++ {
 		ring, err := c.currentRing(ctx, deadline)
 		if err != nil {
@@ -32,7 +33,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		}
 		op.Epoch = ring.Epoch
 		op.TellExpiry = ring.Level >= expiryLevel && !op.Changes()
-		rejections := 0 // of nodes that refused
+		rejections := 0 // error responses in this round
 		order := c.route(ring, op)
 		for addr := order.next(); addr != "" && rejections < maxRejections; addr = order.next() {
 			sent := c.outageClock()
@@ -68,15 +69,15 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 			}
 		}
 		if op.Kind == wire.KindMembers && isUnsupported(last) {
-			return nil, last // they will not learn it
+			return nil, last // retrying does not help nodes of an older version
 		}
 		if rejections == 0 {
-			c.markStale() // they may have moved
+			c.markStale() // no node responded, so their addresses may have changed
 		}
 		if errors.Is(last, wire.ErrClock) {
-			return nil, last // clocks are not mended soon
+			return nil, last // clock skew is unlikely to be corrected before the deadline
 		}
-		if !backOff(ctx, deadline, try) { // every node has refused, but that may change soon
+		if !backOff(ctx, deadline, try) { // every node failed, but that may be temporary
 			return nil, last
 		}
 	}
@@ -115,7 +116,7 @@ func (c *ClusterClient) isOutage(op *wire.Op, err error, began, sent time.Time, 
 	return op.Changes() || op.Patient || time.Since(sent) < readAttemptTimeout(tries)*3/4
 }
 
-// readAttemptTimeout is how long a read may take at one node after so many failed attempts.
+// readAttemptTimeout returns the time limit of a read at one node after tries failed attempts.
 func readAttemptTimeout(tries int) time.Duration { return attemptTimeout << min(tries, 5) }
 
 // attemptLimit is how long one node may take before the request goes to the next, or 0 if the node
@@ -128,13 +129,11 @@ func attemptLimit(r *wire.Ring, op *wire.Op, tries int) time.Duration {
 	return readAttemptTimeout(tries)
 }
 
-// maxRejections is how many nodes are asked in a row that refuse: after some of them the rest is no
-// likelier to do better.
+// maxRejections limits the error responses in one round of attempts. After that many, the remaining
+// nodes are unlikely to succeed.
 const maxRejections = 8
 
-// worst is the one of two refusals to tell of, the later one if they tell as much. What a node says
-// of the others tells most, then that the time was up, then that a node is not there or whom to
-// ask instead.
+// mostInformative returns the error with the higher errorRank, or the later error err on a tie.
 func mostInformative(last, err error) error {
 	if errorRank(err) < errorRank(last) {
 		return last
@@ -142,6 +141,8 @@ func mostInformative(last, err error) error {
 	return err
 }
 
+// errorRank orders errors by their value to the caller. A node's own error, such as too few
+// replicas, ranks highest. A timeout comes next. Connection errors and redirects rank lowest.
 func errorRank(err error) int {
 	if err == nil {
 		return 0
@@ -158,22 +159,23 @@ func errorRank(err error) int {
 	return 3
 }
 
-// again reports whether the request may be sent to somebody else after err.
+// canRetry reports whether op may be sent again after it failed with err. It never allows retrying
+// a write that may have been started.
 func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
 	if errors.Is(err, wire.ErrInDoubt) {
 		return false
 	}
 	if _, broken := errors.AsType[*connError](err); broken {
-		return true // also when the time for connecting was up: nothing was sent
+		return true // nothing was written, even if connecting timed out
 	}
 	if op.Kind == wire.KindMembers && isUnsupported(err) {
-		return true // while a cluster is upgraded others know it
+		return true // during a rolling upgrade, another node may support it
 	}
 	if errors.Is(err, context.Canceled) {
 		return !op.Changes()
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
-		return true // a change that the node had begun would be in doubt
+		return true // a write that the node had started would be ErrInDoubt
 	}
 	_, unavailable := errors.AsType[*wire.UnavailableError](err)
 	_, stale := errors.AsType[*wire.EpochError](err)
@@ -182,7 +184,8 @@ func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
 		errors.Is(err, wire.ErrClock) || errors.Is(err, wire.ErrDraining) || isDiskError(err)
 }
 
-// isDiskError reports whether a node takes no writes for now. Another one may.
+// isDiskError reports whether a node's storage engine currently rejects writes. Another node may
+// accept them.
 func isDiskError(err error) bool {
 	return errors.Is(err, kv.ErrDiskFull) || errors.Is(err, kv.ErrSuspended) ||
 		errors.Is(err, kv.ErrReadOnly)
@@ -225,23 +228,24 @@ func callBy(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([
 }
 
 const (
-	// connectTimeout is how long a request waits for a connection to a node before it goes to
-	// the next one, and spareTimeout the same where another node is known to answer. The attempt
-	// goes on.
+	// connectTimeout is how long a request waits for a connection before it tries the next node.
+	// spareTimeout replaces it if another node is known to respond (see hasSpare). The connection
+	// attempt continues in the background.
 	connectTimeout = 500 * time.Millisecond
 	spareTimeout   = 100 * time.Millisecond
-	// attemptTimeout is how long the first node gets before a read goes to the next; later ones
-	// get twice that, and so on.
+	// attemptTimeout limits the first attempt of a read. See readAttemptTimeout for later attempts.
 	attemptTimeout = 400 * time.Millisecond
-	// slowAfter is when a node that has not answered is taken for one in trouble.
+	// slowAfter is how long a request may be in flight before its node is marked as failed.
 	slowAfter = 300 * time.Millisecond
-	// probeTimeout bounds a probe of such a node. The time between two grows from the first pause
-	// to the last: some addresses can never be reached from here.
+	// probeTimeout limits one probe of a failed node. The pause between probes doubles from
+	// firstProbePause to lastProbePause, because some addresses are never reachable from a client.
 	probeTimeout    = time.Second
 	firstProbePause = 200 * time.Millisecond
 	lastProbePause  = 2 * time.Second
 )
 
+// callNode makes one attempt of op at addr and returns the response body. A transport failure is
+// ErrInDoubt if op may have changed data, and a *connError otherwise.
 func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr string, op *wire.Op,
 	limit time.Duration) ([]byte, error) {
 	conn, err := c.conn(addr)
@@ -252,7 +256,8 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 		c.noteFailure(ctx, addr, op.Key)
 		return nil, &connError{addr, err}
 	}
-	// Whoever comes later asks others first. This request may be under way there, and waits.
+	// If the node is slow, later requests try other nodes first. This request keeps waiting,
+	// because the node may already be executing it.
 	slow := time.AfterFunc(slowAfter, func() { c.markFailed(addr, op.Key) })
 	defer slow.Stop()
 	if limit > 0 {
@@ -271,13 +276,13 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	}
 	body, err := wire.DecodeAnswer(resp)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed && op.Changes() {
-		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the node has answered, but what?
+		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
 	}
 	return body, err
 }
 
-// connect sees to it that there is a connection: a node that is not there must not keep a request
-// from those that are.
+// connect establishes the connection if there is none. It waits only briefly, so that an
+// unreachable node does not use up the time that the request needs for other nodes.
 func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr string,
 	conn Caller) error {
 	to, ok := conn.(Connector)
@@ -296,15 +301,15 @@ func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr st
 	return to.Connect(dialing)
 }
 
-// answered notes who has answered when others had not.
+// setSpare records the address that responded after other addresses had failed.
 func (c *ClusterClient) setSpare(addr string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.spare = addr
 }
 
-// hasSpare reports whether there is a connection to another node than that at addr, which can be
-// asked instead.
+// hasSpare reports whether the spare address differs from addr, is not marked as failed, and is
+// connected.
 func (c *ClusterClient) hasSpare(addr string) bool {
 	c.mu.Lock()
 	spare := c.conns[c.spare]
@@ -314,14 +319,15 @@ func (c *ClusterClient) hasSpare(addr string) bool {
 	return ok && is && to.Connected()
 }
 
-// blame has an address asked last after an attempt that failed, unless the caller has given it up:
-// a scan that had found enough blamed all nodes it was reading ahead from.
+// noteFailure marks addr as failed, unless the attempt ended because the caller canceled it. A scan
+// that reaches its limit cancels its prefetches, which says nothing about the nodes.
 func (c *ClusterClient) noteFailure(ctx context.Context, addr string, key []byte) {
 	if ctx.Err() != context.Canceled {
 		c.markFailed(addr, key)
 	}
 }
 
+// conn returns the transport to addr, and creates it on first use.
 func (c *ClusterClient) conn(addr string) (Caller, error) {
 	c.mu.Lock()
 	conn := c.conns[addr]
@@ -336,7 +342,7 @@ func (c *ClusterClient) conn(addr string) (Caller, error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closing.Err() != nil { // nobody would close it
+	if c.closing.Err() != nil { // Close may have run already, and would miss conn
 		return nil, errors.Join(errClientClosed, conn.Close())
 	}
 	if other := c.conns[addr]; other != nil {
@@ -346,9 +352,9 @@ func (c *ClusterClient) conn(addr string) (Caller, error) {
 	return conn, nil
 }
 
-// failed has an address asked last until a read of the key at QUORUM succeeds there: a node that
-// answers by itself but is cut off from the others is of no use either. The connection stays, and
-// mends itself.
+// markFailed moves addr to the end of every route until a probe succeeds. The probe reads key at
+// QUORUM, because a node that responds but is partitioned from its peers cannot serve requests
+// either. The transport stays open and reconnects by itself.
 func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -360,12 +366,13 @@ func (c *ClusterClient) markFailed(addr string, key []byte) {
 	}
 	c.bad[addr] = true
 	if len(key) == 0 {
-		key = []byte{0} // whether there is such a key is of no interest
+		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)
 	c.probes.Go(func() { c.probe(addr, probe) })
 }
 
+// probe repeats request until it succeeds at addr, and then clears the mark of markFailed.
 func (c *ClusterClient) probe(addr string, request []byte) {
 	for pause := firstProbePause; ; pause = min(2*pause, lastProbePause) {
 		select {
@@ -377,7 +384,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		departed := !c.bad[addr]
 		c.mu.Unlock()
 		if departed {
-			return // its node is no member any more
+			return // closeDepartedLocked has removed the address
 		}
 		conn, err := c.conn(addr)
 		if err != nil {

@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// Keys of linearizable buckets are changed under conditions, and are counters. All see one order of
-// these changes. Elsewhere they fail with ErrNotLinearizable, which names the way out. Of
-// WriteOptions only TTL, Expires and Canonical count here.
+// This file implements conditional writes and counters. They require a linearizable bucket, in
+// which all clients observe the writes to a key in the same order. In other buckets they fail with
+// ErrNotLinearizable. Only TTL, Expires and Canonical of the WriteOptions apply.
 
 // Condition is the precondition of a conditional write. The zero Condition is always met.
 type Condition struct{ change wire.Change }
@@ -81,7 +81,7 @@ func (c *ClusterClient) Add(ctx context.Context, key []byte, by int64, o WriteOp
 		return 0, err
 	}
 	if sum, err = strconv.ParseInt(string(done.Value), 10, 64); err != nil {
-		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // it was done, but to what end?
+		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // applied, but the sum is unreadable
 	}
 	return sum, err
 }
@@ -113,14 +113,14 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 		}
 		if refused, ok := errors.AsType[*wire.ConditionError](err); ok {
 			old, err = refused.Outcome, nil
-		} else if old.Expires > 0 && errors.Is(err, wire.ErrBadRequest) { // it has ended meanwhile
+		} else if old.Expires > 0 && errors.Is(err, wire.ErrBadRequest) { // it has expired
 			old, err = c.outcome(ctx, key)
 		}
 	}
 	return Written{}, err
 }
 
-// outcome reads a key of a linearizable bucket. It has a value if Value is not nil.
+// outcome reads a key of a linearizable bucket. Value is nil if the key has no value.
 func (c *ClusterClient) outcome(ctx context.Context, key []byte) (o wire.Outcome, err error) {
 	v, err := c.Get(ctx, key, ReadOptions{})
 	if err != nil {
@@ -139,7 +139,8 @@ func (c *ClusterClient) outcome(ctx context.Context, key []byte) (o wire.Outcome
 	return o, nil
 }
 
-// replace makes a write whose context is a version: that of the value which it is to replace.
+// replace executes a write whose context came from a linearizable bucket. Such a context is a
+// version, so the write becomes conditional on that version.
 func (c *ClusterClient) replace(ctx context.Context, op *wire.Op, version uint64,
 	o WriteOptions) (Written, error) {
 	m := wire.Change{If: wire.IfVersion, At: version, Value: op.Value}
@@ -176,7 +177,7 @@ func (c *ClusterClient) written(done wire.Outcome) Written {
 		Nodes: c.names([]uint32{done.Node})}
 }
 
-// explainChange says what it means when a node does not know such a request.
+// explainChange adds upgrade advice if a cluster member does not support wire.KindChange.
 func explainChange(err error) error {
 	if isUnsupported(err) && !errors.Is(err, ErrNoCluster) {
 		return fmt.Errorf("%w, and a node of the cluster runs an older version that does not "+
@@ -185,7 +186,8 @@ func explainChange(err error) error {
 	return err
 }
 
-// notLinearizable is what a node would say to a change of a key that is in no such bucket.
+// notLinearizable returns the error that a node would return for a conditional write outside a
+// linearizable bucket.
 func (c *ClusterClient) notLinearizable() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,7 +197,8 @@ func (c *ClusterClient) notLinearizable() error {
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, c.rules.WayOut())
 }
 
-// versionOf returns the version that an answer has in place of a context; 0 if it has none.
+// versionOf returns the version that a linearizable bucket sends in place of a causal context, or 0
+// for other buckets. It also records the node that responded as the partition leader.
 func (c *ClusterClient) versionOf(key []byte, a *wire.Answer) uint64 {
 	at, ok := wire.VersionOf(a.Context)
 	if ok && len(a.Nodes) > 0 {
@@ -204,7 +207,7 @@ func (c *ClusterClient) versionOf(key []byte, a *wire.Answer) uint64 {
 	return at
 }
 
-// decides notes which node decides about a key, and with it about all of its partition.
+// noteLeader records node as the leader of the partition of key.
 func (c *ClusterClient) noteLeader(key []byte, node uint32) {
 	part := ring.PartitionOf(key)
 	c.mu.Lock()
@@ -215,8 +218,8 @@ func (c *ClusterClient) noteLeader(key []byte, node uint32) {
 	c.leaders[part] = node
 }
 
-// firstReplica returns which of the owners of a partition is asked first: for changes, and for reads of
-// what is changed so, the one that decides.
+// firstReplica returns the index in owners of the replica to try first. That is the partition
+// leader, if it is known and op is a conditional write or accesses a linearizable bucket.
 func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
 	owners []int) int {
 	c.mu.Lock()

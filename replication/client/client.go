@@ -29,7 +29,7 @@ type Caller interface {
 type Client struct {
 	caller  Caller
 	inDoubt error
-	buffer  sync.Pool // of *[]byte: requests under way
+	buffer  sync.Pool // of *[]byte, for encoded requests and responses
 }
 
 // NewClient returns a client that uses the transport c and closes it on Close.
@@ -55,7 +55,7 @@ func (c *Client) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
 	if err != nil {
 		return dst, err
 	}
-	// The body follows the status byte in out; the caller wants it in its place.
+	// Remove the status byte, which precedes the value in out.
 	copy(out[len(dst):], out[len(dst)+1:])
 	return out[:len(out)-1], nil
 }
@@ -173,7 +173,8 @@ func (c *Client) Status(ctx context.Context) (json.RawMessage, error) {
 	return out[1:], nil
 }
 
-// write sends a request that changes data. Failing to get an answer leaves it in doubt.
+// write sends a request that changes data. It returns ErrInDoubt if the request may have been
+// executed but no valid response arrived.
 func (c *Client) write(ctx context.Context, r *wire.Request) error {
 	buf := c.buffer.Get().(*[]byte)
 	defer c.recycle(buf)
@@ -190,12 +191,13 @@ func (c *Client) write(ctx context.Context, r *wire.Request) error {
 	}
 	_, err = wire.DecodeAnswer(out)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed {
-		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the node has answered, but what?
+		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
 	}
 	return err
 }
 
-// callError marks a failed write as in doubt, unless the transport knows better.
+// callError wraps the transport error of a write in ErrInDoubt, unless the transport guarantees
+// that the write was not executed.
 func (c *Client) callError(err error) error {
 	if c.inDoubt != nil && !errors.Is(err, c.inDoubt) {
 		return err
@@ -208,7 +210,7 @@ func (c *Client) command(ctx context.Context, r *wire.Request) error {
 	return err
 }
 
-// roundTrip appends the whole answer to dst, status byte first.
+// roundTrip sends r and appends the whole response, including the status byte, to dst.
 func (c *Client) roundTrip(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	buf := c.buffer.Get().(*[]byte)
 	defer c.recycle(buf)
@@ -223,8 +225,8 @@ func (c *Client) roundTrip(ctx context.Context, r *wire.Request, dst []byte) ([]
 	return out, nil
 }
 
-// maxRecycledBytes is the largest buffer kept for reuse, so that one large value does not stay in
-// memory for ever.
+// maxRecycledBytes is the capacity of the largest buffer that is pooled, so that one large value
+// does not pin its memory indefinitely.
 const maxRecycledBytes = 256 << 10
 
 func (c *Client) recycle(buf *[]byte) {

@@ -37,26 +37,26 @@ type ClusterClient struct {
 	inDoubt error
 	seeds   []string
 
-	closing context.Context // ends with Close
+	closing context.Context // canceled by Close
 	close   context.CancelFunc
 	probes  sync.WaitGroup
-	scans   atomic.Int32 // under way
+	scans   atomic.Int32 // scans in progress
 
-	refreshEvery time.Duration // of tests; 0: the constant
+	refreshEvery time.Duration // overrides the constant in tests
 
 	mu       sync.Mutex
-	refresh  *time.Timer     // until the ring is asked for again
-	departed map[string]bool // addresses of connections to nodes that are no members any more
+	refresh  *time.Timer     // triggers the periodic fetch of the ring
+	departed map[string]bool // connected addresses that the last ring did not list
 	ring     *wire.Ring
-	ids      map[uint32]ring.NodeID // of its members, by their numbers
-	rules    ring.Rules             // of its buckets
-	stale    bool                   // a node has told of another placement than that of ring
-	fetching *ringFetch             // under way
+	ids      map[uint32]ring.NodeID // members of ring, by node number
+	rules    ring.Rules             // bucket rules of ring
+	stale    bool                   // ring may be out of date: see markStale
+	fetching *ringFetch             // nil unless a fetch is in flight
 	conns    map[string]Caller
-	bad      map[string]bool // addresses that are asked last, until a probe has succeeded
-	spare    string          // an address that has answered when others had not
+	bad      map[string]bool // addresses that are tried last: see markFailed
+	spare    string          // the address that responded when others did not
 
-	leaders map[ring.Partition]uint32 // nodes, by number: see change.go
+	leaders map[ring.Partition]uint32 // node numbers of the partition leaders
 }
 
 // NewClusterClient returns a client that discovers the cluster through any of the seed addresses
@@ -73,7 +73,7 @@ func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 // Close closes all connections.
 func (c *ClusterClient) Close() error {
 	c.mu.Lock()
-	c.close() // under the lock of whoever begins a probe
+	c.close() // under mu, so that no probe starts after probes.Wait
 	if c.refresh != nil {
 		c.refresh.Stop()
 	}
@@ -269,7 +269,7 @@ type Pair struct {
 	Expires    time.Time // expiry time; if zero, the WriteOptions apply
 }
 
-// bulkConcurrency is how many requests of a batch are under way together.
+// bulkConcurrency is the number of requests that PutAll and GetAll keep in flight.
 const bulkConcurrency = 64
 
 // PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
@@ -301,6 +301,8 @@ func (c *ClusterClient) GetAll(ctx context.Context, keys [][]byte,
 	return all, err
 }
 
+// each calls do for every index below n, from up to bulkConcurrency goroutines. It starts no
+// further calls after an error, and returns the distinct errors joined.
 func (c *ClusterClient) each(n int, do func(i int) error) error {
 	var wg sync.WaitGroup
 	var mu sync.Mutex
@@ -320,7 +322,7 @@ func (c *ClusterClient) each(n int, do func(i int) error) error {
 				if err := do(i); err != nil {
 					mu.Lock()
 					if first == nil || !strings.Contains(first.Error(), err.Error()) {
-						first = errors.Join(first, err) // many fail for one reason
+						first = errors.Join(first, err) // concurrent calls often fail alike
 					}
 					mu.Unlock()
 				}

@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// scanConcurrency is how many partitions the scans of a client read together, each at least one. A
-// scan gets to its share of them once it has gone through as many. With 16 for each, 64 callers who
-// read all of 400 MB had a thousand pages under way, and waited for one until the call timed out.
+// scanConcurrency is the number of partitions that all scans of a client read concurrently. The
+// scans share it equally, but each reads at least one. The limit is per client because, with 16 per
+// scan, 64 concurrent scans of 400 MB had a thousand pages in flight and timed out.
 const scanConcurrency = 16
 
 // Scan calls fn with each key in [lower, upper) and all its values. It stops after limit keys (0
@@ -60,8 +60,9 @@ func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partiti
 	defer cancel()
 	c.scans.Add(1)
 	defer c.scans.Add(-1)
-	// One at first, then twice as many each time: most scans with a limit find enough in the first.
-	// With 16 at once, 64 callers who scan 50 pairs got 55 a second instead of 800.
+	// The prefetch window starts at one partition and doubles, because most scans with a limit end
+	// in the first. A fixed window of 16 reduced 64 concurrent scanners of 50 pairs from 800 to 55
+	// scans per second.
 	ahead, window := make([]chan fetched, 0, scanConcurrency), 1
 	for i, begun, count := 0, 0, 0; i < len(parts); i++ {
 		for ; begun < len(parts) && len(ahead) < window; begun++ {
@@ -108,7 +109,7 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 	}
 	if end > 1 && upper != nil && bytes.HasPrefix(upper, lower[:open+end]) {
 		tagged := lower[:open+end+1]
-		// All keys between two that begin with the tag begin with it, if both really do.
+		// Every key in [tagged, afterTag) begins with tagged, and so has the same hash tag.
 		afterTag := append(bytes.Clone(lower[:open+end]), '}'+1)
 		if bytes.Compare(upper, afterTag) <= 0 {
 			return []ring.Partition{ring.PartitionOf(tagged)}
@@ -121,7 +122,7 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 	return all
 }
 
-// partitionScan fetches what one partition has of a range.
+// partitionScan fetches the keys in [lower, upper) from one partition.
 type partitionScan struct {
 	c            *ClusterClient
 	part         ring.Partition
@@ -130,8 +131,8 @@ type partitionScan struct {
 	o            ReadOptions
 }
 
-// run gives page after page, all of them well formed, until the last one, an error, which is given
-// too, or the end of ctx.
+// run sends validated pages to the channel until the partition or the limit is exhausted, or ctx is
+// done. An error is sent as the last element.
 func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 	op := wire.Op{Kind: wire.KindPage, Part: s.part, Lower: s.lower, Upper: s.upper,
 		Level: s.o.Level, Strict: s.o.Strict}

@@ -12,7 +12,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// expiryLevel is that of clusters whose nodes tell when values end.
+// expiryLevel is the feature level from which nodes can report expiry times.
 const expiryLevel = ring.Expiry
 
 // Expire sets the expiry of a key's value to TTL or Expires in o. If neither is set, the value no
@@ -39,7 +39,7 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 	seen.Context = v.Context
 	w, err := c.Put(ctx, key, v.All[0], seen)
 	if errors.Is(err, wire.ErrCondition) && ctx.Err() == nil {
-		return c.Expire(ctx, key, o) // somebody has written it meanwhile
+		return c.Expire(ctx, key, o) // another client has written the key since the read
 	}
 	return w, err
 }
@@ -52,7 +52,7 @@ func (e *SeveralError) Error() string {
 		"writing the value to keep with the context of a read", e.Values)
 }
 
-// expiry gives op the end that o wants for its value.
+// expiry validates TTL and Expires and copies them to op, in milliseconds. A TTL is rounded up.
 func (o *WriteOptions) expiry(op *wire.Op) error {
 	switch {
 	case o.TTL == 0 && o.Expires.IsZero():
@@ -76,7 +76,8 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 	return nil
 }
 
-// noteExpiry has the ring asked for again if it is from before values expired.
+// noteExpiry is called after a successful write. If the write had an expiry, the cluster has
+// reached expiryLevel, so a ring with a lower level is stale.
 func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	if !op.Ends() {
 		return
@@ -86,7 +87,7 @@ func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	c.stale = c.stale || c.ring != nil && c.ring.Level < expiryLevel
 }
 
-// explainUnsupported says what it means when a node does not know such a write.
+// explainUnsupported adds upgrade advice if a node does not support batches or expiry.
 func explainUnsupported(op *wire.Op, err error) error {
 	if op.Kind == wire.KindBatch && isUnsupported(err) {
 		return &wire.BatchError{Reason: "a node of the cluster runs an older version that does " +
@@ -100,8 +101,8 @@ func explainUnsupported(op *wire.Op, err error) error {
 	return err
 }
 
-// distinct leaves out values that are there already: writes of the same differ for nobody. Of equal
-// ones the last end counts. expires may be nil.
+// distinct returns values without duplicates, because a reader cannot distinguish equal siblings.
+// Equal values get the latest of their expiry times, where 0 means never. expires may be nil.
 func distinct(values [][]byte, expires []uint64) (v Values) {
 	ends := make([]uint64, 0, len(expires))
 	some := false

@@ -16,12 +16,13 @@ import (
 // or to a restored copy of their cluster. The client has sent that node no reads or writes.
 var ErrOtherCluster = errors.New("the nodes belong to different clusters")
 
-// checkedCaller is a Caller that reconnects by itself and can have each connection checked first.
+// checkedCaller is a Caller that reconnects by itself, and can run a check on each new connection
+// before it sends requests on it.
 type checkedCaller interface {
 	CheckServer(check func(call func(req []byte) ([]byte, error)) (final bool, err error))
 }
 
-// checking returns a dial function whose connections are checked.
+// withServerCheck wraps dial so that every new connection must pass checkNode.
 func (c *ClusterClient) withServerCheck(
 	dial func(addr string) (Caller, error)) func(addr string) (Caller, error) {
 	return func(addr string) (Caller, error) {

@@ -70,7 +70,8 @@ func (c *Client) changeStandalone(ctx context.Context, change ring.Change,
 var ErrFixedMembers = errors.New("the node runs an older version that does not support " +
 	"membership changes")
 
-// changeError returns the refusal of a change as it was where it was made.
+// changeError converts a node's rejection of a membership change back to a *ring.ChangeError, or to
+// ErrFixedMembers if the node does not support the request.
 func changeError(err error) error {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	switch {
@@ -82,8 +83,8 @@ func changeError(err error) error {
 	return &ring.ChangeError{Reason: e.Text}
 }
 
-// isUnsupported reports whether a node could not decode a request, as when it runs an older version.
-// Nodes of every version begin that message with the same words: see wire.MessageError.
+// isUnsupported reports whether a node could not decode a request, as when it runs an older
+// version. Nodes of every version begin that message with the same words: see wire.MessageError.
 func isUnsupported(err error) bool {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	return ok && errors.Is(e, wire.ErrBadRequest) &&

@@ -13,32 +13,33 @@ import (
 	"kvd/replication/wire"
 )
 
-// ringFetch is a question for the ring. All who need the answer wait for the same one: when each
-// asked for himself, 512 requests that began together asked 512 times, and the last answers came
-// when nobody waited any more.
+// ringFetch is a request for the ring that is in flight. All callers that need the ring share one
+// fetch. Otherwise 512 concurrent first requests would fetch it 512 times, and the last responses
+// would arrive after their deadlines.
 type ringFetch struct {
-	done chan struct{} // closed when the rest is there
+	done chan struct{} // closed after ring and err are set
 	ring *wire.Ring
 	err  error
 }
 
 const (
-	// ringHedge is when the next node is asked as well. An answer to the first one still counts.
+	// ringHedge is the delay before the next node is queried as well. A late response from an
+	// earlier node is still accepted.
 	ringHedge = 250 * time.Millisecond
-	// staleRingWait is how long a question is waited for by those who know a ring that may be old.
+	// staleRingWait is how long a request waits for a new ring before it uses the stale one.
 	staleRingWait = time.Second
 
 	firstRingPause = 10 * time.Millisecond
 	lastRingPause  = time.Second
 
-	// refreshEvery is the time between two questions for the ring by a client that nobody has told
-	// of a change. So one that was idle while all nodes were replaced still knows some member.
+	// refreshEvery is the interval at which the ring is fetched even if no node has reported a
+	// change. It ensures that an idle client still knows a member after all nodes were replaced.
 	refreshEvery = time.Minute
 )
 
 var errNoNode = errors.New("no node of the cluster can be reached")
 
-// known returns the ring, asking for it the first time.
+// currentRing returns the cached ring. It fetches the ring first if there is none or it is stale.
 func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*wire.Ring, error) {
 	c.mu.Lock()
 	r, stale := c.ring, c.stale
@@ -53,27 +54,28 @@ func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*w
 		}
 		if fresh, err := c.awaitRing(ctx, latest, false); err == nil {
 			return fresh, nil
-		} // the old one is better than none: its nodes may be back soon
+		} // otherwise use the stale ring: its nodes may be back soon
 	}
 	return r, nil
 }
 
-// outdated has the ring asked for again. Its addresses are kept for that: the seeds may be away.
+// markStale makes the next request fetch the ring. The stale ring is kept because the fetch needs
+// its addresses if the seeds are down.
 func (c *ClusterClient) markStale() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stale = true
 }
 
-// markStaleBefore has the ring asked for again if it is older than an epoch that a node has told.
+// markStaleBefore marks the ring as stale if it is older than an epoch that a node has reported.
 func (c *ClusterClient) markStaleBefore(epoch uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stale = c.stale || c.ring != nil && c.ring.Epoch < epoch
 }
 
-// learn waits for the ring. With patient it asks again and again until the deadline, unless all
-// nodes refuse in a way that no other attempt would mend.
+// awaitRing fetches the ring, or joins the fetch in flight. If retry is set, it repeats failed
+// fetches until the deadline, unless a fetch fails with a finalError.
 func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry bool) (*wire.Ring,
 	error) {
 	timer := time.NewTimer(time.Until(deadline))
@@ -108,7 +110,8 @@ func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry
 	}
 }
 
-// startRingFetch returns the question that is under way, or begins one. A closed client asks nothing.
+// startRingFetch returns the fetch in flight, and starts one if there is none. It returns nil if
+// the client is closed.
 func (c *ClusterClient) startRingFetch() *ringFetch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,7 +132,8 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 		c.mu.Lock()
 		if c.fetching = nil; fetch.err == nil {
 			c.ring, c.stale, c.spare = fetch.ring, false, addr
-			c.rules, _ = ring.ParseRules(fetch.ring.Buckets) // a program may have its own
+			// Ignore a parse error: a program that embeds the nodes may have its own rules.
+			c.rules, _ = ring.ParseRules(fetch.ring.Buckets)
 			c.ids = make(map[uint32]ring.NodeID, len(fetch.ring.Members))
 			for i := range fetch.ring.Members {
 				id := fetch.ring.Members[i].ID
@@ -155,8 +159,8 @@ func (c *ClusterClient) refreshLaterLocked() {
 	}
 }
 
-// closeDepartedLocked closes the connections to nodes that were no members the last time either: what was
-// under way then is answered.
+// closeDepartedLocked closes the connections to addresses that were absent from two consecutive
+// rings. Waiting for the second ring lets the requests in flight on them finish.
 func (c *ClusterClient) closeDepartedLocked() {
 	members, before := c.addressesLocked(), c.departed
 	c.departed = make(map[string]bool)
@@ -173,7 +177,8 @@ func (c *ClusterClient) closeDepartedLocked() {
 	}
 }
 
-// addressesLocked lists all addresses, those that failed lately last.
+// addressesLocked returns the addresses of all seeds and members, without duplicates. Addresses
+// that are marked as failed come last.
 func (c *ClusterClient) addressesLocked() (addrs []string) {
 	all := slices.Clone(c.seeds)
 	if c.ring != nil {
@@ -200,11 +205,11 @@ type ringResponse struct {
 	err  error
 }
 
-// comparedSeeds is how many addresses a new client asks at once, to check that they agree.
+// comparedSeeds is how many seeds a new client queries concurrently, to check that they agree.
 const comparedSeeds = 5
 
-// compareTime is for how long a new client with so many seeds waits for those that are slower than
-// the first. More seeds than members suggest that the first has bootstrapped a second cluster.
+// compareTime returns how long a new client waits for the other seeds, given the ring from the
+// first. More seeds than members suggest that the first has bootstrapped a second cluster.
 func compareTime(first *wire.Ring, seeds int) time.Duration {
 	if len(first.Members) < seeds {
 		return staleRingWait
@@ -212,9 +217,11 @@ func compareTime(first *wire.Ring, seeds int) time.Duration {
 	return ringHedge
 }
 
-// fetchRing asks one node after the other for the ring, the next one when the last has failed or
-// takes long. The first answer counts. With compare, several nodes are asked at once, and those
-// that answer within compareTime of the start must belong to one cluster.
+// fetchRing queries addrs in order, and returns the first ring that arrives and the address that
+// sent it. It queries the next address when one fails, or after ringHedge. If compare is set, it
+// starts with comparedSeeds addresses at once, and those that respond within compareTime of the
+// start must belong to one cluster. If the only address is a standalone node, the result is a
+// placeholder ring with Alone set.
 func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare bool) (*wire.Ring,
 	string, error) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -265,7 +272,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	return nil, "", err
 }
 
-// compareSeeds checks the first ring against the pending answers that arrive in time.
+// compareSeeds checks the first ring against the pending responses that arrive before until.
 func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int,
 	until time.Time) error {
 	timeout := time.NewTimer(time.Until(until))
@@ -286,7 +293,7 @@ func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int
 	return nil
 }
 
-// ringOf asks one node.
+// ringOf fetches the ring from the node at addr, and checks that it is of the client's cluster.
 func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, error) {
 	conn, err := c.conn(addr)
 	if err != nil {
@@ -322,7 +329,7 @@ func decodeRing(resp []byte) (*wire.Ring, error) {
 	return r, json.Unmarshal(body, r)
 }
 
-// finalError is one that another attempt would not mend.
+// finalError marks a failed ring fetch as permanent, so that awaitRing does not retry it.
 type finalError struct{ error }
 
 func (e *finalError) Unwrap() error { return e.error }
@@ -341,7 +348,7 @@ func (c *ClusterClient) isFinal(addr string, err error) bool {
 	return ok && f.Final(err)
 }
 
-// names turns node numbers into names.
+// names converts the node numbers of a response to IDs. It omits numbers that are not in the ring.
 func (c *ClusterClient) names(numbers []uint32) (ids []ring.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -8,19 +8,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// route is the order in which the addresses of a cluster are asked for something: the owners of the
-// key, then whoever has answered when others had not, the other members, beginning at any of them,
-// and the addresses that the client was given. Those that failed lately come after all others. It
-// works out one at a time: nearly always the first will do.
+// route iterates over the addresses at which a request is attempted: the replicas of the key, the
+// spare address, the other members from a random starting point, and the seeds. A second pass
+// returns the addresses that are marked as failed. Addresses are computed lazily, because the first
+// one almost always succeeds.
 type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
 	owners []int
-	first  int // of the owners
-	begin  int // among the members
+	first  int // index in owners of the replica to try first
+	begin  int // index of the member to try first
 	bad    bool
-	pos    int      // place in the order
-	tried  []string // before the last
+	pos    int      // position in the current pass
+	tried  []string // returned before last; a first attempt does not allocate
 	last   string
 }
 
@@ -37,7 +37,7 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	return w
 }
 
-// another returns the next address, "" after the last.
+// next returns the next address, or "" if there are no more.
 func (w *route) next() string {
 	if w.last != "" {
 		w.tried = append(w.tried, w.last)
@@ -60,7 +60,7 @@ func (w *route) next() string {
 	}
 }
 
-// at is the address at a place in the order, whether or not it failed or was asked.
+// at returns the address at position i, even if it has failed or was already returned.
 func (w *route) at(i int) (addr string, end bool) {
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false

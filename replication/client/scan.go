@@ -30,11 +30,11 @@ func (c *Client) ScanKeys(ctx context.Context, lower, upper []byte, limit int,
 
 var errNegativeLimit = errors.New("the scan limit must not be negative")
 
-// fetched is a page on its way from the goroutine that fetches to the one that reads.
+// fetched is a page or an error that the prefetching goroutine passes to the scan.
 type fetched struct {
 	resp      []byte
 	err       error
-	hasExpiry bool // of a cluster: see wire.Op
+	hasExpiry bool // cluster pages only: see wire.Op.TellExpiry
 }
 
 func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
@@ -58,12 +58,12 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 	}()
 	defer func() {
 		cancel()
-		for range pages { // let the fetcher end
+		for range pages { // wait for fetchPages to return
 		}
 	}()
 	for page := range pages {
 		if page.err != nil {
-			return cmp.Or(ctx.Err(), page.err) // the node's word for an ended context is a text
+			return cmp.Or(ctx.Err(), page.err) // a remote error may not match ctx.Err()
 		}
 		p := wire.ReadPage(page.resp[1:], r.KeysOnly)
 		for p.Next() {
@@ -79,7 +79,8 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 	return ctx.Err()
 }
 
-// fetchPages asks for page after page until the last one, an error or the end of ctx.
+// fetchPages sends pages to the channel until the range or the limit is exhausted, a request fails,
+// or ctx is done. It takes the buffer for each page from spare.
 func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 	pages chan<- fetched, spare <-chan []byte) {
 	r.Kind = wire.KindScan

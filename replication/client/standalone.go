@@ -8,15 +8,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// A ClusterClient that was given one address may find a node by itself there. It asks that for
-// values as it would ask a cluster. What only a cluster has is ErrNoCluster.
+// A ClusterClient with a single seed may find a standalone node at that address. It then sends
+// reads and writes in the same form as to a cluster, and fails cluster-only requests with
+// ErrNoCluster.
 
-// errConverted ends a scan of all keys in their order.
+// errConverted aborts a scan of wire.AllKeys, a partition that only a standalone node has.
 var errConverted = errors.New(
 	"the standalone node was converted to a cluster during the scan; start " +
 		"the scan again")
 
-// checkFor refuses a request that whoever is there could not do.
+// checkFor returns an error if the cluster or standalone node that r describes cannot execute op.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
 	case !r.Alone:
@@ -29,7 +30,8 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	return ErrNoCluster
 }
 
-// forgetStandalone has the next request find out anew whether there is a cluster.
+// forgetStandalone discards the placeholder ring of a standalone node, so that the next request
+// checks whether the node has been converted to a cluster.
 func (c *ClusterClient) forgetStandalone() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -38,8 +40,9 @@ func (c *ClusterClient) forgetStandalone() {
 	}
 }
 
-// explainStandalone says why a node that was by itself does not know a request: it is of an older
-// version, or one of a cluster by now.
+// explainStandalone translates the error of a standalone node that does not support a request.
+// Either the node runs an older version, or it has been converted to a cluster since r was fetched.
+// Other errors are returned unchanged.
 func (c *ClusterClient) explainStandalone(ctx context.Context, deadline time.Time, r *wire.Ring,
 	err error) error {
 	if !r.Alone || !isUnsupported(err) {

@@ -11,20 +11,20 @@ package fields
 
 import "encoding/binary"
 
-// AppendField appends the length of a field, as a uvarint, and the field.
+// AppendField appends the length of field as a uvarint, followed by field.
 func AppendField(dst, field []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(field)))
 	return append(dst, field...)
 }
 
-// Decoder reads a message from its front. The first failure sticks: later reads give zeros.
-// Lengths are only ever compared with what is really there.
+// Decoder consumes a message from the front. After the first failure, all reads return zero values.
+// It never allocates based on a length in the message, so it is safe for untrusted input.
 type Decoder struct {
-	Rest   []byte // what was not read yet
-	Reason string // of the first failure; "" if there was none
+	Rest   []byte // the unread part of the message
+	Reason string // the first failure, or "" if there was none
 }
 
-// Fail notes why the message is none, unless that is known already.
+// Fail marks the message as malformed and discards the rest. The first reason is kept.
 func (d *Decoder) Fail(reason string) {
 	if d.Reason == "" {
 		d.Reason = reason
@@ -43,7 +43,7 @@ func (d *Decoder) Byte() byte {
 	return b
 }
 
-// Uvarint reads a number, and refuses a form that is longer than it has to be.
+// Uvarint reads an unsigned varint. It rejects any encoding other than the shortest.
 func (d *Decoder) Uvarint() uint64 {
 	v, n := binary.Uvarint(d.Rest)
 	if n <= 0 {
@@ -58,7 +58,7 @@ func (d *Decoder) Uvarint() uint64 {
 	return v
 }
 
-// Field reads a field. It is part of the message.
+// Field reads a length-prefixed field. The result aliases the message.
 func (d *Decoder) Field() []byte {
 	n := d.Uvarint()
 	if n > uint64(len(d.Rest)) {
@@ -70,7 +70,7 @@ func (d *Decoder) Field() []byte {
 	return field
 }
 
-// Fixed32 reads four bytes.
+// Fixed32 reads a little-endian uint32.
 func (d *Decoder) Fixed32() uint32 {
 	if b := d.Take(4); b != nil {
 		return binary.LittleEndian.Uint32(b)
@@ -78,7 +78,7 @@ func (d *Decoder) Fixed32() uint32 {
 	return 0
 }
 
-// Fixed64 reads eight bytes.
+// Fixed64 reads a little-endian uint64.
 func (d *Decoder) Fixed64() uint64 {
 	if b := d.Take(8); b != nil {
 		return binary.LittleEndian.Uint64(b)
@@ -86,7 +86,7 @@ func (d *Decoder) Fixed64() uint64 {
 	return 0
 }
 
-// Take reads n bytes. They are part of the message.
+// Take reads n bytes. The result aliases the message.
 func (d *Decoder) Take(n int) []byte {
 	if len(d.Rest) < n {
 		d.Fail("truncated")

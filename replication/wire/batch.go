@@ -11,12 +11,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// A batch writes several keys of a cluster: all of them or, in the end, none. They have one tag, so
-// the same nodes hold them. After the epoch:
+// A batch writes several keys of a cluster, so that eventually either all writes take effect or
+// none does. The keys have the same hash tag, and therefore the same replicas. The encoding after
+// the epoch is:
 //
-//	flags | level | durability [| when its values end, uvarint] | operations, as in an Apply
+//	flags | level | durability [| TTL or expiry time, uvarint] | operations, as in an Apply
 //
-// The answer is that to a write, without a context.
+// The response is that of a write, with an empty context.
 
 // Write is one write of a batch.
 type Write struct {
@@ -66,7 +67,8 @@ func (r *Request) Batch() *Op {
 	return o
 }
 
-// add adds a write. Of those beyond MaxBatchWrites it keeps one, and Check refuses them.
+// add appends w to the batch. It stores at most MaxBatchWrites+1 writes, which bounds memory and
+// still lets Check reject an oversized batch.
 func (o *Op) add(w Write) {
 	switch {
 	case o.Key == nil:
@@ -123,7 +125,8 @@ func (d *Decoder) writes(o *Op) {
 	}
 }
 
-// checkBatch refuses what no cluster can write together.
+// checkBatch enforces the limits of a batch in a cluster: its size, one hash tag, and no duplicate
+// keys.
 func (o *Op) checkBatch() error {
 	n, size := 1+len(o.Others), 0
 	switch {
@@ -158,7 +161,7 @@ func (o *Op) checkBatch() error {
 	return nil
 }
 
-// quote is a key as an error shows it.
+// quote formats a key for an error message, and truncates a long key.
 func quote(key []byte) string {
 	const maxBytes = 100
 	if len(key) > maxBytes {

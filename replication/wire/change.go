@@ -106,7 +106,7 @@ func (e *HolderError) Error() string {
 	return fmt.Sprintf("node %08x is the partition leader for this key", e.Node)
 }
 
-// A request of KindChange, after the epoch:
+// appendChange appends the part of a KindChange request that follows the epoch:
 //
 //	flags u8 | do u8 | if u8 | key field
 //	| IfValue: value field; IfVersion, IfRevision: uvarint
@@ -157,7 +157,7 @@ func (d *Decoder) change(o *Op) {
 	case DoAdd:
 		m.By = d.varint()
 	case DoDelete:
-		o.Tombstone = true // nothing of it can end
+		o.Tombstone = true // makes d.expiry reject an expiry on a delete
 	}
 	d.expiry(o, flags)
 	o.Tombstone = false
@@ -204,7 +204,8 @@ func DecodeOutcome(body []byte) (Outcome, error) {
 	return o, nil
 }
 
-// A read or a write of a key of a linearizable bucket returns its version in place of a context:
+// versionFormat is the first byte of the context that a linearizable bucket returns. That context
+// holds the key's version instead of a vector clock:
 //
 //	02 | version uvarint
 const versionFormat = 2

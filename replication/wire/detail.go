@@ -15,7 +15,7 @@ type Detail struct {
 	Now int64
 }
 
-// AppendTo appends the detail to the response to op, if op asks for it.
+// AppendTo appends t to the response to op, if op.TellDetail is set.
 func (t Detail) AppendTo(dst []byte, op *Op) []byte {
 	if !op.TellDetail {
 		return dst

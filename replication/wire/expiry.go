@@ -55,7 +55,7 @@ func (o *Op) EndsAt(now int64) (uint64, error) {
 	return at, nil
 }
 
-// expiry reads when the value of a write ends.
+// expiry reads the TTL or the expiry time of a write, if flags has one.
 func (d *Decoder) expiry(o *Op, flags byte) {
 	switch flags & (opExpires | opTTL) {
 	case 0:

@@ -50,9 +50,9 @@ type MemberState struct {
 	Voter      bool        `json:"voter"` // it votes on topology changes
 }
 
-// A request of KindMembers, after the epoch:
+// A KindMembers request has this encoding after the epoch:
 //
-//	flags u8 (1: only say what the change would do) | field: a ring.Change as JSON, or empty
+//	flags u8 (1: only plan the change) | field: a ring.Change as JSON, or empty
 const flagOnlyPlan = 1 << 0
 
 func (o *Op) appendMembers(dst []byte) []byte {

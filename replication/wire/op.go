@@ -181,6 +181,7 @@ func (d *Decoder) pagePartition() ring.Partition {
 	return d.Partition()
 }
 
+// Partition reads a partition number and checks its range.
 func (d *Decoder) Partition() ring.Partition {
 	b := d.Take(2)
 	if b == nil {
@@ -194,6 +195,7 @@ func (d *Decoder) Partition() ring.Partition {
 	return ring.Partition(p)
 }
 
+// opFlags reads the flags byte, rejects bits outside allowed, and sets the common flags in o.
 func (d *Decoder) opFlags(o *Op, allowed byte) byte {
 	flags := d.Byte()
 	if flags&^allowed != 0 {
@@ -234,7 +236,7 @@ const (
 	// MaxObjectKeyBytes limits keys in a cluster, where nodes add a prefix to each key.
 	MaxObjectKeyBytes = kv.MaxKeyBytes - 7
 	// MaxObjectValueBytes limits values in a cluster. Concurrent writes on three replicas, with
-	// their metadata, must fit in one engine value and one message. See shareBytes.
+	// their metadata, must fit in one engine value and one message. See version.ShareBytes.
 	MaxObjectValueBytes = 2 << 20
 )
 
@@ -259,9 +261,11 @@ func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster 
 	return Detail{Now: now}.AppendTo(AppendValuesAnswer(dst, op, values, context, nodes), op)
 }
 
-// contextScratchBytes holds the context of a clock of some eight actors.
+// contextScratchBytes fits the causal context of a vector clock with about eight actors.
 const contextScratchBytes = 128
 
+// AppendValuesAnswer is like AppendReadAnswer, but takes the values and an encoded context, and
+// appends no Detail.
 func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []byte,
 	nodes []ring.NodeID) []byte {
 	size := responseOverheadBytes + len(context) + 4*len(nodes)
@@ -276,6 +280,7 @@ func AppendValuesAnswer(dst []byte, op *Op, values []version.Sibling, context []
 	return dst
 }
 
+// AppendWriteAnswer appends the response to a write, with a causal context that encodes seen.
 func AppendWriteAnswer(dst []byte, seen version.Clock, newest version.Stamp, cluster uint64,
 	key []byte, nodes []ring.NodeID) []byte {
 	var scratch [contextScratchBytes]byte
@@ -293,7 +298,8 @@ func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
 }
 
-// responseOverheadBytes is room for the status and the counts of an answer, so that it is allocated once.
+// responseOverheadBytes is reserved for the status byte and the counts of a response, so that its
+// buffer is allocated only once.
 const responseOverheadBytes = 8
 
 func appendNodes(dst []byte, nodes []ring.NodeID) []byte {
@@ -313,7 +319,7 @@ type Answer struct {
 	Detail  Detail // if requested
 }
 
-const nodeBytes = 4 // of the number of a node
+const nodeBytes = 4 // size of an encoded node number
 
 // values reads the values of a key and appends them to dst.
 func (d *Decoder) values(dst [][]byte) [][]byte {
@@ -328,6 +334,7 @@ func (d *Decoder) values(dst [][]byte) [][]byte {
 	return dst
 }
 
+// DecodeOpAnswer decodes the response body of a successful read, or of a write if read is false.
 func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	d := Decode(body)
 	if read {

@@ -8,13 +8,13 @@ import (
 	"kvd/replication/version"
 )
 
-// A page of a node by itself, after the status byte:
+// A page of a standalone node has this encoding after the status byte:
 //
 //	( uvarint klen >= 1 | key [ | uvarint vlen | value ] )* | 00 | uvarint nextlen | next
 //
-// next is where the following page starts; empty when there is none. In a page of a cluster there
-// is, after each key, the number of its values, and the values, then when each ends if the request
-// asks for that.
+// next is the key at which the following page starts, or empty after the last page. In a page of a
+// cluster, each key is followed by the number of its values, the values, and their expiry times if
+// the request has TellExpiry.
 
 // AppendEntry appends a key-value pair to a page of a standalone node.
 func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
@@ -52,9 +52,10 @@ type Page struct {
 	d          Decoder
 	keysOnly   bool
 	Key, Value []byte
-	following  []byte // start of the next page, once next returned false without an error
+	following  []byte // start of the next page, once Next returned false without an error
 }
 
+// ReadPage returns an iterator over a page of a standalone node. keysOnly must match the request.
 func ReadPage(body []byte, keysOnly bool) Page {
 	return Page{d: Decode(body), keysOnly: keysOnly}
 }
@@ -78,6 +79,7 @@ func (p *Page) Next() bool {
 	return p.d.Reason == ""
 }
 
+// Err returns a *MessageError if Next has found malformed data.
 func (p *Page) Err() error {
 	if p.d.Reason == "" {
 		return nil
@@ -113,7 +115,7 @@ type ClusterPage struct {
 	Values    [][]byte
 	Expires   []uint64 // expiry times of the values, if the page has them
 	hasExpiry bool
-	following []byte // start of the next page, once next returned false
+	following []byte // start of the next page, once Next returned false
 }
 
 // ReadClusterPage returns an iterator over a page. tellExpiry must match the request.
@@ -121,6 +123,8 @@ func ReadClusterPage(body []byte, tellExpiry bool) ClusterPage {
 	return ClusterPage{d: Decode(body), hasExpiry: tellExpiry}
 }
 
+// Next advances to the next key. It returns false at the end of the page or on malformed data;
+// validate the page with MeasureClusterPage first.
 func (p *ClusterPage) Next() bool {
 	p.Key, p.Values, p.Expires = p.d.Field(), p.Values[:0], p.Expires[:0]
 	if p.d.Reason != "" {

@@ -75,9 +75,9 @@ const (
 )
 
 const (
-	flagKeysOnly = 1 << 0 // of a scan: leave the values out
+	flagKeysOnly = 1 << 0 // scan: omit the values
 
-	opDelete = 0 // of an Apply: key
+	opDelete = 0 // operation of an Apply: key
 	opPut    = 1 // key, value
 )
 
@@ -239,7 +239,7 @@ func (r *Request) Fill(b Writes) {
 	}
 }
 
-// fillBatch adds operations that DecodeRequest has checked.
+// fillBatch adds ops to b. DecodeRequest must have validated them.
 func fillBatch(b Writes, ops []byte) {
 	d := Decode(ops)
 	for len(d.Rest) > 0 {
@@ -255,8 +255,10 @@ func fillBatch(b Writes, ops []byte) {
 // Decoder extends fields.Decoder with the types of this protocol.
 type Decoder struct{ fields.Decoder }
 
+// Decode returns a Decoder that reads msg.
 func Decode(msg []byte) Decoder { return Decoder{fields.Decoder{Rest: msg}} }
 
+// Durability reads a durability class and checks its range.
 func (d *Decoder) Durability() kv.Durability {
 	b := d.Byte()
 	if b > byte(kv.NoSync) {
@@ -266,7 +268,7 @@ func (d *Decoder) Durability() kv.Durability {
 	return kv.Durability(b)
 }
 
-// operations checks every operation up to the end of the message and returns them undivided.
+// operations validates the operations up to the end of the message, and returns them still encoded.
 func (d *Decoder) operations() []byte {
 	all := d.Rest
 	if len(all) > MaxApplyBytes {

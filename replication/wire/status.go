@@ -91,7 +91,8 @@ func (e *ApplySizeError) Error() string {
 		e.Bytes, MaxApplyBytes)
 }
 
-// textStatuses are the failures that travel as a sentinel and a text.
+// textStatuses lists the statuses whose body is an error message, with the sentinel error that each
+// represents. AppendError uses the first match.
 var textStatuses = []struct {
 	status   Status
 	sentinel error
@@ -155,6 +156,7 @@ func appendSize(dst []byte, s Status, size int) []byte {
 	return binary.AppendUvarint(append(dst, byte(s)), uint64(size))
 }
 
+// AppendText appends a response with status s and the message of err.
 func AppendText(dst []byte, s Status, err error) []byte {
 	return fields.AppendField(append(dst, byte(s)), []byte(err.Error()))
 }
@@ -179,7 +181,7 @@ func DecodeAnswer(msg []byte) (body []byte, err error) {
 	return nil, err
 }
 
-// failure reads what follows a status other than OK.
+// failure decodes the body of a response whose status is not StatusOK.
 func (d *Decoder) failure(s Status) error {
 	switch s {
 	case StatusNotFound:
