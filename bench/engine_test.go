@@ -66,8 +66,8 @@ func mustRun(tb testing.TB, db *lsm.DB, d lsm.Durability, s bench.Spec) *bench.R
 	return r
 }
 
-// The engine under every workload, every read checked, with memtables so small that flushes and
-// compactions run all the while.
+// Every workload runs on the engine with verified reads. Small memtables keep flushes and
+// compactions running throughout.
 func TestEngineUnderEveryWorkload(t *testing.T) {
 	const keys = 3000
 	db := openEngine(t, lsm.Options{MemtableBytes: 64 << 10, CacheBytes: 1 << 20})
@@ -86,8 +86,8 @@ func TestEngineUnderEveryWorkload(t *testing.T) {
 	}
 }
 
-// One worker's reads follow from the seed alone, however the engine laid the data out.
-func TestEngineAnswersDoNotDependOnOptions(t *testing.T) {
+// With one worker, the results of reads depend only on the seed, not on the engine's data layout.
+func TestEngineResultsDoNotDependOnOptions(t *testing.T) {
 	var hashes []string
 	for _, o := range []lsm.Options{
 		{}, {MemtableBytes: 256 << 10, BlockBytes: 512, FilterBitsPerKey: -1, CacheBytes: -1},

@@ -65,7 +65,7 @@ func TestKeyspaceBounds(t *testing.T) {
 	}
 }
 
-func TestPermutationIsOne(t *testing.T) {
+func TestPermutationIsBijective(t *testing.T) {
 	for _, n := range []uint64{1, 2, 3, 5, 16, 17, 1000, 1024, 1025, 65537} {
 		p := NewPermutation(n, 42)
 		seen := make([]bool, n)
@@ -86,8 +86,8 @@ func TestPermutationIsOne(t *testing.T) {
 	}
 }
 
-// A fill in permuted order must look random to a store: neighbours in time far apart in place, and
-// every stretch of it spread over the whole space.
+// A shuffled fill must look random to a store: consecutive keys are far apart, and every part of
+// the sequence covers the whole key space.
 func TestPermutationSpreads(t *testing.T) {
 	const n = 100_000
 	p := NewPermutation(n, 3)
@@ -193,7 +193,7 @@ func TestZetaShortcut(t *testing.T) {
 	}
 }
 
-// The hot keys of the scrambled distribution lie scattered, and they are as hot as the ranks.
+// Scrambling spreads the hot keys over the key space and preserves their frequencies.
 func TestZipfianKeysScatter(t *testing.T) {
 	const keys = 10_000
 	c := testChooser(t, "readzipfian", keys)

@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// TestPercentilesOfLongOperations: what took longer than a minute, such as a scan of everything,
-// was a minute in the percentiles, while mean and maximum had it as it was.
+// Percentiles are correct for operations that take more than a minute, such as a full scan.
 func TestPercentilesOfLongOperations(t *testing.T) {
 	var r recorder
 	r.reset()

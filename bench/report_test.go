@@ -156,7 +156,7 @@ func TestHTMLStandsAlone(t *testing.T) {
 	}
 }
 
-func TestHTMLOfNothing(t *testing.T) {
+func TestHTMLOfEmptyResults(t *testing.T) {
 	for _, p := range []*Report{{}, {Results: []*Result{{Workload: "empty"}}}} {
 		if err := p.WriteHTML(io.Discard); err != nil {
 			t.Error(err)
@@ -167,7 +167,7 @@ func TestHTMLOfNothing(t *testing.T) {
 	}
 }
 
-func TestNumbersForPeople(t *testing.T) {
+func TestNumberFormatting(t *testing.T) {
 	for us, want := range map[float64]string{
 		0: "0", 0.043: "43 ns", 0.9994: "999 ns", 0.9996: "1.00 µs", 1.234: "1.23 µs",
 		99.96: "100 µs", 999.6: "1.00 ms", 45_600: "45.6 ms", 1e6: "1.00 s", 6e7: "60.0 s",

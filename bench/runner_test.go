@@ -22,8 +22,8 @@ func loaded(t testing.TB, keys uint64, ledger *Ledger) *fake {
 	return f
 }
 
-// One stall of a second among ten: a tenth of the operations were due during it, so from p90 on
-// the response times must show it, though two workers could start but two operations.
+// The store stalls for one second in ten. A tenth of the operations are due during the stall, so it
+// must show from p90 upward, although the two workers can start only two of them.
 func TestOpenLoopSeesTheStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := loaded(t, 100, nil)
@@ -61,7 +61,7 @@ func TestOpenLoopSeesTheStall(t *testing.T) {
 	})
 }
 
-// The same stall in a closed loop delays one operation per worker: its service time.
+// In a closed loop, the same stall delays only one operation per worker.
 func TestClosedLoopSeesServiceTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := loaded(t, 100, nil)
@@ -90,7 +90,7 @@ func TestClosedLoopSeesServiceTime(t *testing.T) {
 	})
 }
 
-// A store slower than the rate is found out: the run ends on time and says what it left.
+// If the store is slower than the rate, the run ends on time and reports the unstarted operations.
 func TestOpenLoopFallsBehind(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := loaded(t, 10, nil)
@@ -138,7 +138,8 @@ func TestWarmupIsNotMeasured(t *testing.T) {
 	})
 }
 
-// No insert chosen in the warm-up is left undone: the frontier would never move again.
+// Every insert that is chosen during the warm-up is executed. Otherwise the frontier would be
+// stuck.
 func TestFrontierSurvivesTheWarmup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := loaded(t, 10, nil)
@@ -180,7 +181,7 @@ func TestErrorsAreCountedNotTimed(t *testing.T) {
 	}
 }
 
-func TestGivesUpOnADeadStore(t *testing.T) {
+func TestRunAbortsAfterConsecutiveErrors(t *testing.T) {
 	f := loaded(t, 100, nil)
 	dead := errors.New("fake: dead")
 	f.before = func([]byte) error { return dead }
@@ -299,8 +300,8 @@ func TestVerifyFindsEachFault(t *testing.T) {
 	}
 }
 
-// Same seed, same store: same hash. Another answer: another hash.
-func TestHashFollowsTheAnswers(t *testing.T) {
+// The same seed and store give the same hash, and a different read result changes it.
+func TestHashDependsOnResults(t *testing.T) {
 	hash := func(name string, spoil func(key, value []byte) []byte) string {
 		f := loaded(t, 300, nil)
 		f.spoil = spoil
@@ -332,7 +333,7 @@ func TestHashFollowsTheAnswers(t *testing.T) {
 	}
 }
 
-func TestSpecRefuses(t *testing.T) {
+func TestInvalidSpecs(t *testing.T) {
 	for want, s := range map[string]Spec{
 		"unknown workload":     {Workload: "readrandm", Keys: 1},
 		"key count 0":          {Workload: "readrandom"},

@@ -18,7 +18,7 @@ func (s scanner) Scan(start []byte, n int, fn func(key, value []byte) bool) (int
 	return s.scan(start, n, fn)
 }
 
-// A scan that leaves out its end, or lies about how much it gave, is found out.
+// Verification detects a scan that ends early or reports a wrong number of pairs.
 func TestVerifyFindsShortScans(t *testing.T) {
 	const keys = 50
 	ledger := NewLedger(keys, 1)
@@ -59,8 +59,8 @@ func TestVerifyFindsShortScans(t *testing.T) {
 	}
 }
 
-// A pass that the end of the run cuts short has lost nothing.
-func TestVerifyForgivesTheScanThatWasCut(t *testing.T) {
+// A full scan that is interrupted by the end of the run is not reported as data loss.
+func TestVerifyAcceptsInterruptedScan(t *testing.T) {
 	const keys = 50
 	ledger := NewLedger(keys, 1)
 	f := loaded(t, keys, ledger)
@@ -108,7 +108,7 @@ func TestVerifyFindsStaleValuesInScans(t *testing.T) {
 	}
 }
 
-// checkPair takes the floors while a scan runs; see there.
+// Scan verification relies on this property; see scancheck.go.
 func TestNoWorkloadScansWhatItUpdates(t *testing.T) {
 	for _, w := range Workloads() {
 		writes := w.Writer || w.Fill || w.Share[Update]+w.Share[ReadModifyWrite] > 0
@@ -118,8 +118,8 @@ func TestNoWorkloadScansWhatItUpdates(t *testing.T) {
 	}
 }
 
-// What a process before this one loaded is lost when it is missing, whether or not that process
-// verified, even when it ran within the same second.
+// A missing key that an earlier process loaded is reported as lost, even if that process did not
+// verify its reads or started within the same second.
 func TestVerifyKnowsTheKeysOfEarlierSessions(t *testing.T) {
 	const keys = 1000
 	for _, before := range []*Ledger{nil, NewLedger(keys, 5)} {
@@ -149,8 +149,8 @@ func TestVerifyKnowsTheKeysOfEarlierSessions(t *testing.T) {
 	}
 }
 
-// Without Loaded nothing is known about the keys: they may be missing.
-func TestVerifyExpectsNothingUnasked(t *testing.T) {
+// Unless Loaded has found the keys, a missing key is not an error.
+func TestVerifyAllowsMissingKeysWithoutLoaded(t *testing.T) {
 	for _, name := range []string{"readrandom", "scan", "fullscan"} {
 		s := Spec{Workload: name, Keys: 100, Ops: 100, Ledger: NewLedger(100, 1)}
 		if _, err := Run(t.Context(), newFake(), s); err != nil {
@@ -159,7 +159,7 @@ func TestVerifyExpectsNothingUnasked(t *testing.T) {
 	}
 }
 
-// What the open loop did not start in the warm-up is no part of the result.
+// Operations that the open loop did not start during the warm-up are not counted in the result.
 func TestWarmupThatFallsBehindIsNotMeasured(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := loaded(t, 10, nil)

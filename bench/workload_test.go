@@ -158,7 +158,7 @@ func TestScanLengths(t *testing.T) {
 	}
 }
 
-func TestOwnKeysAreDisjoint(t *testing.T) {
+func TestWorkerShardsAreDisjoint(t *testing.T) {
 	const keys, workers = 103, 7
 	owner := map[Number]uint64{}
 	for w := range uint64(workers) {

@@ -128,7 +128,7 @@ func isDir(name string) bool {
 	return err == nil && info.IsDir()
 }
 
-// Nothing is made when a workload cannot run there.
+// No database is created if a workload does not support an embedded target.
 func TestEmbeddedTargetIsNotPinged(t *testing.T) {
 	db := filepath.Join(t.TempDir(), "db")
 	code, _, stderr := kvbench(t, "fillseq", "ping", "--target", "embedded:"+db, "--keys", "10")
@@ -137,7 +137,7 @@ func TestEmbeddedTargetIsNotPinged(t *testing.T) {
 	}
 }
 
-func TestEmbeddedTargetSparesOtherFiles(t *testing.T) {
+func TestEmbeddedTargetRejectsUnrelatedDirectory(t *testing.T) {
 	for name, want := range map[string]int{
 		"letter.txt": exitUsage, "notes.d": exitUsage, "LOCK": exitDone, "CURRENT.tmp": exitDone,
 	} {
@@ -156,7 +156,7 @@ func TestEmbeddedTargetSparesOtherFiles(t *testing.T) {
 	}
 }
 
-// A database with a stranger's file in it is still a database.
+// An existing database is opened even if its directory also contains an unrelated file.
 func TestEmbeddedTargetOpensItsDatabase(t *testing.T) {
 	dir := t.TempDir()
 	for range 2 {
@@ -170,7 +170,7 @@ func TestEmbeddedTargetOpensItsDatabase(t *testing.T) {
 	}
 }
 
-// A second session knows that the keys were there, and tells when nearly all are lost.
+// A later session verifies the keys that an earlier one loaded, and detects that most are lost.
 func TestSecondSessionVerifies(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -269,9 +269,9 @@ func TestCountFlag(t *testing.T) {
 	}
 }
 
-// With --cert the authority was left out where a file of known nodes was named: a node that was not
-// in it was refused, or at a loopback address believed.
-func TestCertificatesGoBeforeKnownNodes(t *testing.T) {
+// With --cert, nodes are authenticated by the CA even if a known-nodes file is set. The file would
+// reject unlisted nodes, or trust them on a loopback address.
+func TestCertificatesOverrideKnownNodes(t *testing.T) {
 	dir := t.TempDir()
 	if _, err := netquic.CreateAuthority(dir); err != nil {
 		t.Fatal(err)

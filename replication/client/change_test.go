@@ -86,7 +86,7 @@ func (r *registers) answer(node ring.NodeID, op *wire.Op) []byte {
 	return wire.AppendOutcome(nil, &next)
 }
 
-// Many who change one value by what they read of it lose nothing.
+// Concurrent calls of Update on one key lose no update.
 func TestUpdatesOfOneKey(t *testing.T) {
 	r, c := newRegisters(t, "a")
 	key := []byte("l/list")
@@ -119,7 +119,7 @@ func TestUpdatesOfOneKey(t *testing.T) {
 	}
 }
 
-// What a condition finds instead is in its error, with the version for another try.
+// A ConditionError contains the current value, and the version to use in a retry.
 func TestConditionsAndCounters(t *testing.T) {
 	_, c := newRegisters(t, "a")
 	ctx, key := t.Context(), []byte("l/k")
@@ -156,8 +156,8 @@ func TestConditionsAndCounters(t *testing.T) {
 	}
 }
 
-// A program that was written for siblings replaces what it has read in a linearizable bucket too, and
-// nothing else.
+// In a linearizable bucket, a write with a causal context replaces only the value that was read, so
+// a program that was written for siblings stays correct.
 func TestContextOfLinearizableKeyIsCondition(t *testing.T) {
 	r, c := newRegisters(t, "a")
 	ctx, key := t.Context(), []byte("l/k")
@@ -184,8 +184,8 @@ func TestContextOfLinearizableKeyIsCondition(t *testing.T) {
 	}
 }
 
-// Whoever decides about a key is asked first from the second request on, also by reads.
-func TestClientRemembersWhoDecides(t *testing.T) {
+// After the first request, reads and writes go to the partition leader first.
+func TestClientCachesPartitionLeader(t *testing.T) {
 	r, c := newRegisters(t, "a", "b", "c")
 	key := []byte("l/k")
 	for _, leader := range []ring.NodeID{"nb", "nc"} {
@@ -205,8 +205,8 @@ func TestClientRemembersWhoDecides(t *testing.T) {
 	}
 }
 
-// Where conditions cannot be kept an error says where they can, and nothing is begun.
-func TestUpdateElsewhere(t *testing.T) {
+// Outside a linearizable bucket, Update writes nothing and its error names a suitable bucket.
+func TestUpdateOutsideLinearizableBucket(t *testing.T) {
 	ring := scriptedRing(1, "a")
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: servesAll(ring)}}, "a")
 	_, err := c.Update(t.Context(), []byte("k"), func([]byte) ([]byte, error) {

@@ -108,8 +108,8 @@ func servesAll(ring []byte) func(op wire.Op) []byte {
 	}
 }
 
-// A write whose first node cannot be connected to was certainly not begun: the next one gets it.
-func TestWriteBesideNodeThatIsAway(t *testing.T) {
+// A write that cannot connect to its first node was not started, so it is sent to the next node.
+func TestWriteSkipsUnreachableNode(t *testing.T) {
 	ring := scriptedRing(1, "a", "b")
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {away: true}, "b": {answer: servesAll(ring)}},
 		"b")
@@ -118,8 +118,8 @@ func TestWriteBesideNodeThatIsAway(t *testing.T) {
 	}
 }
 
-// A node that has answered a write, nobody knows what, may have done it.
-func TestGarbledAnswerToWriteIsInDoubt(t *testing.T) {
+// A node that sends a malformed response to a write may have executed the write.
+func TestMalformedWriteResponseIsInDoubt(t *testing.T) {
 	ring := scriptedRing(1, "a")
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
@@ -133,7 +133,7 @@ func TestGarbledAnswerToWriteIsInDoubt(t *testing.T) {
 	}
 }
 
-// A read under way when the client is closed does not connect anew behind its back.
+// A read that is in flight during Close does not open a new connection.
 func TestClosedClientKeepsNoConnection(t *testing.T) {
 	asked := make(chan struct{})
 	nodes := map[string]*scriptedNode{}
@@ -164,8 +164,8 @@ func TestClosedClientKeepsNoConnection(t *testing.T) {
 	}
 }
 
-// Whoever learns of another placement asks all nodes he knows for it, not the seeds alone.
-func TestSeedIsAwayWhenPlacementChanges(t *testing.T) {
+// After a placement change, the client fetches the ring from any known member, not only the seeds.
+func TestRingRefreshWithSeedDown(t *testing.T) {
 	seed := &scriptedNode{answer: servesAll(scriptedRing(1, "b", "a"))}
 	serve := servesAll(scriptedRing(2, "b", "a"))
 	other := &scriptedNode{answer: func(op wire.Op) []byte {
@@ -184,7 +184,7 @@ func TestSeedIsAwayWhenPlacementChanges(t *testing.T) {
 	}
 }
 
-// When all nodes have moved, the seeds know where to.
+// If the addresses of all members change, the client learns the new ones from the seeds.
 func TestClientFindsNodesThatMoved(t *testing.T) {
 	nodes := map[string]*scriptedNode{"old": {answer: servesAll(scriptedRing(1, "old"))},
 		"seed": {answer: servesAll(scriptedRing(1, "old"))}}
@@ -201,8 +201,8 @@ func TestClientFindsNodesThatMoved(t *testing.T) {
 	}
 }
 
-// What a node says of the others is told, not that another node is not there.
-func TestUnavailableIsTold(t *testing.T) {
+// The client returns one node's UnavailableError rather than another node's connection error.
+func TestUnavailableOutranksConnectionError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring := scriptedRing(1, "a", "b")
 		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
@@ -219,8 +219,8 @@ func TestUnavailableIsTold(t *testing.T) {
 	})
 }
 
-// The last of many attempts had no time left, and its error hid why all others had failed.
-func TestReasonIsToldWhenTheTimeIsUp(t *testing.T) {
+// If the last attempt runs out of time, its error does not hide why the earlier attempts failed.
+func TestTimeoutKeepsEarlierError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, began := scriptedRing(1, "a"), time.Now()
 		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
@@ -245,8 +245,8 @@ func TestReasonIsToldWhenTheTimeIsUp(t *testing.T) {
 	})
 }
 
-// A batch that fails for one reason tells it once, not for each request that was under way.
-func TestBatchTellsItsErrorOnce(t *testing.T) {
+// If many concurrent writes of PutAll fail for the same reason, the error states it once.
+func TestPutAllDeduplicatesErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring := scriptedRing(1, "a")
 		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
@@ -267,9 +267,8 @@ func TestBatchTellsItsErrorOnce(t *testing.T) {
 	})
 }
 
-// A scan that has found enough ends what it was reading ahead. Every node that it had asked was
-// once asked last from then on, until a probe.
-func TestScanThatFoundEnoughBlamesNobody(t *testing.T) {
+// A scan that reaches its limit cancels its prefetches. That must not mark their nodes as failed.
+func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 	others := scriptedRing(1, "a", "b")
 	serve := func(op wire.Op) []byte {
 		switch {

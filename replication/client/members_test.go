@@ -14,8 +14,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A client has a change made by the first node that answers. What a node refuses comes as it was
-// said, and a node that knows no such request is told from one that refuses.
+// The first node that responds executes a membership change. A rejection keeps the node's message,
+// and is distinguished from a node that does not support the request.
 func TestClientChangesMembers(t *testing.T) {
 	var asked ring.Change
 	node := &scriptedNode{}
@@ -48,9 +48,9 @@ func TestClientChangesMembers(t *testing.T) {
 	}
 }
 
-// While a cluster was upgraded, a change was refused by whichever node was asked first: one of an
-// older version, which could not say who of them was in the way.
-func TestOlderNodesAreNotAskedForMembers(t *testing.T) {
+// During a rolling upgrade, a membership request that an older node does not support is sent to
+// another node, which can name the nodes that block the change.
+func TestMembersSkipsOlderNodes(t *testing.T) {
 	node := func(answer []byte) *scriptedNode {
 		return &scriptedNode{answer: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing {
@@ -74,9 +74,9 @@ func TestOlderNodesAreNotAskedForMembers(t *testing.T) {
 	}
 }
 
-// A client that did nothing but watch the members come and go kept its first ring for a minute.
-// When all of whom it knew had left by then, it found nobody any more.
-func TestWatcherOfMembersFollows(t *testing.T) {
+// A client that only calls Members must refresh its ring when the epoch changes. Otherwise all
+// nodes that it knows could leave before the periodic refresh.
+func TestMembersRefreshesRing(t *testing.T) {
 	var epoch atomic.Uint64 // in the second the first node is no member any more, in the third away
 	node := func(isFirst bool) *scriptedNode {
 		return &scriptedNode{answer: func(op wire.Op) []byte {
@@ -116,9 +116,9 @@ func (n *timedNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return n.scriptedNode.Call(ctx, req, dst)
 }
 
-// The plan of a recovery has to wait for all nodes. With the patience of other questions, half a second,
-// nodes that were slow were told of as if they did not answer.
-func TestRecoveryHasTimeForAllNodes(t *testing.T) {
+// Planning a recovery waits for all nodes, so the short attempt timeout of reads must not apply. It
+// would report slow nodes as unresponsive.
+func TestRecoveryPlanGetsFullTimeout(t *testing.T) {
 	node := &timedNode{scriptedNode: &scriptedNode{closed: make(chan struct{}), answer: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
 			return scriptedRing(1, "a")

@@ -9,7 +9,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A front end retried a write without a quorum for 10 s, long after its client had repeated it.
+// UnavailableTimeout stops the retries of a request that lacks a quorum, but not those of a slow
+// read.
 func TestUnavailableTimeout(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -14,9 +14,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A program whose first requests begin together asks for the ring once, and waits for the answer as
-// long as it waits for a request. Each asked for himself and gave up after 0.4 s.
-func TestFirstRequestsShareOneQuestion(t *testing.T) {
+// Concurrent first requests share one fetch of the ring, and wait for it until their own deadline.
+func TestFirstRequestsShareOneRingFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var questions atomic.Int64
 		serve := servesAll(scriptedRing(1, "a"))
@@ -42,8 +41,8 @@ func TestFirstRequestsShareOneQuestion(t *testing.T) {
 	})
 }
 
-// Clients behind NAT, a forwarded port or a container's network reach a node where the ring does
-// not say it is. That node takes everything, and the others cost little, once each.
+// Behind NAT, a forwarded port or a container network, the addresses in the ring are unreachable.
+// The seed then coordinates all requests, and each unreachable address causes only one short delay.
 func TestAddressesOfRingCannotBeReached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := map[string]*scriptedNode{"outside": {answer: servesAll(
@@ -66,7 +65,7 @@ func TestAddressesOfRingCannotBeReached(t *testing.T) {
 	})
 }
 
-// The first of the addresses given is silent: that costs less than half a second, once.
+// An unresponsive first seed causes a single delay of less than half a second.
 func TestFirstSeedIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := map[string]*scriptedNode{"a": {away: true},
@@ -102,8 +101,8 @@ func (n *comingNode) Connect(context.Context) error {
 	return nil
 }
 
-// Whoever is started before the nodes, or before their names exist, waits for them.
-func TestNodesComeAfterTheirClient(t *testing.T) {
+// A client that starts before the nodes do, or before their host names resolve, waits for them.
+func TestClientWaitsForNodesToStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &comingNode{scriptedNode: scriptedNode{answer: servesAll(scriptedRing(1, "a")),
 			closed: make(chan struct{})}}
@@ -130,8 +129,8 @@ type strictNode struct{ comingNode }
 
 func (*strictNode) Final(error) bool { return true }
 
-// What no other attempt would mend is told at once.
-func TestFinalErrorIsNotWaitedFor(t *testing.T) {
+// A permanent error is returned immediately.
+func TestFinalErrorIsNotRetried(t *testing.T) {
 	n := &strictNode{comingNode{scriptedNode: scriptedNode{closed: make(chan struct{})}}}
 	n.refusals.Store(1 << 40)
 	c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return n, nil }, nil)
@@ -142,8 +141,8 @@ func TestFinalErrorIsNotWaitedFor(t *testing.T) {
 	}
 }
 
-// A node by itself says so, and will not become one of a cluster by waiting.
-func TestNodeIsNoneOfCluster(t *testing.T) {
+// A cluster request to a standalone node fails without retries.
+func TestStandaloneNodeReturnsErrNoCluster(t *testing.T) {
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(wire.Op) []byte {
 		return wire.AppendError(nil, &wire.MessageError{Kind: wire.KindRing, Reason: "unknown kind"}, false)
 	}}}, "a")
@@ -153,8 +152,8 @@ func TestNodeIsNoneOfCluster(t *testing.T) {
 	}
 }
 
-// Where a request goes is found without a look at each of a thousand members.
-func TestRouteOfLargeClusterIsShort(t *testing.T) {
+// Routing a request does not examine every member of a large cluster.
+func TestRouteIsComputedLazily(t *testing.T) {
 	r := &wire.Ring{Epoch: 1}
 	for i := range 1000 {
 		r.Members = append(r.Members, wire.RingMember{Addr: fmt.Sprintf("a%d", i)})
@@ -206,7 +205,7 @@ func BenchmarkRouteAmongThousand(b *testing.B) {
 	}
 }
 
-// While a client was idle every node that it knew was replaced, one after the other.
+// An idle client stays connected to the cluster while all nodes that it knew are replaced in turn.
 func TestIdleClientFollowsTheMembers(t *testing.T) {
 	var now atomic.Int64 // the first of the two members
 	names := []string{"a", "b", "c", "d", "e", "f"}

@@ -8,8 +8,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestFullDiskIsToldAtOnce by a node by itself: nobody else could take the write.
-func TestFullDiskIsToldAtOnce(t *testing.T) {
+// A full disk on a standalone node fails a write immediately, because no other node could accept
+// it.
+func TestStandaloneDiskFullIsNotRetried(t *testing.T) {
 	writes := 0
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {

@@ -20,8 +20,8 @@ func TestDecoder(t *testing.T) {
 	}
 }
 
-// TestDecoderRefuses also sees that the first failure sticks, and that nothing is read after it.
-func TestDecoderRefuses(t *testing.T) {
+// The Decoder keeps the first failure, and reads nothing after it.
+func TestDecoderRejectsMalformedInput(t *testing.T) {
 	for _, c := range []struct {
 		msg    []byte
 		read   func(*Decoder)

@@ -11,7 +11,7 @@ import (
 	"kvd/lsm/kv"
 )
 
-// The bytes of docs/protocol.md.
+// The encoding matches the example in docs/protocol.md.
 func TestGoldenBatch(t *testing.T) {
 	var b kv.Batch
 	b.Put([]byte("{t}a"), []byte("1"))
@@ -39,7 +39,7 @@ func TestGoldenBatch(t *testing.T) {
 	}
 }
 
-func TestBatchesThatMakeNoSense(t *testing.T) {
+func TestInvalidBatches(t *testing.T) {
 	many := func(n, size int) (b kv.Batch) {
 		for i := range n {
 			b.Put(fmt.Appendf(nil, "{t}%d", i), make([]byte, size))

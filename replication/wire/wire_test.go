@@ -110,7 +110,7 @@ type withText struct {
 func (e withText) Error() string { return e.text }
 func (e withText) Unwrap() error { return e.error }
 
-func TestAnswers(t *testing.T) {
+func TestResponses(t *testing.T) {
 	disk := withText{kv.ErrDiskFull, "lsm: disk full"}
 	for _, c := range []struct {
 		err   error
@@ -261,9 +261,9 @@ func FuzzPage(f *testing.F) {
 	})
 }
 
-// A read that found what it wanted at enough nodes, but not at enough of the owners after a move,
-// failed with "3 of 2 replicas".
-func TestUnavailableSaysWhatIsMissing(t *testing.T) {
+// While a partition moves, enough nodes may respond although too few of its old or new replicas do.
+// The message must not then read "3 of 2 replicas".
+func TestUnavailableMessageDuringMove(t *testing.T) {
 	for _, c := range []struct {
 		err  UnavailableError
 		want string
@@ -277,7 +277,7 @@ func TestUnavailableSaysWhatIsMissing(t *testing.T) {
 	}
 }
 
-func TestOutcomesComeBack(t *testing.T) {
+func TestOutcomeRoundTrip(t *testing.T) {
 	for _, want := range []Outcome{{}, {Version: 7, Node: 9}, {Version: 1 << 40, HasValue: true, Expires: 3},
 		{Version: 1, Node: 1, HasValue: true, Value: []byte("v")}} {
 		_, err := DecodeAnswer(AppendOpError(nil, &ConditionError{want}, true))
