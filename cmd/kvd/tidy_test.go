@@ -71,6 +71,7 @@ var imports = map[string][]string{
 	"replication/client": {
 		"kvd/lsm/kv", "kvd/replication/ring", "kvd/replication/wire",
 	},
+	"replication/connect": {"kvd/netquic", "kvd/replication/client", "kvd/replication/wire"},
 	"replication/wire": {
 		"kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring", "kvd/replication/version",
 	},
@@ -238,7 +239,7 @@ func TestTidyClientHasNoEngine(t *testing.T) {
 			}
 		}
 	}
-	linked := []string{"replication/client", "netquic"}
+	linked := []string{"replication/client", "replication/connect", "netquic"}
 	for i := 0; i < len(linked); i++ {
 		for _, path := range imported[linked[i]] {
 			if !slices.Contains(linked, path) {
