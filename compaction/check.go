@@ -24,7 +24,7 @@ func (l *Levels) Check() error {
 			seen[m.Num] = i
 		}
 	}
-	if err := checkRuns(l[0]); err != nil {
+	if err := checkL0Order(l[0]); err != nil {
 		return fmt.Errorf("level 0: %w", err)
 	}
 	for i := 1; i < NumLevels; i++ {
@@ -39,7 +39,7 @@ func (l *Levels) Check() error {
 
 // checkRuns verifies that of two level-0 tables that share keys the earlier in the list is newer
 // in every entry: a reader stops at the first table that answers.
-func checkRuns(tables []*sstable.Meta) error {
+func checkL0Order(tables []*sstable.Meta) error {
 	for i, a := range tables {
 		for _, b := range tables[i+1:] {
 			if a.MaxSeq < b.MaxSeq {

@@ -17,37 +17,37 @@ import (
 // Without the second rule TestSimulate writes 26 to 28 % more. Ending at three quarters instead
 // of half loses a third of that gain; at a quarter it gains another 2 to 5 %, but makes tables
 // half the size.
-type cutter struct {
-	tableBytes uint64
-	next       []*sstable.Meta // of the level below the target, not yet passed
-	overlap    uint64          // bytes of tables of that level the open output reaches over
-	cuts       [][]byte        // those behind the first key of the open output
+type outputSplitter struct {
+	tableBytes   uint64
+	grandparents []*sstable.Meta // of the level below the target, not yet passed
+	overlap      uint64          // bytes of tables of that level the open output reaches over
+	cuts         [][]byte        // those behind the first key of the open output
 }
 
 // before reports whether the open output, now of the given size, should end before user.
-func (c *cutter) before(user []byte, size uint64) bool {
+func (c *outputSplitter) shouldSplitBefore(user []byte, size uint64) bool {
 	crossed := false
-	for len(c.next) > 0 && bytes.Compare(c.next[0].Largest.User, user) < 0 {
-		c.overlap += c.next[0].Bytes
-		c.next = c.next[1:]
+	for len(c.grandparents) > 0 && bytes.Compare(c.grandparents[0].Largest.User, user) < 0 {
+		c.overlap += c.grandparents[0].Bytes
+		c.grandparents = c.grandparents[1:]
 		crossed = true
 	}
-	return size >= c.tableBytes || c.reaches(user) ||
+	return size >= c.tableBytes || c.reachesCut(user) ||
 		crossed && (size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes)
 }
 
 // opened tells that an output has been started: what was passed before is not under it.
-func (c *cutter) opened(user []byte) {
-	for len(c.next) > 0 && bytes.Compare(c.next[0].Largest.User, user) < 0 {
-		c.next = c.next[1:]
+func (c *outputSplitter) onNewOutput(user []byte) {
+	for len(c.grandparents) > 0 && bytes.Compare(c.grandparents[0].Largest.User, user) < 0 {
+		c.grandparents = c.grandparents[1:]
 	}
 	c.overlap = 0
-	for c.reaches(user) {
+	for c.reachesCut(user) {
 		c.cuts = c.cuts[1:]
 	}
 }
 
 // reaches reports whether user is at or behind the next cut.
-func (c *cutter) reaches(user []byte) bool {
+func (c *outputSplitter) reachesCut(user []byte) bool {
 	return len(c.cuts) > 0 && bytes.Compare(c.cuts[0], user) <= 0
 }

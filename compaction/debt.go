@@ -31,13 +31,13 @@ func (c Config) Debt(s *Sizes, zeroTables float64) uint64 {
 
 const (
 	// softRuns is the number of level-0 tables at pressure 1, in multiples of what it gathers.
-	softRuns = 3
+	softL0Factor = 3
 	// softDebtBase and softDebtZero are the debt at pressure 1, in multiples of BaseBytes and of
 	// what level 0 gathers: with the defaults 8 GiB, in a large tree 14, which is several seconds
 	// of compaction on any machine and so leaves time to react. Level 0 has a share because each of
 	// its merges leaves a debt of about 7 times what it brings down, which must not slow down an
 	// easy load. With 32 of it and nothing else TestPacingLoop had 100 tables in level 0.
-	softDebtBase, softDebtZero = 24, 8
+	softDebtBase, softDebtL0 = 24, 8
 )
 
 // Pressure says how far compaction is behind: 0 is in shape, 1 is as far behind as it should ever
@@ -47,16 +47,16 @@ const (
 func (c Config) Pressure(s *Sizes, zeroTables float64) float64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
-	gathers := c.zeroTables(&t)
-	runs := (zeroTables - gathers) / (gathers * (softRuns - 1))
-	soft := softDebtBase*c.BaseBytes + softDebtZero*t.Bytes[0]
+	gathers := c.l0Trigger(&t)
+	runs := (zeroTables - gathers) / (gathers * (softL0Factor - 1))
+	soft := softDebtBase*c.BaseBytes + softDebtL0*t.Bytes[0]
 	debt := float64(c.Debt(s, zeroTables)) / float64(soft)
 	return max(runs, debt, 0)
 }
 
 // heldUp takes out of the sizes the tables that share keys with one of the level that they go to
 // and whose data is in an object store. It returns how many of level 0 these are.
-func (l *Levels) heldUp(t *Targets, s *Sizes) (zero int) {
+func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
 	for level := range bottomLevel {
 		target := max(level+1, t.Base)
 		for _, m := range l[level] {
@@ -86,11 +86,11 @@ type Progress struct {
 //
 // While the object store does not answer, isAway, what cannot go down without it does not count:
 // writers would have to wait for the store.
-func Pressure(l *Levels, c Config, running []Progress, isAway bool) float64 {
+func Pressure(l *Levels, c Config, running []Progress, remoteUnavailable bool) float64 {
 	s, zero := l.Sizes(), float64(len(l[0]))
-	if isAway {
+	if remoteUnavailable {
 		t := c.WithDefaults().Targets(&s)
-		n := l.heldUp(&t, &s)
+		n := l.subtractBlockedByRemote(&t, &s)
 		zero -= float64(n)
 	}
 	for _, p := range running {

@@ -9,17 +9,17 @@ import (
 // tombstoneBytes is what a range tombstone counts beside what it deletes, when it is decided
 // whether a table is worth a merge: every read has to look at them, and they end only when each
 // table that they touch was rewritten. So there are never more than some per megabyte of the tree.
-const tombstoneBytes = 16 << 10
+const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a job that takes tables away of which range tombstones have left nothing.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 || p.undropped.covers(l, 0, o) {
+	if o == nil || len(o.Deleted) == 0 || p.noDrop.stillValid(l, 0, o) {
 		return Job{}, false
 	}
 	for level, tables := range l {
 		var gone []*sstable.Meta
 		for _, m := range tables {
-			if o.Deleted.covers(m) && !o.uses(m) {
+			if o.Deleted.covers(m) && !o.anyBusy(m) {
 				gone = append(gone, m)
 			}
 		}
@@ -29,7 +29,7 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 			return j, true
 		}
 	}
-	p.undropped.note(l, 0, o)
+	p.noDrop.record(l, 0, o)
 	return Job{}, false
 }
 
@@ -51,11 +51,11 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o 
 		return Job{}, false
 	}
 	for i, m := range l[level] {
-		if o.uses(m) || o.deleted(level, i, m)*cost < costOf(l[level][i:i+1]) {
+		if o.anyBusy(m) || o.rangeDeletedBytes(level, i, m)*cost < rewriteCost(l[level][i:i+1]) {
 			continue
 		}
 		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
-		if j.Reason = "deleted"; !o.refuses(&j) {
+		if j.Reason = "deleted"; !o.conflicts(&j) {
 			return j, true
 		}
 	}
@@ -63,12 +63,12 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o 
 }
 
 // touching returns those over the table that may delete something in it.
-func (r RangeTombstones) touching(m *sstable.Meta) (found RangeTombstones) {
+func (r RangeTombstones) affecting(m *sstable.Meta) (found RangeTombstones) {
 	for i, _ := r.Find(m.Smallest.User); i < len(r); i++ {
 		if bytes.Compare(r[i].Lower, m.Largest.User) > 0 {
 			break
 		}
-		if r[i].touches(m) {
+		if r[i].mayDeleteFrom(m) {
 			found = append(found, r[i])
 		}
 	}
@@ -76,16 +76,18 @@ func (r RangeTombstones) touching(m *sstable.Meta) (found RangeTombstones) {
 }
 
 // deletes reports whether range tombstones may delete something in the table.
-func (o *Limits) deletes(m *sstable.Meta) bool { return o != nil && len(o.Deleted.touching(m)) > 0 }
+func (o *Limits) mayDeleteFrom(m *sstable.Meta) bool {
+	return o != nil && len(o.Deleted.affecting(m)) > 0
+}
 
 // deleted estimates the bytes of a table that range tombstones delete, and adds what these cost.
-func (o *Limits) deleted(level, i int, m *sstable.Meta) (sum uint64) {
-	for _, t := range o.Deleted.touching(m) {
+func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
+	for _, t := range o.Deleted.affecting(m) {
 		n := o.Between(level, i, t.Lower, t.Upper)
 		if t.Seq <= m.MaxSeq { // as if entries were spread evenly over their sequence numbers
-			n = share(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
+			n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
 		}
-		sum += n + tombstoneBytes
+		sum += n + rangeTombstoneCost
 	}
 	return sum
 }
@@ -97,7 +99,7 @@ func (l *Levels) DeletedBytes(o *Limits) (sum uint64) {
 	}
 	for level := range l {
 		for i, m := range l[level] {
-			sum += min(o.deleted(level, i, m), m.Bytes)
+			sum += min(o.rangeDeletedBytes(level, i, m), m.Bytes)
 		}
 	}
 	return sum

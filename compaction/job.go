@@ -149,7 +149,7 @@ func (j *Job) Check(l *Levels) error {
 	if j.Move && (len(j.Inputs[0]) != 1 || len(j.Inputs[1]) > 0) {
 		return fmt.Errorf("compaction %v moves more than one SSTable", j)
 	}
-	if j.leavesBehind(l.Overlaps(j.Level, upLo, upHi)) {
+	if j.omitsTable(l.Overlaps(j.Level, upLo, upHi)) {
 		return fmt.Errorf("compaction %v omits overlapping SSTables in level %d", j, j.Level)
 	}
 	for i := j.Level + 1; i < j.Target; i++ {
@@ -171,7 +171,7 @@ func (j *Job) Check(l *Levels) error {
 
 // leavesBehind reports whether there is a table among those of its own level and range that the job
 // should have taken. Of level 0 it may leave those that are newer than what it takes of their keys.
-func (j *Job) leavesBehind(tables []*sstable.Meta) bool {
+func (j *Job) omitsTable(tables []*sstable.Meta) bool {
 	if j.Level > 0 {
 		return !slices.Equal(tables, j.Inputs[0])
 	}

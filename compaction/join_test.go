@@ -31,7 +31,7 @@ func TestSmallFlushes(t *testing.T) {
 				tables, targets := 0, s.config.Targets(&s.sizes)
 				for level := range s.levels {
 					n := len(s.levels[level])
-					if tables += n; level > 0 && s.config.crowded(&targets, level, n, s.sizes[level]) {
+					if tables += n; level > 0 && s.config.tooManyTables(&targets, level, n, s.sizes[level]) {
 						t.Fatalf("after %d flushes level %d has %d tables: %v", i, level, n, s)
 					}
 				}

@@ -130,7 +130,7 @@ func (l *Levels) Apply(c *Change) (Levels, error) {
 		}
 		var err error
 		if i == 0 {
-			next[i], err = spliceRuns(l[i], c.Removed[i], c.Added[i])
+			next[i], err = spliceL0(l[i], c.Removed[i], c.Added[i])
 		} else {
 			next[i], err = spliceSorted(l[i], c.Removed[i], c.Added[i])
 		}
@@ -142,7 +142,7 @@ func (l *Levels) Apply(c *Change) (Levels, error) {
 }
 
 // spliceRuns is Apply for level 0.
-func spliceRuns(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
+func spliceL0(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	out := make([]*sstable.Meta, 0, len(tables)+len(added))
 	gone := make(map[uint64]bool, len(removed))
 	for _, m := range removed {
@@ -157,7 +157,7 @@ func spliceRuns(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error)
 		return nil, fmt.Errorf("cannot remove %d SSTables: only %d are present", len(removed), n)
 	}
 	out = append(out, added...)
-	sortRuns(out)
+	sortL0(out)
 	return out, nil
 }
 
@@ -225,7 +225,7 @@ func searchSmallest(tables []*sstable.Meta, user []byte) int {
 // Sort puts every level in its order, in place. It is for whoever builds a Levels from a log of
 // changes and has not shown it to anyone yet.
 func (l *Levels) Sort() {
-	sortRuns(l[0])
+	sortL0(l[0])
 	for i := 1; i < NumLevels; i++ {
 		slices.SortFunc(l[i], func(a, b *sstable.Meta) int {
 			return sstable.Compare(a.Smallest, b.Smallest)
@@ -235,7 +235,7 @@ func (l *Levels) Sort() {
 
 // sortRuns orders level 0, newest first. Tables of one flush (equal sequence bounds, disjoint
 // keys) are ordered by number so that the order is a function of the set.
-func sortRuns(tables []*sstable.Meta) {
+func sortL0(tables []*sstable.Meta) {
 	slices.SortFunc(tables, func(a, b *sstable.Meta) int {
 		return cmp.Or(cmp.Compare(b.MaxSeq, a.MaxSeq), cmp.Compare(b.Num, a.Num))
 	})

@@ -62,7 +62,7 @@ func TestApply(t *testing.T) {
 	r := rand.New(rand.NewPCG(2, 2))
 	var num uint64
 	accepted, refused := 0, 0
-	var memo sizeMemo
+	var memo sizeCache
 	for range 20_000 {
 		l := Levels{3: randomLevel(r, &num)}
 		before := slices.Clone(l[3])
@@ -101,8 +101,8 @@ func TestApply(t *testing.T) {
 		if !slices.Equal(next[3], expect[3]) {
 			t.Fatalf("got %v, want %v", nums(next[3]), nums(expect[3]))
 		}
-		memo.of(&l)
-		if got := memo.of(&next); got != next.Sizes() {
+		memo.update(&l)
+		if got := memo.update(&next); got != next.Sizes() {
 			t.Fatalf("remembered sizes %v, want %v", got, next.Sizes())
 		}
 	}

@@ -28,12 +28,12 @@ type Limits struct {
 }
 
 // keepsApart reports whether l[level][i] must not be joined with its neighbours.
-func (o *Limits) keepsApart(l *Levels, level, i int) bool {
+func (o *Limits) unjoinable(l *Levels, level, i int) bool {
 	return l[level][i].Away() || o != nil && o.Leaving != nil && o.Leaving(level, i)
 }
 
 // uses reports whether one of the tables is busy.
-func (o *Limits) uses(tables ...*sstable.Meta) bool {
+func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 	if o == nil || o.Busy == nil && !o.Away {
 		return false
 	}
@@ -46,9 +46,9 @@ func (o *Limits) uses(tables ...*sstable.Meta) bool {
 }
 
 // used returns the number and size of those of the tables that are busy.
-func (o *Limits) used(tables []*sstable.Meta) (n int, size uint64) {
+func (o *Limits) countBusy(tables []*sstable.Meta) (n int, size uint64) {
 	for _, m := range tables {
-		if o.uses(m) {
+		if o.anyBusy(m) {
 			n++
 			size += m.Bytes
 		}
@@ -59,7 +59,7 @@ func (o *Limits) used(tables []*sstable.Meta) (n int, size uint64) {
 // excludes reports whether a job from level to target that covers the user keys in [lo, hi] would
 // get in the way of a running one. Two that take tables of level 0 never share keys, whatever their
 // targets are: the later one has newer versions, and could put them below older ones.
-func (o *Limits) excludes(level, target int, lo, hi []byte) bool {
+func (o *Limits) overlapsRunning(level, target int, lo, hi []byte) bool {
 	if o == nil {
 		return false
 	}
@@ -75,7 +75,8 @@ func (o *Limits) excludes(level, target int, lo, hi []byte) bool {
 }
 
 // refuses reports whether the job has to wait.
-func (o *Limits) refuses(j *Job) bool {
+func (o *Limits) conflicts(j *Job) bool {
 	lo, hi := j.Range()
-	return o.uses(j.Inputs[0]...) || o.uses(j.Inputs[1]...) || o.excludes(j.Level, j.Target, lo, hi)
+	return o.anyBusy(j.Inputs[0]...) || o.anyBusy(j.Inputs[1]...) ||
+		o.overlapsRunning(j.Level, j.Target, lo, hi)
 }

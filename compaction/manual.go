@@ -22,9 +22,9 @@ const (
 // Next may be called on any later state of the tree, with automatic jobs in between. If a job it
 // returned fails, start over with a new Manual.
 type Manual struct {
-	lo, hi []byte      // inclusive, nil is open
-	before bool        // hi itself is not in the range
-	upTo   sstable.Seq // level-0 tables newer than this came later
+	lo, hi      []byte      // inclusive, nil is open
+	hiExclusive bool        // hi itself is not in the range
+	maxSeq      sstable.Seq // level-0 tables newer than this came later
 
 	level  int
 	bottom int    // when the level was entered
@@ -37,7 +37,7 @@ type Manual struct {
 func NewManual(l *Levels, lo, hi []byte) *Manual {
 	m := &Manual{lo: bytes.Clone(lo), hi: bytes.Clone(hi)}
 	for _, t := range l[0] {
-		m.upTo = max(m.upTo, t.MaxSeq)
+		m.maxSeq = max(m.maxSeq, t.MaxSeq)
 	}
 	return m
 }
@@ -45,7 +45,7 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 // NewManualBefore is NewManual that leaves alone a table below level 0 which begins with upper.
 func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 	m := NewManual(l, lower, upper)
-	m.before = true
+	m.hiExclusive = true
 	return m
 }
 
@@ -55,22 +55,22 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 	sizes := l.Sizes()
 	t := c.Targets(&sizes)
 	if m.level == 0 {
-		if j, step := m.fromZero(l, c, &t, o); step != Done {
+		if j, step := m.nextL0Job(l, c, &t, o); step != Done {
 			return j, step
 		}
-		m.enter(l, t.Base)
+		m.startLevel(l, t.Base)
 	}
 	bottom := l.Bottom()
 	if bottom > m.bottom {
-		m.enter(l, m.level) // an automatic job has begun a deeper level: what is done here goes on
+		m.startLevel(l, m.level) // an automatic job has begun a deeper level: what is done here goes on
 	}
-	for ; m.level < bottom; m.enter(l, m.level+1) {
-		if j, step := m.fromLevel(l, c, &t, o); step != Done {
+	for ; m.level < bottom; m.startLevel(l, m.level+1) {
+		if j, step := m.nextLevelJob(l, c, &t, o); step != Done {
 			return j, step
 		}
 	}
 	if m.level == bottom && bottom > 0 {
-		if j, step := m.tidy(l, c, &t, o); step != Done {
+		if j, step := m.nextBottomJob(l, c, &t, o); step != Done {
 			return j, step
 		}
 		m.level++
@@ -80,13 +80,13 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 
 // enter begins a level: its tables of now are to be done. Later ones do not count, or the plan
 // might never end.
-func (m *Manual) enter(l *Levels, level int) {
+func (m *Manual) startLevel(l *Levels, level int) {
 	m.level, m.bottom, m.cursor, m.end = level, l.Bottom(), nil, nil
 	if level >= NumLevels {
 		return
 	}
 	tables := l.Overlaps(level, m.lo, m.hi)
-	if n := len(tables); n > 0 && m.before && bytes.Equal(tables[n-1].Smallest.User, m.hi) {
+	if n := len(tables); n > 0 && m.hiExclusive && bytes.Equal(tables[n-1].Smallest.User, m.hi) {
 		tables = tables[:n-1]
 	}
 	if len(tables) > 0 {
@@ -95,11 +95,11 @@ func (m *Manual) enter(l *Levels, level int) {
 }
 
 // fromZero merges tables of level 0 that share keys into the base level.
-func (m *Manual) fromZero(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
+func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	var tables []*sstable.Meta
 	inRange := false
 	for _, table := range l[0] {
-		if table.MinSeq <= m.upTo {
+		if table.MinSeq <= m.maxSeq {
 			tables = append(tables, table)
 			inRange = inRange || table.Overlaps(m.lo, m.hi)
 		}
@@ -107,22 +107,22 @@ func (m *Manual) fromZero(l *Levels, c Config, t *Targets, o *Limits) (Job, Step
 	if !inRange {
 		return Job{}, Done
 	}
-	j, ok := c.zeroJob(l, t, tables, m.lo, m.hi, o)
+	j, ok := c.pickL0(l, t, tables, m.lo, m.hi, o)
 	if !ok {
 		return Job{}, Blocked
 	}
-	return m.plan(l, c, j), Ready
+	return m.finishJob(l, c, j), Ready
 }
 
 // fromLevel merges the next tables after the cursor into the level below, as many as make a job of
 // moderate size. A further table comes along if it begins within what the job has of the level
 // below, or if all together make no more than one table.
-func (m *Manual) fromLevel(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
-	tables := m.ahead(l)
+func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
+	tables := m.remaining(l)
 	if len(tables) == 0 {
 		return Job{}, Done
 	}
-	limit, small := maxJobTables*c.tableBytes(t, m.level+1), c.joinBytes(t, m.level+1)
+	limit, small := maxJobTables*c.tableBytes(t, m.level+1), c.maxJoinBytes(t, m.level+1)
 	n, lower := 1, l.Overlaps(m.level+1, tables[0].Smallest.User, tables[0].Largest.User)
 	size := tables[0].Bytes
 	for ; n < len(tables); n++ {
@@ -136,39 +136,39 @@ func (m *Manual) fromLevel(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 		size, lower = size+tables[n].Bytes, more
 	}
 	j := makeJob(l, c, t, m.level, m.level+1, tables[:n:n], lower)
-	if o.refuses(&j) {
+	if o.conflicts(&j) {
 		return Job{}, Blocked
 	}
 	m.cursor = bytes.Clone(tables[n-1].Largest.User)
-	return m.plan(l, c, j), Ready
+	return m.finishJob(l, c, j), Ready
 }
 
 // tidy rewrites the next bottom tables that become smaller by it, because of what a snapshot held
 // back when they arrived for instance, or that make no more than one table together.
-func (m *Manual) tidy(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
-	for tables := m.ahead(l); len(tables) > 0; tables = tables[1:] {
+func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
+	for tables := m.remaining(l); len(tables) > 0; tables = tables[1:] {
 		n, size := 1, tables[0].Bytes
 		at := searchSmallest(l[m.level], tables[0].Smallest.User)
-		for n < len(tables) && size+tables[n].Bytes <= c.joinBytes(t, m.level) &&
-			!o.keepsApart(l, m.level, at) && !o.keepsApart(l, m.level, at+n) {
+		for n < len(tables) && size+tables[n].Bytes <= c.maxJoinBytes(t, m.level) &&
+			!o.unjoinable(l, m.level, at) && !o.unjoinable(l, m.level, at+n) {
 			size += tables[n].Bytes
 			n++
 		}
-		if n == 1 && !c.shrinks(l, m.level, tables[0]) && !o.deletes(tables[0]) {
+		if n == 1 && !c.mayShrink(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) {
 			continue
 		}
 		j := makeJob(l, c, t, m.level, m.level, tables[:n:n], nil)
-		if o.refuses(&j) {
+		if o.conflicts(&j) {
 			return Job{}, Blocked
 		}
 		m.cursor = bytes.Clone(tables[n-1].Largest.User)
-		return m.plan(l, c, j), Ready
+		return m.finishJob(l, c, j), Ready
 	}
 	return Job{}, Done
 }
 
 // ahead returns the tables of the current level in the range and after the cursor.
-func (m *Manual) ahead(l *Levels) []*sstable.Meta {
+func (m *Manual) remaining(l *Levels) []*sstable.Meta {
 	if m.end == nil {
 		return nil
 	}
@@ -181,17 +181,17 @@ func (m *Manual) ahead(l *Levels) []*sstable.Meta {
 
 // plan makes the job one of the plan. A lone table that meets nothing is moved, unless there is
 // something to drop or to compress in it.
-func (m *Manual) plan(l *Levels, c Config, j Job) Job {
+func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 	j.Reason = "manual"
 	j.Move = j.Level != j.Target && len(j.Inputs[0]) == 1 && len(j.Inputs[1]) == 0 &&
-		!c.shrinks(l, j.Target, j.Inputs[0][0])
+		!c.mayShrink(l, j.Target, j.Inputs[0][0])
 	return j
 }
 
 // shrinks reports whether a table of the level may become smaller by being rewritten.
-func (c Config) shrinks(l *Levels, level int, m *sstable.Meta) bool {
-	if dead(m) > 0 || !m.Raw {
-		return dead(m) > 0
+func (c Config) mayShrink(l *Levels, level int, m *sstable.Meta) bool {
+	if obsoleteEntries(m) > 0 || !m.Raw {
+		return obsoleteEntries(m) > 0
 	}
 	sizes := l.Sizes()
 	return c.Compress(&sizes, level)

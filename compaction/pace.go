@@ -7,7 +7,7 @@ import (
 
 const (
 	// freePressure is the pressure up to which writes are not slowed at all.
-	freePressure = 0.5
+	slowdownPressure = 0.5
 	// minDrainBytes is the least drain rate believed in, per second: a measurement of nothing,
 	// after a pause say, must not stop writes.
 	minDrainBytes = 1 << 20
@@ -28,10 +28,10 @@ const (
 // It is a delay of the stream: with several writers, each waits for its turn and then for its
 // delay, as in a queue with one server.
 func Delay(pressure float64, bytes int, drain float64) time.Duration {
-	if pressure <= freePressure || bytes <= 0 {
+	if pressure <= slowdownPressure || bytes <= 0 {
 		return 0
 	}
-	excess := (pressure - freePressure) / (1 - freePressure)
+	excess := (pressure - slowdownPressure) / (1 - slowdownPressure)
 	seconds := excess * excess * float64(bytes) / max(drain, minDrainBytes)
 	return time.Duration(min(seconds*float64(time.Second), float64(maxDelay)))
 }
@@ -41,27 +41,27 @@ func Delay(pressure float64, bytes int, drain float64) time.Duration {
 // writes down, the processors of writers that wait are free, and WorkersMax may merge until it is
 // over.
 func Workers(pressure float64, processors int) int {
-	if pressure > freePressure {
+	if pressure > slowdownPressure {
 		return WorkersMax(processors)
 	}
-	return min(max(1, processors/2), workersMax)
+	return min(max(1, processors/2), maxWorkers)
 }
 
 // workersMax bounds what merges take on a machine with many processors. A goroutine that merges
 // writes 100 to 150 MB a second, so this many keep a fast disk busy, and has buffers of 20 MB.
-const workersMax = 16
+const maxWorkers = 16
 
 // WorkersMax is one more than there are processors: merges of a tree larger than memory wait for
 // the disk for a third of their time. On two processors, a tree of 20 GB in 4 GB of memory took in
 // 4 to 7 % more writes with 3 goroutines than with 2, and no more with 4.
-func WorkersMax(processors int) int { return min(processors+1, workersMax) }
+func WorkersMax(processors int) int { return min(processors+1, maxWorkers) }
 
 // drainMemory is how much working time the drain estimate looks back over.
-const drainMemory = 60 * time.Second
+const drainWindow = 60 * time.Second
 
 // startDrainBytes is the drain rate assumed before anything was measured, which means a job out of
 // level 0: the first job of all may be one below, which absorbs nothing.
-const startDrainBytes = 64 << 20
+const initialDrainBytes = 64 << 20
 
 // Drain estimates the rate Delay wants from finished jobs: bytes that left level 0 over the time
 // that workers spent in jobs of all levels, the recent ones counting most. It changes only when a
@@ -82,7 +82,7 @@ func (d *Drain) Observe(j *Job, took time.Duration) {
 		return // no bytes were handled, or none left level 0: it says nothing of the rate
 	}
 	seconds := took.Seconds()
-	fade := math.Exp(-seconds / drainMemory.Seconds())
+	fade := math.Exp(-seconds / drainWindow.Seconds())
 	d.absorbed *= fade
 	d.busy = d.busy*fade + seconds
 	if j.Level == 0 {
@@ -94,15 +94,15 @@ func (d *Drain) Observe(j *Job, took time.Duration) {
 // level 0. Multiply by the number of workers.
 func (d *Drain) Rate() float64 {
 	if d.absorbed == 0 || d.busy < 1e-3 {
-		return startDrainBytes
+		return initialDrainBytes
 	}
 	return d.absorbed / d.busy
 }
 
 const (
-	restPiece = 5 * time.Millisecond  // of work, between two rests
-	restShare = 3                     // times as long as the work
-	restMost  = 10 * time.Millisecond // that counts of a piece: else it waited for something
+	pauseInterval  = 5 * time.Millisecond  // of work, between two rests
+	pauseFactor    = 3                     // times as long as the work
+	maxCountedWork = 10 * time.Millisecond // that counts of a piece: else it waited for something
 )
 
 // Rest returns how long a merge that only frees room leaves processors and disk to others after a
@@ -111,5 +111,5 @@ func Rest(worked time.Duration, pressure float64) time.Duration {
 	if pressure > 0 {
 		return 0
 	}
-	return restShare * min(worked, restMost)
+	return pauseFactor * min(worked, maxCountedWork)
 }

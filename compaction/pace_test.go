@@ -40,7 +40,7 @@ func TestDelayContinuous(t *testing.T) {
 		prev := time.Duration(0)
 		for p := 0.0; p < 3; p += step {
 			d := Delay(p, size, drain)
-			slope := 2 * (p + step - freePressure) / (1 - freePressure) / (1 - freePressure)
+			slope := 2 * (p + step - slowdownPressure) / (1 - slowdownPressure) / (1 - slowdownPressure)
 			limit := max(slope, 0) * step * float64(size) / drain * float64(time.Second)
 			if d < prev || float64(d-prev) > limit+1 {
 				t.Fatalf("%d bytes at pressure %.4f: %v after %v", size, p, d, prev)
@@ -206,8 +206,8 @@ func TestWorkers(t *testing.T) {
 		pressure         float64
 		processors, want int
 	}{
-		{0, 1, 1}, {0, 2, 1}, {0, 3, 1}, {0, 8, 4}, {freePressure, 8, 4},
-		{freePressure + 0.01, 1, 2}, {freePressure + 0.01, 2, 3}, {5, 8, 9},
+		{0, 1, 1}, {0, 2, 1}, {0, 3, 1}, {0, 8, 4}, {slowdownPressure, 8, 4},
+		{slowdownPressure + 0.01, 1, 2}, {slowdownPressure + 0.01, 2, 3}, {5, 8, 9},
 		{0, 64, 16}, {5, 64, 16},
 	} {
 		if got := Workers(c.pressure, c.processors); got != c.want {
@@ -218,7 +218,7 @@ func TestWorkers(t *testing.T) {
 
 func TestDrain(t *testing.T) {
 	var d Drain
-	if d.Rate() != startDrainBytes {
+	if d.Rate() != initialDrainBytes {
 		t.Errorf("unmeasured rate is %v", d.Rate())
 	}
 	zero := Job{Target: 6, Inputs: [2][]*sstable.Meta{{{Bytes: 100 << 20}}}}

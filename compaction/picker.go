@@ -28,10 +28,10 @@ const (
 type Picker struct {
 	config Config
 	cursor [NumLevels][]byte // largest user key of the table taken last
-	sizes  sizeMemo
+	sizes  sizeCache
 
-	fruitless search // the last one that found nothing
-	undropped search // the same of PickDrop
+	noGarbage failedSearch // the last one that found nothing
+	noDrop    failedSearch // the same of PickDrop
 }
 
 // NewPicker returns a Picker for a tree kept in the given shape.
@@ -40,7 +40,7 @@ func NewPicker(c Config) *Picker { return &Picker{config: c.WithDefaults()} }
 // Pick returns the most urgent job that can start now, or false when the tree is in shape or what
 // is out of shape is busy.
 func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
-	sizes := p.sizes.of(l)
+	sizes := p.sizes.update(l)
 	all, zero := sizes, float64(len(l[0]))
 	targets := p.config.Targets(&sizes)
 	scores := p.config.Scores(&sizes, &targets, zero)
@@ -49,7 +49,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 		// looked through.
 		for i := range scores {
 			if scores[i] >= 1 {
-				n, b := o.used(l[i])
+				n, b := o.countBusy(l[i])
 				sizes[i] -= b
 				if i == 0 {
 					zero -= float64(n)
@@ -70,21 +70,21 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 			if j, ok := p.pickJoin(l, &targets, &all, o); ok {
 				return j, true
 			}
-			return p.pickGarbage(l, &targets, garbageBusy, o)
+			return p.pickGarbage(l, &targets, busyRewriteRatio, o)
 		}
 		scores[level] = 0
 		if level == 0 {
-			if j, ok := p.config.zeroJob(l, &targets, l[0], nil, nil, o); ok {
-				if p.dear(&j) {
-					if few, ok := p.gather(l, &targets, o); ok {
+			if j, ok := p.config.pickL0(l, &targets, l[0], nil, nil, o); ok {
+				if p.tooExpensive(&j) {
+					if few, ok := p.pickIntraL0(l, &targets, o); ok {
 						return few, true
 					}
 				}
-				j.Move, j.Reason = p.movable(&j), "level 0"
+				j.Move, j.Reason = p.isTrivialMove(&j), "level 0"
 				return j, true
 			}
 			if o != nil && o.Away { // for long perhaps: let there be few to look into
-				if few, ok := p.gather(l, &targets, o); ok {
+				if few, ok := p.pickIntraL0(l, &targets, o); ok {
 					return few, true
 				}
 			}
@@ -97,7 +97,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 			continue
 		}
 		if j, ok := p.pickTable(l, &targets, level, o); ok {
-			return p.beforeFetching(l, &targets, j, o), true
+			return p.preferRangeDeletion(l, &targets, j, o), true
 		}
 	}
 }
@@ -105,9 +105,9 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 // beforeFetching returns the job, unless it has to fetch tables from an object store while its
 // level has deleted ranges to be freed. It may be too large by these alone: the tables below it
 // that they cover have gone at once.
-func (p *Picker) beforeFetching(l *Levels, t *Targets, j Job, o *Limits) Job {
+func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Job {
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
-		if frees, ok := p.pickDeletedIn(l, t, j.Level, garbageIdle, o); ok {
+		if frees, ok := p.pickDeletedIn(l, t, j.Level, idleRewriteRatio, o); ok {
 			return frees
 		}
 	}
@@ -116,7 +116,7 @@ func (p *Picker) beforeFetching(l *Levels, t *Targets, j Job, o *Limits) Job {
 
 // dear reports whether the job rewrites more of its target than is worth it. Jobs of other levels
 // rewrite about Multiplier bytes for each that they take down; those of a full level 0 about one.
-func (p *Picker) dear(j *Job) bool {
+func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
 
@@ -124,12 +124,12 @@ func (p *Picker) dear(j *Job) bool {
 // what there is of level 0, because reads gain by it, unless it is dear, as somebody may write
 // again; or one that frees garbage.
 func (p *Picker) PickIdle(l *Levels, o *Limits) (Job, bool) {
-	sizes := p.sizes.of(l)
+	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)
-	j, ok := p.config.zeroJob(l, &targets, l[0], nil, nil, o)
-	if ok && !p.dear(&j) {
-		j.Move, j.Reason = p.movable(&j), "idle"
-	} else if j, ok = p.pickGarbage(l, &targets, garbageIdle, o); !ok {
+	j, ok := p.config.pickL0(l, &targets, l[0], nil, nil, o)
+	if ok && !p.tooExpensive(&j) {
+		j.Move, j.Reason = p.isTrivialMove(&j), "idle"
+	} else if j, ok = p.pickGarbage(l, &targets, idleRewriteRatio, o); !ok {
 		return Job{}, false
 	}
 	j.Idle = true
@@ -163,12 +163,12 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 		lower := next[at:]
 		lower = lower[:searchAfter(lower, m.Largest.User)]
 		candidate := Job{Level: level, Target: level + 1, Inputs: [2][]*sstable.Meta{{m}, lower}}
-		if o.refuses(&candidate) {
+		if o.conflicts(&candidate) {
 			continue
 		}
 		free++
 		worth := float64(m.Bytes) * (1 + float64(m.Tombstones)/float64(max(m.Entries, 1)))
-		cost := float64(costOf(lower)) / worth
+		cost := float64(rewriteCost(lower)) / worth
 		if best < 0 || cost < bestCost {
 			best, bestCost, bestLower = i, cost, slices.Clip(lower)
 		}
@@ -177,12 +177,12 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 		return Job{}, false
 	}
 	limit := maxJobTables * p.config.tableBytes(t, level+1)
-	upper := extend(tables, best, bestLower, next, limit, o)
+	upper := expandInputs(tables, best, bestLower, next, limit, o)
 	j := makeJob(l, p.config, t, level, level+1, upper, bestLower)
-	if len(upper) > 1 && o.refuses(&j) {
+	if len(upper) > 1 && o.conflicts(&j) {
 		j = makeJob(l, p.config, t, level, level+1, tables[best:best+1:best+1], bestLower)
 	}
-	j.Move = p.movable(&j)
+	j.Move = p.isTrivialMove(&j)
 	j.Reason = "size"
 	if level < t.Drain {
 		j.Reason = "drain"
@@ -193,14 +193,14 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 
 // awayCost is how many times as dear it is to rewrite a table that is in an object store: it is
 // fetched for that, and takes room on the disk for what nobody reads.
-const awayCost = 10
+const remoteCostFactor = 10
 
 // costOf is the cost of rewriting tables, in bytes.
-func costOf(tables []*sstable.Meta) uint64 {
+func rewriteCost(tables []*sstable.Meta) uint64 {
 	cost := tablesBytes(tables)
 	for _, m := range tables {
 		if m.Away() {
-			cost += (awayCost - 1) * m.Bytes
+			cost += (remoteCostFactor - 1) * m.Bytes
 		}
 	}
 	return cost
@@ -209,7 +209,7 @@ func costOf(tables []*sstable.Meta) uint64 {
 // extend adds neighbours of tables[at] that share keys with lower, the tables of the next level
 // that are going to be rewritten anyway, but with no others of that level: they come along for
 // the price of their own bytes.
-func extend(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit uint64,
+func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit uint64,
 	o *Limits) []*sstable.Meta {
 	from, to := at, at+1
 	if len(lower) == 0 {
@@ -220,7 +220,7 @@ func extend(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit u
 	after := first + len(lower)
 	size := tables[at].Bytes + tablesBytes(lower)
 	fits := func(m *sstable.Meta) bool {
-		if !m.Overlaps(lo, hi) || size+m.Bytes > limit || o.uses(m) {
+		if !m.Overlaps(lo, hi) || size+m.Bytes > limit || o.anyBusy(m) {
 			return false
 		}
 		if first > 0 && bytes.Compare(m.Smallest.User, next[first-1].Largest.User) <= 0 {
@@ -244,7 +244,7 @@ func extend(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit u
 // movable reports whether the job can be done without reading or writing a table: one table comes
 // down into a gap of the target level. Not if that would make a table that is too costly to
 // compact further, nor if rewriting it now would rid the tree of tombstones or compress what stays.
-func (p *Picker) movable(j *Job) bool {
+func (p *Picker) isTrivialMove(j *Job) bool {
 	if len(j.Inputs[0]) != 1 || len(j.Inputs[1]) > 0 {
 		return false
 	}
@@ -262,13 +262,13 @@ func (p *Picker) movable(j *Job) bool {
 // sizeMemo keeps what the tables of the levels seen last add up to. A level that changed differs
 // from its predecessor in one stretch, so comparing pointers from both ends and adding up only the
 // middle saves the walk over all tables. It relies on the slices of a Levels never being changed.
-type sizeMemo struct {
-	levels   Levels
-	sizes    Sizes
-	wasteful [NumLevels]int // tables, see wasteful
+type sizeCache struct {
+	levels      Levels
+	sizes       Sizes
+	withGarbage [NumLevels]int // tables, see wasteful
 }
 
-func (s *sizeMemo) of(l *Levels) Sizes {
+func (s *sizeCache) update(l *Levels) Sizes {
 	for i := range l {
 		was, is := s.levels[i], l[i]
 		if len(was) == len(is) && (len(is) == 0 || &was[0] == &is[0]) {
@@ -282,13 +282,13 @@ func (s *sizeMemo) of(l *Levels) Sizes {
 		}
 		s.sizes[i] += tablesBytes(is) - tablesBytes(was)
 		for _, m := range is {
-			if wasteful(m) {
-				s.wasteful[i]++
+			if hasGarbage(m) {
+				s.withGarbage[i]++
 			}
 		}
 		for _, m := range was {
-			if wasteful(m) {
-				s.wasteful[i]--
+			if hasGarbage(m) {
+				s.withGarbage[i]--
 			}
 		}
 		s.levels[i] = l[i]

@@ -111,7 +111,7 @@ func (r RangeTombstones) Newest() (newest sstable.Seq) {
 }
 
 // touches reports whether the table may have something that the tombstone deletes.
-func (t *RangeTombstone) touches(m *sstable.Meta) bool {
+func (t *RangeTombstone) mayDeleteFrom(m *sstable.Meta) bool {
 	return m.MinSeq < t.Seq && m.Cleared < t.Seq && before(m.Smallest.User, t.Upper) &&
 		bytes.Compare(t.Lower, m.Largest.User) <= 0
 }
@@ -134,7 +134,7 @@ func (l *Levels) Ended(r RangeTombstones) (ended RangeTombstones) {
 	for _, t := range r {
 		touched := false
 		for level := 0; level < NumLevels && !touched; level++ {
-			touched = slices.ContainsFunc(l.Overlaps(level, t.Lower, t.Upper), t.touches)
+			touched = slices.ContainsFunc(l.Overlaps(level, t.Lower, t.Upper), t.mayDeleteFrom)
 		}
 		if !touched {
 			ended = append(ended, t)

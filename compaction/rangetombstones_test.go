@@ -160,7 +160,7 @@ func reduceUnder(t *testing.T, n, kinds, inJob, under, snapshots int) {
 		below = [][]*sstable.Meta{{{Smallest: all[0].key, Largest: all[0].key}}}
 	}
 	tombstone := RangeTombstone{[]byte("a"), nil, sstable.Seq(2*under + 1)}
-	r := makeReducer(live, below)
+	r := makeVersionFilter(live, below)
 	r.deleted = RangeTombstones{tombstone}
 	out, _, _ := reduceAll(t, &r, all[:inJob])
 	newer := func(versions []entry) (left []entry) {

@@ -9,12 +9,12 @@ import (
 )
 
 // verdict is what becomes of one entry of the inputs.
-type verdict uint8
+type decision uint8
 
 const (
-	keep     verdict = iota
-	shadowed         // a newer version serves every reader that could have wanted this one
-	dropped          // a tombstone with nothing left to hide, or deleted by one of a range
+	keep     decision = iota
+	shadowed          // a newer version serves every reader that could have wanted this one
+	dropped           // a tombstone with nothing left to hide, or deleted by one of a range
 )
 
 var errOrder = errors.New("compaction input keys out of order")
@@ -36,11 +36,11 @@ var errOrder = errors.New("compaction input keys out of order")
 //     And no older version of the key exists anywhere for it to be confused with;
 //   - what a range tombstone deletes is dropped. No snapshot is older than these tombstones, so all
 //     that they delete is in stripe 0, and so are older versions of it.
-type reducer struct {
+type versionFilter struct {
 	snapshots []sstable.Seq // ascending
 	below     []runCursor
 	deleted   RangeTombstones // those ahead
-	above     bool            // all keys may have older versions elsewhere: the target is level 0
+	intraL0   bool            // all keys may have older versions elsewhere: the target is level 0
 
 	user    []byte // copy of the user key of the previous entry
 	trailer uint64 // and its trailer
@@ -60,8 +60,8 @@ func (c *runCursor) mayHold(user []byte) bool {
 	return len(c.tables) > 0 && bytes.Compare(c.tables[0].Smallest.User, user) <= 0
 }
 
-func makeReducer(snapshots []sstable.Seq, below [][]*sstable.Meta) reducer {
-	r := reducer{snapshots: snapshots}
+func makeVersionFilter(snapshots []sstable.Seq, below [][]*sstable.Meta) versionFilter {
+	r := versionFilter{snapshots: snapshots}
 	for _, run := range below {
 		if len(run) > 0 {
 			r.below = append(r.below, runCursor{run})
@@ -72,7 +72,7 @@ func makeReducer(snapshots []sstable.Seq, below [][]*sstable.Meta) reducer {
 
 // step takes the next entry and returns its fate and the trailer to write it with. fresh tells
 // that its user key differs from the previous entry's: the only place where outputs may be cut.
-func (r *reducer) step(k sstable.Key) (trailer uint64, v verdict, fresh bool, err error) {
+func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey bool, err error) {
 	c := -1
 	if r.started {
 		c = bytes.Compare(r.user, k.User)
@@ -90,26 +90,26 @@ func (r *reducer) step(k sstable.Key) (trailer uint64, v verdict, fresh bool, er
 		r.stripe = stripe
 	default:
 		r.user = append(r.user[:0], k.User...)
-		r.trailer, r.stripe, r.started, fresh = k.Trailer, stripe, true, true
+		r.trailer, r.stripe, r.started, newKey = k.Trailer, stripe, true, true
 	}
 	over := r.deleted.Over(k.User)
 	if over > 0 && k.Seq() <= over {
-		return 0, dropped, fresh, nil
+		return 0, dropped, newKey, nil
 	}
 	if stripe > 0 || r.mayBeBelow(k.User) {
-		return k.Trailer, keep, fresh, nil
+		return k.Trailer, keep, newKey, nil
 	}
 	if k.Kind() == sstable.KindDelete {
-		return 0, dropped, fresh, nil
+		return 0, dropped, newKey, nil
 	}
 	if over > 0 {
-		return k.Trailer, keep, fresh, nil // by which it is newer than the tombstone
+		return k.Trailer, keep, newKey, nil // by which it is newer than the tombstone
 	}
-	return uint64(k.Kind()), keep, fresh, nil
+	return uint64(k.Kind()), keep, newKey, nil
 }
 
 // stripeOf returns how many snapshots are older than s.
-func (r *reducer) stripeOf(s sstable.Seq) int {
+func (r *versionFilter) stripeOf(s sstable.Seq) int {
 	i, j := 0, len(r.snapshots)
 	for i < j {
 		h := int(uint(i+j) >> 1)
@@ -122,11 +122,11 @@ func (r *reducer) stripeOf(s sstable.Seq) int {
 	return i
 }
 
-func (r *reducer) mayBeBelow(user []byte) bool {
+func (r *versionFilter) mayBeBelow(user []byte) bool {
 	for i := range r.below {
 		if r.below[i].mayHold(user) {
 			return true
 		}
 	}
-	return r.above
+	return r.intraL0
 }

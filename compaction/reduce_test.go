@@ -9,7 +9,7 @@ import (
 )
 
 // reduceAll runs a reducer over entries and returns what it keeps.
-func reduceAll(t testing.TB, r *reducer, in []entry) (out []entry, shadow, drop int) {
+func reduceAll(t testing.TB, r *versionFilter, in []entry) (out []entry, shadow, drop int) {
 	t.Helper()
 	for _, e := range in {
 		trailer, v, _, err := r.step(e.key)
@@ -74,7 +74,7 @@ func reduceCase(t *testing.T, n, kinds, inJob, snapshots int, below bool) {
 		k := sstable.MakeKey([]byte("k"), 0, sstable.KindPut)
 		runs = [][]*sstable.Meta{nil, {{Num: 1, Smallest: k, Largest: k}}}
 	}
-	r := makeReducer(live, runs)
+	r := makeVersionFilter(live, runs)
 	out, shadow, drop := reduceAll(t, &r, all[:inJob])
 	name := fmt.Sprintf("%v, %d in job, snapshots %v, below %v: %v", all, inJob, live, below, out)
 	if len(out)+shadow+drop != inJob {
@@ -120,7 +120,7 @@ func TestReduceOrder(t *testing.T) {
 		{"a.PUT.1", "a.PUT.2"},
 		{"a.DEL.1", "a.PUT.1"},
 	} {
-		r := makeReducer(nil, nil)
+		r := makeVersionFilter(nil, nil)
 		if _, _, _, err := r.step(parseEntry(pair[0]).key); err != nil {
 			t.Fatal(err)
 		}
@@ -143,12 +143,12 @@ func TestReduceAllocs(t *testing.T) {
 	for n := range 4000 {
 		keys = append(keys, sstable.MakeKey(key(n/2), sstable.Seq(9000-n), sstable.KindPut))
 	}
-	r := makeReducer([]sstable.Seq{100, 5000, 8000}, runs)
-	c := cutter{tableBytes: 1 << 20, next: runs[1]}
+	r := makeVersionFilter([]sstable.Seq{100, 5000, 8000}, runs)
+	c := outputSplitter{tableBytes: 1 << 20, grandparents: runs[1]}
 	n := 0
 	allocs := testing.AllocsPerRun(len(keys)-1, func() {
 		if _, _, fresh, _ := r.step(keys[n]); fresh {
-			c.before(keys[n].User, 0)
+			c.shouldSplitBefore(keys[n].User, 0)
 		}
 		n++
 	})

@@ -97,33 +97,35 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 		j.TableBytes = c.WithDefaults().TableBytes
 	}
 	parts := j.split(e.Workers)
-	runners := make([]*runner, len(parts))
+	subs := make([]*subcompaction, len(parts))
 	merging, within := errgroup.WithContext(ctx)
 	for i, p := range parts {
-		r := &runner{job: &j, part: p, env: &e, reduce: makeReducer(e.Snapshots, j.Below)}
-		r.cut.tableBytes, r.cut.cuts = j.TableBytes, j.Cuts
-		r.reduce.above = j.Target == 0
-		r.reduce.deleted = e.Deleted
-		if len(j.Below) > 0 {
-			r.cut.next = j.Below[0]
+		r := &subcompaction{
+			job: &j, part: p, env: &e, filter: makeVersionFilter(e.Snapshots, j.Below),
 		}
-		runners[i] = r
+		r.splitter.tableBytes, r.splitter.cuts = j.TableBytes, j.Cuts
+		r.filter.intraL0 = j.Target == 0
+		r.filter.deleted = e.Deleted
+		if len(j.Below) > 0 {
+			r.splitter.grandparents = j.Below[0]
+		}
+		subs[i] = r
 		merging.Go(func() error { return r.merge(within) })
 	}
 	err := merging.Wait()
 	var all Result
 	if err == nil {
-		all, err = gather(&j, runners)
+		all, err = collectResults(&j, subs)
 	}
 	if err == nil {
 		syncing, within := errgroup.WithContext(ctx)
-		for _, r := range runners {
+		for _, r := range subs {
 			syncing.Go(func() error { return r.sync(within) })
 		}
 		err = syncing.Wait()
 	}
 	if err != nil {
-		for _, r := range runners {
+		for _, r := range subs {
 			for _, out := range r.outputs {
 				out.Abort()
 			}
@@ -134,9 +136,9 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 }
 
 // gather puts together what the parts of a job have made, and checks it.
-func gather(j *Job, runners []*runner) (all Result, err error) {
+func collectResults(j *Job, subs []*subcompaction) (all Result, err error) {
 	all.Stats.BytesRead = j.InputBytes()
-	for _, r := range runners {
+	for _, r := range subs {
 		for _, m := range r.added {
 			if n := len(all.Added); n > 0 &&
 				bytes.Compare(all.Added[n-1].Largest.User, m.Smallest.User) >= 0 {
@@ -167,38 +169,38 @@ func (s *Stats) check(j *Job) error {
 }
 
 // runner merges one part of a job.
-type runner struct {
+type subcompaction struct {
 	job  *Job
 	part part
 	env  *Env
 
-	reduce  reducer
-	cut     cutter
-	out     Output // being written, or nil
-	first   sstable.Key
-	written uint64 // entries given to out
-	outputs []Output
-	added   []sstable.Meta
-	stats   Stats
+	filter   versionFilter
+	splitter outputSplitter
+	out      Output // being written, or nil
+	first    sstable.Key
+	written  uint64 // entries given to out
+	outputs  []Output
+	added    []sstable.Meta
+	stats    Stats
 }
 
 // sources returns the inputs of the part as sorted runs.
-func (r *runner) sources() []sstable.Iterator {
+func (r *subcompaction) sources() []sstable.Iterator {
 	var its []sstable.Iterator
 	add := func(tables []*sstable.Meta) {
 		if len(tables) > 0 {
-			its = append(its, &source{open: r.env.Open, tables: tables})
+			its = append(its, &levelIter{open: r.env.Open, tables: tables})
 		}
 	}
 	upper := r.job.Inputs[0]
 	if r.job.Level > 0 {
-		add(r.part.among(upper))
+		add(r.part.overlapping(upper))
 	} else {
 		for _, run := range sortedRuns(upper) {
-			add(r.part.among(run))
+			add(r.part.overlapping(run))
 		}
 	}
-	add(r.part.among(r.job.Inputs[1]))
+	add(r.part.overlapping(r.job.Inputs[1]))
 	return its
 }
 
@@ -223,7 +225,7 @@ next:
 }
 
 // merge reads all of the part once, in order, and writes what the reducer keeps.
-func (r *runner) merge(ctx context.Context) (err error) {
+func (r *subcompaction) merge(ctx context.Context) (err error) {
 	m := sstable.NewMerge(r.sources()...)
 	defer func() {
 		err = errors.Join(err, m.Close()) // and with it the sources
@@ -235,13 +237,13 @@ func (r *runner) merge(ctx context.Context) (err error) {
 }
 
 // copy is the loop over the entries of a merged iterator. It leaves the last output open.
-func (r *runner) copy(ctx context.Context, m sstable.Iterator) error {
-	credit, told := 0, uint64(0)
+func (r *subcompaction) copy(ctx context.Context, m sstable.Iterator) error {
+	credit, reported := 0, uint64(0)
 	var yielder procs.Yielder
 	began := time.Now()
-	for ok := r.part.begin(m); ok; ok = m.Next() {
+	for ok := r.part.seekFirst(m); ok; ok = m.Next() {
 		k := m.Key()
-		if !r.part.holds(k.User) {
+		if !r.part.belowUpper(k.User) {
 			break
 		}
 		credit -= len(k.User) + 8
@@ -250,20 +252,20 @@ func (r *runner) copy(ctx context.Context, m sstable.Iterator) error {
 				return err
 			}
 			if r.env.Read != nil {
-				r.env.Read.Add(r.stats.EntriesIn - told)
-				told = r.stats.EntriesIn
+				r.env.Read.Add(r.stats.EntriesIn - reported)
+				reported = r.stats.EntriesIn
 			}
 			yielder.Yield()
 			credit += yieldBytes
 			if r.env.Rest != nil {
-				if worked := time.Since(began); worked >= restPiece {
+				if worked := time.Since(began); worked >= pauseInterval {
 					r.env.Rest(worked)
 					began = time.Now()
 				}
 			}
 		}
 		r.stats.EntriesIn++
-		trailer, v, fresh, err := r.reduce.step(k)
+		trailer, v, newKey, err := r.filter.step(k)
 		if err != nil {
 			return err
 		}
@@ -278,8 +280,8 @@ func (r *runner) copy(ctx context.Context, m sstable.Iterator) error {
 		k.Trailer = trailer
 		value := m.Value()
 		credit -= len(value)
-		if fresh {
-			if err := r.place(k); err != nil {
+		if newKey {
+			if err := r.ensureOutput(k); err != nil {
 				return err
 			}
 		}
@@ -293,9 +295,9 @@ func (r *runner) copy(ctx context.Context, m sstable.Iterator) error {
 }
 
 // place makes sure that an output is open that a new user key may be added to.
-func (r *runner) place(k sstable.Key) error {
+func (r *subcompaction) ensureOutput(k sstable.Key) error {
 	if r.out != nil {
-		if !r.cut.before(k.User, r.out.EstimatedBytes()) {
+		if !r.splitter.shouldSplitBefore(k.User, r.out.EstimatedBytes()) {
 			return nil
 		}
 		if err := r.finish(); err != nil {
@@ -310,12 +312,12 @@ func (r *runner) place(k sstable.Key) error {
 	r.outputs = append(r.outputs, out)
 	r.first = k.Clone()
 	r.written = 0
-	r.cut.opened(k.User)
+	r.splitter.onNewOutput(k.User)
 	return nil
 }
 
 // finish completes the open output, if any, and holds its description against what was written.
-func (r *runner) finish() error {
+func (r *subcompaction) finish() error {
 	if r.out == nil {
 		return nil
 	}
@@ -335,7 +337,7 @@ func (r *runner) finish() error {
 }
 
 // sync makes all outputs durable.
-func (r *runner) sync(ctx context.Context) error {
+func (r *subcompaction) sync(ctx context.Context) error {
 	for _, out := range r.outputs {
 		if err := ctx.Err(); err != nil {
 			return err

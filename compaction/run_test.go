@@ -429,11 +429,11 @@ func TestCutOverlap(t *testing.T) {
 		next = append(next, rangeTable(uint64(n)+1, 2*n, 2*n))
 		next[n].Bytes = 100
 	}
-	c := cutter{tableBytes: 200, next: next}
-	c.opened([]byte{21})
+	c := outputSplitter{tableBytes: 200, grandparents: next}
+	c.onNewOutput([]byte{21})
 	for at := byte(21); at < 80; at++ {
 		want := at == 21+2*20
-		if got := c.before([]byte{at}, 1); got != want {
+		if got := c.shouldSplitBefore([]byte{at}, 1); got != want {
 			t.Fatalf("before key %d: %v with %d bytes passed", at, got, c.overlap)
 		}
 		if want {

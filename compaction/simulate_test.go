@@ -109,9 +109,9 @@ func (s *simTree) merge(j *Job) (added []*sstable.Meta) {
 	s.points = s.points[:0]
 	var lists [3][]*sstable.Meta
 	lists[0], lists[1] = j.Inputs[0], j.Inputs[1]
-	cut := cutter{tableBytes: j.TableBytes}
+	cut := outputSplitter{tableBytes: j.TableBytes}
 	if len(j.Below) > 0 {
-		lists[2], cut.next = j.Below[0], j.Below[0]
+		lists[2], cut.grandparents = j.Below[0], j.Below[0]
 	}
 	for i, list := range lists {
 		for _, m := range list {
@@ -167,13 +167,13 @@ func (s *simTree) merge(j *Job) (added []*sstable.Meta) {
 			continue
 		}
 		binary.BigEndian.PutUint64(key[:], a)
-		if have > 0 && cut.before(key[:], uint64(have*simEntryBytes)) {
+		if have > 0 && cut.shouldSplitBefore(key[:], uint64(have*simEntryBytes)) {
 			finish()
 		}
 		for a < b {
 			if have == 0 {
 				start = a
-				cut.opened(key[:])
+				cut.onNewOutput(key[:])
 			}
 			room := uint64(math.Ceil((full - have) / (1 - none)))
 			n := min(b-a, max(room, 1))
@@ -284,7 +284,7 @@ func TestSimulate(t *testing.T) {
 				t.Errorf("write amplification %.2f, bound %.2f", s.writeAmp(), shape.bound)
 			}
 			targets := s.config.Targets(&s.sizes)
-			if float64(s.maxZero) > 1.25*s.config.zeroTables(&targets) {
+			if float64(s.maxZero) > 1.25*s.config.l0Trigger(&targets) {
 				t.Errorf("%d tables in level 0", s.maxZero)
 			}
 		})
@@ -322,7 +322,7 @@ func (s *simTree) checkRest(t testing.TB) {
 	if err := s.levels.Check(); err != nil {
 		t.Fatal(err)
 	}
-	if s.sizes != s.levels.Sizes() || s.sizes != s.picker.sizes.of(&s.levels) {
+	if s.sizes != s.levels.Sizes() || s.sizes != s.picker.sizes.update(&s.levels) {
 		t.Fatalf("sizes are %v, counted %v", s.levels.Sizes(), s.sizes)
 	}
 	targets := s.config.Targets(&s.sizes)

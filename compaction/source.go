@@ -10,7 +10,7 @@ var errForward = errors.New("compaction inputs support only forward iteration")
 
 // source reads neighbouring tables of one level one after the other, each opened when its turn
 // comes. It moves forward only: First or SeekGE, then Next. Close may be called more than once.
-type source struct {
+type levelIter struct {
 	open   func(*sstable.Meta) (sstable.Iterator, error)
 	tables []*sstable.Meta
 	next   int
@@ -18,22 +18,22 @@ type source struct {
 	err    error
 }
 
-func (s *source) First() bool { return s.start(sstable.Iterator.First) }
+func (s *levelIter) First() bool { return s.start(sstable.Iterator.First) }
 
-func (s *source) SeekGE(user []byte) bool {
+func (s *levelIter) SeekGE(user []byte) bool {
 	return s.start(func(it sstable.Iterator) bool { return it.SeekGE(user) })
 }
 
 // start moves to the first entry that begin finds in a table.
-func (s *source) start(begin func(sstable.Iterator) bool) bool {
-	if s.err = errors.Join(s.err, s.drop()); s.err != nil {
+func (s *levelIter) start(begin func(sstable.Iterator) bool) bool {
+	if s.err = errors.Join(s.err, s.closeCurrent()); s.err != nil {
 		return false
 	}
 	s.next = 0
 	return s.advance(begin)
 }
 
-func (s *source) Next() bool {
+func (s *levelIter) Next() bool {
 	if s.it == nil {
 		return false
 	}
@@ -47,9 +47,9 @@ func (s *source) Next() bool {
 }
 
 // advance opens tables until begin finds an entry in one.
-func (s *source) advance(begin func(sstable.Iterator) bool) bool {
+func (s *levelIter) advance(begin func(sstable.Iterator) bool) bool {
 	for s.next < len(s.tables) {
-		if s.err = s.drop(); s.err != nil {
+		if s.err = s.closeCurrent(); s.err != nil {
 			return false
 		}
 		it, err := s.open(s.tables[s.next])
@@ -69,7 +69,7 @@ func (s *source) advance(begin func(sstable.Iterator) bool) bool {
 	return false
 }
 
-func (s *source) drop() error {
+func (s *levelIter) closeCurrent() error {
 	if s.it == nil {
 		return nil
 	}
@@ -78,16 +78,16 @@ func (s *source) drop() error {
 	return it.Close()
 }
 
-func (s *source) Key() sstable.Key { return s.it.Key() }
-func (s *source) Value() []byte    { return s.it.Value() }
-func (s *source) Err() error       { return s.err }
-func (s *source) Close() error     { return s.drop() }
+func (s *levelIter) Key() sstable.Key { return s.it.Key() }
+func (s *levelIter) Value() []byte    { return s.it.Value() }
+func (s *levelIter) Err() error       { return s.err }
+func (s *levelIter) Close() error     { return s.closeCurrent() }
 
-func (s *source) Last() bool         { return s.refuse() }
-func (s *source) Prev() bool         { return s.refuse() }
-func (s *source) SeekLT([]byte) bool { return s.refuse() }
+func (s *levelIter) Last() bool         { return s.unsupported() }
+func (s *levelIter) Prev() bool         { return s.unsupported() }
+func (s *levelIter) SeekLT([]byte) bool { return s.unsupported() }
 
-func (s *source) refuse() bool {
+func (s *levelIter) unsupported() bool {
 	s.err = errForward
 	return false
 }

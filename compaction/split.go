@@ -14,11 +14,11 @@ type part struct {
 
 // splitTables is the least size of a part, in output tables: what a goroutine is worth, and each
 // part ends with a table that is not full.
-const splitTables = 2
+const minPartTables = 2
 
 // partsMax bounds the memory of a job: each part reads all tables of level 0, of which there may be
 // 48 when compaction is behind, with a buffer of 256 KiB for each.
-const partsMax = 4
+const maxParts = 4
 
 // split divides a merge of level 0 into at most n parts of about equal size. Nothing else may use
 // the base level meanwhile, and in a large tree that is a gigabyte and more to rewrite. Jobs of
@@ -31,7 +31,7 @@ func (j *Job) split(n int) []part {
 	if j.Level != 0 || j.TableBytes == 0 {
 		n = 1
 	} else {
-		n = min(n, partsMax, int(total/(splitTables*j.TableBytes)))
+		n = min(n, maxParts, int(total/(minPartTables*j.TableBytes)))
 	}
 	parts := make([]part, 1, max(n, 1))
 	var passed uint64
@@ -49,18 +49,18 @@ func (j *Job) split(n int) []part {
 func (j *Job) Workers(n int) int { return len(j.split(n)) }
 
 // among returns those of a sorted run that may have keys of the part.
-func (p part) among(run []*sstable.Meta) []*sstable.Meta {
+func (p part) overlapping(run []*sstable.Meta) []*sstable.Meta {
 	for len(run) > 0 && p.lo != nil && bytes.Compare(run[0].Largest.User, p.lo) < 0 {
 		run = run[1:]
 	}
-	for n := len(run); n > 0 && !p.holds(run[n-1].Smallest.User); n-- {
+	for n := len(run); n > 0 && !p.belowUpper(run[n-1].Smallest.User); n-- {
 		run = run[:n-1]
 	}
 	return run
 }
 
 // begin moves to the first entry.
-func (p part) begin(it sstable.Iterator) bool {
+func (p part) seekFirst(it sstable.Iterator) bool {
 	if p.lo == nil {
 		return it.First()
 	}
@@ -68,4 +68,4 @@ func (p part) begin(it sstable.Iterator) bool {
 }
 
 // holds tells of a key that is not before the part whether it is in it.
-func (p part) holds(user []byte) bool { return p.hi == nil || bytes.Compare(user, p.hi) < 0 }
+func (p part) belowUpper(user []byte) bool { return p.hi == nil || bytes.Compare(user, p.hi) < 0 }

@@ -29,9 +29,9 @@ func wideJob(m *memory, tables int) Job {
 
 func TestSplit(t *testing.T) {
 	for _, c := range []struct{ tables, workers, want int }{
-		{1, 2, 1}, {splitTables, 2, 1}, {2*splitTables - 1, 2, 1},
-		{2 * splitTables, 2, 2}, {2 * splitTables, 1, 1}, {2 * splitTables, 0, 1},
-		{100, 2, 2}, {100, 3, 3}, {100, 1000, partsMax},
+		{1, 2, 1}, {minPartTables, 2, 1}, {2*minPartTables - 1, 2, 1},
+		{2 * minPartTables, 2, 2}, {2 * minPartTables, 1, 1}, {2 * minPartTables, 0, 1},
+		{100, 2, 2}, {100, 3, 3}, {100, 1000, maxParts},
 	} {
 		j := wideJob(makeMemory(), c.tables)
 		parts := j.split(c.workers)
@@ -46,11 +46,11 @@ func TestSplit(t *testing.T) {
 			if i > 0 && string(p.lo) != string(parts[i-1].hi) {
 				t.Errorf("%+v: a gap before part %d", c, i)
 			}
-			n := len(p.among(j.Inputs[1]))
+			n := len(p.overlapping(j.Inputs[1]))
 			if total += n; n < c.tables/len(parts) || n > c.tables/len(parts)+1 {
 				t.Errorf("%+v: part %d has %d tables", c, i, n)
 			}
-			if len(p.among(j.Inputs[0])) != 1 {
+			if len(p.overlapping(j.Inputs[0])) != 1 {
 				t.Errorf("%+v: part %d misses level 0", c, i)
 			}
 		}

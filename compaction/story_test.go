@@ -221,7 +221,7 @@ func reduceStory(t *testing.T, d *datadriven.TestData) string {
 			}
 		}
 	}
-	r := makeReducer(snapshots, runs)
+	r := makeVersionFilter(snapshots, runs)
 	var b strings.Builder
 	for line := range strings.Lines(d.Input) {
 		in := parseEntry(strings.TrimSpace(line))

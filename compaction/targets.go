@@ -27,17 +27,17 @@ const (
 	// zeroShare is the part of the tree that level 0 gathers before it is merged. All of the base
 	// level is rewritten then, so the more comes at a time the less is written for each byte; but
 	// every read asks every table of level 0.
-	zeroShare = 12
+	l0Divisor = 12
 	// zeroMax bounds it, in multiples of BaseBytes: with the defaults 16 tables, 1 GiB. Of tables
 	// that are compressed (Config.Compress) 16 are less, and their number decides.
-	zeroMax = 4
+	maxL0Factor = 4
 	// baseMax bounds the base level, in multiples of level 0.
-	baseMax = 2
+	maxBaseFactor = 2
 )
 
 // zeroBytes returns how much level 0 gathers in a tree of so many bytes.
-func (c Config) zeroBytes(total uint64) uint64 {
-	return min(max(total/zeroShare, c.BaseBytes), zeroMax*c.BaseBytes)
+func (c Config) l0TargetBytes(total uint64) uint64 {
+	return min(max(total/l0Divisor, c.BaseBytes), maxL0Factor*c.BaseBytes)
 }
 
 // Targets sizes the levels from the bottom up (Dong et al., "Optimizing Space Amplification in
@@ -57,9 +57,9 @@ func (c Config) Targets(s *Sizes) Targets {
 	c = c.WithDefaults()
 	total := s.Total()
 	bottom := total - total/uint64(c.Multiplier)
-	zero := c.zeroBytes(total)
+	zero := c.l0TargetBytes(total)
 	t := Targets{
-		Base: c.baseFor(bottom, zero), Drain: c.baseFor(2*bottom, c.zeroBytes(2*total)),
+		Base: c.baseFor(bottom, zero), Drain: c.baseFor(2*bottom, c.l0TargetBytes(2*total)),
 	}
 	t.Bytes[0] = zero
 	for i := 1; i < t.Base; i++ {
@@ -84,20 +84,20 @@ func (c Config) Targets(s *Sizes) Targets {
 // of 20 GB in 4 GB of memory took in 7 % more writes.
 func (c Config) Compress(s *Sizes, level int) bool {
 	c = c.WithDefaults()
-	return level >= bottomLevel-1 || c.zeroBytes(s.Total()) > c.BaseBytes
+	return level >= bottomLevel-1 || c.l0TargetBytes(s.Total()) > c.BaseBytes
 }
 
 // baseFor returns the level whose share of the given bottom level is small enough to be the base.
 func (c Config) baseFor(bottom, zero uint64) int {
 	level := bottomLevel
-	for size := bottom; level > 1 && size > baseMax*zero; level-- {
+	for size := bottom; level > 1 && size > maxBaseFactor*zero; level-- {
 		size /= uint64(c.Multiplier)
 	}
 	return level
 }
 
 // zeroTables returns how many tables level 0 gathers: LevelZeroTrigger, more in a large tree.
-func (c Config) zeroTables(t *Targets) float64 {
+func (c Config) l0Trigger(t *Targets) float64 {
 	return float64(c.LevelZeroTrigger) * float64(t.Bytes[0]) / float64(c.BaseBytes)
 }
 
@@ -108,7 +108,7 @@ func (c Config) Scores(s *Sizes, t *Targets, zeroTables float64) [NumLevels]floa
 	c = c.WithDefaults()
 	var scores [NumLevels]float64
 	if zeroTables > 0 {
-		scores[0] = max(zeroTables/c.zeroTables(t), float64(s[0])/float64(t.Bytes[0]))
+		scores[0] = max(zeroTables/c.l0Trigger(t), float64(s[0])/float64(t.Bytes[0]))
 	}
 	for i := t.Base; i < bottomLevel; i++ {
 		switch {

@@ -25,11 +25,11 @@ const (
 // A block is immutable once decoded, but for its mark and its pins. In the cache it is the head of
 // a frame, whose other fields belong to the Cache.
 type block struct {
-	data   []byte
-	table  []byte // little-endian; one number more than entries, the last being the end of data
-	base   uint64 // least sequence number
-	prefix uint32 // length of the common prefix, which stands after the header
-	used   atomic.Uint32
+	data        []byte
+	searchTable []byte // little-endian; one number more than entries, the last being the end of data
+	base        uint64 // least sequence number
+	prefix      uint32 // length of the common prefix, which stands after the header
+	referenced  atomic.Uint32
 
 	// lead is the start of the common prefix. A lookup reads the two lines of the struct and none
 	// of the header in data, which is 10 % slower (BenchmarkGetCached/200000).
@@ -47,14 +47,14 @@ type block struct {
 
 const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-frameUnit) // equal
 
-func (b *block) entries() int { return len(b.table)/8 - 1 }
+func (b *block) entries() int { return len(b.searchTable)/8 - 1 }
 
 func (b *block) commonPrefix() []byte {
 	return b.data[blockHeaderBytes : blockHeaderBytes+b.prefix]
 }
 
 // tableBytes returns the size of the table of a block with payload data.
-func tableBytes(data []byte) int {
+func searchTableBytes(data []byte) int {
 	if len(data) < blockHeaderBytes {
 		return 0
 	}
@@ -84,7 +84,7 @@ func decodeBlock(b *block, data, table []byte) (reason string) {
 	if len(table) != 8*(n+1) {
 		return "block has more entries than bytes"
 	}
-	b.data, b.table, b.prefix = data, table, uint32(prefix)
+	b.data, b.searchTable, b.prefix = data, table, uint32(prefix)
 	b.base = le.Uint64(data[8:])
 	if b.base > uint64(SeqMax) {
 		return "invalid sequence number in block header"
@@ -142,12 +142,12 @@ func shortHead(p []byte) uint64 {
 }
 
 // number returns entry i of the table.
-func (b *block) number(i int) uint64 { return binary.LittleEndian.Uint64(b.table[8*i:]) }
+func (b *block) searchWord(i int) uint64 { return binary.LittleEndian.Uint64(b.searchTable[8*i:]) }
 
 // entry returns the key of entry i after the common prefix, its trailer, and its value. The slices
 // point into the block.
 func (b *block) entry(i int) (suffix []byte, trailer uint64, value []byte) {
-	t := b.table[8*i : 8*i+16]
+	t := b.searchTable[8*i : 8*i+16]
 	start := uint32(binary.LittleEndian.Uint64(t))
 	end := uint32(binary.LittleEndian.Uint64(t[8:]))
 	e := b.data[start:end:end] // an append to the value must not reach the next entry
@@ -189,11 +189,11 @@ func (b *block) find(user []byte, trailer uint64) (i int, same bool) {
 	rest := user[prefix:]
 	h := shortHead(rest)
 	lo := b.lowerBound(0, n, h<<32)
-	if lo == n || b.number(lo)>>32 != h {
+	if lo == n || b.searchWord(lo)>>32 != h {
 		return lo, false
 	}
 	hi := lo + 1
-	if hi < n && b.number(hi)>>32 == h {
+	if hi < n && b.searchWord(hi)>>32 == h {
 		hi = b.lowerBound(hi, n, h<<32|0xffffffff)
 	}
 	for lo < hi {
@@ -213,7 +213,7 @@ func (b *block) find(user []byte, trailer uint64) (i int, same bool) {
 func (b *block) lowerBound(lo, hi int, v uint64) int {
 	for lo < hi {
 		mid := int(uint(lo+hi) >> 1)
-		if b.number(mid) < v {
+		if b.searchWord(mid) < v {
 			lo = mid + 1
 		} else {
 			hi = mid
@@ -223,7 +223,7 @@ func (b *block) lowerBound(lo, hi int, v uint64) int {
 }
 
 const (
-	touchBytes     = 1 << 10 // about ten small pairs
+	prefetchBytes  = 1 << 10 // about ten small pairs
 	cacheLineBytes = 64
 )
 
@@ -232,9 +232,9 @@ const (
 // all under way at once. A seek and ten moves take a tenth less. (The same for the head and the
 // table of a cached block, and for the nodes of a memtable, gained nothing.) The sum has no
 // meaning: without it the compiler would leave the loads out.
-func (b *block) touchFrom(i int) (sum byte) {
-	at := int(uint32(b.number(i)))
-	for end := min(at+touchBytes, len(b.data)); at < end; at += cacheLineBytes {
+func (b *block) prefetchFrom(i int) (sum byte) {
+	at := int(uint32(b.searchWord(i)))
+	for end := min(at+prefetchBytes, len(b.data)); at < end; at += cacheLineBytes {
 		sum += b.data[at]
 	}
 	return sum

@@ -33,9 +33,9 @@ type Cache struct {
 
 	hits, misses rcu.Counter // each Get that reads a block writes one
 	pinned       atomic.Int64
-	made         time.Time
-	hastyUntil   atomic.Int64 // nanoseconds after made: no miss yields before
-	patient      bool         // of tests: no yield is too long
+	created      time.Time
+	noYieldUntil atomic.Int64 // nanoseconds after made: no miss yields before
+	alwaysYield  bool         // of tests: no yield is too long
 
 	mu        sync.Mutex
 	log       cacheLog
@@ -59,8 +59,8 @@ type CacheMetrics struct {
 // of it is never kept; with a budget of 0 none is. Close frees its memory.
 func NewCache(budgetBytes int64) *Cache {
 	c := &Cache{
-		budget: min(max(budgetBytes, 0), cacheBytesMax), owners: map[uint32]*Reader{},
-		made: time.Now(),
+		budget: min(max(budgetBytes, 0), maxCacheBytes), owners: map[uint32]*Reader{},
+		created: time.Now(),
 	}
 	c.scratch.New = func() any { return new(scratch) }
 	memory, err := offheap.Alloc(c.budget/frameUnit*frameUnit, 1<<20)
@@ -96,9 +96,9 @@ func (c *Cache) Metrics() CacheMetrics {
 
 // touch marks b as used. The mark is read first: a store to a line that other cores read costs them
 // a miss each.
-func (b *block) touch() {
-	if b.used.Load() == 0 {
-		b.used.Store(1)
+func (b *block) markReferenced() {
+	if b.referenced.Load() == 0 {
+		b.referenced.Store(1)
 	}
 }
 
@@ -112,7 +112,7 @@ func (c *Cache) block(slot *atomic.Uint32) *block {
 }
 
 // open registers a Reader.
-func (c *Cache) open(r *Reader) {
+func (c *Cache) register(r *Reader) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.lastOwner++; c.lastOwner == 0 || c.owners[c.lastOwner] != nil; c.lastOwner++ {
@@ -131,7 +131,7 @@ func (c *Cache) open(r *Reader) {
 // had theirs: with 16 readers on two processors the cache would take in one miss in a hundred, and
 // keep for seconds what nobody asks for any more.
 func (c *Cache) insert(r *Reader, i int, b *block) {
-	bytes := frameBytes(len(b.data) + len(b.table))
+	bytes := frameBytes(len(b.data) + len(b.searchTable))
 	if bytes > c.budget/8 || r.slots[i].Load() != 0 {
 		return
 	}
@@ -141,20 +141,20 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 }
 
 const (
-	longYield = 5 * time.Millisecond
-	hastyFor  = 50 * time.Millisecond // after a yield that took long there is none
+	longYield    = 5 * time.Millisecond
+	yieldBackoff = 50 * time.Millisecond // after a yield that took long there is none
 )
 
 // yield lets others run. Those who compute without a pause take a time slice each, which a reader
 // cannot give away for every miss.
 func (c *Cache) yield() {
-	began := time.Since(c.made)
-	if began < time.Duration(c.hastyUntil.Load()) {
+	began := time.Since(c.created)
+	if began < time.Duration(c.noYieldUntil.Load()) {
 		return
 	}
 	runtime.Gosched()
-	if ended := time.Since(c.made); ended > began+longYield && !c.patient {
-		c.hastyUntil.Store(int64(ended + hastyFor))
+	if ended := time.Since(c.created); ended > began+longYield && !c.alwaysYield {
+		c.noYieldUntil.Store(int64(ended + yieldBackoff))
 	}
 }
 
@@ -164,8 +164,8 @@ func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 	if r.closed || r.slots[i].Load() != 0 {
 		return true
 	}
-	c.makeRoomLocked(bytes)
-	at, ok := c.log.place(bytes)
+	c.evictLocked(bytes)
+	at, ok := c.log.allocate(bytes)
 	if ok {
 		c.putLocked(at, bytes, b, r, uint32(i))
 	}
@@ -182,37 +182,37 @@ func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32)
 }
 
 // passedMax bounds how many blocks an insert passes at the tail.
-const passedMax = 64
+const maxEvictionScan = 64
 
 // makeRoomLocked evicts ahead of need: what it evicts now is free for a later insert, when the
 // readers of this moment have left.
-func (c *Cache) makeRoomLocked(bytes int64) {
+func (c *Cache) evictLocked(bytes int64) {
 	c.log.reclaim(c.readers.Passed)
-	reserve := 2*c.log.batch() + bytes
-	for range passedMax {
+	reserve := 2*c.log.batchBytes() + bytes
+	for range maxEvictionScan {
 		f := c.log.oldest()
-		enough := c.log.room()+c.log.limbo() >= reserve
+		enough := c.log.freeBytes()+c.log.pendingBytes() >= reserve
 		if f == nil || f.owner != 0 && enough {
 			break
 		}
-		c.log.pass(f)
+		c.log.advanceTail(f)
 		if f.owner == 0 {
 			continue // it was evicted already, or is no block
 		}
-		r, size, again := c.owners[f.owner], int64(f.size), f.used.Load() != 0
+		r, size, referenced := c.owners[f.owner], int64(f.size), f.referenced.Load() != 0
 		c.removeLocked(f)
-		if again && !r.closed && c.log.room() >= bytes+size {
-			if at, ok := c.log.place(size); ok {
+		if referenced && !r.closed && c.log.freeBytes() >= bytes+size {
+			if at, ok := c.log.allocate(size); ok {
 				c.putLocked(at, size, f, r, f.index)
 				continue
 			}
 		}
 		c.evictions++
 	}
-	if c.log.passed() >= c.log.batch() || c.log.room() < reserve {
+	if c.log.unretiredBytes() >= c.log.batchBytes() || c.log.freeBytes() < reserve {
 		c.log.retire(c.readers.Mark())
 	}
-	if c.log.room() < bytes {
+	if c.log.freeBytes() < bytes {
 		c.log.reclaim(c.readers.Passed) // if nobody is reading
 	}
 }
@@ -271,7 +271,7 @@ func (s *scratch) trim() {
 			*p = nil
 		}
 	}
-	s.block.data, s.block.table = nil, nil
+	s.block.data, s.block.searchTable = nil, nil
 }
 
 // resize returns a slice of n bytes of any content, p's memory if it is large enough.

@@ -18,8 +18,8 @@ func contents(t *testing.T, c *Cache) (blocks int, bytes int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := &c.log
-	if l.free > l.tail || l.tail > l.head || l.room() < 0 {
-		t.Fatalf("free %d, tail %d, head %d, room %d", l.free, l.tail, l.head, l.room())
+	if l.free > l.tail || l.tail > l.head || l.freeBytes() < 0 {
+		t.Fatalf("free %d, tail %d, head %d, room %d", l.free, l.tail, l.head, l.freeBytes())
 	}
 	for at := l.tail; at != l.head; {
 		f := l.frame(l.offset(at))
@@ -176,7 +176,7 @@ func TestNoFill(t *testing.T) {
 	rd := open(t, build(t, WriterOptions{}, es), c)
 	k := es[1000].key.User
 	rd.Get(nil, k, Hash(k), SeqMax)
-	c.block(&rd.slots[rd.index.find(k)]).used.Store(0)
+	c.block(&rd.slots[rd.index.find(k)]).referenced.Store(0)
 	it := rd.NewIter(IterOptions{NoFill: true, ReadaheadBytes: 10_000})
 	n := 0
 	for ok := it.First(); ok; ok = it.Next() {
@@ -187,7 +187,7 @@ func TestNoFill(t *testing.T) {
 	if n != len(es) || x.Blocks != 1 || x.Hits != 1 || x.Misses != rd.Properties().Blocks {
 		t.Fatalf("%d entries, %+v", n, x)
 	}
-	if c.block(&rd.slots[rd.index.find(k)]).used.Load() != 0 {
+	if c.block(&rd.slots[rd.index.find(k)]).referenced.Load() != 0 {
 		t.Fatal("the block was marked")
 	}
 }
@@ -310,8 +310,8 @@ func TestPinnedBlocksAreIslands(t *testing.T) {
 	for _, e := range es { // everything that was an island is overwritten by now
 		rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
 	}
-	if n := len(c.log.islands); n != 0 || c.log.islandBytes != 0 {
-		t.Errorf("%d islands of %d bytes are left", n, c.log.islandBytes)
+	if n := len(c.log.pinned); n != 0 || c.log.pinnedBytes != 0 {
+		t.Errorf("%d islands of %d bytes are left", n, c.log.pinnedBytes)
 	}
 	rd.Close()
 	if blocks, n := contents(t, c); blocks != 0 || n != 0 {

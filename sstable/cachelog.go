@@ -11,8 +11,8 @@ const (
 	// frameUnit is what frames are multiples of; the first unit is the block, and what it points
 	// to follows. Two cache lines.
 	frameUnit     = 128
-	cacheBytesMax = 1 << 38 // a slot counts units in 32 bits
-	batchBytesMax = 1 << 20
+	maxCacheBytes = 1 << 38 // a slot counts units in 32 bits
+	maxBatchBytes = 1 << 20
 )
 
 // cacheLog is the memory of a Cache as an endless log of frames, written in laps. Positions only
@@ -30,19 +30,19 @@ type cacheLog struct {
 	memory           offheap.Memory
 	size             uint64
 	extent           uint64 // the lap ends here
-	lap, lapBefore   uint64 // where the laps of head and before that begin
+	lap, prevLap     uint64 // where the laps of head and before that begin
 	free, tail, head uint64
-	waiting          []passedFrames
-	islands          []island // ahead of head, nearest first
-	islandBytes      int64
+	retired          []retiredBatch
+	pinned           []pinnedFrame // ahead of head, nearest first
+	pinnedBytes      int64
 	poison           bool // of tests: overwrite what becomes free
 }
 
 // passedFrames are those up to end, which become free when the mark has passed.
-type passedFrames struct{ end, mark uint64 }
+type retiredBatch struct{ end, mark uint64 }
 
 // island is a pinned frame at an offset of the memory.
-type island struct{ offset, size uint64 }
+type pinnedFrame struct{ offset, size uint64 }
 
 func (l *cacheLog) init(memory offheap.Memory) {
 	*l = cacheLog{memory: memory, size: uint64(len(memory.Bytes))}
@@ -57,7 +57,7 @@ func (l *cacheLog) offset(at uint64) uint64 {
 	if at >= l.lap {
 		return at - l.lap
 	}
-	return at - l.lapBefore
+	return at - l.prevLap
 }
 
 // frame returns the frame at an offset of the memory.
@@ -71,29 +71,29 @@ func frameBytes(bytes int) int64 {
 }
 
 // batch is how much is passed before it waits for readers together.
-func (l *cacheLog) batch() int64 { return int64(min(l.size/16, batchBytesMax)) }
+func (l *cacheLog) batchBytes() int64 { return int64(min(l.size/16, maxBatchBytes)) }
 
 // room is how much is free, limbo how much has been passed and is not.
-func (l *cacheLog) room() int64 {
+func (l *cacheLog) freeBytes() int64 {
 	if l.free < l.lap { // the head is on a lap more, behind it
-		return int64(l.free-l.lapBefore) - int64(l.head-l.lap) - l.islandBytes
+		return int64(l.free-l.prevLap) - int64(l.head-l.lap) - l.pinnedBytes
 	}
-	return int64(l.size-(l.head-l.lap)+(l.free-l.lap)) - l.islandBytes
+	return int64(l.size-(l.head-l.lap)+(l.free-l.lap)) - l.pinnedBytes
 }
 
-func (l *cacheLog) limbo() int64 { return int64(l.tail - l.free) }
+func (l *cacheLog) pendingBytes() int64 { return int64(l.tail - l.free) }
 
 // place takes a frame at the head and returns its offset.
-func (l *cacheLog) place(bytes int64) (offset uint64, ok bool) {
+func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 	for n := uint64(bytes); l.size > 0; {
 		offset = l.head - l.lap
 		limit, behind := l.extent, l.free < l.lap
 		if behind {
-			limit = l.free - l.lapBefore
+			limit = l.free - l.prevLap
 		}
 		jump := uint64(0)
-		if len(l.islands) > 0 && l.islands[0].offset >= offset && l.islands[0].offset < limit {
-			limit, jump = l.islands[0].offset, l.islands[0].size
+		if len(l.pinned) > 0 && l.pinned[0].offset >= offset && l.pinned[0].offset < limit {
+			limit, jump = l.pinned[0].offset, l.pinned[0].size
 		}
 		switch {
 		case limit-offset >= n:
@@ -102,15 +102,15 @@ func (l *cacheLog) place(bytes int64) (offset uint64, ok bool) {
 		case jump > 0:
 			l.pad(limit - offset)
 			l.head += jump
-			l.islandBytes -= int64(jump)
-			l.islands = slices.Delete(l.islands, 0, 1)
+			l.pinnedBytes -= int64(jump)
+			l.pinned = slices.Delete(l.pinned, 0, 1)
 		case behind:
 			return 0, false
 		case l.extent < l.size && l.free-l.lap < l.extent/4:
 			l.extent = min(l.extent+extentStep, l.size)
 		default:
 			l.pad(limit - offset)
-			l.lapBefore, l.lap = l.lap, l.head
+			l.prevLap, l.lap = l.lap, l.head
 		}
 	}
 	return 0, false
@@ -127,10 +127,10 @@ func (l *cacheLog) pad(bytes uint64) {
 // fill makes the frame at offset a copy of b.
 func (l *cacheLog) fill(offset uint64, bytes int64, b *block) *block {
 	payload := l.memory.Bytes[offset+frameUnit : offset+uint64(bytes)]
-	t := copy(payload, b.table)
+	t := copy(payload, b.searchTable)
 	d := copy(payload[t:], b.data)
 	l.put(offset, &block{
-		data: payload[t : t+d : t+d], table: payload[:t:t],
+		data: payload[t : t+d : t+d], searchTable: payload[:t:t],
 		base: b.base, prefix: b.prefix, lead: b.lead, size: uint32(bytes),
 	})
 	return l.frame(offset)
@@ -151,35 +151,35 @@ func (l *cacheLog) oldest() *block {
 }
 
 // pass moves the tail over the oldest frame.
-func (l *cacheLog) pass(f *block) { l.tail += uint64(f.size) }
+func (l *cacheLog) advanceTail(f *block) { l.tail += uint64(f.size) }
 
 // passed is how much was passed since the last retire.
-func (l *cacheLog) passed() int64 {
-	if n := len(l.waiting); n > 0 {
-		return int64(l.tail - l.waiting[n-1].end)
+func (l *cacheLog) unretiredBytes() int64 {
+	if n := len(l.retired); n > 0 {
+		return int64(l.tail - l.retired[n-1].end)
 	}
-	return l.limbo()
+	return l.pendingBytes()
 }
 
 // retire notes that what was passed since the last time becomes free when the mark has passed.
 func (l *cacheLog) retire(mark uint64) {
-	if l.passed() > 0 {
-		l.waiting = append(l.waiting, passedFrames{l.tail, mark})
+	if l.unretiredBytes() > 0 {
+		l.retired = append(l.retired, retiredBatch{l.tail, mark})
 	}
 }
 
 // reclaim frees what was passed before marks that have passed.
 func (l *cacheLog) reclaim(passed func(mark uint64) bool) {
 	n := 0
-	for ; n < len(l.waiting) && passed(l.waiting[n].mark); n++ {
-		for l.free < l.waiting[n].end {
+	for ; n < len(l.retired) && passed(l.retired[n].mark); n++ {
+		for l.free < l.retired[n].end {
 			offset := l.offset(l.free)
 			f := l.frame(offset)
 			size := uint64(f.size)
 			switch {
 			case f.pins.Load() != 0:
-				l.islands = append(l.islands, island{offset, size})
-				l.islandBytes += int64(size)
+				l.pinned = append(l.pinned, pinnedFrame{offset, size})
+				l.pinnedBytes += int64(size)
 			case l.poison && size > frameUnit:
 				p := l.memory.Bytes[offset:][frameUnit:size]
 				for i := range p {
@@ -189,5 +189,5 @@ func (l *cacheLog) reclaim(passed func(mark uint64) bool) {
 			l.free += size
 		}
 	}
-	l.waiting = slices.Delete(l.waiting, 0, n)
+	l.retired = slices.Delete(l.retired, 0, n)
 }

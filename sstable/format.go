@@ -63,12 +63,12 @@ func (e *CorruptError) Error() string {
 
 // placeSeed makes checksums depend on the table and the offset, so that a block or section that was
 // copied to another place, or survived from an older file, never verifies.
-func placeSeed(uid, offset uint64) uint64 { return uid ^ offset*0x9e3779b97f4a7c15 }
+func checksumSeed(uid, offset uint64) uint64 { return uid ^ offset*0x9e3779b97f4a7c15 }
 
 // checksum hashes p as bytes that stand at offset in table uid.
 func checksum(p []byte, uid, offset uint64) uint64 {
 	var d xxhash.Digest
-	d.ResetWithSeed(placeSeed(uid, offset))
+	d.ResetWithSeed(checksumSeed(uid, offset))
 	d.Write(p) // never fails
 	return d.Sum64()
 }

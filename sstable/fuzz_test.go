@@ -50,7 +50,7 @@ func TestWideBlock(t *testing.T) {
 		{MakeKey(make([]byte, 300), 1, 0), make([]byte, 70_000)},
 		{MakeKey([]byte("k"), 2, KindPut), []byte("v")},
 	})
-	if reason := decodeBlock(new(block), wide, make([]byte, tableBytes(wide))); reason != "" {
+	if reason := decodeBlock(new(block), wide, make([]byte, searchTableBytes(wide))); reason != "" {
 		t.Fatal(reason)
 	}
 	checkBlock(t, wide)
@@ -66,7 +66,7 @@ func TestWideBlock(t *testing.T) {
 // checkBlock demands that a payload which is accepted can be read and encodes again.
 func checkBlock(t *testing.T, data []byte) {
 	var b, again block
-	if decodeBlock(&b, data, make([]byte, tableBytes(data))) != "" {
+	if decodeBlock(&b, data, make([]byte, searchTableBytes(data))) != "" {
 		return
 	}
 	es := blockEntries(&b)
@@ -76,7 +76,7 @@ func checkBlock(t *testing.T, data []byte) {
 		b.find(e.key.User[:len(e.key.User)/2], 0)
 	}
 	p := encodeBlock(es)
-	if reason := decodeBlock(&again, p, make([]byte, tableBytes(p))); reason != "" {
+	if reason := decodeBlock(&again, p, make([]byte, searchTableBytes(p))); reason != "" {
 		t.Fatal(reason)
 	}
 	for i, e := range blockEntries(&again) {

@@ -157,7 +157,7 @@ func (m *Merge) Next() bool {
 		return false
 	}
 	if m.backward {
-		return m.turn()
+		return m.switchDirection()
 	}
 	c := &m.children[m.tree[0]]
 	if t := c.Table; t != nil && m.top == nil && t.setNext() {
@@ -175,7 +175,7 @@ func (m *Merge) Prev() bool {
 		return false
 	}
 	if !m.backward {
-		return m.turn()
+		return m.switchDirection()
 	}
 	c := &m.children[m.tree[0]]
 	c.done = !c.Iterator.Prev()
@@ -189,7 +189,7 @@ func (m *Merge) start(backward bool) {
 // turn moves every child one entry the other way. Each is at the nearest entry beyond the current
 // one, so that takes it to the nearest entry on the other side; a child at its end is there already
 // when it goes to that end.
-func (m *Merge) turn() bool {
+func (m *Merge) switchDirection() bool {
 	m.start(!m.backward)
 	for i := range m.children {
 		c := &m.children[i]
@@ -259,7 +259,7 @@ func (m *Merge) replay(c *mergeChild) bool {
 	winner, second := m.tree[0], uint64(math.MaxUint64)
 	for node := (len(m.children) + int(winner)) / 2; node > 0; node /= 2 {
 		l := &m.children[m.tree[node]]
-		if l.prefix < c.prefix || l.prefix == c.prefix && m.tied(l, c) {
+		if l.prefix < c.prefix || l.prefix == c.prefix && m.breakTie(l, c) {
 			m.tree[node], winner = winner, m.tree[node]
 			c = l
 		}
@@ -274,11 +274,11 @@ func (m *Merge) replay(c *mergeChild) bool {
 }
 
 func (m *Merge) less(a, b *mergeChild) bool {
-	return a.prefix < b.prefix || a.prefix == b.prefix && m.tied(a, b)
+	return a.prefix < b.prefix || a.prefix == b.prefix && m.breakTie(a, b)
 }
 
 // tied is less for children with equal prefixes.
-func (m *Merge) tied(a, b *mergeChild) bool {
+func (m *Merge) breakTie(a, b *mergeChild) bool {
 	if a.done || b.done {
 		return !a.done
 	}

@@ -59,13 +59,13 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 	r.pinnedBytes = int64(r.index.memoryBytes() + 8*len(r.filter.words) + 4*len(r.slots))
 	c.pinned.Add(r.pinnedBytes)
 	r.moveOffHeap()
-	c.open(r)
+	c.register(r)
 	return r, nil
 }
 
 // offHeapBytes is the least size of filter and index that is worth a mapping of its own: systems
 // allow some ten thousand.
-const offHeapBytes = 64 << 10
+const minOffHeapBytes = 64 << 10
 
 // moveOffHeap moves filter and index. They are a hundredth of the data, all of a Go heap that is
 // as good as empty otherwise, and would have it grow to twice their size.
@@ -77,7 +77,7 @@ func (r *Reader) moveOffHeap() {
 	offheap.Add(&p, &r.index.offsets)
 	offheap.Add(&p, &r.index.ends)
 	offheap.Add(&p, &r.index.keys)
-	r.memory = p.Move(offHeapBytes)
+	r.memory = p.Move(minOffHeapBytes)
 	r.filter = newFilter(words, r.filter.probes)
 }
 
@@ -189,13 +189,13 @@ func (r *Reader) KeyAt(offset uint64) []byte {
 
 // Used calls met with the offset of each block that a lookup has met in the cache since the last
 // call.
-func (r *Reader) Used(met func(offset uint64)) {
+func (r *Reader) Used(fn func(offset uint64)) {
 	cell := r.cache.readers.Enter()
 	defer cell.Exit()
 	for i := range r.slots {
-		if b := r.cache.block(&r.slots[i]); b != nil && b.used.Load() != 0 {
-			b.used.Store(0)
-			met(r.index.offsets[i])
+		if b := r.cache.block(&r.slots[i]); b != nil && b.referenced.Load() != 0 {
+			b.referenced.Store(0)
+			fn(r.index.offsets[i])
 		}
 	}
 }
@@ -238,7 +238,7 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, wait bool) (
 		var s *scratch
 		b := r.cache.block(&r.slots[i])
 		if b != nil {
-			b.touch()
+			b.markReferenced()
 			r.cache.hits.Add(1)
 		} else if !wait {
 			return dst, 0, 0, false, ErrNotCached
@@ -294,7 +294,7 @@ func (r *Reader) decode(i int, stored []byte, s *scratch) error {
 	if err != nil {
 		return err
 	}
-	s.table = resize(s.table, tableBytes(data))
+	s.table = resize(s.table, searchTableBytes(data))
 	if reason := decodeBlock(&s.block, data, s.table); reason != "" {
 		return r.corrupt(r.index.offsets[i], reason)
 	}

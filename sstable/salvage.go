@@ -28,34 +28,34 @@ type Lost struct {
 // Not safe for concurrent use. Memory: the index, a window of the file, a block.
 type Salvager struct {
 	window
-	far  window  // for a glance beyond the other one, which it leaves where it is
-	r    *Reader // decodes blocks; its index holds one at a time
-	lost func(Lost)
+	lookahead window  // for a glance beyond the other one, which it leaves where it is
+	r         *Reader // decodes blocks; its index holds one at a time
+	lost      func(Lost)
 
-	index    *index // nil if it is damaged
-	dataEnd  int64  // the blocks end here or up to 63 bytes before; 0 if nobody knows
-	entries  uint64 // how many the table had; 0 if nobody knows
-	from, to []byte // its bounds; nil if nobody knows
-	meta     Meta
-	known    bool // meta says more than Num and UID
-	harmless []CorruptError
-	next     int   // block, with an index
-	at       int64 // offset, without
-	resynced int64 // work done looking for blocks
-	found    uint64
-	gap      *Lost // since the last block that verified
-	finished bool
-	scratch  scratch
-	block    *block
-	entry    int
-	key      []byte
-	trailer  uint64
-	value    []byte
-	started  bool
-	order    [2][]byte
-	gaps     int  // told so far
-	sound    bool // the footer, or its words on the index, proved right
-	err      error
+	index         *index // nil if it is damaged
+	dataEnd       int64  // the blocks end here or up to 63 bytes before; 0 if nobody knows
+	entries       uint64 // how many the table had; 0 if nobody knows
+	from, to      []byte // its bounds; nil if nobody knows
+	meta          Meta
+	known         bool // meta says more than Num and UID
+	harmless      []CorruptError
+	next          int   // block, with an index
+	at            int64 // offset, without
+	scanWork      int64 // work done looking for blocks
+	found         uint64
+	gap           *Lost // since the last block that verified
+	finished      bool
+	scratch       scratch
+	block         *block
+	entry         int
+	key           []byte
+	trailer       uint64
+	value         []byte
+	started       bool
+	order         [2][]byte
+	gaps          int  // told so far
+	footerTrusted bool // the footer, or its words on the index, proved right
+	err           error
 }
 
 // NewSalvager returns a Salvager of what should be table id, in the first size bytes of f. known
@@ -68,20 +68,20 @@ func NewSalvager(f io.ReaderAt, size int64, id ID, known *Meta, lost func(Lost))
 	*Salvager, error,
 ) {
 	s := &Salvager{lost: lost,
-		window: window{f: f, size: size, num: id.Num, step: windowBytes},
-		far:    window{f: f, size: size, num: id.Num, step: farBytes}}
+		window:    window{f: f, size: size, num: id.Num, step: windowBytes},
+		lookahead: window{f: f, size: size, num: id.Num, step: lookaheadBytes}}
 	s.r = &Reader{f: f, id: id, cache: NewCache(0)}
 	if known != nil {
-		s.learn(*known)
+		s.setMeta(*known)
 	}
-	if err := s.readEnd(known); err != nil {
+	if err := s.readMetadata(known); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
 // learn takes in what is known of the table as a whole.
-func (s *Salvager) learn(m Meta) {
+func (s *Salvager) setMeta(m Meta) {
 	s.meta, s.known = m, true
 	s.entries, s.from, s.to = m.Entries, m.Smallest.User, m.Largest.User
 }
@@ -99,16 +99,16 @@ func (s *Salvager) Found() uint64 { return s.found }
 // Harmless returns damage of parts that are not needed to read the entries.
 func (s *Salvager) Harmless() []CorruptError { return s.harmless }
 
-func (s *Salvager) note(offset int64, reason string) {
+func (s *Salvager) noteHarmless(offset int64, reason string) {
 	s.harmless = append(s.harmless, CorruptError{s.r.id.Num, offset, reason})
 }
 
 // readEnd reads the footer and what it leads to, as far as that proves right.
-func (s *Salvager) readEnd(known *Meta) error {
+func (s *Salvager) readMetadata(known *Meta) error {
 	id := &s.r.id
 	end := s.size
 	if known != nil && int64(known.Bytes) < end && known.Bytes >= footerBytes {
-		s.note(int64(known.Bytes), "trailing bytes after the end of the SSTable")
+		s.noteHarmless(int64(known.Bytes), "trailing bytes after the end of the SSTable")
 		end = int64(known.Bytes)
 	}
 	if end < footerBytes {
@@ -134,7 +134,7 @@ func (s *Salvager) readEnd(known *Meta) error {
 			return err
 		}
 	}
-	s.sound = reason == ""
+	s.footerTrusted = reason == ""
 	return s.readSections(foot, end)
 }
 
@@ -144,7 +144,7 @@ func (s *Salvager) withoutFooter(reason string) error {
 		return &CorruptError{s.r.id.Num, max(s.size-footerBytes, 0), reason +
 			"; the UID of the SSTable cannot be determined"}
 	}
-	s.note(max(s.size-footerBytes, 0), "footer: "+reason)
+	s.noteHarmless(max(s.size-footerBytes, 0), "footer: "+reason)
 	return nil
 }
 
@@ -172,7 +172,7 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 		}
 		if props, reason := decodeProperties(p); p != nil && reason == "" {
 			if !s.known {
-				s.learn(props.Meta)
+				s.setMeta(props.Meta)
 			}
 			s.dataEnd = int64(props.DataBytes)
 		}
@@ -183,16 +183,16 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 	}
 	if p != nil {
 		if x, reason := decodeIndex(p); reason == "" {
-			s.index, s.sound = &x, true
+			s.index, s.footerTrusted = &x, true
 			s.dataEnd = int64(x.offsets[x.blocks()])
 		} else {
-			s.note(int64(foot.index.offset), reason)
+			s.noteHarmless(int64(foot.index.offset), reason)
 		}
 	}
-	if s.sound && s.dataEnd == 0 {
+	if s.footerTrusted && s.dataEnd == 0 {
 		s.dataEnd = int64(foot.filter.offset)
 	}
-	if s.sound {
+	if s.footerTrusted {
 		_, err = s.readSection(foot.filter, "filter") // only to tell of it
 	}
 	return err
@@ -209,7 +209,7 @@ func (s *Salvager) readSection(sec section, name string) ([]byte, error) {
 		return nil, err
 	}
 	if err != nil || checksum(p, s.r.id.UID, sec.offset) != sec.sum {
-		s.note(int64(sec.offset), name+" checksum mismatch")
+		s.noteHarmless(int64(sec.offset), name+" checksum mismatch")
 		return nil, nil
 	}
 	return p, nil
@@ -256,7 +256,7 @@ func (s *Salvager) nextBlock() bool {
 	if s.index != nil {
 		ok = s.nextIndexed()
 	} else {
-		ok = s.nextWalked()
+		ok = s.nextScanned()
 	}
 	if s.err != nil {
 		return false
@@ -374,8 +374,8 @@ type window struct {
 }
 
 const (
-	windowBytes = 256 << 10
-	farBytes    = 64
+	windowBytes    = 256 << 10
+	lookaheadBytes = 64
 )
 
 // holds reports whether the window has n bytes at off.

@@ -229,7 +229,7 @@ func TestSalvageReadsWithinBounds(t *testing.T) {
 	foot, _ := readFooter(m, int64(len(m.data)), 7)
 	data := zeroed(m.data, foot.index.offset, foot.index.length)
 	data[open(t, m, nil).index.offsets[1]+6] ^= 0x80 // the head of the column's block
-	c := &countingReader{bytes.NewReader(data), 2 * (walkBytes + walkFactor*int64(len(data)))}
+	c := &countingReader{bytes.NewReader(data), 2 * (scanBytes + scanFactor*int64(len(data)))}
 	s, err := NewSalvager(c, int64(len(data)), m.id(), &m.meta, func(Lost) {})
 	if err != nil {
 		t.Fatal(err)

@@ -16,12 +16,12 @@ import (
 // walkBytes and walkFactor bound the work of looking for blocks: a value can be made to hold
 // thousands of overlapping things that look like long blocks. What exceeds it is given up.
 const (
-	walkBytes  = 64 << 20
-	walkFactor = 8
+	scanBytes  = 64 << 20
+	scanFactor = 8
 )
 
 // nextWalked finds the next block at or after s.at.
-func (s *Salvager) nextWalked() bool {
+func (s *Salvager) nextScanned() bool {
 	end := s.size
 	if s.dataEnd > 0 {
 		end = min(end, s.dataEnd)
@@ -42,7 +42,7 @@ func (s *Salvager) nextWalked() bool {
 			s.at = off + n
 			return true
 		}
-		if s.resynced > walkBytes+walkFactor*s.size {
+		if s.scanWork > scanBytes+scanFactor*s.size {
 			break
 		}
 	}
@@ -77,21 +77,21 @@ func (s *Salvager) tryBlock(off, end int64) (n int64, ok bool) {
 		if s.open(off, n) == "" {
 			return n, true
 		}
-		s.resynced += n
+		s.scanWork += n
 	}
 	return 0, false
 }
 
 // glance is view for what decides whether there is a block before here: the window, to which the
 // next offset goes back, does not move for it.
-func (s *Salvager) glance(off int64, n int) ([]byte, error) {
+func (s *Salvager) peek(off int64, n int) ([]byte, error) {
 	if s.holds(off, n) {
 		return s.view(off, n)
 	}
-	if !s.far.holds(off, n) {
-		s.resynced += farBytes
+	if !s.lookahead.holds(off, n) {
+		s.scanWork += lookaheadBytes
 	}
-	return s.far.view(off, n)
+	return s.lookahead.view(off, n)
 }
 
 // rawLength returns the stored length of the raw block at off, 0 if there can be none.
@@ -108,7 +108,7 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 	if last == 0 || last+int64(width) > end-off {
 		return 0
 	}
-	if p, err = s.glance(off+last, width); err != nil {
+	if p, err = s.peek(off+last, width); err != nil {
 		s.err = err
 		return 0
 	}
@@ -140,8 +140,8 @@ func lastEndAt(p []byte) (at int64, width int) {
 // snappyLength returns the stored length of the compressed block at off, 0 if there can be none.
 // It walks the elements of the stream, which are described in snappy's format_description.txt.
 func (s *Salvager) snappyLength(off, end int64) int64 {
-	const headMax = 10 + 5 + 8 // of stream and first element, and the start of the payload
-	p, err := s.view(off, int(min(headMax, end-off)))
+	const maxHead = 10 + 5 + 8 // of stream and first element, and the start of the payload
+	p, err := s.view(off, int(min(maxHead, end-off)))
 	if err != nil {
 		s.err = err
 		return 0
@@ -163,8 +163,8 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		if at+5+trailerBytes > limit && at+trailerBytes >= limit {
 			return 0
 		}
-		s.resynced++
-		p, err := s.glance(off+at, int(min(5, limit-at)))
+		s.scanWork++
+		p, err := s.peek(off+at, int(min(5, limit-at)))
 		if err != nil {
 			s.err = err
 			return 0

@@ -33,14 +33,14 @@ type TableIter struct {
 	entry int    // in block
 	valid bool   // entry is one
 
-	key     []byte // of the entry: common prefix of the block, then suffix
-	other   []byte // of the entry before it; the next one is written here
-	primed  int    // how many of the two begin with the common prefix of this block
-	head    uint64 // Head(key), after nextInBlock only
-	lead    uint64 // Head of the common prefix, when primed is 2
-	trailer uint64
-	value   []byte
-	touched byte // of no meaning; see touchFrom
+	key          []byte // of the entry: common prefix of the block, then suffix
+	prevKey      []byte // of the entry before it; the next one is written here
+	primed       int    // how many of the two begin with the common prefix of this block
+	head         uint64 // Head(key), after nextInBlock only
+	lead         uint64 // Head of the common prefix, when primed is 2
+	trailer      uint64
+	value        []byte
+	prefetchSink byte // of no meaning; see touchFrom
 
 	scratch    scratch // for blocks that are not cached; stored is the window read ahead
 	windowFrom int     // blocks [windowFrom, windowTo) are in scratch.stored
@@ -54,7 +54,7 @@ type TableIter struct {
 var _ Iterator = (*TableIter)(nil)
 
 // copyBytes is how much of a key nextInBlock copies by itself.
-const copyBytes = 16
+const maxInlineSuffix = 16
 
 // NewIter returns an unpositioned iterator. Close it before the Reader.
 func (r *Reader) NewIter(o IterOptions) *TableIter {
@@ -65,8 +65,8 @@ func (r *Reader) NewIter(o IterOptions) *TableIter {
 
 // Init makes the iterator one over r, unpositioned, whatever it was before, and keeps its buffers.
 func (it *TableIter) Init(r *Reader, o IterOptions) {
-	it.report()
-	it.leave()
+	it.flushStats()
+	it.unpin()
 	it.r, it.o, it.err, it.valid = r, o, nil, false
 	it.windowFrom, it.windowTo = 0, 0
 	it.value = nil
@@ -74,8 +74,8 @@ func (it *TableIter) Init(r *Reader, o IterOptions) {
 
 // Close lets go of the table. Only Init may follow.
 func (it *TableIter) Close() error {
-	it.report()
-	it.leave()
+	it.flushStats()
+	it.unpin()
 	it.r, it.valid, it.value = nil, false, nil
 	it.windowFrom, it.windowTo = 0, 0
 	it.scratch.trim()
@@ -83,7 +83,7 @@ func (it *TableIter) Close() error {
 }
 
 // leave lets go of the current block.
-func (it *TableIter) leave() {
+func (it *TableIter) unpin() {
 	if it.block != nil && it.block != &it.scratch.block {
 		it.block.pins.Add(-1)
 	}
@@ -91,7 +91,7 @@ func (it *TableIter) leave() {
 }
 
 // report adds up hits and misses that were counted locally.
-func (it *TableIter) report() {
+func (it *TableIter) flushStats() {
 	if it.hits > 0 {
 		it.r.cache.hits.Add(it.hits)
 	}
@@ -154,7 +154,7 @@ func (it *TableIter) SeekGE(user []byte) bool {
 		return false
 	}
 	if i, _ := it.block.find(user, ^uint64(0)); i < it.block.entries() {
-		it.touched += it.block.touchFrom(i)
+		it.prefetchSink += it.block.prefetchFrom(i)
 		return it.set(i)
 	}
 	return it.nextBlock()
@@ -207,7 +207,7 @@ func (it *TableIter) nextInBlock() bool {
 		return it.setHead(i)
 	}
 	le := binary.LittleEndian
-	t := b.table[8*i : 8*i+16]
+	t := b.searchTable[8*i : 8*i+16]
 	number, end := le.Uint64(t), uint32(le.Uint64(t[8:]))
 	e := b.data[uint32(number):end:end]
 	if len(e) < 1+8 {
@@ -215,12 +215,12 @@ func (it *TableIter) nextInBlock() bool {
 	}
 	length, prefix := int(e[0]), int(b.prefix)
 	code, n := shortUvarint(le.Uint64(e[1:]))
-	if n > 4 || length == 0 || length > copyBytes {
+	if n > 4 || length == 0 || length > maxInlineSuffix {
 		return it.setHead(i)
 	}
 	e = e[1+n:]
 	suffix := e[:length]
-	key := it.other[:prefix+length]
+	key := it.prevKey[:prefix+length]
 	to := key[prefix:]
 	switch { // each time the first bytes and the last ones, which may be the same
 	case length >= 8:
@@ -239,7 +239,7 @@ func (it *TableIter) nextInBlock() bool {
 		to[0], to[length/2], to[length-1] = suffix[0], suffix[length/2], suffix[length-1]
 		it.head = it.lead | number>>32<<32>>(8*prefix)
 	}
-	it.key, it.other = key, it.key
+	it.key, it.prevKey = key, it.key
 	it.trailer, it.value = (b.base+code>>3)<<8|code&7, e[length:]
 	it.entry = i
 	return true
@@ -261,13 +261,13 @@ func (it *TableIter) set(i int) bool {
 	b := it.block
 	suffix, trailer, value := b.entry(i)
 	if it.primed < 2 {
-		it.other = slices.Grow(it.other[:0], int(b.prefix)+copyBytes) // see nextInBlock
-		it.other = append(it.other, b.commonPrefix()...)
+		it.prevKey = slices.Grow(it.prevKey[:0], int(b.prefix)+maxInlineSuffix) // see nextInBlock
+		it.prevKey = append(it.prevKey, b.commonPrefix()...)
 		if it.primed++; it.primed == 2 {
 			it.lead = Head(b.commonPrefix())
 		}
 	}
-	it.key, it.other = append(it.other[:b.prefix], suffix...), it.key
+	it.key, it.prevKey = append(it.prevKey[:b.prefix], suffix...), it.key
 	it.trailer, it.value = trailer, value
 	it.entry, it.valid = i, true
 	return true
@@ -290,12 +290,12 @@ func (it *TableIter) load(i int, backward bool) bool {
 	if it.block != nil && it.index == i {
 		return true
 	}
-	it.leave()
+	it.unpin()
 	b := it.pin(i)
 	if b != nil {
 		it.hits++
 		if !it.o.NoFill {
-			b.touch()
+			b.markReferenced()
 		}
 	} else if it.err = it.read(i, backward); it.err != nil {
 		return false

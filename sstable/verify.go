@@ -18,10 +18,10 @@ func (r *Reader) Verify() error {
 
 // Failures is Verify that goes on: it returns the failures of all blocks, at most that many. A
 // block that cannot be read counts, with the error of the read.
-func (r *Reader) Failures(most int) (failed []error) {
+func (r *Reader) Failures(limit int) (failed []error) {
 	v := verifier{r: r, p: Properties{Meta: Meta{MinSeq: SeqMax}}}
 	for i := range r.slots {
-		if len(failed) == most {
+		if len(failed) == limit {
 			return failed
 		}
 		if err := v.verifyBlock(i); err != nil {
@@ -34,7 +34,7 @@ func (r *Reader) Failures(most int) (failed []error) {
 			failed = append(failed, err)
 		}
 	}
-	if err := r.verifyPadding(); err != nil && len(failed) < most {
+	if err := r.verifyPadding(); err != nil && len(failed) < limit {
 		failed = append(failed, err)
 	}
 	return failed
@@ -80,18 +80,18 @@ func (v *verifier) verifyBlock(i int) error {
 		if reason := v.add(b.commonPrefix(), suffix, trailer, value); reason != "" {
 			return r.corrupt(offset, fmt.Sprintf("entry %d: %s", j, reason))
 		}
-		if j == 0 && i > 0 && r.separates(i-1, v.last.User) < 0 {
+		if j == 0 && i > 0 && r.compareSeparator(i-1, v.last.User) < 0 {
 			return r.corrupt(offset, "first key is before the separator of the previous block")
 		}
 	}
-	if r.separates(i, v.last.User) > 0 {
+	if r.compareSeparator(i, v.last.User) > 0 {
 		return r.corrupt(offset, "last key is after the separator of the block")
 	}
 	return nil
 }
 
 // separates compares user with separator i.
-func (r *Reader) separates(i int, user []byte) int {
+func (r *Reader) compareSeparator(i int, user []byte) int {
 	return bytes.Compare(user, slices.Concat(r.index.prefix, r.index.suffix(i)))
 }
 

@@ -80,8 +80,8 @@ func (w *Writer) Add(k Key, value []byte) error {
 		return w.err
 	}
 	common := CommonPrefix(w.last, k.User)
-	fresh := common != len(k.User) || common != len(w.last)
-	if err := w.check(k, value, common, fresh); err != nil {
+	newKey := common != len(k.User) || common != len(w.last)
+	if err := w.check(k, value, common, newKey); err != nil {
 		w.err = err
 		return err
 	}
@@ -93,12 +93,12 @@ func (w *Writer) Add(k Key, value []byte) error {
 	}
 	p, seq := &w.props, k.Seq()
 	if p.Entries == 0 {
-		p.Smallest, p.MinSeq, fresh = k.Clone(), seq, true
+		p.Smallest, p.MinSeq, newKey = k.Clone(), seq, true
 	}
-	if !fresh {
+	if !newKey {
 		p.Shadowed++
 	}
-	if fresh && w.o.FilterBitsPerKey > 0 {
+	if newKey && w.o.FilterBitsPerKey > 0 {
 		if len(w.hashes) == cap(w.hashes) { // by a quarter at a time it left five times its size
 			w.hashes = slices.Grow(w.hashes, len(w.hashes)+1)
 		}
@@ -124,7 +124,7 @@ func (w *Writer) Clear(seq Seq) { w.props.Cleared = seq }
 
 // check refuses an entry that would break the format. common is how much the key shares with the
 // last one, fresh whether it differs from it.
-func (w *Writer) check(k Key, value []byte, common int, fresh bool) error {
+func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
 	if len(k.User) > MaxKeyBytes || len(value) > MaxEntryBytes-len(k.User) {
 		return fmt.Errorf("%w: key of %d and value of %d bytes",
 			ErrTooLarge, len(k.User), len(value))
@@ -136,7 +136,7 @@ func (w *Writer) check(k Key, value []byte, common int, fresh bool) error {
 		return nil
 	}
 	ordered := k.Trailer < w.trailer
-	if fresh {
+	if newKey {
 		ordered = common == len(w.last) || common < len(k.User) && w.last[common] < k.User[common]
 	}
 	if !ordered {

@@ -18,12 +18,12 @@ const (
 	prewriteBytes = 1 << 20
 	// prewriteMaxFrame bounds the frames it does so for: those larger are limited by bytes, which
 	// prewriting would double, not by the sync.
-	prewriteMaxFrame = 128 << 10
+	maxPrewriteFrame = 128 << 10
 )
 
 const (
-	gatherYields = 2  // how often a leader yields at most
-	gatherProbe  = 16 // flushes between two attempts that bring nobody, or until there are none
+	maxGatherYields     = 2  // how often a leader yields at most
+	gatherProbeInterval = 16 // flushes between two attempts that bring nobody, or until there are none
 )
 
 // zeros is never written to.
@@ -33,12 +33,12 @@ var zeros [prewriteBytes]byte
 // leader.
 type segment struct {
 	Header
-	file       File
-	off        int64 // where the next frame goes
-	fresh      int64 // below this, the file is of this incarnation; a multiple of pageBytes
-	prewritten int64 // below this, the file is allocated and written
-	end        Pos   // where the stream leaves the segment, once rotated away
-	dirty      bool  // written since the last sync
+	file        File
+	off         int64 // where the next frame goes
+	initialized int64 // below this, the file is of this incarnation; a multiple of pageBytes
+	prewritten  int64 // below this, the file is allocated and written
+	end         Pos   // where the stream leaves the segment, once rotated away
+	dirty       bool  // written since the last sync
 }
 
 func newSegment(f File, h Header) *segment {
@@ -46,11 +46,11 @@ func newSegment(f File, h Header) *segment {
 		h.PrewriteBytes = prewriteBytes
 	}
 	return &segment{
-		Header:     h,
-		file:       f,
-		off:        HeaderBytes,
-		fresh:      HeaderBytes,
-		prewritten: max(h.Prewritten, HeaderBytes),
+		Header:      h,
+		file:        f,
+		off:         HeaderBytes,
+		initialized: HeaderBytes,
+		prewritten:  max(h.Prewritten, HeaderBytes),
 	}
 }
 
@@ -68,19 +68,19 @@ type group struct {
 
 // wait leads or follows flushes until everything below p is written, and durable if sync.
 func (w *Writer) wait(p Pos, sync bool) error {
-	level := &w.written
+	watermark := &w.written
 	if sync {
-		level = &w.durable
+		watermark = &w.durable
 	}
 	w.mu.Lock()
 	if w.err == nil {
 		p = min(p, w.end)
 		if sync {
-			w.want = max(w.want, p)
+			w.syncTarget = max(w.syncTarget, p)
 		}
 	}
 	for {
-		if Pos(level.Load()) >= p {
+		if Pos(watermark.Load()) >= p {
 			w.mu.Unlock()
 			return nil
 		}
@@ -91,13 +91,13 @@ func (w *Writer) wait(p Pos, sync bool) error {
 		if !w.flushing {
 			w.leadLocked()
 		} else {
-			turn := w.gen
-			if !w.open && (p > w.taken || sync && !w.syncs) {
-				turn++
+			gen := w.gen
+			if !w.gathering && (p > w.taken || sync && !w.syncing) {
+				gen++
 			}
-			w.turn[turn&1].Wait()
+			w.conds[gen&1].Wait()
 		}
-		if Pos(level.Load()) >= p {
+		if Pos(watermark.Load()) >= p {
 			return nil
 		}
 		w.mu.Lock()
@@ -109,7 +109,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 // One at a time: a group that did not wait for the sync before it would gain nothing. Of two at
 // once, through one descriptor or two, each took 175 us where one alone took 95.
 func (w *Writer) leadLocked() {
-	w.flushing, w.open = true, true
+	w.flushing, w.gathering = true, true
 	w.gen++
 	gen := w.gen
 	w.gatherLocked()
@@ -121,10 +121,10 @@ func (w *Writer) leadLocked() {
 	w.mu.Lock()
 	w.flushing = false
 	w.countLocked(&g)
-	w.reuseLocked(g.parts)
+	w.recycleLocked(g.parts)
 	w.oldest = g.seg.Segment
-	if len(w.old) > 0 {
-		w.oldest = w.old[0].Segment
+	if len(w.unsynced) > 0 {
+		w.oldest = w.unsynced[0].Segment
 	}
 	if err != nil {
 		w.failLocked(err)
@@ -133,12 +133,12 @@ func (w *Writer) leadLocked() {
 	}
 	w.mu.Unlock()
 	// One of the next group is woken to lead it; whoever comes before it does so in its place.
-	w.turn[gen&1].Broadcast()
+	w.conds[gen&1].Broadcast()
 	if g.closes > 0 && !g.sync {
 		// A release may have served some of them; one of those would not lead.
-		w.turn[(gen+1)&1].Broadcast()
+		w.conds[(gen+1)&1].Broadcast()
 	} else {
-		w.turn[(gen+1)&1].Signal()
+		w.conds[(gen+1)&1].Signal()
 	}
 }
 
@@ -151,14 +151,14 @@ func (w *Writer) leadLocked() {
 // brings nobody it is only tried now and then. A frame that is full gains nothing; where the
 // processors never idle, a log that was written behind spent half of its time here.
 func (w *Writer) gatherLocked() {
-	if w.end-w.taken >= cutBytes && w.want <= Pos(w.durable.Load()) {
+	if w.end-w.taken >= targetFrameBytes && w.syncTarget <= Pos(w.durable.Load()) {
 		return
 	}
-	if w.crowd == 0 && w.gen%gatherProbe != 0 {
+	if w.gatherCredit == 0 && w.gen%gatherProbeInterval != 0 {
 		return
 	}
-	w.crowd = max(w.crowd-1, 0)
-	for range gatherYields {
+	w.gatherCredit = max(w.gatherCredit-1, 0)
+	for range maxGatherYields {
 		end := w.end
 		w.mu.Unlock()
 		runtime.Gosched()
@@ -166,7 +166,7 @@ func (w *Writer) gatherLocked() {
 		if w.end == end {
 			return
 		}
-		w.crowd = gatherProbe
+		w.gatherCredit = gatherProbeInterval
 	}
 }
 
@@ -175,8 +175,8 @@ func (w *Writer) failLocked(err error) {
 	if w.err == nil {
 		w.err = err
 	}
-	w.turn[0].Broadcast()
-	w.turn[1].Broadcast()
+	w.conds[0].Broadcast()
+	w.conds[1].Broadcast()
 }
 
 // takeLocked makes all that was appended so far a group.
@@ -189,12 +189,12 @@ func (w *Writer) takeLocked() group {
 		parts:    w.parts,
 		seg:      w.seg,
 		end:      w.end,
-		sync:     w.want > Pos(w.durable.Load()),
+		sync:     w.syncTarget > Pos(w.durable.Load()),
 		released: w.released,
 		records:  w.records,
 	}
-	w.parts, w.idle = w.idle[:0], nil
-	w.open, w.taken, w.syncs = false, g.end, g.sync
+	w.parts, w.spareParts = w.spareParts[:0], nil
+	w.gathering, w.taken, w.syncing = false, g.end, g.sync
 	return g
 }
 
@@ -210,15 +210,15 @@ func (w *Writer) bufferLocked() []byte {
 }
 
 // reuseLocked takes back the memory of a group.
-func (w *Writer) reuseLocked(parts []part) {
+func (w *Writer) recycleLocked(parts []part) {
 	for i := range parts {
 		buf := parts[i].buf
-		if buf != nil && cap(buf) <= bufferKeepBytes && len(w.free) < buffersKept {
+		if buf != nil && cap(buf) <= maxPooledBufferBytes && len(w.free) < maxPooledBuffers {
 			w.free = append(w.free, buf[:frameHeadroom])
 		}
 		parts[i] = part{}
 	}
-	w.idle = parts[:0]
+	w.spareParts = parts[:0]
 }
 
 func (w *Writer) countLocked(g *group) {
@@ -243,14 +243,14 @@ func (w *Writer) flush(g *group) error {
 		}
 		if p.seals {
 			p.seg.end = p.end
-			w.old = append(w.old, p.seg)
+			w.unsynced = append(w.unsynced, p.seg)
 		}
 	}
 	if err != nil {
 		return err
 	}
 	w.written.Store(uint64(g.end))
-	if err := w.retire(g); err != nil || !g.sync {
+	if err := w.closeRotated(g); err != nil || !g.sync {
 		return err
 	}
 	if err := g.seg.sync(g); err != nil {
@@ -267,10 +267,10 @@ func (w *Writer) writePart(g *group, p *part) error {
 	p.buf = sealFrame(p.buf, s.Nonce, s.off, p.end-Pos(payload), Pos(w.durable.Load()))
 	frame := int64(len(p.buf) - contextBytes)
 	next := s.off + frame
-	if next > s.fresh {
-		s.fresh = (next + pageBytes - 1) &^ (pageBytes - 1)
-		p.buf = append(p.buf, zeros[:s.fresh-next]...)
-		g.padding += uint64(s.fresh - next)
+	if next > s.initialized {
+		s.initialized = (next + pageBytes - 1) &^ (pageBytes - 1)
+		p.buf = append(p.buf, zeros[:s.initialized-next]...)
+		g.padding += uint64(s.initialized - next)
 	}
 	if _, err := s.file.WriteAt(p.buf[contextBytes:], s.off); err != nil {
 		return fmt.Errorf("write log segment %d: %w", s.Segment, err)
@@ -279,7 +279,7 @@ func (w *Writer) writePart(g *group, p *part) error {
 	s.dirty = true
 	g.frames++
 	g.bytes += uint64(frame)
-	if g.sync && !p.seals && frame <= prewriteMaxFrame {
+	if g.sync && !p.seals && frame <= maxPrewriteFrame {
 		return s.prewrite(g)
 	}
 	return nil
@@ -287,12 +287,12 @@ func (w *Writer) writePart(g *group, p *part) error {
 
 // prewrite extends a segment that has outgrown what is written of it.
 func (s *segment) prewrite(g *group) error {
-	if s.fresh <= s.prewritten {
+	if s.initialized <= s.prewritten {
 		return nil
 	}
 	step := min(s.PrewriteBytes, prewriteBytes)
-	s.prewritten = (s.fresh + step - 1) / step * step
-	n, err := s.file.WriteAt(zeros[:s.prewritten-s.fresh], s.fresh)
+	s.prewritten = (s.initialized + step - 1) / step * step
+	n, err := s.file.WriteAt(zeros[:s.prewritten-s.initialized], s.initialized)
 	g.padding += uint64(n)
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		// The log can do without; the frames may still fit.
@@ -320,9 +320,9 @@ func (s *segment) sync(g *group) error {
 
 // retire closes the segments that were rotated away: those released as they are, and if the group
 // syncs the others too, synced. Oldest first, so that durable never passes one that is not.
-func (w *Writer) retire(g *group) error {
-	for len(w.old) > 0 {
-		s := w.old[0]
+func (w *Writer) closeRotated(g *group) error {
+	for len(w.unsynced) > 0 {
+		s := w.unsynced[0]
 		if s.Segment >= g.released {
 			if !g.sync {
 				return nil
@@ -332,7 +332,7 @@ func (w *Writer) retire(g *group) error {
 			}
 		}
 		w.durable.Store(max(w.durable.Load(), uint64(s.end)))
-		w.old = append(w.old[:0], w.old[1:]...)
+		w.unsynced = append(w.unsynced[:0], w.unsynced[1:]...)
 		g.closes++
 		if err := s.file.Close(); err != nil {
 			return fmt.Errorf("close log segment %d: %w", s.Segment, err)

@@ -29,7 +29,7 @@ const (
 const MaxFrame = 1 << 30
 
 // frameHead is the decoded header of a frame.
-type frameHead struct {
+type frameHeader struct {
 	payload int64  // length in bytes, without padding; 0 is the END frame
 	sum     uint32 //
 	pos     Pos    // of the first payload byte
@@ -37,13 +37,13 @@ type frameHead struct {
 }
 
 // bytes is the size of the frame in the file.
-func (h frameHead) bytes() int64 {
+func (h frameHeader) bytes() int64 {
 	return frameHeaderBytes + (h.payload+frameAlign-1)&^(frameAlign-1)
 }
 
-func parseFrameHead(p []byte) frameHead {
+func parseFrameHeader(p []byte) frameHeader {
 	_ = p[frameHeaderBytes-1]
-	return frameHead{
+	return frameHeader{
 		payload: int64(binary.LittleEndian.Uint32(p)),
 		sum:     binary.LittleEndian.Uint32(p[frameSumAt:]),
 		pos:     Pos(binary.LittleEndian.Uint64(p[8:])),
@@ -52,7 +52,7 @@ func parseFrameHead(p []byte) frameHead {
 }
 
 // putFrameHead fills the context and the header at the start of p, with the sum as given.
-func putFrameHead(p []byte, nonce uint64, off int64, h frameHead) {
+func putFrameHeader(p []byte, nonce uint64, off int64, h frameHeader) {
 	_ = p[frameHeadroom-1]
 	binary.LittleEndian.PutUint64(p, nonce)
 	binary.LittleEndian.PutUint64(p[8:], uint64(off))
@@ -65,11 +65,11 @@ func putFrameHead(p []byte, nonce uint64, off int64, h frameHead) {
 // sealFrame makes buf, which is frameHeadroom bytes and a payload, into a frame for the given
 // place, padding included. The frame to write is what follows the context in the result.
 func sealFrame(buf []byte, nonce uint64, off int64, pos, durable Pos) []byte {
-	h := frameHead{payload: int64(len(buf) - frameHeadroom), pos: pos, durable: durable}
+	h := frameHeader{payload: int64(len(buf) - frameHeadroom), pos: pos, durable: durable}
 	for len(buf)%frameAlign != 0 {
 		buf = append(buf, 0)
 	}
-	putFrameHead(buf, nonce, off, h)
+	putFrameHeader(buf, nonce, off, h)
 	sum := uint32(xxhash.Sum64(buf))
 	binary.LittleEndian.PutUint32(buf[contextBytes+frameSumAt:], sum)
 	return buf

@@ -14,17 +14,17 @@ import (
 func forge(number, nonce uint64, body []byte, sums bool) []byte {
 	data := make([]byte, HeaderBytes, HeaderBytes+len(body))
 	putHeader(data, Header{Segment: number, Nonce: nonce})
-	putHeader(data[headerTwin:], Header{Segment: number, Nonce: nonce})
+	putHeader(data[secondHeaderAt:], Header{Segment: number, Nonce: nonce})
 	data = append(data, body...)
 	for off := int64(HeaderBytes); sums && off+frameHeaderBytes <= int64(len(data)); {
-		h := parseFrameHead(data[off:])
+		h := parseFrameHeader(data[off:])
 		if h.bytes() > int64(len(data))-off {
 			break
 		}
 		h.sum = 0
 		frame := make([]byte, contextBytes, contextBytes+h.bytes())
 		frame = append(frame, data[off:off+h.bytes()]...)
-		putFrameHead(frame, nonce, off, h)
+		putFrameHeader(frame, nonce, off, h)
 		binary.LittleEndian.PutUint32(data[off+frameSumAt:], uint32(xxhash.Sum64(frame)))
 		off += h.bytes()
 	}

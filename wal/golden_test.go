@@ -55,6 +55,6 @@ func TestGolden(t *testing.T) {
 	}
 	if end := HeaderBytes + 40 + 40 + 24; lines == 0 || !bytes.Equal(seen[:end], data[:end]) {
 		t.Errorf("doc.go has %d lines of bytes; the log is now\n%s%s", lines,
-			hex.Dump(data[:headerCopy]), hex.Dump(data[HeaderBytes:end]))
+			hex.Dump(data[:headerCopyBytes]), hex.Dump(data[HeaderBytes:end]))
 	}
 }

@@ -57,11 +57,11 @@ const HeaderBytes = 4096
 // at offset 0 and once more at headerTwin, in another sector, so that losing one sector loses no
 // header. The rest of the page is zero.
 const (
-	headerMagic   = "kvdwal\r\n" // CR LF shows a file that went through a text conversion
-	headerVersion = 1
-	headerTwin    = 2048
-	headerSumAt   = 40
-	headerCopy    = 48
+	headerMagic     = "kvdwal\r\n" // CR LF shows a file that went through a text conversion
+	headerVersion   = 1
+	secondHeaderAt  = 2048
+	headerSumAt     = 40
+	headerCopyBytes = 48
 )
 
 // ErrVersion is returned for a segment in a format this program does not know.
@@ -82,7 +82,7 @@ func WriteHeader(f File, h Header) error {
 func headerPage(h Header) []byte {
 	page := make([]byte, HeaderBytes)
 	putHeader(page, h)
-	putHeader(page[headerTwin:], h)
+	putHeader(page[secondHeaderAt:], h)
 	return page
 }
 
@@ -97,8 +97,8 @@ func putHeader(p []byte, h Header) {
 
 // parseHeader decodes the header page of s, of which there may be less than HeaderBytes.
 func parseHeader(page []byte, s Segment) (Header, error) {
-	for at := 0; at+headerCopy <= len(page); at += headerTwin {
-		p := page[at : at+headerCopy]
+	for at := 0; at+headerCopyBytes <= len(page); at += secondHeaderAt {
+		p := page[at : at+headerCopyBytes]
 		if string(p[:8]) != headerMagic ||
 			binary.LittleEndian.Uint64(p[headerSumAt:]) != xxhash.Sum64(p[:headerSumAt]) {
 			continue

@@ -38,14 +38,14 @@ func TestVerifyHeader(t *testing.T) {
 		bad[at] ^= 0x20
 		err := VerifyHeader(segmentOf(3, bad))
 		c, ok := errors.AsType[*CorruptError](err)
-		if !ok || c.Segment != 3 || c.Offset > int64(at) || int64(at) >= c.Offset+headerCopy {
+		if !ok || c.Segment != 3 || c.Offset > int64(at) || int64(at) >= c.Offset+headerCopyBytes {
 			t.Fatalf("byte %d: %v", at, err)
 		}
 		if _, err := NewReader(segmentOf(3, bad)); err != nil {
 			t.Fatalf("byte %d: %v", at, err)
 		}
 	}
-	for _, size := range []int{0, 40, headerCopy, HeaderBytes - 1} {
+	for _, size := range []int{0, 40, headerCopyBytes, HeaderBytes - 1} {
 		if err := VerifyHeader(segmentOf(3, data[:size])); err == nil {
 			t.Errorf("%d bytes are a header page", size)
 		}

@@ -118,9 +118,9 @@ func (r *Reader) Next() bool {
 		r.err = err
 		return false
 	}
-	h := parseFrameHead(p)
+	h := parseFrameHeader(p)
 	switch {
-	case h == frameHead{}:
+	case h == frameHeader{}:
 		r.stop = "unwritten space"
 		return false
 	case r.pos != NoPos && h.pos != r.pos:
@@ -134,13 +134,13 @@ func (r *Reader) Next() bool {
 }
 
 // fits reports whether h, at off, can be the header of a frame.
-func (r *Reader) fits(h frameHead, off int64) bool {
+func (r *Reader) fits(h frameHeader, off int64) bool {
 	return h.payload <= MaxFrame && h.bytes() <= r.seg.Size-off && h.durable <= h.pos &&
 		h.pos+Pos(h.payload) >= h.pos && h.pos != NoPos
 }
 
 // accept makes the frame at off the current one if its sum is right.
-func (r *Reader) accept(h frameHead, off int64) bool {
+func (r *Reader) accept(h frameHeader, off int64) bool {
 	ok, err := r.verify(h, off)
 	if err == nil && ok {
 		r.frame = Frame{Offset: off, Pos: h.pos, Durable: h.durable}
@@ -164,11 +164,11 @@ func (r *Reader) accept(h frameHead, off int64) bool {
 }
 
 // verify checks the sum of a frame that fits, in steps of the window.
-func (r *Reader) verify(h frameHead, off int64) (bool, error) {
+func (r *Reader) verify(h frameHeader, off int64) (bool, error) {
 	var head [frameHeadroom]byte
 	sum := h.sum
 	h.sum = 0
-	putFrameHead(head[:], r.head.Nonce, off, h)
+	putFrameHeader(head[:], r.head.Nonce, off, h)
 	r.digest.Reset()
 	_, _ = r.digest.Write(head[:]) // never fails
 	for at, end := off+frameHeaderBytes, off+h.bytes(); at < end; {
@@ -191,7 +191,7 @@ func (r *Reader) verify(h frameHead, off int64) (bool, error) {
 }
 
 // payload returns the payload of a frame that verified.
-func (r *Reader) payload(h frameHead, off int64) ([]byte, error) {
+func (r *Reader) payload(h frameHeader, off int64) ([]byte, error) {
 	off += frameHeaderBytes
 	if h.payload <= readBytes {
 		return r.view(off, h.payload)
@@ -251,8 +251,8 @@ func (r *Reader) Resync() bool {
 		if Pos(binary.LittleEndian.Uint64(p[8:]))-low > span {
 			continue // most of what is no header ends here
 		}
-		h := parseFrameHead(p)
-		if h == (frameHead{}) || !r.fits(h, off) {
+		h := parseFrameHeader(p)
+		if h == (frameHeader{}) || !r.fits(h, off) {
 			continue
 		}
 		if budget -= h.payload; budget < 0 && h.payload > resyncSmallBytes {

@@ -32,7 +32,7 @@ type Result struct {
 // A read error is returned as it is and never taken for the end. An error of fn ends the replay
 // and is returned. After an error fn may have seen some of the records.
 func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, error) {
-	c := recovery{segs: segments, fn: fn, x: start, at: -1, stopped: HeaderBytes}
+	c := recovery{segs: segments, fn: fn, pos: start, at: -1, stopped: HeaderBytes}
 	for i, s := range segments {
 		if i > 0 && s.Number <= segments[i-1].Number {
 			return c.res, fmt.Errorf("log segments out of order: %d follows %d",
@@ -44,7 +44,7 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 		}
 	}
 	for {
-		more, err := c.segment()
+		more, err := c.replayNextSegment()
 		if err != nil {
 			return c.res, err
 		}
@@ -52,7 +52,7 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 			break
 		}
 	}
-	err := c.tail()
+	err := c.checkTail()
 	return c.res, err
 }
 
@@ -63,16 +63,16 @@ type recovery struct {
 	r    Reader
 	res  Result
 
-	x       Pos   // replayed up to here; NoPos before the first frame if any will do
+	pos     Pos   // replayed up to here; NoPos before the first frame if any will do
 	at      int   // index of the segment replayed last; -1 if none
 	stopped int64 // offset in it where no frame continues
 	ended   bool  // there is its END frame
 
-	found witness // what the frames that were not replayed say
+	unreplayed frameSummary // what the frames that were not replayed say
 }
 
 // witness sums up valid frames that the replay did not reach.
-type witness struct {
+type frameSummary struct {
 	any       bool
 	low, high Pos    // where the lowest begins and the highest ends
 	lowest    uint64 // segment of the lowest
@@ -83,11 +83,11 @@ type witness struct {
 }
 
 // segment replays the next segment that continues the stream. It reports whether there was one.
-func (c *recovery) segment() (bool, error) {
+func (c *recovery) replayNextSegment() (bool, error) {
 	for i := c.at + 1; i < len(c.segs); i++ {
-		if ok, err := c.first(i); err != nil || ok {
-			if ok && c.x == NoPos && i > 0 {
-				err = c.skip(i)
+		if ok, err := c.seekFirstFrame(i); err != nil || ok {
+			if ok && c.pos == NoPos && i > 0 {
+				err = c.checkSkipped(i)
 			}
 			if err != nil {
 				return false, err
@@ -101,26 +101,26 @@ func (c *recovery) segment() (bool, error) {
 // first moves the reader to the first frame of segment i, if that continues the stream. A segment
 // without frames was prepared and not used, and one that starts elsewhere is what a crash left
 // behind a torn tail: a recovery before this one did not replay it either.
-func (c *recovery) first(i int) (bool, error) {
+func (c *recovery) seekFirstFrame(i int) (bool, error) {
 	if err := c.r.reset(c.segs[i]); err != nil {
 		return false, err
 	}
-	c.r.pos = c.x
+	c.r.pos = c.pos
 	return c.r.Next(), c.r.Err()
 }
 
 // skip checks that the log may begin with segment i, the first that begins with a valid frame.
-func (c *recovery) skip(i int) error {
+func (c *recovery) checkSkipped(i int) error {
 	for before := range i {
-		if err := c.survey(before); err != nil {
+		if err := c.scanUnreplayed(before); err != nil {
 			return err
 		}
 	}
-	if err := c.judge(); err != nil {
+	if err := c.checkLoss(); err != nil {
 		return err
 	}
-	c.found = witness{}
-	_, err := c.first(i)
+	c.unreplayed = frameSummary{}
+	_, err := c.seekFirstFrame(i)
 	return err
 }
 
@@ -141,58 +141,58 @@ func (c *recovery) replay(i int) error {
 			c.res.Records++
 			p = rest
 		}
-		c.x = f.End()
+		c.pos = f.End()
 	}
 	c.stopped, c.ended = c.r.Offset(), c.r.ended
 	return c.r.Err()
 }
 
 // tail decides what the place is where the replay ended.
-func (c *recovery) tail() error {
+func (c *recovery) checkTail() error {
 	for i := max(c.at, 0); i < len(c.segs); i++ {
-		if err := c.survey(i); err != nil {
+		if err := c.scanUnreplayed(i); err != nil {
 			return err
 		}
 	}
-	c.res.End = c.x
+	c.res.End = c.pos
 	if len(c.segs) > 0 {
 		c.res.Segment, c.res.Offset = c.segs[max(c.at, 0)].Number, c.stopped
 	}
-	if c.x == NoPos {
-		c.res.End = c.found.high // positions are not used twice
+	if c.pos == NoPos {
+		c.res.End = c.unreplayed.high // positions are not used twice
 	}
-	return c.judge()
+	return c.checkLoss()
 }
 
 // survey collects what the frames of segment i say that the replay did not reach.
-func (c *recovery) survey(i int) error {
+func (c *recovery) scanUnreplayed(i int) error {
 	r := &c.r
 	if err := r.reset(c.segs[i]); err != nil {
 		return err
 	}
-	if c.x != NoPos {
-		r.floor = c.x
+	if c.pos != NoPos {
+		r.floor = c.pos
 	}
 	if i == c.at {
-		r.off, r.pos, r.ended = c.stopped, c.x, c.ended
+		r.off, r.pos, r.ended = c.stopped, c.pos, c.ended
 	}
-	if err := c.remnant(); err != nil {
+	if err := c.countTornFrame(); err != nil {
 		return err
 	}
 	for r.Next() || r.Resync() {
 		f := r.Frame()
-		if c.at >= 0 && i > c.at && f.Offset == HeaderBytes && f.Pos < c.x {
+		if c.at >= 0 && i > c.at && f.Offset == HeaderBytes && f.Pos < c.pos {
 			return &CorruptError{c.segs[i].Number, f.Offset, fmt.Sprintf(
 				"the segment starts at position %d, but the previous segments end at %d",
-				f.Pos, c.x)}
+				f.Pos, c.pos)}
 		}
-		c.note(f)
+		c.recordFrame(f)
 	}
 	return r.Err()
 }
 
 // remnant counts the frame that would continue the stream where the reader is, had it verified.
-func (c *recovery) remnant() error {
+func (c *recovery) countTornFrame() error {
 	r := &c.r
 	if r.ended || r.off+frameHeaderBytes > r.seg.Size {
 		return nil
@@ -201,8 +201,8 @@ func (c *recovery) remnant() error {
 	if err != nil {
 		return err
 	}
-	h := parseFrameHead(p)
-	if h.pos == c.x && h.durable <= c.x && h.payload > 0 && h.payload <= MaxFrame {
+	h := parseFrameHeader(p)
+	if h.pos == c.pos && h.durable <= c.pos && h.payload > 0 && h.payload <= MaxFrame {
 		c.res.Torn = true
 		c.res.Dropped += h.payload
 	}
@@ -210,12 +210,12 @@ func (c *recovery) remnant() error {
 }
 
 // note takes in one valid frame.
-func (c *recovery) note(f Frame) {
-	if len(f.Payload) > 0 && (c.x == NoPos || f.Pos >= c.x) {
+func (c *recovery) recordFrame(f Frame) {
+	if len(f.Payload) > 0 && (c.pos == NoPos || f.Pos >= c.pos) {
 		c.res.Torn = true
 		c.res.Dropped += int64(len(f.Payload))
 	}
-	w := &c.found
+	w := &c.unreplayed
 	if !w.any || f.Pos < w.low {
 		w.low, w.lowest, w.below = f.Pos, c.r.seg.Number, f.Offset-HeaderBytes
 	}
@@ -227,20 +227,20 @@ func (c *recovery) note(f Frame) {
 }
 
 // judge tells a torn tail from damage.
-func (c *recovery) judge() error {
-	w := &c.found
+func (c *recovery) checkLoss() error {
+	w := &c.unreplayed
 	// Without a start the first frames are lost if a later one vouches for all before itself.
-	if !w.any || c.x != NoPos && w.durable <= c.x || c.x == NoPos && w.durable < w.low {
+	if !w.any || c.pos != NoPos && w.durable <= c.pos || c.pos == NoPos && w.durable < w.low {
 		return nil
 	}
 	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}
-	if w.lowest != e.Segment && c.x != NoPos && w.low-c.x < Pos(w.below) {
+	if w.lowest != e.Segment && c.pos != NoPos && w.low-c.pos < Pos(w.below) {
 		// What is lost stood at the start of a later segment.
 		e.Segment, e.Offset = w.lowest, HeaderBytes
 	}
 	place := "the start of the log is missing"
-	if c.x != NoPos {
-		place = fmt.Sprintf("the log ends here at position %d", c.x)
+	if c.pos != NoPos {
+		place = fmt.Sprintf("the log ends here at position %d", c.pos)
 	}
 	e.Reason = fmt.Sprintf("%s, but the frame at offset %d of segment %d shows that the log was "+
 		"synced up to %d", place, w.offset, w.segment, w.durable)

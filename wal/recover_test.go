@@ -98,7 +98,7 @@ func TestCutAtEveryByte(t *testing.T) {
 			}
 		}
 		recs, res, err := replay(1000, l.with(0, data[:cut])...)
-		if cut < headerCopy {
+		if cut < headerCopyBytes {
 			if _, ok := errors.AsType[*CorruptError](err); !ok {
 				t.Fatalf("cut at %d, in the header: %v", cut, err)
 			}
@@ -162,7 +162,7 @@ func TestHeaderLost(t *testing.T) {
 	if recs, _, err := replay(1000, l.with(0, data)...); err != nil || len(recs) != len(l.recs) {
 		t.Fatalf("one copy lost: %d records, %v", len(recs), err)
 	}
-	data[headerTwin+30] ^= 1
+	data[secondHeaderAt+30] ^= 1
 	_, _, err := replay(1000, l.with(0, data)...)
 	if c, ok := errors.AsType[*CorruptError](err); !ok || c.Segment != 1 {
 		t.Fatalf("both copies lost: %v", err)
@@ -335,7 +335,7 @@ func TestResyncIsBounded(t *testing.T) {
 	size := int64(len(data))
 	for off := int64(HeaderBytes); off+frameHeaderBytes <= size; off += frameHeaderBytes {
 		var p [frameHeadroom]byte
-		putFrameHead(p[:], 0, 0, frameHead{
+		putFrameHeader(p[:], 0, 0, frameHeader{
 			payload: size - off - 2*frameHeaderBytes, sum: 1, pos: 1000,
 		})
 		copy(data[off:], p[contextBytes:])

@@ -29,7 +29,7 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 			size, step = r.IntN(10<<10), 64
 		}
 		recs := recycleLife(t, r, w, life, size)
-		used := w.seg.fresh
+		used := w.seg.initialized
 		for cut := int64(HeaderBytes); cut <= used; cut += step {
 			if cut > w.seg.off+frameHeaderBytes {
 				step = 512 // padding

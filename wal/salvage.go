@@ -31,21 +31,21 @@ func Salvage(
 	segments []Segment, start, end Pos,
 	fn func(segment uint64, f Frame) error, lost func(Gap) error,
 ) (Pos, error) {
-	s := salvage{segs: segments, x: start, fn: fn, lost: lost, stopped: HeaderBytes}
+	s := salvage{segs: segments, pos: start, fn: fn, lost: lost, stopped: HeaderBytes}
 	limits, err := s.limits(end)
 	if err != nil {
-		return s.x, err
+		return s.pos, err
 	}
 	for i, limit := range limits {
 		if err := s.segment(i, limit); err != nil {
-			return s.x, err
+			return s.pos, err
 		}
 	}
-	if end == NoPos && s.x != NoPos && s.promised > s.x {
+	if end == NoPos && s.pos != NoPos && s.durable > s.pos {
 		at := s.segs[s.at].Number // a promise is that of a frame in it
-		return s.x, lost(Gap{Segment: at, Offset: s.stopped, From: s.x, To: s.promised})
+		return s.pos, lost(Gap{Segment: at, Offset: s.stopped, From: s.pos, To: s.durable})
 	}
-	return s.x, nil
+	return s.pos, nil
 }
 
 // salvage is the state of one Salvage.
@@ -55,10 +55,10 @@ type salvage struct {
 	fn   func(uint64, Frame) error
 	lost func(Gap) error
 
-	x        Pos   // handed out up to here; NoPos if nothing yet
-	at       int   // segment of the last frame
-	stopped  int64 // offset after it
-	promised Pos   // a frame says that everything below was synced
+	pos     Pos   // handed out up to here; NoPos if nothing yet
+	at      int   // segment of the last frame
+	stopped int64 // offset after it
+	durable Pos   // a frame says that everything below was synced
 }
 
 // limits returns for each segment the position where a later one takes over.
@@ -83,8 +83,8 @@ func (s *salvage) open(i int) error {
 	if err := s.r.reset(s.segs[i]); err != nil {
 		return err
 	}
-	if s.x != NoPos {
-		s.r.floor = s.x
+	if s.pos != NoPos {
+		s.r.floor = s.pos
 	}
 	return nil
 }
@@ -99,7 +99,7 @@ func (s *salvage) segment(i int, limit Pos) error {
 		if f.Pos >= limit && (len(f.Payload) > 0 || f.Pos > limit) {
 			return nil
 		}
-		if s.x != NoPos && f.Pos < s.x {
+		if s.pos != NoPos && f.Pos < s.pos {
 			continue
 		}
 		if g, ok := s.gap(i, f); ok {
@@ -107,8 +107,8 @@ func (s *salvage) segment(i int, limit Pos) error {
 				return err
 			}
 		}
-		s.promised = max(s.promised, f.Durable)
-		s.x, s.at, s.stopped = f.End(), i, s.r.Offset()
+		s.durable = max(s.durable, f.Durable)
+		s.pos, s.at, s.stopped = f.End(), i, s.r.Offset()
 		if err := s.fn(s.segs[i].Number, f); err != nil {
 			return err
 		}
@@ -118,14 +118,14 @@ func (s *salvage) segment(i int, limit Pos) error {
 
 // gap returns what is missing before frame f of segment i.
 func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
-	here := Gap{Segment: s.segs[i].Number, Offset: HeaderBytes, From: s.x, To: f.Pos}
-	if s.x == NoPos {
+	here := Gap{Segment: s.segs[i].Number, Offset: HeaderBytes, From: s.pos, To: f.Pos}
+	if s.pos == NoPos {
 		return here, f.Offset > HeaderBytes
 	}
-	if f.Pos == s.x {
+	if f.Pos == s.pos {
 		return g, false
 	}
-	if i == s.at || f.Offset > HeaderBytes && f.Pos-s.x <= Pos(f.Offset-HeaderBytes) {
+	if i == s.at || f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes) {
 		if i == s.at {
 			here.Offset = s.stopped
 		}
@@ -143,8 +143,8 @@ func ReadHeader(r io.ReaderAt, size int64) (Header, error) {
 		return Header{}, fmt.Errorf("read log segment header: %w", err)
 	}
 	number := uint64(0)
-	for at := 0; at+headerCopy <= len(page) && number == 0; at += headerTwin {
-		p := page[at : at+headerCopy]
+	for at := 0; at+headerCopyBytes <= len(page) && number == 0; at += secondHeaderAt {
+		p := page[at : at+headerCopyBytes]
 		if binary.LittleEndian.Uint64(p[headerSumAt:]) == xxhash.Sum64(p[:headerSumAt]) {
 			number = binary.LittleEndian.Uint64(p[16:])
 		}

@@ -105,13 +105,13 @@ func TestSalvageLeavesOutWhatRecoveryTrimmed(t *testing.T) {
 func TestReadHeader(t *testing.T) {
 	l := buildLog(t, 3, 1, false)
 	for i, s := range l.segs {
-		for _, damaged := range []int{-1, 0, headerTwin} {
+		for _, damaged := range []int{-1, 0, secondHeaderAt} {
 			data := make([]byte, s.Size)
 			if _, err := s.R.ReadAt(data, 0); err != nil {
 				t.Fatal(err)
 			}
 			if damaged >= 0 {
-				clear(data[damaged : damaged+headerCopy])
+				clear(data[damaged : damaged+headerCopyBytes])
 			}
 			n := segmentOf(0, data)
 			h, err := ReadHeader(n.R, n.Size)

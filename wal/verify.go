@@ -22,10 +22,10 @@ func VerifyHeader(s Segment) error {
 		return &CorruptError{s.Number, s.Size, "the header page is truncated"}
 	}
 	want := headerPage(h)
-	for at := 0; at < HeaderBytes; at += headerTwin {
-		if !bytes.Equal(page[at:at+headerCopy], want[at:at+headerCopy]) {
+	for at := 0; at < HeaderBytes; at += secondHeaderAt {
+		if !bytes.Equal(page[at:at+headerCopyBytes], want[at:at+headerCopyBytes]) {
 			return &CorruptError{s.Number, int64(at), fmt.Sprintf(
-				"this header copy is corrupt; the copy at offset %d is intact", headerTwin-at)}
+				"this header copy is corrupt; the copy at offset %d is intact", secondHeaderAt-at)}
 		}
 	}
 	for at, b := range page {

@@ -21,9 +21,9 @@ const (
 	// waiting, large values spent a third of their time in being copied to a larger one. A buffer
 	// that is too small becomes so large at once: to double it step by step made as much garbage
 	// as there was data.
-	cutBytes        = 512 << 10
-	bufferKeepBytes = 2 * cutBytes // a buffer that grew beyond this is not kept for reuse
-	buffersKept     = 16
+	targetFrameBytes     = 512 << 10
+	maxPooledBufferBytes = 2 * targetFrameBytes // a buffer that grew beyond this is not kept for reuse
+	maxPooledBuffers     = 16
 )
 
 // Writer is the end of the log that grows.
@@ -51,34 +51,34 @@ type Writer struct {
 	durable atomic.Uint64 // Pos below which everything is synced
 
 	// Owned by the leader, that is by whoever set flushing.
-	old []*segment // rotated away, written, not yet synced; oldest first
+	unsynced []*segment // rotated away, written, not yet synced; oldest first
 
 	mu sync.Mutex
 	// turn[g&1] is where those wait whom flush number g will serve. Waiting on it unlocks mu but
 	// does not lock it again: a served group leaves without one contended lock per member.
-	turn [2]sync.Cond
+	conds [2]sync.Cond
 
 	// Guarded by mu.
-	buf      []byte // frameHeadroom, then the records not yet in parts
-	end      Pos    // end of the last record appended
-	seg      *segment
-	parts    []part   // full buffers, and those of segments rotated away; before buf
-	idle     []part   // the other array for parts
-	free     [][]byte // buffers to reuse
-	want     Pos      // somebody waits for everything below to be durable
-	gen      uint64   // number of the current or last flush
-	flushing bool     // there is a leader
-	open     bool     // the flush still takes what is appended
-	crowd    int      // flushes for which gathering is worth a try
-	taken    Pos      // end of what the flush took
-	syncs    bool     // the flush syncs
-	released uint64   // segments below this number need no sync
-	oldest   uint64   // number of the oldest segment whose file is open
-	closed   bool     // the files are closed
-	err      error    // final
-	records  uint64
-	synced   uint64 // value of records at the last sync
-	metrics  Metrics
+	buf          []byte // frameHeadroom, then the records not yet in parts
+	end          Pos    // end of the last record appended
+	seg          *segment
+	parts        []part   // full buffers, and those of segments rotated away; before buf
+	spareParts   []part   // the other array for parts
+	free         [][]byte // buffers to reuse
+	syncTarget   Pos      // somebody waits for everything below to be durable
+	gen          uint64   // number of the current or last flush
+	flushing     bool     // there is a leader
+	gathering    bool     // the flush still takes what is appended
+	gatherCredit int      // flushes for which gathering is worth a try
+	taken        Pos      // end of what the flush took
+	syncing      bool     // the flush syncs
+	released     uint64   // segments below this number need no sync
+	oldest       uint64   // number of the oldest segment whose file is open
+	closed       bool     // the files are closed
+	err          error    // final
+	records      uint64
+	synced       uint64 // value of records at the last sync
+	metrics      Metrics
 }
 
 // part is a run of records for one segment.
@@ -101,18 +101,18 @@ func (u *unlocker) Unlock() { u.mu.Unlock() }
 // end of a recovered log, sync its segments first, or have their records in synced tables.
 func NewWriter(f File, h Header, start Pos) *Writer {
 	w := &Writer{
-		end:    start,
-		seg:    newSegment(f, h),
-		want:   start,
-		taken:  start,
-		oldest: h.Segment,
+		end:        start,
+		seg:        newSegment(f, h),
+		syncTarget: start,
+		taken:      start,
+		oldest:     h.Segment,
 	}
 	w.bufferBytes = min(bufferBytes, w.seg.PrewriteBytes)
 	w.buf = w.newBuffer()
 	w.written.Store(uint64(start))
 	w.durable.Store(uint64(start))
-	w.turn[0].L = &unlocker{&w.mu}
-	w.turn[1].L = &unlocker{&w.mu}
+	w.conds[0].L = &unlocker{&w.mu}
+	w.conds[1].L = &unlocker{&w.mu}
 	return w
 }
 
@@ -125,14 +125,14 @@ func (w *Writer) Append(rec []byte) Pos {
 	size := recordBytes(len(rec))
 	w.mu.Lock()
 	buffered := len(w.buf) - frameHeadroom
-	full := buffered+size > cutBytes && (buffered > 0 || size > MaxFrame)
+	full := buffered+size > targetFrameBytes && (buffered > 0 || size > MaxFrame)
 	if w.err != nil || full && !w.cutLocked(size) {
 		w.mu.Unlock()
 		return NoPos
 	}
-	if need := len(w.buf) + size; need > cap(w.buf) && need <= frameHeadroom+cutBytes {
+	if need := len(w.buf) + size; need > cap(w.buf) && need <= frameHeadroom+targetFrameBytes {
 		// The page is for what ends the frame: see writePart.
-		w.buf = append(make([]byte, 0, frameHeadroom+cutBytes+pageBytes), w.buf...)
+		w.buf = append(make([]byte, 0, frameHeadroom+targetFrameBytes+pageBytes), w.buf...)
 	}
 	if len(rec) < 0x80 {
 		w.buf = append(w.buf, byte(len(rec)))
@@ -197,7 +197,7 @@ func (w *Writer) Release(number uint64) error {
 	for w.oldest <= number && w.err == nil {
 		if w.flushing {
 			// With those it serves: the one signal for the next group is for its leader.
-			w.turn[w.gen&1].Wait()
+			w.conds[w.gen&1].Wait()
 		} else {
 			w.leadLocked()
 		}
@@ -264,7 +264,7 @@ func (w *Writer) Close() error {
 		_ = w.Sync(NoPos)
 		w.mu.Lock()
 		if w.flushing {
-			w.turn[w.gen&1].Wait()
+			w.conds[w.gen&1].Wait()
 			continue
 		}
 		if w.err != nil || w.end == Pos(w.durable.Load()) && len(w.parts) == 0 {
@@ -276,7 +276,7 @@ func (w *Writer) Close() error {
 	w.failLocked(ErrClosed)
 	closed := w.closed
 	w.closed = true
-	files := append([]*segment(nil), w.old...)
+	files := append([]*segment(nil), w.unsynced...)
 	for _, p := range w.parts {
 		if p.seals {
 			files = append(files, p.seg)
