@@ -7,10 +7,11 @@ import (
 	"kvd/sstable"
 )
 
-// Check verifies what a Levels promises of each level, as far as it can be seen without opening a
-// table: order and disjointness, sane bounds and counts; and that file numbers are used once. That
-// levels are newer than those below is not looked at: bounds do not tell which keys two tables
-// share. O(n) if the tables of level 0 are of one flush each.
+// Check verifies the invariants of Levels that can be checked from table metadata: each level is
+// ordered, the tables of L1 and below are disjoint, bounds and counts are consistent, and file
+// numbers are unique. It does not check that a level is newer than the levels below it, because
+// bounds do not show which keys two tables share. It takes O(n) time if each L0 table comes from
+// one flush.
 func (l *Levels) Check() error {
 	seen := make(map[uint64]int)
 	for i := range l {
@@ -37,8 +38,8 @@ func (l *Levels) Check() error {
 	return nil
 }
 
-// checkRuns verifies that of two level-0 tables that share keys the earlier in the list is newer
-// in every entry: a reader stops at the first table that answers.
+// checkL0Order verifies that if two L0 tables overlap, every entry of the earlier table is newer
+// than every entry of the later one. A lookup stops at the first table that contains its key.
 func checkL0Order(tables []*sstable.Meta) error {
 	for i, a := range tables {
 		for _, b := range tables[i+1:] {
@@ -47,7 +48,8 @@ func checkL0Order(tables []*sstable.Meta) error {
 					a.Num, a.MaxSeq, b.Num, b.MaxSeq)
 			}
 			if a.MinSeq > b.MaxSeq {
-				break // and so are all that follow, or the next round finds out
+				// A is also newer than the rest, unless a later iteration finds them misordered.
+				break
 			}
 			if a.Overlaps(b.Smallest.User, b.Largest.User) {
 				return fmt.Errorf("SSTables %d and %d overlap in both keys and sequence numbers",
@@ -82,8 +84,8 @@ func checkMeta(m *sstable.Meta) error {
 	return nil
 }
 
-// CheckTable reads a table from end to end and verifies that m describes it exactly: bounds,
-// sequence numbers, counts and raw bytes, and that its keys ascend. It does not close it.
+// CheckTable reads a whole table and verifies that its keys ascend and that m describes it exactly:
+// bounds, sequence numbers, counts and raw bytes. It does not close the iterator.
 func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 	got := sstable.Meta{Num: m.Num, UID: m.UID, Bytes: m.Bytes, MinSeq: sstable.SeqMax}
 	var prev sstable.Key

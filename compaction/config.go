@@ -1,22 +1,23 @@
 package compaction
 
-// Config is the shape the tree is held in. The zero Config means the defaults; values are taken as
-// they are down to one byte, so that a test can force a deep tree out of a few kilobytes.
+// Config determines the shape of the LSM tree. Zero fields select the defaults. Sizes as small as
+// one byte are accepted, so that a test can build a deep tree from a few kilobytes.
 type Config struct {
-	// BaseBytes is how much level 0 gathers before it is merged into the base level, and the least
-	// target of that and the levels below. That merge rewrites all of the base level, so the more
-	// there is in level 0 the less is written for each byte of it, and the more tables has each
-	// read to ask. In a tree of more than 12 times BaseBytes it is a 12th of the tree, up to four
-	// times BaseBytes. Default 256 MiB, for flushes of 64 MiB.
+	// BaseBytes is the size at which L0 is compacted into the base level, and the minimum target
+	// size of the base level and the levels below it. That compaction rewrites the whole base
+	// level, so a larger L0 lowers write amplification but raises read amplification. In a tree
+	// larger than 12 times BaseBytes, the L0 target is 1/12 of the tree, up to four times
+	// BaseBytes. The default is 256 MiB, which suits flushes of 64 MiB.
 	BaseBytes uint64
-	// TableBytes is where an output table is cut at the base level. It grows with what level 0
-	// gathers and doubles with each level below, up to eight times: big tables where the data is,
-	// small ones where it moves fast. Default 8 MiB, hence 64 MiB at the bottom of a large tree.
+	// TableBytes is the target size of output tables in the base level. The target grows in
+	// proportion to the L0 target and doubles with each deeper level, up to eight times TableBytes.
+	// Tables are thus large in the levels that hold most data, and small in those that are
+	// rewritten often. The default is 8 MiB, which gives 64 MiB at the bottom of a large tree.
 	TableBytes uint64
-	// Multiplier is the size of a level over the one above it. Default 10.
+	// Multiplier is the size ratio between adjacent levels. The default is 10.
 	Multiplier int
-	// LevelZeroTrigger is the number of level-0 tables at which they are merged down, should they
-	// be smaller than BaseBytes; in a large tree it is up to four times as many. Default 4.
+	// LevelZeroTrigger is the number of L0 tables that triggers a compaction even if L0 is below
+	// its target size. In a large tree the trigger is up to four times higher. The default is 4.
 	LevelZeroTrigger int
 }
 
@@ -26,13 +27,13 @@ const (
 	defaultMultiplier       = 10
 	defaultLevelZeroTrigger = 4
 
-	// maxConfigBytes leaves room for the multiples that are taken of sizes.
+	// maxConfigBytes caps configured sizes so that their multiples do not overflow.
 	maxConfigBytes = 1 << 50
 	// maxTableDoublings bounds the growth of tables with depth: 8 times TableBytes.
 	maxTableDoublings = 3
 )
 
-// WithDefaults returns c with every unset field filled in. It changes nothing when applied twice.
+// WithDefaults returns c with every unset field set to its default. It is idempotent.
 func (c Config) WithDefaults() Config {
 	if c.BaseBytes == 0 {
 		c.BaseBytes = defaultBaseBytes
@@ -51,7 +52,7 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// tableBytes returns where tables of the given level are cut.
+// tableBytes returns the target size of output tables in the given level.
 func (c Config) tableBytes(t *Targets, level int) uint64 {
 	size := c.TableBytes << min(max(level-t.Base, 0), maxTableDoublings)
 	grown := uint64(float64(size) * float64(t.Bytes[0]) / float64(c.BaseBytes))

@@ -6,10 +6,10 @@ import (
 	"kvd/sstable"
 )
 
-// Debt estimates the bytes that compactions have to read and write before the tree is in shape:
-// what is above its target in each level goes down one level and rewrites its share there, and
-// that adds to the next. 0 if and only if no level is above its target. Continuous in the
-// sizes, for a fixed set of level-0 tables.
+// Debt estimates the bytes that compactions must read and write to bring every level within its
+// target. The excess of each level moves down one level, rewrites a proportional part of that
+// level, and adds to its size. Debt is 0 if and only if no level exceeds its target. For a fixed
+// number of L0 tables, it is continuous in the level sizes.
 func (c Config) Debt(s *Sizes, zeroTables float64) uint64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
@@ -30,20 +30,20 @@ func (c Config) Debt(s *Sizes, zeroTables float64) uint64 {
 }
 
 const (
-	// softRuns is the number of level-0 tables at pressure 1, in multiples of what it gathers.
+	// softL0Factor is the number of L0 tables at pressure 1, as a multiple of l0Trigger.
 	softL0Factor = 3
-	// softDebtBase and softDebtZero are the debt at pressure 1, in multiples of BaseBytes and of
-	// what level 0 gathers: with the defaults 8 GiB, in a large tree 14, which is several seconds
-	// of compaction on any machine and so leaves time to react. Level 0 has a share because each of
-	// its merges leaves a debt of about 7 times what it brings down, which must not slow down an
-	// easy load. With 32 of it and nothing else TestPacingLoop had 100 tables in level 0.
+	// The debt at pressure 1 is softDebtBase times BaseBytes plus softDebtL0 times the L0 target: 8
+	// GiB with the defaults, and 14 GiB in a large tree. That is several seconds of compaction on
+	// any machine, which gives throttling time to react. The L0 term is needed because each L0
+	// compaction leaves a debt of about 7 times its input, which must not throttle a light load.
+	// With only an L0 term, of 32, TestPacingLoop reached 100 tables in L0.
 	softDebtBase, softDebtL0 = 24, 8
 )
 
-// Pressure says how far compaction is behind: 0 is in shape, 1 is as far behind as it should ever
-// get, more is worse, without a bound. It is the larger of two straight lines, in the count of
-// level-0 tables above what it gathers and in the debt. Above 0, Picker.Pick finds a job if nothing
-// is busy.
+// Pressure measures the compaction backlog. It is 0 when all levels are within their targets and 1
+// at the largest intended backlog, and has no upper bound. It is the larger of two linear
+// functions, one of the number of L0 tables above the trigger and one of the debt. If the pressure
+// is above 0 and no table is busy, Picker.Pick finds a job.
 func (c Config) Pressure(s *Sizes, zeroTables float64) float64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
@@ -54,8 +54,8 @@ func (c Config) Pressure(s *Sizes, zeroTables float64) float64 {
 	return max(runs, debt, 0)
 }
 
-// heldUp takes out of the sizes the tables that share keys with one of the level that they go to
-// and whose data is in an object store. It returns how many of level 0 these are.
+// subtractBlockedByRemote subtracts from s the tables that overlap a remote table in the level into
+// which they would be compacted. It returns how many of them are in L0.
 func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
 	for level := range bottomLevel {
 		target := max(level+1, t.Base)
@@ -73,19 +73,20 @@ func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
 	return zero
 }
 
-// Progress is how far a running job has come.
+// Progress is the progress of a running job.
 type Progress struct {
 	Job  *Job
-	Read uint64 // entries of its inputs
+	Read uint64 // input entries read so far
 }
 
-// Pressure is Config.Pressure for the tree as it stands and the jobs that run in it. What a job has
-// read counts as if it were in the target level: most of a large level 0 goes down in one job, and
-// a pressure that did not fall until its end would have writers stop and go with each.
-// One that has just been installed may still be among them. O(n) in tables: for once per change.
+// Pressure returns Config.Pressure for the current tree and its running jobs. Input that a job has
+// read counts as part of the target level. Most of a large L0 is compacted in one job, and if the
+// pressure fell only when that job ended, writes would alternately stall and surge. running may
+// include a job that has just been installed. Pressure takes O(n) time in the number of tables, so
+// call it once per change.
 //
-// While the object store does not answer, isAway, what cannot go down without it does not count:
-// writers would have to wait for the store.
+// If remoteUnavailable is set, tables that cannot be compacted without the object store are not
+// counted. Otherwise an outage of the store would stall writes.
 func Pressure(l *Levels, c Config, running []Progress, remoteUnavailable bool) float64 {
 	s, zero := l.Sizes(), float64(len(l[0]))
 	if remoteUnavailable {

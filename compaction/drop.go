@@ -6,12 +6,14 @@ import (
 	"kvd/sstable"
 )
 
-// tombstoneBytes is what a range tombstone counts beside what it deletes, when it is decided
-// whether a table is worth a merge: every read has to look at them, and they end only when each
-// table that they touch was rewritten. So there are never more than some per megabyte of the tree.
+// rangeTombstoneCost is the benefit, in bytes, of removing a range tombstone, in addition to the
+// data that it deletes. Every read checks the range tombstones, and one is removed only when all
+// tables that it affects have been rewritten. This cost limits them to a small number per megabyte
+// of the tree.
 const rangeTombstoneCost = 16 << 10
 
-// PickDrop returns a job that takes tables away of which range tombstones have left nothing.
+// PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
+// entirely.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	if o == nil || len(o.Deleted) == 0 || p.noDrop.stillValid(l, 0, o) {
 		return Job{}, false
@@ -33,8 +35,8 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	return Job{}, false
 }
 
-// pickDeleted picks a table to rewrite without what range tombstones delete, if that frees a byte
-// for each cost. Level 0 is merged soon enough.
+// pickDeleted picks a table to rewrite without its range-deleted keys, if that reclaims at least
+// one byte per cost bytes rewritten. It skips L0, which is compacted soon anyway.
 func (p *Picker) pickDeleted(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
 	for level := 1; level < NumLevels; level++ {
 		if j, ok := p.pickDeletedIn(l, t, level, cost, o); ok {
@@ -62,7 +64,7 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o 
 	return Job{}, false
 }
 
-// touching returns those over the table that may delete something in it.
+// affecting returns the tombstones that may delete an entry of m.
 func (r RangeTombstones) affecting(m *sstable.Meta) (found RangeTombstones) {
 	for i, _ := r.Find(m.Smallest.User); i < len(r); i++ {
 		if bytes.Compare(r[i].Lower, m.Largest.User) > 0 {
@@ -75,16 +77,17 @@ func (r RangeTombstones) affecting(m *sstable.Meta) (found RangeTombstones) {
 	return found
 }
 
-// deletes reports whether range tombstones may delete something in the table.
+// mayDeleteFrom reports whether a range tombstone may delete an entry of m.
 func (o *Limits) mayDeleteFrom(m *sstable.Meta) bool {
 	return o != nil && len(o.Deleted.affecting(m)) > 0
 }
 
-// deleted estimates the bytes of a table that range tombstones delete, and adds what these cost.
+// rangeDeletedBytes estimates the bytes that range tombstones delete from m, which is table i of
+// the level, plus rangeTombstoneCost for each of those tombstones.
 func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
 	for _, t := range o.Deleted.affecting(m) {
 		n := o.Between(level, i, t.Lower, t.Upper)
-		if t.Seq <= m.MaxSeq { // as if entries were spread evenly over their sequence numbers
+		if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
 			n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
 		}
 		sum += n + rangeTombstoneCost
@@ -92,7 +95,7 @@ func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
 	return sum
 }
 
-// DeletedBytes estimates how much of the tables range tombstones delete.
+// DeletedBytes estimates the table bytes that range tombstones delete.
 func (l *Levels) DeletedBytes(o *Limits) (sum uint64) {
 	if len(o.Deleted) == 0 {
 		return 0

@@ -7,26 +7,27 @@ import (
 )
 
 const (
-	// garbageIdle and garbageBusy are how many bytes may be rewritten to free one, while nobody
-	// writes and while somebody does: hence a tenth and a quarter of the tree may stay garbage.
+	// idleRewriteRatio and busyRewriteRatio are the bytes that may be rewritten to reclaim one
+	// byte, without and with concurrent writes. A tenth or a quarter of the tree, respectively, may
+	// therefore remain garbage.
 	idleRewriteRatio, busyRewriteRatio = 10, 4
 )
 
-// Garbage is the Reason of jobs that only free room.
+// Garbage is the Reason of jobs whose only purpose is to reclaim disk space.
 const Garbage = "garbage"
 
-// dead returns how many entries of a table a merge could do without, were there nothing below and
-// no snapshot: tombstones, and versions that are behind a newer one in the table.
+// obsoleteEntries returns the number of entries of m that a compaction could drop if there were no
+// snapshots and no data below: tombstones, and versions shadowed within the table.
 func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowed, m.Entries) }
 
-// wasteful reports whether a table may be worth a merge for the garbage that it has or causes. One
-// in an object store is not: it would be fetched for that.
+// hasGarbage reports whether m may contain or shadow enough garbage to justify a compaction. Remote
+// tables never qualify, because they would have to be downloaded.
 func hasGarbage(m *sstable.Meta) bool {
 	return !m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleRewriteRatio >= m.Bytes)
 }
 
-// splits reports whether a snapshot sees one of two versions of a key and not the other, of which
-// the older has sequence number from or later, and the newer one up to.
+// snapshotBetween reports whether there is a snapshot in [from, to). Such a snapshot can separate
+// two versions of a key whose sequence numbers are in [from, to].
 func (o *Limits) snapshotBetween(from, to sstable.Seq) bool {
 	if o == nil {
 		return false
@@ -35,9 +36,10 @@ func (o *Limits) snapshotBetween(from, to sstable.Seq) bool {
 	return at < len(o.Snapshots) && o.Snapshots[at] < to
 }
 
-// unheld returns which part of the tombstones of a table can free what they delete, the oldest of
-// which has that sequence number: those up to the first snapshot that may see it. They are taken to
-// be spread evenly over the sequence numbers of the table.
+// unpinnedFraction estimates the fraction of the tombstones in m whose deleted data is not pinned
+// by a snapshot. oldest is the lowest sequence number of that data. The tombstones up to the first
+// snapshot that may see the data count as unpinned. They are assumed to be evenly distributed over
+// the sequence numbers of m.
 func (o *Limits) unpinnedFraction(m *sstable.Meta, oldest sstable.Seq) float64 {
 	if !o.snapshotBetween(oldest, m.MaxSeq) {
 		return 1
@@ -50,7 +52,8 @@ func (o *Limits) unpinnedFraction(m *sstable.Meta, oldest sstable.Seq) float64 {
 	return float64(first-m.MinSeq+1) / float64(m.MaxSeq-m.MinSeq+1)
 }
 
-// loose returns the bytes that leave a table for certain when it is rewritten where it is.
+// reclaimableInPlace estimates the bytes of the entries that are certain to be dropped if m is
+// rewritten within its level.
 func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint64 {
 	entries := uint64(0)
 	if !o.snapshotBetween(m.MinSeq, m.MaxSeq) {
@@ -62,7 +65,7 @@ func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint6
 	return scale(m.Bytes, min(entries, m.Entries), m.Entries)
 }
 
-// covers reports whether there are tables below one that share keys with it.
+// overlapsBelow reports whether any table in a deeper level overlaps m.
 func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 	for i := level + 1; i < NumLevels; i++ {
 		if len(l.Overlaps(i, m.Smallest.User, m.Largest.User)) > 0 {
@@ -72,9 +75,9 @@ func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 	return false
 }
 
-// buried estimates the bytes below a table that its entries replace and no snapshot sees: for each
-// tombstone an entry of the usual size there, and what overwrites are smaller than older versions.
-// It also returns the size of all that is below. Of level 0 older tables are below newer ones.
+// shadowedBytes estimates the bytes below m that its entries shadow and that no snapshot pins: one
+// entry of average size per tombstone, plus Meta.Buried for overwrites. It also returns the total
+// size of the overlapping tables below m. Within L0, older tables count as below newer ones.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
 	if m.Tombstones == 0 && m.Buried == 0 {
 		return 0, 0
@@ -104,13 +107,13 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 	return uint64(float64(freed) * o.unpinnedFraction(m, oldest)), below
 }
 
-// share returns part/whole of n.
+// scale returns n * part / whole.
 func scale(n, part, whole uint64) uint64 {
 	return uint64(float64(n) * float64(part) / float64(max(whole, 1)))
 }
 
-// Garbage estimates the bytes that tombstones, what they delete, and versions behind newer ones of
-// the same table take. Some may be there for a snapshot.
+// Garbage estimates the bytes occupied by tombstones, the data that they delete, and versions
+// shadowed within their own table. Snapshots may pin some of those bytes.
 func (l *Levels) Garbage() uint64 {
 	var sum, total uint64
 	for level := range l {
@@ -125,16 +128,16 @@ func (l *Levels) Garbage() uint64 {
 	return min(sum, total)
 }
 
-// Clean reports whether there is nothing in the tree that PickIdle or a closed snapshot could make
-// garbage of.
+// Clean reports whether L0 is empty and no table has garbage, so that PickIdle can reclaim nothing
+// even after a snapshot is closed.
 func (p *Picker) Clean(l *Levels) bool {
 	p.sizes.update(l)
 	return len(l[0]) == 0 && p.sizes.withGarbage == [NumLevels]int{}
 }
 
-// pickGarbage picks a job that frees at least one byte for each cost that it rewrites. A job that
-// stays in its level drops something for certain, every other takes tombstones one level down: so
-// there is an end to them. What a snapshot sees waits until it is closed.
+// pickGarbage picks a job that reclaims at least one byte per cost bytes rewritten. A job within
+// one level always drops an entry, and any other job moves tombstones down, so the sequence of jobs
+// terminates. Data that a snapshot pins is not reclaimed until the snapshot is closed.
 func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
 	if p.noGarbage.stillValid(l, cost, o) {
 		return Job{}, false
@@ -162,8 +165,9 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 	return Job{}, false
 }
 
-// search is one for garbage. It looks at all that is below each tombstone, and pickers are asked
-// far more often than there is anything new: another tree, a job less in the way, a snapshot less.
+// failedSearch records the state in which a search for garbage found nothing. A search examines all
+// tables below each tombstone, and the Picker is called much more often than the result can change.
+// It can change when the tree changes, a job ends or a snapshot is closed.
 type failedSearch struct {
 	levels            Levels
 	cost              uint64
@@ -173,11 +177,12 @@ type failedSearch struct {
 	remoteUnavailable bool
 }
 
-// Forget is for when a table is free again that was busy without a job, with the tree as it was:
-// the next search looks at all tables.
+// Forget discards the cached results of failed searches, so that the next search examines all
+// tables. Call it when a table that was busy without a job becomes available and the tree has not
+// changed.
 func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch{} }
 
-// note remembers that there was nothing to find.
+// record stores the state in which a search found nothing.
 func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
 	*s = failedSearch{levels: *l, cost: cost}
 	if o != nil {
@@ -186,7 +191,7 @@ func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
 	}
 }
 
-// covers reports whether another search would find no more than this one.
+// stillValid reports whether a search in the given state would also find nothing.
 func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
 	for i := range l {
 		was, is := s.levels[i], l[i]
@@ -208,7 +213,8 @@ func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
 		slices.Equal(s.snapshots, o.Snapshots[:n])
 }
 
-// rid returns the job that frees what a table has or causes of garbage, if it is worth its cost.
+// garbageJob returns a job that reclaims the garbage that m contains or shadows, if it reclaims at
+// least one byte per cost bytes rewritten.
 func (p *Picker) garbageJob(
 	l *Levels, t *Targets, level int, m *sstable.Meta, cost uint64, o *Limits,
 ) (Job, bool) {

@@ -8,40 +8,40 @@ import (
 	"kvd/sstable"
 )
 
-// Job is one step of compaction: tables of Level and all tables of Target that share keys with
-// them become new tables of Target. It refers to tables of the Levels it was made from and is valid
-// as long as those tables are in the tree and no other job that shares one of them is started:
-// the owner of the tree marks the Inputs busy until the job is installed or given up. Before it is
-// run, the owner may take a table of Target out in whose range the others have no key, if it adds
-// the first key of that table to Cuts.
+// Job is one compaction. It merges tables of Level, and all overlapping tables of Target, into new
+// tables of Target. A Job is valid as long as its input tables are in the tree and no other job
+// that shares an input is started, so the caller must mark the Inputs busy until the job is
+// installed or abandoned. Before running the job, the caller may remove an input of Target in whose
+// range the other inputs have no keys, provided that it adds the first key of that table to Cuts.
 type Job struct {
 	Level, Target int
-	// Inputs are the tables to take from Level (newest first if that is 0, else neighbours
-	// sorted by key) and those to take from Target, sorted by key. If Target equals Level, the
-	// second list is empty.
+	// Inputs are the input tables of Level and of Target. L0 tables are ordered newest first.
+	// Tables of other levels are adjacent and sorted by key. If Target equals Level, the second
+	// list is empty.
 	Inputs [2][]*sstable.Meta
-	// Below are the tables of the levels under Target that share keys with the job, one sorted
-	// list per level, Target+1 first. They are where older versions may be, and Below[0] is what
-	// outputs are aligned with. A job that stays in level 0 has none.
+	// Below lists the overlapping tables of each level under Target, sorted by key, starting with
+	// Target+1. They may contain older versions of the input keys. Outputs are aligned with
+	// Below[0], the grandparents. Below is empty for an intra-L0 compaction.
 	Below [][]*sstable.Meta
-	// TableBytes is where outputs are cut.
+	// TableBytes is the target size of an output table.
 	TableBytes uint64
-	// Cuts are user keys, ascending. No output has keys both before one of them and from it on.
+	// Cuts are ascending user keys at which outputs must be split. No output contains both a key
+	// before a cut and a key at or after it.
 	Cuts [][]byte
-	// Move says that the one input changes level without being rewritten.
+	// Move marks a trivial move: the single input changes level without being rewritten.
 	Move bool
-	// Drop says that range tombstones delete all there is in the inputs, which are of one level.
-	// They go without being read.
+	// Drop marks a delete-only compaction: range tombstones cover all inputs, which are in one
+	// level and are removed without being read.
 	Drop bool
-	// Idle says that the tree does not call for it.
+	// Idle marks an optional job returned by PickIdle.
 	Idle bool
 	// Reason says why the job was picked, in a word or two, for the log.
 	Reason string
 
-	lo, hi []byte // Range, kept by makeJob: pickers ask for it once for each group of level 0
+	lo, hi []byte // Range, cached because the picker needs it for each L0 group
 }
 
-// makeJob fills in what follows from the inputs.
+// makeJob returns a Job with the given inputs and the fields derived from them.
 func makeJob(
 	l *Levels, c Config, t *Targets, level, target int, upper, lower []*sstable.Meta,
 ) Job {
@@ -50,7 +50,7 @@ func makeJob(
 	lo, hi := j.Range()
 	j.lo, j.hi = lo, hi
 	if target == 0 {
-		j.TableBytes = maxConfigBytes // one table
+		j.TableBytes = maxConfigBytes // produce a single output
 		return j
 	}
 	j.Below = make([][]*sstable.Meta, 0, bottomLevel-target)
@@ -103,8 +103,8 @@ func (j *Job) inputEntries() (n uint64) {
 	return n
 }
 
-// Change returns what installing the outputs of the job does to the levels. added is what Run
-// returned; its elements are referred to, not copied.
+// Change returns the change that installs the outputs of the job. added is Result.Added from Run.
+// The Change points to its elements rather than copying them.
 func (j *Job) Change(added []sstable.Meta) Change {
 	var c Change
 	c.Removed[j.Level] = j.Inputs[0]
@@ -123,10 +123,10 @@ func (j *Job) Change(added []sstable.Meta) Change {
 	return c
 }
 
-// Check verifies the job against the tree it is about to run on: the inputs are all there is of
-// their keys from Level down to Target, so that nothing newer ends up below something older and
-// no two tables of Target overlap. The picker makes no other jobs; this is for tests and for
-// callers who want to know.
+// Check verifies the job against the tree on which it will run. The inputs must include all data
+// for their keys from Level down to Target, so that newer data never ends up below older data and
+// the tables of Target stay disjoint. The picker produces only valid jobs, so Check is needed only
+// for tests and assertions.
 func (j *Job) Check(l *Levels) error {
 	lo, hi := j.Range()
 	upLo, upHi := span(j.Inputs[0])
@@ -137,7 +137,7 @@ func (j *Job) Check(l *Levels) error {
 		return fmt.Errorf("compaction %v has invalid levels: from %d to %d", j, j.Level, j.Target)
 	}
 	if j.Drop {
-		return nil // nothing changes its place
+		return nil // no data changes level
 	}
 	if j.Target == 0 {
 		at := slices.Index(l[0], j.Inputs[0][0])
@@ -169,13 +169,13 @@ func (j *Job) Check(l *Levels) error {
 	return nil
 }
 
-// leavesBehind reports whether there is a table among those of its own level and range that the job
-// should have taken. Of level 0 it may leave those that are newer than what it takes of their keys.
+// omitsTable reports whether the job omits a required input. tables are the tables of j.Level in
+// the job's key range. An L0 table may be omitted if it is newer than every input that it overlaps.
 func (j *Job) omitsTable(tables []*sstable.Meta) bool {
 	if j.Level > 0 {
 		return !slices.Equal(tables, j.Inputs[0])
 	}
-	taken := j.Inputs[0] // in the order of the level, as tables are
+	taken := j.Inputs[0] // in level order, like tables
 	for _, m := range tables {
 		if len(taken) > 0 && taken[0] == m {
 			taken = taken[1:]

@@ -6,13 +6,14 @@ import (
 	"kvd/sstable"
 )
 
-// joinSlack is how many small tables a level may have beyond what its size explains. They are
-// joined when there are more, the smallest first: a trickle of tables of equal size is rewritten as
-// often as the sixth root of their number, not each time that one comes.
+// smallTableSlack is the number of tables that a level may have beyond those expected for its size.
+// Above that, adjacent tables are joined, smallest first. With a steady trickle of n equal tables,
+// data is thus rewritten about n^(1/6) times rather than once per new table.
 const smallTableSlack = 6
 
-// joinBytes is what tables of the level are joined up to. The cutter must make one table of them,
-// or they would be joined for ever: it may end one at half its size where the level has a next one.
+// maxJoinBytes returns the maximum total size of tables that are joined in the level. The
+// outputSplitter must produce a single table from them, or they would be joined again forever.
+// Above the bottom level, it may end an output at half the target size.
 func (c Config) maxJoinBytes(t *Targets, level int) uint64 {
 	size := c.tableBytes(t, level)
 	if level < bottomLevel {
@@ -21,14 +22,15 @@ func (c Config) maxJoinBytes(t *Targets, level int) uint64 {
 	return max(size-size/8, 1)
 }
 
-// crowded reports whether a level has more tables than its size explains. If so there are
-// neighbours small enough to be joined: else each two of them would be larger than joinBytes.
+// tooManyTables reports whether a level has more tables than expected for its size. If so, some
+// adjacent pair is small enough to join, because otherwise every pair would exceed maxJoinBytes and
+// the level would be larger.
 func (c Config) tooManyTables(t *Targets, level, tables int, size uint64) bool {
 	return uint64(tables) > 2*size/c.maxJoinBytes(t, level)+smallTableSlack
 }
 
-// pickJoin picks neighbours of a crowded level to make one table of: their number is to follow the
-// size of the data and not that of flushes, as each costs a file handle and some memory.
+// pickJoin picks adjacent small tables to merge into one. Each table costs a file descriptor and
+// memory, so their number must depend on the data size rather than on the number of flushes.
 func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, bool) {
 	for level := bottomLevel; level > 0; level-- {
 		if !p.config.tooManyTables(t, level, len(l[level]), sizes[level]) {
@@ -53,8 +55,8 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 	return Job{}, false
 }
 
-// gather picks tables of level 0, neighbours in age, to make one table of level 0 of them. That is
-// for small ones that share keys with much of the base level: each few would rewrite it.
+// pickIntraL0 picks L0 tables that are adjacent in age, to merge into one L0 table. This avoids
+// rewriting much of the base level for every few small tables.
 func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	r := joinLimits{maxBytes: t.Bytes[0], jobOverhead: p.config.TableBytes / 64}
 	tables := r.cheapest(l, 0, o)
@@ -67,20 +69,20 @@ func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	return j, true
 }
 
-// runs says which neighbours of a level may be joined.
+// joinLimits constrains which adjacent tables of a level may be joined.
 type joinLimits struct {
-	maxBytes    uint64 // bytes that they make at most
-	maxOverlap  uint64 // bytes that they cover of the next level at most
-	jobOverhead uint64 // what a job costs by itself, in bytes
+	maxBytes    uint64 // total size of the inputs
+	maxOverlap  uint64 // overlap with the next level, in bytes
+	jobOverhead uint64 // fixed cost of a job, in bytes
 }
 
-// cheapest returns neighbours to join such that the fewest bytes are rewritten for each table less.
+// cheapest returns the adjacent tables whose join rewrites the fewest bytes per table eliminated.
 func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.Meta) {
 	tables, next := l[level], []*sstable.Meta(nil)
 	if level > 0 && level < bottomLevel {
 		next = l[level+1]
 	}
-	// The run is tables[from:to], and next[low:high] are under it.
+	// The candidate is tables[from:to], which overlaps next[low:high].
 	from, low, high, bestCost := 0, 0, 0, 0.0
 	var size, under uint64
 	for to := 0; to < len(tables); {

@@ -14,17 +14,17 @@ const NumLevels = 7
 
 const bottomLevel = NumLevels - 1
 
-// Levels is the shape of the tree: which table stands where.
+// Levels lists the tables in each level of the LSM tree.
 //
-// Level 0 holds flushed memtables, newest first; they may overlap. Levels 1 and up are sorted by
-// key and disjoint in user keys: no user key stands in two tables of one level. Whatever a level
-// holds of a user key is newer than all that the levels below it hold.
+// L0 holds flushed memtables, newest first, which may overlap. Each deeper level is sorted by key,
+// and no user key occurs in two of its tables. The versions of a key in one level are newer than
+// all its versions in deeper levels.
 //
-// A Levels is a value. Its slices are never changed once built (Apply makes new ones and shares
-// the untouched levels), so any number of goroutines may read it.
+// A Levels is an immutable value that any number of goroutines may read. Apply allocates new slices
+// for the levels that change and shares the others.
 type Levels [NumLevels][]*sstable.Meta
 
-// Sizes is the bytes of tables in each level.
+// Sizes holds the total table size of each level, in bytes.
 type Sizes [NumLevels]uint64
 
 // Total returns the bytes of all levels.
@@ -55,9 +55,9 @@ func (l *Levels) Bottom() int {
 	return 0
 }
 
-// Overlaps returns the tables of a level whose user keys intersect [lo, hi], both inclusive, nil
-// meaning open, in the order of the level. Below level 0 the result is a part of the level itself:
-// do not change it. O(log n) there, O(n) in level 0.
+// Overlaps returns, in level order, the tables of a level whose user keys intersect [lo, hi]. A nil
+// bound is unbounded. Below L0, it takes O(log n) time and the result aliases the level, so the
+// caller must not modify it. In L0 it takes O(n) time.
 func (l *Levels) Overlaps(level int, lo, hi []byte) []*sstable.Meta {
 	tables := l[level]
 	if level == 0 {
@@ -93,8 +93,8 @@ func searchLargest(tables []*sstable.Meta, user []byte) int {
 	return i
 }
 
-// searchAfter returns the index of the first table that starts after user. The answer is nearly
-// always close to the front, so it doubles its step from there.
+// searchAfter returns the index of the first table that starts after user. It uses exponential
+// search, because the result is nearly always close to the front.
 func searchAfter(tables []*sstable.Meta, user []byte) int {
 	i, j, step := 0, 0, 1
 	for j < len(tables) && bytes.Compare(tables[j].Smallest.User, user) <= 0 {
@@ -114,14 +114,14 @@ func searchAfter(tables []*sstable.Meta, user []byte) int {
 	return i
 }
 
-// Change is a step from one Levels to the next: tables taken out of and put into each level.
-// Below level 0 both lists are sorted by key.
+// Change lists the tables to remove from and add to each level. Below L0, both lists are sorted by
+// key.
 type Change struct {
 	Removed, Added [NumLevels][]*sstable.Meta
 }
 
-// Apply returns the levels after the change, sharing what did not change with l. It refuses a
-// change that removes a table that is not there or leaves overlapping tables below level 0.
+// Apply returns the levels after the change, sharing unchanged levels with l. It returns an error
+// if the change removes a missing table or leaves overlapping tables below L0.
 func (l *Levels) Apply(c *Change) (Levels, error) {
 	next := *l
 	for i := range next {
@@ -141,7 +141,7 @@ func (l *Levels) Apply(c *Change) (Levels, error) {
 	return next, nil
 }
 
-// spliceRuns is Apply for level 0.
+// spliceL0 implements Apply for L0.
 func spliceL0(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	out := make([]*sstable.Meta, 0, len(tables)+len(added))
 	gone := make(map[uint64]bool, len(removed))
@@ -161,8 +161,8 @@ func spliceL0(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	return out, nil
 }
 
-// spliceSorted is Apply below level 0. It copies pointers in whole stretches and looks at tables
-// only around what changes.
+// spliceSorted implements Apply below L0. It copies unchanged ranges in bulk and checks the order
+// only next to changed tables.
 func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	out := make([]*sstable.Meta, 0, max(len(tables)+len(added)-len(removed), 0))
 	put := func(stretch ...*sstable.Meta) error {
@@ -204,8 +204,8 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 	return out, nil
 }
 
-// searchSmallest returns the index of the first table that starts at or after user, trying the
-// front first: the tables of one change are neighbours.
+// searchSmallest returns the index of the first table that starts at or after user. It tries the
+// first table before searching, because the tables of one change are adjacent.
 func searchSmallest(tables []*sstable.Meta, user []byte) int {
 	if len(tables) == 0 || bytes.Compare(tables[0].Smallest.User, user) >= 0 {
 		return 0
@@ -222,8 +222,8 @@ func searchSmallest(tables []*sstable.Meta, user []byte) int {
 	return i
 }
 
-// Sort puts every level in its order, in place. It is for whoever builds a Levels from a log of
-// changes and has not shown it to anyone yet.
+// Sort sorts every level in place. It is for callers that build a Levels from a log of changes, and
+// must be called before the Levels is shared.
 func (l *Levels) Sort() {
 	sortL0(l[0])
 	for i := 1; i < NumLevels; i++ {
@@ -233,8 +233,8 @@ func (l *Levels) Sort() {
 	}
 }
 
-// sortRuns orders level 0, newest first. Tables of one flush (equal sequence bounds, disjoint
-// keys) are ordered by number so that the order is a function of the set.
+// sortL0 sorts L0 tables newest first. Tables from one flush, which have equal sequence bounds and
+// disjoint keys, are sorted by file number to make the order deterministic.
 func sortL0(tables []*sstable.Meta) {
 	slices.SortFunc(tables, func(a, b *sstable.Meta) int {
 		return cmp.Or(cmp.Compare(b.MaxSeq, a.MaxSeq), cmp.Compare(b.Num, a.Num))

@@ -6,33 +6,35 @@ import (
 	"kvd/sstable"
 )
 
-// Limits are what a new job has to respect. A nil *Limits means that nothing else goes on.
+// Limits holds the constraints on a new job. A nil *Limits imposes none.
 type Limits struct {
-	// Busy tells the tables that no job may take: running ones do, or they are damaged. Nil: none.
+	// Busy reports whether a table is unavailable as an input, because a running job uses it or it
+	// is corrupt. If Busy is nil, all tables are available.
 	Busy func(num uint64) bool
-	// Running are the jobs under way. There may be free keys between their inputs, and an output
-	// that spans these: no other job may write there.
+	// Running lists the jobs in progress. Their outputs may span the gaps between their inputs, so
+	// no other job may write to those key ranges.
 	Running []*Job
-	// Snapshots are the sequence numbers of the live snapshots, ascending. What they see stays.
+	// Snapshots are the sequence numbers of the open snapshots, ascending. Versions visible to them
+	// are retained.
 	Snapshots []sstable.Seq
-	// Deleted are the range tombstones that are in force for good, as in Env.
+	// Deleted holds the range tombstones that compactions may apply. See Env.Deleted.
 	Deleted RangeTombstones
-	// Between returns about how many bytes l[level][i] has of keys in [lower, upper). It is there
-	// if Deleted is.
+	// Between estimates the bytes that l[level][i] holds for keys in [lower, upper). It must be set
+	// if Deleted is not empty.
 	Between func(level, i int, lower, upper []byte) uint64
-	// Away says that the object store does not answer: tables that are there are busy.
+	// Away indicates that the object store is unreachable. Remote tables then count as busy.
 	Away bool
-	// Leaving tells whether l[level][i] is on its way to the object store. It is not joined with
-	// its neighbours, nor is one that is there. Nil: none is.
+	// Leaving reports whether l[level][i] is about to move to the object store. Such tables, like
+	// remote ones, are not joined with adjacent tables. Leaving may be nil.
 	Leaving func(level, i int) bool
 }
 
-// keepsApart reports whether l[level][i] must not be joined with its neighbours.
+// unjoinable reports whether l[level][i] must not be joined with adjacent tables.
 func (o *Limits) unjoinable(l *Levels, level, i int) bool {
 	return l[level][i].Away() || o != nil && o.Leaving != nil && o.Leaving(level, i)
 }
 
-// uses reports whether one of the tables is busy.
+// anyBusy reports whether any of the tables is unavailable as an input.
 func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 	if o == nil || o.Busy == nil && !o.Away {
 		return false
@@ -45,7 +47,7 @@ func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 	return false
 }
 
-// used returns the number and size of those of the tables that are busy.
+// countBusy returns the number and total size of the busy tables.
 func (o *Limits) countBusy(tables []*sstable.Meta) (n int, size uint64) {
 	for _, m := range tables {
 		if o.anyBusy(m) {
@@ -56,9 +58,9 @@ func (o *Limits) countBusy(tables []*sstable.Meta) (n int, size uint64) {
 	return n, size
 }
 
-// excludes reports whether a job from level to target that covers the user keys in [lo, hi] would
-// get in the way of a running one. Two that take tables of level 0 never share keys, whatever their
-// targets are: the later one has newer versions, and could put them below older ones.
+// overlapsRunning reports whether a job from level to target over the user keys [lo, hi] would
+// conflict with a running job. Two jobs out of L0 must not overlap even if their targets differ:
+// the later job has newer versions and could place them below older ones.
 func (o *Limits) overlapsRunning(level, target int, lo, hi []byte) bool {
 	if o == nil {
 		return false
@@ -74,7 +76,7 @@ func (o *Limits) overlapsRunning(level, target int, lo, hi []byte) bool {
 	return false
 }
 
-// refuses reports whether the job has to wait.
+// conflicts reports whether j must wait, because an input is busy or it overlaps a running job.
 func (o *Limits) conflicts(j *Job) bool {
 	lo, hi := j.Range()
 	return o.anyBusy(j.Inputs[0]...) || o.anyBusy(j.Inputs[1]...) ||

@@ -10,26 +10,26 @@ import (
 type Step uint8
 
 const (
-	Ready   Step = iota // a job is returned: run and install it, then ask again
-	Blocked             // tables it needs are busy: ask again when a running job has ended
+	Ready   Step = iota // run and install the returned job, then call Next again
+	Blocked             // an input is busy; call Next again after a running job ends
 	Done
 )
 
-// Manual is the plan of a compaction that was asked for: everything in a range of keys goes down,
-// level by level, to the deepest level that has data, and tombstones there are rewritten away.
-// What is written while it is under way is left alone, so it ends. Used by one goroutine at a time.
+// Manual tracks a manual compaction. It compacts a key range, level by level, into the deepest
+// non-empty level, and then rewrites the tables there to drop tombstones. It ignores data written
+// after it started, so it always terminates. A Manual is not safe for concurrent use.
 //
-// Next may be called on any later state of the tree, with automatic jobs in between. If a job it
-// returned fails, start over with a new Manual.
+// Next may be called with any later state of the tree, and automatic jobs may run between calls. If
+// a job returned by Next fails, start again with a new Manual.
 type Manual struct {
-	lo, hi      []byte      // inclusive, nil is open
-	hiExclusive bool        // hi itself is not in the range
-	maxSeq      sstable.Seq // level-0 tables newer than this came later
+	lo, hi      []byte      // inclusive; nil is unbounded
+	hiExclusive bool        // hi is not in the range
+	maxSeq      sstable.Seq // L0 tables newer than this were flushed after the start
 
 	level  int
-	bottom int    // when the level was entered
-	cursor []byte // largest user key that the level is done up to, nil at its start
-	end    []byte // largest user key of the level's tables in range when it was entered
+	bottom int    // Levels.Bottom when the level was started
+	cursor []byte // largest user key compacted in this level; nil at first
+	end    []byte // largest user key of the tables in range when the level was started
 }
 
 // NewManual plans a compaction of the user keys in [lo, hi], both inclusive, nil meaning open.
@@ -42,7 +42,7 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 	return m
 }
 
-// NewManualBefore is NewManual that leaves alone a table below level 0 which begins with upper.
+// NewManualBefore is like NewManual, but excludes a table below L0 that starts at upper.
 func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 	m := NewManual(l, lower, upper)
 	m.hiExclusive = true
@@ -62,7 +62,7 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 	}
 	bottom := l.Bottom()
 	if bottom > m.bottom {
-		m.startLevel(l, m.level) // an automatic job has begun a deeper level: what is done here goes on
+		m.startLevel(l, m.level) // an automatic job created a deeper level, so restart this one
 	}
 	for ; m.level < bottom; m.startLevel(l, m.level+1) {
 		if j, step := m.nextLevelJob(l, c, &t, o); step != Done {
@@ -78,8 +78,8 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 	return Job{}, Done
 }
 
-// enter begins a level: its tables of now are to be done. Later ones do not count, or the plan
-// might never end.
+// startLevel records the key range that the level's tables now occupy. Tables added beyond that
+// range are ignored, because otherwise the compaction might never end.
 func (m *Manual) startLevel(l *Levels, level int) {
 	m.level, m.bottom, m.cursor, m.end = level, l.Bottom(), nil, nil
 	if level >= NumLevels {
@@ -94,7 +94,7 @@ func (m *Manual) startLevel(l *Levels, level int) {
 	}
 }
 
-// fromZero merges tables of level 0 that share keys into the base level.
+// nextL0Job returns a job that compacts L0 tables in the range into the base level.
 func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	var tables []*sstable.Meta
 	inRange := false
@@ -114,9 +114,9 @@ func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 	return m.finishJob(l, c, j), Ready
 }
 
-// fromLevel merges the next tables after the cursor into the level below, as many as make a job of
-// moderate size. A further table comes along if it begins within what the job has of the level
-// below, or if all together make no more than one table.
+// nextLevelJob returns a job of bounded size that compacts the tables after the cursor into the
+// next level. It adds another input if that table starts within the job's inputs from the next
+// level, or if all inputs together fit in one table.
 func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	tables := m.remaining(l)
 	if len(tables) == 0 {
@@ -143,8 +143,9 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 	return m.finishJob(l, c, j), Ready
 }
 
-// tidy rewrites the next bottom tables that become smaller by it, because of what a snapshot held
-// back when they arrived for instance, or that make no more than one table together.
+// nextBottomJob returns a job that rewrites the next bottom-level tables that would shrink, for
+// example because a snapshot pinned versions when they were written, or that together fit in one
+// table.
 func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	for tables := m.remaining(l); len(tables) > 0; tables = tables[1:] {
 		n, size := 1, tables[0].Bytes
@@ -167,7 +168,7 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 	return Job{}, Done
 }
 
-// ahead returns the tables of the current level in the range and after the cursor.
+// remaining returns the tables of the current level that are in the range and after the cursor.
 func (m *Manual) remaining(l *Levels) []*sstable.Meta {
 	if m.end == nil {
 		return nil
@@ -179,8 +180,8 @@ func (m *Manual) remaining(l *Levels) []*sstable.Meta {
 	return tables
 }
 
-// plan makes the job one of the plan. A lone table that meets nothing is moved, unless there is
-// something to drop or to compress in it.
+// finishJob marks j as manual. It makes j a trivial move if j has a single input, overlaps nothing
+// in the target level, and has nothing to drop or compress.
 func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 	j.Reason = "manual"
 	j.Move = j.Level != j.Target && len(j.Inputs[0]) == 1 && len(j.Inputs[1]) == 0 &&
@@ -188,7 +189,7 @@ func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 	return j
 }
 
-// shrinks reports whether a table of the level may become smaller by being rewritten.
+// mayShrink reports whether rewriting m into the level may make it smaller.
 func (c Config) mayShrink(l *Levels, level int, m *sstable.Meta) bool {
 	if obsoleteEntries(m) > 0 || !m.Raw {
 		return obsoleteEntries(m) > 0

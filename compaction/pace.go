@@ -6,27 +6,25 @@ import (
 )
 
 const (
-	// freePressure is the pressure up to which writes are not slowed at all.
+	// slowdownPressure is the pressure above which writes are delayed.
 	slowdownPressure = 0.5
-	// minDrainBytes is the least drain rate believed in, per second: a measurement of nothing,
-	// after a pause say, must not stop writes.
+	// minDrainBytes is the lower bound on the drain rate, in bytes per second. A measurement near
+	// zero, for example after a pause, must not stop writes.
 	minDrainBytes = 1 << 20
 	// maxDelay bounds the wait for one write.
 	maxDelay = time.Second
 )
 
-// Delay returns how long the stream of writes should be occupied by one write of the given bytes
-// at the given pressure. drain is the rate, in bytes of writes per second, at which compaction
-// absorbs them while it works; it must be measured over the time in which it worked, or idle
-// hours would look like a slow disk.
+// Delay returns the write delay for a write of the given size at the given pressure. drain is the
+// rate, in bytes per second, at which compaction absorbs writes. It must be measured only while
+// compaction runs, or idle time would look like a slow disk.
 //
-// The delay is 0 up to freePressure and grows with the square of what is above: at pressure 1
-// writes come as fast as drain, so that is where a steady overload settles (but see Drain); above,
-// slower, so that a backlog shrinks. It is continuous and monotone in the pressure and in
-// the bytes, it never jumps and never stops writes: there is no pressure at which progress ends.
+// The delay is 0 up to slowdownPressure and grows with the square of the excess. At pressure 1,
+// writes are admitted at the drain rate, so a sustained overload converges there (but see Drain).
+// At higher pressures they are admitted more slowly, so that the backlog shrinks. The delay is
+// continuous and monotonic in pressure and bytes, and never stops writes completely.
 //
-// It is a delay of the stream: with several writers, each waits for its turn and then for its
-// delay, as in a queue with one server.
+// The delays of concurrent writers must be served one after another, as in a single-server queue.
 func Delay(pressure float64, bytes int, drain float64) time.Duration {
 	if pressure <= slowdownPressure || bytes <= 0 {
 		return 0
@@ -36,10 +34,9 @@ func Delay(pressure float64, bytes int, drain float64) time.Duration {
 	return time.Duration(min(seconds*float64(time.Second), float64(maxDelay)))
 }
 
-// Workers returns how many goroutines may merge at a time at the given pressure: half of the
-// processors, because the other half has readers and writers to serve. At a pressure that slows
-// writes down, the processors of writers that wait are free, and WorkersMax may merge until it is
-// over.
+// Workers returns the number of compaction goroutines allowed at the given pressure. This is
+// normally half of the processors, which leaves the rest for reads and writes. While writes are
+// being delayed, the writers' processors are idle and the limit rises to WorkersMax.
 func Workers(pressure float64, processors int) int {
 	if pressure > slowdownPressure {
 		return WorkersMax(processors)
@@ -47,39 +44,40 @@ func Workers(pressure float64, processors int) int {
 	return min(max(1, processors/2), maxWorkers)
 }
 
-// workersMax bounds what merges take on a machine with many processors. A goroutine that merges
-// writes 100 to 150 MB a second, so this many keep a fast disk busy, and has buffers of 20 MB.
+// maxWorkers limits compaction on machines with many processors. One worker writes 100 to 150 MB/s
+// and uses 20 MB of buffers, so this number saturates a fast disk.
 const maxWorkers = 16
 
-// WorkersMax is one more than there are processors: merges of a tree larger than memory wait for
-// the disk for a third of their time. On two processors, a tree of 20 GB in 4 GB of memory took in
-// 4 to 7 % more writes with 3 goroutines than with 2, and no more with 4.
+// WorkersMax returns the maximum number of compaction goroutines, which is one more than the number
+// of processors, up to 16. When the tree is larger than memory, compactions wait for the disk a
+// third of the time. On two processors, with a 20 GB tree and 4 GB of memory, 3 workers sustained 4
+// to 7% more writes than 2, and 4 gave no further gain.
 func WorkersMax(processors int) int { return min(processors+1, maxWorkers) }
 
-// drainMemory is how much working time the drain estimate looks back over.
+// drainWindow is the time constant, in compaction working time, of the drain estimate.
 const drainWindow = 60 * time.Second
 
-// startDrainBytes is the drain rate assumed before anything was measured, which means a job out of
-// level 0: the first job of all may be one below, which absorbs nothing.
+// initialDrainBytes is the drain rate assumed until a job out of L0 has been measured. Earlier jobs
+// in deeper levels absorb no writes, so they give no rate.
 const initialDrainBytes = 64 << 20
 
-// Drain estimates the rate Delay wants from finished jobs: bytes that left level 0 over the time
-// that workers spent in jobs of all levels, the recent ones counting most. It changes only when a
-// job ends, so an idle database keeps its estimate. The zero Drain is ready. Not safe for
-// concurrent use.
+// Drain estimates the drain rate for Delay from finished jobs. The rate is the bytes compacted out
+// of L0 divided by the worker time spent on all levels, with recent jobs weighted most. It changes
+// only when a job ends, so an idle database keeps its estimate. The zero value is ready to use. A
+// Drain is not safe for concurrent use.
 //
-// The bytes are those of tables. Where level 0 is compressed (Config.Compress) they are fewer than
-// were written, and an overload settles at a lower pressure than 1: at 0.85 when values become half
-// as large. Tried: bytes of pairs, which made no difference that could be told from noise.
+// Drain counts table bytes. If L0 is compressed (Config.Compress), these are fewer than the bytes
+// written, and an overload converges below pressure 1: at 0.85 for a compression ratio of 2.
+// Counting uncompressed bytes instead makes no measurable difference.
 type Drain struct {
 	absorbed float64 // bytes
 	busy     float64 // seconds
 }
 
-// Observe takes in a finished job that took the given time, of all its workers together.
+// Observe records a finished job. took is the total time of all its workers.
 func (d *Drain) Observe(j *Job, took time.Duration) {
 	if j.Move || j.Drop || j.Target == 0 {
-		return // no bytes were handled, or none left level 0: it says nothing of the rate
+		return // no data was rewritten, or none left L0, so the job gives no rate
 	}
 	seconds := took.Seconds()
 	fade := math.Exp(-seconds / drainWindow.Seconds())
@@ -90,8 +88,8 @@ func (d *Drain) Observe(j *Job, took time.Duration) {
 	}
 }
 
-// Rate returns the bytes per second that one worker, merging without a pause, takes out of
-// level 0. Multiply by the number of workers.
+// Rate returns the bytes per second that one continuously busy worker compacts out of L0. Multiply
+// it by the number of workers.
 func (d *Drain) Rate() float64 {
 	if d.absorbed == 0 || d.busy < 1e-3 {
 		return initialDrainBytes
@@ -100,13 +98,14 @@ func (d *Drain) Rate() float64 {
 }
 
 const (
-	pauseInterval  = 5 * time.Millisecond  // of work, between two rests
-	pauseFactor    = 3                     // times as long as the work
-	maxCountedWork = 10 * time.Millisecond // that counts of a piece: else it waited for something
+	pauseInterval  = 5 * time.Millisecond  // working time between pauses
+	pauseFactor    = 3                     // ratio of pause to working time
+	maxCountedWork = 10 * time.Millisecond // longer intervals are assumed to include waiting
 )
 
-// Rest returns how long a merge that only frees room leaves processors and disk to others after a
-// piece of work. At any pressure other merges may wait for its tables or its worker.
+// Rest returns how long a garbage compaction pauses after working for the given time, to leave CPU
+// and disk bandwidth for requests. There is no pause at a pressure above 0, because other
+// compactions may be waiting for the job's tables or its worker.
 func Rest(worked time.Duration, pressure float64) time.Duration {
 	if pressure > 0 {
 		return 0

@@ -8,45 +8,45 @@ import (
 )
 
 const (
-	// pickWindow is how many tables of a level, from the cursor on, compete to be compacted next.
-	// In TestSimulate, with skewed keys, 1 (plain round robin) writes 13 % more than 32, and 64 or
-	// all tables save nothing more. With uniform keys round robin would write 6 % less.
+	// pickWindow is the number of candidate tables considered, starting at the cursor. In
+	// TestSimulate with skewed keys, a window of 1 (round robin) writes 13% more than 32, and
+	// larger windows save nothing more. With uniform keys, round robin would write 6% less.
 	pickWindow = 32
-	// maxJobTables bounds how far inputs are extended, in tables of the target level.
+	// maxJobTables limits input expansion, as a multiple of the target level's table size.
 	maxJobTables = 25
-	// maxGrandparentTables bounds the overlap of one table with the level below its own, in
-	// tables of its own size: it is what compacting that table will cost later.
+	// maxGrandparentTables limits the overlap of a table with the next level, as a multiple of the
+	// table size. The overlap determines the cost of compacting that table later.
 	maxGrandparentTables = 10
 )
 
-// Picker chooses the next job. It keeps a cursor per level so that all of a level's key range gets
-// its turn, and remembers level sizes between calls; both are hints, and a new Picker makes correct
-// choices from the start. Used by one goroutine at a time.
+// Picker chooses the next job. It keeps a cursor per level, so that compactions rotate through the
+// key space, and caches level sizes between calls. Both are only optimizations, and a new Picker
+// also makes correct choices. A Picker is not safe for concurrent use.
 //
-// Jobs that run at the same time never get in each other's way, see Limits: a job is not picked if
-// one of its inputs is busy, or if a job with the same target covers some of its keys.
+// Concurrent jobs never conflict (see Limits). A job is not picked if one of its inputs is busy, or
+// if it overlaps a running job with the same target level.
 type Picker struct {
 	config Config
-	cursor [NumLevels][]byte // largest user key of the table taken last
+	cursor [NumLevels][]byte // largest user key of the last table picked
 	sizes  sizeCache
 
-	noGarbage failedSearch // the last one that found nothing
-	noDrop    failedSearch // the same of PickDrop
+	noGarbage failedSearch // last failed search of pickGarbage
+	noDrop    failedSearch // last failed search of PickDrop
 }
 
-// NewPicker returns a Picker for a tree kept in the given shape.
+// NewPicker returns a Picker that uses the given configuration.
 func NewPicker(c Config) *Picker { return &Picker{config: c.WithDefaults()} }
 
-// Pick returns the most urgent job that can start now, or false when the tree is in shape or what
-// is out of shape is busy.
+// Pick returns the most urgent job that can start now. It returns false if no compaction is needed,
+// or if every needed compaction is blocked.
 func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	all, zero := sizes, float64(len(l[0]))
 	targets := p.config.Targets(&sizes)
 	scores := p.config.Scores(&sizes, &targets, zero)
 	if o != nil {
-		// What running jobs take is as good as gone. Only levels that would be picked are
-		// looked through.
+		// Exclude busy tables from the scores, because running jobs are about to remove them. Only
+		// levels that could be picked are scanned.
 		for i := range scores {
 			if scores[i] >= 1 {
 				n, b := o.countBusy(l[i])
@@ -83,13 +83,13 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 				j.Move, j.Reason = p.isTrivialMove(&j), "level 0"
 				return j, true
 			}
-			if o != nil && o.Away { // for long perhaps: let there be few to look into
+			if o != nil && o.Away { // the outage may be long, so limit read amplification
 				if few, ok := p.pickIntraL0(l, &targets, o); ok {
 					return few, true
 				}
 			}
-			// Level 0 waits for tables of the base level. Let nobody else take some, or the
-			// jobs of the base level could keep it waiting in turns for ever.
+			// L0 is waiting for tables of the base level. Start no other job there, or a succession
+			// of such jobs could starve L0.
 			reserved = targets.Base
 			continue
 		}
@@ -102,9 +102,10 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	}
 }
 
-// beforeFetching returns the job, unless it has to fetch tables from an object store while its
-// level has deleted ranges to be freed. It may be too large by these alone: the tables below it
-// that they cover have gone at once.
+// preferRangeDeletion returns j, unless j would download remote tables and its level has
+// range-deleted data to reclaim. In that case it returns a job that reclaims the data. The level
+// may exceed its target only because of that data, since the covered tables in deeper levels have
+// already been dropped.
 func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Job {
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
 		if frees, ok := p.pickDeletedIn(l, t, j.Level, idleRewriteRatio, o); ok {
@@ -114,15 +115,15 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 	return j
 }
 
-// dear reports whether the job rewrites more of its target than is worth it. Jobs of other levels
-// rewrite about Multiplier bytes for each that they take down; those of a full level 0 about one.
+// tooExpensive reports whether an L0 job rewrites too much of its target level. Jobs of other
+// levels rewrite about Multiplier bytes per input byte, and a job for a full L0 rewrites about one.
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
 
-// PickIdle returns a job that the tree does not call for, for when nobody writes: one that merges
-// what there is of level 0, because reads gain by it, unless it is dear, as somebody may write
-// again; or one that frees garbage.
+// PickIdle returns an optional job for periods without writes. It prefers to compact L0, which
+// speeds up reads, unless that is too expensive given that writes may resume. Otherwise it picks a
+// garbage compaction.
 func (p *Picker) PickIdle(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)
@@ -136,9 +137,9 @@ func (p *Picker) PickIdle(l *Levels, o *Limits) (Job, bool) {
 	return j, true
 }
 
-// pickTable picks a table of the level to merge into the next one: of the pickWindow tables after
-// the cursor, the one that costs the fewest bytes of the next level per byte it brings. Tombstones
-// count double, as what they delete is freed too.
+// pickTable picks a table to compact into the next level. Among the pickWindow available tables
+// after the cursor, it chooses the one with the lowest ratio of overlapping bytes to its own size.
+// Tombstones count double, because the data that they delete is also reclaimed.
 func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bool) {
 	tables := l[level]
 	start := 0
@@ -147,7 +148,7 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 	}
 	best, bestCost := -1, 0.0
 	var bestLower []*sstable.Meta
-	next, at := l[level+1], 0 // at walks along with the candidates
+	next, at := l[level+1], 0 // at advances with the candidates
 	for n, free := 0, 0; n < len(tables) && free < pickWindow; n++ {
 		i := start + n
 		if i >= len(tables) {
@@ -191,11 +192,11 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 	return j, true
 }
 
-// awayCost is how many times as dear it is to rewrite a table that is in an object store: it is
-// fetched for that, and takes room on the disk for what nobody reads.
+// remoteCostFactor is the cost of rewriting a remote table relative to a local one. The table must
+// be downloaded, and its cold data then occupies local disk space.
 const remoteCostFactor = 10
 
-// costOf is the cost of rewriting tables, in bytes.
+// rewriteCost returns the size of the tables, with remote tables weighted by remoteCostFactor.
 func rewriteCost(tables []*sstable.Meta) uint64 {
 	cost := tablesBytes(tables)
 	for _, m := range tables {
@@ -206,9 +207,8 @@ func rewriteCost(tables []*sstable.Meta) uint64 {
 	return cost
 }
 
-// extend adds neighbours of tables[at] that share keys with lower, the tables of the next level
-// that are going to be rewritten anyway, but with no others of that level: they come along for
-// the price of their own bytes.
+// expandInputs returns tables[at] and the adjacent tables that overlap lower but no other table in
+// next. lower is rewritten anyway, so each added table costs only its own size.
 func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit uint64,
 	o *Limits) []*sstable.Meta {
 	from, to := at, at+1
@@ -241,9 +241,9 @@ func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, l
 	return tables[from:to:to]
 }
 
-// movable reports whether the job can be done without reading or writing a table: one table comes
-// down into a gap of the target level. Not if that would make a table that is too costly to
-// compact further, nor if rewriting it now would rid the tree of tombstones or compress what stays.
+// isTrivialMove reports whether j can move a single table into a gap in the target level without
+// rewriting it. A table is not moved if it would overlap too many grandparent bytes. If there is no
+// data below, it is also not moved if a rewrite would drop tombstones or compress it.
 func (p *Picker) isTrivialMove(j *Job) bool {
 	if len(j.Inputs[0]) != 1 || len(j.Inputs[1]) > 0 {
 		return false
@@ -259,13 +259,13 @@ func (p *Picker) isTrivialMove(j *Job) bool {
 	return tablesBytes(j.Below[0]) <= maxGrandparentTables*max(j.TableBytes, j.Inputs[0][0].Bytes)
 }
 
-// sizeMemo keeps what the tables of the levels seen last add up to. A level that changed differs
-// from its predecessor in one stretch, so comparing pointers from both ends and adding up only the
-// middle saves the walk over all tables. It relies on the slices of a Levels never being changed.
+// sizeCache caches the totals of the most recently seen Levels. A changed level usually differs
+// from its previous state in one contiguous range, so update compares pointers from both ends and
+// sums only the tables in between. This relies on the slices of a Levels being immutable.
 type sizeCache struct {
 	levels      Levels
 	sizes       Sizes
-	withGarbage [NumLevels]int // tables, see wasteful
+	withGarbage [NumLevels]int // number of tables for which hasGarbage is true
 }
 
 func (s *sizeCache) update(l *Levels) Sizes {

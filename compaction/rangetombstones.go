@@ -8,9 +8,9 @@ import (
 	"kvd/sstable"
 )
 
-// RangeTombstone says that everything written up to Seq of the keys in [Lower, Upper) is deleted.
+// RangeTombstone deletes all versions up to Seq of the keys in [Lower, Upper).
 type RangeTombstone struct {
-	Lower, Upper []byte // nil Upper: open
+	Lower, Upper []byte // a nil Upper is unbounded
 	Seq          sstable.Seq
 }
 
@@ -22,21 +22,22 @@ func (t RangeTombstone) String() string {
 	return fmt.Sprintf("[%q, %q)#%d", t.Lower, t.Upper, t.Seq)
 }
 
-// RangeTombstones are in the order of keys and do not overlap: where one lies over another, only
-// the newer is there. A list is never changed. Nil is an empty one.
+// RangeTombstones is an immutable list of range tombstones that are sorted by key and do not
+// overlap. Where two deletions overlap, only the newer is kept. Nil is the empty list.
 //
-// They belong to the tree as a whole and not to a table. So a table whose keys are all deleted goes
-// without being read, and bounds and levels know nothing of them. What is asked of the rest:
+// Range tombstones belong to the tree rather than to a table. They therefore do not affect table
+// bounds or levels, and a fully covered table can be dropped without being read. This requires
+// that:
 //
-//   - a compaction drops what is deleted, and tells its outputs (sstable.Meta.Cleared);
-//   - a put of a key that a tombstone lies over keeps its sequence number, by which it is newer;
-//   - a tombstone ends when no table has anything left that it deletes.
+//   - a compaction drops deleted entries and records that in its outputs (sstable.Meta.Cleared);
+//   - a put within a tombstone's range keeps its sequence number, which shows that it is newer;
+//   - a tombstone is removed only when no table contains an entry that it deletes.
 type RangeTombstones []RangeTombstone
 
-// before compares a key, or the end of a range, with the end of a range: nil is behind all keys.
+// before reports whether a < b, where each is a key or an upper bound and nil is after all keys.
 func before(a, b []byte) bool { return a != nil && (b == nil || bytes.Compare(a, b) < 0) }
 
-// Find returns the index of the first tombstone that ends behind user, and whether user is in it.
+// Find returns the index of the first tombstone that ends after user, and whether it contains user.
 func (r RangeTombstones) Find(user []byte) (i int, in bool) {
 	lo, hi := 0, len(r)
 	for lo < hi {
@@ -50,7 +51,7 @@ func (r RangeTombstones) Find(user []byte) (i int, in bool) {
 	return lo, lo < len(r) && bytes.Compare(r[lo].Lower, user) <= 0
 }
 
-// Under returns those that share keys with [lower, upper); a nil upper is open.
+// Under returns the tombstones that overlap [lower, upper). A nil upper is unbounded.
 func (r RangeTombstones) Under(lower, upper []byte) RangeTombstones {
 	from, _ := r.Find(lower)
 	to := from
@@ -60,7 +61,8 @@ func (r RangeTombstones) Under(lower, upper []byte) RangeTombstones {
 	return r[from:to:to]
 }
 
-// Without returns what is left of r where others have nothing as new.
+// Without returns the parts of r that are not covered by an equally new or newer tombstone in
+// others.
 func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 	if len(r) == 0 || len(others) == 0 {
 		return r
@@ -88,7 +90,7 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 	return left
 }
 
-// Onto lays r over an older list.
+// Onto merges r with an older list. Where they overlap, r takes precedence.
 func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 	older = older.Without(r)
 	if len(older) == 0 {
@@ -110,13 +112,13 @@ func (r RangeTombstones) Newest() (newest sstable.Seq) {
 	return newest
 }
 
-// touches reports whether the table may have something that the tombstone deletes.
+// mayDeleteFrom reports whether t may delete an entry of m.
 func (t *RangeTombstone) mayDeleteFrom(m *sstable.Meta) bool {
 	return m.MinSeq < t.Seq && m.Cleared < t.Seq && before(m.Smallest.User, t.Upper) &&
 		bytes.Compare(t.Lower, m.Largest.User) <= 0
 }
 
-// covers reports whether all of the table is deleted.
+// covers reports whether the tombstones delete every entry of m.
 func (r RangeTombstones) covers(m *sstable.Meta) bool {
 	i, in := r.Find(m.Smallest.User)
 	for in && r[i].Seq > m.MaxSeq {
@@ -129,7 +131,8 @@ func (r RangeTombstones) covers(m *sstable.Meta) bool {
 	return false
 }
 
-// Ended returns those under which the tree has nothing left that they delete.
+// Ended returns the tombstones in r that are obsolete, because no table contains an entry that they
+// delete.
 func (l *Levels) Ended(r RangeTombstones) (ended RangeTombstones) {
 	for _, t := range r {
 		touched := false
@@ -143,8 +146,9 @@ func (l *Levels) Ended(r RangeTombstones) (ended RangeTombstones) {
 	return ended
 }
 
-// Over returns the number of the tombstone over user, 0 if there is none. Keys come in order: r
-// loses the tombstones that are behind.
+// Over returns the sequence number of the tombstone that contains user, or 0 if there is none. Keys
+// must be passed in ascending order, because Over removes from r the tombstones that end at or
+// before user.
 func (r *RangeTombstones) Over(user []byte) sstable.Seq {
 	for len(*r) > 0 && !before(user, (*r)[0].Upper) {
 		*r = (*r)[1:]

@@ -8,47 +8,48 @@ import (
 	"kvd/sstable"
 )
 
-// verdict is what becomes of one entry of the inputs.
+// decision is the outcome for one input entry.
 type decision uint8
 
 const (
 	keep     decision = iota
-	shadowed          // a newer version serves every reader that could have wanted this one
-	dropped           // a tombstone with nothing left to hide, or deleted by one of a range
+	shadowed          // a newer version in the same snapshot stripe hides this one
+	dropped           // an obsolete tombstone, or an entry deleted by a range tombstone
 )
 
 var errOrder = errors.New("compaction input keys out of order")
 
-// reducer decides which versions survive a merge. It is fed all versions of all user keys of a
-// job in the order of sstable.Compare and knows nothing of files.
+// versionFilter decides which versions survive a compaction. It receives all input entries in
+// sstable.Compare order and performs no I/O.
 //
-// The snapshots cut the sequence numbers into stripes; stripe i holds the numbers above
-// snapshot i-1 up to and including snapshot i, the last one all that are newer than every
-// snapshot. All readers of a stripe see the same version of a key, the newest in it:
+// Snapshots divide the sequence numbers into stripes. Stripe i holds the numbers above snapshot i-1
+// up to and including snapshot i, and the last stripe holds those above all snapshots. A reader
+// sees only the newest version of a key in a stripe, which gives these rules:
 //
-//   - of each user key, the newest version of each stripe is kept and the others are shadowed;
-//   - a tombstone kept by that rule is dropped iff it is in stripe 0, so that no snapshot
-//     is older than it, and no table in a level below the target can hold its user key. Its
-//     job, hiding older versions, is done: those in the job were shadowed by it just now;
-//   - a put in the same position (stripe 0, nothing below) gets sequence number 0. That is safe
-//     because every reader that will see the output is at or after the put: it is either a live
-//     snapshot, and all of those are, or it starts later; readers from before pinned the inputs.
-//     And no older version of the key exists anywhere for it to be confused with;
-//   - what a range tombstone deletes is dropped. No snapshot is older than these tombstones, so all
-//     that they delete is in stripe 0, and so are older versions of it.
+//   - The newest version of each user key in each stripe is kept. The others are shadowed.
+//   - A tombstone kept by that rule is dropped if it is in stripe 0, so that no snapshot is older,
+//     and no table below the target level can contain its user key. The only versions that it hides
+//     are inputs of this job, and they are dropped as shadowed.
+//   - A put that meets the same conditions gets sequence number 0. Every reader of the output reads
+//     at or after the put: all open snapshots do, as do readers that start later, and earlier
+//     readers have pinned the inputs. No older version of the key remains that could be ordered
+//     before it.
+//   - Entries deleted by a range tombstone are dropped. No snapshot is older than these tombstones,
+//     so the deleted entries and their older versions are all in stripe 0.
 type versionFilter struct {
 	snapshots []sstable.Seq // ascending
 	below     []runCursor
-	deleted   RangeTombstones // those ahead
-	intraL0   bool            // all keys may have older versions elsewhere: the target is level 0
+	deleted   RangeTombstones // those that end after the current key
+	intraL0   bool            // the target is L0, so any key may have older versions elsewhere
 
 	user    []byte // copy of the user key of the previous entry
-	trailer uint64 // and its trailer
+	trailer uint64 // trailer of the previous entry
 	started bool
 	stripe  int // of the previous entry
 }
 
-// runCursor answers "can this run hold the user key" for ascending keys in amortised O(1).
+// runCursor reports whether a sorted run may contain a user key. For ascending keys it takes
+// amortized O(1) time.
 type runCursor struct {
 	tables []*sstable.Meta
 }
@@ -70,8 +71,8 @@ func makeVersionFilter(snapshots []sstable.Seq, below [][]*sstable.Meta) version
 	return r
 }
 
-// step takes the next entry and returns its fate and the trailer to write it with. fresh tells
-// that its user key differs from the previous entry's: the only place where outputs may be cut.
+// step returns the decision for the next entry and the trailer with which to write it. newKey
+// reports that the user key differs from the previous one. Outputs may be split only there.
 func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey bool, err error) {
 	c := -1
 	if r.started {
@@ -103,7 +104,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		return 0, dropped, newKey, nil
 	}
 	if over > 0 {
-		return k.Trailer, keep, newKey, nil // by which it is newer than the tombstone
+		return k.Trailer, keep, newKey, nil // zeroing would expose it to the range tombstone
 	}
 	return uint64(k.Kind()), keep, newKey, nil
 }

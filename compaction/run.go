@@ -15,19 +15,19 @@ import (
 	"kvd/sstable"
 )
 
-// yieldBytes is how much input is merged between offers to run something else. The Go scheduler
-// preempts a busy goroutine only after 10 ms, and with every processor merging that is what a
-// foreground read then waits. 64 KiB is about 50 us of merging. Beside goroutines that do not yield
-// it takes turns with them (procs.Yielder).
+// yieldBytes is the amount of input merged between yields to the scheduler, about 50 us of work. Go
+// preempts a busy goroutine only after 10 ms, which a foreground read would have to wait if every
+// processor were compacting. procs.Yielder shares the processor fairly with goroutines that never
+// yield.
 const yieldBytes = 64 << 10
 
-// Output is a table being written. Add takes entries in ascending order and keeps neither slice.
-// Finish makes the table complete, Sync, called after Finish, makes it durable. Abort removes it,
-// whatever was called before.
+// Output is a table being written. Add takes entries in ascending order and retains neither key nor
+// value. Finish completes the table, and a subsequent Sync makes it durable. Abort removes the
+// table and may be called in any state.
 //
-// All outputs of a job are synced when the last is finished: each sync waits for the journal of the
-// file system, and the first of many in a row waits for the others too. Tables synced one by one as
-// they were made cost a job one eighth of its time.
+// Run syncs all outputs of a job together, after the last is finished. Each sync waits for a file
+// system journal commit, and consecutive syncs share one. Syncing each table as it is finished
+// costs one eighth of a job's time.
 type Output interface {
 	Add(k sstable.Key, value []byte) error
 	EstimatedBytes() uint64
@@ -36,43 +36,44 @@ type Output interface {
 	Abort()
 }
 
-// Env is what a job needs of the world. Its functions are called on several goroutines if there is
-// more than one worker.
+// Env provides a job's I/O and its view of the database. With more than one worker, its functions
+// are called concurrently.
 type Env struct {
-	// Workers is how many goroutines may merge. 0 is 1.
+	// Workers is the maximum number of subcompactions. 0 means 1.
 	Workers int
-	// Read, if not nil, is kept at about the number of entries that have been read.
+	// Read, if not nil, is periodically updated with the number of entries read.
 	Read *atomic.Uint64
-	// Rest, if not nil, is called after each piece of work with how long that took.
+	// Rest, if not nil, is called periodically with the working time since the previous call. It
+	// may sleep to throttle the job.
 	Rest func(worked time.Duration)
 	// Open returns an iterator over an input table. Run closes it.
 	Open func(*sstable.Meta) (sstable.Iterator, error)
 	// Create starts an output table for a level.
 	Create func(level int) (Output, error)
-	// Snapshots are the sequence numbers of the live snapshots, ascending, taken after the
-	// levels the job was picked from. Readers that are not in it must hold on to the inputs, or
-	// read at a sequence number they took after they took the levels they read from.
+	// Snapshots are the sequence numbers of the open snapshots, ascending. They must be collected
+	// after the Levels from which the job was picked. Any other reader must either pin the inputs,
+	// or obtain its sequence number after obtaining the Levels that it reads.
 	Snapshots []sstable.Seq
-	// Deleted are the range tombstones that are in force for good: no snapshot is older than them,
-	// and no loss of power can take them back.
+	// Deleted holds the range tombstones that the job may apply. They must be durable, and no
+	// snapshot may be older than any of them.
 	Deleted RangeTombstones
 }
 
-// Stats counts the work of one job. A move counts nothing.
+// Stats counts the work of one job. All counts are zero for a trivial move.
 type Stats struct {
 	BytesRead, BytesWritten uint64
 	EntriesIn, EntriesOut   uint64
-	Shadowed, Dropped       uint64 // versions no reader can want; the deleted, and what deletes
+	Shadowed, Dropped       uint64 // hidden versions; obsolete tombstones and range-deleted entries
 }
 
-// Result is what a job made: tables for its target level, sorted by key, not yet installed.
+// Result holds the output tables of a job, sorted by key and not yet installed.
 type Result struct {
 	Added []sstable.Meta
 	Stats Stats
 }
 
-// CountError reports that entries were lost or invented between the inputs of a job and its
-// outputs. The outputs have been removed; an input table or the memory of the machine is damaged.
+// CountError reports that the entry counts of a job's inputs and outputs do not match, which
+// indicates a corrupt input table or faulty memory. The outputs have been removed.
 type CountError struct {
 	What      string
 	Want, Got uint64
@@ -83,9 +84,9 @@ func (e *CountError) Error() string {
 		e.What, e.Want, e.Got)
 }
 
-// Run merges the inputs of the job into new tables and returns them. It installs nothing. If it
-// fails, or ctx ends, no output is left behind. For a move there is nothing to do: the result is
-// the input itself. Nor is there for a drop, whose result is empty.
+// Run merges the inputs of the job into new tables and returns them without installing them. If it
+// fails or ctx is canceled, it removes all outputs. For a trivial move, the result is the input
+// table. For a delete-only job, the result is empty.
 func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	if j.Move {
 		return Result{Added: []sstable.Meta{*j.Inputs[0][0]}}, nil
@@ -135,7 +136,7 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	return all, nil
 }
 
-// gather puts together what the parts of a job have made, and checks it.
+// collectResults combines the outputs and statistics of the subcompactions, and validates them.
 func collectResults(j *Job, subs []*subcompaction) (all Result, err error) {
 	all.Stats.BytesRead = j.InputBytes()
 	for _, r := range subs {
@@ -168,7 +169,7 @@ func (s *Stats) check(j *Job) error {
 	return nil
 }
 
-// runner merges one part of a job.
+// subcompaction merges one part of a job.
 type subcompaction struct {
 	job  *Job
 	part part
@@ -176,9 +177,9 @@ type subcompaction struct {
 
 	filter   versionFilter
 	splitter outputSplitter
-	out      Output // being written, or nil
+	out      Output // the open output, or nil
 	first    sstable.Key
-	written  uint64 // entries given to out
+	written  uint64 // entries added to out
 	outputs  []Output
 	added    []sstable.Meta
 	stats    Stats
@@ -204,8 +205,8 @@ func (r *subcompaction) sources() []sstable.Iterator {
 	return its
 }
 
-// sortedRuns divides tables of level 0 into few runs, each sorted by key: a merge of hundreds of
-// small tables has one of a run open at a time.
+// sortedRuns partitions L0 tables into a small number of sorted runs. A compaction keeps only one
+// table per run open, which matters when there are hundreds of small tables.
 func sortedRuns(tables []*sstable.Meta) (runs [][]*sstable.Meta) {
 	tables = slices.Clone(tables)
 	slices.SortFunc(tables, func(a, b *sstable.Meta) int {
@@ -224,11 +225,11 @@ next:
 	return runs
 }
 
-// merge reads all of the part once, in order, and writes what the reducer keeps.
+// merge reads the part in key order and writes the entries that the versionFilter keeps.
 func (r *subcompaction) merge(ctx context.Context) (err error) {
 	m := sstable.NewMerge(r.sources()...)
 	defer func() {
-		err = errors.Join(err, m.Close()) // and with it the sources
+		err = errors.Join(err, m.Close()) // also closes the input iterators
 	}()
 	if err := r.copy(ctx, m); err != nil {
 		return err
@@ -236,7 +237,7 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 	return r.finish()
 }
 
-// copy is the loop over the entries of a merged iterator. It leaves the last output open.
+// copy writes the surviving entries of m to the outputs. It leaves the last output open.
 func (r *subcompaction) copy(ctx context.Context, m sstable.Iterator) error {
 	credit, reported := 0, uint64(0)
 	var yielder procs.Yielder
@@ -294,7 +295,7 @@ func (r *subcompaction) copy(ctx context.Context, m sstable.Iterator) error {
 	return m.Err()
 }
 
-// place makes sure that an output is open that a new user key may be added to.
+// ensureOutput opens an output for the new user key k, unless k belongs in the current one.
 func (r *subcompaction) ensureOutput(k sstable.Key) error {
 	if r.out != nil {
 		if !r.splitter.shouldSplitBefore(k.User, r.out.EstimatedBytes()) {
@@ -316,7 +317,7 @@ func (r *subcompaction) ensureOutput(k sstable.Key) error {
 	return nil
 }
 
-// finish completes the open output, if any, and holds its description against what was written.
+// finish completes the open output, if any, and checks its metadata against what was written.
 func (r *subcompaction) finish() error {
 	if r.out == nil {
 		return nil

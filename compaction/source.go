@@ -8,8 +8,8 @@ import (
 
 var errForward = errors.New("compaction inputs support only forward iteration")
 
-// source reads neighbouring tables of one level one after the other, each opened when its turn
-// comes. It moves forward only: First or SeekGE, then Next. Close may be called more than once.
+// levelIter iterates over a sorted run, opening each table when it is reached. It supports only
+// forward iteration: First or SeekGE, then Next. Close is idempotent.
 type levelIter struct {
 	open   func(*sstable.Meta) (sstable.Iterator, error)
 	tables []*sstable.Meta

@@ -6,25 +6,26 @@ import (
 	"kvd/sstable"
 )
 
-// part is a range of user keys of a job that is merged by itself: from lo on, below hi; nil is
-// without a bound.
+// part is the user key range [lo, hi) of a subcompaction. A nil bound is unbounded.
 type part struct {
 	lo, hi []byte
 }
 
-// splitTables is the least size of a part, in output tables: what a goroutine is worth, and each
-// part ends with a table that is not full.
+// minPartTables is the minimum size of a part, in output tables. A smaller part does not justify a
+// goroutine or the partly filled table with which each part ends.
 const minPartTables = 2
 
-// partsMax bounds the memory of a job: each part reads all tables of level 0, of which there may be
-// 48 when compaction is behind, with a buffer of 256 KiB for each.
+// maxParts bounds the memory of a job. Each part reads every L0 input with a 256 KiB buffer, and
+// there can be 48 of them when compaction is behind.
 const maxParts = 4
 
-// split divides a merge of level 0 into at most n parts of about equal size. Nothing else may use
-// the base level meanwhile, and in a large tree that is a gigabyte and more to rewrite. Jobs of
-// other levels run side by side instead. Parts are cut between tables of the target level: no other
-// keys are known, and so each of these tables is in one part. If level 0 has keys of one end only,
-// the other parts are done at once.
+// split divides an L0 compaction into at most n parts of similar size. Such a job blocks the base
+// level, and rewrites a gigabyte or more in a large tree. Jobs of other levels are not split,
+// because several can run concurrently.
+//
+// Parts are split at table boundaries of the target level, which are the only keys known, so each
+// of those tables belongs to one part. If the L0 keys are concentrated at one end, the other parts
+// finish early.
 func (j *Job) split(n int) []part {
 	lower := j.Inputs[1]
 	total := tablesBytes(lower)
@@ -45,10 +46,10 @@ func (j *Job) split(n int) []part {
 	return parts
 }
 
-// Workers returns how many of n goroutines Run has use for.
+// Workers returns the number of goroutines that Run would use if n were allowed.
 func (j *Job) Workers(n int) int { return len(j.split(n)) }
 
-// among returns those of a sorted run that may have keys of the part.
+// overlapping returns the tables of a sorted run that overlap p.
 func (p part) overlapping(run []*sstable.Meta) []*sstable.Meta {
 	for len(run) > 0 && p.lo != nil && bytes.Compare(run[0].Largest.User, p.lo) < 0 {
 		run = run[1:]
@@ -59,7 +60,7 @@ func (p part) overlapping(run []*sstable.Meta) []*sstable.Meta {
 	return run
 }
 
-// begin moves to the first entry.
+// seekFirst positions it at the first entry at or after p.lo.
 func (p part) seekFirst(it sstable.Iterator) bool {
 	if p.lo == nil {
 		return it.First()
@@ -67,5 +68,5 @@ func (p part) seekFirst(it sstable.Iterator) bool {
 	return it.SeekGE(p.lo)
 }
 
-// holds tells of a key that is not before the part whether it is in it.
+// belowUpper reports whether user is before the upper bound of p.
 func (p part) belowUpper(user []byte) bool { return p.hi == nil || bytes.Compare(user, p.hi) < 0 }

@@ -1,58 +1,59 @@
 package compaction
 
-// Targets is how large each level should be for the data there is.
+// Targets holds the target size of each level for the current amount of data.
 type Targets struct {
 	// Base is the level that level 0 merges into. The levels between are empty.
 	Base int
-	// Drain is the first level worth keeping. Levels Base to Drain-1 are left over from when there
-	// was more data; they are emptied downwards.
+	// Drain is the first level that is still needed. Levels Base to Drain-1 remain from a time when
+	// the tree was larger, and are emptied into deeper levels.
 	Drain int
-	// Bytes is the target of each level; 0 for levels above Base and for levels to be emptied.
-	// The bottom level is never too large: its entry says only what was expected of it.
+	// Bytes is the target size of each level. It is 0 for the levels between L0 and Base, and for
+	// levels being emptied. The entry for the bottom level is only an expected size, because that
+	// level is never compacted for its size.
 	Bytes [NumLevels]uint64
 }
 
-// What TestSimulateSizes writes for each byte, in trees of 128, 512 and 1500 flushes, and how much
-// larger than their bottom level those are:
+// The table shows the write amplification in TestSimulateSizes, and the size of the tree relative
+// to its bottom level, for trees of 128, 512 and 1500 flushes:
 //
-//	as it is                6.0   9.1  12.1    1.20  1.16  1.12
-//	zeroMax 1               9.1  13.1  15.9    1.13  1.11  1.11
-//	zeroMax 2               7.4  10.7  14.4    1.11  1.12  1.11
-//	zeroMax 8               6.0   7.3   9.9    1.20  1.16  1.13    reads ask 32 tables
-//	zeroShare 24            8.5   9.1  12.1    1.18  1.15  1.11
-//	zeroShare 6             5.3   9.0  12.1    1.15  1.15  1.12    1.42 with 32 flushes
-//	baseMax 1               7.3   9.1  12.1    1.25  1.16  1.12
-//	baseMax 4               6.0   9.5  12.1    1.19  1.13  1.12
+//	current values          6.0   9.1  12.1    1.20  1.16  1.12
+//	maxL0Factor 1           9.1  13.1  15.9    1.13  1.11  1.11
+//	maxL0Factor 2           7.4  10.7  14.4    1.11  1.12  1.11
+//	maxL0Factor 8           6.0   7.3   9.9    1.20  1.16  1.13    reads check 32 tables
+//	l0Divisor 24            8.5   9.1  12.1    1.18  1.15  1.11
+//	l0Divisor 6             5.3   9.0  12.1    1.15  1.15  1.12    1.42 with 32 flushes
+//	maxBaseFactor 1         7.3   9.1  12.1    1.25  1.16  1.12
+//	maxBaseFactor 4         6.0   9.5  12.1    1.19  1.13  1.12
 const (
-	// zeroShare is the part of the tree that level 0 gathers before it is merged. All of the base
-	// level is rewritten then, so the more comes at a time the less is written for each byte; but
-	// every read asks every table of level 0.
+	// l0Divisor sets the L0 target to 1/l0Divisor of the tree. An L0 compaction rewrites the whole
+	// base level, so a larger L0 lowers write amplification, but every read checks every L0 table.
 	l0Divisor = 12
-	// zeroMax bounds it, in multiples of BaseBytes: with the defaults 16 tables, 1 GiB. Of tables
-	// that are compressed (Config.Compress) 16 are less, and their number decides.
+	// maxL0Factor limits the L0 target, as a multiple of BaseBytes. With the defaults the limit is
+	// 16 tables, or 1 GiB. Compressed tables (Config.Compress) reach the count limit first.
 	maxL0Factor = 4
-	// baseMax bounds the base level, in multiples of level 0.
+	// maxBaseFactor limits the base level's target, as a multiple of the L0 target.
 	maxBaseFactor = 2
 )
 
-// zeroBytes returns how much level 0 gathers in a tree of so many bytes.
+// l0TargetBytes returns the target size of L0 in a tree of the given total size.
 func (c Config) l0TargetBytes(total uint64) uint64 {
 	return min(max(total/l0Divisor, c.BaseBytes), maxL0Factor*c.BaseBytes)
 }
 
 // Targets sizes the levels from the bottom up (Dong et al., "Optimizing Space Amplification in
-// RocksDB", CIDR 2017): the bottom level takes what there is, each level above it a Multiplier-th
-// of the one below, until a level would be no larger than baseMax times what level 0 gathers: that
-// one is the base, and no smaller than level 0. Hence all levels above the bottom together are a
-// ninth to a fifth of it at Multiplier 10, and so is the space lost to overwritten entries.
+// RocksDB", CIDR 2017). The target of the bottom level follows from the data size, and each higher
+// level is smaller by a factor of Multiplier. The first level that is at most maxBaseFactor times
+// the L0 target becomes the base level, whose target is at least that of L0. With Multiplier 10,
+// the upper levels total between one ninth and one fifth of the bottom level, which bounds the
+// space used by overwritten entries.
 //
-// Targets are continuous in the size of the data: when a level is added on top, the old base had
-// just reached the size at which the formula would make it a middle level. Spreading one ratio
-// evenly over all levels is continuous too, but right after a level was added the ratio would be
-// the square root of Multiplier and the levels above the bottom 40 % of it.
+// Targets are continuous in the data size: when a level is added on top, the old base level has
+// just reached the size that it has as a middle level. Spreading one ratio evenly over all levels
+// would also be continuous, but just after a level was added the ratio would be the square root of
+// Multiplier, and the upper levels would total 40% of the bottom level.
 //
-// A level is added as soon as it is wanted but given up only when the data would have to double to
-// want it again: data that hovers around a threshold does not move up and down.
+// A level is added as soon as it is needed, but removed only when the data would have to double to
+// need it again. This hysteresis keeps data from moving back and forth near a threshold.
 func (c Config) Targets(s *Sizes) Targets {
 	c = c.WithDefaults()
 	total := s.Total()
@@ -77,17 +78,17 @@ func (c Config) Targets(s *Sizes) Targets {
 	return t
 }
 
-// Compress tells whether a table of the given level is worth compressing in a tree of such sizes.
-// The two levels at the bottom hold most of the data. Those above are rewritten soon, and in a
-// small tree compressing them would be the largest single cost of doing so. A tree so large that
-// level 0 grows with it may well be rewritten by way of the disk: with level 0 compressed too, one
-// of 20 GB in 4 GB of memory took in 7 % more writes.
+// Compress reports whether tables of the given level should be compressed in a tree with the given
+// sizes. The two bottom levels hold most of the data and are always compressed. Higher levels are
+// rewritten soon, and in a small tree compression would be the largest cost of that. Once the L0
+// target grows with the tree, compaction is likely to be disk-bound, so all levels are compressed.
+// With a 20 GB tree and 4 GB of memory, this sustained 7% more writes.
 func (c Config) Compress(s *Sizes, level int) bool {
 	c = c.WithDefaults()
 	return level >= bottomLevel-1 || c.l0TargetBytes(s.Total()) > c.BaseBytes
 }
 
-// baseFor returns the level whose share of the given bottom level is small enough to be the base.
+// baseFor returns the base level for the given targets of the bottom level and L0.
 func (c Config) baseFor(bottom, zero uint64) int {
 	level := bottomLevel
 	for size := bottom; level > 1 && size > maxBaseFactor*zero; level-- {
@@ -96,14 +97,16 @@ func (c Config) baseFor(bottom, zero uint64) int {
 	return level
 }
 
-// zeroTables returns how many tables level 0 gathers: LevelZeroTrigger, more in a large tree.
+// l0Trigger returns the number of L0 tables that triggers a compaction: LevelZeroTrigger, scaled
+// with the L0 target.
 func (c Config) l0Trigger(t *Targets) float64 {
 	return float64(c.LevelZeroTrigger) * float64(t.Bytes[0]) / float64(c.BaseBytes)
 }
 
-// Scores says how badly each level wants to be compacted: 1 and above means now, more is more
-// urgent. Level 0 is scored by its tables, since each one costs every read, and by its bytes, so
-// that a few huge ones do not wait for more. zeroTables is the number of level-0 tables.
+// Scores returns the compaction score of each level. A level needs compaction if its score is at
+// least 1, and a higher score is more urgent. L0 is scored both by its table count, zeroTables,
+// because each table slows every read, and by its size, so that a few very large tables are also
+// compacted.
 func (c Config) Scores(s *Sizes, t *Targets, zeroTables float64) [NumLevels]float64 {
 	c = c.WithDefaults()
 	var scores [NumLevels]float64

@@ -8,24 +8,26 @@ import (
 )
 
 const (
-	// zeroPartShare bounds what one job takes of level 0, in multiples of what it gathers: until a
-	// job ends, the disk has its inputs and its outputs. Writers are held back before there is
-	// more.
+	// maxL0JobFactor limits the L0 input of one job, as a multiple of the L0 target, because inputs
+	// and outputs both occupy disk space until the job ends. Writes are throttled before L0 exceeds
+	// this size.
 	maxL0JobFactor = softL0Factor
-	// zeroPartTables bounds it for small tables: all are read at once.
+	// maxL0JobTables limits the number of L0 inputs, because they may all be open at once.
 	maxL0JobTables = 256
 )
 
-// group is tables of level 0 that a job may take: no others share keys with them.
+// l0Group is a set of L0 tables that overlaps no other L0 table, and can therefore be compacted
+// independently.
 type l0Group struct {
-	indexes []int // places in the level
+	indexes []int // positions in L0
 	lo, hi  []byte
 	bytes   uint64
-	lower   []*sstable.Meta // of the base level, with keys from lo to hi
+	lower   []*sstable.Meta // base level tables that overlap [lo, hi]
 }
 
-// zeroGroups divides tables of level 0 into groups, in the order of their keys. Those that together
-// make less than a table, and those that rewrite the same table of the base level, are one group.
+// l0Groups partitions L0 tables into groups, in key order, and returns the groups that are not
+// blocked. Adjacent groups are combined if they fit in one table or overlap the same table of the
+// base level.
 func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limits) []l0Group {
 	order := make([]int, len(tables))
 	for i := range order {
@@ -74,11 +76,12 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 	return free
 }
 
-// zeroJob merges tables of level 0 with keys in [lo, hi] into the base level: of the groups that
-// can go the one of most tables, of equals the oldest. A table may go down only together with every
-// older one that shares keys with it, directly or through others; tables are all there are up to
-// some age. Newer ones come along, as leaving them would only rewrite the same part of the base
-// level twice, unless there are too many for one job.
+// pickL0 returns a job that compacts an L0 group overlapping [lo, hi] into the base level. It
+// chooses the unblocked group with the most tables, and the oldest in a tie.
+//
+// A table may leave L0 only together with every older table that overlaps it, directly or
+// transitively, so tables must contain all L0 tables up to some age. Newer tables are included up
+// to the job's limits, because leaving them would rewrite the same part of the base level twice.
 func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []byte, o *Limits) (
 	Job, bool,
 ) {

@@ -11,38 +11,38 @@ import (
 const (
 	blockHeaderBytes = 16
 	leadBytes        = 32
-	offsetsWide      = 1 // flag in the block header: end offsets are u32, else u16. On disk.
+	offsetsWide      = 1 // on-disk header flag: end offsets are u32 rather than u16
 )
 
-// block is a decoded data block: the payload as it is on disk, and a table built when it was loaded
-// with one number per entry, head<<32 | start: the first four bytes of the key after the common
-// prefix, big-endian and padded with zeros, and where the entry starts in data. Searching the
-// table touches neither the offsets nor the keys until one candidate is left: 154 ns a Get where
-// comparing keys took 340 (BenchmarkGetCached/2000).
+// block is a decoded data block. It holds the uncompressed payload and a search table that is built
+// at load time. The table has one word per entry, head<<32 | start. head is the first four key
+// bytes after the common prefix, big-endian and zero-padded, and start is the entry's offset in
+// data. A search reads keys only to distinguish equal heads, so a Get takes 154 ns instead of 340
+// (BenchmarkGetCached/2000).
 //
-// Everything in data was bounds-checked by decodeBlock, so entry does not check again.
+// decodeBlock validates all offsets and lengths in data, so entry does not check them again.
 //
-// A block is immutable once decoded, but for its mark and its pins. In the cache it is the head of
-// a frame, whose other fields belong to the Cache.
+// A decoded block is immutable, except for referenced and pins. In the Cache, the struct is the
+// header of a frame, and the Cache owns size, owner and index.
 type block struct {
 	data        []byte
-	searchTable []byte // little-endian; one number more than entries, the last being the end of data
-	base        uint64 // least sequence number
-	prefix      uint32 // length of the common prefix, which stands after the header
+	searchTable []byte // little-endian; an extra final word holds the end of data
+	base        uint64 // lowest sequence number
+	prefix      uint32 // length of the common prefix, which follows the header
 	referenced  atomic.Uint32
 
-	// lead is the start of the common prefix. A lookup reads the two lines of the struct and none
-	// of the header in data, which is 10 % slower (BenchmarkGetCached/200000).
+	// lead is a copy of the start of the common prefix. It lets a lookup read only the two cache
+	// lines of this struct. Reading the prefix from data is 10% slower (BenchmarkGetCached/200000).
 	lead [leadBytes]byte
 
-	pins atomic.Int32 // iterators that are on it
+	pins atomic.Int32 // number of iterators positioned in the block
 
 	// Guarded by Cache.mu.
 	size  uint32 // bytes of the frame
-	owner uint32 // Reader.cacheID; 0: not in a slot
+	owner uint32 // Reader.cacheID, or 0 if no slot refers to the frame
 	index uint32 // of the block in its table
 
-	_ [16]byte // a frameUnit
+	_ [16]byte // pads the struct to frameUnit
 }
 
 const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-frameUnit) // equal
@@ -53,18 +53,18 @@ func (b *block) commonPrefix() []byte {
 	return b.data[blockHeaderBytes : blockHeaderBytes+b.prefix]
 }
 
-// tableBytes returns the size of the table of a block with payload data.
+// searchTableBytes returns the size of the search table for the payload data.
 func searchTableBytes(data []byte) int {
 	if len(data) < blockHeaderBytes {
 		return 0
 	}
-	// An entry has at least two bytes, and an offset of two: more is a lie that decodeBlock finds.
+	// An entry and its offset take at least four bytes. decodeBlock rejects a larger count.
 	n := min(int(binary.LittleEndian.Uint32(data)), len(data)/4)
 	return 8 * (n + 1)
 }
 
-// decodeBlock makes b the block with payload data, which it keeps, and fills table, which must have
-// tableBytes(data) bytes. The reason is empty on success; otherwise b is not usable.
+// decodeBlock initializes b from the payload data, which it retains, and fills table, which must
+// have searchTableBytes(data) bytes. On failure it returns a non-empty reason and b is unusable.
 func decodeBlock(b *block, data, table []byte) (reason string) {
 	le := binary.LittleEndian
 	if len(data) < blockHeaderBytes {
@@ -141,7 +141,7 @@ func shortHead(p []byte) uint64 {
 	return Head(p) >> 32
 }
 
-// number returns entry i of the table.
+// searchWord returns word i of the search table.
 func (b *block) searchWord(i int) uint64 { return binary.LittleEndian.Uint64(b.searchTable[8*i:]) }
 
 // entry returns the key of entry i after the common prefix, its trailer, and its value. The slices
@@ -158,17 +158,17 @@ func (b *block) entry(i int) (suffix []byte, trailer uint64, value []byte) {
 	code := uint64(e[n])
 	n++
 	for shift := 7; e[n-1] >= 0x80; shift += 7 {
-		code += (uint64(e[n]) - 1) << shift // the byte before had its top bit set: 1<<shift
+		code += (uint64(e[n]) - 1) << shift // the -1 cancels the previous continuation bit
 		n++
 	}
 	e = e[n:]
 	return e[:length:length], (b.base+code>>3)<<8 | code&7, e[length:]
 }
 
-// shortUvarint decodes the varint at the start of w, without a branch. It has n bytes and says v,
-// or n is 8 and it has more than 4.
+// shortUvarint decodes the varint in the low bytes of w without branching, and returns its value
+// and length. If the varint is longer than 4 bytes, n is 8 and v is meaningless.
 func shortUvarint(w uint64) (v uint64, n int) {
-	ends := ^w & 0x80808080 // the top bit of each byte that may be the last
+	ends := ^w & 0x80808080 // marks the bytes without a continuation bit
 	n = (bits.TrailingZeros64(ends|1<<63) + 1) / 8
 	w &= ends ^ (ends - 1)
 	return w&0x7f | w>>1&0x3f80 | w>>2&0x1fc000 | w>>3&0xfe00000, n
@@ -209,7 +209,7 @@ func (b *block) find(user []byte, trailer uint64) (i int, same bool) {
 	return lo, same
 }
 
-// lowerBound returns the first entry in [lo, hi) whose number is at least v, or hi.
+// lowerBound returns the first entry in [lo, hi) whose search word is at least v, or hi.
 func (b *block) lowerBound(lo, hi int, v uint64) int {
 	for lo < hi {
 		mid := int(uint(lo+hi) >> 1)
@@ -223,15 +223,14 @@ func (b *block) lowerBound(lo, hi int, v uint64) int {
 }
 
 const (
-	prefetchBytes  = 1 << 10 // about ten small pairs
+	prefetchBytes  = 1 << 10 // about ten small entries
 	cacheLineBytes = 64
 )
 
-// touchFrom reads a byte of each cache line from entry i on. Whoever seeks goes on from there and
-// would wait for one line after the other; these loads depend on nothing, so the processor has them
-// all under way at once. A seek and ten moves take a tenth less. (The same for the head and the
-// table of a cached block, and for the nodes of a memtable, gained nothing.) The sum has no
-// meaning: without it the compiler would leave the loads out.
+// prefetchFrom reads one byte of each cache line, starting at entry i. A scan after a seek would
+// otherwise miss on each line in turn, whereas these independent loads overlap. A seek followed by
+// ten steps becomes 10% faster. Prefetching the header and search table of a cached block, or
+// memtable nodes, gains nothing. The sum only keeps the compiler from removing the loads.
 func (b *block) prefetchFrom(i int) (sum byte) {
 	at := int(uint32(b.searchWord(i)))
 	for end := min(at+prefetchBytes, len(b.data)); at < end; at += cacheLineBytes {

@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 )
 
-// blockWriter gathers the entries of one data block. Keys and values are copied into one buffer as
-// they come, because the common prefix that is cut from every key is known only at the end.
+// blockWriter builds one data block. It stages keys and values in a buffer, because the common
+// prefix to remove from the keys is known only when the block is complete.
 type blockWriter struct {
 	staged  []byte // key, value, key, value, ...
 	entries []stagedEntry
@@ -23,8 +23,8 @@ func (b *blockWriter) reset() {
 	b.staged, b.entries = b.staged[:0], b.entries[:0]
 }
 
-// sizeWith bounds the payload from above as it would be with one more entry of full bytes, whose
-// key shares common bytes with the key before it.
+// sizeWith estimates the payload size after adding an entry whose key and value total full bytes,
+// and whose key shares common bytes with the previous key.
 func (b *blockWriter) sizeWith(trailer uint64, full, common int) int {
 	seq := trailer >> 8
 	n, prefix := len(b.entries)+1, min(b.prefix, common)
@@ -32,7 +32,7 @@ func (b *blockWriter) sizeWith(trailer uint64, full, common int) int {
 	return blockHeaderBytes + prefix + len(b.staged) + full + n*(3+delta-prefix)
 }
 
-// size is sizeWith for what is there.
+// size estimates the current payload size in the same way as sizeWith.
 func (b *blockWriter) size() int {
 	if len(b.entries) == 0 {
 		return 0
@@ -103,7 +103,7 @@ func (b *blockWriter) overhead(e *stagedEntry) int {
 		uvarintLen((e.trailer>>8-b.minSeq)<<3|e.trailer&7)
 }
 
-// grow returns p with n more bytes of any content.
+// grow extends p by n bytes with unspecified contents.
 func grow(p []byte, n int) []byte {
 	if cap(p)-len(p) < n {
 		p = append(make([]byte, 0, 2*cap(p)+n), p...)

@@ -13,16 +13,15 @@ const (
 	maxProbes = 24
 )
 
-// filter answers whether a table may hold a user key, from the key's hash alone. It is a blocked
-// Bloom filter (Putze, Sanders, Singler 2007): all bits of a key lie in one 64-byte line, so that a
-// probe costs one cache miss. The high half of the hash picks the line, the low half, multiplied on
-// by the golden ratio, the bits in it.
+// filter reports from a user key's hash whether a table may contain the key. It is a blocked Bloom
+// filter (Putze, Sanders, Singler 2007): all bits of a key are in one 64-byte line, so a lookup
+// costs one cache miss. The high half of the hash selects the line. The low half, repeatedly
+// multiplied by the golden ratio, selects the bits.
 //
-// The bits live in a bloom.BloomFilter as container. Its own test (murmur, one line per bit) takes
-// 75 ns where Hash and mayContain take 19: BenchmarkFilter.
+// bloom.BloomFilter serves only as the container. Its own lookup (murmur, one cache line per bit)
+// takes 75 ns, whereas Hash and mayContain take 19 (BenchmarkFilter).
 //
-// The zero filter has no bits and says yes to everything. Immutable after building, safe for
-// concurrent use.
+// The zero filter matches every key. A built filter is immutable and safe for concurrent use.
 type filter struct {
 	words  []uint64 // bits.BitSet().Words(): lines of eight
 	lines  uint64
@@ -30,8 +29,9 @@ type filter struct {
 	bits   *bloom.BloomFilter
 }
 
-// filterShape returns the number of lines and of probes for so many keys. Fewer probes than the
-// ln 2 * bitsPerKey of the textbook filter: lines fill unevenly, and fuller ones prefer fewer.
+// filterShape returns the number of lines and probes for the given number of keys. It uses fewer
+// probes than the textbook ln 2 * bitsPerKey, because lines fill unevenly and the optimum is lower
+// for fuller lines.
 func filterShape(keys, bitsPerKey int) (lines int, probes uint32) {
 	if bitsPerKey <= 0 || keys == 0 {
 		return 0, 0
@@ -68,7 +68,7 @@ func (f *filter) line(h uint64) *[lineWords]uint64 {
 	return (*[lineWords]uint64)(f.words[i:])
 }
 
-// mayContain reports whether h may have been added; false is certain.
+// mayContain reports whether h may have been added. There are no false negatives.
 func (f *filter) mayContain(h uint64) bool {
 	if f.lines == 0 {
 		return true
@@ -91,8 +91,8 @@ func appendFilter(p []byte, words []uint64) []byte {
 	return p
 }
 
-// decodeFilter copies the words out of a section whose checksum and length were verified. The copy
-// is line-aligned without further ado: the runtime aligns arrays of 512 bytes and more to 64.
+// decodeFilter copies the words from a section whose checksum and length have been verified. The
+// copy needs no explicit alignment, because the runtime aligns arrays of 512 bytes or more to 64.
 func decodeFilter(p []byte, probes uint32) filter {
 	words := make([]uint64, len(p)/8)
 	for i := range words {

@@ -10,53 +10,52 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// Cache bounds the memory of the decoded data blocks of all tables that share it.
+// Cache is a block cache of bounded size that holds the decoded data blocks of many tables.
 //
-// There is no lookup here: every Reader has an array with a slot per data block, and a cached block
-// is one atomic load away. A hit writes to the block only when its mark is not set yet.
+// It has no hash table. Each Reader has one slot per data block, so a lookup is one atomic load. A
+// hit writes to the block only if its reference bit is clear.
 //
-// Its memory is one piece outside the Go heap: the collector neither scans it nor lets garbage grow
-// to the same size. Blocks lie in it as in a log (cachelog.go). A new one is copied to the head; at
-// the tail a block that was used since it came is copied to the head once more, and another leaves
-// its slot. That is the order of a clock, and no space is ever lost between blocks of different
-// sizes.
+// The blocks are stored in one allocation outside the Go heap, which the garbage collector neither
+// scans nor counts toward the heap goal. That memory is a circular log (cachelog.go). A new block
+// is copied to the head. A block that reaches the tail is copied to the head again if it has been
+// referenced, and is otherwise evicted. This implements CLOCK eviction without fragmentation.
 //
-// Whoever reads a block is inside Readers, or has pinned it there: what was evicted is overwritten
-// only when all readers have left that were inside then, and never while it is pinned.
+// A goroutine may access a block only inside a read section of Readers, or after pinning it in one.
+// An evicted block is overwritten only when it is unpinned and all read sections that were active
+// at its eviction have ended.
 //
-// The mutex is taken to insert, which does not wait for it, and to drop, never on a hit. A Cache is
-// safe for concurrent use.
+// Hits never take the mutex, and insertions do not wait for it. A Cache is safe for concurrent use.
 type Cache struct {
 	budget  int64
 	scratch sync.Pool // *scratch
 	readers rcu.Domain
 
-	hits, misses rcu.Counter // each Get that reads a block writes one
+	hits, misses rcu.Counter // sharded, because every block lookup updates one
 	pinned       atomic.Int64
 	created      time.Time
-	noYieldUntil atomic.Int64 // nanoseconds after made: no miss yields before
-	alwaysYield  bool         // of tests: no yield is too long
+	noYieldUntil atomic.Int64 // nanoseconds since created; misses do not yield before then
+	alwaysYield  bool         // for tests: disables yieldBackoff
 
 	mu        sync.Mutex
 	log       cacheLog
-	owners    map[uint32]*Reader // of blocks, by Reader.cacheID
+	owners    map[uint32]*Reader // open Readers by cacheID
 	lastOwner uint32
 	used      int64
 	blocks    int
 	evictions uint64
 }
 
-// CacheMetrics are counts since the Cache was made, and what it holds now.
+// CacheMetrics holds the cumulative counters and current usage of a Cache.
 type CacheMetrics struct {
 	Hits, Misses, Evictions uint64
 	Blocks                  int
-	UsedBytes               int64 // cached blocks with all they need
+	UsedBytes               int64 // cached blocks, including their overhead
 	PinnedBytes             int64 // filters, indexes, slots of open tables; not in the budget
 	BudgetBytes             int64
 }
 
-// NewCache returns a Cache that keeps at most budgetBytes of blocks. A block larger than an eighth
-// of it is never kept; with a budget of 0 none is. Close frees its memory.
+// NewCache returns a Cache that holds at most budgetBytes of blocks. A block larger than an eighth
+// of the budget is not cached, and a budget of 0 disables caching. Close frees the memory.
 func NewCache(budgetBytes int64) *Cache {
 	c := &Cache{
 		budget: min(max(budgetBytes, 0), maxCacheBytes), owners: map[uint32]*Reader{},
@@ -64,14 +63,14 @@ func NewCache(budgetBytes int64) *Cache {
 	}
 	c.scratch.New = func() any { return new(scratch) }
 	memory, err := offheap.Alloc(c.budget/frameUnit*frameUnit, 1<<20)
-	if err != nil { // no address space: everything works without a cache, and Metrics tells
+	if err != nil { // out of address space: run without a cache, which Metrics shows
 		memory, c.budget = offheap.Memory{}, 0
 	}
 	c.log.init(memory)
 	return c
 }
 
-// Close frees the memory. All Readers must have been closed before, iterators and reads included.
+// Close frees the memory. All Readers and their iterators must already be closed.
 func (c *Cache) Close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,10 +78,11 @@ func (c *Cache) Close() {
 	c.log = cacheLog{}
 }
 
-// Readers is who may be reading blocks: Get must be called inside.
+// Readers returns the RCU domain that protects cached blocks. Reader.Get must be called inside one
+// of its read sections.
 func (c *Cache) Readers() *rcu.Domain { return &c.readers }
 
-// Metrics returns a moment's counts.
+// Metrics returns a snapshot of the cache's metrics.
 func (c *Cache) Metrics() CacheMetrics {
 	m := CacheMetrics{
 		Hits: uint64(c.hits.Sum()), Misses: uint64(c.misses.Sum()),
@@ -94,15 +94,16 @@ func (c *Cache) Metrics() CacheMetrics {
 	return m
 }
 
-// touch marks b as used. The mark is read first: a store to a line that other cores read costs them
-// a miss each.
+// markReferenced sets the reference bit. It loads the bit first, because a store would invalidate
+// the cache line on every other core that reads the block.
 func (b *block) markReferenced() {
 	if b.referenced.Load() == 0 {
 		b.referenced.Store(1)
 	}
 }
 
-// block returns what a slot refers to, nil when it is empty. The caller is inside readers.
+// block returns the block in a slot, or nil if the slot is empty. The caller must be in a read
+// section or hold mu.
 func (c *Cache) block(slot *atomic.Uint32) *block {
 	s := slot.Load()
 	if s == 0 {
@@ -111,7 +112,7 @@ func (c *Cache) block(slot *atomic.Uint32) *block {
 	return c.log.frame(uint64(s-1) * frameUnit)
 }
 
-// open registers a Reader.
+// register assigns r an unused, nonzero cacheID.
 func (c *Cache) register(r *Reader) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,15 +122,15 @@ func (c *Cache) register(r *Reader) {
 	c.owners[r.cacheID] = r
 }
 
-// insert copies b, block i of r, into the cache. It does nothing when the block is there already or
-// too large, the reader was closed, the mutex is taken, or there is no room that nobody reads. Two
-// readers of 8 KB values, half of them cached, who waited for each other here slept for a quarter
-// of their time.
+// insert copies b, which is block i of r, into the cache. It does nothing if the block is already
+// cached or too large, r is closed, the mutex is held, or no space can be reclaimed yet. It does
+// not wait for the mutex: two readers of 8 KB values at a 50% hit rate would sleep a quarter of the
+// time.
 //
-// In the last two cases others may have to run. A reader, or who holds the mutex, is preempted
-// after 10 ms, nearly always in the middle of a read, and back only when all other goroutines have
-// had theirs: with 16 readers on two processors the cache would take in one miss in a hundred, and
-// keep for seconds what nobody asks for any more.
+// In the last two cases insert yields, because the goroutine that blocks it may have been
+// preempted. Preemption occurs after 10 ms, nearly always during a read, and that goroutine resumes
+// only after all others have run. Without the yield, with 16 readers on two processors, the cache
+// would admit one miss in a hundred and retain cold blocks for seconds.
 func (c *Cache) insert(r *Reader, i int, b *block) {
 	bytes := frameBytes(len(b.data) + len(b.searchTable))
 	if bytes > c.budget/8 || r.slots[i].Load() != 0 {
@@ -142,11 +143,11 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 
 const (
 	longYield    = 5 * time.Millisecond
-	yieldBackoff = 50 * time.Millisecond // after a yield that took long there is none
+	yieldBackoff = 50 * time.Millisecond // time without yields after a yield exceeds longYield
 )
 
-// yield lets others run. Those who compute without a pause take a time slice each, which a reader
-// cannot give away for every miss.
+// yield lets other goroutines run. It backs off after a long yield, because CPU-bound goroutines
+// each take a full time slice, which a reader cannot afford on every miss.
 func (c *Cache) yield() {
 	began := time.Since(c.created)
 	if began < time.Duration(c.noYieldUntil.Load()) {
@@ -158,7 +159,7 @@ func (c *Cache) yield() {
 	}
 }
 
-// insertLocked gives the mutex back. It reports whether there was room.
+// insertLocked inserts the block and unlocks mu. It returns false if there was no space.
 func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 	defer c.mu.Unlock()
 	if r.closed || r.slots[i].Load() != 0 {
@@ -172,7 +173,7 @@ func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 	return ok
 }
 
-// putLocked writes b into the frame at and makes the slot refer to it.
+// putLocked copies b into the frame at offset at, and publishes it in slot i of r.
 func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32) {
 	f := c.log.fill(at, bytes, b)
 	f.owner, f.index = r.cacheID, i
@@ -181,11 +182,11 @@ func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32)
 	r.slots[i].Store(uint32(at/frameUnit) + 1)
 }
 
-// passedMax bounds how many blocks an insert passes at the tail.
+// maxEvictionScan is the maximum number of frames that one insertion examines at the tail.
 const maxEvictionScan = 64
 
-// makeRoomLocked evicts ahead of need: what it evicts now is free for a later insert, when the
-// readers of this moment have left.
+// evictLocked evicts blocks to maintain a reserve of free space. It works ahead of demand, because
+// the space becomes reusable only after the current read sections end.
 func (c *Cache) evictLocked(bytes int64) {
 	c.log.reclaim(c.readers.Passed)
 	reserve := 2*c.log.batchBytes() + bytes
@@ -197,7 +198,7 @@ func (c *Cache) evictLocked(bytes int64) {
 		}
 		c.log.advanceTail(f)
 		if f.owner == 0 {
-			continue // it was evicted already, or is no block
+			continue // already removed, or padding
 		}
 		r, size, referenced := c.owners[f.owner], int64(f.size), f.referenced.Load() != 0
 		c.removeLocked(f)
@@ -213,11 +214,11 @@ func (c *Cache) evictLocked(bytes int64) {
 		c.log.retire(c.readers.Mark())
 	}
 	if c.log.freeBytes() < bytes {
-		c.log.reclaim(c.readers.Passed) // if nobody is reading
+		c.log.reclaim(c.readers.Passed) // succeeds if no read section is active
 	}
 }
 
-// removeLocked takes a block out of its slot. Its frame is passed later.
+// removeLocked clears the slot of a block. The frame is reclaimed after the tail passes it.
 func (c *Cache) removeLocked(f *block) {
 	c.owners[f.owner].slots[f.index].Store(0)
 	f.owner = 0
@@ -225,8 +226,8 @@ func (c *Cache) removeLocked(f *block) {
 	c.blocks--
 }
 
-// drop evicts all blocks of r and keeps later ones out. It is a no-op the second time. The mutex is
-// taken block by block, so that closing a large table holds up nobody.
+// drop removes all blocks of r and prevents further insertions. It is idempotent. It takes the
+// mutex once per block, so that closing a large table does not block other users of the cache.
 func (c *Cache) drop(r *Reader) {
 	c.mu.Lock()
 	closed := r.closed
@@ -255,7 +256,7 @@ func (c *Cache) dropBlock(slot *atomic.Uint32) {
 	}
 }
 
-// scratch is the memory for a block that is used once.
+// scratch holds the buffers for reading and decoding a block outside the cache.
 type scratch struct {
 	stored, plain, table []byte
 	block                block
@@ -264,7 +265,7 @@ type scratch struct {
 // maxScratchBytes is the largest buffer that is kept for another use.
 const maxScratchBytes = 1 << 20
 
-// trim lets go of what a huge entry left behind.
+// trim releases oversized buffers, which a very large entry can leave behind.
 func (s *scratch) trim() {
 	for _, p := range [...]*[]byte{&s.stored, &s.plain, &s.table} {
 		if cap(*p) > maxScratchBytes {
@@ -274,7 +275,7 @@ func (s *scratch) trim() {
 	s.block.data, s.block.searchTable = nil, nil
 }
 
-// resize returns a slice of n bytes of any content, p's memory if it is large enough.
+// resize returns a slice of n bytes with unspecified contents, reusing p if it is large enough.
 func resize(p []byte, n int) []byte {
 	if cap(p) < n {
 		return make([]byte, n, n+n/4)

@@ -8,40 +8,40 @@ import (
 )
 
 const (
-	// frameUnit is what frames are multiples of; the first unit is the block, and what it points
-	// to follows. Two cache lines.
+	// frameUnit is the granularity of frame sizes: two cache lines. The first unit of a frame holds
+	// the block struct, and the search table and payload follow.
 	frameUnit     = 128
-	maxCacheBytes = 1 << 38 // a slot counts units in 32 bits
+	maxCacheBytes = 1 << 38 // a slot holds a 32-bit offset in frameUnits
 	maxBatchBytes = 1 << 20
 )
 
-// cacheLog is the memory of a Cache as an endless log of frames, written in laps. Positions only
-// grow. The frames are, from the oldest on:
+// cacheLog manages the memory of a Cache as a circular log of frames. Positions increase
+// monotonically, and each pass over the memory is a lap. From oldest to newest, the frames are:
 //
-//	free .. tail  passed: nobody finds them any more, some may still be reading
-//	tail .. head  blocks in the cache, and dead frames among them
+//	free .. tail  evicted: unreachable from slots, but possibly still being read
+//	tail .. head  cached blocks, mixed with removed blocks and padding
 //
-// The rest is free. A lap ends early where enough of the frames at the start are free again: memory
-// that the blocks of dropped tables leave is used before more is touched.
+// The remaining memory is free. A lap ends early if enough memory at the start is free again, so
+// that space left by closed tables is reused before new pages are touched.
 //
-// A frame that is still pinned when all readers have left stays where it is: the head jumps over
-// this island, and it is passed again on the next lap.
+// A frame that is still pinned after its grace period stays in place. The head skips it, and the
+// tail reaches it again on the next lap.
 type cacheLog struct {
 	memory           offheap.Memory
 	size             uint64
-	extent           uint64 // the lap ends here
-	lap, prevLap     uint64 // where the laps of head and before that begin
+	extent           uint64 // offset at which the current lap ends
+	lap, prevLap     uint64 // start positions of the current and previous laps
 	free, tail, head uint64
 	retired          []retiredBatch
 	pinned           []pinnedFrame // ahead of head, nearest first
 	pinnedBytes      int64
-	poison           bool // of tests: overwrite what becomes free
+	poison           bool // for tests: overwrite freed frames
 }
 
-// passedFrames are those up to end, which become free when the mark has passed.
+// retiredBatch is the evicted frames up to end, which can be freed once the RCU mark has passed.
 type retiredBatch struct{ end, mark uint64 }
 
-// island is a pinned frame at an offset of the memory.
+// pinnedFrame is the location of a frame that reclaim could not free.
 type pinnedFrame struct{ offset, size uint64 }
 
 func (l *cacheLog) init(memory offheap.Memory) {
@@ -49,10 +49,10 @@ func (l *cacheLog) init(memory offheap.Memory) {
 	l.extent = min(l.size, extentStep)
 }
 
-// extentStep is how much more memory is used at a time.
+// extentStep is the step by which the used part of the memory grows.
 const extentStep = 16 << 20
 
-// offset of a position in the memory.
+// offset converts a log position to an offset in the memory.
 func (l *cacheLog) offset(at uint64) uint64 {
 	if at >= l.lap {
 		return at - l.lap
@@ -65,17 +65,18 @@ func (l *cacheLog) frame(offset uint64) *block {
 	return (*block)(unsafe.Pointer(&l.memory.Bytes[offset]))
 }
 
-// frameBytes is the size of a frame with so many bytes of payload and table.
+// frameBytes returns the size of a frame whose payload and search table total the given bytes.
 func frameBytes(bytes int) int64 {
 	return (int64(bytes) + 2*frameUnit - 1) / frameUnit * frameUnit
 }
 
-// batch is how much is passed before it waits for readers together.
+// batchBytes returns the amount of evicted frames that share one RCU grace period.
 func (l *cacheLog) batchBytes() int64 { return int64(min(l.size/16, maxBatchBytes)) }
 
-// room is how much is free, limbo how much has been passed and is not.
+// freeBytes returns the space available for new frames. pendingBytes returns the space that has
+// been evicted but not yet reclaimed.
 func (l *cacheLog) freeBytes() int64 {
-	if l.free < l.lap { // the head is on a lap more, behind it
+	if l.free < l.lap { // the head has wrapped around and is below free in memory
 		return int64(l.free-l.prevLap) - int64(l.head-l.lap) - l.pinnedBytes
 	}
 	return int64(l.size-(l.head-l.lap)+(l.free-l.lap)) - l.pinnedBytes
@@ -83,7 +84,7 @@ func (l *cacheLog) freeBytes() int64 {
 
 func (l *cacheLog) pendingBytes() int64 { return int64(l.tail - l.free) }
 
-// place takes a frame at the head and returns its offset.
+// allocate reserves a frame at the head and returns its offset.
 func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 	for n := uint64(bytes); l.size > 0; {
 		offset = l.head - l.lap
@@ -116,7 +117,7 @@ func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 	return 0, false
 }
 
-// pad moves the head over bytes that are too few for a frame.
+// pad advances the head over a gap that is too small for the next frame, and marks it as unowned.
 func (l *cacheLog) pad(bytes uint64) {
 	if bytes > 0 {
 		l.put(l.head-l.lap, &block{size: uint32(bytes)})
@@ -136,8 +137,8 @@ func (l *cacheLog) fill(offset uint64, bytes int64, b *block) *block {
 	return l.frame(offset)
 }
 
-// put writes the head of a frame, byte by byte: an assignment would show what was there before,
-// which is anything, to the garbage collector as pointers.
+// put writes a frame header as raw bytes. With an assignment, the write barrier would present the
+// arbitrary previous contents to the garbage collector as pointers.
 func (l *cacheLog) put(offset uint64, b *block) {
 	copy(l.memory.Bytes[offset:], (*[frameUnit]byte)(unsafe.Pointer(b))[:])
 }
@@ -150,10 +151,10 @@ func (l *cacheLog) oldest() *block {
 	return l.frame(l.offset(l.tail))
 }
 
-// pass moves the tail over the oldest frame.
+// advanceTail moves the tail past f, which must be the oldest frame.
 func (l *cacheLog) advanceTail(f *block) { l.tail += uint64(f.size) }
 
-// passed is how much was passed since the last retire.
+// unretiredBytes returns the bytes that the tail has passed since the last retire.
 func (l *cacheLog) unretiredBytes() int64 {
 	if n := len(l.retired); n > 0 {
 		return int64(l.tail - l.retired[n-1].end)
@@ -161,14 +162,14 @@ func (l *cacheLog) unretiredBytes() int64 {
 	return l.pendingBytes()
 }
 
-// retire notes that what was passed since the last time becomes free when the mark has passed.
+// retire schedules the frames evicted since the last call to be freed once mark has passed.
 func (l *cacheLog) retire(mark uint64) {
 	if l.unretiredBytes() > 0 {
 		l.retired = append(l.retired, retiredBatch{l.tail, mark})
 	}
 }
 
-// reclaim frees what was passed before marks that have passed.
+// reclaim frees the retired batches whose marks have passed, except for pinned frames.
 func (l *cacheLog) reclaim(passed func(mark uint64) bool) {
 	n := 0
 	for ; n < len(l.retired) && passed(l.retired[n].mark); n++ {

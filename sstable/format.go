@@ -11,13 +11,13 @@ import (
 	"kvd/lsm/kv"
 )
 
-// Caps of the format. A writer refuses what is larger and a reader never allocates for more.
+// Limits of the format. A Writer rejects larger data, and a Reader never allocates more.
 const (
 	MaxKeyBytes        = kv.MaxKeyBytes + kv.KeyRoom                   // a user key
-	MaxEntryBytes      = kv.MaxValueBytes + kv.ValueRoom + MaxKeyBytes // and its value
+	MaxEntryBytes      = kv.MaxValueBytes + kv.ValueRoom + MaxKeyBytes // user key and value
 	MaxBlockBytes      = 16 << 20                                      // uncompressed
 	maxTargetBytes     = 1 << 20                                       // see WriterOptions
-	maxPropertiesBytes = 4 * MaxKeyBytes                               // two keys, some numbers
+	maxPropertiesBytes = 4 * MaxKeyBytes                               // two keys and some numbers
 )
 
 // On disk. Do not change without raising formatVersion.
@@ -49,11 +49,11 @@ var (
 // ID names a table: the number in its file name and the random identity written in its footer.
 type ID struct{ Num, UID uint64 }
 
-// CorruptError says that the bytes of a table are not what was written. Nothing of the damaged
-// part was used.
+// CorruptError reports that the contents of a table differ from what was written. No data from the
+// corrupt part has been returned.
 type CorruptError struct {
 	Num    uint64 // the table's file number
-	Offset int64  // where in the file the damaged part starts
+	Offset int64  // file offset at which the corrupt part starts
 	Reason string
 }
 
@@ -61,11 +61,11 @@ func (e *CorruptError) Error() string {
 	return fmt.Sprintf("SSTable %d is corrupt at offset %d: %s", e.Num, e.Offset, e.Reason)
 }
 
-// placeSeed makes checksums depend on the table and the offset, so that a block or section that was
-// copied to another place, or survived from an older file, never verifies.
+// checksumSeed makes checksums depend on the table and the offset, so that a misplaced block or
+// section, or a stale one from an older file, fails verification.
 func checksumSeed(uid, offset uint64) uint64 { return uid ^ offset*0x9e3779b97f4a7c15 }
 
-// checksum hashes p as bytes that stand at offset in table uid.
+// checksum returns the checksum of p when stored at offset in table uid.
 func checksum(p []byte, uid, offset uint64) uint64 {
 	var d xxhash.Digest
 	d.ResetWithSeed(checksumSeed(uid, offset))
@@ -73,13 +73,13 @@ func checksum(p []byte, uid, offset uint64) uint64 {
 	return d.Sum64()
 }
 
-// section is the place of a part of the file and the checksum of its bytes.
+// section is the location and checksum of a part of the file.
 type section struct{ offset, length, sum uint64 }
 
 func (s section) end() uint64 { return s.offset + s.length }
 
-// footer is the last footerBytes of a table. Sections lie back to back in this order and reach up
-// to the footer; only the filter may have zero bytes before it, to start on a cache line.
+// footer is the last footerBytes of a table. The sections are contiguous, in field order, and end
+// at the footer. Zero padding before the filter aligns it to a cache line.
 type footer struct {
 	id                        ID
 	filter, index, properties section
@@ -143,7 +143,7 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 	return f, ""
 }
 
-// readFull reads len(p) bytes at off. A file that ends before is damage, not an end of data.
+// readFull reads len(p) bytes at off. It reports a premature EOF as corruption.
 func readFull(f io.ReaderAt, p []byte, num uint64, off int64) error {
 	n, err := f.ReadAt(p, off)
 	if n == len(p) {

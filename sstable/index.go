@@ -7,28 +7,28 @@ import (
 	"slices"
 )
 
-// index finds the data block of a user key. Block i holds keys at or before its separator, and
-// block i+1 only keys after it, except when the versions of one user key go on from block i to the
-// next: then the separator is that key.
+// index maps a user key to a data block. The keys of block i are at or before separator i, and
+// those of block i+1 are after it. The exception is a user key whose versions continue from block i
+// into block i+1, in which case the separator is that key.
 //
-// It is pinned in memory while the table is open, in a few flat arrays without pointers: the
-// collector has nothing to follow. A search looks at heads only, eight bytes of every separator in
-// one array, and compares whole keys only among equal heads.
+// The index stays in memory while the table is open. It consists of flat arrays without pointers,
+// which the garbage collector need not scan. A search uses heads, and compares whole separators
+// only among equal heads.
 //
-// Immutable after decoding, safe for concurrent use.
+// A decoded index is immutable and safe for concurrent use.
 type index struct {
 	prefix  []byte   // common to all separators
 	heads   []uint64 // first eight bytes after the prefix, big-endian, padded with zeros
 	ends    []uint32 // end of separator i in keys
 	keys    []byte   // separators without the prefix
-	offsets []uint64 // where block i starts; one more than blocks: where the last one ends
+	offsets []uint64 // start of each block, followed by the end of the last block
 }
 
 const indexHeaderBytes = 8
 
 func (x *index) blocks() int { return len(x.heads) }
 
-// memoryBytes is what the index holds while the table is open.
+// memoryBytes returns the memory used by the index.
 func (x *index) memoryBytes() int {
 	return len(x.prefix) + len(x.keys) + 8*len(x.heads) + 4*len(x.ends) + 8*len(x.offsets)
 }
@@ -41,14 +41,15 @@ func (x *index) suffix(i int) []byte {
 	return x.keys[x.ends[i-1]:x.ends[i]]
 }
 
-// isSeparator reports whether user is separator i, the only key that may go on in block i+1.
+// isSeparator reports whether user equals separator i, the only key whose versions may continue in
+// block i+1.
 func (x *index) isSeparator(i int, user []byte) bool {
 	s := x.suffix(i)
 	return len(user) == len(x.prefix)+len(s) && bytes.HasPrefix(user, x.prefix) &&
 		bytes.HasSuffix(user, s)
 }
 
-// before reports whether separator i is before user, and with it all of block i.
+// before reports whether separator i, and therefore every key of block i, is before user.
 func (x *index) before(i int, user []byte) bool {
 	rest, ok := bytes.CutPrefix(user, x.prefix)
 	if !ok {
@@ -57,8 +58,8 @@ func (x *index) before(i int, user []byte) bool {
 	return bytes.Compare(x.suffix(i), rest) < 0
 }
 
-// find returns the first block whose separator is at or after user: the only one, bar the blocks
-// that go on with its versions, where user can be. It returns blocks() when user is after all.
+// find returns the first block whose separator is at or after user, or blocks() if there is none.
+// If the table contains user, its newest version is in that block.
 func (x *index) find(user []byte) int {
 	rest, ok := bytes.CutPrefix(user, x.prefix)
 	if !ok {
@@ -90,8 +91,8 @@ func (x *index) find(user []byte) int {
 	return lo
 }
 
-// Head returns the first eight bytes of p as a number that orders like them. Short keys are padded
-// with zeros: Head(a) < Head(b) implies a < b, equal heads say nothing.
+// Head returns the first eight bytes of p, zero-padded, as a big-endian integer: an abbreviated
+// key. Head(a) < Head(b) implies a < b. Equal heads do not determine the order.
 func Head(p []byte) uint64 {
 	if len(p) >= 8 {
 		return binary.BigEndian.Uint64(p)
@@ -174,10 +175,10 @@ func (b *indexBuilder) add(length int, last, next []byte) {
 	b.lengths = append(b.lengths, uint32(length))
 }
 
-// bytes bounds the encoded size from above.
+// bytes returns an upper bound on the encoded size.
 func (b *indexBuilder) bytes() int { return indexHeaderBytes + len(b.keys) + 8*len(b.ends) }
 
-// tooLarge reports whether ends do not fit their 32 bits.
+// tooLarge reports whether the separator offsets overflow 32 bits.
 func (b *indexBuilder) tooLarge() bool { return len(b.keys) > math.MaxUint32 }
 
 // append appends the section: u32 blocks, u32 prefix length, prefix, u32 stored length of each

@@ -1,20 +1,21 @@
 package sstable
 
-// Iterator walks internal keys in the order of Compare. Tables, memtables, levels and merges of
-// them all have this shape.
+// Iterator iterates over internal keys in Compare order. Tables, memtables, levels and merges all
+// implement it.
 //
-// A move reports whether it landed on an entry. When it did not, the iterator is exhausted in that
-// direction or failed: Err tells which. Key and Value may be called only after a move that landed;
-// what they return is valid until the next move or Close. Next after an exhausted Prev (and the
-// reverse) does not land: position again with First, Last or a seek.
+// A positioning method reports whether the iterator is at an entry. If it returns false, the
+// iterator is either exhausted in that direction or has failed, which Err distinguishes. Key and
+// Value may be called only at an entry, and their results are valid until the next move or Close.
+// An exhausted iterator cannot reverse direction with Next or Prev. Reposition it with First, Last
+// or a seek.
 //
-// An Iterator is used by one goroutine at a time.
+// An Iterator is not safe for concurrent use.
 type Iterator interface {
 	First() bool
 	Last() bool
-	// SeekGE moves to the first entry whose user key is at or after user: the newest version of it.
+	// SeekGE moves to the newest version of the first user key at or after user.
 	SeekGE(user []byte) bool
-	// SeekLT moves to the last entry whose user key is before user: the oldest version of it.
+	// SeekLT moves to the oldest version of the last user key before user.
 	SeekLT(user []byte) bool
 	Next() bool
 	Prev() bool

@@ -9,14 +9,14 @@ import (
 	"kvd/lsm/kv"
 )
 
-// Seq is the position of a write in the total order of all writes of one database. It starts at 1;
-// 0 is given to entries at the bottom of the tree whose place in the order no longer matters.
+// Seq is a sequence number: the position of a write in the total order of a database's writes. The
+// first is 1. Compaction assigns 0 to bottommost entries whose order no longer matters.
 type Seq uint64
 
 // SeqMax is the largest sequence number: 56 bits, so that Seq and Kind share one 8-byte trailer.
 const SeqMax Seq = 1<<56 - 1
 
-// Kind says what an entry means.
+// Kind distinguishes puts from tombstones.
 type Kind = kv.Kind
 
 const (
@@ -24,8 +24,8 @@ const (
 	KindPut    = kv.KindPut
 )
 
-// Key is an internal key: the user's key and, in the trailer, seq<<8 | kind.
-// Whether User may be kept is said by whoever returns the Key.
+// Key is an internal key: a user key and a trailer of seq<<8 | kind. A function that returns a Key
+// documents how long User remains valid.
 type Key struct {
 	User    []byte
 	Trailer uint64
@@ -52,8 +52,8 @@ func (k Key) String() string {
 	return fmt.Sprintf("%q#%d,%s", k.User, k.Seq(), k.Kind())
 }
 
-// Compare orders internal keys: by user key, bytes ascending, then newest first. A reader that
-// meets the versions of one user key therefore sees the newest one first.
+// Compare orders internal keys by user key, bytewise ascending, and then by descending trailer. A
+// forward scan therefore sees the newest version of a user key first.
 func Compare(a, b Key) int {
 	if c := bytes.Compare(a.User, b.User); c != 0 {
 		return c

@@ -9,12 +9,11 @@ import (
 // Merge is an Iterator over the entries of several Iterators in the order of Compare. No two
 // children may have the same internal key.
 //
-// It is a loser tree (Knuth vol. 3, 5.4.1): a move costs one comparison per level. Each child's
-// current key is kept with its first eight bytes as a number, and most comparisons look at the
-// numbers only. For moves backward they are inverted, so that the smallest wins in both directions.
+// Merge is a loser tree (Knuth vol. 3, 5.4.1), so a move costs one comparison per tree level. It
+// caches the Head of each child's key, which decides most comparisons. During reverse iteration the
+// heads are inverted, so that the smallest wins in both directions.
 //
-// A child that fails makes the merge fail: every move returns false until the next Init. Moves
-// allocate nothing.
+// If a child fails, every move returns false until the next Init. Moves do not allocate.
 type Merge struct {
 	children []mergeChild
 	tree     []int32 // tree[0] is the winner, tree[i] the loser of the match at inner node i
@@ -22,26 +21,27 @@ type Merge struct {
 	valid    bool
 	err      error
 
-	// top is the winner if it is a table and has won twice in a row, forward; else nil. A move of
-	// it in its block that ends below second, the least prefix of the others, changes nothing else:
-	// key and prefix of its child are then those of an entry before. With a top after each move,
-	// merges of tables that take turns were a fifth slower.
+	// top is the winner's TableIter if it has won twice in a row during forward iteration, and
+	// otherwise nil. second is the smallest prefix of the other children. While top advances within
+	// its block and stays below second, Next skips the tree update, so the key and prefix in its
+	// mergeChild are stale. Setting top after a single win makes merges of interleaved tables 20%
+	// slower.
 	top    *TableIter
 	second uint64
 }
 
-// MergeInput is a child of a Merge. Table is not nil if all that the Iterator does while it stays
-// in a block is what that TableIter does: then the merge asks the TableIter itself, and for nothing
-// but its next entry while that is known to be the first of all, as in most of a tree most are.
+// MergeInput is a child of a Merge. Table may be set if, within a block, Iterator only delegates to
+// that TableIter. The Merge then calls Table directly, and skips the tree update while Table is
+// known to have the smallest key. That is the common case, because one level holds most entries.
 type MergeInput struct {
 	Iterator
 	Table *TableIter
 }
 
 type mergeChild struct {
-	prefix uint64 // order of the key in the current direction; the maximum when at its end
+	prefix uint64 // Head of key, inverted in reverse; MaxUint64 if done
 	key    Key
-	done   bool // the child is at its end in the current direction
+	done   bool // exhausted in the current direction
 	MergeInput
 }
 
@@ -58,7 +58,7 @@ func NewMerge(its ...Iterator) *Merge {
 	return m
 }
 
-// Init makes m an unpositioned merge of its, whatever it was before. It does not keep the slice.
+// Init resets m to an unpositioned merge of its. It does not retain the slice.
 func (m *Merge) Init(its []MergeInput) {
 	clear(m.children)
 	m.children = m.children[:0]
@@ -86,8 +86,8 @@ func (m *Merge) Close() error {
 // Err returns the error of the first child that failed.
 func (m *Merge) Err() error { return m.err }
 
-// Key returns the key of the entry, valid until the next move; until the one after that, if all
-// children are TableIters, walk TableIters one after the other, or keep their keys in place.
+// Key returns the current key, which is valid until the next move. It remains valid for one more
+// move if every child is a TableIter, concatenates TableIters, or never overwrites its keys.
 func (m *Merge) Key() Key {
 	if t := m.top; t != nil {
 		return Key{User: t.key, Trailer: t.trailer}
@@ -186,9 +186,9 @@ func (m *Merge) start(backward bool) {
 	m.backward, m.valid, m.top = backward, false, nil
 }
 
-// turn moves every child one entry the other way. Each is at the nearest entry beyond the current
-// one, so that takes it to the nearest entry on the other side; a child at its end is there already
-// when it goes to that end.
+// switchDirection reverses the iteration. The winner is at the current entry and every other child
+// is at its nearest entry beyond it, so one step back takes each child to its nearest entry on the
+// other side. An exhausted child is repositioned with First or Last instead.
 func (m *Merge) switchDirection() bool {
 	m.start(!m.backward)
 	for i := range m.children {
@@ -207,7 +207,7 @@ func (m *Merge) switchDirection() bool {
 	return m.build()
 }
 
-// refresh notes where child c came to. It reports false when the child failed.
+// refresh updates the cached key and prefix of c after a move. It returns false if c failed.
 func (m *Merge) refresh(c *mergeChild) bool {
 	if c.done {
 		c.prefix = math.MaxUint64
@@ -240,8 +240,8 @@ func (m *Merge) build() bool {
 	return m.valid
 }
 
-// play returns the winner below node and notes the losers. Node i has the children 2i and 2i+1;
-// nodes from len(children) on are the leaves.
+// play returns the winner of the subtree at node and records the losers. Node i has the children 2i
+// and 2i+1, and nodes from len(children) on are the leaves.
 func (m *Merge) play(node int) int32 {
 	if n := len(m.children); node >= n {
 		return int32(node - n)
@@ -277,7 +277,7 @@ func (m *Merge) less(a, b *mergeChild) bool {
 	return a.prefix < b.prefix || a.prefix == b.prefix && m.breakTie(a, b)
 }
 
-// tied is less for children with equal prefixes.
+// breakTie implements less for children with equal prefixes.
 func (m *Merge) breakTie(a, b *mergeChild) bool {
 	if a.done || b.done {
 		return !a.done

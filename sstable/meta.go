@@ -2,8 +2,8 @@ package sstable
 
 import "bytes"
 
-// Meta is all that the rest of the system knows of a table without opening it. The manifest records
-// it and the compaction picker reads it. A Meta is immutable once the table is installed.
+// Meta is the metadata of a table. The manifest records it and the compaction picker reads it. A
+// Meta is immutable once the table is installed.
 type Meta struct {
 	Num        uint64 // file number: names the file, never reused in a database
 	UID        uint64 // random identity, also in the footer; seeds the checksums of the table
@@ -16,19 +16,20 @@ type Meta struct {
 	Tombstones uint64
 	RawBytes   uint64 // sum of user key and value lengths, before prefix and block compression
 
-	// Object is where the data blocks are if not in a file of this disk.
+	// Object identifies the remote object that holds the data blocks. It is zero for a local table.
 	Object ObjectID
 
-	// Not in the manifest: known when the table is open.
-	Shadowed uint64 // entries behind a newer one of their user key, for snapshots
+	// These fields are not in the manifest, and are known only once the table is open.
+	Shadowed uint64 // versions hidden by a newer one in this table, kept for snapshots
 	Buried   uint64 // see Writer.Bury
 	Cleared  Seq    // see Writer.Clear
-	Raw      bool   // no block is compressed, as far as is known for want of trying
+	Raw      bool   // the table appears to have been written without compression
 }
 
-// ObjectID names an object in an object store; the zero value none. Nobody has used it before.
+// ObjectID identifies an object in an object store. IDs are never reused. The zero value means no
+// object.
 type ObjectID struct {
-	Owner  uint64 // the database that wrote it, and alone may delete it
+	Owner  uint64 // the database that wrote the object; no other may delete it
 	Number uint64
 }
 

@@ -5,14 +5,14 @@ import (
 	"fmt"
 )
 
-// Properties describe a table. They are written in a section of their own as pairs of number and
-// bytes, so that a table can say more tomorrow without becoming unreadable today.
+// Properties describe a table. They are stored in their own section as numbered fields, so that new
+// properties can be added without making tables unreadable for older versions.
 type Properties struct {
 	Meta
 	Blocks     uint64 // data blocks
 	DataBytes  uint64 // data blocks in the file, with trailers
 	BlockBytes uint64 // data blocks before compression, without trailers
-	FilterKeys uint64 // distinct user keys; 0: not counted, in some tables without a filter
+	FilterKeys uint64 // distinct user keys; 0 in some tables without a filter
 }
 
 // Property numbers. On disk: number<<1 | required. A reader refuses a required number that it does
@@ -33,7 +33,7 @@ const (
 	propFilterKeys
 	propEnd
 
-	// propCompress, optional and empty, says that all blocks were compressed for which it pays.
+	// propCompress is optional and empty. It marks a table written with compression enabled.
 	propCompress = propEnd
 	// propBuried, optional, is Meta.Buried if that is not 0.
 	propBuried = propEnd + 1
@@ -41,7 +41,7 @@ const (
 	propCleared = propEnd + 2
 )
 
-// keyField and numberField return the field that property i fills, nil when i is not of the kind.
+// keyField and numberField return the field for property i, or nil if it has another type.
 func (p *Properties) keyField(i uint64) *[]byte {
 	switch i {
 	case propSmallestUser:
@@ -154,7 +154,7 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 	if p.FilterKeys > 0 {
 		p.Shadowed = p.Entries - p.FilterKeys
 	}
-	p.Raw = p.Raw && p.DataBytes >= p.BlockBytes // with trailers, if nothing was compressed
+	p.Raw = p.Raw && p.DataBytes >= p.BlockBytes // with trailers, uncompressed data is larger
 	return p, ""
 }
 

@@ -17,14 +17,15 @@ import (
 // Reader reads one table. Its index and filter stay in memory; data blocks are read when needed and
 // kept by the Cache.
 //
-// All methods are safe for concurrent use, except that Close must come after all others, iterators
-// included, have returned. Damage is reported as *CorruptError, a failed read as it came, wrapped.
+// All methods are safe for concurrent use, but Close must be called only after all other calls have
+// returned and all iterators are closed. Corruption is reported as a *CorruptError, and I/O errors
+// are wrapped.
 type Reader struct {
 	f           io.ReaderAt
 	id          ID
 	filter      filter
 	index       index
-	slots       []atomic.Uint32 // one per data block: where the cache has it; 0: nowhere
+	slots       []atomic.Uint32 // cache location of each data block; 0 if not cached
 	cache       *Cache
 	props       Properties
 	pinnedBytes int64
@@ -35,9 +36,9 @@ type Reader struct {
 	closed  bool   // guarded by cache.mu
 }
 
-// NewReader opens the table in the first size bytes of f, which must be the table id. It reads the
-// footer, filter, index and properties. The file stays the caller's and must outlive the Reader.
-// c may be nil: then no block is kept.
+// NewReader opens the table in the first size bytes of f, and verifies that it has the given id. It
+// reads the footer, filter, index and properties. The caller retains ownership of f, which must
+// outlive the Reader. If c is nil, blocks are not cached.
 func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 	if c == nil {
 		c = NewCache(0)
@@ -63,12 +64,13 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 	return r, nil
 }
 
-// offHeapBytes is the least size of filter and index that is worth a mapping of its own: systems
-// allow some ten thousand.
+// minOffHeapBytes is the minimum size of filter and index that justifies a separate mapping.
+// Operating systems limit a process to some tens of thousands of mappings.
 const minOffHeapBytes = 64 << 10
 
-// moveOffHeap moves filter and index. They are a hundredth of the data, all of a Go heap that is
-// as good as empty otherwise, and would have it grow to twice their size.
+// moveOffHeap moves the filter and index out of the Go heap. At about 1% of the data size they
+// would dominate an otherwise small heap, which the garbage collector would let grow to twice their
+// size.
 func (r *Reader) moveOffHeap() {
 	var p offheap.Pack
 	words := r.filter.words
@@ -85,14 +87,14 @@ func (r *Reader) corrupt(offset uint64, reason string) error {
 	return &CorruptError{Num: r.id.Num, Offset: int64(offset), Reason: reason}
 }
 
-// ReadID returns the identity that the table in the first size bytes of f claims in its footer. It
-// is for a file of which nothing else is known; a Reader is told which table it must be.
+// ReadID returns the ID in the footer of the table in the first size bytes of f. Use it for a file
+// whose ID is unknown, since NewReader requires one.
 func ReadID(f io.ReaderAt, size int64) (ID, error) {
 	foot, err := readFooter(f, size, 0)
 	return foot.id, err
 }
 
-// readFooter reads and checks the footer of what is called table num.
+// readFooter reads and validates the footer. num is used only in errors.
 func readFooter(f io.ReaderAt, size int64, num uint64) (footer, error) {
 	if size < footerBytes {
 		reason := fmt.Sprintf("file of %d bytes is too short to be an SSTable", size)
@@ -156,8 +158,8 @@ func (r *Reader) readSection(p []byte, s section, name string) ([]byte, error) {
 // Properties describes the table. The keys must not be modified.
 func (r *Reader) Properties() Properties { return r.props }
 
-// Close drops the table's blocks from the cache and frees what the Reader keeps in memory. The file
-// is the caller's. A second Close does nothing.
+// Close removes the table's blocks from the cache and frees the Reader's memory. It does not close
+// the file. Close is idempotent.
 func (r *Reader) Close() error {
 	r.cache.drop(r)
 	if len(r.memory.Bytes) > 0 {
@@ -167,8 +169,8 @@ func (r *Reader) Close() error {
 	return nil
 }
 
-// Between returns about how many bytes the table has of keys in [lower, upper): at either end a
-// block may be missing, or there for a part of it. A nil upper is open.
+// Between estimates the bytes that the table holds for keys in [lower, upper). The estimate may be
+// off by one block at each end. A nil upper is unbounded.
 func (r *Reader) Between(lower, upper []byte) uint64 {
 	from, to := r.index.find(lower), r.index.blocks()
 	if upper != nil {
@@ -177,8 +179,8 @@ func (r *Reader) Between(lower, upper []byte) uint64 {
 	return r.index.offsets[to] - r.index.offsets[from]
 }
 
-// KeyAt returns a user key that is behind all keys of the blocks that begin before offset, and not
-// behind any other key of the table.
+// KeyAt returns a user key that splits the table at offset. It is after all keys of the blocks that
+// start before offset, and at or before all other user keys.
 func (r *Reader) KeyAt(offset uint64) []byte {
 	i, _ := slices.BinarySearch(r.index.offsets[:r.index.blocks()], offset)
 	if i == 0 {
@@ -187,8 +189,8 @@ func (r *Reader) KeyAt(offset uint64) []byte {
 	return slices.Concat(r.index.prefix, r.index.suffix(i-1), []byte{0})
 }
 
-// Used calls met with the offset of each block that a lookup has met in the cache since the last
-// call.
+// Used calls fn with the offset of each cached block whose reference bit is set, and clears the
+// bit. Each such block has had a cache hit since the previous call.
 func (r *Reader) Used(fn func(offset uint64)) {
 	cell := r.cache.readers.Enter()
 	defer cell.Exit()
@@ -200,17 +202,17 @@ func (r *Reader) Used(fn func(offset uint64)) {
 	}
 }
 
-// MayContain reports whether the table may hold the user key with this Hash. False is certain.
-// One cache miss.
+// MayContain reports whether the table may contain the user key with the given Hash. It has no
+// false negatives and costs one CPU cache miss.
 func (r *Reader) MayContain(hash uint64) bool { return r.filter.mayContain(hash) }
 
-// HasFilter reports whether MayContain tells keys apart.
+// HasFilter reports whether the table has a bloom filter. Without one, MayContain is always true.
 func (r *Reader) HasFilter() bool { return r.filter.lines > 0 }
 
-// Get looks up the newest version of user whose sequence number is at most at. hash is Hash(user).
-// When there is one, ok is true, and a value is appended to dst; a tombstone appends nothing and
-// says so by its kind. It allocates only to grow dst. The caller is inside the Readers of the
-// Cache.
+// Get looks up the newest version of user with a sequence number of at most at. hash must be
+// Hash(user). If there is such a version, ok is true and its value is appended to dst. A tombstone
+// is indicated by kind and appends nothing. Get allocates only to grow dst. The caller must be in a
+// read section of Cache.Readers.
 func (r *Reader) Get(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
@@ -220,7 +222,7 @@ func (r *Reader) Get(dst, user []byte, hash uint64, at Seq) (
 // ErrNotCached is what TryGet returns instead of reading the file.
 var ErrNotCached = errors.New("SSTable block is not cached")
 
-// TryGet is Get, but a block that is not cached makes it fail with ErrNotCached, as it is.
+// TryGet is like Get, but returns ErrNotCached, unwrapped, if it needs a block that is not cached.
 func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
@@ -257,7 +259,7 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, wait bool) (
 		if s != nil {
 			r.release(s)
 		}
-		// The versions of a key go on in the next block only if the key is the separator itself.
+		// The versions of a key continue in the next block only if the key is the separator.
 		if !past || !r.index.isSeparator(i, user) {
 			break
 		}
@@ -287,8 +289,8 @@ func (r *Reader) release(s *scratch) {
 	r.cache.scratch.Put(s)
 }
 
-// decode verifies the stored bytes of block i and makes s.block of them, which shares memory with
-// stored and s.
+// decode verifies the stored bytes of block i and decodes them into s.block, which aliases stored
+// and the buffers of s.
 func (r *Reader) decode(i int, stored []byte, s *scratch) error {
 	data, err := r.unpack(i, stored, s)
 	if err != nil {

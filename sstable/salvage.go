@@ -8,42 +8,43 @@ import (
 	"io"
 )
 
-// Lost is a stretch of a table of which nothing could be read.
+// Lost describes an unreadable range of a table.
 type Lost struct {
 	Offset, Bytes int64
-	// Every entry that stood there has a user key in [From, To], both inclusive; nil is open.
+	// Every lost entry has a user key in [From, To]. A nil bound is unbounded.
 	From, To []byte
 	Reason   string
 }
 
-// Salvager reads what is left of a damaged table: every data block that verifies, in the order of
-// the file, whatever became of the rest. It goes forward, once. What it returns was written to this
-// table, every bit of it; what is missing it tells to the function it was given.
+// Salvager makes one forward pass over a corrupt table and returns the entries of every valid data
+// block. It returns only data that was written to this table, and reports unreadable ranges to a
+// callback.
 //
-// A damaged filter or damaged properties cost nothing. With a damaged index the blocks are found
-// one after the other, because each tells its length (see salvage_walk.go) and its checksum proves
-// that it stands where it was written. With a damaged footer the identity, which seeds the
-// checksums, comes from the caller or from those bytes of the footer that prove right.
+// A corrupt filter or properties section loses no data. If the index is corrupt, the blocks are
+// found by scanning: each block encodes its length (see salvage_scan.go), and its checksum confirms
+// its offset. If the footer is corrupt, the UID that seeds the checksums comes from the caller, or
+// from the footer's UID field if that is intact.
 //
-// Not safe for concurrent use. Memory: the index, a window of the file, a block.
+// A Salvager holds the index, a window of the file and one block in memory. It is not safe for
+// concurrent use.
 type Salvager struct {
 	window
-	lookahead window  // for a glance beyond the other one, which it leaves where it is
+	lookahead window  // for peek, which must not move the main window
 	r         *Reader // decodes blocks; its index holds one at a time
 	lost      func(Lost)
 
-	index         *index // nil if it is damaged
-	dataEnd       int64  // the blocks end here or up to 63 bytes before; 0 if nobody knows
-	entries       uint64 // how many the table had; 0 if nobody knows
-	from, to      []byte // its bounds; nil if nobody knows
+	index         *index // nil if the index is corrupt
+	dataEnd       int64  // end of the blocks, plus up to 63 bytes of padding; 0 if unknown
+	entries       uint64 // original number of entries; 0 if unknown
+	from, to      []byte // user key bounds of the table; nil if unknown
 	meta          Meta
-	known         bool // meta says more than Num and UID
+	known         bool // meta holds more than Num and UID
 	harmless      []CorruptError
-	next          int   // block, with an index
-	at            int64 // offset, without
-	scanWork      int64 // work done looking for blocks
+	next          int   // next block, when using the index
+	at            int64 // next offset, when scanning
+	scanWork      int64 // cost of the scan so far; see scanBytes
 	found         uint64
-	gap           *Lost // since the last block that verified
+	gap           *Lost // unreadable range since the last valid block
 	finished      bool
 	scratch       scratch
 	block         *block
@@ -53,17 +54,18 @@ type Salvager struct {
 	value         []byte
 	started       bool
 	order         [2][]byte
-	gaps          int  // told so far
-	footerTrusted bool // the footer, or its words on the index, proved right
+	gaps          int  // number of gaps reported
+	footerTrusted bool // the footer is valid, or it led to a valid index
 	err           error
 }
 
-// NewSalvager returns a Salvager of what should be table id, in the first size bytes of f. known
-// is what is recorded of the table elsewhere, nil if nothing is; then id.UID may be 0, and the
-// footer's word is taken. lost is called during Next, before the entry after the stretch is
-// returned, with slices that stay valid.
+// NewSalvager returns a Salvager for table id in the first size bytes of f. known is the table's
+// metadata from another source, or nil. If it is nil, id.UID may be 0, and the UID in the footer is
+// then used. Next calls lost for each unreadable range, before returning the entry that follows it.
+// lost may retain the slices.
 //
-// A *CorruptError says that nothing can be read: f is another table, or nothing tells the identity.
+// NewSalvager returns a *CorruptError if nothing can be read, because f contains another table or
+// the UID cannot be determined.
 func NewSalvager(f io.ReaderAt, size int64, id ID, known *Meta, lost func(Lost)) (
 	*Salvager, error,
 ) {
@@ -80,13 +82,13 @@ func NewSalvager(f io.ReaderAt, size int64, id ID, known *Meta, lost func(Lost))
 	return s, nil
 }
 
-// learn takes in what is known of the table as a whole.
+// setMeta records the table's metadata.
 func (s *Salvager) setMeta(m Meta) {
 	s.meta, s.known = m, true
 	s.entries, s.from, s.to = m.Entries, m.Smallest.User, m.Largest.User
 }
 
-// Meta returns what is known of the table; ok is false when that is its identity at most.
+// Meta returns the table's metadata. If ok is false, at most Num and UID are known.
 func (s *Salvager) Meta() (m Meta, ok bool) {
 	m = s.meta
 	m.Num, m.UID = s.r.id.Num, s.r.id.UID
@@ -96,14 +98,14 @@ func (s *Salvager) Meta() (m Meta, ok bool) {
 // Found returns the number of entries that Next has returned or skipped over so far.
 func (s *Salvager) Found() uint64 { return s.found }
 
-// Harmless returns damage of parts that are not needed to read the entries.
+// Harmless returns the corruption found in parts that are not needed to read the entries.
 func (s *Salvager) Harmless() []CorruptError { return s.harmless }
 
 func (s *Salvager) noteHarmless(offset int64, reason string) {
 	s.harmless = append(s.harmless, CorruptError{s.r.id.Num, offset, reason})
 }
 
-// readEnd reads the footer and what it leads to, as far as that proves right.
+// readMetadata reads the valid parts of the footer and of the sections to which it refers.
 func (s *Salvager) readMetadata(known *Meta) error {
 	id := &s.r.id
 	end := s.size
@@ -128,7 +130,7 @@ func (s *Salvager) readMetadata(known *Meta) error {
 	case reason != "":
 		foot = guessFooter(p, end)
 		if id.UID == 0 {
-			id.UID = foot.id.UID // the checksums tell whether it is
+			id.UID = foot.id.UID // the checksums will show whether it is intact
 		}
 		if err := s.withoutFooter(reason); err != nil {
 			return err
@@ -138,7 +140,7 @@ func (s *Salvager) readMetadata(known *Meta) error {
 	return s.readSections(foot, end)
 }
 
-// withoutFooter goes on by the identity that the caller knew or the damaged footer claims.
+// withoutFooter records that the footer is corrupt. It returns an error if the UID is unknown.
 func (s *Salvager) withoutFooter(reason string) error {
 	if s.r.id.UID == 0 {
 		return &CorruptError{s.r.id.Num, max(s.size-footerBytes, 0), reason +
@@ -148,8 +150,8 @@ func (s *Salvager) withoutFooter(reason string) error {
 	return nil
 }
 
-// guessFooter reads a footer whose checksum is wrong. Only sections within the file are kept, and
-// they still have to match their own checksums.
+// guessFooter decodes an invalid footer. It keeps only sections that lie within the file, and these
+// must still match their own checksums.
 func guessFooter(p []byte, end int64) (f footer) {
 	le := binary.LittleEndian
 	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}
@@ -163,7 +165,7 @@ func guessFooter(p []byte, end int64) (f footer) {
 	return f
 }
 
-// readSections takes what verifies of filter, index and properties.
+// readSections reads whichever of the filter, index and properties are valid.
 func (s *Salvager) readSections(foot footer, end int64) error {
 	if foot.properties.length <= maxPropertiesBytes {
 		p, err := s.readSection(foot.properties, "properties")
@@ -193,7 +195,7 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 		s.dataEnd = int64(foot.filter.offset)
 	}
 	if s.footerTrusted {
-		_, err = s.readSection(foot.filter, "filter") // only to tell of it
+		_, err = s.readSection(foot.filter, "filter") // only to report corruption
 	}
 	return err
 }
@@ -237,7 +239,7 @@ func (s *Salvager) Key() Key { return Key{User: s.key, Trailer: s.trailer} }
 // Value returns the value of the entry, valid until the next move.
 func (s *Salvager) Value() []byte { return s.value }
 
-// Err returns the error of a read that failed. Damage is none.
+// Err returns the I/O error that stopped Next. Corruption is not reported as an error.
 func (s *Salvager) Err() error { return s.err }
 
 func (s *Salvager) set() {
@@ -246,7 +248,7 @@ func (s *Salvager) set() {
 	s.trailer, s.value = trailer, value
 }
 
-// nextBlock makes the next block that verifies the current one, before its first entry.
+// nextBlock positions the Salvager before the first entry of the next valid block.
 func (s *Salvager) nextBlock() bool {
 	s.block = nil
 	if s.finished {
@@ -274,7 +276,7 @@ func (s *Salvager) nextBlock() bool {
 	return true
 }
 
-// nextIndexed reads the next block of the index that verifies.
+// nextIndexed uses the index to read the next valid block.
 func (s *Salvager) nextIndexed() bool {
 	x := s.index
 	for ; s.next < x.blocks(); s.next++ {
@@ -317,8 +319,8 @@ func (s *Salvager) open(off, n int64) (reason string) {
 	return ""
 }
 
-// ordered reports whether the entries of b ascend and come after the last one returned. Whoever
-// merges tables relies on it.
+// ordered reports whether the entries of b ascend and follow the last entry returned. Callers that
+// merge salvaged tables rely on this order.
 func (s *Salvager) ordered(b *block) bool {
 	last, trailer, started := s.key, s.trailer, s.started
 	for i := range b.entries() {
@@ -334,7 +336,7 @@ func (s *Salvager) ordered(b *block) bool {
 	return true
 }
 
-// startGap notes that n bytes at off are lost; stretches that touch are one.
+// startGap records the loss of n bytes at off, extending the current gap if there is one.
 func (s *Salvager) startGap(off, n int64, reason string) {
 	if s.gap != nil {
 		s.gap.Bytes = off + n - s.gap.Offset
@@ -342,12 +344,13 @@ func (s *Salvager) startGap(off, n int64, reason string) {
 	}
 	s.gap = &Lost{Offset: off, Bytes: n, From: s.from, To: s.to, Reason: reason}
 	if s.found > 0 {
-		// The last key was returned with its newest version. What is lost comes after it.
+		// The newest version of the last key has been returned, so the loss starts after that key.
 		s.gap.From = append(bytes.Clone(s.key), 0)
 	}
 }
 
-// endGap tells of the stretch before the entry with user key next, nil at the end of the table.
+// endGap reports the current gap, if any. next is the user key that follows it, or nil at the end
+// of the table.
 func (s *Salvager) endGap(next []byte) {
 	g := s.gap
 	if s.gap = nil; g == nil {
@@ -368,7 +371,7 @@ type window struct {
 	f    io.ReaderAt
 	size int64
 	num  uint64
-	step int // read at least so much
+	step int // minimum read size
 	off  int64
 	buf  []byte
 }

@@ -7,14 +7,15 @@ import (
 	"github.com/golang/snappy"
 )
 
-// Blocks lie back to back, and each tells where it ends: the last end offset of a raw payload is
-// its length, and a snappy stream is over when it has made as many bytes as it announced. So a
-// table is walked without its index, and after a damaged stretch the next block is found by trying
-// every offset. A false friend would have to match a 32-bit checksum that is seeded with its place,
-// decode, and fit the order of the keys.
+// Data blocks are contiguous, and each encodes its own length. The last end offset of a raw payload
+// is its length, and a snappy stream ends when it has produced its declared size. A table can
+// therefore be scanned without its index. After a corrupt range, the next block is found by trying
+// every offset. A false match would have to pass a 32-bit checksum seeded with its offset, decode
+// correctly, and continue the key order.
 
-// walkBytes and walkFactor bound the work of looking for blocks: a value can be made to hold
-// thousands of overlapping things that look like long blocks. What exceeds it is given up.
+// The work of scanning is limited to scanBytes plus scanFactor times the file size, because a
+// crafted value can contain thousands of overlapping candidates for long blocks. When the limit is
+// reached, the rest of the table is reported as lost.
 const (
 	scanBytes  = 64 << 20
 	scanFactor = 8
@@ -29,7 +30,7 @@ func (s *Salvager) nextScanned() bool {
 	start := s.at
 	for off := start; off+blockHeaderBytes/2+trailerBytes < end; off++ {
 		if s.entries > 0 && s.found >= s.entries {
-			return false // that was all
+			return false // all entries have been found
 		}
 		n, ok := s.tryBlock(off, end)
 		if s.err != nil {
@@ -52,7 +53,7 @@ func (s *Salvager) nextScanned() bool {
 	return false
 }
 
-// complete reports whether nothing is missing behind start, where the last block ended.
+// complete reports whether no data is missing after start, the end of the last valid block.
 func (s *Salvager) complete(start, end int64) bool {
 	if s.entries > 0 && (s.found >= s.entries || s.gaps == 0 && s.gap == nil) {
 		return s.found >= s.entries
@@ -64,7 +65,7 @@ func (s *Salvager) complete(start, end int64) bool {
 	return err == nil && len(bytes.Trim(p, "\x00")) == 0
 }
 
-// tryBlock reports whether a block stands at off and makes it the current one.
+// tryBlock reports whether there is a valid block at off, and if so makes it the current block.
 func (s *Salvager) tryBlock(off, end int64) (n int64, ok bool) {
 	for _, length := range [...]func(off, end int64) int64{s.rawLength, s.snappyLength} {
 		n = length(off, end)
@@ -82,8 +83,8 @@ func (s *Salvager) tryBlock(off, end int64) (n int64, ok bool) {
 	return 0, false
 }
 
-// glance is view for what decides whether there is a block before here: the window, to which the
-// next offset goes back, does not move for it.
+// peek is like view, but does not move the main window, which the scan needs again for the next
+// candidate offset.
 func (s *Salvager) peek(off int64, n int) ([]byte, error) {
 	if s.holds(off, n) {
 		return s.view(off, n)
@@ -122,8 +123,8 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 	return n + trailerBytes
 }
 
-// lastEndAt returns where the last end offset of a payload stands and its width, 0 if p is not the
-// header of one.
+// lastEndAt returns the position and width of the last end offset in a payload, or zeros if p is
+// not a plausible block header.
 func lastEndAt(p []byte) (at int64, width int) {
 	le := binary.LittleEndian
 	n, prefix, flags := int64(le.Uint32(p)), int64(le.Uint16(p[4:])), p[6]
@@ -140,7 +141,7 @@ func lastEndAt(p []byte) (at int64, width int) {
 // snappyLength returns the stored length of the compressed block at off, 0 if there can be none.
 // It walks the elements of the stream, which are described in snappy's format_description.txt.
 func (s *Salvager) snappyLength(off, end int64) int64 {
-	const maxHead = 10 + 5 + 8 // of stream and first element, and the start of the payload
+	const maxHead = 10 + 5 + 8 // stream header, first element header, and start of the payload
 	p, err := s.view(off, int(min(maxHead, end-off)))
 	if err != nil {
 		s.err = err
@@ -149,12 +150,12 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 	size, used := uvarint(p)
 	if used == 0 || size < blockHeaderBytes || size > MaxBlockBytes || used == len(p) ||
 		p[used]&3 != 0 {
-		return 0 // a stream starts with bytes to copy literally
+		return 0 // a stream must start with a literal
 	}
 	if literal, lead := snappyLiteral(p[used:]); literal >= 8 {
 		q := p[used+lead:]
 		if len(q) < 8 || q[3] != 0 || q[6] > offsetsWide || q[7] != 0 {
-			return 0 // not how a payload starts
+			return 0 // not a plausible block header
 		}
 	}
 	limit := min(end-off, int64(snappy.MaxEncodedLen(int(size)))+trailerBytes)
@@ -197,8 +198,8 @@ func snappyLiteral(p []byte) (length int64, lead int) {
 	return length + 1, 1 + extra
 }
 
-// snappyElement parses the element that starts p: how long it is, how many bytes it makes, and how
-// far back it copies them from; 0 for a literal. stored is 0 if it is no element.
+// snappyElement parses the element at the start of p. It returns the encoded length, the decoded
+// length, and the copy distance, which is 0 for a literal. stored is 0 if the element is invalid.
 func snappyElement(p []byte) (stored, made, back int64) {
 	le := binary.LittleEndian
 	switch p[0] & 3 {

@@ -6,17 +6,17 @@ import (
 	"slices"
 )
 
-// IterOptions say how an iterator uses cache and file.
+// IterOptions control how an iterator uses the cache and reads the file.
 type IterOptions struct {
-	// NoFill leaves the cache as it is: what is there is used, but neither marked nor added to. For
-	// scans that pass once, such as compaction.
+	// NoFill makes the iterator use cached blocks without marking them as referenced or inserting
+	// new ones. It is for one-time scans such as compactions.
 	NoFill bool
-	// ReadaheadBytes is read at a time when a block is not cached, as far as whole blocks go; at
-	// least one block. 0 reads block by block.
+	// ReadaheadBytes is the read size on a cache miss. It is rounded down to whole blocks, with a
+	// minimum of one block.
 	ReadaheadBytes int
-	// Blocks without a key in [Lower, Upper) are not read: the iterator ends before them. Of the
-	// blocks at the bounds it may return other entries too. Seeks must be within the bounds. Nil or
-	// empty is open. They are not copied.
+	// Lower and Upper bound the iteration to the blocks that may contain keys in [Lower, Upper).
+	// The first and last of those blocks may also yield entries outside the bounds. Seek keys must
+	// be within the bounds. An empty bound is unbounded. The slices are not copied.
 	Lower, Upper []byte
 }
 
@@ -28,32 +28,32 @@ type TableIter struct {
 	r   *Reader
 	err error
 
-	block *block // the current one, nil: none; pinned unless it is in scratch
+	block *block // current block, or nil; pinned unless it is in scratch
 	index int    // of block
 	entry int    // in block
-	valid bool   // entry is one
+	valid bool   // the iterator is positioned at entry
 
-	key          []byte // of the entry: common prefix of the block, then suffix
-	prevKey      []byte // of the entry before it; the next one is written here
-	primed       int    // how many of the two begin with the common prefix of this block
+	key          []byte // current user key: the block's common prefix, then the suffix
+	prevKey      []byte // previous user key; the next key is written to this buffer
+	primed       int    // how many of those two buffers hold this block's common prefix
 	head         uint64 // Head(key), after nextInBlock only
 	lead         uint64 // Head of the common prefix, when primed is 2
 	trailer      uint64
 	value        []byte
-	prefetchSink byte // of no meaning; see touchFrom
+	prefetchSink byte // see prefetchFrom
 
-	scratch    scratch // for blocks that are not cached; stored is the window read ahead
+	scratch    scratch // for uncached blocks; stored is the readahead window
 	windowFrom int     // blocks [windowFrom, windowTo) are in scratch.stored
 	windowTo   int
 	misses     int64
 	hits       int64
 
-	o IterOptions // not among what each move touches
+	o IterOptions // last, to keep it off the cache lines that every move uses
 }
 
 var _ Iterator = (*TableIter)(nil)
 
-// copyBytes is how much of a key nextInBlock copies by itself.
+// maxInlineSuffix is the longest key suffix that the fast path of nextInBlock copies.
 const maxInlineSuffix = 16
 
 // NewIter returns an unpositioned iterator. Close it before the Reader.
@@ -63,7 +63,7 @@ func (r *Reader) NewIter(o IterOptions) *TableIter {
 	return it
 }
 
-// Init makes the iterator one over r, unpositioned, whatever it was before, and keeps its buffers.
+// Init resets the iterator to an unpositioned iterator over r, reusing its buffers.
 func (it *TableIter) Init(r *Reader, o IterOptions) {
 	it.flushStats()
 	it.unpin()
@@ -72,7 +72,7 @@ func (it *TableIter) Init(r *Reader, o IterOptions) {
 	it.value = nil
 }
 
-// Close lets go of the table. Only Init may follow.
+// Close releases the table. Afterwards, only Init may be called.
 func (it *TableIter) Close() error {
 	it.flushStats()
 	it.unpin()
@@ -82,7 +82,7 @@ func (it *TableIter) Close() error {
 	return it.err
 }
 
-// leave lets go of the current block.
+// unpin releases the current block.
 func (it *TableIter) unpin() {
 	if it.block != nil && it.block != &it.scratch.block {
 		it.block.pins.Add(-1)
@@ -90,7 +90,7 @@ func (it *TableIter) unpin() {
 	it.block = nil
 }
 
-// report adds up hits and misses that were counted locally.
+// flushStats adds the iterator's hit and miss counts to those of the cache.
 func (it *TableIter) flushStats() {
 	if it.hits > 0 {
 		it.r.cache.hits.Add(it.hits)
@@ -101,11 +101,11 @@ func (it *TableIter) flushStats() {
 	it.hits, it.misses = 0, 0
 }
 
-// Err returns what stopped the iterator, nil if it came to an end.
+// Err returns the error that stopped the iterator, or nil if it is merely exhausted.
 func (it *TableIter) Err() error { return it.err }
 
-// Key returns the key of the entry, valid until the move after the next one: whoever looks for the
-// next key need not copy this one.
+// Key returns the current key. It remains valid until the second following move, so a caller can
+// compare consecutive keys without copying.
 func (it *TableIter) Key() Key { return Key{User: it.key, Trailer: it.trailer} }
 
 // Value returns the value of the entry, valid until the next move.
@@ -186,18 +186,18 @@ func (it *TableIter) Next() bool {
 	return it.valid && it.nextBlock()
 }
 
-// setNext is Next if there is an entry after this one in the block; else it does nothing.
+// setNext advances to the next entry of the current block. At the end of the block it returns false
+// and does not move.
 func (it *TableIter) setNext() bool {
 	return it.valid && it.entry+1 < it.block.entries() && it.set(it.entry+1)
 }
 
-// nextInBlock is setNext, which sets head too, with nothing called for most entries: a suffix of 1
-// to 16 bytes, of 8 to 16 after a prefix below 4, and a code of up to four. With it and the top of
-// Merge BenchmarkIterNext of lsm takes 41 ns instead of 54, and neither pays alone. Nor does this
-// where a table has a turn of an entry or two.
+// nextInBlock is like setNext, but also sets head. Its fast path makes no calls, and handles a
+// sequence code of up to 4 bytes with a suffix of 1 to 16 bytes (8 to 16 if the prefix is shorter
+// than 4). Together with Merge.top, it reduces BenchmarkIterNext in lsm from 54 ns to 41 ns.
+// Neither helps alone, and this one does not help if the merge switches tables every entry or two.
 //
-// Tried and lost: to touch all lines of a block, or prefetch those of the next one when this one
-// begins. Less than a tenth.
+// Prefetching all cache lines of the current or next block gains less than 10%.
 func (it *TableIter) nextInBlock() bool {
 	i, b := it.entry+1, it.block
 	if !it.valid || i >= b.entries() {
@@ -222,14 +222,14 @@ func (it *TableIter) nextInBlock() bool {
 	suffix := e[:length]
 	key := it.prevKey[:prefix+length]
 	to := key[prefix:]
-	switch { // each time the first bytes and the last ones, which may be the same
+	switch { // copy the first and last bytes of the suffix, which may overlap
 	case length >= 8:
 		first, last := le.Uint64(suffix), le.Uint64(suffix[length-8:])
 		le.PutUint64(to, first)
 		le.PutUint64(to[length-8:], last)
 		it.head = it.lead | bits.ReverseBytes64(first)>>(8*prefix)
 	case prefix < 4:
-		return it.setHead(i) // the head has more of the suffix than the number
+		return it.setHead(i) // head needs more suffix bytes than the search word has
 	case length >= 4:
 		first, last := le.Uint32(suffix), le.Uint32(suffix[length-4:])
 		le.PutUint32(to, first)
@@ -306,7 +306,7 @@ func (it *TableIter) load(i int, backward bool) bool {
 	return true
 }
 
-// pin returns block i if the cache has it.
+// pin pins and returns block i, or returns nil if it is not cached.
 func (it *TableIter) pin(i int) *block {
 	c := it.r.cache
 	if it.r.slots[i].Load() == 0 {
@@ -321,7 +321,7 @@ func (it *TableIter) pin(i int) *block {
 	return b
 }
 
-// read makes scratch.block block i, from the window, which it moves first if need be.
+// read decodes block i into scratch.block, first refilling the readahead window if necessary.
 func (it *TableIter) read(i int, backward bool) error {
 	it.misses++
 	offsets := it.r.index.offsets

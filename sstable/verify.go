@@ -6,9 +6,9 @@ import (
 	"slices"
 )
 
-// Verify reads the whole table, past the cache, and checks what opening and lookups take on trust:
-// every checksum, the order of all entries, that each block lies between its separators, that the
-// filter knows every key, and that the properties tell the truth. It returns the first failure.
+// Verify reads the whole table, bypassing the cache, and returns the first error. It checks all
+// block checksums and the invariants that lookups assume: the entries are in order, each block lies
+// between its separators, the filter matches every key, and the properties match the data.
 func (r *Reader) Verify() error {
 	for _, err := range r.Failures(1) {
 		return err
@@ -16,8 +16,8 @@ func (r *Reader) Verify() error {
 	return nil
 }
 
-// Failures is Verify that goes on: it returns the failures of all blocks, at most that many. A
-// block that cannot be read counts, with the error of the read.
+// Failures is like Verify, but continues after a bad block and returns up to limit errors,
+// including I/O errors.
 func (r *Reader) Failures(limit int) (failed []error) {
 	v := verifier{r: r, p: Properties{Meta: Meta{MinSeq: SeqMax}}}
 	for i := range r.slots {
@@ -29,7 +29,7 @@ func (r *Reader) Failures(limit int) (failed []error) {
 			v.follows = false
 		}
 	}
-	if len(failed) == 0 { // else a block is missing from the sums
+	if len(failed) == 0 { // otherwise the totals are incomplete
 		if err := v.compareProperties(); err != nil {
 			failed = append(failed, err)
 		}
@@ -57,8 +57,8 @@ type verifier struct {
 	r       *Reader
 	s       scratch
 	p       Properties
-	last    Key  // owned
-	follows bool // the next entry comes after last: there is one, and no block between them failed
+	last    Key  // owns its memory
+	follows bool // last is set, and no block has failed since
 }
 
 func (v *verifier) verifyBlock(i int) error {
@@ -95,7 +95,7 @@ func (r *Reader) compareSeparator(i int, user []byte) int {
 	return bytes.Compare(user, slices.Concat(r.index.prefix, r.index.suffix(i)))
 }
 
-// add takes in the next entry.
+// add checks the next entry and adds it to the totals.
 func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (reason string) {
 	p := &v.p
 	key := Key{slices.Concat(prefix, suffix), trailer}

@@ -14,22 +14,23 @@ const (
 	defaultBlockBytes       = 4096
 	defaultFilterBitsPerKey = 10
 	maxFilterBitsPerKey     = 40
-	writeChunkBytes         = 256 << 10 // given to the underlying writer at a time
+	writeChunkBytes         = 256 << 10 // size of writes to the underlying writer
 )
 
-// WriterOptions shape a table. Num and UID must be set, zero elsewhere means the default.
+// WriterOptions configure a Writer. Num and UID are required. Other zero fields select the default.
 type WriterOptions struct {
 	Num, UID         uint64
-	BlockBytes       int  // of a data block before compression; 4096; an entry is never split
-	FilterBitsPerKey int  // 10, a false positive in a hundred; below 0 for no filter
-	Compress         bool // snappy, kept for blocks that become an eighth smaller
+	BlockBytes       int  // uncompressed target, default 4096; entries are never split
+	FilterBitsPerKey int  // default 10 (1% false positives); negative for no filter
+	Compress         bool // use snappy for blocks that shrink by at least an eighth
 }
 
-// Writer builds a table from entries in ascending order. It writes ahead only, in chunks of
-// 256 KiB. Memory: a chunk, a block, the index, and 8 to 16 bytes per key for the filter.
+// Writer builds a table from entries in ascending order. It writes sequentially, in chunks of 256
+// KiB. It holds one chunk, one block, the index, and 8 to 16 bytes per key for the filter in
+// memory.
 //
-// The first error is final: every later call returns it. A Writer is used by one goroutine, and
-// again after Reset, which keeps its buffers.
+// The first error is permanent, and every later call returns it. A Writer is not safe for
+// concurrent use. It can be reused after Reset.
 type Writer struct {
 	w   io.Writer
 	o   WriterOptions
@@ -39,7 +40,7 @@ type Writer struct {
 	index   indexBuilder
 	hashes  []uint64 // of the distinct user keys
 	offset  uint64   // of the next byte of the table
-	out     []byte   // the bytes before offset that w has not got yet
+	out     []byte   // buffered bytes before offset, not yet written to w
 	packed  []byte   // snappy's output
 	words   []uint64 // of the filter
 	last    []byte   // user key added last: in block, or in lastBuf between blocks
@@ -55,7 +56,7 @@ func NewWriter(w io.Writer, o WriterOptions) *Writer {
 	return &t
 }
 
-// Reset starts another table, whatever became of the one before, and keeps the buffers.
+// Reset discards the Writer's state and starts a new table, reusing the buffers.
 func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	if o.BlockBytes <= 0 {
 		o.BlockBytes = defaultBlockBytes
@@ -99,7 +100,8 @@ func (w *Writer) Add(k Key, value []byte) error {
 		p.Shadowed++
 	}
 	if newKey && w.o.FilterBitsPerKey > 0 {
-		if len(w.hashes) == cap(w.hashes) { // by a quarter at a time it left five times its size
+		// Double, because append's 25% growth allocates five times the final size.
+		if len(w.hashes) == cap(w.hashes) {
 			w.hashes = slices.Grow(w.hashes, len(w.hashes)+1)
 		}
 		w.hashes = append(w.hashes, Hash(k.User))
@@ -114,16 +116,16 @@ func (w *Writer) Add(k Key, value []byte) error {
 	return nil
 }
 
-// Bury notes that older versions in other tables take about so many bytes more than the entries of
-// this one that replace them: what a merge with these tables frees.
+// Bury adds to Meta.Buried, the estimated bytes by which older versions in other tables exceed the
+// entries of this table that shadow them. Compacting those tables together reclaims these bytes.
 func (w *Writer) Bury(bytes uint64) { w.props.Buried += bytes }
 
-// Clear notes that the table has nothing that range tombstones up to seq delete: they were applied
-// to what is in it.
+// Clear sets Meta.Cleared, which records that all range tombstones up to seq have been applied to
+// the table's entries.
 func (w *Writer) Clear(seq Seq) { w.props.Cleared = seq }
 
-// check refuses an entry that would break the format. common is how much the key shares with the
-// last one, fresh whether it differs from it.
+// check rejects an entry that would violate the format. common is the length of the prefix shared
+// with the previous user key, and newKey reports whether the two keys differ.
 func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
 	if len(k.User) > MaxKeyBytes || len(value) > MaxEntryBytes-len(k.User) {
 		return fmt.Errorf("%w: key of %d and value of %d bytes",
@@ -175,7 +177,7 @@ func (w *Writer) finishBlock(next []byte) error {
 	return nil
 }
 
-// flush gives out to the underlying writer.
+// flush writes w.out to the underlying writer.
 func (w *Writer) flush() error {
 	n, err := w.w.Write(w.out)
 	if err == nil && n < len(w.out) {
@@ -189,8 +191,8 @@ func (w *Writer) flush() error {
 	return nil
 }
 
-// EstimatedBytes is the size the table would have if it were finished now, to within the gain of
-// compression on the block at hand.
+// EstimatedBytes estimates the size of the table if it were finished now. It ignores the
+// compression of the current block.
 func (w *Writer) EstimatedBytes() uint64 {
 	lines, _ := filterShape(len(w.hashes), w.o.FilterBitsPerKey)
 	return w.offset + uint64(w.block.size()+lines*lineBytes+w.index.bytes()+footerBytes) +
@@ -239,7 +241,7 @@ func (w *Writer) Finish() (Meta, error) {
 	return w.props.Meta, nil
 }
 
-// pad moves to the next cache line with zeros.
+// pad appends zeros up to the next multiple of lineBytes.
 func (w *Writer) pad() {
 	for w.offset%lineBytes != 0 {
 		w.out = append(w.out, 0)

@@ -9,35 +9,36 @@ import (
 )
 
 const (
-	// pageBytes is the unit in which a segment is first written. A frame that enters a new page
-	// writes that page to its end, in zeros: otherwise the file system reads a recycled page back
-	// to merge it (BenchmarkSyncEvicted), and each sync of a growing file has a new size to log.
+	// pageBytes is the unit in which a segment is initialized. A frame that enters a new page is
+	// padded with zeros to the end of that page. Otherwise the file system would read a recycled
+	// page to merge the partial write (BenchmarkSyncEvicted), and every sync of a growing file
+	// would have to journal a new size.
 	pageBytes = 4096
-	// prewriteBytes is the step in which a syncing flush extends a growing segment ahead of itself,
-	// unless the header says otherwise.
+	// prewriteBytes is the default and maximum step by which a syncing flush extends a segment
+	// ahead of its frames. See Header.PrewriteBytes.
 	prewriteBytes = 1 << 20
-	// prewriteMaxFrame bounds the frames it does so for: those larger are limited by bytes, which
-	// prewriting would double, not by the sync.
+	// maxPrewriteFrame is the largest frame that triggers prewriting. Larger frames are limited by
+	// bandwidth rather than sync latency, and prewriting would double the bytes written.
 	maxPrewriteFrame = 128 << 10
 )
 
 const (
-	maxGatherYields     = 2  // how often a leader yields at most
-	gatherProbeInterval = 16 // flushes between two attempts that bring nobody, or until there are none
+	maxGatherYields     = 2  // yields by a leader per flush
+	gatherProbeInterval = 16 // flushes between attempts while gathering is unproductive
 )
 
 // zeros is never written to.
 var zeros [prewriteBytes]byte
 
-// segment is a segment file being written. All but the embedded Header and the file belong to the
-// leader.
+// segment is a segment file being written. Only the leader may access fields other than Header and
+// file.
 type segment struct {
 	Header
 	file        File
-	off         int64 // where the next frame goes
-	initialized int64 // below this, the file is of this incarnation; a multiple of pageBytes
-	prewritten  int64 // below this, the file is allocated and written
-	end         Pos   // where the stream leaves the segment, once rotated away
+	off         int64 // offset of the next frame
+	initialized int64 // end of the pages written since the file became this segment
+	prewritten  int64 // end of the range that is allocated and written
+	end         Pos   // position after the last record; set after rotation
 	dirty       bool  // written since the last sync
 }
 
@@ -54,19 +55,20 @@ func newSegment(f File, h Header) *segment {
 	}
 }
 
-// group is what one flush takes.
+// group is the work of one flush: a commit group.
 type group struct {
 	parts    []part
-	seg      *segment // current when the group was taken
+	seg      *segment // the current segment when the group was formed
 	end      Pos
 	sync     bool
 	released uint64
-	records  uint64 // appended so far
+	records  uint64 // total records appended so far
 
-	frames, bytes, padding, syncs, closes uint64 // counted on the way
+	frames, bytes, padding, syncs, closes uint64 // metrics of this flush
 }
 
-// wait leads or follows flushes until everything below p is written, and durable if sync.
+// wait leads or follows flushes until all records before p are written and, if sync is set,
+// durable.
 func (w *Writer) wait(p Pos, sync bool) error {
 	watermark := &w.written
 	if sync {
@@ -106,8 +108,8 @@ func (w *Writer) wait(p Pos, sync bool) error {
 
 // leadLocked runs one flush. It is called with mu held and returns with mu released.
 //
-// One at a time: a group that did not wait for the sync before it would gain nothing. Of two at
-// once, through one descriptor or two, each took 175 us where one alone took 95.
+// Only one flush runs at a time, because overlapping syncs gain nothing. Two concurrent syncs, on
+// one descriptor or two, took 175 us each, compared with 95 us for a single one.
 func (w *Writer) leadLocked() {
 	w.flushing, w.gathering = true, true
 	w.gen++
@@ -132,24 +134,31 @@ func (w *Writer) leadLocked() {
 		return
 	}
 	w.mu.Unlock()
-	// One of the next group is woken to lead it; whoever comes before it does so in its place.
+	// Wake this group, and one waiter of the next group to lead it. A new caller may become the
+	// leader first.
 	w.conds[gen&1].Broadcast()
 	if g.closes > 0 && !g.sync {
-		// A release may have served some of them; one of those would not lead.
+		// Releasing a segment advanced durable, which may have satisfied some waiters of the next
+		// group. Wake them all, because a satisfied waiter would not lead.
 		w.conds[(gen+1)&1].Broadcast()
 	} else {
 		w.conds[(gen+1)&1].Signal()
 	}
 }
 
-// gatherLocked lets the writers that can run append before the group is taken: after a flush, all
-// that it served can. It yields for as long as that makes the group grow, at most twice: with 16,
-// 64 and 256 writers that gives 15, 57 and 173 records per sync, against 8.4, 32 and 121 without
-// (BenchmarkSync), and with 16 writers that only write 9 records per frame instead of 1.1
-// (BenchmarkAppendWrite). Four times gives 15.6, 62 and 204, but where the processors never idle
-// each yield can cost a time slice. For a writer alone it is 0.15 us lost, so while yielding
-// brings nobody it is only tried now and then. A frame that is full gains nothing; where the
-// processors never idle, a log that was written behind spent half of its time here.
+// gatherLocked yields so that runnable writers, such as those woken by the previous flush, can
+// append before the group is formed. It yields while the group grows, at most maxGatherYields
+// times.
+//
+// With 16, 64 and 256 writers this gives 15, 57 and 173 records per sync instead of 8.4, 32 and 121
+// (BenchmarkSync). With 16 writers that do not sync, it gives 9 records per frame instead of 1.1
+// (BenchmarkAppendWrite). Four yields give 15.6, 62 and 204, but on saturated processors each yield
+// can cost a time slice.
+//
+// A yield costs a single writer 0.15 us, so unproductive gathering is retried only every
+// gatherProbeInterval flushes. Gathering is also skipped if the frame is full and no sync is
+// pending: on saturated processors, an asynchronously written log would spend half of its time
+// here.
 func (w *Writer) gatherLocked() {
 	if w.end-w.taken >= targetFrameBytes && w.syncTarget <= Pos(w.durable.Load()) {
 		return
@@ -170,7 +179,8 @@ func (w *Writer) gatherLocked() {
 	}
 }
 
-// failLocked makes err the final state of the writer, unless it already has one.
+// failLocked records err as the permanent error, unless there already is one, and wakes all
+// waiters.
 func (w *Writer) failLocked(err error) {
 	if w.err == nil {
 		w.err = err
@@ -179,7 +189,7 @@ func (w *Writer) failLocked(err error) {
 	w.conds[1].Broadcast()
 }
 
-// takeLocked makes all that was appended so far a group.
+// takeLocked forms a group from all buffered records.
 func (w *Writer) takeLocked() group {
 	if len(w.buf) > frameHeadroom {
 		w.parts = append(w.parts, part{seg: w.seg, buf: w.buf, end: w.end})
@@ -209,7 +219,7 @@ func (w *Writer) bufferLocked() []byte {
 	return buf
 }
 
-// reuseLocked takes back the memory of a group.
+// recycleLocked keeps the buffers of a flushed group for reuse.
 func (w *Writer) recycleLocked(parts []part) {
 	for i := range parts {
 		buf := parts[i].buf
@@ -232,8 +242,8 @@ func (w *Writer) countLocked(g *group) {
 	}
 }
 
-// flush writes a group, segment by segment, and syncs it if it asks for that. Called by the leader
-// without mu.
+// flush writes a group, segment by segment, and syncs it if g.sync is set. The leader calls it
+// without holding mu.
 func (w *Writer) flush(g *group) error {
 	var err error
 	for i := range g.parts {
@@ -285,7 +295,7 @@ func (w *Writer) writePart(g *group, p *part) error {
 	return nil
 }
 
-// prewrite extends a segment that has outgrown what is written of it.
+// prewrite extends the segment with zeros once the frames have passed the prewritten range.
 func (s *segment) prewrite(g *group) error {
 	if s.initialized <= s.prewritten {
 		return nil
@@ -295,7 +305,7 @@ func (s *segment) prewrite(g *group) error {
 	n, err := s.file.WriteAt(zeros[:s.prewritten-s.initialized], s.initialized)
 	g.padding += uint64(n)
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		// The log can do without; the frames may still fit.
+		// Prewriting is only an optimization, and the frames may still fit.
 		s.prewritten = math.MaxInt64
 		return nil
 	}
@@ -318,8 +328,9 @@ func (s *segment) sync(g *group) error {
 	return nil
 }
 
-// retire closes the segments that were rotated away: those released as they are, and if the group
-// syncs the others too, synced. Oldest first, so that durable never passes one that is not.
+// closeRotated closes rotated segments. Released segments are closed without a sync. The others are
+// synced and closed only if the group syncs. Segments are processed oldest first, so that durable
+// never advances past an unsynced segment that is still needed.
 func (w *Writer) closeRotated(g *group) error {
 	for len(w.unsynced) > 0 {
 		s := w.unsynced[0]
@@ -341,7 +352,7 @@ func (w *Writer) closeRotated(g *group) error {
 	return nil
 }
 
-// writeEnd writes and syncs the END frame. Everything before it is durable.
+// writeEnd writes and syncs the END frame. All earlier records must already be durable.
 func (w *Writer) writeEnd(s *segment, at Pos) error {
 	var g group
 	w.buf = w.buf[:frameHeadroom]

@@ -6,16 +6,17 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A frame is what one group flush writes, on disk, little endian, at an 8-byte aligned offset:
+// A frame is the unit that a flush writes. It is little-endian and starts at an 8-byte aligned
+// offset:
 //
 //	payloadLen u32 | sum u32 | pos u64 | durable u64 | payload | zeros to a multiple of 8
 //
-// In memory 16 bytes of context stand before it, which are hashed but not written:
+// In memory it is preceded by 16 bytes of context, which are hashed but not written:
 //
 //	nonce u64 | file offset u64
 //
-// sum is the low half of xxhash64 over context and frame, padding included, with sum taken as 0.
-// The payload is a run of whole records, each a minimal uvarint length and that many bytes.
+// sum is the low half of the xxhash64 of the context and the padded frame, with sum set to 0.
+// The payload is a sequence of whole records, each prefixed with its length as a minimal uvarint.
 const (
 	contextBytes     = 16
 	frameHeaderBytes = 24
@@ -24,16 +25,16 @@ const (
 	frameAlign       = 8
 )
 
-// MaxFrame is the largest payload of a frame in bytes; a record and its length prefix fit in one.
-// Part of the format: a reader takes a longer length for damage.
+// MaxFrame is the maximum payload of a frame in bytes. A record and its length prefix must fit in
+// one frame. The limit is part of the format: a reader treats a larger length as corruption.
 const MaxFrame = 1 << 30
 
 // frameHead is the decoded header of a frame.
 type frameHeader struct {
 	payload int64  // length in bytes, without padding; 0 is the END frame
-	sum     uint32 //
+	sum     uint32 // checksum
 	pos     Pos    // of the first payload byte
-	durable Pos    // everything below was synced before this frame was written
+	durable Pos    // all earlier positions were synced before this frame was written
 }
 
 // bytes is the size of the frame in the file.
@@ -51,7 +52,7 @@ func parseFrameHeader(p []byte) frameHeader {
 	}
 }
 
-// putFrameHead fills the context and the header at the start of p, with the sum as given.
+// putFrameHeader writes the context and the header h to the start of p.
 func putFrameHeader(p []byte, nonce uint64, off int64, h frameHeader) {
 	_ = p[frameHeadroom-1]
 	binary.LittleEndian.PutUint64(p, nonce)
@@ -62,8 +63,8 @@ func putFrameHeader(p []byte, nonce uint64, off int64, h frameHeader) {
 	binary.LittleEndian.PutUint64(p[32:], uint64(h.durable))
 }
 
-// sealFrame makes buf, which is frameHeadroom bytes and a payload, into a frame for the given
-// place, padding included. The frame to write is what follows the context in the result.
+// sealFrame turns buf, which holds frameHeadroom bytes and a payload, into a padded and checksummed
+// frame for the given offset. The caller writes the result without its first contextBytes.
 func sealFrame(buf []byte, nonce uint64, off int64, pos, durable Pos) []byte {
 	h := frameHeader{payload: int64(len(buf) - frameHeadroom), pos: pos, durable: durable}
 	for len(buf)%frameAlign != 0 {
@@ -75,7 +76,7 @@ func sealFrame(buf []byte, nonce uint64, off int64, pos, durable Pos) []byte {
 	return buf
 }
 
-// recordBytes is the number of positions a record of n bytes takes.
+// recordBytes returns the size of a record of n bytes, including its length prefix.
 func recordBytes(n int) int {
 	size := n + 1
 	for v := uint64(n); v >= 0x80; v >>= 7 {

@@ -9,8 +9,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// File is what the log needs of a segment file. An *os.File has this shape; its Sync may be an
-// fdatasync, because the writer never depends on a time stamp.
+// File is a writable segment file, such as an *os.File. Sync may use fdatasync, because the log
+// does not depend on file timestamps.
 type File interface {
 	io.WriterAt
 	Sync() error
@@ -21,43 +21,44 @@ type File interface {
 // prefix included. It is contiguous across segments and never reset.
 type Pos uint64
 
-// NoPos is no position. Recover takes it to mean "wherever the first frame stands", Write and Sync
-// to mean "everything appended so far", and Append returns it when the writer has failed.
+// NoPos is a sentinel position. For Recover it means the position of the first frame, and for Write
+// and Sync it means all records appended so far. Append returns it if the writer has failed.
 const NoPos Pos = 1<<64 - 1
 
 // Header identifies one incarnation of a segment file.
 type Header struct {
 	// Segment is the number of the segment. A later segment has a larger number.
 	Segment uint64
-	// Nonce is drawn at random each time a file becomes a segment, so that the frames of the file's
-	// previous life can never verify.
+	// Nonce is chosen at random each time a file becomes a segment, so that stale frames in a
+	// recycled file fail their checksums.
 	Nonce uint64
-	// Log is the identity of the log that the segment belongs to. Two logs of one shape have
-	// segments of the same numbers and positions, and without it one could stand in for the other.
+	// Log identifies the log to which the segment belongs. Two logs can have the same segment
+	// numbers and positions, so without it a segment of one could be mistaken for a segment of the
+	// other.
 	Log uint64
 	// Prewritten is the number of bytes at the start of the file that are known to be allocated and
 	// written: the size of a recycled file, else 0. It is not stored. Syncing inside this area is
 	// faster because the file system has no metadata to write.
 	Prewritten int64
-	// PrewriteBytes is the step in which the segment grows ahead of flushes that sync, a multiple
-	// of 4096. 0 means 1 MiB. It is not stored. A log that is switched every few KiB has no use for
-	// more: all of it is read again by recovery.
+	// PrewriteBytes is the step by which syncing flushes extend the segment, a multiple of 4096. 0
+	// means 1 MiB. It is not stored. A log that rotates every few KiB should use a small step,
+	// because recovery reads the whole file.
 	PrewriteBytes int64
 }
 
-// HeaderBytes is the size of the header page at the start of a segment, frames follow it.
-// Part of the format.
+// HeaderBytes is the size of the header page that precedes the frames of a segment. It is part of
+// the format.
 const HeaderBytes = 4096
 
-// The header page, little endian, all on disk:
+// The header is little-endian:
 //
 //	magic u64 | version u32 | zero u32 | segment u64 | nonce u64 | log u64
 //	| xxhash64 of the 40 bytes before
 //
-// at offset 0 and once more at headerTwin, in another sector, so that losing one sector loses no
-// header. The rest of the page is zero.
+// It is stored at offset 0 and again at secondHeaderAt, in another sector, so that it survives the
+// loss of one sector. The rest of the page is zero.
 const (
-	headerMagic     = "kvdwal\r\n" // CR LF shows a file that went through a text conversion
+	headerMagic     = "kvdwal\r\n" // CR LF detects newline conversion
 	headerVersion   = 1
 	secondHeaderAt  = 2048
 	headerSumAt     = 40
@@ -67,8 +68,8 @@ const (
 // ErrVersion is returned for a segment in a format this program does not know.
 var ErrVersion = errors.New("unknown format version")
 
-// WriteHeader writes the header page of a new or recycled segment and syncs it. The file must get
-// its segment name only afterwards, so that a file of that name always has a header.
+// WriteHeader writes and syncs the header page of a new or recycled segment. The caller must give
+// the file its segment name only afterwards, so that every segment file has a valid header.
 func WriteHeader(f File, h Header) error {
 	if _, err := f.WriteAt(headerPage(h), 0); err != nil {
 		return fmt.Errorf("write header of log segment %d: %w", h.Segment, err)
@@ -95,7 +96,7 @@ func putHeader(p []byte, h Header) {
 	binary.LittleEndian.PutUint64(p[headerSumAt:], xxhash.Sum64(p[:headerSumAt]))
 }
 
-// parseHeader decodes the header page of s, of which there may be less than HeaderBytes.
+// parseHeader decodes the header page of s. page may be shorter than HeaderBytes.
 func parseHeader(page []byte, s Segment) (Header, error) {
 	for at := 0; at+headerCopyBytes <= len(page); at += secondHeaderAt {
 		p := page[at : at+headerCopyBytes]
@@ -124,8 +125,8 @@ func parseHeader(page []byte, s Segment) (Header, error) {
 	return Header{}, &CorruptError{s.Number, 0, "both header copies are corrupt or missing"}
 }
 
-// CorruptError says that a segment is damaged where it may not be: acknowledged data is gone.
-// It is never returned for what a crash leaves at the end of a log.
+// CorruptError reports corruption of a part of a segment that had been synced. It is never returned
+// for a torn write at the end of the log.
 type CorruptError struct {
 	Segment uint64 // number of the segment
 	Offset  int64  // in the segment file, bytes

@@ -10,11 +10,11 @@ type Metrics struct {
 	Records uint64 // appended
 	Frames  uint64 // written, the END frame included
 	Bytes   uint64 // written as frames, padding included
-	Padding uint64 // written ahead of the frames, in zeros, bytes
+	Padding uint64 // zero bytes written ahead of the frames
 	Syncs   uint64 // of segment files
 
-	// Groups counts syncs by the number of records each made durable:
-	// bucket i has those of [2^(i-1), 2^i) records, bucket 0 those of none, the last all above.
+	// Groups is a histogram of the records made durable per sync. Bucket i counts syncs of
+	// [2^(i-1), 2^i) records. Bucket 0 counts empty syncs, and the last bucket has no upper bound.
 	Groups [GroupBuckets]uint64
 }
 

@@ -14,9 +14,9 @@ import (
 type Segment struct {
 	Number uint64
 	R      io.ReaderAt
-	Size   int64 // of the file, bytes; a file that turns out shorter is a read error
-	// Log is the log that it must belong to, see Header; 0 takes any. Frames of another log verify,
-	// so whoever replays a log says which.
+	Size   int64 // file size in bytes; a shorter file causes a read error
+	// Log is the expected Header.Log, or 0 to accept any log. Callers that replay a log should set
+	// it, because the frames of another log's segment have valid checksums.
 	Log uint64
 }
 
@@ -24,7 +24,7 @@ type Segment struct {
 type Frame struct {
 	Offset  int64 // of the frame in the file
 	Pos     Pos   // of the first payload byte
-	Durable Pos   // everything below was synced before this frame was written
+	Durable Pos   // all earlier positions were synced before this frame was written
 	Payload []byte
 }
 
@@ -32,36 +32,37 @@ type Frame struct {
 func (f Frame) End() Pos { return f.Pos + Pos(len(f.Payload)) }
 
 const (
-	readBytes = 1 << 20 // how much is read at a time
+	readBytes = 1 << 20 // size of the read window
 
-	// A resync hashes whatever looks like the header of a frame. A header that lies about its
-	// length makes that long, and a client could put many of them into a value. So the work has a
-	// limit, resyncBytes and resyncFactor times what is left of the file, beyond which only frames
-	// of up to resyncSmallBytes are still tried.
+	// Resync checksums every candidate frame header. A false header can claim a long payload, and a
+	// client could embed many of them in a value. The work is therefore limited to resyncBytes plus
+	// resyncFactor times the rest of the file. Beyond that limit, only frames of up to
+	// resyncSmallBytes are tried.
 	resyncBytes      = 64 << 20
 	resyncFactor     = 4
 	resyncSmallBytes = 4 << 10
 
-	// resyncSpan bounds the positions believed in where the position of what stood before is not
-	// known. It is far more than a log holds, and far less than what random bytes amount to.
+	// resyncSpan is the range of positions above Reader.floor that Resync accepts when the previous
+	// position is unknown. It is far larger than any log, and far smaller than a typical random
+	// 64-bit value.
 	resyncSpan = Pos(1) << 40
 )
 
-// Reader reads a segment frame by frame. It verifies everything and believes nothing that does not
-// verify: no length makes it allocate more than the file holds of verified bytes. Not safe for
+// Reader reads a segment frame by frame. It verifies a frame's checksum before allocating memory
+// for its payload, so a corrupt length cannot cause a large allocation. A Reader is not safe for
 // concurrent use.
 type Reader struct {
 	seg   Segment
 	head  Header
-	off   int64 // where the next frame stands
-	pos   Pos   // what its position must be; NoPos if any
-	floor Pos   // lowest position a resync believes in while pos is NoPos
+	off   int64 // offset of the next frame
+	pos   Pos   // expected position of the next frame; NoPos accepts any
+	floor Pos   // lowest position that Resync accepts while pos is NoPos
 	frame Frame
 	ended bool   // the END frame was read
 	stop  string // why there is no next frame
 	err   error
 
-	win    []byte // the file from winOff on
+	win    []byte // read window, starting at file offset winOff
 	winOff int64
 	large  []byte // payload of a frame that exceeds the window
 	digest xxhash.Digest
@@ -94,17 +95,17 @@ func (r *Reader) Header() Header { return r.head }
 // Frame returns the frame that the last Next or Resync found.
 func (r *Reader) Frame() Frame { return r.frame }
 
-// Offset returns where the frame after that one stands, or would.
+// Offset returns the file offset at which the next frame is expected.
 func (r *Reader) Offset() int64 { return r.off }
 
-// Stop says in words why Next found no frame.
+// Stop describes why Next found no frame.
 func (r *Reader) Stop() string { return r.stop }
 
 // Err returns the read error that made Next or Resync return false, nil at the end of the frames.
 func (r *Reader) Err() error { return r.err }
 
-// Next moves to the next frame: one that stands right after the last one in the file and in the
-// stream. It returns false if there is none, see Stop, or if reading failed, see Err.
+// Next advances to the frame that directly follows the current one, both in the file and in the
+// record stream. It returns false if there is no such frame (see Stop) or a read fails (see Err).
 func (r *Reader) Next() bool {
 	if r.ended || r.err != nil {
 		return false
@@ -133,13 +134,13 @@ func (r *Reader) Next() bool {
 	return r.accept(h, r.off)
 }
 
-// fits reports whether h, at off, can be the header of a frame.
+// fits reports whether h could be the header of a frame at off.
 func (r *Reader) fits(h frameHeader, off int64) bool {
 	return h.payload <= MaxFrame && h.bytes() <= r.seg.Size-off && h.durable <= h.pos &&
 		h.pos+Pos(h.payload) >= h.pos && h.pos != NoPos
 }
 
-// accept makes the frame at off the current one if its sum is right.
+// accept makes the frame at off the current frame if its checksum is valid.
 func (r *Reader) accept(h frameHeader, off int64) bool {
 	ok, err := r.verify(h, off)
 	if err == nil && ok {
@@ -163,7 +164,7 @@ func (r *Reader) accept(h frameHeader, off int64) bool {
 	return true
 }
 
-// verify checks the sum of a frame that fits, in steps of the window.
+// verify checks the checksum and padding of a plausible frame, one window at a time.
 func (r *Reader) verify(h frameHeader, off int64) (bool, error) {
 	var head [frameHeadroom]byte
 	sum := h.sum
@@ -215,7 +216,7 @@ func (r *Reader) view(off, n int64) ([]byte, error) {
 	return r.win[at : at+n : at+n], nil
 }
 
-// read fills p from off. That the file ends within p is an error: its size was known.
+// read fills p from off. EOF is an error, because the file size is known.
 func (r *Reader) read(p []byte, off int64) error {
 	n, err := r.seg.R.ReadAt(p, off)
 	if n == len(p) {
@@ -227,8 +228,8 @@ func (r *Reader) read(p []byte, off int64) error {
 	return fmt.Errorf("read log segment %d at offset %d: %w", r.seg.Number, off, err)
 }
 
-// Resync looks for the next valid frame beyond the place where Next stopped, at any offset, and
-// moves to it. It believes only in positions that what stands between can account for.
+// Resync scans forward from where Next stopped and moves to the next valid frame. It accepts only a
+// position that is consistent with the number of bytes skipped.
 func (r *Reader) Resync() bool {
 	if r.ended || r.err != nil {
 		return false
@@ -249,7 +250,7 @@ func (r *Reader) Resync() bool {
 			span = resyncSpan
 		}
 		if Pos(binary.LittleEndian.Uint64(p[8:]))-low > span {
-			continue // most of what is no header ends here
+			continue // this check rejects most offsets
 		}
 		h := parseFrameHeader(p)
 		if h == (frameHeader{}) || !r.fits(h, off) {

@@ -2,35 +2,35 @@ package wal
 
 import "fmt"
 
-// Result says what a recovery found.
+// Result describes the outcome of Recover.
 type Result struct {
 	// End is the position after the last record replayed, where the next writer starts.
 	End Pos
-	// Torn reports that something was written beyond End and is lost: what a crash leaves of
-	// records that were never synced. It is not an error, and never an acknowledged Sync.
+	// Torn reports that data written after End was discarded. A crash leaves such data for records
+	// that were never synced, so it is not an error and does not affect an acknowledged Sync.
 	Torn bool
-	// Dropped estimates how many bytes of records that is.
+	// Dropped estimates the bytes of the discarded records.
 	Dropped int64
 	// Records and Segments count what was replayed.
 	Records, Segments int
-	// Segment and Offset are the place of End: where no frame continues the log.
+	// Segment and Offset locate End: the point at which no frame continues the log.
 	Segment uint64
 	Offset  int64
 }
 
-// Recover replays the records of a log in order: it calls fn for each, with a slice that is valid
-// during the call. Segments are given in ascending order of their numbers. Replay begins with the
-// frame at position start, or if that is NoPos with the first frame there is; segments before it
-// are skipped. Give start where it is known: with NoPos nothing vouches for the first frames.
+// Recover replays a log by calling fn for each record in order. The slice is valid only during the
+// call. segments must be sorted by number. Replay begins with the frame at position start and skips
+// earlier segments. If start is NoPos, it begins with the first valid frame. Pass start if it is
+// known, because with NoPos the loss of the first frames may go undetected.
 //
-// Replay ends at the first position that no valid frame continues, neither in the same segment nor
-// at the start of a later one. If any valid frame, wherever it stands, says that more than that was
-// synced, acknowledged data is damaged or missing: a *CorruptError. Otherwise this is the end of
-// the log, and what may follow is a torn tail that nobody was promised. The last synced group of a
-// log that was not closed has no later frame to vouch for it; damage to it looks like a torn tail.
+// Replay ends at the first position that no valid frame continues, either in the same segment or at
+// the start of a later one. If any valid frame records a durable position beyond that point,
+// acknowledged data is corrupt or missing and Recover returns a *CorruptError. Otherwise any
+// remaining data is an unacknowledged torn tail. If the log was not closed, no later frame records
+// that the last synced group was durable, so corruption of that group looks like a torn tail.
 //
-// A read error is returned as it is and never taken for the end. An error of fn ends the replay
-// and is returned. After an error fn may have seen some of the records.
+// A read error is returned, and never treated as the end of the log. An error from fn stops the
+// replay and is returned. After any error, fn may have received some of the records.
 func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, error) {
 	c := recovery{segs: segments, fn: fn, pos: start, at: -1, stopped: HeaderBytes}
 	for i, s := range segments {
@@ -38,7 +38,7 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 			return c.res, fmt.Errorf("log segments out of order: %d follows %d",
 				s.Number, segments[i-1].Number)
 		}
-		// All headers first: a segment without one must not be found out by chance.
+		// Validate all headers first, so that a corrupt header is detected wherever replay ends.
 		if err := c.r.reset(s); err != nil {
 			return c.res, err
 		}
@@ -63,26 +63,27 @@ type recovery struct {
 	r    Reader
 	res  Result
 
-	pos     Pos   // replayed up to here; NoPos before the first frame if any will do
+	pos     Pos   // end of the replayed records; initially start, which may be NoPos
 	at      int   // index of the segment replayed last; -1 if none
-	stopped int64 // offset in it where no frame continues
-	ended   bool  // there is its END frame
+	stopped int64 // offset in that segment at which replay stopped
+	ended   bool  // that segment has an END frame
 
-	unreplayed frameSummary // what the frames that were not replayed say
+	unreplayed frameSummary // valid frames that were not replayed
 }
 
-// witness sums up valid frames that the replay did not reach.
+// frameSummary summarizes the valid frames that replay did not reach.
 type frameSummary struct {
 	any       bool
-	low, high Pos    // where the lowest begins and the highest ends
-	lowest    uint64 // segment of the lowest
-	below     int64  // bytes of that segment before it
-	durable   Pos    // the highest promise
-	segment   uint64 // who made it
+	low, high Pos    // lowest start position and highest end position
+	lowest    uint64 // segment of the frame at low
+	below     int64  // bytes of frames that precede it in that segment
+	durable   Pos    // highest durable position recorded in a frame
+	segment   uint64 // segment and offset locate that frame
 	offset    int64
 }
 
-// segment replays the next segment that continues the stream. It reports whether there was one.
+// replayNextSegment replays the next segment that continues the stream, and reports whether there
+// was one.
 func (c *recovery) replayNextSegment() (bool, error) {
 	for i := c.at + 1; i < len(c.segs); i++ {
 		if ok, err := c.seekFirstFrame(i); err != nil || ok {
@@ -98,9 +99,9 @@ func (c *recovery) replayNextSegment() (bool, error) {
 	return false, nil
 }
 
-// first moves the reader to the first frame of segment i, if that continues the stream. A segment
-// without frames was prepared and not used, and one that starts elsewhere is what a crash left
-// behind a torn tail: a recovery before this one did not replay it either.
+// seekFirstFrame moves the reader to the first frame of segment i, and reports whether that frame
+// continues the stream. A segment without frames was prepared but never used. A segment that starts
+// at another position follows a torn tail, and earlier recoveries did not replay it either.
 func (c *recovery) seekFirstFrame(i int) (bool, error) {
 	if err := c.r.reset(c.segs[i]); err != nil {
 		return false, err
@@ -109,7 +110,8 @@ func (c *recovery) seekFirstFrame(i int) (bool, error) {
 	return c.r.Next(), c.r.Err()
 }
 
-// skip checks that the log may begin with segment i, the first that begins with a valid frame.
+// checkSkipped verifies that no synced data is lost by starting at segment i, the first segment
+// that begins with a valid frame.
 func (c *recovery) checkSkipped(i int) error {
 	for before := range i {
 		if err := c.scanUnreplayed(before); err != nil {
@@ -124,7 +126,7 @@ func (c *recovery) checkSkipped(i int) error {
 	return err
 }
 
-// replay hands out the records of segment i, whose first frame the reader is at.
+// replay calls fn for the records of segment i. The reader must be at its first frame.
 func (c *recovery) replay(i int) error {
 	c.at = i
 	c.res.Segments++
@@ -147,7 +149,8 @@ func (c *recovery) replay(i int) error {
 	return c.r.Err()
 }
 
-// tail decides what the place is where the replay ended.
+// checkTail scans the data after the end of the replay, completes the Result, and returns an error
+// if synced data is missing.
 func (c *recovery) checkTail() error {
 	for i := max(c.at, 0); i < len(c.segs); i++ {
 		if err := c.scanUnreplayed(i); err != nil {
@@ -159,12 +162,12 @@ func (c *recovery) checkTail() error {
 		c.res.Segment, c.res.Offset = c.segs[max(c.at, 0)].Number, c.stopped
 	}
 	if c.pos == NoPos {
-		c.res.End = c.unreplayed.high // positions are not used twice
+		c.res.End = c.unreplayed.high // never reuse a position
 	}
 	return c.checkLoss()
 }
 
-// survey collects what the frames of segment i say that the replay did not reach.
+// scanUnreplayed records the valid frames of segment i that replay did not reach.
 func (c *recovery) scanUnreplayed(i int) error {
 	r := &c.r
 	if err := r.reset(c.segs[i]); err != nil {
@@ -191,7 +194,8 @@ func (c *recovery) scanUnreplayed(i int) error {
 	return r.Err()
 }
 
-// remnant counts the frame that would continue the stream where the reader is, had it verified.
+// countTornFrame counts a torn frame at the reader's offset, if there is a header there that would
+// continue the stream.
 func (c *recovery) countTornFrame() error {
 	r := &c.r
 	if r.ended || r.off+frameHeaderBytes > r.seg.Size {
@@ -209,7 +213,7 @@ func (c *recovery) countTornFrame() error {
 	return nil
 }
 
-// note takes in one valid frame.
+// recordFrame adds a valid frame that was not replayed to the summary.
 func (c *recovery) recordFrame(f Frame) {
 	if len(f.Payload) > 0 && (c.pos == NoPos || f.Pos >= c.pos) {
 		c.res.Torn = true
@@ -226,16 +230,17 @@ func (c *recovery) recordFrame(f Frame) {
 	}
 }
 
-// judge tells a torn tail from damage.
+// checkLoss distinguishes a torn tail from lost synced data, for which it returns a *CorruptError.
 func (c *recovery) checkLoss() error {
 	w := &c.unreplayed
-	// Without a start the first frames are lost if a later one vouches for all before itself.
+	// Without a start position, the first frames count as lost if a surviving frame shows that
+	// everything before the lowest surviving frame was synced.
 	if !w.any || c.pos != NoPos && w.durable <= c.pos || c.pos == NoPos && w.durable < w.low {
 		return nil
 	}
 	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}
 	if w.lowest != e.Segment && c.pos != NoPos && w.low-c.pos < Pos(w.below) {
-		// What is lost stood at the start of a later segment.
+		// The lost data was at the start of a later segment.
 		e.Segment, e.Offset = w.lowest, HeaderBytes
 	}
 	place := "the start of the log is missing"

@@ -8,25 +8,25 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Gap is a stretch of the log of which no frame verifies.
+// Gap is a range of the log that has no valid frames.
 type Gap struct {
-	Segment uint64 // where it stands; where it begins if a whole segment may be missing
+	Segment uint64 // segment in which the gap starts; it may span whole segments
 	Offset  int64  // in that segment
-	From    Pos    // NoPos when nobody knows where the log starts
+	From    Pos    // NoPos if the start of the log is unknown
 	To      Pos
 }
 
-// Salvage hands out every frame that verifies from position start on, in the order of positions: it
-// does not stop at damage as Recover does, nor tell a torn tail from it. fn gets each frame, with a
-// payload that is valid during the call; lost is called for what is missing, before the frame that
-// follows. Segments are given in ascending order of their numbers, and only those whose header
-// verifies. With start NoPos the log begins with the first frame there is. Frames at end and later
-// are left out, unless end is NoPos. It returns the position after the last frame, start if there
-// is none.
+// Salvage calls fn for every valid frame from position start on, in position order. Unlike Recover,
+// it continues after corruption and does not distinguish it from a torn tail. The payload is valid
+// only during the call. lost is called for each gap, before the frame that follows it.
 //
-// A frame of a previous life of its file never verifies. A frame that an earlier crash left behind
-// a torn one does; it is left out when a later segment begins at or before its position, because
-// recovery began that segment in its place.
+// segments must be sorted by number and have valid headers. If start is NoPos, Salvage begins with
+// the first valid frame. Frames at or after end are omitted, unless end is NoPos. Salvage returns
+// the position after the last frame, or start if there is none.
+//
+// Stale frames in a recycled file fail their checksums. A frame that an earlier crash left after a
+// torn frame is still valid. It is omitted if a later segment starts at or before its position,
+// because recovery replaced it with that segment.
 func Salvage(
 	segments []Segment, start, end Pos,
 	fn func(segment uint64, f Frame) error, lost func(Gap) error,
@@ -42,7 +42,7 @@ func Salvage(
 		}
 	}
 	if end == NoPos && s.pos != NoPos && s.durable > s.pos {
-		at := s.segs[s.at].Number // a promise is that of a frame in it
+		at := s.segs[s.at].Number // s.durable was set by a frame, so s.at is valid
 		return s.pos, lost(Gap{Segment: at, Offset: s.stopped, From: s.pos, To: s.durable})
 	}
 	return s.pos, nil
@@ -55,13 +55,13 @@ type salvage struct {
 	fn   func(uint64, Frame) error
 	lost func(Gap) error
 
-	pos     Pos   // handed out up to here; NoPos if nothing yet
+	pos     Pos   // end of the last frame passed to fn; initially start
 	at      int   // segment of the last frame
 	stopped int64 // offset after it
-	durable Pos   // a frame says that everything below was synced
+	durable Pos   // highest durable position recorded in a frame
 }
 
-// limits returns for each segment the position where a later one takes over.
+// limits returns, for each segment, the position from which a later segment or end supersedes it.
 func (s *salvage) limits(end Pos) ([]Pos, error) {
 	limits, low := make([]Pos, len(s.segs)), end
 	for i := len(s.segs) - 1; i >= 0; i-- {
@@ -89,7 +89,7 @@ func (s *salvage) open(i int) error {
 	return nil
 }
 
-// segment hands out the frames of segment i below limit.
+// segment calls fn for the frames of segment i below limit.
 func (s *salvage) segment(i int, limit Pos) error {
 	if err := s.open(i); err != nil {
 		return err
@@ -129,14 +129,14 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 		if i == s.at {
 			here.Offset = s.stopped
 		}
-		return here, true // it had room in this segment
+		return here, true // the missing data fits within this segment
 	}
 	here.Segment, here.Offset = s.segs[s.at].Number, s.stopped
 	return here, true
 }
 
-// ReadHeader returns the header of a segment file of which nothing is known, whichever segment it
-// says it is. Without one that verifies it is a *CorruptError.
+// ReadHeader returns the header of a segment file without checking its segment number or log ID
+// against expected values. It returns a *CorruptError if there is no valid header.
 func ReadHeader(r io.ReaderAt, size int64) (Header, error) {
 	page := make([]byte, min(HeaderBytes, max(size, 0)))
 	if n, err := r.ReadAt(page, 0); n < len(page) {

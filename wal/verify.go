@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// VerifyHeader checks every byte of the header page of s, where a Reader is content with one of the
-// two copies: a page that was damaged after it was synced, which is before the file had its name.
-// The error is a *CorruptError at the damaged copy, or that of a failed read.
+// VerifyHeader checks every byte of the header page of s, whereas a Reader needs only one valid
+// copy. The page was synced before the file got its name, so any difference is corruption.
+// VerifyHeader returns a *CorruptError with the offset of the corruption, or a read error.
 func VerifyHeader(s Segment) error {
 	r := &Reader{seg: s}
 	page, err := r.view(0, min(HeaderBytes, max(s.Size, 0)))

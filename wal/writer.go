@@ -11,94 +11,92 @@ import (
 // ErrClosed is returned by a Writer after Close.
 var ErrClosed = errors.New("log writer is closed")
 
-// errRecordSize fails a writer that was given a record no frame can hold.
+// errRecordSize is the permanent error after an Append of a record that does not fit in a frame.
 var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
 
 const (
-	// bufferBytes is the first capacity of a buffer, unless the log grows in smaller steps.
+	// bufferBytes is the initial capacity of a buffer, unless Header.PrewriteBytes is smaller.
 	bufferBytes = 64 << 10
-	// cutBytes is where a frame ends and another begins: in one buffer that grew with what is
-	// waiting, large values spent a third of their time in being copied to a larger one. A buffer
-	// that is too small becomes so large at once: to double it step by step made as much garbage
-	// as there was data.
+	// targetFrameBytes is the payload size at which a new frame is started. With a single growing
+	// buffer, writes of large values spend a third of their time in reallocation. A buffer that is
+	// too small grows to this size in one step, because doubling creates as much garbage as data.
 	targetFrameBytes     = 512 << 10
-	maxPooledBufferBytes = 2 * targetFrameBytes // a buffer that grew beyond this is not kept for reuse
+	maxPooledBufferBytes = 2 * targetFrameBytes // larger buffers are not reused
 	maxPooledBuffers     = 16
 )
 
-// Writer is the end of the log that grows.
+// Writer appends records to a log, using group commit.
 //
-// A record is appended to a buffer in memory, and then written or synced by whoever needs it so.
-// The first to come leads: it takes all that was appended so far as one group, writes it as one
-// frame, syncs if anyone in the group asked for that, and wakes the group. Those who come
-// meanwhile are the next group. There is no goroutine and no delay in here: the time a flush takes
-// is the time the next group has to gather.
+// Append copies a record to a memory buffer. The first caller of Write or Sync becomes the leader.
+// It takes all buffered records as one group, writes them, syncs if any member requested it, and
+// wakes the group. Callers that arrive meanwhile form the next group. There is no background
+// goroutine or timer: the next group accumulates for as long as the current flush takes.
 //
-// All methods are safe for concurrent use, except that the caller orders Append, Rotate and Close
-// among themselves where their order matters to it. Append and Rotate never wait for I/O.
+// All methods are safe for concurrent use. The caller must serialize Append, Rotate and Close if
+// their order matters. Append and Rotate never wait for I/O.
 //
-// The first write or sync that fails is final. Those who wait for it, and every later call that
-// asks for more than is already out, get an error that wraps the cause, and nothing appended is
-// acknowledged any more. That holds for a full disk too (errors.Is syscall.ENOSPC): once there is
-// room, and everything below End is durable by other means, close this writer and go on with
-// another one, in a fresh segment, from End.
+// The first failed write or sync is permanent. Current waiters, and later calls for positions not
+// yet reached, get an error that wraps the cause, and no further record is acknowledged. This
+// includes a full disk (syscall.ENOSPC). To resume, wait until there is free space and all records
+// before End are durable by other means. Then close this Writer, and create another at End in a new
+// segment.
 type Writer struct {
-	// Fixed.
+	// Immutable.
 	bufferBytes int64
 
-	// Own synchronisation.
-	written atomic.Uint64 // Pos below which the operating system has everything
-	durable atomic.Uint64 // Pos below which everything is synced
+	// Accessed atomically.
+	written atomic.Uint64 // Pos up to which records have been passed to the OS
+	durable atomic.Uint64 // Pos up to which records have been synced
 
-	// Owned by the leader, that is by whoever set flushing.
-	unsynced []*segment // rotated away, written, not yet synced; oldest first
+	// Owned by the leader, which is the goroutine that set flushing.
+	unsynced []*segment // rotated and written, but not yet synced; oldest first
 
 	mu sync.Mutex
-	// turn[g&1] is where those wait whom flush number g will serve. Waiting on it unlocks mu but
-	// does not lock it again: a served group leaves without one contended lock per member.
+	// conds[g&1] is the condition variable for the callers that flush g will serve. Wait unlocks mu
+	// but does not lock it again, so the members of a group return without contending for mu.
 	conds [2]sync.Cond
 
 	// Guarded by mu.
 	buf          []byte // frameHeadroom, then the records not yet in parts
 	end          Pos    // end of the last record appended
 	seg          *segment
-	parts        []part   // full buffers, and those of segments rotated away; before buf
-	spareParts   []part   // the other array for parts
+	parts        []part   // full buffers and buffers of rotated segments; they precede buf
+	spareParts   []part   // spare backing array for parts
 	free         [][]byte // buffers to reuse
-	syncTarget   Pos      // somebody waits for everything below to be durable
+	syncTarget   Pos      // highest position requested by Sync
 	gen          uint64   // number of the current or last flush
 	flushing     bool     // there is a leader
-	gathering    bool     // the flush still takes what is appended
-	gatherCredit int      // flushes for which gathering is worth a try
-	taken        Pos      // end of what the flush took
-	syncing      bool     // the flush syncs
+	gathering    bool     // the current flush has not yet formed its group
+	gatherCredit int      // remaining flushes that will try gathering
+	taken        Pos      // end of the last group formed
+	syncing      bool     // the current flush syncs
 	released     uint64   // segments below this number need no sync
 	oldest       uint64   // number of the oldest segment whose file is open
 	closed       bool     // the files are closed
-	err          error    // final
+	err          error    // permanent once set
 	records      uint64
 	synced       uint64 // value of records at the last sync
 	metrics      Metrics
 }
 
-// part is a run of records for one segment.
+// part is the payload of one frame, and its destination segment.
 type part struct {
 	seg   *segment
 	buf   []byte // frameHeadroom, then the records; nil if none
 	end   Pos
-	seals bool // nothing follows in this segment
+	seals bool // this is the last part of the segment
 }
 
-// unlocker is the sync.Locker of Writer.turn, see there.
+// unlocker is the sync.Locker of Writer.conds. Lock does nothing, so Wait returns with mu released.
 type unlocker struct{ mu *sync.Mutex }
 
 func (u *unlocker) Lock()   {}
 func (u *unlocker) Unlock() { u.mu.Unlock() }
 
-// NewWriter returns a writer that puts its frames in f, a segment that has the header h and no
-// frame of that incarnation yet. It owns f from now on. The first record gets the position start,
-// and the caller vouches that everything below start is durable or not needed: when start is the
-// end of a recovered log, sync its segments first, or have their records in synced tables.
+// NewWriter returns a Writer that owns f and appends frames to it. f must have the header h and no
+// frames with that nonce. The first record gets position start. The caller guarantees that all
+// records before start are durable or no longer needed. If start is the end of a recovered log,
+// first sync its segments or flush their records to synced tables.
 func NewWriter(f File, h Header, start Pos) *Writer {
 	w := &Writer{
 		end:        start,
@@ -118,9 +116,9 @@ func NewWriter(f File, h Header, start Pos) *Writer {
 
 func (w *Writer) newBuffer() []byte { return make([]byte, frameHeadroom, w.bufferBytes) }
 
-// Append copies rec to the end of the log, as one unit: recovery finds all of it or nothing. It
-// returns the position after it, to be given to Write or Sync. It never waits for I/O. When the
-// writer has failed it returns NoPos, for which Write and Sync return the error.
+// Append buffers a copy of rec, and returns the position after it for use with Write or Sync. The
+// record is atomic: recovery returns all of it or none. Append never waits for I/O. If the Writer
+// has failed, Append returns NoPos, for which Write and Sync return the error.
 func (w *Writer) Append(rec []byte) Pos {
 	size := recordBytes(len(rec))
 	w.mu.Lock()
@@ -131,7 +129,7 @@ func (w *Writer) Append(rec []byte) Pos {
 		return NoPos
 	}
 	if need := len(w.buf) + size; need > cap(w.buf) && need <= frameHeadroom+targetFrameBytes {
-		// The page is for what ends the frame: see writePart.
+		// The extra page holds the padding that writePart appends.
 		w.buf = append(make([]byte, 0, frameHeadroom+targetFrameBytes+pageBytes), w.buf...)
 	}
 	if len(rec) < 0x80 {
@@ -147,7 +145,8 @@ func (w *Writer) Append(rec []byte) Pos {
 	return p
 }
 
-// cutLocked ends the frame being gathered, so that a record of size bytes fits in the next one.
+// cutLocked ends the current frame so that a record of size bytes starts a new one. If the record
+// exceeds MaxFrame, it fails the Writer and returns false.
 func (w *Writer) cutLocked(size int) bool {
 	if size > MaxFrame {
 		w.failLocked(errRecordSize)
@@ -158,17 +157,16 @@ func (w *Writer) cutLocked(size int) bool {
 	return true
 }
 
-// Rotate makes f, a segment with the header h and no frames yet, the destination of all later
-// appends, and returns the position where it starts. The number of h must be above that of the
-// current segment. What was appended before still goes to the old segment, whose file the writer
-// closes once it is synced: by the next flush that syncs, by Release, or by Close, always before
-// anything in a later segment counts as durable. Rotate does no I/O. After a failure it still takes
-// f over, to be closed by Close.
+// Rotate directs all later appends to f and returns the position at which f starts. f must have the
+// header h and no frames, and h.Segment must exceed the current segment number. Earlier records
+// still go to the old segment. That segment is closed by the next syncing flush, by Release or by
+// Close, always before any record in a later segment counts as durable. Rotate does no I/O. It
+// takes ownership of f even if the Writer has failed.
 func (w *Writer) Rotate(f File, h Header) Pos {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.closed {
-		_ = f.Close() // nobody would do so later
+		_ = f.Close() // Close has already run and would not close f
 		return NoPos
 	}
 	p := part{seg: w.seg, end: w.end, seals: true}
@@ -181,10 +179,10 @@ func (w *Writer) Rotate(f File, h Header) Pos {
 	return w.end
 }
 
-// Release says that the segments up to and including number are not needed any more, because
-// their records are in synced tables and recovery will be told to start after them. It returns
-// when their files are closed and may be removed or recycled. They are not synced for it; their
-// positions count as durable. The current segment cannot be released.
+// Release declares that the segments up to and including number are obsolete: their records are in
+// synced tables, and recovery will start after them. It returns when their files are closed and can
+// be removed or recycled. The segments need not be synced, and their positions count as durable.
+// The current segment cannot be released.
 func (w *Writer) Release(number uint64) error {
 	w.mu.Lock()
 	if number >= w.seg.Segment {
@@ -196,7 +194,8 @@ func (w *Writer) Release(number uint64) error {
 	w.released = max(w.released, number+1)
 	for w.oldest <= number && w.err == nil {
 		if w.flushing {
-			// With those it serves: the one signal for the next group is for its leader.
+			// Wait with the current group. The next group gets a single signal, which must reach a
+			// waiter that will lead it.
 			w.conds[w.gen&1].Wait()
 		} else {
 			w.leadLocked()
@@ -211,8 +210,8 @@ func (w *Writer) Release(number uint64) error {
 	return err
 }
 
-// Write returns when the operating system has everything below p, which then survives the death of
-// the process. Concurrent callers share one write.
+// Write waits until all records before p have been passed to the operating system, after which they
+// survive a process crash. Concurrent callers share one write.
 func (w *Writer) Write(p Pos) error {
 	if Pos(w.written.Load()) >= p {
 		return nil
@@ -220,8 +219,8 @@ func (w *Writer) Write(p Pos) error {
 	return w.wait(p, false)
 }
 
-// Sync returns when everything below p is synced, which then survives a power loss. Concurrent
-// callers share one sync.
+// Sync waits until all records before p are synced, after which they survive a power loss.
+// Concurrent callers share one sync.
 func (w *Writer) Sync(p Pos) error {
 	if Pos(w.durable.Load()) >= p {
 		return nil
@@ -236,31 +235,31 @@ func (w *Writer) End() Pos {
 	return w.end
 }
 
-// Written returns the position below which the operating system has everything.
+// Written returns the position up to which records have been passed to the operating system.
 func (w *Writer) Written() Pos { return Pos(w.written.Load()) }
 
 // Durable returns the position below which everything is synced.
 func (w *Writer) Durable() Pos { return Pos(w.durable.Load()) }
 
-// Buffered returns the number of bytes that the operating system does not have yet.
+// Buffered returns the number of bytes appended but not yet written.
 func (w *Writer) Buffered() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return int(w.end - Pos(w.written.Load()))
 }
 
-// Err returns what made the writer fail, ErrClosed after Close, else nil.
+// Err returns the Writer's permanent error, if any. After a successful Close it returns ErrClosed.
 func (w *Writer) Err() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.err
 }
 
-// Close syncs everything, writes an END frame that vouches for it, syncs that and closes the
-// files. A failed writer only closes them and returns what made it fail.
+// Close syncs all records, writes and syncs an END frame that marks them as durable, and closes the
+// files. If the Writer has failed, Close only closes the files and returns that error.
 func (w *Writer) Close() error {
 	for {
-		// An error here is the final one and stands in w.err.
+		// Any error is permanent and is read from w.err below.
 		_ = w.Sync(NoPos)
 		w.mu.Lock()
 		if w.flushing {
@@ -287,7 +286,7 @@ func (w *Writer) Close() error {
 	if closed {
 		return err
 	}
-	// Nobody leads after an error, so what the leader owns is ours.
+	// No flush starts once w.err is set, so the leader's state is safe to use here.
 	if err == nil {
 		err = w.writeEnd(seg, at)
 	}

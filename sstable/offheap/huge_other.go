@@ -2,5 +2,5 @@
 
 package offheap
 
-// adviseHuge does nothing where huge pages cannot be asked for.
+// adviseHuge does nothing on systems without MADV_HUGEPAGE.
 func adviseHuge([]byte) {}

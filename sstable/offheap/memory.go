@@ -7,26 +7,25 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Memory is zero at first and stays where it is until Free.
+// Memory is a zero-initialized allocation whose address is stable until Free.
 type Memory struct {
 	Words  []uint64
-	Bytes  []byte // the same
+	Bytes  []byte // the same memory as Words
 	mapped []byte
 }
 
 // mapped counts the bytes of all Memory that is mapped.
 var mapped atomic.Int64
 
-// Mapped returns how many bytes are mapped in this process: unlike garbage on the heap, what is
-// forgotten here never comes back.
+// Mapped returns the number of bytes that this package has mapped. It helps to detect leaks,
+// because the garbage collector never reclaims this memory.
 func Mapped() int64 { return mapped.Load() }
 
-// Alloc returns so many bytes, rounded up to words, aligned to 64. Less than mappedMin bytes come
-// from the Go heap, where the race detector sees them.
+// Alloc allocates the given number of bytes, rounded up to whole words and aligned to 64 bytes.
+// Allocations smaller than mappedMin come from the Go heap, where the race detector can see them.
 //
-// Pages are taken from the system when they are first touched, huge ones where it has them: with
-// small ones each first touch is a fault of 1-4 us on virtual machines, and most lookups miss the
-// TLB.
+// Pages are committed on first access. Alloc requests huge pages where available, because each
+// small page costs a fault of 1 to 4 us on virtual machines, and most lookups would miss the TLB.
 func Alloc(bytes, mappedMin int64) (Memory, error) {
 	n := (bytes + 7) / 8
 	if n*8 < mappedMin {
@@ -50,17 +49,17 @@ func view(words []uint64) Memory {
 	return Memory{Words: words, Bytes: bytes}
 }
 
-// Release gives the pages from a byte on to another back to the system, if they are mapped. What is
-// read there afterwards is anything.
+// Release returns the whole pages within the byte range [from, to) to the operating system, if the
+// memory is mapped. Their contents are then unspecified.
 func (m *Memory) Release(from, to int64) {
-	const page = 64 << 10 // a multiple of that of any system
+	const page = 64 << 10 // a multiple of every system's page size
 	from, to = (from+page-1)/page*page, to/page*page
 	if m.mapped != nil && from < to {
-		_ = unix.Madvise(m.mapped[from:to], unix.MADV_DONTNEED) // advice
+		_ = unix.Madvise(m.mapped[from:to], unix.MADV_DONTNEED) // only a hint
 	}
 }
 
-// Free gives the memory back. Nothing may use it any more.
+// Free releases the memory, which must no longer be in use.
 func (m *Memory) Free() {
 	if m.mapped != nil {
 		mapped.Add(-int64(len(m.mapped)))
@@ -69,20 +68,20 @@ func (m *Memory) Free() {
 	*m = Memory{}
 }
 
-// Pack copies slices without pointers into one piece of memory and makes them refer to it, so that
-// the collector neither scans nor counts them. Where there is no such memory they stay as they are.
+// Pack moves pointer-free slices into one off-heap allocation, which the garbage collector neither
+// scans nor counts. If the allocation fails, the slices are left unchanged.
 type Pack struct {
 	bytes int64
 	moves []func(p []byte) []byte
 }
 
-// Add has a slice moved by Move.
+// Add registers *s to be moved by Move.
 func Add[T ~uint8 | ~uint32 | ~uint64](p *Pack, s *[]T) {
 	size := int64(len(*s)) * int64(unsafe.Sizeof(*new(T)))
 	if size == 0 {
 		return
 	}
-	p.bytes += (size + 63) &^ 63 // lines of their own
+	p.bytes += (size + 63) &^ 63 // start each slice on a new cache line
 	p.moves = append(p.moves, func(to []byte) []byte {
 		moved := unsafe.Slice((*T)(unsafe.Pointer(unsafe.SliceData(to))), len(*s))
 		copy(moved, *s)
@@ -91,7 +90,8 @@ func Add[T ~uint8 | ~uint32 | ~uint64](p *Pack, s *[]T) {
 	})
 }
 
-// Move moves what was added, if it is at least mappedMin bytes, and returns what to Free.
+// Move moves the registered slices if they total at least mappedMin bytes. The caller must Free the
+// result when the slices are no longer used.
 func (p *Pack) Move(mappedMin int64) Memory {
 	if p.bytes < mappedMin {
 		return Memory{}

@@ -10,15 +10,15 @@ const (
 	cellCount = 1 << cellBits
 )
 
-// Counter is a number that many goroutines add to without taking a cache line from one another. Its
-// zero value is 0.
+// Counter is a sharded counter that many goroutines can update without contending for a cache line.
+// The zero value is ready to use.
 type Counter struct{ cells [cellCount]Cell }
 
-// Add adds n. What one goroutine adds another may take away.
+// Add adds n, which may be negative. One goroutine may subtract what another has added.
 func (c *Counter) Add(n int64) { c.cells[choose()].n.Add(n) }
 
-// Sum is exact when nobody adds meanwhile. While others only take away, it is at least what is left
-// at the end: 0 is final.
+// Sum returns the total, which is exact if there are no concurrent updates. If concurrent updates
+// only subtract, the result is at least the final value, so a result of 0 is reliable.
 func (c *Counter) Sum() (sum int64) {
 	for i := range c.cells {
 		sum += c.cells[i].n.Load()
@@ -26,16 +26,16 @@ func (c *Counter) Sum() (sum int64) {
 	return sum
 }
 
-// Cell is a part of a Counter.
+// Cell is one shard of a Counter.
 type Cell struct {
-	_ [56]byte // no line is shared with what stands before
+	_ [56]byte // prevents false sharing with the preceding data
 	n atomic.Int64
 }
 
-// choose gives a goroutine the same cell as a rule, by the address of its stack: the line of that
-// cell stays with its core. A deep stack has several, and two goroutines may have the same. Tried:
-// a random cell, which another core has used last half of the time; with cores that share no cache
-// a whole Get that finds nothing took twice as long.
+// choose selects a cell by hashing the goroutine's stack address. A goroutine thus usually gets the
+// same cell, whose cache line stays on its core. A deep stack maps to several cells, and goroutines
+// may collide. A random cell would have been used last by another core half of the time, which
+// doubles the time of a Get for a missing key if the cores share no cache.
 func choose() uint64 {
 	const minStackBits = 11
 	var here byte

@@ -6,40 +6,40 @@ import (
 	"time"
 )
 
-// Domain is a set of readers and what they read. Its zero value is ready, its methods may be called
-// concurrently.
+// Domain tracks the readers of a set of shared objects. The zero value is ready to use, and a
+// Domain is safe for concurrent use.
 //
-// Readers count themselves in a Counter. A reference count on what is read costs two contended
-// atomic operations instead.
-//
-// There are two, for odd and for even phases; a reader uses that of the phase it found. The phase
-// moves on only when nobody is left in the one before.
+// Readers register in a sharded Counter, which avoids the two contended atomic operations of a
+// reference count. There is one Counter for even phases and one for odd phases, and a reader uses
+// the one for the phase that it observed. The phase advances only when the Counter of the previous
+// phase is zero.
 type Domain struct {
 	phase  atomic.Uint64
 	inside [2]Counter
 
-	mu sync.Mutex // one moves the phase
+	mu sync.Mutex // serializes phase changes
 }
 
-// Enter begins a read. Reads are short: they hold up reclamation.
+// Enter begins a read section. Read sections must be short, because they delay reclamation.
 func (d *Domain) Enter() *Cell {
 	c := &d.inside[d.phase.Load()&1].cells[choose()]
 	c.n.Add(1)
 	return c
 }
 
-// Exit ends the read that Enter began.
+// Exit ends the read section that Enter began.
 func (c *Cell) Exit() { c.n.Add(-1) }
 
-// Mark is asked for after something was unlinked. When the mark has passed, no reader that could
-// have seen it is inside.
+// Mark starts a grace period. Call it after unlinking an object. Once Passed returns true for the
+// mark, no reader that could have seen the object is still in its read section.
 //
-// Three moves of the phase: the first may have looked at the cells before the unlinking. The two
-// after it look at both sets of cells, one of which counts each reader that was inside; also one
-// that chose its cell long before it counted itself there.
+// The grace period takes three phase changes. The first may have examined the cells before the
+// object was unlinked. The next two examine both Counters, one of which includes each earlier
+// reader, even a reader that chose its cell long before incrementing it.
 func (d *Domain) Mark() uint64 { return d.phase.Load() + 3 }
 
-// Passed reports whether a mark has passed, and helps it along. It never waits.
+// Passed reports whether the grace period of mark has ended, and advances the phase if possible. It
+// never blocks.
 func (d *Domain) Passed(mark uint64) bool {
 	for d.phase.Load() < mark {
 		if !d.mu.TryLock() {
@@ -58,7 +58,7 @@ func (d *Domain) Passed(mark uint64) bool {
 	return true
 }
 
-// Synchronize returns when every reader that was inside at the call has left.
+// Synchronize waits until all read sections that were active at the time of the call have ended.
 func (d *Domain) Synchronize() {
 	mark := d.Mark()
 	for wait := time.Microsecond; !d.Passed(mark); wait = min(2*wait, time.Millisecond) {
