@@ -29,7 +29,7 @@ type story struct {
 	num    uint64
 }
 
-func TestStories(t *testing.T) {
+func TestDataDriven(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		s := &story{picker: NewPicker(Config{})}
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {

@@ -26,7 +26,7 @@ func rangeTable(num uint64, lo, hi byte) *sstable.Meta {
 		Largest:  sstable.MakeKey([]byte{hi}, 1, sstable.KindPut)}
 }
 
-// TestOverlaps compares the searches with looking at every table.
+// TestOverlaps compares the binary searches with a linear scan.
 func TestOverlaps(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	var num uint64
@@ -56,8 +56,8 @@ func TestOverlaps(t *testing.T) {
 	}
 }
 
-// TestApply replaces random stretches of a level and compares with doing it the slow way: what
-// Check accepts Apply must accept and the reverse. The level changed stays as it was.
+// TestApply replaces random ranges of a level and compares the result with a naive implementation.
+// Apply must accept exactly what Check accepts, and must not modify the original level.
 func TestApply(t *testing.T) {
 	r := rand.New(rand.NewPCG(2, 2))
 	var num uint64
@@ -111,7 +111,7 @@ func TestApply(t *testing.T) {
 	}
 }
 
-func TestApplyRefuses(t *testing.T) {
+func TestApplyRejectsInvalidChange(t *testing.T) {
 	type lists = [NumLevels][]*sstable.Meta
 	l := Levels{0: {rangeTable(9, 1, 5)}, 2: {rangeTable(1, 1, 5), rangeTable(2, 7, 9)}}
 	for name, c := range map[string]Change{
@@ -129,7 +129,8 @@ func TestApplyRefuses(t *testing.T) {
 	}
 }
 
-// TestPressure: 0 exactly when no level is above its target, and no jumps as a level grows.
+// TestPressure checks that the pressure is 0 exactly when no level exceeds its target, and that it
+// is continuous as a level grows.
 func TestPressure(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 3))
 	c := Config{BaseBytes: 1 << 20}.WithDefaults()

@@ -15,9 +15,9 @@ func gapTable(num uint64, lo, hi string, seq sstable.Seq, tombstones, bytes uint
 	}
 }
 
-// A job with free keys between its inputs wrote an output across them, where another job, which
-// shared no table with it, had put a table meanwhile.
-func TestNoJobWritesIntoTheGapOfAnother(t *testing.T) {
+// TestJobsDoNotShareOutputRange checks that no job writes into a gap between the inputs of a
+// running job. The outputs could overlap even though the jobs share no table.
+func TestJobsDoNotShareOutputRange(t *testing.T) {
 	c := Config{BaseBytes: 1000, TableBytes: 1000, LevelZeroTrigger: 1}
 	l := Levels{6: {gapTable(1, "a", "b", 1, 5, 100), gapTable(2, "m", "n", 2, 5, 100)}}
 	across, step := NewManual(&l, nil, nil).Next(&l, c, nil)
@@ -41,8 +41,9 @@ func TestNoJobWritesIntoTheGapOfAnother(t *testing.T) {
 	}
 }
 
-// Tables that arrive ahead of the plan while it runs were taken too, for as long as any came.
-func TestManualEndsWhileTablesArriveAhead(t *testing.T) {
+// TestManualEndsDespiteNewTables checks that a manual compaction terminates while new tables keep
+// arriving after its cursor.
+func TestManualEndsDespiteNewTables(t *testing.T) {
 	c := Config{BaseBytes: 1000, TableBytes: 1000}
 	var l Levels
 	l[6] = []*sstable.Meta{gapTable(1, "a", "b", 1, 0, 9000)}
@@ -74,9 +75,9 @@ func TestManualEndsWhileTablesArriveAhead(t *testing.T) {
 	}
 }
 
-// While the plan rewrote what was the deepest level, an automatic job moved a table of it further
-// down. The rest stayed behind: two levels were left of a whole compaction.
-func TestManualFollowsADeeperBottom(t *testing.T) {
+// TestManualFollowsNewBottomLevel checks that a full manual compaction leaves a single level, even
+// if an automatic job moves a table below the level that it is rewriting.
+func TestManualFollowsNewBottomLevel(t *testing.T) {
 	c := Config{BaseBytes: 1000, TableBytes: 1000}
 	var l Levels
 	l[5] = []*sstable.Meta{gapTable(1, "a", "b", 1, 1, 500), gapTable(2, "m", "n", 2, 0, 9000)}
@@ -100,8 +101,9 @@ func TestManualFollowsADeeperBottom(t *testing.T) {
 	}
 }
 
-// The table behind a range went down with it, and had the cold tables under it fetched.
-func TestManualBeforeLeavesTheNextTable(t *testing.T) {
+// TestManualBeforeExcludesUpperBound checks that a table that starts at the upper bound is not
+// compacted, which could download the remote tables below it.
+func TestManualBeforeExcludesUpperBound(t *testing.T) {
 	l := Levels{5: {gapTable(2, "a", "b", 5, 0, 100), gapTable(3, "c", "d", 5, 0, 100)},
 		6: {gapTable(1, "x", "y", 1, 0, 100)}}
 	j, step := NewManualBefore(&l, []byte("a"), []byte("c")).Next(&l, Config{}, nil)

@@ -48,8 +48,8 @@ func drawRanges(r *rand.Rand, seq sstable.Seq) (list RangeTombstones, all keySeq
 	return list, all
 }
 
-// Whatever is done with lists, it is done to each key by itself.
-func TestRangeTombstonesAreTheirKeys(t *testing.T) {
+// TestRangeTombstonesAgainstModel compares operations on tombstone lists with a per-key model.
+func TestRangeTombstonesAgainstModel(t *testing.T) {
 	for seed := range uint64(2000) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		older, wasOlder := drawRanges(r, 1)
@@ -101,8 +101,9 @@ func checkCovers(t *testing.T, list RangeTombstones, over keySeqs, r *rand.Rand)
 	}
 }
 
-// A table that was passed over is found once it is free, though the tree is what it was.
-func TestPickDropLooksAgain(t *testing.T) {
+// TestPickDropRetriesBusyTable checks that a skipped table is found once it is no longer busy, even
+// though the tree is unchanged.
+func TestPickDropRetriesBusyTable(t *testing.T) {
 	m := &sstable.Meta{Num: 1, Bytes: 1 << 20, Entries: 1, MaxSeq: 5, Object: sstable.ObjectID{Owner: 1}}
 	m.Smallest.User, m.Largest.User = []byte("b"), []byte("c")
 	l := &Levels{bottomLevel: {m}}
@@ -124,10 +125,11 @@ func TestPickDropLooksAgain(t *testing.T) {
 	pick(true, "free")
 }
 
-// Every history of up to four versions of a key, with a range tombstone between any two of them and
-// every set of snapshots that are not older than it: readers see what they saw, and the job leaves
-// nothing that is deleted. The job holds the newest versions, the rest is below.
-func TestReduceUnderARangeTombstone(t *testing.T) {
+// TestVersionFilterWithRangeTombstone tries every history of up to four versions of a key, every
+// position of a range tombstone, and every set of snapshots not older than it. Reads must be
+// unchanged, and no deleted entry may survive. The job holds the newest versions, and the rest are
+// in deeper levels.
+func TestVersionFilterWithRangeTombstone(t *testing.T) {
 	for n := 1; n <= 4; n++ {
 		for kinds := range 1 << n {
 			for inJob := 1; inJob <= n; inJob++ {
@@ -183,9 +185,9 @@ func reduceUnder(t *testing.T, n, kinds, inJob, under, snapshots int) {
 	}
 }
 
-// A node that had dropped partitions fetched cold tables, for the level above them was too large by
-// what was deleted in it.
-func TestDeletedRangesGoBeforeColdTablesAreFetched(t *testing.T) {
+// TestRangeDeletionPrecedesRemoteFetch checks that a level that exceeds its target because of
+// range-deleted data reclaims that data rather than downloading the remote tables below it.
+func TestRangeDeletionPrecedesRemoteFetch(t *testing.T) {
 	l := Levels{5: {gapTable(2, "a", "m", 5, 0, 1_500_000)}, 6: {gapTable(1, "a", "m", 1, 0, 9_000_000)}}
 	o := &Limits{Deleted: RangeTombstones{{Lower: []byte("c"), Upper: []byte("f"), Seq: 9}},
 		Between: func(level, _ int, _, _ []byte) uint64 { return uint64(6-level) * 300_000 }}

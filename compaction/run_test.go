@@ -129,8 +129,8 @@ func (o *model) verify(what any) {
 	}
 }
 
-// TestRunModel flushes, takes and releases snapshots, and compacts in the order of the picker or
-// by hand, comparing all keys at all snapshots with the history of writes.
+// TestRunModel flushes, opens and closes snapshots, and runs automatic and manual compactions. It
+// compares every key at every snapshot with the write history.
 func TestRunModel(t *testing.T) {
 	split := 0
 	defer func() {
@@ -256,8 +256,8 @@ func twoRuns(m *memory) Job {
 	return jobOf(&l, Config{TableBytes: 1 << 10}.WithDefaults(), 6, 5, 6, l[5], l[6])
 }
 
-// TestRunAbort makes each operation fail at each count: the error comes out, every output is
-// removed, every iterator closed.
+// TestRunAbort injects a failure into each call of each operation. Run must return the error,
+// remove every output and close every iterator.
 func TestRunAbort(t *testing.T) {
 	for _, op := range []string{"open", "next", "create", "add", "finish", "close", "sync"} {
 		failures := 0
@@ -324,7 +324,7 @@ func TestRunCancel(t *testing.T) {
 	}
 }
 
-// TestRunCounts: an input that does not hold what its description says is noticed.
+// TestRunCounts checks that Run detects an input that does not match its metadata.
 func TestRunCounts(t *testing.T) {
 	m := makeMemory()
 	j := twoRuns(m)
@@ -352,9 +352,9 @@ func (o lyingOutput) Finish() (sstable.Meta, error) {
 	return m, err
 }
 
-// TestRunNoticesOutputsThatLie: a finished table is held against what was written to it: count,
-// first key, and order among the outputs.
-func TestRunNoticesOutputsThatLie(t *testing.T) {
+// TestRunValidatesOutputMetadata checks that Run validates the entry count, the first key and the
+// order of its outputs.
+func TestRunValidatesOutputMetadata(t *testing.T) {
 	for name, lie := range map[string]func(*sstable.Meta){
 		"an entry is lost":     func(m *sstable.Meta) { m.Entries-- },
 		"an entry is invented": func(m *sstable.Meta) { m.Entries++ },
@@ -380,7 +380,7 @@ func TestRunNoticesOutputsThatLie(t *testing.T) {
 	}
 }
 
-// TestRunMove: a move does no work.
+// TestRunMove checks that a trivial move does no work.
 func TestRunMove(t *testing.T) {
 	m := makeMemory()
 	j := twoRuns(m)
@@ -391,7 +391,7 @@ func TestRunMove(t *testing.T) {
 	}
 }
 
-// TestRunBounded: outputs end near TableBytes, and where tables of the next level end.
+// TestRunBounded checks that outputs end near TableBytes and at grandparent boundaries.
 func TestRunBounded(t *testing.T) {
 	m := makeMemory()
 	list := func(from, to, step int, s sstable.Seq) []entry {
@@ -421,8 +421,8 @@ func TestRunBounded(t *testing.T) {
 	}
 }
 
-// TestCutOverlap: a table that spans much of the next level ends early, however small it is, and
-// what was passed before it began does not count.
+// TestCutOverlap checks that even a small output ends if it overlaps too many grandparent bytes,
+// and that grandparents before its first key do not count.
 func TestCutOverlap(t *testing.T) {
 	var next []*sstable.Meta
 	for n := range byte(40) {
@@ -442,7 +442,7 @@ func TestCutOverlap(t *testing.T) {
 	}
 }
 
-// TestManualEnds: tables flushed after a manual compaction began are not waited for.
+// TestManualEnds checks that a manual compaction ignores tables flushed after it started.
 func TestManualEnds(t *testing.T) {
 	o := makeModel(t, 1, Config{})
 	o.flush()
@@ -523,8 +523,7 @@ func BenchmarkRun(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/n, "ns/entry")
 }
 
-// TestRunAllocs: the loop over entries allocates nothing, so a job's allocations do not depend on
-// how many there are.
+// TestRunAllocs checks that the allocations of a job do not depend on its number of entries.
 func TestRunAllocs(t *testing.T) {
 	allocs := func(n int) float64 {
 		m := makeMemory()

@@ -257,8 +257,8 @@ var simShapes = []struct {
 	}},
 }
 
-// TestSimulate drives the picker through the life of a database without writing a byte of it.
-// A million flushes take about ten seconds, so without KVD_TEST_LONG it does a tenth of them.
+// TestSimulate runs the picker on a simulated database, without I/O. A million flushes take about
+// ten seconds, so it runs a tenth of them unless KVD_TEST_LONG is set.
 func TestSimulate(t *testing.T) {
 	const space = 128 * simFlushEntries
 	defer debug.SetGCPercent(debug.SetGCPercent(2000)) // the heap is tiny
@@ -291,7 +291,7 @@ func TestSimulate(t *testing.T) {
 	}
 }
 
-// TestSimulateSizes overwrites trees of several sizes, in flushes, in random order.
+// TestSimulateSizes overwrites trees of several sizes, measured in flushes, in random key order.
 func TestSimulateSizes(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -333,9 +333,9 @@ func (s *simTree) checkRest(t testing.TB) {
 	}
 }
 
-// TestSimulateParallel runs up to three jobs at a time, which end in any order, with flushes and a
-// manual compaction in between. Every job must be complete when it starts, still fit when it ends,
-// and level 0 must not be starved by the jobs of other levels.
+// TestSimulateParallel runs up to three concurrent jobs that finish in any order, interleaved with
+// flushes and a manual compaction. Every job must be valid when it starts and still apply when it
+// ends, and jobs of other levels must not starve L0.
 func TestSimulateParallel(t *testing.T) {
 	const space = 128 * simFlushEntries
 	for seed := range uint64(4) {

@@ -7,8 +7,8 @@ import (
 	"kvd/sstable"
 )
 
-// TestSmallFlushes writes many tables that are a hundredth of a full one: their number follows the
-// size of the data, whatever the order of the keys, and no data is rewritten often for it.
+// TestSmallFlushes flushes many tables of 1% of the target size. For any key order, the table count
+// must follow the data size, and write amplification must stay low.
 func TestSmallFlushes(t *testing.T) {
 	const flushes, entries = 20_000, 64
 	order := rand.New(rand.NewPCG(1, 1)).Perm(flushes)
@@ -48,9 +48,9 @@ func TestSmallFlushes(t *testing.T) {
 	}
 }
 
-// Tables of an upper level that cover much of the next one are not joined: the cutter would part
-// them again.
-func TestJoinComesToRest(t *testing.T) {
+// TestJoinTerminates checks that upper-level tables with a large overlap in the next level are not
+// joined, because the outputSplitter would split them again.
+func TestJoinTerminates(t *testing.T) {
 	c := Config{BaseBytes: 100_000, TableBytes: 1000}
 	l := Levels{}
 	for i := range 50 {

@@ -65,8 +65,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// TestRunParts: whatever the number of parts, the outputs are the same entries in order, and all
-// that was read is counted.
+// TestRunParts checks that the output entries and the count of entries read do not depend on the
+// number of subcompactions.
 func TestRunParts(t *testing.T) {
 	for _, workers := range []int{0, 1, 2, 3, 8} {
 		m := makeMemory()
@@ -96,7 +96,8 @@ func TestRunParts(t *testing.T) {
 	}
 }
 
-// TestRunPartsAbort: when one part fails, nothing of the others is left, and its error comes out.
+// TestRunPartsAbort checks that when one subcompaction fails, Run returns its error and removes the
+// outputs of all of them.
 func TestRunPartsAbort(t *testing.T) {
 	for _, op := range []string{"open", "next", "create", "add", "finish", "close", "sync"} {
 		for _, n := range []int{1, 2, 3, 5, 8} {

@@ -32,8 +32,8 @@ func TestDelay(t *testing.T) {
 	}
 }
 
-// TestDelayContinuous: never less for more pressure or more bytes, and no step larger than the
-// step in pressure explains.
+// TestDelayContinuous checks that the delay is monotonic in pressure and bytes, and continuous in
+// pressure.
 func TestDelayContinuous(t *testing.T) {
 	const drain, step = 10 << 20, 1.0 / 1024
 	for _, size := range []int{100, 10_000, 1 << 20} {
@@ -150,9 +150,9 @@ func steady(rate float64) func(float64) float64 {
 	return func(float64) float64 { return rate }
 }
 
-// TestPacingLoop offers a step, a ramp and a burst to a tree that can absorb 14 to 18 MiB/s of
-// random writes. What is taken must follow what can be absorbed without swinging or stopping, the
-// tree must not get out of hand, and writes must be free again as soon as the load is gone.
+// TestPacingLoop applies step, ramp and burst loads to a tree that can absorb 14 to 18 MiB/s of
+// random writes. The admitted rate must follow that capacity without oscillating or stalling, the
+// backlog must stay bounded, and throttling must end when the load does.
 func TestPacingLoop(t *testing.T) {
 	const low, capacity = 2 << 20, 15 * (1 << 20)
 	for _, load := range []struct {
@@ -232,7 +232,8 @@ func TestDrain(t *testing.T) {
 	}
 }
 
-// A merge that only frees room takes a quarter of a processor, unless others may wait for it.
+// TestRest checks that a garbage compaction uses a quarter of a processor, unless other compactions
+// may be waiting for it.
 func TestRest(t *testing.T) {
 	for _, c := range []struct {
 		worked   time.Duration

@@ -29,10 +29,10 @@ func reduceAll(t testing.TB, r *versionFilter, in []entry) (out []entry, shadow,
 	return out, shadow, drop
 }
 
-// TestReduceExhaustive tries every history of up to five versions of one key, every set of
-// snapshots and both answers to "may an older version be below", and compares what readers see.
-// The job holds the newest versions, the rest is below.
-func TestReduceExhaustive(t *testing.T) {
+// TestVersionFilterExhaustive tries every history of up to five versions of a key and every set of
+// snapshots, with and without data below the job, and checks that reads are unchanged. The job
+// holds the newest versions, and the rest are in deeper levels.
+func TestVersionFilterExhaustive(t *testing.T) {
 	cases := 0
 	for n := 1; n <= 5; n++ {
 		for kinds := range 1 << n {
@@ -114,7 +114,7 @@ func readVersions(newestFirst []entry, at sstable.Seq) string {
 	return ""
 }
 
-func TestReduceOrder(t *testing.T) {
+func TestVersionFilterOrder(t *testing.T) {
 	for _, pair := range [][2]string{
 		{"b.PUT.1", "a.PUT.2"},
 		{"a.PUT.1", "a.PUT.2"},
@@ -130,7 +130,7 @@ func TestReduceOrder(t *testing.T) {
 	}
 }
 
-func TestReduceAllocs(t *testing.T) {
+func TestVersionFilterAllocs(t *testing.T) {
 	key := func(n int) []byte { return fmt.Appendf(nil, "key%09d", n) }
 	var runs [][]*sstable.Meta
 	for n := range 4 {

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// The value of an iterator had spare capacity, so that an append to it overwrote the next entry of
-// the cached block for all readers.
-func TestAppendToValueLeavesNextEntryAlone(t *testing.T) {
+// TestAppendToValueDoesNotModifyBlock checks that an iterator's value has no spare capacity.
+// Otherwise an append would overwrite the next entry of the shared cached block.
+func TestAppendToValueDoesNotModifyBlock(t *testing.T) {
 	var file bytes.Buffer
 	w := NewWriter(&file, WriterOptions{Num: 1, UID: 2})
 	for _, k := range []string{"key00", "key01"} {

@@ -45,7 +45,7 @@ func benchKeys(n int) [][]byte {
 	return keys
 }
 
-// BenchmarkGetCached: all blocks cached, random keys.
+// BenchmarkGetCached measures lookups of random keys with all blocks cached.
 func BenchmarkGetCached(b *testing.B) {
 	for _, n := range []int{2000, benchEntries} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
@@ -70,7 +70,7 @@ func BenchmarkGetCached(b *testing.B) {
 	}
 }
 
-// BenchmarkGetMissing: keys that are not there, stopped by the filter or, rarely, in a block.
+// BenchmarkGetMissing measures lookups of absent keys, most of which the filter rejects.
 func BenchmarkGetMissing(b *testing.B) {
 	rd := open(b, benchTable(), NewCache(1<<30))
 	keys := benchKeys(benchEntries)
@@ -87,7 +87,8 @@ func BenchmarkGetMissing(b *testing.B) {
 	}
 }
 
-// BenchmarkFilter: hash and probe of keys that were not added, our way and the container's own.
+// BenchmarkFilter compares mayContain with the bloom package's own lookup, for absent keys and
+// including the hash.
 func BenchmarkFilter(b *testing.B) {
 	hashes := make([]uint64, benchEntries)
 	own := bloom.NewWithEstimates(benchEntries, 0.01)
@@ -117,7 +118,7 @@ func BenchmarkFilter(b *testing.B) {
 	}
 }
 
-// BenchmarkBlockLoad: a Get of a block that is not cached; the file is in memory.
+// BenchmarkBlockLoad measures a Get that misses the cache, with the file in memory.
 func BenchmarkBlockLoad(b *testing.B) {
 	for _, c := range []struct {
 		name     string
@@ -144,7 +145,7 @@ func BenchmarkBlockLoad(b *testing.B) {
 	}
 }
 
-// BenchmarkNext: a move, cached or read ahead as compaction does; the file is in memory.
+// BenchmarkNext measures Next with cached blocks and with readahead, with the file in memory.
 func BenchmarkNext(b *testing.B) {
 	for _, c := range []struct {
 		name  string
@@ -170,7 +171,7 @@ func BenchmarkNext(b *testing.B) {
 	}
 }
 
-// BenchmarkSeekGE: random keys, all blocks cached.
+// BenchmarkSeekGE measures seeks to random keys with all blocks cached.
 func BenchmarkSeekGE(b *testing.B) {
 	it := open(b, benchTable(), NewCache(1<<30)).NewIter(IterOptions{})
 	defer it.Close()
@@ -186,7 +187,7 @@ func BenchmarkSeekGE(b *testing.B) {
 	}
 }
 
-// BenchmarkWriterAdd: per entry, everything from Add to Finish.
+// BenchmarkWriterAdd measures the cost per entry of writing a table, including Finish.
 func BenchmarkWriterAdd(b *testing.B) {
 	keys := make([][]byte, benchEntries)
 	value := make([]byte, 100)
@@ -220,7 +221,7 @@ func BenchmarkWriterAdd(b *testing.B) {
 	}
 }
 
-// BenchmarkMergeNext: a move of a merge of k tables whose keys interleave.
+// BenchmarkMergeNext measures Next on a merge of k tables with interleaved keys.
 func BenchmarkMergeNext(b *testing.B) {
 	for _, k := range []int{1, 4, 8} {
 		for _, shape := range []string{"interleaved", "random"} {

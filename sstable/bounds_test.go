@@ -7,8 +7,9 @@ import (
 	"testing"
 )
 
-// TestBoundedIterReadsNoBlockBeyond: a bounded iterator returns every entry within its bounds, both
-// ways, and reads no block but those that have one and that in which it begins.
+// TestBoundedIterReadsNoBlockBeyond checks that a bounded iterator returns every entry within its
+// bounds in both directions. It may read only the blocks with such entries and the block in which
+// it starts.
 func TestBoundedIterReadsNoBlockBeyond(t *testing.T) {
 	for seed := range uint64(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -29,7 +30,7 @@ func TestBoundedIterReadsNoBlockBeyond(t *testing.T) {
 	}
 }
 
-// TestKeyAt: the key for an offset parts the keys of the blocks before from all others.
+// TestKeyAt checks that the key for an offset separates the keys of earlier blocks from all others.
 func TestKeyAt(t *testing.T) {
 	for seed := range uint64(30) {
 		r := seeded(t, seed)

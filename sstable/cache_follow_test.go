@@ -14,9 +14,9 @@ import (
 	"time"
 )
 
-// A cache that stays full of what is not asked for any more is no cache. With more readers than
-// processors some are always preempted in the middle of a read.
-func TestCacheFollowsManyReaders(t *testing.T) {
+// TestCacheAdaptsWithManyReaders checks that the cache follows a changing working set when there
+// are more readers than processors, so that some are always preempted during a read.
+func TestCacheAdaptsWithManyReaders(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}

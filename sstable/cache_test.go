@@ -86,8 +86,8 @@ func TestCacheBudget(t *testing.T) {
 	}
 }
 
-// A block that is used stays, one that is not makes room.
-func TestCacheKeepsWhatIsUsed(t *testing.T) {
+// TestCacheKeepsReferencedBlocks checks that referenced blocks stay cached and others are evicted.
+func TestCacheKeepsReferencedBlocks(t *testing.T) {
 	es := cachedEntries(4000)
 	c := NewCache(100_000)
 	rd := open(t, build(t, WriterOptions{}, es), c)
@@ -109,7 +109,7 @@ func TestCacheKeepsWhatIsUsed(t *testing.T) {
 	}
 }
 
-// Readers who missed slept and woke each other, for the sake of a cache that the next one fills.
+// TestMissDoesNotWaitForTheCache checks that a miss does not block on the cache's mutex.
 func TestMissDoesNotWaitForTheCache(t *testing.T) {
 	es := cachedEntries(10)
 	m := build(t, WriterOptions{}, es)
@@ -147,8 +147,8 @@ func TestMissDoesNotWaitForTheCache(t *testing.T) {
 	c.Close()
 }
 
-// Beside a goroutine that computes, each miss that yielded waited for a whole time slice.
-func TestMissesDoNotGiveTheirTimeAway(t *testing.T) {
+// TestMissYieldBacksOff checks that misses do not each lose a time slice to a CPU-bound goroutine.
+func TestMissYieldBacksOff(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	var stop atomic.Bool
 	var wg sync.WaitGroup
@@ -192,7 +192,8 @@ func TestNoFill(t *testing.T) {
 	}
 }
 
-// Many readers of a cache that is far too small see only what was written; run with -race.
+// TestEvictionStorm checks that many readers of a very small cache see only correct data. Run it
+// with -race.
 func TestEvictionStorm(t *testing.T) {
 	es := cachedEntries(3000)
 	c := NewCache(60_000)
@@ -257,9 +258,9 @@ func TestEvictionStorm(t *testing.T) {
 	}
 }
 
-// A pinned block stays where it is while the log goes round it, and is one more frame when it is
-// let go of.
-func TestPinnedBlocksAreIslands(t *testing.T) {
+// TestPinnedBlocksStayInPlace checks that the cache log skips a pinned block, and reuses its frame
+// after it is unpinned.
+func TestPinnedBlocksStayInPlace(t *testing.T) {
 	es := cachedEntries(4000)
 	c := NewCache(200_000)
 	c.log.poison = true
@@ -319,8 +320,9 @@ func TestPinnedBlocksAreIslands(t *testing.T) {
 	}
 }
 
-// A reader that stays inside keeps what it may see; others go on without new blocks in the cache.
-func TestSlowReaderKeepsWhatItSees(t *testing.T) {
+// TestReadSectionDelaysReuse checks that blocks visible to an open read section are not
+// overwritten, and that other readers continue without caching new blocks.
+func TestReadSectionDelaysReuse(t *testing.T) {
 	es := cachedEntries(4000)
 	c := NewCache(100_000)
 	c.log.poison = true
@@ -352,8 +354,9 @@ func TestSlowReaderKeepsWhatItSees(t *testing.T) {
 	}
 }
 
-// The blocks of dropped tables leave room that is used again before more memory is touched.
-func TestCacheStaysAsSmallAsItsTables(t *testing.T) {
+// TestCacheReusesFreedSpace checks that the space of closed tables is reused before new memory is
+// touched.
+func TestCacheReusesFreedSpace(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}
@@ -384,9 +387,9 @@ func TestCacheStaysAsSmallAsItsTables(t *testing.T) {
 	}
 }
 
-// A block that was about to be moved to the head came back into the cache for a table that had just
-// been dropped, and the next time round its table was nobody.
-func TestDroppedWhileItsBlocksMove(t *testing.T) {
+// TestDropDuringEviction checks that eviction does not reinsert a block of a table that is being
+// closed, which would leave a block without an owner.
+func TestDropDuringEviction(t *testing.T) {
 	es := cachedEntries(3000)
 	c := NewCache(400_000)
 	stay := open(t, build(t, WriterOptions{Num: 1}, es), c)

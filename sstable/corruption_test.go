@@ -100,7 +100,7 @@ func TestWrongTable(t *testing.T) {
 	}
 }
 
-// A later format is refused by its number even though its footer is sound.
+// TestLaterVersion checks that a newer format version is rejected even if the footer is valid.
 func TestLaterVersion(t *testing.T) {
 	m := build(t, WriterOptions{}, goldenEntries)
 	p := m.data[len(m.data)-footerBytes:]
@@ -112,7 +112,8 @@ func TestLaterVersion(t *testing.T) {
 	}
 }
 
-// Blocks of equal length that changed places, or came from another table, do not verify.
+// TestMisplacedBlock checks that blocks of equal length fail verification if they are swapped or
+// come from another table.
 func TestMisplacedBlock(t *testing.T) {
 	var es []entry
 	for i := range 100 {
@@ -142,8 +143,9 @@ func TestMisplacedBlock(t *testing.T) {
 	}
 }
 
-// A table whose checksums are right but whose content is not: only Verify can tell.
-func TestVerifyFindsLies(t *testing.T) {
+// TestVerifyFindsInconsistencies checks that Verify rejects tables with valid checksums but
+// inconsistent contents.
+func TestVerifyFindsInconsistencies(t *testing.T) {
 	es := randomEntries(seeded(t, 5), 60)
 	lies := map[string]func(w *Writer){
 		"entries":    func(w *Writer) { w.props.Entries++ },
@@ -182,7 +184,7 @@ func TestVerifyFindsLies(t *testing.T) {
 	}
 }
 
-// Verify stopped at the first bad block, so that nobody knew how much of a table was lost.
+// TestFailuresNamesEveryBadBlock checks that Failures continues after the first corrupt block.
 func TestFailuresNamesEveryBadBlock(t *testing.T) {
 	var es []entry
 	for i := range 200 {
@@ -223,7 +225,8 @@ func TestFailuresNamesEveryBadBlock(t *testing.T) {
 	isDamage(t, err)
 }
 
-// A compressed block may say that it is huge; it is refused before memory is taken.
+// TestCompressedBomb checks that a block with a huge declared size is rejected before memory is
+// allocated for it.
 func TestCompressedBomb(t *testing.T) {
 	m := build(t, WriterOptions{}, goldenEntries)
 	rd := open(t, m, nil)

@@ -43,8 +43,8 @@ func FuzzBlock(f *testing.F) {
 	f.Fuzz(checkBlock)
 }
 
-// TestWideBlock does for a block with wide offsets what FuzzBlock does for small ones: as a seed
-// there it makes all inputs large, and the fuzzer a hundred times slower.
+// TestWideBlock runs the checks of FuzzBlock on a block with 32-bit offsets. As a fuzz seed, that
+// block would make all inputs large and the fuzzer a hundred times slower.
 func TestWideBlock(t *testing.T) {
 	wide := encodeBlock([]entry{
 		{MakeKey(make([]byte, 300), 1, 0), make([]byte, 70_000)},
@@ -169,7 +169,7 @@ func FuzzProperties(f *testing.F) {
 	})
 }
 
-// FuzzReader opens tables whose checksums are right but whose content is anything.
+// FuzzReader opens tables with valid checksums and arbitrary contents.
 func FuzzReader(f *testing.F) {
 	var b indexBuilder
 	p := encodeBlock(goldenEntries)
@@ -247,8 +247,9 @@ func readAnything(t *testing.T, data, user []byte) {
 	}
 }
 
-// FuzzDamagedTable changes bytes anywhere in a table: the answers stay right, or are errors.
-func FuzzDamagedTable(f *testing.F) {
+// FuzzCorruptTable changes arbitrary bytes of a table. Every read must return the correct result or
+// an error.
+func FuzzCorruptTable(f *testing.F) {
 	es := randomEntries(seeded(f, 3), 40)
 	m := build(f, WriterOptions{BlockBytes: 200, Compress: true}, es)
 	f.Add([]byte{1, 0, 0xff})

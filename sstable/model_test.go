@@ -349,7 +349,7 @@ func (f *failing) Next() bool {
 
 func (f *failing) Err() error { return f.err }
 
-func TestMergeFailsWithItsChild(t *testing.T) {
+func TestMergeReturnsChildError(t *testing.T) {
 	es := randomEntries(seeded(t, 1), 100)
 	bad := &failing{modelIter: modelIter{es: es[50:]}, left: 10}
 	m := NewMerge(&modelIter{es: es[:50]}, bad)
@@ -368,8 +368,9 @@ func TestMergeFailsWithItsChild(t *testing.T) {
 	}
 }
 
-// TestMergeFailsWithItsTable: what a merge asks a table for itself ends with the table's error.
-func TestMergeFailsWithItsTable(t *testing.T) {
+// TestMergeReturnsTableError checks that a table's error is reported when the merge calls
+// MergeInput.Table directly.
+func TestMergeReturnsTableError(t *testing.T) {
 	es := randomEntries(seeded(t, 2), 300)
 	m := build(t, WriterOptions{BlockBytes: 300}, es)
 	f := &brokenReader{ReaderAt: m}
@@ -410,7 +411,7 @@ func (b *brokenReader) ReadAt(p []byte, off int64) (int, error) {
 	return b.ReaderAt.ReadAt(p, off)
 }
 
-func TestReadErrorIsNoEnd(t *testing.T) {
+func TestReadErrorIsNotEOF(t *testing.T) {
 	es := randomEntries(seeded(t, 1), 300)
 	m := build(t, WriterOptions{BlockBytes: 300}, es)
 	f := &brokenReader{ReaderAt: m}

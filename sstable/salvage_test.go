@@ -71,7 +71,7 @@ func versionBefore(es []entry, k Key) bool {
 	return false
 }
 
-// TestSalvageOfEveryPart damages one part of a table at a time, then with the index lost too.
+// TestSalvageOfEveryPart corrupts one part of a table at a time, with and without a valid index.
 func TestSalvageOfEveryPart(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
@@ -129,8 +129,8 @@ func zeroed(data []byte, off, n uint64) []byte {
 	return data
 }
 
-// TestSalvageWithoutFooter: the identity comes from the record, or from the footer's own first
-// bytes; with neither nothing can be read, and that is said.
+// TestSalvageWithoutFooter checks that the UID is taken from the caller's metadata or from the
+// corrupt footer, and that an error is returned if neither has it.
 func TestSalvageWithoutFooter(t *testing.T) {
 	es := randomEntries(seeded(t, 1), 200)
 	m := build(t, WriterOptions{BlockBytes: 300, Compress: true}, es)
@@ -170,8 +170,8 @@ func TestSalvageWithoutFooter(t *testing.T) {
 	}
 }
 
-// FuzzSalvage damages a table anywhere and demands that nothing is invented and that all that is
-// missing is listed.
+// FuzzSalvage corrupts arbitrary parts of a table. Every returned entry must be genuine, and every
+// missing entry must be reported as lost.
 func FuzzSalvage(f *testing.F) {
 	es := randomEntries(seeded(f, 5), 60)
 	raw := build(f, WriterOptions{BlockBytes: 200}, es)
@@ -214,8 +214,8 @@ func (c *countingReader) ReadAt(p []byte, off int64) (int, error) {
 	return c.ReaderAt.ReadAt(p, off)
 }
 
-// TestSalvageReadsWithinBounds: a value can look like the heads of a million long blocks. To see
-// that they are none takes no reading of the file over and over.
+// TestSalvageReadsWithinBounds checks that the bytes read stay bounded when a value resembles the
+// headers of a million long blocks.
 func TestSalvageReadsWithinBounds(t *testing.T) {
 	column := make([]byte, 4<<20) // of small numbers
 	for i := 0; i < len(column); i += 8 {
@@ -241,7 +241,8 @@ func TestSalvageReadsWithinBounds(t *testing.T) {
 	}
 }
 
-// TestSalvagerMemory: an index whose separators have a long prefix in common is kept as it is.
+// TestSalvagerMemory checks that the Salvager does not expand the long common prefix of the index
+// separators.
 func TestSalvagerMemory(t *testing.T) {
 	prefix := bytes.Repeat([]byte("k"), MaxKeyBytes-4)
 	var es []entry
@@ -261,7 +262,7 @@ func TestSalvagerMemory(t *testing.T) {
 	}
 }
 
-// TestSalvageOfSmallestBlocks: without the index the last block is found however short it is.
+// TestSalvageOfSmallestBlocks checks that a scan without the index finds even a minimal last block.
 func TestSalvageOfSmallestBlocks(t *testing.T) {
 	for _, compress := range []bool{false, true} {
 		for n := range 200 {

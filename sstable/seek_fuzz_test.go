@@ -39,9 +39,8 @@ func fuzzKeys(data []byte) (keys [][]byte) {
 	return slices.CompactFunc(keys, bytes.Equal)
 }
 
-// FuzzSeekOrder holds seeks and lookups in a table against bytes.Compare over a sorted slice:
-// separators, heads of separators and of entries, and common prefixes decide only what the whole
-// keys would.
+// FuzzSeekOrder compares seeks and lookups in a table with bytes.Compare on a sorted slice.
+// Separators, heads and common prefixes must give the same order as whole keys.
 func FuzzSeekOrder(f *testing.F) {
 	f.Add([]byte("\x00\x03abc\x02ab\x41\x42\x81\x83\xc0"))
 	f.Add(append([]byte{40}, bytes.Repeat([]byte("\xff\x00\x07key"), 40)...))

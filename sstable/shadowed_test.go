@@ -5,8 +5,9 @@ import (
 	"testing"
 )
 
-// A table tells what its writer was told that it buries. One that buries nothing is as it always was.
-func TestTableTellsWhatItBuries(t *testing.T) {
+// TestShadowedBytesProperty checks that a table stores the estimate passed to Writer.Bury, and that
+// an estimate of 0 does not change the file.
+func TestShadowedBytesProperty(t *testing.T) {
 	size := 0
 	for _, buried := range []uint64{0, 1, 1 << 40} {
 		var buf bytes.Buffer

@@ -66,7 +66,7 @@ func TestShapes(t *testing.T) {
 	}
 }
 
-func TestWriterRefuses(t *testing.T) {
+func TestWriterRejectsInvalidInput(t *testing.T) {
 	k := func(u string, s Seq) Key { return MakeKey([]byte(u), s, KindPut) }
 	for _, c := range []struct {
 		name   string
@@ -132,7 +132,7 @@ func TestWriterFails(t *testing.T) {
 	}
 }
 
-// A Writer that is used again makes the same bytes as a new one.
+// TestWriterReset checks that a reused Writer produces the same bytes as a new one.
 func TestWriterReset(t *testing.T) {
 	r := seeded(t, 8)
 	var w Writer
@@ -181,7 +181,7 @@ func TestEstimatedBytes(t *testing.T) {
 	}
 }
 
-// Blocks come close to their target and do not pass it.
+// TestBlockTarget checks that blocks come close to the target size without exceeding it.
 func TestBlockTarget(t *testing.T) {
 	m := benchBuild(0, 10_000, 1, false)
 	p := open(t, m, nil).Properties()
@@ -222,7 +222,7 @@ func TestSeparator(t *testing.T) {
 	}
 }
 
-// The heads decide only what the whole keys would.
+// TestIndexFind checks that a search by heads agrees with a comparison of whole keys.
 func TestIndexFind(t *testing.T) {
 	for seed := range uint64(200) {
 		r := seeded(t, seed)
@@ -273,9 +273,9 @@ func TestHeadOrders(t *testing.T) {
 	}
 }
 
-// TestMovesInBlock: moves forward give the key, its head and all else for suffixes of all lengths
-// about those that nextInBlock copies by itself, after common prefixes about the width of a head,
-// and for codes of all lengths.
+// TestMovesInBlock checks forward moves at the boundaries of the fast path of nextInBlock: suffix
+// lengths near maxInlineSuffix, prefix lengths near the width of a head, and sequence codes of
+// every length.
 func TestMovesInBlock(t *testing.T) {
 	r := seeded(t, 8)
 	random := func(p []byte) {
@@ -327,7 +327,7 @@ func TestShortUvarint(t *testing.T) {
 	}
 }
 
-func TestNothingIsAllocated(t *testing.T) {
+func TestNoAllocations(t *testing.T) {
 	m := benchBuild(0, 5000, 1, true)
 	rd := open(t, m, NewCache(1<<24))
 	keys := benchKeys(5000)

@@ -81,7 +81,7 @@ func BenchmarkSync(b *testing.B) {
 	}
 }
 
-// BenchmarkSyncEvicted is for a recycled file that the page cache no longer holds.
+// BenchmarkSyncEvicted measures syncs of a recycled file that is not in the page cache.
 func BenchmarkSyncEvicted(b *testing.B) {
 	w := benchWriter(b, 64<<20)
 	const dontNeed = 4
@@ -97,7 +97,7 @@ func BenchmarkSyncEvicted(b *testing.B) {
 	}
 }
 
-// BenchmarkSyncBusy has 64 writers on a machine whose processors never idle.
+// BenchmarkSyncBusy measures syncs by 64 writers while all processors are saturated.
 func BenchmarkSyncBusy(b *testing.B) {
 	var stop atomic.Bool
 	var spinners sync.WaitGroup

@@ -31,7 +31,7 @@ func forge(number, nonce uint64, body []byte, sums bool) []byte {
 	return data
 }
 
-// FuzzReader: a frame that is accepted is the one the writer would write there.
+// FuzzReader checks that every accepted frame equals the frame that a Writer would write there.
 func FuzzReader(f *testing.F) {
 	golden := goldenLog(f)[HeaderBytes : HeaderBytes+200]
 	f.Add(golden, uint64(0x0123456789abcdef), false)
@@ -75,7 +75,8 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-// FuzzRecover: the end is where the replayed records say, and errors are damage.
+// FuzzRecover checks that Result.End matches the replayed records, and that errors report
+// corruption.
 func FuzzRecover(f *testing.F) {
 	golden := goldenLog(f)[HeaderBytes : HeaderBytes+200]
 	f.Add(golden, golden[40:], uint64(0), false)

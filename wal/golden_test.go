@@ -25,7 +25,7 @@ func goldenLog(t testing.TB) []byte {
 	return f.synced
 }
 
-// The bytes in doc.go are what the writer writes.
+// TestGolden checks that the example in doc.go matches the output of a Writer.
 func TestGolden(t *testing.T) {
 	doc, err := os.ReadFile("doc.go")
 	if err != nil {

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// A segment of another log with the same numbers and positions was replayed as if it were ours.
+// TestSegmentOfAnotherLog checks that a segment of another log is rejected even if its number and
+// positions match.
 func TestSegmentOfAnotherLog(t *testing.T) {
 	for _, log := range []uint64{0, 7, 8} {
 		h := Header{Segment: 1, Nonce: 5, Log: log}
@@ -26,7 +27,8 @@ func TestSegmentOfAnotherLog(t *testing.T) {
 	}
 }
 
-// VerifyHeader finds every byte of a header page that is not as written; a Reader needs one copy.
+// TestVerifyHeader checks that VerifyHeader detects a change to any byte of the header page,
+// whereas a Reader needs only one valid copy.
 func TestVerifyHeader(t *testing.T) {
 	h := Header{Segment: 3, Nonce: 5, Log: 9}
 	data := newFake(t, h, nil).synced

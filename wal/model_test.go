@@ -127,7 +127,7 @@ func (m *logModel) crash() {
 
 const modelRuns = 12
 
-// TestModel loses power again and again, and goes on behind what the power loss left.
+// TestModel simulates repeated power losses, and continues the log after each recovery.
 func TestModel(t *testing.T) {
 	seed := rand.Uint64()
 	for run := range uint64(modelRuns) {

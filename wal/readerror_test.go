@@ -22,9 +22,9 @@ func (f failOnce) ReadAt(p []byte, off int64) (int, error) {
 	return f.bytesAt.ReadAt(p, off)
 }
 
-// One read that fails, and would not fail again, is never the end of the log: neither amid the
-// frames, nor in the search for frames beyond the end.
-func TestSingleReadErrorIsNoEnd(t *testing.T) {
+// TestTransientReadErrorIsNotEOF checks that a single failed read is never treated as the end of
+// the log, either during replay or during the scan of the tail.
+func TestTransientReadErrorIsNotEOF(t *testing.T) {
 	var segs []Segment
 	var left atomic.Int64
 	var w *Writer

@@ -180,7 +180,8 @@ func TestHeaderLost(t *testing.T) {
 	}
 }
 
-// A segment that is missing, or cut exactly between two frames, is found out by those after it.
+// TestMissingMiddle checks that later segments reveal a segment that is missing or truncated at a
+// frame boundary.
 func TestMissingMiddle(t *testing.T) {
 	l := buildLog(t, 4, 4, false)
 	for i := range 3 {
@@ -228,7 +229,7 @@ func (f failAt) ReadAt(p []byte, off int64) (int, error) {
 	return f.bytesAt.ReadAt(p, off)
 }
 
-func TestReadErrorIsNoEnd(t *testing.T) {
+func TestReadErrorIsNotEOF(t *testing.T) {
 	l := buildLog(t, 2, 4, true)
 	for s := range l.segs {
 		for at := int64(0); at < l.segs[s].Size; at += 97 {
@@ -276,7 +277,8 @@ func TestLargeFrame(t *testing.T) {
 	}
 }
 
-// With no start given the first frame sets it; its loss is noticed if a later one vouches for it.
+// TestNoStart checks that without a start position, replay begins at the first frame, and that the
+// loss of that frame is detected if a later frame shows that it was synced.
 func TestNoStart(t *testing.T) {
 	l := buildLog(t, 2, 3, false)
 	recs, res, err := replay(NoPos, l.segs...)
@@ -313,7 +315,8 @@ func TestNoStart(t *testing.T) {
 	}
 }
 
-// A segment that begins before the end of the ones ahead of it belongs to another history.
+// TestOverlap checks that a segment that starts before the end of the previous segments is
+// rejected.
 func TestOverlap(t *testing.T) {
 	l := buildLog(t, 1, 3, false)
 	h := Header{Segment: 2, Nonce: 9}
@@ -328,7 +331,7 @@ func TestOverlap(t *testing.T) {
 	}
 }
 
-// Values full of frame headers that lie about their length do not make a resync slow.
+// TestResyncIsBounded checks that values full of false frame headers do not make Resync slow.
 func TestResyncIsBounded(t *testing.T) {
 	data := make([]byte, 4<<20)
 	putHeader(data, Header{Segment: 1})

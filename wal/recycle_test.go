@@ -8,10 +8,10 @@ import (
 	"testing"
 )
 
-// A file is recycled fifty times; after each life it is cut at every byte, beyond which it holds
-// what it held in the life before. Only records of this life are replayed, and a prefix of them.
-// Half of the lives begin at the position of the one before, as after a torn tail: then nothing
-// but the nonce tells the old frames from the new ones.
+// TestRecycledSegmentShowsNoOldRecords recycles a file fifty times. After each use, it cuts the new
+// contents at every byte and keeps the previous contents beyond the cut. Replay must return a
+// prefix of the new records and no stale ones. Half of the uses start at the same position as the
+// previous one, as after a torn tail, so that only the nonce distinguishes old frames from new.
 func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")

@@ -29,8 +29,8 @@ func salvageLog(t *testing.T, segs []Segment, start, end Pos) (recs []string, ga
 	return recs, gaps, x
 }
 
-// TestSalvageAroundEveryFrame damages one frame at a time: all others are found, and the gap is at
-// its place.
+// TestSalvageAroundEveryFrame corrupts one frame at a time. Salvage must return all other frames
+// and report the gap at the right location.
 func TestSalvageAroundEveryFrame(t *testing.T) {
 	l := buildLog(t, 3, 5, true)
 	last := l.frames[len(l.frames)-1]
@@ -84,8 +84,9 @@ func TestSalvageBounds(t *testing.T) {
 	}
 }
 
-// What a crash left behind a torn frame is not part of the log once a later segment began there.
-func TestSalvageLeavesOutWhatRecoveryTrimmed(t *testing.T) {
+// TestSalvageOmitsSupersededFrames checks that valid frames after a torn frame are omitted once a
+// later segment starts at their position.
+func TestSalvageOmitsSupersededFrames(t *testing.T) {
 	old := buildLog(t, 1, 5, false)
 	cut := old.frames[2]
 	h := Header{Segment: 2, Nonce: 99}

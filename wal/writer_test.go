@@ -59,7 +59,8 @@ func TestRoundTrip(t *testing.T) {
 	}
 }
 
-// What cannot be written or synced is never acknowledged, nor is anything later.
+// TestFailureIsFinal checks that after a failed write or sync, neither the affected records nor
+// later ones are acknowledged.
 func TestFailureIsFinal(t *testing.T) {
 	for _, op := range []string{"write", "sync"} {
 		for _, cause := range []error{syscall.EIO, syscall.ENOSPC} {
@@ -105,8 +106,9 @@ func TestFailureIsFinal(t *testing.T) {
 	}
 }
 
-// Prewriting is a convenience: a disk too full for it still takes frames.
-func TestNoRoomToPrewrite(t *testing.T) {
+// TestPrewriteOnFullDisk checks that frames are still written when there is no space for
+// prewriting.
+func TestPrewriteOnFullDisk(t *testing.T) {
 	h := Header{Segment: 1}
 	f := newFake(t, h, nil)
 	w := NewWriter(f, h, 0)
@@ -288,8 +290,8 @@ func TestAllocations(t *testing.T) {
 	}
 }
 
-// Many writers append and sync while segments are rotated and released; at any moment, whatever
-// was acknowledged survives a power loss.
+// TestGroupSync has many writers append and sync while segments are rotated and released.
+// Acknowledged records must survive a power loss at any moment.
 func TestGroupSync(t *testing.T) {
 	const writers, each = 64, 60
 	h := Header{Segment: 1, Nonce: 1}
@@ -373,7 +375,8 @@ func TestGroupSync(t *testing.T) {
 	}
 }
 
-// Releases, rotations and waiters of both kinds in one heap: nobody waits forever.
+// TestReleaseStress mixes Release, Rotate, Write and Sync calls, and checks that none blocks
+// forever.
 func TestReleaseStress(t *testing.T) {
 	w := NewWriter(discard{}, Header{Segment: 1}, 0)
 	var group sync.WaitGroup

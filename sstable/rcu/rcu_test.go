@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// TestReadersNeverMeetWhatWasFreed replaces a value over and over and breaks the old one after the
-// grace period: no reader may meet a broken one.
-func TestReadersNeverMeetWhatWasFreed(t *testing.T) {
+// TestReadersNeverSeeFreedValue repeatedly replaces a value and invalidates the old one after the
+// grace period. No reader may see an invalid value.
+func TestReadersNeverSeeFreedValue(t *testing.T) {
 	var d Domain
 	type value struct{ broken bool } // not atomic: the race detector has a word too
 	var current atomic.Pointer[value]
@@ -54,8 +54,9 @@ func TestReadersNeverMeetWhatWasFreed(t *testing.T) {
 	}
 }
 
-// TestMarkPassesWhenTheReaderHasLeft: not before, and without anybody waiting.
-func TestMarkPassesWhenTheReaderHasLeft(t *testing.T) {
+// TestMarkPassesAfterReaderExits checks that a mark passes only after the reader exits, and that
+// Passed does not block.
+func TestMarkPassesAfterReaderExits(t *testing.T) {
 	var d Domain
 	for range 7 { // from every phase
 		cell := d.Enter()
@@ -88,8 +89,9 @@ func BenchmarkEnterExit(b *testing.B) {
 	})
 }
 
-// TestCounterSumsWhatManyAdd: also when others take away what one has added.
-func TestCounterSumsWhatManyAdd(t *testing.T) {
+// TestCounterConcurrentAdds checks the sum, including when one goroutine subtracts what another
+// added.
+func TestCounterConcurrentAdds(t *testing.T) {
 	var c Counter
 	var wg sync.WaitGroup
 	handed := make(chan int64, 64)
