@@ -17,7 +17,7 @@ import (
 //	levels [base=N] [table=N] [trigger=N]   set the tree; a line per level, "L5 3:a-f#1-9,100"
 //	                                        is table 3 of 100 bytes, "100/7" has 7 tombstones
 //	targets                                 base level, target sizes, scores, debt, pressure
-//	pick [busy=(N,...)] [apply] [idle]      the next job, or that for when nobody writes; apply
+//	pick [busy=(N,...)] [apply] [idle]      the next job, or with idle that of PickIdle; apply
 //	                                        installs one table as its output
 //	manual [lo=K] [hi=K] [busy=(N,...)]     all jobs of a manual compaction, applying each
 //	show                                    the tree

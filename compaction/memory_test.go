@@ -18,8 +18,8 @@ type entry struct {
 	value []byte
 }
 
-// memory is a set of tables in memory, with switches to make it fail. Its iterators and outputs
-// may be used by several goroutines, each by one.
+// memory is a set of in-memory tables with fault injection. It is safe for concurrent use, but each
+// iterator and output is not.
 type memory struct {
 	mu      sync.Mutex
 	num     uint64
@@ -33,7 +33,7 @@ type memory struct {
 	fail func(op string) error // called with open, next, create, add, finish, close, sync
 }
 
-// did counts something and asks whether it fails.
+// did counts an operation and returns the injected error, if any.
 func (m *memory) did(op string, count func()) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -161,8 +161,8 @@ func (i *memoryIter) Err() error              { return i.err }
 
 func (i *memoryIter) Close() error { return i.m.did("close", func() { i.m.open-- }) }
 
-// read returns the newest version of a user key with a sequence number up to at, "" if there is
-// none or it is a tombstone. Levels are searched as a reader does: the first that answers wins.
+// read returns the newest version of a user key with a sequence number up to at, or "" if there is
+// none or it is a tombstone. Like a real lookup, it stops at the first level with a match.
 func (m *memory) read(l *Levels, user string, at sstable.Seq) string {
 	for i := range l {
 		for _, t := range l[i] {

@@ -8,7 +8,7 @@ import (
 	"kvd/sstable"
 )
 
-// keySeqs is a list of range tombstones by the letter: the number of the tombstone over each key.
+// keySeqs models a list of range tombstones as the sequence number that covers each key.
 type keySeqs [26]sstable.Seq
 
 func letter(i int) []byte {
@@ -143,8 +143,8 @@ func TestVersionFilterWithRangeTombstone(t *testing.T) {
 	}
 }
 
-// reduceUnder has versions 2, 4, ... of the key. The tombstone is right above the first under of
-// them, and bit i of snapshots takes one there when i versions were written.
+// reduceUnder checks one history, in which the key has versions 2, 4, and so on. The range
+// tombstone deletes the oldest under versions. Bit i of snapshots adds a snapshot after i versions.
 func reduceUnder(t *testing.T, n, kinds, inJob, under, snapshots int) {
 	var all []entry // newest first
 	for s := n; s >= 1; s-- {

@@ -11,7 +11,7 @@ import (
 	"kvd/sstable"
 )
 
-// model is a tree over tables in memory beside the list of everything that was written.
+// model is a tree of in-memory tables, together with the history of all writes.
 type model struct {
 	t         testing.TB
 	rand      *rand.Rand
@@ -62,7 +62,7 @@ func (o *model) apply(c *Change) {
 	}
 }
 
-// compact runs a job and verifies everything that is promised of its outputs.
+// compact runs a job and verifies the invariants of its outputs.
 func (o *model) compact(j Job) {
 	o.t.Helper()
 	if err := j.Check(&o.levels); err != nil {
@@ -297,7 +297,7 @@ func TestRunCancel(t *testing.T) {
 	if _, err := Run(ctx, j, Config{}, m.env()); !errors.Is(err, context.Canceled) {
 		t.Errorf("cancelled before the start: %v", err)
 	}
-	// In the middle: enough input for the loop to look again.
+	// The input is large enough for Run to check the context again.
 	m = makeMemory()
 	var big []entry
 	for n := range 100 {
@@ -340,7 +340,7 @@ func TestRunCounts(t *testing.T) {
 	}
 }
 
-// lyingOutput describes itself wrongly when it is finished.
+// lyingOutput returns incorrect metadata from Finish.
 type lyingOutput struct {
 	Output
 	lie func(*sstable.Meta)

@@ -20,9 +20,9 @@ var simFlushes = flag.Int("sim.flushes", defaultSimFlushes,
 // simEntryBytes is the size of every entry in a simulation.
 const simEntryBytes = 128
 
-// simTree is a tree of described tables. Keys are numbers below a key space; a table is a
-// range of them with a density, so that a merge is arithmetic: over each stretch the densities of
-// the inputs combine as independent chances.
+// simTree is a tree of simulated tables. Keys are numbers, and a table is a key range with a
+// density. A merge is therefore arithmetic: in each range, the densities of the inputs combine as
+// independent probabilities.
 type simTree struct {
 	config  Config
 	picker  *Picker
@@ -190,8 +190,8 @@ func (s *simTree) merge(j *Job) (added []*sstable.Meta) {
 	return added
 }
 
-// settle runs jobs one at a time until there are none, checking that there is one whenever there
-// should be.
+// settle runs jobs one at a time until none is left, and checks that a job is picked whenever one
+// is needed.
 func (s *simTree) settle(t testing.TB) {
 	for n := 0; ; n++ {
 		pressure := s.config.Pressure(&s.sizes, float64(len(s.levels[0])))
@@ -236,7 +236,7 @@ const (
 
 var simConfig = Config{BaseBytes: 4 * simFlushBytes, TableBytes: simFlushBytes / 2}
 
-// simShapes are the ways keys arrive. Each yields the range and entries of flush i.
+// simShapes are the simulated key distributions. Each yields the range and entries of flush i.
 var simShapes = []struct {
 	name  string
 	share float64 // of the flushes
@@ -316,7 +316,7 @@ func TestSimulateSizes(t *testing.T) {
 	}
 }
 
-// checkRest verifies a tree that no job wants to change.
+// checkRest verifies a tree that needs no further compaction.
 func (s *simTree) checkRest(t testing.TB) {
 	t.Helper()
 	if err := s.levels.Check(); err != nil {
@@ -444,7 +444,7 @@ func TestTargetsContinuous(t *testing.T) {
 		if above := total - total/10; got.Bytes[bottomLevel] != max(above, c.BaseBytes) {
 			t.Fatalf("bottom level of %d bytes expected to be %d", total, got.Bytes[bottomLevel])
 		}
-		// A level is kept as long as the data need no more than double to want it.
+		// A level is kept until the data would have to more than double to need it again.
 		half := Sizes{bottomLevel: total / 2}
 		if was := c.Targets(&half).Drain; was != got.Base {
 			t.Fatalf("at %d bytes the base is level %d, at half of that level %d is kept",

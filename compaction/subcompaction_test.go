@@ -10,7 +10,7 @@ import (
 	"kvd/sstable"
 )
 
-// wideJob returns a merge of level 0 into so many tables of the base level, with 10 keys in each.
+// wideJob returns an L0 compaction into the given number of base level tables, with 10 keys each.
 func wideJob(m *memory, tables int) Job {
 	var l Levels
 	var all []entry

@@ -53,8 +53,8 @@ func TestDelayContinuous(t *testing.T) {
 	}
 }
 
-// loop is a database in simulated time: one writer, one compaction worker of a fixed
-// speed, and between them nothing but Pressure, Drain and Delay.
+// loop simulates a database with one writer and one compaction worker of fixed speed, coupled only
+// by Pressure, Drain and Delay.
 type loop struct {
 	*simTree
 	t         testing.TB
@@ -77,8 +77,8 @@ const (
 	loopSpace      = 128 * simFlushEntries
 )
 
-// write runs the loop for some seconds with writes offered at rate bytes per second and returns
-// what was taken in each second.
+// write offers writes at rate bytes per second for the given time, and returns the bytes admitted
+// in each second.
 func (l *loop) write(seconds int, rate func(second float64) float64) []float64 {
 	taken := make([]float64, seconds)
 	start := l.now
@@ -158,7 +158,7 @@ func TestPacingLoop(t *testing.T) {
 	for _, load := range []struct {
 		name    string
 		seconds int
-		settled int // seconds after which the taken rate must be steady
+		settled int // seconds after which the admitted rate must be steady
 		rate    func(second float64) float64
 	}{
 		{"low", 60, 0, steady(low)},
@@ -186,7 +186,7 @@ func TestPacingLoop(t *testing.T) {
 					t.Errorf("%.1f MiB taken in second %d", bytes/(1<<20), load.settled+i)
 				}
 			}
-			// Afterwards: three seconds later all of an easy load is taken, next to undelayed.
+			// Three seconds later, a light load is admitted in full with almost no delay.
 			l.write(3, steady(low))
 			l.longest = 0
 			for i, bytes := range l.write(20, steady(low)) {
@@ -243,7 +243,7 @@ func TestRest(t *testing.T) {
 		{0, 0, 0},
 		{5 * time.Millisecond, 0, 15 * time.Millisecond},
 		{5 * time.Millisecond, 0.001, 0},
-		{time.Minute, 0, 30 * time.Millisecond}, // the disk did not answer
+		{time.Minute, 0, 30 * time.Millisecond}, // a stalled disk
 	} {
 		if got := Rest(c.worked, c.pressure); got != c.want {
 			t.Errorf("after %v at pressure %g: %v, want %v", c.worked, c.pressure, got, c.want)

@@ -8,7 +8,7 @@ import (
 	"kvd/sstable"
 )
 
-// reduceAll runs a reducer over entries and returns what it keeps.
+// reduceAll runs a versionFilter over entries and returns those that it keeps.
 func reduceAll(t testing.TB, r *versionFilter, in []entry) (out []entry, shadow, drop int) {
 	t.Helper()
 	for _, e := range in {
@@ -91,8 +91,8 @@ func reduceCase(t *testing.T, n, kinds, inJob, snapshots int, below bool) {
 			t.Fatalf("%s: at %d a reader saw %q and now sees %q", name, at, was, is)
 		}
 	}
-	// As little as possible is left: one version per stripe, and alone at the bottom no tombstone
-	// and no sequence number.
+	// The output is minimal: one version per stripe and, if nothing is below, no tombstone or
+	// sequence number in the oldest stripe.
 	if len(out) > len(live)+1 {
 		t.Fatalf("%s: more versions than stripes", name)
 	}

@@ -7,8 +7,9 @@ import (
 	"testing"
 )
 
-// modelRate is the false positive rate of a blocked filter: the keys per line are Poisson, and a
-// line with j keys passes a stranger with (1-(1-1/512)^(j*probes))^probes.
+// modelRate is the false positive rate of a blocked filter. The keys per line are Poisson
+// distributed, and a line with j keys matches an absent key with probability
+// (1-(1-1/512)^(j*probes))^probes.
 func modelRate(keys, lines int, probes uint32) float64 {
 	mean, rate := float64(keys)/float64(lines), 0.0
 	p := math.Exp(-mean)

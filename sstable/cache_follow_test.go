@@ -1,6 +1,6 @@
 //go:build !race
 
-// With the race detector reads are too slow for the times of this test.
+// The race detector makes reads too slow for the time limits of this test.
 
 package sstable
 
@@ -44,7 +44,7 @@ func TestCacheAdaptsWithManyReaders(t *testing.T) {
 			}
 		})
 	}
-	moment := func() { // of the processor: others may use it
+	moment := func() { // waits in CPU time, because the machine may be shared
 		for until := processorTime(t) + 300*time.Millisecond; processorTime(t) < until; {
 			time.Sleep(time.Millisecond)
 		}

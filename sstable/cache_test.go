@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// contents adds up what the cache holds by walking its log, and checks what it knows of itself.
+// contents totals the cached blocks by walking the log, and checks the cache's own accounting.
 func contents(t *testing.T, c *Cache) (blocks int, bytes int64) {
 	t.Helper()
 	c.mu.Lock()
@@ -124,7 +124,7 @@ func TestMissDoesNotWaitForTheCache(t *testing.T) {
 			t.Errorf("%q, %v", v, err)
 		}
 	}
-	c.mu.Lock() // another one inserts
+	c.mu.Lock() // simulate a concurrent insertion
 	done := make(chan struct{})
 	go func() { defer close(done); get() }()
 	select {
@@ -157,7 +157,7 @@ func TestMissYieldBacksOff(t *testing.T) {
 		}
 	})
 	c := NewCache(1 << 20)
-	began := processorTime(t) // other processes may have the processor too
+	began := processorTime(t) // the machine may be shared
 	for range 1000 {
 		c.yield()
 	}
@@ -225,7 +225,7 @@ func TestEvictionStorm(t *testing.T) {
 					t.Errorf("SeekGE(%q): %v", k, it.Err())
 					return
 				}
-				held := it.Value() // stays good while others evict the block
+				held := it.Value() // must stay valid while the block is evicted
 				for j := range 3 {
 					k := es[(i+j*len(es)/3)%len(es)].key.User
 					cell := c.Readers().Enter()
@@ -308,7 +308,7 @@ func TestPinnedBlocksStayInPlace(t *testing.T) {
 	if x := c.Metrics(); x.UsedBytes < 100_000 || x.Evictions < 1000 {
 		t.Errorf("%+v", x)
 	}
-	for _, e := range es { // everything that was an island is overwritten by now
+	for _, e := range es { // the formerly pinned frames have been overwritten
 		rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
 	}
 	if n := len(c.log.pinned); n != 0 || c.log.pinnedBytes != 0 {
@@ -423,7 +423,7 @@ func TestDropDuringEviction(t *testing.T) {
 	contents(t, c)
 }
 
-// processorTime is what this process has used so far.
+// processorTime returns the CPU time that this process has used.
 func processorTime(t *testing.T) time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// isDamage fails the test when err is an error of another kind.
+// isDamage reports whether err is a *CorruptError, and fails the test for any other error.
 func isDamage(t *testing.T, err error) bool {
 	t.Helper()
 	var c *CorruptError

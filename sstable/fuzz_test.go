@@ -34,7 +34,7 @@ func encodeBlock(es []entry) []byte {
 func FuzzBlock(f *testing.F) {
 	f.Add(encodeBlock(goldenEntries))
 	f.Add(encodeBlock(randomEntries(seeded(f, 1), 50)))
-	var short []entry // with all that nextInBlock copies by itself
+	var short []entry // entries for the fast path of nextInBlock
 	for i := range 20 {
 		key := append([]byte("prefix"), bytes.Repeat([]byte{byte(i)}, 1+i)...)
 		short = append(short, entry{MakeKey(key, Seq(1)<<(2*i), KindPut), key[i/4:]})
@@ -63,7 +63,7 @@ func TestWideBlock(t *testing.T) {
 	}
 }
 
-// checkBlock demands that a payload which is accepted can be read and encodes again.
+// checkBlock checks that an accepted payload can be read and encoded again.
 func checkBlock(t *testing.T, data []byte) {
 	var b, again block
 	if decodeBlock(&b, data, make([]byte, searchTableBytes(data))) != "" {
@@ -89,7 +89,7 @@ func checkBlock(t *testing.T, data []byte) {
 	}
 }
 
-// checkMoves demands that moves through a block give its entries, and their heads.
+// checkMoves checks that iterating over a block yields its entries and their heads.
 func checkMoves(t *testing.T, b *block, es []entry) {
 	it := TableIter{block: b}
 	ok := it.setHead(0)
@@ -215,7 +215,7 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-// readAnything uses a table for all it offers; it may fail but not panic or run on for ever.
+// readAnything exercises every read operation. They may fail, but must not panic or hang.
 func readAnything(t *testing.T, data, user []byte) {
 	rd, err := NewReader(bytes.NewReader(data), int64(len(data)), ID{7, testUID}, NewCache(1<<20))
 	if isDamage(t, err) {

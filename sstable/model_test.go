@@ -68,7 +68,7 @@ func seeded(t testing.TB, seed uint64) *rand.Rand {
 	return rand.New(rand.NewPCG(seed, seed))
 }
 
-// randomKey draws short keys over a nasty alphabet behind one of a few prefixes.
+// randomKey returns one of a few prefixes followed by a short suffix of edge-case bytes.
 func randomKey(r *rand.Rand, prefix []byte) []byte {
 	k := append([]byte{}, prefix...)
 	const alphabet = "\x00\x00\x01a\xfe\xff\xff"
@@ -311,7 +311,7 @@ func TestMergeAgainstModel(t *testing.T) {
 	}
 }
 
-// compareKept reads all of a merge and looks at each key once more after the next move.
+// compareKept reads a whole merge and checks that each key is still valid after the next move.
 func compareKept(t *testing.T, m *Merge, all []entry) {
 	t.Helper()
 	var before []byte

@@ -21,7 +21,7 @@ const (
 	scanFactor = 8
 )
 
-// nextWalked finds the next block at or after s.at.
+// nextScanned finds the next block at or after s.at.
 func (s *Salvager) nextScanned() bool {
 	end := s.size
 	if s.dataEnd > 0 {

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// salvaged is what a Salvager makes of data.
+// salvaged is the output of a Salvager.
 type salvaged struct {
 	es   []entry
 	lost []Lost
@@ -31,7 +31,8 @@ func salvageAll(data []byte, id ID, known *Meta) (out salvaged) {
 	return out
 }
 
-// check demands that what was salvaged is a part of es and that the lost ranges hold the rest.
+// check verifies that the salvaged entries are a subset of es, and that the lost ranges cover the
+// rest.
 func (out *salvaged) check(t *testing.T, what string, es []entry) {
 	t.Helper()
 	if out.err != nil {
@@ -60,8 +61,8 @@ func (out *salvaged) check(t *testing.T, what string, es []entry) {
 	}
 }
 
-// versionBefore reports whether a newer version of the same key was salvaged: an older one that is
-// lost behind it changes nothing.
+// versionBefore reports whether a newer version of the same key was salvaged, in which case the
+// loss of an older one does not matter.
 func versionBefore(es []entry, k Key) bool {
 	for _, e := range es {
 		if bytes.Equal(e.key.User, k.User) && e.key.Trailer > k.Trailer {

@@ -6,9 +6,8 @@ import (
 	"testing"
 )
 
-// fuzzKeys takes distinct ascending keys out of data: a shared prefix of up to 40 bytes, one more
-// than what a block keeps at hand, then keys of up to 20 more, of which runs of 0x00 and 0xff are
-// cheap to make.
+// fuzzKeys derives distinct ascending keys from data. They share a prefix of up to 40 bytes, which
+// exceeds leadBytes, followed by up to 20 bytes in which runs of 0x00 and 0xff are likely.
 func fuzzKeys(data []byte) (keys [][]byte) {
 	take := func(n int) []byte {
 		n = min(n, len(data))
@@ -80,7 +79,7 @@ func FuzzSeekOrder(f *testing.F) {
 			probe(append(slices.Clone(k), 0))
 			if n := len(k); n > 0 {
 				probe(k[:n-1])
-				// Also behind what a block keeps at hand of its prefix.
+				// Also cover the part of the prefix beyond block.lead.
 				for _, at := range []int{n - 1, 2 * n / 3, min(n-1, leadBytes+1)} {
 					for _, d := range []byte{1, 0xff} {
 						other := slices.Clone(k)

@@ -109,7 +109,7 @@ func TestWriterRejectsInvalidInput(t *testing.T) {
 	}
 }
 
-// brokenWriter takes so many bytes.
+// brokenWriter fails after accepting a given number of bytes.
 type brokenWriter struct{ left int }
 
 func (b *brokenWriter) Write(p []byte) (int, error) {
@@ -145,7 +145,7 @@ func TestWriterReset(t *testing.T) {
 			if err := w.Add(e.key, e.value); err != nil {
 				t.Fatal(err)
 			}
-			if i == len(es)/2 && r.IntN(3) == 0 { // given up half way
+			if i == len(es)/2 && r.IntN(3) == 0 { // abandon the table halfway
 				buf.Reset()
 				w.Reset(&buf, o)
 			}

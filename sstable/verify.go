@@ -90,7 +90,7 @@ func (v *verifier) verifyBlock(i int) error {
 	return nil
 }
 
-// separates compares user with separator i.
+// compareSeparator compares user with separator i.
 func (r *Reader) compareSeparator(i int, user []byte) int {
 	return bytes.Compare(user, slices.Concat(r.index.prefix, r.index.suffix(i)))
 }

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// fakeFile is a segment file in memory that knows what of it is synced and can fail.
+// fakeFile is an in-memory segment file that tracks unsynced writes and supports fault injection.
 type fakeFile struct {
 	mu     sync.Mutex
 	data   []byte
@@ -76,7 +76,7 @@ func (f *fakeFile) Close() error {
 	return nil
 }
 
-// crash returns what a power loss leaves: all that is synced, and of the rest some sectors.
+// crash returns the contents after a power loss: all synced data and some unsynced sectors.
 func (f *fakeFile) crash(r *rand.Rand) []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -111,7 +111,7 @@ func segmentOf(number uint64, data []byte) Segment {
 	return Segment{Number: number, R: bytesAt(data), Size: int64(len(data))}
 }
 
-// newFake returns a file with a header, on top of what it held before.
+// newFake returns a file with a header written over its previous contents.
 func newFake(t testing.TB, h Header, before []byte) *fakeFile {
 	t.Helper()
 	f := &fakeFile{data: slices.Clone(before), synced: slices.Clone(before)}

@@ -29,7 +29,7 @@ const (
 // one frame. The limit is part of the format: a reader treats a larger length as corruption.
 const MaxFrame = 1 << 30
 
-// frameHead is the decoded header of a frame.
+// frameHeader is the decoded header of a frame.
 type frameHeader struct {
 	payload int64  // length in bytes, without padding; 0 is the END frame
 	sum     uint32 // checksum

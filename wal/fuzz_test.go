@@ -9,8 +9,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// forge makes body into a segment. With sums set it gives every frame that follows the one before
-// its right checksum, so that a fuzzer gets past it.
+// forge turns body into a segment. If sums is set, it fixes the checksums of consecutive frames, so
+// that the fuzzer can get past them.
 func forge(number, nonce uint64, body []byte, sums bool) []byte {
 	data := make([]byte, HeaderBytes, HeaderBytes+len(body))
 	putHeader(data, Header{Segment: number, Nonce: nonce})

@@ -25,7 +25,7 @@ type Pos uint64
 // and Sync it means all records appended so far. Append returns it if the writer has failed.
 const NoPos Pos = 1<<64 - 1
 
-// Header identifies one incarnation of a segment file.
+// Header identifies a segment. A recycled file gets a new Header.
 type Header struct {
 	// Segment is the number of the segment. A later segment has a larger number.
 	Segment uint64

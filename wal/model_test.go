@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// logModel is a log on a disk that loses power, against a list of records.
+// logModel pairs a log on a disk that can lose power with the expected list of records.
 type logModel struct {
 	t    *testing.T
 	r    *rand.Rand
@@ -99,7 +99,7 @@ func (m *logModel) crash() {
 	var segs []Segment
 	for i := range m.disk {
 		s := &m.disk[i]
-		// The file may as well be shorter by the zeros written ahead; that is cheaper here.
+		// Omitting the prewritten zeros is an equally valid outcome, and is cheaper to test.
 		data := bytes.TrimRight(s.file.crash(m.r), "\x00")
 		data = append(data, make([]byte, max(64+m.r.IntN(pageBytes), HeaderBytes-len(data)))...)
 		s.file = &fakeFile{data: data, synced: slices.Clone(data)}

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// failOnce fails one read, the left-th from now, and no other.
+// failOnce fails exactly one read, when the countdown in left expires.
 type failOnce struct {
 	bytesAt
 	left *atomic.Int64
@@ -38,14 +38,14 @@ func TestTransientReadErrorIsNotEOF(t *testing.T) {
 		}
 		for i := range 8 {
 			rec := append(fmt.Appendf(nil, "%d.%d:", number, i), bytes.Repeat([]byte{'r'}, 400<<10)...)
-			if err := w.Write(w.Append(rec)); err != nil { // nothing is vouched for by a sync
+			if err := w.Write(w.Append(rec)); err != nil { // no sync, so no frame is marked durable
 				t.Fatal(err)
 			}
 		}
 		segs = append(segs, segmentOf(number+1, f.data))
 	}
 	torn := bytes.Clone(segs[1].R.(bytesAt))
-	torn[HeaderBytes+500<<10] ^= 1 // the second frame: those behind it are looked for
+	torn[HeaderBytes+500<<10] ^= 1 // corrupt the second frame to force a scan
 	for want, segs := range map[int][]Segment{
 		16: {segs[0], segs[1]},
 		9:  {segs[0], segmentOf(2, torn)},

@@ -13,7 +13,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// testLog is a log built by hand, with what is known of it.
+// testLog is a log with a known frame layout.
 type testLog struct {
 	recs  []string
 	segs  []Segment
@@ -30,7 +30,8 @@ type testFrame struct {
 	pos      Pos // after it
 }
 
-// buildLog syncs groups of records, some per segment. closed says how it ends.
+// buildLog writes and syncs groups of records across several segments. It closes the log if closed
+// is set.
 func buildLog(t testing.TB, segments, groups int, closed bool) *testLog {
 	t.Helper()
 	l := &testLog{}
@@ -133,7 +134,7 @@ func TestFlipEveryByte(t *testing.T) {
 				inLast := inFrame && s == last.seg && int64(at) >= last.off
 				switch {
 				case inLast:
-					// Nothing vouches for the last frame.
+					// No later frame shows that the last frame was synced.
 					if err != nil || len(recs) < l.frames[len(l.frames)-2].recs {
 						t.Fatalf("flip in the last frame at %d: %d records, %v", at, len(recs), err)
 					}
@@ -207,7 +208,7 @@ func TestMissingMiddle(t *testing.T) {
 			t.Fatalf("segment %d cut at the frame edge %d: %v", f.seg+1, f.end, err)
 		}
 	}
-	// Without the last segment the log is just shorter, and may have lost what it does not know of.
+	// The loss of the last segment is undetectable: the log just appears shorter.
 	if recs, _, err := replay(1000, l.segs[:3]...); err != nil || !isPrefix(recs, l.recs) {
 		t.Fatal(err)
 	}
@@ -290,7 +291,8 @@ func TestNoStart(t *testing.T) {
 	if recs, _, err = replay(NoPos, l.with(0, data)...); err == nil || len(recs) != 0 {
 		t.Fatalf("first frame damaged: %d records, %v", len(recs), err)
 	}
-	// A header alone is an empty log, one prepared ahead is passed over, from both starts.
+	// A segment with only a header is an empty log, and an unused segment is skipped, with or
+	// without a start position.
 	empty := func(n uint64) Segment {
 		return segmentOf(n, newFake(t, Header{Segment: n}, nil).data)
 	}

@@ -264,7 +264,7 @@ func TestCutFrame(t *testing.T) {
 	}
 }
 
-// discard is a File that takes everything.
+// discard is a File that discards all writes.
 type discard struct{}
 
 func (discard) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
@@ -325,7 +325,8 @@ func TestGroupSync(t *testing.T) {
 		for i := range acked {
 			promised[i] = acked[i].Load()
 		}
-		// From the last file to the first: a frame may only vouch for what is synced already.
+		// Capture the files from last to first, because a frame may record as durable only data
+		// that has already been synced.
 		segs := make([]Segment, len(files))
 		for i, f := range slices.Backward(files) {
 			segs[i] = segmentOf(uint64(i+1), f.crash(r))

@@ -12,7 +12,7 @@ import (
 // grace period. No reader may see an invalid value.
 func TestReadersNeverSeeFreedValue(t *testing.T) {
 	var d Domain
-	type value struct{ broken bool } // not atomic: the race detector has a word too
+	type value struct{ broken bool } // not atomic, so that the race detector checks it too
 	var current atomic.Pointer[value]
 	current.Store(new(value))
 	var stop atomic.Bool
@@ -68,7 +68,7 @@ func TestMarkPassesAfterReaderExits(t *testing.T) {
 			d.Enter().Exit()
 		}
 		cell.Exit()
-		late := d.Enter() // came after the mark: of no account beyond one phase
+		late := d.Enter() // enters after the mark was taken
 		if d.Passed(mark) {
 			late.Exit()
 			continue
