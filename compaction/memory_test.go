@@ -33,8 +33,8 @@ type memory struct {
 	fail func(op string) error // called with open, next, create, add, finish, close, sync
 }
 
-// did counts an operation and returns the injected error, if any.
-func (m *memory) did(op string, count func()) error {
+// countOp counts an operation and returns the injected error, if any.
+func (m *memory) countOp(op string, count func()) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	count()
@@ -111,17 +111,17 @@ type memoryOutput struct {
 func (o *memoryOutput) Add(k sstable.Key, value []byte) error {
 	o.entries = append(o.entries, entry{k.Clone(), slices.Clone(value)})
 	o.bytes += uint64(len(k.User) + 8 + len(value))
-	return o.m.did("add", func() {})
+	return o.m.countOp("add", func() {})
 }
 
 func (o *memoryOutput) EstimatedBytes() uint64 { return o.bytes }
 
 func (o *memoryOutput) Finish() (sstable.Meta, error) {
-	err := o.m.did("finish", func() { o.m.tables[o.num] = o.entries })
+	err := o.m.countOp("finish", func() { o.m.tables[o.num] = o.entries })
 	return describe(o.num, o.entries), err
 }
 
-func (o *memoryOutput) Sync() error { return o.m.did("sync", func() { o.m.synced++ }) }
+func (o *memoryOutput) Sync() error { return o.m.countOp("sync", func() { o.m.synced++ }) }
 
 func (o *memoryOutput) Abort() {
 	o.m.mu.Lock()
@@ -139,7 +139,7 @@ type memoryIter struct {
 
 func (i *memoryIter) move(at int) bool {
 	i.at = min(max(at, -1), len(i.entries))
-	i.err = i.m.did("next", func() {})
+	i.err = i.m.countOp("next", func() {})
 	return i.err == nil && i.at >= 0 && i.at < len(i.entries)
 }
 
@@ -159,7 +159,7 @@ func (i *memoryIter) Key() sstable.Key        { return i.entries[i.at].key }
 func (i *memoryIter) Value() []byte           { return i.entries[i.at].value }
 func (i *memoryIter) Err() error              { return i.err }
 
-func (i *memoryIter) Close() error { return i.m.did("close", func() { i.m.open-- }) }
+func (i *memoryIter) Close() error { return i.m.countOp("close", func() { i.m.open-- }) }
 
 // read returns the newest version of a user key with a sequence number up to at, or "" if there is
 // none or it is a tombstone. Like a real lookup, it stops at the first level with a match.

@@ -156,7 +156,7 @@ func TestRunModel(t *testing.T) {
 				if o.rand.IntN(4) == 0 {
 					pick = o.picker.PickIdle
 				}
-				o.rest(pick)
+				o.compactAll(pick)
 				if o.rand.IntN(10) == 0 {
 					lo := fmt.Appendf(nil, "k%03d", o.rand.IntN(300))
 					hi := fmt.Appendf(nil, "k%03d", o.rand.IntN(300))
@@ -167,7 +167,7 @@ func TestRunModel(t *testing.T) {
 				}
 			}
 			o.snapshots = nil
-			o.rest(o.picker.PickIdle)
+			o.compactAll(o.picker.PickIdle)
 			if garbage, sizes := o.levels.Garbage(), o.levels.Sizes(); garbage > sizes.Total()/4 {
 				t.Errorf("%d of %d bytes are garbage at rest", garbage, sizes.Total())
 			}
@@ -179,8 +179,8 @@ func TestRunModel(t *testing.T) {
 	}
 }
 
-// rest runs jobs until there are no more.
-func (o *model) rest(pick func(*Levels, *Limits) (Job, bool)) {
+// compactAll runs jobs until there are no more.
+func (o *model) compactAll(pick func(*Levels, *Limits) (Job, bool)) {
 	for n := 0; ; n++ {
 		j, ok := pick(&o.levels, &Limits{Snapshots: o.snapshots})
 		if !ok {
@@ -340,13 +340,13 @@ func TestRunCounts(t *testing.T) {
 	}
 }
 
-// lyingOutput returns incorrect metadata from Finish.
-type lyingOutput struct {
+// badMetaOutput returns incorrect metadata from Finish.
+type badMetaOutput struct {
 	Output
 	lie func(*sstable.Meta)
 }
 
-func (o lyingOutput) Finish() (sstable.Meta, error) {
+func (o badMetaOutput) Finish() (sstable.Meta, error) {
 	m, err := o.Output.Finish()
 	o.lie(&m)
 	return m, err
@@ -367,7 +367,7 @@ func TestRunValidatesOutputMetadata(t *testing.T) {
 		env.Create = func(level int) (Output, error) {
 			out, err := m.create(level)
 			if len(m.levels) == 1 { // the first of several
-				out = lyingOutput{out, lie}
+				out = badMetaOutput{out, lie}
 			}
 			return out, err
 		}

@@ -312,7 +312,7 @@ func TestPinnedBlocksStayInPlace(t *testing.T) {
 		rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
 	}
 	if n := len(c.log.pinned); n != 0 || c.log.pinnedBytes != 0 {
-		t.Errorf("%d islands of %d bytes are left", n, c.log.pinnedBytes)
+		t.Errorf("%d pinned frames of %d bytes are left", n, c.log.pinnedBytes)
 	}
 	rd.Close()
 	if blocks, n := contents(t, c); blocks != 0 || n != 0 {

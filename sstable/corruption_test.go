@@ -12,8 +12,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// isDamage reports whether err is a *CorruptError, and fails the test for any other error.
-func isDamage(t *testing.T, err error) bool {
+// isCorruption reports whether err is a *CorruptError, and fails the test for any other error.
+func isCorruption(t *testing.T, err error) bool {
 	t.Helper()
 	var c *CorruptError
 	if err != nil && !errors.As(err, &c) {
@@ -22,20 +22,20 @@ func isDamage(t *testing.T, err error) bool {
 	return err != nil
 }
 
-// checkDamaged opens data and compares all that can be read with es.
-func checkDamaged(t *testing.T, data []byte, id ID, es []entry, mustFail bool) {
+// checkCorrupt opens data and compares all that can be read with es.
+func checkCorrupt(t *testing.T, data []byte, id ID, es []entry, mustFail bool) {
 	t.Helper()
 	rd, err := NewReader(bytes.NewReader(data), int64(len(data)), id, NewCache(1<<20))
-	if isDamage(t, err) {
+	if isCorruption(t, err) {
 		return
 	}
 	defer rd.Close()
-	if err := rd.Verify(); !isDamage(t, err) && mustFail {
+	if err := rd.Verify(); !isCorruption(t, err) && mustFail {
 		t.Fatal("Verify found nothing")
 	}
 	for _, e := range es {
 		v, kind, _, ok, err := rd.Get(nil, e.key.User, Hash(e.key.User), e.key.Seq())
-		if !isDamage(t, err) && (!ok || kind != e.key.Kind() || !bytes.Equal(v, e.value)) {
+		if !isCorruption(t, err) && (!ok || kind != e.key.Kind() || !bytes.Equal(v, e.value)) {
 			t.Fatalf("Get(%v) = %q, %v, %v", e.key, v, kind, ok)
 		}
 	}
@@ -47,7 +47,7 @@ func checkDamaged(t *testing.T, data []byte, id ID, es []entry, mustFail bool) {
 		}
 		n++
 	}
-	if !isDamage(t, it.Err()) && n != len(es) {
+	if !isCorruption(t, it.Err()) && n != len(es) {
 		t.Fatalf("%d entries of %d without an error", n, len(es))
 	}
 }
@@ -63,7 +63,7 @@ func TestFlippedByte(t *testing.T) {
 			for _, flip := range []byte{0xff, 1 << (i & 7)} {
 				data := slices.Clone(m.data)
 				data[i] ^= flip
-				checkDamaged(t, data, m.id(), es, true)
+				checkCorrupt(t, data, m.id(), es, true)
 			}
 		}
 	}
@@ -74,7 +74,7 @@ func TestTruncatedFile(t *testing.T) {
 	m := build(t, WriterOptions{BlockBytes: 200}, es)
 	for n := range m.data {
 		_, err := NewReader(bytes.NewReader(m.data[:n]), int64(n), m.id(), nil)
-		if !isDamage(t, err) {
+		if !isCorruption(t, err) {
 			t.Fatalf("opened with %d bytes of %d", n, len(m.data))
 		}
 		// The size is right but the bytes are not there.
@@ -85,7 +85,7 @@ func TestTruncatedFile(t *testing.T) {
 	}
 	long := append(slices.Clone(m.data), m.data...)
 	_, err := NewReader(bytes.NewReader(long), int64(len(long)), m.id(), nil)
-	if !isDamage(t, err) {
+	if !isCorruption(t, err) {
 		t.Fatal("opened a table behind another")
 	}
 }
@@ -94,7 +94,7 @@ func TestWrongTable(t *testing.T) {
 	m := build(t, WriterOptions{}, goldenEntries)
 	for _, id := range []ID{{7, 1}, {8, testUID}, {}} {
 		_, err := NewReader(m, int64(len(m.data)), id, nil)
-		if !isDamage(t, err) {
+		if !isCorruption(t, err) {
 			t.Errorf("opened as %v", id)
 		}
 	}
@@ -107,7 +107,7 @@ func TestLaterVersion(t *testing.T) {
 	p[88]++
 	binary.LittleEndian.PutUint64(p[112:], xxhash.Sum64(p[:112]))
 	_, err := NewReader(m, int64(len(m.data)), m.id(), nil)
-	if !isDamage(t, err) || !strings.Contains(err.Error(), "format version 2") {
+	if !isCorruption(t, err) || !strings.Contains(err.Error(), "format version 2") {
 		t.Fatal(err)
 	}
 }
@@ -129,17 +129,17 @@ func TestMisplacedBlock(t *testing.T) {
 	swapped := slices.Clone(m.data)
 	copy(swapped[a:a+n], m.data[b:])
 	copy(swapped[b:b+n], m.data[a:])
-	checkDamaged(t, swapped, m.id(), es, true)
+	checkCorrupt(t, swapped, m.id(), es, true)
 	alien := slices.Clone(m.data)
 	copy(alien[a:a+n], other.data[a:])
-	checkDamaged(t, alien, m.id(), es, true)
+	checkCorrupt(t, alien, m.id(), es, true)
 	rd, err := NewReader(bytes.NewReader(alien), int64(len(alien)), m.id(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var c *CorruptError
 	if err := rd.Verify(); !errors.As(err, &c) || c.Offset != int64(a) || c.Num != 7 {
-		t.Fatalf("Verify says %v, want damage at %d", err, a)
+		t.Fatalf("Verify says %v, want corruption at %d", err, a)
 	}
 }
 
@@ -178,7 +178,7 @@ func TestVerifyFindsInconsistencies(t *testing.T) {
 		if err == nil {
 			err = rd.Verify()
 		}
-		if !isDamage(t, err) {
+		if !isCorruption(t, err) {
 			t.Errorf("%s: nothing found", name)
 		}
 	}
@@ -222,7 +222,7 @@ func TestFailuresNamesEveryBadBlock(t *testing.T) {
 		t.Errorf("ReadID: %v, %v", id, err)
 	}
 	_, err := ReadID(m, int64(len(m.data))-1)
-	isDamage(t, err)
+	isCorruption(t, err)
 }
 
 // TestCompressedBomb checks that a block with a huge declared size is rejected before memory is
@@ -234,7 +234,7 @@ func TestCompressedBomb(t *testing.T) {
 	stored = append(append(stored, m.data[:20]...), blockSnappy)
 	stored = binary.LittleEndian.AppendUint32(stored, uint32(checksum(stored, testUID, 0)))
 	var s scratch
-	if err := rd.decode(0, stored, &s); !isDamage(t, err) || cap(s.plain) > 0 {
+	if err := rd.decode(0, stored, &s); !isCorruption(t, err) || cap(s.plain) > 0 {
 		t.Fatalf("error %v, %d bytes allocated", err, cap(s.plain))
 	}
 }

@@ -218,14 +218,14 @@ func FuzzReader(f *testing.F) {
 // readAnything exercises every read operation. They may fail, but must not panic or hang.
 func readAnything(t *testing.T, data, user []byte) {
 	rd, err := NewReader(bytes.NewReader(data), int64(len(data)), ID{7, testUID}, NewCache(1<<20))
-	if isDamage(t, err) {
+	if isCorruption(t, err) {
 		return
 	}
 	defer rd.Close()
-	isDamage(t, rd.Verify())
+	isCorruption(t, rd.Verify())
 	for _, u := range [][]byte{user, nil, []byte("apple"), []byte("apricot")} {
 		_, _, _, _, err := rd.Get(nil, u, Hash(u), SeqMax)
-		isDamage(t, err)
+		isCorruption(t, err)
 	}
 	for _, o := range []IterOptions{{}, {NoFill: true, ReadaheadBytes: 100}} {
 		it := rd.NewIter(o)
@@ -243,7 +243,7 @@ func readAnything(t *testing.T, data, user []byte) {
 		}
 		it.SeekGE(user)
 		it.SeekLT(user)
-		isDamage(t, it.Close())
+		isCorruption(t, it.Close())
 	}
 }
 
@@ -258,6 +258,6 @@ func FuzzCorruptTable(f *testing.F) {
 		for ; len(edits) >= 3; edits = edits[3:] {
 			data[int(binary.LittleEndian.Uint16(edits))%len(data)] ^= edits[2]
 		}
-		checkDamaged(t, data, m.id(), es, !bytes.Equal(data, m.data))
+		checkCorrupt(t, data, m.id(), es, !bytes.Equal(data, m.data))
 	})
 }

@@ -165,7 +165,7 @@ func TestSalvageWithoutFooter(t *testing.T) {
 		"nothing known":      salvageAll(zeroed(m.data, size-footerBytes, 128), ID{Num: 7}, nil),
 		"too short for that": salvageAll(m.data[:10], ID{Num: 7}, nil),
 	} {
-		if !isDamage(t, out.err) {
+		if !isCorruption(t, out.err) {
 			t.Errorf("%s: no error", what)
 		}
 	}
@@ -195,7 +195,7 @@ func FuzzSalvage(f *testing.F) {
 			data = data[:int(cut)%len(data)]
 		}
 		out := salvageAll(data, id, known)
-		if isDamage(t, out.err) {
+		if isCorruption(t, out.err) {
 			return
 		}
 		out.check(t, "fuzzed", es)

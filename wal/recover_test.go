@@ -274,7 +274,7 @@ func TestLargeFrame(t *testing.T) {
 	f.data[HeaderBytes+2*readBytes] ^= 4
 	recs, _, err = replay(0, segmentOf(1, f.data))
 	if _, ok := errors.AsType[*CorruptError](err); !ok || len(recs) != 0 {
-		t.Fatalf("damaged: %d records, %v", len(recs), err)
+		t.Fatalf("corrupt: %d records, %v", len(recs), err)
 	}
 }
 
@@ -289,7 +289,7 @@ func TestNoStart(t *testing.T) {
 	data := slices.Clone([]byte(l.segs[0].R.(bytesAt)))
 	data[HeaderBytes+30] ^= 1
 	if recs, _, err = replay(NoPos, l.with(0, data)...); err == nil || len(recs) != 0 {
-		t.Fatalf("first frame damaged: %d records, %v", len(recs), err)
+		t.Fatalf("first frame corrupt: %d records, %v", len(recs), err)
 	}
 	// A segment with only a header is an empty log, and an unused segment is skipped, with or
 	// without a start position.

@@ -28,7 +28,7 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 		if life%10 == 9 {
 			size, step = r.IntN(10<<10), 64
 		}
-		recs := recycleLife(t, r, w, life, size)
+		recs := writeRecycled(t, r, w, life, size)
 		used := w.seg.initialized
 		for cut := int64(HeaderBytes); cut <= used; cut += step {
 			if cut > w.seg.off+frameHeaderBytes {
@@ -42,11 +42,11 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 			}
 			got, res, err := replay(start, segmentOf(h.Segment, data))
 			if err != nil || !isPrefix(got, recs) {
-				t.Fatalf("seed %d, life %d, cut at %d: %d records, %+v, %v",
+				t.Fatalf("seed %d, use %d, cut at %d: %d records, %+v, %v",
 					seed, life, cut, len(got), res, err)
 			}
 			if cut >= w.seg.off && len(got) != len(recs) {
-				t.Fatalf("seed %d, life %d: %d of %d records", seed, life, len(got), len(recs))
+				t.Fatalf("seed %d, use %d: %d of %d records", seed, life, len(got), len(recs))
 			}
 		}
 		if r.IntN(2) == 0 {
@@ -56,8 +56,8 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 	}
 }
 
-// recycleLife writes records of about size bytes and returns them.
-func recycleLife(t *testing.T, r *rand.Rand, w *Writer, life, size int) (recs []string) {
+// writeRecycled writes records of about size bytes and returns them.
+func writeRecycled(t *testing.T, r *rand.Rand, w *Writer, life, size int) (recs []string) {
 	for left := size; left > 0; {
 		rec := fmt.Sprintf("life %d:%s", life, strings.Repeat("x", r.IntN(1+min(left, 1000))))
 		left -= len(rec)
