@@ -90,9 +90,9 @@ var imports = map[string][]string{
 
 // pure lists the files of decisions: functions of values, without clock or chance.
 var pure = []string{
-	"compaction/picker.go", "compaction/targets.go", "compaction/reduce.go", "compaction/debt.go",
-	"compaction/pace.go", "compaction/manual.go", "compaction/levels.go", "compaction/job.go",
-	"compaction/split.go", "compaction/zero.go", "compaction/join.go", "compaction/limits.go",
+	"compaction/picker.go", "compaction/targets.go", "compaction/version_filter.go", "compaction/debt.go",
+	"compaction/throttle.go", "compaction/manual.go", "compaction/levels.go", "compaction/job.go",
+	"compaction/subcompaction.go", "compaction/l0.go", "compaction/small_tables.go", "compaction/limits.go",
 	"compaction/garbage.go",
 	"lsm/edit.go", "lsm/batch.go", "lsm/kv/batch.go", "lsm/procs/controller.go",
 	"replication/ring/ring.go", "replication/ring/merkle.go", "replication/ring/level.go",
