@@ -361,11 +361,10 @@ func (c *ClusterClient) markFailed(addr string, key []byte) {
 	if c.bad[addr] || c.closing.Err() != nil {
 		return
 	}
-	if c.ring != nil && c.ring.Alone {
-		return // there is no other node to prefer, and a probe would fetch the value again
-	}
 	c.bad[addr] = true
-	if len(key) == 0 {
+	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
+	// The probe is still sent, because it makes a node that has restarted reset the connection.
+	if len(key) == 0 || c.ring != nil && c.ring.Alone {
 		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/kv"
 	"kvd/replication/wire"
 )
 
@@ -16,6 +17,7 @@ type slowStandaloneNode struct {
 	transfer time.Duration
 	idleAt   time.Time
 	reads    int
+	probes   int
 }
 
 func (*slowStandaloneNode) Close() error { return nil }
@@ -23,6 +25,10 @@ func (*slowStandaloneNode) Close() error { return nil }
 func (n *slowStandaloneNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if kind := wire.Kind(req[0]); kind == wire.KindRing {
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind, Reason: "there is none"}, false), nil
+	}
+	if op, err := wire.DecodeOp(req); err != nil || string(op.Key) != "k" {
+		n.probes++
+		return wire.AppendOpError(dst, kv.ErrNotFound, false), err
 	}
 	n.reads++
 	n.idleAt = time.Now().Add(max(time.Until(n.idleAt), 0) + n.transfer)
@@ -45,8 +51,8 @@ func TestSlowReadOfAStandaloneNodeIsSentOnce(t *testing.T) {
 		if e, ok := errors.AsType[*wire.RemoteError](err); !ok || e.Text != "the whole response" {
 			t.Errorf("the response did not arrive: %v", err)
 		}
-		if node.reads != 1 {
-			t.Errorf("the read was sent %d times", node.reads)
+		if node.reads != 1 || node.probes == 0 {
+			t.Errorf("the read was sent %d times, with %d probes", node.reads, node.probes)
 		}
 	})
 }
