@@ -91,8 +91,8 @@ func reduceCase(t *testing.T, n, kinds, inJob, snapshots int, below bool) {
 			t.Fatalf("%s: at %d a reader saw %q and now sees %q", name, at, was, is)
 		}
 	}
-	// The output is minimal: one version per stripe and, if nothing is below, no tombstone or
-	// sequence number in the oldest stripe.
+	// The output is minimal: one version per stripe and, if nothing is below and no snapshot is
+	// open, no tombstone or sequence number.
 	if len(out) > len(live)+1 {
 		t.Fatalf("%s: more versions than stripes", name)
 	}

@@ -19,7 +19,8 @@ type Meta struct {
 	// Object identifies the remote object that holds the data blocks. It is zero for a local table.
 	Object ObjectID
 
-	// These fields are not in the manifest, and are known only once the table is open.
+	// These fields are not in the manifest, and are known only once the table is open. The
+	// exception is Cleared, which the manifest stores for a table in a remote object.
 	Shadowed uint64 // versions hidden by a newer one in this table, kept for snapshots
 	Buried   uint64 // see Writer.Bury
 	Cleared  Seq    // see Writer.Clear

@@ -68,7 +68,7 @@ func seeded(t testing.TB, seed uint64) *rand.Rand {
 	return rand.New(rand.NewPCG(seed, seed))
 }
 
-// randomKey returns one of a few prefixes followed by a short suffix of edge-case bytes.
+// randomKey returns prefix followed by a short suffix of edge-case bytes.
 func randomKey(r *rand.Rand, prefix []byte) []byte {
 	k := append([]byte{}, prefix...)
 	const alphabet = "\x00\x00\x01a\xfe\xff\xff"

@@ -60,7 +60,7 @@ func chunkBudget(tables int) (limit, ahead int) {
 
 // maxOverlap returns the largest number of tables whose key ranges share a key. A full scan has at
 // most that many tables open at once.
-func maxOverlap(files []File) (limit int) {
+func maxOverlap(files []File) (peak int) {
 	var from, to [][]byte
 	for _, f := range files {
 		if f.UID != "" {
@@ -74,9 +74,9 @@ func maxOverlap(files []File) (limit int) {
 		for ended < begun && bytes.Compare(to[ended], key) < 0 {
 			ended++
 		}
-		limit = max(limit, begun+1-ended)
+		peak = max(peak, begun+1-ended)
 	}
-	return limit
+	return peak
 }
 
 // partFS is a read-only vfs.FS that serves the files of a part from the object store, through an

@@ -35,6 +35,8 @@ func parseURL(s string) (cfg Config, err error) {
 	switch {
 	case path != "":
 		return Config{}, errors.New("a path is not supported; options follow a question mark")
+	case strings.Contains(hosts, "="): // as in "host=db password=secret"
+		return Config{}, errors.New("options must follow a question mark")
 	case strings.Contains(s, "#"):
 		return Config{}, errors.New("a fragment is not supported; write # in a value as %23")
 	case hosts != "":
