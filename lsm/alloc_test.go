@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -45,7 +46,7 @@ type quietFile struct{ vfs.File }
 
 func (f quietFS) Create(name string) (vfs.File, error) {
 	file, err := f.Mem.Create(name)
-	if err != nil || !strings.Contains(name, logSuffix) {
+	if err != nil || !strings.Contains(name, datadir.LogSuffix) {
 		return file, err
 	}
 	return quietFile{file}, nil

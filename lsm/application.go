@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -48,7 +49,7 @@ func (db *DB) SetApplicationID(id ApplicationID) error {
 
 // readApplicationID returns the id in the header of a manifest.
 func readApplicationID(fsys vfs.FS, dir string, manifest uint64) (ApplicationID, error) {
-	name := manifestName(dir, manifest)
+	name := datadir.ManifestName(dir, manifest)
 	f, err := fsys.Open(name)
 	if err != nil {
 		return 0, err
@@ -59,5 +60,5 @@ func readApplicationID(fsys vfs.FS, dir string, manifest uint64) (ApplicationID,
 		return 0, err
 	}
 	h, err := wal.ReadHeader(f, size)
-	return ApplicationID(h.Log), inFile(err, name)
+	return ApplicationID(h.Log), datadir.WithFile(err, name)
 }

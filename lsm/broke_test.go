@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -81,7 +82,7 @@ func TestFailedOpenVouchedForUnsyncedRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 	full := vfs.NewFault(mem, func(o vfs.Op) error {
-		if o.Kind == vfs.OpCreate && strings.Contains(o.Name, manifestPrefix) {
+		if o.Kind == vfs.OpCreate && strings.Contains(o.Name, datadir.ManifestPrefix) {
 			return syscall.ENOSPC
 		}
 		return nil
@@ -102,7 +103,7 @@ func TestRefusedWriteDoesNotWaitForPace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var full atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if o.Kind == vfs.OpWriteAt && strings.HasSuffix(o.Name, tableSuffix) {
+			if o.Kind == vfs.OpWriteAt && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 				time.Sleep(300 * time.Millisecond) // a slow disk
 				if full.Load() {
 					return syscall.ENOSPC
@@ -134,7 +135,7 @@ func TestTransientFlushErrorPasses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) && fail.Swap(false) {
+			if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) && fail.Swap(false) {
 				return syscall.EMFILE
 			}
 			return nil
@@ -160,7 +161,7 @@ func TestMetricsDuringStall(t *testing.T) {
 	var block atomic.Bool
 	release := make(chan struct{})
 	fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-		if block.Load() && o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) {
+		if block.Load() && o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			<-release
 		}
 		return nil
@@ -281,7 +282,8 @@ func TestCompactDeadlineHoldsNobodyUp(t *testing.T) {
 // the directory not empty. Then it left the directory.
 func TestCheckpointAgainAfterFailure(t *testing.T) {
 	for kind, name := range map[vfs.OpKind]string{
-		vfs.OpCreate: "copy/" + manifestPrefix, vfs.OpSync: "copy/" + currentName, vfs.OpWriteAt: "copy/" + currentName,
+		vfs.OpCreate: "copy/" + datadir.ManifestPrefix, vfs.OpSync: "copy/" + datadir.CurrentName,
+		vfs.OpWriteAt: "copy/" + datadir.CurrentName,
 	} {
 		var full atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
@@ -368,7 +370,7 @@ func TestStateTellsThatTheLogFailed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if fail.Load() && o.Kind == vfs.OpClose && strings.Contains(o.Name, logSuffix) {
+			if fail.Load() && o.Kind == vfs.OpClose && strings.Contains(o.Name, datadir.LogSuffix) {
 				return syscall.EIO
 			}
 			return nil
@@ -403,9 +405,9 @@ func TestCloseAmidAFlushIsNoFailure(t *testing.T) {
 		o := roomyOptions(vfs.NewFault(mem, func(o vfs.Op) error {
 			switch {
 			case !armed.Load():
-			case o.Kind == vfs.OpClose && strings.Contains(o.Name, logSuffix):
+			case o.Kind == vfs.OpClose && strings.Contains(o.Name, datadir.LogSuffix):
 				closes.Do(func() { close(logClosed) })
-			case o.Kind == vfs.OpSync && strings.Contains(o.Name, manifestPrefix):
+			case o.Kind == vfs.OpSync && strings.Contains(o.Name, datadir.ManifestPrefix):
 				atEdit.Do(func() { close(amid); <-logClosed })
 			}
 			return nil
@@ -447,7 +449,7 @@ func TestCompactionWithoutRoomIsTriedRarely(t *testing.T) {
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
 			// No flush here writes as much to one table.
 			large := o.Kind == vfs.OpWriteAt && o.Off+o.Len > 256<<10
-			if large && strings.HasSuffix(o.Name, tableSuffix) && full.Load() {
+			if large && strings.HasSuffix(o.Name, datadir.TableSuffix) && full.Load() {
 				tries.Add(1)
 				return syscall.ENOSPC
 			}
@@ -488,7 +490,7 @@ func TestSuspendedUntilALogCanBeMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if fail.Load() && o.Kind == vfs.OpRename && strings.Contains(o.Name, logSuffix) {
+			if fail.Load() && o.Kind == vfs.OpRename && strings.Contains(o.Name, datadir.LogSuffix) {
 				return syscall.EIO
 			}
 			return nil

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 )
 
 // Check verifies the following invariants against the files on disk and returns any violations:
@@ -50,7 +51,7 @@ func (t *table) check() error {
 	}
 	defer t.done()
 	if err := r.Verify(); err != nil {
-		return inFile(err, t.name)
+		return datadir.WithFile(err, t.name)
 	}
 	it, err := t.newIter()
 	if err != nil {
@@ -61,7 +62,7 @@ func (t *table) check() error {
 		err = closeErr
 	}
 	if err != nil {
-		return fmt.Errorf("check %s: %w", t.name, inFile(err, t.name))
+		return fmt.Errorf("check %s: %w", t.name, datadir.WithFile(err, t.name))
 	}
 	return nil
 }
@@ -236,7 +237,7 @@ func (db *DB) checkLog(
 		return fmt.Errorf("%d obsolete WAL segments were not retired", extra)
 	}
 	for _, num := range known.segments {
-		if name := logName(db.dir, num); !on[filepath.Base(name)] {
+		if name := datadir.LogName(db.dir, num); !on[filepath.Base(name)] {
 			return fmt.Errorf("%s is missing", name)
 		}
 	}
@@ -245,32 +246,33 @@ func (db *DB) checkLog(
 
 // checkForgotten looks for files that nobody knows of. The caller holds installing.
 func (db *DB) checkForgotten(known *knownFiles, names []string) error {
-	left := db.remover.leftovers()
+	left := db.remover.Leftovers()
 	settled := db.manifest.w != nil // else a manifest that failed may be there, and its CURRENT.tmp
 	var errs []error
 	for _, base := range names {
 		name := filepath.Join(db.dir, base)
-		kind, num := parseName(base)
+		kind, num := datadir.ParseName(base)
 		forgotten := false
 		switch kind {
-		case fileTable:
+		case datadir.FileTable:
 			forgotten = num < known.next && !known.tables[num]
-		case fileTail:
+		case datadir.FileTail:
 			forgotten = !known.tables[num] && !db.objects.waits(num)
-		case fileStubs:
+		case datadir.FileStubs:
 			forgotten = !known.tables[num]
-		case fileLog:
+		case datadir.FileLog:
 			forgotten = !slices.Contains(known.segments, num)
-		case fileManifest:
+		case datadir.FileManifest:
 			forgotten = settled && num != db.manifest.num
-		case fileTemp:
-			forgotten = settled || base != db.manifest.currentName()+tempSuffix
+		case datadir.FileTemp:
+			forgotten = settled || base != db.manifest.currentName()+datadir.TempSuffix
 		}
 		if _, ok := left[name]; forgotten && !ok {
 			errs = append(errs, fmt.Errorf("%s is obsolete but was not removed", name))
 		}
 	}
-	if settled && !slices.Contains(names, filepath.Base(manifestName(db.dir, db.manifest.num))) {
+	if settled &&
+		!slices.Contains(names, filepath.Base(datadir.ManifestName(db.dir, db.manifest.num))) {
 		errs = append(errs, fmt.Errorf("manifest %d is missing", db.manifest.num))
 	}
 	return errors.Join(errs...)

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -71,10 +72,10 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 		{"a stray temporary file", "000009.wal.tmp is obsolete but", create("000009.wal.tmp")},
 		{"a lost table", "but is missing", remove(func(db *DB) string { return bottom(db).name })},
 		{"a lost segment", ".wal is missing", remove(func(db *DB) string {
-			return logName(db.dir, db.state.Load().mem.segment)
+			return datadir.LogName(db.dir, db.state.Load().mem.segment)
 		})},
 		{"a lost manifest", "manifest", remove(func(db *DB) string {
-			return manifestName(db.dir, db.manifest.num)
+			return datadir.ManifestName(db.dir, db.manifest.num)
 		})},
 		{"a table counted twice", "versions refer to it", func(_ *testing.T, db *DB) {
 			bottom(db).refs.Add(1)
@@ -133,14 +134,14 @@ func TestCheckKnowsLeftovers(t *testing.T) {
 	if err := db.Check(); err != nil {
 		t.Fatal(err)
 	}
-	if len(db.remover.leftovers()) == 0 {
+	if len(db.remover.Leftovers()) == 0 {
 		t.Fatal("nothing resisted")
 	}
 	mustClose(t, db)
 	resist.Store(false)
 	db = mustOpen(t, "data", tinyOptions(fsys))
-	if err := db.Check(); err != nil || len(db.remover.leftovers()) > 0 {
-		t.Fatalf("the next open left %v, %v", db.remover.leftovers(), err)
+	if err := db.Check(); err != nil || len(db.remover.Leftovers()) > 0 {
+		t.Fatalf("the next open left %v, %v", db.remover.Leftovers(), err)
 	}
 	mustClose(t, db)
 }

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -39,7 +40,7 @@ func (db *DB) Checkpoint(dir string) error {
 
 func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	outside, v := db.outside, s.version
-	if dir, err = fixedName(outside, dir); err != nil {
+	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
 	}
 	err = checkEmpty(outside, dir)
@@ -47,10 +48,11 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	if err != nil && !isNew {
 		return err
 	}
-	if err := makeDir(outside, dir, db.opts.FS); err != nil {
+	if err := datadir.MakeDir(outside, dir, db.opts.FS); err != nil {
 		return err
 	}
-	fsys, held, err := openToWrite(outside, dir) // another checkpoint may be on its way there
+	// Another checkpoint may be on its way there.
+	fsys, held, err := datadir.OpenToWrite(outside, dir)
 	if err != nil {
 		return err
 	}
@@ -59,11 +61,11 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 		return err
 	}
 	var linked []string
-	m := manifest{fs: fsys, dir: dir, names: &directory{fs: fsys, dir: dir},
-		step: db.opts.prewriteBytes(), remover: &remover{fs: fsys},
+	m := manifest{fs: fsys, dir: dir, dirSync: &datadir.Syncer{FS: fsys, Dir: dir},
+		step: db.opts.prewriteBytes(), remover: &datadir.Remover{FS: fsys},
 		application: db.ApplicationID()}
 	defer func() {
-		_ = fsys.Remove(filepath.Join(dir, lockName)) // one that stays does no harm
+		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // one that stays does no harm
 		m.abandon()
 		if err != nil && !m.named { // what CURRENT may name must stay
 			for _, name := range linked {
@@ -79,7 +81,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 			if db.ctx.Err() != nil {
 				return ErrClosed
 			}
-			name := nameOf(dir, t.meta)
+			name := datadir.LocalName(dir, t.meta)
 			if err := vfs.Link(db.opts.FS, t.name, fsys, name); err != nil {
 				return err
 			}
@@ -96,7 +98,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 // checkEmpty fails if there is no such directory, or something besides a lock in it.
 func checkEmpty(fsys vfs.FS, dir string) error {
 	names, err := fsys.List(dir)
-	isOther := func(name string) bool { return name != lockName }
+	isOther := func(name string) bool { return name != datadir.LockName }
 	if err == nil && slices.ContainsFunc(names, isOther) {
 		return fmt.Errorf("%w: the directory is not empty", fs.ErrExist)
 	}

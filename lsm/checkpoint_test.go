@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -24,7 +25,7 @@ func TestCheckpointsDoNotMix(t *testing.T) {
 		if err := fsys.MkdirAll(dir); err != nil {
 			t.Fatal(err)
 		}
-		_, other, err := openToWrite(fsys, dir) // what a checkpoint does first
+		_, other, err := datadir.OpenToWrite(fsys, dir) // what a checkpoint does first
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -37,7 +38,7 @@ func TestCheckpointsDoNotMix(t *testing.T) {
 		if err := db.Checkpoint(dir); err != nil {
 			t.Errorf("%s: after one that wrote nothing: %v", name, err)
 		}
-		if _, err := fsys.Size(filepath.Join(dir, lockName)); !errors.Is(err, fs.ErrNotExist) {
+		if _, err := fsys.Size(filepath.Join(dir, datadir.LockName)); !errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("%s: the lock is left behind: %v", name, err)
 		}
 		if err := db.Checkpoint(dir); !errors.Is(err, fs.ErrExist) {

@@ -4,11 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"slices"
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -157,15 +157,7 @@ func (db *DB) findCold(t *table) error {
 	if db.opts.Tier.Stub != nil && !t.inBackup() {
 		db.findStubs(t)
 	}
-	return missingFile(t.name, err)
-}
-
-// missingFile makes damage of a file that is not there.
-func missingFile(name string, err error) error {
-	if errors.Is(err, fs.ErrNotExist) {
-		return corruptAt(name, -1, "the file is missing")
-	}
-	return err
+	return datadir.MissingFile(t.name, err)
 }
 
 // openTail opens the reader of a cold table.
@@ -176,7 +168,7 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	}
 	file, err := t.db.opts.FS.Open(t.name)
 	if err != nil {
-		return nil, nil, missingFile(t.name, err)
+		return nil, nil, datadir.MissingFile(t.name, err)
 	}
 	r, err := t.readerOf(file, t.db.cache)
 	if err != nil {
@@ -191,7 +183,7 @@ func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, e
 	size := int64(t.meta.Bytes)
 	f := &coldFile{data: objectOf{t}, tail: tail, from: size - t.cold.bytes}
 	r, err := f.reader(t.meta, c)
-	return r, inFile(err, t.name)
+	return r, datadir.WithFile(err, t.name)
 }
 
 // coldFile is a cold table as the file that it was.
@@ -236,10 +228,10 @@ func (o objectOf) ReadAt(p []byte, off int64) (int, error) {
 		return len(p), nil
 	case errors.Is(err, tier.ErrNotFound):
 		if err = t.db.sameStore(t.db.ctx); err == nil {
-			err = corruptAt(t.name, off, fmt.Sprintf("object %s is missing", t.cold.object))
+			err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is missing", t.cold.object))
 		}
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		err = corruptAt(t.name, off, fmt.Sprintf("object %s is truncated", t.cold.object))
+		err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is truncated", t.cold.object))
 	}
 	return 0, err
 }
@@ -312,7 +304,7 @@ func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait patie
 	t.cold.lookups.Add(1)
 	defer t.cold.lookups.Add(-1)
 	found, err := seekVersion(r, dst, user, at)
-	return found, inFile(err, t.name)
+	return found, datadir.WithFile(err, t.name)
 }
 
 func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, error) {

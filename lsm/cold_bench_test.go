@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 )
 
@@ -104,7 +105,7 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 		}
 	}
 	for d := time.Now().Add(time.Minute); time.Now().Before(d); time.Sleep(10 * time.Millisecond) {
-		files, err := listFiles(db.opts.FS, db.dir, fileTable)
+		files, err := datadir.ListFiles(db.opts.FS, db.dir, datadir.FileTable)
 		if cold, all := db.countCold(); err == nil && len(files) == all-cold {
 			break
 		}
@@ -155,7 +156,7 @@ func diskUsage(b *testing.B, dir string) (n int64) {
 		b.Fatal(err)
 	}
 	for _, e := range entries {
-		if info, err := e.Info(); err == nil && filepath.Ext(e.Name()) != logSuffix {
+		if info, err := e.Info(); err == nil && filepath.Ext(e.Name()) != datadir.LogSuffix {
 			n += info.Size()
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -103,7 +104,7 @@ func TestColdTablesAreRead(t *testing.T) {
 		t.Fatalf("%d of %d tables have moved", cold, all)
 	}
 	awaitMetrics(t, db, "the files are gone", func(Metrics) bool {
-		files, err := listFiles(disk, "d", fileTable)
+		files, err := datadir.ListFiles(disk, "d", datadir.FileTable)
 		return err == nil && len(files) == 0
 	})
 	local := int64(0)
@@ -188,7 +189,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 		t.Errorf("%d of %d objects are left: a database deleted those of another", n, objects)
 	}
 	awaitMetrics(t, copied, "nobody reads the old tables", func(Metrics) bool {
-		tails, err := listFiles(disk, "b", fileTail)
+		tails, err := datadir.ListFiles(disk, "b", datadir.FileTail)
 		return err == nil && len(tails) == 0
 	})
 	// The checkpoint needs them no more: only now may they go, and only their owner deletes them.

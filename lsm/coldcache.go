@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -81,9 +82,6 @@ type chunk struct {
 	used    bool
 }
 
-// chunkFileName is removed as soon as the file is open.
-const chunkFileName = "objects" + tempSuffix
-
 // newChunkCache keeps nothing if the database is only read: the directory may be too.
 func newChunkCache(ctx context.Context, fsys vfs.FS, dir string, store objectReader, o Options) (
 	*chunkCache, error,
@@ -93,7 +91,7 @@ func newChunkCache(ctx context.Context, fsys vfs.FS, dir string, store objectRea
 	if o.ReadOnly {
 		return c, nil
 	}
-	name := filepath.Join(dir, chunkFileName)
+	name := filepath.Join(dir, datadir.CacheFileName)
 	file, err := fsys.Create(name)
 	if err != nil {
 		return nil, err

@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -79,8 +80,8 @@ func TestColdMoveOnAFullDisk(t *testing.T) {
 		var moving atomic.Bool
 		var writes atomic.Int32
 		fault := vfs.NewFault(disk, func(op vfs.Op) error {
-			kind, _ := parseName(op.Name[min(len(op.Name), 2):])
-			if moving.Load() && (kind == fileManifest || kind == fileTail) && op.Kind.Writes() {
+			kind, _ := datadir.ParseName(op.Name[min(len(op.Name), 2):])
+			if moving.Load() && (kind == datadir.FileManifest || kind == datadir.FileTail) && op.Kind.Writes() {
 				if n := int(writes.Add(1)); n > nth && n <= nth+2 {
 					return syscall.ENOSPC
 				}

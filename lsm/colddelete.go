@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -80,7 +81,7 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	if foreign != "" {
 		db.log.Warn("a copy of this database writes to the same object store; objects that both "+
 			"may need will not be deleted", "object", foreign)
-		owner := randomUint64() | 1
+		owner := datadir.RandomID() | 1
 		if err := db.install(&edit{owner: owner, inode: known.inode}, nil); err != nil {
 			return err
 		}
@@ -214,7 +215,7 @@ func (db *DB) lastMark(o objects, there map[string]bool) (last uint64) {
 }
 
 func (db *DB) leaveMark(ctx context.Context, age int64) error {
-	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: randomUint64()}
+	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: datadir.RandomID()}
 	if err := db.record(markTable, id, age); err != nil {
 		return err
 	}
@@ -292,7 +293,7 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 // removeTail removes what is here of a cold table, unless a table of the tree has it: one whose
 // first way to the store was cut short has gone there again.
 func (db *DB) removeTail(num uint64) {
-	name := tailName(db.dir, num)
+	name := datadir.TailName(db.dir, num)
 	s := db.acquireState()
 	if s == nil {
 		return
@@ -305,7 +306,7 @@ func (db *DB) removeTail(num uint64) {
 			}
 		}
 	}
-	if err := db.remover.remove(name); err != nil {
+	if err := db.remover.Remove(name); err != nil {
 		db.log.Warn("cannot remove the tail file of a remote SSTable", "file", name, "error", err)
 	}
 }
@@ -406,6 +407,6 @@ func (db *DB) deleteDroppedObject(ctx context.Context, owner uint64, d droppedOb
 
 // isCopied reports whether a checkpoint has the tail of a table, or nobody can tell.
 func (db *DB) isCopied(table uint64) bool {
-	tail, err := vfs.StatInode(db.opts.FS, tailName(db.dir, table))
+	tail, err := vfs.StatInode(db.opts.FS, datadir.TailName(db.dir, table))
 	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
 }

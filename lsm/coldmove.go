@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -80,7 +81,7 @@ func (db *DB) drawOwner() error {
 	if db.opts.Tier.Store == nil {
 		return nil
 	}
-	lock, err := vfs.StatInode(db.opts.FS, filepath.Join(db.dir, lockName))
+	lock, err := vfs.StatInode(db.opts.FS, filepath.Join(db.dir, datadir.LockName))
 	if err != nil {
 		return fmt.Errorf("stat the lock file: %w", err)
 	}
@@ -88,7 +89,7 @@ func (db *DB) drawOwner() error {
 		if len(o.dropped) > 0 {
 			db.log.Warn("this database is a copy; it will not delete the original's objects")
 		}
-		db.objects = objects{owner: randomUint64() | 1, inode: lock.ID}
+		db.objects = objects{owner: datadir.RandomID() | 1, inode: lock.ID}
 	}
 	db.mover.owner.Store(db.objects.owner)
 	db.mover.began, db.mover.noted = db.age(), db.age()
@@ -337,22 +338,22 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 	}
 	defer verified.reader.Close()
 	meta := *t.meta
-	meta.Object = sstable.ObjectID{Owner: db.mover.owner.Load(), Number: randomUint64()}
+	meta.Object = sstable.ObjectID{Owner: db.mover.owner.Load(), Number: datadir.RandomID()}
 	// It also settles what became of an edit that failed, which may have had a tail of this name.
 	if err := db.record(meta.Num, meta.Object, db.age()); err != nil {
 		return err
 	}
-	mark := db.names.mark()
+	mark := db.dirSync.Mark()
 	err = db.writeTail(t)
 	if err == nil {
-		err = db.names.sync(mark)
+		err = db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = db.remover.remove(tailName(db.dir, meta.Num))
+		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
 		return fmt.Errorf("write the tail file of %s: %w", t.name, err)
 	}
 	if err := db.upload(ctx, objectName(meta.Num, meta.Object), t); err != nil {
-		_ = db.remover.remove(tailName(db.dir, meta.Num))
+		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
 		return fmt.Errorf("move %s to the object store: %w", t.name, err)
 	}
 	if db.opts.Tier.Stub != nil {
@@ -426,7 +427,7 @@ func (db *DB) writeTail(t *table) error {
 	if n, err := t.file.ReadAt(tail, from); n < len(tail) {
 		return err
 	}
-	f, err := db.opts.FS.Create(tailName(db.dir, t.meta.Num))
+	f, err := db.opts.FS.Create(datadir.TailName(db.dir, t.meta.Num))
 	if err != nil {
 		return err
 	}

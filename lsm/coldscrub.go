@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/sstable"
 )
@@ -56,10 +57,11 @@ func (t *table) findObject() error {
 		if err := t.db.sameStore(ctx); err != nil {
 			return err
 		}
-		return corruptAt(t.name, -1, fmt.Sprintf("object %s is missing", t.cold.object))
+		return datadir.CorruptAt(t.name, -1, fmt.Sprintf("object %s is missing", t.cold.object))
 	case err == nil && size != int64(t.meta.Bytes):
-		return corruptAt(t.name, size, fmt.Sprintf("object %s has an unexpected size of %d bytes",
-			t.cold.object, size))
+		return datadir.CorruptAt(t.name, size,
+			fmt.Sprintf("object %s has an unexpected size of %d bytes",
+				t.cold.object, size))
 	}
 	return asAway(err)
 }
@@ -102,7 +104,7 @@ func (db *DB) fetchTail(t *table) error {
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	if got, err := sstable.ReadID(&coldFile{tail: bytes.NewReader(tail), from: from},
 		int64(t.meta.Bytes)); err != nil || got != id {
-		return corruptAt(t.name, -1, "the object belongs to a different SSTable")
+		return datadir.CorruptAt(t.name, -1, "the object belongs to a different SSTable")
 	}
 	f, err := db.opts.FS.OpenReadWrite(t.name)
 	if err != nil {
@@ -115,7 +117,7 @@ func (db *DB) fetchTail(t *table) error {
 func (t *table) wholeNow() error {
 	f, err := t.db.opts.FS.Open(t.name)
 	if err != nil {
-		return missingFile(t.name, err)
+		return datadir.MissingFile(t.name, err)
 	}
 	defer f.Close()
 	failed, err := t.coldFailures(f)

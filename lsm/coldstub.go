@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 )
 
@@ -66,19 +67,19 @@ func (t *table) loseStubs(size int64, why error) {
 }
 
 func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, error) {
-	name := stubsName(t.db.dir, t.meta.Num)
+	name := datadir.StubsName(t.db.dir, t.meta.Num)
 	file, err := t.db.opts.FS.Open(name)
 	if err != nil {
-		return lookup{}, missingFile(name, err)
+		return lookup{}, datadir.MissingFile(name, err)
 	}
 	defer file.Close()
 	r, err := sstable.NewReader(file, size, stubsID(t.meta), nil)
 	if err != nil {
-		return lookup{}, inFile(err, name)
+		return lookup{}, datadir.WithFile(err, name)
 	}
 	defer r.Close()
 	found, err := seekVersion(r, dst, user, at)
-	return found, inFile(err, name)
+	return found, datadir.WithFile(err, name)
 }
 
 // readStubs is the scrub of the stubs of a table: they had better be made anew while its object can
@@ -88,7 +89,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	if size == 0 {
 		return nil
 	}
-	f := &scrubFile{r: r, name: stubsName(r.db.dir, t.meta.Num), needed: needed}
+	f := &scrubFile{r: r, name: datadir.StubsName(r.db.dir, t.meta.Num), needed: needed}
 	err := f.open(size)
 	var stubs *sstable.Reader
 	if err == nil {
@@ -99,7 +100,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 		_ = stubs.Close() // it only frees memory
 	}
 	if err != nil && f.stopped == nil {
-		t.loseStubs(size, inFile(err, f.name))
+		t.loseStubs(size, datadir.WithFile(err, f.name))
 	}
 	return f.stopped
 }
@@ -107,7 +108,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 // findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have
 // cut it short.
 func (db *DB) findStubs(t *table) {
-	file, err := db.opts.FS.Open(stubsName(db.dir, t.meta.Num))
+	file, err := db.opts.FS.Open(datadir.StubsName(db.dir, t.meta.Num))
 	if err != nil {
 		return
 	}
@@ -122,7 +123,7 @@ func (db *DB) findStubs(t *table) {
 // writeStubs reads a table and writes its stubs. It returns their size.
 func (db *DB) writeStubs(ctx context.Context, t *table) (size int64, err error) {
 	db.removeStubs(t.meta.Num) // not written over: a lookup may have it open
-	file, err := db.opts.FS.Create(stubsName(db.dir, t.meta.Num))
+	file, err := db.opts.FS.Create(datadir.StubsName(db.dir, t.meta.Num))
 	if err != nil {
 		return 0, err
 	}
@@ -155,12 +156,12 @@ func (db *DB) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
 		}
 		err = errors.Join(w.Add(k, stub), ctx.Err())
 	}
-	return errors.Join(err, inFile(it.Close(), t.name))
+	return errors.Join(err, datadir.WithFile(it.Close(), t.name))
 }
 
 func (db *DB) removeStubs(num uint64) {
-	name := stubsName(db.dir, num)
-	if err := db.remover.remove(name); err != nil {
+	name := datadir.StubsName(db.dir, num)
+	if err := db.remover.Remove(name); err != nil {
 		db.log.Warn("cannot remove the stub file of an SSTable", "file", name, "error", err)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -36,7 +37,7 @@ func checkStubs(t *testing.T, db *DB) (stubs int) {
 
 func stubFiles(t *testing.T, disk vfs.FS) []uint64 {
 	t.Helper()
-	files, err := listFiles(disk, "d", fileStubs)
+	files, err := datadir.ListFiles(disk, "d", datadir.FileStubs)
 	check(t, err)
 	return files
 }
@@ -118,18 +119,18 @@ func TestStubsAreMadeAnew(t *testing.T) {
 	mend("never made", func(n int) bool { return n == 0 })
 
 	files := stubFiles(t, disk)
-	cut, err := disk.Create(stubsName("d", files[0]))
+	cut, err := disk.Create(datadir.StubsName("d", files[0]))
 	check(t, err)
-	check(t, fillTail(cut, []byte("cut short")), disk.FlipByte(stubsName("d", files[1]), 100, 1),
-		disk.Rename(stubsName("d", files[2]), stubsName("d", files[3])), // of another table
-		disk.Rename(stubsName("d", files[4]), stubsName("d", 999_999)))  // of none
+	check(t, fillTail(cut, []byte("cut short")), disk.FlipByte(datadir.StubsName("d", files[1]), 100, 1),
+		disk.Rename(datadir.StubsName("d", files[2]), datadir.StubsName("d", files[3])), // of another table
+		disk.Rename(datadir.StubsName("d", files[4]), datadir.StubsName("d", 999_999)))  // of none
 	db = mustOpen(t, "d", o)
 	mend("damaged", func(n int) bool { return n > 0 && n < 300 })
 	if left := stubFiles(t, disk); len(left) != len(files) {
 		t.Errorf("%d files of stubs for %d tables", len(left), len(files))
 	}
 
-	check(t, disk.FlipByte(stubsName("d", files[5]), 100, 1))
+	check(t, disk.FlipByte(datadir.StubsName("d", files[5]), 100, 1))
 	db = mustOpen(t, "d", o)
 	if report, err := db.Scrub(t.Context()); err != nil || report.Found > 0 || len(db.withoutStubs()) != 1 {
 		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.withoutStubs()), report, err)

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -138,11 +139,11 @@ func (t *table) openVerified() (*table, error) {
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	r, err := sstable.NewReader(&yieldingFile{file: t.file}, int64(t.meta.Bytes), id, nil)
 	if err != nil {
-		return nil, inFile(err, t.name)
+		return nil, datadir.WithFile(err, t.name)
 	}
 	if err := r.Verify(); err != nil {
 		_ = r.Close() // it only frees memory
-		return nil, inFile(err, t.name)
+		return nil, datadir.WithFile(err, t.name)
 	}
 	return &table{meta: t.meta, name: t.name, db: t.db, reader: r}, nil
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/procs"
 	"kvd/sstable"
 )
@@ -214,7 +215,7 @@ func (db *DB) endJob(m *merge, err error) {
 		}
 	}
 	for _, num := range damaged {
-		db.damaged[num] = tableName(db.dir, num)
+		db.damaged[num] = datadir.TableName(db.dir, num)
 	}
 	switch {
 	case err == nil:
@@ -246,7 +247,7 @@ func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
 	}
 	for _, tables := range job.Inputs {
 		for _, m := range tables {
-			if isCorrupt && corrupt.File == nameOf(filepath.Dir(corrupt.File), m) {
+			if isCorrupt && corrupt.File == datadir.LocalName(filepath.Dir(corrupt.File), m) {
 				return []uint64{m.Num}
 			}
 			nums = append(nums, m.Num)
@@ -287,7 +288,7 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 	deleted := db.settledLocked(db.state.Load().flushed())
 	db.mu.Unlock()
 
-	began, mark := time.Now(), db.names.mark()
+	began, mark := time.Now(), db.dirSync.Mark()
 	result, err := compaction.Run(ctx, job, db.opts.Compaction, compaction.Env{
 		Workers: m.offered,
 		Rest:    db.restOf(ctx, m),
@@ -315,7 +316,7 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 		e.added = append(e.added, leveledTable{job.Target, &result.Added[i]})
 	}
 	if !job.Move && len(result.Added) > 0 {
-		if err := db.names.sync(mark); err != nil {
+		if err := db.dirSync.Sync(mark); err != nil {
 			db.removeTables(e.added)
 			return err
 		}
@@ -459,7 +460,7 @@ func (db *DB) dropOpened(base *version, opened map[uint64]*table) {
 func (db *DB) removeTables(added []leveledTable) {
 	for _, a := range added {
 		if a.meta.Away() { // the table itself is in use
-			_ = db.remover.remove(tailName(db.dir, a.meta.Num)) // or at the next Open
+			_ = db.remover.Remove(datadir.TailName(db.dir, a.meta.Num)) // or at the next Open
 			continue
 		}
 		db.removeMade(a.meta.Num)

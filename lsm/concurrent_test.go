@@ -19,6 +19,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/sstable/offheap"
@@ -532,7 +533,7 @@ func TestReadersMakeNoLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	mustClose(t, db)
-	if err := errors.Join(mem.Remove("copy/"+lockName), mem.MkdirAll("empty")); err != nil {
+	if err := errors.Join(mem.Remove("copy/"+datadir.LockName), mem.MkdirAll("empty")); err != nil {
 		t.Fatal(err)
 	}
 	o.ReadOnly = true
@@ -547,7 +548,7 @@ func TestReadersMakeNoLock(t *testing.T) {
 		if _, err := Verify(mem, dir, nil); !errors.Is(err, want) {
 			t.Errorf("Verify of %s: %v", dir, err)
 		}
-		if names, _ := mem.List(dir); slices.Contains(names, lockName) {
+		if names, _ := mem.List(dir); slices.Contains(names, datadir.LockName) {
 			t.Errorf("%s has %v", dir, names)
 		}
 	}

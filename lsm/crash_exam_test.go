@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -246,7 +247,7 @@ func (e *crashExam) copies(
 	h *crashHistory, disk *vfs.Mem, variant uint64,
 ) (there []string, err error) {
 	for dir, seq := range h.copies {
-		_, err := disk.Size(dir + "/" + currentName)
+		_, err := disk.Size(dir + "/" + datadir.CurrentName)
 		if errors.Is(err, fs.ErrNotExist) {
 			continue
 		}

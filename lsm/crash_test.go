@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -408,7 +409,7 @@ func (r *crashRun) checkpoint() error {
 
 // removeCopy removes a checkpoint, CURRENT first: without it there is none.
 func (r *crashRun) removeCopy(dir string) error {
-	err := r.capture.fs.Remove(dir + "/" + currentName)
+	err := r.capture.fs.Remove(dir + "/" + datadir.CurrentName)
 	if err == nil {
 		err = r.capture.fs.SyncDir(dir)
 	}

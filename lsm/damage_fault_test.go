@@ -10,6 +10,7 @@ import (
 	"slices"
 	"syscall"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -174,16 +175,16 @@ func (c *damageCell) cut(size int) bool {
 
 // duplicate copies the file to a name that nobody has.
 func (c *damageCell) duplicate() bool {
-	kind, num := parseName(filepath.Base(c.u.file))
+	kind, num := datadir.ParseName(filepath.Base(c.u.file))
 	num += 500
 	name := c.u.file + "~"
 	switch kind {
-	case fileTable:
-		name = tableName(c.s.dir, num)
-	case fileLog:
-		name = logName(c.s.dir, num)
-	case fileManifest:
-		name = manifestName(c.s.dir, num)
+	case datadir.FileTable:
+		name = datadir.TableName(c.s.dir, num)
+	case datadir.FileLog:
+		name = datadir.LogName(c.s.dir, num)
+	case datadir.FileManifest:
+		name = datadir.ManifestName(c.s.dir, num)
 	}
 	c.what = ": " + name
 	c.files[name] = c.files[c.u.file]

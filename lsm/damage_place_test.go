@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -341,7 +342,7 @@ func TestDamagedTableLeavesNoFilesBehind(t *testing.T) {
 		t.Errorf("%d tables were damaged, afterwards there is %v, %v", len(hit), found.Damages, err)
 	}
 	for _, name := range found.Leftovers {
-		if !strings.HasSuffix(name, logSuffix) {
+		if !strings.HasSuffix(name, datadir.LogSuffix) {
 			t.Errorf("%s is left over", name)
 		}
 	}

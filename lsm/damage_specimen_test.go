@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -231,7 +232,7 @@ func makeSpecimen(t testing.TB, shape int, seed uint64, salt string) *specimen {
 		s: &specimen{seed: seed, dir: damageDir, older: map[string][][]byte{}},
 	}
 	m.fsys = vfs.NewFault(m.mem, func(o vfs.Op) error {
-		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) {
+		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			if gate := m.block.Load(); gate != nil {
 				<-*gate
 			}
@@ -274,9 +275,9 @@ func (s *specimen) litter(r *rand.Rand) {
 		junk[i] = byte(r.Uint32())
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.older)) {
-		kind, num := parseName(filepath.Base(name))
-		here := tableName(s.dir, num)
-		if _, there := s.files[here]; kind == fileTable && !there {
+		kind, num := datadir.ParseName(filepath.Base(name))
+		here := datadir.TableName(s.dir, num)
+		if _, there := s.files[here]; kind == datadir.FileTable && !there {
 			s.files[here] = s.older[name][0]
 			break
 		}

@@ -20,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -174,7 +175,7 @@ func (c *damageCell) unchanged(disk *vfs.Mem) error {
 		name := filepath.Join(c.s.dir, base)
 		data, err := disk.ReadFile(name)
 		was, ok := c.files[name]
-		if err != nil || !bytes.Equal(data, was) || !ok && base != lockName {
+		if err != nil || !bytes.Equal(data, was) || !ok && base != datadir.LockName {
 			return fmt.Errorf("%s has changed, %w", name, err)
 		}
 	}

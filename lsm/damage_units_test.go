@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/wal"
 )
 
@@ -76,19 +77,19 @@ func (s *specimen) mapUnits(t testing.TB) {
 	}
 	for _, name := range s.names() {
 		data := s.files[name]
-		kind, num := parseName(filepath.Base(name))
+		kind, num := datadir.ParseName(filepath.Base(name))
 		add := func(kind unitKind, from, to int) {
 			if from < to || kind == unitLock {
 				s.units = append(s.units, unit{kind, name, from, to})
 			}
 		}
 		switch {
-		case kind == fileTable && s.layout.Table(name) != nil:
+		case kind == datadir.FileTable && s.layout.Table(name) != nil:
 			s.mapTable(name, add)
 			add(unitTable, 0, len(data))
-		case kind == fileLog && slices.Contains(s.layout.OldLogs, name):
+		case kind == datadir.FileLog && slices.Contains(s.layout.OldLogs, name):
 			add(unitOldLog, 0, len(data))
-		case kind == fileLog:
+		case kind == datadir.FileLog:
 			s.logs = append(s.logs,
 				mapLog(t, name, num, data, add, unitLogHeader, unitFrame, unitEnd, unitLogTail)...)
 			add(unitLog, 0, len(data))
@@ -96,9 +97,9 @@ func (s *specimen) mapUnits(t testing.TB) {
 			s.edits = mapLog(t, name, num, data, add,
 				unitEditHeader, unitEdit, unitEditEnd, unitEditTail)
 			add(unitManifest, 0, len(data))
-		case filepath.Base(name) == currentName:
+		case filepath.Base(name) == datadir.CurrentName:
 			add(unitCurrent, 0, len(data))
-		case filepath.Base(name) == lockName:
+		case filepath.Base(name) == datadir.LockName:
 			add(unitLock, 0, len(data))
 		default:
 			add(unitStray, 0, len(data))
@@ -204,13 +205,13 @@ func (s *specimen) demands(files map[string][]byte) demand {
 			return find("table")
 		}
 	}
-	current := filepath.Join(s.dir, currentName)
+	current := filepath.Join(s.dir, datadir.CurrentName)
 	if !bytes.Equal(files[current], s.files[current]) {
 		return demand{find: true, harmful: true}
 	}
 	for name := range files {
-		kind, num := parseName(filepath.Base(name))
-		if _, there := s.files[name]; !there && kind == fileLog && num >= s.layout.LogSegment &&
+		kind, num := datadir.ParseName(filepath.Base(name))
+		if _, there := s.files[name]; !there && kind == datadir.FileLog && num >= s.layout.LogSegment &&
 			s.layout.LogSegment != 0 {
 			return demand{find: true, harmful: true} // a segment under a name that is not its own
 		}

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -55,7 +56,7 @@ func TestReadReportsDamage(t *testing.T) {
 				s := newScrubbed(t, nil)
 				var log bytes.Buffer
 				s.reopen(s.disk, &log, scrubTestPeriod)
-				name := s.file(fileTable)
+				name := s.file(datadir.FileTable)
 				s.flip(name, 10)
 				for range 3 {
 					if err := s.readers()[way](); !isCorrupt(err) {
@@ -84,7 +85,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 	for _, period := range []time.Duration{scrubTestPeriod, -1} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newScrubbed(t, nil)
-			name, flipped := s.file(fileTable), atomic.Bool{}
+			name, flipped := s.file(datadir.FileTable), atomic.Bool{}
 			right := func(o vfs.Op) error { // once the scrub looks
 				if o.Kind == vfs.OpOpen && o.Name == name && flipped.CompareAndSwap(true, false) {
 					s.flip(name, 10)
@@ -151,7 +152,7 @@ func TestReadDamageGoesWithItsTable(t *testing.T) {
 		var armed atomic.Bool
 		var listed atomic.Int32
 		amid := func(o vfs.Op) error {
-			if o.Kind != vfs.OpCreate || !strings.HasSuffix(o.Name, tableSuffix) || !armed.Load() ||
+			if o.Kind != vfs.OpCreate || !strings.HasSuffix(o.Name, datadir.TableSuffix) || !armed.Load() ||
 				listed.Load() > 0 {
 				return nil
 			}
@@ -194,7 +195,7 @@ func TestReadDamageGoesWithItsTable(t *testing.T) {
 func TestReadDamageReadOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails when a goroutine is left
 		s := newScrubbed(t, nil)
-		name := s.file(fileTable)
+		name := s.file(datadir.FileTable)
 		mustClose(t, s.db)
 		o := tinyOptions(s.disk)
 		o.CacheBytes, o.ReadOnly = -1, true

@@ -2,18 +2,16 @@ package lsm
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -34,8 +32,8 @@ type DB struct {
 	lock       io.Closer
 	cache      *sstable.Cache
 	databaseID uint64
-	agedAtOpen atomic.Int64 // see objects.age
-	names      *directory   // of dir
+	agedAtOpen atomic.Int64    // see objects.age
+	dirSync    *datadir.Syncer // of dir
 
 	// With their own synchronization.
 	readers   *rcu.Domain               // who may see a state, or a cached block
@@ -43,7 +41,7 @@ type DB struct {
 	published publisher
 	wal       atomic.Pointer[wal.Writer] // replaced only after a full disk
 	segments  segments
-	remover   remover
+	remover   datadir.Remover
 	arenas    arenaPool
 	idle      *time.Timer             // nil if read only
 	fileNum   atomic.Uint64           // next file number
@@ -158,18 +156,7 @@ func (db *DB) batch() *Batch {
 func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 
 // newUID returns the identity of a new table.
-func (db *DB) newUID() uint64 { return randomUint64() }
-
-func randomUint64() uint64 {
-	var b [8]byte
-	_, _ = rand.Read(b[:]) // never fails: documented so since Go 1.24
-	return binary.LittleEndian.Uint64(b[:])
-}
-
-func sortedUint(nums []uint64) []uint64 {
-	slices.Sort(nums)
-	return nums
-}
+func (db *DB) newUID() uint64 { return datadir.RandomID() }
 
 // Close stops background work, syncs the WAL and unlocks the directory. All writes, including
 // [NoSync] writes, are present at the next Open.

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -27,9 +28,9 @@ func TestNamesLostBesideAnotherSync(t *testing.T) {
 	if err := errors.Join(fsys.MkdirAll("d"), fsys.SyncDir(".")); err != nil {
 		t.Fatal(err)
 	}
-	d := &directory{fs: fsys, dir: "d"}
-	makeName := func(name string) directoryMark {
-		mark := d.mark()
+	d := &datadir.Syncer{FS: fsys, Dir: "d"}
+	makeName := func(name string) datadir.SyncMark {
+		mark := d.Mark()
 		f, err := fsys.Create(name)
 		if err != nil {
 			t.Fatal(err)
@@ -39,14 +40,14 @@ func TestNamesLostBesideAnotherSync(t *testing.T) {
 	}
 	mine, other := makeName("d/mine"), makeName("d/other")
 	fail = true
-	if err := d.sync(other); !errors.Is(err, syscall.EIO) {
+	if err := d.Sync(other); !errors.Is(err, syscall.EIO) {
 		t.Fatal(err)
 	}
-	if err := d.sync(mine); !errors.Is(err, errNamesLost) {
+	if err := d.Sync(mine); !errors.Is(err, datadir.ErrNamesLost) {
 		t.Fatalf("a name that was lost counts as durable: %v", err)
 	}
 	mine = makeName("d/again")
-	if err := d.sync(mine); err != nil {
+	if err := d.Sync(mine); err != nil {
 		t.Fatal(err)
 	}
 	names, err := mem.Crash(nil, vfs.KeepNone).List("d")
@@ -105,7 +106,7 @@ func TestManifestThatCannotStartIsTriedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if o.Kind == vfs.OpCreate && strings.Contains(o.Name, manifestPrefix) &&
+			if o.Kind == vfs.OpCreate && strings.Contains(o.Name, datadir.ManifestPrefix) &&
 				fail.CompareAndSwap(true, false) {
 				return syscall.EMFILE
 			}

@@ -7,15 +7,12 @@ import (
 	"io/fs"
 	"path/filepath"
 	"strings"
+
+	"kvd/lsm/internal/datadir"
 )
 
-// diskName is the file with the number of the disk, one line: "kvd-disk", the number and the id of
-// the database, both in hexadecimal, and a checksum. Open, Checkpoint and Salvage leave it where it
-// is. It counts for the database that it was made for, and not for one that took its place.
-const (
-	diskName   = "disk"
-	diskFormat = "kvd-disk"
-)
+// diskFormat is the first word of the disk number file.
+const diskFormat = "kvd-disk"
 
 // DiskNumber returns a random, nonzero number that identifies this instance of the database. The
 // number is stable for the lifetime of the database, and checkpoints and salvaged databases get
@@ -31,8 +28,8 @@ func (db *DB) DiskNumber() (uint64, error) {
 	defer db.drop()
 	db.installing.Lock() // one at a time
 	defer db.installing.Unlock()
-	name := filepath.Join(db.dir, diskName)
-	text, err := readSmall(db.opts.FS, name)
+	name := filepath.Join(db.dir, datadir.DiskName)
+	text, err := datadir.ReadSmall(db.opts.FS, name)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, fmt.Errorf("read the disk number: %w", err)
 	}
@@ -54,9 +51,10 @@ func (db *DB) DiskNumber() (uint64, error) {
 		return 0, fmt.Errorf("%w: cannot assign a disk number", ErrReadOnly)
 	}
 	for number = 0; number == 0; {
-		number = randomUint64()
+		number = datadir.RandomID()
 	}
-	if _, err := replaceFile(db.names, diskName, diskText(number, db.databaseID)); err != nil {
+	if _, err := datadir.ReplaceFile(db.dirSync, datadir.DiskName,
+		diskText(number, db.databaseID)); err != nil {
 		return 0, fmt.Errorf("write the disk number: %w", err)
 	}
 	return number, nil
@@ -64,5 +62,5 @@ func (db *DB) DiskNumber() (uint64, error) {
 
 func diskText(number, database uint64) string {
 	line := fmt.Sprintf("%s %016x %016x", diskFormat, number, database)
-	return fmt.Sprintf("%s %08x\n", line, crc32.Checksum([]byte(line), crcTable))
+	return fmt.Sprintf("%s %08x\n", line, crc32.Checksum([]byte(line), datadir.CRCTable))
 }

@@ -8,6 +8,7 @@ import (
 	"math"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -111,7 +112,7 @@ func (e *edit) encode(dst []byte) []byte {
 		dst = appendKey(appendKey(dst, m.Smallest), m.Largest)
 		dst = u(u(dst, uint64(m.MinSeq)), uint64(m.MaxSeq))
 		dst = u(u(u(dst, m.Entries), m.Tombstones), m.RawBytes)
-		if inTier(m) {
+		if datadir.InTier(m) {
 			dst = u(u(u(dst, editObject), m.Object.Owner), m.Object.Number)
 			if m.Cleared > 0 { // of others the properties tell when they are opened
 				dst = u(u(dst, editCleared), uint64(m.Cleared))

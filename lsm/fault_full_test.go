@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -88,7 +89,7 @@ func TestFullDisk(t *testing.T) {
 
 func TestLogIsNeededUntilTheFlushIsInTheManifest(t *testing.T) {
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, manifestPrefix) {
+		if o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.ManifestPrefix) {
 			return syscall.ENOSPC
 		}
 		return nil
@@ -118,8 +119,8 @@ func TestLogIsNeededUntilTheFlushIsInTheManifest(t *testing.T) {
 
 func TestCloseOnFullDisk(t *testing.T) {
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) ||
-			o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, logSuffix) && o.Off > 0 {
+		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) ||
+			o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.LogSuffix) && o.Off > 0 {
 			return syscall.ENOSPC
 		}
 		return nil
@@ -177,7 +178,7 @@ func TestFullDiskLeavesNoTemporaryFiles(t *testing.T) {
 
 func TestFullDiskLeavesNoManifests(t *testing.T) {
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, manifestPrefix) {
+		if o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.ManifestPrefix) {
 			return syscall.ENOSPC
 		}
 		return nil
@@ -218,7 +219,7 @@ func TestLogFailsWhileAnotherFailureEnds(t *testing.T) {
 		fsys := vfs.NewFault(mem, func(o vfs.Op) error {
 			switch {
 			case !armed.Load():
-			case o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) &&
+			case o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) &&
 				tableOnce.CompareAndSwap(false, true):
 				close(tableAt)
 				<-tableGo

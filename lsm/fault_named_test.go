@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -57,7 +58,7 @@ func (f *failingFS) matches(o vfs.Op) error {
 
 func TestNoSyncIsRefusedAfterTheLogFailed(t *testing.T) {
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpClose && strings.Contains(o.Name, logSuffix) {
+		if o.Kind == vfs.OpClose && strings.Contains(o.Name, datadir.LogSuffix) {
 			return syscall.EIO
 		}
 		return nil
@@ -136,7 +137,7 @@ func TestReadOnlyWithoutALock(t *testing.T) {
 func TestFailedCompactionLeavesNoTables(t *testing.T) {
 	var opens atomic.Int64
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpOpen && strings.HasSuffix(o.Name, tableSuffix) {
+		if o.Kind == vfs.OpOpen && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			if opens.Add(1) > 1 { // the first is that of the flush
 				return syscall.EMFILE
 			}
@@ -158,7 +159,7 @@ func TestFailedCompactionLeavesNoTables(t *testing.T) {
 			}
 		}
 		time.Sleep(5 * time.Minute)
-		if tables, err := listFiles(fsys, "data", fileTable); err != nil || len(tables) != 2 {
+		if tables, err := datadir.ListFiles(fsys, "data", datadir.FileTable); err != nil || len(tables) != 2 {
 			t.Errorf("tables %v, %v; after %d attempts", tables, err, opens.Load()-1)
 		}
 		if opens.Load() < 10 {
@@ -180,7 +181,7 @@ func TestFailedCompactionLeavesNoTables(t *testing.T) {
 func TestDamagedOutputOfCompactionIsNoWordOnInputs(t *testing.T) {
 	var fsys *failingFS
 	fsys = newFailingFS(func(o vfs.Op) error {
-		if o.Kind != vfs.OpOpen || !strings.HasSuffix(o.Name, tableSuffix) {
+		if o.Kind != vfs.OpOpen || !strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			return nil
 		}
 		fsys.armed.Store(false)

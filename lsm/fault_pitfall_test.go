@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -37,7 +38,7 @@ func TestReadErrorDuringReplayIsNoEndOfTheLog(t *testing.T) {
 	}
 	disk := mem.Crash(nil, vfs.KeepAll)
 	_ = killed.Close()
-	if err := disk.WriteFile("data/"+lockName, nil); err != nil { // which Open would make
+	if err := disk.WriteFile("data/"+datadir.LockName, nil); err != nil { // which Open would make
 		t.Fatal(err)
 	}
 	seed, tried := maphash.MakeSeed(), 0
@@ -110,7 +111,7 @@ func testFailedSync(t *testing.T, name string, lose func(error) error) {
 	fsys := newFailingFS(nil)
 	var failed atomic.Bool
 	fsys.match = func(o vfs.Op) error {
-		if o.Kind == vfs.OpSync && strings.Contains(o.Name, logSuffix) && !failed.Swap(true) {
+		if o.Kind == vfs.OpSync && strings.Contains(o.Name, datadir.LogSuffix) && !failed.Swap(true) {
 			return lose(syscall.EIO)
 		}
 		return nil
@@ -267,10 +268,10 @@ func testUnknownEdit(t *testing.T, do func(*DB) error, mode vfs.CrashMode) {
 		if o.Kind == vfs.OpRename {
 			name = o.NewName
 		}
-		base := strings.TrimPrefix(strings.TrimSuffix(name, tempSuffix), "data/")
-		kind, num := parseName(base)
-		is := o.Kind == vfs.OpRename && kind == fileLog && strings.HasSuffix(o.Name, tempSuffix) ||
-			o.Kind == vfs.OpCreate && (kind == fileTable || kind == fileManifest)
+		base := strings.TrimPrefix(strings.TrimSuffix(name, datadir.TempSuffix), "data/")
+		kind, num := datadir.ParseName(base)
+		is := o.Kind == vfs.OpRename && kind == datadir.FileLog && strings.HasSuffix(o.Name, datadir.TempSuffix) ||
+			o.Kind == vfs.OpCreate && (kind == datadir.FileTable || kind == datadir.FileManifest)
 		if key := fmt.Sprint(num); is && made[key] {
 			t.Errorf("%v: the number has been used", o)
 		} else if is {

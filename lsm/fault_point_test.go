@@ -7,6 +7,7 @@ import (
 	"strings"
 	"syscall"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -107,23 +108,23 @@ func faultClassOf(name string) faultClass {
 	if strings.HasPrefix(name, "copy") {
 		return classCopy
 	}
-	kind, _ := parseName(base)
+	kind, _ := datadir.ParseName(base)
 	switch {
 	case name == "data":
 		return classDir
 	case dir != "data/":
 		return classOther
-	case base == lockName:
+	case base == datadir.LockName:
 		return classLock
-	case base == currentName:
+	case base == datadir.CurrentName:
 		return classCurrent
-	case kind == fileManifest:
+	case kind == datadir.FileManifest:
 		return classManifest
-	case kind == fileTable:
+	case kind == datadir.FileTable:
 		return classTable
-	case kind == fileLog:
+	case kind == datadir.FileLog:
 		return classLog
-	case kind == fileTemp:
+	case kind == datadir.FileTemp:
 		return classTemp
 	}
 	return classOther

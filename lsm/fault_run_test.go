@@ -16,6 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -154,7 +155,7 @@ func (r *faultRun) inject(o vfs.Op) error {
 // ofFrames reports whether o writes or syncs frames of a log, not the header of one that is being
 // made. The handle of a log keeps the name that it was made under.
 func (r *faultRun) ofFrames(o vfs.Op) bool {
-	if !strings.Contains(o.Name, logSuffix) {
+	if !strings.Contains(o.Name, datadir.LogSuffix) {
 		return false
 	}
 	if o.Kind == vfs.OpSync {

@@ -158,7 +158,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 	}
 	var yielder procs.Yielder
 	it := m.walk(db.order(m, m.lastSeq, &yielder))
-	mark := db.names.mark()
+	mark := db.dirSync.Mark()
 	w, err := db.createTable(db.restsIn(it))
 	if err != nil {
 		return nil, err
@@ -178,7 +178,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 		err = w.Sync()
 	}
 	if err == nil {
-		err = db.names.sync(mark)
+		err = db.dirSync.Sync(mark)
 	}
 	if err != nil {
 		w.Abort()

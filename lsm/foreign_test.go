@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -20,10 +21,10 @@ func TestForeignDirectories(t *testing.T) {
 		name, base, content string
 		want                func(error) bool
 	}{
-		{"another engine", currentName, "MANIFEST-000001\n", isFormat},
-		{"another format", currentName, "rocks-9 MANIFEST-000001 f37d3bb2\n", isFormat},
-		{"no text", currentName, "\x00\x01\x02", isFormat},
-		{"a damaged line", currentName, "kvd-1 MANIFEST-000001 f37d3bb2\n", isCorrupt},
+		{"another engine", datadir.CurrentName, "MANIFEST-000001\n", isFormat},
+		{"another format", datadir.CurrentName, "rocks-9 MANIFEST-000001 f37d3bb2\n", isFormat},
+		{"no text", datadir.CurrentName, "\x00\x01\x02", isFormat},
+		{"a damaged line", datadir.CurrentName, "kvd-1 MANIFEST-000001 f37d3bb2\n", isCorrupt},
 		{"a log without CURRENT", "000007.wal", "x", isCorrupt},
 		{"a table without CURRENT", "000007.sst", "x", isCorrupt},
 		{"a directory of something else", "notes.txt", "x", fine},
@@ -150,8 +151,8 @@ func TestRefusedOpenFreesItsMemory(t *testing.T) {
 		return bytes * int64(os.Getpagesize())
 	}
 	fsys := newFailingFS(func(o vfs.Op) error {
-		if o.Kind == vfs.OpCreate && (strings.HasSuffix(o.Name, tableSuffix) ||
-			strings.Contains(o.Name, manifestPrefix)) {
+		if o.Kind == vfs.OpCreate && (strings.HasSuffix(o.Name, datadir.TableSuffix) ||
+			strings.Contains(o.Name, datadir.ManifestPrefix)) {
 			return syscall.EIO
 		}
 		return nil

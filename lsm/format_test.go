@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -253,7 +254,8 @@ func TestCurrentGolden(t *testing.T) {
 	if err := disk.MkdirAll("d"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := replaceFile(&directory{fs: disk, dir: "d"}, currentName, currentText(12, formatName)); err != nil {
+	if _, err := datadir.ReplaceFile(&datadir.Syncer{FS: disk, Dir: "d"}, datadir.CurrentName,
+		datadir.CurrentText(12, datadir.FormatName)); err != nil {
 		t.Fatal(err)
 	}
 	got, err := disk.ReadFile("d/CURRENT")
@@ -263,10 +265,11 @@ func TestCurrentGolden(t *testing.T) {
 	if names, err := disk.List("d"); err != nil || len(names) != 1 {
 		t.Errorf("%v, %v", names, err)
 	}
-	if num, err := readCurrent(disk, "d"); err != nil || num != 12 {
+	if num, err := datadir.ReadCurrent(disk, "d"); err != nil || num != 12 {
 		t.Errorf("%d, %v", num, err)
 	}
-	if got, want := currentText(12, formatApplication), "kvd-2 MANIFEST-000012 e83e54c4\n"; got != want {
+	if got, want := datadir.CurrentText(12, datadir.FormatApplication),
+		"kvd-2 MANIFEST-000012 e83e54c4\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 	for format, m := range map[string]*manifest{
@@ -283,14 +286,14 @@ func TestCurrentGolden(t *testing.T) {
 
 func FuzzCurrent(f *testing.F) {
 	for _, line := range []string{
-		currentLine(formatName, "MANIFEST-000012"),
-		currentLine(formatName, "MANIFEST-1234567890"),
-		currentLine(formatName, "MANIFEST-0000012"),
-		currentLine(formatName, "MANIFEST-+00012"),
-		currentLine(formatName, "000012.wal"),
-		currentLine(formatApplication, "MANIFEST-000012"),
-		currentLine(formatRanges, "MANIFEST-000012"),
-		currentLine(formatObjects, "MANIFEST-000012"),
+		currentLine(datadir.FormatName, "MANIFEST-000012"),
+		currentLine(datadir.FormatName, "MANIFEST-1234567890"),
+		currentLine(datadir.FormatName, "MANIFEST-0000012"),
+		currentLine(datadir.FormatName, "MANIFEST-+00012"),
+		currentLine(datadir.FormatName, "000012.wal"),
+		currentLine(datadir.FormatApplication, "MANIFEST-000012"),
+		currentLine(datadir.FormatRanges, "MANIFEST-000012"),
+		currentLine(datadir.FormatObjects, "MANIFEST-000012"),
 		currentLine("kvd-5", "MANIFEST-000012"),
 		"kvd-1  MANIFEST-000012 00000000\n", "", "\n", strings.Repeat("x", 300),
 	} {
@@ -301,15 +304,15 @@ func FuzzCurrent(f *testing.F) {
 		if err := errors.Join(disk.MkdirAll("d"), disk.WriteFile("d/CURRENT", data)); err != nil {
 			t.Fatal(err)
 		}
-		num, err := readCurrent(disk, "d")
+		num, err := datadir.ReadCurrent(disk, "d")
 		if err != nil {
 			if !isCorrupt(err) && !errors.Is(err, ErrFormat) {
 				t.Fatalf("%q: %v", data, err)
 			}
 			return
 		}
-		text := currentText(num, string(data[:5]))
-		if _, err := replaceFile(&directory{fs: disk, dir: "d"}, currentName, text); err != nil {
+		text := datadir.CurrentText(num, string(data[:5]))
+		if _, err := datadir.ReplaceFile(&datadir.Syncer{FS: disk, Dir: "d"}, datadir.CurrentName, text); err != nil {
 			t.Fatal(err)
 		}
 		if again, _ := disk.ReadFile("d/CURRENT"); !bytes.Equal(again, data) {
@@ -320,11 +323,11 @@ func FuzzCurrent(f *testing.F) {
 
 func TestFileNames(t *testing.T) {
 	for _, num := range []uint64{0, 1, 999999, 1000000, 1<<64 - 1} {
-		for kind, name := range map[fileKind]string{
-			fileTable: tableName("", num), fileLog: logName("", num),
-			fileManifest: manifestName("", num),
+		for kind, name := range map[datadir.FileKind]string{
+			datadir.FileTable: datadir.TableName("", num), datadir.FileLog: datadir.LogName("", num),
+			datadir.FileManifest: datadir.ManifestName("", num),
 		} {
-			if k, n := parseName(name); k != kind || n != num {
+			if k, n := datadir.ParseName(name); k != kind || n != num {
 				t.Errorf("%s is %d %d", name, k, n)
 			}
 		}
@@ -334,11 +337,11 @@ func TestFileNames(t *testing.T) {
 		"0x0001.wal", "1_0000.wal", "MANIFEST-", "MANIFEST-00001x", "000001.SST", "000001.sst~",
 		"18446744073709551616.sst",
 	} {
-		if k, n := parseName(name); k != fileOther {
+		if k, n := datadir.ParseName(name); k != datadir.FileOther {
 			t.Errorf("%s is %d %d", name, k, n)
 		}
 	}
-	if k, _ := parseName("000001.wal.tmp"); k != fileTemp {
+	if k, _ := datadir.ParseName("000001.wal.tmp"); k != datadir.FileTemp {
 		t.Error("000001.wal.tmp is not temporary")
 	}
 }

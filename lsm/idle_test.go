@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -80,7 +81,7 @@ func TestIdleTimerDoesNotWaitForCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-			if slow.Load() && o.Kind == vfs.OpSync && strings.HasSuffix(o.Name, tableSuffix) {
+			if slow.Load() && o.Kind == vfs.OpSync && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 				time.Sleep(3 * idleAfter)
 			}
 			return nil

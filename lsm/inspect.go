@@ -12,6 +12,7 @@ import (
 	"slices"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -72,7 +73,7 @@ type RemovedTable struct {
 
 // InspectLayout reads the current manifest of dir. It reports corruption as a [*CorruptError].
 func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
-	num, err := readCurrent(fsys, dir)
+	num, err := datadir.ReadCurrent(fsys, dir)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("no database in %s: %w", dir, fs.ErrNotExist)
 	}
@@ -84,7 +85,7 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 
 // layoutBy is the layout by the word of that manifest.
 func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
-	l := &Layout{Dir: dir, Manifest: manifestName(dir, manifest)}
+	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, manifest)}
 	tables, ranges := make(map[uint64]LevelTable), rangeLayers(nil)
 	err := InspectManifest(fsys, l.Manifest, func(e ManifestEdit) error {
 		l.Edits = e.Number
@@ -123,12 +124,12 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 	slices.SortFunc(l.Tables, func(a, b LevelTable) int {
 		return cmp.Or(cmp.Compare(a.Level, b.Level), cmp.Compare(a.Meta.Num, b.Meta.Num))
 	})
-	logs, err := listFiles(fsys, dir, fileLog)
+	logs, err := datadir.ListFiles(fsys, dir, datadir.FileLog)
 	for _, num := range logs {
 		if num < l.LogSegment {
-			l.OldLogs = append(l.OldLogs, logName(dir, num))
+			l.OldLogs = append(l.OldLogs, datadir.LogName(dir, num))
 		} else {
-			l.Logs = append(l.Logs, logName(dir, num))
+			l.Logs = append(l.Logs, datadir.LogName(dir, num))
 		}
 	}
 	return l, err
@@ -136,8 +137,8 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 
 // InspectManifest calls fn for each edit in a manifest file, in order.
 func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) error {
-	kind, num := parseName(filepath.Base(name))
-	if kind != fileManifest {
+	kind, num := datadir.ParseName(filepath.Base(name))
+	if kind != datadir.FileManifest {
 		return fmt.Errorf("%s is not a manifest file name", name)
 	}
 	number := 0
@@ -194,8 +195,8 @@ type LogInfo struct {
 // InspectLog calls fn for each write in a WAL segment, until the sequence of valid frames ends. It
 // returns a [*CorruptError] for a corrupt header or for a malformed batch in a valid frame.
 func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo, err error) {
-	kind, num := parseName(filepath.Base(name))
-	if kind != fileLog {
+	kind, num := datadir.ParseName(filepath.Base(name))
+	if kind != datadir.FileLog {
 		return info, fmt.Errorf("%s is not a WAL segment file name", name)
 	}
 	f, err := fsys.Open(name)
@@ -209,7 +210,7 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 	}
 	r, err := wal.NewReader(wal.Segment{Number: num, R: f, Size: size})
 	if err != nil {
-		return info, inFile(err, name)
+		return info, datadir.WithFile(err, name)
 	}
 	info.Header = r.Header()
 	for r.Next() {
@@ -238,7 +239,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
-			return corruptAt(name, f.Offset, "malformed record in a valid frame")
+			return datadir.CorruptAt(name, f.Offset, "malformed record in a valid frame")
 		}
 		p = rest
 		info.Records++
@@ -258,7 +259,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 			err = ops.Err
 		}
 		if err != nil {
-			return corruptAt(name, f.Offset, err.Error())
+			return datadir.CorruptAt(name, f.Offset, err.Error())
 		}
 	}
 	return nil
@@ -275,7 +276,7 @@ func (l *Layout) Table(name string) *LevelTable {
 }
 
 // TableName returns the path of an SSTable in the layout.
-func (l *Layout) TableName(t LevelTable) string { return nameOf(l.Dir, t.Meta) }
+func (l *Layout) TableName(t LevelTable) string { return datadir.LocalName(l.Dir, t.Meta) }
 
 // InspectTable opens an SSTable of l and passes it to fn. It returns a [*CorruptError] if the
 // SSTable is corrupt. For a remote SSTable, fn can read only the filter, index and properties.
@@ -294,15 +295,16 @@ func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Read
 		return err
 	}
 	if size != int64(t.Meta.Bytes) && !t.Meta.Away() {
-		return corruptAt(name, size, fmt.Sprintf("wrong file size: the manifest records %d bytes",
-			t.Meta.Bytes))
+		return datadir.CorruptAt(name, size,
+			fmt.Sprintf("wrong file size: the manifest records %d bytes",
+				t.Meta.Bytes))
 	}
 	r, err := openFile(f, size, t.Meta)
 	if err == nil {
 		defer r.Close()
 		err = fn(r)
 	}
-	return inFile(err, name)
+	return datadir.WithFile(err, name)
 }
 
 // openFile opens a table that m describes by what is here of it.

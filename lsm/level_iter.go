@@ -3,6 +3,7 @@ package lsm
 import (
 	"bytes"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 )
 
@@ -53,7 +54,7 @@ func (l *levelIter) leave() {
 	}
 	l.open = false
 	if err := l.it.Close(); err != nil && l.err == nil {
-		l.err = inFile(err, l.tables[l.at].name)
+		l.err = datadir.WithFile(err, l.tables[l.at].name)
 	}
 	l.tables[l.at].done()
 }
@@ -62,7 +63,7 @@ func (l *levelIter) leave() {
 func (l *levelIter) landed(ok bool) bool {
 	if !ok {
 		if err := l.it.Err(); err != nil && l.err == nil {
-			l.err = inFile(err, l.tables[l.at].name)
+			l.err = datadir.WithFile(err, l.tables[l.at].name)
 		}
 	}
 	return ok
@@ -139,4 +140,4 @@ func (it *namedIter) Close() error {
 	return err
 }
 
-func (it *namedIter) Err() error { return inFile(it.TableIter.Err(), it.name) }
+func (it *namedIter) Err() error { return datadir.WithFile(it.TableIter.Err(), it.name) }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"path/filepath"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -20,7 +21,7 @@ type Elsewhere struct {
 // files are in place. After that it needs no object store. The checkpoint keeps the tail files of
 // the remote SSTables, which protect their objects from deletion.
 func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
-	num, err := readCurrent(fsys, dir)
+	num, err := datadir.ReadCurrent(fsys, dir)
 	if err != nil {
 		return nil, err
 	}
@@ -31,7 +32,7 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	whole := s.whole()
 	for _, a := range whole.added {
 		if m := a.meta; m.Away() {
-			away = append(away, Elsewhere{File: filepath.Base(tableName(dir, m.Num)),
+			away = append(away, Elsewhere{File: filepath.Base(datadir.TableName(dir, m.Num)),
 				Object: objectName(m.Num, m.Object), Bytes: int64(m.Bytes)})
 			m.Object = sstable.ObjectID{}
 		}
@@ -46,8 +47,8 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	}
 	next := whole.nextFile
 	whole.nextFile++
-	m := manifest{fs: fsys, dir: dir, names: &directory{fs: fsys, dir: dir}, step: 1 << 20,
-		remover: &remover{fs: fsys}, application: id, num: num}
+	m := manifest{fs: fsys, dir: dir, dirSync: &datadir.Syncer{FS: fsys, Dir: dir}, step: 1 << 20,
+		remover: &datadir.Remover{FS: fsys}, application: id, num: num}
 	defer m.abandon()
 	if err := m.restart(whole, next); err != nil {
 		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -16,9 +18,9 @@ import (
 type manifest struct {
 	fs      vfs.FS
 	dir     string
-	names   *directory // of dir
-	step    int64      // in which it grows ahead of syncs
-	remover *remover
+	dirSync *datadir.Syncer // of dir
+	step    int64           // in which it grows ahead of syncs
+	remover *datadir.Remover
 
 	application ApplicationID // of the next manifest
 	ranged      bool          // it, or the log, may have range tombstones
@@ -57,24 +59,24 @@ func (m *manifest) append(e *edit, all func() *edit, draw func() uint64) error {
 
 // current is what CURRENT says when that manifest is in force.
 func (m *manifest) current(num uint64) string {
-	format := formatName
+	format := datadir.FormatName
 	switch {
 	case m.objects:
-		format = formatObjects
+		format = datadir.FormatObjects
 	case m.ranged:
-		format = formatRanges
+		format = datadir.FormatRanges
 	case m.application&ApplicationOnly != 0:
-		format = formatApplication
+		format = datadir.FormatApplication
 	}
-	return currentText(num, format)
+	return datadir.CurrentText(num, format)
 }
 
-// currentName is the name of CURRENT.
+// CurrentName is the name of CURRENT.
 func (m *manifest) currentName() string {
 	if m.restoring {
 		return RestoringName
 	}
-	return currentName
+	return datadir.CurrentName
 }
 
 func (m *manifest) abandon() {
@@ -89,26 +91,26 @@ func (m *manifest) restart(all *edit, num uint64) error {
 	old := m.num
 	m.abandon()
 	m.named = false
-	name, mark := manifestName(m.dir, num), m.names.mark()
-	h := wal.Header{Segment: num, Nonce: randomUint64(), Log: uint64(m.application),
+	name, mark := datadir.ManifestName(m.dir, num), m.dirSync.Mark()
+	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: uint64(m.application),
 		PrewriteBytes: m.step}
 	w, err := createManifest(m.fs, name, h)
 	if err != nil {
-		_ = m.remover.remove(name)
+		_ = m.remover.Remove(name)
 		return err
 	}
 	m.ranged, m.objects = m.ranged || len(all.deleted) > 0, all.hasObjects()
 	data := all.encode(nil)
 	if err = w.Sync(w.Append(data)); err == nil {
-		err = m.names.sync(mark)
+		err = m.dirSync.Sync(mark)
 	}
 	if err == nil {
-		m.named, err = replaceFile(m.names, m.currentName(), m.current(num))
+		m.named, err = datadir.ReplaceFile(m.dirSync, m.currentName(), m.current(num))
 	}
 	if err != nil {
 		_ = w.Close()
 		if !m.named {
-			_ = m.remover.remove(name)
+			_ = m.remover.Remove(name)
 		} else { // the rename to CURRENT may have happened: the new file must stay
 			m.stale = append(m.stale, num)
 		}
@@ -120,7 +122,8 @@ func (m *manifest) restart(all *edit, num uint64) error {
 		m.stale = append(m.stale, old)
 	}
 	for _, num := range m.stale {
-		_ = m.remover.remove(manifestName(m.dir, num)) // tried again when the directory is opened
+		// Tried again when the directory is opened.
+		_ = m.remover.Remove(datadir.ManifestName(m.dir, num))
 	}
 	m.stale = nil
 	return nil
@@ -140,7 +143,7 @@ func createManifest(fsys vfs.FS, name string, h wal.Header) (*wal.Writer, error)
 
 // readManifest replays the edits of the manifest in force. fn gets each of them in order.
 func readManifest(fsys vfs.FS, dir string, num uint64, fn func(*edit) error) error {
-	name := manifestName(dir, num)
+	name := datadir.ManifestName(dir, num)
 	f, err := fsys.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &CorruptError{File: name, Offset: -1, Reason: "named by CURRENT, but missing"}
@@ -171,20 +174,25 @@ func readManifest(fsys vfs.FS, dir string, num uint64, fn func(*edit) error) err
 		// The first edit is durable before CURRENT names the file: this is no torn tail.
 		err = &CorruptError{File: name, Offset: -1, Reason: "the manifest contains no edits"}
 	}
-	return inFile(err, name)
+	return datadir.WithFile(err, name)
 }
 
-// listFiles returns the numbers of the files of one kind, ascending.
-func listFiles(fsys vfs.FS, dir string, want fileKind) ([]uint64, error) {
+// foreignManifest returns the name of a manifest that another program has made in a directory
+// without CURRENT, "" if there is none: stores of the same family have files of that name. One that
+// does not verify, with nothing but files of the engine beside it, is what a crash left of the
+// making of a database.
+func foreignManifest(fsys vfs.FS, dir string) string {
 	names, err := fsys.List(dir)
-	if err != nil {
-		return nil, err
+	isForeign := func(base string) bool { return !OwnsName(base) && base != datadir.DiskName }
+	if err != nil || !slices.ContainsFunc(names, isForeign) {
+		return ""
 	}
-	var nums []uint64
 	for _, base := range names {
-		if kind, num := parseName(filepath.Base(base)); kind == want {
-			nums = append(nums, num)
+		if kind, num := datadir.ParseName(base); kind == datadir.FileManifest {
+			if _, err := readApplicationID(fsys, dir, num); err != nil {
+				return filepath.Join(dir, base)
+			}
 		}
 	}
-	return sortedUint(nums), nil
+	return ""
 }

@@ -1,6 +1,9 @@
 package lsm
 
-import "kvd/lsm/kv"
+import (
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/kv"
+)
 
 // What follows is defined in package kv, which a program that only talks to a node can link without
 // the engine. Each name means the same in both.
@@ -66,3 +69,9 @@ type (
 	ScrubReport = kv.ScrubReport
 	Damage      = kv.Damage
 )
+
+// RestoringName is the name that CURRENT has until a restore has written all other files.
+const RestoringName = datadir.RestoringName
+
+// OwnsName reports whether base is a file name that the engine uses in a data directory.
+func OwnsName(base string) bool { return datadir.OwnsName(base) }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 )
 
@@ -59,7 +60,7 @@ func (e *edit) hasObjects() bool {
 	if e == nil {
 		return false
 	}
-	isAway := func(a leveledTable) bool { return inTier(a.meta) }
+	isAway := func(a leveledTable) bool { return datadir.InTier(a.meta) }
 	return e.owner != 0 || len(e.dropped)+len(e.gone)+len(e.reads) > 0 || e.age != 0 ||
 		slices.ContainsFunc(e.added, isAway)
 }

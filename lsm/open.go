@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/opened"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
@@ -52,11 +53,11 @@ func Open(dir string, o Options) (*DB, error) {
 		return nil, err
 	}
 	fsys := db.opts.FS
-	db.remover.fs = fsys
-	db.names = &directory{fs: fsys, dir: dir}
-	db.segments = segments{fs: fsys, dir: dir, names: db.names, fileNum: db.newFileNum,
+	db.remover.FS = fsys
+	db.dirSync = &datadir.Syncer{FS: fsys, Dir: dir}
+	db.segments = segments{fs: fsys, dir: dir, dirSync: db.dirSync, fileNum: db.newFileNum,
 		step: o.prewriteBytes()}
-	db.manifest = manifest{fs: fsys, dir: dir, names: db.names, step: o.prewriteBytes()}
+	db.manifest = manifest{fs: fsys, dir: dir, dirSync: db.dirSync, step: o.prewriteBytes()}
 	db.segments.remover, db.manifest.remover = &db.remover, &db.remover
 	if err := db.recover(); err != nil {
 		db.abandonOpen()
@@ -71,26 +72,26 @@ func Open(dir string, o Options) (*DB, error) {
 // acquireDir makes the directory, opens it and takes its lock. From here on db.opts.FS stays in it.
 func (db *DB) acquireDir() error {
 	fsys := db.opts.FS
-	_, err := readCurrent(fsys, db.dir)
+	_, err := datadir.ReadCurrent(fsys, db.dir)
 	_, damaged := errors.AsType[*CorruptError](err)
 	switch {
 	case errors.Is(err, ErrRestoring) && db.opts.Restore != nil && !db.opts.ReadOnly:
-	case errors.Is(err, errFamily), errors.Is(err, ErrRestoring):
+	case errors.Is(err, datadir.ErrForeign), errors.Is(err, ErrRestoring):
 		return err // before a lock is left where it does not belong
 	case err == nil, damaged, errors.Is(err, ErrFormat): // told once the lock is taken
 	case !errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("read data directory %s: %w", db.dir, err)
 	case !db.opts.ReadOnly: // a directory with CURRENT was made durable before that was written
 		if name := foreignManifest(fsys, db.dir); name != "" {
-			return fmt.Errorf("%w: %s", errFamily, name)
+			return fmt.Errorf("%w: %s", datadir.ErrForeign, name)
 		}
-		if err := makeDir(fsys, db.dir, nil); err != nil {
+		if err := datadir.MakeDir(fsys, db.dir, nil); err != nil {
 			return fmt.Errorf("create the data directory: %w", err)
 		}
 	}
-	take := openToWrite
+	take := datadir.OpenToWrite
 	if db.opts.ReadOnly {
-		take = openToRead
+		take = datadir.OpenToRead
 	}
 	db.outside = fsys
 	if db.opts.FS, db.lock, err = take(fsys, db.dir); err != nil {
@@ -132,7 +133,7 @@ func (db *DB) recover() error {
 	}
 	for _, base := range names {
 		// What a crash left behind has a number too.
-		_, num := parseName(base)
+		_, num := datadir.ParseName(base)
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
 	if err := db.openTier(); err != nil {
@@ -167,13 +168,13 @@ func (db *DB) recover() error {
 // create starts an empty database. A directory with data but without CURRENT is not empty: it has
 // lost a file.
 func (db *DB) create(names []string) error {
-	if data := dataAmong(names); data != "" {
-		return missingCurrent(db.dir, data)
+	if data := datadir.FirstDataFile(names); data != "" {
+		return datadir.MissingCurrent(db.dir, data)
 	}
 	if db.opts.ReadOnly {
 		return fmt.Errorf("no database in %s: %w", db.dir, fs.ErrNotExist)
 	}
-	db.databaseID = randomUint64()
+	db.databaseID = datadir.RandomID()
 	v := &version{}
 	db.setVersion(v)
 	whole := func() *edit { return db.wholeEdit(v, &edit{}) }
@@ -205,7 +206,7 @@ func (db *DB) load(num uint64) error {
 	all := m.whole()
 	db.ranges = db.ranges.with(all.deleted, nil)
 	all = &edit{added: all.added}
-	if err := db.openVersion(all, manifestName(db.dir, num)); err != nil {
+	if err := db.openVersion(all, datadir.ManifestName(db.dir, num)); err != nil {
 		return err
 	}
 	db.state.Load().version.knowReads(m.objects.reads)
@@ -336,18 +337,20 @@ func (db *DB) removeObsolete() {
 		}
 	}
 	for _, base := range names {
-		kind, num := parseName(base)
+		kind, num := datadir.ParseName(base)
 		err := error(nil)
 		switch {
-		case kind == fileLog && num < db.logSegment,
+		case kind == datadir.FileLog && num < db.logSegment,
 			// Not reused: a crash amid a rename can leave one file under two names, and then the
 			// second reuse would overwrite the log in use.
-			kind == fileTable && !live[tableName(db.dir, num)], kind == fileTemp,
-			kind == fileTail && !live[tailName(db.dir, num)] && !db.objects.waits(num),
-			kind == fileStubs && !live[tailName(db.dir, num)],
-			kind == fileManifest && num != db.manifest.num,
-			isRestoreFile(base) && (base != RestoringName || !db.manifest.restoring):
-			err = db.remover.remove(filepath.Join(db.dir, base))
+			kind == datadir.FileTable && !live[datadir.TableName(db.dir, num)],
+			kind == datadir.FileTemp,
+			kind == datadir.FileTail && !live[datadir.TailName(db.dir, num)] &&
+				!db.objects.waits(num),
+			kind == datadir.FileStubs && !live[datadir.TailName(db.dir, num)],
+			kind == datadir.FileManifest && num != db.manifest.num,
+			datadir.IsRestoreFile(base) && (base != RestoringName || !db.manifest.restoring):
+			err = db.remover.Remove(filepath.Join(db.dir, base))
 		}
 		if err != nil {
 			db.log.Warn("cannot remove an obsolete file", "file", base, "error", err)

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -180,7 +181,7 @@ func TestLateFlushStopsNobody(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var flushes atomic.Int32
 			fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
-				if o.Kind == vfs.OpSync && strings.HasSuffix(o.Name, tableSuffix) {
+				if o.Kind == vfs.OpSync && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 					time.Sleep(usual) // a flush: there is no compaction
 					if flushes.Add(1)%5 == 0 {
 						time.Sleep(usual)

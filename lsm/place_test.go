@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -215,7 +216,7 @@ func TestDatabaseOfAGroup(t *testing.T) {
 func TestRemovedLockFileUnlocksNothing(t *testing.T) {
 	dir := t.TempDir()
 	db := mustOpen(t, dir, tinyOptions(vfs.OS))
-	check(t, os.Remove(dir+"/"+lockName))
+	check(t, os.Remove(dir+"/"+datadir.LockName))
 	if second, err := Open(dir, tinyOptions(vfs.OS)); !errors.Is(err, ErrLocked) {
 		t.Errorf("opened twice: %v, %v", second, err)
 	}

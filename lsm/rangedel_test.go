@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -111,18 +112,18 @@ func TestCurrentSaysThatThereAreRangeTombstones(t *testing.T) {
 	if err := db.Put([]byte("b"), nil, Sync); err != nil {
 		t.Fatal(err)
 	}
-	expect("new", formatName)
+	expect("new", datadir.FormatName)
 	s := db.NewSnapshot()
 	if err := db.DeleteRange([]byte("a"), []byte("c"), Sync); err != nil {
 		t.Fatal(err)
 	}
-	expect("one in the log", formatRanges)
+	expect("one in the log", datadir.FormatRanges)
 	if err := errors.Join(db.Flush(), db.Checkpoint("copy"), s.Close()); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, db)
 	db = mustOpen(t, "data", tinyOptions(mem))
-	expect("one in the tree", formatRanges)
+	expect("one in the tree", datadir.FormatRanges)
 	if err := db.Compact(context.Background(), nil, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +132,7 @@ func TestCurrentSaysThatThereAreRangeTombstones(t *testing.T) {
 	}
 	mustClose(t, db)
 	mustClose(t, mustOpen(t, "data", tinyOptions(mem)))
-	expect("opened without any", formatName)
+	expect("opened without any", datadir.FormatName)
 	db = mustOpen(t, "copy", tinyOptions(mem))
 	if _, err := db.Get([]byte("b")); !errors.Is(err, ErrNotFound) {
 		t.Errorf("the checkpoint has b: %v", err)
@@ -173,7 +174,7 @@ func TestDeletedTablesAreDropped(t *testing.T) {
 	reads := atomic.Int64{}
 	mem := vfs.NewMem()
 	o := tinyOptions(vfs.NewFault(mem, func(op vfs.Op) error {
-		if kind, _ := parseName(filepath.Base(op.Name)); op.Kind == vfs.OpReadAt && kind == fileTable {
+		if kind, _ := datadir.ParseName(filepath.Base(op.Name)); op.Kind == vfs.OpReadAt && kind == datadir.FileTable {
 			reads.Add(1)
 		}
 		return nil

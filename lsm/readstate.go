@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 	"kvd/sstable/rcu"
 )
@@ -203,13 +204,13 @@ func (db *DB) freeTables(v *version) {
 			}
 			db.forgetDamage(t)
 			err := t.close()
-			if inTier(t.meta) {
+			if datadir.InTier(t.meta) {
 				db.removeStubs(t.meta.Num)
 			}
 			if t.inBackup() || t.cold != nil && db.keepsTail(t) {
 				continue
 			}
-			if removeErr := db.remover.remove(t.name); err == nil {
+			if removeErr := db.remover.Remove(t.name); err == nil {
 				err = removeErr
 			}
 			if err != nil {

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -27,7 +28,7 @@ func TestLastIteratorFreesItsTables(t *testing.T) {
 				t.Fatal(err)
 			}
 			return slices.DeleteFunc(names, func(s string) bool {
-				return !strings.HasSuffix(s, tableSuffix)
+				return !strings.HasSuffix(s, datadir.TableSuffix)
 			})
 		}
 		for i := range 100 {

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -17,11 +18,11 @@ func TestRecycledSegmentUnderTwoNamesAfterCrash(t *testing.T) {
 		t.Fatal(err)
 	}
 	mustClose(t, db)
-	logs, err := listFiles(fs, "data", fileLog)
+	logs, err := datadir.ListFiles(fs, "data", datadir.FileLog)
 	if err != nil || len(logs) == 0 {
 		t.Fatalf("logs %v, %v", logs, err)
 	}
-	if err := fs.Link(logName("data", logs[0]), logName("data", 1)); err != nil {
+	if err := fs.Link(datadir.LogName("data", logs[0]), datadir.LogName("data", 1)); err != nil {
 		t.Fatal(err)
 	}
 	db = mustOpen(t, "data", tinyOptions(fs))
@@ -53,12 +54,12 @@ func TestLogOfAnotherDatabaseIsRefused(t *testing.T) {
 		}
 		mustClose(t, db)
 	}
-	logs, err := listFiles(fsys, "ours", fileLog)
+	logs, err := datadir.ListFiles(fsys, "ours", datadir.FileLog)
 	if err != nil || len(logs) == 0 {
 		t.Fatalf("logs %v, %v", logs, err)
 	}
-	name := logName("ours", logs[0])
-	data, err := fsys.ReadFile(logName("theirs", logs[0]))
+	name := datadir.LogName("ours", logs[0])
+	data, err := fsys.ReadFile(datadir.LogName("theirs", logs[0]))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +83,7 @@ func TestLogOfAnotherDatabaseIsRefused(t *testing.T) {
 func TestReadOnlySaysThatCurrentIsMissing(t *testing.T) {
 	fsys := vfs.NewMem()
 	mustClose(t, mustOpen(t, "data", tinyOptions(fsys)))
-	name := filepath.Join("data", currentName)
+	name := filepath.Join("data", datadir.CurrentName)
 	if err := fsys.Remove(name); err != nil {
 		t.Fatal(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -19,9 +20,9 @@ func (w *recoveryWork) count(o vfs.Op) error {
 	switch {
 	case o.Kind == vfs.OpWriteAt:
 		w.written.Add(o.Len)
-	case o.Kind == vfs.OpReadAt && strings.HasSuffix(o.Name, logSuffix):
+	case o.Kind == vfs.OpReadAt && strings.HasSuffix(o.Name, datadir.LogSuffix):
 		w.logRead.Add(o.Len)
-	case o.Kind == vfs.OpReadAt && strings.HasSuffix(o.Name, tableSuffix):
+	case o.Kind == vfs.OpReadAt && strings.HasSuffix(o.Name, datadir.TableSuffix):
 		w.tableRead.Add(o.Len)
 	}
 	return nil
@@ -60,18 +61,18 @@ func TestRecoveryWorkIsBoundedByTheLog(t *testing.T) {
 				disk := mem.Crash(nil, vfs.KeepNone)
 				mustClose(t, db)
 
-				logs, err := listFiles(disk, "data", fileLog)
+				logs, err := datadir.ListFiles(disk, "data", datadir.FileLog)
 				if err != nil {
 					t.Fatal(err)
 				}
 				logBytes, tableBytes, tableFiles := int64(0), int64(0), int64(0)
 				for _, num := range logs {
-					size, _ := disk.Size(logName("data", num))
+					size, _ := disk.Size(datadir.LogName("data", num))
 					logBytes += size
 				}
-				nums, _ := listFiles(disk, "data", fileTable)
+				nums, _ := datadir.ListFiles(disk, "data", datadir.FileTable)
 				for _, num := range nums {
-					size, _ := disk.Size(tableName("data", num))
+					size, _ := disk.Size(datadir.TableName("data", num))
 					tableBytes += size
 					tableFiles++
 				}

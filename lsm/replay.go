@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -12,7 +13,7 @@ import (
 
 // replay reads the log that the manifest needs.
 func (db *DB) replay() (*replayer, error) {
-	nums, err := listFiles(db.opts.FS, db.dir, fileLog)
+	nums, err := datadir.ListFiles(db.opts.FS, db.dir, datadir.FileLog)
 	if err != nil {
 		return nil, err
 	}
@@ -33,7 +34,7 @@ func (db *DB) replay() (*replayer, error) {
 		}
 	}
 	if db.logSegment != 0 && (len(r.segments) == 0 || r.segments[0].Number != db.logSegment) {
-		return nil, corruptAt(logName(db.dir, db.logSegment), -1,
+		return nil, datadir.CorruptAt(datadir.LogName(db.dir, db.logSegment), -1,
 			"the file is missing, but the manifest needs it")
 	}
 	result, err := wal.Recover(r.segments, db.logStart, r.apply)
@@ -70,7 +71,7 @@ type replayer struct {
 }
 
 func (r *replayer) open(num uint64) error {
-	f, err := r.db.opts.FS.Open(logName(r.db.dir, num))
+	f, err := r.db.opts.FS.Open(datadir.LogName(r.db.dir, num))
 	if err != nil {
 		return err
 	}
@@ -101,7 +102,7 @@ func (r *replayer) free() {
 // name gives an error of the log the name of the file.
 func (r *replayer) name(err error) error {
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
-		return inFile(err, logName(r.db.dir, e.Segment))
+		return datadir.WithFile(err, datadir.LogName(r.db.dir, e.Segment))
 	}
 	return err
 }
@@ -129,7 +130,7 @@ func (r *replayer) apply(record []byte) error {
 	if ops.Err != nil {
 		return r.damaged(ops.Err)
 	}
-	w.weigh(randomUint64())
+	w.weigh(datadir.RandomID())
 	if r.mem == nil || !r.mem.fits(w) {
 		if err := r.renew(); err != nil {
 			return err
@@ -148,7 +149,7 @@ func (r *replayer) apply(record []byte) error {
 
 // damaged reports a record that passed its checksum and still cannot be: something wrote it so.
 func (r *replayer) damaged(err error) error {
-	name := logName(r.db.dir, r.db.logSegment)
+	name := datadir.LogName(r.db.dir, r.db.logSegment)
 	return &CorruptError{File: name, Offset: -1, Reason: err.Error()}
 }
 

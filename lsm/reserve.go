@@ -8,6 +8,8 @@ import (
 	"io"
 	"io/fs"
 	"path/filepath"
+
+	"kvd/lsm/internal/datadir"
 )
 
 // Reserve is preallocated space for one small record that a program must be able to make durable
@@ -26,21 +28,21 @@ type Reserve struct{ db *DB }
 // Reserve returns the database's reserved space, which is empty until [Reserve.Allocate] is called.
 func (db *DB) Reserve() Reserve { return Reserve{db} }
 
-var reserveNames = [2]string{"reserve-0", "reserve-1"}
-
 const (
 	reserveHeadBytes = 8 + 8 + 4
 	reserveSumBytes  = 4
 )
 
-func (r Reserve) path(slot int) string { return filepath.Join(r.db.dir, reserveNames[slot]) }
+func (r Reserve) path(slot int) string {
+	return filepath.Join(r.db.dir, datadir.ReserveNames[slot])
+}
 
 // Allocate ensures that there is space for a record of size bytes. It keeps the current record.
 func (r Reserve) Allocate(size int) error {
 	if r.db.opts.ReadOnly {
 		return ErrReadOnly
 	}
-	for slot := range reserveNames {
+	for slot := range datadir.ReserveNames {
 		if err := r.allocate(slot, int64(reserveHeadBytes+size+reserveSumBytes)); err != nil {
 			return fmt.Errorf("allocate reserved space: %w", err)
 		}
@@ -82,8 +84,8 @@ func (r Reserve) Write(record []byte) error {
 	b := binary.LittleEndian.AppendUint64(nil, last.sequence+1)
 	b = binary.LittleEndian.AppendUint64(b, disk)
 	b = append(binary.LittleEndian.AppendUint32(b, uint32(len(record))), record...)
-	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, crcTable))
-	mark := r.db.names.mark()
+	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, datadir.CRCTable))
+	mark := r.db.dirSync.Mark()
 	f, err := r.db.opts.FS.OpenReadWrite(r.path(1 - last.slot))
 	if err != nil {
 		return err
@@ -98,7 +100,7 @@ func (r Reserve) Write(record []byte) error {
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	return r.db.names.sync(mark) // Allocate syncs nothing
+	return r.db.dirSync.Sync(mark) // Allocate syncs nothing
 }
 
 // Read returns the record, or nil if there is none.
@@ -125,7 +127,7 @@ type reserved struct {
 }
 
 func (r Reserve) latest() (last reserved, err error) {
-	for slot := range reserveNames {
+	for slot := range datadir.ReserveNames {
 		b, err := r.readFile(slot)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return last, fmt.Errorf("read reserved space: %w", err)
@@ -156,7 +158,7 @@ func decodeReserved(b []byte) reserved {
 	}
 	end := reserveHeadBytes + int64(binary.LittleEndian.Uint32(b[16:]))
 	if end > int64(len(b)-reserveSumBytes) ||
-		binary.LittleEndian.Uint32(b[end:]) != crc32.Checksum(b[:end], crcTable) {
+		binary.LittleEndian.Uint32(b[end:]) != crc32.Checksum(b[:end], datadir.CRCTable) {
 		return reserved{}
 	}
 	return reserved{sequence: binary.LittleEndian.Uint64(b),

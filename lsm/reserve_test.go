@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -51,7 +52,7 @@ func TestReserveWorksOnFullDisk(t *testing.T) {
 	}
 	expect(open(crashed()), record)
 	copied := crashed()
-	if err := copied.Remove("db/" + diskName); err != nil {
+	if err := copied.Remove("db/" + datadir.DiskName); err != nil {
 		t.Fatal(err)
 	}
 	expect(open(copied), nil)

@@ -7,15 +7,14 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"math"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -69,10 +68,6 @@ type restore struct {
 }
 
 const (
-	// backupOwner is the owner in the ObjectID of a table that is still in the backup, in memory
-	// only.
-	backupOwner = math.MaxUint64
-
 	fetchers = 4 // tables that are fetched at a time
 
 	// After a fetch has failed, the next one waits from fetchPauseMin on, twice as long each time.
@@ -84,19 +79,16 @@ const (
 	damagePause = 10 * time.Minute
 )
 
-// inTier reports whether the manifest says that the data are in the object store of the Tier.
-func inTier(m *sstable.Meta) bool { return m.Away() && m.Object.Owner != backupOwner }
-
 // inBackup reports whether a restore has not fetched the table yet.
-func (t *table) inBackup() bool { return t.meta.Object.Owner == backupOwner }
+func (t *table) inBackup() bool { return t.meta.Object.Owner == datadir.BackupOwner }
 
 // currentManifest returns the manifest in force, and whether a restore is to go on.
 func (db *DB) currentManifest() (manifest uint64, restoring bool, err error) {
-	manifest, err = readCurrent(db.opts.FS, db.dir)
+	manifest, err = datadir.ReadCurrent(db.opts.FS, db.dir)
 	if !errors.Is(err, ErrRestoring) {
 		return manifest, false, err
 	}
-	manifest, err = readRestoring(db.opts.FS, db.dir)
+	manifest, err = datadir.ReadRestoring(db.opts.FS, db.dir)
 	return manifest, true, err
 }
 
@@ -111,7 +103,7 @@ func (db *DB) openRestore() (err error) {
 
 // findInBackup makes t a table that is still in the backup.
 func (db *DB) findInBackup(t *table) {
-	t.meta.Object = sstable.ObjectID{Owner: backupOwner, Number: t.meta.Num}
+	t.meta.Object = sstable.ObjectID{Owner: datadir.BackupOwner, Number: t.meta.Num}
 	// What its filter and index take in memory is known when it is open; this is the usual part.
 	t.cold = &coldTable{object: filepath.Base(t.name), bytes: int64(t.meta.Bytes / 64)}
 }
@@ -136,7 +128,7 @@ func (f backupFile) ReadAt(p []byte, off int64) (int, error) {
 func (t *table) openInBackup() (*sstable.Reader, error) {
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	r, err := sstable.NewReader(backupFile{t}, int64(t.meta.Bytes), id, t.db.cache)
-	return r, inFile(err, t.name)
+	return r, datadir.WithFile(err, t.name)
 }
 
 // restoreLoop fetches what is still in the backup.
@@ -291,7 +283,7 @@ func (db *DB) fetchTable(t *table, level int) error {
 	if err := db.mayFetch(t, under); err != nil {
 		return err
 	}
-	part, mark := t.name+restoringSuffix, db.names.mark()
+	part, mark := t.name+datadir.RestoringSuffix, db.dirSync.Mark()
 	err := db.fetchTo(part, t)
 	if err == nil {
 		err = db.settle() // or it might remove the file: it does that of an earlier try
@@ -300,10 +292,10 @@ func (db *DB) fetchTable(t *table, level int) error {
 		err = db.opts.FS.Rename(part, t.name)
 	}
 	if err == nil {
-		err = db.names.sync(mark)
+		err = db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = db.remover.remove(part) // or at the next Open
+		_ = db.remover.Remove(part) // or at the next Open
 		return err
 	}
 	meta := *t.meta
@@ -353,7 +345,7 @@ func (db *DB) fetchTo(name string, t *table) error {
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	r, err := sstable.NewReader(f, int64(t.meta.Bytes), id, nil)
 	if err != nil {
-		return inFile(err, t.name)
+		return datadir.WithFile(err, t.name)
 	}
 	return errors.Join(r.Close(), f.Sync())
 }
@@ -378,7 +370,7 @@ func (db *DB) endRestore() error {
 	if err != nil {
 		return err
 	}
-	if err := db.remover.remove(filepath.Join(db.dir, RestoringName)); err != nil {
+	if err := db.remover.Remove(filepath.Join(db.dir, RestoringName)); err != nil {
 		db.log.Warn("cannot remove the restore marker file", "error", err) // the next Open does
 	}
 	if err := db.restore.source.Done(); err != nil {
@@ -386,13 +378,6 @@ func (db *DB) endRestore() error {
 	}
 	db.log.Info("restore complete; the database no longer depends on the backup")
 	return nil
-}
-
-// isRestoreFile reports whether a file has a name that only a restore gives.
-func isRestoreFile(base string) bool {
-	name, ok := strings.CutSuffix(base, restoringSuffix)
-	kind, _ := parseName(name)
-	return ok && (kind == fileTable || name == currentName)
 }
 
 func (db *DB) restoreMetrics(v *version) (m RestoreMetrics) {
@@ -439,7 +424,7 @@ func (db *DB) missingTable(t *table, err error) error {
 		return err
 	}
 	if !db.manifest.restoring {
-		return corruptAt(t.name, -1, "the file is missing")
+		return datadir.CorruptAt(t.name, -1, "the file is missing")
 	}
 	db.findInBackup(t)
 	return nil

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -44,7 +45,7 @@ func (s *savedTables) ReadAt(_ context.Context, file string, p []byte, off int64
 		}
 	}
 	if _, err := bytes.NewReader(s.files[file]).ReadAt(p, off); err != nil {
-		return corruptAt(file, off, "not in the backup")
+		return datadir.CorruptAt(file, off, "not in the backup")
 	}
 	return nil
 }
@@ -52,7 +53,7 @@ func (s *savedTables) ReadAt(_ context.Context, file string, p []byte, off int64
 func (s *savedTables) Fetch(_ context.Context, file string, w io.Writer) error {
 	data, ok := s.files[file]
 	if !ok {
-		return corruptAt(file, -1, "not in the backup")
+		return datadir.CorruptAt(file, -1, "not in the backup")
 	}
 	var err error
 	if s.before != nil {
@@ -86,13 +87,13 @@ func restoringDir(t *testing.T, disk *vfs.Mem, from string) *savedTables {
 		if err != nil {
 			t.Fatal(err)
 		}
-		switch kind, _ := parseName(base); {
-		case kind == fileTable:
+		switch kind, _ := datadir.ParseName(base); {
+		case kind == datadir.FileTable:
 			saved.files[base] = data
 			continue
-		case base == lockName:
+		case base == datadir.LockName:
 			continue
-		case base == currentName:
+		case base == datadir.CurrentName:
 			base = RestoringName
 		}
 		if err := disk.WriteFile(filepath.Join("d", base), data); err != nil {
@@ -430,7 +431,7 @@ func TestRestoreFetchesNothingInVain(t *testing.T) {
 		return nil
 	}
 	db := mustOpen(t, "d", restoreOptions(vfs.NewFault(disk, func(op vfs.Op) error {
-		if kind, _ := parseName(filepath.Base(op.Name)); isOpen.Load() && kind == fileManifest {
+		if kind, _ := datadir.ParseName(filepath.Base(op.Name)); isOpen.Load() && kind == datadir.FileManifest {
 			return syscall.EIO
 		}
 		return nil

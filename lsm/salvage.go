@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -133,7 +134,7 @@ type salvage struct {
 }
 
 func (s *salvage) run(to string, o Options) error {
-	to, err := fixedName(s.outside, to)
+	to, err := datadir.AbsPath(s.outside, to)
 	if err != nil {
 		return err
 	}
@@ -141,7 +142,7 @@ func (s *salvage) run(to string, o Options) error {
 	if err != nil {
 		return err
 	}
-	fsys, held, err := openToRead(s.outside, s.dir)
+	fsys, held, err := datadir.OpenToRead(s.outside, s.dir)
 	if err != nil {
 		return err
 	}
@@ -159,7 +160,7 @@ func (s *salvage) run(to string, o Options) error {
 		defer held.Close()
 		like = target
 	}
-	if err = makeDir(s.outside, partial, like); err != nil {
+	if err = datadir.MakeDir(s.outside, partial, like); err != nil {
 		return err
 	}
 	s.store = o.Tier.Store
@@ -194,14 +195,14 @@ func (s *salvage) moveUp(partial, to string) error {
 		}
 	}
 	for _, base := range names {
-		if kind, _ := parseName(base); kind != fileOther {
+		if kind, _ := datadir.ParseName(base); kind != datadir.FileOther {
 			move(base)
 		}
 	}
 	if err == nil {
 		err = s.outside.SyncDir(to)
 	}
-	move(currentName)
+	move(datadir.CurrentName)
 	if err != nil {
 		s.removeFiles(to)
 		return err
@@ -357,5 +358,5 @@ func (s *salvage) removeFiles(dir string) {
 func (s *salvage) lose(l Loss) { s.report.Losses = append(s.report.Losses, l) }
 
 func (s *salvage) note(file string, offset int64, reason string) {
-	s.report.Notes = append(s.report.Notes, *corruptAt(file, offset, reason))
+	s.report.Notes = append(s.report.Notes, *datadir.CorruptAt(file, offset, reason))
 }

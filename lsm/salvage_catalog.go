@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -96,22 +97,22 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 	f.on = make(map[uint64]bool)
 	current := false
 	for _, base := range names {
-		switch kind, num := parseName(base); kind {
-		case fileTable:
+		switch kind, num := datadir.ParseName(base); kind {
+		case datadir.FileTable:
 			f.tables, f.on[num] = append(f.tables, num), true
-		case fileTail:
+		case datadir.FileTail:
 			f.tails = append(f.tails, num)
-		case fileLog:
+		case datadir.FileLog:
 			f.logs = append(f.logs, num)
-		case fileManifest:
+		case datadir.FileManifest:
 			f.manifests = append(f.manifests, num)
-		case fileStubs: // the new database makes its own
-		case fileTemp:
+		case datadir.FileStubs: // the new database makes its own
+		case datadir.FileTemp:
 			s.note(filepath.Join(s.dir, base), -1, "temporary file; skipped")
 		default:
-			current = current || base == currentName || base == RestoringName
-			if base != currentName && base != RestoringName && base != lockName &&
-				base != diskName && !slices.Contains(reserveNames[:], base) {
+			current = current || base == datadir.CurrentName || base == RestoringName
+			if base != datadir.CurrentName && base != RestoringName && base != datadir.LockName &&
+				base != datadir.DiskName && !slices.Contains(datadir.ReserveNames[:], base) {
 				s.note(filepath.Join(s.dir, base), -1, "not a database file; skipped")
 			}
 		}
@@ -185,11 +186,11 @@ func (s *salvage) doubt(file, reason string) {
 // readManifests fills the catalog: from the manifest in force, else from the newest one, else from
 // every edit that verifies in any of them.
 func (s *salvage) readManifests(files dirFiles) error {
-	current := filepath.Join(s.dir, currentName)
-	num, err := readCurrent(s.fs, s.dir)
+	current := filepath.Join(s.dir, datadir.CurrentName)
+	num, err := datadir.ReadCurrent(s.fs, s.dir)
 	if errors.Is(err, ErrRestoring) { // what has not come is lost
 		current = filepath.Join(s.dir, RestoringName)
-		num, err = readRestoring(s.fs, s.dir)
+		num, err = datadir.ReadRestoring(s.fs, s.dir)
 	}
 	if errors.Is(err, ErrFormat) && s.otherVersion(current) {
 		return err
@@ -197,9 +198,9 @@ func (s *salvage) readManifests(files dirFiles) error {
 	if err != nil && !damaging(err) {
 		return err
 	}
-	line, _ := readSmall(s.fs, current)
-	s.ranged = err != nil || strings.HasPrefix(line, formatRanges) ||
-		strings.HasPrefix(line, formatObjects)
+	line, _ := datadir.ReadSmall(s.fs, current)
+	s.ranged = err != nil || strings.HasPrefix(line, datadir.FormatRanges) ||
+		strings.HasPrefix(line, datadir.FormatObjects)
 	inForce := err == nil
 	if !inForce && len(files.manifests) > 0 {
 		num = files.manifests[len(files.manifests)-1]
@@ -222,7 +223,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 	}
 	name := current
 	if inForce || len(files.manifests) > 0 {
-		name = manifestName(s.dir, num)
+		name = datadir.ManifestName(s.dir, num)
 	}
 	s.doubt(name, reason)
 	return nil
@@ -230,8 +231,8 @@ func (s *salvage) readManifests(files dirFiles) error {
 
 // otherVersion reports whether CURRENT is sound and names a format of this family.
 func (s *salvage) otherVersion(name string) bool {
-	line, err := readSmall(s.fs, name)
-	return err == nil && strings.HasPrefix(line, formatFamily)
+	line, err := datadir.ReadSmall(s.fs, name)
+	return err == nil && strings.HasPrefix(line, datadir.FormatFamily)
 }
 
 // damaging reports whether an error of reading the source means damage, and not, say, that there
@@ -269,7 +270,7 @@ func (s *salvage) readSound(num uint64) error {
 	})
 	c.sound = err == nil
 	if err == nil {
-		s.report.Manifest = manifestName(s.dir, num)
+		s.report.Manifest = datadir.ManifestName(s.dir, num)
 	}
 	return err
 }
@@ -278,7 +279,7 @@ func (s *salvage) readSound(num uint64) error {
 func (s *salvage) readPieces(files dirFiles) error {
 	s.catalog.reset()
 	for _, num := range files.manifests {
-		f, reason, err := openSource(s.fs, manifestName(s.dir, num))
+		f, reason, err := openSource(s.fs, datadir.ManifestName(s.dir, num))
 		if err != nil {
 			return err
 		}
@@ -356,20 +357,20 @@ func (s *salvage) findTables(files dirFiles) error {
 			level: a.level, from: a.meta.Smallest.User, to: a.meta.Largest.User}
 		c.tables = append(c.tables, t)
 		if a.meta.Away() {
-			t.name = tailName(s.dir, a.meta.Num)
+			t.name = datadir.TailName(s.dir, a.meta.Num)
 			known[a.meta.Num] = true
 			continue
 		}
 		num := a.meta.Num
 		if named[num] != t.id { // nor when damage hides who it is
 			if other, ok := byID[t.id]; ok {
-				s.note(tableName(s.dir, other), -1, fmt.Sprintf(
+				s.note(datadir.TableName(s.dir, other), -1, fmt.Sprintf(
 					"the file contains SSTable %d and was used as that SSTable",
 					num))
 				num = other
 			}
 		}
-		t.name, used[num] = tableName(s.dir, num), true
+		t.name, used[num] = datadir.TableName(s.dir, num), true
 		if !files.on[num] {
 			t.gone = "the file is missing"
 		}
@@ -377,7 +378,8 @@ func (s *salvage) findTables(files dirFiles) error {
 	for _, num := range files.tails {
 		if !known[num] && !c.sound && !c.dead[num] {
 			c.tables = append(c.tables, &salvageTable{id: sstable.ID{Num: num}, level: -1,
-				name: tailName(s.dir, num), gone: "no readable manifest names the object that " +
+				name: datadir.TailName(s.dir, num),
+				gone: "no readable manifest names the object that " +
 					"holds this SSTable's data"})
 		}
 	}
@@ -390,7 +392,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			dead = c.dead[id.Num]
 		}
 		if dead {
-			s.note(tableName(s.dir, num), -1, "obsolete according to the manifest; skipped")
+			s.note(datadir.TableName(s.dir, num), -1, "obsolete according to the manifest; skipped")
 			continue
 		}
 		if err := s.addUnlisted(num, named[num]); err != nil {
@@ -405,7 +407,7 @@ func (s *salvage) findTables(files dirFiles) error {
 
 // readID returns what the footer of a table file says it is, nothing if that is damaged.
 func (s *salvage) readID(num uint64) (id sstable.ID, err error) {
-	f, reason, err := openSource(s.fs, tableName(s.dir, num))
+	f, reason, err := openSource(s.fs, datadir.TableName(s.dir, num))
 	if err != nil || reason != "" {
 		return id, err
 	}
@@ -419,7 +421,7 @@ func (s *salvage) readID(num uint64) (id sstable.ID, err error) {
 
 // addUnlisted adds a table that no edit tells of. What is known of it is its own word.
 func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
-	t := &salvageTable{id: id, name: tableName(s.dir, num), level: -1}
+	t := &salvageTable{id: id, name: datadir.TableName(s.dir, num), level: -1}
 	if id.Num == 0 {
 		t.id.Num = num
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 	"kvd/wal"
@@ -83,7 +84,7 @@ func (l *salvageLog) open() error {
 	})
 	l.dropForeign()
 	if c.logSegment != 0 && l.files[c.logSegment] == nil && !l.isAbsent(c.logSegment) {
-		first := absentSegment{c.logSegment, logName(l.s.dir, c.logSegment),
+		first := absentSegment{c.logSegment, datadir.LogName(l.s.dir, c.logSegment),
 			"the file is missing, but the manifest needs it", false}
 		l.absent = slices.Insert(l.absent, 0, first)
 	}
@@ -112,7 +113,7 @@ func (l *salvageLog) dropForeign() {
 
 // openSegment opens the file that is named as segment num.
 func (l *salvageLog) openSegment(num uint64) error {
-	name, need := logName(l.s.dir, num), l.s.catalog.logSegment
+	name, need := datadir.LogName(l.s.dir, num), l.s.catalog.logSegment
 	f, reason, err := openSource(l.s.fs, name)
 	if err != nil {
 		return err
@@ -179,7 +180,7 @@ func (l *salvageLog) close() {
 
 // gap takes in a stretch of the log that cannot be read.
 func (l *salvageLog) gap(g wal.Gap) error {
-	loss := Loss{File: logName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
+	loss := Loss{File: datadir.LogName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
 		"no valid frame between WAL positions %d and %d", g.From, g.To)}
 	if g.From == wal.NoPos {
 		loss.MayBeOld = allKeys

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -101,8 +102,8 @@ func (m *salvageImage) writesBeyond(t *testing.T, opened vfs.FS) (n int) {
 	db := mustOpen(t, salvageDir, tinyOptions(opened))
 	defer mustClose(t, db)
 	for base, data := range m.files {
-		kind, num := parseName(base)
-		if kind != fileLog {
+		kind, num := datadir.ParseName(base)
+		if kind != datadir.FileLog {
 			continue
 		}
 		r, err := wal.NewReader(wal.Segment{Number: num, R: bytes.NewReader(data), Size: int64(len(data))})
@@ -214,7 +215,8 @@ type salvageCell struct {
 // salvageCells lists every unit of the image and the ways to damage it.
 func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 	add := func(harmless bool, what string, damage func(files map[string][]byte)) {
-		tail := m.crashed && (strings.Contains(what, logSuffix) || strings.Contains(what, manifestPrefix))
+		tail := m.crashed && (strings.Contains(what, datadir.LogSuffix) ||
+			strings.Contains(what, datadir.ManifestPrefix))
 		cells = append(cells, salvageCell{what, damage, harmless, tail})
 	}
 	change := func(harmless bool, base, what string, off, n int, with func(p []byte)) {
@@ -231,11 +233,11 @@ func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 	bases := slices.Sorted(maps.Keys(m.files))
 	for _, base := range bases {
 		data := m.files[base]
-		kind, num := parseName(base)
-		if base == lockName {
+		kind, num := datadir.ParseName(base)
+		if base == datadir.LockName {
 			continue
 		}
-		isCurrent := base == currentName
+		isCurrent := base == datadir.CurrentName
 		add(isCurrent, base+" missing", func(f map[string][]byte) { delete(f, base) })
 		add(isCurrent, base+" empty", func(f map[string][]byte) { f[base] = nil })
 		change(isCurrent, base, "zeros", 0, len(data), zero)
@@ -245,9 +247,9 @@ func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 		add(false, base+" longer", func(f map[string][]byte) {
 			f[base] = append(bytes.Clone(f[base]), make([]byte, 700)...)
 		})
-		if other := bases[r.IntN(len(bases))]; other != lockName {
+		if other := bases[r.IntN(len(bases))]; other != datadir.LockName {
 			harmless := false
-			if otherKind, _ := parseName(other); otherKind == kind && kind == fileTable {
+			if otherKind, _ := datadir.ParseName(other); otherKind == kind && kind == datadir.FileTable {
 				harmless = true // tables are known by their identity
 			}
 			add(harmless, base+" and "+other+" swapped", func(f map[string][]byte) {
@@ -255,9 +257,9 @@ func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 			})
 		}
 		switch kind {
-		case fileTable:
+		case datadir.FileTable:
 			m.tableCells(base, change)
-		case fileLog, fileManifest:
+		case datadir.FileLog, datadir.FileManifest:
 			change(true, base, "first copy of the header", 0, 40, zero)
 			change(true, base, "second copy of the header", 2048, 40, zero)
 			change(false, base, "header", 0, 4096, zero)
@@ -548,7 +550,7 @@ func TestSalvageCrashes(t *testing.T) {
 func TestSalvageBehindItsManifest(t *testing.T) {
 	m, before := compactedAway(t)
 	for base, data := range before {
-		if kind, _ := parseName(base); kind == fileManifest {
+		if kind, _ := datadir.ParseName(base); kind == datadir.FileManifest {
 			m.files[base] = data
 		}
 	}
@@ -566,12 +568,12 @@ func TestSalvageBehindItsManifest(t *testing.T) {
 func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
 	m, before := compactedAway(t)
 	for base, data := range before {
-		if kind, _ := parseName(base); kind == fileTable && m.files[base] == nil {
+		if kind, _ := datadir.ParseName(base); kind == datadir.FileTable && m.files[base] == nil {
 			m.files[base] = data
 		}
 	}
 	for base, data := range m.files {
-		if kind, num := parseName(base); kind == fileManifest {
+		if kind, num := datadir.ParseName(base); kind == datadir.FileManifest {
 			data[framesOf(num, data)[0].Offset+25] ^= 1
 		}
 	}
@@ -588,9 +590,9 @@ func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
 // a sound one, which has its. Nothing is lost: the sound one is known by its identity.
 func TestSalvageFindsTheTableBesideATornOne(t *testing.T) {
 	m, _ := compactedAway(t)
-	torn := filepath.Base(tableName("", 99))
+	torn := filepath.Base(datadir.TableName("", 99))
 	for base, data := range m.files {
-		if kind, _ := parseName(base); kind == fileTable && base != torn {
+		if kind, _ := datadir.ParseName(base); kind == datadir.FileTable && base != torn {
 			m.files[base], m.files[torn] = data[:len(data)/8], data
 		}
 	}
@@ -648,7 +650,7 @@ func TestSalvageForeignLog(t *testing.T) {
 	written := func(files map[string][]byte) map[string][]byte {
 		logs := make(map[string][]byte)
 		for base, data := range files {
-			if kind, num := parseName(base); kind == fileLog && len(framesOf(num, data)) > 0 {
+			if kind, num := datadir.ParseName(base); kind == datadir.FileLog && len(framesOf(num, data)) > 0 {
 				logs[base] = data
 			}
 		}

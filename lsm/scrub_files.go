@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -75,9 +76,9 @@ func (it *scrubItem) name(db *DB) string {
 	case it.table != nil:
 		return it.table.name
 	case it.mem != nil:
-		return logName(db.dir, it.mem.segment)
+		return datadir.LogName(db.dir, it.mem.segment)
 	}
-	return manifestPrefix
+	return datadir.ManifestPrefix
 }
 
 // visit reads one file and sees to what is damaged. The error is for what kept it from doing so.
@@ -126,7 +127,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	}
 	err := f.open(t.fileBytes())
 	if err == nil && f.size != t.fileBytes() {
-		err = corruptAt(t.name, f.size, "size differs from the manifest")
+		err = datadir.CorruptAt(t.name, f.size, "size differs from the manifest")
 	}
 	var failed []error
 	if err == nil && t.cold != nil {
@@ -169,7 +170,7 @@ func (s *readState) has(t *table) bool {
 func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	db := r.db
 	needed := func(s *readState) bool { return s.mem == m || slices.Contains(s.frozen, m) }
-	f := &scrubFile{r: r, name: logName(db.dir, m.segment), needed: needed}
+	f := &scrubFile{r: r, name: datadir.LogName(db.dir, m.segment), needed: needed}
 	end := db.logEndOf(m) // before the size is looked at: the log may grow
 	err := f.open(logBytes(m.start, end))
 	if err == nil {
@@ -208,20 +209,20 @@ func (f *scrubFile) readRecords(
 		if !r.Next() {
 			reason := fmt.Sprintf("the records from position %d to %d are missing: %s", pos, end,
 				r.Stop())
-			return cmp.Or(r.Err(), error(corruptAt(f.name, r.Offset(), reason)))
+			return cmp.Or(r.Err(), error(datadir.CorruptAt(f.name, r.Offset(), reason)))
 		}
 		frame := r.Frame()
 		if frame.Pos != pos {
 			reason := fmt.Sprintf("frame has position %d, expected %d", frame.Pos, pos)
-			return corruptAt(f.name, frame.Offset, reason)
+			return datadir.CorruptAt(f.name, frame.Offset, reason)
 		}
 		for p := frame.Payload; fn != nil && len(p) > 0; {
 			rec, rest, ok := wal.NextRecord(p)
 			if !ok {
-				return corruptAt(f.name, frame.Offset, "truncated record")
+				return datadir.CorruptAt(f.name, frame.Offset, "truncated record")
 			}
 			if err := fn(rec); err != nil {
-				return corruptAt(f.name, frame.Offset, err.Error())
+				return datadir.CorruptAt(f.name, frame.Offset, err.Error())
 			}
 			p = rest
 		}
@@ -278,7 +279,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	}
 	db.scrub.manifestBytes.Store(scrubPageBytes + logBytes(0, s.end))
 	always := func(*readState) bool { return true }
-	f := &scrubFile{r: r, name: manifestName(db.dir, s.manifest), needed: always}
+	f := &scrubFile{r: r, name: datadir.ManifestName(db.dir, s.manifest), needed: always}
 	err := f.open(logBytes(0, s.end))
 	if err == nil {
 		err = f.compare(s)
@@ -338,7 +339,7 @@ func (f *scrubFile) compare(s stated) error {
 		return err
 	}
 	if !bytes.Equal(canonical(l.whole()), s.whole) {
-		return corruptAt(f.name, -1, "the manifest differs from the state in memory")
+		return datadir.CorruptAt(f.name, -1, "the manifest differs from the state in memory")
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 )
 
@@ -149,7 +150,7 @@ func (db *DB) release(t *table) {
 
 // copyTable writes the entries of t to a new table and puts that in its place.
 func (db *DB) copyTable(t *table, level int) error {
-	mark := db.names.mark()
+	mark := db.dirSync.Mark()
 	w, err := db.createTable(level)
 	if err != nil {
 		return err
@@ -164,7 +165,7 @@ func (db *DB) copyTable(t *table, level int) error {
 			err = db.ctx.Err()
 		}
 	}
-	if readErr := inFile(it.Close(), t.name); readErr != nil {
+	if readErr := datadir.WithFile(it.Close(), t.name); readErr != nil {
 		err = readErr
 	}
 	if err != nil {
@@ -182,7 +183,7 @@ func (db *DB) copyTable(t *table, level int) error {
 		err = w.Sync()
 	}
 	if err == nil {
-		err = db.names.sync(mark)
+		err = db.dirSync.Sync(mark)
 	}
 	if err != nil {
 		w.Abort()

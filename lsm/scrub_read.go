@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"syscall"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -176,7 +177,7 @@ func (r *scrubRun) count(bytes int64) {
 
 // damage says in which place of the file err is.
 func (f *scrubFile) damage(err error) Damage {
-	err = inFile(err, f.name)
+	err = datadir.WithFile(err, f.name)
 	if e, ok := errors.AsType[*CorruptError](err); ok {
 		return Damage{File: e.File, Offset: e.Offset, Reason: e.Reason}
 	}

@@ -16,6 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -66,23 +67,23 @@ func (s *scrubbed) put(key, value string) {
 }
 
 // file returns the last file of a kind that the database uses.
-func (s *scrubbed) file(kind fileKind) string {
+func (s *scrubbed) file(kind datadir.FileKind) string {
 	s.t.Helper()
 	switch kind {
-	case fileManifest:
+	case datadir.FileManifest:
 		s.db.installing.Lock()
 		defer s.db.installing.Unlock()
-		return manifestName("data", s.db.manifest.num)
-	case fileLog:
-		return logName("data", s.db.state.Load().mem.segment)
-	case fileTable:
+		return datadir.ManifestName("data", s.db.manifest.num)
+	case datadir.FileLog:
+		return datadir.LogName("data", s.db.state.Load().mem.segment)
+	case datadir.FileTable:
 		for _, tables := range s.db.state.Load().version.tables {
 			if len(tables) > 0 {
 				return tables[0].name
 			}
 		}
 	}
-	return filepath.Join("data", currentName)
+	return filepath.Join("data", datadir.CurrentName)
 }
 
 func (s *scrubbed) flip(name string, off int64) {
@@ -144,35 +145,35 @@ func TestScrubFindsAndHeals(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name   string
-		kind   fileKind
+		kind   datadir.FileKind
 		damage func(s *scrubbed, name string)
 	}{
-		{"CURRENT flipped", fileOther, func(s *scrubbed, name string) { s.flip(name, 7) }},
-		{"CURRENT missing", fileOther, remove},
-		{"CURRENT longer", fileOther, func(s *scrubbed, name string) {
+		{"CURRENT flipped", datadir.FileOther, func(s *scrubbed, name string) { s.flip(name, 7) }},
+		{"CURRENT missing", datadir.FileOther, remove},
+		{"CURRENT longer", datadir.FileOther, func(s *scrubbed, name string) {
 			if err := s.disk.WriteFile(name, []byte("kvd-1 MANIFEST-000001 f37d3bb2\n\n")); err != nil {
 				s.t.Fatal(err)
 			}
 		}},
-		{"manifest, first record", fileManifest, func(s *scrubbed, name string) { s.flip(name, 4096+30) }},
-		{"manifest header", fileManifest, func(s *scrubbed, name string) {
+		{"manifest, first record", datadir.FileManifest, func(s *scrubbed, name string) { s.flip(name, 4096+30) }},
+		{"manifest header", datadir.FileManifest, func(s *scrubbed, name string) {
 			s.flip(name, 3)
 			s.flip(name, 2048+3)
 		}},
-		{"manifest missing", fileManifest, remove},
-		{"manifest replaced by an older one", fileManifest, func(s *scrubbed, name string) {
+		{"manifest missing", datadir.FileManifest, remove},
+		{"manifest replaced by an older one", datadir.FileManifest, func(s *scrubbed, name string) {
 			if err := s.disk.WriteFile(name, make([]byte, sizeOf(s, name))); err != nil {
 				s.t.Fatal(err)
 			}
 		}},
-		{"log, first record", fileLog, func(s *scrubbed, name string) { s.flip(name, 4096+24) }},
-		{"log header", fileLog, func(s *scrubbed, name string) {
+		{"log, first record", datadir.FileLog, func(s *scrubbed, name string) { s.flip(name, 4096+24) }},
+		{"log header", datadir.FileLog, func(s *scrubbed, name string) {
 			s.flip(name, 3)
 			s.flip(name, 2048+3)
 		}},
-		{"log missing", fileLog, remove},
-		{"table footer", fileTable, func(s *scrubbed, name string) { s.flip(name, sizeOf(s, name)-50) }},
-		{"table index", fileTable, func(s *scrubbed, name string) { s.flip(name, sizeOf(s, name)-300) }},
+		{"log missing", datadir.FileLog, remove},
+		{"table footer", datadir.FileTable, func(s *scrubbed, name string) { s.flip(name, sizeOf(s, name)-50) }},
+		{"table index", datadir.FileTable, func(s *scrubbed, name string) { s.flip(name, sizeOf(s, name)-300) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -204,7 +205,7 @@ func TestScrubFindsAndHeals(t *testing.T) {
 func TestScrubDamagedBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
-		name := s.file(fileTable)
+		name := s.file(datadir.FileTable)
 		s.flip(name, 10)
 		time.Sleep(scrubTestPeriod + scrubGrace)
 		m := s.metrics()
@@ -285,7 +286,7 @@ func TestScrubReadError(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s := newScrubbed(t, func(m *vfs.Mem) vfs.FS { return vfs.NewFault(m, inject) })
 			bad.Lock()
-			bad.name, bad.off, bad.times = s.file(fileTable), 20, 1<<30
+			bad.name, bad.off, bad.times = s.file(datadir.FileTable), 20, 1<<30
 			if healed == 1 {
 				bad.times = 2 // the step, and the page alone
 			}
@@ -342,14 +343,14 @@ func TestScrubWithoutManifest(t *testing.T) {
 		var none atomic.Bool
 		s := newScrubbed(t, func(m *vfs.Mem) vfs.FS {
 			return vfs.NewFault(m, func(o vfs.Op) error {
-				if o.Kind == vfs.OpCreate && strings.Contains(o.Name, manifestPrefix) && none.Load() {
+				if o.Kind == vfs.OpCreate && strings.Contains(o.Name, datadir.ManifestPrefix) && none.Load() {
 					return syscall.EMFILE
 				}
 				return nil
 			})
 		})
 		s.metrics() // no compaction starts the manifest instead
-		s.flip(s.file(fileOther), 7)
+		s.flip(s.file(datadir.FileOther), 7)
 		none.Store(true)
 		if r, err := s.db.Scrub(t.Context()); err != nil || r.Found != 1 || r.Healed != 0 {
 			t.Errorf("%+v, %v", r, err)
@@ -598,7 +599,8 @@ func TestScrubRandomDamage(t *testing.T) {
 	for seed := uint64(0); seed < defaultModelSeeds/20 || time.Since(began) < *budget; seed++ {
 		synctest.Test(t, func(t *testing.T) {
 			s, r := newScrubbed(t, nil), rand.New(rand.NewPCG(seed, 11))
-			files := []string{s.file(fileOther), s.file(fileManifest), s.file(fileLog), s.file(fileTable)}
+			files := []string{s.file(datadir.FileOther), s.file(datadir.FileManifest), s.file(datadir.FileLog),
+				s.file(datadir.FileTable)}
 			name := files[r.IntN(len(files))]
 			data, err := s.disk.ReadFile(name)
 			if err != nil {
@@ -616,7 +618,7 @@ func TestScrubRandomDamage(t *testing.T) {
 			switch damaged := s.metrics().Damaged; {
 			case report.Healed < report.Found:
 				left++
-				if damaged != 1 || !strings.HasSuffix(name, tableSuffix) {
+				if damaged != 1 || !strings.HasSuffix(name, datadir.TableSuffix) {
 					t.Fatalf("%s: %d damaged tables, %+v", what, damaged, report)
 				}
 				for key, value := range s.want {
@@ -677,8 +679,8 @@ func TestScrubEndsWithItsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
 		s.metrics() // no compaction runs
-		name := s.file(fileTable)
-		_, num := parseName(filepath.Base(name))
+		name := s.file(datadir.FileTable)
+		_, num := datadir.ParseName(filepath.Base(name))
 		s.flip(name, 5)
 		busy := func(is bool) {
 			s.db.mu.Lock()
@@ -716,7 +718,7 @@ type afterSize struct {
 
 func (a *afterSize) Size(name string) (int64, error) {
 	n, err := a.FS.Size(name)
-	if strings.HasSuffix(name, logSuffix) && a.armed.Swap(false) {
+	if strings.HasSuffix(name, datadir.LogSuffix) && a.armed.Swap(false) {
 		a.do()
 	}
 	return n, err

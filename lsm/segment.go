@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -25,11 +26,11 @@ type segment struct {
 type segments struct {
 	fs      vfs.FS
 	dir     string
-	names   *directory
+	dirSync *datadir.Syncer
 	fileNum func() uint64
 	log     uint64 // the identity of the database
 	step    int64  // in which they grow ahead of syncs
-	remover *remover
+	remover *datadir.Remover
 
 	files sync.Mutex // held over what makes, renames or removes files; before mu
 
@@ -130,25 +131,25 @@ func (s *segments) takeSpare() (old spareSegment, ok bool) {
 // make makes a segment. The caller holds files.
 func (s *segments) make() (*segment, error) {
 	num := s.fileNum()
-	name := logName(s.dir, num)
-	temp := name + tempSuffix
-	mark := s.names.mark()
-	h := wal.Header{Segment: num, Nonce: randomUint64(), Log: s.log, PrewriteBytes: s.step}
+	name := datadir.LogName(s.dir, num)
+	temp := name + datadir.TempSuffix
+	mark := s.dirSync.Mark()
+	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: s.log, PrewriteBytes: s.step}
 	var f vfs.File
 	var err error
 	if old, ok := s.takeSpare(); ok {
-		if err = s.fs.Rename(logName(s.dir, old.num), temp); err == nil {
+		if err = s.fs.Rename(datadir.LogName(s.dir, old.num), temp); err == nil {
 			f, err = s.fs.OpenReadWrite(temp)
 		}
 		if err != nil {
-			_ = s.remover.remove(logName(s.dir, old.num)) // it has one of the two names
+			_ = s.remover.Remove(datadir.LogName(s.dir, old.num)) // it has one of the two names
 		}
 		h.Prewritten = old.bytes
 	} else {
 		f, err = s.fs.Create(temp)
 	}
 	if err != nil {
-		_ = s.remover.remove(temp)
+		_ = s.remover.Remove(temp)
 		return nil, err
 	}
 	err = wal.WriteHeader(f, h)
@@ -156,12 +157,12 @@ func (s *segments) make() (*segment, error) {
 		err = s.fs.Rename(temp, name)
 	}
 	if err == nil {
-		err = s.names.sync(mark)
+		err = s.dirSync.Sync(mark)
 	}
 	if err != nil {
 		_ = f.Close() // the first error is the one to tell
-		_ = s.remover.remove(temp)
-		_ = s.remover.remove(name) // it has one of the two names
+		_ = s.remover.Remove(temp)
+		_ = s.remover.Remove(name) // it has one of the two names
 		return nil, err
 	}
 	return &segment{num: num, file: f, header: h}, nil
@@ -178,12 +179,12 @@ func (s *segments) retire(number uint64) error {
 		if !ok {
 			return errors.Join(errs...)
 		}
-		name := logName(s.dir, num)
+		name := datadir.LogName(s.dir, num)
 		size, err := s.fs.Size(name)
 		if err == nil && !unfit && s.keep(spareSegment{num, size}) {
 			continue
 		}
-		errs = append(errs, err, s.remover.remove(name))
+		errs = append(errs, err, s.remover.Remove(name))
 	}
 }
 

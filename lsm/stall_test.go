@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -53,7 +54,7 @@ type stallRun struct {
 // inject slows down what is written to tables; no lock is held over that, so that simulated time
 // can pass.
 func (s *stallRun) inject(o vfs.Op) error {
-	if !strings.HasSuffix(o.Name, tableSuffix) {
+	if !strings.HasSuffix(o.Name, datadir.TableSuffix) {
 		return nil
 	}
 	s.mu.Lock()

@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -52,7 +53,7 @@ var _ compaction.Output = (*tableWriter)(nil)
 func (db *DB) createTable(level int) (*tableWriter, error) {
 	num := db.beginTable()
 	w := &tableWriter{db: db, num: num}
-	file, err := db.opts.FS.Create(tableName(db.dir, num))
+	file, err := db.opts.FS.Create(datadir.TableName(db.dir, num))
 	if err != nil {
 		w.remove()
 		return nil, err
@@ -164,8 +165,8 @@ func (db *DB) beginTable() uint64 {
 
 // removeMade removes the file of a table that was begun in vain.
 func (db *DB) removeMade(num uint64) {
-	name := tableName(db.dir, num)
-	if err := db.remover.remove(name); err != nil {
+	name := datadir.TableName(db.dir, num)
+	if err := db.remover.Remove(name); err != nil {
 		db.log.Warn("cannot remove an SSTable", "file", name, "error", err)
 	}
 	db.mu.Lock()
@@ -175,7 +176,7 @@ func (db *DB) removeMade(num uint64) {
 
 // openTable opens a table for reading and pins its index and filter.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
-	t := &table{meta: meta, name: nameOf(db.dir, meta), db: db,
+	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
 		use: newTableUse(int64(meta.Bytes), db.age())}
 	t.mark.made(db)
 	var err error
@@ -206,7 +207,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	}
 	if err != nil {
 		_ = t.file.Close() // the first error is the one to tell
-		return nil, inFile(err, t.name)
+		return nil, datadir.WithFile(err, t.name)
 	}
 	t.use = newTableUse(int64(meta.Bytes), db.age()) // to open it is no use of it
 	p := t.reader.Properties()

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -124,7 +125,7 @@ func TestSyncWhileWritesAreRefused(t *testing.T) {
 	var broken atomic.Bool
 	mem := vfs.NewMem()
 	fsys := vfs.NewFault(mem, func(o vfs.Op) error {
-		if broken.Load() && o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, tableSuffix) {
+		if broken.Load() && o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			return syscall.EMFILE
 		}
 		return nil

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -28,18 +29,18 @@ func TestVerdictOnEachFailure(t *testing.T) {
 		return func(o vfs.Op) bool { return o.Kind == op && faultClassOf(o.Name) == class }
 	}
 	logFrame := func(o vfs.Op) bool { // the file keeps the name that it was created under
-		return o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, logSuffix) && o.Off > 0
+		return o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.LogSuffix) && o.Off > 0
 	}
 	logHeader := func(o vfs.Op) bool {
-		return o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, logSuffix) && o.Off == 0
+		return o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.LogSuffix) && o.Off == 0
 	}
 	newLog := func(o vfs.Op) bool { // a new file, or one that is used again
-		return o.Kind == vfs.OpCreate && strings.Contains(o.Name, logSuffix) ||
+		return o.Kind == vfs.OpCreate && strings.Contains(o.Name, datadir.LogSuffix) ||
 			o.Kind == vfs.OpRename && faultClassOf(o.Name) == classLog
 	}
 	logSync := func(n int) func(vfs.Op) bool { // the first n are of the header of a new segment
 		return func(o vfs.Op) bool {
-			is := o.Kind == vfs.OpSync && strings.Contains(o.Name, logSuffix)
+			is := o.Kind == vfs.OpSync && strings.Contains(o.Name, datadir.LogSuffix)
 			if is {
 				n--
 			}
@@ -224,7 +225,7 @@ func testState(
 	if s := state(); forever && !strings.HasPrefix(s, want) {
 		t.Errorf("while it fails: %s; want %s", s, want)
 	}
-	readsFail := fsys.matches(vfs.Op{Kind: vfs.OpReadAt, Name: tableName("data", 1)}) != nil
+	readsFail := fsys.matches(vfs.Op{Kind: vfs.OpReadAt, Name: datadir.TableName("data", 1)}) != nil
 	if v, err := db.Get([]byte("old")); !readsFail && (err != nil || string(v) != "v") {
 		t.Errorf("reads do not go on: %q, %v", v, err)
 	}

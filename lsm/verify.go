@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -50,7 +51,7 @@ const damagesMax = 16
 // called before each SSTable and WAL segment is read.
 func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, error) {
 	c := &checker{dir: dir, seen: seen}
-	fsys, held, err := openToRead(fsys, dir)
+	fsys, held, err := datadir.OpenToRead(fsys, dir)
 	if err != nil {
 		return c.v, fmt.Errorf("verify database: %w", err)
 	}
@@ -78,7 +79,7 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 	}
 	levels.Sort()
 	if err := levels.Check(); err != nil {
-		c.damage(l.Manifest, corruptAt(l.Manifest, -1, err.Error()))
+		c.damage(l.Manifest, datadir.CorruptAt(l.Manifest, -1, err.Error()))
 	}
 	c.log(l)
 	return c.v, nil
@@ -99,7 +100,7 @@ func (c *checker) damage(name string, err error) {
 	if err == nil {
 		return
 	}
-	err = inFile(err, name)
+	err = datadir.WithFile(err, name)
 	corrupt, ok := errors.AsType[*CorruptError](err)
 	if !ok && !strings.Contains(err.Error(), name) {
 		err = fmt.Errorf("%s: %w", name, err)
@@ -116,25 +117,25 @@ func (c *checker) damage(name string, err error) {
 
 // layout finds out which files there should be. It is nil when no manifest says so.
 func (c *checker) layout() (*Layout, error) {
-	current := filepath.Join(c.dir, currentName)
-	num, err := readCurrent(c.fs, c.dir)
+	current := filepath.Join(c.dir, datadir.CurrentName)
+	num, err := datadir.ReadCurrent(c.fs, c.dir)
 	switch {
 	case err == nil:
 		return c.manifest(num), nil
 	case errors.Is(err, fs.ErrNotExist):
-		has := dataAmong(c.names)
+		has := datadir.FirstDataFile(c.names)
 		if has == "" {
 			return nil, fmt.Errorf("no database in %s: %w", c.dir, fs.ErrNotExist)
 		}
-		err = missingCurrent(c.dir, has)
-	case errors.Is(err, errFamily) && len(c.numbers(fileManifest)) > 0:
-		err = corruptAt(current, 0, "the file does not start with a kvd format name")
+		err = datadir.MissingCurrent(c.dir, has)
+	case errors.Is(err, datadir.ErrForeign) && len(c.numbers(datadir.FileManifest)) > 0:
+		err = datadir.CorruptAt(current, 0, "the file does not start with a kvd format name")
 	case errors.Is(err, ErrFormat), errors.Is(err, ErrRestoring):
 		return nil, err
 	}
 	c.damage(current, err)
 	// Without CURRENT the latest manifest that can be read is most likely the one in force.
-	nums := c.numbers(fileManifest)
+	nums := c.numbers(datadir.FileManifest)
 	for _, num := range slices.Backward(nums) {
 		if l := c.manifest(num); l != nil {
 			return l, nil
@@ -144,18 +145,18 @@ func (c *checker) layout() (*Layout, error) {
 }
 
 // numbers returns the numbers of the files of one kind, ascending.
-func (c *checker) numbers(want fileKind) (nums []uint64) {
+func (c *checker) numbers(want datadir.FileKind) (nums []uint64) {
 	for _, base := range c.names {
-		if kind, num := parseName(base); kind == want {
+		if kind, num := datadir.ParseName(base); kind == want {
 			nums = append(nums, num)
 		}
 	}
-	return sortedUint(nums)
+	return datadir.Sorted(nums)
 }
 
 // manifest checks a manifest and returns what it says, nil if it is damaged.
 func (c *checker) manifest(num uint64) *Layout {
-	name := manifestName(c.dir, num)
+	name := datadir.ManifestName(c.dir, num)
 	l, err := layoutBy(c.fs, c.dir, num)
 	c.damage(name, err)
 	f, openErr := c.open(name, num)
@@ -177,14 +178,14 @@ func (c *checker) manifest(num uint64) *Layout {
 // leftovers lists the files that nothing needs.
 func (c *checker) leftovers(l *Layout) {
 	for _, base := range c.names {
-		kind, num := parseName(base)
+		kind, num := datadir.ParseName(base)
 		name := filepath.Join(c.dir, base)
 		switch {
-		case kind == fileTable && l.Table(name) == nil, kind == fileTemp,
-			kind == fileTail && l.Table(name) == nil && !l.objects.waits(num),
-			kind == fileStubs && l.Table(tailName(c.dir, num)) == nil,
-			kind == fileLog && num < l.LogSegment,
-			kind == fileManifest && name != l.Manifest:
+		case kind == datadir.FileTable && l.Table(name) == nil, kind == datadir.FileTemp,
+			kind == datadir.FileTail && l.Table(name) == nil && !l.objects.waits(num),
+			kind == datadir.FileStubs && l.Table(datadir.TailName(c.dir, num)) == nil,
+			kind == datadir.FileLog && num < l.LogSegment,
+			kind == datadir.FileManifest && name != l.Manifest:
 			c.v.Leftovers = append(c.v.Leftovers, name)
 		}
 	}
@@ -192,11 +193,11 @@ func (c *checker) leftovers(l *Layout) {
 
 // filesAlone checks each table and each segment by what it says of itself.
 func (c *checker) filesAlone() {
-	for _, num := range c.numbers(fileTable) {
+	for _, num := range c.numbers(datadir.FileTable) {
 		c.table(num, nil)
 	}
-	for _, num := range c.numbers(fileLog) {
-		name := logName(c.dir, num)
+	for _, num := range c.numbers(datadir.FileLog) {
+		name := datadir.LogName(c.dir, num)
 		c.seen(name)
 		f, err := c.open(name, num)
 		if err != nil {
@@ -212,14 +213,14 @@ func (c *checker) filesAlone() {
 
 // table checks one table against its description, nil when there is none.
 func (c *checker) table(num uint64, m *sstable.Meta) {
-	name := tableName(c.dir, num)
+	name := datadir.TableName(c.dir, num)
 	if m != nil {
-		name = nameOf(c.dir, m)
+		name = datadir.LocalName(c.dir, m)
 	}
 	c.seen(name)
 	f, err := c.fs.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		err = corruptAt(name, -1, "the file is missing")
+		err = datadir.CorruptAt(name, -1, "the file is missing")
 	}
 	if err != nil {
 		c.damage(name, err)
@@ -241,7 +242,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 		it := r.NewIter(compactionInput)
 		err := compaction.CheckTable(m, it)
 		if err != nil && it.Err() == nil {
-			err = corruptAt(name, -1, err.Error())
+			err = datadir.CorruptAt(name, -1, err.Error())
 		}
 		if closeErr := it.Close(); err == nil {
 			err = closeErr
@@ -274,7 +275,7 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 	if m != nil {
 		id = sstable.ID{Num: m.Num, UID: m.UID}
 		if size != int64(m.Bytes) {
-			return nil, corruptAt(name, min(size, int64(m.Bytes)),
+			return nil, datadir.CorruptAt(name, min(size, int64(m.Bytes)),
 				fmt.Sprintf("the file has %d bytes, but the manifest records %d", size, m.Bytes))
 		}
 	} else {
@@ -282,7 +283,7 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 			return nil, err
 		}
 		if id.Num != num {
-			return nil, corruptAt(name, -1, fmt.Sprintf(
+			return nil, datadir.CorruptAt(name, -1, fmt.Sprintf(
 				"the file contains a different SSTable, number %d", id.Num))
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path/filepath"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -36,15 +37,16 @@ func (c *checker) open(name string, num uint64) (logFile, error) {
 // a crash leaves is no damage here either. Only once there is damage it is looked for more.
 func (c *checker) log(l *Layout) {
 	whole := true
-	if first := logName(l.Dir, l.LogSegment); l.LogSegment != 0 &&
+	if first := datadir.LogName(l.Dir, l.LogSegment); l.LogSegment != 0 &&
 		(len(l.Logs) == 0 || l.Logs[0] != first) {
-		c.damage(first, corruptAt(first, -1, "the file is missing, but the manifest needs it"))
+		c.damage(first, datadir.CorruptAt(first, -1,
+			"the file is missing, but the manifest needs it"))
 		whole = false
 	}
 	var files []logFile
 	for _, name := range l.Logs {
 		c.seen(name)
-		_, num := parseName(filepath.Base(name))
+		_, num := datadir.ParseName(filepath.Base(name))
 		f, err := c.open(name, num)
 		if err != nil {
 			c.damage(name, err)
@@ -89,7 +91,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	c.v.Records = result.Records
 	c.v.TornBytes = result.Dropped
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
-		err = inFile(err, logName(l.Dir, e.Segment))
+		err = datadir.WithFile(err, datadir.LogName(l.Dir, e.Segment))
 	}
 	if err == nil && result.End < l.LogEnd {
 		err = endsEarly(l.Dir, result, l.LogEnd)
@@ -102,7 +104,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 
 // endsEarly is the damage of a log that ends before the place where it was closed.
 func endsEarly(dir string, r wal.Result, closed wal.Pos) error {
-	return corruptAt(logName(dir, r.Segment), r.Offset, fmt.Sprintf(
+	return datadir.CorruptAt(datadir.LogName(dir, r.Segment), r.Offset, fmt.Sprintf(
 		"the WAL ends at position %d, but ended at %d when the database was closed", r.End, closed))
 }
 
@@ -141,7 +143,7 @@ func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	}
 	for _, at := range g.gaps {
 		if at.pos < g.vouched {
-			c.damage(at.file, corruptAt(at.file, at.offset, fmt.Sprintf(
+			c.damage(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
 				"the records from position %d are missing, although the WAL was synced up to %d",
 				at.pos, g.vouched)))
 		}
@@ -203,7 +205,7 @@ func (g *gapFinder) file(f logFile) {
 		g.tail = nil
 		g.end, g.vouched = frame.End(), max(g.vouched, frame.Durable)
 		if err := g.frame(frame); err != nil {
-			g.c.damage(f.name, corruptAt(f.name, frame.Offset, err.Error()))
+			g.c.damage(f.name, datadir.CorruptAt(f.name, frame.Offset, err.Error()))
 			g.follows = false
 			found++
 		}

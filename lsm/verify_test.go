@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -86,14 +87,15 @@ func TestVerifyReadsOnAfterErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, bad := range [][]string{{currentName}, {manifestPrefix}, {tableSuffix}, {logSuffix},
-		{manifestPrefix, tableSuffix, logSuffix}} {
+	for _, bad := range [][]string{{datadir.CurrentName}, {datadir.ManifestPrefix}, {datadir.TableSuffix},
+		{datadir.LogSuffix},
+		{datadir.ManifestPrefix, datadir.TableSuffix, datadir.LogSuffix}} {
 		want := map[string]bool{}
 		fsys := vfs.NewFault(disk, func(o vfs.Op) error {
 			base := filepath.Base(o.Name)
-			kind, num := parseName(base)
-			live := kind != fileTable || s.layout.Table(o.Name) != nil
-			if o.Kind != vfs.OpReadAt || !live || kind == fileLog && num < s.layout.LogSegment {
+			kind, num := datadir.ParseName(base)
+			live := kind != datadir.FileTable || s.layout.Table(o.Name) != nil
+			if o.Kind != vfs.OpReadAt || !live || kind == datadir.FileLog && num < s.layout.LogSegment {
 				return nil
 			}
 			for _, part := range bad {
@@ -173,7 +175,8 @@ func TestVerifyListsLeftovers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	extra := []string{tableName(s.dir, 900), manifestName(s.dir, 901), logName(s.dir, 902) + tempSuffix}
+	extra := []string{datadir.TableName(s.dir, 900), datadir.ManifestName(s.dir, 901), datadir.LogName(s.dir, 902) +
+		datadir.TempSuffix}
 	for _, name := range extra {
 		if err := disk.WriteFile(name, []byte("half")); err != nil {
 			t.Fatal(err)
@@ -204,7 +207,7 @@ func TestVerifyWithoutManifest(t *testing.T) {
 	for _, lost := range []string{"", "CURRENT", "manifest", "both"} {
 		files := maps.Clone(s.files)
 		if lost == "CURRENT" || lost == "both" {
-			delete(files, filepath.Join(s.dir, currentName))
+			delete(files, filepath.Join(s.dir, datadir.CurrentName))
 		}
 		if lost == "manifest" || lost == "both" {
 			files[s.layout.Manifest] = make([]byte, len(files[s.layout.Manifest]))

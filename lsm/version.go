@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -62,7 +63,7 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait patience
 		value, kind, seq, ok = found.value, found.kind, found.seq, found.ok
 	}
 	if err != nil && err != sstable.ErrNotCached {
-		err = inFile(err, t.name)
+		err = datadir.WithFile(err, t.name)
 		t.met(err)
 	}
 	return value, kind, seq, ok, err

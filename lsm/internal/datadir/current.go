@@ -1,0 +1,144 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"kvd/lsm/kv"
+	"kvd/lsm/vfs"
+)
+
+// The first word of CURRENT is one of the formats; another one is unknown. They differ in who may
+// read the database: versions without application ids refuse the second one, those without range
+// tombstones the third, and those that know nothing of objects the fourth.
+const (
+	FormatFamily      = "kvd-"
+	FormatName        = FormatFamily + "1"
+	FormatApplication = FormatFamily + "2"
+	FormatRanges      = FormatFamily + "3"
+	FormatObjects     = FormatFamily + "4"
+)
+
+var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects}
+
+var CRCTable = crc32.MakeTable(crc32.Castagnoli)
+
+// CurrentText is what CURRENT says when that manifest is in force.
+func CurrentText(manifest uint64, format string) string {
+	line := fmt.Sprintf("%s %s", format, ManifestName("", manifest))
+	return fmt.Sprintf("%s %08x\n", line, crc32.Checksum([]byte(line), CRCTable))
+}
+
+// ReplaceFile makes a small file that has this text, atomically and durably. After an error tried
+// tells whether it may be there.
+func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
+	fs, dir, mark := names.FS, names.Dir, names.Mark()
+	temp := filepath.Join(dir, base+TempSuffix)
+	// Not written over: a crash amid the rename below can have left the file under this name too.
+	if err := vfs.RemoveFile(fs, temp); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return false, err
+	}
+	f, err := fs.Create(temp)
+	if err != nil {
+		return false, err
+	}
+	_, err = f.WriteAt([]byte(text), 0)
+	if err == nil {
+		err = f.Sync()
+	}
+	if closeErr := f.Close(); err == nil {
+		err = closeErr
+	}
+	if err != nil {
+		_ = fs.Remove(temp) // a checkpoint that is tried again must find its directory empty
+		return false, err
+	}
+	err = fs.Rename(temp, filepath.Join(dir, base))
+	if err == nil {
+		err = names.Sync(mark)
+	}
+	return true, err
+}
+
+// MissingCurrent is the damage of a directory that has data but no CURRENT.
+func MissingCurrent(dir, data string) error {
+	name := filepath.Join(dir, CurrentName)
+	return CorruptAt(name, -1, fmt.Sprintf("the file is missing, but the directory contains %s",
+		data))
+}
+
+// ErrForeign says that CURRENT, whatever it is, was not written by any version of this.
+var ErrForeign = fmt.Errorf("%w: not a kvd database", ErrFormat)
+
+// ReadCurrent returns the number of the manifest in force.
+func ReadCurrent(fsys vfs.FS, dir string) (manifest uint64, err error) {
+	name := filepath.Join(dir, CurrentName)
+	line, err := ReadSmall(fsys, name)
+	if errors.Is(err, fs.ErrNotExist) {
+		switch _, restoring := fsys.Size(filepath.Join(dir, RestoringName)); {
+		case restoring == nil:
+			return 0, fmt.Errorf("%w: %s", ErrRestoring, dir)
+		case !errors.Is(restoring, fs.ErrNotExist):
+			return 0, restoring
+		}
+	}
+	if err != nil {
+		return 0, err
+	}
+	return parseCurrent(name, line)
+}
+
+// ReadRestoring is ReadCurrent for a directory that is being restored.
+func ReadRestoring(fsys vfs.FS, dir string) (manifest uint64, err error) {
+	name := filepath.Join(dir, RestoringName)
+	line, err := ReadSmall(fsys, name)
+	if err != nil {
+		return 0, err
+	}
+	return parseCurrent(name, line)
+}
+
+// parseCurrent returns the number of the manifest that CURRENT names.
+func parseCurrent(name, line string) (manifest uint64, err error) {
+	if !strings.HasPrefix(line, FormatFamily) {
+		return 0, fmt.Errorf("%w: %s", ErrForeign, name)
+	}
+	fields := strings.Fields(line)
+	if len(fields) != 3 || line != strings.Join(fields, " ")+"\n" {
+		return 0, &kv.CorruptError{File: name, Reason: "expected one line with three fields"}
+	}
+	sum := fmt.Sprintf("%08x", crc32.Checksum([]byte(fields[0]+" "+fields[1]), CRCTable))
+	if sum != fields[2] {
+		return 0, &kv.CorruptError{File: name, Reason: "checksum mismatch"}
+	}
+	if !slices.Contains(formats, fields[0]) {
+		return 0, fmt.Errorf("%w: %s has format %q, but this version supports %q",
+			ErrFormat, name, fields[0], formats)
+	}
+	kind, num := ParseName(fields[1])
+	if kind != FileManifest {
+		return 0, &kv.CorruptError{File: name, Reason: "the file does not name a manifest"}
+	}
+	return num, nil
+}
+
+func ReadSmall(fs vfs.FS, name string) (string, error) {
+	f, err := fs.Open(name)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	buf := make([]byte, 256)
+	n, err := f.ReadAt(buf, 0)
+	if err != nil && err != io.EOF {
+		return "", err
+	}
+	return string(buf[:n]), nil
+}

@@ -1,0 +1,41 @@
+package datadir
+
+import (
+	"errors"
+	"io/fs"
+
+	"kvd/lsm/kv"
+	"kvd/sstable"
+	"kvd/wal"
+)
+
+// These errors are exported and documented by package lsm.
+var (
+	ErrRestoring = errors.New("a restore into this directory has not finished; run the restore " +
+		"again or, if the node was serving during the restore, start the node")
+	ErrFormat = errors.New("unsupported database format")
+)
+
+func CorruptAt(file string, offset int64, reason string) *kv.CorruptError {
+	return &kv.CorruptError{File: file, Offset: offset, Reason: reason}
+}
+
+// WithFile gives the corruption errors of the layers below the name of the file they speak of.
+// Other errors pass unchanged.
+func WithFile(err error, name string) error {
+	if table, ok := errors.AsType[*sstable.CorruptError](err); ok {
+		return CorruptAt(name, table.Offset, table.Reason)
+	}
+	if log, ok := errors.AsType[*wal.CorruptError](err); ok {
+		return CorruptAt(name, log.Offset, log.Reason)
+	}
+	return err
+}
+
+// MissingFile makes damage of a file that is not there.
+func MissingFile(name string, err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return CorruptAt(name, -1, "the file is missing")
+	}
+	return err
+}

@@ -1,0 +1,188 @@
+package datadir
+
+import (
+	"crypto/rand"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"kvd/lsm/vfs"
+	"kvd/sstable"
+)
+
+// A data directory contains these files:
+//
+//	LOCK               locked by the process that has the database open
+//	CURRENT            one line: the format, the name of the current manifest, and a checksum
+//	MANIFEST-NNNNNN    the list of SSTables, as a log of edits
+//	NNNNNN.wal         a WAL segment
+//	NNNNNN.sst         an SSTable
+//	NNNNNN.tail        the local part of a remote SSTable: filter, index, properties, footer
+//	NNNNNN.stubs       the value stubs of a remote SSTable; see Tier.Stub
+//	CURRENT.tmp        the next CURRENT while it is being written; removed by Open
+//	NNNNNN.wal.tmp     a WAL segment that is being prepared; removed by Open
+//	CURRENT.restoring  CURRENT, until a restore from a backup has written all other files
+//	disk               the disk number, once DB.DiskNumber has been called
+//
+// The engine ignores files with other names and entries that are not regular files. All file
+// numbers come from one counter and are never reused.
+const (
+	// RestoringName is the name that CURRENT has until a restore has written all other files.
+	RestoringName = CurrentName + RestoringSuffix
+
+	LockName       = "LOCK"
+	CurrentName    = "CURRENT"
+	ManifestPrefix = "MANIFEST-"
+	TableSuffix    = ".sst"
+	tailSuffix     = ".tail"
+	stubsSuffix    = ".stubs"
+	LogSuffix      = ".wal"
+	TempSuffix     = ".tmp"
+
+	// RestoringSuffix is that of a file which a restore has not finished.
+	RestoringSuffix = ".restoring"
+)
+
+func TableName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, TableSuffix))
+}
+
+func TailName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, tailSuffix))
+}
+
+func StubsName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, stubsSuffix))
+}
+
+// LocalName is the file that a database must have for a table.
+func LocalName(dir string, m *sstable.Meta) string {
+	if InTier(m) {
+		return TailName(dir, m.Num)
+	}
+	return TableName(dir, m.Num)
+}
+
+func LogName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, LogSuffix))
+}
+
+func ManifestName(dir string, num uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%s%06d", ManifestPrefix, num))
+}
+
+// FileKind tells the files of a data directory apart.
+type FileKind uint8
+
+const (
+	FileOther FileKind = iota
+	FileTable
+	FileTail
+	FileStubs
+	FileLog
+	FileManifest
+	FileTemp
+)
+
+// OwnsName reports whether base is a file name that the engine uses in a data directory.
+func OwnsName(base string) bool {
+	kind, _ := ParseName(base)
+	return kind != FileOther || base == LockName || base == CurrentName ||
+		slices.Contains(ReserveNames[:], base)
+}
+
+// ParseName is the inverse of the names above; base has no directory.
+func ParseName(base string) (kind FileKind, num uint64) {
+	if name, ok := strings.CutSuffix(base, TempSuffix); ok {
+		kind, num = ParseName(name)
+		if kind == FileLog || name == CurrentName || name == RestoringName ||
+			base == CacheFileName {
+			return FileTemp, num
+		}
+		return FileOther, 0
+	}
+	digits := ""
+	switch {
+	case strings.HasPrefix(base, ManifestPrefix):
+		kind, digits = FileManifest, strings.TrimPrefix(base, ManifestPrefix)
+	case strings.HasSuffix(base, TableSuffix):
+		kind, digits = FileTable, strings.TrimSuffix(base, TableSuffix)
+	case strings.HasSuffix(base, tailSuffix):
+		kind, digits = FileTail, strings.TrimSuffix(base, tailSuffix)
+	case strings.HasSuffix(base, stubsSuffix):
+		kind, digits = FileStubs, strings.TrimSuffix(base, stubsSuffix)
+	case strings.HasSuffix(base, LogSuffix):
+		kind, digits = FileLog, strings.TrimSuffix(base, LogSuffix)
+	}
+	num, err := strconv.ParseUint(digits, 10, 64)
+	if err != nil || digits != fmt.Sprintf("%06d", num) {
+		return FileOther, 0 // one file, one name
+	}
+	return kind, num
+}
+
+// FirstDataFile returns the first of names that only a database has, "" if there is none. A
+// manifest may be what a crash left of the making of one.
+func FirstDataFile(names []string) string {
+	for _, base := range names {
+		kind, _ := ParseName(base)
+		if kind == FileTable || kind == FileTail || kind == FileLog {
+			return base
+		}
+	}
+	return ""
+}
+
+// BackupOwner is the owner in the ObjectID of an SSTable that a restore has not downloaded yet. It
+// is used only in memory and is never written to a manifest.
+const BackupOwner = math.MaxUint64
+
+var ReserveNames = [2]string{"reserve-0", "reserve-1"}
+
+// DiskName is the file with the number of the disk, one line: "kvd-disk", the number and the id of
+// the database, both in hexadecimal, and a checksum. Open, Checkpoint and Salvage leave it where it
+// is. It counts for the database that it was made for, and not for one that took its place.
+const DiskName = "disk"
+
+// CacheFileName is removed as soon as the file is open.
+const CacheFileName = "objects" + TempSuffix
+
+// InTier reports whether the manifest says that the data are in the object store of the Tier.
+func InTier(m *sstable.Meta) bool { return m.Away() && m.Object.Owner != BackupOwner }
+
+// IsRestoreFile reports whether a file has a name that only a restore gives.
+func IsRestoreFile(base string) bool {
+	name, ok := strings.CutSuffix(base, RestoringSuffix)
+	kind, _ := ParseName(name)
+	return ok && (kind == FileTable || name == CurrentName)
+}
+
+// ListFiles returns the numbers of the files of one kind, ascending.
+func ListFiles(fsys vfs.FS, dir string, want FileKind) ([]uint64, error) {
+	names, err := fsys.List(dir)
+	if err != nil {
+		return nil, err
+	}
+	var nums []uint64
+	for _, base := range names {
+		if kind, num := ParseName(filepath.Base(base)); kind == want {
+			nums = append(nums, num)
+		}
+	}
+	return Sorted(nums), nil
+}
+
+func Sorted(nums []uint64) []uint64 {
+	slices.Sort(nums)
+	return nums
+}
+
+func RandomID() uint64 {
+	var b [8]byte
+	_, _ = rand.Read(b[:]) // never fails: documented so since Go 1.24
+	return binary.LittleEndian.Uint64(b[:])
+}
