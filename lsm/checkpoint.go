@@ -90,7 +90,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	}
 	whole := func() *edit {
 		return &edit{databaseID: db.databaseID, nextFile: db.fileNum.Load(), added: v.all(),
-			lastSeq: db.tablesSeq(), deleted: s.ranges.within(0, s.flushed())}
+			lastSeq: db.tablesSeq(), deleted: s.ranges.Within(0, s.flushed())}
 	}
 	return m.append(nil, whole, db.newFileNum)
 }

@@ -419,7 +419,7 @@ func (db *DB) install(e *edit, flushed *memtable) error {
 	for _, a := range e.added {
 		delete(db.making, a.meta.Num)
 	}
-	db.ranges = db.ranges.without(e.ended)
+	db.ranges = db.ranges.Without(e.ended)
 	for _, d := range drops {
 		db.mover.held[d.table] = struct{}{}
 	}
@@ -477,7 +477,7 @@ func (db *DB) wholeEdit(v *version, e *edit) *edit {
 		nextFile:   db.fileNum.Load(),
 		logEnd:     e.logEnd,
 		added:      v.all(),
-		deleted:    db.state.Load().ranges.within(0, max(db.lastSeq, e.lastSeq)).Without(e.ended),
+		deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.lastSeq)).Without(e.ended),
 	}
 	if e.logSegment != 0 {
 		whole.logSegment, whole.logStart = e.logSegment, e.logStart

@@ -4,6 +4,7 @@ import (
 	"bytes"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 )
 
@@ -16,7 +17,7 @@ type cursor struct {
 	upper []byte
 	holes *holeList // taken after seq
 
-	ranges *rangeView // nil if there are none; what they delete is met like deletions
+	ranges *rangedel.View // nil if there are none; what they delete is met like deletions
 
 	merge    sstable.Merge
 	children []sstable.MergeInput
@@ -207,7 +208,7 @@ func (c *cursor) forward(ok, skip bool) bool {
 		}
 		if k.Seq() <= c.seq && !(skip && same(k.User, c.key)) {
 			c.key = k.User
-			if k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.deletes(k)) {
+			if k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.Deletes(k)) {
 				c.place = placeForward
 				if c.from != nil {
 					c.endDeletions(c.from, c.key)
@@ -235,7 +236,7 @@ func (c *cursor) forward(ok, skip bool) bool {
 		}
 		ok = c.merge.SeekGE(c.copied)
 	}
-	c.endDeletions(c.from, orOpen(c.upper))
+	c.endDeletions(c.from, rangedel.NilIfEmpty(c.upper))
 	return c.end()
 }
 
@@ -251,7 +252,7 @@ func (c *cursor) passDeletion() (ok, skip bool) {
 		return c.merge.Next(), true
 	}
 	c.key = nil // not valid once the merge seeks
-	return before(g.upper, orOpen(c.upper)) && c.merge.SeekGE(g.upper), false
+	return rangedel.Before(g.upper, rangedel.NilIfEmpty(c.upper)) && c.merge.SeekGE(g.upper), false
 }
 
 // deletion counts that of c.key, unless it is in a hole: then it returns that.
@@ -286,14 +287,6 @@ func (c *cursor) endDeletions(lower, upper []byte) {
 	c.deleted, c.look, c.from = 0, 0, nil
 }
 
-// orOpen makes an empty bound an open end.
-func orOpen(upper []byte) []byte {
-	if len(upper) == 0 {
-		return nil
-	}
-	return upper
-}
-
 // backward looks from where merge is towards the front for the last key with a visible value. It
 // meets the versions of a key oldest first: the last visible one is the one that counts.
 func (c *cursor) backward(ok bool) bool {
@@ -311,7 +304,7 @@ func (c *cursor) backward(ok bool) bool {
 				break
 			}
 			if k.Seq() <= c.seq {
-				put = k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.deletes(k))
+				put = k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.Deletes(k))
 				if put {
 					c.value = append(c.value[:0], c.merge.Value()...)
 				}
@@ -347,7 +340,7 @@ func (c *cursor) newest() bool {
 		}
 		if k.Seq() <= c.seq {
 			c.value = append(c.value[:0], c.merge.Value()...)
-			return k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.deletes(k))
+			return k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.Deletes(k))
 		}
 	}
 	return false

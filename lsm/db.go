@@ -12,6 +12,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -88,7 +89,7 @@ type DB struct {
 	mu         sync.Mutex
 	work       sync.Cond // something of the below has changed
 	frozen     []*memtable
-	ranges     rangeLayers             // as rangeWrites, for the next read state
+	ranges     rangedel.Layers         // as rangeWrites, for the next read state
 	older      map[*readState]struct{} // not current, not freed
 	dead       []*readState            // for the cleaner to look at; may be held or freed already
 	making     map[uint64]struct{}     // tables begun that no version lists yet

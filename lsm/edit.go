@@ -9,6 +9,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -273,7 +274,7 @@ func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.Rang
 	n := len(list)
 	switch {
 	case r.err != nil:
-	case !before(t.Lower, t.Upper), t.Seq == 0, t.Seq > sstable.SeqMax:
+	case !rangedel.Before(t.Lower, t.Upper), t.Seq == 0, t.Seq > sstable.SeqMax:
 		r.fail("invalid range tombstone")
 	case n > 0 && (list[n-1].Upper == nil || bytes.Compare(list[n-1].Upper, t.Lower) > 0):
 		r.fail("range tombstones out of order")
@@ -298,7 +299,7 @@ func (r *editReader) table() leveledTable {
 type manifestState struct {
 	edit    // its numbers; the last that was given for each
 	tables  map[uint64]leveledTable
-	ranges  rangeLayers
+	ranges  rangedel.Layers
 	objects objects
 }
 
@@ -329,7 +330,7 @@ func (s *manifestState) apply(e *edit) error {
 		}
 		s.tables[a.meta.Num] = a
 	}
-	s.ranges = s.ranges.with(e.deleted, nil).without(e.ended)
+	s.ranges = s.ranges.With(e.deleted, nil).Without(e.ended)
 	return nil
 }
 
@@ -340,6 +341,6 @@ func (s *manifestState) whole() *edit {
 	for _, t := range s.tables {
 		e.added = append(e.added, t)
 	}
-	e.deleted = s.ranges.within(0, math.MaxUint64)
+	e.deleted = s.ranges.Within(0, math.MaxUint64)
 	return &e
 }

@@ -108,7 +108,7 @@ func (db *DB) flushOldest() error {
 	if meta != nil {
 		e.added = []leveledTable{{0, meta}}
 	}
-	e.deleted = db.state.Load().ranges.within(m.base, m.lastSeq)
+	e.deleted = db.state.Load().ranges.Within(m.base, m.lastSeq)
 	if err := db.install(e, m); err != nil {
 		return err
 	}

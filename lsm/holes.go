@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
@@ -51,15 +52,12 @@ const (
 	holeCommits = 4 << 20 // writes without a new hole that have all forgotten
 )
 
-// before compares a key, or the end of a range, with the end of a range: nil is behind all keys.
-func before(a, b []byte) bool { return a != nil && (b == nil || bytes.Compare(a, b) < 0) }
-
 // find returns the first hole that ends behind key, and whether key is in it.
 func (l *holeList) find(key []byte) (i int, in bool) {
 	lo, hi := 0, len(l.holes)
 	for lo < hi {
 		mid := int(uint(lo+hi) / 2)
-		if before(key, l.holes[mid].upper) {
+		if rangedel.Before(key, l.holes[mid].upper) {
 			hi = mid
 		} else {
 			lo = mid + 1
@@ -124,7 +122,7 @@ func (g *holes) cut(key []byte) {
 		left, right := *old, *old
 		left.upper, right.lower = behind[:len(key)], behind
 		for _, part := range []*hole{&left, &right} {
-			if before(part.lower, part.upper) && others < holesMax {
+			if rangedel.Before(part.lower, part.upper) && others < holesMax {
 				next, others = append(next, part), others+1
 			}
 		}
@@ -142,7 +140,8 @@ func (db *DB) foundHole(lower, upper []byte, seq sstable.Seq, met int) {
 	g := &db.holes
 	if l := g.list.Load(); l != nil {
 		i, in := l.find(lower)
-		if in && !before(l.holes[i].upper, upper) && (l.holes[i].empty || l.holes[i].since > seq) {
+		if in && !rangedel.Before(l.holes[i].upper, upper) &&
+			(l.holes[i].empty || l.holes[i].since > seq) {
 			return
 		}
 		// Where there are more queues than holes, most had better keep theirs.
@@ -150,7 +149,7 @@ func (db *DB) foundHole(lower, upper []byte, seq sstable.Seq, met int) {
 			return
 		}
 	}
-	if !before(lower, upper) || !g.mu.TryLock() {
+	if !rangedel.Before(lower, upper) || !g.mu.TryLock() {
 		return
 	}
 	defer g.mu.Unlock()
@@ -187,7 +186,7 @@ func (l *holeList) with(lower, upper []byte, seq sstable.Seq, isLast bool, met i
 	next = &holeList{holes: make([]*hole, 0, len(l.holes)+2)}
 	worth := min(met, holeWorth)
 	watch := func(upTo []byte) {
-		if !before(lower, upTo) {
+		if !rangedel.Before(lower, upTo) {
 			return
 		}
 		w := &hole{lower: lower, upper: upTo, since: sstable.SeqMax, worth: &worth}
@@ -201,13 +200,13 @@ func (l *holeList) with(lower, upper []byte, seq sstable.Seq, isLast bool, met i
 	}
 	i, _ := l.find(lower)
 	next.holes = append(next.holes, l.holes[:i]...)
-	for ; i < len(l.holes) && before(l.holes[i].lower, upper); i++ {
+	for ; i < len(l.holes) && rangedel.Before(l.holes[i].lower, upper); i++ {
 		g := l.holes[i]
 		watch(g.lower)
 		if !g.empty && g.since <= seq {
 			part := *g
 			part.lower, part.empty, part.since = lower, true, seq
-			if before(upper, g.upper) {
+			if rangedel.Before(upper, g.upper) {
 				part.upper = upper
 			}
 			g = &part

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -269,7 +270,7 @@ func (m *holeModel) scan(s *holeScan) {
 	m.db.foundHole(modelKey(from), upper, sstable.Seq(s.seq), holeLeast)
 	if l := m.db.holes.list.Load(); l != nil {
 		for i, h := range l.holes {
-			if !before(h.lower, h.upper) || i > 0 && before(h.lower, l.holes[i-1].upper) {
+			if !rangedel.Before(h.lower, h.upper) || i > 0 && rangedel.Before(h.lower, l.holes[i-1].upper) {
 				m.t.Fatalf("seed %d: hole %d from %q to %q", m.seed, i, h.lower, h.upper)
 			}
 		}

@@ -13,6 +13,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -86,7 +87,7 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 // layoutBy is the layout by the word of that manifest.
 func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, manifest)}
-	tables, ranges := make(map[uint64]LevelTable), rangeLayers(nil)
+	tables, ranges := make(map[uint64]LevelTable), rangedel.Layers(nil)
 	err := InspectManifest(fsys, l.Manifest, func(e ManifestEdit) error {
 		l.Edits = e.Number
 		l.DatabaseID = max(l.DatabaseID, e.DatabaseID)
@@ -108,10 +109,10 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 			}
 			tables[t.Meta.Num] = t
 		}
-		ranges = ranges.with(e.Deleted, nil).without(e.Ended)
+		ranges = ranges.With(e.Deleted, nil).Without(e.Ended)
 		return nil
 	})
-	l.Deleted = ranges.within(0, math.MaxUint64)
+	l.Deleted = ranges.Within(0, math.MaxUint64)
 	if err == nil {
 		l.Whose, err = readApplicationID(fsys, dir, manifest)
 	}
@@ -369,7 +370,7 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 	for i, name := range slices.Concat(l.OldLogs, l.Logs) {
 		_, err := InspectLog(fsys, name, func(w LogWrite) error {
 			isOver := w.Kind == KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&
-				before(key, orOpen(w.Value))
+				rangedel.Before(key, rangedel.NilIfEmpty(w.Value))
 			if !isOver && !bytes.Equal(w.Key, key) {
 				return nil
 			}

@@ -52,7 +52,7 @@ func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
 	}
 	c.ranges = nil
 	if len(s.ranges) > 0 {
-		c.ranges = s.ranges.viewAt(c.seq)
+		c.ranges = s.ranges.ViewAt(c.seq)
 	}
 	c.reported = 0
 	c.holes = db.holes.list.Load() // after the sequence number, see holes

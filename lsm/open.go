@@ -204,7 +204,7 @@ func (db *DB) load(num uint64) error {
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
 	all := m.whole()
-	db.ranges = db.ranges.with(all.deleted, nil)
+	db.ranges = db.ranges.With(all.deleted, nil)
 	all = &edit{added: all.added}
 	if err := db.openVersion(all, datadir.ManifestName(db.dir, num)); err != nil {
 		return err
@@ -269,7 +269,7 @@ func (db *DB) start(added []leveledTable) error {
 	db.mu.Unlock()
 	e := &edit{
 		logSegment: mem.segment, logStart: mem.start, lastSeq: db.commit.lastSeq, added: added,
-		deleted: db.ranges.within(0, db.commit.lastSeq),
+		deleted: db.ranges.Within(0, db.commit.lastSeq),
 		owner:   db.objects.owner, inode: db.objects.inode,
 	}
 	if err := db.install(e, nil); err != nil {

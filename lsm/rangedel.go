@@ -3,9 +3,9 @@ package lsm
 import (
 	"bytes"
 	"math"
-	"slices"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
@@ -24,148 +24,9 @@ func (db *DB) DeleteRange(lower, upper []byte, d Durability) error {
 	return err
 }
 
-// rangeLayers are all range tombstones that may delete something, as readers see them. The layers
-// are in their order, the oldest first. Every reader sees a layer whole or not at all. A reader
-// that begins later sees all of them, so layers with no snapshot between them are joined, the newer
-// over the older, and the same goes for the start of a memtable: what is older is flushed before
-// it. Sizes fall by half from layer to layer, or to add one of many would cost as much as all.
-//
-// A list is never changed. Nil is an empty one.
-type rangeLayers []rangeLayer
-
-type rangeLayer struct {
-	compaction.RangeTombstones
-	newest sstable.Seq // at least that of each
-}
-
-// with adds newer tombstones, which need not be visible yet. All others are. cuts are the sequence
-// numbers of snapshots and of the starts of memtables.
-func (r rangeLayers) with(list compaction.RangeTombstones, cuts []sstable.Seq) rangeLayers {
-	if len(list) == 0 {
-		return r
-	}
-	next := slices.Clone(r)
-	for n := len(next); n > 1; n-- {
-		older, newer := next[n-2], next[n-1]
-		apart := func(cut sstable.Seq) bool { return older.newest <= cut && cut < newer.newest }
-		if len(older.RangeTombstones) > 2*len(newer.RangeTombstones) ||
-			slices.ContainsFunc(cuts, apart) {
-			break
-		}
-		newer.RangeTombstones = newer.Onto(older.RangeTombstones)
-		next = append(next[:n-2], newer)
-	}
-	return append(next, rangeLayer{list, list.Newest()})
-}
-
-// without takes out what has ended.
-func (r rangeLayers) without(ended compaction.RangeTombstones) (left rangeLayers) {
-	if len(ended) == 0 {
-		return r
-	}
-	for _, l := range r {
-		if l.RangeTombstones = l.Without(ended); len(l.RangeTombstones) > 0 {
-			left = append(left, l)
-		}
-	}
-	return left
-}
-
-// within returns those newer than after and up to upTo, both of which are cuts, as one list.
-func (r rangeLayers) within(after, upTo sstable.Seq) (all compaction.RangeTombstones) {
-	for _, l := range slices.Backward(r) {
-		if after < l.newest && l.newest <= upTo {
-			all = all.Onto(l.RangeTombstones)
-		}
-	}
-	return all
-}
-
-// over returns the number of the newest tombstone over user that a reader at seq sees, 0 if there
-// is none.
-func (r rangeLayers) over(user []byte, seq sstable.Seq) sstable.Seq {
-	for i := len(r) - 1; i >= 0; i-- {
-		if r[i].newest > seq {
-			continue
-		}
-		if j, in := r[i].Find(user); in {
-			return r[i].RangeTombstones[j].Seq
-		}
-	}
-	return 0
-}
-
-// rangeView is over for a reader that asks for neighbours: it remembers how far an answer holds.
-type rangeView struct {
-	layers   rangeLayers // that the reader sees
-	from, to []byte      // the answer is that of keys in [from, to)
-	seq      sstable.Seq // the answer
-}
-
-// viewAt returns the view of a reader at seq, nil if it sees none.
-func (r rangeLayers) viewAt(seq sstable.Seq) *rangeView {
-	for len(r) > 0 && r[len(r)-1].newest > seq {
-		r = r[:len(r)-1]
-	}
-	if len(r) == 0 {
-		return nil
-	}
-	return &rangeView{layers: r, from: []byte{}, to: []byte{}}
-}
-
-// deletes reports whether the entry with that key is deleted by a range tombstone.
-func (v *rangeView) deletes(k sstable.Key) bool {
-	if bytes.Compare(k.User, v.from) < 0 || v.to != nil && bytes.Compare(k.User, v.to) >= 0 {
-		v.look(k.User)
-	}
-	return k.Seq() < v.seq
-}
-
-func (v *rangeView) look(user []byte) {
-	v.seq, v.from, v.to = 0, []byte{}, nil
-	for _, l := range slices.Backward(v.layers) {
-		i, in := l.Find(user)
-		from, to := []byte{}, []byte(nil)
-		switch {
-		case in:
-			from, to = l.RangeTombstones[i].Lower, l.RangeTombstones[i].Upper
-			v.seq = l.RangeTombstones[i].Seq
-		case i < len(l.RangeTombstones):
-			to = l.RangeTombstones[i].Lower
-		}
-		if !in && i > 0 {
-			from = l.RangeTombstones[i-1].Upper
-		}
-		if bytes.Compare(from, v.from) > 0 {
-			v.from = from
-		}
-		if before(to, v.to) {
-			v.to = to
-		}
-		if in {
-			return // what is under it does not matter
-		}
-	}
-}
-
-// rangesOf returns the range tombstones of a record whose first write has that number.
-func rangesOf(record []byte, first sstable.Seq) compaction.RangeTombstones {
-	var all rangeLayers
-	for ops := kv.WritesOf(record); ops.Next(); first++ {
-		if ops.Kind == kv.KindDeleteRange {
-			t := compaction.RangeTombstone{Lower: bytes.Clone(ops.Key), Seq: first}
-			if len(ops.Value) > 0 {
-				t.Upper = bytes.Clone(ops.Value)
-			}
-			all = all.with(compaction.RangeTombstones{t}, nil)
-		}
-	}
-	return all.within(0, math.MaxUint64)
-}
-
 // deleteRanges makes the range tombstones of a commit known to readers, before it is visible.
 func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
-	ranges := rangesOf(record, first)
+	ranges := rangedel.FromRecord(record, first)
 	db.published.wait(first - 1) // who reads the next state sees all others
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -174,7 +35,7 @@ func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
 	for _, m := range s.frozen {
 		cuts = append(cuts, m.base)
 	}
-	db.ranges = db.ranges.with(ranges, cuts)
+	db.ranges = db.ranges.With(ranges, cuts)
 	db.rangeWrites++
 	db.setStateLocked(s.mem, db.frozen, s.version)
 }
@@ -182,7 +43,7 @@ func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
 // emptied lets scans pass over the range that a commit of one write has deleted.
 func (db *DB) emptied(record []byte, seq sstable.Seq) {
 	if ops := kv.WritesOf(record); ops.Next() {
-		db.foundHole(ops.Key, orOpen(ops.Value), seq, holeMerge-1)
+		db.foundHole(ops.Key, rangedel.NilIfEmpty(ops.Value), seq, holeMerge-1)
 	}
 }
 
@@ -214,7 +75,7 @@ func (db *DB) settledLocked(flushed sstable.Seq) compaction.RangeTombstones {
 		flushed = min(flushed, db.snapshots[0].seq)
 	}
 	if v := db.state.Load().version; db.settled.version != v || db.settled.upTo != flushed {
-		db.settled = settled{v, flushed, db.ranges.within(0, flushed)}
+		db.settled = settled{v, flushed, db.ranges.Within(0, flushed)}
 	}
 	return db.settled.ranges
 }
@@ -229,7 +90,7 @@ type settled struct {
 // deletedBytes estimates how much of the tables range tombstones newer than after delete.
 func (s *readState) deletedBytes(after sstable.Seq) uint64 {
 	return s.version.levels.DeletedBytes(&compaction.Limits{
-		Deleted: s.ranges.within(after, math.MaxUint64), Between: s.version.between,
+		Deleted: s.ranges.Within(after, math.MaxUint64), Between: s.version.between,
 	})
 }
 
@@ -274,8 +135,8 @@ func (db *DB) endRanges(e *edit, next *version, tables map[uint64]*table) {
 		}
 	}
 	var perhaps compaction.RangeTombstones
-	for _, t := range s.ranges.within(0, max(db.lastSeq, e.lastSeq)) {
-		if t.Seq > db.lastSeq || before(lo, t.Upper) && bytes.Compare(t.Lower, hi) <= 0 {
+	for _, t := range s.ranges.Within(0, max(db.lastSeq, e.lastSeq)) {
+		if t.Seq > db.lastSeq || rangedel.Before(lo, t.Upper) && bytes.Compare(t.Lower, hi) <= 0 {
 			perhaps = append(perhaps, t)
 		}
 	}

@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 	"kvd/sstable/rcu"
 )
@@ -16,7 +17,7 @@ type readState struct {
 	mem     *memtable
 	frozen  []*memtable // newest first
 	version *version
-	ranges  rangeLayers // over all of them
+	ranges  rangedel.Layers // over all of them
 
 	rangeWrites uint64 // how many commits with range tombstones there were
 
@@ -34,7 +35,7 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait patience) ([]byte
 	}
 	var over sstable.Seq // everything older is deleted
 	if len(s.ranges) > 0 {
-		over = s.ranges.over(user, at)
+		over = s.ranges.Over(user, at)
 	}
 	if ok {
 		if k := (sstable.Key{Trailer: trailer}); k.Kind() == sstable.KindDelete || k.Seq() < over {

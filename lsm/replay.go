@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -141,7 +142,7 @@ func (r *replayer) apply(record []byte) error {
 	r.mem.lastSeq = r.last
 	r.mem.apply(w, at, links, base)
 	if w.Ranges > 0 {
-		r.db.ranges = r.db.ranges.with(rangesOf(record, base), nil)
+		r.db.ranges = r.db.ranges.With(rangedel.FromRecord(record, base), nil)
 	}
 	r.db.published.visible.Store(uint64(r.last)) // to this replay; nobody else reads yet
 	return nil

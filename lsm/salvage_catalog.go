@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -30,7 +31,7 @@ type catalog struct {
 
 	tables []*salvageTable
 	logs   []uint64
-	ranges rangeLayers // of no use unless sound: one may have ended that newer keys are under
+	ranges rangedel.Layers // of no use unless sound: one may have ended that newer keys are under
 }
 
 // salvageTable is a table to read.
@@ -60,7 +61,7 @@ func (c *catalog) edit(e *edit, whole bool) {
 		clear(c.live)
 		c.ranges = nil
 	}
-	c.ranges = c.ranges.with(e.deleted, nil).without(e.ended)
+	c.ranges = c.ranges.With(e.deleted, nil).Without(e.ended)
 	for _, a := range e.added {
 		c.live[a.meta.Num] = a
 		delete(c.dead, a.meta.Num) // moved to another level
