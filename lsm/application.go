@@ -1,10 +1,6 @@
 package lsm
 
-import (
-	"kvd/lsm/internal/datadir"
-	"kvd/lsm/vfs"
-	"kvd/wal"
-)
+import "kvd/lsm/internal/manifest"
 
 // ApplicationID identifies the application whose records a database holds, so that a program can
 // refuse a database that belongs to another. The ID is not stored as a key. Zero means that no ID
@@ -13,18 +9,18 @@ import (
 // The ID is stored in the manifest header, in the field that a WAL segment uses for its log ID.
 // Versions of this package without application IDs open the database and discard the ID. If
 // discarding it is unsafe, set the [ApplicationOnly] bit.
-type ApplicationID uint64
+type ApplicationID = manifest.ApplicationID
 
 // ApplicationOnly is a bit of an [ApplicationID]. Setting it changes the format name in CURRENT, so
 // that versions without application IDs refuse the database with [ErrFormat].
-const ApplicationOnly ApplicationID = 1 << 63
+const ApplicationOnly = manifest.ApplicationOnly
 
 // ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
 // salvaged database inherits the ID of its source.
 func (db *DB) ApplicationID() ApplicationID {
 	db.installing.Lock()
 	defer db.installing.Unlock()
-	return db.manifest.application
+	return db.manifest.Application
 }
 
 // ID returns the random number that identifies the database. Checkpoints and copies have the same
@@ -35,30 +31,14 @@ func (db *DB) ID() uint64 { return db.databaseID }
 func (db *DB) SetApplicationID(id ApplicationID) error {
 	db.installing.Lock() // all the while: a scrub compares CURRENT with the id
 	defer db.installing.Unlock()
-	was := db.manifest.application
+	was := db.manifest.Application
 	if was == id {
 		return nil
 	}
-	db.manifest.application = id
+	db.manifest.Application = id
 	err := db.renewManifestLocked()
 	if err != nil {
-		db.manifest.application = was
+		db.manifest.Application = was
 	}
 	return err
-}
-
-// readApplicationID returns the id in the header of a manifest.
-func readApplicationID(fsys vfs.FS, dir string, manifest uint64) (ApplicationID, error) {
-	name := datadir.ManifestName(dir, manifest)
-	f, err := fsys.Open(name)
-	if err != nil {
-		return 0, err
-	}
-	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return 0, err
-	}
-	h, err := wal.ReadHeader(f, size)
-	return ApplicationID(h.Log), datadir.WithFile(err, name)
 }

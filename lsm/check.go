@@ -247,7 +247,8 @@ func (db *DB) checkLog(
 // checkForgotten looks for files that nobody knows of. The caller holds installing.
 func (db *DB) checkForgotten(known *knownFiles, names []string) error {
 	left := db.remover.Leftovers()
-	settled := db.manifest.w != nil // else a manifest that failed may be there, and its CURRENT.tmp
+	// Else a manifest that failed may be there, and its CURRENT.tmp.
+	settled := db.manifest.Log != nil
 	var errs []error
 	for _, base := range names {
 		name := filepath.Join(db.dir, base)
@@ -257,23 +258,23 @@ func (db *DB) checkForgotten(known *knownFiles, names []string) error {
 		case datadir.FileTable:
 			forgotten = num < known.next && !known.tables[num]
 		case datadir.FileTail:
-			forgotten = !known.tables[num] && !db.objects.waits(num)
+			forgotten = !known.tables[num] && !db.objects.IsPending(num)
 		case datadir.FileStubs:
 			forgotten = !known.tables[num]
 		case datadir.FileLog:
 			forgotten = !slices.Contains(known.segments, num)
 		case datadir.FileManifest:
-			forgotten = settled && num != db.manifest.num
+			forgotten = settled && num != db.manifest.Num
 		case datadir.FileTemp:
-			forgotten = settled || base != db.manifest.currentName()+datadir.TempSuffix
+			forgotten = settled || base != db.manifest.CurrentName()+datadir.TempSuffix
 		}
 		if _, ok := left[name]; forgotten && !ok {
 			errs = append(errs, fmt.Errorf("%s is obsolete but was not removed", name))
 		}
 	}
 	if settled &&
-		!slices.Contains(names, filepath.Base(datadir.ManifestName(db.dir, db.manifest.num))) {
-		errs = append(errs, fmt.Errorf("manifest %d is missing", db.manifest.num))
+		!slices.Contains(names, filepath.Base(datadir.ManifestName(db.dir, db.manifest.Num))) {
+		errs = append(errs, fmt.Errorf("manifest %d is missing", db.manifest.Num))
 	}
 	return errors.Join(errs...)
 }

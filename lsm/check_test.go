@@ -75,7 +75,7 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 			return datadir.LogName(db.dir, db.state.Load().mem.segment)
 		})},
 		{"a lost manifest", "manifest", remove(func(db *DB) string {
-			return datadir.ManifestName(db.dir, db.manifest.num)
+			return datadir.ManifestName(db.dir, db.manifest.Num)
 		})},
 		{"a table counted twice", "versions refer to it", func(_ *testing.T, db *DB) {
 			bottom(db).refs.Add(1)

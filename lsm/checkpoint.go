@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -61,13 +62,13 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 		return err
 	}
 	var linked []string
-	m := manifest{fs: fsys, dir: dir, dirSync: &datadir.Syncer{FS: fsys, Dir: dir},
-		step: db.opts.prewriteBytes(), remover: &datadir.Remover{FS: fsys},
-		application: db.ApplicationID()}
+	m := manifest.Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
+		PrewriteBytes: db.opts.prewriteBytes(), Remover: &datadir.Remover{FS: fsys},
+		Application: db.ApplicationID()}
 	defer func() {
 		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // one that stays does no harm
-		m.abandon()
-		if err != nil && !m.named { // what CURRENT may name must stay
+		m.Abandon()
+		if err != nil && !m.MayBeCurrent { // what CURRENT may name must stay
 			for _, name := range linked {
 				_ = fsys.Remove(name) // so that the next try finds the directory empty
 			}
@@ -88,11 +89,12 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 			linked = append(linked, name)
 		}
 	}
-	whole := func() *edit {
-		return &edit{databaseID: db.databaseID, nextFile: db.fileNum.Load(), added: v.all(),
-			lastSeq: db.tablesSeq(), deleted: s.ranges.Within(0, s.flushed())}
+	whole := func() *manifest.Edit {
+		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
+			Added:   v.all(),
+			LastSeq: db.tablesSeq(), Deleted: s.ranges.Within(0, s.flushed())}
 	}
-	return m.append(nil, whole, db.newFileNum)
+	return m.Append(nil, whole, db.newFileNum)
 }
 
 // checkEmpty fails if there is no such directory, or something besides a lock in it.

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -153,7 +154,7 @@ func (db *DB) findCold(t *table) error {
 		return ErrNoTier
 	}
 	size, err := db.opts.FS.Size(t.name)
-	t.cold = &coldTable{object: objectName(t.meta.Num, t.meta.Object), bytes: size}
+	t.cold = &coldTable{object: manifest.ObjectName(t.meta.Num, t.meta.Object), bytes: size}
 	if db.opts.Tier.Stub != nil && !t.inBackup() {
 		db.findStubs(t)
 	}

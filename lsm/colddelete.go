@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -34,13 +35,13 @@ func (db *DB) keepsTail(t *table) bool {
 
 // giveUpTails removes the tails of tables whose objects are not ours any more, but for those that
 // somebody reads: these go with the table.
-func (db *DB) giveUpTails(dropped []droppedObject) {
+func (db *DB) giveUpTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
 		db.mu.Lock()
-		_, held := db.mover.held[d.table]
+		_, held := db.mover.held[d.Table]
 		db.mu.Unlock()
-		if !held && d.table != markTable {
-			db.removeTail(d.table)
+		if !held && d.Table != markTable {
+			db.removeTail(d.Table)
 		}
 	}
 }
@@ -63,18 +64,19 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	recorded := make(map[string]*table) // nil: dropped, or a mark
 
 	marked := false // there was a mark before the first table, and the last one stays
-	for _, d := range known.dropped {
-		recorded[objectName(d.table, sstable.ObjectID{Owner: known.owner, Number: d.object})] = nil
+	for _, d := range known.Dropped {
+		recorded[manifest.ObjectName(d.Table, sstable.ObjectID{Owner: known.Owner,
+			Number: d.Object})] = nil
 	}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.inStore() {
 				recorded[t.cold.object] = t
-				marked = marked || t.meta.Object.Owner == known.owner
+				marked = marked || t.meta.Object.Owner == known.Owner
 			}
 		}
 	}
-	there, foreign, err := db.listOwnObjects(ctx, known.owner, recorded)
+	there, foreign, err := db.listOwnObjects(ctx, known.Owner, recorded)
 	if err != nil {
 		return err
 	}
@@ -82,12 +84,12 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 		db.log.Warn("a copy of this database writes to the same object store; objects that both "+
 			"may need will not be deleted", "object", foreign)
 		owner := datadir.RandomID() | 1
-		if err := db.install(&edit{owner: owner, inode: known.inode}, nil); err != nil {
+		if err := db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
 		}
 		db.mover.mark.Store(0)
 		db.mover.owner.Store(owner)
-		db.giveUpTails(known.dropped)
+		db.giveUpTails(known.Dropped)
 		return db.leaveMark(ctx, age)
 	}
 	last := db.lastMark(known, there)
@@ -95,7 +97,7 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 		return errOtherStore
 	}
 	db.mover.mark.Store(last)
-	omitted, err := db.findUnlisted(ctx, known.owner, recorded, there)
+	omitted, err := db.findUnlisted(ctx, known.Owner, recorded, there)
 	if err != nil {
 		return err
 	}
@@ -120,7 +122,7 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 	there = make(map[string]bool)
 	archived := 0
 	db.chunks.requests.Add(1)
-	for o, err := range db.opts.Tier.Store.List(ctx, objectPrefix(owner)) {
+	for o, err := range db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
 		if err != nil {
 			return nil, "", fmt.Errorf("list objects: %w", err)
 		}
@@ -136,12 +138,12 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 		db.chunks.failures.Add(1)
 		db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
 			"lifecycle rule and restore them to a regular storage class",
-			"tables", archived, "prefix", objectPrefix(owner))
+			"tables", archived, "prefix", manifest.ObjectPrefix(owner))
 	}
 	return there, "", nil
 }
 
-// objectNamePattern matches the results of objectName.
+// objectNamePattern matches the results of ObjectName.
 var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
 
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
@@ -193,7 +195,7 @@ func (db *DB) objectExists(ctx context.Context, name string) (bool, error) {
 // acquireObjects returns what the manifest says of objects and the state that goes with it: each
 // object of ours is dropped or that of a table, also while a compaction replaces cold tables. Nil
 // is as of acquireState.
-func (db *DB) acquireObjects() (objects, *readState) {
+func (db *DB) acquireObjects() (manifest.Objects, *readState) {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	return db.objects, db.acquireState()
@@ -204,11 +206,11 @@ var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing
 	"is the same store", ErrTierAway)
 
 // lastMark returns the newest mark that is there.
-func (db *DB) lastMark(o objects, there map[string]bool) (last uint64) {
-	for _, d := range o.dropped {
-		id := sstable.ObjectID{Owner: o.owner, Number: d.object}
-		if d.table == markTable && there[objectName(d.table, id)] {
-			last = d.object
+func (db *DB) lastMark(o manifest.Objects, there map[string]bool) (last uint64) {
+	for _, d := range o.Dropped {
+		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
+		if d.Table == markTable && there[manifest.ObjectName(d.Table, id)] {
+			last = d.Object
 		}
 	}
 	return last
@@ -221,7 +223,7 @@ func (db *DB) leaveMark(ctx context.Context, age int64) error {
 	}
 	text := strings.NewReader("kvd\n")
 	db.chunks.requests.Add(1)
-	err := db.opts.Tier.Store.Put(ctx, objectName(markTable, id), text, text.Size())
+	err := db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markTable, id), text, text.Size())
 	if err != nil {
 		db.chunks.failures.Add(1)
 		return fmt.Errorf("write to the object store: %w", err)
@@ -233,7 +235,8 @@ func (db *DB) leaveMark(ctx context.Context, age int64) error {
 // record has the manifest know an object before it is there. It counts as dropped until an edit
 // says that a table needs it.
 func (db *DB) record(table uint64, id sstable.ObjectID, age int64) error {
-	return db.install(&edit{dropped: []droppedObject{{table, id.Number, age}}, age: db.age()}, nil)
+	return db.install(&manifest.Edit{DroppedObjects: []manifest.DroppedObject{{Table: table,
+		Object: id.Number, At: age}}, Age: db.age()}, nil)
 }
 
 // sameStore fails if the last mark is not there.
@@ -243,7 +246,7 @@ func (db *DB) sameStore(ctx context.Context) error {
 		return nil // nothing is known yet
 	}
 	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: mark}
-	exists, err := db.objectExists(ctx, objectName(markTable, id))
+	exists, err := db.objectExists(ctx, manifest.ObjectName(markTable, id))
 	if err == nil && !exists {
 		return errOtherStore
 	}
@@ -253,13 +256,13 @@ func (db *DB) sameStore(ctx context.Context) error {
 // deleteDropped deletes the objects that no table has needed for long, unless a checkpoint does:
 // then the tail has another name. The object goes first, and what remembers it when that is done.
 func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) error {
-	var gone []droppedObject
+	var gone []manifest.DroppedObject
 	var err error
 	for _, d := range db.droppedBefore(age - seconds(db.opts.Tier.Keep)) {
-		if d.object == lastMark {
+		if d.Object == lastMark {
 			continue
 		}
-		if d.table != markTable && db.isCopied(d.table) {
+		if d.Table != markTable && db.isCopied(d.Table) {
 			continue
 		}
 		owner := db.mover.owner.Load()
@@ -269,22 +272,22 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 			}
 			continue // a refusal concerns this object only
 		}
-		db.chunks.drop(sstable.ObjectID{Owner: owner, Number: d.object})
+		db.chunks.drop(sstable.ObjectID{Owner: owner, Number: d.Object})
 		gone = append(gone, d)
 	}
 	if len(gone) == 0 {
 		return err
 	}
-	e := &edit{}
+	e := &manifest.Edit{}
 	for _, d := range gone {
-		e.gone = append(e.gone, d.object)
+		e.DeletedObjects = append(e.DeletedObjects, d.Object)
 	}
 	if installErr := db.install(e, nil); installErr != nil {
 		return errors.Join(err, installErr)
 	}
 	for _, d := range gone {
-		if d.table != markTable {
-			db.removeTail(d.table)
+		if d.Table != markTable {
+			db.removeTail(d.Table)
 		}
 	}
 	return err
@@ -312,14 +315,14 @@ func (db *DB) removeTail(num uint64) {
 }
 
 // droppedBefore returns the objects that were dropped so long ago and that nobody here reads.
-func (db *DB) droppedBefore(age int64) (due []droppedObject) {
+func (db *DB) droppedBefore(age int64) (due []manifest.DroppedObject) {
 	db.installing.Lock()
-	dropped := db.objects.dropped
+	dropped := db.objects.Dropped
 	db.installing.Unlock()
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	for _, d := range dropped {
-		if _, held := db.mover.held[d.table]; !held && d.at <= age {
+		if _, held := db.mover.held[d.Table]; !held && d.At <= age {
 			due = append(due, d)
 		}
 	}
@@ -364,49 +367,68 @@ func (db *DB) RemoveObjects(ctx context.Context) error {
 	if s == nil {
 		return ErrClosed
 	}
-	all, marks := slices.Clone(known.dropped), []droppedObject(nil)
+	all, marks := slices.Clone(known.Dropped), []manifest.DroppedObject(nil)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			if t.cold != nil && t.meta.Object.Owner == known.owner {
-				all = append(all, droppedObject{t.meta.Num, t.meta.Object.Number, 0})
+			if t.cold != nil && t.meta.Object.Owner == known.Owner {
+				all = append(all, manifest.DroppedObject{Table: t.meta.Num,
+					Object: t.meta.Object.Number, At: 0})
 			}
 		}
 	}
 	db.releaseState(s)
 	isNeeded := false
 	for _, d := range all {
-		if d.table == markTable {
+		if d.Table == markTable {
 			marks = append(marks, d)
 			continue
 		}
-		if db.isCopied(d.table) {
+		if db.isCopied(d.Table) {
 			isNeeded = true
 			continue
 		}
-		if err := db.deleteDroppedObject(ctx, known.owner, d); err != nil {
+		if err := db.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
 	}
 	if isNeeded {
 		db.log.Info("keeping objects in the object store because a checkpoint needs them",
-			"prefix", objectPrefix(known.owner))
+			"prefix", manifest.ObjectPrefix(known.Owner))
 		return nil
 	}
 	for _, d := range marks { // until then the store is the one that it was
-		if err := db.deleteDroppedObject(ctx, known.owner, d); err != nil {
+		if err := db.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (db *DB) deleteDroppedObject(ctx context.Context, owner uint64, d droppedObject) error {
-	id := sstable.ObjectID{Owner: owner, Number: d.object}
-	return db.deleteObject(ctx, objectName(d.table, id))
+func (db *DB) deleteDroppedObject(
+	ctx context.Context, owner uint64, d manifest.DroppedObject,
+) error {
+	id := sstable.ObjectID{Owner: owner, Number: d.Object}
+	return db.deleteObject(ctx, manifest.ObjectName(d.Table, id))
 }
 
 // isCopied reports whether a checkpoint has the tail of a table, or nobody can tell.
 func (db *DB) isCopied(table uint64) bool {
 	tail, err := vfs.StatInode(db.opts.FS, datadir.TailName(db.dir, table))
 	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
+}
+
+// objectsDroppedBy returns the objects of the owner that no table needs after the edit.
+func objectsDroppedBy(
+	e *manifest.Edit, o manifest.Objects, tables map[uint64]*table, age int64,
+) (d []manifest.DroppedObject) {
+	for _, r := range e.Removed {
+		t := tables[r.Num]
+		stays := func(a LevelTable) bool { return a.Meta.Num == r.Num }
+		if t == nil || t.meta.Object.Owner != o.Owner || !t.meta.Away() ||
+			slices.ContainsFunc(e.Added, stays) {
+			continue
+		}
+		d = append(d, manifest.DroppedObject{Table: r.Num, Object: t.meta.Object.Number, At: age})
+	}
+	return d
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -68,7 +69,7 @@ func TestColdFolderMarkerIsNoClone(t *testing.T) {
 	store := newMemoryStore(t)
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 	defer mustClose(t, db)
-	prefix := objectPrefix(db.mover.owner.Load())
+	prefix := manifest.ObjectPrefix(db.mover.owner.Load())
 	for _, name := range []string{"", ".keep", "_$folder$", "000077-0000000000000001.sst.part1"} {
 		if err := store.Put(t.Context(), prefix+name, strings.NewReader(""), 0); err != nil {
 			t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -85,18 +86,18 @@ func (db *DB) drawOwner() error {
 	if err != nil {
 		return fmt.Errorf("stat the lock file: %w", err)
 	}
-	if o := db.objects; o.owner == 0 || o.inode == 0 || o.inode != lock.ID {
-		if len(o.dropped) > 0 {
+	if o := db.objects; o.Owner == 0 || o.Inode == 0 || o.Inode != lock.ID {
+		if len(o.Dropped) > 0 {
 			db.log.Warn("this database is a copy; it will not delete the original's objects")
 		}
-		db.objects = objects{owner: datadir.RandomID() | 1, inode: lock.ID}
+		db.objects = manifest.Objects{Owner: datadir.RandomID() | 1, Inode: lock.ID}
 	}
-	db.mover.owner.Store(db.objects.owner)
+	db.mover.owner.Store(db.objects.Owner)
 	db.mover.began, db.mover.noted = db.age(), db.age()
 	db.mover.listed = db.age() - seconds(db.opts.Tier.Keep) // the first look is soon
-	for _, d := range db.objects.dropped {
-		if d.table == markTable {
-			db.mover.mark.Store(d.object)
+	for _, d := range db.objects.Dropped {
+		if d.Table == markTable {
+			db.mover.mark.Store(d.Object)
 		}
 	}
 	return nil
@@ -210,11 +211,11 @@ func (db *DB) noteReads(age int64) error {
 		return nil
 	}
 	db.mover.noted = age
-	return db.install(&edit{age: db.age(), reads: db.tableReads()}, nil)
+	return db.install(&manifest.Edit{Age: db.age(), Reads: db.tableReads()}, nil)
 }
 
 // tableReads tells of the tables that may move.
-func (db *DB) tableReads() (reads []tableRead) {
+func (db *DB) tableReads() (reads []manifest.TableRead) {
 	s := db.acquireState()
 	if s == nil {
 		return nil
@@ -222,7 +223,7 @@ func (db *DB) tableReads() (reads []tableRead) {
 	defer db.releaseState(s)
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
 		if t.cold == nil {
-			reads = append(reads, tableRead{t.meta.Num, t.use.at.Load()})
+			reads = append(reads, manifest.TableRead{Table: t.meta.Num, At: t.use.at.Load()})
 		}
 	}
 	return reads
@@ -352,7 +353,7 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
 		return fmt.Errorf("write the tail file of %s: %w", t.name, err)
 	}
-	if err := db.upload(ctx, objectName(meta.Num, meta.Object), t); err != nil {
+	if err := db.upload(ctx, manifest.ObjectName(meta.Num, meta.Object), t); err != nil {
 		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
 		return fmt.Errorf("move %s to the object store: %w", t.name, err)
 	}
@@ -362,10 +363,10 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 				"error", err)
 		}
 	}
-	err = db.install(&edit{
-		gone:    []uint64{meta.Object.Number},
-		added:   []leveledTable{{level, &meta}},
-		removed: []removedTable{{level, meta.Num}},
+	err = db.install(&manifest.Edit{
+		DeletedObjects: []uint64{meta.Object.Number},
+		Added:          []LevelTable{{Level: level, Meta: &meta}},
+		Removed:        []RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
 	if err != nil {
 		db.removeStubs(meta.Num)
@@ -496,7 +497,7 @@ func (db *DB) tierMetrics(v *version) TierMetrics {
 		MovedOut: db.mover.movedOut.Load(), MovedBack: db.mover.movedBack.Load(),
 		Deleted: db.mover.deleted.Load(), Requests: db.chunks.requests.Load(),
 		Errors: db.chunks.failures.Load(), FetchedBytes: db.chunks.fetched.Load(),
-		Prefix: objectPrefix(db.mover.owner.Load()),
+		Prefix: manifest.ObjectPrefix(db.mover.owner.Load()),
 	}
 	for _, tables := range v.tables {
 		for _, t := range tables {
@@ -508,7 +509,7 @@ func (db *DB) tierMetrics(v *version) TierMetrics {
 		}
 	}
 	db.installing.Lock()
-	m.Waiting = len(db.objects.dropped)
+	m.Waiting = len(db.objects.Dropped)
 	db.installing.Unlock()
 	db.mu.Lock()
 	m.IsAway = db.mover.isAwayLocked()

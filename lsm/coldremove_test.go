@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 )
 
@@ -49,7 +50,7 @@ func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 	moveAll(t, db)
 	before := store.names()
-	theirs := objectPrefix(db.mover.owner.Load()) + "000077-0000000000000001.sst"
+	theirs := manifest.ObjectPrefix(db.mover.owner.Load()) + "000077-0000000000000001.sst"
 	if err := store.Put(t.Context(), theirs, strings.NewReader("x"), 1); err != nil {
 		t.Fatal(err)
 	}

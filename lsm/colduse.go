@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -183,6 +184,21 @@ func (c *chunkCache) warm(id sstable.ObjectID, t *table) {
 		c.mu.Unlock()
 		if isNew {
 			c.keep(k)
+		}
+	}
+}
+
+// knowReads tells the tables when they were read last before the database was opened.
+func (v *version) knowReads(reads []manifest.TableRead) {
+	at := make(map[uint64]int64, len(reads))
+	for _, r := range reads {
+		at[r.Table] = r.At
+	}
+	for _, tables := range v.tables {
+		for _, t := range tables {
+			if last, ok := at[t.meta.Num]; ok {
+				t.use.at.Store(last)
+			}
 		}
 	}
 }

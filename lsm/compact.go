@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/procs"
 	"kvd/sstable"
 )
@@ -311,19 +312,19 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 	if err != nil {
 		return err
 	}
-	e := &edit{}
+	e := &manifest.Edit{}
 	for i := range result.Added {
-		e.added = append(e.added, leveledTable{job.Target, &result.Added[i]})
+		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: &result.Added[i]})
 	}
 	if !job.Move && len(result.Added) > 0 {
 		if err := db.dirSync.Sync(mark); err != nil {
-			db.removeTables(e.added)
+			db.removeTables(e.Added)
 			return err
 		}
 	}
 	for i, level := range []int{job.Level, job.Target} {
 		for _, m := range job.Inputs[i] {
-			e.removed = append(e.removed, removedTable{level, m.Num})
+			e.Removed = append(e.Removed, RemovedTable{Level: level, Num: m.Num})
 		}
 	}
 	if err := db.install(e, nil); err != nil {
@@ -356,7 +357,7 @@ func (db *DB) countJob(m *merge, r *compaction.Result, took time.Duration) {
 
 // install makes e durable in the manifest and its version current. flushed, if not nil, is the
 // memtable whose contents e adds: the oldest frozen one.
-func (db *DB) install(e *edit, flushed *memtable) error {
+func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	added, err := db.openAdded(e)
 	if added == nil {
 		return err
@@ -382,46 +383,47 @@ func (db *DB) install(e *edit, flushed *memtable) error {
 	}
 	if err != nil {
 		db.dropOpened(base, opened)
-		db.removeTables(base.lacks(e.added))
+		db.removeTables(base.lacks(e.Added))
 		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
-			len(e.added)+len(e.removed), err)
+			len(e.Added)+len(e.Removed), err)
 	}
 	db.endRanges(e, next, opened)
-	e.nextFile = db.fileNum.Load()
-	drops := db.objects.drops(e, opened, db.age())
+	e.NextFile = db.fileNum.Load()
+	drops := objectsDroppedBy(e, db.objects, opened, db.age())
 	if len(drops) > 0 {
-		e.dropped, e.age = append(e.dropped, drops...), db.age()
+		e.DroppedObjects, e.Age = append(e.DroppedObjects, drops...), db.age()
 	}
-	if err := db.manifest.append(e, func() *edit { return db.wholeEdit(next, e) },
+	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
 		db.newFileNum); err != nil {
 		next.unref()
 		db.dropOpened(base, opened)
-		if !db.manifest.named { // the old one is in force: whoever wants the edit tries again
-			db.removeTables(base.lacks(e.added))
+		// The old one is in force: whoever wants the edit tries again.
+		if !db.manifest.MayBeCurrent {
+			db.removeTables(base.lacks(e.Added))
 			return fmt.Errorf("create a manifest: %w", err)
 		}
-		db.unsettled = append(db.unsettled, base.lacks(e.added)...)
+		db.unsettled = append(db.unsettled, base.lacks(e.Added)...)
 		return db.fail("write the manifest", err)
 	}
 	db.removeTables(next.lacks(db.unsettled)) // after a failure an edit restates everything
 	db.unsettled = nil
-	db.objects = db.objects.after(e)
+	db.objects = db.objects.Apply(e)
 	// Not before the edit is durable: the next one may be a compaction's, and restate all this.
-	if e.logSegment != 0 {
-		db.logSegment, db.logStart = e.logSegment, e.logStart
+	if e.LogSegment != 0 {
+		db.logSegment, db.logStart = e.LogSegment, e.LogStart
 	}
-	db.lastSeq = max(db.lastSeq, e.lastSeq)
+	db.lastSeq = max(db.lastSeq, e.LastSeq)
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	if flushed != nil {
 		db.frozen = db.frozen[1:]
 	}
-	for _, a := range e.added {
-		delete(db.making, a.meta.Num)
+	for _, a := range e.Added {
+		delete(db.making, a.Meta.Num)
 	}
-	db.ranges = db.ranges.Without(e.ended)
+	db.ranges = db.ranges.Without(e.Ended)
 	for _, d := range drops {
-		db.mover.held[d.table] = struct{}{}
+		db.mover.held[d.Table] = struct{}{}
 	}
 	db.setStateLocked(db.state.Load().mem, db.frozen, next)
 	return nil
@@ -430,14 +432,14 @@ func (db *DB) install(e *edit, flushed *memtable) error {
 // openAdded opens the new tables of an edit, without a lock: a large compaction makes hundreds, and
 // a flush that waited for 500 of them held up writers for 100 ms. On an error it returns those that
 // are open by then.
-func (db *DB) openAdded(e *edit) (map[uint64]*table, error) {
+func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
 	s := db.acquireState()
 	if s == nil {
 		return nil, ErrClosed
 	}
 	defer db.releaseState(s)
 	opened := make(map[uint64]*table)
-	return opened, db.openTables(s.version.lacks(e.added), opened) // one that is moved is open
+	return opened, db.openTables(s.version.lacks(e.Added), opened) // one that is moved is open
 }
 
 // dropOpened closes the tables among opened that base does not list.
@@ -457,32 +459,32 @@ func (db *DB) dropOpened(base *version, opened map[uint64]*table) {
 }
 
 // removeTables removes the files of new tables that no edit in force names.
-func (db *DB) removeTables(added []leveledTable) {
+func (db *DB) removeTables(added []LevelTable) {
 	for _, a := range added {
-		if a.meta.Away() { // the table itself is in use
-			_ = db.remover.Remove(datadir.TailName(db.dir, a.meta.Num)) // or at the next Open
+		if a.Meta.Away() { // the table itself is in use
+			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // or at the next Open
 			continue
 		}
-		db.removeMade(a.meta.Num)
+		db.removeMade(a.Meta.Num)
 	}
 }
 
-// wholeEdit states everything that the manifest has to say of v, the version after e.
-func (db *DB) wholeEdit(v *version, e *edit) *edit {
-	whole := &edit{
-		databaseID: db.databaseID,
-		logSegment: db.logSegment,
-		logStart:   db.logStart,
-		lastSeq:    max(db.lastSeq, e.lastSeq),
-		nextFile:   db.fileNum.Load(),
-		logEnd:     e.logEnd,
-		added:      v.all(),
-		deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.lastSeq)).Without(e.ended),
+// snapshotEdit states everything that the manifest has to say of v, the version after e.
+func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
+	whole := &manifest.Edit{
+		DatabaseID: db.databaseID,
+		LogSegment: db.logSegment,
+		LogStart:   db.logStart,
+		LastSeq:    max(db.lastSeq, e.LastSeq),
+		NextFile:   db.fileNum.Load(),
+		LogEnd:     e.LogEnd,
+		Added:      v.all(),
+		Deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.LastSeq)).Without(e.Ended),
 	}
-	if e.logSegment != 0 {
-		whole.logSegment, whole.logStart = e.logSegment, e.logStart
+	if e.LogSegment != 0 {
+		whole.LogSegment, whole.LogStart = e.LogSegment, e.LogStart
 	}
-	db.objects.after(e).state(whole)
+	db.objects.Apply(e).AddTo(whole)
 	return whole
 }
 

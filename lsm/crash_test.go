@@ -288,7 +288,7 @@ func (r *crashRun) step() error {
 	case n < 86:
 		r.did("manifest")
 		r.db.installing.Lock()
-		r.db.manifest.limit = 0 // a new one at the next edit
+		r.db.manifest.Limit = 0 // a new one at the next edit
 		r.db.installing.Unlock()
 	case n < 91:
 		r.did("reopen")

@@ -12,6 +12,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
@@ -77,14 +78,14 @@ type DB struct {
 	// Held over writing an edit and making its version current, so that versions follow one
 	// another in the order of the manifest.
 	installing sync.Mutex
-	manifest   manifest
+	manifest   manifest.Writer
 	logSegment uint64 // oldest segment that is needed, and where it starts
 	logStart   wal.Pos
 	logEnd     wal.Pos     // where the log of a database that was closed must end
 	crashed    bool        // it was not closed
 	lastSeq    sstable.Seq // of all tables
-	objects    objects
-	unsettled  []leveledTable // tables of edits that failed and may be in force all the same
+	objects    manifest.Objects
+	unsettled  []LevelTable // tables of edits that failed and may be in force all the same
 
 	mu         sync.Mutex
 	work       sync.Cond // something of the below has changed
@@ -218,16 +219,16 @@ func (db *DB) sealLog(end wal.Pos) {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	if end > 0 {
-		e := &edit{logEnd: end}
+		e := &manifest.Edit{LogEnd: end}
 		if db.chunks != nil {
-			e.age, e.reads = db.age(), db.tableReads()
+			e.Age, e.Reads = db.age(), db.tableReads()
 		}
-		whole := func() *edit { return db.wholeEdit(db.state.Load().version, e) }
-		if err := db.manifest.append(e, whole, db.newFileNum); err != nil {
+		whole := func() *manifest.Edit { return db.snapshotEdit(db.state.Load().version, e) }
+		if err := db.manifest.Append(e, whole, db.newFileNum); err != nil {
 			db.log.Warn("cannot record the end of the WAL in the manifest", "error", err)
 		}
 	}
-	db.manifest.abandon()
+	db.manifest.Abandon()
 }
 
 // awaitIdle ends the background loops: first those that change the tree, then the cleaner.

@@ -118,7 +118,7 @@ func TestManifestThatCannotStartIsTriedAgain(t *testing.T) {
 			t.Fatal(err)
 		}
 		db.installing.Lock()
-		db.manifest.limit = 0 // a new one at the next edit
+		db.manifest.Limit = 0 // a new one at the next edit
 		db.installing.Unlock()
 		fail.Store(true)
 		if err := db.Flush(); !errors.Is(err, syscall.EMFILE) || !errors.Is(err, ErrSuspended) {

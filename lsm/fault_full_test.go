@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 )
 
@@ -104,7 +105,7 @@ func TestLogIsNeededUntilTheFlushIsInTheManifest(t *testing.T) {
 			t.Fatalf("Flush: %v", err)
 		}
 		fsys.armed.Store(false)
-		if err := db.install(&edit{}, nil); err != nil { // as a compaction would
+		if err := db.install(&manifest.Edit{}, nil); err != nil { // as a compaction would
 			t.Fatal(err)
 		}
 		after := mustOpen(t, "data", tinyOptions(fsys.mem.Crash(nil, vfs.KeepNone)))

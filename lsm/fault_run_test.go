@@ -265,7 +265,7 @@ func (r *faultRun) do(step faultStep) bool {
 		}
 	case stepManifest:
 		r.db.installing.Lock()
-		r.db.manifest.limit = 0
+		r.db.manifest.Limit = 0
 		r.db.installing.Unlock()
 	case stepCheckpoint:
 		r.checkpoint(fmt.Sprintf("copy%d", r.step))

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/procs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -98,7 +99,7 @@ func (db *DB) flushOldest() error {
 	db.published.wait(m.lastSeq) // all its entries are in
 
 	large := 2*m.used > int64(len(m.arena.bytes))
-	e := &edit{logSegment: m.next.segment, logStart: m.next.start, lastSeq: m.lastSeq}
+	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireState() // this goroutine has installed all older memtables
 	meta, err := db.writeMemtable(m, s.version)
 	db.releaseState(s)
@@ -106,9 +107,9 @@ func (db *DB) flushOldest() error {
 		return err
 	}
 	if meta != nil {
-		e.added = []leveledTable{{0, meta}}
+		e.Added = []LevelTable{{Level: 0, Meta: meta}}
 	}
-	e.deleted = db.state.Load().ranges.Within(m.base, m.lastSeq)
+	e.Deleted = db.state.Load().ranges.Within(m.base, m.lastSeq)
 	if err := db.install(e, m); err != nil {
 		return err
 	}

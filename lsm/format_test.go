@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -144,105 +144,6 @@ func FuzzBatch(f *testing.F) {
 	})
 }
 
-func sampleEdit() *edit {
-	return &edit{
-		databaseID: 300, logSegment: 5, logStart: 77, lastSeq: 1000, nextFile: 9,
-		added: []leveledTable{{level: 2, meta: &sstable.Meta{
-			Num: 8, UID: 255, Bytes: 4096,
-			Smallest: sstable.MakeKey([]byte("a"), 1, sstable.KindPut),
-			Largest:  sstable.MakeKey([]byte("b"), 0, sstable.KindDelete),
-			MinSeq:   1, MaxSeq: 3, Entries: 4, Tombstones: 1, RawBytes: 50,
-		}}},
-		removed: []removedTable{{level: 0, num: 3}},
-	}
-}
-
-// The first is the example of the comment in edit.go.
-func TestEditGolden(t *testing.T) {
-	for _, c := range []struct {
-		e    *edit
-		want string
-	}{
-		{&edit{nextFile: 9}, "04 09"},
-		{&edit{}, ""},
-		{&edit{deleted: compaction.RangeTombstones{{Lower: []byte("a"), Upper: []byte("c"), Seq: 300}}},
-			"08 01 61 01 63 ac 02"},
-		{&edit{ended: compaction.RangeTombstones{{Lower: []byte("a"), Seq: 1}}}, "09 01 61 00 01"},
-		{&edit{owner: 300, inode: 7}, "0b ac02 07"},
-		{&edit{dropped: []droppedObject{{table: 7, object: 300, at: 5}}}, "0c 07 ac02 05"},
-		{&edit{gone: []uint64{300}, age: 9, reads: []tableRead{{table: 7, at: 5}}}, "0d ac02  0e 09  0f 07 05"},
-		{sampleEdit(), "01 ac02  02 05 4d  03 e807  04 09" +
-			"05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32" +
-			"06 00 03"},
-	} {
-		if got := c.e.encode(nil); !bytes.Equal(got, fromHex(t, c.want)) {
-			t.Errorf("got % x, want %s", got, c.want)
-		}
-		again, err := decodeEdit(c.e.encode(nil))
-		if err != nil || !reflect.DeepEqual(again, c.e) {
-			t.Errorf("%+v became %+v, %v", c.e, again, err)
-		}
-	}
-}
-
-func TestEditRefusesMalformed(t *testing.T) {
-	whole := sampleEdit().encode(nil)
-	fields := map[int]bool{0: true, 3: true, 6: true, 9: true, 11: true, len(whole) - 3: true}
-	for n := range whole {
-		if _, err := decodeEdit(whole[:n]); (err == nil) != fields[n] {
-			t.Errorf("the first %d bytes of % x: %v", n, whole, err)
-		}
-	}
-	for name, s := range map[string]string{
-		"unknown tag":         "0a 01",
-		"range backwards":     "08 01 63 01 61 05",
-		"range without keys":  "08 01 61 01 61 05",
-		"range before all":    "08 00 01 61 05",
-		"range at sequence 0": "08 01 61 01 63 00",
-		"ranges overlap":      "08 01 61 01 63 05 08 01 62 01 64 05",
-		"ranges out of order": "09 01 63 00 05 09 01 61 01 62 05",
-		"tag 0":               "00",
-		"owner 0":             "0b 00 30",
-		"cleared, not away":   "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  10 05",
-		"level 7":             "06 07 03",
-		"level of a table":    "05 07 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32",
-		"key past the end":    "05 02 08 ff01 8020  20 61",
-		"key over the limit":  "05 02 08 ff01 8020  818004 61",
-		"bounds out of order": "05 02 08 ff01 8020  01 62 8102  01 61 00  01 03  04 01 32",
-		"number over 64 bits": "04 ffffffffffffffffff02",
-		"number cut short":    "04 80",
-	} {
-		if _, err := decodeEdit(fromHex(t, s)); !errors.Is(err, errEdit) {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
-
-func FuzzEdit(f *testing.F) {
-	f.Add(sampleEdit().encode(nil))
-	f.Add([]byte{editNextFile, 9})
-	f.Add([]byte{editDeleted, 1, 'a', 1, 'c', 5, editDeleted, 1, 'd', 0, 6, editEnded, 1, 'a', 1, 'b', 9})
-	f.Add([]byte{editRemove, 1, 2, editRemove, 1, 3})
-	f.Add([]byte{editLog, 0, 0x30})
-	f.Add([]byte{editAdd, 0, 1, 1, 1, 0xff, 0xff, 0x03})
-	f.Fuzz(func(t *testing.T, data []byte) {
-		e, err := decodeEdit(data)
-		if err != nil {
-			if !errors.Is(err, errEdit) {
-				t.Fatal(err)
-			}
-			return
-		}
-		if n := len(e.added) + len(e.removed); n > len(data) {
-			t.Fatalf("%d tables in %d bytes", n, len(data))
-		}
-		again, err := decodeEdit(e.encode(nil))
-		if err != nil || !reflect.DeepEqual(e, again) {
-			t.Fatalf("%+v became %+v, %v", e, again, err)
-		}
-	})
-}
-
 // currentLine is a CURRENT with a right checksum.
 func currentLine(format, manifest string) string {
 	sum := crc32.Checksum([]byte(format+" "+manifest), crc32.MakeTable(crc32.Castagnoli))
@@ -272,13 +173,13 @@ func TestCurrentGolden(t *testing.T) {
 		"kvd-2 MANIFEST-000012 e83e54c4\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
-	for format, m := range map[string]*manifest{
-		"kvd-1": {application: 1},
-		"kvd-2": {application: ApplicationOnly},
-		"kvd-3": {application: 1, ranged: true},
-		"kvd-4": {ranged: true, objects: true},
+	for format, m := range map[string]*manifest.Writer{
+		"kvd-1": {Application: 1},
+		"kvd-2": {Application: ApplicationOnly},
+		"kvd-3": {Application: 1, HasRanges: true},
+		"kvd-4": {HasRanges: true, HasObjects: true},
 	} {
-		if got, want := m.current(12), currentLine(format, "MANIFEST-000012"); got != want {
+		if got, want := m.CurrentText(12), currentLine(format, "MANIFEST-000012"); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

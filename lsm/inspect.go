@@ -13,6 +13,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -22,12 +23,6 @@ import (
 // This file looks into the files of a database that no process has open, for people who want to
 // know what is in them or whether all of it is sound. Nothing is changed and nothing is replayed,
 // so it works on a directory that Open refuses.
-
-// LevelTable is an SSTable and its level in the LSM tree.
-type LevelTable struct {
-	Level int
-	Meta  *sstable.Meta
-}
 
 // Layout describes a data directory according to its current manifest.
 type Layout struct {
@@ -46,7 +41,7 @@ type Layout struct {
 	Logs       []string // paths of the WAL segments that recovery needs, in order
 	OldLogs    []string // paths of obsolete WAL segments, kept for reuse
 
-	objects objects
+	objects manifest.Objects
 }
 
 // ManifestEdit is one record of a manifest. Numeric fields that the record does not change are 0.
@@ -63,13 +58,7 @@ type ManifestEdit struct {
 	Deleted    compaction.RangeTombstones
 	Ended      compaction.RangeTombstones // range tombstones that no longer cover any data
 
-	edit *edit
-}
-
-// RemovedTable identifies an SSTable that an edit removes from the tree.
-type RemovedTable struct {
-	Level int
-	Num   uint64
+	edit *manifest.Edit
 }
 
 // InspectLayout reads the current manifest of dir. It reports corruption as a [*CorruptError].
@@ -85,8 +74,8 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 }
 
 // layoutBy is the layout by the word of that manifest.
-func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
-	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, manifest)}
+func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
+	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num)}
 	tables, ranges := make(map[uint64]LevelTable), rangedel.Layers(nil)
 	err := InspectManifest(fsys, l.Manifest, func(e ManifestEdit) error {
 		l.Edits = e.Number
@@ -96,16 +85,16 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 			l.LogSegment, l.LogStart = e.LogSegment, e.LogStart
 		}
 		l.LogEnd = e.LogEnd // of the last edit: any other comes before the log went on
-		l.objects = l.objects.after(e.edit)
+		l.objects = l.objects.Apply(e.edit)
 		for _, r := range e.Removed {
 			if t, ok := tables[r.Num]; !ok || t.Level != r.Level {
-				return fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.Num)
+				return fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
 			}
 			delete(tables, r.Num)
 		}
 		for _, t := range e.Added {
 			if _, ok := tables[t.Meta.Num]; ok {
-				return fmt.Errorf("%w: adds SSTable %d twice", errEdit, t.Meta.Num)
+				return fmt.Errorf("%w: adds SSTable %d twice", manifest.ErrMalformed, t.Meta.Num)
 			}
 			tables[t.Meta.Num] = t
 		}
@@ -114,7 +103,7 @@ func layoutBy(fsys vfs.FS, dir string, manifest uint64) (*Layout, error) {
 	})
 	l.Deleted = ranges.Within(0, math.MaxUint64)
 	if err == nil {
-		l.Whose, err = readApplicationID(fsys, dir, manifest)
+		l.Whose, err = manifest.ReadApplicationID(fsys, dir, num)
 	}
 	if err != nil {
 		return nil, err
@@ -143,26 +132,21 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 		return fmt.Errorf("%s is not a manifest file name", name)
 	}
 	number := 0
-	return readManifest(fsys, filepath.Dir(name), num, func(e *edit) error {
+	return manifest.Read(fsys, filepath.Dir(name), num, func(e *manifest.Edit) error {
 		number++
 		m := ManifestEdit{
 			Number:     number,
-			DatabaseID: e.databaseID,
-			LogSegment: e.logSegment,
-			LogStart:   e.logStart,
-			LogEnd:     e.logEnd,
-			LastSeq:    e.lastSeq,
-			NextFile:   e.nextFile,
-			Deleted:    e.deleted,
-			Ended:      e.ended,
+			DatabaseID: e.DatabaseID,
+			LogSegment: e.LogSegment,
+			LogStart:   e.LogStart,
+			LogEnd:     e.LogEnd,
+			LastSeq:    e.LastSeq,
+			NextFile:   e.NextFile,
+			Deleted:    e.Deleted,
+			Ended:      e.Ended,
 			edit:       e,
 		}
-		for _, t := range e.added {
-			m.Added = append(m.Added, LevelTable{t.level, t.meta})
-		}
-		for _, r := range e.removed {
-			m.Removed = append(m.Removed, RemovedTable{r.level, r.num})
-		}
+		m.Added, m.Removed = slices.Clone(e.Added), slices.Clone(e.Removed)
 		return fn(m)
 	})
 }
@@ -311,7 +295,7 @@ func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Read
 // openFile opens a table that m describes by what is here of it.
 func openFile(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, error) {
 	if m.Away() {
-		cold := &coldFile{data: elsewhere{objectName(m.Num, m.Object)}, tail: f,
+		cold := &coldFile{data: elsewhere{manifest.ObjectName(m.Num, m.Object)}, tail: f,
 			from: int64(m.Bytes) - size}
 		return cold.reader(m, nil)
 	}

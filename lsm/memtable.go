@@ -22,7 +22,7 @@ const memtableBytesMax = 16 << 30
 // filled by the committing goroutines, then frozen, flushed and reused.
 //
 // Space is reserved under the commit lock, in the order of sequence numbers; entries are inserted
-// outside it, in any order. When everything up to lastSeq is visible, every reserved entry is in.
+// outside it, in any order. When everything up to LastSeq is visible, every reserved entry is in.
 //
 // Reads of one key go through index, which has every entry. The order of keys is made only when
 // somebody asks for it: order sorts what there is into run. Only when that happens again and again

@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/opened"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
@@ -57,8 +58,9 @@ func Open(dir string, o Options) (*DB, error) {
 	db.dirSync = &datadir.Syncer{FS: fsys, Dir: dir}
 	db.segments = segments{fs: fsys, dir: dir, dirSync: db.dirSync, fileNum: db.newFileNum,
 		step: o.prewriteBytes()}
-	db.manifest = manifest{fs: fsys, dir: dir, dirSync: db.dirSync, step: o.prewriteBytes()}
-	db.segments.remover, db.manifest.remover = &db.remover, &db.remover
+	db.manifest = manifest.Writer{FS: fsys, Dir: dir, DirSync: db.dirSync,
+		PrewriteBytes: o.prewriteBytes()}
+	db.segments.remover, db.manifest.Remover = &db.remover, &db.remover
 	if err := db.recover(); err != nil {
 		db.abandonOpen()
 		if diskFull(err) {
@@ -82,7 +84,7 @@ func (db *DB) acquireDir() error {
 	case !errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("read data directory %s: %w", db.dir, err)
 	case !db.opts.ReadOnly: // a directory with CURRENT was made durable before that was written
-		if name := foreignManifest(fsys, db.dir); name != "" {
+		if name := manifest.FindForeign(fsys, db.dir); name != "" {
 			return fmt.Errorf("%w: %s", datadir.ErrForeign, name)
 		}
 		if err := datadir.MakeDir(fsys, db.dir, nil); err != nil {
@@ -107,7 +109,7 @@ func (db *DB) acquireDir() error {
 // abandonOpen gives back what a failed Open has taken.
 func (db *DB) abandonOpen() {
 	db.cancel()
-	db.manifest.abandon()
+	db.manifest.Abandon()
 	_ = db.segments.close() // the error that made Open fail is the one to tell
 	if s := db.state.Load(); s != nil {
 		for _, tables := range s.version.tables {
@@ -177,45 +179,45 @@ func (db *DB) create(names []string) error {
 	db.databaseID = datadir.RandomID()
 	v := &version{}
 	db.setVersion(v)
-	whole := func() *edit { return db.wholeEdit(v, &edit{}) }
-	return db.manifest.append(nil, whole, db.newFileNum)
+	whole := func() *manifest.Edit { return db.snapshotEdit(v, &manifest.Edit{}) }
+	return db.manifest.Append(nil, whole, db.newFileNum)
 }
 
 // load reads the manifest in force and opens all tables.
 func (db *DB) load(num uint64) error {
 	db.fileNum.Store(max(db.fileNum.Load(), num+1))
-	db.manifest.num = num // rewritten at the first edit: one that was replayed is not appended to
-	var m manifestState
-	if err := readManifest(db.opts.FS, db.dir, num, m.apply); err != nil {
+	db.manifest.Num = num // rewritten at the first edit: one that was replayed is not appended to
+	var m manifest.State
+	if err := manifest.Read(db.opts.FS, db.dir, num, m.Apply); err != nil {
 		return err
 	}
-	id, err := readApplicationID(db.opts.FS, db.dir, num)
+	id, err := manifest.ReadApplicationID(db.opts.FS, db.dir, num)
 	if err != nil {
 		return err
 	}
-	db.manifest.application = id
-	db.databaseID, db.lastSeq = m.databaseID, m.lastSeq
-	db.logSegment, db.logStart, db.logEnd = m.logSegment, m.logStart, m.logEnd
-	db.crashed = m.logEnd == 0
-	db.objects = m.objects
-	db.agedAtOpen.Store(m.objects.age)
-	db.fileNum.Store(max(db.fileNum.Load(), m.nextFile))
-	for num := range m.tables {
+	db.manifest.Application = id
+	db.databaseID, db.lastSeq = m.DatabaseID, m.LastSeq
+	db.logSegment, db.logStart, db.logEnd = m.LogSegment, m.LogStart, m.LogEnd
+	db.crashed = m.LogEnd == 0
+	db.objects = m.Objects
+	db.agedAtOpen.Store(m.Objects.Age)
+	db.fileNum.Store(max(db.fileNum.Load(), m.NextFile))
+	for num := range m.Tables {
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
-	all := m.whole()
-	db.ranges = db.ranges.With(all.deleted, nil)
-	all = &edit{added: all.added}
+	all := m.Snapshot()
+	db.ranges = db.ranges.With(all.Deleted, nil)
+	all = &manifest.Edit{Added: all.Added}
 	if err := db.openVersion(all, datadir.ManifestName(db.dir, num)); err != nil {
 		return err
 	}
-	db.state.Load().version.knowReads(m.objects.reads)
+	db.state.Load().version.knowReads(m.Objects.Reads)
 	return nil
 }
 
-func (db *DB) openVersion(all *edit, manifest string) error {
+func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 	opened := make(map[uint64]*table)
-	err := db.openTables(all.added, opened)
+	err := db.openTables(all.Added, opened)
 	var v *version
 	if err == nil {
 		v, err = (&version{}).with(all, opened)
@@ -223,7 +225,7 @@ func (db *DB) openVersion(all *edit, manifest string) error {
 			err = v.levels.Check()
 		}
 		if err != nil {
-			err = &CorruptError{File: manifest, Offset: -1, Reason: err.Error()}
+			err = &CorruptError{File: manifestPath, Offset: -1, Reason: err.Error()}
 		}
 	}
 	if err != nil {
@@ -250,7 +252,7 @@ func (db *DB) setVersion(v *version) {
 
 // start makes the replayed tables part of the tree, begins a new log and starts the background
 // work. From the edit on the old log is not needed.
-func (db *DB) start(added []leveledTable) error {
+func (db *DB) start(added []LevelTable) error {
 	next, err := db.segments.take()
 	if err != nil {
 		db.removeTables(added)
@@ -267,10 +269,10 @@ func (db *DB) start(added []leveledTable) error {
 	db.commit.mem = mem
 	db.setStateLocked(mem, nil, db.state.Load().version)
 	db.mu.Unlock()
-	e := &edit{
-		logSegment: mem.segment, logStart: mem.start, lastSeq: db.commit.lastSeq, added: added,
-		deleted: db.ranges.Within(0, db.commit.lastSeq),
-		owner:   db.objects.owner, inode: db.objects.inode,
+	e := &manifest.Edit{
+		LogSegment: mem.segment, LogStart: mem.start, LastSeq: db.commit.lastSeq, Added: added,
+		Deleted: db.ranges.Within(0, db.commit.lastSeq),
+		Owner:   db.objects.Owner, Inode: db.objects.Inode,
 	}
 	if err := db.install(e, nil); err != nil {
 		_ = next.file.Close() // nothing was written
@@ -296,7 +298,7 @@ func (db *DB) start(added []leveledTable) error {
 		db.loops.Add(1)
 		go db.moveLoop()
 	}
-	if db.manifest.restoring {
+	if db.manifest.Restoring {
 		db.loops.Add(1)
 		go db.restoreLoop()
 	}
@@ -346,10 +348,10 @@ func (db *DB) removeObsolete() {
 			kind == datadir.FileTable && !live[datadir.TableName(db.dir, num)],
 			kind == datadir.FileTemp,
 			kind == datadir.FileTail && !live[datadir.TailName(db.dir, num)] &&
-				!db.objects.waits(num),
+				!db.objects.IsPending(num),
 			kind == datadir.FileStubs && !live[datadir.TailName(db.dir, num)],
-			kind == datadir.FileManifest && num != db.manifest.num,
-			datadir.IsRestoreFile(base) && (base != RestoringName || !db.manifest.restoring):
+			kind == datadir.FileManifest && num != db.manifest.Num,
+			datadir.IsRestoreFile(base) && (base != RestoringName || !db.manifest.Restoring):
 			err = db.remover.Remove(filepath.Join(db.dir, base))
 		}
 		if err != nil {

@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/sstable"
@@ -55,13 +56,13 @@ func (db *DB) admitRanges() error {
 	if f := db.failure.Load(); f != nil {
 		return f.err
 	}
-	if db.manifest.ranged {
+	if db.manifest.HasRanges {
 		return nil
 	}
-	db.manifest.ranged = true
+	db.manifest.HasRanges = true
 	err := db.renewManifestLocked()
 	if err != nil {
-		db.manifest.ranged = false
+		db.manifest.HasRanges = false
 		return db.failForNow("create a manifest", err)
 	}
 	return nil
@@ -119,14 +120,14 @@ func (s *readState) flushed() sstable.Seq {
 // endRanges adds to an edit the range tombstones that it ends: those under which the next version
 // has nothing left. There can be some only where it takes a table away, all of which are in tables,
 // or brings a tombstone.
-func (db *DB) endRanges(e *edit, next *version, tables map[uint64]*table) {
+func (db *DB) endRanges(e *manifest.Edit, next *version, tables map[uint64]*table) {
 	s := db.state.Load()
 	if len(s.ranges) == 0 {
 		return
 	}
 	var lo, hi []byte // the keys of what it takes away
-	for i, r := range e.removed {
-		m := tables[r.num].meta
+	for i, r := range e.Removed {
+		m := tables[r.Num].meta
 		if i == 0 || bytes.Compare(m.Smallest.User, lo) < 0 {
 			lo = m.Smallest.User
 		}
@@ -135,11 +136,11 @@ func (db *DB) endRanges(e *edit, next *version, tables map[uint64]*table) {
 		}
 	}
 	var perhaps compaction.RangeTombstones
-	for _, t := range s.ranges.Within(0, max(db.lastSeq, e.lastSeq)) {
+	for _, t := range s.ranges.Within(0, max(db.lastSeq, e.LastSeq)) {
 		if t.Seq > db.lastSeq || rangedel.Before(lo, t.Upper) && bytes.Compare(t.Lower, hi) <= 0 {
 			perhaps = append(perhaps, t)
 		}
 	}
-	e.ended = next.levels.Ended(perhaps)
-	e.deleted = e.deleted.Without(e.ended)
+	e.Ended = next.levels.Ended(perhaps)
+	e.Deleted = e.Deleted.Without(e.Ended)
 }

@@ -65,10 +65,10 @@ type replayer struct {
 	segments []wal.Segment
 	files    []vfs.File
 	last     sstable.Seq
-	writes   writes         // of the record being applied
-	mem      *memtable      // being filled
-	full     []*memtable    // read only: all that were filled
-	added    []leveledTable // else: their tables, oldest first
+	writes   writes       // of the record being applied
+	mem      *memtable    // being filled
+	full     []*memtable  // read only: all that were filled
+	added    []LevelTable // else: their tables, oldest first
 }
 
 func (r *replayer) open(num uint64) error {
@@ -184,7 +184,7 @@ func (r *replayer) finish() error {
 		return err
 	}
 	if meta != nil {
-		r.added = append(r.added, leveledTable{0, meta})
+		r.added = append(r.added, LevelTable{Level: 0, Meta: meta})
 	}
 	r.db.arenas.put(m.arena)
 	return nil

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -83,19 +84,19 @@ const (
 func (t *table) inBackup() bool { return t.meta.Object.Owner == datadir.BackupOwner }
 
 // currentManifest returns the manifest in force, and whether a restore is to go on.
-func (db *DB) currentManifest() (manifest uint64, restoring bool, err error) {
-	manifest, err = datadir.ReadCurrent(db.opts.FS, db.dir)
+func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
+	num, err = datadir.ReadCurrent(db.opts.FS, db.dir)
 	if !errors.Is(err, ErrRestoring) {
-		return manifest, false, err
+		return num, false, err
 	}
-	manifest, err = datadir.ReadRestoring(db.opts.FS, db.dir)
-	return manifest, true, err
+	num, err = datadir.ReadRestoring(db.opts.FS, db.dir)
+	return num, true, err
 }
 
 // openRestore prepares reads in the backup.
 func (db *DB) openRestore() (err error) {
 	r := &db.restore
-	db.manifest.restoring = true
+	db.manifest.Restoring = true
 	r.source, r.failed, r.tried = db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
 	r.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts)
 	return err
@@ -300,9 +301,9 @@ func (db *DB) fetchTable(t *table, level int) error {
 	}
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{}
-	return db.install(&edit{
-		added:   []leveledTable{{level, &meta}},
-		removed: []removedTable{{level, meta.Num}},
+	return db.install(&manifest.Edit{
+		Added:   []LevelTable{{Level: level, Meta: &meta}},
+		Removed: []RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
 }
 
@@ -358,13 +359,13 @@ func (db *DB) settle() error {
 	if isSettled {
 		return nil
 	}
-	return db.install(&edit{}, nil)
+	return db.install(&manifest.Edit{}, nil)
 }
 
 // endRestore makes an ordinary database of one that has all its tables.
 func (db *DB) endRestore() error {
 	db.installing.Lock()
-	db.manifest.restoring = false // for good: CURRENT may be there also after an error
+	db.manifest.Restoring = false // for good: CURRENT may be there also after an error
 	err := db.renewManifestLocked()
 	db.installing.Unlock()
 	if err != nil {
@@ -423,7 +424,7 @@ func (db *DB) missingTable(t *table, err error) error {
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if !db.manifest.restoring {
+	if !db.manifest.Restoring {
 		return datadir.CorruptAt(t.name, -1, "the file is missing")
 	}
 	db.findInBackup(t)

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 	"kvd/wal"
@@ -20,7 +21,7 @@ type catalog struct {
 	// sound: one manifest tells it all. Else edits are missing, and a table that is on disk is used
 	// unless an edit says that it was replaced.
 	sound bool
-	live  map[uint64]leveledTable
+	live  map[uint64]LevelTable
 	dead  map[uint64]bool
 
 	databaseID uint64 // 0 if nobody knows
@@ -49,10 +50,10 @@ type salvageTable struct {
 
 // edit takes in the next edit. whole says that it is the first of its manifest, which states
 // everything.
-func (c *catalog) edit(e *edit, whole bool) {
-	for _, r := range e.removed {
-		delete(c.live, r.num)
-		c.dead[r.num] = true
+func (c *catalog) edit(e *manifest.Edit, whole bool) {
+	for _, r := range e.Removed {
+		delete(c.live, r.Num)
+		c.dead[r.Num] = true
 	}
 	if whole {
 		for num := range c.live {
@@ -61,19 +62,19 @@ func (c *catalog) edit(e *edit, whole bool) {
 		clear(c.live)
 		c.ranges = nil
 	}
-	c.ranges = c.ranges.With(e.deleted, nil).Without(e.ended)
-	for _, a := range e.added {
-		c.live[a.meta.Num] = a
-		delete(c.dead, a.meta.Num) // moved to another level
+	c.ranges = c.ranges.With(e.Deleted, nil).Without(e.Ended)
+	for _, a := range e.Added {
+		c.live[a.Meta.Num] = a
+		delete(c.dead, a.Meta.Num) // moved to another level
 	}
-	if e.logSegment >= c.logSegment && e.logSegment != 0 {
-		c.logSegment, c.logStart = e.logSegment, e.logStart
+	if e.LogSegment >= c.logSegment && e.LogSegment != 0 {
+		c.logSegment, c.logStart = e.LogSegment, e.LogStart
 	}
-	if e.databaseID != 0 {
-		c.databaseID = e.databaseID
+	if e.DatabaseID != 0 {
+		c.databaseID = e.DatabaseID
 	}
-	c.logEnd = e.logEnd
-	c.lastSeq = max(c.lastSeq, e.lastSeq)
+	c.logEnd = e.LogEnd
+	c.lastSeq = max(c.lastSeq, e.LastSeq)
 }
 
 // dirFiles are the files of the source.
@@ -159,10 +160,10 @@ func (s *salvage) readCatalog() error {
 	return nil
 }
 
-// readApplicationID takes the id from the newest manifest that has one.
+// ReadApplicationID takes the id from the newest manifest that has one.
 func (s *salvage) readApplicationID(files dirFiles) error {
 	for _, num := range files.manifests {
-		id, err := readApplicationID(s.fs, s.dir, num)
+		id, err := manifest.ReadApplicationID(s.fs, s.dir, num)
 		if err != nil && !damaging(err) {
 			return err
 		}
@@ -252,17 +253,17 @@ func reasonOf(err error) string {
 }
 
 func (c *catalog) reset() {
-	*c = catalog{live: make(map[uint64]leveledTable), dead: make(map[uint64]bool)}
+	*c = catalog{live: make(map[uint64]LevelTable), dead: make(map[uint64]bool)}
 }
 
 // readSound reads a manifest as Open does.
 func (s *salvage) readSound(num uint64) error {
 	c, first := &s.catalog, true
 	c.reset()
-	err := readManifest(s.fs, s.dir, num, func(e *edit) error {
-		for _, r := range e.removed {
-			if t, ok := c.live[r.num]; !ok || t.level != r.level {
-				return fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.num)
+	err := manifest.Read(s.fs, s.dir, num, func(e *manifest.Edit) error {
+		for _, r := range e.Removed {
+			if t, ok := c.live[r.Num]; !ok || t.Level != r.Level {
+				return fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
 			}
 		}
 		c.edit(e, first)
@@ -312,7 +313,7 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 			if !ok {
 				break
 			}
-			if e, err := decodeEdit(rec); err == nil {
+			if e, err := manifest.DecodeEdit(rec); err == nil {
 				s.catalog.edit(e, whole)
 			}
 			p, whole = rest, false
@@ -327,7 +328,7 @@ func (s *salvage) behind(files dirFiles) bool {
 	c := &s.catalog
 	gone := c.logSegment != 0 && !slices.Contains(files.logs, c.logSegment)
 	for _, a := range c.live {
-		gone = gone || !files.has(a.meta)
+		gone = gone || !files.has(a.Meta)
 	}
 	if !gone {
 		return false
@@ -354,15 +355,15 @@ func (s *salvage) findTables(files dirFiles) error {
 	}
 	used, known := make(map[uint64]bool), make(map[uint64]bool)
 	for _, a := range c.live {
-		t := &salvageTable{id: sstable.ID{Num: a.meta.Num, UID: a.meta.UID}, meta: a.meta,
-			level: a.level, from: a.meta.Smallest.User, to: a.meta.Largest.User}
+		t := &salvageTable{id: sstable.ID{Num: a.Meta.Num, UID: a.Meta.UID}, meta: a.Meta,
+			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User}
 		c.tables = append(c.tables, t)
-		if a.meta.Away() {
-			t.name = datadir.TailName(s.dir, a.meta.Num)
-			known[a.meta.Num] = true
+		if a.Meta.Away() {
+			t.name = datadir.TailName(s.dir, a.Meta.Num)
+			known[a.Meta.Num] = true
 			continue
 		}
-		num := a.meta.Num
+		num := a.Meta.Num
 		if named[num] != t.id { // nor when damage hides who it is
 			if other, ok := byID[t.id]; ok {
 				s.note(datadir.TableName(s.dir, other), -1, fmt.Sprintf(

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"syscall"
 
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -84,7 +85,7 @@ func (s *salvage) openObject(t *salvageTable) (f *source, reason string, err err
 	if s.store == nil {
 		return nil, "the SSTable is in an object store, but no object store is configured", nil
 	}
-	name := objectName(t.meta.Num, t.meta.Object)
+	name := manifest.ObjectName(t.meta.Num, t.meta.Object)
 	size, err := s.store.Size(s.ctx, name)
 	if errors.Is(err, tier.ErrNotFound) {
 		return nil, fmt.Sprintf("object %s is missing", name), nil

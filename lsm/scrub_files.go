@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -238,16 +239,6 @@ type stated struct {
 	whole    []byte  // the state as one edit
 }
 
-// canonical encodes an edit that states everything, leaving out what says nothing of the data: the
-// next file number grows without an edit.
-func canonical(e *edit) []byte {
-	e.nextFile, e.logEnd = 0, 0
-	slices.SortFunc(e.added, func(a, b leveledTable) int {
-		return cmp.Compare(a.meta.Num, b.meta.Num)
-	})
-	return e.encode(nil)
-}
-
 // state returns what the manifest in force must say; ok is false after a failed append, when
 // nobody knows.
 func (db *DB) stateNow() (s stated, ok bool) {
@@ -257,14 +248,14 @@ func (db *DB) stateNow() (s stated, ok bool) {
 }
 
 func (db *DB) stateLocked() (s stated, ok bool) {
-	if db.manifest.w == nil || db.failure.Load() != nil {
+	if db.manifest.Log == nil || db.failure.Load() != nil {
 		return s, false
 	}
-	whole := db.wholeEdit(db.state.Load().version, &edit{})
-	return stated{db.manifest.num, db.manifest.w.End(), canonical(whole)}, true
+	whole := db.snapshotEdit(db.state.Load().version, &manifest.Edit{})
+	return stated{db.manifest.Num, db.manifest.Log.End(), manifest.Canonical(whole)}, true
 }
 
-// readManifest reads CURRENT and the manifest in force and compares them with what memory knows.
+// read reads CURRENT and the manifest in force and compares them with what memory knows.
 func (r *scrubRun) readManifest() ([]Damage, error) {
 	db := r.db
 	if err := r.await(scrubPageBytes); err != nil {
@@ -297,9 +288,9 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if err != nil && now.manifest == s.manifest {
 		found = append(found, f.damage(err))
 	}
-	c := &scrubFile{r: r, name: filepath.Join(db.dir, db.manifest.currentName()), needed: always,
+	c := &scrubFile{r: r, name: filepath.Join(db.dir, db.manifest.CurrentName()), needed: always,
 		paid: true}
-	text := db.manifest.current(now.manifest)
+	text := db.manifest.CurrentText(now.manifest)
 	if err := c.compareText(text); err != nil && c.stopped == nil {
 		found = append(found, c.damage(err))
 	}
@@ -328,17 +319,17 @@ func (f *scrubFile) compareText(text string) error {
 
 // compare replays the manifest up to where it ended when s was taken.
 func (f *scrubFile) compare(s stated) error {
-	var l manifestState
+	var l manifest.State
 	if err := f.readRecords(s.manifest, 0, 0, s.end, func(rec []byte) error {
-		e, err := decodeEdit(rec)
+		e, err := manifest.DecodeEdit(rec)
 		if err == nil {
-			err = l.apply(e)
+			err = l.Apply(e)
 		}
 		return err
 	}); err != nil {
 		return err
 	}
-	if !bytes.Equal(canonical(l.whole()), s.whole) {
+	if !bytes.Equal(manifest.Canonical(l.Snapshot()), s.whole) {
 		return datadir.CorruptAt(f.name, -1, "the manifest differs from the state in memory")
 	}
 	return nil

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/sstable"
 )
 
@@ -81,10 +82,13 @@ func (db *DB) renewManifestLocked() error {
 	if f := db.failure.Load(); f != nil && !f.passes {
 		return f.err
 	}
-	db.manifest.abandon()
-	whole := func() *edit { return db.wholeEdit(db.state.Load().version, &edit{}) }
-	if err := db.manifest.append(nil, whole, db.newFileNum); err != nil {
-		if !db.manifest.named { // nothing is lost: the next edit starts a manifest too
+	db.manifest.Abandon()
+	whole := func() *manifest.Edit {
+		return db.snapshotEdit(db.state.Load().version,
+			&manifest.Edit{})
+	}
+	if err := db.manifest.Append(nil, whole, db.newFileNum); err != nil {
+		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit starts a manifest too
 			return fmt.Errorf("create a manifest: %w", err)
 		}
 		return db.fail("write the manifest", err)
@@ -189,9 +193,9 @@ func (db *DB) copyTable(t *table, level int) error {
 		w.Abort()
 		return fmt.Errorf("rewrite %s: %w", t.name, err)
 	}
-	return db.install(&edit{
-		added:   []leveledTable{{level, &meta}},
-		removed: []removedTable{{level, t.meta.Num}},
+	return db.install(&manifest.Edit{
+		Added:   []LevelTable{{Level: level, Meta: &meta}},
+		Removed: []RemovedTable{{Level: level, Num: t.meta.Num}},
 	}, nil)
 }
 

@@ -73,7 +73,7 @@ func (s *scrubbed) file(kind datadir.FileKind) string {
 	case datadir.FileManifest:
 		s.db.installing.Lock()
 		defer s.db.installing.Unlock()
-		return datadir.ManifestName("data", s.db.manifest.num)
+		return datadir.ManifestName("data", s.db.manifest.Num)
 	case datadir.FileLog:
 		return datadir.LogName("data", s.db.state.Load().mem.segment)
 	case datadir.FileTable:
@@ -582,7 +582,7 @@ func churn(t *testing.T, db *DB, r *rand.Rand, rounds int) {
 		}
 		if i%2000 == 1999 {
 			db.installing.Lock()
-			db.manifest.limit = 0 // a new manifest at the next edit
+			db.manifest.Limit = 0 // a new manifest at the next edit
 			db.installing.Unlock()
 			if err := db.Compact(t.Context(), nil, nil); err != nil {
 				t.Error(err)

@@ -217,16 +217,16 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 }
 
 // openTables opens every one of the tables that is not open yet.
-func (db *DB) openTables(added []leveledTable, opened map[uint64]*table) error {
+func (db *DB) openTables(added []LevelTable, opened map[uint64]*table) error {
 	for _, a := range added {
-		if opened[a.meta.Num] != nil {
+		if opened[a.Meta.Num] != nil {
 			continue
 		}
-		t, err := db.openTable(a.meta)
+		t, err := db.openTable(a.Meta)
 		if err != nil {
 			return err
 		}
-		opened[a.meta.Num] = t
+		opened[a.Meta.Num] = t
 	}
 	return nil
 }

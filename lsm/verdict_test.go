@@ -58,7 +58,7 @@ func TestVerdictOnEachFailure(t *testing.T) {
 	}
 	roll := func(db *DB) error {
 		db.installing.Lock()
-		db.manifest.limit = 0 // a new one at the next edit
+		db.manifest.Limit = 0 // a new one at the next edit
 		db.installing.Unlock()
 		return db.Flush()
 	}

@@ -182,7 +182,7 @@ func (c *checker) leftovers(l *Layout) {
 		name := filepath.Join(c.dir, base)
 		switch {
 		case kind == datadir.FileTable && l.Table(name) == nil, kind == datadir.FileTemp,
-			kind == datadir.FileTail && l.Table(name) == nil && !l.objects.waits(num),
+			kind == datadir.FileTail && l.Table(name) == nil && !l.objects.IsPending(num),
 			kind == datadir.FileStubs && l.Table(datadir.TailName(c.dir, num)) == nil,
 			kind == datadir.FileLog && num < l.LogSegment,
 			kind == datadir.FileManifest && name != l.Manifest:

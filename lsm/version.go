@@ -8,6 +8,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -84,20 +85,20 @@ type version struct {
 
 // with returns the version after e, sharing the levels that e leaves alone. tables has every table
 // that v or e lists, by number. The new version holds a reference to each of its tables.
-func (v *version) with(e *edit, tables map[uint64]*table) (*version, error) {
+func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, error) {
 	var change compaction.Change
-	for _, r := range e.removed {
-		t := tables[r.num]
+	for _, r := range e.Removed {
+		t := tables[r.Num]
 		if t == nil {
-			return nil, fmt.Errorf("%w: removes unknown SSTable %d", errEdit, r.num)
+			return nil, fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
 		}
-		change.Removed[r.level] = append(change.Removed[r.level], t.meta)
+		change.Removed[r.Level] = append(change.Removed[r.Level], t.meta)
 	}
-	for _, a := range e.added {
-		if tables[a.meta.Num] == nil {
-			return nil, fmt.Errorf("%w: SSTable %d is not open", errEdit, a.meta.Num)
+	for _, a := range e.Added {
+		if tables[a.Meta.Num] == nil {
+			return nil, fmt.Errorf("%w: SSTable %d is not open", manifest.ErrMalformed, a.Meta.Num)
 		}
-		change.Added[a.level] = append(change.Added[a.level], a.meta)
+		change.Added[a.Level] = append(change.Added[a.Level], a.Meta)
 	}
 	for level := 1; level < compaction.NumLevels; level++ {
 		sortByKey(change.Removed[level])
@@ -187,11 +188,11 @@ func (v *version) holder(user []byte, from int) *table {
 }
 
 // lacks returns those of added that the version does not list on any level.
-func (v *version) lacks(added []leveledTable) []leveledTable {
-	return slices.DeleteFunc(slices.Clone(added), func(a leveledTable) bool {
+func (v *version) lacks(added []LevelTable) []LevelTable {
+	return slices.DeleteFunc(slices.Clone(added), func(a LevelTable) bool {
 		for _, tables := range v.tables {
 			if slices.ContainsFunc(tables, func(t *table) bool {
-				return t.meta.Num == a.meta.Num && t.meta.Object == a.meta.Object
+				return t.meta.Num == a.Meta.Num && t.meta.Object == a.Meta.Object
 			}) {
 				return true
 			}
@@ -210,11 +211,11 @@ func (v *version) unref() {
 }
 
 // all returns the edit that lists every table.
-func (v *version) all() []leveledTable {
-	var added []leveledTable
+func (v *version) all() []LevelTable {
+	var added []LevelTable
 	for level, metas := range v.levels {
 		for _, m := range metas {
-			added = append(added, leveledTable{level, m})
+			added = append(added, LevelTable{Level: level, Meta: m})
 		}
 	}
 	return added

@@ -1,4 +1,4 @@
-package lsm
+package manifest
 
 import (
 	"fmt"
@@ -25,32 +25,33 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	if err != nil {
 		return nil, err
 	}
-	var s manifestState
-	if err := readManifest(fsys, dir, num, s.apply); err != nil {
+	var s State
+	if err := Read(fsys, dir, num, s.Apply); err != nil {
 		return nil, err
 	}
-	whole := s.whole()
-	for _, a := range whole.added {
-		if m := a.meta; m.Away() {
+	whole := s.Snapshot()
+	for _, a := range whole.Added {
+		if m := a.Meta; m.Away() {
 			away = append(away, Elsewhere{File: filepath.Base(datadir.TableName(dir, m.Num)),
-				Object: objectName(m.Num, m.Object), Bytes: int64(m.Bytes)})
+				Object: ObjectName(m.Num, m.Object), Bytes: int64(m.Bytes)})
 			m.Object = sstable.ObjectID{}
 		}
 	}
 	if away == nil {
 		return nil, nil
 	}
-	objects{}.state(whole)
-	id, err := readApplicationID(fsys, dir, num)
+	Objects{}.AddTo(whole)
+	id, err := ReadApplicationID(fsys, dir, num)
 	if err != nil {
 		return nil, err
 	}
-	next := whole.nextFile
-	whole.nextFile++
-	m := manifest{fs: fsys, dir: dir, dirSync: &datadir.Syncer{FS: fsys, Dir: dir}, step: 1 << 20,
-		remover: &datadir.Remover{FS: fsys}, application: id, num: num}
-	defer m.abandon()
-	if err := m.restart(whole, next); err != nil {
+	next := whole.NextFile
+	whole.NextFile++
+	m := Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
+		PrewriteBytes: 1 << 20,
+		Remover:       &datadir.Remover{FS: fsys}, Application: id, Num: num}
+	defer m.Abandon()
+	if err := m.rotate(whole, next); err != nil {
 		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)
 	}
 	return away, nil

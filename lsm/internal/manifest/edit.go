@@ -1,0 +1,310 @@
+package manifest
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
+	"kvd/sstable"
+	"kvd/wal"
+)
+
+// Edit is one record of the manifest: a change of the list of tables. The first edit of a manifest
+// is the whole state. Its encoding is a list of fields, each a tag followed by uvarints, byte
+// strings being a length and the bytes:
+//
+//	1 database id
+//	2 log segment, position of its first record: older segments are not needed
+//	3 last sequence number in any table
+//	4 next file number
+//	5 table added: level num uid bytes | smallest key, trailer | largest key, trailer |
+//	  min seq, max seq | entries tombstones rawBytes
+//	6 table removed: level num
+//	7 position where the log of a closed database ends
+//	8 range tombstone: first key, key behind the last one or an empty one if it is open, number
+//	9 range tombstones that have ended: bounds as in 8, the number up to which they have
+//	10 the data of the table added before this is in an object: owner number
+//	11 who owns the objects that this database writes, and the inode of LOCK when the owner was
+//	   drawn
+//	12 object that no table needs any more: number of the table, of the object, the age then
+//	13 object deleted: its number
+//	14 age of the database in seconds: see objects.go
+//	15 table, and the age when it was read last; those of an edit replace all from before
+//	16 Meta.Cleared of the table added before this, if its data is in an object
+//
+// Tags from 10 on stand only in manifests of the format kvd-4.
+//
+// The edit that only says that the next file number is 9 is 04 09. That the keys from "a" on and
+// before "c" are deleted up to sequence number 300 is 08 01 61 01 63 ac 02. An unknown tag is
+// refused.
+type Edit struct {
+	DatabaseID uint64 // 0 = unchanged, as for all the numbers here
+	LogSegment uint64
+	LogStart   wal.Pos
+	LogEnd     wal.Pos
+	LastSeq    sstable.Seq
+	NextFile   uint64
+	Added      []LevelTable
+	Removed    []RemovedTable
+	Deleted    compaction.RangeTombstones
+	Ended      compaction.RangeTombstones
+
+	Owner          uint64 // of objects; with inode
+	Inode          uint64
+	DroppedObjects []DroppedObject
+	DeletedObjects []uint64 // objects that were deleted
+	Age            int64
+	Reads          []TableRead
+}
+
+const (
+	tagDatabaseID = 1
+	tagLog        = 2
+	tagLastSeq    = 3
+	tagNextFile   = 4
+	tagAdd        = 5
+	tagRemove     = 6
+	tagLogEnd     = 7
+	tagDeleted    = 8
+	tagEnded      = 9
+	tagObject     = 10
+	tagOwner      = 11
+	tagDropped    = 12
+	tagGone       = 13
+	tagAge        = 14
+	tagRead       = 15
+	tagCleared    = 16
+)
+
+var ErrMalformed = errors.New("malformed manifest edit")
+
+func (e *Edit) encode(dst []byte) []byte {
+	u := binary.AppendUvarint
+	if e.DatabaseID != 0 {
+		dst = u(u(dst, tagDatabaseID), e.DatabaseID)
+	}
+	if e.LogSegment != 0 {
+		dst = u(u(u(dst, tagLog), e.LogSegment), uint64(e.LogStart))
+	}
+	if e.LastSeq != 0 {
+		dst = u(u(dst, tagLastSeq), uint64(e.LastSeq))
+	}
+	if e.NextFile != 0 {
+		dst = u(u(dst, tagNextFile), e.NextFile)
+	}
+	for _, a := range e.Added {
+		m := a.Meta
+		dst = u(u(u(u(u(dst, tagAdd), uint64(a.Level)), m.Num), m.UID), m.Bytes)
+		dst = appendKey(appendKey(dst, m.Smallest), m.Largest)
+		dst = u(u(dst, uint64(m.MinSeq)), uint64(m.MaxSeq))
+		dst = u(u(u(dst, m.Entries), m.Tombstones), m.RawBytes)
+		if datadir.InTier(m) {
+			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
+			if m.Cleared > 0 { // of others the properties tell when they are opened
+				dst = u(u(dst, tagCleared), uint64(m.Cleared))
+			}
+		}
+	}
+	for _, r := range e.Removed {
+		dst = u(u(u(dst, tagRemove), uint64(r.Level)), r.Num)
+	}
+	if e.LogEnd != 0 {
+		dst = u(u(dst, tagLogEnd), uint64(e.LogEnd))
+	}
+	for _, t := range e.Deleted {
+		dst = appendRange(u(dst, tagDeleted), t)
+	}
+	for _, t := range e.Ended {
+		dst = appendRange(u(dst, tagEnded), t)
+	}
+	if e.Owner != 0 {
+		dst = u(u(u(dst, tagOwner), e.Owner), e.Inode)
+	}
+	for _, d := range e.DroppedObjects {
+		dst = u(u(u(u(dst, tagDropped), d.Table), d.Object), uint64(d.At))
+	}
+	for _, number := range e.DeletedObjects {
+		dst = u(u(dst, tagGone), number)
+	}
+	if e.Age != 0 {
+		dst = u(u(dst, tagAge), uint64(e.Age))
+	}
+	for _, r := range e.Reads {
+		dst = u(u(u(dst, tagRead), r.Table), uint64(r.At))
+	}
+	return dst
+}
+
+func appendRange(dst []byte, t compaction.RangeTombstone) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(t.Lower)))
+	dst = binary.AppendUvarint(append(dst, t.Lower...), uint64(len(t.Upper)))
+	return binary.AppendUvarint(append(dst, t.Upper...), uint64(t.Seq))
+}
+
+func appendKey(dst []byte, k sstable.Key) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(k.User)))
+	dst = append(dst, k.User...)
+	return binary.AppendUvarint(dst, k.Trailer)
+}
+
+func DecodeEdit(data []byte) (*Edit, error) {
+	e, r := new(Edit), editReader{data: data}
+	for len(r.data) > 0 && r.err == nil {
+		switch tag := r.uint(); tag {
+		case tagDatabaseID:
+			e.DatabaseID = r.uint()
+		case tagLog:
+			e.LogSegment, e.LogStart = r.uint(), wal.Pos(r.uint())
+			if e.LogSegment == 0 {
+				r.fail("WAL segment number is 0")
+			}
+		case tagLastSeq:
+			e.LastSeq = sstable.Seq(r.uint())
+		case tagNextFile:
+			e.NextFile = r.uint()
+		case tagAdd:
+			e.Added = append(e.Added, r.table())
+		case tagRemove:
+			e.Removed = append(e.Removed, RemovedTable{Level: r.level(), Num: r.uint()})
+		case tagLogEnd:
+			e.LogEnd = wal.Pos(r.uint())
+		case tagDeleted:
+			e.Deleted = r.rangeAfter(e.Deleted)
+		case tagEnded:
+			e.Ended = r.rangeAfter(e.Ended)
+		case tagObject:
+			id := sstable.ObjectID{Owner: r.uint(), Number: r.uint()}
+			if len(e.Added) == 0 || id.Owner == 0 {
+				return nil, fmt.Errorf("%w: object reference without an SSTable or owner",
+					ErrMalformed)
+			}
+			e.Added[len(e.Added)-1].Meta.Object = id
+		case tagCleared:
+			cleared := sstable.Seq(r.uint())
+			if len(e.Added) == 0 || !e.Added[len(e.Added)-1].Meta.Away() {
+				return nil, fmt.Errorf("%w: cleared sequence number without a remote SSTable",
+					ErrMalformed)
+			}
+			e.Added[len(e.Added)-1].Meta.Cleared = cleared
+		case tagOwner:
+			e.Owner, e.Inode = r.uint(), r.uint()
+			if e.Owner == 0 {
+				r.fail("object owner is 0")
+			}
+		case tagDropped:
+			d := DroppedObject{Table: r.uint(), Object: r.uint(), At: int64(r.uint())}
+			e.DroppedObjects = append(e.DroppedObjects, d)
+		case tagGone:
+			e.DeletedObjects = append(e.DeletedObjects, r.uint())
+		case tagAge:
+			e.Age = int64(r.uint())
+		case tagRead:
+			e.Reads = append(e.Reads, TableRead{Table: r.uint(), At: int64(r.uint())})
+		default:
+			return nil, fmt.Errorf("%w: unknown tag %d", ErrMalformed, tag)
+		}
+	}
+	return e, r.err
+}
+
+type editReader struct {
+	data []byte
+	err  error
+}
+
+func (r *editReader) uint() uint64 {
+	v, n := binary.Uvarint(r.data)
+	if n <= 0 {
+		r.fail("number is truncated or too large")
+		return 0
+	}
+	r.data = r.data[n:]
+	return v
+}
+
+func (r *editReader) fail(reason string) {
+	if r.err == nil {
+		r.err = fmt.Errorf("%w: %s", ErrMalformed, reason)
+	}
+	r.data = nil
+}
+
+func (r *editReader) level() int {
+	v := r.uint()
+	if v >= compaction.NumLevels {
+		r.fail("level out of range")
+		return 0
+	}
+	return int(v)
+}
+
+func (r *editReader) key() sstable.Key {
+	user := r.user()
+	return sstable.Key{User: user, Trailer: r.uint()}
+}
+
+func (r *editReader) user() []byte {
+	n := r.uint()
+	if n > sstable.MaxKeyBytes || n > uint64(len(r.data)) {
+		r.fail("key is longer than the record or the size limit")
+		return nil
+	}
+	user := append([]byte(nil), r.data[:n]...)
+	r.data = r.data[n:]
+	return user
+}
+
+// rangeAfter reads a range tombstone, which comes after those in list.
+func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.RangeTombstones {
+	t := compaction.RangeTombstone{Lower: r.user(), Upper: r.user(), Seq: sstable.Seq(r.uint())}
+	n := len(list)
+	switch {
+	case r.err != nil:
+	case !rangedel.Before(t.Lower, t.Upper), t.Seq == 0, t.Seq > sstable.SeqMax:
+		r.fail("invalid range tombstone")
+	case n > 0 && (list[n-1].Upper == nil || bytes.Compare(list[n-1].Upper, t.Lower) > 0):
+		r.fail("range tombstones out of order")
+	}
+	return append(list, t)
+}
+
+func (r *editReader) table() LevelTable {
+	t := LevelTable{Level: r.level(), Meta: new(sstable.Meta)}
+	m := t.Meta
+	m.Num, m.UID, m.Bytes = r.uint(), r.uint(), r.uint()
+	m.Smallest, m.Largest = r.key(), r.key()
+	m.MinSeq, m.MaxSeq = sstable.Seq(r.uint()), sstable.Seq(r.uint())
+	m.Entries, m.Tombstones, m.RawBytes = r.uint(), r.uint(), r.uint()
+	if r.err == nil && sstable.Compare(m.Smallest, m.Largest) > 0 {
+		r.fail("SSTable bounds out of order")
+	}
+	return t
+}
+
+// LevelTable is an SSTable and its level in the LSM tree.
+type LevelTable struct {
+	Level int
+	Meta  *sstable.Meta
+}
+
+// RemovedTable identifies an SSTable that an edit removes from the tree.
+type RemovedTable struct {
+	Level int
+	Num   uint64
+}
+
+// Canonical encodes an edit that states everything, leaving out what says nothing of the data: the
+// next file number grows without an edit.
+func Canonical(e *Edit) []byte {
+	e.NextFile, e.LogEnd = 0, 0
+	slices.SortFunc(e.Added, func(a, b LevelTable) int {
+		return cmp.Compare(a.Meta.Num, b.Meta.Num)
+	})
+	return e.encode(nil)
+}
