@@ -2,7 +2,6 @@ package lsm
 
 import (
 	"encoding/binary"
-	"fmt"
 	"math/rand/v2"
 
 	"kvd/lsm/kv"
@@ -38,18 +37,4 @@ func (w *writes) weigh(seed uint64) {
 func (w *writes) seal(base sstable.Seq) {
 	binary.LittleEndian.PutUint64(w.Record, uint64(base))
 	binary.LittleEndian.PutUint32(w.Record[8:], w.Count)
-}
-
-// openBatch checks the header of a log record. The record is read, never kept.
-func openBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, err error) {
-	if len(record) < kv.BatchHeaderBytes {
-		return ops, 0, 0, fmt.Errorf("batch of %d bytes is shorter than its header", len(record))
-	}
-	base = sstable.Seq(binary.LittleEndian.Uint64(record))
-	count = binary.LittleEndian.Uint32(record[8:])
-	if count == 0 || base == 0 || base > sstable.SeqMax-sstable.Seq(count) {
-		return ops, 0, 0, fmt.Errorf("invalid batch header: %d writes at sequence number %d",
-			count, base)
-	}
-	return kv.WritesOf(record), base, count, nil
 }

@@ -77,20 +77,10 @@ func (db *DB) checkFiles(v *version) error {
 		return err
 	}
 	// From here on: no edit, no new manifest, no segment retired for one.
-	s := &db.segments
-	s.files.Lock() // no segment made or retired
-	defer s.files.Unlock()
-	s.mu.Lock() // nor taken; one that is from here on was ready
-	needed := db.neededSegments()
-	known.segments = slices.Clone(s.taken)
-	for _, spare := range s.spare {
-		known.segments = append(known.segments, spare.num)
-	}
-	for _, r := range s.ready {
-		known.segments = append(known.segments, r.num)
-	}
-	taken := slices.Clone(s.taken)
-	s.mu.Unlock()
+	var needed, taken []uint64
+	var resume func()
+	known.segments, taken, resume = db.segments.pause(func() { needed = db.neededSegments() })
+	defer resume()
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
 		return err

@@ -83,12 +83,12 @@ type chunk struct {
 }
 
 // newChunkCache keeps nothing if the database is only read: the directory may be too.
-func newChunkCache(ctx context.Context, fsys vfs.FS, dir string, store objectReader, o Options) (
-	*chunkCache, error,
-) {
+func newChunkCache(
+	ctx context.Context, fsys vfs.FS, dir string, store objectReader, size int64, readOnly bool,
+) (*chunkCache, error) {
 	c := &chunkCache{store: store, ctx: ctx, chunks: make(map[chunkID]*chunk),
 		epoch: time.Now().Add(-1)}
-	if o.ReadOnly {
+	if readOnly {
 		return c, nil
 	}
 	name := filepath.Join(dir, datadir.CacheFileName)
@@ -100,7 +100,7 @@ func newChunkCache(ctx context.Context, fsys vfs.FS, dir string, store objectRea
 		_ = file.Close()
 		return nil, err
 	}
-	c.file, c.slots = file, make([]*chunk, o.Tier.CacheBytes/chunkBytes)
+	c.file, c.slots = file, make([]*chunk, size/chunkBytes)
 	return c, nil
 }
 

@@ -68,7 +68,8 @@ func (db *DB) openTier() (err error) {
 	if db.opts.Tier.Store == nil {
 		return nil
 	}
-	db.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, db.opts.Tier.Store, db.opts)
+	db.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, db.opts.Tier.Store,
+		db.opts.Tier.CacheBytes, db.opts.ReadOnly)
 	return err
 }
 
@@ -373,7 +374,7 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return err
 	}
 	db.mover.movedOut.Add(1)
-	db.chunks.warm(meta.Object, t)
+	db.chunks.warm(meta.Object, t.file, int64(meta.Bytes), t.use)
 	return nil
 }
 

@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"io"
 	"math/bits"
 	"sync"
 	"sync/atomic"
@@ -167,11 +168,11 @@ func (f *yieldingFile) ReadAt(p []byte, off int64) (int, error) {
 
 // warm keeps of a table that has just moved what somebody reads of it: that costs no request, and
 // is there while the store is not.
-func (c *chunkCache) warm(id sstable.ObjectID, t *table) {
-	for _, index := range t.use.chunks() {
+func (c *chunkCache) warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *tableUse) {
+	for _, index := range use.chunks() {
 		off := index * chunkBytes
-		data := make([]byte, min(chunkBytes, int64(t.meta.Bytes)-off))
-		if _, err := t.file.ReadAt(data, off); err != nil {
+		data := make([]byte, min(chunkBytes, size-off))
+		if _, err := file.ReadAt(data, off); err != nil {
 			return // the object has it
 		}
 		k := &chunk{id: chunkID{id, index}, done: make(chan struct{}), data: data, slot: -1}

@@ -98,7 +98,8 @@ func (db *DB) openRestore() (err error) {
 	r := &db.restore
 	db.manifest.Restoring = true
 	r.source, r.failed, r.tried = db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
-	r.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts)
+	r.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts.Tier.CacheBytes,
+		db.opts.ReadOnly)
 	return err
 }
 

@@ -222,6 +222,24 @@ func (s *segments) spoil(num uint64) {
 	s.unfit[num] = true
 }
 
+// pause stops segment files from being created or retired until the caller calls resume. It returns
+// the numbers of all segments and of those that are taken. It calls observe at the instant that the
+// lists describe. A segment that is taken later was ready at that instant, so all includes it.
+func (s *segments) pause(observe func()) (all, taken []uint64, resume func()) {
+	s.files.Lock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	observe()
+	all = slices.Clone(s.taken)
+	for _, spare := range s.spare {
+		all = append(all, spare.num)
+	}
+	for _, r := range s.ready {
+		all = append(all, r.num)
+	}
+	return all, slices.Clone(s.taken), s.files.Unlock
+}
+
 func (s *segments) close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -102,32 +102,6 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	return err
 }
 
-// endsEarly is the damage of a log that ends before the place where it was closed.
-func endsEarly(dir string, r wal.Result, closed wal.Pos) error {
-	return datadir.CorruptAt(datadir.LogName(dir, r.Segment), r.Offset, fmt.Sprintf(
-		"the WAL ends at position %d, but ended at %d when the database was closed", r.End, closed))
-}
-
-// checkBatch decodes a record of the log, which continues after sequence number last if follows is
-// set, and returns the last sequence number in it.
-func checkBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
-	ops, base, count, err := openBatch(rec)
-	if err == nil && follows && base != last+1 {
-		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, last)
-	}
-	n := uint32(0)
-	for err == nil && ops.Next() {
-		n++
-	}
-	if err == nil {
-		err = ops.Err
-	}
-	if err == nil && n != count {
-		err = fmt.Errorf("batch has %d writes, but its header records %d", n, count)
-	}
-	return base + sstable.Seq(count) - 1, err
-}
-
 // gaps tells of every place in a damaged log where records are missing that were synced. l is what
 // is known of the log, nil if nothing is; batches says that the records are those of writes.
 func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
