@@ -79,7 +79,7 @@ func (db *DB) checkFiles(v *version) error {
 	// From here on: no edit, no new manifest, no segment retired for one.
 	var needed, taken []uint64
 	var resume func()
-	known.segments, taken, resume = db.segments.pause(func() { needed = db.neededSegments() })
+	known.segments, taken, resume = db.segments.Pause(func() { needed = db.neededSegments() })
 	defer resume()
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {

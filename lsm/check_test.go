@@ -88,15 +88,15 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 		}},
 		{"segments not retired", "not retired", func(t *testing.T, db *DB) {
 			for range 3 {
-				s, err := db.segments.take()
+				s, err := db.segments.Take()
 				if err != nil {
 					t.Fatal(err)
 				}
-				_ = s.file.Close()
+				_ = s.File.Close()
 			}
 		}},
 		{"a segment retired too soon", "still needed but", func(t *testing.T, db *DB) {
-			if err := db.segments.retire(db.state.Load().mem.segment); err != nil {
+			if err := db.segments.Retire(db.state.Load().mem.segment); err != nil {
 				t.Fatal(err)
 			}
 		}},

@@ -217,17 +217,17 @@ func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	if f := db.failure.Load(); f != nil {
 		return f.err
 	}
-	next, err := db.segments.take()
+	next, err := db.segments.Take()
 	if err != nil {
 		return db.failForNow("create a WAL segment", err)
 	}
 	mem, err := db.newMemtable(nodeBytes, uint64(entries))
 	if err != nil {
-		db.segments.giveBack(next)
+		db.segments.PutBack(next)
 		return db.failForNow("allocate a memtable", err)
 	}
-	mem.segment = next.num
-	mem.start = db.wal.Load().Rotate(next.file, next.header)
+	mem.segment = next.Num
+	mem.start = db.wal.Load().Rotate(next.File, next.Header)
 	db.freeze(mem)
 	return nil
 }

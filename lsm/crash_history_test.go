@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
@@ -92,7 +93,7 @@ func (h *crashHistory) commit(db *DB, ops []crashOp, d Durability) error {
 	if err := db.Apply(&b, d); err != nil {
 		return err
 	}
-	_, first, _, err := openBatch(kv.ContentOf(&b).Record)
+	_, first, _, err := walfile.OpenBatch(kv.ContentOf(&b).Record)
 	if err != nil {
 		return err
 	}

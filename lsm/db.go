@@ -14,6 +14,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -42,7 +43,7 @@ type DB struct {
 	state     atomic.Pointer[readState] // nil once closed
 	published publisher
 	wal       atomic.Pointer[wal.Writer] // replaced only after a full disk
-	segments  segments
+	segments  walfile.Pool
 	remover   datadir.Remover
 	arenas    arenaPool
 	idle      *time.Timer             // nil if read only
@@ -154,7 +155,7 @@ func (db *DB) batch() *Batch {
 	return b
 }
 
-// newFileNum returns a number that no file of this database has had.
+// NewFileNum returns a number that no file of this database has had.
 func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 
 // newUID returns the identity of a new table.
@@ -206,7 +207,7 @@ func (db *DB) Close() error {
 	}
 	db.awaitIdle()
 	db.sealLog(sealed)
-	errs = append(errs, db.segments.close())
+	errs = append(errs, db.segments.Close())
 	errs = append(errs, db.closeFiles()...)
 	errs = append(errs, db.closeTier())
 	return errors.Join(append(errs, db.lock.Close())...)

@@ -312,10 +312,10 @@ func testUnknownEdit(t *testing.T, do func(*DB) error, mode vfs.CrashMode) {
 	if err := do(db); !errors.Is(err, ErrReadOnly) {
 		t.Fatalf("the edit failed to sync: %v", err)
 	}
-	db.segments.files.Lock() // a log segment whose name is not durable may give its number away
+	db.segments.Files.Lock() // a log segment whose name is not durable may give its number away
 	after := mem.Crash(nil, mode)
 	past.Store(true) // what this life does now is not on the disk of the next
-	db.segments.files.Unlock()
+	db.segments.Files.Unlock()
 	fail.Store(false)
 	if err := db.Close(); !errors.Is(err, ErrReadOnly) {
 		t.Errorf("Close: %v", err)

@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/procs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -75,7 +76,7 @@ func (db *DB) awaitFlush() bool {
 func (db *DB) flushAndPrepare() error {
 	var preparing sync.WaitGroup
 	preparing.Go(func() {
-		if err := db.segments.prepare(segmentsReady); err != nil {
+		if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
 			db.log.Warn("cannot prepare a WAL segment", "error", err)
 		}
 	})
@@ -133,7 +134,7 @@ func (db *DB) retireSegments(number uint64) {
 		_ = db.fail("write the WAL", failed) // before a writer is the one to find out
 	}
 	if err == nil {
-		err = db.segments.retire(number)
+		err = db.segments.Retire(number)
 	}
 	if err != nil && !errors.Is(err, wal.ErrClosed) { // Close may come before this
 		db.log.Warn("cannot recycle a WAL segment", "segment", number, "error", err)
@@ -312,7 +313,7 @@ func (db *DB) heal() error {
 			return err
 		}
 	}
-	if err := db.segments.prepare(segmentsReady); err != nil {
+	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
 		return err // there is no room yet: the next memtables would find no log
 	}
 	db.commit.Lock()
@@ -337,19 +338,19 @@ func (db *DB) replaceLog() error {
 	if log.Err() == nil {
 		return nil
 	}
-	next, err := db.segments.take()
+	next, err := db.segments.Take()
 	if err != nil {
 		return err
 	}
 	mem, err := db.newMemtable(0, 0)
 	if err != nil {
-		db.segments.giveBack(next)
+		db.segments.PutBack(next)
 		return err
 	}
 	_ = log.Close() // it has failed: closing only closes its files
-	mem.segment, mem.start = next.num, log.End()
-	db.commit.unproven = next.file
-	db.wal.Store(wal.NewWriter(next.file, next.header, mem.start))
+	mem.segment, mem.start = next.Num, log.End()
+	db.commit.unproven = next.File
+	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.freeze(mem)
 	return nil
 }

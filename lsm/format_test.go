@@ -12,6 +12,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -89,7 +90,7 @@ type batchOp struct {
 
 // decodeBatch reads a record as replay does.
 func decodeBatch(record []byte) (ops []batchOp, err error) {
-	r, _, count, err := openBatch(record)
+	r, _, count, err := walfile.OpenBatch(record)
 	if err != nil {
 		return nil, err
 	}
@@ -126,7 +127,7 @@ func FuzzBatch(f *testing.F) {
 				b.DeleteRange([]byte(op.key), []byte(op.value))
 			}
 		}
-		_, base, _, _ := openBatch(record)
+		_, base, _, _ := walfile.OpenBatch(record)
 		w := writesOf(&b)
 		w.seal(base)
 		again, err := decodeBatch(w.Record)

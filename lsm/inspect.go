@@ -15,6 +15,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -228,7 +229,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 		}
 		p = rest
 		info.Records++
-		ops, seq, _, err := openBatch(rec)
+		ops, seq, _, err := walfile.OpenBatch(rec)
 		for err == nil && ops.Next() {
 			if info.Writes == 0 {
 				info.FirstSeq = seq

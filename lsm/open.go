@@ -12,6 +12,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/opened"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -56,11 +57,11 @@ func Open(dir string, o Options) (*DB, error) {
 	fsys := db.opts.FS
 	db.remover.FS = fsys
 	db.dirSync = &datadir.Syncer{FS: fsys, Dir: dir}
-	db.segments = segments{fs: fsys, dir: dir, dirSync: db.dirSync, fileNum: db.newFileNum,
-		step: o.prewriteBytes()}
+	db.segments = walfile.Pool{FS: fsys, Dir: dir, DirSync: db.dirSync, NewFileNum: db.newFileNum,
+		PrewriteBytes: o.prewriteBytes()}
 	db.manifest = manifest.Writer{FS: fsys, Dir: dir, DirSync: db.dirSync,
 		PrewriteBytes: o.prewriteBytes()}
-	db.segments.remover, db.manifest.Remover = &db.remover, &db.remover
+	db.segments.Remover, db.manifest.Remover = &db.remover, &db.remover
 	if err := db.recover(); err != nil {
 		db.abandonOpen()
 		if diskFull(err) {
@@ -110,7 +111,7 @@ func (db *DB) acquireDir() error {
 func (db *DB) abandonOpen() {
 	db.cancel()
 	db.manifest.Abandon()
-	_ = db.segments.close() // the error that made Open fail is the one to tell
+	_ = db.segments.Close() // the error that made Open fail is the one to tell
 	if s := db.state.Load(); s != nil {
 		for _, tables := range s.version.tables {
 			for _, t := range tables {
@@ -153,7 +154,7 @@ func (db *DB) recover() error {
 	if err != nil {
 		return err
 	}
-	db.segments.log = db.databaseID
+	db.segments.LogID = db.databaseID
 	r, err := db.replay()
 	if err != nil {
 		return err
@@ -253,18 +254,18 @@ func (db *DB) setVersion(v *version) {
 // start makes the replayed tables part of the tree, begins a new log and starts the background
 // work. From the edit on the old log is not needed.
 func (db *DB) start(added []LevelTable) error {
-	next, err := db.segments.take()
+	next, err := db.segments.Take()
 	if err != nil {
 		db.removeTables(added)
 		return err
 	}
 	mem, err := db.newMemtable(db.opts.MemtableBytes-firstOffset*8, 0)
 	if err != nil {
-		_ = next.file.Close() // nothing was written
+		_ = next.File.Close() // nothing was written
 		db.removeTables(added)
 		return err
 	}
-	mem.segment, mem.start = next.num, db.logStart
+	mem.segment, mem.start = next.Num, db.logStart
 	db.mu.Lock()
 	db.commit.mem = mem
 	db.setStateLocked(mem, nil, db.state.Load().version)
@@ -275,11 +276,11 @@ func (db *DB) start(added []LevelTable) error {
 		Owner:   db.objects.Owner, Inode: db.objects.Inode,
 	}
 	if err := db.install(e, nil); err != nil {
-		_ = next.file.Close() // nothing was written
+		_ = next.File.Close() // nothing was written
 		return err
 	}
 	// Not before: a writer that is closed seals its log, and vouches for all that comes before.
-	db.wal.Store(wal.NewWriter(next.file, next.header, mem.start))
+	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.removeObsolete()
 	db.scrub.pass.Store(1)
 	db.idle = time.AfterFunc(idleAfter, db.trimMemory)

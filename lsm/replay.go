@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -40,7 +41,7 @@ func (db *DB) replay() (*replayer, error) {
 	}
 	result, err := wal.Recover(r.segments, db.logStart, r.apply)
 	if err == nil && result.End < db.logEnd {
-		err = endsEarly(db.dir, result, db.logEnd)
+		err = walfile.TruncatedError(db.dir, result, db.logEnd)
 	}
 	if err == nil {
 		err = r.finish()
@@ -110,7 +111,7 @@ func (r *replayer) name(err error) error {
 
 // apply inserts one record.
 func (r *replayer) apply(record []byte) error {
-	ops, base, count, err := openBatch(record)
+	ops, base, count, err := walfile.OpenBatch(record)
 	if err == nil && base != r.last+1 {
 		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, r.last)
 	}

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -459,7 +460,7 @@ func TestRestoreLeavesRoomForWrites(t *testing.T) {
 		return nil
 	}
 	db := mustOpen(t, "d", restoreOptions(disk, saved))
-	if err := db.segments.prepare(segmentsReady); err != nil { // or it happens at any moment
+	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil { // or it happens at any moment
 		t.Fatal(err)
 	}
 	used, _, err := disk.Usage("d")

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 	"kvd/wal"
@@ -209,7 +210,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 			return nil
 		}
 		p = rest
-		ops, base, count, err := openBatch(rec)
+		ops, base, count, err := walfile.OpenBatch(rec)
 		n, check := uint32(0), ops
 		for err == nil && check.Next() {
 			n++

@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/wal"
 )
@@ -113,7 +114,7 @@ func (m *salvageImage) writesBeyond(t *testing.T, opened vfs.FS) (n int) {
 				if !ok {
 					break
 				}
-				_, first, count, err := openBatch(rec)
+				_, first, count, err := walfile.OpenBatch(rec)
 				if err == nil && first > db.commit.lastSeq {
 					n += int(count)
 				}

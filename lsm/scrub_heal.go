@@ -38,7 +38,7 @@ func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 	case it.table != nil:
 		err = db.renewTable(ctx, it.table)
 	case it.mem != nil:
-		db.segments.spoil(it.mem.segment)
+		db.segments.MarkCorrupt(it.mem.segment)
 		err = db.flush(true)
 	default:
 		err = db.renewManifest()

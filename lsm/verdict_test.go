@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 )
 
@@ -51,7 +52,7 @@ func TestVerdictOnEachFailure(t *testing.T) {
 	flush := func(db *DB) error { return db.Flush() }
 	again := func(db *DB) error { // the first flushes have logs ready
 		err := db.Flush()
-		for range segmentsReady {
+		for range walfile.ReadyTarget {
 			err = errors.Join(err, db.Put([]byte("new"), nil, NoSync), db.Flush())
 		}
 		return err

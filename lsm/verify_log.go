@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -82,7 +83,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 		segments = append(segments, f.segment)
 	}
 	result, err := wal.Recover(segments, l.LogStart, func(rec []byte) error {
-		last, err := checkBatch(rec, c.v.LastSeq, true)
+		last, err := walfile.CheckBatch(rec, c.v.LastSeq, true)
 		if err == nil {
 			c.v.LastSeq = last
 		}
@@ -94,7 +95,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 		err = datadir.WithFile(err, datadir.LogName(l.Dir, e.Segment))
 	}
 	if err == nil && result.End < l.LogEnd {
-		err = endsEarly(l.Dir, result, l.LogEnd)
+		err = walfile.TruncatedError(l.Dir, result, l.LogEnd)
 	}
 	if e, ok := errors.AsType[*CorruptError](err); ok {
 		c.damage(e.File, err)
@@ -199,7 +200,7 @@ func (g *gapFinder) frame(f wal.Frame) error {
 		if !ok {
 			return errors.New("malformed record in a valid frame")
 		}
-		last, err := checkBatch(rec, g.last, g.follows)
+		last, err := walfile.CheckBatch(rec, g.last, g.follows)
 		if err != nil {
 			return err
 		}

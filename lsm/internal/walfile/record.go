@@ -1,4 +1,4 @@
-package lsm
+package walfile
 
 import (
 	"encoding/binary"
@@ -10,8 +10,8 @@ import (
 	"kvd/wal"
 )
 
-// openBatch checks the header of a log record. The record is read, never kept.
-func openBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, err error) {
+// OpenBatch checks the header of a log record. The record is read, never kept.
+func OpenBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, err error) {
 	if len(record) < kv.BatchHeaderBytes {
 		return ops, 0, 0, fmt.Errorf("batch of %d bytes is shorter than its header", len(record))
 	}
@@ -24,10 +24,10 @@ func openBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, er
 	return kv.WritesOf(record), base, count, nil
 }
 
-// checkBatch decodes a record of the log, which continues after sequence number last if follows is
+// CheckBatch decodes a record of the log, which continues after sequence number last if follows is
 // set, and returns the last sequence number in it.
-func checkBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
-	ops, base, count, err := openBatch(rec)
+func CheckBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
+	ops, base, count, err := OpenBatch(rec)
 	if err == nil && follows && base != last+1 {
 		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, last)
 	}
@@ -44,8 +44,8 @@ func checkBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error)
 	return base + sstable.Seq(count) - 1, err
 }
 
-// endsEarly is the damage of a log that ends before the place where it was closed.
-func endsEarly(dir string, r wal.Result, closed wal.Pos) error {
+// TruncatedError is the damage of a log that ends before the place where it was closed.
+func TruncatedError(dir string, r wal.Result, closed wal.Pos) error {
 	return datadir.CorruptAt(datadir.LogName(dir, r.Segment), r.Offset, fmt.Sprintf(
 		"the WAL ends at position %d, but ended at %d when the database was closed", r.End, closed))
 }
