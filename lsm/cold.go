@@ -10,6 +10,8 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/remote"
+	"kvd/lsm/procs"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -182,35 +184,9 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 // readerOf opens a reader of a cold table with that tail.
 func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, error) {
 	size := int64(t.meta.Bytes)
-	f := &coldFile{data: objectOf{t}, tail: tail, from: size - t.cold.bytes}
-	r, err := f.reader(t.meta, c)
+	f := &remote.File{Data: objectOf{t}, Tail: tail, TailOffset: size - t.cold.bytes}
+	r, err := f.NewReader(t.meta, c)
 	return r, datadir.WithFile(err, t.name)
-}
-
-// coldFile is a cold table as the file that it was.
-type coldFile struct {
-	data io.ReaderAt
-	tail io.ReaderAt
-	from int64 // where the tail begins; no read goes across
-}
-
-// reader opens the table that m describes.
-func (f *coldFile) reader(m *sstable.Meta, c *sstable.Cache) (*sstable.Reader, error) {
-	r, err := sstable.NewReader(f, int64(m.Bytes), sstable.ID{Num: m.Num, UID: m.UID}, c)
-	if err == nil && int64(r.Properties().DataBytes) != f.from {
-		_ = r.Close()
-		return nil, &sstable.CorruptError{Num: m.Num, Reason: "the local tail file does not " +
-			"start where the data blocks end"}
-	}
-	return r, err
-}
-
-// ReadAt implements io.ReaderAt.
-func (f *coldFile) ReadAt(p []byte, off int64) (int, error) {
-	if off >= f.from {
-		return f.tail.ReadAt(p, off-f.from)
-	}
-	return f.data.ReadAt(p, off)
 }
 
 // objectOf is the data of a cold table.
@@ -223,7 +199,8 @@ func (o objectOf) ReadAt(p []byte, off int64) (int, error) {
 	if !isScan { // a scan passes by once: it brings nothing back
 		t.cold.fetched.Add(uint64(len(p)))
 	}
-	err := t.db.chunks.readAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off, isScan)
+	err := t.db.remoteCache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
+		isScan)
 	switch {
 	case err == nil:
 		return len(p), nil
@@ -275,7 +252,7 @@ func (t *table) getCold(dst, user []byte, hash uint64, at sstable.Seq, wait pati
 	found, err := t.lookUp(dst, user, hash, at, wait)
 	if _, damaged := errors.AsType[*CorruptError](err); damaged {
 		// It may be what was kept of the object that is damaged, or the answer to one request.
-		t.chunks().drop(t.meta.Object)
+		t.remoteCache().Drop(t.meta.Object)
 		found, err = t.lookUp(dst, user, hash, at, wait)
 	}
 	if errors.Is(err, ErrTierAway) { // the filter may have been wrong
@@ -319,12 +296,12 @@ func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, e
 	return found, it.Close()
 }
 
-// chunks is what reads the object of a cold table.
-func (t *table) chunks() *chunkCache {
+// remoteCache is what reads the object of a cold table.
+func (t *table) remoteCache() *remote.Cache {
 	if t.inBackup() {
-		return t.db.restore.chunks
+		return t.db.restore.cache
 	}
-	return t.db.chunks
+	return t.db.remoteCache
 }
 
 // atHand is open without any reading: nil for a cold table that is closed. Flushes ask filters, and
@@ -384,4 +361,65 @@ func (t *table) newIter() (*namedIter, error) {
 	}
 	it.Init(r, t.readBy())
 	return it, nil
+}
+
+// knowReads tells the tables when they were read last before the database was opened.
+func (v *version) knowReads(reads []manifest.TableRead) {
+	at := make(map[uint64]int64, len(reads))
+	for _, r := range reads {
+		at[r.Table] = r.At
+	}
+	for _, tables := range v.tables {
+		for _, t := range tables {
+			if last, ok := at[t.meta.Num]; ok {
+				t.use.LastUsed.Store(last)
+			}
+		}
+	}
+}
+
+// readFile is the file of a table on this disk under its reader. It notes what no memory could
+// answer.
+type readFile struct {
+	vfs.File
+	t *table
+}
+
+// ReadAt implements io.ReaderAt.
+func (f readFile) ReadAt(p []byte, off int64) (int, error) {
+	f.t.use.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
+	return f.File.ReadAt(p, off)
+}
+
+// openVerified checks all of a table on this disk, and returns a copy that is good for newIter
+// only. The caller closes its reader, whose reads are no use of the table and yield to requests.
+func (t *table) openVerified() (*table, error) {
+	procs.Begin()
+	defer procs.End()
+	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
+	r, err := sstable.NewReader(&yieldingFile{file: t.file}, int64(t.meta.Bytes), id, nil)
+	if err != nil {
+		return nil, datadir.WithFile(err, t.name)
+	}
+	if err := r.Verify(); err != nil {
+		_ = r.Close() // it only frees memory
+		return nil, datadir.WithFile(err, t.name)
+	}
+	return &table{meta: t.meta, name: t.name, db: t.db, reader: r}, nil
+}
+
+// yieldingFile offers the processor to others between reads, as a flush does. For one goroutine.
+type yieldingFile struct {
+	file    vfs.File
+	credit  int
+	yielder procs.Yielder
+}
+
+// ReadAt implements io.ReaderAt.
+func (f *yieldingFile) ReadAt(p []byte, off int64) (int, error) {
+	if f.credit -= len(p); f.credit < 0 {
+		f.credit = flushYieldBytes
+		f.yielder.Yield()
+	}
+	return f.file.ReadAt(p, off)
 }

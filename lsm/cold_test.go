@@ -288,7 +288,7 @@ func TestColdIsWhatNobodyReads(t *testing.T) {
 	setRead := func(ages ...int64) {
 		for i, t := range bottom() {
 			t.reader.Used(func(uint64) {})
-			t.use.at.Store(ages[min(i, len(ages)-1)])
+			t.use.LastUsed.Store(ages[min(i, len(ages)-1)])
 		}
 	}
 	due := func(age int64) (nums []uint64) {

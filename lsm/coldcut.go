@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/remote"
 	"kvd/sstable"
 )
 
@@ -23,7 +24,7 @@ import (
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
-	was          *tableUse // of the table that had them: a little may have been read; or nil
+	was          *remote.Usage // of the table that had them: a little may have been read; or nil
 }
 
 func (r unreadRange) holds(m *sstable.Meta) bool {
@@ -41,13 +42,13 @@ func (db *DB) longAgo() int64 { return db.age() - seconds(db.opts.Tier.After) }
 func (db *DB) dateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
 		for _, t := range db.deepest(r) {
-			if !r.holds(t.meta) || t.use.at.Load() <= r.since {
+			if !r.holds(t.meta) || t.use.LastUsed.Load() <= r.since {
 				continue
 			}
-			t.use.at.Store(r.since)
+			t.use.LastUsed.Store(r.since)
 			if r.was != nil {
-				t.use.count.Add(r.was.count.Load())
-				t.use.bytes.Add(r.was.bytes.Load())
+				t.use.Count.Add(r.was.Count.Load())
+				t.use.Bytes.Add(r.was.Bytes.Load())
 			}
 		}
 	}
@@ -72,7 +73,7 @@ func (db *DB) deepest(r unreadRange) []*table {
 // isLeaving reports whether a table of the deepest level is in the store, or has not been read for
 // so long that it may well be going there.
 func (db *DB) isLeaving(t *table, age int64) bool {
-	return t.inStore() || t.use.at.Load() < age-db.watchSpan() && !db.staysHere(t)
+	return t.inStore() || t.use.LastUsed.Load() < age-db.watchSpan() && !db.staysHere(t)
 }
 
 // leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu. The last
@@ -140,15 +141,15 @@ func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unre
 			}
 		}
 		isLeaving := db.isLeaving(t, db.age())
-		if !meets && (isLeaving || t.cold != nil || m.Bytes >= stretchBytes) {
+		if !meets && (isLeaving || t.cold != nil || m.Bytes >= remote.MinSpanBytes) {
 			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
 		}
 		job.Inputs[1] = append(job.Inputs[1], m)
-		if !isLeaving || brought*usedPart > m.Bytes {
+		if !isLeaving || brought*remote.UsedFraction > m.Bytes {
 			continue
 		}
-		since := t.use.at.Load()
+		since := t.use.LastUsed.Load()
 		if t.inStore() {
 			since = db.longAgo()
 		}
@@ -184,7 +185,7 @@ func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
 func (db *DB) cutUnread(ctx context.Context, age int64) error {
 	began := time.Now()
 	for _, t := range db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
-		stretches, since := t.use.unread(int64(t.meta.Bytes), age-db.watchSpan())
+		stretches, since := t.use.Unread(int64(t.meta.Bytes), age-db.watchSpan())
 		if len(stretches) == 0 || db.staysHere(t) {
 			continue
 		}
@@ -193,7 +194,7 @@ func (db *DB) cutUnread(ctx context.Context, age int64) error {
 		}
 		err := db.cutTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
-				lower, upper := t.reader.KeyAt(uint64(s.from)), t.reader.KeyAt(uint64(s.to))
+				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
 				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
 					upper = keyAfter(t.meta) // not into the next table
 				}

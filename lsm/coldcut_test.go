@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -70,7 +71,7 @@ func TestColdStretchesMove(t *testing.T) {
 	o := coldOptions(vfs.NewMem(), store)
 	db := wideColdDB(t, o)
 	defer func() { mustClose(t, db) }()
-	for range cutTimes {
+	for range remote.MinUsesForSplit {
 		db.pass(t, 0, hotKeys()...)
 	}
 	if _, all := db.countCold(); all != 1 {
@@ -103,14 +104,14 @@ func TestColdStretchesMove(t *testing.T) {
 // Hot keys that reached into a chunk by a little had not been read when the table was cut. They got
 // into the stretch, which stayed for them, was joined and cut again.
 func TestColdStretchHasAMargin(t *testing.T) {
-	const size = 32 * chunkBytes
-	u := newTableUse(size, 0)
-	for range cutTimes {
-		u.note(10*chunkBytes, 3*chunkBytes, size, 1)
+	const size = 32 * remote.ChunkBytes
+	u := remote.NewUsage(size, 0)
+	for range remote.MinUsesForSplit {
+		u.RecordRead(10*remote.ChunkBytes, 3*remote.ChunkBytes, size, 1)
 	}
-	got, _ := u.unread(size, 1)
-	if len(got) != 2 || got[0].from != 0 || got[1].to != size ||
-		got[0].to > 10*chunkBytes-100<<10 || got[1].from < 13*chunkBytes+100<<10 {
+	got, _ := u.Unread(size, 1)
+	if len(got) != 2 || got[0].From != 0 || got[1].To != size ||
+		got[0].To > 10*remote.ChunkBytes-100<<10 || got[1].From < 13*remote.ChunkBytes+100<<10 {
 		t.Errorf("stretches %v", got)
 	}
 }

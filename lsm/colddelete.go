@@ -13,6 +13,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -121,7 +122,7 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 ) {
 	there = make(map[string]bool)
 	archived := 0
-	db.chunks.requests.Add(1)
+	db.remoteCache.Requests.Add(1)
 	for o, err := range db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
 		if err != nil {
 			return nil, "", fmt.Errorf("list objects: %w", err)
@@ -135,7 +136,7 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 		}
 	}
 	if archived > 0 {
-		db.chunks.failures.Add(1)
+		db.remoteCache.Failures.Add(1)
 		db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
 			"lifecycle rule and restore them to a regular storage class",
 			"tables", archived, "prefix", manifest.ObjectPrefix(owner))
@@ -179,9 +180,9 @@ func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[strin
 }
 
 func (db *DB) objectExists(ctx context.Context, name string) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, remote.RequestTimeout)
 	defer cancel()
-	db.chunks.requests.Add(1)
+	db.remoteCache.Requests.Add(1)
 	_, err := db.opts.Tier.Store.Size(ctx, name)
 	switch {
 	case err == nil, errors.Is(err, tier.ErrArchived):
@@ -222,10 +223,10 @@ func (db *DB) leaveMark(ctx context.Context, age int64) error {
 		return err
 	}
 	text := strings.NewReader("kvd\n")
-	db.chunks.requests.Add(1)
+	db.remoteCache.Requests.Add(1)
 	err := db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markTable, id), text, text.Size())
 	if err != nil {
-		db.chunks.failures.Add(1)
+		db.remoteCache.Failures.Add(1)
 		return fmt.Errorf("write to the object store: %w", err)
 	}
 	db.mover.mark.Store(id.Number)
@@ -272,7 +273,7 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 			}
 			continue // a refusal concerns this object only
 		}
-		db.chunks.drop(sstable.ObjectID{Owner: owner, Number: d.Object})
+		db.remoteCache.Drop(sstable.ObjectID{Owner: owner, Number: d.Object})
 		gone = append(gone, d)
 	}
 	if len(gone) == 0 {
@@ -330,12 +331,12 @@ func (db *DB) droppedBefore(age int64) (due []manifest.DroppedObject) {
 }
 
 func (db *DB) deleteObject(ctx context.Context, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, remote.RequestTimeout)
 	defer cancel()
-	db.chunks.requests.Add(1)
+	db.remoteCache.Requests.Add(1)
 	err := db.opts.Tier.Store.Delete(ctx, name)
 	if err != nil {
-		db.chunks.failures.Add(1)
+		db.remoteCache.Failures.Add(1)
 		return fmt.Errorf("delete object %s: %w", name, err)
 	}
 	db.mover.deleted.Add(1)

@@ -15,6 +15,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -68,13 +69,13 @@ func (db *DB) openTier() (err error) {
 	if db.opts.Tier.Store == nil {
 		return nil
 	}
-	db.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, db.opts.Tier.Store,
+	db.remoteCache, err = remote.NewCache(db.ctx, db.opts.FS, db.dir, db.opts.Tier.Store,
 		db.opts.Tier.CacheBytes, db.opts.ReadOnly)
 	return err
 }
 
 func (db *DB) closeTier() error {
-	return errors.Join(db.chunks.close(), db.restore.chunks.close())
+	return errors.Join(db.remoteCache.Close(), db.restore.cache.Close())
 }
 
 // drawOwner sees to it that this database alone owns the objects that it writes. The first edit
@@ -224,7 +225,7 @@ func (db *DB) tableReads() (reads []manifest.TableRead) {
 	defer db.releaseState(s)
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
 		if t.cold == nil {
-			reads = append(reads, manifest.TableRead{Table: t.meta.Num, At: t.use.at.Load()})
+			reads = append(reads, manifest.TableRead{Table: t.meta.Num, At: t.use.LastUsed.Load()})
 		}
 	}
 	return reads
@@ -252,7 +253,7 @@ func (db *DB) coldTables(age int64) []*table {
 			continue
 		}
 		t.reader.Used(func(offset uint64) {
-			t.use.note(int64(offset), 0, int64(t.meta.Bytes), db.age())
+			t.use.RecordRead(int64(offset), 0, int64(t.meta.Bytes), db.age())
 		})
 		tables = append(tables, t)
 	}
@@ -260,7 +261,7 @@ func (db *DB) coldTables(age int64) []*table {
 		return nil
 	}
 	slices.SortFunc(tables, func(a, b *table) int {
-		return cmp.Compare(a.use.at.Load(), b.use.at.Load())
+		return cmp.Compare(a.use.LastUsed.Load(), b.use.LastUsed.Load())
 	})
 	excess := int64(0)
 	if used, capacity, err := vfs.Usage(db.opts.FS, db.dir); err == nil && capacity > 0 {
@@ -283,7 +284,7 @@ func dueTables(tables []*table, before, excess int64) (due []*table) {
 		if t.meta.Tombstones+t.meta.Shadowed > 0 {
 			continue
 		}
-		if t.use.at.Load() > before && excess <= 0 {
+		if t.use.LastUsed.Load() > before && excess <= 0 {
 			break
 		}
 		due = append(due, t)
@@ -374,24 +375,21 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 		return err
 	}
 	db.mover.movedOut.Add(1)
-	db.chunks.warm(meta.Object, t.file, int64(meta.Bytes), t.use)
+	db.remoteCache.Warm(meta.Object, t.file, int64(meta.Bytes), t.use)
 	return nil
 }
-
-// uploadRate is what an upload is given time for, in bytes per second, besides requestTimeout.
-const uploadRate = 256 << 10
 
 // upload writes a table to the store and does not take its word for it: there are servers that
 // answer well and keep something else.
 func (db *DB) upload(ctx context.Context, name string, t *table) error {
 	size := int64(t.meta.Bytes)
-	most := 6*requestTimeout + time.Duration(size/uploadRate)*time.Second
+	most := 6*remote.RequestTimeout + time.Duration(size/remote.MinTransferRate)*time.Second
 	ctx, cancel := context.WithTimeout(ctx, most)
 	defer cancel()
 	store := db.opts.Tier.Store
-	db.chunks.requests.Add(1)
+	db.remoteCache.Requests.Add(1)
 	if err := store.Put(ctx, name, t.file, size); err != nil {
-		db.chunks.failures.Add(1)
+		db.remoteCache.Failures.Add(1)
 		return err
 	}
 	got, err := store.Size(ctx, name)
@@ -496,8 +494,8 @@ func (db *DB) bringBack(t *table) error {
 func (db *DB) tierMetrics(v *version) TierMetrics {
 	m := TierMetrics{
 		MovedOut: db.mover.movedOut.Load(), MovedBack: db.mover.movedBack.Load(),
-		Deleted: db.mover.deleted.Load(), Requests: db.chunks.requests.Load(),
-		Errors: db.chunks.failures.Load(), FetchedBytes: db.chunks.fetched.Load(),
+		Deleted: db.mover.deleted.Load(), Requests: db.remoteCache.Requests.Load(),
+		Errors: db.remoteCache.Failures.Load(), FetchedBytes: db.remoteCache.Fetched.Load(),
 		Prefix: manifest.ObjectPrefix(db.mover.owner.Load()),
 	}
 	for _, tables := range v.tables {

@@ -8,6 +8,7 @@ import (
 	"io"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
 	"kvd/sstable"
 )
@@ -33,7 +34,7 @@ func (t *table) coldFailures(tail io.ReaderAt) (failed []error, err error) {
 			failed = append(failed, err)
 		}
 		found := fresh.Failures(scrubReportMax)
-		if t.db.chunks.dropDamaged(t.meta.Object, found) { // the object itself may be whole
+		if t.db.remoteCache.DropCorrupt(t.meta.Object, found) { // the object itself may be whole
 			found = fresh.Failures(scrubReportMax)
 		}
 		failed = append(failed, found...)
@@ -48,9 +49,9 @@ func (t *table) coldFailures(tail io.ReaderAt) (failed []error, err error) {
 
 // findObject fails if the object of a cold table is not there as it was.
 func (t *table) findObject() error {
-	ctx, cancel := context.WithTimeout(t.db.ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(t.db.ctx, remote.RequestTimeout)
 	defer cancel()
-	t.db.chunks.requests.Add(1)
+	t.db.remoteCache.Requests.Add(1)
 	size, err := t.db.opts.Tier.Store.Size(ctx, t.cold.object)
 	switch {
 	case errors.Is(err, tier.ErrNotFound):
@@ -63,7 +64,7 @@ func (t *table) findObject() error {
 			fmt.Sprintf("object %s has an unexpected size of %d bytes",
 				t.cold.object, size))
 	}
-	return asAway(err)
+	return remote.AsUnavailable(err)
 }
 
 // healCold takes the tail of a cold table from its object and looks whether the table is whole
@@ -98,11 +99,11 @@ func (db *DB) healCold(ctx context.Context, t *table) error {
 func (db *DB) fetchTail(t *table) error {
 	tail := make([]byte, t.cold.bytes)
 	from := int64(t.meta.Bytes) - t.cold.bytes
-	if err := db.chunks.request(t.cold.object, tail, from, true); err != nil {
+	if err := db.remoteCache.Request(t.cold.object, tail, from, true); err != nil {
 		return fmt.Errorf("fetch the tail of %s: %w", t.name, err)
 	}
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
-	if got, err := sstable.ReadID(&coldFile{tail: bytes.NewReader(tail), from: from},
+	if got, err := sstable.ReadID(&remote.File{Tail: bytes.NewReader(tail), TailOffset: from},
 		int64(t.meta.Bytes)); err != nil || got != id {
 		return datadir.CorruptAt(t.name, -1, "the object belongs to a different SSTable")
 	}

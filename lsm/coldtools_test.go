@@ -101,7 +101,7 @@ func TestColdTablesAreScrubbed(t *testing.T) {
 	}
 	checkCold(t, db)
 	// Of one object that is gone the disk has kept all, of the other nothing.
-	db.chunks.drop(tables[1].meta.Object)
+	db.remoteCache.Drop(tables[1].meta.Object)
 	for _, lost := range tables[:2] {
 		if err := store.Delete(t.Context(), lost.cold.object); err != nil {
 			t.Fatal(err)

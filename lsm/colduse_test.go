@@ -1,17 +1,12 @@
 package lsm
 
 import (
-	"context"
 	"errors"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"kvd/compaction"
-	"kvd/lsm/tier"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
-	"kvd/sstable"
 )
 
 // wideColdDB has one table of 12 MB at the deepest level, in which key i is at i/12000 of it.
@@ -97,154 +92,6 @@ func TestColdTableWithHotKeys(t *testing.T) {
 	}
 }
 
-// silentStore does not answer until it is told to.
-type silentStore struct {
-	asked   atomic.Int64
-	bytes   atomic.Int64 // that all requests were for
-	answers atomic.Bool
-}
-
-func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
-	s.asked.Add(1)
-	s.bytes.Add(int64(len(p)))
-	if s.answers.Load() {
-		return nil
-	}
-	<-ctx.Done()
-	return ctx.Err()
-}
-
-// All who read what a silent store has took ten seconds each: a node had nobody left for the rest.
-func TestColdStoreThatIsSilentHoldsUpOne(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		store := new(silentStore)
-		c := &chunkCache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
-		ask := func() error { return c.request("x", make([]byte, 1), 0, false) }
-		first := make(chan error)
-		for range 2 {
-			go func() { first <- ask() }()
-			time.Sleep(silentAfter + 1)
-		}
-		for range 100 {
-			if err := ask(); !errors.Is(err, ErrTierAway) {
-				t.Fatal(err)
-			}
-		}
-		if n := store.asked.Load(); n != 2 {
-			t.Errorf("%d requests", n)
-		}
-		for range 2 {
-			if err := <-first; !errors.Is(err, ErrTierAway) {
-				t.Fatal(err)
-			}
-		}
-		store.answers.Store(true)
-		for range 2 {
-			if err := ask(); err != nil {
-				t.Error(err)
-			}
-		}
-	})
-}
-
-// refusingStore says after a while that it is busy, as one does that was asked several times.
-type refusingStore struct{ serves atomic.Bool }
-
-func (s *refusingStore) ReadAt(context.Context, string, []byte, int64) error {
-	if s.serves.Load() {
-		return nil
-	}
-	time.Sleep(time.Second)
-	return tier.ErrAway
-}
-
-// All who read what a busy store has took as long as it was asked again and again: it had answered.
-func TestColdStoreThatRefusesHoldsUpOne(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		store := new(refusingStore)
-		c := &chunkCache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
-		ask := func() error { return c.request("x", make([]byte, 1), 0, false) }
-		for range 3 {
-			if err := ask(); !errors.Is(err, ErrTierAway) {
-				t.Fatal(err)
-			}
-		}
-		first := make(chan error)
-		go func() { first <- ask() }()
-		synctest.Wait()
-		began := time.Now()
-		for range 100 {
-			if err := ask(); !errors.Is(err, ErrTierAway) {
-				t.Fatal(err)
-			}
-		}
-		if took := time.Since(began); took > 0 {
-			t.Errorf("100 reads took %v", took)
-		}
-		<-first
-		store.serves.Store(true)
-		time.Sleep(refusedFor)
-		if err := ask(); err != nil || c.isSilent() {
-			t.Errorf("a store that serves again: %v", err)
-		}
-	})
-}
-
-// Who waited for a request of somebody else waited as long as that.
-func TestColdReadersOfOneChunkGiveUpTogether(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := &chunkCache{store: new(silentStore), ctx: t.Context(), epoch: time.Now().Add(-1),
-			chunks: map[chunkID]*chunk{}}
-		read := func() error {
-			_, err := c.readSome(sstable.ObjectID{}, "x", chunkBytes, make([]byte, 1), 0, false)
-			return err
-		}
-		first := make(chan error)
-		go func() { first <- read() }()
-		synctest.Wait()
-		began := time.Now()
-		if err := read(); !errors.Is(err, ErrTierAway) || time.Since(began) > silentAfter {
-			t.Errorf("%v after %v", err, time.Since(began))
-		}
-		<-first
-	})
-}
-
-// slowStore takes long for one object.
-type slowStore struct{}
-
-func (slowStore) ReadAt(_ context.Context, name string, _ []byte, _ int64) error {
-	if name == "slow" {
-		time.Sleep(3 * silentAfter)
-	}
-	return nil
-}
-
-// Who waited for a slow chunk was told that the store is away, while it answered others.
-func TestColdReadersOfASlowChunk(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := &chunkCache{store: slowStore{}, ctx: t.Context(), epoch: time.Now().Add(-1),
-			chunks: map[chunkID]*chunk{}}
-		read := func() error {
-			_, err := c.readSome(sstable.ObjectID{}, "slow", chunkBytes, make([]byte, 1), 0, false)
-			return err
-		}
-		errs := make(chan error)
-		for range 3 {
-			go func() { errs <- read() }()
-		}
-		synctest.Wait()
-		if err := c.request("another", make([]byte, 1), 0, false); err != nil {
-			t.Error(err)
-		}
-		for range 3 {
-			if err := <-errs; err != nil {
-				t.Error(err)
-			}
-		}
-	})
-}
-
 // A node that joined read a cold table by a request for each 256 KiB. A scan asks for more each
 // time, and a look at one key for no more than that.
 func TestColdScanReadsAhead(t *testing.T) {
@@ -270,32 +117,8 @@ func TestColdScanReadsAhead(t *testing.T) {
 			t.Fatalf("%d pairs from %d on, %v", n, from, err)
 		}
 	}
-	chunks := int(before.Bytes / chunkBytes)
+	chunks := int(before.Bytes / remote.ChunkBytes)
 	if n := store.count(); n > chunks/4 {
 		t.Errorf("%d requests for %d chunks", n, chunks)
 	}
-}
-
-// Each merge that was tried left megabytes with a directory that hung.
-func TestColdLargeReadsOfASilentStore(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		store := new(silentStore)
-		c := &chunkCache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
-		read := func() error {
-			return c.readAt(sstable.ObjectID{}, "x", 4*bulkBytes, make([]byte, 4*bulkBytes), 0, false)
-		}
-		for range 10 {
-			if err := read(); !errors.Is(err, ErrTierAway) {
-				t.Fatal(err)
-			}
-			time.Sleep(awayPause)
-		}
-		if n := store.bytes.Load(); n >= 5*bulkBytes {
-			t.Errorf("%d bytes were asked for", n)
-		}
-		store.answers.Store(true)
-		if err := read(); err != nil || store.bytes.Load() < 8*bulkBytes {
-			t.Errorf("%d bytes were asked for in the end, %v", store.bytes.Load(), err)
-		}
-	})
 }

@@ -11,7 +11,7 @@ import (
 func (t *table) met(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if ok && t.inBackup() {
-		go t.db.restore.chunks.drop(t.meta.Object)
+		go t.db.restore.cache.Drop(t.meta.Object)
 		return
 	}
 	if ok && t.damageMet.CompareAndSwap(false, true) {

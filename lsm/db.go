@@ -14,6 +14,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
@@ -60,7 +61,7 @@ type DB struct {
 	scrub     scrubber
 	loops     sync.WaitGroup
 
-	chunks      *chunkCache // of objects; nil without a Tier
+	remoteCache *remote.Cache // of objects; nil without a Tier
 	coldReaders coldReaders
 	mover       mover
 	restore     restore
@@ -221,7 +222,7 @@ func (db *DB) sealLog(end wal.Pos) {
 	defer db.installing.Unlock()
 	if end > 0 {
 		e := &manifest.Edit{LogEnd: end}
-		if db.chunks != nil {
+		if db.remoteCache != nil {
 			e.Age, e.Reads = db.age(), db.tableReads()
 		}
 		whole := func() *manifest.Edit { return db.snapshotEdit(db.state.Load().version, e) }

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"math"
 	"path/filepath"
@@ -15,6 +14,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -285,30 +285,12 @@ func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Read
 			fmt.Sprintf("wrong file size: the manifest records %d bytes",
 				t.Meta.Bytes))
 	}
-	r, err := openFile(f, size, t.Meta)
+	r, err := remote.OpenLocal(f, size, t.Meta)
 	if err == nil {
 		defer r.Close()
 		err = fn(r)
 	}
 	return datadir.WithFile(err, name)
-}
-
-// openFile opens a table that m describes by what is here of it.
-func openFile(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, error) {
-	if m.Away() {
-		cold := &coldFile{data: elsewhere{manifest.ObjectName(m.Num, m.Object)}, tail: f,
-			from: int64(m.Bytes) - size}
-		return cold.reader(m, nil)
-	}
-	return sstable.NewReader(f, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
-}
-
-// elsewhere is data that cannot be read here.
-type elsewhere struct{ object string }
-
-// ReadAt implements io.ReaderAt.
-func (e elsewhere) ReadAt([]byte, int64) (int, error) {
-	return 0, fmt.Errorf("the data blocks are in the object store, in object %s", e.object)
 }
 
 // Place is one version of a key and its location on disk. For a range tombstone that covers the

@@ -149,7 +149,7 @@ func (db *DB) Metrics() Metrics {
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
 	m.Scrub = db.scrubMetrics()
-	if db.chunks != nil {
+	if db.remoteCache != nil {
 		m.Tier = db.tierMetrics(s.version)
 	}
 	m.Restore = db.restoreMetrics(s.version)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -98,7 +99,7 @@ func (t Tier) withDefaults() Tier {
 	if t.CacheBytes == 0 {
 		t.CacheBytes = 256 << 20
 	}
-	t.CacheBytes = max(t.CacheBytes, 16*chunkBytes)
+	t.CacheBytes = max(t.CacheBytes, 16*remote.ChunkBytes)
 	if t.Keep == 0 {
 		t.Keep = 24 * time.Hour
 	}

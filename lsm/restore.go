@@ -16,6 +16,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -58,7 +59,7 @@ type RestoreMetrics struct {
 // restore is the work on a directory that is being restored.
 type restore struct {
 	source RestoreSource
-	chunks *chunkCache // of its tables
+	cache  *remote.Cache // of its tables
 
 	mu     sync.Mutex
 	failed map[uint64]error // damaged in the backup
@@ -98,7 +99,7 @@ func (db *DB) openRestore() (err error) {
 	r := &db.restore
 	db.manifest.Restoring = true
 	r.source, r.failed, r.tried = db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
-	r.chunks, err = newChunkCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts.Tier.CacheBytes,
+	r.cache, err = remote.NewCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts.Tier.CacheBytes,
 		db.opts.ReadOnly)
 	return err
 }
@@ -116,10 +117,10 @@ type backupFile struct{ t *table }
 // ReadAt implements io.ReaderAt.
 func (f backupFile) ReadAt(p []byte, off int64) (int, error) {
 	t := f.t
-	if len(p) < bulkBytes {
+	if len(p) < remote.BulkBytes {
 		t.cold.fetched.Add(uint64(len(p)))
 	}
-	err := t.db.restore.chunks.readAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
+	err := t.db.restore.cache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
 		t.cold.isScanned())
 	if err != nil {
 		return 0, err

@@ -6,6 +6,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -177,7 +178,7 @@ func (db *DB) removeMade(num uint64) {
 // openTable opens a table for reading and pins its index and filter.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
-		use: newTableUse(int64(meta.Bytes), db.age())}
+		use: remote.NewUsage(int64(meta.Bytes), db.age())}
 	t.mark.made(db)
 	var err error
 	if meta.Away() {
@@ -209,7 +210,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		_ = t.file.Close() // the first error is the one to tell
 		return nil, datadir.WithFile(err, t.name)
 	}
-	t.use = newTableUse(int64(meta.Bytes), db.age()) // to open it is no use of it
+	t.use = remote.NewUsage(int64(meta.Bytes), db.age()) // to open it is no use of it
 	p := t.reader.Properties()
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // nobody else has meta yet
 	meta.Cleared = p.Cleared

@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -270,7 +271,7 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 	}
 	var id sstable.ID
 	if m != nil && m.Away() {
-		return openFile(f, size, m)
+		return remote.OpenLocal(f, size, m)
 	}
 	if m != nil {
 		id = sstable.ID{Num: m.Num, UID: m.UID}

@@ -9,6 +9,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -27,7 +28,7 @@ type table struct {
 	db        *DB
 	damageMet atomic.Bool // by a read, since Open
 
-	use *tableUse
+	use *remote.Usage
 }
 
 // patience is what a Get may wait for.

@@ -1,4 +1,4 @@
-package lsm
+package remote
 
 import (
 	"context"
@@ -11,48 +11,49 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/kv"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
 
 const (
-	// chunkBytes is the unit in which objects are read and kept: a request takes 20 to 100 ms,
+	// ChunkBytes is the unit in which objects are read and kept: a request takes 20 to 100 ms,
 	// however little it asks for, and what is near is often wanted next.
-	chunkBytes = 256 << 10
-	// aheadMost bounds the chunks that a request of a scan brings.
-	aheadMost = 8
-	// bulkBytes is from when on a read passes the cache by: it is one of a table that is read
+	ChunkBytes = 256 << 10
+	// maxReadahead bounds the chunks that a request of a scan brings.
+	maxReadahead = 8
+	// BulkBytes is from when on a read passes the cache by: it is one of a table that is read
 	// whole.
-	bulkBytes = 1 << 20
-	// requestTimeout is how long a read of an object may take before it fails with ErrTierAway.
-	requestTimeout = 10 * time.Second
-	// silentAfter is from when on a store counts as away that answers nobody.
-	silentAfter = 2 * time.Second
-	// refusedFor is how long one counts as away that answers, and can serve nobody.
-	refusedFor = 5 * time.Second
+	BulkBytes = 1 << 20
+	// RequestTimeout is how long a read of an object may take before it fails with ErrTierAway.
+	RequestTimeout = 10 * time.Second
+	// unresponsiveAfter is from when on a store counts as away that answers nobody.
+	unresponsiveAfter = 2 * time.Second
+	// refusalBackoff is how long one counts as away that answers, and can serve nobody.
+	refusalBackoff = 5 * time.Second
 )
 
-// chunkCache reads objects, and keeps what it has read in one file on the disk. The file has no
+// Cache reads objects, and keeps what it has read in one file on the disk. The file has no
 // name while it is in use, so it ends with the process.
 //
 // However many wait for a chunk, there is one request for it. What is read is checked by who asked,
 // as each block of a table has a checksum; see drop.
-type chunkCache struct {
+type Cache struct {
 	store objectReader
 	ctx   context.Context // ends with the DB
 	file  vfs.File        // nil: nothing is kept
 
-	requests, failures, fetched atomic.Uint64
+	Requests, Failures, Fetched atomic.Uint64
 
 	// unanswered is since when there was a request and no answer, by the time since epoch; 0: there
-	// is none. After silentAfter there is one request at a time, and all others fail at once: else
-	// everybody who reads would soon wait for the store.
+	// is none. After unresponsiveAfter there is one request at a time, and all others fail at once:
+	// else everybody who reads would soon wait for the store.
 	epoch      time.Time
 	unanswered atomic.Int64
 	answered   atomic.Int64 // when the last answer came
 	refused    atomic.Int64 // when the last request was refused; 0: it had no answer
-	asking     atomic.Bool
+	probing    atomic.Bool
 
 	mu     sync.Mutex
 	chunks map[chunkID]*chunk
@@ -71,7 +72,7 @@ type chunkID struct {
 }
 
 // chunk is a part of an object that is in the cache or on the way there. Guarded by
-// chunkCache.mu, but for data and err, which are fixed once done is closed.
+// Cache.mu, but for data and err, which are fixed once done is closed.
 type chunk struct {
 	id      chunkID
 	done    chan struct{}
@@ -82,11 +83,11 @@ type chunk struct {
 	used    bool
 }
 
-// newChunkCache keeps nothing if the database is only read: the directory may be too.
-func newChunkCache(
+// NewCache keeps nothing if the database is only read: the directory may be too.
+func NewCache(
 	ctx context.Context, fsys vfs.FS, dir string, store objectReader, size int64, readOnly bool,
-) (*chunkCache, error) {
-	c := &chunkCache{store: store, ctx: ctx, chunks: make(map[chunkID]*chunk),
+) (*Cache, error) {
+	c := &Cache{store: store, ctx: ctx, chunks: make(map[chunkID]*chunk),
 		epoch: time.Now().Add(-1)}
 	if readOnly {
 		return c, nil
@@ -100,31 +101,31 @@ func newChunkCache(
 		_ = file.Close()
 		return nil, err
 	}
-	c.file, c.slots = file, make([]*chunk, size/chunkBytes)
+	c.file, c.slots = file, make([]*chunk, size/ChunkBytes)
 	return c, nil
 }
 
-func (c *chunkCache) close() error {
+func (c *Cache) Close() error {
 	if c == nil || c.file == nil {
 		return nil
 	}
 	return c.file.Close()
 }
 
-// readAt fills p from off on, of an object of size bytes whose name is name. What a scan reads it
+// ReadAt fills p from off on, of an object of size bytes whose name is name. What a scan reads it
 // will go on to read.
-func (c *chunkCache) readAt(
+func (c *Cache) ReadAt(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) error {
-	if len(p) >= bulkBytes {
+	if len(p) >= BulkBytes {
 		// In a directory that hangs each request keeps its buffer: a byte finds out whether it
 		// does.
-		if c.isSilent() {
-			if err := c.request(name, p[:1], off, false); err != nil {
+		if c.isUnresponsive() {
+			if err := c.Request(name, p[:1], off, false); err != nil {
 				return err
 			}
 		}
-		return c.request(name, p, off, true)
+		return c.Request(name, p, off, true)
 	}
 	for len(p) > 0 {
 		n, err := c.readSome(id, name, size, p, off, isScan)
@@ -137,44 +138,44 @@ func (c *chunkCache) readAt(
 }
 
 // readSome reads what the chunk at off has, or all that a request brings.
-func (c *chunkCache) readSome(
+func (c *Cache) readSome(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) (int, error) {
-	first := off / chunkBytes
+	first := off / ChunkBytes
 	c.mu.Lock()
 	k := c.chunks[chunkID{id, first}]
 	if k != nil && k.slot >= 0 {
 		k.readers++
 		k.used = true
 		c.mu.Unlock()
-		n := min(len(p), int((first+1)*chunkBytes-off))
-		_, err := c.file.ReadAt(p[:n], int64(k.slot)*chunkBytes+off%chunkBytes)
+		n := min(len(p), int((first+1)*ChunkBytes-off))
+		_, err := c.file.ReadAt(p[:n], int64(k.slot)*ChunkBytes+off%ChunkBytes)
 		c.mu.Lock()
 		k.readers--
 		c.mu.Unlock()
 		if err != nil && err != io.EOF { // the disk fails, the object store may not
-			c.drop(id)
-			return n, c.request(name, p[:n], off, false)
+			c.Drop(id)
+			return n, c.Request(name, p[:n], off, false)
 		}
 		return n, nil
 	}
 	if k != nil {
 		c.mu.Unlock()
 		if !c.await(k) {
-			return 0, errSilent
+			return 0, errSkipped
 		}
 		if k.err != nil {
 			return 0, k.err
 		}
-		return copy(p, k.data[off%chunkBytes:]), nil
+		return copy(p, k.data[off%ChunkBytes:]), nil
 	}
 	// A block may begin in one chunk and end in the next: still one request.
 	end := off + int64(len(p))
 	if isScan {
-		end = min(max(end, (first+c.aheadLocked(id, first))*chunkBytes), size)
+		end = min(max(end, (first+c.readaheadLocked(id, first))*ChunkBytes), size)
 	}
 	var fetched []*chunk
-	for i := first; i*chunkBytes < end; i++ {
+	for i := first; i*ChunkBytes < end; i++ {
 		if c.chunks[chunkID{id, i}] != nil {
 			break
 		}
@@ -183,16 +184,16 @@ func (c *chunkCache) readSome(
 		fetched = append(fetched, k)
 	}
 	c.mu.Unlock()
-	from := first * chunkBytes
-	data := make([]byte, min(int64(len(fetched))*chunkBytes, size-from))
-	err := c.request(name, data, from, len(data) >= bulkBytes)
+	from := first * ChunkBytes
+	data := make([]byte, min(int64(len(fetched))*ChunkBytes, size-from))
+	err := c.Request(name, data, from, len(data) >= BulkBytes)
 	for i, k := range fetched {
 		k.err = err
 		if err == nil {
-			k.data = data[i*chunkBytes : min((i+1)*chunkBytes, len(data))]
+			k.data = data[i*ChunkBytes : min((i+1)*ChunkBytes, len(data))]
 		}
 		close(k.done)
-		c.keep(k)
+		c.insert(k)
 	}
 	if err != nil {
 		return 0, err
@@ -200,12 +201,12 @@ func (c *chunkCache) readSome(
 	return copy(p, data[off-from:]), nil
 }
 
-// aheadLocked returns how many chunks a scan is to fetch that has come to one: as many as it has
-// read before that, and one more. While the store is silent it is one, which finds out whether it
-// still is.
-func (c *chunkCache) aheadLocked(id sstable.ObjectID, first int64) (n int64) {
-	most := min(aheadMost, int64(len(c.slots)/4))
-	if c.isSilent() {
+// readaheadLocked returns how many chunks a scan is to fetch that has come to one: as many as it
+// has read before that, and one more. While the store is silent it is one, which finds out whether
+// it still is.
+func (c *Cache) readaheadLocked(id sstable.ObjectID, first int64) (n int64) {
+	most := min(maxReadahead, int64(len(c.slots)/4))
+	if c.isUnresponsive() {
 		most = 1
 	}
 	for n = 1; n < most && c.chunks[chunkID{id, first - n}] != nil; n++ {
@@ -215,48 +216,48 @@ func (c *chunkCache) aheadLocked(id sstable.ObjectID, first int64) (n int64) {
 
 // await waits for a chunk that somebody else has requested. It gives up, and returns false, when
 // the store is silent, but not while that is slow and answers others.
-func (c *chunkCache) await(k *chunk) bool {
+func (c *Cache) await(k *chunk) bool {
 	for {
 		select {
 		case <-k.done:
 			return true
-		case <-time.After(silentAfter / 8):
-			if c.isSilent() {
+		case <-time.After(unresponsiveAfter / 8):
+			if c.isUnresponsive() {
 				return false
 			}
 		}
 	}
 }
 
-// isSilent reports whether the store counts as away.
-func (c *chunkCache) isSilent() bool {
+// isUnresponsive reports whether the store counts as away.
+func (c *Cache) isUnresponsive() bool {
 	since, now := c.unanswered.Load(), int64(time.Since(c.epoch))
-	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusedFor) {
+	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
 		c.unanswered.CompareAndSwap(since, 0) // whoever asks will know soon
 		return false
 	}
-	return since != 0 && now-since >= int64(silentAfter)
+	return since != 0 && now-since >= int64(unresponsiveAfter)
 }
 
-// request reads from the store. One for a bulk of data may take longer than silentAfter where all
-// is well.
-func (c *chunkCache) request(name string, p []byte, off int64, isBulk bool) error {
+// Request reads from the store. One for a bulk of data may take longer than unresponsiveAfter where
+// all is well.
+func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 	began := int64(time.Since(c.epoch))
 	switch {
 	case isBulk:
-	case c.isSilent():
-		if !c.asking.CompareAndSwap(false, true) {
-			return errSilent
+	case c.isUnresponsive():
+		if !c.probing.CompareAndSwap(false, true) {
+			return errSkipped
 		}
-		defer c.asking.Store(false)
+		defer c.probing.Store(false)
 	default:
 		c.unanswered.CompareAndSwap(0, began)
 	}
-	most := requestTimeout + time.Duration(len(p)/uploadRate)*time.Second
+	most := RequestTimeout + time.Duration(len(p)/MinTransferRate)*time.Second
 	ctx, cancel := context.WithTimeout(c.ctx, most)
 	defer cancel()
-	c.requests.Add(1)
-	c.fetched.Add(uint64(len(p)))
+	c.Requests.Add(1)
+	c.Fetched.Add(uint64(len(p)))
 	// Whoever waits has a deadline also where the store has none, as a directory of a server that
 	// is gone. Then the buffer is that of the read for as long as it hangs.
 	data, done := make([]byte, len(p)), make(chan error, 1)
@@ -267,9 +268,9 @@ func (c *chunkCache) request(name string, p []byte, off int64, isBulk bool) erro
 	case <-ctx.Done():
 		err = ctx.Err()
 	}
-	err = asAway(err)
+	err = AsUnavailable(err)
 	now := int64(time.Since(c.epoch))
-	switch isAway := errors.Is(err, ErrTierAway); {
+	switch isAway := errors.Is(err, tier.ErrAway); {
 	case !isAway:
 		c.unanswered.Store(0)
 		c.answered.Store(now)
@@ -283,32 +284,32 @@ func (c *chunkCache) request(name string, p []byte, off int64, isBulk bool) erro
 		copy(p, data)
 		return nil
 	}
-	c.failures.Add(1)
+	c.Failures.Add(1)
 	if c.ctx.Err() != nil {
-		return ErrClosed
+		return kv.ErrClosed
 	}
 	return err
 }
 
-var errSilent = fmt.Errorf("%w: request skipped because a recent request failed", ErrTierAway)
+var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed", tier.ErrAway)
 
-// asAway makes ErrTierAway of every error that says nothing of the object: whether a store is not
-// there or refuses, because keys have expired perhaps, what it has may be had later.
-func asAway(err error) error {
-	_, damaged := errors.AsType[*CorruptError](err)
-	if err == nil || damaged || errors.Is(err, ErrTierAway) || errors.Is(err, tier.ErrNotFound) ||
+// AsUnavailable makes ErrTierAway of every error that says nothing of the object: whether a store
+// is not there or refuses, because keys have expired perhaps, what it has may be had later.
+func AsUnavailable(err error) error {
+	_, damaged := errors.AsType[*kv.CorruptError](err)
+	if err == nil || damaged || errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
 		errors.Is(err, io.ErrUnexpectedEOF) {
 		return err
 	}
-	return fmt.Errorf("%w: %w", ErrTierAway, err)
+	return fmt.Errorf("%w: %w", tier.ErrAway, err)
 }
 
-// keep gives a chunk that was fetched a place in the file, or forgets it.
-func (c *chunkCache) keep(k *chunk) {
+// insert gives a chunk that was fetched a place in the file, or forgets it.
+func (c *Cache) insert(k *chunk) {
 	c.mu.Lock()
 	slot := -1
 	if k.err == nil {
-		slot = c.freeLocked()
+		slot = c.evictLocked()
 	}
 	if slot < 0 {
 		delete(c.chunks, k.id)
@@ -317,7 +318,7 @@ func (c *chunkCache) keep(k *chunk) {
 	}
 	c.slots[slot] = k
 	c.mu.Unlock()
-	_, err := c.file.WriteAt(k.data, int64(slot)*chunkBytes)
+	_, err := c.file.WriteAt(k.data, int64(slot)*ChunkBytes)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err != nil { // no room on the disk: nothing depends on it
@@ -330,9 +331,9 @@ func (c *chunkCache) keep(k *chunk) {
 	c.slots[slot] = c.chunks[k.id]
 }
 
-// freeLocked returns a slot that nobody uses: the first, from the hand of the clock on, that was
+// evictLocked returns a slot that nobody uses: the first, from the hand of the clock on, that was
 // not read since the hand passed it. It is -1 if all are in use.
-func (c *chunkCache) freeLocked() int {
+func (c *Cache) evictLocked() int {
 	for range 2 * len(c.slots) {
 		at := c.hand
 		c.hand = (c.hand + 1) % len(c.slots)
@@ -351,26 +352,26 @@ func (c *chunkCache) freeLocked() int {
 	return -1
 }
 
-// drop forgets what is kept of an object: it was not what it should be, or is not needed any more.
-func (c *chunkCache) drop(id sstable.ObjectID) {
+// Drop forgets what is kept of an object: it was not what it should be, or is not needed any more.
+func (c *Cache) Drop(id sstable.ObjectID) {
 	c.dropIf(func(k chunkID) bool { return k.object == id })
 }
 
-// dropDamaged forgets what is kept of an object where it was found damaged: one answer of the store
+// DropCorrupt forgets what is kept of an object where it was found damaged: one answer of the store
 // may have been wrong. All else stays, in case that the object is damaged. It reports whether there
 // was anything to forget.
-func (c *chunkCache) dropDamaged(id sstable.ObjectID, found []error) (dropped bool) {
+func (c *Cache) DropCorrupt(id sstable.ObjectID, found []error) (dropped bool) {
 	damaged := map[int64]bool{}
 	for _, err := range found {
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
-			at := e.Offset / chunkBytes
+			at := e.Offset / ChunkBytes
 			damaged[at], damaged[at+1] = true, true // a block may end in the next one
 		}
 	}
 	return c.dropIf(func(k chunkID) bool { return k.object == id && damaged[k.index] })
 }
 
-func (c *chunkCache) dropIf(is func(chunkID) bool) (dropped bool) {
+func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, k := range c.slots {
@@ -381,3 +382,29 @@ func (c *chunkCache) dropIf(is func(chunkID) bool) (dropped bool) {
 	}
 	return dropped
 }
+
+// Warm keeps of a table that has just moved what somebody reads of it: that costs no request, and
+// is there while the store is not.
+func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usage) {
+	for _, index := range use.chunks() {
+		off := index * ChunkBytes
+		data := make([]byte, min(ChunkBytes, size-off))
+		if _, err := file.ReadAt(data, off); err != nil {
+			return // the object has it
+		}
+		k := &chunk{id: chunkID{id, index}, done: make(chan struct{}), data: data, slot: -1}
+		close(k.done)
+		c.mu.Lock()
+		isNew := c.chunks[k.id] == nil
+		if isNew {
+			c.chunks[k.id] = k
+		}
+		c.mu.Unlock()
+		if isNew {
+			c.insert(k)
+		}
+	}
+}
+
+// MinTransferRate is what an upload is given time for, in bytes per second, besides RequestTimeout.
+const MinTransferRate = 256 << 10

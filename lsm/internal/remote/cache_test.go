@@ -1,0 +1,185 @@
+package remote
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/tier"
+	"kvd/sstable"
+)
+
+// silentStore does not answer until it is told to.
+type silentStore struct {
+	asked   atomic.Int64
+	bytes   atomic.Int64 // that all requests were for
+	answers atomic.Bool
+}
+
+func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
+	s.asked.Add(1)
+	s.bytes.Add(int64(len(p)))
+	if s.answers.Load() {
+		return nil
+	}
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+// All who read what a silent store has took ten seconds each: a node had nobody left for the rest.
+func TestColdStoreThatIsSilentHoldsUpOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := new(silentStore)
+		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
+		first := make(chan error)
+		for range 2 {
+			go func() { first <- ask() }()
+			time.Sleep(unresponsiveAfter + 1)
+		}
+		for range 100 {
+			if err := ask(); !errors.Is(err, tier.ErrAway) {
+				t.Fatal(err)
+			}
+		}
+		if n := store.asked.Load(); n != 2 {
+			t.Errorf("%d requests", n)
+		}
+		for range 2 {
+			if err := <-first; !errors.Is(err, tier.ErrAway) {
+				t.Fatal(err)
+			}
+		}
+		store.answers.Store(true)
+		for range 2 {
+			if err := ask(); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+}
+
+// refusingStore says after a while that it is busy, as one does that was asked several times.
+type refusingStore struct{ serves atomic.Bool }
+
+func (s *refusingStore) ReadAt(context.Context, string, []byte, int64) error {
+	if s.serves.Load() {
+		return nil
+	}
+	time.Sleep(time.Second)
+	return tier.ErrAway
+}
+
+// All who read what a busy store has took as long as it was asked again and again: it had answered.
+func TestColdStoreThatRefusesHoldsUpOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := new(refusingStore)
+		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
+		for range 3 {
+			if err := ask(); !errors.Is(err, tier.ErrAway) {
+				t.Fatal(err)
+			}
+		}
+		first := make(chan error)
+		go func() { first <- ask() }()
+		synctest.Wait()
+		began := time.Now()
+		for range 100 {
+			if err := ask(); !errors.Is(err, tier.ErrAway) {
+				t.Fatal(err)
+			}
+		}
+		if took := time.Since(began); took > 0 {
+			t.Errorf("100 reads took %v", took)
+		}
+		<-first
+		store.serves.Store(true)
+		time.Sleep(refusalBackoff)
+		if err := ask(); err != nil || c.isUnresponsive() {
+			t.Errorf("a store that serves again: %v", err)
+		}
+	})
+}
+
+// Who waited for a request of somebody else waited as long as that.
+func TestColdReadersOfOneChunkGiveUpTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &Cache{store: new(silentStore), ctx: t.Context(), epoch: time.Now().Add(-1),
+			chunks: map[chunkID]*chunk{}}
+		read := func() error {
+			_, err := c.readSome(sstable.ObjectID{}, "x", ChunkBytes, make([]byte, 1), 0, false)
+			return err
+		}
+		first := make(chan error)
+		go func() { first <- read() }()
+		synctest.Wait()
+		began := time.Now()
+		if err := read(); !errors.Is(err, tier.ErrAway) || time.Since(began) > unresponsiveAfter {
+			t.Errorf("%v after %v", err, time.Since(began))
+		}
+		<-first
+	})
+}
+
+// slowStore takes long for one object.
+type slowStore struct{}
+
+func (slowStore) ReadAt(_ context.Context, name string, _ []byte, _ int64) error {
+	if name == "slow" {
+		time.Sleep(3 * unresponsiveAfter)
+	}
+	return nil
+}
+
+// Who waited for a slow chunk was told that the store is away, while it answered others.
+func TestColdReadersOfASlowChunk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &Cache{store: slowStore{}, ctx: t.Context(), epoch: time.Now().Add(-1),
+			chunks: map[chunkID]*chunk{}}
+		read := func() error {
+			_, err := c.readSome(sstable.ObjectID{}, "slow", ChunkBytes, make([]byte, 1), 0, false)
+			return err
+		}
+		errs := make(chan error)
+		for range 3 {
+			go func() { errs <- read() }()
+		}
+		synctest.Wait()
+		if err := c.Request("another", make([]byte, 1), 0, false); err != nil {
+			t.Error(err)
+		}
+		for range 3 {
+			if err := <-errs; err != nil {
+				t.Error(err)
+			}
+		}
+	})
+}
+
+// Each merge that was tried left megabytes with a directory that hung.
+func TestColdLargeReadsOfASilentStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := new(silentStore)
+		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		read := func() error {
+			return c.ReadAt(sstable.ObjectID{}, "x", 4*BulkBytes, make([]byte, 4*BulkBytes), 0, false)
+		}
+		for range 10 {
+			if err := read(); !errors.Is(err, tier.ErrAway) {
+				t.Fatal(err)
+			}
+			time.Sleep(30 * time.Second)
+		}
+		if n := store.bytes.Load(); n >= 5*BulkBytes {
+			t.Errorf("%d bytes were asked for", n)
+		}
+		store.answers.Store(true)
+		if err := read(); err != nil || store.bytes.Load() < 8*BulkBytes {
+			t.Errorf("%d bytes were asked for in the end, %v", store.bytes.Load(), err)
+		}
+	})
+}
