@@ -314,7 +314,7 @@ func framesOf(num uint64, data []byte) (frames []wal.Frame) {
 	return frames
 }
 
-func (l *Loss) covers(key string) bool {
+func lossCovers(l *Loss, key string) bool {
 	return bytes.Compare(l.From, []byte(key)) <= 0 &&
 		(l.To == nil || bytes.Compare([]byte(key), l.To) <= 0)
 }
@@ -340,7 +340,7 @@ func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	if err != nil {
 		t.Fatalf("%s: %v", what, err)
 	}
-	if _, err := disk.List(salvageTo + partialSuffix); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := disk.List(salvageTo + ".partial"); !errors.Is(err, fs.ErrNotExist) {
 		t.Fatalf("%s: the place of preparation is left: %v", what, err)
 	}
 	got := contentsOf(t, disk, salvageTo)
@@ -397,7 +397,7 @@ func (m *salvageImage) compare(t *testing.T, what string, got map[string]string,
 		}
 		ranged, doubted := false, false
 		for _, l := range r.Losses {
-			if l.covers(key) {
+			if lossCovers(&l, key) {
 				doubted = doubted || l.MayBeOld > 0
 				ranged = ranged || l.From != nil || l.To != nil
 			}
@@ -782,7 +782,7 @@ func TestSalvageCutShortIsNoDatabase(t *testing.T) {
 	if look(vfs.KeepNone); whole < 2 || images < 2*whole {
 		t.Errorf("of %d images %d had the database", images, whole)
 	}
-	if names, err := disk.List("to"); slices.Contains(names, partialName) {
+	if names, err := disk.List("to"); slices.Contains(names, "salvage.partial") {
 		t.Errorf("it left %v, %v", names, err)
 	}
 }

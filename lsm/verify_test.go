@@ -154,12 +154,12 @@ func TestVerifyNamesEveryDamagedPlace(t *testing.T) {
 		}
 	}
 	for place := range want {
-		if perFile[place.File] < damagesMax {
+		if perFile[place.File] < documentedMax {
 			t.Errorf("nothing on %s at offset %d", place.File, place.Offset)
 		}
 	}
 	for name, n := range perFile {
-		if n > damagesMax+1 {
+		if n > documentedMax+1 {
 			t.Errorf("%d damages of %s", n, name)
 		}
 	}
@@ -228,3 +228,6 @@ func TestVerifyWithoutManifest(t *testing.T) {
 		}
 	}
 }
+
+// documentedMax is the number of errors per file that Verification.Damages promises at most.
+const documentedMax = 16

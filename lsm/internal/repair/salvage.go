@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"context"
@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
+	"kvd/lsm/kv"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -16,16 +18,6 @@ import (
 // ErrNothingSalvaged means that no part of the database was readable. Nothing was written.
 var ErrNothingSalvaged = errors.New(
 	"nothing to salvage: no valid manifest, SSTable or WAL data found")
-
-// SalvageOptions configures [Salvage]. The zero value selects the defaults.
-type SalvageOptions struct {
-	// New holds the options for the new database. FS and ReadOnly are ignored. Tier.Store is used
-	// to read the remote SSTables of the source. The new database is entirely local.
-	New Options
-	// Wrote, if not nil, is called after each pair is written, with the combined size of its key
-	// and value.
-	Wrote func(bytes int)
-}
 
 // Loss describes one corrupt region and the data lost with it.
 type Loss struct {
@@ -62,40 +54,46 @@ type SalvageReport struct {
 	// Entries field is 0.
 	LostEntries uint64
 	// Notes lists skipped files and corruption that caused no data loss.
-	Notes []CorruptError
+	Notes []kv.CorruptError
 }
 
-// Salvage copies all intact data from the database in dir into a new database in the directory to,
-// and reports what was lost. Use it when [Open] refuses a directory or [Verify] finds corruption.
-// Salvaging an intact database produces a copy with the same contents.
-//
-// dir is never modified and must not be open elsewhere. The destination must be empty or not exist,
-// and must not be inside dir. The new database appears there only once it is complete, durable and
-// verified. It is built in to+".partial" or, if the destination exists, in its subdirectory
-// "salvage.partial".
-//
-// Salvage uses every SSTable block with a valid checksum, even if the index, filter or footer is
-// lost. It also uses every valid WAL frame, including frames after a corrupt region. Each batch is
-// recovered entirely or not at all. Unreadable data is listed in Losses. In those key ranges,
-// values may be stale and deleted keys may reappear. Without a readable manifest this applies to
-// all keys, because obsolete SSTables cannot be distinguished from live ones.
-//
-// A read from dir that fails with EIO is treated as corruption. Other errors stop the salvage and
-// leave the destination unchanged. They include:
-//
-//   - [ErrLocked], [ErrDiskFull] and the error of ctx;
-//   - [ErrFormat] for an unsupported format version;
-//   - [fs.ErrNotExist] if dir contains no database;
-//   - [fs.ErrExist] if the destination is not empty;
-//   - [ErrNothingSalvaged], which is returned together with a report.
+// Destination is the new database that Salvage fills. *lsm.DB implements it.
+type Destination interface {
+	SetApplicationID(manifest.ApplicationID) error
+	Apply(*kv.Batch, kv.Durability) error
+	Flush() error
+	Close() error
+}
+
+// Iterator walks all keys of a Destination.
+type Iterator interface {
+	First() bool
+	Next() bool
+	Err() error
+	Close() error
+}
+
+// SalvageConfig is what Salvage needs from the engine, which this package cannot import.
+type SalvageConfig struct {
+	// Open creates the new database in dir.
+	Open func(dir string) (db Destination, newIter func() Iterator, err error)
+	// Store holds the remote SSTables of the source. It may be nil.
+	Store tier.Store
+	// Wrote, if not nil, is called with the size of each pair that is written.
+	Wrote func(bytes int)
+}
+
+// Salvage copies all intact data from the database in dir into a new database in the directory
+// to. lsm.Salvage documents the guarantees and the errors.
 func Salvage(
-	ctx context.Context, fsys vfs.FS, dir, to string, o SalvageOptions,
+	ctx context.Context, fsys vfs.FS, dir, to string, o SalvageConfig,
 ) (*SalvageReport, error) {
-	s := &salvage{ctx: ctx, outside: fsys, dir: filepath.Clean(dir), wrote: o.Wrote}
+	s := &salvage{ctx: ctx, outside: fsys, dir: filepath.Clean(dir), wrote: o.Wrote,
+		store: o.Store, open: o.Open}
 	if s.wrote == nil {
 		s.wrote = func(int) {}
 	}
-	err := s.run(filepath.Clean(to), o.New)
+	err := s.run(filepath.Clean(to))
 	for i := range s.report.Losses {
 		l := &s.report.Losses[i]
 		l.MayBeOld = min(l.MayBeOld, s.report.Keys)
@@ -122,18 +120,20 @@ type salvage struct {
 	wrote   func(int)
 	report  SalvageReport
 
-	application ApplicationID
+	application manifest.ApplicationID
 	ranged      bool       // its log may have range tombstones
 	store       tier.Store // nil: none
 
 	catalog catalog
 	newest  sstable.Seq // at least what the tables reach to: older records of the log are in them
 
-	db    *DB   // the new database
-	batch Batch // not yet written
+	open    func(dir string) (Destination, func() Iterator, error)
+	db      Destination
+	newIter func() Iterator // of db
+	batch   kv.Batch        // not yet written
 }
 
-func (s *salvage) run(to string, o Options) error {
+func (s *salvage) run(to string) error {
 	to, err := datadir.AbsPath(s.outside, to)
 	if err != nil {
 		return err
@@ -163,9 +163,7 @@ func (s *salvage) run(to string, o Options) error {
 	if err = datadir.MakeDir(s.outside, partial, like); err != nil {
 		return err
 	}
-	s.store = o.Tier.Store
-	o.FS, o.ReadOnly, o.Tier = s.outside, false, Tier{}
-	err = s.write(partial, o)
+	err = s.write(partial)
 	if err == nil {
 		err = s.verify(partial)
 	}
@@ -174,7 +172,7 @@ func (s *salvage) run(to string, o Options) error {
 	} else if err == nil {
 		err = s.outside.Rename(partial, to)
 	}
-	if errors.Is(err, ErrLocked) { // another salvage has begun there meanwhile: it is not ours
+	if errors.Is(err, vfs.ErrLocked) { // another salvage has begun there meanwhile: it is not ours
 		return err
 	}
 	if err != nil {
@@ -257,8 +255,8 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 
 // write makes the new database: the tables first, then the log on top of them, because what is in
 // the log is newer.
-func (s *salvage) write(partial string, o Options) (err error) {
-	if s.db, err = Open(partial, o); err != nil {
+func (s *salvage) write(partial string) (err error) {
+	if s.db, s.newIter, err = s.open(partial); err != nil {
 		return err
 	}
 	defer func() {
@@ -308,7 +306,7 @@ func (s *salvage) flush() error {
 	if s.batch.Len() == 0 {
 		return nil
 	}
-	if err := s.db.Apply(&s.batch, NoSync); err != nil {
+	if err := s.db.Apply(&s.batch, kv.NoSync); err != nil {
 		return err
 	}
 	s.batch.Reset()
@@ -317,7 +315,7 @@ func (s *salvage) flush() error {
 
 // count counts the keys of the new database, reading all of it.
 func (s *salvage) count() error {
-	it := s.db.NewIter(IterOptions{})
+	it := s.newIter()
 	for ok := it.First(); ok; ok = it.Next() {
 		if s.report.Keys++; s.report.Keys%1024 == 0 && s.ctx.Err() != nil {
 			break
@@ -349,7 +347,7 @@ func (s *salvage) removeFiles(dir string) {
 		return
 	}
 	for _, base := range names {
-		if OwnsName(base) {
+		if datadir.OwnsName(base) {
 			_ = vfs.RemoveFile(s.outside, filepath.Join(dir, base))
 		}
 	}

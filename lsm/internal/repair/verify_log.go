@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"errors"
@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/walfile"
+	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -71,7 +72,7 @@ func (c *checker) log(l *Layout) {
 		}
 	}
 	c.gaps(files, l, true)
-	if _, ok := errors.AsType[*CorruptError](err); !ok && len(c.v.Damages) == told {
+	if _, ok := errors.AsType[*kv.CorruptError](err); !ok && len(c.v.Damages) == told {
 		c.damage(files[0].name, err)
 	}
 }
@@ -97,7 +98,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	if err == nil && result.End < l.LogEnd {
 		err = walfile.TruncatedError(l.Dir, result, l.LogEnd)
 	}
-	if e, ok := errors.AsType[*CorruptError](err); ok {
+	if e, ok := errors.AsType[*kv.CorruptError](err); ok {
 		c.damage(e.File, err)
 	}
 	return err

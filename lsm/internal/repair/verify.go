@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"errors"
@@ -11,6 +11,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/remote"
+	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -39,17 +40,7 @@ type Verification struct {
 // damagesMax bounds the damages told of one file.
 const damagesMax = 16
 
-// Verify reads and checks the whole database in dir:
-//
-//   - CURRENT and the manifest;
-//   - every SSTable block, against its checksum, the key order, the bloom filter and the manifest;
-//   - every level, for overlapping SSTables;
-//   - every WAL frame and batch that recovery needs.
-//
-// Verify continues after finding corruption and lists its findings in Damages. If the manifest is
-// unreadable, it checks each file independently. An error means that verification could not run,
-// for example because of [ErrLocked] or because dir contains no database. If seen is not nil, it is
-// called before each SSTable and WAL segment is read.
+// Verify reads and checks the whole database in dir. lsm.Verify documents the checks.
 func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, error) {
 	c := &checker{dir: dir, seen: seen}
 	fsys, held, err := datadir.OpenToRead(fsys, dir)
@@ -102,12 +93,12 @@ func (c *checker) damage(name string, err error) {
 		return
 	}
 	err = datadir.WithFile(err, name)
-	corrupt, ok := errors.AsType[*CorruptError](err)
+	corrupt, ok := errors.AsType[*kv.CorruptError](err)
 	if !ok && !strings.Contains(err.Error(), name) {
 		err = fmt.Errorf("%s: %w", name, err)
 	}
 	for _, known := range c.v.Damages {
-		e, both := errors.AsType[*CorruptError](known)
+		e, both := errors.AsType[*kv.CorruptError](known)
 		if both = both && ok; both && e.File == corrupt.File && e.Offset == corrupt.Offset ||
 			known.Error() == err.Error() {
 			return
@@ -131,7 +122,7 @@ func (c *checker) layout() (*Layout, error) {
 		err = datadir.MissingCurrent(c.dir, has)
 	case errors.Is(err, datadir.ErrForeign) && len(c.numbers(datadir.FileManifest)) > 0:
 		err = datadir.CorruptAt(current, 0, "the file does not start with a kvd format name")
-	case errors.Is(err, ErrFormat), errors.Is(err, ErrRestoring):
+	case errors.Is(err, datadir.ErrFormat), errors.Is(err, datadir.ErrRestoring):
 		return nil, err
 	}
 	c.damage(current, err)
@@ -240,7 +231,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	}
 	failed := r.Failures(damagesMax)
 	if len(failed) == 0 && m != nil {
-		it := r.NewIter(compactionInput)
+		it := r.NewIter(sstable.IterOptions{NoFill: true, ReadaheadBytes: 256 << 10})
 		err := compaction.CheckTable(m, it)
 		if err != nil && it.Err() == nil {
 			err = datadir.CorruptAt(name, -1, err.Error())

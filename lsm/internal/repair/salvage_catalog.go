@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"bytes"
@@ -12,6 +12,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/kv"
 	"kvd/sstable"
 	"kvd/wal"
 )
@@ -21,7 +22,7 @@ type catalog struct {
 	// sound: one manifest tells it all. Else edits are missing, and a table that is on disk is used
 	// unless an edit says that it was replaced.
 	sound bool
-	live  map[uint64]LevelTable
+	live  map[uint64]manifest.LevelTable
 	dead  map[uint64]bool
 
 	databaseID uint64 // 0 if nobody knows
@@ -112,8 +113,9 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 		case datadir.FileTemp:
 			s.note(filepath.Join(s.dir, base), -1, "temporary file; skipped")
 		default:
-			current = current || base == datadir.CurrentName || base == RestoringName
-			if base != datadir.CurrentName && base != RestoringName && base != datadir.LockName &&
+			current = current || base == datadir.CurrentName || base == datadir.RestoringName
+			if base != datadir.CurrentName && base != datadir.RestoringName &&
+				base != datadir.LockName &&
 				base != datadir.DiskName && !slices.Contains(datadir.ReserveNames[:], base) {
 				s.note(filepath.Join(s.dir, base), -1, "not a database file; skipped")
 			}
@@ -190,11 +192,11 @@ func (s *salvage) doubt(file, reason string) {
 func (s *salvage) readManifests(files dirFiles) error {
 	current := filepath.Join(s.dir, datadir.CurrentName)
 	num, err := datadir.ReadCurrent(s.fs, s.dir)
-	if errors.Is(err, ErrRestoring) { // what has not come is lost
-		current = filepath.Join(s.dir, RestoringName)
+	if errors.Is(err, datadir.ErrRestoring) { // what has not come is lost
+		current = filepath.Join(s.dir, datadir.RestoringName)
 		num, err = datadir.ReadRestoring(s.fs, s.dir)
 	}
-	if errors.Is(err, ErrFormat) && s.otherVersion(current) {
+	if errors.Is(err, datadir.ErrFormat) && s.otherVersion(current) {
 		return err
 	}
 	if err != nil && !damaging(err) {
@@ -240,20 +242,20 @@ func (s *salvage) otherVersion(name string) bool {
 // damaging reports whether an error of reading the source means damage, and not, say, that there
 // are no more file handles.
 func damaging(err error) bool {
-	_, corrupt := errors.AsType[*CorruptError](err)
+	_, corrupt := errors.AsType[*kv.CorruptError](err)
 	return corrupt || mediaError(err) || errors.Is(err, fs.ErrNotExist) ||
-		errors.Is(err, ErrFormat) || errors.Is(err, wal.ErrVersion)
+		errors.Is(err, datadir.ErrFormat) || errors.Is(err, wal.ErrVersion)
 }
 
 func reasonOf(err error) string {
-	if e, ok := errors.AsType[*CorruptError](err); ok {
+	if e, ok := errors.AsType[*kv.CorruptError](err); ok {
 		return e.Reason
 	}
 	return err.Error()
 }
 
 func (c *catalog) reset() {
-	*c = catalog{live: make(map[uint64]LevelTable), dead: make(map[uint64]bool)}
+	*c = catalog{live: make(map[uint64]manifest.LevelTable), dead: make(map[uint64]bool)}
 }
 
 // readSound reads a manifest as Open does.

@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"bytes"
@@ -16,6 +16,7 @@ import (
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/internal/walfile"
+	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 	"kvd/wal"
@@ -31,13 +32,13 @@ type Layout struct {
 	Manifest   string // path of the manifest
 	Edits      int
 	DatabaseID uint64
-	Whose      ApplicationID
+	Whose      manifest.ApplicationID
 	LogSegment uint64 // oldest WAL segment that recovery needs; 0 means all
 	LogStart   wal.Pos
 	LogEnd     wal.Pos     // end of the WAL after a clean Close; otherwise 0
 	LastSeq    sstable.Seq // highest sequence number in any SSTable
 	NextFile   uint64
-	Tables     []LevelTable // sorted by level, then by file number
+	Tables     []manifest.LevelTable // sorted by level, then by file number
 	Deleted    compaction.RangeTombstones
 	Logs       []string // paths of the WAL segments that recovery needs, in order
 	OldLogs    []string // paths of obsolete WAL segments, kept for reuse
@@ -54,8 +55,8 @@ type ManifestEdit struct {
 	LogEnd     wal.Pos
 	LastSeq    sstable.Seq
 	NextFile   uint64
-	Added      []LevelTable
-	Removed    []RemovedTable
+	Added      []manifest.LevelTable
+	Removed    []manifest.RemovedTable
 	Deleted    compaction.RangeTombstones
 	Ended      compaction.RangeTombstones // range tombstones that no longer cover any data
 
@@ -77,7 +78,7 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 // layoutBy is the layout by the word of that manifest.
 func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num)}
-	tables, ranges := make(map[uint64]LevelTable), rangedel.Layers(nil)
+	tables, ranges := make(map[uint64]manifest.LevelTable), rangedel.Layers(nil)
 	err := InspectManifest(fsys, l.Manifest, func(e ManifestEdit) error {
 		l.Edits = e.Number
 		l.DatabaseID = max(l.DatabaseID, e.DatabaseID)
@@ -112,7 +113,7 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	for _, t := range tables {
 		l.Tables = append(l.Tables, t)
 	}
-	slices.SortFunc(l.Tables, func(a, b LevelTable) int {
+	slices.SortFunc(l.Tables, func(a, b manifest.LevelTable) int {
 		return cmp.Or(cmp.Compare(a.Level, b.Level), cmp.Compare(a.Meta.Num, b.Meta.Num))
 	})
 	logs, err := datadir.ListFiles(fsys, dir, datadir.FileLog)
@@ -156,7 +157,7 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 type LogWrite struct {
 	Offset int64 // file offset of the frame that contains the write
 	Seq    sstable.Seq
-	Kind   Kind
+	Kind   kv.Kind
 	Key    []byte
 	Value  []byte
 }
@@ -252,7 +253,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 }
 
 // Table returns the SSTable with the given file name, or nil if it is not in the layout.
-func (l *Layout) Table(name string) *LevelTable {
+func (l *Layout) Table(name string) *manifest.LevelTable {
 	for i, t := range l.Tables {
 		if filepath.Base(l.TableName(t)) == filepath.Base(name) {
 			return &l.Tables[i]
@@ -262,15 +263,17 @@ func (l *Layout) Table(name string) *LevelTable {
 }
 
 // TableName returns the path of an SSTable in the layout.
-func (l *Layout) TableName(t LevelTable) string { return datadir.LocalName(l.Dir, t.Meta) }
+func (l *Layout) TableName(t manifest.LevelTable) string { return datadir.LocalName(l.Dir, t.Meta) }
 
 // InspectTable opens an SSTable of l and passes it to fn. It returns a [*CorruptError] if the
 // SSTable is corrupt. For a remote SSTable, fn can read only the filter, index and properties.
-func (l *Layout) InspectTable(fsys vfs.FS, t LevelTable, fn func(r *sstable.Reader) error) error {
+func (l *Layout) InspectTable(
+	fsys vfs.FS, t manifest.LevelTable, fn func(r *sstable.Reader) error,
+) error {
 	name := l.TableName(t)
 	f, err := fsys.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		return &CorruptError{File: name, Offset: -1, Reason: "the file is missing"}
+		return &kv.CorruptError{File: name, Offset: -1, Reason: "the file is missing"}
 	}
 	if err != nil {
 		return err
@@ -300,7 +303,7 @@ type Place struct {
 	Level  int   // level of the SSTable; -1 for the WAL and the manifest
 	Offset int64 // file offset of the WAL frame; -1 for other files
 	Seq    sstable.Seq
-	Kind   Kind
+	Kind   kv.Kind
 	Value  []byte // valid only during the callback
 	Old    bool   // the version is in an obsolete WAL segment
 }
@@ -332,11 +335,12 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 	}
 	if i, in := l.Deleted.Find(key); in {
 		t := l.Deleted[i]
-		errs = append(errs, fn(Place{l.Manifest, -1, -1, t.Seq, KindDeleteRange, t.Upper, false}))
+		errs = append(errs, fn(Place{l.Manifest, -1, -1, t.Seq, kv.KindDeleteRange, t.Upper,
+			false}))
 	}
 	for i, name := range slices.Concat(l.OldLogs, l.Logs) {
 		_, err := InspectLog(fsys, name, func(w LogWrite) error {
-			isOver := w.Kind == KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&
+			isOver := w.Kind == kv.KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&
 				rangedel.Before(key, rangedel.NilIfEmpty(w.Value))
 			if !isOver && !bytes.Equal(w.Key, key) {
 				return nil

@@ -1,4 +1,4 @@
-package lsm
+package repair
 
 import (
 	"cmp"
@@ -273,12 +273,12 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 	}
 	for ops.Next() {
 		switch ops.Kind {
-		case KindPut:
+		case kv.KindPut:
 			s.batch.Put(ops.Key, ops.Value)
 			s.wrote(len(ops.Key) + len(ops.Value))
-		case KindDelete:
+		case kv.KindDelete:
 			s.batch.Delete(ops.Key)
-		case KindDeleteRange:
+		case kv.KindDeleteRange:
 			s.batch.DeleteRange(ops.Key, ops.Value)
 		}
 	}
