@@ -270,7 +270,7 @@ func TestCompactDeadlineHoldsNobodyUp(t *testing.T) {
 		t.Fatalf("Compact: %v", err)
 	}
 	db.mu.Lock()
-	held := time.Until(db.retryAfter)
+	held := time.Until(db.compactor.retryAfter)
 	db.mu.Unlock()
 	if held > 0 {
 		t.Errorf("compactions are held up for %v", held)

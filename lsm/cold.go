@@ -30,7 +30,7 @@ type coldTable struct {
 	object string // its name in the store
 	bytes  int64  // of the tail, by the word of the file system when the table was opened
 
-	// Guarded by coldReaders.mu.
+	// Guarded by readers.mu.
 	reader  *sstable.Reader // nil: closed
 	tail    vfs.File        // nil: in the object, too
 	users   int
@@ -51,7 +51,7 @@ type opening struct {
 	err  error // once done is closed
 }
 
-// coldReaders are the cold tables that are open, those used last at the end.
+// readers are the cold tables that are open, those used last at the end.
 type coldReaders struct {
 	mu     sync.Mutex
 	open   []*table
@@ -65,7 +65,7 @@ func (t *table) open() (*sstable.Reader, error) {
 	if t.cold == nil {
 		return t.reader, nil
 	}
-	p, c := &t.db.coldReaders, t.cold
+	p, c := &t.db.tiering.readers, t.cold
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c.opening != nil {
@@ -104,7 +104,7 @@ func (t *table) done() {
 	if t.cold == nil {
 		return
 	}
-	p := &t.db.coldReaders
+	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	t.cold.users--
@@ -139,7 +139,7 @@ func (c *coldTable) isScanned() bool { return c.lookups.Load() == 0 }
 
 // closeCold is close for a cold table.
 func (t *table) closeCold() error {
-	p := &t.db.coldReaders
+	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if t.cold.reader == nil {
@@ -151,14 +151,14 @@ func (t *table) closeCold() error {
 
 // findCold makes t a cold table. It reads nothing: what is wrong with the tail is found by the
 // first who needs it, or by the scrub.
-func (db *DB) findCold(t *table) error {
-	if db.opts.Tier.Store == nil {
+func (tm *tierManager) findCold(t *table) error {
+	if tm.db.opts.Tier.Store == nil {
 		return ErrNoTier
 	}
-	size, err := db.opts.FS.Size(t.name)
+	size, err := tm.db.opts.FS.Size(t.name)
 	t.cold = &coldTable{object: manifest.ObjectName(t.meta.Num, t.meta.Object), bytes: size}
-	if db.opts.Tier.Stub != nil && !t.inBackup() {
-		db.findStubs(t)
+	if tm.db.opts.Tier.Stub != nil && !t.inBackup() {
+		tm.findStubs(t)
 	}
 	return datadir.MissingFile(t.name, err)
 }
@@ -199,13 +199,13 @@ func (o objectOf) ReadAt(p []byte, off int64) (int, error) {
 	if !isScan { // a scan passes by once: it brings nothing back
 		t.cold.fetched.Add(uint64(len(p)))
 	}
-	err := t.db.remoteCache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
+	err := t.db.tiering.cache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
 		isScan)
 	switch {
 	case err == nil:
 		return len(p), nil
 	case errors.Is(err, tier.ErrNotFound):
-		if err = t.db.sameStore(t.db.ctx); err == nil {
+		if err = t.db.tiering.sameStore(t.db.ctx); err == nil {
 			err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is missing", t.cold.object))
 		}
 	case errors.Is(err, io.ErrUnexpectedEOF):
@@ -296,12 +296,12 @@ func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, e
 	return found, it.Close()
 }
 
-// remoteCache is what reads the object of a cold table.
+// cache is what reads the object of a cold table.
 func (t *table) remoteCache() *remote.Cache {
 	if t.inBackup() {
 		return t.db.restore.cache
 	}
-	return t.db.remoteCache
+	return t.db.tiering.cache
 }
 
 // atHand is open without any reading: nil for a cold table that is closed. Flushes ask filters, and
@@ -310,7 +310,7 @@ func (t *table) atHand() *sstable.Reader {
 	if t.cold == nil {
 		return t.reader
 	}
-	p := &t.db.coldReaders
+	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if t.cold.reader != nil {

@@ -93,14 +93,14 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 		slices.Sort(took)
 		return took[n/2]
 	}
-	db.mover.turn <- struct{}{}       // nothing moves by itself before that is measured
+	db.tiering.turn <- struct{}{}     // nothing moves by itself before that is measured
 	db.agedAtOpen.Add(seconds(later)) // all was read long ago
 	read(db, 0, hot, hot)
 	whole := diskUsage(b, filepath.Join(dir, "db"))
-	<-db.mover.turn
+	<-db.tiering.turn
 	began := time.Now()
 	if moves {
-		if err := db.moveTables(b.Context(), db.age()); err != nil {
+		if err := db.tiering.moveTables(b.Context(), db.age()); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -114,23 +114,23 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 	m := db.Metrics()
 	b.ReportMetric(float64(m.Tier.Bytes)/1e6, "MB-out")
 	b.ReportMetric(100*float64(diskUsage(b, filepath.Join(dir, "db")))/float64(whole), "%-of-disk")
-	requests := db.remoteCache.Requests.Load()
+	requests := db.tiering.cache.Requests.Load()
 	var ratios []float64
 	for range 100 {
 		ratios = append(ratios, float64(read(db, 0, hot, 2000))/float64(read(plain, 0, hot, 2000)))
 	}
 	slices.Sort(ratios)
 	b.ReportMetric(ratios[len(ratios)/2], "hot-read-ratio")
-	b.ReportMetric(float64(db.remoteCache.Requests.Load()-requests)/200_000, "requests/hot-read")
+	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests)/200_000, "requests/hot-read")
 
-	requests = db.remoteCache.Requests.Load()
+	requests = db.tiering.cache.Requests.Load()
 	read(db, pairs/2, pairs/2+1, 1)
-	b.ReportMetric(float64(db.remoteCache.Requests.Load()-requests), "requests/cold-read")
-	requests = db.remoteCache.Requests.Load()
+	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests), "requests/cold-read")
+	requests = db.tiering.cache.Requests.Load()
 	for range 10_000 {
 		_, _ = db.Get(append(key(hot+r.IntN(pairs-hot)), 'x'))
 	}
-	b.ReportMetric(float64(db.remoteCache.Requests.Load()-requests)/10_000, "requests/absent-key")
+	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests)/10_000, "requests/absent-key")
 
 	overwrite := func(db *DB, name string, d time.Duration) {
 		if d > 0 {

@@ -52,7 +52,7 @@ func coldDB(t *testing.T, dir string, o Options) *DB {
 
 func moveAll(t *testing.T, db *DB) {
 	t.Helper()
-	if err := db.moveTables(t.Context(), db.age()+seconds(later)); err != nil {
+	if err := db.tiering.moveTables(t.Context(), db.age()+seconds(later)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -170,7 +170,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 	}
 	rewrite(db)
 	hour := db.age() + seconds(later/3)
-	if err := db.survey(t.Context(), hour); err != nil {
+	if err := db.tiering.survey(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(store.names()); n != objects {
@@ -178,11 +178,11 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 	}
 	copied := mustOpen(t, "b", o)
 	checkCold(t, copied)
-	if copied.mover.owner.Load() == db.mover.owner.Load() {
+	if copied.tiering.owner.Load() == db.tiering.owner.Load() {
 		t.Error("a checkpoint has the owner of the database that it was made of")
 	}
 	rewrite(copied)
-	if err := copied.survey(t.Context(), hour); err != nil {
+	if err := copied.tiering.survey(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(store.names()); n != objects {
@@ -193,7 +193,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 		return err == nil && len(tails) == 0
 	})
 	// The checkpoint needs them no more: only now may they go, and only their owner deletes them.
-	if err := db.survey(t.Context(), hour); err != nil {
+	if err := db.tiering.survey(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if left := store.names(); len(left) != 0 {
@@ -234,7 +234,7 @@ func TestColdCopyOfTheDirectoryOwnsNothing(t *testing.T) {
 	}
 	mustClose(t, copied)
 	copied = mustOpen(t, "b", o)
-	if err := copied.moveTables(t.Context(), copied.age()+seconds(later)); err != nil {
+	if err := copied.tiering.moveTables(t.Context(), copied.age()+seconds(later)); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, copied)
@@ -292,7 +292,7 @@ func TestColdIsWhatNobodyReads(t *testing.T) {
 		}
 	}
 	due := func(age int64) (nums []uint64) {
-		for _, t := range db.coldTables(age) {
+		for _, t := range db.tiering.coldTables(age) {
 			nums = append(nums, t.meta.Num)
 		}
 		return nums

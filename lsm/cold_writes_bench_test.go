@@ -107,7 +107,7 @@ func (w *coldWriter) move(b *testing.B, ctx context.Context) {
 		return
 	}
 	w.age += seconds(later)
-	if err := w.db.moveTables(ctx, w.db.age()+w.age); err != nil && ctx.Err() == nil {
+	if err := w.db.tiering.moveTables(ctx, w.db.age()+w.age); err != nil && ctx.Err() == nil {
 		b.Error(err)
 	}
 }

@@ -34,7 +34,7 @@ func TestColdCloneOfTheDisk(t *testing.T) {
 	for range 8 { // two days, in which both look after their objects
 		age += quarter
 		for _, d := range []*DB{db, clone} {
-			if err := d.moveTables(t.Context(), age); err != nil {
+			if err := d.tiering.moveTables(t.Context(), age); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -59,7 +59,7 @@ func TestColdOtherStore(t *testing.T) {
 	if _, err := db.Get(coldKey(2)); !errors.Is(err, ErrTierAway) {
 		t.Errorf("a cold key: %v", err)
 	}
-	if err := db.moveTables(t.Context(), db.age()+seconds(later)); !errors.Is(err, ErrTierAway) {
+	if err := db.tiering.moveTables(t.Context(), db.age()+seconds(later)); !errors.Is(err, ErrTierAway) {
 		t.Errorf("moves to a store that is another one: %v", err)
 	}
 	if m := db.Metrics(); m.Damaged > 0 || len(empty.objects) > 0 {
@@ -93,7 +93,7 @@ func TestColdMoveOnAFullDisk(t *testing.T) {
 		age := db.age() + seconds(later)
 		for range 4 {
 			moving.Store(true)
-			_ = db.moveTables(t.Context(), age)
+			_ = db.tiering.moveTables(t.Context(), age)
 			moving.Store(false)
 			awaitMetrics(t, db, "writes go on", func(m Metrics) bool { return m.State == "healthy" })
 			age += seconds(later)

@@ -85,7 +85,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 			}
 			during("being cut", func() {
 				db.MarkCold(coldKey(pairs/3), coldKey(pairs/2), 0)
-				db.sinkMarked(t.Context())
+				db.tiering.sinkMarked(t.Context())
 			})
 			during("moving out", func() { moveAll(t, db) })
 			during("coming back", func() {
@@ -94,17 +94,17 @@ func TestColdCrashAnywhere(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				if err := db.moveTables(t.Context(), db.age()); err != nil {
+				if err := db.tiering.moveTables(t.Context(), db.age()); err != nil {
 					t.Fatal(err)
 				}
 			})
-			if db.mover.movedBack.Load() == 0 {
+			if db.tiering.movedBack.Load() == 0 {
 				t.Error("nothing came back")
 			}
 			during("being replaced", put)
 			awaitUnread(t, db)
 			during("being deleted", func() {
-				if err := db.survey(t.Context(), db.age()+seconds(later/3)); err != nil {
+				if err := db.tiering.survey(t.Context(), db.age()+seconds(later/3)); err != nil {
 					t.Fatal(err)
 				}
 			})
@@ -126,7 +126,7 @@ func awaitUnread(t *testing.T, db *DB) {
 	awaitMetrics(t, db, "nobody reads the old tables", func(Metrics) bool {
 		db.mu.Lock()
 		defer db.mu.Unlock()
-		return len(db.mover.held) == 0
+		return len(db.tiering.held) == 0
 	})
 }
 
@@ -145,7 +145,7 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 	}
 	for _, moment := range []time.Duration{0, later, 2 * later, 3 * later} {
 		if moment > 0 {
-			if err := db.moveTables(t.Context(), db.age()+seconds(moment)); err != nil {
+			if err := db.tiering.moveTables(t.Context(), db.age()+seconds(moment)); err != nil {
 				t.Errorf("%s: %v", c.at, err)
 			}
 		}
@@ -169,7 +169,7 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 	}
 	for i := range 2 { // what the reads above had come back may move again
 		awaitUnread(t, db)
-		if err := db.moveTables(t.Context(), db.age()+seconds(time.Duration(4+i)*later)); err != nil {
+		if err := db.tiering.moveTables(t.Context(), db.age()+seconds(time.Duration(4+i)*later)); err != nil {
 			t.Errorf("%s: %v", c.at, err)
 		}
 	}
@@ -242,13 +242,13 @@ func TestColdHistories(t *testing.T) {
 					}
 				case 2, 3:
 					now += seconds(later / 2)
-					if err := db.moveTables(t.Context(), now); err != nil && !errors.Is(err, ErrTierAway) {
+					if err := db.tiering.moveTables(t.Context(), now); err != nil && !errors.Is(err, ErrTierAway) {
 						t.Fatal(err)
 					}
 				case 12:
 					db.MarkCold(coldKey(i), coldKey(i+r.IntN(60)), 0)
 				case 13:
-					db.sinkMarked(t.Context())
+					db.tiering.sinkMarked(t.Context())
 				case 4:
 					setFails(r.IntN(3) * 20)
 				case 5:

@@ -36,12 +36,12 @@ func (r unreadRange) holds(m *sstable.Meta) bool {
 func keyAfter(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
 
 // longAgo is the age since which nobody has read a table that is due to move now.
-func (db *DB) longAgo() int64 { return db.age() - seconds(db.opts.Tier.After) }
+func (tm *tierManager) longAgo() int64 { return tm.db.age() - seconds(tm.db.opts.Tier.After) }
 
 // dateUnread tells the tables of the deepest level that lie within the ranges when they were read.
-func (db *DB) dateUnread(ranges []unreadRange) {
+func (tm *tierManager) dateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
-		for _, t := range db.deepest(r) {
+		for _, t := range tm.deepest(r) {
 			if !r.holds(t.meta) || t.use.LastUsed.Load() <= r.since {
 				continue
 			}
@@ -56,8 +56,8 @@ func (db *DB) dateUnread(ranges []unreadRange) {
 
 // deepest returns the tables of the deepest level that have keys of the range, or around it. They
 // may be closed at any moment.
-func (db *DB) deepest(r unreadRange) []*table {
-	v := db.state.Load().version
+func (tm *tierManager) deepest(r unreadRange) []*table {
+	v := tm.db.state.Load().version
 	bottom := v.levels.Bottom()
 	if bottom == 0 {
 		return nil
@@ -72,42 +72,42 @@ func (db *DB) deepest(r unreadRange) []*table {
 
 // isLeaving reports whether a table of the deepest level is in the store, or has not been read for
 // so long that it may well be going there.
-func (db *DB) isLeaving(t *table, age int64) bool {
-	return t.inStore() || t.use.LastUsed.Load() < age-db.watchSpan() && !db.staysHere(t)
+func (tm *tierManager) isLeaving(t *table, age int64) bool {
+	return t.inStore() || t.use.LastUsed.Load() < age-tm.watchSpan() && !tm.staysHere(t)
 }
 
 // leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu. The last
 // table before Tier.Upper is among them: joined with the next one it could never move.
-func (db *DB) leavingLocked(v *version) func(level, i int) bool {
-	age, bottom := db.age(), v.levels.Bottom()
+func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
+	age, bottom := tm.db.age(), v.levels.Bottom()
 	return func(level, i int) bool {
 		tables := v.tables[level]
 		if level == 0 {
 			return false
 		}
-		if db.mover.marked.overlaps(tables[i].meta) {
+		if tm.marked.overlaps(tables[i].meta) {
 			return true
 		}
-		isLast := i+1 < len(tables) && !db.staysHere(tables[i]) && db.staysHere(tables[i+1])
-		return level == bottom && (isLast || db.isLeaving(tables[i], age))
+		isLast := i+1 < len(tables) && !tm.staysHere(tables[i]) && tm.staysHere(tables[i+1])
+		return level == bottom && (isLast || tm.isLeaving(tables[i], age))
 	}
 }
 
 // fitToTier returns the job as it is to be run, and which of its keys nobody reads. tables has its
 // inputs, which are of v.
-func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
+func (tm *tierManager) fitToTier(m *merge, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
 	job, unread = m.Job, m.unread
-	if db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
+	if tm.db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
 		return job, nil
 	}
 	if job.Level != job.Target { // a join that is cut would be picked again and again
-		unread = db.markedWithin(job.Range())
+		unread = tm.markedWithin(job.Range())
 		if job.Target == v.levels.Bottom() {
-			unread = append(unread, db.spare(&job, tables, unread)...)
+			unread = append(unread, tm.spareTargets(&job, tables, unread)...)
 		}
-		if upper := db.opts.Tier.Upper; len(upper) > 0 {
+		if upper := tm.db.opts.Tier.Upper; len(upper) > 0 {
 			job.Cuts = append(job.Cuts, upper)
 		}
 	}
@@ -123,10 +123,12 @@ func (db *DB) fitToTier(m *merge, v *version, tables map[uint64]*table) (
 	return job, unread
 }
 
-// spare takes out of a job each table of its target that gets no key from above, but for small ones
-// in use, which had better be joined. It returns the ranges of the leaving ones that grow by a
-// sixteenth at most, not counting what is marked: these stay one table, as old as they are.
-func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unreadRange) (
+// spareTargets takes out of a job each table of its target that gets no key from above, but for
+// small ones in use, which had better be joined. It returns the ranges of the leaving ones that
+// grow by a sixteenth at most, not counting what is marked: these stay one table, as old as they
+// are.
+func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
+	marked []unreadRange) (
 	unread []unreadRange,
 ) {
 	lower, full := job.Inputs[1], job.TableBytes
@@ -140,7 +142,7 @@ func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unre
 				brought += n
 			}
 		}
-		isLeaving := db.isLeaving(t, db.age())
+		isLeaving := tm.isLeaving(t, tm.db.age())
 		if !meets && (isLeaving || t.cold != nil || m.Bytes >= remote.MinSpanBytes) {
 			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
@@ -151,7 +153,7 @@ func (db *DB) spare(job *compaction.Job, tables map[uint64]*table, marked []unre
 		}
 		since := t.use.LastUsed.Load()
 		if t.inStore() {
-			since = db.longAgo()
+			since = tm.longAgo()
 		}
 		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.use})
 		// A full table would shed a sliver with each merge, and nothing joins these.
@@ -182,17 +184,17 @@ func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
 
 // cutUnread cuts the tables that are in use by few of their parts. The other parts then age by
 // themselves.
-func (db *DB) cutUnread(ctx context.Context, age int64) error {
+func (tm *tierManager) cutUnread(ctx context.Context, age int64) error {
 	began := time.Now()
-	for _, t := range db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
-		stretches, since := t.use.Unread(int64(t.meta.Bytes), age-db.watchSpan())
-		if len(stretches) == 0 || db.staysHere(t) {
+	for _, t := range tm.db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
+		stretches, since := t.use.Unread(int64(t.meta.Bytes), age-tm.watchSpan())
+		if len(stretches) == 0 || tm.staysHere(t) {
 			continue
 		}
-		if db.hasToStop(began) {
+		if tm.hasToStop(began) {
 			break
 		}
-		err := db.cutTable(ctx, t, func() (unread []unreadRange) {
+		err := tm.cutTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
 				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
@@ -212,20 +214,20 @@ func (db *DB) cutUnread(ctx context.Context, age int64) error {
 // cutTable writes a table of the deepest level anew, with tables of their own for the ranges that
 // unread returns; that is called while the table is open. It does nothing if t is busy or not in
 // the deepest level.
-func (db *DB) cutTable(ctx context.Context, t *table, unread func() []unreadRange) error {
-	db.mu.Lock()
-	v := db.state.Load().version
+func (tm *tierManager) cutTable(ctx context.Context, t *table, unread func() []unreadRange) error {
+	tm.db.mu.Lock()
+	v := tm.db.state.Load().version
 	level := v.levels.Bottom()
-	if level == 0 || !db.isFreeLocked(t) || !slices.Contains(v.tables[level], t) {
-		db.mu.Unlock()
+	if level == 0 || !tm.db.isFreeLocked(t) || !slices.Contains(v.tables[level], t) {
+		tm.db.mu.Unlock()
 		return nil
 	}
 	m := &merge{offered: 1, workers: 1, unread: unread(), Job: compaction.Job{
 		Level: level, Target: level, Inputs: [2][]*sstable.Meta{{t.meta}},
 		TableBytes: 2 * t.meta.Bytes, Idle: true, Reason: "unread"}}
-	db.beginJobLocked(m)
-	db.mu.Unlock()
-	err := db.runJobWithin(ctx, m)
-	db.endJob(m, err)
+	tm.db.compactor.beginJobLocked(m)
+	tm.db.mu.Unlock()
+	err := tm.db.compactor.runJobWithin(ctx, m)
+	tm.db.compactor.endJob(m, err)
 	return err
 }

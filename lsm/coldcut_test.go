@@ -42,7 +42,7 @@ func (db *DB) pass(t *testing.T, age int64, keys ...int) {
 	t.Helper()
 	db.agedAtOpen.Add(age)
 	readKeys(t, db, keys...)
-	if err := db.moveTables(t.Context(), db.age()); err != nil {
+	if err := db.tiering.moveTables(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -59,7 +59,7 @@ func cutColdDB(t *testing.T, store *memoryStore) *DB {
 	t.Helper()
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))
 	for range watchPart + 1 {
-		db.pass(t, db.watchSpan(), hotKeys()...)
+		db.pass(t, db.tiering.watchSpan(), hotKeys()...)
 	}
 	return db
 }
@@ -78,7 +78,7 @@ func TestColdStretchesMove(t *testing.T) {
 		t.Fatalf("%d tables after a moment", all)
 	}
 	for day := 1; day < watchPart; day++ {
-		db.pass(t, db.watchSpan()+1, hotKeys()...)
+		db.pass(t, db.tiering.watchSpan()+1, hotKeys()...)
 		if day == 10 {
 			o = db.opts
 			mustClose(t, db)
@@ -89,7 +89,7 @@ func TestColdStretchesMove(t *testing.T) {
 			t.Fatalf("day %d: %d of %d tables have moved", day, cold, all)
 		}
 	}
-	db.pass(t, db.watchSpan(), hotKeys()...)
+	db.pass(t, db.tiering.watchSpan(), hotKeys()...)
 	if m := db.Metrics().Tier; m.Tables != 3 || m.Bytes < 24_000*500*80/100 {
 		t.Errorf("%d tables with %d bytes have moved", m.Tables, m.Bytes)
 	}
@@ -122,7 +122,7 @@ func TestColdTableReadAtRandomIsNotCut(t *testing.T) {
 	defer func() { mustClose(t, db) }()
 	r := rand.New(rand.NewPCG(1, 2))
 	for range 300 {
-		db.pass(t, db.watchSpan(), r.IntN(24_000), r.IntN(24_000))
+		db.pass(t, db.tiering.watchSpan(), r.IntN(24_000), r.IntN(24_000))
 	}
 	if cold, all := db.countCold(); cold > 0 || all != 1 {
 		t.Errorf("%d tables, %d of them cold", all, cold)
@@ -194,7 +194,7 @@ func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 	defer func() { mustClose(t, db) }()
 	_, before := db.countCold()
 	for day := range watchPart/2 + 1 {
-		db.pass(t, 2*db.watchSpan())
+		db.pass(t, 2*db.tiering.watchSpan())
 		writeKeys(t, db, 2*day+1, 2*day+1501, 2*day+2501)
 		mustCompact(t, db)
 	}
@@ -209,7 +209,7 @@ func TestColdReadsAddUpAcrossMerges(t *testing.T) {
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
 	defer func() { mustClose(t, db) }()
 	for day := range watchPart {
-		db.pass(t, 2*db.watchSpan(), 100+700*day)
+		db.pass(t, 2*db.tiering.watchSpan(), 100+700*day)
 		writeKeys(t, db, 23_000)
 		mustCompact(t, db)
 		if n := db.Metrics().Tier.MovedOut; n > 0 {

@@ -27,22 +27,22 @@ const markTable = 0
 
 // keepsTail reports whether the tail of a cold table that no version lists any more has to stay: as
 // long as its object does, to tell whether a checkpoint needs that.
-func (db *DB) keepsTail(t *table) bool {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	delete(db.mover.held, t.meta.Num)
-	return t.meta.Object.Owner == db.mover.owner.Load()
+func (tm *tierManager) keepsTail(t *table) bool {
+	tm.db.mu.Lock()
+	defer tm.db.mu.Unlock()
+	delete(tm.held, t.meta.Num)
+	return t.meta.Object.Owner == tm.owner.Load()
 }
 
 // giveUpTails removes the tails of tables whose objects are not ours any more, but for those that
 // somebody reads: these go with the table.
-func (db *DB) giveUpTails(dropped []manifest.DroppedObject) {
+func (tm *tierManager) giveUpTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
-		db.mu.Lock()
-		_, held := db.mover.held[d.Table]
-		db.mu.Unlock()
+		tm.db.mu.Lock()
+		_, held := tm.held[d.Table]
+		tm.db.mu.Unlock()
 		if !held && d.Table != markTable {
-			db.removeTail(d.Table)
+			tm.removeTail(d.Table)
 		}
 	}
 }
@@ -56,12 +56,12 @@ var errDeletionsPostponed = errors.New("deletion of obsolete objects is postpone
 // long, and leaves a mark. Nothing is deleted but what the manifest has recorded: an object of ours
 // that it does not know was written by a copy of this database that takes itself for the owner as
 // well. Then both draw another owner, and nobody deletes what both may need.
-func (db *DB) survey(ctx context.Context, age int64) error {
-	known, s := db.acquireObjects()
+func (tm *tierManager) survey(ctx context.Context, age int64) error {
+	known, s := tm.acquireObjects()
 	if s == nil {
 		return ErrClosed
 	}
-	defer db.releaseState(s)
+	defer tm.db.releaseState(s)
 	recorded := make(map[string]*table) // nil: dropped, or a mark
 
 	marked := false // there was a mark before the first table, and the last one stays
@@ -77,28 +77,28 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 			}
 		}
 	}
-	there, foreign, err := db.listOwnObjects(ctx, known.Owner, recorded)
+	there, foreign, err := tm.listOwnObjects(ctx, known.Owner, recorded)
 	if err != nil {
 		return err
 	}
 	if foreign != "" {
-		db.log.Warn("a copy of this database writes to the same object store; objects that both "+
+		tm.db.log.Warn("a copy of this database writes to the same object store; objects that both "+
 			"may need will not be deleted", "object", foreign)
 		owner := datadir.RandomID() | 1
-		if err := db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
+		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
 		}
-		db.mover.mark.Store(0)
-		db.mover.owner.Store(owner)
-		db.giveUpTails(known.Dropped)
-		return db.leaveMark(ctx, age)
+		tm.mark.Store(0)
+		tm.owner.Store(owner)
+		tm.giveUpTails(known.Dropped)
+		return tm.leaveMark(ctx, age)
 	}
-	last := db.lastMark(known, there)
+	last := tm.lastMark(known, there)
 	if marked && last == 0 {
 		return errOtherStore
 	}
-	db.mover.mark.Store(last)
-	omitted, err := db.findUnlisted(ctx, known.Owner, recorded, there)
+	tm.mark.Store(last)
+	omitted, err := tm.findUnlisted(ctx, known.Owner, recorded, there)
 	if err != nil {
 		return err
 	}
@@ -106,9 +106,9 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 	if omitted != "" { // the listing may have omitted the objects of a clone, too
 		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
 	} else {
-		postponed = db.deleteDropped(ctx, age, last)
+		postponed = tm.deleteDropped(ctx, age, last)
 	}
-	if err := db.leaveMark(ctx, age); err != nil || postponed == nil {
+	if err := tm.leaveMark(ctx, age); err != nil || postponed == nil {
 		return err
 	}
 	return fmt.Errorf("%w: %w", errDeletionsPostponed, postponed)
@@ -117,13 +117,14 @@ func (db *DB) survey(ctx context.Context, age int64) error {
 // listOwnObjects lists the objects under the owner's prefix. It stops at the first one that has the
 // name of a table or a mark but is not recorded, and returns that name as foreign. Other names,
 // such as folder markers and unfinished uploads, are ignored.
-func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[string]*table) (
+func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
+	recorded map[string]*table) (
 	there map[string]bool, foreign string, err error,
 ) {
 	there = make(map[string]bool)
 	archived := 0
-	db.remoteCache.Requests.Add(1)
-	for o, err := range db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
+	tm.cache.Requests.Add(1)
+	for o, err := range tm.db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
 		if err != nil {
 			return nil, "", fmt.Errorf("list objects: %w", err)
 		}
@@ -136,8 +137,8 @@ func (db *DB) listOwnObjects(ctx context.Context, owner uint64, recorded map[str
 		}
 	}
 	if archived > 0 {
-		db.remoteCache.Failures.Add(1)
-		db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
+		tm.cache.Failures.Add(1)
+		tm.db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
 			"lifecycle rule and restore them to a regular storage class",
 			"tables", archived, "prefix", manifest.ObjectPrefix(owner))
 	}
@@ -150,7 +151,7 @@ var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
 // are missing as damaged. It returns the name of an object that the listing may have omitted,
 // or "" if there is none.
-func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
+func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
 	there map[string]bool) (omitted string, err error) {
 	for name, t := range recorded {
 		if there[name] {
@@ -168,7 +169,7 @@ func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[strin
 		}
 		// A refusal proves nothing, and only postpones deletions: some stores refuse every request
 		// for a key that does not exist.
-		exists, err := db.objectExists(ctx, name)
+		exists, err := tm.objectExists(ctx, name)
 		if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 			return "", cmp.Or(err, ctx.Err())
 		}
@@ -179,11 +180,11 @@ func (db *DB) findUnlisted(ctx context.Context, owner uint64, recorded map[strin
 	return omitted, nil
 }
 
-func (db *DB) objectExists(ctx context.Context, name string) (bool, error) {
+func (tm *tierManager) objectExists(ctx context.Context, name string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, remote.RequestTimeout)
 	defer cancel()
-	db.remoteCache.Requests.Add(1)
-	_, err := db.opts.Tier.Store.Size(ctx, name)
+	tm.cache.Requests.Add(1)
+	_, err := tm.db.opts.Tier.Store.Size(ctx, name)
 	switch {
 	case err == nil, errors.Is(err, tier.ErrArchived):
 		return true, nil
@@ -196,10 +197,10 @@ func (db *DB) objectExists(ctx context.Context, name string) (bool, error) {
 // acquireObjects returns what the manifest says of objects and the state that goes with it: each
 // object of ours is dropped or that of a table, also while a compaction replaces cold tables. Nil
 // is as of acquireState.
-func (db *DB) acquireObjects() (manifest.Objects, *readState) {
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	return db.objects, db.acquireState()
+func (tm *tierManager) acquireObjects() (manifest.Objects, *readState) {
+	tm.db.installing.Lock()
+	defer tm.db.installing.Unlock()
+	return tm.db.objects, tm.db.acquireState()
 }
 
 // errOtherStore says that the store answers, and is not the one that the database has used.
@@ -207,7 +208,7 @@ var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing
 	"is the same store", ErrTierAway)
 
 // lastMark returns the newest mark that is there.
-func (db *DB) lastMark(o manifest.Objects, there map[string]bool) (last uint64) {
+func (tm *tierManager) lastMark(o manifest.Objects, there map[string]bool) (last uint64) {
 	for _, d := range o.Dropped {
 		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
 		if d.Table == markTable && there[manifest.ObjectName(d.Table, id)] {
@@ -217,37 +218,37 @@ func (db *DB) lastMark(o manifest.Objects, there map[string]bool) (last uint64) 
 	return last
 }
 
-func (db *DB) leaveMark(ctx context.Context, age int64) error {
-	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: datadir.RandomID()}
-	if err := db.record(markTable, id, age); err != nil {
+func (tm *tierManager) leaveMark(ctx context.Context, age int64) error {
+	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
+	if err := tm.record(markTable, id, age); err != nil {
 		return err
 	}
 	text := strings.NewReader("kvd\n")
-	db.remoteCache.Requests.Add(1)
-	err := db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markTable, id), text, text.Size())
+	tm.cache.Requests.Add(1)
+	err := tm.db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markTable, id), text, text.Size())
 	if err != nil {
-		db.remoteCache.Failures.Add(1)
+		tm.cache.Failures.Add(1)
 		return fmt.Errorf("write to the object store: %w", err)
 	}
-	db.mover.mark.Store(id.Number)
+	tm.mark.Store(id.Number)
 	return nil
 }
 
 // record has the manifest know an object before it is there. It counts as dropped until an edit
 // says that a table needs it.
-func (db *DB) record(table uint64, id sstable.ObjectID, age int64) error {
-	return db.install(&manifest.Edit{DroppedObjects: []manifest.DroppedObject{{Table: table,
-		Object: id.Number, At: age}}, Age: db.age()}, nil)
+func (tm *tierManager) record(table uint64, id sstable.ObjectID, age int64) error {
+	return tm.db.install(&manifest.Edit{DroppedObjects: []manifest.DroppedObject{{Table: table,
+		Object: id.Number, At: age}}, Age: tm.db.age()}, nil)
 }
 
 // sameStore fails if the last mark is not there.
-func (db *DB) sameStore(ctx context.Context) error {
-	mark := db.mover.mark.Load()
+func (tm *tierManager) sameStore(ctx context.Context) error {
+	mark := tm.mark.Load()
 	if mark == 0 {
 		return nil // nothing is known yet
 	}
-	id := sstable.ObjectID{Owner: db.mover.owner.Load(), Number: mark}
-	exists, err := db.objectExists(ctx, manifest.ObjectName(markTable, id))
+	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: mark}
+	exists, err := tm.objectExists(ctx, manifest.ObjectName(markTable, id))
 	if err == nil && !exists {
 		return errOtherStore
 	}
@@ -256,24 +257,24 @@ func (db *DB) sameStore(ctx context.Context) error {
 
 // deleteDropped deletes the objects that no table has needed for long, unless a checkpoint does:
 // then the tail has another name. The object goes first, and what remembers it when that is done.
-func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) error {
+func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark uint64) error {
 	var gone []manifest.DroppedObject
 	var err error
-	for _, d := range db.droppedBefore(age - seconds(db.opts.Tier.Keep)) {
+	for _, d := range tm.droppedBefore(age - seconds(tm.db.opts.Tier.Keep)) {
 		if d.Object == lastMark {
 			continue
 		}
-		if d.Table != markTable && db.isCopied(d.Table) {
+		if d.Table != markTable && tm.isCopied(d.Table) {
 			continue
 		}
-		owner := db.mover.owner.Load()
-		if failed := db.deleteDroppedObject(ctx, owner, d); failed != nil {
+		owner := tm.owner.Load()
+		if failed := tm.deleteDroppedObject(ctx, owner, d); failed != nil {
 			if err = failed; errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 				break
 			}
 			continue // a refusal concerns this object only
 		}
-		db.remoteCache.Drop(sstable.ObjectID{Owner: owner, Number: d.Object})
+		tm.cache.Drop(sstable.ObjectID{Owner: owner, Number: d.Object})
 		gone = append(gone, d)
 	}
 	if len(gone) == 0 {
@@ -283,12 +284,12 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 	for _, d := range gone {
 		e.DeletedObjects = append(e.DeletedObjects, d.Object)
 	}
-	if installErr := db.install(e, nil); installErr != nil {
+	if installErr := tm.db.install(e, nil); installErr != nil {
 		return errors.Join(err, installErr)
 	}
 	for _, d := range gone {
 		if d.Table != markTable {
-			db.removeTail(d.Table)
+			tm.removeTail(d.Table)
 		}
 	}
 	return err
@@ -296,13 +297,13 @@ func (db *DB) deleteDropped(ctx context.Context, age int64, lastMark uint64) err
 
 // removeTail removes what is here of a cold table, unless a table of the tree has it: one whose
 // first way to the store was cut short has gone there again.
-func (db *DB) removeTail(num uint64) {
-	name := datadir.TailName(db.dir, num)
-	s := db.acquireState()
+func (tm *tierManager) removeTail(num uint64) {
+	name := datadir.TailName(tm.db.dir, num)
+	s := tm.db.acquireState()
 	if s == nil {
 		return
 	}
-	defer db.releaseState(s)
+	defer tm.db.releaseState(s)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.name == name {
@@ -310,61 +311,64 @@ func (db *DB) removeTail(num uint64) {
 			}
 		}
 	}
-	if err := db.remover.Remove(name); err != nil {
-		db.log.Warn("cannot remove the tail file of a remote SSTable", "file", name, "error", err)
+	if err := tm.db.remover.Remove(name); err != nil {
+		tm.db.log.Warn("cannot remove the tail file of a remote SSTable", "file", name, "error",
+			err)
 	}
 }
 
 // droppedBefore returns the objects that were dropped so long ago and that nobody here reads.
-func (db *DB) droppedBefore(age int64) (due []manifest.DroppedObject) {
-	db.installing.Lock()
-	dropped := db.objects.Dropped
-	db.installing.Unlock()
-	db.mu.Lock()
-	defer db.mu.Unlock()
+func (tm *tierManager) droppedBefore(age int64) (due []manifest.DroppedObject) {
+	tm.db.installing.Lock()
+	dropped := tm.db.objects.Dropped
+	tm.db.installing.Unlock()
+	tm.db.mu.Lock()
+	defer tm.db.mu.Unlock()
 	for _, d := range dropped {
-		if _, held := db.mover.held[d.Table]; !held && d.At <= age {
+		if _, held := tm.held[d.Table]; !held && d.At <= age {
 			due = append(due, d)
 		}
 	}
 	return due
 }
 
-func (db *DB) deleteObject(ctx context.Context, name string) error {
+func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, remote.RequestTimeout)
 	defer cancel()
-	db.remoteCache.Requests.Add(1)
-	err := db.opts.Tier.Store.Delete(ctx, name)
+	tm.cache.Requests.Add(1)
+	err := tm.db.opts.Tier.Store.Delete(ctx, name)
 	if err != nil {
-		db.remoteCache.Failures.Add(1)
+		tm.cache.Failures.Add(1)
 		return fmt.Errorf("delete object %s: %w", name, err)
 	}
-	db.mover.deleted.Add(1)
+	tm.deleted.Add(1)
 	return nil
 }
 
 // RemoveObjects deletes the objects that the database has written to its object store, except those
 // that a checkpoint on the same disk needs. Call it before closing a database whose directory you
 // will delete. Data in remote SSTables is unreadable afterward.
-func (db *DB) RemoveObjects(ctx context.Context) error {
-	if db.opts.Tier.Store == nil {
+func (db *DB) RemoveObjects(ctx context.Context) error { return db.tiering.removeAllObjects(ctx) }
+
+func (tm *tierManager) removeAllObjects(ctx context.Context) error {
+	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
-	db.mover.isOver.Store(true) // what moves ends after its table
+	tm.isOver.Store(true) // what moves ends after its table
 	select {
-	case db.mover.turn <- struct{}{}:
+	case tm.turn <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	defer func() { <-db.mover.turn }()
+	defer func() { <-tm.turn }()
 	// If a clone of the disk writes there, too, this database owns nothing any more.
-	if err := db.survey(ctx, db.age()); err != nil {
+	if err := tm.survey(ctx, tm.db.age()); err != nil {
 		return err
 	}
-	db.mu.Lock()
-	db.mover.awayUntil = time.Now().Add(24 * time.Hour) // no compaction is to miss what goes
-	db.mu.Unlock()
-	known, s := db.acquireObjects()
+	tm.db.mu.Lock()
+	tm.awayUntil = time.Now().Add(24 * time.Hour) // no compaction is to miss what goes
+	tm.db.mu.Unlock()
+	known, s := tm.acquireObjects()
 	if s == nil {
 		return ErrClosed
 	}
@@ -377,44 +381,44 @@ func (db *DB) RemoveObjects(ctx context.Context) error {
 			}
 		}
 	}
-	db.releaseState(s)
+	tm.db.releaseState(s)
 	isNeeded := false
 	for _, d := range all {
 		if d.Table == markTable {
 			marks = append(marks, d)
 			continue
 		}
-		if db.isCopied(d.Table) {
+		if tm.isCopied(d.Table) {
 			isNeeded = true
 			continue
 		}
-		if err := db.deleteDroppedObject(ctx, known.Owner, d); err != nil {
+		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
 	}
 	if isNeeded {
-		db.log.Info("keeping objects in the object store because a checkpoint needs them",
+		tm.db.log.Info("keeping objects in the object store because a checkpoint needs them",
 			"prefix", manifest.ObjectPrefix(known.Owner))
 		return nil
 	}
 	for _, d := range marks { // until then the store is the one that it was
-		if err := db.deleteDroppedObject(ctx, known.Owner, d); err != nil {
+		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (db *DB) deleteDroppedObject(
+func (tm *tierManager) deleteDroppedObject(
 	ctx context.Context, owner uint64, d manifest.DroppedObject,
 ) error {
 	id := sstable.ObjectID{Owner: owner, Number: d.Object}
-	return db.deleteObject(ctx, manifest.ObjectName(d.Table, id))
+	return tm.deleteObject(ctx, manifest.ObjectName(d.Table, id))
 }
 
 // isCopied reports whether a checkpoint has the tail of a table, or nobody can tell.
-func (db *DB) isCopied(table uint64) bool {
-	tail, err := vfs.StatInode(db.opts.FS, datadir.TailName(db.dir, table))
+func (tm *tierManager) isCopied(table uint64) bool {
+	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
 	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
 }
 

@@ -45,7 +45,7 @@ func TestColdTablesMoveWhileDeletionsAreRefused(t *testing.T) {
 	}
 	move := func(days int64) {
 		t.Helper()
-		if err := db.moveTables(t.Context(), db.age()+days*seconds(later)); err != nil {
+		if err := db.tiering.moveTables(t.Context(), db.age()+days*seconds(later)); err != nil {
 			t.Fatal(err)
 		}
 		for _, name := range unneeded {
@@ -69,7 +69,7 @@ func TestColdFolderMarkerIsNoClone(t *testing.T) {
 	store := newMemoryStore(t)
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 	defer mustClose(t, db)
-	prefix := manifest.ObjectPrefix(db.mover.owner.Load())
+	prefix := manifest.ObjectPrefix(db.tiering.owner.Load())
 	for _, name := range []string{"", ".keep", "_$folder$", "000077-0000000000000001.sst.part1"} {
 		if err := store.Put(t.Context(), prefix+name, strings.NewReader(""), 0); err != nil {
 			t.Fatal(err)
@@ -102,7 +102,7 @@ func TestColdIncompleteListingDeletesNothing(t *testing.T) {
 	moveAll(t, db)
 	rewriteCold(t, db)
 	before := store.names()
-	_ = db.survey(t.Context(), db.age()+2*seconds(later))
+	_ = db.tiering.survey(t.Context(), db.age()+2*seconds(later))
 	if err := db.RemoveObjects(t.Context()); err == nil || !slices.Equal(store.names(), before) {
 		t.Errorf("%d of %d objects are left: %v", len(store.names()), len(before), err)
 	}

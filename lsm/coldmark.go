@@ -28,7 +28,7 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 	}
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	m := &db.mover.marked
+	m := &db.tiering.marked
 	m.next = m.next.with(bytes.Clone(lower), bytes.Clone(upper))
 	m.bytes += uint64(max(size, 0))
 	if m.timer == nil {
@@ -47,7 +47,7 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	full := db.mover.marked.full
+	full := db.tiering.marked.full
 	return !full.IsZero() && time.Since(full) < moveMost
 }
 
@@ -116,54 +116,55 @@ func (k keyRanges) within(lo, hi []byte) keyRanges {
 }
 
 // markedWithin returns the marked ranges that have keys in [lo, hi].
-func (db *DB) markedWithin(lo, hi []byte) []unreadRange {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	m := &db.mover.marked
+func (tm *tierManager) markedWithin(lo, hi []byte) []unreadRange {
+	tm.db.mu.Lock()
+	defer tm.db.mu.Unlock()
+	m := &tm.marked
 	ranges := slices.Concat(m.round.within(lo, hi), m.next.within(lo, hi))
 	for i := range ranges {
-		ranges[i].since = db.longAgo()
+		ranges[i].since = tm.longAgo()
 	}
 	return ranges
 }
 
 // sinkMarked is a round: what is marked goes into tables of the deepest level that are due to move.
-func (db *DB) sinkMarked(ctx context.Context) {
-	m := &db.mover.marked
-	db.mu.Lock()
+func (tm *tierManager) sinkMarked(ctx context.Context) {
+	m := &tm.marked
+	tm.db.mu.Lock()
 	round := slices.Clone(m.next)
 	m.round, m.next, m.bytes, m.full = m.next, nil, 0, time.Time{}
-	db.mu.Unlock()
+	tm.db.mu.Unlock()
 	if len(round) == 0 {
 		return
 	}
-	failed := db.Flush()
+	failed := tm.db.Flush()
 	for i := range round {
-		round[i].since = db.longAgo()
-		if err := db.sink(ctx, round[i]); err != nil {
+		round[i].since = tm.longAgo()
+		if err := tm.sink(ctx, round[i]); err != nil {
 			failed = err // damage under one range is no reason to leave the others
 		}
 	}
-	db.dateUnread(round) // only now: reads of who copies them would have made them young
-	db.mu.Lock()
+	tm.dateUnread(round) // only now: reads of who copies them would have made them young
+	tm.db.mu.Lock()
 	m.round = nil
-	db.mu.Unlock()
+	tm.db.mu.Unlock()
 	if failed != nil && ctx.Err() == nil {
-		db.log.Warn("cannot move keys marked as cold; they remain on the local disk",
+		tm.db.log.Warn("cannot move keys marked as cold; they remain on the local disk",
 			"error", failed)
 	}
 }
 
-func (db *DB) sink(ctx context.Context, r unreadRange) error {
-	if err := db.compactTables(ctx, r.lower, r.upper, compaction.NewManualBefore); err != nil {
+func (tm *tierManager) sink(ctx context.Context, r unreadRange) error {
+	if err := tm.db.compactor.compactTables(ctx, r.lower, r.upper,
+		compaction.NewManualBefore); err != nil {
 		return err
 	}
 	only := func() []unreadRange { return []unreadRange{r} }
-	for _, t := range db.deepest(r) { // which were there before the mark
-		if t.cold != nil || r.holds(t.meta) || db.staysHere(t) {
+	for _, t := range tm.deepest(r) { // which were there before the mark
+		if t.cold != nil || r.holds(t.meta) || tm.staysHere(t) {
 			continue
 		}
-		if err := db.cutTable(ctx, t, only); err != nil {
+		if err := tm.cutTable(ctx, t, only); err != nil {
 			return err
 		}
 	}

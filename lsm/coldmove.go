@@ -20,9 +20,14 @@ import (
 	"kvd/sstable"
 )
 
-// mover moves tables that nobody reads to the object store, and back those that somebody reads
-// again. One goroutine, moveLoop, does all of it, a table at a time.
-type mover struct {
+// tierManager moves tables that nobody reads to the object store, and back those that somebody
+// reads again. One goroutine, moveLoop, does all of it, a table at a time.
+type tierManager struct {
+	db *DB
+
+	cache   *remote.Cache // nil without Tier.Store
+	readers coldReaders
+
 	owner atomic.Uint64 // of the objects that this database writes
 	mark  atomic.Uint64 // the last one; 0 before the first survey
 
@@ -59,170 +64,169 @@ const (
 )
 
 // watchSpan is that part, in seconds.
-func (db *DB) watchSpan() int64 { return seconds(db.opts.Tier.After / watchPart) }
+func (tm *tierManager) watchSpan() int64 { return seconds(tm.db.opts.Tier.After / watchPart) }
 
 // openTier makes what reads objects.
-func (db *DB) openTier() (err error) {
-	db.mover.held, db.mover.turn = make(map[uint64]struct{}), make(chan struct{}, 1)
-	db.mover.marked.due = make(chan struct{}, 1)
-	db.coldReaders.budget = max(db.opts.CacheBytes/4, 16<<20)
-	if db.opts.Tier.Store == nil {
+func (tm *tierManager) openTier() (err error) {
+	tm.held, tm.turn = make(map[uint64]struct{}), make(chan struct{}, 1)
+	tm.marked.due = make(chan struct{}, 1)
+	tm.readers.budget = max(tm.db.opts.CacheBytes/4, 16<<20)
+	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
-	db.remoteCache, err = remote.NewCache(db.ctx, db.opts.FS, db.dir, db.opts.Tier.Store,
-		db.opts.Tier.CacheBytes, db.opts.ReadOnly)
+	tm.cache, err = remote.NewCache(tm.db.ctx, tm.db.opts.FS, tm.db.dir, tm.db.opts.Tier.Store,
+		tm.db.opts.Tier.CacheBytes, tm.db.opts.ReadOnly)
 	return err
 }
 
 func (db *DB) closeTier() error {
-	return errors.Join(db.remoteCache.Close(), db.restore.cache.Close())
+	return errors.Join(db.tiering.cache.Close(), db.restore.cache.Close())
 }
 
 // drawOwner sees to it that this database alone owns the objects that it writes. The first edit
 // makes the owner durable before there is an object.
-func (db *DB) drawOwner() error {
-	if db.opts.Tier.Store == nil {
+func (tm *tierManager) drawOwner() error {
+	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
-	lock, err := vfs.StatInode(db.opts.FS, filepath.Join(db.dir, datadir.LockName))
+	lock, err := vfs.StatInode(tm.db.opts.FS, filepath.Join(tm.db.dir, datadir.LockName))
 	if err != nil {
 		return fmt.Errorf("stat the lock file: %w", err)
 	}
-	if o := db.objects; o.Owner == 0 || o.Inode == 0 || o.Inode != lock.ID {
+	if o := tm.db.objects; o.Owner == 0 || o.Inode == 0 || o.Inode != lock.ID {
 		if len(o.Dropped) > 0 {
-			db.log.Warn("this database is a copy; it will not delete the original's objects")
+			tm.db.log.Warn("this database is a copy; it will not delete the original's objects")
 		}
-		db.objects = manifest.Objects{Owner: datadir.RandomID() | 1, Inode: lock.ID}
+		tm.db.objects = manifest.Objects{Owner: datadir.RandomID() | 1, Inode: lock.ID}
 	}
-	db.mover.owner.Store(db.objects.Owner)
-	db.mover.began, db.mover.noted = db.age(), db.age()
-	db.mover.listed = db.age() - seconds(db.opts.Tier.Keep) // the first look is soon
-	for _, d := range db.objects.Dropped {
+	tm.owner.Store(tm.db.objects.Owner)
+	tm.began, tm.noted = tm.db.age(), tm.db.age()
+	tm.listed = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // the first look is soon
+	for _, d := range tm.db.objects.Dropped {
 		if d.Table == markTable {
-			db.mover.mark.Store(d.Object)
+			tm.mark.Store(d.Object)
 		}
 	}
 	return nil
 }
 
 // isAwayLocked reports whether compactions leave objects alone. The caller holds mu.
-func (m *mover) isAwayLocked() bool { return time.Now().Before(m.awayUntil) }
+func (m *tierManager) isAwayLocked() bool { return time.Now().Before(m.awayUntil) }
 
 // storeAwayLocked notes that the store does not answer. The caller holds mu.
-func (db *DB) storeAwayLocked() {
-	db.mover.awayUntil = time.Now().Add(awayPause)
-	time.AfterFunc(awayPause, db.wake)
+func (tm *tierManager) storeAwayLocked() {
+	tm.awayUntil = time.Now().Add(awayPause)
+	time.AfterFunc(awayPause, tm.db.wake)
 }
 
-func (db *DB) moveLoop() {
-	defer db.loops.Done()
-	every := min(db.opts.Tier.After/moveLooks, db.opts.Tier.Keep/4, moveMost)
+func (tm *tierManager) moveLoop() {
+	defer tm.db.loops.Done()
+	every := min(tm.db.opts.Tier.After/moveLooks, tm.db.opts.Tier.Keep/4, moveMost)
 	ticker := time.NewTicker(max(every, time.Millisecond))
 	defer ticker.Stop()
 	for {
 		select {
-		case <-db.done:
+		case <-tm.db.done:
 			return
 		case <-ticker.C:
-		case <-db.mover.marked.due:
-			db.sinkMarked(db.ctx)
+		case <-tm.marked.due:
+			tm.sinkMarked(tm.db.ctx)
 		}
-		db.tellAway(db.moveTables(db.ctx, db.age()))
+		tm.tellAway(tm.moveTables(tm.db.ctx, tm.db.age()))
 	}
 }
 
 // tellAway says once that the store does not answer, and once that it does again.
-func (db *DB) tellAway(err error) {
-	m := &db.mover
+func (tm *tierManager) tellAway(err error) {
 	switch {
-	case db.ctx.Err() != nil:
+	case tm.db.ctx.Err() != nil:
 	case errors.Is(err, ErrTierAway):
-		if !m.told {
-			db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
+		if !tm.told {
+			tm.db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
 				"error", err)
 		}
-		m.told = true
+		tm.told = true
 	case err != nil:
-		db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
-	case m.told:
-		m.told = false
-		db.log.Info("object store is available again")
+		tm.db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
+	case tm.told:
+		tm.told = false
+		tm.db.log.Info("object store is available again")
 	}
 }
 
 // moveTables does everything that is due by now.
-func (db *DB) moveTables(ctx context.Context, age int64) error {
-	db.mover.turn <- struct{}{}
-	defer func() { <-db.mover.turn }()
-	if db.mover.isOver.Load() || db.failure.Load() != nil {
+func (tm *tierManager) moveTables(ctx context.Context, age int64) error {
+	tm.turn <- struct{}{}
+	defer func() { <-tm.turn }()
+	if tm.isOver.Load() || tm.db.failure.Load() != nil {
 		return nil // nobody knows what the manifest holds, or there is no room for one
 	}
-	if err := db.noteReads(age); err != nil {
+	if err := tm.noteReads(age); err != nil {
 		return err
 	}
-	if age-db.mover.listed >= seconds(db.opts.Tier.Keep/4) {
-		if err := db.survey(ctx, age); errors.Is(err, errDeletionsPostponed) {
-			db.log.Warn("cannot delete obsolete objects; will retry later", "error", err)
+	if age-tm.listed >= seconds(tm.db.opts.Tier.Keep/4) {
+		if err := tm.survey(ctx, age); errors.Is(err, errDeletionsPostponed) {
+			tm.db.log.Warn("cannot delete obsolete objects; will retry later", "error", err)
 		} else if err != nil {
 			return err
 		}
-		db.mover.listed = age
+		tm.listed = age
 	}
-	for _, t := range db.readAgain(age) {
-		if db.mover.isOver.Load() || !db.hasRoomBack() {
+	for _, t := range tm.readAgain(age) {
+		if tm.isOver.Load() || !tm.hasRoomBack() {
 			break
 		}
-		if err := db.bringBack(t); err != nil {
+		if err := tm.bringBack(t); err != nil {
 			return err
 		}
 	}
-	cold := db.coldTables(age)
+	cold := tm.coldTables(age)
 	if len(cold) > 0 {
-		if err := db.sameStore(ctx); err != nil {
+		if err := tm.sameStore(ctx); err != nil {
 			return err
 		}
 	}
 	for _, t := range cold {
-		if db.mover.isOver.Load() {
+		if tm.isOver.Load() {
 			break
 		}
-		if err := db.moveOut(ctx, t); err != nil {
+		if err := tm.moveOut(ctx, t); err != nil {
 			return err
 		}
 	}
-	if err := db.cutUnread(ctx, age); err != nil {
+	if err := tm.cutUnread(ctx, age); err != nil {
 		return err
 	}
-	if db.opts.Tier.Stub == nil {
+	if tm.db.opts.Tier.Stub == nil {
 		return nil
 	}
-	return db.mendStubs(ctx)
+	return tm.mendStubs(ctx)
 }
 
 // hasToStop reports whether optional work of the mover should stop: other moves may be due since it
 // began, or the log needs the last room of the disk.
-func (db *DB) hasToStop(began time.Time) bool {
-	return db.mover.isOver.Load() || time.Since(began) > moveMost ||
-		len(db.mover.marked.due) > 0 || db.diskShare() > fullShare
+func (tm *tierManager) hasToStop(began time.Time) bool {
+	return tm.isOver.Load() || time.Since(began) > moveMost ||
+		len(tm.marked.due) > 0 || tm.db.diskShare() > fullShare
 }
 
 // noteReads has the manifest know how old the database is and when tables were read, or a restart
 // would have all begin anew.
-func (db *DB) noteReads(age int64) error {
-	if age-db.mover.noted < min(db.watchSpan(), seconds(db.opts.Tier.Keep/4)) {
+func (tm *tierManager) noteReads(age int64) error {
+	if age-tm.noted < min(tm.watchSpan(), seconds(tm.db.opts.Tier.Keep/4)) {
 		return nil
 	}
-	db.mover.noted = age
-	return db.install(&manifest.Edit{Age: db.age(), Reads: db.tableReads()}, nil)
+	tm.noted = age
+	return tm.db.install(&manifest.Edit{Age: tm.db.age(), Reads: tm.tableReads()}, nil)
 }
 
 // tableReads tells of the tables that may move.
-func (db *DB) tableReads() (reads []manifest.TableRead) {
-	s := db.acquireState()
+func (tm *tierManager) tableReads() (reads []manifest.TableRead) {
+	s := tm.db.acquireState()
 	if s == nil {
 		return nil
 	}
-	defer db.releaseState(s)
+	defer tm.db.releaseState(s)
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
 		if t.cold == nil {
 			reads = append(reads, manifest.TableRead{Table: t.meta.Num, At: t.use.LastUsed.Load()})
@@ -241,19 +245,19 @@ func (db *DB) diskShare() float64 {
 }
 
 // coldTables returns the tables that are to move out, those first that nobody has read for longest.
-func (db *DB) coldTables(age int64) []*table {
-	s := db.acquireState()
+func (tm *tierManager) coldTables(age int64) []*table {
+	s := tm.db.acquireState()
 	if s == nil {
 		return nil
 	}
-	defer db.releaseState(s)
+	defer tm.db.releaseState(s)
 	var tables []*table
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
-		if t.cold != nil || db.staysHere(t) {
+		if t.cold != nil || tm.staysHere(t) {
 			continue
 		}
 		t.reader.Used(func(offset uint64) {
-			t.use.RecordRead(int64(offset), 0, int64(t.meta.Bytes), db.age())
+			t.use.RecordRead(int64(offset), 0, int64(t.meta.Bytes), tm.db.age())
 		})
 		tables = append(tables, t)
 	}
@@ -264,15 +268,15 @@ func (db *DB) coldTables(age int64) []*table {
 		return cmp.Compare(a.use.LastUsed.Load(), b.use.LastUsed.Load())
 	})
 	excess := int64(0)
-	if used, capacity, err := vfs.Usage(db.opts.FS, db.dir); err == nil && capacity > 0 {
-		excess = used - int64(float64(capacity)*db.opts.Tier.DiskFull)
+	if used, capacity, err := vfs.Usage(tm.db.opts.FS, tm.db.dir); err == nil && capacity > 0 {
+		excess = used - int64(float64(capacity)*tm.db.opts.Tier.DiskFull)
 	}
-	return dueTables(tables, age-seconds(db.opts.Tier.After), excess)
+	return dueTables(tables, age-seconds(tm.db.opts.Tier.After), excess)
 }
 
 // staysHere reports whether a table has keys that are to stay on this disk.
-func (db *DB) staysHere(t *table) bool {
-	upper := db.opts.Tier.Upper
+func (tm *tierManager) staysHere(t *table) bool {
+	upper := tm.db.opts.Tier.Upper
 	return len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0
 }
 
@@ -319,7 +323,7 @@ func (db *DB) claim(t *table) (level int, free func()) {
 		defer db.mu.Unlock()
 		db.jobs--
 		delete(db.busy, t.meta.Num)
-		db.picker.Forget()
+		db.compactor.picker.Forget()
 		db.work.Broadcast()
 	}
 }
@@ -328,8 +332,8 @@ func (db *DB) claim(t *table) (level int, free func()) {
 // whether it is there, the edit. Only when the edit is durable and nobody reads the file any more
 // does that go, as those of all tables do that an edit has removed. What is left after an error
 // nobody refers to.
-func (db *DB) moveOut(ctx context.Context, t *table) error {
-	level, free := db.claim(t)
+func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
+	level, free := tm.db.claim(t)
 	if free == nil {
 		return nil
 	}
@@ -341,55 +345,55 @@ func (db *DB) moveOut(ctx context.Context, t *table) error {
 	}
 	defer verified.reader.Close()
 	meta := *t.meta
-	meta.Object = sstable.ObjectID{Owner: db.mover.owner.Load(), Number: datadir.RandomID()}
+	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	// It also settles what became of an edit that failed, which may have had a tail of this name.
-	if err := db.record(meta.Num, meta.Object, db.age()); err != nil {
+	if err := tm.record(meta.Num, meta.Object, tm.db.age()); err != nil {
 		return err
 	}
-	mark := db.dirSync.Mark()
-	err = db.writeTail(t)
+	mark := tm.db.dirSync.Mark()
+	err = tm.writeTail(t)
 	if err == nil {
-		err = db.dirSync.Sync(mark)
+		err = tm.db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
+		_ = tm.db.remover.Remove(datadir.TailName(tm.db.dir, meta.Num))
 		return fmt.Errorf("write the tail file of %s: %w", t.name, err)
 	}
-	if err := db.upload(ctx, manifest.ObjectName(meta.Num, meta.Object), t); err != nil {
-		_ = db.remover.Remove(datadir.TailName(db.dir, meta.Num))
+	if err := tm.upload(ctx, manifest.ObjectName(meta.Num, meta.Object), t); err != nil {
+		_ = tm.db.remover.Remove(datadir.TailName(tm.db.dir, meta.Num))
 		return fmt.Errorf("move %s to the object store: %w", t.name, err)
 	}
-	if db.opts.Tier.Stub != nil {
-		if _, err := db.writeStubs(ctx, verified); err != nil { // without room it has to move, too
-			db.log.Warn("cannot write the stubs of a remote SSTable; will retry later",
+	if tm.db.opts.Tier.Stub != nil {
+		if _, err := tm.writeStubs(ctx, verified); err != nil { // without room it has to move, too
+			tm.db.log.Warn("cannot write the stubs of a remote SSTable; will retry later",
 				"error", err)
 		}
 	}
-	err = db.install(&manifest.Edit{
+	err = tm.db.install(&manifest.Edit{
 		DeletedObjects: []uint64{meta.Object.Number},
 		Added:          []LevelTable{{Level: level, Meta: &meta}},
 		Removed:        []RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
 	if err != nil {
-		db.removeStubs(meta.Num)
+		tm.removeStubs(meta.Num)
 		return err
 	}
-	db.mover.movedOut.Add(1)
-	db.remoteCache.Warm(meta.Object, t.file, int64(meta.Bytes), t.use)
+	tm.movedOut.Add(1)
+	tm.cache.Warm(meta.Object, t.file, int64(meta.Bytes), t.use)
 	return nil
 }
 
 // upload writes a table to the store and does not take its word for it: there are servers that
 // answer well and keep something else.
-func (db *DB) upload(ctx context.Context, name string, t *table) error {
+func (tm *tierManager) upload(ctx context.Context, name string, t *table) error {
 	size := int64(t.meta.Bytes)
 	most := 6*remote.RequestTimeout + time.Duration(size/remote.MinTransferRate)*time.Second
 	ctx, cancel := context.WithTimeout(ctx, most)
 	defer cancel()
-	store := db.opts.Tier.Store
-	db.remoteCache.Requests.Add(1)
+	store := tm.db.opts.Tier.Store
+	tm.cache.Requests.Add(1)
 	if err := store.Put(ctx, name, t.file, size); err != nil {
-		db.remoteCache.Failures.Add(1)
+		tm.cache.Failures.Add(1)
 		return err
 	}
 	got, err := store.Size(ctx, name)
@@ -421,13 +425,13 @@ const lookBytes = 4096
 var errUpload = errors.New("upload verification failed")
 
 // writeTail writes what a cold table has on the disk.
-func (db *DB) writeTail(t *table) error {
+func (tm *tierManager) writeTail(t *table) error {
 	from := int64(t.reader.Properties().DataBytes)
 	tail := make([]byte, int64(t.meta.Bytes)-from)
 	if n, err := t.file.ReadAt(tail, from); n < len(tail) {
 		return err
 	}
-	f, err := db.opts.FS.Create(datadir.TailName(db.dir, t.meta.Num))
+	f, err := tm.db.opts.FS.Create(datadir.TailName(tm.db.dir, t.meta.Num))
 	if err != nil {
 		return err
 	}
@@ -447,22 +451,24 @@ func fillTail(f vfs.File, tail []byte) error {
 }
 
 // hasRoomBack reports whether the disk has room for tables that could stay where they are.
-func (db *DB) hasRoomBack() bool { return db.diskShare() <= min(db.opts.Tier.DiskFull, 0.9) }
+func (tm *tierManager) hasRoomBack() bool {
+	return tm.db.diskShare() <= min(tm.db.opts.Tier.DiskFull, 0.9)
+}
 
 // readAgain returns the cold tables of which so much is read that they had better be here.
-func (db *DB) readAgain(age int64) (back []*table) {
-	s := db.acquireState()
+func (tm *tierManager) readAgain(age int64) (back []*table) {
+	s := tm.db.acquireState()
 	if s == nil {
 		return nil
 	}
-	defer db.releaseState(s)
-	ended := age-db.mover.began > db.watchSpan()
+	defer tm.db.releaseState(s)
+	ended := age-tm.began > tm.watchSpan()
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if !t.inStore() {
 				continue
 			}
-			if t.cold.fetched.Load() >= t.meta.Bytes/2 || db.staysHere(t) {
+			if t.cold.fetched.Load() >= t.meta.Bytes/2 || tm.staysHere(t) {
 				back = append(back, t)
 			}
 			if ended {
@@ -471,32 +477,32 @@ func (db *DB) readAgain(age int64) (back []*table) {
 		}
 	}
 	if ended {
-		db.mover.began = age
+		tm.began = age
 	}
 	return back
 }
 
 // bringBack writes a cold table anew on this disk.
-func (db *DB) bringBack(t *table) error {
-	level, free := db.claim(t)
+func (tm *tierManager) bringBack(t *table) error {
+	level, free := tm.db.claim(t)
 	if free == nil {
 		return nil
 	}
 	defer free()
-	err := db.copyTable(t, level)
+	err := tm.db.copyTable(t, level)
 	if err == nil {
-		db.mover.movedBack.Add(1)
+		tm.movedBack.Add(1)
 	}
 	t.met(err)
 	return err
 }
 
-func (db *DB) tierMetrics(v *version) TierMetrics {
+func (tm *tierManager) tierMetrics(v *version) TierMetrics {
 	m := TierMetrics{
-		MovedOut: db.mover.movedOut.Load(), MovedBack: db.mover.movedBack.Load(),
-		Deleted: db.mover.deleted.Load(), Requests: db.remoteCache.Requests.Load(),
-		Errors: db.remoteCache.Failures.Load(), FetchedBytes: db.remoteCache.Fetched.Load(),
-		Prefix: manifest.ObjectPrefix(db.mover.owner.Load()),
+		MovedOut: tm.movedOut.Load(), MovedBack: tm.movedBack.Load(),
+		Deleted: tm.deleted.Load(), Requests: tm.cache.Requests.Load(),
+		Errors: tm.cache.Failures.Load(), FetchedBytes: tm.cache.Fetched.Load(),
+		Prefix: manifest.ObjectPrefix(tm.owner.Load()),
 	}
 	for _, tables := range v.tables {
 		for _, t := range tables {
@@ -507,11 +513,11 @@ func (db *DB) tierMetrics(v *version) TierMetrics {
 			}
 		}
 	}
-	db.installing.Lock()
-	m.Waiting = len(db.objects.Dropped)
-	db.installing.Unlock()
-	db.mu.Lock()
-	m.IsAway = db.mover.isAwayLocked()
-	db.mu.Unlock()
+	tm.db.installing.Lock()
+	m.Waiting = len(tm.db.objects.Dropped)
+	tm.db.installing.Unlock()
+	tm.db.mu.Lock()
+	m.IsAway = tm.isAwayLocked()
+	tm.db.mu.Unlock()
 	return m
 }

@@ -50,7 +50,7 @@ func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 	moveAll(t, db)
 	before := store.names()
-	theirs := manifest.ObjectPrefix(db.mover.owner.Load()) + "000077-0000000000000001.sst"
+	theirs := manifest.ObjectPrefix(db.tiering.owner.Load()) + "000077-0000000000000001.sst"
 	if err := store.Put(t.Context(), theirs, strings.NewReader("x"), 1); err != nil {
 		t.Fatal(err)
 	}
@@ -66,13 +66,13 @@ func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
 // A node that had left did not end while a table was on its way.
 func TestColdDatabaseIsGivenUpWhileTablesMove(t *testing.T) {
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), newMemoryStore(t)))
-	db.mover.turn <- struct{}{}
+	db.tiering.turn <- struct{}{}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := db.RemoveObjects(ctx); !errors.Is(err, context.Canceled) {
 		t.Error(err)
 	}
-	<-db.mover.turn
+	<-db.tiering.turn
 	mustClose(t, db)
 }
 
@@ -84,7 +84,7 @@ func TestColdTablesStayWhenTheyAreScanned(t *testing.T) {
 	moveAll(t, db)
 	cold, _ := db.countCold()
 	checkCold(t, db)
-	if back := db.readAgain(db.age()); len(back) > 0 {
+	if back := db.tiering.readAgain(db.age()); len(back) > 0 {
 		t.Errorf("a scan brings %d tables of %d back", len(back), cold)
 	}
 	for i := range 2000 {
@@ -92,7 +92,7 @@ func TestColdTablesStayWhenTheyAreScanned(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if back := db.readAgain(db.age()); len(back) == 0 {
+	if back := db.tiering.readAgain(db.age()); len(back) == 0 {
 		t.Error("tables stay away of which all keys are read")
 	}
 	mustClose(t, db)

@@ -34,7 +34,7 @@ func (t *table) coldFailures(tail io.ReaderAt) (failed []error, err error) {
 			failed = append(failed, err)
 		}
 		found := fresh.Failures(scrubReportMax)
-		if t.db.remoteCache.DropCorrupt(t.meta.Object, found) { // the object itself may be whole
+		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found) { // the object itself may be whole
 			found = fresh.Failures(scrubReportMax)
 		}
 		failed = append(failed, found...)
@@ -51,11 +51,11 @@ func (t *table) coldFailures(tail io.ReaderAt) (failed []error, err error) {
 func (t *table) findObject() error {
 	ctx, cancel := context.WithTimeout(t.db.ctx, remote.RequestTimeout)
 	defer cancel()
-	t.db.remoteCache.Requests.Add(1)
+	t.db.tiering.cache.Requests.Add(1)
 	size, err := t.db.opts.Tier.Store.Size(ctx, t.cold.object)
 	switch {
 	case errors.Is(err, tier.ErrNotFound):
-		if err := t.db.sameStore(ctx); err != nil {
+		if err := t.db.tiering.sameStore(ctx); err != nil {
 			return err
 		}
 		return datadir.CorruptAt(t.name, -1, fmt.Sprintf("object %s is missing", t.cold.object))
@@ -72,34 +72,34 @@ func (t *table) findObject() error {
 // needs the object.
 //
 // If the object is not whole, what memory and the disk have kept of it may be.
-func (db *DB) healCold(ctx context.Context, t *table) error {
-	s := db.acquireState() // no compaction can have it: it is damaged
+func (sc *scrubber) healCold(ctx context.Context, t *table) error {
+	s := sc.db.acquireState() // no compaction can have it: it is damaged
 	if s == nil {
 		return ErrClosed
 	}
-	defer db.releaseState(s)
-	err := db.fetchTail(t)
+	defer sc.db.releaseState(s)
+	err := sc.db.tiering.fetchTail(t)
 	if err == nil {
 		err = t.wholeNow()
 	}
 	if err != nil && !errors.Is(err, ErrTierAway) {
-		return db.renewTable(ctx, t)
+		return sc.renewTable(ctx, t)
 	}
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	db.picker.Forget()
-	if delete(db.damaged, t.meta.Num); err != nil {
-		db.damaged[t.meta.Num] = t.name
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
+	sc.db.compactor.picker.Forget()
+	if delete(sc.db.damaged, t.meta.Num); err != nil {
+		sc.db.damaged[t.meta.Num] = t.name
 	} else {
 		t.damageMet.Store(false)
 	}
 	return err
 }
 
-func (db *DB) fetchTail(t *table) error {
+func (tm *tierManager) fetchTail(t *table) error {
 	tail := make([]byte, t.cold.bytes)
 	from := int64(t.meta.Bytes) - t.cold.bytes
-	if err := db.remoteCache.Request(t.cold.object, tail, from, true); err != nil {
+	if err := tm.cache.Request(t.cold.object, tail, from, true); err != nil {
 		return fmt.Errorf("fetch the tail of %s: %w", t.name, err)
 	}
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
@@ -107,7 +107,7 @@ func (db *DB) fetchTail(t *table) error {
 		int64(t.meta.Bytes)); err != nil || got != id {
 		return datadir.CorruptAt(t.name, -1, "the object belongs to a different SSTable")
 	}
-	f, err := db.opts.FS.OpenReadWrite(t.name)
+	f, err := tm.db.opts.FS.OpenReadWrite(t.name)
 	if err != nil {
 		return err
 	}

@@ -107,8 +107,8 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 
 // findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have
 // cut it short.
-func (db *DB) findStubs(t *table) {
-	file, err := db.opts.FS.Open(datadir.StubsName(db.dir, t.meta.Num))
+func (tm *tierManager) findStubs(t *table) {
+	file, err := tm.db.opts.FS.Open(datadir.StubsName(tm.db.dir, t.meta.Num))
 	if err != nil {
 		return
 	}
@@ -121,29 +121,29 @@ func (db *DB) findStubs(t *table) {
 }
 
 // writeStubs reads a table and writes its stubs. It returns their size.
-func (db *DB) writeStubs(ctx context.Context, t *table) (size int64, err error) {
-	db.removeStubs(t.meta.Num) // not written over: a lookup may have it open
-	file, err := db.opts.FS.Create(datadir.StubsName(db.dir, t.meta.Num))
+func (tm *tierManager) writeStubs(ctx context.Context, t *table) (size int64, err error) {
+	tm.removeStubs(t.meta.Num) // not written over: a lookup may have it open
+	file, err := tm.db.opts.FS.Create(datadir.StubsName(tm.db.dir, t.meta.Num))
 	if err != nil {
 		return 0, err
 	}
 	out, id := &tableFile{file: file}, stubsID(t.meta)
 	w := sstable.NewWriter(out, sstable.WriterOptions{Num: id.Num, UID: id.UID,
 		BlockBytes: stubBlockBytes, FilterBitsPerKey: -1, Compress: true})
-	if err = db.addStubs(ctx, w, t); err == nil {
+	if err = tm.addStubs(ctx, w, t); err == nil {
 		_, err = w.Finish()
 	}
 	if err == nil {
 		err = file.Sync()
 	}
 	if err = errors.Join(err, file.Close()); err != nil {
-		db.removeStubs(t.meta.Num)
+		tm.removeStubs(t.meta.Num)
 		return 0, fmt.Errorf("write the stubs of %s: %w", t.name, err)
 	}
 	return out.off, nil
 }
 
-func (db *DB) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
+func (tm *tierManager) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
 	it, err := t.newIter()
 	if err != nil {
 		return err
@@ -152,32 +152,32 @@ func (db *DB) addStubs(ctx context.Context, w *sstable.Writer, t *table) error {
 	for ok := it.First(); ok && err == nil; ok = it.Next() {
 		k := it.Key()
 		if stub = stub[:0]; k.Kind() == sstable.KindPut {
-			stub = db.opts.Tier.Stub(stub, k.User, it.Value())
+			stub = tm.db.opts.Tier.Stub(stub, k.User, it.Value())
 		}
 		err = errors.Join(w.Add(k, stub), ctx.Err())
 	}
 	return errors.Join(err, datadir.WithFile(it.Close(), t.name))
 }
 
-func (db *DB) removeStubs(num uint64) {
-	name := datadir.StubsName(db.dir, num)
-	if err := db.remover.Remove(name); err != nil {
-		db.log.Warn("cannot remove the stub file of an SSTable", "file", name, "error", err)
+func (tm *tierManager) removeStubs(num uint64) {
+	name := datadir.StubsName(tm.db.dir, num)
+	if err := tm.db.remover.Remove(name); err != nil {
+		tm.db.log.Warn("cannot remove the stub file of an SSTable", "file", name, "error", err)
 	}
 }
 
 // mendStubs makes the stubs that cold tables lack.
-func (db *DB) mendStubs(ctx context.Context) (failed error) {
+func (tm *tierManager) mendStubs(ctx context.Context) (failed error) {
 	began := time.Now()
-	for _, t := range db.withoutStubs() {
-		if db.hasToStop(began) {
+	for _, t := range tm.withoutStubs() {
+		if tm.hasToStop(began) {
 			break
 		}
-		_, free := db.claim(t)
+		_, free := tm.db.claim(t)
 		if free == nil {
 			continue
 		}
-		size, err := db.writeStubs(ctx, t)
+		size, err := tm.writeStubs(ctx, t)
 		t.cold.stubBytes.Store(size)
 		t.met(err)
 		free()
@@ -189,8 +189,8 @@ func (db *DB) mendStubs(ctx context.Context) (failed error) {
 	return failed
 }
 
-func (db *DB) withoutStubs() []*table {
-	return db.tablesWhere(func(t *table) bool {
+func (tm *tierManager) withoutStubs() []*table {
+	return tm.db.tablesWhere(func(t *table) bool {
 		return t.inStore() && t.cold.stubBytes.Load() == 0
 	})
 }

@@ -106,9 +106,9 @@ func TestStubsAreMadeAnew(t *testing.T) {
 		if n := checkStubs(t, db); !lacking(n) {
 			t.Errorf("%s: %d stubs of 400", what, n)
 		}
-		db.mover.began = -seconds(later) // what was read brings no table back
-		db.readAgain(db.age())
-		check(t, db.moveTables(t.Context(), db.age()))
+		db.tiering.began = -seconds(later) // what was read brings no table back
+		db.tiering.readAgain(db.age())
+		check(t, db.tiering.moveTables(t.Context(), db.age()))
 		store.count()
 		if n := checkStubs(t, db); n != 400 || store.count() > 0 || db.Metrics().Damaged > 0 {
 			t.Errorf("%s: %d stubs of 400 afterwards, %d damaged", what, n, db.Metrics().Damaged)
@@ -132,8 +132,8 @@ func TestStubsAreMadeAnew(t *testing.T) {
 
 	check(t, disk.FlipByte(datadir.StubsName("d", files[5]), 100, 1))
 	db = mustOpen(t, "d", o)
-	if report, err := db.Scrub(t.Context()); err != nil || report.Found > 0 || len(db.withoutStubs()) != 1 {
-		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.withoutStubs()), report, err)
+	if report, err := db.Scrub(t.Context()); err != nil || report.Found > 0 || len(db.tiering.withoutStubs()) != 1 {
+		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.tiering.withoutStubs()), report, err)
 	}
 	mend("found by a scrub", func(n int) bool { return n < 400 })
 }

@@ -101,13 +101,13 @@ func TestColdTablesAreScrubbed(t *testing.T) {
 	}
 	checkCold(t, db)
 	// Of one object that is gone the disk has kept all, of the other nothing.
-	db.remoteCache.Drop(tables[1].meta.Object)
+	db.tiering.cache.Drop(tables[1].meta.Object)
 	for _, lost := range tables[:2] {
 		if err := store.Delete(t.Context(), lost.cold.object); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := db.survey(t.Context(), db.age()); err != nil {
+	if err := db.tiering.survey(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
 	}
 	awaitMetrics(t, db, "one is healed, the other not", func(m Metrics) bool {
@@ -185,7 +185,7 @@ func TestColdUploadIsNotTrusted(t *testing.T) {
 				}
 				return nil
 			}
-			if err := db.moveTables(t.Context(), db.age()+seconds(later)); !errors.Is(err, errUpload) {
+			if err := db.tiering.moveTables(t.Context(), db.age()+seconds(later)); !errors.Is(err, errUpload) {
 				t.Errorf("the move ended with %v", err)
 			}
 			if cold, _ := db.countCold(); cold > 0 {

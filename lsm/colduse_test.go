@@ -68,11 +68,11 @@ func TestColdTableWithHotKeys(t *testing.T) {
 			defer func() { mustClose(t, db) }()
 			db.agedAtOpen.Add(seconds(later))
 			read(t, db, c.times, c.keys...)
-			if err := db.moveTables(t.Context(), db.age()); err == nil && fails {
+			if err := db.tiering.moveTables(t.Context(), db.age()); err == nil && fails {
 				t.Fatal("the store did not fail")
 			}
 			fails = false // a table that was read to be moved is not one that is read
-			if err := db.moveTables(t.Context(), db.age()); err != nil {
+			if err := db.tiering.moveTables(t.Context(), db.age()); err != nil {
 				t.Fatal(err)
 			}
 			cold, all := db.countCold()
@@ -99,7 +99,7 @@ func TestColdScanReadsAhead(t *testing.T) {
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))
 	defer func() { mustClose(t, db) }()
 	db.agedAtOpen.Add(seconds(later))
-	if err := db.moveTables(t.Context(), db.age()); err != nil {
+	if err := db.tiering.moveTables(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
 	}
 	store.count()

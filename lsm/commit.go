@@ -36,7 +36,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		return db.applyNothing(d)
 	}
 	if db.pace.on() {
-		if err := db.awaitPace(ctx, b.Bytes()); err != nil {
+		if err := db.pace.awaitPace(ctx, b.Bytes()); err != nil {
 			return err
 		}
 	}
@@ -121,7 +121,7 @@ func (db *DB) commitReserved(w *writes, at uint32, links bool) (*wal.Writer, wal
 	if w.Ranges > 0 && first == last {
 		db.emptied(w.Record, last)
 	}
-	db.noticeWrite()
+	db.writeIdle.noticeWrite()
 	return log, pos
 }
 
@@ -242,7 +242,7 @@ func (db *DB) freeze(next *memtable) {
 	db.frozen = append(db.frozen, db.commit.mem)
 	db.commit.mem = next
 	db.setStateLocked(next, db.frozen, db.state.Load().version)
-	db.repaceLocked()
+	db.pace.repaceLocked()
 	db.mu.Unlock()
 	db.idle.Reset(idleAfter)
 }

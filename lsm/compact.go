@@ -27,6 +27,20 @@ const (
 	compactRetryMax = 10 * time.Second
 )
 
+// compactor schedules and runs compactions. Its fields other than db are guarded by DB.mu.
+type compactor struct {
+	db *DB
+
+	picker     *compaction.Picker
+	wanted     *compaction.Manual  // requested by wantMerge; nil if there is no request
+	merges     map[*merge]struct{} // running compactions
+	workers    int                 // goroutines in use by background compactions
+	workersMax int                 // limit for workers; see compaction.Workers
+
+	retryAfter time.Time     // after a failure, no background compaction starts before this time
+	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
+}
+
 // merge is a compaction that runs.
 type merge struct {
 	compaction.Job
@@ -43,52 +57,52 @@ type merge struct {
 
 // compactLoop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
 // compaction.Workers says how many goroutines may be at work.
-func (db *DB) compactLoop() {
-	defer db.loops.Done()
+func (cp *compactor) compactLoop() {
+	defer cp.db.loops.Done()
 	for {
-		m := db.awaitJob()
+		m := cp.awaitJob()
 		if m == nil {
 			return
 		}
-		db.endJob(m, db.runJob(db.ctx, m))
+		cp.endJob(m, cp.runJob(cp.db.ctx, m))
 	}
 }
 
 // awaitJob begins the next job. It returns nil when the DB is closing.
-func (db *DB) awaitJob() *merge {
-	db.mu.Lock()
-	defer db.mu.Unlock()
+func (cp *compactor) awaitJob() *merge {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
 	for {
-		if db.closing {
+		if cp.db.closing {
 			return nil
 		}
-		f := db.failure.Load()
-		free := db.workersMax - db.workers
+		f := cp.db.failure.Load()
+		free := cp.workersMax - cp.workers
 		may := (f == nil || f.passes) && free > 0
-		if may && !time.Now().Before(db.retryAfter) {
-			levels, limits := &db.state.Load().version.levels, db.limitsLocked()
-			job, ok := db.picker.PickDrop(levels, limits)
+		if may && !time.Now().Before(cp.retryAfter) {
+			levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
+			job, ok := cp.picker.PickDrop(levels, limits)
 			if !ok {
-				job, ok = db.picker.Pick(levels, limits)
+				job, ok = cp.picker.Pick(levels, limits)
 			}
 			if !ok {
-				job, ok = db.pickWantedLocked(limits)
+				job, ok = cp.pickWantedLocked(limits)
 			}
-			if !ok && db.takeCalmLocked(db.published.seq()) {
-				job, ok = db.picker.PickIdle(levels, limits)
+			if !ok && cp.db.writeIdle.takeCalmLocked(cp.db.published.seq()) {
+				job, ok = cp.picker.PickIdle(levels, limits)
 			}
 			if ok {
 				m := &merge{Job: job, offered: free, looped: true}
 				if job.Level == 0 { // what others use now comes free long before it ends
-					m.offered = max(free, db.workersMax/2)
+					m.offered = max(free, cp.workersMax/2)
 				}
 				m.workers = job.Workers(m.offered)
-				db.workers += m.workers
-				db.beginJobLocked(m)
+				cp.workers += m.workers
+				cp.beginJobLocked(m)
 				return m
 			}
 		}
-		db.work.Wait()
+		cp.db.work.Wait()
 	}
 }
 
@@ -101,84 +115,84 @@ const (
 
 // mergeLeftovers does for a program that runs for an instant, again and again, what it never gives
 // the loops the time for: each run leaves a table. It is called before they begin.
-func (db *DB) mergeLeftovers() {
-	db.mu.Lock()
-	levels := &db.state.Load().version.levels
+func (cp *compactor) mergeLeftovers() {
+	cp.db.mu.Lock()
+	levels := &cp.db.state.Load().version.levels
 	job, ok := compaction.Job{}, false
 	if len(levels[0]) >= leftoverTables {
-		job, ok = db.picker.Pick(levels, db.limitsLocked())
+		job, ok = cp.picker.Pick(levels, cp.limitsLocked())
 	}
 	if !ok || job.InputBytes() > leftoverBytes {
-		db.mu.Unlock()
+		cp.db.mu.Unlock()
 		return
 	}
 	m := &merge{Job: job, offered: 1, workers: 1}
-	db.beginJobLocked(m)
-	db.mu.Unlock()
-	db.endJob(m, db.runJob(db.ctx, m))
+	cp.beginJobLocked(m)
+	cp.db.mu.Unlock()
+	cp.endJob(m, cp.runJob(cp.db.ctx, m))
 }
 
 // wantMerge asks for the deletions in tables with keys from lower to upper, nil being open, to be
 // merged away, for readers that keep meeting them. It returns at once. The merge begins when no
 // other compaction is due, and leaves alone what is not in a table yet. While one is wanted, and
 // while there are snapshots, which may need what was deleted, the wish is forgotten: wish again.
-func (db *DB) wantMerge(lower, upper []byte) {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if db.wanted != nil || len(db.snapshots) > 0 || db.closing || db.opts.ReadOnly {
+func (cp *compactor) wantMerge(lower, upper []byte) {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	if cp.wanted != nil || len(cp.db.snapshots) > 0 || cp.db.closing || cp.db.opts.ReadOnly {
 		return
 	}
-	levels, deletions := &db.state.Load().version.levels, uint64(0)
+	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
 	for level := range levels {
 		for _, t := range levels.Overlaps(level, lower, upper) {
 			deletions += t.Tombstones
 		}
 	}
 	if deletions > 0 {
-		db.wanted = compaction.NewManual(levels, lower, upper)
-		db.work.Broadcast()
+		cp.wanted = compaction.NewManual(levels, lower, upper)
+		cp.db.work.Broadcast()
 	}
 }
 
 // pickWantedLocked returns the next job of what wantMerge was asked for.
-func (db *DB) pickWantedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
-	if db.wanted == nil {
+func (cp *compactor) pickWantedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
+	if cp.wanted == nil {
 		return job, false
 	}
-	levels := &db.state.Load().version.levels
-	job, step := db.wanted.Next(levels, db.opts.Compaction, limits)
+	levels := &cp.db.state.Load().version.levels
+	job, step := cp.wanted.Next(levels, cp.db.opts.Compaction, limits)
 	if step == compaction.Done {
-		db.wanted = nil
+		cp.wanted = nil
 	}
 	return job, step == compaction.Ready
 }
 
 // limitsLocked returns what the next job has to leave alone.
-func (db *DB) limitsLocked() *compaction.Limits {
+func (cp *compactor) limitsLocked() *compaction.Limits {
 	limits := &compaction.Limits{
-		Busy:      func(num uint64) bool { return db.busy[num] || db.damaged[num] != "" },
-		Snapshots: db.snapshotSeqsLocked(),
-		Away:      db.mover.isAwayLocked(),
+		Busy:      func(num uint64) bool { return cp.db.busy[num] || cp.db.damaged[num] != "" },
+		Snapshots: cp.db.snapshotSeqsLocked(),
+		Away:      cp.db.tiering.isAwayLocked(),
 	}
-	s := db.state.Load()
+	s := cp.db.state.Load()
 	if len(s.ranges) > 0 {
-		limits.Deleted, limits.Between = db.settledLocked(s.flushed()), s.version.between
+		limits.Deleted, limits.Between = cp.db.settledLocked(s.flushed()), s.version.between
 	}
-	if db.opts.Tier.Store != nil {
-		limits.Leaving = db.leavingLocked(s.version)
+	if cp.db.opts.Tier.Store != nil {
+		limits.Leaving = cp.db.tiering.leavingLocked(s.version)
 	}
-	for m := range db.merges {
+	for m := range cp.merges {
 		limits.Running = append(limits.Running, &m.Job)
 	}
 	return limits
 }
 
-func (db *DB) beginJobLocked(m *merge) {
-	db.jobs++
-	db.merges[m] = struct{}{}
+func (cp *compactor) beginJobLocked(m *merge) {
+	cp.db.jobs++
+	cp.merges[m] = struct{}{}
 	for _, tables := range m.Inputs {
 		for _, t := range tables {
-			db.busy[t.Num] = true
+			cp.db.busy[t.Num] = true
 		}
 	}
 }
@@ -186,7 +200,7 @@ func (db *DB) beginJobLocked(m *merge) {
 // endJob gives the tables of a job free again. After a failure it decides what follows: damaged
 // tables stay out of further compactions, so that damage is neither copied nor tried for ever;
 // anything else is tried again a little later.
-func (db *DB) endJob(m *merge, err error) {
+func (cp *compactor) endJob(m *merge, err error) {
 	job := &m.Job
 	damaged := damagedInputs(&m.fitted, err)
 	away := errors.Is(err, ErrTierAway)
@@ -194,48 +208,48 @@ func (db *DB) endJob(m *merge, err error) {
 		errors.Is(err, ErrClosed)
 	switch {
 	case len(damaged) > 0:
-		db.counters.corruptions.Add(1)
-		db.log.Error("compaction found corruption; excluding these SSTables from compaction",
+		cp.db.counters.corruptions.Add(1)
+		cp.db.log.Error("compaction found corruption; excluding these SSTables from compaction",
 			"job", job.String(), "tables", damaged, "error", err)
 	case away: // the mover tells
 	case err != nil && !ended && job.Idle:
-		db.log.Error("idle compaction failed; postponing it", "job", job.String(), "error", err)
+		cp.db.log.Error("idle compaction failed; postponing it", "job", job.String(), "error", err)
 	case err != nil && !ended:
-		db.log.Error("compaction failed; retrying", "job", job.String(), "error", err)
+		cp.db.log.Error("compaction failed; retrying", "job", job.String(), "error", err)
 	}
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	db.jobs--
-	delete(db.merges, m)
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	cp.db.jobs--
+	delete(cp.merges, m)
 	if m.looped {
-		db.workers -= m.workers
+		cp.workers -= m.workers
 	}
 	for _, tables := range job.Inputs {
 		for _, m := range tables {
-			delete(db.busy, m.Num)
+			delete(cp.db.busy, m.Num)
 		}
 	}
 	for _, num := range damaged {
-		db.damaged[num] = datadir.TableName(db.dir, num)
+		cp.db.damaged[num] = datadir.TableName(cp.db.dir, num)
 	}
 	switch {
 	case err == nil:
-		db.retryPause = 0
+		cp.retryPause = 0
 	case away: // other jobs go on
-		db.storeAwayLocked()
+		cp.db.tiering.storeAwayLocked()
 	case len(damaged) == 0 && !ended:
-		db.retryPause = min(max(2*db.retryPause, compactRetryMin), compactRetryMax)
-		db.retryAfter = time.Now().Add(db.retryPause)
-		time.AfterFunc(db.retryPause, db.wake)
+		cp.retryPause = min(max(2*cp.retryPause, compactRetryMin), compactRetryMax)
+		cp.retryAfter = time.Now().Add(cp.retryPause)
+		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
 	if err != nil {
-		db.wanted = nil
-		db.repaceLocked() // what it had read does not count any more
+		cp.wanted = nil
+		cp.db.pace.repaceLocked() // what it had read does not count any more
 	}
-	if db.idle != nil && !db.closing {
-		db.idle.Reset(idleAfter)
+	if cp.db.idle != nil && !cp.db.closing {
+		cp.db.idle.Reset(idleAfter)
 	}
-	db.work.Broadcast()
+	cp.db.work.Broadcast()
 }
 
 // damagedInputs returns the numbers of the inputs that made a job fail by being damaged: the one
@@ -267,38 +281,38 @@ func (db *DB) wake() {
 }
 
 // runJob does one compaction and installs its result.
-func (db *DB) runJob(ctx context.Context, m *merge) error {
-	s := db.acquireState() // keeps the inputs open
+func (cp *compactor) runJob(ctx context.Context, m *merge) error {
+	s := cp.db.acquireState() // keeps the inputs open
 	if s == nil {
 		return ErrClosed
 	}
-	defer db.releaseState(s)
+	defer cp.db.releaseState(s)
 	inputs := make(map[uint64]*table)
 	for _, level := range []int{m.Level, m.Target} {
 		for _, t := range s.version.tables[level] {
 			inputs[t.meta.Num] = t
 		}
 	}
-	job, unread := db.fitToTier(m, s.version, inputs)
+	job, unread := cp.db.tiering.fitToTier(m, s.version, inputs)
 	if m.fitted = job; !job.Move && !job.Drop {
 		procs.Begin()
 		defer procs.End()
 	}
-	db.mu.Lock()
-	snapshots := db.snapshotSeqsLocked()
-	deleted := db.settledLocked(db.state.Load().flushed())
-	db.mu.Unlock()
+	cp.db.mu.Lock()
+	snapshots := cp.db.snapshotSeqsLocked()
+	deleted := cp.db.settledLocked(cp.db.state.Load().flushed())
+	cp.db.mu.Unlock()
 
-	began, mark := time.Now(), db.dirSync.Mark()
-	result, err := compaction.Run(ctx, job, db.opts.Compaction, compaction.Env{
+	began, mark := time.Now(), cp.db.dirSync.Mark()
+	result, err := compaction.Run(ctx, job, cp.db.opts.Compaction, compaction.Env{
 		Workers: m.offered,
-		Rest:    db.restOf(ctx, m),
+		Rest:    cp.restOf(ctx, m),
 		Read:    &m.read,
 		Open: func(meta *sstable.Meta) (sstable.Iterator, error) {
 			return inputs[meta.Num].newIter()
 		},
 		Create: func(level int) (compaction.Output, error) {
-			w, err := db.createTable(level)
+			w, err := cp.db.createTable(level)
 			if err != nil {
 				return nil, err
 			}
@@ -317,8 +331,8 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: &result.Added[i]})
 	}
 	if !job.Move && len(result.Added) > 0 {
-		if err := db.dirSync.Sync(mark); err != nil {
-			db.removeTables(e.Added)
+		if err := cp.db.dirSync.Sync(mark); err != nil {
+			cp.db.removeTables(e.Added)
 			return err
 		}
 	}
@@ -327,32 +341,32 @@ func (db *DB) runJob(ctx context.Context, m *merge) error {
 			e.Removed = append(e.Removed, RemovedTable{Level: level, Num: m.Num})
 		}
 	}
-	if err := db.install(e, nil); err != nil {
+	if err := cp.db.install(e, nil); err != nil {
 		return err
 	}
-	db.dateUnread(unread) // while the job still keeps others from joining its outputs
-	db.countJob(m, &result, time.Since(began))
+	cp.db.tiering.dateUnread(unread) // while the job still keeps others from joining its outputs
+	cp.countJob(m, &result, time.Since(began))
 	return nil
 }
 
-func (db *DB) countJob(m *merge, r *compaction.Result, took time.Duration) {
-	db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
+func (cp *compactor) countJob(m *merge, r *compaction.Result, took time.Duration) {
+	cp.db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
 		"written", r.Stats.BytesWritten, "took", took)
-	c := &db.counters
+	c := &cp.db.counters
 	c.compactions.Add(1)
 	if m.fitted.Move {
 		c.moves.Add(1)
 	}
 	c.compactedRead.Add(r.Stats.BytesRead)
 	c.compactedWritten.Add(r.Stats.BytesWritten)
-	db.mu.Lock()
+	cp.db.mu.Lock()
 	if !m.Idle { // which may absorb little for what it rewrites
 		worked := took*time.Duration(m.workers) - time.Duration(m.rested.Load())
-		db.pace.drain.Observe(&m.fitted, worked)
+		cp.db.pace.drain.Observe(&m.fitted, worked)
 	}
-	delete(db.merges, m) // its inputs are gone
-	db.repaceLocked()
-	db.mu.Unlock()
+	delete(cp.merges, m) // its inputs are gone
+	cp.db.pace.repaceLocked()
+	cp.db.mu.Unlock()
 }
 
 // install makes e durable in the manifest and its version current. flushed, if not nil, is the
@@ -423,7 +437,7 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	}
 	db.ranges = db.ranges.Without(e.Ended)
 	for _, d := range drops {
-		db.mover.held[d.Table] = struct{}{}
+		db.tiering.held[d.Table] = struct{}{}
 	}
 	db.setStateLocked(db.state.Load().mem, db.frozen, next)
 	return nil
@@ -499,51 +513,51 @@ func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := db.Flush(); err != nil {
 		return err
 	}
-	return db.compactTables(ctx, lo, hi, compaction.NewManual)
+	return db.compactor.compactTables(ctx, lo, hi, compaction.NewManual)
 }
 
 // compactTables is Compact without the flush.
-func (db *DB) compactTables(ctx context.Context, lo, hi []byte,
+func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 	newPlan func(l *compaction.Levels, lo, hi []byte) *compaction.Manual,
 ) error {
-	stop := context.AfterFunc(ctx, db.wake)
+	stop := context.AfterFunc(ctx, cp.db.wake)
 	defer stop()
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	db.held++
-	defer func() { db.held--; db.work.Broadcast() }()
-	if db.closing {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	cp.db.held++
+	defer func() { cp.db.held--; cp.db.work.Broadcast() }()
+	if cp.db.closing {
 		return ErrClosed
 	}
-	plan := newPlan(&db.state.Load().version.levels, lo, hi)
+	plan := newPlan(&cp.db.state.Load().version.levels, lo, hi)
 	for {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		if db.closing {
+		if cp.db.closing {
 			return ErrClosed
 		}
-		levels := &db.state.Load().version.levels
-		job, step := plan.Next(levels, db.opts.Compaction, db.limitsLocked())
+		levels := &cp.db.state.Load().version.levels
+		job, step := plan.Next(levels, cp.db.opts.Compaction, cp.limitsLocked())
 		switch step {
 		case compaction.Done:
 			return nil
 		case compaction.Blocked:
-			if db.jobs == 0 && db.mover.isAwayLocked() {
+			if cp.db.jobs == 0 && cp.db.tiering.isAwayLocked() {
 				return fmt.Errorf("compact range: %w", ErrTierAway)
 			}
-			if db.jobs == 0 {
+			if cp.db.jobs == 0 {
 				return fmt.Errorf("compact range: %w", errQuarantined)
 			}
-			db.work.Wait()
+			cp.db.work.Wait()
 			continue
 		}
 		m := &merge{Job: job, offered: 1, workers: 1}
-		db.beginJobLocked(m)
-		db.mu.Unlock()
-		err := db.runJobWithin(ctx, m)
-		db.endJob(m, err)
-		db.mu.Lock()
+		cp.beginJobLocked(m)
+		cp.db.mu.Unlock()
+		err := cp.runJobWithin(ctx, m)
+		cp.endJob(m, err)
+		cp.db.mu.Lock()
 		if err != nil {
 			return err
 		}
@@ -553,11 +567,11 @@ func (db *DB) compactTables(ctx context.Context, lo, hi []byte,
 var errQuarantined = errors.New("corrupt SSTables in the range cannot be compacted")
 
 // runJobWithin is runJob until ctx ends or the DB closes, which is ErrClosed.
-func (db *DB) runJobWithin(ctx context.Context, m *merge) error {
+func (cp *compactor) runJobWithin(ctx context.Context, m *merge) error {
 	within, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(db.ctx, cancel)()
-	err := db.runJob(within, m)
+	defer context.AfterFunc(cp.db.ctx, cancel)()
+	err := cp.runJob(within, m)
 	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
 		return ErrClosed
 	}

@@ -15,7 +15,7 @@ func (t *table) met(err error) {
 		return
 	}
 	if ok && t.damageMet.CompareAndSwap(false, true) {
-		go t.db.readDamage(t, e)
+		go t.db.scrub.readDamage(t, e)
 	}
 }
 
@@ -36,29 +36,29 @@ func (v *version) met(err error) {
 
 // readDamage reports what a read has met, keeps the table out of compactions, and has the scrub
 // read it now, which heals it if it can or finds that the disk has what the read did not.
-func (db *DB) readDamage(t *table, e *CorruptError) {
-	if !db.quarantine(t, e) || db.opts.ReadOnly {
+func (sc *scrubber) readDamage(t *table, e *CorruptError) {
+	if !sc.quarantine(t, e) || sc.db.opts.ReadOnly {
 		return
 	}
 	// An error is for what kept the scrub from reading the table. It comes by in its period.
-	_ = db.requestScrub(&scrubRequest{ctx: context.Background(), table: t})
+	_ = sc.requestScrub(&scrubRequest{ctx: context.Background(), table: t})
 }
 
 // quarantine lists a table as damaged. It reports false when there is nothing left to do: others
 // have found the damage before, or no version lists the table any more.
-func (db *DB) quarantine(t *table, e *CorruptError) bool {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if db.closing || db.damaged[t.meta.Num] != "" {
+func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
+	if sc.db.closing || sc.db.damaged[t.meta.Num] != "" {
 		return false
 	}
-	db.counters.corruptions.Add(1)
-	db.log.Error("read found corruption; reads of the corrupt data will fail",
+	sc.db.counters.corruptions.Add(1)
+	sc.db.log.Error("read found corruption; reads of the corrupt data will fail",
 		"file", e.File, "offset", e.Offset, "reason", e.Reason)
-	if !db.state.Load().has(t) {
+	if !sc.db.state.Load().has(t) {
 		return false
 	}
-	db.damaged[t.meta.Num] = t.name
+	sc.db.damaged[t.meta.Num] = t.name
 	return true
 }
 

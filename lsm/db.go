@@ -10,11 +10,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
-	"kvd/lsm/internal/remote"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
@@ -59,12 +57,11 @@ type DB struct {
 	writers   writerPool // for flushes and compactions
 	counters  counters
 	scrub     scrubber
+	compactor compactor
 	loops     sync.WaitGroup
 
-	remoteCache *remote.Cache // of objects; nil without a Tier
-	coldReaders coldReaders
-	mover       mover
-	restore     restore
+	tiering tierManager
+	restore restorer
 
 	// The commit lock: order of sequence numbers, of log records, of space in the memtable.
 	commit struct {
@@ -89,28 +86,21 @@ type DB struct {
 	objects    manifest.Objects
 	unsettled  []LevelTable // tables of edits that failed and may be in force all the same
 
-	mu         sync.Mutex
-	work       sync.Cond // something of the below has changed
-	frozen     []*memtable
-	ranges     rangedel.Layers         // as rangeWrites, for the next read state
-	older      map[*readState]struct{} // not current, not freed
-	dead       []*readState            // for the cleaner to look at; may be held or freed already
-	making     map[uint64]struct{}     // tables begun that no version lists yet
-	cleaning   bool
-	snapshots  []*Snapshot // oldest first
-	calm       calm
-	picker     *compaction.Picker
-	wanted     *compaction.Manual  // by wantMerge
-	busy       map[uint64]bool     // tables in a compaction
-	damaged    map[uint64]string   // tables that no compaction may use; number -> file
-	jobs       int                 // compactions running
-	merges     map[*merge]struct{} // of these, those that merge tables
-	workers    int                 // goroutines that merge for compactLoops
-	workersMax int                 // by compaction.Workers
-	held       int                 // calls running that Close waits for
-	retryAfter time.Time           // no compaction before; set when one has failed
-	retryPause time.Duration       // the last pause after one that failed; 0 after one that did not
-	closing    bool
+	mu        sync.Mutex
+	work      sync.Cond // something of the below has changed
+	frozen    []*memtable
+	ranges    rangedel.Layers         // as rangeWrites, for the next read state
+	older     map[*readState]struct{} // not current, not freed
+	dead      []*readState            // for the cleaner to look at; may be held or freed already
+	making    map[uint64]struct{}     // tables begun that no version lists yet
+	cleaning  bool
+	snapshots []*Snapshot // oldest first
+	writeIdle idleDetector
+	busy      map[uint64]bool   // tables in a compaction
+	damaged   map[uint64]string // tables that no compaction may use; number -> file
+	jobs      int               // compactions running
+	held      int               // calls running that Close waits for
+	closing   bool
 
 	rangeWrites uint64
 	settled     settled
@@ -181,7 +171,7 @@ func (db *DB) Close() error {
 	db.cancel()
 	if db.idle != nil {
 		db.idle.Stop()
-		db.calm.timer.Stop()
+		db.writeIdle.timer.Stop()
 	}
 	db.work.Broadcast()
 	db.mu.Unlock()
@@ -222,8 +212,8 @@ func (db *DB) sealLog(end wal.Pos) {
 	defer db.installing.Unlock()
 	if end > 0 {
 		e := &manifest.Edit{LogEnd: end}
-		if db.remoteCache != nil {
-			e.Age, e.Reads = db.age(), db.tableReads()
+		if db.tiering.cache != nil {
+			e.Age, e.Reads = db.age(), db.tiering.tableReads()
 		}
 		whole := func() *manifest.Edit { return db.snapshotEdit(db.state.Load().version, e) }
 		if err := db.manifest.Append(e, whole, db.newFileNum); err != nil {

@@ -363,7 +363,7 @@ func TestReadErrorIsNotAbsence(t *testing.T) {
 	for db.jobs > 0 {
 		db.work.Wait()
 	}
-	db.retryAfter = time.Now().Add(time.Hour) // no compaction reads beside us
+	db.compactor.retryAfter = time.Now().Add(time.Hour) // no compaction reads beside us
 	db.mu.Unlock()
 	failing := func(from int64) { n.Store(0); nth.Store(from) }
 	for i := range keys {

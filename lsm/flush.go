@@ -121,7 +121,7 @@ func (db *DB) flushOldest() error {
 			db.pace.flushedLocked(meta.RawBytes, time.Since(began))
 		}
 	}
-	db.repaceLocked()
+	db.pace.repaceLocked()
 	db.mu.Unlock()
 	db.retireSegments(m.segment)
 	return nil

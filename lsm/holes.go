@@ -135,7 +135,7 @@ func (g *holes) cut(key []byte) {
 // many that no hole had spared it. It waits for nobody: there will be another scan.
 func (db *DB) foundHole(lower, upper []byte, seq sstable.Seq, met int) {
 	if met >= holeMerge {
-		db.wantMerge(lower, upper)
+		db.compactor.wantMerge(lower, upper)
 	}
 	g := &db.holes
 	if l := g.list.Load(); l != nil {

@@ -31,9 +31,11 @@ const (
 	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
 )
 
-// calm finds out that nobody writes. Writers only see to it that a timer is on: that looks whether
-// there is another sequence number than the last time.
-type calm struct {
+// idleDetector finds out that nobody writes. Writers only see to it that a timer is on: that looks
+// whether there is another sequence number than the last time.
+type idleDetector struct {
+	db *DB
+
 	timer  *time.Timer // nil if read only
 	seen   sstable.Seq
 	found  bool // nothing was written since seen, and there may be something to do
@@ -45,91 +47,89 @@ type calm struct {
 }
 
 // watchCalmLocked begins to look, unless there is nothing to do. The caller holds mu.
-func (db *DB) watchCalmLocked() (looks bool) {
-	c := &db.calm
-	c.found = false
-	if c.timer == nil || db.closing {
+func (d *idleDetector) watchCalmLocked() (looks bool) {
+	d.found = false
+	if d.timer == nil || d.db.closing {
 		return false
 	}
-	s := db.state.Load()
-	if !c.written.Load() && len(s.ranges) == 0 && db.picker.Clean(&s.version.levels) {
+	s := d.db.state.Load()
+	if !d.written.Load() && len(s.ranges) == 0 && d.db.compactor.picker.Clean(&s.version.levels) {
 		return false
 	}
-	c.seen = db.published.seq()
-	c.timer.Reset(calmAfter)
+	d.seen = d.db.published.seq()
+	d.timer.Reset(calmAfter)
 	return true
 }
 
 // snapshotClosedLocked has compactions look for what may go now. The caller holds mu.
-func (db *DB) snapshotClosedLocked() {
-	if c := &db.calm; !c.closed { // else closing one after the other would keep the timer off
-		c.closed = db.watchCalmLocked()
+func (d *idleDetector) snapshotClosedLocked() {
+	if !d.closed { // else closing one after the other would keep the timer off
+		d.closed = d.watchCalmLocked()
 	}
 }
 
 // noticeWrite is for each commit when it is visible.
-func (db *DB) noticeWrite() {
-	if c := &db.calm; !c.written.Load() && !c.written.Swap(true) {
-		db.mu.Lock()
-		db.watchCalmLocked()
-		db.mu.Unlock()
+func (d *idleDetector) noticeWrite() {
+	if !d.written.Load() && !d.written.Swap(true) {
+		d.db.mu.Lock()
+		d.watchCalmLocked()
+		d.db.mu.Unlock()
 	}
 }
 
 // lookForCalm is the timer's. After a failure, of a full disk perhaps, there is only what must be.
-func (db *DB) lookForCalm() {
-	if db.hold() != nil {
+func (d *idleDetector) lookForCalm() {
+	if d.db.hold() != nil {
 		return
 	}
-	defer db.drop()
-	if of := db.findCalm(); of > 0 && db.flushFrees(of) {
-		_ = db.Flush() // who writes next is told
+	defer d.db.drop()
+	if of := d.findCalm(); of > 0 && d.flushFrees(of) {
+		_ = d.db.Flush() // who writes next is told
 	}
 }
 
 // findCalm wakes who has waited for calm. It returns which part of the tree a flush must free, 0 if
 // there is to be none.
-func (db *DB) findCalm() (of uint64) {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	c := &db.calm
-	if db.closing {
+func (d *idleDetector) findCalm() (of uint64) {
+	d.db.mu.Lock()
+	defer d.db.mu.Unlock()
+	if d.db.closing {
 		return 0
 	}
-	if c.closed {
-		c.closed = false
-		db.work.Broadcast()
+	if d.closed {
+		d.closed = false
+		d.db.work.Broadcast()
 	}
-	was := c.written.Swap(false) // before the look at the number, or a commit may be missed
-	if c.seen != db.published.seq() || len(db.frozen) > 0 || db.jobs > 0 {
+	was := d.written.Swap(false) // before the look at the number, or a commit may be missed
+	if d.seen != d.db.published.seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
 		if was {
-			c.written.Store(true)
+			d.written.Store(true)
 		}
-		db.watchCalmLocked()
-		if time.Since(c.looked) < busyFlushAfter || len(db.frozen) > 0 {
+		d.watchCalmLocked()
+		if time.Since(d.looked) < busyFlushAfter || len(d.db.frozen) > 0 {
 			return 0
 		}
-		c.looked = time.Now()
+		d.looked = time.Now()
 		return busyFlushShare
 	}
-	if c.found = db.retryPause == 0 && db.failure.Load() == nil; !c.found {
+	if d.found = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil; !d.found {
 		return 0
 	}
-	db.work.Broadcast()
+	d.db.work.Broadcast()
 	return math.MaxUint64
 }
 
 // flushFrees estimates whether what the memtable buries is worth a flush, and at least one byte of
 // so many in the tree.
-func (db *DB) flushFrees(of uint64) bool {
-	s := db.acquireState() // there is one: Close waits for who holds the DB
-	defer db.releaseState(s)
-	if !db.tryLockCommit() {
+func (d *idleDetector) flushFrees(of uint64) bool {
+	s := d.db.acquireState() // there is one: Close waits for who holds the DB
+	defer d.db.releaseState(s)
+	if !d.db.tryLockCommit() {
 		return false
 	}
-	m, last := db.commit.mem, db.commit.lastSeq
+	m, last := d.db.commit.mem, d.db.commit.lastSeq
 	used, entries := m.used, m.entries
-	db.commit.Unlock()
+	d.db.commit.Unlock()
 	if m != s.mem { // a new one: there is little in it
 		return false
 	}
@@ -146,22 +146,21 @@ func (db *DB) flushFrees(of uint64) bool {
 	if entries*(total/max(all, 1)) < least { // not even if each replaces something
 		return false
 	}
-	db.published.wait(last)
-	db.calm.looking.Lock()
-	defer db.calm.looking.Unlock()
+	d.db.published.wait(last)
+	d.looking.Lock()
+	defer d.looking.Unlock()
 	return m.buries(s.version, used) >= least
 }
 
 // takeCalmLocked tells, once, that nobody has written up to now. The caller holds mu.
-func (db *DB) takeCalmLocked(now sstable.Seq) bool {
-	c := &db.calm
-	if !c.found {
+func (d *idleDetector) takeCalmLocked(now sstable.Seq) bool {
+	if !d.found {
 		return false
 	}
-	if c.found = false; c.seen == now {
+	if d.found = false; d.seen == now {
 		return true
 	}
-	db.watchCalmLocked() // somebody wrote since it was found, and may rest again
+	d.watchCalmLocked() // somebody wrote since it was found, and may rest again
 	return false
 }
 

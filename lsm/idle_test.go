@@ -153,9 +153,9 @@ func TestPauseThatEndedEarlyIsLookedForAgain(t *testing.T) {
 		flush()
 		flush()
 		db.mu.Lock()
-		db.calm.timer.Stop()
-		db.calm.found, db.calm.seen = true, db.published.seq()
-		if db.takeCalmLocked(db.calm.seen + 1) {
+		db.writeIdle.timer.Stop()
+		db.writeIdle.found, db.writeIdle.seen = true, db.published.seq()
+		if db.writeIdle.takeCalmLocked(db.writeIdle.seen + 1) {
 			t.Error("found calm, though somebody wrote")
 		}
 		db.mu.Unlock()
@@ -165,7 +165,7 @@ func TestPauseThatEndedEarlyIsLookedForAgain(t *testing.T) {
 		flush()
 		synctest.Wait()
 		db.failure.Store(&failure{err: ErrDiskFull, passes: true})
-		db.lookForCalm()
+		db.writeIdle.lookForCalm()
 		want("on a full disk", 1)
 		db.failure.Store(nil)
 		flush()
@@ -180,5 +180,5 @@ func TestNobodyLooksForCalmAfterClose(t *testing.T) {
 	db := mustOpen(t, "data", tinyOptions(vfs.NewMem()))
 	check(t, db.Delete([]byte("k"), NoSync), db.Put([]byte("k"), nil, NoSync))
 	mustClose(t, db)
-	db.lookForCalm()
+	db.writeIdle.lookForCalm()
 }

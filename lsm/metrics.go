@@ -148,28 +148,27 @@ func (db *DB) Metrics() Metrics {
 	m.Stalls, m.StallTime = uint64(c.stalls.Load()), time.Duration(c.stallNanos.Load())
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
-	m.Scrub = db.scrubMetrics()
-	if db.remoteCache != nil {
-		m.Tier = db.tierMetrics(s.version)
+	m.Scrub = db.scrub.scrubMetrics()
+	if db.tiering.cache != nil {
+		m.Tier = db.tiering.tierMetrics(s.version)
 	}
-	m.Restore = db.restoreMetrics(s.version)
+	m.Restore = db.restore.restoreMetrics(s.version)
 	return m
 }
 
-func (db *DB) scrubMetrics() ScrubMetrics {
-	s := &db.scrub
+func (sc *scrubber) scrubMetrics() ScrubMetrics {
 	m := ScrubMetrics{
-		Passes:   s.passes.Load(),
-		LastPass: time.Duration(s.lastPass.Load()),
-		Bytes:    s.bytes.Load(),
-		Damages:  s.damages.Load(),
-		Healed:   s.healed.Load(),
+		Passes:   sc.passes.Load(),
+		LastPass: time.Duration(sc.lastPass.Load()),
+		Bytes:    sc.bytes.Load(),
+		Damages:  sc.damages.Load(),
+		Healed:   sc.healed.Load(),
 	}
-	if db.opts.ReadOnly {
+	if sc.db.opts.ReadOnly {
 		return m
 	}
-	pass := s.pass.Load()
-	for _, it := range db.scrubItems() {
+	pass := sc.pass.Load()
+	for _, it := range sc.scrubItems() {
 		m.BytesTotal += it.bytes
 		if it.mark.pass.Load() < pass {
 			m.BytesLeft += it.bytes

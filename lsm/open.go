@@ -32,15 +32,16 @@ func Open(dir string, o Options) (*DB, error) {
 		dir:    dir,
 		opts:   o,
 		log:    o.Logger,
-		picker: compaction.NewPicker(o.Compaction),
 		busy:   make(map[uint64]bool),
-		merges: make(map[*merge]struct{}),
 		older:  make(map[*readState]struct{}),
 		making: make(map[uint64]struct{}),
 		done:   make(chan struct{}),
 
 		damaged: make(map[uint64]string),
 	}
+	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
+		merges: make(map[*merge]struct{})}
+	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db
 	db.scrub.requests = make(chan *scrubRequest)
 	db.cache = sstable.NewCache(o.CacheBytes)
 	db.readers = db.cache.Readers()
@@ -139,12 +140,12 @@ func (db *DB) recover() error {
 		_, num := datadir.ParseName(base)
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
-	if err := db.openTier(); err != nil {
+	if err := db.tiering.openTier(); err != nil {
 		return err
 	}
 	num, restoring, err := db.currentManifest()
 	if restoring && err == nil {
-		err = db.openRestore()
+		err = db.restore.openRestore()
 	}
 	if errors.Is(err, fs.ErrNotExist) {
 		err = db.create(names)
@@ -162,7 +163,7 @@ func (db *DB) recover() error {
 	if db.opts.ReadOnly {
 		return db.startReadOnly(r.full)
 	}
-	if err := db.drawOwner(); err != nil {
+	if err := db.tiering.drawOwner(); err != nil {
 		return err
 	}
 	return db.start(r.added)
@@ -285,26 +286,26 @@ func (db *DB) start(added []LevelTable) error {
 	db.scrub.pass.Store(1)
 	db.idle = time.AfterFunc(idleAfter, db.trimMemory)
 	db.mu.Lock()
-	db.calm.timer = time.AfterFunc(calmAfter, db.lookForCalm)
-	db.repaceLocked()
+	db.writeIdle.timer = time.AfterFunc(calmAfter, db.writeIdle.lookForCalm)
+	db.pace.repaceLocked()
 	db.mu.Unlock()
-	db.mergeLeftovers()
+	db.compactor.mergeLeftovers()
 	compactors := compaction.WorkersMax(procs.All())
 	db.loops.Add(4 + compactors)
 	go db.cleanLoop()
 	go db.behindLoop()
 	go db.flushLoop()
-	go db.scrubLoop()
+	go db.scrub.scrubLoop()
 	if db.opts.Tier.Store != nil {
 		db.loops.Add(1)
-		go db.moveLoop()
+		go db.tiering.moveLoop()
 	}
 	if db.manifest.Restoring {
 		db.loops.Add(1)
-		go db.restoreLoop()
+		go db.restore.restoreLoop()
 	}
 	for range compactors {
-		go db.compactLoop()
+		go db.compactor.compactLoop()
 	}
 	return nil
 }

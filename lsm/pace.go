@@ -15,6 +15,8 @@ import (
 // waits for a whole one. The delay of each byte is recomputed when the tree changes; commits queue
 // for it in virtual time, in which the next free moment is one number.
 type pacer struct {
+	db *DB
+
 	nanosPerByte atomic.Uint64 // float64 bits; 0 = no delay
 	free         atomic.Int64  // nanoseconds since epoch at which the next commit may start
 	epoch        time.Time
@@ -55,28 +57,27 @@ func (p *pacer) on() bool { return p.nanosPerByte.Load() != 0 }
 // awaitPace delays a commit of the given size by its share. Who would wait for longer than the
 // caller does leaves the queue. Otherwise writes wait behind those of callers long gone: of a node
 // whose disk had no room to compact, with callers of 0.1 to 1 s, 16 were acknowledged and 840 not.
-func (db *DB) awaitPace(ctx context.Context, bytes int) error {
-	p := &db.pace
-	now := int64(time.Since(p.epoch))
-	then := p.looked.Load()
-	if now-then > int64(repaceAfter) && p.looked.CompareAndSwap(then, now) {
-		db.mu.Lock()
-		db.repaceLocked()
-		db.mu.Unlock()
-		now = int64(time.Since(p.epoch))
+func (pc *pacer) awaitPace(ctx context.Context, bytes int) error {
+	now := int64(time.Since(pc.epoch))
+	then := pc.looked.Load()
+	if now-then > int64(repaceAfter) && pc.looked.CompareAndSwap(then, now) {
+		pc.db.mu.Lock()
+		pc.repaceLocked()
+		pc.db.mu.Unlock()
+		now = int64(time.Since(pc.epoch))
 	}
-	rate := math.Float64frombits(p.nanosPerByte.Load())
+	rate := math.Float64frombits(pc.nanosPerByte.Load())
 	share := min(int64(rate*float64(bytes)), int64(paceShareMax))
 	deadline, limited := ctx.Deadline()
 	var d time.Duration
 	for {
-		old := p.free.Load()
+		old := pc.free.Load()
 		next := max(old, now) + share
 		d = time.Duration(next - now)
 		if limited && d >= paceQuantum && time.Until(deadline) < d+paceMargin {
 			return fmt.Errorf("%w: a delay of %v would miss the deadline", ErrTooLate, d)
 		}
-		if p.free.CompareAndSwap(old, next) {
+		if pc.free.CompareAndSwap(old, next) {
 			break
 		}
 	}
@@ -84,56 +85,56 @@ func (db *DB) awaitPace(ctx context.Context, bytes int) error {
 		return nil
 	}
 	turn := time.Now().Add(d)
-	for left := d; left > 0 && p.on() && db.failure.Load() == nil; left = time.Until(turn) {
+	for left := d; left > 0 && pc.on() && pc.db.failure.Load() == nil; left = time.Until(turn) {
 		if ctx.Err() != nil {
 			// Of another queue, should this one have ended meanwhile; that costs it one share.
-			p.free.Add(-share)
+			pc.free.Add(-share)
 			return fmt.Errorf("%w: request ended with %v of the delay remaining", ErrTooLate, left)
 		}
 		step := min(left, paceLook)
 		time.Sleep(step)
-		p.waited.Add(int64(step))
+		pc.waited.Add(int64(step))
 	}
 	return nil
 }
 
 // repaceLocked recomputes from the state of the tree the delay, and how many goroutines may
 // merge. The caller holds mu.
-func (db *DB) repaceLocked() {
-	s, p := db.state.Load(), &db.pace
+func (pc *pacer) repaceLocked() {
+	s := pc.db.state.Load()
 	if s == nil {
 		return
 	}
 	const sample = 1 << 20
 	running := make([]compaction.Progress, 0, 8)
-	for m := range db.merges {
+	for m := range pc.db.compactor.merges {
 		running = append(running, compaction.Progress{Job: &m.Job, Read: m.read.Load()})
 	}
-	pressure := compaction.Pressure(&s.version.levels, db.opts.Compaction, running,
-		db.mover.isAwayLocked())
-	p.pressure = pressure
-	if workers := compaction.Workers(pressure, procs.All()); workers != db.workersMax {
-		db.workersMax = workers
-		db.work.Broadcast()
+	pressure := compaction.Pressure(&s.version.levels, pc.db.opts.Compaction, running,
+		pc.db.tiering.isAwayLocked())
+	pc.pressure = pressure
+	if workers := compaction.Workers(pressure, procs.All()); workers != pc.db.compactor.workersMax {
+		pc.db.compactor.workersMax = workers
+		pc.db.work.Broadcast()
 	}
 	// As if each worker finds something to do. With many processors this is too much, and an
 	// overload settles at a higher pressure.
-	drain := p.drain.Rate() * float64(db.workersMax)
+	drain := pc.drain.Rate() * float64(pc.db.compactor.workersMax)
 	d := compaction.Delay(pressure, sample, drain)
-	if p.flushRate > 0 && len(db.frozen) > 0 {
+	if pc.flushRate > 0 && len(pc.db.frozen) > 0 {
 		// With one frozen memtable the flush has a whole memtable's time to finish. With two it
 		// gets twice the time that it seems to take, because on a busy disk one does take twice as
 		// long as another, and writers stood still for up to 160 ms. That costs nothing: it has
 		// work until the memtable is full.
-		rate := float64(db.opts.MemtableBytes) / max(time.Since(p.flushBegan).Seconds(), 1e-6)
-		waiting := float64(len(db.frozen)) / frozenMax
-		d = max(d, compaction.Delay(waiting, sample, min(rate, p.flushRate)/2))
+		rate := float64(pc.db.opts.MemtableBytes) / max(time.Since(pc.flushBegan).Seconds(), 1e-6)
+		waiting := float64(len(pc.db.frozen)) / frozenMax
+		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))
 	}
-	p.nanosPerByte.Store(math.Float64bits(float64(d) / sample))
+	pc.nanosPerByte.Store(math.Float64bits(float64(d) / sample))
 	if d == 0 {
-		p.free.Store(0) // who queued for the old delay is not to be waited for by those who come
+		pc.free.Store(0) // who queued for the old delay is not to be waited for by those who come
 	}
-	db.watchCalmLocked()
+	pc.db.writeIdle.watchCalmLocked()
 }
 
 // flushedLocked notes a flush of so many bytes of pairs.

@@ -59,11 +59,11 @@ func TestLiftedDelayIsOver(t *testing.T) {
 		delayed()
 		var wg sync.WaitGroup
 		for range 20 {
-			wg.Go(func() { _ = db.awaitPace(t.Context(), int(paceShareMax)) })
+			wg.Go(func() { _ = db.pace.awaitPace(t.Context(), int(paceShareMax)) })
 		}
 		time.Sleep(paceShareMax / 2)
 		db.mu.Lock()
-		db.repaceLocked() // the tree is empty
+		db.pace.repaceLocked() // the tree is empty
 		db.mu.Unlock()
 		wg.Wait()
 		if took := time.Since(began); took > paceShareMax/2+paceLook {
@@ -71,7 +71,7 @@ func TestLiftedDelayIsOver(t *testing.T) {
 		}
 		delayed()
 		again := time.Now()
-		err := db.awaitPace(t.Context(), int(paceQuantum))
+		err := db.pace.awaitPace(t.Context(), int(paceQuantum))
 		if err != nil || time.Since(again) > paceQuantum {
 			t.Errorf("who came later waited %v: %v", time.Since(again), err)
 		}
@@ -89,7 +89,7 @@ func TestDelayedWritersSleepSeldom(t *testing.T) {
 			db.pace.looked.Store(int64(time.Since(db.pace.epoch))) // keep the delay that is set here
 			at := time.Now()
 			db.pace.nanosPerByte.Store(math.Float64bits(1))
-			if err := db.awaitPace(t.Context(), int(delay)); err != nil {
+			if err := db.pace.awaitPace(t.Context(), int(delay)); err != nil {
 				t.Fatal(err)
 			}
 			if time.Since(at) > 0 {

@@ -206,9 +206,9 @@ func (db *DB) freeTables(v *version) {
 			db.forgetDamage(t)
 			err := t.close()
 			if datadir.InTier(t.meta) {
-				db.removeStubs(t.meta.Num)
+				db.tiering.removeStubs(t.meta.Num)
 			}
-			if t.inBackup() || t.cold != nil && db.keepsTail(t) {
+			if t.inBackup() || t.cold != nil && db.tiering.keepsTail(t) {
 				continue
 			}
 			if removeErr := db.remover.Remove(t.name); err == nil {

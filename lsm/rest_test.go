@@ -18,7 +18,7 @@ func TestMergeForRoomRests(t *testing.T) {
 		defer db.Close()
 		m := &merge{Job: compaction.Job{Reason: compaction.Garbage}, looped: true}
 		ctx, cancel := context.WithCancel(t.Context())
-		rest := db.restOf(ctx, m)
+		rest := db.compactor.restOf(ctx, m)
 		const worked = 10 * time.Millisecond
 		took := func() time.Duration {
 			began := time.Now()
@@ -35,8 +35,8 @@ func TestMergeForRoomRests(t *testing.T) {
 				}
 			},
 			"a reader wants its tables merged": func(is bool) {
-				if db.wanted = nil; is {
-					db.wanted = new(compaction.Manual)
+				if db.compactor.wanted = nil; is {
+					db.compactor.wanted = new(compaction.Manual)
 				}
 			},
 			"other merges are due": func(is bool) {
@@ -77,7 +77,7 @@ func TestMergesWithoutRest(t *testing.T) {
 		{Job: compaction.Job{Reason: compaction.Garbage, Idle: true}, looped: true},
 		{Job: compaction.Job{Reason: compaction.Garbage}}, // by Compact
 	} {
-		if db.restOf(t.Context(), m) != nil {
+		if db.compactor.restOf(t.Context(), m) != nil {
 			t.Errorf("%v rests, looped: %v", m.Job, m.looped)
 		}
 	}
@@ -87,7 +87,7 @@ func TestMergesWithoutRest(t *testing.T) {
 	}
 	disk.SetCapacity(used + used/20)
 	m := &merge{Job: compaction.Job{Reason: compaction.Garbage}, looped: true}
-	if db.restOf(t.Context(), m)(time.Hour); m.rested.Load() > 0 {
+	if db.compactor.restOf(t.Context(), m)(time.Hour); m.rested.Load() > 0 {
 		t.Error("a merge rests while the disk is nearly full")
 	}
 }

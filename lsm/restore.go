@@ -56,8 +56,10 @@ type RestoreMetrics struct {
 	Error  string // error of the last download; empty if it succeeded
 }
 
-// restore is the work on a directory that is being restored.
-type restore struct {
+// restorer is the work on a directory that is being restored.
+type restorer struct {
+	db *DB
+
 	source RestoreSource
 	cache  *remote.Cache // of its tables
 
@@ -95,17 +97,17 @@ func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
 }
 
 // openRestore prepares reads in the backup.
-func (db *DB) openRestore() (err error) {
-	r := &db.restore
-	db.manifest.Restoring = true
-	r.source, r.failed, r.tried = db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
-	r.cache, err = remote.NewCache(db.ctx, db.opts.FS, db.dir, r.source, db.opts.Tier.CacheBytes,
-		db.opts.ReadOnly)
+func (rs *restorer) openRestore() (err error) {
+	rs.db.manifest.Restoring = true
+	rs.source, rs.failed, rs.tried = rs.db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
+	rs.cache, err = remote.NewCache(rs.db.ctx, rs.db.opts.FS, rs.db.dir, rs.source,
+		rs.db.opts.Tier.CacheBytes,
+		rs.db.opts.ReadOnly)
 	return err
 }
 
 // findInBackup makes t a table that is still in the backup.
-func (db *DB) findInBackup(t *table) {
+func (rs *restorer) findInBackup(t *table) {
 	t.meta.Object = sstable.ObjectID{Owner: datadir.BackupOwner, Number: t.meta.Num}
 	// What its filter and index take in memory is known when it is open; this is the usual part.
 	t.cold = &coldTable{object: filepath.Base(t.name), bytes: int64(t.meta.Bytes / 64)}
@@ -135,32 +137,32 @@ func (t *table) openInBackup() (*sstable.Reader, error) {
 }
 
 // restoreLoop fetches what is still in the backup.
-func (db *DB) restoreLoop() {
-	defer db.loops.Done()
-	r, pause := &db.restore, fetchPauseMin
-	if s, ok := r.source.(interface{ AwaitReaders(context.Context) }); ok {
-		s.AwaitReaders(db.ctx)
+func (rs *restorer) restoreLoop() {
+	defer rs.db.loops.Done()
+	pause := fetchPauseMin
+	if s, ok := rs.source.(interface{ AwaitReaders(context.Context) }); ok {
+		s.AwaitReaders(rs.db.ctx)
 	}
 	for {
-		err := db.fetchTables()
-		left := db.tablesInBackup()
+		err := rs.fetchTables()
+		left := rs.tablesInBackup()
 		if err == nil && len(left) == 0 {
-			if err = db.endRestore(); err == nil {
+			if err = rs.endRestore(); err == nil {
 				return
 			}
 		}
-		if db.ctx.Err() != nil {
+		if rs.db.ctx.Err() != nil {
 			return
 		}
-		r.mu.Lock()
-		if err != nil && r.err == nil {
-			db.log.Warn("cannot fetch SSTables from the backup; retrying", "error", err)
+		rs.mu.Lock()
+		if err != nil && rs.err == nil {
+			rs.db.log.Warn("cannot fetch SSTables from the backup; retrying", "error", err)
 		}
-		r.err = err
+		rs.err = err
 		isStuck := err == nil && !slices.ContainsFunc(left, func(t *table) bool {
-			return r.failed[t.meta.Num] == nil
+			return rs.failed[t.meta.Num] == nil
 		})
-		r.mu.Unlock()
+		rs.mu.Unlock()
 		switch {
 		case isStuck:
 			pause = damagePause
@@ -170,52 +172,51 @@ func (db *DB) restoreLoop() {
 			pause = min(2*pause, fetchPauseMax)
 		}
 		select {
-		case <-db.done:
+		case <-rs.db.done:
 			return
 		case <-time.After(pause):
 		}
 		if isStuck {
-			r.mu.Lock()
-			clear(r.failed)
-			r.mu.Unlock()
+			rs.mu.Lock()
+			clear(rs.failed)
+			rs.mu.Unlock()
 		}
 	}
 }
 
 // tablesInBackup returns the tables that are still there, those of the upper levels first.
-func (db *DB) tablesInBackup() []*table { return db.tablesWhere((*table).inBackup) }
+func (rs *restorer) tablesInBackup() []*table { return rs.db.tablesWhere((*table).inBackup) }
 
 // fetchTables tries to fetch all tables that no compaction has, each once. It returns the first
 // error that is not damage, and ends early when that would meet every other table as well.
-func (db *DB) fetchTables() error {
-	r := &db.restore
-	clear(r.tried)
+func (rs *restorer) fetchTables() error {
+	clear(rs.tried)
 	var first error
 	var group sync.WaitGroup
 	for range fetchers {
 		group.Go(func() {
-			for db.ctx.Err() == nil {
-				t, level, free := db.claimInBackup()
+			for rs.db.ctx.Err() == nil {
+				t, level, free := rs.claimInBackup()
 				if t == nil {
 					return
 				}
-				err := db.fetchTable(t, level)
+				err := rs.fetchTable(t, level)
 				if _, ok := errors.AsType[*CorruptError](err); ok {
-					err = db.fetchTable(t, level) // it may have been one answer that was wrong
+					err = rs.fetchTable(t, level) // it may have been one answer that was wrong
 				}
 				if damage, ok := errors.AsType[*CorruptError](err); ok {
-					db.cannotFetch(t, damage)
+					rs.cannotFetch(t, damage)
 					err = nil
 				}
 				free()
-				r.mu.Lock()
+				rs.mu.Lock()
 				if err == nil {
-					r.err = nil // the backup can be reached again
+					rs.err = nil // the backup can be reached again
 				}
 				first = cmp.Or(first, err)
 				isOver := errors.Is(first, ErrTierAway) || diskFull(first) ||
-					db.failure.Load() != nil
-				r.mu.Unlock()
+					rs.db.failure.Load() != nil
+				rs.mu.Unlock()
 				if isOver {
 					return
 				}
@@ -228,16 +229,16 @@ func (db *DB) fetchTables() error {
 
 // claimInBackup claims the table that is wanted most of those that were not tried. It is nil if
 // there is none.
-func (db *DB) claimInBackup() (t *table, level int, free func()) {
-	all := db.tablesInBackup()
+func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
+	all := rs.tablesInBackup()
 	for {
-		t := db.restore.next(all)
+		t := rs.next(all)
 		if t == nil {
 			return nil, 0, nil
 		}
 		// A compaction may have met a wrong answer of the store: the fetch finds out.
-		db.forgetDamage(t)
-		if level, free := db.claim(t); free != nil {
+		rs.db.forgetDamage(t)
+		if level, free := rs.db.claim(t); free != nil {
 			return t, level, free
 		}
 	}
@@ -245,7 +246,7 @@ func (db *DB) claimInBackup() (t *table, level int, free func()) {
 
 // next returns the table of which most was read, else one of the upper levels, which every read
 // looks into. It leaves out those that were tried, and notes that this one is.
-func (r *restore) next(all []*table) (wanted *table) {
+func (r *restorer) next(all []*table) (wanted *table) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	most := uint64(0)
@@ -264,46 +265,47 @@ func (r *restore) next(all []*table) (wanted *table) {
 }
 
 // cannotFetch notes that a table is damaged in the backup.
-func (db *DB) cannotFetch(t *table, damage *CorruptError) {
-	db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
+func (rs *restorer) cannotFetch(t *table, damage *CorruptError) {
+	rs.db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
 		"file", damage.File, "reason", damage.Reason)
-	db.restore.mu.Lock()
-	db.restore.failed[t.meta.Num] = damage
-	db.restore.mu.Unlock()
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if db.state.Load().has(t) {
-		db.damaged[t.meta.Num] = t.name
+	rs.mu.Lock()
+	rs.failed[t.meta.Num] = damage
+	rs.mu.Unlock()
+	rs.db.mu.Lock()
+	defer rs.db.mu.Unlock()
+	if rs.db.state.Load().has(t) {
+		rs.db.damaged[t.meta.Num] = t.name
 	}
 }
 
 // fetchTable brings a table from the backup. It has its name when it is whole and durable, so
 // that a restart knows which are there. The edit says nothing that the manifest does not say
 // already; it has readers go to the file.
-func (db *DB) fetchTable(t *table, level int) error {
-	under := db.restore.under.Add(int64(t.meta.Bytes))
-	defer db.restore.under.Add(-int64(t.meta.Bytes))
-	if err := db.mayFetch(t, under); err != nil {
+func (rs *restorer) fetchTable(t *table, level int) error {
+	under := rs.under.Add(int64(t.meta.Bytes))
+	defer rs.under.Add(-int64(t.meta.Bytes))
+	if err := rs.mayFetch(t, under); err != nil {
 		return err
 	}
-	part, mark := t.name+datadir.RestoringSuffix, db.dirSync.Mark()
-	err := db.fetchTo(part, t)
+	part, mark := t.name+datadir.RestoringSuffix, rs.db.dirSync.Mark()
+	err := rs.fetchTo(part, t)
 	if err == nil {
-		err = db.settle() // or it might remove the file: it does that of an earlier try
+		// Or it might remove the file: it does that of an earlier try.
+		err = rs.db.resolveFailedEdits()
 	}
 	if err == nil {
-		err = db.opts.FS.Rename(part, t.name)
+		err = rs.db.opts.FS.Rename(part, t.name)
 	}
 	if err == nil {
-		err = db.dirSync.Sync(mark)
+		err = rs.db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = db.remover.Remove(part) // or at the next Open
+		_ = rs.db.remover.Remove(part) // or at the next Open
 		return err
 	}
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{}
-	return db.install(&manifest.Edit{
+	return rs.db.install(&manifest.Edit{
 		Added:   []LevelTable{{Level: level, Meta: &meta}},
 		Removed: []RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
@@ -311,15 +313,15 @@ func (db *DB) fetchTable(t *table, level int) error {
 
 // mayFetch fails where the table could not be installed, or would take room that writes need: that
 // of a memtable. All tables that are fetched at the time have under bytes.
-func (db *DB) mayFetch(t *table, under int64) error {
-	if f := db.failure.Load(); f != nil { // which may be damage, but not of this table
+func (rs *restorer) mayFetch(t *table, under int64) error {
+	if f := rs.db.failure.Load(); f != nil { // which may be damage, but not of this table
 		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
-	used, capacity, err := vfs.Usage(db.opts.FS, db.dir)
+	used, capacity, err := vfs.Usage(rs.db.opts.FS, rs.db.dir)
 	if err != nil || capacity == 0 { // nobody knows
 		return nil
 	}
-	if used+under+db.opts.MemtableBytes > capacity {
+	if used+under+rs.db.opts.MemtableBytes > capacity {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil
@@ -327,19 +329,19 @@ func (db *DB) mayFetch(t *table, under int64) error {
 
 // fetchTo writes a table to a file of that name, and looks whether it can be opened: it may have
 // been damaged when it was saved, and a database does not open with such a table.
-func (db *DB) fetchTo(name string, t *table) error {
-	f, err := db.opts.FS.Create(name)
+func (rs *restorer) fetchTo(name string, t *table) error {
+	f, err := rs.db.opts.FS.Create(name)
 	if err != nil {
 		return err
 	}
 	defer f.Close() // it is durable by then, or given up
 	done := make(chan error, 1)
 	go func() {
-		done <- db.restore.source.Fetch(db.ctx, filepath.Base(t.name), &tableFile{file: f})
+		done <- rs.source.Fetch(rs.db.ctx, filepath.Base(t.name), &tableFile{file: f})
 	}()
 	select {
 	case err = <-done:
-	case <-db.ctx.Done(): // the backup may hang, as a directory of a server that is gone
+	case <-rs.db.ctx.Done(): // the backup may hang, as a directory of a server that is gone
 		return ErrClosed
 	}
 	if err != nil {
@@ -353,8 +355,8 @@ func (db *DB) fetchTo(name string, t *table) error {
 	return errors.Join(r.Close(), f.Sync())
 }
 
-// settle has the manifest say which edits are in force, if one has failed and may be.
-func (db *DB) settle() error {
+// resolveFailedEdits has the manifest say which edits are in force, if one has failed and may be.
+func (db *DB) resolveFailedEdits() error {
 	db.installing.Lock()
 	isSettled := len(db.unsettled) == 0
 	db.installing.Unlock()
@@ -365,27 +367,27 @@ func (db *DB) settle() error {
 }
 
 // endRestore makes an ordinary database of one that has all its tables.
-func (db *DB) endRestore() error {
-	db.installing.Lock()
-	db.manifest.Restoring = false // for good: CURRENT may be there also after an error
-	err := db.renewManifestLocked()
-	db.installing.Unlock()
+func (rs *restorer) endRestore() error {
+	rs.db.installing.Lock()
+	rs.db.manifest.Restoring = false // for good: CURRENT may be there also after an error
+	err := rs.db.renewManifestLocked()
+	rs.db.installing.Unlock()
 	if err != nil {
 		return err
 	}
-	if err := db.remover.Remove(filepath.Join(db.dir, RestoringName)); err != nil {
-		db.log.Warn("cannot remove the restore marker file", "error", err) // the next Open does
+	if err := rs.db.remover.Remove(filepath.Join(rs.db.dir, RestoringName)); err != nil {
+		rs.db.log.Warn("cannot remove the restore marker file", "error", err) // the next Open does
 	}
-	if err := db.restore.source.Done(); err != nil {
-		db.log.Warn("cannot finish the restore", "error", err)
+	if err := rs.source.Done(); err != nil {
+		rs.db.log.Warn("cannot finish the restore", "error", err)
 	}
-	db.log.Info("restore complete; the database no longer depends on the backup")
+	rs.db.log.Info("restore complete; the database no longer depends on the backup")
 	return nil
 }
 
-func (db *DB) restoreMetrics(v *version) (m RestoreMetrics) {
-	db.restore.mu.Lock()
-	defer db.restore.mu.Unlock()
+func (rs *restorer) restoreMetrics(v *version) (m RestoreMetrics) {
+	rs.mu.Lock()
+	defer rs.mu.Unlock()
 	for _, tables := range v.tables {
 		for _, t := range tables {
 			if !t.inBackup() {
@@ -393,7 +395,7 @@ func (db *DB) restoreMetrics(v *version) (m RestoreMetrics) {
 			}
 			m.Tables++
 			m.Bytes += t.meta.Bytes
-			if db.restore.failed[t.meta.Num] != nil {
+			if rs.failed[t.meta.Num] != nil {
 				m.Failed++
 			}
 		}
@@ -401,9 +403,9 @@ func (db *DB) restoreMetrics(v *version) (m RestoreMetrics) {
 	if m.Tables == 0 {
 		return m
 	}
-	m.Total = uint64(db.restore.source.Bytes())
-	if db.restore.err != nil {
-		m.Error = db.restore.err.Error()
+	m.Total = uint64(rs.source.Bytes())
+	if rs.err != nil {
+		m.Error = rs.err.Error()
 	}
 	return m
 }
@@ -429,6 +431,6 @@ func (db *DB) missingTable(t *table, err error) error {
 	if !db.manifest.Restoring {
 		return datadir.CorruptAt(t.name, -1, "the file is missing")
 	}
-	db.findInBackup(t)
+	db.restore.findInBackup(t)
 	return nil
 }

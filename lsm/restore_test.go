@@ -357,7 +357,7 @@ func TestRestoreFlushAsksNothing(t *testing.T) {
 	}
 	db := mustOpen(t, "d", restoreOptions(disk, saved))
 	db.mu.Lock()
-	db.retryAfter = time.Now().Add(time.Hour) // a merge behind the flush may ask
+	db.compactor.retryAfter = time.Now().Add(time.Hour) // a merge behind the flush may ask
 	db.mu.Unlock()
 	for i := range 200 {
 		err := db.Put(coldKey(i), []byte("later"), NoSync)

@@ -26,6 +26,8 @@ import (
 // crash, which may have been that of the machine and its disk, the first pass takes a sixteenth of
 // that.
 type scrubber struct {
+	db *DB
+
 	requests chan *scrubRequest
 	manifest scrubMark
 
@@ -84,19 +86,19 @@ func (db *DB) Scrub(ctx context.Context) (ScrubReport, error) {
 			"%w: Scrub needs write access for repairs; use Check instead", ErrReadOnly)
 	}
 	r := &scrubRequest{ctx: ctx}
-	err := db.requestScrub(r)
+	err := db.scrub.requestScrub(r)
 	return r.report, err
 }
 
 // requestScrub returns when the scrub has served the request.
-func (db *DB) requestScrub(r *scrubRequest) error {
+func (sc *scrubber) requestScrub(r *scrubRequest) error {
 	r.done = make(chan struct{})
 	select {
-	case <-db.done:
+	case <-sc.db.done:
 		return ErrClosed
 	case <-r.ctx.Done():
 		return r.ctx.Err()
-	case db.scrub.requests <- r:
+	case sc.requests <- r:
 	}
 	<-r.done
 	return r.err
@@ -129,12 +131,12 @@ var (
 	errScrubPreempted = errors.New("scrub stopped: another scrub has started")
 )
 
-func (db *DB) scrubLoop() {
-	defer db.loops.Done()
-	now := db.uptime()
-	r := &scrubRun{db: db, period: db.opts.ScrubPeriod, went: now, counted: now,
-		timer: time.NewTimer(db.opts.ScrubPeriod)}
-	if db.crashed && r.period > 0 {
+func (sc *scrubber) scrubLoop() {
+	defer sc.db.loops.Done()
+	now := sc.db.uptime()
+	r := &scrubRun{db: sc.db, period: sc.db.opts.ScrubPeriod, went: now, counted: now,
+		timer: time.NewTimer(sc.db.opts.ScrubPeriod)}
+	if sc.db.crashed && r.period > 0 {
 		r.period = max(r.period/afterCrash, 1)
 	}
 	defer r.timer.Stop()
@@ -184,7 +186,7 @@ func (r *scrubRun) step() bool {
 // plan returns the files in the order in which they are due and decides how fast to go. It is nil
 // when the DB is closed.
 func (r *scrubRun) plan() []scrubItem {
-	items := r.db.scrubItems()
+	items := r.db.scrub.scrubItems()
 	sortScrub(items)
 	ahead := r.owed - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {
@@ -205,7 +207,7 @@ func (r *scrubRun) serve() {
 	began := r.db.uptime()
 	s.began.Store(int64(began))
 	s.pass.Add(1)
-	items := r.db.scrubItems()
+	items := r.db.scrub.scrubItems()
 	sortScrub(items)
 	for i := range items {
 		if q.err = r.visit(&items[i]); q.err != nil {
@@ -219,7 +221,7 @@ func (r *scrubRun) serve() {
 // endPass begins the next pass when the present one is over.
 func (r *scrubRun) endPass() {
 	s := &r.db.scrub
-	items := r.db.scrubItems()
+	items := r.db.scrub.scrubItems()
 	for i := range items {
 		if items[i].mark.pass.Load() < s.pass.Load() {
 			return

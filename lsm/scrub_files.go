@@ -17,12 +17,12 @@ import (
 )
 
 // scrubItems lists every file that the database needs; nil when it is closed.
-func (db *DB) scrubItems() []scrubItem {
-	s := db.acquireState()
+func (sc *scrubber) scrubItems() []scrubItem {
+	s := sc.db.acquireState()
 	if s == nil {
 		return nil
 	}
-	defer db.releaseState(s)
+	defer sc.db.releaseState(s)
 	var items []scrubItem
 	add := func(it scrubItem) {
 		it.read, it.turn = time.Duration(it.mark.read.Load()), it.mark.turn
@@ -41,10 +41,10 @@ func (db *DB) scrubItems() []scrubItem {
 		}
 	}
 	for _, m := range append(slices.Clone(s.frozen), s.mem) {
-		add(scrubItem{mem: m, mark: &m.mark, bytes: logBytes(m.start, db.logEndOf(m))})
+		add(scrubItem{mem: m, mark: &m.mark, bytes: logBytes(m.start, sc.logEndOf(m))})
 	}
-	stated := max(db.scrub.manifestBytes.Load(), 2*scrubPageBytes)
-	add(scrubItem{mark: &db.scrub.manifest, bytes: stated})
+	stated := max(sc.manifestBytes.Load(), 2*scrubPageBytes)
+	add(scrubItem{mark: &sc.manifest, bytes: stated})
 	return items
 }
 
@@ -60,12 +60,12 @@ func logBytes(start, end wal.Pos) int64 {
 const scrubFrameFactor = 17
 
 // logEndOf is the position below which the operating system has all that the segment of m holds.
-func (db *DB) logEndOf(m *memtable) wal.Pos {
+func (sc *scrubber) logEndOf(m *memtable) wal.Pos {
 	// Before ended is looked at, or it could lie in the segment after. The start of m.next says the
 	// same, but m may let go of it at this moment, as soon as nobody reads m.
-	end := db.wal.Load().Written()
-	db.mu.Lock()
-	defer db.mu.Unlock()
+	end := sc.db.wal.Load().Written()
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
 	if m.ended {
 		end = min(end, m.end)
 	}
@@ -108,7 +108,7 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	if len(found) > 0 {
 		r.settle(it, found)
 	} else if it.table != nil {
-		r.db.release(it.table)
+		r.db.scrub.unquarantine(it.table)
 	}
 	r.owed = max(it.bytes-r.done, 0)
 	s := &r.db.scrub
@@ -172,7 +172,7 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	db := r.db
 	needed := func(s *readState) bool { return s.mem == m || slices.Contains(s.frozen, m) }
 	f := &scrubFile{r: r, name: datadir.LogName(db.dir, m.segment), needed: needed}
-	end := db.logEndOf(m) // before the size is looked at: the log may grow
+	end := db.scrub.logEndOf(m) // before the size is looked at: the log may grow
 	err := f.open(logBytes(m.start, end))
 	if err == nil {
 		err = f.readRecords(m.segment, db.databaseID, m.start, end, nil)
@@ -241,18 +241,18 @@ type stated struct {
 
 // state returns what the manifest in force must say; ok is false after a failed append, when
 // nobody knows.
-func (db *DB) stateNow() (s stated, ok bool) {
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	return db.stateLocked()
+func (sc *scrubber) stateNow() (s stated, ok bool) {
+	sc.db.installing.Lock()
+	defer sc.db.installing.Unlock()
+	return sc.stateLocked()
 }
 
-func (db *DB) stateLocked() (s stated, ok bool) {
-	if db.manifest.Log == nil || db.failure.Load() != nil {
+func (sc *scrubber) stateLocked() (s stated, ok bool) {
+	if sc.db.manifest.Log == nil || sc.db.failure.Load() != nil {
 		return s, false
 	}
-	whole := db.snapshotEdit(db.state.Load().version, &manifest.Edit{})
-	return stated{db.manifest.Num, db.manifest.Log.End(), manifest.Canonical(whole)}, true
+	whole := sc.db.snapshotEdit(sc.db.state.Load().version, &manifest.Edit{})
+	return stated{sc.db.manifest.Num, sc.db.manifest.Log.End(), manifest.Canonical(whole)}, true
 }
 
 // read reads CURRENT and the manifest in force and compares them with what memory knows.
@@ -261,7 +261,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if err := r.await(scrubPageBytes); err != nil {
 		return nil, err
 	}
-	s, ok := db.stateNow()
+	s, ok := db.scrub.stateNow()
 	if !ok && db.failure.Load() == nil {
 		return nil, db.renewManifest() // it could not be started; the one before may be damaged
 	}
@@ -281,7 +281,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	var found []Damage
 	db.installing.Lock()
 	defer db.installing.Unlock()
-	now, ok := db.stateLocked()
+	now, ok := db.scrub.stateLocked()
 	if !ok {
 		return nil, nil
 	}

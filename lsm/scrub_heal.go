@@ -34,9 +34,9 @@ func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 	var err error
 	switch {
 	case it.table != nil && it.table.cold != nil:
-		err = db.healCold(ctx, it.table)
+		err = db.scrub.healCold(ctx, it.table)
 	case it.table != nil:
-		err = db.renewTable(ctx, it.table)
+		err = db.scrub.renewTable(ctx, it.table)
 	case it.mem != nil:
 		db.segments.MarkCorrupt(it.mem.segment)
 		err = db.flush(true)
@@ -98,57 +98,57 @@ func (db *DB) renewManifestLocked() error {
 
 // renewTable replaces a table by a new one of the same contents. When the old one cannot be read
 // whole it is kept out of compactions. ctx ends the wait for one that has it.
-func (db *DB) renewTable(ctx context.Context, t *table) error {
-	defer context.AfterFunc(ctx, db.wake)()
-	db.mu.Lock()
-	for db.busy[t.meta.Num] && !db.closing && ctx.Err() == nil {
-		db.work.Wait() // a compaction may get rid of it, or find out that it cannot
+func (sc *scrubber) renewTable(ctx context.Context, t *table) error {
+	defer context.AfterFunc(ctx, sc.db.wake)()
+	sc.db.mu.Lock()
+	for sc.db.busy[t.meta.Num] && !sc.db.closing && ctx.Err() == nil {
+		sc.db.work.Wait() // a compaction may get rid of it, or find out that it cannot
 	}
-	if db.busy[t.meta.Num] && !db.closing {
-		db.mu.Unlock()
+	if sc.db.busy[t.meta.Num] && !sc.db.closing {
+		sc.db.mu.Unlock()
 		return ctx.Err()
 	}
-	s := db.state.Load()
-	if db.closing || !s.has(t) {
-		closing := db.closing
-		db.mu.Unlock()
+	s := sc.db.state.Load()
+	if sc.db.closing || !s.has(t) {
+		closing := sc.db.closing
+		sc.db.mu.Unlock()
 		if closing {
 			return ErrClosed
 		}
 		return nil
 	}
-	s = db.acquireState() // keeps the table open
+	s = sc.db.acquireState() // keeps the table open
 	level := slices.IndexFunc(s.version.tables[:], func(tables []*table) bool {
 		return slices.Contains(tables, t)
 	})
-	db.busy[t.meta.Num] = true
-	db.jobs++
-	db.mu.Unlock()
+	sc.db.busy[t.meta.Num] = true
+	sc.db.jobs++
+	sc.db.mu.Unlock()
 
-	err := db.copyTable(t, level)
-	db.releaseState(s)
+	err := sc.db.copyTable(t, level)
+	sc.db.releaseState(s)
 
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	db.jobs--
-	delete(db.busy, t.meta.Num)
-	db.picker.Forget()
-	if delete(db.damaged, t.meta.Num); err != nil {
-		db.damaged[t.meta.Num] = t.name
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
+	sc.db.jobs--
+	delete(sc.db.busy, t.meta.Num)
+	sc.db.compactor.picker.Forget()
+	if delete(sc.db.damaged, t.meta.Num); err != nil {
+		sc.db.damaged[t.meta.Num] = t.name
 	}
-	db.work.Broadcast()
+	sc.db.work.Broadcast()
 	return err
 }
 
-// release lets compactions use a table again that was damaged and now reads well.
-func (db *DB) release(t *table) {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if db.damaged[t.meta.Num] != "" {
-		delete(db.damaged, t.meta.Num)
-		db.picker.Forget()
-		db.log.Warn("SSTable that was marked corrupt is readable again", "file", t.name)
-		db.work.Broadcast()
+// unquarantine lets compactions use a table again that was damaged and now reads well.
+func (sc *scrubber) unquarantine(t *table) {
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
+	if sc.db.damaged[t.meta.Num] != "" {
+		delete(sc.db.damaged, t.meta.Num)
+		sc.db.compactor.picker.Forget()
+		sc.db.log.Warn("SSTable that was marked corrupt is readable again", "file", t.name)
+		sc.db.work.Broadcast()
 	}
 }
 

@@ -68,7 +68,7 @@ func (s *Snapshot) Close() error {
 	defer s.db.mu.Unlock()
 	i := slices.Index(s.db.snapshots, s)
 	s.db.snapshots = slices.Delete(s.db.snapshots, i, i+1)
-	s.db.snapshotClosedLocked()
+	s.db.writeIdle.snapshotClosedLocked()
 	return nil
 }
 

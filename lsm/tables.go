@@ -182,7 +182,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t.mark.made(db)
 	var err error
 	if meta.Away() {
-		if err = db.findCold(t); err != nil {
+		if err = db.tiering.findCold(t); err != nil {
 			return nil, err
 		}
 		return t, nil
