@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"testing"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -21,7 +22,7 @@ func applyTo(m *memtable, b *Batch, base sstable.Seq) bool {
 }
 
 func getFrom(m *memtable, key string, at sstable.Seq) ([]byte, sstable.Kind, bool) {
-	value, trailer, ok := m.get([]byte(key), indexHash([]byte(key)), at)
+	value, trailer, ok := m.get([]byte(key), memindex.Hash([]byte(key)), at)
 	return value, sstable.Kind(trailer), ok
 }
 
@@ -29,7 +30,7 @@ func getFrom(m *memtable, key string, at sstable.Seq) ([]byte, sstable.Kind, boo
 // just fit and that just do not, of every length around what is left.
 func TestArenaFullAtEveryByte(t *testing.T) {
 	const size = 1 << 10
-	a, err := newArena(size, 0)
+	a, err := memindex.NewArena(size, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,17 +39,17 @@ func TestArenaFullAtEveryByte(t *testing.T) {
 	for fill := range size {
 		for off := -8; off <= 8; off++ {
 			var m memtable
-			clear(a.slots)
+			clear(a.Slots)
 			m.init(a, nil)
-			for i := range a.words[firstOffset:] {
-				a.words[firstOffset+i] = 0xdbdbdbdbdbdbdbdb // of its last life
+			for i := range a.Words[memindex.FirstOffset:] {
+				a.Words[memindex.FirstOffset+i] = 0xdbdbdbdbdbdbdbdb // of its last life
 			}
 			var b Batch
 			b.Put(first, value[:fill])
 			if !applyTo(&m, &b, 1) {
 				return // the rest is longer than the arena
 			}
-			left := int(int64(len(a.bytes)) - m.used)
+			left := int(int64(len(a.Bytes)) - m.used)
 			b.Reset()
 			b.Put(second, nil)
 			n := left - int(writesOf(&b).nodeBytes) + off
@@ -58,7 +59,7 @@ func TestArenaFullAtEveryByte(t *testing.T) {
 			b.Reset()
 			b.Put(second, value[:n])
 			fits := writesOf(&b).nodeBytes <= int64(left)
-			if applyTo(&m, &b, 2) != fits || m.used > int64(len(a.bytes)) {
+			if applyTo(&m, &b, 2) != fits || m.used > int64(len(a.Bytes)) {
 				t.Fatalf("%d bytes left, %d needed: fits %v", left, writesOf(&b).nodeBytes, !fits)
 			}
 			for key, want := range map[string]int{"first": fill, "second": n} {
@@ -120,11 +121,11 @@ func TestBatchesAroundTheMemtable(t *testing.T) {
 // index of a word is near its 32 bits and a byte offset is beyond them. The pages in between are
 // never touched.
 func TestEndOfTheLargestMemtable(t *testing.T) {
-	a, err := newArena(memtableBytesMax, 0)
+	a, err := memindex.NewArena(memtableBytesMax, 0)
 	if err != nil {
 		t.Skip("no address space of that size: ", err)
 	}
-	defer a.free()
+	defer a.Free()
 	var m memtable
 	m.init(a, nil)
 	var b Batch
@@ -135,9 +136,9 @@ func TestEndOfTheLargestMemtable(t *testing.T) {
 	b.Reset()
 	b.Put([]byte("at the end"), bytes.Repeat([]byte("2"), 1000))
 	b.Delete([]byte("at the start"))
-	m.used = int64(len(a.bytes)) - writesOf(&b).nodeBytes
-	if !applyTo(&m, &b, 2) || m.used != int64(len(a.bytes)) {
-		t.Fatalf("no room at the end: %d of %d bytes", m.used, len(a.bytes))
+	m.used = int64(len(a.Bytes)) - writesOf(&b).nodeBytes
+	if !applyTo(&m, &b, 2) || m.used != int64(len(a.Bytes)) {
+		t.Fatalf("no room at the end: %d of %d bytes", m.used, len(a.Bytes))
 	}
 	if applyTo(&m, &b, 4) {
 		t.Error("room beyond the end")
@@ -193,7 +194,7 @@ func flushDamagedAfter(t *testing.T, delta int64, before func(db *DB)) {
 	}
 	before(db)
 	db.commit.Lock()
-	db.commit.mem.arena.words[firstOffset] += uint64(delta)
+	db.commit.mem.arena.Words[memindex.FirstOffset] += uint64(delta)
 	db.commit.Unlock()
 	err := db.Flush()
 	if !errors.Is(err, errEntriesLost) || !errors.Is(err, ErrReadOnly) {

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
@@ -25,10 +26,10 @@ func writesOf(b *Batch) writes {
 // weigh finds out how much space the entries take.
 func (w *writes) weigh(seed uint64) {
 	w.seed = seed
-	w.nodeBytes = nodeHeader*8*int64(w.Count) + 8*w.Words
+	w.nodeBytes = memindex.NodeHeader*8*int64(w.Count) + 8*w.Words
 	links := 0
 	for i := range w.Count {
-		links += heightOf(seed, i)
+		links += memindex.HeightOf(seed, i)
 	}
 	w.towerBytes = 8 * int64(links)
 }

@@ -3,6 +3,7 @@ package lsm
 import (
 	"sync/atomic"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/sstable"
 )
 
@@ -51,9 +52,9 @@ func (b *burial) bytes() uint64 { return uint64(max(b.less, 0)) }
 // last time.
 func (m *memtable) buries(older *version, used int64) uint64 {
 	m.burial.older = older
-	for ; m.looked < uint32(used/8); m.looked = m.arena.after(m.looked) {
-		if atomic.LoadUint64(&m.arena.words[m.looked+olderWord]) == 0 {
-			m.burial.add(m.arena.key(m.looked), len(m.arena.value(m.looked)))
+	for ; m.looked < uint32(used/8); m.looked = m.arena.NextNode(m.looked) {
+		if atomic.LoadUint64(&m.arena.Words[m.looked+memindex.OlderWord]) == 0 {
+			m.burial.add(m.arena.Key(m.looked), len(m.arena.Value(m.looked)))
 		}
 	}
 	m.burial.older = nil

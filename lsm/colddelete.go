@@ -82,8 +82,8 @@ func (tm *tierManager) survey(ctx context.Context, age int64) error {
 		return err
 	}
 	if foreign != "" {
-		tm.db.log.Warn("a copy of this database writes to the same object store; objects that both "+
-			"may need will not be deleted", "object", foreign)
+		tm.db.log.Warn("a copy of this database writes to the same object store; "+
+			"objects that both may need will not be deleted", "object", foreign)
 		owner := datadir.RandomID() | 1
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 	"kvd/wal"
@@ -197,6 +198,9 @@ func (db *DB) intactLog() *wal.Writer {
 // pacer slows commits down long before.
 const frozenMax = 2
 
+// The arena pool must cover the active memtable, the frozen ones and two that await the cleaner.
+const _ = uint(memindex.MaxArenas - (3 + frozenMax))
+
 // rotate freezes the memtable and starts a new one with space for so many entries, and a new log
 // segment with it. The caller holds the commit lock.
 func (db *DB) rotate(nodeBytes int64, entries uint32) error {
@@ -249,7 +253,7 @@ func (db *DB) freeze(next *memtable) {
 
 // newMemtable makes one that has room for so many bytes of nodes and so many entries.
 func (db *DB) newMemtable(bytes int64, entries uint64) (*memtable, error) {
-	a, err := db.arenas.get(bytes+firstOffset*8, entries)
+	a, err := db.arenas.Get(bytes+memindex.FirstOffset*8, entries)
 	if err != nil {
 		return nil, err
 	}

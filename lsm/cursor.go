@@ -4,6 +4,7 @@ import (
 	"bytes"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 )
@@ -21,8 +22,8 @@ type cursor struct {
 
 	merge    sstable.Merge
 	children []sstable.MergeInput
-	runs     []runIter // of memtables
-	lists    []listIter
+	runs     []memindex.RunIter // of memtables
+	lists    []memindex.ListIter
 	tables   []namedIter
 	levels   []levelIter
 
@@ -105,13 +106,13 @@ func (c *cursor) openMemtable(m *memtable) {
 		return
 	}
 	r := c.db.order(m, c.seq, nil)
-	for run := r; run != nil; run = run.recent {
-		if len(run.items) > 0 {
-			c.runs = append(c.runs, runIter{run: run, seq: c.seq, at: -1})
+	for run := r; run != nil; run = run.Recent {
+		if len(run.Items) > 0 {
+			c.runs = append(c.runs, memindex.RunIter{Run: run, Seq: c.seq, Pos: -1})
 		}
 	}
-	if r.final && m.list.first() != 0 {
-		c.lists = append(c.lists, listIter{list: &m.list, seq: c.seq})
+	if r.Final && m.list.First() != 0 {
+		c.lists = append(c.lists, memindex.ListIter{List: &m.list, Seq: c.seq})
 	}
 }
 

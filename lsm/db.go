@@ -12,6 +12,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
@@ -44,7 +45,7 @@ type DB struct {
 	wal       atomic.Pointer[wal.Writer] // replaced only after a full disk
 	segments  walfile.Pool
 	remover   datadir.Remover
-	arenas    arenaPool
+	arenas    memindex.ArenaPool
 	idle      *time.Timer             // nil if read only
 	fileNum   atomic.Uint64           // next file number
 	failure   atomic.Pointer[failure] // why writes are refused; nil while they are not
@@ -294,12 +295,12 @@ func (db *DB) closeFiles() (errs []error) {
 	for s := range db.older { // one may be there that is being released just now
 		for _, m := range append(s.frozen, s.mem) {
 			if m.refs.Add(-1) == 0 {
-				m.arena.free()
+				m.arena.Free()
 				m.drop()
 			}
 		}
 	}
-	db.arenas.empty()
+	db.arenas.ReleaseSpare()
 	db.cache.Close()
 	return errs
 }

@@ -1,11 +1,6 @@
 package lsm
 
-import (
-	"bytes"
-	"sync/atomic"
-
-	"kvd/sstable"
-)
+import "bytes"
 
 // EstimateKeys estimates the number of keys that start with prefix. It uses SSTable metadata and a
 // bounded sample of each memtable, so it reads nothing from disk. It returns 0 after Close.
@@ -20,9 +15,9 @@ func (db *DB) EstimateKeys(prefix []byte) uint64 {
 	defer db.drop()
 	s := db.acquireState()
 	defer db.releaseState(s)
-	n := s.mem.index.estimateKeys(prefix)
+	n := s.mem.index.EstimateKeys(prefix)
 	for _, m := range s.frozen {
-		n += m.index.estimateKeys(prefix)
+		n += m.index.EstimateKeys(prefix)
 	}
 	for _, tables := range s.version.levels {
 		for _, t := range tables {
@@ -34,31 +29,4 @@ func (db *DB) EstimateKeys(prefix []byte) uint64 {
 		}
 	}
 	return uint64(max(n, 0))
-}
-
-// A memtable is sampled until either limit is reached. The sampling error is about 2%.
-const (
-	maxSampledKeys  = 4096
-	maxSampledSlots = 1 << 21
-)
-
-// estimateKeys estimates by how much a memtable changes the number of keys with a prefix. Slots are
-// assigned by hash, so the first slots are a random sample of the keys.
-func (x *pointIndex) estimateKeys(prefix []byte) int64 {
-	var change, keys, slots int64
-	for ; slots < min(int64(len(x.slots)), maxSampledSlots) && keys < maxSampledKeys; slots++ {
-		node := uint32(atomic.LoadUint64(&x.slots[slots]))
-		if node == 0 {
-			continue
-		}
-		keys++
-		switch key := x.arena.key(node); {
-		case !bytes.HasPrefix(key.User, prefix):
-		case key.Kind() != sstable.KindDelete:
-			change++
-		case atomic.LoadUint64(&x.arena.words[node+olderWord]) == 0:
-			change-- // the deleted key is in an older memtable or in an SSTable
-		}
-	}
-	return change * int64(len(x.slots)) / max(slots, 1)
 }

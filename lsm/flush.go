@@ -99,7 +99,7 @@ func (db *DB) flushOldest() error {
 	db.mu.Unlock()
 	db.published.wait(m.lastSeq) // all its entries are in
 
-	large := 2*m.used > int64(len(m.arena.bytes))
+	large := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireState() // this goroutine has installed all older memtables
 	meta, err := db.writeMemtable(m, s.version)

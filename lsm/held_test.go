@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/vfs"
 )
 
@@ -110,9 +111,5 @@ func TestHeldMemoryIsNotReused(t *testing.T) {
 
 // poison overwrites the arenas that wait for their next use.
 func poison(db *DB) {
-	db.arenas.mu.Lock()
-	defer db.arenas.mu.Unlock()
-	for _, a := range db.arenas.spare {
-		copy(a.bytes, bytes.Repeat([]byte{0xdb}, len(a.bytes)))
-	}
+	db.arenas.EachSpare(func(a *memindex.Arena) { copy(a.Bytes, bytes.Repeat([]byte{0xdb}, len(a.Bytes))) })
 }

@@ -168,7 +168,7 @@ func (d *idleDetector) takeCalmLocked(now sstable.Seq) bool {
 // used yet. While somebody commits, that waits for idleAfter again: a commit may be waiting for a
 // flush.
 func (db *DB) trimMemory() {
-	db.arenas.empty()
+	db.arenas.ReleaseSpare()
 	db.writers.empty()
 	const step = 64 << 20 // so much at a time do commits wait for
 	for from, more := int64(0), true; more; from += step {
@@ -178,8 +178,8 @@ func (db *DB) trimMemory() {
 		}
 		if more = db.failure.Load() == nil; more { // not closed either: the memory is there
 			m := db.commit.mem
-			end := int64(len(m.arena.bytes))
-			m.arena.memory.Release(max(from, m.used), min(from+step, end))
+			end := int64(len(m.arena.Bytes))
+			m.arena.Memory.Release(max(from, m.used), min(from+step, end))
 			more = from+step < end
 		}
 		db.commit.Unlock()

@@ -110,7 +110,7 @@ func TestIdleMemoryIsGivenBackAfterTheCommit(t *testing.T) {
 			t.Fatal(err)
 		}
 		db.commit.Lock()
-		unused := &db.commit.mem.arena.bytes[3<<20]
+		unused := &db.commit.mem.arena.Bytes[3<<20]
 		*unused = 1
 		db.idle.Reset(idleAfter)
 		time.Sleep(2*idleAfter + idleAfter/2)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -42,10 +43,10 @@ func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 			if i != len(want) {
 				t.Fatalf("seed %d: %d entries of %d", seed, i, len(want))
 			}
-			for ; run != nil; run = run.recent {
-				for _, it := range run.items {
-					if key := m.arena.key(it.node); it.head != sstable.Head(key.User[len(run.prefix):]) {
-						t.Fatalf("seed %d: %v has the head %x", seed, key, it.head)
+			for ; run != nil; run = run.Recent {
+				for _, it := range run.Items {
+					if key := m.arena.Key(it.Node); it.Head != sstable.Head(key.User[len(run.Prefix):]) {
+						t.Fatalf("seed %d: %v has the head %x", seed, key, it.Head)
 					}
 				}
 			}
@@ -64,15 +65,15 @@ func TestLookDoesNotSortAgain(t *testing.T) {
 			t.Fatal("the arena of the test is too small")
 		}
 	}
-	for i := range 5 * nodesAStep {
+	for i := range 5 * memindex.NodesPerStep {
 		put(i)
 	}
 	run := db.order(m, db.published.seq(), nil)
 	put(0)
-	step := &sortStep{yielder: new(procs.Yielder), awaited: &m.awaited}
-	run, _ = run.grow(uint32(m.used/8), int(m.entries), false, step)
-	if len(run.items) != int(m.entries) || step.yields > 0 {
-		t.Errorf("%d entries of %d, in %d steps", len(run.items), m.entries, step.yields)
+	step := &memindex.SortStep{Yielder: new(procs.Yielder), Waiters: &m.sortWaiters}
+	run, _ = run.Extend(uint32(m.used/8), int(m.entries), false, step)
+	if len(run.Items) != int(m.entries) || step.Yields > 0 {
+		t.Errorf("%d entries of %d, in %d steps", len(run.Items), m.entries, step.Yields)
 	}
 }
 
@@ -94,8 +95,8 @@ func TestBurstOfLooksLeavesWritesAlone(t *testing.T) {
 		check(t, db.NewIter(IterOptions{}).Close())
 	}
 	m := db.state.Load().mem
-	if r := m.run.Load(); r.final || r.recent == nil {
-		t.Errorf("final: %t, with %d entries beside the run", r.final, r.entries()-len(r.items))
+	if r := m.run.Load(); r.Final || r.Recent == nil {
+		t.Errorf("final: %t, with %d entries beside the run", r.Final, r.Entries()-len(r.Items))
 	}
 	check(t, db.Flush()) // of a run with recent entries, which has all there is
 	it, pairs := db.NewIter(IterOptions{}), 0

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/procs"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -16,7 +17,7 @@ import (
 // keysOfManySteps are keys whose sort has several steps, half of them with the same head.
 func keysOfManySteps() []sstable.Key {
 	r := rand.New(rand.NewPCG(1, 1))
-	keys := make([]sstable.Key, 3*itemsAStep+7)
+	keys := make([]sstable.Key, 3*memindex.ItemsPerStep+7)
 	for i := range keys {
 		user := fmt.Appendf(nil, "%016x", r.Uint64())
 		switch {
@@ -75,18 +76,18 @@ func TestSortOfFlushYields(t *testing.T) {
 		{"flush that somebody waits for", new(procs.Yielder), 1, 0},
 		{"reader", nil, 0, 0},
 	} {
-		m.awaited.Store(c.awaited)
-		step := &sortStep{yielder: c.yielder, awaited: &m.awaited}
-		run := newMemRun(m.arena, firstOffset, uint32(m.used/8), len(want), true, step)
-		if step.yields < c.yields || c.yields == 0 && step.yields > 0 {
-			t.Errorf("%s: yielded %d times", c.name, step.yields)
+		m.sortWaiters.Store(c.awaited)
+		step := &memindex.SortStep{Yielder: c.yielder, Waiters: &m.sortWaiters}
+		run := memindex.NewRun(m.arena, memindex.FirstOffset, uint32(m.used/8), len(want), true, step)
+		if step.Yields < c.yields || c.yields == 0 && step.Yields > 0 {
+			t.Errorf("%s: yielded %d times", c.name, step.Yields)
 		}
 		for i := range want {
-			if got := m.arena.key(run.items[i].node); sstable.Compare(got, want[i]) != 0 {
+			if got := m.arena.Key(run.Items[i].Node); sstable.Compare(got, want[i]) != 0 {
 				t.Fatalf("%s: entry %d of %d is %v, want %v", c.name, i, len(want), got, want[i])
 			}
 		}
-		run.free()
+		run.Free()
 	}
 }
 
@@ -95,16 +96,16 @@ func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	m := db.commit.mem
 	m.ordering.Lock()
-	sorted := make(chan *memRun)
+	sorted := make(chan *memindex.Run)
 	go func() { sorted <- db.order(m, 0, nil) }()
-	for began := time.Now(); m.awaited.Load() != 1; runtime.Gosched() {
+	for began := time.Now(); m.sortWaiters.Load() != 1; runtime.Gosched() {
 		if time.Since(began) > 10*time.Second {
-			t.Fatalf("%d are waiting", m.awaited.Load())
+			t.Fatalf("%d are waiting", m.sortWaiters.Load())
 		}
 	}
 	m.ordering.Unlock()
 	<-sorted
-	if n := m.awaited.Load(); n != 0 {
+	if n := m.sortWaiters.Load(); n != 0 {
 		t.Errorf("%d are waiting", n)
 	}
 }
@@ -137,7 +138,7 @@ func TestKeysWithTheSameHeadAreSorted(t *testing.T) {
 		db, want := memtableDB(t, 1<<20, nil), []sstable.Key(nil)
 		entries := 1 + r.IntN(300)
 		if round == 0 {
-			entries = 3 * radixFrom // most of them versions of the same few keys
+			entries = 3 * memindex.MinRadixItems // most of them versions of the same few keys
 		}
 		for i := range entries {
 			user := []byte{1}
@@ -159,14 +160,14 @@ func TestKeysWithTheSameHeadAreSorted(t *testing.T) {
 		}
 		slices.SortFunc(want, sstable.Compare)
 		m := db.commit.mem
-		run := newMemRun(m.arena, firstOffset, uint32(m.used/8), len(want), false,
-			&sortStep{awaited: &m.awaited})
+		run := memindex.NewRun(m.arena, memindex.FirstOffset, uint32(m.used/8), len(want), false,
+			&memindex.SortStep{Waiters: &m.sortWaiters})
 		for i := range want {
-			got := m.arena.key(run.items[i].node)
+			got := m.arena.Key(run.Items[i].Node)
 			if sstable.Compare(got, want[i]) != 0 {
 				t.Fatalf("round %d: entry %d of %d is %v, want %v", round, i, len(want), got, want[i])
 			}
-			if at := run.seek(want[i]); at != i {
+			if at := run.Seek(want[i]); at != i {
 				t.Fatalf("round %d: entry %d is found at %d", round, i, at)
 			}
 		}

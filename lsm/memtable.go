@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/kv"
 	"kvd/lsm/procs"
 	"kvd/sstable"
@@ -32,11 +33,11 @@ const memtableBytesMax = 16 << 30
 // second. The price is that an iterator after many writes waits for the sort, 20 ms for a memtable
 // of 64 MiB.
 type memtable struct {
-	arena *arena
-	index pointIndex
-	run   atomic.Pointer[memRun] // nil until the order was asked for
-	list  skiplist               // what a final run does not have
-	base  sstable.Seq            // every entry is newer; fixed
+	arena *memindex.Arena
+	index memindex.PointIndex
+	run   atomic.Pointer[memindex.Run] // nil until the order was asked for
+	list  memindex.Skiplist            // what a final run does not have
+	base  sstable.Seq                  // every entry is newer; fixed
 
 	// Guarded by the commit lock until the memtable is full, fixed from then on.
 	used    int64 // bytes of the arena given away
@@ -44,10 +45,10 @@ type memtable struct {
 	entries uint64
 	links   bool // new entries go into list
 
-	full     atomic.Bool  // takes no more
-	ordering sync.Mutex   // one sorts
-	sorted   int          // work so far, in entries, over all runs; guarded by it
-	awaited  atomic.Int32 // who waits for that to read: the sort of a flush does not yield then
+	full        atomic.Bool  // takes no more
+	ordering    sync.Mutex   // one sorts
+	sorted      int          // work so far, in entries, over all runs; guarded by it
+	sortWaiters atomic.Int32 // who waits for that to read: the sort of a flush does not yield then
 
 	segment uint64    // log segment of its records
 	start   wal.Pos   // position of its first record
@@ -65,11 +66,11 @@ type memtable struct {
 }
 
 // init makes m an empty memtable in a. Keys in its list are abbreviated after prefix.
-func (m *memtable) init(a *arena, prefix []byte) {
+func (m *memtable) init(a *memindex.Arena, prefix []byte) {
 	m.arena = a
-	m.index.init(a)
-	m.list.init(a, prefix)
-	m.used, m.looked = firstOffset*8, firstOffset
+	m.index.Init(a)
+	m.list.Init(a, prefix)
+	m.used, m.looked = memindex.FirstOffset*8, memindex.FirstOffset
 }
 
 // reserve takes the space for a batch, or reports that the memtable is full; links says whether it
@@ -85,8 +86,8 @@ func (m *memtable) reserve(w *writes) (at uint32, links, ok bool) {
 }
 
 func (m *memtable) fits(w *writes) bool {
-	return m.used+m.bytesOf(w) <= int64(len(m.arena.bytes)) &&
-		m.entries+uint64(w.Count) <= m.index.entriesMax() && !m.full.Load()
+	return m.used+m.bytesOf(w) <= int64(len(m.arena.Bytes)) &&
+		m.entries+uint64(w.Count) <= m.index.MaxEntries() && !m.full.Load()
 }
 
 func (m *memtable) bytesOf(w *writes) int64 {
@@ -102,23 +103,23 @@ func (m *memtable) apply(w *writes, at uint32, links bool, base sstable.Seq) {
 	height := 0
 	for i := uint32(0); ops.Next(); i++ {
 		if links {
-			height = heightOf(w.seed, i)
+			height = memindex.HeightOf(w.seed, i)
 		}
 		kind := ops.Kind
 		if kind == kv.KindDeleteRange { // all but the first key is up to the read state
 			kind = sstable.KindDelete
 		}
 		key := sstable.MakeKey(ops.Key, base+sstable.Seq(i), kind)
-		end := m.arena.writeNode(at, height, key, ops.Value)
+		end := m.arena.WriteNode(at, height, key, ops.Value)
 		if links {
-			m.list.insert(at, height)
+			m.list.Insert(at, height)
 		}
-		m.index.insert(at, indexHash(ops.Key))
+		m.index.Insert(at, memindex.Hash(ops.Key))
 		at = end
 	}
 }
 
-// get finds the newest version of user, whose indexHash is given, that is not newer than at. The
+// get finds the newest version of user, whose hash0 is given, that is not newer than at. The
 // value lives in the arena.
 func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	value []byte, trailer uint64, ok bool,
@@ -126,27 +127,27 @@ func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	if at <= m.base { // nothing to find: an empty one cost reads two cache misses
 		return nil, 0, false
 	}
-	node := m.index.find(user, hash, uint64(at)<<8|0xff)
+	node := m.index.Find(user, hash, uint64(at)<<8|0xff)
 	if node == 0 {
 		return nil, 0, false
 	}
-	return m.arena.value(node), m.arena.words[node+1], true
+	return m.arena.Value(node), m.arena.Words[node+1], true
 }
 
 // order returns a run that has, with what is in the list by then, every entry up to seq, which is
 // visible. Commits do not wait for it. y is that of a flush, nil for who waits for it to read.
-func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memRun {
-	if r := m.run.Load(); r.covers(seq) {
+func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memindex.Run {
+	if r := m.run.Load(); r.Covers(seq) {
 		return r
 	}
 	if y == nil {
-		m.awaited.Add(1)
-		defer m.awaited.Add(-1)
+		m.sortWaiters.Add(1)
+		defer m.sortWaiters.Add(-1)
 	}
 	m.ordering.Lock()
 	defer m.ordering.Unlock()
 	r := m.run.Load()
-	if r.covers(seq) {
+	if r.Covers(seq) {
 		return r
 	}
 	locked := false
@@ -159,25 +160,25 @@ func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memRun {
 	end, last, entries := m.used/8, m.lastSeq, int(m.entries)
 	final := !locked // a full one takes nothing more
 	if locked {
-		final = r != nil && entries-r.entries() < entries/resortShare &&
-			m.sorted > len(m.arena.bytes)/resortBytes
+		final = r != nil && entries-r.Entries() < entries/resortShare &&
+			m.sorted > len(m.arena.Bytes)/resortBytes
 		m.links = final
 		db.commit.Unlock()
 	}
 	db.published.wait(last) // all of it is in
 	if r == nil {
-		r = &memRun{arena: m.arena, start: firstOffset, end: firstOffset}
+		r = &memindex.Run{Arena: m.arena, Start: memindex.FirstOffset, End: memindex.FirstOffset}
 	}
-	work, step := 0, &sortStep{yielder: y, awaited: &m.awaited}
+	work, step := 0, &memindex.SortStep{Yielder: y, Waiters: &m.sortWaiters}
 	if final {
-		r, work = r.grow(uint32(end), entries, !locked, step)
+		r, work = r.Extend(uint32(end), entries, !locked, step)
 	} else {
-		r, work = r.growBeside(uint32(end), entries, step)
+		r, work = r.ExtendRecent(uint32(end), entries, step)
 	}
-	r.last, r.final = last, final
+	r.Last, r.Final = last, final
 	m.sorted += work + lookWork
-	if len(r.items) > 0 {
-		prefix := bytes.Clone(r.prefix)
+	if len(r.Items) > 0 {
+		prefix := bytes.Clone(r.Prefix)
 		db.keyPrefix.Store(&prefix)
 	}
 	m.run.Store(r)
@@ -195,13 +196,13 @@ const (
 )
 
 // walk returns an iterator over all versions that a run of m stands for.
-func (m *memtable) walk(r *memRun) sstable.Iterator {
-	it := &runIter{run: r, seq: sstable.SeqMax}
+func (m *memtable) walk(r *memindex.Run) sstable.Iterator {
+	it := &memindex.RunIter{Run: r, Seq: sstable.SeqMax}
 	switch {
-	case r.recent != nil:
-		return sstable.NewMerge(it, &runIter{run: r.recent, seq: sstable.SeqMax})
-	case r.final && m.list.first() != 0:
-		return sstable.NewMerge(it, &listIter{list: &m.list, seq: sstable.SeqMax})
+	case r.Recent != nil:
+		return sstable.NewMerge(it, &memindex.RunIter{Run: r.Recent, Seq: sstable.SeqMax})
+	case r.Final && m.list.First() != 0:
+		return sstable.NewMerge(it, &memindex.ListIter{List: &m.list, Seq: sstable.SeqMax})
 	}
 	return it
 }
@@ -210,43 +211,7 @@ func (m *memtable) walk(r *memRun) sstable.Iterator {
 // memory, nor all memtables that came after it.
 func (m *memtable) drop() {
 	if r := m.run.Swap(nil); r != nil {
-		r.free()
+		r.Free()
 	}
-	m.arena, m.index, m.list.arena, m.next = nil, pointIndex{}, nil, nil
+	m.arena, m.index, m.list.Arena, m.next = nil, memindex.PointIndex{}, nil, nil
 }
-
-// listIter walks the list of a memtable. It needs no Close; whoever uses it keeps the memtable
-// referenced. Keys and values live in the arena and stay valid as long as that reference.
-type listIter struct {
-	list *skiplist
-	seq  sstable.Seq // SeekGE passes over the versions of its key that are newer
-	node uint32      // 0 when exhausted
-}
-
-var _ sstable.Iterator = (*listIter)(nil)
-
-func (it *listIter) at(node uint32) bool { it.node = node; return node != 0 }
-
-func (it *listIter) First() bool { return it.at(it.list.first()) }
-func (it *listIter) Last() bool  { return it.at(it.list.last()) }
-
-func (it *listIter) SeekGE(user []byte) bool {
-	return it.at(it.list.seekGE(sstable.MakeKey(user, it.seq, 0xff)))
-}
-
-func (it *listIter) SeekLT(user []byte) bool {
-	return it.at(it.list.seekLT(sstable.MakeKey(user, sstable.SeqMax, 0xff)))
-}
-
-func (it *listIter) Next() bool { return it.node != 0 && it.at(it.list.next(it.node)) }
-
-// Prev searches from the top: links backwards would cost 4 bytes a level and another atomic
-// operation on every insert, for a move that is rare.
-func (it *listIter) Prev() bool {
-	return it.node != 0 && it.at(it.list.seekLT(it.list.arena.key(it.node)))
-}
-
-func (it *listIter) Key() sstable.Key { return it.list.arena.key(it.node) }
-func (it *listIter) Value() []byte    { return it.list.arena.value(it.node) }
-func (it *listIter) Err() error       { return nil }
-func (it *listIter) Close() error     { return nil }

@@ -11,6 +11,7 @@ import (
 	"time"
 	"weak"
 
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -18,7 +19,7 @@ import (
 // memtableDB is a DB of one memtable, which is all that its order needs.
 func memtableDB(t *testing.T, arenaBytes int64, prefix []byte) *DB {
 	t.Helper()
-	a, err := newArena(arenaBytes, 0)
+	a, err := memindex.NewArena(arenaBytes, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,7 +58,7 @@ func TestMemtableAgainstModel(t *testing.T) {
 		users := hardKeys(r, prefix, 80)
 		db := memtableDB(t, 512<<10, []byte(prefix))
 		m := db.commit.mem
-		m.sorted = len(m.arena.bytes) // the order is kept from the second time on that it is asked for
+		m.sorted = len(m.arena.Bytes) // the order is kept from the second time on that it is asked for
 		var mu sync.Mutex
 		var model []sstable.Key
 		var wg sync.WaitGroup
@@ -140,13 +141,13 @@ func compareMemtable(t *testing.T, seed uint64, db *DB, model []sstable.Key, use
 	for _, user := range append(users, []byte("not there"), []byte{0}, []byte("\xff\xff")) {
 		for at := uint64(0); at <= last+1; at += 1 + last/40 {
 			want, found := newestIn(model, user, sstable.Seq(at))
-			value, trailer, ok := m.get(user, indexHash(user), sstable.Seq(at))
+			value, trailer, ok := m.get(user, memindex.Hash(user), sstable.Seq(at))
 			if ok != found || ok && (sstable.Kind(trailer) != sstable.KindPut || !bytes.Equal(value, user)) {
 				t.Fatalf("seed %d: %q at %d: %v, want %v", seed, user, at, ok, found)
 			}
-			node := m.index.find(user, indexHash(user), at<<8|0xff)
-			if ok && m.arena.key(node).Trailer != want.Trailer {
-				t.Fatalf("seed %d: %q at %d is %v, want %v", seed, user, at, m.arena.key(node), want)
+			node := m.index.Find(user, memindex.Hash(user), at<<8|0xff)
+			if ok && m.arena.Key(node).Trailer != want.Trailer {
+				t.Fatalf("seed %d: %q at %d is %v, want %v", seed, user, at, m.arena.Key(node), want)
 			}
 		}
 		i, _ := slices.BinarySearchFunc(model, sstable.MakeKey(user, sstable.SeqMax, 0xff),
@@ -170,61 +171,6 @@ func newestIn(model []sstable.Key, user []byte, at sstable.Seq) (sstable.Key, bo
 	return sstable.Key{}, false
 }
 
-// TestPointIndexSharesOneSlot gives every key the same hash and has several goroutines insert
-// versions of a few keys: probing goes past other keys, and versions end up newest first whatever
-// order they came in.
-func TestPointIndexSharesOneSlot(t *testing.T) {
-	const keys, versions, goroutines, words = 5, 400, 4, nodeHeader + 1
-	a, err := newArena(8*(firstOffset+keys*versions*words), 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, same := range []bool{true, false} {
-		clear(a.slots)
-		var x pointIndex
-		x.init(a)
-		hash := func(key int) uint64 {
-			if same {
-				return 1 << 40
-			}
-			return uint64(key) << 32
-		}
-		var wg sync.WaitGroup
-		for g := range goroutines {
-			wg.Go(func() {
-				for i := g; i < keys*versions; i += goroutines {
-					at, key := uint32(firstOffset+i*words), i%keys
-					k := sstable.MakeKey(fmt.Appendf(nil, "%d", key), sstable.Seq(i+1), sstable.KindPut)
-					a.writeNode(at, 0, k, nil)
-					x.insert(at, hash(key))
-				}
-			})
-		}
-		wg.Wait()
-		for key := range keys {
-			user := fmt.Appendf(nil, "%d", key)
-			for seq := uint64(0); seq <= keys*versions; seq++ {
-				want := uint64(0) // the last i+1 <= seq with i%keys == key
-				if seq > uint64(key) {
-					want = seq - (seq-1-uint64(key))%keys
-				}
-				node := x.find(user, hash(key), seq<<8|0xff)
-				if got := uint64(0); node != 0 {
-					got = a.words[node+1] >> 8
-					if got != want {
-						t.Fatalf("key %d at %d: version %d, want %d", key, seq, got, want)
-					}
-				} else if want != 0 {
-					t.Fatalf("key %d at %d: nothing, want %d", key, seq, want)
-				}
-			}
-		}
-		if x.find([]byte("absent"), hash(0), ^uint64(0)) != 0 {
-			t.Error("found what is not there")
-		}
-	}
-}
-
 // TestIndexFullBeforeArena: tiny pairs fill the index first; the memtable is full then, and a batch
 // of more of them than an ordinary index takes gets a larger one.
 func TestIndexFullBeforeArena(t *testing.T) {
@@ -238,19 +184,19 @@ func TestIndexFullBeforeArena(t *testing.T) {
 		}
 	}
 	m := db.commit.mem
-	if uint64(n) != m.index.entriesMax() || m.used+64 > int64(len(m.arena.bytes)) {
+	if uint64(n) != m.index.MaxEntries() || m.used+64 > int64(len(m.arena.Bytes)) {
 		t.Errorf("full with %d entries in %d bytes", n, m.used)
 	}
-	p := arenaPool{bytes: 64 << 10}
-	a, err := p.get(1<<10, 5000)
+	p := memindex.ArenaPool{ArenaBytes: 64 << 10}
+	a, err := p.Get(1<<10, 5000)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := len(a.slots) / 4 * 3; got < 5000 {
+	if got := len(a.Slots) / 4 * 3; got < 5000 {
 		t.Errorf("room for %d entries of 5000", got)
 	}
-	p.put(a)
-	if len(p.spare) != 0 {
+	p.Put(a)
+	if len(p.Spare) != 0 {
 		t.Error("an arena of another shape is kept")
 	}
 }
@@ -259,7 +205,7 @@ func TestIndexFullBeforeArena(t *testing.T) {
 func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	db := memtableDB(t, 8<<20, nil)
 	m := db.commit.mem
-	m.sorted = len(m.arena.bytes) // see TestMemtableAgainstModel
+	m.sorted = len(m.arena.Bytes) // see TestMemtableAgainstModel
 	var wg sync.WaitGroup
 	for g := range 2 {
 		wg.Go(func() {
@@ -293,11 +239,11 @@ func BenchmarkMemtablePut(b *testing.B) {
 	for _, ordered := range []bool{false, true} {
 		b.Run(fmt.Sprintf("ordered=%v", ordered), func(b *testing.B) {
 			const entries = 400_000
-			a, err := newArena(128<<20, entries)
+			a, err := memindex.NewArena(128<<20, entries)
 			if err != nil {
 				b.Fatal(err)
 			}
-			defer a.free()
+			defer a.Free()
 			var m memtable
 			value := make([]byte, 100)
 			key := make([]byte, 16)
@@ -306,7 +252,7 @@ func BenchmarkMemtablePut(b *testing.B) {
 			for i := range b.N {
 				if i%entries == 0 {
 					b.StopTimer()
-					clear(a.slots)
+					clear(a.Slots)
 					m = memtable{}
 					m.init(a, nil)
 					m.links = ordered
@@ -340,11 +286,11 @@ func BenchmarkMemtableOrder(b *testing.B) {
 func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 	const entries = 400_000
 	db := new(DB)
-	a, err := newArena(128<<20, entries)
+	a, err := memindex.NewArena(128<<20, entries)
 	if err != nil {
 		b.Fatal(err)
 	}
-	defer a.free()
+	defer a.Free()
 	m := new(memtable)
 	m.init(a, nil)
 	db.commit.mem = m
@@ -359,7 +305,7 @@ func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 	b.ResetTimer()
 	for range b.N {
 		if r := m.run.Swap(nil); r != nil {
-			r.free()
+			r.Free()
 		}
 		db.order(m, 1, nil)
 	}
@@ -389,14 +335,13 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 	awaitRest(db)  // else the cleaner may come with an arena
 	db.idle.Stop() // one at a time
 	db.trimMemory()
-	db.arenas.mu.Lock()
-	spare := len(db.arenas.spare)
-	db.arenas.mu.Unlock()
+	spare := 0
+	db.arenas.EachSpare(func(*memindex.Arena) { spare++ })
 	if spare != 0 {
 		t.Errorf("%d spare arenas", spare)
 	}
 	a := db.commit.mem.arena
-	if at := len(a.bytes) - 100_000; at < int(db.commit.mem.used) || a.bytes[at] != 0 {
+	if at := len(a.Bytes) - 100_000; at < int(db.commit.mem.used) || a.Bytes[at] != 0 {
 		t.Error("the unused memory is as it was")
 	}
 	put(10_500, 14_000)
@@ -429,11 +374,11 @@ func TestOrderAskedAgain(t *testing.T) {
 		t.Helper()
 		r := db.order(m, db.published.seq(), nil)
 		inList := 0
-		for n := m.list.first(); n != 0; n = m.list.next(n) {
+		for n := m.list.First(); n != 0; n = m.list.Next(n) {
 			inList++
 		}
-		if r.entries() != runs || inList != listed {
-			t.Errorf("%d sorted and %d in the list, want %d and %d", r.entries(), inList, runs, listed)
+		if r.Entries() != runs || inList != listed {
+			t.Errorf("%d sorted and %d in the list, want %d and %d", r.Entries(), inList, runs, listed)
 		}
 	}
 	put(100)
@@ -464,17 +409,17 @@ func TestOrderAwaitsWhatIsBeingWritten(t *testing.T) {
 	finish := reserveOnly(db, &first)
 	second.Put([]byte("a"), nil)
 	finishSecond := reserveOnly(db, &second)
-	sorted := make(chan *memRun)
+	sorted := make(chan *memindex.Run)
 	go func() { sorted <- db.order(m, 1, nil) }()
 	select {
 	case r := <-sorted:
-		t.Fatalf("sorted %d entries before they were written", len(r.items))
+		t.Fatalf("sorted %d entries before they were written", len(r.Items))
 	case <-time.After(20 * time.Millisecond):
 	}
 	finish()
 	finishSecond()
-	if r := <-sorted; len(r.items) != 2 || string(m.arena.key(r.items[0].node).User) != "a" {
-		t.Errorf("%d entries", len(r.items))
+	if r := <-sorted; len(r.Items) != 2 || string(m.arena.Key(r.Items[0].Node).User) != "a" {
+		t.Errorf("%d entries", len(r.Items))
 	}
 }
 
@@ -482,7 +427,7 @@ func TestOrderAwaitsWhatIsBeingWritten(t *testing.T) {
 // all, so that the sorted runs of all memtables ever filled stayed in memory.
 func TestFlushedMemtablesAreGone(t *testing.T) {
 	db := mustOpen(t, "data", roomyOptions(vfs.NewMem()))
-	var runs []weak.Pointer[memRun]
+	var runs []weak.Pointer[memindex.Run]
 	for i := range 20 {
 		if err := db.Put(fmt.Appendf(nil, "%d", i), nil, NoSync); err != nil {
 			t.Fatal(err)
@@ -531,12 +476,12 @@ func TestCloseFreesOrderOfMemtable(t *testing.T) {
 	}
 	state := db.state.Load()
 	run := append(state.frozen, state.mem)[0].run.Load()
-	if err := it.Close(); err != nil || n != entries || len(run.memory.Bytes) == 0 {
-		t.Fatalf("%d entries, %d bytes, %v", n, len(run.memory.Bytes), err)
+	if err := it.Close(); err != nil || n != entries || len(run.Memory.Bytes) == 0 {
+		t.Fatalf("%d entries, %d bytes, %v", n, len(run.Memory.Bytes), err)
 	}
 	mustClose(t, db)
-	if len(run.memory.Bytes) != 0 {
-		t.Errorf("%d bytes are left", len(run.memory.Bytes))
+	if len(run.Memory.Bytes) != 0 {
+		t.Errorf("%d bytes are left", len(run.Memory.Bytes))
 	}
 }
 

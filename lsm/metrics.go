@@ -128,7 +128,7 @@ func (db *DB) Metrics() Metrics {
 	if db.cache != nil {
 		m.Cache = db.cache.Metrics()
 	}
-	m.MemtableBytes = int64(len(s.mem.arena.bytes))
+	m.MemtableBytes = int64(len(s.mem.arena.Bytes))
 	if db.commit.TryLock() { // else it may be held for as long as a flush takes: it is full
 		m.MemtableBytes = db.commit.mem.used
 		db.commit.Unlock()

@@ -11,6 +11,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/opened"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/procs"
@@ -46,7 +47,7 @@ func Open(dir string, o Options) (*DB, error) {
 	db.cache = sstable.NewCache(o.CacheBytes)
 	db.readers = db.cache.Readers()
 	db.work.L = &db.mu
-	db.arenas.bytes = o.MemtableBytes
+	db.arenas.ArenaBytes = o.MemtableBytes
 	db.pace.epoch = time.Now()
 	db.behind.init()
 	db.fileNum.Store(1)
@@ -121,9 +122,9 @@ func (db *DB) abandonOpen() {
 		}
 	}
 	if m := db.commit.mem; m != nil {
-		m.arena.free() // there are no readers
+		m.arena.Free() // there are no readers
 	}
-	db.arenas.empty()
+	db.arenas.ReleaseSpare()
 	db.cache.Close()
 	_ = db.closeTier()
 	_ = db.lock.Close()
@@ -245,7 +246,7 @@ func (db *DB) setVersion(v *version) {
 	m := db.commit.mem
 	if m == nil {
 		m = new(memtable)
-		a, _ := newArena(memtableBytesMin, 0) // small ones are on the heap and do not fail
+		a, _ := memindex.NewArena(memtableBytesMin, 0) // small ones are on the heap and do not fail
 		m.init(a, nil)
 		db.commit.mem = m
 	}
@@ -260,7 +261,7 @@ func (db *DB) start(added []LevelTable) error {
 		db.removeTables(added)
 		return err
 	}
-	mem, err := db.newMemtable(db.opts.MemtableBytes-firstOffset*8, 0)
+	mem, err := db.newMemtable(db.opts.MemtableBytes-memindex.FirstOffset*8, 0)
 	if err != nil {
 		_ = next.File.Close() // nothing was written
 		db.removeTables(added)

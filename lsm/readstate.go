@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 	"kvd/sstable/rcu"
@@ -28,7 +29,7 @@ type readState struct {
 // get finds the newest version of user that is not newer than at and appends its value to dst. It
 // fails where it would have to wait for what it may not.
 func (s *readState) get(dst, user []byte, at sstable.Seq, wait patience) ([]byte, error) {
-	hash := indexHash(user)
+	hash := memindex.Hash(user)
 	value, trailer, ok := s.mem.get(user, hash, at)
 	for i := 0; !ok && i < len(s.frozen); i++ {
 		value, trailer, ok = s.frozen[i].get(user, hash, at)
@@ -182,7 +183,7 @@ func (db *DB) free(dead []*readState) {
 		s.freed = true
 		for _, m := range append(s.frozen, s.mem) {
 			if m.refs.Add(-1) == 0 {
-				db.arenas.put(m.arena)
+				db.arenas.Put(m.arena)
 				m.drop()
 				if db.idle != nil {
 					db.idle.Reset(idleAfter)

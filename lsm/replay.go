@@ -94,10 +94,10 @@ func (r *replayer) close() {
 func (r *replayer) free() {
 	r.db.removeTables(r.added)
 	if r.mem != nil {
-		r.mem.arena.free()
+		r.mem.arena.Free()
 	}
 	for _, m := range r.full {
-		m.arena.free()
+		m.arena.Free()
 	}
 }
 
@@ -181,12 +181,12 @@ func (r *replayer) finish() error {
 	}
 	meta, err := r.db.writeMemtable(m, nil) // the version lacks what was replayed before
 	if err != nil {
-		m.arena.free()
+		m.arena.Free()
 		return err
 	}
 	if meta != nil {
 		r.added = append(r.added, LevelTable{Level: 0, Meta: meta})
 	}
-	r.db.arenas.put(m.arena)
+	r.db.arenas.Put(m.arena)
 	return nil
 }

@@ -1,4 +1,4 @@
-package lsm
+package memindex
 
 import (
 	"bytes"
@@ -8,7 +8,7 @@ import (
 	"kvd/sstable"
 )
 
-// skiplist is an ordered set of nodes of an arena: concurrent inserts by compare-and-swap, readers
+// Skiplist is an ordered set of nodes of an arena: concurrent inserts by compare-and-swap, readers
 // without locks, nothing ever removed.
 //
 // A link is code<<32 | node, code being an order-preserving 32-bit abbreviation of the node's key.
@@ -17,36 +17,36 @@ import (
 //
 // Invariants: level 0 holds every node in the order of sstable.Compare; a node on level i is on all
 // levels below.
-type skiplist struct {
-	arena  *arena
+type Skiplist struct {
+	Arena  *Arena
 	prefix []byte // keys are abbreviated after this prefix; fixed
 	finger atomic.Pointer[splice]
 }
 
 const (
-	heightMax   = 16 // e^16 nodes, more than an arena holds
+	maxHeight   = 16 // e^16 nodes, more than an arena holds
 	headNode    = 1  // holds no key
-	headWords   = nodeHeader + heightMax
+	headWords   = NodeHeader + maxHeight
 	linkEnd     = uint64(0)
-	firstOffset = headNode + headWords // first free word of an empty list
+	FirstOffset = headNode + headWords // first free word of an empty list
 )
 
 // heightLimits[h] is the bound below which a random 32-bit number gives a height above h+1:
 // each level holds 1/e of the one below, measured 9 % faster to search than 1/4.
-var heightLimits = [heightMax - 1]uint32{
+var heightLimits = [maxHeight - 1]uint32{
 	1580030168, 581260615, 213833830, 78665070, 28939262, 10646160, 3916503, 1440801,
 	530041, 194991, 71733, 26389, 9708, 3571, 1313,
 }
 
-// heightOf draws the height of entry i of a batch. It is a function of the batch's seed, so that
+// HeightOf draws the height of entry i of a batch. It is a function of the batch's seed, so that
 // the exact space of a batch is known before its entries are inserted: space is reserved under the
 // commit lock, entries are written outside it.
-func heightOf(seed uint64, i uint32) int {
+func HeightOf(seed uint64, i uint32) int {
 	x := seed + uint64(i)*0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9 // the finalizer of splitmix64
 	x = (x ^ x>>27) * 0x94d049bb133111eb
 	r, h := uint32(x>>32), 1
-	for h < heightMax && r < heightLimits[h-1] {
+	for h < maxHeight && r < heightLimits[h-1] {
 		h++
 	}
 	return h
@@ -54,18 +54,18 @@ func heightOf(seed uint64, i uint32) int {
 
 // splice is a position between two nodes on every level.
 type splice struct {
-	prev, next [heightMax]uint32
+	prev, next [maxHeight]uint32
 }
 
-func (l *skiplist) init(a *arena, prefix []byte) {
-	l.arena, l.prefix = a, prefix
-	clear(a.words[:firstOffset])
+func (l *Skiplist) Init(a *Arena, prefix []byte) {
+	l.Arena, l.prefix = a, prefix
+	clear(a.Words[:FirstOffset])
 	l.finger.Store(nil)
 }
 
 // code abbreviates a user key. It never decreases from a key to a later one, and differs only
 // between keys of the same order; equal codes decide nothing.
-func (l *skiplist) code(user []byte) uint32 {
+func (l *Skiplist) code(user []byte) uint32 {
 	if len(l.prefix) > 0 && !bytes.HasPrefix(user, l.prefix) {
 		if bytes.Compare(user, l.prefix) < 0 {
 			return 0
@@ -83,23 +83,23 @@ func (l *skiplist) code(user []byte) uint32 {
 	return c
 }
 
-func (l *skiplist) link(node uint32, level int) uint64 {
-	return atomic.LoadUint64(&l.arena.words[int(node)+nodeHeader+level])
+func (l *Skiplist) link(node uint32, level int) uint64 {
+	return atomic.LoadUint64(&l.Arena.Words[int(node)+NodeHeader+level])
 }
 
 // before reports whether the node behind link sorts before key, whose code is given.
-func (l *skiplist) before(link uint64, code uint32, key sstable.Key) bool {
+func (l *Skiplist) before(link uint64, code uint32, key sstable.Key) bool {
 	if c := uint32(link >> 32); c != code {
 		return c < code
 	}
-	return sstable.Compare(l.arena.key(uint32(link)), key) < 0
+	return sstable.Compare(l.Arena.Key(uint32(link)), key) < 0
 }
 
 // seekGE returns the first node at or after key, 0 when there is none.
-func (l *skiplist) seekGE(key sstable.Key) uint32 {
+func (l *Skiplist) seekGE(key sstable.Key) uint32 {
 	code, node := l.code(key.User), uint32(headNode)
 	var next uint64
-	for level := heightMax - 1; level >= 0; level-- {
+	for level := maxHeight - 1; level >= 0; level-- {
 		for {
 			next = l.link(node, level)
 			if next == linkEnd || !l.before(next, code, key) {
@@ -112,9 +112,9 @@ func (l *skiplist) seekGE(key sstable.Key) uint32 {
 }
 
 // seekLT returns the last node before key, 0 when there is none.
-func (l *skiplist) seekLT(key sstable.Key) uint32 {
+func (l *Skiplist) seekLT(key sstable.Key) uint32 {
 	code, node := l.code(key.User), uint32(headNode)
-	for level := heightMax - 1; level >= 0; level-- {
+	for level := maxHeight - 1; level >= 0; level-- {
 		for {
 			next := l.link(node, level)
 			if next == linkEnd || !l.before(next, code, key) {
@@ -129,11 +129,11 @@ func (l *skiplist) seekLT(key sstable.Key) uint32 {
 	return node
 }
 
-func (l *skiplist) first() uint32 { return uint32(l.link(headNode, 0)) }
+func (l *Skiplist) First() uint32 { return uint32(l.link(headNode, 0)) }
 
-func (l *skiplist) last() uint32 {
+func (l *Skiplist) last() uint32 {
 	node := uint32(headNode)
-	for level := heightMax - 1; level >= 0; level-- {
+	for level := maxHeight - 1; level >= 0; level-- {
 		for {
 			next := l.link(node, level)
 			if next == linkEnd {
@@ -148,19 +148,19 @@ func (l *skiplist) last() uint32 {
 	return node
 }
 
-func (l *skiplist) next(node uint32) uint32 { return uint32(l.link(node, 0)) }
+func (l *Skiplist) Next(node uint32) uint32 { return uint32(l.link(node, 0)) }
 
-// insert links a node that has been written, of the given height. Keys never repeat: every entry
+// Insert links a node that has been written, of the given height. Keys never repeat: every entry
 // has its own sequence number.
-func (l *skiplist) insert(at uint32, height int) {
-	words, key := l.arena.words, l.arena.key(at)
+func (l *Skiplist) Insert(at uint32, height int) {
+	words, key := l.Arena.Words, l.Arena.Key(at)
 	code := l.code(key.User)
 	s := l.finger.Swap(nil)
 	if s == nil {
 		s = new(splice)
-		l.findSplice(s, heightMax-1, headNode, code, key)
+		l.findSplice(s, maxHeight-1, headNode, code, key)
 	} else if !l.between(s, code, key) {
-		l.findSplice(s, heightMax-1, headNode, code, key)
+		l.findSplice(s, maxHeight-1, headNode, code, key)
 	}
 	link := uint64(code)<<32 | uint64(at)
 	for level := 0; level < height; level++ {
@@ -170,8 +170,8 @@ func (l *skiplist) insert(at uint32, height int) {
 				l.findLevel(s, level, code, key)
 				continue
 			}
-			words[int(at)+nodeHeader+level] = next // not linked on this level yet: no reader
-			slot := &words[int(s.prev[level])+nodeHeader+level]
+			words[int(at)+NodeHeader+level] = next // not linked on this level yet: no reader
+			slot := &words[int(s.prev[level])+NodeHeader+level]
 			if atomic.CompareAndSwapUint64(slot, next, link) {
 				s.prev[level] = at
 				break
@@ -183,8 +183,8 @@ func (l *skiplist) insert(at uint32, height int) {
 
 // between reports whether key belongs into the gap that s describes on level 0, and so on every
 // level above: then the search is saved, which makes ascending inserts cost the same at any size.
-func (l *skiplist) between(s *splice, code uint32, key sstable.Key) bool {
-	if s.prev[0] != headNode && sstable.Compare(l.arena.key(s.prev[0]), key) >= 0 {
+func (l *Skiplist) between(s *splice, code uint32, key sstable.Key) bool {
+	if s.prev[0] != headNode && sstable.Compare(l.Arena.Key(s.prev[0]), key) >= 0 {
 		return false
 	}
 	next := l.link(s.prev[0], 0)
@@ -192,7 +192,7 @@ func (l *skiplist) between(s *splice, code uint32, key sstable.Key) bool {
 }
 
 // findSplice positions s around key on all levels from top down, starting at node.
-func (l *skiplist) findSplice(s *splice, top int, node uint32, code uint32, key sstable.Key) {
+func (l *Skiplist) findSplice(s *splice, top int, node uint32, code uint32, key sstable.Key) {
 	for level := top; level >= 0; level-- {
 		s.prev[level] = node
 		l.findLevel(s, level, code, key)
@@ -201,7 +201,7 @@ func (l *skiplist) findSplice(s *splice, top int, node uint32, code uint32, key 
 }
 
 // findLevel moves s forward on one level until it is around key.
-func (l *skiplist) findLevel(s *splice, level int, code uint32, key sstable.Key) {
+func (l *Skiplist) findLevel(s *splice, level int, code uint32, key sstable.Key) {
 	node := s.prev[level]
 	for {
 		next := l.link(node, level)
@@ -212,3 +212,43 @@ func (l *skiplist) findLevel(s *splice, level int, code uint32, key sstable.Key)
 		node = uint32(next)
 	}
 }
+
+// ListIter walks the list of a memtable. It needs no Close; whoever uses it keeps the memtable
+// referenced. Keys and values live in the arena and stay valid as long as that reference.
+type ListIter struct {
+	List *Skiplist
+	Seq  sstable.Seq // SeekGE passes over the versions of its key that are newer
+	node uint32      // 0 when exhausted
+}
+
+func (it *ListIter) at(node uint32) bool { it.node = node; return node != 0 }
+
+func (it *ListIter) First() bool { return it.at(it.List.First()) }
+
+func (it *ListIter) Last() bool { return it.at(it.List.last()) }
+
+func (it *ListIter) SeekGE(user []byte) bool {
+	return it.at(it.List.seekGE(sstable.MakeKey(user, it.Seq, 0xff)))
+}
+
+func (it *ListIter) SeekLT(user []byte) bool {
+	return it.at(it.List.seekLT(sstable.MakeKey(user, sstable.SeqMax, 0xff)))
+}
+
+func (it *ListIter) Next() bool { return it.node != 0 && it.at(it.List.Next(it.node)) }
+
+// Prev searches from the top: links backwards would cost 4 bytes a level and another atomic
+// operation on every insert, for a move that is rare.
+func (it *ListIter) Prev() bool {
+	return it.node != 0 && it.at(it.List.seekLT(it.List.Arena.Key(it.node)))
+}
+
+func (it *ListIter) Key() sstable.Key { return it.List.Arena.Key(it.node) }
+
+func (it *ListIter) Value() []byte { return it.List.Arena.Value(it.node) }
+
+func (it *ListIter) Err() error { return nil }
+
+func (it *ListIter) Close() error { return nil }
+
+var _ sstable.Iterator = (*ListIter)(nil)

@@ -1,0 +1,57 @@
+package memindex
+
+import "kvd/sstable"
+
+// A node is an entry of a memtable, a run of 8-byte words in its arena:
+//
+//	keyLen 24 bits | height 8 | valueLen 32
+//	trailer (seq<<8 | kind)
+//	link to the next older version of the same key: see PointIndex
+//	height links of the skip list, level 0 first; none for an entry that is not in the list
+//	key bytes, value bytes, padding to a word
+//
+// It is named by the index of its first word. Word 0 is never a node, so that a zero link means the
+// end. Nodes stand one after the other in the order in which their space was reserved. A node's
+// words but for its links do not change once it is linked anywhere.
+const (
+	NodeHeader = 3
+	OlderWord  = 2
+)
+
+// nodeBytes is the arena space of an entry.
+func nodeBytes(keyBytes, valueBytes, height int) int64 {
+	return (int64(NodeHeader+height)*8 + int64(keyBytes) + int64(valueBytes) + 7) &^ 7
+}
+
+// WriteNode fills the node at, but for its links, and returns the word after it.
+func (a *Arena) WriteNode(at uint32, height int, key sstable.Key, value []byte) uint32 {
+	a.Words[at] = uint64(len(key.User)) | uint64(height)<<24 | uint64(len(value))<<32
+	a.Words[at+1] = key.Trailer
+	start := (int(at) + NodeHeader + height) * 8
+	n := copy(a.Bytes[start:], key.User)
+	n += copy(a.Bytes[start+n:], value)
+	return uint32((start + n + 7) / 8)
+}
+
+// NextNode returns the word after a node.
+func (a *Arena) NextNode(node uint32) uint32 {
+	head := a.Words[node]
+	bytes := int(head&0xffffff) + int(head>>32)
+	return node + NodeHeader + uint32(head>>24&0xff) + uint32((bytes+7)/8)
+}
+
+// Key returns the key of a node. It lives in the arena.
+func (a *Arena) Key(node uint32) sstable.Key {
+	head := a.Words[node]
+	start := (int(node) + NodeHeader + int(head>>24&0xff)) * 8
+	end := start + int(head&0xffffff)
+	return sstable.Key{User: a.Bytes[start:end:end], Trailer: a.Words[node+1]}
+}
+
+// Value returns the value of a node. It lives in the arena.
+func (a *Arena) Value(node uint32) []byte {
+	head := a.Words[node]
+	start := (int(node)+NodeHeader+int(head>>24&0xff))*8 + int(head&0xffffff)
+	end := start + int(head>>32)
+	return a.Bytes[start:end:end]
+}
