@@ -36,7 +36,7 @@ func (db *DB) SetApplicationID(id ApplicationID) error {
 		return nil
 	}
 	db.manifest.Application = id
-	err := db.renewManifestLocked()
+	err := db.rotateManifestLocked()
 	if err != nil {
 		db.manifest.Application = was
 	}

@@ -13,7 +13,7 @@ import (
 
 // apply is what a commit does to a memtable; it reports whether the batch had room.
 func applyTo(m *memtable, b *Batch, base sstable.Seq) bool {
-	w := writesOf(b)
+	w := prepareBatch(b)
 	at, links, ok := m.reserve(&w)
 	if ok {
 		m.apply(&w, at, links, base)
@@ -52,15 +52,15 @@ func TestArenaFullAtEveryByte(t *testing.T) {
 			left := int(int64(len(a.Bytes)) - m.used)
 			b.Reset()
 			b.Put(second, nil)
-			n := left - int(writesOf(&b).nodeBytes) + off
+			n := left - int(prepareBatch(&b).nodeBytes) + off
 			if n < 0 {
 				continue
 			}
 			b.Reset()
 			b.Put(second, value[:n])
-			fits := writesOf(&b).nodeBytes <= int64(left)
+			fits := prepareBatch(&b).nodeBytes <= int64(left)
 			if applyTo(&m, &b, 2) != fits || m.used > int64(len(a.Bytes)) {
-				t.Fatalf("%d bytes left, %d needed: fits %v", left, writesOf(&b).nodeBytes, !fits)
+				t.Fatalf("%d bytes left, %d needed: fits %v", left, prepareBatch(&b).nodeBytes, !fits)
 			}
 			for key, want := range map[string]int{"first": fill, "second": n} {
 				got, _, ok := getFrom(&m, key, 2)
@@ -136,7 +136,7 @@ func TestEndOfTheLargestMemtable(t *testing.T) {
 	b.Reset()
 	b.Put([]byte("at the end"), bytes.Repeat([]byte("2"), 1000))
 	b.Delete([]byte("at the start"))
-	m.used = int64(len(a.Bytes)) - writesOf(&b).nodeBytes
+	m.used = int64(len(a.Bytes)) - prepareBatch(&b).nodeBytes
 	if !applyTo(&m, &b, 2) || m.used != int64(len(a.Bytes)) {
 		t.Fatalf("no room at the end: %d of %d bytes", m.used, len(a.Bytes))
 	}

@@ -9,22 +9,22 @@ import (
 	"kvd/sstable"
 )
 
-// writes is a batch on its way into log and memtable.
-type writes struct {
+// preparedBatch is a batch on its way into log and memtable.
+type preparedBatch struct {
 	*kv.Content
 	seed       uint64 // of the heights of its entries in the skip list
 	nodeBytes  int64  // the memtable space its entries take
 	towerBytes int64  // and the links of a skip list
 }
 
-func writesOf(b *Batch) writes {
-	w := writes{Content: kv.ContentOf(b)}
-	w.weigh(rand.Uint64())
+func prepareBatch(b *Batch) preparedBatch {
+	w := preparedBatch{Content: kv.ContentOf(b)}
+	w.computeSizes(rand.Uint64())
 	return w
 }
 
-// weigh finds out how much space the entries take.
-func (w *writes) weigh(seed uint64) {
+// computeSizes finds out how much space the entries take.
+func (w *preparedBatch) computeSizes(seed uint64) {
 	w.seed = seed
 	w.nodeBytes = memindex.NodeHeader*8*int64(w.Count) + 8*w.Words
 	links := 0
@@ -35,7 +35,7 @@ func (w *writes) weigh(seed uint64) {
 }
 
 // seal writes the header; after it Record is the log record.
-func (w *writes) seal(base sstable.Seq) {
+func (w *preparedBatch) seal(base sstable.Seq) {
 	binary.LittleEndian.PutUint64(w.Record, uint64(base))
 	binary.LittleEndian.PutUint32(w.Record[8:], w.Count)
 }

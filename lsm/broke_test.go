@@ -118,7 +118,7 @@ func TestRefusedWriteDoesNotWaitForPace(t *testing.T) {
 			_ = db.Put(fmt.Appendf(nil, "k%d", i), value, NoSync) // refused in the end
 		}
 		time.Sleep(time.Second)
-		if !db.pace.on() {
+		if !db.pace.active() {
 			t.Fatal("nothing slows writes down: the test tests nothing")
 		}
 		began := time.Now()
@@ -183,7 +183,7 @@ func TestMetricsDuringStall(t *testing.T) {
 		}
 		db.mu.Lock()
 		defer db.mu.Unlock()
-		return len(db.frozen) == frozenMax
+		return len(db.frozen) == maxFrozen
 	}
 	for !stalled() {
 		time.Sleep(time.Millisecond)

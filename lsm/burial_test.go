@@ -66,19 +66,19 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 		"in a table": func(s *burialStory) {
 			s.write(0, burialPairs, 0)
 			check(s.t, s.db.Flush())
-			time.Sleep(10 * calmAfter)
+			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 0, 10)
 		},
 		"in memory": func(s *burialStory) {
 			s.write(0, burialPairs, 0)
-			time.Sleep(10 * calmAfter)
+			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 0, 10)
 		},
 		"beside somebody who writes": func(s *burialStory) {
 			s.write(0, burialPairs, 0)
 			for range 200 {
 				s.write(0, 1, 0)
-				time.Sleep(calmAfter / 2)
+				time.Sleep(writeIdleAfter / 2)
 			}
 			s.has("after 10 s", 0, 10)
 		},
@@ -86,7 +86,7 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 			for i := range burialPairs / 3 {
 				s.write(3*i, 3*i+1, 0)
 			}
-			time.Sleep(10 * calmAfter)
+			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 60, 80)
 		},
 		"a snapshot is open": func(s *burialStory) {
@@ -97,7 +97,7 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 			before := s.db.Metrics().CompactedWrittenBytes
 			for range 100 {
 				s.write(0, 1, 0)
-				time.Sleep(2 * calmAfter)
+				time.Sleep(2 * writeIdleAfter)
 			}
 			if n := s.db.Metrics().CompactedWrittenBytes - before; n > 0 {
 				s.t.Errorf("%d bytes were written anew for nothing", n)
@@ -107,7 +107,7 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 			}
 			s.has("what the snapshot sees stays", 100, 110)
 			check(s.t, seen.Close())
-			time.Sleep(10 * calmAfter)
+			time.Sleep(10 * writeIdleAfter)
 			s.has("when it is closed", 0, 10)
 		},
 	} {
@@ -123,7 +123,7 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 		o := roomyOptions(vfs.NewMem())
 		o.MemtableBytes = 8 << 20
 		s := &burialStory{t: t, db: mustOpen(t, "data", o)}
-		const pairs, bursts, each = 60_000, 10, 3000 // more than calmFlushBytes each
+		const pairs, bursts, each = 60_000, 10, 3000 // more than minIdleFlushBytes each
 		s.write(0, pairs, 400)
 		check(t, s.db.Compact(t.Context(), nil, nil))
 		s.full = s.bytes()
@@ -131,7 +131,7 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 		for i, key := range rand.New(rand.NewPCG(1, 1)).Perm(pairs)[:bursts*each] {
 			check(t, s.db.Delete(fmt.Appendf(nil, "%06d", key), NoSync))
 			if (i+1)%each == 0 {
-				time.Sleep(10 * calmAfter)
+				time.Sleep(10 * writeIdleAfter)
 			}
 		}
 		m := s.db.Metrics()
@@ -177,7 +177,7 @@ func TestCounterCausesNoFlushes(t *testing.T) {
 			for range burialPairs {
 				s.write(7, 8, 1)
 			}
-			time.Sleep(2 * calmAfter)
+			time.Sleep(2 * writeIdleAfter)
 		}
 		if after := s.db.Metrics().FlushedBytes; after != before {
 			t.Errorf("%d bytes were flushed", after-before)

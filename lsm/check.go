@@ -23,10 +23,10 @@ import (
 // Check reads every SSTable and is intended for tests and diagnostics. It may run concurrently with
 // other operations. Flushes and compactions pause while it lists the directory.
 func (db *DB) Check() error {
-	if err := db.hold(); err != nil {
+	if err := db.beginCall(); err != nil {
 		return err
 	}
-	defer db.drop()
+	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
 	if err := s.version.levels.Check(); err != nil {
@@ -45,11 +45,11 @@ func (db *DB) Check() error {
 }
 
 func (t *table) check() error {
-	r, err := t.open()
+	r, err := t.acquireReader()
 	if err != nil {
 		return err
 	}
-	defer t.done()
+	defer t.releaseReader()
 	if err := r.Verify(); err != nil {
 		return datadir.WithFile(err, t.name)
 	}
@@ -99,7 +99,7 @@ func (db *DB) checkFiles(v *version) error {
 	if db.opts.ReadOnly {
 		return nil // what a crash left is removed by the next Open that may
 	}
-	return errors.Join(db.checkLog(known, needed, taken, on), db.checkForgotten(known, names))
+	return errors.Join(db.checkLog(known, needed, taken, on), db.checkOrphans(known, names))
 }
 
 // knownFiles is what the directory may hold at one moment.
@@ -131,10 +131,10 @@ func (db *DB) knownTables(known *knownFiles) error {
 		mems:     make(map[*memtable]int32),
 	}
 	counts.add(db.state.Load())
-	for s := range db.older {
+	for s := range db.oldStates {
 		counts.add(s)
 	}
-	for num := range db.making {
+	for num := range db.pendingTables {
 		known.tables[num] = true
 	}
 	for t := range counts.tables {
@@ -159,8 +159,8 @@ func (db *DB) neededSegments() []uint64 {
 // releasingLocked reports whether the last reference to a state is gone and the state is not with
 // the cleaner yet: whoever released it is on the way to mu.
 func (db *DB) releasingLocked() bool {
-	for s := range db.older {
-		if s.refs.Sum() == 0 && !slices.Contains(db.dead, s) {
+	for s := range db.oldStates {
+		if s.refs.Sum() == 0 && !slices.Contains(db.cleanQueue, s) {
 			return true
 		}
 	}
@@ -210,9 +210,9 @@ func (c *stateCounts) check() error {
 	return nil
 }
 
-// unretiredMax is how many segments may be taken that no memtable of the current state has: one
+// maxUnretired is how many segments may be taken that no memtable of the current state has: one
 // that a commit has taken for its next memtable, one whose memtable a flush has just written.
-const unretiredMax = 2
+const maxUnretired = 2
 
 // checkLog compares the segments: what the memtables need, what was handed out, what is there.
 func (db *DB) checkLog(
@@ -223,7 +223,7 @@ func (db *DB) checkLog(
 			return fmt.Errorf("WAL segment %d is still needed but was retired", num)
 		}
 	}
-	if extra := len(taken) - len(needed); extra > unretiredMax && db.failure.Load() == nil {
+	if extra := len(taken) - len(needed); extra > maxUnretired && db.failure.Load() == nil {
 		return fmt.Errorf("%d obsolete WAL segments were not retired", extra)
 	}
 	for _, num := range known.segments {
@@ -234,8 +234,8 @@ func (db *DB) checkLog(
 	return nil
 }
 
-// checkForgotten looks for files that nobody knows of. The caller holds installing.
-func (db *DB) checkForgotten(known *knownFiles, names []string) error {
+// checkOrphans looks for files that nobody knows of. The caller holds installing.
+func (db *DB) checkOrphans(known *knownFiles, names []string) error {
 	left := db.remover.Leftovers()
 	// Else a manifest that failed may be there, and its CURRENT.tmp.
 	settled := db.manifest.Log != nil

@@ -35,7 +35,7 @@ func checked(t *testing.T, fsys vfs.FS) (*DB, *Iter) {
 func awaitRest(db *DB) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	for db.jobs > 0 || db.cleaning || len(db.dead) > 0 {
+	for db.jobs > 0 || db.cleaning || len(db.cleanQueue) > 0 {
 		db.work.Wait()
 	}
 }

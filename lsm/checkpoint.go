@@ -23,10 +23,10 @@ func (db *DB) Checkpoint(dir string) error {
 	if err := db.Flush(); err != nil {
 		return err
 	}
-	if err := db.hold(); err != nil {
+	if err := db.beginCall(); err != nil {
 		return err
 	}
-	defer db.drop()
+	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
 	err := s.checkRestored()
@@ -40,7 +40,7 @@ func (db *DB) Checkpoint(dir string) error {
 }
 
 func (db *DB) checkpoint(dir string, s *readState) (err error) {
-	outside, v := db.outside, s.version
+	outside, v := db.baseFS, s.version
 	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
 	}

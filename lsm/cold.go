@@ -24,9 +24,9 @@ import (
 // A table becomes cold once, and keeps its number and its identity. What comes back is written anew
 // as another table.
 
-// coldTable is what a cold table has in place of a reader that is always open: filter and index
+// remoteTable is what a cold table has in place of a reader that is always open: filter and index
 // take a hundredth of the data, in memory for a table that hardly anybody reads.
-type coldTable struct {
+type remoteTable struct {
 	object string // its name in the store
 	bytes  int64  // of the tail, by the word of the file system when the table was opened
 
@@ -43,7 +43,7 @@ type coldTable struct {
 }
 
 // inStore reports whether the data of the table is in Tier.Store.
-func (t *table) inStore() bool { return t.cold != nil && !t.inBackup() }
+func (t *table) inStore() bool { return t.remote != nil && !t.inBackup() }
 
 // opening is for all who wait for the same reader.
 type opening struct {
@@ -52,20 +52,20 @@ type opening struct {
 }
 
 // readers are the cold tables that are open, those used last at the end.
-type coldReaders struct {
+type readerCache struct {
 	mu     sync.Mutex
 	open   []*table
 	bytes  int64
 	budget int64
 }
 
-// open returns the reader of the table, for who calls done when it is used no more. Only that of a
-// cold table can fail to open.
-func (t *table) open() (*sstable.Reader, error) {
-	if t.cold == nil {
+// acquireReader returns the reader of the table, for who calls done when it is used no more. Only
+// that of a cold table can fail to open.
+func (t *table) acquireReader() (*sstable.Reader, error) {
+	if t.remote == nil {
 		return t.reader, nil
 	}
-	p, c := &t.db.tiering.readers, t.cold
+	p, c := &t.db.tiering.readers, t.remote
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c.opening != nil {
@@ -99,32 +99,32 @@ func (t *table) open() (*sstable.Reader, error) {
 	return c.reader, nil
 }
 
-// done ends a use of the reader that open returned.
-func (t *table) done() {
-	if t.cold == nil {
+// releaseReader ends a use of the reader that open returned.
+func (t *table) releaseReader() {
+	if t.remote == nil {
 		return
 	}
 	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	t.cold.users--
+	t.remote.users--
 	p.trimLocked()
 }
 
 // trimLocked closes readers that nobody uses, those first that were used longest ago, until the
 // rest is within the budget.
-func (p *coldReaders) trimLocked() {
+func (p *readerCache) trimLocked() {
 	for i := 0; i < len(p.open) && p.bytes > p.budget; {
-		if p.open[i].cold.users > 0 {
+		if p.open[i].remote.users > 0 {
 			i++
 			continue
 		}
-		_ = p.open[i].cold.closeLocked(p) // nothing was written
+		_ = p.open[i].remote.closeLocked(p) // nothing was written
 		p.open = slices.Delete(p.open, i, i+1)
 	}
 }
 
-func (c *coldTable) closeLocked(p *coldReaders) error {
+func (c *remoteTable) closeLocked(p *readerCache) error {
 	err := c.reader.Close()
 	if c.tail != nil {
 		err = errors.Join(err, c.tail.Close())
@@ -135,28 +135,28 @@ func (c *coldTable) closeLocked(p *coldReaders) error {
 }
 
 // isScanned reports whether who reads the table goes from key to key, for nobody looks for one.
-func (c *coldTable) isScanned() bool { return c.lookups.Load() == 0 }
+func (c *remoteTable) isScanned() bool { return c.lookups.Load() == 0 }
 
-// closeCold is close for a cold table.
-func (t *table) closeCold() error {
+// closeRemote is close for a cold table.
+func (t *table) closeRemote() error {
 	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if t.cold.reader == nil {
+	if t.remote.reader == nil {
 		return nil
 	}
 	p.open = slices.DeleteFunc(p.open, func(o *table) bool { return o == t })
-	return t.cold.closeLocked(p)
+	return t.remote.closeLocked(p)
 }
 
-// findCold makes t a cold table. It reads nothing: what is wrong with the tail is found by the
+// initRemote makes t a cold table. It reads nothing: what is wrong with the tail is found by the
 // first who needs it, or by the scrub.
-func (tm *tierManager) findCold(t *table) error {
+func (tm *tierManager) initRemote(t *table) error {
 	if tm.db.opts.Tier.Store == nil {
 		return ErrNoTier
 	}
 	size, err := tm.db.opts.FS.Size(t.name)
-	t.cold = &coldTable{object: manifest.ObjectName(t.meta.Num, t.meta.Object), bytes: size}
+	t.remote = &remoteTable{object: manifest.ObjectName(t.meta.Num, t.meta.Object), bytes: size}
 	if tm.db.opts.Tier.Stub != nil && !t.inBackup() {
 		tm.findStubs(t)
 	}
@@ -184,46 +184,47 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 // readerOf opens a reader of a cold table with that tail.
 func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, error) {
 	size := int64(t.meta.Bytes)
-	f := &remote.File{Data: objectOf{t}, Tail: tail, TailOffset: size - t.cold.bytes}
+	f := &remote.File{Data: objectReader{t}, Tail: tail, TailOffset: size - t.remote.bytes}
 	r, err := f.NewReader(t.meta, c)
 	return r, datadir.WithFile(err, t.name)
 }
 
-// objectOf is the data of a cold table.
-type objectOf struct{ t *table }
+// objectReader is the data of a cold table.
+type objectReader struct{ t *table }
 
 // ReadAt implements io.ReaderAt.
-func (o objectOf) ReadAt(p []byte, off int64) (int, error) {
+func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	t := o.t
-	isScan := t.cold.isScanned()
+	isScan := t.remote.isScanned()
 	if !isScan { // a scan passes by once: it brings nothing back
-		t.cold.fetched.Add(uint64(len(p)))
+		t.remote.fetched.Add(uint64(len(p)))
 	}
-	err := t.db.tiering.cache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
+	err := t.db.tiering.cache.ReadAt(t.meta.Object, t.remote.object, int64(t.meta.Bytes), p, off,
 		isScan)
 	switch {
 	case err == nil:
 		return len(p), nil
 	case errors.Is(err, tier.ErrNotFound):
-		if err = t.db.tiering.sameStore(t.db.ctx); err == nil {
-			err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is missing", t.cold.object))
+		if err = t.db.tiering.checkSameStore(t.db.ctx); err == nil {
+			err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is missing",
+				t.remote.object))
 		}
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is truncated", t.cold.object))
+		err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is truncated", t.remote.object))
 	}
 	return 0, err
 }
 
-// errCold is what a Get meets that may not wait where it is: see getCold.
-var errCold = errors.New("the SSTable is in an object store")
+// errRemote is what a Get meets that may not wait where it is: see getRemote.
+var errRemote = errors.New("the SSTable is in an object store")
 
-// getCold is db.get where a cold table has to be asked. Nothing waits for who reads here, as the
+// getRemote is db.get where a cold table has to be asked. Nothing waits for who reads here, as the
 // cleaner does for other Gets: it has a reference to the state, as an iterator has.
-func (db *DB) getCold(dst, key []byte, snap *Snapshot, wait patience) ([]byte, error) {
-	if err := db.hold(); err != nil { // a request may take long, and Close would not wait
+func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier) ([]byte, error) {
+	if err := db.beginCall(); err != nil { // a request may take long, and Close would not wait
 		return dst, err
 	}
-	defer db.drop()
+	defer db.endCall()
 	s, at := db.acquireView()
 	if s == nil {
 		return dst, ErrClosed
@@ -245,8 +246,8 @@ type lookup struct {
 	ok    bool
 }
 
-// getCold finds the newest version of user that is not newer than at.
-func (t *table) getCold(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+// getRemote finds the newest version of user that is not newer than at.
+func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
 	found, err := t.lookUp(dst, user, hash, at, wait)
@@ -263,24 +264,24 @@ func (t *table) getCold(dst, user []byte, hash uint64, at sstable.Seq, wait pati
 	return found, err
 }
 
-func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
-	r, err := t.open()
+	r, err := t.acquireReader()
 	if err != nil {
 		return lookup{value: dst}, err
 	}
-	defer t.done()
+	defer t.releaseReader()
 	if !r.MayContain(hash) {
 		return lookup{value: dst}, nil
 	}
-	if wait == waitForStubs {
+	if wait == readStubOrRemote {
 		if found, isKnown := t.getStub(dst, user, at); isKnown {
 			return found, nil
 		}
 	}
-	t.cold.lookups.Add(1)
-	defer t.cold.lookups.Add(-1)
+	t.remote.lookups.Add(1)
+	defer t.remote.lookups.Add(-1)
 	found, err := seekVersion(r, dst, user, at)
 	return found, datadir.WithFile(err, t.name)
 }
@@ -304,46 +305,47 @@ func (t *table) remoteCache() *remote.Cache {
 	return t.db.tiering.cache
 }
 
-// atHand is open without any reading: nil for a cold table that is closed. Flushes ask filters, and
-// writers wait for flushes: to open the tails of 18 GB again and again stopped them for a second.
-func (t *table) atHand() *sstable.Reader {
-	if t.cold == nil {
+// readerIfOpen is open without any reading: nil for a cold table that is closed. Flushes ask
+// filters, and writers wait for flushes: to open the tails of 18 GB again and again stopped them
+// for a second.
+func (t *table) readerIfOpen() *sstable.Reader {
+	if t.remote == nil {
 		return t.reader
 	}
 	p := &t.db.tiering.readers
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if t.cold.reader != nil {
-		t.cold.users++
+	if t.remote.reader != nil {
+		t.remote.users++
 	}
-	return t.cold.reader
+	return t.remote.reader
 }
 
 // mayContain is that of the reader; true also when that is not at hand.
 func (t *table) mayContain(hash uint64) bool {
-	r := t.atHand()
+	r := t.readerIfOpen()
 	if r == nil {
 		return true
 	}
-	defer t.done()
+	defer t.releaseReader()
 	return r.MayContain(hash)
 }
 
 // hasFilter reports whether mayContain tells keys apart.
 func (t *table) hasFilter() bool {
-	r := t.atHand()
+	r := t.readerIfOpen()
 	if r == nil {
 		return false
 	}
-	defer t.done()
+	defer t.releaseReader()
 	return r.HasFilter()
 }
 
-// readBy is how tables are read from front to back: of a cold one much at a time, as each read is a
-// request.
-func (t *table) readBy() sstable.IterOptions {
+// scanOptions is how tables are read from front to back: of a cold one much at a time, as each read
+// is a request.
+func (t *table) scanOptions() sstable.IterOptions {
 	o := compactionInput
-	if t.cold != nil {
+	if t.remote != nil {
 		o.ReadaheadBytes = 8 << 20
 	}
 	return o
@@ -351,20 +353,20 @@ func (t *table) readBy() sstable.IterOptions {
 
 // newIter walks the whole table, for compactions and the like.
 func (t *table) newIter() (*namedIter, error) {
-	r, err := t.open()
+	r, err := t.acquireReader()
 	if err != nil {
 		return nil, err
 	}
 	it := &namedIter{name: t.name}
-	if t.cold != nil {
+	if t.remote != nil {
 		it.of = t
 	}
-	it.Init(r, t.readBy())
+	it.Init(r, t.scanOptions())
 	return it, nil
 }
 
-// knowReads tells the tables when they were read last before the database was opened.
-func (v *version) knowReads(reads []manifest.TableRead) {
+// restoreReadTimes tells the tables when they were read last before the database was opened.
+func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 	at := make(map[uint64]int64, len(reads))
 	for _, r := range reads {
 		at[r.Table] = r.At
@@ -372,22 +374,22 @@ func (v *version) knowReads(reads []manifest.TableRead) {
 	for _, tables := range v.tables {
 		for _, t := range tables {
 			if last, ok := at[t.meta.Num]; ok {
-				t.use.LastUsed.Store(last)
+				t.usage.LastUsed.Store(last)
 			}
 		}
 	}
 }
 
-// readFile is the file of a table on this disk under its reader. It notes what no memory could
+// trackedFile is the file of a table on this disk under its reader. It notes what no memory could
 // answer.
-type readFile struct {
+type trackedFile struct {
 	vfs.File
 	t *table
 }
 
 // ReadAt implements io.ReaderAt.
-func (f readFile) ReadAt(p []byte, off int64) (int, error) {
-	f.t.use.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
+func (f trackedFile) ReadAt(p []byte, off int64) (int, error) {
+	f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
 	return f.File.ReadAt(p, off)
 }
 

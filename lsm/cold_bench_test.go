@@ -93,11 +93,11 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 		slices.Sort(took)
 		return took[n/2]
 	}
-	db.tiering.turn <- struct{}{}     // nothing moves by itself before that is measured
+	db.tiering.token <- struct{}{}    // nothing moves by itself before that is measured
 	db.agedAtOpen.Add(seconds(later)) // all was read long ago
 	read(db, 0, hot, hot)
 	whole := diskUsage(b, filepath.Join(dir, "db"))
-	<-db.tiering.turn
+	<-db.tiering.token
 	began := time.Now()
 	if moves {
 		if err := db.tiering.moveTables(b.Context(), db.age()); err != nil {

@@ -60,7 +60,7 @@ func moveAll(t *testing.T, db *DB) {
 func (db *DB) countCold() (cold, all int) {
 	for _, tables := range db.state.Load().version.tables {
 		for _, t := range tables {
-			if all++; t.cold != nil {
+			if all++; t.remote != nil {
 				cold++
 			}
 		}
@@ -170,7 +170,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 	}
 	rewrite(db)
 	hour := db.age() + seconds(later/3)
-	if err := db.tiering.survey(t.Context(), hour); err != nil {
+	if err := db.tiering.reconcile(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(store.names()); n != objects {
@@ -182,7 +182,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 		t.Error("a checkpoint has the owner of the database that it was made of")
 	}
 	rewrite(copied)
-	if err := copied.tiering.survey(t.Context(), hour); err != nil {
+	if err := copied.tiering.reconcile(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(store.names()); n != objects {
@@ -193,7 +193,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 		return err == nil && len(tails) == 0
 	})
 	// The checkpoint needs them no more: only now may they go, and only their owner deletes them.
-	if err := db.tiering.survey(t.Context(), hour); err != nil {
+	if err := db.tiering.reconcile(t.Context(), hour); err != nil {
 		t.Fatal(err)
 	}
 	if left := store.names(); len(left) != 0 {
@@ -288,7 +288,7 @@ func TestColdIsWhatNobodyReads(t *testing.T) {
 	setRead := func(ages ...int64) {
 		for i, t := range bottom() {
 			t.reader.Used(func(uint64) {})
-			t.use.LastUsed.Store(ages[min(i, len(ages)-1)])
+			t.usage.LastUsed.Store(ages[min(i, len(ages)-1)])
 		}
 	}
 	due := func(age int64) (nums []uint64) {

@@ -85,7 +85,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 			}
 			during("being cut", func() {
 				db.MarkCold(coldKey(pairs/3), coldKey(pairs/2), 0)
-				db.tiering.sinkMarked(t.Context())
+				db.tiering.compactMarked(t.Context())
 			})
 			during("moving out", func() { moveAll(t, db) })
 			during("coming back", func() {
@@ -104,7 +104,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 			during("being replaced", put)
 			awaitUnread(t, db)
 			during("being deleted", func() {
-				if err := db.tiering.survey(t.Context(), db.age()+seconds(later/3)); err != nil {
+				if err := db.tiering.reconcile(t.Context(), db.age()+seconds(later/3)); err != nil {
 					t.Fatal(err)
 				}
 			})
@@ -248,7 +248,7 @@ func TestColdHistories(t *testing.T) {
 				case 12:
 					db.MarkCold(coldKey(i), coldKey(i+r.IntN(60)), 0)
 				case 13:
-					db.tiering.sinkMarked(t.Context())
+					db.tiering.compactMarked(t.Context())
 				case 4:
 					setFails(r.IntN(3) * 20)
 				case 5:

@@ -15,7 +15,7 @@ import (
 // tables, and has to stay so. In a cluster both lie in turns: each partition has a piece of every
 // prefix. Therefore
 //
-//   - a table of which the same few parts are read again and again is cut (cutUnread),
+//   - a table of which the same few parts are read again and again is cut (splitUnread),
 //   - a merge leaves a table of the deepest level alone for which it brings no key, and a few keys
 //     do not make an old table young (spare),
 //   - and tables that nobody has read for a while are not joined with others (leavingLocked).
@@ -35,28 +35,29 @@ func (r unreadRange) holds(m *sstable.Meta) bool {
 // keyAfter returns the first key after those of a table.
 func keyAfter(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
 
-// longAgo is the age since which nobody has read a table that is due to move now.
-func (tm *tierManager) longAgo() int64 { return tm.db.age() - seconds(tm.db.opts.Tier.After) }
+// coldCutoff is the age since which nobody has read a table that is due to move now.
+func (tm *tierManager) coldCutoff() int64 { return tm.db.age() - seconds(tm.db.opts.Tier.After) }
 
-// dateUnread tells the tables of the deepest level that lie within the ranges when they were read.
-func (tm *tierManager) dateUnread(ranges []unreadRange) {
+// backdateUnread tells the tables of the deepest level that lie within the ranges when they were
+// read.
+func (tm *tierManager) backdateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
-		for _, t := range tm.deepest(r) {
-			if !r.holds(t.meta) || t.use.LastUsed.Load() <= r.since {
+		for _, t := range tm.bottomTables(r) {
+			if !r.holds(t.meta) || t.usage.LastUsed.Load() <= r.since {
 				continue
 			}
-			t.use.LastUsed.Store(r.since)
+			t.usage.LastUsed.Store(r.since)
 			if r.was != nil {
-				t.use.Count.Add(r.was.Count.Load())
-				t.use.Bytes.Add(r.was.Bytes.Load())
+				t.usage.Count.Add(r.was.Count.Load())
+				t.usage.Bytes.Add(r.was.Bytes.Load())
 			}
 		}
 	}
 }
 
-// deepest returns the tables of the deepest level that have keys of the range, or around it. They
-// may be closed at any moment.
-func (tm *tierManager) deepest(r unreadRange) []*table {
+// bottomTables returns the tables of the deepest level that have keys of the range, or around it.
+// They may be closed at any moment.
+func (tm *tierManager) bottomTables(r unreadRange) []*table {
 	v := tm.db.state.Load().version
 	bottom := v.levels.Bottom()
 	if bottom == 0 {
@@ -73,7 +74,7 @@ func (tm *tierManager) deepest(r unreadRange) []*table {
 // isLeaving reports whether a table of the deepest level is in the store, or has not been read for
 // so long that it may well be going there.
 func (tm *tierManager) isLeaving(t *table, age int64) bool {
-	return t.inStore() || t.use.LastUsed.Load() < age-tm.watchSpan() && !tm.staysHere(t)
+	return t.inStore() || t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t)
 }
 
 // leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu. The last
@@ -88,14 +89,14 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 		if tm.marked.overlaps(tables[i].meta) {
 			return true
 		}
-		isLast := i+1 < len(tables) && !tm.staysHere(tables[i]) && tm.staysHere(tables[i+1])
+		isLast := i+1 < len(tables) && !tm.mustStayLocal(tables[i]) && tm.mustStayLocal(tables[i+1])
 		return level == bottom && (isLast || tm.isLeaving(tables[i], age))
 	}
 }
 
-// fitToTier returns the job as it is to be run, and which of its keys nobody reads. tables has its
+// adjustJob returns the job as it is to be run, and which of its keys nobody reads. tables has its
 // inputs, which are of v.
-func (tm *tierManager) fitToTier(m *merge, v *version, tables map[uint64]*table) (
+func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
 	job, unread = m.Job, m.unread
@@ -136,14 +137,14 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 	for _, m := range lower {
 		t, meets, brought := tables[m.Num], false, uint64(0)
 		for _, above := range job.Inputs[0] {
-			n, has := tables[above.Num].brings(m)
+			n, has := tables[above.Num].bytesOverlapping(m)
 			meets = meets || has
 			if !slices.ContainsFunc(marked, func(r unreadRange) bool { return r.holds(above) }) {
 				brought += n
 			}
 		}
 		isLeaving := tm.isLeaving(t, tm.db.age())
-		if !meets && (isLeaving || t.cold != nil || m.Bytes >= remote.MinSpanBytes) {
+		if !meets && (isLeaving || t.remote != nil || m.Bytes >= remote.MinSpanBytes) {
 			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
 		}
@@ -151,11 +152,11 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 		if !isLeaving || brought*remote.UsedFraction > m.Bytes {
 			continue
 		}
-		since := t.use.LastUsed.Load()
+		since := t.usage.LastUsed.Load()
 		if t.inStore() {
-			since = tm.longAgo()
+			since = tm.coldCutoff()
 		}
-		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.use})
+		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.usage})
 		// A full table would shed a sliver with each merge, and nothing joins these.
 		if room := m.Bytes + m.Bytes/8; room <= 2*full {
 			job.TableBytes = max(job.TableBytes, room)
@@ -164,14 +165,14 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 	return unread
 }
 
-// brings returns about how many bytes the table has between the first and the last key of another
-// one. That it has no key there is certain.
-func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
+// bytesOverlapping returns about how many bytes the table has between the first and the last key of
+// another one. That it has no key there is certain.
+func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	lo, hi := to.Smallest.User, to.Largest.User
 	switch {
 	case !t.meta.Overlaps(lo, hi):
 		return 0, false
-	case t.cold != nil:
+	case t.remote != nil:
 		return t.meta.Bytes, true
 	}
 	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
@@ -182,19 +183,19 @@ func (t *table) brings(to *sstable.Meta) (n uint64, has bool) {
 	return t.reader.Between(lo, hi), true
 }
 
-// cutUnread cuts the tables that are in use by few of their parts. The other parts then age by
+// splitUnread cuts the tables that are in use by few of their parts. The other parts then age by
 // themselves.
-func (tm *tierManager) cutUnread(ctx context.Context, age int64) error {
+func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 	began := time.Now()
-	for _, t := range tm.db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
-		stretches, since := t.use.Unread(int64(t.meta.Bytes), age-tm.watchSpan())
-		if len(stretches) == 0 || tm.staysHere(t) {
+	for _, t := range tm.db.tablesWhere(func(t *table) bool { return t.remote == nil }) {
+		stretches, since := t.usage.Unread(int64(t.meta.Bytes), age-tm.readWindow())
+		if len(stretches) == 0 || tm.mustStayLocal(t) {
 			continue
 		}
-		if tm.hasToStop(began) {
+		if tm.shouldYield(began) {
 			break
 		}
-		err := tm.cutTable(ctx, t, func() (unread []unreadRange) {
+		err := tm.splitTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
 				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
@@ -211,10 +212,12 @@ func (tm *tierManager) cutUnread(ctx context.Context, age int64) error {
 	return nil
 }
 
-// cutTable writes a table of the deepest level anew, with tables of their own for the ranges that
+// splitTable writes a table of the deepest level anew, with tables of their own for the ranges that
 // unread returns; that is called while the table is open. It does nothing if t is busy or not in
 // the deepest level.
-func (tm *tierManager) cutTable(ctx context.Context, t *table, unread func() []unreadRange) error {
+func (tm *tierManager) splitTable(
+	ctx context.Context, t *table, unread func() []unreadRange,
+) error {
 	tm.db.mu.Lock()
 	v := tm.db.state.Load().version
 	level := v.levels.Bottom()
@@ -222,12 +225,12 @@ func (tm *tierManager) cutTable(ctx context.Context, t *table, unread func() []u
 		tm.db.mu.Unlock()
 		return nil
 	}
-	m := &merge{offered: 1, workers: 1, unread: unread(), Job: compaction.Job{
+	m := &compactionRun{maxWorkers: 1, workers: 1, unread: unread(), Job: compaction.Job{
 		Level: level, Target: level, Inputs: [2][]*sstable.Meta{{t.meta}},
 		TableBytes: 2 * t.meta.Bytes, Idle: true, Reason: "unread"}}
 	tm.db.compactor.beginJobLocked(m)
 	tm.db.mu.Unlock()
-	err := tm.db.compactor.runJobWithin(ctx, m)
+	err := tm.db.compactor.runJobContext(ctx, m)
 	tm.db.compactor.endJob(m, err)
 	return err
 }

@@ -58,8 +58,8 @@ func mustCompact(t *testing.T, db *DB) {
 func cutColdDB(t *testing.T, store *memoryStore) *DB {
 	t.Helper()
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))
-	for range watchPart + 1 {
-		db.pass(t, db.tiering.watchSpan(), hotKeys()...)
+	for range readWindowsPerPeriod + 1 {
+		db.pass(t, db.tiering.readWindow(), hotKeys()...)
 	}
 	return db
 }
@@ -77,8 +77,8 @@ func TestColdStretchesMove(t *testing.T) {
 	if _, all := db.countCold(); all != 1 {
 		t.Fatalf("%d tables after a moment", all)
 	}
-	for day := 1; day < watchPart; day++ {
-		db.pass(t, db.tiering.watchSpan()+1, hotKeys()...)
+	for day := 1; day < readWindowsPerPeriod; day++ {
+		db.pass(t, db.tiering.readWindow()+1, hotKeys()...)
 		if day == 10 {
 			o = db.opts
 			mustClose(t, db)
@@ -89,7 +89,7 @@ func TestColdStretchesMove(t *testing.T) {
 			t.Fatalf("day %d: %d of %d tables have moved", day, cold, all)
 		}
 	}
-	db.pass(t, db.tiering.watchSpan(), hotKeys()...)
+	db.pass(t, db.tiering.readWindow(), hotKeys()...)
 	if m := db.Metrics().Tier; m.Tables != 3 || m.Bytes < 24_000*500*80/100 {
 		t.Errorf("%d tables with %d bytes have moved", m.Tables, m.Bytes)
 	}
@@ -122,7 +122,7 @@ func TestColdTableReadAtRandomIsNotCut(t *testing.T) {
 	defer func() { mustClose(t, db) }()
 	r := rand.New(rand.NewPCG(1, 2))
 	for range 300 {
-		db.pass(t, db.tiering.watchSpan(), r.IntN(24_000), r.IntN(24_000))
+		db.pass(t, db.tiering.readWindow(), r.IntN(24_000), r.IntN(24_000))
 	}
 	if cold, all := db.countCold(); cold > 0 || all != 1 {
 		t.Errorf("%d tables, %d of them cold", all, cold)
@@ -172,7 +172,7 @@ func TestColdTableStaysColdAfterFewWrites(t *testing.T) {
 func TestKeysBetweenColdTablesStay(t *testing.T) {
 	db := cutColdDB(t, newMemoryStore(t))
 	defer func() { mustClose(t, db) }()
-	hot := db.tablesWhere(func(t *table) bool { return t.cold == nil })[0].meta
+	hot := db.tablesWhere(func(t *table) bool { return t.remote == nil })[0].meta
 	if err := db.DeleteRange(hot.Smallest.User, keyAfter(hot), NoSync); err != nil {
 		t.Fatal(err)
 	}
@@ -193,8 +193,8 @@ func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 	db := coldDB(t, "d", o)
 	defer func() { mustClose(t, db) }()
 	_, before := db.countCold()
-	for day := range watchPart/2 + 1 {
-		db.pass(t, 2*db.tiering.watchSpan())
+	for day := range readWindowsPerPeriod/2 + 1 {
+		db.pass(t, 2*db.tiering.readWindow())
 		writeKeys(t, db, 2*day+1, 2*day+1501, 2*day+2501)
 		mustCompact(t, db)
 	}
@@ -208,8 +208,8 @@ func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 func TestColdReadsAddUpAcrossMerges(t *testing.T) {
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
 	defer func() { mustClose(t, db) }()
-	for day := range watchPart {
-		db.pass(t, 2*db.tiering.watchSpan(), 100+700*day)
+	for day := range readWindowsPerPeriod {
+		db.pass(t, 2*db.tiering.readWindow(), 100+700*day)
 		writeKeys(t, db, 23_000)
 		mustCompact(t, db)
 		if n := db.Metrics().Tier.MovedOut; n > 0 {

@@ -19,11 +19,11 @@ import (
 	"kvd/sstable"
 )
 
-// markTable stands for no table in the names of marks. A mark is a small object that the database
+// markerTable stands for no table in the names of marks. A mark is a small object that the database
 // writes now and then. It tells whether the store is the one that it was, and not, say, the empty
 // directory of a disk that is not mounted; and it tells the clone of a whole disk, which takes
 // itself for the owner too, that it is not alone.
-const markTable = 0
+const markerTable = 0
 
 // keepsTail reports whether the tail of a cold table that no version lists any more has to stay: as
 // long as its object does, to tell whether a checkpoint needs that.
@@ -34,14 +34,14 @@ func (tm *tierManager) keepsTail(t *table) bool {
 	return t.meta.Object.Owner == tm.owner.Load()
 }
 
-// giveUpTails removes the tails of tables whose objects are not ours any more, but for those that
-// somebody reads: these go with the table.
-func (tm *tierManager) giveUpTails(dropped []manifest.DroppedObject) {
+// removeDisownedTails removes the tails of tables whose objects are not ours any more, but for
+// those that somebody reads: these go with the table.
+func (tm *tierManager) removeDisownedTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
 		tm.db.mu.Lock()
 		_, held := tm.held[d.Table]
 		tm.db.mu.Unlock()
-		if !held && d.Table != markTable {
+		if !held && d.Table != markerTable {
 			tm.removeTail(d.Table)
 		}
 	}
@@ -52,11 +52,11 @@ func (tm *tierManager) giveUpTails(dropped []manifest.DroppedObject) {
 // refuses every deletion for weeks.
 var errDeletionsPostponed = errors.New("deletion of obsolete objects is postponed")
 
-// survey compares what the store has with what the manifest says, deletes what was dropped for
+// reconcile compares what the store has with what the manifest says, deletes what was dropped for
 // long, and leaves a mark. Nothing is deleted but what the manifest has recorded: an object of ours
 // that it does not know was written by a copy of this database that takes itself for the owner as
 // well. Then both draw another owner, and nobody deletes what both may need.
-func (tm *tierManager) survey(ctx context.Context, age int64) error {
+func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	known, s := tm.acquireObjects()
 	if s == nil {
 		return ErrClosed
@@ -72,7 +72,7 @@ func (tm *tierManager) survey(ctx context.Context, age int64) error {
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.inStore() {
-				recorded[t.cold.object] = t
+				recorded[t.remote.object] = t
 				marked = marked || t.meta.Object.Owner == known.Owner
 			}
 		}
@@ -88,16 +88,16 @@ func (tm *tierManager) survey(ctx context.Context, age int64) error {
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
 		}
-		tm.mark.Store(0)
+		tm.marker.Store(0)
 		tm.owner.Store(owner)
-		tm.giveUpTails(known.Dropped)
-		return tm.leaveMark(ctx, age)
+		tm.removeDisownedTails(known.Dropped)
+		return tm.writeMarker(ctx, age)
 	}
-	last := tm.lastMark(known, there)
+	last := tm.lastMarker(known, there)
 	if marked && last == 0 {
 		return errOtherStore
 	}
-	tm.mark.Store(last)
+	tm.marker.Store(last)
 	omitted, err := tm.findUnlisted(ctx, known.Owner, recorded, there)
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ func (tm *tierManager) survey(ctx context.Context, age int64) error {
 	} else {
 		postponed = tm.deleteDropped(ctx, age, last)
 	}
-	if err := tm.leaveMark(ctx, age); err != nil || postponed == nil {
+	if err := tm.writeMarker(ctx, age); err != nil || postponed == nil {
 		return err
 	}
 	return fmt.Errorf("%w: %w", errDeletionsPostponed, postponed)
@@ -162,7 +162,7 @@ func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded 
 			if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
 				return "", err
 			}
-			if t.met(err); err == nil && t.meta.Object.Owner == owner {
+			if t.reportError(err); err == nil && t.meta.Object.Owner == owner {
 				omitted = name
 			}
 			continue
@@ -207,48 +207,48 @@ func (tm *tierManager) acquireObjects() (manifest.Objects, *readState) {
 var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing; check that it "+
 	"is the same store", ErrTierAway)
 
-// lastMark returns the newest mark that is there.
-func (tm *tierManager) lastMark(o manifest.Objects, there map[string]bool) (last uint64) {
+// lastMarker returns the newest mark that is there.
+func (tm *tierManager) lastMarker(o manifest.Objects, there map[string]bool) (last uint64) {
 	for _, d := range o.Dropped {
 		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
-		if d.Table == markTable && there[manifest.ObjectName(d.Table, id)] {
+		if d.Table == markerTable && there[manifest.ObjectName(d.Table, id)] {
 			last = d.Object
 		}
 	}
 	return last
 }
 
-func (tm *tierManager) leaveMark(ctx context.Context, age int64) error {
+func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
-	if err := tm.record(markTable, id, age); err != nil {
+	if err := tm.recordObject(markerTable, id, age); err != nil {
 		return err
 	}
 	text := strings.NewReader("kvd\n")
 	tm.cache.Requests.Add(1)
-	err := tm.db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markTable, id), text, text.Size())
+	err := tm.db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markerTable, id), text, text.Size())
 	if err != nil {
 		tm.cache.Failures.Add(1)
 		return fmt.Errorf("write to the object store: %w", err)
 	}
-	tm.mark.Store(id.Number)
+	tm.marker.Store(id.Number)
 	return nil
 }
 
-// record has the manifest know an object before it is there. It counts as dropped until an edit
-// says that a table needs it.
-func (tm *tierManager) record(table uint64, id sstable.ObjectID, age int64) error {
+// recordObject has the manifest know an object before it is there. It counts as dropped until an
+// edit says that a table needs it.
+func (tm *tierManager) recordObject(table uint64, id sstable.ObjectID, age int64) error {
 	return tm.db.install(&manifest.Edit{DroppedObjects: []manifest.DroppedObject{{Table: table,
 		Object: id.Number, At: age}}, Age: tm.db.age()}, nil)
 }
 
-// sameStore fails if the last mark is not there.
-func (tm *tierManager) sameStore(ctx context.Context) error {
-	mark := tm.mark.Load()
+// checkSameStore fails if the last mark is not there.
+func (tm *tierManager) checkSameStore(ctx context.Context) error {
+	mark := tm.marker.Load()
 	if mark == 0 {
 		return nil // nothing is known yet
 	}
 	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: mark}
-	exists, err := tm.objectExists(ctx, manifest.ObjectName(markTable, id))
+	exists, err := tm.objectExists(ctx, manifest.ObjectName(markerTable, id))
 	if err == nil && !exists {
 		return errOtherStore
 	}
@@ -264,7 +264,7 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 		if d.Object == lastMark {
 			continue
 		}
-		if d.Table != markTable && tm.isCopied(d.Table) {
+		if d.Table != markerTable && tm.isCheckpointed(d.Table) {
 			continue
 		}
 		owner := tm.owner.Load()
@@ -288,7 +288,7 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 		return errors.Join(err, installErr)
 	}
 	for _, d := range gone {
-		if d.Table != markTable {
+		if d.Table != markerTable {
 			tm.removeTail(d.Table)
 		}
 	}
@@ -354,19 +354,19 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
-	tm.isOver.Store(true) // what moves ends after its table
+	tm.stopped.Store(true) // what moves ends after its table
 	select {
-	case tm.turn <- struct{}{}:
+	case tm.token <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	defer func() { <-tm.turn }()
+	defer func() { <-tm.token }()
 	// If a clone of the disk writes there, too, this database owns nothing any more.
-	if err := tm.survey(ctx, tm.db.age()); err != nil {
+	if err := tm.reconcile(ctx, tm.db.age()); err != nil {
 		return err
 	}
 	tm.db.mu.Lock()
-	tm.awayUntil = time.Now().Add(24 * time.Hour) // no compaction is to miss what goes
+	tm.unavailableUntil = time.Now().Add(24 * time.Hour) // no compaction is to miss what goes
 	tm.db.mu.Unlock()
 	known, s := tm.acquireObjects()
 	if s == nil {
@@ -375,7 +375,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	all, marks := slices.Clone(known.Dropped), []manifest.DroppedObject(nil)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			if t.cold != nil && t.meta.Object.Owner == known.Owner {
+			if t.remote != nil && t.meta.Object.Owner == known.Owner {
 				all = append(all, manifest.DroppedObject{Table: t.meta.Num,
 					Object: t.meta.Object.Number, At: 0})
 			}
@@ -384,11 +384,11 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	tm.db.releaseState(s)
 	isNeeded := false
 	for _, d := range all {
-		if d.Table == markTable {
+		if d.Table == markerTable {
 			marks = append(marks, d)
 			continue
 		}
-		if tm.isCopied(d.Table) {
+		if tm.isCheckpointed(d.Table) {
 			isNeeded = true
 			continue
 		}
@@ -416,8 +416,8 @@ func (tm *tierManager) deleteDroppedObject(
 	return tm.deleteObject(ctx, manifest.ObjectName(d.Table, id))
 }
 
-// isCopied reports whether a checkpoint has the tail of a table, or nobody can tell.
-func (tm *tierManager) isCopied(table uint64) bool {
+// isCheckpointed reports whether a checkpoint has the tail of a table, or nobody can tell.
+func (tm *tierManager) isCheckpointed(table uint64) bool {
 	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
 	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
 }

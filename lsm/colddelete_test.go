@@ -102,7 +102,7 @@ func TestColdIncompleteListingDeletesNothing(t *testing.T) {
 	moveAll(t, db)
 	rewriteCold(t, db)
 	before := store.names()
-	_ = db.tiering.survey(t.Context(), db.age()+2*seconds(later))
+	_ = db.tiering.reconcile(t.Context(), db.age()+2*seconds(later))
 	if err := db.RemoveObjects(t.Context()); err == nil || !slices.Equal(store.names(), before) {
 		t.Errorf("%d of %d objects are left: %v", len(store.names()), len(before), err)
 	}

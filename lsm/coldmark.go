@@ -48,15 +48,15 @@ func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	full := db.tiering.marked.full
-	return !full.IsZero() && time.Since(full) < moveMost
+	return !full.IsZero() && time.Since(full) < maxCheckInterval
 }
 
 // markPause is how long after the last mark a round begins that is not full.
 const markPause = 5 * time.Second
 
-// marked is what MarkCold was told. Merges cut their outputs at the ends of these ranges, so that
-// a round takes nothing else down with it: other keys would have cold tables fetched.
-type marked struct {
+// coldMarks is what MarkCold was told. Merges cut their outputs at the ends of these ranges, so
+// that a round takes nothing else down with it: other keys would have cold tables fetched.
+type coldMarks struct {
 	due chan struct{} // has one when the next round is to begin; not guarded
 
 	round, next keyRanges
@@ -65,14 +65,14 @@ type marked struct {
 	timer       *time.Timer
 }
 
-func (m *marked) wake() {
+func (m *coldMarks) wake() {
 	select {
 	case m.due <- struct{}{}:
 	default:
 	}
 }
 
-func (m *marked) overlaps(t *sstable.Meta) bool {
+func (m *coldMarks) overlaps(t *sstable.Meta) bool {
 	lo, hi := t.Smallest.User, t.Largest.User
 	return len(m.round.within(lo, hi))+len(m.next.within(lo, hi)) > 0
 }
@@ -122,13 +122,14 @@ func (tm *tierManager) markedWithin(lo, hi []byte) []unreadRange {
 	m := &tm.marked
 	ranges := slices.Concat(m.round.within(lo, hi), m.next.within(lo, hi))
 	for i := range ranges {
-		ranges[i].since = tm.longAgo()
+		ranges[i].since = tm.coldCutoff()
 	}
 	return ranges
 }
 
-// sinkMarked is a round: what is marked goes into tables of the deepest level that are due to move.
-func (tm *tierManager) sinkMarked(ctx context.Context) {
+// compactMarked is a round: what is marked goes into tables of the deepest level that are due to
+// move.
+func (tm *tierManager) compactMarked(ctx context.Context) {
 	m := &tm.marked
 	tm.db.mu.Lock()
 	round := slices.Clone(m.next)
@@ -139,12 +140,12 @@ func (tm *tierManager) sinkMarked(ctx context.Context) {
 	}
 	failed := tm.db.Flush()
 	for i := range round {
-		round[i].since = tm.longAgo()
-		if err := tm.sink(ctx, round[i]); err != nil {
+		round[i].since = tm.coldCutoff()
+		if err := tm.compactMarkedRange(ctx, round[i]); err != nil {
 			failed = err // damage under one range is no reason to leave the others
 		}
 	}
-	tm.dateUnread(round) // only now: reads of who copies them would have made them young
+	tm.backdateUnread(round) // only now: reads of who copies them would have made them young
 	tm.db.mu.Lock()
 	m.round = nil
 	tm.db.mu.Unlock()
@@ -154,17 +155,17 @@ func (tm *tierManager) sinkMarked(ctx context.Context) {
 	}
 }
 
-func (tm *tierManager) sink(ctx context.Context, r unreadRange) error {
+func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) error {
 	if err := tm.db.compactor.compactTables(ctx, r.lower, r.upper,
 		compaction.NewManualBefore); err != nil {
 		return err
 	}
 	only := func() []unreadRange { return []unreadRange{r} }
-	for _, t := range tm.deepest(r) { // which were there before the mark
-		if t.cold != nil || r.holds(t.meta) || tm.staysHere(t) {
+	for _, t := range tm.bottomTables(r) { // which were there before the mark
+		if t.remote != nil || r.holds(t.meta) || tm.mustStayLocal(t) {
 			continue
 		}
-		if err := tm.cutTable(ctx, t, only); err != nil {
+		if err := tm.splitTable(ctx, t, only); err != nil {
 			return err
 		}
 	}

@@ -32,7 +32,7 @@ func TestMarkedKeysPassThrough(t *testing.T) {
 		db := mustOpen(t, "d", o)
 		defer func() { mustClose(t, db) }()
 		onDisk := func() (n uint64) {
-			for _, t := range db.tablesWhere(func(t *table) bool { return t.cold == nil }) {
+			for _, t := range db.tablesWhere(func(t *table) bool { return t.remote == nil }) {
 				n += t.meta.Bytes
 			}
 			return n
@@ -95,7 +95,7 @@ func TestMarkedKeysWaitForTheStore(t *testing.T) {
 			t.Errorf("%d tables have moved, behind: %v", cold, db.IsBehindMarks())
 		}
 		isBack.Store(true)
-		time.Sleep(moveMost + time.Minute)
+		time.Sleep(maxCheckInterval + time.Minute)
 		it, n := db.NewIter(IterOptions{}), 0
 		for key := range it.All() {
 			if it.IsCold() != (n > 1001 && n < 3001) {

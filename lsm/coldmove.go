@@ -21,31 +21,31 @@ import (
 )
 
 // tierManager moves tables that nobody reads to the object store, and back those that somebody
-// reads again. One goroutine, moveLoop, does all of it, a table at a time.
+// reads again. One goroutine, loop, does all of it, a table at a time.
 type tierManager struct {
 	db *DB
 
 	cache   *remote.Cache // nil without Tier.Store
-	readers coldReaders
+	readers readerCache
 
-	owner atomic.Uint64 // of the objects that this database writes
-	mark  atomic.Uint64 // the last one; 0 before the first survey
+	owner  atomic.Uint64 // of the objects that this database writes
+	marker atomic.Uint64 // the last one; 0 before the first survey
 
 	movedOut, movedBack, deleted atomic.Uint64
 
-	turn   chan struct{} // has one while tables move
-	isOver atomic.Bool   // see RemoveObjects
+	token   chan struct{} // has one while tables move
+	stopped atomic.Bool   // see RemoveObjects
 
 	// Guarded by DB.mu.
-	held      map[uint64]struct{} // cold tables that the tree lacks and somebody reads
-	awayUntil time.Time           // until then no compaction asks the store
-	marked    marked
+	held             map[uint64]struct{} // cold tables that the tree lacks and somebody reads
+	unavailableUntil time.Time           // until then no compaction asks the store
+	marked           coldMarks
 
 	// Of the loop alone.
-	began  int64 // age at the start of the span in which reads of objects are counted
-	listed int64 // age at the last survey
-	noted  int64 // age that the manifest knows
-	told   bool  // that the store is away
+	windowStart    int64 // age at the start of the span in which reads of objects are counted
+	lastReconciled int64 // age at the last survey
+	lastPersisted  int64 // age that the manifest knows
+	loggedOutage   bool  // that the store is away
 }
 
 // age is objects.age as of now.
@@ -54,21 +54,23 @@ func (db *DB) age() int64 { return db.agedAtOpen.Load() + int64(db.uptime()/time
 func seconds(d time.Duration) int64 { return int64(d / time.Second) }
 
 const (
-	// awayPause is how long compactions leave objects alone after the store did not answer.
-	awayPause = 30 * time.Second
-	// moveLooks is how many times the loop looks for cold tables in Tier.After.
-	moveLooks = 100
-	moveMost  = 10 * time.Minute // between two looks at most
-	// watchPart is the part of Tier.After by whose reads a table is cut, or comes back.
-	watchPart = 30
+	// unavailablePause is how long compactions leave objects alone after the store did not answer.
+	unavailablePause = 30 * time.Second
+	// checksPerPeriod is how many times the loop looks for cold tables in Tier.After.
+	checksPerPeriod  = 100
+	maxCheckInterval = 10 * time.Minute // between two looks at most
+	// readWindowsPerPeriod is the part of Tier.After by whose reads a table is cut, or comes back.
+	readWindowsPerPeriod = 30
 )
 
-// watchSpan is that part, in seconds.
-func (tm *tierManager) watchSpan() int64 { return seconds(tm.db.opts.Tier.After / watchPart) }
+// readWindow is that part, in seconds.
+func (tm *tierManager) readWindow() int64 {
+	return seconds(tm.db.opts.Tier.After / readWindowsPerPeriod)
+}
 
-// openTier makes what reads objects.
-func (tm *tierManager) openTier() (err error) {
-	tm.held, tm.turn = make(map[uint64]struct{}), make(chan struct{}, 1)
+// open makes what reads objects.
+func (tm *tierManager) open() (err error) {
+	tm.held, tm.token = make(map[uint64]struct{}), make(chan struct{}, 1)
 	tm.marked.due = make(chan struct{}, 1)
 	tm.readers.budget = max(tm.db.opts.CacheBytes/4, 16<<20)
 	if tm.db.opts.Tier.Store == nil {
@@ -83,9 +85,9 @@ func (db *DB) closeTier() error {
 	return errors.Join(db.tiering.cache.Close(), db.restore.cache.Close())
 }
 
-// drawOwner sees to it that this database alone owns the objects that it writes. The first edit
+// chooseOwner sees to it that this database alone owns the objects that it writes. The first edit
 // makes the owner durable before there is an object.
-func (tm *tierManager) drawOwner() error {
+func (tm *tierManager) chooseOwner() error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
@@ -100,28 +102,28 @@ func (tm *tierManager) drawOwner() error {
 		tm.db.objects = manifest.Objects{Owner: datadir.RandomID() | 1, Inode: lock.ID}
 	}
 	tm.owner.Store(tm.db.objects.Owner)
-	tm.began, tm.noted = tm.db.age(), tm.db.age()
-	tm.listed = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // the first look is soon
+	tm.windowStart, tm.lastPersisted = tm.db.age(), tm.db.age()
+	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // the first look is soon
 	for _, d := range tm.db.objects.Dropped {
-		if d.Table == markTable {
-			tm.mark.Store(d.Object)
+		if d.Table == markerTable {
+			tm.marker.Store(d.Object)
 		}
 	}
 	return nil
 }
 
-// isAwayLocked reports whether compactions leave objects alone. The caller holds mu.
-func (m *tierManager) isAwayLocked() bool { return time.Now().Before(m.awayUntil) }
+// isUnavailableLocked reports whether compactions leave objects alone. The caller holds mu.
+func (m *tierManager) isUnavailableLocked() bool { return time.Now().Before(m.unavailableUntil) }
 
-// storeAwayLocked notes that the store does not answer. The caller holds mu.
-func (tm *tierManager) storeAwayLocked() {
-	tm.awayUntil = time.Now().Add(awayPause)
-	time.AfterFunc(awayPause, tm.db.wake)
+// setUnavailableLocked notes that the store does not answer. The caller holds mu.
+func (tm *tierManager) setUnavailableLocked() {
+	tm.unavailableUntil = time.Now().Add(unavailablePause)
+	time.AfterFunc(unavailablePause, tm.db.wake)
 }
 
-func (tm *tierManager) moveLoop() {
+func (tm *tierManager) loop() {
 	defer tm.db.loops.Done()
-	every := min(tm.db.opts.Tier.After/moveLooks, tm.db.opts.Tier.Keep/4, moveMost)
+	every := min(tm.db.opts.Tier.After/checksPerPeriod, tm.db.opts.Tier.Keep/4, maxCheckInterval)
 	ticker := time.NewTicker(max(every, time.Millisecond))
 	defer ticker.Stop()
 	for {
@@ -130,93 +132,93 @@ func (tm *tierManager) moveLoop() {
 			return
 		case <-ticker.C:
 		case <-tm.marked.due:
-			tm.sinkMarked(tm.db.ctx)
+			tm.compactMarked(tm.db.ctx)
 		}
-		tm.tellAway(tm.moveTables(tm.db.ctx, tm.db.age()))
+		tm.logOutcome(tm.moveTables(tm.db.ctx, tm.db.age()))
 	}
 }
 
-// tellAway says once that the store does not answer, and once that it does again.
-func (tm *tierManager) tellAway(err error) {
+// logOutcome says once that the store does not answer, and once that it does again.
+func (tm *tierManager) logOutcome(err error) {
 	switch {
 	case tm.db.ctx.Err() != nil:
 	case errors.Is(err, ErrTierAway):
-		if !tm.told {
+		if !tm.loggedOutage {
 			tm.db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
 				"error", err)
 		}
-		tm.told = true
+		tm.loggedOutage = true
 	case err != nil:
 		tm.db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
-	case tm.told:
-		tm.told = false
+	case tm.loggedOutage:
+		tm.loggedOutage = false
 		tm.db.log.Info("object store is available again")
 	}
 }
 
 // moveTables does everything that is due by now.
 func (tm *tierManager) moveTables(ctx context.Context, age int64) error {
-	tm.turn <- struct{}{}
-	defer func() { <-tm.turn }()
-	if tm.isOver.Load() || tm.db.failure.Load() != nil {
+	tm.token <- struct{}{}
+	defer func() { <-tm.token }()
+	if tm.stopped.Load() || tm.db.failure.Load() != nil {
 		return nil // nobody knows what the manifest holds, or there is no room for one
 	}
-	if err := tm.noteReads(age); err != nil {
+	if err := tm.persistReadTimes(age); err != nil {
 		return err
 	}
-	if age-tm.listed >= seconds(tm.db.opts.Tier.Keep/4) {
-		if err := tm.survey(ctx, age); errors.Is(err, errDeletionsPostponed) {
+	if age-tm.lastReconciled >= seconds(tm.db.opts.Tier.Keep/4) {
+		if err := tm.reconcile(ctx, age); errors.Is(err, errDeletionsPostponed) {
 			tm.db.log.Warn("cannot delete obsolete objects; will retry later", "error", err)
 		} else if err != nil {
 			return err
 		}
-		tm.listed = age
+		tm.lastReconciled = age
 	}
-	for _, t := range tm.readAgain(age) {
-		if tm.isOver.Load() || !tm.hasRoomBack() {
+	for _, t := range tm.hotRemoteTables(age) {
+		if tm.stopped.Load() || !tm.canDownload() {
 			break
 		}
-		if err := tm.bringBack(t); err != nil {
+		if err := tm.moveBack(t); err != nil {
 			return err
 		}
 	}
 	cold := tm.coldTables(age)
 	if len(cold) > 0 {
-		if err := tm.sameStore(ctx); err != nil {
+		if err := tm.checkSameStore(ctx); err != nil {
 			return err
 		}
 	}
 	for _, t := range cold {
-		if tm.isOver.Load() {
+		if tm.stopped.Load() {
 			break
 		}
 		if err := tm.moveOut(ctx, t); err != nil {
 			return err
 		}
 	}
-	if err := tm.cutUnread(ctx, age); err != nil {
+	if err := tm.splitUnread(ctx, age); err != nil {
 		return err
 	}
 	if tm.db.opts.Tier.Stub == nil {
 		return nil
 	}
-	return tm.mendStubs(ctx)
+	return tm.rebuildStubs(ctx)
 }
 
-// hasToStop reports whether optional work of the mover should stop: other moves may be due since it
-// began, or the log needs the last room of the disk.
-func (tm *tierManager) hasToStop(began time.Time) bool {
-	return tm.isOver.Load() || time.Since(began) > moveMost ||
-		len(tm.marked.due) > 0 || tm.db.diskShare() > fullShare
+// shouldYield reports whether optional work of the mover should stop: other moves may be due since
+// it began, or the log needs the last room of the disk.
+func (tm *tierManager) shouldYield(began time.Time) bool {
+	return tm.stopped.Load() || time.Since(began) > maxCheckInterval ||
+		len(tm.marked.due) > 0 || tm.db.diskUsage() > diskFullFraction
 }
 
-// noteReads has the manifest know how old the database is and when tables were read, or a restart
-// would have all begin anew.
-func (tm *tierManager) noteReads(age int64) error {
-	if age-tm.noted < min(tm.watchSpan(), seconds(tm.db.opts.Tier.Keep/4)) {
+// persistReadTimes has the manifest know how old the database is and when tables were read, or a
+// restart would have all begin anew.
+func (tm *tierManager) persistReadTimes(age int64) error {
+	if age-tm.lastPersisted < min(tm.readWindow(), seconds(tm.db.opts.Tier.Keep/4)) {
 		return nil
 	}
-	tm.noted = age
+	tm.lastPersisted = age
 	return tm.db.install(&manifest.Edit{Age: tm.db.age(), Reads: tm.tableReads()}, nil)
 }
 
@@ -228,15 +230,16 @@ func (tm *tierManager) tableReads() (reads []manifest.TableRead) {
 	}
 	defer tm.db.releaseState(s)
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
-		if t.cold == nil {
-			reads = append(reads, manifest.TableRead{Table: t.meta.Num, At: t.use.LastUsed.Load()})
+		if t.remote == nil {
+			reads = append(reads, manifest.TableRead{Table: t.meta.Num,
+				At: t.usage.LastUsed.Load()})
 		}
 	}
 	return reads
 }
 
-// diskShare returns which part of the disk is in use; 0 if nobody knows.
-func (db *DB) diskShare() float64 {
+// diskUsage returns which part of the disk is in use; 0 if nobody knows.
+func (db *DB) diskUsage() float64 {
 	used, capacity, err := vfs.Usage(db.opts.FS, db.dir)
 	if err != nil || capacity == 0 {
 		return 0
@@ -253,11 +256,11 @@ func (tm *tierManager) coldTables(age int64) []*table {
 	defer tm.db.releaseState(s)
 	var tables []*table
 	for _, t := range s.version.tables[s.version.levels.Bottom()] {
-		if t.cold != nil || tm.staysHere(t) {
+		if t.remote != nil || tm.mustStayLocal(t) {
 			continue
 		}
 		t.reader.Used(func(offset uint64) {
-			t.use.RecordRead(int64(offset), 0, int64(t.meta.Bytes), tm.db.age())
+			t.usage.RecordRead(int64(offset), 0, int64(t.meta.Bytes), tm.db.age())
 		})
 		tables = append(tables, t)
 	}
@@ -265,7 +268,7 @@ func (tm *tierManager) coldTables(age int64) []*table {
 		return nil
 	}
 	slices.SortFunc(tables, func(a, b *table) int {
-		return cmp.Compare(a.use.LastUsed.Load(), b.use.LastUsed.Load())
+		return cmp.Compare(a.usage.LastUsed.Load(), b.usage.LastUsed.Load())
 	})
 	excess := int64(0)
 	if used, capacity, err := vfs.Usage(tm.db.opts.FS, tm.db.dir); err == nil && capacity > 0 {
@@ -274,8 +277,8 @@ func (tm *tierManager) coldTables(age int64) []*table {
 	return dueTables(tables, age-seconds(tm.db.opts.Tier.After), excess)
 }
 
-// staysHere reports whether a table has keys that are to stay on this disk.
-func (tm *tierManager) staysHere(t *table) bool {
+// mustStayLocal reports whether a table has keys that are to stay on this disk.
+func (tm *tierManager) mustStayLocal(t *table) bool {
 	upper := tm.db.opts.Tier.Upper
 	return len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0
 }
@@ -288,7 +291,7 @@ func dueTables(tables []*table, before, excess int64) (due []*table) {
 		if t.meta.Tombstones+t.meta.Shadowed > 0 {
 			continue
 		}
-		if t.use.LastUsed.Load() > before && excess <= 0 {
+		if t.usage.LastUsed.Load() > before && excess <= 0 {
 			break
 		}
 		due = append(due, t)
@@ -299,7 +302,7 @@ func dueTables(tables []*table, before, excess int64) (due []*table) {
 
 // isFreeLocked reports whether work on a table may begin. The caller holds mu.
 func (db *DB) isFreeLocked(t *table) bool {
-	return !db.closing && !db.busy[t.meta.Num] && db.damaged[t.meta.Num] == ""
+	return !db.closing && !db.busy[t.meta.Num] && db.quarantined[t.meta.Num] == ""
 }
 
 // claim keeps a table out of compactions until the caller calls the function that it returns, and
@@ -340,14 +343,14 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	defer free()
 	verified, err := t.openVerified()
 	if err != nil {
-		t.met(err)
+		t.reportError(err)
 		return err
 	}
 	defer verified.reader.Close()
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	// It also settles what became of an edit that failed, which may have had a tail of this name.
-	if err := tm.record(meta.Num, meta.Object, tm.db.age()); err != nil {
+	if err := tm.recordObject(meta.Num, meta.Object, tm.db.age()); err != nil {
 		return err
 	}
 	mark := tm.db.dirSync.Mark()
@@ -379,7 +382,7 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 		return err
 	}
 	tm.movedOut.Add(1)
-	tm.cache.Warm(meta.Object, t.file, int64(meta.Bytes), t.use)
+	tm.cache.Warm(meta.Object, t.file, int64(meta.Bytes), t.usage)
 	return nil
 }
 
@@ -404,8 +407,8 @@ func (tm *tierManager) upload(ctx context.Context, name string, t *table) error 
 		return fmt.Errorf("%w: object %s has %d bytes, expected %d", errUpload, name, got, size)
 	}
 	// The end has the footer; a stretch in the middle shows data that was put between.
-	for _, off := range []int64{max(size-lookBytes, 0), rand.Int64N(size)} {
-		n := min(lookBytes, size-off)
+	for _, off := range []int64{max(size-uploadSampleBytes, 0), rand.Int64N(size)} {
+		n := min(uploadSampleBytes, size-off)
 		want, is := make([]byte, n), make([]byte, n)
 		if _, err := t.file.ReadAt(want, off); err != nil && err != io.EOF {
 			return err
@@ -420,7 +423,7 @@ func (tm *tierManager) upload(ctx context.Context, name string, t *table) error 
 	return nil
 }
 
-const lookBytes = 4096
+const uploadSampleBytes = 4096
 
 var errUpload = errors.New("upload verification failed")
 
@@ -450,40 +453,40 @@ func fillTail(f vfs.File, tail []byte) error {
 	return err
 }
 
-// hasRoomBack reports whether the disk has room for tables that could stay where they are.
-func (tm *tierManager) hasRoomBack() bool {
-	return tm.db.diskShare() <= min(tm.db.opts.Tier.DiskFull, 0.9)
+// canDownload reports whether the disk has room for tables that could stay where they are.
+func (tm *tierManager) canDownload() bool {
+	return tm.db.diskUsage() <= min(tm.db.opts.Tier.DiskFull, 0.9)
 }
 
-// readAgain returns the cold tables of which so much is read that they had better be here.
-func (tm *tierManager) readAgain(age int64) (back []*table) {
+// hotRemoteTables returns the cold tables of which so much is read that they had better be here.
+func (tm *tierManager) hotRemoteTables(age int64) (back []*table) {
 	s := tm.db.acquireState()
 	if s == nil {
 		return nil
 	}
 	defer tm.db.releaseState(s)
-	ended := age-tm.began > tm.watchSpan()
+	ended := age-tm.windowStart > tm.readWindow()
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if !t.inStore() {
 				continue
 			}
-			if t.cold.fetched.Load() >= t.meta.Bytes/2 || tm.staysHere(t) {
+			if t.remote.fetched.Load() >= t.meta.Bytes/2 || tm.mustStayLocal(t) {
 				back = append(back, t)
 			}
 			if ended {
-				t.cold.fetched.Store(0)
+				t.remote.fetched.Store(0)
 			}
 		}
 	}
 	if ended {
-		tm.began = age
+		tm.windowStart = age
 	}
 	return back
 }
 
-// bringBack writes a cold table anew on this disk.
-func (tm *tierManager) bringBack(t *table) error {
+// moveBack writes a cold table anew on this disk.
+func (tm *tierManager) moveBack(t *table) error {
 	level, free := tm.db.claim(t)
 	if free == nil {
 		return nil
@@ -493,11 +496,11 @@ func (tm *tierManager) bringBack(t *table) error {
 	if err == nil {
 		tm.movedBack.Add(1)
 	}
-	t.met(err)
+	t.reportError(err)
 	return err
 }
 
-func (tm *tierManager) tierMetrics(v *version) TierMetrics {
+func (tm *tierManager) metrics(v *version) TierMetrics {
 	m := TierMetrics{
 		MovedOut: tm.movedOut.Load(), MovedBack: tm.movedBack.Load(),
 		Deleted: tm.deleted.Load(), Requests: tm.cache.Requests.Load(),
@@ -508,8 +511,8 @@ func (tm *tierManager) tierMetrics(v *version) TierMetrics {
 		for _, t := range tables {
 			if t.inStore() {
 				m.Tables++
-				m.LocalBytes += uint64(t.cold.bytes + t.cold.stubBytes.Load())
-				m.Bytes += t.meta.Bytes - uint64(t.cold.bytes)
+				m.LocalBytes += uint64(t.remote.bytes + t.remote.stubBytes.Load())
+				m.Bytes += t.meta.Bytes - uint64(t.remote.bytes)
 			}
 		}
 	}
@@ -517,7 +520,7 @@ func (tm *tierManager) tierMetrics(v *version) TierMetrics {
 	m.Waiting = len(tm.db.objects.Dropped)
 	tm.db.installing.Unlock()
 	tm.db.mu.Lock()
-	m.IsAway = tm.isAwayLocked()
+	m.IsAway = tm.isUnavailableLocked()
 	tm.db.mu.Unlock()
 	return m
 }

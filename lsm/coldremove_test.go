@@ -66,13 +66,13 @@ func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
 // A node that had left did not end while a table was on its way.
 func TestColdDatabaseIsGivenUpWhileTablesMove(t *testing.T) {
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), newMemoryStore(t)))
-	db.tiering.turn <- struct{}{}
+	db.tiering.token <- struct{}{}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := db.RemoveObjects(ctx); !errors.Is(err, context.Canceled) {
 		t.Error(err)
 	}
-	<-db.tiering.turn
+	<-db.tiering.token
 	mustClose(t, db)
 }
 
@@ -84,7 +84,7 @@ func TestColdTablesStayWhenTheyAreScanned(t *testing.T) {
 	moveAll(t, db)
 	cold, _ := db.countCold()
 	checkCold(t, db)
-	if back := db.tiering.readAgain(db.age()); len(back) > 0 {
+	if back := db.tiering.hotRemoteTables(db.age()); len(back) > 0 {
 		t.Errorf("a scan brings %d tables of %d back", len(back), cold)
 	}
 	for i := range 2000 {
@@ -92,7 +92,7 @@ func TestColdTablesStayWhenTheyAreScanned(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if back := db.tiering.readAgain(db.age()); len(back) == 0 {
+	if back := db.tiering.hotRemoteTables(db.age()); len(back) == 0 {
 		t.Error("tables stay away of which all keys are read")
 	}
 	mustClose(t, db)

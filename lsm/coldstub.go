@@ -30,9 +30,9 @@ var errStub = errors.New("only the stub of the value was read")
 // GetStub is like [DB.GetTo], but may append the value's stub (see Tier.Stub) to dst instead of the
 // value. It does so when that avoids a request to the object store, and then isStub is true.
 func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
-	value, err = db.get(dst, key, waitForDisks)
-	if err == errCold {
-		value, err = db.getCold(dst, key, nil, waitForStubs)
+	value, err = db.get(dst, key, readLocal)
+	if err == errRemote {
+		value, err = db.getRemote(dst, key, nil, readStubOrRemote)
 	}
 	if err == errStub {
 		return value, true, nil
@@ -42,9 +42,9 @@ func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 
 func stubsID(m *sstable.Meta) sstable.ID { return sstable.ID{Num: m.Num, UID: ^m.UID} }
 
-// getStub is getCold without a request. isKnown is false if the object has to be asked.
+// getStub is getRemote without a request. isKnown is false if the object has to be asked.
 func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown bool) {
-	size := t.cold.stubBytes.Load()
+	size := t.remote.stubBytes.Load()
 	if size == 0 {
 		return found, false
 	}
@@ -61,7 +61,7 @@ func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown
 
 // loseStubs has the mover make the stubs anew that had that size.
 func (t *table) loseStubs(size int64, why error) {
-	if t.cold.stubBytes.CompareAndSwap(size, 0) {
+	if t.remote.stubBytes.CompareAndSwap(size, 0) {
 		t.db.log.Warn("stub file is corrupt and will be rebuilt", "error", why)
 	}
 }
@@ -85,7 +85,7 @@ func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, 
 // readStubs is the scrub of the stubs of a table: they had better be made anew while its object can
 // be had. No data is damaged with them. The error says why the scrub has stopped.
 func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
-	size := t.cold.stubBytes.Load()
+	size := t.remote.stubBytes.Load()
 	if size == 0 {
 		return nil
 	}
@@ -115,7 +115,7 @@ func (tm *tierManager) findStubs(t *table) {
 	defer file.Close()
 	if size, err := file.Size(); err == nil {
 		if id, err := sstable.ReadID(file, size); err == nil && id == stubsID(t.meta) {
-			t.cold.stubBytes.Store(size)
+			t.remote.stubBytes.Store(size)
 		}
 	}
 }
@@ -166,11 +166,11 @@ func (tm *tierManager) removeStubs(num uint64) {
 	}
 }
 
-// mendStubs makes the stubs that cold tables lack.
-func (tm *tierManager) mendStubs(ctx context.Context) (failed error) {
+// rebuildStubs makes the stubs that cold tables lack.
+func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 	began := time.Now()
 	for _, t := range tm.withoutStubs() {
-		if tm.hasToStop(began) {
+		if tm.shouldYield(began) {
 			break
 		}
 		_, free := tm.db.claim(t)
@@ -178,8 +178,8 @@ func (tm *tierManager) mendStubs(ctx context.Context) (failed error) {
 			continue
 		}
 		size, err := tm.writeStubs(ctx, t)
-		t.cold.stubBytes.Store(size)
-		t.met(err)
+		t.remote.stubBytes.Store(size)
+		t.reportError(err)
 		free()
 		if errors.Is(err, ErrTierAway) || diskFull(err) || ctx.Err() != nil {
 			return err
@@ -191,6 +191,6 @@ func (tm *tierManager) mendStubs(ctx context.Context) (failed error) {
 
 func (tm *tierManager) withoutStubs() []*table {
 	return tm.db.tablesWhere(func(t *table) bool {
-		return t.inStore() && t.cold.stubBytes.Load() == 0
+		return t.inStore() && t.remote.stubBytes.Load() == 0
 	})
 }

@@ -106,8 +106,8 @@ func TestStubsAreMadeAnew(t *testing.T) {
 		if n := checkStubs(t, db); !lacking(n) {
 			t.Errorf("%s: %d stubs of 400", what, n)
 		}
-		db.tiering.began = -seconds(later) // what was read brings no table back
-		db.tiering.readAgain(db.age())
+		db.tiering.windowStart = -seconds(later) // what was read brings no table back
+		db.tiering.hotRemoteTables(db.age())
 		check(t, db.tiering.moveTables(t.Context(), db.age()))
 		store.count()
 		if n := checkStubs(t, db); n != 400 || store.count() > 0 || db.Metrics().Damaged > 0 {

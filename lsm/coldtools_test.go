@@ -103,11 +103,11 @@ func TestColdTablesAreScrubbed(t *testing.T) {
 	// Of one object that is gone the disk has kept all, of the other nothing.
 	db.tiering.cache.Drop(tables[1].meta.Object)
 	for _, lost := range tables[:2] {
-		if err := store.Delete(t.Context(), lost.cold.object); err != nil {
+		if err := store.Delete(t.Context(), lost.remote.object); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := db.tiering.survey(t.Context(), db.age()); err != nil {
+	if err := db.tiering.reconcile(t.Context(), db.age()); err != nil {
 		t.Fatal(err)
 	}
 	awaitMetrics(t, db, "one is healed, the other not", func(m Metrics) bool {

@@ -34,16 +34,16 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		return b.Err()
 	}
 	if b.Len() == 0 {
-		return db.applyNothing(d)
+		return db.applyEmpty(d)
 	}
-	if db.pace.on() {
-		if err := db.pace.awaitPace(ctx, b.Bytes()); err != nil {
+	if db.pace.active() {
+		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return err
 		}
 	}
-	w := writesOf(b)
+	w := prepareBatch(b)
 	if w.Ranges > 0 {
-		if err := db.admitRanges(); err != nil {
+		if err := db.enableRangeFormat(); err != nil {
 			return err
 		}
 	}
@@ -61,7 +61,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		at, links, ok = db.commit.mem.reserve(&w)
 	}
 	log, pos := db.commitReserved(&w, at, links)
-	return db.await(log, pos, d)
+	return db.awaitDurability(log, pos, d)
 }
 
 // TryApply is like [DB.Apply] with [NoSync], but never waits for disk I/O. If done is true, err is
@@ -77,10 +77,10 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
 	}
-	if db.pace.on() || kv.ContentOf(b).Ranges > 0 {
+	if db.pace.active() || kv.ContentOf(b).Ranges > 0 {
 		return false, nil
 	}
-	w := writesOf(b)
+	w := prepareBatch(b)
 	if !db.tryLockCommit() {
 		return false, nil
 	}
@@ -88,7 +88,7 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		db.commit.Unlock()
 		return true, f.err
 	}
-	if db.wal.Load().Buffered()+b.Bytes() > behindStallBytes {
+	if db.wal.Load().Buffered()+b.Bytes() > walStallBytes {
 		db.commit.Unlock()
 		return false, nil
 	}
@@ -98,12 +98,12 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		return false, nil
 	}
 	log, pos := db.commitReserved(&w, at, links)
-	return true, db.await(log, pos, NoSync)
+	return true, db.awaitDurability(log, pos, NoSync)
 }
 
 // commitReserved commits a batch that has its space in the memtable. The caller holds the commit
 // lock, which is released.
-func (db *DB) commitReserved(w *writes, at uint32, links bool) (*wal.Writer, wal.Pos) {
+func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem, log := db.commit.mem, db.wal.Load()
 	first := db.commit.lastSeq + 1
 	last := db.commit.lastSeq + sstable.Seq(w.Count)
@@ -117,10 +117,10 @@ func (db *DB) commitReserved(w *writes, at uint32, links bool) (*wal.Writer, wal
 	if w.Ranges > 0 {
 		db.deleteRanges(w.Record, first)
 	}
-	db.holes.put(w.Record, last)
+	db.spans.put(w.Record, last)
 	db.published.publish(first, last)
 	if w.Ranges > 0 && first == last {
-		db.emptied(w.Record, last)
+		db.recordDeletedRange(w.Record, last)
 	}
 	db.writeIdle.noticeWrite()
 	return log, pos
@@ -144,8 +144,8 @@ func (db *DB) tryLockCommit() bool {
 	return false
 }
 
-// await returns when the log below pos has the durability d.
-func (db *DB) await(log *wal.Writer, pos wal.Pos, d Durability) error {
+// awaitDurability returns when the log below pos has the durability d.
+func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error {
 	var err error
 	switch d {
 	case Sync:
@@ -153,10 +153,10 @@ func (db *DB) await(log *wal.Writer, pos wal.Pos, d Durability) error {
 	case Async:
 		err = log.Write(pos)
 	default:
-		if buffered := log.Buffered(); buffered > behindStallBytes || pos == wal.NoPos {
+		if buffered := log.Buffered(); buffered > walStallBytes || pos == wal.NoPos {
 			err = log.Write(pos) // NoPos: the log has failed and did not take the record
 		} else {
-			db.behind.notice(buffered)
+			db.walFlusher.notice(buffered)
 		}
 	}
 	if err != nil {
@@ -165,7 +165,7 @@ func (db *DB) await(log *wal.Writer, pos wal.Pos, d Durability) error {
 	return nil
 }
 
-func (db *DB) applyNothing(d Durability) error {
+func (db *DB) applyEmpty(d Durability) error {
 	// The log first: one that replaces it after a full disk is empty, and durable to its end,
 	// before what was written until then is.
 	log, f := db.wal.Load(), db.failure.Load()
@@ -173,14 +173,14 @@ func (db *DB) applyNothing(d Durability) error {
 	case f == nil && d == NoSync:
 		return nil
 	case f == nil:
-		return db.await(log, log.End(), d)
-	case d == NoSync || !f.passes:
+		return db.awaitDurability(log, log.End(), d)
+	case d == NoSync || !f.transient:
 		return f.err
 	}
 	if log = db.intactLog(); log == nil {
 		return f.err
 	}
-	return db.await(log, log.End(), d)
+	return db.awaitDurability(log, log.End(), d)
 }
 
 // intactLog returns the log if a sync of it makes everything durable although writes are refused:
@@ -194,41 +194,25 @@ func (db *DB) intactLog() *wal.Writer {
 	return nil
 }
 
-// frozenMax is how many frozen memtables may wait for their flush before commits wait too. The
-// pacer slows commits down long before.
-const frozenMax = 2
-
 // The arena pool must cover the active memtable, the frozen ones and two that await the cleaner.
-const _ = uint(memindex.MaxArenas - (3 + frozenMax))
+const _ = uint(memindex.MaxArenas - (3 + maxFrozen))
 
 // rotate freezes the memtable and starts a new one with space for so many entries, and a new log
 // segment with it. The caller holds the commit lock.
 func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	db.commit.mem.full.Store(true)
-	db.mu.Lock()
-	began := time.Time{}
-	for len(db.frozen) >= frozenMax && db.failure.Load() == nil {
-		if began.IsZero() {
-			began = time.Now()
-		}
-		db.work.Wait()
-	}
-	db.mu.Unlock()
-	if !began.IsZero() {
-		db.counters.stalls.Add(1)
-		db.counters.stallNanos.Add(int64(time.Since(began)))
-	}
+	db.stallForFlush()
 	if f := db.failure.Load(); f != nil {
 		return f.err
 	}
 	next, err := db.segments.Take()
 	if err != nil {
-		return db.failForNow("create a WAL segment", err)
+		return db.failTransient("create a WAL segment", err)
 	}
 	mem, err := db.newMemtable(nodeBytes, uint64(entries))
 	if err != nil {
 		db.segments.PutBack(next)
-		return db.failForNow("allocate a memtable", err)
+		return db.failTransient("allocate a memtable", err)
 	}
 	mem.segment = next.Num
 	mem.start = db.wal.Load().Rotate(next.File, next.Header)
@@ -246,9 +230,9 @@ func (db *DB) freeze(next *memtable) {
 	db.frozen = append(db.frozen, db.commit.mem)
 	db.commit.mem = next
 	db.setStateLocked(next, db.frozen, db.state.Load().version)
-	db.pace.repaceLocked()
+	db.pace.updateLocked()
 	db.mu.Unlock()
-	db.idle.Reset(idleAfter)
+	db.trimTimer.Reset(trimAfter)
 }
 
 // newMemtable makes one that has room for so many bytes of nodes and so many entries.
@@ -263,14 +247,14 @@ func (db *DB) newMemtable(bytes int64, entries uint64) (*memtable, error) {
 		prefix = *p
 	}
 	m.init(a, prefix)
-	m.mark.made(db)
+	m.mark.initNew(db)
 	return m, nil
 }
 
 // failure is why writes are refused.
 type failure struct {
-	err    error
-	passes bool // nothing is lost: tried again until it succeeds
+	err       error
+	transient bool // nothing is lost: tried again until it succeeds
 }
 
 // fail records that a promise about writes can no longer be kept, and returns what writers are
@@ -278,18 +262,20 @@ type failure struct {
 // of the log or the manifest nobody knows what the disk holds, and a later success says nothing of
 // what failed (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020).
 func (db *DB) fail(doing string, err error) error {
-	return db.refuse(doing, err, diskFull(err))
+	return db.rejectWrites(doing, err, diskFull(err))
 }
 
-// failForNow is fail for what can be tried again whatever the cause, because memory and log still
-// hold everything: making a table, a segment, a memtable.
-func (db *DB) failForNow(doing string, err error) error { return db.refuse(doing, err, true) }
+// failTransient is fail for what can be tried again whatever the cause, because memory and log
+// still hold everything: making a table, a segment, a memtable.
+func (db *DB) failTransient(doing string, err error) error {
+	return db.rejectWrites(doing, err, true)
+}
 
-func (db *DB) refuse(doing string, err error, passes bool) error {
+func (db *DB) rejectWrites(doing string, err error, passes bool) error {
 	if errors.Is(err, ErrClosed) {
 		return err
 	}
-	f := &failure{passes: passes}
+	f := &failure{transient: passes}
 	kind := ErrReadOnly
 	switch {
 	case diskFull(err):
@@ -300,22 +286,22 @@ func (db *DB) refuse(doing string, err error, passes bool) error {
 	f.err = fmt.Errorf("%w: cannot %s: %w", kind, doing, err)
 	for {
 		old := db.failure.Load()
-		if old != nil && (!old.passes || f.passes) {
+		if old != nil && (!old.transient || f.transient) {
 			return old.err // the first failure stays, but a final one replaces one that passes
 		}
 		if db.failure.CompareAndSwap(old, f) {
 			break
 		}
 	}
-	db.log.Error("rejecting writes", "error", f.err, "for_now", f.passes)
+	db.log.Error("rejecting writes", "error", f.err, "for_now", f.transient)
 	db.mu.Lock()
 	db.work.Broadcast()
 	db.mu.Unlock()
 	return f.err
 }
 
-// writeBehind gives unsynced records to the operating system within behindDelay.
-type writeBehind struct {
+// walFlusher gives unsynced records to the operating system within walFlushDelay.
+type walFlusher struct {
 	wake chan struct{} // something is buffered
 	full chan struct{} // much is buffered
 	done chan struct{}
@@ -323,19 +309,19 @@ type writeBehind struct {
 }
 
 const (
-	behindDelay      = 5 * time.Millisecond
-	behindWriteBytes = 512 << 10 // buffered: written without waiting for the delay
-	behindStallBytes = 8 << 20   // buffered: the committer writes itself
+	walFlushDelay = 5 * time.Millisecond
+	walFlushBytes = 512 << 10 // buffered: written without waiting for the delay
+	walStallBytes = 8 << 20   // buffered: the committer writes itself
 )
 
-func (w *writeBehind) init() {
+func (w *walFlusher) init() {
 	w.wake, w.full = make(chan struct{}, 1), make(chan struct{}, 1)
 	w.done = make(chan struct{})
 }
 
-func (w *writeBehind) notice(buffered int) {
+func (w *walFlusher) notice(buffered int) {
 	signal(w.wake)
-	if buffered > behindWriteBytes {
+	if buffered > walFlushBytes {
 		signal(w.full)
 	}
 }
@@ -350,24 +336,24 @@ func signal(c chan struct{}) {
 	}
 }
 
-func (w *writeBehind) stop() { w.once.Do(func() { close(w.done) }) }
+func (w *walFlusher) stop() { w.once.Do(func() { close(w.done) }) }
 
-// behindLoop is the goroutine of writeBehind.
-func (db *DB) behindLoop() {
+// walFlushLoop is the goroutine of walFlusher.
+func (db *DB) walFlushLoop() {
 	defer db.loops.Done()
-	timer := time.NewTimer(behindDelay)
+	timer := time.NewTimer(walFlushDelay)
 	for {
 		select {
-		case <-db.behind.done:
+		case <-db.walFlusher.done:
 			return
-		case <-db.behind.wake:
+		case <-db.walFlusher.wake:
 		}
-		timer.Reset(behindDelay)
+		timer.Reset(walFlushDelay)
 		select {
-		case <-db.behind.done:
+		case <-db.walFlusher.done:
 			return
 		case <-timer.C:
-		case <-db.behind.full:
+		case <-db.walFlusher.full:
 		}
 		log := db.wal.Load()
 		if err := log.Write(log.End()); err != nil {

@@ -31,33 +31,34 @@ const (
 type compactor struct {
 	db *DB
 
-	picker     *compaction.Picker
-	wanted     *compaction.Manual  // requested by wantMerge; nil if there is no request
-	merges     map[*merge]struct{} // running compactions
-	workers    int                 // goroutines in use by background compactions
-	workersMax int                 // limit for workers; see compaction.Workers
+	picker *compaction.Picker
+	// Requested by requestCompaction; nil if there is no request.
+	requested  *compaction.Manual
+	running    map[*compactionRun]struct{} // running compactions
+	workers    int                         // goroutines in use by background compactions
+	maxWorkers int                         // limit for workers; see compaction.Workers
 
 	retryAfter time.Time     // after a failure, no background compaction starts before this time
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 }
 
-// merge is a compaction that runs.
-type merge struct {
+// compactionRun is a compaction that runs.
+type compactionRun struct {
 	compaction.Job
-	offered int           // goroutines it may use
-	workers int           // those it has use for
-	looped  bool          // run by a compactLoop
-	read    atomic.Uint64 // entries
-	rested  atomic.Int64  // nanoseconds, of all goroutines
+	maxWorkers int           // goroutines it may use
+	workers    int           // those it has use for
+	background bool          // run by a loop
+	read       atomic.Uint64 // entries
+	paused     atomic.Int64  // nanoseconds, of all goroutines
 
 	// Of the goroutine that runs it.
-	unread []unreadRange  // of the table that cutTable is about
-	fitted compaction.Job // what is run of Job: see fitToTier
+	unread []unreadRange  // of the table that splitTable is about
+	fitted compaction.Job // what is run of Job: see adjustJob
 }
 
-// compactLoop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
+// loop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
 // compaction.Workers says how many goroutines may be at work.
-func (cp *compactor) compactLoop() {
+func (cp *compactor) loop() {
 	defer cp.db.loops.Done()
 	for {
 		m := cp.awaitJob()
@@ -69,7 +70,7 @@ func (cp *compactor) compactLoop() {
 }
 
 // awaitJob begins the next job. It returns nil when the DB is closing.
-func (cp *compactor) awaitJob() *merge {
+func (cp *compactor) awaitJob() *compactionRun {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 	for {
@@ -77,8 +78,8 @@ func (cp *compactor) awaitJob() *merge {
 			return nil
 		}
 		f := cp.db.failure.Load()
-		free := cp.workersMax - cp.workers
-		may := (f == nil || f.passes) && free > 0
+		free := cp.maxWorkers - cp.workers
+		may := (f == nil || f.transient) && free > 0
 		if may && !time.Now().Before(cp.retryAfter) {
 			levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
 			job, ok := cp.picker.PickDrop(levels, limits)
@@ -86,17 +87,17 @@ func (cp *compactor) awaitJob() *merge {
 				job, ok = cp.picker.Pick(levels, limits)
 			}
 			if !ok {
-				job, ok = cp.pickWantedLocked(limits)
+				job, ok = cp.pickRequestedLocked(limits)
 			}
-			if !ok && cp.db.writeIdle.takeCalmLocked(cp.db.published.seq()) {
+			if !ok && cp.db.writeIdle.consumeLocked(cp.db.published.seq()) {
 				job, ok = cp.picker.PickIdle(levels, limits)
 			}
 			if ok {
-				m := &merge{Job: job, offered: free, looped: true}
+				m := &compactionRun{Job: job, maxWorkers: free, background: true}
 				if job.Level == 0 { // what others use now comes free long before it ends
-					m.offered = max(free, cp.workersMax/2)
+					m.maxWorkers = max(free, cp.maxWorkers/2)
 				}
-				m.workers = job.Workers(m.offered)
+				m.workers = job.Workers(m.maxWorkers)
 				cp.workers += m.workers
 				cp.beginJobLocked(m)
 				return m
@@ -113,9 +114,9 @@ const (
 	leftoverBytes  = 4 << 20
 )
 
-// mergeLeftovers does for a program that runs for an instant, again and again, what it never gives
+// compactAtOpen does for a program that runs for an instant, again and again, what it never gives
 // the loops the time for: each run leaves a table. It is called before they begin.
-func (cp *compactor) mergeLeftovers() {
+func (cp *compactor) compactAtOpen() {
 	cp.db.mu.Lock()
 	levels := &cp.db.state.Load().version.levels
 	job, ok := compaction.Job{}, false
@@ -126,20 +127,20 @@ func (cp *compactor) mergeLeftovers() {
 		cp.db.mu.Unlock()
 		return
 	}
-	m := &merge{Job: job, offered: 1, workers: 1}
+	m := &compactionRun{Job: job, maxWorkers: 1, workers: 1}
 	cp.beginJobLocked(m)
 	cp.db.mu.Unlock()
 	cp.endJob(m, cp.runJob(cp.db.ctx, m))
 }
 
-// wantMerge asks for the deletions in tables with keys from lower to upper, nil being open, to be
-// merged away, for readers that keep meeting them. It returns at once. The merge begins when no
-// other compaction is due, and leaves alone what is not in a table yet. While one is wanted, and
+// requestCompaction asks for the deletions in tables with keys from lower to upper, nil being open,
+// to be merged away, for readers that keep meeting them. It returns at once. The merge begins when
+// no other compaction is due, and leaves alone what is not in a table yet. While one is wanted, and
 // while there are snapshots, which may need what was deleted, the wish is forgotten: wish again.
-func (cp *compactor) wantMerge(lower, upper []byte) {
+func (cp *compactor) requestCompaction(lower, upper []byte) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if cp.wanted != nil || len(cp.db.snapshots) > 0 || cp.db.closing || cp.db.opts.ReadOnly {
+	if cp.requested != nil || len(cp.db.snapshots) > 0 || cp.db.closing || cp.db.opts.ReadOnly {
 		return
 	}
 	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
@@ -149,20 +150,20 @@ func (cp *compactor) wantMerge(lower, upper []byte) {
 		}
 	}
 	if deletions > 0 {
-		cp.wanted = compaction.NewManual(levels, lower, upper)
+		cp.requested = compaction.NewManual(levels, lower, upper)
 		cp.db.work.Broadcast()
 	}
 }
 
-// pickWantedLocked returns the next job of what wantMerge was asked for.
-func (cp *compactor) pickWantedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
-	if cp.wanted == nil {
+// pickRequestedLocked returns the next job of what requestCompaction was asked for.
+func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
+	if cp.requested == nil {
 		return job, false
 	}
 	levels := &cp.db.state.Load().version.levels
-	job, step := cp.wanted.Next(levels, cp.db.opts.Compaction, limits)
+	job, step := cp.requested.Next(levels, cp.db.opts.Compaction, limits)
 	if step == compaction.Done {
-		cp.wanted = nil
+		cp.requested = nil
 	}
 	return job, step == compaction.Ready
 }
@@ -170,26 +171,26 @@ func (cp *compactor) pickWantedLocked(limits *compaction.Limits) (job compaction
 // limitsLocked returns what the next job has to leave alone.
 func (cp *compactor) limitsLocked() *compaction.Limits {
 	limits := &compaction.Limits{
-		Busy:      func(num uint64) bool { return cp.db.busy[num] || cp.db.damaged[num] != "" },
+		Busy:      func(num uint64) bool { return cp.db.busy[num] || cp.db.quarantined[num] != "" },
 		Snapshots: cp.db.snapshotSeqsLocked(),
-		Away:      cp.db.tiering.isAwayLocked(),
+		Away:      cp.db.tiering.isUnavailableLocked(),
 	}
 	s := cp.db.state.Load()
 	if len(s.ranges) > 0 {
-		limits.Deleted, limits.Between = cp.db.settledLocked(s.flushed()), s.version.between
+		limits.Deleted, limits.Between = cp.db.stableRangesLocked(s.flushed()), s.version.between
 	}
 	if cp.db.opts.Tier.Store != nil {
 		limits.Leaving = cp.db.tiering.leavingLocked(s.version)
 	}
-	for m := range cp.merges {
+	for m := range cp.running {
 		limits.Running = append(limits.Running, &m.Job)
 	}
 	return limits
 }
 
-func (cp *compactor) beginJobLocked(m *merge) {
+func (cp *compactor) beginJobLocked(m *compactionRun) {
 	cp.db.jobs++
-	cp.merges[m] = struct{}{}
+	cp.running[m] = struct{}{}
 	for _, tables := range m.Inputs {
 		for _, t := range tables {
 			cp.db.busy[t.Num] = true
@@ -200,7 +201,7 @@ func (cp *compactor) beginJobLocked(m *merge) {
 // endJob gives the tables of a job free again. After a failure it decides what follows: damaged
 // tables stay out of further compactions, so that damage is neither copied nor tried for ever;
 // anything else is tried again a little later.
-func (cp *compactor) endJob(m *merge, err error) {
+func (cp *compactor) endJob(m *compactionRun, err error) {
 	job := &m.Job
 	damaged := damagedInputs(&m.fitted, err)
 	away := errors.Is(err, ErrTierAway)
@@ -220,8 +221,8 @@ func (cp *compactor) endJob(m *merge, err error) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 	cp.db.jobs--
-	delete(cp.merges, m)
-	if m.looped {
+	delete(cp.running, m)
+	if m.background {
 		cp.workers -= m.workers
 	}
 	for _, tables := range job.Inputs {
@@ -230,24 +231,24 @@ func (cp *compactor) endJob(m *merge, err error) {
 		}
 	}
 	for _, num := range damaged {
-		cp.db.damaged[num] = datadir.TableName(cp.db.dir, num)
+		cp.db.quarantined[num] = datadir.TableName(cp.db.dir, num)
 	}
 	switch {
 	case err == nil:
 		cp.retryPause = 0
 	case away: // other jobs go on
-		cp.db.tiering.storeAwayLocked()
+		cp.db.tiering.setUnavailableLocked()
 	case len(damaged) == 0 && !ended:
 		cp.retryPause = min(max(2*cp.retryPause, compactRetryMin), compactRetryMax)
 		cp.retryAfter = time.Now().Add(cp.retryPause)
 		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
 	if err != nil {
-		cp.wanted = nil
-		cp.db.pace.repaceLocked() // what it had read does not count any more
+		cp.requested = nil
+		cp.db.pace.updateLocked() // what it had read does not count any more
 	}
-	if cp.db.idle != nil && !cp.db.closing {
-		cp.db.idle.Reset(idleAfter)
+	if cp.db.trimTimer != nil && !cp.db.closing {
+		cp.db.trimTimer.Reset(trimAfter)
 	}
 	cp.db.work.Broadcast()
 }
@@ -281,7 +282,7 @@ func (db *DB) wake() {
 }
 
 // runJob does one compaction and installs its result.
-func (cp *compactor) runJob(ctx context.Context, m *merge) error {
+func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	s := cp.db.acquireState() // keeps the inputs open
 	if s == nil {
 		return ErrClosed
@@ -293,20 +294,20 @@ func (cp *compactor) runJob(ctx context.Context, m *merge) error {
 			inputs[t.meta.Num] = t
 		}
 	}
-	job, unread := cp.db.tiering.fitToTier(m, s.version, inputs)
+	job, unread := cp.db.tiering.adjustJob(m, s.version, inputs)
 	if m.fitted = job; !job.Move && !job.Drop {
 		procs.Begin()
 		defer procs.End()
 	}
 	cp.db.mu.Lock()
 	snapshots := cp.db.snapshotSeqsLocked()
-	deleted := cp.db.settledLocked(cp.db.state.Load().flushed())
+	deleted := cp.db.stableRangesLocked(cp.db.state.Load().flushed())
 	cp.db.mu.Unlock()
 
 	began, mark := time.Now(), cp.db.dirSync.Mark()
 	result, err := compaction.Run(ctx, job, cp.db.opts.Compaction, compaction.Env{
-		Workers: m.offered,
-		Rest:    cp.restOf(ctx, m),
+		Workers: m.maxWorkers,
+		Rest:    cp.throttleFor(ctx, m),
 		Read:    &m.read,
 		Open: func(meta *sstable.Meta) (sstable.Iterator, error) {
 			return inputs[meta.Num].newIter()
@@ -316,7 +317,7 @@ func (cp *compactor) runJob(ctx context.Context, m *merge) error {
 			if err != nil {
 				return nil, err
 			}
-			w.buries.older, w.buries.from = s.version, level+1
+			w.shadow.older, w.shadow.from = s.version, level+1
 			w.Clear(deleted.Newest())
 			return w, nil
 		},
@@ -344,12 +345,13 @@ func (cp *compactor) runJob(ctx context.Context, m *merge) error {
 	if err := cp.db.install(e, nil); err != nil {
 		return err
 	}
-	cp.db.tiering.dateUnread(unread) // while the job still keeps others from joining its outputs
+	// While the job still keeps others from joining its outputs.
+	cp.db.tiering.backdateUnread(unread)
 	cp.countJob(m, &result, time.Since(began))
 	return nil
 }
 
-func (cp *compactor) countJob(m *merge, r *compaction.Result, took time.Duration) {
+func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.Duration) {
 	cp.db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
 		"written", r.Stats.BytesWritten, "took", took)
 	c := &cp.db.counters
@@ -361,145 +363,12 @@ func (cp *compactor) countJob(m *merge, r *compaction.Result, took time.Duration
 	c.compactedWritten.Add(r.Stats.BytesWritten)
 	cp.db.mu.Lock()
 	if !m.Idle { // which may absorb little for what it rewrites
-		worked := took*time.Duration(m.workers) - time.Duration(m.rested.Load())
+		worked := took*time.Duration(m.workers) - time.Duration(m.paused.Load())
 		cp.db.pace.drain.Observe(&m.fitted, worked)
 	}
-	delete(cp.merges, m) // its inputs are gone
-	cp.db.pace.repaceLocked()
+	delete(cp.running, m) // its inputs are gone
+	cp.db.pace.updateLocked()
 	cp.db.mu.Unlock()
-}
-
-// install makes e durable in the manifest and its version current. flushed, if not nil, is the
-// memtable whose contents e adds: the oldest frozen one.
-func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
-	added, err := db.openAdded(e)
-	if added == nil {
-		return err
-	}
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	if f := db.failure.Load(); f != nil && !f.passes {
-		db.dropOpened(&version{}, added)
-		return f.err // nobody knows what the manifest holds: nothing is removed any more
-	}
-	base := db.state.Load().version // changed only by holders of installing
-	opened := added
-	for _, level := range base.tables {
-		for _, t := range level {
-			if opened[t.meta.Num] == nil { // else that takes its place
-				opened[t.meta.Num] = t
-			}
-		}
-	}
-	var next *version
-	if err == nil {
-		next, err = base.with(e, opened)
-	}
-	if err != nil {
-		db.dropOpened(base, opened)
-		db.removeTables(base.lacks(e.Added))
-		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
-			len(e.Added)+len(e.Removed), err)
-	}
-	db.endRanges(e, next, opened)
-	e.NextFile = db.fileNum.Load()
-	drops := objectsDroppedBy(e, db.objects, opened, db.age())
-	if len(drops) > 0 {
-		e.DroppedObjects, e.Age = append(e.DroppedObjects, drops...), db.age()
-	}
-	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
-		db.newFileNum); err != nil {
-		next.unref()
-		db.dropOpened(base, opened)
-		// The old one is in force: whoever wants the edit tries again.
-		if !db.manifest.MayBeCurrent {
-			db.removeTables(base.lacks(e.Added))
-			return fmt.Errorf("create a manifest: %w", err)
-		}
-		db.unsettled = append(db.unsettled, base.lacks(e.Added)...)
-		return db.fail("write the manifest", err)
-	}
-	db.removeTables(next.lacks(db.unsettled)) // after a failure an edit restates everything
-	db.unsettled = nil
-	db.objects = db.objects.Apply(e)
-	// Not before the edit is durable: the next one may be a compaction's, and restate all this.
-	if e.LogSegment != 0 {
-		db.logSegment, db.logStart = e.LogSegment, e.LogStart
-	}
-	db.lastSeq = max(db.lastSeq, e.LastSeq)
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if flushed != nil {
-		db.frozen = db.frozen[1:]
-	}
-	for _, a := range e.Added {
-		delete(db.making, a.Meta.Num)
-	}
-	db.ranges = db.ranges.Without(e.Ended)
-	for _, d := range drops {
-		db.tiering.held[d.Table] = struct{}{}
-	}
-	db.setStateLocked(db.state.Load().mem, db.frozen, next)
-	return nil
-}
-
-// openAdded opens the new tables of an edit, without a lock: a large compaction makes hundreds, and
-// a flush that waited for 500 of them held up writers for 100 ms. On an error it returns those that
-// are open by then.
-func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
-	s := db.acquireState()
-	if s == nil {
-		return nil, ErrClosed
-	}
-	defer db.releaseState(s)
-	opened := make(map[uint64]*table)
-	return opened, db.openTables(s.version.lacks(e.Added), opened) // one that is moved is open
-}
-
-// dropOpened closes the tables among opened that base does not list.
-func (db *DB) dropOpened(base *version, opened map[uint64]*table) {
-	for _, level := range base.tables {
-		for _, t := range level {
-			if opened[t.meta.Num] == t {
-				delete(opened, t.meta.Num)
-			}
-		}
-	}
-	for _, t := range opened {
-		if err := t.close(); err != nil {
-			db.log.Warn("cannot close an SSTable", "file", t.name, "error", err)
-		}
-	}
-}
-
-// removeTables removes the files of new tables that no edit in force names.
-func (db *DB) removeTables(added []LevelTable) {
-	for _, a := range added {
-		if a.Meta.Away() { // the table itself is in use
-			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // or at the next Open
-			continue
-		}
-		db.removeMade(a.Meta.Num)
-	}
-}
-
-// snapshotEdit states everything that the manifest has to say of v, the version after e.
-func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
-	whole := &manifest.Edit{
-		DatabaseID: db.databaseID,
-		LogSegment: db.logSegment,
-		LogStart:   db.logStart,
-		LastSeq:    max(db.lastSeq, e.LastSeq),
-		NextFile:   db.fileNum.Load(),
-		LogEnd:     e.LogEnd,
-		Added:      v.all(),
-		Deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.LastSeq)).Without(e.Ended),
-	}
-	if e.LogSegment != 0 {
-		whole.LogSegment, whole.LogStart = e.LogSegment, e.LogStart
-	}
-	db.objects.Apply(e).AddTo(whole)
-	return whole
 }
 
 // Compact flushes the memtable, then compacts the keys from lo to hi, inclusive, into the deepest
@@ -524,8 +393,8 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 	defer stop()
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	cp.db.held++
-	defer func() { cp.db.held--; cp.db.work.Broadcast() }()
+	cp.db.activeCalls++
+	defer func() { cp.db.activeCalls--; cp.db.work.Broadcast() }()
 	if cp.db.closing {
 		return ErrClosed
 	}
@@ -543,7 +412,7 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 		case compaction.Done:
 			return nil
 		case compaction.Blocked:
-			if cp.db.jobs == 0 && cp.db.tiering.isAwayLocked() {
+			if cp.db.jobs == 0 && cp.db.tiering.isUnavailableLocked() {
 				return fmt.Errorf("compact range: %w", ErrTierAway)
 			}
 			if cp.db.jobs == 0 {
@@ -552,10 +421,10 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 			cp.db.work.Wait()
 			continue
 		}
-		m := &merge{Job: job, offered: 1, workers: 1}
+		m := &compactionRun{Job: job, maxWorkers: 1, workers: 1}
 		cp.beginJobLocked(m)
 		cp.db.mu.Unlock()
-		err := cp.runJobWithin(ctx, m)
+		err := cp.runJobContext(ctx, m)
 		cp.endJob(m, err)
 		cp.db.mu.Lock()
 		if err != nil {
@@ -566,8 +435,8 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 
 var errQuarantined = errors.New("corrupt SSTables in the range cannot be compacted")
 
-// runJobWithin is runJob until ctx ends or the DB closes, which is ErrClosed.
-func (cp *compactor) runJobWithin(ctx context.Context, m *merge) error {
+// runJobContext is runJob until ctx ends or the DB closes, which is ErrClosed.
+func (cp *compactor) runJobContext(ctx context.Context, m *compactionRun) error {
 	within, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(cp.db.ctx, cancel)()

@@ -16,7 +16,7 @@ type cursor struct {
 	seq   sstable.Seq
 	lower []byte
 	upper []byte
-	holes *holeList // taken after seq
+	spans *spanList // taken after seq
 
 	ranges *rangedel.View // nil if there are none; what they delete is met like deletions
 
@@ -105,7 +105,7 @@ func (c *cursor) openMemtable(m *memtable) {
 	if c.seq <= m.base {
 		return
 	}
-	r := c.db.order(m, c.seq, nil)
+	r := c.db.sortMemtable(m, c.seq, nil)
 	for run := r; run != nil; run = run.Recent {
 		if len(run.Items) > 0 {
 			c.runs = append(c.runs, memindex.RunIter{Run: run, Seq: c.seq, Pos: -1})
@@ -257,7 +257,7 @@ func (c *cursor) passDeletion() (ok, skip bool) {
 }
 
 // deletion counts that of c.key, unless it is in a hole: then it returns that.
-func (c *cursor) deletion(backward bool) *hole {
+func (c *cursor) deletion(backward bool) *span {
 	if c.from == nil {
 		c.start = append(c.start[:0], c.key...)
 		if backward {
@@ -266,11 +266,11 @@ func (c *cursor) deletion(backward bool) *hole {
 		c.from = c.start
 	}
 	if c.deleted >= c.look {
-		if g := c.holes.over(c.key, c.seq); g != nil {
+		if g := c.spans.over(c.key, c.seq); g != nil {
 			c.look = c.deleted + 1 // behind it there may be what was put into it, and another hole
 			return g
 		}
-		c.look = c.deleted + holeLook
+		c.look = c.deleted + spanCheckInterval
 	}
 	c.deleted++
 	return nil
@@ -278,12 +278,12 @@ func (c *cursor) deletion(backward bool) *hole {
 
 // endDeletions is called where a move ends. It had met nothing but deletions from lower to upper.
 func (c *cursor) endDeletions(lower, upper []byte) {
-	if c.deleted >= holeLeast && c.reported < holesScan && c.merge.Err() == nil {
+	if c.deleted >= minSpanTombstones && c.reported < maxSpansPerScan && c.merge.Err() == nil {
 		c.reported++
 		if lower == nil {
 			lower = []byte{}
 		}
-		c.db.foundHole(lower, upper, c.seq, c.deleted)
+		c.db.recordSpan(lower, upper, c.seq, c.deleted)
 	}
 	c.deleted, c.look, c.from = 0, 0, nil
 }
@@ -352,7 +352,7 @@ func (c *cursor) end() bool {
 	c.place = placeNone
 	if err := c.merge.Err(); err != nil {
 		c.err = err
-		c.state.version.met(err)
+		c.state.version.reportError(err)
 	}
 	return false
 }

@@ -144,7 +144,7 @@ func (m *specimenMaker) tree() {
 func (m *specimenMaker) several() {
 	gate := make(chan struct{})
 	m.block.Store(&gate)
-	for frozen := 0; frozen < frozenMax; {
+	for frozen := 0; frozen < maxFrozen; {
 		m.put(1, Durability(m.r.IntN(2)))
 		m.db.mu.Lock()
 		frozen = len(m.db.frozen)

@@ -5,22 +5,22 @@ import (
 	"errors"
 )
 
-// met sees to the damage that a read has found in the table, if err is that and the first of it. It
-// never waits and takes no lock: a Get calls it inside its rcu section. Of a table in a backup the
-// restore finds out whether it is damaged; it may have been one answer that was wrong.
-func (t *table) met(err error) {
+// reportError sees to the damage that a read has found in the table, if err is that and the first
+// of it. It never waits and takes no lock: a Get calls it inside its rcu section. Of a table in a
+// backup the restore finds out whether it is damaged; it may have been one answer that was wrong.
+func (t *table) reportError(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if ok && t.inBackup() {
 		go t.db.restore.cache.Drop(t.meta.Object)
 		return
 	}
-	if ok && t.damageMet.CompareAndSwap(false, true) {
-		go t.db.scrub.readDamage(t, e)
+	if ok && t.sawCorruption.CompareAndSwap(false, true) {
+		go t.db.scrub.handleReadCorruption(t, e)
 	}
 }
 
-// met is table.met for the table that the error names.
-func (v *version) met(err error) {
+// reportError is table.met for the table that the error names.
+func (v *version) reportError(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if !ok {
 		return
@@ -28,20 +28,20 @@ func (v *version) met(err error) {
 	for _, tables := range v.tables {
 		for _, t := range tables {
 			if t.name == e.File {
-				t.met(err)
+				t.reportError(err)
 			}
 		}
 	}
 }
 
-// readDamage reports what a read has met, keeps the table out of compactions, and has the scrub
-// read it now, which heals it if it can or finds that the disk has what the read did not.
-func (sc *scrubber) readDamage(t *table, e *CorruptError) {
+// handleReadCorruption reports what a read has met, keeps the table out of compactions, and has the
+// scrub read it now, which heals it if it can or finds that the disk has what the read did not.
+func (sc *scrubber) handleReadCorruption(t *table, e *CorruptError) {
 	if !sc.quarantine(t, e) || sc.db.opts.ReadOnly {
 		return
 	}
 	// An error is for what kept the scrub from reading the table. It comes by in its period.
-	_ = sc.requestScrub(&scrubRequest{ctx: context.Background(), table: t})
+	_ = sc.request(&scrubRequest{ctx: context.Background(), table: t})
 }
 
 // quarantine lists a table as damaged. It reports false when there is nothing left to do: others
@@ -49,7 +49,7 @@ func (sc *scrubber) readDamage(t *table, e *CorruptError) {
 func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
-	if sc.db.closing || sc.db.damaged[t.meta.Num] != "" {
+	if sc.db.closing || sc.db.quarantined[t.meta.Num] != "" {
 		return false
 	}
 	sc.db.counters.corruptions.Add(1)
@@ -58,14 +58,14 @@ func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 	if !sc.db.state.Load().has(t) {
 		return false
 	}
-	sc.db.damaged[t.meta.Num] = t.name
+	sc.db.quarantined[t.meta.Num] = t.name
 	return true
 }
 
-// forgetDamage takes a table that is gone off the list: a compaction that was under way may have
+// clearQuarantine takes a table that is gone off the list: a compaction that was under way may have
 // had all of it before the damage.
-func (db *DB) forgetDamage(t *table) {
+func (db *DB) clearQuarantine(t *table) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	delete(db.damaged, t.meta.Num)
+	delete(db.quarantined, t.meta.Num)
 }

@@ -158,13 +158,13 @@ func TestReadDamageGoesWithItsTable(t *testing.T) {
 			}
 			merged := make(map[uint64]bool) // and not only moved to another level
 			s.db.mu.Lock()
-			for m := range s.db.compactor.merges {
+			for m := range s.db.compactor.running {
 				for _, t := range slices.Concat(m.Inputs[:]...) {
 					merged[t.Num] = !m.Move
 				}
 			}
 			s.db.mu.Unlock()
-			for _, it := range s.db.scrub.scrubItems() {
+			for _, it := range s.db.scrub.items() {
 				if it.table != nil && merged[it.table.meta.Num] &&
 					s.db.scrub.quarantine(it.table, &CorruptError{File: it.table.name}) {
 					listed.Add(1)

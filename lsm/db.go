@@ -30,7 +30,7 @@ type DB struct {
 	// Fixed after Open.
 	dir        string
 	opts       Options // FS stays in dir, whatever its name leads to later
-	outside    vfs.FS  // that of the options, for other directories
+	baseFS     vfs.FS  // that of the options, for other directories
 	log        *slog.Logger
 	lock       io.Closer
 	cache      *sstable.Cache
@@ -39,27 +39,27 @@ type DB struct {
 	dirSync    *datadir.Syncer // of dir
 
 	// With their own synchronization.
-	readers   *rcu.Domain               // who may see a state, or a cached block
-	state     atomic.Pointer[readState] // nil once closed
-	published publisher
-	wal       atomic.Pointer[wal.Writer] // replaced only after a full disk
-	segments  walfile.Pool
-	remover   datadir.Remover
-	arenas    memindex.ArenaPool
-	idle      *time.Timer             // nil if read only
-	fileNum   atomic.Uint64           // next file number
-	failure   atomic.Pointer[failure] // why writes are refused; nil while they are not
-	behind    writeBehind
-	pace      pacer
-	keyPrefix atomic.Pointer[[]byte] // common to the keys of the memtable sorted last
-	holes     holes
-	batches   sync.Pool  // of *Batch, for Put and Delete
-	cursors   sync.Pool  // of *cursor
-	writers   writerPool // for flushes and compactions
-	counters  counters
-	scrub     scrubber
-	compactor compactor
-	loops     sync.WaitGroup
+	readers    *rcu.Domain               // who may see a state, or a cached block
+	state      atomic.Pointer[readState] // nil once closed
+	published  publisher
+	wal        atomic.Pointer[wal.Writer] // replaced only after a full disk
+	segments   walfile.Pool
+	remover    datadir.Remover
+	arenas     memindex.ArenaPool
+	trimTimer  *time.Timer             // nil if read only
+	fileNum    atomic.Uint64           // next file number
+	failure    atomic.Pointer[failure] // why writes are refused; nil while they are not
+	walFlusher walFlusher
+	pace       pacer
+	keyPrefix  atomic.Pointer[[]byte] // common to the keys of the memtable sorted last
+	spans      tombstoneSpans
+	batches    sync.Pool  // of *Batch, for Put and Delete
+	cursors    sync.Pool  // of *cursor
+	writers    writerPool // for flushes and compactions
+	counters   counters
+	scrub      scrubber
+	compactor  compactor
+	loops      sync.WaitGroup
 
 	tiering tierManager
 	restore restorer
@@ -85,26 +85,27 @@ type DB struct {
 	crashed    bool        // it was not closed
 	lastSeq    sstable.Seq // of all tables
 	objects    manifest.Objects
-	unsettled  []LevelTable // tables of edits that failed and may be in force all the same
+	inDoubt    []LevelTable // tables of edits that failed and may be in force all the same
 
 	mu        sync.Mutex
 	work      sync.Cond // something of the below has changed
 	frozen    []*memtable
 	ranges    rangedel.Layers         // as rangeWrites, for the next read state
-	older     map[*readState]struct{} // not current, not freed
-	dead      []*readState            // for the cleaner to look at; may be held or freed already
-	making    map[uint64]struct{}     // tables begun that no version lists yet
-	cleaning  bool
-	snapshots []*Snapshot // oldest first
-	writeIdle idleDetector
-	busy      map[uint64]bool   // tables in a compaction
-	damaged   map[uint64]string // tables that no compaction may use; number -> file
-	jobs      int               // compactions running
-	held      int               // calls running that Close waits for
-	closing   bool
+	oldStates map[*readState]struct{} // not current, not freed
+	// For the cleaner to look at; may be held or freed already.
+	cleanQueue    []*readState
+	pendingTables map[uint64]struct{} // tables begun that no version lists yet
+	cleaning      bool
+	snapshots     []*Snapshot // oldest first
+	writeIdle     idleDetector
+	busy          map[uint64]bool   // tables in a compaction
+	quarantined   map[uint64]string // tables that no compaction may use; number -> file
+	jobs          int               // compactions running
+	activeCalls   int               // calls running that Close waits for
+	closing       bool
 
 	rangeWrites uint64
-	settled     settled
+	stable      stableRanges
 	stopped     bool // closing, and no loop makes new garbage
 
 	// Ended by Close.
@@ -170,8 +171,8 @@ func (db *DB) Close() error {
 	db.closing = true
 	close(db.done)
 	db.cancel()
-	if db.idle != nil {
-		db.idle.Stop()
+	if db.trimTimer != nil {
+		db.trimTimer.Stop()
 		db.writeIdle.timer.Stop()
 	}
 	db.work.Broadcast()
@@ -187,7 +188,7 @@ func (db *DB) Close() error {
 	db.commit.Unlock()
 
 	db.published.wait(last)
-	db.behind.stop()
+	db.walFlusher.stop()
 	if unproven != nil {
 		errs = append(errs, unproven.Close()) // without the END frame of an orderly close
 	} else if w := db.wal.Load(); w != nil {
@@ -227,7 +228,7 @@ func (db *DB) sealLog(end wal.Pos) {
 // awaitIdle ends the background loops: first those that change the tree, then the cleaner.
 func (db *DB) awaitIdle() {
 	db.mu.Lock()
-	for db.jobs > 0 || db.held > 0 {
+	for db.jobs > 0 || db.activeCalls > 0 {
 		db.work.Wait()
 	}
 	db.stopped = true
@@ -236,21 +237,21 @@ func (db *DB) awaitIdle() {
 	db.loops.Wait()
 }
 
-// hold makes Close wait until drop, for a call that uses a state for long; nothing is held once
-// Close has begun.
-func (db *DB) hold() error {
+// beginCall makes Close wait until drop, for a call that uses a state for long; nothing is held
+// once Close has begun.
+func (db *DB) beginCall() error {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	if db.closing {
 		return ErrClosed
 	}
-	db.held++
+	db.activeCalls++
 	return nil
 }
 
-func (db *DB) drop() {
+func (db *DB) endCall() {
 	db.mu.Lock()
-	db.held--
+	db.activeCalls--
 	db.work.Broadcast()
 	db.mu.Unlock()
 }
@@ -260,15 +261,15 @@ func (db *DB) closeFiles() (errs []error) {
 	// The last state must not be among the dead: free would remove its tables as obsolete. An
 	// iterator that is closed from here on may append it, and nobody looks any more.
 	db.mu.Lock()
-	last, dead := db.state.Swap(nil), db.dead
-	db.dead = nil
+	last, dead := db.state.Swap(nil), db.cleanQueue
+	db.cleanQueue = nil
 	db.mu.Unlock()
 	db.free(dead) // waits for the readers, those of last too
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	iterators, open := last.refs.Sum(), make(map[*table]bool)
-	db.older[last] = struct{}{}
-	for s := range db.older {
+	db.oldStates[last] = struct{}{}
+	for s := range db.oldStates {
 		if s != last {
 			iterators += s.refs.Sum()
 		}
@@ -292,7 +293,7 @@ func (db *DB) closeFiles() (errs []error) {
 	if iterators > 0 {
 		return errs // what they read stays mapped: a leak is better than a fault
 	}
-	for s := range db.older { // one may be there that is being released just now
+	for s := range db.oldStates { // one may be there that is being released just now
 		for _, m := range append(s.frozen, s.mem) {
 			if m.refs.Add(-1) == 0 {
 				m.arena.Free()

@@ -22,10 +22,10 @@ const diskFormat = "kvd-disk"
 // The first call generates the number and stores it durably in the file "disk" in the data
 // directory. If you copy the whole directory, delete that file from the copy.
 func (db *DB) DiskNumber() (uint64, error) {
-	if err := db.hold(); err != nil {
+	if err := db.beginCall(); err != nil {
 		return 0, err
 	}
-	defer db.drop()
+	defer db.endCall()
 	db.installing.Lock() // one at a time
 	defer db.installing.Unlock()
 	name := filepath.Join(db.dir, datadir.DiskName)

@@ -9,10 +9,10 @@ import "bytes"
 // SSTable or memtable that has a version of it, every tombstone is assumed to delete one key, and
 // range deletions are ignored. An SSTable whose key range overlaps the prefix counts in full.
 func (db *DB) EstimateKeys(prefix []byte) uint64 {
-	if db.hold() != nil {
+	if db.beginCall() != nil {
 		return 0
 	}
-	defer db.drop()
+	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
 	n := s.mem.index.EstimateKeys(prefix)

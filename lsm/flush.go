@@ -34,8 +34,8 @@ func (db *DB) flushLoop() {
 	pause := retryMin
 	for db.awaitFlush() {
 		var err error
-		if f := db.failure.Load(); f != nil && f.passes {
-			err = db.heal()
+		if f := db.failure.Load(); f != nil && f.transient {
+			err = db.resumeWrites()
 		} else {
 			err = db.flushAndPrepare()
 		}
@@ -44,7 +44,7 @@ func (db *DB) flushLoop() {
 			continue
 		}
 		// Writers are told. That entries are lost no other attempt will change; the log has them.
-		_ = db.refuse("flush a memtable", err, !errors.Is(err, errEntriesLost))
+		_ = db.rejectWrites("flush a memtable", err, !errors.Is(err, errEntriesLost))
 		select {
 		case <-db.done:
 		case <-time.After(pause):
@@ -62,7 +62,7 @@ func (db *DB) awaitFlush() bool {
 		if db.closing {
 			return false
 		}
-		if f != nil && f.passes || f == nil && len(db.frozen) > 0 {
+		if f != nil && f.transient || f == nil && len(db.frozen) > 0 {
 			return true
 		}
 		db.work.Wait()
@@ -121,7 +121,7 @@ func (db *DB) flushOldest() error {
 			db.pace.flushedLocked(meta.RawBytes, time.Since(began))
 		}
 	}
-	db.pace.repaceLocked()
+	db.pace.updateLocked()
 	db.mu.Unlock()
 	db.retireSegments(m.segment)
 	return nil
@@ -153,19 +153,19 @@ var errEntriesLost = errors.New("memtable entries were lost")
 // compactions: what is lost here would be lost for good.
 func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) {
 	db.mu.Lock()
-	snapshots, deleted := db.snapshotSeqsLocked(), db.settledLocked(m.lastSeq)
+	snapshots, deleted := db.snapshotSeqsLocked(), db.stableRangesLocked(m.lastSeq)
 	db.mu.Unlock()
 	if m.entries == 0 {
 		return nil, nil
 	}
 	var yielder procs.Yielder
-	it := m.walk(db.order(m, m.lastSeq, &yielder))
+	it := m.walk(db.sortMemtable(m, m.lastSeq, &yielder))
 	mark := db.dirSync.Mark()
-	w, err := db.createTable(db.restsIn(it))
+	w, err := db.createTable(db.expectedLevel(it))
 	if err != nil {
 		return nil, err
 	}
-	w.buries.older = older
+	w.shadow.older = older
 	w.Clear(deleted.Newest())
 	read, written, err := copyNewest(w, it, snapshots, deleted, older, &yielder)
 	if err == nil && read != m.entries {
@@ -189,10 +189,10 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 	return &meta, nil
 }
 
-// restsIn returns the level in which a table of the entries of it will stay for long. In a database
-// that gets its keys in order it shares none with other tables, and is moved to the bottom as it
-// is: it has to be compressed as tables are there. Of the first table nobody knows.
-func (db *DB) restsIn(it sstable.Iterator) int {
+// expectedLevel returns the level in which a table of the entries of it will stay for long. In a
+// database that gets its keys in order it shares none with other tables, and is moved to the bottom
+// as it is: it has to be compressed as tables are there. Of the first table nobody knows.
+func (db *DB) expectedLevel(it sstable.Iterator) int {
 	levels := &db.state.Load().version.levels
 	if !it.First() || levels.Bottom() == 0 && len(levels[0]) == 0 {
 		return 0
@@ -242,7 +242,7 @@ func copyNewest(
 			value = nil // of a range tombstone it is the end
 			if at == 0 && older != nil {
 				credit -= filterLookBytes
-				if older.holder(k.User, 0) == nil {
+				if older.newestCandidate(k.User, 0) == nil {
 					continue
 				}
 			}
@@ -287,13 +287,13 @@ func (db *DB) flush(renew bool) error {
 	return nil
 }
 
-// heal ends the state of a full disk: what is in memory goes into tables, because the log may miss
-// some of it, and only when the manifest says that the old log is not needed does a new one take
-// records. Until then writes are refused, so a crash at any point finds either the old log, torn at
-// worst above what was acknowledged, or the tables.
-func (db *DB) heal() error {
+// resumeWrites ends the state of a full disk: what is in memory goes into tables, because the log
+// may miss some of it, and only when the manifest says that the old log is not needed does a new
+// one take records. Until then writes are refused, so a crash at any point finds either the old
+// log, torn at worst above what was acknowledged, or the tables.
+func (db *DB) resumeWrites() error {
 	db.commit.Lock()
-	if f := db.failure.Load(); !f.passes {
+	if f := db.failure.Load(); !f.transient {
 		db.commit.Unlock()
 		return f.err // closed, or failed for good: the log is not ours any more
 	}
@@ -320,7 +320,7 @@ func (db *DB) heal() error {
 	db.commit.unproven = nil
 	db.commit.Unlock()
 	old := db.failure.Load()
-	if old != nil && old.passes && db.failure.CompareAndSwap(old, nil) {
+	if old != nil && old.transient && db.failure.CompareAndSwap(old, nil) {
 		db.log.Info("accepting writes again")
 		// The log may have failed since replaceLog looked. Whoever met that left the failure that
 		// was there in place, and it is gone now.

@@ -30,7 +30,7 @@ func fromHex(t testing.TB, s string) []byte {
 func TestBatchGolden(t *testing.T) {
 	var b Batch
 	b.Put([]byte("k"), []byte("v"))
-	w := writesOf(&b)
+	w := prepareBatch(&b)
 	w.seal(7)
 	want := fromHex(t, "07 00 00 00 00 00 00 00  01 00 00 00  01 01 6b 01 76")
 	if !bytes.Equal(w.Record, want) {
@@ -38,7 +38,7 @@ func TestBatchGolden(t *testing.T) {
 	}
 	b.Reset()
 	b.DeleteRange([]byte("a"), []byte("c"))
-	w = writesOf(&b)
+	w = prepareBatch(&b)
 	w.seal(8)
 	want = fromHex(t, "08 00 00 00 00 00 00 00  01 00 00 00  02 01 61 01 63")
 	if !bytes.Equal(w.Record, want) {
@@ -47,7 +47,7 @@ func TestBatchGolden(t *testing.T) {
 	b.Reset()
 	b.Delete([]byte("ab"))
 	b.Put([]byte("c"), nil)
-	w = writesOf(&b)
+	w = prepareBatch(&b)
 	w.seal(0x0102)
 	want = fromHex(t, "02 01 00 00 00 00 00 00  02 00 00 00  00 02 61 62  01 01 63 00")
 	if !bytes.Equal(w.Record, want) {
@@ -128,7 +128,7 @@ func FuzzBatch(f *testing.F) {
 			}
 		}
 		_, base, _, _ := walfile.OpenBatch(record)
-		w := writesOf(&b)
+		w := prepareBatch(&b)
 		w.seal(base)
 		again, err := decodeBatch(w.Record)
 		if err != nil || !reflect.DeepEqual(ops, again) || len(w.Record) > len(record) {

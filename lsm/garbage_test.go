@@ -105,7 +105,7 @@ func (s *garbageStory) shrinks(share float64) {
 // What was deleted stayed on the disk until as much was written as there was.
 func TestDeletedDataLeaveTheDisk(t *testing.T) {
 	// A pause amid the deletions has the first of them flushed, and the others may be too few.
-	const unflushed = 0.26 // calmFlushBytes of 4 MB
+	const unflushed = 0.26 // minIdleFlushBytes of 4 MB
 	for name, story := range map[string]func(s *garbageStory){
 		"all": func(s *garbageStory) {
 			s.remove(0, garbagePairs)
@@ -162,7 +162,7 @@ func TestShortLivedPairsCostNothingLater(t *testing.T) {
 		}
 		s.check(s.db.Delete([]byte("000007"), NoSync)) // which is in a table
 		s.check(s.db.Flush())
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 	}
 	m := s.db.Metrics()
 	if n := m.CompactedWrittenBytes - before.CompactedWrittenBytes; n > 2*s.full {
@@ -212,12 +212,12 @@ func TestOpenSnapshotCausesNoRewriting(t *testing.T) {
 	seen := s.db.NewSnapshot()
 	s.remove(0, garbagePairs)
 	s.check(s.db.Flush())
-	time.Sleep(5 * calmAfter)
+	time.Sleep(5 * writeIdleAfter)
 	before := s.db.Metrics()
 	for range 5 { // each could be a reason to look again
 		s.check(s.db.NewSnapshot().Close())
 		s.check(s.db.Put([]byte("a"), nil, NoSync))
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 	}
 	if m := s.db.Metrics(); m.Compactions != before.Compactions {
 		t.Errorf("%d compactions at rest", m.Compactions-before.Compactions)

@@ -17,12 +17,12 @@ func (db *DB) Get(key []byte) ([]byte, error) {
 
 // GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
 // It does not allocate if dst has enough capacity and the data block is cached.
-func (db *DB) GetTo(dst, key []byte) ([]byte, error) { return db.get(dst, key, waitForFiles) }
+func (db *DB) GetTo(dst, key []byte) ([]byte, error) { return db.get(dst, key, readLocalFirst) }
 
 // TryGet is the non-blocking form of [DB.GetTo]. If the lookup would have to read a file, TryGet
 // returns dst unchanged with done set to false. The caller can then fall back to GetTo.
 func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
-	value, err = db.get(dst, key, waitForNothing)
+	value, err = db.get(dst, key, readCached)
 	if err == sstable.ErrNotCached {
 		return dst, false, nil
 	}
@@ -32,8 +32,8 @@ func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
 // GetHere is like [DB.GetTo], but reads only memory and the local disk. If the lookup would need a
 // request to the object store, GetHere returns dst unchanged with done set to false.
 func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
-	value, err = db.get(dst, key, waitForDisks)
-	if err == errCold {
+	value, err = db.get(dst, key, readLocal)
+	if err == errRemote {
 		return dst, false, nil
 	}
 	return value, true, err
@@ -42,7 +42,7 @@ func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 // get is the hot path of reading: the state before the sequence number. The other way round, a
 // flush and compaction between the two could drop the version that the older sequence number is
 // entitled to, and the key would seem gone.
-func (db *DB) get(dst, key []byte, wait patience) ([]byte, error) {
+func (db *DB) get(dst, key []byte, wait readTier) ([]byte, error) {
 	cell := db.readers.Enter()
 	s := db.state.Load()
 	if s == nil {
@@ -51,8 +51,8 @@ func (db *DB) get(dst, key []byte, wait patience) ([]byte, error) {
 	}
 	value, err := s.get(dst, key, db.published.seq(), wait)
 	cell.Exit()
-	if err == errCold && wait == waitForFiles {
-		return db.getCold(dst, key, nil, waitForObjects)
+	if err == errRemote && wait == readLocalFirst {
+		return db.getRemote(dst, key, nil, readRemote)
 	}
 	return value, err
 }

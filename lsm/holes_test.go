@@ -161,6 +161,7 @@ func TestHolesAgainstModel(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 3))
 		m := &holeModel{t: t, seed: seed, r: r, db: new(DB), keys: 4 + r.IntN(30)}
+		m.db.compactor.db = m.db
 		m.versions = make([][]holeVersion, m.keys)
 		for range 400 {
 			m.step()
@@ -197,7 +198,7 @@ type holeCommit struct {
 
 type holeScan struct {
 	seq  uint64
-	list *holeList
+	list *spanList
 }
 
 func modelKey(i int) []byte { return fmt.Appendf(nil, "%03d", i) }
@@ -229,7 +230,7 @@ func (m *holeModel) step() {
 		if len(m.commits) > 0 {
 			c := m.commits[m.r.IntN(len(m.commits))]
 			if !c.cut {
-				m.db.holes.put(kv.ContentOf(&c.b).Record, sstable.Seq(c.seq))
+				m.db.spans.put(kv.ContentOf(&c.b).Record, sstable.Seq(c.seq))
 				c.cut = true
 			}
 		}
@@ -239,7 +240,7 @@ func (m *holeModel) step() {
 			m.commits = m.commits[1:]
 		}
 	case 5: // a scan begins
-		m.scans = append(m.scans, &holeScan{m.visible, m.db.holes.list.Load()})
+		m.scans = append(m.scans, &holeScan{m.visible, m.db.spans.list.Load()})
 	default:
 		if len(m.scans) > 0 {
 			i := m.r.IntN(len(m.scans))
@@ -267,10 +268,10 @@ func (m *holeModel) scan(s *holeScan) {
 	if to == m.keys {
 		upper = nil
 	}
-	m.db.foundHole(modelKey(from), upper, sstable.Seq(s.seq), holeLeast)
-	if l := m.db.holes.list.Load(); l != nil {
-		for i, h := range l.holes {
-			if !rangedel.Before(h.lower, h.upper) || i > 0 && rangedel.Before(h.lower, l.holes[i-1].upper) {
+	m.db.recordSpan(modelKey(from), upper, sstable.Seq(s.seq), minSpanTombstones)
+	if l := m.db.spans.list.Load(); l != nil {
+		for i, h := range l.spans {
+			if !rangedel.Before(h.lower, h.upper) || i > 0 && rangedel.Before(h.lower, l.spans[i-1].upper) {
 				m.t.Fatalf("seed %d: hole %d from %q to %q", m.seed, i, h.lower, h.upper)
 			}
 		}

@@ -10,22 +10,22 @@ import (
 )
 
 const (
-	// idleAfter is how long no memtable became full and no compaction ended when memory is given
+	// trimAfter is how long no memtable became full and no compaction ended when memory is given
 	// back. A virtual machine may give it to its host, and to touch 64 MiB again then takes 220
 	// ms instead of 9: writes of 8 KB beside a reader, after a pause of a second or two, were 6 to
 	// 18 % fewer when this was one second.
-	idleAfter = 5 * time.Second
-	// calmAfter is how long nothing has been written when level 0 is merged although it is not
+	trimAfter = 5 * time.Second
+	// writeIdleAfter is how long nothing has been written when level 0 is merged although it is not
 	// full: reads look into each of its tables, and the processors have less to do. Seeks in a tree
 	// as a load in random order had left it went from 0.65 to 1.2 million a second.
 	//
 	// Tried and lost: to flush the memtable as well. Seeks went to 1.5 million, but somebody who
 	// wrote 6 MB at a time with pauses between wrote 4.6 bytes to disk for each, not 3.3. It is
 	// flushed for what it buries.
-	calmAfter = 100 * time.Millisecond
-	// calmFlushBytes is the least for which it is, unless the memtable itself has more. So what a
-	// flush would free and has not is never more than a memtable.
-	calmFlushBytes = 1 << 20
+	writeIdleAfter = 100 * time.Millisecond
+	// minIdleFlushBytes is the least for which it is, unless the memtable itself has more. So what
+	// a flush would free and has not is never more than a memtable.
+	minIdleFlushBytes = 1 << 20
 	// busyFlushAfter is how often it is flushed for that while somebody writes, if it buries the
 	// busyFlushShare-th part of the tree: a few writes a second fill a memtable in hours.
 	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
@@ -36,19 +36,19 @@ const (
 type idleDetector struct {
 	db *DB
 
-	timer  *time.Timer // nil if read only
-	seen   sstable.Seq
-	found  bool // nothing was written since seen, and there may be something to do
-	closed bool // a snapshot was, since the timer was set: what it saw may go
+	timer          *time.Timer // nil if read only
+	seen           sstable.Seq
+	idle           bool // nothing was written since seen, and there may be something to do
+	snapshotClosed bool // a snapshot was, since the timer was set: what it saw may go
 
-	written atomic.Bool // something was since nobody did; the timer is on
-	looked  time.Time   // the last time into the memtable while somebody wrote
-	looking sync.Mutex  // into a memtable
+	written      atomic.Bool // something was since nobody did; the timer is on
+	lastEstimate time.Time   // the last time into the memtable while somebody wrote
+	estimating   sync.Mutex  // into a memtable
 }
 
-// watchCalmLocked begins to look, unless there is nothing to do. The caller holds mu.
-func (d *idleDetector) watchCalmLocked() (looks bool) {
-	d.found = false
+// armLocked begins to look, unless there is nothing to do. The caller holds mu.
+func (d *idleDetector) armLocked() (looks bool) {
+	d.idle = false
 	if d.timer == nil || d.db.closing {
 		return false
 	}
@@ -57,14 +57,14 @@ func (d *idleDetector) watchCalmLocked() (looks bool) {
 		return false
 	}
 	d.seen = d.db.published.seq()
-	d.timer.Reset(calmAfter)
+	d.timer.Reset(writeIdleAfter)
 	return true
 }
 
 // snapshotClosedLocked has compactions look for what may go now. The caller holds mu.
 func (d *idleDetector) snapshotClosedLocked() {
-	if !d.closed { // else closing one after the other would keep the timer off
-		d.closed = d.watchCalmLocked()
+	if !d.snapshotClosed { // else closing one after the other would keep the timer off
+		d.snapshotClosed = d.armLocked()
 	}
 }
 
@@ -72,32 +72,32 @@ func (d *idleDetector) snapshotClosedLocked() {
 func (d *idleDetector) noticeWrite() {
 	if !d.written.Load() && !d.written.Swap(true) {
 		d.db.mu.Lock()
-		d.watchCalmLocked()
+		d.armLocked()
 		d.db.mu.Unlock()
 	}
 }
 
-// lookForCalm is the timer's. After a failure, of a full disk perhaps, there is only what must be.
-func (d *idleDetector) lookForCalm() {
-	if d.db.hold() != nil {
+// onTimer is the timer's. After a failure, of a full disk perhaps, there is only what must be.
+func (d *idleDetector) onTimer() {
+	if d.db.beginCall() != nil {
 		return
 	}
-	defer d.db.drop()
-	if of := d.findCalm(); of > 0 && d.flushFrees(of) {
+	defer d.db.endCall()
+	if of := d.poll(); of > 0 && d.flushReclaims(of) {
 		_ = d.db.Flush() // who writes next is told
 	}
 }
 
-// findCalm wakes who has waited for calm. It returns which part of the tree a flush must free, 0 if
+// poll wakes who has waited for calm. It returns which part of the tree a flush must free, 0 if
 // there is to be none.
-func (d *idleDetector) findCalm() (of uint64) {
+func (d *idleDetector) poll() (of uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
 	if d.db.closing {
 		return 0
 	}
-	if d.closed {
-		d.closed = false
+	if d.snapshotClosed {
+		d.snapshotClosed = false
 		d.db.work.Broadcast()
 	}
 	was := d.written.Swap(false) // before the look at the number, or a commit may be missed
@@ -105,23 +105,23 @@ func (d *idleDetector) findCalm() (of uint64) {
 		if was {
 			d.written.Store(true)
 		}
-		d.watchCalmLocked()
-		if time.Since(d.looked) < busyFlushAfter || len(d.db.frozen) > 0 {
+		d.armLocked()
+		if time.Since(d.lastEstimate) < busyFlushAfter || len(d.db.frozen) > 0 {
 			return 0
 		}
-		d.looked = time.Now()
+		d.lastEstimate = time.Now()
 		return busyFlushShare
 	}
-	if d.found = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil; !d.found {
+	if d.idle = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil; !d.idle {
 		return 0
 	}
 	d.db.work.Broadcast()
 	return math.MaxUint64
 }
 
-// flushFrees estimates whether what the memtable buries is worth a flush, and at least one byte of
-// so many in the tree.
-func (d *idleDetector) flushFrees(of uint64) bool {
+// flushReclaims estimates whether what the memtable buries is worth a flush, and at least one byte
+// of so many in the tree.
+func (d *idleDetector) flushReclaims(of uint64) bool {
 	s := d.db.acquireState() // there is one: Close waits for who holds the DB
 	defer d.db.releaseState(s)
 	if !d.db.tryLockCommit() {
@@ -139,7 +139,7 @@ func (d *idleDetector) flushFrees(of uint64) bool {
 			total, all = total+t.Bytes, all+t.Entries
 		}
 	}
-	least := max(calmFlushBytes, uint64(used), total/of)
+	least := max(minIdleFlushBytes, uint64(used), total/of)
 	if s.deletedBytes(s.flushed()) >= least {
 		return true
 	}
@@ -147,25 +147,25 @@ func (d *idleDetector) flushFrees(of uint64) bool {
 		return false
 	}
 	d.db.published.wait(last)
-	d.looking.Lock()
-	defer d.looking.Unlock()
-	return m.buries(s.version, used) >= least
+	d.estimating.Lock()
+	defer d.estimating.Unlock()
+	return m.shadowedBytes(s.version, used) >= least
 }
 
-// takeCalmLocked tells, once, that nobody has written up to now. The caller holds mu.
-func (d *idleDetector) takeCalmLocked(now sstable.Seq) bool {
-	if !d.found {
+// consumeLocked tells, once, that nobody has written up to now. The caller holds mu.
+func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
+	if !d.idle {
 		return false
 	}
-	if d.found = false; d.seen == now {
+	if d.idle = false; d.seen == now {
 		return true
 	}
-	d.watchCalmLocked() // somebody wrote since it was found, and may rest again
+	d.armLocked() // somebody wrote since it was found, and may rest again
 	return false
 }
 
 // trimMemory gives back spare arenas and table writers, and what the memtable being filled has not
-// used yet. While somebody commits, that waits for idleAfter again: a commit may be waiting for a
+// used yet. While somebody commits, that waits for trimAfter again: a commit may be waiting for a
 // flush.
 func (db *DB) trimMemory() {
 	db.arenas.ReleaseSpare()
@@ -190,6 +190,6 @@ func (db *DB) trimLater() {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	if !db.closing {
-		db.idle.Reset(idleAfter)
+		db.trimTimer.Reset(trimAfter)
 	}
 }

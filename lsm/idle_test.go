@@ -56,10 +56,10 @@ func TestLevelZeroIsMergedWhenNobodyWrites(t *testing.T) {
 		flush(1000, 2000)
 		for range 100 {
 			put(0)
-			time.Sleep(calmAfter * 9 / 10)
+			time.Sleep(writeIdleAfter * 9 / 10)
 		}
 		want("beside a writer", 2, 0)
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 		want("when it has stopped", 0, 1)
 
 		flush(0, 1)
@@ -69,20 +69,20 @@ func TestLevelZeroIsMergedWhenNobodyWrites(t *testing.T) {
 		mustClose(t, db)
 		db = mustOpen(t, "data", o)
 		want("opened", 2, 1)
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 		want("opened and left alone", 0, 1)
 		mustClose(t, db)
 	})
 }
 
-// A commit that waited for a flush of more than idleAfter had the timer wait behind it: in simulated
+// A commit that waited for a flush of more than trimAfter had the timer wait behind it: in simulated
 // time for ever.
 func TestIdleTimerDoesNotWaitForCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
 			if slow.Load() && o.Kind == vfs.OpSync && strings.HasSuffix(o.Name, datadir.TableSuffix) {
-				time.Sleep(3 * idleAfter)
+				time.Sleep(3 * trimAfter)
 			}
 			return nil
 		})
@@ -112,13 +112,13 @@ func TestIdleMemoryIsGivenBackAfterTheCommit(t *testing.T) {
 		db.commit.Lock()
 		unused := &db.commit.mem.arena.Bytes[3<<20]
 		*unused = 1
-		db.idle.Reset(idleAfter)
-		time.Sleep(2*idleAfter + idleAfter/2)
+		db.trimTimer.Reset(trimAfter)
+		time.Sleep(2*trimAfter + trimAfter/2)
 		if *unused != 1 {
 			t.Error("given back under the hands of a commit")
 		}
 		db.commit.Unlock()
-		time.Sleep(idleAfter)
+		time.Sleep(trimAfter)
 		if *unused != 0 {
 			t.Error("not given back afterwards")
 		}
@@ -154,22 +154,22 @@ func TestPauseThatEndedEarlyIsLookedForAgain(t *testing.T) {
 		flush()
 		db.mu.Lock()
 		db.writeIdle.timer.Stop()
-		db.writeIdle.found, db.writeIdle.seen = true, db.published.seq()
-		if db.writeIdle.takeCalmLocked(db.writeIdle.seen + 1) {
+		db.writeIdle.idle, db.writeIdle.seen = true, db.published.seq()
+		if db.writeIdle.consumeLocked(db.writeIdle.seen + 1) {
 			t.Error("found calm, though somebody wrote")
 		}
 		db.mu.Unlock()
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 		want("after a pause that ended early", 0)
 
 		flush()
 		synctest.Wait()
-		db.failure.Store(&failure{err: ErrDiskFull, passes: true})
-		db.writeIdle.lookForCalm()
+		db.failure.Store(&failure{err: ErrDiskFull, transient: true})
+		db.writeIdle.onTimer()
 		want("on a full disk", 1)
 		db.failure.Store(nil)
 		flush()
-		time.Sleep(2 * calmAfter)
+		time.Sleep(2 * writeIdleAfter)
 		want("when there is room again", 0)
 		mustClose(t, db)
 	})
@@ -180,5 +180,5 @@ func TestNobodyLooksForCalmAfterClose(t *testing.T) {
 	db := mustOpen(t, "data", tinyOptions(vfs.NewMem()))
 	check(t, db.Delete([]byte("k"), NoSync), db.Put([]byte("k"), nil, NoSync))
 	mustClose(t, db)
-	db.writeIdle.lookForCalm()
+	db.writeIdle.onTimer()
 }

@@ -55,7 +55,7 @@ func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
 		c.ranges = s.ranges.ViewAt(c.seq)
 	}
 	c.reported = 0
-	c.holes = db.holes.list.Load() // after the sequence number, see holes
+	c.spans = db.spans.list.Load() // after the sequence number, see holes
 	c.lower = append(c.lower[:0], o.Lower...)
 	c.upper = append(c.upper[:0], o.Upper...)
 	c.keepTo(o.Prefix)
@@ -158,7 +158,7 @@ func (c *cursor) close() error {
 		err = closeErr
 	}
 	db, s := c.db, c.state
-	c.state, c.key, c.holes, c.ranges = nil, nil, nil, nil
+	c.state, c.key, c.spans, c.ranges = nil, nil, nil, nil
 	clear(c.runs) // they point into memtables
 	clear(c.lists)
 	for i := range c.levels {

@@ -34,7 +34,7 @@ func (l *levelIter) enter(i int) bool {
 	}
 	if !l.open || l.at != i {
 		l.leave()
-		r, err := l.tables[i].open()
+		r, err := l.tables[i].acquireReader()
 		if err != nil {
 			l.err = err
 			return false
@@ -56,7 +56,7 @@ func (l *levelIter) leave() {
 	if err := l.it.Close(); err != nil && l.err == nil {
 		l.err = datadir.WithFile(err, l.tables[l.at].name)
 	}
-	l.tables[l.at].done()
+	l.tables[l.at].releaseReader()
 }
 
 // landed passes on the result of a move in the current table, remembering why it failed.
@@ -134,7 +134,7 @@ type namedIter struct {
 func (it *namedIter) Close() error {
 	err := it.TableIter.Close()
 	if it.of != nil {
-		it.of.done()
+		it.of.releaseReader()
 		it.of = nil
 	}
 	return err

@@ -97,7 +97,7 @@ func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 	m := db.commit.mem
 	m.ordering.Lock()
 	sorted := make(chan *memindex.Run)
-	go func() { sorted <- db.order(m, 0, nil) }()
+	go func() { sorted <- db.sortMemtable(m, 0, nil) }()
 	for began := time.Now(); m.sortWaiters.Load() != 1; runtime.Gosched() {
 		if time.Since(began) > 10*time.Second {
 			t.Fatalf("%d are waiting", m.sortWaiters.Load())

@@ -58,8 +58,8 @@ type memtable struct {
 	ended bool    // it was frozen
 	end   wal.Pos // of the records of its log segment, once it has ended
 
-	burial burial // of the entries before looked, both under calm.looking
-	looked uint32
+	shadow       shadowEstimator // of the entries before looked, both under calm.looking
+	shadowOffset uint32
 
 	refs atomic.Int32 // read states that can reach it
 	mark scrubMark    // of its log segment
@@ -70,12 +70,12 @@ func (m *memtable) init(a *memindex.Arena, prefix []byte) {
 	m.arena = a
 	m.index.Init(a)
 	m.list.Init(a, prefix)
-	m.used, m.looked = memindex.FirstOffset*8, memindex.FirstOffset
+	m.used, m.shadowOffset = memindex.FirstOffset*8, memindex.FirstOffset
 }
 
 // reserve takes the space for a batch, or reports that the memtable is full; links says whether it
 // has to be in the list. The caller holds the commit lock.
-func (m *memtable) reserve(w *writes) (at uint32, links, ok bool) {
+func (m *memtable) reserve(w *preparedBatch) (at uint32, links, ok bool) {
 	if !m.fits(w) {
 		return 0, false, false
 	}
@@ -85,12 +85,12 @@ func (m *memtable) reserve(w *writes) (at uint32, links, ok bool) {
 	return at, m.links, true
 }
 
-func (m *memtable) fits(w *writes) bool {
+func (m *memtable) fits(w *preparedBatch) bool {
 	return m.used+m.bytesOf(w) <= int64(len(m.arena.Bytes)) &&
 		m.entries+uint64(w.Count) <= m.index.MaxEntries() && !m.full.Load()
 }
 
-func (m *memtable) bytesOf(w *writes) int64 {
+func (m *memtable) bytesOf(w *preparedBatch) int64 {
 	if m.links {
 		return w.nodeBytes + w.towerBytes
 	}
@@ -98,7 +98,7 @@ func (m *memtable) bytesOf(w *writes) int64 {
 }
 
 // apply inserts the batch's entries from word at on, as writes base, base+1, and so on.
-func (m *memtable) apply(w *writes, at uint32, links bool, base sstable.Seq) {
+func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.Seq) {
 	ops := kv.WritesOf(w.Record)
 	height := 0
 	for i := uint32(0); ops.Next(); i++ {
@@ -134,9 +134,10 @@ func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	return m.arena.Value(node), m.arena.Words[node+1], true
 }
 
-// order returns a run that has, with what is in the list by then, every entry up to seq, which is
-// visible. Commits do not wait for it. y is that of a flush, nil for who waits for it to read.
-func (db *DB) order(m *memtable, seq sstable.Seq, y *procs.Yielder) *memindex.Run {
+// sortMemtable returns a run that has, with what is in the list by then, every entry up to seq,
+// which is visible. Commits do not wait for it. y is that of a flush, nil for who waits for it to
+// read.
+func (db *DB) sortMemtable(m *memtable, seq sstable.Seq, y *procs.Yielder) *memindex.Run {
 	if r := m.run.Load(); r.Covers(seq) {
 		return r
 	}

@@ -33,7 +33,7 @@ func memtableDB(t *testing.T, arenaBytes int64, prefix []byte) *DB {
 // commitTo is what Apply does to the memtable.
 func commitTo(db *DB, b *Batch) bool {
 	db.commit.Lock()
-	m, w := db.commit.mem, writesOf(b)
+	m, w := db.commit.mem, prepareBatch(b)
 	at, links, ok := m.reserve(&w)
 	first := db.commit.lastSeq + 1
 	if ok {
@@ -88,7 +88,7 @@ func TestMemtableAgainstModel(t *testing.T) {
 		wg.Go(func() {
 			if seed%3 > 0 {
 				for range seed % 3 * 3 {
-					db.order(m, db.published.seq(), nil)
+					db.sortMemtable(m, db.published.seq(), nil)
 				}
 			}
 		})
@@ -102,7 +102,7 @@ func TestMemtableAgainstModel(t *testing.T) {
 func reserveOnly(db *DB, b *Batch) func() {
 	db.commit.Lock()
 	defer db.commit.Unlock()
-	m, w := db.commit.mem, writesOf(b)
+	m, w := db.commit.mem, prepareBatch(b)
 	at, links, ok := m.reserve(&w)
 	if !ok {
 		panic("the arena of the test is too small")
@@ -120,7 +120,7 @@ func reserveOnly(db *DB, b *Batch) func() {
 func compareMemtable(t *testing.T, seed uint64, db *DB, model []sstable.Key, users [][]byte) {
 	t.Helper()
 	m := db.commit.mem
-	it := m.walk(db.order(m, db.published.seq(), nil))
+	it := m.walk(db.sortMemtable(m, db.published.seq(), nil))
 	i := 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if i == len(model) || sstable.Compare(it.Key(), model[i]) != 0 ||
@@ -221,7 +221,7 @@ func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	}
 	for range 20 {
 		seq := db.published.seq()
-		it := m.walk(db.order(m, db.published.seq(), nil))
+		it := m.walk(db.sortMemtable(m, db.published.seq(), nil))
 		n := 0
 		for ok := it.First(); ok; ok = it.Next() {
 			if it.Key().Seq() <= seq {
@@ -263,7 +263,7 @@ func BenchmarkMemtablePut(b *testing.B) {
 					key[j] = byte(r.Uint32())
 				}
 				batch.Put(key, value)
-				w := writesOf(&batch)
+				w := prepareBatch(&batch)
 				at, links, _ := m.reserve(&w)
 				m.apply(&w, at, links, sstable.Seq(i+1))
 			}
@@ -297,7 +297,7 @@ func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 	for i := range entries {
 		var batch Batch
 		batch.Put(key(i), make([]byte, 100))
-		w := writesOf(&batch)
+		w := prepareBatch(&batch)
 		at, links, _ := m.reserve(&w)
 		m.apply(&w, at, links, sstable.Seq(i+1))
 	}
@@ -307,7 +307,7 @@ func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 		if r := m.run.Swap(nil); r != nil {
 			r.Free()
 		}
-		db.order(m, 1, nil)
+		db.sortMemtable(m, 1, nil)
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/entries, "ns/entry")
 }
@@ -332,8 +332,8 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	put(10_000, 10_500)
-	awaitRest(db)  // else the cleaner may come with an arena
-	db.idle.Stop() // one at a time
+	awaitRest(db)       // else the cleaner may come with an arena
+	db.trimTimer.Stop() // one at a time
 	db.trimMemory()
 	spare := 0
 	db.arenas.EachSpare(func(*memindex.Arena) { spare++ })
@@ -372,7 +372,7 @@ func TestOrderAskedAgain(t *testing.T) {
 	}
 	look := func(runs, listed int) {
 		t.Helper()
-		r := db.order(m, db.published.seq(), nil)
+		r := db.sortMemtable(m, db.published.seq(), nil)
 		inList := 0
 		for n := m.list.First(); n != 0; n = m.list.Next(n) {
 			inList++
@@ -410,7 +410,7 @@ func TestOrderAwaitsWhatIsBeingWritten(t *testing.T) {
 	second.Put([]byte("a"), nil)
 	finishSecond := reserveOnly(db, &second)
 	sorted := make(chan *memindex.Run)
-	go func() { sorted <- db.order(m, 1, nil) }()
+	go func() { sorted <- db.sortMemtable(m, 1, nil) }()
 	select {
 	case r := <-sorted:
 		t.Fatalf("sorted %d entries before they were written", len(r.Items))
@@ -435,7 +435,7 @@ func TestFlushedMemtablesAreGone(t *testing.T) {
 		db.commit.Lock()
 		m := db.commit.mem
 		db.commit.Unlock()
-		runs = append(runs, weak.Make(db.order(m, db.published.seq(), nil)))
+		runs = append(runs, weak.Make(db.sortMemtable(m, db.published.seq(), nil)))
 		if err := db.Flush(); err != nil {
 			t.Fatal(err)
 		}
@@ -496,7 +496,7 @@ func TestFrozenMemtableIsSortedOnce(t *testing.T) {
 		t.Fatal("the arena of the test is too small")
 	}
 	m.full.Store(true)
-	if a, b := db.order(m, 5, nil), db.order(m, 6, nil); a != b {
+	if a, b := db.sortMemtable(m, 5, nil), db.sortMemtable(m, 6, nil); a != b {
 		t.Error("sorted twice")
 	}
 }

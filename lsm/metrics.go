@@ -105,10 +105,10 @@ func (db *DB) Metrics() Metrics {
 	if f := db.failure.Load(); f != nil {
 		m.State = f.err.Error()
 	}
-	if db.hold() != nil {
+	if db.beginCall() != nil {
 		return m
 	}
-	defer db.drop()
+	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
 	sizes := s.version.levels.Sizes()
@@ -136,8 +136,8 @@ func (db *DB) Metrics() Metrics {
 	db.mu.Lock()
 	m.MemtablesFrozen, m.Snapshots = len(db.frozen), len(db.snapshots)
 	m.CompactionsRunning = db.jobs
-	m.Damaged = len(db.damaged)
-	m.DamagedFiles = slices.Sorted(maps.Values(db.damaged))
+	m.Damaged = len(db.quarantined)
+	m.DamagedFiles = slices.Sorted(maps.Values(db.quarantined))
 	m.DamagedFiles = m.DamagedFiles[:min(len(m.DamagedFiles), damagedFilesMax)]
 	db.mu.Unlock()
 	c := &db.counters
@@ -148,15 +148,15 @@ func (db *DB) Metrics() Metrics {
 	m.Stalls, m.StallTime = uint64(c.stalls.Load()), time.Duration(c.stallNanos.Load())
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
-	m.Scrub = db.scrub.scrubMetrics()
+	m.Scrub = db.scrub.metrics()
 	if db.tiering.cache != nil {
-		m.Tier = db.tiering.tierMetrics(s.version)
+		m.Tier = db.tiering.metrics(s.version)
 	}
-	m.Restore = db.restore.restoreMetrics(s.version)
+	m.Restore = db.restore.metrics(s.version)
 	return m
 }
 
-func (sc *scrubber) scrubMetrics() ScrubMetrics {
+func (sc *scrubber) metrics() ScrubMetrics {
 	m := ScrubMetrics{
 		Passes:   sc.passes.Load(),
 		LastPass: time.Duration(sc.lastPass.Load()),
@@ -168,7 +168,7 @@ func (sc *scrubber) scrubMetrics() ScrubMetrics {
 		return m
 	}
 	pass := sc.pass.Load()
-	for _, it := range sc.scrubItems() {
+	for _, it := range sc.items() {
 		m.BytesTotal += it.bytes
 		if it.mark.pass.Load() < pass {
 			m.BytesLeft += it.bytes

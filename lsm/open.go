@@ -30,18 +30,18 @@ import (
 func Open(dir string, o Options) (*DB, error) {
 	o = o.withDefaults()
 	db := &DB{
-		dir:    dir,
-		opts:   o,
-		log:    o.Logger,
-		busy:   make(map[uint64]bool),
-		older:  make(map[*readState]struct{}),
-		making: make(map[uint64]struct{}),
-		done:   make(chan struct{}),
+		dir:           dir,
+		opts:          o,
+		log:           o.Logger,
+		busy:          make(map[uint64]bool),
+		oldStates:     make(map[*readState]struct{}),
+		pendingTables: make(map[uint64]struct{}),
+		done:          make(chan struct{}),
 
-		damaged: make(map[uint64]string),
+		quarantined: make(map[uint64]string),
 	}
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
-		merges: make(map[*merge]struct{})}
+		running: make(map[*compactionRun]struct{})}
 	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db
 	db.scrub.requests = make(chan *scrubRequest)
 	db.cache = sstable.NewCache(o.CacheBytes)
@@ -49,7 +49,7 @@ func Open(dir string, o Options) (*DB, error) {
 	db.work.L = &db.mu
 	db.arenas.ArenaBytes = o.MemtableBytes
 	db.pace.epoch = time.Now()
-	db.behind.init()
+	db.walFlusher.init()
 	db.fileNum.Store(1)
 	db.ctx, db.cancel = context.WithCancel(context.Background())
 	if err := db.acquireDir(); err != nil {
@@ -98,7 +98,7 @@ func (db *DB) acquireDir() error {
 	if db.opts.ReadOnly {
 		take = datadir.OpenToRead
 	}
-	db.outside = fsys
+	db.baseFS = fsys
 	if db.opts.FS, db.lock, err = take(fsys, db.dir); err != nil {
 		return fmt.Errorf("open database: %w", err)
 	}
@@ -141,12 +141,12 @@ func (db *DB) recover() error {
 		_, num := datadir.ParseName(base)
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
-	if err := db.tiering.openTier(); err != nil {
+	if err := db.tiering.open(); err != nil {
 		return err
 	}
 	num, restoring, err := db.currentManifest()
 	if restoring && err == nil {
-		err = db.restore.openRestore()
+		err = db.restore.open()
 	}
 	if errors.Is(err, fs.ErrNotExist) {
 		err = db.create(names)
@@ -164,7 +164,7 @@ func (db *DB) recover() error {
 	if db.opts.ReadOnly {
 		return db.startReadOnly(r.full)
 	}
-	if err := db.tiering.drawOwner(); err != nil {
+	if err := db.tiering.chooseOwner(); err != nil {
 		return err
 	}
 	return db.start(r.added)
@@ -214,7 +214,7 @@ func (db *DB) load(num uint64) error {
 	if err := db.openVersion(all, datadir.ManifestName(db.dir, num)); err != nil {
 		return err
 	}
-	db.state.Load().version.knowReads(m.Objects.Reads)
+	db.state.Load().version.restoreReadTimes(m.Objects.Reads)
 	return nil
 }
 
@@ -232,7 +232,7 @@ func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 		}
 	}
 	if err != nil {
-		db.dropOpened(&version{}, opened)
+		db.closeUnlisted(&version{}, opened)
 		return err
 	}
 	db.setVersion(v)
@@ -285,28 +285,28 @@ func (db *DB) start(added []LevelTable) error {
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.removeObsolete()
 	db.scrub.pass.Store(1)
-	db.idle = time.AfterFunc(idleAfter, db.trimMemory)
+	db.trimTimer = time.AfterFunc(trimAfter, db.trimMemory)
 	db.mu.Lock()
-	db.writeIdle.timer = time.AfterFunc(calmAfter, db.writeIdle.lookForCalm)
-	db.pace.repaceLocked()
+	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)
+	db.pace.updateLocked()
 	db.mu.Unlock()
-	db.compactor.mergeLeftovers()
+	db.compactor.compactAtOpen()
 	compactors := compaction.WorkersMax(procs.All())
 	db.loops.Add(4 + compactors)
 	go db.cleanLoop()
-	go db.behindLoop()
+	go db.walFlushLoop()
 	go db.flushLoop()
-	go db.scrub.scrubLoop()
+	go db.scrub.loop()
 	if db.opts.Tier.Store != nil {
 		db.loops.Add(1)
-		go db.tiering.moveLoop()
+		go db.tiering.loop()
 	}
 	if db.manifest.Restoring {
 		db.loops.Add(1)
-		go db.restore.restoreLoop()
+		go db.restore.loop()
 	}
 	for range compactors {
-		go db.compactor.compactLoop()
+		go db.compactor.loop()
 	}
 	return nil
 }

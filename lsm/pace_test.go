@@ -29,16 +29,16 @@ func TestDelayedWriterLooksAgain(t *testing.T) {
 		}
 		for range 3 {
 			db.pace.nanosPerByte.Store(math.Float64bits(1e5)) // 100 ms for each put
-			time.Sleep(2 * repaceAfter)
+			time.Sleep(2 * paceUpdateInterval)
 			began := time.Now()
-			if put(); db.pace.on() || time.Since(began) > 0 {
+			if put(); db.pace.active() || time.Since(began) > 0 {
 				t.Errorf("an empty tree delays writers, by %v", time.Since(began))
 			}
 			db.pace.nanosPerByte.Store(math.Float64bits(1e5))
 			for range 5 {
 				put()
 			}
-			if !db.pace.on() {
+			if !db.pace.active() {
 				t.Error("looked at again before the time")
 			}
 		}
@@ -52,26 +52,26 @@ func TestLiftedDelayIsOver(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer mustClose(t, db)
 		delayed := func() {
-			db.pace.looked.Store(int64(time.Since(db.pace.epoch))) // keep the delay that is set here
+			db.pace.lastUpdate.Store(int64(time.Since(db.pace.epoch))) // keep the delay that is set here
 			db.pace.nanosPerByte.Store(math.Float64bits(1))
 		}
 		began := time.Now()
 		delayed()
 		var wg sync.WaitGroup
 		for range 20 {
-			wg.Go(func() { _ = db.pace.awaitPace(t.Context(), int(paceShareMax)) })
+			wg.Go(func() { _ = db.pace.wait(t.Context(), int(maxCommitDelay)) })
 		}
-		time.Sleep(paceShareMax / 2)
+		time.Sleep(maxCommitDelay / 2)
 		db.mu.Lock()
-		db.pace.repaceLocked() // the tree is empty
+		db.pace.updateLocked() // the tree is empty
 		db.mu.Unlock()
 		wg.Wait()
-		if took := time.Since(began); took > paceShareMax/2+paceLook {
+		if took := time.Since(began); took > maxCommitDelay/2+pacePoll {
 			t.Errorf("who waited went on after %v", took)
 		}
 		delayed()
 		again := time.Now()
-		err := db.pace.awaitPace(t.Context(), int(paceQuantum))
+		err := db.pace.wait(t.Context(), int(paceQuantum))
 		if err != nil || time.Since(again) > paceQuantum {
 			t.Errorf("who came later waited %v: %v", time.Since(again), err)
 		}
@@ -86,10 +86,10 @@ func TestDelayedWritersSleepSeldom(t *testing.T) {
 		const delay, puts = 10 * time.Microsecond, 10_000
 		began, waited := time.Now(), 0
 		for range puts {
-			db.pace.looked.Store(int64(time.Since(db.pace.epoch))) // keep the delay that is set here
+			db.pace.lastUpdate.Store(int64(time.Since(db.pace.epoch))) // keep the delay that is set here
 			at := time.Now()
 			db.pace.nanosPerByte.Store(math.Float64bits(1))
-			if err := db.pace.awaitPace(t.Context(), int(delay)); err != nil {
+			if err := db.pace.wait(t.Context(), int(delay)); err != nil {
 				t.Fatal(err)
 			}
 			if time.Since(at) > 0 {
@@ -123,7 +123,7 @@ func TestWritesNobodyWaitsForAreNotWaitedFor(t *testing.T) {
 				for n := 0; time.Since(began) < long; n++ {
 					b.Reset()
 					b.Put(fmt.Appendf(nil, "%d/%d", i, n), []byte("v"))
-					db.pace.looked.Store(int64(time.Since(db.pace.epoch))) // keep the delay:
+					db.pace.lastUpdate.Store(int64(time.Since(db.pace.epoch))) // keep the delay:
 					db.pace.nanosPerByte.Store(math.Float64bits(float64(share) / float64(b.Bytes())))
 					ctx, cancel := context.WithTimeout(t.Context(), patience)
 					asked := time.Now()
@@ -134,7 +134,7 @@ func TestWritesNobodyWaitsForAreNotWaitedFor(t *testing.T) {
 					switch {
 					case err == nil && there && time.Since(asked) <= patience-paceMargin:
 						done.Add(1)
-					case errors.Is(err, ErrTooLate) && !there && time.Since(asked) <= patience+paceLook:
+					case errors.Is(err, ErrTooLate) && !there && time.Since(asked) <= patience+pacePoll:
 						late.Add(1)
 						time.Sleep(time.Millisecond)
 					default:
@@ -155,17 +155,17 @@ func TestWriterGivesUpItsTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer mustClose(t, db)
-		db.pace.looked.Store(int64(time.Since(db.pace.epoch)))
-		db.pace.nanosPerByte.Store(math.Float64bits(float64(paceShareMax)))
+		db.pace.lastUpdate.Store(int64(time.Since(db.pace.epoch)))
+		db.pace.nanosPerByte.Store(math.Float64bits(float64(maxCommitDelay)))
 		ctx, cancel := context.WithCancel(t.Context())
-		time.AfterFunc(paceShareMax/2, cancel)
+		time.AfterFunc(maxCommitDelay/2, cancel)
 		var b Batch
 		b.Put([]byte("k"), []byte("v"))
-		free := db.pace.free.Load()
+		free := db.pace.nextSlot.Load()
 		if err := db.ApplyContext(ctx, &b, NoSync); !errors.Is(err, ErrTooLate) {
 			t.Errorf("given up: %v", err)
 		}
-		if got := db.pace.free.Load(); got > free+int64(paceShareMax/2) {
+		if got := db.pace.nextSlot.Load(); got > free+int64(maxCommitDelay/2) {
 			t.Errorf("the next turn is in %v", time.Duration(got))
 		}
 		if _, err := db.Get([]byte("k")); !errors.Is(err, ErrNotFound) {

@@ -41,16 +41,16 @@ func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
 	db.setStateLocked(s.mem, db.frozen, s.version)
 }
 
-// emptied lets scans pass over the range that a commit of one write has deleted.
-func (db *DB) emptied(record []byte, seq sstable.Seq) {
+// recordDeletedRange lets scans pass over the range that a commit of one write has deleted.
+func (db *DB) recordDeletedRange(record []byte, seq sstable.Seq) {
 	if ops := kv.WritesOf(record); ops.Next() {
-		db.foundHole(ops.Key, rangedel.NilIfEmpty(ops.Value), seq, holeMerge-1)
+		db.recordSpan(ops.Key, rangedel.NilIfEmpty(ops.Value), seq, compactSpanTombstones-1)
 	}
 }
 
-// admitRanges sees to it that versions that know nothing of range tombstones refuse the database
-// before the log has one.
-func (db *DB) admitRanges() error {
+// enableRangeFormat sees to it that versions that know nothing of range tombstones refuse the
+// database before the log has one.
+func (db *DB) enableRangeFormat() error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	if f := db.failure.Load(); f != nil {
@@ -60,29 +60,30 @@ func (db *DB) admitRanges() error {
 		return nil
 	}
 	db.manifest.HasRanges = true
-	err := db.renewManifestLocked()
+	err := db.rotateManifestLocked()
 	if err != nil {
 		db.manifest.HasRanges = false
-		return db.failForNow("create a manifest", err)
+		return db.failTransient("create a manifest", err)
 	}
 	return nil
 }
 
-// settledLocked returns the range tombstones that are in force for good, when all up to flushed is
-// in tables: no snapshot is older, and no loss of power can take them back. They are those of the
-// last call if nothing has changed. The caller holds mu.
-func (db *DB) settledLocked(flushed sstable.Seq) compaction.RangeTombstones {
+// stableRangesLocked returns the range tombstones that are in force for good, when all up to
+// flushed is in tables: no snapshot is older, and no loss of power can take them back. They are
+// those of the last call if nothing has changed. The caller holds mu.
+func (db *DB) stableRangesLocked(flushed sstable.Seq) compaction.RangeTombstones {
 	if len(db.snapshots) > 0 {
 		flushed = min(flushed, db.snapshots[0].seq)
 	}
-	if v := db.state.Load().version; db.settled.version != v || db.settled.upTo != flushed {
-		db.settled = settled{v, flushed, db.ranges.Within(0, flushed)}
+	if v := db.state.Load().version; db.stable.version != v || db.stable.upTo != flushed {
+		db.stable = stableRanges{v, flushed, db.ranges.Within(0, flushed)}
 	}
-	return db.settled.ranges
+	return db.stable.ranges
 }
 
-// settled is an answer of settledLocked. It holds as long as no edit has ended any of the ranges.
-type settled struct {
+// stableRanges is an answer of stableRangesLocked. It holds as long as no edit has ended any of the
+// ranges.
+type stableRanges struct {
 	version *version
 	upTo    sstable.Seq
 	ranges  compaction.RangeTombstones
@@ -99,7 +100,7 @@ func (s *readState) deletedBytes(after sstable.Seq) uint64 {
 // in memory, and to rewrite what is left of it would fetch that.
 func (v *version) between(level, i int, lower, upper []byte) uint64 {
 	t := v.tables[level][i]
-	if t.cold == nil {
+	if t.remote == nil {
 		return t.reader.Between(lower, upper)
 	}
 	if bytes.Compare(lower, t.meta.Smallest.User) <= 0 &&

@@ -28,7 +28,7 @@ type readState struct {
 
 // get finds the newest version of user that is not newer than at and appends its value to dst. It
 // fails where it would have to wait for what it may not.
-func (s *readState) get(dst, user []byte, at sstable.Seq, wait patience) ([]byte, error) {
+func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte, error) {
 	hash := memindex.Hash(user)
 	value, trailer, ok := s.mem.get(user, hash, at)
 	for i := 0; !ok && i < len(s.frozen); i++ {
@@ -114,7 +114,7 @@ func (db *DB) releaseState(s *readState) {
 	}
 	db.mu.Lock()
 	if s.refs.Sum() == 0 { // whoever takes mu last sees what all have given back
-		db.dead = append(db.dead, s)
+		db.cleanQueue = append(db.cleanQueue, s)
 		db.work.Broadcast()
 	}
 	db.mu.Unlock()
@@ -133,8 +133,8 @@ func (db *DB) setStateLocked(mem *memtable, frozen []*memtable, v *version) {
 		m.refs.Add(1)
 	}
 	if old := db.state.Swap(next); old != nil {
-		db.older[old] = struct{}{}
-		db.dead = append(db.dead, old)
+		db.oldStates[old] = struct{}{}
+		db.cleanQueue = append(db.cleanQueue, old)
 	}
 	db.work.Broadcast()
 }
@@ -145,14 +145,14 @@ func (db *DB) cleanLoop() {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	for {
-		for len(db.dead) == 0 {
+		for len(db.cleanQueue) == 0 {
 			if db.stopped {
 				return
 			}
 			db.work.Wait()
 		}
-		dead := db.dead
-		db.dead = nil
+		dead := db.cleanQueue
+		db.cleanQueue = nil
 		db.cleaning = true
 		db.mu.Unlock()
 		db.free(dead)
@@ -171,7 +171,7 @@ func (db *DB) free(dead []*readState) {
 		defer db.mu.Unlock()
 		for _, s := range dead {
 			if s.freed {
-				delete(db.older, s)
+				delete(db.oldStates, s)
 			}
 		}
 	}()
@@ -185,8 +185,8 @@ func (db *DB) free(dead []*readState) {
 			if m.refs.Add(-1) == 0 {
 				db.arenas.Put(m.arena)
 				m.drop()
-				if db.idle != nil {
-					db.idle.Reset(idleAfter)
+				if db.trimTimer != nil {
+					db.trimTimer.Reset(trimAfter)
 				}
 			}
 		}
@@ -204,12 +204,12 @@ func (db *DB) freeTables(v *version) {
 			if t.refs.Add(-1) != 0 {
 				continue
 			}
-			db.forgetDamage(t)
+			db.clearQuarantine(t)
 			err := t.close()
 			if datadir.InTier(t.meta) {
 				db.tiering.removeStubs(t.meta.Num)
 			}
-			if t.inBackup() || t.cold != nil && db.tiering.keepsTail(t) {
+			if t.inBackup() || t.remote != nil && db.tiering.keepsTail(t) {
 				continue
 			}
 			if removeErr := db.remover.Remove(t.name); err == nil {

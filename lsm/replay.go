@@ -19,7 +19,7 @@ func (db *DB) replay() (*replayer, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &replayer{db: db, last: db.lastSeq, writes: writes{Content: new(kv.Content)}}
+	r := &replayer{db: db, last: db.lastSeq, writes: preparedBatch{Content: new(kv.Content)}}
 	defer r.close()
 	ok := false
 	defer func() {
@@ -66,10 +66,10 @@ type replayer struct {
 	segments []wal.Segment
 	files    []vfs.File
 	last     sstable.Seq
-	writes   writes       // of the record being applied
-	mem      *memtable    // being filled
-	full     []*memtable  // read only: all that were filled
-	added    []LevelTable // else: their tables, oldest first
+	writes   preparedBatch // of the record being applied
+	mem      *memtable     // being filled
+	full     []*memtable   // read only: all that were filled
+	added    []LevelTable  // else: their tables, oldest first
 }
 
 func (r *replayer) open(num uint64) error {
@@ -132,7 +132,7 @@ func (r *replayer) apply(record []byte) error {
 	if ops.Err != nil {
 		return r.damaged(ops.Err)
 	}
-	w.weigh(datadir.RandomID())
+	w.computeSizes(datadir.RandomID())
 	if r.mem == nil || !r.mem.fits(w) {
 		if err := r.renew(); err != nil {
 			return err

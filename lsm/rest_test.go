@@ -16,27 +16,27 @@ func TestMergeForRoomRests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer db.Close()
-		m := &merge{Job: compaction.Job{Reason: compaction.Garbage}, looped: true}
+		m := &compactionRun{Job: compaction.Job{Reason: compaction.Garbage}, background: true}
 		ctx, cancel := context.WithCancel(t.Context())
-		rest := db.compactor.restOf(ctx, m)
+		rest := db.compactor.throttleFor(ctx, m)
 		const worked = 10 * time.Millisecond
 		took := func() time.Duration {
 			began := time.Now()
 			rest(worked)
 			return time.Since(began)
 		}
-		if got := took(); got < worked || got != time.Duration(m.rested.Load()) {
-			t.Errorf("it rested for %v, and counts %v", got, time.Duration(m.rested.Load()))
+		if got := took(); got < worked || got != time.Duration(m.paused.Load()) {
+			t.Errorf("it rested for %v, and counts %v", got, time.Duration(m.paused.Load()))
 		}
 		for what, set := range map[string]func(is bool){
 			"Compact waits": func(is bool) {
-				if db.held = 0; is {
-					db.held = 1
+				if db.activeCalls = 0; is {
+					db.activeCalls = 1
 				}
 			},
 			"a reader wants its tables merged": func(is bool) {
-				if db.compactor.wanted = nil; is {
-					db.compactor.wanted = new(compaction.Manual)
+				if db.compactor.requested = nil; is {
+					db.compactor.requested = new(compaction.Manual)
 				}
 			},
 			"other merges are due": func(is bool) {
@@ -46,7 +46,7 @@ func TestMergeForRoomRests(t *testing.T) {
 			},
 			"the disk is full": func(is bool) {
 				if db.failure.Store(nil); is {
-					db.failure.Store(&failure{err: errors.New("full"), passes: true})
+					db.failure.Store(&failure{err: errors.New("full"), transient: true})
 				}
 			},
 		} {
@@ -72,13 +72,13 @@ func TestMergesWithoutRest(t *testing.T) {
 	disk := vfs.NewMem()
 	db := mustOpen(t, "data", Options{FS: disk})
 	defer db.Close()
-	for _, m := range []*merge{
-		{Job: compaction.Job{Reason: "level 0"}, looped: true},
-		{Job: compaction.Job{Reason: compaction.Garbage, Idle: true}, looped: true},
+	for _, m := range []*compactionRun{
+		{Job: compaction.Job{Reason: "level 0"}, background: true},
+		{Job: compaction.Job{Reason: compaction.Garbage, Idle: true}, background: true},
 		{Job: compaction.Job{Reason: compaction.Garbage}}, // by Compact
 	} {
-		if db.compactor.restOf(t.Context(), m) != nil {
-			t.Errorf("%v rests, looped: %v", m.Job, m.looped)
+		if db.compactor.throttleFor(t.Context(), m) != nil {
+			t.Errorf("%v rests, looped: %v", m.Job, m.background)
 		}
 	}
 	used, _, err := disk.Usage("data")
@@ -86,8 +86,8 @@ func TestMergesWithoutRest(t *testing.T) {
 		t.Fatal(err)
 	}
 	disk.SetCapacity(used + used/20)
-	m := &merge{Job: compaction.Job{Reason: compaction.Garbage}, looped: true}
-	if db.compactor.restOf(t.Context(), m)(time.Hour); m.rested.Load() > 0 {
+	m := &compactionRun{Job: compaction.Job{Reason: compaction.Garbage}, background: true}
+	if db.compactor.throttleFor(t.Context(), m)(time.Hour); m.paused.Load() > 0 {
 		t.Error("a merge rests while the disk is nearly full")
 	}
 }

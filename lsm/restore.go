@@ -68,7 +68,7 @@ type restorer struct {
 	tried  map[uint64]bool  // by the round under way
 	err    error            // of the last fetch
 
-	under atomic.Int64 // bytes of the tables that are being fetched
+	inFlightBytes atomic.Int64 // bytes of the tables that are being fetched
 }
 
 const (
@@ -78,9 +78,9 @@ const (
 	fetchPauseMin = 100 * time.Millisecond
 	fetchPauseMax = 30 * time.Second
 
-	// damagePause is how long tables are left alone that are damaged in the backup: somebody may
-	// mend it.
-	damagePause = 10 * time.Minute
+	// corruptRetryPause is how long tables are left alone that are damaged in the backup: somebody
+	// may mend it.
+	corruptRetryPause = 10 * time.Minute
 )
 
 // inBackup reports whether a restore has not fetched the table yet.
@@ -96,8 +96,8 @@ func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
 	return num, true, err
 }
 
-// openRestore prepares reads in the backup.
-func (rs *restorer) openRestore() (err error) {
+// open prepares reads in the backup.
+func (rs *restorer) open() (err error) {
 	rs.db.manifest.Restoring = true
 	rs.source, rs.failed, rs.tried = rs.db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
 	rs.cache, err = remote.NewCache(rs.db.ctx, rs.db.opts.FS, rs.db.dir, rs.source,
@@ -106,11 +106,11 @@ func (rs *restorer) openRestore() (err error) {
 	return err
 }
 
-// findInBackup makes t a table that is still in the backup.
-func (rs *restorer) findInBackup(t *table) {
+// initInBackup makes t a table that is still in the backup.
+func (rs *restorer) initInBackup(t *table) {
 	t.meta.Object = sstable.ObjectID{Owner: datadir.BackupOwner, Number: t.meta.Num}
 	// What its filter and index take in memory is known when it is open; this is the usual part.
-	t.cold = &coldTable{object: filepath.Base(t.name), bytes: int64(t.meta.Bytes / 64)}
+	t.remote = &remoteTable{object: filepath.Base(t.name), bytes: int64(t.meta.Bytes / 64)}
 }
 
 // backupFile is a table in the backup.
@@ -120,10 +120,10 @@ type backupFile struct{ t *table }
 func (f backupFile) ReadAt(p []byte, off int64) (int, error) {
 	t := f.t
 	if len(p) < remote.BulkBytes {
-		t.cold.fetched.Add(uint64(len(p)))
+		t.remote.fetched.Add(uint64(len(p)))
 	}
-	err := t.db.restore.cache.ReadAt(t.meta.Object, t.cold.object, int64(t.meta.Bytes), p, off,
-		t.cold.isScanned())
+	err := t.db.restore.cache.ReadAt(t.meta.Object, t.remote.object, int64(t.meta.Bytes), p, off,
+		t.remote.isScanned())
 	if err != nil {
 		return 0, err
 	}
@@ -136,8 +136,8 @@ func (t *table) openInBackup() (*sstable.Reader, error) {
 	return r, datadir.WithFile(err, t.name)
 }
 
-// restoreLoop fetches what is still in the backup.
-func (rs *restorer) restoreLoop() {
+// loop fetches what is still in the backup.
+func (rs *restorer) loop() {
 	defer rs.db.loops.Done()
 	pause := fetchPauseMin
 	if s, ok := rs.source.(interface{ AwaitReaders(context.Context) }); ok {
@@ -147,7 +147,7 @@ func (rs *restorer) restoreLoop() {
 		err := rs.fetchTables()
 		left := rs.tablesInBackup()
 		if err == nil && len(left) == 0 {
-			if err = rs.endRestore(); err == nil {
+			if err = rs.finish(); err == nil {
 				return
 			}
 		}
@@ -165,7 +165,7 @@ func (rs *restorer) restoreLoop() {
 		rs.mu.Unlock()
 		switch {
 		case isStuck:
-			pause = damagePause
+			pause = corruptRetryPause
 		case err == nil: // compactions have the others
 			pause = fetchPauseMin
 		default:
@@ -205,7 +205,7 @@ func (rs *restorer) fetchTables() error {
 					err = rs.fetchTable(t, level) // it may have been one answer that was wrong
 				}
 				if damage, ok := errors.AsType[*CorruptError](err); ok {
-					rs.cannotFetch(t, damage)
+					rs.markCorrupt(t, damage)
 					err = nil
 				}
 				free()
@@ -237,7 +237,7 @@ func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 			return nil, 0, nil
 		}
 		// A compaction may have met a wrong answer of the store: the fetch finds out.
-		rs.db.forgetDamage(t)
+		rs.db.clearQuarantine(t)
 		if level, free := rs.db.claim(t); free != nil {
 			return t, level, free
 		}
@@ -254,7 +254,7 @@ func (r *restorer) next(all []*table) (wanted *table) {
 		if r.tried[t.meta.Num] || r.failed[t.meta.Num] != nil {
 			continue
 		}
-		if n := t.cold.fetched.Load(); wanted == nil || n > most {
+		if n := t.remote.fetched.Load(); wanted == nil || n > most {
 			wanted, most = t, n
 		}
 	}
@@ -264,8 +264,8 @@ func (r *restorer) next(all []*table) (wanted *table) {
 	return wanted
 }
 
-// cannotFetch notes that a table is damaged in the backup.
-func (rs *restorer) cannotFetch(t *table, damage *CorruptError) {
+// markCorrupt notes that a table is damaged in the backup.
+func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
 	rs.db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
 		"file", damage.File, "reason", damage.Reason)
 	rs.mu.Lock()
@@ -274,7 +274,7 @@ func (rs *restorer) cannotFetch(t *table, damage *CorruptError) {
 	rs.db.mu.Lock()
 	defer rs.db.mu.Unlock()
 	if rs.db.state.Load().has(t) {
-		rs.db.damaged[t.meta.Num] = t.name
+		rs.db.quarantined[t.meta.Num] = t.name
 	}
 }
 
@@ -282,8 +282,8 @@ func (rs *restorer) cannotFetch(t *table, damage *CorruptError) {
 // that a restart knows which are there. The edit says nothing that the manifest does not say
 // already; it has readers go to the file.
 func (rs *restorer) fetchTable(t *table, level int) error {
-	under := rs.under.Add(int64(t.meta.Bytes))
-	defer rs.under.Add(-int64(t.meta.Bytes))
+	under := rs.inFlightBytes.Add(int64(t.meta.Bytes))
+	defer rs.inFlightBytes.Add(-int64(t.meta.Bytes))
 	if err := rs.mayFetch(t, under); err != nil {
 		return err
 	}
@@ -355,22 +355,11 @@ func (rs *restorer) fetchTo(name string, t *table) error {
 	return errors.Join(r.Close(), f.Sync())
 }
 
-// resolveFailedEdits has the manifest say which edits are in force, if one has failed and may be.
-func (db *DB) resolveFailedEdits() error {
-	db.installing.Lock()
-	isSettled := len(db.unsettled) == 0
-	db.installing.Unlock()
-	if isSettled {
-		return nil
-	}
-	return db.install(&manifest.Edit{}, nil)
-}
-
-// endRestore makes an ordinary database of one that has all its tables.
-func (rs *restorer) endRestore() error {
+// finish makes an ordinary database of one that has all its tables.
+func (rs *restorer) finish() error {
 	rs.db.installing.Lock()
 	rs.db.manifest.Restoring = false // for good: CURRENT may be there also after an error
-	err := rs.db.renewManifestLocked()
+	err := rs.db.rotateManifestLocked()
 	rs.db.installing.Unlock()
 	if err != nil {
 		return err
@@ -385,7 +374,7 @@ func (rs *restorer) endRestore() error {
 	return nil
 }
 
-func (rs *restorer) restoreMetrics(v *version) (m RestoreMetrics) {
+func (rs *restorer) metrics(v *version) (m RestoreMetrics) {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
 	for _, tables := range v.tables {
@@ -431,6 +420,6 @@ func (db *DB) missingTable(t *table, err error) error {
 	if !db.manifest.Restoring {
 		return datadir.CorruptAt(t.name, -1, "the file is missing")
 	}
-	db.restore.findInBackup(t)
+	db.restore.initInBackup(t)
 	return nil
 }

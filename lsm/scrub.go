@@ -14,7 +14,7 @@ import (
 // or a read would need, from the disk and not from memory, once in each Options.ScrubPeriod, and
 // mends from memory what memory still has.
 //
-// One goroutine, scrubLoop, does all of it: what is due by scrub_plan.go, file by file
+// One goroutine, loop, does all of it: what is due by scrub_plan.go, file by file
 // (scrub_files.go), step by step (scrub_read.go), and the mending (scrub_heal.go). Between two
 // steps it holds nothing, neither a read state nor a file, so it keeps no disk space or memtable
 // from being freed however slowly it goes.
@@ -45,14 +45,14 @@ type scrubber struct {
 
 // scrubMark says when a file was read last. Set by the scrub, read by Metrics.
 type scrubMark struct {
-	turn uint64        // fixed
-	pass atomic.Uint64 // of the last reading, or of the making
-	read atomic.Int64  // when that was, in nanoseconds since the epoch
+	tiebreak uint64        // fixed
+	pass     atomic.Uint64 // of the last reading, or of the making
+	read     atomic.Int64  // when that was, in nanoseconds since the epoch
 }
 
-// made notes that the file has just been written. All files found by Open are made at 0.
-func (m *scrubMark) made(db *DB) {
-	m.turn = rand.Uint64()
+// initNew notes that the file has just been written. All files found by Open are made at 0.
+func (m *scrubMark) initNew(db *DB) {
+	m.tiebreak = rand.Uint64()
 	if pass := db.scrub.pass.Load(); pass > 0 {
 		m.pass.Store(pass)
 		m.read.Store(int64(db.uptime()))
@@ -62,7 +62,7 @@ func (m *scrubMark) made(db *DB) {
 // uptime is the monotonic time since Open.
 func (db *DB) uptime() time.Duration { return time.Since(db.pace.epoch) }
 
-const scrubReportMax = 100
+const maxReportedDamages = 100
 
 type scrubRequest struct {
 	ctx   context.Context
@@ -86,12 +86,12 @@ func (db *DB) Scrub(ctx context.Context) (ScrubReport, error) {
 			"%w: Scrub needs write access for repairs; use Check instead", ErrReadOnly)
 	}
 	r := &scrubRequest{ctx: ctx}
-	err := db.scrub.requestScrub(r)
+	err := db.scrub.request(r)
 	return r.report, err
 }
 
-// requestScrub returns when the scrub has served the request.
-func (sc *scrubber) requestScrub(r *scrubRequest) error {
+// request returns when the scrub has served the request.
+func (sc *scrubber) request(r *scrubRequest) error {
 	r.done = make(chan struct{})
 	select {
 	case <-sc.db.done:
@@ -122,8 +122,8 @@ type scrubRun struct {
 	next    *scrubRequest // came meanwhile
 }
 
-// afterCrash is how many times faster than others the first pass behind a crash is.
-const afterCrash = 16
+// crashSpeedup is how many times faster than others the first pass behind a crash is.
+const crashSpeedup = 16
 
 // What ends the reading of a file before its end.
 var (
@@ -131,13 +131,13 @@ var (
 	errScrubPreempted = errors.New("scrub stopped: another scrub has started")
 )
 
-func (sc *scrubber) scrubLoop() {
+func (sc *scrubber) loop() {
 	defer sc.db.loops.Done()
 	now := sc.db.uptime()
 	r := &scrubRun{db: sc.db, period: sc.db.opts.ScrubPeriod, went: now, counted: now,
 		timer: time.NewTimer(sc.db.opts.ScrubPeriod)}
 	if sc.db.crashed && r.period > 0 {
-		r.period = max(r.period/afterCrash, 1)
+		r.period = max(r.period/crashSpeedup, 1)
 	}
 	defer r.timer.Stop()
 	for r.step() {
@@ -186,7 +186,7 @@ func (r *scrubRun) step() bool {
 // plan returns the files in the order in which they are due and decides how fast to go. It is nil
 // when the DB is closed.
 func (r *scrubRun) plan() []scrubItem {
-	items := r.db.scrub.scrubItems()
+	items := r.db.scrub.items()
 	sortScrub(items)
 	ahead := r.owed - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {
@@ -207,7 +207,7 @@ func (r *scrubRun) serve() {
 	began := r.db.uptime()
 	s.began.Store(int64(began))
 	s.pass.Add(1)
-	items := r.db.scrub.scrubItems()
+	items := r.db.scrub.items()
 	sortScrub(items)
 	for i := range items {
 		if q.err = r.visit(&items[i]); q.err != nil {
@@ -221,7 +221,7 @@ func (r *scrubRun) serve() {
 // endPass begins the next pass when the present one is over.
 func (r *scrubRun) endPass() {
 	s := &r.db.scrub
-	items := r.db.scrub.scrubItems()
+	items := r.db.scrub.items()
 	for i := range items {
 		if items[i].mark.pass.Load() < s.pass.Load() {
 			return
@@ -253,7 +253,7 @@ func (r *scrubRun) await(bytes int64) error {
 		}
 	}
 	rested := db.uptime()
-	rested += scrubRest * (rested - r.went)
+	rested += scrubPauseFactor * (rested - r.went)
 	for {
 		now := db.uptime()
 		r.earned += r.rate * (now - r.counted).Seconds()

@@ -21,7 +21,7 @@ func TestScrubIsSoonBehindACrash(t *testing.T) {
 				}
 				mustClose(t, s.db)
 				db := mustOpen(t, "data", o)
-				time.Sleep(scrubTestPeriod/afterCrash + scrubGrace)
+				time.Sleep(scrubTestPeriod/crashSpeedup + scrubGrace)
 				if n := db.Metrics().Scrub.Passes; n > 0 != isCrash {
 					t.Errorf("%d passes", n)
 				}

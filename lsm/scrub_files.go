@@ -16,8 +16,8 @@ import (
 	"kvd/wal"
 )
 
-// scrubItems lists every file that the database needs; nil when it is closed.
-func (sc *scrubber) scrubItems() []scrubItem {
+// items lists every file that the database needs; nil when it is closed.
+func (sc *scrubber) items() []scrubItem {
 	s := sc.db.acquireState()
 	if s == nil {
 		return nil
@@ -25,7 +25,7 @@ func (sc *scrubber) scrubItems() []scrubItem {
 	defer sc.db.releaseState(s)
 	var items []scrubItem
 	add := func(it scrubItem) {
-		it.read, it.turn = time.Duration(it.mark.read.Load()), it.mark.turn
+		it.read, it.tiebreak = time.Duration(it.mark.read.Load()), it.mark.tiebreak
 		items = append(items, it)
 	}
 	for _, tables := range s.version.tables {
@@ -34,8 +34,8 @@ func (sc *scrubber) scrubItems() []scrubItem {
 				continue
 			}
 			bytes := t.fileBytes()
-			if t.cold != nil {
-				bytes += t.cold.stubBytes.Load()
+			if t.remote != nil {
+				bytes += t.remote.stubBytes.Load()
 			}
 			add(scrubItem{table: t, mark: &t.mark, bytes: bytes})
 		}
@@ -106,7 +106,7 @@ func (r *scrubRun) visit(it *scrubItem) error {
 		r.request.report.Files++
 	}
 	if len(found) > 0 {
-		r.settle(it, found)
+		r.repair(it, found)
 	} else if it.table != nil {
 		r.db.scrub.unquarantine(it.table)
 	}
@@ -121,7 +121,7 @@ func (r *scrubRun) visit(it *scrubItem) error {
 // then every block.
 func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	f := &scrubFile{r: r, name: t.name, needed: func(s *readState) bool { return s.has(t) }}
-	if t.cold != nil {
+	if t.remote != nil {
 		if err := r.readStubs(t, f.needed); err != nil {
 			return nil, err
 		}
@@ -131,13 +131,13 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 		err = datadir.CorruptAt(t.name, f.size, "size differs from the manifest")
 	}
 	var failed []error
-	if err == nil && t.cold != nil {
-		failed, err = t.coldFailures(f)
+	if err == nil && t.remote != nil {
+		failed, err = t.verifyRemote(f)
 	} else if err == nil {
 		id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 		var fresh *sstable.Reader
 		if fresh, err = sstable.NewReader(f, f.size, id, nil); err == nil {
-			failed = fresh.Failures(scrubReportMax)
+			failed = fresh.Failures(maxReportedDamages)
 			_ = fresh.Close() // it only frees memory
 		}
 	}
@@ -232,8 +232,8 @@ func (f *scrubFile) readRecords(
 	return nil
 }
 
-// stated is what a manifest must say at a moment.
-type stated struct {
+// manifestContents is what a manifest must say at a moment.
+type manifestContents struct {
 	manifest uint64
 	end      wal.Pos // of its records
 	whole    []byte  // the state as one edit
@@ -241,18 +241,19 @@ type stated struct {
 
 // state returns what the manifest in force must say; ok is false after a failed append, when
 // nobody knows.
-func (sc *scrubber) stateNow() (s stated, ok bool) {
+func (sc *scrubber) expectedManifest() (s manifestContents, ok bool) {
 	sc.db.installing.Lock()
 	defer sc.db.installing.Unlock()
-	return sc.stateLocked()
+	return sc.expectedManifestLocked()
 }
 
-func (sc *scrubber) stateLocked() (s stated, ok bool) {
+func (sc *scrubber) expectedManifestLocked() (s manifestContents, ok bool) {
 	if sc.db.manifest.Log == nil || sc.db.failure.Load() != nil {
 		return s, false
 	}
 	whole := sc.db.snapshotEdit(sc.db.state.Load().version, &manifest.Edit{})
-	return stated{sc.db.manifest.Num, sc.db.manifest.Log.End(), manifest.Canonical(whole)}, true
+	return manifestContents{sc.db.manifest.Num, sc.db.manifest.Log.End(),
+		manifest.Canonical(whole)}, true
 }
 
 // read reads CURRENT and the manifest in force and compares them with what memory knows.
@@ -261,9 +262,9 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if err := r.await(scrubPageBytes); err != nil {
 		return nil, err
 	}
-	s, ok := db.scrub.stateNow()
+	s, ok := db.scrub.expectedManifest()
 	if !ok && db.failure.Load() == nil {
-		return nil, db.renewManifest() // it could not be started; the one before may be damaged
+		return nil, db.rotateManifest() // it could not be started; the one before may be damaged
 	}
 	if !ok {
 		return nil, nil
@@ -281,7 +282,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	var found []Damage
 	db.installing.Lock()
 	defer db.installing.Unlock()
-	now, ok := db.scrub.stateLocked()
+	now, ok := db.scrub.expectedManifestLocked()
 	if !ok {
 		return nil, nil
 	}
@@ -318,7 +319,7 @@ func (f *scrubFile) compareText(text string) error {
 }
 
 // compare replays the manifest up to where it ended when s was taken.
-func (f *scrubFile) compare(s stated) error {
+func (f *scrubFile) compare(s manifestContents) error {
 	var l manifest.State
 	if err := f.readRecords(s.manifest, 0, 0, s.end, func(rec []byte) error {
 		e, err := manifest.DecodeEdit(rec)

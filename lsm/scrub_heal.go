@@ -11,7 +11,7 @@ import (
 	"kvd/sstable"
 )
 
-// settle reports the damage of a file and heals it if it can:
+// repair reports the damage of a file and heals it if it can:
 //
 //   - of the log, memory has every record that is needed: a flush makes tables of them;
 //   - of the manifest and CURRENT, the version in memory is the truth: they are written anew;
@@ -21,7 +21,7 @@ import (
 //
 // A table that cannot be had whole stays, and so does its damage: reads that need a bad block get
 // a *CorruptError, no compaction uses it, Metrics lists it until it is gone or reads well again.
-func (r *scrubRun) settle(it *scrubItem, found []Damage) {
+func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 	db := r.db
 	for _, d := range found {
 		db.log.Error("scrub found corruption",
@@ -33,15 +33,15 @@ func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 	}
 	var err error
 	switch {
-	case it.table != nil && it.table.cold != nil:
-		err = db.scrub.healCold(ctx, it.table)
+	case it.table != nil && it.table.remote != nil:
+		err = db.scrub.repairRemote(ctx, it.table)
 	case it.table != nil:
-		err = db.scrub.renewTable(ctx, it.table)
+		err = db.scrub.rewriteTable(ctx, it.table)
 	case it.mem != nil:
 		db.segments.MarkCorrupt(it.mem.segment)
 		err = db.flush(true)
 	default:
-		err = db.renewManifest()
+		err = db.rotateManifest()
 	}
 	db.scrub.damages.Add(uint64(len(found)))
 	if err == nil {
@@ -64,41 +64,15 @@ func (r *scrubRun) settle(it *scrubItem, found []Damage) {
 		if d.Healed {
 			report.Healed++
 		}
-		if len(report.Damages) < scrubReportMax {
+		if len(report.Damages) < maxReportedDamages {
 			report.Damages = append(report.Damages, d)
 		}
 	}
 }
 
-// renewManifest states what memory knows in a new manifest and makes that the one in force.
-func (db *DB) renewManifest() error {
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	return db.renewManifestLocked()
-}
-
-// renewManifestLocked is renewManifest for who holds installing.
-func (db *DB) renewManifestLocked() error {
-	if f := db.failure.Load(); f != nil && !f.passes {
-		return f.err
-	}
-	db.manifest.Abandon()
-	whole := func() *manifest.Edit {
-		return db.snapshotEdit(db.state.Load().version,
-			&manifest.Edit{})
-	}
-	if err := db.manifest.Append(nil, whole, db.newFileNum); err != nil {
-		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit starts a manifest too
-			return fmt.Errorf("create a manifest: %w", err)
-		}
-		return db.fail("write the manifest", err)
-	}
-	return nil
-}
-
-// renewTable replaces a table by a new one of the same contents. When the old one cannot be read
+// rewriteTable replaces a table by a new one of the same contents. When the old one cannot be read
 // whole it is kept out of compactions. ctx ends the wait for one that has it.
-func (sc *scrubber) renewTable(ctx context.Context, t *table) error {
+func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	defer context.AfterFunc(ctx, sc.db.wake)()
 	sc.db.mu.Lock()
 	for sc.db.busy[t.meta.Num] && !sc.db.closing && ctx.Err() == nil {
@@ -133,8 +107,8 @@ func (sc *scrubber) renewTable(ctx context.Context, t *table) error {
 	sc.db.jobs--
 	delete(sc.db.busy, t.meta.Num)
 	sc.db.compactor.picker.Forget()
-	if delete(sc.db.damaged, t.meta.Num); err != nil {
-		sc.db.damaged[t.meta.Num] = t.name
+	if delete(sc.db.quarantined, t.meta.Num); err != nil {
+		sc.db.quarantined[t.meta.Num] = t.name
 	}
 	sc.db.work.Broadcast()
 	return err
@@ -144,8 +118,8 @@ func (sc *scrubber) renewTable(ctx context.Context, t *table) error {
 func (sc *scrubber) unquarantine(t *table) {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
-	if sc.db.damaged[t.meta.Num] != "" {
-		delete(sc.db.damaged, t.meta.Num)
+	if sc.db.quarantined[t.meta.Num] != "" {
+		delete(sc.db.quarantined, t.meta.Num)
 		sc.db.compactor.picker.Forget()
 		sc.db.log.Warn("SSTable that was marked corrupt is readable again", "file", t.name)
 		sc.db.work.Broadcast()

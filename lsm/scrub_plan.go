@@ -13,19 +13,19 @@ const scrubMinShare = 64
 // scrubItem is one file that the database needs, as the scrub sees it: a table, the log segment of
 // a memtable, or the manifest with CURRENT, when it is neither.
 type scrubItem struct {
-	table *table
-	mem   *memtable
-	mark  *scrubMark
-	bytes int64         // of the file, about
-	read  time.Duration // when it was read last, or made; since the epoch of the DB
-	turn  uint64        // decides among files read at the same moment
+	table    *table
+	mem      *memtable
+	mark     *scrubMark
+	bytes    int64         // of the file, about
+	read     time.Duration // when it was read last, or made; since the epoch of the DB
+	tiebreak uint64        // decides among files read at the same moment
 }
 
 // sortScrub puts the files in the order in which they are due. All of them have the same period,
 // so that is the order in which they were read last.
 func sortScrub(items []scrubItem) {
 	slices.SortFunc(items, func(a, b scrubItem) int {
-		return cmp.Or(cmp.Compare(a.read, b.read), cmp.Compare(a.turn, b.turn))
+		return cmp.Or(cmp.Compare(a.read, b.read), cmp.Compare(a.tiebreak, b.tiebreak))
 	})
 }
 
@@ -49,6 +49,6 @@ func scrubPause(bytes, rate float64) time.Duration {
 	return time.Duration(min(bytes/max(rate, 1e-9), float64(1<<32)) * float64(time.Second))
 }
 
-// scrubRest is how long a scrub rests at least for each time that it works: three quarters of the
-// disk and of a processor are left to others, however far behind it is.
-const scrubRest = 3
+// scrubPauseFactor is how long a scrub rests at least for each time that it works: three quarters
+// of the disk and of a processor are left to others, however far behind it is.
+const scrubPauseFactor = 3

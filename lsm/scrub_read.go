@@ -77,14 +77,14 @@ func (f *scrubFile) hold(do func(vfs.FS) error) error {
 		return errScrubGone
 	}
 	err := do(db.opts.FS)
-	if cannotLook(err) {
+	if isProcessLimit(err) {
 		f.stopped = err
 	}
 	return err
 }
 
-// cannotLook tells a lack of this process from a fault of the disk.
-func cannotLook(err error) bool {
+// isProcessLimit tells a lack of this process from a fault of the disk.
+func isProcessLimit(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) ||
 		errors.Is(err, syscall.ENOMEM) || errors.Is(err, fs.ErrPermission)
 }

@@ -250,7 +250,7 @@ func TestScrubDamagedBlock(t *testing.T) {
 		s.flip(name, 10) // somebody has put it right
 		time.Sleep(scrubTestPeriod + scrubGrace)
 		if m = s.metrics(); m.Damaged != 0 {
-			for _, it := range s.db.scrub.scrubItems() {
+			for _, it := range s.db.scrub.items() {
 				t.Log(it.name(s.db), it.bytes, it.read, s.db.uptime())
 			}
 			t.Errorf("damaged although it reads well: %v", m.DamagedFiles)

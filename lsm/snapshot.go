@@ -36,10 +36,10 @@ func (s *Snapshot) Get(key []byte) ([]byte, error) {
 		cell.Exit()
 		return nil, ErrClosed
 	}
-	value, err := state.get([]byte{}, key, s.seq, waitForFiles)
+	value, err := state.get([]byte{}, key, s.seq, readLocalFirst)
 	cell.Exit()
-	if err == errCold {
-		value, err = s.db.getCold([]byte{}, key, s, waitForObjects)
+	if err == errRemote {
+		value, err = s.db.getRemote([]byte{}, key, s, readRemote)
 	}
 	if err != nil {
 		return nil, err

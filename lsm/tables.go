@@ -45,7 +45,7 @@ type tableWriter struct {
 	db     *DB
 	num    uint64
 	out    tableFile
-	buries burial // looks for older versions if it is told where
+	shadow shadowEstimator // looks for older versions if it is told where
 }
 
 var _ compaction.Output = (*tableWriter)(nil)
@@ -79,14 +79,14 @@ func (db *DB) compresses(level int) bool {
 // Add also estimates what the entry buries.
 func (w *tableWriter) Add(k sstable.Key, value []byte) error {
 	if k.Kind() == sstable.KindPut { // deletions are counted
-		w.buries.add(k, len(value))
+		w.shadow.add(k, len(value))
 	}
 	return w.Writer.Add(k, value)
 }
 
 // Finish completes the table and has the disk begin to write what is left of it.
 func (w *tableWriter) Finish() (sstable.Meta, error) {
-	w.Bury(w.buries.bytes())
+	w.Bury(w.shadow.bytes())
 	meta, err := w.Writer.Finish()
 	if err != nil {
 		return sstable.Meta{}, err
@@ -116,7 +116,7 @@ func (w *tableWriter) Abort() {
 	w.remove()
 }
 
-func (w *tableWriter) remove() { w.db.removeMade(w.num) }
+func (w *tableWriter) remove() { w.db.removePending(w.num) }
 
 // writerPool keeps table writers, which hold some megabytes of buffers, one for each goroutine that
 // merges and one for the flush. A sync.Pool forgets them with every second cycle of the collector,
@@ -160,29 +160,29 @@ func (db *DB) beginTable() uint64 {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	num := db.newFileNum()
-	db.making[num] = struct{}{}
+	db.pendingTables[num] = struct{}{}
 	return num
 }
 
-// removeMade removes the file of a table that was begun in vain.
-func (db *DB) removeMade(num uint64) {
+// removePending removes the file of a table that was begun in vain.
+func (db *DB) removePending(num uint64) {
 	name := datadir.TableName(db.dir, num)
 	if err := db.remover.Remove(name); err != nil {
 		db.log.Warn("cannot remove an SSTable", "file", name, "error", err)
 	}
 	db.mu.Lock()
-	delete(db.making, num)
+	delete(db.pendingTables, num)
 	db.mu.Unlock()
 }
 
 // openTable opens a table for reading and pins its index and filter.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
-		use: remote.NewUsage(int64(meta.Bytes), db.age())}
-	t.mark.made(db)
+		usage: remote.NewUsage(int64(meta.Bytes), db.age())}
+	t.mark.initNew(db)
 	var err error
 	if meta.Away() {
-		if err = db.tiering.findCold(t); err != nil {
+		if err = db.tiering.initRemote(t); err != nil {
 			return nil, err
 		}
 		return t, nil
@@ -202,7 +202,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}
 		file := io.ReaderAt(t.file)
 		if db.opts.Tier.Store != nil {
-			file = readFile{t.file, t}
+			file = trackedFile{t.file, t}
 		}
 		t.reader, err = sstable.NewReader(file, size, id, db.cache)
 	}
@@ -210,7 +210,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		_ = t.file.Close() // the first error is the one to tell
 		return nil, datadir.WithFile(err, t.name)
 	}
-	t.use = remote.NewUsage(int64(meta.Bytes), db.age()) // to open it is no use of it
+	t.usage = remote.NewUsage(int64(meta.Bytes), db.age()) // to open it is no use of it
 	p := t.reader.Properties()
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // nobody else has meta yet
 	meta.Cleared = p.Cleared
@@ -234,15 +234,15 @@ func (db *DB) openTables(added []LevelTable, opened map[uint64]*table) error {
 
 // closeFile is close that leaves what others may still read in memory.
 func (t *table) closeFile() error {
-	if t.cold != nil {
+	if t.remote != nil {
 		return nil
 	}
 	return t.file.Close()
 }
 
 func (t *table) close() error {
-	if t.cold != nil {
-		return t.closeCold()
+	if t.remote != nil {
+		return t.closeRemote()
 	}
 	err := t.reader.Close()
 	if closeErr := t.file.Close(); err == nil {

@@ -21,52 +21,52 @@ type table struct {
 	name   string
 	file   vfs.File
 	reader *sstable.Reader // nil if cold
-	cold   *coldTable      // nil if the data is on this disk
+	remote *remoteTable    // nil if the data is on this disk
 	refs   atomic.Int32    // versions that list it
 	mark   scrubMark
 
-	db        *DB
-	damageMet atomic.Bool // by a read, since Open
+	db            *DB
+	sawCorruption atomic.Bool // by a read, since Open
 
-	use *remote.Usage
+	usage *remote.Usage
 }
 
-// patience is what a Get may wait for.
-type patience uint8
+// readTier is what a Get may wait for.
+type readTier uint8
 
 const (
-	waitForNothing patience = iota // it fails with sstable.ErrNotCached
-	waitForDisks                   // with errCold where an object store would have to be asked
-	waitForFiles                   // likewise, and then that is asked
-	waitForObjects                 // it is not inside the readers of the cache
-	waitForStubs                   // likewise, but a stub will do in place of a request
+	readCached       readTier = iota // it fails with sstable.ErrNotCached
+	readLocal                        // with errRemote where an object store would have to be asked
+	readLocalFirst                   // likewise, and then that is asked
+	readRemote                       // it is not inside the readers of the cache
+	readStubOrRemote                 // likewise, but a stub will do in place of a request
 )
 
 // get is sstable.Reader.Get with the file's name in the error, or TryGet.
-func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
 	switch {
-	case wait == waitForNothing && t.cold == nil:
+	case wait == readCached && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.TryGet(dst, user, hash, at)
-	case wait == waitForNothing:
+	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached
-	case wait < waitForObjects && t.cold == nil:
+	case wait < readRemote && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
-	case wait < waitForObjects:
-		return dst, 0, 0, false, errCold
-	case t.cold == nil:
+	case wait < readRemote:
+		return dst, 0, 0, false, errRemote
+	case t.remote == nil:
 		cell := t.db.readers.Enter()
 		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
 		cell.Exit()
 	default:
 		var found lookup
-		found, err = t.getCold(dst, user, hash, at, wait)
+		found, err = t.getRemote(dst, user, hash, at, wait)
 		value, kind, seq, ok = found.value, found.kind, found.seq, found.ok
 	}
 	if err != nil && err != sstable.ErrNotCached {
 		err = datadir.WithFile(err, t.name)
-		t.met(err)
+		t.reportError(err)
 	}
 	return value, kind, seq, ok, err
 }
@@ -146,7 +146,7 @@ func find(tables []*table, user []byte) int {
 
 // get finds the newest version of user that is not newer than at. Runs are asked newest first, so
 // the first answer is the answer.
-func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait patience) (
+func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
 	for _, t := range v.tables[0] {
@@ -169,9 +169,9 @@ func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait patien
 	return dst, 0, 0, false, nil
 }
 
-// holder returns the newest table, of those in levels from one on, that may have versions of user.
-// That there is none is certain.
-func (v *version) holder(user []byte, from int) *table {
+// newestCandidate returns the newest table, of those in levels from one on, that may have versions
+// of user. That there is none is certain.
+func (v *version) newestCandidate(user []byte, from int) *table {
 	hash := sstable.Hash(user)
 	for level := from; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
@@ -188,8 +188,8 @@ func (v *version) holder(user []byte, from int) *table {
 	return nil
 }
 
-// lacks returns those of added that the version does not list on any level.
-func (v *version) lacks(added []LevelTable) []LevelTable {
+// missing returns those of added that the version does not list on any level.
+func (v *version) missing(added []LevelTable) []LevelTable {
 	return slices.DeleteFunc(slices.Clone(added), func(a LevelTable) bool {
 		for _, tables := range v.tables {
 			if slices.ContainsFunc(tables, func(t *table) bool {

@@ -1,0 +1,178 @@
+package lsm
+
+import (
+	"fmt"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
+)
+
+// install makes e durable in the manifest and its version current. flushed, if not nil, is the
+// memtable whose contents e adds: the oldest frozen one.
+func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
+	added, err := db.openAdded(e)
+	if added == nil {
+		return err
+	}
+	db.installing.Lock()
+	defer db.installing.Unlock()
+	if f := db.failure.Load(); f != nil && !f.transient {
+		db.closeUnlisted(&version{}, added)
+		return f.err // nobody knows what the manifest holds: nothing is removed any more
+	}
+	base := db.state.Load().version // changed only by holders of installing
+	opened := added
+	for _, level := range base.tables {
+		for _, t := range level {
+			if opened[t.meta.Num] == nil { // else that takes its place
+				opened[t.meta.Num] = t
+			}
+		}
+	}
+	var next *version
+	if err == nil {
+		next, err = base.with(e, opened)
+	}
+	if err != nil {
+		db.closeUnlisted(base, opened)
+		db.removeTables(base.missing(e.Added))
+		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
+			len(e.Added)+len(e.Removed), err)
+	}
+	db.endRanges(e, next, opened)
+	e.NextFile = db.fileNum.Load()
+	drops := objectsDroppedBy(e, db.objects, opened, db.age())
+	if len(drops) > 0 {
+		e.DroppedObjects, e.Age = append(e.DroppedObjects, drops...), db.age()
+	}
+	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
+		db.newFileNum); err != nil {
+		next.unref()
+		db.closeUnlisted(base, opened)
+		// The old one is in force: whoever wants the edit tries again.
+		if !db.manifest.MayBeCurrent {
+			db.removeTables(base.missing(e.Added))
+			return fmt.Errorf("create a manifest: %w", err)
+		}
+		db.inDoubt = append(db.inDoubt, base.missing(e.Added)...)
+		return db.fail("write the manifest", err)
+	}
+	db.removeTables(next.missing(db.inDoubt)) // after a failure an edit restates everything
+	db.inDoubt = nil
+	db.objects = db.objects.Apply(e)
+	// Not before the edit is durable: the next one may be a compaction's, and restate all this.
+	if e.LogSegment != 0 {
+		db.logSegment, db.logStart = e.LogSegment, e.LogStart
+	}
+	db.lastSeq = max(db.lastSeq, e.LastSeq)
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	if flushed != nil {
+		db.frozen = db.frozen[1:]
+	}
+	for _, a := range e.Added {
+		delete(db.pendingTables, a.Meta.Num)
+	}
+	db.ranges = db.ranges.Without(e.Ended)
+	for _, d := range drops {
+		db.tiering.held[d.Table] = struct{}{}
+	}
+	db.setStateLocked(db.state.Load().mem, db.frozen, next)
+	return nil
+}
+
+// openAdded opens the new tables of an edit, without a lock: a large compaction makes hundreds, and
+// a flush that waited for 500 of them held up writers for 100 ms. On an error it returns those that
+// are open by then.
+func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
+	s := db.acquireState()
+	if s == nil {
+		return nil, ErrClosed
+	}
+	defer db.releaseState(s)
+	opened := make(map[uint64]*table)
+	return opened, db.openTables(s.version.missing(e.Added), opened) // one that is moved is open
+}
+
+// closeUnlisted closes the tables among opened that base does not list.
+func (db *DB) closeUnlisted(base *version, opened map[uint64]*table) {
+	for _, level := range base.tables {
+		for _, t := range level {
+			if opened[t.meta.Num] == t {
+				delete(opened, t.meta.Num)
+			}
+		}
+	}
+	for _, t := range opened {
+		if err := t.close(); err != nil {
+			db.log.Warn("cannot close an SSTable", "file", t.name, "error", err)
+		}
+	}
+}
+
+// removeTables removes the files of new tables that no edit in force names.
+func (db *DB) removeTables(added []LevelTable) {
+	for _, a := range added {
+		if a.Meta.Away() { // the table itself is in use
+			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // or at the next Open
+			continue
+		}
+		db.removePending(a.Meta.Num)
+	}
+}
+
+// snapshotEdit states everything that the manifest has to say of v, the version after e.
+func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
+	whole := &manifest.Edit{
+		DatabaseID: db.databaseID,
+		LogSegment: db.logSegment,
+		LogStart:   db.logStart,
+		LastSeq:    max(db.lastSeq, e.LastSeq),
+		NextFile:   db.fileNum.Load(),
+		LogEnd:     e.LogEnd,
+		Added:      v.all(),
+		Deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.LastSeq)).Without(e.Ended),
+	}
+	if e.LogSegment != 0 {
+		whole.LogSegment, whole.LogStart = e.LogSegment, e.LogStart
+	}
+	db.objects.Apply(e).AddTo(whole)
+	return whole
+}
+
+// resolveFailedEdits has the manifest say which edits are in force, if one has failed and may be.
+func (db *DB) resolveFailedEdits() error {
+	db.installing.Lock()
+	isSettled := len(db.inDoubt) == 0
+	db.installing.Unlock()
+	if isSettled {
+		return nil
+	}
+	return db.install(&manifest.Edit{}, nil)
+}
+
+// rotateManifest states what memory knows in a new manifest and makes that the one in force.
+func (db *DB) rotateManifest() error {
+	db.installing.Lock()
+	defer db.installing.Unlock()
+	return db.rotateManifestLocked()
+}
+
+// rotateManifestLocked is rotateManifest for who holds installing.
+func (db *DB) rotateManifestLocked() error {
+	if f := db.failure.Load(); f != nil && !f.transient {
+		return f.err
+	}
+	db.manifest.Abandon()
+	whole := func() *manifest.Edit {
+		return db.snapshotEdit(db.state.Load().version,
+			&manifest.Edit{})
+	}
+	if err := db.manifest.Append(nil, whole, db.newFileNum); err != nil {
+		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit starts a manifest too
+			return fmt.Errorf("create a manifest: %w", err)
+		}
+		return db.fail("write the manifest", err)
+	}
+	return nil
+}
