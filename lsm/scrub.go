@@ -15,7 +15,7 @@ import (
 // mends from memory what memory still has.
 //
 // One goroutine, loop, does all of it: what is due by scrub_plan.go, file by file
-// (scrub_files.go), step by step (scrub_read.go), and the mending (scrub_heal.go). Between two
+// (scrub_files.go), step by step (scrub_read.go), and the mending (scrub_repair.go). Between two
 // steps it holds nothing, neither a read state nor a file, so it keeps no disk space or memtable
 // from being freed however slowly it goes.
 //
