@@ -9,12 +9,12 @@ import (
 	"kvd/sstable"
 )
 
-// preparedBatch is a batch on its way into log and memtable.
+// preparedBatch is a batch together with the memtable space that it needs.
 type preparedBatch struct {
 	*kv.Content
-	seed       uint64 // of the heights of its entries in the skip list
-	nodeBytes  int64  // the memtable space its entries take
-	towerBytes int64  // and the links of a skip list
+	seed       uint64 // determines the skip list heights of the entries
+	nodeBytes  int64  // arena space of the entries
+	towerBytes int64  // additional space if the entries are linked into the skip list
 }
 
 func prepareBatch(b *Batch) preparedBatch {
@@ -23,7 +23,7 @@ func prepareBatch(b *Batch) preparedBatch {
 	return w
 }
 
-// computeSizes finds out how much space the entries take.
+// computeSizes sets seed, nodeBytes and towerBytes.
 func (w *preparedBatch) computeSizes(seed uint64) {
 	w.seed = seed
 	w.nodeBytes = memindex.NodeHeader*8*int64(w.Count) + 8*w.Words
@@ -34,7 +34,7 @@ func (w *preparedBatch) computeSizes(seed uint64) {
 	w.towerBytes = 8 * int64(links)
 }
 
-// seal writes the header; after it Record is the log record.
+// seal writes the batch header, after which Record is a complete WAL record.
 func (w *preparedBatch) seal(base sstable.Seq) {
 	binary.LittleEndian.PutUint64(w.Record, uint64(base))
 	binary.LittleEndian.PutUint32(w.Record[8:], w.Count)

@@ -101,8 +101,9 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	return true, db.awaitDurability(log, pos, NoSync)
 }
 
-// commitReserved commits a batch that has its space in the memtable. The caller holds the commit
-// lock, which is released.
+// commitReserved commits a batch whose memtable space is reserved at word offset at, and returns
+// the WAL and the position to wait for. The caller holds the commit lock, which commitReserved
+// releases before it inserts the entries.
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem, log := db.commit.mem, db.wal.Load()
 	first := db.commit.lastSeq + 1
@@ -126,8 +127,9 @@ func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writ
 	return log, pos
 }
 
-// lockCommit tries a few times before it queues: a mutex whose waiters have queued for 1 ms hands
-// itself from one sleeping waiter to the next, which for a section this short is the slowest way.
+// lockCommit acquires the commit lock, trying a few times before it blocks. Once a waiter has
+// queued for 1 ms, sync.Mutex hands the lock directly from one sleeping waiter to the next, which
+// is very slow for a critical section this short.
 func (db *DB) lockCommit() {
 	if !db.tryLockCommit() {
 		db.commit.Lock()
@@ -144,7 +146,7 @@ func (db *DB) tryLockCommit() bool {
 	return false
 }
 
-// awaitDurability returns when the log below pos has the durability d.
+// awaitDurability returns when the WAL up to pos has the durability d.
 func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error {
 	var err error
 	switch d {
@@ -154,7 +156,7 @@ func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error 
 		err = log.Write(pos)
 	default:
 		if buffered := log.Buffered(); buffered > walStallBytes || pos == wal.NoPos {
-			err = log.Write(pos) // NoPos: the log has failed and did not take the record
+			err = log.Write(pos) // NoPos means that the WAL has failed and rejected the record
 		} else {
 			db.walFlusher.notice(buffered)
 		}
@@ -166,8 +168,8 @@ func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error 
 }
 
 func (db *DB) applyEmpty(d Durability) error {
-	// The log first: one that replaces it after a full disk is empty, and durable to its end,
-	// before what was written until then is.
+	// Load the WAL before the failure. A WAL that replaces a failed one is empty, and therefore
+	// fully synced, before the earlier writes are durable.
 	log, f := db.wal.Load(), db.failure.Load()
 	switch {
 	case f == nil && d == NoSync:
@@ -183,8 +185,9 @@ func (db *DB) applyEmpty(d Durability) error {
 	return db.awaitDurability(log, log.End(), d)
 }
 
-// intactLog returns the log if a sync of it makes everything durable although writes are refused:
-// what failed was not the log, and it does not wait for the entries of one that has failed.
+// intactLog returns the WAL if syncing it makes all writes durable even though new writes are
+// rejected. That requires that the WAL has not failed and has not replaced a failed WAL whose
+// entries are still unflushed. Otherwise it returns nil.
 func (db *DB) intactLog() *wal.Writer {
 	db.commit.Lock()
 	defer db.commit.Unlock()
@@ -197,8 +200,9 @@ func (db *DB) intactLog() *wal.Writer {
 // The arena pool must cover the active memtable, the frozen ones and two that await the cleaner.
 const _ = uint(memindex.MaxArenas - (3 + maxFrozen))
 
-// rotate freezes the memtable and starts a new one with space for so many entries, and a new log
-// segment with it. The caller holds the commit lock.
+// rotate freezes the active memtable and starts a new one, with a new WAL segment and with space
+// for at least nodeBytes and entries. It stalls if too many memtables are waiting for a flush. The
+// caller holds the commit lock.
 func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	db.commit.mem.full.Store(true)
 	db.stallForFlush()
@@ -220,7 +224,7 @@ func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	return nil
 }
 
-// freeze makes next the memtable being filled and hands the old one to the flush. The caller holds
+// freeze makes next the active memtable and queues the previous one for flushing. The caller holds
 // the commit lock.
 func (db *DB) freeze(next *memtable) {
 	db.commit.mem.full.Store(true)
@@ -235,7 +239,7 @@ func (db *DB) freeze(next *memtable) {
 	db.trimTimer.Reset(trimAfter)
 }
 
-// newMemtable makes one that has room for so many bytes of nodes and so many entries.
+// newMemtable returns an empty memtable with space for at least the given node bytes and entries.
 func (db *DB) newMemtable(bytes int64, entries uint64) (*memtable, error) {
 	a, err := db.arenas.Get(bytes+memindex.FirstOffset*8, entries)
 	if err != nil {
@@ -251,22 +255,22 @@ func (db *DB) newMemtable(bytes int64, entries uint64) (*memtable, error) {
 	return m, nil
 }
 
-// failure is why writes are refused.
+// failure is the reason that writes are rejected.
 type failure struct {
 	err       error
-	transient bool // nothing is lost: tried again until it succeeds
+	transient bool // no data is lost, and flushLoop retries until writes can resume
 }
 
-// fail records that a promise about writes can no longer be kept, and returns what writers are
-// told. A full disk ends by itself; anything else is final, because after a failed write or sync
-// of the log or the manifest nobody knows what the disk holds, and a later success says nothing of
-// what failed (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020).
+// fail rejects further writes after an error of the WAL or the manifest, and returns the error for
+// writers. A full disk is transient. Any other error is permanent: after a failed write or sync the
+// contents of the file are unknown, and a later successful sync says nothing about the earlier data
+// (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020).
 func (db *DB) fail(doing string, err error) error {
 	return db.rejectWrites(doing, err, diskFull(err))
 }
 
-// failTransient is fail for what can be tried again whatever the cause, because memory and log
-// still hold everything: making a table, a segment, a memtable.
+// failTransient is like fail, for operations that can be retried after any error because the
+// memtables and the WAL still hold all data: creating an SSTable, a WAL segment or a memtable.
 func (db *DB) failTransient(doing string, err error) error {
 	return db.rejectWrites(doing, err, true)
 }
@@ -287,7 +291,7 @@ func (db *DB) rejectWrites(doing string, err error, passes bool) error {
 	for {
 		old := db.failure.Load()
 		if old != nil && (!old.transient || f.transient) {
-			return old.err // the first failure stays, but a final one replaces one that passes
+			return old.err // keep the first failure, unless it is transient and f is not
 		}
 		if db.failure.CompareAndSwap(old, f) {
 			break
@@ -300,18 +304,18 @@ func (db *DB) rejectWrites(doing string, err error, passes bool) error {
 	return f.err
 }
 
-// walFlusher gives unsynced records to the operating system within walFlushDelay.
+// walFlusher writes buffered NoSync records to the operating system within walFlushDelay.
 type walFlusher struct {
-	wake chan struct{} // something is buffered
-	full chan struct{} // much is buffered
+	wake chan struct{} // signaled when records are buffered
+	full chan struct{} // signaled when more than walFlushBytes are buffered
 	done chan struct{}
 	once sync.Once
 }
 
 const (
 	walFlushDelay = 5 * time.Millisecond
-	walFlushBytes = 512 << 10 // buffered: written without waiting for the delay
-	walStallBytes = 8 << 20   // buffered: the committer writes itself
+	walFlushBytes = 512 << 10 // above this, the buffer is written without delay
+	walStallBytes = 8 << 20   // above this, the committing goroutine writes the buffer itself
 )
 
 func (w *walFlusher) init() {
@@ -326,7 +330,7 @@ func (w *walFlusher) notice(buffered int) {
 	}
 }
 
-// signal leaves a token. The length is looked at first because it costs no lock.
+// signal puts a token in c unless there is one. It checks the length first, which takes no lock.
 func signal(c chan struct{}) {
 	if len(c) == 0 {
 		select {
@@ -357,7 +361,7 @@ func (db *DB) walFlushLoop() {
 		}
 		log := db.wal.Load()
 		if err := log.Write(log.End()); err != nil {
-			_ = db.fail("write the WAL", err) // every writer is told
+			_ = db.fail("write the WAL", err) // writers get the error from db.failure
 		}
 	}
 }

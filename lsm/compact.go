@@ -15,13 +15,13 @@ import (
 	"kvd/sstable"
 )
 
-// compactionInput reads a table from front to back without pushing others out of the cache.
+// compactionInput reads an SSTable sequentially without evicting other blocks from the cache.
 var compactionInput = sstable.IterOptions{NoFill: true, ReadaheadBytes: 256 << 10}
 
-// compactRetryMin and compactRetryMax bound the pause after a compaction that failed; it doubles as
-// long as they fail. One that the disk is too small for takes all the room that is left before it
-// fails, and for that time commits and flushes are refused: not too often, therefore. But until it
-// succeeds the pacer holds writers back: not too seldom either.
+// compactRetryMin and compactRetryMax bound the exponential backoff after a failed compaction. A
+// compaction that does not fit on the disk uses up the remaining space before it fails, and writes
+// are rejected meanwhile, so retries must not be frequent. They must not be rare either, because
+// writes are throttled until one succeeds.
 const (
 	compactRetryMin = time.Second
 	compactRetryMax = 10 * time.Second
@@ -32,7 +32,7 @@ type compactor struct {
 	db *DB
 
 	picker *compaction.Picker
-	// Requested by requestCompaction; nil if there is no request.
+	// requested is set by requestCompaction, and nil if there is no request.
 	requested  *compaction.Manual
 	running    map[*compactionRun]struct{} // running compactions
 	workers    int                         // goroutines in use by background compactions
@@ -42,22 +42,22 @@ type compactor struct {
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 }
 
-// compactionRun is a compaction that runs.
+// compactionRun is a running compaction.
 type compactionRun struct {
 	compaction.Job
-	maxWorkers int           // goroutines it may use
-	workers    int           // those it has use for
-	background bool          // run by a loop
-	read       atomic.Uint64 // entries
-	paused     atomic.Int64  // nanoseconds, of all goroutines
+	maxWorkers int           // goroutines that it may use
+	workers    int           // goroutines that it needs
+	background bool          // started by compactor.loop
+	read       atomic.Uint64 // entries read so far
+	paused     atomic.Int64  // total throttling pauses of its goroutines, in nanoseconds
 
-	// Of the goroutine that runs it.
-	unread []unreadRange  // of the table that splitTable is about
-	fitted compaction.Job // what is run of Job: see adjustJob
+	// Used only by the goroutine that runs the compaction.
+	unread []unreadRange  // set by splitTable: the ranges to split off
+	fitted compaction.Job // Job as changed by adjustJob
 }
 
-// loop runs what the picker finds, one job at a time. There are compaction.WorkersMax loops;
-// compaction.Workers says how many goroutines may be at work.
+// loop runs background compactions, one at a time. There are compaction.WorkersMax loops, and
+// maxWorkers limits how many goroutines work at once.
 func (cp *compactor) loop() {
 	defer cp.db.loops.Done()
 	for {
@@ -69,7 +69,7 @@ func (cp *compactor) loop() {
 	}
 }
 
-// awaitJob begins the next job. It returns nil when the DB is closing.
+// awaitJob blocks until it can start a compaction. It returns nil when the DB is closing.
 func (cp *compactor) awaitJob() *compactionRun {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
@@ -94,7 +94,7 @@ func (cp *compactor) awaitJob() *compactionRun {
 			}
 			if ok {
 				m := &compactionRun{Job: job, maxWorkers: free, background: true}
-				if job.Level == 0 { // what others use now comes free long before it ends
+				if job.Level == 0 { // the other workers become free long before this job ends
 					m.maxWorkers = max(free, cp.maxWorkers/2)
 				}
 				m.workers = job.Workers(m.maxWorkers)
@@ -108,14 +108,14 @@ func (cp *compactor) awaitJob() *compactionRun {
 }
 
 const (
-	// leftoverTables is how many tables of level 0 Open merges before it returns, and leftoverBytes
-	// how much at most: some milliseconds.
+	// Open compacts level 0 before it returns if the level has at least leftoverTables SSTables and
+	// the job reads at most leftoverBytes, which takes a few milliseconds.
 	leftoverTables = 16
 	leftoverBytes  = 4 << 20
 )
 
-// compactAtOpen does for a program that runs for an instant, again and again, what it never gives
-// the loops the time for: each run leaves a table. It is called before they begin.
+// compactAtOpen runs one small compaction before the background loops start. A short-lived program
+// leaves a new SSTable on every run and never stays up long enough for a background compaction.
 func (cp *compactor) compactAtOpen() {
 	cp.db.mu.Lock()
 	levels := &cp.db.state.Load().version.levels
@@ -133,10 +133,11 @@ func (cp *compactor) compactAtOpen() {
 	cp.endJob(m, cp.runJob(cp.db.ctx, m))
 }
 
-// requestCompaction asks for the deletions in tables with keys from lower to upper, nil being open,
-// to be merged away, for readers that keep meeting them. It returns at once. The merge begins when
-// no other compaction is due, and leaves alone what is not in a table yet. While one is wanted, and
-// while there are snapshots, which may need what was deleted, the wish is forgotten: wish again.
+// requestCompaction asks for a compaction of the keys from lower to upper, because readers keep
+// skipping their tombstones. A nil bound is unbounded. It returns immediately. The compaction
+// starts when no other is due, and does not include memtables. The request is ignored if another is
+// pending or if there are snapshots, which may need the deleted data. Readers simply request it
+// again.
 func (cp *compactor) requestCompaction(lower, upper []byte) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
@@ -155,7 +156,7 @@ func (cp *compactor) requestCompaction(lower, upper []byte) {
 	}
 }
 
-// pickRequestedLocked returns the next job of what requestCompaction was asked for.
+// pickRequestedLocked returns the next job of the compaction that requestCompaction asked for.
 func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
 	if cp.requested == nil {
 		return job, false
@@ -168,7 +169,7 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 	return job, step == compaction.Ready
 }
 
-// limitsLocked returns what the next job has to leave alone.
+// limitsLocked returns the constraints under which the next job is picked.
 func (cp *compactor) limitsLocked() *compaction.Limits {
 	limits := &compaction.Limits{
 		Busy:      func(num uint64) bool { return cp.db.busy[num] || cp.db.quarantined[num] != "" },
@@ -198,9 +199,9 @@ func (cp *compactor) beginJobLocked(m *compactionRun) {
 	}
 }
 
-// endJob gives the tables of a job free again. After a failure it decides what follows: damaged
-// tables stay out of further compactions, so that damage is neither copied nor tried for ever;
-// anything else is tried again a little later.
+// endJob releases the inputs of a job and handles its error. Corrupt inputs are quarantined, so
+// that the corruption is neither copied nor retried forever. After other errors, compactions resume
+// after a pause.
 func (cp *compactor) endJob(m *compactionRun, err error) {
 	job := &m.Job
 	damaged := damagedInputs(&m.fitted, err)
@@ -212,7 +213,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		cp.db.counters.corruptions.Add(1)
 		cp.db.log.Error("compaction found corruption; excluding these SSTables from compaction",
 			"job", job.String(), "tables", damaged, "error", err)
-	case away: // the mover tells
+	case away: // tierManager.loop logs outages
 	case err != nil && !ended && job.Idle:
 		cp.db.log.Error("idle compaction failed; postponing it", "job", job.String(), "error", err)
 	case err != nil && !ended:
@@ -236,7 +237,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	switch {
 	case err == nil:
 		cp.retryPause = 0
-	case away: // other jobs go on
+	case away: // jobs without remote inputs continue
 		cp.db.tiering.setUnavailableLocked()
 	case len(damaged) == 0 && !ended:
 		cp.retryPause = min(max(2*cp.retryPause, compactRetryMin), compactRetryMax)
@@ -245,7 +246,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	}
 	if err != nil {
 		cp.requested = nil
-		cp.db.pace.updateLocked() // what it had read does not count any more
+		cp.db.pace.updateLocked() // its progress no longer reduces the pressure
 	}
 	if cp.db.trimTimer != nil && !cp.db.closing {
 		cp.db.trimTimer.Reset(trimAfter)
@@ -253,9 +254,9 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	cp.db.work.Broadcast()
 }
 
-// damagedInputs returns the numbers of the inputs that made a job fail by being damaged: the one
-// that the error names, or all if they do not hold as many entries as they should. An output that
-// does not read back says nothing of them.
+// damagedInputs returns the numbers of the corrupt inputs that caused err: the SSTable that the
+// error names, or all inputs if the entry count was wrong. Corruption of an output implicates no
+// input.
 func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
 	corrupt, isCorrupt := errors.AsType[*CorruptError](err)
 	if _, isCount := errors.AsType[*compaction.CountError](err); !isCorrupt && !isCount {
@@ -345,7 +346,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	if err := cp.db.install(e, nil); err != nil {
 		return err
 	}
-	// While the job still keeps others from joining its outputs.
+	// Do this before endJob, after which other compactions may merge the outputs.
 	cp.db.tiering.backdateUnread(unread)
 	cp.countJob(m, &result, time.Since(began))
 	return nil
@@ -362,7 +363,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 	c.compactedRead.Add(r.Stats.BytesRead)
 	c.compactedWritten.Add(r.Stats.BytesWritten)
 	cp.db.mu.Lock()
-	if !m.Idle { // which may absorb little for what it rewrites
+	if !m.Idle { // an idle compaction may rewrite much to absorb little, distorting the rate
 		worked := took*time.Duration(m.workers) - time.Duration(m.paused.Load())
 		cp.db.pace.drain.Observe(&m.fitted, worked)
 	}
@@ -435,7 +436,7 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 
 var errQuarantined = errors.New("corrupt SSTables in the range cannot be compacted")
 
-// runJobContext is runJob until ctx ends or the DB closes, which is ErrClosed.
+// runJobContext is like runJob, but also stops with ErrClosed when the DB is closed.
 func (cp *compactor) runJobContext(ctx context.Context, m *compactionRun) error {
 	within, cancel := context.WithCancel(ctx)
 	defer cancel()

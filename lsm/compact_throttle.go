@@ -7,12 +7,12 @@ import (
 	"kvd/compaction"
 )
 
-// diskFullFraction is which part of the disk is in use when merges free room as fast as they can.
+// diskFullFraction is the disk usage above which compactions that reclaim space are not throttled.
 const diskFullFraction = 0.9
 
-// throttleFor returns what has a merge rest that only frees room, or cuts a table; nil for others.
-// Requests would wait for a processor beside it: tens of milliseconds when a million values have
-// expired at once.
+// throttleFor returns the function that pauses a compaction that only reclaims space or splits an
+// SSTable. It returns nil for other compactions. Without pauses, requests would wait for a
+// processor: for tens of milliseconds when a million values have expired at once.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
 	if m.unread == nil && (!m.background || m.Idle || m.Reason != compaction.Garbage) {
 		return nil
@@ -30,7 +30,8 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 	}
 }
 
-// throttlePause is 0 as soon as anybody may wait for the merge, for its tables or for room.
+// throttlePause returns how long to pause after working for the given time. It returns 0 if a
+// caller may be waiting for the compaction, for its SSTables or for disk space.
 func (cp *compactor) throttlePause(worked time.Duration) time.Duration {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()

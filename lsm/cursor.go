@@ -9,16 +9,17 @@ import (
 	"kvd/sstable"
 )
 
-// cursor is what an Iter works with.
+// cursor is the state of an Iter. It merges the memtables and SSTables of a read state and returns
+// the newest visible version of each key. Cursors are pooled.
 type cursor struct {
 	db    *DB
 	state *readState
 	seq   sstable.Seq
 	lower []byte
 	upper []byte
-	spans *spanList // taken after seq
+	spans *spanList // loaded after seq; see tombstoneSpans
 
-	ranges *rangedel.View // nil if there are none; what they delete is met like deletions
+	ranges *rangedel.View // nil if there are none; covered entries count as tombstones
 
 	merge    sstable.Merge
 	children []sstable.MergeInput
@@ -27,23 +28,24 @@ type cursor struct {
 	tables   []namedIter
 	levels   []levelIter
 
-	// The pair landed on. Forward it is where merge is, and key is what merge returned, valid until
-	// the move after the next one. Backward merge has passed it, so key and value are copies.
+	// The current pair. Moving forward, merge is on the pair, and key is the slice that merge
+	// returned, which stays valid for one more move. Moving backward, merge has passed the pair, so
+	// key and value are copies.
 	place place
 	more  bool // backward: merge is on an entry
 	key   []byte
 	value []byte // backward only
 	err   error
 
-	copied []byte // memory for a copy of a key
+	copied []byte // buffer for a copy of a key
 
-	// The deletions passed over since the last pair, or since a seek.
-	deleted int    // with their older versions, but for those in holes
-	look    int    // how many there are when the next hole is looked for
-	from    []byte // the key of the first, nil when there are none; backward the key behind it
-	start   []byte // memory for it
+	// The run of tombstones since the last pair or seek.
+	deleted int    // includes their older versions, but not those in skipped spans
+	look    int    // value of deleted at which to search for a span next
+	from    []byte // key of the first one, or its successor if moving backward; nil if none
+	start   []byte // buffer for from
 
-	reported int // holes
+	reported int // calls of recordSpan
 }
 
 type place uint8
@@ -54,8 +56,8 @@ const (
 	placeBackward              // merge is before the versions of the pair
 )
 
-// open puts the iterators of all runs that can hold a visible key in bounds under the merge, newest
-// first.
+// open initializes merge with an iterator for each memtable, level 0 SSTable and deeper level that
+// can contain a visible key within the bounds.
 func (c *cursor) open() {
 	s := c.state
 	c.runs, c.lists = c.runs[:0], c.lists[:0]
@@ -100,7 +102,7 @@ func (c *cursor) open() {
 	c.merge.Init(c.children)
 }
 
-// openMemtable adds what m has that is visible at seq, which was read before.
+// openMemtable adds iterators over the entries of m that are visible at c.seq.
 func (c *cursor) openMemtable(m *memtable) {
 	if c.seq <= m.base {
 		return
@@ -154,7 +156,7 @@ func (c *cursor) seekGE(key []byte) bool {
 	if len(c.upper) > 0 && bytes.Compare(key, c.upper) >= 0 {
 		return c.end()
 	}
-	c.keep(key) // it may be what Key returned
+	c.keep(key) // key may alias the result of Key
 	return c.forward(c.merge.SeekGE(c.key), false)
 }
 
@@ -199,8 +201,8 @@ func (c *cursor) prev() bool {
 	return false
 }
 
-// forward looks from where merge is for the first key with a visible value. If skip, the versions
-// of c.key are passed over.
+// forward advances merge to the first key with a visible value. ok reports whether merge is on an
+// entry. If skip is set, the remaining versions of c.key are skipped.
 func (c *cursor) forward(ok, skip bool) bool {
 	for passed := 0; ok; {
 		k := c.merge.Key()
@@ -223,7 +225,7 @@ func (c *cursor) forward(ok, skip bool) bool {
 		if !same(k.User, c.key) {
 			skip, passed = false, 0
 		}
-		c.key = k.User // equal, but valid longer
+		c.key = k.User // the same key, in a slice that stays valid longer
 		if skip && c.from != nil {
 			c.deleted++
 		}
@@ -241,22 +243,23 @@ func (c *cursor) forward(ok, skip bool) bool {
 	return c.end()
 }
 
-// versionsPassed is how many versions of a key a move steps over before it seeks past the others.
-// Tables have few; a memtable may have nothing but versions of one key.
+// versionsPassed is how many versions of a key a move steps over before it seeks past the rest.
+// SSTables have few versions of a key, but a memtable can be full of them.
 const versionsPassed = 16
 
-// passDeletion moves on from the deletion of c.key: behind the hole that it is in, if one is known,
-// else to the next entry, which may be an older version if skip.
+// passDeletion advances from the tombstone of c.key: to the end of its span if it is in one, and
+// otherwise to the next entry. skip reports whether that may be an older version of c.key.
 func (c *cursor) passDeletion() (ok, skip bool) {
 	g := c.deletion(false)
 	if g == nil {
 		return c.merge.Next(), true
 	}
-	c.key = nil // not valid once the merge seeks
+	c.key = nil // the seek invalidates it
 	return rangedel.Before(g.upper, rangedel.NilIfEmpty(c.upper)) && c.merge.SeekGE(g.upper), false
 }
 
-// deletion counts that of c.key, unless it is in a hole: then it returns that.
+// deletion returns the span that contains c.key, if it searches for one and finds it. Otherwise it
+// counts the tombstone and returns nil.
 func (c *cursor) deletion(backward bool) *span {
 	if c.from == nil {
 		c.start = append(c.start[:0], c.key...)
@@ -267,7 +270,7 @@ func (c *cursor) deletion(backward bool) *span {
 	}
 	if c.deleted >= c.look {
 		if g := c.spans.over(c.key, c.seq); g != nil {
-			c.look = c.deleted + 1 // behind it there may be what was put into it, and another hole
+			c.look = c.deleted + 1 // a span that was cut is often followed by another
 			return g
 		}
 		c.look = c.deleted + spanCheckInterval
@@ -276,7 +279,8 @@ func (c *cursor) deletion(backward bool) *span {
 	return nil
 }
 
-// endDeletions is called where a move ends. It had met nothing but deletions from lower to upper.
+// endDeletions ends the current run of tombstones, which reached from lower to upper, and records
+// it as a span if it was long enough.
 func (c *cursor) endDeletions(lower, upper []byte) {
 	if c.deleted >= minSpanTombstones && c.reported < maxSpansPerScan && c.merge.Err() == nil {
 		c.reported++
@@ -288,8 +292,8 @@ func (c *cursor) endDeletions(lower, upper []byte) {
 	c.deleted, c.look, c.from = 0, 0, nil
 }
 
-// backward looks from where merge is towards the front for the last key with a visible value. It
-// meets the versions of a key oldest first: the last visible one is the one that counts.
+// backward moves merge back to the last key with a visible value. It meets the versions of a key
+// oldest first, so the last visible version determines the result.
 func (c *cursor) backward(ok bool) bool {
 	for ok {
 		k := c.merge.Key()
@@ -317,7 +321,7 @@ func (c *cursor) backward(ok bool) bool {
 		if put && c.merge.Err() == nil {
 			c.place, c.more = placeBackward, ok
 			if c.from != nil {
-				c.copied = append(c.copied, 0) // the key behind c.key
+				c.copied = append(c.copied, 0) // the successor of c.key
 				c.endDeletions(c.copied, c.from)
 			}
 			return true
@@ -347,7 +351,7 @@ func (c *cursor) newest() bool {
 	return false
 }
 
-// end is the result of a move that did not land.
+// end leaves the cursor unpositioned, records any error of merge and returns false.
 func (c *cursor) end() bool {
 	c.place = placeNone
 	if err := c.merge.Err(); err != nil {
@@ -357,8 +361,8 @@ func (c *cursor) end() bool {
 	return false
 }
 
-// same reports whether neighbors in the order of keys are equal. Those that are not mostly end
-// differently.
+// same reports whether a and b are equal. It compares the last bytes first, because that is where
+// neighboring keys usually differ.
 func same(a, b []byte) bool {
 	n := len(a)
 	return n == len(b) && (n == 0 || a[n-1] == b[n-1] && bytes.Equal(a, b))

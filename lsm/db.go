@@ -27,19 +27,19 @@ import (
 //
 // Internally, the lock order is commit, installing, mu.
 type DB struct {
-	// Fixed after Open.
+	// These fields do not change after Open.
 	dir        string
-	opts       Options // FS stays in dir, whatever its name leads to later
-	baseFS     vfs.FS  // that of the options, for other directories
+	opts       Options // opts.FS is bound to the directory, even if that is renamed
+	baseFS     vfs.FS  // the caller's Options.FS, for other directories
 	log        *slog.Logger
 	lock       io.Closer
 	cache      *sstable.Cache
 	databaseID uint64
-	agedAtOpen atomic.Int64    // see objects.age
-	dirSync    *datadir.Syncer // of dir
+	agedAtOpen atomic.Int64 // see manifest.Objects.Age
+	dirSync    *datadir.Syncer
 
-	// With their own synchronization.
-	readers    *rcu.Domain               // who may see a state, or a cached block
+	// These fields have their own synchronization.
+	readers    *rcu.Domain               // protects read states and cached blocks from being freed
 	state      atomic.Pointer[readState] // nil once closed
 	published  publisher
 	wal        atomic.Pointer[wal.Writer] // replaced only after a full disk
@@ -48,10 +48,10 @@ type DB struct {
 	arenas     memindex.ArenaPool
 	trimTimer  *time.Timer             // nil if read only
 	fileNum    atomic.Uint64           // next file number
-	failure    atomic.Pointer[failure] // why writes are refused; nil while they are not
+	failure    atomic.Pointer[failure] // why writes are rejected; nil while they are accepted
 	walFlusher walFlusher
 	pace       pacer
-	keyPrefix  atomic.Pointer[[]byte] // common to the keys of the memtable sorted last
+	keyPrefix  atomic.Pointer[[]byte] // common key prefix of the most recently sorted memtable
 	spans      tombstoneSpans
 	batches    sync.Pool  // of *Batch, for Put and Delete
 	cursors    sync.Pool  // of *cursor
@@ -64,53 +64,56 @@ type DB struct {
 	tiering tierManager
 	restore restorer
 
-	// The commit lock: order of sequence numbers, of log records, of space in the memtable.
+	// commit is the commit lock. It puts sequence numbers, WAL records and memtable reservations in
+	// the same order.
 	commit struct {
 		sync.Mutex
 		mem     *memtable
 		lastSeq sstable.Seq
 
-		// The file of a log that began behind one that failed, until the manifest says that what
-		// was before is not needed. Till then it stays empty: any frame would vouch for that.
+		// unproven is the file of a WAL that replaced a failed one, until the manifest records that
+		// the failed WAL is obsolete. Until then the file must stay empty, because any frame in it
+		// would claim that all earlier records are durable.
 		unproven io.Closer
 	}
 
-	// Held over writing an edit and making its version current, so that versions follow one
-	// another in the order of the manifest.
+	// installing is held while an edit is written and its version is made current, so that versions
+	// follow each other in manifest order. It guards the fields below it.
 	installing sync.Mutex
 	manifest   manifest.Writer
-	logSegment uint64 // oldest segment that is needed, and where it starts
+	logSegment uint64 // oldest WAL segment that recovery needs; it begins at logStart
 	logStart   wal.Pos
-	logEnd     wal.Pos     // where the log of a database that was closed must end
-	crashed    bool        // it was not closed
-	lastSeq    sstable.Seq // of all tables
+	logEnd     wal.Pos     // where the WAL must end after a clean Close
+	crashed    bool        // the previous run did not end with Close
+	lastSeq    sstable.Seq // highest sequence number in any SSTable
 	objects    manifest.Objects
-	inDoubt    []LevelTable // tables of edits that failed and may be in force all the same
+	inDoubt    []LevelTable // added by failed edits that may still have taken effect
 
 	mu        sync.Mutex
-	work      sync.Cond // something of the below has changed
+	work      sync.Cond // broadcast when a field guarded by mu changes
 	frozen    []*memtable
-	ranges    rangedel.Layers         // as rangeWrites, for the next read state
-	oldStates map[*readState]struct{} // not current, not freed
-	// For the cleaner to look at; may be held or freed already.
+	ranges    rangedel.Layers         // copied, with rangeWrites, into the next read state
+	oldStates map[*readState]struct{} // replaced, but not yet freed
+	// cleanQueue lists the states that the cleaner must examine. They may still be referenced, or
+	// already freed.
 	cleanQueue    []*readState
-	pendingTables map[uint64]struct{} // tables begun that no version lists yet
+	pendingTables map[uint64]struct{} // SSTables being written, which no version lists yet
 	cleaning      bool
 	snapshots     []*Snapshot // oldest first
 	writeIdle     idleDetector
-	busy          map[uint64]bool   // tables in a compaction
-	quarantined   map[uint64]string // tables that no compaction may use; number -> file
-	jobs          int               // compactions running
-	activeCalls   int               // calls running that Close waits for
+	busy          map[uint64]bool   // SSTables that a compaction or a move is using
+	quarantined   map[uint64]string // corrupt SSTables, excluded from compaction: number to file
+	jobs          int               // running compactions and claims on SSTables
+	activeCalls   int               // calls that Close waits for; see beginCall
 	closing       bool
 
 	rangeWrites uint64
 	stable      stableRanges
-	stopped     bool // closing, and no loop makes new garbage
+	stopped     bool // closing, and no job can queue more work for the cleaner
 
-	// Ended by Close.
+	// Close closes done and cancels ctx.
 	done   chan struct{}
-	ctx    context.Context // of compactions
+	ctx    context.Context // for background work
 	cancel context.CancelFunc
 }
 
@@ -148,10 +151,10 @@ func (db *DB) batch() *Batch {
 	return b
 }
 
-// NewFileNum returns a number that no file of this database has had.
+// newFileNum returns a number that no file of this database has had.
 func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 
-// newUID returns the identity of a new table.
+// newUID returns the unique ID of a new SSTable.
 func (db *DB) newUID() uint64 { return datadir.RandomID() }
 
 // Close stops background work, syncs the WAL and unlocks the directory. All writes, including
@@ -181,7 +184,8 @@ func (db *DB) Close() error {
 	var sealed wal.Pos
 	broken := db.failure.Load()
 	if broken != nil && !db.opts.ReadOnly {
-		errs = append(errs, broken.err) // what was not synced by then may be lost
+		// Writes that were not synced before the failure may be lost.
+		errs = append(errs, broken.err)
 	}
 	db.failure.Store(&failure{err: ErrClosed})
 	last, unproven := db.commit.lastSeq, db.commit.unproven
@@ -190,7 +194,7 @@ func (db *DB) Close() error {
 	db.published.wait(last)
 	db.walFlusher.stop()
 	if unproven != nil {
-		errs = append(errs, unproven.Close()) // without the END frame of an orderly close
+		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
 	} else if w := db.wal.Load(); w != nil {
 		if err := w.Close(); err == nil {
 			sealed = w.End()
@@ -206,9 +210,9 @@ func (db *DB) Close() error {
 	return errors.Join(append(errs, db.lock.Close())...)
 }
 
-// sealLog has the manifest say where the log of the closed database ends. The log's own END frame
-// vouches for everything before it, but not for itself: a log that lost its last frames, or its
-// last segment, would look like one that ends earlier.
+// sealLog records in the manifest where the WAL of the closed database ends. The END frame of the
+// WAL covers everything before it, but nothing proves that the frame itself existed: a WAL that
+// lost its last frames or its last segment would look like a shorter, valid one.
 func (db *DB) sealLog(end wal.Pos) {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -225,7 +229,8 @@ func (db *DB) sealLog(end wal.Pos) {
 	db.manifest.Abandon()
 }
 
-// awaitIdle ends the background loops: first those that change the tree, then the cleaner.
+// awaitIdle waits for the background goroutines: first those that change the tree, then the
+// cleaner, which frees what they leave behind.
 func (db *DB) awaitIdle() {
 	db.mu.Lock()
 	for db.jobs > 0 || db.activeCalls > 0 {
@@ -237,8 +242,8 @@ func (db *DB) awaitIdle() {
 	db.loops.Wait()
 }
 
-// beginCall makes Close wait until drop, for a call that uses a state for long; nothing is held
-// once Close has begun.
+// beginCall makes Close wait until the matching endCall. Calls that use a read state for a long
+// time need it. It fails with ErrClosed once Close has begun.
 func (db *DB) beginCall() error {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -256,15 +261,15 @@ func (db *DB) endCall() {
 	db.mu.Unlock()
 }
 
-// closeFiles closes the tables and frees the memtables.
+// closeFiles closes the SSTables and frees the memtables.
 func (db *DB) closeFiles() (errs []error) {
-	// The last state must not be among the dead: free would remove its tables as obsolete. An
-	// iterator that is closed from here on may append it, and nobody looks any more.
+	// The last state must not be passed to free, which would delete its SSTables as obsolete. An
+	// iterator that is closed from now on may queue it, but the cleaner has stopped.
 	db.mu.Lock()
 	last, dead := db.state.Swap(nil), db.cleanQueue
 	db.cleanQueue = nil
 	db.mu.Unlock()
-	db.free(dead) // waits for the readers, those of last too
+	db.free(dead) // waits for all lookups in progress, including those that use last
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	iterators, open := last.refs.Sum(), make(map[*table]bool)
@@ -291,9 +296,9 @@ func (db *DB) closeFiles() (errs []error) {
 		}
 	}
 	if iterators > 0 {
-		return errs // what they read stays mapped: a leak is better than a fault
+		return errs // leak the memory, because freeing it could crash the open iterators
 	}
-	for s := range db.oldStates { // one may be there that is being released just now
+	for s := range db.oldStates { // may include a state that is being released concurrently
 		for _, m := range append(s.frozen, s.mem) {
 			if m.refs.Add(-1) == 0 {
 				m.arena.Free()

@@ -16,9 +16,9 @@ import (
 	"kvd/wal"
 )
 
-// flushYieldBytes is how much a flush does between offers to run something else; the scheduler
-// would take the processor away only after 10 ms, which a read beside it would feel. Beside
-// goroutines that do not yield it takes turns with them (procs.Yielder).
+// flushYieldBytes is how many bytes a flush processes before it yields the processor. The scheduler
+// would preempt it only after 10 ms, which would show in read latency. procs.Yielder keeps
+// goroutines that never yield from starving the flush.
 const flushYieldBytes = 64 << 10
 
 // retryMin and retryMax bound the pause between attempts while the disk is full.
@@ -27,8 +27,8 @@ const (
 	retryMax = time.Second
 )
 
-// flushLoop turns frozen memtables into tables of level 0, oldest first, and ends the state of a
-// full disk when there is room.
+// flushLoop writes frozen memtables to level 0, oldest first. After a transient failure, such as a
+// full disk, it retries until writes can resume.
 func (db *DB) flushLoop() {
 	defer db.loops.Done()
 	pause := retryMin
@@ -43,7 +43,8 @@ func (db *DB) flushLoop() {
 			pause = retryMin
 			continue
 		}
-		// Writers are told. That entries are lost no other attempt will change; the log has them.
+		// Lost entries are a permanent failure, because a retry cannot find them. The WAL still has
+		// them.
 		_ = db.rejectWrites("flush a memtable", err, !errors.Is(err, errEntriesLost))
 		select {
 		case <-db.done:
@@ -53,7 +54,7 @@ func (db *DB) flushLoop() {
 	}
 }
 
-// awaitFlush returns true when there is something to do, false when the DB is closing.
+// awaitFlush blocks until flushLoop has work. It returns false when the DB is closing.
 func (db *DB) awaitFlush() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -69,10 +70,10 @@ func (db *DB) awaitFlush() bool {
 	}
 }
 
-// flushAndPrepare is flushOldest, and has log segments ready before memtables are full. When it
-// cannot, the commit that needs the segment tries again and reports the error. To make a segment
-// takes three syncs: on a busy disk as long as a flush, and one after the other they let writers
-// stand still.
+// flushAndPrepare runs flushOldest and concurrently prepares WAL segments for the next memtables.
+// Creating a segment takes three syncs, which on a busy disk take as long as a flush, so doing one
+// after the other would stall writers. If preparing fails, the commit that needs the segment tries
+// again and reports the error.
 func (db *DB) flushAndPrepare() error {
 	var preparing sync.WaitGroup
 	preparing.Go(func() {
@@ -84,8 +85,8 @@ func (db *DB) flushAndPrepare() error {
 	return db.flushOldest()
 }
 
-// flushOldest writes the oldest frozen memtable as a table and installs it; its log segment is
-// not needed any more.
+// flushOldest writes the oldest frozen memtable to an SSTable, installs it and retires the
+// memtable's WAL segment.
 func (db *DB) flushOldest() error {
 	procs.Begin()
 	defer procs.End()
@@ -97,7 +98,7 @@ func (db *DB) flushOldest() error {
 	m, began := db.frozen[0], time.Now()
 	db.pace.flushBegan = began
 	db.mu.Unlock()
-	db.published.wait(m.lastSeq) // all its entries are in
+	db.published.wait(m.lastSeq) // until all reserved entries are inserted
 
 	large := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
@@ -117,7 +118,7 @@ func (db *DB) flushOldest() error {
 	db.mu.Lock()
 	if meta != nil {
 		db.counters.flushed.Add(meta.Bytes)
-		if large { // with less it is mostly syncs
+		if large { // the time of a small flush is mostly syncs, which would distort the rate
 			db.pace.flushedLocked(meta.RawBytes, time.Since(began))
 		}
 	}
@@ -131,26 +132,28 @@ func (db *DB) retireSegments(number uint64) {
 	log := db.wal.Load()
 	err := log.Release(number)
 	if failed := log.Err(); failed != nil && !errors.Is(failed, wal.ErrClosed) {
-		_ = db.fail("write the WAL", failed) // before a writer is the one to find out
+		// Reject writes now, before a writer gets an in-doubt error.
+		_ = db.fail("write the WAL", failed)
 	}
 	if err == nil {
 		err = db.segments.Retire(number)
 	}
-	if err != nil && !errors.Is(err, wal.ErrClosed) { // Close may come before this
+	if err != nil && !errors.Is(err, wal.ErrClosed) { // Close may have closed the WAL already
 		db.log.Warn("cannot recycle a WAL segment", "segment", number, "error", err)
 	}
 }
 
-// errEntriesLost says that memory is damaged.
+// errEntriesLost means that the memory of a memtable is corrupt.
 var errEntriesLost = errors.New("memtable entries were lost")
 
-// writeMemtable writes a memtable as a table and returns its description, nil when it is empty.
-// Versions that no reader can want are left out, and deletions of what is not in older tables:
-// those of a queue would have compactions rewrite its neighbors for nothing. older has all of these
-// tables; if it is nil the deletions stay.
+// writeMemtable writes m to a durable SSTable and returns its metadata, or nil if there is nothing
+// to write. It drops versions that no reader can see, and tombstones for keys that no SSTable in
+// older contains: in a queue workload, such tombstones would make compactions rewrite neighboring
+// SSTables for no gain. older must list all SSTables older than m. If it is nil, tombstones are
+// kept.
 //
-// That the memtable gives back as many entries as were committed to it is checked, as for
-// compactions: what is lost here would be lost for good.
+// Like a compaction, the flush checks that it read as many entries as were committed, because an
+// entry that is lost here is lost permanently.
 func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) {
 	db.mu.Lock()
 	snapshots, deleted := db.snapshotSeqsLocked(), db.stableRangesLocked(m.lastSeq)
@@ -189,9 +192,10 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 	return &meta, nil
 }
 
-// expectedLevel returns the level in which a table of the entries of it will stay for long. In a
-// database that gets its keys in order it shares none with other tables, and is moved to the bottom
-// as it is: it has to be compressed as tables are there. Of the first table nobody knows.
+// expectedLevel predicts the level in which an SSTable with the entries of it will stay, which
+// determines its compression. When keys are written in order, the SSTable overlaps no other and is
+// moved to the bottom level without being rewritten. For the first SSTable of a database, the
+// result is 0.
 func (db *DB) expectedLevel(it sstable.Iterator) int {
 	levels := &db.state.Load().version.levels
 	if !it.First() || levels.Bottom() == 0 && len(levels[0]) == 0 {
@@ -209,13 +213,13 @@ func (db *DB) expectedLevel(it sstable.Iterator) int {
 	return compaction.NumLevels - 1
 }
 
-// filterLookBytes is what a look into filters counts as in flushYieldBytes.
+// filterLookBytes is the cost of one bloom filter lookup, counted toward flushYieldBytes.
 const filterLookBytes = 256
 
-// copyNewest adds everything of it: of each user key the newest version, and the newest that each
-// snapshot sees. A deletion with no snapshot before it is left out if older, which may be nil, has
-// nothing of its key, and so is what range tombstones delete. It returns how many entries it met
-// and wrote.
+// copyNewest copies from it to w the newest version of each key and the newest version that each
+// snapshot sees. It drops entries that the range tombstones in deleted cover. It also drops a
+// tombstone if no snapshot is older and if older, which may be nil, cannot contain the key. It
+// returns the numbers of entries read and written.
 func copyNewest(
 	w *tableWriter, it sstable.Iterator, snapshots []sstable.Seq,
 	deleted compaction.RangeTombstones, older *version, yielder *procs.Yielder,
@@ -225,7 +229,7 @@ func copyNewest(
 	for ok, first := it.First(), true; ok; ok = it.Next() {
 		read++
 		k := it.Key()
-		at, _ := slices.BinarySearch(snapshots, k.Seq()) // snapshots older than the version
+		at, _ := slices.BinarySearch(snapshots, k.Seq()) // the number of snapshots older than k
 		if credit -= len(k.User) + 8; credit < 0 {
 			credit = flushYieldBytes
 			yielder.Yield()
@@ -233,13 +237,13 @@ func copyNewest(
 		if !first && at == stripe && bytes.Equal(k.User, user) {
 			continue
 		}
-		user, stripe, first = k.User, at, false // the arena outlives the loop
+		user, stripe, first = k.User, at, false // no copy is needed: the arena outlives the loop
 		if k.Seq() <= deleted.Over(k.User) {
 			continue
 		}
 		value := it.Value()
 		if k.Kind() == sstable.KindDelete {
-			value = nil // of a range tombstone it is the end
+			value = nil // for a range tombstone, the value was its upper bound
 			if at == 0 && older != nil {
 				credit -= filterLookBytes
 				if older.newestCandidate(k.User, 0) == nil {
@@ -259,8 +263,8 @@ func copyNewest(
 // Flush writes all memtables to SSTables and returns when the SSTables are durable.
 func (db *DB) Flush() error { return db.flush(false) }
 
-// flush is Flush. Afterwards no log segment that there was before is needed, if renew is set; else
-// the last one stays when nothing was written since.
+// flush implements Flush. If renew is set, it rotates even an empty memtable, so that all existing
+// WAL segments become obsolete.
 func (db *DB) flush(renew bool) error {
 	db.commit.Lock()
 	if f := db.failure.Load(); f != nil {
@@ -287,15 +291,16 @@ func (db *DB) flush(renew bool) error {
 	return nil
 }
 
-// resumeWrites ends the state of a full disk: what is in memory goes into tables, because the log
-// may miss some of it, and only when the manifest says that the old log is not needed does a new
-// one take records. Until then writes are refused, so a crash at any point finds either the old
-// log, torn at worst above what was acknowledged, or the tables.
+// resumeWrites recovers from a transient failure such as a full disk. It flushes all frozen
+// memtables, because a failed WAL may lack some of their entries. A new WAL accepts records only
+// after the manifest records that the old one is obsolete. Writes are rejected until then, so a
+// crash at any point leaves either the SSTables or the old WAL, which is intact up to the last
+// acknowledged write.
 func (db *DB) resumeWrites() error {
 	db.commit.Lock()
 	if f := db.failure.Load(); !f.transient {
 		db.commit.Unlock()
-		return f.err // closed, or failed for good: the log is not ours any more
+		return f.err // closed or failed permanently: the WAL must not be touched
 	}
 	if err := db.replaceLog(); err != nil {
 		db.commit.Unlock()
@@ -314,7 +319,7 @@ func (db *DB) resumeWrites() error {
 		}
 	}
 	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
-		return err // there is no room yet: the next memtables would find no log
+		return err // still no disk space: the next memtables would have no WAL segment
 	}
 	db.commit.Lock()
 	db.commit.unproven = nil
@@ -322,8 +327,8 @@ func (db *DB) resumeWrites() error {
 	old := db.failure.Load()
 	if old != nil && old.transient && db.failure.CompareAndSwap(old, nil) {
 		db.log.Info("accepting writes again")
-		// The log may have failed since replaceLog looked. Whoever met that left the failure that
-		// was there in place, and it is gone now.
+		// The WAL may have failed since replaceLog checked it. That error would not have replaced
+		// the transient failure that was just cleared, so record it now.
 		if err := db.wal.Load().Err(); err != nil {
 			return db.fail("write the WAL", err)
 		}
@@ -331,7 +336,7 @@ func (db *DB) resumeWrites() error {
 	return nil
 }
 
-// replaceLog freezes the memtable and starts a new log, if the present one has failed. The caller
+// replaceLog freezes the memtable and starts a new WAL if the current one has failed. The caller
 // holds the commit lock.
 func (db *DB) replaceLog() error {
 	log := db.wal.Load()
@@ -347,7 +352,7 @@ func (db *DB) replaceLog() error {
 		db.segments.PutBack(next)
 		return err
 	}
-	_ = log.Close() // it has failed: closing only closes its files
+	_ = log.Close() // the WAL has failed, so this only closes its files
 	mem.segment, mem.start = next.Num, log.End()
 	db.commit.unproven = next.File
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))

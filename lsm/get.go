@@ -39,9 +39,9 @@ func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 	return value, true, err
 }
 
-// get is the hot path of reading: the state before the sequence number. The other way round, a
-// flush and compaction between the two could drop the version that the older sequence number is
-// entitled to, and the key would seem gone.
+// get is the hot path of lookups. It must load the read state before the sequence number. In the
+// opposite order, a flush and a compaction between the two loads could drop the version that is
+// visible at the older sequence number, and the key would appear to be missing.
 func (db *DB) get(dst, key []byte, wait readTier) ([]byte, error) {
 	cell := db.readers.Enter()
 	s := db.state.Load()

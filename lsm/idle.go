@@ -10,43 +10,44 @@ import (
 )
 
 const (
-	// trimAfter is how long no memtable became full and no compaction ended when memory is given
-	// back. A virtual machine may give it to its host, and to touch 64 MiB again then takes 220
-	// ms instead of 9: writes of 8 KB beside a reader, after a pause of a second or two, were 6 to
-	// 18 % fewer when this was one second.
+	// trimAfter is how long after the last memtable rotation or compaction spare memory is
+	// released. A virtual machine may return that memory to its host, and touching 64 MiB again
+	// then takes 220 ms instead of 9. With one second, bursts of 8 KB writes beside a reader, one
+	// or two seconds apart, were 6 to 18% slower.
 	trimAfter = 5 * time.Second
-	// writeIdleAfter is how long nothing has been written when level 0 is merged although it is not
-	// full: reads look into each of its tables, and the processors have less to do. Seeks in a tree
-	// as a load in random order had left it went from 0.65 to 1.2 million a second.
+	// writeIdleAfter is how long after the last write level 0 is compacted even if it is not full.
+	// Reads search each of its SSTables, and the processors are less busy. After a load in random
+	// order, this raises seeks from 0.65 to 1.2 million per second.
 	//
-	// Tried and lost: to flush the memtable as well. Seeks went to 1.5 million, but somebody who
-	// wrote 6 MB at a time with pauses between wrote 4.6 bytes to disk for each, not 3.3. It is
-	// flushed for what it buries.
+	// The memtable is flushed only if that reclaims space. Always flushing it would raise seeks to
+	// 1.5 million, but would also raise the write amplification of 6 MB bursts from 3.3 to 4.6.
 	writeIdleAfter = 100 * time.Millisecond
-	// minIdleFlushBytes is the least for which it is, unless the memtable itself has more. So what
-	// a flush would free and has not is never more than a memtable.
+	// An idle flush must reclaim at least minIdleFlushBytes and at least the size of the memtable's
+	// contents. The space that stays unreclaimed is therefore at most the size of a memtable.
 	minIdleFlushBytes = 1 << 20
-	// busyFlushAfter is how often it is flushed for that while somebody writes, if it buries the
-	// busyFlushShare-th part of the tree: a few writes a second fill a memtable in hours.
+	// While writes continue, the same check runs every busyFlushAfter, and the flush must reclaim
+	// 1/busyFlushShare of the tree. At a few writes per second, a memtable takes hours to fill.
 	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
 )
 
-// idleDetector finds out that nobody writes. Writers only see to it that a timer is on: that looks
-// whether there is another sequence number than the last time.
+// idleDetector detects that writes have stopped. Commits only make sure that a timer is running.
+// The timer checks whether the sequence number has changed since it was set. DB.mu guards the
+// fields that have no synchronization of their own.
 type idleDetector struct {
 	db *DB
 
-	timer          *time.Timer // nil if read only
+	timer          *time.Timer // nil in read-only mode
 	seen           sstable.Seq
-	idle           bool // nothing was written since seen, and there may be something to do
-	snapshotClosed bool // a snapshot was, since the timer was set: what it saw may go
+	idle           bool // no write since seen; the compactor may have idle work
+	snapshotClosed bool // a snapshot was closed since the timer was set
 
-	written      atomic.Bool // something was since nobody did; the timer is on
-	lastEstimate time.Time   // the last time into the memtable while somebody wrote
-	estimating   sync.Mutex  // into a memtable
+	written      atomic.Bool // there was a write since the last idle period; the timer is set
+	lastEstimate time.Time   // last check of the memtable while writes continued
+	estimating   sync.Mutex  // serializes calls of memtable.shadowedBytes
 }
 
-// armLocked begins to look, unless there is nothing to do. The caller holds mu.
+// armLocked sets the timer, unless there is no idle work, and reports whether it did. The caller
+// holds DB.mu.
 func (d *idleDetector) armLocked() (looks bool) {
 	d.idle = false
 	if d.timer == nil || d.db.closing {
@@ -61,14 +62,15 @@ func (d *idleDetector) armLocked() (looks bool) {
 	return true
 }
 
-// snapshotClosedLocked has compactions look for what may go now. The caller holds mu.
+// snapshotClosedLocked schedules a check for data that only the closed snapshot needed. The caller
+// holds DB.mu.
 func (d *idleDetector) snapshotClosedLocked() {
-	if !d.snapshotClosed { // else closing one after the other would keep the timer off
+	if !d.snapshotClosed { // otherwise a series of closes would postpone the timer forever
 		d.snapshotClosed = d.armLocked()
 	}
 }
 
-// noticeWrite is for each commit when it is visible.
+// noticeWrite is called by every commit once it is visible.
 func (d *idleDetector) noticeWrite() {
 	if !d.written.Load() && !d.written.Swap(true) {
 		d.db.mu.Lock()
@@ -77,19 +79,20 @@ func (d *idleDetector) noticeWrite() {
 	}
 }
 
-// onTimer is the timer's. After a failure, of a full disk perhaps, there is only what must be.
+// onTimer starts idle work and flushes the memtable if that reclaims enough space. There is no idle
+// work after a failure, because the disk may be full.
 func (d *idleDetector) onTimer() {
 	if d.db.beginCall() != nil {
 		return
 	}
 	defer d.db.endCall()
 	if of := d.poll(); of > 0 && d.flushReclaims(of) {
-		_ = d.db.Flush() // who writes next is told
+		_ = d.db.Flush() // the next writer gets the error
 	}
 }
 
-// poll wakes who has waited for calm. It returns which part of the tree a flush must free, 0 if
-// there is to be none.
+// poll wakes the compactor if writes have stopped. A nonzero result allows a flush that reclaims at
+// least 1/of of the tree.
 func (d *idleDetector) poll() (of uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
@@ -100,7 +103,7 @@ func (d *idleDetector) poll() (of uint64) {
 		d.snapshotClosed = false
 		d.db.work.Broadcast()
 	}
-	was := d.written.Swap(false) // before the look at the number, or a commit may be missed
+	was := d.written.Swap(false) // before reading the sequence number, or a commit could be missed
 	if d.seen != d.db.published.seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
 		if was {
 			d.written.Store(true)
@@ -119,10 +122,10 @@ func (d *idleDetector) poll() (of uint64) {
 	return math.MaxUint64
 }
 
-// flushReclaims estimates whether what the memtable buries is worth a flush, and at least one byte
-// of so many in the tree.
+// flushReclaims estimates whether flushing the memtable would let compactions reclaim enough space:
+// at least minIdleFlushBytes, the size of the memtable's contents, and 1/of of the tree.
 func (d *idleDetector) flushReclaims(of uint64) bool {
-	s := d.db.acquireState() // there is one: Close waits for who holds the DB
+	s := d.db.acquireState() // not nil, because the caller is between beginCall and endCall
 	defer d.db.releaseState(s)
 	if !d.db.tryLockCommit() {
 		return false
@@ -130,7 +133,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	m, last := d.db.commit.mem, d.db.commit.lastSeq
 	used, entries := m.used, m.entries
 	d.db.commit.Unlock()
-	if m != s.mem { // a new one: there is little in it
+	if m != s.mem { // just rotated, so it is nearly empty
 		return false
 	}
 	total, all := uint64(0), uint64(0)
@@ -143,7 +146,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if s.deletedBytes(s.flushed()) >= least {
 		return true
 	}
-	if entries*(total/max(all, 1)) < least { // not even if each replaces something
+	if entries*(total/max(all, 1)) < least { // too few, even if every entry shadows one
 		return false
 	}
 	d.db.published.wait(last)
@@ -152,7 +155,8 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	return m.shadowedBytes(s.version, used) >= least
 }
 
-// consumeLocked tells, once, that nobody has written up to now. The caller holds mu.
+// consumeLocked reports, once per idle period, that nothing has been written up to now. The caller
+// holds DB.mu.
 func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
 	if !d.idle {
 		return false
@@ -160,23 +164,24 @@ func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
 	if d.idle = false; d.seen == now {
 		return true
 	}
-	d.armLocked() // somebody wrote since it was found, and may rest again
+	d.armLocked() // writes resumed; wait for the next idle period
 	return false
 }
 
-// trimMemory gives back spare arenas and table writers, and what the memtable being filled has not
-// used yet. While somebody commits, that waits for trimAfter again: a commit may be waiting for a
-// flush.
+// trimMemory releases spare arenas, spare SSTable writers and the unused part of the active
+// memtable. If the commit lock is held, it retries after trimAfter instead of blocking, because the
+// holder may be in a write stall.
 func (db *DB) trimMemory() {
 	db.arenas.ReleaseSpare()
 	db.writers.empty()
-	const step = 64 << 20 // so much at a time do commits wait for
+	const step = 64 << 20 // bytes released per acquisition of the commit lock
 	for from, more := int64(0), true; more; from += step {
 		if !db.commit.TryLock() {
 			db.trimLater()
 			return
 		}
-		if more = db.failure.Load() == nil; more { // not closed either: the memory is there
+		// This also means not closed, so the arena is mapped.
+		if more = db.failure.Load() == nil; more {
 			m := db.commit.mem
 			end := int64(len(m.arena.Bytes))
 			m.arena.Memory.Release(max(from, m.used), min(from+step, end))

@@ -7,8 +7,8 @@ import (
 	"kvd/lsm/internal/manifest"
 )
 
-// install makes e durable in the manifest and its version current. flushed, if not nil, is the
-// memtable whose contents e adds: the oldest frozen one.
+// install makes e durable in the manifest and then makes the resulting version current. flushed, if
+// not nil, is the memtable whose contents e adds. It must be the oldest frozen memtable.
 func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	added, err := db.openAdded(e)
 	if added == nil {
@@ -18,13 +18,13 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	defer db.installing.Unlock()
 	if f := db.failure.Load(); f != nil && !f.transient {
 		db.closeUnlisted(&version{}, added)
-		return f.err // nobody knows what the manifest holds: nothing is removed any more
+		return f.err // the manifest's contents are unknown, so no file may be deleted
 	}
 	base := db.state.Load().version // changed only by holders of installing
 	opened := added
 	for _, level := range base.tables {
 		for _, t := range level {
-			if opened[t.meta.Num] == nil { // else that takes its place
+			if opened[t.meta.Num] == nil { // otherwise the newly opened table replaces t
 				opened[t.meta.Num] = t
 			}
 		}
@@ -49,7 +49,7 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 		db.newFileNum); err != nil {
 		next.unref()
 		db.closeUnlisted(base, opened)
-		// The old one is in force: whoever wants the edit tries again.
+		// The old manifest is still current, so the caller can retry the edit.
 		if !db.manifest.MayBeCurrent {
 			db.removeTables(base.missing(e.Added))
 			return fmt.Errorf("create a manifest: %w", err)
@@ -57,10 +57,11 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 		db.inDoubt = append(db.inDoubt, base.missing(e.Added)...)
 		return db.fail("write the manifest", err)
 	}
-	db.removeTables(next.missing(db.inDoubt)) // after a failure an edit restates everything
+	db.removeTables(next.missing(db.inDoubt)) // the first edit after a failure is a snapshot
 	db.inDoubt = nil
 	db.objects = db.objects.Apply(e)
-	// Not before the edit is durable: the next one may be a compaction's, and restate all this.
+	// Update these only once the edit is durable, because the next edit, perhaps from a compaction,
+	// may write them to a new manifest.
 	if e.LogSegment != 0 {
 		db.logSegment, db.logStart = e.LogSegment, e.LogStart
 	}
@@ -81,9 +82,9 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	return nil
 }
 
-// openAdded opens the new tables of an edit, without a lock: a large compaction makes hundreds, and
-// a flush that waited for 500 of them held up writers for 100 ms. On an error it returns those that
-// are open by then.
+// openAdded opens the SSTables that e adds. It holds no lock, because a large compaction adds
+// hundreds, and a flush that waited for 500 of them stalled writers for 100 ms. On error, it
+// returns the SSTables opened so far.
 func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
 	s := db.acquireState()
 	if s == nil {
@@ -91,10 +92,11 @@ func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
 	}
 	defer db.releaseState(s)
 	opened := make(map[uint64]*table)
-	return opened, db.openTables(s.version.missing(e.Added), opened) // one that is moved is open
+	// A moved SSTable is open already.
+	return opened, db.openTables(s.version.missing(e.Added), opened)
 }
 
-// closeUnlisted closes the tables among opened that base does not list.
+// closeUnlisted closes the SSTables in opened that base does not list.
 func (db *DB) closeUnlisted(base *version, opened map[uint64]*table) {
 	for _, level := range base.tables {
 		for _, t := range level {
@@ -110,18 +112,19 @@ func (db *DB) closeUnlisted(base *version, opened map[uint64]*table) {
 	}
 }
 
-// removeTables removes the files of new tables that no edit in force names.
+// removeTables deletes the files of new SSTables that the manifest does not list.
 func (db *DB) removeTables(added []LevelTable) {
 	for _, a := range added {
-		if a.Meta.Away() { // the table itself is in use
-			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // or at the next Open
+		if a.Meta.Away() { // a failed move: the local SSTable is still in use
+			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // the next Open retries
 			continue
 		}
 		db.removePending(a.Meta.Num)
 	}
 }
 
-// snapshotEdit states everything that the manifest has to say of v, the version after e.
+// snapshotEdit returns an edit with the complete state of the database, which starts a new
+// manifest. v is the version after e. The caller holds installing.
 func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
 	whole := &manifest.Edit{
 		DatabaseID: db.databaseID,
@@ -140,7 +143,7 @@ func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
 	return whole
 }
 
-// resolveFailedEdits has the manifest say which edits are in force, if one has failed and may be.
+// resolveFailedEdits writes a new manifest if an earlier edit failed with an unknown outcome.
 func (db *DB) resolveFailedEdits() error {
 	db.installing.Lock()
 	isSettled := len(db.inDoubt) == 0
@@ -151,14 +154,14 @@ func (db *DB) resolveFailedEdits() error {
 	return db.install(&manifest.Edit{}, nil)
 }
 
-// rotateManifest states what memory knows in a new manifest and makes that the one in force.
+// rotateManifest writes the in-memory state to a new manifest and makes that manifest current.
 func (db *DB) rotateManifest() error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	return db.rotateManifestLocked()
 }
 
-// rotateManifestLocked is rotateManifest for who holds installing.
+// rotateManifestLocked is rotateManifest for a caller that holds installing.
 func (db *DB) rotateManifestLocked() error {
 	if f := db.failure.Load(); f != nil && !f.transient {
 		return f.err
@@ -169,7 +172,7 @@ func (db *DB) rotateManifestLocked() error {
 			&manifest.Edit{})
 	}
 	if err := db.manifest.Append(nil, whole, db.newFileNum); err != nil {
-		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit starts a manifest too
+		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit also starts a new manifest
 			return fmt.Errorf("create a manifest: %w", err)
 		}
 		return db.fail("write the manifest", err)

@@ -55,7 +55,7 @@ func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
 		c.ranges = s.ranges.ViewAt(c.seq)
 	}
 	c.reported = 0
-	c.spans = db.spans.list.Load() // after the sequence number, see holes
+	c.spans = db.spans.list.Load() // after the sequence number; see tombstoneSpans
 	c.lower = append(c.lower[:0], o.Lower...)
 	c.upper = append(c.upper[:0], o.Upper...)
 	c.keepTo(o.Prefix)
@@ -70,10 +70,10 @@ func (c *cursor) keepTo(prefix []byte) {
 	}
 	if len(c.upper) > 0 &&
 		(bytes.Compare(c.upper, prefix) <= 0 || bytes.HasPrefix(c.upper, prefix)) {
-		return // before or amid them
+		return // upper is already before or within the prefix's range
 	}
-	// The first key behind them is the prefix with its last byte one higher, or, where that is 255,
-	// the one before it.
+	// The successor of the range is the prefix without trailing 0xff bytes, with its last byte
+	// incremented.
 	if end := len(bytes.TrimRight(prefix, "\xff")); end > 0 {
 		c.upper = append(c.upper[:0], prefix[:end]...)
 		c.upper[end-1]++

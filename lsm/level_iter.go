@@ -7,15 +7,15 @@ import (
 	"kvd/sstable"
 )
 
-// levelIter walks the tables of a sorted level one after the other, opening each when it gets
-// there. It ends before tables that are out of the bounds of opts.
+// levelIter iterates over the SSTables of a sorted level, opening each one when it reaches it. It
+// stops at SSTables outside the bounds of opts.
 type levelIter struct {
 	tables []*table
-	seq    sstable.Seq // it passes over tables with nothing but newer entries
+	seq    sstable.Seq // SSTables with only newer entries are skipped
 	opts   sstable.IterOptions
-	at     int // index of the table that it walks
+	at     int // index of the current SSTable
 	it     sstable.TableIter
-	open   bool // it is on tables[at]
+	open   bool // the it field is open on tables[at]
 	err    error
 }
 
@@ -59,7 +59,8 @@ func (l *levelIter) leave() {
 	l.tables[l.at].releaseReader()
 }
 
-// landed passes on the result of a move in the current table, remembering why it failed.
+// landed returns ok, the result of a move in the current SSTable, and records the error if it
+// failed.
 func (l *levelIter) landed(ok bool) bool {
 	if !ok {
 		if err := l.it.Err(); err != nil && l.err == nil {
@@ -117,20 +118,20 @@ func (l *levelIter) Close() error {
 	return l.err
 }
 
-// within reports whether some of the range of the table is in [lower, upper). Empty is open.
+// within reports whether the key range of t overlaps [lower, upper). An empty bound is unbounded.
 func (t *table) within(lower, upper []byte) bool {
 	return (len(lower) == 0 || bytes.Compare(t.meta.Largest.User, lower) >= 0) &&
 		(len(upper) == 0 || bytes.Compare(t.meta.Smallest.User, upper) < 0)
 }
 
-// namedIter walks one table and gives its errors the name of the file.
+// namedIter iterates over one SSTable and adds the file name to its errors.
 type namedIter struct {
 	sstable.TableIter
 	name string
-	of   *table // a cold one, which is done with at Close; else nil
+	of   *table // remote SSTable whose reader Close releases, or nil
 }
 
-// Close also lets go of the table.
+// Close closes the iterator and releases the reader of a remote SSTable.
 func (it *namedIter) Close() error {
 	err := it.TableIter.Close()
 	if it.of != nil {

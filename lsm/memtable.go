@@ -13,59 +13,59 @@ import (
 	"kvd/wal"
 )
 
-// memtableBytesMin keeps the head node and a few entries in the smallest memtable.
+// memtableBytesMin leaves space for the head node of the skip list and a few entries.
 const memtableBytesMin = 1 << 10
 
 // memtableBytesMax keeps the index of a word within 32 bits.
 const memtableBytesMax = 16 << 30
 
-// memtable holds the newest writes, together with the log segment that can bring them back. It is
-// filled by the committing goroutines, then frozen, flushed and reused.
+// memtable holds the newest writes, which its WAL segment can recover. Committing goroutines fill
+// it. It is then frozen and flushed, and its arena is reused.
 //
-// Space is reserved under the commit lock, in the order of sequence numbers; entries are inserted
-// outside it, in any order. When everything up to LastSeq is visible, every reserved entry is in.
+// Space is reserved under the commit lock, in sequence number order. Entries are inserted outside
+// the lock, in any order. Once lastSeq is visible, all reserved entries have been inserted.
 //
-// Reads of one key go through index, which has every entry. The order of keys is made only when
-// somebody asks for it: order sorts what there is into run. Only when that happens again and again
-// with few entries in between are new ones linked into list as well. Most memtables are asked once,
-// by their flush: to sort takes 45 ns an entry (BenchmarkMemtableOrder), to keep a skip list from
-// the start 900 (BenchmarkMemtablePut): without it random writes went from 0.67 to 1.7 million a
-// second. The price is that an iterator after many writes waits for the sort, 20 ms for a memtable
-// of 64 MiB.
+// Lookups use index, which contains every entry. Keys are sorted only on demand, when sortMemtable
+// builds run. Only if iterators keep asking for the order with few writes in between are new
+// entries also linked into list. Most memtables are sorted once, by their flush. Sorting costs 45
+// ns per entry (BenchmarkMemtableOrder) and a skip list insert 900 ns (BenchmarkMemtablePut), so
+// this raises random writes from 0.67 to 1.7 million per second. In return, the first iterator
+// after many writes waits for the sort: 20 ms for a memtable of 64 MiB.
 type memtable struct {
 	arena *memindex.Arena
 	index memindex.PointIndex
-	run   atomic.Pointer[memindex.Run] // nil until the order was asked for
-	list  memindex.Skiplist            // what a final run does not have
-	base  sstable.Seq                  // every entry is newer; fixed
+	run   atomic.Pointer[memindex.Run] // nil until the first sort
+	list  memindex.Skiplist            // the entries that came after a final run
+	base  sstable.Seq                  // all entries are newer than this; immutable
 
-	// Guarded by the commit lock until the memtable is full, fixed from then on.
-	used    int64 // bytes of the arena given away
+	// Guarded by the commit lock until the memtable is full, and immutable afterward.
+	used    int64 // reserved bytes of the arena
 	lastSeq sstable.Seq
 	entries uint64
 	links   bool // new entries go into list
 
-	full        atomic.Bool  // takes no more
-	ordering    sync.Mutex   // one sorts
-	sorted      int          // work so far, in entries, over all runs; guarded by it
-	sortWaiters atomic.Int32 // who waits for that to read: the sort of a flush does not yield then
+	full        atomic.Bool  // accepts no more reservations
+	ordering    sync.Mutex   // serializes sorts
+	sorted      int          // total sort work in entries; guarded by ordering
+	sortWaiters atomic.Int32 // readers waiting for a sort, which then does not yield
 
-	segment uint64    // log segment of its records
-	start   wal.Pos   // position of its first record
-	next    *memtable // the one filled after it; set when it is frozen, until drop
+	segment uint64    // WAL segment that holds its records
+	start   wal.Pos   // WAL position of its first record
+	next    *memtable // its successor; set by freeze and cleared by drop
 
 	// Guarded by DB.mu.
-	ended bool    // it was frozen
-	end   wal.Pos // of the records of its log segment, once it has ended
+	ended bool    // the memtable has been frozen
+	end   wal.Pos // WAL position after its last record; valid if ended
 
-	shadow       shadowEstimator // of the entries before looked, both under calm.looking
+	// Shadow covers the entries before shadowOffset. Both are guarded by idleDetector.estimating.
+	shadow       shadowEstimator
 	shadowOffset uint32
 
 	refs atomic.Int32 // read states that can reach it
-	mark scrubMark    // of its log segment
+	mark scrubMark    // for its WAL segment
 }
 
-// init makes m an empty memtable in a. Keys in its list are abbreviated after prefix.
+// init makes m an empty memtable in a. Its skip list abbreviates keys after prefix.
 func (m *memtable) init(a *memindex.Arena, prefix []byte) {
 	m.arena = a
 	m.index.Init(a)
@@ -73,8 +73,8 @@ func (m *memtable) init(a *memindex.Arena, prefix []byte) {
 	m.used, m.shadowOffset = memindex.FirstOffset*8, memindex.FirstOffset
 }
 
-// reserve takes the space for a batch, or reports that the memtable is full; links says whether it
-// has to be in the list. The caller holds the commit lock.
+// reserve reserves space for w at word offset at. ok is false if the memtable is full. links
+// reports whether the entries must be linked into the skip list. The caller holds the commit lock.
 func (m *memtable) reserve(w *preparedBatch) (at uint32, links, ok bool) {
 	if !m.fits(w) {
 		return 0, false, false
@@ -97,7 +97,8 @@ func (m *memtable) bytesOf(w *preparedBatch) int64 {
 	return w.nodeBytes
 }
 
-// apply inserts the batch's entries from word at on, as writes base, base+1, and so on.
+// apply inserts the entries of w from word offset at, with sequence numbers base, base+1, and so
+// on.
 func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.Seq) {
 	ops := kv.WritesOf(w.Record)
 	height := 0
@@ -106,7 +107,7 @@ func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.S
 			height = memindex.HeightOf(w.seed, i)
 		}
 		kind := ops.Kind
-		if kind == kv.KindDeleteRange { // all but the first key is up to the read state
+		if kind == kv.KindDeleteRange { // the read state covers the keys after the first
 			kind = sstable.KindDelete
 		}
 		key := sstable.MakeKey(ops.Key, base+sstable.Seq(i), kind)
@@ -119,12 +120,12 @@ func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.S
 	}
 }
 
-// get finds the newest version of user, whose hash0 is given, that is not newer than at. The
-// value lives in the arena.
+// get finds the newest version of user that is not newer than at. hash is memindex.Hash(user). The
+// value points into the arena.
 func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	value []byte, trailer uint64, ok bool,
 ) {
-	if at <= m.base { // nothing to find: an empty one cost reads two cache misses
+	if at <= m.base { // no entry can be visible; probing would cost two cache misses
 		return nil, 0, false
 	}
 	node := m.index.Find(user, hash, uint64(at)<<8|0xff)
@@ -134,9 +135,9 @@ func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	return m.arena.Value(node), m.arena.Words[node+1], true
 }
 
-// sortMemtable returns a run that has, with what is in the list by then, every entry up to seq,
-// which is visible. Commits do not wait for it. y is that of a flush, nil for who waits for it to
-// read.
+// sortMemtable returns a run that, together with the skip list of m, contains every entry up to
+// seq, which must be visible. It does not block commits. A flush passes its yielder as y. A reader
+// passes nil, and the sort then does not yield.
 func (db *DB) sortMemtable(m *memtable, seq sstable.Seq, y *procs.Yielder) *memindex.Run {
 	if r := m.run.Load(); r.Covers(seq) {
 		return r
@@ -153,20 +154,21 @@ func (db *DB) sortMemtable(m *memtable, seq sstable.Seq, y *procs.Yielder) *memi
 	}
 	locked := false
 	for !locked && !m.full.Load() {
-		// Not Lock: a commit that waits for a flush holds the lock for long. Its memtable is full.
+		// Do not block on the lock: a commit holds it throughout a write stall. The memtable is
+		// full in that case, which ends the loop.
 		if locked = db.commit.TryLock(); !locked {
 			runtime.Gosched()
 		}
 	}
 	end, last, entries := m.used/8, m.lastSeq, int(m.entries)
-	final := !locked // a full one takes nothing more
+	final := !locked // a full memtable gets no more entries
 	if locked {
 		final = r != nil && entries-r.Entries() < entries/resortShare &&
 			m.sorted > len(m.arena.Bytes)/resortBytes
 		m.links = final
 		db.commit.Unlock()
 	}
-	db.published.wait(last) // all of it is in
+	db.published.wait(last) // until all reserved entries are inserted
 	if r == nil {
 		r = &memindex.Run{Arena: m.arena, Start: memindex.FirstOffset, End: memindex.FirstOffset}
 	}
@@ -186,17 +188,17 @@ func (db *DB) sortMemtable(m *memtable, seq sstable.Seq, y *procs.Yielder) *memi
 	return r
 }
 
-// These bound what sorting over and over costs: a memtable that has grown by less than this share
-// since the last time keeps its order from now on. But first it may sort an entry for each of so
-// many bytes that it has room for: who asks a thousand times and then no more must not make all
-// later writes slower. A look counts as lookWork entries more, for the locks that it takes.
+// These constants bound the cost of repeated sorting. A memtable switches to the skip list when it
+// has grown by less than 1/resortShare since the last sort, but only after its total sort work
+// exceeds one entry per resortBytes of capacity. That way a short burst of iterators does not slow
+// down all later writes. Each sort counts as lookWork additional entries, for the locks it takes.
 const (
 	resortShare = 4
 	resortBytes = 32
 	lookWork    = 256
 )
 
-// walk returns an iterator over all versions that a run of m stands for.
+// walk returns an iterator over all entries in r and, if r is final, in the skip list.
 func (m *memtable) walk(r *memindex.Run) sstable.Iterator {
 	it := &memindex.RunIter{Run: r, Seq: sstable.SeqMax}
 	switch {
@@ -208,8 +210,8 @@ func (m *memtable) walk(r *memindex.Run) sstable.Iterator {
 	return it
 }
 
-// drop lets go of everything. Whoever still knows of a memtable that nobody reads must not keep the
-// memory, nor all memtables that came after it.
+// drop clears the references of m, so that a stale pointer to m keeps neither its memory nor the
+// chain of later memtables alive.
 func (m *memtable) drop() {
 	if r := m.run.Swap(nil); r != nil {
 		r.Free()

@@ -74,7 +74,8 @@ func Open(dir string, o Options) (*DB, error) {
 	return db, nil
 }
 
-// acquireDir makes the directory, opens it and takes its lock. From here on db.opts.FS stays in it.
+// acquireDir creates the directory if necessary, opens it and locks it. Afterward db.opts.FS is
+// bound to the directory.
 func (db *DB) acquireDir() error {
 	fsys := db.opts.FS
 	_, err := datadir.ReadCurrent(fsys, db.dir)
@@ -82,11 +83,11 @@ func (db *DB) acquireDir() error {
 	switch {
 	case errors.Is(err, ErrRestoring) && db.opts.Restore != nil && !db.opts.ReadOnly:
 	case errors.Is(err, datadir.ErrForeign), errors.Is(err, ErrRestoring):
-		return err // before a lock is left where it does not belong
-	case err == nil, damaged, errors.Is(err, ErrFormat): // told once the lock is taken
+		return err // do not leave a lock file in this directory
+	case err == nil, damaged, errors.Is(err, ErrFormat): // recover reports these under the lock
 	case !errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("read data directory %s: %w", db.dir, err)
-	case !db.opts.ReadOnly: // a directory with CURRENT was made durable before that was written
+	case !db.opts.ReadOnly: // a directory that has CURRENT is durable already
 		if name := manifest.FindForeign(fsys, db.dir); name != "" {
 			return fmt.Errorf("%w: %s", datadir.ErrForeign, name)
 		}
@@ -109,11 +110,11 @@ func (db *DB) acquireDir() error {
 	return nil
 }
 
-// abandonOpen gives back what a failed Open has taken.
+// abandonOpen releases the resources of a failed Open.
 func (db *DB) abandonOpen() {
 	db.cancel()
 	db.manifest.Abandon()
-	_ = db.segments.Close() // the error that made Open fail is the one to tell
+	_ = db.segments.Close() // report the error that made Open fail
 	if s := db.state.Load(); s != nil {
 		for _, tables := range s.version.tables {
 			for _, t := range tables {
@@ -130,14 +131,14 @@ func (db *DB) abandonOpen() {
 	_ = db.lock.Close()
 }
 
-// recover brings the database to the state of the manifest and the log and starts it.
+// recover loads the manifest, replays the WAL and starts the database.
 func (db *DB) recover() error {
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
 		return err
 	}
 	for _, base := range names {
-		// What a crash left behind has a number too.
+		// Files left by a crash may have numbers that the manifest does not know.
 		_, num := datadir.ParseName(base)
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
@@ -170,8 +171,8 @@ func (db *DB) recover() error {
 	return db.start(r.added)
 }
 
-// create starts an empty database. A directory with data but without CURRENT is not empty: it has
-// lost a file.
+// create initializes an empty database. It fails if the directory has data files, which means that
+// CURRENT was lost.
 func (db *DB) create(names []string) error {
 	if data := datadir.FirstDataFile(names); data != "" {
 		return datadir.MissingCurrent(db.dir, data)
@@ -186,10 +187,10 @@ func (db *DB) create(names []string) error {
 	return db.manifest.Append(nil, whole, db.newFileNum)
 }
 
-// load reads the manifest in force and opens all tables.
+// load reads manifest num and opens all SSTables.
 func (db *DB) load(num uint64) error {
 	db.fileNum.Store(max(db.fileNum.Load(), num+1))
-	db.manifest.Num = num // rewritten at the first edit: one that was replayed is not appended to
+	db.manifest.Num = num // never appended to: the first edit starts a new manifest
 	var m manifest.State
 	if err := manifest.Read(db.opts.FS, db.dir, num, m.Apply); err != nil {
 		return err
@@ -239,22 +240,23 @@ func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 	return nil
 }
 
-// setVersion makes v current while nobody else knows of the DB.
+// setVersion makes v current during Open, before the DB is shared.
 func (db *DB) setVersion(v *version) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	m := db.commit.mem
 	if m == nil {
 		m = new(memtable)
-		a, _ := memindex.NewArena(memtableBytesMin, 0) // small ones are on the heap and do not fail
+		// Small arenas are on the Go heap, so this cannot fail.
+		a, _ := memindex.NewArena(memtableBytesMin, 0)
 		m.init(a, nil)
 		db.commit.mem = m
 	}
 	db.setStateLocked(m, db.frozen, v)
 }
 
-// start makes the replayed tables part of the tree, begins a new log and starts the background
-// work. From the edit on the old log is not needed.
+// start installs the SSTables that replay wrote, begins a new WAL and starts the background
+// goroutines. The edit makes the old WAL obsolete.
 func (db *DB) start(added []LevelTable) error {
 	next, err := db.segments.Take()
 	if err != nil {
@@ -281,7 +283,8 @@ func (db *DB) start(added []LevelTable) error {
 		_ = next.File.Close() // nothing was written
 		return err
 	}
-	// Not before: a writer that is closed seals its log, and vouches for all that comes before.
+	// Create the writer only after the edit. Closing a writer seals its WAL, which would claim that
+	// all earlier records are durable.
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.removeObsolete()
 	db.scrub.pass.Store(1)
@@ -311,7 +314,7 @@ func (db *DB) start(added []LevelTable) error {
 	return nil
 }
 
-// startReadOnly serves what is there.
+// startReadOnly serves reads from the SSTables and the replayed memtables, and rejects writes.
 func (db *DB) startReadOnly(frozen []*memtable) error {
 	db.failure.Store(&failure{err: fmt.Errorf("%w: opened in read-only mode", ErrReadOnly)})
 	for _, m := range append(frozen, db.commit.mem) {
@@ -327,8 +330,8 @@ func (db *DB) startReadOnly(frozen []*memtable) error {
 	return nil
 }
 
-// removeObsolete removes what no edit refers to: tables of flushes and compactions that a crash
-// cut short, replayed logs, older manifests, temporary files.
+// removeObsolete deletes the files that the manifest does not need: outputs of interrupted flushes
+// and compactions, replayed WAL segments, old manifests and temporary files.
 func (db *DB) removeObsolete() {
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
@@ -346,8 +349,8 @@ func (db *DB) removeObsolete() {
 		err := error(nil)
 		switch {
 		case kind == datadir.FileLog && num < db.logSegment,
-			// Not reused: a crash amid a rename can leave one file under two names, and then the
-			// second reuse would overwrite the log in use.
+			// WAL segments are not recycled here: a crash during a rename can leave one file under
+			// two names, and reusing the second would overwrite the active WAL.
 			kind == datadir.FileTable && !live[datadir.TableName(db.dir, num)],
 			kind == datadir.FileTemp,
 			kind == datadir.FileTail && !live[datadir.TailName(db.dir, num)] &&

@@ -7,19 +7,20 @@ import (
 	"kvd/sstable"
 )
 
-// publisher makes commits visible in the order of their sequence numbers, whatever order their
-// memtable inserts finish in: a reader sees a prefix of all commits, and each commit whole.
+// publisher makes commits visible in sequence number order, regardless of the order in which their
+// memtable inserts finish. A reader therefore sees a prefix of the commits, and each commit
+// entirely.
 //
-// Each commit owns the step from the sequence number before it to its last. Whoever finds its
-// step next takes it alone; one that finishes early leaves its step to the one before it and
-// waits, because a writer must be able to read its own write.
+// A commit whose predecessor is visible advances visible itself, without a lock. A commit that
+// finishes early parks its range for the predecessor to publish, and then waits, because a writer
+// must be able to read its own write.
 type publisher struct {
-	visible atomic.Uint64 // everything up to here can be read
+	visible atomic.Uint64 // highest sequence number that readers may see
 
-	waiting atomic.Int32 // commits inside mu; lets the one before them know that it must look
+	waiting atomic.Int32 // goroutines in the slow path; if nonzero, publish must take mu
 	mu      sync.Mutex
-	moved   sync.Cond         // visible has moved
-	parked  map[uint64]uint64 // first -> last of finished steps that are not yet next
+	moved   sync.Cond         // broadcast when visible advances
+	parked  map[uint64]uint64 // first to last sequence number of each parked commit
 }
 
 func (p *publisher) init(visible sstable.Seq) {
@@ -30,8 +31,8 @@ func (p *publisher) init(visible sstable.Seq) {
 
 func (p *publisher) seq() sstable.Seq { return sstable.Seq(p.visible.Load()) }
 
-// publishSpins is how often a commit looks for its turn before it parks: the one before it is most
-// often running on another core and needs less than the 1-5 us that parking costs.
+// publishSpins is how often a commit checks for its turn before it parks. Its predecessor is
+// usually running on another core and finishes in less than the 1 to 5 us that parking costs.
 const publishSpins = 64
 
 // publish makes [first, last] visible and returns when it is.
@@ -58,7 +59,7 @@ func (p *publisher) publish(first, last sstable.Seq) {
 	p.mu.Unlock()
 }
 
-// advanceLocked takes the steps of parked commits that are next by now and wakes all who wait.
+// advanceLocked publishes the parked commits that are now next in order, and wakes all waiters.
 func (p *publisher) advanceLocked() {
 	for {
 		next := p.visible.Load() + 1

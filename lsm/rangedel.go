@@ -25,10 +25,11 @@ func (db *DB) DeleteRange(lower, upper []byte, d Durability) error {
 	return err
 }
 
-// deleteRanges makes the range tombstones of a commit known to readers, before it is visible.
+// deleteRanges adds the range tombstones of a commit to the read state, before the commit becomes
+// visible.
 func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
 	ranges := rangedel.FromRecord(record, first)
-	db.published.wait(first - 1) // who reads the next state sees all others
+	db.published.wait(first - 1) // Layers.With requires all earlier tombstones to be visible
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := db.state.Load()
@@ -41,15 +42,15 @@ func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
 	db.setStateLocked(s.mem, db.frozen, s.version)
 }
 
-// recordDeletedRange lets scans pass over the range that a commit of one write has deleted.
+// recordDeletedRange records a tombstone span for a commit that consists of one range deletion.
 func (db *DB) recordDeletedRange(record []byte, seq sstable.Seq) {
 	if ops := kv.WritesOf(record); ops.Next() {
 		db.recordSpan(ops.Key, rangedel.NilIfEmpty(ops.Value), seq, compactSpanTombstones-1)
 	}
 }
 
-// enableRangeFormat sees to it that versions that know nothing of range tombstones refuse the
-// database before the log has one.
+// enableRangeFormat upgrades the format in CURRENT before the first range tombstone is written to
+// the WAL, so that versions without range tombstones refuse the database.
 func (db *DB) enableRangeFormat() error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -68,9 +69,9 @@ func (db *DB) enableRangeFormat() error {
 	return nil
 }
 
-// stableRangesLocked returns the range tombstones that are in force for good, when all up to
-// flushed is in tables: no snapshot is older, and no loss of power can take them back. They are
-// those of the last call if nothing has changed. The caller holds mu.
+// stableRangesLocked returns the range tombstones whose covered entries may be dropped, given that
+// all writes up to flushed are in SSTables. No snapshot is older than these tombstones, and a power
+// loss cannot undo them. The result is cached. The caller holds mu.
 func (db *DB) stableRangesLocked(flushed sstable.Seq) compaction.RangeTombstones {
 	if len(db.snapshots) > 0 {
 		flushed = min(flushed, db.snapshots[0].seq)
@@ -81,23 +82,23 @@ func (db *DB) stableRangesLocked(flushed sstable.Seq) compaction.RangeTombstones
 	return db.stable.ranges
 }
 
-// stableRanges is an answer of stableRangesLocked. It holds as long as no edit has ended any of the
-// ranges.
+// stableRanges caches a result of stableRangesLocked. It is keyed by the version, because an edit
+// may end range tombstones.
 type stableRanges struct {
 	version *version
 	upTo    sstable.Seq
 	ranges  compaction.RangeTombstones
 }
 
-// deletedBytes estimates how much of the tables range tombstones newer than after delete.
+// deletedBytes estimates the SSTable bytes that range tombstones newer than after cover.
 func (s *readState) deletedBytes(after sstable.Seq) uint64 {
 	return s.version.levels.DeletedBytes(&compaction.Limits{
 		Deleted: s.ranges.Within(after, math.MaxUint64), Between: s.version.between,
 	})
 }
 
-// between is for compaction.Limits. Of a cold table it counts all or nothing: its index may not be
-// in memory, and to rewrite what is left of it would fetch that.
+// between implements compaction.Limits.Between. A remote SSTable counts either entirely or not at
+// all, because its index may not be in memory and rewriting the remainder would download it.
 func (v *version) between(level, i int, lower, upper []byte) uint64 {
 	t := v.tables[level][i]
 	if t.remote == nil {
@@ -110,7 +111,7 @@ func (v *version) between(level, i int, lower, upper []byte) uint64 {
 	return 0
 }
 
-// flushed returns up to where all is in the tables of the state.
+// flushed returns the sequence number up to which all writes are in the SSTables of s.
 func (s *readState) flushed() sstable.Seq {
 	if n := len(s.frozen); n > 0 {
 		return s.frozen[n-1].base
@@ -118,15 +119,14 @@ func (s *readState) flushed() sstable.Seq {
 	return s.mem.base
 }
 
-// endRanges adds to an edit the range tombstones that it ends: those under which the next version
-// has nothing left. There can be some only where it takes a table away, all of which are in tables,
-// or brings a tombstone.
+// endRanges adds to e the range tombstones that cover nothing in the version next. Only flushed
+// tombstones are candidates, and only if they overlap an SSTable that e removes or are new in e.
 func (db *DB) endRanges(e *manifest.Edit, next *version, tables map[uint64]*table) {
 	s := db.state.Load()
 	if len(s.ranges) == 0 {
 		return
 	}
-	var lo, hi []byte // the keys of what it takes away
+	var lo, hi []byte // bounds of the removed SSTables
 	for i, r := range e.Removed {
 		m := tables[r.Num].meta
 		if i == 0 || bytes.Compare(m.Smallest.User, lo) < 0 {

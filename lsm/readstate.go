@@ -8,33 +8,35 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// readState is everything a read looks at, newest first: the memtable being filled, the frozen
-// ones, the tables. It is immutable; whenever one of the parts changes a new one is made current.
+// readState is everything that a read consults, from newest to oldest: the active memtable, the
+// frozen memtables and the SSTables. It is immutable. When any part changes, a new state replaces
+// it.
 //
-// A Get uses the current state inside an rcu section. Iterators live longer and hold a reference.
-// A state that is not current goes to the cleaner, and once more with its last reference. The
-// cleaner waits for the Gets inside and then, unless references are left, lets go of its parts.
+// A lookup uses the current state inside an RCU section. Iterators live longer and hold a reference
+// instead. A state is queued for the cleaner when it is replaced, and again when its last reference
+// is released. The cleaner waits for the RCU sections in progress and then frees the state, unless
+// it is still referenced.
 type readState struct {
 	mem     *memtable
 	frozen  []*memtable // newest first
 	version *version
-	ranges  rangedel.Layers // over all of them
+	ranges  rangedel.Layers // range tombstones, which apply to all of the above
 
-	rangeWrites uint64 // how many commits with range tombstones there were
+	rangeWrites uint64 // number of commits with range tombstones so far
 
-	refs  rcu.Counter // iterators
-	freed bool        // of the cleaner
+	refs  rcu.Counter // references from acquireState
+	freed bool        // used only by the cleaner
 }
 
 // get finds the newest version of user that is not newer than at and appends its value to dst. It
-// fails where it would have to wait for what it may not.
+// fails if that needs storage that wait does not allow.
 func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte, error) {
 	hash := memindex.Hash(user)
 	value, trailer, ok := s.mem.get(user, hash, at)
 	for i := 0; !ok && i < len(s.frozen); i++ {
 		value, trailer, ok = s.frozen[i].get(user, hash, at)
 	}
-	var over sstable.Seq // everything older is deleted
+	var over sstable.Seq // a range tombstone deletes all older versions
 	if len(s.ranges) > 0 {
 		over = s.ranges.Over(user, at)
 	}
@@ -45,7 +47,7 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte
 		return append(dst, value...), nil
 	}
 	if over > s.flushed() {
-		return dst, ErrNotFound // without a look into tables
+		return dst, ErrNotFound // the tombstone is newer than all SSTables
 	}
 	value, kind, seq, ok, err := s.version.get(dst, user, sstable.Hash(user), at, wait)
 	if err != nil {
@@ -60,15 +62,15 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte
 	return value, nil
 }
 
-// acquireView returns the current state, with a reference, and a sequence number to read it at: it
-// has every range tombstone up to there. Nil is as of acquireState.
+// acquireView returns the current state, with a reference, and a sequence number at which to read
+// it. The state contains every range tombstone up to that number. It is nil if the DB is closed.
 func (db *DB) acquireView() (*readState, sstable.Seq) {
 	for {
 		s := db.acquireState()
 		if s == nil {
 			return nil, 0
 		}
-		seq := db.published.seq() // after the state, see get
+		seq := db.published.seq() // after the state; see DB.get
 		if now := db.state.Load(); now != nil && now.rangeWrites == s.rangeWrites {
 			return s, seq
 		}
@@ -81,15 +83,15 @@ func (db *DB) acquireState() *readState {
 	cell := db.readers.Enter()
 	s := db.state.Load()
 	if s != nil {
-		// s may have just been replaced. The cleaner looks at the count when it has passed the rcu
-		// section that we are in: from then on references only go.
+		// s may have just been replaced. That is safe, because the cleaner reads the count only
+		// after this RCU section has ended, and from then on the count can only fall.
 		s.refs.Add(1)
 	}
 	cell.Exit()
 	return s
 }
 
-// tablesWhere returns the current tables of which is holds, those of the upper levels first.
+// tablesWhere returns the current SSTables that satisfy the predicate, upper levels first.
 func (db *DB) tablesWhere(is func(*table) bool) (all []*table) {
 	s := db.acquireState()
 	if s == nil {
@@ -106,14 +108,14 @@ func (db *DB) tablesWhere(is func(*table) bool) (all []*table) {
 	return all
 }
 
-// releaseState gives a reference back.
+// releaseState releases a reference from acquireState or acquireView.
 func (db *DB) releaseState(s *readState) {
 	s.refs.Add(-1)
 	if db.state.Load() == s {
-		return // whoever replaces it gives it to the cleaner
+		return // setStateLocked queues s for the cleaner when it replaces s
 	}
 	db.mu.Lock()
-	if s.refs.Sum() == 0 { // whoever takes mu last sees what all have given back
+	if s.refs.Sum() == 0 { // the last goroutine to take mu sees all releases
 		db.cleanQueue = append(db.cleanQueue, s)
 		db.work.Broadcast()
 	}
@@ -139,7 +141,8 @@ func (db *DB) setStateLocked(mem *memtable, frozen []*memtable, v *version) {
 	db.work.Broadcast()
 }
 
-// cleanLoop frees read states that nobody uses any more, and with them memtables and tables.
+// cleanLoop is the cleaner. It frees unreferenced read states, and with them the memtables and
+// SSTables that no other state uses.
 func (db *DB) cleanLoop() {
 	defer db.loops.Done()
 	db.mu.Lock()
@@ -162,8 +165,8 @@ func (db *DB) cleanLoop() {
 	}
 }
 
-// free lets go of those states that have no references left. It is called by one goroutine at a
-// time, without mu.
+// free frees the states in dead that have no references. Calls must not be concurrent, and the
+// caller must not hold mu.
 func (db *DB) free(dead []*readState) {
 	db.readers.Synchronize()
 	defer func() {
@@ -176,7 +179,7 @@ func (db *DB) free(dead []*readState) {
 		}
 	}()
 	for _, s := range dead {
-		// An iterator that holds a reference brings the state here again.
+		// If an iterator still holds a reference, releaseState queues the state again.
 		if s.freed || s.refs.Sum() != 0 {
 			continue
 		}
@@ -196,8 +199,8 @@ func (db *DB) free(dead []*readState) {
 	}
 }
 
-// freeTables drops a version's tables. One that no version lists any more was removed by a durable
-// edit: its file goes too.
+// freeTables releases the references of v to its SSTables. An SSTable that no version lists was
+// removed by a durable edit, so its file is deleted.
 func (db *DB) freeTables(v *version) {
 	for _, tables := range v.tables {
 		for _, t := range tables {

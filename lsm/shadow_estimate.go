@@ -7,21 +7,21 @@ import (
 	"kvd/sstable"
 )
 
-// shadowEstimator estimates what entries bury: by how many bytes older versions of their keys,
-// which are in tables, are larger. A merge gives these bytes back.
+// shadowEstimator estimates the disk space that compacting a set of new entries would reclaim: the
+// size of the older versions that they shadow in SSTables, minus their own size.
 //
-// Entries that are together as large as what they replace bury nothing here. How much room such
-// versions take follows from the shape of the tree, and to merge for their sake would only rewrite
-// more. But entries that are next to nothing may bury a tree that is many times their size.
+// Entries that are as large as the versions they replace count as 0. The shape of the tree already
+// bounds the space of such versions, and compacting for their sake would only add writes. Tiny
+// entries, however, can shadow a tree that is many times their size.
 //
-// It looks at each of the first shadowSamples entries and then at ever fewer, which stand for those
-// that it passes over: at 900 of a million, at the price of a filter each.
+// The estimator examines each of the first shadowSamples entries and then a decreasing sample, in
+// which each entry stands for those skipped: about 900 of a million, for one filter lookup each.
 type shadowEstimator struct {
-	older       *version // nil: nothing is looked for
+	older       *version // the SSTables to search; nil disables the estimate
 	from        int      // the first level with older versions
-	seen        uint64   // entries
-	toSkip      uint64   // of these, those yet to be passed over
-	reclaimable int64    // bytes that they have less than what they replace
+	seen        uint64   // entries accounted for, including toSkip
+	toSkip      uint64   // entries to skip before the next sample
+	reclaimable int64    // the estimate so far; may be negative
 }
 
 const shadowSamples = 100
@@ -37,7 +37,8 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 	stands := 1 + b.seen/shadowSamples
 	b.seen, b.toSkip = b.seen+stands, stands-1
 	t := b.older.newestCandidate(k.User, b.from)
-	if t == nil || k.Kind() == sstable.KindPut && !t.hasFilter() { // it may well be new
+	// Without a filter, the key may well be new.
+	if t == nil || k.Kind() == sstable.KindPut && !t.hasFilter() {
 		return
 	}
 	raw := float64(max(t.meta.RawBytes, 1))
@@ -47,9 +48,9 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 
 func (b *shadowEstimator) bytes() uint64 { return uint64(max(b.reclaimable, 0)) }
 
-// shadowedBytes estimates what the entries in the first bytes of the memtable, all of which are
-// visible, bury: of each key the first, as the others only replace that. It goes on from where it
-// was the last time.
+// shadowedBytes estimates the space that the entries in the first used bytes of the arena would
+// reclaim. Those entries must be visible. Only the oldest version of each key counts, because the
+// others shadow that one. Each call continues where the previous one stopped.
 func (m *memtable) shadowedBytes(older *version, used int64) uint64 {
 	m.shadow.older = older
 	for ; m.shadowOffset < uint32(used/8); m.shadowOffset = m.arena.NextNode(m.shadowOffset) {

@@ -18,8 +18,8 @@ type Snapshot struct {
 // NewSnapshot returns a snapshot of the current state. The snapshot includes every write that has
 // returned. It includes each concurrent write either entirely or not at all.
 func (db *DB) NewSnapshot() *Snapshot {
-	// Reading the sequence number and registering it are one step under mu, where compactions
-	// copy the list: none can start in between without knowing of this snapshot.
+	// Read and register the sequence number in one critical section. Compactions copy the list
+	// under mu, so none can start in between and miss this snapshot.
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := &Snapshot{db: db, seq: db.published.seq()}
@@ -31,7 +31,8 @@ func (db *DB) NewSnapshot() *Snapshot {
 func (s *Snapshot) Get(key []byte) ([]byte, error) {
 	cell := s.db.readers.Enter()
 	state := s.db.state.Load()
-	// After the state: versions go only after the Close, and then from later states.
+	// Check closed after loading the state. The snapshot's versions are dropped only after Close,
+	// and only from later states.
 	if state == nil || s.closed.Load() {
 		cell.Exit()
 		return nil, ErrClosed
@@ -72,7 +73,8 @@ func (s *Snapshot) Close() error {
 	return nil
 }
 
-// snapshotSeqsLocked returns what compactions must preserve, ascending. The caller holds mu.
+// snapshotSeqsLocked returns the distinct sequence numbers of the open snapshots, in ascending
+// order. The caller holds mu.
 func (db *DB) snapshotSeqsLocked() []sstable.Seq {
 	var seqs []sstable.Seq
 	for _, s := range db.snapshots {

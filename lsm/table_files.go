@@ -12,13 +12,13 @@ import (
 	"kvd/sstable"
 )
 
-// tableFile writes a file from front to back. sstable.Writer gathers what it writes. The disk
-// begins to write while the table is still being made: else all of it is left to the sync at the
-// end, and whoever writes beside it, the log above all, waits behind.
+// tableFile writes a file sequentially; sstable.Writer does the buffering. It starts writeback as
+// it goes. Otherwise the final sync would write the whole file at once and delay other I/O, above
+// all that of the WAL.
 type tableFile struct {
 	file    vfs.File
 	off     int64
-	started int64 // below, the disk has been told
+	started int64 // writeback has been started up to this offset
 }
 
 const startWritingBytes = 1 << 20
@@ -38,14 +38,14 @@ func (f *tableFile) startWriting() {
 	f.started = f.off
 }
 
-// tableWriter makes one table of the database: file, contents, sync. It is the compaction.Output
-// of flushes and compactions.
+// tableWriter creates, writes and syncs one SSTable. It is the compaction.Output of flushes and
+// compactions.
 type tableWriter struct {
 	*sstable.Writer
 	db     *DB
 	num    uint64
 	out    tableFile
-	shadow shadowEstimator // looks for older versions if it is told where
+	shadow shadowEstimator // inactive unless the caller sets shadow.older
 }
 
 var _ compaction.Output = (*tableWriter)(nil)
@@ -76,15 +76,15 @@ func (db *DB) compresses(level int) bool {
 	return db.opts.Compaction.Compress(&sizes, level)
 }
 
-// Add also estimates what the entry buries.
+// Add adds an entry and updates the estimate of shadowed bytes.
 func (w *tableWriter) Add(k sstable.Key, value []byte) error {
-	if k.Kind() == sstable.KindPut { // deletions are counted
+	if k.Kind() == sstable.KindPut { // tombstones are counted separately
 		w.shadow.add(k, len(value))
 	}
 	return w.Writer.Add(k, value)
 }
 
-// Finish completes the table and has the disk begin to write what is left of it.
+// Finish completes the SSTable and starts writeback of the remainder.
 func (w *tableWriter) Finish() (sstable.Meta, error) {
 	w.Bury(w.shadow.bytes())
 	meta, err := w.Writer.Finish()
@@ -93,12 +93,12 @@ func (w *tableWriter) Finish() (sstable.Meta, error) {
 	}
 	w.out.startWriting()
 	w.db.writers.put(w.Writer)
-	w.Writer = nil // used by the next table
+	w.Writer = nil // the pool now owns it
 	return meta, nil
 }
 
-// Sync makes the contents of a finished table durable. Its name is durable once the directory is
-// synced, which whoever installs it does once for all new tables.
+// Sync makes the contents of a finished SSTable durable and closes its file. The caller syncs the
+// directory, once for all new SSTables.
 func (w *tableWriter) Sync() error {
 	err := w.out.file.Sync()
 	if closeErr := w.out.file.Close(); err == nil {
@@ -108,7 +108,7 @@ func (w *tableWriter) Sync() error {
 	return err
 }
 
-// Abort gives the table up and removes its file.
+// Abort discards the SSTable and deletes its file.
 func (w *tableWriter) Abort() {
 	if w.out.file != nil {
 		_ = w.out.file.Close() // its contents do not matter
@@ -118,9 +118,9 @@ func (w *tableWriter) Abort() {
 
 func (w *tableWriter) remove() { w.db.removePending(w.num) }
 
-// writerPool keeps table writers, which hold some megabytes of buffers, one for each goroutine that
-// merges and one for the flush. A sync.Pool forgets them with every second cycle of the collector,
-// and the buffers that grew anew were half of the garbage that made it run.
+// writerPool caches SSTable writers, which hold several megabytes of buffers: one for each
+// compaction worker and one for the flush. A sync.Pool would drop them after two garbage
+// collections, and growing the buffers again would cause half of all garbage.
 type writerPool struct {
 	mu    sync.Mutex
 	spare []*sstable.Writer
@@ -146,16 +146,16 @@ func (p *writerPool) put(w *sstable.Writer) {
 	}
 }
 
-// empty lets go of the spare writers.
+// empty releases the spare writers.
 func (p *writerPool) empty() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.spare = nil
 }
 
-// beginTable returns the number of a table about to be made. Drawing it and noting it are one step
-// under mu: Check takes the file of a table that is neither noted nor listed for a forgotten one.
-// The note goes when a version lists the table, or after the file.
+// beginTable allocates the number of a new SSTable and adds it to pendingTables. Both happen under
+// mu, because Check reports an SSTable that is neither pending nor listed as leaked. The entry is
+// removed when a version lists the SSTable, or after its file is deleted.
 func (db *DB) beginTable() uint64 {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -164,7 +164,7 @@ func (db *DB) beginTable() uint64 {
 	return num
 }
 
-// removePending removes the file of a table that was begun in vain.
+// removePending deletes the file of an SSTable that will not be installed.
 func (db *DB) removePending(num uint64) {
 	name := datadir.TableName(db.dir, num)
 	if err := db.remover.Remove(name); err != nil {
@@ -207,17 +207,18 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		t.reader, err = sstable.NewReader(file, size, id, db.cache)
 	}
 	if err != nil {
-		_ = t.file.Close() // the first error is the one to tell
+		_ = t.file.Close() // report the first error
 		return nil, datadir.WithFile(err, t.name)
 	}
-	t.usage = remote.NewUsage(int64(meta.Bytes), db.age()) // to open it is no use of it
+	// The reads of opening do not count as use.
+	t.usage = remote.NewUsage(int64(meta.Bytes), db.age())
 	p := t.reader.Properties()
-	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // nobody else has meta yet
+	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
 	meta.Cleared = p.Cleared
 	return t, nil
 }
 
-// openTables opens every one of the tables that is not open yet.
+// openTables opens the SSTables in added that are not in opened, and adds them to it.
 func (db *DB) openTables(added []LevelTable, opened map[uint64]*table) error {
 	for _, a := range added {
 		if opened[a.Meta.Num] != nil {
@@ -232,7 +233,7 @@ func (db *DB) openTables(added []LevelTable, opened map[uint64]*table) error {
 	return nil
 }
 
-// closeFile is close that leaves what others may still read in memory.
+// closeFile closes the file but keeps the reader's memory, which open iterators may still use.
 func (t *table) closeFile() error {
 	if t.remote != nil {
 		return nil

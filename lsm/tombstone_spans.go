@@ -13,47 +13,49 @@ import (
 	"kvd/sstable"
 )
 
-// tombstoneSpans are ranges of keys in which scans have met nothing but deletions: later ones seek
-// past them. Without them a consumer that takes the first pair of a queue again and again steps
-// over all that were taken before, and n pairs cost n*n steps.
+// tombstoneSpans records key ranges in which scans found only tombstones, so that later scans can
+// seek past them. Without it, a consumer that repeatedly takes the first pair of a queue would step
+// over all earlier tombstones, and n pairs would cost n*n steps.
 //
-// Every commit cuts what it puts out of the holes before it becomes visible. So in a list of holes
-// that was taken after a reader's sequence number there is nothing that the reader sees, but for
-// holes that are newer than it. What a scan cannot know is what was committed while it was under
-// way. Hence a hole is only watched at first: commits are cut out of it. It is empty when a later
-// scan has passed over it too, or at once if nobody has committed meanwhile.
+// Every commit cuts the keys that it puts out of the spans before it becomes visible. A list that
+// is loaded after a reader's sequence number therefore hides nothing from that reader, provided
+// that the reader ignores newer spans. A scan cannot know what was committed while it ran, so a new
+// span is at first only watched: commits cut it, but readers do not skip it. It becomes empty when
+// a later scan confirms it, or immediately if there was no concurrent commit.
 type tombstoneSpans struct {
-	list atomic.Pointer[spanList] // nil while there are none
-	mu   sync.Mutex               // of whoever changes the list
+	list atomic.Pointer[spanList] // nil if there are no spans
+	mu   sync.Mutex               // serializes changes of list
 }
 
 // spanList is immutable.
 type spanList struct {
-	spans []*span     // in the order of keys, disjoint
-	until sstable.Seq // commits behind that forget all of them
+	spans []*span     // sorted and disjoint
+	until sstable.Seq // a commit after this sequence number discards the list
 }
 
 type span struct {
-	lower, upper []byte      // nil upper: open
-	since        sstable.Seq // everything put after that was cut out of it
-	empty        bool        // nothing in it is visible to readers from since on
-	credit       *int        // deletions met in it and its former parts, less what cutting has cost
+	lower, upper []byte      // a nil upper is unbounded
+	since        sstable.Seq // all keys put after this have been cut out of the span
+	empty        bool        // readers at since or later see no key in the span
+	// Credit is the number of tombstones seen, minus the cost of cuts. The parts of a cut span
+	// share it.
+	credit *int
 }
 
 const (
-	spanCheckInterval     = 16   // a scan looks for a hole after each so many deletions
-	minSpanTombstones     = 32   // deletions that make a hole
-	compactSpanTombstones = 1024 // deletions that are worth merging away at once
-	// One scan reports so many at most: to who goes on, they do not matter.
+	spanCheckInterval     = 16   // tombstones between two searches for a span
+	minSpanTombstones     = 32   // tombstones needed to record a span
+	compactSpanTombstones = 1024 // tombstones that trigger a compaction
+	// One scan records at most this many spans. A long scan gains little from them.
 	maxSpansPerScan = 8
 
-	maxSpans           = 1 << 10 // commits search them
-	spansCopiedPerStep = 64      // while a scan steps over a deletion
-	maxSpanCredit      = 1 << 20 // at most
-	spanLifetimeWrites = 4 << 20 // writes without a new hole that have all forgotten
+	maxSpans           = 1 << 10 // bounds the search in every commit
+	spansCopiedPerStep = 64      // copying this many costs as much as skipping a tombstone
+	maxSpanCredit      = 1 << 20
+	spanLifetimeWrites = 4 << 20 // writes without a new span until the list is discarded
 )
 
-// find returns the first hole that ends behind key, and whether key is in it.
+// find returns the index of the first span that ends after key, and whether it contains key.
 func (l *spanList) find(key []byte) (i int, in bool) {
 	lo, hi := 0, len(l.spans)
 	for lo < hi {
@@ -67,7 +69,7 @@ func (l *spanList) find(key []byte) (i int, in bool) {
 	return lo, lo < len(l.spans) && bytes.Compare(l.spans[lo].lower, key) <= 0
 }
 
-// over returns the hole around key that a reader at seq may pass over, nil if there is none.
+// over returns the span that contains key and that a reader at seq may skip, or nil.
 func (l *spanList) over(key []byte, seq sstable.Seq) *span {
 	if l != nil {
 		if i, in := l.find(key); in && l.spans[i].empty && l.spans[i].since <= seq {
@@ -77,8 +79,8 @@ func (l *spanList) over(key []byte, seq sstable.Seq) *span {
 	return nil
 }
 
-// put cuts what a record puts out of the holes. Its writes, of which last is the last, have their
-// sequence numbers and are not visible yet.
+// put cuts the keys that record puts out of the spans. last is the record's last sequence number,
+// which must not be visible yet.
 func (g *tombstoneSpans) put(record []byte, last sstable.Seq) {
 	if l := g.list.Load(); l != nil {
 		g.cutAll(l, record, last)
@@ -103,8 +105,9 @@ func (g *tombstoneSpans) cutAll(l *spanList, record []byte, last sstable.Seq) {
 	}
 }
 
-// cut leaves of the hole around key what is on either side of it, until cutting has cost as much as
-// the hole is worth: where much is put that ends soon.
+// cut splits the span that contains key into the parts before and after key. Once the cuts have
+// used up the span's credit, it drops the span instead, so spans in ranges with many writes are
+// short-lived.
 func (g *tombstoneSpans) cut(key []byte) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -132,8 +135,9 @@ func (g *tombstoneSpans) cut(key []byte) {
 	g.list.Store(&spanList{next, l.until})
 }
 
-// recordSpan takes note that a reader at seq has met nothing but deletions from lower to upper, so
-// many that no hole had spared it. It waits for nobody: there will be another scan.
+// recordSpan records that a reader at seq stepped over met tombstones, and found no live key, from
+// lower to upper. It gives up if the span list or the commit lock is busy, because a later scan
+// will report the range again.
 func (db *DB) recordSpan(lower, upper []byte, seq sstable.Seq, met int) {
 	if met >= compactSpanTombstones {
 		db.compactor.requestCompaction(lower, upper)
@@ -145,7 +149,7 @@ func (db *DB) recordSpan(lower, upper []byte, seq sstable.Seq, met int) {
 			(l.spans[i].empty || l.spans[i].since > seq) {
 			return
 		}
-		// Where there are more queues than holes, most had better keep theirs.
+		// With more queues than maxSpans, replace spans rarely, so that most queues keep theirs.
 		if !in && len(l.spans) >= maxSpans && rand.Uint32N(16) != 0 {
 			return
 		}
@@ -155,7 +159,7 @@ func (db *DB) recordSpan(lower, upper []byte, seq sstable.Seq, met int) {
 	}
 	defer g.mu.Unlock()
 	lower, upper = bytes.Clone(lower), bytes.Clone(upper)
-	for isLast := true; ; isLast = false { // mostly nobody has committed since
+	for isLast := true; ; isLast = false { // first assume that there was no commit after seq
 		next, watched := g.list.Load().with(lower, upper, seq, isLast, met)
 		if !db.tryLockCommit() {
 			return
@@ -169,15 +173,16 @@ func (db *DB) recordSpan(lower, upper []byte, seq sstable.Seq, met int) {
 			w.since = last
 		}
 		next.until = last + spanLifetimeWrites
-		g.list.Store(next) // who commits after this looks at it
+		g.list.Store(next) // all later commits see the new list
 		db.commit.Unlock()
 		return
 	}
 }
 
-// with returns the list after a reader at seq has found nothing from lower to upper. If isLast all
-// of that is empty. Else only what was watched since before is, and the rest is to be watched from
-// now on: nobody knows of it.
+// with returns the list after a reader at seq has found no live key from lower to upper. If isLast
+// is set, there was no commit after seq, and the whole range becomes empty. Otherwise only the
+// parts that were already watched at seq do. The other parts are returned in watched, and the
+// caller must set their since field.
 func (l *spanList) with(lower, upper []byte, seq sstable.Seq, isLast bool, met int) (
 	next *spanList, watched []*span,
 ) {
@@ -229,7 +234,7 @@ func (l *spanList) with(lower, upper []byte, seq sstable.Seq, isLast bool, met i
 	return next, watched
 }
 
-// add appends a hole, joined with the last one if they are as good as one.
+// add appends g, merging it with the last span if both are empty and they are adjacent.
 func (l *spanList) add(g *span) {
 	if n := len(l.spans); n > 0 {
 		last := l.spans[n-1]

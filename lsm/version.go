@@ -14,35 +14,37 @@ import (
 	"kvd/sstable"
 )
 
-// table is one open SSTable. Versions share it and count themselves; when the last one goes, the
-// cleaner closes the file and removes it.
+// table is an open SSTable, shared by the versions that list it. When the last of them is freed,
+// the cleaner closes and deletes the file.
 type table struct {
 	meta   *sstable.Meta
 	name   string
 	file   vfs.File
-	reader *sstable.Reader // nil if cold
-	remote *remoteTable    // nil if the data is on this disk
+	reader *sstable.Reader // nil for a remote SSTable
+	remote *remoteTable    // nil for a local SSTable
 	refs   atomic.Int32    // versions that list it
 	mark   scrubMark
 
 	db            *DB
-	sawCorruption atomic.Bool // by a read, since Open
+	sawCorruption atomic.Bool // a read has found corruption since Open
 
 	usage *remote.Usage
 }
 
-// readTier is what a Get may wait for.
+// readTier limits the storage that a lookup may read. Lookups up to readLocalFirst run inside an
+// RCU section, which must not wait for an object store.
 type readTier uint8
 
 const (
-	readCached       readTier = iota // it fails with sstable.ErrNotCached
-	readLocal                        // with errRemote where an object store would have to be asked
-	readLocalFirst                   // likewise, and then that is asked
-	readRemote                       // it is not inside the readers of the cache
-	readStubOrRemote                 // likewise, but a stub will do in place of a request
+	readCached       readTier = iota // memory only; otherwise sstable.ErrNotCached
+	readLocal                        // memory and the local disk; otherwise errRemote
+	readLocalFirst                   // like readLocal, but DB.get then retries with readRemote
+	readRemote                       // also the object store; outside an RCU section
+	readStubOrRemote                 // like readRemote, but a stub may replace a request
 )
 
-// get is sstable.Reader.Get with the file's name in the error, or TryGet.
+// get finds the newest version of user that is not newer than at, within the limits of wait. It
+// adds the file name to corruption errors and reports them.
 func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
@@ -76,16 +78,17 @@ func (t *table) covers(user []byte) bool {
 		bytes.Compare(user, t.meta.Largest.User) <= 0
 }
 
-// version is an immutable list of the tables of one moment: what the picker sees (levels) and what
-// readers use (tables), index by index the same.
+// version is an immutable set of SSTables. levels is the view of the compaction picker, and tables
+// is that of readers. The same indexes refer to the same SSTable in both.
 type version struct {
 	levels compaction.Levels
 	tables [compaction.NumLevels][]*table
 	states atomic.Int32 // read states that hold it
 }
 
-// with returns the version after e, sharing the levels that e leaves alone. tables has every table
-// that v or e lists, by number. The new version holds a reference to each of its tables.
+// with returns the version that results from applying e to v. Levels that e does not change are
+// shared. tables must contain every SSTable that v or e lists, by number. The new version holds a
+// reference to each of its SSTables.
 func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, error) {
 	var change compaction.Change
 	for _, r := range e.Removed {
@@ -144,8 +147,8 @@ func find(tables []*table, user []byte) int {
 	return lo
 }
 
-// get finds the newest version of user that is not newer than at. Runs are asked newest first, so
-// the first answer is the answer.
+// get finds the newest version of user that is not newer than at. It searches from the newest
+// SSTable to the oldest, so the first match is the result.
 func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
@@ -169,8 +172,8 @@ func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTi
 	return dst, 0, 0, false, nil
 }
 
-// newestCandidate returns the newest table, of those in levels from one on, that may have versions
-// of user. That there is none is certain.
+// newestCandidate returns the newest SSTable, in level from or deeper, whose bounds and bloom
+// filter admit user. A nil result proves that those levels do not contain user.
 func (v *version) newestCandidate(user []byte, from int) *table {
 	hash := sstable.Hash(user)
 	for level := from; level < compaction.NumLevels; level++ {
@@ -188,7 +191,7 @@ func (v *version) newestCandidate(user []byte, from int) *table {
 	return nil
 }
 
-// missing returns those of added that the version does not list on any level.
+// missing returns the elements of added that v does not list in any level.
 func (v *version) missing(added []LevelTable) []LevelTable {
 	return slices.DeleteFunc(slices.Clone(added), func(a LevelTable) bool {
 		for _, tables := range v.tables {
@@ -202,7 +205,7 @@ func (v *version) missing(added []LevelTable) []LevelTable {
 	})
 }
 
-// unref gives up a version that never became current.
+// unref releases the references of a version that never became current.
 func (v *version) unref() {
 	for _, tables := range v.tables {
 		for _, t := range tables {
@@ -211,7 +214,7 @@ func (v *version) unref() {
 	}
 }
 
-// all returns the edit that lists every table.
+// all returns every SSTable of v with its level.
 func (v *version) all() []LevelTable {
 	var added []LevelTable
 	for level, metas := range v.levels {

@@ -13,7 +13,7 @@ import (
 	"kvd/wal"
 )
 
-// replay reads the log that the manifest needs.
+// replay replays the WAL from the position that the manifest records.
 func (db *DB) replay() (*replayer, error) {
 	nums, err := datadir.ListFiles(db.opts.FS, db.dir, datadir.FileLog)
 	if err != nil {
@@ -60,7 +60,7 @@ func (db *DB) replay() (*replayer, error) {
 	return r, nil
 }
 
-// replayer rebuilds memtables from log records.
+// replayer rebuilds memtables from WAL records.
 type replayer struct {
 	db       *DB
 	segments []wal.Segment
@@ -68,8 +68,8 @@ type replayer struct {
 	last     sstable.Seq
 	writes   preparedBatch // of the record being applied
 	mem      *memtable     // being filled
-	full     []*memtable   // read only: all that were filled
-	added    []LevelTable  // else: their tables, oldest first
+	full     []*memtable   // in read-only mode: the filled memtables
+	added    []LevelTable  // otherwise: the SSTables written from them, oldest first
 }
 
 func (r *replayer) open(num uint64) error {
@@ -86,11 +86,11 @@ func (r *replayer) open(num uint64) error {
 
 func (r *replayer) close() {
 	for _, f := range r.files {
-		_ = f.Close() // only read from
+		_ = f.Close() // opened only for reading
 	}
 }
 
-// free gives back what a replay that failed has taken: memory, and room on the disk.
+// free releases the memtables and deletes the SSTables of a failed replay.
 func (r *replayer) free() {
 	r.db.removeTables(r.added)
 	if r.mem != nil {
@@ -101,7 +101,7 @@ func (r *replayer) free() {
 	}
 }
 
-// name gives an error of the log the name of the file.
+// name adds the name of the segment file to a WAL corruption error.
 func (r *replayer) name(err error) error {
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
 		return datadir.WithFile(err, datadir.LogName(r.db.dir, e.Segment))
@@ -138,25 +138,26 @@ func (r *replayer) apply(record []byte) error {
 			return err
 		}
 	}
-	at, links, _ := r.mem.reserve(w) // there is room
+	at, links, _ := r.mem.reserve(w) // cannot fail after fits or renew
 	r.last = base + sstable.Seq(count) - 1
 	r.mem.lastSeq = r.last
 	r.mem.apply(w, at, links, base)
 	if w.Ranges > 0 {
 		r.db.ranges = r.db.ranges.With(rangedel.FromRecord(record, base), nil)
 	}
-	r.db.published.visible.Store(uint64(r.last)) // to this replay; nobody else reads yet
+	r.db.published.visible.Store(uint64(r.last)) // for this replay only; there are no readers yet
 	return nil
 }
 
-// damaged reports a record that passed its checksum and still cannot be: something wrote it so.
+// damaged returns the error for a record that has a valid checksum but invalid contents.
 func (r *replayer) damaged(err error) error {
 	name := datadir.LogName(r.db.dir, r.db.logSegment)
 	return &CorruptError{File: name, Offset: -1, Reason: err.Error()}
 }
 
-// renew makes a memtable with room for the record. A full one becomes a table at once, so that
-// replay needs the memory of one memtable whatever the length of the log; read only it is kept.
+// renew starts a memtable with space for the current record. The previous one is flushed
+// immediately, so replay needs the memory of one memtable regardless of the length of the WAL. In
+// read-only mode it is kept in memory instead.
 func (r *replayer) renew() (err error) {
 	if err := r.finish(); err != nil {
 		return err
@@ -168,7 +169,7 @@ func (r *replayer) renew() (err error) {
 	return err
 }
 
-// finish is the end of the memtable being filled.
+// finish flushes the memtable being filled or, in read-only mode, adds it to full.
 func (r *replayer) finish() error {
 	m := r.mem
 	if m == nil {
@@ -179,7 +180,8 @@ func (r *replayer) finish() error {
 		r.full = append(r.full, m)
 		return nil
 	}
-	meta, err := r.db.writeMemtable(m, nil) // the version lacks what was replayed before
+	// Keep tombstones: the version lacks the SSTables of this replay.
+	meta, err := r.db.writeMemtable(m, nil)
 	if err != nil {
 		m.arena.Free()
 		return err

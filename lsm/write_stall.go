@@ -11,52 +11,54 @@ import (
 	"kvd/lsm/procs"
 )
 
-// pacer slows commits down smoothly when flushes or compactions fall behind, so that nobody ever
-// waits for a whole one. The delay of each byte is recomputed when the tree changes; commits queue
-// for it in virtual time, in which the next free moment is one number.
+// pacer throttles commits gradually when flushes or compactions fall behind, so that writers rarely
+// reach the write stall in stallForFlush. The delay per byte is recomputed when the tree changes.
+// Commits queue in virtual time: each one advances nextSlot by its delay and sleeps until then.
 type pacer struct {
 	db *DB
 
 	nanosPerByte atomic.Uint64 // float64 bits; 0 = no delay
-	nextSlot     atomic.Int64  // nanoseconds since epoch at which the next commit may start
+	nextSlot     atomic.Int64  // end of the last queued delay, in nanoseconds since epoch
 	epoch        time.Time
-	waited       atomic.Int64 // nanoseconds, for the metrics
-	lastUpdate   atomic.Int64 // nanoseconds since epoch, the last time a writer had it recomputed
+	waited       atomic.Int64 // total sleep in nanoseconds, for Metrics
+	lastUpdate   atomic.Int64 // when a writer last recomputed the delay, like nextSlot
 
 	// Guarded by DB.mu.
-	pressure   float64 // when the tree last changed
+	pressure   float64 // compaction.Pressure at the last update
 	drain      compaction.Drain
 	flushRate  float64   // bytes per second of the last flush
-	flushBegan time.Time // of the one that runs, or the last
+	flushBegan time.Time // start of the running or the last flush
 }
 
 const (
-	// paceQuantum is the shortest sleep; less is carried forward. Few writers wait when they wait
-	// seldom and for long. Overwriting 4 GB of 1 KB values with 10 ms, p99 is 1 to 2 us, p99.9 98
-	// to 189 us, and p99.99 10 ms. With 200 us, of which waking up is the greater part, it was 253,
-	// 830 to 1110, and 1.7 to 3.4 ms; with 5 ms p99.9 was 890 us. Overwriting 20 GB, where more
-	// writers wait, p99.9 is 57 to 160 us with 10 ms and 61 to 99 with 15.
+	// paceQuantum is the shortest sleep. Shorter delays accumulate, because rare, long sleeps
+	// affect few writes. When overwriting 4 GB of 1 KB values with a quantum of 10 ms, p99 latency
+	// is 1 to 2 us, p99.9 is 98 to 189 us, and p99.99 is 10 ms. With 200 us, which is mostly wakeup
+	// cost, they are 253 us, 830 to 1110 us, and 1.7 to 3.4 ms. With 5 ms, p99.9 is 890 us. When
+	// overwriting 20 GB, where more writers wait, p99.9 is 57 to 160 us with 10 ms and 61 to 99 us
+	// with 15 ms.
 	paceQuantum = 15 * time.Millisecond
-	// maxCommitDelay bounds the share of one commit, however large, so that nobody waits long for
-	// what was meant to keep waits short.
+	// maxCommitDelay bounds the delay that one commit adds to the queue, so that a large batch does
+	// not cause the long wait that throttling is meant to prevent.
 	maxCommitDelay = 100 * time.Millisecond
-	// pacePoll is how long a sleep lasts before it looks whether there is still a reason for it.
+	// pacePoll is how often a sleeping commit checks whether it still has to wait.
 	pacePoll = 20 * time.Millisecond
-	// paceMargin is how long before its caller's deadline a turn must come to be taken. Without,
-	// callers who ask again at once take each turn when it is just within their time, and nearly
-	// all of them miss it by what the sleeps and the way of the answer take.
+	// paceMargin is how long before the caller's deadline the delay must end. Without a margin,
+	// callers that retry immediately get slots just inside their deadlines, and nearly all of them
+	// then miss the deadline because of oversleeping and the time to send the response.
 	paceMargin = 25 * time.Millisecond
-	// paceUpdateInterval is how often a writer that is delayed has the delay recomputed: on a slow
-	// disk a memtable lasts for ten seconds, in which a compaction gets on.
+	// paceUpdateInterval is how often throttled writers recompute the delay. On a slow disk the
+	// tree may not change for ten seconds, although a running compaction makes progress.
 	paceUpdateInterval = time.Second
 )
 
-// active reports whether commits are delayed at all.
+// active reports whether commits are being throttled.
 func (p *pacer) active() bool { return p.nanosPerByte.Load() != 0 }
 
-// wait delays a commit of the given size by its share. Who would wait for longer than the
-// caller does leaves the queue. Otherwise writes wait behind those of callers long gone: of a node
-// whose disk had no room to compact, with callers of 0.1 to 1 s, 16 were acknowledged and 840 not.
+// wait delays a commit in proportion to its size. A commit that cannot meet the deadline of ctx
+// fails with ErrTooLate and does not keep a slot. Otherwise writes would queue behind those of
+// callers that have timed out: on a node without space to compact, with timeouts of 0.1 to 1 s,
+// only 16 of 856 writes were acknowledged.
 func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	now := int64(time.Since(pc.epoch))
 	then := pc.lastUpdate.Load()
@@ -87,7 +89,8 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	turn := time.Now().Add(d)
 	for left := d; left > 0 && pc.active() && pc.db.failure.Load() == nil; left = time.Until(turn) {
 		if ctx.Err() != nil {
-			// Of another queue, should this one have ended meanwhile; that costs it one share.
+			// Return the slot. If the queue was reset meanwhile, this shortens the new queue by one
+			// commit's delay, which is harmless.
 			pc.nextSlot.Add(-share)
 			return fmt.Errorf("%w: request ended with %v of the delay remaining", ErrTooLate, left)
 		}
@@ -98,8 +101,8 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	return nil
 }
 
-// updateLocked recomputes from the state of the tree the delay, and how many goroutines may
-// merge. The caller holds mu.
+// updateLocked recomputes the delay and the number of compaction workers from the state of the
+// tree. The caller holds DB.mu.
 func (pc *pacer) updateLocked() {
 	s := pc.db.state.Load()
 	if s == nil {
@@ -117,34 +120,34 @@ func (pc *pacer) updateLocked() {
 		pc.db.compactor.maxWorkers = workers
 		pc.db.work.Broadcast()
 	}
-	// As if each worker finds something to do. With many processors this is too much, and an
-	// overload settles at a higher pressure.
+	// This assumes that every worker is busy. With many processors it overestimates the rate, and a
+	// sustained overload settles at a higher pressure.
 	drain := pc.drain.Rate() * float64(pc.db.compactor.maxWorkers)
 	d := compaction.Delay(pressure, sample, drain)
 	if pc.flushRate > 0 && len(pc.db.frozen) > 0 {
-		// With one frozen memtable the flush has a whole memtable's time to finish. With two it
-		// gets twice the time that it seems to take, because on a busy disk one does take twice as
-		// long as another, and writers stood still for up to 160 ms. That costs nothing: it has
-		// work until the memtable is full.
+		// With one frozen memtable, the flush can take as long as it takes to fill the next one.
+		// With two, allow for twice the estimated flush time: on a busy disk flush times vary that
+		// much, which stalled writers for up to 160 ms. No throughput is lost, because the flush
+		// has work until the active memtable is full.
 		rate := float64(pc.db.opts.MemtableBytes) / max(time.Since(pc.flushBegan).Seconds(), 1e-6)
 		waiting := float64(len(pc.db.frozen)) / maxFrozen
 		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))
 	}
 	pc.nanosPerByte.Store(math.Float64bits(float64(d) / sample))
 	if d == 0 {
-		// Who queued for the old delay is not to be waited for by those who come.
+		// New commits must not wait behind those that queued for the old delay.
 		pc.nextSlot.Store(0)
 	}
 	pc.db.writeIdle.armLocked()
 }
 
-// flushedLocked notes a flush of so many bytes of pairs.
+// flushedLocked records the rate of a flush that wrote the given bytes of keys and values.
 func (p *pacer) flushedLocked(bytes uint64, took time.Duration) {
 	p.flushRate = float64(bytes) / max(took.Seconds(), 1e-6)
 }
 
-// maxFrozen is how many frozen memtables may wait for their flush before commits wait too. The
-// pacer slows commits down long before.
+// maxFrozen is the number of frozen memtables at which the next rotation stalls. The pacer starts
+// to throttle commits well before that.
 const maxFrozen = 2
 
 // stallForFlush is the write stall: it blocks until fewer than maxFrozen memtables wait for their

@@ -15,9 +15,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// The first word of CURRENT is one of the formats; another one is unknown. They differ in who may
-// read the database: versions without application ids refuse the second one, those without range
-// tombstones the third, and those that know nothing of objects the fourth.
+// The first word of CURRENT names the format. Each format locks out older versions that would
+// misread the database: kvd-2 those without application IDs, kvd-3 those without range tombstones,
+// and kvd-4 those without tiering.
 const (
 	FormatFamily      = "kvd-"
 	FormatName        = FormatFamily + "1"
@@ -30,18 +30,19 @@ var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObject
 
 var CRCTable = crc32.MakeTable(crc32.Castagnoli)
 
-// CurrentText is what CURRENT says when that manifest is in force.
+// CurrentText returns the contents of a CURRENT file that names the given manifest.
 func CurrentText(manifest uint64, format string) string {
 	line := fmt.Sprintf("%s %s", format, ManifestName("", manifest))
 	return fmt.Sprintf("%s %08x\n", line, crc32.Checksum([]byte(line), CRCTable))
 }
 
-// ReplaceFile makes a small file that has this text, atomically and durably. After an error tried
-// tells whether it may be there.
+// ReplaceFile atomically and durably replaces the contents of a small file. After an error, tried
+// reports whether the rename was attempted, in which case the new contents may be in place.
 func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 	fs, dir, mark := names.FS, names.Dir, names.Mark()
 	temp := filepath.Join(dir, base+TempSuffix)
-	// Not written over: a crash amid the rename below can have left the file under this name too.
+	// Do not overwrite temp: a crash during an earlier rename can have left the live file under
+	// both names.
 	if err := vfs.RemoveFile(fs, temp); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return false, err
 	}
@@ -57,7 +58,7 @@ func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 		err = closeErr
 	}
 	if err != nil {
-		_ = fs.Remove(temp) // a checkpoint that is tried again must find its directory empty
+		_ = fs.Remove(temp) // a retried checkpoint must find its directory empty
 		return false, err
 	}
 	err = fs.Rename(temp, filepath.Join(dir, base))
@@ -67,17 +68,19 @@ func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 	return true, err
 }
 
-// MissingCurrent is the damage of a directory that has data but no CURRENT.
+// MissingCurrent returns the corruption error for a directory that has the file data but no
+// CURRENT.
 func MissingCurrent(dir, data string) error {
 	name := filepath.Join(dir, CurrentName)
 	return CorruptAt(name, -1, fmt.Sprintf("the file is missing, but the directory contains %s",
 		data))
 }
 
-// ErrForeign says that CURRENT, whatever it is, was not written by any version of this.
+// ErrForeign means that CURRENT was not written by any version of this engine.
 var ErrForeign = fmt.Errorf("%w: not a kvd database", ErrFormat)
 
-// ReadCurrent returns the number of the manifest in force.
+// ReadCurrent returns the number of the current manifest. It fails with ErrRestoring if a restore
+// into dir has not finished.
 func ReadCurrent(fsys vfs.FS, dir string) (manifest uint64, err error) {
 	name := filepath.Join(dir, CurrentName)
 	line, err := ReadSmall(fsys, name)

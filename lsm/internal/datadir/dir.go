@@ -12,19 +12,20 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// MakeDir makes a directory and the parents it lacks, durably. The directory is for its owner, and
-// for its group as vfs.MkdirPrivate says. When MakeDir fails it takes back what it made: a sync
-// that failed may have lost the name of the directory, and only if the name is made again does the
-// next one cover it.
+// MakeDir durably creates dir and any missing parents. dir is accessible only to its owner, and to
+// its group as described by vfs.MkdirPrivate. On failure, MakeDir removes what it created: a failed
+// sync may have lost the directory entry, and a later sync covers the entry only if it is created
+// again.
 func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
-	var lacks, made []string // lacks: deepest first
+	var lacks, made []string // lacks is ordered deepest first
 	for at := dir; ; at = filepath.Dir(at) {
 		if _, err := fsys.List(at); !errors.Is(err, fs.ErrNotExist) {
-			break // there, or for MkdirAll to say what is wrong
+			break // it exists, or MkdirAll will report the error
 		}
 		lacks = append(lacks, at)
 	}
-	// One by one: what cannot be made may be there, as a symbolic link that leads nowhere is.
+	// Create one level at a time and record only the successes. A name that cannot be created may
+	// exist already, for example as a dangling symbolic link.
 	err := error(nil)
 	for i, at := range slices.Backward(lacks) {
 		if i == 0 {
@@ -39,25 +40,24 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 		if _, listErr := fsys.List(at); !errors.Is(err, fs.ErrExist) || listErr != nil {
 			break
 		}
-		err = nil // another process has made it just now
+		err = nil // another process created it concurrently
 	}
 	if len(lacks) == 0 {
 		err = fsys.MkdirAll(dir)
 	}
 	if err == nil {
-		err = fsys.SyncDir(filepath.Dir(dir)) // even if it was there: nobody may have done so
+		err = fsys.SyncDir(filepath.Dir(dir)) // even if dir existed, its entry may be unsynced
 	}
 	for i := 1; i < len(lacks) && err == nil; i++ {
 		err = fsys.SyncDir(filepath.Dir(lacks[i]))
 	}
 	for i := len(made) - 1; i >= 0 && err != nil; i-- {
-		_ = fsys.Remove(made[i]) // the first error is the one to tell
+		_ = fsys.Remove(made[i]) // report the first error
 	}
 	return err
 }
 
-// AbsPath returns a name that leads to the same place after the working directory has changed.
-// Only the operating system has one.
+// AbsPath makes name independent of the working directory. Only vfs.OS has a working directory.
 func AbsPath(fsys vfs.FS, name string) (string, error) {
 	if fsys != vfs.OS || name == "" {
 		return name, nil
@@ -65,7 +65,7 @@ func AbsPath(fsys vfs.FS, name string) (string, error) {
 	return filepath.Abs(name)
 }
 
-// lockedDir is the directory of a database that is in use, and its lock.
+// lockedDir is an open data directory and its lock.
 type lockedDir struct {
 	dir  io.Closer
 	lock io.Closer // nil if there is none
@@ -79,16 +79,17 @@ func (h *lockedDir) Close() error {
 	return errors.Join(err, h.dir.Close())
 }
 
-// OpenToWrite takes the lock of a directory. The file system that it returns stays there.
+// OpenToWrite locks dir. The returned file system stays bound to the directory even if it is
+// renamed. The Closer releases both.
 func OpenToWrite(fsys vfs.FS, dir string) (vfs.FS, io.Closer, error) {
 	return openDir(fsys, dir, func(fsys vfs.FS) (io.Closer, error) {
 		return fsys.Lock(filepath.Join(dir, LockName))
 	})
 }
 
-// OpenToRead is OpenToWrite for a database that is only read. It takes the lock if there is one:
-// taking a missing one would make the file, and who has the database open has made it. One that
-// cannot be taken without a right to write keeps nobody from reading.
+// OpenToRead is like OpenToWrite, but changes nothing. It takes the lock only if the lock file
+// exists, which it does whenever another process has the database open. It also proceeds without
+// the lock if locking would need write permission.
 func OpenToRead(fsys vfs.FS, dir string) (vfs.FS, io.Closer, error) {
 	return openDir(fsys, dir, func(fsys vfs.FS) (io.Closer, error) {
 		name := filepath.Join(dir, LockName)
@@ -112,7 +113,7 @@ func openDir(
 	}
 	lock, err := take(fsys)
 	if err != nil {
-		_ = open.Close() // the first error is the one to tell
+		_ = open.Close() // report the first error
 		return nil, nil, fmt.Errorf("lock %s: %w", dir, err)
 	}
 	return fsys, &lockedDir{open, lock}, nil

@@ -20,8 +20,8 @@ func CorruptAt(file string, offset int64, reason string) *kv.CorruptError {
 	return &kv.CorruptError{File: file, Offset: offset, Reason: reason}
 }
 
-// WithFile gives the corruption errors of the layers below the name of the file they speak of.
-// Other errors pass unchanged.
+// WithFile converts a corruption error of package sstable or wal to a kv.CorruptError for the named
+// file. It returns other errors unchanged.
 func WithFile(err error, name string) error {
 	if table, ok := errors.AsType[*sstable.CorruptError](err); ok {
 		return CorruptAt(name, table.Offset, table.Reason)
@@ -32,7 +32,7 @@ func WithFile(err error, name string) error {
 	return err
 }
 
-// MissingFile makes damage of a file that is not there.
+// MissingFile converts fs.ErrNotExist to a corruption error. It returns other errors unchanged.
 func MissingFile(name string, err error) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return CorruptAt(name, -1, "the file is missing")

@@ -43,7 +43,7 @@ const (
 	LogSuffix      = ".wal"
 	TempSuffix     = ".tmp"
 
-	// RestoringSuffix is that of a file which a restore has not finished.
+	// RestoringSuffix marks a file that a restore has not finished writing.
 	RestoringSuffix = ".restoring"
 )
 
@@ -59,7 +59,7 @@ func StubsName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, stubsSuffix))
 }
 
-// LocalName is the file that a database must have for a table.
+// LocalName returns the path of the local file of an SSTable: its tail file if it is remote.
 func LocalName(dir string, m *sstable.Meta) string {
 	if InTier(m) {
 		return TailName(dir, m.Num)
@@ -75,7 +75,7 @@ func ManifestName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%s%06d", ManifestPrefix, num))
 }
 
-// FileKind tells the files of a data directory apart.
+// FileKind is the type of a file in a data directory.
 type FileKind uint8
 
 const (
@@ -95,7 +95,7 @@ func OwnsName(base string) bool {
 		slices.Contains(ReserveNames[:], base)
 }
 
-// ParseName is the inverse of the names above; base has no directory.
+// ParseName returns the kind and the number of the file with the given base name.
 func ParseName(base string) (kind FileKind, num uint64) {
 	if name, ok := strings.CutSuffix(base, TempSuffix); ok {
 		kind, num = ParseName(name)
@@ -120,13 +120,13 @@ func ParseName(base string) (kind FileKind, num uint64) {
 	}
 	num, err := strconv.ParseUint(digits, 10, 64)
 	if err != nil || digits != fmt.Sprintf("%06d", num) {
-		return FileOther, 0 // one file, one name
+		return FileOther, 0 // each number has exactly one valid spelling
 	}
 	return kind, num
 }
 
-// FirstDataFile returns the first of names that only a database has, "" if there is none. A
-// manifest may be what a crash left of the making of one.
+// FirstDataFile returns the first of names that is an SSTable, a tail or a WAL segment, or "". A
+// manifest does not count, because a crash during the creation of a database can leave one.
 func FirstDataFile(names []string) string {
 	for _, base := range names {
 		kind, _ := ParseName(base)
@@ -143,18 +143,19 @@ const BackupOwner = math.MaxUint64
 
 var ReserveNames = [2]string{"reserve-0", "reserve-1"}
 
-// DiskName is the file with the number of the disk, one line: "kvd-disk", the number and the id of
-// the database, both in hexadecimal, and a checksum. Open, Checkpoint and Salvage leave it where it
-// is. It counts for the database that it was made for, and not for one that took its place.
+// DiskName is the file that holds the disk number. Its one line contains "kvd-disk", the number and
+// the database ID in hexadecimal, and a checksum. Open does not remove it, and Checkpoint and
+// Salvage do not copy it. It is valid only for the database whose ID it contains.
 const DiskName = "disk"
 
-// CacheFileName is removed as soon as the file is open.
+// CacheFileName is the file of the remote cache. It is unlinked as soon as it is open.
 const CacheFileName = "objects" + TempSuffix
 
-// InTier reports whether the manifest says that the data are in the object store of the Tier.
+// InTier reports whether the data of an SSTable is in the tiering object store, rather than on the
+// local disk or in a backup.
 func InTier(m *sstable.Meta) bool { return m.Away() && m.Object.Owner != BackupOwner }
 
-// IsRestoreFile reports whether a file has a name that only a restore gives.
+// IsRestoreFile reports whether base is the name of a temporary file of a restore.
 func IsRestoreFile(base string) bool {
 	name, ok := strings.CutSuffix(base, RestoringSuffix)
 	kind, _ := ParseName(name)
@@ -183,6 +184,6 @@ func Sorted(nums []uint64) []uint64 {
 
 func RandomID() uint64 {
 	var b [8]byte
-	_, _ = rand.Read(b[:]) // never fails: documented so since Go 1.24
+	_, _ = rand.Read(b[:]) // documented never to fail since Go 1.24
 	return binary.LittleEndian.Uint64(b[:])
 }

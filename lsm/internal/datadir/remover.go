@@ -9,9 +9,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Remover removes files that are not needed any more and remembers those it could not remove: they
-// take space until the next Open tries again, and Check has to tell them from files that were
-// forgotten. Its methods may be called concurrently.
+// Remover deletes obsolete files and remembers the failures. Such files remain until the next Open,
+// and DB.Check must distinguish them from leaked files. A Remover is safe for concurrent use.
 type Remover struct {
 	FS vfs.FS
 
@@ -19,8 +18,8 @@ type Remover struct {
 	failed map[string]struct{} // paths
 }
 
-// Remove removes a file, never anything else of that name. A file that is not there is no error:
-// some callers clean up after a step that may or may not have made it.
+// Remove deletes name only if it is a regular file. A missing file is not an error, because some
+// callers clean up after a step that may not have created it.
 func (r *Remover) Remove(name string) error {
 	err := vfs.RemoveFile(r.FS, name)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -8,23 +8,22 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Syncer makes the names in a directory durable for those who create and rename files there side
-// by side: flushes, compactions, the log, the manifest.
+// Syncer syncs a directory in which flushes, compactions, the WAL and the manifest create and
+// rename files concurrently.
 //
-// A sync that fails may lose what it was to make durable, and then the next one succeeds without
-// it. The one who meets the error is not the only one whose names are lost. So whoever wants names
-// to be durable takes a mark before it makes the first of them, and its sync fails when any sync
-// has failed since the mark.
+// A failed sync may lose any pending directory entry, including those of other goroutines, and the
+// next sync then succeeds without them. A caller therefore calls Mark before it creates its first
+// file and passes the mark to Sync, which fails if any sync has failed since then.
 type Syncer struct {
 	FS  vfs.FS
 	Dir string
 
-	mu       sync.Mutex // one sync at a time: none succeeds beside one that fails
+	mu       sync.Mutex // serializes syncs, so that none succeeds while another is failing
 	failures uint64
-	cause    error // of the last one
+	cause    error // error of the last failed sync
 }
 
-// SyncMark is a moment in the life of a directory.
+// SyncMark is the number of failed syncs at the time of a call to Mark.
 type SyncMark uint64
 
 var ErrNamesLost = errors.New("directory sync failed; recently created files may be lost")
@@ -35,8 +34,8 @@ func (d *Syncer) Mark() SyncMark {
 	return SyncMark(d.failures)
 }
 
-// Sync makes every name durable that was made after the mark was taken and before the call. After
-// an error those names must be given up.
+// Sync makes durable all directory entries that were created since the mark was taken. After an
+// error, the caller must abandon those files.
 func (d *Syncer) Sync(since SyncMark) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -9,20 +9,15 @@ import (
 	"kvd/wal"
 )
 
-// ApplicationID identifies the application whose records a database holds, so that a program can
-// refuse a database that belongs to another. The ID is not stored as a key. Zero means that no ID
-// has been set.
-//
-// The ID is stored in the manifest header, in the field that a WAL segment uses for its log ID.
-// Versions of this package without application IDs open the database and discard the ID. If
-// discarding it is unsafe, set the [ApplicationOnly] bit.
+// ApplicationID identifies the application that owns a database; see lsm.ApplicationID. It is
+// stored in the manifest header, in the field that a WAL segment uses for its log ID.
 type ApplicationID uint64
 
-// ApplicationOnly is a bit of an [ApplicationID]. Setting it changes the format name in CURRENT, so
-// that versions without application IDs refuse the database with [ErrFormat].
+// ApplicationOnly is the bit of an ApplicationID that selects a format which versions without
+// application IDs refuse.
 const ApplicationOnly ApplicationID = 1 << 63
 
-// ReadApplicationID returns the id in the header of a manifest.
+// ReadApplicationID returns the ID in the header of a manifest.
 func ReadApplicationID(fsys vfs.FS, dir string, num uint64) (ApplicationID, error) {
 	name := datadir.ManifestName(dir, num)
 	f, err := fsys.Open(name)
@@ -38,10 +33,10 @@ func ReadApplicationID(fsys vfs.FS, dir string, num uint64) (ApplicationID, erro
 	return ApplicationID(h.Log), datadir.WithFile(err, name)
 }
 
-// FindForeign returns the name of a manifest that another program has made in a directory
-// without CURRENT, "" if there is none: stores of the same family have files of that name. One that
-// does not verify, with nothing but files of the engine beside it, is what a crash left of the
-// making of a database.
+// FindForeign returns the path of a manifest that another program wrote in a directory without
+// CURRENT, or "". Other LevelDB-style stores use the same file name. An invalid manifest in a
+// directory that has only this engine's files is not foreign: a crash left it during the creation
+// of a database.
 func FindForeign(fsys vfs.FS, dir string) string {
 	names, err := fsys.List(dir)
 	isForeign := func(base string) bool {

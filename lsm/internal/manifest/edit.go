@@ -15,36 +15,34 @@ import (
 	"kvd/wal"
 )
 
-// Edit is one record of the manifest: a change of the list of tables. The first edit of a manifest
-// is the whole state. Its encoding is a list of fields, each a tag followed by uvarints, byte
-// strings being a length and the bytes:
+// Edit is one record of the manifest. The first edit of a manifest is a snapshot of the whole
+// state. An edit is encoded as a list of fields, each a tag followed by uvarints. A byte string is
+// encoded as its length followed by its bytes.
 //
-//	1 database id
-//	2 log segment, position of its first record: older segments are not needed
-//	3 last sequence number in any table
-//	4 next file number
-//	5 table added: level num uid bytes | smallest key, trailer | largest key, trailer |
-//	  min seq, max seq | entries tombstones rawBytes
-//	6 table removed: level num
-//	7 position where the log of a closed database ends
-//	8 range tombstone: first key, key behind the last one or an empty one if it is open, number
-//	9 range tombstones that have ended: bounds as in 8, the number up to which they have
-//	10 the data of the table added before this is in an object: owner number
-//	11 who owns the objects that this database writes, and the inode of LOCK when the owner was
-//	   drawn
-//	12 object that no table needs any more: number of the table, of the object, the age then
-//	13 object deleted: its number
-//	14 age of the database in seconds: see objects.go
-//	15 table, and the age when it was read last; those of an edit replace all from before
-//	16 Meta.Cleared of the table added before this, if its data is in an object
+//	 1 database ID
+//	 2 oldest WAL segment that is needed, position of its first record
+//	 3 highest sequence number in any SSTable
+//	 4 next file number
+//	 5 added SSTable: level, number, UID, size, smallest key and trailer, largest key and
+//	   trailer, lowest and highest sequence number, entries, tombstones, raw bytes
+//	 6 removed SSTable: level, number
+//	 7 end position of the WAL after a clean close
+//	 8 range tombstone: lower bound, exclusive upper bound or empty, sequence number
+//	 9 expired range tombstones: bounds as in 8, highest expired sequence number
+//	10 object of the preceding added SSTable: owner, number
+//	11 owner of new objects, inode of LOCK when the owner was chosen
+//	12 dropped object: SSTable number, object number, age when it was dropped
+//	13 deleted object: object number
+//	14 age of the database in seconds; see Objects.Age
+//	15 SSTable number, age at its last use; replaces all such fields of earlier edits
+//	16 Meta.Cleared of the preceding added SSTable, if it is remote
 //
-// Tags from 10 on stand only in manifests of the format kvd-4.
+// Tags 10 and above occur only in the format kvd-4. An unknown tag is an error.
 //
-// The edit that only says that the next file number is 9 is 04 09. That the keys from "a" on and
-// before "c" are deleted up to sequence number 300 is 08 01 61 01 63 ac 02. An unknown tag is
-// refused.
+// For example, an edit that only sets the next file number to 9 is 04 09. A tombstone for the keys
+// in ["a", "c") at sequence number 300 is 08 01 61 01 63 ac 02.
 type Edit struct {
-	DatabaseID uint64 // 0 = unchanged, as for all the numbers here
+	DatabaseID uint64 // 0 means unchanged, as in all numeric fields
 	LogSegment uint64
 	LogStart   wal.Pos
 	LogEnd     wal.Pos
@@ -55,10 +53,10 @@ type Edit struct {
 	Deleted    compaction.RangeTombstones
 	Ended      compaction.RangeTombstones
 
-	Owner          uint64 // of objects; with inode
+	Owner          uint64 // new owner of objects; see Objects
 	Inode          uint64
 	DroppedObjects []DroppedObject
-	DeletedObjects []uint64 // objects that were deleted
+	DeletedObjects []uint64 // numbers of dropped objects that have been deleted
 	Age            int64
 	Reads          []TableRead
 }
@@ -106,7 +104,7 @@ func (e *Edit) encode(dst []byte) []byte {
 		dst = u(u(u(dst, m.Entries), m.Tombstones), m.RawBytes)
 		if datadir.InTier(m) {
 			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
-			if m.Cleared > 0 { // of others the properties tell when they are opened
+			if m.Cleared > 0 { // a local SSTable has this in its properties
 				dst = u(u(dst, tagCleared), uint64(m.Cleared))
 			}
 		}
@@ -260,7 +258,7 @@ func (r *editReader) user() []byte {
 	return user
 }
 
-// rangeAfter reads a range tombstone, which comes after those in list.
+// rangeAfter reads a range tombstone, checks that it sorts after those in list, and appends it.
 func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.RangeTombstones {
 	t := compaction.RangeTombstone{Lower: r.user(), Upper: r.user(), Seq: sstable.Seq(r.uint())}
 	n := len(list)
@@ -299,8 +297,8 @@ type RemovedTable struct {
 	Num   uint64
 }
 
-// Canonical encodes an edit that states everything, leaving out what says nothing of the data: the
-// next file number grows without an edit.
+// Canonical encodes the snapshot e so that equal states give equal bytes. It modifies e: it sorts
+// the SSTables and clears LogEnd and NextFile, which grows without an edit.
 func Canonical(e *Edit) []byte {
 	e.NextFile, e.LogEnd = 0, 0
 	slices.SortFunc(e.Added, func(a, b LevelTable) int {

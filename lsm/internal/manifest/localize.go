@@ -17,9 +17,7 @@ type Elsewhere struct {
 }
 
 // Localize rewrites the manifest of a checkpoint to list all SSTables as local files, and returns
-// the SSTables that the caller must download. The checkpoint is not a valid database until those
-// files are in place. After that it needs no object store. The checkpoint keeps the tail files of
-// the remote SSTables, which protect their objects from deletion.
+// the SSTables that the caller must download. See lsm.Localize.
 func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	num, err := datadir.ReadCurrent(fsys, dir)
 	if err != nil {

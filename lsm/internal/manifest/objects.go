@@ -8,39 +8,39 @@ import (
 	"kvd/sstable"
 )
 
-// Objects is what the manifest says of the objects of a database, besides which tables need them.
-// It is a value: after makes another one.
+// Objects is the manifest's record of the database's use of the object store, apart from the object
+// IDs of live SSTables. It is immutable: Apply returns a new value.
 //
-// Who owns an object may delete it, and nobody else. A copy of the directory, a checkpoint too, has
-// a manifest that says the same; so the owner counts only where LOCK is the file that it was when
-// the owner was drawn. Elsewhere the database draws another owner, reads the objects of the first
-// one and never deletes them.
+// Only the owner of an object may delete it. A copy or checkpoint of the directory has the same
+// Owner in its manifest, so Owner is valid only while LOCK has the recorded Inode. Otherwise the
+// database chooses a new owner ID. It still reads the old owner's objects but never deletes them.
 type Objects struct {
-	Owner   uint64 // 0: never needed
-	Inode   uint64 // of LOCK then; 0 if that cannot be known: then each Open draws an owner
+	Owner   uint64 // 0 if the database has never used an object store
+	Inode   uint64 // of LOCK when Owner was chosen; if 0, each Open chooses a new owner
 	Dropped []DroppedObject
 
-	// Age is for how long the database has been open, all in all, in seconds: the time of day
-	// jumps, and would have objects deleted early. After a crash it is a little less than it was.
+	// Age is the total time for which the database has been open, in seconds. It replaces the wall
+	// clock, which can jump and cause objects to be deleted early. A crash sets it back slightly.
 	Age   int64
 	Reads []TableRead
 }
 
-// TableRead says when a table was read last.
+// TableRead records when an SSTable was last in use.
 type TableRead struct {
 	Table uint64
-	At    int64 // age
+	At    int64 // see Objects.Age
 }
 
-// DroppedObject is one that no table needs since some time. The tail of its table stays until it is
-// deleted: a checkpoint needs the object as long as that has another name.
+// DroppedObject is an object that no SSTable refers to and that awaits deletion. The tail file of
+// its SSTable is kept until then, because another hard link to the tail shows that a checkpoint
+// still needs the object.
 type DroppedObject struct {
 	Table  uint64
 	Object uint64
-	At     int64 // age
+	At     int64 // Objects.Age when it was dropped
 }
 
-// HasObjects reports whether the edit says something that only the format kvd-4 can.
+// hasObjects reports whether e has a field that requires the format kvd-4.
 func (e *Edit) hasObjects() bool {
 	if e == nil {
 		return false
@@ -67,21 +67,22 @@ func (o Objects) Apply(e *Edit) Objects {
 	return o
 }
 
-// AddTo adds all of it to an edit that states everything.
+// AddTo copies o into e, which is a snapshot of the whole state.
 func (o Objects) AddTo(e *Edit) {
 	e.Owner, e.Inode, e.DroppedObjects, e.DeletedObjects = o.Owner, o.Inode, o.Dropped, nil
 	e.Age, e.Reads = o.Age, o.Reads
 }
 
-// IsPending reports whether an object of that table waits to be deleted.
+// IsPending reports whether an object of the given SSTable awaits deletion.
 func (o Objects) IsPending(table uint64) bool {
 	return slices.ContainsFunc(o.Dropped, func(d DroppedObject) bool { return d.Table == table })
 }
 
-// ObjectPrefix begins the names of all objects of an owner.
+// ObjectPrefix returns the common prefix of the names of an owner's objects.
 func ObjectPrefix(owner uint64) string { return fmt.Sprintf("%016x/", owner) }
 
-// ObjectName is the name of an object in the store. The number of the table is for people.
+// ObjectName returns the name of an object in the store. It includes the SSTable number only for
+// the benefit of operators.
 func ObjectName(table uint64, id sstable.ObjectID) string {
 	return fmt.Sprintf("%s%06d-%016x.sst", ObjectPrefix(id.Owner), table, id.Number)
 }

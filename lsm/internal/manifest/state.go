@@ -7,15 +7,15 @@ import (
 	"kvd/lsm/internal/rangedel"
 )
 
-// State is what the edits of a manifest add up to.
+// State is the result of replaying the edits of a manifest.
 type State struct {
-	Edit    // its numbers; the last that was given for each
+	Edit    // the latest value of each numeric field
 	Tables  map[uint64]LevelTable
 	ranges  rangedel.Layers
 	Objects Objects
 }
 
-// Apply takes in the next edit.
+// Apply applies the next edit. It fails with ErrMalformed if e contradicts the state.
 func (s *State) Apply(e *Edit) error {
 	if s.Tables == nil {
 		s.Tables = make(map[uint64]LevelTable)
@@ -26,7 +26,7 @@ func (s *State) Apply(e *Edit) error {
 	if e.LogSegment != 0 {
 		s.LogSegment, s.LogStart = e.LogSegment, e.LogStart
 	}
-	s.LogEnd = e.LogEnd // of the last edit: any other comes before the log went on
+	s.LogEnd = e.LogEnd // valid only in the last edit: any later edit means that the WAL continued
 	s.LastSeq = max(s.LastSeq, e.LastSeq)
 	s.NextFile = max(s.NextFile, e.NextFile)
 	s.Objects = s.Objects.Apply(e)
@@ -46,7 +46,7 @@ func (s *State) Apply(e *Edit) error {
 	return nil
 }
 
-// Snapshot returns the edit that states everything.
+// Snapshot returns a single edit that describes the whole state.
 func (s *State) Snapshot() *Edit {
 	e := s.Edit
 	s.Objects.AddTo(&e)

@@ -11,36 +11,36 @@ import (
 	"kvd/wal"
 )
 
-// Writer appends edits to the manifest in force and starts a new one when it has grown or when
-// an append failed: after a failed append nobody knows what the old file holds, so nothing is ever
-// appended behind it. Guarded by DB.installing.
+// Writer appends edits to the current manifest. It starts a new manifest when the file has grown
+// too large, and after a failed append, because the contents of the old file are then unknown. It
+// is not safe for concurrent use; DB guards it with its installing mutex.
 type Writer struct {
 	FS            vfs.FS
 	Dir           string
-	DirSync       *datadir.Syncer // of dir
-	PrewriteBytes int64           // in which it grows ahead of syncs
+	DirSync       *datadir.Syncer
+	PrewriteBytes int64 // step in which the file is extended ahead of syncs
 	Remover       *datadir.Remover
 
-	Application ApplicationID // of the next manifest
-	HasRanges   bool          // it, or the log, may have range tombstones
-	HasObjects  bool          // the one in force speaks of objects
-	Restoring   bool          // CURRENT has the name RestoringName
+	Application ApplicationID // written to the header of the next manifest
+	HasRanges   bool          // the manifest or the WAL may contain range tombstones
+	HasObjects  bool          // the current manifest uses the format kvd-4
+	Restoring   bool          // CURRENT is named datadir.RestoringName
 
 	Num          uint64
-	Log          *wal.Writer // nil when the last append failed
+	Log          *wal.Writer // nil if the next Append must start a new manifest
 	bytes        int64       // appended so far
 	Limit        int64       // size at which a new manifest is started
-	MayBeCurrent bool        // the last edit failed, but may be in force
-	stale        []uint64    // manifests that failed and that CURRENT may name
+	MayBeCurrent bool        // after a failed Append: the edit may have taken effect
+	stale        []uint64    // obsolete or failed manifests that CURRENT may still name
 }
 
 // minRotateBytes is the size below which a manifest is never rewritten.
 const minRotateBytes = 1 << 20
 
-// Append makes e durable. all returns the state after e, for the case that a new manifest is
-// started; its number is drawn before, so that the state knows it to be taken. An error leaves it
-// unknown whether e took effect; the next append settles it by a new manifest that states
-// everything.
+// Append makes e durable. If it starts a new manifest, it calls draw for the file number and then
+// all for a snapshot of the state after e, in this order so that the snapshot's NextFile is above
+// the new number. After an error, MayBeCurrent reports whether e may have taken effect. The next
+// Append resolves that by writing a snapshot to a new manifest.
 func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 	if m.Log == nil || m.bytes > m.Limit || e.hasObjects() && !m.HasObjects {
 		num := draw()
@@ -56,7 +56,8 @@ func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 	return nil
 }
 
-// CurrentText is what CURRENT says when that manifest is in force.
+// CurrentText returns the contents of CURRENT for manifest num, with the oldest format that can
+// describe the database.
 func (m *Writer) CurrentText(num uint64) string {
 	format := datadir.FormatName
 	switch {
@@ -70,7 +71,7 @@ func (m *Writer) CurrentText(num uint64) string {
 	return datadir.CurrentText(num, format)
 }
 
-// CurrentName is the name of CURRENT.
+// CurrentName returns the base name of the CURRENT file, which differs during a restore.
 func (m *Writer) CurrentName() string {
 	if m.Restoring {
 		return datadir.RestoringName
@@ -80,12 +81,12 @@ func (m *Writer) CurrentName() string {
 
 func (m *Writer) Abandon() {
 	if m.Log != nil {
-		_ = m.Log.Close() // it has failed already, or everything in it is superseded
+		_ = m.Log.Close() // the file has failed or is about to be superseded
 		m.Log = nil
 	}
 }
 
-// rotate writes a new manifest of one edit and makes it the one in force.
+// rotate writes manifest num with the snapshot all as its only edit, and makes it current.
 func (m *Writer) rotate(all *Edit, num uint64) error {
 	old := m.Num
 	m.Abandon()
@@ -110,7 +111,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		_ = w.Close()
 		if !m.MayBeCurrent {
 			_ = m.Remover.Remove(name)
-		} else { // the rename to CURRENT may have happened: the new file must stay
+		} else { // CURRENT may already name the new file, so it must stay
 			m.stale = append(m.stale, num)
 		}
 		return err
@@ -121,7 +122,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		m.stale = append(m.stale, old)
 	}
 	for _, num := range m.stale {
-		// Tried again when the directory is opened.
+		// The next Open retries if this fails.
 		_ = m.Remover.Remove(datadir.ManifestName(m.Dir, num))
 	}
 	m.stale = nil
@@ -140,7 +141,7 @@ func create(fsys vfs.FS, name string, h wal.Header) (*wal.Writer, error) {
 	return wal.NewWriter(f, h, 0), nil
 }
 
-// Read replays the edits of the manifest in force. fn gets each of them in order.
+// Read calls fn for each edit of manifest num, in order.
 func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 	name := datadir.ManifestName(dir, num)
 	f, err := fsys.Open(name)
@@ -170,7 +171,7 @@ func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 		return err
 	})
 	if err == nil && edits == 0 {
-		// The first edit is durable before CURRENT names the file: this is no torn tail.
+		// The first edit is durable before CURRENT names the file, so this is not a torn write.
 		err = &kv.CorruptError{File: name, Offset: -1, Reason: "the manifest contains no edits"}
 	}
 	return datadir.WithFile(err, name)

@@ -10,22 +10,22 @@ import (
 	"kvd/sstable"
 )
 
-// Layers are all range tombstones that may delete something, as readers see them. The layers
-// are in their order, the oldest first. Every reader sees a layer whole or not at all. A reader
-// that begins later sees all of them, so layers with no snapshot between them are joined, the newer
-// over the older, and the same goes for the start of a memtable: what is older is flushed before
-// it. Sizes fall by half from layer to layer, or to add one of many would cost as much as all.
+// Layers holds the live range tombstones as a stack of sorted lists, oldest first. A reader sees
+// each layer either entirely or not at all. Future readers see all layers, so adjacent layers can
+// be merged unless a snapshot or the start of a memtable lies between them. (Memtables are flushed
+// separately.) Layers are merged so that each is less than half the size of the one before it. With
+// a single list, adding one tombstone would copy all of them.
 //
-// A list is never changed. Nil is an empty one.
+// A Layers value is immutable. Nil is empty.
 type Layers []layer
 
 type layer struct {
 	compaction.RangeTombstones
-	newest sstable.Seq // at least that of each
+	newest sstable.Seq // upper bound of the layer's sequence numbers
 }
 
-// With adds newer tombstones, which need not be visible yet. All others are. cuts are the sequence
-// numbers of snapshots and of the starts of memtables.
+// With returns r with list added as the newest layer. All tombstones in r must be visible; those in
+// list need not be. cuts are the sequence numbers of the snapshots and of the starts of memtables.
 func (r Layers) With(list compaction.RangeTombstones, cuts []sstable.Seq) Layers {
 	if len(list) == 0 {
 		return r
@@ -44,7 +44,7 @@ func (r Layers) With(list compaction.RangeTombstones, cuts []sstable.Seq) Layers
 	return append(next, layer{list, list.Newest()})
 }
 
-// Without takes out what has ended.
+// Without returns r without the tombstones in ended.
 func (r Layers) Without(ended compaction.RangeTombstones) (left Layers) {
 	if len(ended) == 0 {
 		return r
@@ -57,7 +57,8 @@ func (r Layers) Without(ended compaction.RangeTombstones) (left Layers) {
 	return left
 }
 
-// Within returns those newer than after and up to upTo, both of which are cuts, as one list.
+// Within returns the tombstones with sequence numbers in (after, upTo] as one list. Both bounds
+// must be cuts; see With.
 func (r Layers) Within(after, upTo sstable.Seq) (all compaction.RangeTombstones) {
 	for _, l := range slices.Backward(r) {
 		if after < l.newest && l.newest <= upTo {
@@ -67,8 +68,8 @@ func (r Layers) Within(after, upTo sstable.Seq) (all compaction.RangeTombstones)
 	return all
 }
 
-// Over returns the number of the newest tombstone over user that a reader at seq sees, 0 if there
-// is none.
+// Over returns the sequence number of the newest tombstone that covers user and is visible at seq,
+// or 0 if there is none.
 func (r Layers) Over(user []byte, seq sstable.Seq) sstable.Seq {
 	for i := len(r) - 1; i >= 0; i-- {
 		if r[i].newest > seq {
@@ -81,7 +82,7 @@ func (r Layers) Over(user []byte, seq sstable.Seq) sstable.Seq {
 	return 0
 }
 
-// ViewAt returns the view of a reader at seq, nil if it sees none.
+// ViewAt returns a View for a reader at seq, or nil if no tombstone is visible.
 func (r Layers) ViewAt(seq sstable.Seq) *View {
 	for len(r) > 0 && r[len(r)-1].newest > seq {
 		r = r[:len(r)-1]
@@ -92,14 +93,14 @@ func (r Layers) ViewAt(seq sstable.Seq) *View {
 	return &View{layers: r, from: []byte{}, to: []byte{}}
 }
 
-// View is over for a reader that asks for neighbours: it remembers how far an answer holds.
+// View answers Over for an iterator. It caches the key range for which the last result holds.
 type View struct {
-	layers   Layers      // that the reader sees
-	from, to []byte      // the answer is that of keys in [from, to)
-	seq      sstable.Seq // the answer
+	layers   Layers      // the visible layers
+	from, to []byte      // seq applies to the keys in [from, to)
+	seq      sstable.Seq // newest covering tombstone, or 0
 }
 
-// Deletes reports whether the entry with that key is deleted by a range tombstone.
+// Deletes reports whether a range tombstone deletes the entry with key k.
 func (v *View) Deletes(k sstable.Key) bool {
 	if bytes.Compare(k.User, v.from) < 0 || v.to != nil && bytes.Compare(k.User, v.to) >= 0 {
 		v.seek(k.User)
@@ -129,12 +130,12 @@ func (v *View) seek(user []byte) {
 			v.to = to
 		}
 		if in {
-			return // what is under it does not matter
+			return // older layers cannot change the result
 		}
 	}
 }
 
-// FromRecord returns the range tombstones of a record whose first write has that number.
+// FromRecord returns the range tombstones of a batch whose first write has sequence number first.
 func FromRecord(record []byte, first sstable.Seq) compaction.RangeTombstones {
 	var all Layers
 	for ops := kv.WritesOf(record); ops.Next(); first++ {
@@ -149,10 +150,11 @@ func FromRecord(record []byte, first sstable.Seq) compaction.RangeTombstones {
 	return all.Within(0, math.MaxUint64)
 }
 
-// Before compares a key, or the end of a range, with the end of a range: nil is behind all keys.
+// Before reports whether a, a key or an upper bound, is less than the upper bound b. Nil is greater
+// than all keys.
 func Before(a, b []byte) bool { return a != nil && (b == nil || bytes.Compare(a, b) < 0) }
 
-// NilIfEmpty makes an empty bound an open end.
+// NilIfEmpty converts an empty upper bound to nil, which means unbounded.
 func NilIfEmpty(upper []byte) []byte {
 	if len(upper) == 0 {
 		return nil

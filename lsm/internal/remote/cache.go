@@ -18,50 +18,52 @@ import (
 )
 
 const (
-	// ChunkBytes is the unit in which objects are read and kept: a request takes 20 to 100 ms,
-	// however little it asks for, and what is near is often wanted next.
+	// ChunkBytes is the unit in which objects are fetched and cached. A request takes 20 to 100 ms
+	// regardless of its size, and nearby data is often read next.
 	ChunkBytes = 256 << 10
-	// maxReadahead bounds the chunks that a request of a scan brings.
+	// maxReadahead is the maximum number of chunks that a scan reads ahead in one request.
 	maxReadahead = 8
-	// BulkBytes is from when on a read passes the cache by: it is one of a table that is read
-	// whole.
+	// BulkBytes is the size from which a read bypasses the cache. Such reads come from callers that
+	// read a whole SSTable once.
 	BulkBytes = 1 << 20
-	// RequestTimeout is how long a read of an object may take before it fails with ErrTierAway.
+	// RequestTimeout is how long a read may take before it fails with tier.ErrAway.
 	RequestTimeout = 10 * time.Second
-	// unresponsiveAfter is from when on a store counts as away that answers nobody.
+	// unresponsiveAfter is how long requests may go without any response before the store counts as
+	// unresponsive.
 	unresponsiveAfter = 2 * time.Second
-	// refusalBackoff is how long one counts as away that answers, and can serve nobody.
+	// refusalBackoff is how long a store that responds only with errors counts as unresponsive.
 	refusalBackoff = 5 * time.Second
 )
 
-// Cache reads objects, and keeps what it has read in one file on the disk. The file has no
-// name while it is in use, so it ends with the process.
+// Cache reads objects and caches their chunks in one local file. The file is unlinked, so it
+// disappears with the process.
 //
-// However many wait for a chunk, there is one request for it. What is read is checked by who asked,
-// as each block of a table has a checksum; see drop.
+// Concurrent readers of a chunk share one request. The cache does not verify data. Callers check
+// the block checksums and call Drop or DropCorrupt after a mismatch.
 type Cache struct {
 	store objectReader
-	ctx   context.Context // ends with the DB
-	file  vfs.File        // nil: nothing is kept
+	ctx   context.Context // canceled when the DB closes
+	file  vfs.File        // nil if caching is disabled
 
 	Requests, Failures, Fetched atomic.Uint64
 
-	// unanswered is since when there was a request and no answer, by the time since epoch; 0: there
-	// is none. After unresponsiveAfter there is one request at a time, and all others fail at once:
-	// else everybody who reads would soon wait for the store.
+	// The times below are nanoseconds since epoch. unanswered is the start of the oldest request
+	// since the last response, or 0. Once it is unresponsiveAfter old, one request at a time probes
+	// the store and all others fail immediately. Otherwise every reader would soon be blocked on
+	// the store.
 	epoch      time.Time
 	unanswered atomic.Int64
-	answered   atomic.Int64 // when the last answer came
-	refused    atomic.Int64 // when the last request was refused; 0: it had no answer
+	answered   atomic.Int64 // time of the last response
+	refused    atomic.Int64 // time at which the last request failed; 0 after a success or timeout
 	probing    atomic.Bool
 
 	mu     sync.Mutex
 	chunks map[chunkID]*chunk
-	slots  []*chunk // of the file; nil: free
-	hand   int      // of the clock that looks for a slot
+	slots  []*chunk // the chunk in each slot of file; nil if the slot is free
+	hand   int      // next slot that the CLOCK eviction examines
 }
 
-// objectReader is what it needs of a tier.Store.
+// objectReader is the part of tier.Store that the cache uses.
 type objectReader interface {
 	ReadAt(ctx context.Context, name string, p []byte, off int64) error
 }
@@ -71,19 +73,20 @@ type chunkID struct {
 	index  int64
 }
 
-// chunk is a part of an object that is in the cache or on the way there. Guarded by
-// Cache.mu, but for data and err, which are fixed once done is closed.
+// chunk is a part of an object that is cached or being fetched. Its fields are guarded by Cache.mu,
+// except for data and err, which are immutable once done is closed.
 type chunk struct {
 	id      chunkID
 	done    chan struct{}
-	data    []byte // for those who waited
+	data    []byte // for the readers that waited for the request
 	err     error
-	slot    int // in the file; -1: none yet
-	readers int // of the slot
+	slot    int // index in Cache.slots; -1 until the chunk is in the file
+	readers int // reads of the slot in progress
 	used    bool
 }
 
-// NewCache keeps nothing if the database is only read: the directory may be too.
+// NewCache returns a cache of size bytes in dir. If readOnly is set, it creates no file and caches
+// nothing, because the directory may be read-only too.
 func NewCache(
 	ctx context.Context, fsys vfs.FS, dir string, store objectReader, size int64, readOnly bool,
 ) (*Cache, error) {
@@ -112,14 +115,13 @@ func (c *Cache) Close() error {
 	return c.file.Close()
 }
 
-// ReadAt fills p from off on, of an object of size bytes whose name is name. What a scan reads it
-// will go on to read.
+// ReadAt fills p from offset off of the named object, which has size bytes. isScan enables
+// readahead.
 func (c *Cache) ReadAt(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) error {
 	if len(p) >= BulkBytes {
-		// In a directory that hangs each request keeps its buffer: a byte finds out whether it
-		// does.
+		// A request to a hung file server keeps its buffer allocated, so probe with one byte first.
 		if c.isUnresponsive() {
 			if err := c.Request(name, p[:1], off, false); err != nil {
 				return err
@@ -137,7 +139,8 @@ func (c *Cache) ReadAt(
 	return nil
 }
 
-// readSome reads what the chunk at off has, or all that a request brings.
+// readSome reads a prefix of p: up to the end of the chunk at off or, on a miss, as much as one
+// request returns.
 func (c *Cache) readSome(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) (int, error) {
@@ -153,7 +156,7 @@ func (c *Cache) readSome(
 		c.mu.Lock()
 		k.readers--
 		c.mu.Unlock()
-		if err != nil && err != io.EOF { // the disk fails, the object store may not
+		if err != nil && err != io.EOF { // the local disk failed, so read from the store instead
 			c.Drop(id)
 			return n, c.Request(name, p[:n], off, false)
 		}
@@ -169,7 +172,7 @@ func (c *Cache) readSome(
 		}
 		return copy(p, k.data[off%ChunkBytes:]), nil
 	}
-	// A block may begin in one chunk and end in the next: still one request.
+	// A block may span two chunks. Fetch both with one request.
 	end := off + int64(len(p))
 	if isScan {
 		end = min(max(end, (first+c.readaheadLocked(id, first))*ChunkBytes), size)
@@ -201,9 +204,9 @@ func (c *Cache) readSome(
 	return copy(p, data[off-from:]), nil
 }
 
-// readaheadLocked returns how many chunks a scan is to fetch that has come to one: as many as it
-// has read before that, and one more. While the store is silent it is one, which finds out whether
-// it still is.
+// readaheadLocked returns how many chunks a scan should fetch, starting at chunk first: one more
+// than the number of cached chunks directly before it, up to a limit. While the store is
+// unresponsive, it returns 1.
 func (c *Cache) readaheadLocked(id sstable.ObjectID, first int64) (n int64) {
 	most := min(maxReadahead, int64(len(c.slots)/4))
 	if c.isUnresponsive() {
@@ -214,8 +217,8 @@ func (c *Cache) readaheadLocked(id sstable.ObjectID, first int64) (n int64) {
 	return n
 }
 
-// await waits for a chunk that somebody else has requested. It gives up, and returns false, when
-// the store is silent, but not while that is slow and answers others.
+// await waits for a chunk that another goroutine has requested. It returns false if the store
+// becomes unresponsive, but keeps waiting while the store responds to other requests.
 func (c *Cache) await(k *chunk) bool {
 	for {
 		select {
@@ -229,18 +232,18 @@ func (c *Cache) await(k *chunk) bool {
 	}
 }
 
-// isUnresponsive reports whether the store counts as away.
+// isUnresponsive reports whether requests should fail fast; see Cache.unanswered.
 func (c *Cache) isUnresponsive() bool {
 	since, now := c.unanswered.Load(), int64(time.Since(c.epoch))
 	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
-		c.unanswered.CompareAndSwap(since, 0) // whoever asks will know soon
+		c.unanswered.CompareAndSwap(since, 0) // the next request will show whether it has recovered
 		return false
 	}
 	return since != 0 && now-since >= int64(unresponsiveAfter)
 }
 
-// Request reads from the store. One for a bulk of data may take longer than unresponsiveAfter where
-// all is well.
+// Request reads from the store, bypassing the cache. A bulk request may take longer than
+// unresponsiveAfter on a healthy store, so it counts against the store only if it fails.
 func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 	began := int64(time.Since(c.epoch))
 	switch {
@@ -258,8 +261,8 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 	defer cancel()
 	c.Requests.Add(1)
 	c.Fetched.Add(uint64(len(p)))
-	// Whoever waits has a deadline also where the store has none, as a directory of a server that
-	// is gone. Then the buffer is that of the read for as long as it hangs.
+	// Enforce the deadline even if the store ignores ctx, as a directory on a hung file server
+	// does. The read gets its own buffer, because it may continue after Request returns.
 	data, done := make([]byte, len(p)), make(chan error, 1)
 	go func() { done <- c.store.ReadAt(ctx, name, data, off) }()
 	var err error
@@ -274,7 +277,7 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 	case !isAway:
 		c.unanswered.Store(0)
 		c.answered.Store(now)
-	case c.answered.Load() < began: // of a bulk this is known only now
+	case c.answered.Load() < began: // a bulk request is recorded only here
 		c.unanswered.CompareAndSwap(0, began)
 	}
 	if c.refused.Store(0); err != nil && ctx.Err() == nil {
@@ -293,8 +296,9 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 
 var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed", tier.ErrAway)
 
-// AsUnavailable makes ErrTierAway of every error that says nothing of the object: whether a store
-// is not there or refuses, because keys have expired perhaps, what it has may be had later.
+// AsUnavailable wraps in tier.ErrAway every error that says nothing about the object itself.
+// Whether the store is unreachable or refuses requests, for example because credentials have
+// expired, a later request may succeed.
 func AsUnavailable(err error) error {
 	_, damaged := errors.AsType[*kv.CorruptError](err)
 	if err == nil || damaged || errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
@@ -304,7 +308,8 @@ func AsUnavailable(err error) error {
 	return fmt.Errorf("%w: %w", tier.ErrAway, err)
 }
 
-// insert gives a chunk that was fetched a place in the file, or forgets it.
+// insert writes a fetched chunk to a slot of the file. If that is not possible, it removes the
+// chunk from the cache.
 func (c *Cache) insert(k *chunk) {
 	c.mu.Lock()
 	slot := -1
@@ -321,18 +326,18 @@ func (c *Cache) insert(k *chunk) {
 	_, err := c.file.WriteAt(k.data, int64(slot)*ChunkBytes)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err != nil { // no room on the disk: nothing depends on it
+	if err != nil { // for example a full disk; the chunk can be fetched again
 		c.slots[slot] = nil
 		delete(c.chunks, k.id)
 		return
 	}
-	// Who waits has data; from here on the file serves.
+	// The waiting readers keep k.data. Later readers use the file.
 	c.chunks[k.id] = &chunk{id: k.id, slot: slot}
 	c.slots[slot] = c.chunks[k.id]
 }
 
-// evictLocked returns a slot that nobody uses: the first, from the hand of the clock on, that was
-// not read since the hand passed it. It is -1 if all are in use.
+// evictLocked returns a free slot, evicting by the CLOCK algorithm the first chunk that has not
+// been read since the hand last passed it. It returns -1 if all slots are in use.
 func (c *Cache) evictLocked() int {
 	for range 2 * len(c.slots) {
 		at := c.hand
@@ -341,7 +346,7 @@ func (c *Cache) evictLocked() int {
 		switch {
 		case k == nil:
 			return at
-		case k.slot < 0 || k.readers > 0: // being written, or read
+		case k.slot < 0 || k.readers > 0: // being written or read
 		case k.used:
 			k.used = false
 		default:
@@ -352,20 +357,20 @@ func (c *Cache) evictLocked() int {
 	return -1
 }
 
-// Drop forgets what is kept of an object: it was not what it should be, or is not needed any more.
+// Drop evicts the chunks of an object that is corrupt or obsolete.
 func (c *Cache) Drop(id sstable.ObjectID) {
 	c.dropIf(func(k chunkID) bool { return k.object == id })
 }
 
-// DropCorrupt forgets what is kept of an object where it was found damaged: one answer of the store
-// may have been wrong. All else stays, in case that the object is damaged. It reports whether there
-// was anything to forget.
+// DropCorrupt evicts the chunks in which corruption was found, because one response may have been
+// wrong. It keeps the other chunks in case the object itself is corrupt. It reports whether it
+// evicted anything.
 func (c *Cache) DropCorrupt(id sstable.ObjectID, found []error) (dropped bool) {
 	damaged := map[int64]bool{}
 	for _, err := range found {
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
 			at := e.Offset / ChunkBytes
-			damaged[at], damaged[at+1] = true, true // a block may end in the next one
+			damaged[at], damaged[at+1] = true, true // a block may extend into the next chunk
 		}
 	}
 	return c.dropIf(func(k chunkID) bool { return k.object == id && damaged[k.index] })
@@ -383,14 +388,14 @@ func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 	return dropped
 }
 
-// Warm keeps of a table that has just moved what somebody reads of it: that costs no request, and
-// is there while the store is not.
+// Warm caches the recently read chunks of an SSTable that has just been uploaded, from its local
+// file. That needs no request, and keeps those chunks readable while the store is unavailable.
 func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usage) {
 	for _, index := range use.chunks() {
 		off := index * ChunkBytes
 		data := make([]byte, min(ChunkBytes, size-off))
 		if _, err := file.ReadAt(data, off); err != nil {
-			return // the object has it
+			return // the chunk can be fetched from the object
 		}
 		k := &chunk{id: chunkID{id, index}, done: make(chan struct{}), data: data, slot: -1}
 		close(k.done)
@@ -406,5 +411,6 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 	}
 }
 
-// MinTransferRate is what an upload is given time for, in bytes per second, besides RequestTimeout.
+// MinTransferRate is the slowest transfer, in bytes per second, that timeouts allow for in addition
+// to RequestTimeout.
 const MinTransferRate = 256 << 10

@@ -8,14 +8,14 @@ import (
 	"kvd/sstable"
 )
 
-// File is a cold table as the file that it was.
+// File presents the data blocks and the tail of a remote SSTable as the original file.
 type File struct {
 	Data       io.ReaderAt
 	Tail       io.ReaderAt
-	TailOffset int64 // where the tail begins; no read goes across
+	TailOffset int64 // where the tail begins; no read spans this offset
 }
 
-// NewReader opens the table that m describes.
+// NewReader opens the SSTable that m describes.
 func (f *File) NewReader(m *sstable.Meta, c *sstable.Cache) (*sstable.Reader, error) {
 	r, err := sstable.NewReader(f, int64(m.Bytes), sstable.ID{Num: m.Num, UID: m.UID}, c)
 	if err == nil && int64(r.Properties().DataBytes) != f.TailOffset {
@@ -34,7 +34,8 @@ func (f *File) ReadAt(p []byte, off int64) (int, error) {
 	return f.Data.ReadAt(p, off)
 }
 
-// OpenLocal opens a table that m describes by what is here of it.
+// OpenLocal opens the local file of the SSTable that m describes. For a remote SSTable, f is its
+// tail, and reads of data blocks fail.
 func OpenLocal(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, error) {
 	if m.Away() {
 		cold := &File{Data: unavailableData{manifest.ObjectName(m.Num, m.Object)}, Tail: f,
@@ -44,7 +45,7 @@ func OpenLocal(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, err
 	return sstable.NewReader(f, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
 }
 
-// unavailableData is data that cannot be read here.
+// unavailableData stands for the data blocks of an object that is not accessible.
 type unavailableData struct{ object string }
 
 // ReadAt implements io.ReaderAt.

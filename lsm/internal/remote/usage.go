@@ -6,24 +6,25 @@ import (
 	"sync/atomic"
 )
 
-// Usage says when a table on this disk was in use last, for the mover. What is read often and
-// what nobody reads lie side by side, at the latest where keys are hashed; so one read does not
-// keep a table here. It was in use when a sixteenth of its chunks had been read since the last
-// time, or as many bytes as have a cold table come back.
+// Usage tracks when a local SSTable was last in use, which decides when it moves to the object
+// store. Hot and cold keys are often neighbors, especially if keys are hashed, so a single read
+// does not count as a use. A use is recorded when more than 1/UsedFraction of the chunks have been
+// read since the previous use, or when the bytes read reach half of the size, which is also the
+// threshold for moving a remote SSTable back. Times are database ages in seconds.
 type Usage struct {
-	LastUsed atomic.Int64    // age
-	Bytes    atomic.Int64    // read from the disk since
-	Count    atomic.Int64    // chunks of which anything was read since
-	read     []atomic.Uint64 // a bit for each of these
+	LastUsed atomic.Int64
+	Bytes    atomic.Int64    // bytes read from disk since LastUsed
+	Count    atomic.Int64    // distinct chunks read since LastUsed
+	read     []atomic.Uint64 // bitmap of those chunks
 
-	// A table may be in use again and again, and always by the same few parts: see unread.
+	// An SSTable may be used repeatedly through the same few chunks; see Unread.
 	mu       sync.Mutex
-	since    int64    // age
-	times    int      // that it was in use since then
-	everRead []uint64 // a bit for each chunk that was read for that
+	since    int64    // start of the observation
+	times    int      // uses since then
+	everRead []uint64 // bitmap of the chunks read since then
 }
 
-// UsedFraction is the part of a table that keeps it here when it is read.
+// UsedFraction is the reciprocal of the share of an SSTable that must be read to keep it local.
 const UsedFraction = 16
 
 func NewUsage(size, age int64) *Usage {
@@ -33,7 +34,8 @@ func NewUsage(size, age int64) *Usage {
 	return u
 }
 
-// RecordRead takes note that a table of that size was read at off, n bytes of it from the disk.
+// RecordRead records a read at offset off of an SSTable with size bytes. n is the number of bytes
+// read from disk, which is 0 for a block cache hit.
 func (u *Usage) RecordRead(off, n, size, age int64) {
 	for chunk := off / ChunkBytes; chunk*ChunkBytes < off+max(n, 1); chunk++ {
 		word, bit := &u.read[chunk/64], uint64(1)<<(chunk%64)
@@ -46,7 +48,7 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 	}
 	u.LastUsed.Store(age)
 	u.Bytes.Store(0)
-	u.Count.Store(0) // what others note at this moment may be forgotten
+	u.Count.Store(0) // concurrent reads may go uncounted
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	chunks := 0
@@ -61,24 +63,25 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 }
 
 const (
-	// MinUsesForSplit is how often a table was in use before it is believed that the rest of it is
-	// not read. Reads at random would have met two thirds of it by then.
+	// MinUsesForSplit is the number of uses after which the unread chunks are considered cold.
+	// Uniformly random reads would have touched two thirds of the SSTable by then.
 	MinUsesForSplit = UsedFraction
-	// A stretch is worth a table and an object of its own with so many bytes, and that part of the
-	// table that it is in.
+	// A span is worth its own SSTable and object if it has at least MinSpanBytes and at least
+	// 1/minSpanFraction of the SSTable.
 	MinSpanBytes    = 4 * ChunkBytes
 	minSpanFraction = 32
-	// spanMargin is left between a stretch and a chunk that was read. A few hot keys that reach
-	// into the next chunk may not have been read yet. They would keep the new table here, to be
-	// joined with its neighbour and cut again.
+	// spanMargin separates a span from the chunks that were read. Hot keys that extend into the
+	// next chunk may not have been read yet. They would keep the new SSTable local, and it would be
+	// merged with its neighbor and split again.
 	spanMargin = ChunkBytes / 2
 )
 
-// Span is the bytes of a table from one offset up to another.
+// Span is the byte range [From, To) of an SSTable.
 type Span struct{ From, To int64 }
 
-// Unread returns the long stretches that nobody has read since some age, earlier than before, of
-// a table of that size that is in use all the same. It is none unless they are half of it.
+// Unread returns the long spans of a frequently used SSTable that have not been read since the
+// returned time, which is earlier than before. It returns nil unless the spans add up to half of
+// size.
 func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -103,7 +106,7 @@ func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	return all, u.since
 }
 
-// chunks returns those that were read since the table was in use.
+// chunks returns the indexes of the chunks read since LastUsed.
 func (u *Usage) chunks() (all []int64) {
 	for i := range u.read {
 		for word := u.read[i].Load(); word != 0; word &= word - 1 {

@@ -10,35 +10,35 @@ import (
 	"kvd/wal"
 )
 
-// segment is a log file that is ready to take records.
+// segment is a WAL segment file that is ready for records.
 type segment struct {
 	Num    uint64
 	File   vfs.File
 	Header wal.Header
 }
 
-// Pool prepares log files ahead of their use and reuses old ones: a file whose blocks are
-// allocated and written is synced faster than one that grows, and preparing takes several syncs
-// that no writer should wait for.
+// Pool creates WAL segments ahead of their use and recycles obsolete ones. A file whose blocks have
+// been written before syncs faster than one that grows, and creating a segment takes several syncs,
+// for which no writer should wait. Set the exported fields before the first call.
 //
 // Invariant: a file with a segment's name has a durable header with that segment's number. The
-// header is written and synced under a temporary name, so a damaged header is always damage.
+// header is written and synced under a temporary name, so an invalid header is always corruption.
 type Pool struct {
 	FS            vfs.FS
 	Dir           string
 	DirSync       *datadir.Syncer
 	NewFileNum    func() uint64
-	LogID         uint64 // the identity of the database
-	PrewriteBytes int64  // in which they grow ahead of syncs
+	LogID         uint64 // the database ID, which every header records
+	PrewriteBytes int64  // step in which segments are extended ahead of syncs
 	Remover       *datadir.Remover
 
-	Files sync.Mutex // held over what makes, renames or removes files; before mu
+	Files sync.Mutex // held while files are created, renamed or removed; locked before mu
 
-	mu      sync.Mutex      // never held over I/O: a commit takes it
-	ready   []*segment      // ascending
-	spare   []spareSegment  // no longer needed, oldest first
-	taken   []uint64        // and not retired, ascending
-	corrupt map[uint64]bool // not to be reused: damage was found there
+	mu      sync.Mutex      // never held during I/O, because commits take it
+	ready   []*segment      // prepared, in ascending order
+	spare   []spareSegment  // obsolete and available for reuse, oldest first
+	taken   []uint64        // in use, in ascending order
+	corrupt map[uint64]bool // must not be reused
 }
 
 type spareSegment struct {
@@ -48,12 +48,13 @@ type spareSegment struct {
 
 const (
 	maxSpare = 2
-	// ReadyTarget is how many are made ahead: memtables can become full two at a time, and to
-	// make one takes three syncs, behind all that flushes and compactions are writing.
+	// ReadyTarget is the number of segments to keep prepared. Two memtables can fill in quick
+	// succession, and creating a segment takes three syncs, which queue behind flush and compaction
+	// I/O.
 	ReadyTarget = 2
 )
 
-// Prepare makes sure that the next n takes do not wait.
+// Prepare creates segments until n calls of Take can return without I/O.
 func (s *Pool) Prepare(n int) error {
 	s.Files.Lock()
 	defer s.Files.Unlock()
@@ -81,7 +82,7 @@ func (s *Pool) Take() (*segment, error) {
 	}
 	s.Files.Lock()
 	defer s.Files.Unlock()
-	if next := s.takeReady(); next != nil { // made while we waited
+	if next := s.takeReady(); next != nil { // created while waiting for the lock
 		return next, nil
 	}
 	next, err := s.create()
@@ -106,8 +107,8 @@ func (s *Pool) takeReady() *segment {
 	return next
 }
 
-// PutBack returns the segment that was taken last and not written to. Without it every attempt to
-// make a memtable that fails would leave a file behind.
+// PutBack returns the most recently taken segment, which must be unwritten. Otherwise every failed
+// attempt to allocate a memtable would leak a file.
 func (s *Pool) PutBack(unused *segment) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,7 +116,8 @@ func (s *Pool) PutBack(unused *segment) {
 	s.ready = slices.Insert(s.ready, 0, unused)
 }
 
-// takeSpare takes the file that was needed last: most of it is still in memory.
+// takeSpare removes the most recently retired file from spare. It is the likeliest to be in the
+// page cache.
 func (s *Pool) takeSpare() (old spareSegment, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,7 +130,7 @@ func (s *Pool) takeSpare() (old spareSegment, ok bool) {
 	return old, true
 }
 
-// create makes a segment. The caller holds files.
+// create creates a segment, reusing a spare file if there is one. The caller holds Files.
 func (s *Pool) create() (*segment, error) {
 	num := s.NewFileNum()
 	name := datadir.LogName(s.Dir, num)
@@ -143,7 +145,8 @@ func (s *Pool) create() (*segment, error) {
 			f, err = s.FS.OpenReadWrite(temp)
 		}
 		if err != nil {
-			_ = s.Remover.Remove(datadir.LogName(s.Dir, old.num)) // it has one of the two names
+			// The file has either this name or temp.
+			_ = s.Remover.Remove(datadir.LogName(s.Dir, old.num))
 		}
 		h.Prewritten = old.bytes
 	} else {
@@ -161,16 +164,16 @@ func (s *Pool) create() (*segment, error) {
 		err = s.DirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = f.Close() // the first error is the one to tell
+		_ = f.Close() // report the first error
 		_ = s.Remover.Remove(temp)
-		_ = s.Remover.Remove(name) // it has one of the two names
+		_ = s.Remover.Remove(name) // the rename may have happened
 		return nil, err
 	}
 	return &segment{Num: num, File: f, Header: h}, nil
 }
 
-// Retire takes the segments up to number, whose records are all in durable tables, for reuse or
-// removal. An older one that the log could not release at its time goes with them.
+// Retire recycles or removes all taken segments up to number, whose records must be in durable
+// SSTables. That includes older segments that the WAL could not release earlier.
 func (s *Pool) Retire(number uint64) error {
 	s.Files.Lock()
 	defer s.Files.Unlock()
@@ -189,7 +192,7 @@ func (s *Pool) Retire(number uint64) error {
 	}
 }
 
-// oldestTaken ends the oldest segment that is not above number.
+// oldestTaken removes the oldest segment from taken and returns it, unless it is above number.
 func (s *Pool) oldestTaken(number uint64) (num uint64, unfit, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -213,7 +216,7 @@ func (s *Pool) keep(old spareSegment) bool {
 	return true
 }
 
-// MarkCorrupt has a segment removed instead of reused once it is not needed.
+// MarkCorrupt makes Retire remove the segment instead of recycling it.
 func (s *Pool) MarkCorrupt(num uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

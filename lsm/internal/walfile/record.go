@@ -10,7 +10,8 @@ import (
 	"kvd/wal"
 )
 
-// OpenBatch checks the header of a log record. The record is read, never kept.
+// OpenBatch checks the header of a WAL record. It returns an iterator over the writes, their first
+// sequence number and their count.
 func OpenBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, err error) {
 	if len(record) < kv.BatchHeaderBytes {
 		return ops, 0, 0, fmt.Errorf("batch of %d bytes is shorter than its header", len(record))
@@ -24,8 +25,8 @@ func OpenBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, er
 	return kv.WritesOf(record), base, count, nil
 }
 
-// CheckBatch decodes a record of the log, which continues after sequence number last if follows is
-// set, and returns the last sequence number in it.
+// CheckBatch decodes a WAL record and returns its last sequence number. If follows is set, the
+// record must begin directly after last.
 func CheckBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
 	ops, base, count, err := OpenBatch(rec)
 	if err == nil && follows && base != last+1 {
@@ -44,7 +45,8 @@ func CheckBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error)
 	return base + sstable.Seq(count) - 1, err
 }
 
-// TruncatedError is the damage of a log that ends before the place where it was closed.
+// TruncatedError returns the corruption error for a WAL that ends before closed, its end position
+// at the last clean close.
 func TruncatedError(dir string, r wal.Result, closed wal.Pos) error {
 	return datadir.CorruptAt(datadir.LogName(dir, r.Segment), r.Offset, fmt.Sprintf(
 		"the WAL ends at position %d, but ended at %d when the database was closed", r.End, closed))
