@@ -5,8 +5,8 @@ import (
 	"kvd/lsm/kv"
 )
 
-// What follows is defined in package kv, which a program that only talks to a node can link without
-// the engine. Each name means the same in both.
+// Most of these names are aliases for package kv, which client programs can link without the
+// engine.
 
 // Size limits for keys, values and batches. A write that exceeds a limit fails with a typed error,
 // and nothing is written.

@@ -29,7 +29,7 @@ func (db *DB) ID() uint64 { return db.databaseID }
 
 // SetApplicationID durably records which application owns the records in the database.
 func (db *DB) SetApplicationID(id ApplicationID) error {
-	db.installing.Lock() // all the while: a scrub compares CURRENT with the id
+	db.installing.Lock() // held throughout, because the scrubber compares CURRENT with the ID
 	defer db.installing.Unlock()
 	was := db.manifest.Application
 	if was == id {

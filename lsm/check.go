@@ -67,8 +67,8 @@ func (t *table) check() error {
 	return nil
 }
 
-// checkFiles compares the directory with what the DB knows of it. The tables of v, which the
-// caller holds, must be there.
+// checkFiles compares the directory with the DB's in-memory state. The SSTables of v, to which the
+// caller holds a reference, must exist.
 func (db *DB) checkFiles(v *version) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -76,7 +76,7 @@ func (db *DB) checkFiles(v *version) error {
 	if err := db.knownTables(known); err != nil {
 		return err
 	}
-	// From here on: no edit, no new manifest, no segment retired for one.
+	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
 	var needed, taken []uint64
 	var resume func()
 	known.segments, taken, resume = db.segments.Pause(func() { needed = db.neededSegments() })
@@ -97,22 +97,23 @@ func (db *DB) checkFiles(v *version) error {
 		}
 	}
 	if db.opts.ReadOnly {
-		return nil // what a crash left is removed by the next Open that may
+		return nil // only a writable Open removes the leftovers of a crash
 	}
 	return errors.Join(db.checkLog(known, needed, taken, on), db.checkOrphans(known, names))
 }
 
-// knownFiles is what the directory may hold at one moment.
+// knownFiles lists the files that may exist at one point in time.
 type knownFiles struct {
-	tables   map[uint64]bool // listed by a version that somebody reads, or being made
-	next     uint64          // tables from here on came later
-	segments []uint64        // all there are: taken, ready and spare
+	tables   map[uint64]bool // listed by a live version, or being written
+	next     uint64          // SSTables from this number on were created later
+	segments []uint64        // taken, ready and spare
 }
 
-// knownTables also checks the counts of references. The caller holds installing, which is let go
-// while it waits: the cleaner may wait for a reader, and flushes would wait with it. While they
-// follow each other without a pause, Check may have to wait again. Tables that are made from now on
-// have higher numbers, and files go before what is known of them does.
+// knownTables fills in the SSTables of known and checks the reference counts. The caller holds
+// installing. knownTables releases it while waiting for the cleaner, which may be waiting for a
+// reader; otherwise flushes would be blocked too. During back-to-back flushes it may have to wait
+// repeatedly. The result stays valid, because later SSTables have higher numbers and a file is
+// deleted before its record is.
 func (db *DB) knownTables(known *knownFiles) error {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -156,8 +157,8 @@ func (db *DB) neededSegments() []uint64 {
 	return needed
 }
 
-// releasingLocked reports whether the last reference to a state is gone and the state is not with
-// the cleaner yet: whoever released it is on the way to mu.
+// releasingLocked reports whether a state has lost its last reference but is not in cleanQueue yet,
+// because releaseState is waiting for mu.
 func (db *DB) releasingLocked() bool {
 	for s := range db.oldStates {
 		if s.refs.Sum() == 0 && !slices.Contains(db.cleanQueue, s) {
@@ -167,10 +168,10 @@ func (db *DB) releasingLocked() bool {
 	return false
 }
 
-// stateCounts is how often the read states refer to their parts.
+// stateCounts holds the reference counts that the read states imply.
 type stateCounts struct {
 	versions map[*version]int32
-	tables   map[*table]int32 // by how many versions
+	tables   map[*table]int32 // number of versions that list each SSTable
 	mems     map[*memtable]int32
 }
 
@@ -210,11 +211,12 @@ func (c *stateCounts) check() error {
 	return nil
 }
 
-// maxUnretired is how many segments may be taken that no memtable of the current state has: one
-// that a commit has taken for its next memtable, one whose memtable a flush has just written.
+// maxUnretired is the number of WAL segments that may be taken without belonging to a memtable of
+// the current state: one for the next memtable, and one whose memtable was just flushed.
 const maxUnretired = 2
 
-// checkLog compares the segments: what the memtables need, what was handed out, what is there.
+// checkLog checks that the needed WAL segments are taken, that obsolete ones were retired, and that
+// all known segments exist.
 func (db *DB) checkLog(
 	known *knownFiles, needed, taken []uint64, on map[string]bool,
 ) error {
@@ -234,10 +236,10 @@ func (db *DB) checkLog(
 	return nil
 }
 
-// checkOrphans looks for files that nobody knows of. The caller holds installing.
+// checkOrphans reports files that should have been deleted. The caller holds installing.
 func (db *DB) checkOrphans(known *knownFiles, names []string) error {
 	left := db.remover.Leftovers()
-	// Else a manifest that failed may be there, and its CURRENT.tmp.
+	// After a failed append, the failed manifest and its CURRENT.tmp may exist.
 	settled := db.manifest.Log != nil
 	var errs []error
 	for _, base := range names {

@@ -52,7 +52,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	if err := datadir.MakeDir(outside, dir, db.opts.FS); err != nil {
 		return err
 	}
-	// Another checkpoint may be on its way there.
+	// Take the lock, because another checkpoint may be writing to the same directory.
 	fsys, held, err := datadir.OpenToWrite(outside, dir)
 	if err != nil {
 		return err
@@ -66,14 +66,14 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 		PrewriteBytes: db.opts.prewriteBytes(), Remover: &datadir.Remover{FS: fsys},
 		Application: db.ApplicationID()}
 	defer func() {
-		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // one that stays does no harm
+		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // a leftover lock file is harmless
 		m.Abandon()
-		if err != nil && !m.MayBeCurrent { // what CURRENT may name must stay
+		if err != nil && !m.MayBeCurrent { // keep the files if CURRENT may exist
 			for _, name := range linked {
 				_ = fsys.Remove(name) // so that the next try finds the directory empty
 			}
 			if isNew {
-				_ = outside.Remove(dir) // stays if something else is in it
+				_ = outside.Remove(dir) // fails if it contains other files
 			}
 		}
 	}()
@@ -97,7 +97,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	return m.Append(nil, whole, db.newFileNum)
 }
 
-// checkEmpty fails if there is no such directory, or something besides a lock in it.
+// checkEmpty fails if dir does not exist or contains anything other than a lock file.
 func checkEmpty(fsys vfs.FS, dir string) error {
 	names, err := fsys.List(dir)
 	isOther := func(name string) bool { return name != datadir.LockName }
@@ -107,8 +107,8 @@ func checkEmpty(fsys vfs.FS, dir string) error {
 	return err
 }
 
-// tablesSeq is at least the last sequence number in any table. Bottom tables have forgotten
-// theirs; the manifest remembers.
+// tablesSeq returns an upper bound of the sequence numbers in all SSTables. It comes from the
+// manifest, because compactions zero the sequence numbers in the bottom level.
 func (db *DB) tablesSeq() sstable.Seq {
 	db.installing.Lock()
 	defer db.installing.Unlock()

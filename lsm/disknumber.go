@@ -26,7 +26,7 @@ func (db *DB) DiskNumber() (uint64, error) {
 		return 0, err
 	}
 	defer db.endCall()
-	db.installing.Lock() // one at a time
+	db.installing.Lock() // serializes concurrent first calls
 	defer db.installing.Unlock()
 	name := filepath.Join(db.dir, datadir.DiskName)
 	text, err := datadir.ReadSmall(db.opts.FS, name)

@@ -28,7 +28,7 @@ var (
 	ErrFormat = datadir.ErrFormat
 )
 
-// diskFull reports whether err is the file system's word that there is no room.
+// diskFull reports whether err means that the disk or the quota is full.
 func diskFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

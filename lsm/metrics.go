@@ -90,7 +90,7 @@ type LevelMetrics struct {
 	Entries uint64
 }
 
-// counters are what a DB counts.
+// counters holds the cumulative statistics of a DB.
 type counters struct {
 	stalls, stallNanos              atomic.Int64
 	flushed                         atomic.Uint64
@@ -129,7 +129,7 @@ func (db *DB) Metrics() Metrics {
 		m.Cache = db.cache.Metrics()
 	}
 	m.MemtableBytes = int64(len(s.mem.arena.Bytes))
-	if db.commit.TryLock() { // else it may be held for as long as a flush takes: it is full
+	if db.commit.TryLock() { // the holder may be in a write stall; report the memtable as full
 		m.MemtableBytes = db.commit.mem.used
 		db.commit.Unlock()
 	}

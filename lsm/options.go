@@ -133,8 +133,8 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// PrewriteBytes is the step in which log and manifest grow ahead of syncs: 1 MiB, and less where
-// memtables of a few KiB switch the log long before that.
+// prewriteBytes returns the step in which the WAL and the manifest are extended ahead of syncs. It
+// is 1 MiB, or less if small memtables would rotate the WAL long before that.
 func (o Options) prewriteBytes() int64 {
 	const page = 4096
 	return min(max(o.MemtableBytes/4/page*page, 4*page), 1<<20)

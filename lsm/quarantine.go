@@ -5,9 +5,10 @@ import (
 	"errors"
 )
 
-// reportError sees to the damage that a read has found in the table, if err is that and the first
-// of it. It never waits and takes no lock: a Get calls it inside its rcu section. Of a table in a
-// backup the restore finds out whether it is damaged; it may have been one answer that was wrong.
+// reportError starts the handling of corruption if err is the first corruption that a read has
+// found in t. It never blocks and takes no lock, because lookups call it inside an RCU section. For
+// an SSTable in a backup it only drops the cached data: one response may have been corrupt, and the
+// download will decide.
 func (t *table) reportError(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if ok && t.inBackup() {
@@ -19,7 +20,7 @@ func (t *table) reportError(err error) {
 	}
 }
 
-// reportError is table.met for the table that the error names.
+// reportError calls table.reportError for the SSTable that err names.
 func (v *version) reportError(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if !ok {
@@ -34,18 +35,18 @@ func (v *version) reportError(err error) {
 	}
 }
 
-// handleReadCorruption reports what a read has met, keeps the table out of compactions, and has the
-// scrub read it now, which heals it if it can or finds that the disk has what the read did not.
+// handleReadCorruption logs corruption that a read has found, quarantines t and scrubs it
+// immediately. The scrub may repair t or find that the file on disk is intact.
 func (sc *scrubber) handleReadCorruption(t *table, e *CorruptError) {
 	if !sc.quarantine(t, e) || sc.db.opts.ReadOnly {
 		return
 	}
-	// An error is for what kept the scrub from reading the table. It comes by in its period.
+	// If the scrub cannot read t now, the background scrub retries within its period.
 	_ = sc.request(&scrubRequest{ctx: context.Background(), table: t})
 }
 
-// quarantine lists a table as damaged. It reports false when there is nothing left to do: others
-// have found the damage before, or no version lists the table any more.
+// quarantine excludes t from compactions. It returns false if there is nothing more to do, because
+// t is already quarantined or obsolete or the DB is closing.
 func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
@@ -62,8 +63,8 @@ func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 	return true
 }
 
-// clearQuarantine takes a table that is gone off the list: a compaction that was under way may have
-// had all of it before the damage.
+// clearQuarantine removes t from the quarantine. A quarantined SSTable can become obsolete if a
+// running compaction had read all of it before the corruption occurred.
 func (db *DB) clearQuarantine(t *table) {
 	db.mu.Lock()
 	defer db.mu.Unlock()

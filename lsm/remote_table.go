@@ -17,41 +17,41 @@ import (
 	"kvd/sstable"
 )
 
-// A cold table is one whose data blocks are in an object store. What follows them in its file, the
-// filter, the index, the properties and the footer, is on the disk as NNNNNN.tail: its last bytes,
-// as they were. So opening it, and a look for a key that it does not have, needs no request.
+// A remote SSTable has its data blocks in an object store. The rest of the original file (filter,
+// index, properties and footer) stays on the local disk, byte for byte, as NNNNNN.tail. Opening the
+// SSTable, or looking up a key that its filter excludes, therefore needs no request.
 //
-// A table becomes cold once, and keeps its number and its identity. What comes back is written anew
-// as another table.
+// An SSTable becomes remote at most once, and keeps its number and UID. Moving it back writes a new
+// SSTable.
 
-// remoteTable is what a cold table has in place of a reader that is always open: filter and index
-// take a hundredth of the data, in memory for a table that hardly anybody reads.
+// remoteTable is the state of a remote SSTable. Its reader is opened on demand, because the filter
+// and index take about 1% of the data size in memory and the SSTable is rarely read.
 type remoteTable struct {
-	object string // its name in the store
-	bytes  int64  // of the tail, by the word of the file system when the table was opened
+	object string // name in the store
+	bytes  int64  // size of the tail file when the SSTable was opened
 
-	// Guarded by readers.mu.
-	reader  *sstable.Reader // nil: closed
-	tail    vfs.File        // nil: in the object, too
+	// Guarded by readerCache.mu.
+	reader  *sstable.Reader // nil while closed
+	tail    vfs.File        // nil if the tail is in a backup too
 	users   int
-	opening *opening // nil if nobody opens it
+	opening *opening // non-nil while the reader is being opened
 
-	stubBytes atomic.Int64 // of the file of its stubs; 0: it has none
+	stubBytes atomic.Int64 // size of the stub file; 0 if there is none
 
-	lookups atomic.Int32  // under way
-	fetched atomic.Uint64 // bytes read of the object by these since the loop has looked
+	lookups atomic.Int32  // lookups in progress
+	fetched atomic.Uint64 // bytes that lookups read from the object in this read window
 }
 
 // inStore reports whether the data of the table is in Tier.Store.
 func (t *table) inStore() bool { return t.remote != nil && !t.inBackup() }
 
-// opening is for all who wait for the same reader.
+// opening lets concurrent callers wait for one attempt to open a reader.
 type opening struct {
 	done chan struct{}
-	err  error // once done is closed
+	err  error // valid once done is closed
 }
 
-// readers are the cold tables that are open, those used last at the end.
+// readerCache holds the open readers of remote SSTables, least recently used first.
 type readerCache struct {
 	mu     sync.Mutex
 	open   []*table
@@ -59,8 +59,8 @@ type readerCache struct {
 	budget int64
 }
 
-// acquireReader returns the reader of the table, for who calls done when it is used no more. Only
-// that of a cold table can fail to open.
+// acquireReader returns the reader of t. The caller must call releaseReader when it is done. It can
+// fail only for a remote SSTable.
 func (t *table) acquireReader() (*sstable.Reader, error) {
 	if t.remote == nil {
 		return t.reader, nil
@@ -99,7 +99,7 @@ func (t *table) acquireReader() (*sstable.Reader, error) {
 	return c.reader, nil
 }
 
-// releaseReader ends a use of the reader that open returned.
+// releaseReader releases the result of acquireReader or readerIfOpen.
 func (t *table) releaseReader() {
 	if t.remote == nil {
 		return
@@ -111,15 +111,14 @@ func (t *table) releaseReader() {
 	p.trimLocked()
 }
 
-// trimLocked closes readers that nobody uses, those first that were used longest ago, until the
-// rest is within the budget.
+// trimLocked closes unused readers, least recently used first, until the rest fit the budget.
 func (p *readerCache) trimLocked() {
 	for i := 0; i < len(p.open) && p.bytes > p.budget; {
 		if p.open[i].remote.users > 0 {
 			i++
 			continue
 		}
-		_ = p.open[i].remote.closeLocked(p) // nothing was written
+		_ = p.open[i].remote.closeLocked(p) // opened only for reading
 		p.open = slices.Delete(p.open, i, i+1)
 	}
 }
@@ -134,10 +133,10 @@ func (c *remoteTable) closeLocked(p *readerCache) error {
 	return err
 }
 
-// isScanned reports whether who reads the table goes from key to key, for nobody looks for one.
+// isScanned reports whether current reads come from a scan, because no lookup is in progress.
 func (c *remoteTable) isScanned() bool { return c.lookups.Load() == 0 }
 
-// closeRemote is close for a cold table.
+// closeRemote closes the reader of a remote SSTable, if it is open.
 func (t *table) closeRemote() error {
 	p := &t.db.tiering.readers
 	p.mu.Lock()
@@ -149,8 +148,8 @@ func (t *table) closeRemote() error {
 	return t.remote.closeLocked(p)
 }
 
-// initRemote makes t a cold table. It reads nothing: what is wrong with the tail is found by the
-// first who needs it, or by the scrub.
+// initRemote initializes t as a remote SSTable. It does not read the tail. The first reader or the
+// scrubber finds any corruption there.
 func (tm *tierManager) initRemote(t *table) error {
 	if tm.db.opts.Tier.Store == nil {
 		return ErrNoTier
@@ -163,7 +162,7 @@ func (tm *tierManager) initRemote(t *table) error {
 	return datadir.MissingFile(t.name, err)
 }
 
-// openTail opens the reader of a cold table.
+// openTail opens the reader of a remote SSTable.
 func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	if t.inBackup() {
 		r, err := t.openInBackup()
@@ -175,13 +174,13 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	}
 	r, err := t.readerOf(file, t.db.cache)
 	if err != nil {
-		_ = file.Close() // the first error is the one to tell
+		_ = file.Close() // report the first error
 		return nil, nil, err
 	}
 	return r, file, nil
 }
 
-// readerOf opens a reader of a cold table with that tail.
+// readerOf opens a reader over the object of t and the given tail.
 func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, error) {
 	size := int64(t.meta.Bytes)
 	f := &remote.File{Data: objectReader{t}, Tail: tail, TailOffset: size - t.remote.bytes}
@@ -189,14 +188,14 @@ func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, e
 	return r, datadir.WithFile(err, t.name)
 }
 
-// objectReader is the data of a cold table.
+// objectReader reads the data blocks of a remote SSTable through the cache.
 type objectReader struct{ t *table }
 
 // ReadAt implements io.ReaderAt.
 func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	t := o.t
 	isScan := t.remote.isScanned()
-	if !isScan { // a scan passes by once: it brings nothing back
+	if !isScan { // a scan reads the data once, which is no reason to move it back
 		t.remote.fetched.Add(uint64(len(p)))
 	}
 	err := t.db.tiering.cache.ReadAt(t.meta.Object, t.remote.object, int64(t.meta.Bytes), p, off,
@@ -215,13 +214,15 @@ func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	return 0, err
 }
 
-// errRemote is what a Get meets that may not wait where it is: see getRemote.
+// errRemote means that a lookup needs a remote SSTable, which its readTier does not allow. See
+// DB.getRemote.
 var errRemote = errors.New("the SSTable is in an object store")
 
-// getRemote is db.get where a cold table has to be asked. Nothing waits for who reads here, as the
-// cleaner does for other Gets: it has a reference to the state, as an iterator has.
+// getRemote is the slow path of DB.get, for lookups that need a remote SSTable. Like an iterator,
+// it holds a reference to the read state instead of an RCU section, so a slow request does not
+// block the cleaner.
 func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier) ([]byte, error) {
-	if err := db.beginCall(); err != nil { // a request may take long, and Close would not wait
+	if err := db.beginCall(); err != nil { // Close must wait for the request
 		return dst, err
 	}
 	defer db.endCall()
@@ -231,16 +232,16 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier) ([]byte,
 	}
 	defer db.releaseState(s)
 	if snap != nil {
-		if at = snap.seq; snap.closed.Load() { // after the state was taken
+		if at = snap.seq; snap.closed.Load() { // after the state; see Snapshot.Get
 			return dst, ErrClosed
 		}
 	}
 	return s.get(dst, key, at, wait)
 }
 
-// lookup is what a table has of a key.
+// lookup is the result of searching one SSTable for a key.
 type lookup struct {
-	value []byte // behind what the caller had
+	value []byte // appended to the caller's buffer
 	kind  sstable.Kind
 	seq   sstable.Seq
 	ok    bool
@@ -252,11 +253,11 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 ) {
 	found, err := t.lookUp(dst, user, hash, at, wait)
 	if _, damaged := errors.AsType[*CorruptError](err); damaged {
-		// It may be what was kept of the object that is damaged, or the answer to one request.
+		// The corruption may be in the cache or in one response rather than in the object.
 		t.remoteCache().Drop(t.meta.Object)
 		found, err = t.lookUp(dst, user, hash, at, wait)
 	}
-	if errors.Is(err, ErrTierAway) { // the filter may have been wrong
+	if errors.Is(err, ErrTierAway) { // the filter match may have been a false positive
 		if stub, isKnown := t.getStub(dst, user, at); isKnown && stub.kind != kindStub {
 			return stub, nil
 		}
@@ -297,7 +298,7 @@ func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, e
 	return found, it.Close()
 }
 
-// cache is what reads the object of a cold table.
+// remoteCache returns the cache through which the object of t is read.
 func (t *table) remoteCache() *remote.Cache {
 	if t.inBackup() {
 		return t.db.restore.cache
@@ -305,9 +306,9 @@ func (t *table) remoteCache() *remote.Cache {
 	return t.db.tiering.cache
 }
 
-// readerIfOpen is open without any reading: nil for a cold table that is closed. Flushes ask
-// filters, and writers wait for flushes: to open the tails of 18 GB again and again stopped them
-// for a second.
+// readerIfOpen is like acquireReader, but does no I/O: it returns nil for a remote SSTable whose
+// reader is closed. Flushes consult filters, and writers wait for flushes. Repeatedly opening the
+// tails of 18 GB of data stalled writers for a second.
 func (t *table) readerIfOpen() *sstable.Reader {
 	if t.remote == nil {
 		return t.reader
@@ -321,7 +322,7 @@ func (t *table) readerIfOpen() *sstable.Reader {
 	return t.remote.reader
 }
 
-// mayContain is that of the reader; true also when that is not at hand.
+// mayContain consults the bloom filter of t. It returns true if the reader is closed.
 func (t *table) mayContain(hash uint64) bool {
 	r := t.readerIfOpen()
 	if r == nil {
@@ -331,7 +332,7 @@ func (t *table) mayContain(hash uint64) bool {
 	return r.MayContain(hash)
 }
 
-// hasFilter reports whether mayContain tells keys apart.
+// hasFilter reports whether mayContain can exclude any key.
 func (t *table) hasFilter() bool {
 	r := t.readerIfOpen()
 	if r == nil {
@@ -341,8 +342,8 @@ func (t *table) hasFilter() bool {
 	return r.HasFilter()
 }
 
-// scanOptions is how tables are read from front to back: of a cold one much at a time, as each read
-// is a request.
+// scanOptions returns the options for reading t sequentially. A remote SSTable gets a large
+// readahead, because each read is a request.
 func (t *table) scanOptions() sstable.IterOptions {
 	o := compactionInput
 	if t.remote != nil {
@@ -351,7 +352,7 @@ func (t *table) scanOptions() sstable.IterOptions {
 	return o
 }
 
-// newIter walks the whole table, for compactions and the like.
+// newIter returns an iterator over all of t, for compactions and other bulk reads.
 func (t *table) newIter() (*namedIter, error) {
 	r, err := t.acquireReader()
 	if err != nil {
@@ -365,7 +366,7 @@ func (t *table) newIter() (*namedIter, error) {
 	return it, nil
 }
 
-// restoreReadTimes tells the tables when they were read last before the database was opened.
+// restoreReadTimes sets the last use of the SSTables to the times recorded in the manifest.
 func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 	at := make(map[uint64]int64, len(reads))
 	for _, r := range reads {
@@ -380,8 +381,8 @@ func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 	}
 }
 
-// trackedFile is the file of a table on this disk under its reader. It notes what no memory could
-// answer.
+// trackedFile wraps the file of a local SSTable and records its reads, which are the block cache
+// misses, in the SSTable's usage.
 type trackedFile struct {
 	vfs.File
 	t *table
@@ -393,8 +394,8 @@ func (f trackedFile) ReadAt(p []byte, off int64) (int, error) {
 	return f.File.ReadAt(p, off)
 }
 
-// openVerified checks all of a table on this disk, and returns a copy that is good for newIter
-// only. The caller closes its reader, whose reads are no use of the table and yield to requests.
+// openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.
+// The caller closes the copy's reader. Its reads do not count as use, and they yield the processor.
 func (t *table) openVerified() (*table, error) {
 	procs.Begin()
 	defer procs.End()
@@ -410,7 +411,8 @@ func (t *table) openVerified() (*table, error) {
 	return &table{meta: t.meta, name: t.name, db: t.db, reader: r}, nil
 }
 
-// yieldingFile offers the processor to others between reads, as a flush does. For one goroutine.
+// yieldingFile yields the processor between reads, as a flush does. It is not safe for concurrent
+// use.
 type yieldingFile struct {
 	file    vfs.File
 	credit  int

@@ -56,37 +56,38 @@ type RestoreMetrics struct {
 	Error  string // error of the last download; empty if it succeeded
 }
 
-// restorer is the work on a directory that is being restored.
+// restorer downloads the SSTables of an unfinished restore in the background, and serves their
+// reads from the backup until then. See RestoreSource.
 type restorer struct {
 	db *DB
 
 	source RestoreSource
-	cache  *remote.Cache // of its tables
+	cache  *remote.Cache // for reads from the backup
 
 	mu     sync.Mutex
-	failed map[uint64]error // damaged in the backup
-	tried  map[uint64]bool  // by the round under way
-	err    error            // of the last fetch
+	failed map[uint64]error // SSTables that are corrupt in the backup
+	tried  map[uint64]bool  // SSTables attempted in the current round
+	err    error            // result of the last download
 
-	inFlightBytes atomic.Int64 // bytes of the tables that are being fetched
+	inFlightBytes atomic.Int64 // total size of the downloads in progress
 }
 
 const (
-	fetchers = 4 // tables that are fetched at a time
+	fetchers = 4 // concurrent downloads
 
-	// After a fetch has failed, the next one waits from fetchPauseMin on, twice as long each time.
+	// These bound the exponential backoff after a failed download.
 	fetchPauseMin = 100 * time.Millisecond
 	fetchPauseMax = 30 * time.Second
 
-	// corruptRetryPause is how long tables are left alone that are damaged in the backup: somebody
-	// may mend it.
+	// corruptRetryPause is how long to wait before retrying SSTables that are corrupt in the
+	// backup. An operator may repair the backup meanwhile.
 	corruptRetryPause = 10 * time.Minute
 )
 
-// inBackup reports whether a restore has not fetched the table yet.
+// inBackup reports whether t has yet to be downloaded by a restore.
 func (t *table) inBackup() bool { return t.meta.Object.Owner == datadir.BackupOwner }
 
-// currentManifest returns the manifest in force, and whether a restore is to go on.
+// currentManifest returns the number of the current manifest, and whether a restore is unfinished.
 func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
 	num, err = datadir.ReadCurrent(db.opts.FS, db.dir)
 	if !errors.Is(err, ErrRestoring) {
@@ -96,7 +97,7 @@ func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
 	return num, true, err
 }
 
-// open prepares reads in the backup.
+// open prepares for reads from the backup.
 func (rs *restorer) open() (err error) {
 	rs.db.manifest.Restoring = true
 	rs.source, rs.failed, rs.tried = rs.db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
@@ -106,14 +107,14 @@ func (rs *restorer) open() (err error) {
 	return err
 }
 
-// initInBackup makes t a table that is still in the backup.
+// initInBackup initializes t as an SSTable that is still in the backup.
 func (rs *restorer) initInBackup(t *table) {
 	t.meta.Object = sstable.ObjectID{Owner: datadir.BackupOwner, Number: t.meta.Num}
-	// What its filter and index take in memory is known when it is open; this is the usual part.
+	// The size of the filter and index is unknown until they are read, so use a typical fraction.
 	t.remote = &remoteTable{object: filepath.Base(t.name), bytes: int64(t.meta.Bytes / 64)}
 }
 
-// backupFile is a table in the backup.
+// backupFile reads an SSTable in the backup through the cache.
 type backupFile struct{ t *table }
 
 // ReadAt implements io.ReaderAt.
@@ -136,7 +137,7 @@ func (t *table) openInBackup() (*sstable.Reader, error) {
 	return r, datadir.WithFile(err, t.name)
 }
 
-// loop fetches what is still in the backup.
+// loop downloads all SSTables that are still in the backup, and then finishes the restore.
 func (rs *restorer) loop() {
 	defer rs.db.loops.Done()
 	pause := fetchPauseMin
@@ -166,7 +167,7 @@ func (rs *restorer) loop() {
 		switch {
 		case isStuck:
 			pause = corruptRetryPause
-		case err == nil: // compactions have the others
+		case err == nil: // compactions are using the remaining SSTables
 			pause = fetchPauseMin
 		default:
 			pause = min(2*pause, fetchPauseMax)
@@ -184,11 +185,11 @@ func (rs *restorer) loop() {
 	}
 }
 
-// tablesInBackup returns the tables that are still there, those of the upper levels first.
+// tablesInBackup returns the SSTables that are still in the backup, upper levels first.
 func (rs *restorer) tablesInBackup() []*table { return rs.db.tablesWhere((*table).inBackup) }
 
-// fetchTables tries to fetch all tables that no compaction has, each once. It returns the first
-// error that is not damage, and ends early when that would meet every other table as well.
+// fetchTables tries once to download each SSTable that no compaction is using. It returns the first
+// error other than corruption, and stops early if that error would affect all other SSTables too.
 func (rs *restorer) fetchTables() error {
 	clear(rs.tried)
 	var first error
@@ -202,7 +203,7 @@ func (rs *restorer) fetchTables() error {
 				}
 				err := rs.fetchTable(t, level)
 				if _, ok := errors.AsType[*CorruptError](err); ok {
-					err = rs.fetchTable(t, level) // it may have been one answer that was wrong
+					err = rs.fetchTable(t, level) // a single response may have been corrupt
 				}
 				if damage, ok := errors.AsType[*CorruptError](err); ok {
 					rs.markCorrupt(t, damage)
@@ -227,8 +228,8 @@ func (rs *restorer) fetchTables() error {
 	return first
 }
 
-// claimInBackup claims the table that is wanted most of those that were not tried. It is nil if
-// there is none.
+// claimInBackup claims the most urgent SSTable that has not been tried in this round. It returns
+// nil if there is none.
 func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 	all := rs.tablesInBackup()
 	for {
@@ -236,7 +237,8 @@ func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 		if t == nil {
 			return nil, 0, nil
 		}
-		// A compaction may have met a wrong answer of the store: the fetch finds out.
+		// A compaction may have quarantined t because of one corrupt response. The download
+		// decides.
 		rs.db.clearQuarantine(t)
 		if level, free := rs.db.claim(t); free != nil {
 			return t, level, free
@@ -244,8 +246,8 @@ func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 	}
 }
 
-// next returns the table of which most was read, else one of the upper levels, which every read
-// looks into. It leaves out those that were tried, and notes that this one is.
+// next returns the untried SSTable from which the most has been read, and marks it as tried. Ties
+// go to the upper levels, which every read consults.
 func (r *restorer) next(all []*table) (wanted *table) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -264,7 +266,7 @@ func (r *restorer) next(all []*table) (wanted *table) {
 	return wanted
 }
 
-// markCorrupt notes that a table is damaged in the backup.
+// markCorrupt records that t is corrupt in the backup, and quarantines it.
 func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
 	rs.db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
 		"file", damage.File, "reason", damage.Reason)
@@ -278,9 +280,9 @@ func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
 	}
 }
 
-// fetchTable brings a table from the backup. It has its name when it is whole and durable, so
-// that a restart knows which are there. The edit says nothing that the manifest does not say
-// already; it has readers go to the file.
+// fetchTable downloads t. The file gets its final name only when it is complete and durable, so a
+// restart can tell which SSTables are local. The edit does not change the state in the manifest. It
+// only directs readers to the local file.
 func (rs *restorer) fetchTable(t *table, level int) error {
 	under := rs.inFlightBytes.Add(int64(t.meta.Bytes))
 	defer rs.inFlightBytes.Add(-int64(t.meta.Bytes))
@@ -290,7 +292,8 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	part, mark := t.name+datadir.RestoringSuffix, rs.db.dirSync.Mark()
 	err := rs.fetchTo(part, t)
 	if err == nil {
-		// Or it might remove the file: it does that of an earlier try.
+		// Resolving the failed edit of an earlier attempt deletes the file, so do it before the
+		// rename.
 		err = rs.db.resolveFailedEdits()
 	}
 	if err == nil {
@@ -300,7 +303,7 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 		err = rs.db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		_ = rs.db.remover.Remove(part) // or at the next Open
+		_ = rs.db.remover.Remove(part) // the next Open retries
 		return err
 	}
 	meta := *t.meta
@@ -311,14 +314,14 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	}, nil)
 }
 
-// mayFetch fails where the table could not be installed, or would take room that writes need: that
-// of a memtable. All tables that are fetched at the time have under bytes.
+// mayFetch fails if t could not be installed, or if the downloads in progress, which total under
+// bytes, would leave less disk space than one memtable flush needs.
 func (rs *restorer) mayFetch(t *table, under int64) error {
-	if f := rs.db.failure.Load(); f != nil { // which may be damage, but not of this table
+	if f := rs.db.failure.Load(); f != nil { // %v, because a corruption error would not concern t
 		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
 	used, capacity, err := vfs.Usage(rs.db.opts.FS, rs.db.dir)
-	if err != nil || capacity == 0 { // nobody knows
+	if err != nil || capacity == 0 { // usage is unknown
 		return nil
 	}
 	if used+under+rs.db.opts.MemtableBytes > capacity {
@@ -327,21 +330,21 @@ func (rs *restorer) mayFetch(t *table, under int64) error {
 	return nil
 }
 
-// fetchTo writes a table to a file of that name, and looks whether it can be opened: it may have
-// been damaged when it was saved, and a database does not open with such a table.
+// fetchTo downloads t to the named file and checks that it can be opened. The SSTable may have been
+// corrupt when it was backed up, and would then make Open fail.
 func (rs *restorer) fetchTo(name string, t *table) error {
 	f, err := rs.db.opts.FS.Create(name)
 	if err != nil {
 		return err
 	}
-	defer f.Close() // it is durable by then, or given up
+	defer f.Close() // by then the file is synced or abandoned
 	done := make(chan error, 1)
 	go func() {
 		done <- rs.source.Fetch(rs.db.ctx, filepath.Base(t.name), &tableFile{file: f})
 	}()
 	select {
 	case err = <-done:
-	case <-rs.db.ctx.Done(): // the backup may hang, as a directory of a server that is gone
+	case <-rs.db.ctx.Done(): // the backup may hang, like a directory on a dead file server
 		return ErrClosed
 	}
 	if err != nil {
@@ -355,17 +358,17 @@ func (rs *restorer) fetchTo(name string, t *table) error {
 	return errors.Join(r.Close(), f.Sync())
 }
 
-// finish makes an ordinary database of one that has all its tables.
+// finish writes CURRENT and ends the restore, once all SSTables are local.
 func (rs *restorer) finish() error {
 	rs.db.installing.Lock()
-	rs.db.manifest.Restoring = false // for good: CURRENT may be there also after an error
+	rs.db.manifest.Restoring = false // never reverted: CURRENT may exist even after an error
 	err := rs.db.rotateManifestLocked()
 	rs.db.installing.Unlock()
 	if err != nil {
 		return err
 	}
 	if err := rs.db.remover.Remove(filepath.Join(rs.db.dir, RestoringName)); err != nil {
-		rs.db.log.Warn("cannot remove the restore marker file", "error", err) // the next Open does
+		rs.db.log.Warn("cannot remove the restore marker file", "error", err) // Open retries
 	}
 	if err := rs.source.Done(); err != nil {
 		rs.db.log.Warn("cannot finish the restore", "error", err)
@@ -399,7 +402,7 @@ func (rs *restorer) metrics(v *version) (m RestoreMetrics) {
 	return m
 }
 
-// checkRestored fails while tables are in the backup: a copy would lack them.
+// checkRestored fails while SSTables are still in the backup, because a checkpoint would lack them.
 func (s *readState) checkRestored() error {
 	for _, tables := range s.version.tables {
 		if slices.ContainsFunc(tables, (*table).inBackup) {
@@ -412,7 +415,8 @@ func (s *readState) checkRestored() error {
 var errStillRestoring = errors.New(
 	"the database is still being restored from a backup; try again when the restore has finished")
 
-// missingTable is what Open makes of a table whose file is not there.
+// missingTable handles the error from opening the file of t. A missing file is corruption, except
+// during a restore, when it means that t is still in the backup.
 func (db *DB) missingTable(t *table, err error) error {
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err

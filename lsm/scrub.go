@@ -10,47 +10,46 @@ import (
 	"time"
 )
 
-// scrubber finds damage on the disk while the database is open: it reads every file that recovery
-// or a read would need, from the disk and not from memory, once in each Options.ScrubPeriod, and
-// mends from memory what memory still has.
+// scrubber detects corruption while the database is open. Once per Options.ScrubPeriod it reads
+// every file that recovery or a read would need, bypassing the page cache, and repairs what it can
+// from memory.
 //
-// One goroutine, loop, does all of it: what is due by scrub_plan.go, file by file
-// (scrub_files.go), step by step (scrub_read.go), and the mending (scrub_repair.go). Between two
-// steps it holds nothing, neither a read state nor a file, so it keeps no disk space or memtable
-// from being freed however slowly it goes.
+// One goroutine, loop, does all the work. It schedules files (scrub_plan.go), checks them one at a
+// time (scrub_files.go) in small steps (scrub_read.go), and repairs them (scrub_repair.go). Between
+// steps it holds neither a read state nor an open file, so even a slow scrub does not pin disk
+// space or memtables.
 //
-// The moment at which a file was read last is kept in memory only. After a restart all files are
-// equally due and come in a random order: a database that is restarted more often than once in a
-// period has each file read once in a period on average. Keeping the moments on disk would make
-// that exact, for a write with each file read and one more file that can be damaged. Behind a
-// crash, which may have been that of the machine and its disk, the first pass takes a sixteenth of
-// that.
+// The time of each file's last scrub is kept only in memory. After a restart all files are equally
+// due and are read in random order, so a database that restarts more often than once per period
+// still scrubs each file once per period on average. Persisting the times would make that exact,
+// but would cost a write per scrubbed file and add a file that can be corrupted. After a crash,
+// which may have affected the disk, the first pass takes 1/crashSpeedup of the period.
 type scrubber struct {
 	db *DB
 
 	requests chan *scrubRequest
 	manifest scrubMark
 
-	manifestBytes atomic.Int64 // to read, when it was read last
+	manifestBytes atomic.Int64 // estimated size of the manifest at its last scrub
 
-	// A pass is over when every file that was there when it began has been read or removed.
-	pass     atomic.Uint64 // number of the one under way; 0 while the database is being opened
-	began    atomic.Int64  // when, in nanoseconds since the epoch
-	passes   atomic.Uint64 // complete
-	lastPass atomic.Int64  // what the last one took, nanoseconds
+	// A pass ends when every file that existed at its start has been scrubbed or deleted.
+	pass     atomic.Uint64 // number of the current pass; 0 during Open
+	began    atomic.Int64  // start of the current pass, in nanoseconds of DB.uptime
+	passes   atomic.Uint64 // completed passes
+	lastPass atomic.Int64  // duration of the last pass, in nanoseconds
 	bytes    atomic.Uint64
 	damages  atomic.Uint64
 	healed   atomic.Uint64
 }
 
-// scrubMark says when a file was read last. Set by the scrub, read by Metrics.
+// scrubMark records when a file was last scrubbed. The scrubber writes it and Metrics reads it.
 type scrubMark struct {
-	tiebreak uint64        // fixed
-	pass     atomic.Uint64 // of the last reading, or of the making
-	read     atomic.Int64  // when that was, in nanoseconds since the epoch
+	tiebreak uint64        // random and immutable
+	pass     atomic.Uint64 // pass in which the file was last scrubbed, or created
+	read     atomic.Int64  // the time of that, in nanoseconds of DB.uptime
 }
 
-// initNew notes that the file has just been written. All files found by Open are made at 0.
+// initNew initializes the mark of a new file as just scrubbed. Files that exist at Open get time 0.
 func (m *scrubMark) initNew(db *DB) {
 	m.tiebreak = rand.Uint64()
 	if pass := db.scrub.pass.Load(); pass > 0 {
@@ -66,8 +65,8 @@ const maxReportedDamages = 100
 
 type scrubRequest struct {
 	ctx   context.Context
-	table *table        // to read nothing else; nil: everything
-	done  chan struct{} // closed when the rest is set
+	table *table        // the only file to scrub; nil means all files
+	done  chan struct{} // closed when report and err are set
 
 	report ScrubReport
 	err    error
@@ -90,7 +89,7 @@ func (db *DB) Scrub(ctx context.Context) (ScrubReport, error) {
 	return r.report, err
 }
 
-// request returns when the scrub has served the request.
+// request passes r to the scrub goroutine and waits until it has been served.
 func (sc *scrubber) request(r *scrubRequest) error {
 	r.done = make(chan struct{})
 	select {
@@ -104,28 +103,28 @@ func (sc *scrubber) request(r *scrubRequest) error {
 	return r.err
 }
 
-// scrubRun is the goroutine of the scrub and what it alone knows.
+// scrubRun is the private state of the scrub goroutine. Times are values of DB.uptime.
 type scrubRun struct {
 	db      *DB
-	period  time.Duration // negative: only on request
+	period  time.Duration // if negative, only requests are served
 	timer   *time.Timer
 	rate    float64       // bytes per second
-	planned time.Duration // when that was decided
-	went    time.Duration // when the last step was allowed
-	earned  float64       // bytes that may be read, by now
-	counted time.Duration // when that was
+	planned time.Duration // when rate was computed
+	went    time.Duration // when the last step started
+	earned  float64       // bytes that the rate limit allows now
+	counted time.Duration // when earned was updated
 	current *scrubMark    // of the file being read
-	done    int64         // bytes of it that have been read
-	owed    int64         // bytes of the one before that were planned for and not there
+	done    int64         // bytes read of that file
+	owed    int64         // bytes that were planned for the previous file but not read
 
-	request *scrubRequest // being served, at full speed; nil: in the background
-	next    *scrubRequest // came meanwhile
+	request *scrubRequest // being served, without a rate limit; nil in the background
+	next    *scrubRequest // the request that interrupted the background scrub
 }
 
-// crashSpeedup is how many times faster than others the first pass behind a crash is.
+// crashSpeedup is the factor by which the first pass after a crash is faster than others.
 const crashSpeedup = 16
 
-// What ends the reading of a file before its end.
+// These errors stop the scrub of a file early. They do not indicate corruption.
 var (
 	errScrubGone      = errors.New("scrub stopped: the file is obsolete")
 	errScrubPreempted = errors.New("scrub stopped: another scrub has started")
@@ -183,8 +182,8 @@ func (r *scrubRun) step() bool {
 	return true
 }
 
-// plan returns the files in the order in which they are due and decides how fast to go. It is nil
-// when the DB is closed.
+// plan returns the files in the order in which they are due, and updates the rate. It returns nil
+// if the DB is closed.
 func (r *scrubRun) plan() []scrubItem {
 	items := r.db.scrub.items()
 	sortScrub(items)
@@ -197,7 +196,7 @@ func (r *scrubRun) plan() []scrubItem {
 	return items
 }
 
-// serve is a whole pass at full speed, or the table that was asked for.
+// serve serves r.request: it scrubs one SSTable, or runs a whole pass without a rate limit.
 func (r *scrubRun) serve() {
 	q, s := r.request, &r.db.scrub
 	if t := q.table; t != nil {
@@ -218,7 +217,7 @@ func (r *scrubRun) serve() {
 	r.endPass()
 }
 
-// endPass begins the next pass when the present one is over.
+// endPass starts the next pass if the current one is complete.
 func (r *scrubRun) endPass() {
 	s := &r.db.scrub
 	items := r.db.scrub.items()
@@ -238,11 +237,11 @@ func (r *scrubRun) endPass() {
 	r.period = r.db.opts.ScrubPeriod
 }
 
-// await returns when so many bytes may be read.
+// await blocks until the rate limit allows reading the given number of bytes.
 func (r *scrubRun) await(bytes int64) error {
 	db := r.db
 	if q := r.request; q != nil {
-		runtime.Gosched() // a step takes a millisecond of processor time; others come first
+		runtime.Gosched() // a step takes a millisecond of processor time, so let others run
 		select {
 		case <-db.done:
 			return ErrClosed

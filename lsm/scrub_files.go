@@ -16,7 +16,7 @@ import (
 	"kvd/wal"
 )
 
-// items lists every file that the database needs; nil when it is closed.
+// items lists every file that the database needs. It returns nil if the DB is closed.
 func (sc *scrubber) items() []scrubItem {
 	s := sc.db.acquireState()
 	if s == nil {
@@ -30,7 +30,7 @@ func (sc *scrubber) items() []scrubItem {
 	}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			if t.inBackup() { // compared when it comes
+			if t.inBackup() { // verified when it is downloaded
 				continue
 			}
 			bytes := t.fileBytes()
@@ -48,21 +48,22 @@ func (sc *scrubber) items() []scrubItem {
 	return items
 }
 
-// logBytes estimates how much is read of a log that holds so many bytes of records: their frames,
-// and of a file that grows ahead of them up to what the reader reads at a time.
+// logBytes estimates the bytes that are read to scrub the records from start to end: their frames
+// and, because files are extended ahead of writes, up to one read buffer more.
 func logBytes(start, end wal.Pos) int64 {
 	n := int64(end - start)
 	return wal.HeaderBytes + min(scrubFrameFactor*n, n+1<<20)
 }
 
-// scrubFrameFactor bounds the size of frames by that of their records: a frame has at least 2 bytes
-// of records and at most 31 of its own.
+// scrubFrameFactor bounds the size of frames relative to their records. A frame has at least 2
+// bytes of records and at most 31 bytes of overhead.
 const scrubFrameFactor = 17
 
-// logEndOf is the position below which the operating system has all that the segment of m holds.
+// logEndOf returns the position up to which the WAL segment of m has been written to the operating
+// system.
 func (sc *scrubber) logEndOf(m *memtable) wal.Pos {
-	// Before ended is looked at, or it could lie in the segment after. The start of m.next says the
-	// same, but m may let go of it at this moment, as soon as nobody reads m.
+	// Read this before m.ended, or it could be a position in the next segment. m.next.start equals
+	// m.end, but drop may clear m.next concurrently.
 	end := sc.db.wal.Load().Written()
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
@@ -82,7 +83,8 @@ func (it *scrubItem) name(db *DB) string {
 	return datadir.ManifestPrefix
 }
 
-// visit reads one file and sees to what is damaged. The error is for what kept it from doing so.
+// visit scrubs one file and tries to repair any corruption. An error means that the file could not
+// be scrubbed.
 func (r *scrubRun) visit(it *scrubItem) error {
 	r.current, r.done = it.mark, 0
 	defer func() { r.current = nil }()
@@ -117,8 +119,8 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	return nil
 }
 
-// readTable reads a table whole, as if it were opened now: footer, filter, index, properties, and
-// then every block.
+// readTable verifies all of t with a new reader: the footer, filter, index, properties and every
+// data block.
 func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 	f := &scrubFile{r: r, name: t.name, needed: func(s *readState) bool { return s.has(t) }}
 	if t.remote != nil {
@@ -167,12 +169,12 @@ func (s *readState) has(t *table) bool {
 	return false
 }
 
-// readLog reads the log segment of a memtable up to what has been written of it.
+// readLog verifies the written part of the WAL segment of m.
 func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	db := r.db
 	needed := func(s *readState) bool { return s.mem == m || slices.Contains(s.frozen, m) }
 	f := &scrubFile{r: r, name: datadir.LogName(db.dir, m.segment), needed: needed}
-	end := db.scrub.logEndOf(m) // before the size is looked at: the log may grow
+	end := db.scrub.logEndOf(m) // before reading the size, because the WAL may grow
 	err := f.open(logBytes(m.start, end))
 	if err == nil {
 		err = f.readRecords(m.segment, db.databaseID, m.start, end, nil)
@@ -183,8 +185,9 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	if err == nil {
 		return nil, nil
 	}
-	// A segment is reused or removed only after its memtable has left the state; and after a
-	// failed write the log is what it is: it is not needed by the time that writes go on.
+	// Rule out two harmless causes. The segment may have been recycled, but only if its memtable
+	// has left the read state. Or a WAL write has failed, in which case the segment is obsolete by
+	// the time writes resume.
 	err = cmp.Or(f.hold(func(vfs.FS) error { return nil }), err)
 	if f.stopped != nil {
 		return nil, f.stopped
@@ -195,12 +198,12 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	return []Damage{f.damage(err)}, nil
 }
 
-// readRecords reads the frames of a log from position start to end, where one ends, and calls fn,
-// if it is not nil, with every record.
+// readRecords reads the frames of a WAL segment or manifest from position start to end, which must
+// be a frame boundary. It calls fn, if not nil, for every record.
 func (f *scrubFile) readRecords(
 	num, log uint64, start, end wal.Pos, fn func(rec []byte) error,
 ) error {
-	// A file that grows ahead of its frames is not read to its end.
+	// Do not read the preallocated space after the frames.
 	size := min(f.size, wal.HeaderBytes+scrubFrameFactor*int64(end-start))
 	r, err := wal.NewReader(wal.Segment{Number: num, R: f, Size: size, Log: log})
 	if err != nil {
@@ -232,15 +235,15 @@ func (f *scrubFile) readRecords(
 	return nil
 }
 
-// manifestContents is what a manifest must say at a moment.
+// manifestContents is the expected content of the manifest at one point in time.
 type manifestContents struct {
 	manifest uint64
-	end      wal.Pos // of its records
-	whole    []byte  // the state as one edit
+	end      wal.Pos // end position of its records
+	whole    []byte  // the state, encoded by manifest.Canonical
 }
 
-// state returns what the manifest in force must say; ok is false after a failed append, when
-// nobody knows.
+// expectedManifest returns what the current manifest must contain. ok is false if that is unknown,
+// after a failed append or while writes are rejected.
 func (sc *scrubber) expectedManifest() (s manifestContents, ok bool) {
 	sc.db.installing.Lock()
 	defer sc.db.installing.Unlock()
@@ -256,7 +259,7 @@ func (sc *scrubber) expectedManifestLocked() (s manifestContents, ok bool) {
 		manifest.Canonical(whole)}, true
 }
 
-// read reads CURRENT and the manifest in force and compares them with what memory knows.
+// readManifest reads CURRENT and the current manifest and compares them with the in-memory state.
 func (r *scrubRun) readManifest() ([]Damage, error) {
 	db := r.db
 	if err := r.await(scrubPageBytes); err != nil {
@@ -264,7 +267,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	}
 	s, ok := db.scrub.expectedManifest()
 	if !ok && db.failure.Load() == nil {
-		return nil, db.rotateManifest() // it could not be started; the one before may be damaged
+		return nil, db.rotateManifest() // an earlier rotation failed; the old file may be corrupt
 	}
 	if !ok {
 		return nil, nil
@@ -318,7 +321,7 @@ func (f *scrubFile) compareText(text string) error {
 	return nil
 }
 
-// compare replays the manifest up to where it ended when s was taken.
+// compare replays the manifest up to s.end and compares the result with s.
 func (f *scrubFile) compare(s manifestContents) error {
 	var l manifest.State
 	if err := f.readRecords(s.manifest, 0, 0, s.end, func(rec []byte) error {

@@ -6,34 +6,34 @@ import (
 	"time"
 )
 
-// scrubMinShare bounds how far the plan of a scrub may be behind: it is made anew at least so many
-// times in a period, and a file that is overdue is read as if it had that part of a period left.
+// scrubMinShare is the minimum number of times per period that the scrub plan is recomputed. An
+// overdue file is scheduled as if it had 1/scrubMinShare of a period left.
 const scrubMinShare = 64
 
-// scrubItem is one file that the database needs, as the scrub sees it: a table, the log segment of
-// a memtable, or the manifest with CURRENT, when it is neither.
+// scrubItem is a file to scrub: an SSTable, the WAL segment of a memtable or, if table and mem are
+// both nil, the manifest together with CURRENT.
 type scrubItem struct {
 	table    *table
 	mem      *memtable
 	mark     *scrubMark
-	bytes    int64         // of the file, about
-	read     time.Duration // when it was read last, or made; since the epoch of the DB
-	tiebreak uint64        // decides among files read at the same moment
+	bytes    int64         // estimated size
+	read     time.Duration // DB.uptime when it was last scrubbed, or created
+	tiebreak uint64        // orders files with the same read time
 }
 
-// sortScrub puts the files in the order in which they are due. All of them have the same period,
-// so that is the order in which they were read last.
+// sortScrub sorts files by due time. All have the same period, so that is the order of their last
+// scrubs.
 func sortScrub(items []scrubItem) {
 	slices.SortFunc(items, func(a, b scrubItem) int {
 		return cmp.Or(cmp.Compare(a.read, b.read), cmp.Compare(a.tiebreak, b.tiebreak))
 	})
 }
 
-// scrubRate returns the bytes per second to read at so that each file, read in the order of the
-// list, is read whole before it is due: a period after it was read last. It is the steepest of the
-// lines from now to the due times (earliest deadline first; Liu and Layland, 1973). A plain
-// total/period would be too slow for a file whose neighbours have been removed. more is what has to
-// be read besides, negative for what has been read of the first file.
+// scrubRate returns the lowest rate, in bytes per second, at which each of items, read in order, is
+// finished within one period of its last scrub (earliest deadline first; Liu and Layland, 1973).
+// The total size divided by the period would be too slow for a file whose neighbors have been
+// deleted. more is added to the bytes to read. It is negative if part of the first file has been
+// read.
 func scrubRate(items []scrubItem, more int64, now, period time.Duration) float64 {
 	rate, sum := 0.0, more
 	for i := range items {
@@ -44,11 +44,11 @@ func scrubRate(items []scrubItem, more int64, now, period time.Duration) float64
 	return rate
 }
 
-// scrubPause returns how long so many bytes take at the rate; nothing if there are none.
+// scrubPause returns how long it takes to read the given bytes at rate.
 func scrubPause(bytes, rate float64) time.Duration {
 	return time.Duration(min(bytes/max(rate, 1e-9), float64(1<<32)) * float64(time.Second))
 }
 
-// scrubPauseFactor is how long a scrub rests at least for each time that it works: three quarters
-// of the disk and of a processor are left to others, however far behind it is.
+// scrubPauseFactor is the minimum ratio of pauses to work in a background scrub. It leaves three
+// quarters of the disk and of one processor to other work, even if the scrub is behind schedule.
 const scrubPauseFactor = 3

@@ -12,27 +12,26 @@ import (
 )
 
 const (
-	// scrubStepBytes is what a scrub reads at a time: a millisecond of a disk's time.
+	// scrubStepBytes is the size of one read, about a millisecond of disk time.
 	scrubStepBytes = 256 << 10
-	// scrubPageBytes is the unit of reads that go past the cache of the operating system.
+	// scrubPageBytes is the alignment of reads that bypass the page cache.
 	scrubPageBytes = 4096
 )
 
-// scrubFile reads a file for the scrub, in steps that wait for their turn. It is an io.ReaderAt
-// under the readers of tables and logs, so the scrub checks exactly what they check. The file is
-// opened for each step and not kept open between them: that would keep the space of a removed
-// file, and a name that leads nowhere any more would go unnoticed.
+// scrubFile reads a file in rate-limited steps. It is the io.ReaderAt beneath the ordinary SSTable
+// and WAL readers, so the scrub makes exactly their checks. It reopens the file for each step: an
+// open file would pin the space of a deleted one, and would hide that its name has disappeared.
 type scrubFile struct {
 	r      *scrubRun
 	name   string
 	needed func(*readState) bool // whether the file still belongs to the database
 	size   int64
-	buffer []byte // for a step
+	buffer []byte // holds one step
 
-	window  []byte // of the file, from offset from on; in buffer
+	window  []byte // the part of buffer that holds the file's data at offset from
 	from    int64
-	paid    bool  // the next step has been waited for
-	stopped error // why nothing more is read; no damage
+	paid    bool  // the rate limit has already admitted the next step
+	stopped error // why the scrub stopped; never corruption
 }
 
 // scrubReadError is a read that failed.
@@ -63,7 +62,8 @@ func (f *scrubFile) open(expected int64) error {
 	return err
 }
 
-// hold calls do while a state of the database keeps the file in place, if it belongs to it.
+// hold calls do while holding a read state that keeps the file from being deleted. It fails with
+// errScrubGone if the file is obsolete.
 func (f *scrubFile) hold(do func(vfs.FS) error) error {
 	db := f.r.db
 	s := db.acquireState()
@@ -83,7 +83,8 @@ func (f *scrubFile) hold(do func(vfs.FS) error) error {
 	return err
 }
 
-// isProcessLimit tells a lack of this process from a fault of the disk.
+// isProcessLimit reports whether err is caused by the process's limits or permissions rather than
+// by the disk.
 func isProcessLimit(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) ||
 		errors.Is(err, syscall.ENOMEM) || errors.Is(err, fs.ErrPermission)
@@ -103,7 +104,7 @@ func (f *scrubFile) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-// fill moves the window to at, of which want bytes are asked for.
+// fill moves the window to offset at, where the caller needs want bytes.
 func (f *scrubFile) fill(at, want int64) error {
 	after := f.from + int64(len(f.window))
 	f.window = f.window[:0]
@@ -119,7 +120,7 @@ func (f *scrubFile) fill(at, want int64) error {
 	}
 	n := min(f.size-f.from, int64(len(f.buffer)))
 	if f.from > 0 && at != after || f.from == 0 && n < f.size {
-		// Not where the last read ended: nobody knows whether more will be wanted.
+		// The read is not sequential, so do not read ahead.
 		n = min(n, (at+want-f.from+scrubPageBytes-1)/scrubPageBytes*scrubPageBytes)
 	}
 	if !f.paid {
@@ -129,7 +130,7 @@ func (f *scrubFile) fill(at, want int64) error {
 	}
 	f.paid = false
 	err := f.load(n)
-	if err != nil && f.stopped == nil { // one bad sector must not hide those around it
+	if err != nil && f.stopped == nil { // retry narrowly: a bad sector must not hide its neighbors
 		f.from = at / scrubPageBytes * scrubPageBytes
 		err = f.load(min(at+want-f.from, f.size-f.from, int64(len(f.buffer))))
 	}
@@ -166,7 +167,7 @@ func (f *scrubFile) load(n int64) error {
 	})
 }
 
-// count notes what has been read.
+// count adds to the counters of scrubbed bytes.
 func (r *scrubRun) count(bytes int64) {
 	r.done += bytes
 	r.db.scrub.bytes.Add(uint64(bytes))
@@ -175,7 +176,7 @@ func (r *scrubRun) count(bytes int64) {
 	}
 }
 
-// damage says in which place of the file err is.
+// damage converts err to a Damage with the file name and offset.
 func (f *scrubFile) damage(err error) Damage {
 	err = datadir.WithFile(err, f.name)
 	if e, ok := errors.AsType[*CorruptError](err); ok {

@@ -13,7 +13,7 @@ import (
 	"kvd/sstable"
 )
 
-// fileBytes is the size of what the disk has of the table.
+// fileBytes returns the size of the local file of t.
 func (t *table) fileBytes() int64 {
 	if t.remote != nil {
 		return t.remote.bytes
@@ -21,8 +21,9 @@ func (t *table) fileBytes() int64 {
 	return int64(t.meta.Bytes)
 }
 
-// verifyRemote checks a cold table with that tail. Its object is read only when a read has met
-// damage: a scrub does not fetch what nobody wants. That it is there compareObjects finds out.
+// verifyRemote verifies the given tail of a remote SSTable. It reads the object only if a read has
+// found corruption, because a scrub should not download cold data. tierManager.reconcile checks
+// that the object exists.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 	fresh, err := t.readerOf(tail, nil)
 	if err != nil {
@@ -30,11 +31,11 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 	}
 	defer fresh.Close()
 	if t.sawCorruption.Load() {
-		if err := t.findObject(); err != nil { // what was kept of it may still be whole
+		if err := t.findObject(); err != nil { // the cached data may still be intact
 			failed = append(failed, err)
 		}
 		found := fresh.Failures(maxReportedDamages)
-		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found) { // the object itself may be whole
+		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found) { // the object may be intact
 			found = fresh.Failures(maxReportedDamages)
 		}
 		failed = append(failed, found...)
@@ -47,7 +48,7 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 	return failed, nil
 }
 
-// findObject fails if the object of a cold table is not there as it was.
+// findObject fails if the object of t is missing or has the wrong size.
 func (t *table) findObject() error {
 	ctx, cancel := context.WithTimeout(t.db.ctx, remote.RequestTimeout)
 	defer cancel()
@@ -67,13 +68,12 @@ func (t *table) findObject() error {
 	return remote.AsUnavailable(err)
 }
 
-// repairRemote takes the tail of a cold table from its object and looks whether the table is whole
-// then. It is written over and not replaced: a checkpoint has the same file, and says by it that it
-// needs the object.
+// repairRemote restores the tail file of t from its object and verifies the SSTable again. It
+// overwrites the file in place, because a checkpoint's hard link to it is what protects the object.
 //
-// If the object is not whole, what memory and the disk have kept of it may be.
+// If the SSTable is still corrupt, repairRemote tries to rewrite it from the data in the caches.
 func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
-	s := sc.db.acquireState() // no compaction can have it: it is damaged
+	s := sc.db.acquireState() // no claim is needed: a compaction cannot replace a corrupt t
 	if s == nil {
 		return ErrClosed
 	}
@@ -114,7 +114,7 @@ func (tm *tierManager) fetchTail(t *table) error {
 	return fillTail(f, tail)
 }
 
-// verifyRemoteNow reads all of a cold table.
+// verifyRemoteNow calls verifyRemote with the tail file on disk.
 func (t *table) verifyRemoteNow() error {
 	f, err := t.db.opts.FS.Open(t.name)
 	if err != nil {

@@ -11,16 +11,15 @@ import (
 	"kvd/sstable"
 )
 
-// repair reports the damage of a file and heals it if it can:
+// repair reports the corruption of a file and repairs it if possible:
 //
-//   - of the log, memory has every record that is needed: a flush makes tables of them;
-//   - of the manifest and CURRENT, the version in memory is the truth: they are written anew;
-//   - a table is written anew from what its open reader has, which is the filter and the index in
-//     memory, the blocks in the cache, and another reading of the rest, which the cache of the
-//     operating system may serve.
+//   - WAL segment: the memtable has all records that are needed, so it is flushed.
+//   - Manifest or CURRENT: both are rewritten from the in-memory state.
+//   - SSTable: it is rewritten through its open reader, which has the filter and index in memory,
+//     finds some blocks in the block cache and reads the rest again, possibly from the page cache.
 //
-// A table that cannot be had whole stays, and so does its damage: reads that need a bad block get
-// a *CorruptError, no compaction uses it, Metrics lists it until it is gone or reads well again.
+// An SSTable that cannot be read completely stays in quarantine. Reads of its corrupt blocks return
+// a *CorruptError, compactions skip it, and Metrics lists it until it is removed or readable again.
 func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 	db := r.db
 	for _, d := range found {
@@ -70,13 +69,13 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 	}
 }
 
-// rewriteTable replaces a table by a new one of the same contents. When the old one cannot be read
-// whole it is kept out of compactions. ctx ends the wait for one that has it.
+// rewriteTable replaces t with a new SSTable that has the same contents. If that fails, it
+// quarantines t. ctx limits the wait for a compaction that is using t.
 func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	defer context.AfterFunc(ctx, sc.db.wake)()
 	sc.db.mu.Lock()
 	for sc.db.busy[t.meta.Num] && !sc.db.closing && ctx.Err() == nil {
-		sc.db.work.Wait() // a compaction may get rid of it, or find out that it cannot
+		sc.db.work.Wait() // the compaction either removes t or fails
 	}
 	if sc.db.busy[t.meta.Num] && !sc.db.closing {
 		sc.db.mu.Unlock()
@@ -114,7 +113,7 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	return err
 }
 
-// unquarantine lets compactions use a table again that was damaged and now reads well.
+// unquarantine lets compactions use a quarantined SSTable again after a successful scrub.
 func (sc *scrubber) unquarantine(t *table) {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
@@ -126,7 +125,7 @@ func (sc *scrubber) unquarantine(t *table) {
 	}
 }
 
-// copyTable writes the entries of t to a new table and puts that in its place.
+// copyTable writes the entries of t to a new local SSTable and installs that in place of t.
 func (db *DB) copyTable(t *table, level int) error {
 	mark := db.dirSync.Mark()
 	w, err := db.createTable(level)
@@ -173,7 +172,7 @@ func (db *DB) copyTable(t *table, level int) error {
 	}, nil)
 }
 
-// sameContents compares all that two descriptions say of the entries of a table.
+// sameContents reports whether a and b agree in all metadata that describes entries.
 func sameContents(a, b *sstable.Meta) bool {
 	return sstable.Compare(a.Smallest, b.Smallest) == 0 &&
 		sstable.Compare(a.Largest, b.Largest) == 0 &&

@@ -20,55 +20,59 @@ import (
 	"kvd/sstable"
 )
 
-// tierManager moves tables that nobody reads to the object store, and back those that somebody
-// reads again. One goroutine, loop, does all of it, a table at a time.
+// tierManager moves cold SSTables to the object store, and moves remote SSTables back when they are
+// read again. One goroutine, loop, moves one SSTable at a time. Times are database ages in seconds;
+// see DB.age.
 type tierManager struct {
 	db *DB
 
 	cache   *remote.Cache // nil without Tier.Store
 	readers readerCache
 
-	owner  atomic.Uint64 // of the objects that this database writes
-	marker atomic.Uint64 // the last one; 0 before the first survey
+	owner  atomic.Uint64 // owner ID of the objects that this database writes
+	marker atomic.Uint64 // number of the newest marker object; 0 if none is known yet
 
 	movedOut, movedBack, deleted atomic.Uint64
 
-	token   chan struct{} // has one while tables move
-	stopped atomic.Bool   // see RemoveObjects
+	token   chan struct{} // semaphore, held during moveTables and RemoveObjects
+	stopped atomic.Bool   // set by RemoveObjects
 
 	// Guarded by DB.mu.
-	held             map[uint64]struct{} // cold tables that the tree lacks and somebody reads
-	unavailableUntil time.Time           // until then no compaction asks the store
+	// Remote SSTables that were removed but may still have readers.
+	held             map[uint64]struct{}
+	unavailableUntil time.Time // until then, compactions avoid remote SSTables
 	marked           coldMarks
 
-	// Of the loop alone.
-	windowStart    int64 // age at the start of the span in which reads of objects are counted
-	lastReconciled int64 // age at the last survey
-	lastPersisted  int64 // age that the manifest knows
-	loggedOutage   bool  // that the store is away
+	// Used only by loop.
+	windowStart    int64 // start of the current window for counting reads of objects
+	lastReconciled int64
+	lastPersisted  int64 // last age written to the manifest
+	loggedOutage   bool  // an outage was logged, but not yet its end
 }
 
-// age is objects.age as of now.
+// age returns the total time for which the database has been open, in seconds; see
+// manifest.Objects.Age.
 func (db *DB) age() int64 { return db.agedAtOpen.Load() + int64(db.uptime()/time.Second) }
 
 func seconds(d time.Duration) int64 { return int64(d / time.Second) }
 
 const (
-	// unavailablePause is how long compactions leave objects alone after the store did not answer.
+	// unavailablePause is how long compactions avoid remote SSTables after the store has failed.
 	unavailablePause = 30 * time.Second
-	// checksPerPeriod is how many times the loop looks for cold tables in Tier.After.
+	// checksPerPeriod is how many times per Tier.After the loop checks for cold SSTables.
 	checksPerPeriod  = 100
-	maxCheckInterval = 10 * time.Minute // between two looks at most
-	// readWindowsPerPeriod is the part of Tier.After by whose reads a table is cut, or comes back.
+	maxCheckInterval = 10 * time.Minute // upper bound of the time between two checks
+	// readWindowsPerPeriod divides Tier.After into windows. The reads within one window decide
+	// whether an SSTable is split or moved back.
 	readWindowsPerPeriod = 30
 )
 
-// readWindow is that part, in seconds.
+// readWindow returns the length of a read window in seconds.
 func (tm *tierManager) readWindow() int64 {
 	return seconds(tm.db.opts.Tier.After / readWindowsPerPeriod)
 }
 
-// open makes what reads objects.
+// open initializes tm and, if there is an object store, creates the cache.
 func (tm *tierManager) open() (err error) {
 	tm.held, tm.token = make(map[uint64]struct{}), make(chan struct{}, 1)
 	tm.marked.due = make(chan struct{}, 1)
@@ -85,8 +89,8 @@ func (db *DB) closeTier() error {
 	return errors.Join(db.tiering.cache.Close(), db.restore.cache.Close())
 }
 
-// chooseOwner sees to it that this database alone owns the objects that it writes. The first edit
-// makes the owner durable before there is an object.
+// chooseOwner makes sure that no copy of this database shares its owner ID. The first edit after
+// Open makes the ID durable before any object is written.
 func (tm *tierManager) chooseOwner() error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil
@@ -103,7 +107,7 @@ func (tm *tierManager) chooseOwner() error {
 	}
 	tm.owner.Store(tm.db.objects.Owner)
 	tm.windowStart, tm.lastPersisted = tm.db.age(), tm.db.age()
-	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // the first look is soon
+	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // reconcile soon
 	for _, d := range tm.db.objects.Dropped {
 		if d.Table == markerTable {
 			tm.marker.Store(d.Object)
@@ -112,10 +116,11 @@ func (tm *tierManager) chooseOwner() error {
 	return nil
 }
 
-// isUnavailableLocked reports whether compactions leave objects alone. The caller holds mu.
+// isUnavailableLocked reports whether compactions must avoid remote SSTables. The caller holds
+// DB.mu.
 func (m *tierManager) isUnavailableLocked() bool { return time.Now().Before(m.unavailableUntil) }
 
-// setUnavailableLocked notes that the store does not answer. The caller holds mu.
+// setUnavailableLocked records that the store is unavailable. The caller holds DB.mu.
 func (tm *tierManager) setUnavailableLocked() {
 	tm.unavailableUntil = time.Now().Add(unavailablePause)
 	time.AfterFunc(unavailablePause, tm.db.wake)
@@ -138,7 +143,7 @@ func (tm *tierManager) loop() {
 	}
 }
 
-// logOutcome says once that the store does not answer, and once that it does again.
+// logOutcome logs the result of moveTables. It logs an outage only when it begins and when it ends.
 func (tm *tierManager) logOutcome(err error) {
 	switch {
 	case tm.db.ctx.Err() != nil:
@@ -156,12 +161,12 @@ func (tm *tierManager) logOutcome(err error) {
 	}
 }
 
-// moveTables does everything that is due by now.
+// moveTables does all tiering work that is due at the given age.
 func (tm *tierManager) moveTables(ctx context.Context, age int64) error {
 	tm.token <- struct{}{}
 	defer func() { <-tm.token }()
 	if tm.stopped.Load() || tm.db.failure.Load() != nil {
-		return nil // nobody knows what the manifest holds, or there is no room for one
+		return nil // the manifest's state is unknown, or the disk is full
 	}
 	if err := tm.persistReadTimes(age); err != nil {
 		return err
@@ -205,15 +210,15 @@ func (tm *tierManager) moveTables(ctx context.Context, age int64) error {
 	return tm.rebuildStubs(ctx)
 }
 
-// shouldYield reports whether optional work of the mover should stop: other moves may be due since
-// it began, or the log needs the last room of the disk.
+// shouldYield reports whether optional work that started at began should stop, because other moves
+// may be due or the WAL needs the remaining disk space.
 func (tm *tierManager) shouldYield(began time.Time) bool {
 	return tm.stopped.Load() || time.Since(began) > maxCheckInterval ||
 		len(tm.marked.due) > 0 || tm.db.diskUsage() > diskFullFraction
 }
 
-// persistReadTimes has the manifest know how old the database is and when tables were read, or a
-// restart would have all begin anew.
+// persistReadTimes periodically writes the database's age and the last use of its SSTables to the
+// manifest, so that a restart does not reset them.
 func (tm *tierManager) persistReadTimes(age int64) error {
 	if age-tm.lastPersisted < min(tm.readWindow(), seconds(tm.db.opts.Tier.Keep/4)) {
 		return nil
@@ -222,7 +227,7 @@ func (tm *tierManager) persistReadTimes(age int64) error {
 	return tm.db.install(&manifest.Edit{Age: tm.db.age(), Reads: tm.tableReads()}, nil)
 }
 
-// tableReads tells of the tables that may move.
+// tableReads returns the last use of each local SSTable in the bottom level.
 func (tm *tierManager) tableReads() (reads []manifest.TableRead) {
 	s := tm.db.acquireState()
 	if s == nil {
@@ -238,7 +243,7 @@ func (tm *tierManager) tableReads() (reads []manifest.TableRead) {
 	return reads
 }
 
-// diskUsage returns which part of the disk is in use; 0 if nobody knows.
+// diskUsage returns the fraction of the disk that is in use, or 0 if it is unknown.
 func (db *DB) diskUsage() float64 {
 	used, capacity, err := vfs.Usage(db.opts.FS, db.dir)
 	if err != nil || capacity == 0 {
@@ -247,7 +252,7 @@ func (db *DB) diskUsage() float64 {
 	return float64(used) / float64(capacity)
 }
 
-// coldTables returns the tables that are to move out, those first that nobody has read for longest.
+// coldTables returns the SSTables that are due to move out, least recently used first.
 func (tm *tierManager) coldTables(age int64) []*table {
 	s := tm.db.acquireState()
 	if s == nil {
@@ -277,15 +282,15 @@ func (tm *tierManager) coldTables(age int64) []*table {
 	return dueTables(tables, age-seconds(tm.db.opts.Tier.After), excess)
 }
 
-// mustStayLocal reports whether a table has keys that are to stay on this disk.
+// mustStayLocal reports whether t has keys at or above Tier.Upper.
 func (tm *tierManager) mustStayLocal(t *table) bool {
 	upper := tm.db.opts.Tier.Upper
 	return len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0
 }
 
-// dueTables returns those of the tables, sorted by their last read, that nobody has read since
-// before, and further ones until they have so many bytes. Tables with garbage stay: a merge will
-// free it, and would have to fetch them.
+// dueTables returns those of tables, which is sorted by last use, that were last used no later than
+// before, and further ones until the total size reaches excess. SSTables with garbage stay local,
+// because the compaction that reclaims it would have to download them.
 func dueTables(tables []*table, before, excess int64) (due []*table) {
 	for _, t := range tables {
 		if t.meta.Tombstones+t.meta.Shadowed > 0 {
@@ -300,13 +305,13 @@ func dueTables(tables []*table, before, excess int64) (due []*table) {
 	return due
 }
 
-// isFreeLocked reports whether work on a table may begin. The caller holds mu.
+// isFreeLocked reports whether t can be claimed. The caller holds mu.
 func (db *DB) isFreeLocked(t *table) bool {
 	return !db.closing && !db.busy[t.meta.Num] && db.quarantined[t.meta.Num] == ""
 }
 
-// claim keeps a table out of compactions until the caller calls the function that it returns, and
-// says in which level it is. It is nil for a table that something else is done with.
+// claim excludes t from compactions until the caller calls free, and returns its level. free is nil
+// if t is busy, quarantined or obsolete, or if the DB is closing.
 func (db *DB) claim(t *table) (level int, free func()) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
@@ -331,10 +336,10 @@ func (db *DB) claim(t *table) (level int, free func()) {
 	}
 }
 
-// moveOut moves a table to the store: a note of what is to come, the tail, the object, a look
-// whether it is there, the edit. Only when the edit is durable and nobody reads the file any more
-// does that go, as those of all tables do that an edit has removed. What is left after an error
-// nobody refers to.
+// moveOut moves t to the object store. In this order, it records the object's name in the manifest,
+// writes the tail file, uploads and verifies the object, and installs the edit. As with any removed
+// SSTable, the local file is deleted only when that edit is durable and no reader remains. After an
+// error, no SSTable refers to what was left behind.
 func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	level, free := tm.db.claim(t)
 	if free == nil {
@@ -349,7 +354,8 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	defer verified.reader.Close()
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
-	// It also settles what became of an edit that failed, which may have had a tail of this name.
+	// This edit also resolves any earlier failed edit, which may have referred to a tail file of
+	// the same name.
 	if err := tm.recordObject(meta.Num, meta.Object, tm.db.age()); err != nil {
 		return err
 	}
@@ -367,7 +373,7 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 		return fmt.Errorf("move %s to the object store: %w", t.name, err)
 	}
 	if tm.db.opts.Tier.Stub != nil {
-		if _, err := tm.writeStubs(ctx, verified); err != nil { // without room it has to move, too
+		if _, err := tm.writeStubs(ctx, verified); err != nil { // move it even if the disk is full
 			tm.db.log.Warn("cannot write the stubs of a remote SSTable; will retry later",
 				"error", err)
 		}
@@ -386,8 +392,8 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	return nil
 }
 
-// upload writes a table to the store and does not take its word for it: there are servers that
-// answer well and keep something else.
+// upload writes t to the store and verifies its size and two samples, because some servers report
+// success but store different data.
 func (tm *tierManager) upload(ctx context.Context, name string, t *table) error {
 	size := int64(t.meta.Bytes)
 	most := 6*remote.RequestTimeout + time.Duration(size/remote.MinTransferRate)*time.Second
@@ -406,7 +412,7 @@ func (tm *tierManager) upload(ctx context.Context, name string, t *table) error 
 	if got != size {
 		return fmt.Errorf("%w: object %s has %d bytes, expected %d", errUpload, name, got, size)
 	}
-	// The end has the footer; a stretch in the middle shows data that was put between.
+	// The last sample covers the footer. The random one detects bytes that were inserted.
 	for _, off := range []int64{max(size-uploadSampleBytes, 0), rand.Int64N(size)} {
 		n := min(uploadSampleBytes, size-off)
 		want, is := make([]byte, n), make([]byte, n)
@@ -427,7 +433,7 @@ const uploadSampleBytes = 4096
 
 var errUpload = errors.New("upload verification failed")
 
-// writeTail writes what a cold table has on the disk.
+// writeTail writes the tail file of t.
 func (tm *tierManager) writeTail(t *table) error {
 	from := int64(t.reader.Properties().DataBytes)
 	tail := make([]byte, int64(t.meta.Bytes)-from)
@@ -441,7 +447,7 @@ func (tm *tierManager) writeTail(t *table) error {
 	return fillTail(f, tail)
 }
 
-// fillTail makes a tail durable and closes its file.
+// fillTail writes tail to f, syncs f and closes it.
 func fillTail(f vfs.File, tail []byte) error {
 	_, err := f.WriteAt(tail, 0)
 	if err == nil {
@@ -453,12 +459,13 @@ func fillTail(f vfs.File, tail []byte) error {
 	return err
 }
 
-// canDownload reports whether the disk has room for tables that could stay where they are.
+// canDownload reports whether the disk has enough free space to move SSTables back.
 func (tm *tierManager) canDownload() bool {
 	return tm.db.diskUsage() <= min(tm.db.opts.Tier.DiskFull, 0.9)
 }
 
-// hotRemoteTables returns the cold tables of which so much is read that they had better be here.
+// hotRemoteTables returns the remote SSTables to move back: those of which lookups have read half
+// the size in the current window, and those that must be local.
 func (tm *tierManager) hotRemoteTables(age int64) (back []*table) {
 	s := tm.db.acquireState()
 	if s == nil {
@@ -485,7 +492,7 @@ func (tm *tierManager) hotRemoteTables(age int64) (back []*table) {
 	return back
 }
 
-// moveBack writes a cold table anew on this disk.
+// moveBack rewrites a remote SSTable as a local one.
 func (tm *tierManager) moveBack(t *table) error {
 	level, free := tm.db.claim(t)
 	if free == nil {

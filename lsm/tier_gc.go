@@ -19,14 +19,15 @@ import (
 	"kvd/sstable"
 )
 
-// markerTable stands for no table in the names of marks. A mark is a small object that the database
-// writes now and then. It tells whether the store is the one that it was, and not, say, the empty
-// directory of a disk that is not mounted; and it tells the clone of a whole disk, which takes
-// itself for the owner too, that it is not alone.
+// markerTable is the SSTable number in the names of markers. A marker is a small object that the
+// database writes periodically. Its presence shows that the store is still the same one and not,
+// for example, the empty mount point of a disk. It also lets a clone of the whole disk, which has
+// the same owner ID, detect that it is not the only writer.
 const markerTable = 0
 
-// keepsTail reports whether the tail of a cold table that no version lists any more has to stay: as
-// long as its object does, to tell whether a checkpoint needs that.
+// keepsTail is called when no version lists the remote SSTable t anymore. It reports whether the
+// tail file must stay until the object is deleted, because its link count shows whether a
+// checkpoint needs the object.
 func (tm *tierManager) keepsTail(t *table) bool {
 	tm.db.mu.Lock()
 	defer tm.db.mu.Unlock()
@@ -34,8 +35,8 @@ func (tm *tierManager) keepsTail(t *table) bool {
 	return t.meta.Object.Owner == tm.owner.Load()
 }
 
-// removeDisownedTails removes the tails of tables whose objects are not ours any more, but for
-// those that somebody reads: these go with the table.
+// removeDisownedTails deletes the tail files of dropped objects after the owner ID has changed. The
+// tail of an SSTable that still has readers is left to the cleaner.
 func (tm *tierManager) removeDisownedTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
 		tm.db.mu.Lock()
@@ -47,24 +48,24 @@ func (tm *tierManager) removeDisownedTails(dropped []manifest.DroppedObject) {
 	}
 }
 
-// errDeletionsPostponed marks the error of a survey that has done everything except delete. The
-// next survey tries again, and tables keep moving meanwhile: a bucket with a retention period
-// refuses every deletion for weeks.
+// errDeletionsPostponed means that reconcile did everything except delete. The next call tries
+// again, and SSTables keep moving meanwhile: a bucket with a retention period refuses every
+// deletion for weeks.
 var errDeletionsPostponed = errors.New("deletion of obsolete objects is postponed")
 
-// reconcile compares what the store has with what the manifest says, deletes what was dropped for
-// long, and leaves a mark. Nothing is deleted but what the manifest has recorded: an object of ours
-// that it does not know was written by a copy of this database that takes itself for the owner as
-// well. Then both draw another owner, and nobody deletes what both may need.
+// reconcile compares the store with the manifest, deletes objects that were dropped more than
+// Tier.Keep ago, and writes a marker. It deletes only objects that the manifest records. An
+// unrecorded object with this owner ID was written by a clone. In that case each database chooses a
+// new owner ID, so that neither deletes objects that both may need.
 func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	known, s := tm.acquireObjects()
 	if s == nil {
 		return ErrClosed
 	}
 	defer tm.db.releaseState(s)
-	recorded := make(map[string]*table) // nil: dropped, or a mark
+	recorded := make(map[string]*table) // nil for a dropped object or a marker
 
-	marked := false // there was a mark before the first table, and the last one stays
+	marked := false // if this owner has an SSTable, one of its markers must exist
 	for _, d := range known.Dropped {
 		recorded[manifest.ObjectName(d.Table, sstable.ObjectID{Owner: known.Owner,
 			Number: d.Object})] = nil
@@ -103,7 +104,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		return err
 	}
 	var postponed error
-	if omitted != "" { // the listing may have omitted the objects of a clone, too
+	if omitted != "" { // the listing may also have omitted the objects of a clone
 		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
 	} else {
 		postponed = tm.deleteDropped(ctx, age, last)
@@ -194,20 +195,20 @@ func (tm *tierManager) objectExists(ctx context.Context, name string) (bool, err
 	return false, err
 }
 
-// acquireObjects returns what the manifest says of objects and the state that goes with it: each
-// object of ours is dropped or that of a table, also while a compaction replaces cold tables. Nil
-// is as of acquireState.
+// acquireObjects returns the manifest's object state and a read state that is consistent with it:
+// each of this owner's objects is either dropped or listed by the version, even while a compaction
+// replaces remote SSTables. The read state is nil if the DB is closed.
 func (tm *tierManager) acquireObjects() (manifest.Objects, *readState) {
 	tm.db.installing.Lock()
 	defer tm.db.installing.Unlock()
 	return tm.db.objects, tm.db.acquireState()
 }
 
-// errOtherStore says that the store answers, and is not the one that the database has used.
+// errOtherStore means that the store responds but is not the one that the database has used.
 var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing; check that it "+
 	"is the same store", ErrTierAway)
 
-// lastMarker returns the newest mark that is there.
+// lastMarker returns the number of the newest marker that exists in the store, or 0.
 func (tm *tierManager) lastMarker(o manifest.Objects, there map[string]bool) (last uint64) {
 	for _, d := range o.Dropped {
 		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
@@ -234,18 +235,18 @@ func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 	return nil
 }
 
-// recordObject has the manifest know an object before it is there. It counts as dropped until an
-// edit says that a table needs it.
+// recordObject records an object in the manifest before it is uploaded. It counts as dropped until
+// an edit assigns it to an SSTable.
 func (tm *tierManager) recordObject(table uint64, id sstable.ObjectID, age int64) error {
 	return tm.db.install(&manifest.Edit{DroppedObjects: []manifest.DroppedObject{{Table: table,
 		Object: id.Number, At: age}}, Age: tm.db.age()}, nil)
 }
 
-// checkSameStore fails if the last mark is not there.
+// checkSameStore fails if the newest marker is missing from the store.
 func (tm *tierManager) checkSameStore(ctx context.Context) error {
 	mark := tm.marker.Load()
 	if mark == 0 {
-		return nil // nothing is known yet
+		return nil // no marker is known yet
 	}
 	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: mark}
 	exists, err := tm.objectExists(ctx, manifest.ObjectName(markerTable, id))
@@ -255,8 +256,8 @@ func (tm *tierManager) checkSameStore(ctx context.Context) error {
 	return err
 }
 
-// deleteDropped deletes the objects that no table has needed for long, unless a checkpoint does:
-// then the tail has another name. The object goes first, and what remembers it when that is done.
+// deleteDropped deletes the objects that were dropped more than Tier.Keep ago, except those that a
+// checkpoint needs. It deletes the object first, and its manifest record and tail file afterward.
 func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark uint64) error {
 	var gone []manifest.DroppedObject
 	var err error
@@ -295,8 +296,8 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 	return err
 }
 
-// removeTail removes what is here of a cold table, unless a table of the tree has it: one whose
-// first way to the store was cut short has gone there again.
+// removeTail deletes a tail file, unless a live SSTable uses it. That happens when an interrupted
+// upload was repeated.
 func (tm *tierManager) removeTail(num uint64) {
 	name := datadir.TailName(tm.db.dir, num)
 	s := tm.db.acquireState()
@@ -317,7 +318,7 @@ func (tm *tierManager) removeTail(num uint64) {
 	}
 }
 
-// droppedBefore returns the objects that were dropped so long ago and that nobody here reads.
+// droppedBefore returns the objects that were dropped no later than age and have no readers.
 func (tm *tierManager) droppedBefore(age int64) (due []manifest.DroppedObject) {
 	tm.db.installing.Lock()
 	dropped := tm.db.objects.Dropped
@@ -354,19 +355,20 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
-	tm.stopped.Store(true) // what moves ends after its table
+	tm.stopped.Store(true) // moveTables stops after its current SSTable
 	select {
 	case tm.token <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	defer func() { <-tm.token }()
-	// If a clone of the disk writes there, too, this database owns nothing any more.
+	// If a clone uses the same owner ID, this changes the ID, and nothing is deleted below.
 	if err := tm.reconcile(ctx, tm.db.age()); err != nil {
 		return err
 	}
 	tm.db.mu.Lock()
-	tm.unavailableUntil = time.Now().Add(24 * time.Hour) // no compaction is to miss what goes
+	// Compactions must not read deleted objects.
+	tm.unavailableUntil = time.Now().Add(24 * time.Hour)
 	tm.db.mu.Unlock()
 	known, s := tm.acquireObjects()
 	if s == nil {
@@ -401,7 +403,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			"prefix", manifest.ObjectPrefix(known.Owner))
 		return nil
 	}
-	for _, d := range marks { // until then the store is the one that it was
+	for _, d := range marks { // last, so that checkSameStore succeeds until now
 		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
@@ -416,13 +418,14 @@ func (tm *tierManager) deleteDroppedObject(
 	return tm.deleteObject(ctx, manifest.ObjectName(d.Table, id))
 }
 
-// isCheckpointed reports whether a checkpoint has the tail of a table, or nobody can tell.
+// isCheckpointed reports whether a checkpoint has a hard link to the tail file of an SSTable. It
+// also reports true if that cannot be determined.
 func (tm *tierManager) isCheckpointed(table uint64) bool {
 	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
 	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
 }
 
-// objectsDroppedBy returns the objects of the owner that no table needs after the edit.
+// objectsDroppedBy returns the objects of o.Owner that e makes obsolete.
 func objectsDroppedBy(
 	e *manifest.Edit, o manifest.Objects, tables map[uint64]*table, age int64,
 ) (d []manifest.DroppedObject) {

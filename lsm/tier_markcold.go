@@ -51,17 +51,18 @@ func (db *DB) IsBehindMarks() bool {
 	return !full.IsZero() && time.Since(full) < maxCheckInterval
 }
 
-// markPause is how long after the last mark a round begins that is not full.
+// markPause is how long after the last call of MarkCold a round starts even if it is not full.
 const markPause = 5 * time.Second
 
-// coldMarks is what MarkCold was told. Merges cut their outputs at the ends of these ranges, so
-// that a round takes nothing else down with it: other keys would have cold tables fetched.
+// coldMarks holds the ranges passed to MarkCold. Compactions split their outputs at the bounds of
+// these ranges, so that a round pushes no other keys down. Those could force remote SSTables to be
+// downloaded.
 type coldMarks struct {
-	due chan struct{} // has one when the next round is to begin; not guarded
+	due chan struct{} // signaled to start the next round; not guarded by DB.mu
 
 	round, next keyRanges
-	bytes       uint64    // of the next round
-	full        time.Time // since when these are enough; zero: they are not
+	bytes       uint64    // size of the next round
+	full        time.Time // when the next round became full; zero if it is not
 	timer       *time.Timer
 }
 
@@ -77,10 +78,10 @@ func (m *coldMarks) overlaps(t *sstable.Meta) bool {
 	return len(m.round.within(lo, hi))+len(m.next.within(lo, hi)) > 0
 }
 
-// keyRanges are sorted, and there are keys between any two.
+// keyRanges is a sorted list of ranges that neither overlap nor touch.
 type keyRanges []unreadRange
 
-// from returns how many of them end before key.
+// from returns the number of ranges that end before key.
 func (k keyRanges) from(key []byte) int {
 	i, _ := slices.BinarySearchFunc(k, key, func(r unreadRange, key []byte) int {
 		return bytes.Compare(r.upper, key)
@@ -103,7 +104,7 @@ func (k keyRanges) with(lower, upper []byte) keyRanges {
 	return slices.Replace(k, from, to, unreadRange{lower: lower, upper: upper})
 }
 
-// within returns those that have keys in [lo, hi].
+// within returns the ranges that overlap [lo, hi].
 func (k keyRanges) within(lo, hi []byte) keyRanges {
 	if k = k[k.from(lo):]; len(k) > 0 && bytes.Equal(k[0].upper, lo) {
 		k = k[1:]
@@ -127,8 +128,8 @@ func (tm *tierManager) markedWithin(lo, hi []byte) []unreadRange {
 	return ranges
 }
 
-// compactMarked is a round: what is marked goes into tables of the deepest level that are due to
-// move.
+// compactMarked runs one round. It compacts the marked keys into separate SSTables in the bottom
+// level and backdates those, so that they are due to move.
 func (tm *tierManager) compactMarked(ctx context.Context) {
 	m := &tm.marked
 	tm.db.mu.Lock()
@@ -142,10 +143,10 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 	for i := range round {
 		round[i].since = tm.coldCutoff()
 		if err := tm.compactMarkedRange(ctx, round[i]); err != nil {
-			failed = err // damage under one range is no reason to leave the others
+			failed = err // corruption in one range must not hold up the others
 		}
 	}
-	tm.backdateUnread(round) // only now: reads of who copies them would have made them young
+	tm.backdateUnread(round) // last, or the compactions' reads would count as use
 	tm.db.mu.Lock()
 	m.round = nil
 	tm.db.mu.Unlock()
@@ -161,7 +162,7 @@ func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) er
 		return err
 	}
 	only := func() []unreadRange { return []unreadRange{r} }
-	for _, t := range tm.bottomTables(r) { // which were there before the mark
+	for _, t := range tm.bottomTables(r) { // SSTables that predate the mark
 		if t.remote != nil || r.holds(t.meta) || tm.mustStayLocal(t) {
 			continue
 		}

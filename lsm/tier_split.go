@@ -11,20 +11,21 @@ import (
 	"kvd/sstable"
 )
 
-// Tables move to the object store whole, so what is read and what is not has to be in different
-// tables, and has to stay so. In a cluster both lie in turns: each partition has a piece of every
-// prefix. Therefore
+// SSTables move to the object store whole, so hot and cold keys must be in different SSTables and
+// must stay that way. In a cluster they alternate, because each partition has a part of every key
+// prefix. Therefore:
 //
-//   - a table of which the same few parts are read again and again is cut (splitUnread),
-//   - a merge leaves a table of the deepest level alone for which it brings no key, and a few keys
-//     do not make an old table young (spare),
-//   - and tables that nobody has read for a while are not joined with others (leavingLocked).
+//   - An SSTable in which the same few parts are read repeatedly is split (splitUnread).
+//   - A compaction skips a bottom-level SSTable for which it has no keys, and adding a few keys
+//     does not make a cold SSTable hot (spareTargets).
+//   - SSTables that have not been read for a while are not merged with their neighbors
+//     (leavingLocked).
 
-// unreadRange is keys in [lower, upper) that have not been in use since some age.
+// unreadRange is a key range [lower, upper) that has not been used since the age since.
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
-	was          *remote.Usage // of the table that had them: a little may have been read; or nil
+	was          *remote.Usage // usage of the SSTable that held the keys, to carry over; may be nil
 }
 
 func (r unreadRange) holds(m *sstable.Meta) bool {
@@ -32,14 +33,14 @@ func (r unreadRange) holds(m *sstable.Meta) bool {
 		bytes.Compare(m.Largest.User, r.upper) < 0
 }
 
-// keyAfter returns the first key after those of a table.
+// keyAfter returns the successor of the largest key of an SSTable.
 func keyAfter(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User), 0) }
 
-// coldCutoff is the age since which nobody has read a table that is due to move now.
+// coldCutoff returns the latest time of last use at which an SSTable is due to move now.
 func (tm *tierManager) coldCutoff() int64 { return tm.db.age() - seconds(tm.db.opts.Tier.After) }
 
-// backdateUnread tells the tables of the deepest level that lie within the ranges when they were
-// read.
+// backdateUnread sets the last use of each bottom-level SSTable that lies within one of the ranges
+// to that of the range.
 func (tm *tierManager) backdateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
 		for _, t := range tm.bottomTables(r) {
@@ -55,8 +56,8 @@ func (tm *tierManager) backdateUnread(ranges []unreadRange) {
 	}
 }
 
-// bottomTables returns the tables of the deepest level that have keys of the range, or around it.
-// They may be closed at any moment.
+// bottomTables returns the bottom-level SSTables whose bounds overlap r. It takes no reference, so
+// they may be closed at any time.
 func (tm *tierManager) bottomTables(r unreadRange) []*table {
 	v := tm.db.state.Load().version
 	bottom := v.levels.Bottom()
@@ -71,14 +72,14 @@ func (tm *tierManager) bottomTables(r unreadRange) []*table {
 	return tables[:n]
 }
 
-// isLeaving reports whether a table of the deepest level is in the store, or has not been read for
-// so long that it may well be going there.
+// isLeaving reports whether a bottom-level SSTable is remote, or has been unused for long enough
+// that it is likely to move.
 func (tm *tierManager) isLeaving(t *table, age int64) bool {
 	return t.inStore() || t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t)
 }
 
-// leavingLocked is compaction.Limits.Leaving for a version, while the caller holds mu. The last
-// table before Tier.Upper is among them: joined with the next one it could never move.
+// leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. The last SSTable
+// below Tier.Upper counts as leaving, because it could never move once merged with the next.
 func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	age, bottom := tm.db.age(), v.levels.Bottom()
 	return func(level, i int) bool {
@@ -94,8 +95,8 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	}
 }
 
-// adjustJob returns the job as it is to be run, and which of its keys nobody reads. tables has its
-// inputs, which are of v.
+// adjustJob adapts the job of m to tiering, and also returns its unread key ranges. tables contains
+// the job's inputs, which belong to v.
 func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
@@ -103,7 +104,7 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 	if tm.db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
 		return job, nil
 	}
-	if job.Level != job.Target { // a join that is cut would be picked again and again
+	if job.Level != job.Target { // splitting a same-level merge would make the picker repeat it
 		unread = tm.markedWithin(job.Range())
 		if job.Target == v.levels.Bottom() {
 			unread = append(unread, tm.spareTargets(&job, tables, unread)...)
@@ -124,10 +125,9 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 	return job, unread
 }
 
-// spareTargets takes out of a job each table of its target that gets no key from above, but for
-// small ones in use, which had better be joined. It returns the ranges of the leaving ones that
-// grow by a sixteenth at most, not counting what is marked: these stay one table, as old as they
-// are.
+// spareTargets removes from job the target SSTables that receive no keys, except for small, hot
+// ones, which are better merged. It returns the ranges of the leaving SSTables that grow by at most
+// a sixteenth, not counting marked keys. Each of these stays one SSTable and keeps its last use.
 func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
 	marked []unreadRange) (
 	unread []unreadRange,
@@ -157,7 +157,8 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 			since = tm.coldCutoff()
 		}
 		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.usage})
-		// A full table would shed a sliver with each merge, and nothing joins these.
+		// Raise the size limit, or each compaction would split a tiny SSTable off a full one, and
+		// those are never merged.
 		if room := m.Bytes + m.Bytes/8; room <= 2*full {
 			job.TableBytes = max(job.TableBytes, room)
 		}
@@ -165,8 +166,8 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 	return unread
 }
 
-// bytesOverlapping returns about how many bytes the table has between the first and the last key of
-// another one. That it has no key there is certain.
+// bytesOverlapping estimates the bytes of t within the bounds of to. If has is false, t certainly
+// has no key there.
 func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	lo, hi := to.Smallest.User, to.Largest.User
 	switch {
@@ -177,14 +178,14 @@ func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	}
 	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
 	has = it.SeekGE(lo) && bytes.Compare(it.Key().User, hi) <= 0
-	if err := it.Close(); err == nil && !has { // of an error the merge will tell
+	if err := it.Close(); err == nil && !has { // after an error, let the compaction report it
 		return 0, false
 	}
 	return t.reader.Between(lo, hi), true
 }
 
-// splitUnread cuts the tables that are in use by few of their parts. The other parts then age by
-// themselves.
+// splitUnread splits the SSTables of which only a few parts are read, so that the other parts can
+// become cold.
 func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 	began := time.Now()
 	for _, t := range tm.db.tablesWhere(func(t *table) bool { return t.remote == nil }) {
@@ -199,7 +200,7 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
 				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
-					upper = keyAfter(t.meta) // not into the next table
+					upper = keyAfter(t.meta) // do not extend into the next SSTable
 				}
 				unread = append(unread, unreadRange{lower: lower, upper: upper, since: since})
 			}
@@ -212,9 +213,9 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 	return nil
 }
 
-// splitTable writes a table of the deepest level anew, with tables of their own for the ranges that
-// unread returns; that is called while the table is open. It does nothing if t is busy or not in
-// the deepest level.
+// splitTable rewrites a bottom-level SSTable, with separate SSTables for the ranges that unread
+// returns. unread is called while t is open. splitTable does nothing if t is busy or not in the
+// bottom level.
 func (tm *tierManager) splitTable(
 	ctx context.Context, t *table, unread func() []unreadRange,
 ) error {

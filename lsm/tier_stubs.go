@@ -11,20 +11,20 @@ import (
 	"kvd/sstable"
 )
 
-// With Tier.Stub a cold table has a second file on the disk, NNNNNN.stubs: a table of the same
-// keys, sequence numbers and kinds, without a filter, with the stub of each value in its place. Its
-// UID is that of the cold table with all bits flipped, so that neither can be taken for the other.
+// With Tier.Stub, a remote SSTable has a second local file, NNNNNN.stubs. It is an SSTable without
+// a filter that has the same keys, sequence numbers and kinds, and a stub in place of each value.
+// Its UID is the complement of the remote SSTable's, so that neither can be mistaken for the other.
 //
-// No edit knows of the file and nothing depends on it. One that is missing or damaged costs
-// requests until the mover has made it anew from the object.
+// The file is a cache and is not recorded in the manifest. While it is missing or corrupt, lookups
+// use the object store, until rebuildStubs has recreated it.
 
-// stubBlockBytes keeps the index small: it is read for each lookup.
+// stubBlockBytes is large to keep the index small, because every lookup reads the index.
 const stubBlockBytes = 16 << 10
 
-// kindStub is what a lookup has found in place of a value. No file has it.
+// kindStub is the kind of a lookup result that is a stub. It is never stored.
 const kindStub = ^sstable.Kind(0)
 
-// errStub comes with a stub, in place of a value.
+// errStub is returned together with a stub in place of a value.
 var errStub = errors.New("only the stub of the value was read")
 
 // GetStub is like [DB.GetTo], but may append the value's stub (see Tier.Stub) to dst instead of the
@@ -42,7 +42,7 @@ func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 
 func stubsID(m *sstable.Meta) sstable.ID { return sstable.ID{Num: m.Num, UID: ^m.UID} }
 
-// getStub is getRemote without a request. isKnown is false if the object has to be asked.
+// getStub is like getRemote, but reads the stub file. isKnown is false if the object must be read.
 func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown bool) {
 	size := t.remote.stubBytes.Load()
 	if size == 0 {
@@ -59,7 +59,8 @@ func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown
 	return found, len(found.value) > len(dst)
 }
 
-// loseStubs has the mover make the stubs anew that had that size.
+// loseStubs marks the stub file as missing, so that it is rebuilt, unless its size has changed
+// since the caller read it.
 func (t *table) loseStubs(size int64, why error) {
 	if t.remote.stubBytes.CompareAndSwap(size, 0) {
 		t.db.log.Warn("stub file is corrupt and will be rebuilt", "error", why)
@@ -82,8 +83,9 @@ func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, 
 	return found, datadir.WithFile(err, name)
 }
 
-// readStubs is the scrub of the stubs of a table: they had better be made anew while its object can
-// be had. No data is damaged with them. The error says why the scrub has stopped.
+// readStubs scrubs the stub file of t, so that a corrupt one is rebuilt while the object is
+// available. Such corruption loses no data and is not reported. The error is the reason that the
+// scrub stopped, if it did.
 func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	size := t.remote.stubBytes.Load()
 	if size == 0 {
@@ -105,8 +107,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	return f.stopped
 }
 
-// findStubs notes whether a cold table has stubs, and whether their file is whole: a crash may have
-// cut it short.
+// findStubs sets stubBytes if t has a complete stub file. A crash may have truncated it.
 func (tm *tierManager) findStubs(t *table) {
 	file, err := tm.db.opts.FS.Open(datadir.StubsName(tm.db.dir, t.meta.Num))
 	if err != nil {
@@ -120,9 +121,9 @@ func (tm *tierManager) findStubs(t *table) {
 	}
 }
 
-// writeStubs reads a table and writes its stubs. It returns their size.
+// writeStubs reads t, writes its stub file and returns the size of that file.
 func (tm *tierManager) writeStubs(ctx context.Context, t *table) (size int64, err error) {
-	tm.removeStubs(t.meta.Num) // not written over: a lookup may have it open
+	tm.removeStubs(t.meta.Num) // do not overwrite it: a lookup may have it open
 	file, err := tm.db.opts.FS.Create(datadir.StubsName(tm.db.dir, t.meta.Num))
 	if err != nil {
 		return 0, err
@@ -166,7 +167,7 @@ func (tm *tierManager) removeStubs(num uint64) {
 	}
 }
 
-// rebuildStubs makes the stubs that cold tables lack.
+// rebuildStubs writes the missing stub files of remote SSTables.
 func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 	began := time.Now()
 	for _, t := range tm.withoutStubs() {
@@ -184,7 +185,7 @@ func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 		if errors.Is(err, ErrTierAway) || diskFull(err) || ctx.Err() != nil {
 			return err
 		}
-		failed = cmp.Or(failed, err) // it keeps no other table from its stubs
+		failed = cmp.Or(failed, err) // continue with the other SSTables
 	}
 	return failed
 }

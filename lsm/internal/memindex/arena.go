@@ -6,11 +6,11 @@ import (
 	"kvd/sstable/offheap"
 )
 
-// Arena is the memory of one memtable, seen as 8-byte words for atomic links and as bytes for keys
-// and values. It holds no Go pointers. It is not zeroed on reuse: whoever takes space from it
-// writes all of it before publishing it.
+// Arena is the memory of one memtable, accessed as 8-byte words for atomic links and as bytes for
+// keys and values. It contains no Go pointers. It is not zeroed on reuse, so a writer must
+// initialize all of its reservation before publishing it.
 //
-// The slots of the memtable's point index come with it. They are zero between uses.
+// The slots of the PointIndex are part of the same allocation. They are zero between uses.
 type Arena struct {
 	Words  []uint64
 	Bytes  []byte // the same memory
@@ -18,7 +18,7 @@ type Arena struct {
 	Memory offheap.Memory
 }
 
-// NewArena makes an arena of so many bytes for so many entries at least.
+// NewArena allocates an arena with the given size and with slots for at least the given entries.
 func NewArena(bytes int64, entries uint64) (*Arena, error) {
 	n := (bytes + 7) / 8
 	slots := int64(slotsFor(bytes))
@@ -39,8 +39,8 @@ func (a *Arena) Free() {
 	*a = Arena{}
 }
 
-// ArenaPool keeps arenas for reuse. The first touch of fresh memory costs 1-4 us per page on
-// virtual machines, 50-150 ns per memtable entry, so arenas are recycled for the life of the DB.
+// ArenaPool recycles arenas. On virtual machines, the first touch of fresh memory costs 1 to 4 us
+// per page, or 50 to 150 ns per memtable entry.
 type ArenaPool struct {
 	ArenaBytes int64 // size of a pooled arena
 	mu         sync.Mutex
@@ -48,12 +48,12 @@ type ArenaPool struct {
 	out        int // arenas of that size in use
 }
 
-// MaxArenas bounds those in use and in reserve: one that is filled, frozenMax that wait for their
-// flush, and what the cleaner has yet to free. With three, every other memtable touched fresh
-// memory while flushes were behind.
+// MaxArenas bounds the arenas in use plus the spare ones. It covers the active memtable, two frozen
+// ones and two that await the cleaner. With three, every second memtable touched fresh memory while
+// flushes were behind.
 const MaxArenas = 5
 
-// Get returns an arena of at least bytes for at least so many entries.
+// Get returns an arena with at least the given size and with slots for at least the given entries.
 func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
 	if bytes > p.ArenaBytes || entries > uint64(slotsFor(p.ArenaBytes))/4*3 {
 		return NewArena(max(bytes, p.ArenaBytes), entries)
@@ -73,11 +73,11 @@ func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
 	return a, err
 }
 
-// Put takes back an arena that nobody reads any more.
+// Put returns an arena that has no more readers to the pool.
 func (p *ArenaPool) Put(a *Arena) {
 	pooled := int64(len(a.Bytes)) == (p.ArenaBytes+7)/8*8 && len(a.Slots) == slotsFor(p.ArenaBytes)
 	if pooled {
-		clear(a.Slots) // here rather than in get, where a commit waits for it
+		clear(a.Slots) // not in Get, where a commit would wait for it
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -91,13 +91,13 @@ func (p *ArenaPool) Put(a *Arena) {
 	p.Spare = append(p.Spare, a)
 }
 
-// ReleaseSpare gives the spare arenas back to the system.
+// ReleaseSpare returns the spare arenas to the operating system.
 func (p *ArenaPool) ReleaseSpare() {
 	p.mu.Lock()
 	spare := p.Spare
 	p.Spare = nil
 	p.mu.Unlock()
-	for _, a := range spare { // a commit may want the lock
+	for _, a := range spare { // outside the lock, which a commit may need
 		a.Free()
 	}
 }

@@ -8,18 +8,19 @@ import (
 )
 
 const (
-	// mergeFraction is the part of a run that is looked for one by one: more are sorted with the
-	// rest.
+	// New nodes are merged into a run by binary search if they are at most 1/mergeFraction of it.
+	// Otherwise all nodes are sorted again.
 	mergeFraction = 8
-	// maxRecent bounds what is kept beside a run. Each look copies that, each maxRecent entries the
-	// whole run: both cost about the same for a memtable of 64 MiB.
+	// maxRecent bounds the size of Run.Recent. Every extension copies Recent, and the whole run is
+	// copied once per maxRecent entries. For a memtable of 64 MiB, the two costs are about equal.
 	maxRecent = 1 << 10
-	// copiesPerSort is how many items are copied in the time that it takes to sort one.
+	// copiesPerSort is the number of items that can be copied in the time it takes to sort one.
 	copiesPerSort = 16
 )
 
-// ExtendRecent is grow for a run that more will follow. A few new nodes go into a small run beside
-// the items, which are shared and not copied: to copy those of a full memtable takes milliseconds.
+// ExtendRecent is like Extend, for a run that will be extended again. It puts a few new nodes into
+// the small run Recent and shares Items, because copying the items of a full memtable takes
+// milliseconds.
 func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work int) {
 	fresh := n - len(r.Items)
 	if fresh > min(maxRecent, len(r.Items)/mergeFraction) {
@@ -34,11 +35,11 @@ func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work in
 	return &beside, work
 }
 
-// Extend returns one run of the items of r and of the nodes behind them, up to the word to, and the
-// work that it took, in entries sorted. n and lasts are those of NewRun.
+// Extend returns a run with the items of r and the nodes that follow them, up to word offset to. It
+// also returns the work done, in entries sorted. n and lasts are as for NewRun.
 //
-// Only the new nodes are sorted if they are few. But all are for a flush, which has to find out
-// that one was damaged since somebody looked.
+// If there are few new nodes, only those are sorted. With lasts set, all nodes are, because a flush
+// must detect a node that was corrupted since the previous sort.
 func (r *Run) Extend(to uint32, n int, lasts bool, step *SortStep) (next *Run, work int) {
 	fresh := max(n-len(r.Items), 0)
 	if lasts || fresh > len(r.Items)/mergeFraction {

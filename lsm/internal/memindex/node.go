@@ -2,17 +2,17 @@ package memindex
 
 import "kvd/sstable"
 
-// A node is an entry of a memtable, a run of 8-byte words in its arena:
+// A node is a memtable entry, stored as consecutive 8-byte words in the arena:
 //
-//	keyLen 24 bits | height 8 | valueLen 32
-//	trailer (seq<<8 | kind)
-//	link to the next older version of the same key: see PointIndex
-//	height links of the skip list, level 0 first; none for an entry that is not in the list
+//	keyLen 24 bits, height 8 bits, valueLen 32 bits
+//	trailer: seq<<8|kind
+//	link to the next older version of the same key; see PointIndex
+//	height skip list links, level 0 first; none if the entry is not in the list
 //	key bytes, value bytes, padding to a word
 //
-// It is named by the index of its first word. Word 0 is never a node, so that a zero link means the
-// end. Nodes stand one after the other in the order in which their space was reserved. A node's
-// words but for its links do not change once it is linked anywhere.
+// A node is identified by the offset of its first word. Word 0 is never a node, so a zero link
+// means the end. Nodes are contiguous, in the order of their reservations. Once a node is linked
+// into any index, only its links change.
 const (
 	NodeHeader = 3
 	OlderWord  = 2
@@ -23,7 +23,8 @@ func nodeBytes(keyBytes, valueBytes, height int) int64 {
 	return (int64(NodeHeader+height)*8 + int64(keyBytes) + int64(valueBytes) + 7) &^ 7
 }
 
-// WriteNode fills the node at, but for its links, and returns the word after it.
+// WriteNode writes the node at word offset at, except for its links, and returns the offset of the
+// next node.
 func (a *Arena) WriteNode(at uint32, height int, key sstable.Key, value []byte) uint32 {
 	a.Words[at] = uint64(len(key.User)) | uint64(height)<<24 | uint64(len(value))<<32
 	a.Words[at+1] = key.Trailer
@@ -33,14 +34,14 @@ func (a *Arena) WriteNode(at uint32, height int, key sstable.Key, value []byte) 
 	return uint32((start + n + 7) / 8)
 }
 
-// NextNode returns the word after a node.
+// NextNode returns the offset of the node that follows node in the arena.
 func (a *Arena) NextNode(node uint32) uint32 {
 	head := a.Words[node]
 	bytes := int(head&0xffffff) + int(head>>32)
 	return node + NodeHeader + uint32(head>>24&0xff) + uint32((bytes+7)/8)
 }
 
-// Key returns the key of a node. It lives in the arena.
+// Key returns the key of a node. The result points into the arena.
 func (a *Arena) Key(node uint32) sstable.Key {
 	head := a.Words[node]
 	start := (int(node) + NodeHeader + int(head>>24&0xff)) * 8
@@ -48,7 +49,7 @@ func (a *Arena) Key(node uint32) sstable.Key {
 	return sstable.Key{User: a.Bytes[start:end:end], Trailer: a.Words[node+1]}
 }
 
-// Value returns the value of a node. It lives in the arena.
+// Value returns the value of a node. The result points into the arena.
 func (a *Arena) Value(node uint32) []byte {
 	head := a.Words[node]
 	start := (int(node)+NodeHeader+int(head>>24&0xff))*8 + int(head&0xffffff)

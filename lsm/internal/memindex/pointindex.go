@@ -9,45 +9,45 @@ import (
 	"kvd/sstable"
 )
 
-// PointIndex finds the versions of one key in a memtable: a hash table of its keys with open
-// addressing, one cache miss for a key that is not there and two for one that is, where a skip list
-// of half a million entries takes a dozen. It is lock-free and only grows.
+// PointIndex finds the versions of a key. It is a lock-free, insert-only hash table with open
+// addressing. A lookup costs one cache miss for an absent key and two for a present one, compared
+// with a dozen in a skip list of half a million entries.
 //
-// A slot is tag<<32 | node: the newest version of a key and 32 bits of its hash, so that slots of
-// other keys are passed without touching their nodes. Each version links to the next older one in
-// the same form. Invariant: the versions of a key are linked newest first, in whatever order
-// commits insert them.
+// A slot is tag<<32|node, where node is the newest version of a key and tag is 32 bits of its hash,
+// so probes pass other keys without touching their nodes. Each version links to the next older one
+// in the same form. Invariant: the versions of a key are linked newest first, regardless of the
+// order in which commits insert them.
 //
-// An old version is found by walking from the newest, so a snapshot from before half a million
-// writes of one key in one memtable pays for each of them.
+// An old version is found by walking from the newest, so a read at a snapshot costs one step for
+// each later write of that key in the memtable.
 type PointIndex struct {
 	arena *Arena
 	slots []uint64
 	shift uint
 }
 
-// indexSeed makes the hash a secret: that of the filters is public, and keys chosen to collide
-// would fill a table with probes.
+// indexSeed makes the hash unpredictable. The hash of the bloom filters is public, and keys chosen
+// to collide would cause long probe sequences.
 var indexSeed = maphash.MakeSeed()
 
 func Hash(user []byte) uint64 { return maphash.Bytes(indexSeed, user) }
 
-// slotsFor is the number of slots of an arena of so many bytes: with entries of 116 bytes the table
-// is less than half full, and takes an eighth of the arena's size.
+// slotsFor returns the number of slots for an arena of the given size. The slots take an eighth of
+// that size, and with entries of 116 bytes fewer than half are used.
 func slotsFor(bytes int64) int {
 	return max(16, 1<<bits.Len64(uint64(bytes)/64-1))
 }
 
-// MaxEntries is how many entries keep probing short.
+// MaxEntries returns the number of entries up to which probe sequences stay short.
 func (x *PointIndex) MaxEntries() uint64 { return uint64(len(x.slots)) / 4 * 3 }
 
-// Init makes the index an empty one. The arena's slots must be zero.
+// Init makes x an empty index over a, whose slots must be zero.
 func (x *PointIndex) Init(a *Arena) {
 	x.arena, x.slots = a, a.Slots
 	x.shift = uint(64 - bits.Len(uint(len(a.Slots)-1)))
 }
 
-// Insert adds a node whose user key has the given hash0.
+// Insert adds a node. hash is the Hash of its user key.
 func (x *PointIndex) Insert(node uint32, hash uint64) {
 	words, tag := x.arena.Words, hash<<32
 	user := x.arena.Key(node).User
@@ -55,7 +55,7 @@ func (x *PointIndex) Insert(node uint32, hash uint64) {
 	for i := hash >> x.shift; ; i = (i + 1) & mask {
 		slot := &x.slots[i]
 		first := atomic.LoadUint64(slot)
-		for first == 0 { // not taken, at least not for long
+		for first == 0 { // the slot is free, unless another insert wins the race
 			words[node+OlderWord] = 0
 			if atomic.CompareAndSwapUint64(slot, 0, tag|uint64(node)) {
 				return
@@ -79,15 +79,15 @@ func (x *PointIndex) push(slot *uint64, node uint32, tag uint64) {
 			place = &words[uint32(next)+OlderWord]
 			next = atomic.LoadUint64(place)
 		}
-		words[node+OlderWord] = next // nobody reads it yet
+		words[node+OlderWord] = next // not visible to readers yet
 		if atomic.CompareAndSwapUint64(place, next, tag|uint64(node)) {
 			return
 		}
 	}
 }
 
-// Find returns the newest version of user, whose hash0 is given, with a trailer of at most
-// trailer; 0 when there is none.
+// Find returns the newest version of user whose trailer is at most trailer, or 0 if there is none.
+// hash is Hash(user).
 func (x *PointIndex) Find(user []byte, hash, trailer uint64) uint32 {
 	words, tag := x.arena.Words, hash&0xffffffff
 	mask := uint64(len(x.slots) - 1)

@@ -12,24 +12,23 @@ import (
 	"kvd/sstable/offheap"
 )
 
-// Run is an immutable sorted list of nodes of a memtable: what was in it when somebody asked for
-// its order.
+// Run is an immutable sorted array of the nodes that a memtable had at the time of a sort.
 type Run struct {
 	Arena  *Arena
-	Prefix []byte // common to all keys; lives in the arena
+	Prefix []byte // common prefix of all keys; points into the arena
 	Items  []runItem
-	Start  uint32         // the word of the first node of the items
-	End    uint32         // the word behind the last one
-	Recent *Run           // of the few nodes behind end; nil if there are none, and if it is final
-	Last   sstable.Seq    // it has every entry of the memtable up to here
-	Final  bool           // later ones are in the list
-	Memory offheap.Memory // of items; empty if they are in the Go heap
+	Start  uint32         // word offset of the first node that Items covers
+	End    uint32         // word offset after the last such node
+	Recent *Run           // the few nodes after End; nil if there are none or if Final is set
+	Last   sstable.Seq    // the run has every entry up to this sequence number
+	Final  bool           // later entries are in the skip list
+	Memory offheap.Memory // backs Items; empty if they are on the Go heap
 }
 
-// Covers reports whether no entry up to seq is missing from run and list.
+// Covers reports whether r and the skip list together have every entry up to seq. r may be nil.
 func (r *Run) Covers(seq sstable.Seq) bool { return r != nil && (r.Final || r.Last >= seq) }
 
-// Entries is how many it has, with the recent ones.
+// Entries returns the number of entries, including those in Recent.
 func (r *Run) Entries() int {
 	if r.Recent == nil {
 		return len(r.Items)
@@ -44,15 +43,15 @@ type runItem struct {
 	Node uint32
 }
 
-// NewRun sorts the nodes in the words [from, to) of an arena, all of which must be complete.
-// n is how many there should be; damage to the memory can make it more or fewer.
+// NewRun sorts the nodes in the words [from, to) of a, which must all be completely written. n is
+// the expected number of nodes. Memory corruption can make the actual number differ.
 //
-// If the run is to live as long as its memtable, a large one is off the Go heap, until free. It is
-// 8 MB for a memtable of 64 MiB, and as much to sort with: a third of the garbage of writing 100
-// bytes at a time.
+// If lasts is set, the run lives as long as its memtable, and a large one is allocated outside the
+// Go heap until Free. For a memtable of 64 MiB the run takes 8 MB and the sort another 8 MB, which
+// would be a third of all garbage when writing 100-byte values.
 //
-// A flush yields between steps: while it did not, timers of its processor were late by 12 ms, and
-// overwrites longer than 20 ms were 103 of 9 million, not 76.
+// A flush yields between steps. Without that, timers on its processor fired 12 ms late, and 103
+// instead of 76 of 9 million overwrites took longer than 20 ms.
 func NewRun(a *Arena, from, to uint32, n int, lasts bool, step *SortStep) *Run {
 	r := &Run{Arena: a, Start: from, End: to}
 	spare := r.alloc(n, lasts)
@@ -83,23 +82,24 @@ func NewRun(a *Arena, from, to uint32, n int, lasts bool, step *SortStep) *Run {
 	return r
 }
 
-// A step of a sort takes some 200 us: to look at so many nodes, which are seldom cached, or to move
-// so many items. Counted item by item, moving took 15 % longer. A merge yields four times as often;
-// on a busy machine each yield may be a wait, and a sort is what its whole flush waits for.
+// A sort step takes about 200 us: it visits NodesPerStep nodes, which are rarely in the CPU cache,
+// or moves ItemsPerStep items. Counting each moved item separately made moving 15% slower. A
+// compaction yields four times as often, but on a busy machine each yield can be a wait, and the
+// whole flush waits for the sort.
 const (
 	NodesPerStep = 4 << 10
 	ItemsPerStep = 64 << 10
 
-	MinRadixItems = 1 << 10 // items; fewer are sorted by comparing their heads
-	maxSortDepth  = 8       // long keys that are each the beginning of the next would take for ever
+	MinRadixItems = 1 << 10 // fewer items are sorted by comparison
+	maxSortDepth  = 8       // bounds the recursion for keys that are prefixes of each other
 )
 
-// SortStep is the present step of a sort.
+// SortStep tracks the progress of a sort, so that it yields the processor at regular intervals.
 type SortStep struct {
 	Yielder *procs.Yielder
 	Waiters *atomic.Int32
-	nodes   int // looked at
-	Yields  int // so far; for tests
+	nodes   int // visited in the current step
+	Yields  int // total, for tests
 }
 
 func (s *SortStep) looked(nodes int) {
@@ -108,10 +108,10 @@ func (s *SortStep) looked(nodes int) {
 	}
 }
 
-// moved is for at most ItemsPerStep.
+// moved accounts for at most ItemsPerStep moved items.
 func (s *SortStep) moved(items int) { s.looked(items / (ItemsPerStep / NodesPerStep)) }
 
-// end yields, unless somebody who reads waits for the sort.
+// end ends a step and yields, unless a reader is waiting for the sort.
 func (s *SortStep) end() {
 	s.nodes = 0
 	if s.Yielder != nil && s.Waiters.Load() == 0 {
@@ -120,7 +120,8 @@ func (s *SortStep) end() {
 	}
 }
 
-// alloc makes room for n items. If it is off the heap, there is as much to sort with.
+// alloc allocates space for n items. If it is outside the Go heap, alloc also returns as much
+// scratch space for the sort.
 func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
 	const mapped = 1 << 20 // less is not worth a mapping of its own
 	if bytes := 2 * int64(n) * int64(unsafe.Sizeof(runItem{})); lasts && bytes >= mapped {
@@ -135,14 +136,14 @@ func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
 	return nil
 }
 
-// Free lets go of the memory. Nobody may read the run any more.
+// Free releases the memory of r, which must have no more readers.
 func (r *Run) Free() {
 	r.Items = nil
 	r.Memory.Free()
 }
 
-// sort orders items by their heads, and those of equal heads by what follows: depth is how often
-// they had equal ones. It works in spare if that is large enough.
+// sort sorts items by their heads, and items with equal heads by the rest of their keys. depth is
+// the recursion depth. spare is used as scratch space if it is large enough.
 func (r *Run) sort(items, spare []runItem, depth int, step *SortStep) {
 	if len(spare) < len(items) && len(items) >= MinRadixItems {
 		spare = make([]runItem, len(items))
@@ -160,8 +161,8 @@ func (r *Run) sort(items, spare []runItem, depth int, step *SortStep) {
 	}
 }
 
-// sortHeads orders items by their heads: many with a radix sort, which passes over bytes that are
-// the same in all. That works in spare.
+// sortHeads sorts items by their heads. For many items it uses a radix sort, with spare as scratch
+// space, that skips the bytes that are the same in all heads.
 func sortHeads(items, spare []runItem, step *SortStep) {
 	if len(items) < MinRadixItems {
 		slices.SortFunc(items, func(a, b runItem) int { return cmp.Compare(a.Head, b.Head) })
@@ -201,8 +202,8 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 	copy(all, items) // onto itself after an even number of passes
 }
 
-// sortEqualHeads orders items of equal heads by heads that begin where their keys differ: to
-// compare the keys would be to look at each of them many times, and they are seldom cached.
+// sortEqualHeads sorts items with equal heads by temporary heads that start where their keys
+// differ. Comparing keys would read each node many times, and nodes are rarely in the CPU cache.
 func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) {
 	if depth > maxSortDepth {
 		slices.SortFunc(items, func(a, b runItem) int {
@@ -212,7 +213,7 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 		return
 	}
 	head, first := items[0].Head, r.Arena.Key(items[0].Node).User
-	same, areSame := len(first), true // bytes that the keys begin with, and whether that is all
+	same, areSame := len(first), true // common prefix length; whether all keys are equal
 	for _, it := range items[1:] {
 		user := r.Arena.Key(it.Node).User
 		same = min(same, sstable.CommonPrefix(first, user))
@@ -236,8 +237,8 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 	}
 }
 
-// shortHead is a head of seven bytes and the length up to eight. Where it is the same in two keys,
-// they have seven more bytes in common or are the same.
+// shortHead returns a head with the first seven bytes of p and its length, capped at eight. Keys
+// with the same short head are either equal or share seven more bytes.
 func shortHead(p []byte) uint64 { return sstable.Head(p)&^0xff | uint64(min(len(p), 8)) }
 
 // Seek returns the index of the first item at or after key.
@@ -272,11 +273,11 @@ func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
 	return lo
 }
 
-// RunIter walks a Run. It needs no Close; whoever uses it keeps the memtable referenced. Keys
-// and values live in the arena and stay valid as long as that reference.
+// RunIter iterates over a Run. It needs no Close. The caller must hold a reference to the memtable
+// for as long as it uses the iterator or its keys and values, which point into the arena.
 type RunIter struct {
 	Run *Run
-	Seq sstable.Seq // SeekGE passes over the versions of its key that are newer
+	Seq sstable.Seq // SeekGE skips newer versions of the key that it seeks
 	Pos int         // out of bounds when exhausted
 }
 

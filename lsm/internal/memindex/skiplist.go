@@ -63,8 +63,8 @@ func (l *Skiplist) Init(a *Arena, prefix []byte) {
 	l.finger.Store(nil)
 }
 
-// code abbreviates a user key. It never decreases from a key to a later one, and differs only
-// between keys of the same order; equal codes decide nothing.
+// code abbreviates a user key. If the codes of two keys differ, they are in the same order as the
+// keys. Equal codes say nothing about the order.
 func (l *Skiplist) code(user []byte) uint32 {
 	if len(l.prefix) > 0 && !bytes.HasPrefix(user, l.prefix) {
 		if bytes.Compare(user, l.prefix) < 0 {
@@ -87,7 +87,7 @@ func (l *Skiplist) link(node uint32, level int) uint64 {
 	return atomic.LoadUint64(&l.Arena.Words[int(node)+NodeHeader+level])
 }
 
-// before reports whether the node behind link sorts before key, whose code is given.
+// before reports whether the node that link points to sorts before key, whose code is given.
 func (l *Skiplist) before(link uint64, code uint32, key sstable.Key) bool {
 	if c := uint32(link >> 32); c != code {
 		return c < code
@@ -181,8 +181,8 @@ func (l *Skiplist) Insert(at uint32, height int) {
 	l.finger.Store(s)
 }
 
-// between reports whether key belongs into the gap that s describes on level 0, and so on every
-// level above: then the search is saved, which makes ascending inserts cost the same at any size.
+// between reports whether key belongs in the gap that s describes on level 0, and therefore on all
+// levels. The search can then be skipped, so ascending inserts take constant time.
 func (l *Skiplist) between(s *splice, code uint32, key sstable.Key) bool {
 	if s.prev[0] != headNode && sstable.Compare(l.Arena.Key(s.prev[0]), key) >= 0 {
 		return false
@@ -213,11 +213,10 @@ func (l *Skiplist) findLevel(s *splice, level int, code uint32, key sstable.Key)
 	}
 }
 
-// ListIter walks the list of a memtable. It needs no Close; whoever uses it keeps the memtable
-// referenced. Keys and values live in the arena and stay valid as long as that reference.
+// ListIter iterates over a Skiplist, under the same conditions as RunIter.
 type ListIter struct {
 	List *Skiplist
-	Seq  sstable.Seq // SeekGE passes over the versions of its key that are newer
+	Seq  sstable.Seq // SeekGE skips newer versions of the key that it seeks
 	node uint32      // 0 when exhausted
 }
 
@@ -237,8 +236,8 @@ func (it *ListIter) SeekLT(user []byte) bool {
 
 func (it *ListIter) Next() bool { return it.node != 0 && it.at(it.List.Next(it.node)) }
 
-// Prev searches from the top: links backwards would cost 4 bytes a level and another atomic
-// operation on every insert, for a move that is rare.
+// Prev searches from the top. Backward links would cost 4 bytes per level and another atomic
+// operation per insert, for a move that is rare.
 func (it *ListIter) Prev() bool {
 	return it.node != 0 && it.at(it.List.seekLT(it.List.Arena.Key(it.node)))
 }

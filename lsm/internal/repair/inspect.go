@@ -22,10 +22,6 @@ import (
 	"kvd/wal"
 )
 
-// This file looks into the files of a database that no process has open, for people who want to
-// know what is in them or whether all of it is sound. Nothing is changed and nothing is replayed,
-// so it works on a directory that Open refuses.
-
 // Layout describes a data directory according to its current manifest.
 type Layout struct {
 	Dir        string
@@ -75,7 +71,7 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 	return layoutBy(fsys, dir, num)
 }
 
-// layoutBy is the layout by the word of that manifest.
+// layoutBy returns the layout according to manifest num.
 func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num)}
 	tables, ranges := make(map[uint64]manifest.LevelTable), rangedel.Layers(nil)
@@ -86,7 +82,7 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 		if e.LogSegment != 0 {
 			l.LogSegment, l.LogStart = e.LogSegment, e.LogStart
 		}
-		l.LogEnd = e.LogEnd // of the last edit: any other comes before the log went on
+		l.LogEnd = e.LogEnd // valid only in the last edit; see manifest.State.Apply
 		l.objects = l.objects.Apply(e.edit)
 		for _, r := range e.Removed {
 			if t, ok := tables[r.Num]; !ok || t.Level != r.Level {
@@ -221,7 +217,7 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 	return info, r.Err()
 }
 
-// frame takes in the records of one frame.
+// frame counts the records of one frame and calls fn for their writes.
 func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) error {
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)

@@ -104,28 +104,28 @@ func Salvage(
 	return nil, fmt.Errorf("salvage %s to %s: %w", dir, to, err)
 }
 
-// The new database is prepared in a directory beside the one where it is to be, or in that if it is
-// there already: one that is not complete must not be taken for one.
+// An incomplete database must never appear at the destination. It is therefore built in a sibling
+// directory or, if the destination exists, in a subdirectory.
 const (
 	partialSuffix = ".partial"
 	partialName   = "salvage" + partialSuffix
 )
 
-// salvage is the work of one Salvage.
+// salvage is the state of one call of Salvage.
 type salvage struct {
 	ctx     context.Context
-	fs      vfs.FS // stays in dir
+	fs      vfs.FS // bound to dir
 	outside vfs.FS // for the new database
 	dir     string
 	wrote   func(int)
 	report  SalvageReport
 
 	application manifest.ApplicationID
-	ranged      bool       // its log may have range tombstones
-	store       tier.Store // nil: none
+	ranged      bool       // the source's WAL may contain range tombstones
+	store       tier.Store // may be nil
 
 	catalog catalog
-	newest  sstable.Seq // at least what the tables reach to: older records of the log are in them
+	newest  sstable.Seq // WAL records up to this sequence number are in SSTables already
 
 	open    func(dir string) (Destination, func() Iterator, error)
 	db      Destination
@@ -172,19 +172,19 @@ func (s *salvage) run(to string) error {
 	} else if err == nil {
 		err = s.outside.Rename(partial, to)
 	}
-	if errors.Is(err, vfs.ErrLocked) { // another salvage has begun there meanwhile: it is not ours
+	if errors.Is(err, vfs.ErrLocked) { // the directory belongs to a concurrent salvage
 		return err
 	}
 	if err != nil {
 		s.removeFiles(partial)
-		_ = s.outside.Remove(partial) // unless it has files of others
+		_ = s.outside.Remove(partial) // fails if it contains other files
 		return err
 	}
 	return s.outside.SyncDir(filepath.Dir(to))
 }
 
-// moveUp moves the files of a database from a directory to its parent, CURRENT last: without it
-// there is no database, and Open refuses what has come before.
+// moveUp moves the files of a database from partial to its parent. CURRENT moves last, so Open
+// refuses the directory until it is complete.
 func (s *salvage) moveUp(partial, to string) error {
 	names, err := s.outside.List(partial)
 	move := func(base string) {
@@ -205,7 +205,7 @@ func (s *salvage) moveUp(partial, to string) error {
 		s.removeFiles(to)
 		return err
 	}
-	s.removeFiles(partial) // the lock
+	s.removeFiles(partial) // the lock file
 	_ = s.outside.Remove(partial)
 	return s.outside.SyncDir(to)
 }
@@ -220,10 +220,11 @@ func within(dir, name string) (bool, error) {
 		return false, err
 	}
 	rel, err := filepath.Rel(dir, name)
-	return err == nil && filepath.IsLocal(rel), nil // without a way there it is elsewhere
+	return err == nil && filepath.IsLocal(rel), nil // without a relative path, name is outside dir
 }
 
-// checkTarget demands that nothing is in the way of the new database, and says where to prepare it.
+// checkTarget checks that the destination is usable, and returns the directory in which to build
+// the new database.
 func (s *salvage) checkTarget(to string) (partial string, exists bool, err error) {
 	inside, err := within(s.dir, to)
 	if err != nil {
@@ -236,7 +237,7 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 	names, err := s.outside.List(to)
 	exists = err == nil
 	partial = to + partialSuffix
-	if exists { // it stays: it may be on another disk than its parent
+	if exists { // keep the directory: it may be a mount point
 		partial = filepath.Join(to, partialName)
 	} else if errors.Is(err, fs.ErrNotExist) {
 		_, err = s.outside.List(partial)
@@ -253,8 +254,8 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 	return partial, exists, err
 }
 
-// write makes the new database: the tables first, then the log on top of them, because what is in
-// the log is newer.
+// write builds the new database. It writes the SSTables first and then the WAL, whose records are
+// newer.
 func (s *salvage) write(partial string) (err error) {
 	if s.db, s.newIter, err = s.open(partial); err != nil {
 		return err
@@ -285,7 +286,7 @@ func (s *salvage) write(partial string) (err error) {
 	return s.count()
 }
 
-// batchTargetBytes is how much is gathered for one write to the new database.
+// batchTargetBytes is the target size of the batches written to the new database.
 const batchTargetBytes = 1 << 20
 
 // put adds a pair to the batch.
@@ -298,7 +299,7 @@ func (s *salvage) put(key, value []byte) error {
 	return s.flush()
 }
 
-// flush writes the batch. NoSync, because nothing counts before the end of the salvage.
+// flush writes the batch. It uses NoSync, because a salvage that does not finish is discarded.
 func (s *salvage) flush() error {
 	if err := s.ctx.Err(); err != nil {
 		return err
@@ -331,7 +332,7 @@ func (s *salvage) count() error {
 	return err
 }
 
-// verify reads the new database once more, as it is on the disk.
+// verify verifies the files of the new database.
 func (s *salvage) verify(partial string) error {
 	v, err := Verify(s.outside, partial, nil)
 	if err == nil && len(v.Damages) > 0 {
@@ -340,7 +341,7 @@ func (s *salvage) verify(partial string) error {
 	return err
 }
 
-// removeFiles removes the files of a database from a directory, as far as the file system lets it.
+// removeFiles removes the database files in dir, ignoring errors.
 func (s *salvage) removeFiles(dir string) {
 	names, err := s.outside.List(dir)
 	if err != nil {

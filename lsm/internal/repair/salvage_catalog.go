@@ -17,15 +17,15 @@ import (
 	"kvd/wal"
 )
 
-// catalog is what the manifests tell of a database, as far as they can be read.
+// catalog is the state of the source, as far as its manifests can be read.
 type catalog struct {
-	// sound: one manifest tells it all. Else edits are missing, and a table that is on disk is used
-	// unless an edit says that it was replaced.
+	// sound is set if one manifest was read completely. Otherwise edits are missing, and every
+	// SSTable on disk is used unless a readable edit removed it.
 	sound bool
 	live  map[uint64]manifest.LevelTable
 	dead  map[uint64]bool
 
-	databaseID uint64 // 0 if nobody knows
+	databaseID uint64 // 0 if unknown
 	logSegment uint64
 	logStart   wal.Pos
 	logEnd     wal.Pos
@@ -33,24 +33,23 @@ type catalog struct {
 
 	tables []*salvageTable
 	logs   []uint64
-	ranges rangedel.Layers // of no use unless sound: one may have ended that newer keys are under
+	ranges rangedel.Layers // used only if sound: a lost edit may have ended a tombstone
 }
 
-// salvageTable is a table to read.
+// salvageTable is an SSTable to salvage.
 type salvageTable struct {
 	id     sstable.ID
-	meta   *sstable.Meta // nil if nobody knows
-	name   string        // of the file; of the file that should be, if it is missing
-	level  int           // -1 if nobody knows
-	from   []byte        // bounds; nil is open
+	meta   *sstable.Meta // nil if unknown
+	name   string        // path of the file, even if it is missing
+	level  int           // -1 if unknown
+	from   []byte        // inclusive bounds; nil is unbounded
 	to     []byte
-	gone   string // why nothing can be read; empty if something can
+	gone   string // why nothing can be read; empty otherwise
 	losses int
 	found  uint64
 }
 
-// edit takes in the next edit. whole says that it is the first of its manifest, which states
-// everything.
+// edit applies the next edit. whole is set for the first edit of a manifest, which is a snapshot.
 func (c *catalog) edit(e *manifest.Edit, whole bool) {
 	for _, r := range e.Removed {
 		delete(c.live, r.Num)
@@ -78,13 +77,13 @@ func (c *catalog) edit(e *manifest.Edit, whole bool) {
 	c.lastSeq = max(c.lastSeq, e.LastSeq)
 }
 
-// dirFiles are the files of the source.
+// dirFiles lists the file numbers in the source directory.
 type dirFiles struct {
 	tables, tails, logs, manifests []uint64
-	on                             map[uint64]bool // tables
+	on                             map[uint64]bool // the set of tables
 }
 
-// has reports whether the file is there that a table must have.
+// has reports whether the local file of an SSTable exists.
 func (f *dirFiles) has(m *sstable.Meta) bool {
 	if m.Away() {
 		return slices.Contains(f.tails, m.Num)
@@ -109,7 +108,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 			f.logs = append(f.logs, num)
 		case datadir.FileManifest:
 			f.manifests = append(f.manifests, num)
-		case datadir.FileStubs: // the new database makes its own
+		case datadir.FileStubs: // stubs are derived data
 		case datadir.FileTemp:
 			s.note(filepath.Join(s.dir, base), -1, "temporary file; skipped")
 		default:
@@ -130,7 +129,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 	return f, nil
 }
 
-// readCatalog finds out what to read.
+// readCatalog determines which SSTables and WAL segments to read.
 func (s *salvage) readCatalog() error {
 	files, err := s.listSource()
 	if err != nil {
@@ -144,7 +143,7 @@ func (s *salvage) readCatalog() error {
 	}
 	c := &s.catalog
 	if c.sound && s.behind(files) {
-		// Its last edits are missing, and look as if they had never been synced.
+		// The manifest's last edits are missing, which looks like an unsynced tail.
 		c.sound = false
 		s.doubt(s.report.Manifest, "the manifest lists a missing file and omits existing "+
 			"SSTables, so its last edits may be lost")
@@ -162,7 +161,7 @@ func (s *salvage) readCatalog() error {
 	return nil
 }
 
-// ReadApplicationID takes the id from the newest manifest that has one.
+// readApplicationID takes the ID from the newest manifest that has one.
 func (s *salvage) readApplicationID(files dirFiles) error {
 	for _, num := range files.manifests {
 		id, err := manifest.ReadApplicationID(s.fs, s.dir, num)
@@ -176,10 +175,10 @@ func (s *salvage) readApplicationID(files dirFiles) error {
 	return nil
 }
 
-// allKeys is a MayBeOld that is cut to the number of keys in the end.
+// allKeys is a value of Loss.MayBeOld that Salvage finally limits to the number of keys.
 const allKeys = ^uint64(0)
 
-// doubt lists that the set of tables is a guess.
+// doubt reports, as a loss, that the set of live SSTables is unknown.
 func (s *salvage) doubt(file, reason string) {
 	s.report.Manifest = ""
 	reason += "; salvage used every SSTable and WAL segment not known to be obsolete, so deleted " +
@@ -187,12 +186,12 @@ func (s *salvage) doubt(file, reason string) {
 	s.lose(Loss{File: file, Offset: -1, Reason: reason, MayBeOld: allKeys})
 }
 
-// readManifests fills the catalog: from the manifest in force, else from the newest one, else from
-// every edit that verifies in any of them.
+// readManifests fills the catalog from the current manifest or, without CURRENT, from the newest
+// one. If that fails, it uses every valid edit in any manifest.
 func (s *salvage) readManifests(files dirFiles) error {
 	current := filepath.Join(s.dir, datadir.CurrentName)
 	num, err := datadir.ReadCurrent(s.fs, s.dir)
-	if errors.Is(err, datadir.ErrRestoring) { // what has not come is lost
+	if errors.Is(err, datadir.ErrRestoring) { // SSTables that were not downloaded are lost
 		current = filepath.Join(s.dir, datadir.RestoringName)
 		num, err = datadir.ReadRestoring(s.fs, s.dir)
 	}
@@ -233,14 +232,14 @@ func (s *salvage) readManifests(files dirFiles) error {
 	return nil
 }
 
-// otherVersion reports whether CURRENT is sound and names a format of this family.
+// otherVersion reports whether CURRENT was written by some version of this engine.
 func (s *salvage) otherVersion(name string) bool {
 	line, err := datadir.ReadSmall(s.fs, name)
 	return err == nil && strings.HasPrefix(line, datadir.FormatFamily)
 }
 
-// damaging reports whether an error of reading the source means damage, and not, say, that there
-// are no more file handles.
+// damaging reports whether an error from reading the source means corruption, rather than, for
+// example, a lack of file descriptors.
 func damaging(err error) bool {
 	_, corrupt := errors.AsType[*kv.CorruptError](err)
 	return corrupt || mediaError(err) || errors.Is(err, fs.ErrNotExist) ||
@@ -279,7 +278,7 @@ func (s *salvage) readSound(num uint64) error {
 	return err
 }
 
-// readPieces takes in every edit that verifies, of all manifests, oldest first.
+// readPieces applies every valid edit of all manifests, oldest first.
 func (s *salvage) readPieces(files dirFiles) error {
 	s.catalog.reset()
 	for _, num := range files.manifests {
@@ -288,7 +287,7 @@ func (s *salvage) readPieces(files dirFiles) error {
 			return err
 		}
 		if reason != "" {
-			continue // the loss of the whole is listed
+			continue // the caller reports the loss
 		}
 		err = s.readPiecesOf(f, num)
 		f.Close()
@@ -324,8 +323,8 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 	return r.Err()
 }
 
-// behind reports whether files are gone that the manifest needs while there are tables that it does
-// not know.
+// behind reports whether the manifest seems outdated: files that it needs are missing, and there
+// are SSTables that it does not know.
 func (s *salvage) behind(files dirFiles) bool {
 	c := &s.catalog
 	gone := c.logSegment != 0 && !slices.Contains(files.logs, c.logSegment)
@@ -341,8 +340,8 @@ func (s *salvage) behind(files dirFiles) bool {
 	})
 }
 
-// findTables makes the list of tables to read and finds the file of each: by name, or by identity
-// if files were renamed.
+// findTables lists the SSTables to read and finds the file of each, by name or, if files were
+// renamed, by the ID in the footer.
 func (s *salvage) findTables(files dirFiles) error {
 	c := &s.catalog
 	named, byID := make(map[uint64]sstable.ID), make(map[sstable.ID]uint64)
@@ -366,7 +365,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			continue
 		}
 		num := a.Meta.Num
-		if named[num] != t.id { // nor when damage hides who it is
+		if named[num] != t.id { // also if the footer is unreadable
 			if other, ok := byID[t.id]; ok {
 				s.note(datadir.TableName(s.dir, other), -1, fmt.Sprintf(
 					"the file contains SSTable %d and was used as that SSTable",
@@ -409,7 +408,7 @@ func (s *salvage) findTables(files dirFiles) error {
 	return nil
 }
 
-// readID returns what the footer of a table file says it is, nothing if that is damaged.
+// readID returns the ID in the footer of an SSTable, or the zero ID if the footer is corrupt.
 func (s *salvage) readID(num uint64) (id sstable.ID, err error) {
 	f, reason, err := openSource(s.fs, datadir.TableName(s.dir, num))
 	if err != nil || reason != "" {
@@ -423,7 +422,7 @@ func (s *salvage) readID(num uint64) (id sstable.ID, err error) {
 	return id, err
 }
 
-// addUnlisted adds a table that no edit tells of. What is known of it is its own word.
+// addUnlisted adds an SSTable that no edit mentions, with the metadata from its own properties.
 func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	t := &salvageTable{id: id, name: datadir.TableName(s.dir, num), level: -1}
 	if id.Num == 0 {

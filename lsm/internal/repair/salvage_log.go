@@ -13,28 +13,28 @@ import (
 	"kvd/wal"
 )
 
-// salvageLog applies what can be read of the log to the new database, batch by batch.
+// salvageLog applies the readable batches of the WAL to the new database.
 type salvageLog struct {
 	s        *salvage
 	segments []wal.Segment
 	files    map[uint64]*source // by segment number
 	absent   []absentSegment    // by number
 
-	last    sstable.Seq // of the batch before
-	pending []*Loss     // before the next batch; their sequence numbers are not known yet
+	last    sstable.Seq // last sequence number applied
+	pending []*Loss     // losses whose sequence numbers the next valid batch will determine
 	used    map[uint64]bool
 }
 
-// absentSegment is one that the log may need and that cannot be read.
+// absentSegment is a WAL segment that may be needed but cannot be read.
 type absentSegment struct {
 	num    uint64
 	name   string
 	reason string
-	told   bool // a gap in the log is where it stood
+	told   bool // already reported as the cause of a gap
 }
 
-// writeLog applies the log. Where recovery would accept it, the end is where recovery says;
-// otherwise everything that verifies is used.
+// writeLog applies the WAL. If recovery would accept the WAL, it stops where recovery would.
+// Otherwise it uses every valid frame.
 func (s *salvage) writeLog() error {
 	l := &salvageLog{s: s, files: make(map[uint64]*source), used: make(map[uint64]bool),
 		last: s.newest}
@@ -71,7 +71,7 @@ func (s *salvage) writeLog() error {
 	return nil
 }
 
-// open opens the segments that the log needs, by the number in their headers: files may have been
+// open opens the needed segments. It identifies them by their headers, because files may have been
 // renamed.
 func (l *salvageLog) open() error {
 	c := &l.s.catalog
@@ -92,8 +92,8 @@ func (l *salvageLog) open() error {
 	return nil
 }
 
-// dropForeign leaves out segments of another database. Where no manifest tells which that is, the
-// last segment does.
+// dropForeign skips the segments of other databases. If no manifest has the database ID, it takes
+// the ID from the last segment.
 func (l *salvageLog) dropForeign() {
 	id := l.s.catalog.databaseID
 	if n := len(l.segments); n > 0 && id == 0 {
@@ -157,7 +157,7 @@ func (l *salvageLog) openSegment(num uint64) error {
 	return nil
 }
 
-// tail is the file of the last segment.
+// tail returns the path of the last segment.
 func (l *salvageLog) tail() string {
 	return l.files[l.segments[len(l.segments)-1].Number].name
 }
@@ -179,7 +179,7 @@ func (l *salvageLog) close() {
 	}
 }
 
-// gap takes in a stretch of the log that cannot be read.
+// gap records an unreadable region of the WAL.
 func (l *salvageLog) gap(g wal.Gap) error {
 	loss := Loss{File: datadir.LogName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
 		"no valid frame between WAL positions %d and %d", g.From, g.To)}
@@ -222,7 +222,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 		l.settle(base, Loss{File: l.files[segment].name, Offset: f.Offset})
 		last := base + sstable.Seq(count) - 1
 		if last <= l.last {
-			continue // tables have it
+			continue // already in SSTables
 		}
 		l.last = last
 		if err := l.apply(rec, ops); err != nil {
@@ -239,8 +239,8 @@ func (l *salvageLog) broken(segment uint64, f wal.Frame, reason string) {
 	l.pending = append(l.pending, &Loss{File: name, Offset: f.Offset, Reason: reason})
 }
 
-// settle says which writes the stretches were that lie before a batch at sequence number base. A
-// stretch whose writes are all in tables is no loss.
+// settle assigns sequence numbers to the pending losses, which precede a batch at base. A region
+// whose writes are all in SSTables is not a loss.
 func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 	if base > l.last+1 && len(l.pending) == 0 && l.s.catalog.sound {
 		at.Reason = "gap in the sequence numbers of the WAL"
@@ -252,9 +252,9 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 			continue
 		}
 		loss.FirstSeq, loss.LastSeq = l.last+1, base-1
-		if loss.MayBeOld != allKeys { // else what was before may be in tables
+		if loss.MayBeOld != allKeys { // otherwise the start of the lost region is unknown
 			loss.Entries = uint64(base - 1 - l.last)
-			if loss.MayBeOld = loss.Entries; l.s.ranged { // one write may have deleted all
+			if loss.MayBeOld = loss.Entries; l.s.ranged { // one range deletion can affect any key
 				loss.MayBeOld = allKeys
 			}
 		}
@@ -263,7 +263,7 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 	l.pending = l.pending[:0]
 }
 
-// apply adds the writes of a record to the batch: a batch of the log is never cut.
+// apply adds the writes of a record to the output batch. It never splits a record between batches.
 func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 	s := l.s
 	if s.batch.Len() > 0 && s.batch.Bytes()+len(rec) > batchTargetBytes {
@@ -285,7 +285,7 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 	return nil
 }
 
-// finish lists what is lost at the end of the log, which reaches to x.
+// finish reports the losses at the end of the WAL, which was read up to x.
 func (l *salvageLog) finish(x wal.Pos) {
 	end := l.s.catalog.logEnd
 	if end > 0 && (x == wal.NoPos || x < end) && len(l.pending) == 0 {

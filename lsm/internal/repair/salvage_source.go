@@ -12,8 +12,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// source is a file of a disk that may be failing. What it cannot read is zeros, which no checksum
-// takes for data: one bad sector must not cost a window of a megabyte, nor end the salvage.
+// source reads a file on a disk that may be failing. Unreadable pages read as zeros, which fail
+// every checksum. One bad sector therefore neither stops the salvage nor loses a whole
+// megabyte-sized read.
 type source struct {
 	file interface {
 		io.ReaderAt
@@ -21,17 +22,17 @@ type source struct {
 	}
 	name string
 	size int64
-	bad  int64 // offset of the first page that cannot be read; -1 if none met
+	bad  int64 // offset of the first unreadable page, or -1
 }
 
 const sourcePageBytes = 4096
 
-// mediaError reports whether a read failed because of the disk, so that trying again would not
-// help. Others, such as having no more file handles, are not damage.
+// mediaError reports whether a read failed because of the disk, so that a retry would not help.
+// Other errors, such as a lack of file descriptors, are not corruption.
 func mediaError(err error) bool { return errors.Is(err, syscall.EIO) }
 
-// openSource opens a file to read what can be read of it. reason says why nothing can be: the file
-// is missing, or the disk fails.
+// openSource opens a file for salvage. If the file is missing or the disk fails, it returns the
+// reason instead of an error.
 func openSource(fsys vfs.FS, name string) (f *source, reason string, err error) {
 	file, err := fsys.Open(name)
 	if err == nil {
@@ -75,12 +76,12 @@ func (f *source) ReadAt(p []byte, off int64) (int, error) {
 	return len(p), nil
 }
 
-// Close releases the file. It was only read.
+// Close closes the file. It was opened only for reading, so errors are ignored.
 func (f *source) Close() { _ = f.file.Close() }
 
 var _ io.ReaderAt = (*source)(nil)
 
-// openObject opens the object of a table, which is all that its file was.
+// openObject is openSource for a remote SSTable. Its object contains the complete original file.
 func (s *salvage) openObject(t *salvageTable) (f *source, reason string, err error) {
 	if s.store == nil {
 		return nil, "the SSTable is in an object store, but no object store is configured", nil
@@ -96,7 +97,7 @@ func (s *salvage) openObject(t *salvageTable) (f *source, reason string, err err
 	return &source{file: &salvageObject{s, name}, name: t.name, size: size, bad: -1}, "", nil
 }
 
-// salvageObject is an object as a file.
+// salvageObject reads an object like a file.
 type salvageObject struct {
 	s    *salvage
 	name string

@@ -12,11 +12,10 @@ import (
 	"kvd/sstable"
 )
 
-// writeTables writes the newest version of every key that the tables have, unless it is a
-// tombstone.
+// writeTables writes the newest version of every key in the SSTables, unless it is a tombstone.
 //
-// The tables are arranged in runs, as few as possible, whose tables do not overlap, and the runs
-// are merged. A run has one table open, and of that one block: that is the memory it takes.
+// It groups the SSTables into as few non-overlapping runs as possible and merges the runs. Memory
+// use is one open SSTable, with one block, per run.
 func (s *salvage) writeTables() error {
 	m := &salvageMerge{s: s}
 	if s.catalog.sound {
@@ -43,8 +42,8 @@ func (s *salvage) writeTables() error {
 	return err
 }
 
-// runsOf arranges tables that are sorted by their first key. One whose bounds nobody knows is a run
-// of its own.
+// runsOf groups SSTables, sorted by their first key, into runs. An SSTable with unknown bounds
+// forms its own run.
 func runsOf(tables []*salvageTable) (runs [][]*salvageTable) {
 next:
 	for _, t := range tables {
@@ -95,7 +94,7 @@ func (r *salvageRun) next() (bool, error) {
 	return false, nil
 }
 
-// open opens a table. One of which nothing can be read is a loss, and r.r stays nil.
+// open opens t. If nothing of it can be read, open records a loss and leaves r.r nil.
 func (r *salvageRun) open(t *salvageTable) (err error) {
 	reason := t.gone
 	switch {
@@ -129,7 +128,7 @@ func (r *salvageRun) close() {
 	r.file, r.r = nil, nil
 }
 
-// endTable takes in what is known of a table once it was read.
+// endTable adds the results for a completely read SSTable to the report.
 func (s *salvage) endTable(t *salvageTable, r *sstable.Salvager, f *source) {
 	if t.found > 0 {
 		s.report.Tables++
@@ -143,27 +142,27 @@ func (s *salvage) endTable(t *salvageTable, r *sstable.Salvager, f *source) {
 	}
 }
 
-// lossesPerTable bounds the list. When a table has more, the last one is widened to hold the rest.
+// lossesPerTable bounds the losses listed for one SSTable. The last is widened to cover any others.
 const lossesPerTable = 1000
 
-// tableLoss is a loss while the merge is on its way.
+// tableLoss is a Loss whose MayBeOld the merge is still counting.
 type tableLoss struct {
 	Loss
 	table *salvageTable
-	upTo  sstable.Seq // what is lost may have been as new as that
+	upTo  sstable.Seq // upper bound of the lost sequence numbers
 }
 
-// salvageMerge merges runs: it is a heap of those that have an entry, the next one in front. Of
-// equal keys the newest comes first, and of equal sequence numbers, which bottom tables forget, the
-// one in the younger table.
+// salvageMerge is a heap of the runs that have entries left. Among equal keys, the highest sequence
+// number comes first. Ties, which occur because compactions zero sequence numbers in the bottom
+// level, go to the SSTable with the higher number.
 type salvageMerge struct {
 	s      *salvage
 	runs   []*salvageRun
 	all    []*tableLoss
-	active []*tableLoss // that the walk has not passed yet
+	active []*tableLoss // losses whose ranges the merge has not passed yet
 	user   []byte
 
-	deleted compaction.RangeTombstones // ahead
+	deleted compaction.RangeTombstones // consumed as the merge advances
 }
 
 func (m *salvageMerge) Len() int      { return len(m.runs) }
@@ -219,8 +218,8 @@ func (m *salvageMerge) close() {
 	}
 }
 
-// lost takes in a stretch of a table that cannot be read. It is told before any entry after the
-// stretch is written, so weigh sees it in time.
+// lost records an unreadable region of t. It is called before any entry after the region is
+// written, so weigh sees the loss in time.
 func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
 	if t.losses++; t.losses > lossesPerTable {
 		last := m.all[len(m.all)-1]
@@ -243,7 +242,8 @@ func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
 	m.active = append(m.active, loss)
 }
 
-// endLosses says how many entries the losses of a table are, if it is one.
+// endLosses counts the lost entries of t. If t has exactly one loss, it also sets that loss's
+// Entries.
 func (m *salvageMerge) endLosses(t *salvageTable) {
 	if t.meta == nil || t.losses == 0 || t.meta.Entries <= t.found {
 		return
@@ -257,12 +257,12 @@ func (m *salvageMerge) endLosses(t *salvageTable) {
 	}
 }
 
-// weigh counts a key that is about to be written to the losses that may have held a newer version.
+// weigh increments MayBeOld of each loss that may have contained a newer version of k.
 func (m *salvageMerge) weigh(k sstable.Key, t *salvageTable) {
 	kept := m.active[:0]
 	for _, l := range m.active {
 		if l.To != nil && bytes.Compare(l.To, k.User) < 0 {
-			continue // passed
+			continue // the merge has passed this range
 		}
 		kept = append(kept, l)
 		above := m.s.catalog.sound && t.level < l.table.level

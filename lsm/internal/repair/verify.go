@@ -37,7 +37,7 @@ type Verification struct {
 	Leftovers []string
 }
 
-// damagesMax bounds the damages told of one file.
+// damagesMax bounds the errors reported for one file.
 const damagesMax = 16
 
 // Verify reads and checks the whole database in dir. lsm.Verify documents the checks.
@@ -77,7 +77,7 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 	return c.v, nil
 }
 
-// checker is the work of one Verify.
+// checker is the state of one call of Verify.
 type checker struct {
 	fs    vfs.FS
 	dir   string
@@ -86,8 +86,8 @@ type checker struct {
 	v     Verification
 }
 
-// damage notes what is wrong with a file, one error for each place, and sees to it that the error
-// names the file.
+// damage records err, if not nil, with the file name. It ignores a second error for the same
+// offset.
 func (c *checker) damage(name string, err error) {
 	if err == nil {
 		return
@@ -107,7 +107,7 @@ func (c *checker) damage(name string, err error) {
 	c.v.Damages = append(c.v.Damages, err)
 }
 
-// layout finds out which files there should be. It is nil when no manifest says so.
+// layout determines which files should exist. It returns nil if no manifest is readable.
 func (c *checker) layout() (*Layout, error) {
 	current := filepath.Join(c.dir, datadir.CurrentName)
 	num, err := datadir.ReadCurrent(c.fs, c.dir)
@@ -126,7 +126,7 @@ func (c *checker) layout() (*Layout, error) {
 		return nil, err
 	}
 	c.damage(current, err)
-	// Without CURRENT the latest manifest that can be read is most likely the one in force.
+	// Without CURRENT, the newest readable manifest is most likely the current one.
 	nums := c.numbers(datadir.FileManifest)
 	for _, num := range slices.Backward(nums) {
 		if l := c.manifest(num); l != nil {
@@ -146,7 +146,7 @@ func (c *checker) numbers(want datadir.FileKind) (nums []uint64) {
 	return datadir.Sorted(nums)
 }
 
-// manifest checks a manifest and returns what it says, nil if it is damaged.
+// manifest checks a manifest and returns its layout, or nil if it is corrupt.
 func (c *checker) manifest(num uint64) *Layout {
 	name := datadir.ManifestName(c.dir, num)
 	l, err := layoutBy(c.fs, c.dir, num)
@@ -161,13 +161,13 @@ func (c *checker) manifest(num uint64) *Layout {
 	defer f.close()
 	c.damage(name, wal.VerifyHeader(f.segment))
 	if err != nil {
-		c.gaps([]logFile{f}, &Layout{}, false) // it starts at position 0
+		c.gaps([]logFile{f}, &Layout{}, false) // a manifest starts at position 0
 		return nil
 	}
 	return l
 }
 
-// leftovers lists the files that nothing needs.
+// leftovers lists the obsolete files.
 func (c *checker) leftovers(l *Layout) {
 	for _, base := range c.names {
 		kind, num := datadir.ParseName(base)
@@ -183,7 +183,7 @@ func (c *checker) leftovers(l *Layout) {
 	}
 }
 
-// filesAlone checks each table and each segment by what it says of itself.
+// filesAlone checks each SSTable and WAL segment independently, without a manifest.
 func (c *checker) filesAlone() {
 	for _, num := range c.numbers(datadir.FileTable) {
 		c.table(num, nil)
@@ -203,7 +203,7 @@ func (c *checker) filesAlone() {
 	}
 }
 
-// table checks one table against its description, nil when there is none.
+// table checks one SSTable, and compares it with m unless m is nil.
 func (c *checker) table(num uint64, m *sstable.Meta) {
 	name := datadir.TableName(c.dir, num)
 	if m != nil {
@@ -254,7 +254,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	}
 }
 
-// openVerified opens a table, by its own word when there is no other.
+// openVerified opens an SSTable with the ID in m or, if m is nil, with the ID in its footer.
 func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstable.Reader, error) {
 	size, err := f.Size()
 	if err != nil {

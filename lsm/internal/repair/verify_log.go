@@ -13,14 +13,14 @@ import (
 	"kvd/wal"
 )
 
-// logFile is an open file in the format of the log: a segment or a manifest.
+// logFile is an open WAL segment or manifest. Both have the same format.
 type logFile struct {
 	name    string
 	file    vfs.File
 	segment wal.Segment
 }
 
-func (f logFile) close() { _ = f.file.Close() } // only read from
+func (f logFile) close() { _ = f.file.Close() } // opened only for reading
 
 func (c *checker) open(name string, num uint64) (logFile, error) {
 	f, err := c.fs.Open(name)
@@ -29,14 +29,14 @@ func (c *checker) open(name string, num uint64) (logFile, error) {
 	}
 	size, err := f.Size()
 	if err != nil {
-		_ = f.Close() // the first error is the one to tell
+		_ = f.Close() // report the first error
 		return logFile{}, err
 	}
 	return logFile{name, f, wal.Segment{Number: num, R: f, Size: size}}, nil
 }
 
-// log checks the segments that recovery needs. The verdict is that of the recovery itself, so what
-// a crash leaves is no damage here either. Only once there is damage it is looked for more.
+// log checks the WAL segments that recovery needs. It runs the recovery code, so a torn tail is not
+// corruption here either. Only if that fails does it search for all corrupt regions.
 func (c *checker) log(l *Layout) {
 	whole := true
 	if first := datadir.LogName(l.Dir, l.LogSegment); l.LogSegment != 0 &&
@@ -104,8 +104,8 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	return err
 }
 
-// gaps tells of every place in a damaged log where records are missing that were synced. l is what
-// is known of the log, nil if nothing is; batches says that the records are those of writes.
+// gaps reports every place in a corrupt log where synced records are missing. l describes the log
+// and may be nil. batches is set if the records are batches rather than manifest edits.
 func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	g := &gapFinder{c: c, batches: batches, end: wal.NoPos}
 	if l != nil {
@@ -126,20 +126,20 @@ func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	}
 }
 
-// gapFinder walks the frames of a log, stepping over those that are damaged.
+// gapFinder walks the frames of a log, skipping corrupt ones.
 type gapFinder struct {
 	c       *checker
 	batches bool
 
 	gaps    []gap
-	tail    *gap    // the end of the last file, which may be that of the log
-	end     wal.Pos // of the frame before; NoPos if there is none
-	vouched wal.Pos // everything below was synced
+	tail    *gap    // end of the previous file; a gap unless the next file continues there
+	end     wal.Pos // end of the previous frame; NoPos if there is none
+	vouched wal.Pos // the log is known to have been synced up to here
 	last    sstable.Seq
 	follows bool // the next batch comes right after last
 }
 
-// gap is a place where the stream of records does not go on.
+// gap is a discontinuity in the sequence of records.
 type gap struct {
 	file   string
 	offset int64
@@ -188,7 +188,8 @@ func (g *gapFinder) file(f logFile) {
 	}
 }
 
-// unreadable tells of a file that cannot be read on. What is missing after it may be in there.
+// unreadable reports that the rest of f cannot be read. It resets the position, because records
+// that seem to be missing later may be in f.
 func (g *gapFinder) unreadable(f logFile, err error) {
 	g.c.damage(f.name, err)
 	g.end, g.tail, g.follows = wal.NoPos, nil, false
