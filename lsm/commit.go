@@ -167,6 +167,7 @@ func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error 
 	return nil
 }
 
+// applyEmpty commits an empty batch: it waits until all earlier writes have the durability d.
 func (db *DB) applyEmpty(d Durability) error {
 	// Load the WAL before the failure. A WAL that replaces a failed one is empty, and therefore
 	// fully synced, before the earlier writes are durable.
@@ -275,16 +276,17 @@ func (db *DB) failTransient(doing string, err error) error {
 	return db.rejectWrites(doing, err, true)
 }
 
-func (db *DB) rejectWrites(doing string, err error, passes bool) error {
+// rejectWrites records a failure and returns the error that writers get from now on.
+func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 	if errors.Is(err, ErrClosed) {
 		return err
 	}
-	f := &failure{transient: passes}
+	f := &failure{transient: transient}
 	kind := ErrReadOnly
 	switch {
 	case diskFull(err):
 		kind = ErrDiskFull
-	case passes:
+	case transient:
 		kind = ErrSuspended
 	}
 	f.err = fmt.Errorf("%w: cannot %s: %w", kind, doing, err)

@@ -254,6 +254,7 @@ func (db *DB) beginCall() error {
 	return nil
 }
 
+// endCall ends a call that beginCall has registered.
 func (db *DB) endCall() {
 	db.mu.Lock()
 	db.activeCalls--

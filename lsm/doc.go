@@ -61,7 +61,7 @@
 //
 // An SSTable that cannot be repaired stays in place and is excluded from compaction. Only reads of
 // its corrupt parts fail. [Verify] checks a closed database, and [Salvage] copies the intact data
-// into a new one.
+// into a new one. The fields of their results are documented in package [kvd/lsm/internal/repair].
 //
 // # Performance
 //

@@ -22,13 +22,7 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	}
 	base := db.state.Load().version // changed only by holders of installing
 	opened := added
-	for _, level := range base.tables {
-		for _, t := range level {
-			if opened[t.meta.Num] == nil { // otherwise the newly opened table replaces t
-				opened[t.meta.Num] = t
-			}
-		}
-	}
+	base.addTablesTo(opened)
 	var next *version
 	if err == nil {
 		next, err = base.with(e, opened)

@@ -248,12 +248,12 @@ func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 
 // next returns the untried SSTable from which the most has been read, and marks it as tried. Ties
 // go to the upper levels, which every read consults.
-func (r *restorer) next(all []*table) (wanted *table) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+func (rs *restorer) next(all []*table) (wanted *table) {
+	rs.mu.Lock()
+	defer rs.mu.Unlock()
 	most := uint64(0)
 	for _, t := range all {
-		if r.tried[t.meta.Num] || r.failed[t.meta.Num] != nil {
+		if rs.tried[t.meta.Num] || rs.failed[t.meta.Num] != nil {
 			continue
 		}
 		if n := t.remote.fetched.Load(); wanted == nil || n > most {
@@ -261,7 +261,7 @@ func (r *restorer) next(all []*table) (wanted *table) {
 		}
 	}
 	if wanted != nil {
-		r.tried[wanted.meta.Num] = true
+		rs.tried[wanted.meta.Num] = true
 	}
 	return wanted
 }

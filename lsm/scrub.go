@@ -130,6 +130,7 @@ var (
 	errScrubPreempted = errors.New("scrub stopped: another scrub has started")
 )
 
+// loop is the scrub goroutine.
 func (sc *scrubber) loop() {
 	defer sc.db.loops.Done()
 	now := sc.db.uptime()

@@ -118,7 +118,7 @@ func (tm *tierManager) chooseOwner() error {
 
 // isUnavailableLocked reports whether compactions must avoid remote SSTables. The caller holds
 // DB.mu.
-func (m *tierManager) isUnavailableLocked() bool { return time.Now().Before(m.unavailableUntil) }
+func (tm *tierManager) isUnavailableLocked() bool { return time.Now().Before(tm.unavailableUntil) }
 
 // setUnavailableLocked records that the store is unavailable. The caller holds DB.mu.
 func (tm *tierManager) setUnavailableLocked() {
@@ -126,6 +126,7 @@ func (tm *tierManager) setUnavailableLocked() {
 	time.AfterFunc(unavailablePause, tm.db.wake)
 }
 
+// loop runs moveTables periodically, and after each round of MarkCold.
 func (tm *tierManager) loop() {
 	defer tm.db.loops.Done()
 	every := min(tm.db.opts.Tier.After/checksPerPeriod, tm.db.opts.Tier.Keep/4, maxCheckInterval)

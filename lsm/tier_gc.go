@@ -83,8 +83,9 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		return err
 	}
 	if foreign != "" {
-		tm.db.log.Warn("a copy of this database writes to the same object store; "+
-			"objects that both may need will not be deleted", "object", foreign)
+		tm.db.log.Warn(
+			"a copy of this database writes to the same object store; objects that both "+
+				"may need will not be deleted", "object", foreign)
 		owner := datadir.RandomID() | 1
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
@@ -219,6 +220,7 @@ func (tm *tierManager) lastMarker(o manifest.Objects, there map[string]bool) (la
 	return last
 }
 
+// writeMarker records and uploads a new marker object.
 func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	if err := tm.recordObject(markerTable, id, age); err != nil {
@@ -351,6 +353,7 @@ func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 // will delete. Data in remote SSTables is unreadable afterward.
 func (db *DB) RemoveObjects(ctx context.Context) error { return db.tiering.removeAllObjects(ctx) }
 
+// removeAllObjects implements DB.RemoveObjects.
 func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil

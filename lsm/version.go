@@ -205,6 +205,18 @@ func (v *version) missing(added []LevelTable) []LevelTable {
 	})
 }
 
+// addTablesTo adds the SSTables of v to opened. An entry that exists already is kept: it is the
+// local or remote form that replaces the SSTable of v.
+func (v *version) addTablesTo(opened map[uint64]*table) {
+	for _, level := range v.tables {
+		for _, t := range level {
+			if opened[t.meta.Num] == nil {
+				opened[t.meta.Num] = t
+			}
+		}
+	}
+}
+
 // unref releases the references of a version that never became current.
 func (v *version) unref() {
 	for _, tables := range v.tables {

@@ -53,7 +53,7 @@ const (
 )
 
 // active reports whether commits are being throttled.
-func (p *pacer) active() bool { return p.nanosPerByte.Load() != 0 }
+func (pc *pacer) active() bool { return pc.nanosPerByte.Load() != 0 }
 
 // wait delays a commit in proportion to its size. A commit that cannot meet the deadline of ctx
 // fails with ErrTooLate and does not keep a slot. Otherwise writes would queue behind those of
@@ -142,8 +142,8 @@ func (pc *pacer) updateLocked() {
 }
 
 // flushedLocked records the rate of a flush that wrote the given bytes of keys and values.
-func (p *pacer) flushedLocked(bytes uint64, took time.Duration) {
-	p.flushRate = float64(bytes) / max(took.Seconds(), 1e-6)
+func (pc *pacer) flushedLocked(bytes uint64, took time.Duration) {
+	pc.flushRate = float64(bytes) / max(took.Seconds(), 1e-6)
 }
 
 // maxFrozen is the number of frozen memtables at which the next rotation stalls. The pacer starts

@@ -28,6 +28,7 @@ const (
 
 var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects}
 
+// CRCTable is the CRC-32C table for the checksums of small files.
 var CRCTable = crc32.MakeTable(crc32.Castagnoli)
 
 // CurrentText returns the contents of a CURRENT file that names the given manifest.
@@ -132,6 +133,7 @@ func parseCurrent(name, line string) (manifest uint64, err error) {
 	return num, nil
 }
 
+// ReadSmall returns at most the first 256 bytes of a file.
 func ReadSmall(fs vfs.FS, name string) (string, error) {
 	f, err := fs.Open(name)
 	if err != nil {

@@ -16,6 +16,7 @@ var (
 	ErrFormat = errors.New("unsupported database format")
 )
 
+// CorruptAt returns a corruption error. An offset of -1 refers to the whole file.
 func CorruptAt(file string, offset int64, reason string) *kv.CorruptError {
 	return &kv.CorruptError{File: file, Offset: offset, Reason: reason}
 }

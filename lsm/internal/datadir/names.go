@@ -47,14 +47,17 @@ const (
 	RestoringSuffix = ".restoring"
 )
 
+// TableName returns the path of a local SSTable.
 func TableName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, TableSuffix))
 }
 
+// TailName returns the path of the tail file of a remote SSTable.
 func TailName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, tailSuffix))
 }
 
+// StubsName returns the path of the stub file of a remote SSTable.
 func StubsName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, stubsSuffix))
 }
@@ -67,10 +70,12 @@ func LocalName(dir string, m *sstable.Meta) string {
 	return TableName(dir, m.Num)
 }
 
+// LogName returns the path of a WAL segment.
 func LogName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%06d%s", num, LogSuffix))
 }
 
+// ManifestName returns the path of a manifest.
 func ManifestName(dir string, num uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%s%06d", ManifestPrefix, num))
 }
@@ -141,6 +146,7 @@ func FirstDataFile(names []string) string {
 // is used only in memory and is never written to a manifest.
 const BackupOwner = math.MaxUint64
 
+// ReserveNames are the two files of lsm.Reserve.
 var ReserveNames = [2]string{"reserve-0", "reserve-1"}
 
 // DiskName is the file that holds the disk number. Its one line contains "kvd-disk", the number and
@@ -177,11 +183,13 @@ func ListFiles(fsys vfs.FS, dir string, want FileKind) ([]uint64, error) {
 	return Sorted(nums), nil
 }
 
+// Sorted sorts nums in place and returns it.
 func Sorted(nums []uint64) []uint64 {
 	slices.Sort(nums)
 	return nums
 }
 
+// RandomID returns a cryptographically random number, for IDs and nonces that must not repeat.
 func RandomID() uint64 {
 	var b [8]byte
 	_, _ = rand.Read(b[:]) // documented never to fail since Go 1.24

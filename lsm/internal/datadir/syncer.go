@@ -26,8 +26,10 @@ type Syncer struct {
 // SyncMark is the number of failed syncs at the time of a call to Mark.
 type SyncMark uint64
 
+// ErrNamesLost means that the sync of another goroutine has failed since the mark.
 var ErrNamesLost = errors.New("directory sync failed; recently created files may be lost")
 
+// Mark returns the value to pass to Sync for the files that are created from now on.
 func (d *Syncer) Mark() SyncMark {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -80,6 +80,7 @@ const (
 	tagCleared    = 16
 )
 
+// ErrMalformed means that an edit cannot be decoded or contradicts the edits before it.
 var ErrMalformed = errors.New("malformed manifest edit")
 
 func (e *Edit) encode(dst []byte) []byte {
@@ -151,6 +152,7 @@ func appendKey(dst []byte, k sstable.Key) []byte {
 	return binary.AppendUvarint(dst, k.Trailer)
 }
 
+// DecodeEdit decodes one record of a manifest. The result does not alias data.
 func DecodeEdit(data []byte) (*Edit, error) {
 	e, r := new(Edit), editReader{data: data}
 	for len(r.data) > 0 && r.err == nil {

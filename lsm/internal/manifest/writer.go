@@ -79,6 +79,7 @@ func (m *Writer) CurrentName() string {
 	return datadir.CurrentName
 }
 
+// Abandon closes the file, so that the next Append starts a new manifest.
 func (m *Writer) Abandon() {
 	if m.Log != nil {
 		_ = m.Log.Close() // the file has failed or is about to be superseded

@@ -34,6 +34,7 @@ func NewArena(bytes int64, entries uint64) (*Arena, error) {
 	}, nil
 }
 
+// Free returns the memory of a to the operating system.
 func (a *Arena) Free() {
 	a.Memory.Free()
 	*a = Arena{}

@@ -30,6 +30,7 @@ type PointIndex struct {
 // to collide would cause long probe sequences.
 var indexSeed = maphash.MakeSeed()
 
+// Hash returns the hash of a user key for Insert and Find.
 func Hash(user []byte) uint64 { return maphash.Bytes(indexSeed, user) }
 
 // slotsFor returns the number of slots for an arena of the given size. The slots take an eighth of

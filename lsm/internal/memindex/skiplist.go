@@ -57,6 +57,7 @@ type splice struct {
 	prev, next [maxHeight]uint32
 }
 
+// Init makes l an empty list in a that abbreviates keys after prefix.
 func (l *Skiplist) Init(a *Arena, prefix []byte) {
 	l.Arena, l.prefix = a, prefix
 	clear(a.Words[:FirstOffset])
@@ -129,6 +130,7 @@ func (l *Skiplist) seekLT(key sstable.Key) uint32 {
 	return node
 }
 
+// First returns the first node, or 0 if the list is empty.
 func (l *Skiplist) First() uint32 { return uint32(l.link(headNode, 0)) }
 
 func (l *Skiplist) last() uint32 {
@@ -148,6 +150,7 @@ func (l *Skiplist) last() uint32 {
 	return node
 }
 
+// Next returns the node after node, or 0.
 func (l *Skiplist) Next(node uint32) uint32 { return uint32(l.link(node, 0)) }
 
 // Insert links a node that has been written, of the given height. Keys never repeat: every entry

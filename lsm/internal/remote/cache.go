@@ -108,6 +108,7 @@ func NewCache(
 	return c, nil
 }
 
+// Close closes the cache file. c may be nil.
 func (c *Cache) Close() error {
 	if c == nil || c.file == nil {
 		return nil

@@ -27,6 +27,7 @@ type Usage struct {
 // UsedFraction is the reciprocal of the share of an SSTable that must be read to keep it local.
 const UsedFraction = 16
 
+// NewUsage returns the usage of an SSTable with size bytes that was last used at age.
 func NewUsage(size, age int64) *Usage {
 	words := size/ChunkBytes/64 + 1
 	u := &Usage{read: make([]atomic.Uint64, words), everRead: make([]uint64, words), since: age}

@@ -10,8 +10,8 @@ import (
 	"kvd/wal"
 )
 
-// segment is a WAL segment file that is ready for records.
-type segment struct {
+// Segment is a WAL segment file that is ready for records.
+type Segment struct {
 	Num    uint64
 	File   vfs.File
 	Header wal.Header
@@ -35,7 +35,7 @@ type Pool struct {
 	Files sync.Mutex // held while files are created, renamed or removed; locked before mu
 
 	mu      sync.Mutex      // never held during I/O, because commits take it
-	ready   []*segment      // prepared, in ascending order
+	ready   []*Segment      // prepared, in ascending order
 	spare   []spareSegment  // obsolete and available for reuse, oldest first
 	taken   []uint64        // in use, in ascending order
 	corrupt map[uint64]bool // must not be reused
@@ -76,7 +76,7 @@ func (s *Pool) Prepare(n int) error {
 }
 
 // Take returns a segment whose header and name are durable.
-func (s *Pool) Take() (*segment, error) {
+func (s *Pool) Take() (*Segment, error) {
 	if next := s.takeReady(); next != nil {
 		return next, nil
 	}
@@ -95,7 +95,7 @@ func (s *Pool) Take() (*segment, error) {
 	return next, nil
 }
 
-func (s *Pool) takeReady() *segment {
+func (s *Pool) takeReady() *Segment {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.ready) == 0 {
@@ -109,7 +109,7 @@ func (s *Pool) takeReady() *segment {
 
 // PutBack returns the most recently taken segment, which must be unwritten. Otherwise every failed
 // attempt to allocate a memtable would leak a file.
-func (s *Pool) PutBack(unused *segment) {
+func (s *Pool) PutBack(unused *Segment) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.taken = slices.DeleteFunc(s.taken, func(num uint64) bool { return num == unused.Num })
@@ -131,7 +131,7 @@ func (s *Pool) takeSpare() (old spareSegment, ok bool) {
 }
 
 // create creates a segment, reusing a spare file if there is one. The caller holds Files.
-func (s *Pool) create() (*segment, error) {
+func (s *Pool) create() (*Segment, error) {
 	num := s.NewFileNum()
 	name := datadir.LogName(s.Dir, num)
 	temp := name + datadir.TempSuffix
@@ -169,7 +169,7 @@ func (s *Pool) create() (*segment, error) {
 		_ = s.Remover.Remove(name) // the rename may have happened
 		return nil, err
 	}
-	return &segment{Num: num, File: f, Header: h}, nil
+	return &Segment{Num: num, File: f, Header: h}, nil
 }
 
 // Retire recycles or removes all taken segments up to number, whose records must be in durable
@@ -244,6 +244,7 @@ func (s *Pool) Pause(observe func()) (all, taken []uint64, resume func()) {
 	return all, slices.Clone(s.taken), s.Files.Unlock
 }
 
+// Close closes the files of the ready segments.
 func (s *Pool) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
