@@ -157,8 +157,8 @@ func TestFlushRefusesToLoseEntries(t *testing.T) {
 	flushDamaged(t, reaching)
 }
 
-// Who had looked before kept a flush from walking the nodes again.
-func TestFlushFindsWhatWasDamagedAfterALook(t *testing.T) {
+// A flush walks the nodes again, and finds corruption, even if an iterator sorted them earlier.
+func TestFlushDetectsCorruptionAfterSort(t *testing.T) {
 	const reaching = 40 << 32 // into the next node
 	flushDamagedAfter(t, reaching, func(db *DB) {
 		it := db.NewIter(IterOptions{})

@@ -219,8 +219,8 @@ func TestReadOnlyOnReadOnlyFileSystem(t *testing.T) {
 	}
 }
 
-// Iterators were pooled whole: a second Close closed the iterator of whoever came next.
-func TestSecondCloseOfIteratorHitsNobody(t *testing.T) {
+// A second Close must not close another iterator that reuses the pooled cursor.
+func TestSecondIteratorCloseIsHarmless(t *testing.T) {
 	db := mustOpen(t, "data", roomyOptions(vfs.NewMem()))
 	for i := range 10 {
 		if err := db.Put(fmt.Appendf(nil, "k%d", i), nil, NoSync); err != nil {
@@ -243,8 +243,8 @@ func TestSecondCloseOfIteratorHitsNobody(t *testing.T) {
 	mustClose(t, db)
 }
 
-// The end of a caller's context counted as a failed compaction and held up all others.
-func TestCompactDeadlineHoldsNobodyUp(t *testing.T) {
+// The end of a caller's context is not a failed compaction and must not delay other compactions.
+func TestCompactDeadlineDoesNotDelayOtherCompactions(t *testing.T) {
 	var slow atomic.Bool
 	fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
 		if slow.Load() && o.Kind == vfs.OpReadAt {
@@ -311,9 +311,9 @@ func TestCheckpointAgainAfterFailure(t *testing.T) {
 	}
 }
 
-// An Open that found no room did not say so as ErrDiskFull, and left the tables that it had made
-// of the log behind: with every attempt there was less room.
-func TestOpenOnFullDiskTakesNoRoom(t *testing.T) {
+// Open on a full disk fails with ErrDiskFull and deletes the SSTables that it wrote from the WAL,
+// so repeated attempts do not use up space.
+func TestOpenOnFullDiskUsesNoSpace(t *testing.T) {
 	mem := vfs.NewMem()
 	o := Options{FS: lockless{mem}, MemtableBytes: 4 << 20}
 	killed := mustOpen(t, "data", o) // never closed
@@ -349,9 +349,8 @@ func TestOpenOnFullDiskTakesNoRoom(t *testing.T) {
 	_ = killed.Close()
 }
 
-// An Open that could not look for CURRENT went on to the lock and said that the directory was not
-// there.
-func TestOpenTellsWhatFailed(t *testing.T) {
+// If Open cannot check for CURRENT, it reports that error and not a missing directory.
+func TestOpenErrorNamesTheFailure(t *testing.T) {
 	mem := vfs.NewMem()
 	fsys := vfs.NewFault(mem, func(o vfs.Op) error {
 		if o.Kind == vfs.OpSize {
@@ -364,9 +363,8 @@ func TestOpenTellsWhatFailed(t *testing.T) {
 	}
 }
 
-// A log that failed while a flush closed an old segment was noticed by the next write only: until
-// then the metrics called the database healthy.
-func TestStateTellsThatTheLogFailed(t *testing.T) {
+// If the WAL fails while a flush closes an old segment, Metrics reports it before the next write.
+func TestStateReportsWALFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
 		fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
@@ -439,9 +437,9 @@ func TestCloseAmidAFlushIsNoFailure(t *testing.T) {
 	})
 }
 
-// A compaction that the disk had no room for was tried again every second. It took all the room
-// that was left each time, and writes that would have had enough were refused meanwhile.
-func TestCompactionWithoutRoomIsTriedRarely(t *testing.T) {
+// A compaction that does not fit on the disk is retried rarely, because each attempt uses up the
+// free space and causes writes to be rejected.
+func TestCompactionBacksOffOnFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var full atomic.Bool
 		var tries atomic.Int64

@@ -24,9 +24,9 @@ func (s *lyingStore) ReadAt(ctx context.Context, name string, p []byte, off int6
 	return err
 }
 
-// A scan had met one wrong answer of an object store. The disk kept it, so the table counted as
-// damaged for good, although its object was whole.
-func TestOneWrongAnswerIsNotKept(t *testing.T) {
+// One corrupt response from the object store must not stay in the cache and quarantine an SSTable
+// whose object is intact.
+func TestCorruptResponseIsNotCached(t *testing.T) {
 	_, store, o := coldClosed(t)
 	liar := &lyingStore{Store: store}
 	liar.lies.Store(1)

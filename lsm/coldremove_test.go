@@ -11,9 +11,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A node that has left its cluster leaves nothing behind in the store, but for what a checkpoint
-// needs: that is the way back.
-func TestColdDatabaseThatIsGivenUp(t *testing.T) {
+// RemoveObjects leaves nothing in the store, except for the objects that a checkpoint needs.
+func TestRemoveObjects(t *testing.T) {
 	for _, isCopied := range []bool{false, true} {
 		store, disk := newMemoryStore(t), vfs.NewMem()
 		o := coldOptions(disk, store)
@@ -44,8 +43,9 @@ func TestColdDatabaseThatIsGivenUp(t *testing.T) {
 	}
 }
 
-// A clone of the disk writes below the same prefix, and needs what the original has written.
-func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
+// A clone of the disk writes under the same prefix and needs the original's objects, so they must
+// stay.
+func TestRemoveObjectsWithClone(t *testing.T) {
 	store := newMemoryStore(t)
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 	moveAll(t, db)
@@ -63,8 +63,8 @@ func TestColdDatabaseThatIsGivenUpBesideItsClone(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A node that had left did not end while a table was on its way.
-func TestColdDatabaseIsGivenUpWhileTablesMove(t *testing.T) {
+// RemoveObjects returns even if an SSTable is being moved.
+func TestRemoveObjectsWhileTablesMove(t *testing.T) {
 	db := coldDB(t, "d", coldOptions(vfs.NewMem(), newMemoryStore(t)))
 	db.tiering.token <- struct{}{}
 	ctx, cancel := context.WithCancel(t.Context())

@@ -11,8 +11,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A merge that only frees room rests while nobody waits for it, and no longer.
-func TestMergeForRoomRests(t *testing.T) {
+// A compaction that only reclaims space pauses, but only while no caller waits for it.
+func TestGarbageCompactionIsThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer db.Close()
@@ -67,8 +67,8 @@ func TestMergeForRoomRests(t *testing.T) {
 	})
 }
 
-// Merges that are due, or for which there is hardly any room, do not rest at all.
-func TestMergesWithoutRest(t *testing.T) {
+// Compactions that are due, or that run on a nearly full disk, do not pause.
+func TestUnthrottledCompactions(t *testing.T) {
 	disk := vfs.NewMem()
 	db := mustOpen(t, "data", Options{FS: disk})
 	defer db.Close()

@@ -178,7 +178,8 @@ func TestFailedCompactionLeavesNoTables(t *testing.T) {
 
 // A compaction whose output did not read back put its sound inputs under suspicion, all of them.
 
-func TestDamagedOutputOfCompactionIsNoWordOnInputs(t *testing.T) {
+// A compaction whose output is corrupt must not quarantine its intact inputs.
+func TestCorruptCompactionOutputDoesNotQuarantineInputs(t *testing.T) {
 	var fsys *failingFS
 	fsys = newFailingFS(func(o vfs.Op) error {
 		if o.Kind != vfs.OpOpen || !strings.HasSuffix(o.Name, datadir.TableSuffix) {

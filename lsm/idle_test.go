@@ -13,9 +13,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestLevelZeroIsMergedWhenNobodyWrites: not while somebody does, however slowly, and not again for
-// little.
-func TestLevelZeroIsMergedWhenNobodyWrites(t *testing.T) {
+// Level 0 is compacted when writes stop, but not while even slow writes continue, and not again for
+// a small gain.
+func TestLevelZeroIsCompactedWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := tinyOptions(vfs.NewMem())
 		o.MemtableBytes, o.Compaction = 1<<20, compaction.Config{LevelZeroTrigger: 100}
@@ -126,10 +126,10 @@ func TestIdleMemoryIsGivenBackAfterTheCommit(t *testing.T) {
 	})
 }
 
-// TestPauseThatEndedEarlyIsLookedForAgain: a commit came between the moment calm was found and the
-// compaction that was to make use of it, and level 0 stayed as it was until the next flush. On a
-// full disk, on the other hand, a merge that nobody calls for must not take what room there is.
-func TestPauseThatEndedEarlyIsLookedForAgain(t *testing.T) {
+// If a commit arrives between the detection of an idle period and its compaction, the detector
+// waits for the next idle period. On a full disk, an idle compaction must not use up the remaining
+// space.
+func TestIdleDetectorRearmsAfterShortPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := tinyOptions(vfs.NewMem())
 		o.MemtableBytes, o.Compaction = 1<<20, compaction.Config{LevelZeroTrigger: 100}
@@ -175,8 +175,8 @@ func TestPauseThatEndedEarlyIsLookedForAgain(t *testing.T) {
 	})
 }
 
-// A timer that had gone off just before Close looked at the tables of a closed database.
-func TestNobodyLooksForCalmAfterClose(t *testing.T) {
+// A timer that fires just before Close must not access the SSTables of the closed database.
+func TestIdleDetectorStopsAfterClose(t *testing.T) {
 	db := mustOpen(t, "data", tinyOptions(vfs.NewMem()))
 	check(t, db.Delete([]byte("k"), NoSync), db.Put([]byte("k"), nil, NoSync))
 	mustClose(t, db)

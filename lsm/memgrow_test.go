@@ -54,8 +54,8 @@ func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 	}
 }
 
-// TestLookDoesNotSortAgain what was sorted when somebody looked before: that has more than a step.
-func TestLookDoesNotSortAgain(t *testing.T) {
+// Extending a run does not sort its existing items again, which would take more than one step.
+func TestExtendDoesNotSortAgain(t *testing.T) {
 	db := memtableDB(t, 8<<20, nil)
 	m := db.commit.mem
 	put := func(i int) {
@@ -77,9 +77,9 @@ func TestLookDoesNotSortAgain(t *testing.T) {
 	}
 }
 
-// A node looks at each of its 1,024 partitions when a bucket is set, while writes go on. That was
-// taken for a load of scans, and each later write of the memtable paid for its place in a skip list.
-func TestBurstOfLooksLeavesWritesAlone(t *testing.T) {
+// A node opens an iterator for each of its 1,024 partitions when a bucket is set. Such a burst must
+// not make all later writes pay for skip list inserts.
+func TestBurstOfIteratorsDoesNotEnableSkiplist(t *testing.T) {
 	db := mustOpen(t, "db", Options{FS: vfs.NewMem()})
 	defer mustClose(t, db)
 	n := 0

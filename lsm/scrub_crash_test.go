@@ -8,8 +8,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// What a power cut has done to the disk is found within hours, not within the period of a scrub.
-func TestScrubIsSoonBehindACrash(t *testing.T) {
+// After a crash, corruption is found within hours rather than within the full scrub period.
+func TestScrubRunsSoonAfterCrash(t *testing.T) {
 	for name, isCrash := range map[string]bool{"a crash": true, "a close": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

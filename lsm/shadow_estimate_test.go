@@ -147,9 +147,9 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 	})
 }
 
-// Values that replace others of any size bury nothing: each that was smaller than usual counted, and
-// what was overwritten in the ordinary way was merged for the garbage in it.
-func TestOverwritesOfAllSizesBuryNothing(t *testing.T) {
+// Overwrites with values of varying size do not count as shadowed bytes, so ordinary overwrites
+// cause no garbage compactions.
+func TestOverwritesOfAllSizesShadowNothing(t *testing.T) {
 	tellBurial(t, compaction.Config{}, func(s *burialStory) {
 		random := rand.New(rand.NewPCG(1, 1))
 		for range 2 {

@@ -95,9 +95,9 @@ func TestStubsStayOnTheDisk(t *testing.T) {
 	check(t, db.Check())
 }
 
-// Stubs that were never made, or are lost, cut short or damaged, are no damage of the database: the
-// values come in their place until they are made anew.
-func TestStubsAreMadeAnew(t *testing.T) {
+// A missing, truncated or corrupt stub file is not corruption of the database. Lookups return
+// values until the file is rebuilt.
+func TestStubsAreRebuilt(t *testing.T) {
 	disk, store, o := coldClosed(t)
 	o.Tier.Stub = firstBytes
 	db := mustOpen(t, "d", o)

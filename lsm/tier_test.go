@@ -273,9 +273,9 @@ func copyFile(t *testing.T, fsys vfs.FS, from, to string) {
 	_ = g.Close()
 }
 
-// What is read stays: also what only the cache answers, and what was read before a restart. Where
-// the disk is too full the tables go that were not read for longest.
-func TestColdIsWhatNobodyReads(t *testing.T) {
+// SSTables that are read stay local, even if the block cache served the reads or they happened
+// before a restart. If the disk is too full, the least recently used ones move.
+func TestColdMeansUnread(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)
 	o.CacheBytes = 4 << 20

@@ -155,9 +155,9 @@ func TestTakingWhatComesAnywhereIsLinear(t *testing.T) {
 	}
 }
 
-// TestHolesAgainstModel interleaves the steps of commits and scans in every way: no reader may ever
-// have a hole with a key that it sees.
-func TestHolesAgainstModel(t *testing.T) {
+// Commits and scans are interleaved step by step. No reader may skip a span that contains a key
+// visible to it.
+func TestTombstoneSpansAgainstModel(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 3))
 		m := &holeModel{t: t, seed: seed, r: r, db: new(DB), keys: 4 + r.IntN(30)}
@@ -278,9 +278,9 @@ func (m *holeModel) scan(s *holeScan) {
 	}
 }
 
-// TestScansSeeWhatIsPutIntoHoles: writers put single pairs among thousands of deletions, which
-// others scan at the same time. Each sees all of its own pairs, and none that it deleted.
-func TestScansSeeWhatIsPutIntoHoles(t *testing.T) {
+// Writers put single pairs among thousands of tombstones, which others scan concurrently. Each sees
+// all of its own pairs and none that it deleted.
+func TestScansSeePutsIntoTombstoneSpans(t *testing.T) {
 	db := mustOpen(t, "db", Options{FS: vfs.NewMem(), MemtableBytes: 256 << 10})
 	defer mustClose(t, db)
 	const writers, keys, rounds = 4, 500, 600

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Deletions that readers keep meeting go when one of them asks, and only in its range.
-func TestWantMerge(t *testing.T) {
+// Tombstones that readers keep skipping are compacted on request, and only in the requested range.
+func TestRequestCompaction(t *testing.T) {
 	db, err := Open(t.TempDir(), Options{})
 	if err != nil {
 		t.Fatal(err)

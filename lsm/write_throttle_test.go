@@ -17,8 +17,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// On a slow disk a memtable lasts for long, and so did a delay that nothing asked for any more.
-func TestDelayedWriterLooksAgain(t *testing.T) {
+// On a slow disk a memtable lasts long, so throttled writers must recompute a delay that is no
+// longer needed.
+func TestThrottledWriterRecomputesDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		put := func() {
@@ -106,9 +107,8 @@ func TestDelayedWritersSleepSeldom(t *testing.T) {
 	})
 }
 
-// Callers with deadlines, who ask again when they have waited in vain, waited behind their own
-// writes of before, which nobody waited for any more: hardly one came in time.
-func TestWritesNobodyWaitsForAreNotWaitedFor(t *testing.T) {
+// Callers that time out and retry must not queue behind their own abandoned writes.
+func TestTimedOutWritesDoNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer mustClose(t, db)
@@ -150,8 +150,8 @@ func TestWritesNobodyWaitsForAreNotWaitedFor(t *testing.T) {
 	})
 }
 
-// A caller that gives up while it waits has written nothing, and nobody waits for its turn.
-func TestWriterGivesUpItsTurn(t *testing.T) {
+// A write that is canceled during its delay writes nothing and does not delay other writes.
+func TestCanceledWriterReturnsItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer mustClose(t, db)
@@ -174,9 +174,9 @@ func TestWriterGivesUpItsTurn(t *testing.T) {
 	})
 }
 
-// A flush that took twice as long as the one before let all writers stand still for the difference.
-// Here processors take no time, only a table's sync does and what the pacer adds to writes.
-func TestLateFlushStopsNobody(t *testing.T) {
+// A flush that takes twice as long as the previous one must not stall writers. In this test only
+// SSTable syncs and the pacer's delays take time.
+func TestLateFlushCausesNoStall(t *testing.T) {
 	for _, usual := range []time.Duration{20 * time.Millisecond, 100 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
 			var flushes atomic.Int32

@@ -29,8 +29,9 @@ func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int
 	return ctx.Err()
 }
 
-// All who read what a silent store has took ten seconds each: a node had nobody left for the rest.
-func TestColdStoreThatIsSilentHoldsUpOne(t *testing.T) {
+// While a store does not respond, only one reader waits for it. Otherwise all of a node's workers
+// would block for the request timeout.
+func TestUnresponsiveStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(silentStore)
 		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
@@ -73,8 +74,8 @@ func (s *refusingStore) ReadAt(context.Context, string, []byte, int64) error {
 	return tier.ErrAway
 }
 
-// All who read what a busy store has took as long as it was asked again and again: it had answered.
-func TestColdStoreThatRefusesHoldsUpOne(t *testing.T) {
+// While a store only returns errors, only one reader waits for it, even though it does respond.
+func TestRefusingStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(refusingStore)
 		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
@@ -105,8 +106,8 @@ func TestColdStoreThatRefusesHoldsUpOne(t *testing.T) {
 	})
 }
 
-// Who waited for a request of somebody else waited as long as that.
-func TestColdReadersOfOneChunkGiveUpTogether(t *testing.T) {
+// Readers that share a request to an unresponsive store fail without waiting for its timeout.
+func TestReadersOfOneChunkFailTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &Cache{store: new(silentStore), ctx: t.Context(), epoch: time.Now().Add(-1),
 			chunks: map[chunkID]*chunk{}}
@@ -135,8 +136,8 @@ func (slowStore) ReadAt(_ context.Context, name string, _ []byte, _ int64) error
 	return nil
 }
 
-// Who waited for a slow chunk was told that the store is away, while it answered others.
-func TestColdReadersOfASlowChunk(t *testing.T) {
+// Readers keep waiting for a slow chunk while the store responds to other requests.
+func TestReadersWaitForSlowChunk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &Cache{store: slowStore{}, ctx: t.Context(), epoch: time.Now().Add(-1),
 			chunks: map[chunkID]*chunk{}}
@@ -160,8 +161,8 @@ func TestColdReadersOfASlowChunk(t *testing.T) {
 	})
 }
 
-// Each merge that was tried left megabytes with a directory that hung.
-func TestColdLargeReadsOfASilentStore(t *testing.T) {
+// Bulk reads probe an unresponsive store with one byte, so that hung requests do not pin megabytes.
+func TestBulkReadsProbeUnresponsiveStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(silentStore)
 		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
