@@ -8,8 +8,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestApplicationID: it stays with the database, its checkpoints and salvages, and after every loss
-// of power it is the one before or the one after.
+// The application ID is preserved by reopening, checkpoints and salvage. After a power loss it has
+// either the old or the new value.
 func TestApplicationID(t *testing.T) {
 	const before, after = ApplicationID(7), ApplicationID(8) | ApplicationOnly
 	mem := vfs.NewMem()

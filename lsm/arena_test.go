@@ -150,8 +150,8 @@ func TestEndOfTheLargestMemtable(t *testing.T) {
 	}
 }
 
-// TestFlushRefusesToLoseEntries: a memtable that does not give back what was committed to it is not
-// flushed. The log still has it, and the next Open finds everything there.
+// A memtable that returns fewer entries than were committed is not flushed. The next Open recovers
+// them from the WAL.
 func TestFlushRefusesToLoseEntries(t *testing.T) {
 	const reaching = 40 << 32 // a node reaches over the next ones
 	flushDamaged(t, reaching)
@@ -169,7 +169,8 @@ func TestFlushDetectsCorruptionAfterSort(t *testing.T) {
 	})
 }
 
-// A length that shrank made nodes of a value, more than there was room for: the sort panicked.
+// A corrupt length that makes a value look like more nodes fails the flush and does not panic in
+// the sort.
 func TestFlushRefusesToInventEntries(t *testing.T) {
 	const shrinking = -(48 << 32) // of 49 bytes: the zeros look like two nodes
 	flushDamaged(t, shrinking)

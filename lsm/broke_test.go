@@ -25,9 +25,8 @@ import (
 
 func roomyOptions(fs vfs.FS) Options { return Options{FS: fs, MemtableBytes: 64 << 10} }
 
-// A flush while a checkpoint linked its tables took file numbers. The new manifest did not know
-// its own number to be taken: the second Open wrote its manifest over the one in force and then
-// removed it.
+// A checkpoint's manifest must record its own number as used, even if a concurrent flush allocates
+// file numbers. Otherwise a later Open overwrites the current manifest and then deletes it.
 func TestManifestOverwroteItself(t *testing.T) {
 	mem := vfs.NewMem()
 	var db *DB
@@ -70,8 +69,8 @@ func (noLock) Close() error { return nil }
 
 func (lockless) Lock(string) (io.Closer, error) { return noLock{}, nil }
 
-// An Open that failed sealed the log that it had just begun, and so vouched for records before it
-// that were never synced: after a loss of power the database did not open.
+// A failed Open must not seal the WAL that it has begun. That would claim that earlier, unsynced
+// records are durable, and the database would not open after a power loss.
 func TestFailedOpenVouchedForUnsyncedRecords(t *testing.T) {
 	mem := vfs.NewMem()
 	killed := mustOpen(t, "data", roomyOptions(lockless{mem})) // never closed
@@ -98,7 +97,7 @@ func TestFailedOpenVouchedForUnsyncedRecords(t *testing.T) {
 	_ = killed.Close()
 }
 
-// A write on a full disk waited for the pacer, up to 8 s for a large value, before it was refused.
+// On a full disk, a write is rejected without first being throttled.
 func TestRefusedWriteDoesNotWaitForPace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var full atomic.Bool
@@ -130,7 +129,7 @@ func TestRefusedWriteDoesNotWaitForPace(t *testing.T) {
 	})
 }
 
-// One failure to create a table made the database read only until it was opened again.
+// One failure to create an SSTable does not make the database permanently read-only.
 func TestTransientFlushErrorPasses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool
@@ -156,7 +155,7 @@ func TestTransientFlushErrorPasses(t *testing.T) {
 	})
 }
 
-// Metrics waited for the commit lock, which a commit holds while it waits for a flush.
+// Metrics does not wait for the commit lock, which is held during a write stall.
 func TestMetricsDuringStall(t *testing.T) {
 	var block atomic.Bool
 	release := make(chan struct{})
@@ -202,7 +201,7 @@ func TestMetricsDuringStall(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A file system that is mounted read only refused the lock, and so a read-only Open.
+// A read-only Open succeeds on a read-only file system, where the lock cannot be taken.
 func TestReadOnlyOnReadOnlyFileSystem(t *testing.T) {
 	mem := vfs.NewMem()
 	mustClose(t, mustOpen(t, "data", roomyOptions(mem)))
@@ -278,8 +277,8 @@ func TestCompactDeadlineDoesNotDelayOtherCompactions(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A checkpoint that failed left its links behind, or CURRENT in the making, and the next try found
-// the directory not empty. Then it left the directory.
+// A failed checkpoint removes its links, its temporary CURRENT and its directory, so it can be
+// retried.
 func TestCheckpointAgainAfterFailure(t *testing.T) {
 	for kind, name := range map[vfs.OpKind]string{
 		vfs.OpCreate: "copy/" + datadir.ManifestPrefix, vfs.OpSync: "copy/" + datadir.CurrentName,
@@ -392,8 +391,8 @@ func TestStateReportsWALFailure(t *testing.T) {
 	})
 }
 
-// A Close while a flush was at its end closed the log segment that the flush no longer needed, and
-// the flush reported that it could not be used again, as if something were wrong.
+// A Close during the end of a flush does not make the flush log a failure to recycle its WAL
+// segment.
 func TestCloseAmidAFlushIsNoFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var armed atomic.Bool
@@ -482,8 +481,7 @@ func TestCompactionBacksOffOnFullDisk(t *testing.T) {
 	})
 }
 
-// Writes that were suspended for want of a log segment resumed at once, although none could be made
-// still: the metrics said healthy, and the next memtable failed again.
+// Writes that were suspended because no WAL segment could be created resume only once one can be.
 func TestSuspendedUntilALogCanBeMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool

@@ -115,8 +115,8 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 	}
 }
 
-// A file that resists removal is not forgotten, and the tables of a compaction that fails half way
-// are known until they are gone.
+// Check does not report as leaked a file whose removal failed, or the outputs of a failing
+// compaction.
 func TestCheckKnowsLeftovers(t *testing.T) {
 	var resist atomic.Bool
 	fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
@@ -146,7 +146,7 @@ func TestCheckKnowsLeftovers(t *testing.T) {
 	mustClose(t, db)
 }
 
-// While a Check waited for the cleaner, and that for a reader, no flush came to its end.
+// Flushes finish while Check waits for the cleaner, which is waiting for a reader.
 func TestFlushDuringCheckThatWaits(t *testing.T) {
 	db := mustOpen(t, "data", tinyOptions(vfs.NewMem()))
 	flush := func() error { return errors.Join(db.Put([]byte("k"), []byte("v"), NoSync), db.Flush()) }
@@ -188,7 +188,7 @@ func TestFlushDuringCheckThatWaits(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A log segment whose reuse failed stayed behind as a file that nobody would remove.
+// A WAL segment whose recycling fails is not leaked.
 func TestReuseOfSegmentFails(t *testing.T) {
 	for _, kind := range []vfs.OpKind{vfs.OpRename, vfs.OpOpenReadWrite} {
 		synctest.Test(t, func(t *testing.T) {

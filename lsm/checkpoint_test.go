@@ -10,8 +10,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestCheckpointsDoNotMix has two databases make a checkpoint in one directory: the second was let
-// in as long as the first had written nothing.
+// If two databases create a checkpoint in the same directory, the second is refused even if the
+// first has not written anything yet.
 func TestCheckpointsDoNotMix(t *testing.T) {
 	for name, fsys := range map[string]vfs.FS{"os": vfs.OS, "mem": vfs.NewMem()} {
 		dir := "there"

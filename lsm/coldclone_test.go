@@ -10,8 +10,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// The clone of a whole disk has the inode of the original, and took itself for the owner: it deleted
-// what the original had moved out since, and what the clone itself had replaced.
+// A clone of a whole disk has the original's inode and owner ID. It must delete neither the
+// original's new objects nor shared objects that it no longer needs itself.
 func TestColdCloneOfTheDisk(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)
@@ -45,8 +45,8 @@ func TestColdCloneOfTheDisk(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A disk that is not mounted leaves an empty directory: that was damage of every table, and new ones
-// went there.
+// An unmounted disk leaves an empty directory. That is an unavailable store: no SSTable counts as
+// corrupt, and none is moved there.
 func TestColdOtherStore(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)
@@ -72,8 +72,8 @@ func TestColdOtherStore(t *testing.T) {
 	mustClose(t, db)
 }
 
-// The edit that ends a move failed for want of room, and what it had left took the tail of the next
-// try with it: the database did not open any more.
+// If the edit that ends a move fails on a full disk, its cleanup must not delete the tail file of
+// the next attempt.
 func TestColdMoveOnAFullDisk(t *testing.T) {
 	for nth := range 12 {
 		store, disk := newMemoryStore(t), vfs.NewMem()

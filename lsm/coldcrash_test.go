@@ -29,9 +29,9 @@ type coldImage struct {
 	store *memoryStore
 }
 
-// The power fails before every operation on the disk and every request to the store while tables
-// are cut, move out, are replaced, come back, and while their objects are deleted. Each time all
-// pairs are there, also after the moves that follow, and no object stays that nothing needs.
+// The power fails before every disk operation and every store request while SSTables are split,
+// moved out, replaced and moved back, and while objects are deleted. All pairs must survive, also
+// after further moves, and no object may leak.
 func TestColdCrashAnywhere(t *testing.T) {
 	const pairs = 120
 	modes := []vfs.CrashMode{vfs.KeepAll, vfs.KeepNone, vfs.Random}
@@ -181,8 +181,8 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 	}
 }
 
-// Writes, deletions, reads, scans, restarts, marks and moves in any order, beside a store that fails,
-// is late or keeps half of what it gets, answer what a map does.
+// Random writes, deletions, reads, scans, restarts, marks and moves give the same results as a map,
+// while the store fails, is slow or stores only half of an object.
 func TestColdHistories(t *testing.T) {
 	moved := 0
 	for seed := range uint64(8) {

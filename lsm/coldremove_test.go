@@ -76,7 +76,7 @@ func TestRemoveObjectsWhileTablesMove(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A node that joined, or an export, brought all cold tables back until the disk was full.
+// Scans, such as those of a joining node or an export, do not move remote SSTables back.
 func TestColdTablesStayWhenTheyAreScanned(t *testing.T) {
 	o := coldOptions(vfs.NewMem(), newMemoryStore(t))
 	o.CacheBytes = -1

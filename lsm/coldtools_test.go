@@ -22,7 +22,7 @@ func coldClosed(t *testing.T) (*vfs.Mem, *memoryStore, Options) {
 	return disk, store, o
 }
 
-// What looks into a closed directory works without the store, and says what it has not seen.
+// The offline tools work without the object store and report what they could not check.
 func TestColdDirectoryIsInspected(t *testing.T) {
 	disk, _, _ := coldClosed(t)
 	v, err := Verify(disk, "d", nil)
@@ -80,8 +80,8 @@ func TestColdTablesAreSalvaged(t *testing.T) {
 	}
 }
 
-// A scrub reads what is on the disk, takes a damaged tail from the object, and fetches nothing
-// else.
+// A scrub reads only the local files, and downloads nothing except a replacement for a corrupt
+// tail.
 func TestColdTablesAreScrubbed(t *testing.T) {
 	disk, store, o := coldClosed(t)
 	o.CacheBytes = -1
@@ -122,8 +122,8 @@ func TestColdTablesAreScrubbed(t *testing.T) {
 	}
 }
 
-// While the store is away reads of cold tables fail by an error of their own, all others go on, and
-// writes over cold keys are neither refused nor slowed down for it.
+// While the store is unavailable, reads of remote SSTables fail with a distinct error. Other reads
+// succeed, and writes to cold keys are neither rejected nor throttled.
 func TestColdStoreAway(t *testing.T) {
 	_, store, o := coldClosed(t)
 	o.MemtableBytes = 1 // as small as they are
@@ -164,7 +164,7 @@ func TestColdStoreAway(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A server took what belongs to the transfer for data, and said that all is well. The table stays.
+// If a server stores transfer framing as data and reports success, the SSTable stays local.
 func TestColdUploadIsNotTrusted(t *testing.T) {
 	for name, spoil := range map[string]func([]byte) []byte{
 		"shorter": func(data []byte) []byte { return data[:len(data)-1] },

@@ -26,9 +26,8 @@ func wideColdDB(t *testing.T, o Options) *DB {
 	return db
 }
 
-// Keys that are read often lie among others that nobody reads. Where they are few the table moves,
-// and what is read of it is still here, with the store or without it; where they are a sixteenth of
-// it, or are read so often that the table would come back, it stays.
+// An SSTable with a few hot keys moves, and those keys stay readable from the cache. It stays local
+// if the hot keys are a sixteenth of it, or are read often enough to move it back.
 func TestColdTableWithHotKeys(t *testing.T) {
 	read := func(t *testing.T, db *DB, times int, keys ...int) {
 		t.Helper()
@@ -92,8 +91,7 @@ func TestColdTableWithHotKeys(t *testing.T) {
 	}
 }
 
-// A node that joined read a cold table by a request for each 256 KiB. A scan asks for more each
-// time, and a look at one key for no more than that.
+// A scan of a remote SSTable reads further ahead with each request. A lookup does not read ahead.
 func TestColdScanReadsAhead(t *testing.T) {
 	store := newMemoryStore(t)
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), store))

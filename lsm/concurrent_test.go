@@ -24,9 +24,8 @@ import (
 	"kvd/sstable/offheap"
 )
 
-// TestBatchesAreAtomicForReaders has writers that stamp the keys of a group with one number, each
-// batch the next, and readers that must see one number in all keys of a group, and never an older
-// one than before; while the tree is flushed, compacted, copied and looked at.
+// Each batch sets all keys of a group to the next number. Readers must see one number in the whole
+// group, and never an older one than before, during flushes, compactions, checkpoints and checks.
 func TestBatchesAreAtomicForReaders(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	const groups, keys = 4, 6
@@ -316,8 +315,8 @@ func TestCloseWithIteratorsOpen(t *testing.T) {
 	mustClose(t, mustOpen(t, "data", tinyOptions(mem)))
 }
 
-// TestCloseBesideRelease: Close frees the memtables of a state whose last reference was given back,
-// but which the cleaner has not been told of yet.
+// Close frees the memtables of a state whose last reference was released but that is not yet queued
+// for the cleaner.
 func TestCloseBesideRelease(t *testing.T) {
 	before := offheap.Mapped()
 	db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
@@ -523,7 +522,7 @@ func TestReadOnly(t *testing.T) {
 	mustClose(t, db)
 }
 
-// TestReadersMakeNoLock: who only reads makes no file, the lock of a copy without one included.
+// A read-only Open creates no file, not even a missing lock file.
 func TestReadersMakeNoLock(t *testing.T) {
 	mem := vfs.NewMem()
 	o := tinyOptions(mem)
@@ -553,8 +552,8 @@ func TestReadersMakeNoLock(t *testing.T) {
 	}
 }
 
-// TestPublishOrder has many commits take their numbers in order and finish in any: what is visible
-// is a prefix, and a commit returns once it is in it.
+// Commits take their sequence numbers in order and finish in any order. The visible commits are
+// always a prefix, and a commit returns once it is in that prefix.
 func TestPublishOrder(t *testing.T) {
 	for seed := range uint64(20) {
 		r := rand.New(rand.NewPCG(seed, 1))

@@ -7,8 +7,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A crash amid the rename to CURRENT can leave the file under its temporary name as well. The next
-// recovery wrote its CURRENT over that, and a second crash found none of the two.
+// A crash during the rename to CURRENT can leave the file under its temporary name too. Recovery
+// must not overwrite that file, or a second crash would lose both versions.
 func TestCurrentUnderTwoNamesAfterCrash(t *testing.T) {
 	mem := vfs.NewMem()
 	db := mustOpen(t, "data", tinyOptions(mem))

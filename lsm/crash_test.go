@@ -34,14 +34,13 @@ const (
 	crashPending = 64
 )
 
-// TestCrashAtEveryOperation works with a database in all the ways there are, and before every
-// operation on the file system takes the images that a loss of power would leave there and then, in
-// every way of crashWays. Each is recovered: it must hold what was there after some prefix of the
-// commits, and in that all that was promised to survive, and nothing that had not begun; a
-// checkpoint is there or not, whole; Verify finds no damage, Check nothing wrong, no file is left
-// over; a new write wins; opening it again finds the same.
+// TestCrashAtEveryOperation runs a workload that uses every feature. Before each file system
+// operation, it takes the disk images that a power loss could leave, one for each of crashWays, and
+// recovers them. Each must contain a prefix of the commits that includes all durable ones and none
+// that had not begun. A checkpoint must be complete or absent. Verify and Check must find nothing,
+// no file may leak, a new write must win, and reopening must give the same contents.
 //
-// Background work makes runs of one seed differ, so an image that fails is kept.
+// Background work makes runs with the same seed differ, so a failing image is saved.
 func TestCrashAtEveryOperation(t *testing.T) {
 	if *crashImageDir != "" {
 		examineKept(t, *crashImageDir)
@@ -51,8 +50,9 @@ func TestCrashAtEveryOperation(t *testing.T) {
 	crashSearch(t, "TestCrashAtEveryOperation", size, func(uint64, int) int { return 0 })
 }
 
-// TestCrashDuringRecovery is the same, and while the images are recovered and used, the power fails
-// again before every operation, in two ways out of all in turn, and once in a while a third time.
+// TestCrashDuringRecovery is like TestCrashAtEveryOperation, but the power also fails before every
+// operation while an image is recovered and used, in two of the ways in turn, and occasionally a
+// third time.
 func TestCrashDuringRecovery(t *testing.T) {
 	share := uint64(1)
 	if *budget == 0 {

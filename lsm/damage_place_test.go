@@ -47,8 +47,8 @@ func flipStep() int {
 	return max(byForm(50, 16, 5), 5*2000/defaultModelSeeds) | 1
 }
 
-// TestEveryByteFlipped flips each byte of each file, one at a time. Everything reads right or with
-// a typed error, and Verify finds what is needed.
+// TestEveryByteFlipped flips each byte of each file in turn. Every read returns the right data or a
+// typed error, and Verify finds the corruption of any byte that is needed.
 func TestEveryByteFlipped(t *testing.T) {
 	s := shaped(t, "closed")
 	step := flipStep()
@@ -102,8 +102,8 @@ func TestEveryByteFlipped(t *testing.T) {
 	}
 }
 
-// A flip below what is known to be synced is an error that names the place; wherever the log is
-// cut after that, it opens with a prefix.
+// A flipped byte in the synced part of the WAL is an error with its location. A WAL that is
+// truncated anywhere after that part opens with a prefix of the writes.
 func TestLogFlippedBelowDurableCutAbove(t *testing.T) {
 	for _, shape := range []string{"killed", "power loss"} {
 		s := shaped(t, shape)
@@ -150,8 +150,8 @@ func TestLogFlippedBelowDurableCutAbove(t *testing.T) {
 	}
 }
 
-// A segment that is cut exactly between two frames, or was lost as a whole, while later ones exist:
-// the log must not go on in the next segment as if nothing were missing.
+// If a segment is truncated at a frame boundary or lost entirely, recovery must not continue with
+// the next segment.
 func TestSegmentCutAtFrameBoundary(t *testing.T) {
 	for _, shape := range []string{"killed", "power loss"} {
 		s := shaped(t, shape)
@@ -190,8 +190,8 @@ func TestSegmentCutAtFrameBoundary(t *testing.T) {
 	}
 }
 
-// A damaged filter would hide keys: whichever of its bits is wrong, the table is refused. And the
-// filter that is written knows every key of its table.
+// A corrupt bloom filter could hide keys, so an SSTable with any wrong filter bit is refused. An
+// intact filter contains every key of its SSTable.
 func TestFilterNeverHidesAKey(t *testing.T) {
 	s := shaped(t, "reopened")
 	flips, keys := 0, 0
@@ -238,7 +238,7 @@ func TestFilterNeverHidesAKey(t *testing.T) {
 	count(t, "damages", int64(flips))
 }
 
-// No length that is read from a damaged file makes Open or Verify take memory for it.
+// Open and Verify never allocate memory for a length that they read from a corrupt file.
 func TestDamageTakesNoMemory(t *testing.T) {
 	allocated := func() int64 {
 		sample := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}}
@@ -279,8 +279,7 @@ func TestDamageTakesNoMemory(t *testing.T) {
 	count(t, "damages", int64(tried))
 }
 
-// A compaction that meets damage over and over leaves nothing behind: the files are those of the
-// tree and of the log, and the next Open has nothing to remove.
+// A compaction that repeatedly fails on corruption leaks no files.
 func TestDamagedTableLeavesNoFilesBehind(t *testing.T) {
 	s := shaped(t, "closed")
 	files := maps.Clone(s.files)

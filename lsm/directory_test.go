@@ -13,8 +13,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// The sync of the directory that failed was another one's, and took the names of everybody with it:
-// a log segment counted as durable whose name was lost.
+// A directory sync that fails in one goroutine may lose the entries of all others, such as a new
+// WAL segment, which must then not count as durable.
 func TestNamesLostBesideAnotherSync(t *testing.T) {
 	mem := vfs.NewMem()
 	fail := false
@@ -56,8 +56,8 @@ func TestNamesLostBesideAnotherSync(t *testing.T) {
 	}
 }
 
-// The first attempt to make a directory failed to sync its parent. The second found the directory
-// there, and its sync succeeded without covering the name: a loss of power took everything.
+// If syncing the parent of a new directory fails, the next attempt must create the directory again.
+// A successful sync alone would not cover the lost entry.
 func TestDirectoryOfFailedAttemptIsMadeAgain(t *testing.T) {
 	mem := vfs.NewMem()
 	var fail, opened atomic.Bool
@@ -100,8 +100,8 @@ func TestDirectoryOfFailedAttemptIsMadeAgain(t *testing.T) {
 	}
 }
 
-// A new manifest that could not be created, for want of file handles say, made the database read
-// only, although the old one was in force and nothing in doubt.
+// Failing to create a new manifest, for example for lack of file descriptors, does not make the
+// database read-only, because the old manifest is still valid.
 func TestManifestThatCannotStartIsTriedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var fail atomic.Bool

@@ -8,8 +8,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestDiskNumber: it stays with the database where that is, through every loss of power, and neither
-// a copy nor what takes its place has it.
+// The disk number survives every power loss. Neither a copy of the database nor a database that
+// replaces it has the same number.
 func TestDiskNumber(t *testing.T) {
 	mem := vfs.NewMem()
 	numberOf := func(disk vfs.FS, dir string) uint64 {

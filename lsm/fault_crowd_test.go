@@ -21,9 +21,9 @@ import (
 
 var faultCrowdSeed = flag.Uint64("fault.crowd", 0, "run this seed of TestFaultsInACrowd only")
 
-// TestFaultsInACrowd is TestEveryOperationFails with several writers, a reader and somebody who
-// flushes, compacts and makes checkpoints, all at once. Some operation fails, and perhaps a second
-// one. What each writer knows of its own writes is compared as there.
+// TestFaultsInACrowd is like TestEveryOperationFails, but with concurrent writers, a reader,
+// flushes, compactions and checkpoints. One or two operations fail, and each writer's results are
+// checked in the same way.
 func TestFaultsInACrowd(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	if *faultCrowdSeed != 0 {

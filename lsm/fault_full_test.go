@@ -209,8 +209,8 @@ func TestFullDiskLeavesNoManifests(t *testing.T) {
 	})
 }
 
-// The end of one passing failure took away the word of a log that had failed meanwhile: the state
-// was healthy over a dead log, and what NoSync had acknowledged was never written.
+// The end of a transient failure must not hide a concurrent failure of the WAL. Otherwise the state
+// would be healthy while NoSync writes are never written.
 func TestLogFailsWhileAnotherFailureEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var armed, tableOnce, logOnce atomic.Bool

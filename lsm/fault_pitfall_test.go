@@ -20,8 +20,8 @@ import (
 
 // Each test here is about a way in which stores of this kind have lost data when the disk failed.
 
-// A read error in the middle of the log is not its end: Open fails, whichever read it is and
-// however far it came, and changes nothing.
+// A read error in the WAL is not taken for its end. Whichever read fails, Open fails and changes
+// nothing.
 func TestReadErrorDuringReplayIsNoEndOfTheLog(t *testing.T) {
 	o := Options{MemtableBytes: 8 << 20} // all of the log, which takes several reads
 	open := func(fsys vfs.FS) (*DB, error) { o.FS = fsys; return Open("data", o) }
@@ -93,9 +93,8 @@ func TestReadErrorDuringReplayIsNoEndOfTheLog(t *testing.T) {
 	}
 }
 
-// A sync fails, the system drops the pages, the next sync succeeds. From the failure on nothing is
-// acknowledged, in any class and by any means, and what was before is all there is after a loss of
-// power.
+// A sync fails, the operating system drops the dirty pages, and the next sync succeeds. No write is
+// acknowledged after the failure, and a power loss leaves only the earlier writes.
 func TestFailedSyncThenSuccess(t *testing.T) {
 	for name, lose := range map[string]func(error) error{
 		"lost": vfs.LostSync, "evicted": vfs.EvictedSync,
@@ -184,8 +183,8 @@ func testFailedSync(t *testing.T, name string, lose func(error) error) {
 	}
 }
 
-// After a failed write nobody knows how long the manifest is: nothing is written to that file any
-// more, only a new one takes over. The disk is full at each write to a manifest in turn.
+// After a failed write, the length of the manifest is unknown, so it must be replaced and never
+// appended to. The disk is full at each manifest write in turn.
 func TestNothingFollowsAFailedWriteOfTheManifest(t *testing.T) {
 	for nth := 1; ; nth++ {
 		var broken atomic.Pointer[string] // the manifest whose write failed
@@ -243,8 +242,8 @@ func TestNothingFollowsAFailedWriteOfTheManifest(t *testing.T) {
 	}
 }
 
-// The edit of a flush or a compaction fails to sync and may be in force or not. The files of either
-// outcome are there, whichever the disk shows at the next start, and no number is used twice.
+// The edit of a flush or compaction fails to sync, so it may or may not take effect. The files for
+// both outcomes are kept, and no file number is reused.
 func TestFilesStayWhenTheFateOfAnEditIsUnknown(t *testing.T) {
 	for name, do := range map[string]func(*DB) error{
 		"flush":   (*DB).Flush,

@@ -25,8 +25,8 @@ func awaitMetrics(t *testing.T, db *DB, what string, done func(m Metrics) bool) 
 	}
 }
 
-// Each flush left a table for good when the keys came in order: none was ever merged with its
-// neighbours, which took a file handle for each.
+// With keys written in order, the SSTables of many flushes are merged, so they do not use a file
+// descriptor each.
 func TestFewTablesOfManyFlushes(t *testing.T) {
 	const flushes = 200
 	for name, key := range map[string]func(i int) int{
@@ -61,7 +61,7 @@ func TestFewTablesOfManyFlushes(t *testing.T) {
 	}
 }
 
-// A program that runs for an instant, again and again, leaves a flush each time.
+// A short-lived program that leaves one SSTable per run does not accumulate them.
 func TestFewTablesOfShortRuns(t *testing.T) {
 	dir := t.TempDir()
 	for i := range 50 {
@@ -81,8 +81,8 @@ func TestFewTablesOfShortRuns(t *testing.T) {
 	}
 }
 
-// Keys that come in order had their tables moved to the bottom as they were written for level 0, not
-// compressed, for good.
+// With keys written in order, SSTables are moved to the bottom level without being rewritten, so
+// the flush must compress them.
 func TestKeysInOrderAreCompressed(t *testing.T) {
 	var size [2]uint64
 	for i, step := range []int{1, 7919} {

@@ -65,7 +65,7 @@ func TestForeignDirectories(t *testing.T) {
 	}
 }
 
-// Open removed every file whose name ended in .tmp, and empty directories of such names.
+// Open does not remove other programs' files or directories whose names end in .tmp.
 func TestFilesOfOthersStay(t *testing.T) {
 	for _, base := range []string{"thesis.tmp", "photos.tmp/", "CURRENT.tmp/", "CURRENT.tmp@",
 		"000009.sst.tmp", "MANIFEST-000009.tmp", "000009.wal.tmp/", "000009.wal.tmp@", "9.wal.tmp",
@@ -106,7 +106,7 @@ func TestFilesOfOthersStay(t *testing.T) {
 	}
 }
 
-// An Open that could not make its directory removed the symbolic link that was in its place.
+// An Open that cannot create its directory does not remove a symbolic link of that name.
 func TestOpenTakesBackOnlyWhatItMade(t *testing.T) {
 	root := t.TempDir()
 	check(t, os.Symlink(root+"/not/mounted", root+"/link"))
@@ -120,7 +120,7 @@ func TestOpenTakesBackOnlyWhatItMade(t *testing.T) {
 	}
 }
 
-// A store of another kind that has no CURRENT lost its manifest.
+// Open refuses another kind of store that has no CURRENT, and keeps its manifest.
 func TestStoresOfOtherKindsAreRefused(t *testing.T) {
 	for _, files := range []string{"CURRENT", "MANIFEST-000001 OPTIONS-000003 000002.log"} {
 		dir := t.TempDir()
@@ -141,7 +141,7 @@ func isCorrupt(err error) bool {
 	return ok
 }
 
-// An Open that refused a database kept the memory of the replay and of the first memtable.
+// An Open that refuses a database frees the memtables that it has allocated.
 func TestRefusedOpenFreesItsMemory(t *testing.T) {
 	size := func() (bytes int64) {
 		statm, err := os.ReadFile("/proc/self/statm")

@@ -102,7 +102,7 @@ func (s *garbageStory) shrinks(share float64) {
 	})
 }
 
-// What was deleted stayed on the disk until as much was written as there was.
+// The space of deleted data is reclaimed without further writes.
 func TestDeletedDataLeaveTheDisk(t *testing.T) {
 	// A pause amid the deletions has the first of them flushed, and the others may be too few.
 	const unflushed = 0.26 // minIdleFlushBytes of 4 MB
@@ -149,8 +149,8 @@ func TestDeletedDataLeaveTheDisk(t *testing.T) {
 	}
 }
 
-// The deletions of short-lived pairs, of a queue for instance, had compactions rewrite whatever lay
-// around them, again and again.
+// The tombstones of short-lived pairs, as in a queue, do not make compactions rewrite the
+// neighboring data repeatedly.
 func TestShortLivedPairsCostNothingLater(t *testing.T) {
 	s := newGarbageStory(t, Options{})
 	before := s.db.Metrics()
@@ -173,7 +173,8 @@ func TestShortLivedPairsCostNothingLater(t *testing.T) {
 	}
 }
 
-// What only a snapshot saw stayed for good when it was closed after the merge that met it.
+// Versions that only a snapshot needed are dropped once it is closed, even if a compaction has
+// already passed over them.
 func TestVersionsOfClosedSnapshotsLeaveTheDisk(t *testing.T) {
 	for name, o := range map[string]Options{
 		"": {}, "without filters": {FilterBitsPerKey: -1},
@@ -206,7 +207,7 @@ func TestVersionsOfClosedSnapshotsLeaveTheDisk(t *testing.T) {
 	}
 }
 
-// What an open snapshot sees is not rewritten again and again in the hope that it can go.
+// Data that an open snapshot needs is not rewritten repeatedly.
 func TestOpenSnapshotCausesNoRewriting(t *testing.T) {
 	s := newGarbageStory(t, Options{})
 	seen := s.db.NewSnapshot()

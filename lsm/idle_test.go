@@ -75,8 +75,8 @@ func TestLevelZeroIsCompactedWhenIdle(t *testing.T) {
 	})
 }
 
-// A commit that waited for a flush of more than trimAfter had the timer wait behind it: in simulated
-// time for ever.
+// The trim timer does not wait for a commit that is stalled for longer than trimAfter. In simulated
+// time, that would be a deadlock.
 func TestIdleTimerDoesNotWaitForCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool

@@ -112,8 +112,7 @@ func TestInspectRefusesWhatIsNoDatabase(t *testing.T) {
 	}
 }
 
-// TestLookingIntoTablesKeepsNoMemory: who opens a table to look into it gives back what its filter
-// and its index were moved to.
+// Inspecting an SSTable frees the memory of its filter and index afterward.
 func TestLookingIntoTablesKeepsNoMemory(t *testing.T) {
 	disk := vfs.NewMem()
 	db := mustOpen(t, "data", Options{FS: disk, ScrubPeriod: -1})

@@ -12,8 +12,8 @@ import (
 	"kvd/sstable"
 )
 
-// TestOrderGrowsAsItWouldBeSorted asks for the order over and over while few or many entries come,
-// some with a shorter common prefix.
+// Repeatedly extending a run by few or many entries, some with a shorter common prefix, gives the
+// same order as a full sort.
 func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 	for seed := range uint64(100) {
 		r := rand.New(rand.NewPCG(seed, 3))

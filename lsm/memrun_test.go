@@ -53,8 +53,8 @@ func turnsDuring(f func()) (n int) {
 	return n
 }
 
-// TestSortOfFlushYields: for 12 ms no timer of its processor fired, and the sort of keys with the
-// same head had no end. Who reads waits for nobody else.
+// The sort of a flush yields regularly, also among keys with equal heads. It does not yield if a
+// reader runs it or waits for it.
 func TestSortOfFlushYields(t *testing.T) {
 	db, want := memtableDB(t, 24<<20, nil), keysOfManySteps()
 	m := db.commit.mem
@@ -91,7 +91,7 @@ func TestSortOfFlushYields(t *testing.T) {
 	}
 }
 
-// TestReaderThatWaitsForASortIsCounted while it waits.
+// A reader is counted in sortWaiters only while it waits.
 func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	m := db.commit.mem
@@ -110,7 +110,7 @@ func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 	}
 }
 
-// TestFlushYieldsInItsSort has so little to write that all turns but some 20 are those of the sort.
+// The flush has so little to write that all but about 20 of its yields come from the sort.
 func TestFlushYieldsInItsSort(t *testing.T) {
 	o := roomyOptions(vfs.NewMem())
 	o.MemtableBytes = 24 << 20
@@ -131,7 +131,8 @@ func TestFlushYieldsInItsSort(t *testing.T) {
 	}
 }
 
-// TestKeysWithTheSameHeadAreSorted also where one ends with zeros, or is the beginning of another.
+// Keys with equal heads are sorted correctly, including keys that end in zeros or are prefixes of
+// others.
 func TestKeysWithTheSameHeadAreSorted(t *testing.T) {
 	r := rand.New(rand.NewPCG(2, 2))
 	for round := range 200 {

@@ -171,8 +171,8 @@ func newestIn(model []sstable.Key, user []byte, at sstable.Seq) (sstable.Key, bo
 	return sstable.Key{}, false
 }
 
-// TestIndexFullBeforeArena: tiny pairs fill the index first; the memtable is full then, and a batch
-// of more of them than an ordinary index takes gets a larger one.
+// Tiny pairs fill the index before the arena, which makes the memtable full. A batch with more
+// entries than a normal index holds gets a larger one.
 func TestIndexFullBeforeArena(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	n := 0
@@ -201,7 +201,7 @@ func TestIndexFullBeforeArena(t *testing.T) {
 	}
 }
 
-// TestIteratorBesideWritersSeesItsMoment: the order is asked for while writers go on.
+// An iterator sees a consistent view even if the memtable is sorted while writes continue.
 func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	db := memtableDB(t, 8<<20, nil)
 	m := db.commit.mem
@@ -312,8 +312,8 @@ func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/entries, "ns/entry")
 }
 
-// TestIdleDatabaseGivesMemoryBack: spare arenas and the unused part of the current one, while what
-// is in it stays.
+// An idle database releases its spare arenas and the unused part of the active one, and keeps its
+// entries.
 func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 	mem := vfs.NewMem()
 	o := roomyOptions(mem)
@@ -355,8 +355,8 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 	db.trimMemory() // a timer that was too late for Close
 }
 
-// TestOrderAskedAgain: sorting again and again is for memtables that grow fast in between; others
-// keep their order from then on, and one without new entries is left as it is.
+// A memtable is sorted again only if it has grown quickly. Otherwise it switches to the skip list,
+// or is left alone if it has no new entries.
 func TestOrderAskedAgain(t *testing.T) {
 	const room = 150_000 // to sort 4687 entries first
 	db := memtableDB(t, room, nil)
@@ -399,8 +399,8 @@ func TestOrderAskedAgain(t *testing.T) {
 	look(n, 1010)
 }
 
-// TestOrderAwaitsWhatIsBeingWritten: space that was reserved holds anything until its commit is
-// done.
+// A sort waits for commits in progress, because reserved space contains garbage until it is
+// written.
 func TestOrderAwaitsWhatIsBeingWritten(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	m := db.commit.mem
@@ -423,8 +423,7 @@ func TestOrderAwaitsWhatIsBeingWritten(t *testing.T) {
 	}
 }
 
-// TestFlushedMemtablesAreGone: each memtable linked to the next, and somebody kept the first of
-// all, so that the sorted runs of all memtables ever filled stayed in memory.
+// A stale pointer to one memtable does not keep later memtables and their runs in memory.
 func TestFlushedMemtablesAreGone(t *testing.T) {
 	db := mustOpen(t, "data", roomyOptions(vfs.NewMem()))
 	var runs []weak.Pointer[memindex.Run]
@@ -454,8 +453,7 @@ func TestFlushedMemtablesAreGone(t *testing.T) {
 	mustClose(t, db)
 }
 
-// The order of a memtable that was never flushed, of a database opened for reading say, is off the
-// Go heap, and Close left it there.
+// Close frees the off-heap run of a memtable that was never flushed, as in a read-only database.
 func TestCloseFreesOrderOfMemtable(t *testing.T) {
 	mem := vfs.NewMem()
 	o := Options{FS: mem}
@@ -485,8 +483,8 @@ func TestCloseFreesOrderOfMemtable(t *testing.T) {
 	}
 }
 
-// TestFrozenMemtableIsSortedOnce: an iterator asks up to a number that is beyond what a full
-// memtable has, and each of them sorted it again while its flush waited.
+// A frozen memtable is sorted only once, although iterators ask for sequence numbers beyond its
+// last.
 func TestFrozenMemtableIsSortedOnce(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	m := db.commit.mem

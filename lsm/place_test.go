@@ -60,7 +60,7 @@ func filesBelow(t *testing.T, dir string) map[string]string {
 	return all
 }
 
-// A database wrote over the files of another one when its path came to lead there.
+// A database keeps using its directory even if its path comes to refer to another database.
 func TestDatabaseStaysWhereItWasOpened(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -115,7 +115,7 @@ func TestDatabaseStaysWhereItWasOpened(t *testing.T) {
 	}
 }
 
-// Writes went on to be acknowledged when the files of the database had been removed.
+// Writes are rejected once the files of the database have been removed.
 func TestRemovedDatabaseRefusesWrites(t *testing.T) {
 	for _, again := range []bool{false, true} {
 		dir := t.TempDir() + "/data"
@@ -148,7 +148,7 @@ func check(t *testing.T, errs ...error) {
 	}
 }
 
-// Every user of the machine could read the files of a database.
+// Other users cannot read the files of a database.
 func TestDatabaseIsForItsOwner(t *testing.T) {
 	defer syscall.Umask(syscall.Umask(0o022))
 	const owner, readers, writers = 0o700, 0o750, 0o770
@@ -196,7 +196,7 @@ func TestDatabaseIsForItsOwner(t *testing.T) {
 	}
 }
 
-// TestDatabaseOfAGroup is made where what is made belongs to the group of the directory.
+// The database is created in a directory whose new entries inherit its group.
 func TestDatabaseOfAGroup(t *testing.T) {
 	defer syscall.Umask(syscall.Umask(0o022))
 	root := t.TempDir()
@@ -211,8 +211,7 @@ func TestDatabaseOfAGroup(t *testing.T) {
 	}
 }
 
-// Who had removed the lock file by hand could open the database beside the one that had it open, and
-// each wrote over the tables of the other.
+// Removing the lock file does not allow a second Open of a database that is in use.
 func TestRemovedLockFileUnlocksNothing(t *testing.T) {
 	dir := t.TempDir()
 	db := mustOpen(t, dir, tinyOptions(vfs.OS))

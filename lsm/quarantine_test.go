@@ -47,8 +47,7 @@ func (s *scrubbed) readers() map[string]func() error {
 	}
 }
 
-// A read that met damage was an error for its caller and nothing else: no line in the log, nothing
-// in the metrics, until a scrub came by.
+// Corruption that a read finds is logged and counted immediately, not only by the next scrub.
 func TestReadReportsDamage(t *testing.T) {
 	for _, way := range []string{"Get", "snapshot", "iterator", "iterator backwards"} {
 		t.Run(way, func(t *testing.T) {
@@ -80,7 +79,8 @@ func TestReadReportsDamage(t *testing.T) {
 	}
 }
 
-// What a read took for damage and the disk has whole is no damage in the end, whatever the period.
+// If a read reports corruption but the file on disk is intact, the quarantine is lifted, regardless
+// of the scrub period.
 func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 	for _, period := range []time.Duration{scrubTestPeriod, -1} {
 		synctest.Test(t, func(t *testing.T) {
@@ -112,7 +112,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 	}
 }
 
-// Damage in a table that only an iterator needs is told and not listed.
+// Corruption in an obsolete SSTable that only an iterator uses is reported, but not quarantined.
 func TestReadDamageOfAReplacedTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
@@ -145,7 +145,7 @@ func TestReadDamageOfAReplacedTable(t *testing.T) {
 	})
 }
 
-// A table that a compaction replaces after a read has met damage in it is on no list any more.
+// A quarantined SSTable that a running compaction replaces leaves the quarantine.
 func TestReadDamageGoesWithItsTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
@@ -191,7 +191,7 @@ func TestReadDamageGoesWithItsTable(t *testing.T) {
 	})
 }
 
-// A database that is opened to read only lists the damage that reads meet, and mends nothing.
+// A read-only database lists the corruption that reads find, and repairs nothing.
 func TestReadDamageReadOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails when a goroutine is left
 		s := newScrubbed(t, nil)

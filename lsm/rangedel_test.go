@@ -140,8 +140,8 @@ func TestCurrentSaysThatThereAreRangeTombstones(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A database that is open read only has no memtable that says what is flushed: its tables were taken
-// for deleted.
+// A read-only database has no active memtable that shows what is flushed. It must not take its
+// SSTables for deleted.
 func TestReadOnlyUnderARangeTombstone(t *testing.T) {
 	mem := vfs.NewMem()
 	db := mustOpen(t, "data", tinyOptions(mem))
@@ -205,8 +205,8 @@ func TestDeletedTablesAreDropped(t *testing.T) {
 	mustClose(t, db)
 }
 
-// Compactions rid tables of what is deleted in them, as soon as no snapshot sees it, and then the
-// range tombstone ends.
+// Compactions drop the entries under a range tombstone once no snapshot needs them, and then drop
+// the tombstone.
 func TestRangeTombstonesEnd(t *testing.T) {
 	db := mustOpen(t, "data", tinyOptions(vfs.NewMem()))
 	for i := range 1000 {

@@ -15,8 +15,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestLastIteratorFreesItsTables: tables that are compacted away stay for as long as any iterator
-// may read them, on whatever goroutine it was made or is closed, and are gone after that.
+// Obsolete SSTables are kept while any iterator may read them, whichever goroutines create and
+// close it, and are deleted afterward.
 func TestLastIteratorFreesItsTables(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := vfs.NewMem()
@@ -82,8 +82,8 @@ func TestLastIteratorFreesItsTables(t *testing.T) {
 	})
 }
 
-// An iterator that was closed while Close waited for readers gave the last state to Close as one to
-// free: its tables were removed as obsolete, and the database did not open again.
+// Closing an iterator while Close waits for readers must not cause the last state to be freed,
+// which would delete live SSTables.
 func TestIteratorClosedAmidCloseRemovesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := vfs.NewMem()

@@ -9,8 +9,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A crash amid the renames that recycle a log segment can leave the file under its old and its new
-// name. Reusing both made the second reuse overwrite the log in use.
+// A crash while a WAL segment is recycled can leave the file under both names. Reusing both would
+// overwrite the active WAL.
 func TestRecycledSegmentUnderTwoNamesAfterCrash(t *testing.T) {
 	fs := vfs.NewMem()
 	db := mustOpen(t, "data", tinyOptions(fs))
@@ -43,8 +43,8 @@ func TestRecycledSegmentUnderTwoNamesAfterCrash(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A segment of another database of the same shape was replayed: its number, its positions and its
-// sequence numbers are those that the manifest expects.
+// A segment of another database is refused, even if its number, positions and sequence numbers are
+// the expected ones.
 func TestLogOfAnotherDatabaseIsRefused(t *testing.T) {
 	fsys := vfs.NewMem()
 	for _, dir := range []string{"ours", "theirs"} {
@@ -79,7 +79,7 @@ func TestLogOfAnotherDatabaseIsRefused(t *testing.T) {
 	}
 }
 
-// A read-only Open of a directory that had lost CURRENT said that there was no database.
+// A read-only Open of a directory that has lost CURRENT reports that, and not a missing database.
 func TestReadOnlySaysThatCurrentIsMissing(t *testing.T) {
 	fsys := vfs.NewMem()
 	mustClose(t, mustOpen(t, "data", tinyOptions(fsys)))

@@ -147,8 +147,8 @@ func savedPairs(t *testing.T, disk *vfs.Mem, pairs int) map[string]string {
 	return model
 }
 
-// The power fails before every change of the disk while a database is restored, serves and takes
-// writes. Each time it goes on, has all that it had acknowledged, and ends as an ordinary one.
+// The power fails before every disk write while a database is being restored and serves reads and
+// writes. Each time, the restore resumes, keeps all acknowledged writes and finishes.
 func TestRestoreCrashAnywhere(t *testing.T) {
 	for _, mode := range []vfs.CrashMode{vfs.KeepAll, vfs.KeepNone, vfs.Random} {
 		t.Run(mode.String(), func(t *testing.T) {
@@ -222,8 +222,8 @@ func TestRestoreCrashAnywhere(t *testing.T) {
 	}
 }
 
-// Writes, reads, merges and restarts in any order, while the backup fails now and then, answer what
-// a map does.
+// Random writes, reads, compactions and restarts give the same results as a map, while the backup
+// fails intermittently.
 func TestRestoreHistories(t *testing.T) {
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -304,8 +304,8 @@ func TestRestoreHistories(t *testing.T) {
 	}
 }
 
-// The disk fails once, at any change, also where nobody knows whether it was made. The restore ends all
-// the same, at the latest after a restart, and nothing is missing.
+// Each disk write fails once in turn, also with an unknown outcome. The restore still finishes, at
+// the latest after a restart, and loses nothing.
 func TestRestoreFaultAnywhere(t *testing.T) {
 	disk := vfs.NewMem()
 	model := savedPairs(t, disk, 200)
@@ -339,8 +339,7 @@ func TestRestoreFaultAnywhere(t *testing.T) {
 	}
 }
 
-// A flush asked the backup whether it had older versions, for seconds each time that did not answer:
-// memtables filled up, and writes hung.
+// A flush makes no request to the backup, so an unresponsive backup does not stall writes.
 func TestRestoreFlushAsksNothing(t *testing.T) {
 	disk := vfs.NewMem()
 	savedPairs(t, disk, 200)
@@ -375,8 +374,8 @@ func TestRestoreFlushAsksNothing(t *testing.T) {
 	mustClose(t, db)
 }
 
-// One object that could not be read, and one that was damaged when it was saved, held up all others or
-// kept the node from starting again. What has come can be salvaged.
+// An unreadable or corrupt object neither holds up other downloads nor prevents a restart. The
+// downloaded data can be salvaged.
 func TestRestoreBesideBadTables(t *testing.T) {
 	disk := vfs.NewMem()
 	model := savedPairs(t, disk, 300)
@@ -415,8 +414,7 @@ func TestRestoreBesideBadTables(t *testing.T) {
 	mustClose(t, db)
 }
 
-// A database that had become read only fetched the whole backup again and again, and could install
-// nothing of it.
+// A database that has become read-only does not keep downloading SSTables that it cannot install.
 func TestRestoreFetchesNothingInVain(t *testing.T) {
 	disk := vfs.NewMem()
 	savedPairs(t, disk, 300)
@@ -446,8 +444,7 @@ func TestRestoreFetchesNothingInVain(t *testing.T) {
 	_ = db.Close() // it tells of the fault
 }
 
-// Tables took the last free bytes of a disk, and writes were refused. The restore goes on when there
-// is room again.
+// Downloads leave disk space for writes, and resume when there is space again.
 func TestRestoreLeavesRoomForWrites(t *testing.T) {
 	disk := vfs.NewMem()
 	model := savedPairs(t, disk, 300)

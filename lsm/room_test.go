@@ -10,8 +10,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestRoomForLayersAbove: a layer that puts something before the keys and values of its users can
-// take all that its users may write to the engine.
+// The engine's limits leave space for a higher layer to add a prefix to the largest keys and values
+// that its users may write.
 func TestRoomForLayersAbove(t *testing.T) {
 	disk := vfs.NewMem()
 	open := func() *DB {

@@ -546,8 +546,8 @@ func TestSalvageCrashes(t *testing.T) {
 	count(t, "crash points", crashes)
 }
 
-// TestSalvageBehindItsManifest loses the last edits of a manifest, which looks like a torn end: the
-// tables it lists are gone, and others are there. Those are used, and that is said.
+// The last edits of a manifest are lost, which looks like a torn tail: its SSTables are missing and
+// others exist. Salvage uses those and reports the uncertainty.
 func TestSalvageBehindItsManifest(t *testing.T) {
 	m, before := compactedAway(t)
 	for base, data := range before {
@@ -564,8 +564,8 @@ func TestSalvageBehindItsManifest(t *testing.T) {
 	}
 }
 
-// TestSalvageKnowsWhatWasReplaced damages the first edit of a manifest while a table is back that a
-// later edit removed: it must not bring deleted keys back.
+// The first edit of a manifest is corrupt, and an SSTable that a later edit removed exists again.
+// Salvage must not resurrect its deleted keys.
 func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
 	m, before := compactedAway(t)
 	for base, data := range before {
@@ -587,8 +587,8 @@ func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
 	}
 }
 
-// TestSalvageFindsTheTableBesideATornOne: what a crash left of an unfinished table has the name of
-// a sound one, which has its. Nothing is lost: the sound one is known by its identity.
+// An unfinished SSTable and an intact one have swapped names. Salvage finds the intact one by its
+// ID and loses nothing.
 func TestSalvageFindsTheTableBesideATornOne(t *testing.T) {
 	m, _ := compactedAway(t)
 	torn := filepath.Base(datadir.TableName("", 99))
@@ -645,7 +645,7 @@ func (m *salvageImage) salvage(t *testing.T) (map[string]string, *SalvageReport)
 	return contentsOf(t, disk, salvageTo), report
 }
 
-// TestSalvageForeignLog: the segment of another database verifies, and is left aside.
+// A valid segment of another database is skipped.
 func TestSalvageForeignLog(t *testing.T) {
 	m, _ := compactedAway(t)
 	written := func(files map[string][]byte) map[string][]byte {
@@ -724,8 +724,7 @@ func TestSalvageRefuses(t *testing.T) {
 	}
 }
 
-// TestSalvageLeavesItsTarget: the empty directory that was to become the database is there when all
-// but the last step went well.
+// The empty destination directory still exists if the last step of a salvage fails.
 func TestSalvageLeavesItsTarget(t *testing.T) {
 	m := newSalvageImage(t, 1)
 	disk := m.disk(t, m.files)
@@ -744,8 +743,8 @@ func TestSalvageLeavesItsTarget(t *testing.T) {
 	}
 }
 
-// TestSalvageCutShortIsNoDatabase loses power at every step of putting the new database into a
-// directory that is there: it holds the whole database then or none.
+// The power fails at every step of moving the new database into an existing directory, which then
+// contains either the whole database or none.
 func TestSalvageCutShortIsNoDatabase(t *testing.T) {
 	m := newSalvageImage(t, 1)
 	disk := m.disk(t, m.files)
@@ -787,8 +786,8 @@ func TestSalvageCutShortIsNoDatabase(t *testing.T) {
 	}
 }
 
-// TestSalvagesDoNotMix: of two to one directory at once the later one is refused. It removed what
-// the first had written.
+// Of two concurrent salvages to one directory, the second is refused and leaves the files of the
+// first alone.
 func TestSalvagesDoNotMix(t *testing.T) {
 	m := newSalvageImage(t, 1)
 	disk := m.disk(t, m.files)

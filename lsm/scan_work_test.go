@@ -72,8 +72,7 @@ var layouts = []struct {
 	}},
 }
 
-// TestBoundedScanEndsAtItsBound: a scan in a snapshot, or of an iterator from before, passed over
-// all that had been written since behind its bounds.
+// A scan at an older sequence number does not step over newer entries beyond its bounds.
 func TestBoundedScanEndsAtItsBound(t *testing.T) {
 	for _, l := range layouts {
 		t.Run(l.name, func(t *testing.T) {
@@ -118,8 +117,7 @@ func TestBoundedScanEndsAtItsBound(t *testing.T) {
 	}
 }
 
-// TestBoundedScanReadsItsBlocksOnly: what lies behind the bounds of a scan is not read from disk
-// either.
+// A scan does not read blocks beyond its bounds from disk.
 func TestBoundedScanReadsItsBlocksOnly(t *testing.T) {
 	for _, l := range layouts[1:] {
 		t.Run(l.name, func(t *testing.T) {
@@ -148,7 +146,7 @@ func TestBoundedScanReadsItsBlocksOnly(t *testing.T) {
 	}
 }
 
-// TestManyVersionsArePassedAtOnce: a scan stepped over each version of a key that a memtable had.
+// A scan seeks past the many versions of a key in a memtable instead of stepping over each.
 func TestManyVersionsArePassedAtOnce(t *testing.T) {
 	const versions = 20_000
 	for _, linked := range []bool{false, true} {

@@ -200,8 +200,8 @@ func TestScrubFindsAndHeals(t *testing.T) {
 	}
 }
 
-// A block that is damaged and not in memory is beyond healing: it is reported in each pass, its
-// table is listed and left alone by compactions, reads of it fail, and everything else goes on.
+// A corrupt block that is not in memory cannot be repaired. Each pass reports it, its SSTable is
+// quarantined, reads of the block fail, and everything else works.
 func TestScrubDamagedBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
@@ -263,8 +263,8 @@ func TestScrubDamagedBlock(t *testing.T) {
 	})
 }
 
-// A sector that cannot be read is damage with its own reason, and hides no more than itself. If it
-// reads at the second try, the table moves elsewhere.
+// An unreadable sector is reported with its own reason and hides no other corruption. If a second
+// read succeeds, the SSTable is rewritten.
 func TestScrubReadError(t *testing.T) {
 	var bad struct {
 		sync.Mutex
@@ -307,7 +307,7 @@ func TestScrubReadError(t *testing.T) {
 	}
 }
 
-// A process without file handles cannot look; that is no damage.
+// A lack of file descriptors is not reported as corruption.
 func TestScrubWithoutHandles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var none atomic.Bool
@@ -336,8 +336,8 @@ func TestScrubWithoutHandles(t *testing.T) {
 	})
 }
 
-// TestScrubWithoutManifest: a manifest that cannot be started for once loses nothing. Writes go on,
-// and the next scrub heals what this one could not.
+// One failure to start a new manifest loses nothing. Writes continue, and the next scrub completes
+// the repair.
 func TestScrubWithoutManifest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var none atomic.Bool
@@ -509,8 +509,8 @@ func TestScrubRequests(t *testing.T) {
 	})
 }
 
-// TestScrubAmidEverything scrubs without a pause while tables come and go, logs are switched and
-// files reused. Whatever it calls damage is a false alarm.
+// TestScrubAmidEverything scrubs continuously while SSTables are created and deleted and WAL
+// segments are rotated and recycled. It must report no corruption.
 func TestScrubAmidEverything(t *testing.T) {
 	passes, began := uint64(0), time.Now()
 	for seed := uint64(0); ; seed++ {
@@ -591,9 +591,9 @@ func churn(t *testing.T, db *DB, r *rand.Rand, rounds int) {
 	}
 }
 
-// TestScrubRandomDamage flips a byte of a file in use. A scrub finds it, or nobody needs the byte:
-// then a loss of power loses nothing, and neither does one after all was healed. What is not healed
-// is a table of which nothing wrong is served.
+// TestScrubRandomDamage flips a byte of a live file. Either a scrub finds it, or the byte is not
+// needed. A power loss then loses nothing, also after a repair. An SSTable that cannot be repaired
+// never returns wrong data.
 func TestScrubRandomDamage(t *testing.T) {
 	healed, harmless, left, began := 0, 0, 0, time.Now()
 	for seed := uint64(0); seed < defaultModelSeeds/20 || time.Since(began) < *budget; seed++ {
@@ -673,8 +673,7 @@ func TestScrubRate(t *testing.T) {
 	}
 }
 
-// TestScrubEndsWithItsContext: a damaged table that a compaction has is waited for, but not by a
-// Scrub whose context has ended.
+// A scrub waits for a compaction that is using a corrupt SSTable, but only until its context ends.
 func TestScrubEndsWithItsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)

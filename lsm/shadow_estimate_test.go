@@ -58,8 +58,8 @@ func (s *burialStory) has(what string, least, most uint64) {
 	}
 }
 
-// Large values that had been overwritten with next to nothing stayed on the disk until as much was
-// written as there was.
+// The space of large values that are overwritten with tiny ones is reclaimed without further
+// writes.
 func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 	upper := compaction.Config{BaseBytes: 256 << 10, TableBytes: 64 << 10}
 	for name, story := range map[string]func(s *burialStory){
@@ -116,8 +116,8 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 	}
 }
 
-// Deletions that come in bursts have the tree rewritten when one burst is worth it. When all of
-// them together had to be, 5.6 bytes were written for each that was deleted, and not 2.8.
+// With bursts of deletions, the tree is rewritten only when a single burst justifies it. Counting
+// all bursts together would write 5.6 instead of 2.8 bytes per deleted byte.
 func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := roomyOptions(vfs.NewMem())
@@ -168,8 +168,8 @@ func TestOverwritesOfAllSizesShadowNothing(t *testing.T) {
 	})
 }
 
-// A counter beside large values buries one of them, however often it changes. Each change counted,
-// and a flush followed every pause.
+// A counter shadows only one older version, however often it changes, so pauses between its updates
+// cause no flushes.
 func TestCounterCausesNoFlushes(t *testing.T) {
 	tellBurial(t, compaction.Config{}, func(s *burialStory) {
 		before := s.db.Metrics().FlushedBytes

@@ -18,10 +18,10 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestStallsEnd writes much faster than a slow disk takes it, with trees of every shape, while now
-// and then a table cannot be made or is found damaged. Time is simulated: when a writer waits and
-// nobody is left who would wake it, the test ends at once as a deadlock; and no write may wait for
-// 5 s, or be refused for as long after a failure that passed.
+// TestStallsEnd writes much faster than a slow disk can absorb, with trees of every shape, while
+// SSTables occasionally cannot be created or are corrupt. Time is simulated, so a writer that
+// nothing will wake is an immediate deadlock. No write may wait for 5 s, or be rejected for that
+// long after a transient failure has ended.
 func TestStallsEnd(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(4)) // merges are split in more than two
 	seeds := uint64(12)
@@ -142,10 +142,9 @@ func (s *stallRun) damage(db *DB, mem *vfs.Mem) {
 	}
 }
 
-// TestFlushBesideBusyGoroutines: those who compute without a pause have a processor for 10 ms each,
-// and a flush, with the log behind, needs not many more turns than its work is long: 0.3 to 0.9 s,
-// where it takes 0.06 to 0.2 alone. When it gave its processor up at each step and each write, it
-// was 27 s.
+// CPU-bound goroutines keep a processor for 10 ms each, so a flush beside them must not yield too
+// often. It takes 0.3 to 0.9 s, compared with 0.06 to 0.2 s alone. Yielding at every step and write
+// would take 27 s.
 func TestFlushBesideBusyGoroutines(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
 	value := make([]byte, 1000)

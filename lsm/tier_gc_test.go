@@ -27,7 +27,7 @@ func rewriteCold(t *testing.T, db *DB) {
 	awaitUnread(t, db)
 }
 
-// After the first refused deletion no table moved any more, so the disk filled.
+// SSTables keep moving while the store refuses deletions, so the disk does not fill up.
 func TestColdTablesMoveWhileDeletionsAreRefused(t *testing.T) {
 	t.Parallel()
 	store := newMemoryStore(t)
@@ -63,7 +63,8 @@ func TestColdTablesMoveWhileDeletionsAreRefused(t *testing.T) {
 	checkCold(t, db)
 }
 
-// A folder marker was taken for the object of a clone: the old objects were never deleted.
+// A folder marker is not taken for the object of a clone, which would stop all deletions of old
+// objects.
 func TestColdFolderMarkerIsNoClone(t *testing.T) {
 	t.Parallel()
 	store := newMemoryStore(t)
@@ -93,7 +94,7 @@ func (s truncatingStore) List(ctx context.Context, prefix string) iter.Seq2[tier
 	}
 }
 
-// A truncated listing hid the objects of a clone, and what the clone needed was deleted.
+// A truncated listing could hide the objects of a clone, so nothing is deleted after one.
 func TestColdIncompleteListingDeletesNothing(t *testing.T) {
 	t.Parallel()
 	store := newMemoryStore(t)

@@ -14,9 +14,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// A database takes in 100 partitions, four at a time, of which nine tenths are marked, beside writes
-// all over what it has. The store is slower than the copy. What is marked goes there, nothing
-// else does, little is fetched again, and the disk never has much of it.
+// A database receives 100 partitions, four at a time and nine tenths of them marked cold, along
+// with writes to its other keys. The store is slower than the copy. Only the marked keys move,
+// little is downloaded again, and little of the marked data is on the disk at any time.
 func TestMarkedKeysPassThrough(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const parts, each, hot, page = 100, 500, 50, 50
@@ -74,8 +74,8 @@ func TestMarkedKeysPassThrough(t *testing.T) {
 	})
 }
 
-// What is marked waits on the disk while the store is away, and nobody waits with it. Keys that were
-// there before their mark move, too, and no others.
+// While the store is unavailable, marked keys stay on the disk and block no caller. Keys that
+// existed before their mark move too, and no others do.
 func TestMarkedKeysWaitForTheStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := newMemoryStore(t)

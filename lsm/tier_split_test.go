@@ -64,8 +64,8 @@ func cutColdDB(t *testing.T, store *memoryStore) *DB {
 	return db
 }
 
-// A tenth of a table is read all the time. The rest gets tables of its own, which are not joined
-// with it again, and move when Tier.After is over and not before, also across a restart.
+// A tenth of an SSTable is read constantly. The rest is split off, is not merged back, and moves
+// when Tier.After has passed but not earlier, also across a restart.
 func TestColdStretchesMove(t *testing.T) {
 	store := newMemoryStore(t)
 	o := coldOptions(vfs.NewMem(), store)
@@ -101,8 +101,8 @@ func TestColdStretchesMove(t *testing.T) {
 	}
 }
 
-// Hot keys that reached into a chunk by a little had not been read when the table was cut. They got
-// into the stretch, which stayed for them, was joined and cut again.
+// Hot keys that extend slightly into an unread chunk must not end up in the cold span, which would
+// then be merged and split again.
 func TestColdStretchHasAMargin(t *testing.T) {
 	const size = 32 * remote.ChunkBytes
 	u := remote.NewUsage(size, 0)
@@ -116,7 +116,7 @@ func TestColdStretchHasAMargin(t *testing.T) {
 	}
 }
 
-// Reads at random leave long stretches alone for a while, other ones each day.
+// Random reads leave different long spans unread each day, which is no reason to split.
 func TestColdTableReadAtRandomIsNotCut(t *testing.T) {
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
 	defer func() { mustClose(t, db) }()
@@ -129,7 +129,7 @@ func TestColdTableReadAtRandomIsNotCut(t *testing.T) {
 	}
 }
 
-// Writes of the keys that are read had all cold tables between them fetched, and kept on the disk.
+// Writes to hot keys do not cause the remote SSTables between them to be downloaded.
 func TestMergeSparesColdTables(t *testing.T) {
 	store := newMemoryStore(t)
 	db := cutColdDB(t, store)
@@ -168,7 +168,7 @@ func TestColdTableStaysColdAfterFewWrites(t *testing.T) {
 	}
 }
 
-// Keys that came to lie between two cold tables moved with them, when each of these got a key too.
+// New keys between two remote SSTables stay local, even if each of those SSTables also gets a key.
 func TestKeysBetweenColdTablesStay(t *testing.T) {
 	db := cutColdDB(t, newMemoryStore(t))
 	defer func() { mustClose(t, db) }()
@@ -185,8 +185,8 @@ func TestKeysBetweenColdTablesStay(t *testing.T) {
 	}
 }
 
-// Each merge of a few keys made a table young again that was on its way out, and cut a sliver off
-// a full one.
+// Compacting a few keys into an SSTable neither resets its last use nor splits a sliver off a full
+// one.
 func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 	o := coldOptions(vfs.NewMem(), newMemoryStore(t))
 	o.Compaction.TableBytes = 256 << 10
@@ -204,7 +204,8 @@ func TestColdTablesAgeBesideFewWrites(t *testing.T) {
 	}
 }
 
-// A table of which a little was read each day moved, for each merge forgot what had been read.
+// Reads accumulate across compactions, so an SSTable of which a little is read every day stays
+// local.
 func TestColdReadsAddUpAcrossMerges(t *testing.T) {
 	db := wideColdDB(t, coldOptions(vfs.NewMem(), newMemoryStore(t)))
 	defer func() { mustClose(t, db) }()
@@ -218,7 +219,7 @@ func TestColdReadsAddUpAcrossMerges(t *testing.T) {
 	}
 }
 
-// A flush opened the tail of a cold table for each key that it looked up, and writers waited for it.
+// A flush does not open the tails of remote SSTables, because writers would wait for that.
 func TestFlushReadsNoTail(t *testing.T) {
 	var opened atomic.Int64
 	disk := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {

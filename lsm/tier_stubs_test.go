@@ -42,8 +42,8 @@ func stubFiles(t *testing.T, disk vfs.FS) []uint64 {
 	return files
 }
 
-// Stubs cost no request, also after a restart; while the store is away they tell which keys there
-// are not; what is newer hides them; and they go with their table.
+// Reading a stub needs no request, also after a restart. While the store is unavailable, stubs show
+// which keys are absent. Newer versions hide stubs, and a stub file is deleted with its SSTable.
 func TestStubsStayOnTheDisk(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)

@@ -93,8 +93,8 @@ func checkCold(t *testing.T, db *DB) {
 	}
 }
 
-// A table that nobody reads leaves a hundredth on the disk; a key that it has costs one request,
-// one that it lacks none, and all of it is there after a restart.
+// A remote SSTable leaves about 1% of its size on the disk. A lookup takes one request for a key
+// that exists and none for a missing key, and all data survives a restart.
 func TestColdTablesAreRead(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)
@@ -145,8 +145,8 @@ func TestColdTablesAreRead(t *testing.T) {
 	}
 }
 
-// Two databases from one checkpoint each have an owner of their own: whatever one of them drops,
-// the other reads all.
+// Two databases from one checkpoint have different owner IDs. Whatever one of them drops, the other
+// can still read all its data.
 func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)
@@ -205,7 +205,7 @@ func TestColdCheckpointKeepsItsObjects(t *testing.T) {
 	mustClose(t, db)
 }
 
-// Somebody copies the directory with cp, and starts the copy beside the original.
+// A copy of the directory, made with cp, runs beside the original.
 func TestColdCopyOfTheDirectoryOwnsNothing(t *testing.T) {
 	store, disk := newMemoryStore(t), vfs.NewMem()
 	o := coldOptions(disk, store)

@@ -28,8 +28,8 @@ type queue struct {
 	options  Options
 }
 
-// TestTakingFromAQueueIsLinear: each look for the first pair passed over all that had been deleted
-// before it, so that n pairs cost n*n steps.
+// Repeatedly taking the first pair does not step over all earlier tombstones, which would cost n*n
+// steps for n pairs.
 func TestTakingFromAQueueIsLinear(t *testing.T) {
 	small := Options{MemtableBytes: 8 << 10, Compaction: compaction.Config{
 		BaseBytes: 64 << 10, TableBytes: 16 << 10,
@@ -121,8 +121,7 @@ func awaitMerges(db *DB) {
 	}
 }
 
-// TestTakingWhatComesAnywhereIsLinear: what was put in front of the first pair, as more urgent items
-// are, had scans pass over much of what had been taken.
+// Taking pairs stays linear even if new ones are put before the first, as in a priority queue.
 func TestTakingWhatComesAnywhereIsLinear(t *testing.T) {
 	for name, key := range map[string]func(r *rand.Rand, i int) int{
 		"priorities": func(r *rand.Rand, _ int) int { return r.IntN(1e8) },

@@ -95,7 +95,7 @@ func TestTryApplyNeverWaits(t *testing.T) {
 	}
 }
 
-// TestTryApplyReadOnly: there is no log, and nothing to wait for.
+// A read-only database has no WAL, so TryApply has nothing to wait for.
 func TestTryApplyReadOnly(t *testing.T) {
 	mem := vfs.NewMem()
 	mustClose(t, mustOpen(t, "data", Options{FS: mem}))
@@ -108,7 +108,7 @@ func TestTryApplyReadOnly(t *testing.T) {
 	mustClose(t, db)
 }
 
-// TestTryApplyLarge: what would fill the log's buffer is left to Apply, which then writes it.
+// TryApply refuses a batch that would fill the WAL buffer, and Apply writes it.
 func TestTryApplyLarge(t *testing.T) {
 	db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 	var b Batch
@@ -119,8 +119,8 @@ func TestTryApplyLarge(t *testing.T) {
 	mustClose(t, db)
 }
 
-// TestSyncWhileWritesAreRefused: a table that cannot be made has writes refused for the time being,
-// but says nothing of the log. What was written before can still be made durable, and is.
+// A failure to create an SSTable suspends writes but does not affect the WAL, so earlier writes can
+// still be made durable.
 func TestSyncWhileWritesAreRefused(t *testing.T) {
 	var broken atomic.Bool
 	mem := vfs.NewMem()
@@ -161,8 +161,8 @@ func TestSyncWhileWritesAreRefused(t *testing.T) {
 	mustClose(t, db)
 }
 
-// TestSyncAcrossAReplacedLog: a log that could not be written is replaced once what it held is in
-// tables. An empty batch applied meanwhile says nothing before that, and afterwards the truth.
+// A failed WAL is replaced once its entries are in SSTables. An empty Sync batch does not succeed
+// before that, and reports the true outcome afterward.
 func TestSyncAcrossAReplacedLog(t *testing.T) {
 	var full atomic.Bool
 	mem := vfs.NewMem()

@@ -9,8 +9,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestTryGetReadsNoFile: what is in memory it finds, or knows to be nowhere, and of the rest it says
-// that it has not looked.
+// TryGet answers from memory, also for absent keys, and reports that it is not done if it would
+// have to read a file.
 func TestTryGetReadsNoFile(t *testing.T) {
 	var reads atomic.Int64
 	fsys := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {

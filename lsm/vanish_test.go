@@ -105,8 +105,9 @@ func TestOverwrittenKeyNeverVanishes(t *testing.T) {
 	mustClose(t, db)
 }
 
-// TestStateBeforeSequence reads the source: whoever takes the visible sequence number to read with
-// has taken the state before, or holds the lock under which compactions learn of snapshots.
+// TestStateBeforeSequence checks the source code. A function that loads the visible sequence number
+// for a read must have loaded the read state first, or must hold the lock under which compactions
+// list snapshots.
 func TestStateBeforeSequence(t *testing.T) {
 	files, err := filepath.Glob("*.go")
 	if err != nil {

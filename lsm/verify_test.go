@@ -80,7 +80,7 @@ func TestVerifyRefusesAnOpenDatabase(t *testing.T) {
 	}
 }
 
-// Verify stopped at what it could not read, or took it for the end.
+// Verify continues after a read error and does not take it for the end of a file.
 func TestVerifyReadsOnAfterErrors(t *testing.T) {
 	s := shaped(t, "killed")
 	disk, err := s.disk(s.files)
@@ -122,7 +122,7 @@ func TestVerifyReadsOnAfterErrors(t *testing.T) {
 
 var errTestRead = errors.New("the disk does not say")
 
-// Verify stopped at the first damage of a file, so that nobody knew how much was lost.
+// Verify reports every corrupt region of a file, not just the first.
 func TestVerifyNamesEveryDamagedPlace(t *testing.T) {
 	s := shaped(t, "killed")
 	files := maps.Clone(s.files)
@@ -200,7 +200,7 @@ func TestVerifyListsLeftovers(t *testing.T) {
 	}
 }
 
-// Without CURRENT or a manifest every file is looked at by itself, and what is sound is counted.
+// Without CURRENT or a manifest, Verify checks each file independently and counts the intact ones.
 func TestVerifyWithoutManifest(t *testing.T) {
 	s := shaped(t, "closed")
 	undamaged := Verification{}

@@ -47,7 +47,7 @@ func TestThrottledWriterRecomputesDelay(t *testing.T) {
 	})
 }
 
-// Writers who had queued for a delay slept on when it was over, and so did those who came later.
+// When throttling ends, queued writers wake up and new writers do not wait.
 func TestLiftedDelayIsOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
@@ -79,7 +79,7 @@ func TestLiftedDelayIsOver(t *testing.T) {
 	})
 }
 
-// When every write had its own short sleep, the price of pacing was in the p99 of all of them.
+// Throttled writers sleep rarely and for long, so that throttling does not raise the p99 latency.
 func TestDelayedWritersSleepSeldom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
