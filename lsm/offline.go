@@ -27,27 +27,35 @@ type LevelTable = manifest.LevelTable
 type RemovedTable = manifest.RemovedTable
 
 // Layout describes a data directory according to its current manifest.
+// Its fields are documented at [repair.Layout].
 type Layout = repair.Layout
 
 // ManifestEdit is one record of a manifest. Numeric fields that the record does not change are 0.
+// Its fields are documented at [repair.ManifestEdit].
 type ManifestEdit = repair.ManifestEdit
 
 // LogWrite is one write in a WAL segment. Key and Value are valid only during the callback.
+// Its fields are documented at [repair.LogWrite].
 type LogWrite = repair.LogWrite
 
 // LogInfo summarizes a WAL segment.
+// Its fields are documented at [repair.LogInfo].
 type LogInfo = repair.LogInfo
 
 // Place is one version of a key and its location on disk.
+// Its fields are documented at [repair.Place].
 type Place = repair.Place
 
 // Verification is the result of [Verify].
+// Its fields are documented at [repair.Verification].
 type Verification = repair.Verification
 
 // SalvageReport is the result of [Salvage].
+// Its fields are documented at [repair.SalvageReport].
 type SalvageReport = repair.SalvageReport
 
 // Loss describes one corrupt region and the data lost with it.
+// Its fields are documented at [repair.Loss].
 type Loss = repair.Loss
 
 // ErrNothingSalvaged means that no part of the database was readable. Nothing was written.

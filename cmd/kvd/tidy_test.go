@@ -54,9 +54,36 @@ var imports = map[string][]string{
 	},
 	"lsm/tier/tierurl": {"kvd/lsm/tier", "kvd/lsm/tier/s3"},
 	"lsm": {
-		"kvd/compaction", "kvd/lsm/internal/opened", "kvd/lsm/kv", "kvd/lsm/procs",
-		"kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
-		"kvd/sstable/offheap", "kvd/sstable/rcu", "kvd/wal",
+		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest",
+		"kvd/lsm/internal/memindex", "kvd/lsm/internal/opened", "kvd/lsm/internal/rangedel",
+		"kvd/lsm/internal/remote", "kvd/lsm/internal/repair", "kvd/lsm/internal/walfile",
+		"kvd/lsm/kv", "kvd/lsm/procs", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
+		"kvd/sstable/rcu", "kvd/wal",
+	},
+	"lsm/internal/datadir": {
+		"kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
+	},
+	"lsm/internal/manifest": {
+		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/rangedel", "kvd/lsm/kv",
+		"kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
+	},
+	"lsm/internal/memindex": {
+		"kvd/lsm/procs", "kvd/sstable", "kvd/sstable/offheap",
+	},
+	"lsm/internal/rangedel": {
+		"kvd/compaction", "kvd/lsm/kv", "kvd/sstable",
+	},
+	"lsm/internal/remote": {
+		"kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest", "kvd/lsm/kv", "kvd/lsm/tier",
+		"kvd/lsm/vfs", "kvd/sstable",
+	},
+	"lsm/internal/repair": {
+		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest",
+		"kvd/lsm/internal/rangedel", "kvd/lsm/internal/remote", "kvd/lsm/internal/walfile",
+		"kvd/lsm/kv", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
+	},
+	"lsm/internal/walfile": {
+		"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
 	"replication": {
 		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/lsm/kv", "kvd/lsm/procs",
@@ -94,7 +121,8 @@ var pure = []string{
 	"compaction/throttle.go", "compaction/manual.go", "compaction/levels.go", "compaction/job.go",
 	"compaction/subcompaction.go", "compaction/l0.go", "compaction/small_tables.go", "compaction/limits.go",
 	"compaction/garbage.go",
-	"lsm/edit.go", "lsm/batch.go", "lsm/kv/batch.go", "lsm/procs/controller.go",
+	"lsm/internal/manifest/edit.go", "lsm/internal/manifest/state.go", "lsm/internal/walfile/record.go",
+	"lsm/batch.go", "lsm/kv/batch.go", "lsm/procs/controller.go",
 	"replication/ring/ring.go", "replication/ring/merkle.go", "replication/ring/level.go",
 	"replication/ring/placement.go", "replication/ring/shares.go", "replication/ring/assign.go",
 	"replication/ring/topology.go", "replication/ring/quorum.go",
@@ -356,7 +384,9 @@ func TestTidyClock(t *testing.T) {
 		`MarshalBinary|MarshalText|AppendFormat|Format)\((0|time\.|\))|time\.(Date|Parse|Unix)\w*\(`)
 	for _, s := range sources(t) {
 		switch s.dir() {
-		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs":
+		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs",
+			"lsm/internal/datadir", "lsm/internal/manifest", "lsm/internal/memindex", "lsm/internal/rangedel",
+			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/walfile":
 		default:
 			continue
 		}
