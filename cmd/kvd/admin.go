@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"runtime"
+	"strconv"
 	"sync"
 	"time"
 
@@ -208,4 +209,18 @@ func answerChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	for _, f := range failed {
 		fmt.Fprintln(w, f)
 	}
+}
+
+// take serves at addr as soon as that can be had.
+func (a *admin) take(ctx context.Context, before *succession, addr string) error {
+	_, err := take(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
+	return err
+}
+
+// portAfter is where the admin of a node is found that was told no place for it: beside the port
+// for clients, on this machine only.
+func portAfter(addr net.Addr) string {
+	_, port, _ := net.SplitHostPort(addr.String())
+	n, _ := strconv.Atoi(port) // it is one that the system gave
+	return net.JoinHostPort("127.0.0.1", strconv.Itoa(min(n+1, 1<<16-1)))
 }

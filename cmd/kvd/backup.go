@@ -79,7 +79,7 @@ func storeURL(typed string) (string, error) {
 		return filepath.Abs(typed)
 	}
 	if err := tierurl.Check(typed); err != nil {
-		return "", &usageError{err: err}
+		return "", &usageError{Err: err}
 	}
 	return typed, nil
 }

@@ -2,12 +2,9 @@ package main
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
-	"kvd/lsm"
 	"kvd/lsm/backup"
 	"kvd/replication/ring"
 )
@@ -71,22 +68,5 @@ func TestRuleDifferences(t *testing.T) {
 		if got != want {
 			t.Errorf("prefix %q: got %q, want %q", prefix, got, want)
 		}
-	}
-}
-
-// TestNodeOfClusterServesWhileRestored: it was told that it had nothing of its cluster.
-func TestNodeOfClusterServesWhileRestored(t *testing.T) {
-	dir, tls := t.TempDir(), t.TempDir()
-	for name, text := range map[string]string{
-		filepath.Join(dir, lsm.RestoringName): "", filepath.Join(tls, foundedFile): "n1 127.0.0.1:1\n",
-		filepath.Join(tls, "ca.pem"): "",
-	} {
-		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	s := serveSettings{data: dir, tls: tls, id: "n1"}
-	if err := s.checkOrigin(); err != nil {
-		t.Error(err)
 	}
 }

@@ -106,7 +106,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		name := strings.TrimSuffix(args[0], "/") // as keys have it
 		if err := ring.CheckBucket(name); err != nil {
-			return &usageError{err: err}
+			return &usageError{Err: err}
 		}
 		if meanings[args[1]] == "" {
 			return usagef("rule %q: must be siblings, lww or linearizable", args[1])

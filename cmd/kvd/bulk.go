@@ -14,6 +14,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/server"
 )
 
 // store is where import writes and export reads: a node by itself, a cluster, or a directory that
@@ -71,7 +72,7 @@ func openOffline(dir string, readOnly bool) (*lsm.DB, error) {
 		return nil, err
 	}
 	if !readOnly {
-		if err := checkDataDir(dir); err != nil {
+		if err := server.CheckDataDir(dir); err != nil {
 			return nil, err
 		}
 	}
@@ -315,4 +316,23 @@ func (r *bulkReport) outcome(what string) error {
 		return nil
 	}
 	return fmt.Errorf("%d of the %s were skipped because of errors; see above", r.failed, what)
+}
+
+// claimOffline refuses the database of a node of a cluster, and makes one that may be written that
+// of a node by itself.
+func claimOffline(db *lsm.DB) error {
+	if err := replication.CheckUnowned(db); err != nil {
+		return err
+	}
+	return claimAgain(db)
+}
+
+// claimAgain does what ClaimAlone asks for before a database is closed. One that takes no writes
+// stays as it is.
+func claimAgain(db *lsm.DB) error {
+	err := replication.ClaimAlone(db)
+	if errors.Is(err, lsm.ErrReadOnly) {
+		return nil
+	}
+	return err
 }

@@ -137,7 +137,7 @@ column of "kvd cert ls") does not change.`, role),
 		name := args[0]
 		if err := issue(dir, name); err != nil {
 			if bad, ok := errors.AsType[*netquic.NameError](err); ok {
-				return &usageError{err: bad}
+				return &usageError{Err: bad}
 			}
 			return err
 		}

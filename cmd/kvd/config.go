@@ -57,7 +57,7 @@ func (p *program) configure(cmd *cobra.Command, args []string) error {
 		err = checkExpiry(cmd)
 	}
 	if err != nil {
-		return &usageError{err: err}
+		return &usageError{Err: err}
 	}
 	return p.checkOutput()
 }
@@ -70,7 +70,7 @@ func (p *program) readConfig(cmd *cobra.Command) (path string, values map[string
 		return "", nil, usagef("config file %s: %w", given, err)
 	}
 	if values, err = readConfig(path, settingNames(cmd.Root())); err != nil {
-		return "", nil, &usageError{err: err}
+		return "", nil, &usageError{Err: err}
 	}
 	return path, values, nil
 }
@@ -276,7 +276,7 @@ func (p *program) showConfig(cmd *cobra.Command) error {
 	}
 	visit(cmd.Root())
 	if err != nil {
-		return &usageError{err: err}
+		return &usageError{Err: err}
 	}
 	table := p.newTable("SETTING", "VALUE", "SOURCE")
 	for _, name := range settingNames(cmd.Root()) {

@@ -325,3 +325,11 @@ func installHint() string {
 	}
 	return "  go install ./cmd/kvd         install kvd (Go's bin directory must be in your PATH)\n"
 }
+
+func describeMembers(members []replication.Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, fmt.Sprintf("%s=%s", m.ID, m.Addr))
+	}
+	return strings.Join(names, ",")
+}

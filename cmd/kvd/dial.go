@@ -17,10 +17,11 @@ import (
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/server"
 )
 
 const (
-	defaultListen = "127.0.0.1:7400"
+	defaultListen = server.DefaultListen
 	defaultAdmin  = "127.0.0.1:7401"
 )
 
@@ -141,13 +142,13 @@ func (p *program) caller(addr string) (c *netquic.Client, err error) {
 		err = s.certificate(&o)
 	case s.pin != "":
 		if o.Pin, err = netquic.ParsePin(s.pin); err != nil {
-			err = &usageError{err: err}
+			err = &usageError{Err: err}
 		}
 	default:
 		o.KnownServers, err = s.knownServers()
 	}
 	if s.tls != "" && errors.Is(err, fs.ErrNotExist) {
-		err = &usageError{err, tlsHint}
+		err = &usageError{Err: err, Hint: tlsHint}
 	}
 	if err != nil {
 		return nil, err

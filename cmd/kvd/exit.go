@@ -18,6 +18,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/server"
 	"kvd/replication/wire"
 )
 
@@ -32,16 +33,11 @@ const (
 )
 
 // usageError is a mistake in the command line or in a setting.
-type usageError struct {
-	err  error
-	hint string // what to do about it; by default to look at --help
-}
-
-func (e *usageError) Error() string { return e.err.Error() }
-func (e *usageError) Unwrap() error { return e.err }
+// Without a Hint, the user is referred to --help.
+type usageError = server.ConfigError
 
 func usagef(format string, args ...any) error {
-	return &usageError{err: fmt.Errorf(format, args...)}
+	return &usageError{Err: fmt.Errorf(format, args...)}
 }
 
 // partError is what ended a command that had done a part of its work.
@@ -241,7 +237,7 @@ func interruptedHint(err error, command string) string {
 // hintWithin is what an error says itself about what to do.
 func hintWithin(err error, command string) string {
 	if e, ok := errors.AsType[*usageError](err); ok {
-		return cmp.Or(e.hint, "see: "+command+" --help")
+		return cmp.Or(e.Hint, "see: "+command+" --help")
 	}
 	if e, ok := errors.AsType[*formError](err); ok {
 		return e.hint

@@ -31,7 +31,7 @@ func skipUnlessLong(t *testing.T, why string) {
 
 // slowTests are those that cost the most time in the short form.
 const slowTests = `
-	TestDemoInterruptedTwice TestDemoKeep TestDrainTimeoutEndsWrites TestInterruptedDemoDiesOfTheSignal
+	TestDemoInterruptedTwice TestDemoKeep TestInterruptedDemoDiesOfTheSignal
 	TestNamesAreKnownLate TestNodeGrowsUnderLoad TestNodeStartsWhereThePortForHTTPIsTaken
 	TestProcessDeaths TestProcessDiskFull TestReleasedBackupOfACluster TestReleasedClusterWithTier
 	TestReleasedNamesCompile TestScripts/alone_grows TestScripts/backup_cluster TestScripts/cluster

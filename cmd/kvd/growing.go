@@ -4,59 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
-	"kvd/replication/ring"
+	"kvd/replication/server"
 )
-
-// A node by itself becomes the first of a cluster when somebody wants to add a second one: it
-// copies its data to partitions while it serves, stops for a moment, and goes on at the same
-// address with the same key.
-
-// errGrown ends the service of a node by itself whose data are those of a cluster's.
-var errGrown = errors.New("the node is restarting as a cluster member")
-
-// growWhileServing ends when ctx does, or when all is copied.
-func (n *servedNode) growWhileServing(ctx context.Context) {
-	const pause = 10 * time.Second
-	for {
-		err := n.node.Grow(ctx)
-		if err == nil { // what can fail does while the node still serves
-			_, err = netquic.FoundCluster(n.certificates, string(n.node.GrowsInto()))
-		}
-		switch {
-		case err == nil:
-			n.grown <- struct{}{}
-			return
-		case ctx.Err() != nil:
-			return
-		}
-		n.log.Error("conversion to a cluster failed and will be retried", "error", err)
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(pause):
-		}
-	}
-}
-
-// freeBytes is what the disk that dir is on has free for kvd.
-func freeBytes(dir string) (int64, error) {
-	var disk unix.Statfs_t
-	err := unix.Statfs(dir, &disk)
-	return int64(disk.Bavail) * int64(disk.Bsize), err
-}
 
 // stopGrowing has a node by itself stay that.
 func (p *program) stopGrowing(ctx context.Context, c *replication.Client, onlyPlan bool) error {
@@ -67,75 +25,6 @@ func (p *program) stopGrowing(ctx context.Context, c *replication.Client, onlyPl
 	_, err = fmt.Fprintln(p.stdout, "conversion canceled; the node remains standalone and "+
 		"deletes the copied data")
 	return err
-}
-
-// serveOn has a node that was by itself go on as the first of its cluster.
-func (s *serveSettings) serveOn(ctx context.Context, db *lsm.DB, alone *servedNode, c *collector,
-	h *health, log *slog.Logger) (err error) {
-	if err := errors.Join(alone.closeDoors(), s.becomeMember(alone, log)); err != nil {
-		return err
-	}
-	before := newSuccession()
-	n, err := s.takePort(ctx, before, db, log)
-	if err != nil {
-		return err
-	}
-	if err := s.openDoors(ctx, before, n, log); err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, n.closeDoors()) }()
-	c.n.Store(n)
-	h.opened(db, n.node)
-	return s.live(ctx, n, h, log, func() {
-		log.Info("converted to the first member of a cluster", "id", s.id, "listen",
-			n.server.Addr().String(), "certificates", s.tls)
-	})
-}
-
-// becomeMember makes the authority of the cluster, and the data those of its first node. The
-// settings are those of such a node from then on.
-func (s *serveSettings) becomeMember(alone *servedNode, log *slog.Logger) error {
-	id, tls := alone.node.GrowsInto(), s.ownCertificates()
-	identity, err := netquic.FoundCluster(tls, string(id))
-	if err != nil {
-		return err
-	}
-	addr, err := addressOf(s.listen, alone.server.Addr())
-	if err != nil {
-		return err
-	}
-	place, err := ring.NewPlacement(1, []ring.Member{{ID: id, Addr: addr}}, 1)
-	if err != nil {
-		return err
-	}
-	err = alone.node.BecomeMember(replication.ClusterOptions{Self: id, Placement: place,
-		Replicas: defaultReplicas, Authority: uniqueAuthority(identity.ID())})
-	if err != nil {
-		return err
-	}
-	s.id, s.tls = string(id), tls
-	_, port, err := net.SplitHostPort(alone.server.Addr().String())
-	host, _, _ := net.SplitHostPort(s.listen) // it was checked
-	s.listen = net.JoinHostPort(host, port)
-	(&clusterNode{s: s, addr: addr, log: log}).markFounded()
-	return err
-}
-
-// ownCertificates is where the keys of a node are that was not told another place.
-func (s *serveSettings) ownCertificates() string { return filepath.Join(s.data, "tls") }
-
-// addressOf is where others find a node that listens there: by the name of its machine if it
-// listens on all addresses of that.
-func addressOf(listen string, at net.Addr) (string, error) {
-	if !isAnyHost(listen) {
-		return at.String(), nil
-	}
-	host, err := os.Hostname()
-	if err != nil {
-		return "", err
-	}
-	_, port, err := net.SplitHostPort(at.String())
-	return net.JoinHostPort(host, port), err
 }
 
 // firstNode is the name of a node that was by itself.
@@ -177,34 +66,33 @@ func (p *program) found(ctx context.Context, agreed bool) (tls string, err error
 // foundToJoin has a node by itself on this machine become the first of a cluster, if that is what a
 // new node is to join. The certificates are where that node has them.
 func (p *program) foundToJoin(ctx context.Context, s *serveSettings) error {
-	if s.join == "" || s.tls != "" || s.isInvited() {
-		return nil
+	addrs := (&clientSettings{addr: s.Join}).addrs()
+	if slices.ContainsFunc(addrs, func(addr string) bool {
+		return checkAddress("addr", addr) != nil || !netquic.IsLoopback(addr)
+	}) {
+		return nil // the caller reports that --tls is missing
 	}
-	addrs, _, err := parseJoin(s.join)
-	isElsewhere := func(addr string) bool { return !netquic.IsLoopback(addr) }
-	if err != nil || slices.ContainsFunc(addrs, isElsewhere) {
-		return nil // it is told what is missing
-	}
-	if err := checkJoiner(s.data); err != nil {
+	if err := checkJoiner(s.Dir); err != nil {
 		return err
 	}
-	p.client.addr, p.client.timeout = s.join, joinTry
+	p.client.addr, p.client.timeout = s.Join, 3*time.Second
 	tls, err := p.found(ctx, true)
 	if err != nil {
 		return err
 	}
 	if tls == "" {
 		return &usageError{
-			fmt.Errorf("--tls is required, because the node at %s is a cluster member", s.join),
-			"set --tls to the cluster's certificate directory; for a converted standalone node, " +
-				"that is tls in its data directory"}
+			Err: fmt.Errorf("--tls is required, because the node at %s is a cluster member",
+				s.Join),
+			Hint: "set --tls to the cluster's certificate directory; for a converted standalone " +
+				"node, that is tls in its data directory"}
 	}
 	return s.takeCertificates(tls, addrs)
 }
 
 // checkJoiner refuses the data directory of a node that is to join if it has pairs.
 func checkJoiner(data string) error {
-	if err := checkDataDir(data); err != nil {
+	if err := server.CheckDataDir(data); err != nil {
 		return err
 	}
 	if !hasDatabase(data) {
@@ -217,35 +105,37 @@ func checkJoiner(data string) error {
 	last, err := replication.PairsOf(db).Last()
 	if err = errors.Join(err, db.Close()); err == nil && last != nil {
 		err = &usageError{
-			fmt.Errorf("cannot join a cluster: %s contains the data of a standalone node", data),
-			"join with another --data directory; copy the keys with kvd export and kvd import"}
+			Err: fmt.Errorf("cannot join a cluster: %s contains the data of a standalone node",
+				data),
+			Hint: "join with another --data directory; copy the keys with kvd export and " +
+				"kvd import"}
 	}
 	return err
 }
 
 // takeCertificates has a new node get what an invitation would bring it.
 func (s *serveSettings) takeCertificates(from string, addrs []string) error {
-	if s.id == "" {
+	if s.ID == "" {
 		name, err := netquic.IssueNextNode(from)
 		if err != nil {
 			return err
 		}
-		s.id = name
+		s.ID = name
 	}
-	s.tls = s.ownCertificates()
-	if err := os.MkdirAll(s.tls, 0o700); err != nil {
+	s.TLS = filepath.Join(s.Dir, "tls")
+	if err := os.MkdirAll(s.TLS, 0o700); err != nil {
 		return err
 	}
-	file := filepath.Join(s.tls, s.id+".invite")
+	file := filepath.Join(s.TLS, s.ID+".invite")
 	defer os.Remove(file) // it has the key of the node
-	if err := netquic.WriteInvitation(file, from, s.id, addrs); err != nil {
+	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
 		return err
 	}
 	invitation, err := netquic.ReadInvitation(file)
 	if err != nil {
 		return err
 	}
-	return invitation.Unpack(s.tls)
+	return invitation.Unpack(s.TLS)
 }
 
 func growRefused(addr string, err error) error {
@@ -294,4 +184,12 @@ func (p *program) awaitGrowth(ctx context.Context, n *reachedNode) error {
 		case <-time.After(pause):
 		}
 	}
+}
+
+// hasDatabase reports whether there is one, or one that is being restored.
+func hasDatabase(dir string) bool {
+	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return err == nil
+	})
 }

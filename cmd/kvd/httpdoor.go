@@ -69,7 +69,7 @@ func readSecret(flag, file string) (string, error) {
 	}
 	b, err := netquic.ReadPrivate(file)
 	if err != nil {
-		return "", &usageError{err: fmt.Errorf("--%s: %w", flag, err)}
+		return "", &usageError{Err: fmt.Errorf("--%s: %w", flag, err)}
 	}
 	secret := strings.TrimSpace(string(b))
 	if len(secret) < secretBytesMin || strings.ContainsAny(secret, " \t\r\n") {
@@ -121,8 +121,8 @@ func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted boo
 	switch {
 	case s.http.chosen:
 		addr = s.http.addr
-		return addr, s.inCluster() && addr != "off" && !netquic.IsLoopback(addr)
-	case s.inCluster() && s.wantsCertificates():
+		return addr, s.isMember && addr != "off" && !netquic.IsLoopback(addr)
+	case s.isMember && s.wantsCertificates():
 		return "off", false
 	}
 	_, port, _ := net.SplitHostPort(listen.String())

@@ -128,9 +128,9 @@ func (p *program) rootCommand() *cobra.Command {
 
 // flagError is a mistake in the flags of cmd. What was meant for a key or a value may be one.
 func flagError(cmd *cobra.Command, err error) error {
-	e := &usageError{err: err}
+	e := &usageError{Err: err}
 	if strings.Contains(cmd.Use, "KEY") && !strings.HasPrefix(err.Error(), "invalid argument") {
-		e.hint = `if a key or value starts with "-", put "--" before it and after all flags; ` +
+		e.Hint = `if a key or value starts with "-", put "--" before it and after all flags; ` +
 			"see: " + cmd.CommandPath() + " --help"
 	}
 	return e

@@ -10,9 +10,6 @@ import (
 // Markers are small files beside the database. They are in no checkpoint or backup, and older
 // versions ignore them.
 const (
-	// rejoinMarker has the address of a member that called this node before it bootstrapped. It
-	// counts only while the database has no topology.
-	rejoinMarker = "rejoin"
 	// suspendedMarker has the --backup URL of a node that was started on a restored copy.
 	suspendedMarker = "backup-suspended"
 )

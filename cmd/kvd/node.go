@@ -289,8 +289,8 @@ var errNotAgreed = errors.New("nothing was changed")
 func (p *program) confirm() error {
 	in, ok := p.stdin.(*input)
 	if !ok || !isTerminal(in.from) || !isTerminal(p.stderr) {
-		return &usageError{errNotAgreed,
-			"cannot ask for confirmation without a terminal; add --yes"}
+		return &usageError{Err: errNotAgreed,
+			Hint: "cannot ask for confirmation without a terminal; add --yes"}
 	}
 	fmt.Fprint(p.stderr, "Proceed? [y/N] ")
 	answer, err := bufio.NewReader(p.stdin).ReadString('\n')

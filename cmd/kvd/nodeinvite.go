@@ -44,7 +44,7 @@ machines cannot use the invitation file. See docs/scaling.md.`,
 			}
 			err := netquic.CheckName(args[0])
 			if err != nil {
-				return &usageError{err: err}
+				return &usageError{Err: err}
 			}
 			if p.client.tls, err = p.found(cmd.Context(), agreed); err != nil {
 				return err
@@ -68,7 +68,7 @@ type invitationJSON struct {
 func (p *program) invite(ctx context.Context, name string) error {
 	_, err := netquic.LoadCluster(p.client.tls, name) // it makes the certificate
 	if bad, ok := errors.AsType[*netquic.NameError](err); ok {
-		return &usageError{err: bad}
+		return &usageError{Err: bad}
 	}
 	if err != nil {
 		return err

@@ -59,18 +59,6 @@ func TestPlanWarns(t *testing.T) {
 	}
 }
 
-func TestParseJoin(t *testing.T) {
-	addrs, _, err := parseJoin("10.0.0.1:7400, [::1]:7401,db.example:7400")
-	if err != nil || strings.Join(addrs, " ") != "10.0.0.1:7400 [::1]:7401 db.example:7400" {
-		t.Errorf("%q, %v", addrs, err)
-	}
-	for _, join := range []string{"10.0.0.1", "10.0.0.1:7400,", ":7400", "a:99999", "n4.invite"} {
-		if addrs, _, err := parseJoin(join); err == nil || exitCode(err) != exitUsage {
-			t.Errorf("%q is taken for %q: %v", join, addrs, err)
-		}
-	}
-}
-
 func TestPlanWarnsOfLessRedundancy(t *testing.T) {
 	m := &wire.ClusterMembers{Plan: &ring.Plan{FewerReplicas: &ring.Reduction{From: 3, To: 1, Partitions: 1024},
 		FewerZones: &ring.Reduction{From: 3, To: 2, Partitions: 7}, FewerVoters: &ring.Reduction{From: 5, To: 3}}}

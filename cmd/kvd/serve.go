@@ -2,10 +2,8 @@ package main
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"strings"
@@ -13,33 +11,27 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/server"
 )
 
 // serveSettings are the settings of a node.
 type serveSettings struct {
-	data, listen, admin string
-	memtable, cache     byteSize
-	drain, scrub        time.Duration
-	logLevel            string
-	anyClient, anyAdmin bool
-	withStdin           bool
-	http                httpSettings
-	redis, memcached    tcpSettings
-	backups             backupSettings
-	tier                tierSettings
-	restoring           restoring
+	server.Config
 
-	// Of a node of a cluster. It finds out by itself what is empty.
-	id, join, replace, zone     string
-	advertise, advertiseClients string
-	cluster, tls, buckets       string
-	replicas, weight            int
+	admin            string // "": the port after that of the node
+	memtable, cache  byteSize
+	drain, scrub     time.Duration
+	logLevel         string
+	anyAdmin         bool
+	withStdin        bool
+	http             httpSettings
+	redis, memcached tcpSettings
+	backups          backupSettings
+	tier             tierSettings
 
-	client    *clientSettings // say where clients on this machine know nodes from
-	isImplied bool            // tls: nobody has said that the node is one of a cluster
+	client   *clientSettings // locates the known-nodes file of local clients
+	isMember bool            // Config.IsMember until the node is open, then what the node is
 }
 
 const serveHelp = `Serve runs a node. A new node is standalone unless --id, --join or --cluster
@@ -76,12 +68,12 @@ func (p *program) serveCommand() *cobra.Command {
 			if like := cmd.Root().SuggestionsFor(args[0]); len(like) > 0 {
 				err = fmt.Errorf("%w; did you mean %q?", err, closest(args[0], like))
 			}
-			return &usageError{err: err}
+			return &usageError{Err: err}
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&s.data, "data", "./kvd-data", "data directory")
-	f.StringVar(&s.listen, "listen", defaultListen,
+	f.StringVar(&s.Dir, "data", "./kvd-data", "data directory")
+	f.StringVar(&s.Listen, "listen", defaultListen,
 		"UDP address for the native QUIC protocol, used by clients and other nodes")
 	f.StringVar(&s.admin, "admin", defaultAdmin,
 		`HTTP address for the web page, metrics, health checks and profiles, or "off"`)
@@ -98,7 +90,7 @@ func (p *program) serveCommand() *cobra.Command {
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
 		"the background scrub verifies all data on disk once per this period; 0 disables it")
 	f.StringVar(&s.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
-	f.BoolVar(&s.anyClient, "insecure-any-client", false,
+	f.BoolVar(&s.InsecureAnyClient, "insecure-any-client", false,
 		"allow unauthenticated clients when --listen is not a loopback address")
 	f.BoolVar(&s.anyAdmin, "insecure-any-admin", false,
 		"allow a non-loopback --admin address, which exposes metrics and profiles without "+
@@ -112,32 +104,41 @@ func (p *program) serveCommand() *cobra.Command {
 	setting(f, "data", "listen", "admin", "memtable", "cache", "drain-timeout", "scrub-period",
 		"log-level", "insecure-any-client", "insecure-any-admin")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s.settleCluster(func(name string) bool { return p.origins[name] == originDefault })
-		s.http.chosen = p.origins["http"] != originDefault
+		s.applyDefaults(func(name string) bool { return p.origins[name] == originDefault })
+		// A node that joins a local standalone node gets its certificates from the conversion.
+		nodeErr := s.Check()
+		if nodeErr != nil && !errors.Is(nodeErr, server.ErrNoTLS) {
+			return nodeErr
+		}
 		if err := s.check(); err != nil {
 			return err
 		}
-		if err := p.foundToJoin(cmd.Context(), &s); err != nil {
-			return err
-		}
-		if err := s.checkOrigin(); err != nil {
-			return err
+		if nodeErr != nil {
+			if err := p.foundToJoin(cmd.Context(), &s); err != nil || s.TLS == "" {
+				return cmp.Or(err, nodeErr)
+			}
 		}
 		return p.serve(cmd.Context(), s)
 	}
 	return cmd
 }
 
-// check refuses settings that cannot work before anything is touched, here or at another node.
-func (s *serveSettings) check() error {
-	if err := s.checkCluster(); err != nil {
-		return err
+// applyDefaults clears the default addresses of a cluster member, which depend on its cluster.
+func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
+	s.isMember, s.http.chosen = s.IsMember(), !isDefault("http")
+	if s.isMember && isDefault("listen") {
+		s.Listen = ""
 	}
-	for flag, addr := range map[string]string{"listen": s.listen, "admin": s.admin} {
-		if addr == "" || flag == "admin" && addr == "off" {
-			continue
-		}
-		if err := checkAddress(flag, addr); err != nil {
+	if s.isMember && isDefault("admin") && s.Cluster == "" {
+		s.admin = ""
+	}
+}
+
+// check validates the settings that server.Config.Check does not. It runs before anything is
+// changed on this or another node.
+func (s *serveSettings) check() error {
+	if s.admin != "" && s.admin != "off" {
+		if err := checkAddress("admin", s.admin); err != nil {
 			return err
 		}
 	}
@@ -162,180 +163,18 @@ func (s *serveSettings) check() error {
 
 // checkReach refuses ports that would be open to other machines, unless one insists.
 func (s *serveSettings) checkReach() error {
-	if !s.inCluster() && !s.anyClient && !netquic.IsLoopback(s.listen) {
-		return usagef("%s can be reached from other machines, and a standalone node does not "+
-			"authenticate clients; listen on 127.0.0.1, or add --insecure-any-client", s.listen)
-	}
 	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
 		return usagef("%s can be reached from other machines, and the admin listener does not "+
 			"authenticate clients; set --admin to 127.0.0.1:PORT, or add --insecure-any-admin",
 			s.admin)
 	}
-	if err := s.http.check(s.inCluster()); err != nil {
+	if err := s.http.check(s.isMember); err != nil {
 		return err
 	}
-	if err := s.redis.check(s.inCluster()); err != nil {
+	if err := s.redis.check(s.isMember); err != nil {
 		return err
 	}
-	return s.memcached.check(s.inCluster())
-}
-
-// serve wires the node: engine, identity, transport, node, admin. It closes them in reverse.
-func (p *program) serve(ctx context.Context, s serveSettings) (err error) {
-	log, err := p.newLogger(s.logLevel)
-	if err != nil {
-		return err
-	}
-	if err := checkDataDir(s.data); err != nil {
-		return err
-	}
-	h, before := newHealth(), newSuccession()
-	shown := newNodePage(log)
-	a := newAdmin(h, shown, log)
-	defer func() { err = lastWord(errors.Join(err, a.close()), log) }()
-	if s.admin != "" { // now, so that a node that takes long to open is seen to live
-		if err := a.take(ctx, before, s.admin); err != nil {
-			return err
-		}
-	}
-	ctx, stop := context.WithCancel(ctx)
-	defer stop()
-	if s.withStdin {
-		go func() {
-			_, _ = io.Copy(io.Discard, p.stdin) // ends when the process that started this one does
-			stop()
-		}()
-	}
-
-	start := time.Now()
-	db, err := s.openData(ctx, before, log)
-	if err != nil {
-		return fmt.Errorf("open %s: %w", s.data, err)
-	}
-	// Closed last of all: nothing reads or writes any more by then.
-	defer func() {
-		log.Info("closing the database")
-		err = errors.Join(err, db.Close(), s.tier.close(), s.restoring.close())
-	}()
-	opened := time.Since(start)
-
-	n, err := s.takePort(ctx, before, db, log)
-	if err != nil {
-		return err
-	}
-	if s.admin == "" {
-		if err := a.take(ctx, before, portAfter(n.server.Addr())); err != nil {
-			return err
-		}
-	}
-	if err := s.openDoors(ctx, before, n, log); err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, n.closeDoors()) }()
-	s.introduce(n.server.Addr(), n.pin, log)
-	c := newCollector(db, n)
-	a.show(c)
-	shown.show(ctx, c)
-	h.opened(db, n.node)
-	err = s.live(ctx, n, h, log, func() {
-		log.Info("serving", "version", version(), "data", s.data, "listen",
-			n.server.Addr().String(), "admin", a.addr(), "http", n.httpURL(), "redis",
-			addrOf(n.redis), "memcached", addrOf(n.memcached), "pin", n.pin.String(),
-			"opened_in", opened.String())
-		if err := p.greet(s, n, a.addr(), opened); err != nil {
-			log.Warn("cannot write to stdout", "error", err)
-		}
-	})
-	if err == errGrown {
-		err = s.serveOn(ctx, db, n, c, h, log)
-	}
-	return err
-}
-
-// openData opens the database of the node, which another process may have had until now.
-func (s *serveSettings) openData(ctx context.Context, before *succession,
-	log *slog.Logger) (*lsm.DB, error) {
-	if err := s.tier.open(); err != nil {
-		return nil, err
-	}
-	var err error
-	if s.restoring, err = openRestoring(s.data, log); err != nil {
-		return nil, errors.Join(err, s.tier.close())
-	}
-	db, err := take(ctx, before, func() (*lsm.DB, error) {
-		return lsm.Open(s.data, lsm.Options{Logger: log, MemtableBytes: int64(s.memtable),
-			CacheBytes: cacheOption(s.cache), ScrubPeriod: scrubOption(s.scrub),
-			Tier: s.tier.options(s.inCluster()), Restore: s.restoring.source})
-	})
-	if errors.Is(err, lsm.ErrNoTier) {
-		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
-	}
-	if err == nil {
-		if err = replication.CheckRecords(db); err != nil {
-			err = errors.Join(err, db.Close())
-		}
-	}
-	if err != nil {
-		return nil, errors.Join(err, s.tier.close(), s.restoring.close())
-	}
-	if s.isImplied && isAlone(db) {
-		s.tls, s.listen = "", cmp.Or(s.listen, defaultListen)
-		if err := s.checkReach(); err != nil { // it was that of a node of a cluster
-			return nil, errors.Join(err, db.Close())
-		}
-	}
-	if s.inCluster() {
-		return db, nil
-	}
-	if err := errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db)); err != nil {
-		return nil, errors.Join(err, db.Close())
-	}
-	return db, nil
-}
-
-// isAlone reports whether a database has anything of a node by itself. There can be certificates of
-// a cluster beside it: that of a node which becomes the first of one, or which was put back to a
-// backup from before it did.
-func isAlone(db *lsm.DB) bool {
-	if replication.CheckUnowned(db) != nil {
-		return false
-	}
-	pairs := replication.PairsOf(db)
-	last, err := pairs.Last()
-	return err != nil || last != nil || pairs.GrowsInto() != ""
-}
-
-// live serves until ctx ends, or until the node is no member of its cluster any more. It calls tell
-// when it does.
-func (s *serveSettings) live(ctx context.Context, n *servedNode, h *health, log *slog.Logger,
-	tell func()) error {
-	served := make(chan error, 1)
-	life, giveUp := context.WithCancel(context.WithoutCancel(ctx))
-	defer giveUp()
-	go func() { served <- n.serve(life) }()
-	n.startDoors()
-	h.ready()
-	tell()
-	notifyReady(log)
-	select {
-	case err := <-served:
-		return err // nobody asked it to stop
-	case why := <-n.gone():
-		if why == nil {
-			log.Info("this node is decommissioned and is no longer a member of the cluster")
-			defer s.tier.leave(h.db, log)
-		} else if errors.Is(why, replication.ErrGivenUp) {
-			why = s.dismissal()
-			s.tier.leaveBehind(h.db, log)
-		}
-		return errors.Join(why, drain(*s, h, n, served, giveUp, log))
-	case <-n.grown:
-		return cmp.Or(drain(*s, h, n, served, giveUp, log), errGrown)
-	case why := <-n.dismissed:
-		return errors.Join(why, drain(*s, h, n, served, giveUp, log))
-	case <-ctx.Done():
-	}
-	return drain(*s, h, n, served, giveUp, log)
+	return s.memcached.check(s.isMember)
 }
 
 // lastWord logs that all was closed: what has stopped without it was cut short.
@@ -349,7 +188,7 @@ func lastWord(err error, log *slog.Logger) error {
 // introduce tells the clients of this user on this machine the node's key, so that a node set up
 // anew at an address they know is not taken for somebody else. Other machines are told by people.
 func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger) {
-	if !netquic.IsLoopback(s.listen) {
+	if !netquic.IsLoopback(s.Listen) {
 		return
 	}
 	file, err := s.client.knownServers()
@@ -359,24 +198,6 @@ func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger
 	if err != nil {
 		log.Warn("cannot record this node's public key in the known-nodes file", "error", err)
 	}
-}
-
-// drain ends the service: first the load balancer is told, then new requests are refused, those
-// under way finish. What has not by the end of the time is given up: a write of a cluster would go
-// on until its client's deadline.
-func drain(s serveSettings, h *health, n *servedNode, served <-chan error, giveUp func(),
-	log *slog.Logger) error {
-	log.Info("shutting down; new requests are rejected", "timeout", s.drain.String())
-	h.drain()
-	ctx, cancel := context.WithTimeout(context.Background(), s.drain)
-	defer cancel()
-	n.drainDoors(ctx, log) // they ask the node
-	n.node.Drain()
-	defer context.AfterFunc(ctx, giveUp)()
-	if err := n.server.Shutdown(ctx); err != nil {
-		log.Warn("some requests were aborted at shutdown", "error", err)
-	}
-	return <-served
 }
 
 // cacheOption turns "no cache" into the engine's word for it.
@@ -425,14 +246,14 @@ func (p *program) greet(s serveSettings, n *servedNode, admin string, opened tim
 	listen := n.server.Addr().String()
 	if p.output == outputJSON {
 		return p.printJSON(readyLine{true, listen, admin, n.httpURL(), addrOf(n.redis),
-			addrOf(n.memcached), s.data, opened.Seconds()})
+			addrOf(n.memcached), s.Dir, opened.Seconds()})
 	}
 	addr := ""
 	if listen != defaultListen {
 		addr = " --addr " + listen
 	}
-	if s.inCluster() {
-		addr += " --tls " + s.tls
+	if s.isMember {
+		addr += " --tls " + s.TLS
 		if s.wantsCertificates() {
 			addr += " --cert NAME"
 		}
@@ -451,7 +272,7 @@ Try these commands in another terminal:
   kvd get greeting%s
   kvd status%s
 %s
-`, s.data, listen, n.httpURL(), addr, addr, addr, byHTTP)
+`, s.Dir, listen, n.httpURL(), addr, addr, addr, byHTTP)
 	if err == nil && n.hello != "" {
 		_, err = fmt.Fprintln(p.stdout, n.hello)
 	}

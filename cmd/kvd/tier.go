@@ -1,9 +1,7 @@
 package main
 
 import (
-	"context"
 	"fmt"
-	"log/slog"
 	"strconv"
 	"strings"
 	"time"
@@ -13,7 +11,6 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
-	"kvd/replication"
 )
 
 // tierSettings say which tables a node keeps in an object store.
@@ -56,36 +53,6 @@ func (t *tierSettings) close() error {
 	return t.store.Close()
 }
 
-// options are those of the engine. What a node of a cluster has beside the objects stays on the
-// disk, and so do their stubs: it starts, and takes writes, also while the store does not answer.
-func (t *tierSettings) options(inCluster bool) lsm.Tier {
-	o := lsm.Tier{Store: t.store, After: time.Duration(t.after), DiskFull: float64(t.disk) / 100,
-		CacheBytes: int64(t.cache)}
-	if inCluster {
-		_, o.Upper = replication.ObjectKeys()
-		o.Stub = replication.ObjectStub
-	}
-	return o
-}
-
-// leave deletes the objects of a node that holds nothing any more.
-func (t *tierSettings) leave(db *lsm.DB, log *slog.Logger) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	if err := db.RemoveObjects(ctx); err != nil {
-		log.Warn("cannot delete this node's SSTables from the object store", "error", err)
-		t.leaveBehind(db, log)
-	}
-}
-
-// leaveBehind says where the objects are of a node that was given up: its directory may be needed.
-func (t *tierSettings) leaveBehind(db *lsm.DB, log *slog.Logger) {
-	if t.store != nil {
-		log.Warn("this node's SSTables remain in the object store; delete them when you delete "+
-			"its data directory", "prefix", db.Metrics().Tier.Prefix)
-	}
-}
-
 // percent is a flag for a part of a whole: 80%, or 80.
 type percent int
 
@@ -100,4 +67,9 @@ func (p *percent) Set(s string) error {
 	}
 	*p = percent(n)
 	return nil
+}
+
+func (t *tierSettings) options() lsm.Tier {
+	return lsm.Tier{Store: t.store, After: time.Duration(t.after), DiskFull: float64(t.disk) / 100,
+		CacheBytes: int64(t.cache)}
 }

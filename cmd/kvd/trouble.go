@@ -147,3 +147,6 @@ func identityTroubles(r *replication.Ring) (all []trouble) {
 	}
 	return all
 }
+
+// renewalNotice is how long before its expiry a certificate is reported as due for renewal.
+const renewalNotice = 30 * 24 * time.Hour

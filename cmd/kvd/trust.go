@@ -27,7 +27,7 @@ because clients verify cluster members with the cluster's certificate authority 
 		}
 		pin, err := netquic.ParsePin(args[1])
 		if err != nil {
-			return &usageError{err: err}
+			return &usageError{Err: err}
 		}
 		file, err := p.client.knownServers()
 		if err == nil {

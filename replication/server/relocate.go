@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -29,7 +29,7 @@ const (
 // findMembers looks for members that are not at their recorded addresses, until ctx ends. It asks
 // at the addresses of --join and where members have called from.
 func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
-	seeds, invitation, _ := parseJoin(c.s.join)
+	seeds, invitation, _ := parseJoin(c.s.Join)
 	if invitation != nil {
 		seeds = nil // its addresses are no newer than the recorded ones
 	}
@@ -131,9 +131,9 @@ func (c *clusterNode) checkNoOriginal(ctx context.Context, own *wire.Ring) error
 		r.Generation != nil && *r.Generation != *own.Generation {
 		return nil
 	}
-	return &usageError{
+	return &ConfigError{
 		fmt.Errorf("%s is running at %s, and %s is a copy of its data", own.Self, recorded,
-			c.s.data),
+			c.s.Dir),
 		"to move the node, stop the original first; to test a copy, give it certificates from " +
 			"another CA"}
 }
@@ -154,11 +154,11 @@ func (c *clusterNode) recordAddress(ctx context.Context, n *servedNode, own *wir
 		return err
 	}
 	change := ring.Change{Do: ring.Set, Node: own.Self, Disk: disk}
-	if c.s.cluster == "" {
+	if c.s.Cluster == "" {
 		change.Addr = c.addr
 	}
-	if c.s.advertiseClients != "" {
-		change.ClientAddr = &c.s.advertiseClients
+	if c.s.AdvertiseClients != "" {
+		change.ClientAddr = &c.s.AdvertiseClients
 	}
 	if slices.ContainsFunc(n.cluster.Members(), func(m ring.Member) bool {
 		return m.ID != own.Self && m.Addr == change.Addr

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -126,7 +126,7 @@ func (c *clusterNode) isDismissed(n *servedNode, m *wire.ClusterMembers) bool {
 		return false
 	}
 	for _, x := range m.Members {
-		if string(x.ID) == c.s.id {
+		if string(x.ID) == c.s.ID {
 			return x.State == "lost"
 		}
 	}

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"fmt"
@@ -19,18 +19,19 @@ func parseMembers(list string) (members []replication.Member, err error) {
 		item = strings.TrimSpace(item)
 		id, rest, ok := strings.Cut(item, "=")
 		if !ok {
-			return nil, usagef("cluster %q: must be id=host:port[@zone][*weight]", item)
+			return nil, configErrorf("cluster %q: must be id=host:port[@zone][*weight]", item)
 		}
 		m := replication.Member{ID: replication.NodeID(id)}
 		if before, weight, ok := strings.Cut(rest, "*"); ok {
 			if m.Weight, err = strconv.Atoi(weight); err != nil || m.Weight < 1 {
-				return nil, usagef("cluster %q: the weight must be an integer of at least 1", item)
+				return nil, configErrorf("cluster %q: the weight must be an integer of at least 1",
+					item)
 			}
 			rest = before
 		}
 		m.Addr, m.Zone, _ = strings.Cut(rest, "@")
 		if host, _, err := net.SplitHostPort(m.Addr); err != nil || host == "" {
-			return nil, usagef("cluster %q: %q must be host:port", item, m.Addr)
+			return nil, configErrorf("cluster %q: %q must be host:port", item, m.Addr)
 		}
 		members = append(members, m)
 	}
@@ -41,29 +42,29 @@ func parseMembers(list string) (members []replication.Member, err error) {
 func policiesOf(buckets string) (uint64, error) {
 	r, err := ring.ParseRules(buckets)
 	if err != nil {
-		return 0, &usageError{err: err}
+		return 0, &ConfigError{Err: err}
 	}
 	return r.Digest(), nil
 }
 
 // placement turns the flags of a node of a cluster into the placement of all.
-func (s *serveSettings) placement() (*replication.Placement, replication.Member, error) {
+func (s *settings) placement() (*replication.Placement, replication.Member, error) {
 	var self replication.Member
-	members, err := parseMembers(s.cluster)
+	members, err := parseMembers(s.Cluster)
 	if err != nil {
 		return nil, self, err
 	}
-	n := s.replicas
+	n := s.Replicas
 	if n == 0 {
 		n = min(defaultReplicas, len(members))
 	}
 	p, err := replication.NewPlacement(1, members, n)
 	if err != nil {
-		return nil, self, &usageError{err: err}
+		return nil, self, &ConfigError{Err: err}
 	}
-	self, ok := p.Member(replication.NodeID(s.id))
+	self, ok := p.Member(replication.NodeID(s.ID))
 	if !ok {
-		return nil, self, usagef("--id %q is not listed in --cluster", s.id)
+		return nil, self, configErrorf("--id %q is not listed in --cluster", s.ID)
 	}
 	return p, self, nil
 }

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"cmp"
@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -22,7 +21,7 @@ import (
 // knows of the cluster. At first that is nothing: then it founds a cluster with those that
 // --cluster lists, joins the one that --join names, or founds one by itself.
 type clusterNode struct {
-	s   *serveSettings
+	s   *settings
 	db  *lsm.DB
 	log *slog.Logger
 
@@ -38,7 +37,7 @@ type clusterNode struct {
 }
 
 // takeMember opens the port of a node of a cluster and makes the node behind it.
-func (s *serveSettings) takeMember(ctx context.Context, before *succession, db *lsm.DB,
+func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	c := &clusterNode{s: s, db: db, log: log}
 	wasIssued := s.hasCertificate()
@@ -60,37 +59,31 @@ func (s *serveSettings) takeMember(ctx context.Context, before *succession, db *
 	}
 	defer func() {
 		if err != nil {
-			now, cancel := context.WithCancel(context.Background())
-			cancel()
-			_ = c.server.Shutdown(now) // it has served nobody
+			closeTransport(c.server)
 		}
 	}()
-	o, hello, err := c.options(ctx)
+	o, joined, err := c.options(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if n, err = c.start(o); err != nil {
 		return nil, err
 	}
-	if n.hello = hello; c.founds() {
+	if n.joined = joined; c.founds() {
 		c.markFounded()
 	}
 	if c.hasMoved() {
 		n.beside = append(n.beside, func(ctx context.Context) { c.tellAddress(ctx, n) })
 	}
-	if s.cluster == "" {
+	if s.Cluster == "" {
 		n.beside = append(n.beside, func(ctx context.Context) { c.findMembers(ctx, n) })
-	}
-	for _, d := range s.unsuitableBuckets(n.cluster.Buckets()) {
-		log.Warn(d.text, "to_change_it", d.command)
-		n.hello = strings.TrimSpace(fmt.Sprintf("%s\n%s: %s", n.hello, d.text, d.command))
 	}
 	return n, nil
 }
 
 // founds reports whether the node makes a cluster of its own.
 func (c *clusterNode) founds() bool {
-	return c.known == nil && c.seeds == nil && c.s.cluster == ""
+	return c.known == nil && c.seeds == nil && c.s.Cluster == ""
 }
 
 // identify finds out which node this is, how it proves that, and how it comes to its cluster.
@@ -98,14 +91,14 @@ func (c *clusterNode) identify(ctx context.Context) error {
 	s := c.s
 	stored, known, err := replication.StoredCluster(c.db)
 	if err != nil {
-		return fmt.Errorf("open %s: %w", s.data, err)
+		return fmt.Errorf("open %s: %w", s.Dir, err)
 	}
 	c.known, c.isNew = known, stored == ""
-	isOther := stored != "" && s.id != "" && s.id != string(stored)
-	if isOther && (known != nil || s.join == "") {
-		return &replication.IdentityError{What: "node", Have: string(stored), Want: "node " + s.id}
+	isOther := stored != "" && s.ID != "" && s.ID != string(stored)
+	if isOther && (known != nil || s.Join == "") {
+		return &replication.IdentityError{What: "node", Have: string(stored), Want: "node " + s.ID}
 	}
-	if known == nil && s.join != "" {
+	if known == nil && s.Join != "" {
 		if c.seeds, err = s.accept(); err != nil {
 			return err
 		}
@@ -122,33 +115,33 @@ func (c *clusterNode) identify(ctx context.Context) error {
 	if err := s.checkAuthority(); err != nil {
 		return err
 	}
-	if s.id = cmp.Or(s.id, string(stored)); s.id == "" {
-		if s.id, err = nameIn(s.tls); err != nil {
+	if s.ID = cmp.Or(s.ID, string(stored)); s.ID == "" {
+		if s.ID, err = nameIn(s.TLS); err != nil {
 			return err
 		}
 	}
-	if known != nil && !isMember(known, s.id) {
+	if known != nil && !isMember(known, s.ID) {
 		return s.dismissal()
 	}
 	if c.seeds != nil { // before it waits for the cluster: it is to have this name the next time
-		c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(s.id))
+		c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(s.ID))
 		if err != nil {
 			return err
 		}
 	}
-	if c.identity, err = netquic.LoadCluster(s.tls, s.id); err != nil {
+	if c.identity, err = netquic.LoadCluster(s.TLS, s.ID); err != nil {
 		return err
 	}
-	if stored == "" && s.cluster != "" {
+	if stored == "" && s.Cluster != "" {
 		return c.lookAround(ctx)
 	}
 	return nil
 }
 
 // dismissal is why a node ends that the cluster has forgotten.
-func (s *serveSettings) dismissal() error {
-	return &usageError{fmt.Errorf("%s is no longer a member of its cluster", s.id),
-		"to rejoin, empty the data directory " + s.data + " and start the node with --join"}
+func (s *settings) dismissal() error {
+	return &ConfigError{fmt.Errorf("%s is no longer a member of its cluster", s.ID),
+		"to rejoin, empty the data directory " + s.Dir + " and start the node with --join"}
 }
 
 func isMember(t *ring.Topology, id string) bool {
@@ -160,18 +153,18 @@ func isMember(t *ring.Topology, id string) bool {
 // listen opens the port of the node, and finds out where others will find it.
 func (c *clusterNode) listen(ctx context.Context, before *succession) (err error) {
 	s, listed := c.s, c.listed()
-	isGiven := s.listen != ""
+	isGiven := s.Listen != ""
 	switch {
 	case isGiven:
-	case s.advertise != "":
-		s.listen = s.advertise
+	case s.Advertise != "":
+		s.Listen = s.Advertise
 	case listed != "":
-		s.listen = listed
+		s.Listen = listed
 	case c.seeds == nil:
-		s.listen = defaultListen
+		s.Listen = DefaultListen
 	}
-	if s.listen != "" {
-		if err := awaitName(ctx, s.listen, c.log); err != nil {
+	if s.Listen != "" {
+		if err := awaitName(ctx, s.Listen, c.log); err != nil {
 			return err
 		}
 		err = c.take(ctx, before)
@@ -184,8 +177,8 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 		return err
 	}
 	if c.addr, err = c.address(listed); err == nil && isGiven && c.known != nil &&
-		s.advertise == "" && s.listen != c.addr && !isAnyHost(s.listen) {
-		c.log.Info("the advertised address differs from the listen address", "listen", s.listen,
+		s.Advertise == "" && s.Listen != c.addr && !isAnyHost(s.Listen) {
+		c.log.Info("the advertised address differs from the listen address", "listen", s.Listen,
 			"address", c.addr, "to_change_it", "--advertise HOST:PORT")
 	}
 	return err
@@ -194,32 +187,32 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 // take opens the port as soon as it can be had.
 func (c *clusterNode) take(ctx context.Context, before *succession) (err error) {
 	c.server, err = take(ctx, before, func() (*netquic.Server, error) {
-		return c.open(c.s.listen)
+		return c.open(c.s.Listen)
 	})
 	return err
 }
 
 func (c *clusterNode) open(addr string) (*netquic.Server, error) {
 	return netquic.Listen(addr, netquic.Options{Cluster: c.identity,
-		RequireClientCert: !c.s.anyClient && !netquic.IsLoopback(addr)})
+		RequireClientCert: !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
 }
 
 // listed returns where others find the node, as the list, the data directory or the cluster that it
 // joins says.
 func (c *clusterNode) listed() string {
-	if c.s.cluster != "" {
+	if c.s.Cluster != "" {
 		_, self, _ := c.s.placement() // it was checked
 		return self.Addr
 	}
 	if c.known != nil {
 		for _, m := range c.known.Members {
-			if string(m.ID) == c.s.id {
+			if string(m.ID) == c.s.ID {
 				return m.Addr
 			}
 		}
 	}
 	for _, m := range c.there.Members {
-		if string(m.ID) == c.s.id {
+		if string(m.ID) == c.s.ID {
 			return m.Addr
 		}
 	}
@@ -230,30 +223,30 @@ func (c *clusterNode) listed() string {
 // says where nodes find it, and nothing of clients.
 func (c *clusterNode) hasMoved() bool {
 	if c.known == nil {
-		return c.s.cluster != "" && c.s.advertiseClients != ""
+		return c.s.Cluster != "" && c.s.AdvertiseClients != ""
 	}
 	return slices.ContainsFunc(c.known.Members, func(m ring.Member) bool {
-		return string(m.ID) == c.s.id && (c.s.cluster == "" && m.Addr != c.addr ||
-			c.s.advertiseClients != "" && c.s.advertiseClients != m.ClientAddr)
+		return string(m.ID) == c.s.ID && (c.s.Cluster == "" && m.Addr != c.addr ||
+			c.s.AdvertiseClients != "" && c.s.AdvertiseClients != m.ClientAddr)
 	})
 }
 
 // address returns where others find the node.
 func (c *clusterNode) address(listed string) (string, error) {
-	host, port, err := net.SplitHostPort(c.s.listen)
+	host, port, err := net.SplitHostPort(c.s.Listen)
 	if err != nil {
 		return "", err
 	}
 	if port == "0" {
 		_, port, _ = net.SplitHostPort(c.server.Addr().String())
 	}
-	isAny := isAnyHost(c.s.listen)
+	isAny := isAnyHost(c.s.Listen)
 	// A node that was known to its own machine only can be found by others now.
-	isOut := netquic.IsLoopback(listed) && !isAny && !netquic.IsLoopback(c.s.listen)
+	isOut := netquic.IsLoopback(listed) && !isAny && !netquic.IsLoopback(c.s.Listen)
 	switch {
-	case c.s.advertise != "":
-		return c.s.advertise, nil
-	case c.s.cluster != "", c.seeds == nil && listed != "" && !isOut:
+	case c.s.Advertise != "":
+		return c.s.Advertise, nil
+	case c.s.Cluster != "", c.seeds == nil && listed != "" && !isOut:
 		return listed, nil
 	case isAny && c.seeds != nil:
 		host, _, _, err = c.near()
@@ -268,12 +261,12 @@ func isAnyHost(addr string) bool {
 	return err == nil && (host == "" || ip != nil && ip.IsUnspecified())
 }
 
-// options are those of the replication that depend on how the node comes to its cluster. hello is
-// for whoever started a node that has joined.
-func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions, hello string,
-	err error) {
+// options are those of the replication that depend on how the node comes to its cluster. joined is
+// the cluster's response if the node joins now.
+func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions,
+	joined *wire.ClusterMembers, err error) {
 	s := c.s
-	o.Buckets, o.Replicas = s.buckets, cmp.Or(s.replicas, defaultReplicas)
+	o.Buckets, o.Replicas = s.Buckets, cmp.Or(s.Replicas, defaultReplicas)
 	switch {
 	case c.known != nil:
 		o.Buckets = c.known.Buckets
@@ -283,12 +276,12 @@ func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions
 	case c.seeds != nil:
 		var m wire.ClusterMembers
 		m, err = c.join(ctx)
-		o.Topology, o.Buckets, hello = m.Topology, m.Buckets, soleCopies(&m)
-	case s.cluster != "":
+		o.Topology, o.Buckets, joined = m.Topology, m.Buckets, &m
+	case s.Cluster != "":
 		o.Placement, _, err = s.placement()
 	default:
-		self := ring.Member{ID: ring.NodeID(s.id), Addr: c.addr, ClientAddr: s.advertiseClients,
-			Zone: s.zone, Weight: s.weight}
+		self := ring.Member{ID: ring.NodeID(s.ID), Addr: c.addr, ClientAddr: s.AdvertiseClients,
+			Zone: s.Zone, Weight: s.Weight}
 		o.Placement, err = ring.NewPlacement(1, []ring.Member{self}, 1)
 		if c.isNew {
 			o.Buckets = ring.WithAtomic(o.Buckets)
@@ -297,7 +290,7 @@ func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions
 	if err == nil {
 		o.Policies, err = policiesOf(o.Buckets)
 	}
-	return o, hello, err
+	return o, joined, err
 }
 
 // defaultReplicas is how many nodes hold each key as soon as there are so many.
@@ -307,12 +300,12 @@ const defaultReplicas = 3
 func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	n := &servedNode{identity: c.identity, pin: c.identity.Pin(), server: c.server}
 	var peers atomic.Pointer[netquic.Peers] // what is sent before they are there is lost
-	o.Self, o.Authority = ring.NodeID(c.s.id), c.identity.Authority().ID()
+	o.Self, o.Authority = ring.NodeID(c.s.ID), c.identity.Authority().ID()
 	if c.bootstrapsAlone() {
 		o.Authority = uniqueAuthority(o.Authority)
 	}
 	c.book = newAddressBook(c.others, c.log)
-	o.Logger, o.Node = c.log, c.s.nodeOptions(n, c.log)
+	o.Logger, o.Node = c.log, c.s.nodeOptions(n)
 	o.Send = func(to replication.NodeID, class replication.Class, message []byte) bool {
 		p := peers.Load()
 		return p != nil && p.Send(string(to), netquic.Class(class), message)
@@ -325,19 +318,19 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	n.node = n.cluster.Node()
 	members := n.cluster.Members()
 	h := &peerHandler{Cluster: n.cluster, refused: make(chan struct{}, 1), book: c.book}
-	if c.hasMoved() && c.s.join != "" && n.cluster.Ring().Restored {
+	if c.hasMoved() && c.s.Join != "" && n.cluster.Ring().Restored {
 		h.searchesUntil = time.Now().Add(copySearchTime)
 	}
 	n.dismissed = make(chan error, 2) // one each for watchMembership and tellAddress
 	n.beside = append(n.beside, func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) },
-		c.followCertificate)
+		func(ctx context.Context) { c.followCertificate(ctx, n) })
 	n.peers, err = n.server.StartPeers(netquic.PeerOptions{Peers: c.others(members)}, h)
 	if err != nil {
 		return nil, err
 	}
 	peers.Store(n.peers)
 	c.book.start(n.peers.Update, members)
-	c.log.Info("starting as a cluster member", "id", c.s.id, "members", describeMembers(members))
+	c.log.Info("starting as a cluster member", "id", c.s.ID, "members", describeMembers(members))
 	return n, nil
 }
 
@@ -345,14 +338,14 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 func (c *clusterNode) others(members []ring.Member) map[string]string {
 	addrs := map[string]string{}
 	for _, m := range members {
-		if string(m.ID) != c.s.id && m.Addr != "" {
+		if string(m.ID) != c.s.ID && m.Addr != "" {
 			addrs[string(m.ID)] = m.Addr
 		}
 	}
-	if c.s.cluster == "" {
+	if c.s.Cluster == "" {
 		return addrs
 	}
-	listed, _ := parseMembers(c.s.cluster) // it was checked
+	listed, _ := parseMembers(c.s.Cluster) // it was checked
 	for _, m := range listed {
 		if addrs[string(m.ID)] != "" {
 			addrs[string(m.ID)] = m.Addr

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -8,18 +8,12 @@ import (
 	"kvd/netquic"
 )
 
-const (
-	renewalPeriod = time.Minute // between two looks at the files of a certificate
-
-	// renewalNotice is how long before its end a certificate is to be renewed.
-	renewalNotice = 30 * 24 * time.Hour
-)
+// renewalPeriod is the interval at which the certificate files are checked for changes.
+const renewalPeriod = time.Minute
 
 // followCertificate has the node use another certificate as soon as it is there, on all ports.
-func (c *clusterNode) followCertificate(ctx context.Context) {
-	r := renewal{id: c.identity, log: c.log, tell: func(pin netquic.Pin) {
-		c.s.introduce(c.server.Addr(), pin, c.log)
-	}}
+func (c *clusterNode) followCertificate(ctx context.Context, n *servedNode) {
+	r := renewal{id: c.identity, log: c.log, tell: n.service.KeyChanged}
 	tick := time.NewTicker(renewalPeriod)
 	defer tick.Stop()
 	for {

@@ -1,6 +1,9 @@
-package main
+package server
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 // Nodes whose --buckets say the same are of one cluster, however they are written.
 func TestBucketsThatSayTheSame(t *testing.T) {
@@ -22,5 +25,17 @@ func TestBucketsThatSayTheSame(t *testing.T) {
 	}
 	if digest("a=lww") == digest("b=lww") || digest("a=lww") == digest("a=lww,b=lww") {
 		t.Error("two that differ are taken for the same")
+	}
+}
+
+func TestParseJoin(t *testing.T) {
+	addrs, _, err := parseJoin("10.0.0.1:7400, [::1]:7401,db.example:7400")
+	if err != nil || strings.Join(addrs, " ") != "10.0.0.1:7400 [::1]:7401 db.example:7400" {
+		t.Errorf("%q, %v", addrs, err)
+	}
+	for _, join := range []string{"10.0.0.1", "10.0.0.1:7400,", ":7400", "a:99999", "n4.invite"} {
+		if addrs, _, err := parseJoin(join); !isConfigError(err) {
+			t.Errorf("%q is taken for %q: %v", join, addrs, err)
+		}
 	}
 }

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -43,8 +43,8 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	s := serveSettings{id: "n0", tls: tls, listen: "127.0.0.1:0", drain: 50 * time.Millisecond,
-		cluster: fmt.Sprintf("n0=127.0.0.1:1,n1=%s", other.Addr())}
+	s := newSettings(Config{ID: "n0", TLS: tls, Listen: "127.0.0.1:0", DrainTimeout: 50 * time.Millisecond,
+		Cluster: fmt.Sprintf("n0=127.0.0.1:1,n1=%s", other.Addr())})
 	log := slog.New(slog.DiscardHandler)
 	n, err := s.takePort(t.Context(), newSuccession(), db, log)
 	if err != nil {
@@ -54,6 +54,7 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		"n0": n.server.Addr().String()}}, silent{}); err != nil {
 		t.Fatal(err)
 	}
+	n.service = noService{}
 	go other.Serve(t.Context(), n.node)
 	life, giveUp := context.WithCancel(t.Context())
 	defer giveUp()
@@ -76,7 +77,7 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	drained := make(chan error, 1)
-	go func() { drained <- drain(s, newHealth(), n, served, giveUp, log) }()
+	go func() { drained <- s.drain(n, served, giveUp) }()
 	hung := time.AfterFunc(20*time.Second, func() {
 		t.Error("the node does not stop")
 		giveUp()

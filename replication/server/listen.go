@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"strconv"
 	"time"
 
 	"kvd/lsm"
@@ -18,7 +17,7 @@ import (
 var _ netquic.HostWatcher = (*replication.Cluster)(nil)
 
 // takePort opens the port as soon as it can be had, and makes the node behind it.
-func (s *serveSettings) takePort(ctx context.Context, before *succession, db *lsm.DB,
+func (s *settings) takePort(ctx context.Context, before *succession, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	if s.inCluster() {
 		n, err = s.takeMember(ctx, before, db, log)
@@ -64,18 +63,4 @@ func (n *servedNode) warnOfBuffer(log *slog.Logger) {
 			"net.core.rmem_max and net.core.wmem_max with sysctl", "bytes", size, "wanted",
 			netquic.BufferWanted)
 	}
-}
-
-// take serves at addr as soon as that can be had.
-func (a *admin) take(ctx context.Context, before *succession, addr string) error {
-	_, err := take(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
-	return err
-}
-
-// portAfter is where the admin of a node is found that was told no place for it: beside the port
-// for clients, on this machine only.
-func portAfter(addr net.Addr) string {
-	_, port, _ := net.SplitHostPort(addr.String())
-	n, _ := strconv.Atoi(port) // it is one that the system gave
-	return net.JoinHostPort("127.0.0.1", strconv.Itoa(min(n+1, 1<<16-1)))
 }

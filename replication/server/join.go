@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -37,7 +37,7 @@ func parseJoin(join string) (addrs []string, invitation *netquic.Invitation, err
 	}
 	invitation, err = netquic.ReadInvitation(join)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil, usagef("join %q: must be the host:port of a cluster member, or an "+
+		return nil, nil, configErrorf("join %q: must be the host:port of a cluster member, or an "+
 			"existing invitation file", join)
 	}
 	if err != nil {
@@ -48,17 +48,18 @@ func parseJoin(join string) (addrs []string, invitation *netquic.Invitation, err
 
 // accept returns the addresses of the cluster to join. What an invitation brings is put where the
 // node looks for it.
-func (s *serveSettings) accept() ([]string, error) {
-	addrs, invitation, err := parseJoin(s.join)
+func (s *settings) accept() ([]string, error) {
+	addrs, invitation, err := parseJoin(s.Join)
 	if err != nil || invitation == nil {
 		return addrs, err
 	}
-	if s.id != "" && s.id != invitation.Name {
+	if s.ID != "" && s.ID != invitation.Name {
 		return nil,
-			usagef("%s is an invitation for node %s, but --id is %s", s.join, invitation.Name, s.id)
+			configErrorf("%s is an invitation for node %s, but --id is %s", s.Join, invitation.Name,
+				s.ID)
 	}
-	s.id = invitation.Name
-	return addrs, invitation.Unpack(s.tls)
+	s.ID = invitation.Name
+	return addrs, invitation.Unpack(s.TLS)
 }
 
 // nameIn chooses the name of a node that joins by the certificates in a cluster's directory. Where
@@ -75,11 +76,11 @@ func nameIn(dir string) (string, error) {
 		return names[0], nil
 	}
 	if len(names) == 0 {
-		return "", &usageError{fmt.Errorf("%s contains no node certificate", dir),
+		return "", &ConfigError{fmt.Errorf("%s contains no node certificate", dir),
 			"on the machine that has ca.key, create an invitation with: kvd node invite NAME"}
 	}
 	return "",
-		usagef("--id is required, because %s has the certificates of several nodes: %s", dir,
+		configErrorf("--id is required, because %s has the certificates of several nodes: %s", dir,
 			strings.Join(names, ", "))
 }
 
@@ -113,17 +114,17 @@ func (c *clusterNode) listenNear(ctx context.Context, before *succession) error 
 		return err
 	}
 	if !isHere {
-		c.s.listen = net.JoinHostPort(host, service)
+		c.s.Listen = net.JoinHostPort(host, service)
 		return c.take(ctx, before)
 	}
 	for port += 2; port < 1<<16; port += 2 {
-		c.s.listen = net.JoinHostPort(host, strconv.Itoa(port))
+		c.s.Listen = net.JoinHostPort(host, strconv.Itoa(port))
 		if slices.ContainsFunc(c.there.Members, func(m wire.MemberState) bool {
-			return m.Addr == c.s.listen // which is down
+			return m.Addr == c.s.Listen // which is down
 		}) {
 			continue
 		}
-		if c.server, err = c.open(c.s.listen); !errors.Is(err, syscall.EADDRINUSE) {
+		if c.server, err = c.open(c.s.Listen); !errors.Is(err, syscall.EADDRINUSE) {
 			return err
 		}
 	}
@@ -153,7 +154,7 @@ func (c *clusterNode) nodeClient(addr string) (*client.ClusterClient, error) {
 
 func (c *clusterNode) clientVia(addrs []string,
 	via func(addr string) string) (*client.ClusterClient, error) {
-	cert, err := netquic.LoadClient(c.s.tls, c.s.id)
+	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
 	if err != nil {
 		return nil, err
 	}
@@ -164,7 +165,7 @@ func (c *clusterNode) clientVia(addrs []string,
 
 // ringAt returns the ring of the node at an address, or nil if none answers within a second.
 func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
-	cert, err := netquic.LoadClient(c.s.tls, c.s.id)
+	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
 	if err != nil {
 		return nil
 	}
@@ -188,6 +189,7 @@ func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 const (
 	joinTry      = 3 * time.Second // for an answer
 	joinReminder = time.Minute
+	dialPause    = 100 * time.Millisecond // between attempts
 )
 
 // askCluster asks nodes at these addresses until they have answered: who starts many nodes at once
@@ -234,20 +236,20 @@ func (c *clusterNode) look(ctx context.Context) error {
 // join asks the cluster to let this node in. Who is a member already is told the same once more, so
 // it does no harm to ask again when an answer was lost.
 func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err error) {
-	change := ring.Change{Do: ring.Join, Node: ring.NodeID(c.s.id), Addr: c.addr,
-		Weight: c.s.weight, Empty: c.isEmpty, Level: ring.Features}
-	if c.s.zone != "" {
-		change.Zone = &c.s.zone
+	change := ring.Change{Do: ring.Join, Node: ring.NodeID(c.s.ID), Addr: c.addr,
+		Weight: c.s.Weight, Empty: c.isEmpty, Level: ring.Features}
+	if c.s.Zone != "" {
+		change.Zone = &c.s.Zone
 	}
-	if c.s.advertiseClients != "" {
-		change.ClientAddr = &c.s.advertiseClients
+	if c.s.AdvertiseClients != "" {
+		change.ClientAddr = &c.s.AdvertiseClients
 	}
 	if change.Disk, err = c.db.DiskNumber(); err != nil {
 		return m, err
 	}
 	err = c.askCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		asked := change
-		if c.s.replace != "" {
+		if c.s.Replace != "" {
 			if err := c.replaces(ctx, x, &asked); err != nil {
 				return err
 			}
@@ -256,7 +258,7 @@ func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err erro
 		return err
 	})
 	if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && c.s.isInvited() {
-		err = &usageError{err,
+		err = &ConfigError{err,
 			"an invitation is valid for one node; create another with: kvd node invite NAME"}
 	}
 	return m, err
@@ -271,7 +273,7 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 	if err != nil {
 		return err
 	}
-	old := ring.NodeID(c.s.replace)
+	old := ring.NodeID(c.s.Replace)
 	for _, x := range m.Members {
 		switch {
 		case x.ID == change.Node:

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -25,7 +25,7 @@ import (
 // bootstrapsAlone reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.
 func (c *clusterNode) bootstrapsAlone() bool {
-	listed, _ := parseMembers(c.s.cluster) // it was checked
+	listed, _ := parseMembers(c.s.Cluster) // it was checked
 	return c.isNew && c.seeds == nil && len(listed) <= 1
 }
 
@@ -38,15 +38,15 @@ func uniqueAuthority(authority uint64) uint64 { return authority ^ rand.Uint64()
 // creates the CA if the certificate directory is unused. stored is the owner of the data.
 func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
 	s := c.s
-	if s.id == "" {
+	if s.ID == "" {
 		return s.needsCluster(stored)
 	}
 	if stored == "" && isAlone(c.db) {
-		return &usageError{fmt.Errorf("%s contains the data of a standalone node", s.data),
+		return &ConfigError{fmt.Errorf("%s contains the data of a standalone node", s.Dir),
 			"to convert it to the first node of a cluster, start it without --id and --tls and " +
 				"run: kvd node invite n2; to start an empty cluster, use another --data"}
 	}
-	if _, err := ring.CheckRules(s.buckets); err != nil {
+	if _, err := ring.CheckRules(s.Buckets); err != nil {
 		return err
 	}
 	if err := s.checkFounding(string(stored)); err != nil {
@@ -55,14 +55,14 @@ func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
 	if isUnused, _ := s.isUnused(); !isUnused {
 		return nil
 	}
-	_, err := netquic.CreateAuthority(s.tls)
+	_, err := netquic.CreateAuthority(s.TLS)
 	return err
 }
 
 // hasCertificate reports whether the node's certificate exists already. If not, no node of that
 // name has run with this directory.
-func (s *serveSettings) hasCertificate() bool {
-	_, err := os.Stat(filepath.Join(s.tls, s.id+".pem"))
+func (s *settings) hasCertificate() bool {
+	_, err := os.Stat(filepath.Join(s.TLS, s.ID+".pem"))
 	return err == nil
 }
 
@@ -72,7 +72,7 @@ const formerClusterWait = 4 * time.Second
 // awaitFormerCluster listens, before bootstrapping, for a node that takes this one for its peer.
 // If one calls, this node is a member that has lost its disk, and it joins the caller's cluster.
 func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession) error {
-	if _, port, _ := net.SplitHostPort(c.s.listen); port == "0" {
+	if _, port, _ := net.SplitHostPort(c.s.Listen); port == "0" {
 		return nil // no other node can know the address
 	}
 	if err := c.listen(ctx, before); err != nil {
@@ -98,16 +98,16 @@ func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession
 	}
 	c.log.Warn("this node is a member of a running cluster and has lost its data; it rejoins "+
 		"that cluster instead of bootstrapping a new one", "address", c.seeds[0])
-	if err := saveMarker(c.s.data, rejoinMarker, c.seeds[0]); err != nil {
+	if err := saveMarker(c.s.Dir, rejoinMarker, c.seeds[0]); err != nil {
 		return err
 	}
-	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.id))
+	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.ID))
 	return err
 }
 
 // resumeRejoin makes a node that was stopped while it rejoined its former cluster go on with that.
 func (c *clusterNode) resumeRejoin() error {
-	addr, err := loadMarker(c.s.data, rejoinMarker)
+	addr, err := loadMarker(c.s.Dir, rejoinMarker)
 	if addr != "" {
 		c.seeds = []string{addr}
 	}

@@ -1,4 +1,4 @@
-package main
+package server
 
 import (
 	"context"
@@ -22,24 +22,24 @@ const foundedFile = "founded"
 
 // checkFounding refuses to make a cluster where the authority has one, or where its directory is
 // something else. stored is the node that the data directory belongs to, "" if to none.
-func (s *serveSettings) checkFounding(stored string) error {
-	if isAnyHost(s.listen) && s.advertise == "" {
-		return usagef("listen %s: other nodes cannot connect to a wildcard address; set this "+
-			"node's address with --advertise HOST:PORT", s.listen)
+func (s *settings) checkFounding(stored string) error {
+	if isAnyHost(s.Listen) && s.Advertise == "" {
+		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
+			"this node's address with --advertise HOST:PORT", s.Listen)
 	}
-	mark := filepath.Join(s.tls, foundedFile)
+	mark := filepath.Join(s.TLS, foundedFile)
 	text, err := os.ReadFile(mark)
 	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
-	if founder == s.id { // nobody else is there
+	if founder == s.ID { // nobody else is there
 		addr = "HOST:PORT"
 	}
 	switch {
 	case err == nil && founder != stored:
-		return &usageError{
+		return &ConfigError{
 			fmt.Errorf("cannot bootstrap a cluster: %s belongs to the cluster that %s "+
-				"bootstrapped, and %s has no data of that cluster", s.tls, founder, s.data),
+				"bootstrapped, and %s has no data of that cluster", s.TLS, founder, s.Dir),
 			fmt.Sprintf("to join that cluster, run: kvd --join %s --id %s --tls %s --data %s; if "+
-				"the cluster no longer exists, run: rm %s", addr, s.id, s.tls, s.data, mark)}
+				"the cluster no longer exists, run: rm %s", addr, s.ID, s.TLS, s.Dir, mark)}
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
@@ -51,8 +51,8 @@ func (s *serveSettings) checkFounding(stored string) error {
 
 // isUnused reports whether there is nothing in the directory of certificates. It fails if there is,
 // and no authority.
-func (s *serveSettings) isUnused() (bool, error) {
-	entries, err := os.ReadDir(s.tls)
+func (s *settings) isUnused() (bool, error) {
+	entries, err := os.ReadDir(s.TLS)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 {
 		return true, nil
 	}
@@ -63,23 +63,23 @@ func (s *serveSettings) isUnused() (bool, error) {
 }
 
 // checkAuthority refuses a directory without the certificate of an authority.
-func (s *serveSettings) checkAuthority() error {
-	_, err := os.Stat(filepath.Join(s.tls, netquic.AuthorityCertFile))
+func (s *settings) checkAuthority() error {
+	_, err := os.Stat(filepath.Join(s.TLS, netquic.AuthorityCertFile))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	own := s.ownCertificates()
 	if _, ownErr := os.Stat(filepath.Join(own, netquic.AuthorityCertFile)); ownErr == nil {
-		return &usageError{err, "the certificates of this node are in " + own + "; omit --tls"}
+		return &ConfigError{err, "the certificates of this node are in " + own + "; omit --tls"}
 	}
-	return &usageError{err, tlsHint}
+	return &ConfigError{err, tlsHint}
 }
 
 // markFounded keeps others from founding a second cluster. A directory that cannot be written to
 // goes without.
 func (c *clusterNode) markFounded() {
-	text := fmt.Sprintf("%s %s\n", c.s.id, c.addr)
-	if err := os.WriteFile(filepath.Join(c.s.tls, foundedFile), []byte(text), 0o644); err != nil {
+	text := fmt.Sprintf("%s %s\n", c.s.ID, c.addr)
+	if err := os.WriteFile(filepath.Join(c.s.TLS, foundedFile), []byte(text), 0o644); err != nil {
 		c.log.Info("cannot record the bootstrap in the certificate directory", "error", err)
 	}
 }
@@ -94,7 +94,7 @@ func (c *clusterNode) lookAround(ctx context.Context) error {
 	}
 	var others []string
 	for _, m := range place.Members {
-		if string(m.ID) != c.s.id {
+		if string(m.ID) != c.s.ID {
 			others = append(others, m.Addr)
 		}
 	}
@@ -113,7 +113,7 @@ func (c *clusterNode) lookAround(ctx context.Context) error {
 		return nil // nobody is there yet, or they have only a list too
 	}
 	for _, x := range m.Members {
-		if x.ID != ring.NodeID(c.s.id) {
+		if x.ID != ring.NodeID(c.s.ID) {
 			continue
 		}
 		if m.Epoch > 1 {
@@ -122,8 +122,8 @@ func (c *clusterNode) lookAround(ctx context.Context) error {
 		}
 		return err
 	}
-	return &usageError{
-		fmt.Errorf("%s is not a member of the cluster at %s", c.s.id, strings.Join(others, ", ")),
+	return &ConfigError{
+		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
 		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],
-			c.s.tls, c.s.data)}
+			c.s.TLS, c.s.Dir)}
 }

@@ -1,0 +1,291 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/ring"
+)
+
+// DefaultListen is the address of a node that has no other source for one.
+const DefaultListen = "127.0.0.1:7400"
+
+// defaultDrainTimeout applies if Config.DrainTimeout is zero.
+const defaultDrainTimeout = 10 * time.Second
+
+// Config configures a node. Only Dir is required. Most fields correspond to the flag of "kvd serve"
+// with the same name, and errors refer to a field by that flag.
+//
+// The node is standalone unless ID, Join, Cluster or TLS is set, or Dir holds the data and the
+// certificates of a cluster member.
+type Config struct {
+	// Dir is the data directory (--data). It is created if it does not exist.
+	Dir string
+	// Listen is the UDP address for clients and other nodes. Port 0 selects a free port. If Listen
+	// is empty, a member uses Advertise or its recorded address, a joining node chooses an address
+	// from which it reaches the cluster, and any other node uses DefaultListen.
+	Listen string
+
+	// ID is the name of the node in its cluster. A new node that has an ID but neither Join nor
+	// Cluster bootstraps a cluster of one, and creates the certificate authority if the TLS
+	// directory is empty or missing.
+	ID string
+	// TLS is the directory with the cluster's certificates and keys. It is required for a member,
+	// unless the node joins by invitation or has its certificates in the subdirectory "tls" of Dir.
+	TLS string
+	// Join is a comma-separated list of member addresses, or the path of an invitation file.
+	Join string
+	// Replace is the member that a joining node replaces. It is declared dead if it is down.
+	Replace string
+	// Cluster bootstraps a cluster from a member list that is the same on every node:
+	// id=host:port[@zone][*weight],...
+	Cluster string
+	// Advertise is the address at which other nodes and clients reach the node. It defaults to
+	// Listen. AdvertiseClients overrides it for clients.
+	Advertise, AdvertiseClients string
+	// Zone is the failure domain of the node, set when it joins.
+	Zone string
+	// Weight is the node's relative share of the data, set when it joins. The default is 1.
+	Weight int
+	// Replicas is the replication factor of a new cluster. The default is 3.
+	Replicas int
+	// Buckets are the bucket rules of a new cluster: NAME=siblings|lww|linearizable,...
+	Buckets string
+
+	// InsecureAnyClient allows unauthenticated clients if Listen is not a loopback address.
+	InsecureAnyClient bool
+	// DrainTimeout bounds the wait for requests in progress at shutdown. Zero means 10 seconds, and
+	// a negative value aborts them immediately.
+	DrainTimeout time.Duration
+	// Logger receives the log of the node. If it is nil, the log is discarded.
+	Logger *slog.Logger
+	// Engine configures the storage engine. Engine.Logger defaults to Logger. On a member,
+	// Engine.Tier.Upper and Engine.Tier.Stub are set by the server.
+	Engine lsm.Options
+
+	// Version is the program version that Status reports.
+	Version string
+	// Backups handles the backup requests of clients. If it is nil, they are rejected.
+	Backups replication.Backups
+	// Attach, if not nil, creates a Service for the node after its port is bound and before it
+	// serves requests. Open calls it once. If a standalone node is converted to a cluster, Run
+	// closes the Service and calls Attach again. An error from Attach fails Open or Run.
+	Attach func(ctx context.Context, c Components) (Service, error)
+}
+
+// ConfigError reports a Config that is invalid, or that contradicts the data directory or the
+// cluster. Retrying with the same Config does not help.
+type ConfigError struct {
+	Err  error
+	Hint string // a suggested fix; may be empty
+}
+
+func (e *ConfigError) Error() string { return e.Err.Error() }
+func (e *ConfigError) Unwrap() error { return e.Err }
+
+func configErrorf(format string, args ...any) error {
+	return &ConfigError{Err: fmt.Errorf(format, args...)}
+}
+
+// ErrNoTLS is wrapped in the ConfigError for a cluster member that has no certificate directory.
+var ErrNoTLS = errors.New("--tls is required: the directory with the cluster's certificates and " +
+	"keys")
+
+// Check returns the error that Open would return before it opens the database. It reads the data
+// and certificate directories, but changes nothing and contacts no other node.
+func (c Config) Check() error { return newSettings(c).check() }
+
+// IsMember reports whether c, or a CA certificate in the data directory, makes the node a cluster
+// member. In the latter case the node is still opened as standalone if its data is that of a
+// standalone node, for example after an interrupted conversion.
+func (c Config) IsMember() bool { return newSettings(c).inCluster() }
+
+// settings is a Config with its defaults applied. While the node starts, ID, Listen and TLS are
+// completed from the data directory, the invitation and the cluster.
+type settings struct {
+	Config
+	isImplied bool // TLS was found in the data directory, and nothing else asks for a cluster
+}
+
+func newSettings(c Config) *settings {
+	s := &settings{Config: c}
+	own := s.ownCertificates()
+	_, err := os.Stat(filepath.Join(own, netquic.AuthorityCertFile))
+	if s.TLS == "" && (err == nil || s.isInvited()) {
+		s.isImplied = !s.inCluster()
+		s.TLS = own
+	}
+	if !s.inCluster() {
+		s.Listen = cmp.Or(s.Listen, DefaultListen)
+	}
+	s.DrainTimeout = max(cmp.Or(s.DrainTimeout, defaultDrainTimeout), 0)
+	s.Logger = cmp.Or(s.Logger, slog.New(slog.DiscardHandler))
+	return s
+}
+
+func (s *settings) check() error {
+	if s.Dir == "" {
+		return configErrorf("--data is required: the data directory of the node")
+	}
+	if err := s.checkCluster(); err != nil {
+		return err
+	}
+	if s.Listen != "" {
+		if err := checkAddress("listen", s.Listen); err != nil {
+			return err
+		}
+	}
+	if err := s.checkExposure(); err != nil {
+		return err
+	}
+	if err := s.checkOrigin(); err != nil {
+		return err
+	}
+	return CheckDataDir(s.Dir)
+}
+
+// checkExposure rejects a standalone node that other machines could use without authentication.
+func (s *settings) checkExposure() error {
+	if !s.inCluster() && !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen) {
+		return configErrorf("%s can be reached from other machines, and a standalone node does "+
+			"not authenticate clients; listen on 127.0.0.1, or add --insecure-any-client", s.Listen)
+	}
+	return nil
+}
+
+// inCluster reports whether the node is one of a cluster.
+func (s *settings) inCluster() bool {
+	return s.ID != "" || s.Join != "" || s.Cluster != "" || s.TLS != ""
+}
+
+// checkCluster checks the flags of a node of a cluster.
+func (s *settings) checkCluster() error {
+	if !s.inCluster() {
+		if s.Replicas != 0 || s.Buckets != "" || s.Replace != "" || s.Zone != "" ||
+			s.Weight != 0 || s.Advertise != "" || s.AdvertiseClients != "" {
+			return configErrorf("--replicas, --buckets, --replace, --zone, --weight, --advertise " +
+				"and --advertise-clients apply only to cluster members; add --id, --join or " +
+				"--cluster")
+		}
+		return nil
+	}
+	if s.Join != "" && s.Cluster != "" {
+		return configErrorf("--cluster and --join cannot be combined: --cluster bootstraps a new " +
+			"cluster, and --join joins an existing one")
+	}
+	if s.Cluster != "" && (s.Advertise != "" || s.Zone != "" || s.Weight != 0) {
+		return configErrorf("--cluster already sets the address, zone and weight of each node; " +
+			"omit --advertise, --zone and --weight")
+	}
+	if s.Replace != "" && s.Join == "" {
+		return configErrorf("--replace requires --join")
+	}
+	for flag, addr := range map[string]string{"advertise": s.Advertise,
+		"advertise-clients": s.AdvertiseClients} {
+		if addr == "" {
+			continue
+		}
+		if err := checkAddress(flag, addr); err != nil || isAnyHost(addr) {
+			return cmp.Or(err, configErrorf("%s %q: must be a host:port that other machines can "+
+				"connect to, not a wildcard address", flag, addr))
+		}
+	}
+	if s.Weight < 0 || s.Replicas < 0 || s.Replicas > replication.MaxReplicas {
+		return configErrorf("--weight must be at least 1, and --replicas must be between 1 and %d",
+			replication.MaxReplicas)
+	}
+	_, err := policiesOf(s.Buckets)
+	return err
+}
+
+// checkOrigin refuses a node of a cluster that could not come to any.
+func (s *settings) checkOrigin() error {
+	if !s.inCluster() {
+		return nil
+	}
+	if s.TLS == "" {
+		return &ConfigError{Err: ErrNoTLS}
+	}
+	hasData := hasDatabase(s.Dir)
+	if !hasData && s.Join == "" {
+		if _, err := ring.CheckRules(s.Buckets); err != nil {
+			return err
+		}
+	}
+	if s.Cluster != "" {
+		if s.ID == "" {
+			return configErrorf(
+				"--id is required with --cluster: the name of this node in the list")
+		}
+		if _, _, err := s.placement(); err != nil {
+			return err
+		}
+		return s.checkAuthority()
+	}
+	switch {
+	case s.isInvited():
+		_, _, err := parseJoin(s.Join)
+		return err
+	case hasData && s.ID != "" && s.Join == "":
+		return nil // if the database is still empty, the node bootstraps and creates the CA
+	case hasData:
+		return s.checkAuthority() // all else the directory knows
+	case s.Join != "":
+		if _, _, err := parseJoin(s.Join); err != nil {
+			return err
+		}
+		return s.checkAuthority()
+	case s.ID == "":
+		return s.needsCluster("")
+	}
+	return s.checkFounding("")
+}
+
+// needsCluster refuses a node that does not know of any cluster. stored is whose data it has, "" if
+// it has none.
+func (s *settings) needsCluster(stored replication.NodeID) error {
+	if stored != "" {
+		return &ConfigError{
+			fmt.Errorf("%s belongs to %s, which has not finished joining a cluster", s.Dir,
+				stored),
+			fmt.Sprintf("start the node as before: with --join, or with --id %s and --cluster",
+				stored)}
+	}
+	return &ConfigError{fmt.Errorf("%s does not belong to a cluster", s.Dir),
+		"to join a cluster, add --join HOST:PORT (and --id for a former member); to bootstrap a " +
+			"new cluster, add --id NAME"}
+}
+
+// isInvited reports whether the node joins by the file of an invitation.
+func (s *settings) isInvited() bool {
+	_, err := os.Stat(s.Join)
+	return s.Join != "" && err == nil
+}
+
+// ownCertificates is where the keys of a node are that was not told another place.
+func (s *settings) ownCertificates() string { return filepath.Join(s.Dir, "tls") }
+
+// checkAddress checks a host:port before anything is done with it.
+func checkAddress(flag, addr string) error {
+	_, port, err := net.SplitHostPort(addr)
+	if err != nil {
+		return configErrorf("%s %q: must be host:port", flag, addr)
+	}
+	if _, err := net.LookupPort("udp", port); err != nil {
+		return configErrorf("%s %q: must be host:port, with a port from 0 to 65535", flag, addr)
+	}
+	return nil
+}
+
+const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.pem and NAME.key " +
+	"of this node or client; to create one for a new cluster, run: kvd cert init --tls DIR"

@@ -1,0 +1,133 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/lsm"
+	"kvd/replication"
+)
+
+// CheckDataDir returns an error if dir holds unrelated files and no database, so that a database is
+// never created among them. A directory that does not exist passes. Open makes this check itself.
+func CheckDataDir(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		if to, linkErr := os.Readlink(dir); linkErr == nil {
+			return fmt.Errorf("data directory: %s is a symbolic link to %s, which does not exist",
+				dir, to)
+		}
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("data directory: %w", err)
+	}
+	if hasDatabase(dir) {
+		return nil // the engine knows its own
+	}
+	// Beside files of the engine it is the number of the disk, and the engine says what is missing.
+	hasNumber := slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
+		return lsm.OwnsName(e.Name())
+	})
+	for _, e := range entries {
+		if !belongs(e) && !(hasNumber && e.Name() == "disk") {
+			return fmt.Errorf("%s is not empty and is not a kvd data directory (it contains %s); "+
+				"choose another directory with --data", dir, e.Name())
+		}
+	}
+	return nil
+}
+
+// hasDatabase reports whether there is one, or one that is being restored.
+func hasDatabase(dir string) bool {
+	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return err == nil
+	})
+}
+
+// belongs reports whether something may be where a database is to be made: what a start that was
+// cut short left, the node's key, and what systems put into directories that people call empty.
+func belongs(e fs.DirEntry) bool {
+	switch e.Name() {
+	case "tls", "lost+found", ".snapshot":
+		return e.IsDir() || e.Type() == fs.ModeSymlink
+	case ".DS_Store":
+		return true
+	}
+	return lsm.OwnsName(e.Name()) && e.Type().IsRegular()
+}
+
+// claimAgain does what ClaimAlone asks for before a database is closed. One that takes no writes
+// stays as it is.
+func claimAgain(db *lsm.DB) error {
+	err := replication.ClaimAlone(db)
+	if errors.Is(err, lsm.ErrReadOnly) {
+		return nil
+	}
+	return err
+}
+
+// openDatabase opens the database, waiting briefly for a previous process to release it.
+func (s *settings) openDatabase(ctx context.Context, before *succession) (*lsm.DB, error) {
+	o := s.Engine
+	o.Logger = cmp.Or(o.Logger, s.Logger)
+	if s.inCluster() {
+		// Only objects move to the object store. Their stubs and the node's other records stay on
+		// disk, so that the node starts and accepts writes while the store is unreachable.
+		_, o.Tier.Upper = replication.ObjectKeys()
+		o.Tier.Stub = replication.ObjectStub
+	}
+	db, err := take(ctx, before, func() (*lsm.DB, error) { return lsm.Open(s.Dir, o) })
+	if err != nil {
+		return nil, err
+	}
+	if err := s.claimDatabase(db); err != nil {
+		return nil, errors.Join(err, db.Close())
+	}
+	return db, nil
+}
+
+// claimDatabase decides whether the node is standalone, and if so records that in the database.
+func (s *settings) claimDatabase(db *lsm.DB) error {
+	if err := replication.CheckRecords(db); err != nil {
+		return err
+	}
+	if s.isImplied && isAlone(db) {
+		s.TLS, s.Listen = "", cmp.Or(s.Listen, DefaultListen)
+		if err := s.checkExposure(); err != nil { // check took the node for a member
+			return err
+		}
+	}
+	if s.inCluster() {
+		return nil
+	}
+	return errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db))
+}
+
+// isAlone reports whether a database has anything of a node by itself. There can be certificates of
+// a cluster beside it: that of a node which becomes the first of one, or which was put back to a
+// backup from before it did.
+func isAlone(db *lsm.DB) bool {
+	if replication.CheckUnowned(db) != nil {
+		return false
+	}
+	pairs := replication.PairsOf(db)
+	last, err := pairs.Last()
+	return err != nil || last != nil || pairs.GrowsInto() != ""
+}
+
+// freeBytes is what the disk that dir is on has free for kvd.
+func freeBytes(dir string) (int64, error) {
+	var disk unix.Statfs_t
+	err := unix.Statfs(dir, &disk)
+	return int64(disk.Bavail) * int64(disk.Bsize), err
+}

@@ -1,0 +1,69 @@
+package server
+
+import (
+	"fmt"
+
+	"kvd/replication"
+	"kvd/replication/ring"
+)
+
+// difference is something that the settings of a node say otherwise than its cluster, which goes on
+// as it is: they count when it is founded, or joined.
+type difference struct {
+	text    string
+	command string // makes it true
+}
+
+// differences compares the settings with what the data directory knows of the cluster.
+func (s *settings) differences(t *ring.Topology) (all []difference) {
+	add := func(command, text string, args ...any) {
+		all = append(all, difference{fmt.Sprintf(text, args...), command})
+	}
+	members := map[ring.NodeID]ring.Member{}
+	for _, m := range t.Members {
+		members[m.ID] = m
+	}
+	var listed []replication.Member
+	if s.Cluster != "" {
+		listed, _ = parseMembers(s.Cluster) // it was checked
+	} else {
+		self := members[ring.NodeID(s.ID)]
+		if s.Zone != "" {
+			self.Zone = s.Zone
+		}
+		if s.Weight != 0 {
+			self.Weight = s.Weight
+		}
+		listed = []replication.Member{self}
+	}
+	for _, want := range listed {
+		m, isMember := members[want.ID]
+		delete(members, want.ID)
+		want.Weight = max(want.Weight, 1)
+		switch {
+		case !isMember:
+			add("start it with --join", "%s is listed in --cluster but is not a member", want.ID)
+		case want.Zone != m.Zone:
+			add(fmt.Sprintf("kvd node set %s --zone %q", m.ID, want.Zone),
+				"%s is in zone %q, not %q", m.ID, m.Zone, want.Zone)
+		case want.Weight != m.Weight:
+			add(fmt.Sprintf("kvd node set %s --weight %d", m.ID, want.Weight),
+				"%s has weight %d, not %d", m.ID, m.Weight, want.Weight)
+		}
+	}
+	if s.Replicas != 0 && s.Replicas != t.Replicas {
+		add(fmt.Sprintf("kvd node replicas %d", s.Replicas),
+			"the replication factor of the cluster is %d, not %d", t.Replicas, s.Replicas)
+	}
+	next, err := t.With(ring.Change{Do: ring.Buckets, Buckets: s.Buckets})
+	switch {
+	case s.Buckets == "":
+	case err != nil:
+		add("kvd bucket set", "the bucket rules of the cluster are %q, not %q", t.Buckets,
+			s.Buckets)
+	case next.Rules().Digest() != t.Rules().Digest():
+		add("kvd node buckets "+s.Buckets, "the bucket rules of the cluster are %q, not %q",
+			t.Buckets, s.Buckets)
+	}
+	return all
+}

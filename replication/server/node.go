@@ -1,0 +1,177 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// The transport detects these optional interfaces at run time, so a mismatch would go unnoticed.
+var (
+	_ netquic.Deferrer = (*replication.Node)(nil)
+	_ netquic.Starter  = (*replication.Cluster)(nil)
+)
+
+// servedNode is a standalone node or a cluster member together with its transport. It serves at
+// most once: a conversion to a cluster replaces it with a new one on the same database.
+type servedNode struct {
+	server  *netquic.Server
+	node    *replication.Node
+	pin     netquic.Pin
+	service Service
+	beside  []func(ctx context.Context) // background tasks that run while the node serves
+
+	// Set only for a standalone node.
+	db           *lsm.DB
+	log          *slog.Logger
+	grown        chan struct{} // signalled when the data has been copied to partitions
+	certificates string        // absolute path of the future cluster's certificate directory
+
+	// Set only for a cluster member.
+	cluster   *replication.Cluster
+	identity  *netquic.ClusterIdentity
+	peers     *netquic.Peers
+	joined    *wire.ClusterMembers // the response to the join request; nil if there was none
+	dismissed chan error           // receives the reason if the node must stop being a member
+}
+
+// listenAlone opens the port of a node by itself and makes the node behind it. Nothing is served
+// before serve.
+func (s *settings) listenAlone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
+	identity, err := netquic.EnsureIdentity(s.ownCertificates())
+	if err != nil {
+		return nil, err
+	}
+	n := &servedNode{db: db, pin: identity.Pin(), grown: make(chan struct{}, 1), log: log}
+	if n.server, err = netquic.Listen(s.Listen, netquic.Options{Identity: identity}); err != nil {
+		return nil, err
+	}
+	o := s.nodeOptions(n)
+	if n.certificates, err = filepath.Abs(s.ownCertificates()); err != nil {
+		return nil, err
+	}
+	o.Certificates = n.certificates
+	n.node = replication.NewNode(db, o)
+	return n, nil
+}
+
+func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
+	return replication.NodeOptions{Version: s.Version, Backups: s.Backups,
+		Free:      func() (int64, error) { return freeBytes(s.Dir) },
+		Transport: func() any { return n.server.Metrics() }}
+}
+
+// serve handles requests until the transport is shut down, and then waits for the background tasks,
+// which use the database. Canceling ctx aborts the requests in progress.
+func (n *servedNode) serve(ctx context.Context) error {
+	ctx, stop := context.WithCancel(ctx)
+	var tasks sync.WaitGroup
+	var handler netquic.Handler = n.node
+	if n.cluster == nil {
+		tasks.Go(func() { n.growWhileServing(ctx) })
+		tasks.Go(func() { n.node.EmptyExpired(ctx) })
+	} else {
+		handler = n.cluster
+		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
+	}
+	tasks.Go(func() { n.service.Run(ctx) })
+	for _, task := range n.beside {
+		tasks.Go(func() { task(ctx) })
+	}
+	err := n.server.Serve(ctx, handler)
+	stop()
+	tasks.Wait()
+	if n.cluster == nil {
+		err = errors.Join(err, claimAgain(n.db))
+	}
+	return err
+}
+
+// gone receives a value when the node is no longer a member of its cluster: nil if it was
+// decommissioned, otherwise the reason. It blocks forever for a standalone node.
+func (n *servedNode) gone() <-chan error {
+	if n.cluster == nil {
+		return nil
+	}
+	return n.cluster.Gone()
+}
+
+// run serves until ctx is canceled, the node leaves its cluster, or a conversion is ready to be
+// completed, in which case it returns errGrown.
+func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
+	served := make(chan error, 1)
+	requests, abort := context.WithCancel(context.WithoutCancel(ctx))
+	defer abort()
+	go func() { served <- n.serve(requests) }()
+	n.service.Start()
+	select {
+	case err := <-served:
+		return err // the transport has failed
+	case why := <-n.gone():
+		if why == nil {
+			s.Logger.Info("this node is decommissioned and is no longer a member of the cluster")
+			defer s.removeRemoteTables(db)
+		} else if errors.Is(why, replication.ErrGivenUp) {
+			why = s.dismissal()
+			s.warnOfRemoteTables(db)
+		}
+		return errors.Join(why, s.drain(n, served, abort))
+	case <-n.grown:
+		return cmp.Or(s.drain(n, served, abort), errGrown)
+	case why := <-n.dismissed:
+		return errors.Join(why, s.drain(n, served, abort))
+	case <-ctx.Done():
+	}
+	return s.drain(n, served, abort)
+}
+
+// drain shuts the node down: it drains the service, rejects new requests and waits for those in
+// progress. At the drain timeout it calls abort, because a write that waits for other replicas
+// would otherwise continue until its client's deadline.
+func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error {
+	s.Logger.Info("shutting down; new requests are rejected", "timeout", s.DrainTimeout.String())
+	ctx, cancel := context.WithTimeout(context.Background(), s.DrainTimeout)
+	defer cancel()
+	n.service.Drain(ctx) // first, because its requests need the node
+	n.node.Drain()
+	defer context.AfterFunc(ctx, abort)()
+	if err := n.server.Shutdown(ctx); err != nil {
+		s.Logger.Warn("some requests were aborted at shutdown", "error", err)
+	}
+	return <-served
+}
+
+// closeTransport closes a transport that has no requests in progress.
+func closeTransport(transport *netquic.Server) {
+	now, cancel := context.WithCancel(context.Background())
+	cancel()
+	_ = transport.Shutdown(now) // it may report the canceled context
+}
+
+// removeRemoteTables deletes the SSTables of a decommissioned node from the object store.
+func (s *settings) removeRemoteTables(db *lsm.DB) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	if err := db.RemoveObjects(ctx); err != nil {
+		s.Logger.Warn("cannot delete this node's SSTables from the object store", "error", err)
+		s.warnOfRemoteTables(db)
+	}
+}
+
+// warnOfRemoteTables logs where the node's SSTables remain in the object store. Those of a node
+// that was declared dead are kept, because its data directory may still be needed.
+func (s *settings) warnOfRemoteTables(db *lsm.DB) {
+	if s.Engine.Tier.Store != nil {
+		s.Logger.Warn("this node's SSTables remain in the object store; delete them when you "+
+			"delete its data directory", "prefix", db.Metrics().Tier.Prefix)
+	}
+}

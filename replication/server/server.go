@@ -1,0 +1,181 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/client"
+)
+
+// ErrClosed is returned by Run if the Server is closed or has already run.
+var ErrClosed = errors.New("the server is closed or has already run")
+
+// Server is a kvd node: a database, its replication and its transport. Its methods may be called
+// concurrently.
+type Server struct {
+	settings *settings // used by Open, and then only by Run
+	db       *lsm.DB
+	openedIn time.Duration
+	current  atomic.Pointer[Components]
+	client   *client.ClusterClient
+	close    func() error
+
+	// node is owned by Run while it is running. It is nil after a failed conversion.
+	node *servedNode
+
+	mu      sync.Mutex
+	used    bool               // Run or Close has been called
+	stop    context.CancelFunc // cancels Run; nil before Run
+	running sync.WaitGroup
+}
+
+// Open is OpenContext with a context that is never canceled.
+func Open(c Config) (*Server, error) { return OpenContext(context.Background(), c) }
+
+// OpenContext opens the database, binds the port, and bootstraps or joins a cluster if c asks for
+// that. A joining node waits until the cluster responds or ctx is canceled; ctx has no effect after
+// OpenContext returns. If the directory or the port is in use, it waits up to a second for it.
+//
+// The node serves requests once Run is called. The caller must call Close.
+func OpenContext(ctx context.Context, c Config) (*Server, error) {
+	s := &Server{settings: newSettings(c)}
+	if err := s.settings.check(); err != nil {
+		return nil, err
+	}
+	before, start := newSuccession(), time.Now()
+	var err error
+	if s.db, err = s.settings.openDatabase(ctx, before); err != nil {
+		return nil, fmt.Errorf("open %s: %w", c.Dir, err)
+	}
+	s.openedIn = time.Since(start)
+	if err := s.openNode(ctx, before); err != nil {
+		return nil, errors.Join(err, s.closeDatabase())
+	}
+	s.client = client.NewClusterClient([]string{localAddress(s.Addr())}, s.dial, netquic.ErrInDoubt)
+	s.close = sync.OnceValue(s.shutDown)
+	return s, nil
+}
+
+// openNode binds the port, creates the node and attaches the service.
+func (s *Server) openNode(ctx context.Context, before *succession) error {
+	n, err := s.settings.takePort(ctx, before, s.db, s.settings.Logger)
+	if err != nil {
+		return err
+	}
+	c := Components{Config: s.settings.Config, DB: s.db, OpenedIn: s.openedIn, Node: n.node,
+		Transport: n.server, Pin: n.pin, Cluster: n.cluster, Identity: n.identity, Peers: n.peers,
+		Joined: n.joined}
+	n.service = noService{}
+	if attach := s.settings.Attach; attach != nil {
+		service, err := attach(ctx, c)
+		if err != nil {
+			closeTransport(n.server)
+			return err
+		}
+		n.service = cmp.Or(service, n.service)
+	}
+	s.node = n
+	s.current.Store(&c)
+	return nil
+}
+
+// Run serves requests until ctx is canceled, Close is called, or the node is decommissioned. It
+// then drains the node and returns nil. It returns an error if the node fails or is declared dead
+// by its cluster. A conversion from a standalone node to a cluster does not end Run.
+//
+// Run can be called only once. To restart a node, close it and open it again.
+func (s *Server) Run(ctx context.Context) error {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	s.mu.Lock()
+	if s.used {
+		s.mu.Unlock()
+		return ErrClosed
+	}
+	s.used, s.stop = true, stop
+	s.running.Add(1)
+	s.mu.Unlock()
+	defer s.running.Done()
+
+	err := s.settings.run(ctx, s.node, s.db)
+	if err != errGrown {
+		return err
+	}
+	standalone := s.node
+	s.node = nil
+	err = errors.Join(standalone.service.Close(),
+		s.settings.becomeMember(standalone, s.settings.Logger))
+	if err != nil {
+		return err
+	}
+	if err := s.openNode(ctx, newSuccession()); err != nil {
+		return err
+	}
+	return s.settings.run(ctx, s.node, s.db)
+}
+
+// Close stops Run if it is running, waits for it to drain the node, and closes the client, the port
+// and the database. Further calls return the result of the first.
+func (s *Server) Close() error { return s.close() }
+
+func (s *Server) shutDown() error {
+	s.mu.Lock()
+	s.used = true
+	if s.stop != nil {
+		s.stop()
+	}
+	s.mu.Unlock()
+	s.running.Wait()
+	err := s.client.Close()
+	if s.node != nil {
+		err = errors.Join(err, s.node.service.Close())
+		closeTransport(s.node.server) // it is still open if Run was never called
+	}
+	return errors.Join(err, s.closeDatabase())
+}
+
+func (s *Server) closeDatabase() error {
+	s.settings.Logger.Info("closing the database")
+	return s.db.Close()
+}
+
+// Addr returns the host:port on which the node listens.
+func (s *Server) Addr() string { return s.current.Load().Transport.Addr().String() }
+
+// Status returns the report that "kvd status" shows. It must not be called after Close.
+func (s *Server) Status() replication.Status { return s.current.Load().Node.Status() }
+
+// Client returns a client of the node and its cluster, which works while Run is running. It
+// authenticates with the node's own certificate. Every call returns the same client, and Close
+// closes it.
+func (s *Server) Client() *client.ClusterClient { return s.client }
+
+// dial creates a connection for s.client. It selects the credentials at every call, because a
+// conversion to a cluster changes them.
+func (s *Server) dial(addr string) (_ client.Caller, err error) {
+	c := s.current.Load()
+	var o netquic.Options
+	if c.Cluster == nil {
+		o.Pin = c.Pin
+	} else if o.ClientCert, err = netquic.LoadClient(c.Config.TLS, c.Config.ID); err != nil {
+		return nil, err
+	}
+	return netquic.NewClient(addr, o)
+}
+
+// localAddress returns the address at which this machine reaches a listener on addr.
+func localAddress(addr string) string {
+	if _, port, err := net.SplitHostPort(addr); err == nil && isAnyHost(addr) {
+		return net.JoinHostPort("127.0.0.1", port)
+	}
+	return addr
+}

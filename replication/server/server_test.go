@@ -1,0 +1,225 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication/client"
+)
+
+const anyPort = "127.0.0.1:0"
+
+func isConfigError(err error) bool {
+	_, ok := errors.AsType[*ConfigError](err)
+	return ok
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// open opens a node that is closed at the end of the test.
+func open(t *testing.T, c Config) *Server {
+	t.Helper()
+	s, err := OpenContext(t.Context(), c)
+	check(t, err)
+	t.Cleanup(func() { check(t, s.Close()) })
+	s.Client().Timeout = time.Minute
+	return s
+}
+
+// start runs a node and returns the channel that receives the result of Run.
+func start(t *testing.T, s *Server) <-chan error {
+	ran := make(chan error, 1)
+	go func() { ran <- s.Run(t.Context()) }()
+	return ran
+}
+
+func put(t *testing.T, s *Server, key string) {
+	t.Helper()
+	_, err := s.Client().Put(t.Context(), []byte(key), []byte(key), client.WriteOptions{})
+	check(t, err)
+}
+
+func wantKey(t *testing.T, s *Server, key string) {
+	t.Helper()
+	v, err := s.Client().Get(t.Context(), []byte(key), client.ReadOptions{})
+	if err != nil || len(v.All) != 1 || string(v.All[0]) != key {
+		t.Fatalf("get %s: %q, %v", key, v.All, err)
+	}
+}
+
+// An invalid Config fails Check and Open alike, and creates no data directory.
+func TestInvalidConfig(t *testing.T) {
+	t.Parallel()
+	dir, tls := filepath.Join(t.TempDir(), "data"), t.TempDir()
+	for want, c := range map[string]Config{
+		"--data is required":             {},
+		"must be host:port":              {Dir: dir, Listen: "7400"},
+		"does not authenticate clients":  {Dir: dir, Listen: ":0"},
+		"apply only to cluster members":  {Dir: dir, Zone: "east"},
+		"--tls is required":              {Dir: dir, ID: "n1"},
+		"cannot be combined":             {Dir: dir, TLS: tls, Join: anyPort, Cluster: "n1=" + anyPort},
+		"--replace requires --join":      {Dir: dir, TLS: tls, ID: "n2", Replace: "n1"},
+		"does not belong to a cluster":   {Dir: dir, TLS: tls},
+		"existing invitation file":       {Dir: dir, TLS: tls, Join: "missing.invite"},
+		"is not listed in --cluster":     {Dir: dir, TLS: tls, ID: "n2", Cluster: "n1=" + anyPort},
+		"cannot connect to a wildcard a": {Dir: dir, TLS: tls, ID: "n1", Listen: ":0"},
+	} {
+		_, openErr := Open(c)
+		for _, err := range []error{c.Check(), openErr} {
+			if !isConfigError(err) || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %v, want a ConfigError with %q", err, want)
+			}
+		}
+	}
+	if err := (Config{Dir: dir, ID: "n1"}).Check(); !errors.Is(err, ErrNoTLS) {
+		t.Errorf("got %v, want ErrNoTLS", err)
+	}
+	if _, err := os.Stat(dir); err == nil {
+		t.Error("the data directory was created")
+	}
+}
+
+func TestOpenRejectsUnrelatedFiles(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	check(t, os.WriteFile(filepath.Join(dir, "notes.txt"), nil, 0o600))
+	if _, err := Open(Config{Dir: dir, Listen: anyPort}); err == nil || !strings.Contains(err.Error(), "notes.txt") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// Open fails if the directory or the port is in use, and releases what it has acquired.
+func TestOpenInUse(t *testing.T) {
+	t.Parallel()
+	used, unused := t.TempDir(), t.TempDir()
+	first := open(t, Config{Dir: used, Listen: anyPort})
+	if _, err := Open(Config{Dir: used, Listen: anyPort}); !errors.Is(err, lsm.ErrLocked) {
+		t.Errorf("same directory: %v", err)
+	}
+	if _, err := Open(Config{Dir: unused, Listen: first.Addr()}); !errors.Is(err, syscall.EADDRINUSE) {
+		t.Errorf("same port: %v", err)
+	}
+	open(t, Config{Dir: unused, Listen: anyPort})
+}
+
+// Close stops Run, and a node that is opened again has its data.
+func TestCloseAndReopen(t *testing.T) {
+	t.Parallel()
+	for _, c := range []Config{{}, {ID: "n1", TLS: t.TempDir()}} {
+		c.Dir, c.Listen = t.TempDir(), anyPort
+		s := open(t, c)
+		ran := start(t, s)
+		put(t, s, "k")
+		if err := s.Run(t.Context()); !errors.Is(err, ErrClosed) {
+			t.Errorf("second Run: %v", err)
+		}
+		if got := s.Status().Cluster != nil; got != c.IsMember() {
+			t.Errorf("%+v: member is %v", c, got)
+		}
+		c.Listen = s.Addr()
+		check(t, errors.Join(s.Close(), <-ran))
+
+		s = open(t, c)
+		check(t, s.Close()) // without Run
+		if err := s.Run(t.Context()); !errors.Is(err, ErrClosed) {
+			t.Errorf("Run after Close: %v", err)
+		}
+		s = open(t, c)
+		start(t, s)
+		wantKey(t, s, "k")
+	}
+}
+
+// A joining node waits for a cluster that does not respond until its context ends.
+func TestJoinEndsWithContext(t *testing.T) {
+	t.Parallel()
+	silent, err := net.ListenPacket("udp", anyPort)
+	check(t, err)
+	defer silent.Close()
+	c := Config{Dir: t.TempDir(), TLS: t.TempDir(), Listen: anyPort, Join: silent.LocalAddr().String()}
+	_, err = netquic.CreateAuthority(c.TLS)
+	check(t, err)
+	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+	defer cancel()
+	if _, err := OpenContext(ctx, c); !errors.Is(err, context.DeadlineExceeded) {
+		t.Fatalf("got %v", err)
+	}
+	db, err := lsm.Open(c.Dir, lsm.Options{})
+	check(t, err)
+	check(t, db.Close())
+}
+
+func TestFailedAttachReleasesNode(t *testing.T) {
+	t.Parallel()
+	failure, c := errors.New("no service"), Config{Dir: t.TempDir(), Listen: anyPort}
+	addr := ""
+	c.Attach = func(_ context.Context, c Components) (Service, error) {
+		addr = c.Transport.Addr().String()
+		return nil, failure
+	}
+	if _, err := Open(c); !errors.Is(err, failure) {
+		t.Fatalf("got %v", err)
+	}
+	open(t, Config{Dir: c.Dir, Listen: addr})
+}
+
+// recordingService sends the calls that it receives to events.
+type recordingService struct {
+	noService
+	kind   string
+	events chan<- string
+}
+
+func (r recordingService) Start()                { r.events <- "start " + r.kind }
+func (r recordingService) Drain(context.Context) { r.events <- "drain " + r.kind }
+func (r recordingService) Close() error          { r.events <- "close " + r.kind; return nil }
+
+// A conversion to a cluster replaces the service, while Run and the client keep working.
+func TestConversionRestartsService(t *testing.T) {
+	t.Parallel()
+	events := make(chan string, 6)
+	s := open(t, Config{Dir: t.TempDir(), Listen: anyPort,
+		Attach: func(_ context.Context, c Components) (Service, error) {
+			if c.Cluster == nil {
+				return recordingService{kind: "standalone", events: events}, nil
+			}
+			return recordingService{kind: "member", events: events}, nil
+		}})
+	ran := start(t, s)
+	expect := func(want ...string) {
+		t.Helper()
+		var got []string
+		for range want {
+			got = append(got, <-events)
+		}
+		if !slices.Equal(got, want) {
+			t.Fatalf("got %q, want %q", got, want)
+		}
+	}
+	put(t, s, "k")
+	conn, err := s.dial(s.Addr())
+	check(t, err)
+	admin := client.NewClient(conn, netquic.ErrInDoubt)
+	defer admin.Close()
+	_, err = admin.Grow(t.Context(), "n1", false)
+	check(t, err)
+	expect("start standalone", "drain standalone", "close standalone", "start member")
+	wantKey(t, s, "k")
+	check(t, errors.Join(s.Close(), <-ran))
+	expect("drain member", "close member")
+}
