@@ -3,8 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -12,7 +10,6 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/backup"
-	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
 	"kvd/replication"
 )
@@ -71,17 +68,6 @@ to the "kvd backup" process instead.`,
 	}
 	cmd.AddCommand(p.backupListCommand(), p.backupVerifyCommand(), p.backupPruneCommand())
 	return cmd
-}
-
-// storeURL is the URL of an object store as it was typed: a directory may be relative.
-func storeURL(typed string) (string, error) {
-	if typed != "" && !strings.Contains(typed, "://") {
-		return filepath.Abs(typed)
-	}
-	if err := tierurl.Check(typed); err != nil {
-		return "", &usageError{Err: err}
-	}
-	return typed, nil
 }
 
 // backupDirectory saves a database that no process has open.
@@ -228,18 +214,4 @@ func lostKeys(part *backup.Part, d *backup.Damage) string {
 		lost = append(lost, fmt.Sprintf("and %d more ranges", n))
 	}
 	return fmt.Sprintf("lost: %s for %s", plural(d.LostEntries, "entry"), strings.Join(lost, ", "))
-}
-
-// openBackups opens a store of backups from here, with the keys of this user.
-func openBackups(typed string) (tier.Store, error) {
-	url, err := storeURL(typed)
-	if err != nil {
-		return nil, err
-	}
-	if dir := strings.TrimPrefix(url, "file://"); filepath.IsAbs(dir) { // else it would be made
-		if _, err := os.Stat(dir); err != nil {
-			return nil, err
-		}
-	}
-	return tierurl.Open(url)
 }

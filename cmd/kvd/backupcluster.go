@@ -14,9 +14,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// run does the background work of backups until ctx ends: it follows the schedule, publishes the
+// Run does the background work of backups until ctx ends: it follows the schedule, publishes the
 // node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
-func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
+func (b *nodeBackups) Run(ctx context.Context, flags backupSettings) {
 	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
 		if err := os.RemoveAll(b.checkpointDir()); err != nil {
 			b.log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
@@ -28,8 +28,8 @@ func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
 	b.mu.Unlock()
 	var background sync.WaitGroup
 	defer background.Wait()
-	if b.n.cluster == nil {
-		if b.setDatabase(b.n.db.ID()); flags.url == "" {
+	if b.cluster == nil {
+		if b.setDatabase(b.db.ID()); flags.url == "" {
 			return
 		}
 	} else {
@@ -44,21 +44,10 @@ func (b *nodeBackups) run(ctx context.Context, flags backupSettings) {
 
 // names returns the name of this node in its backups, and the members that a backup must contain.
 func (b *nodeBackups) names() (self string, members []string) {
-	if b.n.cluster == nil {
+	if b.cluster == nil {
 		return aloneName, nil
 	}
-	return string(b.n.cluster.Ring().Self), dataHolders(b.n.cluster.Members())
-}
-
-// dataHolders returns the members that may hold data. A member without partitions is one of them,
-// because it may be the fallback replica of acknowledged writes.
-func dataHolders(members []ring.Member) (names []string) {
-	for _, m := range members {
-		if m.State != ring.Lost && m.State != ring.Joining {
-			names = append(names, string(m.ID))
-		}
-	}
-	return names
+	return string(b.cluster.Ring().Self), dataHolders(b.cluster.Members())
 }
 
 // suspendCopy keeps a restored copy from following its own --backup flags, which are likely those
@@ -66,7 +55,7 @@ func dataHolders(members []ring.Member) (names []string) {
 // a copy, so the URL is recorded in the data directory.
 func (b *nodeBackups) suspendCopy(flags backupSettings) {
 	url, err := loadMarker(b.data, suspendedMarker)
-	if err == nil && flags.url != "" && b.n.cluster.Ring().Restored {
+	if err == nil && flags.url != "" && b.cluster.Ring().Restored {
 		url, err = flags.url, saveMarker(b.data, suspendedMarker, flags.url)
 	}
 	if err != nil {
@@ -81,7 +70,7 @@ func (b *nodeBackups) suspendCopy(flags backupSettings) {
 // settings returns those of the cluster, with the suspension of suspendCopy until the operator has
 // set a destination.
 func (b *nodeBackups) settings() ring.Settings {
-	settings := b.n.cluster.Settings()
+	settings := b.cluster.Settings()
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.suspended != "" && settings[ring.BackupURL] != "" {
@@ -98,7 +87,7 @@ func (b *nodeBackups) settings() ring.Settings {
 
 func (b *nodeBackups) schedule(flags backupSettings) backupSettings {
 	s, settings := flags, ring.Settings(nil)
-	if b.n.cluster != nil {
+	if b.cluster != nil {
 		settings = b.settings()
 		s = flags.inCluster(settings)
 	}
@@ -131,10 +120,10 @@ type observedMoves struct {
 }
 
 func (b *nodeBackups) facts() backupFacts {
-	if b.n.cluster == nil {
+	if b.cluster == nil {
 		return backupFacts{}
 	}
-	r, members := b.n.cluster.Ring(), dataHolders(b.n.cluster.Members())
+	r, members := b.cluster.Ring(), dataHolders(b.cluster.Members())
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch {
@@ -231,7 +220,7 @@ func (b *nodeBackups) awaitParts(ctx context.Context) {
 // there is a reason: a new member, backups that stay incomplete, or other settings in use.
 func (b *nodeBackups) publish(ctx context.Context, flags backupSettings) {
 	const timeout = 10 * time.Second
-	cluster, wanted := b.n.cluster, flags.asSettings()
+	cluster, wanted := b.cluster, flags.asSettings()
 	first, completeAt, refusal := cluster.Members(), time.Now(), ""
 	isNew := func(m ring.Member) bool {
 		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })

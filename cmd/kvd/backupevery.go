@@ -138,13 +138,3 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	}
 	return action, err
 }
-
-// sleep returns false when ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return ctx.Err() == nil
-	}
-}

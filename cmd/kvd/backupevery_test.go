@@ -227,3 +227,11 @@ func TestIncompleteBackupInTheSecondOfACompleteOne(t *testing.T) {
 		t.Errorf("the status is %v", &s)
 	}
 }
+
+func TestMomentFromWrongClockIsRefused(t *testing.T) {
+	for off, isRefused := range map[time.Duration]bool{time.Minute: false, time.Hour: true, -time.Hour: true} {
+		if err := checkMoment(t.Context(), t.TempDir(), time.Now().Add(off)); (err != nil) != isRefused {
+			t.Errorf("a clock that is off by %v: %v", off, err)
+		}
+	}
+}

@@ -17,15 +17,20 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
 	"kvd/lsm/vfs"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/server"
 )
 
 // nodeBackups saves the database of a node that serves, and tracks whether the backups are
 // complete. It is the replication.Backups of the node.
 type nodeBackups struct {
-	n    *servedNode
-	data string
-	tier tier.Store // of the node; nil if it has none
-	log  *slog.Logger
+	db      *lsm.DB
+	node    *replication.Node
+	cluster *replication.Cluster // nil for a standalone node
+	data    string
+	tier    tier.Store // of the node; nil if it has none
+	log     *slog.Logger
 
 	turn sync.Mutex // of the one backup at a time
 
@@ -43,6 +48,32 @@ type nodeBackups struct {
 	moves     observedMoves
 
 	made, failed uint64
+}
+
+// newNodeBackups returns the backups of an open node.
+func newNodeBackups(c server.Components, log *slog.Logger) *nodeBackups {
+	return &nodeBackups{db: c.DB, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
+		tier: c.Config.Engine.Tier.Store, log: log}
+}
+
+// backupMetrics is a snapshot of the counters and the schedule of a node's backups.
+type backupMetrics struct {
+	Made, Failed uint64
+	Every        time.Duration // 0 without a schedule
+	Last         *time.Time    // of the last complete backup; nil if none is known
+	Missing      int           // members that are missing from the latest backup
+}
+
+// Metrics returns the current counters.
+func (b *nodeBackups) Metrics() backupMetrics {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	m := backupMetrics{Made: b.made, Failed: b.failed, Every: b.every,
+		Missing: len(b.status.Missing)}
+	if b.status.Last != nil {
+		m.Last = new(*b.status.Last)
+	}
+	return m
 }
 
 // awaitedBackup is a backup that a client has asked for, and that lacked parts when last listed.
@@ -169,7 +200,7 @@ func (b *nodeBackups) saveCheckpoint(ctx context.Context, s tier.Store, moment t
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
-	if err := b.n.node.Checkpoint(from.Dir); err != nil {
+	if err := b.node.Checkpoint(from.Dir); err != nil {
 		return nil, err
 	}
 	layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
@@ -201,7 +232,7 @@ func (b *nodeBackups) list(ctx context.Context, s tier.Store, since time.Time) (
 	defer b.mu.Unlock()
 	for i := range all {
 		// Before this process started, a member may have had another disk, or been no member.
-		isEarlier := b.n.cluster != nil && all[i].Moment.Before(b.started)
+		isEarlier := b.cluster != nil && all[i].Moment.Before(b.started)
 		x := stateOf(&all[i], self, b.database, isEarlier)
 		if x.hasOwn && !b.failedAt.IsZero() && !x.moment.Before(b.failedAt) {
 			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
@@ -288,3 +319,17 @@ func (b *nodeBackups) Status() any {
 	}
 	return s
 }
+
+// dataHolders returns the members that may hold data. A member without partitions is one of them,
+// because it may be the fallback replica of acknowledged writes.
+func dataHolders(members []ring.Member) (names []string) {
+	for _, m := range members {
+		if m.State != ring.Lost && m.State != ring.Joining {
+			names = append(names, string(m.ID))
+		}
+	}
+	return names
+}
+
+// backupTimeout bounds the backup of a node, which gives up by itself.
+const backupTimeout = 4 * 24 * time.Hour

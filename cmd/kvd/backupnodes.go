@@ -163,9 +163,6 @@ func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Back
 	return &all[at], nil
 }
 
-// backupTimeout bounds the backup of a node, which gives up by itself.
-const backupTimeout = 4 * 24 * time.Hour
-
 func (p *program) backupNode(ctx context.Context, t backupTarget, url string, moment time.Time,
 	g *progress) (r savedPart, err error) {
 	conn, err := p.dialOne(ctx, t.addr)

@@ -15,10 +15,7 @@ import (
 // find it in time, a node announces a part before it uploads it: see backupannounce.go.
 
 const (
-	// backupTogether is the time within which all nodes must take their checkpoints: after ten
-	// minutes a deleted key may have left no tombstone on the nodes that come last.
-	backupTogether = 9 * time.Minute
-	// backupOnTime replaces it where a late checkpoint is not safe, or not needed.
+	// backupOnTime replaces backupTogether where a late checkpoint is not safe, or not needed.
 	backupOnTime = 5 * time.Second
 
 	backupsOff          = "off"
@@ -119,4 +116,21 @@ func (s backupSettings) inCluster(cluster ring.Settings) backupSettings {
 		schedule.keep = max(keep, 0)
 	}
 	return schedule
+}
+
+// observe updates the status from a listing of a store. Backups that are dated in the future are
+// ignored: they would pass for recent until then.
+func (s *backupStatus) observe(seen []backupState, now time.Time) {
+	for _, b := range seen {
+		switch {
+		case b.moment.After(now.Add(backupTogether)):
+		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
+		case len(b.missing) == 0:
+			if s.Last = &b.moment; s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
+				s.Incomplete, s.Missing = nil, nil
+			}
+		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
+			s.Incomplete, s.Missing = &b.moment, b.missing
+		}
+	}
 }

@@ -45,14 +45,6 @@ func TestLatestBackupIgnoresTheClientsClock(t *testing.T) {
 	}
 }
 
-func TestMomentFromWrongClockIsRefused(t *testing.T) {
-	for off, isRefused := range map[time.Duration]bool{time.Minute: false, time.Hour: true, -time.Hour: true} {
-		if err := checkMoment(t.Context(), t.TempDir(), time.Now().Add(off)); (err != nil) != isRefused {
-			t.Errorf("a clock that is off by %v: %v", off, err)
-		}
-	}
-}
-
 func TestRuleDifferences(t *testing.T) {
 	saved, _ := ring.ParseRules("a=lww,b=linearizable,c=lww")
 	target, _ := ring.ParseRules("c=lww,d=lww")

@@ -52,23 +52,6 @@ func (s *backupStatus) String() string {
 	return text + "; destination " + s.URL
 }
 
-// observe updates the status from a listing of a store. Backups that are dated in the future are
-// ignored: they would pass for recent until then.
-func (s *backupStatus) observe(seen []backupState, now time.Time) {
-	for _, b := range seen {
-		switch {
-		case b.moment.After(now.Add(backupTogether)):
-		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
-		case len(b.missing) == 0:
-			if s.Last = &b.moment; s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
-				s.Incomplete, s.Missing = nil, nil
-			}
-		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
-			s.Incomplete, s.Missing = &b.moment, b.missing
-		}
-	}
-}
-
 // backupTroubles reports a cluster whose latest backup is incomplete, unless the missing parts are
 // being saved, and a suspended schedule. nodes are those that responded.
 func backupTroubles(nodes map[replication.NodeID]*nodeStatus) (all []trouble) {
@@ -113,3 +96,7 @@ func backupTroubles(nodes map[replication.NodeID]*nodeStatus) (all []trouble) {
 		Do: "check that every member is running and writes to the same destination (a directory " +
 			"must be shared by all machines); wait for the scheduled retry, or run kvd backup"})
 }
+
+// backupTogether is the time within which all nodes must take their checkpoints: after ten
+// minutes a deleted key may have left no tombstone on the nodes that come last.
+const backupTogether = 9 * time.Minute

@@ -40,12 +40,6 @@ certificate if its --tls directory contains ca.key. See docs/security.md.`,
 	return cmd
 }
 
-// addTLSFlag is for all that work with a cluster's directory.
-func addTLSFlag(cmd *cobra.Command, dir *string) {
-	cmd.Flags().StringVar(dir, "tls", "", "directory with the cluster's certificates and keys")
-	setting(cmd.Flags(), "tls")
-}
-
 func checkTLS(dir string) error {
 	if dir == "" {
 		return usagef("--tls is required: the directory with the cluster's certificates and keys")

@@ -195,3 +195,6 @@ func endOf(v replication.Values, i int) time.Time {
 
 func (s clusterStore) Flush(context.Context) error { return nil } // every write was synced
 func (s clusterStore) Close() error                { return s.c.Close() }
+
+// printValues prints a key and its values, of which there is one at least.
+type printValues = func(key []byte, v replication.Values) error

@@ -86,7 +86,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Se
 	n := &servedNode{daemon: d, db: c.DB, server: c.Transport, node: c.Node, pin: c.Pin,
 		cluster: c.Cluster, identity: c.Identity, peers: c.Peers, openedIn: c.OpenedIn,
 		isConverted: d.collector != nil}
-	n.backups = &nodeBackups{n: n, data: s.Dir, tier: s.tier.store, log: d.log}
+	n.backups = newNodeBackups(c, d.log)
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil
 	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates

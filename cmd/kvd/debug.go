@@ -95,7 +95,7 @@ func (p *program) debugWalCommand() *cobra.Command {
 		Short: "Print every write in write-ahead log (WAL) segments",
 		Args:  someFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
-			return eachFile(args, p.debugWal)
+			return eachFile(args, func(name string) error { return p.debugWal(name) })
 		},
 	}
 }
@@ -211,7 +211,7 @@ func (p *program) debugManifestCommand() *cobra.Command {
 		Short: "Print every edit in manifest files",
 		Args:  someFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
-			return eachFile(args, p.debugManifest)
+			return eachFile(args, func(name string) error { return p.debugManifest(name) })
 		},
 	}
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"testing"
+	"time"
 
 	"kvd/replication"
 )
@@ -28,5 +29,12 @@ func TestDemoDoesNotKillANodeThatARepairDependsOn(t *testing.T) {
 		if checkCaughtUp(v) == nil {
 			t.Errorf("%s: the demo would continue", name)
 		}
+	}
+}
+
+func TestPercentile(t *testing.T) {
+	times := []time.Duration{5, 1, 4, 2, 3}
+	if p := percentile(times, 50); p != 3 {
+		t.Errorf("the median of 1 to 5 is %d", p)
 	}
 }

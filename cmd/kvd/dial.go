@@ -239,3 +239,9 @@ func exactly(n int, what string) cobra.PositionalArgs {
 		return nil
 	}
 }
+
+// addTLSFlag is for all that work with a cluster's directory.
+func addTLSFlag(cmd *cobra.Command, dir *string) {
+	cmd.Flags().StringVar(dir, "tls", "", "directory with the cluster's certificates and keys")
+	setting(cmd.Flags(), "tls")
+}

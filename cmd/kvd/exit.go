@@ -40,10 +40,24 @@ func usagef(format string, args ...any) error {
 	return &usageError{Err: fmt.Errorf(format, args...)}
 }
 
-// partError is what ended a command that had done a part of its work.
-type partError struct{ error }
+// hinter is an error that suggests its own fix.
+type hinter interface {
+	error
+	Hint() string
+}
 
-func (e *partError) Unwrap() error { return e.error }
+// exitCoder is an error that chooses the exit code. The method has an unusual name so that
+// exec.ExitError, whose ExitCode is that of another process, does not match.
+type exitCoder interface {
+	error
+	CommandExitCode() int
+}
+
+// partError is what ended a command that had done a part of its work.
+type partError struct{ err error }
+
+func (e *partError) Error() string { return e.err.Error() }
+func (e *partError) Unwrap() error { return e.err }
 
 // notFoundError is a key without a value.
 type notFoundError struct{ key []byte }
@@ -98,8 +112,8 @@ func exitCode(err error) int {
 	if errors.Is(err, client.ErrCondition) {
 		return exitNotMet
 	}
-	if e, ok := errors.AsType[*healthError](err); ok && e.h.Health == warning {
-		return exitLook
+	if e, ok := errors.AsType[exitCoder](err); ok {
+		return e.CommandExitCode()
 	}
 	if errors.Is(err, client.ErrNotLinearizable) {
 		return exitUsage
@@ -239,8 +253,8 @@ func hintWithin(err error, command string) string {
 	if e, ok := errors.AsType[*usageError](err); ok {
 		return cmp.Or(e.Hint, "see: "+command+" --help")
 	}
-	if e, ok := errors.AsType[*formError](err); ok {
-		return e.hint
+	if e, ok := errors.AsType[hinter](err); ok {
+		return e.Hint()
 	}
 	if e, ok := errors.AsType[*netquic.IdentityError](err); ok {
 		return secretHint(e)

@@ -1,14 +1,11 @@
 package main
 
 import (
-	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"kvd/cmd/kvd/door"
 	"kvd/lsm"
 	"kvd/replication"
 )
@@ -29,32 +26,6 @@ func (e *expiry) isGiven() bool { return e.ttl != 0 || !time.Time(e.expires).IsZ
 
 func (e *expiry) fill(o *replication.WriteOptions) {
 	o.TTL, o.Expires = time.Duration(e.ttl), time.Time(e.expires)
-}
-
-// checkExpiry is for every command.
-func checkExpiry(cmd *cobra.Command) error {
-	if cmd.Flags().Changed("ttl") && cmd.Flags().Changed("expires") {
-		return errors.New("--ttl and --expires cannot be used together")
-	}
-	return nil
-}
-
-// lifetime is a flag that is a duration above 0, also in days.
-type lifetime time.Duration
-
-func (l *lifetime) String() string {
-	if *l == 0 {
-		return ""
-	}
-	return time.Duration(*l).String()
-}
-
-func (l *lifetime) Type() string { return "duration" }
-
-func (l *lifetime) Set(s string) error {
-	d, err := door.ParseLifetime(s)
-	*l = lifetime(d)
-	return err
 }
 
 // moment is a flag that is a time to come.
@@ -130,21 +101,3 @@ replace them with one value first.`,
 	}
 	return cmd
 }
-
-// putLiving writes pairs to a store. Those that have expired meanwhile are passed over, also if
-// that was on their way.
-func putLiving(ctx context.Context, s store, pairs []replication.Pair, d lsm.Durability) error {
-	isOver := func(pair replication.Pair) bool { return hasExpired(pair.Expires) }
-	for {
-		if pairs = slices.DeleteFunc(pairs, isOver); len(pairs) == 0 {
-			return nil
-		}
-		err := s.putAll(ctx, pairs, d)
-		if !errors.Is(err, replication.ErrBadRequest) || !slices.ContainsFunc(pairs, isOver) {
-			return err
-		}
-	}
-}
-
-// hasExpired reports whether a value has ended that ends at a time; zero is never.
-func hasExpired(end time.Time) bool { return !end.IsZero() && !end.After(time.Now()) }

@@ -59,20 +59,6 @@ func (p *program) writeValue(value []byte) error {
 	return err
 }
 
-// valuesJSON is a key with its values.
-type valuesJSON struct {
-	pairJSON
-	Siblings []pairJSON `json:"siblings,omitempty"` // values besides the first
-}
-
-func makeValuesJSON(key []byte, v replication.Values) valuesJSON {
-	j := valuesJSON{pairJSON: endingJSON(key, v.All[0], endOf(v, 0))}
-	for i := 1; i < len(v.All); i++ {
-		j.Siblings = append(j.Siblings, endingJSON(key, v.All[i], endOf(v, i)))
-	}
-	return j
-}
-
 // gotJSON is what a key has. A node by itself has no name.
 type gotJSON struct {
 	valuesJSON

@@ -12,54 +12,6 @@ import (
 	"kvd/replication/wire"
 )
 
-// wellCluster is a cluster of five nodes without any trouble, each key on three of them.
-func wellCluster() *clusterView {
-	v := &clusterView{ring: &replication.Ring{Self: "n1", Replicas: 3}, now: time.Now(),
-		members: &wire.ClusterMembers{Replicas: 3}, nodes: map[replication.NodeID]*nodeStatus{}}
-	for i := range 5 {
-		id := replication.NodeID(fmt.Sprintf("n%d", i+1))
-		v.ring.Members = append(v.ring.Members, wire.RingMember{ID: id, State: "alive", Connected: true})
-		v.ring.Owners = append(v.ring.Owners, []int{i, (i + 1) % 5, (i + 2) % 5})
-		v.members.Members = append(v.members.Members,
-			wire.MemberState{ID: id, State: "full", Alive: "alive", Voter: true})
-	}
-	for _, m := range v.ring.Members {
-		seen := *v.ring
-		seen.Self, seen.Members = m.ID, append([]wire.RingMember{}, v.ring.Members...)
-		s := &nodeStatus{}
-		s.Engine.State, s.Cluster = "healthy", &seen
-		v.nodes[m.ID] = s
-	}
-	return v
-}
-
-// kill has nodes end: nobody hears them.
-func (v *clusterView) kill(ids ...replication.NodeID) {
-	for _, id := range ids {
-		delete(v.nodes, id)
-	}
-	rings := []*replication.Ring{v.ring}
-	for _, s := range v.nodes {
-		rings = append(rings, s.Cluster)
-	}
-	for _, r := range rings {
-		for i := range r.Members {
-			if m := &r.Members[i]; v.nodes[m.ID] == nil {
-				m.State, m.Connected = "down", false
-			}
-		}
-	}
-}
-
-// unasked has a node be heard by the others, but not answer whoever asks for its health.
-func (v *clusterView) unasked(id replication.NodeID, err error) {
-	delete(v.nodes, id)
-	if v.errs == nil {
-		v.errs = map[replication.NodeID]error{}
-	}
-	v.errs[id] = err
-}
-
 func TestHealthOfCluster(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -202,26 +154,5 @@ func TestTroublesOfNode(t *testing.T) {
 	}
 	if free = 1 << 30; !isShort() {
 		t.Error("there is no room for a compaction, and nobody is told")
-	}
-}
-
-func TestCertificateTroubles(t *testing.T) {
-	now := time.Now()
-	for _, c := range []struct {
-		left time.Duration
-		want string
-	}{
-		{10 * 365 * 24 * time.Hour, ""},
-		{renewalNotice - time.Hour, "expires in 29 days"},
-		{25 * time.Hour, "expires in 1 day:"},
-		{-time.Hour, "has expired"},
-	} {
-		got := fmt.Sprint(certificateTroubles("n1", now.Add(c.left), now))
-		if !strings.Contains(got, c.want) || (got == "[]") != (c.want == "") {
-			t.Errorf("%v before its end: %q", c.left, got)
-		}
-	}
-	if got := certificateTroubles("n1", time.Time{}, now); got != nil {
-		t.Errorf("without an end: %v", got)
 	}
 }

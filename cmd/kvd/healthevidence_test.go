@@ -2,37 +2,14 @@ package main
 
 import (
 	"errors"
-	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
 
-	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
-
-// reportingCluster is wellCluster with nodes that report their health and have served a read.
-func reportingCluster() *clusterView {
-	v := wellCluster()
-	v.probes, v.clocks = map[replication.NodeID]error{}, map[replication.NodeID]clockReading{}
-	for id, s := range v.nodes {
-		s.Health = &replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 3}}
-		v.probes[id], v.clocks[id] = nil, clockReading{offset: time.Hour, uncertainty: time.Millisecond}
-	}
-	return v
-}
-
-// empty gives nodes empty disks; they have one of their three partitions back.
-func (v *clusterView) empty(ids ...replication.NodeID) {
-	for _, id := range ids {
-		v.health(id).CatchUp = replication.CatchUp{Partitions: 3, Missing: 2, WaitsFor: []ring.NodeID{"n1"},
-			NoQuorum: []ring.Partition{1, 2}}
-	}
-}
 
 func (v *clusterView) eachHealth(change func(*replication.NodeHealth)) {
 	for _, s := range v.nodes {
@@ -164,37 +141,5 @@ func TestHealthChecksWhoAnswers(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", want, err)
 		}
-	}
-}
-
-func TestReadyzFailsOnEmptyNode(t *testing.T) {
-	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "a:1"}, {ID: "n2", Addr: "a:2"}}, 2)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cluster, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place})
-	if err != nil {
-		t.Fatal(err)
-	}
-	h, w := newHealth(), httptest.NewRecorder()
-	h.opened(db, cluster.Node())
-	h.ready()
-	h.serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
-	if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), "0 of 1024 partitions") {
-		t.Errorf("%d: %s", w.Code, w.Body)
-	}
-}
-
-func TestPageShowsCatchUp(t *testing.T) {
-	v := reportingCluster()
-	v.empty("n3")
-	got := tellTroubles(heardCluster(v.nodes["n3"], v.members, v.now).troubles())
-	if len(got) != 1 || got[0].What != "n3 is catching up, with 1 of 3 partitions complete (33%)" {
-		t.Errorf("the page says: %v", got)
 	}
 }

@@ -8,13 +8,11 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-
-	"kvd/replication/wire"
 )
 
 // newRootCommand returns the command tree as "kvd --help" sees it.
 func newRootCommand() *cobra.Command {
-	root := (&program{origins: map[string]string{}}).rootCommand()
+	root := newEnv(nil, nil).rootCommand()
 	root.InitDefaultHelpCmd()
 	return root
 }
@@ -88,27 +86,5 @@ func TestHelpListsEveryFlagAndCommandOnce(t *testing.T) {
 				t.Errorf("%s --help lists %s %d times", cmd.CommandPath(), sub.Name(), n)
 			}
 		}
-	}
-}
-
-// Servers of different versions send the same error with and without a package prefix.
-func TestServerErrorsGetHintsAndLosePackagePrefixes(t *testing.T) {
-	for text, hint := range map[string]string{
-		"context: belongs to another key": "--context must be the context",
-		"consistency 5 of 3 replicas":     "cannot exceed the number of replicas",
-	} {
-		for _, prefix := range []string{"", "replication: "} {
-			var stderr bytes.Buffer
-			p := &program{stderr: &stderr}
-			code := p.report(nil, &wire.RemoteError{Text: prefix + text, Sentinel: wire.ErrBadRequest})
-			got := stderr.String()
-			if code != exitUsage || !strings.Contains(got, text) || !strings.Contains(got, hint) ||
-				strings.Contains(got, "replication: ") {
-				t.Errorf("%q: exit code %d, stderr %q", prefix+text, code, got)
-			}
-		}
-	}
-	if got := errorText(&notFoundError{[]byte("replication: lag")}); got != "not found: replication: lag" {
-		t.Errorf("a key was changed: %q", got)
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"sync"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -141,20 +140,6 @@ func (p *program) runImport(ctx context.Context, o importOptions) error {
 	return report.outcome(what)
 }
 
-// item is one pair on its way into the store. A file's value is read by whoever writes it.
-type item struct {
-	key   []byte
-	value []byte
-	end   time.Time // of the value; zero: it stays
-	file  string    // its name below the directory; empty when value is the value
-	size  int64
-
-	line, column int // where a pair is in a file of pairs; column 0 is all of the line
-}
-
-// queued is the memory that the item holds while it waits for a worker, in bytes.
-func (it item) queued() int64 { return min(int64(len(it.value)), importQueueBytes) }
-
 // source is where an import comes from.
 type source struct {
 	file  string // its name, when it is a file of pairs
@@ -193,7 +178,7 @@ func (p *program) openSource(ctx context.Context, o importOptions) (s source, to
 		if err != nil {
 			return err
 		}
-		return readPairs(ctx, name, o.read.form, pairs, emit, report)
+		return readPairs(ctx, name, o.read.form, pairs, emit, report.leaveOut)
 	}
 	return s, -1, nil
 }
@@ -280,7 +265,3 @@ func kindOfFile(mode fs.FileMode) string {
 
 // How long one step of a bulk command and a whole compaction may take: enough for a node that is
 // catching up with its compactions.
-const (
-	bulkTimeout    = 2 * time.Minute
-	compactTimeout = 6 * time.Hour
-)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -308,3 +309,24 @@ func (b *importBatch) reset() {
 	b.keys, b.values, b.ends, b.bytes = b.keys[:0], b.values[:0], b.ends[:0], 0
 	clear(b.place)
 }
+
+// putLiving writes pairs to a store. Those that have expired meanwhile are passed over, also if
+// that was on their way.
+func putLiving(ctx context.Context, s store, pairs []replication.Pair, d lsm.Durability) error {
+	isOver := func(pair replication.Pair) bool { return hasExpired(pair.Expires) }
+	for {
+		if pairs = slices.DeleteFunc(pairs, isOver); len(pairs) == 0 {
+			return nil
+		}
+		err := s.putAll(ctx, pairs, d)
+		if !errors.Is(err, replication.ErrBadRequest) || !slices.ContainsFunc(pairs, isOver) {
+			return err
+		}
+	}
+}
+
+// hasExpired reports whether a value has ended that ends at a time; zero is never.
+func hasExpired(end time.Time) bool { return !end.IsZero() && !end.After(time.Now()) }
+
+// queued is the memory that the item holds while it waits for a worker, in bytes.
+func (it item) queued() int64 { return min(int64(len(it.value)), importQueueBytes) }

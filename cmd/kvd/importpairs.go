@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"kvd/lsm"
 )
@@ -37,6 +38,7 @@ func (e *pairError) Error() string { return e.reason }
 type formError struct{ reason, hint string }
 
 func (e *formError) Error() string { return e.reason }
+func (e *formError) Hint() string  { return e.hint }
 
 const (
 	// maxPairBytes bounds the text of a pair: the largest one with every byte escaped as \u00XX.
@@ -171,14 +173,14 @@ func formOfObject(start []byte) string {
 	return formJSON
 }
 
-// readPairs calls emit for every pair of a file. What is no pair is left out, with its place and
-// the reason. A file without any pair is refused.
+// readPairs calls emit for every pair of a file. What is no pair is passed to skip, with its
+// place, the reason and whether it counts as a failure. A file without any pair is refused.
 func readPairs(ctx context.Context, name, form string, pairs pairReader, emit func(item) error,
-	report *bulkReport) error {
+	skip func(place, reason string, failed bool)) error {
 	var before []*pairError // the first pair
 	failures, found := 0, false
 	leaveOut := func(e *pairError) {
-		report.leaveOut(placeIn(name, e.line, e.column), e.reason, !e.harmless)
+		skip(placeIn(name, e.line, e.column), e.reason, !e.harmless)
 	}
 	for found || failures < strangePairsMax {
 		it, err := pairs.next()
@@ -227,7 +229,8 @@ func readPairs(ctx context.Context, name, form string, pairs pairReader, emit fu
 
 // in is the error of a whole file that has this one.
 func (e *pairError) in(name, form string) *formError {
-	return &formError{bulkNote{placeIn(name, e.line, e.column), e.reason}.String(), wanted[form]}
+	place := printable([]byte(placeIn(name, e.line, e.column)))
+	return &formError{place + ": " + harmless(e.reason), wanted[form]}
 }
 
 // noPairs is the error of a file that has no pair.
@@ -246,4 +249,15 @@ func placeIn(file string, line, column int) string {
 		return fmt.Sprintf("%s:%d", file, line)
 	}
 	return fmt.Sprintf("%s:%d:%d", file, line, column)
+}
+
+// item is one pair on its way into the store. A file's value is read by whoever writes it.
+type item struct {
+	key   []byte
+	value []byte
+	end   time.Time // of the value; zero: it stays
+	file  string    // its name below the directory; empty when value is the value
+	size  int64
+
+	line, column int // where a pair is in a file of pairs; column 0 is all of the line
 }

@@ -62,19 +62,24 @@ func TestFilesOfPairs(t *testing.T) {
 // readFile returns the pairs of a file, a line each, and what is said about it.
 func readFile(t testing.TB, name, content string, o fileOptions) string {
 	var all strings.Builder
-	report := new(bulkReport)
+	var skipped strings.Builder
+	failures := 0
+	skip := func(place, reason string, failed bool) {
+		fmt.Fprintf(&skipped, "skipped: %s: %s\n", printable([]byte(place)), harmless(reason))
+		if failed {
+			failures++
+		}
+	}
 	pairs, form, err := openPairs(name, strings.NewReader(content), o)
 	if err == nil {
 		err = readPairs(t.Context(), name, form, pairs, func(it item) error {
 			fmt.Fprintf(&all, "%s = %s\n", printable(it.key), printable(it.value))
 			return nil
-		}, report)
+		}, skip)
 	}
-	for _, n := range report.notes {
-		fmt.Fprintf(&all, "skipped: %v\n", n)
-	}
-	if report.failed > 0 {
-		fmt.Fprintf(&all, "%d failed\n", report.failed)
+	all.WriteString(skipped.String())
+	if failures > 0 {
+		fmt.Fprintf(&all, "%d failed\n", failures)
 	}
 	if err != nil {
 		fmt.Fprintf(&all, "error: %v\n", err)

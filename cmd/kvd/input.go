@@ -1,10 +1,14 @@
 package main
 
 import (
+	"bufio"
 	"context"
+	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
+	"strings"
 	"sync"
 )
 
@@ -53,3 +57,27 @@ func (l *lateFile) Read(b []byte) (n int, err error) {
 	}
 	return l.file.Read(b)
 }
+
+// newInput returns a reader of from whose Read returns when ctx is canceled.
+func newInput(ctx context.Context, from io.Reader) io.Reader { return &input{ctx: ctx, from: from} }
+
+// confirm asks whoever sits at the terminal.
+func (p *program) confirm() error {
+	in, ok := p.stdin.(*input)
+	if !ok || !isTerminal(in.from) || !isTerminal(p.stderr) {
+		return &usageError{Err: errNotAgreed,
+			Hint: "cannot ask for confirmation without a terminal; add --yes"}
+	}
+	fmt.Fprint(p.stderr, "Proceed? [y/N] ")
+	answer, err := bufio.NewReader(p.stdin).ReadString('\n')
+	if err != nil && err != io.EOF {
+		return err
+	}
+	switch strings.ToLower(strings.TrimSpace(answer)) {
+	case "y", "yes":
+		return nil
+	}
+	return errNotAgreed
+}
+
+var errNotAgreed = errors.New("nothing was changed")

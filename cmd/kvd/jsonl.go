@@ -13,6 +13,7 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
+	"kvd/replication"
 	"kvd/replication/wire"
 )
 
@@ -271,4 +272,18 @@ func escaped(b []byte) rune {
 		return -1
 	}
 	return rune(n)
+}
+
+// valuesJSON is a key with its values.
+type valuesJSON struct {
+	pairJSON
+	Siblings []pairJSON `json:"siblings,omitempty"` // values besides the first
+}
+
+func makeValuesJSON(key []byte, v replication.Values) valuesJSON {
+	j := valuesJSON{pairJSON: endingJSON(key, v.All[0], endOf(v, 0))}
+	for i := 1; i < len(v.All); i++ {
+		j.Siblings = append(j.Siblings, endingJSON(key, v.All[i], endOf(v, i)))
+	}
+	return j
 }

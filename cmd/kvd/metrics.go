@@ -34,7 +34,7 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 	e.requests(m)
 	e.engine(c.db.Metrics())
 	e.transport(n.server.Metrics())
-	e.backups(n.backups)
+	e.backups(n.backups.Metrics())
 	if free := n.node.DiskFreeBytes(); free != nil {
 		e.gauge("kvd_disk_free_bytes", "Free space on the file system of the data directory.",
 			float64(*free))
@@ -159,23 +159,21 @@ func (e emitter) engine(m lsm.Metrics) {
 	e.log(m)
 }
 
-func (e emitter) backups(b *nodeBackups) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (e emitter) backups(b backupMetrics) {
 	const total, help = "kvd_backups_total", "Backups attempted by this node, by result."
-	e.counter(total, help, b.made, "result", "ok")
-	e.counter(total, help, b.failed, "result", "error")
-	if b.every > 0 {
+	e.counter(total, help, b.Made, "result", "ok")
+	e.counter(total, help, b.Failed, "result", "error")
+	if b.Every > 0 {
 		e.gauge("kvd_backup_every_seconds",
 			"Interval between scheduled backups. Absent if there is no schedule.",
-			b.every.Seconds())
+			b.Every.Seconds())
 	}
-	if b.status.Last != nil {
+	if b.Last != nil {
 		e.gauge("kvd_backup_age_seconds", "Age of the last backup that includes all members. "+
-			"Absent if the node knows of no complete backup.", time.Since(*b.status.Last).Seconds())
+			"Absent if the node knows of no complete backup.", time.Since(*b.Last).Seconds())
 	}
 	e.gauge("kvd_backup_missing_nodes", "Members that are missing from the latest backup.",
-		float64(len(b.status.Missing)))
+		float64(b.Missing))
 }
 
 func (e emitter) tier(m lsm.TierMetrics) {

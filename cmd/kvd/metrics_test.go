@@ -41,8 +41,15 @@ func aloneMetrics(t *testing.T) prometheus.Gatherer {
 	go server.Serve(t.Context(), node)
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(newCollector(db, &servedNode{node: node, server: server,
-		backups: &nodeBackups{every: time.Hour, status: backupStatus{Last: new(time.Time)}}}))
+		backups: scheduledBackups{}}))
 	return registry
+}
+
+// scheduledBackups reports a schedule and a complete backup, so that every backup metric is present.
+type scheduledBackups struct{ backupRunner }
+
+func (scheduledBackups) Metrics() backupMetrics {
+	return backupMetrics{Every: time.Hour, Last: new(time.Time)}
 }
 
 // memberMetrics are those that a node has besides when it is one of a cluster, or has an object store.

@@ -1,13 +1,10 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strconv"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -283,23 +280,13 @@ func (p *program) change(ctx context.Context, client *replication.ClusterClient,
 // isHarmless reports whether a change is undone by another one as if it had not been.
 func isHarmless(verb ring.Verb) bool { return verb == ring.Pause || verb == ring.Resume }
 
-var errNotAgreed = errors.New("nothing was changed")
-
-// confirm asks whoever sits at the terminal.
-func (p *program) confirm() error {
-	in, ok := p.stdin.(*input)
-	if !ok || !isTerminal(in.from) || !isTerminal(p.stderr) {
-		return &usageError{Err: errNotAgreed,
-			Hint: "cannot ask for confirmation without a terminal; add --yes"}
-	}
-	fmt.Fprint(p.stderr, "Proceed? [y/N] ")
-	answer, err := bufio.NewReader(p.stdin).ReadString('\n')
-	if err != nil && err != io.EOF {
+// stopGrowing has a node by itself stay that.
+func (p *program) stopGrowing(ctx context.Context, c *replication.Client, onlyPlan bool) error {
+	err := c.StopGrowing(ctx, onlyPlan)
+	if err != nil || onlyPlan {
 		return err
 	}
-	switch strings.ToLower(strings.TrimSpace(answer)) {
-	case "y", "yes":
-		return nil
-	}
-	return errNotAgreed
+	_, err = fmt.Fprintln(p.stdout, "conversion canceled; the node remains standalone and "+
+		"deletes the copied data")
+	return err
 }

@@ -137,21 +137,6 @@ func noteKeys(f *replication.KeyFigures) (all []page.KeyNote) {
 	return all
 }
 
-// heardCluster is what a node knows of its cluster without asking the others: those that it hears
-// are taken to be well.
-func heardCluster(own *nodeStatus, m *wire.ClusterMembers, now time.Time) *clusterView {
-	v := &clusterView{ring: own.Cluster, members: m, now: now,
-		nodes: map[replication.NodeID]*nodeStatus{own.Cluster.Self: own}}
-	for _, x := range own.Cluster.Members {
-		if x.State != "down" && x.ID != own.Cluster.Self {
-			heard := new(nodeStatus)
-			heard.Engine.State = "healthy"
-			v.nodes[x.ID] = heard
-		}
-	}
-	return v
-}
-
 // tellTroubles has the worst come first.
 func tellTroubles(troubles []trouble) (all []page.Trouble) {
 	for _, t := range makeHealthReport(0, 0, troubles).Troubles {

@@ -153,3 +153,12 @@ func TestEstimateClusterKeys(t *testing.T) {
 		}
 	}
 }
+
+func TestPageShowsCatchUp(t *testing.T) {
+	v := reportingCluster()
+	v.empty("n3")
+	got := tellTroubles(heardCluster(v.nodes["n3"], v.members, v.now).troubles())
+	if len(got) != 1 || got[0].What != "n3 is catching up, with 1 of 3 partitions complete (33%)" {
+		t.Errorf("the page says: %v", got)
+	}
+}

@@ -74,19 +74,6 @@ func (p *program) viewMembers(ctx context.Context, m *wire.ClusterMembers) *clus
 	return v
 }
 
-// catchingUp returns the progress of the nodes that lack their data.
-func (v *clusterView) catchingUp() map[ring.NodeID]replication.CatchUp {
-	all := map[ring.NodeID]replication.CatchUp{}
-	for id, s := range v.nodes {
-		if s.Health != nil && s.Health.CatchUp.Missing > 0 {
-			progress := s.Health.CatchUp
-			progress.NoQuorum = nil
-			all[id] = progress
-		}
-	}
-	return all
-}
-
 func (p *program) listNodes(v *clusterView, r moveRate) error {
 	m, catchingUp := v.members, v.catchingUp()
 	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTER"}
@@ -248,16 +235,6 @@ func (p *program) watch(ctx context.Context, c *replication.ClusterClient) error
 		case <-time.After(pause):
 		}
 	}
-}
-
-// isSettled reports whether nothing is under way.
-func isSettled(m *wire.ClusterMembers) bool {
-	for _, x := range m.Members {
-		if x.State == "joining" || x.State == "leaving" || x.State == "lost" {
-			return false
-		}
-	}
-	return m.Progress.Partitions == 0
 }
 
 // showMoves tells of a look. On a terminal that takes the place of the one before; elsewhere there

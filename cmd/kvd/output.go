@@ -3,14 +3,9 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"math"
 	"os"
-	"strconv"
 	"strings"
 	"text/tabwriter"
-	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
@@ -83,98 +78,20 @@ func (t *table) flush() error {
 	return t.fail
 }
 
-// printable shows bytes on one line without surprises for the terminal: as they are when all of
-// them are plain text, else quoted as in Go.
-func printable(b []byte) string {
-	if len(b) == 0 || !utf8.Valid(b) {
-		return strconv.Quote(string(b))
-	}
-	for _, r := range string(b) {
-		if !unicode.IsPrint(r) || r == '"' || r == '\\' {
-			return strconv.Quote(string(b))
-		}
-	}
-	return string(b)
-}
-
-// shortened is printable for a few words: of a long text it shows the beginning.
-func shortened(b []byte) string {
-	const most = 60
-	if len(b) <= most {
-		return printable(b)
-	}
-	return printable(b[:most]) + "..."
-}
-
-// harmless shows a sentence on one line. Escapes replace only what a terminal might obey.
-func harmless(s string) string {
-	for _, r := range s {
-		if !unicode.IsPrint(r) || r == utf8.RuneError {
-			quoted := strconv.Quote(s)
-			return quoted[1 : len(quoted)-1]
-		}
-	}
-	return s
-}
-
 // isTerminal reports whether a stream is a terminal, where people watch.
 func isTerminal(stream any) bool {
 	f, ok := stream.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
 }
 
-// megabytes prints a number of bytes in the unit a person would choose. Units are decimal, as
-// disks and networks are sold.
-func megabytes(n int64) string {
-	const units = "kMGTPE"
-	if n < 1000 {
-		return fmt.Sprintf("%d B", n)
-	}
-	exp := min(int(math.Log10(float64(n)))/3, len(units))
-	return fmt.Sprintf("%.1f %cB", float64(n)/math.Pow(1000, float64(exp)), units[exp-1])
-}
-
-// rate prints bytes per second.
-func rate(bytes int64, d time.Duration) string {
-	return megabytes(int64(float64(bytes)/max(d.Seconds(), 1e-9))) + "/s"
-}
-
-// grouped formats a count with thousands separators: 12,345.
-func grouped(n int64) string {
-	s := strconv.FormatInt(n, 10)
-	for i := len(s) - 3; i > 0 && s[i-1] != '-'; i -= 3 {
-		s = s[:i] + "," + s[i:]
-	}
-	return s
-}
-
-// plural prints a count of things: 1 key, 2 keys.
-func plural[N int | int64 | uint64](n N, thing string) string {
-	return fmt.Sprintf("%d %s", n, noun(n, thing))
-}
-
-// noun is the word for so many: key, keys, losses, entries.
-func noun[N int | int64 | uint64](n N, thing string) string {
-	switch {
-	case n == 1:
-		return thing
-	case strings.HasSuffix(thing, "s"):
-		return thing + "es"
-	case strings.HasSuffix(thing, "ry"):
-		return strings.TrimSuffix(thing, "y") + "ies"
-	}
-	return thing + "s"
-}
-
-// short prints a duration with three digits: 1.23s, 45.6ms, 789µs.
-func short(d time.Duration) string {
-	switch {
-	case d >= 10*time.Second:
-		return d.Round(100 * time.Millisecond).String()
-	case d >= time.Second:
-		return d.Round(10 * time.Millisecond).String()
-	case d >= time.Millisecond:
-		return d.Round(10 * time.Microsecond).String()
-	}
-	return d.Round(time.Microsecond).String()
+// readyLine is what a node says on stdout with -o json once it serves.
+type readyLine struct {
+	Ready         bool    `json:"ready"`
+	Listen        string  `json:"listen"`
+	Admin         string  `json:"admin"`
+	HTTP          string  `json:"http"`
+	Redis         string  `json:"redis"`
+	Memcached     string  `json:"memcached"`
+	Data          string  `json:"data"`
+	OpenedSeconds float64 `json:"opened_seconds"`
 }

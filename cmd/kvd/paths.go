@@ -59,3 +59,40 @@ func expandArguments(cmd *cobra.Command, args []string) error {
 	}
 	return nil
 }
+
+func namesDirectory(cmd *cobra.Command, flag string) bool {
+	switch flag {
+	case "data", "dir", "tls":
+		return true
+	case "backup", "tier": // or a URL
+		return true
+	case "to": // that of a scan is a key
+		return cmd.Name() == "salvage" || cmd.Name() == "adopt"
+	}
+	return false
+}
+
+func namesFile(flag string) bool {
+	switch flag {
+	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",
+		"memcached-password":
+		return true
+	}
+	return false
+}
+
+// isPath reports whether a flag names a file or a directory.
+func isPath(f *pflag.Flag) bool {
+	_, directory := f.Annotations[cobra.BashCompSubdirsInDir]
+	_, file := f.Annotations[cobra.BashCompFilenameExt]
+	return directory || file
+}
+
+// argumentOf is what a command takes, by the first word of its usage: KEY, DIR, FILE or nothing.
+func argumentOf(cmd *cobra.Command) string {
+	words := strings.Fields(cmd.Use)
+	if len(words) < 2 {
+		return ""
+	}
+	return strings.Trim(words[1], "[].")
+}

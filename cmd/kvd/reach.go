@@ -136,3 +136,20 @@ func (p *program) reachOne(ctx context.Context, addr string) (*reachedNode, erro
 	}
 	return n, nil
 }
+
+// sleep returns false when ctx has ended.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return ctx.Err() == nil
+	}
+}
+
+const (
+	// bulkTimeout bounds one request of an import, which may wait for flushes and compactions.
+	bulkTimeout = 2 * time.Minute
+	// compactTimeout bounds a request that makes a node read or rewrite all of its data.
+	compactTimeout = 6 * time.Hour
+)

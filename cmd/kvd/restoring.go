@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"log/slog"
-	"strings"
 
 	"kvd/lsm"
 	"kvd/lsm/backup"
@@ -36,21 +35,4 @@ func (r *restoring) close() error {
 		return nil
 	}
 	return r.store.Close()
-}
-
-// restoreStatus is what kvd status says of a restore that goes on.
-func restoreStatus(m *lsm.RestoreMetrics) string {
-	const width = 20
-	left := min(float64(m.Bytes)/float64(max(m.Total, 1)), 1)
-	full := int(width * (1 - left))
-	text := fmt.Sprintf("[%s%s] %.0f%%; %s (%s) left to download", strings.Repeat("#", full),
-		strings.Repeat(".", width-full), 100*(1-left), plural(m.Tables, "SSTable"),
-		megabytes(int64(m.Bytes)))
-	if m.Failed > 0 {
-		text += fmt.Sprintf("; %s corrupt in the backup", plural(m.Failed, "SSTable"))
-	}
-	if m.Error != "" {
-		text += "; retrying after error: " + harmless(m.Error)
-	}
-	return text
 }

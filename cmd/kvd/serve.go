@@ -229,18 +229,6 @@ func (p *program) newLogger(level string) (*slog.Logger, error) {
 	return slog.New(slog.NewJSONHandler(p.stderr, o)), nil
 }
 
-// readyLine is what a node says on stdout with -o json once it serves.
-type readyLine struct {
-	Ready         bool    `json:"ready"`
-	Listen        string  `json:"listen"`
-	Admin         string  `json:"admin"`
-	HTTP          string  `json:"http"`
-	Redis         string  `json:"redis"`
-	Memcached     string  `json:"memcached"`
-	Data          string  `json:"data"`
-	OpenedSeconds float64 `json:"opened_seconds"`
-}
-
 // greet tells whoever started the node what to try next.
 func (p *program) greet(s serveSettings, n *servedNode, admin string, opened time.Duration) error {
 	listen := n.server.Addr().String()

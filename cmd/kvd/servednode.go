@@ -32,10 +32,17 @@ type servedNode struct {
 
 	http             *web.Door // nil if disabled
 	redis, memcached tcpDoor   // nil if disabled
-	backups          *nodeBackups
+	backups          backupRunner
 
 	hello       string // advice that is printed at startup
 	isConverted bool   // the node was standalone earlier in this process
+}
+
+// backupRunner makes the backups of a node. Tests replace it.
+type backupRunner interface {
+	replication.Backups
+	Run(ctx context.Context, flags backupSettings)
+	Metrics() backupMetrics
 }
 
 // Start starts the front ends and announces that the node is ready.
@@ -58,7 +65,7 @@ func (n *servedNode) Start() {
 }
 
 // Run makes the scheduled backups.
-func (n *servedNode) Run(ctx context.Context) { n.backups.run(ctx, n.daemon.s.backups) }
+func (n *servedNode) Run(ctx context.Context) { n.backups.Run(ctx, n.daemon.s.backups) }
 
 // KeyChanged records the new key for local clients.
 func (n *servedNode) KeyChanged(pin netquic.Pin) {

@@ -11,7 +11,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/lsm"
-	"kvd/netquic"
 	"kvd/replication"
 	"kvd/wal"
 )
@@ -34,24 +33,6 @@ Counts are totals since the node started. To check a whole cluster, use kvd heal
 		})
 	}
 	return cmd
-}
-
-// nodeStatus is replication.Status with the transport that this program gives it.
-type nodeStatus struct {
-	replication.Status
-	Transport netquic.Metrics `json:"transport"`
-	Backup    *backupStatus   `json:"backup"`
-}
-
-func statusOf(ctx context.Context, c *replication.Client) (s nodeStatus, err error) {
-	raw, err := c.Status(ctx)
-	if err != nil {
-		return s, err
-	}
-	if err := json.Unmarshal(raw, &s); err != nil {
-		return s, fmt.Errorf("decode the status response: %w", err)
-	}
-	return s, nil
 }
 
 func (p *program) status(ctx context.Context, c *replication.Client) error {
@@ -222,4 +203,21 @@ func medianGroup(m *wal.Metrics) string {
 		}
 	}
 	return "none"
+}
+
+// restoreStatus is what kvd status says of a restore that goes on.
+func restoreStatus(m *lsm.RestoreMetrics) string {
+	const width = 20
+	left := min(float64(m.Bytes)/float64(max(m.Total, 1)), 1)
+	full := int(width * (1 - left))
+	text := fmt.Sprintf("[%s%s] %.0f%%; %s (%s) left to download", strings.Repeat("#", full),
+		strings.Repeat(".", width-full), 100*(1-left), plural(m.Tables, "SSTable"),
+		megabytes(int64(m.Bytes)))
+	if m.Failed > 0 {
+		text += fmt.Sprintf("; %s corrupt in the backup", plural(m.Failed, "SSTable"))
+	}
+	if m.Error != "" {
+		text += "; retrying after error: " + harmless(m.Error)
+	}
+	return text
 }

@@ -4,26 +4,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime/debug"
 	"strings"
 	"testing"
 )
-
-func TestVersionOfABuild(t *testing.T) {
-	vcs := []debug.BuildSetting{{Key: "vcs.revision", Value: "0123456789abcdef"},
-		{Key: "vcs.modified", Value: "true"}}
-	url := &debug.Module{Path: "example.test/kvd.git", Version: "v0.0.0-2026"}
-	for want, info := range map[string]*debug.BuildInfo{
-		"v1.2.3":               {Main: debug.Module{Version: "v1.2.3"}, Settings: vcs},
-		"0123456789ab+changes": {Main: debug.Module{Version: "(devel)"}, Settings: vcs},
-		"devel":                {Main: debug.Module{Version: "(devel)"}},
-		"v0.0.0-2026":          {Main: debug.Module{Version: "v0.0.0-00010101000000-000000000000", Replace: url}},
-	} {
-		if got := versionOf(info); got != want {
-			t.Errorf("version %s, want %s", got, want)
-		}
-	}
-}
 
 // TestToolOfAnotherModule takes kvd from a git URL, as the README says, which leads to a repository
 // on this disk.

@@ -1,0 +1,35 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+
+	"kvd/lsm/tier"
+	"kvd/lsm/tier/tierurl"
+)
+
+// storeURL is the URL of an object store as it was typed: a directory may be relative.
+func storeURL(typed string) (string, error) {
+	if typed != "" && !strings.Contains(typed, "://") {
+		return filepath.Abs(typed)
+	}
+	if err := tierurl.Check(typed); err != nil {
+		return "", &usageError{Err: err}
+	}
+	return typed, nil
+}
+
+// openBackups opens a store of backups from here, with the keys of this user.
+func openBackups(typed string) (tier.Store, error) {
+	url, err := storeURL(typed)
+	if err != nil {
+		return nil, err
+	}
+	if dir := strings.TrimPrefix(url, "file://"); filepath.IsAbs(dir) { // else it would be made
+		if _, err := os.Stat(dir); err != nil {
+			return nil, err
+		}
+	}
+	return tierurl.Open(url)
+}
