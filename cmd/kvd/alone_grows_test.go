@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
@@ -99,13 +100,13 @@ func TestGrowthGoesOnAfterAStop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := replication.PairsOf(db).StartGrowing(t.Context(), firstNode); err != nil {
+	if err := replication.PairsOf(db).StartGrowing(t.Context(), cli.FirstNode); err != nil {
 		t.Fatal(err)
 	}
 	if err := db.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := netquic.FoundCluster("data/tls", firstNode); err != nil {
+	if _, err := netquic.FoundCluster("data/tls", cli.FirstNode); err != nil {
 		t.Fatal(err)
 	}
 

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/demo"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
@@ -233,7 +234,7 @@ func (c *chaosCluster) command(args ...string) error {
 
 func (c *chaosCluster) commandAt(addr string, args ...string) error {
 	cmd := exec.Command("kvd", append(args, "--tls", c.tls(), "--addr", addr)...)
-	cmd.Env = append(withoutSettings(os.Environ()), "KVD_KNOWN_NODES="+filepath.Join(c.dir, "known"))
+	cmd.Env = append(demo.WithoutSettings(os.Environ()), "KVD_KNOWN_NODES="+filepath.Join(c.dir, "known"))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("kvd %s: %w: %s", strings.Join(args, " "), err, out)

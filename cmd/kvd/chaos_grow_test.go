@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/commands"
+	"kvd/cmd/kvd/internal/status"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -232,14 +234,14 @@ func (g *growth) members() (wire.ClusterMembers, error) {
 	return g.asker.Members(ctx, nil, false)
 }
 
-// isSettled reports whether there are so many members, and nothing moves: at the end of some moves
+// IsSettled reports whether there are so many members, and nothing moves: at the end of some moves
 // others may be planned a moment later.
 func (g *growth) isSettled(n int) bool {
 	for look := range 2 {
 		if look > 0 {
-			time.Sleep(lookPause)
+			time.Sleep(commands.LookPause)
 		}
-		if m, err := g.members(); err != nil || len(m.Members) != n || !isSettled(&m) {
+		if m, err := g.members(); err != nil || len(m.Members) != n || !status.IsSettled(&m) {
 			return false
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/demo"
 	"kvd/replication/client"
 )
 
@@ -118,7 +119,7 @@ func TestMoveResumes(t *testing.T) {
 // pulled is how many bytes a node has taken in of partitions that moved to it.
 func (g *growth) pulled(i int) (n int64) {
 	g.t.Helper()
-	err := addCounters(g.t.Context(), g.nodes[i].running.ready.Admin,
+	err := demo.AddCounters(g.t.Context(), g.nodes[i].running.ready.Admin,
 		map[string]*int64{"kvd_pulled_bytes_total": &n})
 	if err != nil {
 		g.t.Fatal(err)

@@ -6,6 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/commands"
 )
 
 // TestPathsAreKnown: a flag that names a file or a directory completes as one, and its ~ is the home
@@ -18,9 +21,9 @@ func TestPathsAreKnown(t *testing.T) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			takesPath := f.Value.Type() == "string" && f.Name != "pin" && f.Name != "cert" &&
 				aboutFiles.MatchString(f.Usage)
-			if takesPath != isPath(f) {
+			if takesPath != cli.IsPath(f) {
 				t.Errorf("%s --%s is a path: %v, is known as one: %v", cmd.CommandPath(), f.Name,
-					takesPath, isPath(f))
+					takesPath, cli.IsPath(f))
 			}
 			if takesPath {
 				seen++
@@ -30,7 +33,7 @@ func TestPathsAreKnown(t *testing.T) {
 			visit(c)
 		}
 	}
-	visit((&program{}).rootCommand())
+	visit(commands.RootCommand((&cli.Env{})))
 	if seen < 20 {
 		t.Errorf("only %d flags are paths", seen)
 	}

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // What the demo says a visitor may try works, also with a node less; Ctrl-C leaves nothing.
@@ -20,7 +22,7 @@ func TestDemoKeep(t *testing.T) {
 		t.Fatal(err)
 	}
 	cmd := exec.Command("kvd", "demo", tree, "--write-for", "300ms", "--keep", "-o", "json")
-	cmd.Env = append(withoutSettings(os.Environ()), "TMPDIR="+temp)
+	cmd.Env = append(demo.WithoutSettings(os.Environ()), "TMPDIR="+temp)
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -57,7 +59,7 @@ func TestDemoKeep(t *testing.T) {
 	kvd := func(want string, args ...string) {
 		t.Helper()
 		c := exec.Command("kvd", args...)
-		c.Env = append(withoutSettings(os.Environ()), "KVD_ADDR="+kept.Addr, "KVD_TLS="+kept.TLS)
+		c.Env = append(demo.WithoutSettings(os.Environ()), "KVD_ADDR="+kept.Addr, "KVD_TLS="+kept.TLS)
 		out, err := c.CombinedOutput()
 		if err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("%q: %v\n%s", args, err, out)

@@ -19,6 +19,10 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/commands"
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // manualPages returns the README and every page of the manual. The language of a code block decides
@@ -72,7 +76,7 @@ func TestManual(t *testing.T) {
 // and gives requests more time than a user would on a machine with nothing else to do.
 func manualEnv(t *testing.T, bin string) []string {
 	t.Helper()
-	env := append(withoutSettings(os.Environ()), "GOBIN="+bin, "KVD_TIMEOUT=1m",
+	env := append(demo.WithoutSettings(os.Environ()), "GOBIN="+bin, "KVD_TIMEOUT=1m",
 		"PATH="+bin+":"+os.Getenv("PATH"))
 	for _, name := range []string{"GOCACHE", "GOMODCACHE", "GOENV"} {
 		dir, err := exec.Command("go", "env", name).Output()
@@ -221,7 +225,7 @@ func checkFlags(t *testing.T, at, line string) {
 	if len(words) == 0 || words[0] != "kvd" {
 		return
 	}
-	root := (&program{origins: map[string]string{}}).rootCommand()
+	root := commands.RootCommand((&cli.Env{Origins: map[string]string{}}))
 	cmd, _, err := root.Find(words[1:])
 	if err != nil {
 		t.Errorf("%s: %v", at, err)

@@ -8,11 +8,14 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/commands"
 )
 
 // newRootCommand returns the command tree as "kvd --help" sees it.
 func newRootCommand() *cobra.Command {
-	root := newEnv(nil, nil).rootCommand()
+	root := commands.RootCommand(cli.NewEnv(nil, nil))
 	root.InitDefaultHelpCmd()
 	return root
 }
@@ -49,7 +52,7 @@ func TestEveryCommandHasAGroup(t *testing.T) {
 func TestEveryServerFlagHasAGroup(t *testing.T) {
 	root := newRootCommand()
 	for _, cmd := range []*cobra.Command{root, findCommand(t, root, "serve")} {
-		own, _ := splitUngroupedFlags(cmd)
+		own, _ := cli.SplitUngroupedFlags(cmd)
 		for _, f := range own {
 			t.Errorf("%s --%s has no group; add it to serverFlagGroups", cmd.CommandPath(), f.Name)
 		}
@@ -60,7 +63,7 @@ func TestHelpListsEveryFlagAndCommandOnce(t *testing.T) {
 	for _, cmd := range commandTree(newRootCommand()) {
 		var stdout, stderr bytes.Buffer
 		args := append(strings.Fields(cmd.CommandPath())[1:], "--help")
-		if code := run(args, strings.NewReader(""), &stdout, &stderr); code != exitDone || stderr.Len() > 0 {
+		if code := commands.Run(args, strings.NewReader(""), &stdout, &stderr); code != cli.ExitOK || stderr.Len() > 0 {
 			t.Fatalf("%s --help: exit code %d, stderr %q", cmd.CommandPath(), code, &stderr)
 		}
 		help := stdout.String()
@@ -70,7 +73,7 @@ func TestHelpListsEveryFlagAndCommandOnce(t *testing.T) {
 			if len(line) > 8 && line[6:8] == "--" && (line[:6] == "      " || line[2] == '-') {
 				listed[strings.Fields(line[8:])[0]]++
 			}
-			if n := len(strings.TrimRight(line, "\n")); n > helpColumns && strings.HasPrefix(line, "      ") {
+			if n := len(strings.TrimRight(line, "\n")); n > cli.HelpColumns && strings.HasPrefix(line, "      ") {
 				t.Errorf("%s --help has a flag description of %d columns: %s", cmd.CommandPath(), n, line)
 			}
 		}

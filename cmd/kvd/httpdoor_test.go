@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"kvd/cmd/kvd/internal/daemon"
 )
 
 // upload begins to put a value, and returns when the node waits for its bytes.
@@ -85,7 +87,7 @@ func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		addr.Port += httpPort
+		addr.Port += daemon.HttpPort
 		taken, _ = net.Listen("tcp", addr.String()) // else the next one
 	}
 	defer taken.Close()

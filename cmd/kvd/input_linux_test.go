@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // terminal opens one of which nobody types anything.
@@ -44,7 +46,7 @@ func TestInterruptedDemoDiesOfTheSignal(t *testing.T) {
 		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
 	}
 	cmd := exec.Command("kvd", "demo", "testdata/script", "-o", "json")
-	cmd.Env, cmd.Stdin = append(withoutSettings(os.Environ()), "TMPDIR="+t.TempDir()), terminal(t)
+	cmd.Env, cmd.Stdin = append(demo.WithoutSettings(os.Environ()), "TMPDIR="+t.TempDir()), terminal(t)
 	stdout, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()

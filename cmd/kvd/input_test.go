@@ -10,13 +10,16 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // TestInterruptWhileReading: a command that waits for its stdin ends with the first interrupt.
 func TestInterruptWhileReading(t *testing.T) {
 	for _, args := range [][]string{{"put", "k", "-"}, {"import", "--data", "data", "--jsonl", "-"}} {
 		cmd := exec.Command("kvd", args...)
-		cmd.Env, cmd.Dir = withoutSettings(os.Environ()), t.TempDir()
+		cmd.Env, cmd.Dir = demo.WithoutSettings(os.Environ()), t.TempDir()
 		var said bytes.Buffer
 		cmd.Stderr = &said
 		stdin, err := cmd.StdinPipe()
@@ -36,7 +39,7 @@ func TestInterruptWhileReading(t *testing.T) {
 		}
 		err = cmd.Wait()
 		stuck.Stop()
-		if e, ok := errors.AsType[*exec.ExitError](err); !ok || e.ExitCode() != exitFailed ||
+		if e, ok := errors.AsType[*exec.ExitError](err); !ok || e.ExitCode() != cli.ExitFailed ||
 			!strings.Contains(said.String(), "interrupted") {
 			t.Errorf("kvd %s ends with %v and says %q", strings.Join(args, " "), err, said.String())
 		}
@@ -50,7 +53,7 @@ func TestInterruptWhileReadingPipe(t *testing.T) {
 		t.Fatal(err)
 	}
 	cmd := exec.Command("kvd", "import", "--data", "data", "--jsonl", pipe)
-	cmd.Env, cmd.Dir = withoutSettings(os.Environ()), t.TempDir()
+	cmd.Env, cmd.Dir = demo.WithoutSettings(os.Environ()), t.TempDir()
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -64,7 +67,7 @@ func TestInterruptWhileReadingPipe(t *testing.T) {
 		t.Fatal(err)
 	}
 	err = cmd.Wait()
-	if e, ok := errors.AsType[*exec.ExitError](err); !ok || e.ExitCode() != exitFailed {
+	if e, ok := errors.AsType[*exec.ExitError](err); !ok || e.ExitCode() != cli.ExitFailed {
 		t.Error(err)
 	}
 }

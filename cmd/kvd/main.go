@@ -5,6 +5,7 @@ import (
 	"os"
 	"strings"
 
+	"kvd/cmd/kvd/internal/commands"
 	"kvd/lsm/procs"
 	"kvd/netquic"
 )
@@ -14,7 +15,7 @@ func main() {
 	if serves(os.Args[1:]) {
 		go procs.Follow(context.Background())
 	}
-	os.Exit(run(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
+	os.Exit(commands.Run(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 
 // serves reports whether these arguments may run a node: the other commands end too soon to gain

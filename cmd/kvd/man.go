@@ -8,6 +8,9 @@ import (
 	"path/filepath"
 
 	"github.com/spf13/cobra/doc"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/commands"
 )
 
 // A binary built with the tag man writes one man page per command if its only argument is an
@@ -16,16 +19,14 @@ func init() {
 	if len(os.Args) != 2 || !filepath.IsAbs(os.Args[1]) {
 		return
 	}
-	p := &program{stdin: os.Stdin, stdout: io.Discard, stderr: io.Discard,
-		origins: map[string]string{}}
-	root := p.rootCommand()
+	root := commands.RootCommand(cli.NewEnv(io.Discard, io.Discard))
 	root.DisableAutoGenTag = true
 	err := doc.GenManTree(root, &doc.GenManHeader{
-		Title: "KVD", Section: "1", Source: "kvd " + version(), Manual: "kvd",
+		Title: "KVD", Section: "1", Source: "kvd " + cli.Version(), Manual: "kvd",
 	}, os.Args[1])
 	if err != nil {
 		_, _ = os.Stderr.WriteString(err.Error() + "\n")
-		os.Exit(exitFailed)
+		os.Exit(cli.ExitFailed)
 	}
-	os.Exit(exitDone)
+	os.Exit(cli.ExitOK)
 }

@@ -14,6 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/demo"
 	"kvd/netquic"
 	"kvd/replication/client"
 )
@@ -200,7 +202,7 @@ func (o *operator) loseDisk(n *operatedNode) {
 
 func (o *operator) kvd(args ...string) (string, error) {
 	cmd := exec.Command("kvd", append(args, "--tls", o.path("tls"), "--addr", strings.Join(o.addrs(nil), ","))...)
-	cmd.Env = append(withoutSettings(os.Environ()), "KVD_KNOWN_NODES="+o.path("known"))
+	cmd.Env = append(demo.WithoutSettings(os.Environ()), "KVD_KNOWN_NODES="+o.path("known"))
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -456,7 +458,7 @@ func (w *operatorWriters) start() {
 		w.running.Go(func() {
 			c := w.connect()
 			defer c.Close()
-			for sleep(ctx, 20*time.Millisecond) {
+			for cli.Sleep(ctx, 20*time.Millisecond) {
 				key := w.newKey(prefix)
 				attempt, cancel := context.WithTimeout(ctx, 2*time.Second)
 				if _, err := c.Put(attempt, key, key, client.WriteOptions{}); err == nil {

@@ -10,6 +10,9 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // A death is a way for the process of a node to end. It returns whether that was in order.
@@ -169,7 +172,7 @@ func (l *lane) dieInOrder() bool {
 	l.load = w
 	l.pause(loadFor)
 	l.signal(syscall.SIGTERM)
-	if code := l.awaitExit(); code != exitDone {
+	if code := l.awaitExit(); code != cli.ExitOK {
 		l.t.Errorf("the node ends with %d after SIGTERM", code)
 	}
 	w.end()
@@ -186,7 +189,7 @@ func (l *lane) dieDraining() bool {
 	l.signal(syscall.SIGTERM)
 	l.pause(15 * time.Millisecond)
 	l.signal(syscall.SIGKILL)
-	return l.awaitExit() == exitDone
+	return l.awaitExit() == cli.ExitOK
 }
 
 // dieHurried gets a second SIGTERM, which ends it at once.
@@ -197,10 +200,10 @@ func (l *lane) dieHurried() bool {
 	l.pause(15 * time.Millisecond)
 	l.signal(syscall.SIGTERM)
 	code := l.awaitExit()
-	if code != exitDone && code != exitFailed {
+	if code != cli.ExitOK && code != cli.ExitFailed {
 		l.t.Errorf("the node ends with %d after two SIGTERM", code)
 	}
-	return code == exitDone
+	return code == cli.ExitOK
 }
 
 // diePaused is stopped and goes on, as on a machine that swaps or a virtual one that moves: its
@@ -217,7 +220,7 @@ func (l *lane) diePaused() bool {
 	l.pause(loadFor)
 	if l.r.IntN(3) == 0 {
 		l.signal(syscall.SIGTERM)
-		return l.awaitExit() == exitDone
+		return l.awaitExit() == cli.ExitOK
 	}
 	l.signal(syscall.SIGKILL)
 	l.awaitExit()
@@ -277,7 +280,7 @@ func TestDemoInterruptedTwice(t *testing.T) {
 	t.Parallel()
 	temp := t.TempDir()
 	cmd := exec.Command("kvd", "demo", "--write-for", "1m", ".")
-	cmd.Env = append(withoutSettings(os.Environ()), "TMPDIR="+temp)
+	cmd.Env = append(demo.WithoutSettings(os.Environ()), "TMPDIR="+temp)
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -295,7 +298,7 @@ func TestDemoInterruptedTwice(t *testing.T) {
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
-	if err := cmd.Wait(); err == nil || cmd.ProcessState.ExitCode() != exitFailed {
+	if err := cmd.Wait(); err == nil || cmd.ProcessState.ExitCode() != cli.ExitFailed {
 		t.Errorf("an interrupted demo ends with %v", err)
 	}
 	left, err := os.ReadDir(temp)

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
 )
 
@@ -157,7 +158,7 @@ func fillOneDisk(t *testing.T, seed uint64, round int) {
 	l.awaitWrites(disk, w, 10)
 	l.rest()
 	l.signal(syscall.SIGTERM)
-	if code := l.awaitExit(); code != exitDone {
+	if code := l.awaitExit(); code != cli.ExitOK {
 		t.Errorf("the node ends with %d after SIGTERM", code)
 	}
 	l.ended()
@@ -210,7 +211,7 @@ func (l *lane) fill(disk *smallDisk, round int) {
 	case 1:
 	case 2: // stopped while full
 		l.signal(syscall.SIGTERM)
-		orderly := l.awaitExit() == exitDone
+		orderly := l.awaitExit() == cli.ExitOK
 		l.ended()
 		if running = l.tryReopenFull(disk); running {
 			l.check(orderly)

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/demo"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
@@ -351,13 +352,13 @@ func (l *lane) report() {
 	count(l.t, "acknowledged writes", l.acked)
 	if l.fills > 0 {
 		count(l.t, "disk fills", l.fills)
-		l.t.Logf("writes went on after %v (median) to %v with room", percentile(l.healed, 50),
-			percentile(l.healed, 100))
+		l.t.Logf("writes went on after %v (median) to %v with room", demo.Percentile(l.healed, 50),
+			demo.Percentile(l.healed, 100))
 	}
-	ready := percentile(l.ready, 50)
+	ready := demo.Percentile(l.ready, 50)
 	names, _ := json.Marshal(l.events)
 	l.t.Logf("lives %d, ready after %v (median) to %v, %d MiB and %d descriptors at most; %d reads, "+
 		"%d unsynced writes lost as they may, %d directories verified, %d checkpoints; %s",
-		len(l.ready), ready, percentile(l.ready, 100), l.rssMax>>20, l.descriptors, l.reads, l.lost,
+		len(l.ready), ready, demo.Percentile(l.ready, 100), l.rssMax>>20, l.descriptors, l.reads, l.lost,
 		l.verified, l.checkpoints, names)
 }

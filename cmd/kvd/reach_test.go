@@ -12,6 +12,9 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/commands"
 )
 
 // silentAddress is one where packets come to and nothing comes from.
@@ -34,17 +37,17 @@ func serveHere(t *testing.T, flags ...string) string {
 	args := append([]string{"serve", "-o", "json", "--with-stdin", "--admin", "off",
 		"--log-level", "error"}, flags...)
 	go func() {
-		code := run(args, stdin, stdout, t.Output())
+		code := commands.Run(args, stdin, stdout, t.Output())
 		_ = stdout.Close()
 		ended <- code
 	}()
 	t.Cleanup(func() {
 		_ = stop.Close()
-		if code := <-ended; code != exitDone {
+		if code := <-ended; code != cli.ExitOK {
 			t.Errorf("the node ended with %d", code)
 		}
 	})
-	var r readyLine
+	var r cli.ReadyLine
 	line, err := bufio.NewReader(ready).ReadBytes('\n')
 	if err == nil {
 		err = json.Unmarshal(line, &r)
@@ -60,7 +63,7 @@ func command(t *testing.T, args ...string) (code int, out string, took time.Dura
 	t.Helper()
 	var stdout bytes.Buffer
 	began := time.Now()
-	code = run(args, bytes.NewReader(nil), &stdout, t.Output())
+	code = commands.Run(args, bytes.NewReader(nil), &stdout, t.Output())
 	return code, stdout.String(), time.Since(began)
 }
 
@@ -91,7 +94,7 @@ func TestTimeoutIsThatOfTheCommand(t *testing.T) {
 		{"status", "--addr", silentAddress(t)}} {
 		all.Go(func() {
 			code, _, took := command(t, slices.Concat(args[:1], flags, args[1:])...)
-			if code != exitFailed || took < 3900*time.Millisecond || seen() > 7500*time.Millisecond {
+			if code != cli.ExitFailed || took < 3900*time.Millisecond || seen() > 7500*time.Millisecond {
 				t.Errorf("%s: exit code %d after %v", args[0], code, took)
 			}
 		})
@@ -104,7 +107,7 @@ func TestSilentAddressCostsLittle(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("KVD_TLS", filepath.Join(dir, "tls"))
 	t.Setenv("KVD_TIMEOUT", "1m") // what it would cost
-	if code, _, _ := command(t, "cert", "init"); code != exitDone {
+	if code, _, _ := command(t, "cert", "init"); code != cli.ExitOK {
 		t.Fatal(code)
 	}
 	silent := silentAddress(t)
@@ -113,7 +116,7 @@ func TestSilentAddressCostsLittle(t *testing.T) {
 	t.Setenv("KVD_ADDR", silent+","+addr)
 	for _, args := range [][]string{{"put", "k", "v"}, {"get", "k"}, {"ring"}, {"scan"}} {
 		code, out, took := command(t, args...)
-		if code != exitDone || took > 30*time.Second {
+		if code != cli.ExitOK || took > 30*time.Second {
 			t.Errorf("%v: exit code %d after %v: %s", args, code, took, out)
 		}
 		t.Log(args, took)

@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
 )
 
 // generatedMarker separates the introduction of a reference page, which is edited directly, from
@@ -59,7 +61,7 @@ func checkGeneratedPage(t *testing.T, path, want string) {
 // commandReference returns the generated part of docs/commands.md.
 func commandReference(t *testing.T, root *cobra.Command) string {
 	var index, body strings.Builder
-	shared := flagsInGroup(findCommand(t, root, "get"), clientFlagGroup)
+	shared := cli.FlagsInGroup(findCommand(t, root, "get"), cli.ClientFlagGroup)
 	index.WriteString("\n| group | command | description |\n|---|---|---|\n")
 	for _, g := range root.Groups() {
 		fmt.Fprintf(&body, "\n## %s commands\n", g.Title)
@@ -77,7 +79,7 @@ func commandReference(t *testing.T, root *cobra.Command) string {
 			}
 		}
 	}
-	_, global := splitUngroupedFlags(root)
+	_, global := cli.SplitUngroupedFlags(root)
 	index.WriteString("\n## Global flags\n\nEvery command accepts these flags, as well as `-h` and `--help`.\n")
 	writeFlagTable(&index, global)
 	index.WriteString("\n## Connection flags\n\nCommands that connect to a node accept these flags. " +
@@ -89,7 +91,7 @@ func commandReference(t *testing.T, root *cobra.Command) string {
 // writeCommandSection describes one command. It repeats a connection flag only if the command
 // describes that flag differently than shared does.
 func writeCommandSection(b *strings.Builder, cmd *cobra.Command, shared []*pflag.Flag) {
-	own, _ := splitUngroupedFlags(cmd)
+	own, _ := cli.SplitUngroupedFlags(cmd)
 	usage := strings.TrimSuffix(cmd.UseLine(), " [flags]")
 	if cmd.HasAvailableSubCommands() && cmd.Use == cmd.Name() {
 		usage += " COMMAND"
@@ -101,7 +103,7 @@ func writeCommandSection(b *strings.Builder, cmd *cobra.Command, shared []*pflag
 	if cmd.HasExample() {
 		fmt.Fprintf(b, "\nExamples:\n\n```text\n%s\n```\n", unindent(cmd.Example))
 	}
-	connection := flagsInGroup(cmd, clientFlagGroup)
+	connection := cli.FlagsInGroup(cmd, cli.ClientFlagGroup)
 	for i, f := range connection {
 		if f.Usage != shared[i].Usage {
 			own = append(own, f)
@@ -111,7 +113,7 @@ func writeCommandSection(b *strings.Builder, cmd *cobra.Command, shared []*pflag
 	if len(connection) > 0 {
 		b.WriteString("\nThis command accepts the [connection flags](#connection-flags).\n")
 	}
-	if len(flagsInGroup(cmd, serverFlagGroups[0])) > 0 {
+	if len(cli.FlagsInGroup(cmd, cli.ServerFlagGroups[0])) > 0 {
 		b.WriteString("\nThe flags of this command are the [server settings](settings.md#server-settings).\n")
 	}
 }
@@ -189,7 +191,7 @@ func defaultAndUsage(f *pflag.Flag) (value, usage string) {
 	return value, tableCell(usage)
 }
 
-func isSetting(f *pflag.Flag) bool { return f.Annotations[settingAnnotation] != nil }
+func isSetting(f *pflag.Flag) bool { return f.Annotations[cli.SettingAnnotation] != nil }
 
 // settingReference returns the generated part of docs/settings.md.
 func settingReference(t *testing.T, root *cobra.Command) string {
@@ -204,20 +206,20 @@ func settingReference(t *testing.T, root *cobra.Command) string {
 			}
 			listed[f.Name] = true
 			value, usage := defaultAndUsage(f)
-			fmt.Fprintf(&b, "| %s | `%s` | `%s` | %s | %s |\n", flagCell(f), environmentName(f.Name), f.Name,
+			fmt.Fprintf(&b, "| %s | `%s` | `%s` | %s | %s |\n", flagCell(f), cli.EnvironmentName(f.Name), f.Name,
 				cmp.Or(value, "not set"), usage)
 		}
 	}
 	b.WriteString("\n## Server settings\n\nThese settings apply to `kvd serve`, and to `kvd` without a command.\n")
-	for _, g := range serverFlagGroups {
-		table(g.title, flagsInGroup(findCommand(t, root, "serve"), g))
+	for _, g := range cli.ServerFlagGroups {
+		table(g.Title, cli.FlagsInGroup(findCommand(t, root, "serve"), g))
 	}
 	b.WriteString("\n## Client settings\n\nThese settings apply to the commands that connect to a node.\n")
 	put := findCommand(t, root, "put")
-	own, global := splitUngroupedFlags(put)
-	table(clientFlagGroup.title, flagsInGroup(put, clientFlagGroup))
+	own, global := cli.SplitUngroupedFlags(put)
+	table(cli.ClientFlagGroup.Title, cli.FlagsInGroup(put, cli.ClientFlagGroup))
 	table("Writes and output", append(own, global...))
-	for _, name := range settingNames(root) {
+	for _, name := range cli.SettingNames(root) {
 		if !listed[name] {
 			t.Errorf("the setting %s is in no section of docs/settings.md", name)
 		}

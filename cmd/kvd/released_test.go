@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/cmd/kvd/internal/demo"
 	"kvd/netquic"
 )
 
@@ -142,7 +143,7 @@ func released(t *testing.T, commit string) (dir string) {
 
 func kvdCommand(args ...string) *exec.Cmd {
 	cmd := exec.Command("kvd", args...)
-	cmd.Env = withoutSettings(os.Environ())
+	cmd.Env = demo.WithoutSettings(os.Environ())
 	return cmd
 }
 

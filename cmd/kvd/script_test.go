@@ -22,6 +22,9 @@ import (
 	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // TestMain makes the test binary answer to the name kvd, so that scripts and tests run the real
@@ -104,7 +107,7 @@ func otherDisk() bool {
 // runningNode is the node of a script.
 type runningNode struct {
 	cmd   *exec.Cmd
-	ready readyLine
+	ready cli.ReadyLine
 }
 
 // nodes maps the work directory of a script to its node, or with the name behind it to one of the
@@ -169,7 +172,7 @@ func startNodeOf(binary string, args []string, logName string) (*runningNode, er
 	if _, err := n.cmd.StdinPipe(); err != nil {
 		return nil, err
 	}
-	n.cmd.Env = withoutSettings(os.Environ())
+	n.cmd.Env = demo.WithoutSettings(os.Environ())
 	log, err := os.OpenFile(logName, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return nil, err

@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // nameServer answers for this process: every name is this machine, once they are known.
@@ -63,10 +66,10 @@ func TestNamesAreKnownLate(t *testing.T) {
 	known := nameServer(t)
 	dir := t.TempDir()
 	t.Setenv("KVD_TLS", filepath.Join(dir, "tls"))
-	if code, _, _ := command(t, "cert", "init"); code != exitDone {
+	if code, _, _ := command(t, "cert", "init"); code != cli.ExitOK {
 		t.Fatal(code)
 	}
-	ports, err := freePorts(2)
+	ports, err := demo.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,7 +90,7 @@ func TestNamesAreKnownLate(t *testing.T) {
 		serveHere(t, "--id", id, "--cluster", "n1="+addrs[0]+",n2="+addrs[1],
 			"--insecure-any-client", "--data", filepath.Join(dir, id))
 	}
-	if code := <-put; code != exitDone {
+	if code := <-put; code != cli.ExitOK {
 		t.Errorf("put ended with %d", code)
 	}
 }

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // The node reports to systemd only when it serves requests, and SIGHUP stops it as cleanly as SIGTERM.
@@ -32,7 +34,7 @@ func TestNodeNotifiesSystemdAndDrainsOnHangup(t *testing.T) {
 	node := exec.CommandContext(t.Context(), "kvd", "--data", filepath.Join(dir, "data"), "--listen", addr,
 		"--admin", "off", "--http", "off", "--known-nodes", known)
 	var log bytes.Buffer
-	node.Env, node.Stderr = append(withoutSettings(os.Environ()), "NOTIFY_SOCKET="+socket.Name), &log
+	node.Env, node.Stderr = append(demo.WithoutSettings(os.Environ()), "NOTIFY_SOCKET="+socket.Name), &log
 	if err := node.Start(); err != nil {
 		t.Fatal(err)
 	}

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/cmd/kvd/internal/demo"
 )
 
 // TestToolOfAnotherModule takes kvd from a git URL, as the README says, which leads to a repository
@@ -17,7 +19,7 @@ func TestToolOfAnotherModule(t *testing.T) {
 	skipUnlessLong(t, "builds kvd once more")
 	t.Parallel()
 	dir := t.TempDir()
-	env := append(withoutSettings(os.Environ()), "GOPRIVATE=example.test", "GOFLAGS=-modcacherw",
+	env := append(demo.WithoutSettings(os.Environ()), "GOPRIVATE=example.test", "GOFLAGS=-modcacherw",
 		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url."+dir+"/kvd.git.insteadOf",
 		"GIT_CONFIG_VALUE_0=https://example.test/kvd")
 	run := func(in string, command ...string) string {

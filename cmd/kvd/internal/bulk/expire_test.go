@@ -1,0 +1,41 @@
+package bulk
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication"
+)
+
+// slowStore takes its time to look at what it is to write.
+type slowStore struct {
+	Store
+	until   time.Time
+	written int
+}
+
+func (s *slowStore) PutPairs(_ context.Context, pairs []replication.Pair, _ lsm.Durability) error {
+	time.Sleep(time.Until(s.until))
+	for _, pair := range pairs {
+		if hasExpired(pair.Expires) {
+			return replication.ErrBadRequest
+		}
+	}
+	s.written += len(pairs)
+	return nil
+}
+
+// TestValueExpiresOnItsWay: an import goes on without it.
+func TestValueExpiresOnItsWay(t *testing.T) { synctest.Test(t, testValueExpiresOnItsWay) }
+
+func testValueExpiresOnItsWay(t *testing.T) {
+	soon := time.Now().Add(50 * time.Millisecond)
+	s := &slowStore{until: soon.Add(time.Millisecond)}
+	pairs := []replication.Pair{{Key: []byte("brief"), Expires: soon}, {Key: []byte("stays")}}
+	if err := putLiving(t.Context(), s, pairs, lsm.Sync); err != nil || s.written != 1 {
+		t.Errorf("%d of the pairs are written, not the one that stays: %v", s.written, err)
+	}
+}

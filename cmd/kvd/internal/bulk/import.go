@@ -1,0 +1,269 @@
+package bulk
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"sync"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+)
+
+// ImportOptions are the flags of import.
+type ImportOptions struct {
+	Dir, file, data string // where pairs come from: dir or file; where they go to: data or a node
+	read            formats.Options
+	Prefix          string
+	Durability      cli.DurabilityFlag
+	chosen          bool // durability was given
+	Resume          bool
+	Verify          bool
+	skipLarge       bool
+}
+
+const importHelp = `Import loads key-value pairs from FILE, or from stdin if FILE is "-".
+The input may be compressed with gzip. Its format is detected automatically unless --form is given:
+
+  csv    a header with the columns key and value, then one pair per row; separated by , ; | or tab
+  tsv    the same as csv, but a file without a header is assumed to be separated by tabs
+  json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
+  jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
+  redis  one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli
+
+With --dir, import loads every regular file under DIR. The key is the path of the file relative to
+DIR, and the value is its content.
+
+Invalid records are skipped and listed on stderr, and the exit code is then 1. When import reports
+success, all data is on disk, regardless of --durability. To continue an interrupted import, run
+the same command with --resume.`
+
+const importExample = `  kvd import users.csv --columns id,name
+  kvd import --dir /etc --prefix etc/
+  kvd export --jsonl - --addr old:7400 | kvd import --jsonl -`
+
+func ImportCommand(env *cli.Env) *cobra.Command {
+	o := ImportOptions{Durability: cli.DurabilityFlag(lsm.Async)}
+	var jsonl string
+	cmd := &cobra.Command{
+		Use:     "import FILE | --dir DIR",
+		Short:   "Load keys from CSV, JSON, Redis commands or a directory of files",
+		Long:    importHelp,
+		Example: importExample,
+	}
+	env.AddClientFlags(cmd)
+	f := cmd.Flags()
+	f.StringVar(&o.Dir, "dir", "", "import every regular file under this directory")
+	f.StringVar(&jsonl, "jsonl", "", "import this JSON Lines file; the same as FILE --form jsonl")
+	o.read.AddFlags(f)
+	f.StringVar(&o.data, "data", "", "write directly to this data directory instead of a node")
+	f.StringVar(&o.Prefix, "prefix", "", "prefix to add to every key")
+	f.Var(&o.Durability, "durability",
+		"durability of each batch on a standalone node: sync, async or nosync; an import into "+
+			"a cluster always uses sync")
+	f.BoolVar(&o.Resume, "resume", false, "skip keys that already have the value to be imported")
+	f.BoolVar(&o.Verify, "verify", true, "read every key back and compare it with the input")
+	f.BoolVar(&o.skipLarge, "skip-large", false,
+		"with --dir, do not fail because of files that exceed the maximum value size")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		o.chosen = cmd.Flags().Changed("durability")
+		if err := o.from(args, jsonl); err != nil {
+			return err
+		}
+		return runImport(cmd.Context(), env, o)
+	}
+	return cmd
+}
+
+// from takes what the command line says of where the pairs are.
+func (o *ImportOptions) from(args []string, jsonl string) error {
+	if jsonl != "" {
+		if o.read.Format != "" {
+			return cli.Usagef("--jsonl and --form cannot be used together")
+		}
+		args, o.read.Format = append(args, jsonl), formats.JSONL
+	}
+	if len(args) > 1 {
+		return cli.Usagef("takes one file, got %d", len(args))
+	}
+	if (o.Dir == "") == (len(args) == 0) {
+		return cli.Usagef("specify exactly one of FILE, --dir and --jsonl")
+	}
+	if len(args) == 1 {
+		o.file = args[0]
+	}
+	return o.read.Check(o.Dir != "")
+}
+
+// runImport opens source and store, imports and reports.
+func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
+	source, total, err := openSource(ctx, env, o)
+	if err != nil {
+		return err
+	}
+	defer source.close()
+	report := new(Report)
+	s, err := openStore(ctx, env, o.data, false)
+	if err != nil {
+		return err
+	}
+	if _, inCluster := s.(cli.ClusterStore); inCluster {
+		if o.chosen && lsm.Durability(o.Durability) != lsm.Sync {
+			return errors.Join(cli.Usagef("--durability %v requires a standalone node; a cluster "+
+				"syncs every write of an import", &o.Durability), s.Close())
+		}
+		o.Durability = cli.DurabilityFlag(lsm.Sync)
+	}
+	show := env.StartProgress("import", total)
+	im := Importer{Store: s, Options: o, Report: report, Progress: show, Load: source.load,
+		file: source.file}
+	err = im.Run(ctx, source.walk)
+	show.Stop()
+	closed := s.Close()
+	did, what := "imported", "files"
+	if err = errors.Join(err, closed); err != nil {
+		did = "import incomplete and not synced to disk: wrote"
+		// A node keeps synced batches; a database of this process was synced by closing it.
+		if lsm.Durability(o.Durability) == lsm.Sync || o.data != "" && closed == nil {
+			did = "import incomplete: durably wrote"
+		}
+	}
+	if err = report.Conclude(env, "kvd import", did, err); err != nil {
+		return err
+	}
+	if o.file != "" {
+		what = "pairs"
+	}
+	return report.Outcome(what)
+}
+
+// source is where an import comes from.
+type source struct {
+	file  string // its name, when it is a file of pairs
+	walk  func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
+	load  func(it formats.Pair) ([]byte, error)
+	close func()
+}
+
+// openSource opens what is to be imported. total is the size of it, -1 if that is not known.
+func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, total int64,
+	err error) {
+	if o.Dir != "" {
+		return openDirectory(ctx, env, o)
+	}
+	in, name := io.NopCloser(env.Stdin), "stdin"
+	if o.file != "-" {
+		if in, err = cli.OpenInput(ctx, o.file); err != nil {
+			return s, 0, err
+		}
+		name = o.file
+	}
+	open := sync.OnceValues(func() (pairs formats.Reader, err error) {
+		pairs, o.read.Format, err = formats.Open(name, in, o.read)
+		return pairs, err
+	})
+	if o.file != "-" { // before anything is made
+		if _, err := open(); err != nil {
+			return s, 0, errors.Join(err, in.Close())
+		}
+	}
+	s.file = name
+	s.close = func() { _ = in.Close() } // only read
+	s.load = func(it formats.Pair) ([]byte, error) { return it.Value, nil }
+	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
+		pairs, err := open()
+		if err != nil {
+			return err
+		}
+		return formats.Read(ctx, name, o.read.Format, pairs, emit, report.leaveOut)
+	}
+	return s, -1, nil
+}
+
+func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source, total int64,
+	err error) {
+	// A root cannot be left by a symbolic link that somebody plants while the import runs.
+	root, err := os.OpenRoot(o.Dir)
+	if err != nil {
+		return s, 0, err
+	}
+	total = -1
+	if cli.IsTerminal(env.Stderr) {
+		total = 0
+		// Failures show up again in the walk that counts.
+		_ = WalkFiles(ctx, root, func(_ string, d fs.DirEntry) error {
+			if info, err := d.Info(); err == nil && info.Size() <= lsm.MaxValueBytes {
+				total += info.Size()
+			}
+			return nil
+		}, func(string, string, bool) {})
+	}
+	s.close = func() { _ = root.Close() } // only read
+	s.load = func(it formats.Pair) ([]byte, error) { return root.ReadFile(it.File) }
+	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
+		return WalkFiles(ctx, root, func(name string, d fs.DirEntry) error {
+			info, err := d.Info()
+			if err != nil {
+				report.leaveOut(name, err.Error(), true)
+				return nil
+			}
+			return emit(formats.Pair{Key: []byte(o.Prefix + name), File: name, Size: info.Size()})
+		}, report.leaveOut)
+	}
+	return s, total, nil
+}
+
+// WalkFiles calls file for every regular file of root and leaveOut for everything else.
+func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.DirEntry) error,
+	leaveOut func(name, reason string, failure bool)) error {
+	return fs.WalkDir(anyNames{root}, ".", func(name string, d fs.DirEntry, err error) error {
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case err != nil && name == ".":
+			return err
+		case err != nil:
+			leaveOut(name, err.Error(), true)
+			if d != nil && d.IsDir() {
+				return fs.SkipDir
+			}
+			return nil
+		case d.IsDir() && servesData(root, name):
+			leaveOut(name, "data directory of a running kvd", name == ".")
+			return fs.SkipDir
+		case d.IsDir():
+			return nil
+		case !d.Type().IsRegular():
+			leaveOut(name, kindOfFile(d.Type()), false)
+			return nil
+		}
+		return file(name, d)
+	})
+}
+
+// anyNames is a root as a file system that, unlike root.FS(), has files whose names are not UTF-8.
+type anyNames struct{ *os.Root }
+
+func (a anyNames) Open(name string) (fs.File, error) { return a.Root.Open(name) }
+
+func kindOfFile(mode fs.FileMode) string {
+	switch {
+	case mode&fs.ModeSymlink != 0:
+		return "symbolic link"
+	case mode&fs.ModeNamedPipe != 0:
+		return "named pipe"
+	case mode&fs.ModeSocket != 0:
+		return "socket"
+	case mode&fs.ModeDevice != 0:
+		return "device"
+	}
+	return "not a regular file"
+}
+
+// How long one step of a bulk command and a whole compaction may take: enough for a node that is
+// catching up with its compactions.

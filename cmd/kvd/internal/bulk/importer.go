@@ -1,0 +1,337 @@
+package bulk
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+	"kvd/replication"
+)
+
+const (
+	importWorkers    = 8
+	importReads      = 16 // at once, by each worker
+	importBatchBytes = 512 << 10
+	importBatchPairs = 256
+	importPairBytes  = 16       // what a batch needs for a pair besides key and value, at most
+	importQueueBytes = 64 << 20 // of values that wait for a worker
+)
+
+// Importer moves pairs from a source into a store. A key always goes to the same worker, which
+// writes one batch after the other: of two pairs with one key the later one wins, as in the
+// source. Memory is bounded by the workers' batches and the items on their way.
+type Importer struct {
+	Store    Store
+	Options  ImportOptions
+	Report   *Report
+	Progress *cli.Progress
+	Load     func(it formats.Pair) ([]byte, error)
+	file     string // as in source
+	pace     importPace
+}
+
+// Run imports everything. When it returns nil all of it is durable.
+func (im *Importer) Run(ctx context.Context,
+	walk func(context.Context, func(formats.Pair) error, *Report) error) error {
+	group, running := errgroup.WithContext(ctx)
+	lanes := make([]chan formats.Pair, importWorkers)
+	waiting := semaphore.NewWeighted(importQueueBytes)
+	for i := range lanes {
+		lanes[i] = make(chan formats.Pair, 2*importBatchPairs)
+		group.Go(func() error { return im.work(running, lanes[i], waiting) })
+	}
+	group.Go(func() error {
+		defer func() {
+			for _, lane := range lanes {
+				close(lane)
+			}
+		}()
+		return walk(running, func(it formats.Pair) error {
+			if im.Options.Dir == "" {
+				it.Key = append([]byte(im.Options.Prefix), it.Key...)
+			}
+			if err := waiting.Acquire(running, queued(it)); err != nil {
+				return err
+			}
+			select {
+			case lanes[xxhash.Sum64(it.Key)%importWorkers] <- it:
+				return nil
+			case <-running.Done():
+				return running.Err()
+			}
+		}, im.Report)
+	})
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	return im.settle(ctx)
+}
+
+// settle makes durable what the batches were not: what is reported as imported survives power
+// loss, also what an earlier import left and --resume found.
+func (im *Importer) settle(ctx context.Context) error {
+	if err := im.Store.Flush(ctx); err != nil {
+		return fmt.Errorf("sync the imported data to disk: %w", err)
+	}
+	return nil
+}
+
+// work writes the items of one lane in batches.
+func (im *Importer) work(ctx context.Context, lane <-chan formats.Pair,
+	waiting *semaphore.Weighted) error {
+	var b importBatch
+	for it := range lane {
+		// Before it is written: its batch may wait for the items that wait for this.
+		waiting.Release(queued(it))
+		value, ok := im.fetch(it)
+		if !ok {
+			continue
+		}
+		if b.pairs() > 0 && b.bytes+pairBytes(it.Key, value) > importBatchBytes {
+			if err := im.write(ctx, &b); err != nil {
+				return err
+			}
+		}
+		b.add(it.Key, value, it.Expires)
+		if b.pairs() >= importBatchPairs {
+			if err := im.write(ctx, &b); err != nil {
+				return err
+			}
+		}
+	}
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	return im.write(ctx, &b)
+}
+
+// fetch returns the value of an item, and false for one that is left out.
+func (im *Importer) fetch(it formats.Pair) ([]byte, bool) {
+	value, err := im.fitting(it)
+	if err != nil {
+		_, large := errors.AsType[*lsm.ValueSizeError](err)
+		failure := !large || it.File == "" || !im.Options.skipLarge
+		im.leaveOut(it, err, failure && !errors.Is(err, errExpired))
+	}
+	return value, err == nil
+}
+
+// fitting reads the value of an item if key and value are within bounds.
+func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
+	if hasExpired(it.Expires) {
+		return nil, errExpired
+	}
+	keyMax, valueMax := limits(im.Store)
+	if len(it.Key) == 0 || len(it.Key) > keyMax {
+		return nil, &lsm.KeySizeError{Bytes: len(it.Key), Max: keyMax}
+	}
+	if it.Size > int64(valueMax) { // told without reading it
+		return nil, &lsm.ValueSizeError{Bytes: int(it.Size), Max: valueMax}
+	}
+	value, err := im.Load(it)
+	if err == nil && len(value) > valueMax { // the file has grown
+		err = &lsm.ValueSizeError{Bytes: len(value), Max: valueMax}
+	}
+	return value, err
+}
+
+var errExpired = errors.New("the value has already expired")
+
+// leaveOut reports an item that was not written.
+func (im *Importer) leaveOut(it formats.Pair, err error, failure bool) {
+	name, reason := it.File, err.Error()
+	if it.Line > 0 {
+		name, reason = formats.Position(im.file, it.Line, it.Column),
+			display.Abbreviate(it.Key)+": "+reason
+	}
+	im.Report.leaveOut(name, reason, failure)
+}
+
+// write applies the batch, reads it back and empties it.
+func (im *Importer) write(ctx context.Context, b *importBatch) error {
+	defer b.reset()
+	if im.Options.Resume {
+		if err := im.passOver(ctx, b); err != nil {
+			return err
+		}
+	}
+	if b.pairs() == 0 {
+		return nil
+	}
+	if _, inCluster := im.Store.(cli.ClusterStore); inCluster {
+		end, start := im.pace.begin(), time.Now()
+		defer func() { end(time.Since(start)) }()
+	}
+	if err := im.apply(ctx, b); err != nil {
+		return fmt.Errorf("write batch: %w (continue with --resume)", err)
+	}
+	if im.Options.Verify {
+		if err := im.readBack(ctx, b); err != nil {
+			return err
+		}
+		im.Report.Verify(b.pairs())
+	}
+	for i, key := range b.keys {
+		im.Report.Wrote(key, b.values[i])
+		im.Progress.Add(len(b.values[i]))
+	}
+	return nil
+}
+
+// apply writes what stays in one batch where the store takes such.
+func (im *Importer) apply(ctx context.Context, b *importBatch) error {
+	to, takesBatches := im.Store.(batchStore)
+	d := lsm.Durability(im.Options.Durability)
+	var pairs []replication.Pair
+	b.batch.Reset()
+	for i, key := range b.keys {
+		if takesBatches && b.ends[i].IsZero() {
+			b.batch.Put(key, b.values[i])
+		} else {
+			pairs = append(pairs,
+				replication.Pair{Key: key, Value: b.values[i], Expires: b.ends[i]})
+		}
+	}
+	if b.batch.Len() > 0 {
+		if err := to.Apply(ctx, &b.batch, d); err != nil {
+			return err
+		}
+	}
+	return putLiving(ctx, im.Store, pairs, d)
+}
+
+// passOver takes out of the batch what the store has already. A key is in the batch once, so of
+// two pairs with it only the later one counts. What expires is written again: it may be there
+// without its end.
+func (im *Importer) passOver(ctx context.Context, b *importBatch) error {
+	equal := make([]bool, b.pairs())
+	err := im.look(ctx, b, func(i int, there []byte, err error) error {
+		equal[i] = err == nil && b.ends[i].IsZero() && bytes.Equal(there, b.values[i])
+		if errors.Is(err, lsm.ErrNotFound) {
+			return nil
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	kept := 0
+	for i, key := range b.keys {
+		if equal[i] {
+			im.Report.Found(key, b.values[i])
+			im.Progress.Add(len(b.values[i]))
+			continue
+		}
+		b.keys[kept], b.values[kept], b.ends[kept] = key, b.values[i], b.ends[i]
+		kept++
+	}
+	clear(b.values[kept:])
+	b.keys, b.values, b.ends = b.keys[:kept], b.values[:kept], b.ends[:kept]
+	return nil
+}
+
+// readBack compares what the store has with the batch.
+func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
+	return im.look(ctx, b, func(i int, there []byte, err error) error {
+		if hasExpired(b.ends[i]) {
+			return nil
+		}
+		if err != nil {
+			return fmt.Errorf("verify %s: %w (continue with --resume)",
+				display.Printable(b.keys[i]), err)
+		}
+		if !bytes.Equal(there, b.values[i]) {
+			return fmt.Errorf("verify %s: the stored value differs from the imported value; "+
+				"another client may be writing this key", display.Printable(b.keys[i]))
+		}
+		return nil
+	})
+}
+
+// look shows see what the store has of every pair of the batch. It asks for several at once, as a
+// node takes longer to answer than to read.
+func (im *Importer) look(ctx context.Context, b *importBatch,
+	see func(i int, there []byte, err error) error) error {
+	group, ctx := errgroup.WithContext(ctx)
+	for first := range min(importReads, b.pairs()) {
+		group.Go(func() error {
+			var there []byte
+			for i := first; i < b.pairs(); i += importReads {
+				var err error
+				there, err = im.Store.Get(ctx, b.keys[i], there[:0])
+				if err = see(i, there, err); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return group.Wait()
+}
+
+// importBatch is the pairs of a batch, each key once.
+type importBatch struct {
+	batch  lsm.Batch
+	keys   [][]byte
+	values [][]byte
+	ends   []time.Time    // of the values
+	place  map[string]int // key -> index
+	bytes  int            // of what was added, by pairBytes
+}
+
+// pairBytes bounds the share of one pair in the encoded batch.
+func pairBytes(key, value []byte) int { return len(key) + len(value) + importPairBytes }
+
+func (b *importBatch) pairs() int { return len(b.keys) }
+
+func (b *importBatch) add(key, value []byte, end time.Time) {
+	if b.place == nil {
+		b.place = map[string]int{}
+	}
+	b.bytes += pairBytes(key, value)
+	if i, ok := b.place[string(key)]; ok {
+		b.values[i], b.ends[i] = value, end
+		return
+	}
+	b.place[string(key)] = len(b.keys)
+	b.keys = append(b.keys, key)
+	b.values, b.ends = append(b.values, value), append(b.ends, end)
+}
+
+func (b *importBatch) reset() {
+	clear(b.values) // let go of the memory
+	b.keys, b.values, b.ends, b.bytes = b.keys[:0], b.values[:0], b.ends[:0], 0
+	clear(b.place)
+}
+
+// putLiving writes pairs to a store. Those that have expired meanwhile are passed over, also if
+// that was on their way.
+func putLiving(ctx context.Context, s Store, pairs []replication.Pair, d lsm.Durability) error {
+	isOver := func(pair replication.Pair) bool { return hasExpired(pair.Expires) }
+	for {
+		if pairs = slices.DeleteFunc(pairs, isOver); len(pairs) == 0 {
+			return nil
+		}
+		err := s.PutPairs(ctx, pairs, d)
+		if !errors.Is(err, replication.ErrBadRequest) || !slices.ContainsFunc(pairs, isOver) {
+			return err
+		}
+	}
+}
+
+// hasExpired reports whether a value has ended that ends at a time; zero is never.
+func hasExpired(end time.Time) bool { return !end.IsZero() && !end.After(time.Now()) }
+
+// queued is the memory that the item holds while it waits for a worker, in bytes.
+func queued(it formats.Pair) int64 { return min(int64(len(it.Value)), importQueueBytes) }

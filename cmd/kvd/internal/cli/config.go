@@ -1,0 +1,213 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/BurntSushi/toml"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// A setting is a flag that the environment and the configuration file can give too: --listen is
+// KVD_LISTEN and the key listen. First come, first served, in the order flag, environment, file,
+// default. Flags that are no settings (--prefix, --limit) belong to one run of one command.
+const SettingAnnotation = "kvd_setting"
+
+const (
+	OriginFlag    = "flag"
+	OriginDefault = "default"
+)
+
+// MarkSettings makes settings of flags that were defined before.
+func MarkSettings(flags *pflag.FlagSet, names ...string) {
+	for _, name := range names {
+		// It fails only for a flag that does not exist.
+		if err := flags.SetAnnotation(name, SettingAnnotation, []string{name}); err != nil {
+			panic(err)
+		}
+	}
+}
+
+func EnvironmentName(flag string) string {
+	return "KVD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+}
+
+// Configure completes the flags of cmd from the environment and the configuration file, and has
+// every path as it is meant.
+func (env *Env) Configure(cmd *cobra.Command, args []string) error {
+	path, values, err := env.ReadConfig(cmd)
+	if err != nil {
+		return err
+	}
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if err == nil && f.Annotations[SettingAnnotation] != nil {
+			env.Origins[f.Name], err = Resolve(f, values, path)
+		} else if err == nil {
+			err = expandFlag(f)
+		}
+	})
+	if err == nil {
+		err = expandArguments(cmd, args)
+	}
+	if err == nil {
+		err = checkExpiry(cmd)
+	}
+	if err != nil {
+		return &UsageError{Err: err}
+	}
+	return env.checkOutput()
+}
+
+// ReadConfig reads the settings of the configuration file, if there is one.
+func (env *Env) ReadConfig(cmd *cobra.Command) (path string, values map[string]string,
+	err error) {
+	given := cmp.Or(env.ConfigFile, os.Getenv(EnvironmentName("config")))
+	if path, err = ExpandHome(given); err != nil {
+		return "", nil, Usagef("config file %s: %w", given, err)
+	}
+	if values, err = readConfig(path, SettingNames(cmd.Root())); err != nil {
+		return "", nil, &UsageError{Err: err}
+	}
+	return path, values, nil
+}
+
+// Resolve gives one flag its value and returns where that came from.
+func Resolve(f *pflag.Flag, values map[string]string, path string) (origin string, err error) {
+	if origin, err = find(f, values, path); err == nil {
+		err = expandFlag(f)
+	}
+	return origin, err
+}
+
+// find is resolve without a look at the value.
+func find(f *pflag.Flag, values map[string]string, path string) (origin string, err error) {
+	if f.Changed {
+		return OriginFlag, nil
+	}
+	if v := os.Getenv(EnvironmentName(f.Name)); v != "" {
+		origin = "environment " + EnvironmentName(f.Name)
+		err = f.Value.Set(v)
+		if err != nil {
+			err = fmt.Errorf("%s=%q: %w", EnvironmentName(f.Name), v, err)
+		}
+		return origin, err
+	}
+	if v, ok := values[f.Name]; ok {
+		if err = f.Value.Set(v); err != nil {
+			err = fmt.Errorf("%s: %s = %q: %w", path, f.Name, v, err)
+		}
+		return "file " + path, err
+	}
+	return OriginDefault, nil
+}
+
+// SettingNames returns the names of all settings of all commands, sorted.
+func SettingNames(cmd *cobra.Command) []string {
+	var names []string
+	add := func(f *pflag.Flag) {
+		if f.Annotations[SettingAnnotation] != nil {
+			names = append(names, f.Name)
+		}
+	}
+	cmd.Flags().VisitAll(add)
+	cmd.PersistentFlags().VisitAll(add)
+	for _, c := range cmd.Commands() {
+		names = append(names, SettingNames(c)...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// configBytesMax bounds what is read of a config file; all the settings take a few lines.
+const configBytesMax = 1 << 20
+
+// ReadConfig reads a TOML file of settings. Anything in it that is no setting is an error: a
+// misspelt key must not go unnoticed.
+func readConfig(path string, known []string) (map[string]string, error) {
+	if path == "" {
+		return nil, nil
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return nil, fmt.Errorf("config file: %w", err)
+	}
+	if info.Size() > configBytesMax {
+		return nil, fmt.Errorf("config file %s: size of %d bytes exceeds the limit of %d", path,
+			info.Size(), configBytesMax)
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("config file: %w", err)
+	}
+	return parseConfig(path, string(text), known)
+}
+
+// parseConfig is ReadConfig for the text of the file.
+func parseConfig(path, text string, known []string) (map[string]string, error) {
+	var raw map[string]any
+	if _, err := toml.Decode(text, &raw); err != nil {
+		return nil, fmt.Errorf("config file %s: %w", path, err)
+	}
+	values := make(map[string]string, len(raw))
+	for key, v := range raw {
+		if !slices.Contains(known, key) {
+			return nil, fmt.Errorf("config file %s: unknown key %q%s", path, key,
+				didYouMean(key, known))
+		}
+		switch v := v.(type) {
+		case string, bool, int64, float64:
+			values[key] = fmt.Sprint(v)
+		default:
+			return nil, fmt.Errorf("config file %s: %s must be a string, a number or a boolean",
+				path, key)
+		}
+	}
+	return values, nil
+}
+
+// didYouMean returns a suggestion for a misspelt name, or nothing.
+func didYouMean(name string, known []string) string {
+	best, distance := "", 1+len(name)/3
+	for _, k := range known {
+		d := editDistance(strings.ToLower(strings.ReplaceAll(name, "_", "-")), k)
+		if d <= distance {
+			best, distance = k, d-1
+		}
+	}
+	if best == "" {
+		return "; valid keys: " + strings.Join(known, ", ")
+	}
+	return fmt.Sprintf("; did you mean %q?", best)
+}
+
+// Closest returns the name that is spelt most like another one.
+func Closest(name string, names []string) string {
+	return slices.MinFunc(names, func(a, b string) int {
+		return editDistance(name, a) - editDistance(name, b)
+	})
+}
+
+// editDistance counts the insertions, deletions and replacements that turn a into b (Levenshtein).
+func editDistance(a, b string) int {
+	row := make([]int, len(b)+1)
+	for j := range row {
+		row[j] = j
+	}
+	for i := range len(a) {
+		diagonal := row[0]
+		row[0] = i + 1
+		for j := range len(b) {
+			cost := diagonal
+			if a[i] != b[j] {
+				cost++
+			}
+			diagonal = row[j+1]
+			row[j+1] = min(cost, row[j+1]+1, row[j]+1)
+		}
+	}
+	return row[len(b)]
+}

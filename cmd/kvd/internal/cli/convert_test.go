@@ -1,0 +1,60 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// patientNode refuses to grow, and tells how long it would have had to find that out.
+type patientNode struct {
+	*replication.Node
+	had atomic.Int64 // nanoseconds
+}
+
+func (n *patientNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if wire.Kind(req[0]) != wire.KindMembers {
+		return n.Node.Call(ctx, req, dst)
+	}
+	deadline, _ := ctx.Deadline()
+	n.had.Store(int64(time.Until(deadline)))
+	return wire.AppendOpError(dst, &ring.ChangeError{Reason: "it is a test"}, false), nil
+}
+
+// TestManyPairsGrow: a node reads all its pairs before it begins to grow. When it had --timeout for
+// that, one with many pairs could not begin at all.
+func TestManyPairsGrow(t *testing.T) {
+	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close() // it is in memory
+	identity, err := netquic.EnsureIdentity(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	server, err := netquic.Listen("127.0.0.1:0", netquic.Options{Identity: identity})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Shutdown(context.Background()) // nobody is there any more
+	n := &patientNode{Node: replication.NewNode(db, replication.NodeOptions{})}
+	go server.Serve(t.Context(), n) // until then
+	env := &Env{Stderr: io.Discard, Client: ClientSettings{Addr: server.Addr().String(),
+		pin: identity.Pin().String(), Timeout: 20 * time.Second}}
+	_, err = env.ConvertToCluster(t.Context(), true)
+	had := time.Duration(n.had.Load())
+	if _, isRefused := errors.AsType[*ring.ChangeError](err); !isRefused || had < time.Hour {
+		t.Errorf("the node had %v to look at its pairs: %v", had, err)
+	}
+}

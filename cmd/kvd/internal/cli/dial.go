@@ -1,0 +1,248 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/server"
+)
+
+const (
+	DefaultListen = server.DefaultListen
+	DefaultAdmin  = "127.0.0.1:7401"
+)
+
+// ClientSettings are the settings of commands that ask a node.
+type ClientSettings struct {
+	Addr       string
+	knownNodes string
+	pin        string
+	Timeout    time.Duration
+	step       time.Duration // of one request of a command that makes many; 0: timeout
+	Tls, Name  string        // of a cluster: directory of certificates, and which of them is ours
+}
+
+// AddClientFlags gives cmd the flags it takes to reach a node.
+func (env *Env) AddClientFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringVar(&env.Client.Addr, "addr", DefaultListen,
+		"address of the node (host:port), or a comma-separated list of cluster members")
+	env.AddKnownNodesFlag(cmd, KnownNodesUsage)
+	f.StringVar(&env.Client.pin, "pin", "",
+		"expected public key of a standalone node (sha256:...); overrides --known-nodes")
+	AddTLSFlag(cmd, &env.Client.Tls)
+	f.StringVar(&env.Client.Name, "cert", "",
+		"name of the client certificate in the --tls directory, for a cluster that requires one")
+	f.DurationVar(&env.Client.Timeout, "timeout", 10*time.Second, timeoutUsage(cmd.Name()))
+	MarkSettings(f, "addr", "pin", "timeout", "cert")
+	GroupFlags(f, ClientFlagGroup)
+}
+
+const KnownNodesUsage = "file with the trusted public keys of standalone nodes"
+
+// AddKnownNodesFlag is for clients, which look a node's key up there, and for nodes, which leave
+// theirs there.
+func (env *Env) AddKnownNodesFlag(cmd *cobra.Command, usage string) {
+	cmd.Flags().StringVar(&env.Client.knownNodes, "known-nodes", "",
+		usage+" (default: kvd/known_nodes in the user's configuration directory)")
+	MarkSettings(cmd.Flags(), "known-nodes")
+}
+
+// Addrs are the addresses of --addr.
+func (s *ClientSettings) Addrs() []string {
+	list := strings.Split(s.Addr, ",")
+	for i := range list {
+		list[i] = strings.TrimSpace(list[i])
+	}
+	return list
+}
+
+func (s *ClientSettings) check() error {
+	for _, addr := range s.Addrs() {
+		if err := CheckAddress("addr", addr); err != nil {
+			return err
+		}
+	}
+	if s.Timeout <= 0 {
+		return Usagef("timeout %v: must be greater than zero", s.Timeout)
+	}
+	return nil
+}
+
+// dial connects to the node. A node that is not there is told at once.
+func (env *Env) dial(ctx context.Context) (*replication.Client, error) {
+	if err := env.Client.check(); err != nil {
+		return nil, err
+	}
+	if len(env.Client.Addrs()) > 1 {
+		return nil, Usagef("addr %q: this command takes a single address", env.Client.Addr)
+	}
+	c, err := env.DialOne(ctx, env.Client.Addr)
+	if err != nil {
+		return nil, err
+	}
+	return replication.NewClient(c, netquic.ErrInDoubt), nil
+}
+
+// DialOne connects to a node. One that is not there is told at once, unless its name was not known
+// at first: it is being started. One that is slow is waited for.
+func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, error) {
+	c, err := env.Caller(addr)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, env.Client.Timeout)
+	defer cancel()
+	var last error
+	starting := false
+	for {
+		err := c.Connect(ctx)
+		if err == nil {
+			return c, nil
+		}
+		if last == nil || ctx.Err() == nil {
+			last = err
+		}
+		_, unknown := errors.AsType[*net.DNSError](err)
+		starting = starting || unknown
+		over := errors.Is(err, netquic.ErrRefused) && !starting || c.Final(err)
+		if !over {
+			select {
+			case <-ctx.Done():
+				over = true
+			case <-time.After(dialPause):
+			}
+		}
+		if over {
+			err = fmt.Errorf("cannot reach the node at %s: %w", addr, last)
+			return nil, errors.Join(err, c.Close())
+		}
+	}
+}
+
+// Caller makes a connection to an address, which is opened when it is used.
+func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
+	s := env.Client
+	o := netquic.Options{CallTimeout: cmp.Or(s.step, s.Timeout)}
+	switch {
+	case s.Tls != "":
+		err = s.certificate(&o)
+	case s.pin != "":
+		if o.Pin, err = netquic.ParsePin(s.pin); err != nil {
+			err = &UsageError{Err: err}
+		}
+	default:
+		o.KnownServers, err = s.KnownServers()
+	}
+	if s.Tls != "" && errors.Is(err, fs.ErrNotExist) {
+		err = &UsageError{Err: err, Hint: tlsHint}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return netquic.NewClient(addr, o)
+}
+
+const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.pem and NAME.key " +
+	"of this node or client; to create one for a new cluster, run: kvd cert init --tls DIR"
+
+// certificate has the client know the nodes of a cluster by their authority, and show a certificate
+// of its own if one is named.
+func (s *ClientSettings) certificate(o *netquic.Options) (err error) {
+	if s.Name == "" {
+		o.Authority, err = netquic.LoadAuthority(filepath.Join(s.Tls, netquic.AuthorityCertFile))
+		return err
+	}
+	o.ClientCert, err = netquic.LoadClient(s.Tls, s.Name)
+	return err
+}
+
+func (s *ClientSettings) KnownServers() (string, error) {
+	if s.knownNodes != "" {
+		return s.knownNodes, nil
+	}
+	dir, err := os.UserConfigDir()
+	if err != nil {
+		return "", fmt.Errorf("cannot locate the known-nodes file: %w; set --known-nodes", err)
+	}
+	return filepath.Join(dir, "kvd", "known_nodes"), nil
+}
+
+// WithClient runs fn with a connection to the node and closes that.
+func (env *Env) WithClient(ctx context.Context, fn func(c *replication.Client) error) error {
+	c, err := env.dial(ctx)
+	if err != nil {
+		return err
+	}
+	return errors.Join(fn(c), c.Close())
+}
+
+// CheckAddress checks a host:port before anything is done with it.
+func CheckAddress(flag, addr string) error {
+	host, port, err := net.SplitHostPort(addr)
+	if err != nil {
+		return Usagef("%s %q: must be host:port", flag, addr)
+	}
+	if _, err := net.LookupPort("udp", port); err != nil || host == "" && flag == "addr" {
+		return Usagef("%s %q: must be host:port, with a port from 0 to 65535", flag, addr)
+	}
+	return nil
+}
+
+// DurabilityFlag is --durability.
+type DurabilityFlag lsm.Durability
+
+var DurabilityNames = [...]string{lsm.Sync: "sync", lsm.Async: "async", lsm.NoSync: "nosync"}
+
+func (d *DurabilityFlag) Set(s string) error {
+	for i, name := range DurabilityNames {
+		if s == name {
+			*d = DurabilityFlag(i)
+			return nil
+		}
+	}
+	return errors.New("must be sync, async or nosync")
+}
+
+func (d *DurabilityFlag) String() string { return DurabilityNames[*d] }
+func (d *DurabilityFlag) Type() string   { return "class" }
+
+func AddDurabilityFlag(cmd *cobra.Command, d *DurabilityFlag) {
+	cmd.Flags().Var(d, "durability", "durability of the write: sync (survives power loss), "+
+		"async (survives a process crash) or nosync (survives only a clean shutdown)")
+	MarkSettings(cmd.Flags(), "durability")
+}
+
+// NoArgs and exactly are cobra's, as usage errors.
+func NoArgs(cmd *cobra.Command, args []string) error {
+	return ExactArgs(0, "no arguments")(cmd, args)
+}
+
+func ExactArgs(n int, what string) cobra.PositionalArgs {
+	return func(_ *cobra.Command, args []string) error {
+		if len(args) != n {
+			return Usagef("takes %s, got %s", what, display.Plural(len(args), "argument"))
+		}
+		return nil
+	}
+}
+
+// AddTLSFlag is for all that work with a cluster's directory.
+func AddTLSFlag(cmd *cobra.Command, dir *string) {
+	cmd.Flags().StringVar(dir, "tls", "", "directory with the cluster's certificates and keys")
+	MarkSettings(cmd.Flags(), "tls")
+}

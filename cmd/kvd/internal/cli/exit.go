@@ -1,0 +1,385 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/server"
+	"kvd/replication/wire"
+)
+
+// The exit codes. Scripts rely on them.
+const (
+	ExitOK       = 0
+	ExitFailed   = 1
+	exitUsage    = 2 // the command line, a setting or a size is wrong: nothing was done
+	exitNotFound = 3 // get: the key has no value
+	exitNotMet   = 4 // put, del: the condition is not met; nothing was done
+	ExitWarning  = 5 // health: something needs a look or has yet to finish
+)
+
+// UsageError is a mistake in the command line or in a setting.
+// Without a Hint, the user is referred to --help.
+type UsageError = server.ConfigError
+
+func Usagef(format string, args ...any) error {
+	return &UsageError{Err: fmt.Errorf(format, args...)}
+}
+
+// hinter is an error that suggests its own fix.
+type hinter interface {
+	error
+	Hint() string
+}
+
+// exitCoder is an error that chooses the exit code. The method has an unusual name so that
+// exec.ExitError, whose ExitCode is that of another process, does not match.
+type exitCoder interface {
+	error
+	CommandExitCode() int
+}
+
+// PartialError is what ended a command that had done a part of its work.
+type PartialError struct{ Err error }
+
+func (e *PartialError) Error() string { return e.Err.Error() }
+func (e *PartialError) Unwrap() error { return e.Err }
+
+// NotFoundError is a key without a value.
+type NotFoundError struct{ Key []byte }
+
+func (e *NotFoundError) Error() string { return "not found: " + display.Printable(e.Key) }
+
+// ReportError prints err, with what to do about it, and returns the exit code.
+func (env *Env) ReportError(cmd *cobra.Command, err error) int {
+	if err == nil {
+		return ExitOK
+	}
+	name := "kvd"
+	if cmd != nil {
+		name = cmd.CommandPath()
+	}
+	fmt.Fprintf(env.Stderr, "%s: %s\n", name, errorText(err))
+	if h := env.hint(err, name); h != "" {
+		fmt.Fprintf(env.Stderr, "  %s\n", h)
+	}
+	return exitCode(err)
+}
+
+// frozenPrefixes removes the package prefix from the errors that must keep it on the wire, because
+// released clients match the text including the prefix.
+var frozenPrefixes = strings.NewReplacer(
+	"replication: context:", "context:", // wire value
+	"replication: consistency", "consistency", // wire value
+	"replication: malformed", "malformed", // wire value
+)
+
+// ServerPrefixes removes the package prefixes that older servers put into all of their errors.
+var ServerPrefixes = strings.NewReplacer("replication: ", "", "lsm: ", "") // wire value
+
+// errorText returns the text of err as the user sees it. Only the text that a server sent loses
+// all package prefixes, because the rest can contain keys and paths.
+func errorText(err error) string {
+	text := err.Error()
+	if e, ok := errors.AsType[*wire.RemoteError](err); ok {
+		text = strings.Replace(text, e.Text, ServerPrefixes.Replace(e.Text), 1)
+	}
+	text = strings.ReplaceAll(text, context.Canceled.Error(), ErrInterrupted.Error())
+	return strings.TrimSpace(frozenPrefixes.Replace(text))
+}
+
+func exitCode(err error) int {
+	if _, ok := errors.AsType[*PartialError](err); ok {
+		return ExitFailed
+	}
+	if _, ok := errors.AsType[*NotFoundError](err); ok {
+		return exitNotFound
+	}
+	if errors.Is(err, client.ErrCondition) {
+		return exitNotMet
+	}
+	if e, ok := errors.AsType[exitCoder](err); ok {
+		return e.CommandExitCode()
+	}
+	if errors.Is(err, client.ErrNotLinearizable) {
+		return exitUsage
+	}
+	if _, ok := errors.AsType[*UsageError](err); ok || errors.Is(err, replication.ErrBadRequest) {
+		return exitUsage
+	}
+	if _, ok := errors.AsType[*ring.ChangeError](err); ok {
+		return exitUsage
+	}
+	if _, ok := errors.AsType[*lsm.KeySizeError](err); ok {
+		return exitUsage
+	}
+	if _, ok := errors.AsType[*lsm.ValueSizeError](err); ok {
+		return exitUsage
+	}
+	return ExitFailed
+}
+
+// insteadOf says what to do when the directory of an offline command is in use.
+func insteadOf(command string) string {
+	switch {
+	case strings.HasPrefix(command, "kvd debug"):
+		return "stop that process, or inspect a checkpoint instead (kvd checkpoint)"
+	case command == "kvd import", command == "kvd export":
+		return "stop that process, or omit --data to use the running node"
+	}
+	return "stop that process, or choose another directory with --data"
+}
+
+// refusedHint says what to do about a setting that only the cluster could judge. Its errors come as
+// texts, with or without a package prefix.
+func refusedHint(text string) string {
+	switch {
+	case strings.Contains(text, "context:"):
+		return "--context must be the context that kvd get KEY -o json printed for the same key " +
+			"in the same cluster"
+	case strings.Contains(text, "consistency "):
+		return "the consistency level cannot exceed the number of replicas; use ALL to require " +
+			"every replica"
+	}
+	return ""
+}
+
+// existsHint says what to do about a file or a directory that is in the way.
+func existsHint(command string) string {
+	switch {
+	case command == "kvd cert init":
+		return "this directory already has a certificate authority; kvd cert ls lists its " +
+			"certificates"
+	case strings.HasPrefix(command, "kvd cert"):
+		return "to renew a certificate, delete its .pem file first; the existing key is reused"
+	case command == "kvd debug salvage":
+		return "set --to to a directory that does not exist yet"
+	}
+	return ""
+}
+
+// missingHint says what to do about a file or a directory that is not there.
+func missingHint(command string) string {
+	switch {
+	case command == "kvd import":
+		return "check FILE, --dir and --data; they are paths on this machine"
+	case command == "kvd export":
+		return "--data must be a data directory or a checkpoint, and the parent directory of " +
+			"--jsonl must exist"
+	case strings.HasPrefix(command, "kvd debug"):
+		return "check the path; kvd debug reads a data directory or a checkpoint on this machine"
+	}
+	return ""
+}
+
+// checkpointHint says what to do about a checkpoint that failed at the node, whose errors come as
+// texts. The phrase that reports corrupt SSTables is the same in all versions.
+func checkpointHint(text string) string {
+	switch {
+	case strings.Contains(text, "cross-device link"):
+		return "a checkpoint consists of hard links; create it on the file system of the data " +
+			"directory, then copy it"
+	case strings.Contains(text, fs.ErrExist.Error()):
+		return "choose a directory that does not exist yet; DIR is a path on the node's machine"
+	case strings.Contains(text, fs.ErrPermission.Error()):
+		return "choose a directory that the node can write to; DIR is a path on the node's machine"
+	case strings.Contains(text, "damaged table"): // wire value
+		return "the rest of the checkpoint is valid; to make a copy without the corrupt blocks, " +
+			"run: kvd debug salvage"
+	}
+	return ""
+}
+
+// ownedHint says what to do about the data of a node of a cluster.
+func ownedHint(command string) string {
+	switch command {
+	case "kvd import", "kvd export":
+		return "the directory belongs to a cluster member and cannot be used offline; start the " +
+			"node and omit --data"
+	}
+	return "start the node with --tls set to the cluster's certificate directory, or choose " +
+		"another directory with --data"
+}
+
+func unavailableHint(e *replication.UnavailableError) string {
+	if e.Got > 0 {
+		return "kvd ring shows which nodes are up; --consistency ONE needs only one replica"
+	}
+	return "kvd ring shows which nodes are up"
+}
+
+// certificateHint says what to do when a node does not let this client in.
+func (env *Env) certificateHint() string {
+	if env.Client.Name == "" {
+		return "the node requires a client certificate; create one with kvd cert client NAME and " +
+			"pass --cert NAME"
+	}
+	return "see the node's log for the reason why it rejected the certificate"
+}
+
+// secretHint says how a key gets the right mode where nobody can run chmod.
+func secretHint(e *netquic.IdentityError) string {
+	if os.Getenv("KUBERNETES_SERVICE_HOST") == "" || !strings.Contains(e.Reason, "chmod") {
+		return ""
+	}
+	return "if the file comes from a Kubernetes secret, set defaultMode: 0440 on its volume and " +
+		"fsGroup in the pod's securityContext"
+}
+
+// interruptedHint says how to go on with a command that was interrupted.
+func interruptedHint(err error, command string) string {
+	if _, begun := errors.AsType[*PartialError](err); begun && command == "kvd import" {
+		return "to continue the import, run the same command with --resume"
+	}
+	return ""
+}
+
+// hintWithin is what an error says itself about what to do.
+func hintWithin(err error, command string) string {
+	if e, ok := errors.AsType[*UsageError](err); ok {
+		return cmp.Or(e.Hint, "see: "+command+" --help")
+	}
+	if e, ok := errors.AsType[hinter](err); ok {
+		return e.Hint()
+	}
+	if e, ok := errors.AsType[*netquic.IdentityError](err); ok {
+		return secretHint(e)
+	}
+	e, ok := errors.AsType[*netquic.CertError](err)
+	if ok && e.Fault == netquic.CertOtherAuthority {
+		return "the node is standalone, or belongs to a different cluster than the certificates " +
+			"in --tls"
+	}
+	if errors.Is(err, syscall.EISDIR) && command == "kvd import" {
+		return "to import the files in a directory, use --dir"
+	}
+	if e, ok := errors.AsType[*lsm.KeySizeError](err); ok && e.Bytes == 0 {
+		return "a key cannot be empty; check for an unset shell variable"
+	}
+	return ""
+}
+
+// changeHint says what to do about a change of the members that was not made, or of which nobody
+// knows. The first comes as a text, whose phrases are the same in all versions.
+func changeHint(err error) string {
+	switch {
+	case strings.Contains(err.Error(), "too few voters answer"): // wire value
+		return "start the voters that are down (kvd node ls lists them); if a majority of the " +
+			"voters is permanently lost, run: kvd node recover"
+	case strings.Contains(err.Error(), "accept the loss"):
+		return "to accept the data loss, add --accept-loss"
+	case errors.Is(err, replication.ErrInDoubt):
+		return "the change may have been applied; check the members with kvd node ls"
+	}
+	return ""
+}
+
+// listenHint says what to do about an address that a node cannot listen on.
+func listenHint(err error) string {
+	switch {
+	case errors.Is(err, syscall.EADDRINUSE):
+		return "another process is using this port; stop it, or choose other ports with --listen " +
+			"and --admin"
+	case errors.Is(err, syscall.EADDRNOTAVAIL):
+		return "this machine has no such address; set --listen to a local address, and if a " +
+			"cluster member has moved, announce its new address with --advertise HOST:PORT"
+	}
+	return ""
+}
+
+// hint says what to do about an error; empty when the error says it all.
+func (env *Env) hint(err error, command string) string {
+	if h := cmp.Or(hintWithin(err, command), listenHint(err)); h != "" {
+		return h
+	}
+	unknown, isLookup := errors.AsType[*net.DNSError](err)
+	switch {
+	case errors.Is(err, context.Canceled):
+		return interruptedHint(err, command)
+	case strings.HasPrefix(command, "kvd node") && changeHint(err) != "":
+		return changeHint(err)
+	case errors.Is(err, replication.ErrInDoubt):
+		return "the write may have been applied; retrying a put or del is safe unless other " +
+			"clients write the same key"
+	case isLookup && unknown.IsNotFound:
+		return "cannot resolve the host " + unknown.Name + "; check --addr"
+	case errors.Is(err, lsm.ErrLocked):
+		return "another kvd process has this directory open; " + insteadOf(command)
+	case errors.Is(err, lsm.ErrFormat):
+		return "this version of kvd cannot read the directory; choose another one with --data"
+	case errors.Is(err, lsm.ErrDiskFull) && (command == "kvd" || command == "kvd serve"):
+		return "no data is lost; free some disk space and start the node again"
+	case errors.Is(err, lsm.ErrDiskFull):
+		return "free some disk space; writes then resume automatically"
+	case errors.Is(err, lsm.ErrSuspended):
+		return "the node retries automatically; see its log for the cause"
+	case errors.Is(err, lsm.ErrReadOnly):
+		return "the node's log explains why it is read-only; fix the cause and restart the node"
+	case errors.Is(err, replication.ErrOverloaded):
+		return "the node is overloaded; try again later"
+	case errors.Is(err, netquic.ErrRefused):
+		if env.Client.Addr == DefaultListen {
+			return "is the node running? start one with: kvd"
+		}
+		return "no node is listening at " + env.Client.Addr + "; is the node running, and is " +
+			"--addr correct?"
+	case errors.Is(err, netquic.ErrCertRefused):
+		return env.certificateHint()
+	case errors.Is(err, replication.ErrBadRequest):
+		return refusedHint(err.Error())
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, netquic.ErrTimeout):
+		return "no response in time; is the node running, and is --addr correct? To wait " +
+			"longer, raise --timeout"
+	case errors.Is(err, fs.ErrExist):
+		return existsHint(command)
+	case strings.HasPrefix(command, "kvd cert") && errors.Is(err, fs.ErrNotExist):
+		return "run this command where ca.key is, or create a certificate authority with: kvd " +
+			"cert init"
+	case errors.Is(err, fs.ErrPermission):
+		return "the current user cannot read and write this path; change its owner, or choose " +
+			"another path"
+	}
+	return dataHint(err, command)
+}
+
+// dataHint is hint for errors that concern stored data or its replicas.
+func dataHint(err error, command string) string {
+	if command == "kvd checkpoint" {
+		if h := checkpointHint(err.Error()); h != "" {
+			return h
+		}
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return missingHint(command)
+	}
+	if _, ok := errors.AsType[*replication.OwnedError](err); ok {
+		return ownedHint(command)
+	}
+	if _, ok := errors.AsType[*replication.IdentityError](err); ok {
+		return "start the node with its previous flags, or choose another directory with --data; " +
+			"use kvd node to change the members of a running cluster"
+	}
+	if e, ok := errors.AsType[*replication.UnavailableError](err); ok {
+		return unavailableHint(e)
+	}
+	if e, ok := errors.AsType[*lsm.CorruptError](err); ok {
+		return "no corrupt data was served; restore " + e.File + " or the whole directory from a " +
+			"checkpoint, or copy the intact data to a new directory with: kvd debug salvage"
+	}
+	return ""
+}

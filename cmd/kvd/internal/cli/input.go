@@ -1,0 +1,83 @@
+package cli
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"strings"
+	"sync"
+)
+
+// input is a stream up to the end of ctx: who interrupts a command does not have to end what it
+// reads first. Nothing is taken from the stream before the first Read.
+type input struct {
+	ctx   context.Context
+	from  io.Reader
+	begin sync.Once
+	pipe  *io.PipeReader
+}
+
+func (i *input) Read(b []byte) (int, error) {
+	i.begin.Do(func() {
+		r, w := io.Pipe()
+		i.pipe = r
+		context.AfterFunc(i.ctx, func() { _ = w.CloseWithError(i.ctx.Err()) })
+		go func() {
+			_, err := io.Copy(w, i.from)
+			_ = w.CloseWithError(err) // nil is the end of the file
+		}()
+	})
+	return i.pipe.Read(b)
+}
+
+// OpenInput opens a file to read. One that may have nothing to read yet, as a pipe, is an input.
+func OpenInput(ctx context.Context, name string) (io.ReadCloser, error) {
+	info, err := os.Stat(name)
+	if err != nil || info.Mode()&(fs.ModeNamedPipe|fs.ModeCharDevice) == 0 {
+		return os.Open(name)
+	}
+	return io.NopCloser(&input{ctx: ctx, from: &lateFile{name: name}}), nil
+}
+
+// lateFile is opened by the first Read: to open a pipe waits for who writes it.
+type lateFile struct {
+	name string
+	file *os.File
+}
+
+func (l *lateFile) Read(b []byte) (n int, err error) {
+	if l.file == nil {
+		if l.file, err = os.Open(l.name); err != nil {
+			return 0, err
+		}
+	}
+	return l.file.Read(b)
+}
+
+// NewInput returns a reader of from whose Read returns when ctx is canceled.
+func NewInput(ctx context.Context, from io.Reader) io.Reader { return &input{ctx: ctx, from: from} }
+
+// Confirm asks whoever sits at the terminal.
+func (env *Env) Confirm() error {
+	in, ok := env.Stdin.(*input)
+	if !ok || !IsTerminal(in.from) || !IsTerminal(env.Stderr) {
+		return &UsageError{Err: errNotConfirmed,
+			Hint: "cannot ask for confirmation without a terminal; add --yes"}
+	}
+	fmt.Fprint(env.Stderr, "Proceed? [y/N] ")
+	answer, err := bufio.NewReader(env.Stdin).ReadString('\n')
+	if err != nil && err != io.EOF {
+		return err
+	}
+	switch strings.ToLower(strings.TrimSpace(answer)) {
+	case "y", "yes":
+		return nil
+	}
+	return errNotConfirmed
+}
+
+var errNotConfirmed = errors.New("nothing was changed")

@@ -1,0 +1,33 @@
+package cli
+
+import (
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/door"
+)
+
+// KeyRange is what --prefix, --from and --to select.
+type KeyRange struct {
+	prefix, from, to string
+}
+
+func (r *KeyRange) AddFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringVar(&r.prefix, "prefix", "", "select only keys that start with this prefix")
+	f.StringVar(&r.from, "from", "", "start of the key range (inclusive)")
+	f.StringVar(&r.to, "to", "", "end of the key range (exclusive)")
+}
+
+// Bounds returns the range as [lower, upper); an empty bound is open.
+func (r *KeyRange) Bounds() (lower, upper []byte, err error) {
+	if r.prefix == "" {
+		if r.from != "" && r.to != "" && r.from > r.to {
+			return nil, nil, Usagef("--from %q sorts after --to %q", r.from, r.to)
+		}
+		return []byte(r.from), []byte(r.to), nil
+	}
+	if r.from != "" || r.to != "" {
+		return nil, nil, Usagef("--prefix cannot be used with --from or --to")
+	}
+	return []byte(r.prefix), door.PrefixEnd([]byte(r.prefix)), nil
+}

@@ -1,0 +1,36 @@
+package cli
+
+import (
+	"errors"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/door"
+)
+
+// checkExpiry is for every command.
+func checkExpiry(cmd *cobra.Command) error {
+	if cmd.Flags().Changed("ttl") && cmd.Flags().Changed("expires") {
+		return errors.New("--ttl and --expires cannot be used together")
+	}
+	return nil
+}
+
+// Lifetime is a flag that is a duration above 0, also in days.
+type Lifetime time.Duration
+
+func (l *Lifetime) String() string {
+	if *l == 0 {
+		return ""
+	}
+	return time.Duration(*l).String()
+}
+
+func (l *Lifetime) Type() string { return "duration" }
+
+func (l *Lifetime) Set(s string) error {
+	d, err := door.ParseLifetime(s)
+	*l = Lifetime(d)
+	return err
+}

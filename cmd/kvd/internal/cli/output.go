@@ -1,0 +1,97 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+)
+
+// The forms of output: for people, for programs, and bytes as they are.
+const (
+	OutputTable = "table"
+	OutputJSON  = "json"
+	OutputRaw   = "raw"
+)
+
+func (env *Env) AddOutputFlag(root *cobra.Command) {
+	flags := root.PersistentFlags()
+	flags.StringVarP(&env.Output, "output", "o", OutputTable,
+		"output format: table, json (one object per line) or raw")
+	MarkSettings(flags, "output")
+}
+
+func (env *Env) checkOutput() error {
+	switch env.Output {
+	case OutputTable, OutputJSON, OutputRaw:
+		return nil
+	}
+	return Usagef("output %q: must be table, json or raw", env.Output)
+}
+
+// PrintJSON writes v as one line.
+func (env *Env) PrintJSON(v any) error {
+	e := json.NewEncoder(env.Stdout)
+	e.SetEscapeHTML(false)
+	return e.Encode(v)
+}
+
+// table collects rows and prints them in the form asked for: aligned under a heading, as a JSON
+// object per row, or as tab-separated fields.
+type table struct {
+	env  *Env
+	w    *tabwriter.Writer
+	fail error
+}
+
+func (env *Env) NewTable(heading ...string) *table {
+	t := &table{env: env, w: tabwriter.NewWriter(env.Stdout, 0, 8, 2, ' ', 0)}
+	if env.Output == OutputTable {
+		t.Add(nil, heading...)
+	}
+	return t
+}
+
+func (t *table) Add(object any, fields ...string) {
+	var err error
+	switch t.env.Output {
+	case OutputTable:
+		_, err = fmt.Fprintln(t.w, strings.Join(fields, "\t"))
+	case OutputRaw:
+		_, err = fmt.Fprintln(t.env.Stdout, strings.Join(fields, "\t"))
+	case OutputJSON:
+		err = t.env.PrintJSON(object)
+	}
+	if t.fail == nil {
+		t.fail = err
+	}
+}
+
+func (t *table) Flush() error {
+	if err := t.w.Flush(); err != nil {
+		return err
+	}
+	return t.fail
+}
+
+// IsTerminal reports whether a stream is a terminal, where people watch.
+func IsTerminal(stream any) bool {
+	f, ok := stream.(*os.File)
+	return ok && term.IsTerminal(int(f.Fd()))
+}
+
+// ReadyLine is what a node says on stdout with -o json once it serves.
+type ReadyLine struct {
+	Ready         bool    `json:"ready"`
+	Listen        string  `json:"listen"`
+	Admin         string  `json:"admin"`
+	HTTP          string  `json:"http"`
+	Redis         string  `json:"redis"`
+	Memcached     string  `json:"memcached"`
+	Data          string  `json:"data"`
+	OpenedSeconds float64 `json:"opened_seconds"`
+}

@@ -1,0 +1,98 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// ExpandHome replaces the ~ at the start of a path by the home directory, as a shell does where it
+// sees one: not in --data=~/kvd, nor in a file or in the settings of a service.
+func ExpandHome(path string) (string, error) {
+	if !strings.HasPrefix(path, "~") {
+		return path, nil
+	}
+	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
+		return "", fmt.Errorf("the path is ambiguous because it also exists in the current "+
+			"directory; use ./%s for that one, or the full path of your home directory", path)
+	}
+	user, below, _ := strings.Cut(path[1:], "/")
+	if user != "" {
+		return "", fmt.Errorf("cannot expand the home directory of user %s; use the full path, or "+
+			"./%s for a name in the current directory", user, path)
+	}
+	home, err := os.UserHomeDir()
+	if err != nil {
+		return "", fmt.Errorf("cannot find your home directory (%w); use the full path", err)
+	}
+	return strings.TrimSuffix(home, "/") + "/" + below, nil
+}
+
+// expandFlag is ExpandHome for a flag that is a path.
+func expandFlag(f *pflag.Flag) error {
+	if !IsPath(f) {
+		return nil
+	}
+	path, err := ExpandHome(f.Value.String())
+	if err != nil {
+		return fmt.Errorf("%s %q: %w", f.Name, f.Value, err)
+	}
+	return f.Value.Set(path)
+}
+
+// expandArguments is ExpandHome for the arguments of a command, in place.
+func expandArguments(cmd *cobra.Command, args []string) error {
+	if argument := ArgumentOf(cmd); argument != "DIR" && argument != "FILE" {
+		return nil
+	}
+	for i := range args {
+		path, err := ExpandHome(args[i])
+		if err != nil {
+			return fmt.Errorf("%s: %w", args[i], err)
+		}
+		args[i] = path
+	}
+	return nil
+}
+
+func NamesDirectory(cmd *cobra.Command, flag string) bool {
+	switch flag {
+	case "data", "dir", "tls":
+		return true
+	case "backup", "tier": // or a URL
+		return true
+	case "to": // that of a scan is a key
+		return cmd.Name() == "salvage" || cmd.Name() == "adopt"
+	}
+	return false
+}
+
+func NamesFile(flag string) bool {
+	switch flag {
+	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",
+		"memcached-password":
+		return true
+	}
+	return false
+}
+
+// IsPath reports whether a flag names a file or a directory.
+func IsPath(f *pflag.Flag) bool {
+	_, directory := f.Annotations[cobra.BashCompSubdirsInDir]
+	_, file := f.Annotations[cobra.BashCompFilenameExt]
+	return directory || file
+}
+
+// ArgumentOf is what a command takes, by the first word of its usage: KEY, DIR, FILE or nothing.
+func ArgumentOf(cmd *cobra.Command) string {
+	words := strings.Fields(cmd.Use)
+	if len(words) < 2 {
+		return ""
+	}
+	return strings.Trim(words[1], "[].")
+}

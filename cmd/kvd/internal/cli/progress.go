@@ -1,0 +1,102 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"github.com/schollz/progressbar/v3"
+
+	"kvd/cmd/kvd/internal/display"
+)
+
+// Progress shows how far a long command is: a bar on a terminal, elsewhere a line every few
+// seconds, always on stderr. add may be called from many goroutines.
+type Progress struct {
+	bar   *progressbar.ProgressBar // nil without a terminal
+	items atomic.Int64
+	bytes atomic.Int64
+	keys  int64 // to come, when keys are counted and not bytes
+	quit  chan struct{}
+	ended chan struct{}
+}
+
+const ProgressInterval = 5 * time.Second
+
+// StartProgress begins to show. total is the number of bytes to come, -1 when nobody knows.
+func (env *Env) StartProgress(doing string, total int64) *Progress {
+	return env.show(doing, total, &Progress{})
+}
+
+// StartCounting is StartProgress for what is counted in keys: AddKeys.
+func (env *Env) StartCounting(doing string, keys int64) *Progress {
+	return env.show(doing, keys, &Progress{keys: keys})
+}
+
+func (env *Env) show(doing string, total int64, g *Progress) *Progress {
+	g.quit, g.ended = make(chan struct{}), make(chan struct{})
+	if IsTerminal(env.Stderr) {
+		close(g.ended)
+		g.bar = progressbar.NewOptions64(total,
+			progressbar.OptionSetWriter(env.Stderr),
+			progressbar.OptionSetDescription(doing),
+			progressbar.OptionShowBytes(g.keys == 0),
+			progressbar.OptionThrottle(100*time.Millisecond),
+			progressbar.OptionClearOnFinish(),
+		)
+		return g
+	}
+	go g.lines(env.Stderr, doing)
+	return g
+}
+
+func (g *Progress) Add(bytes int) {
+	g.items.Add(1)
+	g.AddBytes(int64(bytes))
+}
+
+// AddBytes is for work that is not counted in pairs.
+func (g *Progress) AddBytes(bytes int64) {
+	g.bytes.Add(bytes)
+	if g.bar != nil {
+		_ = g.bar.Add64(bytes) // a terminal that goes away must not end the work
+	}
+}
+
+func (g *Progress) AddKeys(n int64) { g.AddBytes(n) }
+
+func (g *Progress) lines(w io.Writer, doing string) {
+	defer close(g.ended)
+	start := time.Now()
+	tick := time.NewTicker(ProgressInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C:
+			n, pairs := g.bytes.Load(), ""
+			if g.keys > 0 {
+				fmt.Fprintf(w, "%s: %s of %s keys\n", doing, display.Count(n),
+					display.Count(g.keys))
+				continue
+			}
+			if items := g.items.Load(); items > 0 {
+				pairs = fmt.Sprintf("%d pairs, ", items)
+			}
+			fmt.Fprintf(w, "%s: %s%s, %s\n", doing, pairs, display.Bytes(n),
+				display.Rate(n, time.Since(start)))
+		case <-g.quit:
+			return
+		}
+	}
+}
+
+// Stop ends the display.
+func (g *Progress) Stop() {
+	if g.bar != nil {
+		_ = g.bar.Finish()
+		return
+	}
+	close(g.quit)
+	<-g.ended
+}

@@ -1,0 +1,155 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"kvd/netquic"
+	"kvd/replication"
+)
+
+const (
+	dialPause = 100 * time.Millisecond // between attempts
+	dialHedge = 250 * time.Millisecond // until the next address is tried as well
+)
+
+// timeoutUsage says what --timeout is. Where one command makes many requests, or has a node work
+// for as long as that takes, no time would be right for all of it.
+func timeoutUsage(command string) string {
+	switch command {
+	case "scan", "export":
+		return "how long to wait for more data before failing"
+	case "import":
+		return "time limit for connecting and for each request. The default shown is for " +
+			"connecting; the default for each request is 2m"
+	case "restore":
+		return "with --running, time limit for connecting and for each request. The default " +
+			"shown is for connecting; the default for each request is 2m"
+	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
+		"pause", "resume", "abort", "recover":
+		return "how long to wait for a response"
+	case "checkpoint", "compact", "scrub", "backup":
+		return "time limit for connecting; does not limit the operation itself"
+	}
+	return "time limit for the whole command, including connecting and retries"
+}
+
+// WithTimeout gives a command the time that it has: all that it asks is over by then.
+func (env *Env) WithTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, env.Client.Timeout)
+}
+
+// HalfDeadline is for what is done before the thing itself, and must leave time for that.
+func HalfDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, time.Until(deadline)/2)
+}
+
+// UseBulkTimeout has each request of an import wait for nodes that flush and compact, unless
+// somebody has said how long it may.
+func (env *Env) UseBulkTimeout() {
+	if env.Origins["timeout"] == OriginDefault {
+		env.Client.step = BulkTimeout
+	}
+}
+
+// Connection is a node of --addr that has answered.
+type Connection struct {
+	Addr      string
+	Conn      *netquic.Client
+	InCluster bool
+}
+
+func (n *Connection) Client() *replication.Client {
+	return replication.NewClient(n.Conn, netquic.ErrInDoubt)
+}
+
+// Connect finds the first node of --addr that answers. The next one is tried as well when one has
+// failed or is silent: an address that is dead costs a quarter of a second.
+func (env *Env) Connect(ctx context.Context) (*Connection, error) {
+	if err := env.Client.check(); err != nil {
+		return nil, err
+	}
+	type attempt struct {
+		n   *Connection
+		err error
+	}
+	addrs := env.Client.Addrs()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // the other attempts
+	attempts, over := make(chan attempt), make(chan struct{})
+	defer close(over)
+	next := time.NewTimer(0)
+	defer next.Stop()
+	var errs []error
+	for tried := 0; len(errs) < len(addrs); {
+		select {
+		case a := <-attempts:
+			if a.err == nil {
+				return a.n, nil
+			}
+			errs = append(errs, a.err)
+			next.Reset(0)
+		case <-next.C:
+			if tried == len(addrs) {
+				continue
+			}
+			addr := addrs[tried]
+			go func() {
+				n, err := env.reachOne(ctx, addr)
+				select {
+				case attempts <- attempt{n, err}:
+				case <-over:
+					if err == nil {
+						_ = n.Conn.Close() // another one was faster
+					}
+				}
+			}()
+			tried++
+			next.Reset(dialHedge)
+		}
+	}
+	return nil, errors.Join(errs...)
+}
+
+// reachOne connects to a node and finds out whether it is one of a cluster.
+func (env *Env) reachOne(ctx context.Context, addr string) (*Connection, error) {
+	conn, err := env.DialOne(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	n := &Connection{Addr: addr, Conn: conn, InCluster: true}
+	_, err = n.Client().Ring(ctx)
+	if errors.Is(err, replication.ErrNoCluster) {
+		n.InCluster, err = false, nil
+		if len(env.Client.Addrs()) > 1 {
+			err = Usagef("addr %q: the node at %s is standalone; a list of addresses requires a "+
+				"cluster", env.Client.Addr, addr)
+		}
+	}
+	if err != nil { // it is stopping, say
+		return nil, errors.Join(err, conn.Close())
+	}
+	return n, nil
+}
+
+// Sleep returns false when ctx has ended.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return ctx.Err() == nil
+	}
+}
+
+const (
+	// BulkTimeout bounds one request of an import, which may wait for flushes and compactions.
+	BulkTimeout = 2 * time.Minute
+	// CompactTimeout bounds a request that makes a node read or rewrite all of its data.
+	CompactTimeout = 6 * time.Hour
+)

@@ -1,0 +1,222 @@
+package commands
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/bulk"
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/lsm"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier/tierurl"
+	"kvd/replication"
+)
+
+const storeHelp = `URL names the backup location:
+
+  s3://BUCKET/PREFIX                                      Amazon S3
+  s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION  S3-compatible store
+  file:///DIR, or a path                                  directory
+
+S3 credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+from ~/.aws/credentials.`
+
+func backupCommand(env *cli.Env) *cobra.Command {
+	var data string
+	cmd := &cobra.Command{
+		Use:   "backup URL",
+		Short: "Back up a node or a cluster to an object store or a directory",
+		Long: `Back up a standalone node, or every member of a cluster, while the nodes keep
+serving. The backup contains all writes that were acknowledged before it
+started.
+
+Backups are incremental: each node uploads only the files that the backup
+location does not have yet. After an interruption, the next backup reuses the
+files that were already uploaded.
+
+The backup of a cluster is complete only if all members write to the same
+location. If the location is a directory, it must be on a file system that all
+machines share. The exit code is 1 if the backup is incomplete or contains a
+corrupt SSTable.
+
+To schedule backups, use "kvd node settings" in a cluster, or start a standalone
+node with --backup. See docs/backup.md.
+
+` + storeHelp + `
+
+Each node uploads its own data, so the credentials must be available to the node
+process. With --data, no node is involved, so the credentials must be available
+to the "kvd backup" process instead.`,
+		Example: "  kvd backup s3://backups/kvd\n  kvd backup ls s3://backups/kvd\n" +
+			"  kvd restore s3://backups/kvd --data kvd-data",
+		Args: cli.ExactArgs(1, "a URL"),
+	}
+	env.AddClientFlags(cmd)
+	cmd.Flags().StringVar(&data, "data", "",
+		"back up this data directory or checkpoint instead of a running node")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		url, err := nodebackup.StoreURL(args[0])
+		if err != nil {
+			return err
+		}
+		if data != "" {
+			return backupDirectory(cmd.Context(), env, data, url)
+		}
+		return backupNodes(cmd.Context(), env, url)
+	}
+	cmd.AddCommand(backupListCommand(env), backupVerifyCommand(env), backupPruneCommand(env))
+	return cmd
+}
+
+// backupDirectory saves a database that no process has open.
+func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
+	db, err := bulk.OpenOffline(dir, true) // others are kept out, and it is sound
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+	from := backup.Source{Dir: dir, Node: nodebackup.StandaloneName, Version: cli.Version()}
+	id, known, err := replication.StoredCluster(db)
+	if err != nil {
+		return err
+	}
+	if id != "" {
+		from.Node = string(id)
+	}
+	if known != nil {
+		from.Members = nodebackup.DataHolders(known.Members)
+	}
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	if from.Moment, err = backup.StoreTime(ctx, s); err != nil { // this clock may be wrong
+		return err
+	}
+	start, show := time.Now(), new(backup.Progress)
+	var part *backup.Part
+	err = showing(env, "backup", show, func() error {
+		part, err = backup.Save(ctx, s, from, show)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if len(from.Members) > 1 {
+		fmt.Fprintf(env.Stderr, "kvd backup: this backup contains only %s, so it is an incomplete "+
+			"backup of the cluster (%s)\n", from.Node, strings.Join(from.Members, ", "))
+	}
+	return printBackup(env, []nodebackup.Report{nodebackup.ReportOf(part, show, start)})
+}
+
+// showing does something that tells how far it is.
+func showing(env *cli.Env, what string, show *backup.Progress, do func() error) error {
+	g := env.StartProgress(what, -1)
+	defer g.Stop()
+	stop := follow(env, g, show.Done.Load)
+	defer stop()
+	return do()
+}
+
+// follow feeds a display with a figure that grows, until stop is called.
+func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
+	quit, ended := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(ended)
+		tick := time.NewTicker(500 * time.Millisecond)
+		defer tick.Stop()
+		for shown := int64(0); ; {
+			select {
+			case <-quit:
+				return
+			case <-tick.C:
+			}
+			if now := figure(); now > shown {
+				g.AddBytes(now - shown)
+				shown = now
+			}
+		}
+	}()
+	return func() {
+		close(quit)
+		<-ended
+	}
+}
+
+// printBackup prints what was done. A damaged table makes the exit code 1.
+func printBackup(env *cli.Env, all []nodebackup.Report) error {
+	t := env.NewTable("NODE", "TIMESTAMP", "SIZE", "UPLOADED", "DURATION")
+	damaged := 0
+	for _, r := range all {
+		t.Add(r, r.Node, r.Moment.Format(time.RFC3339), display.Bytes(r.Bytes),
+			display.Bytes(r.Sent), display.Duration(time.Duration(r.Seconds*float64(time.Second))))
+		damaged += len(r.Damaged)
+		for _, what := range r.Damaged {
+			fmt.Fprintf(env.Stderr, "kvd backup: SSTable is corrupt on %s and in the backup: %s\n",
+				r.Node, display.Escape(what))
+		}
+	}
+	if err := t.Flush(); err != nil {
+		return err
+	}
+	if damaged > 0 {
+		return fmt.Errorf("the backup contains %s", display.Plural(damaged, "corrupt SSTable"))
+	}
+	return nil
+}
+
+// keysOf says which keys of users a table of a part has.
+func keysOf(part *backup.Part, f *backup.File) string {
+	if f.UID == "" {
+		return "all keys (the database cannot be opened without this file)"
+	}
+	return display.Plural(f.Entries, "entry") + " for " + keysIn(part, f)
+}
+
+// keysIn says where the keys of a table are.
+func keysIn(part *backup.Part, f *backup.File) string {
+	whose := lsm.ApplicationID(part.Whose)
+	first, firstKey, isFirst := replication.ObjectKey(f.From)
+	last, lastKey, isLast := replication.ObjectKey(f.To)
+	switch {
+	case part.Node == nodebackup.StandaloneName && len(part.Members) == 0:
+		from, _ := replication.UserPair(whose, f.From, nil)
+		to, _ := replication.UserPair(whose, f.To, nil)
+		return fmt.Sprintf("keys from %s to %s", display.Printable(from), display.Printable(to))
+	case isFirst && isLast && first == last:
+		return fmt.Sprintf("keys from %s to %s in partition %d", display.Printable(firstKey),
+			display.Printable(lastKey), first)
+	case isFirst && isLast:
+		return fmt.Sprintf("keys in partitions %d to %d", first, last)
+	}
+	return "cluster metadata"
+}
+
+// lostKeys says which keys of users damage has taken.
+func lostKeys(part *backup.Part, d *backup.Damage) string {
+	if !d.IsReadable {
+		return "affected: " + keysOf(part, &d.File)
+	}
+	if len(d.Lost) == 0 {
+		return "all entries of the file are still readable"
+	}
+	const most = 10
+	var lost []string
+	for _, r := range d.Lost[:min(len(d.Lost), most)] {
+		f := d.File
+		f.From, f.To = r.From, r.To
+		lost = append(lost, keysIn(part, &f))
+	}
+	if n := len(d.Lost) - most; n > 0 {
+		lost = append(lost, fmt.Sprintf("and %d more ranges", n))
+	}
+	return fmt.Sprintf("lost: %s for %s", display.Plural(d.LostEntries, "entry"),
+		strings.Join(lost, ", "))
+}

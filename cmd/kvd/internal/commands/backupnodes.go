@@ -1,0 +1,200 @@
+package commands
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/backup"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// backupTarget is a node that kvd backup asks to save itself.
+type backupTarget struct {
+	name, addr string
+	isMember   bool // addr comes from the topology, not from --addr
+}
+
+// unreachableMemberError is a failure to connect to a member. It does not unwrap to its cause,
+// because the general hints for connection errors refer to --addr, which did respond.
+type unreachableMemberError struct{ cause error }
+
+func (e *unreachableMemberError) Error() string { return e.cause.Error() }
+
+// isUnreachable reports whether a connection failed because no node responded at the address.
+func isUnreachable(err error) bool {
+	_, isLookup := errors.AsType[*net.DNSError](err)
+	return isLookup || errors.Is(err, netquic.ErrRefused) || errors.Is(err, netquic.ErrTimeout) ||
+		errors.Is(err, context.DeadlineExceeded)
+}
+
+// unreachableAdvice has a line of advice for each member that could not be reached. It is nil if
+// there is no such member.
+func unreachableAdvice(targets []backupTarget, errs []error) error {
+	var lines []error
+	for i, t := range targets {
+		if _, ok := errors.AsType[*unreachableMemberError](errs[i]); ok {
+			lines = append(lines, fmt.Errorf("  check that %s is running and reachable at %s, "+
+				"then run the backup again", t.name, t.addr))
+		}
+	}
+	return errors.Join(lines...)
+}
+
+// backupNodes has each node save itself, and succeeds only if one store has all parts.
+func backupNodes(ctx context.Context, env *cli.Env, url string) error {
+	targets, moment, err := backupTargets(ctx, env)
+	if err != nil {
+		return err
+	}
+	g := env.StartProgress("backup", -1)
+	var wg sync.WaitGroup
+	parts, errs := make([]nodebackup.SavedPart, len(targets)), make([]error, len(targets))
+	for i, t := range targets {
+		wg.Go(func() {
+			if parts[i], errs[i] = backupNode(ctx, env, t, url, moment, g); errs[i] != nil {
+				errs[i] = fmt.Errorf("%s was not backed up: %w", t.name, errs[i])
+			}
+		})
+	}
+	wg.Wait()
+	g.Stop()
+	var done []nodebackup.Report
+	for i := range parts {
+		if errs[i] == nil {
+			done = append(done, parts[i].Report)
+		}
+	}
+	switch {
+	case len(done) == 0:
+		return errors.Join(append(errs, unreachableAdvice(targets, errs))...)
+	case len(done) < len(targets):
+		errs = append(errs, errors.New("the backup is incomplete"),
+			unreachableAdvice(targets, errs))
+	default:
+		errs = append(errs, checkOnePlace(ctx, env, url, parts))
+	}
+	return errors.Join(append(errs, printBackup(env, done))...)
+}
+
+// backupTargets returns the nodes that may hold data, and the moment of the backup by the clock of
+// one of them.
+func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, moment time.Time,
+	err error) {
+	n, err := env.Connect(ctx)
+	if err != nil {
+		return nil, moment, err
+	}
+	defer n.Conn.Close()
+	s, err := status.Fetch(ctx, n.Client())
+	if err != nil {
+		return nil, moment, err
+	}
+	if moment = s.Time; moment.IsZero() { // earlier versions do not tell their time
+		moment = time.Now()
+	}
+	if s.Cluster == nil {
+		return []backupTarget{{name: "the node", addr: n.Addr}}, moment, nil
+	}
+	client := env.ClusterClient(n)
+	defer client.Close()
+	// Without the states of the members, all are asked.
+	states, _ := client.Members(ctx, nil, false)
+	for _, m := range s.Cluster.Members {
+		if !slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
+			return x.ID == m.ID && (x.State == "lost" || x.State == "joining")
+		}) {
+			all = append(all, backupTarget{name: string(m.ID), addr: m.Addr, isMember: true})
+		}
+	}
+	return all, moment, nil
+}
+
+// checkOnePlace checks, after every node has saved its part, that one store has them all.
+func checkOnePlace(ctx context.Context, env *cli.Env, url string,
+	parts []nodebackup.SavedPart) error {
+	if len(parts) == 1 && !parts[0].Listed ||
+		slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool {
+			return x.Listed && len(x.Missing) == 0
+		}) {
+		return nil
+	}
+	byMissing := func(a, b nodebackup.SavedPart) int { return len(a.Missing) - len(b.Missing) }
+	best := slices.MinFunc(parts, byMissing)
+	viewer, missing := best.Node, best.Missing
+	if slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool { return !x.Listed }) {
+		// The last node to finish may be of an earlier version, so the client has to look.
+		b, err := findBackup(ctx, url, best.Moment)
+		if err != nil {
+			fmt.Fprintf(env.Stderr, "kvd backup: cannot confirm that the backup is complete: some "+
+				"nodes run an older version that does not check this, and this machine cannot "+
+				"read the backup (%v). Run kvd backup verify on a machine that can read it\n", err)
+			return nil
+		}
+		if viewer, missing = "this machine", b.Missing(); len(missing) == 0 {
+			return nil
+		}
+	}
+	return fmt.Errorf("the backup is incomplete: %s finds no data from %s in %s. All nodes must "+
+		"write to the same object store, or to a directory that all machines share. If a node "+
+		"has just joined, run the backup again", viewer, strings.Join(missing, ", "), url)
+}
+
+func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Backup, error) {
+	s, err := nodebackup.OpenStore(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	all, err := backup.ListSince(ctx, s, moment)
+	if err != nil {
+		return nil, err
+	}
+	at := slices.IndexFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(moment) })
+	if at < 0 {
+		return nil, errors.New("the backup location does not list the backup")
+	}
+	return &all[at], nil
+}
+
+func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, moment time.Time,
+	g *cli.Progress) (r nodebackup.SavedPart, err error) {
+	conn, err := env.DialOne(ctx, t.addr)
+	if t.isMember && isUnreachable(err) {
+		return r, &unreachableMemberError{err}
+	}
+	if err != nil {
+		return r, err
+	}
+	c := replication.NewClient(conn, netquic.ErrInDoubt)
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(ctx, nodebackup.Timeout)
+	defer cancel()
+	stop := follow(env, g, func() int64 {
+		s, err := status.Fetch(ctx, c)
+		if err != nil || s.Backup == nil || !s.Backup.Running {
+			return 0
+		}
+		return s.Backup.Done
+	})
+	defer stop()
+	raw, err := c.Backup(ctx, url, moment)
+	if errors.Is(err, replication.ErrBadRequest) && strings.Contains(err.Error(), "unknown kind") {
+		return r, errors.New("the node runs an older version that does not support backups")
+	}
+	if err != nil {
+		return r, err
+	}
+	return r, json.Unmarshal(raw, &r)
+}

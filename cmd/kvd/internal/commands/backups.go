@@ -1,0 +1,264 @@
+package commands
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier"
+)
+
+// backupRow is a backup as -o json prints it.
+type backupRow struct {
+	Moment  time.Time `json:"moment"`
+	Nodes   []string  `json:"nodes"`
+	Missing []string  `json:"missing,omitempty"`
+	Bytes   int64     `json:"bytes"`
+	// Complete says that every member of the cluster has a readable part.
+	Complete bool `json:"complete"`
+}
+
+func backupListCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ls URL",
+		Short: "List the backups in an object store or a directory",
+		Long: `List each backup with its timestamp, its nodes and its size. A backup that lacks
+the data of a member is marked as incomplete. See "kvd backup --help" for the
+forms of URL.`,
+		Example: "  kvd backup ls s3://backups/kvd",
+		Args:    cli.ExactArgs(1, "a URL"),
+	}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		s, err := nodebackup.OpenStore(args[0])
+		if err != nil {
+			return err
+		}
+		defer s.Close()
+		all, err := backup.List(cmd.Context(), s)
+		if err != nil {
+			return err
+		}
+		t := env.NewTable("TIMESTAMP", "NODES", "SIZE", "")
+		for _, b := range all {
+			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes()}
+			for _, part := range b.Parts {
+				if !part.Damaged {
+					row.Nodes = append(row.Nodes, part.Node)
+				}
+			}
+			note := ""
+			if row.Complete = len(row.Missing) == 0; !row.Complete {
+				note = "incomplete: missing " + strings.Join(row.Missing, ", ")
+			}
+			t.Add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
+				display.Bytes(row.Bytes), note)
+		}
+		return t.Flush()
+	}
+	return cmd
+}
+
+// addMomentFlag chooses a backup.
+func addMomentFlag(cmd *cobra.Command, at *string) {
+	cmd.Flags().StringVar(at, "at", "", "use the latest complete backup taken at or before this "+
+		"time, such as 2026-12-24T06:00:00Z. To select an incomplete backup, give its exact "+
+		"timestamp. If all backups up to the given time are incomplete, the command uses the "+
+		"latest of them "+
+		"(default: the latest complete backup)")
+}
+
+// chooseBackup returns the backup of a time, which may be empty, and a later one that is
+// incomplete: see lastBackup.
+func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
+	b, newer *backup.Backup, err error) {
+	var until time.Time
+	if at != "" {
+		if until, err = time.Parse(time.RFC3339, at); err != nil {
+			return nil, nil, cli.Usagef("at %q: must be a time such as 2026-12-24T06:00:00Z", at)
+		}
+	}
+	all, err := backup.List(ctx, s)
+	if err != nil {
+		return nil, nil, err
+	}
+	if at != "" {
+		slices.SortFunc(all, func(a, b backup.Backup) int { return a.Moment.Compare(b.Moment) })
+	}
+	b, newer = lastBackup(all, until)
+	switch {
+	case len(all) == 0:
+		return nil, nil, errors.New("no backups found at this location")
+	case b == nil:
+		return nil, nil,
+			fmt.Errorf("no backup was taken at or before %s; the oldest is from %s", at,
+				all[0].Moment.Format(time.RFC3339))
+	case newer != nil:
+		moment := newer.Moment.Format(time.RFC3339)
+		fmt.Fprintf(env.Stderr, "kvd: the backup from %s is missing %s; using the latest complete "+
+			"backup, from %s (to use the incomplete backup, add --at %s)\n", moment,
+			strings.Join(newer.Missing(), ", "), b.Moment.Format(time.RFC3339), moment)
+	}
+	return b, newer, nil
+}
+
+// lastBackup returns the last complete backup up to a time, and the last one of all up to then if
+// that is newer and lacks nodes. Such a one is chosen if it is of that very time, or without any
+// that is complete. A zero time sets no bound: the client's clock has no say.
+func lastBackup(all []backup.Backup, until time.Time) (chosen, newer *backup.Backup) {
+	for i := range slices.Backward(all) {
+		b := &all[i]
+		switch {
+		case !until.IsZero() && b.Moment.After(until):
+		case b.Moment.Equal(until), len(b.Missing()) == 0:
+			return b, newer
+		case newer == nil:
+			newer = b
+		}
+	}
+	return newer, nil
+}
+
+func backupVerifyCommand(env *cli.Env) *cobra.Command {
+	var at string
+	cmd := &cobra.Command{
+		Use:   "verify URL",
+		Short: "Check a backup for corruption and missing nodes",
+		Long: `Read a backup in full and verify its checksums. Each corrupt file is listed with
+the range of keys that it affects. The exit code is 1 if the backup is corrupt
+or incomplete.
+
+Without --at, the command verifies the latest complete backup. If a newer,
+incomplete backup exists, the exit code is 1 even if the verified backup is
+intact.`,
+		Example: "  kvd backup verify s3://backups/kvd",
+		Args:    cli.ExactArgs(1, "a URL"),
+	}
+	addMomentFlag(cmd, &at)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		s, err := nodebackup.OpenStore(args[0])
+		if err != nil {
+			return err
+		}
+		defer s.Close()
+		b, newer, err := chooseBackup(cmd.Context(), env, s, at)
+		if err != nil {
+			return err
+		}
+		if err := verifyBackup(cmd.Context(), env, s, b); err != nil || newer == nil || at != "" {
+			return err
+		}
+		return fmt.Errorf("the latest backup, from %s, is incomplete or still in progress: it is "+
+			"missing %s", newer.Moment.Format(time.RFC3339), strings.Join(newer.Missing(), ", "))
+	}
+	return cmd
+}
+
+// backupDamage is a damaged file of a backup as -o json prints it.
+type backupDamage struct {
+	Node   string `json:"node"`
+	File   string `json:"file"`
+	Object string `json:"object"`
+	Reason string `json:"damaged"`
+	Keys   string `json:"keys"`
+}
+
+func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup) error {
+	damages, again := 0, ""
+	show := new(backup.Progress)
+	for _, x := range b.Parts {
+		part, err := b.Load(ctx, s, x.Node)
+		if err != nil {
+			return err
+		}
+		var found []backup.Damage
+		err = showing(env, "verify", show, func() error {
+			found, err = backup.Verify(ctx, s, &part, show)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		damages += len(found)
+		for _, d := range found {
+			if d.File.Damaged == "" {
+				again = "; the next backup uploads these files again if the nodes still have them"
+			}
+			row := backupDamage{part.Node, d.File.Name, d.File.Object, d.Reason,
+				lostKeys(&part, &d)}
+			if env.Output == cli.OutputJSON {
+				err = env.PrintJSON(row)
+			} else {
+				_, err = fmt.Fprintf(env.Stdout, "corrupt: %s of %s: %s (%s)\n  %s\n",
+					row.File, row.Node, row.Reason, row.Object, row.Keys)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	if missing := b.Missing(); len(missing) > 0 {
+		return fmt.Errorf("the backup from %s is incomplete: it is missing %s",
+			b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
+	}
+	if damages > 0 {
+		return fmt.Errorf("the backup from %s has %s%s", b.Moment.Format(time.RFC3339),
+			display.Plural(damages, "corrupt file"), again)
+	}
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(map[string]any{"moment": b.Moment, "bytes": b.Bytes(), "damages": 0})
+	}
+	_,
+		err := fmt.Fprintf(env.Stdout, "ok: backup from %s, %s\n", b.Moment.Format(time.RFC3339),
+		display.Bytes(b.Bytes()))
+	return err
+}
+
+func backupPruneCommand(env *cli.Env) *cobra.Command {
+	var keep int
+	cmd := &cobra.Command{
+		Use:   "prune URL --keep N",
+		Short: "Remove all but the latest N complete backups",
+		Long: `Remove all but the latest N complete backups. It is safe to prune at any time,
+even while nodes take a backup.
+
+Disk space is not freed immediately, because a backup or restore in progress may
+still need the files of a removed backup. These files are deleted when you prune
+again at least one week later.`,
+		Example: "  kvd backup prune s3://backups/kvd --keep 7",
+		Args:    cli.ExactArgs(1, "a URL"),
+	}
+	cmd.Flags().IntVar(&keep, "keep", 0, "number of complete backups to keep (at least 1)")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if keep < 1 {
+			return cli.Usagef("--keep is required: the number of backups to keep, at least 1")
+		}
+		s, err := nodebackup.OpenStore(args[0])
+		if err != nil {
+			return err
+		}
+		defer s.Close()
+		r, err := backup.Prune(cmd.Context(), s, keep)
+		if err != nil {
+			return err
+		}
+		if env.Output == cli.OutputJSON {
+			return env.PrintJSON(map[string]any{"kept": r.Kept, "given_up": r.GivenUp,
+				"deleted_bytes": r.Freed, "waiting_bytes": r.Waiting})
+		}
+		_, err = fmt.Fprintf(env.Stdout, "%s kept, %d removed; %s deleted, %s to be deleted by a "+
+			"prune after one week\n",
+			display.Plural(r.Kept, "backup"), r.GivenUp, display.Bytes(r.Freed),
+			display.Bytes(r.Waiting))
+		return err
+	}
+	return cmd
+}

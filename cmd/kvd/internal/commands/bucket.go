@@ -1,0 +1,150 @@
+package commands
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication"
+	"kvd/replication/ring"
+)
+
+// bucketCommand shows and changes what becomes of the writes of a bucket.
+func bucketCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "bucket",
+		Short: "Show or change how buckets (key prefixes) handle concurrent writes",
+		Long: `A bucket is the set of keys that have the same prefix before the first slash. For
+example, cart/7 and cart/8 are in the bucket "cart". Each bucket has a rule that determines how
+concurrent writes to a key are handled: siblings (the default), lww or linearizable.
+
+These commands require a cluster. On a standalone node the rules are fixed, and "atomic" is the
+only linearizable bucket.`,
+	}
+	cli.RequireSubcommand(cmd)
+	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env))
+	return cmd
+}
+
+// meanings says of each rule what it is for.
+var meanings = map[string]string{
+	"siblings":     "concurrent writes are all kept as siblings until a later write replaces them",
+	"lww":          "the concurrent write with the latest timestamp is kept (last-write-wins)",
+	"linearizable": "strongly consistent; supports conditional writes and counters",
+}
+
+// bucketJSON is one line of kvd bucket ls.
+type bucketJSON struct {
+	Bucket string `json:"bucket"`
+	Rule   string `json:"rule"`
+	Next   string `json:"next,omitempty"` // while it changes
+}
+
+func bucketListCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ls",
+		Short: "List the bucket rules of the cluster",
+		Args:  cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+			m, err := c.Members(ctx, nil, false)
+			if err != nil {
+				return err
+			}
+			rules, err := ring.ParseRules(m.Buckets)
+			if err != nil {
+				return fmt.Errorf("cannot list the bucket rules: the cluster uses custom rules "+
+					"defined by an application: %s", m.Buckets)
+			}
+			return listBuckets(env, rules)
+		})
+	}
+	return cmd
+}
+
+func listBuckets(env *cli.Env, rules ring.Rules) error {
+	t := env.NewTable("BUCKET", "RULE", "DESCRIPTION")
+	for _, name := range rules.Buckets() {
+		rule := rules.Rule(name)
+		j := bucketJSON{Bucket: name, Rule: rule.Policy.String()}
+		meaning := meanings[j.Rule]
+		if rule.Changes() {
+			j.Next = rule.Next.String()
+			meaning = fmt.Sprintf("changing to %s; unavailable until the change completes", j.Next)
+		}
+		t.Add(j, bucketName(name), j.Rule, meaning)
+	}
+	if env.Output == cli.OutputTable {
+		t.Add(nil, "all others", "siblings", meanings["siblings"])
+	}
+	return t.Flush()
+}
+
+func bucketSetCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "set NAME siblings|lww|linearizable",
+		Short: "Change the rule of a bucket in a running cluster",
+		Long: `Change how the bucket NAME handles concurrent writes. The rules are:
+
+  siblings      ` + meanings["siblings"] + `
+  lww           ` + meanings["lww"] + `
+  linearizable  ` + meanings["linearizable"] + `
+
+A bucket can be changed to or from linearizable only while it is empty and all nodes are up. An
+empty NAME ('') selects the keys that contain no slash.`,
+		Example: "  kvd bucket set locks linearizable\n" +
+			"  kvd put locks/backup \"$(hostname)\" --if-absent --ttl 10m",
+		Args: cli.ExactArgs(2, "a bucket name and a rule"),
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		name := strings.TrimSuffix(args[0], "/") // as keys have it
+		if err := ring.CheckBucket(name); err != nil {
+			return &cli.UsageError{Err: err}
+		}
+		if meanings[args[1]] == "" {
+			return cli.Usagef("rule %q: must be siblings, lww or linearizable", args[1])
+		}
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+			change := ring.Change{Do: ring.Bucket, Bucket: name, Rule: args[1]}
+			m, err := c.Members(ctx, &change, false)
+			if refused, ok := errors.AsType[*ring.ChangeError](err); ok &&
+				strings.Contains(refused.Reason, `no change "bucket"`) {
+				err = errors.New("a cluster member runs an older version that cannot change " +
+					"bucket rules; upgrade all nodes")
+			}
+			if err != nil {
+				return err
+			}
+			rules, err := ring.ParseRules(m.Buckets)
+			if err != nil {
+				return err
+			}
+			rule := rules.Rule(name)
+			if env.Output == cli.OutputJSON {
+				return env.PrintJSON(bucketJSON{Bucket: name, Rule: rule.Policy.String()})
+			}
+			_, err = fmt.Fprintf(env.Stdout, "%s: %s\n", bucketName(name),
+				meanings[rule.Policy.String()])
+			return err
+		})
+	}
+	return cmd
+}
+
+// bucketName is how people are told of a bucket.
+func bucketName(name string) string {
+	if name == "" {
+		return "keys without a slash"
+	}
+	return name + "/"
+}

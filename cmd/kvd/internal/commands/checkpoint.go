@@ -1,0 +1,111 @@
+package commands
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+)
+
+func checkpointCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "checkpoint DIR",
+		Short: "Create a consistent local copy of a node's database",
+		Long: `Create a consistent copy of a running node's database in the new directory DIR,
+on the node's machine. The checkpoint shares SSTables with the database through
+hard links. It is therefore fast and initially takes almost no space, but DIR
+must be on the same file system as the data directory.
+
+A checkpoint is a data directory: you can start a node on it, or pass it to a
+command with --data. However, "kvd import" and "kvd export" cannot open the
+checkpoint of a cluster member. A checkpoint does not contain the node's private
+key (the tls directory). To roll a cluster back to checkpoints, you must roll
+back all members together. See docs/backup.md.
+
+To protect against a disk failure, copy the checkpoint to another disk. With
+tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"
+instead.
+
+If the node knows of corrupt SSTables, the checkpoint contains them too. The
+command then lists them and exits with code 1.`,
+		Example: "  kvd checkpoint /srv/kvd/today && cp -r /srv/kvd/today /backup/today",
+		Args:    cli.ExactArgs(1, "a directory"),
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		dir, err := filepath.Abs(args[0])
+		if err != nil {
+			return err
+		}
+		return env.WithClient(cmd.Context(), func(c *replication.Client) error {
+			ctx, cancel := context.WithTimeout(cmd.Context(), cli.BulkTimeout)
+			defer cancel()
+			if err := c.Checkpoint(ctx, dir); err != nil {
+				return err
+			}
+			var err error
+			if env.Output == cli.OutputJSON {
+				err = env.PrintJSON(map[string]string{"checkpoint": dir})
+			} else {
+				_, err = fmt.Fprintln(env.Stdout, dir)
+			}
+			return errors.Join(err, checkpointDamage(ctx, c, dir))
+		})
+	}
+	return cmd
+}
+
+// checkpointDamage fails if the node knows of corrupt SSTables, which the checkpoint shares.
+// checkpointHint recognizes the error by the phrase "damaged table".
+func checkpointDamage(ctx context.Context, c *replication.Client, dir string) error {
+	s, err := status.Fetch(ctx, c)
+	if err != nil || s.Engine.Damaged == 0 {
+		return err
+	}
+	var names []string
+	for _, name := range s.Engine.DamagedFiles {
+		names = append(names, filepath.Base(name))
+	}
+	if s.Engine.Damaged > len(names) {
+		names = append(names, "...")
+	}
+	tables := display.Plural(s.Engine.Damaged, "damaged table") // wire value
+	return fmt.Errorf("checkpoint %s was created, but it contains %s: %s", dir, tables,
+		strings.Join(names, " "))
+}
+
+func compactCommand(env *cli.Env) *cobra.Command {
+	var keys cli.KeyRange
+	cmd := &cobra.Command{
+		Use:   "compact",
+		Short: "Run a manual compaction on a node",
+		Long: `Compact all keys, or a range of keys, into the bottom level of the LSM tree.
+This discards overwritten values and tombstones.
+
+Nodes compact automatically, so normal operation never requires this command. It
+is useful before a benchmark, or to reclaim disk space sooner.`,
+		Args: cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	keys.AddFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		lower, upper, err := keys.Bounds()
+		if err != nil {
+			return err
+		}
+		return env.WithClient(cmd.Context(), func(c *replication.Client) error {
+			ctx, cancel := context.WithTimeout(cmd.Context(), cli.CompactTimeout)
+			defer cancel()
+			return c.Compact(ctx, lower, upper)
+		})
+	}
+	return cmd
+}

@@ -1,0 +1,67 @@
+package commands
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/daemon"
+	"kvd/cmd/kvd/internal/formats"
+)
+
+// completeValues has shells offer the values of all flags and arguments below cmd: words, files or
+// directories. By itself cobra offers files everywhere, also for keys.
+func completeValues(cmd *cobra.Command) {
+	for _, flags := range []*pflag.FlagSet{cmd.Flags(), cmd.PersistentFlags()} {
+		flags.VisitAll(func(f *pflag.Flag) { // nothing here fails for a flag that exists
+			switch {
+			case cli.NamesDirectory(cmd, f.Name):
+				_ = cobra.MarkFlagDirname(flags, f.Name)
+			case cli.NamesFile(f.Name):
+				_ = cobra.MarkFlagFilename(flags, f.Name)
+			default:
+				_ = cmd.RegisterFlagCompletionFunc(f.Name,
+					cobra.FixedCompletions(valuesOf(f), cobra.ShellCompDirectiveNoFileComp))
+			}
+		})
+	}
+	switch cli.ArgumentOf(cmd) {
+	case "FILE":
+	case "DIR":
+		cmd.ValidArgsFunction = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
+	default:
+		cmd.ValidArgsFunction = cobra.NoFileCompletions
+	}
+	for _, c := range cmd.Commands() {
+		completeValues(c)
+	}
+}
+
+// valuesOf are the words that a flag may have, if it is one of few.
+func valuesOf(f *pflag.Flag) []string {
+	switch f.Name {
+	case "output":
+		return []string{cli.OutputTable, cli.OutputJSON, cli.OutputRaw}
+	case "form":
+		return []string{formats.CSV, formats.TSV, formats.JSON, formats.JSONL, formats.Redis}
+	case "encoding":
+		return slices.Sorted(maps.Keys(formats.Encodings))
+	case "durability":
+		return cli.DurabilityNames[:]
+	case "consistency", "r", "w":
+		return []string{"ONE", "TWO", "QUORUM", "ALL"}
+	case "log-level":
+		return []string{"debug", "info", "warn", "error"}
+	case "admin":
+		return []string{cli.DefaultAdmin, "off"}
+	case "http":
+		return []string{daemon.DefaultHTTP, "off"}
+	}
+	if f.Value.Type() == "bool" {
+		return []string{"true", "false"}
+	}
+	return nil
+}

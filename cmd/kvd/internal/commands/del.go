@@ -1,0 +1,69 @@
+package commands
+
+import (
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/replication"
+)
+
+func delCommand(env *cli.Env) *cobra.Command {
+	var durability cli.DurabilityFlag
+	var o cli.Consistency
+	var only condition
+	cmd := &cobra.Command{
+		Use:   "del KEY",
+		Short: "Delete a key",
+		Long: `Del deletes KEY. Deleting a key that does not exist is not an error.
+
+With --context, del deletes only the values that an earlier "kvd get -o json" returned. The --if-*
+flags make the deletion conditional and require a key in a linearizable bucket (see "kvd bucket").
+If the condition is not met, nothing is deleted and the exit code is 4.`,
+		Example: "  kvd del greeting\n" +
+			"  kvd del atomic/leader --if-value n1    # only if the value is still n1",
+		Args: cli.ExactArgs(1, "a key"),
+	}
+	env.AddClientFlags(cmd)
+	cli.AddDurabilityFlag(cmd, &durability)
+	cli.AddConsistencyFlags(cmd, &o, false, true)
+	only.addFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		key := []byte(args[0])
+		when, isConditional, err := only.when()
+		if err != nil {
+			return err
+		}
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+			if isConditional {
+				return n.Explain(deleteIf(ctx, env, n.Values, key, when))
+			}
+			options, err := o.Write(durability)
+			if err != nil {
+				return err
+			}
+			err = n.DeleteValue(ctx, key, options)
+			if err != nil || env.Output != cli.OutputJSON {
+				return err
+			}
+			return env.PrintJSON(formats.KeyJSON(key))
+		}, func(c *replication.ClusterClient) error {
+			if isConditional {
+				return deleteIf(ctx, env, c, key, when)
+			}
+			options, err := o.Write(durability)
+			if err != nil {
+				return err
+			}
+			seeBefore(ctx, env, c, key, &options)
+			w, err := c.Delete(ctx, key, options)
+			if err != nil || env.Output != cli.OutputJSON {
+				return err
+			}
+			return env.PrintJSON(makeWrittenJSON(key, w))
+		})
+	}
+	return cmd
+}

@@ -1,0 +1,104 @@
+package commands
+
+import (
+	"errors"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/lsm"
+	"kvd/replication"
+)
+
+// expiry are the flags that say when a value ends.
+type expiry struct {
+	ttl     cli.Lifetime
+	expires moment
+}
+
+func (e *expiry) addFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.Var(&e.ttl, "ttl", "time to live of the value, such as 90s, 12h or 7d")
+	f.Var(&e.expires, "expires", "expiry time of the value, such as 2030-01-31T18:00:00Z")
+}
+
+func (e *expiry) isGiven() bool { return e.ttl != 0 || !time.Time(e.expires).IsZero() }
+
+func (e *expiry) fill(o *replication.WriteOptions) {
+	o.TTL, o.Expires = time.Duration(e.ttl), time.Time(e.expires)
+}
+
+// moment is a flag that is a time to come.
+type moment time.Time
+
+func (m *moment) String() string {
+	if time.Time(*m).IsZero() {
+		return ""
+	}
+	return time.Time(*m).Format(time.RFC3339Nano)
+}
+
+func (m *moment) Type() string { return "time" }
+
+func (m *moment) Set(s string) error {
+	t, err := time.Parse(time.RFC3339Nano, s)
+	if err != nil {
+		return errors.New("must be a time such as 2030-01-31T18:00:00Z or " +
+			"2030-01-31T18:00:00+01:00")
+	}
+	if !t.After(time.Now()) {
+		return errors.New("must be in the future")
+	}
+	*m = moment(t)
+	return nil
+}
+
+func expireCommand(env *cli.Env) *cobra.Command {
+	var durability cli.DurabilityFlag
+	var o cli.Consistency
+	var e expiry
+	var never bool
+	cmd := &cobra.Command{
+		Use:   "expire KEY --ttl DURATION | --expires TIME | --never",
+		Short: "Set or remove the expiry time of a key",
+		Long: `Change the expiry time of KEY without changing its value. If the key
+does not exist, the exit code is 3. If the key has siblings (concurrent values), the command fails;
+replace them with one value first.`,
+		Example: "  kvd expire session --ttl 30m\n" +
+			"  kvd expire session --never    # remove the expiry time",
+		Args: cli.ExactArgs(1, "a key"),
+	}
+	env.AddClientFlags(cmd)
+	cli.AddDurabilityFlag(cmd, &durability)
+	cli.AddConsistencyFlags(cmd, &o, false, true)
+	e.addFlags(cmd)
+	cmd.Flags().BoolVar(&never, "never", false, "remove the expiry time of the value")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if never == e.isGiven() {
+			return cli.Usagef("specify exactly one of --ttl, --expires and --never")
+		}
+		options, err := o.Write(durability)
+		if err != nil {
+			return err
+		}
+		e.fill(&options)
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		key := []byte(args[0])
+		expire := func(c *replication.ClusterClient) error {
+			w, err := c.Expire(ctx, key, options)
+			if errors.Is(err, lsm.ErrNotFound) {
+				return &cli.NotFoundError{Key: key}
+			}
+			if err != nil || env.Output != cli.OutputJSON {
+				return err
+			}
+			return env.PrintJSON(makeWrittenJSON(key, w))
+		}
+		return env.WithStandaloneOrCluster(ctx, nil, func(n cli.Standalone) error {
+			return n.Explain(expire(n.Values))
+		}, expire)
+	}
+	return cmd
+}

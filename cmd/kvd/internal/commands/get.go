@@ -1,0 +1,95 @@
+package commands
+
+import (
+	"encoding/base64"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/replication"
+)
+
+func getCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "get KEY",
+		Short: "Print the value of a key",
+		Long: `Get writes the value of KEY to stdout, byte for byte. A final newline is added only
+on a terminal. If the key does not exist, the exit code is 3.
+
+Concurrent writes can leave a key with several values, called siblings. Get then prints the most
+recently written value on stdout and lists the others on stderr. With -o json, get prints all
+values and the causal context. To resolve the siblings, pass that context to "kvd put --context".`,
+		Example: "  kvd get greeting\n" +
+			"  kvd get photo > photo.jpg\n" +
+			"  kvd get cart/7 -o json              # with siblings, expiry time and context\n" +
+			"  kvd get cart/7 --consistency ALL    # read from every replica",
+		Args: cli.ExactArgs(1, "a key"),
+	}
+	var o cli.Consistency
+	env.AddClientFlags(cmd)
+	cli.AddConsistencyFlags(cmd, &o, true, false)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		key := []byte(args[0])
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+			v, err := n.GetValues(ctx, key)
+			if err != nil {
+				return err
+			}
+			return writeValues(env, key, v)
+		}, func(c *replication.ClusterClient) error {
+			v, err := c.Get(ctx, key, o.Read())
+			if err != nil {
+				return err
+			}
+			return writeValues(env, key, v)
+		})
+	}
+	return cmd
+}
+
+// writeValue writes a value as it is.
+func writeValue(env *cli.Env, value []byte) error {
+	// A prompt on the same line helps nobody; a pipe gets the bare value.
+	if cli.IsTerminal(env.Stdout) && (len(value) == 0 || value[len(value)-1] != '\n') {
+		value = append(value, '\n')
+	}
+	_, err := env.Stdout.Write(value)
+	return err
+}
+
+// gotJSON is what a key has. A node by itself has no name.
+type gotJSON struct {
+	formats.ValuesJSON
+	Context string               `json:"context,omitempty"`
+	Nodes   []replication.NodeID `json:"nodes,omitempty"`
+	Version uint64               `json:"version,omitempty"` // in a linearizable bucket
+}
+
+// writeValues writes the value that was written last. Of others, which were written without
+// knowledge of it, people are told, and JSON has them.
+func writeValues(env *cli.Env, key []byte, v replication.Values) error {
+	context := base64.RawURLEncoding.EncodeToString(v.Context)
+	if len(v.All) == 0 {
+		return &cli.NotFoundError{Key: key}
+	}
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(gotJSON{formats.MakeValuesJSON(key, v), context, v.Nodes, v.Version})
+	}
+	if err := writeValue(env, v.All[0]); err != nil || len(v.All) == 1 {
+		return err
+	}
+	fmt.Fprintf(env.Stderr, "kvd get: the key also has %s from concurrent writes:\n",
+		display.Plural(len(v.All)-1, "sibling value"))
+	for _, other := range v.All[1:] {
+		fmt.Fprintf(env.Stderr, "  %s\n", display.Printable(other))
+	}
+	fmt.Fprintf(env.Stderr,
+		"to replace all of them with one value: kvd put %s VALUE --context %s\n",
+		display.Printable(key), context)
+	return nil
+}

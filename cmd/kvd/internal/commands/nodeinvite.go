@@ -1,0 +1,115 @@
+package commands
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/netquic"
+	"kvd/replication"
+)
+
+func nodeInviteCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "invite NAME",
+		Short: "Create an invitation file with which a new node joins",
+		Long: `Write NAME.invite to the current directory. The file contains the addresses of
+the members, the CA certificate, and the certificate and private key of the new
+node NAME. The --tls directory must contain the CA's private key, ca.key.
+
+Copy the file to the new machine over a secure channel, and start the node
+there:
+
+  kvd --join NAME.invite --data DIR
+
+If the node at --addr is a standalone node, run the command on its machine and
+omit --tls. After confirmation, the command makes that node the first member of
+a new cluster and names it n1. If the node listens on a loopback address, other
+machines cannot use the invitation file. See docs/scaling.md.`,
+		Example: "  kvd node invite n4 --tls tls --addr 10.0.0.1:7400",
+		Args:    cli.ExactArgs(1, "a name"),
+	}
+	env.AddClientFlags(cmd)
+	var agreed bool
+	cmd.Flags().BoolVar(&agreed, "yes", false,
+		"convert a standalone node to a cluster without asking for confirmation")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if env.Client.Tls == "" {
+			if args[0] == cli.FirstNode {
+				return cli.Usagef(
+					"the name %s is reserved for the existing node; choose another name",
+					args[0])
+			}
+			err := netquic.CheckName(args[0])
+			if err != nil {
+				return &cli.UsageError{Err: err}
+			}
+			if env.Client.Tls, err = env.ConvertToCluster(cmd.Context(), agreed); err != nil {
+				return err
+			}
+		}
+		if err := checkTLS(env.Client.Tls); err != nil {
+			return err
+		}
+		return invite(cmd.Context(), env, args[0])
+	}
+	return cmd
+}
+
+// invitationJSON is what -o json says of an invitation.
+type invitationJSON struct {
+	File  string   `json:"file"`
+	Name  string   `json:"name"`
+	Addrs []string `json:"addrs"`
+}
+
+func invite(ctx context.Context, env *cli.Env, name string) error {
+	_, err := netquic.LoadCluster(env.Client.Tls, name) // it makes the certificate
+	if bad, ok := errors.AsType[*netquic.NameError](err); ok {
+		return &cli.UsageError{Err: bad}
+	}
+	if err != nil {
+		return err
+	}
+	env.Client.Name = cmp.Or(env.Client.Name, name)
+	var addrs []string
+	err = env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+		m, err := c.Members(ctx, nil, false)
+		for _, x := range m.Members {
+			if x.State != "lost" {
+				addrs = append(addrs, x.Addr)
+			}
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	file := name + ".invite"
+	if err := netquic.WriteInvitation(file, env.Client.Tls, name, addrs); err != nil {
+		return err
+	}
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(invitationJSON{file, name, addrs})
+	}
+	_, err = fmt.Fprintf(env.Stdout, `created %s, the invitation for %s.
+The file contains the node's private key. Copy it to the new machine over a
+secure channel, delete it here, and then run on the new machine:
+
+  kvd --join %[1]s --data DIR
+
+`, file, name)
+	for _, addr := range addrs {
+		if netquic.IsLoopback(addr) {
+			fmt.Fprintf(env.Stderr, "warning: %s is a loopback address, so the invitation works "+
+				"only on this machine. To add other machines, restart the node at that address "+
+				"with --listen HOST:PORT and create the invitation again\n", addr)
+			break
+		}
+	}
+	return err
+}

@@ -1,0 +1,281 @@
+package commands
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const (
+	LookPause  = time.Second            // between two looks at the moves
+	quietPause = 300 * time.Millisecond // before the last one
+)
+
+func nodeListCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ls",
+		Short: "List the members of a cluster and the progress of rebalancing",
+		Long: `List each member with its address, zone, weight and state, the number and size
+of its partitions, and whether it is a voter. Voters are the members that agree
+on topology changes. The output also shows the progress of rebalancing and of
+nodes that are catching up (receiving data that they lack, as after a disk loss).`,
+		Example: "  kvd node ls --tls tls --cert admin --addr 10.0.0.1:7400",
+		Args:    cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		ctx := cmd.Context()
+		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+			m, err := c.Members(ctx, nil, false)
+			if err != nil {
+				return err
+			}
+			v := viewMembers(ctx, env, &m)
+			if env.Output == cli.OutputJSON {
+				m.Topology = nil
+				return env.PrintJSON(nodeListJSON{m, v.CatchingUp(), v.StuckMoves()})
+			}
+			return listNodes(env, v, rateOf(ctx, env, c, &m))
+		})
+	}
+	return cmd
+}
+
+// nodeListJSON is what kvd node ls prints as JSON.
+type nodeListJSON struct {
+	wire.ClusterMembers
+	CatchingUp map[ring.NodeID]replication.CatchUp `json:"catching_up,omitempty"`
+	Stuck      []replication.StuckMove             `json:"stuck,omitempty"`
+}
+
+// statusTimeout bounds how long the list waits for a member that is not known to be down.
+const statusTimeout = 2 * time.Second
+
+// viewMembers queries the running members: only a node itself knows how far it has caught up.
+func viewMembers(ctx context.Context, env *cli.Env, m *wire.ClusterMembers) *status.Cluster {
+	v := &status.Cluster{Ring: new(replication.Ring), Members: m}
+	for _, x := range m.Members {
+		if x.Alive != "down" && x.State != "lost" {
+			v.Ring.Members = append(v.Ring.Members, wire.RingMember{ID: x.ID, State: x.Alive,
+				Addr: cmp.Or(x.ClientAddr, x.Addr), Connected: true})
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(statusTimeout, env.Client.Timeout))
+	defer cancel()
+	status.CloseConnections(status.QueryNodes(ctx, env, v, nil), nil)
+	return v
+}
+
+func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
+	m, catchingUp := v.Members, v.CatchingUp()
+	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTER"}
+	if len(catchingUp) > 0 {
+		columns = append(columns, "NOTE") // last, so that the other columns keep their positions
+	}
+	t := env.NewTable(columns...)
+	for _, x := range m.Members {
+		zone, votes := x.Zone, "-"
+		if zone == "" {
+			zone = "-"
+		}
+		if x.Voter {
+			votes = "yes"
+		}
+		addr := x.Addr
+		if x.ClientAddr != "" {
+			addr += " (clients: " + x.ClientAddr + ")"
+		}
+		note := "-"
+		if progress, is := catchingUp[x.ID]; is {
+			note = fmt.Sprintf("catching up (%d%%)", status.CatchUpPercent(&progress))
+		}
+		t.Add(x, []string{string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
+			fmt.Sprint(x.Partitions), display.Bytes(x.Bytes), votes, note}[:len(columns)]...)
+	}
+	if err := t.Flush(); err != nil {
+		return err
+	}
+	if err := tellMoves(env, m, r); err != nil || env.Output != cli.OutputTable {
+		return err
+	}
+	troubles := v.ReplicaIssues()
+	for _, s := range v.StuckMoves() {
+		// else it is said above
+		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
+			troubles = append(troubles, v.StuckIssue(s))
+		}
+	}
+	for i, t := range troubles {
+		gap := ""
+		if i == 0 {
+			gap = "\n"
+		}
+		if _, err := fmt.Fprintf(env.Stdout, "%s%s: %s\n", gap, t.Severity, t); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// tellMoves says what is under way, to people.
+func tellMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err error) {
+	for _, text := range []string{status.DescribeMoves(m, r), status.AwaitedNode(m),
+		status.StandbyNotice(m)} {
+		if text != "" && env.Output == cli.OutputTable && err == nil {
+			_, err = fmt.Fprintf(env.Stdout, "\n%s\n", text)
+		}
+	}
+	return err
+}
+
+// memberState is what a member is to be, unless that is usual, and what it is.
+func memberState(x *wire.MemberState) string {
+	switch {
+	case x.State == "full":
+		return x.Alive
+	case x.State == "lost":
+		return "declared dead"
+	case x.Alive == "alive":
+		return x.State
+	}
+	return x.State + ", " + x.Alive
+}
+
+// rateOf looks once more after a moment, if there is something on the move.
+func rateOf(ctx context.Context, env *cli.Env, c *replication.ClusterClient,
+	m *wire.ClusterMembers) status.MoveRate {
+	if m.Progress.Copies == 0 || m.Paused {
+		return status.MoveRate{}
+	}
+	began := time.Now()
+	select {
+	case <-ctx.Done():
+		return status.MoveRate{}
+	case <-time.After(LookPause):
+	}
+	later, err := c.Members(ctx, nil, false)
+	if err != nil {
+		return status.MoveRate{} // it was only about the rate
+	}
+	return status.RateBetween(m.Progress, later.Progress, time.Since(began))
+}
+
+func nodeWatchCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "watch",
+		Short: "Show the progress of rebalancing until it is complete",
+		Long: `Show the progress of rebalancing and wait for it to finish. The exit code is 0
+when all partitions have moved. It is 1 if rebalancing is paused or the cluster
+does not respond.`,
+		Args: cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return env.WithCluster(cmd.Context(), func(c *replication.ClusterClient) error {
+			return watch(cmd.Context(), env, c)
+		})
+	}
+	return cmd
+}
+
+// movesJSON is a look at the moves.
+type movesJSON struct {
+	ring.Progress
+	BytesPerSecond int64  `json:"bytes_per_second"`
+	SecondsLeft    int64  `json:"seconds_left,omitempty"`
+	Waits          string `json:"waits,omitempty"`
+	Done           bool   `json:"done"`
+}
+
+// rateLooks is how many looks the rate is told from: partitions take seconds each.
+const rateLooks = 10
+
+func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) error {
+	type look struct {
+		at   time.Time
+		left ring.Progress
+	}
+	var looks []look
+	var told time.Time
+	for quiet := 0; ; {
+		m, err := c.Members(ctx, nil, false)
+		if err != nil {
+			return err
+		}
+		if len(looks) > 0 && looks[len(looks)-1].left.Copies < m.Progress.Copies {
+			looks = nil // there is more to do than before
+		}
+		looks = append(looks, look{time.Now(), m.Progress})
+		looks = looks[max(0, len(looks)-rateLooks):]
+		r := status.RateBetween(looks[0].left, m.Progress, time.Since(looks[0].at))
+		if quiet++; !status.IsSettled(&m) {
+			quiet = 0
+		}
+		// At the end of some moves there may be others, which are planned a moment later.
+		isDone := quiet == 2
+		if err := showMoves(env, &m, r, isDone, &told); err != nil || isDone {
+			return err
+		}
+		if m.Paused && quiet == 0 {
+			return errors.New("rebalancing is paused; to resume it, run: kvd node resume")
+		}
+		pause := LookPause
+		if quiet > 0 {
+			pause = quietPause
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(pause):
+		}
+	}
+}
+
+// showMoves tells of a look. On a terminal that takes the place of the one before; elsewhere there
+// is a line every few seconds.
+func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone bool,
+	told *time.Time) error {
+	left := m.Progress
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(movesJSON{left, int64(r.Bytes),
+			int64(r.Left(left.Copies, left.Bytes).Seconds()), m.Waits, isDone})
+	}
+	text := status.DescribeMoves(m, r)
+	switch {
+	case isDone:
+		text = "rebalancing is complete"
+	case text == "":
+		for _, x := range m.Members {
+			if x.State == "joining" || x.State == "leaving" {
+				text = fmt.Sprintf("%s is %s", x.ID, memberState(&x))
+			}
+		}
+		if text == "" {
+			return nil
+		}
+	}
+	if cli.IsTerminal(env.Stdout) {
+		const clearLine = "\r\x1b[K"
+		if text = clearLine + text; isDone {
+			text += "\n"
+		}
+	} else {
+		if !isDone && time.Since(*told) < cli.ProgressInterval {
+			return nil
+		}
+		*told, text = time.Now(), text+"\n"
+	}
+	_, err := fmt.Fprint(env.Stdout, text)
+	return err
+}

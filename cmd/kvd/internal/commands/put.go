@@ -1,0 +1,158 @@
+package commands
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+const putHelp = `Put sets the value of KEY. If VALUE is "-", the value is read from stdin.
+If KEY or VALUE starts with "-", add the argument "--" before it. After "--", a VALUE of "-" is
+stored literally.
+
+In a cluster, put first reads the key and then replaces all values that the read returned. With
+--context, put replaces only the values that an earlier "kvd get -o json" returned. Values written
+after that get command are kept as siblings (concurrent values), unless the bucket of the key has
+another rule for concurrent writes (see "kvd bucket"). --context also works on a standalone node.
+
+The --if-* flags make the write conditional. They require a key in a linearizable bucket (see
+"kvd bucket"). By default, keys that start with "atomic/" are linearizable, except in a cluster
+that was bootstrapped with --cluster. If the condition is not met, nothing is
+written and the exit code is 4. The current value and version are then printed on stderr, and with
+-o json also on stdout.`
+
+const putExample = `  kvd put greeting 'hello, world'
+  kvd put photo - < photo.jpg                       # read the value from stdin
+  kvd put session 4711 --ttl 30m                    # expire after 30 minutes
+  kvd put atomic/leader n1 --if-absent --ttl 30s    # only one client succeeds
+  kvd put -- temperature -5                         # a value that starts with "-"`
+
+func putCommand(env *cli.Env) *cobra.Command {
+	var durability cli.DurabilityFlag
+	var o cli.Consistency
+	var e expiry
+	var only condition
+	cmd := &cobra.Command{
+		Use:     "put KEY VALUE",
+		Short:   "Set the value of a key",
+		Long:    putHelp,
+		Example: putExample,
+		Args:    cli.ExactArgs(2, "a key and a value"),
+	}
+	env.AddClientFlags(cmd)
+	cli.AddDurabilityFlag(cmd, &durability)
+	cli.AddConsistencyFlags(cmd, &o, false, true)
+	e.addFlags(cmd)
+	only.addFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		value := []byte(args[1])
+		if dash := cmd.ArgsLenAtDash(); args[1] == "-" && (dash < 0 || dash > 1) {
+			var err error
+			if value, err = readValue(env); err != nil {
+				return err
+			}
+		}
+		when, isConditional, err := only.when()
+		if err != nil {
+			return err
+		}
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+			if isConditional {
+				var options replication.WriteOptions
+				e.fill(&options)
+				return n.Explain(putIf(ctx, env, n.Values, []byte(args[0]), value, when, options))
+			}
+			options, err := o.Write(durability)
+			if err != nil {
+				return err
+			}
+			e.fill(&options)
+			err = n.PutValue(ctx, []byte(args[0]), value, options)
+			if err != nil || env.Output != cli.OutputJSON {
+				return err
+			}
+			return env.PrintJSON(struct {
+				formats.PairJSON
+				Bytes      int    `json:"bytes"`
+				Durability string `json:"durability"`
+			}{formats.KeyJSON([]byte(args[0])), len(value), durability.String()})
+		}, func(c *replication.ClusterClient) error {
+			if isConditional {
+				var options replication.WriteOptions
+				e.fill(&options)
+				return putIf(ctx, env, c, []byte(args[0]), value, when, options)
+			}
+			return putInCluster(ctx, env, c, []byte(args[0]), value, &o, durability, &e)
+		})
+	}
+	return cmd
+}
+
+// putInCluster writes a value in the place of what a read finds there: somebody who types a value
+// means it to be the only one.
+func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key,
+	value []byte, o *cli.Consistency, d cli.DurabilityFlag, e *expiry) error {
+	options, err := o.Write(d)
+	if err != nil {
+		return err
+	}
+	e.fill(&options)
+	seeBefore(ctx, env, c, key, &options)
+	w, err := c.Put(ctx, key, value, options)
+	if err != nil || env.Output != cli.OutputJSON {
+		return err
+	}
+	return env.PrintJSON(makeWrittenJSON(key, w))
+}
+
+// seeBefore gives a write without a context that of a read. When that fails the write replaces
+// what its coordinator has.
+func seeBefore(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
+	o *replication.WriteOptions) {
+	if o.Context != nil {
+		return
+	}
+	ctx, cancel := cli.HalfDeadline(ctx)
+	defer cancel()
+	before, err := c.Get(ctx, key, replication.ReadOptions{Level: o.Level, Strict: o.Strict})
+	if _, isVersion := wire.VersionOf(before.Context); err == nil && !isVersion {
+		o.Context = before.Context // in a linearizable bucket it would be a condition
+	}
+}
+
+// writtenJSON is what a write to a cluster came to.
+type writtenJSON struct {
+	formats.PairJSON
+	Context string               `json:"context"`
+	Nodes   []replication.NodeID `json:"nodes,omitempty"`
+	Version uint64               `json:"version,omitempty"` // in a linearizable bucket
+}
+
+func makeWrittenJSON(key []byte, w replication.Written) writtenJSON {
+	return writtenJSON{formats.KeyJSON(key), base64.RawURLEncoding.EncodeToString(w.Context),
+		w.Nodes, w.Version}
+}
+
+// readValue reads a value from stdin, and no more than a value may have.
+func readValue(env *cli.Env) ([]byte, error) {
+	value, err := io.ReadAll(io.LimitReader(env.Stdin, lsm.MaxValueBytes+1))
+	if err != nil {
+		return nil, fmt.Errorf("read the value from stdin: %w", err)
+	}
+	if len(value) > lsm.MaxValueBytes {
+		return nil, cli.Usagef("the value on stdin is too long: must be at most %d bytes",
+			lsm.MaxValueBytes)
+	}
+	return value, nil
+}

@@ -1,0 +1,141 @@
+package commands
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"kvd/cmd/kvd/internal/bulk"
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/replication/ring"
+	versions "kvd/replication/version"
+)
+
+// savedRules returns the bucket rules of a backup: those of the latest topology that any of its
+// nodes had. isKnown is false if no node has recorded them.
+func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown bool, err error) {
+	var latest *ring.Topology
+	for _, db := range dbs {
+		self, t, err := replication.StoredCluster(db)
+		switch {
+		case err != nil:
+			return rules, false, fmt.Errorf("read the bucket rules of the backup: %w", err)
+		case self == "":
+			rules, err = standaloneRules(ctx, db)
+			return rules, true, err
+		case t != nil && (latest == nil || t.Turn > latest.Turn):
+			latest = t
+		}
+	}
+	if latest == nil {
+		return rules, false, nil
+	}
+	rules, err = ring.ParseRules(latest.Buckets)
+	return rules, err == nil, nil // a program may have founded the cluster with rules of its own
+}
+
+// fixedRules are those of every standalone node.
+var fixedRules = ring.Rules{}.With(ring.Atomic, ring.Steady(versions.Linearizable))
+
+// standaloneRules returns the rules that the keys of a standalone node need.
+func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, err error) {
+	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0")
+	err = bulk.Offline{Db: db, Pairs: replication.PairsOf(db)}.ScanValues(ctx, lower, upper, 1,
+		func([]byte, replication.Values) error {
+			rules = fixedRules
+			return nil
+		})
+	return rules, err
+}
+
+// ruleDifference is a bucket whose rule in the target of a restore differs from that in the backup.
+type ruleDifference struct {
+	bucket     string // in the target
+	saved, has versions.Policy
+	isRestored bool // the restore changes the rule; otherwise it only reports the difference
+}
+
+func (d ruleDifference) String() string {
+	return fmt.Sprintf("bucket %s has the rule %v in the target and %v in the backup",
+		display.Escape(bucketName(d.bucket)), d.has, d.saved)
+}
+
+// ruleDifferences compares the rules of a backup with those of the target, into which keys are
+// restored under a prefix. A restore adds rules and removes none, just as it removes no keys.
+// Changes to or from linearizable come first, because they are refused unless the bucket is empty.
+func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
+	var first, others []ruleDifference
+	outer, _, isNested := strings.Cut(prefix, "/")
+	add := func(bucket string, saved versions.Policy, mayChange bool) {
+		d := ruleDifference{bucket: bucket, saved: saved, has: target.Rule(bucket).Policy}
+		d.isRestored = mayChange && saved != versions.KeepSiblings
+		switch {
+		case d.saved == d.has:
+		case d.saved == versions.Linearizable || d.has == versions.Linearizable:
+			first = append(first, d)
+		default:
+			others = append(others, d)
+		}
+	}
+	for _, name := range saved.Buckets() {
+		switch policy := saved.Rule(name).Policy; {
+		case isNested: // all keys go into one bucket, whatever theirs was
+			add(outer, policy, false)
+		case name == "": // with a prefix, these are among the keys without a slash
+			add(name, policy, prefix == "")
+		default:
+			add(prefix+name, policy, true)
+		}
+	}
+	for _, name := range target.Buckets() {
+		original, isTarget := strings.CutPrefix(name, prefix)
+		if isNested && name == outer ||
+			!isNested && (isTarget || name == "") && saved.Rule(original) == (ring.Rule{}) {
+			add(name, versions.KeepSiblings, false)
+		}
+	}
+	return append(first, others...)
+}
+
+// restoreRules gives the target the bucket rules of the backup, before any key is written, and
+// reports those that stay different.
+func restoreRules(ctx context.Context, env *cli.Env, to bulk.Store, dbs []*lsm.DB,
+	o restoreOptions) error {
+	saved, isKnown, err := savedRules(ctx, dbs)
+	if err != nil {
+		return err
+	}
+	if !isKnown {
+		fmt.Fprintln(env.Stderr, "kvd restore: the backup does not record its bucket rules; check "+
+			"the rules of the target with kvd bucket ls")
+		return nil
+	}
+	target := fixedRules
+	cluster, inCluster := to.(cli.ClusterStore)
+	if inCluster {
+		r, err := cluster.Client.Ring(ctx)
+		if err != nil {
+			return err
+		}
+		if target, err = ring.ParseRules(r.Buckets); err != nil {
+			target, o.keepRules = ring.Rules{}, true // a program has rules of its own
+		}
+	}
+	for _, d := range ruleDifferences(saved, target, o.prefix) {
+		if !d.isRestored || !inCluster || o.keepRules {
+			fmt.Fprintf(env.Stderr, "kvd restore: %v; the rule is not changed\n", d)
+			continue
+		}
+		change := ring.Change{Do: ring.Bucket, Bucket: d.bucket, Rule: d.saved.String()}
+		if _, err := cluster.Client.Members(ctx, &change, false); err != nil {
+			return fmt.Errorf("no key was restored: %v, and changing the rule failed: %w; to "+
+				"restore the keys under the current rules, add --keep-rules", d, err)
+		}
+		fmt.Fprintf(env.Stderr, "kvd restore: bucket %s is now %v, as in the backup\n",
+			display.Escape(bucketName(d.bucket)), d.saved)
+	}
+	return nil
+}

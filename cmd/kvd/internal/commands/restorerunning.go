@@ -1,0 +1,174 @@
+package commands
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"kvd/cmd/kvd/internal/bulk"
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier"
+	"kvd/replication"
+)
+
+// restoreRunning writes what the nodes of a backup know together into a running node or cluster, as
+// an import does.
+func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
+	o restoreOptions) error {
+	names, err := partsToRead(b, o.node)
+	if err != nil {
+		return err
+	}
+	var dbs []*lsm.DB
+	defer func() {
+		for _, db := range dbs {
+			_ = db.Close() // it was only read
+		}
+	}()
+	for _, name := range names {
+		part, err := b.Load(ctx, s, name)
+		if err != nil {
+			return err
+		}
+		db, err := backup.Open(ctx, s, &part)
+		if err != nil {
+			return fmt.Errorf("open the backup of %s: %w", name, err)
+		}
+		dbs = append(dbs, db)
+	}
+	env.UseBulkTimeout()
+	to, err := bulk.DialStore(ctx, env)
+	if err != nil {
+		return err
+	}
+	if err := restoreRules(ctx, env, to, dbs, o); err != nil {
+		return errors.Join(err, to.Close())
+	}
+	_, inCluster := to.(cli.ClusterStore)
+	durability := lsm.Async // it is flushed at the end
+	if inCluster {
+		durability = lsm.Sync
+	}
+	report := new(bulk.Report)
+	r := restorer{to: to, prefix: o.prefix, report: report}
+	show := env.StartProgress("restore", -1)
+	im := bulk.Importer{Store: to, Report: report, Progress: show,
+		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
+			Verify:     !inCluster, // a quorum has synced it; --resume compares
+			Durability: cli.DurabilityFlag(durability)},
+		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
+	err = im.Run(ctx, func(ctx context.Context, emit func(formats.Pair) error,
+		_ *bulk.Report) error {
+		return eachPair(ctx, dbs, func(key []byte, v replication.Values) error {
+			if len(v.All) > 1 {
+				return r.PutPairs(ctx, key, v)
+			}
+			return emit(formats.Pair{Key: bytes.Clone(key), Value: bytes.Clone(v.All[0]),
+				Expires: cli.ExpiryOf(v, 0), Size: int64(len(v.All[0]))})
+		})
+	})
+	show.Stop()
+	did := "restored"
+	if err = errors.Join(err, to.Close()); err != nil {
+		did = "stopped early (continue with --resume): wrote"
+	}
+	if err := report.Conclude(env, "kvd restore", did, err); err != nil {
+		return err
+	}
+	return report.Outcome("pairs")
+}
+
+// partsToRead returns the nodes of a backup that --node names: all, if it names none.
+func partsToRead(b *backup.Backup, list string) (names []string, err error) {
+	if list != "" {
+		return strings.Split(list, ","), nil
+	}
+	for _, part := range b.Parts {
+		names = append(names, part.Node)
+	}
+	if missing := b.Missing(); len(missing) > 0 {
+		return nil, cli.Usagef("the backup is missing %s, so writes that were stored only there "+
+			"cannot be restored; to restore the rest, add --node %s", strings.Join(missing, ", "),
+			strings.Join(slices.DeleteFunc(names, func(n string) bool {
+				return slices.Contains(missing, n)
+			}), ","))
+	}
+	return names, nil
+}
+
+// eachPair calls fn with every pair of users, of a node by itself or of the nodes of a cluster.
+func eachPair(ctx context.Context, dbs []*lsm.DB, fn cli.ScanFunc) error {
+	_, isMember := errors.AsType[*replication.OwnedError](replication.CheckUnowned(dbs[0]))
+	if !isMember {
+		return bulk.Offline{Db: dbs[0], Pairs: replication.PairsOf(dbs[0])}.ScanValues(ctx, nil,
+			nil, 0, fn)
+	}
+	return replication.EachMerged(dbs, func(key []byte, values []replication.Sibling) error {
+		var v replication.Values
+		for _, value := range values {
+			v.All = append(v.All, value.Value)
+			v.Expires = append(v.Expires, bulk.TimeOf(value.Expires))
+		}
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		return fn(key, v)
+	})
+}
+
+// equalSets reports whether a and b have the same values, each of them once.
+func equalSets(a, b [][]byte) bool {
+	return len(a) == len(b) && !slices.ContainsFunc(a, func(x []byte) bool {
+		return !slices.ContainsFunc(b, func(y []byte) bool { return bytes.Equal(x, y) })
+	})
+}
+
+// restorer writes keys with several values.
+type restorer struct {
+	to     bulk.Store
+	prefix string
+	report *bulk.Report
+}
+
+// PutPairs writes values that did not see each other, so that they do not here either.
+func (r *restorer) PutPairs(ctx context.Context, key []byte, v replication.Values) error {
+	key = append([]byte(r.prefix), key...)
+	var to *replication.ClusterClient
+	switch s := r.to.(type) {
+	case cli.ClusterStore:
+		to = s.Client
+	case cli.Standalone:
+		to = s.Values
+	}
+	there, err := to.Get(ctx, key, replication.ReadOptions{})
+	if err == nil && equalSets(there.All, v.All) {
+		r.report.Found(key, v.All[0])
+		return nil
+	}
+	if err == nil && len(there.All) > 0 {
+		// A node by itself knows what a context has seen by its bytes: it would have seen those
+		// that are written here.
+		o := replication.WriteOptions{Context: there.Context}
+		if _, err = to.Delete(ctx, key, o); err == nil {
+			there, err = to.Get(ctx, key, replication.ReadOptions{})
+		}
+	}
+	if err != nil {
+		return err
+	}
+	for i, value := range slices.Backward(v.All) { // the one that was written last comes last
+		o := replication.WriteOptions{Context: there.Context, Expires: cli.ExpiryOf(v, i)}
+		if _, err := to.Put(ctx, key, value, o); err != nil {
+			return fmt.Errorf("%s: %w", display.Printable(key), err)
+		}
+	}
+	r.report.Wrote(key, v.All[0])
+	return nil
+}

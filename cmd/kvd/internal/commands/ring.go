@@ -1,0 +1,184 @@
+package commands
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+)
+
+func ringCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ring",
+		Short: "Show how the partitions are distributed over the members",
+		Long: `Show the members of a cluster as one node sees them, and the progress of
+rebalancing. Besides the address, zone, weight and state, the columns are:
+
+  PARTITIONS  number of partitions of which the member is a replica
+  PRIMARY     number of partitions of which it is the first replica
+  HINTS       number of hints that the queried node stores for the member
+  RING        a bar chart of the ring, with one bar for every 16 partitions;
+              a bar's height shows how many of those 16 the member stores`,
+		Args: cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+			r, err := c.Ring(ctx)
+			if err != nil {
+				return err
+			}
+			if env.Output == cli.OutputJSON {
+				return env.PrintJSON(r)
+			}
+			if err := printRing(env, &r); err != nil {
+				return err
+			}
+			m, err := c.Members(ctx, nil, false)
+			if err != nil {
+				return nil // an older version has nothing on the move
+			}
+			return tellMoves(env, &m, rateOf(ctx, env, c, &m))
+		})
+	}
+	return cmd
+}
+
+// printRing prints the members, and a line for each of them in which a mark is 16 partitions: the
+// fuller it is, the more of them the node holds.
+func printRing(env *cli.Env, r *replication.Ring) error {
+	fmt.Fprintf(env.Stdout,
+		"cluster %s, epoch %d, %d partitions, %s of each key; reported by %s\n\n",
+		r.Cluster, r.Epoch, len(r.Owners), replicasOf(r), r.Self)
+	t := env.NewTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "PRIMARY",
+		"HINTS", "RING")
+	for i, m := range r.Members {
+		zone := m.Zone
+		if zone == "" {
+			zone = "-"
+		}
+		state := m.State
+		if !m.Connected {
+			state += ", no connection"
+		}
+		t.Add(m, string(m.ID), m.Addr, zone, fmt.Sprint(m.Weight), state,
+			fmt.Sprint(m.Partitions), fmt.Sprint(m.Primaries), display.Count(int64(m.Hints)),
+			holdings(r, i))
+	}
+	err := t.Flush()
+	for _, t := range status.IdentityIssues(r) {
+		fmt.Fprintf(env.Stdout, "\n%s\n", t)
+	}
+	return err
+}
+
+// replicasOf says how many there are of each key, and how many there will be with more nodes.
+func replicasOf(r *replication.Ring) string {
+	least := r.Replicas
+	for _, owners := range r.Owners {
+		least = min(least, len(owners))
+	}
+	if least == r.Replicas {
+		return display.Plural(least, "replica")
+	}
+	return fmt.Sprintf("%s (%d configured)", display.Plural(least, "replica"), r.Replicas)
+}
+
+func holdings(r *replication.Ring, member int) string {
+	const each = 16
+	marks := []rune(" ▁▂▃▄▅▆▇█")
+	var line strings.Builder
+	for from := 0; from < len(r.Owners); from += each {
+		n := 0
+		for _, owners := range r.Owners[from:min(from+each, len(r.Owners))] {
+			for _, o := range owners {
+				if o == member {
+					n++
+				}
+			}
+		}
+		line.WriteRune(marks[(n*(len(marks)-1)+each-1)/each])
+	}
+	return line.String()
+}
+
+func explainCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "explain KEY",
+		Short: "Show the replicas of a key and the versions that each one stores",
+		Long: `Show the partition of KEY in a cluster, its replicas and fallback replicas, and
+the versions of the key that each of them stores. The output also explains which
+value a read returns, and why. For a key in a linearizable bucket, it names the
+partition leader.`,
+		Example: "  kvd explain sessions/alice",
+		Args:    cli.ExactArgs(1, "a key"),
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+			x, err := c.Explain(ctx, []byte(args[0]))
+			if err != nil {
+				return err
+			}
+			if env.Output == cli.OutputJSON {
+				return env.PrintJSON(x)
+			}
+			return explain(env, &x)
+		})
+	}
+	return cmd
+}
+
+func explain(env *cli.Env, x *replication.Explanation) error {
+	fmt.Fprintf(env.Stdout, "%s is in partition %d (epoch %d, rule %s); reported by %s\n\n",
+		display.Printable([]byte(x.Key)), x.Partition, x.Epoch, x.Bucket, x.AnsweredBy)
+	t := env.NewTable("NODE", "ROLE", "STATE", "RESPONSE", "DIGEST", "WRITES")
+	for i, r := range x.Replicas {
+		role := "fallback"
+		if r.Owner {
+			role = fmt.Sprintf("replica %d", i+1)
+		}
+		var writes []string
+		for _, s := range r.Siblings {
+			what := display.Bytes(int64(s.Bytes))
+			if s.Tombstone {
+				what = "deleted"
+			}
+			if s.Expires != "" {
+				what += ", expires " + s.Expires
+			}
+			when := s.Written
+			if s.Version > 0 {
+				when = fmt.Sprintf("version %d", s.Version)
+			}
+			writes = append(writes, fmt.Sprintf("%s (%s, %s)", s.Dot, what, when))
+		}
+		digest := r.Digest
+		if digest == "" {
+			digest = "-"
+		}
+		t.Add(r, string(r.Node), role, r.State, r.Answer, digest, strings.Join(writes, " "))
+	}
+	if err := t.Flush(); err != nil {
+		return err
+	}
+	fmt.Fprintf(env.Stdout, "\nresult: %s\n", x.WinnerWhy)
+	if r := x.Round; r != nil && r.Holder != "" {
+		fmt.Fprintf(env.Stdout, "%s is the partition leader: %s promised Paxos round %d\n",
+			r.Holder, display.Plural(len(r.Votes), "replica"), r.Round)
+	}
+	for id, n := range x.HintsOwed {
+		fmt.Fprintf(env.Stdout, "pending hints on %s for %s (all keys): %s\n", x.AnsweredBy, id,
+			display.Count(int64(n)))
+	}
+	return nil
+}

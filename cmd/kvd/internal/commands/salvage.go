@@ -1,0 +1,216 @@
+package commands
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/daemon"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+	"kvd/lsm/tier"
+	"kvd/lsm/vfs"
+	"kvd/replication"
+)
+
+func debugSalvageCommand(env *cli.Env) *cobra.Command {
+	var data, to string
+	var cold daemon.TierSettings
+	cmd := &cobra.Command{
+		Use:   "salvage --data DIR --to NEWDIR",
+		Short: "Copy all intact data from a corrupt database to a new one",
+		Long: `Read a corrupt database block by block, and write all data with a valid checksum
+to a new database in NEWDIR. Salvage works even if the manifest, the file named
+CURRENT or the indexes of SSTables are lost. DIR is not modified.
+
+Each "lost" line reports corrupt data and the range of keys that it affects. A
+key in that range may be missing, may have an older value, or may reappear
+although it was deleted. All other keys are unchanged. A "note" line reports
+corruption that lost no data. The exit code is 1 if any data was lost.
+
+If the disk is failing, copy DIR first and put NEWDIR on another disk.
+Afterward, start the node on NEWDIR. Only database files are salvaged, so copy
+the node's private key (the tls directory) yourself. See docs/corruption.md.`,
+		Example: "  kvd debug salvage --data kvd-data --to kvd-saved",
+		Args:    cli.NoArgs,
+	}
+	cmd.Flags().StringVar(&data, "data", "", "corrupt data directory to read")
+	cmd.Flags().StringVar(&to, "to", "", "data directory to create; must be new or empty")
+	cmd.Flags().StringVar(&cold.Url, "tier", "off",
+		"URL or directory that the node used as --tier; without it, remote SSTables are "+
+			"reported as lost")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		switch {
+		case data == "":
+			return cli.Usagef("--data is required")
+		case to == "":
+			return cli.Usagef("--to is required")
+		}
+		if err := cold.Open(); err != nil {
+			return err
+		}
+		return errors.Join(debugSalvage(cmd.Context(), env, data, to, cold.Store), cold.Close())
+	}
+	return cmd
+}
+
+func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.Store) error {
+	dir, err := filepath.Abs(data)
+	if err != nil {
+		return err
+	}
+	target, err := filepath.Abs(to)
+	if err != nil {
+		return err
+	}
+	show := env.StartProgress("salvage", -1)
+	o := lsm.SalvageOptions{New: lsm.Options{Tier: lsm.Tier{Store: cold}}, Wrote: show.Add}
+	r, err := lsm.Salvage(ctx, vfs.OS, dir, target, o)
+	show.Stop()
+	if r == nil {
+		return err
+	}
+	if err == nil {
+		err = asUsersSee(r, dir, target)
+	}
+	if err := errors.Join(printSalvage(env, r, target, err == nil), err); err != nil {
+		return err
+	}
+	if len(r.Losses) > 0 {
+		return fmt.Errorf("%s: %s; the remaining data is in %s", data,
+			display.Plural(len(r.Losses), "loss"), to)
+	}
+	return nil
+}
+
+// asUsersSee has the new database know whose it is, which a manifest that is lost has not told, and
+// the report speak of the keys of users.
+func asUsersSee(r *lsm.SalvageReport, from, to string) error {
+	db, err := lsm.Open(to, lsm.Options{})
+	if err != nil {
+		return err
+	}
+	// Plain pairs can look like objects. CURRENT, if it is there, has another format for these.
+	current, _ := os.ReadFile(filepath.Join(from, "CURRENT"))
+	if r.Manifest == "" && !strings.HasPrefix(string(current), "kvd-1 ") {
+		err = replication.RecognizeObjects(db)
+	}
+	err = errors.Join(err, replication.ClaimAlone(db))
+	if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
+		return db.Close()
+	}
+	err = errors.Join(err, replication.RaiseVersions(db))
+	id := db.ApplicationID()
+	for i := range r.Losses {
+		l := &r.Losses[i]
+		l.From, _ = replication.UserPair(id, l.From, nil)
+		l.To, _ = replication.UserPair(id, l.To, nil)
+	}
+	return errors.Join(err, db.Close())
+}
+
+func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) error {
+	for i := range r.Losses {
+		if err := printLoss(env, &r.Losses[i]); err != nil {
+			return err
+		}
+	}
+	for _, n := range r.Notes {
+		var err error
+		if env.Output == cli.OutputJSON {
+			err = env.PrintJSON(map[string]any{"note": n.Reason, "file": n.File,
+				"offset": n.Offset})
+		} else {
+			_, err = fmt.Fprintf(env.Stdout, "note: %s: %s\n", place(n.File, n.Offset), n.Reason)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if !wrote {
+		return nil
+	}
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(map[string]any{"to": to, "keys": r.Keys, "manifest": r.Manifest,
+			"tables": r.Tables, "entries": r.Entries, "log_segments": r.Segments,
+			"log_records": r.Records, "losses": len(r.Losses), "lost_entries": r.LostEntries})
+	}
+	result := "no data lost"
+	if len(r.Losses) > 0 {
+		result = display.Plural(len(r.Losses), "loss")
+	}
+	_, err := fmt.Fprintf(env.Stdout, "salvaged: %s from %s and %s; %s\n",
+		display.Plural(r.Keys, "key"),
+		display.Plural(r.Tables, "SSTable"), display.Plural(r.Records, "WAL record"), result)
+	return err
+}
+
+func place(file string, offset int64) string {
+	if offset < 0 {
+		return file
+	}
+	return fmt.Sprintf("%s at offset %d", file, offset)
+}
+
+// lossJSON is a loss as a JSON object. A bound that is no text is in from_b64 or to_b64; one that
+// is missing is open.
+type lossJSON struct {
+	Lost       string  `json:"lost"`
+	File       string  `json:"file"`
+	Offset     int64   `json:"offset"`
+	From       *string `json:"from,omitempty"`
+	FromBase64 []byte  `json:"from_b64,omitempty"`
+	To         *string `json:"to,omitempty"`
+	ToBase64   []byte  `json:"to_b64,omitempty"`
+	Entries    uint64  `json:"entries,omitempty"`
+	FirstSeq   uint64  `json:"first_seq,omitempty"`
+	LastSeq    uint64  `json:"last_seq,omitempty"`
+	MayBeOld   uint64  `json:"may_be_old"`
+}
+
+func printLoss(env *cli.Env, l *lsm.Loss) error {
+	if env.Output == cli.OutputJSON {
+		row := lossJSON{Lost: l.Reason, File: l.File, Offset: l.Offset, Entries: l.Entries,
+			FirstSeq: uint64(l.FirstSeq), LastSeq: uint64(l.LastSeq), MayBeOld: l.MayBeOld}
+		row.From, row.FromBase64 = boundJSON(l.From)
+		row.To, row.ToBase64 = boundJSON(l.To)
+		return env.PrintJSON(row)
+	}
+	keys := "any key"
+	switch {
+	case l.From != nil && l.To != nil:
+		keys = fmt.Sprintf("keys from %s to %s", display.Printable(l.From), display.Printable(l.To))
+	case l.From != nil:
+		keys = "keys from " + display.Printable(l.From)
+	case l.To != nil:
+		keys = "keys up to " + display.Printable(l.To)
+	}
+	entries := ""
+	if l.Entries > 0 {
+		entries = display.Plural(l.Entries, "write") + " to "
+	}
+	if l.LastSeq > 0 {
+		keys += fmt.Sprintf(", sequence %d to %d", l.FirstSeq, l.LastSeq)
+	}
+	if l.MayBeOld > 0 {
+		keys += fmt.Sprintf("; up to %s may be stale, because a later write or delete was lost",
+			display.Plural(l.MayBeOld, "key"))
+	}
+	_, err := fmt.Fprintf(env.Stdout, "lost: %s: %s: %s%s\n", place(l.File, l.Offset), l.Reason,
+		entries, keys)
+	return err
+}
+
+func boundJSON(key []byte) (text *string, binary []byte) {
+	if s := string(key); key != nil && utf8.ValidString(s) {
+		return &s, nil
+	}
+	return nil, key
+}

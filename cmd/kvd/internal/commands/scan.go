@@ -1,0 +1,113 @@
+package commands
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/replication"
+)
+
+const scanHelp = `Scan prints one line per key, with a tab between the key and its value.
+
+A standalone node returns the keys in sorted order. A cluster returns one partition after another,
+so keys are sorted only within a partition. Keys with the same hash tag (the part in braces, as in
+{cart7}items) are in the same partition.
+
+If a key has siblings (concurrent values), scan prints the most recently written value and reports
+the number of such keys on stderr. With -o json, scan prints all values.`
+
+const scanExample = `  kvd scan --prefix user/
+  kvd scan --from a --to n --limit 100
+  kvd scan --keys-only`
+
+func scanCommand(env *cli.Env) *cobra.Command {
+	var keys cli.KeyRange
+	var limit int
+	var keysOnly bool
+	var o cli.Consistency
+	cmd := &cobra.Command{
+		Use:     "scan",
+		Short:   "List keys and their values",
+		Long:    scanHelp,
+		Example: scanExample,
+		Args:    cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	keys.AddFlags(cmd)
+	cli.AddConsistencyFlags(cmd, &o, true, false)
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list; 0 means no limit")
+	cmd.Flags().BoolVar(&keysOnly, "keys-only", false, "print keys without their values")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		lower, upper, err := keys.Bounds()
+		if err != nil {
+			return err
+		}
+		if limit < 0 {
+			return cli.Usagef("limit %d: must not be negative", limit)
+		}
+		ctx := cmd.Context()
+		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+			return scan(env, keysOnly, func(print cli.ScanFunc) error {
+				if keysOnly {
+					none := replication.Values{All: [][]byte{nil}}
+					return n.ScanKeys(ctx, lower, upper, limit,
+						func(k []byte) error { return print(k, none) })
+				}
+				return n.ScanValues(ctx, lower, upper, limit, print)
+			})
+		}, func(c *replication.ClusterClient) error {
+			return scan(env, keysOnly, func(print cli.ScanFunc) error {
+				return c.ScanValues(ctx, lower, upper, limit, o.Read(), print)
+			})
+		})
+	}
+	return cmd
+}
+
+// scan prints the pairs that walk comes by. A line has room for one value: of keys with others,
+// which were written without knowledge of it, people are told, and JSON has them.
+func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) error {
+	out := bufio.NewWriterSize(env.Stdout, 64<<10)
+	encoder := json.NewEncoder(out)
+	encoder.SetEscapeHTML(false)
+	several, first := 0, ""
+	print := func(key []byte, v replication.Values) error {
+		value := v.All[0]
+		if len(v.All) > 1 && !keysOnly && env.Output != cli.OutputJSON {
+			if several++; several == 1 {
+				first = display.Printable(key)
+			}
+		}
+		switch {
+		case env.Output == cli.OutputJSON && keysOnly:
+			return encoder.Encode(formats.KeyJSON(key))
+		case env.Output == cli.OutputJSON:
+			return encoder.Encode(formats.MakeValuesJSON(key, v))
+		case env.Output == cli.OutputTable:
+			key, value = []byte(display.Printable(key)), []byte(display.Printable(value))
+		}
+		// A failure sticks and is told by the last write.
+		_, _ = out.Write(key)
+		if !keysOnly {
+			_ = out.WriteByte('\t')
+			_, _ = out.Write(value)
+		}
+		return out.WriteByte('\n')
+	}
+	err := walk(print)
+	if flush := out.Flush(); !errors.Is(err, flush) {
+		err = errors.Join(err, flush)
+	}
+	if several > 0 {
+		fmt.Fprintf(env.Stderr, "kvd scan: found %s with sibling values that are not shown; see: "+
+			"kvd get %s\n", display.Plural(several, "key"), first)
+	}
+	return err
+}

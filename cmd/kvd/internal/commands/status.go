@@ -1,0 +1,232 @@
+package commands
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/wal"
+)
+
+func statusCommand(env *cli.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "status",
+		Short: "Show the state and statistics of one node",
+		Long: `Show the state of the node at --addr: request counts, hot keys, storage engine
+statistics, the last backup, and the health issues that this node knows about.
+Counts are totals since the node started. To check a whole cluster, use kvd health.`,
+		Args: cli.NoArgs,
+	}
+	env.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithClient(ctx, func(c *replication.Client) error {
+			return printStatus(ctx, env, c)
+		})
+	}
+	return cmd
+}
+
+func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error {
+	raw, err := c.Status(ctx)
+	if err != nil {
+		return err
+	}
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(raw)
+	}
+	var s status.Node
+	if err := json.Unmarshal(raw, &s); err != nil {
+		return fmt.Errorf("decode the status response: %w", err)
+	}
+	t := env.NewTable("NODE", env.Client.Addr)
+	add := func(name, format string, args ...any) {
+		t.Add(nil, name, fmt.Sprintf(format, args...))
+	}
+	uptime := time.Duration(s.UptimeSeconds * float64(time.Second)).Round(time.Second)
+	add("version", "%s", s.Version)
+	add("uptime", "%v", uptime)
+	add("engine", "%s", status.EngineState(s.Engine.State))
+	requests := uint64(0)
+	for _, n := range s.Requests {
+		requests += n
+	}
+	kinds := []string{"get", "put", "delete", "apply", "scan"}
+	if s.Cluster != nil {
+		kinds = []string{"read", "write", "page"}
+	}
+	for i, kind := range kinds {
+		kinds[i] = kind + " " + display.Count(int64(s.Requests[kind]))
+	}
+	add("requests", "%s in total (%s)", display.Count(int64(requests)), strings.Join(kinds, ", "))
+	if s.Keys != nil {
+		statusOfKeys(s.Keys, add)
+	}
+	if r := s.Cluster; r != nil {
+		statusOfCluster(r, add)
+	}
+	name := status.StandaloneTitle
+	if s.Cluster != nil {
+		name = string(s.Cluster.Self)
+	}
+	for _, t := range status.NodeIssues(name, &s, time.Now()) {
+		add("issue", "%s", t)
+	}
+	if s.Cluster != nil && s.Health != nil {
+		v := status.ClusterFromGossip(&s, nil, time.Now())
+		for _, t := range slices.Concat(status.CatchUpIssues(name, s.Health, v.IsUp),
+			v.ClockIssues()) {
+			add("issue", "%s", t)
+		}
+	}
+	if s.Cluster != nil && s.Engine.Damaged > 0 {
+		add("issue", "%s", status.CorruptionIssue(name, &s, status.Warning,
+			"run kvd health for advice"))
+	}
+	if s.DiskFreeBytes != nil {
+		add("disk", "%s free", display.Bytes(*s.DiskFreeBytes))
+	}
+	add("connections", "%d open, %s in flight", s.Transport.Connections,
+		display.Plural(int64(s.Transport.InFlight), "request"))
+	statusOfEngine(&s.Engine, add)
+	if s.Backup != nil {
+		add("backup", "%s", s.Backup)
+	}
+	return t.Flush()
+}
+
+// statusOfKeys lists the first of the keys that stand out.
+func statusOfKeys(f *replication.KeyFigures, add func(name, format string, args ...any)) {
+	const most = 5
+	for _, k := range f.Hot[:min(len(f.Hot), most)] {
+		add("hot key", "%s: %.0f%% of requests, %s requests/s", display.Abbreviate(k.Key()),
+			100*k.Share, display.Count(int64(k.PerSecond)))
+	}
+	for _, k := range f.Large[:min(len(f.Large), most)] {
+		add("large value", "%s: %s", display.Abbreviate(k.Key()), display.Bytes(int64(k.Bytes)))
+	}
+}
+
+func statusOfCluster(r *replication.Ring, add func(name, format string, args ...any)) {
+	states, owed := map[string]int{}, ""
+	equal := 0
+	for _, m := range r.Members {
+		states[m.State]++
+		if m.Hints > 0 {
+			owed += fmt.Sprintf(", %s %s pending for %s", display.Count(int64(m.Hints)),
+				display.Noun(uint64(m.Hints), "hint"), m.ID)
+		}
+		if m.EqualSeconds != nil && *m.EqualSeconds < 60 {
+			equal++
+		}
+	}
+	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s%s",
+		display.Plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"],
+		r.Self,
+		display.Count(int64(r.Objects)), display.Noun(uint64(r.Objects), "key"), owed)
+	add("replicas", "in sync with %d of %s, as checked by anti-entropy in the last minute", equal,
+		display.Plural(len(r.Members)-1, "other node"))
+	for _, t := range status.IdentityIssues(r) {
+		add("issue", "%s", t)
+	}
+}
+
+func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) {
+	add("memtables", "%s in the active memtable, %d waiting to be flushed",
+		display.Bytes(m.MemtableBytes), m.MemtablesFrozen)
+	for level, l := range m.Levels {
+		if l.Tables > 0 {
+			add(fmt.Sprintf("level %d", level), "%s, %s, %s %s",
+				display.Plural(l.Tables, "SSTable"),
+				display.Bytes(int64(l.Bytes)), display.Count(int64(l.Entries)),
+				display.Noun(l.Entries, "entry"))
+		}
+	}
+	hits := "no lookups yet"
+	if asked := m.Cache.Hits + m.Cache.Misses; asked > 0 {
+		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(asked))
+	}
+	add("cache", "%s of %s used, %s; %s of pinned filters and indexes",
+		display.Bytes(m.Cache.UsedBytes), display.Bytes(m.Cache.BudgetBytes), hits,
+		display.Bytes(m.Cache.PinnedBytes))
+	add("WAL", "%s %s, %s, %s %s; median records per sync: %s",
+		display.Count(int64(m.Log.Records)), display.Noun(m.Log.Records, "record"),
+		display.Bytes(int64(m.Log.Bytes)), display.Count(int64(m.Log.Syncs)),
+		display.Noun(m.Log.Syncs, "sync"),
+		medianGroup(&m.Log))
+	add("compaction", "%d running, %s pending, write amplification %.1f",
+		m.CompactionsRunning, display.Bytes(int64(m.CompactionDebtBytes)), m.WriteAmplification())
+	add("write stalls", "%d, lasting %s in total; writers throttled for %s in total", m.Stalls,
+		display.Duration(m.StallTime), display.Duration(m.PaceTime))
+	if t := &m.Tier; t.Requests > 0 || t.Tables > 0 {
+		add("object store", "%s, %s under the prefix %s, %s of local metadata; %s %s, %d failed",
+			display.Plural(t.Tables, "remote SSTable"), display.Bytes(int64(t.Bytes)), t.Prefix,
+			display.Bytes(int64(t.LocalBytes)), display.Count(int64(t.Requests)),
+			display.Noun(t.Requests, "request"), t.Errors)
+	}
+	if m.Restore.Tables > 0 {
+		add("restore", "%s", restoreStatus(&m.Restore))
+	}
+	s := &m.Scrub
+	passes := display.Plural(s.Passes, "pass")
+	if s.Passes > 0 {
+		passes += fmt.Sprintf(" (the last took %s)", display.Duration(s.LastPass))
+	}
+	add("scrub", "%s; %s of %s left in the current pass; %s found, %d repaired", passes,
+		display.Bytes(s.BytesLeft), display.Bytes(s.BytesTotal), display.Plural(s.Damages,
+			"corruption"), s.Healed)
+	damage := "none"
+	if m.Damaged > 0 {
+		damage = display.Plural(m.Damaged, "SSTable") + ": " + strings.Join(m.DamagedFiles, " ")
+		if m.Damaged > len(m.DamagedFiles) {
+			damage += " ..."
+		}
+	}
+	add("corruption", "%s", damage)
+}
+
+// medianGroup returns the range that the median number of records per sync lies in.
+func medianGroup(m *wal.Metrics) string {
+	total := uint64(0)
+	for _, n := range m.Groups {
+		total += n
+	}
+	below := uint64(0)
+	for i, n := range m.Groups {
+		if below += n; total > 0 && 2*below >= total {
+			if i < 2 {
+				return fmt.Sprint(i)
+			}
+			return fmt.Sprintf("%d-%d", uint64(1)<<(i-1), uint64(1)<<i-1)
+		}
+	}
+	return "none"
+}
+
+// restoreStatus is what kvd status says of a restore that goes on.
+func restoreStatus(m *lsm.RestoreMetrics) string {
+	const width = 20
+	left := min(float64(m.Bytes)/float64(max(m.Total, 1)), 1)
+	full := int(width * (1 - left))
+	text := fmt.Sprintf("[%s%s] %.0f%%; %s (%s) left to download", strings.Repeat("#", full),
+		strings.Repeat(".", width-full), 100*(1-left), display.Plural(m.Tables, "SSTable"),
+		display.Bytes(int64(m.Bytes)))
+	if m.Failed > 0 {
+		text += fmt.Sprintf("; %s corrupt in the backup", display.Plural(m.Failed, "SSTable"))
+	}
+	if m.Error != "" {
+		text += "; retrying after error: " + display.Escape(m.Error)
+	}
+	return text
+}

@@ -1,0 +1,143 @@
+package daemon
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm"
+	"kvd/replication/server"
+)
+
+// nodeDaemon is the part of "kvd serve" that surrounds a server.Server: the admin port, the front
+// ends and backups. It outlives the servedNode, which a conversion to a cluster replaces.
+type nodeDaemon struct {
+	env    *cli.Env
+	s      *serveSettings
+	log    *slog.Logger
+	before *succession
+
+	admin     *admin
+	health    *health
+	page      *nodePage
+	collector *collector // nil until the first node is attached
+}
+
+// serve runs a node until ctx is canceled or the node stops.
+func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
+	log, err := newLogger(env, s.logLevel)
+	if err != nil {
+		return err
+	}
+	d := &nodeDaemon{env: env, s: &s, log: log, before: newSuccession(), health: newHealth(),
+		page: newNodePage(log)}
+	d.admin = newAdmin(d.health, d.page, log)
+	defer func() { err = lastWord(errors.Join(err, d.admin.close()), log) }()
+	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
+		if err := d.admin.take(ctx, d.before, s.admin); err != nil {
+			return err
+		}
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	if s.withStdin {
+		go func() {
+			_, _ = io.Copy(io.Discard, env.Stdin) // returns when the parent process exits
+			stop()
+		}()
+	}
+
+	if err := s.tier.Open(); err != nil {
+		return fmt.Errorf("open %s: %w", s.Dir, err)
+	}
+	defer func() { err = errors.Join(err, s.tier.Close()) }()
+	restore, err := openRestoring(s.Dir, log)
+	if err != nil {
+		return fmt.Errorf("open %s: %w", s.Dir, err)
+	}
+	defer func() { err = errors.Join(err, restore.close()) }()
+
+	c := s.Config
+	c.Logger, c.Version, c.Backups = log, cli.Version(), d
+	c.DrainTimeout = cmp.Or(s.drain, -1)
+	c.Engine = lsm.Options{MemtableBytes: int64(s.memtable), CacheBytes: cacheOption(s.cache),
+		ScrubPeriod: scrubOption(s.scrub), Tier: s.tier.options(), Restore: restore.source}
+	c.Attach = func(_ context.Context, c server.Components) (server.Service, error) {
+		return d.attach(ctx, c) // the page's history lasts as long as this ctx
+	}
+	node, err := server.OpenContext(ctx, c)
+	if errors.Is(err, lsm.ErrNoTier) {
+		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(node.Run(ctx), node.Close())
+}
+
+// attach binds the ports that depend on the node's address, and points the admin port at the node.
+func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Service, error) {
+	s := d.s
+	n := &servedNode{daemon: d, db: c.DB, server: c.Transport, node: c.Node, pin: c.Pin,
+		cluster: c.Cluster, identity: c.Identity, peers: c.Peers, openedIn: c.OpenedIn,
+		isConverted: d.collector != nil}
+	n.backups = nodebackup.NewManager(c, d.log)
+	wasMember := s.isMember
+	s.Config, s.isMember = c.Config, c.Cluster != nil
+	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates
+		if err := s.checkReach(); err != nil {
+			return nil, fmt.Errorf("open %s: %w", s.Dir, err)
+		}
+	}
+	if s.isMember {
+		n.hello = s.memberNotice(c, d.log)
+	}
+	if n.isConverted {
+		d.before = newSuccession()
+	} else if s.admin == "" {
+		if err := d.admin.take(ctx, d.before, portAfter(n.server.Addr())); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.openDoors(ctx, d.before, n, d.log); err != nil {
+		return nil, err
+	}
+	if n.isConverted {
+		d.collector.n.Store(n)
+	} else {
+		s.introduce(n.server.Addr(), n.pin, d.log)
+		d.collector = newCollector(c.DB, n)
+		d.admin.show(d.collector)
+		d.page.show(ctx, d.collector)
+	}
+	d.health.opened(c.DB, n.node)
+	return n, nil
+}
+
+// memberNotice returns the advice that a starting member prints, and logs the warnings in it.
+func (s *serveSettings) memberNotice(c server.Components, log *slog.Logger) (notice string) {
+	if c.Joined != nil {
+		notice = status.StandbyNotice(c.Joined)
+	}
+	for _, w := range s.unsuitableBuckets(c.Cluster.Buckets()) {
+		log.Warn(w.text, "to_change_it", w.command)
+		notice = strings.TrimSpace(fmt.Sprintf("%s\n%s: %s", notice, w.text, w.command))
+	}
+	return notice
+}
+
+// Save implements replication.Backups for the current node.
+func (d *nodeDaemon) Save(ctx context.Context, url string, moment time.Time) (any, error) {
+	return d.collector.n.Load().backups.Save(ctx, url, moment)
+}
+
+// Status implements replication.Backups for the current node.
+func (d *nodeDaemon) Status() any { return d.collector.n.Load().backups.Status() }

@@ -1,0 +1,5 @@
+// Package daemon implements "kvd serve". It turns the flags into a server.Config, runs the node
+// with kvd/replication/server, and attaches what an embedded node does not have: the HTTP, Redis
+// and memcached front ends, the admin port with metrics, health probes and the web page, scheduled
+// backups, on-demand restore, and the readiness notification for systemd.
+package daemon

@@ -1,0 +1,144 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/web"
+	"kvd/netquic"
+	"kvd/replication/client"
+)
+
+// httpSettings say where a node serves its data by HTTP, and to whom.
+type httpSettings struct {
+	addr      string // "off": nowhere
+	chosen    bool   // by somebody
+	tokenFile string
+	token     string
+}
+
+const (
+	DefaultHTTP = "127.0.0.1:7480"
+	// HttpPort is added to the port of the node: the ports beside that are those of other nodes and
+	// of their admins.
+	HttpPort = 80
+	// secretBytesMin keeps out tokens and passwords that can be guessed.
+	secretBytesMin = 16
+)
+
+func (h *httpSettings) addFlags(f *pflag.FlagSet) {
+	f.StringVar(&h.addr, "http", DefaultHTTP,
+		"listen address of the HTTP front end, host:port or off")
+	f.StringVar(&h.tokenFile, "http-token", "",
+		"file with the bearer token that HTTP clients must send")
+	cli.MarkSettings(f, "http", "http-token")
+}
+
+// check refuses a port that others could reach without having to show anything, and reads the
+// token.
+func (h *httpSettings) check(inCluster bool) error {
+	if h.addr == "off" {
+		return nil
+	}
+	if err := cli.CheckAddress("http", h.addr); err != nil {
+		return err
+	}
+	token, err := readSecret("http-token", h.tokenFile)
+	if err != nil {
+		return err
+	}
+	h.token = token
+	if h.token == "" && !inCluster && !netquic.IsLoopback(h.addr) {
+		return cli.Usagef("--http %s would give other machines unauthenticated access to all "+
+			"data; listen on 127.0.0.1, or require a token with --http-token FILE", h.addr)
+	}
+	return nil
+}
+
+// readSecret reads the word that clients of a door have to show, "" if there is no file for it.
+func readSecret(flag, file string) (string, error) {
+	if file == "" {
+		return "", nil
+	}
+	b, err := netquic.ReadPrivate(file)
+	if err != nil {
+		return "", &cli.UsageError{Err: fmt.Errorf("--%s: %w", flag, err)}
+	}
+	secret := strings.TrimSpace(string(b))
+	if len(secret) < secretBytesMin || strings.ContainsAny(secret, " \t\r\n") {
+		return "",
+			cli.Usagef("--%s %s: the file must contain one word of at least %d characters", flag,
+				file, secretBytesMin)
+	}
+	return secret, nil
+}
+
+// openHTTP takes the port for HTTP, which the node serves as soon as it serves at all. What nobody
+// has asked for keeps no node from starting.
+func (s *serveSettings) openHTTP(ctx context.Context, before *succession, n *servedNode,
+	log *slog.Logger) error {
+	addr, encrypted := s.placeOfHTTP(n.server.Addr())
+	if addr == "off" {
+		return nil
+	}
+	o := web.Options{Token: s.http.token, Logger: log, Lines: web.Lines{Parse: parseLine,
+		Pair: func(key []byte, v client.Values) any { return formats.MakeValuesJSON(key, v) }}}
+	if encrypted {
+		o.TLS = n.identity.HTTPS(o.Token == "")
+	}
+	o.Store = n.store()
+	d := web.New(o)
+	_, err := take(ctx, before, func() (*web.Door, error) { return d, d.Listen(addr) })
+	if err != nil && !s.http.chosen {
+		err = d.Listen("127.0.0.1:0")
+	}
+	if err == nil {
+		n.http = d
+		return nil
+	}
+	if err = errors.Join(err, d.Close()); !s.http.chosen {
+		log.Warn("cannot start the HTTP front end; continuing without it", "error", err)
+		return nil
+	}
+	return err
+}
+
+func parseLine(line []byte) (client.Pair, error) {
+	key, value, end, err := formats.ParsePair(line)
+	return client.Pair{Key: key, Value: value, Expires: end}, err
+}
+
+// placeOfHTTP says where a node serves HTTP that listens there for its own clients, and whether by
+// TLS, with the certificates of its cluster. By default it is no way around these.
+func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted bool) {
+	switch {
+	case s.http.chosen:
+		addr = s.http.addr
+		return addr, s.isMember && addr != "off" && !netquic.IsLoopback(addr)
+	case s.isMember && s.wantsCertificates():
+		return "off", false
+	}
+	_, port, _ := net.SplitHostPort(listen.String())
+	n, _ := strconv.Atoi(port) // it is one that the system gave
+	if n += HttpPort; n >= 1<<16 {
+		n = 0 // any that is free
+	}
+	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), false
+}
+
+// httpURL is where the node serves HTTP, "off" when it does not.
+func (n *servedNode) httpURL() string {
+	if n.http == nil {
+		return "off"
+	}
+	return n.http.URL()
+}

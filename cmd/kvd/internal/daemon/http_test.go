@@ -1,0 +1,47 @@
+package daemon
+
+import (
+	"net"
+	"testing"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/server"
+)
+
+// TestPlacesOfHTTP: nodes on one machine do not get into each other's way, and by default nobody
+// gets around certificates.
+func TestPlacesOfHTTP(t *testing.T) {
+	type place struct {
+		addr      string
+		encrypted bool
+	}
+	for name, test := range map[string]struct {
+		s    serveSettings
+		port int
+		want place
+	}{
+		"by itself": {serveSettings{Config: server.Config{Listen: cli.DefaultListen}}, 7400,
+			place{DefaultHTTP, false}},
+		"another one": {serveSettings{Config: server.Config{Listen: "127.0.0.1:7411"}}, 7411,
+			place{"127.0.0.1:7491", false}},
+		"the last one": {serveSettings{Config: server.Config{Listen: "127.0.0.1:65500"}}, 65500,
+			place{"127.0.0.1:0", false}},
+		"for others": {serveSettings{Config: server.Config{Listen: ":7400", InsecureAnyClient: true}}, 7400,
+			place{DefaultHTTP, false}},
+		"in a cluster on this machine": {serveSettings{Config: server.Config{Listen: cli.DefaultListen},
+			isMember: true}, 7400, place{DefaultHTTP, false}},
+		"in a cluster with certificates": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true}, 7400,
+			place{"off", false}},
+		"there, for this machine": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true,
+			http: httpSettings{addr: "127.0.0.1:80", chosen: true}}, 7400, place{"127.0.0.1:80", false}},
+		"there, for others": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true,
+			http: httpSettings{addr: ":443", chosen: true}}, 7400, place{":443", true}},
+		"off": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true,
+			http: httpSettings{addr: "off", chosen: true}}, 7400, place{"off", false}},
+	} {
+		addr, encrypted := test.s.placeOfHTTP(&net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: test.port})
+		if got := (place{addr, encrypted}); got != test.want {
+			t.Errorf("%s: %+v, want %+v", name, got, test.want)
+		}
+	}
+}

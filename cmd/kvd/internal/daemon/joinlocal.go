@@ -1,0 +1,101 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/bulk"
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/server"
+)
+
+// convertLocalSeed has a node by itself on this machine become the first of a cluster, if that is
+// what a new node is to join. The certificates are where that node has them.
+func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error {
+	addrs := (&cli.ClientSettings{Addr: s.Join}).Addrs()
+	if slices.ContainsFunc(addrs, func(addr string) bool {
+		return cli.CheckAddress("addr", addr) != nil || !netquic.IsLoopback(addr)
+	}) {
+		return nil // the caller reports that --tls is missing
+	}
+	if err := checkJoiner(s.Dir); err != nil {
+		return err
+	}
+	env.Client.Addr, env.Client.Timeout = s.Join, 3*time.Second
+	tls, err := env.ConvertToCluster(ctx, true)
+	if err != nil {
+		return err
+	}
+	if tls == "" {
+		return &cli.UsageError{
+			Err: fmt.Errorf("--tls is required, because the node at %s is a cluster member",
+				s.Join),
+			Hint: "set --tls to the cluster's certificate directory; for a converted standalone " +
+				"node, that is tls in its data directory"}
+	}
+	return s.takeCertificates(tls, addrs)
+}
+
+// checkJoiner refuses the data directory of a node that is to join if it has pairs.
+func checkJoiner(data string) error {
+	if err := server.CheckDataDir(data); err != nil {
+		return err
+	}
+	if !hasDatabase(data) {
+		return nil
+	}
+	db, err := bulk.OpenOffline(data, true)
+	if err != nil {
+		return err
+	}
+	last, err := replication.PairsOf(db).Last()
+	if err = errors.Join(err, db.Close()); err == nil && last != nil {
+		err = &cli.UsageError{
+			Err: fmt.Errorf("cannot join a cluster: %s contains the data of a standalone node",
+				data),
+			Hint: "join with another --data directory; copy the keys with kvd export and " +
+				"kvd import"}
+	}
+	return err
+}
+
+// takeCertificates has a new node get what an invitation would bring it.
+func (s *serveSettings) takeCertificates(from string, addrs []string) error {
+	if s.ID == "" {
+		name, err := netquic.IssueNextNode(from)
+		if err != nil {
+			return err
+		}
+		s.ID = name
+	}
+	s.TLS = filepath.Join(s.Dir, "tls")
+	if err := os.MkdirAll(s.TLS, 0o700); err != nil {
+		return err
+	}
+	file := filepath.Join(s.TLS, s.ID+".invite")
+	defer os.Remove(file) // it has the key of the node
+	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
+		return err
+	}
+	invitation, err := netquic.ReadInvitation(file)
+	if err != nil {
+		return err
+	}
+	return invitation.Unpack(s.TLS)
+}
+
+// hasDatabase reports whether there is one, or one that is being restored.
+func hasDatabase(dir string) bool {
+	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return err == nil
+	})
+}

@@ -1,0 +1,118 @@
+package daemon
+
+import (
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+const metricsPage = "../../../../docs/metrics.md"
+
+const metricsIntro = `# Metrics reference
+
+This page lists every Prometheus metric that kvd defines. A node serves its metrics at ~/metrics~ on the
+[admin listener](monitoring.md#admin-listener), together with the standard ~go_*~ and ~process_*~ metrics of the
+Prometheus Go client. [Monitoring](monitoring.md#alerts) explains which metrics to alert on.
+
+Each metric describes the node that reports it, unless its description says otherwise. Counters start at 0 when the
+node starts. [Concepts](concepts.md) defines terms such as partition, voter and incarnation.
+
+<!-- Generated from the code. To update: KVD_UPDATE_DOCS=1 go test ./cmd/kvd/... -run TestMetricsReference -->
+`
+
+// metricSections groups the metrics by name. A metric belongs to the first section that matches.
+var metricSections = []struct{ title, intro, pattern string }{
+	{"Node", "", `build_|disk_|values_|certificate_`},
+	{"Requests", "On a standalone node, the main values of the ~op~ label are ~get~, ~put~, ~delete~, ~apply~ " +
+		"(a batch) and ~scan~.\nIn a cluster, they are ~read~, ~write~, ~change~ (a linearizable update), ~batch~ " +
+		"and ~page~ (one page of a scan).\nThe ~result~ label is ~ok~ or ~error~.",
+		`request_|requests_(total|malformed|refused)`},
+	{"Client connections", "", `quic_`},
+	{"Write-ahead log and block cache", "", `engine_(wal|cache|pinned)_`},
+	{"Corruption and scrubbing", "", `engine_(scrub|corruptions|damaged)_`},
+	{"Memtables, SSTables and compaction", "", `engine_`},
+	{"Backup and restore", "", `backups?_|restore_`},
+	{"Tiering", "Only nodes that use [tiering](tiering.md) report these metrics.", `tier_`},
+	{"Cluster membership and rebalancing", clusterOnly,
+		`gossip_|duplicate_|refusing_|placement_|partitions|incarnation|topology_|clock_|moving_|stuck_|pulled_`},
+	{"Cluster reads and writes", clusterOnly, `reads_|requests_|sloppy_|objects_|store_|tombstones_`},
+	{"Hinted handoff and repair", clusterOnly, `hints_|read_repairs_|antientropy_|catchup_`},
+	{"Connections between nodes", clusterOnly, `peers?_`},
+}
+
+const clusterOnly = "Only cluster members report these metrics."
+
+// TestMetricsReference compares docs/metrics.md with the metrics that nodes export. It rewrites the
+// page if KVD_UPDATE_DOCS=1 is set.
+func TestMetricsReference(t *testing.T) {
+	rows := metricRows(t)
+	page := strings.ReplaceAll(metricsIntro, "~", "`")
+	for _, s := range metricSections {
+		page += "\n## " + s.title + "\n\n"
+		if s.intro != "" {
+			page += strings.ReplaceAll(s.intro, "~", "`") + "\n\n"
+		}
+		page += "| Metric | Type | Labels | Description |\n|---|---|---|---|\n"
+		belongs := regexp.MustCompile("^kvd_(" + s.pattern + ")")
+		for _, name := range slices.Sorted(maps.Keys(rows)) {
+			if belongs.MatchString(name) {
+				page += rows[name]
+				delete(rows, name)
+			}
+		}
+	}
+	for name := range rows {
+		t.Errorf("%s matches no entry of metricSections", name)
+	}
+	for _, source := range []string{"admin.go", "metrics.go", "metricscluster.go"} {
+		code, err := os.ReadFile(source)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range regexp.MustCompile(`"(kvd_\w+)"`).FindAllStringSubmatch(string(code), -1) {
+			if !strings.Contains(page, "`"+m[1]+"`") {
+				t.Errorf("%s defines %s, but neither aloneMetrics nor memberMetrics exports it", source, m[1])
+			}
+		}
+	}
+	if os.Getenv("KVD_UPDATE_DOCS") == "1" {
+		if err := os.WriteFile(metricsPage, []byte(page), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if stored, err := os.ReadFile(metricsPage); err != nil || string(stored) != page {
+		t.Errorf("%s is out of date (read error: %v); run this test with KVD_UPDATE_DOCS=1", metricsPage, err)
+	}
+}
+
+// metricRows returns a table row for each metric of kvd, by name.
+func metricRows(t *testing.T) map[string]string {
+	t.Helper()
+	rows := map[string]string{}
+	process := newAdmin(newHealth(), new(nodePage), slog.New(slog.DiscardHandler)).registry
+	for _, g := range []prometheus.Gatherer{aloneMetrics(t), memberMetrics(), process} {
+		families, err := g.Gather()
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, f := range families {
+			if !strings.HasPrefix(f.GetName(), "kvd_") {
+				continue
+			}
+			var labels []string
+			for _, l := range f.GetMetric()[0].GetLabel() {
+				labels = append(labels, "`"+l.GetName()+"`")
+			}
+			rows[f.GetName()] = fmt.Sprintf("| `%s` | %s | %s | %s |\n", f.GetName(),
+				strings.ToLower(f.GetType().String()), strings.Join(labels, ", "), f.GetHelp())
+		}
+	}
+	return rows
+}

@@ -1,0 +1,109 @@
+package daemon
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/page"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// key says on the page what there is of a key. Its values are for whoever could read them by HTTP
+// without having to show anything.
+func (p *nodePage) key(ctx context.Context, typed string) page.Key {
+	key := parsePrinted(typed)
+	k := page.Key{Name: display.Printable(key)}
+	c := p.node.Load()
+	if c == nil {
+		k.Error = "the node is still opening its database"
+		return k
+	}
+	n := c.n.Load()
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	store := n.store()
+	defer store.Close()
+	v, err := store.Get(ctx, key, client.ReadOptions{})
+	if err != nil {
+		k.Error = err.Error()
+	}
+	isOpen := n.http != nil && n.http.IsOpen()
+	for i, data := range v.All {
+		x := page.Value{Bytes: len(data)}
+		if isOpen {
+			x.Data = data
+		}
+		if v.Expires != nil {
+			x.Expires = v.Expires[i]
+		}
+		k.Values = append(k.Values, x)
+	}
+	k.IsHidden = !isOpen
+	if n.cluster != nil {
+		n.explainOn(ctx, key, &k)
+	}
+	return k
+}
+
+// explainOn adds where a key of a cluster is, and what each node has of it.
+func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
+	c := n.client()
+	defer c.Close()
+	x, err := c.Explain(ctx, key)
+	if err != nil {
+		k.Error = err.Error()
+		return
+	}
+	k.Where = fmt.Sprintf("Partition %d, bucket policy %s. Reason for this result: %s.",
+		x.Partition, x.Bucket, x.WinnerWhy)
+	for i := range x.Replicas {
+		r := &x.Replicas[i]
+		has := []string{r.Answer}
+		if len(r.Siblings) > 0 {
+			has = nil
+		}
+		for j := range r.Siblings {
+			has = append(has, tellWrite(&r.Siblings[j]))
+		}
+		k.Copies = append(k.Copies, page.Copy{Node: string(r.Node), IsOwner: r.Owner,
+			State: r.State, Has: strings.Join(has, "; ")})
+	}
+}
+
+// tellWrite says what somebody has written, and when.
+func tellWrite(x *wire.ExplainedItem) string {
+	what := display.Bytes(int64(x.Bytes))
+	if x.Tombstone {
+		what = "deleted"
+	}
+	if x.Version > 0 {
+		return fmt.Sprintf("%s, version %d", what, x.Version)
+	}
+	at, err := time.Parse(time.RFC3339, x.Written)
+	if err != nil {
+		return what
+	}
+	return what + ", " + at.Format("2006-01-02 15:04:05 UTC")
+}
+
+// client asks the node of a cluster without a network.
+func (n *servedNode) client() *client.ClusterClient {
+	here := func(string) (client.Caller, error) {
+		return replication.LocalCaller{Cluster: n.cluster}, nil
+	}
+	return client.NewClusterClient([]string{"here"}, here, nil)
+}
+
+// parsePrinted reads a key as it is, or in quotes as kvd prints one that is no plain text.
+func parsePrinted(text string) []byte {
+	if inner, err := strconv.Unquote(text); err == nil && text[0] == '"' {
+		return []byte(inner)
+	}
+	return []byte(text)
+}

@@ -1,0 +1,39 @@
+package daemon
+
+import (
+	"fmt"
+	"log/slog"
+
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/lsm"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier"
+)
+
+// restoring is a restore that a node goes on with while it serves; the zero value none.
+type restoring struct {
+	source lsm.RestoreSource
+	store  tier.Store
+}
+
+// openRestoring looks whether kvd restore --on-demand has made the directory.
+func openRestoring(dir string, log *slog.Logger) (r restoring, err error) {
+	u, err := backup.Resume(dir)
+	if u == nil {
+		return r, err
+	}
+	if r.store, err = nodebackup.OpenStore(u.Store); err != nil {
+		return r, fmt.Errorf("open the backup for the on-demand restore: %w", err)
+	}
+	log.Info("on-demand restore: downloading data in the background", "moment", u.Part.Moment,
+		"of", u.Part.Node, "store", u.Store, "bytes", u.Part.Bytes)
+	r.source = u.From(r.store)
+	return r, nil
+}
+
+func (r *restoring) close() error {
+	if r.store == nil {
+		return nil
+	}
+	return r.store.Close()
+}

@@ -1,0 +1,279 @@
+package daemon
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/netquic"
+	"kvd/replication/server"
+)
+
+// serveSettings are the settings of a node.
+type serveSettings struct {
+	server.Config
+
+	admin            string // "": the port after that of the node
+	memtable, cache  cli.ByteSize
+	drain, scrub     time.Duration
+	logLevel         string
+	anyAdmin         bool
+	withStdin        bool
+	http             httpSettings
+	redis, memcached tcpSettings
+	backups          nodebackup.Schedule
+	tier             TierSettings
+
+	client   *cli.ClientSettings // locates the known-nodes file of local clients
+	isMember bool                // Config.IsMember until the node is open, then what the node is
+}
+
+const serveHelp = `Serve runs a node. A new node is standalone unless --id, --join or --cluster
+makes it a member of a cluster. On its first start, the node creates its data directory. A
+standalone node also creates a TLS key pair in the subdirectory "tls". Clients verify the node by
+its public key.
+
+On SIGTERM, SIGINT or SIGHUP, the node finishes the requests in progress and closes the database.
+A second SIGTERM or SIGINT ends the process immediately, without losing any write that was
+acknowledged as durable. If the data directory or a port is in use at startup, the node waits up
+to one second for it, so a killed node can be restarted right away.
+
+Each flag can also be set in the environment (--log-level is KVD_LOG_LEVEL) or in the TOML file
+named by --config.`
+
+const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standalone node
+  kvd serve --redis 127.0.0.1:6379             # also accept Redis clients
+  kvd serve --id n1 --tls tls --data n1        # bootstrap a new cluster
+  kvd serve --join 127.0.0.1:7400 --tls tls --data n2    # add a node on the same machine
+  kvd serve --join n3.invite                   # join with a file from "kvd node invite"`
+
+func Command(env *cli.Env) *cobra.Command {
+	s := serveSettings{memtable: 64 << 20, cache: 64 << 20, client: &env.Client}
+	cmd := &cobra.Command{
+		Use:     "serve",
+		Short:   "Run a standalone node or a member of a cluster",
+		Long:    serveHelp,
+		Example: serveExample,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return nil
+			}
+			err := fmt.Errorf("unknown command %q", args[0])
+			if like := cmd.Root().SuggestionsFor(args[0]); len(like) > 0 {
+				err = fmt.Errorf("%w; did you mean %q?", err, cli.Closest(args[0], like))
+			}
+			return &cli.UsageError{Err: err}
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&s.Dir, "data", "./kvd-data", "data directory")
+	f.StringVar(&s.Listen, "listen", cli.DefaultListen,
+		"UDP address for the native QUIC protocol, used by clients and other nodes")
+	f.StringVar(&s.admin, "admin", cli.DefaultAdmin,
+		`HTTP address for the web page, metrics, health checks and profiles, or "off"`)
+	s.http.addFlags(f)
+	s.redis.addFlags(f, "redis", "Redis", "FLUSHALL and FLUSHDB")
+	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
+	s.backups.AddFlags(f)
+	s.tier.addFlags(f)
+	f.Var(&s.memtable, "memtable",
+		"size of one memtable, 64KiB to 4GiB; a node keeps up to five in memory")
+	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it")
+	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
+		"how long to wait for requests in progress when the node shuts down")
+	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
+		"the background scrub verifies all data on disk once per this period; 0 disables it")
+	f.StringVar(&s.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
+	f.BoolVar(&s.InsecureAnyClient, "insecure-any-client", false,
+		"allow unauthenticated clients when --listen is not a loopback address")
+	f.BoolVar(&s.anyAdmin, "insecure-any-admin", false,
+		"allow a non-loopback --admin address, which exposes metrics and profiles without "+
+			"authentication")
+	f.BoolVar(&s.withStdin, "with-stdin", false, "shut down when stdin is closed")
+	_ = f.MarkHidden("with-stdin") // fails only for a flag that does not exist
+	addClusterFlags(cmd, &s)
+	env.AddKnownNodesFlag(cmd, "file in which a node on a loopback address records its public key "+
+		"for local clients")
+	cli.GroupFlags(f, cli.ServerFlagGroups...)
+	cli.MarkSettings(f, "data", "listen", "admin", "memtable", "cache", "drain-timeout",
+		"scrub-period", "log-level", "insecure-any-client", "insecure-any-admin")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		s.applyDefaults(func(name string) bool { return env.Origins[name] == cli.OriginDefault })
+		// A node that joins a local standalone node gets its certificates from the conversion.
+		nodeErr := s.Check()
+		if nodeErr != nil && !errors.Is(nodeErr, server.ErrNoTLS) {
+			return nodeErr
+		}
+		if err := s.check(); err != nil {
+			return err
+		}
+		if nodeErr != nil {
+			if err := convertLocalSeed(cmd.Context(), env, &s); err != nil || s.TLS == "" {
+				return cmp.Or(err, nodeErr)
+			}
+		}
+		return serve(cmd.Context(), env, s)
+	}
+	return cmd
+}
+
+// applyDefaults clears the default addresses of a cluster member, which depend on its cluster.
+func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
+	s.isMember, s.http.chosen = s.IsMember(), !isDefault("http")
+	if s.isMember && isDefault("listen") {
+		s.Listen = ""
+	}
+	if s.isMember && isDefault("admin") && s.Cluster == "" {
+		s.admin = ""
+	}
+}
+
+// check validates the settings that server.Config.Check does not. It runs before anything is
+// changed on this or another node.
+func (s *serveSettings) check() error {
+	if s.admin != "" && s.admin != "off" {
+		if err := cli.CheckAddress("admin", s.admin); err != nil {
+			return err
+		}
+	}
+	const memtableMin, memtableMax, cacheMin = 64 << 10, 4 << 30, 64 << 10
+	if s.memtable < memtableMin || s.memtable > memtableMax {
+		return cli.Usagef("memtable %v: must be 64KiB to 4GiB", &s.memtable)
+	}
+	if s.cache != 0 && s.cache < cacheMin {
+		return cli.Usagef("cache %v: must be at least 64KiB, or 0 to disable the cache", &s.cache)
+	}
+	if s.drain < 0 {
+		return cli.Usagef("drain-timeout %v: must not be negative", s.drain)
+	}
+	if s.scrub < 0 {
+		return cli.Usagef("scrub-period %v: must not be negative", s.scrub)
+	}
+	if err := s.backups.Check(); err != nil {
+		return err
+	}
+	return s.checkReach()
+}
+
+// checkReach refuses ports that would be open to other machines, unless one insists.
+func (s *serveSettings) checkReach() error {
+	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
+		return cli.Usagef("%s can be reached from other machines, and the admin listener does not "+
+			"authenticate clients; set --admin to 127.0.0.1:PORT, or add --insecure-any-admin",
+			s.admin)
+	}
+	if err := s.http.check(s.isMember); err != nil {
+		return err
+	}
+	if err := s.redis.check(s.isMember); err != nil {
+		return err
+	}
+	return s.memcached.check(s.isMember)
+}
+
+// lastWord logs that all was closed: what has stopped without it was cut short.
+func lastWord(err error, log *slog.Logger) error {
+	if err == nil {
+		log.Info("stopped")
+	}
+	return err
+}
+
+// introduce tells the clients of this user on this machine the node's key, so that a node set up
+// anew at an address they know is not taken for somebody else. Other machines are told by people.
+func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger) {
+	if !netquic.IsLoopback(s.Listen) {
+		return
+	}
+	file, err := s.client.KnownServers()
+	if err == nil {
+		err = netquic.Remember(file, at.String(), pin)
+	}
+	if err != nil {
+		log.Warn("cannot record this node's public key in the known-nodes file", "error", err)
+	}
+}
+
+// cacheOption turns "no cache" into the engine's word for it.
+func cacheOption(size cli.ByteSize) int64 {
+	if size == 0 {
+		return -1
+	}
+	return int64(size)
+}
+
+// scrubOption turns "never" into the engine's word for it.
+func scrubOption(period time.Duration) time.Duration {
+	if period == 0 {
+		return -1
+	}
+	return period
+}
+
+// newLogger logs as text to a terminal and as JSON elsewhere, one object per line.
+func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
+	var l slog.Level
+	if err := l.UnmarshalText([]byte(level)); err != nil {
+		return nil, cli.Usagef("log-level %q: must be debug, info, warn or error", level)
+	}
+	o := &slog.HandlerOptions{Level: l}
+	if cli.IsTerminal(env.Stderr) {
+		return slog.New(slog.NewTextHandler(env.Stderr, o)), nil
+	}
+	return slog.New(slog.NewJSONHandler(env.Stderr, o)), nil
+}
+
+// greet tells whoever started the node what to try next.
+func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
+	listen := n.server.Addr().String()
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,
+			HTTP: n.httpURL(), Redis: addrOf(n.redis),
+			Memcached: addrOf(n.memcached), Data: s.Dir, OpenedSeconds: opened.Seconds()})
+	}
+	addr := ""
+	if listen != cli.DefaultListen {
+		addr = " --addr " + listen
+	}
+	if s.isMember {
+		addr += " --tls " + s.TLS
+		if s.wantsCertificates() {
+			addr += " --cert NAME"
+		}
+	}
+	byHTTP := ""
+	if url := n.httpURL(); strings.HasPrefix(url, "http:") {
+		byHTTP = "  curl " + url + "/\n"
+	}
+	if admin != "off" {
+		byHTTP += "\nWeb page: " + pageURL(admin) + "\n"
+	}
+	_, err := fmt.Fprintf(env.Stdout, `kvd is serving %s at %s (HTTP: %s).
+Try these commands in another terminal:
+
+  kvd put greeting 'hello, world'%s
+  kvd get greeting%s
+  kvd status%s
+%s
+`, s.Dir, listen, n.httpURL(), addr, addr, addr, byHTTP)
+	if err == nil && n.hello != "" {
+		_, err = fmt.Fprintln(env.Stdout, n.hello)
+	}
+	return err
+}
+
+// pageURL is where a browser on this machine finds the page of the node.
+func pageURL(admin string) string {
+	if _, port, err := net.SplitHostPort(admin); err == nil && isAnyHost(admin) {
+		admin = net.JoinHostPort("127.0.0.1", port)
+	}
+	return "http://" + admin
+}

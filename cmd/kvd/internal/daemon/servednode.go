@@ -1,0 +1,153 @@
+package daemon
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/cmd/kvd/web"
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/ring"
+	versions "kvd/replication/version"
+)
+
+// servedNode is an open node with its front ends and backups. It implements server.Service.
+type servedNode struct {
+	daemon *nodeDaemon
+
+	// See server.Components.
+	db       *lsm.DB
+	openedIn time.Duration
+	server   *netquic.Server
+	node     *replication.Node
+	pin      netquic.Pin
+	cluster  *replication.Cluster // nil for a standalone node, as are identity and peers
+	identity *netquic.ClusterIdentity
+	peers    *netquic.Peers
+
+	http             *web.Door // nil if disabled
+	redis, memcached tcpDoor   // nil if disabled
+	backups          backupRunner
+
+	hello       string // advice that is printed at startup
+	isConverted bool   // the node was standalone earlier in this process
+}
+
+// backupRunner makes the backups of a node. Tests replace it.
+type backupRunner interface {
+	replication.Backups
+	Run(ctx context.Context, flags nodebackup.Schedule)
+	Metrics() nodebackup.Metrics
+}
+
+// Start starts the front ends and announces that the node is ready.
+func (n *servedNode) Start() {
+	d, s, listen := n.daemon, n.daemon.s, n.server.Addr().String()
+	n.startDoors()
+	d.health.ready()
+	defer notifyReady(d.log)
+	if n.isConverted {
+		d.log.Info("converted to the first member of a cluster", "id", s.ID, "listen", listen,
+			"certificates", s.TLS)
+		return
+	}
+	d.log.Info("serving", "version", cli.Version(), "data", s.Dir, "listen", listen,
+		"admin", d.admin.addr(), "http", n.httpURL(), "redis", addrOf(n.redis),
+		"memcached", addrOf(n.memcached), "pin", n.pin.String(), "opened_in", n.openedIn.String())
+	if err := greet(d.env, *s, n, d.admin.addr(), n.openedIn); err != nil {
+		d.log.Warn("cannot write to stdout", "error", err)
+	}
+}
+
+// Run makes the scheduled backups.
+func (n *servedNode) Run(ctx context.Context) { n.backups.Run(ctx, n.daemon.s.backups) }
+
+// KeyChanged records the new key for local clients.
+func (n *servedNode) KeyChanged(pin netquic.Pin) {
+	n.daemon.s.introduce(n.server.Addr(), pin, n.daemon.log)
+}
+
+// Drain fails the readiness probe, so that load balancers stop sending requests, and then drains
+// the front ends.
+func (n *servedNode) Drain(ctx context.Context) {
+	n.daemon.health.drain()
+	n.drainDoors(ctx, n.daemon.log)
+}
+
+// Close closes the front ends.
+func (n *servedNode) Close() error { return n.closeDoors() }
+
+// bucketWarning is a problem with a bucket rule, and the command that fixes it.
+type bucketWarning struct{ text, command string }
+
+func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
+	f := cmd.Flags()
+	for _, x := range []struct {
+		to         *string
+		name, does string
+	}{
+		{&s.ID, "id", "name of this node in its cluster; a new node that has --id but neither " +
+			"--join nor --cluster bootstraps a new cluster"},
+		{&s.Join, "join", "join a cluster, given the addresses of members (host:port,...) or an " +
+			"invitation file"},
+		{&s.Replace, "replace", "with --join, name of the member that this node replaces; that " +
+			"member is declared dead if it is down"},
+		{&s.Advertise, "advertise", "host:port at which other nodes and clients reach this node " +
+			"(default: the --listen address)"},
+		{&s.AdvertiseClients, "advertise-clients",
+			"host:port at which clients reach this node (default: the --advertise address)"},
+		{&s.Zone, "zone",
+			"failure domain (rack or availability zone) of this node, set when it joins"},
+		{&s.Cluster, "cluster", "bootstrap a cluster from this member list, which must be the " +
+			"same on every node: id=host:port[@zone][*weight],..."},
+		{&s.Buckets, "buckets",
+			"bucket rules of a new cluster: NAME=siblings|lww|linearizable,..."},
+	} {
+		f.StringVar(x.to, x.name, "", x.does)
+		cli.MarkSettings(f, x.name)
+	}
+	f.IntVar(&s.Weight, "weight", 0,
+		"this node's share of the data relative to other nodes, set when it joins (default 1)")
+	f.IntVar(&s.Replicas, "replicas", 0, "replication factor of a new cluster. A cluster "+
+		"with fewer nodes than this number keeps fewer copies. With a factor of 3, a cluster "+
+		"that starts with one node keeps one copy of each key until it has three nodes (default 3)")
+	cli.AddTLSFlag(cmd, &s.TLS)
+	cli.MarkSettings(f, "weight", "replicas")
+}
+
+// wantsCertificates reports whether a node of a cluster lets clients in by certificate only.
+func (s *serveSettings) wantsCertificates() bool {
+	return !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen)
+}
+
+// unsuitableBuckets reports the Redis and memcached front ends whose bucket is not linearizable.
+// Plain writes work there and fill the bucket, after which its rule can no longer be changed, so
+// the operator has to learn of it at the start.
+func (s *serveSettings) unsuitableBuckets(buckets string) (all []bucketWarning) {
+	rules, _ := ring.ParseRules(buckets) // they come from the topology
+	for _, frontEnd := range []*tcpSettings{&s.redis, &s.memcached} {
+		if frontEnd.addr == "off" || rules.Rule(frontEnd.bucket).Next == versions.Linearizable {
+			continue
+		}
+		all = append(all, bucketWarning{
+			fmt.Sprintf("the bucket %s of --%s is not linearizable, so counters, locks and other "+
+				"conditional writes are refused; change its rule before clients write to it",
+				frontEnd.bucket, frontEnd.name),
+			fmt.Sprintf("kvd bucket set %s linearizable", frontEnd.bucket)})
+	}
+	return all
+}
+
+// isAnyHost reports whether an address stands for all of a machine's.
+func isAnyHost(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	ip := net.ParseIP(host)
+	return err == nil && (host == "" || ip != nil && ip.IsUnspecified())
+}

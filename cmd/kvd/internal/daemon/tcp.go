@@ -1,0 +1,112 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/redis"
+	"kvd/netquic"
+	"kvd/replication/ring"
+)
+
+// tcpSettings say where a node serves clients of another store, and which: of Redis or memcached.
+type tcpSettings struct {
+	name         string // of the flag that says where
+	addr         string // "off": nowhere
+	passwordFile string
+	password     string
+	bucket       string
+	flush        bool
+}
+
+// AddFlags adds the flags of clients of store, which delete everything by the commands in flushes.
+func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
+	s.name = name
+	clients := store + " clients"
+	f.StringVar(&s.addr, name, "off", "listen address of the "+store+" front end, host:port or off")
+	f.StringVar(&s.passwordFile, name+"-password", "",
+		"file with the password that "+clients+" must authenticate with")
+	f.StringVar(&s.bucket, name+"-bucket", ring.Atomic, "bucket that "+clients+" read and write")
+	f.BoolVar(&s.flush, name+"-flush", false,
+		"allow "+clients+" to delete all keys of their bucket with "+flushes)
+	cli.MarkSettings(f, name, name+"-password", name+"-bucket", name+"-flush")
+}
+
+// check refuses a port that others could reach without having to show anything, and reads the
+// password.
+func (s *tcpSettings) check(inCluster bool) error {
+	if s.addr == "off" {
+		return nil
+	}
+	if err := cli.CheckAddress(s.name, s.addr); err != nil {
+		return err
+	}
+	if _, err := ring.CheckRules(s.bucket + "=lww"); err != nil || s.bucket == "" {
+		return cli.Usagef("--%s-bucket %q: not a valid bucket name", s.name, s.bucket)
+	}
+	password, err := readSecret(s.name+"-password", s.passwordFile)
+	if err != nil {
+		return err
+	}
+	if s.password = password; password == "" && !inCluster && !netquic.IsLoopback(s.addr) {
+		return cli.Usagef("--%s %s would give other machines unauthenticated access to the data; "+
+			"listen on 127.0.0.1, or require a password with --%[1]s-password FILE", s.name, s.addr)
+	}
+	return nil
+}
+
+// tcpDoor is a server for clients of another store.
+type tcpDoor interface {
+	Listen(addr string) error
+	Addr() string
+	Start()
+	Shutdown(ctx context.Context) error
+	Close() error
+}
+
+// open takes the port of a door, if there is to be one. Beyond this machine a node of a cluster
+// speaks TLS, with the certificates of its cluster.
+func (s *tcpSettings) open(ctx context.Context, before *succession, n *servedNode, log *slog.Logger,
+	make func(o door.Options) tcpDoor) (tcpDoor, error) {
+	if s.addr == "off" {
+		return nil, nil
+	}
+	o := door.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
+		Version: cli.Version(), Logger: log}
+	if n.cluster == nil {
+		o.Node = n.node
+	} else if !netquic.IsLoopback(s.addr) {
+		o.TLS = n.identity.HTTPS(o.Password == "")
+	}
+	d := make(o)
+	_, err := take(ctx, before, func() (tcpDoor, error) { return d, d.Listen(s.addr) })
+	if err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
+	return d, nil
+}
+
+func makeRedis(o door.Options) tcpDoor     { return redis.New(o) }
+func makeMemcached(o door.Options) tcpDoor { return memcached.New(o) }
+
+// tcpDoors are those that the node has, by their protocols.
+func (n *servedNode) tcpDoors() map[string]tcpDoor {
+	all := map[string]tcpDoor{"Redis": n.redis, "memcached": n.memcached}
+	maps.DeleteFunc(all, func(_ string, d tcpDoor) bool { return d == nil })
+	return all
+}
+
+// addrOf is where a node has a door, "off" if it has none.
+func addrOf(d tcpDoor) string {
+	if d == nil {
+		return "off"
+	}
+	return d.Addr()
+}

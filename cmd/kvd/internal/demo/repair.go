@@ -1,0 +1,250 @@
+package demo
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+)
+
+// bringBack starts the killed nodes again, one of them without what it had on its disk, and waits
+// until they have what they missed.
+func (d *demo) bringBack(ctx context.Context) error {
+	survivor, empty := d.nodes[1], d.nodes[3]
+	if err := os.RemoveAll(empty.data); err != nil {
+		return err
+	}
+	owed, err := d.owed(ctx)
+	if err != nil {
+		return err
+	}
+	before, err := d.sentByTrees(ctx)
+	if err != nil {
+		return err
+	}
+	start := time.Now()
+	for _, n := range []*demoNode{survivor, empty} {
+		if err := d.startFounder(n); err != nil {
+			return err
+		}
+	}
+	d.say("\nRestarted n2, and restarted n4 with an empty disk.")
+	if err := d.follow(ctx, "hints", owed, func() (int, error) {
+		left, err := d.owed(ctx)
+		return owed - left, err
+	}); err != nil {
+		return err
+	}
+	hinted := time.Since(start)
+	due, err := d.awaitKeys(ctx, "repair", survivor, empty)
+	if err != nil {
+		return err
+	}
+	if err := d.awaitCaughtUp(ctx); err != nil {
+		return err
+	}
+	took := time.Since(start)
+	after, err := d.sentByTrees(ctx)
+	if err != nil {
+		return err
+	}
+	d.say("  Hinted handoff delivered %s hints in %s.\n"+
+		"  Anti-entropy compared Merkle trees and sent %s missing objects (%s).\n"+
+		"  n4 had recovered all of its %s keys after %s.", display.Count(int64(owed)),
+		display.Duration(hinted), display.Count(after.objects-before.objects),
+		display.Bytes(after.bytes-before.bytes),
+		display.Count(int64(due[empty])), display.Duration(took))
+	return d.figure("repair", map[string]any{"hints": owed, "hints_seconds": hinted.Seconds(),
+		"sent_by_trees":       after.objects - before.objects,
+		"sent_by_trees_bytes": after.bytes - before.bytes,
+		"keys_of_empty_node":  due[empty], "seconds": took.Seconds()})
+}
+
+// awaitKeys waits until these nodes hold as many keys as they should, and returns those numbers.
+func (d *demo) awaitKeys(ctx context.Context, doing string,
+	nodes ...*demoNode) (map[*demoNode]int, error) {
+	due, all := map[*demoNode]int{}, 0
+	for _, n := range nodes {
+		due[n] = d.keysOf(n)
+		all += due[n]
+	}
+	return due, d.follow(ctx, doing, all, func() (has int, err error) {
+		for n, want := range due {
+			r, err := d.ring(ctx, n)
+			if err != nil {
+				return 0, err
+			}
+			has += min(r.Objects, want)
+		}
+		return has, nil
+	})
+}
+
+// awaitCaughtUp waits until kvd health would allow the next node to be replaced. A key count cannot
+// show that: a replica also holds writes that were in doubt, which can hide a missing key. If the
+// wiped node was one of the two replicas that acknowledged that key, the other has the only copy.
+func (d *demo) awaitCaughtUp(ctx context.Context) error {
+	const timeout = 2 * time.Minute
+	for start := time.Now(); ; {
+		err := d.queryCaughtUp(ctx)
+		if err == nil || time.Since(start) > timeout {
+			return err
+		}
+		if !cli.Sleep(ctx, status.HealthRecheck) {
+			return ctx.Err()
+		}
+	}
+}
+
+func (d *demo) queryCaughtUp(ctx context.Context) error {
+	r, err := d.ring(ctx, d.nodes[0])
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	v := &status.Cluster{Ring: &r}
+	status.CloseConnections(status.QueryNodes(ctx, d.env, v, nil), nil)
+	return checkCaughtUp(v)
+}
+
+// checkCaughtUp returns an error unless every node has responded and none lacks data.
+func checkCaughtUp(v *status.Cluster) error {
+	for id, err := range v.Errs {
+		return fmt.Errorf("status of %s: %w", id, err)
+	}
+	if issues := append(v.ReplicaIssues(), v.MissedWriteIssues()...); len(issues) > 0 {
+		return fmt.Errorf("repair did not finish: %s", issues[0].What)
+	}
+	return nil
+}
+
+// follow shows how a count grows until it is all. It gives up when that stops.
+func (d *demo) follow(ctx context.Context, doing string, all int,
+	count func() (int, error)) error {
+	const patience = time.Minute
+	show := d.env.StartCounting(doing, int64(all))
+	defer show.Stop()
+	best, grown := 0, time.Now()
+	for {
+		// Whoever has just been started may not answer at first.
+		n, err := count()
+		if err == nil && n > best {
+			show.AddKeys(int64(n - best))
+			best, grown = n, time.Now()
+		}
+		switch {
+		case err == nil && n >= all:
+			return nil
+		case time.Since(grown) > patience && err != nil:
+			return err
+		case time.Since(grown) > patience:
+			return fmt.Errorf("%s: stalled at %d of %d keys for %s", doing, best, all,
+				patience)
+		}
+		select {
+		case <-time.After(200 * time.Millisecond):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// owed is the number of keys that the running nodes keep hints for.
+func (d *demo) owed(ctx context.Context) (n int, err error) {
+	for _, x := range d.nodes {
+		if x.child == nil {
+			continue
+		}
+		r, err := d.ring(ctx, x)
+		if err != nil {
+			return 0, err
+		}
+		for _, m := range r.Members {
+			n += m.Hints
+		}
+	}
+	return n, nil
+}
+
+// keysOf counts the keys that certainly exist and that a node is to hold.
+func (d *demo) keysOf(n *demoNode) (keys int) {
+	count := func(key string) {
+		if d.owns(replication.NodeID(n.id), replication.PartitionOf([]byte(key))) {
+			keys++
+		}
+	}
+	for _, name := range d.files {
+		count(name)
+	}
+	for _, w := range d.written {
+		if w.acknowledged {
+			count(w.key)
+		}
+	}
+	return keys
+}
+
+// treeTraffic is what nodes sent each other because their trees differed.
+type treeTraffic struct{ objects, bytes int64 }
+
+// sentByTrees asks the metrics of the running nodes.
+func (d *demo) sentByTrees(ctx context.Context) (sum treeTraffic, err error) {
+	for _, n := range d.nodes {
+		if n.child == nil {
+			continue
+		}
+		if err := AddCounters(ctx, n.child.ready.Admin, map[string]*int64{
+			"kvd_antientropy_sent_total":       &sum.objects,
+			"kvd_antientropy_sent_bytes_total": &sum.bytes,
+		}); err != nil {
+			return sum, fmt.Errorf("metrics of %s: %w", n.id, err)
+		}
+	}
+	return sum, nil
+}
+
+// AddCounters asks a node, at its admin address, for some counters, and adds each to the number
+// that it is to go to.
+func AddCounters(ctx context.Context, admin string, wanted map[string]*int64) error {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet,
+		"http://"+admin+"/metrics", nil)
+	if err != nil {
+		return err
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	lines, found := bufio.NewScanner(resp.Body), 0
+	for lines.Scan() {
+		name, value, _ := strings.Cut(lines.Text(), " ")
+		if to := wanted[name]; to != nil {
+			x, err := strconv.ParseFloat(value, 64)
+			if err != nil {
+				return err
+			}
+			*to += int64(x)
+			found++
+		}
+	}
+	if err := lines.Err(); err != nil {
+		return err
+	}
+	if found != len(wanted) {
+		return fmt.Errorf("found only %d of %d counters", found, len(wanted))
+	}
+	return nil
+}

@@ -1,0 +1,108 @@
+package demo
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// grow has a sixth node join, and a seventh take the place of one that is killed for good, while
+// clients write and read.
+func (d *demo) grow(ctx context.Context) error {
+	var joined, replaced time.Duration
+	var failed error
+	// Clients that never pause would use all processors of the machine, slow the moves down, and
+	// add keys that have to move too.
+	const pause = 50 * time.Millisecond
+	_, during, err := d.runLoad(ctx, time.Second, pause, func() {
+		if joined, failed = d.join(ctx, "n6"); failed != nil {
+			return
+		}
+		lost := d.nodes[2]
+		lost.kill()
+		d.nodes = slices.Delete(d.nodes, 2, 3)
+		replaced, failed = d.join(ctx, "n7", "--replace", lost.id)
+	})
+	if err == nil {
+		err = failed
+	}
+	if err == nil {
+		err = d.learnOwners(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	newcomers := d.nodes[len(d.nodes)-2:]
+	d.say("\nAdded n6, which received its share of %s keys in %s. Then killed n3 permanently and "+
+		"replaced it with n7 in %s. The clients continued throughout.\n%s",
+		display.Count(int64(d.keysOf(newcomers[0]))), display.Duration(joined),
+		display.Duration(replaced), during)
+	facts := during.facts()
+	facts["join_seconds"], facts["replace_seconds"] = joined.Seconds(), replaced.Seconds()
+	return d.figure("grow", facts)
+}
+
+// join starts a node that is no member yet and waits until nothing moves any more.
+func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Duration, error) {
+	start := time.Now()
+	addrs, err := FreePorts(1)
+	if err != nil {
+		return 0, err
+	}
+	n := &demoNode{id: id, addr: addrs[0], data: filepath.Join(d.temp, id)}
+	d.nodes = append(d.nodes, n)
+	if err := d.startNode(n, append(flags, "--id", id, "--join", d.nodes[0].addr)...); err != nil {
+		return 0, fmt.Errorf("%s: %w", id, err)
+	}
+	const patience = 2 * time.Minute
+	for {
+		m, err := d.client.Members(ctx, nil, false)
+		switch {
+		case err == nil && m.Waits == "" && m.Progress.Partitions == 0 && d.isWhole(m):
+			return time.Since(start), nil
+		case ctx.Err() != nil:
+			return 0, ctx.Err()
+		case time.Since(start) > patience && err != nil:
+			return 0, err
+		case time.Since(start) > patience:
+			return 0, fmt.Errorf("rebalancing is unfinished %s after %s joined: %s", patience, id,
+				m.Waits)
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+// isWhole reports whether the members are the nodes that run, each with its share.
+func (d *demo) isWhole(m wire.ClusterMembers) bool {
+	for _, x := range m.Members {
+		if x.State != "full" || x.Partitions == 0 {
+			return false
+		}
+	}
+	return len(m.Members) == len(d.nodes)
+}
+
+// learnOwners asks which nodes hold what.
+func (d *demo) learnOwners(ctx context.Context) error {
+	r, err := d.ring(ctx, d.nodes[0])
+	if err != nil {
+		return err
+	}
+	d.owners = make([][]replication.NodeID, len(r.Owners))
+	for part, owners := range r.Owners {
+		for _, i := range owners {
+			d.owners[part] = append(d.owners[part], r.Members[i].ID)
+		}
+	}
+	return nil
+}
+
+func (d *demo) owns(id replication.NodeID, part replication.Partition) bool {
+	return slices.Contains(d.owners[part], id)
+}

@@ -1,0 +1,101 @@
+package display
+
+import (
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+)
+
+// Printable shows bytes on one line without surprises for the terminal: as they are when all of
+// them are plain text, else quoted as in Go.
+func Printable(b []byte) string {
+	if len(b) == 0 || !utf8.Valid(b) {
+		return strconv.Quote(string(b))
+	}
+	for _, r := range string(b) {
+		if !unicode.IsPrint(r) || r == '"' || r == '\\' {
+			return strconv.Quote(string(b))
+		}
+	}
+	return string(b)
+}
+
+// Abbreviate is printable for a few words: of a long text it shows the beginning.
+func Abbreviate(b []byte) string {
+	const most = 60
+	if len(b) <= most {
+		return Printable(b)
+	}
+	return Printable(b[:most]) + "..."
+}
+
+// Escape shows a sentence on one line. Escapes replace only what a terminal might obey.
+func Escape(s string) string {
+	for _, r := range s {
+		if !unicode.IsPrint(r) || r == utf8.RuneError {
+			quoted := strconv.Quote(s)
+			return quoted[1 : len(quoted)-1]
+		}
+	}
+	return s
+}
+
+// Bytes prints a number of bytes in the unit a person would choose. Units are decimal, as
+// disks and networks are sold.
+func Bytes(n int64) string {
+	const units = "kMGTPE"
+	if n < 1000 {
+		return fmt.Sprintf("%d B", n)
+	}
+	exp := min(int(math.Log10(float64(n)))/3, len(units))
+	return fmt.Sprintf("%.1f %cB", float64(n)/math.Pow(1000, float64(exp)), units[exp-1])
+}
+
+// Rate prints bytes per second.
+func Rate(bytes int64, d time.Duration) string {
+	return Bytes(int64(float64(bytes)/max(d.Seconds(), 1e-9))) + "/s"
+}
+
+// Count formats a count with thousands separators: 12,345.
+func Count(n int64) string {
+	s := strconv.FormatInt(n, 10)
+	for i := len(s) - 3; i > 0 && s[i-1] != '-'; i -= 3 {
+		s = s[:i] + "," + s[i:]
+	}
+	return s
+}
+
+// Plural prints a count of things: 1 key, 2 keys.
+func Plural[N int | int64 | uint64](n N, thing string) string {
+	return fmt.Sprintf("%d %s", n, Noun(n, thing))
+}
+
+// Noun is the word for so many: key, keys, losses, entries.
+func Noun[N int | int64 | uint64](n N, thing string) string {
+	switch {
+	case n == 1:
+		return thing
+	case strings.HasSuffix(thing, "s"):
+		return thing + "es"
+	case strings.HasSuffix(thing, "ry"):
+		return strings.TrimSuffix(thing, "y") + "ies"
+	}
+	return thing + "s"
+}
+
+// Duration prints a duration with three digits: 1.23s, 45.6ms, 789µs.
+func Duration(d time.Duration) string {
+	switch {
+	case d >= 10*time.Second:
+		return d.Round(100 * time.Millisecond).String()
+	case d >= time.Second:
+		return d.Round(10 * time.Millisecond).String()
+	case d >= time.Millisecond:
+		return d.Round(10 * time.Microsecond).String()
+	}
+	return d.Round(time.Microsecond).String()
+}

@@ -1,0 +1,224 @@
+package formats
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// rowReader cuts CSV and its relatives into rows of fields. encoding/csv does so too, but changes
+// line ends within quotes, knows no \r as one, and holds in memory all that follows a lost quote.
+type rowReader struct {
+	text        *text
+	separator   byte
+	escapes     choice // as in tableOptions
+	plainQuotes bool   // a quote is a character like others
+	trimBefore  bool   // spaces before a field without quotes are no part of it
+	trimBehind  bool
+
+	// The last row.
+	fields [][]byte
+	quoted []bool     // of each field
+	line   int        // where it begins
+	wrong  *pairError // the first thing
+
+	bytes []byte // of all fields
+	ends  []int  // of each of them
+
+	stops [256]bool // what has a meaning outside of quotes
+}
+
+// maxRowFields bounds the memory of a row, since even an empty field costs some 30 bytes. It is
+// four times the number of columns of a spreadsheet.
+const maxRowFields = 1 << 16
+
+var quotedStops = stopsAt(`"\`)
+
+func newRowReader(t *text, separator byte, escapes choice) rowReader {
+	return rowReader{text: t, separator: separator, escapes: escapes,
+		plainQuotes: separator == '\t' && escapes == "true",
+		stops:       stopsAt(`"\` + string(rune(separator)))}
+}
+
+// next reads the next row, whose fields are valid until the next call. After a *pairError it goes
+// on with the next line.
+func (r *rowReader) next() error {
+	_, err := r.text.peek()
+	if err != nil {
+		return err
+	}
+	r.line = r.text.line
+	r.fields, r.quoted, r.wrong = r.fields[:0], r.quoted[:0], nil
+	r.bytes, r.ends = r.bytes[:0], r.ends[:0]
+	isTooWide := false
+	for last := false; !last; {
+		if len(r.ends) == maxRowFields { // read on to the end of the row, reusing the last field
+			isTooWide = true
+			r.quoted, r.ends = r.quoted[:maxRowFields-1], r.ends[:maxRowFields-1]
+			r.bytes = r.bytes[:r.ends[len(r.ends)-1]]
+		}
+		r.quoted = append(r.quoted, false)
+		if last, err = r.field(); err != nil {
+			return err
+		}
+		r.ends = append(r.ends, len(r.bytes))
+	}
+	from := 0
+	for _, end := range r.ends {
+		r.fields = append(r.fields, r.bytes[from:end])
+		from = end
+	}
+	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // of files put together
+	switch {
+	case isTooWide:
+		r.fail(r.line, 0, fmt.Sprintf("row has more than %d fields; check the line endings of "+
+			"the file", maxRowFields))
+	case len(r.bytes) > maxPairBytes:
+		r.fail(r.line, 0, fmt.Sprintf("row is longer than %d bytes", maxPairBytes))
+	case !utf8.Valid(r.bytes):
+		r.fail(r.line, 0, notText)
+	case bytes.IndexByte(r.bytes, 0) >= 0:
+		r.fail(r.line, 0, "row contains a NUL byte; if the file is UTF-16, use --encoding "+
+			"utf-16le or utf-16be")
+	}
+	if r.wrong != nil {
+		return r.wrong
+	}
+	return nil
+}
+
+// field reads a field and what ends it, and reports whether that is the end of the row.
+func (r *rowReader) field() (last bool, err error) {
+	start := len(r.bytes)
+	for {
+		r.add(r.text.until(&r.stops)...)
+		b, err := r.text.read()
+		switch {
+		case err != nil, b == r.separator, b == '\n', b == '\r':
+			r.trim(start)
+			return r.end(b, err)
+		case b == '"' && !r.plainQuotes && len(bytes.TrimLeft(r.bytes[start:], " ")) == 0:
+			r.bytes = r.bytes[:start]
+			r.quoted[len(r.quoted)-1] = true
+			return r.inQuotes()
+		case b == '\\':
+			r.backslash()
+		default:
+			r.add(b)
+		}
+	}
+}
+
+// inQuotes reads a field behind the quote that opens it.
+func (r *rowReader) inQuotes() (last bool, err error) {
+	line, column := r.text.line, r.text.column-1
+	for {
+		r.add(r.text.until(&quotedStops)...)
+		b, err := r.text.read()
+		if errors.Is(err, io.EOF) {
+			r.fail(line, column, "unterminated quote; the field extends to the end of the file")
+		}
+		if err != nil {
+			return r.end(b, err)
+		}
+		if b == '\\' {
+			r.backslash()
+			continue
+		}
+		if b == '"' {
+			if next, err := r.text.peek(); err != nil || next != '"' {
+				return r.behindQuote()
+			}
+			_, _ = r.text.read() // the second of two, which stand for one
+		}
+		r.add(b)
+	}
+}
+
+// behindQuote reads on from a closing quote to the end of the field.
+func (r *rowReader) behindQuote() (last bool, err error) {
+	for {
+		b, err := r.text.read()
+		switch {
+		case err != nil, b == '\n', b == '\r', b == r.separator && r.wrong == nil:
+			return r.end(b, err)
+		case b != ' ':
+			r.fail(r.text.line, r.text.column-1, "unexpected text after a closing quote; write a "+
+				`quote inside a field as ""`)
+		}
+	}
+}
+
+// end takes what ended a field: a separator, a line end or the end of the file.
+func (r *rowReader) end(b byte, err error) (last bool, _ error) {
+	if errors.Is(err, io.EOF) {
+		return true, nil
+	}
+	if err == nil && b == '\r' {
+		if next, err := r.text.peek(); err == nil && next == '\n' {
+			_, _ = r.text.read() // it was there a moment ago
+		}
+	}
+	return b != r.separator, err
+}
+
+// backslash takes one, and what it escapes if it does so.
+func (r *rowReader) backslash() {
+	line, column := r.text.line, r.text.column-1
+	next, err := r.text.peek()
+	if r.escapes != "true" || err != nil {
+		if r.escapes == "" && err == nil && strings.IndexByte(`\"ntrN`, next) >= 0 {
+			r.fail(line, column, fmt.Sprintf(`\%c may be an escape or literal text; specify `+
+				`--escapes or --escapes=false`, next))
+		}
+		r.add('\\')
+		return
+	}
+	_, _ = r.text.read() // peek has seen it
+	switch i := strings.IndexByte("ntrb0", next); {
+	case i >= 0:
+		r.add("\n\t\r\b\x00"[i])
+	case next == 'N':
+		r.fail(line, column, `\N (NULL) cannot be imported`)
+	case next == 'x': // a character, as cqlsh writes it
+		digits, _ := r.text.r.Peek(2)
+		c, err := strconv.ParseUint(string(digits), 16, 8)
+		if err != nil || len(digits) < 2 {
+			r.fail(line, column, `\x must be followed by two hexadecimal digits`)
+			break
+		}
+		r.add([]byte(string(rune(c)))...)
+		_, _ = r.text.read()
+		_, _ = r.text.read()
+	case 'a' <= next|0x20 && next|0x20 <= 'z', '1' <= next && next <= '9':
+		r.fail(line, column, fmt.Sprintf(`unknown escape \%c`, next))
+	default:
+		r.add(next)
+	}
+}
+
+// add keeps no more of a row that is too long than shows that.
+func (r *rowReader) add(b ...byte) {
+	if len(r.bytes) <= maxPairBytes {
+		r.bytes = append(r.bytes, b...)
+	}
+}
+
+func (r *rowReader) trim(start int) {
+	if r.trimBehind {
+		r.bytes = r.bytes[:start+len(bytes.TrimRight(r.bytes[start:], " "))]
+	}
+	if r.trimBefore {
+		r.bytes = append(r.bytes[:start], bytes.TrimLeft(r.bytes[start:], " ")...)
+	}
+}
+
+func (r *rowReader) fail(line, column int, reason string) {
+	if r.wrong == nil {
+		r.wrong = &pairError{line: line, column: column, reason: reason}
+	}
+}

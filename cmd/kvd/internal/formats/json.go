@@ -1,0 +1,218 @@
+package formats
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"kvd/cmd/kvd/internal/display"
+)
+
+// jsonReader reads objects whose members are the pairs, and arrays of pairs, each of which is an
+// object as in a line of JSON, or an array of key and value. It holds one pair in memory: a file
+// may be one line of any length.
+type jsonReader struct {
+	text   *text
+	within byte // { or [, in which the next pair is; 0 outside of both
+	begun  bool // there was a pair in it
+	raw    []byte
+}
+
+func (j *jsonReader) next() (Pair, error) {
+	for {
+		b, err := j.space()
+		if errors.Is(err, io.EOF) && j.within != 0 {
+			return Pair{}, j.broken("the file ends in the middle of " + kindOfJSON(j.within))
+		}
+		if err != nil {
+			return Pair{}, err
+		}
+		end := j.within + 2 // } and ] in ASCII
+		switch {
+		case j.within == 0 && b != '{' && b != '[':
+			return Pair{}, j.broken("expected an object or an array")
+		case j.within == 0:
+			j.within, j.begun = b, false
+			_, err = j.text.read()
+		case b == end:
+			j.within = 0
+			_, err = j.text.read()
+		case !j.begun:
+			j.begun = true
+			return j.pair()
+		case b != ',':
+			return Pair{}, j.broken("expected a comma")
+		default:
+			if _, err = j.text.read(); err == nil {
+				b, err = j.space()
+			}
+			if err == nil && b == end {
+				return Pair{}, j.broken("trailing comma")
+			}
+			j.begun = false // as if this were the first
+		}
+		if err != nil && !errors.Is(err, io.EOF) {
+			return Pair{}, err
+		}
+	}
+}
+
+// pair reads a pair, which stands in an object or in an array.
+func (j *jsonReader) pair() (it Pair, err error) {
+	it = Pair{Line: j.text.line, Column: j.text.column}
+	raw, err := j.value()
+	if err != nil {
+		return it, err
+	}
+	var wrong error
+	if j.within == '[' {
+		it.Key, it.Value, it.Expires, wrong = parseElement(raw)
+	} else {
+		it.Key, wrong = parseText(raw)
+		if b, err := j.space(); err == nil && b != ':' {
+			return it, j.broken("expected a colon and a value")
+		}
+		if _, err = j.text.read(); err == nil {
+			_, err = j.space()
+		}
+		if err == nil || errors.Is(err, io.EOF) { // value says where the file ends
+			raw, err = j.value()
+		}
+		if err != nil {
+			return it, err
+		}
+		if wrong == nil {
+			if it.Value, wrong = parseText(raw); wrong != nil {
+				wrong = fmt.Errorf("%s: %w", display.Abbreviate(it.Key), wrong)
+			}
+		}
+	}
+	if wrong != nil {
+		return it, &pairError{line: it.Line, column: it.Column, reason: wrong.Error()}
+	}
+	return it, nil
+}
+
+// parseElement returns the pair that an element of an array stands for.
+func parseElement(raw []byte) (key, value []byte, end time.Time, err error) {
+	if err := checkJSON(raw); err != nil {
+		return nil, nil, end, err
+	}
+	if raw[0] != '[' {
+		return ParsePair(raw)
+	}
+	var both []json.RawMessage
+	if err := json.Unmarshal(raw, &both); err != nil {
+		return nil, nil, end, err
+	}
+	if len(both) != 2 {
+		return nil, nil, end, fmt.Errorf("expected [key, value], found an array with %s",
+			display.Plural(len(both), "element"))
+	}
+	if key, err = parseText(both[0]); err == nil {
+		value, err = parseText(both[1])
+	}
+	return key, value, end, err
+}
+
+// parseText returns a string as its text, and a number or a boolean as it is written.
+func parseText(raw []byte) ([]byte, error) {
+	if err := checkJSON(raw); err != nil {
+		return nil, err
+	}
+	switch raw[0] {
+	case '"':
+		return unquote(raw)
+	case '{', '[', 'n':
+		return nil, fmt.Errorf("%s is not a string; convert the values with "+
+			"jq 'map_values(tostring)'", display.Abbreviate(raw))
+	}
+	return bytes.Clone(raw), nil
+}
+
+func checkJSON(raw []byte) error {
+	switch {
+	case len(raw) > maxPairBytes:
+		return fmt.Errorf("JSON value is longer than %d bytes", maxPairBytes)
+	case !utf8.Valid(raw):
+		return errors.New(notText)
+	case !json.Valid(raw):
+		return fmt.Errorf("%s is not valid JSON", display.Abbreviate(raw))
+	}
+	return nil
+}
+
+// value reads a value as it is written, which is valid until the next call. What is wrong within it
+// does not matter here.
+func (j *jsonReader) value() ([]byte, error) {
+	j.raw = j.raw[:0]
+	depth, quoted, escaped := 0, false, false
+	for {
+		if quoted && !escaped {
+			j.add(j.text.until(&quotedStops)...)
+		}
+		if depth == 0 && !quoted { // only a word or a number ends with what is behind it
+			b, err := j.text.peek()
+			ends := err == nil && strings.IndexByte(" \t\r\n,:]}", b) >= 0
+			switch {
+			case ends && len(j.raw) == 0:
+				return nil, j.broken("expected a value")
+			case ends, errors.Is(err, io.EOF) && len(j.raw) > 0:
+				return j.raw, nil
+			}
+		}
+		b, err := j.text.read()
+		if errors.Is(err, io.EOF) {
+			return nil, j.broken("the file ends in the middle of " + kindOfJSON(j.within))
+		}
+		if err != nil {
+			return nil, err
+		}
+		j.add(b)
+		switch {
+		case escaped:
+			escaped = false
+		case quoted && b == '\\':
+			escaped = true
+		case b == '"':
+			quoted = !quoted
+		case quoted:
+		case b == '{', b == '[':
+			depth++
+		case b == '}', b == ']':
+			depth--
+		}
+		if depth == 0 && !quoted && strings.IndexByte(`"}]`, b) >= 0 {
+			return j.raw, nil
+		}
+	}
+}
+
+// add keeps no more of a value that is too long than shows that.
+func (j *jsonReader) add(b ...byte) {
+	if len(j.raw) <= maxPairBytes {
+		j.raw = append(j.raw, b...)
+	}
+}
+
+// space skips what has no meaning in JSON and returns what is behind it, which is read next.
+func (j *jsonReader) space() (byte, error) {
+	for {
+		b, err := j.text.peek()
+		if err != nil || strings.IndexByte(" \t\r\n", b) < 0 {
+			return b, err
+		}
+		_, _ = j.text.read() // peek has seen it
+	}
+}
+
+// broken is the error of a place from which the file cannot be read on.
+func (j *jsonReader) broken(reason string) error {
+	return &pairError{line: j.text.line, column: j.text.column, last: true,
+		reason: "invalid JSON: " + reason}
+}

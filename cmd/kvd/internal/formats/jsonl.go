@@ -1,0 +1,75 @@
+package formats
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+)
+
+// jsonlReader reads a pair a line, as an export writes them.
+type jsonlReader struct{ lines *lineReader }
+
+func (j *jsonlReader) next() (Pair, error) {
+	line, err := j.lines.next()
+	if err != nil {
+		return Pair{}, err
+	}
+	it := Pair{Line: j.lines.number}
+	if it.Key, it.Value, it.Expires, err = ParsePair(bytes.TrimSpace(line)); err != nil {
+		return Pair{}, &pairError{line: it.Line, reason: err.Error()}
+	}
+	return it, nil
+}
+
+// lineReader cuts a file into lines. They end with \n, \r\n or \r.
+type lineReader struct {
+	r      *bufio.Reader
+	long   []byte // a line that is longer than the buffer of r
+	number int    // of the line that next returned
+}
+
+func newLineReader(r io.Reader) *lineReader {
+	return &lineReader{r: bufio.NewReaderSize(&newlines{r: r}, windowBytes)}
+}
+
+// next returns the next line that is not blank, without the space around it. It is valid until the
+// next call. One that is too long is skipped.
+func (l *lineReader) next() ([]byte, error) {
+	for {
+		l.number++
+		line, err := l.read()
+		if err != nil {
+			return nil, err
+		}
+		line = bytes.Trim(bytes.TrimPrefix(line, []byte(byteOrderMark)), " \t\r\n\v\f")
+		if len(line) > 0 {
+			return line, nil
+		}
+	}
+}
+
+func (l *lineReader) read() ([]byte, error) {
+	l.long = l.long[:0]
+	for read := 0; ; {
+		part, err := l.r.ReadSlice('\n')
+		read += len(part)
+		switch {
+		case errors.Is(err, bufio.ErrBufferFull):
+			if read <= maxPairBytes {
+				l.long = append(l.long, part...)
+			}
+			continue
+		case err != nil && (!errors.Is(err, io.EOF) || read == 0):
+			return nil, err
+		case read > maxPairBytes:
+			return nil, &pairError{line: l.number,
+				reason: fmt.Sprintf("line is longer than %d bytes", maxPairBytes)}
+		case read > len(part):
+			l.long = append(l.long, part...)
+			part = l.long
+		}
+		return part, nil
+	}
+}

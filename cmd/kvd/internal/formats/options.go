@@ -1,0 +1,93 @@
+package formats
+
+import (
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+)
+
+// The forms of a file of pairs.
+const (
+	CSV   = "csv"
+	TSV   = "tsv"
+	JSON  = "json"
+	JSONL = "jsonl"
+	Redis = "redis"
+)
+
+// wanted says what a file of a form looks like.
+var wanted = map[string]string{
+	CSV:  "expected a header with the columns key and value, then one pair per row",
+	TSV:  "expected a header with the columns key and value, then one pair per row",
+	JSON: `expected {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]`,
+	JSONL: `expected one {"key":"k","value":"v"} per line; use jq -c . to put each object on ` +
+		`one line, or --form json to import each field of an object as a key`,
+	Redis: "expected one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli",
+}
+
+// Options say how a file is read where it does not say so itself.
+type Options struct {
+	Format, encoding string
+	table            tableOptions
+}
+
+func (o *Options) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.Format, "form", "",
+		"input format: csv, tsv, json, jsonl or redis (default: detected from the input)")
+	f.StringVar(&o.encoding, "encoding", "",
+		"input encoding: utf-8, utf-16le, utf-16be or windows-1252 (default: UTF-8, or UTF-16 if "+
+			"detected)")
+	f.StringVar(&o.table.columns, "columns", "",
+		"CSV columns that hold the key and the value: two names (id,city), or two numbers (1,2) "+
+			"if there is no header")
+	f.StringVar(&o.table.separator, "separator", "",
+		"CSV field separator (default: detected from the input)")
+	escapes := f.VarPF(&o.table.escapes, "escapes", "",
+		`interpret backslash escapes such as \n in CSV fields; --escapes=false keeps backslashes `+
+			"as they are")
+	escapes.NoOptDefVal = "true"
+}
+
+// choice is a flag that is true, false or not given.
+type choice string
+
+func (c *choice) String() string { return string(*c) }
+func (c *choice) Type() string   { return "bool" }
+
+func (c *choice) Set(s string) error {
+	is, err := strconv.ParseBool(s)
+	*c = choice(strconv.FormatBool(is))
+	return err
+}
+
+// Check refuses what no file is read by, and everything when there is no file.
+func (o *Options) Check(noFile bool) error {
+	_, form := wanted[o.Format]
+	_, encoding := Encodings[o.encoding]
+	separator := strings.ReplaceAll(o.table.separator, `\t`, "\t")
+	_, columnsErr := parseColumns(o.table.columns)
+	switch table := o.table != (tableOptions{}); {
+	case noFile && *o != (Options{}):
+		return cli.Usagef("--dir cannot be used with --form, --encoding, --columns, --separator " +
+			"or --escapes")
+	case !form && o.Format != "":
+		return cli.Usagef("form %q: must be csv, tsv, json, jsonl or redis", o.Format)
+	case !encoding && o.encoding != "":
+		return cli.Usagef("encoding %q: must be utf-8, utf-16le, utf-16be or windows-1252",
+			o.encoding)
+	case separator != "" && (len(separator) != 1 || separator[0] >= utf8.RuneSelf ||
+		strings.Contains("\\\"\r\n ", separator)):
+		return cli.Usagef(`separator %q: must be a single character, such as ";" or \t`, separator)
+	case columnsErr != nil:
+		return columnsErr
+	case table && form && o.Format != CSV && o.Format != TSV:
+		return cli.Usagef(
+			"--columns, --separator and --escapes apply only to csv and tsv, not to %s",
+			o.Format)
+	}
+	return nil
+}

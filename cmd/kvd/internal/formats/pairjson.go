@@ -1,0 +1,291 @@
+package formats
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// PairJSON is a pair as a JSON object. Text is in key and value; what is not UTF-8, which a JSON
+// string cannot hold, is base64 in key_b64 and value_b64.
+type PairJSON struct {
+	Key         *string `json:"key,omitempty"`
+	KeyBase64   []byte  `json:"key_b64,omitempty"`
+	Value       *string `json:"value,omitempty"`
+	ValueBase64 []byte  `json:"value_b64,omitempty"`
+	Expires     string  `json:"expires,omitempty"` // when the value ends; absent: never
+}
+
+func KeyJSON(key []byte) (p PairJSON) {
+	if s := string(key); utf8.ValidString(s) {
+		p.Key = &s
+	} else {
+		p.KeyBase64 = key
+	}
+	return p
+}
+
+func MakePairJSON(key, value []byte) PairJSON {
+	p := KeyJSON(key)
+	if s := string(value); utf8.ValidString(s) {
+		p.Value = &s
+	} else {
+		p.ValueBase64 = value
+	}
+	return p
+}
+
+// ExpiringPairJSON is MakePairJSON for a value that ends at a time, zero for never.
+func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
+	p := MakePairJSON(key, value)
+	if !end.IsZero() {
+		p.Expires = end.UTC().Format(time.RFC3339Nano)
+	}
+	return p
+}
+
+// ParsePair returns the pair that a line of JSON stands for, and when its value ends: zero for
+// never.
+func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
+	switch {
+	case !utf8.Valid(line):
+		err = errors.New(notText + "; put binary data in key_b64 or value_b64")
+	case len(line) == 0 || line[0] != '{':
+		err = fmt.Errorf("invalid record: %s is not a JSON object", display.Abbreviate(line))
+	case !json.Valid(line):
+		err = notJSON(line)
+	}
+	if err != nil {
+		return nil, nil, end, err
+	}
+	var p pairFields
+	for rest := line[1:]; ; {
+		var name, raw []byte
+		if name, raw, rest = nextMember(rest); name == nil {
+			if key, value, err = p.pair(); err == nil {
+				end, err = p.end()
+			}
+			return key, value, end, err
+		}
+		if err := p.set(name, raw); err != nil {
+			return nil, nil, end, fmt.Errorf("invalid record: %w", err)
+		}
+	}
+}
+
+// notJSON says why a line that begins with { is no JSON object.
+func notJSON(line []byte) error {
+	var whole json.RawMessage
+	err := json.Unmarshal(line, &whole)
+	at := int64(0)
+	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+		at = syntax.Offset
+	}
+	switch {
+	case strings.Contains(err.Error(), "after top-level value"):
+		return errors.New("more than one object on the line")
+	case at >= int64(len(line)):
+		return errors.New("invalid record: the line ends in the middle of an object")
+	}
+	return fmt.Errorf("invalid JSON at byte %d: %w", at, err)
+}
+
+// nextMember cuts the next member off the inside of a valid object whose values so far were strings
+// or null. There is none if name is nil. A value of another kind is returned with all behind it.
+func nextMember(b []byte) (name, value, rest []byte) {
+	b = bytes.TrimLeft(b, " \t\r\n,")
+	if b[0] != '"' {
+		return nil, nil, nil
+	}
+	n := stringBytes(b)
+	name, b = b[:n], bytes.TrimLeft(b[n:], " \t\r\n:")
+	n = len(b)
+	if b[0] == '"' {
+		n = stringBytes(b)
+	} else if b[0] == 'n' {
+		n = len("null")
+	}
+	return name, b[:n], b[n:]
+}
+
+// stringBytes is the length of the JSON string at the start of b, with its quotes.
+func stringBytes(b []byte) int {
+	for i := 1; ; i++ {
+		i += bytes.IndexAny(b[i:], `"\`)
+		if b[i] == '"' {
+			return i + 1
+		}
+		i++ // the character that is escaped
+	}
+}
+
+// The fields of a pair as a JSON object.
+const (
+	fieldKey = iota
+	fieldKeyBase64
+	fieldValue
+	fieldValueBase64
+	fieldExpires
+)
+
+var fieldNames = [...]string{"key", "key_b64", "value", "value_b64", "expires"}
+
+// pairFields are what an object has of the fields of a pair; nil for what it has not.
+type pairFields [len(fieldNames)][]byte
+
+// set takes one member, as it is written in JSON.
+func (p *pairFields) set(name, raw []byte) error {
+	text, err := unquote(name)
+	if err != nil {
+		return err
+	}
+	i := slices.IndexFunc(fieldNames[:], func(field string) bool {
+		return strings.EqualFold(field, string(text))
+	})
+	switch {
+	case i < 0:
+		return fmt.Errorf("unknown field %q", text)
+	case p[i] != nil:
+		return fmt.Errorf("duplicate field %s", name)
+	case string(raw) == "null":
+		return nil
+	case raw[0] != '"' && i == fieldExpires:
+		return errors.New(notTime([]byte(kindOfJSON(raw[0]))))
+	case raw[0] != '"':
+		return fmt.Errorf("%s is %s but must be a string; convert it with jq -c '.%s |= tostring'",
+			name, kindOfJSON(raw[0]), text)
+	}
+	if i == fieldKeyBase64 || i == fieldValueBase64 {
+		p[i] = []byte{}
+		if err = json.Unmarshal(raw, &p[i]); err != nil {
+			err = fmt.Errorf("%s is not base64: %w", name, err)
+		}
+		return err
+	}
+	p[i], err = unquote(raw)
+	return err
+}
+
+// kindOfJSON names what a value is that begins so.
+func kindOfJSON(first byte) string {
+	switch first {
+	case 't', 'f':
+		return "a boolean"
+	case '{':
+		return "an object"
+	case '[':
+		return "an array"
+	}
+	return "a number"
+}
+
+// unquote returns the text that a JSON string stands for.
+func unquote(raw []byte) ([]byte, error) {
+	if bytes.IndexByte(raw, '\\') < 0 {
+		return append([]byte{}, raw[1:len(raw)-1]...), nil
+	}
+	if half := loneSurrogate(raw); half != "" {
+		return nil, fmt.Errorf("%s is an unpaired surrogate; put binary data in key_b64 or "+
+			"value_b64", half)
+	}
+	var s string
+	err := json.Unmarshal(raw, &s)
+	return []byte(s), err
+}
+
+// pair returns what the object means.
+func (p *pairFields) pair() (key, value []byte, err error) {
+	switch {
+	case (p[fieldKey] == nil) == (p[fieldKeyBase64] == nil):
+		return nil, nil, errors.New(`exactly one of "key" and "key_b64" must be set`)
+	case (p[fieldValue] == nil) == (p[fieldValueBase64] == nil):
+		return nil, nil, errors.New(`exactly one of "value" and "value_b64" must be set`)
+	case p[fieldKey] == nil:
+		key = p[fieldKeyBase64]
+	default:
+		key = p[fieldKey]
+	}
+	if value = p[fieldValue]; value == nil {
+		value = p[fieldValueBase64]
+	}
+	return key, value, nil
+}
+
+// end returns when the value ends, zero for never.
+func (p *pairFields) end() (time.Time, error) {
+	if p[fieldExpires] == nil {
+		return time.Time{}, nil
+	}
+	t, err := time.Parse(time.RFC3339Nano, string(p[fieldExpires]))
+	if err != nil || t.UnixMilli() > wire.MaxExpires {
+		return t, errors.New(notTime(p[fieldExpires]))
+	}
+	return t, nil
+}
+
+func notTime(expires []byte) string {
+	return fmt.Sprintf("expires is %s but must be a time such as 2030-01-31T18:00:00Z, no later "+
+		"than the year 9999", display.Abbreviate(expires))
+}
+
+// loneSurrogate returns the first escape in a line of well-formed JSON that is one half of a
+// surrogate pair without the other, which the decoder would replace by U+FFFD; else "".
+func loneSurrogate(line []byte) string {
+	const escapeBytes = len(`\uXXXX`)
+	for i := 0; i < len(line); i++ {
+		if line[i] != '\\' {
+			continue
+		}
+		first := escaped(line[i:])
+		switch {
+		case first < 0:
+			i++ // the character that is escaped, which may be a backslash
+		case !utf16.IsSurrogate(first):
+			i += escapeBytes - 1
+		case utf16.DecodeRune(first, escaped(line[i+escapeBytes:])) == unicode.ReplacementChar:
+			return string(line[i : i+escapeBytes])
+		default:
+			i += 2*escapeBytes - 1
+		}
+	}
+	return ""
+}
+
+// escaped returns what the escape \uXXXX at the start of b stands for, -1 if there is none.
+func escaped(b []byte) rune {
+	if len(b) < 6 || b[0] != '\\' || b[1] != 'u' {
+		return -1
+	}
+	n, err := strconv.ParseUint(string(b[2:6]), 16, 16)
+	if err != nil {
+		return -1
+	}
+	return rune(n)
+}
+
+// ValuesJSON is a key with its values.
+type ValuesJSON struct {
+	PairJSON
+	Siblings []PairJSON `json:"siblings,omitempty"` // values besides the first
+}
+
+func MakeValuesJSON(key []byte, v replication.Values) ValuesJSON {
+	j := ValuesJSON{PairJSON: ExpiringPairJSON(key, v.All[0], cli.ExpiryOf(v, 0))}
+	for i := 1; i < len(v.All); i++ {
+		j.Siblings = append(j.Siblings, ExpiringPairJSON(key, v.All[i], cli.ExpiryOf(v, i)))
+	}
+	return j
+}

@@ -1,0 +1,264 @@
+package formats
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+)
+
+// Reader takes the pairs out of a file of one form.
+type Reader interface {
+	// next returns the next pair, io.EOF behind the last one. After a *pairError that is not the
+	// last the next call goes on behind it; any other error ends the file.
+	next() (Pair, error)
+}
+
+// pairError is what is wrong with one pair of a file.
+type pairError struct {
+	line, column int // column is 0 where the line says enough
+	reason       string
+	harmless     bool // no pair is lost by it
+	last         bool // nothing behind it can be read
+}
+
+func (e *pairError) Error() string { return e.reason }
+
+// fileError is a file that holds no pairs in the form that it is read in.
+type fileError struct{ reason, hint string }
+
+func (e *fileError) Error() string { return e.reason }
+func (e *fileError) Hint() string  { return e.hint }
+
+const (
+	// maxPairBytes bounds the text of a pair: the largest one with every byte escaped as \u00XX.
+	maxPairBytes = 6*(lsm.MaxValueBytes+lsm.MaxKeyBytes) + 1024
+
+	// strangePairsMax is how many errors there may be before the first pair: a file with more is of
+	// another form.
+	strangePairsMax = 10_000
+)
+
+// Open returns a reader for the form that the file has, and that form.
+func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
+	err error) {
+	r, err := openText(name, in, o.encoding)
+	if err != nil {
+		return nil, "", err
+	}
+	if form = o.Format; form == "" {
+		if form, err = formOf(name, r, o.table != (tableOptions{})); err != nil {
+			return nil, "", err
+		}
+	}
+	switch form {
+	case CSV, TSV:
+		pairs, err = openTable(name, r, form, o.table)
+	case JSON:
+		pairs = &jsonReader{text: newText(r)}
+	case Redis:
+		pairs = &redisReader{lines: newLineReader(r)}
+	case JSONL:
+		pairs = &jsonlReader{lines: newLineReader(r)}
+		start, _ := startOf(r) // an error comes again
+		if bytes.HasPrefix(bytes.TrimSpace(start), []byte("[")) {
+			err = &fileError{name + " is a JSON array, not JSON Lines",
+				"pass it as FILE, without --jsonl or --form"}
+		}
+	}
+	return pairs, form, err
+}
+
+// formOf tells the form of a file by its beginning; a table, which may begin with anything, by its
+// name and by the options for one.
+func formOf(name string, r *bufio.Reader, table bool) (string, error) {
+	window, err := r.Peek(windowBytes)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return "", fmt.Errorf("%s: %w", name, err)
+	}
+	start := bytes.TrimSpace(window)
+	base := strings.TrimSuffix(strings.ToLower(name), ".gz")
+	switch ext := filepath.Ext(base); {
+	case len(start) == 0:
+		return "", &fileError{name + " is empty", "to accept empty input, use --form jsonl"}
+	case ext == ".tsv", ext == ".tab":
+		return TSV, nil
+	case table && ext != ".csv" && isJSON(start):
+		return "", &fileError{name + " is JSON, but --columns, --separator and --escapes are " +
+			"for CSV and TSV only", "to choose two fields of JSON records, convert them first: " +
+			"jq -c '.[] | {key: .id, value: .name}'"}
+	case ext == ".csv", table:
+		return CSV, nil
+	case start[0] == '[':
+		return JSON, nil
+	case ext == ".jsonl", ext == ".ndjson":
+		return JSONL, nil
+	case start[0] == '{':
+		return formOfObject(start), nil
+	case redisCommand.Match(start) && redisSet.Match(start):
+		return Redis, nil
+	case ext == ".json", ext == ".redis":
+		return ext[1:], nil
+	}
+	return CSV, nil
+}
+
+// isJSON reports whether the beginning of a file is that of JSON arrays or objects.
+func isJSON(start []byte) bool {
+	if start[0] != '[' && start[0] != '{' {
+		return false
+	}
+	for d := json.NewDecoder(bytes.NewReader(start)); ; {
+		var value json.RawMessage
+		if err := d.Decode(&value); err != nil {
+			return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		}
+		rest := bytes.TrimLeft(start[d.InputOffset():], " \r")
+		if value[0] != '[' && value[0] != '{' || len(rest) > 0 && rest[0] != '\n' {
+			return false // a row of a table whose first field looks like JSON
+		}
+	}
+}
+
+// A file of commands of Redis begins with one, and has a SET.
+var (
+	redisCommand = regexp.MustCompile(`(?i)^"?[a-z]+"?\s`)
+	redisSet     = regexp.MustCompile(`(?im)^\s*"?p?set(ex)?"?[ \t]+\S+[ \t]+\S`)
+)
+
+// formOfObject tells lines of pairs from one object whose members are the pairs. An object that has
+// fields of a pair is not taken for the latter: where it is, reading it as a line says so.
+func formOfObject(start []byte) string {
+	d := json.NewDecoder(bytes.NewReader(start))
+	if _, err := d.Token(); err != nil {
+		return JSONL
+	}
+	var fields [len(fieldNames)]bool
+	for d.More() {
+		name, err := d.Token()
+		if err != nil {
+			break
+		}
+		i := slices.IndexFunc(fieldNames[:], func(field string) bool {
+			return strings.EqualFold(field, fmt.Sprint(name))
+		})
+		if i >= 0 {
+			fields[i] = true
+		}
+		var value json.RawMessage
+		if d.Decode(&value) != nil {
+			break
+		}
+	}
+	key := fields[fieldKey] || fields[fieldKeyBase64]
+	value := fields[fieldValue] || fields[fieldValueBase64]
+	_, err := d.Token() // the end of the object
+	whole := err == nil
+	if whole {
+		_, err = d.Token()
+	}
+	if key && value || !whole && (key || value) || whole && !errors.Is(err, io.EOF) {
+		return JSONL
+	}
+	return JSON
+}
+
+// Read calls emit for every pair of a file. What is no pair is passed to skip, with its
+// place, the reason and whether it counts as a failure. A file without any pair is refused.
+func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) error,
+	skip func(place, reason string, failed bool)) error {
+	var before []*pairError // the first pair
+	failures, found := 0, false
+	leaveOut := func(e *pairError) {
+		skip(Position(name, e.line, e.column), e.reason, !e.harmless)
+	}
+	for found || failures < strangePairsMax {
+		it, err := pairs.next()
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		wrong, isPair := errors.AsType[*pairError](err)
+		switch {
+		case isPair && wrong.last && !found:
+			return wrong.in(name, form)
+		case isPair && wrong.last:
+			wrong.reason += "; the rest of the file was not imported"
+			leaveOut(wrong)
+			return nil
+		case isPair && found:
+			leaveOut(wrong)
+			continue
+		case isPair:
+			before = append(before, wrong)
+			if !wrong.harmless {
+				failures++
+			}
+			continue
+		case err != nil:
+			return fmt.Errorf("%s: %w", name, err)
+		}
+		if !found {
+			found = true
+			for _, e := range before {
+				leaveOut(e)
+			}
+		}
+		it.Size = int64(len(it.Value))
+		if err := emit(it); err != nil {
+			return err
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+	}
+	if !found && failures > 0 {
+		return noPairs(name, form, before, failures)
+	}
+	return nil
+}
+
+// in is the error of a whole file that has this one.
+func (e *pairError) in(name, form string) *fileError {
+	place := display.Printable([]byte(Position(name, e.line, e.column)))
+	return &fileError{place + ": " + display.Escape(e.reason), wanted[form]}
+}
+
+// noPairs is the error of a file that has no pair.
+func noPairs(name, form string, before []*pairError, failures int) error {
+	first := before[slices.IndexFunc(before, func(e *pairError) bool { return !e.harmless })]
+	whole := first.in(name, form)
+	if failures > 1 {
+		whole.reason += fmt.Sprintf("; none of the %d records is valid", failures)
+	}
+	return whole
+}
+
+// Position names a place in a file as compilers do.
+func Position(file string, line, column int) string {
+	if column == 0 {
+		return fmt.Sprintf("%s:%d", file, line)
+	}
+	return fmt.Sprintf("%s:%d:%d", file, line, column)
+}
+
+// Pair is one pair on its way into the store. A file's value is read by whoever writes it.
+type Pair struct {
+	Key     []byte
+	Value   []byte
+	Expires time.Time // of the value; zero: it stays
+	File    string    // its name below the directory; empty when value is the value
+	Size    int64
+
+	Line, Column int // where a pair is in a file of pairs; column 0 is all of the line
+}

@@ -1,0 +1,73 @@
+package formats
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/redis"
+	"kvd/cmd/kvd/redis/resp"
+)
+
+// redisReader reads commands of Redis as redis-cli takes them, of which SET, SETEX and PSETEX make
+// a pair.
+type redisReader struct{ lines *lineReader }
+
+func (r *redisReader) next() (Pair, error) {
+	line, err := r.lines.next()
+	if err != nil {
+		return Pair{}, err
+	}
+	it, err := parseSet(line, time.Now())
+	it.Line = r.lines.number
+	if err != nil {
+		return Pair{}, &pairError{line: it.Line, reason: err.Error()}
+	}
+	return it, nil
+}
+
+// parseSet returns the pair that a line with such a command writes, if that is done now.
+func parseSet(line []byte, now time.Time) (it Pair, err error) {
+	if !utf8.Valid(line) {
+		return it, errors.New(notText + `; write binary data as "\xff"`)
+	}
+	words, err := resp.SplitWords(line)
+	if err != nil {
+		return it, err
+	}
+	command := strings.ToUpper(string(words[0]))
+	option, hasTime := map[string]string{"SETEX": "EX", "PSETEX": "PX"}[command]
+	switch {
+	case command != "SET" && !hasTime:
+		return it, fmt.Errorf("unsupported command %s; only SET, SETEX and PSETEX are imported",
+			display.Abbreviate([]byte(command)))
+	case hasTime && len(words) != 4:
+		return it, fmt.Errorf("%s requires a key, a TTL and a value", command)
+	case hasTime:
+		end, ok := redis.EndOf([]byte(option), words[2], now.UnixMilli())
+		if !ok {
+			return it, fmt.Errorf("%s has the invalid TTL %s; it must be a positive integer",
+				command, display.Abbreviate(words[2]))
+		}
+		return Pair{Key: words[1], Value: words[3], Expires: time.UnixMilli(end)}, nil
+	case len(words) < 3:
+		return it, errors.New("SET requires a key and a value")
+	}
+	it.Key, it.Value = words[1], words[2]
+	switch options := words[3:]; len(options) {
+	case 0:
+		return it, nil
+	case 2:
+		if end, ok := redis.EndOf(options[0], options[1], now.UnixMilli()); ok {
+			it.Expires = time.UnixMilli(end)
+			return it, nil
+		}
+	}
+	behind := display.Abbreviate(bytes.Join(words[3:], []byte(" ")))
+	return it, fmt.Errorf("unexpected %s after the value; only EX, PX, EXAT or PXAT with a "+
+		"positive integer may follow, and a value with spaces must be quoted", behind)
+}

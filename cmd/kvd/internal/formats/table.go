@@ -1,0 +1,319 @@
+package formats
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/base64"
+	"encoding/csv"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+)
+
+// tableOptions say how a table is read where it does not say so itself.
+type tableOptions struct {
+	columns   string // of keys and of values: names, or numbers from 1 where there is no header
+	separator string
+	escapes   choice // without one, a backslash that can be an escape is an error
+}
+
+const (
+	separators    = ",;\t|"
+	headerRowsMax = 20  // among which the header is looked for
+	sampleRowsMax = 100 // which a separator must fit where there is no header
+)
+
+// tableReader reads a table, of which two columns are the pairs.
+type tableReader struct {
+	rows rowReader
+	columns
+	base64 [2]bool   // what the two columns hold
+	header [2]string // what it says of them
+	width  int       // of the header, or of the first row
+	begun  bool      // a row below the header was read
+	notes  []*pairError
+}
+
+// columns are the two of the keys and of the values.
+type columns struct {
+	names    [2]string // empty for the usual ones
+	at       [2]int    // where they are, from 0
+	numbered bool      // they have no names: there is no header
+}
+
+func parseColumns(s string) (c columns, err error) {
+	if s == "" {
+		return c, nil
+	}
+	names, err := csv.NewReader(strings.NewReader(s)).Read()
+	numbers := 0
+	for i := range min(len(names), len(c.names)) {
+		c.names[i] = strings.TrimSpace(names[i])
+		if n, err := strconv.Atoi(c.names[i]); err == nil && n > 0 {
+			c.at[i] = n - 1
+			numbers++
+		}
+	}
+	c.numbered = numbers == len(c.names)
+	if err != nil || len(names) != len(c.names) || numbers == 1 || c.names[0] == c.names[1] {
+		return c, cli.Usagef("columns %q: must be the key column and the value column, as two "+
+			"names or, for a file without a header, as two numbers", s)
+	}
+	return c, nil
+}
+
+// saidSeparator is a first line that tells spreadsheets the separator.
+var saidSeparator = regexp.MustCompile(`(?i)^"?sep=([,;|\t])"?(\r\n?|\n)`)
+
+// openTable finds out how a table is written and reads its header.
+func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tableReader, error) {
+	c, err := parseColumns(o.columns)
+	if err != nil {
+		return nil, err
+	}
+	window, err := r.Peek(windowBytes)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return nil, fmt.Errorf("%s: %w", name, err)
+	}
+	whole, possible, firstLine := err != nil, separators, 1
+	if said := saidSeparator.FindSubmatch(window); said != nil {
+		possible, firstLine = string(said[1]), 2
+		window = window[len(said[0]):]
+		_, _ = r.Discard(len(said[0])) // is in the buffer
+	}
+	switch {
+	case o.separator != "":
+		possible = strings.ReplaceAll(o.separator, `\t`, "\t")
+	case form == TSV && c.numbered:
+		possible = "\t"
+	}
+	var fitting []byte
+	for _, separator := range []byte(possible) {
+		sample := newTable(bufio.NewReader(bytes.NewReader(window)), separator, c, o.escapes)
+		if c.numbered && len(possible) == 1 || sample.fits(whole) {
+			fitting = append(fitting, separator)
+		}
+	}
+	if len(fitting) != 1 {
+		return nil, noTable(Position(name, firstLine, 0), window, fitting, c)
+	}
+	t := newTable(r, fitting[0], c, o.escapes)
+	t.rows.text.line = firstLine
+	if t.numbered {
+		return t, nil
+	}
+	err = t.readHeader()
+	if wrong, ok := errors.AsType[*pairError](err); ok {
+		err = wrong.in(name, form)
+	}
+	return t, err
+}
+
+func newTable(r *bufio.Reader, separator byte, c columns, escapes choice) *tableReader {
+	return &tableReader{columns: c, rows: newRowReader(newText(r), separator, escapes)}
+}
+
+// noTable is the error of a beginning that fits no separator, or several.
+func noTable(place string, window, fitting []byte, c columns) error {
+	if len(fitting) > 1 {
+		return &fileError{fmt.Sprintf("%s: ambiguous separator: %q or %q", place, fitting[0],
+			fitting[1]), fmt.Sprintf("choose one, for example: --separator %q", fitting[0])}
+	}
+	end := bytes.IndexAny(window, "\r\n")
+	if end < 0 {
+		end = len(window)
+	}
+	first := display.Abbreviate(window[:end])
+	if c.numbered {
+		return &fileError{fmt.Sprintf("%s: cannot detect a separator that yields rows of equal "+
+			"length with columns %s and %s; the first line is: %s", place, c.names[0], c.names[1],
+			first), "specify the separator, for example: --separator ';'"}
+	}
+	key, value := cmp.Or(c.names[0], "key"), cmp.Or(c.names[1], "value")
+	hint := "select the columns with --columns id,name (or 1,2 without a header); if the file " +
+		"is not CSV, specify --form"
+	if c.names[0] != "" {
+		hint = "use the names in the file's header, or column numbers such as 1,2 if it has none"
+	}
+	return &fileError{fmt.Sprintf("%s: no header with the columns %s and %s; the first line is: %s",
+		place, key, value, first), hint}
+}
+
+// fits reports whether the separator makes a table of a sample, the last row of which is cut off
+// unless it is the whole.
+func (t *tableReader) fits(whole bool) bool {
+	if !t.numbered {
+		return !errors.Is(t.readHeader(), errNoHeader)
+	}
+	for n := 0; n < sampleRowsMax; n++ {
+		err := t.rows.next()
+		if _, end := t.rows.text.peek(); end != nil && (n > 0 && !whole || err == io.EOF) {
+			return n > 0
+		}
+		if fields := len(t.rows.fields); err != nil || t.blank() {
+			continue
+		} else if t.width == 0 {
+			t.width = fields
+		} else if fields != t.width {
+			return false
+		}
+		if max(t.at[0], t.at[1]) >= t.width {
+			return false
+		}
+	}
+	return true
+}
+
+var errNoHeader = errors.New("no header")
+
+// readHeader reads up to the row that names the columns.
+func (t *tableReader) readHeader() error {
+	for range headerRowsMax {
+		err := t.rows.next()
+		if _, wrong := errors.AsType[*pairError](err); err != nil && !wrong {
+			break
+		}
+		if t.blank() {
+			continue
+		}
+		if found, err := t.isHeader(); found || err != nil {
+			return err
+		}
+		t.note("text before the header: " + display.Abbreviate(t.rows.bytes))
+	}
+	return errNoHeader
+}
+
+// isHeader takes the last row for the header if it names both columns.
+func (t *tableReader) isHeader() (bool, error) {
+	for i, usual := range [2]string{"key", "value"} {
+		found := 0
+		for j, field := range t.rows.fields {
+			name := strings.ToLower(string(bytes.TrimSpace(field)))
+			encoded := strings.HasSuffix(name, "_b64")
+			if t.names[i] == "" && strings.TrimSuffix(name, "_b64") != usual ||
+				t.names[i] != "" && name != strings.ToLower(t.names[i]) {
+				continue
+			}
+			found++
+			t.at[i], t.base64[i], t.header[i] = j, encoded, string(field)
+		}
+		if found == 0 {
+			return false, nil
+		}
+		if found > 1 {
+			return false, &pairError{line: t.rows.line, last: true, reason: fmt.Sprintf(
+				"duplicate column %s; rename one, or select other columns with --columns",
+				t.header[i])}
+		}
+	}
+	for j, field := range t.rows.fields {
+		name := bytes.Trim(field, " ")
+		if len(name) == 0 {
+			continue
+		}
+		t.width = j + 1
+		if t.names[0] == "" && j != t.at[0] && j != t.at[1] {
+			t.note("unused column " + display.Abbreviate(name))
+		}
+		t.rows.trimBefore = t.rows.trimBefore || j > 0 && field[0] == ' '
+		t.rows.trimBehind = t.rows.trimBehind || field[len(field)-1] == ' '
+	}
+	return true, nil
+}
+
+func (t *tableReader) note(reason string) {
+	t.notes = append(t.notes, &pairError{line: t.rows.line, reason: reason, harmless: true})
+}
+
+func (t *tableReader) next() (Pair, error) {
+	for {
+		if len(t.notes) > 0 {
+			first := t.notes[0]
+			t.notes = t.notes[1:]
+			return Pair{}, first
+		}
+		if err := t.rows.next(); err != nil {
+			return Pair{}, err
+		}
+		if t.blank() {
+			continue
+		}
+		first := !t.begun
+		t.begun = true
+		switch {
+		case first && t.numbered && t.says("key", "value"):
+			return Pair{}, &pairError{line: t.rows.line, last: true,
+				reason: "the first row is a header; omit --columns, or select the columns by name"}
+		case first && isLine(t.rows.bytes):
+			continue
+		case !t.numbered && t.says(t.header[0], t.header[1]): // files put together
+			t.note("repeated header")
+			continue
+		}
+		return t.pair()
+	}
+}
+
+// isLine reports whether a row is the line that some programs draw below the header.
+func isLine(row []byte) bool {
+	return bytes.Contains(row, []byte("---")) && len(bytes.Trim(row, "-:+ ")) == 0
+}
+
+// blank reports whether the last row has nothing in it, as below the data of a spreadsheet.
+func (t *tableReader) blank() bool {
+	row := t.rows.bytes
+	return len(row) == 0 || len(t.rows.fields) == 1 && len(bytes.TrimSpace(row)) == 0
+}
+
+// says reports whether the last row has these words for key and value.
+func (t *tableReader) says(key, value string) bool {
+	f := t.rows.fields
+	return len(f) > max(t.at[0], t.at[1]) && strings.EqualFold(string(f[t.at[0]]), key) &&
+		strings.EqualFold(string(f[t.at[1]]), value)
+}
+
+// pair makes a pair of the last row.
+func (t *tableReader) pair() (Pair, error) {
+	fields := t.rows.fields
+	if t.width == 0 {
+		t.width = len(fields)
+	}
+	wrong := &pairError{line: t.rows.line}
+	if least := max(t.at[0], t.at[1]) + 1; len(fields) < least {
+		wrong.reason = fmt.Sprintf("expected %d fields, found %d", least, len(fields))
+		return Pair{}, wrong
+	}
+	for i := t.width; i < len(fields); i++ {
+		if len(fields[i]) > 0 {
+			wrong.reason = fmt.Sprintf("expected %d fields, found %d; a field that contains %q "+
+				"must be quoted", t.width, len(fields), t.rows.separator)
+			return Pair{}, wrong
+		}
+	}
+	if key := fields[t.at[0]]; !t.rows.quoted[t.at[0]] && len(bytes.Trim(key, " ")) < len(key) {
+		wrong.reason = fmt.Sprintf("key %q starts or ends with a space; quote the key if the "+
+			"space is intended", key)
+		return Pair{}, wrong
+	}
+	var pair [2][]byte
+	for i, at := range t.at {
+		pair[i] = bytes.Clone(fields[at])
+		if t.base64[i] {
+			n, err := base64.StdEncoding.Decode(pair[i], pair[i])
+			if err != nil {
+				wrong.reason = fmt.Sprintf("%s is not base64: %v", t.header[i], err)
+				return Pair{}, wrong
+			}
+			pair[i] = pair[i][:n]
+		}
+	}
+	return Pair{Key: pair[0], Value: pair[1], Line: t.rows.line}, nil
+}

@@ -1,0 +1,263 @@
+package nodebackup
+
+import (
+	"context"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier/tierurl"
+	"kvd/replication/ring"
+)
+
+// Run does the background work of backups until ctx ends: it follows the schedule, publishes the
+// node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
+func (b *Manager) Run(ctx context.Context, flags Schedule) {
+	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
+		if err := os.RemoveAll(b.checkpointDir()); err != nil {
+			b.log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
+		}
+		b.turn.Unlock()
+	}
+	b.mu.Lock()
+	b.started = time.Now()
+	b.mu.Unlock()
+	var background sync.WaitGroup
+	defer background.Wait()
+	if b.cluster == nil {
+		if b.setDatabase(b.db.ID()); flags.url == "" {
+			return
+		}
+	} else {
+		b.suspendCopy(flags)
+		background.Go(func() { b.awaitParts(ctx) })
+		if flags.url != "" {
+			background.Go(func() { b.publish(ctx, flags) })
+		}
+	}
+	(&backupScheduler{node: b, flags: flags}).run(ctx)
+}
+
+// names returns the name of this node in its backups, and the members that a backup must contain.
+func (b *Manager) names() (self string, members []string) {
+	if b.cluster == nil {
+		return StandaloneName, nil
+	}
+	return string(b.cluster.Ring().Self), DataHolders(b.cluster.Members())
+}
+
+// suspendCopy keeps a restored copy from following its own --backup flags, which are likely those
+// of the original. The topology suspends only what it knows, and a recovery ends the state of being
+// a copy, so the URL is recorded in the data directory.
+func (b *Manager) suspendCopy(flags Schedule) {
+	url, err := loadMarker(b.data, suspendedMarker)
+	if err == nil && flags.url != "" && b.cluster.Ring().Restored {
+		url, err = flags.url, saveMarker(b.data, suspendedMarker, flags.url)
+	}
+	if err != nil {
+		url = flags.url
+		b.log.Error("scheduled backups are suspended", "error", err)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.suspended = url
+}
+
+// settings returns those of the cluster, with the suspension of suspendCopy until the operator has
+// set a destination.
+func (b *Manager) settings() ring.Settings {
+	settings := b.cluster.Settings()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.suspended != "" && settings[ring.BackupURL] != "" {
+		b.suspended = ""
+		_ = os.Remove(filepath.Join(b.data, suspendedMarker)) // the next start tries again
+	}
+	if b.suspended == "" || settings[ring.BackupSuspended] != "" {
+		return settings
+	}
+	suspended := ring.Settings{ring.BackupSuspended: b.suspended}
+	maps.Copy(suspended, settings)
+	return suspended
+}
+
+func (b *Manager) schedule(flags Schedule) Schedule {
+	s, settings := flags, ring.Settings(nil)
+	if b.cluster != nil {
+		settings = b.settings()
+		s = flags.inCluster(settings)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if s.url != b.scheduled { // the status must not tell of another location
+		if b.scheduled != "" || b.status.URL != s.url {
+			b.status, b.failedAt = status.Backup{}, time.Time{}
+		}
+		b.scheduled = s.url
+	}
+	if s.url == "" {
+		b.every, b.listErr, b.status.Suspended = 0, "", settings[ring.BackupSuspended]
+		return s
+	}
+	b.every, b.status.Suspended = s.every, ""
+	if b.moves.isCopy {
+		b.status.Suspended = s.url
+	} else if b.status.URL == "" {
+		b.status.URL = s.url
+	}
+	return s
+}
+
+// observedMoves is what the node saw of its cluster when it last planned a backup.
+type observedMoves struct {
+	epoch  uint64
+	at     time.Time // see backupFacts.movedAt
+	isCopy bool
+}
+
+func (b *Manager) facts() backupFacts {
+	if b.cluster == nil {
+		return backupFacts{}
+	}
+	r, members := b.cluster.Ring(), DataHolders(b.cluster.Members())
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch {
+		b.moves.at = time.Now()
+	}
+	b.moves.epoch, b.moves.isCopy = r.Epoch, r.Restored
+	return backupFacts{members: members, isCopy: r.Restored, movedAt: b.moves.at}
+}
+
+func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	seen, err := b.listScheduled(ctx, url, since)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.listErr = ""; err != nil && ctx.Err() == nil {
+		b.failed++
+		b.listErr = err.Error()
+		b.log.Error("cannot list the location of scheduled backups", "error", err)
+	}
+	return seen, err
+}
+
+// listScheduled lists the backups in a store, and those that other members have announced.
+func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	// Announcements come first, so that a part that finishes meanwhile is in one of the listings.
+	self, members := b.names()
+	var announced []announcement
+	if len(members) > 1 {
+		if announced, err = listAnnouncements(ctx, s, self); err != nil {
+			return nil, err
+		}
+	}
+	seen, err := b.list(ctx, s, since)
+	return withAnnounced(seen, announced, members), err
+}
+
+func (b *Manager) listURL(ctx context.Context, url string, since time.Time) (
+	[]backupState, error) {
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	return b.list(ctx, s, since)
+}
+
+func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error {
+	to, err := tierurl.Open(s.url)
+	if err != nil {
+		return err
+	}
+	defer to.Close()
+	if self, members := b.names(); len(members) > 1 {
+		a := announcement{moment, self}
+		_ = a.write(ctx, to) // the backup does without it, and reports a store that fails
+		defer a.withdraw(ctx, to)
+	}
+	if _, err := b.save(ctx, s.url, moment); err != nil || s.keep == 0 {
+		return err
+	}
+	_, err = backup.Prune(ctx, to, s.keep)
+	if err != nil {
+		b.log.Error("cannot prune old backups", "error", err)
+	}
+	return nil
+}
+
+// awaitParts polls the store until the last backup that a client asked for is complete, or a later
+// one has taken its place in the status.
+func (b *Manager) awaitParts(ctx context.Context) {
+	for next := time.Now(); cli.Sleep(ctx, backupPollMin); {
+		b.mu.Lock()
+		awaited, incomplete := b.awaited, b.status.Incomplete
+		b.mu.Unlock()
+		waited := time.Since(awaited.saved)
+		if incomplete == nil || !incomplete.Equal(awaited.moment) || waited > Timeout ||
+			time.Now().Before(next) && waited > 2*backupPollMin {
+			continue
+		}
+		// After an error the backup is still reported as incomplete, and is listed again.
+		_, _ = b.listURL(ctx, awaited.url, awaited.moment)
+		next = time.Now().Add(pollDelay(waited))
+	}
+}
+
+// publish makes the node's --backup flags the schedule of the members that lack them, once. That
+// raises the feature level of the cluster, after which no node can be downgraded. So it waits until
+// there is a reason: a new member, backups that stay incomplete, or other settings in use.
+func (b *Manager) publish(ctx context.Context, flags Schedule) {
+	const timeout = 10 * time.Second
+	cluster, wanted := b.cluster, flags.asSettings()
+	first, completeAt, refusal := cluster.Members(), time.Now(), ""
+	isNew := func(m ring.Member) bool {
+		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })
+	}
+	if flags.inCluster(cluster.Settings()) != flags {
+		b.log.Warn("cluster-wide settings override the --backup flags; see kvd node settings")
+	}
+	for cli.Sleep(ctx, backupPollMin) {
+		settings, merged := b.settings(), ring.Settings{}
+		maps.Copy(merged, settings)
+		maps.Copy(merged, wanted)
+		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {
+			return
+		}
+		b.mu.Lock()
+		isCopy := b.moves.isCopy
+		if b.status.Incomplete == nil {
+			completeAt = time.Now()
+		}
+		b.mu.Unlock()
+		isNeeded := len(settings) > 0 || slices.ContainsFunc(cluster.Members(), isNew) ||
+			time.Since(completeAt) > flags.every/4
+		if !isNeeded || isCopy {
+			continue
+		}
+		request, cancel := context.WithTimeout(ctx, timeout)
+		err := cluster.Configure(request, wanted)
+		cancel()
+		if err == nil {
+			b.log.Info("published this node's backup schedule to the members without --backup")
+			return
+		}
+		if err.Error() != refusal && ctx.Err() == nil {
+			refusal = err.Error()
+			b.log.Info("cannot publish the backup schedule to the cluster yet", "reason", err)
+		}
+	}
+}

@@ -1,0 +1,6 @@
+// Package nodebackup makes the backups of a running node. A [Manager] saves the node's part of a
+// backup when a client requests it or the [Schedule] is due, and tracks whether the parts of all
+// members have arrived. Scheduled backups have no coordinator: each member lists the object store
+// and decides from the listing what to do (see planBackup). The backup format belongs to
+// kvd/lsm/backup.
+package nodebackup

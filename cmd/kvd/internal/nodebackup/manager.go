@@ -1,0 +1,338 @@
+package nodebackup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm"
+	"kvd/lsm/backup"
+	"kvd/lsm/tier"
+	"kvd/lsm/tier/tierurl"
+	"kvd/lsm/vfs"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/server"
+)
+
+// Manager saves the database of a node that serves, and tracks whether the backups are
+// complete. It is the replication.Backups of the node.
+type Manager struct {
+	db      *lsm.DB
+	node    *replication.Node
+	cluster *replication.Cluster // nil for a standalone node
+	data    string
+	tier    tier.Store // of the node; nil if it has none
+	log     *slog.Logger
+
+	turn sync.Mutex // of the one backup at a time
+
+	mu        sync.Mutex
+	every     time.Duration // of the schedule; 0 without one
+	status    status.Backup
+	show      *backup.Progress // of the backup in progress, nil without one
+	started   time.Time        // when the node did
+	database  string           // its ID as parts have it; "" until it is known
+	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
+	listErr   string           // why the store of the schedule could not be listed last time
+	awaited   awaitedBackup
+	scheduled string // URL of the schedule in force
+	suspended string // URL in suspendedMarker
+	moves     observedMoves
+
+	made, failed uint64
+}
+
+// NewManager returns the backups of an open node.
+func NewManager(c server.Components, log *slog.Logger) *Manager {
+	return &Manager{db: c.DB, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
+		tier: c.Config.Engine.Tier.Store, log: log}
+}
+
+// Metrics is a snapshot of the counters and the schedule of a node's backups.
+type Metrics struct {
+	Made, Failed uint64
+	Every        time.Duration // 0 without a schedule
+	Last         *time.Time    // of the last complete backup; nil if none is known
+	Missing      int           // members that are missing from the latest backup
+}
+
+// Metrics returns the current counters.
+func (b *Manager) Metrics() Metrics {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	m := Metrics{Made: b.made, Failed: b.failed, Every: b.every,
+		Missing: len(b.status.Missing)}
+	if b.status.Last != nil {
+		m.Last = new(*b.status.Last)
+	}
+	return m
+}
+
+// awaitedBackup is a backup that a client has asked for, and that lacked parts when last listed.
+type awaitedBackup struct {
+	url           string // "" if there is none
+	moment, saved time.Time
+}
+
+// Report is what a backup of one node has done.
+type Report struct {
+	Node    string    `json:"node"`
+	Moment  time.Time `json:"moment"`
+	Files   int       `json:"files"`
+	Bytes   int64     `json:"bytes"`
+	Sent    int64     `json:"sent_bytes"`
+	Seconds float64   `json:"seconds"`
+	Damaged []string  `json:"damaged,omitempty"` // tables that are so in the backup, too
+}
+
+// SavedPart is the response of a node to a request for a backup.
+type SavedPart struct {
+	Report
+	// Listed says that the node has listed the backup after saving its part, which earlier versions
+	// do not. Missing are the nodes whose parts it did not find. If all nodes write to one store,
+	// the last one to finish misses none.
+	Listed  bool     `json:"listed"`
+	Missing []string `json:"missing,omitempty"`
+}
+
+// StandaloneName is the name of a standalone node in its backups.
+const StandaloneName = "node"
+
+var errBackingUp = errors.New("a backup is already in progress on this node; wait for it to finish")
+
+// Save saves the database into the object store at url. It is for a client that waits.
+func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, error) {
+	if err := checkMoment(ctx, url, moment); err != nil {
+		return nil, err
+	}
+	r, err := b.save(ctx, url, moment)
+	if err != nil || len(r.Missing) == 0 {
+		return r, err
+	}
+	b.mu.Lock()
+	b.awaited = awaitedBackup{url, r.Moment, time.Now()}
+	b.mu.Unlock()
+	// Nodes usually finish together. A short wait for the others makes the status of this one
+	// current by the time the client returns; after that awaitParts keeps it so.
+	for pause := 20 * time.Millisecond; pause < backupPollMin && cli.Sleep(ctx, pause); pause *= 2 {
+		seen, _ := b.listURL(ctx, url, r.Moment) // after an error the parts still count as missing
+		if slices.ContainsFunc(seen, func(x backupState) bool {
+			return x.moment.Equal(r.Moment) && len(x.missing) == 0
+		}) {
+			r.Missing = nil
+			break
+		}
+	}
+	return r, nil
+}
+
+// checkMoment refuses a moment from a wrong clock, since the age of a backup and the choice of one
+// to restore depend on it. The store is the second opinion in case the node's own clock is wrong.
+func checkMoment(ctx context.Context, url string, moment time.Time) error {
+	if time.Since(moment).Abs() <= status.BackupWindow {
+		return nil
+	}
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	now, err := backup.StoreTime(ctx, s)
+	if err != nil || now.Sub(moment).Abs() <= status.BackupWindow {
+		return err
+	}
+	return fmt.Errorf("the backup would be dated %s, but the current time is %s; correct the "+
+		"clock of the client, or of the node at --addr", moment.UTC().Format(time.RFC3339),
+		now.UTC().Format(time.RFC3339))
+}
+
+// save writes the part of this node, and then lists the backup that it belongs to.
+func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
+	r SavedPart, err error) {
+	if err := tierurl.Check(url); err != nil { // before it is logged: it may have a secret in it
+		return r, err
+	}
+	if !b.turn.TryLock() {
+		return r, errBackingUp
+	}
+	defer b.turn.Unlock()
+	show, start := new(backup.Progress), time.Now()
+	b.begin(url, show)
+	defer func() { b.end(moment, &r, err) }()
+	s, err := tierurl.Open(url)
+	if err != nil {
+		return r, err
+	}
+	defer s.Close()
+	part, err := b.saveCheckpoint(ctx, s, moment, show)
+	if err != nil {
+		return r, err
+	}
+	r.Report = ReportOf(part, show, start)
+	seen, err := b.list(ctx, s, part.Moment)
+	if err != nil {
+		return r, fmt.Errorf("list the backup after saving it: %w", err)
+	}
+	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
+	if at < 0 || !seen[at].hasOwn {
+		return r, errors.New("the backup was uploaded, but the backup location does not list it")
+	}
+	r.Listed, r.Missing = true, seen[at].missing
+	return r, nil
+}
+
+func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
+	show *backup.Progress) (part *backup.Part, err error) {
+	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
+	from.Node, from.Members = b.names()
+	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
+		return nil, err
+	}
+	if err := os.RemoveAll(from.Dir); err != nil { // it could not be removed the last time
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
+	if err := b.node.Checkpoint(from.Dir); err != nil {
+		return nil, err
+	}
+	layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
+	if err != nil {
+		return nil, err
+	}
+	b.setDatabase(layout.DatabaseID)
+	return backup.Save(ctx, s, from, show)
+}
+
+func (b *Manager) setDatabase(id uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.database = fmt.Sprintf("%016x", id)
+}
+
+// checkpointDir has what is being saved.
+func (b *Manager) checkpointDir() string { return filepath.Join(b.data, "backup-checkpoint") }
+
+// list returns the backups in a store from a moment on, and updates the status from them.
+func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
+	seen []backupState, err error) {
+	all, err := backup.ListSince(ctx, s, since)
+	if err != nil {
+		return nil, err
+	}
+	self, _ := b.names()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for i := range all {
+		// Before this process started, a member may have had another disk, or been no member.
+		isEarlier := b.cluster != nil && all[i].Moment.Before(b.started)
+		x := stateOf(&all[i], self, b.database, isEarlier)
+		if x.hasOwn && !b.failedAt.IsZero() && !x.moment.Before(b.failedAt) {
+			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
+		}
+		seen = append(seen, x)
+	}
+	observe(&b.status, seen, time.Now())
+	return seen, nil
+}
+
+// stateOf judges a backup for the node self. Unless isEarlier, the backup needs a part of that very
+// database: otherwise those of another node or cluster in the same location would pass for its own.
+func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
+	s := backupState{moment: b.Moment, missing: b.Missing()}
+	s.hasOwn = slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
+		return p.Node == self && !p.Damaged && (isEarlier || p.Database == database)
+	})
+	if !s.hasOwn && !isEarlier && !slices.Contains(s.missing, self) {
+		s.missing = append(s.missing, self)
+	}
+	return s
+}
+
+func ReportOf(p *backup.Part, show *backup.Progress, start time.Time) Report {
+	r := Report{Node: p.Node, Moment: p.Moment, Files: p.Count, Bytes: p.Bytes,
+		Sent: show.Sent.Load(), Seconds: time.Since(start).Seconds()}
+	for _, f := range p.Files {
+		if f.Damaged != "" {
+			r.Damaged = append(r.Damaged, f.Name+": "+f.Damaged)
+		}
+	}
+	return r
+}
+
+func (b *Manager) begin(url string, show *backup.Progress) {
+	b.log.Info("backup started", "to", url)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.show, b.status.URL = show, url
+}
+
+// end records the outcome of saving a part.
+func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	takeProgress(&b.status, b.show)
+	b.show, b.status.Error, b.failedAt = nil, "", time.Time{}
+	switch {
+	case err != nil:
+		b.failed++
+		b.status.Error = err.Error()
+		if r.Node == "" {
+			b.failedAt = moment
+		}
+		b.log.Error("backup failed; the next backup reuses the uploaded files", "error", err)
+		return
+	case len(r.Damaged) > 0:
+		b.status.Error = "the backup contains " + display.Plural(len(r.Damaged), "corrupt SSTable")
+		b.log.Error("the backup contains corrupt SSTables", "moment", moment, "tables", r.Damaged)
+	case len(r.Missing) > 0:
+		b.log.Info("this node's part of the backup is saved", "moment", moment,
+			"sent_bytes", b.status.Sent, "waiting_for", r.Missing)
+	default:
+		b.log.Info("the backup is complete", "moment", moment, "sent_bytes", b.status.Sent)
+	}
+	b.made++
+}
+
+func takeProgress(s *status.Backup, show *backup.Progress) {
+	s.Total, s.Done, s.Sent = show.Total.Load(), show.Done.Load(), show.Sent.Load()
+}
+
+// Status returns a Backup, or nil if the node has neither made a backup nor a schedule.
+func (b *Manager) Status() any {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	s := b.status
+	if s.URL == "" && s.Suspended == "" {
+		return nil
+	}
+	s.Verified, s.Error = true, cmp.Or(s.Error, b.listErr)
+	if s.Running = b.show != nil; s.Running {
+		takeProgress(&s, b.show)
+	}
+	return s
+}
+
+// DataHolders returns the members that may hold data. A member without partitions is one of them,
+// because it may be the fallback replica of acknowledged writes.
+func DataHolders(members []ring.Member) (names []string) {
+	for _, m := range members {
+		if m.State != ring.Lost && m.State != ring.Joining {
+			names = append(names, string(m.ID))
+		}
+	}
+	return names
+}
+
+// Timeout bounds the backup of a node, which gives up by itself.
+const Timeout = 4 * 24 * time.Hour

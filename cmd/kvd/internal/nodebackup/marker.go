@@ -1,0 +1,45 @@
+package nodebackup
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+)
+
+// Markers are small files beside the database. They are in no checkpoint or backup, and older
+// versions ignore them.
+const (
+	// suspendedMarker has the --backup URL of a node that was started on a restored copy.
+	suspendedMarker = "backup-suspended"
+)
+
+// saveMarker replaces a marker atomically and durably.
+func saveMarker(dir, name, text string) error {
+	temp := filepath.Join(dir, name+".new")
+	f, err := os.Create(temp)
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteString(text)
+	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	if err := os.Rename(temp, filepath.Join(dir, name)); err != nil {
+		return err
+	}
+	d, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	return errors.Join(d.Sync(), d.Close())
+}
+
+// loadMarker returns "" if there is no such marker.
+func loadMarker(dir, name string) (string, error) {
+	text, err := os.ReadFile(filepath.Join(dir, name))
+	if errors.Is(err, fs.ErrNotExist) {
+		return "", nil
+	}
+	return string(text), err
+}

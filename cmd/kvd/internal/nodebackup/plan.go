@@ -1,0 +1,137 @@
+package nodebackup
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"time"
+
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication/ring"
+)
+
+// The nodes of a cluster coordinate a scheduled backup through the store alone. Each saves its part
+// at the start of a period, and polls the store until the period has a complete backup. A node that
+// is too late to add its part begins a new backup, which the others find and complete. So that they
+// find it in time, a node announces a part before it uploads it: see backupannounce.go.
+
+const (
+	// backupOnTime replaces BackupWindow where a late checkpoint is not safe, or not needed.
+	backupOnTime = 5 * time.Second
+
+	Off           = "off"
+	DefaultPeriod = 24 * time.Hour
+)
+
+// backupState is what a store has of one backup, as one node sees it.
+type backupState struct {
+	moment   time.Time
+	missing  []string // nodes without a readable part
+	hasOwn   bool     // the part of this node is there
+	isSaving bool     // another member is uploading its part
+}
+
+// backupFacts are what a node needs to know of its cluster to plan a backup.
+type backupFacts struct {
+	members []string // that may hold data; none for a standalone node
+	isCopy  bool     // the node runs on a restored copy of a member's data
+	// movedAt is when partitions were last seen to move. A write may then be missing from the early
+	// checkpoints of its new owners and from the late ones of its previous owners.
+	movedAt time.Time
+}
+
+type backupAction int
+
+const (
+	backupDone     backupAction = iota // the period has a complete backup
+	backupWait                         // for the parts of other nodes
+	backupAddPart                      // to the latest backup, or to the one that is due
+	backupBeginNew                     // the latest backup cannot be completed any more
+)
+
+// planBackup decides what a node does next, given the backups in the store. The moment is that of
+// the backup to save.
+func planBackup(now time.Time, every time.Duration, seen []backupState, facts *backupFacts) (
+	action backupAction, moment time.Time) {
+	period := now.Truncate(every)
+	latest := backupState{moment: period}
+	for _, s := range seen {
+		switch {
+		case s.moment.Before(period), s.moment.After(now.Add(backupOnTime)):
+		case len(s.missing) == 0:
+			return backupDone, time.Time{}
+		case !s.moment.Before(latest.moment):
+			latest = s
+		}
+	}
+	window := status.BackupWindow
+	if len(facts.members) < 2 || facts.movedAt.After(latest.moment) {
+		window = backupOnTime
+	}
+	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
+	switch {
+	case latest.hasOwn && slices.ContainsFunc(latest.missing, isMember):
+		return backupWait, time.Time{}
+	case !latest.hasOwn && now.Sub(latest.moment) <= window:
+		return backupAddPart, latest.moment
+	case latest.isSaving: // that member would be too late for a new backup
+		return backupWait, time.Time{}
+	}
+	// A whole minute makes nodes that retry at about the same time choose the same backup.
+	moment = now.Truncate(time.Minute)
+	if window == backupOnTime || !moment.After(latest.moment) || facts.movedAt.After(moment) {
+		moment = now.Truncate(time.Second)
+	}
+	if !moment.After(latest.moment) {
+		return backupWait, time.Time{}
+	}
+	return backupBeginNew, moment
+}
+
+// asSettings returns the flags of a node as it publishes them to its cluster.
+func (s Schedule) asSettings() ring.Settings {
+	return ring.Settings{
+		ring.FromFlags + ring.BackupURL:   s.url,
+		ring.FromFlags + ring.BackupEvery: s.every.String(),
+		ring.FromFlags + ring.BackupKeep:  strconv.Itoa(s.keep),
+	}
+}
+
+// InCluster returns the schedule of a node with the flags s. Each value comes from the settings of
+// the cluster, else from the node's own flags if it has --backup, else from the flags that another
+// node has published. The url is empty if no backups are scheduled.
+func (s Schedule) inCluster(cluster ring.Settings) Schedule {
+	flags := cluster
+	if s.url != "" {
+		flags = s.asSettings()
+	}
+	value := func(name string) string { return cmp.Or(cluster[name], flags[ring.FromFlags+name]) }
+	schedule := Schedule{url: value(ring.BackupURL), every: DefaultPeriod}
+	if schedule.url == Off || schedule.url == cluster[ring.BackupSuspended] {
+		schedule.url = ""
+	}
+	if every, err := time.ParseDuration(value(ring.BackupEvery)); err == nil {
+		schedule.every = max(every, time.Minute)
+	}
+	if keep, err := strconv.Atoi(value(ring.BackupKeep)); err == nil {
+		schedule.keep = max(keep, 0)
+	}
+	return schedule
+}
+
+// observe updates the status from a listing of a store. Backups that are dated in the future are
+// ignored: they would pass for recent until then.
+func observe(s *status.Backup, seen []backupState, now time.Time) {
+	for _, b := range seen {
+		switch {
+		case b.moment.After(now.Add(status.BackupWindow)):
+		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
+		case len(b.missing) == 0:
+			if s.Last = &b.moment; s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
+				s.Incomplete, s.Missing = nil, nil
+			}
+		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
+			s.Incomplete, s.Missing = &b.moment, b.missing
+		}
+	}
+}

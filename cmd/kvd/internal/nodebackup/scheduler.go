@@ -1,0 +1,144 @@
+package nodebackup
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/status"
+)
+
+// Schedule are a backup schedule: that of a node's flags, or the one in force.
+type Schedule struct {
+	url   string
+	every time.Duration
+	keep  int
+}
+
+func (s *Schedule) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups. In a "+
+		"cluster, members that do not set this flag may also back up to this location; "+
+		"docs/backup.md explains when. "+
+		`A location set with "kvd node settings" takes precedence`)
+	f.DurationVar(&s.every, "backup-every", DefaultPeriod,
+		"interval between scheduled backups")
+	f.IntVar(&s.keep, "backup-keep", 0, "number of complete backups to keep; 0 keeps all")
+	cli.MarkSettings(f, "backup", "backup-every", "backup-keep")
+}
+
+func (s *Schedule) Check() error {
+	if s.every < time.Minute {
+		return cli.Usagef("backup-every %v: must be at least one minute", s.every)
+	}
+	if s.keep < 0 {
+		return cli.Usagef("backup-keep %d: must not be negative", s.keep)
+	}
+	if s.url == "" {
+		return nil
+	}
+	url, err := StoreURL(s.url)
+	s.url = url
+	return err
+}
+
+// scheduledNode is what a backupScheduler drives.
+type scheduledNode interface {
+	// schedule returns the schedule in force. It is called every second.
+	schedule(flags Schedule) Schedule
+	facts() backupFacts
+	// inspect lists the backups in a store from a moment on.
+	inspect(ctx context.Context, url string, since time.Time) ([]backupState, error)
+	saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error
+}
+
+// backupScheduler makes the scheduled backups of one node: see backupplan.go.
+type backupScheduler struct {
+	node  scheduledNode
+	flags Schedule
+
+	current   Schedule
+	due       time.Time // of the next step
+	since     time.Time // earlier backups need not be listed again
+	waiting   time.Time // when the node last saved a part, or began to fail; zero if neither
+	beganLast time.Time // when it last began a new backup
+}
+
+const (
+	// The time between two attempts, or two polls of the store, grows from the first to the second.
+	backupPollMin = time.Second
+	backupPollMax = time.Minute
+
+	// backupPeriodsListed bounds how far back a node looks for a backup that others are finishing.
+	backupPeriodsListed = 10
+)
+
+// pollDelay is the time until the next poll for something that has been awaited for so long.
+func pollDelay(waited time.Duration) time.Duration {
+	return min(max(waited/2, backupPollMin), backupPollMax)
+}
+
+func (s *backupScheduler) run(ctx context.Context) {
+	for pause := time.Duration(0); cli.Sleep(ctx, pause); {
+		if schedule := s.node.schedule(s.flags); schedule != s.current {
+			*s = backupScheduler{node: s.node, flags: s.flags, current: schedule}
+		}
+		if pause = time.Second; s.current.url == "" {
+			continue
+		}
+		// A step is overdue, too, if the wall clock was set back.
+		if left := time.Until(s.due); left <= 0 || left > s.current.every {
+			s.step(ctx)
+		}
+		pause = min(pause, time.Until(s.due))
+	}
+}
+
+// step looks at the store, saves a part if one is needed, and sets the time of the next step.
+func (s *backupScheduler) step(ctx context.Context) {
+	every, facts := s.current.every, s.node.facts()
+	period := time.Now().Truncate(every)
+	action, err := backupWait, error(nil)
+	if !facts.isCopy {
+		action, err = s.attempt(ctx, &facts)
+	}
+	now := time.Now()
+	s.due = period.Add(every)
+	if err == nil && action == backupDone {
+		s.waiting = time.Time{}
+		return
+	}
+	if s.waiting.IsZero() || err == nil && action != backupWait {
+		s.waiting = now
+	}
+	if poll := now.Add(pollDelay(now.Sub(s.waiting))); poll.Before(s.due) {
+		s.due = poll
+	}
+}
+
+func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (backupAction, error) {
+	seen, err := s.node.inspect(ctx, s.current.url, s.since)
+	if err != nil {
+		return backupWait, err
+	}
+	now := time.Now()
+	s.since = now.Add(-backupPeriodsListed * s.current.every)
+	for _, b := range seen {
+		if len(b.missing) == 0 && b.moment.After(s.since) && !b.moment.After(now) {
+			s.since = b.moment
+		}
+	}
+	action, moment := planBackup(now, s.current.every, seen, facts)
+	switch {
+	case action == backupDone, action == backupWait:
+		return action, nil
+	case action == backupBeginNew && now.Sub(s.beganLast) < min(status.BackupWindow,
+		s.current.every):
+		return backupWait, nil // while partitions move, nodes could outbid each other continually
+	}
+	if err = s.node.saveAndPrune(ctx, s.current, moment); err == nil && action == backupBeginNew {
+		s.beganLast = now
+	}
+	return action, err
+}

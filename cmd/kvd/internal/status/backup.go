@@ -1,0 +1,105 @@
+package status
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+)
+
+// Backup is what a node reports of its backups.
+type Backup struct {
+	URL     string `json:"url"` // of the one in progress, or the last
+	Running bool   `json:"running"`
+	Total   int64  `json:"total_bytes"`
+	Done    int64  `json:"done_bytes"`
+	Sent    int64  `json:"sent_bytes"`
+	// Last is the moment of the last backup in which this node has seen the parts of all members.
+	Last  *time.Time `json:"last,omitempty"`
+	Error string     `json:"error,omitempty"` // why the last attempt failed, if it did
+
+	// Verified is false for earlier versions, whose Last is only about their own part.
+	Verified bool `json:"verified,omitempty"`
+	// Incomplete is the moment of a later backup that lacks the parts of the nodes in Missing.
+	Incomplete *time.Time `json:"incomplete,omitempty"`
+	Missing    []string   `json:"missing,omitempty"`
+	// Suspended is the URL of a schedule that is not followed because this is a restored copy.
+	Suspended string `json:"suspended,omitempty"`
+}
+
+func (s *Backup) String() string {
+	if s.URL == "" && s.Suspended != "" {
+		return "scheduled backups to " + display.Escape(s.Suspended) + " are suspended, because " +
+			"this node was restored from a backup"
+	}
+	text := "no complete backup yet"
+	if s.Last != nil {
+		text = fmt.Sprintf("last complete backup %s ago", time.Since(*s.Last).Round(time.Second))
+	}
+	if s.Incomplete != nil {
+		text += fmt.Sprintf("; the backup taken at %s is incomplete, without %s",
+			s.Incomplete.Format(time.RFC3339), display.Escape(strings.Join(s.Missing, ", ")))
+	}
+	switch {
+	case s.Running:
+		text += fmt.Sprintf("; in progress: %s of %s", display.Bytes(s.Done),
+			display.Bytes(s.Total))
+	case s.Error != "":
+		text += "; the last attempt failed: " + display.Escape(s.Error)
+	}
+	return text + "; destination " + s.URL
+}
+
+// BackupIssues reports a cluster whose latest backup is incomplete, unless the missing parts are
+// being saved, and a suspended schedule. nodes are those that responded.
+func BackupIssues(nodes map[replication.NodeID]*Node) (all []Issue) {
+	var latest *Backup // the view of the latest incomplete backup that has the most parts
+	var complete time.Time
+	suspended := ""
+	for _, id := range slices.Sorted(maps.Keys(nodes)) {
+		if nodes[id] == nil || nodes[id].Backup == nil {
+			continue
+		}
+		s := nodes[id].Backup
+		if s.Last != nil && s.Last.After(complete) && s.Verified {
+			complete = *s.Last
+		}
+		if s.Suspended != "" {
+			suspended = display.Escape(s.Suspended)
+		}
+		if s.Incomplete != nil && (latest == nil || s.Incomplete.After(*latest.Incomplete) ||
+			s.Incomplete.Equal(*latest.Incomplete) && len(s.Missing) < len(latest.Missing)) {
+			latest = s
+		}
+	}
+	if suspended != "" {
+		all = append(all, Issue{Severity: Warning, What: "scheduled backups to " + suspended +
+			" are suspended, because this cluster was restored from a backup",
+			Do: "resume them with kvd node settings backup=URL, or disable them with backup=off; " +
+				"reuse the old URL only if the original cluster no longer exists"})
+	}
+	if latest == nil || !latest.Incomplete.After(complete) {
+		return all
+	}
+	isIdle := func(node string) bool {
+		s := nodes[replication.NodeID(node)]
+		return s == nil || s.Backup == nil || !s.Backup.Running
+	}
+	if !slices.ContainsFunc(latest.Missing, isIdle) {
+		return all
+	}
+	return append(all, Issue{Severity: Warning,
+		What: fmt.Sprintf("the backup taken at %s is incomplete, without the data of %s",
+			latest.Incomplete.Format(time.RFC3339),
+			display.Escape(strings.Join(latest.Missing, ", "))),
+		Do: "check that every member is running and writes to the same destination (a directory " +
+			"must be shared by all machines); wait for the scheduled retry, or run kvd backup"})
+}
+
+// BackupWindow is the time within which all nodes must take their checkpoints: after ten
+// minutes a deleted key may have left no tombstone on the nodes that come last.
+const BackupWindow = 9 * time.Minute

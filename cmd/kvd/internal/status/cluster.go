@@ -1,0 +1,180 @@
+package status
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// Cluster is what can be seen of a cluster from outside at one moment.
+type Cluster struct {
+	Ring       *replication.Ring // as the node that was reached sees it
+	Members    *wire.ClusterMembers
+	MembersErr error                        // why members is nil; nil for a fixed list
+	Nodes      map[replication.NodeID]*Node // of those that have answered
+	Errs       map[replication.NodeID]error // why others have not
+	Clocks     map[replication.NodeID]ClockReading
+	Probes     map[replication.NodeID]error // the result of a quorum read through each node
+	Now        time.Time
+}
+
+// Health returns what a node reports about itself. It is nil if the node has not answered, or runs
+// a version that does not report it.
+func (v *Cluster) Health(id replication.NodeID) *replication.NodeHealth {
+	if s := v.Nodes[id]; s != nil {
+		return s.Health
+	}
+	return nil
+}
+
+// probeKey is read, and never written, to see whether a node can coordinate a request.
+const probeKey = "kvd-health-probe"
+
+// viewCluster queries all nodes of a cluster concurrently. Silent nodes take half of the time.
+func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
+	c *replication.ClusterClient) (*Cluster, error) {
+	r, err := n.Client().Ring(ctx)
+	if err != nil {
+		return nil, err
+	}
+	v := &Cluster{Ring: &r}
+	statusCtx, cancel := cli.HalfDeadline(ctx)
+	defer cancel()
+	var members sync.WaitGroup
+	members.Go(func() {
+		switch m, err := c.Members(statusCtx, nil, false); {
+		case err == nil:
+			v.Members = &m
+		case !errors.Is(err, client.ErrFixedMembers):
+			v.MembersErr = err
+		}
+	})
+	conns := QueryNodes(statusCtx, env, v, n)
+	defer CloseConnections(conns, n)
+	members.Wait()
+	if v.Now = time.Now(); len(v.quorumIssues()) == 0 { // else the reads would only time out
+		probeCtx, cancel := cli.HalfDeadline(ctx)
+		defer cancel()
+		v.Probes = probeNodes(probeCtx, conns)
+	}
+	return v, nil
+}
+
+// QueryNodes fills a view with the status of each member of its ring, and returns the connections
+// to those that have answered. It reuses the connection to n, which may be nil.
+func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
+	n *cli.Connection) map[replication.NodeID]*netquic.Client {
+	v.Nodes, v.Errs = map[replication.NodeID]*Node{}, map[replication.NodeID]error{}
+	v.Clocks = map[replication.NodeID]ClockReading{}
+	conns := map[replication.NodeID]*netquic.Client{}
+	var mu sync.Mutex
+	var all sync.WaitGroup
+	for _, m := range v.Ring.Members {
+		if m.Addr == "" { // a dead member whose address has gone to its successor
+			continue
+		}
+		all.Go(func() {
+			var conn *netquic.Client
+			var s Node
+			var err error
+			if n != nil && m.ID == v.Ring.Self {
+				conn = n.Conn
+			} else {
+				conn, err = env.DialOne(ctx, m.Addr)
+			}
+			sent := time.Now()
+			if err == nil {
+				s, err = Fetch(ctx, replication.NewClient(conn, nil))
+			}
+			clock := ReadClock(s.Time, sent, time.Now())
+			if err == nil {
+				err = CheckResponder(&s, m.ID, v.Ring)
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				v.Errs[m.ID] = err
+				CloseConnections(map[replication.NodeID]*netquic.Client{m.ID: conn}, n)
+				return
+			}
+			v.Nodes[m.ID], conns[m.ID] = &s, conn
+			if !s.Time.IsZero() {
+				v.Clocks[m.ID] = clock
+			}
+		})
+	}
+	all.Wait()
+	return conns
+}
+
+// CheckResponder fails if the node that answered at a member's address is not that member of the
+// cluster that r describes. What r does not state is not compared.
+func CheckResponder(s *Node, id replication.NodeID, r *wire.Ring) error {
+	switch {
+	case s.Cluster == nil:
+		return errors.New("a standalone node responds at its address")
+	case s.Cluster.Self != id:
+		return fmt.Errorf("%s responds at its address", s.Cluster.Self)
+	case r.Cluster != "" && s.Cluster.Cluster != r.Cluster:
+		return errors.New("a node of another cluster responds at its address")
+	case r.Generation != nil && s.Cluster.Generation != nil &&
+		*s.Cluster.Generation != *r.Generation:
+		return errors.New("the node at its address did not take part in the same forced recovery")
+	}
+	return nil
+}
+
+// CloseConnections closes all connections but that of n, which may be nil.
+func CloseConnections(conns map[replication.NodeID]*netquic.Client, n *cli.Connection) {
+	for _, conn := range conns {
+		if conn != nil && (n == nil || conn != n.Conn) {
+			_ = conn.Close() // nothing was written through it
+		}
+	}
+}
+
+// probeNodes has each node coordinate a quorum read. That finds a node that refuses requests for a
+// reason that its status does not show.
+func probeNodes(ctx context.Context,
+	conns map[replication.NodeID]*netquic.Client) map[replication.NodeID]error {
+	results := map[replication.NodeID]error{}
+	var mu sync.Mutex
+	var all sync.WaitGroup
+	for id, conn := range conns {
+		all.Go(func() {
+			_, err := replication.NewClient(conn, nil).Get(ctx, []byte(probeKey), nil)
+			if errors.Is(err, lsm.ErrNotFound) {
+				err = nil
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			results[id] = err
+		})
+	}
+	all.Wait()
+	return results
+}
+
+// ClusterFromGossip is what a node knows of its cluster without asking the others: those that it
+// hears are taken to be well.
+func ClusterFromGossip(own *Node, m *wire.ClusterMembers, now time.Time) *Cluster {
+	v := &Cluster{Ring: own.Cluster, Members: m, Now: now,
+		Nodes: map[replication.NodeID]*Node{own.Cluster.Self: own}}
+	for _, x := range own.Cluster.Members {
+		if x.State != "down" && x.ID != own.Cluster.Self {
+			heard := new(Node)
+			heard.Engine.State = "healthy"
+			v.Nodes[x.ID] = heard
+		}
+	}
+	return v
+}

@@ -1,0 +1,191 @@
+package status
+
+import (
+	"fmt"
+	"slices"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// restoredIssues says that the cluster was restored from copies and serves nothing yet.
+func (v *Cluster) restoredIssues() []Issue {
+	var restored []replication.NodeID
+	for _, m := range v.Ring.Members {
+		if h := v.Health(m.ID); h != nil && h.DiskIsCopy {
+			restored = append(restored, m.ID)
+		}
+	}
+	// A copy beside the original cluster stops by itself, and a sole member has no peer to reject.
+	if len(restored) == 0 || len(restored) < len(v.Nodes) || len(v.Ring.Members) == 1 {
+		return nil
+	}
+	return []Issue{{Critical, "", fmt.Sprintf("the disks of %s were restored from copies, so "+
+		"the nodes reject each other and quorum requests fail", joinNodes(restored)),
+		"start all restored nodes, then run kvd node recover"}}
+}
+
+// voters returns the number of voters, those that do not answer, and those with a new disk.
+func (v *Cluster) voters() (n int, down, newDisk []replication.NodeID) {
+	if v.Members == nil {
+		return 0, nil, nil
+	}
+	for _, m := range v.Members.Members {
+		if !m.Voter {
+			continue
+		}
+		if h := v.Health(m.ID); h != nil && h.VoteLost {
+			newDisk = append(newDisk, m.ID)
+		} else if !v.IsUp(m.ID) {
+			down = append(down, m.ID)
+		}
+		n++
+	}
+	return n, down, newDisk
+}
+
+// voterIssues says that no majority of the voters is left to change the topology.
+func (v *Cluster) voterIssues() []Issue {
+	n, down, newDisk := v.voters()
+	switch {
+	case n == 0 || 2*(len(down)+len(newDisk)) < n:
+		return nil
+	case 2*len(newDisk) >= n:
+		return []Issue{{Warning, "", fmt.Sprintf("the topology cannot be changed, because too "+
+			"many voters lost their votes when their disks were replaced or restored (%s)",
+			joinNodes(newDisk)), "run kvd node recover"}}
+	}
+	what := "voters " + joinNodes(down) + " do not respond"
+	if len(down) == 1 {
+		what = "voter " + joinNodes(down) + " does not respond"
+	}
+	if len(newDisk) > 0 {
+		what += fmt.Sprintf(" and %s cannot vote after a disk replacement", joinNodes(newDisk))
+	}
+	return []Issue{{Warning, "", what + ", so the topology cannot be changed",
+		"restart the voters; if they are permanently lost, use kvd node recover"}}
+}
+
+// voterChangeIssues says that the voters are being changed. Losing one more disk before that ends
+// could cost the majority.
+func (v *Cluster) voterChangeIssues() (all []Issue) {
+	if len(v.voterIssues()) > 0 {
+		return nil
+	}
+	isChanging, haveAllReported := false, true
+	for _, m := range v.Ring.Members {
+		h := v.Health(m.ID)
+		if h == nil {
+			haveAllReported = haveAllReported && v.isGivenUp(m.ID)
+			continue
+		}
+		isChanging = isChanging || h.VotersChanging
+		if h.VoteLost {
+			all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s has a new disk and "+
+				"cannot vote on topology changes yet", m.ID), keepOthers})
+		}
+	}
+	// With a member of a version that does not vote, the first voters are never agreed on.
+	if len(all) == 0 && isChanging && haveAllReported {
+		all = append(all, Issue{Warning, "", "the cluster is choosing its voters", keepOthers})
+	}
+	return all
+}
+
+// StuckMoves returns the report of the node that coordinates rebalancing. Two nodes can take
+// themselves for that; the first one counts.
+func (v *Cluster) StuckMoves() []replication.StuckMove {
+	for _, m := range v.Ring.Members {
+		if h := v.Health(m.ID); h != nil && len(h.StuckMoves) > 0 {
+			return h.StuckMoves
+		}
+	}
+	return nil
+}
+
+// stuckIssues name the nodes that keep partitions from moving.
+func (v *Cluster) stuckIssues() (all []Issue) {
+	for _, s := range v.StuckMoves() {
+		all = append(all, v.StuckIssue(s))
+	}
+	return all
+}
+
+func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
+	why, do := "is down", fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
+		"remove %s --dead", s.Node)
+	switch s.Cause {
+	case replication.StuckStoreFails:
+		why, do = "cannot read or write the data", "check its log and kvd status"
+	case replication.StuckTopologyLags:
+		why, do = "has not stored the new topology", "check its log and kvd status"
+	}
+	if status := v.Nodes[s.Node]; status != nil && status.Engine.State != "healthy" {
+		why += fmt.Sprintf(" (%s)", EngineState(status.Engine.State))
+		do = mendWrites(status.Engine.State)
+	}
+	return Issue{Warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
+		display.Plural(s.Partitions, "partition"), s.Node, why), do}
+}
+
+// watchMoves is the advice while a change of the topology makes normal progress.
+const watchMoves = "wait for it to finish; kvd node watch shows the progress"
+
+// moveIssues are about partitions that are not yet where they belong. An orderly move is reported
+// too, because a healthy result tells the operator that the next node may be taken.
+func (v *Cluster) moveIssues() (all []Issue) {
+	add := func(do, format string, args ...any) {
+		all = append(all, Issue{Severity: Warning, What: fmt.Sprintf(format, args...), Do: do})
+	}
+	if v.Members == nil {
+		if h := v.Health(v.Ring.Self); h != nil && v.MembersErr != nil {
+			add("run kvd health again", "the member list could not be read (%s)",
+				display.Escape(v.MembersErr.Error()))
+		}
+		return all
+	}
+	left, all := v.Members.Progress, v.stuckIssues()
+	changing := slices.IndexFunc(v.Members.Members, func(m wire.MemberState) bool {
+		return m.State == "joining" || m.State == "leaving"
+	})
+	least := v.Ring.Replicas
+	for _, owners := range v.Ring.Owners {
+		least = min(least, len(owners))
+	}
+	switch {
+	case left.Partitions > 0 && v.Members.Paused:
+		add("resume it with kvd node resume", "rebalancing is paused, with %s left to move",
+			display.Plural(left.Partitions, "partition"))
+	case left.Partitions > 0 && v.underReplicated() > 0:
+		add(keepOthers, "replicas of %s are being restored, with %s left to stream",
+			display.Plural(v.underReplicated(), "partition"), Copies(left.Copies, left.Bytes))
+	case left.Partitions > 0:
+		add(watchMoves, "the cluster is rebalancing %s, with %s left to stream",
+			display.Plural(left.Partitions, "partition"), Copies(left.Copies, left.Bytes))
+	case changing >= 0:
+		m := v.Members.Members[changing]
+		add(watchMoves, "%s is %s", m.ID, m.State)
+	case least < v.Ring.Replicas:
+		add(fmt.Sprintf("add nodes, or lower the factor with kvd node replicas %d", least),
+			"each key is stored on %s, but the replication factor is %d",
+			display.Plural(least, "node"),
+			v.Ring.Replicas)
+	}
+	return all
+}
+
+// underReplicated counts the partitions that have fewer live replicas than are wanted.
+func (v *Cluster) underReplicated() (n int) {
+	isDead := make([]bool, len(v.Ring.Members))
+	for i, m := range v.Ring.Members {
+		isDead[i] = v.isGivenUp(m.ID)
+	}
+	for _, owners := range v.Ring.Owners {
+		if len(owners) < v.Ring.Replicas ||
+			slices.ContainsFunc(owners, func(i int) bool { return isDead[i] }) {
+			n++
+		}
+	}
+	return n
+}

@@ -1,0 +1,131 @@
+package status
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Copies formats a number of partition replicas, with their size if that is known.
+func Copies(n int, bytes int64) string {
+	text := display.Plural(n, "replica")
+	if bytes > 0 {
+		text += fmt.Sprintf(" (%s)", display.Bytes(bytes))
+	}
+	return text
+}
+
+// MoveRate is how fast copies are made, as two looks at the moves tell; zero if that is not known.
+type MoveRate struct{ copies, Bytes float64 } // a second
+
+// RateBetween tells it from what was left at two looks.
+func RateBetween(before, after ring.Progress, d time.Duration) MoveRate {
+	if d <= 0 || after.Copies >= before.Copies {
+		return MoveRate{}
+	}
+	return MoveRate{float64(before.Copies-after.Copies) / d.Seconds(),
+		max(0, float64(before.Bytes-after.Bytes)) / d.Seconds()}
+}
+
+// Left is how long so much takes, 0 if that is not known.
+func (r MoveRate) Left(copies int, bytes int64) time.Duration {
+	seconds := 0.0
+	switch {
+	case r.Bytes > 0 && bytes > 0:
+		seconds = float64(bytes) / r.Bytes
+	case r.copies > 0:
+		seconds = float64(copies) / r.copies
+	}
+	return time.Duration(seconds * float64(time.Second)).Round(time.Second)
+}
+
+func (r MoveRate) Time(copies int, bytes int64) string {
+	d := r.Left(copies, bytes)
+	if d == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" (about %v at the current rate)", d)
+}
+
+// DescribeMoves says in a line what is under way, "" if nothing is.
+func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
+	left := m.Progress
+	if left.Partitions == 0 {
+		return ""
+	}
+	text := fmt.Sprintf("rebalancing %s: %s to stream", display.Plural(left.Partitions,
+		"partition"), Copies(left.Copies, left.Bytes))
+	if left.Copies == 0 {
+		text = fmt.Sprintf("streaming is complete; the previous replicas have %s to delete",
+			display.Plural(left.Partitions, "partition"))
+	} else if r.Bytes > 0 {
+		text += fmt.Sprintf(", %s/s", display.Bytes(int64(r.Bytes)))
+	}
+	if d := r.Left(left.Copies, left.Bytes); d > 0 {
+		text += fmt.Sprintf(", about %v left", d)
+	}
+	switch {
+	case m.Paused:
+		text += "; paused (to resume, run: kvd node resume)"
+	case m.Waits != "" && r.copies == 0: // else it only says what is being copied
+		text += "; waiting: " + m.Waits
+	}
+	return text
+}
+
+// AwaitedNode says what to do about a node that moves wait for, "" if there is none.
+func AwaitedNode(m *wire.ClusterMembers) string {
+	for _, x := range m.Members {
+		if m.Progress.Partitions > 0 && m.Waits != "" && x.Alive == "down" && x.State != "lost" {
+			return fmt.Sprintf("%s is down. Partition moves that involve it resume when it is "+
+				"back. If it is permanently lost, run: kvd node remove %[1]s --dead", x.ID)
+		}
+	}
+	return ""
+}
+
+// StandbyNotice explains why a second node holds nothing, "" if there is no such thing.
+func StandbyNotice(m *wire.ClusterMembers) string {
+	full, idle := 0, ring.NodeID("")
+	for _, x := range m.Members {
+		if x.State != "full" && x.State != "joining" {
+			continue
+		}
+		if full++; x.Partitions == 0 {
+			idle = x.ID
+		}
+	}
+	if full != 2 || idle == "" || m.Replicas < 3 || m.Progress.Partitions > 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s stands by and stores no partitions until a third node joins, because "+
+		"with two replicas every QUORUM request would need both nodes. To use two replicas "+
+		"anyway, run: kvd node replicas 2", idle)
+}
+
+// IsSettled reports whether nothing is under way.
+func IsSettled(m *wire.ClusterMembers) bool {
+	for _, x := range m.Members {
+		if x.State == "joining" || x.State == "leaving" || x.State == "lost" {
+			return false
+		}
+	}
+	return m.Progress.Partitions == 0
+}
+
+// CatchingUp returns the progress of the nodes that lack their data.
+func (v *Cluster) CatchingUp() map[ring.NodeID]replication.CatchUp {
+	all := map[ring.NodeID]replication.CatchUp{}
+	for id, s := range v.Nodes {
+		if s.Health != nil && s.Health.CatchUp.Missing > 0 {
+			progress := s.Health.CatchUp
+			progress.NoQuorum = nil
+			all[id] = progress
+		}
+	}
+	return all
+}

@@ -1,0 +1,140 @@
+package status
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+	"kvd/replication/ring"
+)
+
+// replicaTest reports whether a node is of use as a replica of a partition.
+type replicaTest func(id replication.NodeID, part ring.Partition) bool
+
+// withoutQuorum counts the partitions in which no majority of the replicas passes a test, and names
+// the replicas that fail it there.
+func (v *Cluster) withoutQuorum(works replicaTest) (partitions int, names string) {
+	failing := map[string]bool{}
+	for part, owners := range v.Ring.Owners {
+		var without []string
+		for _, i := range owners {
+			if id := v.Ring.Members[i].ID; !works(id, ring.Partition(part)) {
+				without = append(without, string(id))
+			}
+		}
+		if 2*len(without) < len(owners) || len(owners) == 0 {
+			continue
+		}
+		partitions++
+		for _, id := range without {
+			failing[id] = true
+		}
+	}
+	return partitions, strings.Join(slices.Sorted(maps.Keys(failing)), ", ")
+}
+
+// quorumIssues are partitions whose keys cannot be read or written as they should be.
+func (v *Cluster) quorumIssues() []Issue {
+	whole := func(works func(replication.NodeID) bool) replicaTest {
+		return func(id replication.NodeID, _ ring.Partition) bool { return works(id) }
+	}
+	for _, x := range []struct {
+		works    replicaTest
+		what, do string
+	}{
+		{whole(v.IsUp), "too many replicas of %s are down (%s), so linearizable and " +
+			"--sloppy=false requests for their keys fail, and other reads may be stale",
+			"restart these nodes"},
+		{whole(v.takesWrites), "too many replicas of %s refuse writes (%s), so quorum writes " +
+			"may fail", "fix the issue reported for each of these nodes"},
+		{v.reachesQuorum(), "too many replicas of %s cannot reach each other (%s), so quorum " +
+			"requests fail", checkNetwork},
+		{v.countsInQuorum, "too many replicas of %s are catching up or unavailable (%s), so " +
+			"quorum requests may fail", "restart any node that is down, then wait"},
+	} {
+		if n, names := v.withoutQuorum(x.works); n > 0 {
+			what := fmt.Sprintf(x.what, display.Plural(n, "partition"), names)
+			return []Issue{{Critical, "", what, x.do}}
+		}
+	}
+	return nil
+}
+
+// countsInQuorum reports whether nothing is known to keep a replica out of a quorum.
+func (v *Cluster) countsInQuorum(id replication.NodeID, part ring.Partition) bool {
+	h := v.Health(id)
+	if h == nil {
+		return v.IsUp(id)
+	}
+	_, isExcluded := slices.BinarySearch(h.CatchUp.NoQuorum, part)
+	return v.IsUp(id) && !h.Starting && !isExcluded
+}
+
+// reachesQuorum returns the test whether a replica is connected to a majority of the replicas of a
+// partition, itself included. A node that was not queried is assumed to be.
+func (v *Cluster) reachesQuorum() replicaTest {
+	type link struct{ from, to replication.NodeID }
+	broken := map[link]bool{}
+	for id, s := range v.Nodes {
+		if s.Cluster == nil {
+			continue
+		}
+		for _, m := range s.Cluster.Members {
+			if m.ID != id && (m.State == "down" || !m.Connected || m.Refuses) {
+				broken[link{id, m.ID}] = true
+			}
+		}
+	}
+	return func(id replication.NodeID, part ring.Partition) bool {
+		reached, owners := 0, v.Ring.Owners[part]
+		for _, i := range owners {
+			if other := v.Ring.Members[i].ID; v.IsUp(other) && !broken[link{id, other}] {
+				reached++
+			}
+		}
+		return v.IsUp(id) && 2*reached > len(owners)
+	}
+}
+
+// probeIssues are nodes through which a quorum read has failed.
+func (v *Cluster) probeIssues() (all []Issue) {
+	bad := Critical
+	for _, err := range v.Probes {
+		if err == nil {
+			bad = Warning // clients turn to that node
+		}
+	}
+	for _, m := range v.Ring.Members {
+		if err := v.Probes[m.ID]; err != nil && v.IsUp(m.ID) {
+			all = append(all, Issue{bad, string(m.ID), fmt.Sprintf("a quorum read through %s "+
+				"failed (%s)", m.ID, display.Escape(err.Error())), "check its log and kvd status"})
+		}
+	}
+	return all
+}
+
+// isServingVerified reports whether there is evidence, and not just no sign to the contrary, that
+// all keys can be read and written: every node that answered has served a quorum read, and in each
+// partition a majority of the replicas has itself reported that it can read and write.
+func (v *Cluster) isServingVerified() bool {
+	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.ClockIssues()) > 0 {
+		return false
+	}
+	isReported := false // older versions do not say whether they have their data
+	for _, m := range v.Ring.Members {
+		isReported = isReported || v.Health(m.ID) != nil
+		if !v.IsUp(m.ID) && v.isAwaited(m.ID) { // reads may miss what only it and a lost disk had
+			return false
+		}
+	}
+	n, _ := v.withoutQuorum(func(id replication.NodeID, part ring.Partition) bool {
+		s := v.Nodes[id]
+		return s != nil && v.takesWrites(id) && v.countsInQuorum(id, part) &&
+			s.Engine.Damaged == 0 && !s.Engine.Tier.IsAway && s.Engine.Restore.Error == "" &&
+			s.Engine.Restore.Failed == 0
+	})
+	return n == 0 && isReported
+}

@@ -1,0 +1,152 @@
+package status
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication"
+)
+
+// keepOthers is the advice while the data has fewer complete replicas than it should.
+const keepOthers = "wait for this to finish before you stop or replace another node"
+
+// CatchUpProgress says how far a node is that lacks data.
+func CatchUpProgress(p *replication.CatchUp) string {
+	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
+		display.Plural(p.Partitions, "partition"))
+	if p.ExpectedKeys > 0 {
+		text += fmt.Sprintf(" and %s of about %s keys received", display.Count(int64(p.Keys)),
+			display.Count(int64(p.ExpectedKeys)))
+	}
+	return fmt.Sprintf("%s (%d%%)", text, CatchUpPercent(p))
+}
+
+func CatchUpPercent(p *replication.CatchUp) int {
+	if p.ExpectedKeys > 0 {
+		return min(100*p.Keys/p.ExpectedKeys, 99) // it has yet to verify them
+	}
+	return 100 * (p.Partitions - p.Missing) / max(p.Partitions, 1)
+}
+
+func joinNodes(ids []replication.NodeID) string {
+	names := make([]string, len(ids))
+	for i, id := range ids {
+		names[i] = string(id)
+	}
+	return strings.Join(names, ", ")
+}
+
+// CatchUpIssues says that a node lacks its data. IsUp says which nodes are running.
+func CatchUpIssues(name string, h *replication.NodeHealth,
+	isUp func(replication.NodeID) bool) []Issue {
+	switch {
+	case h.LostPartitions > 0:
+		return []Issue{{Critical, name, fmt.Sprintf("%s started with an empty disk and was "+
+			"the only replica of %s", name, display.Plural(h.LostPartitions, "partition")),
+			"restore the lost data with kvd restore URL --running, then restart the node to " +
+				"clear this issue"}}
+	case h.CatchUp.Missing > 0:
+		what := fmt.Sprintf("%s is catching up, with %s", name, CatchUpProgress(&h.CatchUp))
+		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
+			return []Issue{{Warning, name, what, fmt.Sprintf("restart %s, whose data it "+
+				"needs, and do not stop or replace another node", joinNodes(down))}}
+		}
+		return []Issue{{Warning, name, what, keepOthers}}
+	case h.Starting:
+		return []Issue{{Warning, name, name + " is starting with a new disk and does not " +
+			"accept writes yet", keepOthers}}
+	}
+	return nil
+}
+
+// isAwaited reports whether a node that is catching up needs the data of this one.
+func (v *Cluster) isAwaited(id replication.NodeID) bool {
+	for _, s := range v.Nodes {
+		if s != nil && s.Health != nil && slices.Contains(s.Health.CatchUp.WaitsFor, id) {
+			return true
+		}
+	}
+	return false
+}
+
+// ReplicaIssues are the nodes that lack their data.
+func (v *Cluster) ReplicaIssues() (all []Issue) {
+	for _, m := range v.Ring.Members {
+		if h := v.Health(m.ID); h != nil {
+			all = append(all, CatchUpIssues(string(m.ID), h, v.IsUp)...)
+			continue
+		}
+		for _, witness := range v.Ring.Members {
+			if h := v.Health(witness.ID); h != nil && slices.Contains(h.PeersCatchingUp, m.ID) {
+				all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s is catching up, "+
+					"according to %s", m.ID, witness.ID), keepOthers})
+				break
+			}
+		}
+	}
+	return all
+}
+
+// MissedWriteIssues are running nodes that may lack writes made while they were away. The other
+// replicas of these writes must not be wiped yet.
+func (v *Cluster) MissedWriteIssues() (all []Issue) {
+	hints := map[replication.NodeID]int{}
+	for _, s := range v.Nodes {
+		if s.Cluster == nil {
+			continue
+		}
+		for _, m := range s.Cluster.Members {
+			if m.Hints <= replication.HintsMax/2 { // peerIssues reports more than that
+				hints[m.ID] += m.Hints
+			}
+		}
+	}
+	for _, m := range v.Ring.Members {
+		h, what := v.Health(m.ID), ""
+		switch {
+		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || h != nil && h.CatchUp.Missing > 0:
+			continue // reported with its cause
+		case hints[m.ID] > 0:
+			what = fmt.Sprintf("%s is catching up on missed writes, with %s pending", m.ID,
+				display.Plural(hints[m.ID], "hint"))
+		case h != nil && h.CatchUp.Unverified > 0:
+			what = fmt.Sprintf("%s is catching up after a restart, with %d of %s checked by "+
+				"anti-entropy", m.ID, h.CatchUp.Partitions-h.CatchUp.Unverified,
+				display.Plural(h.CatchUp.Partitions, "partition"))
+		default:
+			continue
+		}
+		all = append(all, Issue{Warning, string(m.ID), what, keepOthers})
+	}
+	return all
+}
+
+// zoneIssues are partitions that the failure of one zone would take out. A cluster in which no
+// member names a zone does not use zones.
+func (v *Cluster) zoneIssues() []Issue {
+	usesZones := false
+	for _, m := range v.Ring.Members {
+		usesZones = usesZones || m.Zone != "" && !v.isGivenUp(m.ID)
+	}
+	partitions, zones := 0, []string(nil)
+	for _, owners := range v.Ring.Owners {
+		if !usesZones || len(owners) < 2 {
+			continue
+		}
+		zone := v.Ring.Members[owners[0]].Zone
+		if slices.ContainsFunc(owners, func(i int) bool { return v.Ring.Members[i].Zone != zone }) {
+			continue
+		}
+		if partitions++; !slices.Contains(zones, fmt.Sprintf("%q", zone)) {
+			zones = append(zones, fmt.Sprintf("%q", zone))
+		}
+	}
+	if partitions == 0 {
+		return nil
+	}
+	return []Issue{{Warning, "", fmt.Sprintf("all replicas of %s are in one zone (%s)",
+		display.Plural(partitions, "partition"), strings.Join(zones, ", ")), "add a node in " +
+		"another zone, or stop using zones by running kvd node set NODE --zone '' for every node"}}
+}

@@ -1,0 +1,99 @@
+package status
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+)
+
+// Report is what kvd health prints.
+type Report struct {
+	Health   Severity `json:"health"` // the worst of the troubles, "well" without any
+	Nodes    int      `json:"nodes"`
+	Answered int      `json:"answered"` // of these
+	Troubles []Issue  `json:"troubles"` // the worst first
+	// Verified says that there is evidence that all keys can be read and written.
+	Verified bool `json:"verified"`
+}
+
+const Healthy Severity = "well"
+
+func NewReport(nodes, answered int, troubles []Issue) *Report {
+	slices.SortStableFunc(troubles, func(a, b Issue) int {
+		switch {
+		case a.Severity == b.Severity:
+			return 0
+		case a.Severity == Critical:
+			return -1
+		}
+		return 1
+	})
+	h := &Report{Health: Healthy, Nodes: nodes, Answered: answered, Troubles: troubles}
+	if len(troubles) > 0 {
+		h.Health = troubles[0].Severity
+	} else {
+		h.Troubles = []Issue{}
+	}
+	return h
+}
+
+func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report, error) {
+	if !n.InCluster {
+		s, err := Fetch(ctx, n.Client())
+		if err != nil {
+			return nil, err
+		}
+		h := NewReport(1, 1, NodeIssues(StandaloneTitle, &s, time.Now()))
+		h.Verified = h.Health != Critical
+		return h, nil
+	}
+	c := env.ClusterClient(n)
+	defer c.Close() // nothing was written through it
+	for began := time.Now(); ; {
+		v, err := viewCluster(ctx, env, n, c)
+		if err != nil {
+			return nil, err
+		}
+		h := v.Report()
+		isPassing := h.Health == Warning && len(v.lastingIssues()) == 0
+		if !isPassing || time.Since(began) > min(healthGrace, env.Client.Timeout/4) ||
+			!cli.Sleep(ctx, HealthRecheck) {
+			return h, nil
+		}
+	}
+}
+
+func (v *Cluster) Report() *Report {
+	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
+	h.Verified = h.Health != Critical && v.isServingVerified()
+	return h
+}
+
+// HealthError ends kvd health when something is wrong, which was printed.
+type HealthError struct{ Report *Report }
+
+func (e *HealthError) Error() string {
+	if e.Report.Health == Critical {
+		return "critical issues found; some data cannot be read or written"
+	}
+	if !e.Report.Verified {
+		return "warnings found; some reads or writes may fail"
+	}
+	return "warnings found; reads and writes work"
+}
+
+// A trouble that is usually over in a moment is reported only if it outlasts healthGrace.
+const (
+	healthGrace   = 2 * time.Second
+	HealthRecheck = 200 * time.Millisecond
+)
+
+// CommandExitCode lets scripts tell warnings from critical issues.
+func (e *HealthError) CommandExitCode() int {
+	if e.Report.Health == Warning {
+		return cli.ExitWarning
+	}
+	return cli.ExitFailed
+}

@@ -1,0 +1,81 @@
+package statustest
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// HealthyCluster is a cluster of five nodes without any trouble, each key on three of them.
+func HealthyCluster() *status.Cluster {
+	v := &status.Cluster{Ring: &replication.Ring{Self: "n1", Replicas: 3}, Now: time.Now(),
+		Members: &wire.ClusterMembers{Replicas: 3}, Nodes: map[replication.NodeID]*status.Node{}}
+	for i := range 5 {
+		id := replication.NodeID(fmt.Sprintf("n%d", i+1))
+		v.Ring.Members = append(v.Ring.Members, wire.RingMember{ID: id, State: "alive",
+			Connected: true})
+		v.Ring.Owners = append(v.Ring.Owners, []int{i, (i + 1) % 5, (i + 2) % 5})
+		v.Members.Members = append(v.Members.Members,
+			wire.MemberState{ID: id, State: "full", Alive: "alive", Voter: true})
+	}
+	for _, m := range v.Ring.Members {
+		seen := *v.Ring
+		seen.Self, seen.Members = m.ID, append([]wire.RingMember{}, v.Ring.Members...)
+		s := &status.Node{}
+		s.Engine.State, s.Cluster = "healthy", &seen
+		v.Nodes[m.ID] = s
+	}
+	return v
+}
+
+// Kill has nodes end: nobody hears them.
+func Kill(v *status.Cluster, ids ...replication.NodeID) {
+	for _, id := range ids {
+		delete(v.Nodes, id)
+	}
+	rings := []*replication.Ring{v.Ring}
+	for _, s := range v.Nodes {
+		rings = append(rings, s.Cluster)
+	}
+	for _, r := range rings {
+		for i := range r.Members {
+			if m := &r.Members[i]; v.Nodes[m.ID] == nil {
+				m.State, m.Connected = "down", false
+			}
+		}
+	}
+}
+
+// FailQuery has a node be heard by the others, but not answer whoever asks for its health.
+func FailQuery(v *status.Cluster, id replication.NodeID, err error) {
+	delete(v.Nodes, id)
+	if v.Errs == nil {
+		v.Errs = map[replication.NodeID]error{}
+	}
+	v.Errs[id] = err
+}
+
+// ReportingCluster is HealthyCluster with nodes that report their health and have served a read.
+func ReportingCluster() *status.Cluster {
+	v := HealthyCluster()
+	v.Probes, v.Clocks = map[replication.NodeID]error{},
+		map[replication.NodeID]status.ClockReading{}
+	for id, s := range v.Nodes {
+		s.Health = &replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 3}}
+		v.Probes[id], v.Clocks[id] = nil, status.ClockReading{Offset: time.Hour,
+			Uncertainty: time.Millisecond}
+	}
+	return v
+}
+
+// Empty gives nodes empty disks; they have one of their three partitions back.
+func Empty(v *status.Cluster, ids ...replication.NodeID) {
+	for _, id := range ids {
+		v.Health(id).CatchUp = replication.CatchUp{Partitions: 3, Missing: 2,
+			WaitsFor: []ring.NodeID{"n1"}, NoQuorum: []ring.Partition{1, 2}}
+	}
+}
