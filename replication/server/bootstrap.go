@@ -25,7 +25,7 @@ import (
 // bootstrapsAlone reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.
 func (c *clusterNode) bootstrapsAlone() bool {
-	listed, _ := parseMembers(c.s.Cluster) // it was checked
+	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	return c.isNew && c.seeds == nil && len(listed) <= 1
 }
 
@@ -105,7 +105,7 @@ func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession
 	return err
 }
 
-// resumeRejoin makes a node that was stopped while it rejoined its former cluster go on with that.
+// resumeRejoin continues a rejoin of the former cluster that was interrupted by a restart.
 func (c *clusterNode) resumeRejoin() error {
 	addr, err := loadMarker(c.s.Dir, rejoinMarker)
 	if addr != "" {
@@ -114,7 +114,8 @@ func (c *clusterNode) resumeRejoin() error {
 	return err
 }
 
-// callWatcher is a transport handler that serves nobody and reports the addresses of calling nodes.
+// callWatcher is a transport handler that rejects all requests and reports the addresses of the
+// nodes that connect.
 type callWatcher struct{ callers chan string }
 
 var _ netquic.PeerGate = callWatcher{}

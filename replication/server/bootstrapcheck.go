@@ -15,13 +15,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// foundedFile is in the directory of an authority whose cluster was founded by a node alone. A
-// second cluster of the same authority would take the clients of the first, and have none of its
-// data.
+// foundedFile marks the directory of a CA whose cluster was bootstrapped by a single node. A second
+// cluster under the same CA would be trusted by the clients of the first but have none of its data.
 const foundedFile = "founded"
 
-// checkFounding refuses to make a cluster where the authority has one, or where its directory is
-// something else. stored is the node that the data directory belongs to, "" if to none.
+// checkFounding rejects a bootstrap if the CA already has a cluster, or if the certificate
+// directory holds other files. stored is the node that owns the data directory, or "" if there is
+// none.
 func (s *settings) checkFounding(stored string) error {
 	if isAnyHost(s.Listen) && s.Advertise == "" {
 		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
@@ -30,7 +30,7 @@ func (s *settings) checkFounding(stored string) error {
 	mark := filepath.Join(s.TLS, foundedFile)
 	text, err := os.ReadFile(mark)
 	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
-	if founder == s.ID { // nobody else is there
+	if founder == s.ID { // the recorded address is this node's own
 		addr = "HOST:PORT"
 	}
 	switch {
@@ -49,8 +49,8 @@ func (s *settings) checkFounding(stored string) error {
 	return nil
 }
 
-// isUnused reports whether there is nothing in the directory of certificates. It fails if there is,
-// and no authority.
+// isUnused reports whether the certificate directory is missing or empty. It returns an error if
+// the directory has files but no CA certificate.
 func (s *settings) isUnused() (bool, error) {
 	entries, err := os.ReadDir(s.TLS)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 {
@@ -62,7 +62,7 @@ func (s *settings) isUnused() (bool, error) {
 	return false, s.checkAuthority()
 }
 
-// checkAuthority refuses a directory without the certificate of an authority.
+// checkAuthority returns an error if the certificate directory has no CA certificate.
 func (s *settings) checkAuthority() error {
 	_, err := os.Stat(filepath.Join(s.TLS, netquic.AuthorityCertFile))
 	if !errors.Is(err, fs.ErrNotExist) {
@@ -75,8 +75,8 @@ func (s *settings) checkAuthority() error {
 	return &ConfigError{err, tlsHint}
 }
 
-// markFounded keeps others from founding a second cluster. A directory that cannot be written to
-// goes without.
+// markFounded writes foundedFile to prevent a second bootstrap. A failure is only logged, because
+// the directory may be read-only.
 func (c *clusterNode) markFounded() {
 	text := fmt.Sprintf("%s %s\n", c.s.ID, c.addr)
 	if err := os.WriteFile(filepath.Join(c.s.TLS, foundedFile), []byte(text), 0o644); err != nil {
@@ -84,9 +84,10 @@ func (c *clusterNode) markFounded() {
 	}
 }
 
-// lookAround is for a node that has no data and a list. It may have lost its disk, and the cluster
-// have other members than the list by now: then it joins again. Who is no member does not become
-// one by a list: it may have been removed.
+// lookAround checks whether the cluster of a node with no data and a --cluster list is already
+// running. The node may have lost its disk, and the membership may have changed since the list was
+// written, in which case the node rejoins. A listed node that is not a member is rejected, because
+// it may have been removed.
 func (c *clusterNode) lookAround(ctx context.Context) error {
 	place, _, err := c.s.placement()
 	if err != nil {
@@ -105,12 +106,12 @@ func (c *clusterNode) lookAround(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer cluster.Close() // it was only asked
+	defer cluster.Close()
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	m, err := cluster.Members(ctx, nil, false)
 	if err != nil {
-		return nil // nobody is there yet, or they have only a list too
+		return nil // no other node is up yet, or none has bootstrapped
 	}
 	for _, x := range m.Members {
 		if x.ID != ring.NodeID(c.s.ID) {

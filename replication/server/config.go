@@ -163,12 +163,12 @@ func (s *settings) checkExposure() error {
 	return nil
 }
 
-// inCluster reports whether the node is one of a cluster.
+// inCluster reports whether the node is a cluster member.
 func (s *settings) inCluster() bool {
 	return s.ID != "" || s.Join != "" || s.Cluster != "" || s.TLS != ""
 }
 
-// checkCluster checks the flags of a node of a cluster.
+// checkCluster validates the settings that apply to cluster members.
 func (s *settings) checkCluster() error {
 	if !s.inCluster() {
 		if s.Replicas != 0 || s.Buckets != "" || s.Replace != "" || s.Zone != "" ||
@@ -208,7 +208,7 @@ func (s *settings) checkCluster() error {
 	return err
 }
 
-// checkOrigin refuses a node of a cluster that could not come to any.
+// checkOrigin rejects a member that has no way to restart, bootstrap or join a cluster.
 func (s *settings) checkOrigin() error {
 	if !s.inCluster() {
 		return nil
@@ -239,7 +239,7 @@ func (s *settings) checkOrigin() error {
 	case hasData && s.ID != "" && s.Join == "":
 		return nil // if the database is still empty, the node bootstraps and creates the CA
 	case hasData:
-		return s.checkAuthority() // all else the directory knows
+		return s.checkAuthority() // the data directory has the remaining settings
 	case s.Join != "":
 		if _, _, err := parseJoin(s.Join); err != nil {
 			return err
@@ -251,8 +251,8 @@ func (s *settings) checkOrigin() error {
 	return s.checkFounding("")
 }
 
-// needsCluster refuses a node that does not know of any cluster. stored is whose data it has, "" if
-// it has none.
+// needsCluster returns the error for a node that has neither a topology nor a cluster to join.
+// stored is the owner of its data directory, or "" if there is none.
 func (s *settings) needsCluster(stored replication.NodeID) error {
 	if stored != "" {
 		return &ConfigError{
@@ -266,16 +266,16 @@ func (s *settings) needsCluster(stored replication.NodeID) error {
 			"new cluster, add --id NAME"}
 }
 
-// isInvited reports whether the node joins by the file of an invitation.
+// isInvited reports whether Join names an invitation file.
 func (s *settings) isInvited() bool {
 	_, err := os.Stat(s.Join)
 	return s.Join != "" && err == nil
 }
 
-// ownCertificates is where the keys of a node are that was not told another place.
+// ownCertificates returns the default certificate directory.
 func (s *settings) ownCertificates() string { return filepath.Join(s.Dir, "tls") }
 
-// checkAddress checks a host:port before anything is done with it.
+// checkAddress validates the syntax of a host:port.
 func checkAddress(flag, addr string) error {
 	_, port, err := net.SplitHostPort(addr)
 	if err != nil {

@@ -17,15 +17,16 @@ import (
 // added. It copies its data to partitions while it serves, drains, and restarts as a member with
 // the same address and key.
 
-// errGrown ends the service of a node by itself whose data are those of a cluster's.
+// errGrown is returned by run when the data of a standalone node has been converted.
 var errGrown = errors.New("the node is restarting as a cluster member")
 
-// growWhileServing ends when ctx does, or when all is copied.
+// growWhileServing waits for a conversion request and copies the data. It returns when ctx is
+// canceled or the copy is complete.
 func (n *servedNode) growWhileServing(ctx context.Context) {
 	const pause = 10 * time.Second
 	for {
 		err := n.node.Grow(ctx)
-		if err == nil { // what can fail does while the node still serves
+		if err == nil { // create the CA now, so that a failure leaves the node serving
 			_, err = netquic.FoundCluster(n.certificates, string(n.node.GrowsInto()))
 		}
 		switch {
@@ -44,8 +45,8 @@ func (n *servedNode) growWhileServing(ctx context.Context) {
 	}
 }
 
-// becomeMember makes the authority of the cluster, and the data those of its first node. The
-// settings are those of such a node from then on.
+// becomeMember completes a conversion: it makes the database that of the cluster's first member,
+// and changes s to the settings of that member.
 func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	id, tls := alone.node.GrowsInto(), s.ownCertificates()
 	identity, err := netquic.FoundCluster(tls, string(id))
@@ -67,14 +68,14 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	}
 	s.ID, s.TLS = string(id), tls
 	_, port, err := net.SplitHostPort(alone.server.Addr().String())
-	host, _, _ := net.SplitHostPort(s.Listen) // it was checked
+	host, _, _ := net.SplitHostPort(s.Listen) // validated by Config.Check
 	s.Listen = net.JoinHostPort(host, port)
 	(&clusterNode{s: s, addr: addr, log: log}).markFounded()
 	return err
 }
 
-// addressOf is where others find a node that listens there: by the name of its machine if it
-// listens on all addresses of that.
+// addressOf returns the address that a converted node advertises. For a wildcard listen address it
+// uses the host name.
 func addressOf(listen string, at net.Addr) (string, error) {
 	if !isAnyHost(listen) {
 		return at.String(), nil

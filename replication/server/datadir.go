@@ -31,9 +31,10 @@ func CheckDataDir(dir string) error {
 		return fmt.Errorf("data directory: %w", err)
 	}
 	if hasDatabase(dir) {
-		return nil // the engine knows its own
+		return nil // lsm.Open validates the directory
 	}
-	// Beside files of the engine it is the number of the disk, and the engine says what is missing.
+	// Next to engine files, "disk" is the engine's disk number, and lsm.Open reports what is
+	// missing.
 	hasNumber := slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
 		return lsm.OwnsName(e.Name())
 	})
@@ -46,7 +47,7 @@ func CheckDataDir(dir string) error {
 	return nil
 }
 
-// hasDatabase reports whether there is one, or one that is being restored.
+// hasDatabase reports whether dir contains a database, including one that is being restored.
 func hasDatabase(dir string) bool {
 	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
 		_, err := os.Stat(filepath.Join(dir, name))
@@ -54,8 +55,9 @@ func hasDatabase(dir string) bool {
 	})
 }
 
-// belongs reports whether something may be where a database is to be made: what a start that was
-// cut short left, the node's key, and what systems put into directories that people call empty.
+// belongs reports whether e may exist in a directory where a database is to be created: the
+// leftovers of an interrupted start, the node's key, and entries that operating systems add to
+// empty directories.
 func belongs(e fs.DirEntry) bool {
 	switch e.Name() {
 	case "tls", "lost+found", ".snapshot":
@@ -66,8 +68,8 @@ func belongs(e fs.DirEntry) bool {
 	return lsm.OwnsName(e.Name()) && e.Type().IsRegular()
 }
 
-// claimAgain does what ClaimAlone asks for before a database is closed. One that takes no writes
-// stays as it is.
+// claimAgain repeats replication.ClaimAlone, as is required before a standalone database is closed.
+// A read-only database is left unchanged.
 func claimAgain(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
@@ -113,9 +115,9 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	return errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db))
 }
 
-// isAlone reports whether a database has anything of a node by itself. There can be certificates of
-// a cluster beside it: that of a node which becomes the first of one, or which was put back to a
-// backup from before it did.
+// isAlone reports whether db holds the data of a standalone node. Cluster certificates can exist
+// next to such a database if a conversion is in progress, or if the node was restored from a backup
+// that predates its conversion.
 func isAlone(db *lsm.DB) bool {
 	if replication.CheckUnowned(db) != nil {
 		return false
@@ -125,7 +127,7 @@ func isAlone(db *lsm.DB) bool {
 	return err != nil || last != nil || pairs.GrowsInto() != ""
 }
 
-// freeBytes is what the disk that dir is on has free for kvd.
+// freeBytes returns the space available to this process on the file system of dir.
 func freeBytes(dir string) (int64, error) {
 	var disk unix.Statfs_t
 	err := unix.Statfs(dir, &disk)

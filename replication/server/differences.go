@@ -7,14 +7,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// difference is something that the settings of a node say otherwise than its cluster, which goes on
-// as it is: they count when it is founded, or joined.
+// difference is a setting that disagrees with the cluster's topology. The topology wins, because
+// such settings apply only at bootstrap or when the node joins.
 type difference struct {
 	text    string
-	command string // makes it true
+	command string // applies the setting to the cluster
 }
 
-// differences compares the settings with what the data directory knows of the cluster.
+// differences compares the settings with the stored topology.
 func (s *settings) differences(t *ring.Topology) (all []difference) {
 	add := func(command, text string, args ...any) {
 		all = append(all, difference{fmt.Sprintf(text, args...), command})
@@ -25,7 +25,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 	}
 	var listed []replication.Member
 	if s.Cluster != "" {
-		listed, _ = parseMembers(s.Cluster) // it was checked
+		listed, _ = parseMembers(s.Cluster) // validated by Config.Check
 	} else {
 		self := members[ring.NodeID(s.ID)]
 		if s.Zone != "" {

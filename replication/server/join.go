@@ -20,8 +20,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// parseJoin reads what --join says: addresses of nodes of the cluster, or the file of an
-// invitation.
+// parseJoin parses Config.Join, which is a list of member addresses or the path of an invitation.
 func parseJoin(join string) (addrs []string, invitation *netquic.Invitation, err error) {
 	for item := range strings.SplitSeq(join, ",") {
 		item = strings.TrimSpace(item)
@@ -46,8 +45,8 @@ func parseJoin(join string) (addrs []string, invitation *netquic.Invitation, err
 	return invitation.Addrs, invitation, nil
 }
 
-// accept returns the addresses of the cluster to join. What an invitation brings is put where the
-// node looks for it.
+// accept returns the addresses of the cluster to join. If Join is an invitation, it sets the node's
+// ID and unpacks the certificates into the certificate directory.
 func (s *settings) accept() ([]string, error) {
 	addrs, invitation, err := parseJoin(s.Join)
 	if err != nil || invitation == nil {
@@ -62,8 +61,9 @@ func (s *settings) accept() ([]string, error) {
 	return addrs, invitation.Unpack(s.TLS)
 }
 
-// nameIn chooses the name of a node that joins by the certificates in a cluster's directory. Where
-// the authority's key is, that is the next free one.
+// nameIn chooses the name of a joining node from the certificate directory. If the CA key is
+// present, it issues a certificate for the next free name. Otherwise the directory must contain
+// exactly one node certificate.
 func nameIn(dir string) (string, error) {
 	if _, err := os.Stat(filepath.Join(dir, "ca.key")); err == nil {
 		return netquic.IssueNextNode(dir)
@@ -84,14 +84,14 @@ func nameIn(dir string) (string, error) {
 			strings.Join(names, ", "))
 }
 
-// wayTo returns the address of this machine on the way to another one, without sending anything,
-// and whether both are the same.
+// wayTo returns the local IP address that routes to addr, and whether addr is on this machine. It
+// sends no packets.
 func wayTo(addr string) (host string, isHere bool, err error) {
 	c, err := net.Dial("udp", addr)
 	if err != nil {
 		return "", false, err
 	}
-	defer c.Close() // nothing was sent
+	defer c.Close()
 	local, _, err := net.SplitHostPort(c.LocalAddr().String())
 	if err != nil {
 		return "", false, err
@@ -100,15 +100,15 @@ func wayTo(addr string) (host string, isHere bool, err error) {
 	return local, local == remote, err
 }
 
-// listenNear opens a port for a node that joins and was not told where: on the address by which it
-// reaches the cluster, the port that the node there has. On the same machine it is one of the next
-// that are free and no member's, each second one: those between are for admins.
+// listenNear binds a port for a joining node that has no listen address. It uses the local address
+// that routes to a seed, and the seed's port. If the seed is on the same machine, it takes the next
+// free port that no member has, in steps of two, because each node's admin port follows its own.
 func (c *clusterNode) listenNear(ctx context.Context, before *succession) error {
 	host, seed, isHere, err := c.near()
 	if err != nil {
 		return err
 	}
-	_, service, _ := net.SplitHostPort(seed) // it was checked
+	_, service, _ := net.SplitHostPort(seed) // validated by parseJoin
 	port, err := net.LookupPort("udp", service)
 	if err != nil {
 		return err
@@ -120,7 +120,7 @@ func (c *clusterNode) listenNear(ctx context.Context, before *succession) error 
 	for port += 2; port < 1<<16; port += 2 {
 		c.s.Listen = net.JoinHostPort(host, strconv.Itoa(port))
 		if slices.ContainsFunc(c.there.Members, func(m wire.MemberState) bool {
-			return m.Addr == c.s.Listen // which is down
+			return m.Addr == c.s.Listen // the port of a member that is down
 		}) {
 			continue
 		}
@@ -131,7 +131,7 @@ func (c *clusterNode) listenNear(ctx context.Context, before *succession) error 
 	return err
 }
 
-// near returns the address of this machine on the way to a node that it was told of.
+// near returns the local address that routes to the first routable seed.
 func (c *clusterNode) near() (host, seed string, isHere bool, err error) {
 	for _, seed = range c.seeds {
 		if host, isHere, err = wayTo(seed); err == nil {
@@ -141,13 +141,13 @@ func (c *clusterNode) near() (host, seed string, isHere bool, err error) {
 	return host, seed, isHere, err
 }
 
-// client asks nodes of the cluster, by the certificate of this one.
+// client returns a cluster client that authenticates with this node's certificate.
 func (c *clusterNode) client(addrs []string) (*client.ClusterClient, error) {
 	return c.clientVia(addrs, func(addr string) string { return addr })
 }
 
-// nodeClient is a client that sends every request to the node at one address, whatever the ring of
-// that node says. In a copy of a cluster the ring has the addresses of the original.
+// nodeClient returns a client that sends every request to addr, regardless of that node's ring. The
+// ring of a restored copy of a cluster still has the addresses of the original.
 func (c *clusterNode) nodeClient(addr string) (*client.ClusterClient, error) {
 	return c.clientVia([]string{addr}, func(string) string { return addr })
 }
@@ -163,7 +163,7 @@ func (c *clusterNode) clientVia(addrs []string,
 	}, netquic.ErrInDoubt), nil
 }
 
-// ringAt returns the ring of the node at an address, or nil if none answers within a second.
+// ringAt returns the ring of the node at addr, or nil if it does not respond within a second.
 func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
 	if err != nil {
@@ -173,7 +173,7 @@ func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 	if err != nil {
 		return nil
 	}
-	defer conn.Close() // it was only asked
+	defer conn.Close()
 	ctx, cancel := context.WithTimeout(ctx, joinTry/3)
 	defer cancel()
 	if conn.Connect(ctx) != nil {
@@ -187,20 +187,20 @@ func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 }
 
 const (
-	joinTry      = 3 * time.Second // for an answer
+	joinTry      = 3 * time.Second // timeout of one request
 	joinReminder = time.Minute
 	dialPause    = 100 * time.Millisecond // between attempts
 )
 
-// askCluster asks nodes at these addresses until they have answered: who starts many nodes at once
-// need not care for their order. It gives up only what waiting does not mend.
+// askCluster retries ask until the nodes at addrs respond, so that nodes can be started in any
+// order. It returns early only for a permanent error (see isRefusal) or when ctx is canceled.
 func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
 	ask func(ctx context.Context, cluster *client.ClusterClient) error) error {
 	cluster, err := c.client(addrs)
 	if err != nil {
 		return err
 	}
-	defer cluster.Close() // it has its answer
+	defer cluster.Close()
 	var told time.Time
 	for {
 		try, cancel := context.WithTimeout(ctx, joinTry)
@@ -224,7 +224,7 @@ func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
 	}
 }
 
-// look finds out who is there already.
+// look fetches the members of the cluster before this node joins.
 func (c *clusterNode) look(ctx context.Context) error {
 	return c.askCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		var err error
@@ -233,8 +233,8 @@ func (c *clusterNode) look(ctx context.Context) error {
 	})
 }
 
-// join asks the cluster to let this node in. Who is a member already is told the same once more, so
-// it does no harm to ask again when an answer was lost.
+// join asks the cluster to add this node. The request is idempotent: an existing member gets the
+// same response, so it is safe to retry after a lost one.
 func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err error) {
 	change := ring.Change{Do: ring.Join, Node: ring.NodeID(c.s.ID), Addr: c.addr,
 		Weight: c.s.Weight, Empty: c.isEmpty, Level: ring.Features}
@@ -264,9 +264,10 @@ func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err erro
 	return m, err
 }
 
-// replaces has a node join in the place of another one, unless it has done so. One that is down is
-// given up: who names it wants it replaced. One that is silent is waited for until it is known
-// whether it is down: its partitions would wait for it.
+// replaces turns change into a replacement of Config.Replace, unless this node is already a member.
+// If the old member is down, it is declared dead, since the operator asked to replace it. If it is
+// unresponsive but not yet marked down, replaces fails so that the caller retries; otherwise its
+// partitions would wait for it.
 func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClient,
 	change *ring.Change) error {
 	m, err := cluster.Members(ctx, nil, false)
@@ -277,7 +278,7 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 	for _, x := range m.Members {
 		switch {
 		case x.ID == change.Node:
-			return nil // the answer was lost
+			return nil // an earlier request succeeded, but its response was lost
 		case x.ID == old && x.Alive != "down" && c.ringAt(ctx, x.Addr) == nil:
 			return fmt.Errorf("%s is not responding, but has not been marked down yet", old)
 		case x.ID == old:
@@ -288,7 +289,7 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 	return nil
 }
 
-// isRefusal reports whether an error is one that waiting does not mend.
+// isRefusal reports whether err is permanent, so that retrying cannot help.
 func isRefusal(err error) bool {
 	_, isRefused := errors.AsType[*ring.ChangeError](err)
 	_, isForeign := errors.AsType[*netquic.CertError](err)

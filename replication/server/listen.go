@@ -13,15 +13,15 @@ import (
 	"kvd/replication"
 )
 
-// The transport would do without, unnoticed.
+// The transport detects this optional interface at run time, so a mismatch would go unnoticed.
 var _ netquic.HostWatcher = (*replication.Cluster)(nil)
 
-// takePort opens the port as soon as it can be had, and makes the node behind it.
+// takePort binds the node's port, waiting briefly if it is in use, and creates the node.
 func (s *settings) takePort(ctx context.Context, before *succession, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	if s.inCluster() {
 		n, err = s.takeMember(ctx, before, db, log)
-	} else { // it is told of a mistake in the name at once
+	} else { // unlike a member, it does not wait for its host name to resolve
 		n, err = take(ctx, before, func() (*servedNode, error) { return s.listenAlone(db, log) })
 	}
 	if err == nil {
@@ -30,8 +30,8 @@ func (s *settings) takePort(ctx context.Context, before *succession, db *lsm.DB,
 	return n, err
 }
 
-// awaitName waits until the name in an address is known: where containers are started together that
-// may be later than the node.
+// awaitName waits until the host in addr resolves. When containers start together, the DNS record
+// can appear later than the process.
 func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
 	host, _, _ := net.SplitHostPort(addr)
 	if host == "" {
@@ -56,7 +56,7 @@ func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
 	}
 }
 
-// warnOfBuffer tells the operator once when the system gives the node's socket too little room.
+// warnOfBuffer logs a warning if the operating system limits the size of the socket buffers.
 func (n *servedNode) warnOfBuffer(log *slog.Logger) {
 	if size := n.server.Buffer(); size > 0 && size < netquic.BufferWanted {
 		log.Warn("UDP socket buffers are small, so bursts of packets may be dropped; raise "+

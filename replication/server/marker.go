@@ -7,11 +7,11 @@ import (
 	"path/filepath"
 )
 
-// Markers are small files beside the database. They are in no checkpoint or backup, and older
-// versions ignore them.
+// Markers are small files in the data directory. Checkpoints and backups do not include them, and
+// older versions ignore them.
 const (
-	// rejoinMarker has the address of a member that called this node before it bootstrapped. It
-	// counts only while the database has no topology.
+	// rejoinMarker holds the address of a member that connected to this node before it
+	// bootstrapped. It applies only while the database has no topology.
 	rejoinMarker = "rejoin"
 )
 

@@ -17,26 +17,26 @@ import (
 	"kvd/replication/wire"
 )
 
-// clusterNode is a node of a cluster that is being started. It goes by what its data directory
-// knows of the cluster. At first that is nothing: then it founds a cluster with those that
-// --cluster lists, joins the one that --join names, or founds one by itself.
+// clusterNode is the state of a cluster member during startup. A stored topology takes precedence
+// over the settings. Without one, the node bootstraps with the nodes in Config.Cluster, joins the
+// cluster in Config.Join, or bootstraps a cluster of one.
 type clusterNode struct {
 	s   *settings
 	db  *lsm.DB
 	log *slog.Logger
 
-	known    *ring.Topology      // what the data directory knows; nil at first
-	seeds    []string            // addresses of the cluster that it joins; nil if it does not
-	there    wire.ClusterMembers // of that, before this node joined
-	isEmpty  bool                // this node has stored nothing
-	isNew    bool                // its data directory is nobody's yet
+	known    *ring.Topology      // the stored topology; nil on the first start
+	seeds    []string            // addresses of the cluster to join; nil if not joining
+	there    wire.ClusterMembers // members of that cluster before this node joined
+	isEmpty  bool                // the node has stored no data
+	isNew    bool                // the data directory has no owner yet
 	identity *netquic.ClusterIdentity
 	server   *netquic.Server
-	addr     string       // where others find it
-	book     *addressBook // where it finds the others
+	addr     string       // the advertised address
+	book     *addressBook // the addresses of the other members
 }
 
-// takeMember opens the port of a node of a cluster and makes the node behind it.
+// takeMember binds the port of a cluster member, bootstraps or joins, and creates the node.
 func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	c := &clusterNode{s: s, db: db, log: log}
@@ -81,12 +81,13 @@ func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.D
 	return n, nil
 }
 
-// founds reports whether the node makes a cluster of its own.
+// founds reports whether the node bootstraps a cluster of one without a member list.
 func (c *clusterNode) founds() bool {
 	return c.known == nil && c.seeds == nil && c.s.Cluster == ""
 }
 
-// identify finds out which node this is, how it proves that, and how it comes to its cluster.
+// identify determines the node's ID, loads its certificate, and decides whether it restarts,
+// bootstraps or joins.
 func (c *clusterNode) identify(ctx context.Context) error {
 	s := c.s
 	stored, known, err := replication.StoredCluster(c.db)
@@ -123,7 +124,7 @@ func (c *clusterNode) identify(ctx context.Context) error {
 	if known != nil && !isMember(known, s.ID) {
 		return s.dismissal()
 	}
-	if c.seeds != nil { // before it waits for the cluster: it is to have this name the next time
+	if c.seeds != nil { // store the ID before waiting for the cluster, so that a restart reuses it
 		c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(s.ID))
 		if err != nil {
 			return err
@@ -138,7 +139,7 @@ func (c *clusterNode) identify(ctx context.Context) error {
 	return nil
 }
 
-// dismissal is why a node ends that the cluster has forgotten.
+// dismissal returns the error that stops a node that its cluster has removed.
 func (s *settings) dismissal() error {
 	return &ConfigError{fmt.Errorf("%s is no longer a member of its cluster", s.ID),
 		"to rejoin, empty the data directory " + s.Dir + " and start the node with --join"}
@@ -150,7 +151,7 @@ func isMember(t *ring.Topology, id string) bool {
 	})
 }
 
-// listen opens the port of the node, and finds out where others will find it.
+// listen binds the node's port and determines its advertised address.
 func (c *clusterNode) listen(ctx context.Context, before *succession) (err error) {
 	s, listed := c.s, c.listed()
 	isGiven := s.Listen != ""
@@ -170,7 +171,8 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 		err = c.take(ctx, before)
 	}
 	if !isGiven && c.seeds != nil && c.server == nil {
-		// The address may be that of another node with the same name, which the cluster will tell.
+		// The listed address may be in use by another node with the same ID. Bind another port, so
+		// that the cluster can report the duplicate.
 		listed, err = "", c.listenNear(ctx, before)
 	}
 	if err != nil {
@@ -184,7 +186,7 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 	return err
 }
 
-// take opens the port as soon as it can be had.
+// take binds the listen address, waiting briefly if it is in use.
 func (c *clusterNode) take(ctx context.Context, before *succession) (err error) {
 	c.server, err = take(ctx, before, func() (*netquic.Server, error) {
 		return c.open(c.s.Listen)
@@ -197,11 +199,11 @@ func (c *clusterNode) open(addr string) (*netquic.Server, error) {
 		RequireClientCert: !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
 }
 
-// listed returns where others find the node, as the list, the data directory or the cluster that it
-// joins says.
+// listed returns the node's address according to the member list, the stored topology or the
+// cluster that it joins, in that order. It returns "" if none has it.
 func (c *clusterNode) listed() string {
 	if c.s.Cluster != "" {
-		_, self, _ := c.s.placement() // it was checked
+		_, self, _ := c.s.placement() // validated by Config.Check
 		return self.Addr
 	}
 	if c.known != nil {
@@ -219,8 +221,8 @@ func (c *clusterNode) listed() string {
 	return ""
 }
 
-// hasMoved reports whether others are to find the node elsewhere than its cluster knows. A list
-// says where nodes find it, and nothing of clients.
+// hasMoved reports whether the cluster must record a new address for this node. With a member list
+// that can only be the client address, because the list fixes the peer addresses.
 func (c *clusterNode) hasMoved() bool {
 	if c.known == nil {
 		return c.s.Cluster != "" && c.s.AdvertiseClients != ""
@@ -231,7 +233,7 @@ func (c *clusterNode) hasMoved() bool {
 	})
 }
 
-// address returns where others find the node.
+// address returns the address that the node advertises.
 func (c *clusterNode) address(listed string) (string, error) {
 	host, port, err := net.SplitHostPort(c.s.Listen)
 	if err != nil {
@@ -241,7 +243,7 @@ func (c *clusterNode) address(listed string) (string, error) {
 		_, port, _ = net.SplitHostPort(c.server.Addr().String())
 	}
 	isAny := isAnyHost(c.s.Listen)
-	// A node that was known to its own machine only can be found by others now.
+	// A node that was recorded with a loopback address now listens on an external one.
 	isOut := netquic.IsLoopback(listed) && !isAny && !netquic.IsLoopback(c.s.Listen)
 	switch {
 	case c.s.Advertise != "":
@@ -254,7 +256,7 @@ func (c *clusterNode) address(listed string) (string, error) {
 	return net.JoinHostPort(host, port), err
 }
 
-// isAnyHost reports whether an address stands for all of a machine's.
+// isAnyHost reports whether addr has a wildcard host.
 func isAnyHost(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)
@@ -293,13 +295,13 @@ func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions
 	return o, joined, err
 }
 
-// defaultReplicas is how many nodes hold each key as soon as there are so many.
+// defaultReplicas is the replication factor that a cluster reaches once it has enough members.
 const defaultReplicas = 3
 
-// start makes the node. It serves nobody before servedNode.serve.
+// start creates the node and its peer connections. Requests are not served until servedNode.serve.
 func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	n := &servedNode{identity: c.identity, pin: c.identity.Pin(), server: c.server}
-	var peers atomic.Pointer[netquic.Peers] // what is sent before they are there is lost
+	var peers atomic.Pointer[netquic.Peers] // messages sent before it is set are dropped
 	o.Self, o.Authority = ring.NodeID(c.s.ID), c.identity.Authority().ID()
 	if c.bootstrapsAlone() {
 		o.Authority = uniqueAuthority(o.Authority)
@@ -310,7 +312,7 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 		p := peers.Load()
 		return p != nil && p.Send(string(to), netquic.Class(class), message)
 	}
-	o.Members = c.book.setMembers // nothing comes in before there are peers
+	o.Members = c.book.setMembers // not called before the peers are started
 	var err error
 	if n.cluster, err = replication.NewCluster(c.db, o); err != nil {
 		return nil, err
@@ -334,7 +336,8 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	return n, nil
 }
 
-// others returns where the other members are: where the list says, for those that it names.
+// others returns the addresses of the other members by name. Config.Cluster takes precedence over
+// the topology.
 func (c *clusterNode) others(members []ring.Member) map[string]string {
 	addrs := map[string]string{}
 	for _, m := range members {
@@ -345,7 +348,7 @@ func (c *clusterNode) others(members []ring.Member) map[string]string {
 	if c.s.Cluster == "" {
 		return addrs
 	}
-	listed, _ := parseMembers(c.s.Cluster) // it was checked
+	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	for _, m := range listed {
 		if addrs[string(m.ID)] != "" {
 			addrs[string(m.ID)] = m.Addr

@@ -10,8 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// parseMembers reads the list of a cluster's nodes: id=host:port, with commas between; @zone says
-// where a node stands, *weight what share of the data it takes:
+// parseMembers parses a comma-separated list of id=host:port entries. An optional @zone sets the
+// failure domain of a node, and *weight its share of the data:
 //
 //	n1=10.0.0.1:7400@east,n2=10.0.0.2:7400@west*2
 func parseMembers(list string) (members []replication.Member, err error) {
@@ -38,7 +38,7 @@ func parseMembers(list string) (members []replication.Member, err error) {
 	return members, nil
 }
 
-// policiesOf returns a digest of what becomes of concurrent writes.
+// policiesOf returns the digest of the bucket rules, which does not depend on how they are written.
 func policiesOf(buckets string) (uint64, error) {
 	r, err := ring.ParseRules(buckets)
 	if err != nil {
@@ -47,7 +47,8 @@ func policiesOf(buckets string) (uint64, error) {
 	return r.Digest(), nil
 }
 
-// placement turns the flags of a node of a cluster into the placement of all.
+// placement returns the initial placement that Config.Cluster describes, and this node's entry in
+// it.
 func (s *settings) placement() (*replication.Placement, replication.Member, error) {
 	var self replication.Member
 	members, err := parseMembers(s.Cluster)

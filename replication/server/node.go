@@ -44,8 +44,7 @@ type servedNode struct {
 	dismissed chan error           // receives the reason if the node must stop being a member
 }
 
-// listenAlone opens the port of a node by itself and makes the node behind it. Nothing is served
-// before serve.
+// listenAlone binds the port of a standalone node and creates the node.
 func (s *settings) listenAlone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
 	identity, err := netquic.EnsureIdentity(s.ownCertificates())
 	if err != nil {

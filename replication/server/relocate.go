@@ -57,8 +57,8 @@ func resolveAll(ctx context.Context, addrs []string) (all []string) {
 	ctx, cancel := context.WithTimeout(ctx, joinTry)
 	defer cancel()
 	for _, addr := range addrs {
-		host, port, _ := net.SplitHostPort(addr)            // it was checked
-		ips, _ := net.DefaultResolver.LookupHost(ctx, host) // it is tried again
+		host, port, _ := net.SplitHostPort(addr)            // validated by parseJoin
+		ips, _ := net.DefaultResolver.LookupHost(ctx, host) // the caller retries
 		for _, ip := range ips {
 			all = append(all, net.JoinHostPort(ip, port))
 		}
@@ -66,7 +66,7 @@ func resolveAll(ctx context.Context, addrs []string) (all []string) {
 	return all
 }
 
-// membersAmong returns those addresses at which a node of this node's cluster answers, by name.
+// membersAmong returns, by node name, those of addrs at which a node of this cluster responds.
 func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
 	addrs []string) map[string]string {
 	addrs = slices.Compact(slices.Sorted(slices.Values(addrs)))
@@ -90,8 +90,8 @@ func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
 var errRestored = errors.New("this node runs on restored data; when all nodes are running, run: " +
 	"kvd node recover")
 
-// tellAddress has the cluster record where this node is found from now on. It retries until that is
-// done, and stops the node if it turns out to be a clone of one that is still running.
+// tellAddress records the node's new address in the topology. It retries until it succeeds, and
+// stops the node if it turns out to be a clone of one that is still running.
 func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
 	warned := time.Now().Add(lastRelocatePause - joinReminder)
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
@@ -177,7 +177,7 @@ func (c *clusterNode) recordAddress(ctx context.Context, n *servedNode, own *wir
 	if err != nil {
 		return err
 	}
-	defer via.Close() // it has its answer
+	defer via.Close()
 	ctx, cancel := context.WithTimeout(ctx, joinTry)
 	defer cancel()
 	_, err = via.Members(ctx, &change, false)

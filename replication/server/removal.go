@@ -10,8 +10,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// peerHandler tells, besides what a cluster does, when another node refuses this one. That does not
-// say why to somebody whom it does not let in.
+// peerHandler passes transport events to the Cluster and the address book, and signals when a peer
+// refuses this node. The refusal carries no reason, so watchMembership has to query for it.
 type peerHandler struct {
 	*replication.Cluster
 	refused chan struct{}
@@ -53,16 +53,17 @@ func (h *peerHandler) PeerRefused(name string, byPeer bool, err error) {
 	if byPeer {
 		select {
 		case h.refused <- struct{}{}:
-		default: // somebody is about to look
+		default: // a signal is already pending
 		}
 	}
 }
 
-// refusedPause is the time between two questions to those who refuse this node.
+// refusedPause is the interval between queries to the peers that refuse this node.
 const refusedPause = 2 * time.Second
 
-// watchMembership asks those who refuse this node whether it is a member still, as any client can.
-// One that was given up while it was away ends: what it has may have been deleted since.
+// watchMembership queries the peers that refuse this node, as an ordinary client, to find out
+// whether it is still a member. A node that was declared dead while it was unreachable must stop,
+// because it may hold data that has since been deleted.
 func (c *clusterNode) watchMembership(ctx context.Context, n *servedNode, refused chan struct{}) {
 	isOut := func(by []ring.Member) bool {
 		for _, addr := range c.book.addressesOf(by) {
@@ -81,9 +82,9 @@ func (c *clusterNode) watchMembership(ctx context.Context, n *servedNode, refuse
 	}
 }
 
-// awaitDismissal returns true when those who refuse this node say that it is out. It asks until
-// they let it in: a refusal is told once, and whoever answers may not have heard yet that this node
-// has joined, or that it was given up.
+// awaitDismissal returns true when the peers that refuse this node report that it was removed, and
+// false when ctx is canceled. It keeps querying for as long as they refuse: a refusal is signalled
+// only once, and the peer that responds may not yet know that this node has joined or was removed.
 func awaitDismissal(ctx context.Context, refused <-chan struct{}, refusedBy func() []ring.Member,
 	isOut func(by []ring.Member) bool) bool {
 	for {
@@ -105,21 +106,22 @@ func awaitDismissal(ctx context.Context, refused <-chan struct{}, refusedBy func
 	}
 }
 
-// membersAt returns the members as the node at an address knows them.
+// membersAt returns the membership according to the node at addr.
 func (c *clusterNode) membersAt(ctx context.Context, addr string) (m wire.ClusterMembers,
 	err error) {
 	cluster, err := c.nodeClient(addr)
 	if err != nil {
 		return m, err
 	}
-	defer cluster.Close() // it was only asked
+	defer cluster.Close()
 	ctx, cancel := context.WithTimeout(ctx, joinTry)
 	defer cancel()
 	return cluster.Members(ctx, nil, false)
 }
 
-// isDismissed reports whether this node is missing in what another one says, unless that one knows
-// less: it was left behind itself, or has yet to hear of something.
+// isDismissed reports whether m shows that this node was removed or declared dead. The node's
+// absence from m counts only if m is newer than its own topology, because the responder may be
+// stale or excluded by a recovery.
 func (c *clusterNode) isDismissed(n *servedNode, m *wire.ClusterMembers) bool {
 	line := n.cluster.Line()
 	if m.Line < line {

@@ -11,7 +11,8 @@ import (
 // renewalPeriod is the interval at which the certificate files are checked for changes.
 const renewalPeriod = time.Minute
 
-// followCertificate has the node use another certificate as soon as it is there, on all ports.
+// followCertificate reloads the node's certificate when its files change. All ports share the
+// identity, so all of them use the new certificate.
 func (c *clusterNode) followCertificate(ctx context.Context, n *servedNode) {
 	r := renewal{id: c.identity, log: c.log, tell: n.service.KeyChanged}
 	tick := time.NewTicker(renewalPeriod)
@@ -29,8 +30,8 @@ func (c *clusterNode) followCertificate(ctx context.Context, n *servedNode) {
 type renewal struct {
 	id   *netquic.ClusterIdentity
 	log  *slog.Logger
-	tell func(netquic.Pin) // is called when the node has another key
-	told string            // why the files cannot be used, as the log says already
+	tell func(netquic.Pin) // called when the public key changes
+	told string            // the last error that was logged
 }
 
 func (r *renewal) look() {

@@ -19,8 +19,8 @@ import (
 	"kvd/replication/server"
 )
 
-// Store is where import writes and export reads: a node by itself, a cluster, or a directory that
-// this process opens itself, by offline.
+// Store is the destination of an import or the source of an export: a standalone node, a cluster,
+// or an Offline data directory.
 type Store interface {
 	Get(ctx context.Context, key, dst []byte) ([]byte, error)
 	ScanValues(ctx context.Context, lower, upper []byte, limit int, fn cli.ScanFunc) error
@@ -29,12 +29,12 @@ type Store interface {
 	Close() error
 }
 
-// batchStore is one that writes pairs in batches: any but a cluster.
+// batchStore is a Store that accepts atomic batches. All but a cluster do.
 type batchStore interface {
 	Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) error
 }
 
-// openStore opens dir when it is given, else it dials the node.
+// openStore opens dir offline, or connects to --addr if dir is "".
 func openStore(ctx context.Context, env *cli.Env, dir string, readOnly bool) (Store, error) {
 	if dir == "" {
 		if !readOnly {
@@ -61,8 +61,8 @@ func DialStore(ctx context.Context, env *cli.Env) (Store, error) {
 	return cli.ClusterStore{Client: env.ClusterClient(n)}, nil
 }
 
-// OpenOffline opens a database that must exist, unless it is opened for writing. It makes none in a
-// directory with files of others.
+// OpenOffline opens the database of a stopped standalone node. Unless readOnly is set, it creates a
+// missing database, but never in a directory with unrelated files.
 func OpenOffline(dir string, readOnly bool) (*lsm.DB, error) {
 	info, err := os.Stat(dir)
 	switch {
@@ -97,7 +97,7 @@ func OpenOffline(dir string, readOnly bool) (*lsm.DB, error) {
 	return db, nil
 }
 
-// Offline is a database as a store.
+// Offline is a Store on a database that this process has opened.
 type Offline struct {
 	Db    *lsm.DB
 	Pairs *replication.Pairs
@@ -145,7 +145,7 @@ func orNil(b []byte) []byte {
 	return b
 }
 
-// TimeOf returns a time in ms since 1970, zero for never.
+// TimeOf converts Unix milliseconds to a time. 0, which means no expiry, becomes the zero time.
 func TimeOf(millis uint64) time.Time {
 	if millis == 0 {
 		return time.Time{}
@@ -153,7 +153,7 @@ func TimeOf(millis uint64) time.Time {
 	return time.UnixMilli(int64(millis)).UTC()
 }
 
-// limits are the most bytes that a key and a value may have in a store: less in a cluster.
+// limits returns the maximum key and value sizes of s. They are smaller in a cluster.
 func limits(s Store) (key, value int) {
 	if _, ok := s.(cli.ClusterStore); ok {
 		return replication.MaxObjectKeyBytes, replication.MaxObjectValueBytes
@@ -161,9 +161,8 @@ func limits(s Store) (key, value int) {
 	return lsm.MaxKeyBytes, lsm.MaxValueBytes
 }
 
-// pairSum is the share of one pair in the checksum of a set of pairs. The checksum is the sum of
-// the shares, so it does not depend on the order: an import and an export of the same pairs print
-// the same one.
+// pairSum returns the hash of one pair. The checksum of a set of pairs is the sum of their hashes,
+// so it does not depend on the order, and an import and an export of the same pairs agree.
 func pairSum(key, value []byte) uint64 {
 	d := xxhash.New()
 	var n [8]byte
@@ -174,23 +173,23 @@ func pairSum(key, value []byte) uint64 {
 	return d.Sum64()
 }
 
-// Report is what an import or an export has done. Its methods may be called concurrently.
+// Report counts the results of an import or export. Its methods may be called concurrently.
 type Report struct {
 	mu       sync.Mutex
 	Pairs    int64 // written
 	Bytes    int64 // of their values
-	equal    int64 // left alone because they were there already
+	equal    int64 // pairs that were already present
 	Sum      uint64
 	verified int64
 	Notes    []note // at most notesMax
-	passed   int64  // things left out that need not worry anyone
-	Failed   int64  // things left out that make the exit code 1
+	passed   int64  // skipped items that are not failures
+	Failed   int64  // skipped items that make the command fail
 }
 
-// note is one thing that was left out, and why.
+// note describes one skipped item.
 type note struct {
-	name   string // a key or a path as it is: any bytes
-	reason string // may hold such names
+	name   string // a key or path; may contain any bytes
+	reason string // may contain keys and paths
 }
 
 func (n note) String() string {
@@ -236,7 +235,7 @@ func (r *Report) leaveOut(name, reason string, failure bool) {
 	}
 }
 
-// printNotes tells the user on stderr what was left out.
+// printNotes lists the skipped items on stderr.
 func (r *Report) printNotes(env *cli.Env, command string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -252,8 +251,8 @@ func (r *Report) printNotes(env *cli.Env, command string) {
 	}
 }
 
-// Conclude tells the user what was left out, and what was done: on stdout, or behind the error that
-// ended it.
+// Conclude prints the skipped items and the summary. If err is not nil, the summary is appended to
+// the returned error instead, except with JSON output.
 func (r *Report) Conclude(env *cli.Env, command, did string, err error) error {
 	r.printNotes(env, command)
 	if err != nil && r.done() {
@@ -294,7 +293,7 @@ func (r *Report) Print(env *cli.Env, did string) error {
 	}{r.Pairs, r.Bytes, r.equal, r.verified, fmt.Sprintf("%016x", r.Sum), r.passed, r.Failed})
 }
 
-// summary is the result in a line.
+// summary returns the result as one line.
 func (r *Report) summary(did string) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -311,7 +310,7 @@ func (r *Report) summary(did string) string {
 	return line
 }
 
-// Outcome is the error that the exit code is made of.
+// Outcome returns an error if any item was skipped because of a failure.
 func (r *Report) Outcome(what string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -321,8 +320,7 @@ func (r *Report) Outcome(what string) error {
 	return fmt.Errorf("%d of the %s were skipped because of errors; see above", r.Failed, what)
 }
 
-// claimOffline refuses the database of a node of a cluster, and makes one that may be written that
-// of a node by itself.
+// claimOffline rejects the database of a cluster member, and marks a writable one as standalone.
 func claimOffline(db *lsm.DB) error {
 	if err := replication.CheckUnowned(db); err != nil {
 		return err
@@ -330,8 +328,8 @@ func claimOffline(db *lsm.DB) error {
 	return claimAgain(db)
 }
 
-// claimAgain does what ClaimAlone asks for before a database is closed. One that takes no writes
-// stays as it is.
+// claimAgain repeats replication.ClaimAlone, as is required before a standalone database is closed.
+// A read-only database is left unchanged.
 func claimAgain(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {

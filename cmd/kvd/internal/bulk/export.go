@@ -70,10 +70,10 @@ func ExportCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// sink is where an export goes. write may be called until it fails; finish is told whether every
-// pair of the range was written.
+// sink is the destination of an export. write is not called again after it fails. The argument of
+// finish says whether every pair in the range was written.
 type sink interface {
-	write(key, value []byte, end time.Time) error // end is that of the value; zero: it stays
+	write(key, value []byte, end time.Time) error // end is the expiry time, or zero
 	finish(complete bool) error
 }
 
@@ -134,12 +134,12 @@ func openSink(env *cli.Env, o exportOptions, report *Report) (sink, error) {
 	return s, nil
 }
 
-// lineSink writes lines of JSON.
+// lineSink writes JSON Lines.
 type lineSink struct {
 	w      *bufio.Writer
 	e      *json.Encoder
 	report *Report
-	failed bool // write has reported what flush would report again
+	failed bool // write has returned the error that Flush would repeat
 	close  func(complete bool) error
 }
 

@@ -14,20 +14,20 @@ import (
 	"time"
 )
 
-// directorySink writes a file per key. A file appears under its name whole or not at all. Nothing
-// is ever written outside the directory: its root refuses that, symbolic links included.
+// directorySink writes one file per key. Each file appears under its name atomically. os.Root
+// prevents writes outside the directory, including through symbolic links.
 type directorySink struct {
 	root   *os.Root
-	lock   *os.File // of the directory
+	lock   *os.File // holds the lock on the directory
 	resume bool
 	report *Report
-	temp   string          // where each file is prepared; the first element of no key so far
+	temp   string          // staging file; no key so far starts with this name
 	made   map[string]bool // directories that are known to exist; bounded by madeMax
 }
 
 const (
 	madeMax      = 10_000
-	nameMaxBytes = 255 // of one element of a path, on every file system of note
+	nameMaxBytes = 255 // limit of one path element on common file systems
 )
 
 func newDirectorySink(dir string, resume bool, report *Report) (*directorySink, error) {
@@ -42,7 +42,7 @@ func newDirectorySink(dir string, resume bool, report *Report) (*directorySink, 
 	if err != nil {
 		return nil, errors.Join(err, root.Close())
 	}
-	if servesData(root, ".") { // it has locked the directory too
+	if servesData(root, ".") { // a running node also holds the directory lock
 		err = fmt.Errorf("%s is the data directory of a running kvd; choose another one", dir)
 	} else {
 		err = lockOutput(lock, dir)
@@ -75,8 +75,8 @@ func mustBeEmpty(dir string) error {
 	return errors.Join(err, f.Close())
 }
 
-// write writes one file. What is wrong with this key only is reported and the export goes on; a
-// full disk ends it.
+// write writes one file. An error that affects only this key is reported and the export continues;
+// a full disk or a permission error ends it.
 func (s *directorySink) write(key, value []byte, end time.Time) error {
 	name := string(key)
 	if !end.IsZero() {
@@ -111,8 +111,8 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 	return nil
 }
 
-// holds reports whether the file has this value already. Only a regular file is opened: a named
-// pipe would keep its reader waiting.
+// holds reports whether the file already contains value. It opens only regular files, because
+// opening a named pipe would block.
 func (s *directorySink) holds(name string, value []byte) bool {
 	info, err := s.root.Lstat(name)
 	if err != nil || !info.Mode().IsRegular() || info.Size() != int64(len(value)) {
@@ -122,7 +122,7 @@ func (s *directorySink) holds(name string, value []byte) bool {
 	return err == nil && bytes.Equal(there, value)
 }
 
-// notAPath says why a key names no file below a directory; empty when it does.
+// notAPath returns the reason why key is not a valid relative path, or "" if it is one.
 func notAPath(key string) string {
 	if strings.ContainsRune(key, 0) {
 		return "a file name cannot contain a NUL byte"
@@ -140,7 +140,7 @@ func notAPath(key string) string {
 
 func (s *directorySink) writeFile(name string, value []byte) error {
 	if !s.resume {
-		// A file system that ignores case would make one file of two keys.
+		// On a case-insensitive file system, two keys could map to one file.
 		if _, err := s.root.Lstat(name); err == nil {
 			return fs.ErrExist
 		}

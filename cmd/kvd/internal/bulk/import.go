@@ -17,7 +17,7 @@ import (
 
 // ImportOptions are the flags of import.
 type ImportOptions struct {
-	Dir, file, data string // where pairs come from: dir or file; where they go to: data or a node
+	Dir, file, data string // source (Dir or file) and destination (data, else a node)
 	read            formats.Options
 	Prefix          string
 	Durability      cli.DurabilityFlag
@@ -80,7 +80,7 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// from takes what the command line says of where the pairs are.
+// from sets the source of the import from the arguments and --jsonl.
 func (o *ImportOptions) from(args []string, jsonl string) error {
 	if jsonl != "" {
 		if o.read.Format != "" {
@@ -100,7 +100,7 @@ func (o *ImportOptions) from(args []string, jsonl string) error {
 	return o.read.Check(o.Dir != "")
 }
 
-// runImport opens source and store, imports and reports.
+// runImport opens the source and the store, imports, and prints the report.
 func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	source, total, err := openSource(ctx, env, o)
 	if err != nil {
@@ -128,7 +128,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	did, what := "imported", "files"
 	if err = errors.Join(err, closed); err != nil {
 		did = "import incomplete and not synced to disk: wrote"
-		// A node keeps synced batches; a database of this process was synced by closing it.
+		// Synced batches are durable on a node, and closing an offline database syncs it.
 		if lsm.Durability(o.Durability) == lsm.Sync || o.data != "" && closed == nil {
 			did = "import incomplete: durably wrote"
 		}
@@ -142,7 +142,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	return report.Outcome(what)
 }
 
-// source is where an import comes from.
+// source is the input of an import.
 type source struct {
 	file  string // its name, when it is a file of pairs
 	walk  func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
@@ -150,7 +150,7 @@ type source struct {
 	close func()
 }
 
-// openSource opens what is to be imported. total is the size of it, -1 if that is not known.
+// openSource opens the input. total is its size in bytes, or -1 if unknown.
 func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, total int64,
 	err error) {
 	if o.Dir != "" {
@@ -167,13 +167,13 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		pairs, o.read.Format, err = formats.Open(name, in, o.read)
 		return pairs, err
 	})
-	if o.file != "-" { // before anything is made
+	if o.file != "-" { // fail before a data directory is created
 		if _, err := open(); err != nil {
 			return s, 0, errors.Join(err, in.Close())
 		}
 	}
 	s.file = name
-	s.close = func() { _ = in.Close() } // only read
+	s.close = func() { _ = in.Close() } // opened read-only
 	s.load = func(it formats.Pair) ([]byte, error) { return it.Value, nil }
 	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
 		pairs, err := open()
@@ -187,7 +187,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 
 func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source, total int64,
 	err error) {
-	// A root cannot be left by a symbolic link that somebody plants while the import runs.
+	// os.Root prevents an escape through a symbolic link that is created during the import.
 	root, err := os.OpenRoot(o.Dir)
 	if err != nil {
 		return s, 0, err
@@ -195,7 +195,7 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 	total = -1
 	if cli.IsTerminal(env.Stderr) {
 		total = 0
-		// Failures show up again in the walk that counts.
+		// Errors are reported by the second walk, which does the import.
 		_ = WalkFiles(ctx, root, func(_ string, d fs.DirEntry) error {
 			if info, err := d.Info(); err == nil && info.Size() <= lsm.MaxValueBytes {
 				total += info.Size()
@@ -203,7 +203,7 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 			return nil
 		}, func(string, string, bool) {})
 	}
-	s.close = func() { _ = root.Close() } // only read
+	s.close = func() { _ = root.Close() } // opened read-only
 	s.load = func(it formats.Pair) ([]byte, error) { return root.ReadFile(it.File) }
 	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
 		return WalkFiles(ctx, root, func(name string, d fs.DirEntry) error {
@@ -246,7 +246,7 @@ func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.D
 	})
 }
 
-// anyNames is a root as a file system that, unlike root.FS(), has files whose names are not UTF-8.
+// anyNames adapts an os.Root to fs.FS. Unlike Root.FS, it accepts names that are not valid UTF-8.
 type anyNames struct{ *os.Root }
 
 func (a anyNames) Open(name string) (fs.File, error) { return a.Root.Open(name) }
@@ -264,6 +264,3 @@ func kindOfFile(mode fs.FileMode) string {
 	}
 	return "not a regular file"
 }
-
-// How long one step of a bulk command and a whole compaction may take: enough for a node that is
-// catching up with its compactions.

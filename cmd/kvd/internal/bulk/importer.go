@@ -21,27 +21,27 @@ import (
 
 const (
 	importWorkers    = 8
-	importReads      = 16 // at once, by each worker
+	importReads      = 16 // concurrent reads per worker
 	importBatchBytes = 512 << 10
 	importBatchPairs = 256
-	importPairBytes  = 16       // what a batch needs for a pair besides key and value, at most
-	importQueueBytes = 64 << 20 // of values that wait for a worker
+	importPairBytes  = 16       // upper bound of a batch's overhead per pair
+	importQueueBytes = 64 << 20 // limit of the values that wait for a worker
 )
 
-// Importer moves pairs from a source into a store. A key always goes to the same worker, which
-// writes one batch after the other: of two pairs with one key the later one wins, as in the
-// source. Memory is bounded by the workers' batches and the items on their way.
+// Importer copies pairs from a source into a store. A key always goes to the same worker, which
+// writes its batches in order, so the last pair with a given key wins, as in the source. Memory is
+// bounded by the workers' batches and importQueueBytes.
 type Importer struct {
 	Store    Store
 	Options  ImportOptions
 	Report   *Report
 	Progress *cli.Progress
 	Load     func(it formats.Pair) ([]byte, error)
-	file     string // as in source
+	file     string // see source.file
 	pace     importPace
 }
 
-// Run imports everything. When it returns nil all of it is durable.
+// Run imports all pairs that walk emits. If it returns nil, all of them are durable.
 func (im *Importer) Run(ctx context.Context,
 	walk func(context.Context, func(formats.Pair) error, *Report) error) error {
 	group, running := errgroup.WithContext(ctx)
@@ -78,8 +78,8 @@ func (im *Importer) Run(ctx context.Context,
 	return im.settle(ctx)
 }
 
-// settle makes durable what the batches were not: what is reported as imported survives power
-// loss, also what an earlier import left and --resume found.
+// settle syncs the store, so that everything reported as imported survives power loss. That
+// includes pairs that --resume found from an earlier import.
 func (im *Importer) settle(ctx context.Context) error {
 	if err := im.Store.Flush(ctx); err != nil {
 		return fmt.Errorf("sync the imported data to disk: %w", err)
@@ -87,12 +87,12 @@ func (im *Importer) settle(ctx context.Context) error {
 	return nil
 }
 
-// work writes the items of one lane in batches.
+// work writes the pairs of one worker's queue in batches.
 func (im *Importer) work(ctx context.Context, lane <-chan formats.Pair,
 	waiting *semaphore.Weighted) error {
 	var b importBatch
 	for it := range lane {
-		// Before it is written: its batch may wait for the items that wait for this.
+		// Release before writing: the batch may need more pairs, which wait for this quota.
 		waiting.Release(queued(it))
 		value, ok := im.fetch(it)
 		if !ok {
@@ -116,7 +116,7 @@ func (im *Importer) work(ctx context.Context, lane <-chan formats.Pair,
 	return im.write(ctx, &b)
 }
 
-// fetch returns the value of an item, and false for one that is left out.
+// fetch returns the value of a pair. It returns false, and reports the pair, if it is skipped.
 func (im *Importer) fetch(it formats.Pair) ([]byte, bool) {
 	value, err := im.fitting(it)
 	if err != nil {
@@ -127,7 +127,7 @@ func (im *Importer) fetch(it formats.Pair) ([]byte, bool) {
 	return value, err == nil
 }
 
-// fitting reads the value of an item if key and value are within bounds.
+// fitting loads the value of a pair, unless it has expired or exceeds the store's limits.
 func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
 	if hasExpired(it.Expires) {
 		return nil, errExpired
@@ -136,7 +136,7 @@ func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
 	if len(it.Key) == 0 || len(it.Key) > keyMax {
 		return nil, &lsm.KeySizeError{Bytes: len(it.Key), Max: keyMax}
 	}
-	if it.Size > int64(valueMax) { // told without reading it
+	if it.Size > int64(valueMax) { // no need to read the file
 		return nil, &lsm.ValueSizeError{Bytes: int(it.Size), Max: valueMax}
 	}
 	value, err := im.Load(it)
@@ -148,7 +148,7 @@ func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
 
 var errExpired = errors.New("the value has already expired")
 
-// leaveOut reports an item that was not written.
+// leaveOut reports a pair that was not written.
 func (im *Importer) leaveOut(it formats.Pair, err error, failure bool) {
 	name, reason := it.File, err.Error()
 	if it.Line > 0 {
@@ -158,7 +158,7 @@ func (im *Importer) leaveOut(it formats.Pair, err error, failure bool) {
 	im.Report.leaveOut(name, reason, failure)
 }
 
-// write applies the batch, reads it back and empties it.
+// write applies the batch, verifies it if requested, and resets it.
 func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	defer b.reset()
 	if im.Options.Resume {
@@ -189,7 +189,8 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	return nil
 }
 
-// apply writes what stays in one batch where the store takes such.
+// apply writes the pairs without an expiry as one batch if the store supports that, and the rest
+// with PutPairs.
 func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 	to, takesBatches := im.Store.(batchStore)
 	d := lsm.Durability(im.Options.Durability)
@@ -211,9 +212,9 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 	return putLiving(ctx, im.Store, pairs, d)
 }
 
-// passOver takes out of the batch what the store has already. A key is in the batch once, so of
-// two pairs with it only the later one counts. What expires is written again: it may be there
-// without its end.
+// passOver removes from the batch the pairs that the store already has. Each key occurs once in a
+// batch, so only its last value is compared. Pairs with an expiry are always written, because the
+// stored value may lack the expiry.
 func (im *Importer) passOver(ctx context.Context, b *importBatch) error {
 	equal := make([]bool, b.pairs())
 	err := im.look(ctx, b, func(i int, there []byte, err error) error {
@@ -259,8 +260,8 @@ func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 	})
 }
 
-// look shows see what the store has of every pair of the batch. It asks for several at once, as a
-// node takes longer to answer than to read.
+// look reads every key of the batch from the store and passes the result to see. It reads
+// concurrently, because the round trip dominates the cost of a read.
 func (im *Importer) look(ctx context.Context, b *importBatch,
 	see func(i int, there []byte, err error) error) error {
 	group, ctx := errgroup.WithContext(ctx)
@@ -280,14 +281,14 @@ func (im *Importer) look(ctx context.Context, b *importBatch,
 	return group.Wait()
 }
 
-// importBatch is the pairs of a batch, each key once.
+// importBatch holds the pairs of a batch. Each key occurs once.
 type importBatch struct {
 	batch  lsm.Batch
 	keys   [][]byte
 	values [][]byte
-	ends   []time.Time    // of the values
+	ends   []time.Time    // expiry times
 	place  map[string]int // key -> index
-	bytes  int            // of what was added, by pairBytes
+	bytes  int            // sum of pairBytes over all added pairs
 }
 
 // pairBytes bounds the share of one pair in the encoded batch.
@@ -310,13 +311,13 @@ func (b *importBatch) add(key, value []byte, end time.Time) {
 }
 
 func (b *importBatch) reset() {
-	clear(b.values) // let go of the memory
+	clear(b.values) // release the memory
 	b.keys, b.values, b.ends, b.bytes = b.keys[:0], b.values[:0], b.ends[:0], 0
 	clear(b.place)
 }
 
-// putLiving writes pairs to a store. Those that have expired meanwhile are passed over, also if
-// that was on their way.
+// putLiving writes pairs to s, skipping those that have expired, including any that expire while
+// the request is in flight.
 func putLiving(ctx context.Context, s Store, pairs []replication.Pair, d lsm.Durability) error {
 	isOver := func(pair replication.Pair) bool { return hasExpired(pair.Expires) }
 	for {
@@ -330,8 +331,8 @@ func putLiving(ctx context.Context, s Store, pairs []replication.Pair, d lsm.Dur
 	}
 }
 
-// hasExpired reports whether a value has ended that ends at a time; zero is never.
+// hasExpired reports whether the expiry time end has passed. The zero time never does.
 func hasExpired(end time.Time) bool { return !end.IsZero() && !end.After(time.Now()) }
 
-// queued is the memory that the item holds while it waits for a worker, in bytes.
+// queued returns the bytes that a pair holds while it waits for a worker.
 func queued(it formats.Pair) int64 { return min(int64(len(it.Value)), importQueueBytes) }

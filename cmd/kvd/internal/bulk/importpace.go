@@ -5,18 +5,18 @@ import (
 	"time"
 )
 
-// importPace says how many batches are written into a cluster together: one more as long as that
-// costs them no time, fewer when they wait for each other. Then more would not be faster, and the
-// requests of others would wait, too. The zero value begins with one.
+// importPace limits the number of batches that are written to a cluster concurrently. The limit
+// grows while latency stays low and shrinks when batches slow each other down, since more
+// concurrency would then only delay other clients. The zero value starts with a limit of one.
 type importPace struct {
 	mu      sync.Mutex
 	changed sync.Cond
 	running int
-	most    float64 // may run; 0 stands for 1
+	most    float64 // the limit; 0 means 1
 	best    time.Duration
 }
 
-// begin waits for the turn of a batch. end is to be called with how long it took.
+// begin waits until a batch may start. The caller must call end with the batch's latency.
 func (p *importPace) begin() (end func(took time.Duration)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -37,8 +37,7 @@ func (p *importPace) begin() (end func(took time.Duration)) {
 	}
 }
 
-// nextImportPace returns how many batches may run after one that took so long, of which the fastest
-// took best.
+// nextImportPace returns the new limit, given the latency of a batch and the lowest latency so far.
 func nextImportPace(most float64, took, best time.Duration) float64 {
 	if took > 2*best {
 		return max(most*0.8, 1)

@@ -13,15 +13,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// outputFile is a new file. It has its name when it is complete; until then it is NAME.partial.
-// A second process that wants to write it is refused, and no file of somebody else is replaced.
+// outputFile is a new file that is written as NAME.partial and renamed when it is complete. A lock
+// excludes other writers, and no unrelated file is overwritten.
 type outputFile struct {
 	*os.File
 	name, partial string
 }
 
-// createOutput begins a new file. begins is how one starts that an earlier run has left: such a
-// NAME.partial is written anew.
+// createOutput creates an outputFile. An existing NAME.partial is overwritten only if it starts
+// with begins, which identifies it as the leftover of an earlier run.
 func createOutput(name, begins string) (*outputFile, error) {
 	if err := MustBeNew(name); err != nil {
 		return nil, err
@@ -32,7 +32,7 @@ func createOutput(name, begins string) (*outputFile, error) {
 		return nil, err
 	}
 	err = lockOutput(f, name)
-	if err == nil { // whoever had the lock before may be done
+	if err == nil { // the previous holder of the lock may have completed the file
 		err = MustBeNew(name)
 	}
 	if err == nil {
@@ -58,8 +58,8 @@ func MustBeNew(name string) error {
 	return err
 }
 
-// lockOutput refuses a file or a directory that another process writes. The lock ends with f. Where
-// a file system has no locks nobody is refused.
+// lockOutput locks f until it is closed, and fails if another process holds the lock. It succeeds
+// on a file system without locks.
 func lockOutput(f *os.File, name string) error {
 	if unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB) == unix.EWOULDBLOCK {
 		return fmt.Errorf("%s is locked by another process; wait for that process to finish, or "+
@@ -68,8 +68,8 @@ func lockOutput(f *os.File, name string) error {
 	return nil
 }
 
-// servesData reports whether a directory below root is the data directory of a running kvd, this
-// one included: no place to export to, and an import would read its files while they change.
+// servesData reports whether dir is the data directory of a running kvd, including this process. An
+// export must not write there, and an import would read files while they change.
 func servesData(root *os.Root, dir string) bool {
 	name := path.Join(dir, "LOCK")
 	info, err := root.Lstat(name)
@@ -84,7 +84,7 @@ func servesData(root *os.Root, dir string) bool {
 	return unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB) == unix.EWOULDBLOCK
 }
 
-// checkLeftover refuses an opened file that no earlier run has left at its name.
+// checkLeftover returns an error unless f is still the file at name and was left by an earlier run.
 func checkLeftover(f *os.File, name, begins string) error {
 	opened, err := f.Stat()
 	if err != nil {
@@ -107,7 +107,7 @@ func checkLeftover(f *os.File, name, begins string) error {
 	return nil
 }
 
-// finish closes the file, and gives it its name if it is complete.
+// finish closes the file, and renames it to its final name if it is complete.
 func (o *outputFile) finish(complete bool) error {
 	err := o.Sync()
 	if err == nil && complete {
@@ -125,7 +125,7 @@ func (o *outputFile) finish(complete bool) error {
 	return fmt.Errorf("the output so far is in %s", o.partial)
 }
 
-// SyncDir makes the names in a directory durable, where the file system can.
+// SyncDir syncs a directory, ignoring file systems that do not support that.
 func SyncDir(name string) {
 	if d, err := os.Open(name); err == nil {
 		_ = d.Sync()

@@ -16,14 +16,15 @@ import (
 	"kvd/replication/client"
 )
 
-// A ClusterClient would do without, unnoticed.
+// ClusterClient detects these optional interfaces at run time, so a mismatch would go unnoticed.
 var (
 	_ client.Connector   = (*netquic.Client)(nil)
 	_ client.TimedCaller = (*netquic.Client)(nil)
 	_ client.FinalCaller = (*netquic.Client)(nil)
 )
 
-// Consistency are the flags that only a cluster understands, and the context of a write.
+// Consistency holds the flags that apply only to a cluster: consistency levels, sloppy quorums and
+// the causal context of a write.
 type Consistency struct {
 	r, w, both levelFlag
 	sloppy     bool
@@ -32,7 +33,7 @@ type Consistency struct {
 	given      func(name string) bool
 }
 
-// levelFlag is a consistency level.
+// levelFlag is a flag whose value is a consistency level.
 type levelFlag replication.Level
 
 func (l *levelFlag) Set(s string) error {
@@ -44,7 +45,7 @@ func (l *levelFlag) Set(s string) error {
 func (l *levelFlag) String() string { return replication.Level(*l).String() }
 func (l *levelFlag) Type() string   { return "level" }
 
-// AddConsistencyFlags adds those that fit: for reads, for writes.
+// AddConsistencyFlags defines the consistency flags of a command that reads, writes or does both.
 func AddConsistencyFlags(cmd *cobra.Command, c *Consistency, read, write bool) {
 	f := cmd.Flags()
 	names := []string{"consistency", "sloppy"}
@@ -69,7 +70,7 @@ func AddConsistencyFlags(cmd *cobra.Command, c *Consistency, read, write bool) {
 	c.names, c.given = names, f.Changed
 }
 
-// used is the first of the flags that was given, "" for none.
+// used returns the name of the first flag that was set, or "" if none was.
 func (c *Consistency) used() string {
 	for _, name := range c.names {
 		if c.given(name) {
@@ -79,7 +80,7 @@ func (c *Consistency) used() string {
 	return ""
 }
 
-// level is that of the named flag, or else that for both sides.
+// level returns own if the named flag was set, and otherwise the level of --consistency.
 func (c *Consistency) level(name string, own levelFlag) replication.Level {
 	if c.given(name) {
 		return replication.Level(own)
@@ -102,7 +103,8 @@ func (c *Consistency) Write(d DurabilityFlag) (o replication.WriteOptions, err e
 	return o, nil
 }
 
-// WithEither runs alone with a node by itself, InCluster with a cluster: whichever answers.
+// WithEither connects to --addr and calls alone if it is a standalone node, or inCluster if it is a
+// cluster member.
 func (env *Env) WithEither(ctx context.Context, c *Consistency,
 	alone func(*replication.Client) error,
 	inCluster func(*replication.ClusterClient) error) error {
@@ -110,7 +112,8 @@ func (env *Env) WithEither(ctx context.Context, c *Consistency,
 		inCluster)
 }
 
-// WithStandaloneOrCluster is WithEither for who asks a node by itself for more than plain values.
+// WithStandaloneOrCluster is like WithEither, but passes a Standalone, which also supports expiry
+// and conditions. Consistency flags are an error on a standalone node. c may be nil.
 func (env *Env) WithStandaloneOrCluster(ctx context.Context, c *Consistency,
 	alone func(Standalone) error, inCluster func(*replication.ClusterClient) error) error {
 	n, err := env.Connect(ctx)
@@ -130,11 +133,11 @@ func (env *Env) WithStandaloneOrCluster(ctx context.Context, c *Consistency,
 	return errors.Join(err, n.Conn.Close())
 }
 
-// ClusterClient is a client of the cluster that the nodes of --addr belong to. It goes on with the
-// connection to the node that was reached, if there is one.
+// ClusterClient returns a client of the cluster at --addr. If n is not nil, the client reuses its
+// connection.
 func (env *Env) ClusterClient(n *Connection) *replication.ClusterClient {
 	addrs := env.Client.Addrs()
-	if n != nil { // the others may be silent
+	if n != nil { // try it first, since the others may be unresponsive
 		addrs = append([]string{n.Addr}, addrs...)
 	}
 	c := replication.NewClusterClient(addrs,
@@ -148,7 +151,7 @@ func (env *Env) ClusterClient(n *Connection) *replication.ClusterClient {
 	return c
 }
 
-// WithCluster is WithEither for what makes no sense with a node by itself.
+// WithCluster is like WithEither, but fails on a standalone node.
 func (env *Env) WithCluster(ctx context.Context,
 	do func(*replication.ClusterClient) error) error {
 	return env.WithEither(ctx, nil, func(*replication.Client) error { return env.NotInCluster() },
@@ -160,8 +163,8 @@ func (env *Env) NotInCluster() error {
 		env.Client.Addr)
 }
 
-// ClusterStore is a cluster as a store of import and export: of several values the one that was
-// written last, and everything synced at once.
+// ClusterStore adapts a cluster to bulk.Store. Get returns the most recently written sibling, and
+// every write is synced before it returns.
 type ClusterStore struct {
 	Client *replication.ClusterClient
 }
@@ -187,7 +190,7 @@ func (s ClusterStore) PutPairs(ctx context.Context, pairs []replication.Pair,
 	return s.Client.PutAll(ctx, pairs, replication.WriteOptions{}, nil)
 }
 
-// ExpiryOf returns when a value ends, zero for never.
+// ExpiryOf returns the expiry time of value i, or the zero time if it does not expire.
 func ExpiryOf(v replication.Values, i int) time.Time {
 	if v.Expires == nil {
 		return time.Time{}
@@ -198,5 +201,5 @@ func ExpiryOf(v replication.Values, i int) time.Time {
 func (s ClusterStore) Flush(context.Context) error { return nil } // every write was synced
 func (s ClusterStore) Close() error                { return s.Client.Close() }
 
-// ScanFunc prints a key and its values, of which there is one at least.
+// ScanFunc receives a key and its values. There is at least one value.
 type ScanFunc = func(key []byte, v replication.Values) error

@@ -12,9 +12,9 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// A setting is a flag that the environment and the configuration file can give too: --listen is
-// KVD_LISTEN and the key listen. First come, first served, in the order flag, environment, file,
-// default. Flags that are no settings (--prefix, --limit) belong to one run of one command.
+// SettingAnnotation marks a flag as a setting, which can also come from the environment or the
+// configuration file: --listen is KVD_LISTEN and the key "listen". The order of precedence is flag,
+// environment, file, default. Other flags, such as --prefix and --limit, apply to a single run.
 const SettingAnnotation = "kvd_setting"
 
 const (
@@ -22,7 +22,7 @@ const (
 	OriginDefault = "default"
 )
 
-// MarkSettings makes settings of flags that were defined before.
+// MarkSettings marks flags that are already defined as settings.
 func MarkSettings(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
 		// It fails only for a flag that does not exist.
@@ -36,8 +36,8 @@ func EnvironmentName(flag string) string {
 	return "KVD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// Configure completes the flags of cmd from the environment and the configuration file, and has
-// every path as it is meant.
+// Configure completes the flags of cmd from the environment and the configuration file, and expands
+// ~ in flags and arguments that are paths.
 func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	path, values, err := env.ReadConfig(cmd)
 	if err != nil {
@@ -75,7 +75,7 @@ func (env *Env) ReadConfig(cmd *cobra.Command) (path string, values map[string]s
 	return path, values, nil
 }
 
-// Resolve gives one flag its value and returns where that came from.
+// Resolve sets a flag from its source of highest precedence and returns the name of that source.
 func Resolve(f *pflag.Flag, values map[string]string, path string) (origin string, err error) {
 	if origin, err = find(f, values, path); err == nil {
 		err = expandFlag(f)
@@ -83,7 +83,7 @@ func Resolve(f *pflag.Flag, values map[string]string, path string) (origin strin
 	return origin, err
 }
 
-// find is resolve without a look at the value.
+// find is Resolve without the expansion of paths.
 func find(f *pflag.Flag, values map[string]string, path string) (origin string, err error) {
 	if f.Changed {
 		return OriginFlag, nil
@@ -122,11 +122,10 @@ func SettingNames(cmd *cobra.Command) []string {
 	return slices.Compact(names)
 }
 
-// configBytesMax bounds what is read of a config file; all the settings take a few lines.
+// configBytesMax limits the size of the configuration file. All settings fit in a few lines.
 const configBytesMax = 1 << 20
 
-// ReadConfig reads a TOML file of settings. Anything in it that is no setting is an error: a
-// misspelt key must not go unnoticed.
+// readConfig reads a TOML file of settings. An unknown key is an error, so that a typo is noticed.
 func readConfig(path string, known []string) (map[string]string, error) {
 	if path == "" {
 		return nil, nil
@@ -146,7 +145,7 @@ func readConfig(path string, known []string) (map[string]string, error) {
 	return parseConfig(path, string(text), known)
 }
 
-// parseConfig is ReadConfig for the text of the file.
+// parseConfig parses the text of a configuration file.
 func parseConfig(path, text string, known []string) (map[string]string, error) {
 	var raw map[string]any
 	if _, err := toml.Decode(text, &raw); err != nil {
@@ -184,7 +183,7 @@ func didYouMean(name string, known []string) string {
 	return fmt.Sprintf("; did you mean %q?", best)
 }
 
-// Closest returns the name that is spelt most like another one.
+// Closest returns the element of names with the smallest edit distance to name.
 func Closest(name string, names []string) string {
 	return slices.MinFunc(names, func(a, b string) int {
 		return editDistance(name, a) - editDistance(name, b)

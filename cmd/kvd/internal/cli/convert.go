@@ -10,14 +10,14 @@ import (
 	"kvd/replication/client"
 )
 
-// FirstNode is the name of a node that was by itself.
+// FirstNode is the ID that a standalone node gets when it is converted to a cluster.
 const FirstNode = "n1"
 
-// ConvertToCluster has the node at --addr, if it is by itself, become the first of a cluster, and
-// waits until it is. It returns the directory of the cluster's certificates, "" if the node was one
-// of a cluster already.
+// ConvertToCluster converts the standalone node at --addr to the first member of a cluster and
+// waits for the conversion. Unless agreed is set, it asks for confirmation. It returns the
+// cluster's certificate directory, or "" if the node was already a member.
 func (env *Env) ConvertToCluster(ctx context.Context, agreed bool) (tls string, err error) {
-	env.Client.step = CompactTimeout // the node looks at all its pairs before it answers
+	env.Client.step = CompactTimeout // the node checks all its pairs before it responds
 	defer func() { env.Client.step = 0 }()
 	n, err := env.Connect(ctx)
 	if err != nil {
@@ -54,11 +54,11 @@ func conversionError(addr string, err error) error {
 	return fmt.Errorf("cannot convert the node at %s to a cluster: %w", addr, err)
 }
 
-// reportConversion fails if the growth was given up.
+// reportConversion prints the progress of a conversion. It fails if the conversion was canceled.
 func (env *Env) reportConversion(ctx context.Context, n *Connection) error {
 	g, err := n.Client().Grow(ctx, FirstNode, true)
 	switch {
-	case err != nil: // it may be in its cluster by now
+	case err != nil: // the conversion may have just completed
 		return nil
 	case !g.IsGrowing:
 		return fmt.Errorf("the conversion of the node at %s was canceled", n.Addr)
@@ -71,7 +71,7 @@ func (env *Env) reportConversion(ctx context.Context, n *Connection) error {
 	return nil
 }
 
-// awaitConversion waits until a node that grows is one of a cluster.
+// awaitConversion polls until the node is a cluster member.
 func (env *Env) awaitConversion(ctx context.Context, n *Connection) error {
 	const pause = 100 * time.Millisecond
 	told := time.Now()

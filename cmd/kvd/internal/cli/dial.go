@@ -26,17 +26,17 @@ const (
 	DefaultAdmin  = "127.0.0.1:7401"
 )
 
-// ClientSettings are the settings of commands that ask a node.
+// ClientSettings are the settings of the commands that connect to a node.
 type ClientSettings struct {
 	Addr       string
 	knownNodes string
 	pin        string
 	Timeout    time.Duration
-	step       time.Duration // of one request of a command that makes many; 0: timeout
-	Tls, Name  string        // of a cluster: directory of certificates, and which of them is ours
+	step       time.Duration // timeout of each request; 0 means Timeout
+	Tls, Name  string        // the certificate directory, and this client's name in it
 }
 
-// AddClientFlags gives cmd the flags it takes to reach a node.
+// AddClientFlags defines the flags that select a node and authenticate it.
 func (env *Env) AddClientFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&env.Client.Addr, "addr", DefaultListen,
@@ -54,15 +54,15 @@ func (env *Env) AddClientFlags(cmd *cobra.Command) {
 
 const KnownNodesUsage = "file with the trusted public keys of standalone nodes"
 
-// AddKnownNodesFlag is for clients, which look a node's key up there, and for nodes, which leave
-// theirs there.
+// AddKnownNodesFlag defines --known-nodes. Clients look up a node's key in that file, and a local
+// node records its key there.
 func (env *Env) AddKnownNodesFlag(cmd *cobra.Command, usage string) {
 	cmd.Flags().StringVar(&env.Client.knownNodes, "known-nodes", "",
 		usage+" (default: kvd/known_nodes in the user's configuration directory)")
 	MarkSettings(cmd.Flags(), "known-nodes")
 }
 
-// Addrs are the addresses of --addr.
+// Addrs returns the addresses in --addr.
 func (s *ClientSettings) Addrs() []string {
 	list := strings.Split(s.Addr, ",")
 	for i := range list {
@@ -83,7 +83,7 @@ func (s *ClientSettings) check() error {
 	return nil
 }
 
-// dial connects to the node. A node that is not there is told at once.
+// dial connects to the node at --addr, which must be a single address.
 func (env *Env) dial(ctx context.Context) (*replication.Client, error) {
 	if err := env.Client.check(); err != nil {
 		return nil, err
@@ -98,8 +98,8 @@ func (env *Env) dial(ctx context.Context) (*replication.Client, error) {
 	return replication.NewClient(c, netquic.ErrInDoubt), nil
 }
 
-// DialOne connects to a node. One that is not there is told at once, unless its name was not known
-// at first: it is being started. One that is slow is waited for.
+// DialOne connects to a node, retrying until --timeout. A refused connection fails immediately,
+// unless the host name did not resolve at first, which suggests that the node is still starting.
 func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, error) {
 	c, err := env.Caller(addr)
 	if err != nil {
@@ -134,7 +134,7 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 	}
 }
 
-// Caller makes a connection to an address, which is opened when it is used.
+// Caller returns a client for addr that connects on first use.
 func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
 	s := env.Client
 	o := netquic.Options{CallTimeout: cmp.Or(s.step, s.Timeout)}
@@ -160,8 +160,8 @@ func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
 const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.pem and NAME.key " +
 	"of this node or client; to create one for a new cluster, run: kvd cert init --tls DIR"
 
-// certificate has the client know the nodes of a cluster by their authority, and show a certificate
-// of its own if one is named.
+// certificate configures o to verify nodes against the cluster's CA, and to present a client
+// certificate if --cert names one.
 func (s *ClientSettings) certificate(o *netquic.Options) (err error) {
 	if s.Name == "" {
 		o.Authority, err = netquic.LoadAuthority(filepath.Join(s.Tls, netquic.AuthorityCertFile))
@@ -182,7 +182,7 @@ func (s *ClientSettings) KnownServers() (string, error) {
 	return filepath.Join(dir, "kvd", "known_nodes"), nil
 }
 
-// WithClient runs fn with a connection to the node and closes that.
+// WithClient connects to the node, calls fn and closes the connection.
 func (env *Env) WithClient(ctx context.Context, fn func(c *replication.Client) error) error {
 	c, err := env.dial(ctx)
 	if err != nil {
@@ -191,7 +191,7 @@ func (env *Env) WithClient(ctx context.Context, fn func(c *replication.Client) e
 	return errors.Join(fn(c), c.Close())
 }
 
-// CheckAddress checks a host:port before anything is done with it.
+// CheckAddress validates the syntax of the host:port given for a flag.
 func CheckAddress(flag, addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -227,7 +227,7 @@ func AddDurabilityFlag(cmd *cobra.Command, d *DurabilityFlag) {
 	MarkSettings(cmd.Flags(), "durability")
 }
 
-// NoArgs and exactly are cobra's, as usage errors.
+// NoArgs is like cobra.NoArgs, but returns a UsageError.
 func NoArgs(cmd *cobra.Command, args []string) error {
 	return ExactArgs(0, "no arguments")(cmd, args)
 }
@@ -241,7 +241,7 @@ func ExactArgs(n int, what string) cobra.PositionalArgs {
 	}
 }
 
-// AddTLSFlag is for all that work with a cluster's directory.
+// AddTLSFlag defines --tls, the certificate directory of a cluster.
 func AddTLSFlag(cmd *cobra.Command, dir *string) {
 	cmd.Flags().StringVar(dir, "tls", "", "directory with the cluster's certificates and keys")
 	MarkSettings(cmd.Flags(), "tls")

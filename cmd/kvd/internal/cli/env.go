@@ -14,23 +14,25 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Env is what every command works with: the standard streams and the settings that all
-// commands share. One is made per run; nothing in this package is global.
+// Env holds the standard streams and the settings that all commands share. Each run has its own, so
+// tests can run commands concurrently in one process.
 type Env struct {
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
 
 	ConfigFile string
-	Origins    map[string]string // setting -> where its value came from
+	Origins    map[string]string // the source of each setting's value, by name
 	Output     string            // -o
 	Client     ClientSettings
 
-	// CleansUp has signals behind the first do nothing. It is set before there is anything to clean
-	// up, for the second may come at once.
+	// CleansUp disables the immediate exit on a second signal. A command must set it before it
+	// creates anything that needs cleanup, because the second signal can follow the first
+	// immediately.
 	CleansUp atomic.Bool
 }
 
-// FlagError is a mistake in the flags of cmd. What was meant for a key or a value may be one.
+// FlagError wraps a flag parsing error. For commands that take a key, it adds a hint, because a key
+// or value that starts with "-" is parsed as a flag.
 func FlagError(cmd *cobra.Command, err error) error {
 	e := &UsageError{Err: err}
 	if strings.Contains(cmd.Use, "KEY") && !strings.HasPrefix(err.Error(), "invalid argument") {
@@ -40,7 +42,7 @@ func FlagError(cmd *cobra.Command, err error) error {
 	return e
 }
 
-// RequireSubcommand makes cmd one that does nothing without one of its commands.
+// RequireSubcommand makes cmd fail with a usage error unless one of its subcommands is given.
 func RequireSubcommand(cmd *cobra.Command) {
 	cmd.Args = cobra.ArbitraryArgs
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
@@ -58,17 +60,17 @@ func RequireSubcommand(cmd *cobra.Command) {
 	}
 }
 
-// ErrInterrupted is why a context ends that was interrupted by SIGINT.
+// ErrInterrupted is the cause of a context that SIGINT canceled.
 var ErrInterrupted = errors.New("interrupted")
 
-// Interruptible returns a context that ends with the first SIGINT, SIGTERM or SIGHUP, for the
-// command to clean up. A second SIGINT or SIGTERM ends the process at once. SIGHUP never does,
-// because a terminal that closes may send it twice.
+// Interruptible returns a context that the first SIGINT, SIGTERM or SIGHUP cancels, so that the
+// command can clean up. A second SIGINT or SIGTERM exits immediately. SIGHUP never does, because a
+// closing terminal may send it twice.
 func (env *Env) Interruptible() (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
-	if !signal.Ignored(syscall.SIGHUP) { // as under nohup
+	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores it
 		signal.Notify(signals, syscall.SIGHUP)
 	}
 	go func() {
@@ -89,8 +91,8 @@ func (env *Env) Interruptible() (context.Context, context.CancelFunc) {
 	return ctx, func() { cancel(nil) }
 }
 
-// EndInterrupted has the process die of SIGINT if it was started at a terminal: a shell goes on
-// with its loop after a command that merely fails. It returns elsewhere.
+// EndInterrupted kills the process with SIGINT if it runs at a terminal, because a shell continues
+// a loop after a command that merely fails. Without a terminal it returns.
 func EndInterrupted() {
 	if !IsTerminal(os.Stdin) && !IsTerminal(os.Stdout) && !IsTerminal(os.Stderr) {
 		return

@@ -27,14 +27,14 @@ import (
 const (
 	ExitOK       = 0
 	ExitFailed   = 1
-	exitUsage    = 2 // the command line, a setting or a size is wrong: nothing was done
+	exitUsage    = 2 // invalid command line, setting or size; nothing was done
 	exitNotFound = 3 // get: the key has no value
 	exitNotMet   = 4 // put, del: the condition is not met; nothing was done
-	ExitWarning  = 5 // health: something needs a look or has yet to finish
+	ExitWarning  = 5 // health: there are warnings, or work in progress
 )
 
-// UsageError is a mistake in the command line or in a setting.
-// Without a Hint, the user is referred to --help.
+// UsageError is a mistake in the command line or in a setting. Without a Hint, the user is referred
+// to --help.
 type UsageError = server.ConfigError
 
 func Usagef(format string, args ...any) error {
@@ -54,18 +54,18 @@ type exitCoder interface {
 	CommandExitCode() int
 }
 
-// PartialError is what ended a command that had done a part of its work.
+// PartialError wraps the error of a command that had already done part of its work.
 type PartialError struct{ Err error }
 
 func (e *PartialError) Error() string { return e.Err.Error() }
 func (e *PartialError) Unwrap() error { return e.Err }
 
-// NotFoundError is a key without a value.
+// NotFoundError reports that a key has no value.
 type NotFoundError struct{ Key []byte }
 
 func (e *NotFoundError) Error() string { return "not found: " + display.Printable(e.Key) }
 
-// ReportError prints err, with what to do about it, and returns the exit code.
+// ReportError prints err and a hint, if there is one, and returns the exit code.
 func (env *Env) ReportError(cmd *cobra.Command, err error) int {
 	if err == nil {
 		return ExitOK
@@ -134,7 +134,7 @@ func exitCode(err error) int {
 	return ExitFailed
 }
 
-// insteadOf says what to do when the directory of an offline command is in use.
+// insteadOf returns the hint for a data directory that another process has open.
 func insteadOf(command string) string {
 	switch {
 	case strings.HasPrefix(command, "kvd debug"):
@@ -145,8 +145,8 @@ func insteadOf(command string) string {
 	return "stop that process, or choose another directory with --data"
 }
 
-// refusedHint says what to do about a setting that only the cluster could judge. Its errors come as
-// texts, with or without a package prefix.
+// refusedHint returns the hint for an option that the cluster rejected. Such errors arrive as text,
+// with or without a package prefix.
 func refusedHint(text string) string {
 	switch {
 	case strings.Contains(text, "context:"):
@@ -159,7 +159,7 @@ func refusedHint(text string) string {
 	return ""
 }
 
-// existsHint says what to do about a file or a directory that is in the way.
+// existsHint returns the hint for a file or directory that already exists.
 func existsHint(command string) string {
 	switch {
 	case command == "kvd cert init":
@@ -173,7 +173,7 @@ func existsHint(command string) string {
 	return ""
 }
 
-// missingHint says what to do about a file or a directory that is not there.
+// missingHint returns the hint for a file or directory that does not exist.
 func missingHint(command string) string {
 	switch {
 	case command == "kvd import":
@@ -187,8 +187,8 @@ func missingHint(command string) string {
 	return ""
 }
 
-// checkpointHint says what to do about a checkpoint that failed at the node, whose errors come as
-// texts. The phrase that reports corrupt SSTables is the same in all versions.
+// checkpointHint returns the hint for a checkpoint that failed on the node. The error arrives as
+// text; the phrase that reports corrupt SSTables is the same in all versions.
 func checkpointHint(text string) string {
 	switch {
 	case strings.Contains(text, "cross-device link"):
@@ -205,7 +205,7 @@ func checkpointHint(text string) string {
 	return ""
 }
 
-// ownedHint says what to do about the data of a node of a cluster.
+// ownedHint returns the hint for a data directory that belongs to a cluster member.
 func ownedHint(command string) string {
 	switch command {
 	case "kvd import", "kvd export":
@@ -223,7 +223,7 @@ func unavailableHint(e *replication.UnavailableError) string {
 	return "kvd ring shows which nodes are up"
 }
 
-// certificateHint says what to do when a node does not let this client in.
+// certificateHint returns the hint for a node that rejects this client's certificate.
 func (env *Env) certificateHint() string {
 	if env.Client.Name == "" {
 		return "the node requires a client certificate; create one with kvd cert client NAME and " +
@@ -232,7 +232,8 @@ func (env *Env) certificateHint() string {
 	return "see the node's log for the reason why it rejected the certificate"
 }
 
-// secretHint says how a key gets the right mode where nobody can run chmod.
+// secretHint returns the hint for a key file with the wrong mode in Kubernetes, where chmod is not
+// an option.
 func secretHint(e *netquic.IdentityError) string {
 	if os.Getenv("KUBERNETES_SERVICE_HOST") == "" || !strings.Contains(e.Reason, "chmod") {
 		return ""
@@ -241,7 +242,7 @@ func secretHint(e *netquic.IdentityError) string {
 		"fsGroup in the pod's securityContext"
 }
 
-// interruptedHint says how to go on with a command that was interrupted.
+// interruptedHint returns the hint for resuming an interrupted command.
 func interruptedHint(err error, command string) string {
 	if _, begun := errors.AsType[*PartialError](err); begun && command == "kvd import" {
 		return "to continue the import, run the same command with --resume"
@@ -249,7 +250,7 @@ func interruptedHint(err error, command string) string {
 	return ""
 }
 
-// hintWithin is what an error says itself about what to do.
+// hintWithin returns the hint that follows from the type of err.
 func hintWithin(err error, command string) string {
 	if e, ok := errors.AsType[*UsageError](err); ok {
 		return cmp.Or(e.Hint, "see: "+command+" --help")
@@ -274,8 +275,8 @@ func hintWithin(err error, command string) string {
 	return ""
 }
 
-// changeHint says what to do about a change of the members that was not made, or of which nobody
-// knows. The first comes as a text, whose phrases are the same in all versions.
+// changeHint returns the hint for a membership change that was rejected or is in doubt. Rejections
+// arrive as text, whose phrases are the same in all versions.
 func changeHint(err error) string {
 	switch {
 	case strings.Contains(err.Error(), "too few voters answer"): // wire value
@@ -289,7 +290,7 @@ func changeHint(err error) string {
 	return ""
 }
 
-// listenHint says what to do about an address that a node cannot listen on.
+// listenHint returns the hint for an address that a node cannot bind.
 func listenHint(err error) string {
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
@@ -302,7 +303,7 @@ func listenHint(err error) string {
 	return ""
 }
 
-// hint says what to do about an error; empty when the error says it all.
+// hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
 	if h := cmp.Or(hintWithin(err, command), listenHint(err)); h != "" {
 		return h

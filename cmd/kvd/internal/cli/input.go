@@ -12,8 +12,8 @@ import (
 	"sync"
 )
 
-// input is a stream up to the end of ctx: who interrupts a command does not have to end what it
-// reads first. Nothing is taken from the stream before the first Read.
+// input is a reader whose Read returns when ctx is canceled, so that a command can be interrupted
+// while it waits for input. It does not read from the stream before the first Read.
 type input struct {
 	ctx   context.Context
 	from  io.Reader
@@ -28,13 +28,14 @@ func (i *input) Read(b []byte) (int, error) {
 		context.AfterFunc(i.ctx, func() { _ = w.CloseWithError(i.ctx.Err()) })
 		go func() {
 			_, err := io.Copy(w, i.from)
-			_ = w.CloseWithError(err) // nil is the end of the file
+			_ = w.CloseWithError(err) // nil becomes io.EOF
 		}()
 	})
 	return i.pipe.Read(b)
 }
 
-// OpenInput opens a file to read. One that may have nothing to read yet, as a pipe, is an input.
+// OpenInput opens a file for reading. For a pipe or a device, whose reads can block, Read returns
+// when ctx is canceled.
 func OpenInput(ctx context.Context, name string) (io.ReadCloser, error) {
 	info, err := os.Stat(name)
 	if err != nil || info.Mode()&(fs.ModeNamedPipe|fs.ModeCharDevice) == 0 {
@@ -43,7 +44,7 @@ func OpenInput(ctx context.Context, name string) (io.ReadCloser, error) {
 	return io.NopCloser(&input{ctx: ctx, from: &lateFile{name: name}}), nil
 }
 
-// lateFile is opened by the first Read: to open a pipe waits for who writes it.
+// lateFile opens its file on the first Read, because opening a pipe blocks until it has a writer.
 type lateFile struct {
 	name string
 	file *os.File
@@ -61,7 +62,7 @@ func (l *lateFile) Read(b []byte) (n int, err error) {
 // NewInput returns a reader of from whose Read returns when ctx is canceled.
 func NewInput(ctx context.Context, from io.Reader) io.Reader { return &input{ctx: ctx, from: from} }
 
-// Confirm asks whoever sits at the terminal.
+// Confirm asks the user for confirmation. It fails if the user declines or there is no terminal.
 func (env *Env) Confirm() error {
 	in, ok := env.Stdin.(*input)
 	if !ok || !IsTerminal(in.from) || !IsTerminal(env.Stderr) {

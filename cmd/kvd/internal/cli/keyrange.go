@@ -6,7 +6,7 @@ import (
 	"kvd/cmd/kvd/door"
 )
 
-// KeyRange is what --prefix, --from and --to select.
+// KeyRange holds the flags --prefix, --from and --to.
 type KeyRange struct {
 	prefix, from, to string
 }

@@ -9,7 +9,7 @@ import (
 	"kvd/cmd/kvd/door"
 )
 
-// checkExpiry is for every command.
+// checkExpiry rejects --ttl together with --expires. Configure calls it for every command.
 func checkExpiry(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("ttl") && cmd.Flags().Changed("expires") {
 		return errors.New("--ttl and --expires cannot be used together")
@@ -17,7 +17,7 @@ func checkExpiry(cmd *cobra.Command) error {
 	return nil
 }
 
-// Lifetime is a flag that is a duration above 0, also in days.
+// Lifetime is a flag for a positive duration. It also accepts days.
 type Lifetime time.Duration
 
 func (l *Lifetime) String() string {

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/term"
 )
 
-// The forms of output: for people, for programs, and bytes as they are.
+// The values of --output.
 const (
 	OutputTable = "table"
 	OutputJSON  = "json"
@@ -40,8 +40,8 @@ func (env *Env) PrintJSON(v any) error {
 	return e.Encode(v)
 }
 
-// table collects rows and prints them in the form asked for: aligned under a heading, as a JSON
-// object per row, or as tab-separated fields.
+// table prints rows in the format of --output: aligned under a heading, as one JSON object per row,
+// or as tab-separated fields.
 type table struct {
 	env  *Env
 	w    *tabwriter.Writer
@@ -78,13 +78,13 @@ func (t *table) Flush() error {
 	return t.fail
 }
 
-// IsTerminal reports whether a stream is a terminal, where people watch.
+// IsTerminal reports whether stream is a terminal.
 func IsTerminal(stream any) bool {
 	f, ok := stream.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
 }
 
-// ReadyLine is what a node says on stdout with -o json once it serves.
+// ReadyLine is the line that "kvd serve -o json" prints when the node is ready.
 type ReadyLine struct {
 	Ready         bool    `json:"ready"`
 	Listen        string  `json:"listen"`

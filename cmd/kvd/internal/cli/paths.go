@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// ExpandHome replaces the ~ at the start of a path by the home directory, as a shell does where it
-// sees one: not in --data=~/kvd, nor in a file or in the settings of a service.
+// ExpandHome replaces a leading ~ with the home directory. A shell does not do so in --data=~/kvd,
+// in a configuration file or in a service unit.
 func ExpandHome(path string) (string, error) {
 	if !strings.HasPrefix(path, "~") {
 		return path, nil
@@ -66,7 +66,7 @@ func NamesDirectory(cmd *cobra.Command, flag string) bool {
 		return true
 	case "backup", "tier": // or a URL
 		return true
-	case "to": // that of a scan is a key
+	case "to": // for scan and export, --to is a key
 		return cmd.Name() == "salvage" || cmd.Name() == "adopt"
 	}
 	return false
@@ -88,7 +88,8 @@ func IsPath(f *pflag.Flag) bool {
 	return directory || file
 }
 
-// ArgumentOf is what a command takes, by the first word of its usage: KEY, DIR, FILE or nothing.
+// ArgumentOf returns the first argument in the usage line of cmd, such as KEY, DIR or FILE, or ""
+// if there is none.
 func ArgumentOf(cmd *cobra.Command) string {
 	words := strings.Fields(cmd.Use)
 	if len(words) < 2 {

@@ -11,25 +11,25 @@ import (
 	"kvd/cmd/kvd/internal/display"
 )
 
-// Progress shows how far a long command is: a bar on a terminal, elsewhere a line every few
-// seconds, always on stderr. add may be called from many goroutines.
+// Progress reports the progress of a long command on stderr: as a bar on a terminal, otherwise as a
+// line every few seconds. Its Add methods may be called concurrently.
 type Progress struct {
 	bar   *progressbar.ProgressBar // nil without a terminal
 	items atomic.Int64
 	bytes atomic.Int64
-	keys  int64 // to come, when keys are counted and not bytes
+	keys  int64 // the total, if keys are counted instead of bytes
 	quit  chan struct{}
 	ended chan struct{}
 }
 
 const ProgressInterval = 5 * time.Second
 
-// StartProgress begins to show. total is the number of bytes to come, -1 when nobody knows.
+// StartProgress starts a progress display. total is the expected number of bytes, or -1 if unknown.
 func (env *Env) StartProgress(doing string, total int64) *Progress {
 	return env.show(doing, total, &Progress{})
 }
 
-// StartCounting is StartProgress for what is counted in keys: AddKeys.
+// StartCounting is like StartProgress for work that is counted with AddKeys.
 func (env *Env) StartCounting(doing string, keys int64) *Progress {
 	return env.show(doing, keys, &Progress{keys: keys})
 }
@@ -56,11 +56,11 @@ func (g *Progress) Add(bytes int) {
 	g.AddBytes(int64(bytes))
 }
 
-// AddBytes is for work that is not counted in pairs.
+// AddBytes records progress without counting a pair.
 func (g *Progress) AddBytes(bytes int64) {
 	g.bytes.Add(bytes)
 	if g.bar != nil {
-		_ = g.bar.Add64(bytes) // a terminal that goes away must not end the work
+		_ = g.bar.Add64(bytes) // a closed terminal must not fail the command
 	}
 }
 

@@ -11,11 +11,11 @@ import (
 
 const (
 	dialPause = 100 * time.Millisecond // between attempts
-	dialHedge = 250 * time.Millisecond // until the next address is tried as well
+	dialHedge = 250 * time.Millisecond // delay before the next address is also tried
 )
 
-// timeoutUsage says what --timeout is. Where one command makes many requests, or has a node work
-// for as long as that takes, no time would be right for all of it.
+// timeoutUsage returns the help text of --timeout. For commands that make many requests or start
+// unbounded work on a node, no single limit would suit the whole command.
 func timeoutUsage(command string) string {
 	switch command {
 	case "scan", "export":
@@ -35,12 +35,13 @@ func timeoutUsage(command string) string {
 	return "time limit for the whole command, including connecting and retries"
 }
 
-// WithTimeout gives a command the time that it has: all that it asks is over by then.
+// WithTimeout applies --timeout to ctx.
 func (env *Env) WithTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, env.Client.Timeout)
 }
 
-// HalfDeadline is for what is done before the thing itself, and must leave time for that.
+// HalfDeadline returns a context with half of the remaining time of ctx. It is for a preparatory
+// step that must leave time for the main one.
 func HalfDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -49,15 +50,14 @@ func HalfDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, time.Until(deadline)/2)
 }
 
-// UseBulkTimeout has each request of an import wait for nodes that flush and compact, unless
-// somebody has said how long it may.
+// UseBulkTimeout raises the timeout of each request to BulkTimeout, unless the user set --timeout.
 func (env *Env) UseBulkTimeout() {
 	if env.Origins["timeout"] == OriginDefault {
 		env.Client.step = BulkTimeout
 	}
 }
 
-// Connection is a node of --addr that has answered.
+// Connection is a connection to the node in --addr that responded first.
 type Connection struct {
 	Addr      string
 	Conn      *netquic.Client
@@ -68,8 +68,8 @@ func (n *Connection) Client() *replication.Client {
 	return replication.NewClient(n.Conn, netquic.ErrInDoubt)
 }
 
-// Connect finds the first node of --addr that answers. The next one is tried as well when one has
-// failed or is silent: an address that is dead costs a quarter of a second.
+// Connect returns the first node in --addr that responds. It also tries the next address when one
+// fails or has not responded within dialHedge, which bounds the cost of a dead address.
 func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	if err := env.Client.check(); err != nil {
 		return nil, err
@@ -80,7 +80,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	}
 	addrs := env.Client.Addrs()
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // the other attempts
+	defer cancel() // stops the other attempts
 	attempts, over := make(chan attempt), make(chan struct{})
 	defer close(over)
 	next := time.NewTimer(0)
@@ -105,7 +105,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 				case attempts <- attempt{n, err}:
 				case <-over:
 					if err == nil {
-						_ = n.Conn.Close() // another one was faster
+						_ = n.Conn.Close() // another address responded first
 					}
 				}
 			}()
@@ -116,7 +116,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	return nil, errors.Join(errs...)
 }
 
-// reachOne connects to a node and finds out whether it is one of a cluster.
+// reachOne connects to a node and determines whether it is a cluster member.
 func (env *Env) reachOne(ctx context.Context, addr string) (*Connection, error) {
 	conn, err := env.DialOne(ctx, addr)
 	if err != nil {
@@ -131,13 +131,13 @@ func (env *Env) reachOne(ctx context.Context, addr string) (*Connection, error) 
 				"cluster", env.Client.Addr, addr)
 		}
 	}
-	if err != nil { // it is stopping, say
+	if err != nil { // for example, the node is shutting down
 		return nil, errors.Join(err, conn.Close())
 	}
 	return n, nil
 }
 
-// Sleep returns false when ctx has ended.
+// Sleep waits for d. It returns false if ctx is canceled.
 func Sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():

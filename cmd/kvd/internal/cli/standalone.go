@@ -10,9 +10,10 @@ import (
 	"kvd/replication/client"
 )
 
-// Standalone is a node by itself, also as a store of import and export. The Client asks for what
-// only such a node has, values for what it has in common with a cluster: when values end, say.
-// Earlier versions know nothing of that, and all they have are plain values.
+// Standalone is a client of a standalone node, and implements bulk.Store. The embedded Client makes
+// the requests that only a standalone node supports. Values makes those that it shares with a
+// cluster, such as writes with an expiry; older nodes do not support these and store only plain
+// values.
 type Standalone struct {
 	*replication.Client
 	Values *replication.ClusterClient
@@ -23,7 +24,7 @@ func (env *Env) Standalone(n *Connection) Standalone {
 	return Standalone{n.Client(), env.ClusterClient(n), n.Addr}
 }
 
-// Explain says why a node of an earlier version cannot do something.
+// Explain rewrites the error of an older node that does not support a request.
 func (n Standalone) Explain(err error) error {
 	if errors.Is(err, client.ErrNoCluster) {
 		return fmt.Errorf("the standalone node at %s runs an older version that does not "+

@@ -6,7 +6,7 @@ import "runtime/debug"
 // -ldflags "-X kvd/cmd/kvd/internal/cli.release=1.2.3".
 var release string
 
-// Version tells what this binary was built from.
+// Version returns the release, module version or commit of this binary.
 func Version() string {
 	if release != "" {
 		return release
@@ -18,8 +18,8 @@ func Version() string {
 	return versionOf(info)
 }
 
-// versionOf reads the module version or the commit. Built as a tool of another module (go get -tool
-// kvd/cmd/kvd) kvd has no version but that of the path or URL it was replaced with.
+// versionOf returns the module version or the commit. When kvd is built as a tool of another module
+// (go get -tool kvd/cmd/kvd), its only version is that of the replacement path or URL.
 func versionOf(info *debug.BuildInfo) string {
 	m := &info.Main
 	if m.Replace != nil {

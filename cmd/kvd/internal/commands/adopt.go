@@ -82,8 +82,8 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	return report.Print(env, "migrated")
 }
 
-// copyPairs goes on behind the last pair that an earlier run has copied, for they come in order.
-// Then all pairs of the copy are read and compared by their number and checksum.
+// copyPairs copies the pairs in key order, resuming after the last one that an earlier run copied.
+// It then reads the whole copy and verifies its count and checksum.
 func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 	all *bulk.Report) error {
 	show := env.StartProgress("adopt", -1)
@@ -130,7 +130,8 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 
 const adoptBatchBytes = 1 << 20
 
-// copyKeys copies what clients know a node by. A directory that no node has served has none.
+// copyKeys copies the node's TLS keys, by which clients identify it. A directory that was never
+// served has none.
 func copyKeys(from, to string) error {
 	entries, err := os.ReadDir(from)
 	if errors.Is(err, fs.ErrNotExist) {

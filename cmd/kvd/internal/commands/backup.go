@@ -74,9 +74,9 @@ to the "kvd backup" process instead.`,
 	return cmd
 }
 
-// backupDirectory saves a database that no process has open.
+// backupDirectory backs up a database that no process has open.
 func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
-	db, err := bulk.OpenOffline(dir, true) // others are kept out, and it is sound
+	db, err := bulk.OpenOffline(dir, true) // locks and validates the database
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	return printBackup(env, []nodebackup.Report{nodebackup.ReportOf(part, show, start)})
 }
 
-// showing does something that tells how far it is.
+// showing calls do while it displays the progress in show.
 func showing(env *cli.Env, what string, show *backup.Progress, do func() error) error {
 	g := env.StartProgress(what, -1)
 	defer g.Stop()
@@ -125,7 +125,7 @@ func showing(env *cli.Env, what string, show *backup.Progress, do func() error) 
 	return do()
 }
 
-// follow feeds a display with a figure that grows, until stop is called.
+// follow polls figure, which must not decrease, and adds its growth to g until stop is called.
 func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 	quit, ended := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -150,7 +150,7 @@ func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 	}
 }
 
-// printBackup prints what was done. A damaged table makes the exit code 1.
+// printBackup prints the reports. It returns an error if the backup contains a corrupt SSTable.
 func printBackup(env *cli.Env, all []nodebackup.Report) error {
 	t := env.NewTable("NODE", "TIMESTAMP", "SIZE", "UPLOADED", "DURATION")
 	damaged := 0
@@ -172,7 +172,7 @@ func printBackup(env *cli.Env, all []nodebackup.Report) error {
 	return nil
 }
 
-// keysOf says which keys of users a table of a part has.
+// keysOf describes the user keys in a file of a backup.
 func keysOf(part *backup.Part, f *backup.File) string {
 	if f.UID == "" {
 		return "all keys (the database cannot be opened without this file)"
@@ -180,7 +180,7 @@ func keysOf(part *backup.Part, f *backup.File) string {
 	return display.Plural(f.Entries, "entry") + " for " + keysIn(part, f)
 }
 
-// keysIn says where the keys of a table are.
+// keysIn describes the key range of an SSTable.
 func keysIn(part *backup.Part, f *backup.File) string {
 	whose := lsm.ApplicationID(part.Whose)
 	first, firstKey, isFirst := replication.ObjectKey(f.From)
@@ -199,7 +199,7 @@ func keysIn(part *backup.Part, f *backup.File) string {
 	return "cluster metadata"
 }
 
-// lostKeys says which keys of users damage has taken.
+// lostKeys describes the user keys that are affected by corruption.
 func lostKeys(part *backup.Part, d *backup.Damage) string {
 	if !d.IsReadable {
 		return "affected: " + keysOf(part, &d.File)

@@ -20,7 +20,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// backupTarget is a node that kvd backup asks to save itself.
+// backupTarget is a node that "kvd backup" asks for a backup.
 type backupTarget struct {
 	name, addr string
 	isMember   bool // addr comes from the topology, not from --addr
@@ -52,7 +52,7 @@ func unreachableAdvice(targets []backupTarget, errs []error) error {
 	return errors.Join(lines...)
 }
 
-// backupNodes has each node save itself, and succeeds only if one store has all parts.
+// backupNodes requests a backup from every node, and succeeds only if one store has all parts.
 func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	targets, moment, err := backupTargets(ctx, env)
 	if err != nil {
@@ -101,7 +101,7 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	if err != nil {
 		return nil, moment, err
 	}
-	if moment = s.Time; moment.IsZero() { // earlier versions do not tell their time
+	if moment = s.Time; moment.IsZero() { // older versions do not report their time
 		moment = time.Now()
 	}
 	if s.Cluster == nil {
@@ -109,7 +109,7 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	}
 	client := env.ClusterClient(n)
 	defer client.Close()
-	// Without the states of the members, all are asked.
+	// If the member states are unavailable, all members are asked.
 	states, _ := client.Members(ctx, nil, false)
 	for _, m := range s.Cluster.Members {
 		if !slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
@@ -134,7 +134,7 @@ func checkOnePlace(ctx context.Context, env *cli.Env, url string,
 	best := slices.MinFunc(parts, byMissing)
 	viewer, missing := best.Node, best.Missing
 	if slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool { return !x.Listed }) {
-		// The last node to finish may be of an earlier version, so the client has to look.
+		// The last node to finish may be too old to list the backup, so the client lists it.
 		b, err := findBackup(ctx, url, best.Moment)
 		if err != nil {
 			fmt.Fprintf(env.Stderr, "kvd backup: cannot confirm that the backup is complete: some "+

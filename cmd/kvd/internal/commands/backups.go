@@ -67,7 +67,7 @@ forms of URL.`,
 	return cmd
 }
 
-// addMomentFlag chooses a backup.
+// addMomentFlag defines --at, which selects a backup.
 func addMomentFlag(cmd *cobra.Command, at *string) {
 	cmd.Flags().StringVar(at, "at", "", "use the latest complete backup taken at or before this "+
 		"time, such as 2026-12-24T06:00:00Z. To select an incomplete backup, give its exact "+
@@ -76,8 +76,8 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 		"(default: the latest complete backup)")
 }
 
-// chooseBackup returns the backup of a time, which may be empty, and a later one that is
-// incomplete: see lastBackup.
+// chooseBackup returns the backup that --at selects and, if there is one, a later incomplete
+// backup. at may be empty. See lastBackup.
 func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
 	b, newer *backup.Backup, err error) {
 	var until time.Time
@@ -110,9 +110,9 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
 	return b, newer, nil
 }
 
-// lastBackup returns the last complete backup up to a time, and the last one of all up to then if
-// that is newer and lacks nodes. Such a one is chosen if it is of that very time, or without any
-// that is complete. A zero time sets no bound: the client's clock has no say.
+// lastBackup returns the last complete backup up to until, and the latest backup up to then if that
+// is newer and incomplete. An incomplete backup is chosen only if its time is exactly until, or if
+// none is complete. A zero until sets no bound, so the client's clock does not matter.
 func lastBackup(all []backup.Backup, until time.Time) (chosen, newer *backup.Backup) {
 	for i := range slices.Backward(all) {
 		b := &all[i]
@@ -162,7 +162,7 @@ intact.`,
 	return cmd
 }
 
-// backupDamage is a damaged file of a backup as -o json prints it.
+// backupDamage is the JSON form of a corrupt file in a backup.
 type backupDamage struct {
 	Node   string `json:"node"`
 	File   string `json:"file"`

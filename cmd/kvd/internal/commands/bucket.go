@@ -12,7 +12,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// bucketCommand shows and changes what becomes of the writes of a bucket.
+// bucketCommand shows and changes the conflict resolution rules of buckets.
 func bucketCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bucket",
@@ -29,7 +29,7 @@ only linearizable bucket.`,
 	return cmd
 }
 
-// meanings says of each rule what it is for.
+// meanings describes each bucket rule.
 var meanings = map[string]string{
 	"siblings":     "concurrent writes are all kept as siblings until a later write replaces them",
 	"lww":          "the concurrent write with the latest timestamp is kept (last-write-wins)",
@@ -141,7 +141,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 	return cmd
 }
 
-// bucketName is how people are told of a bucket.
+// bucketName formats the name of a bucket for display.
 func bucketName(name string) string {
 	if name == "" {
 		return "keys without a slash"

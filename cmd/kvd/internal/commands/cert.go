@@ -15,8 +15,8 @@ import (
 	"kvd/netquic"
 )
 
-// certCommand makes what the nodes and clients of a cluster know each other by. None of its
-// commands needs a node.
+// certCommand manages the certificates of a cluster's nodes and clients. Its subcommands work
+// offline.
 func certCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cert",
@@ -50,7 +50,7 @@ func checkTLS(dir string) error {
 	return nil
 }
 
-// memberJSON is a netquic.Member.
+// memberJSON is the JSON form of a netquic.Member.
 type memberJSON struct {
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
@@ -67,7 +67,7 @@ func makeMemberJSON(a *netquic.Authority, m netquic.Member) memberJSON {
 		m.HasKey, problem(m)}
 }
 
-// clusterName is how people write the number of a cluster.
+// clusterName formats the ID of a CA for display.
 func clusterName(a *netquic.Authority) string { return fmt.Sprintf("%016x", a.ID()) }
 
 func problem(m netquic.Member) string {

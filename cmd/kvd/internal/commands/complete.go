@@ -12,8 +12,8 @@ import (
 	"kvd/cmd/kvd/internal/formats"
 )
 
-// completeValues has shells offer the values of all flags and arguments below cmd: words, files or
-// directories. By itself cobra offers files everywhere, also for keys.
+// completeValues registers shell completion for the flags and arguments of cmd and its subcommands.
+// By default cobra offers file names everywhere, even for keys.
 func completeValues(cmd *cobra.Command) {
 	for _, flags := range []*pflag.FlagSet{cmd.Flags(), cmd.PersistentFlags()} {
 		flags.VisitAll(func(f *pflag.Flag) { // nothing here fails for a flag that exists
@@ -40,7 +40,7 @@ func completeValues(cmd *cobra.Command) {
 	}
 }
 
-// valuesOf are the words that a flag may have, if it is one of few.
+// valuesOf returns the values to offer for a flag, if it has a small set of them.
 func valuesOf(f *pflag.Flag) []string {
 	switch f.Name {
 	case "output":

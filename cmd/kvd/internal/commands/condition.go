@@ -17,7 +17,7 @@ import (
 	"kvd/replication/client"
 )
 
-// condition are the flags that say when a write is made.
+// condition holds the flags of a conditional write.
 type condition struct {
 	absent, present bool
 	value           string
@@ -36,7 +36,7 @@ func (c *condition) addFlags(cmd *cobra.Command) {
 	c.given = f.Changed
 }
 
-// when is what the flags say; ok is false if they say nothing.
+// when returns the condition that the flags describe. ok is false if none was given.
 func (c *condition) when() (when client.Condition, ok bool, err error) {
 	names := slices.DeleteFunc([]string{"if-absent", "if-present", "if-value", "if-version",
 		"context"}, func(name string) bool { return !c.given(name) })
@@ -55,7 +55,7 @@ func (c *condition) when() (when client.Condition, ok bool, err error) {
 	return when, false, nil
 }
 
-// notMetError says what a key has instead of what a condition wants.
+// notMetError reports a failed condition together with the key's current value.
 type notMetError struct {
 	key []byte
 	*client.ConditionError
@@ -71,13 +71,14 @@ func (e *notMetError) Error() string {
 
 func (e *notMetError) Unwrap() error { return e.ConditionError }
 
-// versionedJSON is a key of a linearizable bucket with what it has.
+// versionedJSON is the JSON form of a key in a linearizable bucket.
 type versionedJSON struct {
 	formats.PairJSON
 	Version uint64 `json:"version"`
 }
 
-// notMet tells what is there instead, if err says that a condition was not met. JSON has all of it.
+// notMet converts a failed condition to a notMetError, and with JSON output prints the key's full
+// current value. It returns other errors unchanged.
 func notMet(env *cli.Env, key []byte, err error) error {
 	e, ok := errors.AsType[*client.ConditionError](err)
 	if !ok {

@@ -7,7 +7,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
-// configCommand shows what the other commands would work with.
+// configCommand shows the settings that the other commands would use.
 func configCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "config",
@@ -31,8 +31,8 @@ type configRow struct {
 	Origin string `json:"origin"`
 }
 
-// explainDefault is the value of a setting that nobody has given. Some are found out when they are
-// needed.
+// explainDefault returns the value to show for a setting that was not given. Some defaults are
+// determined only when they are needed.
 func explainDefault(env *cli.Env, name, value string) string {
 	switch name {
 	case "replicas":
@@ -46,7 +46,7 @@ func explainDefault(env *cli.Env, name, value string) string {
 }
 
 func showConfig(env *cli.Env, cmd *cobra.Command) error {
-	// configure has seen the flags of this command only; the others come from their commands.
+	// Configure resolved only this command's flags, so resolve those of all others here.
 	path, values, err := env.ReadConfig(cmd)
 	if err != nil {
 		return err

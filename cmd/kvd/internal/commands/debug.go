@@ -18,7 +18,7 @@ import (
 	"kvd/sstable"
 )
 
-// debugCommand looks into files. All of its commands work offline and change nothing.
+// debugCommand inspects database files. Its subcommands work offline and do not modify their input.
 func debugCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "debug",
@@ -39,7 +39,7 @@ func someFiles(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// eachFile runs fn for every file and goes on after a failure.
+// eachFile calls fn for every file, continuing after errors.
 func eachFile(files []string, fn func(name string) error) error {
 	var errs []error
 	for _, name := range files {
@@ -70,12 +70,12 @@ func makeEntryJSON(file string, seq sstable.Seq, kind sstable.Kind, key, value [
 	if kind == sstable.KindDelete {
 		e.PairJSON = formats.KeyJSON(key)
 	} else {
-		e.PairJSON = formats.MakePairJSON(key, value) // of a range its ends
+		e.PairJSON = formats.MakePairJSON(key, value) // for a range deletion, its bounds
 	}
 	return e
 }
 
-// valueColumn shows a value, cut to fit a line.
+// valueColumn formats a value, truncated to fit on a line.
 func valueColumn(kind sstable.Kind, value []byte) string {
 	const most = 60
 	switch {

@@ -130,7 +130,8 @@ func debugVerify(env *cli.Env, dir string) error {
 	return nil
 }
 
-// printVerified prints what was found sound. People are spared those figures next to damage.
+// printVerified prints the totals of a verification. With text output, they are omitted if
+// corruption was found.
 func printVerified(env *cli.Env, v lsm.Verification) error {
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"tables": v.Tables, "table_bytes": v.TableBytes,

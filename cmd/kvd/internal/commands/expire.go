@@ -11,7 +11,7 @@ import (
 	"kvd/replication"
 )
 
-// expiry are the flags that say when a value ends.
+// expiry holds the flags --ttl and --expires.
 type expiry struct {
 	ttl     cli.Lifetime
 	expires moment
@@ -29,7 +29,7 @@ func (e *expiry) fill(o *replication.WriteOptions) {
 	o.TTL, o.Expires = time.Duration(e.ttl), time.Time(e.expires)
 }
 
-// moment is a flag that is a time to come.
+// moment is a flag for a time in the future.
 type moment time.Time
 
 func (m *moment) String() string {

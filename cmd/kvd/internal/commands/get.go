@@ -52,9 +52,9 @@ values and the causal context. To resolve the siblings, pass that context to "kv
 	return cmd
 }
 
-// writeValue writes a value as it is.
+// writeValue writes a value unchanged, except for a final newline on a terminal.
 func writeValue(env *cli.Env, value []byte) error {
-	// A prompt on the same line helps nobody; a pipe gets the bare value.
+	// Keep the shell prompt off the value's line. A pipe gets the exact bytes.
 	if cli.IsTerminal(env.Stdout) && (len(value) == 0 || value[len(value)-1] != '\n') {
 		value = append(value, '\n')
 	}
@@ -62,7 +62,7 @@ func writeValue(env *cli.Env, value []byte) error {
 	return err
 }
 
-// gotJSON is what a key has. A node by itself has no name.
+// gotJSON is the JSON output of "kvd get". Nodes is empty for a standalone node.
 type gotJSON struct {
 	formats.ValuesJSON
 	Context string               `json:"context,omitempty"`
@@ -70,8 +70,8 @@ type gotJSON struct {
 	Version uint64               `json:"version,omitempty"` // in a linearizable bucket
 }
 
-// writeValues writes the value that was written last. Of others, which were written without
-// knowledge of it, people are told, and JSON has them.
+// writeValues writes the most recently written value, and lists its siblings on stderr. JSON output
+// includes all values.
 func writeValues(env *cli.Env, key []byte, v replication.Values) error {
 	context := base64.RawURLEncoding.EncodeToString(v.Context)
 	if len(v.All) == 0 {

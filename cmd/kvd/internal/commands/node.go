@@ -13,7 +13,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// nodeCommand shows and changes who the members of a cluster are.
+// nodeCommand shows and changes the members of a cluster.
 func nodeCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "node",
@@ -56,7 +56,7 @@ partitions to it again, run "kvd node set NODE --weight 1".`,
 	})
 }
 
-// addLossFlags are for changes that may be about a node that is gone.
+// addLossFlags defines the flags for a change that may concern a lost node.
 func addLossFlags(cmd *cobra.Command, c *ring.Change) {
 	f := cmd.Flags()
 	f.BoolVar(&c.Dead, "dead", false,
@@ -216,7 +216,8 @@ conversion. The node remains standalone.`,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Abort}, nil })
 }
 
-// changeCommand completes a command that makes a change: it shows the plan, asks, and does it.
+// changeCommand completes cmd as a topology change: it shows the plan, asks for confirmation and
+// applies the change.
 func changeCommand(env *cli.Env, cmd *cobra.Command,
 	change func(args []string) (ring.Change, error)) *cobra.Command {
 	var agreed, onlyPlan bool
@@ -278,10 +279,10 @@ func applyChange(ctx context.Context, env *cli.Env, client *replication.ClusterC
 	return err
 }
 
-// isHarmless reports whether a change is undone by another one as if it had not been.
+// isHarmless reports whether a change can be undone without any effect.
 func isHarmless(verb ring.Verb) bool { return verb == ring.Pause || verb == ring.Resume }
 
-// cancelConversion has a node by itself stay that.
+// cancelConversion cancels the conversion of a standalone node to a cluster.
 func cancelConversion(ctx context.Context, env *cli.Env, c *replication.Client,
 	onlyPlan bool) error {
 	err := c.StopGrowing(ctx, onlyPlan)

@@ -60,7 +60,7 @@ machines cannot use the invitation file. See docs/scaling.md.`,
 	return cmd
 }
 
-// invitationJSON is what -o json says of an invitation.
+// invitationJSON is the JSON output of "kvd node invite".
 type invitationJSON struct {
 	File  string   `json:"file"`
 	Name  string   `json:"name"`

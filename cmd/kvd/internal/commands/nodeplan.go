@@ -12,7 +12,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// showPlan tells what a change would do.
+// showPlan prints the effects of a change.
 func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.MoveRate) error {
 	plan := m.Plan
 	if isHarmless(c.Do) {
@@ -53,7 +53,7 @@ func flow(partitions int, bytes int64) string {
 	return fmt.Sprintf("%d (%s)", partitions, display.Bytes(bytes))
 }
 
-// planWarnings are what a change costs besides time.
+// planWarnings returns the risks of a change.
 func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 	plan := m.Plan
 	if plan.Lost > 0 {
@@ -83,7 +83,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 	return all
 }
 
-// redundancyWarnings say how a change lowers redundancy for good.
+// redundancyWarnings describes how a change permanently reduces redundancy.
 func redundancyWarnings(plan *ring.Plan) (all []string) {
 	tolerated := func(n int) string { return display.Plural((n-1)/2, "node failure") }
 	if r := plan.FewerReplicas; r != nil {
@@ -106,7 +106,7 @@ func redundancyWarnings(plan *ring.Plan) (all []string) {
 	return all
 }
 
-// outcomeOf says what has been done, and how to follow what goes on.
+// outcomeOf describes an applied change, and how to follow the rebalance that it starts.
 func outcomeOf(c *ring.Change, m *wire.ClusterMembers) string {
 	follow := ""
 	if m.Progress.Partitions > 0 {

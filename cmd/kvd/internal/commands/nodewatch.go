@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	LookPause  = time.Second            // between two looks at the moves
-	quietPause = 300 * time.Millisecond // before the last one
+	LookPause  = time.Second            // interval between polls of the progress
+	quietPause = 300 * time.Millisecond // delay before the final poll
 )
 
 func nodeListCommand(env *cli.Env) *cobra.Command {
@@ -111,7 +111,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	}
 	troubles := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
-		// else it is said above
+		// otherwise tellMoves has reported it
 		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
 			troubles = append(troubles, v.StuckIssue(s))
 		}
@@ -128,7 +128,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	return nil
 }
 
-// tellMoves says what is under way, to people.
+// tellMoves prints the state of the rebalance as text.
 func tellMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err error) {
 	for _, text := range []string{status.DescribeMoves(m, r), status.AwaitedNode(m),
 		status.StandbyNotice(m)} {
@@ -139,7 +139,7 @@ func tellMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err err
 	return err
 }
 
-// memberState is what a member is to be, unless that is usual, and what it is.
+// memberState formats a member's liveness, and its membership state unless that is "full".
 func memberState(x *wire.MemberState) string {
 	switch {
 	case x.State == "full":
@@ -152,7 +152,7 @@ func memberState(x *wire.MemberState) string {
 	return x.State + ", " + x.Alive
 }
 
-// rateOf looks once more after a moment, if there is something on the move.
+// rateOf measures the streaming rate with a second poll, if partitions are moving.
 func rateOf(ctx context.Context, env *cli.Env, c *replication.ClusterClient,
 	m *wire.ClusterMembers) status.MoveRate {
 	if m.Progress.Copies == 0 || m.Paused {
@@ -166,7 +166,7 @@ func rateOf(ctx context.Context, env *cli.Env, c *replication.ClusterClient,
 	}
 	later, err := c.Members(ctx, nil, false)
 	if err != nil {
-		return status.MoveRate{} // it was only about the rate
+		return status.MoveRate{} // the rate is optional
 	}
 	return status.RateBetween(m.Progress, later.Progress, time.Since(began))
 }
@@ -189,7 +189,7 @@ does not respond.`,
 	return cmd
 }
 
-// movesJSON is a look at the moves.
+// movesJSON is one line of JSON output of "kvd node watch".
 type movesJSON struct {
 	ring.Progress
 	BytesPerSecond int64  `json:"bytes_per_second"`
@@ -198,7 +198,8 @@ type movesJSON struct {
 	Done           bool   `json:"done"`
 }
 
-// rateLooks is how many looks the rate is told from: partitions take seconds each.
+// rateLooks is the number of polls over which the rate is averaged, since a partition takes seconds
+// to move.
 const rateLooks = 10
 
 func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) error {
@@ -214,7 +215,7 @@ func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) erro
 			return err
 		}
 		if len(looks) > 0 && looks[len(looks)-1].left.Copies < m.Progress.Copies {
-			looks = nil // there is more to do than before
+			looks = nil // more moves were planned
 		}
 		looks = append(looks, look{time.Now(), m.Progress})
 		looks = looks[max(0, len(looks)-rateLooks):]
@@ -222,7 +223,7 @@ func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) erro
 		if quiet++; !status.IsSettled(&m) {
 			quiet = 0
 		}
-		// At the end of some moves there may be others, which are planned a moment later.
+		// Completed moves may be followed by others that are planned a moment later.
 		isDone := quiet == 2
 		if err := showMoves(env, &m, r, isDone, &told); err != nil || isDone {
 			return err
@@ -242,8 +243,8 @@ func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) erro
 	}
 }
 
-// showMoves tells of a look. On a terminal that takes the place of the one before; elsewhere there
-// is a line every few seconds.
+// showMoves prints the progress. On a terminal it overwrites the previous line; elsewhere it prints
+// a line every few seconds.
 func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone bool,
 	told *time.Time) error {
 	left := m.Progress

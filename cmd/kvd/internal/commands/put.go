@@ -99,8 +99,8 @@ func putCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// putInCluster writes a value in the place of what a read finds there: somebody who types a value
-// means it to be the only one.
+// putInCluster reads the key and writes a value that replaces all its siblings, since a user who
+// types a value expects it to be the only one.
 func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key,
 	value []byte, o *cli.Consistency, d cli.DurabilityFlag, e *expiry) error {
 	options, err := o.Write(d)
@@ -116,8 +116,8 @@ func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClien
 	return env.PrintJSON(makeWrittenJSON(key, w))
 }
 
-// seeBefore gives a write without a context that of a read. When that fails the write replaces
-// what its coordinator has.
+// seeBefore sets the causal context of a write from a read, unless it has one. If the read fails,
+// the write replaces the values that its coordinator has.
 func seeBefore(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
 	o *replication.WriteOptions) {
 	if o.Context != nil {
@@ -131,7 +131,7 @@ func seeBefore(ctx context.Context, env *cli.Env, c *replication.ClusterClient, 
 	}
 }
 
-// writtenJSON is what a write to a cluster came to.
+// writtenJSON is the JSON result of a write to a cluster.
 type writtenJSON struct {
 	formats.PairJSON
 	Context string               `json:"context"`
@@ -144,7 +144,7 @@ func makeWrittenJSON(key []byte, w replication.Written) writtenJSON {
 		w.Nodes, w.Version}
 }
 
-// readValue reads a value from stdin, and no more than a value may have.
+// readValue reads a value from stdin. It fails if the value exceeds the maximum size.
 func readValue(env *cli.Env) ([]byte, error) {
 	value, err := io.ReadAll(io.LimitReader(env.Stdin, lsm.MaxValueBytes+1))
 	if err != nil {

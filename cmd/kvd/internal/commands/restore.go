@@ -25,7 +25,7 @@ type restoreOptions struct {
 	prefix         string
 	resume         bool
 	keepRules      bool
-	onDemand       bool // leave the tables to the node
+	onDemand       bool // the node downloads the SSTables while it serves
 }
 
 const restoreHelp = `With --data, recreate the data directory of one node as it was at the time of
@@ -102,7 +102,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// choosePart returns the part of a node, which may be left open if there is only one.
+// choosePart returns the part of the named node. node may be empty if the backup has only one part.
 func choosePart(ctx context.Context, s tier.Store, b *backup.Backup, node string) (
 	part backup.Part, err error) {
 	var names []string

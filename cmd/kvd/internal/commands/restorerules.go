@@ -34,7 +34,7 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 		return rules, false, nil
 	}
 	rules, err = ring.ParseRules(latest.Buckets)
-	return rules, err == nil, nil // a program may have founded the cluster with rules of its own
+	return rules, err == nil, nil // an embedding program may have custom rules
 }
 
 // fixedRules are those of every standalone node.
@@ -121,7 +121,7 @@ func restoreRules(ctx context.Context, env *cli.Env, to bulk.Store, dbs []*lsm.D
 			return err
 		}
 		if target, err = ring.ParseRules(r.Buckets); err != nil {
-			target, o.keepRules = ring.Rules{}, true // a program has rules of its own
+			target, o.keepRules = ring.Rules{}, true // an embedding program has custom rules
 		}
 	}
 	for _, d := range ruleDifferences(saved, target, o.prefix) {

@@ -18,8 +18,8 @@ import (
 	"kvd/replication"
 )
 
-// restoreRunning writes what the nodes of a backup know together into a running node or cluster, as
-// an import does.
+// restoreRunning merges the parts of a backup and imports the result into a running node or
+// cluster.
 func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 	o restoreOptions) error {
 	names, err := partsToRead(b, o.node)
@@ -29,7 +29,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	var dbs []*lsm.DB
 	defer func() {
 		for _, db := range dbs {
-			_ = db.Close() // it was only read
+			_ = db.Close() // opened read-only
 		}
 	}()
 	for _, name := range names {
@@ -85,7 +85,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	return report.Outcome("pairs")
 }
 
-// partsToRead returns the nodes of a backup that --node names: all, if it names none.
+// partsToRead returns the nodes that --node names, or all nodes of the backup if it names none.
 func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 	if list != "" {
 		return strings.Split(list, ","), nil
@@ -103,7 +103,8 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 	return names, nil
 }
 
-// eachPair calls fn with every pair of users, of a node by itself or of the nodes of a cluster.
+// eachPair calls fn for every user key of a standalone database, or of the merged databases of a
+// cluster.
 func eachPair(ctx context.Context, dbs []*lsm.DB, fn cli.ScanFunc) error {
 	_, isMember := errors.AsType[*replication.OwnedError](replication.CheckUnowned(dbs[0]))
 	if !isMember {
@@ -130,14 +131,14 @@ func equalSets(a, b [][]byte) bool {
 	})
 }
 
-// restorer writes keys with several values.
+// restorer writes keys that have siblings.
 type restorer struct {
 	to     bulk.Store
 	prefix string
 	report *bulk.Report
 }
 
-// PutPairs writes values that did not see each other, so that they do not here either.
+// putSiblings writes the values with the same causal context, so that they remain siblings.
 func (r *restorer) PutPairs(ctx context.Context, key []byte, v replication.Values) error {
 	key = append([]byte(r.prefix), key...)
 	var to *replication.ClusterClient
@@ -153,8 +154,8 @@ func (r *restorer) PutPairs(ctx context.Context, key []byte, v replication.Value
 		return nil
 	}
 	if err == nil && len(there.All) > 0 {
-		// A node by itself knows what a context has seen by its bytes: it would have seen those
-		// that are written here.
+		// On a standalone node a context identifies values by their bytes, so it would also cover
+		// the equal values that are written here. Delete the old values first.
 		o := replication.WriteOptions{Context: there.Context}
 		if _, err = to.Delete(ctx, key, o); err == nil {
 			there, err = to.Get(ctx, key, replication.ReadOptions{})
@@ -163,7 +164,7 @@ func (r *restorer) PutPairs(ctx context.Context, key []byte, v replication.Value
 	if err != nil {
 		return err
 	}
-	for i, value := range slices.Backward(v.All) { // the one that was written last comes last
+	for i, value := range slices.Backward(v.All) { // write the most recent value last
 		o := replication.WriteOptions{Context: there.Context, Expires: cli.ExpiryOf(v, i)}
 		if _, err := to.Put(ctx, key, value, o); err != nil {
 			return fmt.Errorf("%s: %w", display.Printable(key), err)

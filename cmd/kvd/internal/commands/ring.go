@@ -43,7 +43,7 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
 			}
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
-				return nil // an older version has nothing on the move
+				return nil // older versions do not rebalance
 			}
 			return tellMoves(env, &m, rateOf(ctx, env, c, &m))
 		})
@@ -51,8 +51,8 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
 	return cmd
 }
 
-// printRing prints the members, and a line for each of them in which a mark is 16 partitions: the
-// fuller it is, the more of them the node holds.
+// printRing prints the members. In each member's bar, one character stands for 16 partitions, and
+// is taller the more of them the member holds.
 func printRing(env *cli.Env, r *replication.Ring) error {
 	fmt.Fprintf(env.Stdout,
 		"cluster %s, epoch %d, %d partitions, %s of each key; reported by %s\n\n",
@@ -79,7 +79,7 @@ func printRing(env *cli.Env, r *replication.Ring) error {
 	return err
 }
 
-// replicasOf says how many there are of each key, and how many there will be with more nodes.
+// replicasOf formats the current number of replicas, and the configured number if that is higher.
 func replicasOf(r *replication.Ring) string {
 	least := r.Replicas
 	for _, owners := range r.Owners {

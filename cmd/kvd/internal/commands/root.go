@@ -14,7 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// Run is main as a function: it returns the exit code.
+// Run executes one command line and returns its exit code.
 func Run(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	env := cli.NewEnv(stdout, stderr)
 	ctx, stop := env.Interruptible()

@@ -90,14 +90,14 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 	return nil
 }
 
-// asUsersSee has the new database know whose it is, which a manifest that is lost has not told, and
-// the report speak of the keys of users.
+// asUsersSee restores the application ID of the new database, which is unknown if the manifest was
+// lost, and translates the keys in the report to user keys.
 func asUsersSee(r *lsm.SalvageReport, from, to string) error {
 	db, err := lsm.Open(to, lsm.Options{})
 	if err != nil {
 		return err
 	}
-	// Plain pairs can look like objects. CURRENT, if it is there, has another format for these.
+	// Plain pairs can look like objects. CURRENT, if it exists, has a different format for them.
 	current, _ := os.ReadFile(filepath.Join(from, "CURRENT"))
 	if r.Manifest == "" && !strings.HasPrefix(string(current), "kvd-1 ") {
 		err = replication.RecognizeObjects(db)
@@ -159,8 +159,8 @@ func place(file string, offset int64) string {
 	return fmt.Sprintf("%s at offset %d", file, offset)
 }
 
-// lossJSON is a loss as a JSON object. A bound that is no text is in from_b64 or to_b64; one that
-// is missing is open.
+// lossJSON is the JSON form of a loss. A bound that is not valid UTF-8 is in from_b64 or to_b64,
+// and an absent bound is open.
 type lossJSON struct {
 	Lost       string  `json:"lost"`
 	File       string  `json:"file"`

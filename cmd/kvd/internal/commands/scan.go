@@ -71,8 +71,8 @@ func scanCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// scan prints the pairs that walk comes by. A line has room for one value: of keys with others,
-// which were written without knowledge of it, people are told, and JSON has them.
+// scan prints the pairs that walk visits. A line holds one value, so keys with siblings are counted
+// on stderr. JSON output includes all values.
 func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) error {
 	out := bufio.NewWriterSize(env.Stdout, 64<<10)
 	encoder := json.NewEncoder(out)
@@ -93,7 +93,7 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 		case env.Output == cli.OutputTable:
 			key, value = []byte(display.Printable(key)), []byte(display.Printable(value))
 		}
-		// A failure sticks and is told by the last write.
+		// bufio.Writer errors are sticky, so the last write reports them.
 		_, _ = out.Write(key)
 		if !keysOnly {
 			_ = out.WriteByte('\t')

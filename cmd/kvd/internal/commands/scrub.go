@@ -39,7 +39,7 @@ docs/corruption.md.`,
 	return cmd
 }
 
-// scrub runs a scrub and shows how far it is, by the word of the node's status.
+// scrub runs a scrub on the node and shows its progress, which it polls from the node's status.
 func scrub(ctx context.Context, env *cli.Env, c *replication.Client) error {
 	before, err := scrubMetrics(ctx, c)
 	if err != nil {
@@ -68,7 +68,7 @@ func scrub(ctx context.Context, env *cli.Env, c *replication.Client) error {
 	return nil
 }
 
-// watchScrub feeds the display until the scrub has ended.
+// watchScrub updates the progress display until the scrub has ended.
 func watchScrub(ctx context.Context, c *replication.Client, bytes uint64, show *cli.Progress,
 	ended <-chan struct{}) {
 	tick := time.NewTicker(500 * time.Millisecond)
@@ -91,7 +91,7 @@ func scrubMetrics(ctx context.Context, c *replication.Client) (lsm.ScrubMetrics,
 	return s.Engine.Scrub, err
 }
 
-// damageRow is a damaged place as -o json prints it.
+// damageRow is the JSON form of one corruption.
 type damageRow struct {
 	File   string `json:"file"`
 	Offset int64  `json:"offset"` // -1: the whole file

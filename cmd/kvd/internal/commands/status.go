@@ -106,7 +106,7 @@ func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error
 	return t.Flush()
 }
 
-// statusOfKeys lists the first of the keys that stand out.
+// statusOfKeys lists the hottest and the largest keys.
 func statusOfKeys(f *replication.KeyFigures, add func(name, format string, args ...any)) {
 	const most = 5
 	for _, k := range f.Hot[:min(len(f.Hot), most)] {
@@ -214,7 +214,7 @@ func medianGroup(m *wal.Metrics) string {
 	return "none"
 }
 
-// restoreStatus is what kvd status says of a restore that goes on.
+// restoreStatus formats the progress of an on-demand restore.
 func restoreStatus(m *lsm.RestoreMetrics) string {
 	const width = 20
 	left := min(float64(m.Bytes)/float64(max(m.Total, 1)), 1)

@@ -25,15 +25,15 @@ import (
 	"kvd/replication"
 )
 
-// admin is the HTTP side of a node: its page, metrics, health, profiles. It changes nothing.
+// admin is the read-only HTTP server for the web page, metrics, health probes and profiles.
 type admin struct {
-	listener net.Listener // nil when switched off
+	listener net.Listener // nil if disabled
 	server   *http.Server
 	registry *prometheus.Registry
 	log      *slog.Logger
 }
 
-// newAdmin makes what listen serves.
+// newAdmin creates the server without binding a port.
 func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
 	a := &admin{registry: prometheus.NewRegistry(), log: log}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
@@ -67,7 +67,7 @@ func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
 	return a
 }
 
-// listen serves at addr from now on.
+// listen binds addr and starts serving, unless addr is "off".
 func (a *admin) listen(addr string) (err error) {
 	if addr == "off" {
 		return nil
@@ -83,10 +83,10 @@ func (a *admin) listen(addr string) (err error) {
 	return nil
 }
 
-// show adds the figures of the opened node.
+// show registers the metrics of the open node.
 func (a *admin) show(c prometheus.Collector) { a.registry.MustRegister(c) }
 
-// addr is where the admin listens, "off" when it does not.
+// addr returns the listen address, or "off".
 func (a *admin) addr() string {
 	if a.listener == nil {
 		return "off"
@@ -101,12 +101,12 @@ func (a *admin) close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	if err := a.server.Shutdown(ctx); err != nil {
-		return a.server.Close() // a profile that still runs
+		return a.server.Close() // for example, a profile is still running
 	}
 	return nil
 }
 
-// health answers /livez and its other names, and /readyz. Its methods may be called concurrently.
+// health serves /livez with its aliases, and /readyz. Its methods may be called concurrently.
 type health struct {
 	mu       sync.Mutex
 	db       *lsm.DB // nil until it is open
@@ -135,14 +135,14 @@ func (h *health) drain() {
 	h.draining = true
 }
 
-// check is one line of ?verbose.
+// check is one entry in the response to ?verbose.
 type check struct {
 	Name string `json:"name"`
 	OK   bool   `json:"ok"`
 	Why  string `json:"why,omitempty"`
 }
 
-// readyChecks are what must hold for requests to make sense here.
+// readyChecks evaluates the conditions for sending requests to this node.
 func (h *health) readyChecks() []check {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -168,7 +168,7 @@ func (h *health) readyChecks() []check {
 	return checks
 }
 
-// whyNotReady adds the progress to the reason of a node of a cluster.
+// whyNotReady returns the reason why a member is not ready, with its catch-up progress.
 func whyNotReady(h *replication.NodeHealth) string {
 	if h.CatchUp.Missing == 0 {
 		return h.NotReady
@@ -176,7 +176,8 @@ func whyNotReady(h *replication.NodeHealth) string {
 	return h.NotReady + "; " + status.CatchUpProgress(&h.CatchUp)
 }
 
-// serveLive says that the process runs. It depends on nothing that a restart would not mend.
+// serveLive reports that the process is running. It must not depend on anything that a restart
+// would not fix.
 func (h *health) serveLive(w http.ResponseWriter, r *http.Request) {
 	answerChecks(w, r, []check{{Name: "process", OK: true}})
 }
@@ -185,7 +186,8 @@ func (h *health) serveReady(w http.ResponseWriter, r *http.Request) {
 	answerChecks(w, r, h.readyChecks())
 }
 
-// answerChecks answers 200 when all is well and 503 otherwise; ?verbose says which.
+// answerChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every
+// check as JSON.
 func answerChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	failed := []string{}
 	for _, c := range checks {
@@ -213,16 +215,16 @@ func answerChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	}
 }
 
-// take serves at addr as soon as that can be had.
+// take is like listen, but waits briefly if addr is in use.
 func (a *admin) take(ctx context.Context, before *succession, addr string) error {
 	_, err := take(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
 	return err
 }
 
-// portAfter is where the admin of a node is found that was told no place for it: beside the port
-// for clients, on this machine only.
+// portAfter returns the default admin address of a member: the port after that of addr, on
+// loopback.
 func portAfter(addr net.Addr) string {
 	_, port, _ := net.SplitHostPort(addr.String())
-	n, _ := strconv.Atoi(port) // it is one that the system gave
+	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(min(n+1, 1<<16-1)))
 }

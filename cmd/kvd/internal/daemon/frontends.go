@@ -10,9 +10,9 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
-// A node has doors: servers for clients of other protocols.
+// Front ends serve the clients of other protocols: HTTP, Redis and memcached.
 
-// openDoors takes their ports, which the node serves as soon as it serves at all.
+// openDoors binds the ports of the front ends. They do not serve until startDoors.
 func (s *serveSettings) openDoors(ctx context.Context, before *succession, n *servedNode,
 	log *slog.Logger) error {
 	if err := s.openHTTP(ctx, before, n, log); err != nil {
@@ -28,7 +28,7 @@ func (s *serveSettings) openDoors(ctx context.Context, before *succession, n *se
 	return err
 }
 
-// store is the node as its doors see it. Each has one of its own, and closes it.
+// store returns a new door.Store for the node. Each front end has its own and closes it.
 func (n *servedNode) store() door.Store {
 	if n.cluster != nil {
 		return door.InCluster(n.cluster)
@@ -45,7 +45,8 @@ func (n *servedNode) startDoors() {
 	}
 }
 
-// drainDoors lets requests under way finish, for half of the time at most: some clients never do.
+// drainDoors waits for the requests of the front ends, but for at most half of the remaining time,
+// because some clients never finish theirs.
 func (n *servedNode) drainDoors(ctx context.Context, log *slog.Logger) {
 	ctx, cancel := cli.HalfDeadline(ctx)
 	defer cancel()
@@ -75,6 +76,6 @@ func (n *servedNode) closeDoors() error {
 	for _, d := range n.tcpDoors() {
 		errs = append(errs, d.Close())
 	}
-	n.http, n.redis, n.memcached = nil, nil, nil // a node that has grown has closed them before
+	n.http, n.redis, n.memcached = nil, nil, nil
 	return errors.Join(errs...)
 }

@@ -18,20 +18,20 @@ import (
 	"kvd/replication/client"
 )
 
-// httpSettings say where a node serves its data by HTTP, and to whom.
+// httpSettings configure the HTTP front end.
 type httpSettings struct {
-	addr      string // "off": nowhere
-	chosen    bool   // by somebody
+	addr      string // "off" disables it
+	chosen    bool   // the user set --http
 	tokenFile string
 	token     string
 }
 
 const (
 	DefaultHTTP = "127.0.0.1:7480"
-	// HttpPort is added to the port of the node: the ports beside that are those of other nodes and
-	// of their admins.
+	// HttpPort is the offset of the default HTTP port from the node's port. The adjacent ports are
+	// left to other nodes and their admin servers.
 	HttpPort = 80
-	// secretBytesMin keeps out tokens and passwords that can be guessed.
+	// secretBytesMin rejects tokens and passwords that are short enough to guess.
 	secretBytesMin = 16
 )
 
@@ -43,8 +43,8 @@ func (h *httpSettings) addFlags(f *pflag.FlagSet) {
 	cli.MarkSettings(f, "http", "http-token")
 }
 
-// check refuses a port that others could reach without having to show anything, and reads the
-// token.
+// check reads the token, and rejects an address that other machines could use without
+// authentication.
 func (h *httpSettings) check(inCluster bool) error {
 	if h.addr == "off" {
 		return nil
@@ -64,7 +64,7 @@ func (h *httpSettings) check(inCluster bool) error {
 	return nil
 }
 
-// readSecret reads the word that clients of a door have to show, "" if there is no file for it.
+// readSecret reads the token or password of a front end. It returns "" if file is "".
 func readSecret(flag, file string) (string, error) {
 	if file == "" {
 		return "", nil
@@ -82,8 +82,8 @@ func readSecret(flag, file string) (string, error) {
 	return secret, nil
 }
 
-// openHTTP takes the port for HTTP, which the node serves as soon as it serves at all. What nobody
-// has asked for keeps no node from starting.
+// openHTTP binds the port of the HTTP front end. If the user did not set --http, a failure does not
+// prevent the node from starting.
 func (s *serveSettings) openHTTP(ctx context.Context, before *succession, n *servedNode,
 	log *slog.Logger) error {
 	addr, encrypted := s.placeOfHTTP(n.server.Addr())
@@ -117,8 +117,9 @@ func parseLine(line []byte) (client.Pair, error) {
 	return client.Pair{Key: key, Value: value, Expires: end}, err
 }
 
-// placeOfHTTP says where a node serves HTTP that listens there for its own clients, and whether by
-// TLS, with the certificates of its cluster. By default it is no way around these.
+// placeOfHTTP returns the HTTP address of a node that listens on listen, and whether to use TLS
+// with the cluster's certificates. If the node requires client certificates, HTTP is off by
+// default, so that it does not bypass them.
 func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted bool) {
 	switch {
 	case s.http.chosen:
@@ -128,14 +129,14 @@ func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted boo
 		return "off", false
 	}
 	_, port, _ := net.SplitHostPort(listen.String())
-	n, _ := strconv.Atoi(port) // it is one that the system gave
+	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
 	if n += HttpPort; n >= 1<<16 {
-		n = 0 // any that is free
+		n = 0 // any free port
 	}
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), false
 }
 
-// httpURL is where the node serves HTTP, "off" when it does not.
+// httpURL returns the URL of the HTTP front end, or "off".
 func (n *servedNode) httpURL() string {
 	if n.http == nil {
 		return "off"

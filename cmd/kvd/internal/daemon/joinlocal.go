@@ -17,8 +17,8 @@ import (
 	"kvd/replication/server"
 )
 
-// convertLocalSeed has a node by itself on this machine become the first of a cluster, if that is
-// what a new node is to join. The certificates are where that node has them.
+// convertLocalSeed handles --join without --tls. If the seed is a standalone node on this machine,
+// it converts that node to a cluster and takes the new node's certificates from its directory.
 func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error {
 	addrs := (&cli.ClientSettings{Addr: s.Join}).Addrs()
 	if slices.ContainsFunc(addrs, func(addr string) bool {
@@ -44,7 +44,7 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 	return s.takeCertificates(tls, addrs)
 }
 
-// checkJoiner refuses the data directory of a node that is to join if it has pairs.
+// checkJoiner rejects a data directory that holds the pairs of a standalone node.
 func checkJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
@@ -67,7 +67,8 @@ func checkJoiner(data string) error {
 	return err
 }
 
-// takeCertificates has a new node get what an invitation would bring it.
+// takeCertificates issues an invitation from the directory from and unpacks it into the data
+// directory.
 func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 	if s.ID == "" {
 		name, err := netquic.IssueNextNode(from)
@@ -81,7 +82,7 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 		return err
 	}
 	file := filepath.Join(s.TLS, s.ID+".invite")
-	defer os.Remove(file) // it has the key of the node
+	defer os.Remove(file) // it contains the node's private key
 	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
 		return err
 	}
@@ -92,7 +93,7 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 	return invitation.Unpack(s.TLS)
 }
 
-// hasDatabase reports whether there is one, or one that is being restored.
+// hasDatabase reports whether dir contains a database, including one that is being restored.
 func hasDatabase(dir string) bool {
 	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
 		_, err := os.Stat(filepath.Join(dir, name))

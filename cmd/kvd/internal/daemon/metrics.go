@@ -14,11 +14,11 @@ import (
 	"kvd/replication"
 )
 
-// collector turns the figures of a node into metrics at each scrape. The names are an interface
-// to other people's dashboards: a test pins them.
+// collector converts the statistics of a node to Prometheus metrics at each scrape. Dashboards
+// depend on the metric names, so a test pins them.
 type collector struct {
 	db *lsm.DB
-	n  atomic.Pointer[servedNode] // another one when the node has grown
+	n  atomic.Pointer[servedNode] // replaced after a conversion to a cluster
 }
 
 func newCollector(db *lsm.DB, n *servedNode) *collector {
@@ -27,7 +27,7 @@ func newCollector(db *lsm.DB, n *servedNode) *collector {
 	return c
 }
 
-// Describe describes nothing: the metrics are made anew at each scrape.
+// Describe sends no descriptors, because the set of metrics is built at each scrape.
 func (c *collector) Describe(chan<- *prometheus.Desc) {}
 
 func (c *collector) Collect(out chan<- prometheus.Metric) {
@@ -57,7 +57,7 @@ const (
 
 type emitter struct{ out chan<- prometheus.Metric }
 
-// emit sends one value. labels are names and values in turn.
+// emit sends one sample. labels alternates names and values.
 func (e emitter) emit(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
 	var names, values []string
 	for i := 0; i < len(labels); i += 2 {

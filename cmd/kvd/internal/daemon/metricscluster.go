@@ -5,7 +5,7 @@ import (
 	"kvd/replication"
 )
 
-// cluster emits what the core of a node of a cluster has counted.
+// cluster emits the membership and replication metrics of a cluster member.
 func (e emitter) cluster(r replication.Ring, c replication.CoreCounts) {
 	states := map[string]int{"alive": 0, "suspect": 0, "down": 0}
 	twins, refusing := 0.0, 0.0
@@ -99,7 +99,7 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 	e.counter(refused, help, c.NotOwned, "reason", "not owned")
 }
 
-// health emits what a node of a cluster reports about itself as a replica and as a voter.
+// health emits the state of a member as a replica and as a voter.
 func (e emitter) health(h *replication.NodeHealth) {
 	stuck, voteLost := 0, 0.0
 	for _, s := range h.StuckMoves {
@@ -131,7 +131,7 @@ func (e emitter) health(h *replication.NodeHealth) {
 		"rebalancing reports a value above 0.", float64(stuck))
 }
 
-// peers emits what the transport between nodes has counted.
+// peers emits the metrics of the transport between nodes.
 func (e emitter) peers(m netquic.PeerMetrics) {
 	e.gauge("kvd_peers_connected", "Peers to which this node has a connection.",
 		float64(m.Connected))

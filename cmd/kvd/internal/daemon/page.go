@@ -17,12 +17,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// nodePage is what the page of a node says.
+// nodePage supplies the content of the node's web page.
 type nodePage struct {
 	*page.Page
 	history page.History
 	node    atomic.Pointer[collector] // nil until the database is open
-	asked   *servedNode               // whom members asks: a client knows the ring of its node
+	// the node that members is a client of; a conversion replaces it
+	asked   *servedNode
 	members *client.ClusterClient
 }
 
@@ -32,7 +33,7 @@ func newNodePage(log *slog.Logger) *nodePage {
 	return p
 }
 
-// show has the page tell of an opened node, and remembers how busy it is until ctx ends.
+// show attaches the open node to the page, and samples its request counts until ctx is canceled.
 func (p *nodePage) show(ctx context.Context, c *collector) {
 	p.node.Store(c)
 	go func() {
@@ -45,7 +46,8 @@ func (p *nodePage) show(ctx context.Context, c *collector) {
 	}()
 }
 
-// countsOf are those of requests for data, of which lists may take as long as they are.
+// countsOf returns the counts and latencies of data requests. The latencies exclude scans, whose
+// duration depends on their length.
 func countsOf(n *replication.Node) (c page.Counts) {
 	for _, op := range n.Metrics().Ops {
 		switch op.Kind {
@@ -122,7 +124,7 @@ func estimateClusterKeys(r *wire.Ring, h *replication.NodeHealth) *uint64 {
 	return nil
 }
 
-// noteKeys says why keys stand out.
+// noteKeys describes the hottest and the largest keys.
 func noteKeys(f *replication.KeyFigures) (all []page.KeyNote) {
 	const most = 3
 	if f == nil {
@@ -141,7 +143,7 @@ func noteKeys(f *replication.KeyFigures) (all []page.KeyNote) {
 	return all
 }
 
-// pageIssues has the worst come first.
+// pageIssues converts issues for the page, the most severe first.
 func pageIssues(troubles []status.Issue) (all []page.Trouble) {
 	for _, t := range status.NewReport(0, 0, troubles).Troubles {
 		all = append(all, page.Trouble{What: t.What, Do: t.Do})

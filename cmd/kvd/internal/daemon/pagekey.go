@@ -14,8 +14,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// key says on the page what there is of a key. Its values are for whoever could read them by HTTP
-// without having to show anything.
+// key looks up a key for the page. It includes the values only if the HTTP front end would serve
+// them without authentication.
 func (p *nodePage) key(ctx context.Context, typed string) page.Key {
 	key := parsePrinted(typed)
 	k := page.Key{Name: display.Printable(key)}
@@ -51,7 +51,7 @@ func (p *nodePage) key(ctx context.Context, typed string) page.Key {
 	return k
 }
 
-// explainOn adds where a key of a cluster is, and what each node has of it.
+// explainOn adds the key's partition and the state of each replica to k.
 func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 	c := n.client()
 	defer c.Close()
@@ -76,7 +76,7 @@ func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 	}
 }
 
-// tellWrite says what somebody has written, and when.
+// tellWrite describes a stored value: its size, and its version or write time.
 func tellWrite(x *wire.ExplainedItem) string {
 	what := display.Bytes(int64(x.Bytes))
 	if x.Tombstone {
@@ -92,7 +92,7 @@ func tellWrite(x *wire.ExplainedItem) string {
 	return what + ", " + at.Format("2006-01-02 15:04:05 UTC")
 }
 
-// client asks the node of a cluster without a network.
+// client returns an in-process client of the cluster member.
 func (n *servedNode) client() *client.ClusterClient {
 	here := func(string) (client.Caller, error) {
 		return replication.LocalCaller{Cluster: n.cluster}, nil
@@ -100,7 +100,7 @@ func (n *servedNode) client() *client.ClusterClient {
 	return client.NewClusterClient([]string{"here"}, here, nil)
 }
 
-// parsePrinted reads a key as it is, or in quotes as kvd prints one that is no plain text.
+// parsePrinted parses a key that is either literal or quoted as by display.Printable.
 func parsePrinted(text string) []byte {
 	if inner, err := strconv.Unquote(text); err == nil && text[0] == '"' {
 		return []byte(inner)

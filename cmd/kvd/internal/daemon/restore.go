@@ -10,13 +10,14 @@ import (
 	"kvd/lsm/tier"
 )
 
-// restoring is a restore that a node goes on with while it serves; the zero value none.
+// restoring is an on-demand restore that continues while the node serves. The zero value means
+// none.
 type restoring struct {
 	source lsm.RestoreSource
 	store  tier.Store
 }
 
-// openRestoring looks whether kvd restore --on-demand has made the directory.
+// openRestoring opens the backup if dir was created by "kvd restore --on-demand" and is incomplete.
 func openRestoring(dir string, log *slog.Logger) (r restoring, err error) {
 	u, err := backup.Resume(dir)
 	if u == nil {

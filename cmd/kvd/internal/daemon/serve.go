@@ -17,7 +17,7 @@ import (
 	"kvd/replication/server"
 )
 
-// serveSettings are the settings of a node.
+// serveSettings are the settings of "kvd serve".
 type serveSettings struct {
 	server.Config
 
@@ -163,7 +163,8 @@ func (s *serveSettings) check() error {
 	return s.checkReach()
 }
 
-// checkReach refuses ports that would be open to other machines, unless one insists.
+// checkReach rejects admin and front-end addresses that other machines could use without
+// authentication, unless a flag allows that.
 func (s *serveSettings) checkReach() error {
 	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
 		return cli.Usagef("%s can be reached from other machines, and the admin listener does not "+
@@ -179,7 +180,8 @@ func (s *serveSettings) checkReach() error {
 	return s.memcached.check(s.isMember)
 }
 
-// lastWord logs that all was closed: what has stopped without it was cut short.
+// lastWord logs a clean shutdown. A log without this line belongs to a node that failed or was
+// killed.
 func lastWord(err error, log *slog.Logger) error {
 	if err == nil {
 		log.Info("stopped")
@@ -187,8 +189,8 @@ func lastWord(err error, log *slog.Logger) error {
 	return err
 }
 
-// introduce tells the clients of this user on this machine the node's key, so that a node set up
-// anew at an address they know is not taken for somebody else. Other machines are told by people.
+// introduce records the node's key in the user's known-nodes file, so that local clients accept a
+// node that was recreated at a known address. On other machines, an operator has to trust the key.
 func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger) {
 	if !netquic.IsLoopback(s.Listen) {
 		return
@@ -202,7 +204,7 @@ func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger
 	}
 }
 
-// cacheOption turns "no cache" into the engine's word for it.
+// cacheOption converts --cache to lsm.Options.CacheBytes, where -1 disables the cache.
 func cacheOption(size cli.ByteSize) int64 {
 	if size == 0 {
 		return -1
@@ -210,7 +212,7 @@ func cacheOption(size cli.ByteSize) int64 {
 	return int64(size)
 }
 
-// scrubOption turns "never" into the engine's word for it.
+// scrubOption converts --scrub-period to lsm.Options.ScrubPeriod, where -1 disables the scrub.
 func scrubOption(period time.Duration) time.Duration {
 	if period == 0 {
 		return -1
@@ -231,7 +233,7 @@ func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
 	return slog.New(slog.NewJSONHandler(env.Stderr, o)), nil
 }
 
-// greet tells whoever started the node what to try next.
+// greet prints that the node is ready, with some commands to try.
 func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
 	listen := n.server.Addr().String()
 	if env.Output == cli.OutputJSON {
@@ -270,7 +272,7 @@ Try these commands in another terminal:
 	return err
 }
 
-// pageURL is where a browser on this machine finds the page of the node.
+// pageURL returns the URL of the web page for a browser on this machine.
 func pageURL(admin string) string {
 	if _, port, err := net.SplitHostPort(admin); err == nil && isAnyHost(admin) {
 		admin = net.JoinHostPort("127.0.0.1", port)

@@ -122,7 +122,7 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	cli.MarkSettings(f, "weight", "replicas")
 }
 
-// wantsCertificates reports whether a node of a cluster lets clients in by certificate only.
+// wantsCertificates reports whether a member requires client certificates.
 func (s *serveSettings) wantsCertificates() bool {
 	return !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen)
 }
@@ -145,7 +145,7 @@ func (s *serveSettings) unsuitableBuckets(buckets string) (all []bucketWarning) 
 	return all
 }
 
-// isAnyHost reports whether an address stands for all of a machine's.
+// isAnyHost reports whether addr has a wildcard host.
 func isAnyHost(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)

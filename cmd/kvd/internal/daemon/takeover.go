@@ -9,11 +9,10 @@ import (
 	"kvd/lsm"
 )
 
-// succession takes over what a node needs from the one that had it before. A process that was
-// killed keeps its lock and its ports for some milliseconds, until the kernel has cleaned up behind
-// it, and whoever types "kill -9 PID; kvd" wants a node and no error. So what is in use is tried
-// again for a second, and then it is somebody else's. There is nothing to wait on: a blocking flock
-// cannot be given up, and a port tells nobody that it is free.
+// succession is the deadline for taking over ports from a previous process. A killed process holds
+// them for a few milliseconds, until the kernel has cleaned up, and "kill -9 PID; kvd" should start
+// a node. They are therefore retried for one second, as package server does for the database and
+// the QUIC port. Polling is necessary because there is no notification for a free port.
 type succession struct{ until time.Time }
 
 const (
@@ -23,7 +22,7 @@ const (
 
 func newSuccession() *succession { return &succession{until: time.Now().Add(successionWait)} }
 
-// take calls get until what it wants is not in use.
+// take calls get until its resource is not in use, the deadline of s passes, or ctx is canceled.
 func take[T any](ctx context.Context, s *succession, get func() (T, error)) (T, error) {
 	for {
 		it, err := get()

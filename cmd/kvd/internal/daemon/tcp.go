@@ -16,17 +16,18 @@ import (
 	"kvd/replication/ring"
 )
 
-// tcpSettings say where a node serves clients of another store, and which: of Redis or memcached.
+// tcpSettings configure the Redis or the memcached front end.
 type tcpSettings struct {
-	name         string // of the flag that says where
-	addr         string // "off": nowhere
+	name         string // the name of the address flag
+	addr         string // "off" disables it
 	passwordFile string
 	password     string
 	bucket       string
 	flush        bool
 }
 
-// AddFlags adds the flags of clients of store, which delete everything by the commands in flushes.
+// addFlags defines the flags of the front end for store. flushes names its commands that delete all
+// keys.
 func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 	s.name = name
 	clients := store + " clients"
@@ -39,8 +40,8 @@ func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 	cli.MarkSettings(f, name, name+"-password", name+"-bucket", name+"-flush")
 }
 
-// check refuses a port that others could reach without having to show anything, and reads the
-// password.
+// check reads the password, and rejects an address that other machines could use without
+// authentication.
 func (s *tcpSettings) check(inCluster bool) error {
 	if s.addr == "off" {
 		return nil
@@ -62,7 +63,7 @@ func (s *tcpSettings) check(inCluster bool) error {
 	return nil
 }
 
-// tcpDoor is a server for clients of another store.
+// tcpDoor is the Redis or the memcached front end.
 type tcpDoor interface {
 	Listen(addr string) error
 	Addr() string
@@ -71,8 +72,8 @@ type tcpDoor interface {
 	Close() error
 }
 
-// open takes the port of a door, if there is to be one. Beyond this machine a node of a cluster
-// speaks TLS, with the certificates of its cluster.
+// open binds the port of the front end, or returns nil if it is disabled. On a non-loopback
+// address, a cluster member uses TLS with the cluster's certificates.
 func (s *tcpSettings) open(ctx context.Context, before *succession, n *servedNode, log *slog.Logger,
 	make func(o door.Options) tcpDoor) (tcpDoor, error) {
 	if s.addr == "off" {
@@ -96,14 +97,14 @@ func (s *tcpSettings) open(ctx context.Context, before *succession, n *servedNod
 func makeRedis(o door.Options) tcpDoor     { return redis.New(o) }
 func makeMemcached(o door.Options) tcpDoor { return memcached.New(o) }
 
-// tcpDoors are those that the node has, by their protocols.
+// tcpDoors returns the enabled front ends by protocol.
 func (n *servedNode) tcpDoors() map[string]tcpDoor {
 	all := map[string]tcpDoor{"Redis": n.redis, "memcached": n.memcached}
 	maps.DeleteFunc(all, func(_ string, d tcpDoor) bool { return d == nil })
 	return all
 }
 
-// addrOf is where a node has a door, "off" if it has none.
+// addrOf returns the address of d, or "off" if d is nil.
 func addrOf(d tcpDoor) string {
 	if d == nil {
 		return "off"

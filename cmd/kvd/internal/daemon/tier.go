@@ -14,14 +14,14 @@ import (
 	"kvd/lsm/tier/tierurl"
 )
 
-// TierSettings say which tables a node keeps in an object store.
+// TierSettings configure which SSTables a node keeps in an object store.
 type TierSettings struct {
-	Url   string // "off": none
+	Url   string // "off" disables tiering
 	after cli.Lifetime
 	disk  percent
 	cache cli.ByteSize
 
-	Store tier.Store // nil: none
+	Store tier.Store // nil until Open, and if tiering is disabled
 }
 
 func (t *TierSettings) addFlags(f *pflag.FlagSet) {
@@ -54,7 +54,7 @@ func (t *TierSettings) Close() error {
 	return t.Store.Close()
 }
 
-// percent is a flag for a part of a whole: 80%, or 80.
+// percent is a flag for a percentage: 80%, or 80.
 type percent int
 
 func (p *percent) String() string { return strconv.Itoa(int(*p)) + "%" }

@@ -14,18 +14,18 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
-// childNode is a node in a process of its own, started from this program's binary.
+// childNode is a node that runs in a child process of the same binary.
 type childNode struct {
 	cmd   *exec.Cmd
-	stdin io.WriteCloser // the child stops when it is closed, so it does not outlive this process
+	stdin io.WriteCloser // the child exits when it closes, so it cannot be orphaned
 	ready cli.ReadyLine
 	log   *tailBuffer
-	ended error         // of the process, once done is closed
+	ended error         // the result of Wait; valid once done is closed
 	done  chan struct{} // closed when the process has ended
 }
 
-// startChildNode starts a node with these flags and waits until it serves. What it logs goes
-// nowhere unless the start fails, or its end.
+// startChildNode starts a node with the given flags and waits until it is ready. Its log is shown
+// only if it fails to start or to shut down.
 func startChildNode(flags ...string) (*childNode, error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -68,7 +68,7 @@ func (c *childNode) kill() {
 	_ = c.stdin.Close()
 }
 
-// failure says why the process, which has ended, did not end in order.
+// failure returns the error of a process that has exited, with the end of its log.
 func (c *childNode) failure() error {
 	if c.ended == nil {
 		return nil
@@ -76,7 +76,8 @@ func (c *childNode) failure() error {
 	return errors.Join(c.ended, c.log.err())
 }
 
-// WithoutSettings removes the user's settings from an environment: they are not for this node.
+// WithoutSettings removes the KVD_ variables from an environment, so that the user's settings do
+// not affect a child node.
 func WithoutSettings(environment []string) (rest []string) {
 	for _, v := range environment {
 		if !strings.HasPrefix(v, "KVD_") {

@@ -13,30 +13,30 @@ import (
 	"kvd/replication/ring"
 )
 
-// demoCounter is a number that callers add to for as long as clients write and read. What they were
-// told says what it has to be in the end.
+// demoCounter is a counter that clients increment during the load phases. The responses that they
+// received bound its final value.
 type demoCounter struct {
 	confirmed, inDoubt atomic.Int64
-	sum                int64 // on the disks
+	sum                int64 // the value found on disk
 }
 
 const (
 	demoCounterKey = ring.Atomic + "/visits"
-	demoCounting   = 2 // callers that add to it at a time
+	demoCounting   = 2 // concurrent clients of the counter
 )
 
-// makeCounter sees to it that there is a bucket in which nothing that is added gets lost.
+// makeCounter makes the counter's bucket linearizable, so that no increment is lost.
 func (d *demo) makeCounter(ctx context.Context) error {
 	change := ring.Change{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"}
 	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
 		_, err := d.client.Members(ctx, &change, false)
 		if err == nil || ctx.Err() != nil || time.Since(began) > 30*time.Second {
-			return err // until then the nodes may not all have met
+			return err // retried, since the nodes may not all be connected yet
 		}
 	}
 }
 
-// countLoop adds 1, over and over.
+// countLoop increments the counter until ctx is canceled.
 func (d *demo) countLoop(ctx context.Context, pause time.Duration) error {
 	for ctx.Err() == nil {
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
@@ -52,7 +52,7 @@ func (d *demo) countLoop(ctx context.Context, pause time.Duration) error {
 	return nil
 }
 
-// check compares the counter on the disks with what its callers were told.
+// check compares the stored counter with the confirmed and in-doubt increments.
 func (c *demoCounter) check(value []byte) error {
 	sum, err := strconv.ParseInt(string(value), 10, 64)
 	least, most := c.confirmed.Load(), c.confirmed.Load()+c.inDoubt.Load()

@@ -77,7 +77,7 @@ func (o demoOptions) fileBytesMax() int64 {
 	return replication.MaxObjectValueBytes
 }
 
-// demo is the run: its phases, and the cleaning up.
+// demo is the state of one run.
 type demo struct {
 	env     *cli.Env
 	options demoOptions
@@ -99,7 +99,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 	if d.source, err = demoSource(ctx, o.source); err != nil {
 		return err
 	}
-	env.CleansUp.Store(true) // whoever is impatient interrupts twice, and the cleaning up is short
+	env.CleansUp.Store(true) // users often press Ctrl-C twice, and the cleanup is short
 	if d.temp, err = os.MkdirTemp("", "kvd-demo-"); err != nil {
 		return err
 	}
@@ -120,7 +120,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 		if err := d.keep(ctx); err != nil && ctx.Err() == nil {
 			return err
 		}
-		return nil // Ctrl-C is how that ends
+		return nil // Ctrl-C is the normal way to end --keep
 	}
 	d.say("\nAll checks passed in %s. The nodes were stopped and their files deleted. "+
 		"Next steps:\n\n%s"+
@@ -133,7 +133,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 	return nil
 }
 
-// say prints a line of the story. With -o json stdout has the figures only.
+// say prints a line of narration. With -o json it goes to stderr, so that stdout has only JSON.
 func (d *demo) say(format string, args ...any) {
 	out := d.env.Stdout
 	if d.env.Output == cli.OutputJSON {
@@ -142,7 +142,7 @@ func (d *demo) say(format string, args ...any) {
 	fmt.Fprintf(out, format+"\n", args...)
 }
 
-// figure prints one measured fact for programs.
+// figure prints the measurements of a phase if the output is JSON.
 func (d *demo) figure(name string, facts map[string]any) error {
 	if d.env.Output != cli.OutputJSON {
 		return nil
@@ -205,7 +205,7 @@ func (d *demo) load(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	slices.Sort(d.files) // by the path, which is the key, not by directories as they were walked
+	slices.Sort(d.files) // key order differs from the order of the walk
 	show := d.env.StartProgress("import", d.bytes)
 	report := new(bulk.Report)
 	im := bulk.Importer{Store: cli.ClusterStore{Client: d.client}, Report: report, Progress: show,
@@ -303,7 +303,7 @@ func (d *demo) readBack(ctx context.Context) error {
 		"p99_seconds": Percentile(all, 99).Seconds()})
 }
 
-// sameAsFile says how what a read gave differs from the file.
+// sameAsFile returns an error unless values is exactly the content of the file.
 func sameAsFile(name string, values [][]byte, want []byte) error {
 	switch {
 	case len(values) != 1:
@@ -319,7 +319,7 @@ func sameAsFile(name string, values [][]byte, want []byte) error {
 	return nil
 }
 
-// Percentile sorts times and returns the one that q of 100 do not exceed.
+// Percentile sorts times in place and returns their qth percentile.
 func Percentile(times []time.Duration, q int) time.Duration {
 	if len(times) == 0 {
 		return 0

@@ -17,27 +17,27 @@ import (
 	"kvd/replication"
 )
 
-// writtenPair is a pair of the writers, with what is known of it.
+// writtenPair is a pair that a client tried to write, and whether the write was acknowledged.
 type writtenPair struct {
 	key, value   string
 	acknowledged bool
 }
 
-// demoLoad is what the clients of a phase saw. Times of puts are of those that were acknowledged.
+// demoLoad is what the clients observed during a phase. puts covers only acknowledged writes.
 type demoLoad struct {
 	mu         sync.Mutex
 	puts, gets []time.Duration
-	inDoubt    int // writes that were begun and not confirmed
-	refused    int // writes that certainly were not begun
+	inDoubt    int // writes with an unknown outcome
+	refused    int // writes that were certainly not applied
 	standIns   int
-	longest    time.Duration // that a client waited, however it ended
+	longest    time.Duration // the slowest request, whatever its outcome
 	written    []writtenPair
 }
 
-// writeThroughFailure has clients write and read while two nodes are killed.
+// writeThroughFailure kills two nodes while clients write and read.
 func (d *demo) writeThroughFailure(ctx context.Context) error {
-	// What is on two nodes already is acknowledged, and comes to the third soon. Only then do two
-	// nodes that die leave one of everything that is read.
+	// A write is acknowledged by two replicas and reaches the third shortly after. Wait for that,
+	// so that every file still has a replica after two nodes are killed.
 	if _, err := d.awaitKeys(ctx, "replicas", d.nodes...); err != nil {
 		return err
 	}
@@ -86,8 +86,9 @@ func (l *demoLoad) facts() map[string]any {
 		"get_p99_seconds": Percentile(l.gets, 99).Seconds()}
 }
 
-// runLoad runs eight clients for a time and calls strike when a third of it is over. What ended
-// before that and what ended after it are told apart. Each client pauses between its rounds.
+// runLoad runs eight clients for the given length and calls strike after a third of it. It returns
+// separate results for the requests that ended before and after that. Each client pauses between
+// its rounds.
 func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike func()) (
 	before, after *demoLoad, err error,
 ) {
@@ -127,8 +128,8 @@ func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike 
 	return before, after, nil
 }
 
-// await lets the time pass, and on a machine that is busy with other things so much more that a
-// write was acknowledged: the first of each client may wait for a node that was killed under it.
+// await waits for length, and then until at least one write is acknowledged. On a busy machine, the
+// first write of each client may still be waiting for a node that was killed.
 func (l *demoLoad) await(ctx context.Context, length time.Duration) {
 	const patience = 30 * time.Second
 	for began := time.Now(); time.Since(began) < length+patience && ctx.Err() == nil; {
@@ -145,11 +146,11 @@ func (l *demoLoad) await(ctx context.Context, length time.Duration) {
 	}
 }
 
-// loadLoop writes a pair and reads a file, over and over. A write may fail, which is counted; a
-// read that does not give the file is the end.
+// loadLoop alternately writes a pair and reads a file until ctx is canceled. A failed write is
+// counted; a read that does not return the file is an error.
 func (d *demo) loadLoop(ctx context.Context, client int, pause time.Duration, root *os.Root,
 	current *atomic.Pointer[demoLoad]) error {
-	run := len(d.written) // keys of an earlier run are not written again
+	run := len(d.written) // makes the keys differ from those of earlier phases
 	for i := 0; ctx.Err() == nil; i++ {
 		w := writtenPair{key: fmt.Sprintf("%s%d/%d/%06d", demoKeys, run, client, i),
 			value: fmt.Sprintf("pair %d of client %d, %s", i, client, strings.Repeat("x", 100))}
@@ -161,7 +162,7 @@ func (d *demo) loadLoop(ctx context.Context, client int, pause time.Duration, ro
 
 		name := d.files[(client*7919+i*31)%len(d.files)]
 		asked = time.Now()
-		// On a busy machine a read may take long. That is told; it is no failure.
+		// A read can be slow on a busy machine. That is reported, but is not a failure.
 		step, cancel = context.WithTimeout(context.WithoutCancel(ctx), d.env.Client.Timeout)
 		v, err := d.client.Get(step, []byte(name), replication.ReadOptions{})
 		cancel()
@@ -182,7 +183,7 @@ func (d *demo) loadLoop(ctx context.Context, client int, pause time.Duration, ro
 	return nil
 }
 
-// demoKeys is what the keys of the writers begin with.
+// demoKeys is the prefix of the keys that the clients write.
 const demoKeys = "kvd-demo/"
 
 func (l *demoLoad) wrote(w writtenPair, done *replication.Written, err error,

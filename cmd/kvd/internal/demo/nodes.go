@@ -30,13 +30,13 @@ const (
 	demoCopies = 3
 )
 
-// startNodes makes an authority and starts the nodes that it signs for.
+// startNodes creates a CA and starts the initial nodes.
 func (d *demo) startNodes(ctx context.Context) (err error) {
 	start := time.Now()
 	if _, err = netquic.CreateAuthority(d.env.Client.Tls); err != nil {
 		return err
 	}
-	// Between finding a port free and a node's taking it, somebody else may take it.
+	// Another process may take a free port before the node binds it.
 	for tries := 3; ; tries-- {
 		err := d.startNodesOnce()
 		if err == nil {
@@ -95,7 +95,7 @@ func (d *demo) startAll() error {
 	return nil
 }
 
-// startNode starts a node whose data say who it is, unless flags do.
+// startNode starts a node. Without flags, the node takes its identity from its data directory.
 func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 	n.child, err = startChildNode(append(flags, "--data", n.data, "--listen", n.addr,
 		"--tls", d.env.Client.Tls, "--known-nodes", filepath.Join(d.temp, "known_nodes"),
@@ -103,7 +103,7 @@ func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 	return err
 }
 
-// startFounder starts one of the nodes that the cluster begins with. Its disk may be empty.
+// startFounder starts one of the initial nodes, whose data directory may be empty.
 func (d *demo) startFounder(n *demoNode) error {
 	return d.startNode(n, "--id", n.id, "--cluster", describeMembers(d.members))
 }
@@ -116,16 +116,16 @@ func (n *demoNode) kill() {
 	n.forget()
 }
 
-// forget is for a node whose process has ended.
+// forget releases the resources of a node whose process has exited.
 func (n *demoNode) forget() {
 	if n.asker != nil {
-		_ = n.asker.Close() // there is nobody at its other end
+		_ = n.asker.Close() // the node is gone
 	}
 	n.child, n.asker = nil, nil
 }
 
-// FreePorts finds UDP ports of this machine that nobody listens on. They are below those that
-// systems give out by themselves: a node that is down for a while is to find its own free again.
+// FreePorts returns n unused UDP addresses on loopback. They are below the ephemeral range, so that
+// a node that is down for a while finds its port still free.
 func FreePorts(n int) (addrs []string, err error) {
 	const lowest, highest = 20000, 32000
 	for tries := 100 * n; len(addrs) < n; tries-- {
@@ -137,13 +137,13 @@ func FreePorts(n int) (addrs []string, err error) {
 		if err != nil {
 			return nil, err
 		}
-		defer c.Close() // when all are found, so that they differ
+		defer c.Close() // held until all are found, so that they differ
 		addrs = append(addrs, c.LocalAddr().String())
 	}
 	return addrs, nil
 }
 
-// ring asks one node how it sees the cluster.
+// ring returns the ring as n sees it.
 func (d *demo) ring(ctx context.Context, n *demoNode) (replication.Ring, error) {
 	if n.asker == nil {
 		c, err := d.env.Caller(n.addr)
@@ -157,7 +157,7 @@ func (d *demo) ring(ctx context.Context, n *demoNode) (replication.Ring, error) 
 	return n.asker.Ring(ctx)
 }
 
-// awaitConnected waits until each node has a connection to each.
+// awaitConnected waits until all nodes are connected to each other.
 func (d *demo) awaitConnected(ctx context.Context) error {
 	return d.await(ctx, func(r *replication.Ring, _ time.Time) bool {
 		for _, m := range r.Members {
@@ -169,8 +169,8 @@ func (d *demo) awaitConnected(ctx context.Context) error {
 	})
 }
 
-// awaitEqual waits until each two nodes have found that they hold the same, and nobody owes
-// anything to anybody.
+// awaitEqual waits until no hints are pending and anti-entropy has found every pair of nodes equal
+// since the call.
 func (d *demo) awaitEqual(ctx context.Context) error {
 	asked := time.Now()
 	return d.await(ctx, func(r *replication.Ring, at time.Time) bool {
@@ -184,7 +184,7 @@ func (d *demo) awaitEqual(ctx context.Context) error {
 	})
 }
 
-// await waits until all running nodes see what ok wants to see. It is told when they were asked.
+// await polls until ok accepts the ring of every running node. at is the time of the query.
 func (d *demo) await(ctx context.Context, ok func(r *replication.Ring, at time.Time) bool) error {
 	for end := time.Now().Add(2 * time.Minute); ; {
 		all := true
@@ -210,10 +210,10 @@ func (d *demo) await(ctx context.Context, ok func(r *replication.Ring, at time.T
 	}
 }
 
-// clean ends the nodes and removes everything.
+// clean kills the nodes and deletes their files.
 func (d *demo) clean() error {
 	if d.client != nil {
-		_ = d.client.Close() // its nodes are about to go
+		_ = d.client.Close() // the nodes are about to be killed
 	}
 	for _, n := range d.nodes {
 		n.kill()
@@ -245,7 +245,7 @@ func (d *demo) stopNodes(ctx context.Context) error {
 	return nil
 }
 
-// keep leaves the nodes up for the visitor, and starts those again that he kills.
+// keep runs the cluster until ctx is canceled, and restarts any node that the user kills.
 func (d *demo) keep(ctx context.Context) error {
 	if err := d.startAll(); err != nil {
 		return err
@@ -282,7 +282,7 @@ func (d *demo) keep(ctx context.Context) error {
 	return nil
 }
 
-// keptDown is how long a node that the visitor has killed is away.
+// keptDown is the delay before a node that the user killed is restarted.
 const keptDown = 20 * time.Second
 
 func (d *demo) keepUp(ctx context.Context, n *demoNode) {
@@ -300,7 +300,7 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 		case <-ctx.Done():
 			return
 		}
-		// Ctrl-C on a terminal is told to the nodes too, and that is no death to speak of.
+		// Ctrl-C at a terminal also reaches the nodes. Wait for ctx, so as not to report that.
 		if !pause(200 * time.Millisecond) {
 			return
 		}
@@ -318,7 +318,7 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 	}
 }
 
-// installHint is for whoever runs the demo before there is a kvd to call.
+// installHint returns an installation command if kvd is not in PATH.
 func installHint() string {
 	if _, err := exec.LookPath("kvd"); err == nil {
 		return ""

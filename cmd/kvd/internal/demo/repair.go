@@ -16,8 +16,8 @@ import (
 	"kvd/replication"
 )
 
-// bringBack starts the killed nodes again, one of them without what it had on its disk, and waits
-// until they have what they missed.
+// bringBack restarts the killed nodes, one of them with an empty disk, and waits until they have
+// caught up.
 func (d *demo) bringBack(ctx context.Context) error {
 	survivor, empty := d.nodes[1], d.nodes[3]
 	if err := os.RemoveAll(empty.data); err != nil {
@@ -128,7 +128,7 @@ func checkCaughtUp(v *status.Cluster) error {
 	return nil
 }
 
-// follow shows how a count grows until it is all. It gives up when that stops.
+// follow shows the progress of count until it reaches all. It fails if the count stalls.
 func (d *demo) follow(ctx context.Context, doing string, all int,
 	count func() (int, error)) error {
 	const patience = time.Minute
@@ -136,7 +136,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 	defer show.Stop()
 	best, grown := 0, time.Now()
 	for {
-		// Whoever has just been started may not answer at first.
+		// A node that has just started may not respond yet.
 		n, err := count()
 		if err == nil && n > best {
 			show.AddKeys(int64(n - best))
@@ -159,7 +159,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 	}
 }
 
-// owed is the number of keys that the running nodes keep hints for.
+// owed returns the number of pending hints on the running nodes.
 func (d *demo) owed(ctx context.Context) (n int, err error) {
 	for _, x := range d.nodes {
 		if x.child == nil {
@@ -176,7 +176,7 @@ func (d *demo) owed(ctx context.Context) (n int, err error) {
 	return n, nil
 }
 
-// keysOf counts the keys that certainly exist and that a node is to hold.
+// keysOf counts the keys that certainly exist and of which n is a replica.
 func (d *demo) keysOf(n *demoNode) (keys int) {
 	count := func(key string) {
 		if d.owns(replication.NodeID(n.id), replication.PartitionOf([]byte(key))) {
@@ -194,10 +194,10 @@ func (d *demo) keysOf(n *demoNode) (keys int) {
 	return keys
 }
 
-// treeTraffic is what nodes sent each other because their trees differed.
+// treeTraffic is the data that anti-entropy has sent.
 type treeTraffic struct{ objects, bytes int64 }
 
-// sentByTrees asks the metrics of the running nodes.
+// sentByTrees sums the anti-entropy metrics of the running nodes.
 func (d *demo) sentByTrees(ctx context.Context) (sum treeTraffic, err error) {
 	for _, n := range d.nodes {
 		if n.child == nil {
@@ -213,8 +213,8 @@ func (d *demo) sentByTrees(ctx context.Context) (sum treeTraffic, err error) {
 	return sum, nil
 }
 
-// AddCounters asks a node, at its admin address, for some counters, and adds each to the number
-// that it is to go to.
+// AddCounters reads the named counters from the metrics at a node's admin address, and adds each to
+// its variable in wanted.
 func AddCounters(ctx context.Context, admin string, wanted map[string]*int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()

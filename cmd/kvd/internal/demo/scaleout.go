@@ -12,8 +12,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// grow has a sixth node join, and a seventh take the place of one that is killed for good, while
-// clients write and read.
+// grow adds a sixth node, and then replaces a killed node with a seventh, while clients write and
+// read.
 func (d *demo) grow(ctx context.Context) error {
 	var joined, replaced time.Duration
 	var failed error
@@ -48,7 +48,7 @@ func (d *demo) grow(ctx context.Context) error {
 	return d.figure("grow", facts)
 }
 
-// join starts a node that is no member yet and waits until nothing moves any more.
+// join starts a new node and waits until rebalancing is complete.
 func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Duration, error) {
 	start := time.Now()
 	addrs, err := FreePorts(1)
@@ -78,7 +78,7 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 	}
 }
 
-// isWhole reports whether the members are the nodes that run, each with its share.
+// isWhole reports whether the members are exactly the running nodes, and each has partitions.
 func (d *demo) isWhole(m wire.ClusterMembers) bool {
 	for _, x := range m.Members {
 		if x.State != "full" || x.Partitions == 0 {
@@ -88,7 +88,7 @@ func (d *demo) isWhole(m wire.ClusterMembers) bool {
 	return len(m.Members) == len(d.nodes)
 }
 
-// learnOwners asks which nodes hold what.
+// learnOwners fetches the replicas of every partition.
 func (d *demo) learnOwners(ctx context.Context) error {
 	r, err := d.ring(ctx, d.nodes[0])
 	if err != nil {

@@ -14,10 +14,10 @@ import (
 	"kvd/replication"
 )
 
-// prove stops the nodes and compares what they have on disk: all replicas byte for byte with each
-// other, every file and every acknowledged write with what was written.
+// prove stops the nodes and verifies their disks: all replicas must be byte for byte identical, and
+// every file and acknowledged write must have the value that was written.
 func (d *demo) prove(ctx context.Context) error {
-	// What was in doubt at the kill comes to all replicas, or to none.
+	// Wait until each write that was in doubt is on all replicas or on none.
 	if err := d.awaitEqual(ctx); err != nil {
 		return err
 	}
@@ -48,15 +48,15 @@ type diskComparison struct {
 	d        *demo
 	root     *os.Root
 	disks    []*disk
-	pending  map[string]*writtenPair // written and not met yet
-	expected map[string]bool         // files, the same
+	pending  map[string]*writtenPair // writes that have not been found yet
+	expected map[string]bool         // files that have not been found yet
 
 	keys                int64
 	files, acknowledged int
-	doubtful, came      int // writes in doubt, and those of them that are there
+	doubtful, came      int // writes in doubt, and how many of them were applied
 }
 
-// disk is the data directory of a stopped node, and a walk through its objects.
+// disk is the database of a stopped node, with an iterator over its objects.
 type disk struct {
 	node *demoNode
 	db   *lsm.DB
@@ -64,7 +64,7 @@ type disk struct {
 	more bool
 }
 
-// compareDisks walks all disks at once, in the order of the keys.
+// compareDisks iterates over all disks together, in key order.
 func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) {
 	c := &diskComparison{d: d, pending: map[string]*writtenPair{}, expected: map[string]bool{}}
 	for _, name := range d.files {
@@ -106,7 +106,7 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 	}
 }
 
-// next compares what all disks have of the least key that any of them is at.
+// next compares the replicas of the smallest key at which any iterator is positioned.
 func (c *diskComparison) next() (more bool, err error) {
 	var key []byte
 	for _, x := range c.disks {
@@ -120,7 +120,7 @@ func (c *diskComparison) next() (more bool, err error) {
 		}
 		return false, err
 	}
-	key = slices.Clone(key) // the walks are about to move
+	key = slices.Clone(key) // the iterators are about to move
 	part, user, ok := replication.ObjectKey(key)
 	if !ok {
 		return false, fmt.Errorf("%x is not an object key", key)
@@ -190,7 +190,7 @@ func (c *diskComparison) check(key string, data []byte) error {
 	return nil
 }
 
-// missing looks at what was written and not met.
+// missing checks the files and writes that were found on no disk.
 func (c *diskComparison) missing() error {
 	for name := range c.expected {
 		return fmt.Errorf("data loss: %s was imported but is on no node", name)

@@ -10,8 +10,8 @@ import (
 	"unicode/utf8"
 )
 
-// Printable shows bytes on one line without surprises for the terminal: as they are when all of
-// them are plain text, else quoted as in Go.
+// Printable formats b on one line that is safe for a terminal: unchanged if it is plain text,
+// otherwise as a quoted Go string.
 func Printable(b []byte) string {
 	if len(b) == 0 || !utf8.Valid(b) {
 		return strconv.Quote(string(b))
@@ -24,7 +24,7 @@ func Printable(b []byte) string {
 	return string(b)
 }
 
-// Abbreviate is printable for a few words: of a long text it shows the beginning.
+// Abbreviate is like Printable, but truncates b to 60 bytes.
 func Abbreviate(b []byte) string {
 	const most = 60
 	if len(b) <= most {
@@ -33,7 +33,8 @@ func Abbreviate(b []byte) string {
 	return Printable(b[:most]) + "..."
 }
 
-// Escape shows a sentence on one line. Escapes replace only what a terminal might obey.
+// Escape formats a message on one line. If it contains unprintable characters, it is escaped like a
+// Go string, without the quotes.
 func Escape(s string) string {
 	for _, r := range s {
 		if !unicode.IsPrint(r) || r == utf8.RuneError {
@@ -44,8 +45,7 @@ func Escape(s string) string {
 	return s
 }
 
-// Bytes prints a number of bytes in the unit a person would choose. Units are decimal, as
-// disks and networks are sold.
+// Bytes formats a size in decimal units, as is usual for disks and networks.
 func Bytes(n int64) string {
 	const units = "kMGTPE"
 	if n < 1000 {
@@ -55,7 +55,7 @@ func Bytes(n int64) string {
 	return fmt.Sprintf("%.1f %cB", float64(n)/math.Pow(1000, float64(exp)), units[exp-1])
 }
 
-// Rate prints bytes per second.
+// Rate formats a throughput in bytes per second.
 func Rate(bytes int64, d time.Duration) string {
 	return Bytes(int64(float64(bytes)/max(d.Seconds(), 1e-9))) + "/s"
 }
@@ -69,12 +69,12 @@ func Count(n int64) string {
 	return s
 }
 
-// Plural prints a count of things: 1 key, 2 keys.
+// Plural formats a count with its noun: 1 key, 2 keys.
 func Plural[N int | int64 | uint64](n N, thing string) string {
 	return fmt.Sprintf("%d %s", n, Noun(n, thing))
 }
 
-// Noun is the word for so many: key, keys, losses, entries.
+// Noun returns the singular or plural of thing, depending on n: key, keys, losses, entries.
 func Noun[N int | int64 | uint64](n N, thing string) string {
 	switch {
 	case n == 1:
@@ -87,7 +87,7 @@ func Noun[N int | int64 | uint64](n N, thing string) string {
 	return thing + "s"
 }
 
-// Duration prints a duration with three digits: 1.23s, 45.6ms, 789µs.
+// Duration formats d with about three significant digits: 1.23s, 45.6ms, 789µs.
 func Duration(d time.Duration) string {
 	switch {
 	case d >= 10*time.Second:

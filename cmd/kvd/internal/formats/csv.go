@@ -10,26 +10,27 @@ import (
 	"unicode/utf8"
 )
 
-// rowReader cuts CSV and its relatives into rows of fields. encoding/csv does so too, but changes
-// line ends within quotes, knows no \r as one, and holds in memory all that follows a lost quote.
+// rowReader splits CSV and similar formats into rows of fields. encoding/csv is not used because it
+// rewrites line endings within quotes, does not accept \r as one, and buffers everything after an
+// unterminated quote.
 type rowReader struct {
 	text        *text
 	separator   byte
 	escapes     choice // as in tableOptions
-	plainQuotes bool   // a quote is a character like others
-	trimBefore  bool   // spaces before a field without quotes are no part of it
+	plainQuotes bool   // quotes have no special meaning
+	trimBefore  bool   // trim leading spaces from unquoted fields
 	trimBehind  bool
 
-	// The last row.
+	// The current row.
 	fields [][]byte
 	quoted []bool     // of each field
-	line   int        // where it begins
-	wrong  *pairError // the first thing
+	line   int        // its first line
+	wrong  *pairError // its first error
 
-	bytes []byte // of all fields
-	ends  []int  // of each of them
+	bytes []byte // the concatenated fields
+	ends  []int  // the end offset of each field
 
-	stops [256]bool // what has a meaning outside of quotes
+	stops [256]bool // the bytes that are special outside of quotes
 }
 
 // maxRowFields bounds the memory of a row, since even an empty field costs some 30 bytes. It is
@@ -44,8 +45,8 @@ func newRowReader(t *text, separator byte, escapes choice) rowReader {
 		stops:       stopsAt(`"\` + string(rune(separator)))}
 }
 
-// next reads the next row, whose fields are valid until the next call. After a *pairError it goes
-// on with the next line.
+// next reads the next row, whose fields are valid until the next call. After a *pairError, reading
+// continues with the next line.
 func (r *rowReader) next() error {
 	_, err := r.text.peek()
 	if err != nil {
@@ -72,7 +73,7 @@ func (r *rowReader) next() error {
 		r.fields = append(r.fields, r.bytes[from:end])
 		from = end
 	}
-	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // of files put together
+	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // concatenated files
 	switch {
 	case isTooWide:
 		r.fail(r.line, 0, fmt.Sprintf("row has more than %d fields; check the line endings of "+
@@ -91,7 +92,7 @@ func (r *rowReader) next() error {
 	return nil
 }
 
-// field reads a field and what ends it, and reports whether that is the end of the row.
+// field reads a field and its terminator, and reports whether the row has ended.
 func (r *rowReader) field() (last bool, err error) {
 	start := len(r.bytes)
 	for {
@@ -113,7 +114,7 @@ func (r *rowReader) field() (last bool, err error) {
 	}
 }
 
-// inQuotes reads a field behind the quote that opens it.
+// inQuotes reads the rest of a field after its opening quote.
 func (r *rowReader) inQuotes() (last bool, err error) {
 	line, column := r.text.line, r.text.column-1
 	for {
@@ -133,13 +134,13 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 			if next, err := r.text.peek(); err != nil || next != '"' {
 				return r.behindQuote()
 			}
-			_, _ = r.text.read() // the second of two, which stand for one
+			_, _ = r.text.read() // a doubled quote stands for one
 		}
 		r.add(b)
 	}
 }
 
-// behindQuote reads on from a closing quote to the end of the field.
+// behindQuote reads from a closing quote to the end of the field.
 func (r *rowReader) behindQuote() (last bool, err error) {
 	for {
 		b, err := r.text.read()
@@ -153,20 +154,20 @@ func (r *rowReader) behindQuote() (last bool, err error) {
 	}
 }
 
-// end takes what ended a field: a separator, a line end or the end of the file.
+// end handles the terminator of a field: a separator, a line ending or the end of the file.
 func (r *rowReader) end(b byte, err error) (last bool, _ error) {
 	if errors.Is(err, io.EOF) {
 		return true, nil
 	}
 	if err == nil && b == '\r' {
 		if next, err := r.text.peek(); err == nil && next == '\n' {
-			_, _ = r.text.read() // it was there a moment ago
+			_, _ = r.text.read() // cannot fail after peek
 		}
 	}
 	return b != r.separator, err
 }
 
-// backslash takes one, and what it escapes if it does so.
+// backslash handles a backslash that was just read, and the escape sequence that it may start.
 func (r *rowReader) backslash() {
 	line, column := r.text.line, r.text.column-1
 	next, err := r.text.peek()
@@ -178,7 +179,7 @@ func (r *rowReader) backslash() {
 		r.add('\\')
 		return
 	}
-	_, _ = r.text.read() // peek has seen it
+	_, _ = r.text.read() // cannot fail after peek
 	switch i := strings.IndexByte("ntrb0", next); {
 	case i >= 0:
 		r.add("\n\t\r\b\x00"[i])
@@ -201,7 +202,8 @@ func (r *rowReader) backslash() {
 	}
 }
 
-// add keeps no more of a row that is too long than shows that.
+// add appends to the row. It stops just past maxPairBytes, which is enough to detect an overlong
+// row.
 func (r *rowReader) add(b ...byte) {
 	if len(r.bytes) <= maxPairBytes {
 		r.bytes = append(r.bytes, b...)

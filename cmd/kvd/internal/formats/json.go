@@ -13,13 +13,13 @@ import (
 	"kvd/cmd/kvd/internal/display"
 )
 
-// jsonReader reads objects whose members are the pairs, and arrays of pairs, each of which is an
-// object as in a line of JSON, or an array of key and value. It holds one pair in memory: a file
-// may be one line of any length.
+// jsonReader reads objects whose members are pairs, and arrays whose elements are either JSON Lines
+// records or [key, value] arrays. It holds only one pair in memory, so a file may be a single line
+// of any length.
 type jsonReader struct {
 	text   *text
-	within byte // { or [, in which the next pair is; 0 outside of both
-	begun  bool // there was a pair in it
+	within byte // the enclosing { or [; 0 at the top level
+	begun  bool // a pair was read in it
 	raw    []byte
 }
 
@@ -54,7 +54,7 @@ func (j *jsonReader) next() (Pair, error) {
 			if err == nil && b == end {
 				return Pair{}, j.broken("trailing comma")
 			}
-			j.begun = false // as if this were the first
+			j.begun = false // the comma is consumed, as before the first pair
 		}
 		if err != nil && !errors.Is(err, io.EOF) {
 			return Pair{}, err
@@ -62,7 +62,7 @@ func (j *jsonReader) next() (Pair, error) {
 	}
 }
 
-// pair reads a pair, which stands in an object or in an array.
+// pair reads one member of an object or one element of an array.
 func (j *jsonReader) pair() (it Pair, err error) {
 	it = Pair{Line: j.text.line, Column: j.text.column}
 	raw, err := j.value()
@@ -80,7 +80,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 		if _, err = j.text.read(); err == nil {
 			_, err = j.space()
 		}
-		if err == nil || errors.Is(err, io.EOF) { // value says where the file ends
+		if err == nil || errors.Is(err, io.EOF) { // value reports an unexpected end of file
 			raw, err = j.value()
 		}
 		if err != nil {
@@ -147,8 +147,8 @@ func checkJSON(raw []byte) error {
 	return nil
 }
 
-// value reads a value as it is written, which is valid until the next call. What is wrong within it
-// does not matter here.
+// value returns the raw text of the next value, without validating it. The result is valid until
+// the next call.
 func (j *jsonReader) value() ([]byte, error) {
 	j.raw = j.raw[:0]
 	depth, quoted, escaped := 0, false, false
@@ -156,7 +156,7 @@ func (j *jsonReader) value() ([]byte, error) {
 		if quoted && !escaped {
 			j.add(j.text.until(&quotedStops)...)
 		}
-		if depth == 0 && !quoted { // only a word or a number ends with what is behind it
+		if depth == 0 && !quoted { // a literal or number ends only at the following byte
 			b, err := j.text.peek()
 			ends := err == nil && strings.IndexByte(" \t\r\n,:]}", b) >= 0
 			switch {
@@ -193,25 +193,26 @@ func (j *jsonReader) value() ([]byte, error) {
 	}
 }
 
-// add keeps no more of a value that is too long than shows that.
+// add appends to the value. It stops just past maxPairBytes, which is enough to detect an overlong
+// value.
 func (j *jsonReader) add(b ...byte) {
 	if len(j.raw) <= maxPairBytes {
 		j.raw = append(j.raw, b...)
 	}
 }
 
-// space skips what has no meaning in JSON and returns what is behind it, which is read next.
+// space skips whitespace and returns the next byte without consuming it.
 func (j *jsonReader) space() (byte, error) {
 	for {
 		b, err := j.text.peek()
 		if err != nil || strings.IndexByte(" \t\r\n", b) < 0 {
 			return b, err
 		}
-		_, _ = j.text.read() // peek has seen it
+		_, _ = j.text.read() // cannot fail after peek
 	}
 }
 
-// broken is the error of a place from which the file cannot be read on.
+// broken returns an error at the current position after which reading cannot continue.
 func (j *jsonReader) broken(reason string) error {
 	return &pairError{line: j.text.line, column: j.text.column, last: true,
 		reason: "invalid JSON: " + reason}

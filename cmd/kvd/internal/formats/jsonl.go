@@ -8,7 +8,7 @@ import (
 	"io"
 )
 
-// jsonlReader reads a pair a line, as an export writes them.
+// jsonlReader reads one pair per line, as written by "kvd export".
 type jsonlReader struct{ lines *lineReader }
 
 func (j *jsonlReader) next() (Pair, error) {
@@ -23,7 +23,7 @@ func (j *jsonlReader) next() (Pair, error) {
 	return it, nil
 }
 
-// lineReader cuts a file into lines. They end with \n, \r\n or \r.
+// lineReader splits a file into lines that end with \n, \r\n or \r.
 type lineReader struct {
 	r      *bufio.Reader
 	long   []byte // a line that is longer than the buffer of r
@@ -34,8 +34,8 @@ func newLineReader(r io.Reader) *lineReader {
 	return &lineReader{r: bufio.NewReaderSize(&newlines{r: r}, windowBytes)}
 }
 
-// next returns the next line that is not blank, without the space around it. It is valid until the
-// next call. One that is too long is skipped.
+// next returns the next non-blank line, trimmed. It is valid until the next call. An overlong line
+// is skipped with a *pairError.
 func (l *lineReader) next() ([]byte, error) {
 	for {
 		l.number++

@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
-// The forms of a file of pairs.
+// The input formats, as named by --form.
 const (
 	CSV   = "csv"
 	TSV   = "tsv"
@@ -19,7 +19,7 @@ const (
 	Redis = "redis"
 )
 
-// wanted says what a file of a form looks like.
+// wanted describes each format, as a hint for a file that does not match it.
 var wanted = map[string]string{
 	CSV:  "expected a header with the columns key and value, then one pair per row",
 	TSV:  "expected a header with the columns key and value, then one pair per row",
@@ -29,7 +29,7 @@ var wanted = map[string]string{
 	Redis: "expected one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli",
 }
 
-// Options say how a file is read where it does not say so itself.
+// Options override the detection of a file's format and encoding.
 type Options struct {
 	Format, encoding string
 	table            tableOptions
@@ -64,7 +64,7 @@ func (c *choice) Set(s string) error {
 	return err
 }
 
-// Check refuses what no file is read by, and everything when there is no file.
+// Check validates the options. If noFile is set, as for a directory import, none may be given.
 func (o *Options) Check(noFile bool) error {
 	_, form := wanted[o.Format]
 	_, encoding := Encodings[o.encoding]

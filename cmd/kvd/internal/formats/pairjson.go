@@ -19,14 +19,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// PairJSON is a pair as a JSON object. Text is in key and value; what is not UTF-8, which a JSON
-// string cannot hold, is base64 in key_b64 and value_b64.
+// PairJSON is the JSON form of a pair. A key or value that is not valid UTF-8, which a JSON string
+// cannot hold, is encoded as base64 in key_b64 or value_b64.
 type PairJSON struct {
 	Key         *string `json:"key,omitempty"`
 	KeyBase64   []byte  `json:"key_b64,omitempty"`
 	Value       *string `json:"value,omitempty"`
 	ValueBase64 []byte  `json:"value_b64,omitempty"`
-	Expires     string  `json:"expires,omitempty"` // when the value ends; absent: never
+	Expires     string  `json:"expires,omitempty"` // absent if the value does not expire
 }
 
 func KeyJSON(key []byte) (p PairJSON) {
@@ -48,7 +48,7 @@ func MakePairJSON(key, value []byte) PairJSON {
 	return p
 }
 
-// ExpiringPairJSON is MakePairJSON for a value that ends at a time, zero for never.
+// ExpiringPairJSON is like MakePairJSON for a value that expires at end, unless end is zero.
 func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
 	p := MakePairJSON(key, value)
 	if !end.IsZero() {
@@ -57,8 +57,7 @@ func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
 	return p
 }
 
-// ParsePair returns the pair that a line of JSON stands for, and when its value ends: zero for
-// never.
+// ParsePair parses one JSON Lines record. end is its expiry time, or zero if it has none.
 func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	switch {
 	case !utf8.Valid(line):
@@ -86,7 +85,7 @@ func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	}
 }
 
-// notJSON says why a line that begins with { is no JSON object.
+// notJSON explains why a line that begins with { is not a valid JSON object.
 func notJSON(line []byte) error {
 	var whole json.RawMessage
 	err := json.Unmarshal(line, &whole)
@@ -103,8 +102,9 @@ func notJSON(line []byte) error {
 	return fmt.Errorf("invalid JSON at byte %d: %w", at, err)
 }
 
-// nextMember cuts the next member off the inside of a valid object whose values so far were strings
-// or null. There is none if name is nil. A value of another kind is returned with all behind it.
+// nextMember splits the next member off the body of a valid object whose values so far were strings
+// or null. name is nil if there is none. A value of any other type is returned together with the
+// rest of the input.
 func nextMember(b []byte) (name, value, rest []byte) {
 	b = bytes.TrimLeft(b, " \t\r\n,")
 	if b[0] != '"' {
@@ -143,10 +143,10 @@ const (
 
 var fieldNames = [...]string{"key", "key_b64", "value", "value_b64", "expires"}
 
-// pairFields are what an object has of the fields of a pair; nil for what it has not.
+// pairFields holds the fields of a JSON record. An absent field is nil.
 type pairFields [len(fieldNames)][]byte
 
-// set takes one member, as it is written in JSON.
+// set stores one member, given as raw JSON.
 func (p *pairFields) set(name, raw []byte) error {
 	text, err := unquote(name)
 	if err != nil {
@@ -179,7 +179,7 @@ func (p *pairFields) set(name, raw []byte) error {
 	return err
 }
 
-// kindOfJSON names what a value is that begins so.
+// kindOfJSON names the type of a JSON value from its first byte.
 func kindOfJSON(first byte) string {
 	switch first {
 	case 't', 'f':
@@ -206,7 +206,7 @@ func unquote(raw []byte) ([]byte, error) {
 	return []byte(s), err
 }
 
-// pair returns what the object means.
+// pair returns the key and the value of the record.
 func (p *pairFields) pair() (key, value []byte, err error) {
 	switch {
 	case (p[fieldKey] == nil) == (p[fieldKeyBase64] == nil):
@@ -224,7 +224,7 @@ func (p *pairFields) pair() (key, value []byte, err error) {
 	return key, value, nil
 }
 
-// end returns when the value ends, zero for never.
+// end returns the expiry time, or zero if there is none.
 func (p *pairFields) end() (time.Time, error) {
 	if p[fieldExpires] == nil {
 		return time.Time{}, nil

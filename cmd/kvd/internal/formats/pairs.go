@@ -18,24 +18,24 @@ import (
 	"kvd/lsm"
 )
 
-// Reader takes the pairs out of a file of one form.
+// Reader reads pairs from a file in one format.
 type Reader interface {
-	// next returns the next pair, io.EOF behind the last one. After a *pairError that is not the
-	// last the next call goes on behind it; any other error ends the file.
+	// next returns the next pair, or io.EOF after the last one. After a *pairError whose last field
+	// is false, the next call continues with the following record. Any other error is final.
 	next() (Pair, error)
 }
 
-// pairError is what is wrong with one pair of a file.
+// pairError is an error in one record of a file.
 type pairError struct {
-	line, column int // column is 0 where the line says enough
+	line, column int // column is 0 if the error is about the whole line
 	reason       string
-	harmless     bool // no pair is lost by it
-	last         bool // nothing behind it can be read
+	harmless     bool // no pair is lost
+	last         bool // the rest of the file cannot be read
 }
 
 func (e *pairError) Error() string { return e.reason }
 
-// fileError is a file that holds no pairs in the form that it is read in.
+// fileError reports that a file has no pairs in the format in which it is read.
 type fileError struct{ reason, hint string }
 
 func (e *fileError) Error() string { return e.reason }
@@ -45,12 +45,13 @@ const (
 	// maxPairBytes bounds the text of a pair: the largest one with every byte escaped as \u00XX.
 	maxPairBytes = 6*(lsm.MaxValueBytes+lsm.MaxKeyBytes) + 1024
 
-	// strangePairsMax is how many errors there may be before the first pair: a file with more is of
-	// another form.
+	// strangePairsMax limits the errors before the first valid pair. A file with more is assumed to
+	// have another format.
 	strangePairsMax = 10_000
 )
 
-// Open returns a reader for the form that the file has, and that form.
+// Open returns a Reader for in and the name of its format. name is used for detection and in
+// errors.
 func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 	err error) {
 	r, err := openText(name, in, o.encoding)
@@ -71,7 +72,7 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 		pairs = &redisReader{lines: newLineReader(r)}
 	case JSONL:
 		pairs = &jsonlReader{lines: newLineReader(r)}
-		start, _ := startOf(r) // an error comes again
+		start, _ := startOf(r) // the next read repeats any error
 		if bytes.HasPrefix(bytes.TrimSpace(start), []byte("[")) {
 			err = &fileError{name + " is a JSON array, not JSON Lines",
 				"pass it as FILE, without --jsonl or --form"}
@@ -80,8 +81,8 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 	return pairs, form, err
 }
 
-// formOf tells the form of a file by its beginning; a table, which may begin with anything, by its
-// name and by the options for one.
+// formOf detects the format of a file from its first bytes. CSV and TSV can start with anything, so
+// they are recognized by the file name or by the use of table options.
 func formOf(name string, r *bufio.Reader, table bool) (string, error) {
 	window, err := r.Peek(windowBytes)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -131,14 +132,15 @@ func isJSON(start []byte) bool {
 	}
 }
 
-// A file of commands of Redis begins with one, and has a SET.
+// A file of Redis commands starts with a command and contains a SET.
 var (
 	redisCommand = regexp.MustCompile(`(?i)^"?[a-z]+"?\s`)
 	redisSet     = regexp.MustCompile(`(?im)^\s*"?p?set(ex)?"?[ \t]+\S+[ \t]+\S`)
 )
 
-// formOfObject tells lines of pairs from one object whose members are the pairs. An object that has
-// fields of a pair is not taken for the latter: where it is, reading it as a line says so.
+// formOfObject distinguishes JSON Lines from a single object whose members are the pairs. An object
+// with the fields of a record is taken for JSON Lines; if that is wrong, the line reader reports
+// it.
 func formOfObject(start []byte) string {
 	d := json.NewDecoder(bytes.NewReader(start))
 	if _, err := d.Token(); err != nil {
@@ -174,11 +176,12 @@ func formOfObject(start []byte) string {
 	return JSON
 }
 
-// Read calls emit for every pair of a file. What is no pair is passed to skip, with its
-// place, the reason and whether it counts as a failure. A file without any pair is refused.
+// Read calls emit for every pair of a file. It calls skip for every invalid record, with its
+// position, the reason and whether it counts as a failure. If the file has failures and no valid
+// pair, Read returns an error instead.
 func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) error,
 	skip func(place, reason string, failed bool)) error {
-	var before []*pairError // the first pair
+	var before []*pairError // errors before the first pair
 	failures, found := 0, false
 	leaveOut := func(e *pairError) {
 		skip(Position(name, e.line, e.column), e.reason, !e.harmless)
@@ -228,13 +231,13 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 	return nil
 }
 
-// in is the error of a whole file that has this one.
+// in converts e to an error about the whole file.
 func (e *pairError) in(name, form string) *fileError {
 	place := display.Printable([]byte(Position(name, e.line, e.column)))
 	return &fileError{place + ": " + display.Escape(e.reason), wanted[form]}
 }
 
-// noPairs is the error of a file that has no pair.
+// noPairs returns the error for a file without a valid pair.
 func noPairs(name, form string, before []*pairError, failures int) error {
 	first := before[slices.IndexFunc(before, func(e *pairError) bool { return !e.harmless })]
 	whole := first.in(name, form)
@@ -244,7 +247,7 @@ func noPairs(name, form string, before []*pairError, failures int) error {
 	return whole
 }
 
-// Position names a place in a file as compilers do.
+// Position formats a position in a file as compilers do.
 func Position(file string, line, column int) string {
 	if column == 0 {
 		return fmt.Sprintf("%s:%d", file, line)
@@ -252,13 +255,14 @@ func Position(file string, line, column int) string {
 	return fmt.Sprintf("%s:%d:%d", file, line, column)
 }
 
-// Pair is one pair on its way into the store. A file's value is read by whoever writes it.
+// Pair is a key-value pair that is being imported. In a directory import, Value is empty and the
+// importer loads it from File.
 type Pair struct {
 	Key     []byte
 	Value   []byte
-	Expires time.Time // of the value; zero: it stays
-	File    string    // its name below the directory; empty when value is the value
+	Expires time.Time // zero if the value does not expire
+	File    string    // path relative to the imported directory, if any
 	Size    int64
 
-	Line, Column int // where a pair is in a file of pairs; column 0 is all of the line
+	Line, Column int // position in the input; Column 0 means the whole line
 }

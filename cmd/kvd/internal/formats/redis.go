@@ -13,8 +13,7 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// redisReader reads commands of Redis as redis-cli takes them, of which SET, SETEX and PSETEX make
-// a pair.
+// redisReader reads Redis commands in the syntax of redis-cli. It accepts SET, SETEX and PSETEX.
 type redisReader struct{ lines *lineReader }
 
 func (r *redisReader) next() (Pair, error) {
@@ -30,7 +29,7 @@ func (r *redisReader) next() (Pair, error) {
 	return it, nil
 }
 
-// parseSet returns the pair that a line with such a command writes, if that is done now.
+// parseSet returns the pair that the command in line would write at the time now.
 func parseSet(line []byte, now time.Time) (it Pair, err error) {
 	if !utf8.Valid(line) {
 		return it, errors.New(notText + `; write binary data as "\xff"`)

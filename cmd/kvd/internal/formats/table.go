@@ -17,35 +17,35 @@ import (
 	"kvd/cmd/kvd/internal/display"
 )
 
-// tableOptions say how a table is read where it does not say so itself.
+// tableOptions override the detection of a table's layout.
 type tableOptions struct {
-	columns   string // of keys and of values: names, or numbers from 1 where there is no header
+	columns   string // key and value columns: names, or numbers from 1 if there is no header
 	separator string
-	escapes   choice // without one, a backslash that can be an escape is an error
+	escapes   choice // if unset, a backslash that could start an escape is an error
 }
 
 const (
 	separators    = ",;\t|"
-	headerRowsMax = 20  // among which the header is looked for
-	sampleRowsMax = 100 // which a separator must fit where there is no header
+	headerRowsMax = 20  // rows that are searched for the header
+	sampleRowsMax = 100 // rows that are sampled to detect the separator
 )
 
-// tableReader reads a table, of which two columns are the pairs.
+// tableReader reads pairs from two columns of a table.
 type tableReader struct {
 	rows rowReader
 	columns
-	base64 [2]bool   // what the two columns hold
-	header [2]string // what it says of them
+	base64 [2]bool   // whether the key and the value column are base64
+	header [2]string // their names in the header
 	width  int       // of the header, or of the first row
 	begun  bool      // a row below the header was read
 	notes  []*pairError
 }
 
-// columns are the two of the keys and of the values.
+// columns selects the key column and the value column.
 type columns struct {
-	names    [2]string // empty for the usual ones
-	at       [2]int    // where they are, from 0
-	numbered bool      // they have no names: there is no header
+	names    [2]string // empty for "key" and "value"
+	at       [2]int    // zero-based indexes
+	numbered bool      // selected by number; there is no header
 }
 
 func parseColumns(s string) (c columns, err error) {
@@ -69,10 +69,10 @@ func parseColumns(s string) (c columns, err error) {
 	return c, nil
 }
 
-// saidSeparator is a first line that tells spreadsheets the separator.
+// saidSeparator matches the "sep=" line that declares the separator to spreadsheets.
 var saidSeparator = regexp.MustCompile(`(?i)^"?sep=([,;|\t])"?(\r\n?|\n)`)
 
-// openTable finds out how a table is written and reads its header.
+// openTable detects the separator of a table and reads its header.
 func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tableReader, error) {
 	c, err := parseColumns(o.columns)
 	if err != nil {
@@ -86,7 +86,7 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 	if said := saidSeparator.FindSubmatch(window); said != nil {
 		possible, firstLine = string(said[1]), 2
 		window = window[len(said[0]):]
-		_, _ = r.Discard(len(said[0])) // is in the buffer
+		_, _ = r.Discard(len(said[0])) // cannot fail after Peek
 	}
 	switch {
 	case o.separator != "":
@@ -120,7 +120,7 @@ func newTable(r *bufio.Reader, separator byte, c columns, escapes choice) *table
 	return &tableReader{columns: c, rows: newRowReader(newText(r), separator, escapes)}
 }
 
-// noTable is the error of a beginning that fits no separator, or several.
+// noTable returns the error for a sample that fits no separator, or more than one.
 func noTable(place string, window, fitting []byte, c columns) error {
 	if len(fitting) > 1 {
 		return &fileError{fmt.Sprintf("%s: ambiguous separator: %q or %q", place, fitting[0],
@@ -146,8 +146,8 @@ func noTable(place string, window, fitting []byte, c columns) error {
 		place, key, value, first), hint}
 }
 
-// fits reports whether the separator makes a table of a sample, the last row of which is cut off
-// unless it is the whole.
+// fits reports whether the sample forms a table with t's separator. Unless whole is set, the last
+// row of the sample is truncated.
 func (t *tableReader) fits(whole bool) bool {
 	if !t.numbered {
 		return !errors.Is(t.readHeader(), errNoHeader)
@@ -191,7 +191,7 @@ func (t *tableReader) readHeader() error {
 	return errNoHeader
 }
 
-// isHeader takes the last row for the header if it names both columns.
+// isHeader reports whether the current row names both columns, and if so adopts it as the header.
 func (t *tableReader) isHeader() (bool, error) {
 	for i, usual := range [2]string{"key", "value"} {
 		found := 0
@@ -254,7 +254,7 @@ func (t *tableReader) next() (Pair, error) {
 				reason: "the first row is a header; omit --columns, or select the columns by name"}
 		case first && isLine(t.rows.bytes):
 			continue
-		case !t.numbered && t.says(t.header[0], t.header[1]): // files put together
+		case !t.numbered && t.says(t.header[0], t.header[1]): // concatenated files
 			t.note("repeated header")
 			continue
 		}
@@ -262,25 +262,25 @@ func (t *tableReader) next() (Pair, error) {
 	}
 }
 
-// isLine reports whether a row is the line that some programs draw below the header.
+// isLine reports whether row is the rule that some programs draw below the header.
 func isLine(row []byte) bool {
 	return bytes.Contains(row, []byte("---")) && len(bytes.Trim(row, "-:+ ")) == 0
 }
 
-// blank reports whether the last row has nothing in it, as below the data of a spreadsheet.
+// blank reports whether the current row is empty, like those below the data in a spreadsheet.
 func (t *tableReader) blank() bool {
 	row := t.rows.bytes
 	return len(row) == 0 || len(t.rows.fields) == 1 && len(bytes.TrimSpace(row)) == 0
 }
 
-// says reports whether the last row has these words for key and value.
+// says reports whether the key and value columns of the current row contain these words.
 func (t *tableReader) says(key, value string) bool {
 	f := t.rows.fields
 	return len(f) > max(t.at[0], t.at[1]) && strings.EqualFold(string(f[t.at[0]]), key) &&
 		strings.EqualFold(string(f[t.at[1]]), value)
 }
 
-// pair makes a pair of the last row.
+// pair converts the current row to a pair.
 func (t *tableReader) pair() (Pair, error) {
 	fields := t.rows.fields
 	if t.width == 0 {

@@ -13,18 +13,18 @@ import (
 	"unicode/utf8"
 )
 
-// windowBytes is how much of a file is looked at before its first pair is read.
+// windowBytes is the length of the prefix from which a file's format is detected.
 const windowBytes = 64 << 10
 
 const (
-	byteOrderMark = "\ufeff" // what Windows tools put before UTF-8
+	byteOrderMark = "\ufeff" // Windows tools put it before UTF-8
 
 	notText = "invalid text encoding; specify --encoding (such as windows-1252) or save the file " +
 		"as UTF-8"
 )
 
-// Encodings are the values of --encoding: how the next character of each is read. One that is no
-// character is noRune.
+// Encodings maps each value of --encoding to a function that decodes the next character. It returns
+// noRune for an invalid one.
 var Encodings = map[string]func(*bufio.Reader) (rune, error){
 	"utf-8":        nil, // needs no conversion
 	"utf-16le":     func(r *bufio.Reader) (rune, error) { return utf16Rune(r, 0, 1) },
@@ -34,9 +34,9 @@ var Encodings = map[string]func(*bufio.Reader) (rune, error){
 
 const noRune rune = -1
 
-// openText returns a file of text as UTF-8 without a byte order mark. It unpacks gzip and refuses
-// what is known by its first bytes to be no text. Whatever is no character of the encoding becomes
-// a byte that is not UTF-8, for whoever reads it can tell the place.
+// openText returns the content of in as UTF-8 without a byte order mark. It decompresses gzip and
+// rejects known binary formats. An invalid character becomes a byte that is invalid in UTF-8, so
+// that the format's reader can report its position.
 func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error) {
 	r := bufio.NewReaderSize(in, windowBytes)
 	start, err := startOf(r)
@@ -69,7 +69,7 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 	return r, err
 }
 
-// unzipped is what is in a file of gzip.
+// unzipped reads a gzip stream and reports truncation with a clear error.
 type unzipped struct{ r *gzip.Reader }
 
 func (u unzipped) Read(p []byte) (int, error) {
@@ -80,7 +80,7 @@ func (u unzipped) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// startOf returns the first bytes of a file, of which a short one has fewer.
+// startOf returns up to 16 bytes from the start of r without consuming them.
 func startOf(r *bufio.Reader) ([]byte, error) {
 	start, err := r.Peek(16)
 	if errors.Is(err, io.EOF) {
@@ -95,8 +95,8 @@ func marked(start []byte) bool {
 		bytes.HasPrefix(start, []byte("\xff\xfe")) || bytes.HasPrefix(start, []byte("\xfe\xff"))
 }
 
-// encodingOf tells UTF-16 by its byte order mark, or by the zero byte of a first character that is
-// ASCII. An encoding of one byte a character is told by nothing.
+// encodingOf detects UTF-16 by its byte order mark, or by the zero byte of a leading ASCII
+// character. Single-byte encodings cannot be detected.
 func encodingOf(start []byte) string {
 	switch {
 	case len(start) < 2:
@@ -108,7 +108,7 @@ func encodingOf(start []byte) string {
 	return "utf-8"
 }
 
-// Signs by which a file that is no text is known, and the command that makes text of it.
+// binaries lists the magic numbers of binary formats, and the commands that extract their text.
 var binaries = []struct{ sign, form, command string }{
 	{"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"},
 	{"\xfd7zXZ\x00", "compressed with xz", "xz -dc"},
@@ -134,7 +134,7 @@ func refuseBinary(name string, start []byte) error {
 	return nil
 }
 
-// through is the command line that imports a file as another program translates it.
+// through returns a command line that pipes a file through command into kvd import.
 func through(command, name string) string {
 	if name != "stdin" {
 		command += " " + name
@@ -142,12 +142,12 @@ func through(command, name string) string {
 	return command + " | kvd import -"
 }
 
-// decoder is a file of another encoding as UTF-8.
+// decoder converts another encoding to UTF-8.
 type decoder struct {
 	r     *bufio.Reader
 	next  func(*bufio.Reader) (rune, error)
 	space [utf8.UTFMax]byte
-	rest  []byte // of the last character, for which there was no room
+	rest  []byte // the part of the last character that did not fit
 }
 
 func (d *decoder) Read(p []byte) (int, error) {
@@ -156,7 +156,7 @@ func (d *decoder) Read(p []byte) (int, error) {
 	for n < len(p) && (n == 0 || d.r.Buffered() > 0) {
 		c, err := d.next(d.r)
 		if err != nil && n > 0 {
-			break // it comes again
+			break // the next Read repeats the error
 		}
 		if err != nil {
 			return 0, err
@@ -173,7 +173,7 @@ func (d *decoder) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// utf16Rune reads a character of UTF-16, of whose units low and high are the places of the bytes.
+// utf16Rune reads one UTF-16 character. low and high are the byte offsets within a code unit.
 func utf16Rune(r *bufio.Reader, low, high int) (rune, error) {
 	unit, err := r.Peek(2)
 	if len(unit) == 1 && errors.Is(err, io.EOF) {
@@ -214,7 +214,7 @@ func windows1252Rune(r *bufio.Reader) (rune, error) {
 	return rune(b), err
 }
 
-// text is a file of UTF-8 that knows where it is.
+// text is a UTF-8 reader that tracks its line and column.
 type text struct {
 	r            *bufio.Reader
 	line, column int // of the next character, from 1
@@ -229,7 +229,7 @@ func (t *text) read() (byte, error) {
 		return 0, err
 	}
 	switch {
-	case b == '\n' && t.afterReturn: // one line end
+	case b == '\n' && t.afterReturn: // \r\n is one line ending
 	case b == '\n', b == '\r':
 		t.line++
 		t.column = 1
@@ -240,10 +240,11 @@ func (t *text) read() (byte, error) {
 	return b, nil
 }
 
-// until reads what is in memory up to the first of the bytes that are marked in stops, of which the
-// ends of a line are two. It returns it until the next call, and is faster than read.
+// until consumes the buffered bytes up to the first one that is marked in stops, which must include
+// both line endings. The result is valid until the next call. It is faster than repeated calls to
+// read.
 func (t *text) until(stops *[256]bool) []byte {
-	buffered, _ := t.r.Peek(t.r.Buffered()) // is there
+	buffered, _ := t.r.Peek(t.r.Buffered()) // cannot fail
 	n := 0
 	for n < len(buffered) && !stops[buffered[n]] {
 		n++
@@ -251,12 +252,12 @@ func (t *text) until(stops *[256]bool) []byte {
 	if n > 0 {
 		t.column += utf8.RuneCount(buffered[:n])
 		t.afterReturn = false
-		_, _ = t.r.Discard(n) // is there
+		_, _ = t.r.Discard(n) // cannot fail
 	}
 	return buffered[:n]
 }
 
-// stopsAt marks bytes for until.
+// stopsAt returns the stops for until: the given bytes and the line endings.
 func stopsAt(bytes string) (stops [256]bool) {
 	for _, b := range []byte(bytes + "\r\n") {
 		stops[b] = true
@@ -272,7 +273,7 @@ func (t *text) peek() (byte, error) {
 	return b[0], nil
 }
 
-// newlines is a file in which every line ends with \n, whether that was \n, \r\n or \r.
+// newlines converts the line endings \r\n and \r to \n.
 type newlines struct {
 	r           io.Reader
 	afterReturn bool

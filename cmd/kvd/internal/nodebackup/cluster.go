@@ -19,7 +19,7 @@ import (
 // Run does the background work of backups until ctx ends: it follows the schedule, publishes the
 // node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
 func (b *Manager) Run(ctx context.Context, flags Schedule) {
-	if b.turn.TryLock() { // what a process left that was killed amid a backup takes room
+	if b.turn.TryLock() { // free the space of a checkpoint left by a killed process
 		if err := os.RemoveAll(b.checkpointDir()); err != nil {
 			b.log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
 		}
@@ -69,8 +69,8 @@ func (b *Manager) suspendCopy(flags Schedule) {
 	b.suspended = url
 }
 
-// settings returns those of the cluster, with the suspension of suspendCopy until the operator has
-// set a destination.
+// settings returns the cluster-wide settings. It adds the suspension of suspendCopy until the
+// operator has set a backup location.
 func (b *Manager) settings() ring.Settings {
 	settings := b.cluster.Settings()
 	b.mu.Lock()
@@ -95,7 +95,7 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if s.url != b.scheduled { // the status must not tell of another location
+	if s.url != b.scheduled { // the status must not describe another location
 		if b.scheduled != "" || b.status.URL != s.url {
 			b.status, b.failedAt = status.Backup{}, time.Time{}
 		}
@@ -186,7 +186,7 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 	defer to.Close()
 	if self, members := b.names(); len(members) > 1 {
 		a := announcement{moment, self}
-		_ = a.write(ctx, to) // the backup does without it, and reports a store that fails
+		_ = a.write(ctx, to) // optional; save reports a failing store
 		defer a.withdraw(ctx, to)
 	}
 	if _, err := b.save(ctx, s.url, moment); err != nil || s.keep == 0 {

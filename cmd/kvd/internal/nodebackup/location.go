@@ -10,7 +10,8 @@ import (
 	"kvd/lsm/tier/tierurl"
 )
 
-// StoreURL is the URL of an object store as it was typed: a directory may be relative.
+// StoreURL validates the URL of an object store that a user gave, and makes a directory path
+// absolute.
 func StoreURL(typed string) (string, error) {
 	if typed != "" && !strings.Contains(typed, "://") {
 		return filepath.Abs(typed)
@@ -21,13 +22,13 @@ func StoreURL(typed string) (string, error) {
 	return typed, nil
 }
 
-// OpenStore opens a store of backups from here, with the keys of this user.
+// OpenStore opens an existing backup location with the credentials of this process.
 func OpenStore(typed string) (tier.Store, error) {
 	url, err := StoreURL(typed)
 	if err != nil {
 		return nil, err
 	}
-	if dir := strings.TrimPrefix(url, "file://"); filepath.IsAbs(dir) { // else it would be made
+	if dir := strings.TrimPrefix(url, "file://"); filepath.IsAbs(dir) { // Open would create it
 		if _, err := os.Stat(dir); err != nil {
 			return nil, err
 		}

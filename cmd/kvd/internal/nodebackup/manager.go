@@ -25,24 +25,24 @@ import (
 	"kvd/replication/server"
 )
 
-// Manager saves the database of a node that serves, and tracks whether the backups are
-// complete. It is the replication.Backups of the node.
+// Manager backs up the database of a running node and tracks whether the backups are complete. It
+// implements replication.Backups.
 type Manager struct {
 	db      *lsm.DB
 	node    *replication.Node
 	cluster *replication.Cluster // nil for a standalone node
 	data    string
-	tier    tier.Store // of the node; nil if it has none
+	tier    tier.Store // the node's object store; nil if it has none
 	log     *slog.Logger
 
-	turn sync.Mutex // of the one backup at a time
+	turn sync.Mutex // held during a backup, so that only one runs at a time
 
 	mu        sync.Mutex
-	every     time.Duration // of the schedule; 0 without one
+	every     time.Duration // the schedule's period; 0 without a schedule
 	status    status.Backup
 	show      *backup.Progress // of the backup in progress, nil without one
-	started   time.Time        // when the node did
-	database  string           // its ID as parts have it; "" until it is known
+	started   time.Time        // when Run was called
+	database  string           // the database ID as in Part; "" until it is known
 	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
 	listErr   string           // why the store of the schedule could not be listed last time
 	awaited   awaitedBackup
@@ -53,7 +53,7 @@ type Manager struct {
 	made, failed uint64
 }
 
-// NewManager returns the backups of an open node.
+// NewManager returns the Manager of an open node.
 func NewManager(c server.Components, log *slog.Logger) *Manager {
 	return &Manager{db: c.DB, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
 		tier: c.Config.Engine.Tier.Store, log: log}
@@ -85,7 +85,7 @@ type awaitedBackup struct {
 	moment, saved time.Time
 }
 
-// Report is what a backup of one node has done.
+// Report summarizes the backup of one node.
 type Report struct {
 	Node    string    `json:"node"`
 	Moment  time.Time `json:"moment"`
@@ -93,7 +93,7 @@ type Report struct {
 	Bytes   int64     `json:"bytes"`
 	Sent    int64     `json:"sent_bytes"`
 	Seconds float64   `json:"seconds"`
-	Damaged []string  `json:"damaged,omitempty"` // tables that are so in the backup, too
+	Damaged []string  `json:"damaged,omitempty"` // SSTables that were saved corrupt
 }
 
 // SavedPart is the response of a node to a request for a backup.
@@ -111,7 +111,7 @@ const StandaloneName = "node"
 
 var errBackingUp = errors.New("a backup is already in progress on this node; wait for it to finish")
 
-// Save saves the database into the object store at url. It is for a client that waits.
+// Save backs up the database to the object store at url, for a client that waits for the result.
 func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, error) {
 	if err := checkMoment(ctx, url, moment); err != nil {
 		return nil, err
@@ -160,7 +160,7 @@ func checkMoment(ctx context.Context, url string, moment time.Time) error {
 // save writes the part of this node, and then lists the backup that it belongs to.
 func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 	r SavedPart, err error) {
-	if err := tierurl.Check(url); err != nil { // before it is logged: it may have a secret in it
+	if err := tierurl.Check(url); err != nil { // before logging it, since it may contain a secret
 		return r, err
 	}
 	if !b.turn.TryLock() {
@@ -199,7 +199,8 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
 		return nil, err
 	}
-	if err := os.RemoveAll(from.Dir); err != nil { // it could not be removed the last time
+	// the previous backup may have failed to remove it
+	if err := os.RemoveAll(from.Dir); err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
@@ -220,7 +221,7 @@ func (b *Manager) setDatabase(id uint64) {
 	b.database = fmt.Sprintf("%016x", id)
 }
 
-// checkpointDir has what is being saved.
+// checkpointDir returns the directory of the checkpoint that is being uploaded.
 func (b *Manager) checkpointDir() string { return filepath.Join(b.data, "backup-checkpoint") }
 
 // list returns the backups in a store from a moment on, and updates the status from them.
@@ -308,7 +309,7 @@ func takeProgress(s *status.Backup, show *backup.Progress) {
 	s.Total, s.Done, s.Sent = show.Total.Load(), show.Done.Load(), show.Sent.Load()
 }
 
-// Status returns a Backup, or nil if the node has neither made a backup nor a schedule.
+// Status returns a status.Backup, or nil if the node has no schedule and has made no backup.
 func (b *Manager) Status() any {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -334,5 +335,6 @@ func DataHolders(members []ring.Member) (names []string) {
 	return names
 }
 
-// Timeout bounds the backup of a node, which gives up by itself.
+// Timeout bounds the wait for a node's backup. It is generous because the node detects failures
+// itself.
 const Timeout = 4 * 24 * time.Hour

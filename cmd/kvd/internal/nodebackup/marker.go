@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 )
 
-// Markers are small files beside the database. They are in no checkpoint or backup, and older
-// versions ignore them.
+// Markers are small files in the data directory. Checkpoints and backups do not include them, and
+// older versions ignore them.
 const (
-	// suspendedMarker has the --backup URL of a node that was started on a restored copy.
+	// suspendedMarker holds the --backup URL of a node that was started on a restored copy.
 	suspendedMarker = "backup-suspended"
 )
 

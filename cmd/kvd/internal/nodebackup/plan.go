@@ -13,7 +13,7 @@ import (
 // The nodes of a cluster coordinate a scheduled backup through the store alone. Each saves its part
 // at the start of a period, and polls the store until the period has a complete backup. A node that
 // is too late to add its part begins a new backup, which the others find and complete. So that they
-// find it in time, a node announces a part before it uploads it: see backupannounce.go.
+// find it in time, a node announces a part before it uploads it: see announce.go.
 
 const (
 	// backupOnTime replaces BackupWindow where a late checkpoint is not safe, or not needed.
@@ -23,7 +23,7 @@ const (
 	DefaultPeriod = 24 * time.Hour
 )
 
-// backupState is what a store has of one backup, as one node sees it.
+// backupState is the state of one backup in the store, as one node sees it.
 type backupState struct {
 	moment   time.Time
 	missing  []string // nodes without a readable part
@@ -97,9 +97,9 @@ func (s Schedule) asSettings() ring.Settings {
 	}
 }
 
-// InCluster returns the schedule of a node with the flags s. Each value comes from the settings of
-// the cluster, else from the node's own flags if it has --backup, else from the flags that another
-// node has published. The url is empty if no backups are scheduled.
+// inCluster returns the schedule of a member with the flags s. Each value comes from the
+// cluster-wide settings, else from the node's own flags if it has --backup, else from the flags
+// that another node has published. The url is empty if no backups are scheduled.
 func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 	flags := cluster
 	if s.url != "" {

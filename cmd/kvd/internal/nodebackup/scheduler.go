@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/status"
 )
 
-// Schedule are a backup schedule: that of a node's flags, or the one in force.
+// Schedule is a backup schedule, either as given by a node's flags or as in force.
 type Schedule struct {
 	url   string
 	every time.Duration
@@ -53,7 +53,7 @@ type scheduledNode interface {
 	saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error
 }
 
-// backupScheduler makes the scheduled backups of one node: see backupplan.go.
+// backupScheduler makes the scheduled backups of one node. plan.go describes the protocol.
 type backupScheduler struct {
 	node  scheduledNode
 	flags Schedule
@@ -66,7 +66,8 @@ type backupScheduler struct {
 }
 
 const (
-	// The time between two attempts, or two polls of the store, grows from the first to the second.
+	// The interval between attempts or polls of the store grows from backupPollMin to
+	// backupPollMax.
 	backupPollMin = time.Second
 	backupPollMax = time.Minute
 
@@ -74,7 +75,7 @@ const (
 	backupPeriodsListed = 10
 )
 
-// pollDelay is the time until the next poll for something that has been awaited for so long.
+// pollDelay returns the time until the next poll, given the time waited so far.
 func pollDelay(waited time.Duration) time.Duration {
 	return min(max(waited/2, backupPollMin), backupPollMax)
 }

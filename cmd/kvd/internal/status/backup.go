@@ -11,9 +11,9 @@ import (
 	"kvd/replication"
 )
 
-// Backup is what a node reports of its backups.
+// Backup is the backup status that a node reports.
 type Backup struct {
-	URL     string `json:"url"` // of the one in progress, or the last
+	URL     string `json:"url"` // of the running backup, or else the last one
 	Running bool   `json:"running"`
 	Total   int64  `json:"total_bytes"`
 	Done    int64  `json:"done_bytes"`
@@ -54,8 +54,8 @@ func (s *Backup) String() string {
 	return text + "; destination " + s.URL
 }
 
-// BackupIssues reports a cluster whose latest backup is incomplete, unless the missing parts are
-// being saved, and a suspended schedule. nodes are those that responded.
+// BackupIssues reports a suspended schedule, and an incomplete latest backup unless its missing
+// parts are being saved. nodes are the nodes that responded.
 func BackupIssues(nodes map[replication.NodeID]*Node) (all []Issue) {
 	var latest *Backup // the view of the latest incomplete backup that has the most parts
 	var complete time.Time

@@ -14,7 +14,7 @@ import (
 // readings are used, so the clock of this machine does not matter.
 type ClockReading struct{ Offset, Uncertainty time.Duration }
 
-// ReadClock evaluates a time that a node has read between sent and received.
+// ReadClock estimates the offset of a node that read the time theirs between sent and received.
 func ReadClock(theirs, sent, received time.Time) ClockReading {
 	uncertainty := received.Sub(sent) / 2
 	return ClockReading{theirs.Sub(sent.Add(uncertainty)), uncertainty}
@@ -23,9 +23,9 @@ func ReadClock(theirs, sent, received time.Time) ClockReading {
 // maxClockSkew is the tolerance that the nodes apply among themselves.
 const maxClockSkew = time.Second
 
-// ClockIssues are nodes whose clocks disagree with the others. Nodes compare their clocks only
-// once the cluster uses expiry, but last-writer-wins depends on them too, so the readings of this
-// machine are checked as well.
+// ClockIssues reports nodes whose clocks disagree with the others. Nodes compare their clocks only
+// once the cluster uses expiry, but last-writer-wins depends on them too, so the readings in Clocks
+// are checked as well.
 func (v *Cluster) ClockIssues() (all []Issue) {
 	readings := slices.SortedFunc(maps.Values(v.Clocks), func(a, b ClockReading) int {
 		return cmp.Compare(a.Offset, b.Offset)

@@ -15,20 +15,20 @@ import (
 	"kvd/replication/wire"
 )
 
-// Cluster is what can be seen of a cluster from outside at one moment.
+// Cluster is a snapshot of a cluster as seen by a client.
 type Cluster struct {
-	Ring       *replication.Ring // as the node that was reached sees it
+	Ring       *replication.Ring // as seen by the node that was reached
 	Members    *wire.ClusterMembers
-	MembersErr error                        // why members is nil; nil for a fixed list
-	Nodes      map[replication.NodeID]*Node // of those that have answered
-	Errs       map[replication.NodeID]error // why others have not
+	MembersErr error                        // why Members is nil; nil for a fixed list
+	Nodes      map[replication.NodeID]*Node // the nodes that responded
+	Errs       map[replication.NodeID]error // why the others did not
 	Clocks     map[replication.NodeID]ClockReading
 	Probes     map[replication.NodeID]error // the result of a quorum read through each node
 	Now        time.Time
 }
 
-// Health returns what a node reports about itself. It is nil if the node has not answered, or runs
-// a version that does not report it.
+// Health returns the health that a node reports. It is nil if the node did not respond or runs a
+// version that does not report it.
 func (v *Cluster) Health(id replication.NodeID) *replication.NodeHealth {
 	if s := v.Nodes[id]; s != nil {
 		return s.Health
@@ -39,7 +39,8 @@ func (v *Cluster) Health(id replication.NodeID) *replication.NodeHealth {
 // probeKey is read, and never written, to see whether a node can coordinate a request.
 const probeKey = "kvd-health-probe"
 
-// viewCluster queries all nodes of a cluster concurrently. Silent nodes take half of the time.
+// viewCluster queries all nodes of a cluster concurrently. It waits for unresponsive nodes for at
+// most half of the remaining time.
 func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 	c *replication.ClusterClient) (*Cluster, error) {
 	r, err := n.Client().Ring(ctx)
@@ -61,7 +62,7 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 	conns := QueryNodes(statusCtx, env, v, n)
 	defer CloseConnections(conns, n)
 	members.Wait()
-	if v.Now = time.Now(); len(v.quorumIssues()) == 0 { // else the reads would only time out
+	if v.Now = time.Now(); len(v.quorumIssues()) == 0 { // otherwise the reads would time out
 		probeCtx, cancel := cli.HalfDeadline(ctx)
 		defer cancel()
 		v.Probes = probeNodes(probeCtx, conns)
@@ -69,8 +70,8 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 	return v, nil
 }
 
-// QueryNodes fills a view with the status of each member of its ring, and returns the connections
-// to those that have answered. It reuses the connection to n, which may be nil.
+// QueryNodes fills v with the status of each member of its ring, and returns the connections to
+// those that responded. It reuses the connection of n, which may be nil.
 func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 	n *cli.Connection) map[replication.NodeID]*netquic.Client {
 	v.Nodes, v.Errs = map[replication.NodeID]*Node{}, map[replication.NodeID]error{}
@@ -116,8 +117,8 @@ func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 	return conns
 }
 
-// CheckResponder fails if the node that answered at a member's address is not that member of the
-// cluster that r describes. What r does not state is not compared.
+// CheckResponder returns an error if the node that responded at a member's address is not that
+// member of the cluster that r describes. Fields that r leaves empty are not compared.
 func CheckResponder(s *Node, id replication.NodeID, r *wire.Ring) error {
 	switch {
 	case s.Cluster == nil:
@@ -142,7 +143,7 @@ func CloseConnections(conns map[replication.NodeID]*netquic.Client, n *cli.Conne
 	}
 }
 
-// probeNodes has each node coordinate a quorum read. That finds a node that refuses requests for a
+// probeNodes makes each node coordinate a quorum read, to detect a node that rejects requests for a
 // reason that its status does not show.
 func probeNodes(ctx context.Context,
 	conns map[replication.NodeID]*netquic.Client) map[replication.NodeID]error {
@@ -164,8 +165,8 @@ func probeNodes(ctx context.Context,
 	return results
 }
 
-// ClusterFromGossip is what a node knows of its cluster without asking the others: those that it
-// hears are taken to be well.
+// ClusterFromGossip returns the Cluster as one node sees it without querying the others. Members
+// that its failure detector does not consider down are assumed to be healthy.
 func ClusterFromGossip(own *Node, m *wire.ClusterMembers, now time.Time) *Cluster {
 	v := &Cluster{Ring: own.Cluster, Members: m, Now: now,
 		Nodes: map[replication.NodeID]*Node{own.Cluster.Self: own}}

@@ -12,20 +12,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// Issues are what is wrong anywhere in the cluster.
+// Issues returns all health issues of the cluster.
 func (v *Cluster) Issues() []Issue {
-	if restored := v.restoredIssues(); restored != nil { // all else follows from it
+	if restored := v.restoredIssues(); restored != nil { // it causes all other issues
 		return append(restored, v.silentNodes()...)
 	}
 	return append(v.lastingIssues(), v.passingIssues()...)
 }
 
-// passingIssues are usually over within a second or two of a restart or a change of members.
+// passingIssues returns the issues that usually clear within a second or two of a restart or a
+// membership change.
 func (v *Cluster) passingIssues() []Issue {
 	return append(v.MissedWriteIssues(), v.voterChangeIssues()...)
 }
 
-// lastingIssues are all others.
+// lastingIssues returns all issues that are not in passingIssues.
 func (v *Cluster) lastingIssues() []Issue {
 	all := slices.Concat(v.quorumIssues(), v.silentNodes(), v.ReplicaIssues())
 	for _, m := range v.Ring.Members {
@@ -48,8 +49,8 @@ func (v *Cluster) lastingIssues() []Issue {
 		v.zoneIssues(), BackupIssues(v.Nodes), v.probeIssues())
 }
 
-// IsUp reports whether a node serves: it says so, or the node that was reached hears it. That one
-// takes some seconds to notice an end.
+// IsUp reports whether a node is serving, according to its own status or else to the failure
+// detector of the node that was reached. The detector takes a few seconds to notice a failure.
 func (v *Cluster) IsUp(id replication.NodeID) bool {
 	if s := v.Nodes[id]; s != nil {
 		return !s.Draining
@@ -64,9 +65,9 @@ func (v *Cluster) takesWrites(id replication.NodeID) bool {
 	return v.IsUp(id) && (s == nil || s.Engine.State == "healthy")
 }
 
-// corruptionIssues are damaged tables of a node. Its directory may be emptied only while all others
-// that have copies of what it has are sound: a write that was acknowledged may be on one of them
-// alone.
+// corruptionIssues reports the corrupt SSTables of a node. It advises wiping the node only if all
+// other replicas of its partitions are known to be intact, because an acknowledged write may exist
+// on just one of them.
 func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 	s := v.Nodes[id]
 	if s.Engine.Damaged == 0 {
@@ -83,7 +84,7 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 				holds = true
 			case v.IsUp(other) && isSound:
 				readable++
-				known = known && x != nil && x.Cluster != nil // it was asked itself
+				known = known && x != nil && x.Cluster != nil // it reported its own status
 			default:
 				known = false
 			}
@@ -105,7 +106,7 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 	return []Issue{CorruptionIssue(string(id), s, bad, do)}
 }
 
-// silentNodes are members that did not answer.
+// silentNodes reports the members that did not respond.
 func (v *Cluster) silentNodes() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		name := string(m.ID)
@@ -124,8 +125,8 @@ func (v *Cluster) silentNodes() (all []Issue) {
 	return all
 }
 
-// unaskedNode is a node that others hear, and that could not be asked from here. Who knows the key
-// of one node only cannot ask others, and nothing is wrong with these.
+// unaskedNode reports a node that its peers consider alive but that this client could not query. A
+// client that trusts the key of only one node cannot query the others, which is not an issue.
 func (v *Cluster) unaskedNode(m *wire.RingMember) []Issue {
 	err := v.Errs[m.ID]
 	_, isOther := errors.AsType[*netquic.PinMismatchError](err)
@@ -150,7 +151,7 @@ func (v *Cluster) isGivenUp(id replication.NodeID) bool {
 // checkNetwork is the advice when running nodes cannot reach each other.
 const checkNetwork = "check that the network passes UDP between the nodes in both directions"
 
-// peerIssues are those that a node has with others.
+// peerIssues reports the unreachable peers and the hint backlog of the node whose ring is r.
 func (v *Cluster) peerIssues(r *replication.Ring) (all []Issue) {
 	self, unheard := string(r.Self), []string(nil)
 	for _, m := range r.Members {

@@ -11,7 +11,7 @@ import (
 	"kvd/replication"
 )
 
-// Severity is how bad a trouble is, in the words of monitoring.
+// Severity is the severity of an Issue, named as in monitoring systems.
 type Severity string
 
 const (
@@ -19,22 +19,22 @@ const (
 	Critical Severity = "critical" // some data cannot be read or written
 )
 
-// Issue is something that an operator has to mend.
+// Issue is a problem that needs an operator's attention, with a suggested fix.
 type Issue struct {
 	Severity Severity `json:"severity"`
-	Node     string   `json:"node,omitempty"` // that it is about, if it is about one
+	Node     string   `json:"node,omitempty"` // the affected node, if there is one
 	What     string   `json:"what"`
 	Do       string   `json:"do"`
 }
 
 func (t Issue) String() string { return t.What + ": " + t.Do }
 
-// StandaloneTitle is what a node by itself is called among troubles; others have names.
+// StandaloneTitle is the name of a standalone node in issues, since it has no ID.
 const StandaloneTitle = "the node"
 
-// NodeIssues are those that a node tells of itself. What it cannot do others make up for in a
-// cluster, so there only a warning comes of it. Of damage the other nodes have more to say: see
-// Cluster.corruptionIssues.
+// NodeIssues returns the issues in a node's own status. For a cluster member they are only
+// warnings, because other replicas can serve its data. Corruption on a member depends on the state
+// of the other nodes, and is reported by Cluster.corruptionIssues.
 func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 	worst, m := Critical, &s.Engine
 	if s.Cluster != nil {
@@ -82,10 +82,10 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 // EngineState formats the state of a node's engine for display.
 func EngineState(state string) string { return display.Escape(cli.ServerPrefixes.Replace(state)) }
 
-// diskLeast is what compactions may take for a while, however small the data are.
+// diskLeast is the free space that compactions may need temporarily, even for a small database.
 const diskLeast = 1.5e9
 
-// useBackup is what to do about damage when there is no other copy.
+// useBackup is the advice for corruption when there is no other replica.
 const useBackup = "restore a backup, or stop the node and copy the readable data to a new " +
 	"directory with kvd debug salvage"
 
@@ -94,8 +94,8 @@ func CorruptionIssue(name string, s *Node, bad Severity, do string) Issue {
 		display.Plural(s.Engine.Damaged, "corrupt SSTable")), do}
 }
 
-// LocalBytes is what the tables of a node take on its disk: not what is in an object store, or
-// still in a backup.
+// LocalBytes returns the size of a node's SSTables on its local disk. It excludes data in an object
+// store and data that a restore has not downloaded yet.
 func LocalBytes(m *lsm.Metrics) int64 {
 	n := -int64(m.Tier.Bytes + m.Restore.Bytes)
 	for _, l := range m.Levels {
@@ -104,7 +104,7 @@ func LocalBytes(m *lsm.Metrics) int64 {
 	return max(n, 0)
 }
 
-// mendWrites says what to do for an engine that takes no writes, by the text of its error.
+// mendWrites returns the advice for an engine that rejects writes, based on the text of its state.
 func mendWrites(state string) string {
 	switch {
 	case strings.Contains(state, lsm.ErrDiskFull.Error()):
@@ -115,8 +115,8 @@ func mendWrites(state string) string {
 	return "check its log for the cause, fix it, and restart the node"
 }
 
-// certificateIssues says that a node's certificate is to be renewed; end is zero if it has none
-// that expires.
+// certificateIssues reports a certificate that is due for renewal. end is its expiry time, or zero
+// if it does not expire.
 func certificateIssues(name string, end, now time.Time) []Issue {
 	left := end.Sub(now)
 	if end.IsZero() || left > renewalNotice {
@@ -131,8 +131,7 @@ func certificateIssues(name string, end, now time.Time) []Issue {
 		"certificate within a minute, without a restart"}}
 }
 
-// IdentityIssues are nodes of a cluster that are not taken for what they are, as one of them sees
-// it.
+// IdentityIssues reports duplicate node IDs, and peers that reject the node whose ring is r.
 func IdentityIssues(r *replication.Ring) (all []Issue) {
 	var refusing []string
 	for _, m := range r.Members {

@@ -9,7 +9,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// restoredIssues says that the cluster was restored from copies and serves nothing yet.
+// restoredIssues reports a cluster that was restored from copies and has not been recovered yet.
 func (v *Cluster) restoredIssues() []Issue {
 	var restored []replication.NodeID
 	for _, m := range v.Ring.Members {
@@ -26,7 +26,7 @@ func (v *Cluster) restoredIssues() []Issue {
 		"start all restored nodes, then run kvd node recover"}}
 }
 
-// voters returns the number of voters, those that do not answer, and those with a new disk.
+// voters returns the number of voters, those that are down, and those that have a new disk.
 func (v *Cluster) voters() (n int, down, newDisk []replication.NodeID) {
 	if v.Members == nil {
 		return 0, nil, nil
@@ -45,7 +45,7 @@ func (v *Cluster) voters() (n int, down, newDisk []replication.NodeID) {
 	return n, down, newDisk
 }
 
-// voterIssues says that no majority of the voters is left to change the topology.
+// voterIssues reports that no majority of the voters is available to change the topology.
 func (v *Cluster) voterIssues() []Issue {
 	n, down, newDisk := v.voters()
 	switch {
@@ -67,8 +67,8 @@ func (v *Cluster) voterIssues() []Issue {
 		"restart the voters; if they are permanently lost, use kvd node recover"}}
 }
 
-// voterChangeIssues says that the voters are being changed. Losing one more disk before that ends
-// could cost the majority.
+// voterChangeIssues reports a change of the voters in progress. Losing another disk before it
+// completes could cost the majority.
 func (v *Cluster) voterChangeIssues() (all []Issue) {
 	if len(v.voterIssues()) > 0 {
 		return nil
@@ -93,8 +93,8 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 	return all
 }
 
-// StuckMoves returns the report of the node that coordinates rebalancing. Two nodes can take
-// themselves for that; the first one counts.
+// StuckMoves returns the stuck moves that the rebalance coordinator reports. If two nodes consider
+// themselves the coordinator, the first one is used.
 func (v *Cluster) StuckMoves() []replication.StuckMove {
 	for _, m := range v.Ring.Members {
 		if h := v.Health(m.ID); h != nil && len(h.StuckMoves) > 0 {
@@ -104,7 +104,7 @@ func (v *Cluster) StuckMoves() []replication.StuckMove {
 	return nil
 }
 
-// stuckIssues name the nodes that keep partitions from moving.
+// stuckIssues reports the nodes that block partition moves.
 func (v *Cluster) stuckIssues() (all []Issue) {
 	for _, s := range v.StuckMoves() {
 		all = append(all, v.StuckIssue(s))
@@ -132,8 +132,8 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 // watchMoves is the advice while a change of the topology makes normal progress.
 const watchMoves = "wait for it to finish; kvd node watch shows the progress"
 
-// moveIssues are about partitions that are not yet where they belong. An orderly move is reported
-// too, because a healthy result tells the operator that the next node may be taken.
+// moveIssues reports partitions that are moving or under-replicated. A normal move is reported too,
+// because a healthy result tells the operator that it is safe to take down the next node.
 func (v *Cluster) moveIssues() (all []Issue) {
 	add := func(do, format string, args ...any) {
 		all = append(all, Issue{Severity: Warning, What: fmt.Sprintf(format, args...), Do: do})

@@ -19,10 +19,10 @@ func Copies(n int, bytes int64) string {
 	return text
 }
 
-// MoveRate is how fast copies are made, as two looks at the moves tell; zero if that is not known.
-type MoveRate struct{ copies, Bytes float64 } // a second
+// MoveRate is the streaming rate of a rebalance. The zero value means that it is unknown.
+type MoveRate struct{ copies, Bytes float64 } // per second
 
-// RateBetween tells it from what was left at two looks.
+// RateBetween computes the rate from two progress reports that are d apart.
 func RateBetween(before, after ring.Progress, d time.Duration) MoveRate {
 	if d <= 0 || after.Copies >= before.Copies {
 		return MoveRate{}
@@ -31,7 +31,7 @@ func RateBetween(before, after ring.Progress, d time.Duration) MoveRate {
 		max(0, float64(before.Bytes-after.Bytes)) / d.Seconds()}
 }
 
-// Left is how long so much takes, 0 if that is not known.
+// Left estimates the time to stream the given amount. It returns 0 if the rate is unknown.
 func (r MoveRate) Left(copies int, bytes int64) time.Duration {
 	seconds := 0.0
 	switch {
@@ -51,7 +51,7 @@ func (r MoveRate) Time(copies int, bytes int64) string {
 	return fmt.Sprintf(" (about %v at the current rate)", d)
 }
 
-// DescribeMoves says in a line what is under way, "" if nothing is.
+// DescribeMoves summarizes the rebalance in one line. It returns "" if there is none.
 func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
 	left := m.Progress
 	if left.Partitions == 0 {
@@ -71,13 +71,13 @@ func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
 	switch {
 	case m.Paused:
 		text += "; paused (to resume, run: kvd node resume)"
-	case m.Waits != "" && r.copies == 0: // else it only says what is being copied
+	case m.Waits != "" && r.copies == 0: // otherwise Waits only names the current transfer
 		text += "; waiting: " + m.Waits
 	}
 	return text
 }
 
-// AwaitedNode says what to do about a node that moves wait for, "" if there is none.
+// AwaitedNode returns the advice for a down node that blocks moves, or "" if there is none.
 func AwaitedNode(m *wire.ClusterMembers) string {
 	for _, x := range m.Members {
 		if m.Progress.Partitions > 0 && m.Waits != "" && x.Alive == "down" && x.State != "lost" {
@@ -88,7 +88,8 @@ func AwaitedNode(m *wire.ClusterMembers) string {
 	return ""
 }
 
-// StandbyNotice explains why a second node holds nothing, "" if there is no such thing.
+// StandbyNotice explains why the second node of a two-node cluster holds no partitions. It returns
+// "" for any other cluster.
 func StandbyNotice(m *wire.ClusterMembers) string {
 	full, idle := 0, ring.NodeID("")
 	for _, x := range m.Members {
@@ -107,7 +108,7 @@ func StandbyNotice(m *wire.ClusterMembers) string {
 		"anyway, run: kvd node replicas 2", idle)
 }
 
-// IsSettled reports whether nothing is under way.
+// IsSettled reports whether no membership change or rebalance is in progress.
 func IsSettled(m *wire.ClusterMembers) bool {
 	for _, x := range m.Members {
 		if x.State == "joining" || x.State == "leaving" || x.State == "lost" {
@@ -117,7 +118,7 @@ func IsSettled(m *wire.ClusterMembers) bool {
 	return m.Progress.Partitions == 0
 }
 
-// CatchingUp returns the progress of the nodes that lack their data.
+// CatchingUp returns the progress of each node that is still missing partitions.
 func (v *Cluster) CatchingUp() map[ring.NodeID]replication.CatchUp {
 	all := map[ring.NodeID]replication.CatchUp{}
 	for id, s := range v.Nodes {

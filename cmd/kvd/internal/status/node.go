@@ -9,7 +9,7 @@ import (
 	"kvd/replication"
 )
 
-// Node is replication.Status with the transport that this program gives it.
+// Node is a replication.Status with the concrete types that kvd uses for Transport and Backup.
 type Node struct {
 	replication.Status
 	Transport netquic.Metrics `json:"transport"`

@@ -11,7 +11,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// replicaTest reports whether a node is of use as a replica of a partition.
+// replicaTest reports whether a node is usable as a replica of a partition.
 type replicaTest func(id replication.NodeID, part ring.Partition) bool
 
 // withoutQuorum counts the partitions in which no majority of the replicas passes a test, and names
@@ -36,7 +36,7 @@ func (v *Cluster) withoutQuorum(works replicaTest) (partitions int, names string
 	return partitions, strings.Join(slices.Sorted(maps.Keys(failing)), ", ")
 }
 
-// quorumIssues are partitions whose keys cannot be read or written as they should be.
+// quorumIssues reports the first cause, if any, for which some partitions lack a quorum.
 func (v *Cluster) quorumIssues() []Issue {
 	whole := func(works func(replication.NodeID) bool) replicaTest {
 		return func(id replication.NodeID, _ ring.Partition) bool { return works(id) }
@@ -73,8 +73,8 @@ func (v *Cluster) countsInQuorum(id replication.NodeID, part ring.Partition) boo
 	return v.IsUp(id) && !h.Starting && !isExcluded
 }
 
-// reachesQuorum returns the test whether a replica is connected to a majority of the replicas of a
-// partition, itself included. A node that was not queried is assumed to be.
+// reachesQuorum returns a test for whether a replica is connected to a majority of the partition's
+// replicas, including itself. A node that was not queried is assumed to be.
 func (v *Cluster) reachesQuorum() replicaTest {
 	type link struct{ from, to replication.NodeID }
 	broken := map[link]bool{}
@@ -99,12 +99,12 @@ func (v *Cluster) reachesQuorum() replicaTest {
 	}
 }
 
-// probeIssues are nodes through which a quorum read has failed.
+// probeIssues reports the nodes through which a quorum read failed.
 func (v *Cluster) probeIssues() (all []Issue) {
 	bad := Critical
 	for _, err := range v.Probes {
 		if err == nil {
-			bad = Warning // clients turn to that node
+			bad = Warning // clients can use that node
 		}
 	}
 	for _, m := range v.Ring.Members {
@@ -116,14 +116,14 @@ func (v *Cluster) probeIssues() (all []Issue) {
 	return all
 }
 
-// isServingVerified reports whether there is evidence, and not just no sign to the contrary, that
-// all keys can be read and written: every node that answered has served a quorum read, and in each
-// partition a majority of the replicas has itself reported that it can read and write.
+// isServingVerified reports whether there is positive evidence that all keys can be read and
+// written: every node that responded has served a quorum read, and in each partition a majority of
+// the replicas have themselves reported that they can read and write.
 func (v *Cluster) isServingVerified() bool {
 	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.ClockIssues()) > 0 {
 		return false
 	}
-	isReported := false // older versions do not say whether they have their data
+	isReported := false // older versions do not report whether they have their data
 	for _, m := range v.Ring.Members {
 		isReported = isReported || v.Health(m.ID) != nil
 		if !v.IsUp(m.ID) && v.isAwaited(m.ID) { // reads may miss what only it and a lost disk had

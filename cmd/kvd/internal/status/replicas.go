@@ -12,7 +12,7 @@ import (
 // keepOthers is the advice while the data has fewer complete replicas than it should.
 const keepOthers = "wait for this to finish before you stop or replace another node"
 
-// CatchUpProgress says how far a node is that lacks data.
+// CatchUpProgress describes the progress of a node that is catching up.
 func CatchUpProgress(p *replication.CatchUp) string {
 	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
 		display.Plural(p.Partitions, "partition"))
@@ -25,7 +25,7 @@ func CatchUpProgress(p *replication.CatchUp) string {
 
 func CatchUpPercent(p *replication.CatchUp) int {
 	if p.ExpectedKeys > 0 {
-		return min(100*p.Keys/p.ExpectedKeys, 99) // it has yet to verify them
+		return min(100*p.Keys/p.ExpectedKeys, 99) // not complete until the keys are verified
 	}
 	return 100 * (p.Partitions - p.Missing) / max(p.Partitions, 1)
 }
@@ -38,7 +38,7 @@ func joinNodes(ids []replication.NodeID) string {
 	return strings.Join(names, ", ")
 }
 
-// CatchUpIssues says that a node lacks its data. IsUp says which nodes are running.
+// CatchUpIssues reports that a node is missing data. isUp reports whether a node is running.
 func CatchUpIssues(name string, h *replication.NodeHealth,
 	isUp func(replication.NodeID) bool) []Issue {
 	switch {
@@ -71,7 +71,7 @@ func (v *Cluster) isAwaited(id replication.NodeID) bool {
 	return false
 }
 
-// ReplicaIssues are the nodes that lack their data.
+// ReplicaIssues reports the nodes that are missing data.
 func (v *Cluster) ReplicaIssues() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		if h := v.Health(m.ID); h != nil {
@@ -89,8 +89,8 @@ func (v *Cluster) ReplicaIssues() (all []Issue) {
 	return all
 }
 
-// MissedWriteIssues are running nodes that may lack writes made while they were away. The other
-// replicas of these writes must not be wiped yet.
+// MissedWriteIssues reports running nodes that may lack writes made while they were unreachable.
+// The other replicas of these writes must not be wiped yet.
 func (v *Cluster) MissedWriteIssues() (all []Issue) {
 	hints := map[replication.NodeID]int{}
 	for _, s := range v.Nodes {
@@ -98,7 +98,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 			continue
 		}
 		for _, m := range s.Cluster.Members {
-			if m.Hints <= replication.HintsMax/2 { // peerIssues reports more than that
+			if m.Hints <= replication.HintsMax/2 { // peerIssues reports a larger backlog
 				hints[m.ID] += m.Hints
 			}
 		}
@@ -123,8 +123,8 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 	return all
 }
 
-// zoneIssues are partitions that the failure of one zone would take out. A cluster in which no
-// member names a zone does not use zones.
+// zoneIssues reports partitions whose replicas are all in one zone. A cluster in which no member
+// has a zone does not use zones.
 func (v *Cluster) zoneIssues() []Issue {
 	usesZones := false
 	for _, m := range v.Ring.Members {

@@ -8,12 +8,12 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
-// Report is what kvd health prints.
+// Report is the result of "kvd health".
 type Report struct {
-	Health   Severity `json:"health"` // the worst of the troubles, "well" without any
+	Health   Severity `json:"health"` // the worst severity, or Healthy
 	Nodes    int      `json:"nodes"`
-	Answered int      `json:"answered"` // of these
-	Troubles []Issue  `json:"troubles"` // the worst first
+	Answered int      `json:"answered"` // the nodes that responded
+	Troubles []Issue  `json:"troubles"` // the most severe first
 	// Verified says that there is evidence that all keys can be read and written.
 	Verified bool `json:"verified"`
 }
@@ -71,7 +71,7 @@ func (v *Cluster) Report() *Report {
 	return h
 }
 
-// HealthError ends kvd health when something is wrong, which was printed.
+// HealthError is returned by "kvd health" after it has printed a report with issues.
 type HealthError struct{ Report *Report }
 
 func (e *HealthError) Error() string {
@@ -84,7 +84,7 @@ func (e *HealthError) Error() string {
 	return "warnings found; reads and writes work"
 }
 
-// A trouble that is usually over in a moment is reported only if it outlasts healthGrace.
+// An issue that usually clears quickly is reported only if it outlasts healthGrace.
 const (
 	healthGrace   = 2 * time.Second
 	HealthRecheck = 200 * time.Millisecond
