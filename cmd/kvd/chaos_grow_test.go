@@ -239,7 +239,7 @@ func (g *growth) members() (wire.ClusterMembers, error) {
 func (g *growth) isSettled(n int) bool {
 	for look := range 2 {
 		if look > 0 {
-			time.Sleep(commands.LookPause)
+			time.Sleep(commands.PollInterval)
 		}
 		if m, err := g.members(); err != nil || len(m.Members) != n || !status.IsSettled(&m) {
 			return false

@@ -87,7 +87,7 @@ func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		addr.Port += daemon.HttpPort
+		addr.Port += daemon.HTTPPortOffset
 		taken, _ = net.Listen("tcp", addr.String()) // else the next one
 	}
 	defer taken.Close()

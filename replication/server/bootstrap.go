@@ -18,13 +18,13 @@ import (
 
 // A first node that has lost its disk has the same settings as on its very first start, and would
 // bootstrap a second cluster under the same CA. Four things prevent that or contain it: the marker
-// in the CA directory (foundedFile), listening for the former cluster (awaitFormerCluster), a
+// in the CA directory (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a
 // random cluster ID that clients compare (uniqueAuthority), and refusing clients if the former
 // cluster calls later (replication.Cluster.WatchesStrangers).
 
 // bootstrapsAlone reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.
-func (c *clusterNode) bootstrapsAlone() bool {
+func (c *memberStartup) bootstrapsAlone() bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	return c.isNew && c.seeds == nil && len(listed) <= 1
 }
@@ -36,12 +36,12 @@ func uniqueAuthority(authority uint64) uint64 { return authority ^ rand.Uint64()
 
 // prepareBootstrap checks that a node without --join and --cluster may create a cluster, and
 // creates the CA if the certificate directory is unused. stored is the owner of the data.
-func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
+func (c *memberStartup) prepareBootstrap(stored ring.NodeID) error {
 	s := c.s
 	if s.ID == "" {
 		return s.needsCluster(stored)
 	}
-	if stored == "" && isAlone(c.db) {
+	if stored == "" && isStandalone(c.db) {
 		return &ConfigError{fmt.Errorf("%s contains the data of a standalone node", s.Dir),
 			"to convert it to the first node of a cluster, start it without --id and --tls and " +
 				"run: kvd node invite n2; to start an empty cluster, use another --data"}
@@ -49,7 +49,7 @@ func (c *clusterNode) prepareBootstrap(stored ring.NodeID) error {
 	if _, err := ring.CheckRules(s.Buckets); err != nil {
 		return err
 	}
-	if err := s.checkFounding(string(stored)); err != nil {
+	if err := s.checkBootstrap(string(stored)); err != nil {
 		return err
 	}
 	if isUnused, _ := s.isUnused(); !isUnused {
@@ -71,7 +71,7 @@ const formerClusterWait = 4 * time.Second
 
 // awaitFormerCluster listens, before bootstrapping, for a node that takes this one for its peer.
 // If one calls, this node is a member that has lost its disk, and it joins the caller's cluster.
-func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession) error {
+func (c *memberStartup) awaitFormerCluster(ctx context.Context, before *takeover) error {
 	if _, port, _ := net.SplitHostPort(c.s.Listen); port == "0" {
 		return nil // no other node can know the address
 	}
@@ -106,7 +106,7 @@ func (c *clusterNode) awaitFormerCluster(ctx context.Context, before *succession
 }
 
 // resumeRejoin continues a rejoin of the former cluster that was interrupted by a restart.
-func (c *clusterNode) resumeRejoin() error {
+func (c *memberStartup) resumeRejoin() error {
 	addr, err := loadMarker(c.s.Dir, rejoinMarker)
 	if addr != "" {
 		c.seeds = []string{addr}

@@ -12,7 +12,7 @@ import (
 func TestNodeOfClusterServesWhileRestored(t *testing.T) {
 	dir, tls := t.TempDir(), t.TempDir()
 	for name, text := range map[string]string{
-		filepath.Join(dir, lsm.RestoringName): "", filepath.Join(tls, foundedFile): "n1 127.0.0.1:1\n",
+		filepath.Join(dir, lsm.RestoringName): "", filepath.Join(tls, bootstrapMarker): "n1 127.0.0.1:1\n",
 		filepath.Join(tls, "ca.pem"): "",
 	} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {

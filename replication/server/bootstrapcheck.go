@@ -15,19 +15,20 @@ import (
 	"kvd/replication/ring"
 )
 
-// foundedFile marks the directory of a CA whose cluster was bootstrapped by a single node. A second
-// cluster under the same CA would be trusted by the clients of the first but have none of its data.
-const foundedFile = "founded"
+// bootstrapMarker marks the directory of a CA whose cluster was bootstrapped by a single node. A
+// second cluster under the same CA would be trusted by the clients of the first but have none of
+// its data.
+const bootstrapMarker = "founded"
 
-// checkFounding rejects a bootstrap if the CA already has a cluster, or if the certificate
+// checkBootstrap rejects a bootstrap if the CA already has a cluster, or if the certificate
 // directory holds other files. stored is the node that owns the data directory, or "" if there is
 // none.
-func (s *settings) checkFounding(stored string) error {
+func (s *settings) checkBootstrap(stored string) error {
 	if isAnyHost(s.Listen) && s.Advertise == "" {
 		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
 			"this node's address with --advertise HOST:PORT", s.Listen)
 	}
-	mark := filepath.Join(s.TLS, foundedFile)
+	mark := filepath.Join(s.TLS, bootstrapMarker)
 	text, err := os.ReadFile(mark)
 	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
 	if founder == s.ID { // the recorded address is this node's own
@@ -75,20 +76,21 @@ func (s *settings) checkAuthority() error {
 	return &ConfigError{err, tlsHint}
 }
 
-// markFounded writes foundedFile to prevent a second bootstrap. A failure is only logged, because
-// the directory may be read-only.
-func (c *clusterNode) markFounded() {
+// markBootstrapped writes bootstrapMarker to prevent a second bootstrap. A failure is only logged,
+// because the directory may be read-only.
+func (c *memberStartup) markBootstrapped() {
 	text := fmt.Sprintf("%s %s\n", c.s.ID, c.addr)
-	if err := os.WriteFile(filepath.Join(c.s.TLS, foundedFile), []byte(text), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(c.s.TLS, bootstrapMarker), []byte(text),
+		0o644); err != nil {
 		c.log.Info("cannot record the bootstrap in the certificate directory", "error", err)
 	}
 }
 
-// lookAround checks whether the cluster of a node with no data and a --cluster list is already
-// running. The node may have lost its disk, and the membership may have changed since the list was
-// written, in which case the node rejoins. A listed node that is not a member is rejected, because
-// it may have been removed.
-func (c *clusterNode) lookAround(ctx context.Context) error {
+// detectRunningCluster checks whether the cluster of a node with no data and a --cluster list is
+// already running. The node may have lost its disk, and the membership may have changed since the
+// list was written, in which case the node rejoins. A listed node that is not a member is rejected,
+// because it may have been removed.
+func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 	place, _, err := c.s.placement()
 	if err != nil {
 		return err

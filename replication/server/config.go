@@ -204,7 +204,7 @@ func (s *settings) checkCluster() error {
 		return configErrorf("--weight must be at least 1, and --replicas must be between 1 and %d",
 			replication.MaxReplicas)
 	}
-	_, err := policiesOf(s.Buckets)
+	_, err := rulesDigest(s.Buckets)
 	return err
 }
 
@@ -248,7 +248,7 @@ func (s *settings) checkOrigin() error {
 	case s.ID == "":
 		return s.needsCluster("")
 	}
-	return s.checkFounding("")
+	return s.checkBootstrap("")
 }
 
 // needsCluster returns the error for a node that has neither a topology nor a cluster to join.

@@ -17,12 +17,12 @@ import (
 // added. It copies its data to partitions while it serves, drains, and restarts as a member with
 // the same address and key.
 
-// errGrown is returned by run when the data of a standalone node has been converted.
-var errGrown = errors.New("the node is restarting as a cluster member")
+// errConverted is returned by run when the data of a standalone node has been converted.
+var errConverted = errors.New("the node is restarting as a cluster member")
 
-// growWhileServing waits for a conversion request and copies the data. It returns when ctx is
+// convertWhileServing waits for a conversion request and copies the data. It returns when ctx is
 // canceled or the copy is complete.
-func (n *servedNode) growWhileServing(ctx context.Context) {
+func (n *servedNode) convertWhileServing(ctx context.Context) {
 	const pause = 10 * time.Second
 	for {
 		err := n.node.Grow(ctx)
@@ -31,7 +31,7 @@ func (n *servedNode) growWhileServing(ctx context.Context) {
 		}
 		switch {
 		case err == nil:
-			n.grown <- struct{}{}
+			n.converted <- struct{}{}
 			return
 		case ctx.Err() != nil:
 			return
@@ -70,7 +70,7 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	_, port, err := net.SplitHostPort(alone.server.Addr().String())
 	host, _, _ := net.SplitHostPort(s.Listen) // validated by Config.Check
 	s.Listen = net.JoinHostPort(host, port)
-	(&clusterNode{s: s, addr: addr, log: log}).markFounded()
+	(&memberStartup{s: s, addr: addr, log: log}).markBootstrapped()
 	return err
 }
 

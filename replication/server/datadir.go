@@ -39,7 +39,7 @@ func CheckDataDir(dir string) error {
 		return lsm.OwnsName(e.Name())
 	})
 	for _, e := range entries {
-		if !belongs(e) && !(hasNumber && e.Name() == "disk") {
+		if !isAllowedEntry(e) && !(hasNumber && e.Name() == "disk") {
 			return fmt.Errorf("%s is not empty and is not a kvd data directory (it contains %s); "+
 				"choose another directory with --data", dir, e.Name())
 		}
@@ -55,10 +55,10 @@ func hasDatabase(dir string) bool {
 	})
 }
 
-// belongs reports whether e may exist in a directory where a database is to be created: the
+// isAllowedEntry reports whether e may exist in a directory where a database is to be created: the
 // leftovers of an interrupted start, the node's key, and entries that operating systems add to
 // empty directories.
-func belongs(e fs.DirEntry) bool {
+func isAllowedEntry(e fs.DirEntry) bool {
 	switch e.Name() {
 	case "tls", "lost+found", ".snapshot":
 		return e.IsDir() || e.Type() == fs.ModeSymlink
@@ -68,9 +68,9 @@ func belongs(e fs.DirEntry) bool {
 	return lsm.OwnsName(e.Name()) && e.Type().IsRegular()
 }
 
-// claimAgain repeats replication.ClaimAlone, as is required before a standalone database is closed.
-// A read-only database is left unchanged.
-func claimAgain(db *lsm.DB) error {
+// reclaimStandalone repeats replication.ClaimAlone, as is required before a standalone database is
+// closed. A read-only database is left unchanged.
+func reclaimStandalone(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
 		return nil
@@ -79,7 +79,7 @@ func claimAgain(db *lsm.DB) error {
 }
 
 // openDatabase opens the database, waiting briefly for a previous process to release it.
-func (s *settings) openDatabase(ctx context.Context, before *succession) (*lsm.DB, error) {
+func (s *settings) openDatabase(ctx context.Context, before *takeover) (*lsm.DB, error) {
 	o := s.Engine
 	o.Logger = cmp.Or(o.Logger, s.Logger)
 	if s.inCluster() {
@@ -88,7 +88,7 @@ func (s *settings) openDatabase(ctx context.Context, before *succession) (*lsm.D
 		_, o.Tier.Upper = replication.ObjectKeys()
 		o.Tier.Stub = replication.ObjectStub
 	}
-	db, err := take(ctx, before, func() (*lsm.DB, error) { return lsm.Open(s.Dir, o) })
+	db, err := acquire(ctx, before, func() (*lsm.DB, error) { return lsm.Open(s.Dir, o) })
 	if err != nil {
 		return nil, err
 	}
@@ -103,7 +103,7 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	if err := replication.CheckRecords(db); err != nil {
 		return err
 	}
-	if s.isImplied && isAlone(db) {
+	if s.isImplied && isStandalone(db) {
 		s.TLS, s.Listen = "", cmp.Or(s.Listen, DefaultListen)
 		if err := s.checkExposure(); err != nil { // check took the node for a member
 			return err
@@ -115,10 +115,10 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	return errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db))
 }
 
-// isAlone reports whether db holds the data of a standalone node. Cluster certificates can exist
-// next to such a database if a conversion is in progress, or if the node was restored from a backup
-// that predates its conversion.
-func isAlone(db *lsm.DB) bool {
+// isStandalone reports whether db holds the data of a standalone node. Cluster certificates can
+// exist next to such a database if a conversion is in progress, or if the node was restored from a
+// backup that predates its conversion.
+func isStandalone(db *lsm.DB) bool {
 	if replication.CheckUnowned(db) != nil {
 		return false
 	}

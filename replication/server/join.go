@@ -61,10 +61,10 @@ func (s *settings) accept() ([]string, error) {
 	return addrs, invitation.Unpack(s.TLS)
 }
 
-// nameIn chooses the name of a joining node from the certificate directory. If the CA key is
+// chooseName chooses the name of a joining node from the certificate directory. If the CA key is
 // present, it issues a certificate for the next free name. Otherwise the directory must contain
 // exactly one node certificate.
-func nameIn(dir string) (string, error) {
+func chooseName(dir string) (string, error) {
 	if _, err := os.Stat(filepath.Join(dir, "ca.key")); err == nil {
 		return netquic.IssueNextNode(dir)
 	}
@@ -84,9 +84,9 @@ func nameIn(dir string) (string, error) {
 			strings.Join(names, ", "))
 }
 
-// wayTo returns the local IP address that routes to addr, and whether addr is on this machine. It
+// routeTo returns the local IP address that routes to addr, and whether addr is on this machine. It
 // sends no packets.
-func wayTo(addr string) (host string, isHere bool, err error) {
+func routeTo(addr string) (host string, isHere bool, err error) {
 	c, err := net.Dial("udp", addr)
 	if err != nil {
 		return "", false, err
@@ -103,7 +103,7 @@ func wayTo(addr string) (host string, isHere bool, err error) {
 // listenNear binds a port for a joining node that has no listen address. It uses the local address
 // that routes to a seed, and the seed's port. If the seed is on the same machine, it takes the next
 // free port that no member has, in steps of two, because each node's admin port follows its own.
-func (c *clusterNode) listenNear(ctx context.Context, before *succession) error {
+func (c *memberStartup) listenNear(ctx context.Context, before *takeover) error {
 	host, seed, isHere, err := c.near()
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func (c *clusterNode) listenNear(ctx context.Context, before *succession) error 
 	}
 	if !isHere {
 		c.s.Listen = net.JoinHostPort(host, service)
-		return c.take(ctx, before)
+		return c.acquire(ctx, before)
 	}
 	for port += 2; port < 1<<16; port += 2 {
 		c.s.Listen = net.JoinHostPort(host, strconv.Itoa(port))
@@ -132,9 +132,9 @@ func (c *clusterNode) listenNear(ctx context.Context, before *succession) error 
 }
 
 // near returns the local address that routes to the first routable seed.
-func (c *clusterNode) near() (host, seed string, isHere bool, err error) {
+func (c *memberStartup) near() (host, seed string, isHere bool, err error) {
 	for _, seed = range c.seeds {
-		if host, isHere, err = wayTo(seed); err == nil {
+		if host, isHere, err = routeTo(seed); err == nil {
 			break
 		}
 	}
@@ -142,17 +142,17 @@ func (c *clusterNode) near() (host, seed string, isHere bool, err error) {
 }
 
 // client returns a cluster client that authenticates with this node's certificate.
-func (c *clusterNode) client(addrs []string) (*client.ClusterClient, error) {
+func (c *memberStartup) client(addrs []string) (*client.ClusterClient, error) {
 	return c.clientVia(addrs, func(addr string) string { return addr })
 }
 
 // nodeClient returns a client that sends every request to addr, regardless of that node's ring. The
 // ring of a restored copy of a cluster still has the addresses of the original.
-func (c *clusterNode) nodeClient(addr string) (*client.ClusterClient, error) {
+func (c *memberStartup) nodeClient(addr string) (*client.ClusterClient, error) {
 	return c.clientVia([]string{addr}, func(string) string { return addr })
 }
 
-func (c *clusterNode) clientVia(addrs []string,
+func (c *memberStartup) clientVia(addrs []string,
 	via func(addr string) string) (*client.ClusterClient, error) {
 	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
 	if err != nil {
@@ -164,7 +164,7 @@ func (c *clusterNode) clientVia(addrs []string,
 }
 
 // ringAt returns the ring of the node at addr, or nil if it does not respond within a second.
-func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
+func (c *memberStartup) ringAt(ctx context.Context, addr string) *wire.Ring {
 	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
 	if err != nil {
 		return nil
@@ -174,7 +174,7 @@ func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 		return nil
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, joinTry/3)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout/3)
 	defer cancel()
 	if conn.Connect(ctx) != nil {
 		return nil
@@ -187,14 +187,14 @@ func (c *clusterNode) ringAt(ctx context.Context, addr string) *wire.Ring {
 }
 
 const (
-	joinTry      = 3 * time.Second // timeout of one request
-	joinReminder = time.Minute
-	dialPause    = 100 * time.Millisecond // between attempts
+	requestTimeout = 3 * time.Second // timeout of one request
+	joinReminder   = time.Minute
+	dialPause      = 100 * time.Millisecond // between attempts
 )
 
-// askCluster retries ask until the nodes at addrs respond, so that nodes can be started in any
-// order. It returns early only for a permanent error (see isRefusal) or when ctx is canceled.
-func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
+// retryCluster retries ask until the nodes at addrs respond, so that nodes can be started in any
+// order. It returns early only for a permanent error (see isPermanent) or when ctx is canceled.
+func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 	ask func(ctx context.Context, cluster *client.ClusterClient) error) error {
 	cluster, err := c.client(addrs)
 	if err != nil {
@@ -203,10 +203,10 @@ func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
 	defer cluster.Close()
 	var told time.Time
 	for {
-		try, cancel := context.WithTimeout(ctx, joinTry)
+		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		err := ask(try, cluster)
 		cancel()
-		if err == nil || isRefusal(err) {
+		if err == nil || isPermanent(err) {
 			return err
 		}
 		if ctx.Err() != nil {
@@ -224,9 +224,9 @@ func (c *clusterNode) askCluster(ctx context.Context, addrs []string,
 	}
 }
 
-// look fetches the members of the cluster before this node joins.
-func (c *clusterNode) look(ctx context.Context) error {
-	return c.askCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
+// fetchMembers fetches the members of the cluster before this node joins.
+func (c *memberStartup) fetchMembers(ctx context.Context) error {
+	return c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		var err error
 		c.there, err = x.Members(ctx, nil, false)
 		return err
@@ -235,7 +235,7 @@ func (c *clusterNode) look(ctx context.Context) error {
 
 // join asks the cluster to add this node. The request is idempotent: an existing member gets the
 // same response, so it is safe to retry after a lost one.
-func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err error) {
+func (c *memberStartup) join(ctx context.Context) (m wire.ClusterMembers, err error) {
 	change := ring.Change{Do: ring.Join, Node: ring.NodeID(c.s.ID), Addr: c.addr,
 		Weight: c.s.Weight, Empty: c.isEmpty, Level: ring.Features}
 	if c.s.Zone != "" {
@@ -247,7 +247,7 @@ func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err erro
 	if change.Disk, err = c.db.DiskNumber(); err != nil {
 		return m, err
 	}
-	err = c.askCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
+	err = c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		asked := change
 		if c.s.Replace != "" {
 			if err := c.replaces(ctx, x, &asked); err != nil {
@@ -268,7 +268,7 @@ func (c *clusterNode) join(ctx context.Context) (m wire.ClusterMembers, err erro
 // If the old member is down, it is declared dead, since the operator asked to replace it. If it is
 // unresponsive but not yet marked down, replaces fails so that the caller retries; otherwise its
 // partitions would wait for it.
-func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClient,
+func (c *memberStartup) replaces(ctx context.Context, cluster *client.ClusterClient,
 	change *ring.Change) error {
 	m, err := cluster.Members(ctx, nil, false)
 	if err != nil {
@@ -289,8 +289,8 @@ func (c *clusterNode) replaces(ctx context.Context, cluster *client.ClusterClien
 	return nil
 }
 
-// isRefusal reports whether err is permanent, so that retrying cannot help.
-func isRefusal(err error) bool {
+// isPermanent reports whether err is permanent, so that retrying cannot help.
+func isPermanent(err error) bool {
 	_, isRefused := errors.AsType[*ring.ChangeError](err)
 	_, isForeign := errors.AsType[*netquic.CertError](err)
 	return isRefused || isForeign || errors.Is(err, netquic.ErrCertRefused) ||

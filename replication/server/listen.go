@@ -16,23 +16,26 @@ import (
 // The transport detects this optional interface at run time, so a mismatch would go unnoticed.
 var _ netquic.HostWatcher = (*replication.Cluster)(nil)
 
-// takePort binds the node's port, waiting briefly if it is in use, and creates the node.
-func (s *settings) takePort(ctx context.Context, before *succession, db *lsm.DB,
+// openTransport binds the node's port, waiting briefly if it is in use, and creates the node.
+func (s *settings) openTransport(ctx context.Context, before *takeover, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
 	if s.inCluster() {
-		n, err = s.takeMember(ctx, before, db, log)
+		n, err = s.openMember(ctx, before, db, log)
 	} else { // unlike a member, it does not wait for its host name to resolve
-		n, err = take(ctx, before, func() (*servedNode, error) { return s.listenAlone(db, log) })
+		n, err = acquire(ctx, before, func() (*servedNode, error) {
+			return s.openStandalone(db,
+				log)
+		})
 	}
 	if err == nil {
-		n.warnOfBuffer(log)
+		n.warnOfSmallBuffer(log)
 	}
 	return n, err
 }
 
-// awaitName waits until the host in addr resolves. When containers start together, the DNS record
-// can appear later than the process.
-func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
+// awaitHostName waits until the host in addr resolves. When containers start together, the DNS
+// record can appear later than the process.
+func awaitHostName(ctx context.Context, addr string, log *slog.Logger) error {
 	host, _, _ := net.SplitHostPort(addr)
 	if host == "" {
 		return nil
@@ -56,8 +59,8 @@ func awaitName(ctx context.Context, addr string, log *slog.Logger) error {
 	}
 }
 
-// warnOfBuffer logs a warning if the operating system limits the size of the socket buffers.
-func (n *servedNode) warnOfBuffer(log *slog.Logger) {
+// warnOfSmallBuffer logs a warning if the operating system limits the size of the socket buffers.
+func (n *servedNode) warnOfSmallBuffer(log *slog.Logger) {
 	if size := n.server.Buffer(); size > 0 && size < netquic.BufferWanted {
 		log.Warn("UDP socket buffers are small, so bursts of packets may be dropped; raise "+
 			"net.core.rmem_max and net.core.wmem_max with sysctl", "bytes", size, "wanted",

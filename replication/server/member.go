@@ -17,10 +17,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// clusterNode is the state of a cluster member during startup. A stored topology takes precedence
+// memberStartup is the state of a cluster member during startup. A stored topology takes precedence
 // over the settings. Without one, the node bootstraps with the nodes in Config.Cluster, joins the
 // cluster in Config.Join, or bootstraps a cluster of one.
-type clusterNode struct {
+type memberStartup struct {
 	s   *settings
 	db  *lsm.DB
 	log *slog.Logger
@@ -36,10 +36,10 @@ type clusterNode struct {
 	book     *addressBook // the addresses of the other members
 }
 
-// takeMember binds the port of a cluster member, bootstraps or joins, and creates the node.
-func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.DB,
+// openMember binds the port of a cluster member, bootstraps or joins, and creates the node.
+func (s *settings) openMember(ctx context.Context, before *takeover, db *lsm.DB,
 	log *slog.Logger) (n *servedNode, err error) {
-	c := &clusterNode{s: s, db: db, log: log}
+	c := &memberStartup{s: s, db: db, log: log}
 	wasIssued := s.hasCertificate()
 	if err := c.identify(ctx); err != nil {
 		return nil, err
@@ -50,7 +50,7 @@ func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.D
 		}
 	}
 	if c.seeds != nil {
-		if err := c.look(ctx); err != nil {
+		if err := c.fetchMembers(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -69,26 +69,26 @@ func (s *settings) takeMember(ctx context.Context, before *succession, db *lsm.D
 	if n, err = c.start(o); err != nil {
 		return nil, err
 	}
-	if n.joined = joined; c.founds() {
-		c.markFounded()
+	if n.joined = joined; c.bootstrapsWithoutList() {
+		c.markBootstrapped()
 	}
 	if c.hasMoved() {
-		n.beside = append(n.beside, func(ctx context.Context) { c.tellAddress(ctx, n) })
+		n.background = append(n.background, func(ctx context.Context) { c.announceAddress(ctx, n) })
 	}
 	if s.Cluster == "" {
-		n.beside = append(n.beside, func(ctx context.Context) { c.findMembers(ctx, n) })
+		n.background = append(n.background, func(ctx context.Context) { c.findMembers(ctx, n) })
 	}
 	return n, nil
 }
 
-// founds reports whether the node bootstraps a cluster of one without a member list.
-func (c *clusterNode) founds() bool {
+// bootstrapsWithoutList reports whether the node bootstraps a cluster of one without a member list.
+func (c *memberStartup) bootstrapsWithoutList() bool {
 	return c.known == nil && c.seeds == nil && c.s.Cluster == ""
 }
 
 // identify determines the node's ID, loads its certificate, and decides whether it restarts,
 // bootstraps or joins.
-func (c *clusterNode) identify(ctx context.Context) error {
+func (c *memberStartup) identify(ctx context.Context) error {
 	s := c.s
 	stored, known, err := replication.StoredCluster(c.db)
 	if err != nil {
@@ -108,7 +108,7 @@ func (c *clusterNode) identify(ctx context.Context) error {
 			return err
 		}
 	}
-	if c.founds() {
+	if c.bootstrapsWithoutList() {
 		if err := c.prepareBootstrap(stored); err != nil {
 			return err
 		}
@@ -117,12 +117,12 @@ func (c *clusterNode) identify(ctx context.Context) error {
 		return err
 	}
 	if s.ID = cmp.Or(s.ID, string(stored)); s.ID == "" {
-		if s.ID, err = nameIn(s.TLS); err != nil {
+		if s.ID, err = chooseName(s.TLS); err != nil {
 			return err
 		}
 	}
 	if known != nil && !isMember(known, s.ID) {
-		return s.dismissal()
+		return s.removedError()
 	}
 	if c.seeds != nil { // store the ID before waiting for the cluster, so that a restart reuses it
 		c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(s.ID))
@@ -134,13 +134,13 @@ func (c *clusterNode) identify(ctx context.Context) error {
 		return err
 	}
 	if stored == "" && s.Cluster != "" {
-		return c.lookAround(ctx)
+		return c.detectRunningCluster(ctx)
 	}
 	return nil
 }
 
-// dismissal returns the error that stops a node that its cluster has removed.
-func (s *settings) dismissal() error {
+// removedError returns the error that stops a node that its cluster has removed.
+func (s *settings) removedError() error {
 	return &ConfigError{fmt.Errorf("%s is no longer a member of its cluster", s.ID),
 		"to rejoin, empty the data directory " + s.Dir + " and start the node with --join"}
 }
@@ -152,7 +152,7 @@ func isMember(t *ring.Topology, id string) bool {
 }
 
 // listen binds the node's port and determines its advertised address.
-func (c *clusterNode) listen(ctx context.Context, before *succession) (err error) {
+func (c *memberStartup) listen(ctx context.Context, before *takeover) (err error) {
 	s, listed := c.s, c.listed()
 	isGiven := s.Listen != ""
 	switch {
@@ -165,10 +165,10 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 		s.Listen = DefaultListen
 	}
 	if s.Listen != "" {
-		if err := awaitName(ctx, s.Listen, c.log); err != nil {
+		if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
 			return err
 		}
-		err = c.take(ctx, before)
+		err = c.acquire(ctx, before)
 	}
 	if !isGiven && c.seeds != nil && c.server == nil {
 		// The listed address may be in use by another node with the same ID. Bind another port, so
@@ -186,22 +186,22 @@ func (c *clusterNode) listen(ctx context.Context, before *succession) (err error
 	return err
 }
 
-// take binds the listen address, waiting briefly if it is in use.
-func (c *clusterNode) take(ctx context.Context, before *succession) (err error) {
-	c.server, err = take(ctx, before, func() (*netquic.Server, error) {
+// acquire binds the listen address, waiting briefly if it is in use.
+func (c *memberStartup) acquire(ctx context.Context, before *takeover) (err error) {
+	c.server, err = acquire(ctx, before, func() (*netquic.Server, error) {
 		return c.open(c.s.Listen)
 	})
 	return err
 }
 
-func (c *clusterNode) open(addr string) (*netquic.Server, error) {
+func (c *memberStartup) open(addr string) (*netquic.Server, error) {
 	return netquic.Listen(addr, netquic.Options{Cluster: c.identity,
 		RequireClientCert: !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
 }
 
 // listed returns the node's address according to the member list, the stored topology or the
 // cluster that it joins, in that order. It returns "" if none has it.
-func (c *clusterNode) listed() string {
+func (c *memberStartup) listed() string {
 	if c.s.Cluster != "" {
 		_, self, _ := c.s.placement() // validated by Config.Check
 		return self.Addr
@@ -223,7 +223,7 @@ func (c *clusterNode) listed() string {
 
 // hasMoved reports whether the cluster must record a new address for this node. With a member list
 // that can only be the client address, because the list fixes the peer addresses.
-func (c *clusterNode) hasMoved() bool {
+func (c *memberStartup) hasMoved() bool {
 	if c.known == nil {
 		return c.s.Cluster != "" && c.s.AdvertiseClients != ""
 	}
@@ -234,7 +234,7 @@ func (c *clusterNode) hasMoved() bool {
 }
 
 // address returns the address that the node advertises.
-func (c *clusterNode) address(listed string) (string, error) {
+func (c *memberStartup) address(listed string) (string, error) {
 	host, port, err := net.SplitHostPort(c.s.Listen)
 	if err != nil {
 		return "", err
@@ -265,7 +265,7 @@ func isAnyHost(addr string) bool {
 
 // options are those of the replication that depend on how the node comes to its cluster. joined is
 // the cluster's response if the node joins now.
-func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions,
+func (c *memberStartup) options(ctx context.Context) (o replication.ClusterOptions,
 	joined *wire.ClusterMembers, err error) {
 	s := c.s
 	o.Buckets, o.Replicas = s.Buckets, cmp.Or(s.Replicas, defaultReplicas)
@@ -290,7 +290,7 @@ func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions
 		}
 	}
 	if err == nil {
-		o.Policies, err = policiesOf(o.Buckets)
+		o.Policies, err = rulesDigest(o.Buckets)
 	}
 	return o, joined, err
 }
@@ -299,7 +299,7 @@ func (c *clusterNode) options(ctx context.Context) (o replication.ClusterOptions
 const defaultReplicas = 3
 
 // start creates the node and its peer connections. Requests are not served until servedNode.serve.
-func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
+func (c *memberStartup) start(o replication.ClusterOptions) (*servedNode, error) {
 	n := &servedNode{identity: c.identity, pin: c.identity.Pin(), server: c.server}
 	var peers atomic.Pointer[netquic.Peers] // messages sent before it is set are dropped
 	o.Self, o.Authority = ring.NodeID(c.s.ID), c.identity.Authority().ID()
@@ -323,9 +323,11 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 	if c.hasMoved() && c.s.Join != "" && n.cluster.Ring().Restored {
 		h.searchesUntil = time.Now().Add(copySearchTime)
 	}
-	n.dismissed = make(chan error, 2) // one each for watchMembership and tellAddress
-	n.beside = append(n.beside, func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) },
-		func(ctx context.Context) { c.followCertificate(ctx, n) })
+	n.removed = make(chan error, 2) // one each for watchMembership and announceAddress
+	n.background = append(n.background, func(ctx context.Context) {
+		c.watchMembership(ctx, n,
+			h.refused)
+	}, func(ctx context.Context) { c.watchCertificate(ctx, n) })
 	n.peers, err = n.server.StartPeers(netquic.PeerOptions{Peers: c.others(members)}, h)
 	if err != nil {
 		return nil, err
@@ -338,7 +340,7 @@ func (c *clusterNode) start(o replication.ClusterOptions) (*servedNode, error) {
 
 // others returns the addresses of the other members by name. Config.Cluster takes precedence over
 // the topology.
-func (c *clusterNode) others(members []ring.Member) map[string]string {
+func (c *memberStartup) others(members []ring.Member) map[string]string {
 	addrs := map[string]string{}
 	for _, m := range members {
 		if string(m.ID) != c.s.ID && m.Addr != "" {

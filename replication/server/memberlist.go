@@ -38,8 +38,9 @@ func parseMembers(list string) (members []replication.Member, err error) {
 	return members, nil
 }
 
-// policiesOf returns the digest of the bucket rules, which does not depend on how they are written.
-func policiesOf(buckets string) (uint64, error) {
+// rulesDigest returns the digest of the bucket rules, which does not depend on how they are
+// written.
+func rulesDigest(buckets string) (uint64, error) {
 	r, err := ring.ParseRules(buckets)
 	if err != nil {
 		return 0, &ConfigError{Err: err}

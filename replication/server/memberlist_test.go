@@ -6,12 +6,12 @@ import (
 )
 
 // Nodes whose --buckets say the same are of one cluster, however they are written.
-func TestBucketsThatSayTheSame(t *testing.T) {
-	if _, err := policiesOf("a/b=lww"); err == nil {
+func TestEquivalentBucketRulesHaveOneDigest(t *testing.T) {
+	if _, err := rulesDigest("a/b=lww"); err == nil {
 		t.Error("no key is in the bucket a/b")
 	}
 	digest := func(list string) uint64 {
-		d, err := policiesOf(list)
+		d, err := rulesDigest(list)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -24,33 +24,33 @@ var (
 // servedNode is a standalone node or a cluster member together with its transport. It serves at
 // most once: a conversion to a cluster replaces it with a new one on the same database.
 type servedNode struct {
-	server  *netquic.Server
-	node    *replication.Node
-	pin     netquic.Pin
-	service Service
-	beside  []func(ctx context.Context) // background tasks that run while the node serves
+	server     *netquic.Server
+	node       *replication.Node
+	pin        netquic.Pin
+	service    Service
+	background []func(ctx context.Context) // background tasks that run while the node serves
 
 	// Set only for a standalone node.
 	db           *lsm.DB
 	log          *slog.Logger
-	grown        chan struct{} // signalled when the data has been copied to partitions
+	converted    chan struct{} // signalled when the data has been copied to partitions
 	certificates string        // absolute path of the future cluster's certificate directory
 
 	// Set only for a cluster member.
-	cluster   *replication.Cluster
-	identity  *netquic.ClusterIdentity
-	peers     *netquic.Peers
-	joined    *wire.ClusterMembers // the response to the join request; nil if there was none
-	dismissed chan error           // receives the reason if the node must stop being a member
+	cluster  *replication.Cluster
+	identity *netquic.ClusterIdentity
+	peers    *netquic.Peers
+	joined   *wire.ClusterMembers // the response to the join request; nil if there was none
+	removed  chan error           // receives the reason if the node must stop being a member
 }
 
-// listenAlone binds the port of a standalone node and creates the node.
-func (s *settings) listenAlone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
+// openStandalone binds the port of a standalone node and creates the node.
+func (s *settings) openStandalone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
 	identity, err := netquic.EnsureIdentity(s.ownCertificates())
 	if err != nil {
 		return nil, err
 	}
-	n := &servedNode{db: db, pin: identity.Pin(), grown: make(chan struct{}, 1), log: log}
+	n := &servedNode{db: db, pin: identity.Pin(), converted: make(chan struct{}, 1), log: log}
 	if n.server, err = netquic.Listen(s.Listen, netquic.Options{Identity: identity}); err != nil {
 		return nil, err
 	}
@@ -76,21 +76,21 @@ func (n *servedNode) serve(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	var handler netquic.Handler = n.node
 	if n.cluster == nil {
-		tasks.Go(func() { n.growWhileServing(ctx) })
+		tasks.Go(func() { n.convertWhileServing(ctx) })
 		tasks.Go(func() { n.node.EmptyExpired(ctx) })
 	} else {
 		handler = n.cluster
 		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
 	}
 	tasks.Go(func() { n.service.Run(ctx) })
-	for _, task := range n.beside {
+	for _, task := range n.background {
 		tasks.Go(func() { task(ctx) })
 	}
 	err := n.server.Serve(ctx, handler)
 	stop()
 	tasks.Wait()
 	if n.cluster == nil {
-		err = errors.Join(err, claimAgain(n.db))
+		err = errors.Join(err, reclaimStandalone(n.db))
 	}
 	return err
 }
@@ -105,7 +105,7 @@ func (n *servedNode) gone() <-chan error {
 }
 
 // run serves until ctx is canceled, the node leaves its cluster, or a conversion is ready to be
-// completed, in which case it returns errGrown.
+// completed, in which case it returns errConverted.
 func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 	served := make(chan error, 1)
 	requests, abort := context.WithCancel(context.WithoutCancel(ctx))
@@ -120,13 +120,13 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 			s.Logger.Info("this node is decommissioned and is no longer a member of the cluster")
 			defer s.removeRemoteTables(db)
 		} else if errors.Is(why, replication.ErrGivenUp) {
-			why = s.dismissal()
+			why = s.removedError()
 			s.warnOfRemoteTables(db)
 		}
 		return errors.Join(why, s.drain(n, served, abort))
-	case <-n.grown:
-		return cmp.Or(s.drain(n, served, abort), errGrown)
-	case why := <-n.dismissed:
+	case <-n.converted:
+		return cmp.Or(s.drain(n, served, abort), errConverted)
+	case why := <-n.removed:
 		return errors.Join(why, s.drain(n, served, abort))
 	case <-ctx.Done():
 	}

@@ -28,7 +28,7 @@ const (
 
 // findMembers looks for members that are not at their recorded addresses, until ctx ends. It asks
 // at the addresses of --join and where members have called from.
-func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
+func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 	seeds, invitation, _ := parseJoin(c.s.Join)
 	if invitation != nil {
 		seeds = nil // its addresses are no newer than the recorded ones
@@ -54,7 +54,7 @@ func (c *clusterNode) findMembers(ctx context.Context, n *servedNode) {
 // resolveAll expands host names to all their addresses: one name may stand for all nodes, as that
 // of a headless Kubernetes service does.
 func resolveAll(ctx context.Context, addrs []string) (all []string) {
-	ctx, cancel := context.WithTimeout(ctx, joinTry)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	for _, addr := range addrs {
 		host, port, _ := net.SplitHostPort(addr)            // validated by parseJoin
@@ -67,7 +67,7 @@ func resolveAll(ctx context.Context, addrs []string) (all []string) {
 }
 
 // membersAmong returns, by node name, those of addrs at which a node of this cluster responds.
-func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
+func (c *memberStartup) membersAmong(ctx context.Context, own wire.Ring,
 	addrs []string) map[string]string {
 	addrs = slices.Compact(slices.Sorted(slices.Values(addrs)))
 	rings := make([]*wire.Ring, len(addrs))
@@ -90,9 +90,9 @@ func (c *clusterNode) membersAmong(ctx context.Context, own wire.Ring,
 var errRestored = errors.New("this node runs on restored data; when all nodes are running, run: " +
 	"kvd node recover")
 
-// tellAddress records the node's new address in the topology. It retries until it succeeds, and
+// announceAddress records the node's new address in the topology. It retries until it succeeds, and
 // stops the node if it turns out to be a clone of one that is still running.
-func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
+func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
 	warned := time.Now().Add(lastRelocatePause - joinReminder)
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
 		select {
@@ -103,7 +103,7 @@ func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
 		err := errRestored
 		if own := n.cluster.Ring(); !own.Restored {
 			if clone := c.checkNoOriginal(ctx, &own); clone != nil {
-				n.dismissed <- clone
+				n.removed <- clone
 				return
 			}
 			err = c.recordAddress(ctx, n, &own)
@@ -121,7 +121,7 @@ func (c *clusterNode) tellAddress(ctx context.Context, n *servedNode) {
 
 // checkNoOriginal fails if another process with this node's name and disk answers at the recorded
 // address. A cluster of one has no peers that its clone could disturb.
-func (c *clusterNode) checkNoOriginal(ctx context.Context, own *wire.Ring) error {
+func (c *memberStartup) checkNoOriginal(ctx context.Context, own *wire.Ring) error {
 	recorded := c.listed()
 	if len(own.Members) == 1 || recorded == c.addr {
 		return nil
@@ -148,7 +148,7 @@ func isSameProcess(a, b *wire.Ring) bool {
 // recordAddress makes one attempt to change the address. Responses of peers go to the recorded
 // address, so another member has to make the change. Only a member that has admitted this node as
 // a peer is asked, which no member does for a copy.
-func (c *clusterNode) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
+func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
 	disk, err := c.db.DiskNumber()
 	if err != nil {
 		return err
@@ -178,7 +178,7 @@ func (c *clusterNode) recordAddress(ctx context.Context, n *servedNode, own *wir
 		return err
 	}
 	defer via.Close()
-	ctx, cancel := context.WithTimeout(ctx, joinTry)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, err = via.Members(ctx, &change, false)
 	return err

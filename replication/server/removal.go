@@ -64,28 +64,28 @@ const refusedPause = 2 * time.Second
 // watchMembership queries the peers that refuse this node, as an ordinary client, to find out
 // whether it is still a member. A node that was declared dead while it was unreachable must stop,
 // because it may hold data that has since been deleted.
-func (c *clusterNode) watchMembership(ctx context.Context, n *servedNode, refused chan struct{}) {
+func (c *memberStartup) watchMembership(ctx context.Context, n *servedNode, refused chan struct{}) {
 	isOut := func(by []ring.Member) bool {
 		for _, addr := range c.book.addressesOf(by) {
 			// A node of another cluster with the same CA knows nothing about this one.
 			if r := c.ringAt(ctx, addr); r == nil || r.Cluster != n.cluster.Ring().Cluster {
 				continue
 			}
-			if m, err := c.membersAt(ctx, addr); err == nil && c.isDismissed(n, &m) {
+			if m, err := c.membersAt(ctx, addr); err == nil && c.isRemoved(n, &m) {
 				return true
 			}
 		}
 		return false
 	}
-	if awaitDismissal(ctx, refused, n.cluster.RefusedBy, isOut) {
-		n.dismissed <- c.s.dismissal()
+	if awaitRemoval(ctx, refused, n.cluster.RefusedBy, isOut) {
+		n.removed <- c.s.removedError()
 	}
 }
 
-// awaitDismissal returns true when the peers that refuse this node report that it was removed, and
+// awaitRemoval returns true when the peers that refuse this node report that it was removed, and
 // false when ctx is canceled. It keeps querying for as long as they refuse: a refusal is signalled
 // only once, and the peer that responds may not yet know that this node has joined or was removed.
-func awaitDismissal(ctx context.Context, refused <-chan struct{}, refusedBy func() []ring.Member,
+func awaitRemoval(ctx context.Context, refused <-chan struct{}, refusedBy func() []ring.Member,
 	isOut func(by []ring.Member) bool) bool {
 	for {
 		select {
@@ -107,22 +107,22 @@ func awaitDismissal(ctx context.Context, refused <-chan struct{}, refusedBy func
 }
 
 // membersAt returns the membership according to the node at addr.
-func (c *clusterNode) membersAt(ctx context.Context, addr string) (m wire.ClusterMembers,
+func (c *memberStartup) membersAt(ctx context.Context, addr string) (m wire.ClusterMembers,
 	err error) {
 	cluster, err := c.nodeClient(addr)
 	if err != nil {
 		return m, err
 	}
 	defer cluster.Close()
-	ctx, cancel := context.WithTimeout(ctx, joinTry)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	return cluster.Members(ctx, nil, false)
 }
 
-// isDismissed reports whether m shows that this node was removed or declared dead. The node's
+// isRemoved reports whether m shows that this node was removed or declared dead. The node's
 // absence from m counts only if m is newer than its own topology, because the responder may be
 // stale or excluded by a recovery.
-func (c *clusterNode) isDismissed(n *servedNode, m *wire.ClusterMembers) bool {
+func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
 	line := n.cluster.Line()
 	if m.Line < line {
 		return false

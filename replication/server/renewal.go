@@ -11,16 +11,16 @@ import (
 // renewalPeriod is the interval at which the certificate files are checked for changes.
 const renewalPeriod = time.Minute
 
-// followCertificate reloads the node's certificate when its files change. All ports share the
+// watchCertificate reloads the node's certificate when its files change. All ports share the
 // identity, so all of them use the new certificate.
-func (c *clusterNode) followCertificate(ctx context.Context, n *servedNode) {
-	r := renewal{id: c.identity, log: c.log, tell: n.service.KeyChanged}
+func (c *memberStartup) watchCertificate(ctx context.Context, n *servedNode) {
+	r := renewal{id: c.identity, log: c.log, onNewKey: n.service.KeyChanged}
 	tick := time.NewTicker(renewalPeriod)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
-			r.look()
+			r.poll()
 		case <-ctx.Done():
 			return
 		}
@@ -28,28 +28,28 @@ func (c *clusterNode) followCertificate(ctx context.Context, n *servedNode) {
 }
 
 type renewal struct {
-	id   *netquic.ClusterIdentity
-	log  *slog.Logger
-	tell func(netquic.Pin) // called when the public key changes
-	told string            // the last error that was logged
+	id        *netquic.ClusterIdentity
+	log       *slog.Logger
+	onNewKey  func(netquic.Pin) // called when the public key changes
+	lastError string            // the last error that was logged
 }
 
-func (r *renewal) look() {
+func (r *renewal) poll() {
 	before := r.id.Pin()
 	changed, err := r.id.Renew()
 	switch {
-	case err != nil && err.Error() != r.told:
-		r.told = err.Error()
+	case err != nil && err.Error() != r.lastError:
+		r.lastError = err.Error()
 		r.log.Warn("the certificate on disk cannot be used; the node keeps its current certificate",
 			"error", err, "expires", r.id.Expires())
 	case err == nil:
-		r.told = ""
+		r.lastError = ""
 	}
 	if changed {
 		r.log.Info("loaded a new certificate", "expires", r.id.Expires(), "pin",
 			r.id.Pin().String())
 	}
 	if pin := r.id.Pin(); pin != before {
-		r.tell(pin)
+		r.onNewKey(pin)
 	}
 }

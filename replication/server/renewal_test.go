@@ -11,9 +11,9 @@ import (
 	"kvd/netquic"
 )
 
-// TestRenewalTellsOnce: a certificate that cannot be used is told once, however long it stays, and
+// TestRenewalLogsErrorOnce: a certificate that cannot be used is told once, however long it stays, and
 // the next one that can be is taken.
-func TestRenewalTellsOnce(t *testing.T) {
+func TestRenewalLogsErrorOnce(t *testing.T) {
 	dir := t.TempDir()
 	_, err := netquic.CreateAuthority(dir)
 	id, err2 := netquic.LoadCluster(dir, "n1")
@@ -22,12 +22,12 @@ func TestRenewalTellsOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	var log strings.Builder
-	told := 0 // keys
-	r := renewal{id: id, log: slog.New(slog.NewTextHandler(&log, nil)), tell: func(netquic.Pin) {
-		told++
+	lastError := 0 // keys
+	r := renewal{id: id, log: slog.New(slog.NewTextHandler(&log, nil)), onNewKey: func(netquic.Pin) {
+		lastError++
 	}}
 	for range 3 {
-		r.look()
+		r.poll()
 	}
 	if strings.Count(log.String(), "cannot be used") != 1 {
 		t.Errorf("not told once:\n%s", &log)
@@ -36,12 +36,12 @@ func TestRenewalTellsOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 3 {
-		r.look()
+		r.poll()
 	}
 	if strings.Count(log.String(), "loaded a new certificate") != 1 {
 		t.Errorf("not renewed once:\n%s", &log)
 	}
-	if told != 0 {
+	if lastError != 0 {
 		t.Error("it has the same key, and clients were told another one")
 	}
 	err = errors.Join(os.Remove(file), os.Remove(filepath.Join(dir, "n1.key")), netquic.IssueNode(dir, "n1"))
@@ -49,9 +49,9 @@ func TestRenewalTellsOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 3 {
-		r.look()
+		r.poll()
 	}
-	if told != 1 {
-		t.Errorf("clients were told %d times of another key", told)
+	if lastError != 1 {
+		t.Errorf("clients were told %d times of another key", lastError)
 	}
 }

@@ -51,7 +51,7 @@ func OpenContext(ctx context.Context, c Config) (*Server, error) {
 	if err := s.settings.check(); err != nil {
 		return nil, err
 	}
-	before, start := newSuccession(), time.Now()
+	before, start := newTakeover(), time.Now()
 	var err error
 	if s.db, err = s.settings.openDatabase(ctx, before); err != nil {
 		return nil, fmt.Errorf("open %s: %w", c.Dir, err)
@@ -66,8 +66,8 @@ func OpenContext(ctx context.Context, c Config) (*Server, error) {
 }
 
 // openNode binds the port, creates the node and attaches the service.
-func (s *Server) openNode(ctx context.Context, before *succession) error {
-	n, err := s.settings.takePort(ctx, before, s.db, s.settings.Logger)
+func (s *Server) openNode(ctx context.Context, before *takeover) error {
+	n, err := s.settings.openTransport(ctx, before, s.db, s.settings.Logger)
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (s *Server) Run(ctx context.Context) error {
 	defer s.running.Done()
 
 	err := s.settings.run(ctx, s.node, s.db)
-	if err != errGrown {
+	if err != errConverted {
 		return err
 	}
 	standalone := s.node
@@ -117,7 +117,7 @@ func (s *Server) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := s.openNode(ctx, newSuccession()); err != nil {
+	if err := s.openNode(ctx, newTakeover()); err != nil {
 		return err
 	}
 	return s.settings.run(ctx, s.node, s.db)

@@ -99,7 +99,7 @@ func OpenOffline(dir string, readOnly bool) (*lsm.DB, error) {
 
 // Offline is a Store on a database that this process has opened.
 type Offline struct {
-	Db    *lsm.DB
+	DB    *lsm.DB
 	Pairs *replication.Pairs
 }
 
@@ -111,8 +111,10 @@ func (o Offline) Apply(_ context.Context, b *lsm.Batch, d lsm.Durability) error 
 	return o.Pairs.Apply(b, d)
 }
 
-func (o Offline) Flush(context.Context) error { return o.Db.Flush() }
-func (o Offline) Close() error                { return errors.Join(claimAgain(o.Db), o.Db.Close()) }
+func (o Offline) Flush(context.Context) error { return o.DB.Flush() }
+func (o Offline) Close() error {
+	return errors.Join(reclaimStandalone(o.DB), o.DB.Close())
+}
 
 func (o Offline) PutPairs(ctx context.Context, pairs []replication.Pair, d lsm.Durability) error {
 	return o.Pairs.PutAll(ctx, pairs, replication.WriteOptions{Durability: d})
@@ -181,7 +183,7 @@ type Report struct {
 	equal    int64 // pairs that were already present
 	Sum      uint64
 	verified int64
-	Notes    []note // at most notesMax
+	Notes    []note // at most maxNotes
 	passed   int64  // skipped items that are not failures
 	Failed   int64  // skipped items that make the command fail
 }
@@ -196,7 +198,7 @@ func (n note) String() string {
 	return display.Printable([]byte(n.name)) + ": " + display.Escape(n.reason)
 }
 
-const notesMax = 1000
+const maxNotes = 1000
 
 func (r *Report) Wrote(key, value []byte) {
 	sum := pairSum(key, value)
@@ -221,8 +223,8 @@ func (r *Report) Verify(n int) {
 	r.verified += int64(n)
 }
 
-// leaveOut records something that was not imported or exported.
-func (r *Report) leaveOut(name, reason string, failure bool) {
+// skip records something that was not imported or exported.
+func (r *Report) skip(name, reason string, failure bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if failure {
@@ -230,7 +232,7 @@ func (r *Report) leaveOut(name, reason string, failure bool) {
 	} else {
 		r.passed++
 	}
-	if len(r.Notes) < notesMax {
+	if len(r.Notes) < maxNotes {
 		r.Notes = append(r.Notes, note{name, reason})
 	}
 }
@@ -325,12 +327,12 @@ func claimOffline(db *lsm.DB) error {
 	if err := replication.CheckUnowned(db); err != nil {
 		return err
 	}
-	return claimAgain(db)
+	return reclaimStandalone(db)
 }
 
-// claimAgain repeats replication.ClaimAlone, as is required before a standalone database is closed.
-// A read-only database is left unchanged.
-func claimAgain(db *lsm.DB) error {
+// reclaimStandalone repeats replication.ClaimAlone, as is required before a standalone database is
+// closed. A read-only database is left unchanged.
+func reclaimStandalone(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
 		return nil

@@ -216,7 +216,7 @@ func TestBulkReportIsHarmlessToTerminals(t *testing.T) {
 	var out, errs bytes.Buffer
 	env := &cli.Env{Stdout: &out, Stderr: &errs, Output: cli.OutputTable}
 	r := new(Report)
-	r.leaveOut("a\x1b[31m", "open a\x1b[31m: no", true)
+	r.skip("a\x1b[31m", "open a\x1b[31m: no", true)
 	if err := r.Conclude(env, "kvd import", "imported", nil); err != nil {
 		t.Fatal(err)
 	}

@@ -28,14 +28,14 @@ func (s *slowStore) PutPairs(_ context.Context, pairs []replication.Pair, _ lsm.
 	return nil
 }
 
-// TestValueExpiresOnItsWay: an import goes on without it.
-func TestValueExpiresOnItsWay(t *testing.T) { synctest.Test(t, testValueExpiresOnItsWay) }
+// TestValueExpiresInFlight: an import goes on without it.
+func TestValueExpiresInFlight(t *testing.T) { synctest.Test(t, testValueExpiresOnItsWay) }
 
 func testValueExpiresOnItsWay(t *testing.T) {
 	soon := time.Now().Add(50 * time.Millisecond)
 	s := &slowStore{until: soon.Add(time.Millisecond)}
 	pairs := []replication.Pair{{Key: []byte("brief"), Expires: soon}, {Key: []byte("stays")}}
-	if err := putLiving(t.Context(), s, pairs, lsm.Sync); err != nil || s.written != 1 {
+	if err := putUnexpired(t.Context(), s, pairs, lsm.Sync); err != nil || s.written != 1 {
 		t.Errorf("%d of the pairs are written, not the one that stays: %v", s.written, err)
 	}
 }

@@ -94,7 +94,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	show := env.StartProgress("export", -1)
 	err = s.ScanValues(ctx, lower, upper, 0, func(key []byte, v replication.Values) error {
 		if others := len(v.All) - 1; others > 0 {
-			report.leaveOut(string(key), fmt.Sprintf("%s (only the latest value is exported); "+
+			report.skip(string(key), fmt.Sprintf("%s (only the latest value is exported); "+
 				"see: kvd get %s", display.Plural(others, "sibling value"), display.Printable(key)),
 				true)
 		}

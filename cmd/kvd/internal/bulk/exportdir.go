@@ -22,12 +22,12 @@ type directorySink struct {
 	resume bool
 	report *Report
 	temp   string          // staging file; no key so far starts with this name
-	made   map[string]bool // directories that are known to exist; bounded by madeMax
+	made   map[string]bool // directories that are known to exist; bounded by maxKnownDirs
 }
 
 const (
-	madeMax      = 10_000
-	nameMaxBytes = 255 // limit of one path element on common file systems
+	maxKnownDirs = 10_000
+	maxNameBytes = 255 // limit of one path element on common file systems
 )
 
 func newDirectorySink(dir string, resume bool, report *Report) (*directorySink, error) {
@@ -80,11 +80,11 @@ func mustBeEmpty(dir string) error {
 func (s *directorySink) write(key, value []byte, end time.Time) error {
 	name := string(key)
 	if !end.IsZero() {
-		s.report.leaveOut(name, "a file cannot store the key's expiry time; use --jsonl", true)
+		s.report.skip(name, "a file cannot store the key's expiry time; use --jsonl", true)
 		return nil
 	}
 	if reason := notAPath(name); reason != "" {
-		s.report.leaveOut(name, reason, true)
+		s.report.skip(name, reason, true)
 		return nil
 	}
 	if first, _, _ := strings.Cut(name, "/"); strings.EqualFold(first, s.temp) {
@@ -103,10 +103,10 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 		return err
 	case errors.Is(err, syscall.ENOTDIR), errors.Is(err, syscall.EISDIR),
 		errors.Is(err, fs.ErrExist):
-		s.report.leaveOut(name, "the path conflicts with the file or directory of another key: "+
+		s.report.skip(name, "the path conflicts with the file or directory of another key: "+
 			err.Error(), true)
 	default:
-		s.report.leaveOut(name, err.Error(), true)
+		s.report.skip(name, err.Error(), true)
 	}
 	return nil
 }
@@ -131,8 +131,8 @@ func notAPath(key string) string {
 		switch {
 		case element == "", element == ".", element == "..":
 			return "the key is not a valid relative path"
-		case len(element) > nameMaxBytes:
-			return fmt.Sprintf("a file name cannot be longer than %d bytes", nameMaxBytes)
+		case len(element) > maxNameBytes:
+			return fmt.Sprintf("a file name cannot be longer than %d bytes", maxNameBytes)
 		}
 	}
 	return ""
@@ -149,7 +149,7 @@ func (s *directorySink) writeFile(name string, value []byte) error {
 		if err := s.root.MkdirAll(dir, 0o755); err != nil {
 			return err
 		}
-		if len(s.made) > madeMax {
+		if len(s.made) > maxKnownDirs {
 			clear(s.made)
 		}
 		s.made[dir] = true

@@ -180,7 +180,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		if err != nil {
 			return err
 		}
-		return formats.Read(ctx, name, o.read.Format, pairs, emit, report.leaveOut)
+		return formats.Read(ctx, name, o.read.Format, pairs, emit, report.skip)
 	}
 	return s, -1, nil
 }
@@ -209,18 +209,18 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 		return WalkFiles(ctx, root, func(name string, d fs.DirEntry) error {
 			info, err := d.Info()
 			if err != nil {
-				report.leaveOut(name, err.Error(), true)
+				report.skip(name, err.Error(), true)
 				return nil
 			}
 			return emit(formats.Pair{Key: []byte(o.Prefix + name), File: name, Size: info.Size()})
-		}, report.leaveOut)
+		}, report.skip)
 	}
 	return s, total, nil
 }
 
-// WalkFiles calls file for every regular file of root and leaveOut for everything else.
+// WalkFiles calls file for every regular file of root and skip for everything else.
 func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.DirEntry) error,
-	leaveOut func(name, reason string, failure bool)) error {
+	skip func(name, reason string, failure bool)) error {
 	return fs.WalkDir(anyNames{root}, ".", func(name string, d fs.DirEntry, err error) error {
 		switch {
 		case ctx.Err() != nil:
@@ -228,18 +228,18 @@ func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.D
 		case err != nil && name == ".":
 			return err
 		case err != nil:
-			leaveOut(name, err.Error(), true)
+			skip(name, err.Error(), true)
 			if d != nil && d.IsDir() {
 				return fs.SkipDir
 			}
 			return nil
 		case d.IsDir() && servesData(root, name):
-			leaveOut(name, "data directory of a running kvd", name == ".")
+			skip(name, "data directory of a running kvd", name == ".")
 			return fs.SkipDir
 		case d.IsDir():
 			return nil
 		case !d.Type().IsRegular():
-			leaveOut(name, kindOfFile(d.Type()), false)
+			skip(name, kindOfFile(d.Type()), false)
 			return nil
 		}
 		return file(name, d)

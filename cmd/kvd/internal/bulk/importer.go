@@ -45,16 +45,16 @@ type Importer struct {
 func (im *Importer) Run(ctx context.Context,
 	walk func(context.Context, func(formats.Pair) error, *Report) error) error {
 	group, running := errgroup.WithContext(ctx)
-	lanes := make([]chan formats.Pair, importWorkers)
+	queues := make([]chan formats.Pair, importWorkers)
 	waiting := semaphore.NewWeighted(importQueueBytes)
-	for i := range lanes {
-		lanes[i] = make(chan formats.Pair, 2*importBatchPairs)
-		group.Go(func() error { return im.work(running, lanes[i], waiting) })
+	for i := range queues {
+		queues[i] = make(chan formats.Pair, 2*importBatchPairs)
+		group.Go(func() error { return im.work(running, queues[i], waiting) })
 	}
 	group.Go(func() error {
 		defer func() {
-			for _, lane := range lanes {
-				close(lane)
+			for _, queue := range queues {
+				close(queue)
 			}
 		}()
 		return walk(running, func(it formats.Pair) error {
@@ -65,7 +65,7 @@ func (im *Importer) Run(ctx context.Context,
 				return err
 			}
 			select {
-			case lanes[xxhash.Sum64(it.Key)%importWorkers] <- it:
+			case queues[xxhash.Sum64(it.Key)%importWorkers] <- it:
 				return nil
 			case <-running.Done():
 				return running.Err()
@@ -75,12 +75,12 @@ func (im *Importer) Run(ctx context.Context,
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	return im.settle(ctx)
+	return im.syncStore(ctx)
 }
 
-// settle syncs the store, so that everything reported as imported survives power loss. That
+// syncStore syncs the store, so that everything reported as imported survives power loss. That
 // includes pairs that --resume found from an earlier import.
-func (im *Importer) settle(ctx context.Context) error {
+func (im *Importer) syncStore(ctx context.Context) error {
 	if err := im.Store.Flush(ctx); err != nil {
 		return fmt.Errorf("sync the imported data to disk: %w", err)
 	}
@@ -88,10 +88,10 @@ func (im *Importer) settle(ctx context.Context) error {
 }
 
 // work writes the pairs of one worker's queue in batches.
-func (im *Importer) work(ctx context.Context, lane <-chan formats.Pair,
+func (im *Importer) work(ctx context.Context, queue <-chan formats.Pair,
 	waiting *semaphore.Weighted) error {
 	var b importBatch
-	for it := range lane {
+	for it := range queue {
 		// Release before writing: the batch may need more pairs, which wait for this quota.
 		waiting.Release(queued(it))
 		value, ok := im.fetch(it)
@@ -118,17 +118,17 @@ func (im *Importer) work(ctx context.Context, lane <-chan formats.Pair,
 
 // fetch returns the value of a pair. It returns false, and reports the pair, if it is skipped.
 func (im *Importer) fetch(it formats.Pair) ([]byte, bool) {
-	value, err := im.fitting(it)
+	value, err := im.loadChecked(it)
 	if err != nil {
 		_, large := errors.AsType[*lsm.ValueSizeError](err)
 		failure := !large || it.File == "" || !im.Options.skipLarge
-		im.leaveOut(it, err, failure && !errors.Is(err, errExpired))
+		im.skip(it, err, failure && !errors.Is(err, errExpired))
 	}
 	return value, err == nil
 }
 
-// fitting loads the value of a pair, unless it has expired or exceeds the store's limits.
-func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
+// loadChecked loads the value of a pair, unless it has expired or exceeds the store's limits.
+func (im *Importer) loadChecked(it formats.Pair) ([]byte, error) {
 	if hasExpired(it.Expires) {
 		return nil, errExpired
 	}
@@ -148,21 +148,21 @@ func (im *Importer) fitting(it formats.Pair) ([]byte, error) {
 
 var errExpired = errors.New("the value has already expired")
 
-// leaveOut reports a pair that was not written.
-func (im *Importer) leaveOut(it formats.Pair, err error, failure bool) {
+// skip reports a pair that was not written.
+func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 	name, reason := it.File, err.Error()
 	if it.Line > 0 {
 		name, reason = formats.Position(im.file, it.Line, it.Column),
 			display.Abbreviate(it.Key)+": "+reason
 	}
-	im.Report.leaveOut(name, reason, failure)
+	im.Report.skip(name, reason, failure)
 }
 
 // write applies the batch, verifies it if requested, and resets it.
 func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	defer b.reset()
 	if im.Options.Resume {
-		if err := im.passOver(ctx, b); err != nil {
+		if err := im.dropExisting(ctx, b); err != nil {
 			return err
 		}
 	}
@@ -209,15 +209,15 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 			return err
 		}
 	}
-	return putLiving(ctx, im.Store, pairs, d)
+	return putUnexpired(ctx, im.Store, pairs, d)
 }
 
-// passOver removes from the batch the pairs that the store already has. Each key occurs once in a
-// batch, so only its last value is compared. Pairs with an expiry are always written, because the
+// dropExisting removes from the batch the pairs that the store already has. Each key occurs once in
+// a batch, so only its last value is compared. Pairs with an expiry are always written, because the
 // stored value may lack the expiry.
-func (im *Importer) passOver(ctx context.Context, b *importBatch) error {
+func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	equal := make([]bool, b.pairs())
-	err := im.look(ctx, b, func(i int, there []byte, err error) error {
+	err := im.readAll(ctx, b, func(i int, there []byte, err error) error {
 		equal[i] = err == nil && b.ends[i].IsZero() && bytes.Equal(there, b.values[i])
 		if errors.Is(err, lsm.ErrNotFound) {
 			return nil
@@ -244,7 +244,7 @@ func (im *Importer) passOver(ctx context.Context, b *importBatch) error {
 
 // readBack compares what the store has with the batch.
 func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
-	return im.look(ctx, b, func(i int, there []byte, err error) error {
+	return im.readAll(ctx, b, func(i int, there []byte, err error) error {
 		if hasExpired(b.ends[i]) {
 			return nil
 		}
@@ -260,9 +260,9 @@ func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 	})
 }
 
-// look reads every key of the batch from the store and passes the result to see. It reads
+// readAll reads every key of the batch from the store and passes the result to see. It reads
 // concurrently, because the round trip dominates the cost of a read.
-func (im *Importer) look(ctx context.Context, b *importBatch,
+func (im *Importer) readAll(ctx context.Context, b *importBatch,
 	see func(i int, there []byte, err error) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	for first := range min(importReads, b.pairs()) {
@@ -316,9 +316,9 @@ func (b *importBatch) reset() {
 	clear(b.place)
 }
 
-// putLiving writes pairs to s, skipping those that have expired, including any that expire while
+// putUnexpired writes pairs to s, skipping those that have expired, including any that expire while
 // the request is in flight.
-func putLiving(ctx context.Context, s Store, pairs []replication.Pair, d lsm.Durability) error {
+func putUnexpired(ctx context.Context, s Store, pairs []replication.Pair, d lsm.Durability) error {
 	isOver := func(pair replication.Pair) bool { return hasExpired(pair.Expires) }
 	for {
 		if pairs = slices.DeleteFunc(pairs, isOver); len(pairs) == 0 {

@@ -69,8 +69,8 @@ func (s *stubborn) Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) er
 	return s.Offline.Apply(ctx, b, d)
 }
 
-// TestImportNoticesWhatTheStoreDoesWrong is the import's own check, seen to work.
-func TestImportNoticesWhatTheStoreDoesWrong(t *testing.T) {
+// TestImportDetectsFaultyStore is the import's own check, seen to work.
+func TestImportDetectsFaultyStore(t *testing.T) {
 	env := &cli.Env{Stderr: new(bytes.Buffer), Stdout: new(bytes.Buffer)}
 	for name, c := range map[string]struct {
 		store *stubborn

@@ -122,8 +122,8 @@ func SettingNames(cmd *cobra.Command) []string {
 	return slices.Compact(names)
 }
 
-// configBytesMax limits the size of the configuration file. All settings fit in a few lines.
-const configBytesMax = 1 << 20
+// maxConfigBytes limits the size of the configuration file. All settings fit in a few lines.
+const maxConfigBytes = 1 << 20
 
 // readConfig reads a TOML file of settings. An unknown key is an error, so that a typo is noticed.
 func readConfig(path string, known []string) (map[string]string, error) {
@@ -134,9 +134,9 @@ func readConfig(path string, known []string) (map[string]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
-	if info.Size() > configBytesMax {
+	if info.Size() > maxConfigBytes {
 		return nil, fmt.Errorf("config file %s: size of %d bytes exceeds the limit of %d", path,
-			info.Size(), configBytesMax)
+			info.Size(), maxConfigBytes)
 	}
 	text, err := os.ReadFile(path)
 	if err != nil {

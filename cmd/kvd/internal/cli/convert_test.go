@@ -31,9 +31,9 @@ func (n *patientNode) Call(ctx context.Context, req, dst []byte) ([]byte, error)
 	return wire.AppendOpError(dst, &ring.ChangeError{Reason: "it is a test"}, false), nil
 }
 
-// TestManyPairsGrow: a node reads all its pairs before it begins to grow. When it had --timeout for
+// TestConversionOutlastsTimeout: a node reads all its pairs before it begins to grow. When it had --timeout for
 // that, one with many pairs could not begin at all.
-func TestManyPairsGrow(t *testing.T) {
+func TestConversionOutlastsTimeout(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {
 		t.Fatal(err)

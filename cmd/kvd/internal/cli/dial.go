@@ -33,7 +33,7 @@ type ClientSettings struct {
 	pin        string
 	Timeout    time.Duration
 	step       time.Duration // timeout of each request; 0 means Timeout
-	Tls, Name  string        // the certificate directory, and this client's name in it
+	TLS, Name  string        // the certificate directory, and this client's name in it
 }
 
 // AddClientFlags defines the flags that select a node and authenticate it.
@@ -44,7 +44,7 @@ func (env *Env) AddClientFlags(cmd *cobra.Command) {
 	env.AddKnownNodesFlag(cmd, KnownNodesUsage)
 	f.StringVar(&env.Client.pin, "pin", "",
 		"expected public key of a standalone node (sha256:...); overrides --known-nodes")
-	AddTLSFlag(cmd, &env.Client.Tls)
+	AddTLSFlag(cmd, &env.Client.TLS)
 	f.StringVar(&env.Client.Name, "cert", "",
 		"name of the client certificate in the --tls directory, for a cluster that requires one")
 	f.DurationVar(&env.Client.Timeout, "timeout", 10*time.Second, timeoutUsage(cmd.Name()))
@@ -139,7 +139,7 @@ func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
 	s := env.Client
 	o := netquic.Options{CallTimeout: cmp.Or(s.step, s.Timeout)}
 	switch {
-	case s.Tls != "":
+	case s.TLS != "":
 		err = s.certificate(&o)
 	case s.pin != "":
 		if o.Pin, err = netquic.ParsePin(s.pin); err != nil {
@@ -148,7 +148,7 @@ func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
 	default:
 		o.KnownServers, err = s.KnownServers()
 	}
-	if s.Tls != "" && errors.Is(err, fs.ErrNotExist) {
+	if s.TLS != "" && errors.Is(err, fs.ErrNotExist) {
 		err = &UsageError{Err: err, Hint: tlsHint}
 	}
 	if err != nil {
@@ -164,10 +164,10 @@ const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.
 // certificate if --cert names one.
 func (s *ClientSettings) certificate(o *netquic.Options) (err error) {
 	if s.Name == "" {
-		o.Authority, err = netquic.LoadAuthority(filepath.Join(s.Tls, netquic.AuthorityCertFile))
+		o.Authority, err = netquic.LoadAuthority(filepath.Join(s.TLS, netquic.AuthorityCertFile))
 		return err
 	}
-	o.ClientCert, err = netquic.LoadClient(s.Tls, s.Name)
+	o.ClientCert, err = netquic.LoadClient(s.TLS, s.Name)
 	return err
 }
 

@@ -134,8 +134,8 @@ func exitCode(err error) int {
 	return ExitFailed
 }
 
-// insteadOf returns the hint for a data directory that another process has open.
-func insteadOf(command string) string {
+// lockedHint returns the hint for a data directory that another process has open.
+func lockedHint(command string) string {
 	switch {
 	case strings.HasPrefix(command, "kvd debug"):
 		return "stop that process, or inspect a checkpoint instead (kvd checkpoint)"
@@ -250,8 +250,8 @@ func interruptedHint(err error, command string) string {
 	return ""
 }
 
-// hintWithin returns the hint that follows from the type of err.
-func hintWithin(err error, command string) string {
+// typedHint returns the hint that follows from the type of err.
+func typedHint(err error, command string) string {
 	if e, ok := errors.AsType[*UsageError](err); ok {
 		return cmp.Or(e.Hint, "see: "+command+" --help")
 	}
@@ -305,7 +305,7 @@ func listenHint(err error) string {
 
 // hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
-	if h := cmp.Or(hintWithin(err, command), listenHint(err)); h != "" {
+	if h := cmp.Or(typedHint(err, command), listenHint(err)); h != "" {
 		return h
 	}
 	unknown, isLookup := errors.AsType[*net.DNSError](err)
@@ -320,7 +320,7 @@ func (env *Env) hint(err error, command string) string {
 	case isLookup && unknown.IsNotFound:
 		return "cannot resolve the host " + unknown.Name + "; check --addr"
 	case errors.Is(err, lsm.ErrLocked):
-		return "another kvd process has this directory open; " + insteadOf(command)
+		return "another kvd process has this directory open; " + lockedHint(command)
 	case errors.Is(err, lsm.ErrFormat):
 		return "this version of kvd cannot read the directory; choose another one with --data"
 	case errors.Is(err, lsm.ErrDiskFull) && (command == "kvd" || command == "kvd serve"):

@@ -41,16 +41,16 @@ func OpenInput(ctx context.Context, name string) (io.ReadCloser, error) {
 	if err != nil || info.Mode()&(fs.ModeNamedPipe|fs.ModeCharDevice) == 0 {
 		return os.Open(name)
 	}
-	return io.NopCloser(&input{ctx: ctx, from: &lateFile{name: name}}), nil
+	return io.NopCloser(&input{ctx: ctx, from: &lazyFile{name: name}}), nil
 }
 
-// lateFile opens its file on the first Read, because opening a pipe blocks until it has a writer.
-type lateFile struct {
+// lazyFile opens its file on the first Read, because opening a pipe blocks until it has a writer.
+type lazyFile struct {
 	name string
 	file *os.File
 }
 
-func (l *lateFile) Read(b []byte) (n int, err error) {
+func (l *lazyFile) Read(b []byte) (n int, err error) {
 	if l.file == nil {
 		if l.file, err = os.Open(l.name); err != nil {
 			return 0, err

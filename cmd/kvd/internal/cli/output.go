@@ -40,23 +40,23 @@ func (env *Env) PrintJSON(v any) error {
 	return e.Encode(v)
 }
 
-// table prints rows in the format of --output: aligned under a heading, as one JSON object per row,
+// Table prints rows in the format of --output: aligned under a heading, as one JSON object per row,
 // or as tab-separated fields.
-type table struct {
+type Table struct {
 	env  *Env
 	w    *tabwriter.Writer
 	fail error
 }
 
-func (env *Env) NewTable(heading ...string) *table {
-	t := &table{env: env, w: tabwriter.NewWriter(env.Stdout, 0, 8, 2, ' ', 0)}
+func (env *Env) NewTable(heading ...string) *Table {
+	t := &Table{env: env, w: tabwriter.NewWriter(env.Stdout, 0, 8, 2, ' ', 0)}
 	if env.Output == OutputTable {
 		t.Add(nil, heading...)
 	}
 	return t
 }
 
-func (t *table) Add(object any, fields ...string) {
+func (t *Table) Add(object any, fields ...string) {
 	var err error
 	switch t.env.Output {
 	case OutputTable:
@@ -71,7 +71,7 @@ func (t *table) Add(object any, fields ...string) {
 	}
 }
 
-func (t *table) Flush() error {
+func (t *Table) Flush() error {
 	if err := t.w.Flush(); err != nil {
 		return err
 	}

@@ -102,7 +102,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	}
 	start, show := time.Now(), new(backup.Progress)
 	var part *backup.Part
-	err = showing(env, "backup", show, func() error {
+	err = withProgress(env, "backup", show, func() error {
 		part, err = backup.Save(ctx, s, from, show)
 		return err
 	})
@@ -116,8 +116,8 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	return printBackup(env, []nodebackup.Report{nodebackup.ReportOf(part, show, start)})
 }
 
-// showing calls do while it displays the progress in show.
-func showing(env *cli.Env, what string, show *backup.Progress, do func() error) error {
+// withProgress calls do while it displays the progress in show.
+func withProgress(env *cli.Env, what string, show *backup.Progress, do func() error) error {
 	g := env.StartProgress(what, -1)
 	defer g.Stop()
 	stop := follow(env, g, show.Done.Load)

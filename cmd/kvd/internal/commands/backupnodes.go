@@ -83,7 +83,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 		errs = append(errs, errors.New("the backup is incomplete"),
 			unreachableAdvice(targets, errs))
 	default:
-		errs = append(errs, checkOnePlace(ctx, env, url, parts))
+		errs = append(errs, checkBackupComplete(ctx, env, url, parts))
 	}
 	return errors.Join(append(errs, printBackup(env, done))...)
 }
@@ -121,8 +121,8 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	return all, moment, nil
 }
 
-// checkOnePlace checks, after every node has saved its part, that one store has them all.
-func checkOnePlace(ctx context.Context, env *cli.Env, url string,
+// checkBackupComplete checks, after every node has saved its part, that one store has them all.
+func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 	parts []nodebackup.SavedPart) error {
 	if len(parts) == 1 && !parts[0].Listed ||
 		slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool {

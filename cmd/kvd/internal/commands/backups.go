@@ -180,7 +180,7 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 			return err
 		}
 		var found []backup.Damage
-		err = showing(env, "verify", show, func() error {
+		err = withProgress(env, "verify", show, func() error {
 			found, err = backup.Verify(ctx, s, &part, show)
 			return err
 		})

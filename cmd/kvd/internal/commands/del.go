@@ -57,7 +57,7 @@ If the condition is not met, nothing is deleted and the exit code is 4.`,
 			if err != nil {
 				return err
 			}
-			seeBefore(ctx, env, c, key, &options)
+			readContext(ctx, env, c, key, &options)
 			w, err := c.Delete(ctx, key, options)
 			if err != nil || env.Output != cli.OutputJSON {
 				return err

@@ -38,12 +38,12 @@ Exit codes:
 		if err = errors.Join(err, n.Conn.Close()); err != nil {
 			return err
 		}
-		return tellHealth(env, h)
+		return printHealth(env, h)
 	}
 	return cmd
 }
 
-func tellHealth(env *cli.Env, h *status.Report) (err error) {
+func printHealth(env *cli.Env, h *status.Report) (err error) {
 	if env.Output == cli.OutputJSON {
 		err = env.PrintJSON(h)
 	} else {

@@ -261,7 +261,7 @@ func applyChange(ctx context.Context, env *cli.Env, client *replication.ClusterC
 	if onlyPlan {
 		return nil
 	}
-	if !agreed && !isHarmless(c.Do) {
+	if !agreed && !isReversible(c.Do) {
 		if err := env.Confirm(); err != nil {
 			return err
 		}
@@ -279,8 +279,8 @@ func applyChange(ctx context.Context, env *cli.Env, client *replication.ClusterC
 	return err
 }
 
-// isHarmless reports whether a change can be undone without any effect.
-func isHarmless(verb ring.Verb) bool { return verb == ring.Pause || verb == ring.Resume }
+// isReversible reports whether a change can be undone without any effect.
+func isReversible(verb ring.Verb) bool { return verb == ring.Pause || verb == ring.Resume }
 
 // cancelConversion cancels the conversion of a standalone node to a cluster.
 func cancelConversion(ctx context.Context, env *cli.Env, c *replication.Client,

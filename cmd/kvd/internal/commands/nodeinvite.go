@@ -38,7 +38,7 @@ machines cannot use the invitation file. See docs/scaling.md.`,
 	cmd.Flags().BoolVar(&agreed, "yes", false,
 		"convert a standalone node to a cluster without asking for confirmation")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if env.Client.Tls == "" {
+		if env.Client.TLS == "" {
 			if args[0] == cli.FirstNode {
 				return cli.Usagef(
 					"the name %s is reserved for the existing node; choose another name",
@@ -48,11 +48,11 @@ machines cannot use the invitation file. See docs/scaling.md.`,
 			if err != nil {
 				return &cli.UsageError{Err: err}
 			}
-			if env.Client.Tls, err = env.ConvertToCluster(cmd.Context(), agreed); err != nil {
+			if env.Client.TLS, err = env.ConvertToCluster(cmd.Context(), agreed); err != nil {
 				return err
 			}
 		}
-		if err := checkTLS(env.Client.Tls); err != nil {
+		if err := checkTLS(env.Client.TLS); err != nil {
 			return err
 		}
 		return invite(cmd.Context(), env, args[0])
@@ -68,7 +68,7 @@ type invitationJSON struct {
 }
 
 func invite(ctx context.Context, env *cli.Env, name string) error {
-	_, err := netquic.LoadCluster(env.Client.Tls, name) // it makes the certificate
+	_, err := netquic.LoadCluster(env.Client.TLS, name) // it makes the certificate
 	if bad, ok := errors.AsType[*netquic.NameError](err); ok {
 		return &cli.UsageError{Err: bad}
 	}
@@ -90,7 +90,7 @@ func invite(ctx context.Context, env *cli.Env, name string) error {
 		return err
 	}
 	file := name + ".invite"
-	if err := netquic.WriteInvitation(file, env.Client.Tls, name, addrs); err != nil {
+	if err := netquic.WriteInvitation(file, env.Client.TLS, name, addrs); err != nil {
 		return err
 	}
 	if env.Output == cli.OutputJSON {

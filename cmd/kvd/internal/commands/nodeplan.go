@@ -15,7 +15,7 @@ import (
 // showPlan prints the effects of a change.
 func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.MoveRate) error {
 	plan := m.Plan
-	if isHarmless(c.Do) {
+	if isReversible(c.Do) {
 		return nil
 	}
 	if plan.Partitions == 0 {

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	LookPause  = time.Second            // interval between polls of the progress
-	quietPause = 300 * time.Millisecond // delay before the final poll
+	PollInterval = time.Second            // interval between polls of the progress
+	quietPause   = 300 * time.Millisecond // delay before the final poll
 )
 
 func nodeListCommand(env *cli.Env) *cobra.Command {
@@ -106,12 +106,12 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	if err := tellMoves(env, m, r); err != nil || env.Output != cli.OutputTable {
+	if err := printMoves(env, m, r); err != nil || env.Output != cli.OutputTable {
 		return err
 	}
 	troubles := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
-		// otherwise tellMoves has reported it
+		// otherwise printMoves has reported it
 		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
 			troubles = append(troubles, v.StuckIssue(s))
 		}
@@ -128,8 +128,8 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	return nil
 }
 
-// tellMoves prints the state of the rebalance as text.
-func tellMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err error) {
+// printMoves prints the state of the rebalance as text.
+func printMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err error) {
 	for _, text := range []string{status.DescribeMoves(m, r), status.AwaitedNode(m),
 		status.StandbyNotice(m)} {
 		if text != "" && env.Output == cli.OutputTable && err == nil {
@@ -162,7 +162,7 @@ func rateOf(ctx context.Context, env *cli.Env, c *replication.ClusterClient,
 	select {
 	case <-ctx.Done():
 		return status.MoveRate{}
-	case <-time.After(LookPause):
+	case <-time.After(PollInterval):
 	}
 	later, err := c.Members(ctx, nil, false)
 	if err != nil {
@@ -198,9 +198,9 @@ type movesJSON struct {
 	Done           bool   `json:"done"`
 }
 
-// rateLooks is the number of polls over which the rate is averaged, since a partition takes seconds
-// to move.
-const rateLooks = 10
+// rateSamples is the number of polls over which the rate is averaged, since a partition takes
+// seconds to move.
+const rateSamples = 10
 
 func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) error {
 	type look struct {
@@ -218,7 +218,7 @@ func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) erro
 			looks = nil // more moves were planned
 		}
 		looks = append(looks, look{time.Now(), m.Progress})
-		looks = looks[max(0, len(looks)-rateLooks):]
+		looks = looks[max(0, len(looks)-rateSamples):]
 		r := status.RateBetween(looks[0].left, m.Progress, time.Since(looks[0].at))
 		if quiet++; !status.IsSettled(&m) {
 			quiet = 0
@@ -231,7 +231,7 @@ func watch(ctx context.Context, env *cli.Env, c *replication.ClusterClient) erro
 		if m.Paused && quiet == 0 {
 			return errors.New("rebalancing is paused; to resume it, run: kvd node resume")
 		}
-		pause := LookPause
+		pause := PollInterval
 		if quiet > 0 {
 			pause = quietPause
 		}

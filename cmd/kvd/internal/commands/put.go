@@ -108,7 +108,7 @@ func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClien
 		return err
 	}
 	e.fill(&options)
-	seeBefore(ctx, env, c, key, &options)
+	readContext(ctx, env, c, key, &options)
 	w, err := c.Put(ctx, key, value, options)
 	if err != nil || env.Output != cli.OutputJSON {
 		return err
@@ -116,9 +116,9 @@ func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClien
 	return env.PrintJSON(makeWrittenJSON(key, w))
 }
 
-// seeBefore sets the causal context of a write from a read, unless it has one. If the read fails,
+// readContext sets the causal context of a write from a read, unless it has one. If the read fails,
 // the write replaces the values that its coordinator has.
-func seeBefore(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
+func readContext(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
 	o *replication.WriteOptions) {
 	if o.Context != nil {
 		return

@@ -131,7 +131,7 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 			strings.Join(missing, ", "))
 	}
 	show := new(backup.Progress)
-	err = showing(env, "restore", show, func() error {
+	err = withProgress(env, "restore", show, func() error {
 		if o.onDemand {
 			return backup.Prepare(ctx, s, o.url, &part, o.data, show)
 		}

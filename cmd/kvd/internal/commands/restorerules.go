@@ -43,7 +43,7 @@ var fixedRules = ring.Rules{}.With(ring.Atomic, ring.Steady(versions.Linearizabl
 // standaloneRules returns the rules that the keys of a standalone node need.
 func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, err error) {
 	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0")
-	err = bulk.Offline{Db: db, Pairs: replication.PairsOf(db)}.ScanValues(ctx, lower, upper, 1,
+	err = bulk.Offline{DB: db, Pairs: replication.PairsOf(db)}.ScanValues(ctx, lower, upper, 1,
 		func([]byte, replication.Values) error {
 			rules = fixedRules
 			return nil

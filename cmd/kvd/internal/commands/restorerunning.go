@@ -68,7 +68,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		_ *bulk.Report) error {
 		return eachPair(ctx, dbs, func(key []byte, v replication.Values) error {
 			if len(v.All) > 1 {
-				return r.PutPairs(ctx, key, v)
+				return r.putSiblings(ctx, key, v)
 			}
 			return emit(formats.Pair{Key: bytes.Clone(key), Value: bytes.Clone(v.All[0]),
 				Expires: cli.ExpiryOf(v, 0), Size: int64(len(v.All[0]))})
@@ -108,7 +108,7 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 func eachPair(ctx context.Context, dbs []*lsm.DB, fn cli.ScanFunc) error {
 	_, isMember := errors.AsType[*replication.OwnedError](replication.CheckUnowned(dbs[0]))
 	if !isMember {
-		return bulk.Offline{Db: dbs[0], Pairs: replication.PairsOf(dbs[0])}.ScanValues(ctx, nil,
+		return bulk.Offline{DB: dbs[0], Pairs: replication.PairsOf(dbs[0])}.ScanValues(ctx, nil,
 			nil, 0, fn)
 	}
 	return replication.EachMerged(dbs, func(key []byte, values []replication.Sibling) error {
@@ -139,7 +139,7 @@ type restorer struct {
 }
 
 // putSiblings writes the values with the same causal context, so that they remain siblings.
-func (r *restorer) PutPairs(ctx context.Context, key []byte, v replication.Values) error {
+func (r *restorer) putSiblings(ctx context.Context, key []byte, v replication.Values) error {
 	key = append([]byte(r.prefix), key...)
 	var to *replication.ClusterClient
 	switch s := r.to.(type) {

@@ -45,7 +45,7 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
 			if err != nil {
 				return nil // older versions do not rebalance
 			}
-			return tellMoves(env, &m, rateOf(ctx, env, c, &m))
+			return printMoves(env, &m, rateOf(ctx, env, c, &m))
 		})
 	}
 	return cmd

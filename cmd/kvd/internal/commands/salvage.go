@@ -43,7 +43,7 @@ the node's private key (the tls directory) yourself. See docs/corruption.md.`,
 	}
 	cmd.Flags().StringVar(&data, "data", "", "corrupt data directory to read")
 	cmd.Flags().StringVar(&to, "to", "", "data directory to create; must be new or empty")
-	cmd.Flags().StringVar(&cold.Url, "tier", "off",
+	cmd.Flags().StringVar(&cold.URL, "tier", "off",
 		"URL or directory that the node used as --tier; without it, remote SSTables are "+
 			"reported as lost")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -78,7 +78,7 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 		return err
 	}
 	if err == nil {
-		err = asUsersSee(r, dir, target)
+		err = translateSalvage(r, dir, target)
 	}
 	if err := errors.Join(printSalvage(env, r, target, err == nil), err); err != nil {
 		return err
@@ -90,9 +90,9 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 	return nil
 }
 
-// asUsersSee restores the application ID of the new database, which is unknown if the manifest was
-// lost, and translates the keys in the report to user keys.
-func asUsersSee(r *lsm.SalvageReport, from, to string) error {
+// translateSalvage restores the application ID of the new database, which is unknown if the
+// manifest was lost, and translates the keys in the report to user keys.
+func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	db, err := lsm.Open(to, lsm.Options{})
 	if err != nil {
 		return err

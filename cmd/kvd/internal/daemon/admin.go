@@ -179,16 +179,16 @@ func whyNotReady(h *replication.NodeHealth) string {
 // serveLive reports that the process is running. It must not depend on anything that a restart
 // would not fix.
 func (h *health) serveLive(w http.ResponseWriter, r *http.Request) {
-	answerChecks(w, r, []check{{Name: "process", OK: true}})
+	writeChecks(w, r, []check{{Name: "process", OK: true}})
 }
 
 func (h *health) serveReady(w http.ResponseWriter, r *http.Request) {
-	answerChecks(w, r, h.readyChecks())
+	writeChecks(w, r, h.readyChecks())
 }
 
-// answerChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every
+// writeChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every
 // check as JSON.
-func answerChecks(w http.ResponseWriter, r *http.Request, checks []check) {
+func writeChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	failed := []string{}
 	for _, c := range checks {
 		if !c.OK {
@@ -215,9 +215,9 @@ func answerChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	}
 }
 
-// take is like listen, but waits briefly if addr is in use.
-func (a *admin) take(ctx context.Context, before *succession, addr string) error {
-	_, err := take(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
+// acquire is like listen, but waits briefly if addr is in use.
+func (a *admin) acquire(ctx context.Context, before *takeover, addr string) error {
+	_, err := acquire(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
 	return err
 }
 

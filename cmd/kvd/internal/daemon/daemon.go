@@ -23,7 +23,7 @@ type nodeDaemon struct {
 	env    *cli.Env
 	s      *serveSettings
 	log    *slog.Logger
-	before *succession
+	before *takeover
 
 	admin     *admin
 	health    *health
@@ -37,12 +37,12 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	if err != nil {
 		return err
 	}
-	d := &nodeDaemon{env: env, s: &s, log: log, before: newSuccession(), health: newHealth(),
+	d := &nodeDaemon{env: env, s: &s, log: log, before: newTakeover(), health: newHealth(),
 		page: newNodePage(log)}
 	d.admin = newAdmin(d.health, d.page, log)
-	defer func() { err = lastWord(errors.Join(err, d.admin.close()), log) }()
+	defer func() { err = logStopped(errors.Join(err, d.admin.close()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
-		if err := d.admin.take(ctx, d.before, s.admin); err != nil {
+		if err := d.admin.acquire(ctx, d.before, s.admin); err != nil {
 			return err
 		}
 	}
@@ -93,27 +93,27 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Se
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil
 	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates
-		if err := s.checkReach(); err != nil {
+		if err := s.checkExposure(); err != nil {
 			return nil, fmt.Errorf("open %s: %w", s.Dir, err)
 		}
 	}
 	if s.isMember {
-		n.hello = s.memberNotice(c, d.log)
+		n.notice = s.memberNotice(c, d.log)
 	}
 	if n.isConverted {
-		d.before = newSuccession()
+		d.before = newTakeover()
 	} else if s.admin == "" {
-		if err := d.admin.take(ctx, d.before, portAfter(n.server.Addr())); err != nil {
+		if err := d.admin.acquire(ctx, d.before, portAfter(n.server.Addr())); err != nil {
 			return nil, err
 		}
 	}
-	if err := s.openDoors(ctx, d.before, n, d.log); err != nil {
+	if err := s.openFrontEnds(ctx, d.before, n, d.log); err != nil {
 		return nil, err
 	}
 	if n.isConverted {
 		d.collector.n.Store(n)
 	} else {
-		s.introduce(n.server.Addr(), n.pin, d.log)
+		s.recordKey(n.server.Addr(), n.pin, d.log)
 		d.collector = newCollector(c.DB, n)
 		d.admin.show(d.collector)
 		d.page.show(ctx, d.collector)

@@ -12,8 +12,8 @@ import (
 
 // Front ends serve the clients of other protocols: HTTP, Redis and memcached.
 
-// openDoors binds the ports of the front ends. They do not serve until startDoors.
-func (s *serveSettings) openDoors(ctx context.Context, before *succession, n *servedNode,
+// openFrontEnds binds the ports of the front ends. They do not serve until startFrontEnds.
+func (s *serveSettings) openFrontEnds(ctx context.Context, before *takeover, n *servedNode,
 	log *slog.Logger) error {
 	if err := s.openHTTP(ctx, before, n, log); err != nil {
 		return err
@@ -23,7 +23,7 @@ func (s *serveSettings) openDoors(ctx context.Context, before *succession, n *se
 		n.memcached, err = s.memcached.open(ctx, before, n, log, makeMemcached)
 	}
 	if err != nil {
-		err = errors.Join(err, n.closeDoors())
+		err = errors.Join(err, n.closeFrontEnds())
 	}
 	return err
 }
@@ -36,18 +36,18 @@ func (n *servedNode) store() door.Store {
 	return door.Alone(n.node)
 }
 
-func (n *servedNode) startDoors() {
+func (n *servedNode) startFrontEnds() {
 	if n.http != nil {
 		n.http.Start()
 	}
-	for _, d := range n.tcpDoors() {
+	for _, d := range n.tcpFrontEnds() {
 		d.Start()
 	}
 }
 
-// drainDoors waits for the requests of the front ends, but for at most half of the remaining time,
-// because some clients never finish theirs.
-func (n *servedNode) drainDoors(ctx context.Context, log *slog.Logger) {
+// drainFrontEnds waits for the requests of the front ends, but for at most half of the remaining
+// time, because some clients never finish theirs.
+func (n *servedNode) drainFrontEnds(ctx context.Context, log *slog.Logger) {
 	ctx, cancel := cli.HalfDeadline(ctx)
 	defer cancel()
 	var all sync.WaitGroup
@@ -62,18 +62,18 @@ func (n *servedNode) drainDoors(ctx context.Context, log *slog.Logger) {
 	if n.http != nil {
 		drain("HTTP", n.http.Shutdown)
 	}
-	for protocol, d := range n.tcpDoors() {
+	for protocol, d := range n.tcpFrontEnds() {
 		drain(protocol, d.Shutdown)
 	}
 	all.Wait()
 }
 
-func (n *servedNode) closeDoors() error {
+func (n *servedNode) closeFrontEnds() error {
 	var errs []error
 	if n.http != nil {
 		errs = append(errs, n.http.Close())
 	}
-	for _, d := range n.tcpDoors() {
+	for _, d := range n.tcpFrontEnds() {
 		errs = append(errs, d.Close())
 	}
 	n.http, n.redis, n.memcached = nil, nil, nil

@@ -28,11 +28,11 @@ type httpSettings struct {
 
 const (
 	DefaultHTTP = "127.0.0.1:7480"
-	// HttpPort is the offset of the default HTTP port from the node's port. The adjacent ports are
-	// left to other nodes and their admin servers.
-	HttpPort = 80
-	// secretBytesMin rejects tokens and passwords that are short enough to guess.
-	secretBytesMin = 16
+	// HTTPPortOffset is the offset of the default HTTP port from the node's port. The adjacent
+	// ports are left to other nodes and their admin servers.
+	HTTPPortOffset = 80
+	// minSecretBytes rejects tokens and passwords that are short enough to guess.
+	minSecretBytes = 16
 )
 
 func (h *httpSettings) addFlags(f *pflag.FlagSet) {
@@ -74,19 +74,19 @@ func readSecret(flag, file string) (string, error) {
 		return "", &cli.UsageError{Err: fmt.Errorf("--%s: %w", flag, err)}
 	}
 	secret := strings.TrimSpace(string(b))
-	if len(secret) < secretBytesMin || strings.ContainsAny(secret, " \t\r\n") {
+	if len(secret) < minSecretBytes || strings.ContainsAny(secret, " \t\r\n") {
 		return "",
 			cli.Usagef("--%s %s: the file must contain one word of at least %d characters", flag,
-				file, secretBytesMin)
+				file, minSecretBytes)
 	}
 	return secret, nil
 }
 
 // openHTTP binds the port of the HTTP front end. If the user did not set --http, a failure does not
 // prevent the node from starting.
-func (s *serveSettings) openHTTP(ctx context.Context, before *succession, n *servedNode,
+func (s *serveSettings) openHTTP(ctx context.Context, before *takeover, n *servedNode,
 	log *slog.Logger) error {
-	addr, encrypted := s.placeOfHTTP(n.server.Addr())
+	addr, encrypted := s.httpAddress(n.server.Addr())
 	if addr == "off" {
 		return nil
 	}
@@ -97,7 +97,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, before *succession, n *ser
 	}
 	o.Store = n.store()
 	d := web.New(o)
-	_, err := take(ctx, before, func() (*web.Door, error) { return d, d.Listen(addr) })
+	_, err := acquire(ctx, before, func() (*web.Door, error) { return d, d.Listen(addr) })
 	if err != nil && !s.http.chosen {
 		err = d.Listen("127.0.0.1:0")
 	}
@@ -117,10 +117,10 @@ func parseLine(line []byte) (client.Pair, error) {
 	return client.Pair{Key: key, Value: value, Expires: end}, err
 }
 
-// placeOfHTTP returns the HTTP address of a node that listens on listen, and whether to use TLS
+// httpAddress returns the HTTP address of a node that listens on listen, and whether to use TLS
 // with the cluster's certificates. If the node requires client certificates, HTTP is off by
 // default, so that it does not bypass them.
-func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted bool) {
+func (s *serveSettings) httpAddress(listen net.Addr) (addr string, encrypted bool) {
 	switch {
 	case s.http.chosen:
 		addr = s.http.addr
@@ -130,7 +130,7 @@ func (s *serveSettings) placeOfHTTP(listen net.Addr) (addr string, encrypted boo
 	}
 	_, port, _ := net.SplitHostPort(listen.String())
 	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
-	if n += HttpPort; n >= 1<<16 {
+	if n += HTTPPortOffset; n >= 1<<16 {
 		n = 0 // any free port
 	}
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), false

@@ -8,9 +8,9 @@ import (
 	"kvd/replication/server"
 )
 
-// TestPlacesOfHTTP: nodes on one machine do not get into each other's way, and by default nobody
+// TestHTTPAddress: nodes on one machine do not get into each other's way, and by default nobody
 // gets around certificates.
-func TestPlacesOfHTTP(t *testing.T) {
+func TestHTTPAddress(t *testing.T) {
 	type place struct {
 		addr      string
 		encrypted bool
@@ -39,7 +39,7 @@ func TestPlacesOfHTTP(t *testing.T) {
 		"off": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true,
 			http: httpSettings{addr: "off", chosen: true}}, 7400, place{"off", false}},
 	} {
-		addr, encrypted := test.s.placeOfHTTP(&net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: test.port})
+		addr, encrypted := test.s.httpAddress(&net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: test.port})
 		if got := (place{addr, encrypted}); got != test.want {
 			t.Errorf("%s: %+v, want %+v", name, got, test.want)
 		}

@@ -21,8 +21,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite testdata/metrics*.txt")
 
-// aloneMetrics are those of a node by itself.
-func aloneMetrics(t *testing.T) prometheus.Gatherer {
+// standaloneMetrics are those of a node by itself.
+func standaloneMetrics(t *testing.T) prometheus.Gatherer {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err != nil {
@@ -75,7 +75,7 @@ func (f collectFunc) Collect(out chan<- prometheus.Metric) { f(emitter{out}) }
 
 // TestMetricNames pins the names, labels and kinds of the metrics: dashboards depend on them.
 func TestMetricNames(t *testing.T) {
-	pinMetrics(t, aloneMetrics(t), "testdata/metrics.txt")
+	pinMetrics(t, standaloneMetrics(t), "testdata/metrics.txt")
 	pinMetrics(t, memberMetrics(), "testdata/metrics_cluster.txt")
 }
 

@@ -97,7 +97,7 @@ func metricRows(t *testing.T) map[string]string {
 	t.Helper()
 	rows := map[string]string{}
 	process := newAdmin(newHealth(), new(nodePage), slog.New(slog.DiscardHandler)).registry
-	for _, g := range []prometheus.Gatherer{aloneMetrics(t), memberMetrics(), process} {
+	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
 		families, err := g.Gather()
 		if err != nil {
 			t.Fatal(err)

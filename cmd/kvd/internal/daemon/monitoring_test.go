@@ -157,7 +157,7 @@ func exportedMetrics(t *testing.T) metricLabels {
 	t.Helper()
 	m := metricLabels{"up": {}}
 	process := newAdmin(newHealth(), new(nodePage), slog.New(slog.NewTextHandler(io.Discard, nil))).registry
-	for _, g := range []prometheus.Gatherer{aloneMetrics(t), memberMetrics(), process} {
+	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
 		families, err := g.Gather()
 		if err != nil {
 			t.Fatal(err)

@@ -84,8 +84,8 @@ func TestPagesCannotProfile(t *testing.T) {
 	}
 }
 
-// TestHeardCluster: a node knows without asking the others whether something is to be done.
-func TestHeardCluster(t *testing.T) {
+// TestClusterFromGossip: a node knows without asking the others whether something is to be done.
+func TestClusterFromGossip(t *testing.T) {
 	own := new(status.Node)
 	own.Engine.State = "healthy"
 	own.Cluster = &wire.Ring{Self: "n1", Replicas: 3, Owners: [][]int{{0, 1, 2}}}

@@ -69,15 +69,15 @@ func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 			has = nil
 		}
 		for j := range r.Siblings {
-			has = append(has, tellWrite(&r.Siblings[j]))
+			has = append(has, describeWrite(&r.Siblings[j]))
 		}
 		k.Copies = append(k.Copies, page.Copy{Node: string(r.Node), IsOwner: r.Owner,
 			State: r.State, Has: strings.Join(has, "; ")})
 	}
 }
 
-// tellWrite describes a stored value: its size, and its version or write time.
-func tellWrite(x *wire.ExplainedItem) string {
+// describeWrite describes a stored value: its size, and its version or write time.
+func describeWrite(x *wire.ExplainedItem) string {
 	what := display.Bytes(int64(x.Bytes))
 	if x.Tombstone {
 		what = "deleted"

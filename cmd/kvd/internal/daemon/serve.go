@@ -160,12 +160,12 @@ func (s *serveSettings) check() error {
 	if err := s.backups.Check(); err != nil {
 		return err
 	}
-	return s.checkReach()
+	return s.checkExposure()
 }
 
-// checkReach rejects admin and front-end addresses that other machines could use without
+// checkExposure rejects admin and front-end addresses that other machines could use without
 // authentication, unless a flag allows that.
-func (s *serveSettings) checkReach() error {
+func (s *serveSettings) checkExposure() error {
 	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
 		return cli.Usagef("%s can be reached from other machines, and the admin listener does not "+
 			"authenticate clients; set --admin to 127.0.0.1:PORT, or add --insecure-any-admin",
@@ -180,18 +180,18 @@ func (s *serveSettings) checkReach() error {
 	return s.memcached.check(s.isMember)
 }
 
-// lastWord logs a clean shutdown. A log without this line belongs to a node that failed or was
+// logStopped logs a clean shutdown. A log without this line belongs to a node that failed or was
 // killed.
-func lastWord(err error, log *slog.Logger) error {
+func logStopped(err error, log *slog.Logger) error {
 	if err == nil {
 		log.Info("stopped")
 	}
 	return err
 }
 
-// introduce records the node's key in the user's known-nodes file, so that local clients accept a
+// recordKey records the node's key in the user's known-nodes file, so that local clients accept a
 // node that was recreated at a known address. On other machines, an operator has to trust the key.
-func (s *serveSettings) introduce(at net.Addr, pin netquic.Pin, log *slog.Logger) {
+func (s *serveSettings) recordKey(at net.Addr, pin netquic.Pin, log *slog.Logger) {
 	if !netquic.IsLoopback(s.Listen) {
 		return
 	}
@@ -266,8 +266,8 @@ Try these commands in another terminal:
   kvd status%s
 %s
 `, s.Dir, listen, n.httpURL(), addr, addr, addr, byHTTP)
-	if err == nil && n.hello != "" {
-		_, err = fmt.Fprintln(env.Stdout, n.hello)
+	if err == nil && n.notice != "" {
+		_, err = fmt.Fprintln(env.Stdout, n.notice)
 	}
 	return err
 }

@@ -32,11 +32,11 @@ type servedNode struct {
 	identity *netquic.ClusterIdentity
 	peers    *netquic.Peers
 
-	http             *web.Door // nil if disabled
-	redis, memcached tcpDoor   // nil if disabled
+	http             *web.Door   // nil if disabled
+	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
 
-	hello       string // advice that is printed at startup
+	notice      string // advice that is printed at startup
 	isConverted bool   // the node was standalone earlier in this process
 }
 
@@ -50,7 +50,7 @@ type backupRunner interface {
 // Start starts the front ends and announces that the node is ready.
 func (n *servedNode) Start() {
 	d, s, listen := n.daemon, n.daemon.s, n.server.Addr().String()
-	n.startDoors()
+	n.startFrontEnds()
 	d.health.ready()
 	defer notifyReady(d.log)
 	if n.isConverted {
@@ -71,18 +71,18 @@ func (n *servedNode) Run(ctx context.Context) { n.backups.Run(ctx, n.daemon.s.ba
 
 // KeyChanged records the new key for local clients.
 func (n *servedNode) KeyChanged(pin netquic.Pin) {
-	n.daemon.s.introduce(n.server.Addr(), pin, n.daemon.log)
+	n.daemon.s.recordKey(n.server.Addr(), pin, n.daemon.log)
 }
 
 // Drain fails the readiness probe, so that load balancers stop sending requests, and then drains
 // the front ends.
 func (n *servedNode) Drain(ctx context.Context) {
 	n.daemon.health.drain()
-	n.drainDoors(ctx, n.daemon.log)
+	n.drainFrontEnds(ctx, n.daemon.log)
 }
 
 // Close closes the front ends.
-func (n *servedNode) Close() error { return n.closeDoors() }
+func (n *servedNode) Close() error { return n.closeFrontEnds() }
 
 // bucketWarning is a problem with a bucket rule, and the command that fixes it.
 type bucketWarning struct{ text, command string }

@@ -63,8 +63,8 @@ func (s *tcpSettings) check(inCluster bool) error {
 	return nil
 }
 
-// tcpDoor is the Redis or the memcached front end.
-type tcpDoor interface {
+// tcpFrontEnd is the Redis or the memcached front end.
+type tcpFrontEnd interface {
 	Listen(addr string) error
 	Addr() string
 	Start()
@@ -74,8 +74,8 @@ type tcpDoor interface {
 
 // open binds the port of the front end, or returns nil if it is disabled. On a non-loopback
 // address, a cluster member uses TLS with the cluster's certificates.
-func (s *tcpSettings) open(ctx context.Context, before *succession, n *servedNode, log *slog.Logger,
-	make func(o door.Options) tcpDoor) (tcpDoor, error) {
+func (s *tcpSettings) open(ctx context.Context, before *takeover, n *servedNode, log *slog.Logger,
+	make func(o door.Options) tcpFrontEnd) (tcpFrontEnd, error) {
 	if s.addr == "off" {
 		return nil, nil
 	}
@@ -87,25 +87,25 @@ func (s *tcpSettings) open(ctx context.Context, before *succession, n *servedNod
 		o.TLS = n.identity.HTTPS(o.Password == "")
 	}
 	d := make(o)
-	_, err := take(ctx, before, func() (tcpDoor, error) { return d, d.Listen(s.addr) })
+	_, err := acquire(ctx, before, func() (tcpFrontEnd, error) { return d, d.Listen(s.addr) })
 	if err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
 }
 
-func makeRedis(o door.Options) tcpDoor     { return redis.New(o) }
-func makeMemcached(o door.Options) tcpDoor { return memcached.New(o) }
+func makeRedis(o door.Options) tcpFrontEnd     { return redis.New(o) }
+func makeMemcached(o door.Options) tcpFrontEnd { return memcached.New(o) }
 
-// tcpDoors returns the enabled front ends by protocol.
-func (n *servedNode) tcpDoors() map[string]tcpDoor {
-	all := map[string]tcpDoor{"Redis": n.redis, "memcached": n.memcached}
-	maps.DeleteFunc(all, func(_ string, d tcpDoor) bool { return d == nil })
+// tcpFrontEnds returns the enabled front ends by protocol.
+func (n *servedNode) tcpFrontEnds() map[string]tcpFrontEnd {
+	all := map[string]tcpFrontEnd{"Redis": n.redis, "memcached": n.memcached}
+	maps.DeleteFunc(all, func(_ string, d tcpFrontEnd) bool { return d == nil })
 	return all
 }
 
 // addrOf returns the address of d, or "off" if d is nil.
-func addrOf(d tcpDoor) string {
+func addrOf(d tcpFrontEnd) string {
 	if d == nil {
 		return "off"
 	}

@@ -16,7 +16,7 @@ import (
 
 // TierSettings configure which SSTables a node keeps in an object store.
 type TierSettings struct {
-	Url   string // "off" disables tiering
+	URL   string // "off" disables tiering
 	after cli.Lifetime
 	disk  percent
 	cache cli.ByteSize
@@ -26,7 +26,7 @@ type TierSettings struct {
 
 func (t *TierSettings) addFlags(f *pflag.FlagSet) {
 	t.after, t.disk, t.cache = cli.Lifetime(30*24*time.Hour), 100, 256<<20
-	f.StringVar(&t.Url, "tier", "off",
+	f.StringVar(&t.URL, "tier", "off",
 		"object store for rarely read SSTables: s3://BUCKET/PREFIX, file:///DIR or off")
 	f.Var(&t.after, "tier-after",
 		"move an SSTable to --tier if less than 1/16 of its data was read during this period")
@@ -38,10 +38,10 @@ func (t *TierSettings) addFlags(f *pflag.FlagSet) {
 }
 
 func (t *TierSettings) Open() (err error) {
-	if t.Url == "off" {
+	if t.URL == "off" {
 		return nil
 	}
-	if t.Store, err = tierurl.Open(t.Url); err != nil {
+	if t.Store, err = tierurl.Open(t.URL); err != nil {
 		return cli.Usagef("--tier: %v", err)
 	}
 	return nil

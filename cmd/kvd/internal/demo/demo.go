@@ -68,9 +68,9 @@ type demoOptions struct {
 	keep    bool
 }
 
-// fileBytesMax is the size of the largest file that is imported. Of the Go sources, 95 % of the
+// maxFileBytes is the size of the largest file that is imported. Of the Go sources, 95 % of the
 // files are this small and hold 40 % of the bytes, which keeps the demo short.
-func (o demoOptions) fileBytesMax() int64 {
+func (o demoOptions) maxFileBytes() int64 {
 	if o.source == "" {
 		return 32 << 10
 	}
@@ -104,9 +104,10 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, d.clean()) }()
-	env.Client = cli.ClientSettings{Tls: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
+	env.Client = cli.ClientSettings{TLS: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
 	for _, phase := range []func(context.Context) error{
-		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.bringBack, d.grow, d.prove,
+		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.grow,
+		d.prove,
 	} {
 		err := phase(ctx)
 		if ctx.Err() != nil {
@@ -188,7 +189,7 @@ func (d *demo) load(ctx context.Context) error {
 		return err
 	}
 	defer root.Close()
-	large, other, limit := 0, 0, d.options.fileBytesMax()
+	large, other, limit := 0, 0, d.options.maxFileBytes()
 	err = bulk.WalkFiles(ctx, root, func(name string, e fs.DirEntry) error {
 		info, err := e.Info()
 		switch {

@@ -25,13 +25,13 @@ type writtenPair struct {
 
 // demoLoad is what the clients observed during a phase. puts covers only acknowledged writes.
 type demoLoad struct {
-	mu         sync.Mutex
-	puts, gets []time.Duration
-	inDoubt    int // writes with an unknown outcome
-	refused    int // writes that were certainly not applied
-	standIns   int
-	longest    time.Duration // the slowest request, whatever its outcome
-	written    []writtenPair
+	mu             sync.Mutex
+	puts, gets     []time.Duration
+	inDoubt        int // writes with an unknown outcome
+	refused        int // writes that were certainly not applied
+	fallbackWrites int
+	longest        time.Duration // the slowest request, whatever its outcome
+	written        []writtenPair
 }
 
 // writeThroughFailure kills two nodes while clients write and read.
@@ -53,7 +53,7 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	d.say("\nEight clients read and write at QUORUM.\n%s", before)
 	d.say("\nKilled n2 and n4 with SIGKILL while the clients continued.\n%s\n"+
 		"  Sloppy quorum: %s writes were stored on a fallback replica.", during,
-		display.Count(int64(during.standIns)))
+		display.Count(int64(during.fallbackWrites)))
 	if err := d.figure("load", before.facts()); err != nil {
 		return err
 	}
@@ -78,7 +78,7 @@ func (l *demoLoad) String() string {
 func (l *demoLoad) facts() map[string]any {
 	return map[string]any{"writes": len(l.written), "acknowledged": len(l.puts),
 		"acknowledged_share": l.share(), "in_doubt": l.inDoubt, "refused": l.refused,
-		"stand_ins": l.standIns, "reads": len(l.gets), "reads_share": 1.0,
+		"stand_ins": l.fallbackWrites, "reads": len(l.gets), "reads_share": 1.0,
 		"longest_seconds": l.longest.Seconds(),
 		"put_p50_seconds": Percentile(l.puts, 50).Seconds(),
 		"put_p99_seconds": Percentile(l.puts, 99).Seconds(),
@@ -131,8 +131,8 @@ func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike 
 // await waits for length, and then until at least one write is acknowledged. On a busy machine, the
 // first write of each client may still be waiting for a node that was killed.
 func (l *demoLoad) await(ctx context.Context, length time.Duration) {
-	const patience = 30 * time.Second
-	for began := time.Now(); time.Since(began) < length+patience && ctx.Err() == nil; {
+	const maxWait = 30 * time.Second
+	for began := time.Now(); time.Since(began) < length+maxWait && ctx.Err() == nil; {
 		l.mu.Lock()
 		some := len(l.puts) > 0
 		l.mu.Unlock()
@@ -207,7 +207,7 @@ func (l *demoLoad) wrote(w writtenPair, done *replication.Written, err error,
 	if slices.ContainsFunc(done.Nodes, func(id replication.NodeID) bool {
 		return !owns(id, part)
 	}) {
-		l.standIns++
+		l.fallbackWrites++
 	}
 }
 

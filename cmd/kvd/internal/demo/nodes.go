@@ -26,14 +26,14 @@ type demoNode struct {
 }
 
 const (
-	demoNodes  = 5
-	demoCopies = 3
+	demoNodes    = 5
+	demoReplicas = 3
 )
 
 // startNodes creates a CA and starts the initial nodes.
 func (d *demo) startNodes(ctx context.Context) (err error) {
 	start := time.Now()
-	if _, err = netquic.CreateAuthority(d.env.Client.Tls); err != nil {
+	if _, err = netquic.CreateAuthority(d.env.Client.TLS); err != nil {
 		return err
 	}
 	// Another process may take a free port before the node binds it.
@@ -62,7 +62,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 		return err
 	}
 	d.say("Started five nodes at %s. Each key has three replicas.", strings.Join(addrs, ", "))
-	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoCopies,
+	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoReplicas,
 		"seconds": time.Since(start).Seconds()})
 }
 
@@ -98,7 +98,7 @@ func (d *demo) startAll() error {
 // startNode starts a node. Without flags, the node takes its identity from its data directory.
 func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 	n.child, err = startChildNode(append(flags, "--data", n.data, "--listen", n.addr,
-		"--tls", d.env.Client.Tls, "--known-nodes", filepath.Join(d.temp, "known_nodes"),
+		"--tls", d.env.Client.TLS, "--known-nodes", filepath.Join(d.temp, "known_nodes"),
 		"--memtable", "16MiB", "--cache", "16MiB")...)
 	return err
 }
@@ -269,8 +269,8 @@ func (d *demo) keep(ctx context.Context) error {
 		"  kvd explain greeting           show the replicas of the key\n"+
 		"  kill -9 %-22d take a node down for %s; reads and writes still work\n\n"+
 		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "), self,
-		d.nodes[0].addr, d.env.Client.Tls, d.nodes[4].child.cmd.Process.Pid, keptDown)
-	if err := d.figure("keep", map[string]any{"addr": d.nodes[0].addr, "tls": d.env.Client.Tls,
+		d.nodes[0].addr, d.env.Client.TLS, d.nodes[4].child.cmd.Process.Pid, keptDown)
+	if err := d.figure("keep", map[string]any{"addr": d.nodes[0].addr, "tls": d.env.Client.TLS,
 		"process": d.nodes[4].child.cmd.Process.Pid}); err != nil {
 		return err
 	}

@@ -16,18 +16,18 @@ import (
 	"kvd/replication"
 )
 
-// bringBack restarts the killed nodes, one of them with an empty disk, and waits until they have
-// caught up.
-func (d *demo) bringBack(ctx context.Context) error {
+// restartAndRepair restarts the killed nodes, one of them with an empty disk, and waits until they
+// have caught up.
+func (d *demo) restartAndRepair(ctx context.Context) error {
 	survivor, empty := d.nodes[1], d.nodes[3]
 	if err := os.RemoveAll(empty.data); err != nil {
 		return err
 	}
-	owed, err := d.owed(ctx)
+	pendingHints, err := d.pendingHints(ctx)
 	if err != nil {
 		return err
 	}
-	before, err := d.sentByTrees(ctx)
+	before, err := d.antiEntropyTraffic(ctx)
 	if err != nil {
 		return err
 	}
@@ -38,9 +38,9 @@ func (d *demo) bringBack(ctx context.Context) error {
 		}
 	}
 	d.say("\nRestarted n2, and restarted n4 with an empty disk.")
-	if err := d.follow(ctx, "hints", owed, func() (int, error) {
-		left, err := d.owed(ctx)
-		return owed - left, err
+	if err := d.follow(ctx, "hints", pendingHints, func() (int, error) {
+		left, err := d.pendingHints(ctx)
+		return pendingHints - left, err
 	}); err != nil {
 		return err
 	}
@@ -53,18 +53,18 @@ func (d *demo) bringBack(ctx context.Context) error {
 		return err
 	}
 	took := time.Since(start)
-	after, err := d.sentByTrees(ctx)
+	after, err := d.antiEntropyTraffic(ctx)
 	if err != nil {
 		return err
 	}
 	d.say("  Hinted handoff delivered %s hints in %s.\n"+
 		"  Anti-entropy compared Merkle trees and sent %s missing objects (%s).\n"+
-		"  n4 had recovered all of its %s keys after %s.", display.Count(int64(owed)),
+		"  n4 had recovered all of its %s keys after %s.", display.Count(int64(pendingHints)),
 		display.Duration(hinted), display.Count(after.objects-before.objects),
 		display.Bytes(after.bytes-before.bytes),
 		display.Count(int64(due[empty])), display.Duration(took))
-	return d.figure("repair", map[string]any{"hints": owed, "hints_seconds": hinted.Seconds(),
-		"sent_by_trees":       after.objects - before.objects,
+	return d.figure("repair", map[string]any{"hints": pendingHints,
+		"hints_seconds": hinted.Seconds(), "sent_by_trees": after.objects - before.objects,
 		"sent_by_trees_bytes": after.bytes - before.bytes,
 		"keys_of_empty_node":  due[empty], "seconds": took.Seconds()})
 }
@@ -131,7 +131,7 @@ func checkCaughtUp(v *status.Cluster) error {
 // follow shows the progress of count until it reaches all. It fails if the count stalls.
 func (d *demo) follow(ctx context.Context, doing string, all int,
 	count func() (int, error)) error {
-	const patience = time.Minute
+	const maxWait = time.Minute
 	show := d.env.StartCounting(doing, int64(all))
 	defer show.Stop()
 	best, grown := 0, time.Now()
@@ -145,11 +145,11 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 		switch {
 		case err == nil && n >= all:
 			return nil
-		case time.Since(grown) > patience && err != nil:
+		case time.Since(grown) > maxWait && err != nil:
 			return err
-		case time.Since(grown) > patience:
+		case time.Since(grown) > maxWait:
 			return fmt.Errorf("%s: stalled at %d of %d keys for %s", doing, best, all,
-				patience)
+				maxWait)
 		}
 		select {
 		case <-time.After(200 * time.Millisecond):
@@ -159,8 +159,8 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 	}
 }
 
-// owed returns the number of pending hints on the running nodes.
-func (d *demo) owed(ctx context.Context) (n int, err error) {
+// pendingHints returns the number of pending hints on the running nodes.
+func (d *demo) pendingHints(ctx context.Context) (n int, err error) {
 	for _, x := range d.nodes {
 		if x.child == nil {
 			continue
@@ -197,8 +197,8 @@ func (d *demo) keysOf(n *demoNode) (keys int) {
 // treeTraffic is the data that anti-entropy has sent.
 type treeTraffic struct{ objects, bytes int64 }
 
-// sentByTrees sums the anti-entropy metrics of the running nodes.
-func (d *demo) sentByTrees(ctx context.Context) (sum treeTraffic, err error) {
+// antiEntropyTraffic sums the anti-entropy metrics of the running nodes.
+func (d *demo) antiEntropyTraffic(ctx context.Context) (sum treeTraffic, err error) {
 	for _, n := range d.nodes {
 		if n.child == nil {
 			continue

@@ -60,7 +60,7 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 	if err := d.startNode(n, append(flags, "--id", id, "--join", d.nodes[0].addr)...); err != nil {
 		return 0, fmt.Errorf("%s: %w", id, err)
 	}
-	const patience = 2 * time.Minute
+	const maxWait = 2 * time.Minute
 	for {
 		m, err := d.client.Members(ctx, nil, false)
 		switch {
@@ -68,10 +68,10 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 			return time.Since(start), nil
 		case ctx.Err() != nil:
 			return 0, ctx.Err()
-		case time.Since(start) > patience && err != nil:
+		case time.Since(start) > maxWait && err != nil:
 			return 0, err
-		case time.Since(start) > patience:
-			return 0, fmt.Errorf("rebalancing is unfinished %s after %s joined: %s", patience, id,
+		case time.Since(start) > maxWait:
+			return 0, fmt.Errorf("rebalancing is unfinished %s after %s joined: %s", maxWait, id,
 				m.Waits)
 		}
 		time.Sleep(50 * time.Millisecond)

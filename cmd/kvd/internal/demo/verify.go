@@ -36,7 +36,7 @@ func (d *demo) prove(ctx context.Context) error {
 		display.Duration(time.Since(start)), display.Count(c.keys),
 		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.doubtful, c.came,
 		&d.counter)
-	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoCopies),
+	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoReplicas),
 		"files": c.files, "acknowledged": c.acknowledged, "lost": 0, "different": 0,
 		"in_doubt": c.doubtful, "in_doubt_came": c.came, "counter": d.counter.sum,
 		"counter_confirmed": d.counter.confirmed.Load(),

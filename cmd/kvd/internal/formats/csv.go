@@ -19,7 +19,7 @@ type rowReader struct {
 	escapes     choice // as in tableOptions
 	plainQuotes bool   // quotes have no special meaning
 	trimBefore  bool   // trim leading spaces from unquoted fields
-	trimBehind  bool
+	trimAfter   bool
 
 	// The current row.
 	fields [][]byte
@@ -132,7 +132,7 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 		}
 		if b == '"' {
 			if next, err := r.text.peek(); err != nil || next != '"' {
-				return r.behindQuote()
+				return r.afterQuote()
 			}
 			_, _ = r.text.read() // a doubled quote stands for one
 		}
@@ -140,8 +140,8 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 	}
 }
 
-// behindQuote reads from a closing quote to the end of the field.
-func (r *rowReader) behindQuote() (last bool, err error) {
+// afterQuote reads from a closing quote to the end of the field.
+func (r *rowReader) afterQuote() (last bool, err error) {
 	for {
 		b, err := r.text.read()
 		switch {
@@ -211,7 +211,7 @@ func (r *rowReader) add(b ...byte) {
 }
 
 func (r *rowReader) trim(start int) {
-	if r.trimBehind {
+	if r.trimAfter {
 		r.bytes = r.bytes[:start+len(bytes.TrimRight(r.bytes[start:], " "))]
 	}
 	if r.trimBefore {

@@ -45,9 +45,9 @@ const (
 	// maxPairBytes bounds the text of a pair: the largest one with every byte escaped as \u00XX.
 	maxPairBytes = 6*(lsm.MaxValueBytes+lsm.MaxKeyBytes) + 1024
 
-	// strangePairsMax limits the errors before the first valid pair. A file with more is assumed to
-	// have another format.
-	strangePairsMax = 10_000
+	// maxLeadingErrors limits the errors before the first valid pair. A file with more is assumed
+	// to have another format.
+	maxLeadingErrors = 10_000
 )
 
 // Open returns a Reader for in and the name of its format. name is used for detection and in
@@ -59,7 +59,7 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 		return nil, "", err
 	}
 	if form = o.Format; form == "" {
-		if form, err = formOf(name, r, o.table != (tableOptions{})); err != nil {
+		if form, err = detectFormat(name, r, o.table != (tableOptions{})); err != nil {
 			return nil, "", err
 		}
 	}
@@ -81,9 +81,9 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 	return pairs, form, err
 }
 
-// formOf detects the format of a file from its first bytes. CSV and TSV can start with anything, so
-// they are recognized by the file name or by the use of table options.
-func formOf(name string, r *bufio.Reader, table bool) (string, error) {
+// detectFormat detects the format of a file from its first bytes. CSV and TSV can start with
+// anything, so they are recognized by the file name or by the use of table options.
+func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 	window, err := r.Peek(windowBytes)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return "", fmt.Errorf("%s: %w", name, err)
@@ -106,7 +106,7 @@ func formOf(name string, r *bufio.Reader, table bool) (string, error) {
 	case ext == ".jsonl", ext == ".ndjson":
 		return JSONL, nil
 	case start[0] == '{':
-		return formOfObject(start), nil
+		return detectObjectFormat(start), nil
 	case redisCommand.Match(start) && redisSet.Match(start):
 		return Redis, nil
 	case ext == ".json", ext == ".redis":
@@ -138,10 +138,10 @@ var (
 	redisSet     = regexp.MustCompile(`(?im)^\s*"?p?set(ex)?"?[ \t]+\S+[ \t]+\S`)
 )
 
-// formOfObject distinguishes JSON Lines from a single object whose members are the pairs. An object
-// with the fields of a record is taken for JSON Lines; if that is wrong, the line reader reports
-// it.
-func formOfObject(start []byte) string {
+// detectObjectFormat distinguishes JSON Lines from a single object whose members are the pairs. An
+// object with the fields of a record is taken for JSON Lines; if that is wrong, the line reader
+// reports it.
+func detectObjectFormat(start []byte) string {
 	d := json.NewDecoder(bytes.NewReader(start))
 	if _, err := d.Token(); err != nil {
 		return JSONL
@@ -186,7 +186,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 	leaveOut := func(e *pairError) {
 		skip(Position(name, e.line, e.column), e.reason, !e.harmless)
 	}
-	for found || failures < strangePairsMax {
+	for found || failures < maxLeadingErrors {
 		it, err := pairs.next()
 		if errors.Is(err, io.EOF) {
 			break

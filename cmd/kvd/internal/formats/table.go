@@ -26,8 +26,8 @@ type tableOptions struct {
 
 const (
 	separators    = ",;\t|"
-	headerRowsMax = 20  // rows that are searched for the header
-	sampleRowsMax = 100 // rows that are sampled to detect the separator
+	maxHeaderRows = 20  // rows that are searched for the header
+	maxSampleRows = 100 // rows that are sampled to detect the separator
 )
 
 // tableReader reads pairs from two columns of a table.
@@ -69,8 +69,8 @@ func parseColumns(s string) (c columns, err error) {
 	return c, nil
 }
 
-// saidSeparator matches the "sep=" line that declares the separator to spreadsheets.
-var saidSeparator = regexp.MustCompile(`(?i)^"?sep=([,;|\t])"?(\r\n?|\n)`)
+// separatorDirective matches the "sep=" line that declares the separator to spreadsheets.
+var separatorDirective = regexp.MustCompile(`(?i)^"?sep=([,;|\t])"?(\r\n?|\n)`)
 
 // openTable detects the separator of a table and reads its header.
 func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tableReader, error) {
@@ -83,7 +83,7 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
 	whole, possible, firstLine := err != nil, separators, 1
-	if said := saidSeparator.FindSubmatch(window); said != nil {
+	if said := separatorDirective.FindSubmatch(window); said != nil {
 		possible, firstLine = string(said[1]), 2
 		window = window[len(said[0]):]
 		_, _ = r.Discard(len(said[0])) // cannot fail after Peek
@@ -152,7 +152,7 @@ func (t *tableReader) fits(whole bool) bool {
 	if !t.numbered {
 		return !errors.Is(t.readHeader(), errNoHeader)
 	}
-	for n := 0; n < sampleRowsMax; n++ {
+	for n := 0; n < maxSampleRows; n++ {
 		err := t.rows.next()
 		if _, end := t.rows.text.peek(); end != nil && (n > 0 && !whole || err == io.EOF) {
 			return n > 0
@@ -175,7 +175,7 @@ var errNoHeader = errors.New("no header")
 
 // readHeader reads up to the row that names the columns.
 func (t *tableReader) readHeader() error {
-	for range headerRowsMax {
+	for range maxHeaderRows {
 		err := t.rows.next()
 		if _, wrong := errors.AsType[*pairError](err); err != nil && !wrong {
 			break
@@ -224,7 +224,7 @@ func (t *tableReader) isHeader() (bool, error) {
 			t.note("unused column " + display.Abbreviate(name))
 		}
 		t.rows.trimBefore = t.rows.trimBefore || j > 0 && field[0] == ' '
-		t.rows.trimBehind = t.rows.trimBehind || field[len(field)-1] == ' '
+		t.rows.trimAfter = t.rows.trimAfter || field[len(field)-1] == ' '
 	}
 	return true, nil
 }

@@ -53,7 +53,7 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 	if err := refuseBinary(name, start); err != nil {
 		return nil, err
 	}
-	found := encodingOf(start)
+	found := detectEncoding(start)
 	if encoding == "" {
 		encoding = found
 	} else if marked(start) && encoding != found {
@@ -95,9 +95,9 @@ func marked(start []byte) bool {
 		bytes.HasPrefix(start, []byte("\xff\xfe")) || bytes.HasPrefix(start, []byte("\xfe\xff"))
 }
 
-// encodingOf detects UTF-16 by its byte order mark, or by the zero byte of a leading ASCII
+// detectEncoding detects UTF-16 by its byte order mark, or by the zero byte of a leading ASCII
 // character. Single-byte encodings cannot be detected.
-func encodingOf(start []byte) string {
+func detectEncoding(start []byte) string {
 	switch {
 	case len(start) < 2:
 	case start[0] == 0xff && start[1] == 0xfe, start[0] != 0 && start[1] == 0:

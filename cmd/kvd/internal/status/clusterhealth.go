@@ -15,20 +15,20 @@ import (
 // Issues returns all health issues of the cluster.
 func (v *Cluster) Issues() []Issue {
 	if restored := v.restoredIssues(); restored != nil { // it causes all other issues
-		return append(restored, v.silentNodes()...)
+		return append(restored, v.unresponsiveIssues()...)
 	}
-	return append(v.lastingIssues(), v.passingIssues()...)
+	return append(v.persistentIssues(), v.transientIssues()...)
 }
 
-// passingIssues returns the issues that usually clear within a second or two of a restart or a
+// transientIssues returns the issues that usually clear within a second or two of a restart or a
 // membership change.
-func (v *Cluster) passingIssues() []Issue {
+func (v *Cluster) transientIssues() []Issue {
 	return append(v.MissedWriteIssues(), v.voterChangeIssues()...)
 }
 
-// lastingIssues returns all issues that are not in passingIssues.
-func (v *Cluster) lastingIssues() []Issue {
-	all := slices.Concat(v.quorumIssues(), v.silentNodes(), v.ReplicaIssues())
+// persistentIssues returns all issues that are not in transientIssues.
+func (v *Cluster) persistentIssues() []Issue {
+	all := slices.Concat(v.quorumIssues(), v.unresponsiveIssues(), v.ReplicaIssues())
 	for _, m := range v.Ring.Members {
 		s := v.Nodes[m.ID]
 		if s == nil {
@@ -106,14 +106,14 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 	return []Issue{CorruptionIssue(string(id), s, bad, do)}
 }
 
-// silentNodes reports the members that did not respond.
-func (v *Cluster) silentNodes() (all []Issue) {
+// unresponsiveIssues reports the members that did not respond.
+func (v *Cluster) unresponsiveIssues() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		name := string(m.ID)
 		switch {
-		case v.Nodes[m.ID] != nil || v.isGivenUp(m.ID):
+		case v.Nodes[m.ID] != nil || v.isDeclaredDead(m.ID):
 		case v.IsUp(m.ID):
-			all = append(all, v.unaskedNode(&m)...)
+			all = append(all, v.unqueriedIssue(&m)...)
 		case v.isAwaited(m.ID):
 			all = append(all, Issue{Warning, name, name + " does not respond", "restart it; " +
 				"it may have the last copy of some writes, so remove it only if its disk is lost"})
@@ -125,9 +125,9 @@ func (v *Cluster) silentNodes() (all []Issue) {
 	return all
 }
 
-// unaskedNode reports a node that its peers consider alive but that this client could not query. A
-// client that trusts the key of only one node cannot query the others, which is not an issue.
-func (v *Cluster) unaskedNode(m *wire.RingMember) []Issue {
+// unqueriedIssue reports a node that its peers consider alive but that this client could not query.
+// A client that trusts the key of only one node cannot query the others, which is not an issue.
+func (v *Cluster) unqueriedIssue(m *wire.RingMember) []Issue {
 	err := v.Errs[m.ID]
 	_, isOther := errors.AsType[*netquic.PinMismatchError](err)
 	_, isUnknown := errors.AsType[*netquic.UnknownServerError](err)
@@ -143,7 +143,7 @@ func (v *Cluster) unaskedNode(m *wire.RingMember) []Issue {
 	return []Issue{{Warning, string(m.ID), what, do}}
 }
 
-func (v *Cluster) isGivenUp(id replication.NodeID) bool {
+func (v *Cluster) isDeclaredDead(id replication.NodeID) bool {
 	return v.Members != nil && slices.ContainsFunc(v.Members.Members,
 		func(m wire.MemberState) bool { return m.ID == id && m.State == "lost" })
 }

@@ -132,7 +132,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 }
 
 // A process at the address of a member counted as that member, whatever it was.
-func TestHealthChecksWhoAnswers(t *testing.T) {
+func TestHealthVerifiesResponder(t *testing.T) {
 	for want, r := range map[string]*wire.Ring{
 		"standalone":      nil,
 		"n3 responds":     {Self: "n3", Cluster: "c"},

@@ -123,8 +123,8 @@ func TestHealthOfCluster(t *testing.T) {
 	}
 }
 
-// TestTroublesOfNode: what a node tells of itself is worse when there is no other one.
-func TestTroublesOfNode(t *testing.T) {
+// TestNodeIssues: what a node tells of itself is worse when there is no other one.
+func TestNodeIssues(t *testing.T) {
 	free := int64(10 << 30)
 	s := &status.Node{Backup: &status.Backup{Error: "no such bucket\x1b[2J"}}
 	s.Engine.State, s.Engine.Damaged, s.DiskFreeBytes = lsm.ErrSuspended.Error(), 2, &free

@@ -47,7 +47,8 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 		add(worst, "restart it after it has exited", "%s is shutting down", name)
 	}
 	if m.State != "healthy" {
-		add(worst, mendWrites(m.State), "%s takes no writes (%s)", name, EngineState(m.State))
+		add(worst, writeFailureAdvice(m.State), "%s takes no writes (%s)", name,
+			EngineState(m.State))
 	}
 	if m.Damaged > 0 && s.Cluster == nil {
 		all = append(all, CorruptionIssue(name, s, Critical, useBackup))
@@ -67,7 +68,7 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 			display.Plural(n, "SSTable"))
 	}
 	used := LocalBytes(m)
-	if free := s.DiskFreeBytes; free != nil && *free < max(used/5, diskLeast) {
+	if free := s.DiskFreeBytes; free != nil && *free < max(used/5, minFreeBytes) {
 		add(Warning, "delete other files or enlarge the disk; compaction needs free space",
 			"the disk of %s has only %s free for %s of data", name, display.Bytes(*free),
 			display.Bytes(used))
@@ -82,8 +83,8 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 // EngineState formats the state of a node's engine for display.
 func EngineState(state string) string { return display.Escape(cli.ServerPrefixes.Replace(state)) }
 
-// diskLeast is the free space that compactions may need temporarily, even for a small database.
-const diskLeast = 1.5e9
+// minFreeBytes is the free space that compactions may need temporarily, even for a small database.
+const minFreeBytes = 1.5e9
 
 // useBackup is the advice for corruption when there is no other replica.
 const useBackup = "restore a backup, or stop the node and copy the readable data to a new " +
@@ -104,8 +105,9 @@ func LocalBytes(m *lsm.Metrics) int64 {
 	return max(n, 0)
 }
 
-// mendWrites returns the advice for an engine that rejects writes, based on the text of its state.
-func mendWrites(state string) string {
+// writeFailureAdvice returns the advice for an engine that rejects writes, based on the text of its
+// state.
+func writeFailureAdvice(state string) string {
 	switch {
 	case strings.Contains(state, lsm.ErrDiskFull.Error()):
 		return "free disk space; writes then resume automatically"

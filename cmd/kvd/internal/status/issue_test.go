@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestCertificateTroubles(t *testing.T) {
+func TestCertificateIssues(t *testing.T) {
 	now := time.Now()
 	for _, c := range []struct {
 		left time.Duration

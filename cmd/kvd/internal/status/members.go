@@ -77,7 +77,7 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		h := v.Health(m.ID)
 		if h == nil {
-			haveAllReported = haveAllReported && v.isGivenUp(m.ID)
+			haveAllReported = haveAllReported && v.isDeclaredDead(m.ID)
 			continue
 		}
 		isChanging = isChanging || h.VotersChanging
@@ -123,7 +123,7 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 	}
 	if status := v.Nodes[s.Node]; status != nil && status.Engine.State != "healthy" {
 		why += fmt.Sprintf(" (%s)", EngineState(status.Engine.State))
-		do = mendWrites(status.Engine.State)
+		do = writeFailureAdvice(status.Engine.State)
 	}
 	return Issue{Warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
 		display.Plural(s.Partitions, "partition"), s.Node, why), do}
@@ -179,7 +179,7 @@ func (v *Cluster) moveIssues() (all []Issue) {
 func (v *Cluster) underReplicated() (n int) {
 	isDead := make([]bool, len(v.Ring.Members))
 	for i, m := range v.Ring.Members {
-		isDead[i] = v.isGivenUp(m.ID)
+		isDead[i] = v.isDeclaredDead(m.ID)
 	}
 	for _, owners := range v.Ring.Owners {
 		if len(owners) < v.Ring.Replicas ||

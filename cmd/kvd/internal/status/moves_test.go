@@ -9,7 +9,7 @@ import (
 )
 
 // What people read of moves: how much is left, how fast it goes, and what holds it up.
-func TestMovesInWords(t *testing.T) {
+func TestDescribeMoves(t *testing.T) {
 	before := ring.Progress{Partitions: 20, Copies: 30, Bytes: 300e6}
 	after := ring.Progress{Partitions: 10, Copies: 10, Bytes: 100e6}
 	fast := RateBetween(before, after, 4*time.Second)

@@ -128,7 +128,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 func (v *Cluster) zoneIssues() []Issue {
 	usesZones := false
 	for _, m := range v.Ring.Members {
-		usesZones = usesZones || m.Zone != "" && !v.isGivenUp(m.ID)
+		usesZones = usesZones || m.Zone != "" && !v.isDeclaredDead(m.ID)
 	}
 	partitions, zones := 0, []string(nil)
 	for _, owners := range v.Ring.Owners {

@@ -57,8 +57,8 @@ func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report,
 			return nil, err
 		}
 		h := v.Report()
-		isPassing := h.Health == Warning && len(v.lastingIssues()) == 0
-		if !isPassing || time.Since(began) > min(healthGrace, env.Client.Timeout/4) ||
+		isTransient := h.Health == Warning && len(v.persistentIssues()) == 0
+		if !isTransient || time.Since(began) > min(healthGrace, env.Client.Timeout/4) ||
 			!cli.Sleep(ctx, HealthRecheck) {
 			return h, nil
 		}

@@ -100,7 +100,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 			}
 			addr := addrs[tried]
 			go func() {
-				n, err := env.reachOne(ctx, addr)
+				n, err := env.connectOne(ctx, addr)
 				select {
 				case attempts <- attempt{n, err}:
 				case <-over:
@@ -116,8 +116,8 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	return nil, errors.Join(errs...)
 }
 
-// reachOne connects to a node and determines whether it is a cluster member.
-func (env *Env) reachOne(ctx context.Context, addr string) (*Connection, error) {
+// connectOne connects to a node and determines whether it is a cluster member.
+func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error) {
 	conn, err := env.DialOne(ctx, addr)
 	if err != nil {
 		return nil, err
