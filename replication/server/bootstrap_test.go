@@ -8,7 +8,7 @@ import (
 	"kvd/lsm"
 )
 
-// TestNodeOfClusterServesWhileRestored: it was told that it had nothing of its cluster.
+// A member whose data directory is still being restored must not be rejected as having no data.
 func TestNodeOfClusterServesWhileRestored(t *testing.T) {
 	dir, tls := t.TempDir(), t.TempDir()
 	for name, text := range map[string]string{

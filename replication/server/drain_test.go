@@ -21,8 +21,7 @@ func (silent) PeerUp(string)                   {}
 func (silent) PeerDown(string, error)          {}
 func (silent) PeerRefused(string, bool, error) {}
 
-// TestDrainTimeoutEndsWrites: a write that waits for another node does not keep a node from
-// stopping until the client's deadline.
+// A write that waits for another node must not delay shutdown until the client's deadline.
 func TestDrainTimeoutEndsWrites(t *testing.T) {
 	t.Parallel()
 	tls := t.TempDir()

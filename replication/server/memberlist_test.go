@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// Nodes whose --buckets say the same are of one cluster, however they are written.
+// Equivalent bucket rules have the same digest however they are written, so that nodes with such
+// rules form one cluster.
 func TestEquivalentBucketRulesHaveOneDigest(t *testing.T) {
 	if _, err := rulesDigest("a/b=lww"); err == nil {
 		t.Error("no key is in the bucket a/b")

@@ -7,8 +7,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node that was given up is refused, and that is told once. Whoever it asked first had been given up
-// as well and took it for a member: it ran on for ever.
+// A refusal is signalled only once, and the first peer that a removed node queries may itself be
+// stale and still list it. The node must keep querying, or it would run forever.
 func TestRemovedNodeQueriesAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := make(chan struct{}, 1)

@@ -11,8 +11,7 @@ import (
 	"kvd/netquic"
 )
 
-// TestRenewalLogsErrorOnce: a certificate that cannot be used is told once, however long it stays, and
-// the next one that can be is taken.
+// An unusable certificate is logged once, however long it stays, and the next usable one is loaded.
 func TestRenewalLogsErrorOnce(t *testing.T) {
 	dir := t.TempDir()
 	_, err := netquic.CreateAuthority(dir)

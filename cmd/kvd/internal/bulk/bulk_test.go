@@ -18,7 +18,7 @@ import (
 	"kvd/lsm"
 )
 
-// A file appears whole or not at all, and replaces none.
+// An export file appears atomically and never replaces an existing file.
 func TestExportToFile(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "pairs.jsonl")
 	for _, complete := range []bool{false, true} {
@@ -46,8 +46,8 @@ func TestExportToFile(t *testing.T) {
 	}
 }
 
-// TestExportsDoNotMix: of two that write one file or directory at once the second is refused, and
-// what an export has not left stays as it is.
+// The second of two concurrent exports to one file or directory is rejected, and files that no
+// export left behind are not modified.
 func TestExportsDoNotMix(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "pairs.jsonl")
@@ -127,7 +127,7 @@ func TestImportBatchCountsKeys(t *testing.T) {
 	}
 }
 
-// TestImportQueueIsBounded has workers that do not go on: what waits for them stays below the cap.
+// While the workers are blocked, the queued values stay below the limit.
 func TestImportQueueIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		env := &cli.Env{Stderr: new(bytes.Buffer)}
@@ -167,8 +167,7 @@ func TestImportQueueIsBounded(t *testing.T) {
 	})
 }
 
-// TestDirectorySinkTakesAnyName has keys at the place of the temporary file, and bytes that are no
-// text; an import finds them again.
+// Keys that collide with the staging file or are not valid UTF-8 survive an export and an import.
 func TestDirectorySinkTakesAnyName(t *testing.T) {
 	dir := t.TempDir()
 	report := new(Report)

@@ -28,10 +28,10 @@ func (s *slowStore) PutPairs(_ context.Context, pairs []replication.Pair, _ lsm.
 	return nil
 }
 
-// TestValueExpiresInFlight: an import goes on without it.
-func TestValueExpiresInFlight(t *testing.T) { synctest.Test(t, testValueExpiresOnItsWay) }
+// An import continues when a value expires while its request is in flight.
+func TestValueExpiresInFlight(t *testing.T) { synctest.Test(t, testValueExpiresInFlight) }
 
-func testValueExpiresOnItsWay(t *testing.T) {
+func testValueExpiresInFlight(t *testing.T) {
 	soon := time.Now().Add(50 * time.Millisecond)
 	s := &slowStore{until: soon.Add(time.Millisecond)}
 	pairs := []replication.Pair{{Key: []byte("brief"), Expires: soon}, {Key: []byte("stays")}}

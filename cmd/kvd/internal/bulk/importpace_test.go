@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// TestImportPace: a cluster that answers as fast to eight batches as to one gets eight; one whose
-// processors are busy with one gets two at most, for more only wait.
+// A cluster whose latency does not grow with concurrency gets eight batches at a time. One that a
+// single batch saturates gets at most two.
 func TestImportPace(t *testing.T) {
 	for name, c := range map[string]struct {
 		took        func(running int) time.Duration

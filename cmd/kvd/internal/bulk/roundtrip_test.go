@@ -69,7 +69,7 @@ func (s *stubborn) Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) er
 	return s.Offline.Apply(ctx, b, d)
 }
 
-// TestImportDetectsFaultyStore is the import's own check, seen to work.
+// The verification of an import detects a store that mishandles writes.
 func TestImportDetectsFaultyStore(t *testing.T) {
 	env := &cli.Env{Stderr: new(bytes.Buffer), Stdout: new(bytes.Buffer)}
 	for name, c := range map[string]struct {
@@ -108,8 +108,7 @@ func TestImportDetectsFaultyStore(t *testing.T) {
 	}
 }
 
-// FuzzParsePair: what is taken for a pair is one for encoding/json too, with the same bytes, and
-// comes back from an export.
+// Any record that ParsePair accepts has the same bytes for encoding/json, and survives an export.
 func FuzzParsePair(f *testing.F) {
 	f.Add([]byte(`{"key":"k","value":"v"}`))
 	f.Add([]byte(`{"key_b64":"/w==","value_b64":""}`))

@@ -49,8 +49,8 @@ func TestDidYouMean(t *testing.T) {
 	}
 }
 
-// FuzzConfig: no text of a config file makes the parser panic, and what it accepts are known keys
-// whose values mean the same when they are written down again.
+// No configuration file makes the parser panic. An accepted file has only known keys, and its
+// values survive being written and parsed again.
 func FuzzConfig(f *testing.F) {
 	for _, text := range []string{
 		"", "data = \"x\"\n", "memtable = 64\nadmin = \"off\"", "cache = 1.5e300", "datta = 1",

@@ -31,8 +31,8 @@ func (n *patientNode) Call(ctx context.Context, req, dst []byte) ([]byte, error)
 	return wire.AppendOpError(dst, &ring.ChangeError{Reason: "it is a test"}, false), nil
 }
 
-// TestConversionOutlastsTimeout: a node reads all its pairs before it begins to grow. When it had --timeout for
-// that, one with many pairs could not begin at all.
+// A node reads all its pairs before a conversion starts, so that request must not be bound by
+// --timeout. Otherwise a large node could never be converted.
 func TestConversionOutlastsTimeout(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {

@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// TestLastBackup: a backup that lacks nodes is taken only if it was asked for by its time, or if no
-// other is complete; and who gets an older one is told.
+// An incomplete backup is chosen only if it is requested by its time or no backup is complete. If
+// an older one is chosen, the newer one is reported.
 func TestLastBackup(t *testing.T) {
 	at := func(hour int) time.Time { return time.Date(2026, 12, 24, hour, 0, 0, 0, time.UTC) }
 	of := func(hour int, nodes ...string) backup.Backup {
@@ -37,7 +37,7 @@ func TestLastBackup(t *testing.T) {
 	}
 }
 
-// The client's clock hid backups that were dated more than a day after it.
+// The latest backup is found even if its time is far ahead of the client's clock.
 func TestLatestBackupIgnoresTheClientsClock(t *testing.T) {
 	all := []backup.Backup{{Moment: time.Now().AddDate(2, 0, 0)}, {Moment: time.Now().AddDate(1, 0, 0)}}
 	if chosen, _ := lastBackup(all, time.Time{}); chosen != &all[1] {

@@ -8,7 +8,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// A plan says what it costs besides time, and what to do about a node that cannot give anything away.
+// A plan reports its risks, and what to do about a node that cannot hand over its partitions.
 func TestPlanWarns(t *testing.T) {
 	m := &wire.ClusterMembers{Plan: &ring.Plan{Partitions: 9, Lost: 1, Fragile: 2, Crowded: 3},
 		Members: []wire.MemberState{{ID: "n1", Alive: "alive"}, {ID: "n2", Alive: "down"}}}

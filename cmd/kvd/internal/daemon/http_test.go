@@ -8,8 +8,8 @@ import (
 	"kvd/replication/server"
 )
 
-// TestHTTPAddress: nodes on one machine do not get into each other's way, and by default nobody
-// gets around certificates.
+// The default HTTP ports of nodes on one machine do not collide, and never bypass client
+// certificates.
 func TestHTTPAddress(t *testing.T) {
 	type place struct {
 		addr      string

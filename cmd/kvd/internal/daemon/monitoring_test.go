@@ -17,7 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/status"
 )
 
-// TestDashboardFits: every query of the dashboard is about metrics and labels that nodes have.
+// Every dashboard query uses only metrics and labels that nodes export.
 func TestDashboardFits(t *testing.T) {
 	type panel struct {
 		Title, Description string
@@ -79,7 +79,8 @@ func alertRules(t *testing.T) (all []alertRule) {
 	return all
 }
 
-// TestAlertsFit: the same of the alerts, and each says what to do and leads to a section that exists.
+// Every alert uses only exported metrics and labels, suggests a fix, and links to an existing
+// section.
 func TestAlertsFit(t *testing.T) {
 	m := exportedMetrics(t)
 	for _, r := range alertRules(t) {

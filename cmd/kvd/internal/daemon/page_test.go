@@ -19,8 +19,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestPageHidesValues: the page shows a value only to who could read it by HTTP without showing
-// anything. Its size it tells.
+// The page shows a value only if HTTP serves it without authentication. It always shows the size.
 func TestPageHidesValues(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err != nil {
@@ -67,8 +66,8 @@ func TestPageHidesValues(t *testing.T) {
 	}
 }
 
-// TestPagesCannotProfile: a web page of somebody else can start no profile by an image that it has
-// there. Who scrapes metrics may call this machine what he likes.
+// A foreign web page cannot start a profile, for example through an image URL. Metrics can be
+// scraped under any host name.
 func TestPagesCannotProfile(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
 	a := newAdmin(newHealth(), newNodePage(log), log)
@@ -84,7 +83,7 @@ func TestPagesCannotProfile(t *testing.T) {
 	}
 }
 
-// TestClusterFromGossip: a node knows without asking the others whether something is to be done.
+// A node can report cluster issues without querying the other nodes.
 func TestClusterFromGossip(t *testing.T) {
 	own := new(status.Node)
 	own.Engine.State = "healthy"

@@ -10,8 +10,8 @@ import (
 	"kvd/replication"
 )
 
-// The demo destroyed a second disk while the wiped node still awaited data from it, and lost a write
-// that only these two nodes had acknowledged. The wiped node's key count had looked complete.
+// The demo must not destroy a second disk while a wiped node still needs data from it, even if the
+// wiped node's key count looks complete. That would lose writes that only those two acknowledged.
 func TestDemoDoesNotKillANodeThatARepairDependsOn(t *testing.T) {
 	if err := checkCaughtUp(statustest.HealthyCluster()); err != nil {
 		t.Errorf("healthy cluster: %v", err)

@@ -18,7 +18,7 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// FuzzRows: what encoding/csv takes is cut into the same rows here.
+// Any input that encoding/csv accepts is split into the same rows.
 func FuzzRows(f *testing.F) {
 	for _, s := range []string{"a,b\n\"c\"\"d\",\"e\nf\"\n\n,\n", "a;\"b", "a,\"b\"c\n", "\\,\\\\\n", "\"\"\r\n"} {
 		f.Add(s, byte(','))
@@ -61,8 +61,8 @@ func FuzzRows(f *testing.F) {
 	})
 }
 
-// FuzzJSON: of an object or an array that encoding/json takes come the same pairs, and of no text
-// more pairs than it has values.
+// An object or array that encoding/json accepts yields the same pairs, and no input yields more
+// pairs than it has values.
 func FuzzJSON(f *testing.F) {
 	for _, s := range []string{`{"a":"1","b\n":"\u00fc"}`, `[["a","1"],["b",2]]`, `{"a":{"b":["}"]},"c":""}`,
 		`[{"key":"a","value":"b"}]`, `{"a":"1",}`, `{"a" "b"}`, "[\"", `{}[]`} {
@@ -123,7 +123,7 @@ func readTexts(t *testing.T, r Reader, most int) (pairs []string, errs []error) 
 	return nil, nil
 }
 
-// FuzzRedis: what is quoted as redis-cli prints it comes back, and any line is taken or refused.
+// Words that are quoted as by redis-cli are parsed back unchanged, and no line causes a panic.
 func FuzzRedis(f *testing.F) {
 	f.Add("a b", "\xff\"\\\n")
 	f.Fuzz(func(t *testing.T, key, value string) {
@@ -156,7 +156,7 @@ func quotedForRedis(s string) string {
 	return `"` + b.String() + `"`
 }
 
-// FuzzText: whatever is UTF-16 comes out as the same UTF-8, however little is read at once.
+// UTF-16 is converted to the same UTF-8 regardless of the size of the reads.
 func FuzzText(f *testing.F) {
 	f.Add([]byte("a\x00\x3d\xd8\x00\xde"), 3)
 	f.Add([]byte("\x3d\xd8a"), 1)

@@ -138,7 +138,7 @@ func savedAs(t *testing.T, way, content string) string {
 	return ""
 }
 
-// Lines of Redis lost the time at which their values end.
+// Redis commands keep their expiry times.
 func TestCommandsOfRedisSayWhenValuesEnd(t *testing.T) {
 	now := time.UnixMilli(1_900_000_000_000)
 	for line, ends := range map[string]time.Time{

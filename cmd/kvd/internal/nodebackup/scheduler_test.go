@@ -76,7 +76,8 @@ func (m fakeMember) saveAndPrune(ctx context.Context, _ Schedule, moment time.Ti
 	return nil
 }
 
-// A node of a cluster gave up on a scheduled backup after nine minutes, until the next period.
+// A member keeps retrying a scheduled backup after the backup window, instead of waiting for the
+// next period.
 func TestScheduledBackupIsRetried(t *testing.T) {
 	t.Parallel()
 	type byNode = map[string]time.Duration
@@ -161,7 +162,7 @@ func TestScheduleOfMember(t *testing.T) {
 	}
 }
 
-// A node took its own part for a backup, and another database's part for its own.
+// A node must not count its own part as a complete backup, nor another database's part as its own.
 func TestOnlyCompleteBackupCountsAsLast(t *testing.T) {
 	now, members := time.Now(), []string{"a", "b"}
 	b := backup.Backup{Moment: now, Parts: []backup.Part{{Node: "a", Members: members, Database: "1"}}}

@@ -20,7 +20,8 @@ func eachHealth(v *status.Cluster, change func(*replication.NodeHealth)) {
 	}
 }
 
-// kvd health said "all is well", or "reads and writes work", in each of these states.
+// In none of these states may kvd health claim that the cluster is healthy or that reads and writes
+// work.
 func TestHealthNeedsEvidence(t *testing.T) {
 	refused := errors.New("refused")
 	for _, c := range []struct {
@@ -131,7 +132,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 	}
 }
 
-// A process at the address of a member counted as that member, whatever it was.
+// A process at a member's address counts as that member only if it identifies itself as such.
 func TestHealthVerifiesResponder(t *testing.T) {
 	for want, r := range map[string]*wire.Ring{
 		"standalone":      nil,

@@ -123,7 +123,7 @@ func TestHealthOfCluster(t *testing.T) {
 	}
 }
 
-// TestNodeIssues: what a node tells of itself is worse when there is no other one.
+// An issue in a node's own status is more severe on a standalone node than on a member.
 func TestNodeIssues(t *testing.T) {
 	free := int64(10 << 30)
 	s := &status.Node{Backup: &status.Backup{Error: "no such bucket\x1b[2J"}}

@@ -8,7 +8,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// What people read of moves: how much is left, how fast it goes, and what holds it up.
+// The description of a rebalance gives the remaining work, the rate, and what blocks it.
 func TestDescribeMoves(t *testing.T) {
 	before := ring.Progress{Partitions: 20, Copies: 30, Bytes: 300e6}
 	after := ring.Progress{Partitions: 10, Copies: 10, Bytes: 100e6}
