@@ -139,6 +139,11 @@ func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 // check validates the settings that server.Config.Check does not. It runs before anything is
 // changed on this or another node.
 func (s *serveSettings) check() error {
+	if !s.isMember { // Config would replace an empty --listen with the default
+		if err := cli.CheckAddress("listen", s.Listen); err != nil {
+			return err
+		}
+	}
 	if s.admin != "" && s.admin != "off" {
 		if err := cli.CheckAddress("admin", s.admin); err != nil {
 			return err
