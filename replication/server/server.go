@@ -155,8 +155,8 @@ func (s *Server) Addr() string { return s.current.Load().Transport.Addr().String
 func (s *Server) Status() replication.Status { return s.current.Load().Node.Status() }
 
 // Client returns a client of the node and its cluster, which works while Run is running. It
-// authenticates with the node's own certificate. Every call returns the same client, and Close
-// closes it.
+// authenticates with the node's own certificate, which it loads once per address and does not
+// reload after a renewal. Every call returns the same client, and Close closes it.
 func (s *Server) Client() *client.ClusterClient { return s.client }
 
 // dial creates a connection for s.client. It selects the credentials at every call, because a
