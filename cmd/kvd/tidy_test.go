@@ -102,6 +102,10 @@ var imports = map[string][]string{
 	"replication/wire": {
 		"kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring", "kvd/replication/version",
 	},
+	"replication/server": {
+		"golang.org/x/sys/unix", "kvd/lsm", "kvd/netquic", "kvd/replication",
+		"kvd/replication/client", "kvd/replication/ring", "kvd/replication/wire",
+	},
 	"replication/fields": {},
 	"replication/ring": {
 		"github.com/cespare/xxhash/v2", "kvd/replication/fields", "kvd/replication/version",
