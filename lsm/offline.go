@@ -27,7 +27,8 @@ type LevelTable = manifest.LevelTable
 type RemovedTable = manifest.RemovedTable
 
 // Layout describes a data directory according to its current manifest.
-// Its fields are documented at [repair.Layout].
+// Its methods are Find, Table, TableName and InspectTable. For these, and for the fields of all
+// report types, see "go doc -all kvd/lsm/internal/repair".
 type Layout = repair.Layout
 
 // ManifestEdit is one record of a manifest. Numeric fields that the record does not change are 0.

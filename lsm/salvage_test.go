@@ -781,7 +781,8 @@ func TestSalvageCutShortIsNoDatabase(t *testing.T) {
 	if look(vfs.KeepNone); whole < 2 || images < 2*whole {
 		t.Errorf("of %d images %d had the database", images, whole)
 	}
-	if names, err := disk.List("to"); slices.Contains(names, "salvage.partial") {
+	isPartial := func(name string) bool { return strings.HasSuffix(name, ".partial") }
+	if names, err := disk.List("to"); slices.ContainsFunc(names, isPartial) {
 		t.Errorf("it left %v, %v", names, err)
 	}
 }

@@ -365,7 +365,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 		return ctx.Err()
 	}
 	defer func() { <-tm.token }()
-	// If a clone uses the same owner ID, this changes the ID, and nothing is deleted below.
+	// If a clone uses the same owner ID, this changes the ID, so no shared object is deleted below.
 	if err := tm.reconcile(ctx, tm.db.age()); err != nil {
 		return err
 	}

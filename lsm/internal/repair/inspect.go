@@ -59,7 +59,7 @@ type ManifestEdit struct {
 	edit *manifest.Edit
 }
 
-// InspectLayout reads the current manifest of dir. It reports corruption as a [*CorruptError].
+// InspectLayout reads the current manifest of dir. It reports corruption as a [*kv.CorruptError].
 func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 	num, err := datadir.ReadCurrent(fsys, dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -176,7 +176,7 @@ type LogInfo struct {
 }
 
 // InspectLog calls fn for each write in a WAL segment, until the sequence of valid frames ends. It
-// returns a [*CorruptError] for a corrupt header or for a malformed batch in a valid frame.
+// returns a [*kv.CorruptError] for a corrupt header or for a malformed batch in a valid frame.
 func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo, err error) {
 	kind, num := datadir.ParseName(filepath.Base(name))
 	if kind != datadir.FileLog {
@@ -261,7 +261,7 @@ func (l *Layout) Table(name string) *manifest.LevelTable {
 // TableName returns the path of an SSTable in the layout.
 func (l *Layout) TableName(t manifest.LevelTable) string { return datadir.LocalName(l.Dir, t.Meta) }
 
-// InspectTable opens an SSTable of l and passes it to fn. It returns a [*CorruptError] if the
+// InspectTable opens an SSTable of l and passes it to fn. It returns a [*kv.CorruptError] if the
 // SSTable is corrupt. For a remote SSTable, fn can read only the filter, index and properties.
 func (l *Layout) InspectTable(
 	fsys vfs.FS, t manifest.LevelTable, fn func(r *sstable.Reader) error,

@@ -30,10 +30,10 @@ type Verification struct {
 	LastSeq   sstable.Seq
 	TornBytes int64 // unsynced WAL bytes lost in a crash; this is not corruption
 	// Damages has one error for each corrupt region, at most 16 per file. Each error names the file
-	// and is either a [*CorruptError] or the error from reading the file.
+	// and is either a [*kv.CorruptError] or the error from reading the file.
 	Damages []error
 	// Leftovers lists obsolete files: old WAL segments, unused SSTables and manifests, and
-	// temporary files left by a crash. [Open] removes them.
+	// temporary files left by a crash. lsm.Open removes them.
 	Leftovers []string
 }
 
