@@ -198,7 +198,7 @@ func (c *Core) followMembers(before *ring.Placement) {
 		was, _ := before.Member(c.self)
 		c.gaveUp = was.State != ring.Leaving && was.State != ring.Joining
 	}
-	c.members.follow(c.now.Since, ids)
+	c.members.SetMembers(c.now.Since, ids)
 }
 
 // followOwners begins and ends what follows from who holds some partitions.

@@ -311,7 +311,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		c.mu.Lock()
 		// Not sooner than in a millisecond: patience is not measured more finely than that.
 		c.sleeping = max(c.core.NextWake(), time.Since(c.born)+time.Millisecond)
-		next, changes := c.sleeping, c.core.members.changes()
+		next, changes := c.sleeping, c.core.members.Changes()
 		tell := c.core.Counts.WrongCluster > 0 && c.core.standings[refusing] > 0 && !told
 		c.mu.Unlock()
 		timer.Reset(next - time.Since(c.born))
@@ -327,13 +327,13 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 	}
 }
 
-func (c *Cluster) logVerdict(o opinion) {
+func (c *Cluster) logVerdict(o Change) {
 	level := slog.LevelWarn
-	if o.is == Alive {
+	if o.To == Alive {
 		level = slog.LevelInfo
 	}
-	c.options.Logger.Log(context.Background(), level, "peer is "+o.is.String(),
-		"node", string(o.id), "before", o.was.String())
+	c.options.Logger.Log(context.Background(), level, "peer is "+o.To.String(),
+		"node", string(o.ID), "before", o.From.String())
 }
 
 // HandlePeer processes messages from a peer. It does not retain them.

@@ -99,7 +99,7 @@ func (c *Core) rest() {
 func (s *collectState) someoneLeft() { s.allUp, s.round = -1, nil }
 
 func (c *Core) allReachable() bool {
-	if !c.members.allAlive() {
+	if !c.members.AllAlive() {
 		return false
 	}
 	for _, m := range c.place.Members {

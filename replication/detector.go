@@ -20,19 +20,19 @@ const (
 	phiSuspect = 4.0
 	// detectorWeight of a new interval in the mean is one in so many.
 	detectorWeight = 16
-	// outlier is how many times the mean an interval counts at most.
-	outlier = 4
+	// maxOutlier is how many times the mean an interval counts at most.
+	maxOutlier = 4
 )
 
-// usual is the mean, but at least half the interval at which heartbeats are due, so that a burst
-// makes nobody nervous.
-func (d *detector) usual(due time.Duration) time.Duration { return max(d.mean, due/2) }
+// expectedInterval is the mean, but at least half the interval at which heartbeats are due, so that
+// a burst makes nobody nervous.
+func (d *detector) expectedInterval(due time.Duration) time.Duration { return max(d.mean, due/2) }
 
 // beat takes in that the member's heartbeat has advanced. Intervals are those between heartbeats:
 // a member that also talks about other things beats no faster for it.
 func (d *detector) beat(now, due time.Duration) {
 	// An outage is no interval: it would make the detector as patient as the outage was long.
-	interval := min(now-d.beatAt, outlier*d.usual(due))
+	interval := min(now-d.beatAt, maxOutlier*d.expectedInterval(due))
 	d.mean += (interval - d.mean) / detectorWeight
 	d.beatAt = now
 	d.heard(now)
@@ -50,5 +50,5 @@ func (d *detector) skip(now, stopped time.Duration) {
 
 // phi is the suspicion: -log10 of the probability that an interval is as long as the silence.
 func (d *detector) phi(now, due time.Duration) float64 {
-	return float64(now-d.last) / float64(d.usual(due)) * math.Log10E
+	return float64(now-d.last) / float64(d.expectedInterval(due)) * math.Log10E
 }

@@ -11,9 +11,9 @@ import (
 // The part of the core that carries what Membership decides.
 
 func (c *Core) newMembership(ids []ring.NodeID) *Membership {
-	m := newMembership(c.self, ids, c.cfg.Incarnation, c.cfg.GossipInterval, c.cfg.Rand)
-	m.alone = c.cfg.off.confirm
-	m.quiet = !c.ready
+	m := New(c.self, ids, c.cfg.Incarnation, c.cfg.GossipInterval, c.cfg.Rand)
+	m.SetConfirmation(!c.cfg.off.confirm)
+	m.SetUndecided(!c.ready)
 	return m
 }
 
@@ -35,11 +35,11 @@ func (c *Core) tickGossip() {
 
 func (c *Core) sendGossip(to ring.NodeID, wantReply bool) {
 	if c.ready { // it may have been raised since
-		c.members.table[c.members.self].incarnation = c.replica.incarnation.Load()
+		c.members.SetIncarnation(c.replica.incarnation.Load())
 	}
-	c.members.empty = c.cfg.Empty && c.replica.changed.Load() == 0
+	c.members.SetEmpty(c.cfg.Empty && c.replica.changed.Load() == 0)
 	for number, incarnation := range *c.replica.lives.known.Load() {
-		c.members.lived(number, incarnation)
+		c.members.NoteIncarnation(number, incarnation)
 	}
 	// In place of an id it has the turn of the topology: older versions say and read nothing there.
 	c.send(to, ClassGossip, &peerMessage{kind: peerGossip, id: c.known.Turn,
@@ -49,7 +49,7 @@ func (c *Core) sendGossip(to ring.NodeID, wantReply bool) {
 // gossip takes in a table. A node that others know in a later life than it knows itself has lost
 // its disk, and goes on as the one after that.
 func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
-	rows, wantReply, err := decodeGossip(m.body)
+	rows, wantReply, err := Decode(m.body)
 	if err != nil {
 		c.Counts.Malformed++
 		return
@@ -59,7 +59,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		c.askTopology(from)
 		c.heardTurn = max(c.heardTurn, m.id)
 	}
-	if nothingFromBefore(rows, from.Number(), c.self.Number()) {
+	if HasNoEarlierData(rows, from.Number(), c.self.Number()) {
 		c.hasAllOf(from, c.sync.shared[from]...)
 	}
 	own := c.members.Receive(c.now.Since, from, rows)
@@ -93,13 +93,13 @@ func (c *Core) hasAsked() {
 	c.settleLife()
 }
 
-// nothingFromBefore tells by the table of a node that it has nothing that another one could have
+// HasNoEarlierData tells by the table of a node that it has nothing that another one could have
 // acknowledged in an earlier life. Its disk is empty; or it was when the node started, which does
 // not know yet in which of its lives it is, nor of any life of the other. In a new cluster the
 // first nodes to be ready write to the rest while these still ask.
-func nothingFromBefore(rows []gossipRow, from, other uint32) bool {
-	row := func(number uint32) (r gossipRow, there bool) {
-		i := slices.IndexFunc(rows, func(r gossipRow) bool { return r.number == number })
+func HasNoEarlierData(rows []Row, from, other uint32) bool {
+	row := func(number uint32) (r Row, there bool) {
+		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })
 		if i < 0 {
 			return r, false
 		}
@@ -107,7 +107,7 @@ func nothingFromBefore(rows []gossipRow, from, other uint32) bool {
 	}
 	its, there := row(from)
 	lives, _ := row(other)
-	return !there || its.incarnation == 0 && lives.incarnation == 0
+	return !there || its.Incarnation == 0 && lives.Incarnation == 0
 }
 
 // settleLife makes it durable in which of its lives this node is, once there is nobody left to ask.
@@ -128,6 +128,8 @@ func (c *Core) incarnationRaised(w *Work) {
 		return // the next gossip tries again
 	}
 	c.ready, c.cfg.Fresh = w.Number >= c.life, false
-	c.members.quiet = c.members.quiet && !c.ready
+	if c.ready {
+		c.members.SetUndecided(false)
+	}
 	c.settleLife()
 }

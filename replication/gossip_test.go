@@ -29,7 +29,7 @@ func newGossipNet(n int, seed uint64) *gossipNet {
 		ids = append(ids, ring.NodeID(fmt.Sprintf("n%02d", i)))
 	}
 	for _, id := range ids {
-		g.members = append(g.members, newMembership(id, ids, 1, time.Second, g.rng))
+		g.members = append(g.members, New(id, ids, 1, time.Second, g.rng))
 		g.up = append(g.up, true)
 	}
 	return g
@@ -39,12 +39,12 @@ func (g *gossipNet) send(from, to int, wantReply bool) {
 	if !g.up[to] || g.cut[[2]int{from, to}] || g.deaf[[2]int{from, to}] || g.rng.Float64() < g.loss {
 		return
 	}
-	rows, reply, err := decodeGossip(g.members[from].Gossip(nil, wantReply))
+	rows, reply, err := Decode(g.members[from].Gossip(nil, wantReply))
 	if err != nil {
 		panic(err)
 	}
-	rows = slices.DeleteFunc(rows, func(r gossipRow) bool {
-		about := slices.IndexFunc(g.members[to].table, func(x member) bool { return x.id.Number() == r.number })
+	rows = slices.DeleteFunc(rows, func(r Row) bool {
+		about := slices.IndexFunc(g.members[to].table, func(x member) bool { return x.id.Number() == r.Number })
 		return g.deaf[[2]int{about, to}]
 	})
 	g.members[to].Heard(g.now, g.members[from].table[from].id)
@@ -104,7 +104,7 @@ func TestCrashIsSeenByAll(t *testing.T) {
 		if seen == 0 || seen > 30*time.Second {
 			t.Errorf("%d members: it took %v", n, seen)
 		}
-		g.members[0] = newMembership("n00", ids(g), 2, time.Second, g.rng)
+		g.members[0] = New("n00", ids(g), 2, time.Second, g.rng)
 		g.members[0].next = g.now
 		g.up[0] = true
 		g.run(5*time.Second, nil)
@@ -196,7 +196,7 @@ func TestOutageMakesNobodyPatient(t *testing.T) {
 func FuzzDecodeGossip(f *testing.F) {
 	f.Add(newGossipNet(3, 1).members[0].Gossip(nil, true))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		rows, _, err := decodeGossip(b)
+		rows, _, err := Decode(b)
 		if err == nil && len(rows)*10 > len(b) {
 			t.Errorf("%d rows of %d bytes", len(rows), len(b))
 		}
@@ -260,8 +260,7 @@ func TestLastLifeIsTheLatestThatAnybodyKnows(t *testing.T) {
 	a.crash()
 	a.disk = new(simDisk)
 	first := s.nodes[1].core.incarnationOf(a.id)
-	m := s.nodes[2].core.members
-	m.table[m.index(a.id)].incarnation = first + 5
+	s.nodes[2].core.members.Lived(a.id, first+5)
 	s.net.Cut(s.nodes[1].name, s.nodes[2].name)
 	s.net.Cut(s.nodes[2].name, s.nodes[1].name)
 	a.clockAt(first)

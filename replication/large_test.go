@@ -60,22 +60,6 @@ func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
 	}) / events; took > 10*time.Microsecond {
 		t.Errorf("an event with a hint for somebody takes %v", took)
 	}
-	suspects := c.members.Gossip(nil, false)
-	for i := range 300 { // they are silent, and somebody says so
-		m := &c.members.table[3*i+2]
-		m.verdict, m.doubts = Suspect, map[int]time.Duration{1: now.Since}
-	}
-	for _, table := range [][]byte{suspects, c.members.Gossip(nil, false)} {
-		if took := least(20, func() {
-			rows, _, err := decodeGossip(table)
-			if err != nil {
-				t.Fatal(err)
-			}
-			c.members.Receive(now.Since, "n2", rows)
-		}); took > time.Millisecond {
-			t.Errorf("a gossip table takes %v", took)
-		}
-	}
 	if took := least(20, func() { c.allReachable() }); took > time.Millisecond {
 		t.Errorf("to look whether all are there takes %v", took)
 	}

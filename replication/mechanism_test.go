@@ -3,6 +3,7 @@ package replication
 import (
 	"errors"
 	"fmt"
+	"math"
 	"testing"
 	"time"
 
@@ -210,15 +211,13 @@ func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
 	oneGoroutine(t)
 	with(t, switches{confirm: true}, func(off switches) error {
 		s := quietCluster(3, off)
-		// n2 passes nothing on about n3 as long as it is silent itself: what n1 hears of n3 is
-		// nothing, but n2 does not share its doubt.
+		// n1 receives no messages from n3, and ignores the heartbeats that n2 relays because they
+		// seem to be of an old incarnation. n2 still hears n3, so it does not confirm the suspicion.
 		s.net.Cut("n3", "n1")
+		m := s.nodes[0].core.members
+		m.Lived("n3", math.MaxUint32)
 		for range 60 {
 			s.net.Run(s.net.Now() + time.Second)
-			m := s.nodes[0].core.members
-			i := m.index("n3")
-			m.table[i].detector = detector{mean: m.interval} // nothing since the beginning
-			m.judge(s.nodes[0].instant().Since)
 			if m.Verdict("n3") == Down {
 				return errors.New("n1 takes n3 for down, which n2 hears")
 			}

@@ -3,10 +3,12 @@ package replication
 import (
 	"cmp"
 	"encoding/binary"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"time"
 
+	"kvd/replication/fields"
 	"kvd/replication/ring"
 )
 
@@ -30,18 +32,18 @@ func (v Verdict) String() string { return [...]string{"alive", "suspect", "down"
 // heartbeats travel through other members. If no other member is reachable, the node decides on its
 // own.
 type Membership struct {
-	// Fixed after newMembership.
-	self     int
-	interval time.Duration
-	rng      *rand.Rand
-	alone    bool // verdicts need no confirmation: tests show what it is for
+	// Fixed after New.
+	self             int
+	interval         time.Duration
+	rng              *rand.Rand
+	skipConfirmation bool // verdicts need no confirmation: tests show what it is for
 
-	table   []member       // sorted by ID
-	numbers map[uint32]int // into table, by the number of the ID
-	next    time.Duration
-	stretch float64 // of the own patience: above 1 while this node itself is slow
-	quiet   bool    // nothing of this life is told: the incarnation is not decided yet
-	empty   bool    // nor is there a row of it then: nothing is stored here
+	table        []member       // sorted by ID
+	numbers      map[uint32]int // into table, by the number of the ID
+	next         time.Duration
+	timeoutScale float64 // of the own patience: above 1 while this node itself is slow
+	undecided    bool    // nothing of this life is told: the incarnation is not decided yet
+	empty        bool    // nor is there a row of it then: nothing is stored here
 }
 
 // member is a row of the table.
@@ -52,19 +54,19 @@ type member struct {
 	heartbeat   uint64
 	detector    detector
 	verdict     Verdict
-	told        Verdict               // what was last told of it: see changes
-	doubts      map[int]time.Duration // who has reported that it suspects it, and when
+	reported    Verdict               // what was last told of it: see changes
+	suspectedBy map[int]time.Duration // who has reported that it suspects it, and when
 }
 
 const (
-	gossipFanout = 2
-	stretchMax   = 8.0
-	doubtLives   = 4 // intervals for which a report counts
+	defaultFanout      = 2
+	maxTimeoutScale    = 8.0
+	suspicionIntervals = 4 // intervals for which a report counts
 )
 
-func newMembership(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.Duration,
+func New(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.Duration,
 	rng *rand.Rand) *Membership {
-	m := &Membership{interval: interval, rng: rng, stretch: 1, numbers: make(map[uint32]int)}
+	m := &Membership{interval: interval, rng: rng, timeoutScale: 1, numbers: make(map[uint32]int)}
 	ids = slices.Sorted(slices.Values(ids))
 	for i, id := range ids {
 		if id == self {
@@ -77,6 +79,21 @@ func newMembership(self ring.NodeID, ids []ring.NodeID, incarnation uint32, inte
 	m.table[m.self].incarnation = incarnation
 	return m
 }
+
+// SetConfirmation sets whether another member must confirm a suspicion before the suspect is Down.
+// It is on by default. Only tests turn it off, to show that it is needed.
+func (m *Membership) SetConfirmation(on bool) { m.skipConfirmation = !on }
+
+// SetUndecided sets whether this node has yet to determine its incarnation. Until it has, it
+// gossips with all members and reports neither its incarnation nor its heartbeat.
+func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
+
+// SetEmpty sets whether this node's store is empty. An empty node whose incarnation is undecided
+// omits its own row, which tells its peers that it has no data from an earlier incarnation.
+func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
+
+// SetIncarnation sets the incarnation of this node.
+func (m *Membership) SetIncarnation(n uint32) { m.table[m.self].incarnation = n }
 
 func (m *Membership) index(id ring.NodeID) int {
 	i, there := slices.BinarySearchFunc(m.table, id, byID)
@@ -94,26 +111,26 @@ func (m *Membership) Verdict(id ring.NodeID) Verdict {
 	return Down
 }
 
-// opinion is what is thought of a member now and what was before.
-type opinion struct {
-	id      ring.NodeID
-	was, is Verdict
+// Change is what is thought of a member now and what was before.
+type Change struct {
+	ID       ring.NodeID
+	From, To Verdict
 }
 
-// changes returns of whom something else is thought than when it was last called.
-func (m *Membership) changes() (all []opinion) {
+// Changes returns of whom something else is thought than when it was last called.
+func (m *Membership) Changes() (all []Change) {
 	for i := range m.table {
-		if x := &m.table[i]; x.verdict != x.told {
-			all = append(all, opinion{x.id, x.told, x.verdict})
-			x.told = x.verdict
+		if x := &m.table[i]; x.verdict != x.reported {
+			all = append(all, Change{x.id, x.reported, x.verdict})
+			x.reported = x.verdict
 		}
 	}
 	return all
 }
 
-// follow takes in who is a member from now on. What is known of those that stay is kept, but for
-// what some have reported of others. A node that has left still knows itself.
-func (m *Membership) follow(now time.Duration, ids []ring.NodeID) {
+// SetMembers takes in who is a member from now on. What is known of those that stay is kept, but
+// for what some have reported of others. A node that has left still knows itself.
+func (m *Membership) SetMembers(now time.Duration, ids []ring.NodeID) {
 	old, self := m.table, m.table[m.self].id
 	if !slices.Contains(ids, self) {
 		ids = append(slices.Clone(ids), self)
@@ -127,7 +144,7 @@ func (m *Membership) follow(now time.Duration, ids []ring.NodeID) {
 		} else {
 			x.detector.heard(now)
 		}
-		x.doubts = nil
+		x.suspectedBy = nil
 		if id == self {
 			m.self = i
 		}
@@ -158,9 +175,9 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 		late = 0
 	}
 	m.next = now + m.interval*3/4 + time.Duration(m.rng.Int64N(int64(m.interval/2)))
-	m.ownPace(now, late)
+	m.adjustTimeoutScale(now, late)
 	m.table[m.self].heartbeat++
-	fresh := m.judge(now)
+	fresh := m.updateVerdicts(now)
 	var up, down []ring.NodeID
 	for i := range m.table {
 		switch {
@@ -171,8 +188,8 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 			up = append(up, m.table[i].id)
 		}
 	}
-	fanout := gossipFanout
-	if fresh || m.quiet {
+	fanout := defaultFanout
+	if fresh || m.undecided {
 		fanout = len(m.table)
 	}
 	m.rng.Shuffle(len(up), func(i, j int) { up[i], up[j] = up[j], up[i] })
@@ -183,32 +200,32 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	return to
 }
 
-// ownPace makes a node that is late itself more patient with others, for a while (Lifeguard, Dadgar
-// et al., 2018). One that was stopped altogether begins to listen anew.
-func (m *Membership) ownPace(now, late time.Duration) {
+// adjustTimeoutScale makes a node that is late itself more patient with others, for a while
+// (Lifeguard, Dadgar et al., 2018). One that was stopped altogether begins to listen anew.
+func (m *Membership) adjustTimeoutScale(now, late time.Duration) {
 	switch {
 	case late > 3*m.interval:
 		for i := range m.table {
 			m.table[i].detector.skip(now, late)
-			clear(m.table[i].doubts)
+			clear(m.table[i].suspectedBy)
 		}
-		m.stretch = min(m.stretch*2, stretchMax)
+		m.timeoutScale = min(m.timeoutScale*2, maxTimeoutScale)
 	case late > m.interval/2:
-		m.stretch = min(m.stretch+0.5, stretchMax)
+		m.timeoutScale = min(m.timeoutScale+0.5, maxTimeoutScale)
 	default:
-		m.stretch = max(m.stretch*0.9, 1)
+		m.timeoutScale = max(m.timeoutScale*0.9, 1)
 	}
 }
 
-// judge looks at everybody. It reports whether somebody has come under suspicion.
-func (m *Membership) judge(now time.Duration) (fresh bool) {
+// updateVerdicts looks at everybody. It reports whether somebody has come under suspicion.
+func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
 	heard := 0 // others that are
 	for i := range m.table {
 		x := &m.table[i]
 		if i == m.self {
 			continue
 		}
-		silent := x.detector.phi(now, m.interval) > phiSuspect*m.stretch
+		silent := x.detector.phi(now, m.interval) > phiSuspect*m.timeoutScale
 		if silent && x.verdict == Alive {
 			x.verdict, fresh = Suspect, true
 		}
@@ -223,7 +240,7 @@ func (m *Membership) judge(now time.Duration) (fresh bool) {
 	for i := range m.table {
 		if x := &m.table[i]; x.verdict != Alive {
 			x.verdict = Suspect
-			if heard == 0 || m.alone || m.confirmed(x, now) {
+			if heard == 0 || m.skipConfirmation || m.confirmed(x, now) {
 				x.verdict = Down
 			}
 		}
@@ -233,16 +250,16 @@ func (m *Membership) judge(now time.Duration) (fresh bool) {
 
 // confirmed reports whether a suspected member is suspected by somebody else who is heard.
 func (m *Membership) confirmed(x *member, now time.Duration) bool {
-	for j, at := range x.doubts {
-		if j != m.self && m.table[j].verdict == Alive && now-at <= doubtLives*m.interval {
+	for j, at := range x.suspectedBy {
+		if j != m.self && m.table[j].verdict == Alive && now-at <= suspicionIntervals*m.interval {
 			return true
 		}
 	}
 	return false
 }
 
-// allAlive reports whether nobody is suspected.
-func (m *Membership) allAlive() bool {
+// AllAlive reports whether nobody is suspected.
+func (m *Membership) AllAlive() bool {
 	for i := range m.table {
 		if m.table[i].verdict != Alive {
 			return false
@@ -262,10 +279,10 @@ func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 // Lived records that a member has had the given incarnation, even if no heartbeat of that
 // incarnation was received.
 func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
-	m.lived(id.Number(), incarnation)
+	m.NoteIncarnation(id.Number(), incarnation)
 }
 
-func (m *Membership) lived(number, incarnation uint32) {
+func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	i, member := m.numbers[number]
 	if member && i != m.self && incarnation > m.table[i].incarnation {
 		m.table[i].incarnation, m.table[i].heartbeat = incarnation, 0
@@ -285,93 +302,93 @@ func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	dst = append(dst, flag)
 	for i := range m.table {
 		x := &m.table[i]
-		r := gossipRow{x.number, x.incarnation, x.heartbeat, x.verdict != Alive}
-		if i == m.self && m.quiet {
+		r := Row{x.number, x.incarnation, x.heartbeat, x.verdict != Alive}
+		if i == m.self && m.undecided {
 			if m.empty {
 				continue
 			}
-			r = gossipRow{number: r.number}
+			r = Row{Number: r.Number}
 		}
 		dst = r.appendTo(dst)
 	}
 	return dst
 }
 
-// gossipRowBytes is what a row takes at least.
-const gossipRowBytes = 10
+// minRowBytes is what a row takes at least.
+const minRowBytes = 10
 
-// gossipRow is a member as another one sees it.
-type gossipRow struct {
-	number, incarnation uint32
-	heartbeat           uint64
-	suspect             bool
+// Row is a member as another one sees it.
+type Row struct {
+	Number, Incarnation uint32
+	Heartbeat           uint64
+	Suspect             bool
 }
 
-func (r gossipRow) appendTo(dst []byte) []byte {
+func (r Row) appendTo(dst []byte) []byte {
 	suspect := byte(0)
-	if r.suspect {
+	if r.Suspect {
 		suspect = 1
 	}
-	dst = binary.LittleEndian.AppendUint32(dst, r.number)
-	dst = binary.LittleEndian.AppendUint32(dst, r.incarnation)
-	dst = binary.AppendUvarint(dst, r.heartbeat)
+	dst = binary.LittleEndian.AppendUint32(dst, r.Number)
+	dst = binary.LittleEndian.AppendUint32(dst, r.Incarnation)
+	dst = binary.AppendUvarint(dst, r.Heartbeat)
 	return append(dst, suspect)
 }
 
-func decodeGossip(b []byte) (rows []gossipRow, wantReply bool, err error) {
-	d := decode(b)
+func Decode(b []byte) (rows []Row, wantReply bool, err error) {
+	d := fields.Decoder{Rest: b}
 	flag := d.Byte()
 	if flag > 1 {
 		d.Fail("unknown flags")
 	}
-	rows = make([]gossipRow, 0, len(d.Rest)/gossipRowBytes)
+	rows = make([]Row, 0, len(d.Rest)/minRowBytes)
 	for len(d.Rest) > 0 {
-		r := gossipRow{number: d.Fixed32(), incarnation: d.Fixed32(), heartbeat: d.Uvarint()}
+		r := Row{Number: d.Fixed32(), Incarnation: d.Fixed32(), Heartbeat: d.Uvarint()}
 		suspect := d.Byte()
 		if suspect > 1 {
 			d.Fail("unknown liveness state")
 		}
-		r.suspect = suspect == 1
+		r.Suspect = suspect == 1
 		rows = append(rows, r)
 	}
 	if d.Reason != "" {
-		return nil, false, &PeerMessageError{peerGossip, d.Reason}
+		return nil, false, errors.New(d.Reason)
 	}
 	return rows, flag == 1, nil
 }
 
 // Receive merges the table of another member, keeping the greater incarnation and heartbeat in each
 // row. It returns this node's incarnation as the sender knows it, or 0 if the sender knows none.
-func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []gossipRow) (own uint32) {
+func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (own uint32) {
 	sender := m.index(from)
 	if sender < 0 {
 		return 0
 	}
 	for _, r := range rows {
-		i, member := m.numbers[r.number]
+		i, member := m.numbers[r.Number]
 		if !member {
 			continue
 		}
 		if i == m.self {
-			own = r.incarnation
+			own = r.Incarnation
 			continue
 		}
 		x := &m.table[i]
-		if cmp.Or(cmp.Compare(r.incarnation, x.incarnation),
-			cmp.Compare(r.heartbeat, x.heartbeat)) > 0 {
-			x.incarnation, x.heartbeat = r.incarnation, r.heartbeat
+		if cmp.Or(cmp.Compare(r.Incarnation, x.incarnation),
+			cmp.Compare(r.Heartbeat, x.heartbeat)) > 0 {
+			x.incarnation, x.heartbeat = r.Incarnation, r.Heartbeat
 			x.detector.beat(now, m.interval)
 			x.verdict = Alive
 		}
-		if r.suspect {
-			if x.doubts == nil {
-				x.doubts = make(map[int]time.Duration)
+		if r.Suspect {
+			if x.suspectedBy == nil {
+				x.suspectedBy = make(map[int]time.Duration)
 			}
-			x.doubts[sender] = now
+			x.suspectedBy[sender] = now
 		} else {
-			delete(x.doubts, sender)
+			delete(x.suspectedBy, sender)
 		}
 	}
-	m.judge(now)
+	m.updateVerdicts(now)
 	return own
 }

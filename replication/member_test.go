@@ -50,17 +50,17 @@ func TestMergeIsInAnyOrder(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	ids := []ring.NodeID{"n1", "n2", "n3", "n4"}
 	for range 200 {
-		var tables [][]gossipRow
+		var tables [][]Row
 		for range 6 {
-			var rows []gossipRow
+			var rows []Row
 			for _, id := range ids[1:] {
-				rows = append(rows, gossipRow{number: id.Number(), incarnation: rng.Uint32N(3),
-					heartbeat: rng.Uint64N(4), suspect: rng.IntN(2) == 0})
+				rows = append(rows, Row{Number: id.Number(), Incarnation: rng.Uint32N(3),
+					Heartbeat: rng.Uint64N(4), Suspect: rng.IntN(2) == 0})
 			}
 			tables = append(tables, rows)
 		}
 		merged := func(order []int) string {
-			m := newMembership("n1", ids, 1, time.Second, rng)
+			m := New("n1", ids, 1, time.Second, rng)
 			for _, i := range order {
 				m.Receive(time.Second, "n2", tables[i])
 			}
@@ -90,12 +90,12 @@ func TestMergeRule(t *testing.T) {
 		{"a new life counts anew", 3, 1, true, 3, 1, Alive, Down},
 	} {
 		ids := []ring.NodeID{"n1", "n2", "n3"}
-		m := newMembership("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
+		m := New("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
 		now := time.Minute
 		m.table[2].incarnation, m.table[2].heartbeat, m.table[2].verdict = 2, 10, c.before
 		m.Heard(now, "n2")
-		m.Receive(now, "n2", []gossipRow{{number: ids[2].Number(), incarnation: c.incarnation,
-			heartbeat: c.heartbeat}})
+		m.Receive(now, "n2", []Row{{Number: ids[2].Number(), Incarnation: c.incarnation,
+			Heartbeat: c.heartbeat}})
 		x := m.table[2]
 		if x.incarnation != c.wantInc || x.heartbeat != c.wantBeat || x.verdict != c.wantVerdict ||
 			(x.detector.last == now) != c.advances {
@@ -107,8 +107,8 @@ func TestMergeRule(t *testing.T) {
 // A node learns from others which of its lives they know.
 func TestReceiveTellsTheOwnIncarnation(t *testing.T) {
 	ids := []ring.NodeID{"n1", "n2"}
-	m := newMembership("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
-	rows := []gossipRow{{number: ids[0].Number(), incarnation: 7, heartbeat: 3}}
+	m := New("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
+	rows := []Row{{Number: ids[0].Number(), Incarnation: 7, Heartbeat: 3}}
 	if own := m.Receive(0, "n2", rows); own != 7 || m.Incarnation("n1") != 1 {
 		t.Errorf("others know life %d, this is %d", own, m.Incarnation("n1"))
 	}
@@ -119,7 +119,7 @@ func TestReceiveTellsTheOwnIncarnation(t *testing.T) {
 
 func TestGossipBytes(t *testing.T) {
 	ids := []ring.NodeID{"n1", "n2"}
-	m := newMembership("n1", ids, 3, time.Second, rand.New(rand.NewPCG(1, 1)))
+	m := New("n1", ids, 3, time.Second, rand.New(rand.NewPCG(1, 1)))
 	m.table[0].heartbeat = 300
 	m.table[1].verdict = Down
 	const want = "01" + "a704b0f4" + "03000000" + "ac02" + "00" + "47daf977" + "00000000" + "00" + "01"
@@ -144,7 +144,7 @@ func TestGossipRefusesWhatIsNotCanonical(t *testing.T) {
 		"nothing": nil, "flags": {2}, "cut short": row(5), "overlong": row(0x80, 0, 0),
 		"verdict": row(5, 2), "half a row": append(row(5, 1), 9),
 	} {
-		if rows, _, err := decodeGossip(b); err == nil {
+		if rows, _, err := Decode(b); err == nil {
 			t.Errorf("%s: %v", name, rows)
 		}
 	}
@@ -154,7 +154,7 @@ func FuzzGossipIsCanonical(f *testing.F) {
 	f.Add(newGossipNet(3, 1).members[0].Gossip(nil, true))
 	f.Add([]byte{0})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		rows, wantReply, err := decodeGossip(b)
+		rows, wantReply, err := Decode(b)
 		if err != nil {
 			return
 		}
@@ -174,10 +174,10 @@ func FuzzGossipIsCanonical(f *testing.F) {
 // With confirmation a node that cannot hear one member, not even through others, keeps it; without,
 // it does not.
 func TestConfirmationIsWhatKeepsAnUnheardMember(t *testing.T) {
-	with(t, switches{confirm: true}, func(off switches) error {
+	run := func(confirm bool) error {
 		g := newGossipNet(5, 9)
 		for _, m := range g.members {
-			m.alone = off.confirm
+			m.SetConfirmation(confirm)
 		}
 		g.deaf[[2]int{1, 0}] = true
 		var err error
@@ -187,7 +187,44 @@ func TestConfirmationIsWhatKeepsAnUnheardMember(t *testing.T) {
 			}
 		})
 		return err
-	})
+	}
+	if err := run(true); err != nil {
+		t.Errorf("with confirmation: %v", err)
+	}
+	if run(false) == nil {
+		t.Error("the scenario also passes without confirmation, so it tests nothing")
+	}
+}
+
+// Merging a table of 1,000 members takes under a millisecond, even if 300 of them are suspects.
+func TestLargeTableMergesQuickly(t *testing.T) {
+	oneGoroutine(t)
+	var ids []ring.NodeID
+	for i := range 1000 {
+		ids = append(ids, ring.NodeID(fmt.Sprintf("n%d", i+1)))
+	}
+	const now = time.Second
+	m := New("n1", ids, 5, time.Second, rand.New(rand.NewPCG(1, 1)))
+	healthy := m.Gossip(nil, false)
+	for i := range 300 {
+		x := &m.table[3*i+2]
+		x.verdict, x.suspectedBy = Suspect, map[int]time.Duration{1: now}
+	}
+	for _, table := range [][]byte{healthy, m.Gossip(nil, false)} {
+		fastest := time.Hour
+		for range 20 {
+			start := time.Now()
+			rows, _, err := Decode(table)
+			if err != nil {
+				t.Fatal(err)
+			}
+			m.Receive(now, "n2", rows)
+			fastest = min(fastest, time.Since(start))
+		}
+		if fastest > time.Millisecond {
+			t.Errorf("merging a gossip table takes %v", fastest)
+		}
+	}
 }
 
 // In a partition each side takes the other for down, and after it nobody does.
@@ -255,8 +292,8 @@ func TestRoundsGrowWithTheLogarithm(t *testing.T) {
 func TestWhoLeavesKnowsItself(t *testing.T) {
 	ids := []ring.NodeID{"n1", "n2", "n3"}
 	for _, self := range ids {
-		m := newMembership(self, ids, 7, time.Second, rand.New(rand.NewPCG(1, 1)))
-		m.follow(time.Second, slices.DeleteFunc(slices.Clone(ids), func(id ring.NodeID) bool { return id == self }))
+		m := New(self, ids, 7, time.Second, rand.New(rand.NewPCG(1, 1)))
+		m.SetMembers(time.Second, slices.DeleteFunc(slices.Clone(ids), func(id ring.NodeID) bool { return id == self }))
 		m.Tick(2 * time.Second)
 		if own := m.table[m.self]; own.id != self || own.incarnation != 7 {
 			t.Errorf("%s takes itself for %s in life %d", self, own.id, own.incarnation)

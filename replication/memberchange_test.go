@@ -116,7 +116,10 @@ func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
 	}
 	join := ring.Change{Do: ring.Join, Node: "n4"}
 	c.linkChanged(back, false)
-	c.members.table[c.members.index(back)].verdict = Down
+	for c.verdict(back) != Down {
+		c.members.Tick(c.members.Next())
+	}
+	c.heard(m.nodes[2].id)
 	if err := c.mayChange(join); err != nil {
 		t.Errorf("%s is down, and was of this version: %v", back, err)
 	}

@@ -37,13 +37,13 @@ func TestVerdictsAreLogged(t *testing.T) {
 
 		// What the other two say is made up here.
 		began, rng := time.Now(), rand.New(rand.NewPCG(1, 2))
-		say := func(m *Membership) {
+		say := func(id ring.NodeID, m *Membership) {
 			m.Tick(time.Since(began))
 			b := peerMessage{kind: peerGossip, cluster: c.id, epoch: place.Epoch, body: m.Gossip(nil, false)}
-			c.HandlePeer(string(m.table[m.self].id), [][]byte{b.appendTo(nil)})
+			c.HandlePeer(string(id), [][]byte{b.appendTo(nil)})
 		}
-		second := newMembership(ids[1], ids, 1, time.Second, rng)
-		third := newMembership(ids[2], ids, 1, time.Second, rng)
+		second := New(ids[1], ids, 1, time.Second, rng)
+		third := New(ids[2], ids, 1, time.Second, rng)
 		live := func(seconds int, thirdTalks, secondHearsIt bool) {
 			for range seconds {
 				time.Sleep(time.Second)
@@ -54,9 +54,9 @@ func TestVerdictsAreLogged(t *testing.T) {
 				// The third comes first: between the two the node may look, and what it then knew of a
 				// node that is back would be that others do not miss it any more.
 				if thirdTalks {
-					say(third)
+					say(ids[2], third)
 				}
-				say(second)
+				say(ids[1], second)
 			}
 		}
 		live(20, true, true)
