@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/gossip"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -327,7 +328,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 	}
 }
 
-func (c *Cluster) logVerdict(o Change) {
+func (c *Cluster) logVerdict(o gossip.Change) {
 	level := slog.LevelWarn
 	if o.To == Alive {
 		level = slog.LevelInfo

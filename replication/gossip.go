@@ -2,16 +2,16 @@ package replication
 
 import (
 	"math"
-	"slices"
 	"time"
 
+	"kvd/replication/internal/gossip"
 	"kvd/replication/ring"
 )
 
 // The part of the core that carries what Membership decides.
 
 func (c *Core) newMembership(ids []ring.NodeID) *Membership {
-	m := New(c.self, ids, c.cfg.Incarnation, c.cfg.GossipInterval, c.cfg.Rand)
+	m := gossip.New(c.self, ids, c.cfg.Incarnation, c.cfg.GossipInterval, c.cfg.Rand)
 	m.SetConfirmation(!c.cfg.off.confirm)
 	m.SetUndecided(!c.ready)
 	return m
@@ -49,7 +49,7 @@ func (c *Core) sendGossip(to ring.NodeID, wantReply bool) {
 // gossip takes in a table. A node that others know in a later life than it knows itself has lost
 // its disk, and goes on as the one after that.
 func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
-	rows, wantReply, err := Decode(m.body)
+	rows, wantReply, err := gossip.Decode(m.body)
 	if err != nil {
 		c.Counts.Malformed++
 		return
@@ -59,7 +59,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		c.askTopology(from)
 		c.heardTurn = max(c.heardTurn, m.id)
 	}
-	if HasNoEarlierData(rows, from.Number(), c.self.Number()) {
+	if gossip.HasNoEarlierData(rows, from.Number(), c.self.Number()) {
 		c.hasAllOf(from, c.sync.shared[from]...)
 	}
 	own := c.members.Receive(c.now.Since, from, rows)
@@ -91,23 +91,6 @@ func (c *Core) hasAsked() {
 		c.asking = false
 	}
 	c.settleLife()
-}
-
-// HasNoEarlierData tells by the table of a node that it has nothing that another one could have
-// acknowledged in an earlier life. Its disk is empty; or it was when the node started, which does
-// not know yet in which of its lives it is, nor of any life of the other. In a new cluster the
-// first nodes to be ready write to the rest while these still ask.
-func HasNoEarlierData(rows []Row, from, other uint32) bool {
-	row := func(number uint32) (r Row, there bool) {
-		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })
-		if i < 0 {
-			return r, false
-		}
-		return rows[i], true
-	}
-	its, there := row(from)
-	lives, _ := row(other)
-	return !there || its.Incarnation == 0 && lives.Incarnation == 0
 }
 
 // settleLife makes it durable in which of its lives this node is, once there is nobody left to ask.

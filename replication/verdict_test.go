@@ -10,6 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/gossip"
 	"kvd/replication/ring"
 )
 
@@ -42,8 +43,8 @@ func TestVerdictsAreLogged(t *testing.T) {
 			b := peerMessage{kind: peerGossip, cluster: c.id, epoch: place.Epoch, body: m.Gossip(nil, false)}
 			c.HandlePeer(string(id), [][]byte{b.appendTo(nil)})
 		}
-		second := New(ids[1], ids, 1, time.Second, rng)
-		third := New(ids[2], ids, 1, time.Second, rng)
+		second := gossip.New(ids[1], ids, 1, time.Second, rng)
+		third := gossip.New(ids[2], ids, 1, time.Second, rng)
 		live := func(seconds int, thirdTalks, secondHearsIt bool) {
 			for range seconds {
 				time.Sleep(time.Second)

@@ -1,14 +1,11 @@
-package replication
+package gossip
 
 import (
 	"cmp"
-	"encoding/binary"
-	"errors"
 	"math/rand/v2"
 	"slices"
 	"time"
 
-	"kvd/replication/fields"
 	"kvd/replication/ring"
 )
 
@@ -287,74 +284,6 @@ func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	if member && i != m.self && incarnation > m.table[i].incarnation {
 		m.table[i].incarnation, m.table[i].heartbeat = incarnation, 0
 	}
-}
-
-// Gossip appends the encoded membership table to dst. Each member takes at most 19 bytes, so that
-// 50 members fit in a datagram.
-//
-//	flags u8 (1: reply with your table) |
-//	n × (number u32 | incarnation u32 | heartbeat uvarint | suspect u8)
-func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
-	flag := byte(0)
-	if wantReply {
-		flag = 1
-	}
-	dst = append(dst, flag)
-	for i := range m.table {
-		x := &m.table[i]
-		r := Row{x.number, x.incarnation, x.heartbeat, x.verdict != Alive}
-		if i == m.self && m.undecided {
-			if m.empty {
-				continue
-			}
-			r = Row{Number: r.Number}
-		}
-		dst = r.appendTo(dst)
-	}
-	return dst
-}
-
-// minRowBytes is what a row takes at least.
-const minRowBytes = 10
-
-// Row is a member as another one sees it.
-type Row struct {
-	Number, Incarnation uint32
-	Heartbeat           uint64
-	Suspect             bool
-}
-
-func (r Row) appendTo(dst []byte) []byte {
-	suspect := byte(0)
-	if r.Suspect {
-		suspect = 1
-	}
-	dst = binary.LittleEndian.AppendUint32(dst, r.Number)
-	dst = binary.LittleEndian.AppendUint32(dst, r.Incarnation)
-	dst = binary.AppendUvarint(dst, r.Heartbeat)
-	return append(dst, suspect)
-}
-
-func Decode(b []byte) (rows []Row, wantReply bool, err error) {
-	d := fields.Decoder{Rest: b}
-	flag := d.Byte()
-	if flag > 1 {
-		d.Fail("unknown flags")
-	}
-	rows = make([]Row, 0, len(d.Rest)/minRowBytes)
-	for len(d.Rest) > 0 {
-		r := Row{Number: d.Fixed32(), Incarnation: d.Fixed32(), Heartbeat: d.Uvarint()}
-		suspect := d.Byte()
-		if suspect > 1 {
-			d.Fail("unknown liveness state")
-		}
-		r.Suspect = suspect == 1
-		rows = append(rows, r)
-	}
-	if d.Reason != "" {
-		return nil, false, errors.New(d.Reason)
-	}
-	return rows, flag == 1, nil
 }
 
 // Receive merges the table of another member, keeping the greater incarnation and heartbeat in each

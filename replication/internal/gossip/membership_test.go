@@ -1,4 +1,4 @@
-package replication
+package gossip
 
 import (
 	"bytes"
@@ -12,13 +12,6 @@ import (
 
 	"kvd/replication/ring"
 )
-
-// oneGoroutine leaves out, with the race detector, a long test that has nothing for it.
-func oneGoroutine(t *testing.T) {
-	if raceEnabled {
-		t.Skip("one goroutine; it runs without the race detector")
-	}
-}
 
 func TestLossAcrossSizesAndSeeds(t *testing.T) {
 	oneGoroutine(t)

@@ -1,0 +1,94 @@
+package gossip
+
+import (
+	"encoding/binary"
+	"errors"
+	"slices"
+
+	"kvd/replication/fields"
+)
+
+// Gossip appends the encoded membership table to dst. Each member takes at most 19 bytes, so that
+// 50 members fit in a datagram.
+//
+//	flags u8 (1: reply with your table) |
+//	n × (number u32 | incarnation u32 | heartbeat uvarint | suspect u8)
+func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
+	flag := byte(0)
+	if wantReply {
+		flag = 1
+	}
+	dst = append(dst, flag)
+	for i := range m.table {
+		x := &m.table[i]
+		r := Row{x.number, x.incarnation, x.heartbeat, x.verdict != Alive}
+		if i == m.self && m.undecided {
+			if m.empty {
+				continue
+			}
+			r = Row{Number: r.Number}
+		}
+		dst = r.appendTo(dst)
+	}
+	return dst
+}
+
+// minRowBytes is what a row takes at least.
+const minRowBytes = 10
+
+// Row is a member as another one sees it.
+type Row struct {
+	Number, Incarnation uint32
+	Heartbeat           uint64
+	Suspect             bool
+}
+
+func (r Row) appendTo(dst []byte) []byte {
+	suspect := byte(0)
+	if r.Suspect {
+		suspect = 1
+	}
+	dst = binary.LittleEndian.AppendUint32(dst, r.Number)
+	dst = binary.LittleEndian.AppendUint32(dst, r.Incarnation)
+	dst = binary.AppendUvarint(dst, r.Heartbeat)
+	return append(dst, suspect)
+}
+
+func Decode(b []byte) (rows []Row, wantReply bool, err error) {
+	d := fields.Decoder{Rest: b}
+	flag := d.Byte()
+	if flag > 1 {
+		d.Fail("unknown flags")
+	}
+	rows = make([]Row, 0, len(d.Rest)/minRowBytes)
+	for len(d.Rest) > 0 {
+		r := Row{Number: d.Fixed32(), Incarnation: d.Fixed32(), Heartbeat: d.Uvarint()}
+		suspect := d.Byte()
+		if suspect > 1 {
+			d.Fail("unknown liveness state")
+		}
+		r.Suspect = suspect == 1
+		rows = append(rows, r)
+	}
+	if d.Reason != "" {
+		return nil, false, errors.New(d.Reason)
+	}
+	return rows, flag == 1, nil
+}
+
+// HasNoEarlierData tells by the table of a node that it has nothing that another one could have
+// acknowledged in an earlier life. Its disk is empty; or it was when the node started, which does
+// not know yet in which of its lives it is, nor of any life of the other. In a new cluster the
+// first nodes to be ready write to the rest while these still ask.
+func HasNoEarlierData(rows []Row, from, other uint32) bool {
+	row := func(number uint32) (r Row, there bool) {
+		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })
+		if i < 0 {
+			return r, false
+		}
+		return rows[i], true
+	}
+	its, there := row(from)
+	lives, _ := row(other)
+	return !there || its.Incarnation == 0 && lives.Incarnation == 0
+}
