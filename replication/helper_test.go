@@ -2,7 +2,7 @@ package replication
 
 import "testing"
 
-// oneGoroutine leaves out, with the race detector, a long test that has nothing for it.
+// oneGoroutine skips a long test under the race detector, which has nothing to check in it.
 func oneGoroutine(t *testing.T) {
 	if raceEnabled {
 		t.Skip("one goroutine; it runs without the race detector")

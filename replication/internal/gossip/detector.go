@@ -5,50 +5,51 @@ import (
 	"time"
 )
 
-// A detector watches the heartbeats of one member and says how unlikely its silence is: accrual
-// failure detection (Hayashibara et al., 2004) with exponentially distributed intervals, as in
-// Cassandra. It knows nothing of any other member.
+// A detector estimates how unlikely the current silence of one member is. It implements accrual
+// failure detection (Hayashibara et al., 2004) with exponentially distributed heartbeat intervals,
+// as Cassandra does. It has no information about other members.
 type detector struct {
-	last   time.Duration // when it was last heard of, in whatever way
-	beatAt time.Duration // when its heartbeat last advanced
-	mean   time.Duration // of the intervals between heartbeats, the last ones counting most
+	last   time.Duration // time of the last message or heartbeat
+	beatAt time.Duration // time at which the heartbeat last advanced
+	mean   time.Duration // exponential moving average of the heartbeat intervals
 }
 
 const (
-	// phiSuspect is the suspicion from which a member is suspected: at 4 a live one is wrongly
-	// suspected once in 10^4 intervals. What follows from a suspicion waits for others to share it.
+	// phiSuspect is the phi above which a member becomes Suspect. At 4, a live member is wrongly
+	// suspected once in 10^4 intervals. A suspect becomes Down only after confirmation.
 	phiSuspect = 4.0
-	// detectorWeight of a new interval in the mean is one in so many.
+	// A new interval contributes 1/detectorWeight to the mean.
 	detectorWeight = 16
-	// maxOutlier is how many times the mean an interval counts at most.
+	// maxOutlier caps an interval at this multiple of the expected interval.
 	maxOutlier = 4
 )
 
-// expectedInterval is the mean, but at least half the interval at which heartbeats are due, so that
-// a burst makes nobody nervous.
+// expectedInterval returns the mean interval, but at least half of the gossip interval due, so that
+// a burst of heartbeats does not make the detector oversensitive.
 func (d *detector) expectedInterval(due time.Duration) time.Duration { return max(d.mean, due/2) }
 
-// beat takes in that the member's heartbeat has advanced. Intervals are those between heartbeats:
-// a member that also talks about other things beats no faster for it.
+// beat records that the member's heartbeat has advanced. Only heartbeats affect the mean; other
+// messages from the member do not.
 func (d *detector) beat(now, due time.Duration) {
-	// An outage is no interval: it would make the detector as patient as the outage was long.
+	// Without the cap, a long outage would delay the detection of the next one.
 	interval := min(now-d.beatAt, maxOutlier*d.expectedInterval(due))
 	d.mean += (interval - d.mean) / detectorWeight
 	d.beatAt = now
 	d.heard(now)
 }
 
-// heard takes in any sign of life.
+// heard records any evidence that the member is alive.
 func (d *detector) heard(now time.Duration) { d.last = now }
 
-// skip leaves a time out in which this node did not listen. What came in at its end stays: a
-// member is never heard of in the future.
+// skip discounts a period of length stopped in which this node was not running. The timestamps are
+// capped at now, because a message may have been recorded just after that period.
 func (d *detector) skip(now, stopped time.Duration) {
 	d.last = min(d.last+stopped, now)
 	d.beatAt = min(d.beatAt+stopped, now)
 }
 
-// phi is the suspicion: -log10 of the probability that an interval is as long as the silence.
+// phi returns the suspicion level: -log10 of the probability that a heartbeat interval is at least
+// as long as the current silence.
 func (d *detector) phi(now, due time.Duration) float64 {
 	return float64(now-d.last) / float64(d.expectedInterval(due)) * math.Log10E
 }

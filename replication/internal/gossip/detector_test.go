@@ -27,8 +27,8 @@ func TestPhi(t *testing.T) {
 	}
 }
 
-// Whatever else a member says, and whenever, its intervals are those between its heartbeats.
-func TestMeanIsOfHeartbeatsOnly(t *testing.T) {
+// Messages other than heartbeats do not affect the mean interval.
+func TestMeanCountsOnlyHeartbeats(t *testing.T) {
 	for _, every := range []time.Duration{time.Second, 3 * time.Second} {
 		d := detector{mean: time.Second}
 		var now time.Duration
@@ -44,7 +44,7 @@ func TestMeanIsOfHeartbeatsOnly(t *testing.T) {
 	}
 }
 
-// A burst takes no part of the detector with it: regular intervals are learnt again.
+// After a burst of heartbeats, the mean converges to the regular interval again.
 func TestMeanRecoversFromABurst(t *testing.T) {
 	d := detector{mean: time.Second}
 	var now time.Duration
@@ -60,7 +60,7 @@ func TestMeanRecoversFromABurst(t *testing.T) {
 	}
 }
 
-func TestSkipHearsNobodyInTheFuture(t *testing.T) {
+func TestSkipCapsTimestampsAtNow(t *testing.T) {
 	const s = time.Second
 	before := detector{last: 30 * s, beatAt: 29 * s}
 	before.skip(91*s, 60*s)
@@ -74,9 +74,9 @@ func TestSkipHearsNobodyInTheFuture(t *testing.T) {
 	}
 }
 
-// The message that a process wakes up to comes before its tick. If its sender dies at that moment,
-// that is seen as soon as at any other.
-func TestStoppedProcessSeesTheNextCrash(t *testing.T) {
+// A resumed process receives a message before its first tick. If the sender crashes at that moment,
+// the crash is still detected in the usual time.
+func TestResumedProcessDetectsNextCrash(t *testing.T) {
 	g := newGossipNet(5, 8)
 	g.run(30*time.Second, nil)
 	g.up[0] = false
@@ -90,8 +90,8 @@ func TestStoppedProcessSeesTheNextCrash(t *testing.T) {
 	}
 }
 
-// Before anybody can answer it, a process that was stopped takes nobody for down.
-func TestStoppedProcessBelievesInOthersAtOnce(t *testing.T) {
+// A resumed process suspects no member, even before any has responded to it.
+func TestResumedProcessSuspectsNoMember(t *testing.T) {
 	oneGoroutine(t)
 	for _, n := range []int{2, 3, 5, 50} {
 		g := newGossipNet(n, uint64(200+n))
@@ -108,7 +108,7 @@ func TestStoppedProcessBelievesInOthersAtOnce(t *testing.T) {
 	}
 }
 
-// A member that regularly stalls for longer than a regular one may is known to do so after a while.
+// The detector adapts to a member that regularly pauses for longer than the initial timeout.
 func TestRegularPausesAreLearnt(t *testing.T) {
 	oneGoroutine(t)
 	for _, n := range []int{3, 9} {

@@ -33,34 +33,36 @@ type Membership struct {
 	self             int
 	interval         time.Duration
 	rng              *rand.Rand
-	skipConfirmation bool // verdicts need no confirmation: tests show what it is for
+	skipConfirmation bool // see SetConfirmation
 
 	table        []member       // sorted by ID
-	numbers      map[uint32]int // into table, by the number of the ID
+	numbers      map[uint32]int // index into table, by NodeID.Number
 	next         time.Duration
-	timeoutScale float64 // of the own patience: above 1 while this node itself is slow
-	undecided    bool    // nothing of this life is told: the incarnation is not decided yet
-	empty        bool    // nor is there a row of it then: nothing is stored here
+	timeoutScale float64 // factor on phiSuspect; above 1 while this node is itself slow
+	undecided    bool    // see SetUndecided
+	empty        bool    // see SetEmpty
 }
 
 // member is a row of the table.
 type member struct {
 	id          ring.NodeID
-	number      uint32 // of the ID
+	number      uint32 // id.Number()
 	incarnation uint32
 	heartbeat   uint64
 	detector    detector
 	verdict     Verdict
-	reported    Verdict               // what was last told of it: see changes
-	suspectedBy map[int]time.Duration // who has reported that it suspects it, and when
+	reported    Verdict               // last verdict returned by Changes
+	suspectedBy map[int]time.Duration // time of each suspicion report, by reporter's index
 }
 
 const (
 	defaultFanout      = 2
 	maxTimeoutScale    = 8.0
-	suspicionIntervals = 4 // intervals for which a report counts
+	suspicionIntervals = 4 // gossip intervals for which a suspicion report is valid
 )
 
+// New returns a table of the members ids, which include self. All members start as Alive.
+// interval is the mean time between heartbeats.
 func New(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.Duration,
 	rng *rand.Rand) *Membership {
 	m := &Membership{interval: interval, rng: rng, timeoutScale: 1, numbers: make(map[uint32]int)}
@@ -108,13 +110,13 @@ func (m *Membership) Verdict(id ring.NodeID) Verdict {
 	return Down
 }
 
-// Change is what is thought of a member now and what was before.
+// Change is a transition of a member's liveness state.
 type Change struct {
 	ID       ring.NodeID
 	From, To Verdict
 }
 
-// Changes returns of whom something else is thought than when it was last called.
+// Changes returns the members whose verdict has changed since the previous call.
 func (m *Membership) Changes() (all []Change) {
 	for i := range m.table {
 		if x := &m.table[i]; x.verdict != x.reported {
@@ -125,8 +127,9 @@ func (m *Membership) Changes() (all []Change) {
 	return all
 }
 
-// SetMembers takes in who is a member from now on. What is known of those that stay is kept, but
-// for what some have reported of others. A node that has left still knows itself.
+// SetMembers replaces the set of members. Remaining members keep their state, except for suspicion
+// reports, which are keyed by table index. This node keeps its own row even if it is not in ids,
+// because it continues to gossip until it stops.
 func (m *Membership) SetMembers(now time.Duration, ids []ring.NodeID) {
 	old, self := m.table, m.table[m.self].id
 	if !slices.Contains(ids, self) {
@@ -197,8 +200,9 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	return to
 }
 
-// adjustTimeoutScale makes a node that is late itself more patient with others, for a while
-// (Lifeguard, Dadgar et al., 2018). One that was stopped altogether begins to listen anew.
+// adjustTimeoutScale temporarily raises the suspicion threshold when this node's own tick is late
+// (Lifeguard, Dadgar et al., 2018). If the process was paused for more than three intervals, the
+// pause does not count as silence of the other members.
 func (m *Membership) adjustTimeoutScale(now, late time.Duration) {
 	switch {
 	case late > 3*m.interval:
@@ -214,9 +218,9 @@ func (m *Membership) adjustTimeoutScale(now, late time.Duration) {
 	}
 }
 
-// updateVerdicts looks at everybody. It reports whether somebody has come under suspicion.
+// updateVerdicts recomputes all verdicts, and reports whether a member has newly become Suspect.
 func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
-	heard := 0 // others that are
+	heard := 0 // other members that are not silent
 	for i := range m.table {
 		x := &m.table[i]
 		if i == m.self {
@@ -245,7 +249,7 @@ func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
 	return fresh
 }
 
-// confirmed reports whether a suspected member is suspected by somebody else who is heard.
+// confirmed reports whether another live member has recently reported that it suspects x.
 func (m *Membership) confirmed(x *member, now time.Duration) bool {
 	for j, at := range x.suspectedBy {
 		if j != m.self && m.table[j].verdict == Alive && now-at <= suspicionIntervals*m.interval {
@@ -255,7 +259,7 @@ func (m *Membership) confirmed(x *member, now time.Duration) bool {
 	return false
 }
 
-// AllAlive reports whether nobody is suspected.
+// AllAlive reports whether every member is Alive.
 func (m *Membership) AllAlive() bool {
 	for i := range m.table {
 		if m.table[i].verdict != Alive {
@@ -279,6 +283,7 @@ func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 	m.NoteIncarnation(id.Number(), incarnation)
 }
 
+// NoteIncarnation is like Lived, but identifies the member by its NodeID.Number.
 func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	i, member := m.numbers[number]
 	if member && i != m.self && incarnation > m.table[i].incarnation {

@@ -29,7 +29,7 @@ func TestLossAcrossSizesAndSeeds(t *testing.T) {
 	}
 }
 
-// mergeState is what a merge is to agree on.
+// mergeState returns the part of the table that must not depend on the order of merges.
 func mergeState(m *Membership) (s string) {
 	for i := range m.table {
 		s += fmt.Sprintf("%d/%d ", m.table[i].incarnation, m.table[i].heartbeat)
@@ -37,8 +37,8 @@ func mergeState(m *Membership) (s string) {
 	return s
 }
 
-// The order in which tables come in, and how often, changes nothing in what is known.
-func TestMergeIsInAnyOrder(t *testing.T) {
+// Merging is commutative and idempotent.
+func TestMergeIsOrderIndependent(t *testing.T) {
 	seed := rand.Uint64()
 	rng := rand.New(rand.NewPCG(seed, 1))
 	ids := []ring.NodeID{"n1", "n2", "n3", "n4"}
@@ -97,8 +97,8 @@ func TestMergeRule(t *testing.T) {
 	}
 }
 
-// A node learns from others which of its lives they know.
-func TestReceiveTellsTheOwnIncarnation(t *testing.T) {
+// Receive returns this node's incarnation as the sender knows it.
+func TestReceiveReturnsOwnIncarnation(t *testing.T) {
 	ids := []ring.NodeID{"n1", "n2"}
 	m := New("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
 	rows := []Row{{Number: ids[0].Number(), Incarnation: 7, Heartbeat: 3}}
@@ -131,7 +131,7 @@ func TestGossipOfFiftyFitsADatagram(t *testing.T) {
 	}
 }
 
-func TestGossipRefusesWhatIsNotCanonical(t *testing.T) {
+func TestDecodeRejectsNonCanonicalInput(t *testing.T) {
 	row := func(rest ...byte) []byte { return append([]byte{0, 1, 2, 3, 4, 1, 0, 0, 0}, rest...) }
 	for name, b := range map[string][]byte{
 		"nothing": nil, "flags": {2}, "cut short": row(5), "overlong": row(0x80, 0, 0),
@@ -164,9 +164,9 @@ func FuzzGossipIsCanonical(f *testing.F) {
 	})
 }
 
-// With confirmation a node that cannot hear one member, not even through others, keeps it; without,
-// it does not.
-func TestConfirmationIsWhatKeepsAnUnheardMember(t *testing.T) {
+// If one node receives no heartbeats of a member, directly or relayed, only the need for
+// confirmation keeps it from marking that member Down.
+func TestDownRequiresConfirmation(t *testing.T) {
 	run := func(confirm bool) error {
 		g := newGossipNet(5, 9)
 		for _, m := range g.members {
@@ -220,7 +220,7 @@ func TestLargeTableMergesQuickly(t *testing.T) {
 	}
 }
 
-// In a partition each side takes the other for down, and after it nobody does.
+// During a network partition each side marks the other Down. Afterwards all members are up again.
 func TestPartition(t *testing.T) {
 	g := newGossipNet(5, 10)
 	g.run(30*time.Second, nil)
@@ -246,7 +246,7 @@ func TestPartition(t *testing.T) {
 }
 
 // A heartbeat is known to all within a number of rounds that grows with the logarithm of n.
-func TestRoundsGrowWithTheLogarithm(t *testing.T) {
+func TestHeartbeatSpreadsInLogarithmicRounds(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	for _, n := range []int{3, 10, 25, 50} {
@@ -280,9 +280,8 @@ func TestRoundsGrowWithTheLogarithm(t *testing.T) {
 	}
 }
 
-// A node that leaves goes on until it has ended. It took the heartbeat of another one for its own,
-// or none: the last by name ended in a panic.
-func TestWhoLeavesKnowsItself(t *testing.T) {
+// A removed node gossips until it stops, so it must keep its own row in the table.
+func TestRemovedNodeKeepsOwnRow(t *testing.T) {
 	ids := []ring.NodeID{"n1", "n2", "n3"}
 	for _, self := range ids {
 		m := New(self, ids, 7, time.Second, rand.New(rand.NewPCG(1, 1)))

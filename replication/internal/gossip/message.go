@@ -33,10 +33,10 @@ func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	return dst
 }
 
-// minRowBytes is what a row takes at least.
+// minRowBytes is the minimum size of an encoded Row.
 const minRowBytes = 10
 
-// Row is a member as another one sees it.
+// Row is one member's entry in a gossip message, as the sender sees it.
 type Row struct {
 	Number, Incarnation uint32
 	Heartbeat           uint64
@@ -54,6 +54,7 @@ func (r Row) appendTo(dst []byte) []byte {
 	return append(dst, suspect)
 }
 
+// Decode parses a message that [Membership.Gossip] encoded. It accepts only canonical encodings.
 func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 	d := fields.Decoder{Rest: b}
 	flag := d.Byte()
@@ -76,10 +77,11 @@ func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 	return rows, flag == 1, nil
 }
 
-// HasNoEarlierData tells by the table of a node that it has nothing that another one could have
-// acknowledged in an earlier life. Its disk is empty; or it was when the node started, which does
-// not know yet in which of its lives it is, nor of any life of the other. In a new cluster the
-// first nodes to be ready write to the rest while these still ask.
+// HasNoEarlierData reports whether the table sent by node from shows that it cannot hold a write
+// that node other acknowledged in an earlier incarnation. That is so if the sender's store is
+// empty, or if the sender started empty and knows neither its own incarnation nor any incarnation
+// of other. The second case occurs in a new cluster, where the first nodes to become ready write to
+// nodes that are still determining their incarnations.
 func HasNoEarlierData(rows []Row, from, other uint32) bool {
 	row := func(number uint32) (r Row, there bool) {
 		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })

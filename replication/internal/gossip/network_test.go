@@ -10,14 +10,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// gossipNet is members that exchange gossip and nothing else.
+// gossipNet simulates members that exchange only gossip.
 type gossipNet struct {
 	now     time.Duration
 	rng     *rand.Rand
 	members []*Membership
 	up      []bool
 	cut     map[[2]int]bool
-	deaf    map[[2]int]bool // the second hears nothing of the first, not even through others
+	deaf    map[[2]int]bool // the second gets no heartbeats of the first, not even relayed
 	loss    float64
 }
 
@@ -54,7 +54,7 @@ func (g *gossipNet) send(from, to int, wantReply bool) {
 	}
 }
 
-// run lets time pass and calls each after every step.
+// run advances the time by d and calls each after every step.
 func (g *gossipNet) run(d time.Duration, each func()) {
 	const step = 100 * time.Millisecond
 	for end := g.now + d; g.now < end; g.now += step {
@@ -72,7 +72,7 @@ func (g *gossipNet) run(d time.Duration, each func()) {
 	}
 }
 
-// falselyDown counts live members that a live one takes for down.
+// falselyDown counts the pairs of live members in which one has marked the other Down.
 func (g *gossipNet) falselyDown() (n int) {
 	for i, m := range g.members {
 		for j := range g.members {
@@ -84,7 +84,7 @@ func (g *gossipNet) falselyDown() (n int) {
 	return n
 }
 
-func TestCrashIsSeenByAll(t *testing.T) {
+func TestAllMembersDetectCrash(t *testing.T) {
 	oneGoroutine(t)
 	for _, n := range []int{2, 3, 5, 20, 50} {
 		g := newGossipNet(n, uint64(n))
@@ -123,7 +123,7 @@ func ids(g *gossipNet) (all []ring.NodeID) {
 	return all
 }
 
-func TestLossTakesNobodyOutOfService(t *testing.T) {
+func TestMessageLossMarksNoMemberDown(t *testing.T) {
 	oneGoroutine(t)
 	g := newGossipNet(9, 3)
 	g.loss = 0.1
@@ -134,7 +134,7 @@ func TestLossTakesNobodyOutOfService(t *testing.T) {
 	}
 }
 
-func TestOneWayLinkTakesNobodyOutOfService(t *testing.T) {
+func TestOneWayLinkMarksNoMemberDown(t *testing.T) {
 	g := newGossipNet(5, 4)
 	g.cut[[2]int{1, 0}] = true
 	g.run(10*time.Minute, func() {
@@ -144,9 +144,8 @@ func TestOneWayLinkTakesNobodyOutOfService(t *testing.T) {
 	})
 }
 
-// A process that was stopped for a minute begins to listen anew instead of taking everybody for
-// dead.
-func TestStoppedProcessTakesNobodyForDown(t *testing.T) {
+// A process that was paused for a minute does not count the pause as silence of the others.
+func TestResumedProcessMarksNoMemberDown(t *testing.T) {
 	g := newGossipNet(5, 5)
 	g.run(30*time.Second, nil)
 	g.up[0] = false
@@ -178,7 +177,7 @@ func TestHeartbeatsSpreadQuickly(t *testing.T) {
 }
 
 // After an outage of an hour the next one is noticed as soon as the first.
-func TestOutageMakesNobodyPatient(t *testing.T) {
+func TestOutageDoesNotDelayDetection(t *testing.T) {
 	g := newGossipNet(3, 7)
 	g.run(30*time.Second, nil)
 	for range 2 {
