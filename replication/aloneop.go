@@ -56,8 +56,8 @@ func (n *Node) valuesOp(ctx context.Context, msg, dst []byte) []byte {
 	start := time.Now()
 	out, err := n.values(ctx, &op, dst, start.UnixMilli())
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)
-	n.ops[countedAs[op.Kind]].record(time.Since(start), isDone)
-	n.pairs.watch.noteOp(&op, len(out)-len(dst))
+	n.ops[countedAs[op.Kind]].Record(time.Since(start), isDone)
+	n.pairs.watch.NoteOp(&op, len(out)-len(dst))
 	if err != nil {
 		return wire.AppendOpError(dst, err, op.Changes())
 	}
@@ -161,9 +161,9 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	}
 	start := time.Now()
 	err := n.pairs.PutAll(ctx, pairs, o)
-	n.ops[wire.KindApply].record(time.Since(start), err == nil)
+	n.ops[wire.KindApply].Record(time.Since(start), err == nil)
 	for _, pair := range pairs {
-		n.pairs.watch.note(pair.Key, len(pair.Value))
+		n.pairs.watch.Note(pair.Key, len(pair.Value))
 	}
 	if err != nil {
 		_, err = wire.DecodeAnswer(wire.AppendOpError(nil, tooLate(err), true))

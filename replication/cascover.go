@@ -306,7 +306,7 @@ func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	p.gen, p.pages, p.tries, p.busy = pledge.Gen, p.pages+1, 0, true
-	c.pace.pays(c.now.Since, entriesBytes(m.entries))
+	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
 	p.next, p.last = bytes.Clone(m.upper), m.flags&flagMore == 0
 	c.do(&Work{Kind: WorkTakeRecords, For: forCover, ID: p.id, Part: p.part,
 		Entries: keepObjects(m.entries), Copies: &copies{pledge: pledge}, Durability: lsm.Sync})
@@ -329,9 +329,10 @@ func (p *recordsOp) taken(c *Core, w *Work) {
 	case !w.Result.Durable:
 	case p.last:
 		p.end(c, true)
-	case p.onlyWhole && c.pace.wait(c.now.Since) > 0: // a move is paced, regaining a vote is not
+	// Rebalancing is throttled; recovering an acceptor is not.
+	case p.onlyWhole && c.throttle.Delay(c.now.Since) > 0:
 		p.busy = false
-		p.askIn(c, c.pace.wait(c.now.Since))
+		p.askIn(c, c.throttle.Delay(c.now.Since))
 	default:
 		p.busy = false
 		p.ask(c)
@@ -348,7 +349,7 @@ func (c *Core) hasRecords(w *Work) {
 	if w.Result.More {
 		m.flags |= flagMore
 	}
-	c.pace.pays(c.now.Since, entriesBytes(m.entries))
+	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
 	c.send(w.From, ClassBulk, &m)
 }
 

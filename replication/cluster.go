@@ -414,10 +414,10 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // what reads a disk is for Call, and another replica may do better
 	}
-	c.node.ops[wire.KindRead].record(time.Since(start), true)
+	c.node.ops[wire.KindRead].Record(time.Since(start), true)
 	resp := wire.AppendReadAnswer(dst, &op, &o, start.UnixMilli(), c.id,
 		[]ring.NodeID{c.options.Self})
-	c.node.pairs.watch.note(op.Key, len(resp)-len(dst))
+	c.node.pairs.watch.Note(op.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -468,7 +468,7 @@ func (c *Cluster) Starts(req []byte) bool {
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	now, reads := time.Now(), c.node.pairs.watch.noteRequests(reqs)
+	now, reads := time.Now(), c.node.pairs.watch.NoteRequests(reqs)
 	c.mu.Lock()
 	if c.stopped {
 		c.mu.Unlock()

@@ -210,7 +210,7 @@ type Core struct {
 	unowed    []ring.Partition // whose hints may be for nodes that hold them no more
 	nextHeirs time.Duration    // not before
 
-	pace      pace
+	throttle  Throttle
 	pulls     int           // under way
 	pulling   bool          // a busy partition
 	nextPull  time.Duration // no look before for another one
@@ -331,7 +331,7 @@ func (c *Core) tick() {
 	c.tickHeirs()
 	c.tickHandoff()
 	c.tickSync()
-	c.tickPace()
+	c.tickThrottle()
 	c.tickBusy()
 	c.tickCover()
 	c.tickLeave()

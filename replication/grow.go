@@ -230,7 +230,7 @@ func (p *Pairs) Grow(ctx context.Context) (isGrown bool, err error) {
 // passPace leaves users half of the time and, as long as they ask for anything, as much more as
 // their requests need.
 type passPace struct {
-	pace
+	throttle Throttle
 	born     time.Time
 	requests func() RequestTimes
 }
@@ -238,7 +238,7 @@ type passPace struct {
 func (p *Pairs) newPassPace() *passPace {
 	r := &passPace{born: time.Now(), requests: p.requests}
 	if r.requests != nil {
-		r.pace.counts = r.requests()
+		r.throttle.IgnoreEarlier(r.requests())
 	}
 	return r
 }
@@ -250,17 +250,17 @@ func (r *passPace) rest(ctx context.Context, began time.Time, bytes int) {
 		since := now.Sub(r.born)
 		pause := now.Sub(began)
 		if r.requests != nil {
-			r.pays(since, bytes)
-			if now.Unix() != r.second {
-				r.look(Instant{Since: since, WallMillis: now.UnixMilli()}, r.requests())
+			r.throttle.ChargeTransfer(since, bytes)
+			if r.throttle.IsNewSecond(now.UnixMilli()) {
+				r.throttle.Update(since, now.UnixMilli(), r.requests())
 			}
-			pause = max(pause, r.wait(since))
+			pause = max(pause, r.throttle.Delay(since))
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(pause):
 		}
-		isLonger, began, bytes = r.rests, time.Now(), 0
+		isLonger, began, bytes = r.throttle.IsPaused(), time.Now(), 0
 	}
 }
 

@@ -55,49 +55,49 @@ func (k *KeyText) Key() []byte {
 }
 
 const (
-	sampleEvery = 256 // requests, one of which is counted
-	hotTracked  = 128 // keys that are counted at a time
-	hotPeriod   = time.Minute
-	hotLeast    = 10 // samples, below which a share is chance
-	hotShown    = 10
-	hotShare    = 0.02 // that a key has to have
+	sampleEvery   = 256 // requests, one of which is counted
+	hotTracked    = 128 // keys that are counted at a time
+	hotPeriod     = time.Minute
+	minHotSamples = 10 // samples, below which a share is chance
+	hotShown      = 10
+	minHotShare   = 0.02 // that a key has to have
 
 	largeBytes  = 64 << 10 // from which on a value is large
 	largeShown  = 10
 	largePeriod = time.Hour
 
-	keyBytesMax = 4 << 10 // longer keys are not followed
+	maxKeyBytes = 4 << 10 // longer keys are not followed
 )
 
-// keyWatch finds out which keys are hot and which are large. A request costs it a random number;
+// KeyWatch finds out which keys are hot and which are large. A request costs it a random number;
 // one in sampleEvery costs a lock, and so does a large one. It has to be used for each request
 // once.
-type keyWatch struct {
-	mu        sync.Mutex
-	now, last hotCount // of the present period and of the one before
-	large     []largeValue
+type KeyWatch struct {
+	mu                sync.Mutex
+	current, previous hotCount // of the present period and of the one before
+	large             []largeValue
 }
 
 func isSampled() bool { return rand.Uint32()%sampleEvery == 0 }
 
-// note notes a request about a key. bytes is the size of the value that came or went.
-func (w *keyWatch) note(key []byte, bytes int) {
+// Note notes a request about a key. bytes is the size of the value that came or went.
+func (w *KeyWatch) Note(key []byte, bytes int) {
 	if isSample := isSampled(); isSample || bytes >= largeBytes {
-		w.keep(key, bytes, isSample, time.Now())
+		w.Record(key, bytes, isSample, time.Now())
 	}
 }
 
-// noteWrites notes the writes of a request, of which a batch is one sample.
-func (w *keyWatch) noteWrites(r *wire.Request) {
+// NoteWrites notes the writes of a request, of which a batch is one sample.
+func (w *KeyWatch) NoteWrites(r *wire.Request) {
 	if isSample := isSampled(); isSample || len(r.Value) >= largeBytes {
 		r.Fill(&watchedWrites{w, isSample, time.Now()})
 	}
 }
 
-// noteOp notes a request of the kinds that a cluster knows. answered is the size of its answer.
-func (w *keyWatch) noteOp(op *wire.Op, answered int) { w.noteSampled(op, answered, isSampled()) }
+// NoteOp notes a request of the kinds that a cluster knows. answered is the size of its answer.
+func (w *KeyWatch) NoteOp(op *wire.Op, answered int) { w.noteSampled(op, answered, isSampled()) }
 
-func (w *keyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
+func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
 	largest := max(answered, len(op.Value))
 	for i := range op.Others {
 		largest = max(largest, len(op.Others[i].Value))
@@ -106,15 +106,15 @@ func (w *keyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
 		return
 	}
 	now := time.Now()
-	w.keep(op.Key, max(answered, len(op.Value)), isSample, now)
+	w.Record(op.Key, max(answered, len(op.Value)), isSample, now)
 	for _, o := range op.Others {
-		w.keep(o.Key, len(o.Value), isSample, now)
+		w.Record(o.Key, len(o.Value), isSample, now)
 	}
 }
 
-// noteRequests is noteOp for requests that are answered later. Where one is a read that is sampled
+// NoteRequests is NoteOp for requests that are answered later. Where one is a read that is sampled
 // it returns the key, which is for keep, with the size of the answer.
-func (w *keyWatch) noteRequests(reqs [][]byte) (reads [][]byte) {
+func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 	for i, req := range reqs {
 		isSample := isSampled()
 		if !isSample && len(req) < largeBytes {
@@ -141,8 +141,18 @@ type seenKey struct {
 	size int
 }
 
-// see notes a key once, however often the Turn reads and writes it.
-func (t *Turn) see(key []byte, size int) {
+// KeySet collects the keys of one transaction for a KeyWatch, so that the transaction counts as one
+// request for each key, however often it reads and writes that key.
+type KeySet struct {
+	isSampled bool
+	seen      []seenKey
+}
+
+// Reset empties the set for a new attempt of a transaction, and decides whether to sample it.
+func (t *KeySet) Reset() { t.isSampled, t.seen = isSampled(), t.seen[:0] }
+
+// Add records an access to key, whose value has the given size. It retains key until NoteSet.
+func (t *KeySet) Add(key []byte, size int) {
 	const most = 64 // of a turn about more keys none stands out
 	if !t.isSampled && size < largeBytes {
 		return
@@ -158,56 +168,58 @@ func (t *Turn) see(key []byte, size int) {
 	}
 }
 
-func (w *keyWatch) keepSeen(seen []seenKey, isSample bool) {
-	if len(seen) == 0 {
+// NoteSet records the keys of a finished transaction, and releases the set's references to them.
+func (w *KeyWatch) NoteSet(set *KeySet) {
+	if len(set.seen) == 0 {
 		return
 	}
 	now := time.Now()
-	for _, s := range seen {
-		w.keep(s.key, s.size, isSample, now)
+	for _, s := range set.seen {
+		w.Record(s.key, s.size, set.isSampled, now)
 	}
+	clear(set.seen)
 }
 
 type watchedWrites struct {
-	w        *keyWatch
+	w        *KeyWatch
 	isSample bool
 	now      time.Time
 }
 
-func (x *watchedWrites) Put(key, value []byte) { x.w.keep(key, len(value), x.isSample, x.now) }
-func (x *watchedWrites) Delete(key []byte)     { x.w.keep(key, 0, x.isSample, x.now) }
+func (x *watchedWrites) Put(key, value []byte) { x.w.Record(key, len(value), x.isSample, x.now) }
+func (x *watchedWrites) Delete(key []byte)     { x.w.Record(key, 0, x.isSample, x.now) }
 
-func (w *keyWatch) keep(key []byte, bytes int, isSample bool, now time.Time) {
-	if len(key) > keyBytesMax || !isSample && bytes < largeBytes {
+func (w *KeyWatch) Record(key []byte, bytes int, isSample bool, now time.Time) {
+	if len(key) > maxKeyBytes || !isSample && bytes < largeBytes {
 		return
 	}
 	hash := xxhash.Sum64(key)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if isSample {
-		w.turn(now)
-		w.now.add(hash, key)
+		w.rotate(now)
+		w.current.add(hash, key)
 	}
-	w.keepLarge(hash, key, bytes, now)
+	w.recordLarge(hash, key, bytes, now)
 }
 
-// turn begins another period when the present one is over.
-func (w *keyWatch) turn(now time.Time) {
-	if age := now.Sub(w.now.began); age >= hotPeriod {
-		w.now, w.last = w.last, w.now // their memory is used again
+// rotate begins another period when the present one is over.
+func (w *KeyWatch) rotate(now time.Time) {
+	if age := now.Sub(w.current.began); age >= hotPeriod {
+		w.current, w.previous = w.previous, w.current // their memory is used again
 		if age >= 2*hotPeriod {
-			w.last.reset(time.Time{})
+			w.previous.reset(time.Time{})
 		}
-		w.now.reset(now)
+		w.current.reset(now)
 	}
 }
 
-// figures are those of now.
-func (w *keyWatch) figures(now time.Time) *KeyFigures {
+// Report are those of now.
+func (w *KeyWatch) Report(now time.Time) *KeyFigures {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.turn(now)
-	f := &KeyFigures{Hot: hottest(&w.last, &w.now, now)}
+	w.rotate(now)
+	f := &KeyFigures{Hot: hottest(&w.previous, &w.current, now)}
 	w.dropOld(now)
 	for _, l := range w.large {
 		f.Large = append(f.Large, LargeKey{makeKeyText(l.key), l.bytes})
@@ -259,8 +271,8 @@ func (h *hotCount) rarest() (at int) {
 	return at
 }
 
-// sure is how often a key was counted at least.
-func (h *hotCount) sure(hash uint64) int {
+// lowerBound is how often a key was counted at least.
+func (h *hotCount) lowerBound(hash uint64) int {
 	i := slices.Index(h.hashes[:h.used], hash)
 	if i < 0 {
 		return 0
@@ -280,8 +292,8 @@ func hottest(last, now *hotCount, at time.Time) (hot []HotKey) {
 			if h == last && slices.Contains(now.hashes[:now.used], hash) {
 				continue
 			}
-			sure := last.sure(hash) + now.sure(hash)
-			if share := float64(sure) / total; sure >= hotLeast && share >= hotShare {
+			sure := last.lowerBound(hash) + now.lowerBound(hash)
+			if share := float64(sure) / total; sure >= minHotSamples && share >= minHotShare {
 				hot = append(hot, HotKey{makeKeyText(h.keys[i]), share,
 					float64(sure) * sampleEvery / seconds})
 			}
@@ -298,8 +310,8 @@ type largeValue struct {
 	at    time.Time
 }
 
-// keepLarge keeps the largest values in order.
-func (w *keyWatch) keepLarge(hash uint64, key []byte, bytes int, now time.Time) {
+// recordLarge keeps the largest values in order.
+func (w *KeyWatch) recordLarge(hash uint64, key []byte, bytes int, now time.Time) {
 	if bytes < largeBytes && len(w.large) == 0 {
 		return
 	}
@@ -313,7 +325,7 @@ func (w *keyWatch) keepLarge(hash uint64, key []byte, bytes int, now time.Time) 
 	w.large = w.large[:min(len(w.large), largeShown)]
 }
 
-func (w *keyWatch) dropOld(now time.Time) {
+func (w *KeyWatch) dropOld(now time.Time) {
 	w.large = slices.DeleteFunc(w.large, func(l largeValue) bool {
 		return now.Sub(l.at) > largePeriod
 	})

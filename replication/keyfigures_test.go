@@ -12,11 +12,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestHotKeysStandOut asks for keys of which three have a share of their own, amid many others:
+// TestHotKeysAreReported asks for keys of which three have a share of their own, amid many others:
 // just these are told, with about their shares, and are forgotten when nobody asks for them any
 // more.
-func TestHotKeysStandOut(t *testing.T) {
-	r, w, now := rand.New(rand.NewPCG(1, 2)), new(keyWatch), time.Now()
+func TestHotKeysAreReported(t *testing.T) {
+	r, w, now := rand.New(rand.NewPCG(1, 2)), new(KeyWatch), time.Now()
 	shares := []float64{0.3, 0.1, 0.05}
 	const samples = 40000 // in two minutes
 	for range samples {
@@ -28,9 +28,9 @@ func TestHotKeysStandOut(t *testing.T) {
 				break
 			}
 		}
-		w.keep([]byte(key), 100, true, now)
+		w.Record([]byte(key), 100, true, now)
 	}
-	f := w.figures(now)
+	f := w.Report(now)
 	if f == nil || len(f.Hot) != len(shares) || f.Large != nil {
 		t.Fatalf("%+v", f)
 	}
@@ -41,47 +41,47 @@ func TestHotKeysStandOut(t *testing.T) {
 			t.Errorf("%+v, want a share of %v and %.0f a second", h, shares[i], perSecond)
 		}
 	}
-	if f := w.figures(now.Add(2 * hotPeriod)); f != nil {
+	if f := w.Report(now.Add(2 * hotPeriod)); f != nil {
 		t.Errorf("told when they are cold: %+v", f)
 	}
 }
 
 // TestEvenLoadHasNoHotKeys: chance makes no key hot.
 func TestEvenLoadHasNoHotKeys(t *testing.T) {
-	r, w, now := rand.New(rand.NewPCG(3, 4)), new(keyWatch), time.Now()
+	r, w, now := rand.New(rand.NewPCG(3, 4)), new(KeyWatch), time.Now()
 	for range 20000 {
-		w.keep(fmt.Appendf(nil, "%d", r.IntN(1000)), 100, true, now)
+		w.Record(fmt.Appendf(nil, "%d", r.IntN(1000)), 100, true, now)
 	}
-	if f := w.figures(now); f != nil {
+	if f := w.Report(now); f != nil {
 		t.Errorf("%+v", f)
 	}
 }
 
 // TestLargeKeys: the ten largest are told as they are now, and for an hour.
 func TestLargeKeys(t *testing.T) {
-	w, now := new(keyWatch), time.Now()
+	w, now := new(KeyWatch), time.Now()
 	for i := range 20 {
-		w.keep(fmt.Appendf(nil, "k%d", i), largeBytes+i, false, now)
+		w.Record(fmt.Appendf(nil, "k%d", i), largeBytes+i, false, now)
 	}
-	w.keep([]byte("k19"), 5, true, now)                  // it is small again,
-	w.keep([]byte("k0"), 2*largeBytes, false, now)       // and this one grows
-	w.keep([]byte("\xff\x00"), 3*largeBytes, false, now) // no text
-	f := w.figures(now)
+	w.Record([]byte("k19"), 5, true, now)                  // it is small again,
+	w.Record([]byte("k0"), 2*largeBytes, false, now)       // and this one grows
+	w.Record([]byte("\xff\x00"), 3*largeBytes, false, now) // no text
+	f := w.Report(now)
 	if f == nil || len(f.Large) != largeShown || f.Large[0].Bytes != 3*largeBytes ||
 		string(f.Large[0].Key()) != "\xff\x00" || f.Large[0].Text != "" || f.Large[1].Text != "k0" ||
 		f.Large[2].Text != "k18" {
 		t.Errorf("%+v", f)
 	}
-	if f := w.figures(now.Add(largePeriod + time.Second)); f != nil {
+	if f := w.Report(now.Add(largePeriod + time.Second)); f != nil {
 		t.Errorf("told after an hour: %+v", f)
 	}
 }
 
-// TestEveryDoorIsWatched writes a large value by each way that leads to a node by itself, and reads
+// TestEveryRequestPathReportsLargeKeys writes a large value by each way that leads to a node by itself, and reads
 // it.
-func TestEveryDoorIsWatched(t *testing.T) {
+func TestEveryRequestPathReportsLargeKeys(t *testing.T) {
 	c, node, _ := newTestNode(t)
-	value := make([]byte, largeBytes)
+	value := make([]byte, 64<<10)
 	do := func(name string, err error) {
 		t.Helper()
 		if err != nil {
@@ -91,7 +91,7 @@ func TestEveryDoorIsWatched(t *testing.T) {
 		if f == nil || len(f.Large) != 1 || f.Large[0].Text != name {
 			t.Errorf("%q was not noticed: %+v", name, f)
 		}
-		node.pairs.watch.large = nil
+		node.pairs.watch = KeyWatch{}
 	}
 	do("put", c.Put(t.Context(), []byte("put"), value, lsm.Async))
 	_, err := c.Get(t.Context(), []byte("put"), nil)
@@ -115,33 +115,30 @@ func TestEveryDoorIsWatched(t *testing.T) {
 
 // BenchmarkKeyWatch is what a request costs of keys that are all different, the worst case.
 func BenchmarkKeyWatch(b *testing.B) {
-	w, key, i := new(keyWatch), make([]byte, 16), uint64(0)
+	w, key, i := new(KeyWatch), make([]byte, 16), uint64(0)
 	b.ReportAllocs()
 	for b.Loop() {
 		i++
 		binary.LittleEndian.PutUint64(key, i)
-		w.note(key, 100)
+		w.Note(key, 100)
 	}
 }
 
-// TestTurnCountsAKeyOnce: a counter that a client of Redis reads and writes amid a turn is one
+// TestKeySetCountsKeyOnce: a counter that a client of Redis reads and writes amid a turn is one
 // request, and a turn that is tried again is one, too.
-func TestTurnCountsAKeyOnce(t *testing.T) {
-	_, node, _ := newTestNode(t)
-	key := []byte(ring.Atomic + "/n")
+func TestKeySetCountsKeyOnce(t *testing.T) {
+	var w KeyWatch
+	var set KeySet
 	for turns := 1; turns <= 20; turns++ {
-		err := node.Together(t.Context(), func(turn *Turn) error {
-			turn.isSampled = true
-			for range 3 {
-				turn.Get(key)
-				turn.Put(key, []byte("1"), 0)
+		for range 2 { // the first attempt is abandoned
+			set.Reset()
+			set.isSampled = true
+			for range 6 {
+				set.Add([]byte("n"), 1)
 			}
-			return nil
-		})
-		if err != nil {
-			t.Fatal(err)
 		}
-		if got := node.pairs.watch.now.total; got != turns {
+		w.NoteSet(&set)
+		if got := w.current.total; got != turns {
 			t.Fatalf("%d turns are counted as %d", turns, got)
 		}
 	}

@@ -52,8 +52,8 @@ type Metrics struct {
 	Expired   uint64 // objects with expired values purged (standalone node only)
 }
 
-// counters are the live form of OpMetrics.
-type counters struct {
+// Counters are the live form of OpMetrics.
+type Counters struct {
 	ok, failed atomic.Uint64
 	nanos      atomic.Int64
 	buckets    [DurationBuckets][bucketParts]atomic.Uint64
@@ -62,7 +62,7 @@ type counters struct {
 // bucketParts are counted apart within each bucket: for pace.go a bucket is too wide.
 const bucketParts = 4
 
-func (c *counters) record(took time.Duration, ok bool) {
+func (c *Counters) Record(took time.Duration, ok bool) {
 	if ok {
 		c.ok.Add(1)
 	} else {
@@ -89,14 +89,22 @@ func partOf(d time.Duration) int {
 // RequestTimes returns the combined latency histogram of the given kinds of requests.
 func (n *Node) RequestTimes(kinds ...wire.Kind) (t RequestTimes) {
 	for _, k := range kinds {
-		for i := range t {
-			t[i] += n.ops[k].buckets[i/bucketParts][i%bucketParts].Load()
-		}
+		n.ops[k].AddTo(&t)
 	}
 	return t
 }
 
-func (c *counters) read(k wire.Kind) OpMetrics {
+// AddTo adds the latencies of all recorded requests to t.
+func (c *Counters) AddTo(t *RequestTimes) {
+	for i := range t {
+		t[i] += c.buckets[i/bucketParts][i%bucketParts].Load()
+	}
+}
+
+// IndexOf returns the element of a RequestTimes that counts requests of duration d.
+func IndexOf(d time.Duration) int { return bucketOf(d)*bucketParts + partOf(d) }
+
+func (c *Counters) Snapshot(k wire.Kind) OpMetrics {
 	m := OpMetrics{Kind: k, OK: c.ok.Load(), Failed: c.failed.Load()}
 	m.Duration.Sum = time.Duration(c.nanos.Load())
 	for i := range c.buckets {

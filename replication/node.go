@@ -61,7 +61,7 @@ type Node struct {
 	growthWaits atomic.Pointer[error] // why a node that grows does not get on
 	malformed   atomic.Uint64
 	refused     atomic.Uint64
-	ops         [wire.Kinds]counters
+	ops         [wire.Kinds]Counters
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.
@@ -97,7 +97,7 @@ func (n *Node) TryCall(req, dst []byte) ([]byte, bool) {
 		start := time.Now()
 		resp, ok := n.tryWrite(req, dst)
 		if ok {
-			n.ops[kind].record(time.Since(start), wire.Status(resp[len(dst)]) == wire.StatusOK)
+			n.ops[kind].Record(time.Since(start), wire.Status(resp[len(dst)]) == wire.StatusOK)
 		}
 		return resp, ok
 	}
@@ -118,8 +118,8 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	case err != nil:
 		resp = wire.AppendError(dst, err, false)
 	}
-	n.ops[wire.KindGet].record(time.Since(start), true)
-	n.pairs.watch.note(r.Key, len(resp)-len(dst))
+	n.ops[wire.KindGet].Record(time.Since(start), true)
+	n.pairs.watch.Note(r.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -165,7 +165,7 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return dst, false // nothing was changed
 	}
-	n.pairs.watch.noteWrites(&r)
+	n.pairs.watch.NoteWrites(&r)
 	if err != nil {
 		return wire.AppendError(dst, err, true), true
 	}
@@ -195,7 +195,7 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 	err := settle(n.db, d)
 	now := time.Now()
 	for i, tag := range tags {
-		n.ops[tag&^syncTag].record(now.Sub(arrived[i]), err == nil)
+		n.ops[tag&^syncTag].Record(now.Sub(arrived[i]), err == nil)
 	}
 	if err == nil {
 		return nil
@@ -229,7 +229,7 @@ func (n *Node) Metrics() Metrics {
 		Expired:   n.pairs.expired.Load(),
 	}
 	for k := wire.KindPing; k < wire.Kinds; k++ {
-		m.Ops = append(m.Ops, n.ops[k].read(k))
+		m.Ops = append(m.Ops, n.ops[k].Snapshot(k))
 	}
 	return m
 }
@@ -247,7 +247,7 @@ func (n *Node) answer(ctx context.Context, msg, dst []byte) []byte {
 	}
 	start := time.Now()
 	out, err := n.execute(ctx, &r, dst)
-	n.ops[r.Kind].record(time.Since(start), err == nil || errors.Is(err, lsm.ErrNotFound))
+	n.ops[r.Kind].Record(time.Since(start), err == nil || errors.Is(err, lsm.ErrNotFound))
 	if err != nil {
 		return wire.AppendError(dst, err, r.Kind.Writes())
 	}
@@ -258,7 +258,7 @@ func (n *Node) answer(ctx context.Context, msg, dst []byte) []byte {
 func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	if r.Kind == wire.KindGet {
 		out, err := n.pairs.answerTo(dst, r.Key)
-		n.pairs.watch.note(r.Key, len(out)-len(dst))
+		n.pairs.watch.Note(r.Key, len(out)-len(dst))
 		return out, err
 	}
 	dst = append(dst, byte(wire.StatusOK))
@@ -304,7 +304,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 
 // write does a write, unless the engine slows writes down beyond the deadline of this one.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
-	n.pairs.watch.noteWrites(r)
+	n.pairs.watch.NoteWrites(r)
 	b := batches.Get().(*lsm.Batch)
 	b.Reset()
 	err := n.pairs.write(ctx, userWrites{request: r}, b, r.Durability)
@@ -409,7 +409,7 @@ func (n *Node) Status() Status {
 		Requests:      map[string]uint64{},
 		Engine:        n.db.Metrics(),
 		DiskFreeBytes: n.DiskFreeBytes(),
-		Keys:          n.pairs.watch.figures(time.Now()),
+		Keys:          n.pairs.watch.Report(time.Now()),
 	}
 	if s.Engine.State != "healthy" {
 		// Released commands match the state, including this prefix, to choose their advice.

@@ -20,8 +20,8 @@ import (
 //     against the minimum and raises the rate until the deficit is made up.
 //   - Maximum. It also applies to transferred bytes, with or without requests.
 
-// pace limits the rate of moves. The zero value has the default limits.
-type pace struct {
+// Throttle limits the rate of moves. The zero value has the default limits.
+type Throttle struct {
 	minRate, maxRate float64 // transferred bytes per second; 0: the default, no maximum
 
 	rate    float64       // bytes per second, transferred or scanned, that latency allows; 0: any
@@ -31,25 +31,25 @@ type pace struct {
 
 	began       time.Duration // start of the current second
 	second      int64         // its number since 1970
-	rests       bool          // nothing moves in it
+	isPaused    bool          // nothing moves in it
 	moved       int           // bytes transferred or scanned in it
 	transferred int           // bytes transferred in it
 	isActive    bool          // something moved in the last second that was not a pause
 	counts      RequestTimes  // at its start
 
-	asked float64                 // approximate number of recent requests
-	quiet [paceQuiet]RequestTimes // of the last seconds in which nothing moved
-	next  int                     // index into quiet
-	busy  RequestTimes            // of the other seconds, since the rate was last changed
+	recentRequests float64                       // approximate number of recent requests
+	quiet          [baselineSeconds]RequestTimes // of the last seconds in which nothing moved
+	next           int                           // index into quiet
+	busy           RequestTimes // other seconds since the last rate change
 }
 
 // RequestTimes is a latency histogram of requests. It subdivides the buckets of [BucketBound].
 type RequestTimes [DurationBuckets * bucketParts]uint64
 
 const (
-	paceSecond = time.Second
-	paceRests  = 16 // one of so many seconds is a pause
-	paceQuiet  = 8  // seconds without moves that are remembered
+	paceSecond      = time.Second
+	pauseEvery      = 16 // one of so many seconds is a pause
+	baselineSeconds = 8  // seconds without moves that are remembered
 
 	// The p99 of requests may be paceSlower times the idle p99, or paceSlack above it. The rate
 	// aims at paceAim of that increase, because the measured p99 scatters around the aim.
@@ -73,60 +73,86 @@ const (
 	// neither send nor write, and a receiver may scan a partition twice after it has copied it.
 	paceScan = 4
 
-	// paceBurst is the duration's worth of bytes that is requested at once.
-	paceBurst = 50 * time.Millisecond
+	// BurstDuration is the duration's worth of bytes that is requested at once.
+	BurstDuration = 50 * time.Millisecond
 	// paceCredit is the unused time that may be made up at the maximum rate.
-	paceCredit = 4 * paceBurst
-	paceWait   = 10_000 // ms that a receiver waits for a sender, at most
+	paceCredit = 4 * BurstDuration
 
-	// paceRequests are needed for a tail latency. A node with fewer recent requests is idle.
-	paceRequests = 20
-	paceMemory   = 8 // seconds, approximately, that count as recent
-	// The baseline is the latest paceEnough requests, or three times as many if those were faster:
-	// the latest may have been slow by chance, the earlier ones for a reason that has ended.
-	paceEnough = 1000
+	// minRequests are needed for a tail latency. A node with fewer recent requests is idle.
+	minRequests = 20
+	paceMemory  = 8 // seconds, approximately, that count as recent
+	// The baseline is the latest baselineRequests requests, or three times as many if those were
+	// faster: the latest may have been slow by chance, the earlier ones for a reason that has
+	// ended.
+	baselineRequests = 1000
 )
 
-// tickPace evaluates each second when it is over.
-func (c *Core) tickPace() {
-	if c.now.WallMillis/1000 == c.pace.second {
+// maxSenderWaitMillis limits the delay that a sender's throttle can impose on a receiver.
+const maxSenderWaitMillis = 10_000
+
+// tickThrottle evaluates each second when it is over.
+func (c *Core) tickThrottle() {
+	if !c.throttle.IsNewSecond(c.now.WallMillis) {
 		return
 	}
 	if c.level() >= ring.ClusterSettings {
 		low, high := c.topology.Settings.MoveRates()
-		c.pace.minRate, c.pace.maxRate = float64(low), float64(high)
+		c.throttle.SetLimits(float64(low), float64(high))
 	}
 	if c.cfg.Requests == nil {
-		c.pace.second = c.now.WallMillis / 1000
+		c.throttle.SkipSecond(c.now.WallMillis)
 		return
 	}
-	c.pace.look(c.now, c.cfg.Requests())
+	c.throttle.Update(c.now.Since, c.now.WallMillis, c.cfg.Requests())
 }
 
-// look ends a second and decides on the next one.
-func (p *pace) look(now Instant, counts RequestTimes) {
-	seconds := max(now.Since-p.began, time.Millisecond).Seconds()
+// SetLimits sets the minimum and maximum transfer rates in bytes per second. Zero selects the
+// default minimum, or no maximum.
+func (p *Throttle) SetLimits(minRate, maxRate float64) { p.minRate, p.maxRate = minRate, maxRate }
+
+// MaxRate returns the maximum that SetLimits has set.
+func (p *Throttle) MaxRate() float64 { return p.maxRate }
+
+// IgnoreEarlier excludes the requests in counts from the first second that Update evaluates.
+func (p *Throttle) IgnoreEarlier(counts RequestTimes) { p.counts = counts }
+
+// IsNewSecond reports whether the wall clock has left the current second, so that Update is due.
+func (p *Throttle) IsNewSecond(wallMillis int64) bool { return wallMillis/1000 != p.second }
+
+// SkipSecond replaces Update for a caller that has no latency histogram.
+func (p *Throttle) SkipSecond(wallMillis int64) { p.second = wallMillis / 1000 }
+
+// IsPaused reports whether the current second is a pause that measures the idle latency.
+func (p *Throttle) IsPaused() bool { return p.isPaused }
+
+// IsMoving reports whether data has moved in the current second, and that second is not a pause.
+func (p *Throttle) IsMoving() bool { return p.moved > 0 && !p.isPaused }
+
+// Update ends a second and decides on the next one.
+func (p *Throttle) Update(now time.Duration, wallMillis int64, counts RequestTimes) {
+	seconds := max(now-p.began, time.Millisecond).Seconds()
 	moved := float64(p.moved) / seconds
-	isQuiet := moved == 0 || p.rests
+	isQuiet := moved == 0 || p.isPaused
 	requests := counts.Since(&p.counts)
 	p.account(seconds)
-	p.began, p.second, p.counts = now.Since, now.WallMillis/1000, counts
+	p.began, p.second, p.counts = now, wallMillis/1000, counts
 	p.moved, p.transferred = 0, 0
-	p.asked = p.asked*(paceMemory-1)/paceMemory + float64(requests.sum())
-	p.asked = min(p.asked, 2*paceRequests) // forgotten in five seconds when they end
+	p.recentRequests = p.recentRequests*(paceMemory-1)/paceMemory + float64(requests.sum())
+	// The cap makes a node count as idle about five seconds after its last request.
+	p.recentRequests = min(p.recentRequests, 2*minRequests)
 	if isQuiet {
 		p.quiet[p.next] = requests
-		p.next = (p.next + 1) % paceQuiet
+		p.next = (p.next + 1) % baselineSeconds
 	} else {
 		p.busy.add(&requests)
 	}
-	if p.asked < paceRequests {
-		p.rate, p.deficit, p.rests, p.busy = 0, 0, false, RequestTimes{}
+	if p.recentRequests < minRequests {
+		p.rate, p.deficit, p.isPaused, p.busy = 0, 0, false, RequestTimes{}
 		return
 	}
-	lately, before := p.atRest(paceEnough), p.atRest(3*paceEnough)
-	canCompare := lately.sum() >= paceRequests
-	if n := p.busy.sum(); !isQuiet && canCompare && n >= paceRequests {
+	lately, before := p.baseline(baselineRequests), p.baseline(3*baselineRequests)
+	canCompare := lately.sum() >= minRequests
+	if n := p.busy.sum(); !isQuiet && canCompare && n >= minRequests {
 		part := max(0.01, 2/float64(n)) // at least two requests are slower than the quantile
 		idle := min(lately.Slowest(part), before.Slowest(part))
 		change := rateChange(idle, p.busy.Slowest(part))
@@ -138,7 +164,7 @@ func (p *pace) look(now Instant, counts RequestTimes) {
 	if p.rate = max(p.rate, p.minimum()); p.maxRate > 0 {
 		p.rate = min(p.rate, paceScan*p.maxRate) // beyond that it has no effect
 	}
-	p.rests = p.mayRest(canCompare)
+	p.isPaused = p.shouldPause(canCompare)
 }
 
 // rateChange returns the factor for the rate, from the tail latencies in nanoseconds without and
@@ -148,11 +174,11 @@ func rateChange(idle, busy float64) float64 {
 	return min(max(math.Sqrt(aim/busy), paceDown), paceUp)
 }
 
-func (p *pace) minimum() float64 { return cmp.Or(p.minRate, ring.DefaultMoveRateMin) }
+func (p *Throttle) minimum() float64 { return cmp.Or(p.minRate, ring.DefaultMoveRateMin) }
 
 // account updates the deficit at the end of a second. A pause counts only amid a move.
-func (p *pace) account(seconds float64) {
-	if p.isActive = p.moved > 0 || p.rests && p.isActive; !p.isActive {
+func (p *Throttle) account(seconds float64) {
+	if p.isActive = p.moved > 0 || p.isPaused && p.isActive; !p.isActive {
 		p.deficit = 0
 		return
 	}
@@ -160,8 +186,9 @@ func (p *pace) account(seconds float64) {
 	p.deficit = min(max(p.deficit+due-float64(p.transferred), 0), paceDeficit*p.minimum())
 }
 
-// mayRest reports whether the next second is a pause. No pause is made that could not be made up.
-func (p *pace) mayRest(hasBaseline bool) bool {
+// shouldPause reports whether the next second is a pause. No pause is made that could not be made
+// up.
+func (p *Throttle) shouldPause(hasBaseline bool) bool {
 	switch {
 	case p.maxRate > 0 && p.maxRate < paceMargin*p.minimum():
 		return false // the rate is fixed
@@ -171,13 +198,13 @@ func (p *pace) mayRest(hasBaseline bool) bool {
 		return true
 	}
 	// All nodes pause in the same second of the wall clock: one node's moves affect the others.
-	return p.second%paceRests == 0
+	return p.second%pauseEvery == 0
 }
 
-// atRest returns the latest requests beside which nothing moved, at least so many if there are.
-func (p *pace) atRest(enough uint64) (t RequestTimes) {
-	for i := 1; i <= paceQuiet && t.sum() < enough; i++ {
-		t.add(&p.quiet[(p.next+paceQuiet-i)%paceQuiet])
+// baseline returns the latest requests beside which nothing moved, at least so many if there are.
+func (p *Throttle) baseline(enough uint64) (t RequestTimes) {
+	for i := 1; i <= baselineSeconds && t.sum() < enough; i++ {
+		t.add(&p.quiet[(p.next+baselineSeconds-i)%baselineSeconds])
 	}
 	return t
 }
@@ -220,20 +247,20 @@ func (t *RequestTimes) Slowest(part float64) float64 {
 }
 
 // floor is the rate for transfers that achieves the minimum.
-func (p *pace) floor() float64 { return paceMargin*p.minimum() + p.deficit/paceCatchUp }
+func (p *Throttle) floor() float64 { return paceMargin*p.minimum() + p.deficit/paceCatchUp }
 
 // limit is the current rate for transfers, apart from the maximum; 0 if there is none.
-func (p *pace) limit() float64 {
+func (p *Throttle) limit() float64 {
 	if p.rate == 0 {
 		return 0
 	}
 	return max(p.rate, p.floor())
 }
 
-func (p *pace) isLimited() bool { return p.rate > 0 || p.maxRate > 0 }
+func (p *Throttle) IsLimited() bool { return p.rate > 0 || p.maxRate > 0 }
 
-// pays accounts for bytes that were transferred.
-func (p *pace) pays(now time.Duration, bytes int) {
+// ChargeTransfer accounts for bytes that were transferred.
+func (p *Throttle) ChargeTransfer(now time.Duration, bytes int) {
 	p.charge(now, bytes, p.floor())
 	p.transferred += bytes
 	if p.maxRate > 0 {
@@ -241,12 +268,12 @@ func (p *pace) pays(now time.Duration, bytes int) {
 	}
 }
 
-// scans accounts for bytes that were only read, to compare replicas.
-func (p *pace) scans(now time.Duration, bytes int) {
+// ChargeScan accounts for bytes that were only read, to compare replicas.
+func (p *Throttle) ChargeScan(now time.Duration, bytes int) {
 	p.charge(now, bytes, p.floor()+paceScan*p.minimum())
 }
 
-func (p *pace) charge(now time.Duration, bytes int, guaranteed float64) {
+func (p *Throttle) charge(now time.Duration, bytes int, guaranteed float64) {
 	p.moved += bytes
 	if p.rate > 0 {
 		p.free = max(p.free, now) + timeFor(bytes, max(p.rate, guaranteed))
@@ -257,8 +284,8 @@ func timeFor(bytes int, rate float64) time.Duration {
 	return time.Duration(float64(bytes) / rate * float64(time.Second))
 }
 
-// wait is how long nothing more may be requested.
-func (p *pace) wait(now time.Duration) time.Duration {
+// Delay is how long nothing more may be requested.
+func (p *Throttle) Delay(now time.Duration) time.Duration {
 	free := now
 	if p.rate > 0 {
 		free = max(free, p.free)
@@ -266,17 +293,17 @@ func (p *pace) wait(now time.Duration) time.Duration {
 	if p.maxRate > 0 {
 		free = max(free, p.maxFree)
 	}
-	if p.rests {
+	if p.isPaused {
 		free = max(free, p.began+paceSecond)
 	}
 	return free - now
 }
 
-// most bounds what may be requested at once.
-func (p *pace) most(bytes int) int {
+// LimitBurst bounds what may be requested at once.
+func (p *Throttle) LimitBurst(bytes int) int {
 	for _, rate := range [...]float64{p.limit(), p.maxRate} {
 		if rate > 0 {
-			bytes = int(min(float64(bytes), rate*paceBurst.Seconds()))
+			bytes = int(min(float64(bytes), rate*BurstDuration.Seconds()))
 		}
 	}
 	return bytes

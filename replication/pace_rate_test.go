@@ -30,10 +30,10 @@ func overload(n *simNode) {
 	last := n.sim.net.Now()
 	n.core.cfg.Requests = func() RequestTimes {
 		took := time.Millisecond
-		if p := &n.core.pace; p.moved > 0 && !p.rests {
+		if n.core.throttle.IsMoving() {
 			took = 100 * time.Millisecond
 		}
-		times[bucketOf(took)*bucketParts+partOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
+		times[IndexOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
 		last = n.sim.net.Now()
 		return times
 	}
@@ -55,7 +55,7 @@ func TestMoveKeepsItsRateLimits(t *testing.T) {
 		e := newExchange(t, 200, 20_000)
 		e.net.Faults.Delay = 10 * time.Millisecond
 		for i, n := range e.nodes {
-			n.core.pace.minRate, n.core.pace.maxRate = c.minRate, c.maxRate
+			n.core.throttle.SetLimits(c.minRate, c.maxRate)
 			if n.clock = time.Duration(i) * 3 * time.Second; c.loaded { // the nodes pause at different times
 				overload(n)
 			}
@@ -165,8 +165,8 @@ func TestFirstSettingNeedsAllMembers(t *testing.T) {
 	old.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
 	for _, n := range s.nodes {
-		if n.core.pace.maxRate != 7e6 {
-			t.Errorf("%s has the maximum %v", n.id, n.core.pace.maxRate)
+		if n.core.throttle.MaxRate() != 7e6 {
+			t.Errorf("%s has the maximum %v", n.id, n.core.throttle.MaxRate())
 		}
 	}
 }

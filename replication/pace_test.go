@@ -9,7 +9,7 @@ import (
 // served is a node that serves clients while partitions move at the rate that a pace allows. Requests
 // take the longer the more moves.
 type served struct {
-	pace     pace
+	pace     Throttle
 	rng      *rand.Rand
 	now      time.Duration
 	counts   RequestTimes
@@ -23,7 +23,7 @@ type served struct {
 // second lets one pass and returns how many bytes moved.
 func (s *served) second() float64 {
 	moved := 0.0
-	if s.moves && s.pace.wait(s.now) == 0 {
+	if s.moves && s.pace.Delay(s.now) == 0 {
 		if moved = s.pace.limit(); moved == 0 {
 			moved = 200 << 20
 		}
@@ -31,7 +31,7 @@ func (s *served) second() float64 {
 			moved = min(moved, s.pace.maxRate)
 		}
 		moved *= 1 - s.unused
-		s.pace.pays(s.now, int(moved))
+		s.pace.ChargeTransfer(s.now, int(moved))
 	}
 	for range s.requests {
 		took := time.Duration(float64(200*time.Microsecond) * (0.8 + 0.4*s.rng.Float64()) *
@@ -39,17 +39,17 @@ func (s *served) second() float64 {
 		if s.rng.IntN(50) == 0 {
 			took *= 40 // it needs the disk
 		}
-		s.counts[bucketOf(took)*bucketParts+partOf(took)]++
+		s.counts[IndexOf(took)]++
 	}
 	s.now += time.Second
 	s.pace.maxFree = 0
-	s.pace.look(Instant{Since: s.now, WallMillis: simWall + s.now.Milliseconds()}, s.counts)
+	s.pace.Update(s.now, startMillis+s.now.Milliseconds(), s.counts)
 	s.pace.free = 0 // what moves in a second is paid for in it
 	return moved
 }
 
 // Moves take what requests leave: little of a node that they hurt, all of one that is idle.
-func TestPaceFollowsRequests(t *testing.T) {
+func TestThrottleFollowsRequestLatency(t *testing.T) {
 	for _, c := range []struct {
 		name        string
 		requests    int
@@ -101,7 +101,7 @@ func TestPaceFollowsRequests(t *testing.T) {
 
 // Other programs made requests slow, and have ended: moves do not go on at the expense of requests
 // until all of that is forgotten.
-func TestPaceAfterNoise(t *testing.T) {
+func TestThrottleRecoversAfterNoise(t *testing.T) {
 	for _, requests := range []int{500, 5000} {
 		s := &served{rng: rand.New(rand.NewPCG(1, 1)), requests: requests, hurts: 20 << 20}
 		s.moves, s.noise = true, 8
@@ -109,10 +109,10 @@ func TestPaceAfterNoise(t *testing.T) {
 			s.second()
 		}
 		s.noise = 1
-		for range paceRests {
+		for range pauseEvery {
 			s.second()
 		}
-		const seconds = 4 * paceRests
+		const seconds = 4 * pauseEvery
 		sum := 0.0
 		for range seconds {
 			sum += s.second()
@@ -133,7 +133,7 @@ func TestSlowestRequests(t *testing.T) {
 			if i%50 == 0 {
 				took = slow
 			}
-			times[bucketOf(took)*bucketParts+partOf(took)]++
+			times[IndexOf(took)]++
 		}
 		got := time.Duration(times.Slowest(0.01))
 		if off := float64(got)/float64(slow) - 1; max(off, -off) > 0.25 && slow > time.Microsecond {
@@ -150,7 +150,7 @@ func TestSlowerEndDecides(t *testing.T) {
 			if n == e.comes || !busy {
 				continue
 			}
-			n.core.pace.minRate = 1 << 20
+			n.core.throttle.SetLimits(1<<20, 0)
 			n.core.cfg.Requests = func() (times RequestTimes) {
 				times[40] = uint64(e.net.Now() / time.Millisecond)
 				return times
@@ -166,3 +166,6 @@ func TestSlowerEndDecides(t *testing.T) {
 		t.Errorf("4 MB took %v from nodes that are idle and %v from others", idle, busy)
 	}
 }
+
+// startMillis is the wall clock at which a served node starts.
+const startMillis = int64(1_700_000_000_000)

@@ -38,7 +38,7 @@ type Pairs struct {
 	growth    growth
 	order     order
 	expired   atomic.Uint64 // objects that values were taken from, for they had ended
-	watch     keyWatch      // of what users ask for
+	watch     KeyWatch      // of what users ask for
 }
 
 const (

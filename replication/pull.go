@@ -94,11 +94,11 @@ func (c *Core) keepTree(part ring.Partition) {
 }
 
 // ahead is how much all pulls together may have asked for.
-func (c *Core) ahead() int { return c.pace.most(pullAhead) }
+func (c *Core) ahead() int { return c.throttle.LimitBurst(pullAhead) }
 
 // share is how much of a partition is asked for at once. At a limited pace pulls ask in turn.
 func (c *Core) share() int {
-	if c.pace.isLimited() {
+	if c.throttle.IsLimited() {
 		return c.ahead()
 	}
 	return c.ahead() / c.pulls
@@ -109,12 +109,12 @@ func (c *Core) share() int {
 // nodes would read, send and write for all of them at once, and requests wait behind that.
 func (c *Core) turnOf(p *pullOp) time.Duration {
 	l, now := c.link(p.peer), c.now.Since
-	free := max(now+c.pace.wait(now), l.pullAt)
-	if p.hasTurn && free < now+paceBurst {
+	free := max(now+c.throttle.Delay(now), l.pullAt)
+	if p.hasTurn && free < now+BurstDuration {
 		return max(free, p.askAt)
 	}
 	turn := max(free, l.pullTurn)
-	l.pullTurn = turn + min(free-now, paceBurst)
+	l.pullTurn = turn + min(free-now, BurstDuration)
 	return turn
 }
 
@@ -154,7 +154,7 @@ func (c *Core) pullWork(w *Work) {
 		p.awaits, p.askAt, p.progress = false, c.now.Since+coverPause, c.now.Since
 		p.alarm.set(c, p.id, p.askAt)
 	case w.Kind == WorkSums:
-		c.pace.scans(c.now.Since, w.Result.Read)
+		c.throttle.ChargeScan(c.now.Since, w.Result.Read)
 		c.send(p.peer, ClassRequest, &peerMessage{kind: peerPull, id: p.id, part: p.part,
 			key: w.Lower, upper: w.Upper, limit: uint64(c.share()),
 			digest: p.root(c), body: w.Value})
@@ -208,9 +208,9 @@ func (c *Core) sendLacking(w *Work) {
 		m.kind, m.body = peerPulledCold, coldBits(m.entries)
 	}
 	sent := entriesBytes(m.entries)
-	c.pace.pays(c.now.Since, sent)
-	c.pace.scans(c.now.Since, max(w.Result.Read-sent, 0))
-	m.millis = uint64(c.pace.wait(c.now.Since).Milliseconds())
+	c.throttle.ChargeTransfer(c.now.Since, sent)
+	c.throttle.ChargeScan(c.now.Since, max(w.Result.Read-sent, 0))
+	m.millis = uint64(c.throttle.Delay(c.now.Since).Milliseconds())
 	left := w.Limit - sent
 	goesOn := m.ack == ackOK && w.Result.More && left > 0
 	if goesOn {
@@ -251,8 +251,9 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	}
 	p.merging++
 	p.size += entriesBytes(m.entries)
-	c.pace.pays(c.now.Since, entriesBytes(m.entries))
-	c.link(from).pullAt = c.now.Since + time.Duration(min(m.millis, paceWait))*time.Millisecond
+	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
+	wait := time.Duration(min(m.millis, maxSenderWaitMillis)) * time.Millisecond
+	c.link(from).pullAt = c.now.Since + wait
 	c.covering.widen(m.millis == 0)
 	mem := arena{}
 	for i := range m.entries {

@@ -100,9 +100,9 @@ func (c *Cluster) answer(all []answeredCall) {
 		a := &all[i]
 		s := wire.Status(a.resp[0])
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition
-		c.node.ops[a.kind].record(now.Sub(a.began), ok)
+		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
-			c.node.pairs.watch.keep(a.read, len(a.resp), true, now)
+			c.node.pairs.watch.Record(a.read, len(a.resp), true, now)
 		}
 		a.answer(a.resp)
 	}

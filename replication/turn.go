@@ -40,8 +40,7 @@ type Turn struct {
 	before  lastRead
 	isYoung bool // some of what was read is not durable yet
 
-	isSampled bool      // for the keyWatch
-	seen      []seenKey // likewise; each key once
+	keys KeySet // for the hot key statistics
 }
 
 // lastRead is the key that was read last. Most writes that have to know when the value before them
@@ -75,13 +74,13 @@ var turns = sync.Pool{New: func() any { return new(Turn) }}
 
 func (t *Turn) begin(p *Pairs, now time.Time, patient bool) {
 	*t = Turn{p: p, now: now.UnixMilli(), patient: patient, writes: t.writes[:0],
-		room: t.room[:0], isSampled: isSampled(), seen: t.seen[:0]}
+		room: t.room[:0], keys: t.keys}
+	t.keys.Reset()
 }
 
 // release lets another turn have the memory, unless that is much.
 func (t *Turn) release() {
-	t.p.watch.keepSeen(t.seen, t.isSampled)
-	clear(t.seen)
+	t.p.watch.NoteSet(&t.keys)
 	const writesMost = 1024
 	if cap(t.room) > tryBytesMax || cap(t.writes) > writesMost {
 		return
@@ -165,7 +164,7 @@ func (t *Turn) Get(key []byte) Held {
 		t.err = err
 	}
 	t.before = lastRead{key, h.Expires}
-	t.see(key, len(h.Value))
+	t.keys.Add(key, len(h.Value))
 	return h
 }
 
@@ -223,7 +222,7 @@ func (t *Turn) Put(key, value []byte, expires int64) {
 		t.Delete(key)
 		return
 	}
-	t.see(key, len(value))
+	t.keys.Add(key, len(value))
 	w := turnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
 	if expires > 0 {
 		w.before = t.endOf(key)
@@ -320,7 +319,7 @@ func (n *Node) Glance(do func(t *Turn)) bool {
 	if t.isYoung {
 		return false
 	}
-	n.ops[wire.KindGet].record(time.Since(start), true)
+	n.ops[wire.KindGet].Record(time.Since(start), true)
 	return true
 }
 
@@ -339,7 +338,7 @@ func (n *Node) Look(do func(t *Turn)) error {
 	if t.isYoung {
 		err = n.pairs.settleRegisters()
 	}
-	n.ops[wire.KindGet].record(time.Since(start), err == nil)
+	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
 	return err
 }
 
@@ -352,7 +351,7 @@ func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
 	}
 	start := time.Now()
 	err := n.pairs.together(ctx, do, false)
-	n.ops[wire.KindChange].record(time.Since(start), err == nil)
+	n.ops[wire.KindChange].Record(time.Since(start), err == nil)
 	return tooLate(err)
 }
 
@@ -369,7 +368,7 @@ func (n *Node) Share(ctx context.Context, do func(t *Turn) (callers int, err err
 	}, true)
 	took := time.Since(start)
 	for range callers {
-		n.ops[wire.KindChange].record(took, err == nil)
+		n.ops[wire.KindChange].Record(took, err == nil)
 	}
 	return tooLate(err)
 }
