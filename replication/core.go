@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"kvd/replication/internal/stats"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -210,7 +211,7 @@ type Core struct {
 	unowed    []ring.Partition // whose hints may be for nodes that hold them no more
 	nextHeirs time.Duration    // not before
 
-	throttle  Throttle
+	throttle  stats.Throttle
 	pulls     int           // under way
 	pulling   bool          // a busy partition
 	nextPull  time.Duration // no look before for another one

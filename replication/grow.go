@@ -14,6 +14,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
+	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -230,7 +231,7 @@ func (p *Pairs) Grow(ctx context.Context) (isGrown bool, err error) {
 // passPace leaves users half of the time and, as long as they ask for anything, as much more as
 // their requests need.
 type passPace struct {
-	throttle Throttle
+	throttle stats.Throttle
 	born     time.Time
 	requests func() RequestTimes
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/stats"
 	"kvd/replication/wire"
 )
 
@@ -61,7 +62,7 @@ type Node struct {
 	growthWaits atomic.Pointer[error] // why a node that grows does not get on
 	malformed   atomic.Uint64
 	refused     atomic.Uint64
-	ops         [wire.Kinds]Counters
+	ops         [wire.Kinds]stats.Counters
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.

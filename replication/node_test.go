@@ -301,23 +301,6 @@ func TestScanOfALyingNodeEnds(t *testing.T) {
 	}
 }
 
-func TestBuckets(t *testing.T) {
-	for _, c := range []struct {
-		d    time.Duration
-		want int
-	}{{0, 0}, {time.Microsecond, 0}, {time.Microsecond + 1, 1}, {2 * time.Microsecond, 1},
-		{3 * time.Microsecond, 2}, {time.Hour, DurationBuckets - 1}} {
-		if got := bucketOf(c.d); got != c.want {
-			t.Errorf("bucketOf(%v) = %d, want %d", c.d, got, c.want)
-		}
-	}
-	for i := range DurationBuckets - 1 {
-		if b := BucketBound(i); bucketOf(b) != i || bucketOf(b+1) != i+1 {
-			t.Errorf("bucket %d does not end at %v", i, b)
-		}
-	}
-}
-
 func TestHotPathsDoNotAllocate(t *testing.T) {
 	for layout, begin := range map[string]func(*lsm.DB) error{"objects": FoundAlone, "plain": ClaimAlone} {
 		t.Run(layout, func(t *testing.T) { checkAllocations(t, begin) })

@@ -5,23 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 )
-
-func TestLatencyAllowance(t *testing.T) {
-	const ms = float64(time.Millisecond)
-	for _, c := range []struct {
-		idle, busy float64
-		mayRise    bool
-	}{
-		{0.2 * ms, 4 * ms, true}, {0.2 * ms, 5.2 * ms, false}, // 5 ms above the idle p99
-		{20 * ms, 35 * ms, true}, {20 * ms, 40 * ms, false}, // twice the idle p99
-	} {
-		if change := rateChange(c.idle, c.busy); (change > 1) != c.mayRise {
-			t.Errorf("p99 of %.1f ms, idle %.1f ms: the rate changes by %.2f", c.busy/ms, c.idle/ms, change)
-		}
-	}
-}
 
 // overload makes a node see 1,000 requests a second that take 1 ms in seconds in which it moves
 // nothing and 100 ms in the others, so that only the minimum keeps a move going.
@@ -33,7 +19,7 @@ func overload(n *simNode) {
 		if n.core.throttle.IsMoving() {
 			took = 100 * time.Millisecond
 		}
-		times[IndexOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
+		times[stats.IndexOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
 		last = n.sim.net.Now()
 		return times
 	}

@@ -11,6 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -37,8 +38,8 @@ type Pairs struct {
 	requests  func() RequestTimes   // those of users; nil: there are none
 	growth    growth
 	order     order
-	expired   atomic.Uint64 // objects that values were taken from, for they had ended
-	watch     KeyWatch      // of what users ask for
+	expired   atomic.Uint64  // objects that values were taken from, for they had ended
+	watch     stats.KeyWatch // of what users ask for
 }
 
 const (

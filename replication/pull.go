@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 )
 
@@ -110,11 +111,11 @@ func (c *Core) share() int {
 func (c *Core) turnOf(p *pullOp) time.Duration {
 	l, now := c.link(p.peer), c.now.Since
 	free := max(now+c.throttle.Delay(now), l.pullAt)
-	if p.hasTurn && free < now+BurstDuration {
+	if p.hasTurn && free < now+stats.BurstDuration {
 		return max(free, p.askAt)
 	}
 	turn := max(free, l.pullTurn)
-	l.pullTurn = turn + min(free-now, BurstDuration)
+	l.pullTurn = turn + min(free-now, stats.BurstDuration)
 	return turn
 }
 

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -87,7 +88,7 @@ func TestPullsAskInTurn(t *testing.T) {
 		c.link(e.goes.id).pullAt = c.now.Since + time.Second
 		for i := range 8 {
 			p := c.pull(e.goes.id, e.part, func(*Core, bool) {})
-			if at, want := p.askAt-c.now.Since, time.Second+time.Duration(i)*BurstDuration; at != want {
+			if at, want := p.askAt-c.now.Since, time.Second+time.Duration(i)*stats.BurstDuration; at != want {
 				t.Errorf("pull %d asks after %v, want %v", i, at, want)
 			}
 		}

@@ -14,6 +14,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -40,7 +41,7 @@ type Turn struct {
 	before  lastRead
 	isYoung bool // some of what was read is not durable yet
 
-	keys KeySet // for the hot key statistics
+	keys stats.KeySet // for the hot key statistics
 }
 
 // lastRead is the key that was read last. Most writes that have to know when the value before them

@@ -1,4 +1,4 @@
-package replication
+package stats
 
 import (
 	"bytes"
@@ -187,7 +187,8 @@ type watchedWrites struct {
 }
 
 func (x *watchedWrites) Put(key, value []byte) { x.w.Record(key, len(value), x.isSample, x.now) }
-func (x *watchedWrites) Delete(key []byte)     { x.w.Record(key, 0, x.isSample, x.now) }
+
+func (x *watchedWrites) Delete(key []byte) { x.w.Record(key, 0, x.isSample, x.now) }
 
 func (w *KeyWatch) Record(key []byte, bytes int, isSample bool, now time.Time) {
 	if len(key) > maxKeyBytes || !isSample && bytes < largeBytes {

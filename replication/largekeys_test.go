@@ -1,0 +1,46 @@
+package replication
+
+import (
+	"testing"
+
+	"kvd/lsm"
+	"kvd/replication/internal/stats"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// TestEveryRequestPathReportsLargeKeys writes a large value by each way that leads to a node by itself, and reads
+// it.
+func TestEveryRequestPathReportsLargeKeys(t *testing.T) {
+	c, node, _ := newTestNode(t)
+	value := make([]byte, 64<<10)
+	do := func(name string, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		f := node.Status().Keys
+		if f == nil || len(f.Large) != 1 || f.Large[0].Text != name {
+			t.Errorf("%q was not noticed: %+v", name, f)
+		}
+		node.pairs.watch = stats.KeyWatch{}
+	}
+	do("put", c.Put(t.Context(), []byte("put"), value, lsm.Async))
+	_, err := c.Get(t.Context(), []byte("put"), nil)
+	do("put", err)
+	for _, op := range []wire.Op{
+		{Kind: wire.KindWrite, Key: []byte("{x}written"), Value: value},
+		{Kind: wire.KindRead, Key: []byte("{x}written")},
+		{Kind: wire.KindBatch, Key: []byte("{x}small"),
+			Others: []wire.Write{{Key: []byte("{x}written"), Value: value}}},
+	} {
+		resp, _ := node.Call(t.Context(), op.AppendTo(nil), nil)
+		_, err := wire.DecodeAnswer(resp)
+		do("{x}written", err)
+	}
+	do("atomic/turn", node.Together(t.Context(), func(turn *Turn) error {
+		turn.Put([]byte(ring.Atomic+"/turn"), value, 0)
+		return nil
+	}))
+	do("atomic/turn", node.Look(func(turn *Turn) { turn.Get([]byte(ring.Atomic + "/turn")) }))
+}
