@@ -9,8 +9,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestEveryRequestPathReportsLargeKeys writes a large value by each way that leads to a node by itself, and reads
-// it.
+// A large value is reported whichever request path of a standalone node writes or reads it.
 func TestEveryRequestPathReportsLargeKeys(t *testing.T) {
 	c, node, _ := newTestNode(t)
 	value := make([]byte, 64<<10)

@@ -55,46 +55,46 @@ func (k *KeyText) Key() []byte {
 }
 
 const (
-	sampleEvery   = 256 // requests, one of which is counted
-	hotTracked    = 128 // keys that are counted at a time
+	sampleEvery   = 256 // one request in this many is sampled
+	hotTracked    = 128 // keys tracked per period
 	hotPeriod     = time.Minute
-	minHotSamples = 10 // samples, below which a share is chance
+	minHotSamples = 10 // fewer samples may be due to chance
 	hotShown      = 10
-	minHotShare   = 0.02 // that a key has to have
+	minHotShare   = 0.02 // minimum fraction of all samples
 
-	largeBytes  = 64 << 10 // from which on a value is large
+	largeBytes  = 64 << 10 // minimum size of a large value
 	largeShown  = 10
 	largePeriod = time.Hour
 
-	maxKeyBytes = 4 << 10 // longer keys are not followed
+	maxKeyBytes = 4 << 10 // longer keys are not tracked
 )
 
-// KeyWatch finds out which keys are hot and which are large. A request costs it a random number;
-// one in sampleEvery costs a lock, and so does a large one. It has to be used for each request
-// once.
+// KeyWatch detects hot keys and large keys. Most requests cost only a random number. A sampled
+// request (one in sampleEvery) or a large value also takes the mutex. Each request must be noted
+// exactly once, or the estimated rates are wrong.
 type KeyWatch struct {
 	mu                sync.Mutex
-	current, previous hotCount // of the present period and of the one before
+	current, previous hotCount // the current period and the one before it
 	large             []largeValue
 }
 
 func isSampled() bool { return rand.Uint32()%sampleEvery == 0 }
 
-// Note notes a request about a key. bytes is the size of the value that came or went.
+// Note records a request for key. bytes is the size of the value that was read or written.
 func (w *KeyWatch) Note(key []byte, bytes int) {
 	if isSample := isSampled(); isSample || bytes >= largeBytes {
 		w.Record(key, bytes, isSample, time.Now())
 	}
 }
 
-// NoteWrites notes the writes of a request, of which a batch is one sample.
+// NoteWrites records the writes of a request. All keys of a batch share one sampling decision.
 func (w *KeyWatch) NoteWrites(r *wire.Request) {
 	if isSample := isSampled(); isSample || len(r.Value) >= largeBytes {
 		r.Fill(&watchedWrites{w, isSample, time.Now()})
 	}
 }
 
-// NoteOp notes a request of the kinds that a cluster knows. answered is the size of its answer.
+// NoteOp records a request in the cluster protocol. answered is the size of its response.
 func (w *KeyWatch) NoteOp(op *wire.Op, answered int) { w.noteSampled(op, answered, isSampled()) }
 
 func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
@@ -112,8 +112,9 @@ func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
 	}
 }
 
-// NoteRequests is NoteOp for requests that are answered later. Where one is a read that is sampled
-// it returns the key, which is for keep, with the size of the answer.
+// NoteRequests is NoteOp for encoded requests whose responses are not available yet. For each
+// sampled read it returns the key at the index of the request; the caller passes that key to Record
+// with the size of the response. reads is nil if no read was sampled.
 func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 	for i, req := range reqs {
 		isSample := isSampled()
@@ -135,7 +136,7 @@ func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 	return reads
 }
 
-// seenKey is a key that a Turn was about, with the size of its value.
+// seenKey is a key that a transaction accessed, with the size of its value.
 type seenKey struct {
 	key  []byte
 	size int
@@ -153,7 +154,7 @@ func (t *KeySet) Reset() { t.isSampled, t.seen = isSampled(), t.seen[:0] }
 
 // Add records an access to key, whose value has the given size. It retains key until NoteSet.
 func (t *KeySet) Add(key []byte, size int) {
-	const most = 64 // of a turn about more keys none stands out
+	const most = 64 // no single key stands out in a larger transaction
 	if !t.isSampled && size < largeBytes {
 		return
 	}
@@ -190,6 +191,7 @@ func (x *watchedWrites) Put(key, value []byte) { x.w.Record(key, len(value), x.i
 
 func (x *watchedWrites) Delete(key []byte) { x.w.Record(key, 0, x.isSample, x.now) }
 
+// Record is like Note for a caller that has already decided whether the request is sampled.
 func (w *KeyWatch) Record(key []byte, bytes int, isSample bool, now time.Time) {
 	if len(key) > maxKeyBytes || !isSample && bytes < largeBytes {
 		return
@@ -204,10 +206,10 @@ func (w *KeyWatch) Record(key []byte, bytes int, isSample bool, now time.Time) {
 	w.recordLarge(hash, key, bytes, now)
 }
 
-// rotate begins another period when the present one is over.
+// rotate starts a new period if the current one has ended. The caller holds w.mu.
 func (w *KeyWatch) rotate(now time.Time) {
 	if age := now.Sub(w.current.began); age >= hotPeriod {
-		w.current, w.previous = w.previous, w.current // their memory is used again
+		w.current, w.previous = w.previous, w.current // reuses the key buffers
 		if age >= 2*hotPeriod {
 			w.previous.reset(time.Time{})
 		}
@@ -215,7 +217,7 @@ func (w *KeyWatch) rotate(now time.Time) {
 	}
 }
 
-// Report are those of now.
+// Report returns the hot keys and large keys at time now, or nil if there are none.
 func (w *KeyWatch) Report(now time.Time) *KeyFigures {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -231,9 +233,9 @@ func (w *KeyWatch) Report(now time.Time) *KeyFigures {
 	return f
 }
 
-// hotCount counts the keys of a period by the Space-Saving algorithm: a key that is not among those
-// that are counted takes the place of the rarest, and its count as well. So a count is too high by
-// excess at most, and a key with a larger share than 1/hotTracked is never missed.
+// hotCount counts the keys of one period with the Space-Saving algorithm: an untracked key replaces
+// the rarest tracked key and inherits its count. A count therefore overestimates by at most excess,
+// and a key whose share is greater than 1/hotTracked is never missed.
 type hotCount struct {
 	began  time.Time
 	total  int
@@ -272,7 +274,7 @@ func (h *hotCount) rarest() (at int) {
 	return at
 }
 
-// lowerBound is how often a key was counted at least.
+// lowerBound returns the number of samples that are certain to belong to the key with this hash.
 func (h *hotCount) lowerBound(hash uint64) int {
 	i := slices.Index(h.hashes[:h.used], hash)
 	if i < 0 {
@@ -281,7 +283,7 @@ func (h *hotCount) lowerBound(hash uint64) int {
 	return int(h.counts[i] - h.excess[i])
 }
 
-// hottest lists what stands out in two periods together.
+// hottest returns the hot keys of the two periods combined, the hottest first.
 func hottest(last, now *hotCount, at time.Time) (hot []HotKey) {
 	began := now.began
 	if last.total > 0 {
@@ -311,7 +313,7 @@ type largeValue struct {
 	at    time.Time
 }
 
-// recordLarge keeps the largest values in order.
+// recordLarge updates the list of the largest values, which is sorted by decreasing size.
 func (w *KeyWatch) recordLarge(hash uint64, key []byte, bytes int, now time.Time) {
 	if bytes < largeBytes && len(w.large) == 0 {
 		return

@@ -8,9 +8,8 @@ import (
 	"time"
 )
 
-// TestHotKeysAreReported asks for keys of which three have a share of their own, amid many others:
-// just these are told, with about their shares, and are forgotten when nobody asks for them any
-// more.
+// Three keys with a large share among many other keys are reported with approximately their shares.
+// They disappear from the report when the requests stop.
 func TestHotKeysAreReported(t *testing.T) {
 	r, w, now := rand.New(rand.NewPCG(1, 2)), new(KeyWatch), time.Now()
 	shares := []float64{0.3, 0.1, 0.05}
@@ -42,7 +41,7 @@ func TestHotKeysAreReported(t *testing.T) {
 	}
 }
 
-// TestEvenLoadHasNoHotKeys: chance makes no key hot.
+// Random variation in a uniform load does not make a key hot.
 func TestEvenLoadHasNoHotKeys(t *testing.T) {
 	r, w, now := rand.New(rand.NewPCG(3, 4)), new(KeyWatch), time.Now()
 	for range 20000 {
@@ -53,7 +52,7 @@ func TestEvenLoadHasNoHotKeys(t *testing.T) {
 	}
 }
 
-// TestLargeKeys: the ten largest are told as they are now, and for an hour.
+// The ten largest values are reported with their latest size, for one hour.
 func TestLargeKeys(t *testing.T) {
 	w, now := new(KeyWatch), time.Now()
 	for i := range 20 {
@@ -73,7 +72,7 @@ func TestLargeKeys(t *testing.T) {
 	}
 }
 
-// BenchmarkKeyWatch is what a request costs of keys that are all different, the worst case.
+// BenchmarkKeyWatch measures the cost per request in the worst case, in which all keys differ.
 func BenchmarkKeyWatch(b *testing.B) {
 	w, key, i := new(KeyWatch), make([]byte, 16), uint64(0)
 	b.ReportAllocs()
@@ -84,8 +83,7 @@ func BenchmarkKeyWatch(b *testing.B) {
 	}
 }
 
-// TestKeySetCountsKeyOnce: a counter that a client of Redis reads and writes amid a turn is one
-// request, and a turn that is tried again is one, too.
+// A transaction that reads and writes a key several times, or is retried, counts as one request.
 func TestKeySetCountsKeyOnce(t *testing.T) {
 	var w KeyWatch
 	var set KeySet

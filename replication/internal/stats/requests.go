@@ -43,16 +43,18 @@ type OpMetrics struct {
 	Duration DurationHistogram
 }
 
-// Counters are the live form of OpMetrics.
+// Counters accumulate the statistics of one kind of request. The zero value is ready to use.
 type Counters struct {
 	ok, failed atomic.Uint64
 	nanos      atomic.Int64
 	buckets    [DurationBuckets][bucketParts]atomic.Uint64
 }
 
-// bucketParts are counted apart within each bucket: for pace.go a bucket is too wide.
+// bucketParts is the number of linear subdivisions of each bucket. A power-of-two bucket is too
+// coarse for the latency comparisons of Throttle.
 const bucketParts = 4
 
+// Record counts one completed request.
 func (c *Counters) Record(took time.Duration, ok bool) {
 	if ok {
 		c.ok.Add(1)
@@ -87,6 +89,7 @@ func (c *Counters) AddTo(t *RequestTimes) {
 // IndexOf returns the element of a RequestTimes that counts requests of duration d.
 func IndexOf(d time.Duration) int { return bucketOf(d)*bucketParts + partOf(d) }
 
+// Snapshot returns the current counts, labeled with the request kind k.
 func (c *Counters) Snapshot(k wire.Kind) OpMetrics {
 	m := OpMetrics{Kind: k, OK: c.ok.Load(), Failed: c.failed.Load()}
 	m.Duration.Sum = time.Duration(c.nanos.Load())

@@ -22,7 +22,7 @@ func TestBuckets(t *testing.T) {
 	}
 }
 
-// The slowest of a hundred is found as exactly as the counts allow.
+// Slowest estimates p99 to within the resolution of the histogram.
 func TestSlowestRequests(t *testing.T) {
 	for _, slow := range []time.Duration{300 * time.Nanosecond, 3 * time.Microsecond, 900 * time.Microsecond,
 		7 * time.Millisecond, 8200 * time.Microsecond, 3 * time.Second} {

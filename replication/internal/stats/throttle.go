@@ -20,7 +20,7 @@ import (
 //     against the minimum and raises the rate until the deficit is made up.
 //   - Maximum. It also applies to transferred bytes, with or without requests.
 
-// Throttle limits the rate of moves. The zero value has the default limits.
+// Throttle limits the rate at which partitions move. The zero value has the default limits.
 type Throttle struct {
 	minRate, maxRate float64 // transferred bytes per second; 0: the default, no maximum
 
@@ -31,14 +31,14 @@ type Throttle struct {
 
 	began       time.Duration // start of the current second
 	second      int64         // its number since 1970
-	isPaused    bool          // nothing moves in it
+	isPaused    bool          // nothing may move in it
 	moved       int           // bytes transferred or scanned in it
 	transferred int           // bytes transferred in it
 	isActive    bool          // something moved in the last second that was not a pause
 	counts      RequestTimes  // at its start
 
 	recentRequests float64                       // approximate number of recent requests
-	quiet          [baselineSeconds]RequestTimes // of the last seconds in which nothing moved
+	quiet          [baselineSeconds]RequestTimes // latest seconds without moves
 	next           int                           // index into quiet
 	busy           RequestTimes                  // other seconds since the last rate change
 }
@@ -106,7 +106,8 @@ func (p *Throttle) IsPaused() bool { return p.isPaused }
 // IsMoving reports whether data has moved in the current second, and that second is not a pause.
 func (p *Throttle) IsMoving() bool { return p.moved > 0 && !p.isPaused }
 
-// Update ends a second and decides on the next one.
+// Update ends the current second and sets the rate for the next one. counts is the cumulative
+// latency histogram of client requests.
 func (p *Throttle) Update(now time.Duration, wallMillis int64, counts RequestTimes) {
 	seconds := max(now-p.began, time.Millisecond).Seconds()
 	moved := float64(p.moved) / seconds
@@ -179,7 +180,8 @@ func (p *Throttle) shouldPause(hasBaseline bool) bool {
 	return p.second%pauseEvery == 0
 }
 
-// baseline returns the latest requests beside which nothing moved, at least so many if there are.
+// baseline returns the latencies of the most recent seconds in which nothing moved. It adds seconds
+// until the histogram has enough requests or there are no more.
 func (p *Throttle) baseline(enough uint64) (t RequestTimes) {
 	for i := 1; i <= baselineSeconds && t.sum() < enough; i++ {
 		t.add(&p.quiet[(p.next+baselineSeconds-i)%baselineSeconds])
@@ -198,6 +200,7 @@ func (p *Throttle) limit() float64 {
 	return max(p.rate, p.floor())
 }
 
+// IsLimited reports whether any rate limit is in effect.
 func (p *Throttle) IsLimited() bool { return p.rate > 0 || p.maxRate > 0 }
 
 // ChargeTransfer accounts for bytes that were transferred.
@@ -225,7 +228,7 @@ func timeFor(bytes int, rate float64) time.Duration {
 	return time.Duration(float64(bytes) / rate * float64(time.Second))
 }
 
-// Delay is how long nothing more may be requested.
+// Delay returns how long the caller must wait before it requests more data.
 func (p *Throttle) Delay(now time.Duration) time.Duration {
 	free := now
 	if p.rate > 0 {
@@ -240,7 +243,7 @@ func (p *Throttle) Delay(now time.Duration) time.Duration {
 	return free - now
 }
 
-// LimitBurst bounds what may be requested at once.
+// LimitBurst reduces bytes to the amount that may be requested at once.
 func (p *Throttle) LimitBurst(bytes int) int {
 	for _, rate := range [...]float64{p.limit(), p.maxRate} {
 		if rate > 0 {

@@ -9,8 +9,8 @@ import (
 // startMillis is the wall clock at which a served node starts.
 const startMillis = int64(1_700_000_000_000)
 
-// served is a node that serves clients while partitions move at the rate that a pace allows. Requests
-// take the longer the more moves.
+// served models a node that serves clients while partitions move at the rate that its Throttle
+// allows. Request latency grows with that rate.
 type served struct {
 	pace     Throttle
 	rng      *rand.Rand
@@ -23,7 +23,7 @@ type served struct {
 	unused   float64 // part of the rate that does not move, since each page takes long
 }
 
-// second lets one pass and returns how many bytes moved.
+// second simulates one second and returns the number of bytes moved.
 func (s *served) second() float64 {
 	moved := 0.0
 	if s.moves && s.pace.Delay(s.now) == 0 {
@@ -51,7 +51,7 @@ func (s *served) second() float64 {
 	return moved
 }
 
-// Moves take what requests leave: little of a node that they hurt, all of one that is idle.
+// The rate is low if moves slow down requests, and unlimited on an idle node.
 func TestThrottleFollowsRequestLatency(t *testing.T) {
 	for _, c := range []struct {
 		name        string
@@ -102,8 +102,7 @@ func TestThrottleFollowsRequestLatency(t *testing.T) {
 	}
 }
 
-// Other programs made requests slow, and have ended: moves do not go on at the expense of requests
-// until all of that is forgotten.
+// When load from other programs ends, the inflated baseline must not let moves slow down requests.
 func TestThrottleRecoversAfterNoise(t *testing.T) {
 	for _, requests := range []int{500, 5000} {
 		s := &served{rng: rand.New(rand.NewPCG(1, 1)), requests: requests, hurts: 20 << 20}
