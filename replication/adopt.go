@@ -110,10 +110,10 @@ func (c *Core) adopt(v register.Value) error {
 	line, hasNewRules := c.line(), t != nil && t.Buckets != c.topology.Buckets
 	c.known, c.topology, c.encoded = v, t, v.AppendTo(nil)
 	c.place = next
-	c.replica.placement.Store(next)
+	c.replica.SetPlacement(next)
 	if t != nil {
 		rules := t.Rules()
-		c.replica.rules.Store(&rules)
+		c.replica.SetRules(rules)
 	}
 	if next.Epoch != before.Epoch {
 		c.followMembers(before)
@@ -228,14 +228,14 @@ func (c *Core) followOwners(before *ring.Placement) {
 			c.sync.unbuilt = append(c.sync.unbuilt, part)
 		}
 		if is[0] == c.self && was[0] != c.self {
-			c.replica.parts[part].relists.Add(1)
+			c.replica.ExpectReindex(part)
 			c.relist(part)
 		}
 	}
 	if !c.sync.building() || c.sync.round.peer != "" {
 		c.sync.round = nil // it may be about what is no longer shared
 	}
-	c.replica.behind.Store(len(c.behind) > 0)
+	c.replica.SetCatchingUp(len(c.behind) > 0)
 }
 
 // share notes whether this node and another one both own a partition.

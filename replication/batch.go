@@ -90,14 +90,13 @@ func (r *Replica) isLate(w *Work) bool {
 // workDone takes in a Work: once if that is all, else when it is visible and when it is durable.
 func (c *Core) workDone(w *Work) {
 	isLast := w.Result.Durable || w.Result.Err != nil
-	if w.unsettled && isLast {
-		w.unsettled = false
-		c.replica.unsettled.add(w, -1)
+	if isLast {
+		c.replica.Finish(w)
 	}
-	if w.late && !isLast {
+	if w.AwaitsSync() && !isLast {
 		return
 	}
-	if w.late && w.Kind == WorkUpdate { // it was not told of yet
+	if w.AwaitsSync() && w.Kind == WorkUpdate { // it was not told of yet
 		result := w.Result
 		w.Result.Err, w.Result.Durable = nil, false
 		c.passOn(w)

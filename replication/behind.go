@@ -75,7 +75,7 @@ func (c *Core) initBehind() {
 	if c.cfg.Behind {
 		c.behind = c.allSharedReplicas()
 	}
-	c.replica.behind.Store(len(c.behind) > 0)
+	c.replica.SetCatchingUp(len(c.behind) > 0)
 }
 
 // behindOthers has this node be equal with the present owners of a partition.
@@ -156,10 +156,7 @@ func (c *Core) tickBusy() {
 
 // busy reports whether a partition has just changed.
 func (c *Core) busy(part ring.Partition) bool {
-	s := &c.replica.parts[part].summed
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	quiet := c.now.WallMillis - s.touched
+	quiet := c.now.WallMillis - c.replica.LastChange(part)
 	return quiet >= 0 && quiet < c.cfg.SettleTime.Milliseconds()
 }
 
@@ -191,7 +188,7 @@ func (c *Core) hasAllOf(id ring.NodeID, parts ...ring.Partition) {
 		return
 	}
 	c.behind.received(id, parts)
-	c.replica.behind.Store(len(c.behind) > 0)
+	c.replica.SetCatchingUp(len(c.behind) > 0)
 	c.forgetLoss()
 }
 

@@ -150,7 +150,8 @@ func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
 	owners, others := s.owners("k")
 	for _, n := range owners {
 		n.crash()
-		others[0].replica.hints.count[n.id.Number()] = HintsMax
+		hints := others[0].replica.Hints()
+		hints.add([]uint32{n.id.Number()}, HintsMax-hints.of(n.id.Number()))
 	}
 	s.net.Run(s.net.Now() + 20*time.Second)
 	_, err := s.put(others[0], "k", "v", ring.One, false)
@@ -216,7 +217,7 @@ func TestAnsweredWritesKeepLittle(t *testing.T) {
 		}
 	}
 	s.net.Run(s.net.Now() + 12*time.Second)
-	if n := a.replica.hints.of(silent.id.Number()); n != puts || len(a.core.ops) > 0 {
+	if n := a.replica.Hints().of(silent.id.Number()); n != puts || len(a.core.ops) > 0 {
 		t.Errorf("%d hints after %d writes, %d still under way", n, puts, len(a.core.ops))
 	}
 	s.net.Run(s.net.Now() + time.Minute)

@@ -250,6 +250,6 @@ func (c *Core) held(w *Work) {
 
 // notLinearizable refuses a condition or a counter, and says where they can be kept.
 func (c *Core) notLinearizable() error {
-	rules := *c.replica.rules.Load()
+	rules := *c.replica.Rules()
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())
 }

@@ -63,7 +63,7 @@ func (c *Core) tickAbstains() {
 	if len(v.todo) == 0 || v.epoch != c.place.Epoch {
 		v.epoch, v.todo = c.place.Epoch, nil
 		for part := range ring.Partition(ring.Partitions) {
-			if c.place.Writes(c.self, part) && !c.replica.parts[part].owner.isWhole.Load() {
+			if c.place.Writes(c.self, part) && !c.replica.CanVote(part) {
 				v.todo = append(v.todo, part)
 			}
 		}
@@ -76,7 +76,7 @@ func (c *Core) tickAbstains() {
 		}
 		part := v.todo[0]
 		v.todo = v.todo[1:]
-		if v.ops[part] == nil && !c.replica.parts[part].owner.isWhole.Load() {
+		if v.ops[part] == nil && !c.replica.CanVote(part) {
 			c.startCover(part)
 		}
 	}
@@ -103,7 +103,7 @@ func (o *coverOp) begin(c *Core) {
 		c.end(o.pull.id)
 	}
 	o.stamp, o.isTaken, o.from, o.pull = c.place.Stamp(o.part), false, nil, nil
-	round := max(o.heard, c.replica.parts[o.part].owner.promised.Load(), 1)
+	round := max(o.heard, c.replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
 	o.ask(c)
 }
@@ -210,7 +210,7 @@ func (o *coverOp) wake(c *Core) {
 		// The store and the pull look after themselves. Begun anew now, it would drop what it is
 		// about to vote with.
 		o.alarm.set(c, o.id, c.now.Since+coverAgain)
-	case !c.place.Writes(c.self, o.part) || c.replica.parts[o.part].owner.isWhole.Load():
+	case !c.place.Writes(c.self, o.part) || c.replica.CanVote(o.part):
 		o.end(c)
 	case o.cover.Round == 0 || o.stamp != c.place.Stamp(o.part):
 		o.begin(c)
@@ -377,7 +377,7 @@ func (c *Core) pullAll(from ring.NodeID, part ring.Partition, ended func(*Core, 
 			return
 		}
 		p := c.pullRecords(from, part, 0, func(c *Core, _ *recordsOp, hasAll bool) {
-			ended(c, hasAll && c.replica.parts[part].owner.isWhole.Load())
+			ended(c, hasAll && c.replica.CanVote(part))
 		})
 		p.onlyWhole = true
 	})

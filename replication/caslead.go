@@ -115,8 +115,8 @@ func (l *leadOp) leadOrPass(c *Core) {
 	if !l.lead.IsBusy() || c.now.Since < l.next || !c.mayDecide(l.part) {
 		return
 	}
-	l.lead.Holder = version.MakeActor(c.self.Number(), c.replica.incarnation.Load())
-	l.lead.Begin(c.replica.parts[l.part].owner.promised.Load())
+	l.lead.Holder = version.MakeActor(c.self.Number(), c.replica.Incarnation())
+	l.lead.Begin(c.replica.PromisedRound(l.part))
 }
 
 // lost has some time pass before the next round, so that two nodes do not take it from each other
@@ -233,7 +233,7 @@ func (c *Core) hasAnswered(w *Work) {
 		return
 	}
 	if w.Result.Durable {
-		c.replica.parts[w.Part].owner.isSynced(q.answer.Last)
+		c.replica.MarkPromiseDurable(w.Part, q.answer.Last)
 	}
 	if q.asked.Holder == cas.Closed {
 		delete(c.holders, w.Part) // whoever decided does so no more

@@ -84,7 +84,7 @@ func changeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 // mayDecide reports whether this node can be the holder of a partition.
 func (c *Core) mayDecide(part ring.Partition) bool {
 	return c.ready && c.cfg.Disk != 0 && c.place.Writes(c.self, part) &&
-		c.replica.parts[part].owner.isWhole.Load()
+		c.replica.CanVote(part)
 }
 
 // decides returns the node that is to decide about a partition: its holder as far as that is known

@@ -191,10 +191,10 @@ func TestTreesBringRecordsPastAForgetting(t *testing.T) {
 		t.Fatal(err)
 	}
 	away.start()
-	owner := &away.core.replica.parts[ring.PartitionOf([]byte(key))].owner
-	pledge := owner.pledge
+	state, part := Inspect(away.core.replica), ring.PartitionOf([]byte(key))
+	pledge := state.Promise(part)
 	pledge.Gen++
-	owner.set(pledge)
+	state.SetPromise(part, pledge)
 	s.net.Run(s.net.Now() + 30*time.Second)
 	if !away.has(key) {
 		t.Errorf("%s lacks %s after 30 s", away.id, key)

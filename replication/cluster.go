@@ -279,7 +279,7 @@ func (c *Cluster) requestTimes() RequestTimes {
 }
 
 // placement is the one in force.
-func (c *Cluster) placement() *ring.Placement { return c.replica.placement.Load() }
+func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 
 func (c *Cluster) instant() Instant {
 	now := time.Now()
@@ -403,7 +403,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	part, place := ring.PartitionOf(op.Key), c.placement()
-	if !place.Owns(c.options.Self, part) || c.replica.behind.Load() ||
+	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
 		c.replica.policy(op.Key) == version.Linearizable {
 		return dst, false
 	}
@@ -555,7 +555,7 @@ func (c *Cluster) Counts() CoreCounts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.core.Counts
-	n.HintsDropped = c.core.replica.hints.dropped.Load()
+	n.HintsDropped = c.core.replica.Hints().Dropped()
 	return n
 }
 

@@ -257,7 +257,7 @@ func TestClusterServesWithOneOwnerAway(t *testing.T) {
 	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
 		owed := 0
 		for _, n := range l.nodes[:2] {
-			owed += n.replica.hints.of(ring.NodeID("n3").Number())
+			owed += n.replica.Hints().of(ring.NodeID("n3").Number())
 		}
 		if owed == 0 {
 			break
@@ -323,7 +323,7 @@ func TestStoppedClusterAnswers(t *testing.T) {
 func TestStoppedClusterTellsOfWritesUnderWay(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.nodes[0]
-	for end := time.Now().Add(patience); c.replica.behind.Load(); {
+	for end := time.Now().Add(patience); c.replica.IsCatchingUp(); {
 		if time.Now().After(end) {
 			t.Fatal("a node of a new cluster does not begin to serve")
 		}
@@ -406,9 +406,9 @@ func TestEmptyForwardedAnswer(t *testing.T) {
 func TestRootsWaitForNoWrite(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	r := l.nodes[0].replica
-	p := &r.parts[ring.PartitionOf([]byte("k"))]
-	p.mu.Lock()
-	defer p.mu.Unlock()
+	mu := Inspect(r).PartitionLock(ring.PartitionOf([]byte("k")))
+	mu.Lock()
+	defer mu.Unlock()
 	done := make(chan struct{})
 	go func() {
 		r.rootOf(ring.PartitionOf([]byte("k")))

@@ -122,7 +122,7 @@ func TestClusterWithColdData(t *testing.T) {
 		}
 		time.Sleep(3 * time.Minute)
 		for i, n := range l.nodes {
-			if m := n.node.db.Metrics().Tier; m.Bytes < pairs*300*8/10 || !n.replica.hasCold {
+			if m := n.node.db.Metrics().Tier; m.Bytes < pairs*300*8/10 || !n.replica.HasRemoteTables() {
 				t.Fatalf("%d bytes of node %d are in its store", m.Bytes, i+1)
 			}
 		}
@@ -221,7 +221,7 @@ func TestClusterWithColdData(t *testing.T) {
 			}
 		}
 		for _, n := range l.nodes {
-			made, _ := treesOf(n.replica.store)
+			made, _ := treesOf(n.replica.Store())
 			for part := range ring.Partition(ring.Partitions) {
 				if n.replica.rootOf(part) != cmp.Or(made[part], new(ring.Tree)).Root() {
 					t.Fatalf("the tree of partition %d is not that of its objects", part)
@@ -244,7 +244,7 @@ func (s awayStore) Get(dst, key []byte) ([]byte, error) {
 	if !isObject {
 		return s.simDisk.Get(dst, key)
 	}
-	if mu := &s.r.parts[part].mu; mu.TryLock() {
+	if mu := Inspect(s.r).PartitionLock(part); mu.TryLock() {
 		mu.Unlock()
 	} else {
 		s.t.Errorf("%q is fetched while its partition is locked", key)
@@ -273,7 +273,7 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	if err := disk.Apply(&b); err != nil {
 		t.Fatal(err)
 	}
-	r.store, r.hasCold = awayStore{disk, t, r}, true
+	Inspect(r).SetStore(awayStore{disk, t, r}, true)
 	entries := []entry{{key: key}}
 	for _, w := range []*Work{
 		{Kind: WorkUpdate, Key: key, Blind: true},

@@ -56,7 +56,7 @@ func (r *Replica) markCold(part ring.Partition, runs []coldRun) {
 // most of what was read for it says nothing of the keys between them.
 func (c *Core) tellsCold(w *Work) bool {
 	r := c.reports.of[w.From]
-	return c.replica.hasCold && r != nil && r.flags&reportsTier != 0 &&
+	return c.replica.HasRemoteTables() && r != nil && r.flags&reportsTier != 0 &&
 		2*entriesBytes(w.Result.Entries) > w.Result.Read
 }
 

@@ -88,7 +88,7 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 	left := func() (n int) {
 		for _, c := range l.nodes {
 			for _, prefix := range []byte{dataPrefix, deletedPrefix} {
-				it := c.replica.store.Iter([]byte{prefix}, []byte{prefix + 1})
+				it := c.replica.Store().Iter([]byte{prefix}, []byte{prefix + 1})
 				for it.Next() {
 					n++
 				}

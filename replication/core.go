@@ -252,7 +252,7 @@ func NewCore(cfg Config, r *Replica) *Core {
 	c.cfg.Policy = r.policy
 	if cfg.Topology != nil {
 		rules := cfg.Topology.Rules()
-		r.rules.Store(&rules)
+		r.SetRules(rules)
 	}
 	var ids []ring.NodeID
 	for _, m := range c.place.Members {

@@ -63,13 +63,13 @@ func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total i
 		total += len(key) + len(o)
 		batch.Put(dataKey(1, key), o)
 		if i%100 == 99 || total >= partBytes {
-			if err := r.store.Apply(&batch); err != nil {
+			if err := r.Store().Apply(&batch); err != nil {
 				b.Fatal(err)
 			}
 			batch.Reset()
 		}
 	}
-	if err := r.store.Sync(lsm.Sync); err != nil {
+	if err := r.Store().Sync(lsm.Sync); err != nil {
 		b.Fatal(err)
 	}
 	return total

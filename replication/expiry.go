@@ -32,6 +32,10 @@ const (
 	expiryHeadBytes = 7
 	minuteMillis    = 60_000
 
+	dueMost, dueBytes = 128 << 10, 4 << 20 // of the index at once
+)
+
+const (
 	emptyMost  = 128                   // entries of one turn
 	emptyRest  = 5                     // times as long as a turn took
 	emptyTurn  = 50 * time.Millisecond // that counts of a turn, at most
@@ -39,8 +43,6 @@ const (
 	emptyVotes = time.Second           // that a turn waits for the votes of the one before
 	// emptyLate is how long emptying takes its time. Then it rests as long as it works.
 	emptyLate = time.Minute
-
-	dueMost, dueBytes = 128 << 10, 4 << 20 // of the index at once
 )
 
 // expiryMinute is where the index has a moment; 0 for never.

@@ -43,7 +43,7 @@ func BenchmarkEmpty(b *testing.B) {
 	value, random := make([]byte, benchValueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
-		r.putUntil(b, i, fmt.Appendf(nil, "session/%08d", i), value, uint64(1+i%minuteMillis))
+		putUntil(b, r, i, fmt.Appendf(nil, "session/%08d", i), value, uint64(1+i%minuteMillis))
 	}
 	afterLoading(b, db)
 	emptied := 0

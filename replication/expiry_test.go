@@ -338,7 +338,7 @@ func TestDamagedIndexHasABeginning(t *testing.T) {
 	whole := 0
 	for i := range values {
 		key := fmt.Appendf(nil, "k%d", i)
-		r.putUntil(t, i, key, []byte("v"), minute)
+		putUntil(t, r, i, key, []byte("v"), minute)
 		if ring.PartitionOf(key) < ring.Partitions/2 {
 			whole++
 		}
@@ -387,9 +387,10 @@ func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 20 {
-		r.putUntil(t, i, fmt.Appendf(nil, "k%02d", i), []byte("v"), 1)
+		putUntil(t, r, i, fmt.Appendf(nil, "k%02d", i), []byte("v"), 1)
 	}
-	r.hasCold, store.here = true, []byte("k07")
+	Inspect(r).SetStore(store, true)
+	store.here = []byte("k07")
 	emptied := 0
 	for w := (&Work{Kind: WorkEmpty, Due: dueBy(simWall, false), Limit: 8}); !w.Due.isDone(); {
 		if r.Do(w); w.Result.Err != nil {

@@ -27,7 +27,7 @@ func TestExpiredValuesLeaveTheDisk(t *testing.T) {
 }
 
 // putUntil takes in a write, the one with that number, as another replica sends it. It expires; 0: never.
-func (r *Replica) putUntil(t testing.TB, number int, key, value []byte, expires uint64) {
+func putUntil(t testing.TB, r *Replica, number int, key, value []byte, expires uint64) {
 	t.Helper()
 	dot := version.Dot{Actor: version.MakeActor(1, 1), Seq: uint64(number + 1)}
 	o := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1, Value: value, Expires: expires},
@@ -60,7 +60,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	value, random := make([]byte, valueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range data / valueBytes {
 		_, _ = random.Read(value) // never fails
-		r.putUntil(t, i, fmt.Append(nil, "key", i), value, 1)
+		putUntil(t, r, i, fmt.Append(nil, "key", i), value, 1)
 	}
 	if err := db.Flush(); err != nil {
 		t.Fatal(err)
@@ -77,7 +77,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	}
 	for i := range 400 {
 		if isBusy {
-			r.putUntil(t, i, []byte("busy"), fmt.Append(nil, i), 0)
+			putUntil(t, r, i, []byte("busy"), fmt.Append(nil, i), 0)
 		}
 		time.Sleep(50 * time.Millisecond)
 	}

@@ -17,7 +17,7 @@ func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 	t.Helper()
 	for _, c := range l.nodes {
 		for _, prefix := range prefixes {
-			it := c.replica.store.Iter([]byte{prefix}, []byte{prefix + 1})
+			it := c.replica.Store().Iter([]byte{prefix}, []byte{prefix + 1})
 			for here := 0; here < most && it.Next(); here++ {
 				n++
 			}
@@ -78,7 +78,7 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 	for i := range keys {
 		key := fmt.Appendf(nil, "expired%010d", i)
 		for _, c := range l.nodes {
-			c.replica.putUntil(t, i, key, make([]byte, 1000), ended)
+			putUntil(t, c.replica, i, key, make([]byte, 1000), ended)
 		}
 	}
 	pause := time.Duration(keys) * 50 * time.Microsecond

@@ -35,10 +35,10 @@ func (c *Core) tickGossip() {
 
 func (c *Core) sendGossip(to ring.NodeID, wantReply bool) {
 	if c.ready { // it may have been raised since
-		c.members.SetIncarnation(c.replica.incarnation.Load())
+		c.members.SetIncarnation(c.replica.Incarnation())
 	}
-	c.members.SetEmpty(c.cfg.Empty && c.replica.changed.Load() == 0)
-	for number, incarnation := range *c.replica.lives.known.Load() {
+	c.members.SetEmpty(c.cfg.Empty && c.replica.ObjectsWritten() == 0)
+	for number, incarnation := range c.replica.KnownIncarnations() {
 		c.members.NoteIncarnation(number, incarnation)
 	}
 	// In place of an id it has the turn of the topology: older versions say and read nothing there.
@@ -71,7 +71,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 	if own > 0 {
 		c.noteEarlierIncarnation()
 	}
-	mine := c.replica.incarnation.Load()
+	mine := c.replica.Incarnation()
 	later := own > mine || own == mine && !c.ready
 	if later && own < math.MaxUint32 && own >= c.life {
 		c.Counts.LivesForgotten++
@@ -102,7 +102,7 @@ func (c *Core) settleLife() {
 	}
 	c.raising = true
 	c.do(&Work{Kind: WorkIncarnation, For: forIncarnation,
-		Number: max(c.life, c.replica.incarnation.Load())})
+		Number: max(c.life, c.replica.Incarnation())})
 }
 
 func (c *Core) incarnationRaised(w *Work) {

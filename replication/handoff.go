@@ -48,7 +48,7 @@ func (c *Core) tickHandoff() {
 	if c.cfg.off.hints {
 		return
 	}
-	for _, number := range c.replica.hints.begun() {
+	for _, number := range c.replica.Hints().begun() {
 		c.beginHandoff(number)
 	}
 	over := false
@@ -81,7 +81,7 @@ func (c *Core) beginHandoff(number uint32) {
 
 // over reports whether nothing is owed and nothing under way.
 func (h *handoff) over(c *Core) bool {
-	return !h.busy() && c.replica.hints.of(h.number) == 0
+	return !h.busy() && c.replica.Hints().of(h.number) == 0
 }
 
 func (h *handoff) busy() bool { return h.reading || len(h.flying) > 0 || h.doing > 0 }
@@ -95,7 +95,7 @@ func (h *handoff) tick(c *Core) {
 		h.failed = true
 		h.windowDone(c)
 	}
-	if h.busy() || c.now.Since < h.next || c.replica.hints.of(h.number) == 0 ||
+	if h.busy() || c.now.Since < h.next || c.replica.Hints().of(h.number) == 0 ||
 		!c.reachable(h.node) {
 		return
 	}

@@ -259,7 +259,7 @@ func (c *Core) restoresReplica(part ring.Partition) bool {
 // until it has heard from the others. A sole replica has nothing to wait for.
 func (c *Core) abstainsFrom(part ring.Partition) bool {
 	return c.level() >= ring.Linearizable && c.cfg.Disk != 0 && len(c.place.Owners(part)) > 1 &&
-		!c.replica.parts[part].owner.isWhole.Load()
+		!c.replica.CanVote(part)
 }
 
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a

@@ -19,7 +19,7 @@ const heirsPause = time.Second
 
 // initHeirs looks after all hints: the life before may have ended between a change and that.
 func (c *Core) initHeirs() {
-	if c.replica.hints.total.Load() == 0 {
+	if c.replica.Hints().Total() == 0 {
 		return
 	}
 	for part := range ring.Partition(ring.Partitions) {

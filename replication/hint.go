@@ -46,6 +46,7 @@ func (h *hintCounts) load(s Store) error {
 	return it.Close()
 }
 
+// add adds n to the count of each of the nodes.
 func (h *hintCounts) add(nodes []uint32, n int) {
 	if len(nodes) == 0 {
 		return
@@ -64,6 +65,13 @@ func (h *hintCounts) add(nodes []uint32, n int) {
 	}
 }
 
+// Total returns the number of pending hints for all targets.
+func (h *hintCounts) Total() int64 { return h.total.Load() }
+
+// Dropped returns the number of hints that were not stored because of HintsMax.
+func (h *hintCounts) Dropped() uint64 { return h.dropped.Load() }
+
+// of returns the number of pending hints for one target.
 func (h *hintCounts) of(node uint32) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()

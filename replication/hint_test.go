@@ -69,14 +69,14 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 		t.Fatal(done.Result.Err)
 	}
 	got, _, err := r.read(part, key)
-	if err != nil || len(got.Clock) == 0 || r.hints.of(owner.Number()) != 1 {
-		t.Errorf("the stand-in has %v, %v, and %d hints, of 1", got, err, r.hints.of(owner.Number()))
+	if err != nil || len(got.Clock) == 0 || r.Hints().of(owner.Number()) != 1 {
+		t.Errorf("the stand-in has %v, %v, and %d hints, of 1", got, err, r.Hints().of(owner.Number()))
 	}
 	done = &Work{Kind: WorkHintDone, Part: part, Key: key, Target: owner.Number(),
 		Digest: o.Digest()}
 	disk.doubt = true
 	r.Do(done)
-	if n := r.hints.of(owner.Number()); n != 0 {
+	if n := r.Hints().of(owner.Number()); n != 0 {
 		t.Errorf("%d hints are counted after the last was deleted", n)
 	}
 }
@@ -88,7 +88,7 @@ func TestDropInDoubtIsInTheTree(t *testing.T) {
 	part := ring.PartitionOf(key)
 	owner := p.Owners(part)[0]
 	r, disk := newDoubtfulReplica(t, owner, p)
-	if err := r.buildTree(part); err != nil {
+	if err := Inspect(r).BuildTree(part); err != nil {
 		t.Fatal(err)
 	}
 	o := version.Object{}.Update(nil, version.Sibling{
@@ -155,7 +155,7 @@ func TestUnreadablePartitionIsNotEmpty(t *testing.T) {
 	if root := r.rootOf(0); root != unreadable {
 		t.Errorf("a partition that was not read has root %x", root)
 	}
-	if err := r.buildTree(0); err != nil || r.rootOf(0) != 0 {
+	if err := Inspect(r).BuildTree(0); err != nil || r.rootOf(0) != 0 {
 		t.Errorf("one that is empty has root %x, %v", r.rootOf(0), err)
 	}
 }
@@ -177,16 +177,16 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		dropped uint64
 	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], ErrHintsFull, 0}} {
 		r, _ := newDoubtfulReplica(t, c.node, p)
-		r.hints.add([]uint32{away}, HintsMax)
+		r.Hints().add([]uint32{away}, HintsMax)
 		w := &Work{Kind: WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
 		r.Do(w)
-		if !errors.Is(w.Result.Err, c.err) || r.hints.dropped.Load() != c.dropped {
+		if !errors.Is(w.Result.Err, c.err) || r.Hints().Dropped() != c.dropped {
 			t.Errorf("%s: %v, %d dropped, want %v, %d", c.node, w.Result.Err,
-				r.hints.dropped.Load(), c.err, c.dropped)
+				r.Hints().Dropped(), c.err, c.dropped)
 		}
 		got, _, err := r.read(part, key)
-		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.hints.of(away) != HintsMax {
-			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.hints.of(away))
+		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().of(away) != HintsMax {
+			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().of(away))
 		}
 	}
 }

@@ -40,7 +40,7 @@ func TestEmptyDiskIsRememberedAcrossARestart(t *testing.T) {
 	if _, err := s.put(a, "k", "old", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
-	first := a.replica.incarnation.Load()
+	first := a.replica.Incarnation()
 	a.crash()
 	a.disk = new(simDisk)
 	a.clockAt(first - 1)
@@ -77,7 +77,7 @@ func TestLastLifeIsTheLatestThatAnybodyKnows(t *testing.T) {
 	}
 	a.disk.full = false
 	s.net.Run(s.net.Now() + 5*time.Second)
-	if n := a.replica.incarnation.Load(); !a.core.ready || n <= first+5 {
+	if n := a.replica.Incarnation(); !a.core.ready || n <= first+5 {
 		t.Errorf("life %d after one that is known as %d, ready: %v", n, first+5, a.core.ready)
 	}
 }
@@ -92,7 +92,7 @@ func TestLivesAreKnownAfterARestartOfAll(t *testing.T) {
 	if _, err := s.put(a, "k", "old", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
-	first := a.replica.incarnation.Load()
+	first := a.replica.Incarnation()
 	for _, n := range owners {
 		n.crash()
 	}
@@ -102,7 +102,7 @@ func TestLivesAreKnownAfterARestartOfAll(t *testing.T) {
 		n.start()
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
-	if n := a.replica.incarnation.Load(); n <= first {
+	if n := a.replica.Incarnation(); n <= first {
 		t.Errorf("life %d after %d", n, first)
 	}
 	if err := s.rewritten(owners); err != nil {

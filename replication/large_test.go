@@ -51,7 +51,7 @@ func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
 	c := largeCore(t)
 	now := Instant{Since: time.Second}
 	c.Step(now, Event{Kind: EventTick})
-	c.replica.hints.add([]uint32{ring.NodeID("n7").Number()}, 1)
+	c.replica.Hints().add([]uint32{ring.NodeID("n7").Number()}, 1)
 	const events = 100
 	if took := least(20, func() {
 		for range events {

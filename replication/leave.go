@@ -31,6 +31,9 @@ const (
 	leavePause = 100 * time.Millisecond
 	// leaveRetry is the time between two tries when the store fails.
 	leaveRetry = time.Second
+)
+
+const (
 	// droppedMost and droppedReadBytes bound what is looked at in one piece of work.
 	droppedMost      = 1024
 	droppedReadBytes = 8 << 20

@@ -54,7 +54,7 @@ func TestWhoLeftDropsWhatOthersHave(t *testing.T) {
 	}
 	// After a stop, what was owed stayed here for good if the move had ended before it was handed over.
 	e.goes.crash()
-	if e.goes.start(); e.goes.replica.keeps(e.part) {
+	if e.goes.start(); Inspect(e.goes.replica).Retains(e.part) {
 		t.Error("started again, it takes the partition for one that it has yet to drop")
 	}
 	away.start()
@@ -74,7 +74,7 @@ func TestWhoHasDroppedKnowsItAfterAStop(t *testing.T) {
 		e.rests()
 		e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
 		e.goes.crash()
-		if e.goes.start(); e.goes.replica.keeps(e.part) {
+		if e.goes.start(); Inspect(e.goes.replica).Retains(e.part) {
 			t.Errorf("of %d objects: it does not know", keys)
 		}
 	}
@@ -97,7 +97,7 @@ func TestWhoReturnsBeginsANewLife(t *testing.T) {
 	if e.comes.replica.Do(late); late.Result.Err != errStale || !e.comes.has(e.key(1)) {
 		t.Errorf("late work dropped what it holds again: %v", late.Result.Err)
 	}
-	if e.comes.replica.incarnation.Load() == e.comes.replica.life {
+	if e.comes.replica.Incarnation() == Inspect(e.comes.replica).FirstIncarnation() {
 		t.Error("it goes on counting in the life in which it dropped the partition")
 	}
 	if e.failure != "" {
@@ -144,9 +144,9 @@ func TestNoTreeOutlivesItsPartition(t *testing.T) {
 	e.rests()
 	e.goes.disk.full = true
 	e.until(20*time.Second, "who left cannot drop the partition", func() bool {
-		return e.goes.replica.parts[e.part].dropped != 0
+		return Inspect(e.goes.replica).DroppedEpoch(e.part) != 0
 	})
-	if err := e.goes.replica.buildTree(e.part); err != nil {
+	if err := Inspect(e.goes.replica).BuildTree(e.part); err != nil {
 		t.Fatal(err)
 	}
 	e.goes.disk.full = false

@@ -61,12 +61,12 @@ func (c *Core) line() uint64 {
 
 func (c *Core) initLine() {
 	c.mark = lineMark(c.cfg.Cluster, c.line())
-	c.replica.voting.line = c.line()
-	if p := c.replica.voting.pledge.Load(); p > c.line() {
+	c.replica.InitGeneration(c.line())
+	if p := c.replica.RecoveryFence(); p > c.line() {
 		c.pledge, c.pledgeEnds = p, pledgeTime
 	}
 	// One that cannot be read is told of when this node is to vote.
-	if votes, err := loadVotes(c.replica.store, c.cfg.Disk); err == nil {
+	if votes, err := loadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
 		c.steering.voted = votes.Value.Turn
 	}
 }
@@ -81,7 +81,7 @@ func (c *Core) mayFollow(t *ring.Topology) bool {
 func (c *Core) begunLine() {
 	c.mark, c.others = lineMark(c.cfg.Cluster, c.line()), c.now.Since+followTime
 	c.pledge = 0
-	c.replica.voting.pledge.Store(0) // the store may keep it: it is for no line after this
+	c.replica.SetRecoveryFence(0) // the store may keep it: it is for no line after this
 	for _, m := range c.place.Members {
 		c.link(m.ID).told = 0
 	}
@@ -100,7 +100,7 @@ func (c *Core) endProposals() {
 func (c *Core) pledgeTo(line uint64, from ring.NodeID, id uint64) {
 	c.endProposals()
 	c.pledge, c.pledgeEnds = line, c.now.Since+pledgeTime
-	c.replica.voting.pledge.Store(line)
+	c.replica.SetRecoveryFence(line)
 	c.do(&Work{Kind: WorkPledge, For: forPledge, From: from, ID: id, Durability: lsm.Sync})
 }
 
@@ -112,7 +112,7 @@ func (c *Core) pledged(w *Work) {
 
 func (c *Core) endPledge() {
 	c.pledge = 0
-	c.replica.voting.pledge.Store(0)
+	c.replica.SetRecoveryFence(0)
 	c.do(&Work{Kind: WorkPledge, For: forNothing})
 }
 

@@ -47,7 +47,7 @@ func TestWhoGoesIsToldBeforeConnectionsEnd(t *testing.T) {
 			}
 		}
 		leave := func(n int) {
-			c.replica.placement.Store(simPlacement(n, 2, 0))
+			c.replica.SetPlacement(simPlacement(n, 2, 0))
 			c.follow()
 		}
 		leave(3)
@@ -78,7 +78,7 @@ func TestGivenUpAndForgotten(t *testing.T) {
 		before.Members = slices.Clone(before.Members)
 		before.Members[3].State = state
 		c.core.place = simPlacement(3, 3, 0)
-		c.replica.placement.Store(c.core.place)
+		c.replica.SetPlacement(c.core.place)
 		c.core.followMembers(&before)
 		c.follow()
 		if got := <-c.Gone(); !errors.Is(got, want) {

@@ -57,7 +57,7 @@ func testOutage(t *testing.T, off switches) {
 	l.nodes[2].PeerDown("n2", nil)
 	put("missed", *missedWrites)
 	bytes := 0
-	it := l.nodes[0].replica.store.Iter([]byte{dataPrefix}, []byte{dataPrefix + 1})
+	it := l.nodes[0].replica.Store().Iter([]byte{dataPrefix}, []byte{dataPrefix + 1})
 	for it.Next() {
 		if string(it.Key()[dataHeadBytes:dataHeadBytes+6]) == "missed" {
 			bytes += len(it.Key()) + len(it.Value()) - dataHeadBytes
@@ -189,7 +189,7 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	}
 	s.healNetwork()
 	s.net.Run(s.net.Now() + time.Minute)
-	if len(a.core.behind) > 0 || a.replica.behind.Load() {
+	if len(a.core.behind) > 0 || a.replica.IsCatchingUp() {
 		t.Errorf("it is behind in %d partitions for ever", len(a.core.behind))
 	}
 	b.crash()

@@ -171,7 +171,7 @@ func (c *Core) pullWork(w *Work) {
 // there was here when that began it has as much as ever.
 func (p *pullOp) root(c *Core) uint64 {
 	if c.hasLeft(p.peer, p.part) {
-		return c.replica.parts[p.part].fenced.Load()
+		return c.replica.FencedRoot(p.part)
 	}
 	return c.replica.rootOf(p.part)
 }

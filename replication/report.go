@@ -217,13 +217,13 @@ func (c *Core) sendReport(to ring.NodeID) {
 	}
 	r := &c.reports.own
 	r.disk, r.stored, r.flags = c.cfg.Disk, c.stored, ring.Features<<reportsLevel
-	if c.replica.hints.total.Load() > 0 {
+	if c.replica.Hints().Total() > 0 {
 		r.flags |= reportsHints
 	}
 	if c.lost {
 		r.flags |= reportsFresh
 	}
-	if c.replica.hasCold {
+	if c.replica.HasRemoteTables() {
 		r.flags |= reportsTier
 	}
 	c.send(to, ClassRequest, &peerMessage{kind: peerReport, body: r.appendTo(nil)})

@@ -206,7 +206,7 @@ func (c *Core) Ring() wire.Ring {
 		index[m.ID] = i
 		rm := wire.RingMember{ID: m.ID, Addr: cmp.Or(m.ClientAddr, m.Addr), Zone: m.Zone,
 			Weight: max(m.Weight, 1), State: c.verdict(m.ID).String(), Connected: m.ID == c.self,
-			Incarnation: c.incarnationOf(m.ID), Hints: c.replica.hints.of(m.ID.Number())}
+			Incarnation: c.incarnationOf(m.ID), Hints: c.replica.Hints().of(m.ID.Number())}
 		rm.Twins = c.twinsOf(m.ID)
 		if l := c.links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.up, l.standing == refusing

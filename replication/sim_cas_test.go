@@ -276,7 +276,7 @@ func (a *atomics) differ(s *simulation) string {
 			case isOwner && o.Digest() != first.Digest():
 				return fmt.Sprintf("R7: %s and %s differ in %s: %s and %s", owners[0], n.id, key,
 					describeObject(first), describeObject(o))
-			case isOwner && !n.replica.parts[part].owner.isWhole.Load():
+			case isOwner && !n.replica.CanVote(part):
 				return fmt.Sprintf("R7: %s does not vote about %s", n.id, key)
 			}
 		}

@@ -101,7 +101,7 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 // written notes one write of w. S4: no dot twice.
 func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWritten {
 	key := string(one.Key)
-	actor := version.MakeActor(n.id.Number(), n.replica.incarnation.Load())
+	actor := version.MakeActor(n.id.Number(), n.replica.Incarnation())
 	x := &simWritten{key: key, made: k.sim.net.Now(), place: n.core.place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
 		expires: one.Expires, outcast: n.lost, kept: map[ring.NodeID][]uint32{}}

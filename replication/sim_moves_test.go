@@ -237,7 +237,7 @@ func (s *simulation) bearsLoss() bool {
 			if len(c.place.Owners(part)) < 3 {
 				return false
 			}
-			if s.setup.cas && c.place.Owns(n.id, part) && !n.replica.parts[part].owner.isWhole.Load() {
+			if s.setup.cas && c.place.Owns(n.id, part) && !n.replica.CanVote(part) {
 				return false
 			}
 		}

@@ -258,7 +258,8 @@ func (n *simNode) start() {
 	if err != nil {
 		panic(err)
 	}
-	if n.replica.hasCold = n.sim.setup.cold; n.replica.hasCold && n.disk.cold == nil {
+	Inspect(n.replica).SetStore(n.disk, n.sim.setup.cold)
+	if n.sim.setup.cold && n.disk.cold == nil {
 		n.disk.cold = &simTier{here: map[string]bool{}, figures: n.sim.figures}
 	}
 	n.replica.takeTrees(&life)

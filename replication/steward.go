@@ -153,7 +153,7 @@ func (c *Core) view() ring.View {
 		},
 		KeepsHints: func(id ring.NodeID) bool {
 			if id == c.self {
-				return c.replica.hints.total.Load() > 0
+				return c.replica.Hints().Total() > 0
 			}
 			r := c.reportOf(id)
 			return r == nil || r.flags&reportsHints != 0

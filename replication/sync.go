@@ -208,7 +208,7 @@ func (c *Core) syncMessage(from ring.NodeID, m *peerMessage) {
 // owes reports whether a node is being given what it missed: what differs until then is on its way.
 func (c *Core) owes(id ring.NodeID) bool {
 	h := c.handoff[id]
-	if h == nil || c.replica.hints.of(id.Number()) == 0 {
+	if h == nil || c.replica.Hints().of(id.Number()) == 0 {
 		return false
 	}
 	last := max(h.progress, c.link(id).since)
@@ -389,7 +389,7 @@ func (c *Core) leaveOut(id uint64, part ring.Partition) {
 // push sends objects, as many as the node takes: what is left out differs in the next round too.
 func (c *Core) push(to ring.NodeID, entries []entry, gen uint64) {
 	entries = slices.DeleteFunc(entries, func(e entry) bool {
-		return c.isLinearizable(e.key) && !c.replica.parts[e.part].owner.isWhole.Load()
+		return c.isLinearizable(e.key) && !c.replica.CanVote(e.part)
 	})
 	if n := c.takes(to); n < len(entries) {
 		from := c.cfg.Rand.IntN(len(entries) - n + 1) // one that it never takes is not all

@@ -57,7 +57,7 @@ func (s *syncer) loop(ctx context.Context) {
 		if len(batch) == 0 {
 			continue
 		}
-		err := s.c.replica.store.Sync(s.durability)
+		err := s.c.replica.Store().Sync(s.durability)
 		events = events[:0]
 		for _, w := range batch {
 			w.Result.Err, w.Result.Durable = err, true

@@ -67,10 +67,11 @@ func (n *treesNode) build() {
 	for _, part := range n.core.sync.unbuilt {
 		all = append(all, entry{part: part})
 	}
-	if err := n.replica.build(all); err != nil {
-		n.t.Fatal(err)
+	w := &Work{Kind: WorkBuild, Entries: all}
+	if n.replica.Do(w); w.Result.Err != nil {
+		n.t.Fatal(w.Result.Err)
 	}
-	if err := n.replica.store.Sync(lsm.Sync); err != nil {
+	if err := n.replica.Store().Sync(lsm.Sync); err != nil {
 		n.t.Fatal(err)
 	}
 }
@@ -78,7 +79,7 @@ func (n *treesNode) build() {
 // check compares trees, and where there are all, the list of deleted keys, with the objects.
 func (n *treesNode) check() {
 	n.t.Helper()
-	made, _ := treesOf(n.replica.store)
+	made, _ := treesOf(n.replica.Store())
 	all := true
 	for _, part := range n.place.Owned("n1") {
 		got, _ := n.replica.treeOf(part)
@@ -90,7 +91,7 @@ func (n *treesNode) check() {
 			n.t.Fatalf("the tree of partition %d is not that of its objects", part)
 		}
 	}
-	it := n.replica.store.Iter(ObjectKeys())
+	it := n.replica.Store().Iter(ObjectKeys())
 	defer it.Close()
 	for all && it.Next() {
 		part, key, _ := ObjectKey(it.Key())
@@ -98,8 +99,8 @@ func (n *treesNode) check() {
 		if err != nil {
 			n.t.Fatal(err)
 		}
-		listed, err := isThere(n.replica.store, deletedKey(part, key))
-		if err != nil || o.Deleted() && n.replica.collects(part) && !listed {
+		listed, err := isThere(n.replica.Store(), deletedKey(part, key))
+		if err != nil || o.Deleted() && Inspect(n.replica).CollectsTombstones(part) && !listed {
 			n.t.Fatalf("%s is deleted and not listed: %v", key, err)
 		}
 	}
@@ -202,7 +203,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 		"a stop and a crash": func(n *treesNode) outcome { n.close(); n.crash(); return taken },
 		"a crash":            func(n *treesNode) outcome { n.crash(); return taken },
 		"another incarnation, and a crash": func(n *treesNode) outcome {
-			if err := n.replica.raise(n.replica.incarnation.Load() + 5); err != nil {
+			if err := Inspect(n.replica).RaiseIncarnation(n.replica.Incarnation() + 5); err != nil {
 				n.t.Fatal(err)
 			}
 			n.write()
@@ -215,7 +216,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			n.open(made)
 			some := n.core.sync.unbuilt[:n.rng.IntN(len(n.core.sync.unbuilt))]
 			for _, part := range some {
-				if err := n.replica.buildTree(part); err != nil {
+				if err := Inspect(n.replica).BuildTree(part); err != nil {
 					n.t.Fatal(err)
 				}
 				n.write()
@@ -298,7 +299,7 @@ func TestDamageHasTreesMadeAnew(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.close()
-	n.damage(binary.BigEndian.AppendUint32(nil, n.replica.since)) // the mark of a partition
+	n.damage(binary.BigEndian.AppendUint32(nil, Inspect(n.replica).TreesSince())) // the mark of a partition
 	n.open(made)
 	for n.db.Metrics().Damaged == 0 { // it is noted a moment after it was met
 		time.Sleep(time.Millisecond)
@@ -332,7 +333,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 			b.Reset()
 		}
 	}
-	b.Put(incarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.incarnation.Load()+1))
+	b.Put(incarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.Incarnation()+1))
 	if err := n.db.Apply(&b, lsm.Sync); err != nil { // as an older version does
 		t.Fatal(err)
 	}

@@ -36,8 +36,8 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 	owed := func(w *Work) *Work { w.Targets = []uint32{ring.NodeID("b").Number()}; return w }
 	lock := func(r *Replica, _ *simDisk) func() {
-		r.parts[part].mu.Lock()
-		return r.parts[part].mu.Unlock
+		Inspect(r).PartitionLock(part).Lock()
+		return Inspect(r).PartitionLock(part).Unlock
 	}
 	busy := func(_ *Replica, d *simDisk) func() {
 		d.refuse = true
@@ -48,11 +48,11 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 		return func() {}
 	}
 	forgot := func(r *Replica, _ *simDisk) func() {
-		r.parts[part].forgot = r.incarnation.Load()
+		Inspect(r).MarkHandedOff(part)
 		return func() {}
 	}
 	sibling := func(r *Replica, _ *simDisk) func() {
-		if r.Do(large(update())); r.parts[part].seq != 1 {
+		if r.Do(large(update())); Inspect(r).LastDotSeq(part) != 1 {
 			t.Fatal("no large value")
 		}
 		return func() {}
@@ -84,11 +84,11 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 				t.Fatal(err)
 			}
 			free := c.block(r, disk)
-			batches, seq, changed := disk.mark(), r.parts[part].seq, r.changed.Load()
+			batches, seq, changed := disk.mark(), Inspect(r).LastDotSeq(part), r.ObjectsWritten()
 			if sync, done := r.TryDo(c.work); done {
 				t.Fatalf("done, sync %v, %v", sync, c.work.Result.Err)
 			}
-			if disk.mark() != batches || r.parts[part].seq != seq || r.changed.Load() != changed {
+			if disk.mark() != batches || Inspect(r).LastDotSeq(part) != seq || r.ObjectsWritten() != changed {
 				t.Error("something was done")
 			}
 			if w := c.work; w.bytes() > tryBytesMax && disk.tries > 0 {

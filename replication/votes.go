@@ -27,7 +27,7 @@ type registered struct {
 // be ready.
 func (c *Core) proposalNumber() uint64 {
 	c.proposals++
-	return uint64(c.replica.incarnation.Load())<<32 | uint64(c.proposals)
+	return uint64(c.replica.Incarnation())<<32 | uint64(c.proposals)
 }
 
 // ballot is what a voter is asked, and what it answers.

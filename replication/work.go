@@ -212,7 +212,7 @@ func (c *Core) newWork() *Work {
 // reuse gives the core the Work of a request back that it has just been told of, if that was the
 // last time. The caller has no other use for it.
 func (c *Core) reuse(w *Work) {
-	isOver := w.Result.Durable || w.Kind == WorkRead && !w.late
+	isOver := w.Result.Durable || w.Kind == WorkRead && !w.AwaitsSync()
 	switch w.For {
 	case forPut, forGet, forPeerWrite, forPeerRead:
 		if isOver && len(c.spare) < spareWorkMax {
@@ -284,3 +284,7 @@ const (
 	forRecords
 	forCopies
 )
+
+// AwaitsSync reports whether the result of w must not be used until the store has been synced,
+// because it may contain objects of a multi-key batch that is not yet durable.
+func (w *Work) AwaitsSync() bool { return w.late }

@@ -1,0 +1,93 @@
+package replication
+
+import "kvd/replication/ring"
+
+// The methods in this file access the in-memory state of a Replica. None of them waits for disk
+// I/O, so the event loop may call them while other goroutines execute Work.
+
+// Store returns the store that holds the replica's data.
+func (r *Replica) Store() Store { return r.store }
+
+// HasRemoteTables reports whether some objects may be in an object store or in a backup that is
+// being restored.
+func (r *Replica) HasRemoteTables() bool { return r.hasCold }
+
+// Placement returns the current assignment of partitions to nodes.
+func (r *Replica) Placement() *ring.Placement { return r.placement.Load() }
+
+// SetPlacement replaces the placement. Work for the previous placement is rejected only after a
+// WorkAdopt has raised the fences of the affected partitions.
+func (r *Replica) SetPlacement(p *ring.Placement) { r.placement.Store(p) }
+
+// Rules returns the current bucket rules. The caller must not modify them.
+func (r *Replica) Rules() *ring.Rules { return r.rules.Load() }
+
+// SetRules replaces the bucket rules.
+func (r *Replica) SetRules(rules ring.Rules) { r.rules.Store(&rules) }
+
+// IsCatchingUp returns the value of the last SetCatchingUp.
+func (r *Replica) IsCatchingUp() bool { return r.behind.Load() }
+
+// SetCatchingUp records whether any partition is still catching up, so that its reads do not count
+// toward a quorum. The flag is for readers that bypass the event loop; Replica does not use it.
+func (r *Replica) SetCatchingUp(catchingUp bool) { r.behind.Store(catchingUp) }
+
+// Incarnation returns the node's current incarnation, which is durable.
+func (r *Replica) Incarnation() uint32 { return r.incarnation.Load() }
+
+// KnownIncarnations returns the latest incarnation of each other node that has written an object
+// stored here, by node number. The caller must not modify the map.
+func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.lives.known.Load() }
+
+// ObjectsWritten returns the number of object writes since the replica was opened.
+func (r *Replica) ObjectsWritten() uint64 { return r.changed.Load() }
+
+// Hints returns the counts of the pending hints.
+func (r *Replica) Hints() *hintCounts { return &r.hints }
+
+// LastChange returns the wall clock time of a partition's last change, in Unix milliseconds.
+func (r *Replica) LastChange(part ring.Partition) int64 {
+	s := &r.parts[part].summed
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.touched
+}
+
+// FencedRoot returns the Merkle root that a partition had when its replicas last changed.
+func (r *Replica) FencedRoot(part ring.Partition) uint64 { return r.parts[part].fenced.Load() }
+
+// ExpectReindex records that a WorkRelist will rebuild the tombstone index of a partition. Until
+// that work succeeds, the partition's Merkle tree is not persisted.
+func (r *Replica) ExpectReindex(part ring.Partition) { r.parts[part].relists.Add(1) }
+
+// CanVote reports whether this node's Paxos acceptor for a partition has complete state.
+func (r *Replica) CanVote(part ring.Partition) bool { return r.parts[part].owner.isWhole.Load() }
+
+// PromisedRound returns the highest Paxos round that this node has promised for a partition.
+func (r *Replica) PromisedRound(part ring.Partition) uint64 {
+	return r.parts[part].owner.promised.Load()
+}
+
+// MarkPromiseDurable records that the promise for a round has been synced.
+func (r *Replica) MarkPromiseDurable(part ring.Partition, round uint64) {
+	r.parts[part].owner.isSynced(round)
+}
+
+// InitGeneration sets the generation of the stored topology. It must be called before any Work.
+func (r *Replica) InitGeneration(generation uint64) { r.voting.line = generation }
+
+// RecoveryFence returns the lowest topology generation that this node may accept, or 0 if no forced
+// recovery is in progress.
+func (r *Replica) RecoveryFence() uint64 { return r.voting.pledge.Load() }
+
+// SetRecoveryFence sets the recovery fence in memory. A WorkPledge persists it.
+func (r *Replica) SetRecoveryFence(generation uint64) { r.voting.pledge.Store(generation) }
+
+// Finish must be called when w has become durable or has failed. If w wrote a multi-key batch, the
+// objects of that batch may then be sent to other nodes.
+func (r *Replica) Finish(w *Work) {
+	if w.unsettled {
+		w.unsettled = false
+		r.unsettled.add(w, -1)
+	}
+}
