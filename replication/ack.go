@@ -12,7 +12,7 @@ func ackOf(err error) ack {
 	if err == nil {
 		return ackOK
 	}
-	if err == errStale {
+	if err == ErrStale {
 		return ackStale
 	}
 	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrSuspended) ||

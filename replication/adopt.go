@@ -20,63 +20,64 @@ import (
 // change a partition any more. So what was accepted for owners of before is there for whoever looks
 // under the new stamp, or was refused.
 
-// errStale refuses work for owners that are others by now. Nothing has changed.
-var errStale = errors.New("the replicas of the partition have changed")
+// ErrStale refuses work for owners that are others by now. Nothing has changed.
+var ErrStale = errors.New("the replicas of the partition have changed")
 
-// adoption is a topology on its way into the store.
-type adoption struct {
-	came  []ring.Partition // of which this node has had nothing before
-	value []byte           // of the register, as it is stored
-	turn  uint64
-	line  uint64
-	epoch uint64
-	place *ring.Placement
+// TopologyUpdate is a topology on its way into the store.
+type TopologyUpdate struct {
+	Gained     []ring.Partition // of which this node has had nothing before
+	Value      []byte           // of the register, as it is stored
+	Version    uint64
+	Generation uint64
+	Epoch      uint64
+	Placement  *ring.Placement
 
-	toReserve bool // the engine has refused it: see reserve.go
+	ToReserve bool // the engine has refused it: see reserve.go
 }
 
-// pass returns when whoever holds a partition at this moment has let go of it.
-func (p *partition) pass() {
+// waitForWriters returns when whoever holds a partition at this moment has let go of it.
+func (p *partition) waitForWriters() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 }
 
-// adopt raises the fences of the partitions whose owners have changed and stores the topology.
-func (r *Replica) adopt(w *Work) error {
+// applyTopology raises the fences of the partitions whose owners have changed and stores the
+// topology.
+func (r *Replica) applyTopology(w *Work) error {
 	a := w.Adopt
-	if a.toReserve {
+	if a.ToReserve {
 		return r.reserveTopology(a)
 	}
 	if r.isLeaving() {
 		for part := range r.parts {
-			r.parts[part].pass() // who stands in at this moment is done then
+			r.parts[part].waitForWriters() // who stands in at this moment is done then
 		}
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		p, stamp := &r.parts[part], a.place.Stamp(part)
+		p, stamp := &r.parts[part], a.Placement.Stamp(part)
 		if p.fence.Load() >= stamp { // else it is of this change, or of one that is not stored yet
 			continue
 		}
 		p.mu.Lock() // what has begun before is in the store then
 		p.fence.Store(max(p.fence.Load(), stamp))
-		p.fenced.Store(r.rootOf(part))
+		p.fencedRoot.Store(r.Root(part))
 		p.mu.Unlock()
 	}
-	if err := errors.Join(r.isNew(a.came), r.distrustUnlisted()); err != nil {
+	if err := errors.Join(r.startVoting(a.Gained), r.unpersistUnindexedTrees()); err != nil {
 		return err
 	}
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
-	if a.turn <= r.voting.turn {
+	if a.Version <= r.voting.version {
 		return nil
 	}
-	err := saveTopology(r.store, a.value, a.line != r.voting.line)
-	if err == nil && a.epoch > 1 {
-		err = leavePlacement(r.store, a.place)
+	err := SaveTopology(r.store, a.Value, a.Generation != r.voting.generation)
+	if err == nil && a.Epoch > 1 {
+		err = InvalidatePlacement(r.store, a.Placement)
 	}
 	if err == nil {
-		r.voting.turn, r.voting.line = a.turn, a.line
-		growReserve(r.store, len(a.value))
+		r.voting.version, r.voting.generation = a.Version, a.Generation
+		growReserve(r.store, len(a.Value))
 	}
 	return err
 }
@@ -85,7 +86,7 @@ func (r *Replica) adopt(w *Work) error {
 // dropped.
 func (r *Replica) checkStamp(w *Work) {
 	if w.Result.Err == nil && w.Stamp < r.parts[w.Part].fence.Load() {
-		w.Result.Err = errStale
+		w.Result.Err = ErrStale
 	}
 }
 
@@ -97,7 +98,7 @@ func (c *Core) adopt(v register.Value) error {
 	before, t, next := c.place, c.topology, c.place
 	if t != nil {
 		var err error
-		if t, err = topologyOf(v); err != nil {
+		if t, err = DecodeTopology(v); err != nil {
 			return err
 		}
 		if !c.mayFollow(t) {
@@ -152,18 +153,18 @@ func (c *Core) tickStore() {
 }
 
 // adoption is that of the topology in force.
-func (c *Core) adoption() *adoption {
-	return &adoption{value: c.encoded, turn: c.known.Turn, line: c.line(), epoch: c.place.Epoch,
-		place: c.place, came: slices.Clone(c.abstains.came)}
+func (c *Core) adoption() *TopologyUpdate {
+	return &TopologyUpdate{Value: c.encoded, Version: c.known.Turn, Generation: c.line(), Epoch: c.place.Epoch,
+		Placement: c.place, Gained: slices.Clone(c.abstains.came)}
 }
 
 func (c *Core) adopted(w *Work) {
 	switch a := *w.Adopt; {
-	case w.Result.Err != nil && !a.toReserve: // there may be room soon; the fences are up
-		c.storeNext, a.toReserve = c.now.Since+storePause, true
+	case w.Result.Err != nil && !a.ToReserve: // there may be room soon; the fences are up
+		c.storeNext, a.ToReserve = c.now.Since+storePause, true
 		c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: &a})
-	case w.Result.Err == nil && (w.Result.Durable || a.toReserve):
-		c.stored = max(c.stored, w.Adopt.epoch)
+	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
+		c.stored = max(c.stored, w.Adopt.Epoch)
 		c.reports.due, c.steering.due = true, true
 	}
 }
@@ -224,7 +225,7 @@ func (c *Core) followOwners(before *ring.Placement) {
 			c.abstains.came = append(c.abstains.came, part)
 		}
 		if c.place.Writes(c.self, part) && !slices.Contains(c.sync.unbuilt, part) &&
-			!c.cfg.off.trees && c.replica.rootOf(part) == unreadable {
+			!c.cfg.off.trees && c.replica.Root(part) == UnknownRoot {
 			c.sync.unbuilt = append(c.sync.unbuilt, part)
 		}
 		if is[0] == c.self && was[0] != c.self {

@@ -32,43 +32,43 @@ func (c *Core) refusesBatch(op *wire.Op) error {
 	return nil
 }
 
-// unsettled are the keys of batches that are visible and not durable yet.
-type unsettled struct {
-	some atomic.Int64 // batches
-	mu   sync.Mutex
-	keys map[string]int
+// unsyncedKeys are the keys of batches that are visible and not durable yet.
+type unsyncedKeys struct {
+	batches atomic.Int64 // batches
+	mu      sync.Mutex
+	keys    map[string]int
 }
 
 // add notes the keys of a batch, n being 1, or forgets them, n being -1.
-func (u *unsettled) add(w *Work, n int) {
+func (u *unsyncedKeys) add(w *Work, n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.keys == nil {
 		u.keys = make(map[string]int)
 	}
-	for i := range w.keys() {
-		key := string(w.at(i).Key)
+	for i := range w.NumKeys() {
+		key := string(w.KeyAt(i).Key)
 		if u.keys[key] += n; u.keys[key] == 0 {
 			delete(u.keys, key)
 		}
 	}
-	u.some.Add(int64(n))
+	u.batches.Add(int64(n))
 }
 
 // has reports whether a key is among them; nil is any.
-func (u *unsettled) has(key []byte) bool {
-	if u.some.Load() == 0 || key == nil {
-		return u.some.Load() > 0
+func (u *unsyncedKeys) has(key []byte) bool {
+	if u.batches.Load() == 0 || key == nil {
+		return u.batches.Load() > 0
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.keys[string(key)] > 0
 }
 
-// isLate reports whether what w has read, or written beside it, is of a batch that may not be
-// durable yet, and goes to other nodes. Then w has to be synced, and the core is told of it
+// deferIfUnsynced reports whether what w has read, or written beside it, is of a batch that may not
+// be durable yet, and goes to other nodes. Then w has to be synced, and the core is told of it
 // afterwards.
-func (r *Replica) isLate(w *Work) bool {
+func (r *Replica) deferIfUnsynced(w *Work) bool {
 	key := w.Key
 	switch w.Kind {
 	case WorkRead:
@@ -81,10 +81,10 @@ func (r *Replica) isLate(w *Work) bool {
 	default:
 		return false
 	}
-	if w.late = w.Result.Err == nil && r.unsettled.has(key); w.late {
+	if w.awaitsSync = w.Result.Err == nil && r.unsynced.has(key); w.awaitsSync {
 		w.Durability = lsm.Sync
 	}
-	return w.late
+	return w.awaitsSync
 }
 
 // workDone takes in a Work: once if that is all, else when it is visible and when it is durable.

@@ -165,7 +165,7 @@ func (c *Core) busy(part ring.Partition) bool {
 func (c *Core) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(c.sync.differs, resumeAt{id, part})
-		if !c.gaveAll(id, part) && c.replica.rootOf(part) != unreadable {
+		if !c.gaveAll(id, part) && c.replica.Root(part) != UnknownRoot {
 			c.hasAllOf(id, part)
 		}
 	}

@@ -151,7 +151,7 @@ func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
 	for _, n := range owners {
 		n.crash()
 		hints := others[0].replica.Hints()
-		hints.add([]uint32{n.id.Number()}, HintsMax-hints.of(n.id.Number()))
+		hints.Add([]uint32{n.id.Number()}, HintsMax-hints.Of(n.id.Number()))
 	}
 	s.net.Run(s.net.Now() + 20*time.Second)
 	_, err := s.put(others[0], "k", "v", ring.One, false)
@@ -174,7 +174,7 @@ func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 	for i := range ring.Partition(damaged) {
 		for j, value := range [][]byte{good, []byte("damage")} {
 			s.nodes[(int(i)+j)%2].disk.durable.apply(simWrite{
-				key: appendDataKey(nil, i, []byte("x")), value: value})
+				key: AppendDataKey(nil, i, []byte("x")), value: value})
 		}
 	}
 	key := "k"
@@ -217,7 +217,7 @@ func TestAnsweredWritesKeepLittle(t *testing.T) {
 		}
 	}
 	s.net.Run(s.net.Now() + 12*time.Second)
-	if n := a.replica.Hints().of(silent.id.Number()); n != puts || len(a.core.ops) > 0 {
+	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.core.ops) > 0 {
 		t.Errorf("%d hints after %d writes, %d still under way", n, puts, len(a.core.ops))
 	}
 	s.net.Run(s.net.Now() + time.Minute)
@@ -246,7 +246,7 @@ func TestValuesTakenApartFitTogether(t *testing.T) {
 			var replicas []*Replica
 			for _, m := range place.Members {
 				keep := func([]byte) version.Policy { return version.KeepSiblings }
-				r, err := newReplica(m.ID, new(simDisk), place, 1, keep)
+				r, err := Open(m.ID, new(simDisk), place, 1, keep)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -262,7 +262,7 @@ func TestValuesTakenApartFitTogether(t *testing.T) {
 				if !errors.Is(w.Result.Err, wire.ErrTooManySiblings) || taken <= i {
 					t.Fatalf("%d values of %d taken by %d owners, then %v", taken, size, i+1, w.Result.Err)
 				}
-				o, _, err := r.read(part, key)
+				o, _, err := r.Read(part, key)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -180,7 +180,7 @@ func (b *bucketOp) fault(c *Core) error {
 func (b *bucketOp) open(c *Core, fault error) {
 	name, base := b.change.Bucket, b.closed
 	make := func(v register.Value) (register.Value, error) {
-		t, err := topologyOf(v)
+		t, err := DecodeTopology(v)
 		if err == nil && fault == nil && v.Turn != base.Turn {
 			err = errMoved // it may have been open meanwhile
 		}
@@ -190,7 +190,7 @@ func (b *bucketOp) open(c *Core, fault error) {
 		return v, err
 	}
 	c.propose(c.now.Since+steerTime, make, func(c *Core, v register.Value, err error) {
-		after, faulty := topologyOf(v)
+		after, faulty := DecodeTopology(v)
 		switch {
 		case faulty != nil:
 			err = faulty

@@ -10,39 +10,39 @@ import (
 	"kvd/replication/wire"
 )
 
-// policy says what becomes of the writes of a key.
-func (r *Replica) policy(key []byte) version.Policy {
+// Policy says what becomes of the writes of a key.
+func (r *Replica) Policy(key []byte) version.Policy {
 	if p, ok := r.rules.Load().Of(key); ok {
 		return p
 	}
-	return r.given(key)
+	return r.defaultPolicy(key)
 }
 
-// errClosed refuses to write into a bucket that is on its way to another policy. Nothing has
+// ErrBucketClosed refuses to write into a bucket that is on its way to another policy. Nothing has
 // changed, and it takes a moment.
-var errClosed = fmt.Errorf("%w: the rule of the key's bucket is being changed; try again shortly",
+var ErrBucketClosed = fmt.Errorf("%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// holding counts what there is of a bucket.
-func (r *Replica) holding(w *Work) error {
+// countBucket counts what there is of a bucket.
+func (r *Replica) countBucket(w *Work) error {
 	for part := range r.parts {
-		r.parts[part].pass() // what has begun before the bucket was closed is in the store then
+		r.parts[part].waitForWriters() // what has begun before the bucket was closed is in the store then
 	}
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
-		err := r.eachOf(string(w.Key), part, nil, func(key, object []byte) (more bool, err error) {
+		err := r.eachInBucket(string(w.Key), part, nil, func(key, object []byte) (more bool, err error) {
 			o, err := version.DecodeObject(object)
 			if err != nil {
 				return false, fmt.Errorf("%w: partition %d, key %q", err, part, key)
 			}
 			switch {
-			case !r.keeps(part):
+			case !r.retains(part):
 				h.Others++
 			case o.Deleted():
 				h.Deletions++
 			default:
 				h.Keys++
-				h.Such = string(key[:min(len(key), suchMost)])
+				h.Such = string(key[:min(len(key), maxExampleKeyBytes)])
 			}
 			return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
 		})
@@ -53,28 +53,28 @@ func (r *Replica) holding(w *Work) error {
 	return nil
 }
 
-// suchMost bounds the key that is named as an example.
-const suchMost = 64
+// maxExampleKeyBytes bounds the key that is named as an example.
+const maxExampleKeyBytes = 64
 
-// eachOf calls fn with all objects of a bucket in a partition, from a key on, until it wants no
-// more. Those of the bucket without a name lie between the others, which are skipped.
-func (r *Replica) eachOf(bucket string, part ring.Partition, from []byte,
+// eachInBucket calls fn with all objects of a bucket in a partition, from a key on, until it wants
+// no more. Those of the bucket without a name lie between the others, which are skipped.
+func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
-	lower, upper := dataRange(part)
+	lower, upper := DataRange(part)
 	if bucket != "" {
-		lower = appendDataKey(nil, part, []byte(bucket+"/"))
-		upper = after(lower)
+		lower = AppendDataKey(nil, part, []byte(bucket+"/"))
+		upper = PrefixEnd(lower)
 	}
-	if first := appendDataKey(nil, part, from); string(first) > string(lower) {
+	if first := AppendDataKey(nil, part, from); string(first) > string(lower) {
 		lower = first
 	}
 	for lower != nil {
 		it := r.store.Iter(lower, upper)
 		lower = nil
 		for lower == nil && it.Next() {
-			key := it.Key()[dataHeadBytes:]
+			key := it.Key()[DataHeadBytes:]
 			if name := ring.BucketOf(key); string(name) != bucket {
-				lower = after(appendDataKey(nil, part, key[:len(name)+1]))
+				lower = PrefixEnd(AppendDataKey(nil, part, key[:len(name)+1]))
 				break
 			}
 			if more, err := fn(key, it.Value()); !more || err != nil {
@@ -88,16 +88,16 @@ func (r *Replica) eachOf(bucket string, part ring.Partition, from []byte,
 	return nil
 }
 
-// checkKinds refuses a store that has something else than records in a linearizable bucket: a node
-// with a list may have had other rules before its cluster is founded.
-func checkKinds(store Store, rules ring.Rules) error {
+// CheckLinearizableBuckets refuses a store that has something else than records in a linearizable
+// bucket: a node with a list may have had other rules before its cluster is founded.
+func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 	r := Replica{store: store}
 	for _, name := range rules.Buckets() {
 		if rules.Rule(name) != ring.Steady(version.Linearizable) {
 			continue
 		}
 		for part := range ring.Partition(ring.Partitions) {
-			err := r.eachOf(name, part, nil, func(key, object []byte) (more bool, err error) {
+			err := r.eachInBucket(name, part, nil, func(key, object []byte) (more bool, err error) {
 				o, err := version.DecodeObject(object)
 				if _, isRecord := cas.RecordOf(o); err == nil && !isRecord {
 					err = fmt.Errorf("bucket %q cannot be linearizable because it already "+

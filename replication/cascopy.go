@@ -13,32 +13,32 @@ import (
 // and it may have been deleted and forgotten here meanwhile. So pulls leave them out, and what
 // trees find different is sent with what the sender has forgotten by then.
 
-// copies is about records that go from one owner to another.
-type copies struct {
-	gen    uint64     // which the asker knows of
-	pledge cas.Pledge // of who had them, read before they were
-	round  uint64     // complete: which the others have closed
+// RecordTransfer is about records that go from one owner to another.
+type RecordTransfer struct {
+	Gen     uint64     // which the asker knows of
+	Promise cas.Pledge // of who had them, read before they were
+	Round   uint64     // complete: which the others have closed
 }
 
-// records reads a page of the records of a partition, from Lower on. After is where it ends, nil if
-// there is nothing more.
-func (r *Replica) records(w *Work) error {
+// recordPage reads a page of the records of a partition, from Lower on. After is where it ends, nil
+// if there is nothing more.
+func (r *Replica) recordPage(w *Work) error {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
-	pledge := p.owner.pledge
-	pledge.Gen = max(pledge.Gen, w.Copies.gen)
-	p.owner.set(pledge)
+	pledge := p.acceptor.promise
+	pledge.Gen = max(pledge.Gen, w.Copies.Gen)
+	p.acceptor.set(pledge)
 	p.mu.Unlock()
-	w.Copies.pledge = pledge
-	size, mem := 0, arena{}
+	w.Copies.Promise = pledge
+	size, mem := 0, Arena{}
 	return r.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
-		n := len(key) + len(object) + entryMost
-		if size += n; size > pageBytes && len(w.Result.Entries) > 0 {
+		n := len(key) + len(object) + MaxEntryOverhead
+		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
 			w.After, w.Result.More = bytes.Clone(key), true
 			return false, nil
 		}
 		w.Result.Entries = append(w.Result.Entries,
-			entry{part: w.Part, key: mem.copy(key), object: mem.copy(object)})
+			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object)})
 		return true, nil
 	})
 }
@@ -57,7 +57,7 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 		if name != first {
 			start = nil
 		}
-		err := r.eachOf(name, part, start, func(key, object []byte) (more bool, err error) {
+		err := r.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
 			goesOn, err = fn(key, object)
 			return goesOn, err
 		})
@@ -68,12 +68,12 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 	return nil
 }
 
-// takeRecords takes in a page of the records of another owner, and what it has promised.
-func (r *Replica) takeRecords(w *Work) error {
-	return r.inTurns(w, func(entries []entry, b *lsm.Batch) error {
-		o := &r.parts[w.Part].owner
+// receiveRecords takes in a page of the records of another owner, and what it has promised.
+func (r *Replica) receiveRecords(w *Work) error {
+	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		o := &r.parts[w.Part].acceptor
 		if w.Stamp < r.parts[w.Part].fence.Load() {
-			return errStale
+			return ErrStale
 		}
 		last := cas.At(0)
 		changes, err := r.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
@@ -84,78 +84,79 @@ func (r *Replica) takeRecords(w *Work) error {
 			return err
 		}
 		if len(changes) > 0 {
-			if err := r.neglectTree(w.Part); err != nil {
+			if err := r.unpersistTree(w.Part); err != nil {
 				return err
 			}
 		}
-		pledge := o.pledge
-		pledge.Cover(w.Copies.pledge, last)
-		r.putPledge(b, w.Part, &pledge)
+		pledge := o.promise
+		pledge.Cover(w.Copies.Promise, last)
+		r.putPromise(b, w.Part, &pledge)
 		return r.apply(w, b, changes, pledge)
 	})
 }
 
-// takeCopies takes in records that repair has brought. If some are refused because the sender has
-// not heard of deletions that were forgotten here, Gen says how many there were. Without records
-// the sender is one that refused some of this owner's, which go out again with what it says.
-func (r *Replica) takeCopies(w *Work) error {
-	return r.inTurns(w, func(entries []entry, b *lsm.Batch) error {
-		o := &r.parts[w.Part].owner
+// repairRecords takes in records that repair has brought. If some are refused because the sender
+// has not heard of deletions that were forgotten here, Gen says how many there were. Without
+// records the sender is one that refused some of this owner's, which go out again with what it
+// says.
+func (r *Replica) repairRecords(w *Work) error {
+	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		o := &r.parts[w.Part].acceptor
 		if w.Stamp < r.parts[w.Part].fence.Load() {
-			return errStale
+			return ErrStale
 		}
-		pledge := o.pledge
+		pledge := o.promise
 		if !pledge.Whole {
 			return nil
 		}
 		if len(entries) == 0 {
-			pledge.Gen = max(pledge.Gen, w.Copies.pledge.Gen)
+			pledge.Gen = max(pledge.Gen, w.Copies.Promise.Gen)
 			o.set(pledge)
 			return nil
 		}
 		changes, err := r.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
-			return pledge.Copy(rec, w.Copies.pledge.Gen, have)
+			return pledge.Copy(rec, w.Copies.Promise.Gen, have)
 		})
-		if len(changes) < len(entries) && w.Copies.pledge.Gen < pledge.Gen {
+		if len(changes) < len(entries) && w.Copies.Promise.Gen < pledge.Gen {
 			w.Result.Gen = pledge.Gen
 		}
 		if err != nil || len(changes) == 0 {
 			return err
 		}
-		r.putPledge(b, w.Part, &pledge)
+		r.putPromise(b, w.Part, &pledge)
 		return r.apply(w, b, changes, pledge)
 	})
 }
 
 // mergeRecords puts into b those entries that are to take the place of what is here.
-func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []entry,
+func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
-		if r.policy(e.key) != version.Linearizable {
-			return nil, errClosed // one of both does not know yet that the bucket has changed
+		if r.Policy(e.Key) != version.Linearizable {
+			return nil, ErrBucketClosed // one of both does not know yet that the bucket has changed
 		}
-		theirs, err := version.DecodeObject(e.object)
+		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {
 			return nil, err
 		}
-		rec, err := recordOf(theirs, e.key)
+		rec, err := RecordOf(theirs, e.Key)
 		if err != nil {
 			return nil, err
 		}
-		old, _, err := r.read(w.Part, e.key)
+		old, _, err := r.Read(w.Part, e.Key)
 		if err != nil {
 			return nil, err
 		}
-		have, err := recordOf(old, e.key)
+		have, err := RecordOf(old, e.Key)
 		if err != nil {
 			return nil, err
 		}
 		if !isTaken(&rec, have.At) {
 			continue
 		}
-		b.Put(dataKey(w.Part, e.key), e.object)
-		r.list(b, w.Part, e.key, &old, &theirs)
-		changes = append(changes, change{key: e.key, old: old, next: theirs})
+		b.Put(DataKey(w.Part, e.Key), e.Object)
+		r.updateIndexes(b, w.Part, e.Key, &old, &theirs)
+		changes = append(changes, change{key: e.Key, old: old, next: theirs})
 	}
 	return changes, nil
 }
@@ -164,86 +165,86 @@ func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []entry,
 // cover that was not completed, may have been deleted and forgotten elsewhere.
 func (r *Replica) dropRecords(w *Work) error {
 	err := r.eachRecord(w.Part, nil, func(key, _ []byte) (bool, error) {
-		w.Entries = append(w.Entries, entry{key: bytes.Clone(key)})
+		w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
 		return true, nil
 	})
 	if err != nil || len(w.Entries) == 0 {
 		return err
 	}
-	return r.inTurns(w, func(entries []entry, b *lsm.Batch) error {
-		pledge := r.parts[w.Part].owner.pledge
+	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		pledge := r.parts[w.Part].acceptor.promise
 		if pledge.Whole {
-			return errStale
+			return ErrStale
 		}
-		r.putPledge(b, w.Part, &pledge) // it may be in the store that this owner votes
+		r.putPromise(b, w.Part, &pledge) // it may be in the store that this owner votes
 		var changes []change
 		for _, e := range entries {
-			old, _, err := r.read(w.Part, e.key)
+			old, _, err := r.Read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
 			none := version.Object{}
-			b.Delete(dataKey(w.Part, e.key))
-			r.list(b, w.Part, e.key, &old, &none)
-			changes = append(changes, change{key: e.key, old: old, next: none})
+			b.Delete(DataKey(w.Part, e.Key))
+			r.updateIndexes(b, w.Part, e.Key, &old, &none)
+			changes = append(changes, change{key: e.Key, old: old, next: none})
 		}
 		return r.apply(w, b, changes, pledge)
 	})
 }
 
-// complete has this owner vote, with all that others had when they closed a round.
-func (r *Replica) complete(w *Work) error {
+// completeRecovery has this owner vote, with all that others had when they closed a round.
+func (r *Replica) completeRecovery(w *Work) error {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if w.Stamp < p.fence.Load() {
-		return errStale
+		return ErrStale
 	}
-	pledge := p.owner.pledge
-	pledge.Complete(w.Copies.round)
+	pledge := p.acceptor.promise
+	pledge.Complete(w.Copies.Round)
 	var b lsm.Batch
-	r.putPledge(&b, w.Part, &pledge)
+	r.putPromise(&b, w.Part, &pledge)
 	if err := r.store.Apply(&b); err != nil {
 		return err
 	}
 	return nil // it does not vote before that is durable: see votes
 }
 
-// votes has this owner vote from now on.
-func (r *Replica) votes(w *Work) {
+// EnableVoting has this owner vote from now on.
+func (r *Replica) EnableVoting(w *Work) {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	pledge := p.owner.pledge
-	pledge.Complete(w.Copies.round)
-	p.owner.set(pledge)
+	pledge := p.acceptor.promise
+	pledge.Complete(w.Copies.Round)
+	p.acceptor.set(pledge)
 }
 
-// isNew has this owner vote for partitions that were given to it: it has never voted there for
-// their present owners.
-func (r *Replica) isNew(parts []ring.Partition) error {
+// startVoting has this owner vote for partitions that were given to it: it has never voted there
+// for their present owners.
+func (r *Replica) startVoting(parts []ring.Partition) error {
 	for _, part := range parts {
-		if err := r.beginsToVote(part); err != nil {
+		if err := r.startVotingIn(part); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (r *Replica) beginsToVote(part ring.Partition) error {
+func (r *Replica) startVotingIn(part ring.Partition) error {
 	p := &r.parts[part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	pledge := p.owner.pledge
+	pledge := p.acceptor.promise
 	if pledge.Whole {
 		return nil
 	}
 	pledge.Whole = true
 	var b lsm.Batch
-	r.putPledge(&b, part, &pledge)
+	r.putPromise(&b, part, &pledge)
 	err := r.store.Apply(&b)
 	if err == nil {
-		p.owner.set(pledge)
+		p.acceptor.set(pledge)
 	}
 	return err
 }

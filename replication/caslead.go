@@ -22,7 +22,7 @@ type casState struct {
 func (c *Core) initCas() {
 	c.leads, c.holders = make(map[ring.Partition]*leadOp), make(map[ring.Partition]ring.NodeID)
 	c.abstains.ops = make(map[ring.Partition]*coverOp)
-	c.replica.hasDisk(c.cfg.Disk)
+	c.replica.SetDisk(c.cfg.Disk)
 }
 
 // leadOp is this node as the holder of a partition, or as one that wants to be: the shell around a
@@ -165,7 +165,7 @@ func (l *leadOp) send(c *Core, s *cas.Send) {
 // doAnswer has this node answer a holder.
 func (c *Core) doAnswer(from ring.NodeID, part ring.Partition, m cas.Message) {
 	c.do(&Work{Kind: WorkAnswer, For: forCas, From: from, Part: part, Key: m.Key,
-		Question: &question{asked: m}})
+		Question: &PaxosRequest{Request: m}})
 }
 
 // casMessage is for messages about the keys of linearizable buckets.
@@ -221,29 +221,29 @@ func (c *Core) questionMessage(from ring.NodeID, m *peerMessage) {
 func (c *Core) hasAnswered(w *Work) {
 	q := w.Question
 	switch err := w.Result.Err; {
-	case err == errStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
+	case err == ErrStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
 		return
 	case err != nil:
 		if l := c.leads[w.Part]; l != nil && w.From == c.self {
 			l.lead.Failure = err
 		}
-		q.answer = cas.Message{Kind: q.asked.Kind + 1, Verdict: cas.Failed, Round: q.asked.Round,
-			ID: q.asked.ID, Key: q.asked.Key}
-	case q.isBinding && !w.Result.Durable:
+		q.Response = cas.Message{Kind: q.Request.Kind + 1, Verdict: cas.Failed, Round: q.Request.Round,
+			ID: q.Request.ID, Key: q.Request.Key}
+	case q.NeedsSync && !w.Result.Durable:
 		return
 	}
 	if w.Result.Durable {
-		c.replica.MarkPromiseDurable(w.Part, q.answer.Last)
+		c.replica.MarkPromiseDurable(w.Part, q.Response.Last)
 	}
-	if q.asked.Holder == cas.Closed {
+	if q.Request.Holder == cas.Closed {
 		delete(c.holders, w.Part) // whoever decided does so no more
 	}
 	if w.From == c.self {
-		c.tookAnswer(c.self, w.Part, &q.answer)
+		c.tookAnswer(c.self, w.Part, &q.Response)
 		return
 	}
 	c.send(w.From, ClassRequest, &peerMessage{kind: peerCas, part: w.Part,
-		body: q.answer.AppendTo(nil)})
+		body: q.Response.AppendTo(nil)})
 }
 
 func (c *Core) tookAnswer(from ring.NodeID, part ring.Partition, m *cas.Message) {

@@ -210,8 +210,8 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 	part := ring.PartitionOf(key)
 	take := func(n *simNode, rec cas.Record) {
 		o := rec.Object()
-		w := &Work{Kind: WorkTakeCopies, Part: part, Copies: new(copies), Stamp: math.MaxUint64,
-			Entries: []entry{{part: part, key: key, object: o.AppendTo(nil)}}}
+		w := &Work{Kind: WorkTakeCopies, Part: part, Copies: new(RecordTransfer), Stamp: math.MaxUint64,
+			Entries: []Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
 		if n.core.replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
@@ -223,7 +223,7 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
 	for _, n := range s.nodes {
-		if rec, err := recordOf(n.disk.live.object(part, key), key); err != nil || rec.At != cas.EndOf(5) {
+		if rec, err := RecordOf(n.disk.live.object(part, key), key); err != nil || rec.At != cas.EndOf(5) {
 			t.Errorf("%s has the record of %v, %v", n.id, rec.At, err)
 		}
 	}
@@ -298,8 +298,8 @@ func TestMovedKeysLeaveNoTimes(t *testing.T) {
 	s.net.Run(s.net.Now() + 20*time.Minute)
 	for _, n := range s.nodes {
 		for _, w := range n.disk.live {
-			if w.key[0] == expiryPrefix {
-				t.Errorf("%s still has %q", n.id, w.key[expiryHeadBytes:])
+			if w.key[0] == ExpiryPrefix {
+				t.Errorf("%s still has %q", n.id, w.key[ExpiryHeadBytes:])
 			}
 		}
 	}

@@ -117,12 +117,12 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	switch {
 	case err != nil:
 	case place.Epoch > 1 && topology != nil:
-		err = leavePlacement(store, place)
+		err = InvalidatePlacement(store, place)
 	case place.Epoch == 1 && o.Placement != nil: // the list counts until the first change
-		err = claimPlacement(store, o.Placement)
+		err = ClaimPlacement(store, o.Placement)
 	}
 	if err == nil && (o.Topology != nil || known.Turn == 1 && len(place.Members) == 1) {
-		err = saveTopology(store, known.AppendTo(nil), false) // it may be stopped before the next
+		err = SaveTopology(store, known.AppendTo(nil), false) // it may be stopped before the next
 	}
 	if err != nil {
 		return nil, err
@@ -131,20 +131,20 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	life, err := beginLife(store, last, db.ID(), time.Now().UnixMilli())
+	life, err := BeginIncarnation(store, last, db.ID(), time.Now().UnixMilli())
 	if err != nil {
 		return nil, err
 	}
-	copied, err := isCopiedWhileFresh(store, life, disk)
+	copied, err := IsCopiedWhileCatchingUp(store, life, disk)
 	if err != nil {
 		return nil, err
 	}
-	r, err := newReplica(o.Self, store, place, life.incarnation, o.Policy)
+	r, err := Open(o.Self, store, place, life.Incarnation, o.Policy)
 	if err != nil {
 		return nil, err
 	}
-	r.takeTrees(&life)
-	if last > 0 && len(life.trees) == 0 {
+	r.RestoreTrees(&life)
+	if last > 0 && len(life.Trees) == 0 {
 		o.Logger.Info("reading all objects once to rebuild the Merkle trees")
 	}
 	seed := new(maphash.Hash).Sum64()
@@ -157,8 +157,8 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.followed.told = place.Members
 	c.core = NewCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
-		Incarnation: life.incarnation, Fresh: life.fresh, Empty: life.empty,
-		Behind: life.behind, copied: copied,
+		Incarnation: life.Incarnation, Fresh: life.Fresh, Empty: life.Empty,
+		Behind: life.CatchingUp, copied: copied,
 		Rand: rand.New(rand.NewPCG(seed, seed>>32)), Policy: o.Policy,
 		Requests: c.requestTimes, off: o.off}, r)
 	c.node.cluster, c.node.health = c.Ring, c.health
@@ -255,9 +255,9 @@ func (c *Cluster) watchDamage(ctx context.Context) {
 	}
 }
 
-// trustTrees has the next start take the trees, unless something is damaged.
+// SetTreesTrusted has the next start take the trees, unless something is damaged.
 func (c *Cluster) trustTrees() {
-	if err := c.replica.trustTrees(c.node.db.Metrics().Damaged == 0); err != nil {
+	if err := c.replica.SetTreesTrusted(c.node.db.Metrics().Damaged == 0); err != nil {
 		c.options.Logger.Warn("cannot record whether the stored Merkle trees are valid for the "+
 			"next start", "error", err)
 	}
@@ -404,13 +404,13 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	}
 	part, place := ring.PartitionOf(op.Key), c.placement()
 	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
-		c.replica.policy(op.Key) == version.Linearizable {
+		c.replica.Policy(op.Key) == version.Linearizable {
 		return dst, false
 	}
 	start := time.Now()
 	room := readRooms.Get().(*[readRoomBytes]byte)
 	defer readRooms.Put(room)
-	o, _, done, err := c.replica.tryRead(room[:0], part, op.Key)
+	o, _, done, err := c.replica.TryReadInto(room[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // what reads a disk is for Call, and another replica may do better
 	}

@@ -257,7 +257,7 @@ func TestClusterServesWithOneOwnerAway(t *testing.T) {
 	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
 		owed := 0
 		for _, n := range l.nodes[:2] {
-			owed += n.replica.Hints().of(ring.NodeID("n3").Number())
+			owed += n.replica.Hints().Of(ring.NodeID("n3").Number())
 		}
 		if owed == 0 {
 			break
@@ -268,7 +268,7 @@ func TestClusterServesWithOneOwnerAway(t *testing.T) {
 	}
 	for i := range 200 {
 		key := fmt.Append(nil, "k", i)
-		o, _, err := l.nodes[2].replica.read(ring.PartitionOf(key), key)
+		o, _, err := l.nodes[2].replica.Read(ring.PartitionOf(key), key)
 		if err != nil || len(o.Values()) != 1 {
 			t.Fatalf("%s has %v, %v", key, o, err)
 		}
@@ -411,9 +411,9 @@ func TestRootsWaitForNoWrite(t *testing.T) {
 	defer mu.Unlock()
 	done := make(chan struct{})
 	go func() {
-		r.rootOf(ring.PartitionOf([]byte("k")))
-		r.treeOf(ring.PartitionOf([]byte("k")))
-		r.objects()
+		r.Root(ring.PartitionOf([]byte("k")))
+		r.Tree(ring.PartitionOf([]byte("k")))
+		r.ObjectCount()
 		close(done)
 	}()
 	select {
@@ -436,13 +436,13 @@ func TestClusterRefusesForeignData(t *testing.T) {
 		t.Fatal(err)
 	}
 	// Keys that a cluster would use are a user's here.
-	if err := db.Put(identityKey, []byte("n1"), lsm.Sync); err != nil {
+	if err := db.Put(IdentityKey, []byte("n1"), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	if err := CheckUnowned(db); err != nil {
 		t.Error(err)
 	}
-	if err := db.Delete(identityKey, lsm.Sync); err != nil {
+	if err := db.Delete(IdentityKey, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	var wrong *IdentityError

@@ -33,7 +33,7 @@ func scanned(t *testing.T, more ...client.Pair) (context.Context, *localCluster,
 // wants, or until its caller takes time: a scan once read 16 partitions at a time for a few pairs,
 // and each of them as a whole before it gave any.
 func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
-	large := bytes.Repeat([]byte{'v'}, pageBytes/4)
+	large := bytes.Repeat([]byte{'v'}, PageBytes/4)
 	var pairs []client.Pair
 	for i := range 40 { // ten pages or more, in one partition
 		pairs = append(pairs, client.Pair{Key: fmt.Appendf(nil, "{large}%02d", i), Value: large})
@@ -105,14 +105,14 @@ func TestScansShareWhatIsReadAhead(t *testing.T) {
 
 func TestArena(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	var a arena
+	var a Arena
 	var want, got [][]byte
 	for i := range 200 {
 		b := bytes.Repeat([]byte{byte(i)}, r.IntN(2000))
 		if i == 100 {
 			b = bytes.Repeat([]byte{'l'}, 3*lastChunkBytes)
 		}
-		want, got = append(want, b), append(got, a.copy(b))
+		want, got = append(want, b), append(got, a.Copy(b))
 	}
 	for i := range want {
 		if !bytes.Equal(got[i], want[i]) || cap(got[i]) != len(got[i]) {

@@ -223,7 +223,7 @@ func TestClusterWithColdData(t *testing.T) {
 		for _, n := range l.nodes {
 			made, _ := treesOf(n.replica.Store())
 			for part := range ring.Partition(ring.Partitions) {
-				if n.replica.rootOf(part) != cmp.Or(made[part], new(ring.Tree)).Root() {
+				if n.replica.Root(part) != cmp.Or(made[part], new(ring.Tree)).Root() {
 					t.Fatalf("the tree of partition %d is not that of its objects", part)
 				}
 			}
@@ -262,19 +262,19 @@ func (awayStore) TryGet(dst, _ []byte) ([]byte, bool, error) { return dst, false
 // Whoever waited for the object store kept all writes of the partition waiting.
 func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	disk, key := new(simDisk), []byte("k")
-	r, err := newReplica("n1", disk, simPlacement(3, 3, 0), 1,
+	r, err := Open("n1", disk, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.Do(&Work{Kind: WorkUpdate, Key: key, Blind: true, Tombstone: true})
 	var b lsm.Batch
-	b.Put(expiryKey(1, 0, key), nil)
+	b.Put(ExpiryKey(1, 0, key), nil)
 	if err := disk.Apply(&b); err != nil {
 		t.Fatal(err)
 	}
 	Inspect(r).SetStore(awayStore{disk, t, r}, true)
-	entries := []entry{{key: key}}
+	entries := []Entry{{Key: key}}
 	for _, w := range []*Work{
 		{Kind: WorkUpdate, Key: key, Blind: true},
 		{Kind: WorkMerge, Key: key},
@@ -283,19 +283,19 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 		{Kind: WorkCheck, Entries: entries},
 		{Kind: WorkDrop, Entries: entries},
 		{Kind: WorkRelist},
-		{Kind: WorkTakeRecords, Entries: entries, Copies: new(copies)},
-		{Kind: WorkTakeCopies, Entries: entries, Copies: new(copies)},
+		{Kind: WorkTakeRecords, Entries: entries, Copies: new(RecordTransfer)},
+		{Kind: WorkTakeCopies, Entries: entries, Copies: new(RecordTransfer)},
 		{Kind: WorkDropRecords, Entries: entries},
 	} {
 		if r.Do(w); !errors.Is(w.Result.Err, lsm.ErrTierAway) {
 			t.Errorf("kind %d: %v", w.Kind, w.Result.Err)
 		}
 	}
-	empty := &Work{Kind: WorkEmpty, Due: dueBy(time.Hour.Milliseconds(), false), Limit: emptyMost}
+	empty := &Work{Kind: WorkEmpty, Due: NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}
-	if _, err := disk.Get(nil, expiryKey(1, 0, key)); err != nil {
+	if _, err := disk.Get(nil, ExpiryKey(1, 0, key)); err != nil {
 		t.Errorf("what cannot be emptied yet is not tried again: %v", err)
 	}
 }

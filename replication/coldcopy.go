@@ -31,24 +31,24 @@ func isCold(it StoreIter) bool {
 	return knows && c.IsCold()
 }
 
-// isBehindMarks reports whether pulls have to wait for the object store.
-func (r *Replica) isBehindMarks() bool {
+// isTieringBacklogged reports whether pulls have to wait for the object store.
+func (r *Replica) isTieringBacklogged() bool {
 	s, isTiered := r.store.(tieredStore)
-	return isTiered && r.hasCold && s.IsBehindMarks()
+	return isTiered && r.hasRemote && s.IsBehindMarks()
 }
 
 // markCold tells the store of the runs of a page that it has taken.
-func (r *Replica) markCold(part ring.Partition, runs []coldRun) {
+func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
 	s, isTiered := r.store.(tieredStore)
 	if !isTiered {
 		return
 	}
 	for _, run := range runs {
-		_, upper := dataRange(part)
-		if len(run.upper) > 0 {
-			upper = dataKey(part, run.upper)
+		_, upper := DataRange(part)
+		if len(run.Upper) > 0 {
+			upper = DataKey(part, run.Upper)
 		}
-		s.MarkCold(dataKey(part, run.lower), upper, run.bytes)
+		s.MarkCold(DataKey(part, run.Lower), upper, run.Bytes)
 	}
 }
 
@@ -61,21 +61,21 @@ func (c *Core) tellsCold(w *Work) bool {
 }
 
 // coldBits has a bit for each entry, from the lowest one of the first byte on: 1 if it is cold.
-func coldBits(entries []entry) []byte {
+func coldBits(entries []Entry) []byte {
 	bits := make([]byte, (len(entries)+7)/8)
 	for i := range entries {
-		if entries[i].cold {
+		if entries[i].Remote {
 			bits[i/8] |= 1 << (i % 8)
 		}
 	}
 	return bits
 }
 
-// coldRun is keys of a partition from lower up to upper, which is empty at its end, and about how
-// many bytes their objects have.
-type coldRun struct {
-	lower, upper []byte
-	bytes        int
+// RemoteRange is keys of a partition from lower up to upper, which is empty at its end, and about
+// how many bytes their objects have.
+type RemoteRange struct {
+	Lower, Upper []byte
+	Bytes        int
 }
 
 // A run ends once objects of the other kind lead by twice runBound bytes. Each run becomes a table,
@@ -95,7 +95,7 @@ type runFinder struct {
 }
 
 // page takes in the next page, and returns the runs, or pieces of them, that are certain by now.
-func (f *runFinder) page(m *peerMessage) (runs []coldRun) {
+func (f *runFinder) page(m *peerMessage) (runs []RemoteRange) {
 	if m.kind != peerPulledCold {
 		return nil
 	}
@@ -105,18 +105,18 @@ func (f *runFinder) page(m *peerMessage) (runs []coldRun) {
 	f.next = bytes.Clone(m.upper)
 	tell := func(upper []byte) {
 		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
-			runs = append(runs, coldRun{f.from, upper, f.bytes})
+			runs = append(runs, RemoteRange{f.from, upper, f.bytes})
 		}
 		f.from, f.bytes = upper, 0
 	}
 	for i := range m.entries {
 		e := &m.entries[i]
-		size, side := len(e.key)+len(e.object), -1
+		size, side := len(e.Key)+len(e.Object), -1
 		if m.body[i/8]>>(i%8)&1 != 0 {
 			side, f.bytes = 1, f.bytes+size
 		}
 		if f.balance == f.side*runBound && side == -f.side {
-			f.turn = bytes.Clone(e.key)
+			f.turn = bytes.Clone(e.Key)
 		}
 		f.balance = max(min(f.balance+side*size, runBound), -runBound)
 		if f.balance != side*runBound {

@@ -34,14 +34,14 @@ func findRuns(r *rand.Rand, n int, isCold, isPlain func(int) bool) (ends []int) 
 		m := peerMessage{kind: peerPulledCold, key: key(from), upper: key(to)}
 		for ; from < to; from++ {
 			m.entries = append(m.entries,
-				entry{key: fmt.Appendf(nil, "%05d", from), object: make([]byte, 1000), cold: isCold(from)})
+				Entry{Key: fmt.Appendf(nil, "%05d", from), Object: make([]byte, 1000), Remote: isCold(from)})
 			if isPlain(from) {
 				m.kind = peerPulled
 			}
 		}
 		m.body = coldBits(m.entries)
 		for _, run := range f.page(&m) {
-			lower, upper := number(run.lower, 0), number(run.upper, n)
+			lower, upper := number(run.Lower, 0), number(run.Upper, n)
 			if last := len(ends) - 1; last >= 0 && ends[last] == lower {
 				ends[last] = upper
 			} else {
@@ -91,7 +91,7 @@ func TestColdRunEndsAtAPlainPage(t *testing.T) {
 // has the same, while the store was away.
 func TestPullBeginsWhileTheStoreIsAway(t *testing.T) {
 	disk := new(simDisk)
-	r, err := newReplica("n1", disk, simPlacement(3, 3, 0), 1,
+	r, err := Open("n1", disk, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
@@ -101,7 +101,7 @@ func TestPullBeginsWhileTheStoreIsAway(t *testing.T) {
 	}
 	disk.cold = &simTier{away: true}
 	for lower, want := range map[string]error{"": nil, "k": lsm.ErrTierAway} {
-		w := &Work{Kind: WorkSums, Lower: []byte(lower), Limit: sumsFirst}
+		w := &Work{Kind: WorkSums, Lower: []byte(lower), Limit: FirstHashes}
 		if r.Do(w); !errors.Is(w.Result.Err, want) {
 			t.Errorf("hashes from %q on: %v", lower, w.Result.Err)
 		}

@@ -33,7 +33,7 @@ type collectState struct {
 type collectRound struct {
 	id      uint64
 	part    ring.Partition
-	entries []entry
+	entries []Entry
 	agreed  []int  // owners that hold the same, for each entry
 	gen     uint64 // the greatest of the owners': see package cas
 	waiting map[ring.NodeID]bool
@@ -183,10 +183,10 @@ func (c *Core) collectMessage(from ring.NodeID, m *peerMessage) {
 }
 
 // keep copies entries out of a message.
-func keep(entries []entry) []entry {
-	all := make([]entry, 0, len(entries))
+func keep(entries []Entry) []Entry {
+	all := make([]Entry, 0, len(entries))
 	for _, e := range entries {
-		e.key = append([]byte(nil), e.key...)
+		e.Key = append([]byte(nil), e.Key...)
 		all = append(all, e)
 	}
 	return all
@@ -216,7 +216,7 @@ func genOf(b []byte) uint64 {
 // passBy ends a question, and the walk goes on behind the partition.
 func (c *Core) passBy(part ring.Partition) {
 	s := &c.collect
-	if next := deletedKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
+	if next := TombstoneKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
 		s.from = next
 	}
 	c.rest()
@@ -246,9 +246,9 @@ func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 }
 
 // count takes in what an owner holds, which it tells in the order of the question.
-func (r *collectRound) count(same []entry) {
+func (r *collectRound) count(same []Entry) {
 	for i := range r.entries {
-		if len(same) > 0 && bytes.Equal(r.entries[i].key, same[0].key) {
+		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
 			r.agreed[i]++
 			same = same[1:]
 		}
@@ -259,11 +259,11 @@ func (r *collectRound) count(same []entry) {
 // notes those on which they have for the first.
 func (c *Core) allAgreed(r *collectRound) {
 	owners := c.place.Owners(r.part)
-	var first, second []entry
+	var first, second []Entry
 	for i, e := range r.entries {
 		switch {
 		case r.agreed[i] < len(owners):
-		case e.agreed:
+		case e.Agreed:
 			second = append(second, e)
 		default:
 			first = append(first, e)

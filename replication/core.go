@@ -249,7 +249,7 @@ func NewCore(cfg Config, r *Replica) *Core {
 		ready:      !cfg.Fresh || len(cfg.Placement.Members) == 1,
 		registered: registered{known: cfg.Known},
 	}
-	c.cfg.Policy = r.policy
+	c.cfg.Policy = r.Policy
 	if cfg.Topology != nil {
 		rules := cfg.Topology.Rules()
 		r.SetRules(rules)

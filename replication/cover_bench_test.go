@@ -39,7 +39,7 @@ func benchReplica(b *testing.B) *Replica {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	r, err := newReplica("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)
@@ -61,7 +61,7 @@ func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total i
 			Dot: version.Dot{Actor: version.MakeActor(7, 1), Seq: uint64(i + 1)}, Stamp: 1 << 56, Value: value,
 		}, version.KeepSiblings).AppendTo(nil)
 		total += len(key) + len(o)
-		batch.Put(dataKey(1, key), o)
+		batch.Put(DataKey(1, key), o)
 		if i%100 == 99 || total >= partBytes {
 			if err := r.Store().Apply(&batch); err != nil {
 				b.Fatal(err)
@@ -76,7 +76,7 @@ func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total i
 }
 
 func copyPartition(b *testing.B, source, newcomer *Replica) (total int) {
-	pages, taken := make(chan []entry, 16), make(chan struct{}, 16)
+	pages, taken := make(chan []Entry, 16), make(chan struct{}, 16)
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
@@ -108,7 +108,7 @@ func copyPartition(b *testing.B, source, newcomer *Replica) (total int) {
 			b.Error(w.Result.Err)
 		}
 		for i := range page {
-			total += len(page[i].key) + len(page[i].object)
+			total += len(page[i].Key) + len(page[i].Object)
 		}
 		taken <- struct{}{}
 	}

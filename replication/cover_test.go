@@ -93,13 +93,13 @@ func (e *exchange) until(most time.Duration, what string, is func() bool) {
 // holds returns the objects that a node has of the partition.
 func (e *exchange) holds(n *simNode) map[string]version.Object {
 	all := map[string]version.Object{}
-	it := n.disk.Iter(dataRange(e.part))
+	it := n.disk.Iter(DataRange(e.part))
 	for it.Next() {
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
 			e.t.Fatal(err)
 		}
-		all[string(it.Key()[dataHeadBytes:])] = o
+		all[string(it.Key()[DataHeadBytes:])] = o
 	}
 	return all
 }

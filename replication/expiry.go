@@ -28,11 +28,11 @@ import (
 //
 //	78 00000001 0005 6b
 const (
-	expiryPrefix    = 'x'
-	expiryHeadBytes = 7
-	minuteMillis    = 60_000
+	ExpiryPrefix    = 'x'
+	ExpiryHeadBytes = 7
+	MinuteMillis    = 60_000
 
-	dueMost, dueBytes = 128 << 10, 4 << 20 // of the index at once
+	maxCursorEntries, maxCursorBytes = 128 << 10, 4 << 20 // of the index at once
 )
 
 const (
@@ -45,16 +45,16 @@ const (
 	emptyLate = time.Minute
 )
 
-// expiryMinute is where the index has a moment; 0 for never.
-func expiryMinute(millis uint64) uint32 {
+// ExpiryMinute is where the index has a moment; 0 for never.
+func ExpiryMinute(millis uint64) uint32 {
 	if millis == 0 {
 		return 0
 	}
-	return uint32((millis-1)/minuteMillis + 1)
+	return uint32((millis-1)/MinuteMillis + 1)
 }
 
-func expiryKey(minute uint32, part ring.Partition, key []byte) []byte {
-	k := append(make([]byte, 0, expiryHeadBytes+len(key)), expiryPrefix)
+func ExpiryKey(minute uint32, part ring.Partition, key []byte) []byte {
+	k := append(make([]byte, 0, ExpiryHeadBytes+len(key)), ExpiryPrefix)
 	k = binary.BigEndian.AppendUint32(k, minute)
 	k = binary.BigEndian.AppendUint16(k, uint16(part))
 	return append(k, key...)
@@ -62,37 +62,37 @@ func expiryKey(minute uint32, part ring.Partition, key []byte) []byte {
 
 // indexExpiry puts into b what a change of an object means for the index.
 func indexExpiry(b *lsm.Batch, part ring.Partition, key []byte, old, next *version.Object) {
-	was, is := expiryMinute(old.NextExpiry()), expiryMinute(next.NextExpiry())
+	was, is := ExpiryMinute(old.NextExpiry()), ExpiryMinute(next.NextExpiry())
 	if was == is {
 		return
 	}
 	if was > 0 {
-		b.Delete(expiryKey(was, part, key))
+		b.Delete(ExpiryKey(was, part, key))
 	}
 	if is > 0 {
-		b.Put(expiryKey(is, part, key), nil)
+		b.Put(ExpiryKey(is, part, key), nil)
 	}
 }
 
-// due is what has ended by a time of day, and what of it is in hand. Much of the index is read at
-// once: for each look the engine sorts its memtable, and for many it keeps that in order, which all
-// writes pay for.
-type due struct {
-	until   int64    // ms since 1970
-	entries [][]byte // of the index
-	next    []byte   // where the index goes on; nil: nowhere
-	byKey   bool     // the objects are in the order of their keys, not of partitions
-	isAway  bool     // an object store is: it was asked, and is not again
+// ExpiryCursor is what has ended by a time of day, and what of it is in hand. Much of the index is
+// read at once: for each look the engine sorts its memtable, and for many it keeps that in order,
+// which all writes pay for.
+type ExpiryCursor struct {
+	Until           int64    // ms since 1970
+	entries         [][]byte // of the index
+	next            []byte   // where the index goes on; nil: nowhere
+	byKey           bool     // the objects are in the order of their keys, not of partitions
+	tierUnreachable bool     // an object store is: it was asked, and is not again
 }
 
-func dueBy(until int64, byKey bool) *due {
-	return &due{until: until, next: []byte{expiryPrefix}, byKey: byKey}
+func NewExpiryCursor(until int64, byKey bool) *ExpiryCursor {
+	return &ExpiryCursor{Until: until, next: []byte{ExpiryPrefix}, byKey: byKey}
 }
 
-func (d *due) isDone() bool { return len(d.entries) == 0 && d.next == nil }
+func (d *ExpiryCursor) IsDone() bool { return len(d.entries) == 0 && d.next == nil }
 
-// take returns the next entries, at most so many, in the order of their objects.
-func (d *due) take(store Store, most int) ([][]byte, error) {
+// NextEntries returns the next entries, at most so many, in the order of their objects.
+func (d *ExpiryCursor) NextEntries(store Store, most int) ([][]byte, error) {
 	if len(d.entries) == 0 && d.next != nil {
 		if err := d.read(store); err != nil {
 			return nil, err
@@ -104,19 +104,19 @@ func (d *due) take(store Store, most int) ([][]byte, error) {
 	return taken, nil
 }
 
-func (d *due) read(store Store) error {
-	it := store.Iter(d.next, expiryKey(uint32(max(d.until, 0)/minuteMillis)+1, 0, nil))
+func (d *ExpiryCursor) read(store Store) error {
+	it := store.Iter(d.next, ExpiryKey(uint32(max(d.Until, 0)/MinuteMillis)+1, 0, nil))
 	var entries [][]byte
 	var next []byte
-	var mem arena
+	var mem Arena
 	for bytes := 0; it.Next(); {
 		k := it.Key()
-		if len(entries) == dueMost || bytes >= dueBytes {
+		if len(entries) == maxCursorEntries || bytes >= maxCursorBytes {
 			next = append(next, k...)
 			break
 		}
-		if bytes += len(k); len(k) > expiryHeadBytes {
-			entries = append(entries, mem.copy(k))
+		if bytes += len(k); len(k) > ExpiryHeadBytes {
+			entries = append(entries, mem.Copy(k))
 		}
 	}
 	err := it.Close()
@@ -128,26 +128,26 @@ func (d *due) read(store Store) error {
 	}
 	if d.byKey { // else a block of a table is read for each object
 		slices.SortFunc(entries, func(a, b []byte) int {
-			return bytes.Compare(a[expiryHeadBytes:], b[expiryHeadBytes:])
+			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
 	}
 	d.entries, d.next = entries, next
 	return nil
 }
 
-// fetch has an object at hand, and reports false if it is in an object store that is away. Then the
-// next walk comes to it: others do not wait for that.
-func (d *due) fetch(store Store, name []byte) bool {
+// Prefetch has an object at hand, and reports false if it is in an object store that is away. Then
+// the next walk comes to it: others do not wait for that.
+func (d *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 	isHere := false
 	if engine, ok := store.(EngineStore); ok {
 		_, isHere, _ = engine.DB.GetHere(nil, name)
 	} else {
 		_, isHere, _ = store.TryGet(nil, name)
 	}
-	if !isHere && !d.isAway {
+	if !isHere && !d.tierUnreachable {
 		_, err := store.Get(nil, name)
-		d.isAway = errors.Is(err, lsm.ErrTierAway)
-		return !d.isAway
+		d.tierUnreachable = errors.Is(err, lsm.ErrTierAway)
+		return !d.tierUnreachable
 	}
 	return isHere
 }
@@ -167,9 +167,9 @@ type emptying struct {
 	next  time.Duration
 	began time.Duration // the turn under way
 	busy  bool
-	due   *due    // nil: all is done
-	done  int64   // up to this minute
-	votes []entry // keys of the last turn that their owners vote on
+	due   *ExpiryCursor // nil: all is done
+	done  int64         // up to this minute
+	votes []Entry       // keys of the last turn that their owners vote on
 }
 
 func (c *Core) nextEmpty() time.Duration {
@@ -185,8 +185,8 @@ func (c *Core) tickEmpty() {
 		return
 	}
 	if c.now.Since < e.began+emptyVotes { // requests would wait behind all the others
-		e.votes = slices.DeleteFunc(e.votes, func(v entry) bool {
-			return !c.isEnding(v.part, v.key)
+		e.votes = slices.DeleteFunc(e.votes, func(v Entry) bool {
+			return !c.isEnding(v.Part, v.Key)
 		})
 		if len(e.votes) > 0 {
 			e.next = c.now.Since + emptyTurn
@@ -195,14 +195,14 @@ func (c *Core) tickEmpty() {
 	}
 	e.next = c.now.Since + emptyEvery
 	until := c.passed()
-	if e.due != nil && until < e.due.until { // a clock was set back
+	if e.due != nil && until < e.due.Until { // a clock was set back
 		e.due = nil
 	}
 	if e.due == nil {
-		if until == 0 || until/minuteMillis == e.done {
+		if until == 0 || until/MinuteMillis == e.done {
 			return
 		}
-		e.due = dueBy(until, false)
+		e.due = NewExpiryCursor(until, false)
 	}
 	e.busy, e.began = true, c.now.Since
 	c.do(&Work{Kind: WorkEmpty, For: forExpiry, Due: e.due, Limit: emptyMost})
@@ -215,60 +215,60 @@ func (c *Core) emptied(w *Work) {
 	c.Counts.Expired += uint64(len(w.Result.Entries))
 	e.votes = w.Result.Ended
 	for _, v := range e.votes {
-		c.endKey(v.part, v.key)
+		c.endKey(v.Part, v.Key)
 	}
 	switch {
 	case w.Result.Err != nil:
 		e.due = nil // there may be room soon
-	case e.due.isDone():
-		e.due, e.done = nil, e.due.until/minuteMillis
+	case e.due.IsDone():
+		e.due, e.done = nil, e.due.Until/MinuteMillis
 	default:
-		late := time.Duration(c.passed()-e.due.until) * time.Millisecond
+		late := time.Duration(c.passed()-e.due.Until) * time.Millisecond
 		e.next = now + emptyPause(now-e.began, late)
 	}
 }
 
-// empty takes away the bytes of some values that are due.
-func (r *Replica) empty(w *Work) error {
-	entries, err := w.Due.take(r.store, w.Limit)
+// purgeExpired takes away the bytes of some values that are due.
+func (r *Replica) purgeExpired(w *Work) error {
+	entries, err := w.Due.NextEntries(r.store, w.Limit)
 	for err == nil && len(entries) > 0 {
-		n, head := 1, entries[0][:expiryHeadBytes]
+		n, head := 1, entries[0][:ExpiryHeadBytes]
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {
 			n++
 		}
-		err = r.emptySome(w, entries[:n])
+		err = r.purgeExpiredChunk(w, entries[:n])
 		entries = entries[n:]
 	}
 	return err
 }
 
-// emptySome empties objects of one partition, which the index has under one minute. The digests of
-// the objects, and so the trees, stay what they are.
-func (r *Replica) emptySome(w *Work, entries [][]byte) error {
-	head := entries[0][:expiryHeadBytes]
-	minute, part := binary.BigEndian.Uint32(head[1:]), partitionOf(head[expiryHeadBytes-2:])
-	if r.hasCold { // what cannot be had stays in the index
+// purgeExpiredChunk empties objects of one partition, which the index has under one minute. The
+// digests of the objects, and so the trees, stay what they are.
+func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
+	head := entries[0][:ExpiryHeadBytes]
+	minute, part := binary.BigEndian.Uint32(head[1:]), DecodePartition(head[ExpiryHeadBytes-2:])
+	if r.hasRemote { // what cannot be had stays in the index
 		entries = slices.DeleteFunc(entries, func(e []byte) bool {
-			return !w.Due.fetch(r.store, dataKey(part, e[expiryHeadBytes:]))
+			return !w.Due.Prefetch(r.store, DataKey(part, e[ExpiryHeadBytes:]))
 		})
 	}
 	p := &r.parts[part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var b lsm.Batch
-	var emptied []entry
+	var emptied []Entry
 	var name, data, object []byte
 	for _, indexed := range entries {
-		e := entry{part: part, key: indexed[expiryHeadBytes:]}
-		name = appendDataKey(name[:0], part, e.key)
+		e := Entry{Part: part, Key: indexed[ExpiryHeadBytes:]}
+		name = AppendDataKey(name[:0], part, e.Key)
 		var err error
 		data, err = r.store.Get(data[:0], name)
-		old, _, err := decodeStored(data, err, part, e.key)
+		old, _, err := decodeStored(data, err, part, e.Key)
 		if err != nil {
 			continue // damage keeps no other value
 		}
-		isIndexed := expiryMinute(old.NextExpiry()) == minute
-		if isIndexed && r.policy(e.key) == version.Linearizable {
+		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
+		if isIndexed && r.Policy(e.Key) == version.Linearizable {
 			w.Result.Ended = append(w.Result.Ended, e) // its owners vote on that
 			continue
 		}
@@ -276,10 +276,10 @@ func (r *Replica) emptySome(w *Work, entries [][]byte) error {
 			b.Delete(indexed)
 			continue
 		}
-		next := old.Emptied(w.Due.until)
+		next := old.Emptied(w.Due.Until)
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
-		r.list(&b, part, e.key, &old, &next)
+		r.updateIndexes(&b, part, e.Key, &old, &next)
 		emptied = append(emptied, e)
 	}
 	if b.Len() == 0 {

@@ -30,9 +30,9 @@ func (s *simulation) left() (indexed, full, all int) {
 		}
 		for _, w := range n.disk.live {
 			switch w.key[0] {
-			case expiryPrefix:
+			case ExpiryPrefix:
 				indexed++
-			case dataPrefix:
+			case DataPrefix:
 				all++
 				if o, err := version.DecodeObject(w.value); err != nil || !o.Deleted() {
 					full++
@@ -255,7 +255,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	oneGoroutine(t)
 	const live, expired = 4000, 100
 	store := &countingStore{Store: new(simDisk)}
-	r, err := newReplica("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -276,8 +276,8 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	}
 	write(live, 0) // one of them was written again
 	store.reads, store.walks = 0, 0
-	w := &Work{Kind: WorkEmpty, Due: dueBy(simWall+2*minuteMillis, false), Limit: 8}
-	for emptied := 0; !w.Due.isDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
+	w := &Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall+2*MinuteMillis, false), Limit: 8}
+	for emptied := 0; !w.Due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
 		if r.Do(w); w.Result.Err != nil || len(w.Result.Entries) == 0 {
 			t.Fatalf("%d emptied, %v", emptied, w.Result.Err)
 		}
@@ -289,7 +289,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 		t.Errorf("the index was read in %d parts", store.walks)
 	}
 	store.reads = 0
-	if r.Do(&Work{Kind: WorkEmpty, Due: dueBy(simWall+2*minuteMillis, false), Limit: emptyMost}); store.reads > 1 {
+	if r.Do(&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall+2*MinuteMillis, false), Limit: emptyMost}); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }
@@ -330,8 +330,8 @@ func (c cutIter) Close() error { return errors.Join(c.StoreIter.Close(), errCut)
 // Damage to the index kept all values, also those that it has before the damage.
 func TestDamagedIndexHasABeginning(t *testing.T) {
 	const minute, values = 1, 100
-	store := cutStore{new(simDisk), expiryKey(minute, ring.Partitions/2, nil)}
-	r, err := newReplica("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	store := cutStore{new(simDisk), ExpiryKey(minute, ring.Partitions/2, nil)}
+	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -344,10 +344,10 @@ func TestDamagedIndexHasABeginning(t *testing.T) {
 		}
 	}
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: dueBy(simWall, false), Limit: 8}); w.Result.Err == nil; {
+	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall, false), Limit: 8}); w.Result.Err == nil; {
 		r.Do(w)
 		emptied += len(w.Result.Entries)
-		if err = w.Result.Err; w.Due.isDone() {
+		if err = w.Result.Err; w.Due.IsDone() {
 			break
 		}
 	}
@@ -382,7 +382,7 @@ func (s *silentStore) Get(dst, key []byte) ([]byte, error) {
 // Each value in an object store that hung kept all others waiting, for as long as a request does.
 func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
 	store := &silentStore{Store: new(simDisk)}
-	r, err := newReplica("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -392,13 +392,13 @@ func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
 	Inspect(r).SetStore(store, true)
 	store.here = []byte("k07")
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: dueBy(simWall, false), Limit: 8}); !w.Due.isDone(); {
+	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall, false), Limit: 8}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
 		emptied += len(w.Result.Entries)
 	}
-	it, left := store.Iter([]byte{expiryPrefix}, []byte{expiryPrefix + 1}), 0
+	it, left := store.Iter([]byte{ExpiryPrefix}, []byte{ExpiryPrefix + 1}), 0
 	for it.Next() {
 		left++
 	}

@@ -44,7 +44,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	r, err := newReplica("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
@@ -67,11 +67,11 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	}
 	time.Sleep(time.Second)
 	before := bytes()
-	for w := (&Work{Kind: WorkEmpty, Due: dueBy(time.Hour.Milliseconds(), false), Limit: emptyMost}); ; {
+	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
-		if w.Due.isDone() {
+		if w.Due.IsDone() {
 			break
 		}
 	}

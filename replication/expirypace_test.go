@@ -106,7 +106,7 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 	l.expire(time.Millisecond, time.Second)
 	requests(all(func(c *CoreCounts) uint64 { return c.Collected }))
 	// A comparison of trees that was under way may have brought one back: that goes a little later.
-	left := func() int { return l.count(t, 1, deletedPrefix) + l.count(t, 2, expiryPrefix) }
+	left := func() int { return l.count(t, 1, TombstonePrefix) + l.count(t, 2, ExpiryPrefix) }
 	for left() != 3 {
 		if time.Since(began) > patience {
 			t.Fatalf("%d entries are left, not the 3 of the value that lives", left())

@@ -133,7 +133,7 @@ func (e *explainOp) finish(c *Core) {
 			version.EncodeContext(merged.Clock, merged.MaxStamp(), c.cfg.Cluster, e.op.Key))
 	}
 	for _, m := range c.place.Members {
-		if n := c.replica.Hints().of(m.ID.Number()); n > 0 {
+		if n := c.replica.Hints().Of(m.ID.Number()); n > 0 {
 			x.HintsOwed[m.ID] = n
 		}
 	}

@@ -19,7 +19,7 @@ func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	if CheckUnowned(db) == nil {
 		return "", nil, nil
 	}
-	id, err := db.Get(identityKey)
+	id, err := db.Get(IdentityKey)
 	if err != nil {
 		return "", nil, err
 	}
@@ -27,7 +27,7 @@ func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	if err != nil || known.Turn == 0 {
 		return ring.NodeID(id), nil, err
 	}
-	t, err = topologyOf(known)
+	t, err = DecodeTopology(known)
 	return ring.NodeID(id), t, err
 }
 
@@ -36,11 +36,11 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	if CheckUnowned(db) == nil {
 		return register.Value{}, nil // its keys are its users'
 	}
-	b, err := loadTopology(EngineStore{db})
+	b, err := LoadTopology(EngineStore{db})
 	if err != nil {
 		return register.Value{}, err
 	}
-	later, err := loadReserved(EngineStore{db}, b)
+	later, err := LoadReserved(EngineStore{db}, b)
 	if later != nil {
 		b = later
 	}
@@ -73,12 +73,12 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		if o.Replicas > first.Replicas {
 			first.Replicas = o.Replicas
 		}
-		if err := checkKinds(EngineStore{db}, first.Rules()); err != nil {
+		if err := CheckLinearizableBuckets(EngineStore{db}, first.Rules()); err != nil {
 			return known, nil, err
 		}
 		known = founding(first)
 	}
-	t, err := topologyOf(known)
+	t, err := DecodeTopology(known)
 	return known, t, err
 }
 

@@ -74,7 +74,7 @@ func (f *foundOp) next(c *Core) {
 	case !f.votes:
 		known := c.known
 		c.do(&Work{Kind: WorkFound, For: forFounding, ID: f.id, Durability: lsm.Sync,
-			Ballot: &ballot{voter: c.voter(), line: c.line()}, Known: &known})
+			Ballot: &Ballot{Voter: c.voter(), Generation: c.line()}, Known: &known})
 	case len(c.proposing) == 0:
 		c.propose(c.now.Since+2*f.pause, register.Read, func(*Core, register.Value, error) {})
 	}
@@ -105,20 +105,20 @@ func (c *Core) founded(w *Work) {
 	}
 }
 
-// found puts the first value into the record of a voter that has none.
-func (r *Replica) found(w *Work) error {
+// storeBootstrapValue puts the first value into the record of a voter that has none.
+func (r *Replica) storeBootstrapValue(w *Work) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
-	if w.Ballot.line != r.voting.line {
-		return errStale
+	if w.Ballot.Generation != r.voting.generation {
+		return ErrStale
 	}
-	disk := w.Ballot.voter.Disk
-	record, err := loadVotes(r.store, disk)
+	disk := w.Ballot.Voter.Disk
+	record, err := LoadVotes(r.store, disk)
 	if err == nil && len(record.Value.Voters) == 0 {
 		record.Value = *w.Known
 	}
 	if err == nil {
-		err = saveVotes(r.store, disk, &record)
+		err = SaveVotes(r.store, disk, &record)
 	}
 	return err
 }

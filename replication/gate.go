@@ -158,18 +158,18 @@ func (c *Cluster) secondCluster() error {
 	return nil
 }
 
-// isCopiedWhileFresh reports whether the store was copied from a disk that had started empty and
-// was still catching up. Such a copy must not pass for a new disk, which may take a member's place.
-// The catch-up marker therefore records the disk on which it was set.
-func isCopiedWhileFresh(s Store, l life, disk uint64) (bool, error) {
-	if !l.behind || disk == 0 {
+// IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
+// and was still catching up. Such a copy must not pass for a new disk, which may take a member's
+// place. The catch-up marker therefore records the disk on which it was set.
+func IsCopiedWhileCatchingUp(s Store, l Startup, disk uint64) (bool, error) {
+	if !l.CatchingUp || disk == 0 {
 		return false, nil
 	}
-	recorded, err := s.Get(nil, behindKey)
-	if err != nil || len(recorded) == diskBytes {
+	recorded, err := s.Get(nil, catchingUpKey)
+	if err != nil || len(recorded) == DiskIDBytes {
 		return err == nil && binary.BigEndian.Uint64(recorded) != disk, err
 	}
 	var b lsm.Batch
-	b.Put(behindKey, binary.BigEndian.AppendUint64(nil, disk))
+	b.Put(catchingUpKey, binary.BigEndian.AppendUint64(nil, disk))
 	return false, s.Apply(&b)
 }

@@ -93,9 +93,9 @@ func (c *Core) hasAsked() {
 	c.settleLife()
 }
 
-// settleLife makes it durable in which of its lives this node is, once there is nobody left to ask.
-// It gives out no dots before. The only member of a new cluster is ready from the start, but has to
-// record that too, or its next start would wait for the nodes that have joined since.
+// confirmIncarnation makes it durable in which of its lives this node is, once there is nobody left
+// to ask. It gives out no dots before. The only member of a new cluster is ready from the start,
+// but has to record that too, or its next start would wait for the nodes that have joined since.
 func (c *Core) settleLife() {
 	if c.ready && !c.cfg.Fresh || c.asking || c.raising {
 		return

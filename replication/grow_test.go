@@ -30,8 +30,8 @@ type grower struct {
 	db   *lsm.DB
 	node *Node
 	want map[string]string
-	now  uint64 // time of day, long ago
-	due  *due   // what is left of a sweep
+	now  uint64        // time of day, long ago
+	due  *ExpiryCursor // what is left of a sweep
 }
 
 // shown is value@end|value: the last one first, without an end if there is none.
@@ -93,10 +93,10 @@ func (g *grower) writeEnding() {
 
 // sweep takes away some of what has ended, by what the index had then or before earlier writes.
 func (g *grower) sweep() {
-	if g.due == nil || g.due.isDone() {
-		g.due = dueBy(int64(g.now), true)
+	if g.due == nil || g.due.IsDone() {
+		g.due = NewExpiryCursor(int64(g.now), true)
 	}
-	for !g.due.isDone() && g.rng.IntN(8) > 0 {
+	for !g.due.IsDone() && g.rng.IntN(8) > 0 {
 		err := g.node.pairs.sweepSome(g.t.Context(), g.due, 1+g.rng.IntN(4), func() int64 { return int64(g.now) })
 		if err != nil {
 			g.t.Fatal(err)
@@ -194,11 +194,11 @@ func (g *grower) check() {
 			copied[string(it.Key())] = shown(it.Values())
 		}
 		o := version.Object{Siblings: it.Values()}
-		minute := expiryMinute(o.NextExpiry())
+		minute := ExpiryMinute(o.NextExpiry())
 		if minute == 0 {
 			continue
 		}
-		if _, err := g.db.Get(expiryKey(minute, ring.PartitionOf(it.Key()), it.Key())); err != nil {
+		if _, err := g.db.Get(ExpiryKey(minute, ring.PartitionOf(it.Key()), it.Key())); err != nil {
 			g.t.Fatalf("%s, which ends, in the index: %v", it.Key(), err)
 		}
 	}
@@ -519,7 +519,7 @@ func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
 	for key, value := range it.All() {
 		err = errors.Join(err, found.Put(key, value, lsm.NoSync))
 	}
-	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(roundKey, lsm.NoSync))
+	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(RoundKey, lsm.NoSync))
 	if err = errors.Join(err, RecognizeObjects(found)); err != nil {
 		t.Fatal(err)
 	}

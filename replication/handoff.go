@@ -48,7 +48,7 @@ func (c *Core) tickHandoff() {
 	if c.cfg.off.hints {
 		return
 	}
-	for _, number := range c.replica.Hints().begun() {
+	for _, number := range c.replica.Hints().TakeNewTargets() {
 		c.beginHandoff(number)
 	}
 	over := false
@@ -81,7 +81,7 @@ func (c *Core) beginHandoff(number uint32) {
 
 // over reports whether nothing is owed and nothing under way.
 func (h *handoff) over(c *Core) bool {
-	return !h.busy() && c.replica.Hints().of(h.number) == 0
+	return !h.busy() && c.replica.Hints().Of(h.number) == 0
 }
 
 func (h *handoff) busy() bool { return h.reading || len(h.flying) > 0 || h.doing > 0 }
@@ -95,7 +95,7 @@ func (h *handoff) tick(c *Core) {
 		h.failed = true
 		h.windowDone(c)
 	}
-	if h.busy() || c.now.Since < h.next || c.replica.Hints().of(h.number) == 0 ||
+	if h.busy() || c.now.Since < h.next || c.replica.Hints().Of(h.number) == 0 ||
 		!c.reachable(h.node) {
 		return
 	}
@@ -129,23 +129,23 @@ func (c *Core) handoffWork(w *Work) {
 	}
 	h.began, h.more, h.failed = c.now.Since, w.Result.More, false
 	for _, e := range w.Result.Entries {
-		h.page = appendHintKey(nil, h.number, e.part, e.key)
-		if e.damaged {
+		h.page = AppendHintKey(nil, h.number, e.Part, e.Key)
+		if e.Corrupt {
 			h.failed = true
 			continue
 		}
-		if e.object == nil { // forgotten since: nothing is owed
-			h.forget(c, handed{part: e.part, key: e.key})
+		if e.Object == nil { // forgotten since: nothing is owed
+			h.forget(c, handed{part: e.Part, key: e.Key})
 			continue
 		}
 		id := c.newID()
-		h.flying[id] = handed{e.part, e.key, e.digest, len(e.key) + len(e.object)}
+		h.flying[id] = handed{e.Part, e.Key, e.Digest, len(e.Key) + len(e.Object)}
 		c.begin(id, h)
 		c.brings(h.node, 1)
 		c.Counts.HintsSent++
-		c.Counts.HintBytesSent += uint64(len(e.key) + len(e.object))
+		c.Counts.HintBytesSent += uint64(len(e.Key) + len(e.Object))
 		c.send(h.node, ClassBulk, &peerMessage{kind: peerWrite, id: id, flags: flagHandoff,
-			durability: durabilityOfRepair, key: e.key, object: e.object})
+			durability: durabilityOfRepair, key: e.Key, object: e.Object})
 	}
 	h.windowDone(c)
 }

@@ -137,7 +137,7 @@ func (c *Core) keyProgress() (keys, expected int) {
 	}
 	for _, part := range c.place.Owned(c.self) {
 		own := 0
-		if tree, _ := c.replica.treeOf(part); tree != nil {
+		if tree, _ := c.replica.Tree(part); tree != nil {
 			own = tree.Entries()
 		}
 		theirs, isKnown := peerKeys[part]

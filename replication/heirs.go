@@ -35,7 +35,7 @@ func (c *Core) tickHeirs() {
 	c.nextHeirs = never
 	w := &Work{Kind: WorkHeirs, For: forHeirs}
 	for _, part := range c.unowed {
-		w.Entries = append(w.Entries, entry{part: part})
+		w.Entries = append(w.Entries, Entry{Part: part})
 	}
 	c.unowed = nil
 	c.do(w)
@@ -46,18 +46,18 @@ func (c *Core) heirsNamed(w *Work) {
 	if w.Result.Err != nil {
 		c.nextHeirs = c.now.Since + heirsPause
 		for _, e := range w.Entries {
-			c.unowed = append(c.unowed, e.part)
+			c.unowed = append(c.unowed, e.Part)
 		}
 	}
 }
 
-// nameHeirs replaces the hints of some partitions that are for nodes which are to hold them no
+// retargetHints replaces the hints of some partitions that are for nodes which are to hold them no
 // more, a few at a time.
-func (r *Replica) nameHeirs(w *Work) (err error) {
+func (r *Replica) retargetHints(w *Work) (err error) {
 	for _, e := range w.Entries {
-		for _, node := range r.hints.nodes() {
-			for next := appendHintKey(nil, node, e.part, nil); next != nil; {
-				if next, err = r.nameHeirsOf(node, e.part, next); err != nil {
+		for _, node := range r.hints.Targets() {
+			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; {
+				if next, err = r.retargetChunk(node, e.Part, next); err != nil {
 					return err
 				}
 			}
@@ -66,18 +66,18 @@ func (r *Replica) nameHeirs(w *Work) (err error) {
 	return nil
 }
 
-// nameHeirsOf replaces the first hints from one on. It returns the one after them, nil if there is
-// none.
-func (r *Replica) nameHeirsOf(node uint32, part ring.Partition, from []byte) (next []byte,
+// retargetChunk replaces the first hints from one on. It returns the one after them, nil if there
+// is none.
+func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
 	err error) {
 	p := &r.parts[part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	heirs := r.heirs(part, node)
+	heirs := r.hintTargets(part, node)
 	if slices.Contains(heirs, node) {
 		return nil, nil
 	}
-	it := r.store.Iter(from, after(appendHintKey(nil, node, part, nil)))
+	it := r.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
 	var b lsm.Batch
 	var fresh []uint32
 	gone := 0
@@ -88,8 +88,8 @@ func (r *Replica) nameHeirsOf(node uint32, part ring.Partition, from []byte) (ne
 		}
 		key := it.Key()[hintHeadBytes:]
 		for _, heir := range heirs {
-			name := appendHintKey(nil, heir, part, key)
-			there, err := isThere(r.store, name)
+			name := AppendHintKey(nil, heir, part, key)
+			there, err := HasKey(r.store, name)
 			if err != nil {
 				return nil, errors.Join(err, it.Close())
 			}
@@ -106,15 +106,15 @@ func (r *Replica) nameHeirsOf(node uint32, part ring.Partition, from []byte) (ne
 	}
 	err = r.store.Apply(&b)
 	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
-		r.hints.add(fresh, 1)
-		r.hints.add([]uint32{node}, -gone)
+		r.hints.Add(fresh, 1)
+		r.hints.Add([]uint32{node}, -gone)
 	}
 	return next, err
 }
 
-// heirs returns the nodes that are owed what was kept for a node: that node itself while it is to
-// hold the partition, else all others who are.
-func (r *Replica) heirs(part ring.Partition, node uint32) (all []uint32) {
+// hintTargets returns the nodes that are owed what was kept for a node: that node itself while it
+// is to hold the partition, else all others who are.
+func (r *Replica) hintTargets(part ring.Partition, node uint32) (all []uint32) {
 	for _, id := range r.placement.Load().Writers(part) {
 		switch {
 		case id.Number() == node:

@@ -23,7 +23,7 @@ func TestHintsForFormerOwnersOutliveACrash(t *testing.T) {
 	holders := 0
 	for _, n := range e.nodes {
 		if n.up {
-			holders += len(n.replica.Hints().nodes())
+			holders += len(n.replica.Hints().Targets())
 			n.do(func(c *Core) { c.nextHeirs = never })
 		}
 	}
@@ -40,8 +40,8 @@ func TestHintsForFormerOwnersOutliveACrash(t *testing.T) {
 	}
 	e.net.Run(e.net.Now() + 30*time.Second)
 	for _, n := range e.nodes {
-		if n.up && len(n.replica.Hints().nodes()) > 0 {
-			t.Errorf("%s still keeps %v", n.id, n.replica.Hints().nodes())
+		if n.up && len(n.replica.Hints().Targets()) > 0 {
+			t.Errorf("%s still keeps %v", n.id, n.replica.Hints().Targets())
 		}
 	}
 }
@@ -56,16 +56,16 @@ func TestManyHintsForFormerOwners(t *testing.T) {
 	for i := range hints + 10 {
 		binary.BigEndian.PutUint32(key, uint32(i))
 		var b lsm.Batch
-		b.Put(appendHintKey(nil, e.goes.id.Number(), e.part, key), nil)
+		b.Put(AppendHintKey(nil, e.goes.id.Number(), e.part, key), nil)
 		if err := keeper.disk.Apply(&b); err != nil {
 			t.Fatal(err)
 		}
-		keeper.replica.Hints().add([]uint32{e.goes.id.Number()}, 1)
+		keeper.replica.Hints().Add([]uint32{e.goes.id.Number()}, 1)
 	}
 	e.net.Run(e.net.Now() + 20*time.Second) // until it is down
 	e.phase(func(o *ring.Ownership) { o.From = []ring.NodeID{e.stays[0].id, e.stays[1].id, e.comes.id} })
 	e.until(10*time.Second, "nothing is kept for who is no owner", func() bool {
-		return keeper.replica.Hints().of(e.goes.id.Number()) == 0
+		return keeper.replica.Hints().Of(e.goes.id.Number()) == 0
 	})
 }
 

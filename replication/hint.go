@@ -25,29 +25,29 @@ const HintsMax = 4 << 20
 // node, or that is itself no longer meant to store data.
 var ErrHintsFull = errors.New("too many pending hints for one node")
 
-// hintCounts are the numbers of hints in the store by the node they are for.
-type hintCounts struct {
-	total   atomic.Int64
-	mu      sync.Mutex
-	count   map[uint32]int // above 0
-	began   []uint32       // nodes that are owed something since whoever hands it over last looked
-	news    atomic.Bool    // there are any
-	dropped atomic.Uint64
+// HintCounts are the numbers of hints in the store by the node they are for.
+type HintCounts struct {
+	total         atomic.Int64
+	mu            sync.Mutex
+	count         map[uint32]int // above 0
+	newTargets    []uint32       // nodes that are owed something since whoever hands it over last looked
+	hasNewTargets atomic.Bool    // there are any
+	dropped       atomic.Uint64
 }
 
-func (h *hintCounts) load(s Store) error {
+func (h *HintCounts) load(s Store) error {
 	h.count = make(map[uint32]int)
-	it := s.Iter([]byte{hintPrefix}, []byte{hintPrefix + 1})
+	it := s.Iter([]byte{HintPrefix}, []byte{HintPrefix + 1})
 	for it.Next() {
 		if k := it.Key(); len(k) > hintHeadBytes {
-			h.add([]uint32{binary.BigEndian.Uint32(k[1:])}, 1)
+			h.Add([]uint32{binary.BigEndian.Uint32(k[1:])}, 1)
 		}
 	}
 	return it.Close()
 }
 
-// add adds n to the count of each of the nodes.
-func (h *hintCounts) add(nodes []uint32, n int) {
+// Add adds n to the count of each of the nodes.
+func (h *HintCounts) Add(nodes []uint32, n int) {
 	if len(nodes) == 0 {
 		return
 	}
@@ -55,8 +55,8 @@ func (h *hintCounts) add(nodes []uint32, n int) {
 	defer h.mu.Unlock()
 	for _, node := range nodes {
 		if h.count[node] == 0 && n > 0 {
-			h.began = append(h.began, node)
-			h.news.Store(true)
+			h.newTargets = append(h.newTargets, node)
+			h.hasNewTargets.Store(true)
 		}
 		h.total.Add(int64(n))
 		if h.count[node] += n; h.count[node] == 0 {
@@ -66,20 +66,20 @@ func (h *hintCounts) add(nodes []uint32, n int) {
 }
 
 // Total returns the number of pending hints for all targets.
-func (h *hintCounts) Total() int64 { return h.total.Load() }
+func (h *HintCounts) Total() int64 { return h.total.Load() }
 
 // Dropped returns the number of hints that were not stored because of HintsMax.
-func (h *hintCounts) Dropped() uint64 { return h.dropped.Load() }
+func (h *HintCounts) Dropped() uint64 { return h.dropped.Load() }
 
-// of returns the number of pending hints for one target.
-func (h *hintCounts) of(node uint32) int {
+// Of returns the number of pending hints for one target.
+func (h *HintCounts) Of(node uint32) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.count[node]
 }
 
-// nodes returns those that are owed something.
-func (h *hintCounts) nodes() []uint32 {
+// Targets returns those that are owed something.
+func (h *HintCounts) Targets() []uint32 {
 	if h.total.Load() == 0 {
 		return nil
 	}
@@ -88,16 +88,16 @@ func (h *hintCounts) nodes() []uint32 {
 	return slices.Sorted(maps.Keys(h.count))
 }
 
-// begun returns the nodes that are owed something since the last call.
-func (h *hintCounts) begun() []uint32 {
-	if !h.news.Load() {
+// TakeNewTargets returns the nodes that are owed something since the last call.
+func (h *HintCounts) TakeNewTargets() []uint32 {
+	if !h.hasNewTargets.Load() {
 		return nil
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	began := h.began
-	h.began = nil
-	h.news.Store(false)
+	began := h.newTargets
+	h.newTargets = nil
+	h.hasNewTargets.Store(false)
 	return began
 }
 
@@ -109,9 +109,9 @@ func (r *Replica) addHints(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
 	if r.isLeaving() && !r.placement.Load().Writes(r.self, w.Part) {
 		return nil, ErrHintsFull // whoever asked has not heard of it
 	}
-	owed := r.owedNow(w)
-	for i := 0; i < w.keys() && err == nil; i++ {
-		fresh, err = r.addHintsOf(b, w.Part, w.at(i).Key, owed, fresh)
+	owed := r.currentHintTargets(w)
+	for i := 0; i < w.NumKeys() && err == nil; i++ {
+		fresh, err = r.addHintsOf(b, w.Part, w.KeyAt(i).Key, owed, fresh)
 	}
 	return fresh, err
 }
@@ -120,7 +120,7 @@ func (r *Replica) addHints(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
 func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed,
 	fresh []uint32) ([]uint32, error) {
 	for _, node := range owed {
-		key := appendHintKey(nil, node, part, key)
+		key := AppendHintKey(nil, node, part, key)
 		_, err := r.store.Get(nil, key)
 		if err == nil {
 			continue
@@ -128,7 +128,7 @@ func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed
 		if !errors.Is(err, lsm.ErrNotFound) {
 			return nil, err
 		}
-		if r.hints.of(node) >= HintsMax {
+		if r.hints.Of(node) >= HintsMax {
 			if !r.placement.Load().Writes(r.self, part) {
 				return nil, ErrHintsFull
 			}
@@ -147,10 +147,10 @@ func (r *Replica) isLeaving() bool {
 	return isMember && m.State != ring.Full && m.State != ring.Joining
 }
 
-// owedNow returns the nodes that w is to leave hints for, by the present owners.
-func (r *Replica) owedNow(w *Work) (all []uint32) {
+// currentHintTargets returns the nodes that w is to leave hints for, by the present owners.
+func (r *Replica) currentHintTargets(w *Work) (all []uint32) {
 	for _, target := range w.Targets {
-		for _, node := range r.heirs(w.Part, target) {
+		for _, node := range r.hintTargets(w.Part, target) {
 			if !slices.Contains(all, node) {
 				all = append(all, node)
 			}
@@ -159,7 +159,7 @@ func (r *Replica) owedNow(w *Work) (all []uint32) {
 	return all
 }
 
-func (r *Replica) noteHints(w *Work) error {
+func (r *Replica) storeHints(w *Work) error {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -168,31 +168,31 @@ func (r *Replica) noteHints(w *Work) error {
 
 // hintPage lists what a node is owed, with the objects as they are now.
 func (r *Replica) hintPage(w *Work) error {
-	prefix := binary.BigEndian.AppendUint32([]byte{hintPrefix}, w.Target)
+	prefix := binary.BigEndian.AppendUint32([]byte{HintPrefix}, w.Target)
 	lower := prefix
 	if w.After != nil {
 		lower = append(append([]byte(nil), w.After...), 0)
 	}
-	it := r.store.Iter(lower, after(prefix))
+	it := r.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for it.Next() {
-		full := len(w.Result.Entries) >= w.Limit || size > pageBytes
+		full := len(w.Result.Entries) >= w.Limit || size > PageBytes
 		if full {
 			w.Result.More = true
 			break
 		}
 		k := it.Key()
-		part := partitionOf(k[hintHeadBytes-2:])
+		part := DecodePartition(k[hintHeadBytes-2:])
 		key := append([]byte(nil), k[hintHeadBytes:]...)
-		o, data, err := r.read(part, key)
+		o, data, err := r.Read(part, key)
 		if err != nil {
 			// Damage keeps nobody else's object from being handed over.
-			w.Result.Entries = append(w.Result.Entries, entry{part: part, key: key, damaged: true})
+			w.Result.Entries = append(w.Result.Entries, Entry{Part: part, Key: key, Corrupt: true})
 			continue
 		}
 		size += len(data) + len(key)
 		w.Result.Entries = append(w.Result.Entries,
-			entry{part: part, key: key, digest: o.Digest(), object: data})
+			Entry{Part: part, Key: key, Digest: o.Digest(), Object: data})
 	}
 	return it.Close()
 }
@@ -200,20 +200,20 @@ func (r *Replica) hintPage(w *Work) error {
 // hintDone forgets a hint whose object was handed over, unless the object has changed since, and
 // with the last hint for a key the object that this node kept for others only.
 func (r *Replica) hintDone(w *Work) error {
-	if err := r.fetchCold(w.Part, w.Key); err != nil {
+	if err := r.prefetchRemote(w.Part, w.Key); err != nil {
 		return err
 	}
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	o, _, err := r.read(w.Part, w.Key)
+	o, _, err := r.Read(w.Part, w.Key)
 	if err != nil {
 		return err
 	}
 	if o.Digest() != w.Digest {
 		return nil
 	}
-	hint := appendHintKey(nil, w.Target, w.Part, w.Key)
+	hint := AppendHintKey(nil, w.Target, w.Part, w.Key)
 	if _, err := r.store.Get(nil, hint); err != nil {
 		if errors.Is(err, lsm.ErrNotFound) {
 			return nil
@@ -223,45 +223,45 @@ func (r *Replica) hintDone(w *Work) error {
 	var b lsm.Batch
 	b.Delete(hint)
 	var dropped []change
-	if !r.keeps(w.Part) {
-		more, err := r.owed(w.Part, w.Key, w.Target)
+	if !r.retains(w.Part) {
+		more, err := r.hasOtherHint(w.Part, w.Key, w.Target)
 		if err != nil {
 			return err
 		}
 		if !more {
-			b.Delete(appendDataKey(nil, w.Part, w.Key))
-			p.forgot = r.incarnation.Load()
+			b.Delete(AppendDataKey(nil, w.Part, w.Key))
+			p.handedOffIn = r.incarnation.Load()
 			dropped = []change{{key: w.Key, old: o}} // there is a tree if the node was an owner
-			p.sum(&b, w.Part, dropped)
+			p.stageTreeUpdate(&b, w.Part, dropped)
 		}
 	}
 	err = r.store.Apply(&b)
 	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
 		if len(dropped) > 0 {
-			p.note(dropped, w.WallMillis)
+			p.commitTreeUpdate(dropped, w.WallMillis)
 		}
-		r.hints.add([]uint32{w.Target}, -1)
+		r.hints.Add([]uint32{w.Target}, -1)
 		w.Result.Changed = true
 	}
 	return err
 }
 
-// keeps reports whether this node has a partition for itself: as one that is to hold its writes, or
-// one that was and has not dropped it yet. The caller holds the lock of the partition.
-func (r *Replica) keeps(part ring.Partition) bool {
+// retains reports whether this node has a partition for itself: as one that is to hold its writes,
+// or one that was and has not dropped it yet. The caller holds the lock of the partition.
+func (r *Replica) retains(part ring.Partition) bool {
 	place := r.placement.Load()
 	move := place.Move(part)
 	return place.Writes(r.self, part) || move != nil && slices.Contains(move.Left, r.self) &&
 		r.parts[part].dropped != move.Since
 }
 
-// owed reports whether a node other than the given one is owed the key too.
-func (r *Replica) owed(part ring.Partition, key []byte, node uint32) (bool, error) {
-	for _, n := range r.hints.nodes() {
+// hasOtherHint reports whether a node other than the given one is owed the key too.
+func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bool, error) {
+	for _, n := range r.hints.Targets() {
 		if n == node {
 			continue
 		}
-		_, err := r.store.Get(nil, appendHintKey(nil, n, part, key))
+		_, err := r.store.Get(nil, AppendHintKey(nil, n, part, key))
 		if err == nil {
 			return true, nil
 		}
@@ -272,11 +272,11 @@ func (r *Replica) owed(part ring.Partition, key []byte, node uint32) (bool, erro
 	return false, nil
 }
 
-// owesLocked reports whether there is a hint for anybody about the partition.
-func (r *Replica) owesLocked(part ring.Partition) (bool, error) {
-	for _, n := range r.hints.nodes() {
-		lower := appendHintKey(nil, n, part, nil)
-		it := r.store.Iter(lower, after(lower))
+// hasHintsLocked reports whether there is a hint for anybody about the partition.
+func (r *Replica) hasHintsLocked(part ring.Partition) (bool, error) {
+	for _, n := range r.hints.Targets() {
+		lower := AppendHintKey(nil, n, part, nil)
+		it := r.store.Iter(lower, PrefixEnd(lower))
 		any := it.Next()
 		if err := it.Close(); err != nil || any {
 			return any, err

@@ -27,7 +27,7 @@ func (d *doubtfulDisk) Apply(b *lsm.Batch) error {
 
 func newDoubtfulReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*Replica, *doubtfulDisk) {
 	disk := &doubtfulDisk{simDisk: new(simDisk)}
-	r, err := newReplica(self, disk, p, 1, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := Open(self, disk, p, 1, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,15 +68,15 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 	if r.Do(done); done.Result.Err != nil {
 		t.Fatal(done.Result.Err)
 	}
-	got, _, err := r.read(part, key)
-	if err != nil || len(got.Clock) == 0 || r.Hints().of(owner.Number()) != 1 {
-		t.Errorf("the stand-in has %v, %v, and %d hints, of 1", got, err, r.Hints().of(owner.Number()))
+	got, _, err := r.Read(part, key)
+	if err != nil || len(got.Clock) == 0 || r.Hints().Of(owner.Number()) != 1 {
+		t.Errorf("the stand-in has %v, %v, and %d hints, of 1", got, err, r.Hints().Of(owner.Number()))
 	}
 	done = &Work{Kind: WorkHintDone, Part: part, Key: key, Target: owner.Number(),
 		Digest: o.Digest()}
 	disk.doubt = true
 	r.Do(done)
-	if n := r.Hints().of(owner.Number()); n != 0 {
+	if n := r.Hints().Of(owner.Number()); n != 0 {
 		t.Errorf("%d hints are counted after the last was deleted", n)
 	}
 }
@@ -97,13 +97,13 @@ func TestDropInDoubtIsInTheTree(t *testing.T) {
 	}, version.KeepSiblings)
 	r.Do(&Work{Kind: WorkMerge, Part: part, Key: key, Object: o})
 	disk.doubt = true
-	w := &Work{Kind: WorkDrop, Part: part, Entries: []entry{{part: part, key: key,
-		digest: o.Digest()}}}
+	w := &Work{Kind: WorkDrop, Part: part, Entries: []Entry{{Part: part, Key: key,
+		Digest: o.Digest()}}}
 	r.Do(w)
-	left, _, err := r.read(part, key)
-	if err != nil || len(left.Clock) > 0 || r.rootOf(part) != 0 {
+	left, _, err := r.Read(part, key)
+	if err != nil || len(left.Clock) > 0 || r.Root(part) != 0 {
 		t.Errorf("dropped: %v; the store has %v, %v, the tree %x", w.Result.Err, left, err,
-			r.rootOf(part))
+			r.Root(part))
 	}
 }
 
@@ -152,11 +152,11 @@ func TestHotHintDoesNotStopTrees(t *testing.T) {
 func TestUnreadablePartitionIsNotEmpty(t *testing.T) {
 	p := simPlacement(4, 3, 0)
 	r, _ := newDoubtfulReplica(t, p.Owners(0)[0], p)
-	if root := r.rootOf(0); root != unreadable {
+	if root := r.Root(0); root != UnknownRoot {
 		t.Errorf("a partition that was not read has root %x", root)
 	}
-	if err := Inspect(r).BuildTree(0); err != nil || r.rootOf(0) != 0 {
-		t.Errorf("one that is empty has root %x, %v", r.rootOf(0), err)
+	if err := Inspect(r).BuildTree(0); err != nil || r.Root(0) != 0 {
+		t.Errorf("one that is empty has root %x, %v", r.Root(0), err)
 	}
 }
 
@@ -177,16 +177,16 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		dropped uint64
 	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], ErrHintsFull, 0}} {
 		r, _ := newDoubtfulReplica(t, c.node, p)
-		r.Hints().add([]uint32{away}, HintsMax)
+		r.Hints().Add([]uint32{away}, HintsMax)
 		w := &Work{Kind: WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
 		r.Do(w)
 		if !errors.Is(w.Result.Err, c.err) || r.Hints().Dropped() != c.dropped {
 			t.Errorf("%s: %v, %d dropped, want %v, %d", c.node, w.Result.Err,
 				r.Hints().Dropped(), c.err, c.dropped)
 		}
-		got, _, err := r.read(part, key)
-		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().of(away) != HintsMax {
-			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().of(away))
+		got, _, err := r.Read(part, key)
+		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != HintsMax {
+			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().Of(away))
 		}
 	}
 }

@@ -16,7 +16,7 @@ func Inspect(r *Replica) Inspector { return Inspector{r} }
 
 // SetStore replaces the store, and sets whether it has remote SSTables.
 func (i Inspector) SetStore(s Store, hasRemoteTables bool) {
-	i.r.store, i.r.hasCold = s, hasRemoteTables
+	i.r.store, i.r.hasRemote = s, hasRemoteTables
 }
 
 // PartitionLock returns the mutex that serializes the writes of a partition.
@@ -29,28 +29,30 @@ func (i Inspector) LastDotSeq(part ring.Partition) uint64 { return i.r.parts[par
 func (i Inspector) DroppedEpoch(part ring.Partition) uint64 { return i.r.parts[part].dropped }
 
 // MarkHandedOff acts as if an object of the partition had been deleted after hinted handoff.
-func (i Inspector) MarkHandedOff(part ring.Partition) { i.r.parts[part].forgot = i.r.Incarnation() }
+func (i Inspector) MarkHandedOff(part ring.Partition) {
+	i.r.parts[part].handedOffIn = i.r.Incarnation()
+}
 
 // Retains reports whether the node keeps a partition's objects even if they have no hints.
-func (i Inspector) Retains(part ring.Partition) bool { return i.r.keeps(part) }
+func (i Inspector) Retains(part ring.Partition) bool { return i.r.retains(part) }
 
 // CollectsTombstones reports whether the node maintains the tombstone index of a partition.
-func (i Inspector) CollectsTombstones(part ring.Partition) bool { return i.r.collects(part) }
+func (i Inspector) CollectsTombstones(part ring.Partition) bool { return i.r.collectsTombstones(part) }
 
 // FirstIncarnation returns the incarnation with which the replica was opened.
-func (i Inspector) FirstIncarnation() uint32 { return i.r.life }
+func (i Inspector) FirstIncarnation() uint32 { return i.r.firstIncarnation }
 
 // RaiseIncarnation durably raises the incarnation to n.
-func (i Inspector) RaiseIncarnation(n uint32) error { return i.r.raise(n) }
+func (i Inspector) RaiseIncarnation(n uint32) error { return i.r.raiseIncarnation(n) }
 
 // TreesSince returns the incarnation since which Merkle trees have been persisted.
-func (i Inspector) TreesSince() uint32 { return i.r.since }
+func (i Inspector) TreesSince() uint32 { return i.r.treesSince }
 
 // BuildTree builds the Merkle tree of a partition, if it has none.
 func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(part) }
 
 // Promise returns the state of a partition's Paxos acceptor.
-func (i Inspector) Promise(part ring.Partition) cas.Pledge { return i.r.parts[part].owner.pledge }
+func (i Inspector) Promise(part ring.Partition) cas.Pledge { return i.r.parts[part].acceptor.promise }
 
 // SetPromise replaces the in-memory state of a partition's Paxos acceptor.
-func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.parts[part].owner.set(p) }
+func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.parts[part].acceptor.set(p) }

@@ -13,10 +13,10 @@ import (
 // member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
-	_, err = db.Get(incarnationKey)
+	_, err = db.Get(IncarnationKey)
 	if isEmpty = errors.Is(err, lsm.ErrNotFound); owned && isEmpty {
 		var b lsm.Batch
-		b.Put(identityKey, []byte(self))
+		b.Put(IdentityKey, []byte(self))
 		return true, db.Apply(&b, lsm.Sync)
 	}
 	if _, err = claimForCluster(db, self); err == nil {

@@ -22,10 +22,10 @@ func largeCore(t testing.TB) *Core {
 		t.Fatal(err)
 	}
 	disk := new(simDisk)
-	if _, err := claimStore(disk, "n1"); err != nil {
+	if _, err := ClaimStore(disk, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	r, err := newReplica("n1", disk, p, 5, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := Open("n1", disk, p, 5, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,7 +51,7 @@ func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
 	c := largeCore(t)
 	now := Instant{Since: time.Second}
 	c.Step(now, Event{Kind: EventTick})
-	c.replica.Hints().add([]uint32{ring.NodeID("n7").Number()}, 1)
+	c.replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
 	const events = 100
 	if took := least(20, func() {
 		for range events {

@@ -34,9 +34,9 @@ const (
 )
 
 const (
-	// droppedMost and droppedReadBytes bound what is looked at in one piece of work.
-	droppedMost      = 1024
-	droppedReadBytes = 8 << 20
+	// maxDroppedKeys and maxDroppedReadBytes bound what is looked at in one piece of work.
+	maxDroppedKeys      = 1024
+	maxDroppedReadBytes = 8 << 20
 )
 
 // tickLeave begins to drop partitions that most owners have taken in.
@@ -111,76 +111,76 @@ func (c *Core) pageLeft(w *Work) {
 	l.next = min(l.next, c.now.Since)
 }
 
-// leave drops a page of a partition that this node has left. Lower is the key of the store that it
-// begins with, After that of the next one.
-func (r *Replica) leave(w *Work) error {
-	if isDone, err := r.leaveWhole(w); isDone || err != nil {
+// dropPartitionPage drops a page of a partition that this node has left. Lower is the key of the
+// store that it begins with, After that of the next one.
+func (r *Replica) dropPartitionPage(w *Work) error {
+	if isDone, err := r.dropWholePartition(w); isDone || err != nil {
 		return err
 	}
-	if err := r.leftPage(w); err != nil {
+	if err := r.listKeysToDrop(w); err != nil {
 		return err
 	}
-	return r.inTurns(w, func(entries []entry, b *lsm.Batch) error {
+	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		if w.Stamp != r.placement.Load().Stamp(w.Part) {
-			return errStale // this node may be to hold it again: it keeps what it has
+			return ErrStale // this node may be to hold it again: it keeps what it has
 		}
 		p := &r.parts[w.Part]
-		if p.dropped != w.Stamp || p.summed.kept { // it is made anew after a turn that failed
-			r.dropTree(b, w.Part)
+		if p.dropped != w.Stamp || p.merkle.persisted { // it is made anew after a turn that failed
+			r.deleteStoredTree(b, w.Part)
 		}
 		p.dropped = w.Stamp // from now on objects go with the last hint for them: see keeps
 		for _, e := range entries {
-			if e.key[0] == dataPrefix {
-				isOwed, err := r.owed(w.Part, e.key[dataHeadBytes:], r.self.Number())
+			if e.Key[0] == DataPrefix {
+				isOwed, err := r.hasOtherHint(w.Part, e.Key[DataHeadBytes:], r.self.Number())
 				if err != nil {
 					return err
 				}
 				if isOwed {
 					continue
 				}
-				p.forgot = r.incarnation.Load()
+				p.handedOffIn = r.incarnation.Load()
 			}
-			b.Delete(e.key)
+			b.Delete(e.Key)
 		}
-		b.Put(droppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
-		return r.forgetTree(p, b)
+		b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
+		return r.applyAndDiscardTree(p, b)
 	})
 }
 
-// leaveWhole drops all that there is of a partition, without a look at it. isDone is false if some
-// of it is owed to others.
-func (r *Replica) leaveWhole(w *Work) (isDone bool, err error) {
+// dropWholePartition drops all that there is of a partition, without a look at it. IsDone is false
+// if some of it is owed to others.
+func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if w.Stamp != r.placement.Load().Stamp(w.Part) {
-		return false, errStale // this node may be to hold it again: it keeps what it has
+		return false, ErrStale // this node may be to hold it again: it keeps what it has
 	}
-	if owes, err := r.owesLocked(w.Part); owes || err != nil {
+	if owes, err := r.hasHintsLocked(w.Part); owes || err != nil {
 		return false, err
 	}
 	var b lsm.Batch
-	for _, head := range [][]byte{appendDataKey(nil, w.Part, nil), deletedKey(w.Part, nil)} {
-		it := r.store.Iter(head, after(head))
+	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
+		it := r.store.Iter(head, PrefixEnd(head))
 		if it.Next() {
-			b.DeleteRange(head, after(head))
-			p.forgot = r.incarnation.Load()
+			b.DeleteRange(head, PrefixEnd(head))
+			p.handedOffIn = r.incarnation.Load()
 		}
 		if err := it.Close(); err != nil {
 			return false, err
 		}
 	}
-	r.dropTree(&b, w.Part)
-	b.Put(droppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
+	r.deleteStoredTree(&b, w.Part)
+	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
 	p.dropped = w.Stamp
-	return true, r.forgetTree(p, &b)
+	return true, r.applyAndDiscardTree(p, &b)
 }
 
-// forgetTree applies a batch that drops objects of a partition together with its tree.
-func (r *Replica) forgetTree(p *partition, b *lsm.Batch) error {
+// applyAndDiscardTree applies a batch that drops objects of a partition together with its tree.
+func (r *Replica) applyAndDiscardTree(p *partition, b *lsm.Batch) error {
 	err := r.store.Apply(b)
 	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
-		p.summed.forget()
+		p.merkle.discard()
 	}
 	return err
 }
@@ -190,14 +190,14 @@ func (r *Replica) forgetTree(p *partition, b *lsm.Batch) error {
 // behind after a stop. Partition 27, epoch 22:
 //
 //	6d 64 00 1b | 00 00 00 00 00 00 00 16
-var droppedPrefix = []byte{metaPrefix, 'd'}
+var droppedPrefix = []byte{MetaPrefix, 'd'}
 
-func droppedKey(part ring.Partition) []byte {
+func DroppedKey(part ring.Partition) []byte {
 	return binary.BigEndian.AppendUint16(bytes.Clone(droppedPrefix), uint16(part))
 }
 
 func (r *Replica) loadDropped() error {
-	it := r.store.Iter(droppedPrefix, after(droppedPrefix))
+	it := r.store.Iter(droppedPrefix, PrefixEnd(droppedPrefix))
 	for it.Next() {
 		key, stamp := it.Key()[len(droppedPrefix):], it.Value()
 		if len(key) != 2 || len(stamp) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
@@ -209,22 +209,23 @@ func (r *Replica) loadDropped() error {
 	return it.Close()
 }
 
-// leftPage lists keys of the store that are about a partition: its objects, then its deleted keys.
-func (r *Replica) leftPage(w *Work) error {
+// listKeysToDrop lists keys of the store that are about a partition: its objects, then its deleted
+// keys.
+func (r *Replica) listKeysToDrop(w *Work) error {
 	read := 0
-	for _, head := range [][]byte{appendDataKey(nil, w.Part, nil), deletedKey(w.Part, nil)} {
-		end := after(head)
+	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
+		end := PrefixEnd(head)
 		if string(w.Lower) >= string(end) {
 			continue
 		}
 		it := r.store.Iter([]byte(max(string(head), string(w.Lower))), end)
 		for it.Next() {
 			key := bytes.Clone(it.Key())
-			if read += len(it.Value()); len(w.Entries) == droppedMost || read > droppedReadBytes {
+			if read += len(it.Value()); len(w.Entries) == maxDroppedKeys || read > maxDroppedReadBytes {
 				w.After, w.Result.More = key, true
 				return it.Close()
 			}
-			w.Entries = append(w.Entries, entry{key: key})
+			w.Entries = append(w.Entries, Entry{Key: key})
 		}
 		if err := it.Close(); err != nil {
 			return err
@@ -233,10 +234,10 @@ func (r *Replica) leftPage(w *Work) error {
 	return nil
 }
 
-// forget lets go of the tree of a partition that is being dropped.
-func (s *summed) forget() {
+// discard lets go of the tree of a partition that is being dropped.
+func (s *merkleState) discard() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.tree, s.tracked, s.built, s.kept, s.fresh = nil, false, false, false, false
-	s.forgets++
+	s.tree, s.tracked, s.built, s.persisted, s.rootValid = nil, false, false, false, false
+	s.discards++
 }

@@ -61,7 +61,7 @@ func TestWhoLeftDropsWhatOthersHave(t *testing.T) {
 	e.until(time.Minute, "what was owed is handed over", func() bool { return len(e.holds(e.goes)) == 0 })
 	e.net.Run(e.net.Now() + 10*time.Second) // trees bring the rest
 	e.hasAll(away, were)
-	if e.goes.replica.rootOf(e.part) != unreadable {
+	if e.goes.replica.Root(e.part) != UnknownRoot {
 		t.Error("it still has a tree")
 	}
 }
@@ -94,7 +94,7 @@ func TestWhoReturnsBeginsANewLife(t *testing.T) {
 		t.Fatal(err)
 	}
 	late := &Work{Kind: WorkLeave, Part: e.part, Stamp: e.place.Stamp(e.part) - 1}
-	if e.comes.replica.Do(late); late.Result.Err != errStale || !e.comes.has(e.key(1)) {
+	if e.comes.replica.Do(late); late.Result.Err != ErrStale || !e.comes.has(e.key(1)) {
 		t.Errorf("late work dropped what it holds again: %v", late.Result.Err)
 	}
 	if e.comes.replica.Incarnation() == Inspect(e.comes.replica).FirstIncarnation() {
@@ -151,26 +151,26 @@ func TestNoTreeOutlivesItsPartition(t *testing.T) {
 	}
 	e.goes.disk.full = false
 	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-	if root := e.goes.replica.rootOf(e.part); root != unreadable && root != 0 {
+	if root := e.goes.replica.Root(e.part); root != UnknownRoot && root != 0 {
 		t.Errorf("it has dropped all %d objects and kept their tree", 100-len(e.holds(e.goes)))
 	}
 }
 
 // A tree that is being made when the partition is dropped counts no more, whatever is made after.
-func TestForgottenTreeDoesNotCount(t *testing.T) {
-	var s summed
-	first, _ := s.track()
-	s.forget()
-	second, begins := s.track()
+func TestDiscardCancelsTreeBuild(t *testing.T) {
+	var s merkleState
+	first, _ := s.beginBuild()
+	s.discard()
+	second, begins := s.beginBuild()
 	if !begins {
 		t.Fatal("a tree that was forgotten is not made anew")
 	}
 	old := new(ring.Tree)
 	old.Update(1, 0, 7)
-	if s.build(first, old, nil); s.built {
+	if s.finishBuild(first, old, nil); s.built {
 		t.Error("the old tree counts")
 	}
-	if s.build(second, nil, nil); !s.built || s.tree != nil {
+	if s.finishBuild(second, nil, nil); !s.built || s.tree != nil {
 		t.Error("the empty one does not")
 	}
 }

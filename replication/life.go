@@ -12,55 +12,55 @@ import (
 )
 
 // Both are in a store that was empty, also after a restart: freshKey until its node knows which of
-// its lives it is in, behindKey until it has what others have.
+// its lives it is in, catchingUpKey until it has what others have.
 var (
-	freshKey  = []byte{metaPrefix, 'f'}
-	behindKey = []byte{metaPrefix, 'b'}
+	freshKey      = []byte{MetaPrefix, 'f'}
+	catchingUpKey = []byte{MetaPrefix, 'b'}
 )
 
-// life is what a node knows of its life when that begins.
-type life struct {
-	incarnation uint32
-	fresh       bool       // another life may have had it: no dot before others were asked
-	empty       bool       // there is nothing in the store
-	behind      bool       // what a life before has stored may be missing
-	keeping     keeping    // of the trees
-	trees       []keptTree // of the life before
+// Startup is what a node knows of its life when that begins.
+type Startup struct {
+	Incarnation uint32
+	Fresh       bool         // another life may have had it: no dot before others were asked
+	Empty       bool         // there is nothing in the store
+	CatchingUp  bool         // what a life before has stored may be missing
+	treeState   treeState    // of the trees
+	Trees       []StoredTree // of the life before
 }
 
-// beginLife makes the incarnation of a new life durable. database is the id of the store.
-func beginLife(s Store, last uint32, database uint64, wallMillis int64) (l life, err error) {
+// BeginIncarnation makes the incarnation of a new life durable. database is the id of the store.
+func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (l Startup, err error) {
 	if err := recoverReserved(s); err != nil {
 		return l, err
 	}
-	l.incarnation = nextIncarnation(last, wallMillis)
-	l.keeping = keeping{since: keptSince(s, last, database), database: database}
-	if l.keeping.since > 0 {
-		l.trees = readTrees(s, []byte{sumPrefix}, l.keeping.since)
+	l.Incarnation = nextIncarnation(last, wallMillis)
+	l.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
+	if l.treeState.since > 0 {
+		l.Trees = ReadTrees(s, []byte{TreePrefix}, l.treeState.since)
 	}
-	if len(l.trees) == 0 {
-		l.keeping.since = l.incarnation
+	if len(l.Trees) == 0 {
+		l.treeState.since = l.Incarnation
 	}
 	var b lsm.Batch
-	l.keeping.putIn(&b, l.incarnation)
-	b.Put(incarnationKey, binary.BigEndian.AppendUint32(nil, l.incarnation))
+	l.treeState.putIn(&b, l.Incarnation)
+	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, l.Incarnation))
 	if last == 0 {
 		b.Put(freshKey, nil)
-		b.Put(behindKey, nil)
-		l.fresh, l.empty, l.behind = true, true, true
-		return l, applySynced(s, &b)
+		b.Put(catchingUpKey, nil)
+		l.Fresh, l.Empty, l.CatchingUp = true, true, true
+		return l, ApplySynced(s, &b)
 	}
-	b.Delete(stopTreesKey)
-	if l.fresh, err = isThere(s, freshKey); err != nil {
+	b.Delete(legacyTreesKey)
+	if l.Fresh, err = HasKey(s, freshKey); err != nil {
 		return l, err
 	}
-	if l.behind, err = isThere(s, behindKey); err != nil {
+	if l.CatchingUp, err = HasKey(s, catchingUpKey); err != nil {
 		return l, err
 	}
-	return l, applySynced(s, &b)
+	return l, ApplySynced(s, &b)
 }
 
-func isThere(s Store, key []byte) (bool, error) {
+func HasKey(s Store, key []byte) (bool, error) {
 	_, err := s.Get(nil, key)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return false, nil
@@ -68,27 +68,28 @@ func isThere(s Store, key []byte) (bool, error) {
 	return err == nil, err
 }
 
-// settleLife makes n durable as the incarnation of this life, which is none of a life before.
-func (r *Replica) settleLife(n uint32) error {
-	if err := r.raise(n); err != nil {
+// confirmIncarnation makes n durable as the incarnation of this life, which is none of a life
+// before.
+func (r *Replica) confirmIncarnation(n uint32) error {
+	if err := r.raiseIncarnation(n); err != nil {
 		return err
 	}
 	var b lsm.Batch
 	b.Delete(freshKey)
-	return applySynced(r.store, &b)
+	return ApplySynced(r.store, &b)
 }
 
-// raise makes a greater incarnation durable and takes it.
-func (r *Replica) raise(n uint32) error {
-	r.raising.Lock()
-	defer r.raising.Unlock()
+// raiseIncarnation makes a greater incarnation durable and takes it.
+func (r *Replica) raiseIncarnation(n uint32) error {
+	r.incarnationMu.Lock()
+	defer r.incarnationMu.Unlock()
 	if n <= r.incarnation.Load() {
 		return nil
 	}
 	var b lsm.Batch
-	b.Put(incarnationKey, binary.BigEndian.AppendUint32(nil, n))
-	r.keeping.putIn(&b, n)
-	if err := applySynced(r.store, &b); err != nil {
+	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, n))
+	r.treeState.putIn(&b, n)
+	if err := ApplySynced(r.store, &b); err != nil {
 		return err
 	}
 	r.incarnation.Store(n)
@@ -98,34 +99,34 @@ func (r *Replica) raise(n uint32) error {
 // caughtUp forgets that the store was empty. It becomes durable behind what has come since.
 func (r *Replica) caughtUp() error {
 	var b lsm.Batch
-	b.Delete(behindKey)
+	b.Delete(catchingUpKey)
 	return r.store.Apply(&b)
 }
 
-func applySynced(s Store, b *lsm.Batch) error {
+func ApplySynced(s Store, b *lsm.Batch) error {
 	if err := s.Apply(b); err != nil {
 		return err
 	}
 	return s.Sync(lsm.Sync)
 }
 
-// lives are the last lives of other nodes of which anything is stored here. A node that has lost
-// its disk asks for them, and who answers may have been started since: so the first object with a
-// dot of a life goes into the store in one batch with a record of that life.
-type lives struct {
+// peerIncarnations are the last lives of other nodes of which anything is stored here. A node that
+// has lost its disk asks for them, and who answers may have been started since: so the first object
+// with a dot of a life goes into the store in one batch with a record of that life.
+type peerIncarnations struct {
 	known atomic.Pointer[map[uint32]uint32] // incarnation by number; replaced, never changed
 	mu    sync.Mutex                        // held while it is
 }
 
-// lifePrefix begins the records: node u32, incarnation u32, no value. One for each life, so that
-// it does not matter in which order two are written.
-var lifePrefix = []byte{metaPrefix, 'l'}
+// peerIncarnationPrefix begins the records: node u32, incarnation u32, no value. One for each life,
+// so that it does not matter in which order two are written.
+var peerIncarnationPrefix = []byte{MetaPrefix, 'l'}
 
-func (l *lives) load(s Store) error {
+func (l *peerIncarnations) load(s Store) error {
 	all := make(map[uint32]uint32)
-	it := s.Iter(lifePrefix, after(lifePrefix))
+	it := s.Iter(peerIncarnationPrefix, PrefixEnd(peerIncarnationPrefix))
 	for it.Next() {
-		if k := it.Key()[len(lifePrefix):]; len(k) == 8 {
+		if k := it.Key()[len(peerIncarnationPrefix):]; len(k) == 8 {
 			node := binary.BigEndian.Uint32(k)
 			all[node] = max(all[node], binary.BigEndian.Uint32(k[4:]))
 		}
@@ -135,15 +136,15 @@ func (l *lives) load(s Store) error {
 }
 
 // of is the last life of a node that is known, 0 for none.
-func (l *lives) of(node uint32) uint32 { return (*l.known.Load())[node] }
+func (l *peerIncarnations) of(node uint32) uint32 { return (*l.known.Load())[node] }
 
-// addLives puts records of the lives in a clock that are not in the store yet into b and returns
-// them. They are known when b has been applied.
-func (r *Replica) addLives(b *lsm.Batch, c version.Clock) (news []version.Actor) {
+// addIncarnations puts records of the lives in a clock that are not in the store yet into b and
+// returns them. They are known when b has been applied.
+func (r *Replica) addIncarnations(b *lsm.Batch, c version.Clock) (news []version.Actor) {
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
-		if n > r.lives.of(node) && node != r.self.Number() {
-			key := binary.BigEndian.AppendUint32(append([]byte(nil), lifePrefix...), node)
+		if n > r.peerIncarnations.of(node) && node != r.self.Number() {
+			key := binary.BigEndian.AppendUint32(append([]byte(nil), peerIncarnationPrefix...), node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)
 			news = append(news, d.Actor)
 		}
@@ -151,7 +152,7 @@ func (r *Replica) addLives(b *lsm.Batch, c version.Clock) (news []version.Actor)
 	return news
 }
 
-func (l *lives) learn(news []version.Actor) {
+func (l *peerIncarnations) learn(news []version.Actor) {
 	if len(news) == 0 {
 		return
 	}

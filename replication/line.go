@@ -66,7 +66,7 @@ func (c *Core) initLine() {
 		c.pledge, c.pledgeEnds = p, pledgeTime
 	}
 	// One that cannot be read is told of when this node is to vote.
-	if votes, err := loadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
+	if votes, err := LoadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
 		c.steering.voted = votes.Value.Turn
 	}
 }
@@ -217,29 +217,30 @@ func (c *Core) hearOf(value []byte) error {
 	return c.adopt(v)
 }
 
-var pledgeKey = []byte{metaPrefix, 'g'}
+var recoveryFenceKey = []byte{MetaPrefix, 'g'}
 
-// keepPledge stores the present pledge. Of two that come in disorder both store the last one.
-func (r *Replica) keepPledge(w *Work) error {
+// storeRecoveryFence stores the present pledge. Of two that come in disorder both store the last
+// one.
+func (r *Replica) storeRecoveryFence(w *Work) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
-	w.Result.Digest = r.voting.pledge.Load()
+	w.Result.Digest = r.voting.recoveryFence.Load()
 	var b lsm.Batch
 	if w.Result.Digest == 0 {
-		b.Delete(pledgeKey)
+		b.Delete(recoveryFenceKey)
 	} else {
-		b.Put(pledgeKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
+		b.Put(recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
 	}
 	return r.store.Apply(&b)
 }
 
-func (v *voting) load(s Store) error {
-	b, err := s.Get(nil, pledgeKey)
+func (v *voterState) load(s Store) error {
+	b, err := s.Get(nil, recoveryFenceKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return nil
 	}
 	if err == nil && len(b) == 8 {
-		v.pledge.Store(binary.BigEndian.Uint64(b))
+		v.recoveryFence.Store(binary.BigEndian.Uint64(b))
 	}
 	return err
 }

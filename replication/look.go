@@ -50,7 +50,7 @@ func (p *putOp) lookAt(c *Core, nodes []ring.NodeID, key []byte, seen *past) {
 	l := &lookOp{id: c.newID(), put: p, key: key, past: seen,
 		until: min(c.now.Since+lookMax, p.deadline)}
 	c.begin(l.id, l)
-	c.do(&Work{Kind: WorkRead, For: forGet, ID: l.id, Part: p.part, Key: key, onlyDigest: true})
+	c.do(&Work{Kind: WorkRead, For: forGet, ID: l.id, Part: p.part, Key: key, OnlyDigest: true})
 	for _, id := range nodes {
 		l.asked = append(l.asked, asked{node: id})
 		l.ask(c, &l.asked[len(l.asked)-1], false)

@@ -364,7 +364,7 @@ func TestHintsSurviveLoss(t *testing.T) {
 			t.Errorf("k%d is missing", i)
 		}
 	}
-	if n := s.nodes[0].replica.Hints().of(away.id.Number()); n != 0 {
+	if n := s.nodes[0].replica.Hints().Of(away.id.Number()); n != 0 {
 		t.Errorf("%d hints are left", n)
 	}
 }
@@ -525,7 +525,7 @@ func TestHintsEndWithTheirAge(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.net.Run(s.net.Now() + 5*time.Second)
-		if n := s.nodes[0].replica.Hints().of(away.id.Number()); n != want {
+		if n := s.nodes[0].replica.Hints().Of(away.id.Number()); n != want {
 			t.Errorf("write %d: %d hints, not %d", i, n, want)
 		}
 		s.nodes[0].core.cfg.HintAge = time.Second // as if three hours had passed

@@ -38,7 +38,7 @@ func (c *Core) choose(change ring.Change, deadline time.Duration,
 	done func(c *Core, before, after *ring.Topology, err error)) {
 	var before *ring.Topology
 	make := func(v register.Value) (register.Value, error) {
-		t, err := topologyOf(v)
+		t, err := DecodeTopology(v)
 		if err != nil {
 			return v, err
 		}
@@ -50,7 +50,7 @@ func (c *Core) choose(change ring.Change, deadline time.Duration,
 		return v, nil
 	}
 	c.propose(deadline, make, func(c *Core, v register.Value, err error) {
-		after, faulty := topologyOf(v)
+		after, faulty := DecodeTopology(v)
 		if err == nil {
 			err = faulty
 		}
@@ -110,7 +110,7 @@ func (c *Core) followsChanges(id ring.NodeID) bool {
 // errFixed refuses changes where a program has fixed the members.
 var errFixed = &ring.ChangeError{Reason: "this cluster has a fixed member list"}
 
-func topologyOf(v register.Value) (*ring.Topology, error) {
+func DecodeTopology(v register.Value) (*ring.Topology, error) {
 	t, err := ring.DecodeTopology(v.Data)
 	if err == nil {
 		t.Turn = v.Turn

@@ -162,7 +162,7 @@ func TestNotDeferred(t *testing.T) {
 		}
 	}
 	large := wire.Request{Kind: wire.KindPut, Durability: lsm.NoSync, Key: []byte("k"),
-		Value: make([]byte, tryBytesMax)}
+		Value: make([]byte, MaxInlineBytes)}
 	if _, ok := node.TryCall(large.AppendTo(nil), nil); ok {
 		t.Error("a large write is done at once")
 	}

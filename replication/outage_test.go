@@ -57,10 +57,10 @@ func testOutage(t *testing.T, off switches) {
 	l.nodes[2].PeerDown("n2", nil)
 	put("missed", *missedWrites)
 	bytes := 0
-	it := l.nodes[0].replica.Store().Iter([]byte{dataPrefix}, []byte{dataPrefix + 1})
+	it := l.nodes[0].replica.Store().Iter([]byte{DataPrefix}, []byte{DataPrefix + 1})
 	for it.Next() {
-		if string(it.Key()[dataHeadBytes:dataHeadBytes+6]) == "missed" {
-			bytes += len(it.Key()) + len(it.Value()) - dataHeadBytes
+		if string(it.Key()[DataHeadBytes:DataHeadBytes+6]) == "missed" {
+			bytes += len(it.Key()) + len(it.Value()) - DataHeadBytes
 		}
 	}
 	if err := it.Close(); err != nil {
@@ -83,7 +83,7 @@ func testOutage(t *testing.T, off switches) {
 	}
 	key := func(i int) []byte { return fmt.Appendf(nil, "missed%010d", i) }
 	for i := 0; i < *missedWrites; {
-		o, _, err := l.nodes[2].replica.read(ring.PartitionOf(key(i)), key(i))
+		o, _, err := l.nodes[2].replica.Read(ring.PartitionOf(key(i)), key(i))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -33,7 +33,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		return now.WallMillis
 	}
 	for done := int64(0); ; { // up to this minute
-		minute := passed() / minuteMillis
+		minute := passed() / MinuteMillis
 		if minute != done && n.pairs.sweep(ctx, passed) == nil { // else there may be room soon
 			done = minute
 		}
@@ -50,12 +50,12 @@ var errClockBack = errors.New("the system clock was set back")
 // sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
 // since 1970, 0 if it does not know any.
 func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
-	for d := dueBy(passed(), true); !d.isDone(); {
+	for d := NewExpiryCursor(passed(), true); !d.IsDone(); {
 		began := time.Now()
 		if err := p.sweepSome(ctx, d, sweptObjects, passed); err != nil {
 			return err
 		}
-		late := time.Duration(passed()-d.until) * time.Millisecond
+		late := time.Duration(passed()-d.Until) * time.Millisecond
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -66,39 +66,39 @@ func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
 }
 
 // sweepSome takes away what has ended of the next objects that are due, at most so many.
-func (p *Pairs) sweepSome(ctx context.Context, d *due, most int, passed func() int64) error {
-	entries, err := d.take(EngineStore{p.db}, most)
+func (p *Pairs) sweepSome(ctx context.Context, d *ExpiryCursor, most int, passed func() int64) error {
+	entries, err := d.NextEntries(EngineStore{p.db}, most)
 	if err != nil {
 		return err
 	}
 	// If that takes a disk, no write waits for it. What an object store has that is away stays in
 	// the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
-		return !d.fetch(EngineStore{p.db}, p.lower(entry[expiryHeadBytes:]))
+		return !d.Prefetch(EngineStore{p.db}, p.lower(entry[ExpiryHeadBytes:]))
 	})
 	p.growth.mu.Lock()
 	defer p.growth.mu.Unlock()
 	if p.growth.err != nil {
 		return p.growth.err
 	}
-	if passed() < d.until { // values are written anew by another time
+	if passed() < d.Until { // values are written anew by another time
 		return errClockBack
 	}
 	var b lsm.Batch
 	to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
 	emptied := uint64(0)
 	for i, entry := range entries {
-		key := entry[expiryHeadBytes:]
-		if i > 0 && bytes.Equal(key, entries[i-1][expiryHeadBytes:]) { // it was written again
-			kv.DeleteUnder(&b, entry[:expiryHeadBytes], key)
+		key := entry[ExpiryHeadBytes:]
+		if i > 0 && bytes.Equal(key, entries[i-1][ExpiryHeadBytes:]) { // it was written again
+			kv.DeleteUnder(&b, entry[:ExpiryHeadBytes], key)
 			continue
 		}
 		old, err := p.object(key)
 		if err != nil {
 			continue // damage keeps no other value
 		}
-		kv.DeleteUnder(&b, entry[:expiryHeadBytes], key)
-		left := version.Object{Siblings: old.ValuesAt(d.until)}
+		kv.DeleteUnder(&b, entry[:ExpiryHeadBytes], key)
+		left := version.Object{Siblings: old.ValuesAt(d.Until)}
 		if len(left.Siblings) < len(old.Siblings) { // else it was written again, or removed
 			to.putValues(key, &old, &left)
 			emptied++

@@ -115,12 +115,12 @@ func (b *growingBatch) putValues(key []byte, old, next *version.Object) {
 		}
 	}
 	part := ring.PartitionOf(key)
-	was, is := expiryMinute(old.NextExpiry()), expiryMinute(next.NextExpiry())
+	was, is := ExpiryMinute(old.NextExpiry()), ExpiryMinute(next.NextExpiry())
 	if was > 0 && was != is {
-		kv.DeleteUnder(b.b, expiryKey(was, part, nil), key)
+		kv.DeleteUnder(b.b, ExpiryKey(was, part, nil), key)
 	}
 	if is > 0 { // also if it is there: another write may be about to remove it
-		kv.PutUnder(b.b, expiryKey(is, part, nil), key, nil, nil)
+		kv.PutUnder(b.b, ExpiryKey(is, part, nil), key, nil, nil)
 	}
 }
 

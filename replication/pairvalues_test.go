@@ -52,8 +52,8 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 	ending := func(at uint64) *version.Object {
 		return &version.Object{Siblings: []version.Sibling{{Value: []byte("v"), Expires: at}}}
 	}
-	old, key := ending(minuteMillis), []byte("k")
-	for _, next := range []*version.Object{old, ending(5 * minuteMillis), old} {
+	old, key := ending(MinuteMillis), []byte("k")
+	for _, next := range []*version.Object{old, ending(5 * MinuteMillis), old} {
 		var b lsm.Batch
 		to := growingBatch{objectBatch: objectBatch{&b}, g: &g.node.pairs.growth}
 		to.putValues(key, old, next)
@@ -61,7 +61,7 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := g.db.Get(expiryKey(1, ring.PartitionOf(key), key)); err != nil {
+	if _, err := g.db.Get(ExpiryKey(1, ring.PartitionOf(key), key)); err != nil {
 		t.Errorf("the value that ends has no entry: %v", err)
 	}
 	later := time.Now().UnixMilli()

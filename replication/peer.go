@@ -31,12 +31,12 @@ func (c *Core) peerWrite(from ring.NodeID, m *peerMessage) {
 	*w = Work{Kind: WorkMerge, For: forPeerWrite, From: from, ID: m.id,
 		Part: ring.PartitionOf(key), Key: key, Object: o, Durability: m.durability}
 	for _, e := range m.entries {
-		o, err := version.DecodeObject(append([]byte(nil), e.object...))
+		o, err := version.DecodeObject(append([]byte(nil), e.Object...))
 		if err != nil || len(o.Clock) == 0 {
 			c.Counts.Malformed++
 			return
 		}
-		w.Others = append(w.Others, &Work{Key: append([]byte(nil), e.key...), Object: o})
+		w.Others = append(w.Others, &Work{Key: append([]byte(nil), e.Key...), Object: o})
 	}
 	if m.target != 0 {
 		w.Targets = []uint32{m.target}
@@ -69,7 +69,7 @@ func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 	}
 	w := c.newWork()
 	*w = Work{Kind: WorkRead, For: forPeerRead, From: from, ID: m.id, Part: part,
-		Key: append([]byte(nil), m.key...), onlyDigest: m.flags&flagDigest != 0}
+		Key: append([]byte(nil), m.key...), OnlyDigest: m.flags&flagDigest != 0}
 	c.do(w)
 }
 
@@ -77,7 +77,7 @@ func (c *Core) peerHasRead(w *Work) {
 	m := peerMessage{kind: peerReadAck, id: w.ID, ack: ackOf(w.Result.Err)}
 	if w.Result.Err == nil {
 		m.digest = w.Result.Digest
-		if !w.onlyDigest {
+		if !w.OnlyDigest {
 			m.flags, m.object = flagFound, w.Result.Encoded
 		}
 	}

@@ -124,7 +124,7 @@ type peerMessage struct {
 	upper      []byte
 	object     []byte
 	body       []byte
-	entries    []entry // key, and digest or object; write: what goes with object into one batch
+	entries    []Entry // key, and digest or object; write: what goes with object into one batch
 }
 
 // about returns the partition that a message is about, if it asks for something that only those may
@@ -149,13 +149,13 @@ func (m *peerMessage) bytes() int {
 		entriesBytes(m.entries)
 }
 
-// entryMost is more than the lengths and numbers of an entry take in a message.
-const entryMost = 20
+// MaxEntryOverhead is more than the lengths and numbers of an entry take in a message.
+const MaxEntryOverhead = 20
 
 // entriesBytes is what entries take in a message, or a little more.
-func entriesBytes(entries []entry) (n int) {
+func entriesBytes(entries []Entry) (n int) {
 	for i := range entries {
-		n += len(entries[i].key) + len(entries[i].object) + entryMost
+		n += len(entries[i].Key) + len(entries[i].Object) + MaxEntryOverhead
 	}
 	return n
 }
@@ -258,13 +258,13 @@ func (k peerKind) hasObjects() bool {
 // Entries go to the end of the message: key, and the object or its digest and stamp.
 func (m *peerMessage) appendEntries(dst []byte) []byte {
 	for _, e := range m.entries {
-		dst = fields.AppendField(dst, e.key)
+		dst = fields.AppendField(dst, e.Key)
 		if m.kind.hasObjects() {
-			dst = fields.AppendField(dst, e.object)
+			dst = fields.AppendField(dst, e.Object)
 			continue
 		}
-		dst = binary.LittleEndian.AppendUint64(dst, e.digest)
-		dst = binary.LittleEndian.AppendUint64(dst, uint64(e.stamp))
+		dst = binary.LittleEndian.AppendUint64(dst, e.Digest)
+		dst = binary.LittleEndian.AppendUint64(dst, uint64(e.Stamp))
 	}
 	return dst
 }
@@ -356,19 +356,19 @@ func decodePeerMessage(msg []byte) (m peerMessage, err error) {
 	return m, nil
 }
 
-func (d *decoder) entries(kind peerKind, part ring.Partition) (all []entry) {
+func (d *decoder) entries(kind peerKind, part ring.Partition) (all []Entry) {
 	for len(d.Rest) > 0 {
 		if len(all) == wire.MaxPageEntries {
 			d.Fail("too many entries")
 			return nil
 		}
-		e := entry{part: part, key: d.objectKey()}
+		e := Entry{Part: part, Key: d.objectKey()}
 		if kind.hasObjects() {
-			e.object = d.Field()
+			e.Object = d.Field()
 		} else {
-			e.digest, e.stamp = d.Fixed64(), version.Stamp(d.Fixed64())
+			e.Digest, e.Stamp = d.Fixed64(), version.Stamp(d.Fixed64())
 		}
-		if kind == peerWrite && ring.PartitionOf(e.key) != part {
+		if kind == peerWrite && ring.PartitionOf(e.Key) != part {
 			d.Fail("batch spans several partitions")
 		}
 		all = append(all, e)
@@ -378,7 +378,7 @@ func (d *decoder) entries(kind peerKind, part ring.Partition) (all []entry) {
 
 func (d *decoder) sums() []byte {
 	b := d.Field()
-	if len(b)%sumBytes != 0 {
+	if len(b)%HashBytes != 0 {
 		d.Fail("truncated hash")
 	}
 	return b

@@ -27,7 +27,7 @@ func TestCountsTakeNoMemory(t *testing.T) {
 	object := many.AppendTo(nil)
 	page := peerMessage{kind: peerPage}
 	for i := range n {
-		page.entries = append(page.entries, entry{key: []byte{byte(i)}})
+		page.entries = append(page.entries, Entry{Key: []byte{byte(i)}})
 	}
 	entries := page.appendTo(nil)
 	values := append(count, make([]byte, n+2)...)
@@ -89,22 +89,22 @@ func peerMessages() (all []peerMessage) {
 			m.key, m.upper, m.limit = []byte("a"), []byte("b"), 10
 		case peerPull:
 			m.part, m.key, m.upper, m.limit, m.digest = 17, []byte("a"), []byte("b"), 1000, 7
-			m.body = make([]byte, 3*sumBytes)
+			m.body = make([]byte, 3*HashBytes)
 		case peerPulled, peerPulledCold:
 			m.part, m.key, m.upper, m.millis = 17, []byte("a"), []byte("b"), 5
-			m.entries = []entry{{key: []byte("k"), object: object}}
+			m.entries = []Entry{{Key: []byte("k"), Object: object}}
 			if k == peerPulledCold {
 				m.body = []byte{1}
 			}
 		case peerPage:
-			m.entries = []entry{{key: []byte("k"), object: object}}
+			m.entries = []Entry{{Key: []byte("k"), Object: object}}
 		default:
 			m.part = 17
-			m.entries = []entry{{part: 17, key: []byte("k"), digest: 3, stamp: 4}}
+			m.entries = []Entry{{Part: 17, Key: []byte("k"), Digest: 3, Stamp: 4}}
 		}
 		all = append(all, m)
 		if k == peerWrite {
-			m.key, m.entries = []byte("{t}a"), []entry{{key: []byte("{t}b"), object: object}}
+			m.key, m.entries = []byte("{t}a"), []Entry{{Key: []byte("{t}b"), Object: object}}
 			all = append(all, m)
 		}
 	}

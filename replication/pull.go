@@ -88,8 +88,8 @@ func (p *pullOp) end(c *Core, hasAll bool) {
 	p.ended(c, hasAll)
 }
 
-// keepTree has the store keep the tree of a partition again when a pull has ended, and when a page
-// comes to its end after that.
+// persistTree has the store keep the tree of a partition again when a pull has ended, and when a
+// page comes to its end after that.
 func (c *Core) keepTree(part ring.Partition) {
 	c.do(&Work{Kind: WorkKeepTree, For: forPull, Part: part})
 }
@@ -127,9 +127,9 @@ func (p *pullOp) ask(c *Core) {
 		return
 	}
 	p.awaits, p.askAt, p.hasTurn = true, 0, false
-	most := sumsMost
+	most := MaxHashes
 	if len(p.next) == 0 {
-		most = sumsFirst
+		most = FirstHashes
 	}
 	c.do(&Work{Kind: WorkSums, For: forPull, ID: p.id, Part: p.part, Lower: p.next, Limit: most})
 }
@@ -173,7 +173,7 @@ func (p *pullOp) root(c *Core) uint64 {
 	if c.hasLeft(p.peer, p.part) {
 		return c.replica.FencedRoot(p.part)
 	}
-	return c.replica.rootOf(p.part)
+	return c.replica.Root(p.part)
 }
 
 // isStale reports whether the partition has other owners than when the pull began.
@@ -183,13 +183,13 @@ func (p *pullOp) isStale(c *Core) bool { return p.stamp != c.place.Stamp(p.part)
 // taken here for the owners of before: they would be missing where those of the present look.
 func (c *Core) peerPull(from ring.NodeID, m *peerMessage) {
 	answer := peerMessage{kind: peerPulled, id: m.id, part: m.part, key: m.key}
-	switch root := c.replica.rootOf(m.part); {
+	switch root := c.replica.Root(m.part); {
 	case c.stored < c.place.Stamp(m.part):
 		answer.ack = ackStale
-	case len(m.key) == 0 && root == m.digest && root != unreadable: // it lacks nothing
+	case len(m.key) == 0 && root == m.digest && root != UnknownRoot: // it lacks nothing
 	default:
 		c.do(&Work{Kind: WorkLacking, For: forPull, From: from, ID: m.id, Part: m.part,
-			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: decodeSums(m.body),
+			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: DecodeHashes(m.body),
 			Limit: int(min(m.limit, uint64(c.ahead())))})
 		return
 	}
@@ -256,12 +256,12 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	wait := time.Duration(min(m.millis, maxSenderWaitMillis)) * time.Millisecond
 	c.link(from).pullAt = c.now.Since + wait
 	c.covering.widen(m.millis == 0)
-	mem := arena{}
+	mem := Arena{}
 	for i := range m.entries {
 		e := &m.entries[i]
 		c.Counts.Pulled++
-		c.Counts.PulledBytes += uint64(len(e.key) + len(e.object))
-		e.key, e.object = mem.copy(e.key), mem.copy(e.object)
+		c.Counts.PulledBytes += uint64(len(e.Key) + len(e.Object))
+		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
 	}
 	// What was among the hashes may not be durable yet, so also a page without objects is synced.
 	c.do(&Work{Kind: WorkTake, For: forPull, ID: p.id, Part: p.part, Entries: m.entries,

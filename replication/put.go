@@ -192,8 +192,8 @@ func (p *putOp) begin(c *Core) {
 		w.Others = append(w.Others, &Work{Key: o.Key, Value: o.Value, Expires: ends,
 			Tombstone: o.Tombstone, Seen: o.seen, Newest: o.newest})
 	}
-	for i := range w.keys() {
-		if x := w.at(i); x.Tombstone {
+	for i := range w.NumKeys() {
+		if x := w.KeyAt(i); x.Tombstone {
 			x.Expires = 0
 		}
 	}
@@ -208,7 +208,7 @@ func (p *putOp) begin(c *Core) {
 		}
 	}
 	if !own && len(w.Targets) == 0 { // an owner until a moment ago: nothing would take this away
-		p.failedHere(c, errStale)
+		p.failedHere(c, ErrStale)
 		return
 	}
 	c.do(w)
@@ -264,7 +264,7 @@ func (p *putOp) failedHere(c *Core, err error) {
 	if p.replied {
 		return // in doubt, since the deadline
 	}
-	if err == errStale && c.place.Owns(c.self, p.part) {
+	if err == ErrStale && c.place.Owns(c.self, p.part) {
 		p.begin(c) // the owners have changed since it began
 		return
 	}
@@ -275,7 +275,7 @@ func (p *putOp) failedHere(c *Core, err error) {
 			return
 		}
 	}
-	if errors.Is(err, ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) || err == errStale {
+	if errors.Is(err, ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) || err == ErrStale {
 		// Nothing is written, and another node can, or this one later.
 		c.Counts.Unavailable++
 		err = &wire.UnavailableError{Need: p.need}
@@ -297,7 +297,7 @@ func (p *putOp) sendTo(c *Core, t *target) {
 	m := peerMessage{kind: peerWrite, id: p.sending, durability: p.op.Durability, key: p.op.Key,
 		object: p.object}
 	for _, o := range p.others {
-		m.entries = append(m.entries, entry{key: o.Key, object: o.object})
+		m.entries = append(m.entries, Entry{Key: o.Key, Object: o.object})
 	}
 	if t.owner != t.node {
 		m.target = t.owner.Number()

@@ -39,7 +39,7 @@ func (c *Core) serve(from origin, raw []byte, deadline time.Duration) {
 	}
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
 		c.cfg.Policy(op.Key) == version.Closed {
-		err = errClosed
+		err = ErrBucketClosed
 	}
 	if err != nil {
 		c.refuse(from, err)
@@ -197,7 +197,7 @@ func (c *Core) forwardAnswered(from ring.NodeID, m *peerMessage) {
 // Ring describes the cluster as this node sees it.
 func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.place.Epoch, Cluster: fmt.Sprintf("%016x", c.cfg.Cluster),
-		Replicas: c.place.N, Self: c.self, Objects: c.replica.objects(), Level: c.level()}
+		Replicas: c.place.N, Self: c.self, Objects: c.replica.ObjectCount(), Level: c.level()}
 	if c.topology != nil {
 		r.Buckets, r.Generation, r.Restored = c.topology.Buckets, new(c.line()), c.isRestored()
 	}
@@ -206,7 +206,7 @@ func (c *Core) Ring() wire.Ring {
 		index[m.ID] = i
 		rm := wire.RingMember{ID: m.ID, Addr: cmp.Or(m.ClientAddr, m.Addr), Zone: m.Zone,
 			Weight: max(m.Weight, 1), State: c.verdict(m.ID).String(), Connected: m.ID == c.self,
-			Incarnation: c.incarnationOf(m.ID), Hints: c.replica.Hints().of(m.ID.Number())}
+			Incarnation: c.incarnationOf(m.ID), Hints: c.replica.Hints().Of(m.ID.Number())}
 		rm.Twins = c.twinsOf(m.ID)
 		if l := c.links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.up, l.standing == refusing

@@ -13,17 +13,17 @@ import (
 // in preallocated space instead, and copies it into the engine when there is space again or at its
 // next start.
 
-// reserve is space for one record that does not depend on free disk space: see lsm.Reserve.
-type reserve interface {
+// Reserve is space for one record that does not depend on free disk space: see lsm.Reserve.
+type Reserve interface {
 	Allocate(size int) error
 	Write(record []byte) error
 	Read() ([]byte, error)
 }
 
 // reserver is a Store with a reserve.
-type reserver interface{ reserve() reserve }
+type reserver interface{ Reserve() Reserve }
 
-func (s EngineStore) reserve() reserve { return s.DB.Reserve() }
+func (s EngineStore) Reserve() Reserve { return s.DB.Reserve() }
 
 // reserveStep is the granularity of the reserve. A topology of a few members takes 8 to 14 KB.
 const reserveStep = 32 << 10
@@ -32,7 +32,7 @@ const reserveStep = 32 << 10
 // A failure is not reported: it matters only when the reserve is written, which then fails.
 func growReserve(s Store, topologyBytes int) {
 	if r, ok := s.(reserver); ok {
-		_ = r.reserve().Allocate((2*topologyBytes/reserveStep + 1) * reserveStep)
+		_ = r.Reserve().Allocate((2*topologyBytes/reserveStep + 1) * reserveStep)
 	}
 }
 
@@ -40,31 +40,31 @@ var errNoReserve = errors.New("the topology cannot be stored in the reserved dis
 
 // reserveTopology stores the topology of an adoption that the engine has refused. The fences were
 // raised by that attempt. A new line is never stored here, because votes must be deleted with it.
-func (r *Replica) reserveTopology(a *adoption) error {
+func (r *Replica) reserveTopology(a *TopologyUpdate) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
 	s, ok := r.store.(reserver)
-	if !ok || a.line != r.voting.line {
+	if !ok || a.Generation != r.voting.generation {
 		return errNoReserve
 	}
-	if a.turn <= r.voting.reserved {
+	if a.Version <= r.voting.reserved {
 		return nil
 	}
-	err := s.reserve().Write(a.value)
+	err := s.Reserve().Write(a.Value)
 	if err == nil {
-		r.voting.reserved = a.turn
+		r.voting.reserved = a.Version
 	}
 	return err
 }
 
-// loadReserved returns the topology in the reserve if it is later than the one in the engine, which
+// LoadReserved returns the topology in the reserve if it is later than the one in the engine, which
 // may be nil. Otherwise it returns nil.
-func loadReserved(s Store, inEngine []byte) ([]byte, error) {
+func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
 	r, ok := s.(reserver)
 	if !ok {
 		return nil, nil
 	}
-	b, err := r.reserve().Read()
+	b, err := r.Reserve().Read()
 	if err != nil || b == nil || inEngine == nil {
 		return b, err
 	}
@@ -81,13 +81,13 @@ func loadReserved(s Store, inEngine []byte) ([]byte, error) {
 
 // recoverReserved runs at the start of a node. It moves a later topology from the reserve into the
 // engine, and allocates the reserve. The stored Merkle trees are rebuilt after such a move, because
-// the node could not record which of them that topology invalidates: see distrustUnlisted.
+// the node could not record which of them that topology invalidates: see unpersistUnindexedTrees.
 func recoverReserved(s Store) error {
-	inEngine, err := loadTopology(s)
+	inEngine, err := LoadTopology(s)
 	if err != nil {
 		return err
 	}
-	later, err := loadReserved(s, inEngine)
+	later, err := LoadReserved(s, inEngine)
 	if err != nil {
 		return err
 	}
@@ -96,20 +96,20 @@ func recoverReserved(s Store) error {
 		return nil
 	}
 	var b lsm.Batch
-	b.Delete(treesKey)
+	b.Delete(TreeStateKey)
 	if err := s.Apply(&b); err != nil {
 		return err
 	}
-	return saveTopology(s, later, lineOf(later) != lineOf(inEngine))
+	return SaveTopology(s, later, generationOf(later) != generationOf(inEngine))
 }
 
-// lineOf returns the line of an encoded value of the register, 0 if it holds no topology.
-func lineOf(value []byte) uint64 {
+// generationOf returns the line of an encoded value of the register, 0 if it holds no topology.
+func generationOf(value []byte) uint64 {
 	v, err := register.DecodeValue(value)
 	if err != nil {
 		return 0
 	}
-	t, err := topologyOf(v)
+	t, err := DecodeTopology(v)
 	if err != nil {
 		return 0
 	}

@@ -16,7 +16,7 @@ type simReserve struct {
 	record []byte
 }
 
-func (d *simDisk) reserve() reserve { return &d.spare }
+func (d *simDisk) Reserve() Reserve { return &d.spare }
 
 func (r *simReserve) Allocate(size int) error {
 	r.size = max(r.size, size)

@@ -41,7 +41,7 @@ type page struct {
 	full    bool          // asked for the page, not for its digest
 	slow    time.Duration // when somebody else is asked as well
 	digest  uint64        // unless full
-	entries []entry       // if full
+	entries []Entry       // if full
 	more    bool          // if full
 }
 
@@ -160,10 +160,10 @@ func (c *Core) scanPage(from ring.NodeID, m *peerMessage) {
 	if !ok {
 		return
 	}
-	mem := arena{}
+	mem := Arena{}
 	for i := range m.entries {
 		e := &m.entries[i]
-		e.key, e.object = mem.copy(e.key), mem.copy(e.object)
+		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
 	}
 	s.answered(c, page{node: from, full: m.kind == peerPage, digest: m.digest,
 		entries: m.entries, more: m.flags&flagMore != 0}, m.ack)
@@ -258,24 +258,24 @@ func (s *scanOp) digests() (all []uint64) {
 
 // sum is the digest of a page that is here.
 func (p *page) sum() uint64 {
-	sum := newPageSum()
+	sum := NewPageDigest()
 	for i := range p.entries {
-		sum.add(p.entries[i].key, p.entries[i].object)
+		sum.Add(p.entries[i].Key, p.entries[i].Object)
 	}
-	return sum.end(p.more)
+	return sum.Finish(p.more)
 }
 
-// pageSum makes the digest of a page: the xxhash64 of its keys and objects, each pair after their
-// lengths, and of whether there is more. Objects have one encoding, but for values that expire: of
-// these the digest stands for the object.
-type pageSum struct{ xxhash.Digest }
+// PageDigest makes the digest of a page: the xxhash64 of its keys and objects, each pair after
+// their lengths, and of whether there is more. Objects have one encoding, but for values that
+// expire: of these the digest stands for the object.
+type PageDigest struct{ xxhash.Digest }
 
-func newPageSum() (s pageSum) {
+func NewPageDigest() (s PageDigest) {
 	s.Reset()
 	return s
 }
 
-func (s *pageSum) add(key, object []byte) {
+func (s *PageDigest) Add(key, object []byte) {
 	var digest [8]byte
 	if version.MayExpire(object) {
 		object = binary.LittleEndian.AppendUint64(digest[:0], version.DigestOf(object))
@@ -287,7 +287,7 @@ func (s *pageSum) add(key, object []byte) {
 	s.Write(object)
 }
 
-func (s *pageSum) end(more bool) uint64 {
+func (s *PageDigest) Finish(more bool) uint64 {
 	if more {
 		s.Write([]byte{1})
 	}
@@ -328,7 +328,7 @@ func (s *scanOp) merge(c *Core) []byte {
 		if !p.more || len(p.entries) == 0 {
 			continue
 		}
-		if last := p.entries[len(p.entries)-1].key; end == nil || string(last) < string(end) {
+		if last := p.entries[len(p.entries)-1].Key; end == nil || string(last) < string(end) {
 			end = last
 		}
 	}
@@ -347,10 +347,10 @@ func (s *scanOp) merge(c *Core) []byte {
 		var o version.Object
 		for i := range s.pages {
 			p := &s.pages[i]
-			if len(p.entries) == 0 || string(p.entries[0].key) != string(key) {
+			if len(p.entries) == 0 || string(p.entries[0].Key) != string(key) {
 				continue
 			}
-			theirs, err := version.DecodeObject(p.entries[0].object)
+			theirs, err := version.DecodeObject(p.entries[0].Object)
 			p.entries = p.entries[1:]
 			if err != nil {
 				c.Counts.Malformed++
@@ -385,8 +385,8 @@ func (s *scanOp) answerBytes() (most int) {
 
 func (s *scanOp) smallest() (key []byte) {
 	for _, p := range s.pages {
-		if len(p.entries) > 0 && (key == nil || string(p.entries[0].key) < string(key)) {
-			key = p.entries[0].key
+		if len(p.entries) > 0 && (key == nil || string(p.entries[0].Key) < string(key)) {
+			key = p.entries[0].Key
 		}
 	}
 	return key

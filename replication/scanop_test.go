@@ -260,11 +260,11 @@ func (s *simulation) harmOrHeal(n *simNode, rng *rand.Rand) {
 func TestPageDigestsTellPagesApart(t *testing.T) {
 	sums := map[uint64]string{}
 	add := func(name string, more bool, parts ...string) {
-		sum := newPageSum()
+		sum := NewPageDigest()
 		for i := 0; i < len(parts); i += 2 {
-			sum.add([]byte(parts[i]), []byte(parts[i+1]))
+			sum.Add([]byte(parts[i]), []byte(parts[i+1]))
 		}
-		d := sum.end(more)
+		d := sum.Finish(more)
 		if other, ok := sums[d]; ok {
 			t.Errorf("%s has the digest of %s", name, other)
 		}

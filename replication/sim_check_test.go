@@ -79,13 +79,13 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 	var all []*simWritten
 	for i := range old {
 		if w.Kind == WorkUpdate {
-			all = append(all, k.written(n, w, w.at(i), old[i]))
+			all = append(all, k.written(n, w, w.KeyAt(i), old[i]))
 		}
 		if len(w.Targets) == 0 {
 			continue
 		}
-		for _, x := range k.writes[string(w.at(i).Key)] {
-			if w.at(i).Result.Object.Clock.Covers(x.dot) {
+		for _, x := range k.writes[string(w.KeyAt(i).Key)] {
+			if w.KeyAt(i).Result.Object.Clock.Covers(x.dot) {
 				x.kept[n.id] = append(x.kept[n.id], w.Targets...)
 			}
 		}
@@ -280,9 +280,9 @@ func (k *checker) converged() string {
 		}
 		for _, w := range n.disk.live {
 			switch {
-			case w.key[0] == hintPrefix && !s.setup.off.hints:
+			case w.key[0] == HintPrefix && !s.setup.off.hints:
 				return fmt.Sprintf("S8: %s still has the hint %x", n.id, w.key)
-			case w.key[0] == dataPrefix && !s.place.Owns(n.id, partitionOf(w.key[1:])):
+			case w.key[0] == DataPrefix && !s.place.Owns(n.id, DecodePartition(w.key[1:])):
 				return fmt.Sprintf("S8: %s still keeps %x for somebody", n.id, w.key)
 			}
 		}
@@ -350,8 +350,8 @@ func (k *checker) final() {
 func (k *checker) trees(n *simNode) {
 	made, damaged := treesOf(&simDisk{live: n.disk.live}) // wherever they are
 	for part := range ring.Partition(ring.Partitions) {
-		got := n.replica.rootOf(part)
-		if got == unreadable || damaged[part] {
+		got := n.replica.Root(part)
+		if got == UnknownRoot || damaged[part] {
 			continue
 		}
 		if want := made[part]; want == nil && got != 0 || want != nil && got != want.Root() {
@@ -374,7 +374,7 @@ func treesOf(s Store) (all map[ring.Partition]*ring.Tree, damaged map[ring.Parti
 		if all[part] == nil {
 			all[part] = new(ring.Tree)
 		}
-		all[part].Update(ring.LeafOf(ring.KeyHash(key)), 0, entryHashOf(key, &o))
+		all[part].Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
 	}
 	if err := it.Close(); err != nil {
 		panic(err)

@@ -16,7 +16,7 @@ type simTier struct {
 }
 
 func (t *simTier) has(key []byte) bool {
-	return t != nil && key[0] == dataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
+	return t != nil && key[0] == DataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
 }
 
 func (t *simTier) isAway(key []byte) bool { return t.has(key) && t.away }

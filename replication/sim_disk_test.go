@@ -125,7 +125,7 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 // checkTrees checks behind every write, where a crash may end a life, that the trees in the store
 // are those of its objects, if they count.
 func (d *simDisk) checkTrees(written []simWrite) {
-	record, err := d.Get(nil, treesKey)
+	record, err := d.Get(nil, TreeStateKey)
 	if err != nil {
 		return
 	}
@@ -136,24 +136,24 @@ func (d *simDisk) checkTrees(written []simWrite) {
 			continue
 		}
 		last = part
-		kept := readTrees(d, sumKey(part), binary.BigEndian.Uint32(record[1:]))
+		kept := ReadTrees(d, TreeKey(part), binary.BigEndian.Uint32(record[1:]))
 		if len(kept) == 0 {
 			continue
 		}
 		var objects, leaves ring.Tree
-		if kept[0].tree != nil {
-			leaves = *kept[0].tree
+		if kept[0].Tree != nil {
+			leaves = *kept[0].Tree
 		}
-		stored := d.between(dataRange(part))
+		stored := d.between(DataRange(part))
 		for i := range stored {
 			w := &stored[i]
 			if w.entry == nil {
-				key := w.key[dataHeadBytes:]
+				key := w.key[DataHeadBytes:]
 				o, err := version.DecodeObject(w.value)
 				if err != nil {
 					return // a test has damaged it
 				}
-				w.entry = &simEntry{ring.KeyHash(key), entryHashOf(key, &o)}
+				w.entry = &simEntry{ring.KeyHash(key), EntryHashOf(key, &o)}
 			}
 			objects.Update(ring.LeafOf(w.entry.keyHash), 0, w.entry.hash)
 		}
@@ -228,7 +228,7 @@ func (d *simDisk) crash(rng *rand.Rand) {
 
 // object reads a decoded object out of one of the two maps.
 func (s sorted) object(part ring.Partition, key []byte) version.Object {
-	i, there := s.find(appendDataKey(nil, part, key))
+	i, there := s.find(AppendDataKey(nil, part, key))
 	if !there {
 		return version.Object{}
 	}

@@ -103,13 +103,13 @@ func (k *checker) unexpired(n *simNode, key string, a wire.Answer, asked int64) 
 func (k *checker) emptied(n *simNode, w *Work) {
 	for _, e := range w.Result.Entries {
 		k.sim.figures["values emptied"]++
-		for _, sib := range n.disk.live.object(e.part, e.key).Siblings {
+		for _, sib := range n.disk.live.object(e.Part, e.Key).Siblings {
 			if !sib.Emptied || k.sim.hasPassed(sib.Expires) {
 				continue
 			}
 			for _, m := range n.core.place.Members {
 				if o := k.sim.byID[m.ID]; o.isHonest() && n.core.keepsTime(&m) {
-					k.sim.failf("S14: %s empties %q, which has not ended at %s", n.id, e.key, m.ID)
+					k.sim.failf("S14: %s empties %q, which has not ended at %s", n.id, e.Key, m.ID)
 				}
 			}
 		}

@@ -185,9 +185,9 @@ func (n *simNode) startInVain() {
 		return
 	}
 	n.sim.figures["starts in vain"]++
-	last, err := claimStore(n.disk, n.id)
+	last, err := ClaimStore(n.disk, n.id)
 	if err == nil {
-		_, err = beginLife(unsynced{n.disk}, last, n.disk.number, n.instant().WallMillis)
+		_, err = BeginIncarnation(unsynced{n.disk}, last, n.disk.number, n.instant().WallMillis)
 	}
 	if err != nil {
 		panic(err)

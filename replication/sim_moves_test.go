@@ -229,7 +229,7 @@ func (s *simulation) bearsLoss() bool {
 			return false
 		}
 		// One that is about to be the only voter must not lose its disk.
-		votes, err := loadVotes(n.disk, n.disk.number)
+		votes, err := LoadVotes(n.disk, n.disk.number)
 		if err != nil || len(c.proposing) > 0 || votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
 			return false
 		}

@@ -238,23 +238,23 @@ func (n *simNode) start() {
 	n.up, n.paused, n.held = true, false, nil
 	n.born, n.wakes = n.sim.net.Now(), never
 	n.tokens = map[uint64]func([]byte){}
-	last, err := claimStore(n.disk, n.id)
+	last, err := ClaimStore(n.disk, n.id)
 	if err != nil {
 		panic(err)
 	}
-	life, err := beginLife(n.disk, last, n.disk.number, n.instant().WallMillis)
+	life, err := BeginIncarnation(n.disk, last, n.disk.number, n.instant().WallMillis)
 	if err != nil {
 		panic(err)
 	}
 	n.disk.durableTo(n.disk.mark())
 	known, place := n.known(), n.sim.place
-	topology, err := topologyOf(known)
+	topology, err := DecodeTopology(known)
 	if err == nil {
 		if place, err = topology.Placement(); err != nil {
 			panic(err)
 		}
 	}
-	n.replica, err = newReplica(n.id, n.disk, place, life.incarnation, n.sim.policy)
+	n.replica, err = Open(n.id, n.disk, place, life.Incarnation, n.sim.policy)
 	if err != nil {
 		panic(err)
 	}
@@ -262,14 +262,14 @@ func (n *simNode) start() {
 	if n.sim.setup.cold && n.disk.cold == nil {
 		n.disk.cold = &simTier{here: map[string]bool{}, figures: n.sim.figures}
 	}
-	n.replica.takeTrees(&life)
-	if len(life.trees) > 0 {
+	n.replica.RestoreTrees(&life)
+	if len(life.Trees) > 0 {
 		n.sim.figures["starts with kept trees"]++
 	}
 	n.sim.checker.trees(n)
 	n.core = NewCore(Config{
-		Self: n.id, Placement: place, Cluster: simCluster, Incarnation: life.incarnation,
-		Fresh: life.fresh, Empty: life.empty, Behind: life.behind,
+		Self: n.id, Placement: place, Cluster: simCluster, Incarnation: life.Incarnation,
+		Fresh: life.Fresh, Empty: life.Empty, Behind: life.CatchingUp,
 		Disk: n.disk.number, Known: known, Topology: topology,
 		Rand:   rand.New(rand.NewPCG(n.sim.seed, uint64(n.life)<<32|uint64(n.id.Number()))),
 		Policy: n.sim.policy, SettleTime: 500 * time.Millisecond,
@@ -288,7 +288,7 @@ func (n *simNode) start() {
 
 // known is what a node that starts knows of the register.
 func (n *simNode) known() register.Value {
-	b, err := loadTopology(n.disk)
+	b, err := LoadTopology(n.disk)
 	if err == nil && b == nil && n.first.Turn > 0 {
 		return n.first
 	}
@@ -479,9 +479,9 @@ func (n *simNode) work(w *Work) {
 	}
 	n.sim.net.After(delay, func() {
 		n.arrivesInLife(life, func() {
-			before := make([]version.Object, w.keys())
+			before := make([]version.Object, w.NumKeys())
 			for i := range before {
-				before[i] = n.sim.checker.beforeWork(n, w, w.at(i).Key)
+				before[i] = n.sim.checker.beforeWork(n, w, w.KeyAt(i).Key)
 			}
 			durable, done := n.replica.TryDo(w)
 			if !done {

@@ -10,7 +10,7 @@ func (r *Replica) Store() Store { return r.store }
 
 // HasRemoteTables reports whether some objects may be in an object store or in a backup that is
 // being restored.
-func (r *Replica) HasRemoteTables() bool { return r.hasCold }
+func (r *Replica) HasRemoteTables() bool { return r.hasRemote }
 
 // Placement returns the current assignment of partitions to nodes.
 func (r *Replica) Placement() *ring.Placement { return r.placement.Load() }
@@ -26,68 +26,68 @@ func (r *Replica) Rules() *ring.Rules { return r.rules.Load() }
 func (r *Replica) SetRules(rules ring.Rules) { r.rules.Store(&rules) }
 
 // IsCatchingUp returns the value of the last SetCatchingUp.
-func (r *Replica) IsCatchingUp() bool { return r.behind.Load() }
+func (r *Replica) IsCatchingUp() bool { return r.catchingUp.Load() }
 
 // SetCatchingUp records whether any partition is still catching up, so that its reads do not count
 // toward a quorum. The flag is for readers that bypass the event loop; Replica does not use it.
-func (r *Replica) SetCatchingUp(catchingUp bool) { r.behind.Store(catchingUp) }
+func (r *Replica) SetCatchingUp(catchingUp bool) { r.catchingUp.Store(catchingUp) }
 
 // Incarnation returns the node's current incarnation, which is durable.
 func (r *Replica) Incarnation() uint32 { return r.incarnation.Load() }
 
 // KnownIncarnations returns the latest incarnation of each other node that has written an object
 // stored here, by node number. The caller must not modify the map.
-func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.lives.known.Load() }
+func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.peerIncarnations.known.Load() }
 
 // ObjectsWritten returns the number of object writes since the replica was opened.
-func (r *Replica) ObjectsWritten() uint64 { return r.changed.Load() }
+func (r *Replica) ObjectsWritten() uint64 { return r.objectsWritten.Load() }
 
 // Hints returns the counts of the pending hints.
-func (r *Replica) Hints() *hintCounts { return &r.hints }
+func (r *Replica) Hints() *HintCounts { return &r.hints }
 
 // LastChange returns the wall clock time of a partition's last change, in Unix milliseconds.
 func (r *Replica) LastChange(part ring.Partition) int64 {
-	s := &r.parts[part].summed
+	s := &r.parts[part].merkle
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.touched
+	return s.changedAt
 }
 
 // FencedRoot returns the Merkle root that a partition had when its replicas last changed.
-func (r *Replica) FencedRoot(part ring.Partition) uint64 { return r.parts[part].fenced.Load() }
+func (r *Replica) FencedRoot(part ring.Partition) uint64 { return r.parts[part].fencedRoot.Load() }
 
 // ExpectReindex records that a WorkRelist will rebuild the tombstone index of a partition. Until
 // that work succeeds, the partition's Merkle tree is not persisted.
-func (r *Replica) ExpectReindex(part ring.Partition) { r.parts[part].relists.Add(1) }
+func (r *Replica) ExpectReindex(part ring.Partition) { r.parts[part].pendingReindexes.Add(1) }
 
 // CanVote reports whether this node's Paxos acceptor for a partition has complete state.
-func (r *Replica) CanVote(part ring.Partition) bool { return r.parts[part].owner.isWhole.Load() }
+func (r *Replica) CanVote(part ring.Partition) bool { return r.parts[part].acceptor.canVote.Load() }
 
 // PromisedRound returns the highest Paxos round that this node has promised for a partition.
 func (r *Replica) PromisedRound(part ring.Partition) uint64 {
-	return r.parts[part].owner.promised.Load()
+	return r.parts[part].acceptor.promised.Load()
 }
 
 // MarkPromiseDurable records that the promise for a round has been synced.
 func (r *Replica) MarkPromiseDurable(part ring.Partition, round uint64) {
-	r.parts[part].owner.isSynced(round)
+	r.parts[part].acceptor.markDurable(round)
 }
 
 // InitGeneration sets the generation of the stored topology. It must be called before any Work.
-func (r *Replica) InitGeneration(generation uint64) { r.voting.line = generation }
+func (r *Replica) InitGeneration(generation uint64) { r.voting.generation = generation }
 
 // RecoveryFence returns the lowest topology generation that this node may accept, or 0 if no forced
 // recovery is in progress.
-func (r *Replica) RecoveryFence() uint64 { return r.voting.pledge.Load() }
+func (r *Replica) RecoveryFence() uint64 { return r.voting.recoveryFence.Load() }
 
 // SetRecoveryFence sets the recovery fence in memory. A WorkPledge persists it.
-func (r *Replica) SetRecoveryFence(generation uint64) { r.voting.pledge.Store(generation) }
+func (r *Replica) SetRecoveryFence(generation uint64) { r.voting.recoveryFence.Store(generation) }
 
 // Finish must be called when w has become durable or has failed. If w wrote a multi-key batch, the
 // objects of that batch may then be sent to other nodes.
 func (r *Replica) Finish(w *Work) {
-	if w.unsettled {
-		w.unsettled = false
-		r.unsettled.add(w, -1)
+	if w.unsynced {
+		w.unsynced = false
+		r.unsynced.add(w, -1)
 	}
 }

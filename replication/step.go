@@ -133,7 +133,7 @@ func (c *Cluster) carryOut(s *stepping) {
 // made the work does it: that is what slows down those who ask for too much.
 func (c *Cluster) enqueue(w *Work) {
 	queue := c.work
-	if w.isBulk() {
+	if w.IsBulk() {
 		queue = c.bulk
 	}
 	select {

@@ -59,8 +59,8 @@ func (s EngineStore) Sync(d lsm.Durability) error {
 	return s.DB.Apply(&lsm.Batch{}, d)
 }
 
-// hasCold reports whether objects may be in an object store or in a backup.
-func (s EngineStore) hasCold() bool {
+// hasRemote reports whether objects may be in an object store or in a backup.
+func (s EngineStore) hasRemote() bool {
 	m := s.DB.Metrics()
 	return m.Tier.Prefix != "" || m.Restore.Tables > 0
 }
@@ -113,11 +113,11 @@ func (e *engineIter) Close() error  { return e.it.Close() }
 //	64 0005 6b
 //	68 01020304 0005 6b
 const (
-	dataPrefix = 'd'
-	hintPrefix = 'h'
-	metaPrefix = 'm'
+	DataPrefix = 'd'
+	HintPrefix = 'h'
+	MetaPrefix = 'm'
 
-	dataHeadBytes = 3
+	DataHeadBytes = 3
 	hintHeadBytes = 7
 )
 
@@ -127,14 +127,14 @@ var _ = [1]struct{}{}[lsm.MaxValueBytes-version.MaxBytes]
 // A key and what is put before it is a key of the engine.
 var _ = [1]struct{}{}[lsm.MaxKeyBytes-hintHeadBytes-wire.MaxObjectKeyBytes]
 
-func appendDataKey(dst []byte, part ring.Partition, key []byte) []byte {
-	dst = append(dst, dataPrefix)
+func AppendDataKey(dst []byte, part ring.Partition, key []byte) []byte {
+	dst = append(dst, DataPrefix)
 	dst = binary.BigEndian.AppendUint16(dst, uint16(part))
 	return append(dst, key...)
 }
 
-func appendHintKey(dst []byte, node uint32, part ring.Partition, key []byte) []byte {
-	dst = append(dst, hintPrefix)
+func AppendHintKey(dst []byte, node uint32, part ring.Partition, key []byte) []byte {
+	dst = append(dst, HintPrefix)
 	dst = binary.BigEndian.AppendUint32(dst, node)
 	dst = binary.BigEndian.AppendUint16(dst, uint16(part))
 	return append(dst, key...)
@@ -142,18 +142,18 @@ func appendHintKey(dst []byte, node uint32, part ring.Partition, key []byte) []b
 
 // ObjectKeys returns the range of storage keys that holds a replica's objects. Use it with
 // [ObjectKey] to inspect the database of a stopped node.
-func ObjectKeys() (lower, upper []byte) { return []byte{dataPrefix}, []byte{dataPrefix + 1} }
+func ObjectKeys() (lower, upper []byte) { return []byte{DataPrefix}, []byte{DataPrefix + 1} }
 
 // ObjectKey splits a storage key into the partition and the user key. The key aliases k.
 func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) {
-	if len(k) <= dataHeadBytes || k[0] != dataPrefix {
+	if len(k) <= DataHeadBytes || k[0] != DataPrefix {
 		return 0, nil, false
 	}
-	return partitionOf(k[1:]), k[dataHeadBytes:], true
+	return DecodePartition(k[1:]), k[DataHeadBytes:], true
 }
 
-// after returns the first key behind all that begin with prefix.
-func after(prefix []byte) []byte {
+// PrefixEnd returns the first key behind all that begin with prefix.
+func PrefixEnd(prefix []byte) []byte {
 	end := append([]byte(nil), prefix...)
 	for i := len(end) - 1; i >= 0; i-- {
 		if end[i]++; end[i] != 0 {
@@ -172,18 +172,18 @@ func (e *IdentityError) Error() string {
 }
 
 var (
-	identityKey    = []byte{metaPrefix, 'i', 'd'}
-	placementKey   = []byte{metaPrefix, 'p'} // the digest, big endian, and the words for it
-	incarnationKey = []byte{metaPrefix, 'n'}
+	IdentityKey    = []byte{MetaPrefix, 'i', 'd'}
+	PlacementKey   = []byte{MetaPrefix, 'p'} // the digest, big endian, and the words for it
+	IncarnationKey = []byte{MetaPrefix, 'n'}
 )
 
-// claimStore makes sure that the store is this node's and returns the incarnation it had last: 0
+// ClaimStore makes sure that the store is this node's and returns the incarnation it had last: 0
 // for a store that has none, which is a first start or a disk that was lost.
-func claimStore(s Store, self ring.NodeID) (last uint32, err error) {
-	have, err := s.Get(nil, identityKey)
+func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
+	have, err := s.Get(nil, IdentityKey)
 	switch {
 	case errors.Is(err, lsm.ErrNotFound):
-		isFree, err := hasIndexOnly(s)
+		isFree, err := HasIndexOnly(s)
 		if err != nil {
 			return 0, err
 		}
@@ -191,14 +191,14 @@ func claimStore(s Store, self ring.NodeID) (last uint32, err error) {
 			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 		}
 		var b lsm.Batch
-		b.Put(identityKey, []byte(self))
+		b.Put(IdentityKey, []byte(self))
 		return 0, s.Apply(&b)
 	case err != nil:
 		return 0, err
 	case string(have) != string(self):
 		return 0, &IdentityError{"node", string(have), string(self)}
 	}
-	text, err := s.Get(nil, incarnationKey)
+	text, err := s.Get(nil, IncarnationKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return 0, nil
 	}
@@ -212,16 +212,16 @@ func claimStore(s Store, self ring.NodeID) (last uint32, err error) {
 	return binary.BigEndian.Uint32(text), nil
 }
 
-// claimPlacement makes sure that the store was filled by a cluster of this placement. Another one
+// ClaimPlacement makes sure that the store was filled by a cluster of this placement. Another one
 // has other owners for a part of the keys, who would answer that there are none. A store of before
 // this was kept takes the placement that it is given. The caller syncs.
-func claimPlacement(s Store, p *ring.Placement) error {
+func ClaimPlacement(s Store, p *ring.Placement) error {
 	digest := binary.BigEndian.AppendUint64(nil, p.Digest())
-	have, err := s.Get(nil, placementKey)
+	have, err := s.Get(nil, PlacementKey)
 	switch {
 	case errors.Is(err, lsm.ErrNotFound):
 		var b lsm.Batch
-		b.Put(placementKey, append(digest, p.String()...))
+		b.Put(PlacementKey, append(digest, p.String()...))
 		return s.Apply(&b)
 	case err != nil:
 		return err
@@ -235,17 +235,17 @@ func claimPlacement(s Store, p *ring.Placement) error {
 // noPlacement is the digest of no list.
 var noPlacement = make([]byte, 8)
 
-// leavePlacement has versions that know of lists only refuse the store, once the members have
+// InvalidatePlacement has versions that know of lists only refuse the store, once the members have
 // changed: to them its partitions would have the owners of before. It is enough to say that once.
-func leavePlacement(s Store, p *ring.Placement) error {
-	have, err := s.Get(nil, placementKey)
+func InvalidatePlacement(s Store, p *ring.Placement) error {
+	have, err := s.Get(nil, PlacementKey)
 	if err == nil && bytes.HasPrefix(have, noPlacement) ||
 		err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return err
 	}
 	text := "members that a later version has changed, to " + p.String()
 	var b lsm.Batch
-	b.Put(placementKey, append(slices.Clone(noPlacement), text...))
+	b.Put(PlacementKey, append(slices.Clone(noPlacement), text...))
 	return s.Apply(&b)
 }
 

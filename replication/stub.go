@@ -37,9 +37,9 @@ func (s EngineStore) GetStub(dst, key []byte) (value []byte, isStub bool, err er
 // errNeedsValues ends a write by stubs that keeps one of the values. Nothing has changed.
 var errNeedsValues = errors.New("the write needs values that are in a remote SSTable")
 
-// hasStubsFor reports whether the work may meet stubs: what must not wait meets nothing cold.
-func (r *Replica) hasStubsFor(w *Work) bool {
-	if !r.hasCold || w.hurried {
+// mayUseStubs reports whether the work may meet stubs: what must not wait meets nothing cold.
+func (r *Replica) mayUseStubs(w *Work) bool {
+	if !r.hasRemote || w.noWait {
 		return false
 	}
 	_, hasStubs := r.store.(stubStore)
@@ -48,7 +48,7 @@ func (r *Replica) hasStubsFor(w *Work) bool {
 
 // readOne reads an object, or only its digest if that is what the work is for and a stub has it.
 func (r *Replica) readOne(w *Work) (err error) {
-	if w.onlyDigest && r.hasStubsFor(w) {
+	if w.OnlyDigest && r.mayUseStubs(w) {
 		c := change{key: w.Key}
 		if err := r.readStub(w.Part, &c); err != errNeedsValues {
 			w.Result.Digest = c.oldDigest()
@@ -60,21 +60,21 @@ func (r *Replica) readOne(w *Work) (err error) {
 	return err
 }
 
-// byStubs does an update or a merge by stubs where these are enough, else by the objects.
-func (r *Replica) byStubs(w *Work, write func(*Replica, *Work) error) error {
-	if r.hasStubsFor(w) {
-		w.byStubs = true
+// writeWithStubs does an update or a merge by stubs where these are enough, else by the objects.
+func (r *Replica) writeWithStubs(w *Work, write func(*Replica, *Work) error) error {
+	if r.mayUseStubs(w) {
+		w.useStubs = true
 		err := write(r, w)
-		if w.byStubs = false; err != errNeedsValues {
+		if w.useStubs = false; err != errNeedsValues {
 			return err
 		}
 	}
 	return write(r, w)
 }
 
-// fetchStub is fetch for a write by stubs.
-func (r *Replica) fetchStub(part ring.Partition, key []byte) error {
-	_, _, err := r.store.(stubStore).GetStub(nil, dataKey(part, key))
+// prefetchStub is fetch for a write by stubs.
+func (r *Replica) prefetchStub(part ring.Partition, key []byte) error {
+	_, _, err := r.store.(stubStore).GetStub(nil, DataKey(part, key))
 	if errors.Is(err, lsm.ErrTierAway) {
 		return err
 	}
@@ -83,7 +83,7 @@ func (r *Replica) fetchStub(part ring.Partition, key []byte) error {
 
 // readStub reads the stub of the object that a change is about, or the object if that is as near.
 func (r *Replica) readStub(part ring.Partition, c *change) error {
-	data, isStub, err := r.store.(stubStore).GetStub(nil, dataKey(part, c.key))
+	data, isStub, err := r.store.(stubStore).GetStub(nil, DataKey(part, c.key))
 	if !isStub {
 		c.old, c.stored, err = decodeStored(data, err, part, c.key)
 		return err

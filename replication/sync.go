@@ -69,7 +69,7 @@ func (s *syncState) init(c *Core) {
 	s.resume = make(map[resumeAt][]byte)
 	s.refusals = make(map[ring.NodeID]*refusal)
 	s.unbuilt = slices.DeleteFunc(c.place.Owned(c.self), func(part ring.Partition) bool {
-		return c.replica.rootOf(part) != unreadable // it was kept
+		return c.replica.Root(part) != UnknownRoot // it was kept
 	})
 	for _, m := range c.place.Members {
 		if m.ID != c.self {
@@ -136,7 +136,7 @@ func (c *Core) buildNext() {
 	c.sync.round = &syncRound{} // a placeholder: no comparison while trees are made
 	w := &Work{Kind: WorkBuild, For: forSync}
 	for _, part := range c.sync.unbuilt[:min(len(c.sync.unbuilt), buildParallel)] {
-		w.Entries = append(w.Entries, entry{part: part})
+		w.Entries = append(w.Entries, Entry{Part: part})
 	}
 	c.do(w)
 }
@@ -145,8 +145,8 @@ func (c *Core) built(w *Work) {
 	s := &c.sync
 	if w.Result.Err != nil { // damage, most likely: the partition is compared when it can be read
 		for _, e := range w.Entries {
-			if t, _ := c.replica.treeOf(e.part); t == nil {
-				s.damaged = append(s.damaged, e.part)
+			if t, _ := c.replica.Tree(e.Part); t == nil {
+				s.damaged = append(s.damaged, e.Part)
 			}
 		}
 	}
@@ -164,7 +164,7 @@ func (c *Core) summary(id ring.NodeID) uint64 {
 	shared := c.sync.shared[id]
 	roots := make([]ring.PartitionRoot, len(shared))
 	for i, part := range shared {
-		roots[i] = ring.PartitionRoot{Partition: part, Root: c.replica.rootOf(part)}
+		roots[i] = ring.PartitionRoot{Partition: part, Root: c.replica.Root(part)}
 	}
 	return ring.Summary(roots)
 }
@@ -172,7 +172,7 @@ func (c *Core) summary(id ring.NodeID) uint64 {
 func (c *Core) roots(id ring.NodeID) []byte {
 	var b []byte
 	for _, part := range c.sync.shared[id] {
-		b = binary.LittleEndian.AppendUint64(b, c.replica.rootOf(part))
+		b = binary.LittleEndian.AppendUint64(b, c.replica.Root(part))
 	}
 	return b
 }
@@ -208,7 +208,7 @@ func (c *Core) syncMessage(from ring.NodeID, m *peerMessage) {
 // owes reports whether a node is being given what it missed: what differs until then is on its way.
 func (c *Core) owes(id ring.NodeID) bool {
 	h := c.handoff[id]
-	if h == nil || c.replica.Hints().of(id.Number()) == 0 {
+	if h == nil || c.replica.Hints().Of(id.Number()) == 0 {
 		return false
 	}
 	last := max(h.progress, c.link(id).since)
@@ -245,11 +245,11 @@ func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 	}
 	for i, part := range shared {
 		theirs := binary.LittleEndian.Uint64(m.body[8*i:])
-		if c.replica.rootOf(part) == theirs {
+		if c.replica.Root(part) == theirs {
 			c.foundEqual(from, part)
 			continue
 		}
-		tree, touched := c.replica.treeOf(part)
+		tree, touched := c.replica.Tree(part)
 		if tree == nil {
 			continue // damaged here
 		}
@@ -279,7 +279,7 @@ func (c *Core) continueRound() {
 	for len(r.left) > 0 && len(r.flying) < syncParallel {
 		part := r.left[0]
 		r.left = r.left[1:]
-		t, _ := c.replica.treeOf(part)
+		t, _ := c.replica.Tree(part)
 		r.flying[part] = true
 		c.send(r.peer, ClassBulk, &peerMessage{kind: peerLeaves, id: r.id, part: part,
 			key: c.sync.resume[resumeAt{r.peer, part}], body: ring.AppendLeaves(nil, t.Leaves())})
@@ -298,7 +298,7 @@ func (c *Core) compareLeaves(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	c.notePeerKeys(m.part, theirs)
-	tree, _ := c.replica.treeOf(m.part)
+	tree, _ := c.replica.Tree(m.part)
 	if tree == nil || !c.place.Owns(c.self, m.part) {
 		c.cannotCompare(from, m.id, m.part)
 		return
@@ -387,9 +387,9 @@ func (c *Core) leaveOut(id uint64, part ring.Partition) {
 }
 
 // push sends objects, as many as the node takes: what is left out differs in the next round too.
-func (c *Core) push(to ring.NodeID, entries []entry, gen uint64) {
-	entries = slices.DeleteFunc(entries, func(e entry) bool {
-		return c.isLinearizable(e.key) && !c.replica.CanVote(e.part)
+func (c *Core) push(to ring.NodeID, entries []Entry, gen uint64) {
+	entries = slices.DeleteFunc(entries, func(e Entry) bool {
+		return c.isLinearizable(e.Key) && !c.replica.CanVote(e.Part)
 	})
 	if n := c.takes(to); n < len(entries) {
 		from := c.cfg.Rand.IntN(len(entries) - n + 1) // one that it never takes is not all
@@ -398,14 +398,14 @@ func (c *Core) push(to ring.NodeID, entries []entry, gen uint64) {
 	c.brings(to, len(entries))
 	c.awaits(to, len(entries))
 	for _, e := range entries {
-		if c.isLinearizable(e.key) {
+		if c.isLinearizable(e.Key) {
 			c.sendCopy(to, e, gen)
 			continue
 		}
 		c.Counts.SyncSent++
-		c.Counts.SyncBytesSent += uint64(len(e.key) + len(e.object))
+		c.Counts.SyncBytesSent += uint64(len(e.Key) + len(e.Object))
 		c.send(to, ClassBulk, &peerMessage{kind: peerWrite, id: 0, flags: flagRepair,
-			durability: durabilityOfRepair, key: e.key, object: e.object})
+			durability: durabilityOfRepair, key: e.Key, object: e.Object})
 	}
 }
 
@@ -427,14 +427,14 @@ func (c *Core) askDigests(from ring.NodeID, m *peerMessage) {
 		}
 	}
 	w := &Work{Kind: WorkDigests, For: forSync, From: from, ID: m.id, Part: m.part,
-		Leaves: leafSet(m.body[:leafSetBytes]), Entries: []entry{},
+		Leaves: leafSet(m.body[:leafSetBytes]), Entries: []Entry{},
 		After: append([]byte(nil), m.key...)}
 	for _, e := range m.entries {
-		e.key = append([]byte(nil), e.key...)
+		e.Key = append([]byte(nil), e.Key...)
 		w.Entries = append(w.Entries, e)
 	}
 	if m.flags&flagMore != 0 && len(w.Entries) > 0 {
-		w.Upper = w.Entries[len(w.Entries)-1].key // nothing is known of what lies behind
+		w.Upper = w.Entries[len(w.Entries)-1].Key // nothing is known of what lies behind
 	}
 	c.do(w)
 }
@@ -446,11 +446,11 @@ func (c *Core) compareDigests(w *Work) {
 	if r == nil || r.id != w.ID {
 		return
 	}
-	var send, want []entry
+	var send, want []Entry
 	ours, theirs := w.Result.Entries, w.Entries
 	end := w.Upper // the last key that both pages cover; nil: everything
 	if w.Result.More {
-		if last := ours[len(ours)-1].key; end == nil || string(last) < string(end) {
+		if last := ours[len(ours)-1].Key; end == nil || string(last) < string(end) {
 			end = last
 		}
 	}
@@ -463,19 +463,19 @@ func (c *Core) compareDigests(w *Work) {
 	}
 	for len(ours) > 0 || len(theirs) > 0 {
 		switch {
-		case len(theirs) == 0 || len(ours) > 0 && string(ours[0].key) < string(theirs[0].key):
-			if covered(ours[0].key) {
+		case len(theirs) == 0 || len(ours) > 0 && string(ours[0].Key) < string(theirs[0].Key):
+			if covered(ours[0].Key) {
 				send = append(send, ours[0])
 			}
 			ours = ours[1:]
-		case len(ours) == 0 || string(theirs[0].key) < string(ours[0].key):
-			if covered(theirs[0].key) {
+		case len(ours) == 0 || string(theirs[0].Key) < string(ours[0].Key):
+			if covered(theirs[0].Key) {
 				want = append(want, theirs[0])
 			}
 			theirs = theirs[1:]
 		default:
-			if ours[0].digest != theirs[0].digest {
-				if ours[0].stamp > theirs[0].stamp {
+			if ours[0].Digest != theirs[0].Digest {
+				if ours[0].Stamp > theirs[0].Stamp {
 					send = append(send, ours[0])
 				} else {
 					want = append(want, theirs[0])
@@ -497,9 +497,9 @@ func (c *Core) compareDigests(w *Work) {
 
 // sendWanted sends the objects that a peer has asked for.
 func (c *Core) sendWanted(from ring.NodeID, m *peerMessage) {
-	w := &Work{Kind: WorkObjects, For: forSync, From: from, Part: m.part, Entries: []entry{}}
+	w := &Work{Kind: WorkObjects, For: forSync, From: from, Part: m.part, Entries: []Entry{}}
 	for _, e := range m.entries {
-		e.key = append([]byte(nil), e.key...)
+		e.Key = append([]byte(nil), e.Key...)
 		w.Entries = append(w.Entries, e)
 	}
 	c.do(w)

@@ -14,29 +14,29 @@ import (
 // take that in.
 
 const (
-	sumBytes = 8
-	// sumsMost and sumsReadBytes bound what is looked at for one list of hashes, sumsFirst for the
-	// first one: often the roots of the trees say that there is nothing to send.
-	sumsMost      = 8 << 10
-	sumsFirst     = 32
-	sumsReadBytes = 8 << 20
+	HashBytes = 8
+	// MaxHashes and maxHashReadBytes bound what is looked at for one list of hashes, FirstHashes
+	// for the first one: often the roots of the trees say that there is nothing to send.
+	MaxHashes        = 8 << 10
+	FirstHashes      = 32
+	maxHashReadBytes = 8 << 20
 	// lockedObjects are taken in or dropped while writes of the partition wait, fewer when they are
 	// large.
 	lockedObjects = 32
 )
 
-// sums lists the hashes of the objects from Lower on. Upper is where the list ends, nil at the end
-// of the partition.
-func (r *Replica) sums(w *Work) error {
-	if w.Result.Later = r.isBehindMarks(); w.Result.Later {
+// hashObjects lists the hashes of the objects from Lower on. Upper is where the list ends, nil at
+// the end of the partition.
+func (r *Replica) hashObjects(w *Work) error {
+	if w.Result.Later = r.isTieringBacklogged(); w.Result.Later {
 		return nil
 	}
-	_, end := dataRange(w.Part)
-	it := r.store.Iter(appendDataKey(nil, w.Part, w.Lower), end)
+	_, end := DataRange(w.Part)
+	it := r.store.Iter(AppendDataKey(nil, w.Part, w.Lower), end)
 	for it.Next() {
-		key, object := it.Key()[dataHeadBytes:], it.Value()
+		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
-		if len(w.Value) == w.Limit*sumBytes || w.Result.Read > sumsReadBytes {
+		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
 			w.Upper = append([]byte(nil), key...)
 			break
 		}
@@ -50,51 +50,51 @@ func (r *Replica) sums(w *Work) error {
 	return err
 }
 
-// sumSet are hashes of objects.
-type sumSet map[uint64]struct{}
+// HashSet are hashes of objects.
+type HashSet map[uint64]struct{}
 
-func decodeSums(b []byte) sumSet {
-	set := make(sumSet, len(b)/sumBytes)
-	for ; len(b) > 0; b = b[sumBytes:] {
+func DecodeHashes(b []byte) HashSet {
+	set := make(HashSet, len(b)/HashBytes)
+	for ; len(b) > 0; b = b[HashBytes:] {
 		set[binary.LittleEndian.Uint64(b)] = struct{}{}
 	}
 	return set
 }
 
-// lacking reads a page of the objects in [Lower, Upper) whose hashes are not among Sums. After is
-// where it ends, Upper if there is nothing more.
-func (r *Replica) lacking(w *Work) error {
-	_, upper := dataRange(w.Part)
+// missingPage reads a page of the objects in [Lower, Upper) whose hashes are not among Sums. After
+// is where it ends, Upper if there is nothing more.
+func (r *Replica) missingPage(w *Work) error {
+	_, upper := DataRange(w.Part)
 	if len(w.Upper) > 0 {
-		upper = appendDataKey(nil, w.Part, w.Upper)
+		upper = AppendDataKey(nil, w.Part, w.Upper)
 	}
 	w.After = w.Upper
-	it := r.store.Iter(appendDataKey(nil, w.Part, w.Lower), upper)
-	size, mem := 0, arena{}
+	it := r.store.Iter(AppendDataKey(nil, w.Part, w.Lower), upper)
+	size, mem := 0, Arena{}
 	for it.Next() {
-		key, object := it.Key()[dataHeadBytes:], it.Value()
+		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
-		if has || r.policy(key) == version.Linearizable { // which come as records: cascopy.go
+		if has || r.Policy(key) == version.Linearizable { // which come as records: cascopy.go
 			continue
 		}
-		n := len(key) + len(object) + entryMost
-		if size += n; size > min(pageBytes, w.Limit) && len(w.Result.Entries) > 0 {
+		n := len(key) + len(object) + MaxEntryOverhead
+		if size += n; size > min(PageBytes, w.Limit) && len(w.Result.Entries) > 0 {
 			w.After, w.Result.More = append([]byte(nil), key...), true
 			break
 		}
 		w.Result.Entries = append(w.Result.Entries,
-			entry{part: w.Part, key: mem.copy(key), object: mem.copy(object), cold: isCold(it)})
+			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object), Remote: isCold(it)})
 	}
 	return it.Close()
 }
 
-// take merges the objects of a page, a few at a time under the lock of the partition. The store has
-// no tree of it from then on, until Core.keepTree.
-func (r *Replica) take(w *Work) error {
+// receivePage merges the objects of a page, a few at a time under the lock of the partition. The
+// store has no tree of it from then on, until Core.persistTree.
+func (r *Replica) receivePage(w *Work) error {
 	var b lsm.Batch
 	for left := w.Entries; len(left) > 0; {
-		taken, err := r.takeSome(w, &b, left)
+		taken, err := r.receiveChunk(w, &b, left)
 		if err != nil {
 			return err
 		}
@@ -104,32 +104,32 @@ func (r *Replica) take(w *Work) error {
 	return nil
 }
 
-// takeSome merges the first entries, in one batch, and returns how many.
-func (r *Replica) takeSome(w *Work, b *lsm.Batch, entries []entry) (taken int, err error) {
-	if err := r.fetchAllCold(w.Part, entries[:min(len(entries), lockedObjects)]); err != nil {
+// receiveChunk merges the first entries, in one batch, and returns how many.
+func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
+	if err := r.prefetchAllRemote(w.Part, entries[:min(len(entries), lockedObjects)]); err != nil {
 		return 0, err
 	}
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if w.Stamp < p.fence.Load() {
-		return 0, errStale
+		return 0, ErrStale
 	}
 	size, changes := 0, make([]change, 0, lockedObjects)
-	for ; taken < min(len(entries), lockedObjects) && size < pageBytes; taken++ {
+	for ; taken < min(len(entries), lockedObjects) && size < PageBytes; taken++ {
 		e := entries[taken]
-		policy := r.policy(e.key)
+		policy := r.Policy(e.Key)
 		if policy == version.Closed {
-			return 0, errClosed
+			return 0, ErrBucketClosed
 		}
 		if policy == version.Linearizable {
 			continue
 		}
-		theirs, err := version.DecodeObject(e.object)
+		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {
 			return 0, err
 		}
-		old, _, err := r.read(w.Part, e.key)
+		old, _, err := r.Read(w.Part, e.Key)
 		if err != nil {
 			return 0, err
 		}
@@ -142,15 +142,15 @@ func (r *Replica) takeSome(w *Work, b *lsm.Batch, entries []entry) (taken int, e
 		case digests[0] == digests[1]:
 			continue
 		default:
-			e.object = next.AppendTo(nil)
+			e.Object = next.AppendTo(nil)
 		}
-		size += len(e.key) + len(e.object)
+		size += len(e.Key) + len(e.Object)
 		changes = append(changes,
-			change{key: e.key, policy: policy, old: old, next: next, object: e.object,
+			change{key: e.Key, policy: policy, old: old, next: next, object: e.Object,
 				digests: digests})
 	}
 	if len(changes) > 0 {
-		if err := r.neglectTree(w.Part); err != nil {
+		if err := r.unpersistTree(w.Part); err != nil {
 			return 0, err
 		}
 	}

@@ -25,9 +25,9 @@ import (
 // version that knows nothing of them raises it before it writes anything else. And they count in
 // that database only, or a checkpoint of it: what a salvage has found is another one.
 const (
-	sumPrefix    = 's'
-	sumHeadBytes = 3
-	sinceBytes   = 4
+	TreePrefix    = 's'
+	treeHeadBytes = 3
+	sinceBytes    = 4
 
 	// treesFormat changes with whatever a leaf sums up. In 1, which can be read as well, all leaves
 	// have records of their own.
@@ -35,32 +35,32 @@ const (
 )
 
 var (
-	treesKey = []byte{metaPrefix, 's'}
-	// stopTreesKey is where versions keep trees that do so at a stop only.
-	stopTreesKey = []byte{metaPrefix, 't'}
+	TreeStateKey = []byte{MetaPrefix, 's'}
+	// legacyTreesKey is where versions keep trees that do so at a stop only.
+	legacyTreesKey = []byte{MetaPrefix, 't'}
 )
 
-// keeping says which trees of the store count.
-type keeping struct {
+// treeState says which trees of the store count.
+type treeState struct {
 	since    uint32 // 0: none
 	database uint64
 }
 
 // putIn has the trees count in the life after that with the incarnation.
-func (k keeping) putIn(b *lsm.Batch, incarnation uint32) {
+func (k treeState) putIn(b *lsm.Batch, incarnation uint32) {
 	if k.since == 0 {
-		b.Delete(treesKey)
+		b.Delete(TreeStateKey)
 		return
 	}
 	v := binary.BigEndian.AppendUint32([]byte{treesFormat}, k.since)
 	v = binary.BigEndian.AppendUint32(v, incarnation)
-	b.Put(treesKey, binary.BigEndian.AppendUint64(v, k.database))
+	b.Put(TreeStateKey, binary.BigEndian.AppendUint64(v, k.database))
 }
 
-// keptSince returns since when the trees are kept that count after the life with the incarnation
-// last, 0 if none do.
-func keptSince(s Store, last uint32, database uint64) uint32 {
-	b, err := s.Get(nil, treesKey)
+// storedTreesSince returns since when the trees are kept that count after the life with the
+// incarnation last, 0 if none do.
+func storedTreesSince(s Store, last uint32, database uint64) uint32 {
+	b, err := s.Get(nil, TreeStateKey)
 	if err != nil || len(b) != 1+4+4+8 || b[0] == 0 || b[0] > treesFormat ||
 		binary.BigEndian.Uint32(b[5:]) != last || binary.BigEndian.Uint64(b[9:]) != database {
 		return 0
@@ -68,31 +68,31 @@ func keptSince(s Store, last uint32, database uint64) uint32 {
 	return binary.BigEndian.Uint32(b[1:])
 }
 
-// keptTree is the tree of a partition at the end of the life before.
-type keptTree struct {
-	part ring.Partition
-	tree *ring.Tree // nil: empty
+// StoredTree is the tree of a partition at the end of the life before.
+type StoredTree struct {
+	Part ring.Partition
+	Tree *ring.Tree // nil: empty
 }
 
-// readTrees returns the trees under a prefix that are kept since then, and none when in doubt.
-func readTrees(s Store, prefix []byte, since uint32) (all []keptTree) {
-	it := s.Iter(prefix, after(prefix))
+// ReadTrees returns the trees under a prefix that are kept since then, and none when in doubt.
+func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
+	it := s.Iter(prefix, PrefixEnd(prefix))
 	isWhole := true
 	for isWhole && it.Next() {
 		k, v := it.Key(), it.Value()
-		if isWhole = isSum(k, v); !isWhole {
+		if isWhole = IsTreeRecord(k, v); !isWhole {
 			break
 		}
-		part := partitionOf(k[1:])
-		if len(k) == sumHeadBytes {
+		part := DecodePartition(k[1:])
+		if len(k) == treeHeadBytes {
 			if binary.BigEndian.Uint32(v) == since {
-				all = append(all, keptTree{part: part})
+				all = append(all, StoredTree{Part: part})
 				isWhole = all[len(all)-1].add(v[sinceBytes:])
 			}
 			continue
 		}
-		if len(all) > 0 && all[len(all)-1].part == part { // else it was kept once
-			isWhole = all[len(all)-1].set(int(k[sumHeadBytes]), v)
+		if len(all) > 0 && all[len(all)-1].Part == part { // else it was kept once
+			isWhole = all[len(all)-1].set(int(k[treeHeadBytes]), v)
 		}
 	}
 	if err := it.Close(); err != nil || !isWhole {
@@ -102,59 +102,60 @@ func readTrees(s Store, prefix []byte, since uint32) (all []keptTree) {
 }
 
 // add takes in the leaves that stand behind the mark, and reports whether they can be read.
-func (k *keptTree) add(encoded []byte) bool {
+func (k *StoredTree) add(encoded []byte) bool {
 	if len(encoded) == 0 {
 		return true
 	}
 	leaves, err := ring.DecodeLeaves(encoded)
-	k.tree = new(ring.Tree)
+	k.Tree = new(ring.Tree)
 	for i, l := range leaves {
-		k.tree.SetLeaf(i, l)
+		k.Tree.SetLeaf(i, l)
 	}
 	return err == nil
 }
 
 // set takes in the record of one leaf.
-func (k *keptTree) set(leaf int, encoded []byte) bool {
-	if k.tree == nil {
-		k.tree = new(ring.Tree)
+func (k *StoredTree) set(leaf int, encoded []byte) bool {
+	if k.Tree == nil {
+		k.Tree = new(ring.Tree)
 	}
 	if len(encoded) == 0 {
-		k.tree.SetLeaf(leaf, ring.LeafSum{})
+		k.Tree.SetLeaf(leaf, ring.LeafSum{})
 		return true
 	}
 	sum, err := ring.DecodeLeaf(encoded)
-	k.tree.SetLeaf(leaf, sum)
+	k.Tree.SetLeaf(leaf, sum)
 	return err == nil
 }
 
-// isSum reports whether a pair can be a part of the trees.
-func isSum(k, v []byte) bool {
-	isMark := len(k) == sumHeadBytes && (len(v) == sinceBytes ||
+// IsTreeRecord reports whether a pair can be a part of the trees.
+func IsTreeRecord(k, v []byte) bool {
+	isMark := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
 		len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0)
-	isLeaf := len(k) == sumHeadBytes+1 && (len(v) == 0 || len(v) == ring.LeafBytes)
-	return (isMark || isLeaf) && k[0] == sumPrefix && partitionOf(k[1:]) < ring.Partitions
+	isLeaf := len(k) == treeHeadBytes+1 && (len(v) == 0 || len(v) == ring.LeafBytes)
+	return (isMark || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
 }
 
-func sumKey(part ring.Partition) []byte {
-	return binary.BigEndian.AppendUint16([]byte{sumPrefix}, uint16(part))
+func TreeKey(part ring.Partition) []byte {
+	return binary.BigEndian.AppendUint16([]byte{TreePrefix}, uint16(part))
 }
 
-// takeTrees has the replica go on with the trees of the life before. Nothing was written in this.
-func (r *Replica) takeTrees(l *life) {
-	r.since, r.keeping = l.keeping.since, l.keeping
-	for _, k := range l.trees {
-		s := &r.parts[k.part].summed
+// RestoreTrees has the replica go on with the trees of the life before. Nothing was written in
+// this.
+func (r *Replica) RestoreTrees(l *Startup) {
+	r.treesSince, r.treeState = l.treeState.since, l.treeState
+	for _, k := range l.Trees {
+		s := &r.parts[k.Part].merkle
 		s.mu.Lock()
-		s.tree, s.tracked, s.built, s.kept = k.tree, true, true, true
+		s.tree, s.tracked, s.built, s.persisted = k.Tree, true, true, true
 		s.mu.Unlock()
 	}
 }
 
-// sum finds out what changes of objects mean for the tree of their partition, and puts that into
-// the batch that makes them. The caller holds the lock of the partition.
-func (p *partition) sum(b *lsm.Batch, part ring.Partition, changes []change) {
-	s := &p.summed // whoever changes it has the lock of the partition
+// stageTreeUpdate finds out what changes of objects mean for the tree of their partition, and puts
+// that into the batch that makes them. The caller holds the lock of the partition.
+func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes []change) {
+	s := &p.merkle // whoever changes it has the lock of the partition
 	if !s.tracked {
 		return
 	}
@@ -171,11 +172,11 @@ func (p *partition) sum(b *lsm.Batch, part ring.Partition, changes []change) {
 		if c.digests == [2]uint64{} {
 			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
-		c.was, c.is = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key, c.digests[1])
-		if !s.kept {
+		c.oldHash, c.newHash = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key, c.digests[1])
+		if !s.persisted {
 			continue
 		}
-		sum := tree.Leaf(c.leaf).With(c.was, c.is)
+		sum := tree.Leaf(c.leaf).With(c.oldHash, c.newHash)
 		putLeaf(b, part, c.leaf, sum)
 		if len(changes) > 1 {
 			tree.SetLeaf(c.leaf, sum)
@@ -184,8 +185,8 @@ func (p *partition) sum(b *lsm.Batch, part ring.Partition, changes []change) {
 }
 
 func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
-	var room [sumHeadBytes + 1]byte
-	key := append(binary.BigEndian.AppendUint16(append(room[:0], sumPrefix), uint16(part)),
+	var room [treeHeadBytes + 1]byte
+	key := append(binary.BigEndian.AppendUint16(append(room[:0], TreePrefix), uint16(part)),
 		byte(leaf))
 	if sum == (ring.LeafSum{}) {
 		b.Put(key, nil) // it may be among those behind the mark
@@ -195,13 +196,13 @@ func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
 	b.Put(key, sum.AppendTo(value[:0]))
 }
 
-// note keeps the tree at what is in the store, behind sum. The caller holds the lock of the
-// partition.
-func (p *partition) note(changes []change, wallMillis int64) {
-	s := &p.summed
+// commitTreeUpdate keeps the tree at what is in the store, behind sum. The caller holds the lock of
+// the partition.
+func (p *partition) commitTreeUpdate(changes []change, wallMillis int64) {
+	s := &p.merkle
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.touched, s.fresh = wallMillis, false
+	s.changedAt, s.rootValid = wallMillis, false
 	if !s.tracked {
 		return
 	}
@@ -209,54 +210,55 @@ func (p *partition) note(changes []change, wallMillis int64) {
 		s.tree = new(ring.Tree)
 	}
 	for i := range changes {
-		s.tree.Update(changes[i].leaf, changes[i].was, changes[i].is)
+		s.tree.Update(changes[i].leaf, changes[i].oldHash, changes[i].newHash)
 	}
 }
 
-// entryHashOf is what an object counts in the tree; nothing when there is none.
-func entryHashOf(key []byte, o *version.Object) uint64 {
+// EntryHashOf is what an object counts in the tree; nothing when there is none.
+func EntryHashOf(key []byte, o *version.Object) uint64 {
 	return ring.EntryHash(key, o.Digest())
 }
 
-// keepTree puts the whole tree of a partition into the store, if any count there, and not while
+// persistTree puts the whole tree of a partition into the store, if any count there, and not while
 // deleted keys are still to be listed: a start that makes a tree does that, too. The caller holds
 // the lock of the partition. Where there is no room for it the next start makes it anew.
-func (r *Replica) keepTree(part ring.Partition) {
+func (r *Replica) persistTree(part ring.Partition) {
 	p := &r.parts[part]
-	s := &p.summed
-	if !s.built || s.kept || r.since == 0 || p.relists.Load() > 0 {
+	s := &p.merkle
+	if !s.built || s.persisted || r.treesSince == 0 || p.pendingReindexes.Load() > 0 {
 		return
 	}
 	var b lsm.Batch
-	r.dropTree(&b, part)
-	mark := binary.BigEndian.AppendUint32(nil, r.since)
+	r.deleteStoredTree(&b, part)
+	mark := binary.BigEndian.AppendUint32(nil, r.treesSince)
 	if s.tree != nil {
 		mark = ring.AppendLeaves(mark, s.tree.Leaves())
 	}
-	b.Put(sumKey(part), mark)
+	b.Put(TreeKey(part), mark)
 	err := r.store.Apply(&b)
-	s.kept = err == nil || errors.Is(err, lsm.ErrInDoubt)
+	s.persisted = err == nil || errors.Is(err, lsm.ErrInDoubt)
 }
 
-// neglectTree has the store keep no tree of a partition that much is about to be written to:
-// keepTree writes it at once later, which costs less than a leaf with each object. The mark has to
-// be gone before anything is written without its leaf. The caller holds the lock of the partition.
-func (r *Replica) neglectTree(part ring.Partition) error {
-	s := &r.parts[part].summed
-	if !s.kept {
+// unpersistTree has the store keep no tree of a partition that much is about to be written to:
+// persistTree writes it at once later, which costs less than a leaf with each object. The mark has
+// to be gone before anything is written without its leaf. The caller holds the lock of the
+// partition.
+func (r *Replica) unpersistTree(part ring.Partition) error {
+	s := &r.parts[part].merkle
+	if !s.persisted {
 		return nil
 	}
 	var b lsm.Batch
-	b.Delete(sumKey(part))
+	b.Delete(TreeKey(part))
 	err := r.store.Apply(&b)
-	s.kept = err != nil
+	s.persisted = err != nil
 	return err
 }
 
-// dropTree puts into b that the store has nothing of the tree of a partition.
-func (r *Replica) dropTree(b *lsm.Batch, part ring.Partition) {
-	head := sumKey(part)
-	it := r.store.Iter(head, after(head))
+// deleteStoredTree puts into b that the store has nothing of the tree of a partition.
+func (r *Replica) deleteStoredTree(b *lsm.Batch, part ring.Partition) {
+	head := TreeKey(part)
+	it := r.store.Iter(head, PrefixEnd(head))
 	for it.Next() {
 		b.Delete(it.Key())
 	}
@@ -269,39 +271,39 @@ func (r *Replica) dropTree(b *lsm.Batch, part ring.Partition) {
 	}
 }
 
-// trustTrees says whether the trees count in the next life. While something is damaged they do not:
-// that life is to find what cannot be read.
-func (r *Replica) trustTrees(do bool) error {
-	r.raising.Lock()
-	defer r.raising.Unlock()
-	next := r.keeping
-	if next.since = r.since; !do {
+// SetTreesTrusted says whether the trees count in the next life. While something is damaged they do
+// not: that life is to find what cannot be read.
+func (r *Replica) SetTreesTrusted(do bool) error {
+	r.incarnationMu.Lock()
+	defer r.incarnationMu.Unlock()
+	next := r.treeState
+	if next.since = r.treesSince; !do {
 		next.since = 0
 	}
-	if next == r.keeping {
+	if next == r.treeState {
 		return nil
 	}
 	var b lsm.Batch
 	next.putIn(&b, r.incarnation.Load())
 	err := r.store.Apply(&b)
 	if err == nil {
-		r.keeping = next
+		r.treeState = next
 	}
 	return err
 }
 
-// distrustUnlisted has the trees of partitions not count whose deleted keys are still to be listed.
-// It comes before the topology is stored that makes this node their first owner.
-func (r *Replica) distrustUnlisted() error {
+// unpersistUnindexedTrees has the trees of partitions not count whose deleted keys are still to be
+// listed. It comes before the topology is stored that makes this node their first owner.
+func (r *Replica) unpersistUnindexedTrees() error {
 	for part := range ring.Partition(ring.Partitions) {
 		p := &r.parts[part]
-		if p.relists.Load() == 0 {
+		if p.pendingReindexes.Load() == 0 {
 			continue
 		}
 		p.mu.Lock()
 		var err error
-		if p.relists.Load() > 0 { // else it was done meanwhile
-			err = r.neglectTree(part)
+		if p.pendingReindexes.Load() > 0 { // else it was done meanwhile
+			err = r.unpersistTree(part)
 		}
 		p.mu.Unlock()
 		if err != nil {

@@ -63,9 +63,9 @@ func (n *treesNode) open(want outcome) {
 
 // build makes the trees that the node has not taken.
 func (n *treesNode) build() {
-	var all []entry
+	var all []Entry
 	for _, part := range n.core.sync.unbuilt {
-		all = append(all, entry{part: part})
+		all = append(all, Entry{Part: part})
 	}
 	w := &Work{Kind: WorkBuild, Entries: all}
 	if n.replica.Do(w); w.Result.Err != nil {
@@ -82,7 +82,7 @@ func (n *treesNode) check() {
 	made, _ := treesOf(n.replica.Store())
 	all := true
 	for _, part := range n.place.Owned("n1") {
-		got, _ := n.replica.treeOf(part)
+		got, _ := n.replica.Tree(part)
 		want := made[part]
 		if want == nil {
 			want = new(ring.Tree)
@@ -99,7 +99,7 @@ func (n *treesNode) check() {
 		if err != nil {
 			n.t.Fatal(err)
 		}
-		listed, err := isThere(n.replica.Store(), deletedKey(part, key))
+		listed, err := HasKey(n.replica.Store(), TombstoneKey(part, key))
 		if err != nil || o.Deleted() && Inspect(n.replica).CollectsTombstones(part) && !listed {
 			n.t.Fatalf("%s is deleted and not listed: %v", key, err)
 		}
@@ -137,17 +137,17 @@ func (n *treesNode) older() {
 	db := openOn(n.t, n.disk, n.dir)
 	defer db.Close()
 	store := EngineStore{db}
-	last, err := claimStore(store, "n1")
+	last, err := ClaimStore(store, "n1")
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	putAll(n.t, db, string(incarnationKey), string(binary.BigEndian.AppendUint32(nil, last+1)))
+	putAll(n.t, db, string(IncarnationKey), string(binary.BigEndian.AppendUint32(nil, last+1)))
 	for i := range 5 {
 		key := fmt.Appendf(nil, "key %d", n.rng.IntN(40))
 		o := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{
 			Actor: version.MakeActor(n.options.Self.Number(), last+1), Seq: uint64(i + 1)},
 			Stamp: version.Stamp(i + 1), Tombstone: i%2 == 0}, version.KeepSiblings)
-		putAll(n.t, db, string(dataKey(ring.PartitionOf(key), key)), string(o.AppendTo(nil)))
+		putAll(n.t, db, string(DataKey(ring.PartitionOf(key), key)), string(o.AppendTo(nil)))
 	}
 }
 
@@ -325,7 +325,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 		o := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{
 			Actor: version.MakeActor(1, 1), Seq: uint64(i + 1)}, Stamp: 1, Value: key},
 			version.KeepSiblings)
-		b.Put(dataKey(ring.PartitionOf(key), key), o.AppendTo(nil))
+		b.Put(DataKey(ring.PartitionOf(key), key), o.AppendTo(nil))
 		if b.Len() == 1000 || i == objects-1 {
 			if err := n.db.Apply(&b, lsm.NoSync); err != nil {
 				t.Fatal(err)
@@ -333,7 +333,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 			b.Reset()
 		}
 	}
-	b.Put(incarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.Incarnation()+1))
+	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.Incarnation()+1))
 	if err := n.db.Apply(&b, lsm.Sync); err != nil { // as an older version does
 		t.Fatal(err)
 	}
@@ -344,7 +344,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 		n.open(want)
 		n.build()
 		took = time.Since(began)
-		if got := n.replica.objects(); got != objects {
+		if got := n.replica.ObjectCount(); got != objects {
 			t.Fatalf("the trees have %d objects of %d", got, objects)
 		}
 		return took

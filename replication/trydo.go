@@ -18,37 +18,37 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	switch w.Kind {
 	case WorkRead:
 	case WorkAnswer:
-		if len(w.Question.asked.Record.Value) > tryBytesMax {
+		if len(w.Question.Request.Record.Value) > MaxInlineBytes {
 			return false, false
 		}
 	case WorkUpdate, WorkMerge:
-		if len(w.Targets) > 0 || w.bytes() > tryBytesMax {
+		if len(w.Targets) > 0 || w.MinBytes() > MaxInlineBytes {
 			return false, false // hints are read and written with it
 		}
 	default:
 		return false, false
 	}
-	w.hurried = true
+	w.noWait = true
 	sync = r.Do(w)
-	w.hurried = false
+	w.noWait = false
 	return sync, w.Result.Err != errWouldWait
 }
 
 // lockFor locks the partition, unless the work must not wait and would have to, or is about what an
 // object store has that is away.
 func (r *Replica) lockFor(p *partition, w *Work) error {
-	if w.hurried {
+	if w.noWait {
 		if !p.mu.TryLock() {
 			return errWouldWait
 		}
 		return nil
 	}
-	fetch := r.fetch
-	if w.byStubs {
-		fetch = r.fetchStub
+	fetch := r.prefetch
+	if w.useStubs {
+		fetch = r.prefetchStub
 	}
-	for i := range w.keys() {
-		if err := fetch(w.Part, w.at(i).Key); err != nil {
+	for i := range w.NumKeys() {
+		if err := fetch(w.Part, w.KeyAt(i).Key); err != nil {
 			return err
 		}
 	}
@@ -56,13 +56,13 @@ func (r *Replica) lockFor(p *partition, w *Work) error {
 	return nil
 }
 
-// fetch reads a key before its partition is locked: the other writes there do not wait for a disk
-// or an object store. It fails only if the latter is away; other errors come again.
-func (r *Replica) fetch(part ring.Partition, key []byte) error {
+// prefetch reads a key before its partition is locked: the other writes there do not wait for a
+// disk or an object store. It fails only if the latter is away; other errors come again.
+func (r *Replica) prefetch(part ring.Partition, key []byte) error {
 	if len(key) == 0 {
 		return nil
 	}
-	name := dataKey(part, key)
+	name := DataKey(part, key)
 	if _, done, _ := r.store.TryGet(nil, name); done {
 		return nil
 	}
@@ -72,18 +72,18 @@ func (r *Replica) fetch(part ring.Partition, key []byte) error {
 	return nil
 }
 
-// fetchCold is fetch for work in the background: where all objects are on the disk, that is to look
-// at each of them only once.
-func (r *Replica) fetchCold(part ring.Partition, key []byte) error {
-	if !r.hasCold {
+// prefetchRemote is fetch for work in the background: where all objects are on the disk, that is to
+// look at each of them only once.
+func (r *Replica) prefetchRemote(part ring.Partition, key []byte) error {
+	if !r.hasRemote {
 		return nil
 	}
-	return r.fetch(part, key)
+	return r.prefetch(part, key)
 }
 
-func (r *Replica) fetchAllCold(part ring.Partition, entries []entry) error {
+func (r *Replica) prefetchAllRemote(part ring.Partition, entries []Entry) error {
 	for _, e := range entries {
-		if err := r.fetchCold(part, e.key); err != nil {
+		if err := r.prefetchRemote(part, e.Key); err != nil {
 			return err
 		}
 	}
@@ -92,10 +92,10 @@ func (r *Replica) fetchAllCold(part ring.Partition, entries []entry) error {
 
 // readFor reads what the work is about, or the object of one of its keys.
 func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
-	if !w.hurried {
-		return r.read(w.Part, key)
+	if !w.noWait {
+		return r.Read(w.Part, key)
 	}
-	o, data, done, err := r.tryRead(nil, w.Part, key)
+	o, data, done, err := r.TryReadInto(nil, w.Part, key)
 	if !done {
 		return version.Object{}, nil, errWouldWait
 	}
@@ -104,10 +104,10 @@ func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 
 // applyFor writes what has become of it.
 func (r *Replica) applyFor(w *Work, b *lsm.Batch) error {
-	if !w.hurried {
+	if !w.noWait {
 		return r.store.Apply(b)
 	}
-	if b.Bytes() > tryBytesMax {
+	if b.Bytes() > MaxInlineBytes {
 		return errWouldWait
 	}
 	done, err := r.store.TryApply(b)

@@ -26,11 +26,11 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 	merge := func() *Work { return &Work{Kind: WorkMerge, Part: part, Key: key, Object: other} }
 	read := func() *Work { return &Work{Kind: WorkRead, Part: part, Key: key} }
-	large := func(w *Work) *Work { w.Value = make([]byte, tryBytesMax+1); return w }
+	large := func(w *Work) *Work { w.Value = make([]byte, MaxInlineBytes+1); return w }
 	largeMerge := func() *Work {
 		w := merge()
 		w.Object = other.Update(nil, version.Sibling{
-			Dot: version.Dot{Actor: actor, Seq: 2}, Stamp: 2, Value: make([]byte, tryBytesMax),
+			Dot: version.Dot{Actor: actor, Seq: 2}, Stamp: 2, Value: make([]byte, MaxInlineBytes),
 		}, version.KeepSiblings)
 		return w
 	}
@@ -79,7 +79,7 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			disk := new(simDisk)
-			r, err := newReplica(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
+			r, err := Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -91,7 +91,7 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 			if disk.mark() != batches || Inspect(r).LastDotSeq(part) != seq || r.ObjectsWritten() != changed {
 				t.Error("something was done")
 			}
-			if w := c.work; w.bytes() > tryBytesMax && disk.tries > 0 {
+			if w := c.work; w.MinBytes() > MaxInlineBytes && disk.tries > 0 {
 				t.Error("it was read, although it is known to be too large")
 			}
 			free()
@@ -109,7 +109,7 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 
 	disk := new(simDisk)
-	r, err := newReplica(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -83,7 +83,7 @@ func (t *Turn) begin(p *Pairs, now time.Time, patient bool) {
 func (t *Turn) release() {
 	t.p.watch.NoteSet(&t.keys)
 	const writesMost = 1024
-	if cap(t.room) > tryBytesMax || cap(t.writes) > writesMost {
+	if cap(t.room) > MaxInlineBytes || cap(t.writes) > writesMost {
 		return
 	}
 	clear(t.writes[:cap(t.writes)])
@@ -393,7 +393,7 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 	defer t.release()
 	b := batches.Get().(*lsm.Batch)
 	defer func() {
-		if b.Bytes() <= tryBytesMax {
+		if b.Bytes() <= MaxInlineBytes {
 			batches.Put(b)
 		}
 	}()

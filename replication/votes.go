@@ -30,18 +30,18 @@ func (c *Core) proposalNumber() uint64 {
 	return uint64(c.replica.Incarnation())<<32 | uint64(c.proposals)
 }
 
-// ballot is what a voter is asked, and what it answers.
-type ballot struct {
-	voter   register.Voter
-	line    uint64 // each has a register of its own
-	asked   register.Message
-	answer  register.Message
-	isGiven bool // there is an answer
+// Ballot is what a voter is asked, and what it answers.
+type Ballot struct {
+	Voter       register.Voter
+	Generation  uint64 // each has a register of its own
+	Request     register.Message
+	Response    register.Message
+	HasResponse bool // there is an answer
 }
 
-// binds reports whether the answer has to be durable before it goes out.
-func (b *ballot) binds() bool {
-	return b.answer.Kind == register.Promised || b.answer.Kind == register.Accepted
+// NeedsSync reports whether the answer has to be durable before it goes out.
+func (b *Ballot) NeedsSync() bool {
+	return b.Response.Kind == register.Promised || b.Response.Kind == register.Accepted
 }
 
 // registerMessage takes in what a proposal asks of this node, or what a voter answers.
@@ -81,22 +81,22 @@ func (c *Core) vote(from ring.NodeID, id uint64, asked register.Message) {
 		return
 	}
 	c.do(&Work{Kind: WorkVote, For: forVote, From: from, ID: id, Durability: lsm.Sync,
-		Ballot: &ballot{voter: c.voter(), line: c.line(), asked: asked}})
+		Ballot: &Ballot{Voter: c.voter(), Generation: c.line(), Request: asked}})
 }
 
 func (c *Core) voted(w *Work) {
 	b := w.Ballot
-	if w.Result.Err != nil || !b.isGiven || b.binds() && !w.Result.Durable {
+	if w.Result.Err != nil || !b.HasResponse || b.NeedsSync() && !w.Result.Durable {
 		return
 	}
-	if b.answer.Kind == register.Accepted {
-		c.steering.voted, c.steering.votedAt = b.asked.Value.Turn, c.now.Since
+	if b.Response.Kind == register.Accepted {
+		c.steering.voted, c.steering.votedAt = b.Request.Value.Turn, c.now.Since
 	}
 	if w.From == c.self {
-		c.voteCame(w.ID, &b.answer)
+		c.voteCame(w.ID, &b.Response)
 		return
 	}
-	c.sendRegister(w.From, w.ID, &b.answer)
+	c.sendRegister(w.From, w.ID, &b.Response)
 }
 
 func (c *Core) sendRegister(to ring.NodeID, id uint64, m *register.Message) {
@@ -111,17 +111,17 @@ func (c *Core) learn(v register.Value) {
 }
 
 var (
-	voteKey     = []byte{metaPrefix, 'r'}
-	topologyKey = []byte{metaPrefix, 'v'}
+	VoteKey     = []byte{MetaPrefix, 'r'}
+	TopologyKey = []byte{MetaPrefix, 'v'}
 )
 
-// voting is the part of a Replica that is about the register. mu is held for reads and writes of
-// the store, never for a sync.
-type voting struct {
-	mu     sync.Mutex
-	turn   uint64        // of the last value that was chosen and is stored
-	line   uint64        // of that
-	pledge atomic.Uint64 // the core's: see lines
+// voterState is the part of a Replica that is about the register. mu is held for reads and writes
+// of the store, never for a sync.
+type voterState struct {
+	mu            sync.Mutex
+	version       uint64        // of the last value that was chosen and is stored
+	generation    uint64        // of that
+	recoveryFence atomic.Uint64 // the core's: see lines
 
 	reserved uint64 // turn of the last value that was written to the reserve
 }
@@ -132,59 +132,59 @@ func (r *Replica) vote(w *Work) (sync bool, err error) {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
 	b := w.Ballot
-	if b.line != r.voting.line {
+	if b.Generation != r.voting.generation {
 		return false, nil
 	}
-	record, err := loadVotes(r.store, b.voter.Disk)
+	record, err := LoadVotes(r.store, b.Voter.Disk)
 	if err != nil {
 		return false, err
 	}
-	record, b.answer, b.isGiven = record.Vote(b.voter, &b.asked)
-	if !b.isGiven || !b.binds() {
+	record, b.Response, b.HasResponse = record.Vote(b.Voter, &b.Request)
+	if !b.HasResponse || !b.NeedsSync() {
 		return false, nil
 	}
-	return true, saveVotes(r.store, b.voter.Disk, &record)
+	return true, SaveVotes(r.store, b.Voter.Disk, &record)
 }
 
-// loadVotes returns what the voter of this disk has promised and accepted. The record of another
+// LoadVotes returns what the voter of this disk has promised and accepted. The record of another
 // disk, which came with a copy of it, is none: that one may have promised more since.
-func loadVotes(s Store, disk uint64) (r register.Record, err error) {
-	b, err := s.Get(nil, voteKey)
+func LoadVotes(s Store, disk uint64) (r register.Record, err error) {
+	b, err := s.Get(nil, VoteKey)
 	switch {
 	case errors.Is(err, lsm.ErrNotFound):
 		return r, nil
 	case err != nil:
 		return r, err
-	case len(b) < diskBytes:
+	case len(b) < DiskIDBytes:
 		return r, fmt.Errorf("the stored voter record is too short (%d bytes)", len(b))
 	case binary.BigEndian.Uint64(b) != disk:
 		return r, nil
 	}
-	return register.DecodeRecord(b[diskBytes:])
+	return register.DecodeRecord(b[DiskIDBytes:])
 }
 
-const diskBytes = 8
+const DiskIDBytes = 8
 
-func saveVotes(s Store, disk uint64, r *register.Record) error {
+func SaveVotes(s Store, disk uint64, r *register.Record) error {
 	var b lsm.Batch
-	b.Put(voteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
+	b.Put(VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
 	return s.Apply(&b)
 }
 
-// saveTopology stores the last value of the register that is known to be chosen, encoded. It is not
+// SaveTopology stores the last value of the register that is known to be chosen, encoded. It is not
 // durable before the next sync. What was voted in another line counts no more.
-func saveTopology(s Store, value []byte, isOtherLine bool) error {
+func SaveTopology(s Store, value []byte, isOtherLine bool) error {
 	var b lsm.Batch
-	b.Put(topologyKey, value)
+	b.Put(TopologyKey, value)
 	if isOtherLine {
-		b.Delete(voteKey)
+		b.Delete(VoteKey)
 	}
 	return s.Apply(&b)
 }
 
-// loadTopology returns what saveTopology has stored, nil if that is nothing.
-func loadTopology(s Store) ([]byte, error) {
-	value, err := s.Get(nil, topologyKey)
+// LoadTopology returns what SaveTopology has stored, nil if that is nothing.
+func LoadTopology(s Store) ([]byte, error) {
+	value, err := s.Get(nil, TopologyKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return nil, nil
 	}

@@ -59,7 +59,7 @@ type Work struct {
 	// ID, From and For identify the local operation or the peer that waits for the result.
 	ID   uint64
 	From ring.NodeID
-	For  purpose
+	For  Purpose
 
 	Part       ring.Partition
 	Stamp      uint64 // partition epoch known to the core
@@ -87,35 +87,35 @@ type Work struct {
 	Lower   []byte         // scan
 	Upper   []byte
 	Limit   int                // entries of a page
-	Adopt   *adoption          // adopt
+	Adopt   *TopologyUpdate    // adopt
 	Leaves  *[ring.Leaves]bool // digests, objects
-	Entries []entry            // agreed, check, drop, take
-	Sums    sumSet             // lacking: what the peer has
-	Cold    []coldRun          // take: the peer's remote SSTable data
+	Entries []Entry            // agreed, check, drop, take
+	Sums    HashSet            // lacking: what the peer has
+	Cold    []RemoteRange      // take: the peer's remote SSTable data
 	Number  uint32             // incarnation
 	Gen     uint64             // drop: new generation of the Paxos records
-	Due     *due               // empty: expired values; Limit are purged
-	Ballot  *ballot            // vote, found
+	Due     *ExpiryCursor      // empty: expired values; Limit are purged
+	Ballot  *Ballot            // vote, found
 	Known   *register.Value    // found
 	// Question is the partition leader's request, for WorkAnswer.
-	Question *question
+	Question *PaxosRequest
 	// Copies holds the Paxos records for WorkRecords and the kinds after it.
-	Copies *copies
+	Copies *RecordTransfer
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
 	// See Replica.deleted.
 	Earliest, Latest time.Duration
 
-	onlyDigest bool // read: the Result needs no object
-	hurried    bool // must not wait: see Replica.TryDo
-	byStubs    bool // see Replica.byStubs
-	unsettled  bool // its keys are among those of Replica.unsettled
-	late       bool // the core is told when it is durable: see Replica.isLate
+	OnlyDigest bool // read: the Result needs no object
+	noWait     bool // must not wait: see Replica.TryDo
+	useStubs   bool // see Replica.useStubs
+	unsynced   bool // its keys are among those of Replica.unsettled
+	awaitsSync bool // the core is told when it is durable: see Replica.deferIfUnsynced
 
 	Result Result
 }
 
-// isBulk reports whether the work reads or writes many objects.
-func (w *Work) isBulk() bool {
+// IsBulk reports whether the work reads or writes many objects.
+func (w *Work) IsBulk() bool {
 	switch w.Kind {
 	case WorkBuild, WorkRelist, WorkSums, WorkLacking, WorkTake, WorkKeepTree, WorkLeave,
 		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords:
@@ -124,45 +124,45 @@ func (w *Work) isBulk() bool {
 	return false
 }
 
-// doBeside does work that no request waits for, and that need not be made durable.
-func (r *Replica) doBeside(w *Work) error {
+// doBackground does work that no request waits for, and that need not be made durable.
+func (r *Replica) doBackground(w *Work) error {
 	switch w.Kind {
 	case WorkHeirs:
-		return r.nameHeirs(w)
+		return r.retargetHints(w)
 	case WorkRelist:
-		return r.relistAll(w.Part)
+		return r.reindexPartition(w.Part)
 	case WorkSums:
-		return r.sums(w)
+		return r.hashObjects(w)
 	case WorkKeepTree:
 		p := &r.parts[w.Part]
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		r.keepTree(w.Part)
+		r.persistTree(w.Part)
 		return nil
 	case WorkEmpty:
-		return r.empty(w)
+		return r.purgeExpired(w)
 	case WorkHolding:
-		return r.holding(w)
+		return r.countBucket(w)
 	}
 	return nil
 }
 
-// bytes is how much the work writes at least.
-func (w *Work) bytes() int {
+// MinBytes is how much the work writes at least.
+func (w *Work) MinBytes() int {
 	n := len(w.Value)
 	for i := range w.Object.Siblings {
 		n += len(w.Object.Siblings[i].Value)
 	}
 	for _, o := range w.Others {
-		n += o.bytes()
+		n += o.MinBytes()
 	}
 	return n
 }
 
-// keys is how many keys the work is about, and at(i) what it does with one of them.
-func (w *Work) keys() int { return 1 + len(w.Others) }
+// NumKeys is how many keys the work is about, and at(i) what it does with one of them.
+func (w *Work) NumKeys() int { return 1 + len(w.Others) }
 
-func (w *Work) at(i int) *Work {
+func (w *Work) KeyAt(i int) *Work {
 	if i == 0 {
 		return w
 	}
@@ -176,14 +176,14 @@ type Result struct {
 	Encoded []byte         // its encoding, if available
 	Changed bool           // merge: the store changed
 	Durable bool           // false when applied; true once durable as requested
-	Entries []entry        // pages
-	Ended   []entry        // empty: linearizable keys for the partition leader to delete
+	Entries []Entry        // pages
+	Ended   []Entry        // empty: linearizable keys for the partition leader to delete
 	More    bool           // pages: more entries follow
 	Any     bool           // check: something prevents purging in this partition
-	Digest  uint64         // read; scan digest: see pageSum
+	Digest  uint64         // read; scan digest: see PageDigest
 	Holding wire.Holding   // holding
 	Gen     uint64         // objects: tombstone purge generation before the read
-	Later   bool           // sums: no more for now; see Replica.isBehindMarks
+	Later   bool           // sums: no more for now; see Replica.isTieringBacklogged
 	Read    int            // sums, lacking: bytes examined
 }
 
@@ -222,29 +222,29 @@ func (c *Core) reuse(w *Work) {
 	}
 }
 
-// entry is one object of a page.
-type entry struct {
-	part    ring.Partition
-	key     []byte
-	digest  uint64
-	stamp   version.Stamp
-	object  []byte // encoded; nil where only digests are asked for
-	damaged bool   // hints: it cannot be read
-	cold    bool   // lacking: it is in the object store
-	agreed  bool   // deleted: all had it a grace ago
+// Entry is one object of a page.
+type Entry struct {
+	Part    ring.Partition
+	Key     []byte
+	Digest  uint64
+	Stamp   version.Stamp
+	Object  []byte // encoded; nil where only digests are asked for
+	Corrupt bool   // hints: it cannot be read
+	Remote  bool   // lacking: it is in the object store
+	Agreed  bool   // deleted: all had it a grace ago
 }
 
-// arena keeps copies of keys and objects in chunks, for a page of them. With it, and answers that
+// Arena keeps copies of keys and objects in chunks, for a page of them. With it, and answers that
 // are made as large as they will be, one caller's scan of three nodes went from 51 to 62 MB/s.
 // Whoever keeps one copy keeps its chunk.
-type arena struct{ chunk []byte }
+type Arena struct{ chunk []byte }
 
 const (
 	firstChunkBytes = 1 << 10
 	lastChunkBytes  = 32 << 10
 )
 
-func (a *arena) copy(b []byte) []byte {
+func (a *Arena) Copy(b []byte) []byte {
 	if len(b) > cap(a.chunk)-len(a.chunk) {
 		bytes := max(min(2*cap(a.chunk), lastChunkBytes), firstChunkBytes, len(b))
 		a.chunk = make([]byte, 0, bytes)
@@ -254,11 +254,12 @@ func (a *arena) copy(b []byte) []byte {
 	return a.chunk[at:len(a.chunk):len(a.chunk)]
 }
 
-// purpose tells the core what to do with a Work that is done.
-type purpose uint8
+// Purpose is an opaque tag with which the creator of a Work routes its result.
+type Purpose uint8
 
+// The values of Work.For. They select the part of the core that receives the result.
 const (
-	forNothing   purpose = iota
+	forNothing   Purpose = iota
 	forPut               // local part of a coordinated write
 	forGet               // local part of a coordinated read
 	forRepair            // local part of a read repair
@@ -287,4 +288,4 @@ const (
 
 // AwaitsSync reports whether the result of w must not be used until the store has been synced,
 // because it may contain objects of a multi-key batch that is not yet durable.
-func (w *Work) AwaitsSync() bool { return w.late }
+func (w *Work) AwaitsSync() bool { return w.awaitsSync }

@@ -2,6 +2,7 @@ package replication
 
 import (
 	"errors"
+	"sync"
 
 	"kvd/lsm"
 	"kvd/replication/version"
@@ -20,16 +21,16 @@ func (r *Replica) update(w *Work) error {
 	}
 	defer p.mu.Unlock()
 	if w.Stamp < p.fence.Load() {
-		return errStale
+		return ErrStale
 	}
-	if p.forgot == r.incarnation.Load() {
-		if w.hurried {
+	if p.handedOffIn == r.incarnation.Load() {
+		if w.noWait {
 			return errWouldWait
 		}
 		// A clock covers all dots of an actor up to its last, and this node no longer knows which
 		// it has given out for a key that it has handed over: to go on counting would claim to
 		// have seen them, and whoever still holds them would drop them.
-		if err := r.raise(p.forgot + 1); err != nil {
+		if err := r.raiseIncarnation(p.handedOffIn + 1); err != nil {
 			return err
 		}
 	}
@@ -40,14 +41,14 @@ func (r *Replica) update(w *Work) error {
 	}
 	newest := version.Stamp(0)
 	for i := range changes {
-		newest = max(newest, changes[i].old.MaxStamp(), w.at(i).Newest)
+		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
 	actor := version.MakeActor(r.self.Number(), r.incarnation.Load())
 	// A batch has one stamp: where only the last write is kept it is that of one batch, or of the
 	// other, for all keys.
 	stamp, size := r.nextStamp(w.WallMillis, newest), 0
 	for i := range changes {
-		x, c := w.at(i), &changes[i]
+		x, c := w.KeyAt(i), &changes[i]
 		seen := x.Seen
 		if w.Blind {
 			seen = c.old.Clock.Merge(seen)
@@ -59,10 +60,10 @@ func (r *Replica) update(w *Work) error {
 			Value:     x.Value,
 			Expires:   x.Expires,
 		}
-		if err := c.takes(seen, s, r.placement.Load().N, x); err != nil {
+		if err := c.applyWrite(seen, s, r.placement.Load().N, x); err != nil {
 			return err
 		}
-		size += len(x.Key) + len(c.object) + entryMost
+		size += len(x.Key) + len(c.object) + MaxEntryOverhead
 	}
 	if len(changes) > 1 && size > version.MaxBytes {
 		return wire.ErrTooManySiblings // they fit no message
@@ -76,20 +77,20 @@ func (r *Replica) update(w *Work) error {
 	return err
 }
 
-// stampAheadMillis is how far a stamp that came from elsewhere may take the clock of a node beyond
-// its time of day.
-const stampAheadMillis = 3_600_000
+// maxStampLeadMillis is how far a stamp that came from elsewhere may take the clock of a node
+// beyond its time of day.
+const maxStampLeadMillis = 3_600_000
 
 // nextStamp returns a stamp above seen and above those of the writes before. What was seen, where
 // the client may say what it likes, decides on this key alone when it is too far ahead: as the last
 // stamp it would let the writes of all keys win over whatever is written later.
 func (r *Replica) nextStamp(wallMillis int64, seen version.Stamp) version.Stamp {
 	for {
-		last := r.stamp.Load()
+		last := r.lastStamp.Load()
 		own := max(uint64(wallMillis)<<16, last+1)
 		next := max(own, uint64(seen)+1)
-		keep := max(own, min(next, uint64(wallMillis+stampAheadMillis)<<16))
-		if r.stamp.CompareAndSwap(last, keep) {
+		keep := max(own, min(next, uint64(wallMillis+maxStampLeadMillis)<<16))
+		if r.lastStamp.CompareAndSwap(last, keep) {
 			return version.Stamp(next)
 		}
 	}
@@ -105,13 +106,13 @@ type change struct {
 	object    []byte        // next, encoded
 
 	// What it means for the tree: see partition.sum.
-	digests [2]uint64 // of old and next; both 0: not made yet
-	leaf    int
-	was, is uint64
+	digests          [2]uint64 // of old and next; both 0: not made yet
+	leaf             int
+	oldHash, newHash uint64
 }
 
-// takes notes what comes of the object by a write at one of so many replicas.
-func (c *change) takes(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
+// applyWrite notes what comes of the object by a write at one of so many replicas.
+func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
 	next, ok := c.updated(seen, s)
 	if !ok {
 		return errNeedsValues
@@ -120,11 +121,11 @@ func (c *change) takes(seen version.Clock, s version.Sibling, replicas int, w *W
 		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
 		return wire.ErrTooManySiblings
 	}
-	return c.becomes(next, w)
+	return c.setResult(next, w)
 }
 
-// becomes notes what comes of the object, which is the result of w.
-func (c *change) becomes(next version.Object, w *Work) error {
+// setResult notes what comes of the object, which is the result of w.
+func (c *change) setResult(next version.Object, w *Work) error {
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
@@ -135,14 +136,14 @@ func (c *change) becomes(next version.Object, w *Work) error {
 
 // readAll reads what there is of the keys of w, unless the bucket of one is closed.
 func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
-	for i := range w.keys() {
-		key := w.at(i).Key
-		policy := r.policy(key)
+	for i := range w.NumKeys() {
+		key := w.KeyAt(i).Key
+		policy := r.Policy(key)
 		if policy >= version.Linearizable { // or its records come by other ways
-			return nil, errClosed
+			return nil, ErrBucketClosed
 		}
 		c, err := change{key: key, policy: policy}, error(nil)
-		if w.byStubs {
+		if w.useStubs {
 			err = r.readStub(w.Part, &c)
 		} else {
 			c.old, c.stored, err = r.readFor(w, key)
@@ -163,7 +164,7 @@ func (r *Replica) merge(w *Work) error {
 	}
 	defer p.mu.Unlock()
 	if w.Stamp < p.fence.Load() {
-		return errStale
+		return ErrStale
 	}
 	var room [1]change
 	all, err := r.readAll(w, room[:0])
@@ -172,7 +173,7 @@ func (r *Replica) merge(w *Work) error {
 	}
 	changes := all[:0]
 	for i, c := range all {
-		x := w.at(i)
+		x := w.KeyAt(i)
 		next, ok := c.merged(x.Object)
 		if !ok {
 			return errNeedsValues
@@ -182,7 +183,7 @@ func (r *Replica) merge(w *Work) error {
 		if c.digests[0] == c.digests[1] {
 			continue
 		}
-		if err := c.becomes(next, x); err != nil {
+		if err := c.setResult(next, x); err != nil {
 			return err // what is here stays, and what was to come stays where it is
 		}
 		w.Result.Changed = true
@@ -196,10 +197,10 @@ func (r *Replica) merge(w *Work) error {
 
 // writeOnce is writeLocked for who makes no more writes.
 func (r *Replica) writeOnce(p *partition, w *Work, changes []change) error {
-	b := batches.Get().(*lsm.Batch)
+	b := writeBatches.Get().(*lsm.Batch)
 	err := r.writeLocked(p, w, b, changes)
-	if b.Bytes() <= tryBytesMax {
-		batches.Put(b)
+	if b.Bytes() <= MaxInlineBytes {
+		writeBatches.Put(b)
 	}
 	return err
 }
@@ -211,33 +212,36 @@ func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []cha
 	var news []version.Actor
 	for i := range changes {
 		c := &changes[i]
-		b.Put(dataKey(w.Part, c.key), c.object)
-		r.list(b, w.Part, c.key, &c.old, &c.next)
-		news = append(news, r.addLives(b, c.next.Clock)...)
+		b.Put(DataKey(w.Part, c.key), c.object)
+		r.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
+		news = append(news, r.addIncarnations(b, c.next.Clock)...)
 	}
 	fresh, err := r.addHints(b, w)
 	if err != nil || b.Len() == 0 {
 		return err
 	}
-	p.sum(b, w.Part, changes)
+	p.stageTreeUpdate(b, w.Part, changes)
 	if len(w.Others) > 0 && len(changes) > 0 {
-		r.unsettled.add(w, 1)
-		w.unsettled = true
+		r.unsynced.add(w, 1)
+		w.unsynced = true
 	}
 	err = r.applyFor(w, b)
-	if err != nil && w.unsettled {
-		r.unsettled.add(w, -1)
-		w.unsettled = false
+	if err != nil && w.unsynced {
+		r.unsynced.add(w, -1)
+		w.unsynced = false
 	}
 	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return err
 	}
 	// A write in doubt is visible: the tree follows what is visible.
-	r.hints.add(fresh, 1)
-	r.lives.learn(news)
-	r.changed.Add(uint64(len(changes)))
+	r.hints.Add(fresh, 1)
+	r.peerIncarnations.learn(news)
+	r.objectsWritten.Add(uint64(len(changes)))
 	if len(changes) > 0 {
-		p.note(changes, w.WallMillis)
+		p.commitTreeUpdate(changes, w.WallMillis)
 	}
 	return err
 }
+
+// writeBatches recycles the batches of writeOnce.
+var writeBatches = sync.Pool{New: func() any { return new(lsm.Batch) }}
