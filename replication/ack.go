@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 )
 
@@ -12,11 +13,11 @@ func ackOf(err error) ack {
 	if err == nil {
 		return ackOK
 	}
-	if err == ErrStale {
+	if err == replica.ErrStale {
 		return ackStale
 	}
 	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrSuspended) ||
-		errors.Is(err, ErrHintsFull) {
+		errors.Is(err, replica.ErrHintsFull) {
 		return ackFull
 	}
 	_, file := errors.AsType[*lsm.CorruptError](err)

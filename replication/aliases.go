@@ -4,7 +4,10 @@ import (
 	"time"
 
 	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
+	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // The names in this file are part of this package's API, and are implemented in its internal
@@ -47,3 +50,103 @@ const DurationBuckets = stats.DurationBuckets
 // BucketBound returns the upper bound of bucket i: 1 µs, 2 µs, 4 µs and so on to 16.8 s. The last
 // bucket has no bound; 0 is returned for it.
 func BucketBound(i int) time.Duration { return stats.BucketBound(i) }
+
+type (
+	// Store is the ordered map that holds a replica's objects: the storage engine, or a simulated
+	// disk in tests. Batches applied before a successful Sync survive a crash. Of later batches, a
+	// prefix survives, and each batch is atomic. Implementations must be safe for concurrent use.
+	Store = replica.Store
+	// StoreIter is a forward iterator. Key and Value are valid until the next call to Next.
+	StoreIter = replica.StoreIter
+	// EngineStore implements Store on the storage engine.
+	EngineStore = replica.EngineStore
+	// IdentityError means that a data directory belongs to a different node or cluster than the one
+	// being started on it. Nothing was changed.
+	IdentityError = replica.IdentityError
+	// Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result,
+	// and the caller returns it to the core as an event.
+	Work = replica.Work
+	// WorkKind is the type of a storage operation that the core requests.
+	WorkKind = replica.WorkKind
+	// Result is the outcome of a Work.
+	Result = replica.Result
+)
+
+// The kinds of Work.
+const (
+	WorkUpdate      = replica.WorkUpdate
+	WorkMerge       = replica.WorkMerge
+	WorkRead        = replica.WorkRead
+	WorkHint        = replica.WorkHint
+	WorkHintScan    = replica.WorkHintScan
+	WorkHintDone    = replica.WorkHintDone
+	WorkDigests     = replica.WorkDigests
+	WorkObjects     = replica.WorkObjects
+	WorkBuild       = replica.WorkBuild
+	WorkDeleted     = replica.WorkDeleted
+	WorkAgreed      = replica.WorkAgreed
+	WorkCheck       = replica.WorkCheck
+	WorkDrop        = replica.WorkDrop
+	WorkScan        = replica.WorkScan
+	WorkScanDigest  = replica.WorkScanDigest
+	WorkIncarnation = replica.WorkIncarnation
+	WorkCaughtUp    = replica.WorkCaughtUp
+	WorkVote        = replica.WorkVote
+	WorkAdopt       = replica.WorkAdopt
+	WorkHeirs       = replica.WorkHeirs
+	WorkRelist      = replica.WorkRelist
+	WorkFound       = replica.WorkFound
+	WorkSums        = replica.WorkSums
+	WorkLacking     = replica.WorkLacking
+	WorkTake        = replica.WorkTake
+	WorkKeepTree    = replica.WorkKeepTree
+	WorkLeave       = replica.WorkLeave
+	WorkPledge      = replica.WorkPledge
+	WorkEmpty       = replica.WorkEmpty
+	WorkHolding     = replica.WorkHolding
+	WorkAnswer      = replica.WorkAnswer
+	WorkRecords     = replica.WorkRecords
+	WorkTakeRecords = replica.WorkTakeRecords
+	WorkTakeCopies  = replica.WorkTakeCopies
+	WorkDropRecords = replica.WorkDropRecords
+	WorkComplete    = replica.WorkComplete
+)
+
+// HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
+// drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the
+// write.
+const HintsMax = replica.HintsMax
+
+// ErrHintsFull is returned by a fallback replica that has too many pending hints for the target
+// node, or that is itself no longer meant to store data.
+var ErrHintsFull = replica.ErrHintsFull
+
+// ObjectKeys returns the range of storage keys that holds a replica's objects. Use it with
+// [ObjectKey] to inspect the database of a stopped node.
+func ObjectKeys() (lower, upper []byte) { return replica.ObjectKeys() }
+
+// ObjectKey splits a storage key into the partition and the user key. The key aliases k.
+func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) { return replica.ObjectKey(k) }
+
+// ObjectStub is the lsm.Tier.Stub function for the database of a Cluster.
+func ObjectStub(dst, key, value []byte) []byte { return replica.ObjectStub(dst, key, value) }
+
+// Replica stores the objects of a cluster member in a [Store], and executes the [Work] of a [Core].
+// Its methods are safe for concurrent use.
+type Replica replica.Replica
+
+// Do executes w and makes its result visible. It reports whether the store must be synced before
+// the operation that waits for w may continue.
+func (r *Replica) Do(w *Work) (sync bool) { return (*replica.Replica)(r).Do(w) }
+
+// TryDo is the non-blocking form of Do, for reads of data in memory and for small writes. For any
+// other work it does nothing, and done is false.
+func (r *Replica) TryDo(w *Work) (sync, done bool) { return (*replica.Replica)(r).TryDo(w) }
+
+// TryRead returns the object of a key, or the zero Object if there is none. done is false if the
+// read would block on disk I/O.
+func (r *Replica) TryRead(part ring.Partition, key []byte) (
+	o version.Object, done bool, err error,
+) {
+	return (*replica.Replica)(r).TryRead(part, key)
+}

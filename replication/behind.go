@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -165,7 +166,7 @@ func (c *Core) busy(part ring.Partition) bool {
 func (c *Core) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(c.sync.differs, resumeAt{id, part})
-		if !c.gaveAll(id, part) && c.replica.Root(part) != UnknownRoot {
+		if !c.gaveAll(id, part) && c.replica.Root(part) != replica.UnknownRoot {
 			c.hasAllOf(id, part)
 		}
 	}

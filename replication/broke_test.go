@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -151,7 +152,7 @@ func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
 	for _, n := range owners {
 		n.crash()
 		hints := others[0].replica.Hints()
-		hints.Add([]uint32{n.id.Number()}, HintsMax-hints.Of(n.id.Number()))
+		hints.Add([]uint32{n.id.Number()}, replica.HintsMax-hints.Of(n.id.Number()))
 	}
 	s.net.Run(s.net.Now() + 20*time.Second)
 	_, err := s.put(others[0], "k", "v", ring.One, false)
@@ -174,7 +175,7 @@ func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 	for i := range ring.Partition(damaged) {
 		for j, value := range [][]byte{good, []byte("damage")} {
 			s.nodes[(int(i)+j)%2].disk.durable.apply(simWrite{
-				key: AppendDataKey(nil, i, []byte("x")), value: value})
+				key: replica.AppendDataKey(nil, i, []byte("x")), value: value})
 		}
 	}
 	key := "k"
@@ -243,10 +244,10 @@ func TestValuesTakenApartFitTogether(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			var replicas []*Replica
+			var replicas []*replica.Replica
 			for _, m := range place.Members {
 				keep := func([]byte) version.Policy { return version.KeepSiblings }
-				r, err := Open(m.ID, new(simDisk), place, 1, keep)
+				r, err := replica.Open(m.ID, new(simDisk), place, 1, keep)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -180,7 +181,7 @@ func (b *bucketOp) fault(c *Core) error {
 func (b *bucketOp) open(c *Core, fault error) {
 	name, base := b.change.Bucket, b.closed
 	make := func(v register.Value) (register.Value, error) {
-		t, err := DecodeTopology(v)
+		t, err := replica.DecodeTopology(v)
 		if err == nil && fault == nil && v.Turn != base.Turn {
 			err = errMoved // it may have been open meanwhile
 		}
@@ -190,7 +191,7 @@ func (b *bucketOp) open(c *Core, fault error) {
 		return v, err
 	}
 	c.propose(c.now.Since+steerTime, make, func(c *Core, v register.Value, err error) {
-		after, faulty := DecodeTopology(v)
+		after, faulty := replica.DecodeTopology(v)
 		switch {
 		case faulty != nil:
 			err = faulty

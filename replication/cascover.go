@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -156,7 +157,7 @@ func (o *coverOp) next(c *Core) {
 	if len(o.from) == 0 {
 		o.isBusy = true
 		c.do(&Work{Kind: WorkComplete, For: forCover, ID: o.id, Part: o.part, Durability: lsm.Sync,
-			Copies: &RecordTransfer{Round: o.cover.Round}})
+			Copies: &replica.RecordTransfer{Round: o.cover.Round}})
 		return
 	}
 	o.pull = c.pullRecords(o.from[0], o.part, o.gen, func(c *Core, p *recordsOp, hasAll bool) {
@@ -292,7 +293,7 @@ func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 			return // writes may still be taken here for the owners of before; it asks again
 		}
 		c.do(&Work{Kind: WorkRecords, For: forRecords, From: from, ID: m.id, Part: m.part,
-			Lower: bytes.Clone(m.key), Copies: &RecordTransfer{Gen: m.digest}})
+			Lower: bytes.Clone(m.key), Copies: &replica.RecordTransfer{Gen: m.digest}})
 		return
 	}
 	p, ok := c.ops[m.id].(*recordsOp)
@@ -309,12 +310,13 @@ func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
 	p.next, p.last = bytes.Clone(m.upper), m.flags&flagMore == 0
 	c.do(&Work{Kind: WorkTakeRecords, For: forCover, ID: p.id, Part: p.part,
-		Entries: keepObjects(m.entries), Copies: &RecordTransfer{Promise: pledge}, Durability: lsm.Sync})
+		Entries: keepObjects(m.entries), Copies: &replica.RecordTransfer{Promise: pledge},
+		Durability: lsm.Sync})
 }
 
 // keepObjects copies entries out of a message.
-func keepObjects(entries []Entry) []Entry {
-	mem, all := Arena{}, slices.Clone(entries)
+func keepObjects(entries []replica.Entry) []replica.Entry {
+	mem, all := replica.Arena{}, slices.Clone(entries)
 	for i := range all {
 		all[i].Key, all[i].Object = mem.Copy(all[i].Key), mem.Copy(all[i].Object)
 	}
@@ -356,14 +358,15 @@ func (c *Core) hasRecords(w *Work) {
 // Trees find that another owner lacks a record or has an earlier one. It is sent with what was
 // forgotten here when it was read.
 
-func (c *Core) sendCopy(to ring.NodeID, e Entry, gen uint64) {
+func (c *Core) sendCopy(to ring.NodeID, e replica.Entry, gen uint64) {
 	c.send(to, ClassBulk, &peerMessage{kind: peerCopies, part: e.Part, digest: gen,
-		entries: []Entry{e}})
+		entries: []replica.Entry{e}})
 }
 
 func (c *Core) copiesMessage(from ring.NodeID, m *peerMessage) {
 	c.do(&Work{Kind: WorkTakeCopies, For: forCopies, From: from, Part: m.part,
-		Entries: keepObjects(m.entries), Copies: &RecordTransfer{Promise: cas.Pledge{Gen: m.digest}}})
+		Entries: keepObjects(m.entries),
+		Copies:  &replica.RecordTransfer{Promise: cas.Pledge{Gen: m.digest}}})
 }
 
 // pullAll is pull for a partition that moves to this node: it also takes in the records of

@@ -8,6 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -165,7 +166,7 @@ func (l *leadOp) send(c *Core, s *cas.Send) {
 // doAnswer has this node answer a holder.
 func (c *Core) doAnswer(from ring.NodeID, part ring.Partition, m cas.Message) {
 	c.do(&Work{Kind: WorkAnswer, For: forCas, From: from, Part: part, Key: m.Key,
-		Question: &PaxosRequest{Request: m}})
+		Question: &replica.PaxosRequest{Request: m}})
 }
 
 // casMessage is for messages about the keys of linearizable buckets.
@@ -221,14 +222,15 @@ func (c *Core) questionMessage(from ring.NodeID, m *peerMessage) {
 func (c *Core) hasAnswered(w *Work) {
 	q := w.Question
 	switch err := w.Result.Err; {
-	case err == ErrStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
+	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
 		return
 	case err != nil:
 		if l := c.leads[w.Part]; l != nil && w.From == c.self {
 			l.lead.Failure = err
 		}
-		q.Response = cas.Message{Kind: q.Request.Kind + 1, Verdict: cas.Failed, Round: q.Request.Round,
-			ID: q.Request.ID, Key: q.Request.Key}
+		q.Response = cas.Message{Kind: q.Request.Kind + 1, Verdict: cas.Failed,
+			Round: q.Request.Round,
+			ID:    q.Request.ID, Key: q.Request.Key}
 	case q.NeedsSync && !w.Result.Durable:
 		return
 	}

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
@@ -191,7 +192,7 @@ func TestTreesBringRecordsPastAForgetting(t *testing.T) {
 		t.Fatal(err)
 	}
 	away.start()
-	state, part := Inspect(away.core.replica), ring.PartitionOf([]byte(key))
+	state, part := replica.Inspect(away.core.replica), ring.PartitionOf([]byte(key))
 	pledge := state.Promise(part)
 	pledge.Gen++
 	state.SetPromise(part, pledge)
@@ -210,8 +211,8 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 	part := ring.PartitionOf(key)
 	take := func(n *simNode, rec cas.Record) {
 		o := rec.Object()
-		w := &Work{Kind: WorkTakeCopies, Part: part, Copies: new(RecordTransfer), Stamp: math.MaxUint64,
-			Entries: []Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
+		w := &Work{Kind: WorkTakeCopies, Part: part, Copies: new(replica.RecordTransfer), Stamp: math.MaxUint64,
+			Entries: []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
 		if n.core.replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
@@ -223,7 +224,7 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
 	for _, n := range s.nodes {
-		if rec, err := RecordOf(n.disk.live.object(part, key), key); err != nil || rec.At != cas.EndOf(5) {
+		if rec, err := replica.RecordOf(n.disk.live.object(part, key), key); err != nil || rec.At != cas.EndOf(5) {
 			t.Errorf("%s has the record of %v, %v", n.id, rec.At, err)
 		}
 	}
@@ -298,8 +299,8 @@ func TestMovedKeysLeaveNoTimes(t *testing.T) {
 	s.net.Run(s.net.Now() + 20*time.Minute)
 	for _, n := range s.nodes {
 		for _, w := range n.disk.live {
-			if w.key[0] == ExpiryPrefix {
-				t.Errorf("%s still has %q", n.id, w.key[ExpiryHeadBytes:])
+			if w.key[0] == replica.ExpiryPrefix {
+				t.Errorf("%s still has %q", n.id, w.key[replica.ExpiryHeadBytes:])
 			}
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -61,7 +62,7 @@ type ClusterOptions struct {
 type Cluster struct {
 	// Fixed after NewCluster.
 	node    *Node // what concerns this node alone
-	replica *Replica
+	replica *replica.Replica
 	options ClusterOptions
 	id      uint64
 	born    time.Time
@@ -117,12 +118,13 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	switch {
 	case err != nil:
 	case place.Epoch > 1 && topology != nil:
-		err = InvalidatePlacement(store, place)
+		err = replica.InvalidatePlacement(store, place)
 	case place.Epoch == 1 && o.Placement != nil: // the list counts until the first change
-		err = ClaimPlacement(store, o.Placement)
+		err = replica.ClaimPlacement(store, o.Placement)
 	}
 	if err == nil && (o.Topology != nil || known.Turn == 1 && len(place.Members) == 1) {
-		err = SaveTopology(store, known.AppendTo(nil), false) // it may be stopped before the next
+		// It may be stopped before the next.
+		err = replica.SaveTopology(store, known.AppendTo(nil), false)
 	}
 	if err != nil {
 		return nil, err
@@ -131,15 +133,15 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	life, err := BeginIncarnation(store, last, db.ID(), time.Now().UnixMilli())
+	life, err := replica.BeginIncarnation(store, last, db.ID(), time.Now().UnixMilli())
 	if err != nil {
 		return nil, err
 	}
-	copied, err := IsCopiedWhileCatchingUp(store, life, disk)
+	copied, err := replica.IsCopiedWhileCatchingUp(store, life, disk)
 	if err != nil {
 		return nil, err
 	}
-	r, err := Open(o.Self, store, place, life.Incarnation, o.Policy)
+	r, err := replica.Open(o.Self, store, place, life.Incarnation, o.Policy)
 	if err != nil {
 		return nil, err
 	}
@@ -155,7 +157,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		waiting: make(map[uint64]pendingCall), wake: make(chan struct{}, 1),
 	}
 	c.followed.told = place.Members
-	c.core = NewCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
+	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: life.Incarnation, Fresh: life.Fresh, Empty: life.Empty,
 		Behind: life.CatchingUp, copied: copied,

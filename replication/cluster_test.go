@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -406,7 +407,7 @@ func TestEmptyForwardedAnswer(t *testing.T) {
 func TestRootsWaitForNoWrite(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	r := l.nodes[0].replica
-	mu := Inspect(r).PartitionLock(ring.PartitionOf([]byte("k")))
+	mu := replica.Inspect(r).PartitionLock(ring.PartitionOf([]byte("k")))
 	mu.Lock()
 	defer mu.Unlock()
 	done := make(chan struct{})
@@ -436,13 +437,13 @@ func TestClusterRefusesForeignData(t *testing.T) {
 		t.Fatal(err)
 	}
 	// Keys that a cluster would use are a user's here.
-	if err := db.Put(IdentityKey, []byte("n1"), lsm.Sync); err != nil {
+	if err := db.Put(replica.IdentityKey, []byte("n1"), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	if err := CheckUnowned(db); err != nil {
 		t.Error(err)
 	}
-	if err := db.Delete(IdentityKey, lsm.Sync); err != nil {
+	if err := db.Delete(replica.IdentityKey, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	var wrong *IdentityError

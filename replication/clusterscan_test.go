@@ -5,12 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"testing"
 	"time"
 
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -33,7 +33,7 @@ func scanned(t *testing.T, more ...client.Pair) (context.Context, *localCluster,
 // wants, or until its caller takes time: a scan once read 16 partitions at a time for a few pairs,
 // and each of them as a whole before it gave any.
 func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
-	large := bytes.Repeat([]byte{'v'}, PageBytes/4)
+	large := bytes.Repeat([]byte{'v'}, replica.PageBytes/4)
 	var pairs []client.Pair
 	for i := range 40 { // ten pages or more, in one partition
 		pairs = append(pairs, client.Pair{Key: fmt.Appendf(nil, "{large}%02d", i), Value: large})
@@ -100,23 +100,5 @@ func TestScansShareWhatIsReadAhead(t *testing.T) {
 	// The first to begin and the last to end read ahead.
 	if n := l.mostInFlight.Load(); n > 2*scans {
 		t.Errorf("%d pages were asked for at a time by %d scans", n, scans)
-	}
-}
-
-func TestArena(t *testing.T) {
-	r := rand.New(rand.NewPCG(1, 2))
-	var a Arena
-	var want, got [][]byte
-	for i := range 200 {
-		b := bytes.Repeat([]byte{byte(i)}, r.IntN(2000))
-		if i == 100 {
-			b = bytes.Repeat([]byte{'l'}, 3*lastChunkBytes)
-		}
-		want, got = append(want, b), append(got, a.Copy(b))
-	}
-	for i := range want {
-		if !bytes.Equal(got[i], want[i]) || cap(got[i]) != len(got[i]) {
-			t.Errorf("copy %d is not what it was of, or can grow into the next", i)
-		}
 	}
 }

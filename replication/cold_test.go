@@ -17,6 +17,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -65,11 +66,11 @@ func TestClusterWithColdData(t *testing.T) {
 		const pairs = 3000
 		stores := make([]*shakyStore, 3)
 		options := func(i int) lsm.Options {
-			_, upper := ObjectKeys()
+			_, upper := replica.ObjectKeys()
 			return lsm.Options{FS: vfs.NewMem(), ScrubPeriod: -1, CacheBytes: -1,
 				Compaction: compaction.Config{TableBytes: 64 << 10},
 				Tier: lsm.Tier{Store: stores[i], Upper: upper, After: time.Minute, Keep: time.Hour,
-					Stub: ObjectStub}}
+					Stub: replica.ObjectStub}}
 		}
 		for i := range stores {
 			dir, err := tier.OpenDir(t.TempDir())
@@ -236,15 +237,15 @@ func TestClusterWithColdData(t *testing.T) {
 type awayStore struct {
 	*simDisk
 	t *testing.T
-	r *Replica
+	r *replica.Replica
 }
 
 func (s awayStore) Get(dst, key []byte) ([]byte, error) {
-	part, _, isObject := ObjectKey(key)
+	part, _, isObject := replica.ObjectKey(key)
 	if !isObject {
 		return s.simDisk.Get(dst, key)
 	}
-	if mu := Inspect(s.r).PartitionLock(part); mu.TryLock() {
+	if mu := replica.Inspect(s.r).PartitionLock(part); mu.TryLock() {
 		mu.Unlock()
 	} else {
 		s.t.Errorf("%q is fetched while its partition is locked", key)
@@ -262,19 +263,19 @@ func (awayStore) TryGet(dst, _ []byte) ([]byte, bool, error) { return dst, false
 // Whoever waited for the object store kept all writes of the partition waiting.
 func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	disk, key := new(simDisk), []byte("k")
-	r, err := Open("n1", disk, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", disk, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.Do(&Work{Kind: WorkUpdate, Key: key, Blind: true, Tombstone: true})
 	var b lsm.Batch
-	b.Put(ExpiryKey(1, 0, key), nil)
+	b.Put(replica.ExpiryKey(1, 0, key), nil)
 	if err := disk.Apply(&b); err != nil {
 		t.Fatal(err)
 	}
-	Inspect(r).SetStore(awayStore{disk, t, r}, true)
-	entries := []Entry{{Key: key}}
+	replica.Inspect(r).SetStore(awayStore{disk, t, r}, true)
+	entries := []replica.Entry{{Key: key}}
 	for _, w := range []*Work{
 		{Kind: WorkUpdate, Key: key, Blind: true},
 		{Kind: WorkMerge, Key: key},
@@ -283,19 +284,19 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 		{Kind: WorkCheck, Entries: entries},
 		{Kind: WorkDrop, Entries: entries},
 		{Kind: WorkRelist},
-		{Kind: WorkTakeRecords, Entries: entries, Copies: new(RecordTransfer)},
-		{Kind: WorkTakeCopies, Entries: entries, Copies: new(RecordTransfer)},
+		{Kind: WorkTakeRecords, Entries: entries, Copies: new(replica.RecordTransfer)},
+		{Kind: WorkTakeCopies, Entries: entries, Copies: new(replica.RecordTransfer)},
 		{Kind: WorkDropRecords, Entries: entries},
 	} {
 		if r.Do(w); !errors.Is(w.Result.Err, lsm.ErrTierAway) {
 			t.Errorf("kind %d: %v", w.Kind, w.Result.Err)
 		}
 	}
-	empty := &Work{Kind: WorkEmpty, Due: NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}
+	empty := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}
-	if _, err := disk.Get(nil, ExpiryKey(1, 0, key)); err != nil {
+	if _, err := disk.Get(nil, replica.ExpiryKey(1, 0, key)); err != nil {
 		t.Errorf("what cannot be emptied yet is not tried again: %v", err)
 	}
 }

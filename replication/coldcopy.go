@@ -3,54 +3,8 @@ package replication
 import (
 	"bytes"
 
-	"kvd/replication/ring"
+	"kvd/replication/internal/replica"
 )
-
-// What one node has in its object store, the node that pulls it (pull.go) puts into its own: the
-// disk may have no room for it. The sender says of each object whether it is cold; the receiver
-// finds the runs of cold ones, marks their keys in its engine, and asks for no more while that is
-// behind. All of this is advice on where objects are kept. What a replica holds does not depend on
-// it.
-
-// tieredStore is a Store that moves to an object store what it is told: see lsm.DB.MarkCold.
-type tieredStore interface {
-	MarkCold(lower, upper []byte, size int)
-	IsBehindMarks() bool
-}
-
-func (s EngineStore) MarkCold(lower, upper []byte, size int) { s.DB.MarkCold(lower, upper, size) }
-func (s EngineStore) IsBehindMarks() bool                    { return s.DB.IsBehindMarks() }
-
-// coldIter is a StoreIter that knows where its pair is: see lsm.Iter.IsCold.
-type coldIter interface{ IsCold() bool }
-
-func (e *engineIter) IsCold() bool { return e.it.IsCold() }
-
-func isCold(it StoreIter) bool {
-	c, knows := it.(coldIter)
-	return knows && c.IsCold()
-}
-
-// isTieringBacklogged reports whether pulls have to wait for the object store.
-func (r *Replica) isTieringBacklogged() bool {
-	s, isTiered := r.store.(tieredStore)
-	return isTiered && r.hasRemote && s.IsBehindMarks()
-}
-
-// markCold tells the store of the runs of a page that it has taken.
-func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
-	s, isTiered := r.store.(tieredStore)
-	if !isTiered {
-		return
-	}
-	for _, run := range runs {
-		_, upper := DataRange(part)
-		if len(run.Upper) > 0 {
-			upper = DataKey(part, run.Upper)
-		}
-		s.MarkCold(DataKey(part, run.Lower), upper, run.Bytes)
-	}
-}
 
 // tellsCold reports whether a page is to say which of its objects are cold. One that has left out
 // most of what was read for it says nothing of the keys between them.
@@ -61,7 +15,7 @@ func (c *Core) tellsCold(w *Work) bool {
 }
 
 // coldBits has a bit for each entry, from the lowest one of the first byte on: 1 if it is cold.
-func coldBits(entries []Entry) []byte {
+func coldBits(entries []replica.Entry) []byte {
 	bits := make([]byte, (len(entries)+7)/8)
 	for i := range entries {
 		if entries[i].Remote {
@@ -69,13 +23,6 @@ func coldBits(entries []Entry) []byte {
 		}
 	}
 	return bits
-}
-
-// RemoteRange is keys of a partition from lower up to upper, which is empty at its end, and about
-// how many bytes their objects have.
-type RemoteRange struct {
-	Lower, Upper []byte
-	Bytes        int
 }
 
 // A run ends once objects of the other kind lead by twice runBound bytes. Each run becomes a table,
@@ -95,7 +42,7 @@ type runFinder struct {
 }
 
 // page takes in the next page, and returns the runs, or pieces of them, that are certain by now.
-func (f *runFinder) page(m *peerMessage) (runs []RemoteRange) {
+func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 	if m.kind != peerPulledCold {
 		return nil
 	}
@@ -105,7 +52,7 @@ func (f *runFinder) page(m *peerMessage) (runs []RemoteRange) {
 	f.next = bytes.Clone(m.upper)
 	tell := func(upper []byte) {
 		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
-			runs = append(runs, RemoteRange{f.from, upper, f.bytes})
+			runs = append(runs, replica.RemoteRange{f.from, upper, f.bytes})
 		}
 		f.from, f.bytes = upper, 0
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 )
 
@@ -34,7 +35,7 @@ func findRuns(r *rand.Rand, n int, isCold, isPlain func(int) bool) (ends []int) 
 		m := peerMessage{kind: peerPulledCold, key: key(from), upper: key(to)}
 		for ; from < to; from++ {
 			m.entries = append(m.entries,
-				Entry{Key: fmt.Appendf(nil, "%05d", from), Object: make([]byte, 1000), Remote: isCold(from)})
+				replica.Entry{Key: fmt.Appendf(nil, "%05d", from), Object: make([]byte, 1000), Remote: isCold(from)})
 			if isPlain(from) {
 				m.kind = peerPulled
 			}
@@ -91,7 +92,7 @@ func TestColdRunEndsAtAPlainPage(t *testing.T) {
 // has the same, while the store was away.
 func TestPullBeginsWhileTheStoreIsAway(t *testing.T) {
 	disk := new(simDisk)
-	r, err := Open("n1", disk, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", disk, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
@@ -101,7 +102,7 @@ func TestPullBeginsWhileTheStoreIsAway(t *testing.T) {
 	}
 	disk.cold = &simTier{away: true}
 	for lower, want := range map[string]error{"": nil, "k": lsm.ErrTierAway} {
-		w := &Work{Kind: WorkSums, Lower: []byte(lower), Limit: FirstHashes}
+		w := &Work{Kind: WorkSums, Lower: []byte(lower), Limit: replica.FirstHashes}
 		if r.Do(w); !errors.Is(w.Result.Err, want) {
 			t.Errorf("hashes from %q on: %v", lower, w.Result.Err)
 		}

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -33,7 +34,7 @@ type collectState struct {
 type collectRound struct {
 	id      uint64
 	part    ring.Partition
-	entries []Entry
+	entries []replica.Entry
 	agreed  []int  // owners that hold the same, for each entry
 	gen     uint64 // the greatest of the owners': see package cas
 	waiting map[ring.NodeID]bool
@@ -183,8 +184,8 @@ func (c *Core) collectMessage(from ring.NodeID, m *peerMessage) {
 }
 
 // keep copies entries out of a message.
-func keep(entries []Entry) []Entry {
-	all := make([]Entry, 0, len(entries))
+func keep(entries []replica.Entry) []replica.Entry {
+	all := make([]replica.Entry, 0, len(entries))
 	for _, e := range entries {
 		e.Key = append([]byte(nil), e.Key...)
 		all = append(all, e)
@@ -216,7 +217,7 @@ func genOf(b []byte) uint64 {
 // passBy ends a question, and the walk goes on behind the partition.
 func (c *Core) passBy(part ring.Partition) {
 	s := &c.collect
-	if next := TombstoneKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
+	if next := replica.TombstoneKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
 		s.from = next
 	}
 	c.rest()
@@ -246,7 +247,7 @@ func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 }
 
 // count takes in what an owner holds, which it tells in the order of the question.
-func (r *collectRound) count(same []Entry) {
+func (r *collectRound) count(same []replica.Entry) {
 	for i := range r.entries {
 		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
 			r.agreed[i]++
@@ -259,7 +260,7 @@ func (r *collectRound) count(same []Entry) {
 // notes those on which they have for the first.
 func (c *Core) allAgreed(r *collectRound) {
 	owners := c.place.Owners(r.part)
-	var first, second []Entry
+	var first, second []replica.Entry
 	for i, e := range r.entries {
 		switch {
 		case r.agreed[i] < len(owners):

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -87,7 +88,7 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 	written := time.Now()
 	left := func() (n int) {
 		for _, c := range l.nodes {
-			for _, prefix := range []byte{DataPrefix, TombstonePrefix} {
+			for _, prefix := range []byte{replica.DataPrefix, replica.TombstonePrefix} {
 				it := c.replica.Store().Iter([]byte{prefix}, []byte{prefix + 1})
 				for it.Next() {
 					n++
@@ -114,7 +115,7 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 // trees.
 func (d *simDisk) withoutList() {
 	listed := func(w simWrite) bool {
-		return w.key[0] == TombstonePrefix || bytes.Equal(w.key, TreeStateKey)
+		return w.key[0] == replica.TombstonePrefix || bytes.Equal(w.key, replica.TreeStateKey)
 	}
 	d.live = slices.DeleteFunc(d.live, listed)
 	d.durable = slices.DeleteFunc(d.durable, listed)
@@ -137,7 +138,7 @@ func TestTombstonesOfOldDataAreCollected(t *testing.T) {
 	for _, n := range s.nodes {
 		n.crash()
 		n.disk.withoutList()
-		stale := simWrite{key: TombstoneKey(ring.PartitionOf([]byte("kept")), []byte("kept"))}
+		stale := simWrite{key: replica.TombstoneKey(ring.PartitionOf([]byte("kept")), []byte("kept"))}
 		n.disk.live.apply(stale)
 		n.disk.durable.apply(stale)
 	}
@@ -156,7 +157,7 @@ func TestTombstonesOfOldDataAreCollected(t *testing.T) {
 		}
 	}
 	first, _ := s.owners("kept")
-	if _, listed := first[0].disk.live.find(TombstoneKey(ring.PartitionOf([]byte("kept")),
+	if _, listed := first[0].disk.live.find(replica.TombstoneKey(ring.PartitionOf([]byte("kept")),
 		[]byte("kept"))); listed {
 		t.Error("a key with a value is still listed as deleted")
 	}
@@ -177,7 +178,7 @@ func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
 	owners, _ := s.owners("{same}")
 	w := &Work{Kind: WorkDeleted, Limit: collectMost}
 	owners[0].replica.Do(w)
-	if n := entriesBytes(w.Result.Entries); n == 0 || n > PageBytes || w.Lower == nil {
+	if n := entriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
 		t.Errorf("a question of %d bytes, and more from %.5x on", n, w.Lower)
 	}
 	s.net.Run(s.net.Now() + 2*time.Minute)
@@ -241,7 +242,7 @@ func TestDeletedKeysAreListedAfterAStop(t *testing.T) {
 	next.crash()
 	next.start()
 	e.until(time.Minute, "the deleted key is listed", func() bool {
-		listed, _ := HasKey(next.disk, TombstoneKey(e.part, []byte(e.key(1))))
+		listed, _ := replica.HasKey(next.disk, replica.TombstoneKey(e.part, []byte(e.key(1))))
 		return listed
 	})
 }
@@ -263,7 +264,7 @@ func TestDeletedKeysAreListedOnceThereIsRoom(t *testing.T) {
 	e.net.Run(e.net.Now() + 3*time.Second)
 	next.disk.full = false
 	e.until(time.Minute, "the deleted key is listed", func() bool {
-		listed, _ := HasKey(next.disk, TombstoneKey(e.part, []byte(e.key(1))))
+		listed, _ := replica.HasKey(next.disk, replica.TombstoneKey(e.part, []byte(e.key(1))))
 		return listed
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/register"
 	"kvd/replication/ring"
@@ -162,7 +163,7 @@ type Core struct {
 	cfg     Config
 	self    ring.NodeID
 	place   *ring.Placement
-	replica *Replica // asked only for what is in memory: roots and counts
+	replica *replica.Replica // asked only for what is in memory: roots and counts
 
 	members *Membership
 	links   map[ring.NodeID]*link // never walked: the order of the members is that of Placement
@@ -231,7 +232,9 @@ type operation interface {
 }
 
 // NewCore returns a core for a replica that has claimed its store.
-func NewCore(cfg Config, r *Replica) *Core {
+func NewCore(cfg Config, r *Replica) *Core { return newCore(cfg, (*replica.Replica)(r)) }
+
+func newCore(cfg Config, r *replica.Replica) *Core {
 	cfg = cfg.withDefaults()
 	c := &Core{
 		cfg:        cfg,

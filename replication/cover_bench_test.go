@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -33,13 +34,13 @@ func BenchmarkPull(b *testing.B) {
 	}
 }
 
-func benchReplica(b *testing.B) *Replica {
+func benchReplica(b *testing.B) *replica.Replica {
 	db, err := lsm.Open(b.TempDir(), lsm.Options{})
 	if err != nil {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	r, err := Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)
@@ -48,7 +49,7 @@ func benchReplica(b *testing.B) *Replica {
 }
 
 // fillPartition writes objects of partition 1 in the order of their keys, a hundred at a time.
-func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total int) {
+func fillPartition(b *testing.B, r *replica.Replica, valueBytes, partBytes int) (total int) {
 	rng := rand.New(rand.NewPCG(1, 1))
 	value := make([]byte, valueBytes)
 	var batch lsm.Batch
@@ -61,7 +62,7 @@ func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total i
 			Dot: version.Dot{Actor: version.MakeActor(7, 1), Seq: uint64(i + 1)}, Stamp: 1 << 56, Value: value,
 		}, version.KeepSiblings).AppendTo(nil)
 		total += len(key) + len(o)
-		batch.Put(DataKey(1, key), o)
+		batch.Put(replica.DataKey(1, key), o)
 		if i%100 == 99 || total >= partBytes {
 			if err := r.Store().Apply(&batch); err != nil {
 				b.Fatal(err)
@@ -75,8 +76,8 @@ func fillPartition(b *testing.B, r *Replica, valueBytes, partBytes int) (total i
 	return total
 }
 
-func copyPartition(b *testing.B, source, newcomer *Replica) (total int) {
-	pages, taken := make(chan []Entry, 16), make(chan struct{}, 16)
+func copyPartition(b *testing.B, source, newcomer *replica.Replica) (total int) {
+	pages, taken := make(chan []replica.Entry, 16), make(chan struct{}, 16)
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
@@ -96,7 +97,7 @@ func copyPartition(b *testing.B, source, newcomer *Replica) (total int) {
 			for len(taken) > 0 {
 				<-taken
 			}
-			if err := newcomer.store.Sync(lsm.Sync); err != nil {
+			if err := newcomer.Store().Sync(lsm.Sync); err != nil {
 				b.Error(err)
 			}
 		}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -93,13 +94,13 @@ func (e *exchange) until(most time.Duration, what string, is func() bool) {
 // holds returns the objects that a node has of the partition.
 func (e *exchange) holds(n *simNode) map[string]version.Object {
 	all := map[string]version.Object{}
-	it := n.disk.Iter(DataRange(e.part))
+	it := n.disk.Iter(replica.DataRange(e.part))
 	for it.Next() {
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
 			e.t.Fatal(err)
 		}
-		all[string(it.Key()[DataHeadBytes:])] = o
+		all[string(it.Key()[replica.DataHeadBytes:])] = o
 	}
 	return all
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -35,7 +36,7 @@ func BenchmarkEmpty(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer db.Close()
-	r, err := Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)
@@ -43,11 +44,12 @@ func BenchmarkEmpty(b *testing.B) {
 	value, random := make([]byte, benchValueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
-		putUntil(b, r, i, fmt.Appendf(nil, "session/%08d", i), value, uint64(1+i%MinuteMillis))
+		putUntil(b, r, i, fmt.Appendf(nil, "session/%08d", i), value, uint64(1+i%replica.MinuteMillis))
 	}
 	afterLoading(b, db)
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}); !w.Due.IsDone(); {
+	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+		Limit: emptyMost}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)
 		}
@@ -73,13 +75,13 @@ func BenchmarkEmptyAlone(b *testing.B) {
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
 		w := endingWrite{Write: wire.Write{Key: fmt.Appendf(nil, "session/%08d", i), Value: value},
-			expires: uint64(1 + i%MinuteMillis)}
+			expires: uint64(1 + i%replica.MinuteMillis)}
 		if err := p.writeAll(b.Context(), []endingWrite{w}, lsm.NoSync); err != nil {
 			b.Fatal(err)
 		}
 	}
 	afterLoading(b, db)
-	for d := NewExpiryCursor(time.Hour.Milliseconds(), true); !d.IsDone(); {
+	for d := replica.NewExpiryCursor(time.Hour.Milliseconds(), true); !d.IsDone(); {
 		if err := p.sweepSome(b.Context(), d, sweptObjects, func() int64 { return d.Until }); err != nil {
 			b.Fatal(err)
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -30,9 +31,9 @@ func (s *simulation) left() (indexed, full, all int) {
 		}
 		for _, w := range n.disk.live {
 			switch w.key[0] {
-			case ExpiryPrefix:
+			case replica.ExpiryPrefix:
 				indexed++
-			case DataPrefix:
+			case replica.DataPrefix:
 				all++
 				if o, err := version.DecodeObject(w.value); err != nil || !o.Deleted() {
 					full++
@@ -255,7 +256,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	oneGoroutine(t)
 	const live, expired = 4000, 100
 	store := &countingStore{Store: new(simDisk)}
-	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	r, err := replica.Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -276,7 +277,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	}
 	write(live, 0) // one of them was written again
 	store.reads, store.walks = 0, 0
-	w := &Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall+2*MinuteMillis, false), Limit: 8}
+	w := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall+2*replica.MinuteMillis, false), Limit: 8}
 	for emptied := 0; !w.Due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
 		if r.Do(w); w.Result.Err != nil || len(w.Result.Entries) == 0 {
 			t.Fatalf("%d emptied, %v", emptied, w.Result.Err)
@@ -289,7 +290,8 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 		t.Errorf("the index was read in %d parts", store.walks)
 	}
 	store.reads = 0
-	if r.Do(&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall+2*MinuteMillis, false), Limit: emptyMost}); store.reads > 1 {
+	if r.Do(&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall+2*replica.MinuteMillis, false),
+		Limit: emptyMost}); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }
@@ -330,8 +332,8 @@ func (c cutIter) Close() error { return errors.Join(c.StoreIter.Close(), errCut)
 // Damage to the index kept all values, also those that it has before the damage.
 func TestDamagedIndexHasABeginning(t *testing.T) {
 	const minute, values = 1, 100
-	store := cutStore{new(simDisk), ExpiryKey(minute, ring.Partitions/2, nil)}
-	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	store := cutStore{new(simDisk), replica.ExpiryKey(minute, ring.Partitions/2, nil)}
+	r, err := replica.Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -344,7 +346,7 @@ func TestDamagedIndexHasABeginning(t *testing.T) {
 		}
 	}
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall, false), Limit: 8}); w.Result.Err == nil; {
+	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall, false), Limit: 8}); w.Result.Err == nil; {
 		r.Do(w)
 		emptied += len(w.Result.Entries)
 		if err = w.Result.Err; w.Due.IsDone() {
@@ -382,23 +384,23 @@ func (s *silentStore) Get(dst, key []byte) ([]byte, error) {
 // Each value in an object store that hung kept all others waiting, for as long as a request does.
 func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
 	store := &silentStore{Store: new(simDisk)}
-	r, err := Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
+	r, err := replica.Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
 		t.Fatal(err)
 	}
 	for i := range 20 {
 		putUntil(t, r, i, fmt.Appendf(nil, "k%02d", i), []byte("v"), 1)
 	}
-	Inspect(r).SetStore(store, true)
+	replica.Inspect(r).SetStore(store, true)
 	store.here = []byte("k07")
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(simWall, false), Limit: 8}); !w.Due.IsDone(); {
+	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall, false), Limit: 8}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
 		emptied += len(w.Result.Entries)
 	}
-	it, left := store.Iter([]byte{ExpiryPrefix}, []byte{ExpiryPrefix + 1}), 0
+	it, left := store.Iter([]byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1}), 0
 	for it.Next() {
 		left++
 	}

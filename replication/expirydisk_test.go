@@ -10,6 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -27,7 +28,7 @@ func TestExpiredValuesLeaveTheDisk(t *testing.T) {
 }
 
 // putUntil takes in a write, the one with that number, as another replica sends it. It expires; 0: never.
-func putUntil(t testing.TB, r *Replica, number int, key, value []byte, expires uint64) {
+func putUntil(t testing.TB, r *replica.Replica, number int, key, value []byte, expires uint64) {
 	t.Helper()
 	dot := version.Dot{Actor: version.MakeActor(1, 1), Seq: uint64(number + 1)}
 	o := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1, Value: value, Expires: expires},
@@ -44,7 +45,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	r, err := Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
@@ -67,7 +68,8 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	}
 	time.Sleep(time.Second)
 	before := bytes()
-	for w := (&Work{Kind: WorkEmpty, Due: NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}); ; {
+	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+		Limit: emptyMost}); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 )
 
 var expiredKeys = flag.Int("expired", 20000, "values in TestExpiredValuesLeaveAsFastAsTheyCome")
@@ -106,7 +107,7 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 	l.expire(time.Millisecond, time.Second)
 	requests(all(func(c *CoreCounts) uint64 { return c.Collected }))
 	// A comparison of trees that was under way may have brought one back: that goes a little later.
-	left := func() int { return l.count(t, 1, TombstonePrefix) + l.count(t, 2, ExpiryPrefix) }
+	left := func() int { return l.count(t, 1, replica.TombstonePrefix) + l.count(t, 2, replica.ExpiryPrefix) }
 	for left() != 3 {
 		if time.Since(began) > patience {
 			t.Fatalf("%d entries are left, not the 3 of the value that lives", left())

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )
@@ -19,7 +20,7 @@ func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	if CheckUnowned(db) == nil {
 		return "", nil, nil
 	}
-	id, err := db.Get(IdentityKey)
+	id, err := db.Get(replica.IdentityKey)
 	if err != nil {
 		return "", nil, err
 	}
@@ -27,7 +28,7 @@ func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	if err != nil || known.Turn == 0 {
 		return ring.NodeID(id), nil, err
 	}
-	t, err = DecodeTopology(known)
+	t, err = replica.DecodeTopology(known)
 	return ring.NodeID(id), t, err
 }
 
@@ -36,11 +37,11 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	if CheckUnowned(db) == nil {
 		return register.Value{}, nil // its keys are its users'
 	}
-	b, err := LoadTopology(EngineStore{db})
+	b, err := replica.LoadTopology(EngineStore{db})
 	if err != nil {
 		return register.Value{}, err
 	}
-	later, err := LoadReserved(EngineStore{db}, b)
+	later, err := replica.LoadReserved(EngineStore{db}, b)
 	if later != nil {
 		b = later
 	}
@@ -73,12 +74,12 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		if o.Replicas > first.Replicas {
 			first.Replicas = o.Replicas
 		}
-		if err := CheckLinearizableBuckets(EngineStore{db}, first.Rules()); err != nil {
+		if err := replica.CheckLinearizableBuckets(EngineStore{db}, first.Rules()); err != nil {
 			return known, nil, err
 		}
 		known = founding(first)
 	}
-	t, err := DecodeTopology(known)
+	t, err := replica.DecodeTopology(known)
 	return known, t, err
 }
 

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )
@@ -74,7 +75,7 @@ func (f *foundOp) next(c *Core) {
 	case !f.votes:
 		known := c.known
 		c.do(&Work{Kind: WorkFound, For: forFounding, ID: f.id, Durability: lsm.Sync,
-			Ballot: &Ballot{Voter: c.voter(), Generation: c.line()}, Known: &known})
+			Ballot: &replica.Ballot{Voter: c.voter(), Generation: c.line()}, Known: &known})
 	case len(c.proposing) == 0:
 		c.propose(c.now.Since+2*f.pause, register.Read, func(*Core, register.Value, error) {})
 	}
@@ -103,24 +104,6 @@ func (c *Core) founded(w *Work) {
 		f.votes = true
 		f.next(c)
 	}
-}
-
-// storeBootstrapValue puts the first value into the record of a voter that has none.
-func (r *Replica) storeBootstrapValue(w *Work) error {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	if w.Ballot.Generation != r.voting.generation {
-		return ErrStale
-	}
-	disk := w.Ballot.Voter.Disk
-	record, err := LoadVotes(r.store, disk)
-	if err == nil && len(record.Value.Voters) == 0 {
-		record.Value = *w.Known
-	}
-	if err == nil {
-		err = SaveVotes(r.store, disk, &record)
-	}
-	return err
 }
 
 // founding is the first value of the register of a cluster that has this topology.

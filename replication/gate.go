@@ -1,13 +1,11 @@
 package replication
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -156,20 +154,4 @@ func (c *Cluster) secondCluster() error {
 		return err
 	}
 	return nil
-}
-
-// IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
-// and was still catching up. Such a copy must not pass for a new disk, which may take a member's
-// place. The catch-up marker therefore records the disk on which it was set.
-func IsCopiedWhileCatchingUp(s Store, l Startup, disk uint64) (bool, error) {
-	if !l.CatchingUp || disk == 0 {
-		return false, nil
-	}
-	recorded, err := s.Get(nil, catchingUpKey)
-	if err != nil || len(recorded) == DiskIDBytes {
-		return err == nil && binary.BigEndian.Uint64(recorded) != disk, err
-	}
-	var b lsm.Batch
-	b.Put(catchingUpKey, binary.BigEndian.AppendUint64(nil, disk))
-	return false, s.Apply(&b)
 }

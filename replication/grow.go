@@ -14,6 +14,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -68,7 +69,7 @@ const (
 	copiedBytes = 64 << 10
 )
 
-var growthKey = []byte{MetaPrefix, 'c'}
+var growthKey = []byte{replica.MetaPrefix, 'c'}
 
 // load takes up a pass that was begun. If its record cannot be read there are no writes: copies
 // might miss them.
@@ -114,9 +115,9 @@ func (g *growth) copyTo(b *lsm.Batch, key, value []byte) {
 		copyRegister(b, key, []version.Sibling{{Value: value}})
 		return
 	}
-	var under [DataHeadBytes]byte
+	var under [replica.DataHeadBytes]byte
 	var head [kv.ValueRoom]byte
-	kv.PutUnder(b, AppendDataKey(under[:0], ring.PartitionOf(key), nil), key,
+	kv.PutUnder(b, replica.AppendDataKey(under[:0], ring.PartitionOf(key), nil), key,
 		binary.AppendUvarint(append(head[:0], g.head...), uint64(len(value))<<1), value)
 }
 
@@ -132,7 +133,8 @@ func (g *growth) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) 
 		v.Dot, v.Stamp = version.Dot{Actor: actor, Seq: uint64(i + 1)}, version.Stamp(len(values)-i)
 		o = o.Update(nil, v, version.KeepSiblings)
 	}
-	kv.PutUnder(b, AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil, o.AppendTo(nil))
+	kv.PutUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil,
+		o.AppendTo(nil))
 }
 
 // growingBatch takes the writes of users: the objects and the copies.
@@ -159,7 +161,7 @@ func (b *growingBatch) Put(key, value []byte) {
 func (b *growingBatch) Delete(key []byte) {
 	b.objectBatch.Delete(key)
 	if b.g.has(key) {
-		kv.DeleteUnder(b.b, AppendDataKey(nil, ring.PartitionOf(key), nil), key)
+		kv.DeleteUnder(b.b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 	}
 }
 
@@ -332,7 +334,7 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 	if g := &p.growth; !p.isGrown() || g.self != o.Self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", o.Self)
 	}
-	if hasKeys(p.db, []byte{ExpiryPrefix}, []byte{ExpiryPrefix + 1}) {
+	if hasKeys(p.db, []byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1}) {
 		o.level = ring.Expiry
 	}
 	o.Buckets = ring.WithAtomic(o.Buckets)
@@ -344,17 +346,17 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 		return err
 	}
 	store := EngineStore{p.db}
-	if err := ClaimPlacement(store, o.Placement); err != nil {
+	if err := replica.ClaimPlacement(store, o.Placement); err != nil {
 		return err
 	}
-	if err := SaveTopology(store, known.AppendTo(nil), false); err != nil {
+	if err := replica.SaveTopology(store, known.AppendTo(nil), false); err != nil {
 		return err
 	}
 	var b lsm.Batch
-	b.Put(IdentityKey, []byte(o.Self))
-	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, firstLife))
+	b.Put(replica.IdentityKey, []byte(o.Self))
+	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, firstLife))
 	p.promiseRounds(&b)
-	if err := ApplySynced(store, &b); err != nil {
+	if err := replica.ApplySynced(store, &b); err != nil {
 		return err
 	}
 	return p.db.SetApplicationID(memberID) // what was before counts up to here
@@ -363,13 +365,13 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 // dropGrown removes what a node of a cluster still has of the time when it was by itself, also
 // where a salvage has brought it back. The tables of these objects go unread.
 func dropGrown(ctx context.Context, db *lsm.DB) error {
-	isLeft, err := HasKey(EngineStore{db}, growthKey)
-	if !isLeft && !hasKeys(db, underAlone, PrefixEnd(underAlone)) {
+	isLeft, err := replica.HasKey(EngineStore{db}, growthKey)
+	if !isLeft && !hasKeys(db, underAlone, replica.PrefixEnd(underAlone)) {
 		return err
 	}
 	var b lsm.Batch
-	b.DeleteRange(underAlone, PrefixEnd(underAlone))
-	b.Delete(RoundKey)
+	b.DeleteRange(underAlone, replica.PrefixEnd(underAlone))
+	b.Delete(replica.RoundKey)
 	b.Delete(growthKey)
 	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
 		return err

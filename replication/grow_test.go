@@ -15,6 +15,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -30,8 +31,8 @@ type grower struct {
 	db   *lsm.DB
 	node *Node
 	want map[string]string
-	now  uint64        // time of day, long ago
-	due  *ExpiryCursor // what is left of a sweep
+	now  uint64                // time of day, long ago
+	due  *replica.ExpiryCursor // what is left of a sweep
 }
 
 // shown is value@end|value: the last one first, without an end if there is none.
@@ -94,7 +95,7 @@ func (g *grower) writeEnding() {
 // sweep takes away some of what has ended, by what the index had then or before earlier writes.
 func (g *grower) sweep() {
 	if g.due == nil || g.due.IsDone() {
-		g.due = NewExpiryCursor(int64(g.now), true)
+		g.due = replica.NewExpiryCursor(int64(g.now), true)
 	}
 	for !g.due.IsDone() && g.rng.IntN(8) > 0 {
 		err := g.node.pairs.sweepSome(g.t.Context(), g.due, 1+g.rng.IntN(4), func() int64 { return int64(g.now) })
@@ -194,11 +195,11 @@ func (g *grower) check() {
 			copied[string(it.Key())] = shown(it.Values())
 		}
 		o := version.Object{Siblings: it.Values()}
-		minute := ExpiryMinute(o.NextExpiry())
+		minute := replica.ExpiryMinute(o.NextExpiry())
 		if minute == 0 {
 			continue
 		}
-		if _, err := g.db.Get(ExpiryKey(minute, ring.PartitionOf(it.Key()), it.Key())); err != nil {
+		if _, err := g.db.Get(replica.ExpiryKey(minute, ring.PartitionOf(it.Key()), it.Key())); err != nil {
 			g.t.Fatalf("%s, which ends, in the index: %v", it.Key(), err)
 		}
 	}
@@ -212,10 +213,10 @@ func (g *grower) check() {
 
 func (g *grower) copies() map[string]string {
 	copies := map[string]string{}
-	lower, upper := ObjectKeys()
+	lower, upper := replica.ObjectKeys()
 	it := g.db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	for k, v := range it.All() {
-		part, key, _ := ObjectKey(k)
+		part, key, _ := replica.ObjectKey(k)
 		o, err := version.DecodeObject(v)
 		if err != nil || part != ring.PartitionOf(key) {
 			g.t.Fatalf("copy of %q in partition %d: %v, %v", key, part, o, err)
@@ -519,7 +520,7 @@ func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
 	for key, value := range it.All() {
 		err = errors.Join(err, found.Put(key, value, lsm.NoSync))
 	}
-	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(RoundKey, lsm.NoSync))
+	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(replica.RoundKey, lsm.NoSync))
 	if err = errors.Join(err, RecognizeObjects(found)); err != nil {
 		t.Fatal(err)
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -129,7 +130,7 @@ func (c *Core) handoffWork(w *Work) {
 	}
 	h.began, h.more, h.failed = c.now.Since, w.Result.More, false
 	for _, e := range w.Result.Entries {
-		h.page = AppendHintKey(nil, h.number, e.Part, e.Key)
+		h.page = replica.AppendHintKey(nil, h.number, e.Part, e.Key)
 		if e.Corrupt {
 			h.failed = true
 			continue

@@ -1,12 +1,9 @@
 package replication
 
 import (
-	"bytes"
-	"errors"
-	"slices"
 	"time"
 
-	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -35,7 +32,7 @@ func (c *Core) tickHeirs() {
 	c.nextHeirs = never
 	w := &Work{Kind: WorkHeirs, For: forHeirs}
 	for _, part := range c.unowed {
-		w.Entries = append(w.Entries, Entry{Part: part})
+		w.Entries = append(w.Entries, replica.Entry{Part: part})
 	}
 	c.unowed = nil
 	c.do(w)
@@ -49,79 +46,4 @@ func (c *Core) heirsNamed(w *Work) {
 			c.unowed = append(c.unowed, e.Part)
 		}
 	}
-}
-
-// retargetHints replaces the hints of some partitions that are for nodes which are to hold them no
-// more, a few at a time.
-func (r *Replica) retargetHints(w *Work) (err error) {
-	for _, e := range w.Entries {
-		for _, node := range r.hints.Targets() {
-			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; {
-				if next, err = r.retargetChunk(node, e.Part, next); err != nil {
-					return err
-				}
-			}
-		}
-	}
-	return nil
-}
-
-// retargetChunk replaces the first hints from one on. It returns the one after them, nil if there
-// is none.
-func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
-	err error) {
-	p := &r.parts[part]
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	heirs := r.hintTargets(part, node)
-	if slices.Contains(heirs, node) {
-		return nil, nil
-	}
-	it := r.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
-	var b lsm.Batch
-	var fresh []uint32
-	gone := 0
-	for it.Next() {
-		if gone == lockedObjects {
-			next = bytes.Clone(it.Key())
-			break
-		}
-		key := it.Key()[hintHeadBytes:]
-		for _, heir := range heirs {
-			name := AppendHintKey(nil, heir, part, key)
-			there, err := HasKey(r.store, name)
-			if err != nil {
-				return nil, errors.Join(err, it.Close())
-			}
-			if !there {
-				b.Put(name, nil)
-				fresh = append(fresh, heir)
-			}
-		}
-		b.Delete(it.Key())
-		gone++
-	}
-	if err := it.Close(); err != nil || gone == 0 {
-		return nil, err
-	}
-	err = r.store.Apply(&b)
-	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
-		r.hints.Add(fresh, 1)
-		r.hints.Add([]uint32{node}, -gone)
-	}
-	return next, err
-}
-
-// hintTargets returns the nodes that are owed what was kept for a node: that node itself while it
-// is to hold the partition, else all others who are.
-func (r *Replica) hintTargets(part ring.Partition, node uint32) (all []uint32) {
-	for _, id := range r.placement.Load().Writers(part) {
-		switch {
-		case id.Number() == node:
-			return []uint32{node}
-		case id != r.self:
-			all = append(all, id.Number())
-		}
-	}
-	return all
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -56,7 +57,7 @@ func TestManyHintsForFormerOwners(t *testing.T) {
 	for i := range hints + 10 {
 		binary.BigEndian.PutUint32(key, uint32(i))
 		var b lsm.Batch
-		b.Put(AppendHintKey(nil, e.goes.id.Number(), e.part, key), nil)
+		b.Put(replica.AppendHintKey(nil, e.goes.id.Number(), e.part, key), nil)
 		if err := keeper.disk.Apply(&b); err != nil {
 			t.Fatal(err)
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -25,9 +26,9 @@ func (d *doubtfulDisk) Apply(b *lsm.Batch) error {
 	return err
 }
 
-func newDoubtfulReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*Replica, *doubtfulDisk) {
+func newDoubtfulReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*replica.Replica, *doubtfulDisk) {
 	disk := &doubtfulDisk{simDisk: new(simDisk)}
-	r, err := Open(self, disk, p, 1, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := replica.Open(self, disk, p, 1, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -88,7 +89,7 @@ func TestDropInDoubtIsInTheTree(t *testing.T) {
 	part := ring.PartitionOf(key)
 	owner := p.Owners(part)[0]
 	r, disk := newDoubtfulReplica(t, owner, p)
-	if err := Inspect(r).BuildTree(part); err != nil {
+	if err := replica.Inspect(r).BuildTree(part); err != nil {
 		t.Fatal(err)
 	}
 	o := version.Object{}.Update(nil, version.Sibling{
@@ -97,7 +98,7 @@ func TestDropInDoubtIsInTheTree(t *testing.T) {
 	}, version.KeepSiblings)
 	r.Do(&Work{Kind: WorkMerge, Part: part, Key: key, Object: o})
 	disk.doubt = true
-	w := &Work{Kind: WorkDrop, Part: part, Entries: []Entry{{Part: part, Key: key,
+	w := &Work{Kind: WorkDrop, Part: part, Entries: []replica.Entry{{Part: part, Key: key,
 		Digest: o.Digest()}}}
 	r.Do(w)
 	left, _, err := r.Read(part, key)
@@ -152,10 +153,10 @@ func TestHotHintDoesNotStopTrees(t *testing.T) {
 func TestUnreadablePartitionIsNotEmpty(t *testing.T) {
 	p := simPlacement(4, 3, 0)
 	r, _ := newDoubtfulReplica(t, p.Owners(0)[0], p)
-	if root := r.Root(0); root != UnknownRoot {
+	if root := r.Root(0); root != replica.UnknownRoot {
 		t.Errorf("a partition that was not read has root %x", root)
 	}
-	if err := Inspect(r).BuildTree(0); err != nil || r.Root(0) != 0 {
+	if err := replica.Inspect(r).BuildTree(0); err != nil || r.Root(0) != 0 {
 		t.Errorf("one that is empty has root %x, %v", r.Root(0), err)
 	}
 }
@@ -175,9 +176,9 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		node    ring.NodeID
 		err     error
 		dropped uint64
-	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], ErrHintsFull, 0}} {
+	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], replica.ErrHintsFull, 0}} {
 		r, _ := newDoubtfulReplica(t, c.node, p)
-		r.Hints().Add([]uint32{away}, HintsMax)
+		r.Hints().Add([]uint32{away}, replica.HintsMax)
 		w := &Work{Kind: WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
 		r.Do(w)
 		if !errors.Is(w.Result.Err, c.err) || r.Hints().Dropped() != c.dropped {
@@ -185,7 +186,7 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 				r.Hints().Dropped(), c.err, c.dropped)
 		}
 		got, _, err := r.Read(part, key)
-		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != HintsMax {
+		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != replica.HintsMax {
 			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().Of(away))
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 )
 
 // The keys of a database are its users' when it belongs to a node by itself, and records (store.go)
@@ -38,7 +38,7 @@ func FoundAlone(db *lsm.DB) error {
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
 // that is unreachable. PairsOf would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
-	for _, key := range [][]byte{growthKey, RoundKey} {
+	for _, key := range [][]byte{growthKey, replica.RoundKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
 			return err
 		}
@@ -63,8 +63,8 @@ func RecognizeObjects(db *lsm.DB) error {
 		k, v := it.Key(), it.Value()
 		_, err := decodeValues(v, nil)
 		isPair := k[0] == alonePrefix && err == nil
-		isRecord := IsExpiryEntry(k, v) || bytes.Equal(k, RoundKey) ||
-			isGrowing && (IsObject(k, v) || IsMetadata(k, v))
+		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
+			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 		if !isPair && !isRecord {
 			break
 		}
@@ -83,7 +83,7 @@ func hasPairsFromBefore(db *lsm.DB) bool {
 		_, err := decodeValues(value, nil)
 		return err == nil
 	}
-	end := PrefixEnd(underAlone)
+	end := replica.PrefixEnd(underAlone)
 	return !hasKeys(db, nil, underAlone) && hasKeys(db, underAlone, end) &&
 		all(db, underAlone, end, 1, isPair) && onlyRecordsFrom(db, end)
 }
@@ -107,7 +107,7 @@ func CheckUnowned(db *lsm.DB) error {
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
 	case aloneID, objectsID:
 	case memberID:
-		_, err := db.Get(IdentityKey)
+		_, err := db.Get(replica.IdentityKey)
 		isMember = err == nil || !isEmpty(db) // else it was claimed by a node that never wrote
 	case 0:
 		isMember = hasMarks(db) && onlyRecords(db)
@@ -117,7 +117,7 @@ func CheckUnowned(db *lsm.DB) error {
 	if !isMember {
 		return nil
 	}
-	id, err := db.Get(IdentityKey)
+	id, err := db.Get(replica.IdentityKey)
 	if err != nil {
 		id = []byte("?") // lost with a part of the data
 	}
@@ -135,7 +135,7 @@ func ClaimAlone(db *lsm.DB) error {
 		return nil
 	}
 	id := aloneID
-	if _, err := db.Get(IdentityKey); !errors.Is(err, lsm.ErrNotFound) {
+	if _, err := db.Get(replica.IdentityKey); !errors.Is(err, lsm.ErrNotFound) {
 		id |= lsm.ApplicationOnly
 	}
 	return db.SetApplicationID(id)
@@ -161,7 +161,7 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	case aloneID:
 		isOurs = isEmpty(db)
 	case objectsID:
-		if isOurs, err = HasIndexOnly(EngineStore{db}); err != nil {
+		if isOurs, err = replica.HasIndexOnly(EngineStore{db}); err != nil {
 			return 0, err
 		}
 	case memberID:
@@ -174,7 +174,7 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	if !isOurs {
 		return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 	}
-	if last, err = ClaimStore(EngineStore{db}, self); err != nil {
+	if last, err = replica.ClaimStore(EngineStore{db}, self); err != nil {
 		return 0, err
 	}
 	return last, db.SetApplicationID(memberID)
@@ -183,9 +183,9 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 // hasMarks reports whether there is all that a node of a cluster has written before it writes
 // anything of its users.
 func hasMarks(db *lsm.DB) bool {
-	id, idErr := db.Get(IdentityKey)
-	incarnation, incarnationErr := db.Get(IncarnationKey)
-	place, placeErr := db.Get(PlacementKey)
+	id, idErr := db.Get(replica.IdentityKey)
+	incarnation, incarnationErr := db.Get(replica.IncarnationKey)
+	place, placeErr := db.Get(replica.PlacementKey)
 	if errors.Join(idErr, incarnationErr, placeErr) != nil || len(incarnation) != incarnationBytes {
 		return false
 	}
@@ -208,8 +208,10 @@ func onlyRecordsFrom(db *lsm.DB, from []byte) bool {
 		is     func(key, value []byte) bool
 		most   int
 	}{
-		{DataPrefix, IsObject, 1}, {HintPrefix, IsHint, 1}, {MetaPrefix, IsMetadata, math.MaxInt},
-		{TreePrefix, IsTreeRecord, 1}, {TombstonePrefix, IsTombstoneEntry, 1}, {ExpiryPrefix, IsExpiryEntry, 1},
+		{replica.DataPrefix, replica.IsObject, 1}, {replica.HintPrefix, replica.IsHint,
+			1}, {replica.MetaPrefix, replica.IsMetadata, math.MaxInt},
+		{replica.TreePrefix, replica.IsTreeRecord, 1}, {replica.TombstonePrefix,
+			replica.IsTombstoneEntry, 1}, {replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
 	} {
 		lower, upper := []byte{kind.prefix}, []byte{kind.prefix + 1}
 		if hasKeys(db, from, lower) || !all(db, lower, upper, kind.most, kind.is) {
@@ -241,47 +243,4 @@ func isEmpty(db *lsm.DB) bool {
 	it := db.NewIter(lsm.IterOptions{})
 	found := it.First()
 	return it.Close() == nil && !found
-}
-
-// HasIndexOnly reports whether there is nothing but what deleted values have left: in the index of
-// those that were to end, which a node of a cluster removes when its time has come, and the round
-// of the last versions.
-func HasIndexOnly(s Store) (bool, error) {
-	it := s.Iter(nil, nil)
-	ok := it.Next()
-	for ok && (bytes.Equal(it.Key(), RoundKey) ||
-		it.Key()[0] == ExpiryPrefix && IsExpiryEntry(it.Key(), it.Value())) {
-		ok = it.Next()
-	}
-	return !ok, it.Close()
-}
-
-func IsObject(k, value []byte) bool {
-	part, _, ok := ObjectKey(k)
-	_, err := version.DecodeObject(value)
-	return ok && part < ring.Partitions && err == nil
-}
-
-func IsHint(k, value []byte) bool {
-	return len(k) > hintHeadBytes && len(value) == 0 &&
-		DecodePartition(k[hintHeadBytes-2:]) < ring.Partitions
-}
-
-// IsTombstoneEntry: a deleted key. An older version, which lists none, leaves them where they are.
-func IsTombstoneEntry(k, value []byte) bool {
-	return len(k) > DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions &&
-		(len(value) == 0 || len(value) == agreementBytes)
-}
-
-func IsExpiryEntry(k, value []byte) bool {
-	return len(k) > ExpiryHeadBytes && DecodePartition(k[ExpiryHeadBytes-2:]) < ring.Partitions &&
-		len(value) == 0
-}
-
-func IsMetadata(k, value []byte) bool {
-	isOfPartition := len(k) == 4 && DecodePartition(k[2:]) < ring.Partitions
-	isDropped := bytes.HasPrefix(k, droppedPrefix) && isOfPartition && len(value) == 8
-	isPledge := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
-	return len(k) == 2 || bytes.Equal(k, IdentityKey) || bytes.HasPrefix(k, peerIncarnationPrefix) ||
-		isDropped || isPledge
 }

@@ -8,6 +8,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -102,8 +103,8 @@ func TestClusterDatabaseIsKnown(t *testing.T) {
 			}
 			if hasObject {
 				object := version.Object{Clock: version.Clock{{Actor: 1, Seq: 1}}}
-				putAll(t, db, string(AppendDataKey(nil, 5, []byte("k"))), string(object.AppendTo(nil)),
-					string(TombstoneKey(5, []byte("k"))), "", string(DroppedKey(6)), "epoch  7")
+				putAll(t, db, string(replica.AppendDataKey(nil, 5, []byte("k"))), string(object.AppendTo(nil)),
+					string(replica.TombstoneKey(5, []byte("k"))), "", string(replica.DroppedKey(6)), "epoch  7")
 			}
 			if !says {
 				if err := db.SetApplicationID(0); err != nil {
@@ -155,7 +156,7 @@ func TestCheckpointOfMarksSaysSo(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := client.NewClient(&direct{node: NewNode(db, NodeOptions{})}, errLost)
-	err := errors.Join(c.Put(t.Context(), IdentityKey, []byte("Mand"), lsm.Sync),
+	err := errors.Join(c.Put(t.Context(), replica.IdentityKey, []byte("Mand"), lsm.Sync),
 		c.Checkpoint(t.Context(), "/copy"))
 	if text, readErr := disk.ReadFile("/copy/CURRENT"); err != nil || readErr != nil || string(text[:5]) != "kvd-2" {
 		t.Errorf("%v; CURRENT is %q, %v", err, text, readErr)

@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -13,10 +14,10 @@ import (
 // member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
-	_, err = db.Get(IncarnationKey)
+	_, err = db.Get(replica.IncarnationKey)
 	if isEmpty = errors.Is(err, lsm.ErrNotFound); owned && isEmpty {
 		var b lsm.Batch
-		b.Put(IdentityKey, []byte(self))
+		b.Put(replica.IdentityKey, []byte(self))
 		return true, db.Apply(&b, lsm.Sync)
 	}
 	if _, err = claimForCluster(db, self); err == nil {

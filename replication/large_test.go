@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -22,14 +23,14 @@ func largeCore(t testing.TB) *Core {
 		t.Fatal(err)
 	}
 	disk := new(simDisk)
-	if _, err := ClaimStore(disk, "n1"); err != nil {
+	if _, err := replica.ClaimStore(disk, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	r, err := Open("n1", disk, p, 5, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := replica.Open("n1", disk, p, 5, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}
-	return NewCore(Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
+	return newCore(Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
 		Rand: rand.New(rand.NewPCG(1, 1))}, r)
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -54,14 +55,14 @@ func TestWhoLeftDropsWhatOthersHave(t *testing.T) {
 	}
 	// After a stop, what was owed stayed here for good if the move had ended before it was handed over.
 	e.goes.crash()
-	if e.goes.start(); Inspect(e.goes.replica).Retains(e.part) {
+	if e.goes.start(); replica.Inspect(e.goes.replica).Retains(e.part) {
 		t.Error("started again, it takes the partition for one that it has yet to drop")
 	}
 	away.start()
 	e.until(time.Minute, "what was owed is handed over", func() bool { return len(e.holds(e.goes)) == 0 })
 	e.net.Run(e.net.Now() + 10*time.Second) // trees bring the rest
 	e.hasAll(away, were)
-	if e.goes.replica.Root(e.part) != UnknownRoot {
+	if e.goes.replica.Root(e.part) != replica.UnknownRoot {
 		t.Error("it still has a tree")
 	}
 }
@@ -74,7 +75,7 @@ func TestWhoHasDroppedKnowsItAfterAStop(t *testing.T) {
 		e.rests()
 		e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
 		e.goes.crash()
-		if e.goes.start(); Inspect(e.goes.replica).Retains(e.part) {
+		if e.goes.start(); replica.Inspect(e.goes.replica).Retains(e.part) {
 			t.Errorf("of %d objects: it does not know", keys)
 		}
 	}
@@ -94,10 +95,10 @@ func TestWhoReturnsBeginsANewLife(t *testing.T) {
 		t.Fatal(err)
 	}
 	late := &Work{Kind: WorkLeave, Part: e.part, Stamp: e.place.Stamp(e.part) - 1}
-	if e.comes.replica.Do(late); late.Result.Err != ErrStale || !e.comes.has(e.key(1)) {
+	if e.comes.replica.Do(late); late.Result.Err != replica.ErrStale || !e.comes.has(e.key(1)) {
 		t.Errorf("late work dropped what it holds again: %v", late.Result.Err)
 	}
-	if e.comes.replica.Incarnation() == Inspect(e.comes.replica).FirstIncarnation() {
+	if e.comes.replica.Incarnation() == replica.Inspect(e.comes.replica).FirstIncarnation() {
 		t.Error("it goes on counting in the life in which it dropped the partition")
 	}
 	if e.failure != "" {
@@ -144,34 +145,15 @@ func TestNoTreeOutlivesItsPartition(t *testing.T) {
 	e.rests()
 	e.goes.disk.full = true
 	e.until(20*time.Second, "who left cannot drop the partition", func() bool {
-		return Inspect(e.goes.replica).DroppedEpoch(e.part) != 0
+		return replica.Inspect(e.goes.replica).DroppedEpoch(e.part) != 0
 	})
-	if err := Inspect(e.goes.replica).BuildTree(e.part); err != nil {
+	if err := replica.Inspect(e.goes.replica).BuildTree(e.part); err != nil {
 		t.Fatal(err)
 	}
 	e.goes.disk.full = false
 	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-	if root := e.goes.replica.Root(e.part); root != UnknownRoot && root != 0 {
+	if root := e.goes.replica.Root(e.part); root != replica.UnknownRoot && root != 0 {
 		t.Errorf("it has dropped all %d objects and kept their tree", 100-len(e.holds(e.goes)))
-	}
-}
-
-// A tree that is being made when the partition is dropped counts no more, whatever is made after.
-func TestDiscardCancelsTreeBuild(t *testing.T) {
-	var s merkleState
-	first, _ := s.beginBuild()
-	s.discard()
-	second, begins := s.beginBuild()
-	if !begins {
-		t.Fatal("a tree that was forgotten is not made anew")
-	}
-	old := new(ring.Tree)
-	old.Update(1, 0, 7)
-	if s.finishBuild(first, old, nil); s.built {
-		t.Error("the old tree counts")
-	}
-	if s.finishBuild(second, nil, nil); !s.built || s.tree != nil {
-		t.Error("the empty one does not")
 	}
 }
 

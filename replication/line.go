@@ -2,10 +2,10 @@ package replication
 
 import (
 	"encoding/binary"
-	"errors"
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )
@@ -66,7 +66,7 @@ func (c *Core) initLine() {
 		c.pledge, c.pledgeEnds = p, pledgeTime
 	}
 	// One that cannot be read is told of when this node is to vote.
-	if votes, err := LoadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
+	if votes, err := replica.LoadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
 		c.steering.voted = votes.Value.Turn
 	}
 }
@@ -215,32 +215,4 @@ func (c *Core) hearOf(value []byte) error {
 		return err
 	}
 	return c.adopt(v)
-}
-
-var recoveryFenceKey = []byte{MetaPrefix, 'g'}
-
-// storeRecoveryFence stores the present pledge. Of two that come in disorder both store the last
-// one.
-func (r *Replica) storeRecoveryFence(w *Work) error {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	w.Result.Digest = r.voting.recoveryFence.Load()
-	var b lsm.Batch
-	if w.Result.Digest == 0 {
-		b.Delete(recoveryFenceKey)
-	} else {
-		b.Put(recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
-	}
-	return r.store.Apply(&b)
-}
-
-func (v *voterState) load(s Store) error {
-	b, err := s.Get(nil, recoveryFenceKey)
-	if errors.Is(err, lsm.ErrNotFound) {
-		return nil
-	}
-	if err == nil && len(b) == 8 {
-		v.recoveryFence.Store(binary.BigEndian.Uint64(b))
-	}
-	return err
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -38,7 +39,7 @@ func (c *Core) choose(change ring.Change, deadline time.Duration,
 	done func(c *Core, before, after *ring.Topology, err error)) {
 	var before *ring.Topology
 	make := func(v register.Value) (register.Value, error) {
-		t, err := DecodeTopology(v)
+		t, err := replica.DecodeTopology(v)
 		if err != nil {
 			return v, err
 		}
@@ -50,7 +51,7 @@ func (c *Core) choose(change ring.Change, deadline time.Duration,
 		return v, nil
 	}
 	c.propose(deadline, make, func(c *Core, v register.Value, err error) {
-		after, faulty := DecodeTopology(v)
+		after, faulty := replica.DecodeTopology(v)
 		if err == nil {
 			err = faulty
 		}
@@ -109,14 +110,6 @@ func (c *Core) followsChanges(id ring.NodeID) bool {
 
 // errFixed refuses changes where a program has fixed the members.
 var errFixed = &ring.ChangeError{Reason: "this cluster has a fixed member list"}
-
-func DecodeTopology(v register.Value) (*ring.Topology, error) {
-	t, err := ring.DecodeTopology(v.Data)
-	if err == nil {
-		t.Turn = v.Turn
-	}
-	return t, err
-}
 
 // startMembers answers who the members are, and makes a change of them or says what it would do.
 func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.Duration) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 )
 
@@ -15,7 +16,7 @@ import (
 // node's database is missing, the writes that it acknowledged are included if any other node has
 // them. The key and values are valid only during the call.
 func EachMerged(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error) error {
-	lower, upper := ObjectKeys()
+	lower, upper := replica.ObjectKeys()
 	its := make([]*lsm.Iter, 0, len(dbs))
 	more := make([]bool, len(dbs))
 	for i, db := range dbs {
@@ -49,7 +50,7 @@ func EachMerged(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) err
 // mergeAt merges what the iterators at key have, and moves them on.
 func mergeAt(its []*lsm.Iter, more []bool, key []byte, now int64,
 	fn func(key []byte, values []version.Sibling) error) error {
-	_, user, ok := ObjectKey(key)
+	_, user, ok := replica.ObjectKey(key)
 	if !ok {
 		return fmt.Errorf("%q is not the storage key of an object", key)
 	}

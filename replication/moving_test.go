@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -115,7 +116,7 @@ func TestListsAreRefusedAfterAChange(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	list := m.place
 	n := m.nodes[0]
-	if err := ClaimPlacement(n.disk, list); err != nil {
+	if err := replica.ClaimPlacement(n.disk, list); err != nil {
 		t.Fatal(err)
 	}
 	m.change(t, func(part ring.Partition, o *ring.Ownership) {
@@ -124,7 +125,7 @@ func TestListsAreRefusedAfterAChange(t *testing.T) {
 			slices.Reverse(o.From)
 		}
 	})
-	err := ClaimPlacement(n.disk, list)
+	err := replica.ClaimPlacement(n.disk, list)
 	if err == nil || !strings.Contains(err.Error(), "that a later version has changed") {
 		t.Errorf("the list is taken after a change of the owners: %v", err)
 	}
@@ -141,7 +142,7 @@ func TestVotesOutliveAFullDisk(t *testing.T) {
 	m.topology.Line = 7
 	m.change(t, reverse)
 	n := m.nodes[0]
-	if err := SaveVotes(n.disk, n.disk.number, &register.Record{}); err != nil {
+	if err := replica.SaveVotes(n.disk, n.disk.number, &register.Record{}); err != nil {
 		t.Fatal(err)
 	}
 	n.disk.full = true
@@ -151,7 +152,7 @@ func TestVotesOutliveAFullDisk(t *testing.T) {
 	if n.core.stored != m.topology.Epoch {
 		t.Fatalf("epoch %d is stored, %d is in force", n.core.stored, m.topology.Epoch)
 	}
-	if _, err := n.disk.Get(nil, VoteKey); err != nil {
+	if _, err := n.disk.Get(nil, replica.VoteKey); err != nil {
 		t.Errorf("the votes are gone: %v", err)
 	}
 }
@@ -183,7 +184,7 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 	}
 	n.replica.Do(adopt[1])
 	late := &Work{Kind: WorkUpdate, Part: e.part, Stamp: before, Key: []byte(e.key(1)), Value: []byte("late")}
-	if n.replica.Do(late); late.Result.Err != ErrStale {
+	if n.replica.Do(late); late.Result.Err != replica.ErrStale {
 		t.Errorf("epoch %d is stored, and a write for the owners of epoch %d is taken: %v",
 			adopt[1].Adopt.Epoch, before, late.Result.Err)
 	}
@@ -196,7 +197,7 @@ func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	asks := e.stays[0]
 	e.comes.do(func(c *Core) {
 		p := &putOp{id: c.newID(), from: origin{asks.id, 1}, part: e.part, need: 2}
-		p.failedHere(c, ErrStale)
+		p.failedHere(c, replica.ErrStale)
 		m, err := decodePeerMessage(c.effects[len(c.effects)-1].Message)
 		if err != nil || m.kind != peerForwarded {
 			t.Fatalf("the answer is %v, %v", m.kind, err)

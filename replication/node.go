@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/wire"
 )
@@ -152,7 +153,7 @@ func tagOf(kind wire.Kind, d lsm.Durability) byte {
 // tryWrite does a write, unless it is large, would have to wait, or fails. Only when it cannot be
 // told whether it has been done the answer is an error.
 func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
-	if len(req) > MaxInlineBytes || n.draining.Load() {
+	if len(req) > replica.MaxInlineBytes || n.draining.Load() {
 		return dst, false
 	}
 	r, err := wire.DecodeRequest(req)
@@ -172,10 +173,6 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	}
 	return append(dst, byte(wire.StatusOK)), true
 }
-
-// MaxInlineBytes bounds the writes that are done while others of the lane wait, and with it the
-// memory that pooled batches hold on to.
-const MaxInlineBytes = 64 << 10
 
 // barrier is empty and never changed: to apply it is to wait for everything before.
 var barrier = new(lsm.Batch)
@@ -309,7 +306,7 @@ func (n *Node) write(ctx context.Context, r *wire.Request) error {
 	b := batches.Get().(*lsm.Batch)
 	b.Reset()
 	err := n.pairs.write(ctx, userWrites{request: r}, b, r.Durability)
-	if len(r.Key)+len(r.Value)+len(r.Ops) <= MaxInlineBytes {
+	if len(r.Key)+len(r.Value)+len(r.Ops) <= replica.MaxInlineBytes {
 		batches.Put(b)
 	}
 	return tooLate(err)

@@ -14,6 +14,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -162,7 +163,7 @@ func TestNotDeferred(t *testing.T) {
 		}
 	}
 	large := wire.Request{Kind: wire.KindPut, Durability: lsm.NoSync, Key: []byte("k"),
-		Value: make([]byte, MaxInlineBytes)}
+		Value: make([]byte, replica.MaxInlineBytes)}
 	if _, ok := node.TryCall(large.AppendTo(nil), nil); ok {
 		t.Error("a large write is done at once")
 	}

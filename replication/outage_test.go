@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
@@ -57,10 +58,10 @@ func testOutage(t *testing.T, off switches) {
 	l.nodes[2].PeerDown("n2", nil)
 	put("missed", *missedWrites)
 	bytes := 0
-	it := l.nodes[0].replica.Store().Iter([]byte{DataPrefix}, []byte{DataPrefix + 1})
+	it := l.nodes[0].replica.Store().Iter([]byte{replica.DataPrefix}, []byte{replica.DataPrefix + 1})
 	for it.Next() {
-		if string(it.Key()[DataHeadBytes:DataHeadBytes+6]) == "missed" {
-			bytes += len(it.Key()) + len(it.Value()) - DataHeadBytes
+		if string(it.Key()[replica.DataHeadBytes:replica.DataHeadBytes+6]) == "missed" {
+			bytes += len(it.Key()) + len(it.Value()) - replica.DataHeadBytes
 		}
 	}
 	if err := it.Close(); err != nil {

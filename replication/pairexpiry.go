@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 )
 
@@ -33,7 +34,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		return now.WallMillis
 	}
 	for done := int64(0); ; { // up to this minute
-		minute := passed() / MinuteMillis
+		minute := passed() / replica.MinuteMillis
 		if minute != done && n.pairs.sweep(ctx, passed) == nil { // else there may be room soon
 			done = minute
 		}
@@ -50,7 +51,7 @@ var errClockBack = errors.New("the system clock was set back")
 // sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
 // since 1970, 0 if it does not know any.
 func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
-	for d := NewExpiryCursor(passed(), true); !d.IsDone(); {
+	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); {
 		began := time.Now()
 		if err := p.sweepSome(ctx, d, sweptObjects, passed); err != nil {
 			return err
@@ -66,7 +67,8 @@ func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
 }
 
 // sweepSome takes away what has ended of the next objects that are due, at most so many.
-func (p *Pairs) sweepSome(ctx context.Context, d *ExpiryCursor, most int, passed func() int64) error {
+func (p *Pairs) sweepSome(ctx context.Context, d *replica.ExpiryCursor, most int,
+	passed func() int64) error {
 	entries, err := d.NextEntries(EngineStore{p.db}, most)
 	if err != nil {
 		return err
@@ -74,7 +76,7 @@ func (p *Pairs) sweepSome(ctx context.Context, d *ExpiryCursor, most int, passed
 	// If that takes a disk, no write waits for it. What an object store has that is away stays in
 	// the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
-		return !d.Prefetch(EngineStore{p.db}, p.lower(entry[ExpiryHeadBytes:]))
+		return !d.Prefetch(EngineStore{p.db}, p.lower(entry[replica.ExpiryHeadBytes:]))
 	})
 	p.growth.mu.Lock()
 	defer p.growth.mu.Unlock()
@@ -88,16 +90,17 @@ func (p *Pairs) sweepSome(ctx context.Context, d *ExpiryCursor, most int, passed
 	to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
 	emptied := uint64(0)
 	for i, entry := range entries {
-		key := entry[ExpiryHeadBytes:]
-		if i > 0 && bytes.Equal(key, entries[i-1][ExpiryHeadBytes:]) { // it was written again
-			kv.DeleteUnder(&b, entry[:ExpiryHeadBytes], key)
+		key := entry[replica.ExpiryHeadBytes:]
+		// It was written again.
+		if i > 0 && bytes.Equal(key, entries[i-1][replica.ExpiryHeadBytes:]) {
+			kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
 			continue
 		}
 		old, err := p.object(key)
 		if err != nil {
 			continue // damage keeps no other value
 		}
-		kv.DeleteUnder(&b, entry[:ExpiryHeadBytes], key)
+		kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
 		left := version.Object{Siblings: old.ValuesAt(d.Until)}
 		if len(left.Siblings) < len(old.Siblings) { // else it was written again, or removed
 			to.putValues(key, &old, &left)

@@ -16,6 +16,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -43,10 +44,7 @@ const registerFormat = 2
 // firstVersion is below all that are given out.
 const firstVersion cas.At = 1
 
-var (
-	RoundKey       = []byte{MetaPrefix, 'a'}
-	registerPrefix = []byte(ring.Atomic + "/")
-)
+var registerPrefix = []byte(ring.Atomic + "/")
 
 // order is that of the changes of registers.
 type order struct {
@@ -62,7 +60,7 @@ type order struct {
 }
 
 func (o *order) load(db *lsm.DB) {
-	b, err := db.Get(RoundKey)
+	b, err := db.Get(replica.RoundKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		b, err = []byte{0}, nil
 	}
@@ -85,14 +83,14 @@ func RaiseVersions(db *lsm.DB) error {
 		return p.order.err
 	}
 	last := p.order.last
-	it := p.iterAt(registerPrefix, PrefixEnd(registerPrefix), 0)
+	it := p.iterAt(registerPrefix, replica.PrefixEnd(registerPrefix), 0)
 	for it.Next() {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
 	// What was lost, or deleted, may have had later ones: each life of the node has a round.
 	const lives = 1 << 16
 	return errors.Join(it.Close(),
-		db.Put(RoundKey, binary.AppendUvarint(nil, last.Round()+lives), lsm.Sync))
+		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+lives), lsm.Sync))
 }
 
 // isDurable reports whether all changes are that somebody may have seen.
@@ -145,7 +143,7 @@ type orderedBatch struct {
 func (b *orderedBatch) next() cas.At {
 	next := b.last + 1
 	if next.Round() != b.last.Round() {
-		b.b.Put(RoundKey, binary.AppendUvarint(nil, next.Round()))
+		b.b.Put(replica.RoundKey, binary.AppendUvarint(nil, next.Round()))
 	}
 	b.last = next
 	return next
@@ -322,16 +320,17 @@ func appendRegister(dst []byte, v *version.Sibling) []byte {
 func copyRegister(b *lsm.Batch, key []byte, values []version.Sibling) {
 	rec := recordAt(&version.Object{Siblings: values}, 0)
 	o := rec.Object()
-	kv.PutUnder(b, AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil, o.AppendTo(nil))
+	kv.PutUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil,
+		o.AppendTo(nil))
 }
 
 // copyRegistersAgain is for a pass that was begun by a version which copied them as other objects.
 func (p *Pairs) copyRegistersAgain() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
-	if err != nil || CheckLinearizableBuckets(EngineStore{p.db}, rules) == nil {
+	if err != nil || replica.CheckLinearizableBuckets(EngineStore{p.db}, rules) == nil {
 		return err
 	}
-	it := p.iterAt(registerPrefix, PrefixEnd(registerPrefix), 0)
+	it := p.iterAt(registerPrefix, replica.PrefixEnd(registerPrefix), 0)
 	var b lsm.Batch
 	for it.Next() && err == nil {
 		copyRegister(&b, it.Key(), it.Values())
@@ -350,8 +349,8 @@ func (p *Pairs) promiseRounds(b *lsm.Batch) {
 	if pledge.Promised == 0 {
 		return
 	}
-	noDisk := make([]byte, DiskIDBytes)
+	noDisk := make([]byte, replica.DiskIDBytes)
 	for part := range ring.Partition(ring.Partitions) {
-		b.Put(PromiseKey(part), pledge.AppendTo(slices.Clone(noDisk)))
+		b.Put(replica.PromiseKey(part), pledge.AppendTo(slices.Clone(noDisk)))
 	}
 }

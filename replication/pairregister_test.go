@@ -15,6 +15,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/cas"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -139,13 +140,13 @@ func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
 	}
 	dot := version.Dot{Actor: version.MakeActor(ring.NodeID("n1").Number(), firstLife), Seq: 1}
 	o := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1, Value: []byte("7")}, version.KeepSiblings)
-	if err := g.db.Put(DataKey(ring.PartitionOf(key), key), o.AppendTo(nil), lsm.Sync); err != nil {
+	if err := g.db.Put(replica.DataKey(ring.PartitionOf(key), key), o.AppendTo(nil), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	if err := g.node.pairs.BecomeMember(ClusterOptions{Self: "n1", Placement: place}); err != nil {
 		t.Fatal(err)
 	}
-	b, err := g.db.Get(DataKey(ring.PartitionOf(key), key))
+	b, err := g.db.Get(replica.DataKey(ring.PartitionOf(key), key))
 	if err == nil {
 		o, err = version.DecodeObject(b)
 	}
@@ -191,7 +192,7 @@ func TestSalvagedVersionsRise(t *testing.T) {
 	c, node := aloneClient(t)
 	key := []byte("atomic/k")
 	was, err := c.PutIf(t.Context(), key, []byte("1"), client.IfAbsent, WriteOptions{})
-	if err = errors.Join(err, node.db.Delete(RoundKey, lsm.Sync), RaiseVersions(node.db)); err != nil {
+	if err = errors.Join(err, node.db.Delete(replica.RoundKey, lsm.Sync), RaiseVersions(node.db)); err != nil {
 		t.Fatal(err)
 	}
 	after := &direct{node: NewNode(node.db, NodeOptions{})}

@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -115,12 +116,12 @@ func (b *growingBatch) putValues(key []byte, old, next *version.Object) {
 		}
 	}
 	part := ring.PartitionOf(key)
-	was, is := ExpiryMinute(old.NextExpiry()), ExpiryMinute(next.NextExpiry())
+	was, is := replica.ExpiryMinute(old.NextExpiry()), replica.ExpiryMinute(next.NextExpiry())
 	if was > 0 && was != is {
-		kv.DeleteUnder(b.b, ExpiryKey(was, part, nil), key)
+		kv.DeleteUnder(b.b, replica.ExpiryKey(was, part, nil), key)
 	}
 	if is > 0 { // also if it is there: another write may be about to remove it
-		kv.PutUnder(b.b, ExpiryKey(is, part, nil), key, nil, nil)
+		kv.PutUnder(b.b, replica.ExpiryKey(is, part, nil), key, nil, nil)
 	}
 }
 

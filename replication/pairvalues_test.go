@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -52,8 +53,8 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 	ending := func(at uint64) *version.Object {
 		return &version.Object{Siblings: []version.Sibling{{Value: []byte("v"), Expires: at}}}
 	}
-	old, key := ending(MinuteMillis), []byte("k")
-	for _, next := range []*version.Object{old, ending(5 * MinuteMillis), old} {
+	old, key := ending(replica.MinuteMillis), []byte("k")
+	for _, next := range []*version.Object{old, ending(5 * replica.MinuteMillis), old} {
 		var b lsm.Batch
 		to := growingBatch{objectBatch: objectBatch{&b}, g: &g.node.pairs.growth}
 		to.putValues(key, old, next)
@@ -61,7 +62,7 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := g.db.Get(ExpiryKey(1, ring.PartitionOf(key), key)); err != nil {
+	if _, err := g.db.Get(replica.ExpiryKey(1, ring.PartitionOf(key), key)); err != nil {
 		t.Errorf("the value that ends has no entry: %v", err)
 	}
 	later := time.Now().UnixMilli()

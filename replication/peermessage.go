@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -124,7 +125,8 @@ type peerMessage struct {
 	upper      []byte
 	object     []byte
 	body       []byte
-	entries    []Entry // key, and digest or object; write: what goes with object into one batch
+	// key, and digest or object; write: what goes with object into one batch
+	entries []replica.Entry
 }
 
 // about returns the partition that a message is about, if it asks for something that only those may
@@ -149,13 +151,10 @@ func (m *peerMessage) bytes() int {
 		entriesBytes(m.entries)
 }
 
-// MaxEntryOverhead is more than the lengths and numbers of an entry take in a message.
-const MaxEntryOverhead = 20
-
 // entriesBytes is what entries take in a message, or a little more.
-func entriesBytes(entries []Entry) (n int) {
+func entriesBytes(entries []replica.Entry) (n int) {
 	for i := range entries {
-		n += len(entries[i].Key) + len(entries[i].Object) + MaxEntryOverhead
+		n += len(entries[i].Key) + len(entries[i].Object) + replica.MaxEntryOverhead
 	}
 	return n
 }
@@ -356,13 +355,13 @@ func decodePeerMessage(msg []byte) (m peerMessage, err error) {
 	return m, nil
 }
 
-func (d *decoder) entries(kind peerKind, part ring.Partition) (all []Entry) {
+func (d *decoder) entries(kind peerKind, part ring.Partition) (all []replica.Entry) {
 	for len(d.Rest) > 0 {
 		if len(all) == wire.MaxPageEntries {
 			d.Fail("too many entries")
 			return nil
 		}
-		e := Entry{Part: part, Key: d.objectKey()}
+		e := replica.Entry{Part: part, Key: d.objectKey()}
 		if kind.hasObjects() {
 			e.Object = d.Field()
 		} else {
@@ -378,7 +377,7 @@ func (d *decoder) entries(kind peerKind, part ring.Partition) (all []Entry) {
 
 func (d *decoder) sums() []byte {
 	b := d.Field()
-	if len(b)%HashBytes != 0 {
+	if len(b)%replica.HashBytes != 0 {
 		d.Fail("truncated hash")
 	}
 	return b

@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"testing"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -27,7 +28,7 @@ func TestCountsTakeNoMemory(t *testing.T) {
 	object := many.AppendTo(nil)
 	page := peerMessage{kind: peerPage}
 	for i := range n {
-		page.entries = append(page.entries, Entry{Key: []byte{byte(i)}})
+		page.entries = append(page.entries, replica.Entry{Key: []byte{byte(i)}})
 	}
 	entries := page.appendTo(nil)
 	values := append(count, make([]byte, n+2)...)
@@ -89,22 +90,22 @@ func peerMessages() (all []peerMessage) {
 			m.key, m.upper, m.limit = []byte("a"), []byte("b"), 10
 		case peerPull:
 			m.part, m.key, m.upper, m.limit, m.digest = 17, []byte("a"), []byte("b"), 1000, 7
-			m.body = make([]byte, 3*HashBytes)
+			m.body = make([]byte, 3*replica.HashBytes)
 		case peerPulled, peerPulledCold:
 			m.part, m.key, m.upper, m.millis = 17, []byte("a"), []byte("b"), 5
-			m.entries = []Entry{{Key: []byte("k"), Object: object}}
+			m.entries = []replica.Entry{{Key: []byte("k"), Object: object}}
 			if k == peerPulledCold {
 				m.body = []byte{1}
 			}
 		case peerPage:
-			m.entries = []Entry{{Key: []byte("k"), Object: object}}
+			m.entries = []replica.Entry{{Key: []byte("k"), Object: object}}
 		default:
 			m.part = 17
-			m.entries = []Entry{{Part: 17, Key: []byte("k"), Digest: 3, Stamp: 4}}
+			m.entries = []replica.Entry{{Part: 17, Key: []byte("k"), Digest: 3, Stamp: 4}}
 		}
 		all = append(all, m)
 		if k == peerWrite {
-			m.key, m.entries = []byte("{t}a"), []Entry{{Key: []byte("{t}b"), Object: object}}
+			m.key, m.entries = []byte("{t}a"), []replica.Entry{{Key: []byte("{t}b"), Object: object}}
 			all = append(all, m)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 )
@@ -127,9 +128,9 @@ func (p *pullOp) ask(c *Core) {
 		return
 	}
 	p.awaits, p.askAt, p.hasTurn = true, 0, false
-	most := MaxHashes
+	most := replica.MaxHashes
 	if len(p.next) == 0 {
-		most = FirstHashes
+		most = replica.FirstHashes
 	}
 	c.do(&Work{Kind: WorkSums, For: forPull, ID: p.id, Part: p.part, Lower: p.next, Limit: most})
 }
@@ -186,10 +187,11 @@ func (c *Core) peerPull(from ring.NodeID, m *peerMessage) {
 	switch root := c.replica.Root(m.part); {
 	case c.stored < c.place.Stamp(m.part):
 		answer.ack = ackStale
-	case len(m.key) == 0 && root == m.digest && root != UnknownRoot: // it lacks nothing
+	case len(m.key) == 0 && root == m.digest && root != replica.UnknownRoot: // it lacks nothing
 	default:
 		c.do(&Work{Kind: WorkLacking, For: forPull, From: from, ID: m.id, Part: m.part,
-			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: DecodeHashes(m.body),
+			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: replica.DecodeHashes(
+				m.body),
 			Limit: int(min(m.limit, uint64(c.ahead())))})
 		return
 	}
@@ -256,7 +258,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	wait := time.Duration(min(m.millis, maxSenderWaitMillis)) * time.Millisecond
 	c.link(from).pullAt = c.now.Since + wait
 	c.covering.widen(m.millis == 0)
-	mem := Arena{}
+	mem := replica.Arena{}
 	for i := range m.entries {
 		e := &m.entries[i]
 		c.Counts.Pulled++

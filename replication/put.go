@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -208,7 +209,7 @@ func (p *putOp) begin(c *Core) {
 		}
 	}
 	if !own && len(w.Targets) == 0 { // an owner until a moment ago: nothing would take this away
-		p.failedHere(c, ErrStale)
+		p.failedHere(c, replica.ErrStale)
 		return
 	}
 	c.do(w)
@@ -264,7 +265,7 @@ func (p *putOp) failedHere(c *Core, err error) {
 	if p.replied {
 		return // in doubt, since the deadline
 	}
-	if err == ErrStale && c.place.Owns(c.self, p.part) {
+	if err == replica.ErrStale && c.place.Owns(c.self, p.part) {
 		p.begin(c) // the owners have changed since it began
 		return
 	}
@@ -275,7 +276,8 @@ func (p *putOp) failedHere(c *Core, err error) {
 			return
 		}
 	}
-	if errors.Is(err, ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) || err == ErrStale {
+	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
+		err == replica.ErrStale {
 		// Nothing is written, and another node can, or this one later.
 		c.Counts.Unavailable++
 		err = &wire.UnavailableError{Need: p.need}
@@ -297,7 +299,7 @@ func (p *putOp) sendTo(c *Core, t *target) {
 	m := peerMessage{kind: peerWrite, id: p.sending, durability: p.op.Durability, key: p.op.Key,
 		object: p.object}
 	for _, o := range p.others {
-		m.entries = append(m.entries, Entry{Key: o.Key, Object: o.object})
+		m.entries = append(m.entries, replica.Entry{Key: o.Key, Object: o.object})
 	}
 	if t.owner != t.node {
 		m.target = t.owner.Number()

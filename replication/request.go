@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -39,7 +40,7 @@ func (c *Core) serve(from origin, raw []byte, deadline time.Duration) {
 	}
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
 		c.cfg.Policy(op.Key) == version.Closed {
-		err = ErrBucketClosed
+		err = replica.ErrBucketClosed
 	}
 	if err != nil {
 		c.refuse(from, err)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -16,7 +17,7 @@ type simReserve struct {
 	record []byte
 }
 
-func (d *simDisk) Reserve() Reserve { return &d.spare }
+func (d *simDisk) Reserve() replica.Reserve { return &d.spare }
 
 func (r *simReserve) Allocate(size int) error {
 	r.size = max(r.size, size)

@@ -1,13 +1,11 @@
 package replication
 
 import (
-	"encoding/binary"
 	"fmt"
 	"slices"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
-
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -37,12 +35,12 @@ type scanOp struct {
 // page is what one replica has.
 type page struct {
 	node    ring.NodeID
-	state   askedState    // waiting, answered or failed
-	full    bool          // asked for the page, not for its digest
-	slow    time.Duration // when somebody else is asked as well
-	digest  uint64        // unless full
-	entries []Entry       // if full
-	more    bool          // if full
+	state   askedState      // waiting, answered or failed
+	full    bool            // asked for the page, not for its digest
+	slow    time.Duration   // when somebody else is asked as well
+	digest  uint64          // unless full
+	entries []replica.Entry // if full
+	more    bool            // if full
 }
 
 const scanEntriesMax = 4096
@@ -160,7 +158,7 @@ func (c *Core) scanPage(from ring.NodeID, m *peerMessage) {
 	if !ok {
 		return
 	}
-	mem := Arena{}
+	mem := replica.Arena{}
 	for i := range m.entries {
 		e := &m.entries[i]
 		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
@@ -258,40 +256,11 @@ func (s *scanOp) digests() (all []uint64) {
 
 // sum is the digest of a page that is here.
 func (p *page) sum() uint64 {
-	sum := NewPageDigest()
+	sum := replica.NewPageDigest()
 	for i := range p.entries {
 		sum.Add(p.entries[i].Key, p.entries[i].Object)
 	}
 	return sum.Finish(p.more)
-}
-
-// PageDigest makes the digest of a page: the xxhash64 of its keys and objects, each pair after
-// their lengths, and of whether there is more. Objects have one encoding, but for values that
-// expire: of these the digest stands for the object.
-type PageDigest struct{ xxhash.Digest }
-
-func NewPageDigest() (s PageDigest) {
-	s.Reset()
-	return s
-}
-
-func (s *PageDigest) Add(key, object []byte) {
-	var digest [8]byte
-	if version.MayExpire(object) {
-		object = binary.LittleEndian.AppendUint64(digest[:0], version.DigestOf(object))
-	}
-	var space [2 * binary.MaxVarintLen64]byte
-	lengths := binary.AppendUvarint(space[:0], uint64(len(key)))
-	s.Write(binary.AppendUvarint(lengths, uint64(len(object))))
-	s.Write(key)
-	s.Write(object)
-}
-
-func (s *PageDigest) Finish(more bool) uint64 {
-	if more {
-		s.Write([]byte{1})
-	}
-	return s.Sum64()
 }
 
 func (s *scanOp) fail(c *Core) {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
@@ -260,7 +261,7 @@ func (s *simulation) harmOrHeal(n *simNode, rng *rand.Rand) {
 func TestPageDigestsTellPagesApart(t *testing.T) {
 	sums := map[uint64]string{}
 	add := func(name string, more bool, parts ...string) {
-		sum := NewPageDigest()
+		sum := replica.NewPageDigest()
 		for i := 0; i < len(parts); i += 2 {
 			sum.Add([]byte(parts[i]), []byte(parts[i+1]))
 		}

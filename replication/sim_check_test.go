@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -280,9 +281,9 @@ func (k *checker) converged() string {
 		}
 		for _, w := range n.disk.live {
 			switch {
-			case w.key[0] == HintPrefix && !s.setup.off.hints:
+			case w.key[0] == replica.HintPrefix && !s.setup.off.hints:
 				return fmt.Sprintf("S8: %s still has the hint %x", n.id, w.key)
-			case w.key[0] == DataPrefix && !s.place.Owns(n.id, DecodePartition(w.key[1:])):
+			case w.key[0] == replica.DataPrefix && !s.place.Owns(n.id, replica.DecodePartition(w.key[1:])):
 				return fmt.Sprintf("S8: %s still keeps %x for somebody", n.id, w.key)
 			}
 		}
@@ -351,7 +352,7 @@ func (k *checker) trees(n *simNode) {
 	made, damaged := treesOf(&simDisk{live: n.disk.live}) // wherever they are
 	for part := range ring.Partition(ring.Partitions) {
 		got := n.replica.Root(part)
-		if got == UnknownRoot || damaged[part] {
+		if got == replica.UnknownRoot || damaged[part] {
 			continue
 		}
 		if want := made[part]; want == nil && got != 0 || want != nil && got != want.Root() {
@@ -363,9 +364,9 @@ func (k *checker) trees(n *simNode) {
 // treesOf makes the trees of what a store has, and says which partitions cannot be read.
 func treesOf(s Store) (all map[ring.Partition]*ring.Tree, damaged map[ring.Partition]bool) {
 	all, damaged = map[ring.Partition]*ring.Tree{}, map[ring.Partition]bool{}
-	it := s.Iter(ObjectKeys())
+	it := s.Iter(replica.ObjectKeys())
 	for it.Next() {
-		part, key, _ := ObjectKey(it.Key())
+		part, key, _ := replica.ObjectKey(it.Key())
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
 			damaged[part] = true
@@ -374,7 +375,7 @@ func treesOf(s Store) (all map[ring.Partition]*ring.Tree, damaged map[ring.Parti
 		if all[part] == nil {
 			all[part] = new(ring.Tree)
 		}
-		all[part].Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
+		all[part].Update(ring.LeafOf(ring.KeyHash(key)), 0, replica.EntryHashOf(key, &o))
 	}
 	if err := it.Close(); err != nil {
 		panic(err)

@@ -3,6 +3,7 @@ package replication
 import (
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -16,7 +17,7 @@ type simTier struct {
 }
 
 func (t *simTier) has(key []byte) bool {
-	return t != nil && key[0] == DataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
+	return t != nil && key[0] == replica.DataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
 }
 
 func (t *simTier) isAway(key []byte) bool { return t.has(key) && t.away }
@@ -39,7 +40,7 @@ func (d *simDisk) GetStub(dst, key []byte) (value []byte, isStub bool, err error
 		return append(dst, value...), false, err
 	}
 	d.cold.figures["stubs read"]++
-	return ObjectStub(dst, key, value), true, nil
+	return replica.ObjectStub(dst, key, value), true, nil
 }
 
 func (it *simIter) IsCold() bool { return it.cold.has(it.Key()) }

@@ -9,6 +9,7 @@ import (
 	"sort"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -125,18 +126,18 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 // checkTrees checks behind every write, where a crash may end a life, that the trees in the store
 // are those of its objects, if they count.
 func (d *simDisk) checkTrees(written []simWrite) {
-	record, err := d.Get(nil, TreeStateKey)
+	record, err := d.Get(nil, replica.TreeStateKey)
 	if err != nil {
 		return
 	}
 	last := ring.Partition(ring.Partitions)
 	for _, w := range written {
-		part, _, isObject := ObjectKey(w.key)
+		part, _, isObject := replica.ObjectKey(w.key)
 		if !isObject || part == last {
 			continue
 		}
 		last = part
-		kept := ReadTrees(d, TreeKey(part), binary.BigEndian.Uint32(record[1:]))
+		kept := replica.ReadTrees(d, replica.TreeKey(part), binary.BigEndian.Uint32(record[1:]))
 		if len(kept) == 0 {
 			continue
 		}
@@ -144,16 +145,16 @@ func (d *simDisk) checkTrees(written []simWrite) {
 		if kept[0].Tree != nil {
 			leaves = *kept[0].Tree
 		}
-		stored := d.between(DataRange(part))
+		stored := d.between(replica.DataRange(part))
 		for i := range stored {
 			w := &stored[i]
 			if w.entry == nil {
-				key := w.key[DataHeadBytes:]
+				key := w.key[replica.DataHeadBytes:]
 				o, err := version.DecodeObject(w.value)
 				if err != nil {
 					return // a test has damaged it
 				}
-				w.entry = &simEntry{ring.KeyHash(key), EntryHashOf(key, &o)}
+				w.entry = &simEntry{ring.KeyHash(key), replica.EntryHashOf(key, &o)}
 			}
 			objects.Update(ring.LeafOf(w.entry.keyHash), 0, w.entry.hash)
 		}
@@ -228,7 +229,7 @@ func (d *simDisk) crash(rng *rand.Rand) {
 
 // object reads a decoded object out of one of the two maps.
 func (s sorted) object(part ring.Partition, key []byte) version.Object {
-	i, there := s.find(AppendDataKey(nil, part, key))
+	i, there := s.find(replica.AppendDataKey(nil, part, key))
 	if !there {
 		return version.Object{}
 	}

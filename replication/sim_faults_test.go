@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 )
 
 // disturb makes something go wrong now and then until the time is up.
@@ -185,9 +186,9 @@ func (n *simNode) startInVain() {
 		return
 	}
 	n.sim.figures["starts in vain"]++
-	last, err := ClaimStore(n.disk, n.id)
+	last, err := replica.ClaimStore(n.disk, n.id)
 	if err == nil {
-		_, err = BeginIncarnation(unsynced{n.disk}, last, n.disk.number, n.instant().WallMillis)
+		_, err = replica.BeginIncarnation(unsynced{n.disk}, last, n.disk.number, n.instant().WallMillis)
 	}
 	if err != nil {
 		panic(err)

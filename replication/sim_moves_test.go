@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -229,7 +230,7 @@ func (s *simulation) bearsLoss() bool {
 			return false
 		}
 		// One that is about to be the only voter must not lose its disk.
-		votes, err := LoadVotes(n.disk, n.disk.number)
+		votes, err := replica.LoadVotes(n.disk, n.disk.number)
 		if err != nil || len(c.proposing) > 0 || votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
 			return false
 		}

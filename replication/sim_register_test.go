@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 )
 
@@ -155,7 +156,7 @@ func (s *registerSim) mayLose(n *simNode) bool {
 		values, last = append(values, v), max(last, v.Turn)
 	}
 	for _, m := range s.nodes {
-		if r, err := LoadVotes(m.disk, m.disk.number); err == nil && r.Value.Turn >= last {
+		if r, err := replica.LoadVotes(m.disk, m.disk.number); err == nil && r.Value.Turn >= last {
 			values = append(values, r.Value)
 		}
 	}

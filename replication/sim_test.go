@@ -9,6 +9,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -120,7 +121,7 @@ type simNode struct {
 	disk *simDisk
 
 	core    *Core
-	replica *Replica
+	replica *replica.Replica
 	life    int // raised by each start and end: what belongs to an earlier one is dropped
 	up      bool
 	paused  bool
@@ -238,27 +239,27 @@ func (n *simNode) start() {
 	n.up, n.paused, n.held = true, false, nil
 	n.born, n.wakes = n.sim.net.Now(), never
 	n.tokens = map[uint64]func([]byte){}
-	last, err := ClaimStore(n.disk, n.id)
+	last, err := replica.ClaimStore(n.disk, n.id)
 	if err != nil {
 		panic(err)
 	}
-	life, err := BeginIncarnation(n.disk, last, n.disk.number, n.instant().WallMillis)
+	life, err := replica.BeginIncarnation(n.disk, last, n.disk.number, n.instant().WallMillis)
 	if err != nil {
 		panic(err)
 	}
 	n.disk.durableTo(n.disk.mark())
 	known, place := n.known(), n.sim.place
-	topology, err := DecodeTopology(known)
+	topology, err := replica.DecodeTopology(known)
 	if err == nil {
 		if place, err = topology.Placement(); err != nil {
 			panic(err)
 		}
 	}
-	n.replica, err = Open(n.id, n.disk, place, life.Incarnation, n.sim.policy)
+	n.replica, err = replica.Open(n.id, n.disk, place, life.Incarnation, n.sim.policy)
 	if err != nil {
 		panic(err)
 	}
-	Inspect(n.replica).SetStore(n.disk, n.sim.setup.cold)
+	replica.Inspect(n.replica).SetStore(n.disk, n.sim.setup.cold)
 	if n.sim.setup.cold && n.disk.cold == nil {
 		n.disk.cold = &simTier{here: map[string]bool{}, figures: n.sim.figures}
 	}
@@ -267,7 +268,7 @@ func (n *simNode) start() {
 		n.sim.figures["starts with kept trees"]++
 	}
 	n.sim.checker.trees(n)
-	n.core = NewCore(Config{
+	n.core = newCore(Config{
 		Self: n.id, Placement: place, Cluster: simCluster, Incarnation: life.Incarnation,
 		Fresh: life.Fresh, Empty: life.Empty, Behind: life.CatchingUp,
 		Disk: n.disk.number, Known: known, Topology: topology,
@@ -288,7 +289,7 @@ func (n *simNode) start() {
 
 // known is what a node that starts knows of the register.
 func (n *simNode) known() register.Value {
-	b, err := LoadTopology(n.disk)
+	b, err := replica.LoadTopology(n.disk)
 	if err == nil && b == nil && n.first.Turn > 0 {
 		return n.first
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -69,7 +70,7 @@ func (s *syncState) init(c *Core) {
 	s.resume = make(map[resumeAt][]byte)
 	s.refusals = make(map[ring.NodeID]*refusal)
 	s.unbuilt = slices.DeleteFunc(c.place.Owned(c.self), func(part ring.Partition) bool {
-		return c.replica.Root(part) != UnknownRoot // it was kept
+		return c.replica.Root(part) != replica.UnknownRoot // it was kept
 	})
 	for _, m := range c.place.Members {
 		if m.ID != c.self {
@@ -136,7 +137,7 @@ func (c *Core) buildNext() {
 	c.sync.round = &syncRound{} // a placeholder: no comparison while trees are made
 	w := &Work{Kind: WorkBuild, For: forSync}
 	for _, part := range c.sync.unbuilt[:min(len(c.sync.unbuilt), buildParallel)] {
-		w.Entries = append(w.Entries, Entry{Part: part})
+		w.Entries = append(w.Entries, replica.Entry{Part: part})
 	}
 	c.do(w)
 }
@@ -387,8 +388,8 @@ func (c *Core) leaveOut(id uint64, part ring.Partition) {
 }
 
 // push sends objects, as many as the node takes: what is left out differs in the next round too.
-func (c *Core) push(to ring.NodeID, entries []Entry, gen uint64) {
-	entries = slices.DeleteFunc(entries, func(e Entry) bool {
+func (c *Core) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
+	entries = slices.DeleteFunc(entries, func(e replica.Entry) bool {
 		return c.isLinearizable(e.Key) && !c.replica.CanVote(e.Part)
 	})
 	if n := c.takes(to); n < len(entries) {
@@ -427,7 +428,7 @@ func (c *Core) askDigests(from ring.NodeID, m *peerMessage) {
 		}
 	}
 	w := &Work{Kind: WorkDigests, For: forSync, From: from, ID: m.id, Part: m.part,
-		Leaves: leafSet(m.body[:leafSetBytes]), Entries: []Entry{},
+		Leaves: leafSet(m.body[:leafSetBytes]), Entries: []replica.Entry{},
 		After: append([]byte(nil), m.key...)}
 	for _, e := range m.entries {
 		e.Key = append([]byte(nil), e.Key...)
@@ -446,7 +447,7 @@ func (c *Core) compareDigests(w *Work) {
 	if r == nil || r.id != w.ID {
 		return
 	}
-	var send, want []Entry
+	var send, want []replica.Entry
 	ours, theirs := w.Result.Entries, w.Entries
 	end := w.Upper // the last key that both pages cover; nil: everything
 	if w.Result.More {
@@ -497,7 +498,8 @@ func (c *Core) compareDigests(w *Work) {
 
 // sendWanted sends the objects that a peer has asked for.
 func (c *Core) sendWanted(from ring.NodeID, m *peerMessage) {
-	w := &Work{Kind: WorkObjects, For: forSync, From: from, Part: m.part, Entries: []Entry{}}
+	w := &Work{Kind: WorkObjects, For: forSync, From: from, Part: m.part,
+		Entries: []replica.Entry{}}
 	for _, e := range m.entries {
 		e.Key = append([]byte(nil), e.Key...)
 		w.Entries = append(w.Entries, e)

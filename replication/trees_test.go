@@ -14,6 +14,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -63,9 +64,9 @@ func (n *treesNode) open(want outcome) {
 
 // build makes the trees that the node has not taken.
 func (n *treesNode) build() {
-	var all []Entry
+	var all []replica.Entry
 	for _, part := range n.core.sync.unbuilt {
-		all = append(all, Entry{Part: part})
+		all = append(all, replica.Entry{Part: part})
 	}
 	w := &Work{Kind: WorkBuild, Entries: all}
 	if n.replica.Do(w); w.Result.Err != nil {
@@ -91,16 +92,16 @@ func (n *treesNode) check() {
 			n.t.Fatalf("the tree of partition %d is not that of its objects", part)
 		}
 	}
-	it := n.replica.Store().Iter(ObjectKeys())
+	it := n.replica.Store().Iter(replica.ObjectKeys())
 	defer it.Close()
 	for all && it.Next() {
-		part, key, _ := ObjectKey(it.Key())
+		part, key, _ := replica.ObjectKey(it.Key())
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
 			n.t.Fatal(err)
 		}
-		listed, err := HasKey(n.replica.Store(), TombstoneKey(part, key))
-		if err != nil || o.Deleted() && Inspect(n.replica).CollectsTombstones(part) && !listed {
+		listed, err := replica.HasKey(n.replica.Store(), replica.TombstoneKey(part, key))
+		if err != nil || o.Deleted() && replica.Inspect(n.replica).CollectsTombstones(part) && !listed {
 			n.t.Fatalf("%s is deleted and not listed: %v", key, err)
 		}
 	}
@@ -137,17 +138,17 @@ func (n *treesNode) older() {
 	db := openOn(n.t, n.disk, n.dir)
 	defer db.Close()
 	store := EngineStore{db}
-	last, err := ClaimStore(store, "n1")
+	last, err := replica.ClaimStore(store, "n1")
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	putAll(n.t, db, string(IncarnationKey), string(binary.BigEndian.AppendUint32(nil, last+1)))
+	putAll(n.t, db, string(replica.IncarnationKey), string(binary.BigEndian.AppendUint32(nil, last+1)))
 	for i := range 5 {
 		key := fmt.Appendf(nil, "key %d", n.rng.IntN(40))
 		o := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{
 			Actor: version.MakeActor(n.options.Self.Number(), last+1), Seq: uint64(i + 1)},
 			Stamp: version.Stamp(i + 1), Tombstone: i%2 == 0}, version.KeepSiblings)
-		putAll(n.t, db, string(DataKey(ring.PartitionOf(key), key)), string(o.AppendTo(nil)))
+		putAll(n.t, db, string(replica.DataKey(ring.PartitionOf(key), key)), string(o.AppendTo(nil)))
 	}
 }
 
@@ -203,7 +204,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 		"a stop and a crash": func(n *treesNode) outcome { n.close(); n.crash(); return taken },
 		"a crash":            func(n *treesNode) outcome { n.crash(); return taken },
 		"another incarnation, and a crash": func(n *treesNode) outcome {
-			if err := Inspect(n.replica).RaiseIncarnation(n.replica.Incarnation() + 5); err != nil {
+			if err := replica.Inspect(n.replica).RaiseIncarnation(n.replica.Incarnation() + 5); err != nil {
 				n.t.Fatal(err)
 			}
 			n.write()
@@ -216,7 +217,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			n.open(made)
 			some := n.core.sync.unbuilt[:n.rng.IntN(len(n.core.sync.unbuilt))]
 			for _, part := range some {
-				if err := Inspect(n.replica).BuildTree(part); err != nil {
+				if err := replica.Inspect(n.replica).BuildTree(part); err != nil {
 					n.t.Fatal(err)
 				}
 				n.write()
@@ -299,7 +300,7 @@ func TestDamageHasTreesMadeAnew(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.close()
-	n.damage(binary.BigEndian.AppendUint32(nil, Inspect(n.replica).TreesSince())) // the mark of a partition
+	n.damage(binary.BigEndian.AppendUint32(nil, replica.Inspect(n.replica).TreesSince())) // the mark of a partition
 	n.open(made)
 	for n.db.Metrics().Damaged == 0 { // it is noted a moment after it was met
 		time.Sleep(time.Millisecond)
@@ -325,7 +326,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 		o := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{
 			Actor: version.MakeActor(1, 1), Seq: uint64(i + 1)}, Stamp: 1, Value: key},
 			version.KeepSiblings)
-		b.Put(DataKey(ring.PartitionOf(key), key), o.AppendTo(nil))
+		b.Put(replica.DataKey(ring.PartitionOf(key), key), o.AppendTo(nil))
 		if b.Len() == 1000 || i == objects-1 {
 			if err := n.db.Apply(&b, lsm.NoSync); err != nil {
 				t.Fatal(err)
@@ -333,7 +334,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 			b.Reset()
 		}
 	}
-	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.Incarnation()+1))
+	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, n.replica.Incarnation()+1))
 	if err := n.db.Apply(&b, lsm.Sync); err != nil { // as an older version does
 		t.Fatal(err)
 	}

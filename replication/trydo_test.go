@@ -3,6 +3,7 @@ package replication
 import (
 	"testing"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -26,40 +27,40 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 	merge := func() *Work { return &Work{Kind: WorkMerge, Part: part, Key: key, Object: other} }
 	read := func() *Work { return &Work{Kind: WorkRead, Part: part, Key: key} }
-	large := func(w *Work) *Work { w.Value = make([]byte, MaxInlineBytes+1); return w }
+	large := func(w *Work) *Work { w.Value = make([]byte, replica.MaxInlineBytes+1); return w }
 	largeMerge := func() *Work {
 		w := merge()
 		w.Object = other.Update(nil, version.Sibling{
-			Dot: version.Dot{Actor: actor, Seq: 2}, Stamp: 2, Value: make([]byte, MaxInlineBytes),
+			Dot: version.Dot{Actor: actor, Seq: 2}, Stamp: 2, Value: make([]byte, replica.MaxInlineBytes),
 		}, version.KeepSiblings)
 		return w
 	}
 	owed := func(w *Work) *Work { w.Targets = []uint32{ring.NodeID("b").Number()}; return w }
-	lock := func(r *Replica, _ *simDisk) func() {
-		Inspect(r).PartitionLock(part).Lock()
-		return Inspect(r).PartitionLock(part).Unlock
+	lock := func(r *replica.Replica, _ *simDisk) func() {
+		replica.Inspect(r).PartitionLock(part).Lock()
+		return replica.Inspect(r).PartitionLock(part).Unlock
 	}
-	busy := func(_ *Replica, d *simDisk) func() {
+	busy := func(_ *replica.Replica, d *simDisk) func() {
 		d.refuse = true
 		return func() { d.refuse = false }
 	}
-	busyWrite := func(_ *Replica, d *simDisk) func() {
+	busyWrite := func(_ *replica.Replica, d *simDisk) func() {
 		d.tries = 5 // the read succeeds, the write after it does not
 		return func() {}
 	}
-	forgot := func(r *Replica, _ *simDisk) func() {
-		Inspect(r).MarkHandedOff(part)
+	forgot := func(r *replica.Replica, _ *simDisk) func() {
+		replica.Inspect(r).MarkHandedOff(part)
 		return func() {}
 	}
-	sibling := func(r *Replica, _ *simDisk) func() {
-		if r.Do(large(update())); Inspect(r).LastDotSeq(part) != 1 {
+	sibling := func(r *replica.Replica, _ *simDisk) func() {
+		if r.Do(large(update())); replica.Inspect(r).LastDotSeq(part) != 1 {
 			t.Fatal("no large value")
 		}
 		return func() {}
 	}
-	free := func(*Replica, *simDisk) func() { return func() {} }
+	free := func(*replica.Replica, *simDisk) func() { return func() {} }
 	for name, c := range map[string]struct {
-		block func(*Replica, *simDisk) func()
+		block func(*replica.Replica, *simDisk) func()
 		work  *Work
 	}{
 		"update, partition locked":     {lock, update()},
@@ -79,19 +80,19 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			disk := new(simDisk)
-			r, err := Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
+			r, err := replica.Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
 			if err != nil {
 				t.Fatal(err)
 			}
 			free := c.block(r, disk)
-			batches, seq, changed := disk.mark(), Inspect(r).LastDotSeq(part), r.ObjectsWritten()
+			batches, seq, changed := disk.mark(), replica.Inspect(r).LastDotSeq(part), r.ObjectsWritten()
 			if sync, done := r.TryDo(c.work); done {
 				t.Fatalf("done, sync %v, %v", sync, c.work.Result.Err)
 			}
-			if disk.mark() != batches || Inspect(r).LastDotSeq(part) != seq || r.ObjectsWritten() != changed {
+			if disk.mark() != batches || replica.Inspect(r).LastDotSeq(part) != seq || r.ObjectsWritten() != changed {
 				t.Error("something was done")
 			}
-			if w := c.work; w.MinBytes() > MaxInlineBytes && disk.tries > 0 {
+			if w := c.work; w.MinBytes() > replica.MaxInlineBytes && disk.tries > 0 {
 				t.Error("it was read, although it is known to be too large")
 			}
 			free()
@@ -109,7 +110,7 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 
 	disk := new(simDisk)
-	r, err := Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
+	r, err := replica.Open(self, disk, place, 7, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
 	}

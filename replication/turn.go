@@ -14,6 +14,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -83,7 +84,7 @@ func (t *Turn) begin(p *Pairs, now time.Time, patient bool) {
 func (t *Turn) release() {
 	t.p.watch.NoteSet(&t.keys)
 	const writesMost = 1024
-	if cap(t.room) > MaxInlineBytes || cap(t.writes) > writesMost {
+	if cap(t.room) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
 		return
 	}
 	clear(t.writes[:cap(t.writes)])
@@ -393,7 +394,7 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 	defer t.release()
 	b := batches.Get().(*lsm.Batch)
 	defer func() {
-		if b.Bytes() <= MaxInlineBytes {
+		if b.Bytes() <= replica.MaxInlineBytes {
 			batches.Put(b)
 		}
 	}()

@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -62,7 +63,7 @@ func (p *Pairs) takeBackPage(ctx context.Context) (pairs int, err error) {
 	ok := len(was) > 0 && it.Last()
 	for ; ok && pairs < copiedPairs; ok = it.Prev() {
 		key := it.Key()[len(underAlone):]
-		kv.DeleteUnder(&b, AppendDataKey(nil, ring.PartitionOf(key), nil), key)
+		kv.DeleteUnder(&b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 		pairs++
 	}
 	g.cursor = nil

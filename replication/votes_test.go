@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/replica"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -40,11 +41,11 @@ func TestFounding(t *testing.T) {
 func TestVotesOfACopy(t *testing.T) {
 	disk := new(simDisk)
 	kept := register.Record{Promised: register.Ballot{Round: 1, Node: "a"}}
-	if err := SaveVotes(disk, 7, &kept); err != nil {
+	if err := replica.SaveVotes(disk, 7, &kept); err != nil {
 		t.Fatal(err)
 	}
 	for number, want := range map[uint64]uint64{7: 1, 8: 0} {
-		if r, err := LoadVotes(disk, number); err != nil || r.Promised.Round != want {
+		if r, err := replica.LoadVotes(disk, number); err != nil || r.Promised.Round != want {
 			t.Errorf("disk %d: %+v, %v", number, r, err)
 		}
 	}
@@ -337,6 +338,6 @@ func TestNodeThatRemovesItself(t *testing.T) {
 
 func topologyOnly(v register.Value) *lsm.Batch {
 	var b lsm.Batch
-	b.Put(TopologyKey, v.AppendTo(nil))
+	b.Put(replica.TopologyKey, v.AppendTo(nil))
 	return &b
 }

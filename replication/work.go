@@ -1,199 +1,6 @@
 package replication
 
-import (
-	"time"
-
-	"kvd/lsm"
-	"kvd/replication/register"
-	"kvd/replication/ring"
-	"kvd/replication/version"
-	"kvd/replication/wire"
-)
-
-// WorkKind is the type of a storage operation that the core requests.
-type WorkKind uint8
-
-const (
-	WorkUpdate      WorkKind = iota + 1 // read, assign a dot to the write, merge, write
-	WorkMerge                           // read, merge a received object, write
-	WorkRead                            // read one object
-	WorkHint                            // store a hint for Target and Key
-	WorkHintScan                        // read a page of the hints for Target
-	WorkHintDone                        // delete the hint that was delivered to Target
-	WorkDigests                         // read keys and digests of some Merkle leaves
-	WorkObjects                         // read objects of some Merkle leaves, or of Entries
-	WorkBuild                           // build the Merkle tree of a partition
-	WorkDeleted                         // read a page of the tombstones
-	WorkAgreed                          // record that all replicas agree on some tombstones
-	WorkCheck                           // check which tombstones are unchanged
-	WorkDrop                            // purge tombstones that are unchanged
-	WorkScan                            // read a page of a partition for a client
-	WorkScanDigest                      // compute the digest of such a page
-	WorkIncarnation                     // store the incarnation number
-	WorkCaughtUp                        // record that the node has caught up
-	WorkVote                            // vote on a ballot of the topology register
-	WorkAdopt                           // apply a new topology
-	WorkHeirs                           // retarget hints whose target is no longer a replica
-	WorkRelist                          // rebuild the tombstone list of a partition
-	WorkFound                           // store the bootstrap value as a voter
-	WorkSums                            // hash the objects of a partition
-	WorkLacking                         // read a page of the objects that a peer lacks
-	WorkTake                            // merge the objects of such a page
-	WorkKeepTree                        // store the Merkle tree of a streamed partition
-	WorkLeave                           // delete a page of a partition that has moved away
-	WorkPledge                          // store the recovery fence
-	WorkEmpty                           // purge expired values
-	WorkHolding                         // count the keys in the bucket Key
-	WorkAnswer                          // respond to a partition leader (package cas)
-	WorkRecords                         // read a page of Paxos records
-	WorkTakeRecords                     // apply such a page while recovering an acceptor
-	WorkTakeCopies                      // apply Paxos records received through repair
-	WorkDropRecords                     // delete all Paxos records of a partition
-	WorkComplete                        // let this replica vote from now on
-)
-
-// Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
-// the caller returns it to the core as an event.
-type Work struct {
-	Kind WorkKind
-	// ID, From and For identify the local operation or the peer that waits for the result.
-	ID   uint64
-	From ring.NodeID
-	For  Purpose
-
-	Part       ring.Partition
-	Stamp      uint64 // partition epoch known to the core
-	Key        []byte
-	Durability lsm.Durability
-	WallMillis int64 // wall clock, for write timestamps
-
-	// For an update: the value and its causal context. A blind write also replaces local values.
-	Value     []byte
-	Seen      version.Clock
-	Newest    version.Stamp // latest timestamp in the causal context
-	Blind     bool
-	Tombstone bool
-	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
-
-	// Others is work on further keys that an update, merge or hint applies in the same atomic
-	// batch. Only the per-key fields and Result of these entries are used.
-	Others []*Work
-
-	Object  version.Object // merge
-	Targets []uint32       // update, merge: nodes to store hints for
-	Target  uint32         // hint scan and done
-	Digest  uint64         // hint done: digest of the delivered object
-	After   []byte         // pages: start after this key
-	Lower   []byte         // scan
-	Upper   []byte
-	Limit   int                // entries of a page
-	Adopt   *TopologyUpdate    // adopt
-	Leaves  *[ring.Leaves]bool // digests, objects
-	Entries []Entry            // agreed, check, drop, take
-	Sums    HashSet            // lacking: what the peer has
-	Cold    []RemoteRange      // take: the peer's remote SSTable data
-	Number  uint32             // incarnation
-	Gen     uint64             // drop: new generation of the Paxos records
-	Due     *ExpiryCursor      // empty: expired values; Limit are purged
-	Ballot  *Ballot            // vote, found
-	Known   *register.Value    // found
-	// Question is the partition leader's request, for WorkAnswer.
-	Question *PaxosRequest
-	// Copies holds the Paxos records for WorkRecords and the kinds after it.
-	Copies *RecordTransfer
-	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
-	// See Replica.deleted.
-	Earliest, Latest time.Duration
-
-	OnlyDigest bool // read: the Result needs no object
-	noWait     bool // must not wait: see Replica.TryDo
-	useStubs   bool // see Replica.useStubs
-	unsynced   bool // its keys are among those of Replica.unsettled
-	awaitsSync bool // the core is told when it is durable: see Replica.deferIfUnsynced
-
-	Result Result
-}
-
-// IsBulk reports whether the work reads or writes many objects.
-func (w *Work) IsBulk() bool {
-	switch w.Kind {
-	case WorkBuild, WorkRelist, WorkSums, WorkLacking, WorkTake, WorkKeepTree, WorkLeave,
-		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords:
-		return true
-	}
-	return false
-}
-
-// doBackground does work that no request waits for, and that need not be made durable.
-func (r *Replica) doBackground(w *Work) error {
-	switch w.Kind {
-	case WorkHeirs:
-		return r.retargetHints(w)
-	case WorkRelist:
-		return r.reindexPartition(w.Part)
-	case WorkSums:
-		return r.hashObjects(w)
-	case WorkKeepTree:
-		p := &r.parts[w.Part]
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		r.persistTree(w.Part)
-		return nil
-	case WorkEmpty:
-		return r.purgeExpired(w)
-	case WorkHolding:
-		return r.countBucket(w)
-	}
-	return nil
-}
-
-// MinBytes is how much the work writes at least.
-func (w *Work) MinBytes() int {
-	n := len(w.Value)
-	for i := range w.Object.Siblings {
-		n += len(w.Object.Siblings[i].Value)
-	}
-	for _, o := range w.Others {
-		n += o.MinBytes()
-	}
-	return n
-}
-
-// NumKeys is how many keys the work is about, and at(i) what it does with one of them.
-func (w *Work) NumKeys() int { return 1 + len(w.Others) }
-
-func (w *Work) KeyAt(i int) *Work {
-	if i == 0 {
-		return w
-	}
-	return w.Others[i-1]
-}
-
-// Result is the outcome of a Work.
-type Result struct {
-	Err     error
-	Object  version.Object // update, merge, read: the current object
-	Encoded []byte         // its encoding, if available
-	Changed bool           // merge: the store changed
-	Durable bool           // false when applied; true once durable as requested
-	Entries []Entry        // pages
-	Ended   []Entry        // empty: linearizable keys for the partition leader to delete
-	More    bool           // pages: more entries follow
-	Any     bool           // check: something prevents purging in this partition
-	Digest  uint64         // read; scan digest: see PageDigest
-	Holding wire.Holding   // holding
-	Gen     uint64         // objects: tombstone purge generation before the read
-	Later   bool           // sums: no more for now; see Replica.isTieringBacklogged
-	Read    int            // sums, lacking: bytes examined
-}
-
-// digestOf is o.Digest for who has its encoding at hand: most are hashed as they are.
-func digestOf(o *version.Object, encoded []byte) uint64 {
-	if len(encoded) == 0 || version.MayExpire(encoded) {
-		return o.Digest()
-	}
-	return version.DigestOf(encoded)
-}
+import "kvd/replication/internal/replica"
 
 // spareWorkMax bounds the Work that a core keeps to use again.
 const spareWorkMax = 512
@@ -222,52 +29,17 @@ func (c *Core) reuse(w *Work) {
 	}
 }
 
-// Entry is one object of a page.
-type Entry struct {
-	Part    ring.Partition
-	Key     []byte
-	Digest  uint64
-	Stamp   version.Stamp
-	Object  []byte // encoded; nil where only digests are asked for
-	Corrupt bool   // hints: it cannot be read
-	Remote  bool   // lacking: it is in the object store
-	Agreed  bool   // deleted: all had it a grace ago
-}
-
-// Arena keeps copies of keys and objects in chunks, for a page of them. With it, and answers that
-// are made as large as they will be, one caller's scan of three nodes went from 51 to 62 MB/s.
-// Whoever keeps one copy keeps its chunk.
-type Arena struct{ chunk []byte }
-
-const (
-	firstChunkBytes = 1 << 10
-	lastChunkBytes  = 32 << 10
-)
-
-func (a *Arena) Copy(b []byte) []byte {
-	if len(b) > cap(a.chunk)-len(a.chunk) {
-		bytes := max(min(2*cap(a.chunk), lastChunkBytes), firstChunkBytes, len(b))
-		a.chunk = make([]byte, 0, bytes)
-	}
-	at := len(a.chunk)
-	a.chunk = append(a.chunk, b...)
-	return a.chunk[at:len(a.chunk):len(a.chunk)]
-}
-
-// Purpose is an opaque tag with which the creator of a Work routes its result.
-type Purpose uint8
-
 // The values of Work.For. They select the part of the core that receives the result.
 const (
-	forNothing   Purpose = iota
-	forPut               // local part of a coordinated write
-	forGet               // local part of a coordinated read
-	forRepair            // local part of a read repair
-	forPeerWrite         // a peer's write
-	forPeerRead          // a peer's read
-	forHandoff           // hint replay
-	forSync              // anti-entropy
-	forCollect           // collecting tombstones
+	forNothing   replica.Purpose = iota
+	forPut                       // local part of a coordinated write
+	forGet                       // local part of a coordinated read
+	forRepair                    // local part of a read repair
+	forPeerWrite                 // a peer's write
+	forPeerRead                  // a peer's read
+	forHandoff                   // hint replay
+	forSync                      // anti-entropy
+	forCollect                   // collecting tombstones
 	forScan
 	forIncarnation
 	forVote
@@ -285,7 +57,3 @@ const (
 	forRecords
 	forCopies
 )
-
-// AwaitsSync reports whether the result of w must not be used until the store has been synced,
-// because it may contain objects of a multi-key batch that is not yet durable.
-func (w *Work) AwaitsSync() bool { return w.awaitsSync }

@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"errors"
@@ -7,6 +7,10 @@ import (
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
+
+// MaxInlineBytes bounds the writes that are done while others of the lane wait, and with it the
+// memory that pooled batches hold on to.
+const MaxInlineBytes = 64 << 10
 
 // errWouldWait is the outcome of work that must not wait and would have to.
 var errWouldWait = errors.New("the storage operation would block")

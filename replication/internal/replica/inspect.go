@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"sync"
@@ -37,7 +37,9 @@ func (i Inspector) MarkHandedOff(part ring.Partition) {
 func (i Inspector) Retains(part ring.Partition) bool { return i.r.retains(part) }
 
 // CollectsTombstones reports whether the node maintains the tombstone index of a partition.
-func (i Inspector) CollectsTombstones(part ring.Partition) bool { return i.r.collectsTombstones(part) }
+func (i Inspector) CollectsTombstones(part ring.Partition) bool {
+	return i.r.collectsTombstones(part)
+}
 
 // FirstIncarnation returns the incarnation with which the replica was opened.
 func (i Inspector) FirstIncarnation() uint32 { return i.r.firstIncarnation }
@@ -52,7 +54,9 @@ func (i Inspector) TreesSince() uint32 { return i.r.treesSince }
 func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(part) }
 
 // Promise returns the state of a partition's Paxos acceptor.
-func (i Inspector) Promise(part ring.Partition) cas.Pledge { return i.r.parts[part].acceptor.promise }
+func (i Inspector) Promise(part ring.Partition) cas.Pledge {
+	return i.r.parts[part].acceptor.promise
+}
 
 // SetPromise replaces the in-memory state of a partition's Paxos acceptor.
 func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.parts[part].acceptor.set(p) }

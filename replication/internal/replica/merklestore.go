@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"encoding/binary"
@@ -172,7 +172,8 @@ func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes [
 		if c.digests == [2]uint64{} {
 			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
-		c.oldHash, c.newHash = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key, c.digests[1])
+		c.oldHash, c.newHash = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key,
+			c.digests[1])
 		if !s.persisted {
 			continue
 		}

@@ -1,8 +1,7 @@
-package replication
+package replica
 
 import (
 	"encoding/binary"
-	"errors"
 	"maps"
 	"sync"
 	"sync/atomic"
@@ -29,7 +28,8 @@ type Startup struct {
 }
 
 // BeginIncarnation makes the incarnation of a new life durable. database is the id of the store.
-func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (l Startup, err error) {
+func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (l Startup,
+	err error) {
 	if err := recoverReserved(s); err != nil {
 		return l, err
 	}
@@ -58,14 +58,6 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 		return l, err
 	}
 	return l, ApplySynced(s, &b)
-}
-
-func HasKey(s Store, key []byte) (bool, error) {
-	_, err := s.Get(nil, key)
-	if errors.Is(err, lsm.ErrNotFound) {
-		return false, nil
-	}
-	return err == nil, err
 }
 
 // confirmIncarnation makes n durable as the incarnation of this life, which is none of a life
@@ -103,13 +95,6 @@ func (r *Replica) caughtUp() error {
 	return r.store.Apply(&b)
 }
 
-func ApplySynced(s Store, b *lsm.Batch) error {
-	if err := s.Apply(b); err != nil {
-		return err
-	}
-	return s.Sync(lsm.Sync)
-}
-
 // peerIncarnations are the last lives of other nodes of which anything is stored here. A node that
 // has lost its disk asks for them, and who answers may have been started since: so the first object
 // with a dot of a life goes into the store in one batch with a record of that life.
@@ -144,7 +129,8 @@ func (r *Replica) addIncarnations(b *lsm.Batch, c version.Clock) (news []version
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
 		if n > r.peerIncarnations.of(node) && node != r.self.Number() {
-			key := binary.BigEndian.AppendUint32(append([]byte(nil), peerIncarnationPrefix...), node)
+			key := binary.BigEndian.AppendUint32(append([]byte(nil), peerIncarnationPrefix...),
+				node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)
 			news = append(news, d.Actor)
 		}
@@ -163,4 +149,27 @@ func (l *peerIncarnations) learn(news []version.Actor) {
 		all[a.Node()] = max(all[a.Node()], a.Incarnation())
 	}
 	l.known.Store(&all)
+}
+
+// nextIncarnation is the one after last, and never one that a life before may have had whose disk
+// is gone: the time of day makes up for what was forgotten.
+func nextIncarnation(last uint32, wallMillis int64) uint32 {
+	seconds := uint32(max(wallMillis/1000, 1))
+	return max(last+1, seconds)
+}
+
+// IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
+// and was still catching up. Such a copy must not pass for a new disk, which may take a member's
+// place. The catch-up marker therefore records the disk on which it was set.
+func IsCopiedWhileCatchingUp(s Store, l Startup, disk uint64) (bool, error) {
+	if !l.CatchingUp || disk == 0 {
+		return false, nil
+	}
+	recorded, err := s.Get(nil, catchingUpKey)
+	if err != nil || len(recorded) == DiskIDBytes {
+		return err == nil && binary.BigEndian.Uint64(recorded) != disk, err
+	}
+	var b lsm.Batch
+	b.Put(catchingUpKey, binary.BigEndian.AppendUint64(nil, disk))
+	return false, s.Apply(&b)
 }

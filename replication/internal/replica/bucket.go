@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"errors"
@@ -20,32 +20,35 @@ func (r *Replica) Policy(key []byte) version.Policy {
 
 // ErrBucketClosed refuses to write into a bucket that is on its way to another policy. Nothing has
 // changed, and it takes a moment.
-var ErrBucketClosed = fmt.Errorf("%w: the rule of the key's bucket is being changed; try again shortly",
+var ErrBucketClosed = fmt.Errorf(
+	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
 // countBucket counts what there is of a bucket.
 func (r *Replica) countBucket(w *Work) error {
 	for part := range r.parts {
-		r.parts[part].waitForWriters() // what has begun before the bucket was closed is in the store then
+		// What has begun before the bucket was closed is in the store then.
+		r.parts[part].waitForWriters()
 	}
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
-		err := r.eachInBucket(string(w.Key), part, nil, func(key, object []byte) (more bool, err error) {
-			o, err := version.DecodeObject(object)
-			if err != nil {
-				return false, fmt.Errorf("%w: partition %d, key %q", err, part, key)
-			}
-			switch {
-			case !r.retains(part):
-				h.Others++
-			case o.Deleted():
-				h.Deletions++
-			default:
-				h.Keys++
-				h.Such = string(key[:min(len(key), maxExampleKeyBytes)])
-			}
-			return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
-		})
+		err := r.eachInBucket(string(w.Key), part, nil,
+			func(key, object []byte) (more bool, err error) {
+				o, err := version.DecodeObject(object)
+				if err != nil {
+					return false, fmt.Errorf("%w: partition %d, key %q", err, part, key)
+				}
+				switch {
+				case !r.retains(part):
+					h.Others++
+				case o.Deleted():
+					h.Deletions++
+				default:
+					h.Keys++
+					h.Such = string(key[:min(len(key), maxExampleKeyBytes)])
+				}
+				return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
+			})
 		if err != nil || h.Keys+h.Deletions+h.Others >= wire.HoldingMost {
 			return err
 		}

@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"encoding/binary"
@@ -48,7 +48,8 @@ func (r *Replica) collectsTombstones(part ring.Partition) bool {
 
 // updateIndexes puts into b what a change of an object means for the list of deleted keys, and for
 // the index of those that expire.
-func (r *Replica) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old, next *version.Object) {
+func (r *Replica) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old,
+	next *version.Object) {
 	indexExpiry(b, part, key, old, next)
 	switch was, is := old.Deleted(), next.Deleted(); {
 	case was == is || !r.collectsTombstones(part):
@@ -147,8 +148,9 @@ func (r *Replica) tombstonePage(w *Work) error {
 	for read := 0; it.Next(); read++ {
 		k := it.Key()
 		part, key := DecodePartition(k[1:]), k[DataHeadBytes:]
-		if read == maxIndexEntriesPerPage || len(all) > 0 && (part != w.Part || len(all) == w.Limit ||
-			size+len(key)+MaxEntryOverhead > PageBytes) {
+		if read == maxIndexEntriesPerPage ||
+			len(all) > 0 && (part != w.Part || len(all) == w.Limit ||
+				size+len(key)+MaxEntryOverhead > PageBytes) {
 			w.Lower = append([]byte(nil), k...)
 			break
 		}

@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"encoding/binary"
@@ -27,11 +27,12 @@ var ErrHintsFull = errors.New("too many pending hints for one node")
 
 // HintCounts are the numbers of hints in the store by the node they are for.
 type HintCounts struct {
-	total         atomic.Int64
-	mu            sync.Mutex
-	count         map[uint32]int // above 0
-	newTargets    []uint32       // nodes that are owed something since whoever hands it over last looked
-	hasNewTargets atomic.Bool    // there are any
+	total atomic.Int64
+	mu    sync.Mutex
+	count map[uint32]int // above 0
+	// nodes that are owed something since whoever hands it over last looked
+	newTargets    []uint32
+	hasNewTargets atomic.Bool // there are any
 	dropped       atomic.Uint64
 }
 

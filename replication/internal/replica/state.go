@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import "kvd/replication/ring"
 

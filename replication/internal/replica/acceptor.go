@@ -1,4 +1,4 @@
-package replication
+package replica
 
 import (
 	"encoding/binary"
@@ -61,7 +61,8 @@ func (r *Replica) loadPromises() error {
 	it := r.store.Iter(promisePrefix, PrefixEnd(promisePrefix))
 	for it.Next() {
 		key, b := it.Key()[len(promisePrefix):], it.Value()
-		if len(key) != 2 || len(b) < DiskIDBytes || binary.BigEndian.Uint16(key) >= ring.Partitions {
+		if len(key) != 2 || len(b) < DiskIDBytes ||
+			binary.BigEndian.Uint16(key) >= ring.Partitions {
 			damaged := errors.New("the Paxos promises stored on this node are corrupt")
 			return errors.Join(damaged, it.Close())
 		}

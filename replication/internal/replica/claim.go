@@ -1,0 +1,111 @@
+package replica
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/lsm"
+	"kvd/replication/ring"
+)
+
+// IdentityError means that a data directory belongs to a different node or cluster than the one
+// being started on it. Nothing was changed.
+type IdentityError struct{ What, Have, Want string }
+
+func (e *IdentityError) Error() string {
+	return fmt.Sprintf("the data directory belongs to %s %s, not to %s", e.What, e.Have, e.Want)
+}
+
+var (
+	IdentityKey    = []byte{MetaPrefix, 'i', 'd'}
+	PlacementKey   = []byte{MetaPrefix, 'p'} // the digest, big endian, and the words for it
+	IncarnationKey = []byte{MetaPrefix, 'n'}
+)
+
+// ClaimStore makes sure that the store is this node's and returns the incarnation it had last: 0
+// for a store that has none, which is a first start or a disk that was lost.
+func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
+	have, err := s.Get(nil, IdentityKey)
+	switch {
+	case errors.Is(err, lsm.ErrNotFound):
+		isFree, err := HasIndexOnly(s)
+		if err != nil {
+			return 0, err
+		}
+		if !isFree {
+			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
+		}
+		var b lsm.Batch
+		b.Put(IdentityKey, []byte(self))
+		return 0, s.Apply(&b)
+	case err != nil:
+		return 0, err
+	case string(have) != string(self):
+		return 0, &IdentityError{"node", string(have), string(self)}
+	}
+	text, err := s.Get(nil, IncarnationKey)
+	if errors.Is(err, lsm.ErrNotFound) {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	if len(text) != 4 {
+		return 0, fmt.Errorf("the stored incarnation number has an invalid length of %d bytes",
+			len(text))
+	}
+	return binary.BigEndian.Uint32(text), nil
+}
+
+// HasIndexOnly reports whether there is nothing but what deleted values have left: in the index of
+// those that were to end, which a node of a cluster removes when its time has come, and the round
+// of the last versions.
+func HasIndexOnly(s Store) (bool, error) {
+	it := s.Iter(nil, nil)
+	ok := it.Next()
+	for ok && (bytes.Equal(it.Key(), RoundKey) ||
+		it.Key()[0] == ExpiryPrefix && IsExpiryEntry(it.Key(), it.Value())) {
+		ok = it.Next()
+	}
+	return !ok, it.Close()
+}
+
+// ClaimPlacement makes sure that the store was filled by a cluster of this placement. Another one
+// has other owners for a part of the keys, who would answer that there are none. A store of before
+// this was kept takes the placement that it is given. The caller syncs.
+func ClaimPlacement(s Store, p *ring.Placement) error {
+	digest := binary.BigEndian.AppendUint64(nil, p.Digest())
+	have, err := s.Get(nil, PlacementKey)
+	switch {
+	case errors.Is(err, lsm.ErrNotFound):
+		var b lsm.Batch
+		b.Put(PlacementKey, append(digest, p.String()...))
+		return s.Apply(&b)
+	case err != nil:
+		return err
+	case !bytes.HasPrefix(have, digest):
+		return &IdentityError{"the cluster of", string(have[min(8, len(have)):]),
+			"the cluster of " + p.String()}
+	}
+	return nil
+}
+
+// noPlacement is the digest of no list.
+var noPlacement = make([]byte, 8)
+
+// InvalidatePlacement has versions that know of lists only refuse the store, once the members have
+// changed: to them its partitions would have the owners of before. It is enough to say that once.
+func InvalidatePlacement(s Store, p *ring.Placement) error {
+	have, err := s.Get(nil, PlacementKey)
+	if err == nil && bytes.HasPrefix(have, noPlacement) ||
+		err != nil && !errors.Is(err, lsm.ErrNotFound) {
+		return err
+	}
+	text := "members that a later version has changed, to " + p.String()
+	var b lsm.Batch
+	b.Put(PlacementKey, append(slices.Clone(noPlacement), text...))
+	return s.Apply(&b)
+}

@@ -1,0 +1,46 @@
+package replica
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"testing"
+
+	"kvd/replication/ring"
+)
+
+// A tree that is being made when the partition is dropped counts no more, whatever is made after.
+func TestDiscardCancelsTreeBuild(t *testing.T) {
+	var s merkleState
+	first, _ := s.beginBuild()
+	s.discard()
+	second, begins := s.beginBuild()
+	if !begins {
+		t.Fatal("a tree that was forgotten is not made anew")
+	}
+	old := new(ring.Tree)
+	old.Update(1, 0, 7)
+	if s.finishBuild(first, old, nil); s.built {
+		t.Error("the old tree counts")
+	}
+	if s.finishBuild(second, nil, nil); !s.built || s.tree != nil {
+		t.Error("the empty one does not")
+	}
+}
+
+func TestArena(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 2))
+	var a Arena
+	var want, got [][]byte
+	for i := range 200 {
+		b := bytes.Repeat([]byte{byte(i)}, r.IntN(2000))
+		if i == 100 {
+			b = bytes.Repeat([]byte{'l'}, 3*lastChunkBytes)
+		}
+		want, got = append(want, b), append(got, a.Copy(b))
+	}
+	for i := range want {
+		if !bytes.Equal(got[i], want[i]) || cap(got[i]) != len(got[i]) {
+			t.Errorf("copy %d is not what it was of, or can grow into the next", i)
+		}
+	}
+}

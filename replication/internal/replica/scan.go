@@ -1,0 +1,149 @@
+package replica
+
+import (
+	"encoding/binary"
+	"errors"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// PageBytes bounds the objects of a page, but a page has at least one entry. See MaxPageBytes.
+const PageBytes = 192 << 10
+
+// MaxEntryOverhead is more than the lengths and numbers of an entry take in a message.
+const MaxEntryOverhead = 20
+
+// ageOf is greater for the newer one of two objects of a key. A record that was proposed again
+// keeps its version, which may be of an earlier round than what it replaces.
+func ageOf(o version.Object) version.Stamp {
+	if rec, isRecord := cas.RecordOf(o); isRecord {
+		return version.Stamp(rec.At)
+	}
+	return o.MaxStamp()
+}
+
+// leafPage lists what some leaves of a partition hold: keys with digests, or objects.
+func (r *Replica) leafPage(w *Work) error {
+	if w.Kind == WorkObjects && w.Entries != nil {
+		return r.readNamedObjects(w)
+	}
+	lower, upper := DataRange(w.Part)
+	if len(w.After) > 0 {
+		lower = append(AppendDataKey(nil, w.Part, w.After), 0)
+	}
+	it := r.store.Iter(lower, upper)
+	size := 0
+	for it.Next() {
+		key := it.Key()[DataHeadBytes:]
+		if !w.Leaves[ring.LeafOf(ring.KeyHash(key))] {
+			continue
+		}
+		o, err := version.DecodeObject(it.Value())
+		if err != nil {
+			return errors.Join(err, it.Close())
+		}
+		e := Entry{Part: w.Part, Key: append([]byte(nil), key...), Digest: o.Digest(),
+			Stamp: ageOf(o)}
+		if w.Kind == WorkObjects {
+			e.Object = append([]byte(nil), it.Value()...)
+		}
+		n := len(e.Key) + len(e.Object) + 20
+		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
+			w.Result.More = true
+			break
+		}
+		w.Result.Entries = append(w.Result.Entries, e)
+	}
+	return it.Close()
+}
+
+// readNamedObjects reads the objects that Entries name.
+func (r *Replica) readNamedObjects(w *Work) error {
+	size := 0
+	for _, e := range w.Entries {
+		o, data, err := r.Read(w.Part, e.Key)
+		if err != nil {
+			return err
+		}
+		if data == nil {
+			continue
+		}
+		if size += len(e.Key) + len(data); size > PageBytes && len(w.Result.Entries) > 0 {
+			w.Result.More = true
+			break
+		}
+		w.Result.Entries = append(w.Result.Entries,
+			Entry{Part: w.Part, Key: e.Key, Digest: o.Digest(), Object: data})
+	}
+	return nil
+}
+
+// scan lists the pairs of a partition in [Lower, Upper), tombstones too: they count in a merge. Or
+// it makes the digest of that list.
+func (r *Replica) scan(w *Work) error {
+	lower, upper := DataRange(w.Part)
+	if len(w.Lower) > 0 {
+		lower = AppendDataKey(nil, w.Part, w.Lower)
+	}
+	if len(w.Upper) > 0 {
+		upper = AppendDataKey(nil, w.Part, w.Upper)
+	}
+	it := r.store.Iter(lower, upper)
+	size, count, mem, sum := 0, 0, Arena{}, NewPageDigest()
+	for it.Next() {
+		key, object := it.Key()[DataHeadBytes:], it.Value()
+		n := len(it.Key()) + len(object)
+		if count > 0 && (size+n > PageBytes || count >= w.Limit) {
+			w.Result.More = true
+			break
+		}
+		size += n
+		count++
+		if w.Kind == WorkScanDigest {
+			sum.Add(key, object)
+			continue
+		}
+		w.Result.Entries = append(w.Result.Entries, Entry{
+			Part:   w.Part,
+			Key:    mem.Copy(key),
+			Object: mem.Copy(object),
+		})
+	}
+	if w.Kind == WorkScanDigest {
+		w.Result.Digest = sum.Finish(w.Result.More)
+	}
+	return it.Close()
+}
+
+// PageDigest makes the digest of a page: the xxhash64 of its keys and objects, each pair after
+// their lengths, and of whether there is more. Objects have one encoding, but for values that
+// expire: of these the digest stands for the object.
+type PageDigest struct{ xxhash.Digest }
+
+func NewPageDigest() (s PageDigest) {
+	s.Reset()
+	return s
+}
+
+func (s *PageDigest) Add(key, object []byte) {
+	var digest [8]byte
+	if version.MayExpire(object) {
+		object = binary.LittleEndian.AppendUint64(digest[:0], version.DigestOf(object))
+	}
+	var space [2 * binary.MaxVarintLen64]byte
+	lengths := binary.AppendUvarint(space[:0], uint64(len(key)))
+	s.Write(binary.AppendUvarint(lengths, uint64(len(object))))
+	s.Write(key)
+	s.Write(object)
+}
+
+func (s *PageDigest) Finish(more bool) uint64 {
+	if more {
+		s.Write([]byte{1})
+	}
+	return s.Sum64()
+}

@@ -1,0 +1,100 @@
+package replica
+
+import (
+	"errors"
+
+	"kvd/lsm"
+)
+
+// Store is the ordered map that holds a replica's objects: the storage engine, or a simulated disk
+// in tests. Batches applied before a successful Sync survive a crash. Of later batches, a prefix
+// survives, and each batch is atomic. Implementations must be safe for concurrent use.
+type Store interface {
+	// Get appends the value of key to dst, or fails with lsm.ErrNotFound.
+	Get(dst, key []byte) ([]byte, error)
+	// TryGet is like Get, but returns with done false if it would block on disk I/O.
+	TryGet(dst, key []byte) (value []byte, done bool, err error)
+	// Apply applies b atomically. The writes are visible immediately, but not yet durable.
+	Apply(b *lsm.Batch) error
+	// TryApply is like Apply, but if it would block, it changes nothing and done is false.
+	TryApply(b *lsm.Batch) (done bool, err error)
+	// Sync returns when all earlier writes have the durability d.
+	Sync(d lsm.Durability) error
+	// Iter returns an iterator over a snapshot of [lower, upper).
+	Iter(lower, upper []byte) StoreIter
+}
+
+// StoreIter is a forward iterator. Key and Value are valid until the next call to Next.
+type StoreIter interface {
+	Next() bool
+	Key() []byte
+	Value() []byte
+	// Close releases the iterator and returns the error that ended the iteration, if any.
+	Close() error
+}
+
+// EngineStore implements Store on the storage engine.
+type EngineStore struct{ DB *lsm.DB }
+
+func (s EngineStore) Get(dst, key []byte) ([]byte, error) { return s.DB.GetTo(dst, key) }
+
+func (s EngineStore) TryGet(dst, key []byte) (value []byte, done bool, err error) {
+	return s.DB.TryGet(dst, key)
+}
+
+func (s EngineStore) Apply(b *lsm.Batch) error { return s.DB.Apply(b, lsm.NoSync) }
+
+func (s EngineStore) TryApply(b *lsm.Batch) (bool, error) { return s.DB.TryApply(b) }
+
+// Sync applies an empty batch, which the engine treats as a barrier after all earlier writes.
+// Concurrent callers share one sync of the WAL.
+func (s EngineStore) Sync(d lsm.Durability) error {
+	if d == lsm.NoSync {
+		return nil
+	}
+	return s.DB.Apply(&lsm.Batch{}, d)
+}
+
+// hasRemote reports whether objects may be in an object store or in a backup.
+func (s EngineStore) hasRemote() bool {
+	m := s.DB.Metrics()
+	return m.Tier.Prefix != "" || m.Restore.Tables > 0
+}
+
+func (s EngineStore) Iter(lower, upper []byte) StoreIter {
+	return &engineIter{it: s.DB.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})}
+}
+
+type engineIter struct {
+	it    *lsm.Iter
+	began bool
+}
+
+func (e *engineIter) Next() bool {
+	if !e.began {
+		e.began = true
+		return e.it.First()
+	}
+	return e.it.Next()
+}
+
+func (e *engineIter) Key() []byte { return e.it.Key() }
+
+func (e *engineIter) Value() []byte { return e.it.Value() }
+
+func (e *engineIter) Close() error { return e.it.Close() }
+
+func HasKey(s Store, key []byte) (bool, error) {
+	_, err := s.Get(nil, key)
+	if errors.Is(err, lsm.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+func ApplySynced(s Store, b *lsm.Batch) error {
+	if err := s.Apply(b); err != nil {
+		return err
+	}
+	return s.Sync(lsm.Sync)
+}
