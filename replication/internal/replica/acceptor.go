@@ -13,28 +13,29 @@ import (
 	"kvd/replication/version"
 )
 
-// What a replica does as an owner of the keys in linearizable buckets: see package cas. A record is
-// an object like any other, and what the owner has promised is kept for each partition:
+// This file implements the storage of a Paxos acceptor for linearizable buckets; see package cas. A
+// key's record is stored as an ordinary object. The promise is stored per partition:
 //
-//	'm' 'o' partition u16   disk u64, pledge
+//	'm' 'o' partition u16   disk u64, cas.Pledge
 //
-// Numbers are big endian. Disk is the number of that on which it was promised: one that was put
-// back from a copy has forgotten what it promised later, so it does not vote.
+// Numbers are big endian. disk is the ID of the disk on which the promise was made. A store that
+// was restored from a copy has lost its later promises, so it must not vote.
 var promisePrefix = []byte{MetaPrefix, 'o'}
 
+// PromiseKey returns the storage key of the Paxos promise of a partition.
 func PromiseKey(part ring.Partition) []byte {
 	return binary.BigEndian.AppendUint16(slices.Clone(promisePrefix), uint16(part))
 }
 
-// acceptor is what a replica has in memory of the registers of a partition. pledge is read and
-// changed under the lock of the partition, the rest is for the core.
+// acceptor is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
+// atomic fields mirror it for the event loop, which must not take that lock.
 type acceptor struct {
 	promise  cas.Pledge
-	disk     uint64        // of the pledge
-	promised atomic.Uint64 // the round of the pledge
-	holder   atomic.Uint64 // its holder
+	disk     uint64        // on which the promise was made
+	promised atomic.Uint64 // promise.Promised
+	holder   atomic.Uint64 // promise.Holder
 	synced   atomic.Uint64 // the last round whose promise is known to be durable
-	gen      atomic.Uint64 // that of the pledge
+	gen      atomic.Uint64 // promise.Gen
 	canVote  atomic.Bool
 }
 
@@ -56,7 +57,7 @@ func (o *acceptor) markDurable(round uint64) {
 	}
 }
 
-// loadPromises reads what a life before has promised, which is durable.
+// loadPromises loads the promises of earlier incarnations, which are durable.
 func (r *Replica) loadPromises() error {
 	it := r.store.Iter(promisePrefix, PrefixEnd(promisePrefix))
 	for it.Next() {
@@ -78,7 +79,8 @@ func (r *Replica) loadPromises() error {
 	return it.Close()
 }
 
-// SetDisk is told the number of the disk, before any work.
+// SetDisk sets the disk ID, and disables voting in partitions whose promise was made on another
+// disk. It must be called before any Work.
 func (r *Replica) SetDisk(disk uint64) {
 	r.disk = disk
 	for part := range r.parts {
@@ -94,13 +96,13 @@ func (r *Replica) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
 	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, r.disk)))
 }
 
-// PaxosRequest is what a holder asks this owner, and its answer.
+// PaxosRequest is a partition leader's request to this acceptor, and its response.
 type PaxosRequest struct {
 	Request, Response cas.Message
-	NeedsSync         bool // the answer has to wait until everything before it is durable
+	NeedsSync         bool // the response must wait for a sync of the store
 }
 
-// RecordOf takes the object of a key apart.
+// RecordOf decodes the Paxos record in the object of key.
 func RecordOf(o version.Object, key []byte) (cas.Record, error) {
 	rec, ok := cas.RecordOf(o)
 	if !ok {
@@ -110,8 +112,9 @@ func RecordOf(o version.Object, key []byte) (cas.Record, error) {
 	return rec, nil
 }
 
-// answerLeader answers a holder. What binds is in the store then, and has to be durable before the
-// answer goes out; what a promise says of earlier records only as long as the promise is not.
+// answerLeader handles a request of the partition leader. A promise or an accepted record must be
+// durable before the response is sent. A response that reports earlier records needs a sync only
+// while the promise of its round is not yet durable.
 func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 	p := &r.parts[w.Part]
 	if err := r.lockFor(p, w); err != nil {
@@ -126,7 +129,7 @@ func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 	var have cas.Record
 	if len(w.Key) > 0 {
 		if r.Policy(w.Key) != version.Linearizable {
-			return false, ErrBucketClosed // the question is from before the bucket was changed
+			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
 		if old, _, err = r.readFor(w, w.Key); err == nil {
 			have, err = RecordOf(old, w.Key)
@@ -153,15 +156,16 @@ func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return false, err
 	}
-	p.acceptor.set(pledge) // what may be in the store binds
+	p.acceptor.set(pledge) // a promise that may be in the store is binding
 	isUnsynced := m.Kind == cas.Learn && p.acceptor.synced.Load() < m.Round
 	w.Question.Response = answer
 	w.Question.NeedsSync = isBinding || isUnsynced && answer.Verdict == cas.Done
 	return w.Question.NeedsSync, err
 }
 
-// apply makes changes of objects visible, and with them what the owner has promised: that binds as
-// soon as it may be in the store. The caller holds the lock of the partition.
+// apply applies b, which holds the changes and the promise. The promise is binding as soon as it
+// may be in the store, so it is also adopted after ErrInDoubt. The caller holds the partition's
+// lock.
 func (r *Replica) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pledge) error {
 	p := &r.parts[w.Part]
 	p.stageTreeUpdate(b, w.Part, changes)
@@ -176,7 +180,7 @@ func (r *Replica) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pled
 	return err
 }
 
-// doPaxos does what is about registers, and tells whether it has to be made durable.
+// doPaxos executes the Work of linearizable buckets, and reports whether it needs a sync.
 func (r *Replica) doPaxos(w *Work) (sync bool, err error) {
 	switch w.Kind {
 	case WorkAnswer:

@@ -9,19 +9,19 @@ import (
 	"kvd/replication/version"
 )
 
-// Records of registers do not travel as other objects do: what comes from another owner is no vote,
-// and it may have been deleted and forgotten here meanwhile. So pulls leave them out, and what
-// trees find different is sent with what the sender has forgotten by then.
+// Paxos records are not copied like other objects. A record from another owner is not a vote, and
+// its key may have been deleted and purged here in the meantime. Partition streaming therefore
+// skips them, and anti-entropy sends them together with the sender's purge generation.
 
-// RecordTransfer is about records that go from one owner to another.
+// RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
-	Gen     uint64     // which the asker knows of
-	Promise cas.Pledge // of who had them, read before they were
-	Round   uint64     // complete: which the others have closed
+	Gen     uint64     // purge generation known to the requester
+	Promise cas.Pledge // the sender's, read before the records
+	Round   uint64     // for WorkComplete: the round that the other owners have closed
 }
 
-// recordPage reads a page of the records of a partition, from Lower on. After is where it ends, nil
-// if there is nothing more.
+// recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
+// the start of the next page, if there is one.
 func (r *Replica) recordPage(w *Work) error {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
@@ -43,8 +43,8 @@ func (r *Replica) recordPage(w *Work) error {
 	})
 }
 
-// eachRecord calls fn with the objects of all linearizable buckets in a partition, from a key on,
-// as long as it wants more.
+// eachRecord calls fn for the objects of all linearizable buckets in a partition, starting at the
+// key from, until fn returns false.
 func (r *Replica) eachRecord(part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	rules, goesOn := r.rules.Load(), true
@@ -68,7 +68,8 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 	return nil
 }
 
-// receiveRecords takes in a page of the records of another owner, and what it has promised.
+// receiveRecords applies a page of another owner's records, and its promise, to a recovering
+// acceptor.
 func (r *Replica) receiveRecords(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		o := &r.parts[w.Part].acceptor
@@ -95,10 +96,10 @@ func (r *Replica) receiveRecords(w *Work) error {
 	})
 }
 
-// repairRecords takes in records that repair has brought. If some are refused because the sender
-// has not heard of deletions that were forgotten here, Gen says how many there were. Without
-// records the sender is one that refused some of this owner's, which go out again with what it
-// says.
+// repairRecords applies records received through repair. If it rejects some because the sender's
+// purge generation is behind, it sets Result.Gen to this acceptor's generation. A transfer without
+// records is such a rejection by another owner: this acceptor adopts its generation, with which the
+// records are then sent again.
 func (r *Replica) repairRecords(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		o := &r.parts[w.Part].acceptor
@@ -128,12 +129,12 @@ func (r *Replica) repairRecords(w *Work) error {
 	})
 }
 
-// mergeRecords puts into b those entries that are to take the place of what is here.
+// mergeRecords adds to b the entries for which isTaken reports that they replace the local record.
 func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
 		if r.Policy(e.Key) != version.Linearizable {
-			return nil, ErrBucketClosed // one of both does not know yet that the bucket has changed
+			return nil, ErrBucketClosed // one of the two nodes has an outdated bucket rule
 		}
 		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {
@@ -161,8 +162,9 @@ func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	return changes, nil
 }
 
-// dropRecords forgets all records of a partition: those of a disk that was put back, or of a try to
-// cover that was not completed, may have been deleted and forgotten elsewhere.
+// dropRecords deletes all Paxos records of a partition before its acceptor recovers. Records from a
+// restored disk or from an unfinished recovery may have been deleted and purged on the other
+// owners.
 func (r *Replica) dropRecords(w *Work) error {
 	err := r.eachRecord(w.Part, nil, func(key, _ []byte) (bool, error) {
 		w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
@@ -176,7 +178,7 @@ func (r *Replica) dropRecords(w *Work) error {
 		if pledge.Whole {
 			return ErrStale
 		}
-		r.putPromise(b, w.Part, &pledge) // it may be in the store that this owner votes
+		r.putPromise(b, w.Part, &pledge) // the stored promise may still allow voting
 		var changes []change
 		for _, e := range entries {
 			old, _, err := r.Read(w.Part, e.Key)
@@ -192,7 +194,8 @@ func (r *Replica) dropRecords(w *Work) error {
 	})
 }
 
-// completeRecovery has this owner vote, with all that others had when they closed a round.
+// completeRecovery stores that the acceptor may vote again. It has received everything that the
+// other owners had when they closed w.Copies.Round.
 func (r *Replica) completeRecovery(w *Work) error {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
@@ -207,10 +210,10 @@ func (r *Replica) completeRecovery(w *Work) error {
 	if err := r.store.Apply(&b); err != nil {
 		return err
 	}
-	return nil // it does not vote before that is durable: see votes
+	return nil // EnableVoting follows once this is durable
 }
 
-// EnableVoting has this owner vote from now on.
+// EnableVoting lets the acceptor vote, after w, a WorkComplete, has become durable.
 func (r *Replica) EnableVoting(w *Work) {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
@@ -220,8 +223,8 @@ func (r *Replica) EnableVoting(w *Work) {
 	p.acceptor.set(pledge)
 }
 
-// startVoting has this owner vote for partitions that were given to it: it has never voted there
-// for their present owners.
+// startVoting enables voting in partitions that were newly assigned to this node. They need no
+// recovery, because the node has never voted with their current owners.
 func (r *Replica) startVoting(parts []ring.Partition) error {
 	for _, part := range parts {
 		if err := r.startVotingIn(part); err != nil {

@@ -7,14 +7,16 @@ import (
 	"kvd/lsm"
 )
 
-// unsyncedKeys are the keys of batches that are visible and not durable yet.
+// unsyncedKeys tracks the keys of multi-key batches that are visible but not yet durable. Their
+// objects must not be sent to other nodes: if this node then lost power, only a part of the batch
+// would survive.
 type unsyncedKeys struct {
-	batches atomic.Int64 // batches
+	batches atomic.Int64
 	mu      sync.Mutex
 	keys    map[string]int
 }
 
-// add notes the keys of a batch, n being 1, or forgets them, n being -1.
+// add registers the keys of a batch if n is 1, and removes them if n is -1.
 func (u *unsyncedKeys) add(w *Work, n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -30,7 +32,7 @@ func (u *unsyncedKeys) add(w *Work, n int) {
 	u.batches.Add(int64(n))
 }
 
-// has reports whether a key is among them; nil is any.
+// has reports whether key is registered. A nil key matches any registered key.
 func (u *unsyncedKeys) has(key []byte) bool {
 	if u.batches.Load() == 0 || key == nil {
 		return u.batches.Load() > 0
@@ -40,15 +42,14 @@ func (u *unsyncedKeys) has(key []byte) bool {
 	return u.keys[string(key)] > 0
 }
 
-// deferIfUnsynced reports whether what w has read, or written beside it, is of a batch that may not
-// be durable yet, and goes to other nodes. Then w has to be synced, and the core is told of it
-// afterwards.
+// deferIfUnsynced reports whether the result of w goes to other nodes and may contain an object of
+// a batch that is not yet durable. If so, it marks w as awaiting a sync.
 func (r *Replica) deferIfUnsynced(w *Work) bool {
 	key := w.Key
 	switch w.Kind {
 	case WorkRead:
 	case WorkUpdate:
-		if w.Blind { // it has replaced all that was there
+		if w.Blind { // the result contains no earlier value
 			return false
 		}
 	case WorkHintScan, WorkObjects, WorkLacking:

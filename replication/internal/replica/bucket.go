@@ -10,7 +10,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// Policy says what becomes of the writes of a key.
+// Policy returns the conflict resolution policy of the key's bucket.
 func (r *Replica) Policy(key []byte) version.Policy {
 	if p, ok := r.rules.Load().Of(key); ok {
 		return p
@@ -18,16 +18,16 @@ func (r *Replica) Policy(key []byte) version.Policy {
 	return r.defaultPolicy(key)
 }
 
-// ErrBucketClosed refuses to write into a bucket that is on its way to another policy. Nothing has
-// changed, and it takes a moment.
+// ErrBucketClosed rejects a write to a bucket whose policy is being changed. The write has no
+// effect, and can be retried shortly.
 var ErrBucketClosed = fmt.Errorf(
 	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// countBucket counts what there is of a bucket.
+// countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost.
 func (r *Replica) countBucket(w *Work) error {
 	for part := range r.parts {
-		// What has begun before the bucket was closed is in the store then.
+		// Wait for writes that began before the bucket was closed.
 		r.parts[part].waitForWriters()
 	}
 	h := &w.Result.Holding
@@ -56,11 +56,12 @@ func (r *Replica) countBucket(w *Work) error {
 	return nil
 }
 
-// maxExampleKeyBytes bounds the key that is named as an example.
+// maxExampleKeyBytes limits the length of the key that countBucket reports as an example.
 const maxExampleKeyBytes = 64
 
-// eachInBucket calls fn with all objects of a bucket in a partition, from a key on, until it wants
-// no more. Those of the bucket without a name lie between the others, which are skipped.
+// eachInBucket calls fn for the objects of a bucket in one partition, starting at the key from,
+// until fn returns false. The keys of the unnamed bucket are interleaved with the named buckets,
+// which the iteration seeks past.
 func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	lower, upper := DataRange(part)
@@ -91,8 +92,9 @@ func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
 	return nil
 }
 
-// CheckLinearizableBuckets refuses a store that has something else than records in a linearizable
-// bucket: a node with a list may have had other rules before its cluster is founded.
+// CheckLinearizableBuckets returns an error if a linearizable bucket contains an object that is not
+// a Paxos record. A node that starts from a member list may have run with other rules before its
+// cluster was bootstrapped.
 func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 	r := Replica{store: store}
 	for _, name := range rules.Buckets() {

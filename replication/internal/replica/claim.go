@@ -21,12 +21,12 @@ func (e *IdentityError) Error() string {
 
 var (
 	IdentityKey    = []byte{MetaPrefix, 'i', 'd'}
-	PlacementKey   = []byte{MetaPrefix, 'p'} // the digest, big endian, and the words for it
+	PlacementKey   = []byte{MetaPrefix, 'p'} // big-endian digest, then a description
 	IncarnationKey = []byte{MetaPrefix, 'n'}
 )
 
-// ClaimStore makes sure that the store is this node's and returns the incarnation it had last: 0
-// for a store that has none, which is a first start or a disk that was lost.
+// ClaimStore verifies that the store belongs to self, or claims it if it has no data. It returns
+// the last stored incarnation, or 0 after a first start or the loss of a disk.
 func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 	have, err := s.Get(nil, IdentityKey)
 	switch {
@@ -60,9 +60,9 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 	return binary.BigEndian.Uint32(text), nil
 }
 
-// HasIndexOnly reports whether there is nothing but what deleted values have left: in the index of
-// those that were to end, which a node of a cluster removes when its time has come, and the round
-// of the last versions.
+// HasIndexOnly reports whether the store contains only what deleted values of a standalone node
+// leave behind: expiry index entries, which a cluster member removes when they are due, and
+// RoundKey.
 func HasIndexOnly(s Store) (bool, error) {
 	it := s.Iter(nil, nil)
 	ok := it.Next()
@@ -73,9 +73,9 @@ func HasIndexOnly(s Store) (bool, error) {
 	return !ok, it.Close()
 }
 
-// ClaimPlacement makes sure that the store was filled by a cluster of this placement. Another one
-// has other owners for a part of the keys, who would answer that there are none. A store of before
-// this was kept takes the placement that it is given. The caller syncs.
+// ClaimPlacement verifies that the store was written under placement p. Under another placement
+// some keys would have other owners, which would report them as missing. A store without a recorded
+// placement accepts p. The caller must sync the store.
 func ClaimPlacement(s Store, p *ring.Placement) error {
 	digest := binary.BigEndian.AppendUint64(nil, p.Digest())
 	have, err := s.Get(nil, PlacementKey)
@@ -93,11 +93,12 @@ func ClaimPlacement(s Store, p *ring.Placement) error {
 	return nil
 }
 
-// noPlacement is the digest of no list.
+// noPlacement is a digest that matches no member list.
 var noPlacement = make([]byte, 8)
 
-// InvalidatePlacement has versions that know of lists only refuse the store, once the members have
-// changed: to them its partitions would have the owners of before. It is enough to say that once.
+// InvalidatePlacement makes versions that support only fixed member lists reject the store. It is
+// needed once the members have changed, because those versions would assume the original owners of
+// each partition. It is idempotent.
 func InvalidatePlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
 	if err == nil && bytes.HasPrefix(have, noPlacement) ||

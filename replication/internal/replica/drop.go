@@ -10,13 +10,14 @@ import (
 )
 
 const (
-	// maxDroppedKeys and maxDroppedReadBytes bound what is looked at in one piece of work.
+	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkLeave reads.
 	maxDroppedKeys      = 1024
 	maxDroppedReadBytes = 8 << 20
 )
 
-// dropPartitionPage drops a page of a partition that this node has left. Lower is the key of the
-// store that it begins with, After that of the next one.
+// dropPartitionPage deletes a page of a partition that has moved away, except for objects with
+// pending hints. w.Lower is the storage key at which the page starts, and w.After is set to the
+// start of the next page.
 func (r *Replica) dropPartitionPage(w *Work) error {
 	if isDone, err := r.dropWholePartition(w); isDone || err != nil {
 		return err
@@ -26,13 +27,13 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 	}
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		if w.Stamp != r.placement.Load().Stamp(w.Part) {
-			return ErrStale // this node may be to hold it again: it keeps what it has
+			return ErrStale // the node may be an owner again, so it keeps the data
 		}
 		p := &r.parts[w.Part]
-		if p.dropped != w.Stamp || p.merkle.persisted { // it is made anew after a turn that failed
+		if p.dropped != w.Stamp || p.merkle.persisted { // rebuilt after a failed chunk
 			r.deleteStoredTree(b, w.Part)
 		}
-		p.dropped = w.Stamp // from now on objects go with the last hint for them: see keeps
+		p.dropped = w.Stamp // objects now go with their last hint; see retains
 		for _, e := range entries {
 			if e.Key[0] == DataPrefix {
 				isOwed, err := r.hasOtherHint(w.Part, e.Key[DataHeadBytes:], r.self.Number())
@@ -51,14 +52,14 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 	})
 }
 
-// dropWholePartition drops all that there is of a partition, without a look at it. IsDone is false
-// if some of it is owed to others.
+// dropWholePartition deletes a partition with range tombstones, without reading its objects. If the
+// partition has pending hints, it does nothing and isDone is false.
 func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	p := &r.parts[w.Part]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if w.Stamp != r.placement.Load().Stamp(w.Part) {
-		return false, ErrStale // this node may be to hold it again: it keeps what it has
+		return false, ErrStale // the node may be an owner again, so it keeps the data
 	}
 	if owes, err := r.hasHintsLocked(w.Part); owes || err != nil {
 		return false, err
@@ -80,7 +81,8 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	return true, r.applyAndDiscardTree(p, &b)
 }
 
-// applyAndDiscardTree applies a batch that drops objects of a partition together with its tree.
+// applyAndDiscardTree applies a batch that deletes objects of a partition, and discards the
+// partition's Merkle tree.
 func (r *Replica) applyAndDiscardTree(p *partition, b *lsm.Batch) error {
 	err := r.store.Apply(b)
 	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
@@ -102,8 +104,8 @@ func (r *Replica) loadDropped() error {
 	return it.Close()
 }
 
-// listKeysToDrop lists keys of the store that are about a partition: its objects, then its deleted
-// keys.
+// listKeysToDrop appends a page of a partition's storage keys to w.Entries: first its objects, then
+// its tombstone index.
 func (r *Replica) listKeysToDrop(w *Work) error {
 	read := 0
 	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
@@ -128,13 +130,14 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 	return nil
 }
 
-// A partition that was dropped has a key that says under which stamp, big endian. This node may
-// stand in for its owners, then or later: without the key the last hint would leave its object
-// behind after a stop. Partition 27, epoch 22:
+// A deleted partition has a record of the partition epoch in which it was deleted, big endian. The
+// node may act as a fallback replica for it, then or later. Without the record, delivering the last
+// hint of a key after a restart would leave the object behind. For partition 27 and epoch 22:
 //
 //	6d 64 00 1b | 00 00 00 00 00 00 00 16
 var droppedPrefix = []byte{MetaPrefix, 'd'}
 
+// DroppedKey returns the storage key that records the deletion of a partition.
 func DroppedKey(part ring.Partition) []byte {
 	return binary.BigEndian.AppendUint16(bytes.Clone(droppedPrefix), uint16(part))
 }

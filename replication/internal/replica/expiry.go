@@ -11,19 +11,19 @@ import (
 	"kvd/replication/version"
 )
 
-// What has expired is invisible at once, because whoever coordinates a read looks at his clock.
-// Its bytes are given back a little later, when the clocks of all members have passed that moment
-// (clocks.go): each replica empties what it has. An object of which nothing else is left is deleted
-// then, and forgotten as all deleted objects are (collect.go).
+// An expired value is invisible immediately, because the coordinator of a read checks its own
+// clock. Each replica purges the value's bytes later, once the clocks of all members have passed
+// the expiry time. An object without any remaining value is then a tombstone, and is
+// garbage-collected like any other.
 //
-// Replicas find what has expired in an index by minute. An object has one entry in it, for the
-// first of its values that ends; it is written and removed in one batch with the object. So what
-// does not expire, or not yet, costs nothing.
+// Replicas find expired values through an index by minute. An object has one entry, for the first
+// of its values to expire, which is written and removed in the same batch as the object. Values
+// that never expire, or have not expired yet, therefore cost the sweep nothing.
 //
 //	'x' minute u32, partition u16, key   nothing
 //
-// Numbers are big endian. The minute counts from 1970 and is the first that begins when the value
-// has ended. Key "k" of partition 5, which ends one second after 1970 began:
+// Numbers are big endian. The minute is the expiry time in Unix minutes, rounded up. For example,
+// key "k" of partition 5, which expires at Unix time 1 s:
 //
 //	78 00000001 0005 6b
 const (
@@ -31,10 +31,10 @@ const (
 	ExpiryHeadBytes = 7
 	MinuteMillis    = 60_000
 
-	maxCursorEntries, maxCursorBytes = 128 << 10, 4 << 20 // of the index at once
+	maxCursorEntries, maxCursorBytes = 128 << 10, 4 << 20 // per read of the index
 )
 
-// ExpiryMinute is where the index has a moment; 0 for never.
+// ExpiryMinute returns the index minute of an expiry time in Unix milliseconds, or 0 for never.
 func ExpiryMinute(millis uint64) uint32 {
 	if millis == 0 {
 		return 0
@@ -42,6 +42,7 @@ func ExpiryMinute(millis uint64) uint32 {
 	return uint32((millis-1)/MinuteMillis + 1)
 }
 
+// ExpiryKey returns the storage key of an entry in the expiry index.
 func ExpiryKey(minute uint32, part ring.Partition, key []byte) []byte {
 	k := append(make([]byte, 0, ExpiryHeadBytes+len(key)), ExpiryPrefix)
 	k = binary.BigEndian.AppendUint32(k, minute)
@@ -49,7 +50,7 @@ func ExpiryKey(minute uint32, part ring.Partition, key []byte) []byte {
 	return append(k, key...)
 }
 
-// indexExpiry puts into b what a change of an object means for the index.
+// indexExpiry adds to b the change of the expiry index that follows from replacing old with next.
 func indexExpiry(b *lsm.Batch, part ring.Partition, key []byte, old, next *version.Object) {
 	was, is := ExpiryMinute(old.NextExpiry()), ExpiryMinute(next.NextExpiry())
 	if was == is {
@@ -63,24 +64,27 @@ func indexExpiry(b *lsm.Batch, part ring.Partition, key []byte, old, next *versi
 	}
 }
 
-// ExpiryCursor is what has ended by a time of day, and what of it is in hand. Much of the index is
-// read at once: for each look the engine sorts its memtable, and for many it keeps that in order,
-// which all writes pay for.
+// ExpiryCursor walks the expiry index up to a wall clock time. It reads many entries at once,
+// because each iterator makes the engine sort its memtable, and frequent iterators make it keep the
+// memtable sorted, which slows down all writes.
 type ExpiryCursor struct {
-	Until           int64    // ms since 1970
-	entries         [][]byte // of the index
-	next            []byte   // where the index goes on; nil: nowhere
-	byKey           bool     // the objects are in the order of their keys, not of partitions
-	tierUnreachable bool     // an object store is: it was asked, and is not again
+	Until           int64    // Unix milliseconds
+	entries         [][]byte // index keys that were read but not yet returned
+	next            []byte   // start of the next read; nil at the end
+	byKey           bool     // objects are stored in key order (standalone)
+	tierUnreachable bool     // a read from the object store has failed; do not retry
 }
 
+// NewExpiryCursor returns a cursor over the values that have expired by until, in Unix
+// milliseconds. byKey is true for a standalone node, which stores objects in key order.
 func NewExpiryCursor(until int64, byKey bool) *ExpiryCursor {
 	return &ExpiryCursor{Until: until, next: []byte{ExpiryPrefix}, byKey: byKey}
 }
 
+// IsDone reports whether the cursor has returned all entries.
 func (d *ExpiryCursor) IsDone() bool { return len(d.entries) == 0 && d.next == nil }
 
-// NextEntries returns the next entries, at most so many, in the order of their objects.
+// NextEntries returns up to most index keys, in the storage order of their objects.
 func (d *ExpiryCursor) NextEntries(store Store, most int) ([][]byte, error) {
 	if len(d.entries) == 0 && d.next != nil {
 		if err := d.read(store); err != nil {
@@ -109,13 +113,13 @@ func (d *ExpiryCursor) read(store Store) error {
 		}
 	}
 	err := it.Close()
-	if n := len(entries); err != nil && n > 0 { // first what comes before the damage
+	if n := len(entries); err != nil && n > 0 { // return what precedes the corruption first
 		next, err = append(bytes.Clone(entries[n-1]), 0), nil
 	}
 	if err != nil {
 		return err
 	}
-	if d.byKey { // else a block of a table is read for each object
+	if d.byKey { // avoids one block read per object
 		slices.SortFunc(entries, func(a, b []byte) int {
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
@@ -124,8 +128,9 @@ func (d *ExpiryCursor) read(store Store) error {
 	return nil
 }
 
-// Prefetch has an object at hand, and reports false if it is in an object store that is away. Then
-// the next walk comes to it: others do not wait for that.
+// Prefetch loads the object with the storage key name into the cache. It returns false if the
+// object is in an unreachable object store. The caller then leaves it for the next sweep, so that
+// it does not delay other objects.
 func (d *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 	isHere := false
 	if engine, ok := store.(EngineStore); ok {
@@ -141,7 +146,7 @@ func (d *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 	return isHere
 }
 
-// purgeExpired takes away the bytes of some values that are due.
+// purgeExpired purges the expired values of up to w.Limit index entries.
 func (r *Replica) purgeExpired(w *Work) error {
 	entries, err := w.Due.NextEntries(r.store, w.Limit)
 	for err == nil && len(entries) > 0 {
@@ -155,12 +160,12 @@ func (r *Replica) purgeExpired(w *Work) error {
 	return err
 }
 
-// purgeExpiredChunk empties objects of one partition, which the index has under one minute. The
-// digests of the objects, and so the trees, stay what they are.
+// purgeExpiredChunk purges the expired values of index entries that share a minute and a partition.
+// This changes neither the digests of the objects nor the Merkle tree.
 func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 	head := entries[0][:ExpiryHeadBytes]
 	minute, part := binary.BigEndian.Uint32(head[1:]), DecodePartition(head[ExpiryHeadBytes-2:])
-	if r.hasRemote { // what cannot be had stays in the index
+	if r.hasRemote { // unreachable objects stay in the index
 		entries = slices.DeleteFunc(entries, func(e []byte) bool {
 			return !w.Due.Prefetch(r.store, DataKey(part, e[ExpiryHeadBytes:]))
 		})
@@ -178,14 +183,14 @@ func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		data, err = r.store.Get(data[:0], name)
 		old, _, err := decodeStored(data, err, part, e.Key)
 		if err != nil {
-			continue // damage keeps no other value
+			continue // a corrupt object must not block the others
 		}
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
 		if isIndexed && r.Policy(e.Key) == version.Linearizable {
-			w.Result.Ended = append(w.Result.Ended, e) // its owners vote on that
+			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
 			continue
 		}
-		if !isIndexed { // it was written again, or dropped
+		if !isIndexed { // the key was overwritten or deleted
 			b.Delete(indexed)
 			continue
 		}

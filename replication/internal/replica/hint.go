@@ -12,9 +12,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// A hint says that a node is owed what an object holds. It names the key only: the object is beside
-// it, the replica's own or one kept for the node, and what is handed over is the object as it is
-// then. A key that was written a thousand times while a node was away travels once.
+// A hint records that a target node has missed a write. It contains only the key. The object is
+// stored under its normal key, whether this node is an owner or a fallback replica, and hinted
+// handoff sends the current object. A key that was written many times during an outage is therefore
+// sent once.
 
 // HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
 // drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the
@@ -25,14 +26,14 @@ const HintsMax = 4 << 20
 // node, or that is itself no longer meant to store data.
 var ErrHintsFull = errors.New("too many pending hints for one node")
 
-// HintCounts are the numbers of hints in the store by the node they are for.
+// HintCounts holds the number of pending hints for each target node. It is safe for concurrent use.
 type HintCounts struct {
 	total atomic.Int64
 	mu    sync.Mutex
-	count map[uint32]int // above 0
-	// nodes that are owed something since whoever hands it over last looked
+	count map[uint32]int // by node number; no zero entries
+	// newTargets holds the nodes whose count has risen from zero since the last TakeNewTargets.
 	newTargets    []uint32
-	hasNewTargets atomic.Bool // there are any
+	hasNewTargets atomic.Bool // newTargets is not empty
 	dropped       atomic.Uint64
 }
 
@@ -79,7 +80,7 @@ func (h *HintCounts) Of(node uint32) int {
 	return h.count[node]
 }
 
-// Targets returns those that are owed something.
+// Targets returns the numbers of the nodes with pending hints, sorted.
 func (h *HintCounts) Targets() []uint32 {
 	if h.total.Load() == 0 {
 		return nil
@@ -89,7 +90,7 @@ func (h *HintCounts) Targets() []uint32 {
 	return slices.Sorted(maps.Keys(h.count))
 }
 
-// TakeNewTargets returns the nodes that are owed something since the last call.
+// TakeNewTargets returns the nodes whose count has risen from zero since the previous call.
 func (h *HintCounts) TakeNewTargets() []uint32 {
 	if !h.hasNewTargets.Load() {
 		return nil
@@ -102,13 +103,14 @@ func (h *HintCounts) TakeNewTargets() []uint32 {
 	return began
 }
 
-// addHints puts the hints of w that are not in the store yet into b and returns their nodes.
+// addHints adds the hints of w that are not yet stored to b. It returns the target of each added
+// hint.
 func (r *Replica) addHints(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
 	if len(w.Targets) == 0 {
 		return nil, nil
 	}
 	if r.isLeaving() && !r.placement.Load().Writes(r.self, w.Part) {
-		return nil, ErrHintsFull // whoever asked has not heard of it
+		return nil, ErrHintsFull // the sender does not know yet that this node is leaving
 	}
 	owed := r.currentHintTargets(w)
 	for i := 0; i < w.NumKeys() && err == nil; i++ {
@@ -117,7 +119,7 @@ func (r *Replica) addHints(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
 	return fresh, err
 }
 
-// addHintsOf adds those for one key, and appends their nodes to fresh.
+// addHintsOf adds the hints for one key to b, and appends their targets to fresh.
 func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed,
 	fresh []uint32) ([]uint32, error) {
 	for _, node := range owed {
@@ -142,13 +144,13 @@ func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed
 	return fresh, nil
 }
 
-// isLeaving reports whether this node is to hold nothing any more.
+// isLeaving reports whether this node is a member that must no longer store data.
 func (r *Replica) isLeaving() bool {
 	m, isMember := r.placement.Load().Member(r.self)
 	return isMember && m.State != ring.Full && m.State != ring.Joining
 }
 
-// currentHintTargets returns the nodes that w is to leave hints for, by the present owners.
+// currentHintTargets maps w.Targets to the nodes that need a hint under the current placement.
 func (r *Replica) currentHintTargets(w *Work) (all []uint32) {
 	for _, target := range w.Targets {
 		for _, node := range r.hintTargets(w.Part, target) {
@@ -167,7 +169,7 @@ func (r *Replica) storeHints(w *Work) error {
 	return r.writeOnce(p, w, nil)
 }
 
-// hintPage lists what a node is owed, with the objects as they are now.
+// hintPage reads a page of the hints for w.Target, with their current objects.
 func (r *Replica) hintPage(w *Work) error {
 	prefix := binary.BigEndian.AppendUint32([]byte{HintPrefix}, w.Target)
 	lower := prefix
@@ -187,7 +189,7 @@ func (r *Replica) hintPage(w *Work) error {
 		key := append([]byte(nil), k[hintHeadBytes:]...)
 		o, data, err := r.Read(part, key)
 		if err != nil {
-			// Damage keeps nobody else's object from being handed over.
+			// A corrupt object must not block the handoff of other objects.
 			w.Result.Entries = append(w.Result.Entries, Entry{Part: part, Key: key, Corrupt: true})
 			continue
 		}
@@ -198,8 +200,8 @@ func (r *Replica) hintPage(w *Work) error {
 	return it.Close()
 }
 
-// hintDone forgets a hint whose object was handed over, unless the object has changed since, and
-// with the last hint for a key the object that this node kept for others only.
+// hintDone deletes a delivered hint, unless the object has changed since it was sent. A fallback
+// replica deletes the object together with its last hint.
 func (r *Replica) hintDone(w *Work) error {
 	if err := r.prefetchRemote(w.Part, w.Key); err != nil {
 		return err
@@ -232,7 +234,7 @@ func (r *Replica) hintDone(w *Work) error {
 		if !more {
 			b.Delete(AppendDataKey(nil, w.Part, w.Key))
 			p.handedOffIn = r.incarnation.Load()
-			dropped = []change{{key: w.Key, old: o}} // there is a tree if the node was an owner
+			dropped = []change{{key: w.Key, old: o}} // a previous owner has a Merkle tree
 			p.stageTreeUpdate(&b, w.Part, dropped)
 		}
 	}
@@ -247,8 +249,9 @@ func (r *Replica) hintDone(w *Work) error {
 	return err
 }
 
-// retains reports whether this node has a partition for itself: as one that is to hold its writes,
-// or one that was and has not dropped it yet. The caller holds the lock of the partition.
+// retains reports whether this node keeps a partition's objects even if they have no hints: it
+// receives the partition's writes, or is a previous owner that has not deleted it yet. The caller
+// holds the partition's lock.
 func (r *Replica) retains(part ring.Partition) bool {
 	place := r.placement.Load()
 	move := place.Move(part)
@@ -256,7 +259,7 @@ func (r *Replica) retains(part ring.Partition) bool {
 		r.parts[part].dropped != move.Since
 }
 
-// hasOtherHint reports whether a node other than the given one is owed the key too.
+// hasOtherHint reports whether the key has a hint for a target other than node.
 func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bool, error) {
 	for _, n := range r.hints.Targets() {
 		if n == node {
@@ -273,7 +276,7 @@ func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bo
 	return false, nil
 }
 
-// hasHintsLocked reports whether there is a hint for anybody about the partition.
+// hasHintsLocked reports whether the partition has any pending hint.
 func (r *Replica) hasHintsLocked(part ring.Partition) (bool, error) {
 	for _, n := range r.hints.Targets() {
 		lower := AppendHintKey(nil, n, part, nil)

@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// retargetHints replaces the hints of some partitions that are for nodes which are to hold them no
-// more, a few at a time.
+// retargetHints retargets the hints of the partitions in w.Entries whose target is no longer a
+// replica. It holds a partition's lock for only a few hints at a time.
 func (r *Replica) retargetHints(w *Work) (err error) {
 	for _, e := range w.Entries {
 		for _, node := range r.hints.Targets() {
@@ -24,8 +24,8 @@ func (r *Replica) retargetHints(w *Work) (err error) {
 	return nil
 }
 
-// retargetChunk replaces the first hints from one on. It returns the one after them, nil if there
-// is none.
+// retargetChunk retargets up to lockedObjects hints for node, starting at the storage key from. It
+// returns the key of the next hint, or nil if there is none.
 func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
 	err error) {
 	p := &r.parts[part]
@@ -70,8 +70,10 @@ func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (
 	return next, err
 }
 
-// hintTargets returns the nodes that are owed what was kept for a node: that node itself while it
-// is to hold the partition, else all others who are.
+// hintTargets returns the nodes that must receive a write that was meant for node: node itself if
+// it still receives the partition's writes, and otherwise all other nodes that do. A hint does not
+// record which node replaced its target, and delivering it only to an owner that already has the
+// write would lose a replica.
 func (r *Replica) hintTargets(part ring.Partition, node uint32) (all []uint32) {
 	for _, id := range r.placement.Load().Writers(part) {
 		switch {

@@ -10,24 +10,26 @@ import (
 	"kvd/replication/version"
 )
 
-// Both are in a store that was empty, also after a restart: freshKey until its node knows which of
-// its lives it is in, catchingUpKey until it has what others have.
+// These markers are set in a store that starts empty, and survive restarts. freshKey remains until
+// the node has confirmed its incarnation with its peers. catchingUpKey remains until it has
+// received the data that it may have lost.
 var (
 	freshKey      = []byte{MetaPrefix, 'f'}
 	catchingUpKey = []byte{MetaPrefix, 'b'}
 )
 
-// Startup is what a node knows of its life when that begins.
+// Startup is what a node knows about its store when an incarnation begins.
 type Startup struct {
 	Incarnation uint32
-	Fresh       bool         // another life may have had it: no dot before others were asked
-	Empty       bool         // there is nothing in the store
-	CatchingUp  bool         // what a life before has stored may be missing
-	treeState   treeState    // of the trees
-	Trees       []StoredTree // of the life before
+	Fresh       bool // Incarnation may be a repeat; ask peers before writing
+	Empty       bool // the store has no data
+	CatchingUp  bool // data of an earlier incarnation may be missing
+	treeState   treeState
+	Trees       []StoredTree // of the previous incarnation
 }
 
-// BeginIncarnation makes the incarnation of a new life durable. database is the id of the store.
+// BeginIncarnation chooses the incarnation that follows last, makes it durable, and loads the
+// persisted Merkle trees. database is the ID of the store.
 func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (l Startup,
 	err error) {
 	if err := recoverReserved(s); err != nil {
@@ -60,8 +62,8 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	return l, ApplySynced(s, &b)
 }
 
-// confirmIncarnation makes n durable as the incarnation of this life, which is none of a life
-// before.
+// confirmIncarnation durably raises the incarnation to n, which no earlier run has used, and
+// deletes freshKey.
 func (r *Replica) confirmIncarnation(n uint32) error {
 	if err := r.raiseIncarnation(n); err != nil {
 		return err
@@ -71,7 +73,8 @@ func (r *Replica) confirmIncarnation(n uint32) error {
 	return ApplySynced(r.store, &b)
 }
 
-// raiseIncarnation makes a greater incarnation durable and takes it.
+// raiseIncarnation makes n durable and then adopts it as the incarnation, if n is greater than the
+// current one.
 func (r *Replica) raiseIncarnation(n uint32) error {
 	r.incarnationMu.Lock()
 	defer r.incarnationMu.Unlock()
@@ -88,23 +91,25 @@ func (r *Replica) raiseIncarnation(n uint32) error {
 	return nil
 }
 
-// caughtUp forgets that the store was empty. It becomes durable behind what has come since.
+// caughtUp deletes the catch-up marker. It needs no sync: the deletion cannot become durable before
+// the data that preceded it.
 func (r *Replica) caughtUp() error {
 	var b lsm.Batch
 	b.Delete(catchingUpKey)
 	return r.store.Apply(&b)
 }
 
-// peerIncarnations are the last lives of other nodes of which anything is stored here. A node that
-// has lost its disk asks for them, and who answers may have been started since: so the first object
-// with a dot of a life goes into the store in one batch with a record of that life.
+// peerIncarnations holds the latest incarnation of each other node that has a dot in this store. A
+// node that has lost its disk asks its peers for that number, and a peer may have restarted in the
+// meantime. The first object with a dot of an incarnation is therefore stored in the same batch as
+// a record of that incarnation.
 type peerIncarnations struct {
-	known atomic.Pointer[map[uint32]uint32] // incarnation by number; replaced, never changed
-	mu    sync.Mutex                        // held while it is
+	known atomic.Pointer[map[uint32]uint32] // by node number; copy-on-write
+	mu    sync.Mutex                        // serializes replacements of known
 }
 
-// peerIncarnationPrefix begins the records: node u32, incarnation u32, no value. One for each life,
-// so that it does not matter in which order two are written.
+// peerIncarnationPrefix is followed by node u32 and incarnation u32, and has no value. Each
+// incarnation has its own key, so that the order of concurrent writes does not matter.
 var peerIncarnationPrefix = []byte{MetaPrefix, 'l'}
 
 func (l *peerIncarnations) load(s Store) error {
@@ -120,11 +125,11 @@ func (l *peerIncarnations) load(s Store) error {
 	return it.Close()
 }
 
-// of is the last life of a node that is known, 0 for none.
+// of returns the latest known incarnation of a node, or 0.
 func (l *peerIncarnations) of(node uint32) uint32 { return (*l.known.Load())[node] }
 
-// addIncarnations puts records of the lives in a clock that are not in the store yet into b and
-// returns them. They are known when b has been applied.
+// addIncarnations adds a record to b for each incarnation in c that is not yet known. The caller
+// passes the result to peerIncarnations.learn after b has been applied.
 func (r *Replica) addIncarnations(b *lsm.Batch, c version.Clock) (news []version.Actor) {
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
@@ -151,8 +156,8 @@ func (l *peerIncarnations) learn(news []version.Actor) {
 	l.known.Store(&all)
 }
 
-// nextIncarnation is the one after last, and never one that a life before may have had whose disk
-// is gone: the time of day makes up for what was forgotten.
+// nextIncarnation returns the successor of last, but at least the wall clock in seconds. The clock
+// keeps a node that has lost its disk from repeating an earlier incarnation.
 func nextIncarnation(last uint32, wallMillis int64) uint32 {
 	seconds := uint32(max(wallMillis/1000, 1))
 	return max(last+1, seconds)

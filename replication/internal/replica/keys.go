@@ -10,29 +10,30 @@ import (
 	"kvd/replication/wire"
 )
 
-// The keys of a Store. All numbers are big endian, so that what belongs together is one range:
+// The keys of a Store. All numbers are big endian, so that related keys form one range:
 //
-//	'd' partition u16, key          an object: the replica's own, or one it keeps for another node
-//	'h' node u32, partition u16, key   a hint: the node is owed this object; no value
-//	't' partition u16, key          a deleted key, for who collects its tombstone: tombstone.go
-//	's' partition u16, leaf u8      a leaf of a tree: trees.go
-//	'x' minute u32, partition u16, key   an object with a value that expires: expiry.go
-//	'a' key                         an object of a node by itself: pairs.go
-//	'm' name                        what the node remembers of itself, and of the lives of others:
-//	    'i' 'd'                         its id
-//	    'c'                             how far it has grown into a cluster: grow.go
-//	    'n'                             its incarnation
-//	    'p'                             the placement, as long as it is that of a list
-//	    'f' 'b'                         that it was empty: life.go
-//	    'l' ...                         lives: life.go
-//	    's'                             which trees count: trees.go
-//	    'r'                             its votes: votes.go
-//	    'v'                             the topology, the last value of the register: votes.go
-//	    'g'                             the line that it is pledged to: line.go
-//	    'd' partition u16               one that was dropped but for what is owed: leave.go
-//	    'o' partition u16               what it promises as an owner: caswork.go
+//	'd' partition u16, key               an object, owned or held as a fallback replica
+//	'h' node u32, partition u16, key     a hint for the node, without a value: hint.go
+//	't' partition u16, key               the tombstone index: tombstone.go
+//	's' partition u16, leaf u8           a Merkle leaf: merklestore.go
+//	'x' minute u32, partition u16, key   the expiry index: expiry.go
+//	'a' key                              an object of a standalone node: package standalone
+//	'm' name                             metadata:
+//	    'i' 'd'             the node ID
+//	    'a'                 the last round of key versions of a standalone node
+//	    'c'                 the progress of a conversion to a cluster: package standalone
+//	    'n'                 the incarnation
+//	    'p'                 the placement, while it is that of a member list: claim.go
+//	    'f', 'b'            markers of a store that started empty: incarnation.go
+//	    'l' ...             incarnations of other nodes: incarnation.go
+//	    's'                 which persisted Merkle trees are valid: merklestore.go
+//	    'r'                 the node's record as a topology voter: voter.go
+//	    'v'                 the latest chosen topology: topology.go
+//	    'g'                 the recovery fence: voter.go
+//	    'd' partition u16   a partition that was deleted, except for hinted keys: drop.go
+//	    'o' partition u16   the Paxos promise of the partition's acceptor: acceptor.go
 //
-// Key "k" of partition 5, owed to the node with number 0x01020304:
+// For example, key "k" of partition 5 and its hint for node number 0x01020304:
 //
 //	64 0005 6b
 //	68 01020304 0005 6b
@@ -45,18 +46,21 @@ const (
 	hintHeadBytes = 7
 )
 
-// An object is one value of the engine.
+// Compile-time check: the largest object is the largest value of the engine.
 var _ = [1]struct{}{}[lsm.MaxValueBytes-version.MaxBytes]
 
-// A key and what is put before it is a key of the engine.
+// Compile-time check: the longest user key with the longest prefix is the longest key of the
+// engine.
 var _ = [1]struct{}{}[lsm.MaxKeyBytes-hintHeadBytes-wire.MaxObjectKeyBytes]
 
+// AppendDataKey appends the storage key of an object to dst.
 func AppendDataKey(dst []byte, part ring.Partition, key []byte) []byte {
 	dst = append(dst, DataPrefix)
 	dst = binary.BigEndian.AppendUint16(dst, uint16(part))
 	return append(dst, key...)
 }
 
+// AppendHintKey appends the storage key of a hint for the node with the given number to dst.
 func AppendHintKey(dst []byte, node uint32, part ring.Partition, key []byte) []byte {
 	dst = append(dst, HintPrefix)
 	dst = binary.BigEndian.AppendUint32(dst, node)
@@ -79,28 +83,33 @@ func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) {
 // RoundKey holds the last round of key versions that the node assigned while it was standalone.
 var RoundKey = []byte{MetaPrefix, 'a'}
 
+// IsObject reports whether a pair is a well-formed object.
 func IsObject(k, value []byte) bool {
 	part, _, ok := ObjectKey(k)
 	_, err := version.DecodeObject(value)
 	return ok && part < ring.Partitions && err == nil
 }
 
+// IsHint reports whether a pair is a well-formed hint.
 func IsHint(k, value []byte) bool {
 	return len(k) > hintHeadBytes && len(value) == 0 &&
 		DecodePartition(k[hintHeadBytes-2:]) < ring.Partitions
 }
 
-// IsTombstoneEntry: a deleted key. An older version, which lists none, leaves them where they are.
+// IsTombstoneEntry reports whether a pair is a well-formed entry of the tombstone index. Versions
+// that predate the index leave its entries in place.
 func IsTombstoneEntry(k, value []byte) bool {
 	return len(k) > DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions &&
 		(len(value) == 0 || len(value) == agreementBytes)
 }
 
+// IsExpiryEntry reports whether a pair is a well-formed entry of the expiry index.
 func IsExpiryEntry(k, value []byte) bool {
 	return len(k) > ExpiryHeadBytes && DecodePartition(k[ExpiryHeadBytes-2:]) < ring.Partitions &&
 		len(value) == 0
 }
 
+// IsMetadata reports whether a pair under MetaPrefix has the form of a metadata record.
 func IsMetadata(k, value []byte) bool {
 	isOfPartition := len(k) == 4 && DecodePartition(k[2:]) < ring.Partitions
 	isDropped := bytes.HasPrefix(k, droppedPrefix) && isOfPartition && len(value) == 8
@@ -110,19 +119,22 @@ func IsMetadata(k, value []byte) bool {
 		isDropped || isPledge
 }
 
+// DataKey returns the storage key of an object.
 func DataKey(part ring.Partition, key []byte) []byte {
 	return AppendDataKey(make([]byte, 0, DataHeadBytes+len(key)), part, key)
 }
 
+// DataRange returns the range of storage keys that holds the objects of a partition.
 func DataRange(part ring.Partition) (lower, upper []byte) {
 	lower = AppendDataKey(nil, part, nil)
 	return lower, PrefixEnd(lower)
 }
 
-// DecodePartition reads the partition out of a key of the store.
+// DecodePartition decodes the partition number at the start of b.
 func DecodePartition(b []byte) ring.Partition { return ring.Partition(binary.BigEndian.Uint16(b)) }
 
-// PrefixEnd returns the first key behind all that begin with prefix.
+// PrefixEnd returns the smallest key that is greater than all keys with the prefix, or nil if there
+// is none.
 func PrefixEnd(prefix []byte) []byte {
 	end := append([]byte(nil), prefix...)
 	for i := len(end) - 1; i >= 0; i-- {

@@ -9,22 +9,22 @@ import (
 	"kvd/replication/version"
 )
 
-// merkleState is the tree of a partition. It has a lock of its own, which is held for no disk and
-// taken behind that of the partition: the core asks for roots, and all requests wait for the core.
-// Tree, tracked and built are changed under both locks.
+// merkleState is the in-memory Merkle tree of a partition. The event loop reads roots, and every
+// request waits for the event loop, so the tree has its own mutex that is never held across I/O. It
+// is acquired after partition.mu. Changing tree, tracked or built requires both locks.
 type merkleState struct {
 	mu        sync.Mutex
-	tree      *ring.Tree // of what has been written since tracked, all of it once built; nil: empty
+	tree      *ring.Tree // writes since tracking began, everything once built; nil if empty
 	tracked   bool
 	built     bool
-	persisted bool   // the store has its leaves; under the lock of the partition
-	discards  int    // how often it was let go of: what is being made then counts no more
-	root      uint64 // of tree, when fresh
+	persisted bool   // the store has the leaves; guarded by partition.mu
+	discards  int    // calls of discard; a change invalidates a running build
+	root      uint64 // cached root of tree, if rootValid
 	rootValid bool
-	changedAt int64 // time of day, ms, of the last change
+	changedAt int64 // wall clock of the last change, in Unix milliseconds
 }
 
-// buildTrees makes the trees of some partitions.
+// buildTrees builds the Merkle trees of the partitions that the entries name.
 func (r *Replica) buildTrees(parts []Entry) error {
 	var errs []error
 	for _, e := range parts {
@@ -33,8 +33,9 @@ func (r *Replica) buildTrees(parts []Entry) error {
 	return errors.Join(errs...)
 }
 
-// buildTree makes the tree of a partition. Writes go on meanwhile: from the moment of the snapshot
-// the tree takes what changes, and what the snapshot holds is added at the end, which commutes.
+// buildTree builds the Merkle tree of a partition without blocking writes. From the moment of the
+// snapshot, the tree tracks changes. The contents of the snapshot are added at the end, which is
+// correct because tree updates commute.
 func (r *Replica) buildTree(part ring.Partition) error {
 	p := &r.parts[part]
 	p.mu.Lock()
@@ -74,7 +75,7 @@ func (r *Replica) buildTree(part ring.Partition) error {
 	return err
 }
 
-// discard lets go of the tree of a partition that is being dropped.
+// discard releases the tree of a partition that is being deleted.
 func (s *merkleState) discard() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -82,7 +83,8 @@ func (s *merkleState) discard() {
 	s.discards++
 }
 
-// beginBuild tells whether the tree has to be built, and takes in what changes from now on.
+// beginBuild starts tracking changes. begins is false if the tree is already built or being built.
+// The caller passes the first result to finishBuild.
 func (s *merkleState) beginBuild() (forgets int, begins bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -91,7 +93,8 @@ func (s *merkleState) beginBuild() (forgets int, begins bool) {
 	return s.discards, !before
 }
 
-// finishBuild adds what was there when tracking began, unless it could not be read.
+// finishBuild adds sum, the tree of the snapshot. If the snapshot could not be read, it stops
+// tracking instead.
 func (s *merkleState) finishBuild(forgets int, sum *ring.Tree, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -109,8 +112,8 @@ func (s *merkleState) finishBuild(forgets int, sum *ring.Tree, err error) {
 	s.built, s.rootValid = true, false
 }
 
-// Tree returns a copy of the tree of a partition, nil while there is none, and the time of day
-// in ms at which the partition last changed.
+// Tree returns a copy of a partition's Merkle tree, or nil if it is not built, and the result of
+// LastChange.
 func (r *Replica) Tree(part ring.Partition) (*ring.Tree, int64) {
 	s := &r.parts[part].merkle
 	s.mu.Lock()
@@ -125,7 +128,7 @@ func (r *Replica) Tree(part ring.Partition) (*ring.Tree, int64) {
 	return t, s.changedAt
 }
 
-// ObjectCount counts the entries of all trees.
+// ObjectCount returns the number of objects in all built Merkle trees.
 func (r *Replica) ObjectCount() (n int) {
 	for i := range r.parts {
 		s := &r.parts[i].merkle
@@ -138,11 +141,12 @@ func (r *Replica) ObjectCount() (n int) {
 	return n
 }
 
-// UnknownRoot is the root of a partition that has no tree because it cannot be read: not that of
-// one that holds nothing.
+// UnknownRoot is the root of a partition whose tree is not built, for example because the partition
+// cannot be read. It differs from the root of an empty partition.
 const UnknownRoot = math.MaxUint64
 
-// Root is the root of the tree of a partition; 0 for one that holds nothing.
+// Root returns the Merkle root of a partition: 0 if the partition is empty, and UnknownRoot if its
+// tree is not built.
 func (r *Replica) Root(part ring.Partition) uint64 {
 	s := &r.parts[part].merkle
 	s.mu.Lock()

@@ -9,44 +9,45 @@ import (
 	"kvd/replication/version"
 )
 
-// The trees are in the store: each write puts what becomes of the leaf of its key into the same
-// batch. So after a crash, too, they are those of what is there, and no start reads the objects,
-// some of which may be far away. Three do: the first one, one behind a life that did not keep the
-// trees, and, of the partitions that were being taken in, one behind a crash.
+// Merkle trees are persisted: each write puts the new value of its key's leaf into the same batch.
+// The trees therefore match the objects after a crash, and a start does not read the objects, some
+// of which may be remote. The exceptions are the first start, a start after an incarnation that did
+// not persist the trees, and, for partitions that were being streamed, a start after a crash.
 //
-//	's' partition u16            since u32: the life since which this tree is kept, by
-//	                             incarnation; then the leaves at that moment as in
-//	                             [ring.AppendLeaves], if it had any
+//	's' partition u16            the tree's header: since u32, the incarnation since which the
+//	                             tree is persisted; then its leaves at that time, if any, as
+//	                             in [ring.AppendLeaves]
 //	's' partition u16, leaf u8   a leaf that has changed since: hash u64, count u32, little
-//	                             endian; nothing if it is empty
+//	                             endian; no value if the leaf is empty
 //	'm' 's'                      format u8, since u32, incarnation u32, database u64
 //
-// The last record is that of all trees. They count in the life that follows the incarnation: a
-// version that knows nothing of them raises it before it writes anything else. And they count in
-// that database only, or a checkpoint of it: what a salvage has found is another one.
+// The last record validates all trees. They are valid only for the start that directly follows the
+// recorded incarnation, because a version that does not maintain them raises the incarnation before
+// it writes anything else. They are also valid only in the recorded database and its checkpoints; a
+// salvaged database has another ID.
 const (
 	TreePrefix    = 's'
 	treeHeadBytes = 3
 	sinceBytes    = 4
 
-	// treesFormat changes with whatever a leaf sums up. In 1, which can be read as well, all leaves
-	// have records of their own.
+	// treesFormat must change when the input of a leaf's hash changes. Format 1, which is still
+	// read, has a separate record for every leaf.
 	treesFormat = 2
 )
 
 var (
 	TreeStateKey = []byte{MetaPrefix, 's'}
-	// legacyTreesKey is where versions keep trees that do so at a stop only.
+	// legacyTreesKey holds the trees of versions that persist them only at shutdown.
 	legacyTreesKey = []byte{MetaPrefix, 't'}
 )
 
-// treeState says which trees of the store count.
+// treeState identifies the persisted trees that are valid.
 type treeState struct {
-	since    uint32 // 0: none
+	since    uint32 // must match a tree's header; 0 if no tree is valid
 	database uint64
 }
 
-// putIn has the trees count in the life after that with the incarnation.
+// putIn adds a record to b that validates the trees for the start that follows incarnation.
 func (k treeState) putIn(b *lsm.Batch, incarnation uint32) {
 	if k.since == 0 {
 		b.Delete(TreeStateKey)
@@ -57,8 +58,8 @@ func (k treeState) putIn(b *lsm.Batch, incarnation uint32) {
 	b.Put(TreeStateKey, binary.BigEndian.AppendUint64(v, k.database))
 }
 
-// storedTreesSince returns since when the trees are kept that count after the life with the
-// incarnation last, 0 if none do.
+// storedTreesSince returns treeState.since for the start that follows incarnation last, or 0 if no
+// persisted tree is valid.
 func storedTreesSince(s Store, last uint32, database uint64) uint32 {
 	b, err := s.Get(nil, TreeStateKey)
 	if err != nil || len(b) != 1+4+4+8 || b[0] == 0 || b[0] > treesFormat ||
@@ -68,13 +69,14 @@ func storedTreesSince(s Store, last uint32, database uint64) uint32 {
 	return binary.BigEndian.Uint32(b[1:])
 }
 
-// StoredTree is the tree of a partition at the end of the life before.
+// StoredTree is the Merkle tree of a partition as the previous incarnation left it.
 type StoredTree struct {
 	Part ring.Partition
 	Tree *ring.Tree // nil: empty
 }
 
-// ReadTrees returns the trees under a prefix that are kept since then, and none when in doubt.
+// ReadTrees returns the trees under prefix whose header matches since. It returns nil if any record
+// is unreadable or malformed.
 func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 	it := s.Iter(prefix, PrefixEnd(prefix))
 	isWhole := true
@@ -91,7 +93,7 @@ func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 			}
 			continue
 		}
-		if len(all) > 0 && all[len(all)-1].Part == part { // else it was kept once
+		if len(all) > 0 && all[len(all)-1].Part == part { // else a leaf of an invalid tree
 			isWhole = all[len(all)-1].set(int(k[treeHeadBytes]), v)
 		}
 	}
@@ -101,7 +103,7 @@ func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 	return all
 }
 
-// add takes in the leaves that stand behind the mark, and reports whether they can be read.
+// add decodes the leaves in a tree's header, and reports whether they are well formed.
 func (k *StoredTree) add(encoded []byte) bool {
 	if len(encoded) == 0 {
 		return true
@@ -114,7 +116,7 @@ func (k *StoredTree) add(encoded []byte) bool {
 	return err == nil
 }
 
-// set takes in the record of one leaf.
+// set decodes the record of one leaf, and reports whether it is well formed.
 func (k *StoredTree) set(leaf int, encoded []byte) bool {
 	if k.Tree == nil {
 		k.Tree = new(ring.Tree)
@@ -128,7 +130,7 @@ func (k *StoredTree) set(leaf int, encoded []byte) bool {
 	return err == nil
 }
 
-// IsTreeRecord reports whether a pair can be a part of the trees.
+// IsTreeRecord reports whether a pair is a well-formed tree header or leaf.
 func IsTreeRecord(k, v []byte) bool {
 	isMark := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
 		len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0)
@@ -136,12 +138,12 @@ func IsTreeRecord(k, v []byte) bool {
 	return (isMark || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
 }
 
+// TreeKey returns the storage key of the header of a partition's Merkle tree.
 func TreeKey(part ring.Partition) []byte {
 	return binary.BigEndian.AppendUint16([]byte{TreePrefix}, uint16(part))
 }
 
-// RestoreTrees has the replica go on with the trees of the life before. Nothing was written in
-// this.
+// RestoreTrees installs the trees of the previous incarnation. It must be called before any write.
 func (r *Replica) RestoreTrees(l *Startup) {
 	r.treesSince, r.treeState = l.treeState.since, l.treeState
 	for _, k := range l.Trees {
@@ -152,15 +154,16 @@ func (r *Replica) RestoreTrees(l *Startup) {
 	}
 }
 
-// stageTreeUpdate finds out what changes of objects mean for the tree of their partition, and puts
-// that into the batch that makes them. The caller holds the lock of the partition.
+// stageTreeUpdate computes the effect of changes on the partition's Merkle tree and, if the tree is
+// persisted, adds the new leaves to b. It does not change the tree in memory. The caller holds
+// p.mu.
 func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes []change) {
-	s := &p.merkle // whoever changes it has the lock of the partition
+	s := &p.merkle // p.mu suffices for reading
 	if !s.tracked {
 		return
 	}
 	tree := s.tree
-	if tree == nil || len(changes) > 1 { // which may be about the same leaf
+	if tree == nil || len(changes) > 1 { // several changes may affect one leaf
 		tree = new(ring.Tree)
 		if s.tree != nil {
 			*tree = *s.tree
@@ -190,15 +193,15 @@ func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
 	key := append(binary.BigEndian.AppendUint16(append(room[:0], TreePrefix), uint16(part)),
 		byte(leaf))
 	if sum == (ring.LeafSum{}) {
-		b.Put(key, nil) // it may be among those behind the mark
+		b.Put(key, nil) // overrides the leaf in the header, if any
 		return
 	}
 	var value [ring.LeafBytes]byte
 	b.Put(key, sum.AppendTo(value[:0]))
 }
 
-// commitTreeUpdate keeps the tree at what is in the store, behind sum. The caller holds the lock of
-// the partition.
+// commitTreeUpdate updates the tree in memory after the batch of stageTreeUpdate has been applied.
+// The caller holds p.mu.
 func (p *partition) commitTreeUpdate(changes []change, wallMillis int64) {
 	s := &p.merkle
 	s.mu.Lock()
@@ -215,14 +218,14 @@ func (p *partition) commitTreeUpdate(changes []change, wallMillis int64) {
 	}
 }
 
-// EntryHashOf is what an object counts in the tree; nothing when there is none.
+// EntryHashOf returns an object's contribution to its Merkle leaf. An absent object contributes 0.
 func EntryHashOf(key []byte, o *version.Object) uint64 {
 	return ring.EntryHash(key, o.Digest())
 }
 
-// persistTree puts the whole tree of a partition into the store, if any count there, and not while
-// deleted keys are still to be listed: a start that makes a tree does that, too. The caller holds
-// the lock of the partition. Where there is no room for it the next start makes it anew.
+// persistTree writes the whole Merkle tree of a partition to the store. It does nothing while the
+// tombstone index awaits a rebuild, so that a restart rebuilds both the tree and the index. If the
+// write fails, the next start rebuilds the tree. The caller holds the partition's lock.
 func (r *Replica) persistTree(part ring.Partition) {
 	p := &r.parts[part]
 	s := &p.merkle
@@ -240,10 +243,9 @@ func (r *Replica) persistTree(part ring.Partition) {
 	s.persisted = err == nil || errors.Is(err, lsm.ErrInDoubt)
 }
 
-// unpersistTree has the store keep no tree of a partition that much is about to be written to:
-// persistTree writes it at once later, which costs less than a leaf with each object. The mark has
-// to be gone before anything is written without its leaf. The caller holds the lock of the
-// partition.
+// unpersistTree stops persisting the tree of a partition before a bulk write. One later persistTree
+// is cheaper than writing a leaf with every object. The header must be deleted before any object is
+// written without its leaf. The caller holds the partition's lock.
 func (r *Replica) unpersistTree(part ring.Partition) error {
 	s := &r.parts[part].merkle
 	if !s.persisted {
@@ -256,7 +258,7 @@ func (r *Replica) unpersistTree(part ring.Partition) error {
 	return err
 }
 
-// deleteStoredTree puts into b that the store has nothing of the tree of a partition.
+// deleteStoredTree adds the deletion of all records of a partition's tree to b.
 func (r *Replica) deleteStoredTree(b *lsm.Batch, part ring.Partition) {
 	head := TreeKey(part)
 	it := r.store.Iter(head, PrefixEnd(head))
@@ -266,14 +268,14 @@ func (r *Replica) deleteStoredTree(b *lsm.Batch, part ring.Partition) {
 	if it.Close() == nil {
 		return
 	}
-	b.Delete(head) // some of it cannot be read
+	b.Delete(head) // the iteration failed, so delete every possible key
 	for leaf := range ring.Leaves {
 		b.Delete(append(head, byte(leaf)))
 	}
 }
 
-// SetTreesTrusted says whether the trees count in the next life. While something is damaged they do
-// not: that life is to find what cannot be read.
+// SetTreesTrusted sets whether the next start may use the persisted trees. While the database has
+// corruption they must not be trusted, so that the next start finds the unreadable objects.
 func (r *Replica) SetTreesTrusted(do bool) error {
 	r.incarnationMu.Lock()
 	defer r.incarnationMu.Unlock()
@@ -293,8 +295,8 @@ func (r *Replica) SetTreesTrusted(do bool) error {
 	return err
 }
 
-// unpersistUnindexedTrees has the trees of partitions not count whose deleted keys are still to be
-// listed. It comes before the topology is stored that makes this node their first owner.
+// unpersistUnindexedTrees invalidates the persisted trees of partitions whose tombstone index
+// awaits a rebuild. It must precede storing the topology that makes this node their first owner.
 func (r *Replica) unpersistUnindexedTrees() error {
 	for part := range ring.Partition(ring.Partitions) {
 		p := &r.parts[part]
@@ -303,7 +305,7 @@ func (r *Replica) unpersistUnindexedTrees() error {
 		}
 		p.mu.Lock()
 		var err error
-		if p.pendingReindexes.Load() > 0 { // else it was done meanwhile
+		if p.pendingReindexes.Load() > 0 { // else the rebuild has just finished
 			err = r.unpersistTree(part)
 		}
 		p.mu.Unlock()

@@ -8,11 +8,11 @@ import (
 	"kvd/replication/version"
 )
 
-// MaxInlineBytes bounds the writes that are done while others of the lane wait, and with it the
-// memory that pooled batches hold on to.
+// MaxInlineBytes limits the size of a write that is executed inline, while other requests on the
+// stream wait. It also limits the memory that a pooled batch retains.
 const MaxInlineBytes = 64 << 10
 
-// errWouldWait is the outcome of work that must not wait and would have to.
+// errWouldWait is the result of non-blocking work that would have to block.
 var errWouldWait = errors.New("the storage operation would block")
 
 // TryDo is the non-blocking form of Do, for work that takes microseconds: reads of data in memory,
@@ -27,7 +27,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 		}
 	case WorkUpdate, WorkMerge:
 		if len(w.Targets) > 0 || w.MinBytes() > MaxInlineBytes {
-			return false, false // hints are read and written with it
+			return false, false // hints need further reads and writes
 		}
 	default:
 		return false, false
@@ -38,8 +38,8 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	return sync, w.Result.Err != errWouldWait
 }
 
-// lockFor locks the partition, unless the work must not wait and would have to, or is about what an
-// object store has that is away.
+// lockFor locks the partition for w. Non-blocking work fails if the lock is held. Other work first
+// prefetches its keys, and fails if one is in an unreachable object store.
 func (r *Replica) lockFor(p *partition, w *Work) error {
 	if w.noWait {
 		if !p.mu.TryLock() {
@@ -60,8 +60,9 @@ func (r *Replica) lockFor(p *partition, w *Work) error {
 	return nil
 }
 
-// prefetch reads a key before its partition is locked: the other writes there do not wait for a
-// disk or an object store. It fails only if the latter is away; other errors come again.
+// prefetch reads a key into the cache before its partition is locked, so that other writes to the
+// partition do not wait for the disk or the object store. It fails only if the object store is
+// unreachable; the read under the lock reports any other error.
 func (r *Replica) prefetch(part ring.Partition, key []byte) error {
 	if len(key) == 0 {
 		return nil
@@ -76,8 +77,8 @@ func (r *Replica) prefetch(part ring.Partition, key []byte) error {
 	return nil
 }
 
-// prefetchRemote is fetch for work in the background: where all objects are on the disk, that is to
-// look at each of them only once.
+// prefetchRemote is prefetch for background work. It does nothing if all data is local, so that
+// each object is read only once.
 func (r *Replica) prefetchRemote(part ring.Partition, key []byte) error {
 	if !r.hasRemote {
 		return nil
@@ -94,7 +95,7 @@ func (r *Replica) prefetchAllRemote(part ring.Partition, entries []Entry) error 
 	return nil
 }
 
-// readFor reads what the work is about, or the object of one of its keys.
+// readFor reads the object of one key of w, without blocking if w must not block.
 func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 	if !w.noWait {
 		return r.Read(w.Part, key)
@@ -106,7 +107,7 @@ func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 	return o, data, err
 }
 
-// applyFor writes what has become of it.
+// applyFor applies b, without blocking if w must not block.
 func (r *Replica) applyFor(w *Work, b *lsm.Batch) error {
 	if !w.noWait {
 		return r.store.Apply(b)

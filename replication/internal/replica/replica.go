@@ -21,50 +21,53 @@ type Replica struct {
 	// Fixed after Open.
 	self             ring.NodeID
 	store            Store
-	defaultPolicy    func(key []byte) version.Policy // of buckets without a rule
-	firstIncarnation uint32                          // the incarnation with which it began
-	// trees are kept since that life; 0: they are not
+	defaultPolicy    func(key []byte) version.Policy // for buckets without a rule
+	firstIncarnation uint32                          // the incarnation at Open
+	// treesSince is the incarnation since which Merkle trees have been persisted, or 0 if they are
+	// not.
 	treesSince uint32
 	hasRemote  bool // see EngineStore.hasRemote
 
-	placement atomic.Pointer[ring.Placement] // the core exchanges it
-	rules     atomic.Pointer[ring.Rules]     // likewise
+	placement atomic.Pointer[ring.Placement] // replaced by SetPlacement
+	rules     atomic.Pointer[ring.Rules]     // replaced by SetRules
 
 	incarnation      atomic.Uint32
-	incarnationMu    sync.Mutex // held while another one becomes durable
-	treeState        treeState  // under raising
+	incarnationMu    sync.Mutex // held while a new incarnation is made durable
+	treeState        treeState  // guarded by incarnationMu
 	parts            [ring.Partitions]partition
 	hints            HintCounts
 	peerIncarnations peerIncarnations
 	unsynced         unsyncedKeys
 	voting           voterState
-	lastStamp        atomic.Uint64 // the last one given out
-	objectsWritten   atomic.Uint64 // objects written
-	catchingUp       atomic.Bool   // the core's: of some partition reads do not count
-	disk             uint64        // its number; the core's, before any work
+	lastStamp        atomic.Uint64 // last hybrid logical timestamp assigned
+	objectsWritten   atomic.Uint64 // since Open
+	catchingUp       atomic.Bool   // see SetCatchingUp
+	disk             uint64        // disk ID; see SetDisk
 }
 
-// partition is what a replica keeps in memory of one partition. mu is held for a read and a write
-// of the store, which wait for a disk when a read misses the cache and while commits are slowed
-// down, never for a sync.
+// partition is the in-memory state of one partition. mu is held across a read and a write of the
+// store, which may block on a cache miss or a write stall. It is never held across a sync.
 type partition struct {
 	mu  sync.Mutex
-	seq uint64 // of the last dot
-	// the incarnation in which an object that was kept for others was last dropped
+	seq uint64 // sequence number of the last dot
+	// handedOffIn is the last incarnation in which the node deleted an object that it does not own.
+	// The next write must raise the incarnation; see Replica.update.
 	handedOffIn uint32
 
-	// fence is the stamp of the present owners, once the topology that names them is in the store.
-	// Work of an earlier stamp is refused from then on. It is raised under mu.
+	// fence is the partition epoch of the current replicas, set when their topology is stored. Work
+	// with an earlier epoch is rejected from then on. It is raised under mu.
 	fence      atomic.Uint64
-	fencedRoot atomic.Uint64 // root of the tree when the fence was last raised
-	// the stamp under which what this node had as an owner before was dropped
+	fencedRoot atomic.Uint64 // Merkle root when fence was last raised
+	// dropped is the partition epoch in which the node, as a previous owner, deleted the partition.
 	dropped          uint64
-	pendingReindexes atomic.Int32 // times that the deleted keys are to be listed and were not
+	pendingReindexes atomic.Int32 // WorkRelist operations that have not yet succeeded
 
 	merkle   merkleState
 	acceptor acceptor
 }
 
+// Open returns the replica of node self, whose store must have been claimed with ClaimStore.
+// incarnation comes from BeginIncarnation. policy applies to buckets without a rule.
 func Open(self ring.NodeID, store Store, p *ring.Placement, incarnation uint32,
 	policy func(key []byte) version.Policy) (*Replica, error) {
 	r := &Replica{self: self, store: store, defaultPolicy: policy, firstIncarnation: incarnation}
@@ -167,7 +170,8 @@ func (r *Replica) TryRead(part ring.Partition, key []byte) (
 	return o, done, err
 }
 
-// TryReadInto is read, unless that would have to wait for a disk. What it returns may be in room.
+// TryReadInto is like TryRead, but also returns the encoded object. The results may alias room, a
+// scratch buffer.
 func (r *Replica) TryReadInto(room []byte, part ring.Partition, key []byte) (
 	o version.Object, data []byte, done bool, err error,
 ) {
@@ -180,13 +184,13 @@ func (r *Replica) TryReadInto(room []byte, part ring.Partition, key []byte) (
 	return o, data, true, err
 }
 
-// Read returns the object of a key, also as it is stored.
+// Read returns the object of a key and its encoding, or zero values if there is none. It may block.
 func (r *Replica) Read(part ring.Partition, key []byte) (version.Object, []byte, error) {
 	data, err := r.store.Get(nil, DataKey(part, key))
 	return decodeStored(data, err, part, key)
 }
 
-// decodeStored makes an object of what the store has returned.
+// decodeStored decodes the result of a Store.Get. A missing key yields the zero Object.
 func decodeStored(data []byte, err error, part ring.Partition, key []byte) (
 	version.Object, []byte, error,
 ) {
@@ -203,7 +207,7 @@ func decodeStored(data []byte, err error, part ring.Partition, key []byte) (
 	return o, data, nil
 }
 
-// doBackground does work that no request waits for, and that need not be made durable.
+// doBackground executes the kinds of Work that no client request waits for and that need no sync.
 func (r *Replica) doBackground(w *Work) error {
 	switch w.Kind {
 	case WorkHeirs:

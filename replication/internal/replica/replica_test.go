@@ -8,7 +8,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// A tree that is being made when the partition is dropped counts no more, whatever is made after.
+// Discarding a tree invalidates a build in progress, even if another build has started since.
 func TestDiscardCancelsTreeBuild(t *testing.T) {
 	var s merkleState
 	first, _ := s.beginBuild()

@@ -38,8 +38,9 @@ func growReserve(s Store, topologyBytes int) {
 
 var errNoReserve = errors.New("the topology cannot be stored in the reserved disk space")
 
-// reserveTopology stores the topology of an adoption that the engine has refused. The fences were
-// raised by that attempt. A new line is never stored here, because votes must be deleted with it.
+// reserveTopology stores a topology in the reserve after the engine has failed to store it. That
+// attempt has already raised the fences. A new generation is never stored here, because the votes
+// must be deleted atomically with it.
 func (r *Replica) reserveTopology(a *TopologyUpdate) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
@@ -103,7 +104,7 @@ func recoverReserved(s Store) error {
 	return SaveTopology(s, later, generationOf(later) != generationOf(inEngine))
 }
 
-// generationOf returns the line of an encoded value of the register, 0 if it holds no topology.
+// generationOf returns the generation of an encoded register value, or 0 if it holds no topology.
 func generationOf(value []byte) uint64 {
 	v, err := register.DecodeValue(value)
 	if err != nil {

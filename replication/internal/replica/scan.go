@@ -11,14 +11,17 @@ import (
 	"kvd/replication/version"
 )
 
-// PageBytes bounds the objects of a page, but a page has at least one entry. See MaxPageBytes.
+// PageBytes limits the size of the objects in a page, except that a page has at least one entry.
+// See wire.MaxPageBytes.
 const PageBytes = 192 << 10
 
-// MaxEntryOverhead is more than the lengths and numbers of an entry take in a message.
+// MaxEntryOverhead is an upper bound on the bytes that an Entry needs in a message, apart from its
+// key and object.
 const MaxEntryOverhead = 20
 
-// ageOf is greater for the newer one of two objects of a key. A record that was proposed again
-// keeps its version, which may be of an earlier round than what it replaces.
+// ageOf returns a value that is greater for the newer of two objects of a key. A Paxos record is
+// ordered by its proposal, not its version: a re-proposed record keeps its version, which may be
+// from an earlier round than the record that it replaces.
 func ageOf(o version.Object) version.Stamp {
 	if rec, isRecord := cas.RecordOf(o); isRecord {
 		return version.Stamp(rec.At)
@@ -26,7 +29,8 @@ func ageOf(o version.Object) version.Stamp {
 	return o.MaxStamp()
 }
 
-// leafPage lists what some leaves of a partition hold: keys with digests, or objects.
+// leafPage reads a page of the keys in the Merkle leaves w.Leaves, with their digests and, for
+// WorkObjects, their objects.
 func (r *Replica) leafPage(w *Work) error {
 	if w.Kind == WorkObjects && w.Entries != nil {
 		return r.readNamedObjects(w)
@@ -61,7 +65,7 @@ func (r *Replica) leafPage(w *Work) error {
 	return it.Close()
 }
 
-// readNamedObjects reads the objects that Entries name.
+// readNamedObjects reads a page of the objects whose keys are in w.Entries.
 func (r *Replica) readNamedObjects(w *Work) error {
 	size := 0
 	for _, e := range w.Entries {
@@ -82,8 +86,8 @@ func (r *Replica) readNamedObjects(w *Work) error {
 	return nil
 }
 
-// scan lists the pairs of a partition in [Lower, Upper), tombstones too: they count in a merge. Or
-// it makes the digest of that list.
+// scan reads a page of a partition in [w.Lower, w.Upper), or computes the digest of that page. It
+// includes tombstones, which the coordinator needs to merge pages.
 func (r *Replica) scan(w *Work) error {
 	lower, upper := DataRange(w.Part)
 	if len(w.Lower) > 0 {
@@ -119,11 +123,12 @@ func (r *Replica) scan(w *Work) error {
 	return it.Close()
 }
 
-// PageDigest makes the digest of a page: the xxhash64 of its keys and objects, each pair after
-// their lengths, and of whether there is more. Objects have one encoding, but for values that
-// expire: of these the digest stands for the object.
+// PageDigest computes the xxhash64 of a page: the lengths, key and object of each entry, and
+// whether more entries follow. An object has a unique encoding unless it may expire; such an object
+// is represented by its digest.
 type PageDigest struct{ xxhash.Digest }
 
+// NewPageDigest returns the digest of an empty page.
 func NewPageDigest() (s PageDigest) {
 	s.Reset()
 	return s
@@ -141,6 +146,7 @@ func (s *PageDigest) Add(key, object []byte) {
 	s.Write(object)
 }
 
+// Finish returns the digest. more says whether further entries follow the page.
 func (s *PageDigest) Finish(more bool) uint64 {
 	if more {
 		s.Write([]byte{1})

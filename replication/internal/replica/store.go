@@ -55,7 +55,7 @@ func (s EngineStore) Sync(d lsm.Durability) error {
 	return s.DB.Apply(&lsm.Batch{}, d)
 }
 
-// hasRemote reports whether objects may be in an object store or in a backup.
+// hasRemote reports whether some objects may be in an object store or in a backup.
 func (s EngineStore) hasRemote() bool {
 	m := s.DB.Metrics()
 	return m.Tier.Prefix != "" || m.Restore.Tables > 0
@@ -84,6 +84,7 @@ func (e *engineIter) Value() []byte { return e.it.Value() }
 
 func (e *engineIter) Close() error { return e.it.Close() }
 
+// HasKey reports whether the store contains key.
 func HasKey(s Store, key []byte) (bool, error) {
 	_, err := s.Get(nil, key)
 	if errors.Is(err, lsm.ErrNotFound) {
@@ -92,6 +93,7 @@ func HasKey(s Store, key []byte) (bool, error) {
 	return err == nil, err
 }
 
+// ApplySynced applies b and syncs the store.
 func ApplySynced(s Store, b *lsm.Batch) error {
 	if err := s.Apply(b); err != nil {
 		return err

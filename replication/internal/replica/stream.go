@@ -10,23 +10,25 @@ import (
 	"kvd/replication/wire"
 )
 
-// What a replica does for pull.go: say what it has of a partition, find what another one lacks, and
-// take that in.
+// This file is the storage side of partition streaming. The receiver hashes the objects that it
+// has, the sender reads the objects whose hashes are not in that list, and the receiver merges
+// them.
 
 const (
 	HashBytes = 8
-	// MaxHashes and maxHashReadBytes bound what is looked at for one list of hashes, FirstHashes
-	// for the first one: often the roots of the trees say that there is nothing to send.
+	// MaxHashes and maxHashReadBytes limit the objects that are read for one list of hashes. The
+	// first list is limited to FirstHashes, because equal Merkle roots often show that there is
+	// nothing to send.
 	MaxHashes        = 8 << 10
 	FirstHashes      = 32
 	maxHashReadBytes = 8 << 20
-	// lockedObjects are taken in or dropped while writes of the partition wait, fewer when they are
-	// large.
+	// lockedObjects is the maximum number of objects processed per acquisition of a partition's
+	// lock.
 	lockedObjects = 32
 )
 
-// hashObjects lists the hashes of the objects from Lower on. Upper is where the list ends, nil at
-// the end of the partition.
+// hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
+// end of the hashed range, which is nil at the end of the partition.
 func (r *Replica) hashObjects(w *Work) error {
 	if w.Result.Later = r.isTieringBacklogged(); w.Result.Later {
 		return nil
@@ -45,14 +47,16 @@ func (r *Replica) hashObjects(w *Work) error {
 	}
 	err := it.Close()
 	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
-		return nil // the first list goes with the root, and none is needed if the roots are equal
+		return nil // the first request also has the root, which suffices if the roots match
 	}
 	return err
 }
 
-// HashSet are hashes of objects.
+// HashSet is a set of object hashes.
 type HashSet map[uint64]struct{}
 
+// DecodeHashes decodes a list of hashes that WorkSums produced. len(b) must be a multiple of
+// HashBytes.
 func DecodeHashes(b []byte) HashSet {
 	set := make(HashSet, len(b)/HashBytes)
 	for ; len(b) > 0; b = b[HashBytes:] {
@@ -61,8 +65,8 @@ func DecodeHashes(b []byte) HashSet {
 	return set
 }
 
-// missingPage reads a page of the objects in [Lower, Upper) whose hashes are not among Sums. After
-// is where it ends, Upper if there is nothing more.
+// missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
+// sets w.After to the end of the page, which is w.Upper for the last page.
 func (r *Replica) missingPage(w *Work) error {
 	_, upper := DataRange(w.Part)
 	if len(w.Upper) > 0 {
@@ -75,7 +79,7 @@ func (r *Replica) missingPage(w *Work) error {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
-		if has || r.Policy(key) == version.Linearizable { // which come as records: cascopy.go
+		if has || r.Policy(key) == version.Linearizable { // see acceptorrecovery.go
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -89,8 +93,8 @@ func (r *Replica) missingPage(w *Work) error {
 	return it.Close()
 }
 
-// receivePage merges the objects of a page, a few at a time under the lock of the partition. The
-// store has no tree of it from then on, until Core.persistTree.
+// receivePage merges a page of streamed objects, a few per acquisition of the partition's lock. If
+// it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
 func (r *Replica) receivePage(w *Work) error {
 	var b lsm.Batch
 	for left := w.Entries; len(left) > 0; {
@@ -104,7 +108,7 @@ func (r *Replica) receivePage(w *Work) error {
 	return nil
 }
 
-// receiveChunk merges the first entries, in one batch, and returns how many.
+// receiveChunk merges a prefix of entries in one batch, and returns its length.
 func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
 	if err := r.prefetchAllRemote(w.Part, entries[:min(len(entries), lockedObjects)]); err != nil {
 		return 0, err
@@ -138,7 +142,7 @@ func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		switch {
 		case !next.Fits():
 			return 0, wire.ErrTooManySiblings
-		case len(old.Clock) == 0: // what came is stored as it is
+		case len(old.Clock) == 0: // new key: store the received encoding
 		case digests[0] == digests[1]:
 			continue
 		default:

@@ -8,10 +8,11 @@ import (
 	"kvd/replication/version"
 )
 
-// A write has to know what it replaces: its clock, and its digest for the tree. Of objects in an
-// object store the engine keeps just that on the disk, as their stubs. So a write that replaces all
-// values there, as nearly every one does, makes no request, and goes on while the store is away. It
-// stores exactly what it would have stored after a request.
+// A write needs the vector clock of the object that it replaces, and its digest for the Merkle
+// tree. For an object in a remote SSTable, the engine keeps exactly these on the local disk as a
+// stub. A write that replaces all values of such an object, as almost every write does, therefore
+// makes no request to the object store and succeeds while that store is unreachable. It stores the
+// same bytes as it would after reading the full object.
 
 // ObjectStub is the lsm.Tier.Stub function for the database of a Cluster.
 func ObjectStub(dst, key, value []byte) []byte {
@@ -20,12 +21,12 @@ func ObjectStub(dst, key, value []byte) []byte {
 	}
 	o, err := version.DecodeObject(value)
 	if err != nil {
-		return dst // whoever needs it will hear why
+		return dst // no stub; a read of the object reports the error
 	}
 	return o.AppendStub(dst)
 }
 
-// stubStore is a Store that may have the stub of a value at hand: see lsm.DB.GetStub.
+// stubStore is a Store that may have local stubs of remote values; see lsm.DB.GetStub.
 type stubStore interface {
 	GetStub(dst, key []byte) (value []byte, isStub bool, err error)
 }
@@ -34,10 +35,12 @@ func (s EngineStore) GetStub(dst, key []byte) (value []byte, isStub bool, err er
 	return s.DB.GetStub(dst, key)
 }
 
-// errNeedsValues ends a write by stubs that keeps one of the values. Nothing has changed.
+// errNeedsValues aborts a stub-based write that would keep one of the old values. The write has had
+// no effect.
 var errNeedsValues = errors.New("the write needs values that are in a remote SSTable")
 
-// mayUseStubs reports whether the work may meet stubs: what must not wait meets nothing cold.
+// mayUseStubs reports whether w should read stubs. Non-blocking work never reads remote objects, so
+// it does not use them.
 func (r *Replica) mayUseStubs(w *Work) bool {
 	if !r.hasRemote || w.noWait {
 		return false
@@ -46,7 +49,7 @@ func (r *Replica) mayUseStubs(w *Work) bool {
 	return hasStubs
 }
 
-// readOne reads an object, or only its digest if that is what the work is for and a stub has it.
+// readOne reads an object. If w needs only the digest, a stub suffices.
 func (r *Replica) readOne(w *Work) (err error) {
 	if w.OnlyDigest && r.mayUseStubs(w) {
 		c := change{key: w.Key}
@@ -60,7 +63,8 @@ func (r *Replica) readOne(w *Work) (err error) {
 	return err
 }
 
-// writeWithStubs does an update or a merge by stubs where these are enough, else by the objects.
+// writeWithStubs runs an update or a merge with stubs, and repeats it with the full objects if the
+// stubs are not sufficient.
 func (r *Replica) writeWithStubs(w *Work, write func(*Replica, *Work) error) error {
 	if r.mayUseStubs(w) {
 		w.useStubs = true
@@ -72,7 +76,7 @@ func (r *Replica) writeWithStubs(w *Work, write func(*Replica, *Work) error) err
 	return write(r, w)
 }
 
-// prefetchStub is fetch for a write by stubs.
+// prefetchStub is prefetch for a stub-based write.
 func (r *Replica) prefetchStub(part ring.Partition, key []byte) error {
 	_, _, err := r.store.(stubStore).GetStub(nil, DataKey(part, key))
 	if errors.Is(err, lsm.ErrTierAway) {
@@ -81,7 +85,7 @@ func (r *Replica) prefetchStub(part ring.Partition, key []byte) error {
 	return nil
 }
 
-// readStub reads the stub of the object that a change is about, or the object if that is as near.
+// readStub sets c.old from the stub of c.key, or from the object itself if that is local.
 func (r *Replica) readStub(part ring.Partition, c *change) error {
 	data, isStub, err := r.store.(stubStore).GetStub(nil, DataKey(part, c.key))
 	if !isStub {
@@ -90,7 +94,7 @@ func (r *Replica) readStub(part ring.Partition, c *change) error {
 	}
 	stub, err := version.DecodeStub(data)
 	if err != nil {
-		return errNeedsValues // of another version
+		return errNeedsValues // another version's stub format
 	}
 	c.old, c.stub = stub.Object, &stub
 	return nil
@@ -104,7 +108,7 @@ func (c *change) oldDigest() uint64 {
 	return digestOf(&c.old, c.stored)
 }
 
-// updated is the object after a write; ok is false if a stub is not enough to tell.
+// updated returns the object after a write. ok is false if the stub is not sufficient.
 func (c *change) updated(seen version.Clock, s version.Sibling) (next version.Object, ok bool) {
 	if c.stub != nil {
 		return c.stub.Update(seen, s, c.policy)
@@ -112,7 +116,7 @@ func (c *change) updated(seen version.Clock, s version.Sibling) (next version.Ob
 	return c.old.Update(seen, s, c.policy), true
 }
 
-// merged is the object after another one has come; ok is false if a stub is not enough to tell.
+// merged returns the object after a merge with other. ok is false if the stub is not sufficient.
 func (c *change) merged(other version.Object) (next version.Object, ok bool) {
 	if c.stub != nil {
 		return c.stub.Merge(other, c.policy)

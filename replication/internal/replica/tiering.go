@@ -2,13 +2,13 @@ package replica
 
 import "kvd/replication/ring"
 
-// What one node has in its object store, the node that pulls it (pull.go) puts into its own: the
-// disk may have no room for it. The sender says of each object whether it is cold; the receiver
-// finds the runs of cold ones, marks their keys in its engine, and asks for no more while that is
-// behind. All of this is advice on where objects are kept. What a replica holds does not depend on
-// it.
+// When a partition is streamed, the receiver moves objects that were remote on the sender to its
+// own object store, because its disk may be too small for them. The sender flags each remote
+// object. The receiver finds ranges of flagged objects, marks them in its engine, and requests no
+// more data while the uploads are behind. This affects only where objects are kept, never which
+// objects a replica has.
 
-// tieredStore is a Store that moves to an object store what it is told: see lsm.DB.MarkCold.
+// tieredStore is a Store that moves marked key ranges to an object store; see lsm.DB.MarkCold.
 type tieredStore interface {
 	MarkCold(lower, upper []byte, size int)
 	IsBehindMarks() bool
@@ -18,7 +18,7 @@ func (s EngineStore) MarkCold(lower, upper []byte, size int) { s.DB.MarkCold(low
 
 func (s EngineStore) IsBehindMarks() bool { return s.DB.IsBehindMarks() }
 
-// coldIter is a StoreIter that knows where its pair is: see lsm.Iter.IsCold.
+// coldIter is a StoreIter that reports whether its current pair is remote; see lsm.Iter.IsCold.
 type coldIter interface{ IsCold() bool }
 
 func (e *engineIter) IsCold() bool { return e.it.IsCold() }
@@ -28,13 +28,13 @@ func isCold(it StoreIter) bool {
 	return knows && c.IsCold()
 }
 
-// isTieringBacklogged reports whether pulls have to wait for the object store.
+// isTieringBacklogged reports whether streaming must wait for uploads to the object store.
 func (r *Replica) isTieringBacklogged() bool {
 	s, isTiered := r.store.(tieredStore)
 	return isTiered && r.hasRemote && s.IsBehindMarks()
 }
 
-// markCold tells the store of the runs of a page that it has taken.
+// markCold marks the remote ranges of a received page in the store.
 func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
 	s, isTiered := r.store.(tieredStore)
 	if !isTiered {
@@ -49,8 +49,8 @@ func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
 	}
 }
 
-// RemoteRange is keys of a partition from lower up to upper, which is empty at its end, and about
-// how many bytes their objects have.
+// RemoteRange is the keys [Lower, Upper) of a partition, and the approximate size of their objects.
+// An empty Upper means the end of the partition.
 type RemoteRange struct {
 	Lower, Upper []byte
 	Bytes        int

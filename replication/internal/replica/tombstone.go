@@ -10,44 +10,45 @@ import (
 	"kvd/replication/version"
 )
 
-// What a replica does for the collection of tombstones: see collect.go.
+// This file is the storage side of tombstone garbage collection.
 //
-// The first owner of a partition, who has its tombstones forgotten, lists the keys that are deleted
-// there. An entry of the list is written and removed in one batch with the object that it is about,
-// so that to find tombstones costs what they are and not what else there is. A store that was
-// filled without the list gets it when the trees are built, which reads all objects anyway: trees
-// that were kept do not count behind a version that lists nothing.
+// The first owner of a partition coordinates the collection, and keeps an index of the partition's
+// deleted keys. An index entry is written and removed in the same batch as its object, so the cost
+// of finding tombstones depends only on their number. A store that was written without the index
+// gets it when the Merkle trees are built, which reads all objects anyway. That happens after every
+// run of a version that lacks the index, because such a run invalidates the persisted trees.
 //
 //	't' partition u16, key   nothing, or an agreement
 //	agreement                incarnation u32 | nanoseconds u64 | digest u64, all big endian
 //
-// An agreement says that at that time of that life of this node every owner had the tombstone with
-// that digest. Key "k" of partition 5, and what it says of the digest 0x1d after one second of life
-// 2:
+// An agreement records that every owner had the tombstone with that digest, at that time of that
+// incarnation of this node. For example, key "k" of partition 5, with digest 0x1d agreed one second
+// into incarnation 2:
 //
 //	74 0005 6b   00000002 000000003b9aca00 000000000000001d
 const (
 	TombstonePrefix = 't'
 	agreementBytes  = 20
-	// lockedTombstones are read or forgotten while writes of the partition wait.
+	// lockedTombstones is the number of entries processed per acquisition of a partition's lock.
 	lockedTombstones = 32
-	// maxIndexEntriesPerPage bounds the entries of the list that are read for one page.
+	// maxIndexEntriesPerPage limits the index entries that are examined for one page.
 	maxIndexEntriesPerPage = 16 << 10
 )
 
+// TombstoneKey returns the storage key of an entry in the tombstone index.
 func TombstoneKey(part ring.Partition, key []byte) []byte {
 	k := AppendDataKey(make([]byte, 0, DataHeadBytes+len(key)), part, key)
 	k[0] = TombstonePrefix
 	return k
 }
 
-// collectsTombstones reports whether this node lists the deleted keys of a partition.
+// collectsTombstones reports whether this node maintains the tombstone index of a partition.
 func (r *Replica) collectsTombstones(part ring.Partition) bool {
 	return r.placement.Load().Owners(part)[0] == r.self
 }
 
-// updateIndexes puts into b what a change of an object means for the list of deleted keys, and for
-// the index of those that expire.
+// updateIndexes adds to b the changes of the tombstone and expiry indexes that follow from
+// replacing old with next.
 func (r *Replica) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old,
 	next *version.Object) {
 	indexExpiry(b, part, key, old, next)
@@ -60,7 +61,7 @@ func (r *Replica) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, o
 	}
 }
 
-// reindexKeys makes the list of deleted keys right about some keys.
+// reindexKeys corrects the tombstone index entries of the given keys.
 func (r *Replica) reindexKeys(part ring.Partition, keys ...[]byte) error {
 	for _, key := range keys {
 		if err := r.prefetchRemote(part, key); err != nil {
@@ -92,15 +93,15 @@ func (r *Replica) reindexKeys(part ring.Partition, keys ...[]byte) error {
 	return r.store.Apply(&b)
 }
 
-// reindexPartition lists the deleted keys of a partition that this node has become the first owner
-// of.
+// reindexPartition builds the tombstone index of a partition of which this node has become the
+// first owner.
 func (r *Replica) reindexPartition(part ring.Partition) error {
 	it := r.store.Iter(DataRange(part))
 	var tombstones reindexQueue
 	var failed error
 	for failed == nil && it.Next() {
 		o, err := version.DecodeObject(it.Value())
-		if err == nil && o.Deleted() { // damage keeps no other tombstone
+		if err == nil && o.Deleted() { // a corrupt object must not block other tombstones
 			failed = tombstones.add(r, part, it.Key()[DataHeadBytes:])
 		}
 	}
@@ -116,7 +117,7 @@ func (r *Replica) reindexPartition(part ring.Partition) error {
 	return nil
 }
 
-// reindexQueue gathers deleted keys that the list may lack.
+// reindexQueue batches deleted keys that may be missing from the tombstone index.
 type reindexQueue [][]byte
 
 func (u *reindexQueue) add(r *Replica, part ring.Partition, key []byte) error {
@@ -133,10 +134,10 @@ func (u *reindexQueue) flush(r *Replica, part ring.Partition) error {
 	return r.reindexKeys(part, keys...)
 }
 
-// tombstonePage reads a page of the list of deleted keys, from Lower on: tombstones of one
-// partition that are to be asked about. Those on which all have agreed between Earliest and Latest
-// are to be asked about for the second time, those on which they have agreed since are left out.
-// Lower is then where the next page begins, nil at the end of the list.
+// tombstonePage reads a page of the tombstone index, starting at w.Lower. The page holds the
+// tombstones of one partition that are due for a check. Those with an agreement between w.Earliest
+// and w.Latest are marked Agreed and are due for their second check. Those with a later agreement
+// are skipped. On return w.Lower is the start of the next page, or nil at the end of the index.
 func (r *Replica) tombstonePage(w *Work) error {
 	lower := w.Lower
 	if lower == nil {
@@ -160,7 +161,7 @@ func (r *Replica) tombstonePage(w *Work) error {
 		}
 		o, _, err := r.Read(part, key)
 		if err != nil {
-			continue // damage keeps no other tombstone
+			continue // a corrupt object must not block other tombstones
 		}
 		if !o.Deleted() {
 			if err := r.reindexKeys(part, key); err != nil {
@@ -177,8 +178,8 @@ func (r *Replica) tombstonePage(w *Work) error {
 	return it.Close()
 }
 
-// agreement returns the digest on which all have agreed, 0 for none that counts, and whether it is
-// too early to ask again.
+// agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
+// agreement, and whether it is too early for the second check.
 func (r *Replica) agreement(b []byte, w *Work) (digest uint64, waits bool) {
 	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != r.firstIncarnation {
 		return 0, false
@@ -190,7 +191,7 @@ func (r *Replica) agreement(b []byte, w *Work) (digest uint64, waits bool) {
 	return binary.BigEndian.Uint64(b[12:]), at > w.Latest
 }
 
-// recordAgreement notes that all owners have had the same tombstones, at the time Latest.
+// recordAgreement records that all owners had the tombstones w.Entries at time w.Latest.
 func (r *Replica) recordAgreement(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		for _, e := range entries {
@@ -200,7 +201,7 @@ func (r *Replica) recordAgreement(w *Work) error {
 				return err
 			}
 			if !listed {
-				continue // it was written again
+				continue // the key was overwritten
 			}
 			v := binary.BigEndian.AppendUint32(make([]byte, 0, agreementBytes), r.firstIncarnation)
 			v = binary.BigEndian.AppendUint64(v, uint64(w.Latest))
@@ -213,12 +214,12 @@ func (r *Replica) recordAgreement(w *Work) error {
 	})
 }
 
-// inLockedChunks gives the entries of w to fn, a few at a time, each time under the lock of the
-// partition.
+// inLockedChunks calls fn with successive chunks of w.Entries and an empty batch, holding the
+// partition's lock for each call. It calls fn once if there are no entries.
 func (r *Replica) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch) error) error {
 	p := &r.parts[w.Part]
 	turn := func(entries []Entry) error {
-		if w.Kind != WorkLeave && w.Kind != WorkAgreed { // which read no objects
+		if w.Kind != WorkLeave && w.Kind != WorkAgreed { // these read no objects
 			if err := r.prefetchAllRemote(w.Part, entries); err != nil {
 				return err
 			}
@@ -237,8 +238,8 @@ func (r *Replica) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch)
 	return turn(left)
 }
 
-// checkTombstones keeps of Entries those that are the same here, and tells whether anybody is owed
-// anything of the partition. What it answers is durable once Sync has returned.
+// checkTombstones returns those of w.Entries for which this node has an identical tombstone, and
+// sets Result.Any if the partition has pending hints. The result holds durably only after a sync.
 func (r *Replica) checkTombstones(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) error {
 		if w.Result.Any {
@@ -253,13 +254,13 @@ func (r *Replica) checkTombstones(w *Work) error {
 		w.Result.Gen = max(w.Result.Gen, pledge.Gen)
 		for _, e := range entries {
 			if !pledge.Whole && r.Policy(e.Key) == version.Linearizable {
-				continue // what it has says nothing
+				continue // the acceptor's state is incomplete
 			}
 			o, _, err := r.Read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
-			if o.Deleted() && o.Digest() == e.Digest { // an expired value may not be emptied yet
+			if o.Deleted() && o.Digest() == e.Digest { // an expired value may not be purged yet
 				w.Result.Entries = append(w.Result.Entries, e)
 			}
 		}
@@ -267,7 +268,7 @@ func (r *Replica) checkTombstones(w *Work) error {
 	})
 }
 
-// purgeTombstones forgets the deleted objects that are still the same.
+// purgeTombstones deletes those tombstones of w.Entries that are unchanged.
 func (r *Replica) purgeTombstones(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		var gone []Entry
@@ -287,7 +288,7 @@ func (r *Replica) purgeTombstones(w *Work) error {
 			r.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
 			gone, changes = append(gone, e), append(changes, change{key: e.Key, old: old})
 		}
-		if isApart { // others forget also what was written again here
+		if isApart { // other owners may purge keys that were overwritten here
 			pledge.Gen = max(pledge.Gen, w.Gen)
 			r.putPromise(b, w.Part, &pledge)
 		}

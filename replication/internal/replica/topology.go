@@ -8,39 +8,33 @@ import (
 	"kvd/replication/ring"
 )
 
-// A later topology takes the place of the one in force at once, also for what is under way: an
-// operation counts by the owners that there are when it answers (put.go, get.go).
-//
-// Every message about a partition bears the partition's stamp, the epoch in which its owners last
-// changed, and is refused by a node that knows another one. Whoever is behind is sent the topology.
-// All other partitions notice nothing.
-//
-// A node tells an epoch as stored when the topology is durable and no work of an earlier stamp can
-// change a partition any more. So what was accepted for owners of before is there for whoever looks
-// under the new stamp, or was refused.
+// Every Work on a partition carries the partition epoch, which is the topology epoch in which the
+// partition's replicas last changed. Applying a topology raises a fence in each changed partition,
+// and Work with an earlier epoch is rejected from then on. A write for the previous replicas is
+// therefore either rejected, or visible to every read in the new epoch.
 
-// ErrStale refuses work for owners that are others by now. Nothing has changed.
+// ErrStale rejects Work with an outdated partition epoch. The work has had no effect.
 var ErrStale = errors.New("the replicas of the partition have changed")
 
-// TopologyUpdate is a topology on its way into the store.
+// TopologyUpdate is the topology that a WorkAdopt stores.
 type TopologyUpdate struct {
-	Gained     []ring.Partition // of which this node has had nothing before
-	Value      []byte           // of the register, as it is stored
+	Gained     []ring.Partition // partitions that are new to this node
+	Value      []byte           // the encoded register value
 	Version    uint64
 	Generation uint64
 	Epoch      uint64
 	Placement  *ring.Placement
 
-	ToReserve bool // the engine has refused it: see reserve.go
+	ToReserve bool // the engine failed to store it; see reserve.go
 }
 
-// waitForWriters returns when whoever holds a partition at this moment has let go of it.
+// waitForWriters returns when the current holder of the partition's lock, if any, has released it.
 func (p *partition) waitForWriters() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 }
 
-// applyTopology raises the fences of the partitions whose owners have changed and stores the
+// applyTopology raises the fences of the partitions whose replicas have changed, and stores the
 // topology.
 func (r *Replica) applyTopology(w *Work) error {
 	a := w.Adopt
@@ -49,15 +43,15 @@ func (r *Replica) applyTopology(w *Work) error {
 	}
 	if r.isLeaving() {
 		for part := range r.parts {
-			r.parts[part].waitForWriters() // who stands in at this moment is done then
+			r.parts[part].waitForWriters() // finish fallback writes in progress
 		}
 	}
 	for part := range ring.Partition(ring.Partitions) {
 		p, stamp := &r.parts[part], a.Placement.Stamp(part)
-		if p.fence.Load() >= stamp { // else it is of this change, or of one that is not stored yet
+		if p.fence.Load() >= stamp { // else changed by this or an unstored topology
 			continue
 		}
-		p.mu.Lock() // what has begun before is in the store then
+		p.mu.Lock() // waits for writes of the previous epoch
 		p.fence.Store(max(p.fence.Load(), stamp))
 		p.fencedRoot.Store(r.Root(part))
 		p.mu.Unlock()
@@ -81,16 +75,17 @@ func (r *Replica) applyTopology(w *Work) error {
 	return err
 }
 
-// checkStamp refuses a result that was read while the owners changed: the partition may have been
-// dropped.
+// checkStamp fails a read during which the partition's replicas changed, because the partition may
+// have been deleted.
 func (r *Replica) checkStamp(w *Work) {
 	if w.Result.Err == nil && w.Stamp < r.parts[w.Part].fence.Load() {
 		w.Result.Err = ErrStale
 	}
 }
 
-// SaveTopology stores the last value of the register that is known to be chosen, encoded. It is not
-// durable before the next sync. What was voted in another line counts no more.
+// SaveTopology stores the latest encoded register value that is known to be chosen. It is not
+// durable until the next sync. If the value starts a new generation, the votes of the previous
+// generation are deleted with it.
 func SaveTopology(s Store, value []byte, isOtherLine bool) error {
 	var b lsm.Batch
 	b.Put(TopologyKey, value)
@@ -100,7 +95,7 @@ func SaveTopology(s Store, value []byte, isOtherLine bool) error {
 	return s.Apply(&b)
 }
 
-// LoadTopology returns what SaveTopology has stored, nil if that is nothing.
+// LoadTopology returns the value that SaveTopology stored, or nil if there is none.
 func LoadTopology(s Store) ([]byte, error) {
 	value, err := s.Get(nil, TopologyKey)
 	if errors.Is(err, lsm.ErrNotFound) {
@@ -109,6 +104,7 @@ func LoadTopology(s Store) ([]byte, error) {
 	return value, err
 }
 
+// DecodeTopology decodes the topology in a register value, and gives it the version of that value.
 func DecodeTopology(v register.Value) (*ring.Topology, error) {
 	t, err := ring.DecodeTopology(v.Data)
 	if err == nil {

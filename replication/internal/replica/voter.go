@@ -11,16 +11,16 @@ import (
 	"kvd/replication/register"
 )
 
-// Ballot is what a voter is asked, and what it answers.
+// Ballot is a request to this node as a voter of the topology register, and its response.
 type Ballot struct {
 	Voter       register.Voter
-	Generation  uint64 // each has a register of its own
+	Generation  uint64 // each generation has its own register
 	Request     register.Message
 	Response    register.Message
-	HasResponse bool // there is an answer
+	HasResponse bool
 }
 
-// NeedsSync reports whether the answer has to be durable before it goes out.
+// NeedsSync reports whether the vote must be durable before the response is sent.
 func (b *Ballot) NeedsSync() bool {
 	return b.Response.Kind == register.Promised || b.Response.Kind == register.Accepted
 }
@@ -30,19 +30,19 @@ var (
 	TopologyKey = []byte{MetaPrefix, 'v'}
 )
 
-// voterState is the part of a Replica that is about the register. mu is held for reads and writes
-// of the store, never for a sync.
+// voterState is the replica's state for the topology register. mu is held across reads and writes
+// of the store, but never across a sync.
 type voterState struct {
 	mu            sync.Mutex
-	version       uint64        // of the last value that was chosen and is stored
-	generation    uint64        // of that
-	recoveryFence atomic.Uint64 // the core's: see lines
+	version       uint64        // of the stored topology
+	generation    uint64        // of the stored topology
+	recoveryFence atomic.Uint64 // see Replica.RecoveryFence
 
-	reserved uint64 // turn of the last value that was written to the reserve
+	reserved uint64 // version of the topology last written to the reserve
 }
 
-// vote answers a ballot. What it promises has to be durable before the answer goes out, also when
-// it was promised before: that may not be durable yet.
+// vote handles a ballot. A promise must be durable before the response is sent. That includes a
+// repeated promise, because the first one may not have been synced yet.
 func (r *Replica) vote(w *Work) (sync bool, err error) {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
@@ -61,8 +61,8 @@ func (r *Replica) vote(w *Work) (sync bool, err error) {
 	return true, SaveVotes(r.store, b.Voter.Disk, &record)
 }
 
-// LoadVotes returns what the voter of this disk has promised and accepted. The record of another
-// disk, which came with a copy of it, is none: that one may have promised more since.
+// LoadVotes returns what the voter with this disk ID has promised and accepted. It ignores a record
+// that was copied from another disk, because that voter may have made further promises since.
 func LoadVotes(s Store, disk uint64) (r register.Record, err error) {
 	b, err := s.Get(nil, VoteKey)
 	switch {
@@ -80,13 +80,14 @@ func LoadVotes(s Store, disk uint64) (r register.Record, err error) {
 
 const DiskIDBytes = 8
 
+// SaveVotes stores the record of the voter with this disk ID. It does not sync.
 func SaveVotes(s Store, disk uint64, r *register.Record) error {
 	var b lsm.Batch
 	b.Put(VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
 	return s.Apply(&b)
 }
 
-// storeBootstrapValue puts the first value into the record of a voter that has none.
+// storeBootstrapValue stores the bootstrap value in the record of a voter that has no value yet.
 func (r *Replica) storeBootstrapValue(w *Work) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
@@ -106,8 +107,8 @@ func (r *Replica) storeBootstrapValue(w *Work) error {
 
 var recoveryFenceKey = []byte{MetaPrefix, 'g'}
 
-// storeRecoveryFence stores the present pledge. Of two that come in disorder both store the last
-// one.
+// storeRecoveryFence persists the current recovery fence and returns it in Result.Digest. It reads
+// the fence when it runs, so two operations that are reordered both store the latest one.
 func (r *Replica) storeRecoveryFence(w *Work) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()

@@ -102,14 +102,14 @@ type Work struct {
 	// Copies holds the Paxos records for WorkRecords and the kinds after it.
 	Copies *RecordTransfer
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
-	// See Replica.deleted.
+	// See Replica.tombstonePage.
 	Earliest, Latest time.Duration
 
 	OnlyDigest bool // read: the Result needs no object
-	noWait     bool // must not wait: see Replica.TryDo
+	noWait     bool // see Replica.TryDo
 	useStubs   bool // see Replica.useStubs
-	unsynced   bool // its keys are among those of Replica.unsettled
-	awaitsSync bool // the core is told when it is durable: see Replica.deferIfUnsynced
+	unsynced   bool // its keys are in Replica.unsynced
+	awaitsSync bool // see AwaitsSync
 
 	Result Result
 }
@@ -124,7 +124,7 @@ func (w *Work) IsBulk() bool {
 	return false
 }
 
-// MinBytes is how much the work writes at least.
+// MinBytes returns a lower bound on the bytes that the work writes.
 func (w *Work) MinBytes() int {
 	n := len(w.Value)
 	for i := range w.Object.Siblings {
@@ -136,9 +136,10 @@ func (w *Work) MinBytes() int {
 	return n
 }
 
-// NumKeys is how many keys the work is about, and at(i) what it does with one of them.
+// NumKeys returns the number of keys that the work affects. KeyAt(i) is the Work of one of them.
 func (w *Work) NumKeys() int { return 1 + len(w.Others) }
 
+// KeyAt returns the Work of the i-th key: w itself, or an element of Others.
 func (w *Work) KeyAt(i int) *Work {
 	if i == 0 {
 		return w
@@ -164,7 +165,8 @@ type Result struct {
 	Read    int            // sums, lacking: bytes examined
 }
 
-// digestOf is o.Digest for who has its encoding at hand: most are hashed as they are.
+// digestOf returns o.Digest(). It is faster if the encoding is given, because most objects are
+// hashed as encoded.
 func digestOf(o *version.Object, encoded []byte) uint64 {
 	if len(encoded) == 0 || version.MayExpire(encoded) {
 		return o.Digest()
@@ -178,15 +180,15 @@ type Entry struct {
 	Key     []byte
 	Digest  uint64
 	Stamp   version.Stamp
-	Object  []byte // encoded; nil where only digests are asked for
-	Corrupt bool   // hints: it cannot be read
-	Remote  bool   // lacking: it is in the object store
-	Agreed  bool   // deleted: all had it a grace ago
+	Object  []byte // encoded; nil if only digests were requested
+	Corrupt bool   // WorkHintScan: the object cannot be read
+	Remote  bool   // WorkLacking: the object is in a remote SSTable
+	Agreed  bool   // WorkDeleted: all owners had it one grace period ago
 }
 
-// Arena keeps copies of keys and objects in chunks, for a page of them. With it, and answers that
-// are made as large as they will be, one caller's scan of three nodes went from 51 to 62 MB/s.
-// Whoever keeps one copy keeps its chunk.
+// Arena allocates the keys and objects of a page in chunks. Together with presized responses, it
+// raised the throughput of one client scanning three nodes from 51 to 62 MB/s. Retaining one copy
+// retains its whole chunk.
 type Arena struct{ chunk []byte }
 
 const (
@@ -194,6 +196,7 @@ const (
 	lastChunkBytes  = 32 << 10
 )
 
+// Copy returns a copy of b whose capacity equals its length.
 func (a *Arena) Copy(b []byte) []byte {
 	if len(b) > cap(a.chunk)-len(a.chunk) {
 		bytes := max(min(2*cap(a.chunk), lastChunkBytes), firstChunkBytes, len(b))

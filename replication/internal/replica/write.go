@@ -9,11 +9,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// How a replica writes objects: those that it coordinates, and those that it is sent. Whatever is
-// written at once is in one batch of the store, with all that goes with it.
+// This file writes objects, both those that the node coordinates and those that it receives. The
+// objects of one Work and all records derived from them go into a single batch.
 
-// update coordinates a write, or those of a batch: it gives them dots and merges them with what is
-// here.
+// update applies a client's write or multi-key batch on the coordinator. It assigns a dot to each
+// value and merges the value into the stored object.
 func (r *Replica) update(w *Work) error {
 	p := &r.parts[w.Part]
 	if err := r.lockFor(p, w); err != nil {
@@ -27,9 +27,10 @@ func (r *Replica) update(w *Work) error {
 		if w.noWait {
 			return errWouldWait
 		}
-		// A clock covers all dots of an actor up to its last, and this node no longer knows which
-		// it has given out for a key that it has handed over: to go on counting would claim to
-		// have seen them, and whoever still holds them would drop them.
+		// A vector clock covers all dots of an actor up to its counter. After deleting a handed-off
+		// key, this node no longer knows which dots it assigned to that key. A further dot of the
+		// same actor would claim to have seen them, and replicas would discard their values. A new
+		// incarnation is a new actor.
 		if err := r.raiseIncarnation(p.handedOffIn + 1); err != nil {
 			return err
 		}
@@ -44,8 +45,8 @@ func (r *Replica) update(w *Work) error {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
 	actor := version.MakeActor(r.self.Number(), r.incarnation.Load())
-	// A batch has one stamp: where only the last write is kept it is that of one batch, or of the
-	// other, for all keys.
+	// All keys of a batch share one timestamp, so that under last-write-wins the same batch wins
+	// for every key.
 	stamp, size := r.nextStamp(w.WallMillis, newest), 0
 	for i := range changes {
 		x, c := w.KeyAt(i), &changes[i]
@@ -66,9 +67,10 @@ func (r *Replica) update(w *Work) error {
 		size += len(x.Key) + len(c.object) + MaxEntryOverhead
 	}
 	if len(changes) > 1 && size > version.MaxBytes {
-		return wire.ErrTooManySiblings // they fit no message
+		return wire.ErrTooManySiblings // the batch would not fit in a message
 	}
-	// Also when the write fails: a dot that may be in the log is never given out again.
+	// The counter advances even if the write fails: a dot that may be in the WAL must never be
+	// assigned again.
 	p.seq += uint64(len(changes))
 	err = r.writeOnce(p, w, changes)
 	if err == errWouldWait {
@@ -77,13 +79,13 @@ func (r *Replica) update(w *Work) error {
 	return err
 }
 
-// maxStampLeadMillis is how far a stamp that came from elsewhere may take the clock of a node
-// beyond its time of day.
+// maxStampLeadMillis limits how far an observed timestamp may advance the node's hybrid logical
+// clock beyond its wall clock.
 const maxStampLeadMillis = 3_600_000
 
-// nextStamp returns a stamp above seen and above those of the writes before. What was seen, where
-// the client may say what it likes, decides on this key alone when it is too far ahead: as the last
-// stamp it would let the writes of all keys win over whatever is written later.
+// nextStamp returns a timestamp greater than seen and than the node's hybrid logical clock. seen
+// may come from a client's causal context and cannot be trusted. If it is too far ahead, it affects
+// only this write; advancing the clock to it would make writes to all keys win over later ones.
 func (r *Replica) nextStamp(wallMillis int64, seen version.Stamp) version.Stamp {
 	for {
 		last := r.lastStamp.Load()
@@ -96,22 +98,23 @@ func (r *Replica) nextStamp(wallMillis int64, seen version.Stamp) version.Stamp 
 	}
 }
 
-// change is what becomes of an object.
+// change is the transition of one object from old to next.
 type change struct {
 	key       []byte
 	policy    version.Policy
 	old, next version.Object
 	stored    []byte        // old, encoded
-	stub      *version.Stub // nil unless old is its object, without the bytes of the values
+	stub      *version.Stub // set if old is a stub, which lacks the values
 	object    []byte        // next, encoded
 
-	// What it means for the tree: see partition.sum.
-	digests          [2]uint64 // of old and next; both 0: not made yet
+	// The effect on the Merkle tree; see partition.stageTreeUpdate.
+	digests          [2]uint64 // of old and next; both 0 until computed
 	leaf             int
 	oldHash, newHash uint64
 }
 
-// applyWrite notes what comes of the object by a write at one of so many replicas.
+// applyWrite computes the object that results from writing s with causal context seen. The limit on
+// the size of the siblings depends on the number of replicas.
 func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
 	next, ok := c.updated(seen, s)
 	if !ok {
@@ -124,7 +127,7 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 	return c.setResult(next, w)
 }
 
-// setResult notes what comes of the object, which is the result of w.
+// setResult records next as the new object and as the result of w.
 func (c *change) setResult(next version.Object, w *Work) error {
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
@@ -134,12 +137,13 @@ func (c *change) setResult(next version.Object, w *Work) error {
 	return nil
 }
 
-// readAll reads what there is of the keys of w, unless the bucket of one is closed.
+// readAll reads the current object of each key of w. It fails if a key's bucket is closed or
+// linearizable.
 func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 	for i := range w.NumKeys() {
 		key := w.KeyAt(i).Key
 		policy := r.Policy(key)
-		if policy >= version.Linearizable { // or its records come by other ways
+		if policy >= version.Linearizable { // Paxos records have their own write path
 			return nil, ErrBucketClosed
 		}
 		c, err := change{key: key, policy: policy}, error(nil)
@@ -156,7 +160,8 @@ func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 	return changes, nil
 }
 
-// merge takes in what a peer sent. What is here already costs no write.
+// merge merges objects that a peer sent into the store. An object that changes nothing is not
+// written.
 func (r *Replica) merge(w *Work) error {
 	p := &r.parts[w.Part]
 	if err := r.lockFor(p, w); err != nil {
@@ -184,7 +189,7 @@ func (r *Replica) merge(w *Work) error {
 			continue
 		}
 		if err := c.setResult(next, x); err != nil {
-			return err // what is here stays, and what was to come stays where it is
+			return err // both nodes keep their own object
 		}
 		w.Result.Changed = true
 		changes = append(changes, c)
@@ -195,7 +200,7 @@ func (r *Replica) merge(w *Work) error {
 	return r.writeOnce(p, w, changes)
 }
 
-// writeOnce is writeLocked for who makes no more writes.
+// writeOnce calls writeLocked with a pooled batch.
 func (r *Replica) writeOnce(p *partition, w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
 	err := r.writeLocked(p, w, b, changes)
@@ -205,8 +210,8 @@ func (r *Replica) writeOnce(p *partition, w *Work, changes []change) error {
 	return err
 }
 
-// writeLocked makes changes of objects in one batch of the store, together with the hints of w. The
-// batch is in the memory of b. The caller holds p.mu.
+// writeLocked applies the changes and the hints of w atomically. It resets and reuses b. The caller
+// holds p.mu.
 func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []change) error {
 	b.Reset()
 	var news []version.Actor
@@ -233,7 +238,8 @@ func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []cha
 	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return err
 	}
-	// A write in doubt is visible: the tree follows what is visible.
+	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
+	// what is visible.
 	r.hints.Add(fresh, 1)
 	r.peerIncarnations.learn(news)
 	r.objectsWritten.Add(uint64(len(changes)))
