@@ -57,7 +57,7 @@ func (n *Node) valuesOp(ctx context.Context, msg, dst []byte) []byte {
 	out, err := n.values(ctx, &op, dst, start.UnixMilli())
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)
 	n.ops[countedAs[op.Kind]].Record(time.Since(start), isDone)
-	n.pairs.watch.NoteOp(&op, len(out)-len(dst))
+	n.watch.NoteOp(&op, len(out)-len(dst))
 	if err != nil {
 		return wire.AppendOpError(dst, err, op.Changes())
 	}
@@ -163,7 +163,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	err := n.pairs.PutAll(ctx, pairs, o)
 	n.ops[wire.KindApply].Record(time.Since(start), err == nil)
 	for _, pair := range pairs {
-		n.pairs.watch.Note(pair.Key, len(pair.Value))
+		n.watch.Note(pair.Key, len(pair.Value))
 	}
 	if err != nil {
 		_, err = wire.DecodeAnswer(wire.AppendOpError(nil, tooLate(err), true))

@@ -419,7 +419,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	c.node.ops[wire.KindRead].Record(time.Since(start), true)
 	resp := wire.AppendReadAnswer(dst, &op, &o, start.UnixMilli(), c.id,
 		[]ring.NodeID{c.options.Self})
-	c.node.pairs.watch.Note(op.Key, len(resp)-len(dst))
+	c.node.watch.Note(op.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -470,7 +470,7 @@ func (c *Cluster) Starts(req []byte) bool {
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	now, reads := time.Now(), c.node.pairs.watch.NoteRequests(reqs)
+	now, reads := time.Now(), c.node.watch.NoteRequests(reqs)
 	c.mu.Lock()
 	if c.stopped {
 		c.mu.Unlock()

@@ -9,24 +9,10 @@ import (
 )
 
 const (
-	emptyMost  = 128                   // entries of one turn
-	emptyRest  = 5                     // times as long as a turn took
-	emptyTurn  = 50 * time.Millisecond // that counts of a turn, at most
-	emptyEvery = 5 * time.Second       // between two looks at the clock when all is done
-	emptyVotes = time.Second           // that a turn waits for the votes of the one before
-	// emptyLate is how long emptying takes its time. Then it rests as long as it works.
-	emptyLate = time.Minute
+	emptyMost  = 128             // entries of one turn
+	emptyEvery = 5 * time.Second // between two looks at the clock when all is done
+	emptyVotes = time.Second     // that a turn waits for the votes of the one before
 )
-
-// emptyPause is how long a node rests after a turn. Where others need the processors or the disk a
-// turn takes longer, and so does the rest. Late is how long ago all of it was due.
-func emptyPause(took, late time.Duration) time.Duration {
-	took = min(took, emptyTurn) // else it waited for a lock, or for an object store
-	if late < emptyLate {
-		took *= emptyRest
-	}
-	return max(took, time.Millisecond)
-}
 
 // emptying is how far this node is with what has expired.
 type emptying struct {
@@ -55,7 +41,7 @@ func (c *Core) tickEmpty() {
 			return !c.isEnding(v.Part, v.Key)
 		})
 		if len(e.votes) > 0 {
-			e.next = c.now.Since + emptyTurn
+			e.next = c.now.Since + replica.MaxSweepStep
 			return
 		}
 	}
@@ -90,6 +76,6 @@ func (c *Core) emptied(w *Work) {
 		e.due, e.done = nil, e.due.Until/replica.MinuteMillis
 	default:
 		late := time.Duration(c.passed()-e.due.Until) * time.Millisecond
-		e.next = now + emptyPause(now-e.began, late)
+		e.next = now + replica.SweepPause(now-e.began, late)
 	}
 }

@@ -70,7 +70,7 @@ func BenchmarkEmptyAlone(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer db.Close()
-	p := PairsOf(db)
+	p := Open(db, Options{})
 	value, random := make([]byte, benchValueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
@@ -86,7 +86,7 @@ func BenchmarkEmptyAlone(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	if n := p.expired.Load(); n != uint64(b.N) {
+	if n := p.ExpiredCount(); n != uint64(b.N) {
 		b.Fatalf("%d of %d emptied", n, b.N)
 	}
 }

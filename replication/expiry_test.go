@@ -302,9 +302,9 @@ func TestEmptyingRests(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct{ took, late, want time.Duration }{
 		{0, 0, ms}, {2 * ms, 0, 10 * ms}, {2 * ms, time.Hour, 2 * ms}, {0, time.Hour, ms},
-		{time.Minute, 0, emptyRest * emptyTurn}, // it waited for something
+		{time.Minute, 0, replica.SweepPauseFactor * replica.MaxSweepStep}, // it waited for something
 	} {
-		if got := emptyPause(c.took, c.late); got != c.want {
+		if got := replica.SweepPause(c.took, c.late); got != c.want {
 			t.Errorf("it took %v and rests for %v, not %v, when it is %v late", c.took, got, c.want, c.late)
 		}
 	}

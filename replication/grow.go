@@ -185,7 +185,7 @@ func (p *Pairs) StartGrowing(ctx context.Context, self ring.NodeID) error {
 	case unreadable != nil:
 		return unreadable
 	case has != "" && has != self:
-		return &IdentityError{"node", string(has), "node " + string(self)}
+		return &replica.IdentityError{"node", string(has), "node " + string(self)}
 	case isCopying:
 		return nil
 	}
@@ -235,7 +235,7 @@ func (p *Pairs) Grow(ctx context.Context) (isGrown bool, err error) {
 type passPace struct {
 	throttle stats.Throttle
 	born     time.Time
-	requests func() RequestTimes
+	requests func() stats.RequestTimes
 }
 
 func (p *Pairs) newPassPace() *passPace {
@@ -328,32 +328,58 @@ func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
 	return pairs, err
 }
 
-// BecomeMember completes the conversion after Grow has copied all data, and bootstraps the cluster
-// that o describes. The caller must not write to the database during the call, or use p afterward.
-func (p *Pairs) BecomeMember(o ClusterOptions) error {
-	if g := &p.growth; !p.isGrown() || g.self != o.Self {
-		return fmt.Errorf("the database has not been converted for cluster member %s", o.Self)
+// CopiedCount returns the number of pairs that Grow has copied, less those it has deleted again.
+func (p *Pairs) CopiedCount() int64 { return p.growth.copied.Load() }
+
+// HasCopy reports whether the conversion maintains a copy of key in the cluster layout.
+func (p *Pairs) HasCopy(key []byte) bool {
+	p.growth.mu.RLock()
+	defer p.growth.mu.RUnlock()
+	return p.growth.has(key)
+}
+
+// becomeMember completes the conversion of a standalone store to the first member of the cluster
+// that o describes.
+func becomeMember(p *Pairs, o ClusterOptions) error {
+	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool) ([]byte, error) {
+		if expiry {
+			o.level = ring.Expiry
+		}
+		o.Buckets = ring.WithAtomic(o.Buckets)
+		known, _, err := o.firstTopology(db)
+		if err != nil {
+			return nil, err
+		}
+		return known.AppendTo(nil), nil
+	})
+}
+
+// FinishConversion turns the database into that of the cluster member self, after all data has been
+// copied. bootstrap returns the encoded first value of the topology register; its argument expiry
+// says whether the expiry index has entries. The caller must not write to the database during the
+// call, or use p afterward.
+func (p *Pairs) FinishConversion(self ring.NodeID, placement *ring.Placement,
+	bootstrap func(db *lsm.DB, expiry bool) ([]byte, error)) error {
+	if g := &p.growth; !p.isGrown() || g.self != self {
+		return fmt.Errorf("the database has not been converted for cluster member %s", self)
 	}
-	if hasKeys(p.db, []byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1}) {
-		o.level = ring.Expiry
-	}
-	o.Buckets = ring.WithAtomic(o.Buckets)
+	expiry := hasKeys(p.db, []byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1})
 	if err := cmp.Or(p.order.err, p.copyRegistersAgain()); err != nil {
 		return err
 	}
-	known, _, err := o.firstTopology(p.db)
+	topology, err := bootstrap(p.db, expiry)
 	if err != nil {
 		return err
 	}
-	store := EngineStore{p.db}
-	if err := replica.ClaimPlacement(store, o.Placement); err != nil {
+	store := replica.EngineStore{DB: p.db}
+	if err := replica.ClaimPlacement(store, placement); err != nil {
 		return err
 	}
-	if err := replica.SaveTopology(store, known.AppendTo(nil), false); err != nil {
+	if err := replica.SaveTopology(store, topology, false); err != nil {
 		return err
 	}
 	var b lsm.Batch
-	b.Put(replica.IdentityKey, []byte(o.Self))
+	b.Put(replica.IdentityKey, []byte(self))
 	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, firstLife))
 	p.promiseRounds(&b)
 	if err := replica.ApplySynced(store, &b); err != nil {
@@ -365,7 +391,7 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error {
 // dropGrown removes what a node of a cluster still has of the time when it was by itself, also
 // where a salvage has brought it back. The tables of these objects go unread.
 func dropGrown(ctx context.Context, db *lsm.DB) error {
-	isLeft, err := replica.HasKey(EngineStore{db}, growthKey)
+	isLeft, err := replica.HasKey(replica.EngineStore{DB: db}, growthKey)
 	if !isLeft && !hasKeys(db, underAlone, replica.PrefixEnd(underAlone)) {
 		return err
 	}

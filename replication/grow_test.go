@@ -126,7 +126,7 @@ func (g *grower) becomeMember() {
 	_, err := g.node.pairs.Grow(g.t.Context())
 	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
 	if err = errors.Join(err, placeErr); err == nil {
-		err = g.node.pairs.BecomeMember(ClusterOptions{Self: "n1", Placement: place, Replicas: 3})
+		err = becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place, Replicas: 3})
 	}
 	if err != nil {
 		g.t.Fatal(err)
@@ -191,7 +191,7 @@ func (g *grower) check() {
 	copied := map[string]string{}
 	it = g.node.pairs.iterAt(nil, nil, 0)
 	for it.Next() {
-		if g.node.pairs.growth.has(it.Key()) {
+		if g.node.pairs.HasCopy(it.Key()) {
 			copied[string(it.Key())] = shown(it.Values())
 		}
 		o := version.Object{Siblings: it.Values()}
@@ -300,7 +300,7 @@ func (g *grower) join(seed uint64) {
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	if err := g.node.pairs.BecomeMember(ClusterOptions{Self: "n1", Placement: place, Replicas: 3}); err != nil {
+	if err := becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place, Replicas: 3}); err != nil {
 		g.t.Fatal(err)
 	}
 	if err := dropGrown(context.Background(), g.db); err != nil {
@@ -490,7 +490,7 @@ func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
 	if err := g.db.Put(growthKey, record, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	pairs := PairsOf(g.db)
+	pairs := Open(g.db, Options{})
 	if pairs.StartGrowing(t.Context(), "n1") == nil || pairs.StopGrowing() == nil {
 		t.Error("a pass whose record cannot be read is told to start or to stop")
 	}

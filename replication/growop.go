@@ -23,7 +23,7 @@ func (n *Node) growOp(ctx context.Context, req, dst []byte) []byte {
 	switch {
 	case n.draining.Load():
 		err = wire.ErrDraining
-	case !n.pairs.isObjects:
+	case !n.pairs.CanGrow():
 		err = &ring.ChangeError{Reason: "the data directory has the legacy layout and cannot be " +
 			"converted to a cluster; migrate it with kvd adopt"}
 	case change.Do == ring.Abort && op.OnlyPlan:
@@ -59,7 +59,7 @@ func (n *Node) growOp(ctx context.Context, req, dst []byte) []byte {
 }
 
 func (n *Node) growth() wire.Growth {
-	g := wire.Growth{IsGrowing: n.pairs.isGrowing(), Copied: n.pairs.growth.copied.Load(),
+	g := wire.Growth{IsGrowing: n.pairs.isGrowing(), Copied: n.pairs.CopiedCount(),
 		Certificates: n.options.Certificates}
 	if why := n.growthWaits.Load(); why != nil {
 		g.Waits = (*why).Error()
@@ -121,7 +121,7 @@ func (n *Node) GrowsInto() ring.NodeID { return n.pairs.GrowsInto() }
 
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.
 // The node must have stopped serving requests.
-func (n *Node) BecomeMember(o ClusterOptions) error { return n.pairs.BecomeMember(o) }
+func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.pairs, o) }
 
 // GrowsInto returns the member ID that the standalone node will have after its conversion to a
 // cluster, or "" if no conversion was requested.

@@ -161,7 +161,7 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	case aloneID:
 		isOurs = isEmpty(db)
 	case objectsID:
-		if isOurs, err = replica.HasIndexOnly(EngineStore{db}); err != nil {
+		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
 			return 0, err
 		}
 	case memberID:
@@ -172,9 +172,9 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		return 0, errProgram
 	}
 	if !isOurs {
-		return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
+		return 0, &replica.IdentityError{"a standalone", "node", "node " + string(self)}
 	}
-	if last, err = replica.ClaimStore(EngineStore{db}, self); err != nil {
+	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {
 		return 0, err
 	}
 	return last, db.SetApplicationID(memberID)

@@ -64,17 +64,17 @@ type Node struct {
 	malformed   atomic.Uint64
 	refused     atomic.Uint64
 	ops         [wire.Kinds]stats.Counters
+	watch       stats.KeyWatch
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.
 func NewNode(db *lsm.DB, o NodeOptions) *Node {
-	n := &Node{db: db, pairs: PairsOf(db), options: o, started: time.Now(),
-		grows: make(chan struct{}, 1)}
-	n.pairs.free = o.Free
-	n.pairs.requests = func() RequestTimes {
+	n := &Node{db: db, options: o, started: time.Now(), grows: make(chan struct{}, 1)}
+	requests := func() RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange)
 	}
+	n.pairs = Open(db, Options{Free: o.Free, Requests: requests, Watch: &n.watch})
 	return n
 }
 
@@ -121,7 +121,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 		resp = wire.AppendError(dst, err, false)
 	}
 	n.ops[wire.KindGet].Record(time.Since(start), true)
-	n.pairs.watch.Note(r.Key, len(resp)-len(dst))
+	n.watch.Note(r.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -160,14 +160,11 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	if err != nil {
 		return dst, false
 	}
-	b := batches.Get().(*lsm.Batch)
-	defer batches.Put(b)
-	b.Reset()
-	done, err := n.pairs.tryWrite(userWrites{request: &r}, b)
+	done, err := n.pairs.TryWrite(&r)
 	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return dst, false // nothing was changed
 	}
-	n.pairs.watch.NoteWrites(&r)
+	n.watch.NoteWrites(&r)
 	if err != nil {
 		return wire.AppendError(dst, err, true), true
 	}
@@ -224,7 +221,7 @@ func (n *Node) Metrics() Metrics {
 		Malformed: n.malformed.Load(),
 		Refused:   n.refused.Load(),
 		Draining:  n.draining.Load(),
-		Expired:   n.pairs.expired.Load(),
+		Expired:   n.pairs.ExpiredCount(),
 	}
 	for k := wire.KindPing; k < wire.Kinds; k++ {
 		m.Ops = append(m.Ops, n.ops[k].Snapshot(k))
@@ -256,7 +253,7 @@ func (n *Node) answer(ctx context.Context, msg, dst []byte) []byte {
 func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	if r.Kind == wire.KindGet {
 		out, err := n.pairs.answerTo(dst, r.Key)
-		n.pairs.watch.Note(r.Key, len(out)-len(dst))
+		n.watch.Note(r.Key, len(out)-len(dst))
 		return out, err
 	}
 	dst = append(dst, byte(wire.StatusOK))
@@ -302,14 +299,8 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 
 // write does a write, unless the engine slows writes down beyond the deadline of this one.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
-	n.pairs.watch.NoteWrites(r)
-	b := batches.Get().(*lsm.Batch)
-	b.Reset()
-	err := n.pairs.write(ctx, userWrites{request: r}, b, r.Durability)
-	if len(r.Key)+len(r.Value)+len(r.Ops) <= replica.MaxInlineBytes {
-		batches.Put(b)
-	}
-	return tooLate(err)
+	n.watch.NoteWrites(r)
+	return tooLate(n.pairs.Write(ctx, r))
 }
 
 // tooLate has a write that the engine would not come to in time refused as overload.
@@ -407,7 +398,7 @@ func (n *Node) Status() Status {
 		Requests:      map[string]uint64{},
 		Engine:        n.db.Metrics(),
 		DiskFreeBytes: n.DiskFreeBytes(),
-		Keys:          n.pairs.watch.Report(time.Now()),
+		Keys:          n.watch.Report(time.Now()),
 	}
 	if s.Engine.State != "healthy" {
 		// Released commands match the state, including this prefix, to choose their advice.

@@ -22,7 +22,7 @@ const sweptObjects = 64
 
 // EmptyExpired purges expired values to reclaim their disk space, until ctx is done.
 func (n *Node) EmptyExpired(ctx context.Context) {
-	if !n.pairs.isObjects {
+	if !n.pairs.CanGrow() {
 		return
 	}
 	var clock clocks
@@ -60,7 +60,7 @@ func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(emptyPause(time.Since(began), late)):
+		case <-time.After(replica.SweepPause(time.Since(began), late)):
 		}
 	}
 	return nil
@@ -69,14 +69,14 @@ func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
 // sweepSome takes away what has ended of the next objects that are due, at most so many.
 func (p *Pairs) sweepSome(ctx context.Context, d *replica.ExpiryCursor, most int,
 	passed func() int64) error {
-	entries, err := d.NextEntries(EngineStore{p.db}, most)
+	entries, err := d.NextEntries(replica.EngineStore{DB: p.db}, most)
 	if err != nil {
 		return err
 	}
 	// If that takes a disk, no write waits for it. What an object store has that is away stays in
 	// the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
-		return !d.Prefetch(EngineStore{p.db}, p.lower(entry[replica.ExpiryHeadBytes:]))
+		return !d.Prefetch(replica.EngineStore{DB: p.db}, p.lower(entry[replica.ExpiryHeadBytes:]))
 	})
 	p.growth.mu.Lock()
 	defer p.growth.mu.Unlock()

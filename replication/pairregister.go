@@ -78,7 +78,7 @@ func (o *order) load(db *lsm.DB) {
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
 // This is needed because the record of the last round may have been lost.
 func RaiseVersions(db *lsm.DB) error {
-	p := PairsOf(db)
+	p := Open(db, Options{})
 	if !p.isObjects || p.order.err != nil {
 		return p.order.err
 	}
@@ -327,7 +327,7 @@ func copyRegister(b *lsm.Batch, key []byte, values []version.Sibling) {
 // copyRegistersAgain is for a pass that was begun by a version which copied them as other objects.
 func (p *Pairs) copyRegistersAgain() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
-	if err != nil || replica.CheckLinearizableBuckets(EngineStore{p.db}, rules) == nil {
+	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: p.db}, rules) == nil {
 		return err
 	}
 	it := p.iterAt(registerPrefix, replica.PrefixEnd(registerPrefix), 0)

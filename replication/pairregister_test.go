@@ -143,7 +143,7 @@ func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
 	if err := g.db.Put(replica.DataKey(ring.PartitionOf(key), key), o.AppendTo(nil), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if err := g.node.pairs.BecomeMember(ClusterOptions{Self: "n1", Placement: place}); err != nil {
+	if err := becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place}); err != nil {
 		t.Fatal(err)
 	}
 	b, err := g.db.Get(replica.DataKey(ring.PartitionOf(key), key))

@@ -11,6 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -34,12 +35,12 @@ import (
 type Pairs struct {
 	db        *lsm.DB
 	isObjects bool
-	free      func() (int64, error) // NodeOptions.Free; nil: nobody knows
-	requests  func() RequestTimes   // those of users; nil: there are none
+	free      func() (int64, error)     // NodeOptions.Free; nil: nobody knows
+	requests  func() stats.RequestTimes // those of users; nil: there are none
 	growth    growth
 	order     order
-	expired   atomic.Uint64  // objects that values were taken from, for they had ended
-	watch     stats.KeyWatch // of what users ask for
+	expired   atomic.Uint64   // objects that values were taken from, for they had ended
+	watch     *stats.KeyWatch // of what users ask for
 }
 
 const (
@@ -55,9 +56,23 @@ var (
 	blindHead  = []byte{blindFormat}
 )
 
-// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone].
-func PairsOf(db *lsm.DB) *Pairs {
-	p := &Pairs{db: db, isObjects: hasObjects(db)}
+// Options connect a store to the node that serves it.
+type Options struct {
+	// Free returns the free disk space in bytes. If it is nil, a conversion does not check the
+	// space.
+	Free func() (int64, error)
+	// Requests returns the latencies of client requests, which throttle a conversion. It may be
+	// nil.
+	Requests func() stats.RequestTimes
+	// Watch receives the keys of transactions. It may be nil if no transactions are run.
+	Watch *stats.KeyWatch
+}
+
+// Open returns the store of the user data in db. If an internal record cannot be read, the writes
+// that depend on it fail.
+func Open(db *lsm.DB, o Options) *Pairs {
+	p := &Pairs{db: db, isObjects: hasObjects(db), free: o.Free, requests: o.Requests,
+		watch: o.Watch}
 	if p.isObjects {
 		p.growth.load(db)
 		p.order.load(db)
@@ -146,6 +161,29 @@ func (p *Pairs) Apply(b *lsm.Batch, d lsm.Durability) error {
 	}
 	return p.write(context.Background(), userWrites{batch: b}, new(lsm.Batch), d)
 }
+
+// TryWrite applies the writes of r without making them durable. done is false if that would block,
+// or if the writes need the checks of Write; nothing has been changed then.
+func (p *Pairs) TryWrite(r *wire.Request) (done bool, err error) {
+	b := batches.Get().(*lsm.Batch)
+	defer batches.Put(b)
+	b.Reset()
+	return p.tryWrite(userWrites{request: r}, b)
+}
+
+// Write applies the writes of r atomically, with the durability that r requests.
+func (p *Pairs) Write(ctx context.Context, r *wire.Request) error {
+	b := batches.Get().(*lsm.Batch)
+	b.Reset()
+	err := p.write(ctx, userWrites{request: r}, b, r.Durability)
+	if len(r.Key)+len(r.Value)+len(r.Ops) <= replica.MaxInlineBytes {
+		batches.Put(b)
+	}
+	return err
+}
+
+// ExpiredCount returns the number of objects from which Sweep has purged expired values.
+func (p *Pairs) ExpiredCount() uint64 { return p.expired.Load() }
 
 // userWrites are those of a request or, without one, of a batch. An interface would have each
 // request allocated.

@@ -23,7 +23,7 @@ func TestLayoutsOfANode(t *testing.T) {
 		if err = errors.Join(err, FoundAlone(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
-		pairs := PairsOf(db)
+		pairs := Open(db, Options{})
 		var b lsm.Batch
 		b.Put([]byte("a"), []byte("\x001"))
 		b.Put([]byte("\xff"), nil)
@@ -54,7 +54,7 @@ func TestLayoutsOfANode(t *testing.T) {
 		if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
-		if PairsOf(db).CanGrow() != (layout == "objects") {
+		if Open(db, Options{}).CanGrow() != (layout == "objects") {
 			t.Errorf("%s: not recognized after its id was lost", layout)
 		}
 		if err := db.Close(); err != nil {
@@ -108,7 +108,7 @@ func TestGrowthSurvivesALostManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if forget(); !hasObjects(g.db) {
+	if forget(); !Open(g.db, Options{}).CanGrow() {
 		t.Fatal("the data of a growing node are taken for plain pairs")
 	}
 	g.node = NewNode(g.db, NodeOptions{})

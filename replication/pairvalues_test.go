@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/hex"
 	"errors"
+	"reflect"
 	"testing"
 	"time"
 
@@ -31,7 +32,7 @@ func TestObjectsOfANodeByItself(t *testing.T) {
 		if got := appendValues(nil, c.values); !bytes.Equal(got, want) {
 			t.Errorf("%+v is %x, not %x", c.values, got, want)
 		}
-		if o, err := decodeValues(want, nil); err != nil || shown(o.Siblings) != shown(c.values) {
+		if o, err := decodeValues(want, nil); err != nil || !reflect.DeepEqual(o.Siblings, c.values) {
 			t.Errorf("%x is %+v, %v", want, o, err)
 		}
 	}
@@ -47,26 +48,32 @@ func TestObjectsOfANodeByItself(t *testing.T) {
 // it; the second, whose value ends in that minute again, took it to be there, and its value never
 // went away.
 func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
-	g := &grower{t: t, disk: vfs.NewMem()}
-	g.open()
-	defer func() { _ = g.db.Close() }()
+	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = db.Close() }()
+	if err := FoundAlone(db); err != nil {
+		t.Fatal(err)
+	}
+	p := Open(db, Options{})
 	ending := func(at uint64) *version.Object {
 		return &version.Object{Siblings: []version.Sibling{{Value: []byte("v"), Expires: at}}}
 	}
 	old, key := ending(replica.MinuteMillis), []byte("k")
 	for _, next := range []*version.Object{old, ending(5 * replica.MinuteMillis), old} {
 		var b lsm.Batch
-		to := growingBatch{objectBatch: objectBatch{&b}, g: &g.node.pairs.growth}
+		to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
 		to.putValues(key, old, next)
-		if err := errors.Join(to.err, g.db.Apply(&b, lsm.NoSync)); err != nil {
+		if err := errors.Join(to.err, db.Apply(&b, lsm.NoSync)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := g.db.Get(replica.ExpiryKey(1, ring.PartitionOf(key), key)); err != nil {
+	if _, err := db.Get(replica.ExpiryKey(1, ring.PartitionOf(key), key)); err != nil {
 		t.Errorf("the value that ends has no entry: %v", err)
 	}
 	later := time.Now().UnixMilli()
-	if err := g.node.pairs.sweep(t.Context(), func() int64 { return later }); err != nil || !isEmpty(g.db) {
+	if err := p.sweep(t.Context(), func() int64 { return later }); err != nil || !isEmpty(db) {
 		t.Errorf("something is left: %v", err)
 	}
 }

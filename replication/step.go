@@ -102,7 +102,7 @@ func (c *Cluster) answer(all []answeredCall) {
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition
 		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
-			c.node.pairs.watch.Record(a.read, len(a.resp), true, now)
+			c.node.watch.Record(a.read, len(a.resp), true, now)
 		}
 		a.answer(a.resp)
 	}

@@ -313,12 +313,7 @@ func (n *Node) Glance(do func(t *Turn)) bool {
 		return false
 	}
 	start := time.Now()
-	t := turns.Get().(*Turn)
-	defer t.release()
-	t.begin(n.pairs, start, false)
-	t.hurried = true
-	do(t)
-	if t.isYoung {
+	if !n.pairs.TryView(start, do) {
 		return false
 	}
 	n.ops[wire.KindGet].Record(time.Since(start), true)
@@ -332,14 +327,7 @@ func (n *Node) Look(do func(t *Turn)) error {
 		return err
 	}
 	start := time.Now()
-	t := turns.Get().(*Turn)
-	defer t.release()
-	t.begin(n.pairs, start, true)
-	do(t)
-	var err error
-	if t.isYoung {
-		err = n.pairs.settleRegisters()
-	}
+	err := n.pairs.View(start, do)
 	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
 	return err
 }
@@ -380,8 +368,32 @@ func (n *Node) checkTurn() error {
 		n.refused.Add(1)
 		return wire.ErrDraining
 	}
-	if !n.pairs.isObjects {
+	if !n.pairs.CanGrow() {
 		return n.pairs.notLinearizable()
+	}
+	return nil
+}
+
+// TryView is the non-blocking form of View. A step that would block fails with ErrSlow. TryView
+// returns false if do read a write that is not yet durable; the caller must discard the results.
+func (p *Pairs) TryView(now time.Time, do func(t *Turn)) bool {
+	t := turns.Get().(*Turn)
+	defer t.release()
+	t.begin(p, now, false)
+	t.hurried = true
+	do(t)
+	return !t.isYoung
+}
+
+// View runs do as a read-only transaction that judges expiry by now. It returns when all the data
+// that do has read is durable.
+func (p *Pairs) View(now time.Time, do func(t *Turn)) error {
+	t := turns.Get().(*Turn)
+	defer t.release()
+	t.begin(p, now, true)
+	do(t)
+	if t.isYoung {
+		return p.settleRegisters()
 	}
 	return nil
 }

@@ -222,7 +222,7 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 			return nil
 		})
 	}
-	err = errors.Join(put(cold, []byte("v")), db.Flush(), put(large, make([]byte, hurriedBytes+1)))
+	err = errors.Join(put(cold, []byte("v")), db.Flush(), put(large, make([]byte, 64<<10+1)))
 	steps := []struct {
 		want error
 		do   func(turn *Turn)

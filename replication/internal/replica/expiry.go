@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"slices"
+	"time"
 
 	"kvd/lsm"
 	"kvd/replication/ring"
@@ -208,4 +209,25 @@ func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		w.Result.Entries = append(w.Result.Entries, emptied...)
 	}
 	return err
+}
+
+const (
+	// SweepPauseFactor is the ratio of a pause to the duration of the preceding sweep step.
+	SweepPauseFactor = 5
+	// MaxSweepStep is the longest duration of a step that counts toward the pause. A longer step
+	// has waited for a lock or for an object store.
+	MaxSweepStep = 50 * time.Millisecond
+	// maxSweepLag is how far a sweep may lag before it pauses only as long as it works.
+	maxSweepLag = time.Minute
+)
+
+// SweepPause returns how long an expiry sweep pauses after a step of duration took. A step takes
+// longer when requests compete for the CPU or the disk, and so does the pause. late is how long ago
+// the values of the sweep were due.
+func SweepPause(took, late time.Duration) time.Duration {
+	took = min(took, MaxSweepStep)
+	if late < maxSweepLag {
+		took *= SweepPauseFactor
+	}
+	return max(took, time.Millisecond)
 }
