@@ -18,15 +18,15 @@ import (
 // know which of them they ask. It is the only replica, and all its keys are in one partition:
 // wire.AllKeys.
 
-// aloneError refuses what a node by itself cannot do.
-type aloneError string
+// standaloneError refuses what a node by itself cannot do.
+type standaloneError string
 
-func (e aloneError) Error() string { return string(e) }
-func (e aloneError) Unwrap() error { return wire.ErrBadRequest }
+func (e standaloneError) Error() string { return string(e) }
+func (e standaloneError) Unwrap() error { return wire.ErrBadRequest }
 
 func checkLevel(l ring.Level) error {
 	if _, err := l.Need(1); err != nil {
-		return aloneError(fmt.Sprintf("a standalone node has one replica, but the consistency "+
+		return standaloneError(fmt.Sprintf("a standalone node has one replica, but the consistency "+
 			"level requires %d", l))
 	}
 	return nil
@@ -36,8 +36,8 @@ func checkLevel(l ring.Level) error {
 var countedAs = map[wire.Kind]wire.Kind{wire.KindRead: wire.KindGet, wire.KindWrite: wire.KindPut,
 	wire.KindBatch: wire.KindApply, wire.KindPage: wire.KindScan, wire.KindChange: wire.KindChange}
 
-// valuesOp answers a request that a cluster knows too.
-func (n *Node) valuesOp(ctx context.Context, msg, dst []byte) []byte {
+// serveOp answers a request that a cluster knows too.
+func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 	op, err := wire.DecodeOp(msg)
 	if err != nil {
 		n.malformed.Add(1)
@@ -54,7 +54,7 @@ func (n *Node) valuesOp(ctx context.Context, msg, dst []byte) []byte {
 		return wire.AppendOpError(dst, err, false)
 	}
 	start := time.Now()
-	out, err := n.values(ctx, &op, dst, start.UnixMilli())
+	out, err := n.executeOp(ctx, &op, dst, start.UnixMilli())
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)
 	n.ops[countedAs[op.Kind]].Record(time.Since(start), isDone)
 	n.watch.NoteOp(&op, len(out)-len(dst))
@@ -64,21 +64,21 @@ func (n *Node) valuesOp(ctx context.Context, msg, dst []byte) []byte {
 	return out
 }
 
-func (n *Node) values(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
-		n.pairs.isRegister(op.Key) {
-		return n.register(ctx, op, dst, now)
+		n.store.IsVersioned(op.Key) {
+		return n.executeVersioned(ctx, op, dst, now)
 	}
 	switch op.Kind {
 	case wire.KindChange:
-		return dst, n.pairs.notLinearizable()
+		return dst, n.store.NotLinearizable()
 	case wire.KindRead:
-		o, err := n.pairs.object(op.Key)
+		o, err := n.store.Object(op.Key)
 		if err != nil {
 			return dst, err
 		}
 		values := o.ValuesAt(now)
-		dst = wire.AppendValuesAnswer(dst, op, values, n.pairs.context(op.Key, values), nil)
+		dst = wire.AppendValuesAnswer(dst, op, values, n.store.CausalContext(op.Key, values), nil)
 		return wire.Detail{Now: now}.AppendTo(dst, op), nil
 	case wire.KindPage:
 		if op.Part != wire.AllKeys {
@@ -92,31 +92,31 @@ func (n *Node) values(ctx context.Context, op *wire.Op, dst []byte, now int64) (
 		return dst, err
 	}
 	first := wire.Write{Key: op.Key, Value: op.Value, Tombstone: op.Tombstone}
-	writes := []endingWrite{{Write: first, expires: end}}
+	writes := []ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
-		writes = append(writes, endingWrite{Write: w, expires: end})
+		writes = append(writes, ExpiringWrite{Write: w, Expires: end})
 	}
-	has := writes[0].values()
+	has := writes[0].Values()
 	if op.HasContext {
-		has, err = n.pairs.replace(ctx, writes[0], op.Context, now, op.Durability)
+		has, err = n.store.Replace(ctx, writes[0], op.Context, now, op.Durability)
 	} else {
-		err = n.pairs.writeAll(ctx, writes, op.Durability)
+		err = n.store.WriteAll(ctx, writes, op.Durability)
 	}
 	if op.Kind == wire.KindBatch {
 		return wire.AppendBatchAnswer(dst, nil), tooLate(err)
 	}
-	return wire.AppendWritten(dst, n.pairs.context(op.Key, has.Siblings), nil), tooLate(err)
+	return wire.AppendWritten(dst, n.store.CausalContext(op.Key, has.Siblings), nil), tooLate(err)
 }
 
-// register does what is about one key with a version.
-func (n *Node) register(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+// executeVersioned does what is about one key with a version.
+func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
 	end, err := op.EndsAt(now)
 	change, wrong := changeOf(op, 0)
 	if err = cmp.Or(err, wrong); err != nil {
 		return dst, err
 	}
 	r := cas.Request{IsRead: op.Kind == wire.KindRead, Make: change, Ends: end}
-	err = n.pairs.change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
+	err = n.store.Change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
 	if err = cmp.Or(err, r.Err); err != nil {
 		if _, isNotMet := err.(*wire.ConditionError); isNotMet && op.Kind == wire.KindWrite {
 			err = errNotAsRead
@@ -133,7 +133,7 @@ func (n *Node) register(ctx context.Context, op *wire.Op, dst []byte, now int64)
 	return wire.AppendOutcome(dst, &r.Outcome), nil
 }
 
-func (p *Pairs) notLinearizable() error {
+func (p *Pairs) NotLinearizable() error {
 	if !p.isObjects {
 		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
 			"them: migrate it with kvd adopt", wire.ErrNotLinearizable)
@@ -141,8 +141,8 @@ func (p *Pairs) notLinearizable() error {
 	return wire.NotLinearizableAlone()
 }
 
-// context returns that of values, none where no write could go by it.
-func (p *Pairs) context(key []byte, values []version.Sibling) []byte {
+// CausalContext returns that of values, none where no write could go by it.
+func (p *Pairs) CausalContext(key []byte, values []version.Sibling) []byte {
 	if !p.isObjects {
 		return nil
 	}
@@ -160,7 +160,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 		return err
 	}
 	start := time.Now()
-	err := n.pairs.PutAll(ctx, pairs, o)
+	err := n.store.PutAll(ctx, pairs, o)
 	n.ops[wire.KindApply].Record(time.Since(start), err == nil)
 	for _, pair := range pairs {
 		n.watch.Note(pair.Key, len(pair.Value))
@@ -174,7 +174,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 // PutAll implements [Node.PutAll]. It uses only the durability of o, and the expiry of o for pairs
 // that have no expiry time of their own.
 func (p *Pairs) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
-	writes := make([]endingWrite, len(pairs))
+	writes := make([]ExpiringWrite, len(pairs))
 	now := time.Now().UnixMilli()
 	for i, pair := range pairs {
 		var op wire.Op
@@ -187,7 +187,7 @@ func (p *Pairs) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteO
 		if err != nil {
 			return err
 		}
-		writes[i] = endingWrite{Write: wire.Write{Key: pair.Key, Value: pair.Value}, expires: end}
+		writes[i] = ExpiringWrite{Write: wire.Write{Key: pair.Key, Value: pair.Value}, Expires: end}
 	}
-	return p.writeAll(ctx, writes, o.Durability)
+	return p.WriteAll(ctx, writes, o.Durability)
 }

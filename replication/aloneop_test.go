@@ -136,14 +136,14 @@ func testExpiredValueIsGoneForAll(t *testing.T) {
 	if err != nil {
 		t.Errorf("Scan: %v", err)
 	}
-	if o, err := node.pairs.object(key); err != nil || len(o.Siblings) != 1 {
+	if o, err := node.store.Object(key); err != nil || len(o.Siblings) != 1 {
 		t.Fatalf("the bytes: %v, %v", o, err)
 	}
 	later := func() int64 { return soon.Add(time.Minute).UnixMilli() }
-	if err := node.pairs.sweep(ctx, later); err != nil {
+	if err := node.store.Sweep(ctx, later); err != nil {
 		t.Fatal(err)
 	}
-	if !isEmpty(node.db) {
+	if !IsEmpty(node.db) {
 		t.Error("something is left of it")
 	}
 }
@@ -183,19 +183,19 @@ func TestDirectoryOfEndedValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	time.Sleep(2 * time.Millisecond)
-	if last, err := node.pairs.Last(); err != nil || string(last) != "k" {
+	if last, err := node.store.Last(); err != nil || string(last) != "k" {
 		t.Errorf("the last key is %q, %v", last, err)
 	}
-	if _, err := claimForCluster(node.db, "n2"); err == nil {
+	if _, err := ClaimForCluster(node.db, "n2"); err == nil {
 		t.Error("a node of a cluster takes the directory")
 	}
 	if err := NewClient(&direct{node: node}, errLost).Delete(ctx, key, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if isEmpty(node.db) {
+	if IsEmpty(node.db) {
 		t.Error("the index is empty: this tests nothing")
 	}
-	if _, err := claimForCluster(node.db, "n2"); err != nil {
+	if _, err := ClaimForCluster(node.db, "n2"); err != nil {
 		t.Error(err)
 	}
 }
@@ -207,13 +207,13 @@ func TestDirectoryOfDeletedRegisters(t *testing.T) {
 	if _, err := c.Add(ctx, key, 1, WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := claimForCluster(node.db, "n2"); err == nil {
+	if _, err := ClaimForCluster(node.db, "n2"); err == nil {
 		t.Error("a node of a cluster takes a directory with a key")
 	}
 	if _, err := c.Delete(ctx, key, WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := claimForCluster(node.db, "n2"); err != nil {
+	if _, err := ClaimForCluster(node.db, "n2"); err != nil {
 		t.Error(err)
 	}
 }

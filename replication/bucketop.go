@@ -249,7 +249,7 @@ func (c *Core) held(w *Work) {
 	}
 }
 
-// notLinearizable refuses a condition or a counter, and says where they can be kept.
+// NotLinearizable refuses a condition or a counter, and says where they can be kept.
 func (c *Core) notLinearizable() error {
 	rules := *c.replica.Rules()
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())

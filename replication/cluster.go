@@ -114,7 +114,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	last, err := claimForCluster(db, o.Self)
+	last, err := ClaimForCluster(db, o.Self)
 	switch {
 	case err != nil:
 	case place.Epoch > 1 && topology != nil:
@@ -213,7 +213,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	}
 	wg.Go(func() { c.tickLoop(ctx) })
 	wg.Go(func() {
-		if err := dropGrown(ctx, c.node.db); err != nil && ctx.Err() == nil {
+		if err := DropConverted(ctx, c.node.db); err != nil && ctx.Err() == nil {
 			c.options.Logger.Error("cannot delete the standalone data left over from the "+
 				"conversion to a cluster", "error", err)
 		}

@@ -74,15 +74,15 @@ func BenchmarkEmptyAlone(b *testing.B) {
 	value, random := make([]byte, benchValueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
-		w := endingWrite{Write: wire.Write{Key: fmt.Appendf(nil, "session/%08d", i), Value: value},
-			expires: uint64(1 + i%replica.MinuteMillis)}
-		if err := p.writeAll(b.Context(), []endingWrite{w}, lsm.NoSync); err != nil {
+		w := ExpiringWrite{Write: wire.Write{Key: fmt.Appendf(nil, "session/%08d", i), Value: value},
+			Expires: uint64(1 + i%replica.MinuteMillis)}
+		if err := p.WriteAll(b.Context(), []ExpiringWrite{w}, lsm.NoSync); err != nil {
 			b.Fatal(err)
 		}
 	}
 	afterLoading(b, db)
 	for d := replica.NewExpiryCursor(time.Hour.Milliseconds(), true); !d.IsDone(); {
-		if err := p.sweepSome(b.Context(), d, sweptObjects, func() int64 { return d.Until }); err != nil {
+		if err := p.SweepChunk(b.Context(), d, SweepChunkSize, func() int64 { return d.Until }); err != nil {
 			b.Fatal(err)
 		}
 	}

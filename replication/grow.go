@@ -34,9 +34,9 @@ import (
 // up goes back to where it began, by the same invariants.
 //
 // All copies have the same dots, although their values may change: nobody has seen any of them. The
-// node's first life in the cluster comes after firstLife, and gives out others. Values that end
+// node's first life in the cluster comes after FirstIncarnation, and gives out others. Values that end
 // keep their time, and their entries in the index.
-type growth struct {
+type conversion struct {
 	starting sync.Mutex // held while it is found out whether the node can grow
 
 	mu     sync.RWMutex // held for a write of a user, locked for a page of the pass
@@ -44,75 +44,75 @@ type growth struct {
 	moved  atomic.Int64 // bytes that the pass has written, and not yet paid for
 
 	// Under mu.
-	limited bool  // pairs that a cluster cannot keep are refused
-	err     error // why there are no writes
-	self    ring.NodeID
-	course  course
-	cursor  []byte // the last key that is copied
-	head    []byte // of a copy, up to the length of its value
+	enforceLimits bool  // pairs that a cluster cannot keep are refused
+	err           error // why there are no writes
+	self          ring.NodeID
+	phase         phase
+	cursor        []byte // the last key that is copied
+	head          []byte // of a copy, up to the length of its value
 }
 
-// course is where a pass is going.
-type course byte
+// phase is where a pass is going.
+type phase byte
 
 const (
-	copying    course = iota
+	copying     phase = iota
 	allCopied         // also what is written behind the cursor
-	takingBack        // the pass was given up, and removes its copies, the last one first
-	courses
+	rollingBack       // the pass was given up, and removes its copies, the last one first
+	numPhases
 )
 
 const (
-	firstLife = 1
+	FirstIncarnation = 1
 	// Of a page of the pass: writes wait for it.
-	copiedPairs = 256
-	copiedBytes = 64 << 10
+	maxPagePairs = 256
+	maxPageBytes = 64 << 10
 )
 
-var growthKey = []byte{replica.MetaPrefix, 'c'}
+var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 
 // load takes up a pass that was begun. If its record cannot be read there are no writes: copies
 // might miss them.
-func (g *growth) load(db *lsm.DB) {
-	b, err := db.Get(growthKey)
+func (g *conversion) load(db *lsm.DB) {
+	b, err := db.Get(ConversionKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return
 	}
 	d := fields.Decoder{Rest: b}
 	self := ring.NodeID(d.Field())
-	g.course = course(d.Byte())
+	g.phase = phase(d.Byte())
 	g.cursor = bytes.Clone(d.Field())
-	if err == nil && (d.Reason != "" || len(d.Rest) > 0 || self == "" || g.course >= courses) {
+	if err == nil && (d.Reason != "" || len(d.Rest) > 0 || self == "" || g.phase >= numPhases) {
 		err = fmt.Errorf("cannot decode the progress record of the conversion to a cluster: %x", b)
 	}
 	g.begin(self)
-	g.err, g.limited = err, g.course != takingBack
+	g.err, g.enforceLimits = err, g.phase != rollingBack
 }
 
-func (g *growth) begin(self ring.NodeID) {
+func (g *conversion) begin(self ring.NodeID) {
 	g.self = self
-	dot := version.Dot{Actor: version.MakeActor(self.Number(), firstLife), Seq: 1}
+	dot := version.Dot{Actor: version.MakeActor(self.Number(), FirstIncarnation), Seq: 1}
 	// The stamp is below that of any write in the cluster.
 	empty := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1}, version.KeepSiblings)
 	encoded := empty.AppendTo(nil)
 	g.head = encoded[:len(encoded)-1] // the last byte is the length of the value
 }
 
-func (g *growth) record() []byte {
-	b := append(fields.AppendField(nil, []byte(g.self)), byte(g.course))
+func (g *conversion) record() []byte {
+	b := append(fields.AppendField(nil, []byte(g.self)), byte(g.phase))
 	return fields.AppendField(b, g.cursor)
 }
 
 // has reports whether a copy of key is to be kept.
-func (g *growth) has(key []byte) bool {
-	return g.self != "" && (g.course == allCopied ||
+func (g *conversion) has(key []byte) bool {
+	return g.self != "" && (g.phase == allCopied ||
 		len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0)
 }
 
 // copyTo puts the copy of a pair into b.
-func (g *growth) copyTo(b *lsm.Batch, key, value []byte) {
-	if bytes.HasPrefix(key, registerPrefix) {
-		copyRegister(b, key, []version.Sibling{{Value: value}})
+func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
+	if bytes.HasPrefix(key, versionedPrefix) {
+		copyVersioned(b, key, []version.Sibling{{Value: value}})
 		return
 	}
 	var under [replica.DataHeadBytes]byte
@@ -122,12 +122,12 @@ func (g *growth) copyTo(b *lsm.Batch, key, value []byte) {
 }
 
 // copyValues puts the copy of an object into b that was not written blind.
-func (g *growth) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
-	if bytes.HasPrefix(key, registerPrefix) {
-		copyRegister(b, key, values)
+func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
+	if bytes.HasPrefix(key, versionedPrefix) {
+		copyVersioned(b, key, values)
 		return
 	}
-	actor := version.MakeActor(g.self.Number(), firstLife)
+	actor := version.MakeActor(g.self.Number(), FirstIncarnation)
 	o := version.Object{}
 	for i, v := range values { // the last one first
 		v.Dot, v.Stamp = version.Dot{Actor: actor, Seq: uint64(i + 1)}, version.Stamp(len(values)-i)
@@ -137,20 +137,20 @@ func (g *growth) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) 
 		o.AppendTo(nil))
 }
 
-// growingBatch takes the writes of users: the objects and the copies.
-type growingBatch struct {
+// convertingBatch takes the writes of users: the objects and the copies.
+type convertingBatch struct {
 	objectBatch
-	g   *growth
+	g   *conversion
 	err error // the first pair that a cluster cannot keep
 }
 
-func (b *growingBatch) check(key, value []byte) {
-	if b.g.limited && b.err == nil {
+func (b *convertingBatch) check(key, value []byte) {
+	if b.g.enforceLimits && b.err == nil {
 		b.err = checkPair(key, value)
 	}
 }
 
-func (b *growingBatch) Put(key, value []byte) {
+func (b *convertingBatch) Put(key, value []byte) {
 	b.check(key, value)
 	b.objectBatch.Put(key, value)
 	if b.g.has(key) {
@@ -158,27 +158,27 @@ func (b *growingBatch) Put(key, value []byte) {
 	}
 }
 
-func (b *growingBatch) Delete(key []byte) {
+func (b *convertingBatch) Delete(key []byte) {
 	b.objectBatch.Delete(key)
 	if b.g.has(key) {
 		kv.DeleteUnder(b.b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 	}
 }
 
-// StartGrowing starts converting the database to that of the cluster member self. From then on,
+// StartConversion starts converting the database to that of the cluster member self. From then on,
 // writes that exceed the size limits of a cluster are rejected. If existing pairs exceed them,
-// StartGrowing returns a *TooLargeError and changes nothing. It is idempotent.
-func (p *Pairs) StartGrowing(ctx context.Context, self ring.NodeID) error {
-	g := &p.growth
+// StartConversion returns a *TooLargeError and changes nothing. It is idempotent.
+func (p *Pairs) StartConversion(ctx context.Context, self ring.NodeID) error {
+	g := &p.conversion
 	if !p.isObjects {
 		return errors.New("cannot convert to a cluster: the database has the legacy layout")
 	}
 	g.starting.Lock()
 	defer g.starting.Unlock()
 	g.mu.Lock()
-	has, isCopying, unreadable := g.self, g.limited, cmp.Or(g.err, p.order.err)
+	has, isCopying, unreadable := g.self, g.enforceLimits, cmp.Or(g.err, p.versions.err)
 	if has == "" || has == self {
-		g.limited = true
+		g.enforceLimits = true
 	}
 	g.mu.Unlock()
 	switch {
@@ -189,68 +189,68 @@ func (p *Pairs) StartGrowing(ctx context.Context, self ring.NodeID) error {
 	case isCopying:
 		return nil
 	}
-	err := p.CanGrowNow(ctx)
+	err := p.CheckConversion(ctx)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if err == nil {
-		err = p.turn(self, copying)
+		err = p.setPhase(self, copying)
 	}
-	g.limited = err == nil
+	g.enforceLimits = err == nil
 	return err
 }
 
-// turn has the pass take another course from its cursor on. The caller holds the lock.
-func (p *Pairs) turn(self ring.NodeID, to course) error {
-	g := &p.growth
-	wasSelf, was := g.self, g.course
+// setPhase has the pass take another course from its cursor on. The caller holds the lock.
+func (p *Pairs) setPhase(self ring.NodeID, to phase) error {
+	g := &p.conversion
+	wasSelf, was := g.self, g.phase
 	g.begin(self)
-	g.course = to
-	err := p.db.Put(growthKey, g.record(), lsm.Sync)
+	g.phase = to
+	err := p.db.Put(ConversionKey, g.record(), lsm.Sync)
 	if err != nil {
-		g.self, g.course = wasSelf, was // the next page says so in the record
+		g.self, g.phase = wasSelf, was // the next page says so in the record
 	}
 	return err
 }
 
-// Grow copies the data to the cluster layout, resuming where it last stopped. It returns true when
+// Convert copies the data to the cluster layout, resuming where it last stopped. It returns true when
 // all data is copied, and false when the conversion was aborted and the copies are deleted.
-func (p *Pairs) Grow(ctx context.Context) (isGrown bool, err error) {
-	pace := p.newPassPace()
+func (p *Pairs) Convert(ctx context.Context) (isGrown bool, err error) {
+	pace := p.newCopyThrottle()
 	for {
 		began := time.Now()
-		n, err := p.growPage(ctx)
+		n, err := p.ConvertPage(ctx)
 		switch {
 		case err != nil || ctx.Err() != nil:
 			return false, errors.Join(err, ctx.Err())
 		case n == 0:
-			return p.isGrown(), p.db.Apply(barrier, lsm.Sync)
+			return p.isCopied(), p.db.Apply(barrier, lsm.Sync)
 		}
-		p.growth.copied.Add(int64(n))
-		pace.rest(ctx, began, int(p.growth.moved.Swap(0)))
+		p.conversion.copied.Add(int64(n))
+		pace.pause(ctx, began, int(p.conversion.moved.Swap(0)))
 	}
 }
 
-// passPace leaves users half of the time and, as long as they ask for anything, as much more as
+// copyThrottle leaves users half of the time and, as long as they ask for anything, as much more as
 // their requests need.
-type passPace struct {
+type copyThrottle struct {
 	throttle stats.Throttle
-	born     time.Time
+	start    time.Time
 	requests func() stats.RequestTimes
 }
 
-func (p *Pairs) newPassPace() *passPace {
-	r := &passPace{born: time.Now(), requests: p.requests}
+func (p *Pairs) newCopyThrottle() *copyThrottle {
+	r := &copyThrottle{start: time.Now(), requests: p.requests}
 	if r.requests != nil {
 		r.throttle.IgnoreEarlier(r.requests())
 	}
 	return r
 }
 
-// rest is called after each page, of which the writing began then.
-func (r *passPace) rest(ctx context.Context, began time.Time, bytes int) {
+// pause is called after each page, of which the writing began then.
+func (r *copyThrottle) pause(ctx context.Context, began time.Time, bytes int) {
 	for isLonger := true; isLonger && ctx.Err() == nil; { // by a second in which nothing moves
 		now := time.Now()
-		since := now.Sub(r.born)
+		since := now.Sub(r.start)
 		pause := now.Sub(began)
 		if r.requests != nil {
 			r.throttle.ChargeTransfer(since, bytes)
@@ -267,34 +267,34 @@ func (r *passPace) rest(ctx context.Context, began time.Time, bytes int) {
 	}
 }
 
-// isGrowing reports whether the node is to become one of a cluster.
-func (p *Pairs) isGrowing() bool {
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	return p.growth.self != "" && p.growth.course != takingBack
+// IsConverting reports whether the node is to become one of a cluster.
+func (p *Pairs) IsConverting() bool {
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	return p.conversion.self != "" && p.conversion.phase != rollingBack
 }
 
-func (p *Pairs) isGrown() bool {
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	return p.growth.self != "" && p.growth.course == allCopied
+func (p *Pairs) isCopied() bool {
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	return p.conversion.self != "" && p.conversion.phase == allCopied
 }
 
-// growPage takes the pass one page on, and returns how many pairs that was, less than 0 on its way
+// ConvertPage takes the pass one page on, and returns how many pairs that was, less than 0 on its way
 // back. If the engine has the page wait, then it has writes of users wait, too.
-func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
-	g := &p.growth
+func (p *Pairs) ConvertPage(ctx context.Context) (pairs int, err error) {
+	g := &p.conversion
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch {
 	case g.err != nil:
 		return 0, g.err
-	case g.self == "" || g.course == allCopied:
+	case g.self == "" || g.phase == allCopied:
 		return 0, nil
-	case g.course == takingBack:
-		return p.takeBackPage(ctx)
+	case g.phase == rollingBack:
+		return p.rollBackPage(ctx)
 	}
-	if err := p.checkRoom(0); err != nil {
+	if err := p.checkDiskSpace(0); err != nil {
 		return 0, err
 	}
 	var from []byte
@@ -303,8 +303,8 @@ func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
 	}
 	var b lsm.Batch
 	was := g.cursor
-	it := p.iterAt(from, nil, 0) // also what has ended: a clock may be wrong, and mended soon
-	for pairs < copiedPairs && b.Bytes() < copiedBytes && it.Next() {
+	it := p.IterAt(from, nil, 0) // also what has ended: a clock may be wrong, and mended soon
+	for pairs < maxPagePairs && b.Bytes() < maxPageBytes && it.Next() {
 		if it.values != nil {
 			g.copyValues(&b, it.Key(), it.values)
 		} else {
@@ -318,24 +318,24 @@ func (p *Pairs) growPage(ctx context.Context) (pairs int, err error) {
 		return 0, err
 	}
 	if pairs == 0 {
-		g.course = allCopied
+		g.phase = allCopied
 	}
-	b.Put(growthKey, g.record())
+	b.Put(ConversionKey, g.record())
 	g.moved.Add(int64(b.Bytes()))
 	if err = p.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil && !errors.Is(err, lsm.ErrInDoubt) {
-		g.cursor, g.course = was, copying
+		g.cursor, g.phase = was, copying
 	}
 	return pairs, err
 }
 
 // CopiedCount returns the number of pairs that Grow has copied, less those it has deleted again.
-func (p *Pairs) CopiedCount() int64 { return p.growth.copied.Load() }
+func (p *Pairs) CopiedCount() int64 { return p.conversion.copied.Load() }
 
 // HasCopy reports whether the conversion maintains a copy of key in the cluster layout.
 func (p *Pairs) HasCopy(key []byte) bool {
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	return p.growth.has(key)
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	return p.conversion.has(key)
 }
 
 // becomeMember completes the conversion of a standalone store to the first member of the cluster
@@ -360,11 +360,11 @@ func becomeMember(p *Pairs, o ClusterOptions) error {
 // call, or use p afterward.
 func (p *Pairs) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	bootstrap func(db *lsm.DB, expiry bool) ([]byte, error)) error {
-	if g := &p.growth; !p.isGrown() || g.self != self {
+	if g := &p.conversion; !p.isCopied() || g.self != self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", self)
 	}
 	expiry := hasKeys(p.db, []byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1})
-	if err := cmp.Or(p.order.err, p.copyRegistersAgain()); err != nil {
+	if err := cmp.Or(p.versions.err, p.recopyVersioned()); err != nil {
 		return err
 	}
 	topology, err := bootstrap(p.db, expiry)
@@ -380,7 +380,7 @@ func (p *Pairs) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	}
 	var b lsm.Batch
 	b.Put(replica.IdentityKey, []byte(self))
-	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, firstLife))
+	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, FirstIncarnation))
 	p.promiseRounds(&b)
 	if err := replica.ApplySynced(store, &b); err != nil {
 		return err
@@ -388,17 +388,17 @@ func (p *Pairs) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	return p.db.SetApplicationID(memberID) // what was before counts up to here
 }
 
-// dropGrown removes what a node of a cluster still has of the time when it was by itself, also
+// DropConverted removes what a node of a cluster still has of the time when it was by itself, also
 // where a salvage has brought it back. The tables of these objects go unread.
-func dropGrown(ctx context.Context, db *lsm.DB) error {
-	isLeft, err := replica.HasKey(replica.EngineStore{DB: db}, growthKey)
-	if !isLeft && !hasKeys(db, underAlone, replica.PrefixEnd(underAlone)) {
+func DropConverted(ctx context.Context, db *lsm.DB) error {
+	isLeft, err := replica.HasKey(replica.EngineStore{DB: db}, ConversionKey)
+	if !isLeft && !hasKeys(db, objectKeyPrefix, replica.PrefixEnd(objectKeyPrefix)) {
 		return err
 	}
 	var b lsm.Batch
-	b.DeleteRange(underAlone, replica.PrefixEnd(underAlone))
+	b.DeleteRange(objectKeyPrefix, replica.PrefixEnd(objectKeyPrefix))
 	b.Delete(replica.RoundKey)
-	b.Delete(growthKey)
+	b.Delete(ConversionKey)
 	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
 		return err
 	}

@@ -71,21 +71,21 @@ func (g *grower) writeEnding() {
 	if g.rng.IntN(4) == 0 {
 		v.Expires = 4_000_000_000_000 // in a hundred years
 	}
-	w := endingWrite{Write: wire.Write{Key: []byte(key), Value: v.Value}, expires: v.Expires}
+	w := ExpiringWrite{Write: wire.Write{Key: []byte(key), Value: v.Value}, Expires: v.Expires}
 	if g.rng.IntN(2) == 0 {
-		if err := g.node.pairs.writeAll(g.t.Context(), []endingWrite{w}, lsm.Sync); err != nil {
+		if err := g.node.store.WriteAll(g.t.Context(), []ExpiringWrite{w}, lsm.Sync); err != nil {
 			g.t.Fatal(err)
 		}
 		g.want[key] = shown([]version.Sibling{v})
 		return
 	}
-	o, err := g.node.pairs.object(w.Key)
+	o, err := g.node.store.Object(w.Key)
 	if err != nil {
 		g.t.Fatal(err)
 	}
 	there := o.ValuesAt(int64(g.now))
 	seen := g.rng.IntN(len(there) + 1)
-	_, err = g.node.pairs.replace(g.t.Context(), w, version.SeenAll(there[:seen]).Encode(w.Key), int64(g.now), lsm.Sync)
+	_, err = g.node.store.Replace(g.t.Context(), w, version.SeenAll(there[:seen]).Encode(w.Key), int64(g.now), lsm.Sync)
 	if err != nil {
 		g.t.Fatal(err)
 	}
@@ -98,7 +98,7 @@ func (g *grower) sweep() {
 		g.due = replica.NewExpiryCursor(int64(g.now), true)
 	}
 	for !g.due.IsDone() && g.rng.IntN(8) > 0 {
-		err := g.node.pairs.sweepSome(g.t.Context(), g.due, 1+g.rng.IntN(4), func() int64 { return int64(g.now) })
+		err := g.node.store.SweepChunk(g.t.Context(), g.due, 1+g.rng.IntN(4), func() int64 { return int64(g.now) })
 		if err != nil {
 			g.t.Fatal(err)
 		}
@@ -123,10 +123,10 @@ func (g *grower) open() {
 // becomeMember copies all that is left, and has the node found a cluster.
 func (g *grower) becomeMember() {
 	g.t.Helper()
-	_, err := g.node.pairs.Grow(g.t.Context())
+	_, err := g.node.store.Convert(g.t.Context())
 	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
 	if err = errors.Join(err, placeErr); err == nil {
-		err = becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place, Replicas: 3})
+		err = becomeMember(g.node.store, ClusterOptions{Self: "n1", Placement: place, Replicas: 3})
 	}
 	if err != nil {
 		g.t.Fatal(err)
@@ -171,7 +171,7 @@ func (g *grower) cutPower() {
 func (g *grower) check() {
 	g.t.Helper()
 	got, want := map[string]string{}, map[string]string{}
-	it := g.node.pairs.iterAt(nil, nil, int64(g.now))
+	it := g.node.store.IterAt(nil, nil, int64(g.now))
 	last := ""
 	for it.Next() {
 		got[string(it.Key())] = shown(it.Values())
@@ -189,9 +189,9 @@ func (g *grower) check() {
 		g.t.Fatalf("users see %d pairs, not %d, %v", len(got), len(want), err)
 	}
 	copied := map[string]string{}
-	it = g.node.pairs.iterAt(nil, nil, 0)
+	it = g.node.store.IterAt(nil, nil, 0)
 	for it.Next() {
-		if g.node.pairs.HasCopy(it.Key()) {
+		if g.node.store.HasCopy(it.Key()) {
 			copied[string(it.Key())] = shown(it.Values())
 		}
 		o := version.Object{Siblings: it.Values()}
@@ -238,7 +238,7 @@ func TestNodeGrowsAmidWritesAndPowerCuts(t *testing.T) {
 		for range 900 {
 			g.write()
 		}
-		if err := g.node.pairs.StartGrowing(t.Context(), "n1"); err != nil {
+		if err := g.node.store.StartConversion(t.Context(), "n1"); err != nil {
 			t.Fatal(err)
 		}
 		for done := false; !done; {
@@ -251,7 +251,7 @@ func TestNodeGrowsAmidWritesAndPowerCuts(t *testing.T) {
 					g.goBack()
 				}
 			case 1:
-				n, err := g.node.pairs.growPage(t.Context())
+				n, err := g.node.store.ConvertPage(t.Context())
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -271,12 +271,12 @@ func TestNodeGrowsAmidWritesAndPowerCuts(t *testing.T) {
 
 // goBack gives the pass up, and begins anew: amid the way back, or when no copy is left.
 func (g *grower) goBack() {
-	if err := g.node.pairs.StopGrowing(); err != nil {
+	if err := g.node.store.AbortConversion(); err != nil {
 		g.t.Fatal(err)
 	}
 	for range g.rng.IntN(12) {
 		g.write()
-		n, err := g.node.pairs.growPage(g.t.Context())
+		n, err := g.node.store.ConvertPage(g.t.Context())
 		if err != nil {
 			g.t.Fatal(err)
 		}
@@ -289,7 +289,7 @@ func (g *grower) goBack() {
 			}
 		}
 	}
-	if err := g.node.pairs.StartGrowing(g.t.Context(), "n1"); err != nil {
+	if err := g.node.store.StartConversion(g.t.Context(), "n1"); err != nil {
 		g.t.Fatal(err)
 	}
 }
@@ -300,13 +300,13 @@ func (g *grower) join(seed uint64) {
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	if err := becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place, Replicas: 3}); err != nil {
+	if err := becomeMember(g.node.store, ClusterOptions{Self: "n1", Placement: place, Replicas: 3}); err != nil {
 		g.t.Fatal(err)
 	}
-	if err := dropGrown(context.Background(), g.db); err != nil {
+	if err := DropConverted(context.Background(), g.db); err != nil {
 		g.t.Fatal(err)
 	}
-	if _, owned := errors.AsType[*OwnedError](CheckUnowned(g.db)); !owned || !onlyRecords(g.db) {
+	if _, owned := errors.AsType[*OwnedError](CheckUnowned(g.db)); !owned || !HasOnlyClusterRecords(g.db) {
 		g.t.Fatalf("seed %d: the database is not that of a node of a cluster", seed)
 	}
 	c, err := NewCluster(g.db, ClusterOptions{Self: "n1", Send: func(ring.NodeID, Class, []byte) bool { return false }})
@@ -357,12 +357,12 @@ func TestNodeGrowsWhileNobodyWrites(t *testing.T) {
 	for range 4000 {
 		g.write()
 	}
-	if err := g.node.pairs.StartGrowing(t.Context(), "n1"); err != nil {
+	if err := g.node.store.StartConversion(t.Context(), "n1"); err != nil {
 		t.Fatal(err)
 	}
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
-	if isGrown, err := g.node.pairs.Grow(ctx); err != nil || !isGrown {
+	if isGrown, err := g.node.store.Convert(ctx); err != nil || !isGrown {
 		t.Fatal(isGrown, err)
 	}
 	g.check()
@@ -374,10 +374,10 @@ func TestExpiredLockHindersNoGrowth(t *testing.T) {
 	g := &grower{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
-	lock := endingWrite{Write: wire.Write{Key: []byte(ring.Atomic + "/lock"), Value: []byte("me")}, expires: 1}
-	err := g.node.pairs.writeAll(t.Context(), []endingWrite{lock}, lsm.Sync)
+	lock := ExpiringWrite{Write: wire.Write{Key: []byte(ring.Atomic + "/lock"), Value: []byte("me")}, Expires: 1}
+	err := g.node.store.WriteAll(t.Context(), []ExpiringWrite{lock}, lsm.Sync)
 	if err == nil {
-		err = g.node.pairs.StartGrowing(t.Context(), "n1")
+		err = g.node.store.StartConversion(t.Context(), "n1")
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -400,17 +400,17 @@ func TestPairsThatNoClusterKeeps(t *testing.T) {
 	if err := errors.Join(put("large", lsm.MaxValueBytes), put(long, 1), put("small", 1)); err != nil {
 		t.Fatal(err)
 	}
-	large, ok := errors.AsType[*TooLargeError](g.node.pairs.StartGrowing(t.Context(), "n1"))
+	large, ok := errors.AsType[*TooLargeError](g.node.store.StartConversion(t.Context(), "n1"))
 	if !ok || large.Pairs != 2 || string(large.Keys[0]) != long || string(large.Keys[1]) != "large" {
 		t.Fatalf("told: %v", large)
 	}
 	if err := errors.Join(put("large", lsm.MaxValueBytes), put("large", 1), put(long, 1)); err != nil {
 		t.Fatalf("a node that does not grow takes them: %v", err)
 	}
-	if err := g.node.pairs.Apply(deleteOf(long), lsm.Sync); err != nil {
+	if err := g.node.store.Apply(deleteOf(long), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if err := g.node.pairs.StartGrowing(t.Context(), "n1"); err != nil {
+	if err := g.node.store.StartConversion(t.Context(), "n1"); err != nil {
 		t.Fatal(err)
 	}
 	_, isKey := errors.AsType[*lsm.KeySizeError](put(long, 1))
@@ -432,7 +432,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	g := &grower{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
-	free := int64(spareRoom)
+	free := int64(SpareDiskBytes)
 	g.node = NewNode(g.db, NodeOptions{Free: func() (int64, error) { return free, nil }})
 	for range 900 {
 		g.write()
@@ -452,10 +452,10 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	if _, err := client.Grow(t.Context(), "n1", false); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := g.node.pairs.growPage(t.Context()); err != nil {
+	if _, err := g.node.store.ConvertPage(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	free = spareRoom - 1
+	free = SpareDiskBytes - 1
 	if _, isFull := errors.AsType[*RoomError](g.node.Grow(t.Context())); !isFull {
 		t.Fatal("the pass fills the disk")
 	}
@@ -469,13 +469,13 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 		t.Fatalf("a node by itself takes what it took before: %v", err)
 	}
 	g.want["large"] = string(make([]byte, lsm.MaxValueBytes))
-	if isGrown, err := g.node.pairs.Grow(t.Context()); isGrown || err != nil {
+	if isGrown, err := g.node.store.Convert(t.Context()); isGrown || err != nil {
 		t.Fatal(isGrown, err)
 	}
 	if g.check(); len(g.copies()) != 0 {
 		t.Error("copies are left")
 	}
-	if _, err := g.db.Get(growthKey); !errors.Is(err, lsm.ErrNotFound) {
+	if _, err := g.db.Get(ConversionKey); !errors.Is(err, lsm.ErrNotFound) {
 		t.Error("the database still says that it grows")
 	}
 }
@@ -487,14 +487,14 @@ func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	record := []byte("\x02n1\x09\x01k")
-	if err := g.db.Put(growthKey, record, lsm.Sync); err != nil {
+	if err := g.db.Put(ConversionKey, record, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	pairs := Open(g.db, Options{})
-	if pairs.StartGrowing(t.Context(), "n1") == nil || pairs.StopGrowing() == nil {
+	if pairs.StartConversion(t.Context(), "n1") == nil || pairs.AbortConversion() == nil {
 		t.Error("a pass whose record cannot be read is told to start or to stop")
 	}
-	if now, err := g.db.Get(growthKey); err != nil || !bytes.Equal(now, record) {
+	if now, err := g.db.Get(ConversionKey); err != nil || !bytes.Equal(now, record) {
 		t.Errorf("the record is %q, %v", now, err)
 	}
 }
@@ -507,7 +507,7 @@ func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
 	defer g.db.Close()
 	pairs := []Pair{{Key: []byte("k"), Value: []byte("v")}}
 	if err := errors.Join(g.node.PutAll(t.Context(), pairs, WriteOptions{}),
-		g.node.pairs.StartGrowing(t.Context(), "n1")); err != nil {
+		g.node.store.StartConversion(t.Context(), "n1")); err != nil {
 		t.Fatal(err)
 	}
 	g.becomeMember()
@@ -520,14 +520,14 @@ func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
 	for key, value := range it.All() {
 		err = errors.Join(err, found.Put(key, value, lsm.NoSync))
 	}
-	err = errors.Join(err, it.Close(), found.Delete(growthKey, lsm.NoSync), found.Delete(replica.RoundKey, lsm.NoSync))
+	err = errors.Join(err, it.Close(), found.Delete(ConversionKey, lsm.NoSync), found.Delete(replica.RoundKey, lsm.NoSync))
 	if err = errors.Join(err, RecognizeObjects(found)); err != nil {
 		t.Fatal(err)
 	}
-	if _, owned := errors.AsType[*OwnedError](CheckUnowned(found)); !owned || onlyRecords(found) {
+	if _, owned := errors.AsType[*OwnedError](CheckUnowned(found)); !owned || HasOnlyClusterRecords(found) {
 		t.Fatalf("it is that of a node of a cluster: %t", owned)
 	}
-	if err := dropGrown(t.Context(), found); err != nil || !onlyRecords(found) {
+	if err := DropConverted(t.Context(), found); err != nil || !HasOnlyClusterRecords(found) {
 		t.Errorf("the pairs from before stay: %v", err)
 	}
 }

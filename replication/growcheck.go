@@ -10,10 +10,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// CanGrowNow checks that the node can be converted to a cluster. It returns a *TooLargeError or a
+// CheckConversion checks that the node can be converted to a cluster. It returns a *TooLargeError or a
 // *RoomError if it cannot.
-func (p *Pairs) CanGrowNow(ctx context.Context) error {
-	if err := p.checkRoom(p.bytes()); err != nil {
+func (p *Pairs) CheckConversion(ctx context.Context) error {
+	if err := p.checkDiskSpace(p.diskBytes()); err != nil {
 		return err
 	}
 	return p.findTooLarge(ctx)
@@ -37,13 +37,13 @@ func (e *TooLargeError) Error() string {
 		"bytes and values to %d bytes", e.Pairs, wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes)
 }
 
-const tooLargeNamed = 10
+const maxNamedKeys = 10
 
 func (p *Pairs) findTooLarge(ctx context.Context) error {
 	var large TooLargeError
 	const slice = time.Millisecond
 	began := time.Now()
-	it := p.iterAt(nil, nil, 0)
+	it := p.IterAt(nil, nil, 0)
 	for it.Next() {
 		if time.Since(began) > slice { // half of the time is for users
 			time.Sleep(slice)
@@ -54,7 +54,7 @@ func (p *Pairs) findTooLarge(ctx context.Context) error {
 			isLarge = isLarge || checkPair(it.Key(), it.values[i].Value) != nil
 		}
 		if isLarge {
-			if large.Pairs++; large.Pairs <= tooLargeNamed {
+			if large.Pairs++; large.Pairs <= maxNamedKeys {
 				large.Keys = append(large.Keys, bytes.Clone(it.Key()))
 			}
 		}
@@ -68,9 +68,9 @@ func (p *Pairs) findTooLarge(ctx context.Context) error {
 	return &large
 }
 
-// spareRoom is what a growing node leaves free on its disk: for compactions, and for writes that
+// SpareDiskBytes is what a growing node leaves free on its disk: for compactions, and for writes that
 // remove its copies if the pass is given up.
-const spareRoom = 250e6
+const SpareDiskBytes = 250e6
 
 // RoomError means that there is not enough free disk space for a second copy of the data.
 type RoomError struct{ Needed, Free int64 }
@@ -80,20 +80,20 @@ func (e *RoomError) Error() string {
 		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
 }
 
-// checkRoom fails with *RoomError if the disk has less free than that many bytes and some to spare.
-func (p *Pairs) checkRoom(bytes int64) error {
+// checkDiskSpace fails with *RoomError if the disk has less free than that many bytes and some to spare.
+func (p *Pairs) checkDiskSpace(bytes int64) error {
 	if p.free == nil {
 		return nil
 	}
 	free, err := p.free()
-	if needed := bytes + spareRoom; err == nil && free < needed {
+	if needed := bytes + SpareDiskBytes; err == nil && free < needed {
 		return &RoomError{needed, free}
 	}
 	return nil // who cannot tell is not in the way
 }
 
-// bytes is about what the pairs take on the disk.
-func (p *Pairs) bytes() int64 {
+// diskBytes is about what the pairs take on the disk.
+func (p *Pairs) diskBytes() int64 {
 	m := p.db.Metrics()
 	all := m.MemtableBytes
 	for _, level := range m.Levels {

@@ -11,64 +11,64 @@ import (
 	"kvd/replication/wire"
 )
 
-// growOp answers whoever wants a node by itself to become the first of a cluster. Any other change
+// serveConversion answers whoever wants a node by itself to become the first of a cluster. Any other change
 // of the members is for a node of one.
-func (n *Node) growOp(ctx context.Context, req, dst []byte) []byte {
+func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	var change ring.Change
 	op, err := wire.DecodeOp(req)
 	if err != nil || json.Unmarshal(op.Change, &change) != nil ||
 		change.Do != ring.Grow && change.Do != ring.Abort {
-		return n.answer(ctx, req, dst)
+		return n.serveRequest(ctx, req, dst)
 	}
 	switch {
 	case n.draining.Load():
 		err = wire.ErrDraining
-	case !n.pairs.CanGrow():
+	case !n.store.HasObjectLayout():
 		err = &ring.ChangeError{Reason: "the data directory has the legacy layout and cannot be " +
 			"converted to a cluster; migrate it with kvd adopt"}
 	case change.Do == ring.Abort && op.OnlyPlan:
-		err = n.pairs.CanStopGrowing()
+		err = n.store.CheckAbort()
 	case change.Do == ring.Abort:
-		if err = n.pairs.StopGrowing(); err == nil {
-			n.tellGrowth()
+		if err = n.store.AbortConversion(); err == nil {
+			n.wakeConversion()
 		}
-	case op.OnlyPlan && n.pairs.isGrowing():
+	case op.OnlyPlan && n.store.IsConverting():
 	case op.OnlyPlan:
-		err = n.pairs.CanGrowNow(ctx)
+		err = n.store.CheckConversion(ctx)
 	default:
-		if err = n.pairs.StartGrowing(ctx, change.Node); err == nil {
-			n.tellGrowth()
+		if err = n.store.StartConversion(ctx, change.Node); err == nil {
+			n.wakeConversion()
 		}
 	}
 	if large, ok := errors.AsType[*TooLargeError](err); ok {
-		err = &ring.ChangeError{Reason: large.inWords()}
+		err = &ring.ChangeError{Reason: describeTooLarge(large)}
 	}
 	_, isOther := errors.AsType[*IdentityError](err)
 	_, isFull := errors.AsType[*RoomError](err)
-	if isOther || isFull || err == errNotGrowing || err == errAllCopied {
+	if isOther || isFull || err == ErrNotConverting || err == ErrAllCopied {
 		err = &ring.ChangeError{Reason: err.Error()}
 	}
 	if err != nil {
 		return wire.AppendOpError(dst, err, false)
 	}
-	text, err := json.Marshal(n.growth())
+	text, err := json.Marshal(n.conversionStatus())
 	if err != nil {
 		panic(err) // it has nothing that cannot be encoded
 	}
 	return append(append(dst, byte(wire.StatusOK)), text...)
 }
 
-func (n *Node) growth() wire.Growth {
-	g := wire.Growth{IsGrowing: n.pairs.isGrowing(), Copied: n.pairs.CopiedCount(),
+func (n *Node) conversionStatus() wire.Growth {
+	g := wire.Growth{IsGrowing: n.store.IsConverting(), Copied: n.store.CopiedCount(),
 		Certificates: n.options.Certificates}
-	if why := n.growthWaits.Load(); why != nil {
+	if why := n.conversionErr.Load(); why != nil {
 		g.Waits = (*why).Error()
 	}
 	return g
 }
 
-// inWords names the pairs that are in the way.
-func (e *TooLargeError) inWords() string {
+// describeTooLarge names the keys that prevent a conversion.
+func describeTooLarge(e *TooLargeError) string {
 	var keys []string
 	for _, key := range e.Keys {
 		text := fmt.Sprintf("%q", key)
@@ -85,9 +85,9 @@ func (e *TooLargeError) inWords() string {
 		wire.MaxObjectKeyBytes, wire.MaxObjectValueBytes, strings.Join(keys, ", "))
 }
 
-func (n *Node) tellGrowth() {
+func (n *Node) wakeConversion() {
 	select {
-	case n.grows <- struct{}{}:
+	case n.conversionWake <- struct{}{}:
 	default:
 	}
 }
@@ -96,16 +96,16 @@ func (n *Node) tellGrowth() {
 // partitions. It returns nil when all data is copied; the caller must then stop the node and call
 // BecomeMember. After an error, Grow can be called again to resume.
 func (n *Node) Grow(ctx context.Context) error {
-	if n.pairs.GrowsInto() != "" { // a life before has begun, or an earlier call
-		n.tellGrowth()
+	if n.store.MemberID() != "" { // a life before has begun, or an earlier call
+		n.wakeConversion()
 	}
 	for {
 		select {
-		case <-n.grows:
-			n.growthWaits.Store(nil)
-			isGrown, err := n.pairs.Grow(ctx)
+		case <-n.conversionWake:
+			n.conversionErr.Store(nil)
+			isGrown, err := n.store.Convert(ctx)
 			if err != nil {
-				n.growthWaits.Store(&err)
+				n.conversionErr.Store(&err)
 			}
 			if isGrown || err != nil {
 				return err
@@ -116,17 +116,17 @@ func (n *Node) Grow(ctx context.Context) error {
 	}
 }
 
-// GrowsInto calls [Pairs.GrowsInto] on the node's database.
-func (n *Node) GrowsInto() ring.NodeID { return n.pairs.GrowsInto() }
+// MemberID calls [Pairs.MemberID] on the node's database.
+func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.
 // The node must have stopped serving requests.
-func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.pairs, o) }
+func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
 
-// GrowsInto returns the member ID that the standalone node will have after its conversion to a
+// MemberID returns the member ID that the standalone node will have after its conversion to a
 // cluster, or "" if no conversion was requested.
-func (p *Pairs) GrowsInto() ring.NodeID {
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	return p.growth.self
+func (p *Pairs) MemberID() ring.NodeID {
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	return p.conversion.self
 }

@@ -20,7 +20,7 @@ import (
 // node of a cluster if it has the three marks of one, each well formed, and nothing but records
 // beside them.
 const (
-	aloneID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
+	plainID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
 	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": objects in the order of keys
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
 )
@@ -29,7 +29,7 @@ const (
 // cluster. Versions that predate this layout refuse to open it. A database that already has keys or
 // an application ID is left unchanged.
 func FoundAlone(db *lsm.DB) error {
-	if db.ApplicationID() != 0 || !isEmpty(db) {
+	if db.ApplicationID() != 0 || !IsEmpty(db) {
 		return nil
 	}
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
@@ -38,7 +38,7 @@ func FoundAlone(db *lsm.DB) error {
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
 // that is unreachable. PairsOf would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
-	for _, key := range [][]byte{growthKey, replica.RoundKey} {
+	for _, key := range [][]byte{ConversionKey, replica.RoundKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
 			return err
 		}
@@ -52,9 +52,9 @@ func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnl
 // RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
 // if all entries fit the layout of a convertible standalone node, or of a converted one.
 func RecognizeObjects(db *lsm.DB) error {
-	_, err := db.Get(growthKey)
+	_, err := db.Get(ConversionKey)
 	isGrowing := err == nil
-	if hasMarks(db) && (isGrowing || hasPairsFromBefore(db)) {
+	if hasMemberMetadata(db) && (isGrowing || hasUnconvertedObjects(db)) {
 		return db.SetApplicationID(memberID)
 	}
 	it := db.NewIter(lsm.IterOptions{})
@@ -62,7 +62,7 @@ func RecognizeObjects(db *lsm.DB) error {
 	for ; ok; ok = it.Next() {
 		k, v := it.Key(), it.Value()
 		_, err := decodeValues(v, nil)
-		isPair := k[0] == alonePrefix && err == nil
+		isPair := k[0] == objectPrefix && err == nil
 		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
 			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 		if !isPair && !isRecord {
@@ -76,16 +76,16 @@ func RecognizeObjects(db *lsm.DB) error {
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
 }
 
-// hasPairsFromBefore reports whether there are objects of a node by itself beside the records of a
-// cluster: the range by which dropGrown has deleted them is lost with the manifest.
-func hasPairsFromBefore(db *lsm.DB) bool {
+// hasUnconvertedObjects reports whether there are objects of a node by itself beside the records of a
+// cluster: the range by which DropConverted has deleted them is lost with the manifest.
+func hasUnconvertedObjects(db *lsm.DB) bool {
 	isPair := func(_, value []byte) bool {
 		_, err := decodeValues(value, nil)
 		return err == nil
 	}
-	end := replica.PrefixEnd(underAlone)
-	return !hasKeys(db, nil, underAlone) && hasKeys(db, underAlone, end) &&
-		all(db, underAlone, end, 1, isPair) && onlyRecordsFrom(db, end)
+	end := replica.PrefixEnd(objectKeyPrefix)
+	return !hasKeys(db, nil, objectKeyPrefix) && hasKeys(db, objectKeyPrefix, end) &&
+		samplesMatch(db, objectKeyPrefix, end, 1, isPair) && onlyClusterRecordsFrom(db, end)
 }
 
 // OwnedError means that a data directory belongs to a cluster member. Its keys are internal records
@@ -96,8 +96,8 @@ func (e *OwnedError) Error() string {
 	return fmt.Sprintf("the data directory belongs to node %s of a cluster", e.Node)
 }
 
-// errProgram is for a database whose application id is another's.
-var errProgram = errors.New("the data directory belongs to another program")
+// ErrOtherProgram is for a database whose application id is another's.
+var ErrOtherProgram = errors.New("the data directory belongs to another program")
 
 // CheckUnowned returns an *OwnedError if db belongs to a cluster member, which alone can interpret
 // it. It does not modify db. It ignores corruption of the ownership record, so that the remaining
@@ -105,14 +105,14 @@ var errProgram = errors.New("the data directory belongs to another program")
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
-	case aloneID, objectsID:
+	case plainID, objectsID:
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
-		isMember = err == nil || !isEmpty(db) // else it was claimed by a node that never wrote
+		isMember = err == nil || !IsEmpty(db) // else it was claimed by a node that never wrote
 	case 0:
-		isMember = hasMarks(db) && onlyRecords(db)
+		isMember = hasMemberMetadata(db) && HasOnlyClusterRecords(db)
 	default:
-		return errProgram
+		return ErrOtherProgram
 	}
 	if !isMember {
 		return nil
@@ -134,7 +134,7 @@ func ClaimAlone(db *lsm.DB) error {
 	if hasObjects(db) {
 		return nil
 	}
-	id := aloneID
+	id := plainID
 	if _, err := db.Get(replica.IdentityKey); !errors.Is(err, lsm.ErrNotFound) {
 		id |= lsm.ApplicationOnly
 	}
@@ -153,13 +153,13 @@ func (n *Node) Checkpoint(dir string) error {
 	return n.db.Checkpoint(dir)
 }
 
-// claimForCluster makes a database that of a node of a cluster and returns the incarnation that the
+// ClaimForCluster makes a database that of a node of a cluster and returns the incarnation that the
 // node had last, as ClaimStore does.
-func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
+func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	isOurs := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
-	case aloneID:
-		isOurs = isEmpty(db)
+	case plainID:
+		isOurs = IsEmpty(db)
 	case objectsID:
 		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
 			return 0, err
@@ -167,9 +167,9 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	case memberID:
 		isOurs = true
 	case 0:
-		isOurs = onlyRecords(db)
+		isOurs = HasOnlyClusterRecords(db)
 	default:
-		return 0, errProgram
+		return 0, ErrOtherProgram
 	}
 	if !isOurs {
 		return 0, &replica.IdentityError{"a standalone", "node", "node " + string(self)}
@@ -180,9 +180,9 @@ func claimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	return last, db.SetApplicationID(memberID)
 }
 
-// hasMarks reports whether there is all that a node of a cluster has written before it writes
+// hasMemberMetadata reports whether there is all that a node of a cluster has written before it writes
 // anything of its users.
-func hasMarks(db *lsm.DB) bool {
+func hasMemberMetadata(db *lsm.DB) bool {
 	id, idErr := db.Get(replica.IdentityKey)
 	incarnation, incarnationErr := db.Get(replica.IncarnationKey)
 	place, placeErr := db.Get(replica.PlacementKey)
@@ -198,11 +198,11 @@ const (
 	digestBytes      = 8
 )
 
-// onlyRecords reports whether every key can be a record: every mark, and of all others the first
+// HasOnlyClusterRecords reports whether every key can be a record: every mark, and of all others the first
 // and the last of each kind. What cannot be read speaks for neither.
-func onlyRecords(db *lsm.DB) bool { return onlyRecordsFrom(db, nil) }
+func HasOnlyClusterRecords(db *lsm.DB) bool { return onlyClusterRecordsFrom(db, nil) }
 
-func onlyRecordsFrom(db *lsm.DB, from []byte) bool {
+func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 	for _, kind := range []struct {
 		prefix byte
 		is     func(key, value []byte) bool
@@ -214,7 +214,7 @@ func onlyRecordsFrom(db *lsm.DB, from []byte) bool {
 			replica.IsTombstoneEntry, 1}, {replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
 	} {
 		lower, upper := []byte{kind.prefix}, []byte{kind.prefix + 1}
-		if hasKeys(db, from, lower) || !all(db, lower, upper, kind.most, kind.is) {
+		if hasKeys(db, from, lower) || !samplesMatch(db, lower, upper, kind.most, kind.is) {
 			return false
 		}
 		from = upper
@@ -222,8 +222,8 @@ func onlyRecordsFrom(db *lsm.DB, from []byte) bool {
 	return !hasKeys(db, from, nil)
 }
 
-// all reports whether is holds for the last pair of a range and for most of them from the first on.
-func all(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) bool) bool {
+// samplesMatch reports whether is holds for the last pair of a range and for most of them from the first on.
+func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) bool) bool {
 	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	defer it.Close() // only read
 	for ok := it.First(); ok && most > 0; ok = it.Next() {
@@ -235,11 +235,11 @@ func all(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) b
 }
 
 func hasKeys(db *lsm.DB, lower, upper []byte) bool {
-	return !all(db, lower, upper, 1, func(_, _ []byte) bool { return false })
+	return !samplesMatch(db, lower, upper, 1, func(_, _ []byte) bool { return false })
 }
 
-// isEmpty reports whether there is certainly no key: what cannot be read may be one.
-func isEmpty(db *lsm.DB) bool {
+// IsEmpty reports whether there is certainly no key: what cannot be read may be one.
+func IsEmpty(db *lsm.DB) bool {
 	it := db.NewIter(lsm.IterOptions{})
 	found := it.First()
 	return it.Close() == nil && !found

@@ -143,7 +143,7 @@ func TestDatabaseChangesHands(t *testing.T) {
 	if err := db.SetApplicationID(1); err != nil {
 		t.Fatal(err)
 	}
-	if err := ClaimAlone(db); !errors.Is(err, errProgram) {
+	if err := ClaimAlone(db); !errors.Is(err, ErrOtherProgram) {
 		t.Errorf("that of another program: %v", err)
 	}
 }

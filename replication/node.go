@@ -49,32 +49,32 @@ type Backups interface {
 // last request.
 type Node struct {
 	// Fixed after NewNode.
-	db      *lsm.DB
-	pairs   *Pairs // of a node by itself
-	options NodeOptions
-	started time.Time
-	grows   chan struct{} // a node by itself is to become one of a cluster, or not any more
+	db             *lsm.DB
+	store          *Pairs // of a node by itself
+	options        NodeOptions
+	started        time.Time
+	conversionWake chan struct{} // a node by itself is to become one of a cluster, or not any more
 
 	cluster func() wire.Ring  // nil for a node by itself
 	health  func() NodeHealth // likewise
 
 	// Own synchronisation.
-	draining    atomic.Bool
-	growthWaits atomic.Pointer[error] // why a node that grows does not get on
-	malformed   atomic.Uint64
-	refused     atomic.Uint64
-	ops         [wire.Kinds]stats.Counters
-	watch       stats.KeyWatch
+	draining      atomic.Bool
+	conversionErr atomic.Pointer[error] // why a node that grows does not get on
+	malformed     atomic.Uint64
+	refused       atomic.Uint64
+	ops           [wire.Kinds]stats.Counters
+	watch         stats.KeyWatch
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.
 func NewNode(db *lsm.DB, o NodeOptions) *Node {
-	n := &Node{db: db, options: o, started: time.Now(), grows: make(chan struct{}, 1)}
+	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1)}
 	requests := func() RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange)
 	}
-	n.pairs = Open(db, Options{Free: o.Free, Requests: requests, Watch: &n.watch})
+	n.store = Open(db, Options{Free: o.Free, Requests: requests, Watch: &n.watch})
 	return n
 }
 
@@ -113,7 +113,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	start := time.Now()
-	resp, done, err := n.pairs.tryAnswerTo(dst, r.Key)
+	resp, done, err := n.store.TryAppendGetResponse(dst, r.Key)
 	switch {
 	case !done || err != nil && err != lsm.ErrNotFound:
 		return dst, false
@@ -160,7 +160,7 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	if err != nil {
 		return dst, false
 	}
-	done, err := n.pairs.TryWrite(&r)
+	done, err := n.store.TryWrite(&r)
 	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return dst, false // nothing was changed
 	}
@@ -187,7 +187,7 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 			break
 		}
 	}
-	err := settle(n.db, d)
+	err := Sync(n.db, d)
 	now := time.Now()
 	for i, tag := range tags {
 		n.ops[tag&^syncTag].Record(now.Sub(arrived[i]), err == nil)
@@ -204,15 +204,15 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) > 0 && n.cluster == nil {
 		switch wire.Kind(req[0]) {
 		case wire.KindMembers:
-			return n.growOp(ctx, req, dst), nil
+			return n.serveConversion(ctx, req, dst), nil
 		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange:
-			return n.valuesOp(ctx, req, dst), nil
+			return n.serveOp(ctx, req, dst), nil
 		case wire.KindRing: // that is how clients find out what this is
 			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
 			return wire.AppendError(dst, err, false), nil
 		}
 	}
-	return n.answer(ctx, req, dst), nil
+	return n.serveRequest(ctx, req, dst), nil
 }
 
 // Metrics returns the node's counters.
@@ -221,7 +221,7 @@ func (n *Node) Metrics() Metrics {
 		Malformed: n.malformed.Load(),
 		Refused:   n.refused.Load(),
 		Draining:  n.draining.Load(),
-		Expired:   n.pairs.ExpiredCount(),
+		Expired:   n.store.ExpiredCount(),
 	}
 	for k := wire.KindPing; k < wire.Kinds; k++ {
 		m.Ops = append(m.Ops, n.ops[k].Snapshot(k))
@@ -229,8 +229,8 @@ func (n *Node) Metrics() Metrics {
 	return m
 }
 
-// answer is the one way of every request: decode, execute, count.
-func (n *Node) answer(ctx context.Context, msg, dst []byte) []byte {
+// serveRequest is the one way of every request: decode, execute, count.
+func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 	r, err := wire.DecodeRequest(msg)
 	if err != nil {
 		n.malformed.Add(1)
@@ -252,7 +252,7 @@ func (n *Node) answer(ctx context.Context, msg, dst []byte) []byte {
 // execute appends the answer to dst. After an error that is for the caller to do.
 func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	if r.Kind == wire.KindGet {
-		out, err := n.pairs.answerTo(dst, r.Key)
+		out, err := n.store.AppendGetResponse(dst, r.Key)
 		n.watch.Note(r.Key, len(out)-len(dst))
 		return out, err
 	}
@@ -268,7 +268,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 	case wire.KindFlush:
 		return dst, n.db.Flush()
 	case wire.KindCompact:
-		return dst, n.pairs.Compact(ctx, bound(r.Lower), bound(r.Upper))
+		return dst, n.store.Compact(ctx, bound(r.Lower), bound(r.Upper))
 	case wire.KindCheckpoint:
 		dir := string(r.Dir)
 		if !filepath.IsAbs(dir) {
@@ -300,7 +300,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 // write does a write, unless the engine slows writes down beyond the deadline of this one.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
 	n.watch.NoteWrites(r)
-	return tooLate(n.pairs.Write(ctx, r))
+	return tooLate(n.store.Write(ctx, r))
 }
 
 // tooLate has a write that the engine would not come to in time refused as overload.
@@ -322,13 +322,13 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 	if r.Bytes > 0 && r.Bytes < wire.MaxPageBytes {
 		room = int(r.Bytes)
 	}
-	it := n.pairs.Iter(bound(r.Lower), bound(r.Upper))
+	it := n.store.Iter(bound(r.Lower), bound(r.Upper))
 	var next []byte
 	start := len(dst)
 	for it.Next() {
 		size := len(it.Key())
 		if !r.KeysOnly {
-			size += it.bytes()
+			size += it.ValueBytes()
 		}
 		used := len(dst) - start
 		if entries == 0 || (used > 0 && used+size > room) {

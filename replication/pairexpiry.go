@@ -17,12 +17,12 @@ import (
 // some time after it has become invisible, and does not trust a clock that has just jumped. There
 // are no tombstones, for nobody else has seen the key.
 
-// sweptObjects are those of a turn: writes wait while they are read again and written.
-const sweptObjects = 64
+// SweepChunkSize are those of a turn: writes wait while they are read again and written.
+const SweepChunkSize = 64
 
 // EmptyExpired purges expired values to reclaim their disk space, until ctx is done.
 func (n *Node) EmptyExpired(ctx context.Context) {
-	if !n.pairs.CanGrow() {
+	if !n.store.HasObjectLayout() {
 		return
 	}
 	var clock clocks
@@ -35,7 +35,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	}
 	for done := int64(0); ; { // up to this minute
 		minute := passed() / replica.MinuteMillis
-		if minute != done && n.pairs.sweep(ctx, passed) == nil { // else there may be room soon
+		if minute != done && n.store.Sweep(ctx, passed) == nil { // else there may be room soon
 			done = minute
 		}
 		select {
@@ -48,12 +48,12 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 
 var errClockBack = errors.New("the system clock was set back")
 
-// sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
+// Sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
 // since 1970, 0 if it does not know any.
-func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
+func (p *Pairs) Sweep(ctx context.Context, passed func() int64) error {
 	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); {
 		began := time.Now()
-		if err := p.sweepSome(ctx, d, sweptObjects, passed); err != nil {
+		if err := p.SweepChunk(ctx, d, SweepChunkSize, passed); err != nil {
 			return err
 		}
 		late := time.Duration(passed()-d.Until) * time.Millisecond
@@ -66,8 +66,8 @@ func (p *Pairs) sweep(ctx context.Context, passed func() int64) error {
 	return nil
 }
 
-// sweepSome takes away what has ended of the next objects that are due, at most so many.
-func (p *Pairs) sweepSome(ctx context.Context, d *replica.ExpiryCursor, most int,
+// SweepChunk takes away what has ended of the next objects that are due, at most so many.
+func (p *Pairs) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most int,
 	passed func() int64) error {
 	entries, err := d.NextEntries(replica.EngineStore{DB: p.db}, most)
 	if err != nil {
@@ -78,16 +78,16 @@ func (p *Pairs) sweepSome(ctx context.Context, d *replica.ExpiryCursor, most int
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
 		return !d.Prefetch(replica.EngineStore{DB: p.db}, p.lower(entry[replica.ExpiryHeadBytes:]))
 	})
-	p.growth.mu.Lock()
-	defer p.growth.mu.Unlock()
-	if p.growth.err != nil {
-		return p.growth.err
+	p.conversion.mu.Lock()
+	defer p.conversion.mu.Unlock()
+	if p.conversion.err != nil {
+		return p.conversion.err
 	}
 	if passed() < d.Until { // values are written anew by another time
 		return errClockBack
 	}
 	var b lsm.Batch
-	to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
+	to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
 	emptied := uint64(0)
 	for i, entry := range entries {
 		key := entry[replica.ExpiryHeadBytes:]
@@ -96,7 +96,7 @@ func (p *Pairs) sweepSome(ctx context.Context, d *replica.ExpiryCursor, most int
 			kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
 			continue
 		}
-		old, err := p.object(key)
+		old, err := p.Object(key)
 		if err != nil {
 			continue // damage keeps no other value
 		}

@@ -24,20 +24,20 @@ func TestExpiredBytesGoInTheBackground(t *testing.T) {
 			g.node.EmptyExpired(ctx)
 			close(ended)
 		}()
-		var writes []endingWrite
+		var writes []ExpiringWrite
 		for i := range 1000 {
 			end := uint64(time.Now().Add(time.Minute).UnixMilli())
 			if i%10 == 0 {
 				end += 3_600_000
 			}
-			writes = append(writes, endingWrite{expires: end,
+			writes = append(writes, ExpiringWrite{Expires: end,
 				Write: wire.Write{Key: fmt.Append(nil, i), Value: make([]byte, 9)}})
 		}
-		if err := g.node.pairs.writeAll(ctx, writes, lsm.NoSync); err != nil {
+		if err := g.node.store.WriteAll(ctx, writes, lsm.NoSync); err != nil {
 			t.Fatal(err)
 		}
 		count := func() (n int) {
-			it := g.node.pairs.iterAt(nil, nil, 0)
+			it := g.node.store.IterAt(nil, nil, 0)
 			for it.Next() {
 				n++
 			}

@@ -39,15 +39,15 @@ import (
 // Each life of the node begins another round with its first change, and notes it in the batch of
 // that. If a power cut takes the note, it takes all changes of the round. Nobody has seen them:
 // what is told of these keys is durable, but for scans.
-const registerFormat = 2
+const versionedFormat = 2
 
 // firstVersion is below all that are given out.
 const firstVersion cas.At = 1
 
-var registerPrefix = []byte(ring.Atomic + "/")
+var versionedPrefix = []byte(ring.Atomic + "/")
 
-// order is that of the changes of registers.
-type order struct {
+// versionState is that of the changes of registers.
+type versionState struct {
 	mu   sync.Mutex // held while they are applied
 	last cas.At     // under mu: the version given out last, or the end of an earlier round
 	err  error      // why there are no changes
@@ -59,7 +59,7 @@ type order struct {
 	durable atomic.Uint64 // the changes up to this version are
 }
 
-func (o *order) load(db *lsm.DB) {
+func (o *versionState) load(db *lsm.DB) {
 	b, err := db.Get(replica.RoundKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		b, err = []byte{0}, nil
@@ -79,11 +79,11 @@ func (o *order) load(db *lsm.DB) {
 // This is needed because the record of the last round may have been lost.
 func RaiseVersions(db *lsm.DB) error {
 	p := Open(db, Options{})
-	if !p.isObjects || p.order.err != nil {
-		return p.order.err
+	if !p.isObjects || p.versions.err != nil {
+		return p.versions.err
 	}
-	last := p.order.last
-	it := p.iterAt(registerPrefix, replica.PrefixEnd(registerPrefix), 0)
+	last := p.versions.last
+	it := p.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
 	for it.Next() {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
@@ -94,48 +94,48 @@ func RaiseVersions(db *lsm.DB) error {
 }
 
 // isDurable reports whether all changes are that somebody may have seen.
-func (o *order) isDurable() bool { return o.durable.Load() >= o.begun.Load() }
+func (o *versionState) isDurable() bool { return o.durable.Load() >= o.begun.Load() }
 
-// keeps reports whether what was read of a key outlives a power cut.
-func (o *order) keeps(object []byte) bool {
+// isDurableObject reports whether what was read of a key outlives a power cut.
+func (o *versionState) isDurableObject(object []byte) bool {
 	if len(object) == 0 {
 		return o.isDurable() // the deletion may be one of those that are not
 	}
 	at := uint64(firstVersion)
-	if object[0] == registerFormat {
+	if object[0] == versionedFormat {
 		at, _ = binary.Uvarint(object[1:])
 	}
 	return at <= o.durable.Load()
 }
 
-// isRegister reports whether a key has a version.
-func (p *Pairs) isRegister(key []byte) bool {
-	return p.isObjects && bytes.HasPrefix(key, registerPrefix)
+// IsVersioned reports whether a key has a version.
+func (p *Pairs) IsVersioned(key []byte) bool {
+	return p.isObjects && bytes.HasPrefix(key, versionedPrefix)
 }
 
-// hasRegister reports whether one of the keys that are written has a version.
-func (p *Pairs) hasRegister(w userWrites) bool {
+// hasVersionedKey reports whether one of the keys that are written has a version.
+func (p *Pairs) hasVersionedKey(w userWrites) bool {
 	if !p.isObjects {
 		return false
 	}
 	if w.request != nil && w.request.Kind != wire.KindApply {
-		return bytes.HasPrefix(w.request.Key, registerPrefix)
+		return bytes.HasPrefix(w.request.Key, versionedPrefix)
 	}
-	var f registerFinder
+	var f versionedKeyFinder
 	w.fill(&f)
 	return f.found
 }
 
-type registerFinder struct{ found bool }
+type versionedKeyFinder struct{ found bool }
 
-func (f *registerFinder) Put(key, _ []byte) { f.Delete(key) }
-func (f *registerFinder) Delete(key []byte) {
-	f.found = f.found || bytes.HasPrefix(key, registerPrefix)
+func (f *versionedKeyFinder) Put(key, _ []byte) { f.Delete(key) }
+func (f *versionedKeyFinder) Delete(key []byte) {
+	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
 }
 
 // orderedBatch takes writes of users, and gives those of registers their versions.
 type orderedBatch struct {
-	growingBatch
+	convertingBatch
 	last     cas.At
 	absences *absences
 }
@@ -160,7 +160,7 @@ func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 	if old == nil {
 		old = &version.Object{}
 	}
-	if bytes.HasPrefix(key, registerPrefix) {
+	if bytes.HasPrefix(key, versionedPrefix) {
 		b.absences.end(key)
 		at := b.next()
 		for i := range next.Siblings {
@@ -173,15 +173,15 @@ func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 // applyOrdered applies what fill puts into b, of which some is about registers.
 func (p *Pairs) applyOrdered(ctx context.Context, b *lsm.Batch,
 	fill func(*orderedBatch) error) error {
-	o := &p.order
+	o := &p.versions
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	if err := cmp.Or(o.err, p.growth.err); err != nil {
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	if err := cmp.Or(o.err, p.conversion.err); err != nil {
 		return err
 	}
-	to := orderedBatch{growingBatch{objectBatch: objectBatch{b}, g: &p.growth}, o.last,
+	to := orderedBatch{convertingBatch{objectBatch: objectBatch{b}, g: &p.conversion}, o.last,
 		&o.absences}
 	err := fill(&to)
 	if err = cmp.Or(err, to.err); err != nil || b.Len() == 0 {
@@ -210,25 +210,25 @@ func (p *Pairs) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
 	if err != nil {
 		return err
 	}
-	return p.settleOrdered(d)
+	return p.finishOrdered(d)
 }
 
-// settleOrdered makes what applyOrdered has applied as durable as d says.
-func (p *Pairs) settleOrdered(d lsm.Durability) error {
+// finishOrdered makes what applyOrdered has applied as durable as d says.
+func (p *Pairs) finishOrdered(d lsm.Durability) error {
 	if d == lsm.Sync {
-		return p.settleRegisters()
+		return p.syncVersioned()
 	}
-	return settle(p.db, d)
+	return Sync(p.db, d)
 }
 
-// settleRegisters returns when all changes of registers that somebody may have seen are durable.
-func (p *Pairs) settleRegisters() error {
-	o := &p.order
+// syncVersioned returns when all changes of registers that somebody may have seen are durable.
+func (p *Pairs) syncVersioned() error {
+	o := &p.versions
 	if o.isDurable() {
 		return nil
 	}
 	last := o.applied.Load()
-	if err := settle(p.db, lsm.Sync); err != nil {
+	if err := Sync(p.db, lsm.Sync); err != nil {
 		return err
 	}
 	for {
@@ -251,25 +251,25 @@ func recordAt(o *version.Object, now int64) cas.Record {
 	return cas.Record{At: at, Version: at, Value: v.Value, Expires: v.Expires}
 }
 
-// change does a request for a register. Why nothing was changed is in the request. The revision of
+// Change does a request for a register. Why nothing was changed is in the request. The revision of
 // an absent key is valid only with needsRevision.
-func (p *Pairs) change(ctx context.Context, key []byte, r *cas.Request, now int64,
+func (p *Pairs) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
-	old, err := p.object(key) // if that takes a disk, no other change waits for it
+	old, err := p.Object(key) // if that takes a disk, no other change waits for it
 	if err != nil {
 		return err
 	}
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
-		if rec.At > 0 && uint64(rec.At) <= p.order.durable.Load() {
+		if rec.At > 0 && uint64(rec.At) <= p.versions.durable.Load() {
 			return nil
 		}
-		return causeOf(p.settleRegisters())
+		return causeOf(p.syncVersioned())
 	}
 	var b lsm.Batch
 	isChanged := false
 	err = p.applyOrdered(ctx, &b, func(to *orderedBatch) error {
-		old, err := p.object(key)
+		old, err := p.Object(key)
 		if err != nil {
 			return err
 		}
@@ -292,7 +292,7 @@ func (p *Pairs) change(ctx context.Context, key []byte, r *cas.Request, now int6
 	if err != nil {
 		return err
 	}
-	if err = p.settleRegisters(); !isChanged {
+	if err = p.syncVersioned(); !isChanged {
 		err = causeOf(err)
 	}
 	return err
@@ -310,31 +310,31 @@ func causeOf(err error) error {
 	return err
 }
 
-// appendRegister appends the object of a register.
-func appendRegister(dst []byte, v *version.Sibling) []byte {
-	dst = binary.AppendUvarint(append(dst, registerFormat), uint64(v.Stamp))
+// appendVersioned appends the object of a register.
+func appendVersioned(dst []byte, v *version.Sibling) []byte {
+	dst = binary.AppendUvarint(append(dst, versionedFormat), uint64(v.Stamp))
 	return append(binary.AppendUvarint(dst, v.Expires), v.Value...)
 }
 
-// copyRegister puts the copy of a register into b, as a cluster has it.
-func copyRegister(b *lsm.Batch, key []byte, values []version.Sibling) {
+// copyVersioned puts the copy of a register into b, as a cluster has it.
+func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 	rec := recordAt(&version.Object{Siblings: values}, 0)
 	o := rec.Object()
 	kv.PutUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil,
 		o.AppendTo(nil))
 }
 
-// copyRegistersAgain is for a pass that was begun by a version which copied them as other objects.
-func (p *Pairs) copyRegistersAgain() error {
+// recopyVersioned is for a pass that was begun by a version which copied them as other objects.
+func (p *Pairs) recopyVersioned() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
 	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: p.db}, rules) == nil {
 		return err
 	}
-	it := p.iterAt(registerPrefix, replica.PrefixEnd(registerPrefix), 0)
+	it := p.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
 	var b lsm.Batch
 	for it.Next() && err == nil {
-		copyRegister(&b, it.Key(), it.Values())
-		if b.Bytes() > copiedBytes {
+		copyVersioned(&b, it.Key(), it.Values())
+		if b.Bytes() > maxPageBytes {
 			err = p.db.Apply(&b, lsm.NoSync)
 			b.Reset()
 		}
@@ -345,7 +345,7 @@ func (p *Pairs) copyRegistersAgain() error {
 // promiseRounds has every partition begin with a promise of the last round, so that the versions
 // that a cluster gives out are above those of the node.
 func (p *Pairs) promiseRounds(b *lsm.Batch) {
-	pledge := cas.Pledge{Promised: p.order.last.Round()}
+	pledge := cas.Pledge{Promised: p.versions.last.Round()}
 	if pledge.Promised == 0 {
 		return
 	}

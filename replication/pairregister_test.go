@@ -83,12 +83,12 @@ func TestVersionsRiseFromANodeToItsCluster(t *testing.T) {
 				c = alone()
 			}
 			if round == 30 {
-				if err := g.node.pairs.StartGrowing(t.Context(), "n1"); err != nil {
+				if err := g.node.store.StartConversion(t.Context(), "n1"); err != nil {
 					t.Fatal(err)
 				}
 			}
 			if round > 30 && g.rng.IntN(4) == 0 {
-				if _, err := g.node.pairs.growPage(t.Context()); err != nil {
+				if _, err := g.node.store.ConvertPage(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -129,21 +129,21 @@ func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
 	old.Put(append([]byte("a"), key...), []byte("\x007"))
 	err := g.db.Apply(&old, lsm.Sync)
 	if err == nil {
-		err = g.node.pairs.StartGrowing(t.Context(), "n1")
+		err = g.node.store.StartConversion(t.Context(), "n1")
 	}
 	if err == nil {
-		_, err = g.node.pairs.Grow(t.Context())
+		_, err = g.node.store.Convert(t.Context())
 	}
 	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
 	if err = errors.Join(err, placeErr); err != nil {
 		t.Fatal(err)
 	}
-	dot := version.Dot{Actor: version.MakeActor(ring.NodeID("n1").Number(), firstLife), Seq: 1}
+	dot := version.Dot{Actor: version.MakeActor(ring.NodeID("n1").Number(), FirstIncarnation), Seq: 1}
 	o := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1, Value: []byte("7")}, version.KeepSiblings)
 	if err := g.db.Put(replica.DataKey(ring.PartitionOf(key), key), o.AppendTo(nil), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if err := becomeMember(g.node.pairs, ClusterOptions{Self: "n1", Placement: place}); err != nil {
+	if err := becomeMember(g.node.store, ClusterOptions{Self: "n1", Placement: place}); err != nil {
 		t.Fatal(err)
 	}
 	b, err := g.db.Get(replica.DataKey(ring.PartitionOf(key), key))
@@ -166,7 +166,7 @@ func TestNoSumIsLost(t *testing.T) {
 			var err error
 			for last := int64(0); last < enough && err == nil; {
 				sum, addErr := c.Add(t.Context(), key, 1, WriteOptions{})
-				value, getErr := node.pairs.Get(nil, key)
+				value, getErr := node.store.Get(nil, key)
 				now, textErr := strconv.ParseInt(string(value), 10, 64)
 				if err = errors.Join(addErr, getErr, textErr); err == nil && (sum <= last || now < sum) {
 					err = fmt.Errorf("%d after %d, then %d", sum, last, now)

@@ -33,27 +33,27 @@ import (
 // The byte 00 is also the success status of a response, so the stored bytes are the response to a
 // get. The other object format is described in pairvalues.go.
 type Pairs struct {
-	db        *lsm.DB
-	isObjects bool
-	free      func() (int64, error)     // NodeOptions.Free; nil: nobody knows
-	requests  func() stats.RequestTimes // those of users; nil: there are none
-	growth    growth
-	order     order
-	expired   atomic.Uint64   // objects that values were taken from, for they had ended
-	watch     *stats.KeyWatch // of what users ask for
+	db         *lsm.DB
+	isObjects  bool
+	free       func() (int64, error)     // NodeOptions.Free; nil: nobody knows
+	requests   func() stats.RequestTimes // those of users; nil: there are none
+	conversion conversion
+	versions   versionState
+	expired    atomic.Uint64   // objects that values were taken from, for they had ended
+	watch      *stats.KeyWatch // of what users ask for
 }
 
 const (
-	alonePrefix = 'a'
-	blindFormat = 0
+	objectPrefix = 'a'
+	blindFormat  = 0
 )
 
 // An object that was written blind is the answer to a get.
 const _ = -uint(blindFormat ^ byte(wire.StatusOK))
 
 var (
-	underAlone = []byte{alonePrefix}
-	blindHead  = []byte{blindFormat}
+	objectKeyPrefix = []byte{objectPrefix}
+	blindHead       = []byte{blindFormat}
 )
 
 // Options connect a store to the node that serves it.
@@ -74,17 +74,17 @@ func Open(db *lsm.DB, o Options) *Pairs {
 	p := &Pairs{db: db, isObjects: hasObjects(db), free: o.Free, requests: o.Requests,
 		watch: o.Watch}
 	if p.isObjects {
-		p.growth.load(db)
-		p.order.load(db)
+		p.conversion.load(db)
+		p.versions.load(db)
 	}
 	return p
 }
 
-// keyRoom is enough for most keys, on the stack of who looks one up.
-const keyRoom = 128
+// keyBufferBytes is enough for most keys, on the stack of who looks one up.
+const keyBufferBytes = 128
 
-// answerTo appends the answer to a get of key. What is not there, and errors, leave dst as it was.
-func (p *Pairs) answerTo(dst, key []byte) ([]byte, error) {
+// AppendGetResponse appends the answer to a get of key. What is not there, and errors, leave dst as it was.
+func (p *Pairs) AppendGetResponse(dst, key []byte) ([]byte, error) {
 	if !p.isObjects {
 		resp, err := p.db.GetTo(append(dst, byte(wire.StatusOK)), key)
 		if err != nil {
@@ -92,42 +92,42 @@ func (p *Pairs) answerTo(dst, key []byte) ([]byte, error) {
 		}
 		return resp, nil
 	}
-	var room [keyRoom]byte
-	resp, err := p.db.GetTo(dst, append(append(room[:0], alonePrefix), key...))
+	var room [keyBufferBytes]byte
+	resp, err := p.db.GetTo(dst, append(append(room[:0], objectPrefix), key...))
 	isRead := err == nil || errors.Is(err, lsm.ErrNotFound)
-	if isRead && p.isRegister(key) && !p.order.keeps(resp[len(dst):]) {
-		err = cmp.Or(p.settleRegisters(), err)
+	if isRead && p.IsVersioned(key) && !p.versions.isDurableObject(resp[len(dst):]) {
+		err = cmp.Or(p.syncVersioned(), err)
 	}
 	if err != nil {
 		return dst, err
 	}
 	if !isBlind(resp[len(dst):]) {
-		return answerOf(resp, len(dst), key)
+		return toGetResponse(resp, len(dst), key)
 	}
 	return resp, nil
 }
 
-// tryAnswerTo is answerTo, or done is false when that would wait for a disk.
-func (p *Pairs) tryAnswerTo(dst, key []byte) (resp []byte, done bool, err error) {
+// TryAppendGetResponse is AppendGetResponse, or done is false when that would wait for a disk.
+func (p *Pairs) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, err error) {
 	if !p.isObjects {
 		return p.db.TryGet(append(dst, byte(wire.StatusOK)), key)
 	}
-	var room [keyRoom]byte
-	resp, done, err = p.db.TryGet(dst, append(append(room[:0], alonePrefix), key...))
-	if done && p.isRegister(key) && !p.order.keeps(resp[len(dst):]) {
+	var room [keyBufferBytes]byte
+	resp, done, err = p.db.TryGet(dst, append(append(room[:0], objectPrefix), key...))
+	if done && p.IsVersioned(key) && !p.versions.isDurableObject(resp[len(dst):]) {
 		return dst, false, nil
 	}
 	if done && err == nil && !isBlind(resp[len(dst):]) {
-		resp, err = answerOf(resp, len(dst), key)
+		resp, err = toGetResponse(resp, len(dst), key)
 	}
 	return resp, done, err
 }
 
 func isBlind(object []byte) bool { return len(object) > 0 && object[0] == blindFormat }
 
-// answerOf makes the object behind at the answer to a get: the value that was written last, unless
+// toGetResponse makes the object behind at the answer to a get: the value that was written last, unless
 // it has ended.
-func answerOf(resp []byte, at int, key []byte) ([]byte, error) {
+func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
 	o, err := decodeValues(resp[at:], key)
 	if err != nil {
 		return resp[:at], err
@@ -144,7 +144,7 @@ func answerOf(resp []byte, at int, key []byte) ([]byte, error) {
 // Get appends the value of key to dst, or fails with lsm.ErrNotFound.
 func (p *Pairs) Get(dst, key []byte) ([]byte, error) {
 	at := len(dst)
-	answer, err := p.answerTo(dst, key)
+	answer, err := p.AppendGetResponse(dst, key)
 	if err != nil {
 		return dst, err
 	}
@@ -209,18 +209,18 @@ func (w userWrites) fill(to wire.Writes) {
 
 type objectBatch struct{ b *lsm.Batch }
 
-func (o objectBatch) Put(key, value []byte) { kv.PutUnder(o.b, underAlone, key, blindHead, value) }
-func (o objectBatch) Delete(key []byte)     { kv.DeleteUnder(o.b, underAlone, key) }
+func (o objectBatch) Put(key, value []byte) { kv.PutUnder(o.b, objectKeyPrefix, key, blindHead, value) }
+func (o objectBatch) Delete(key []byte)     { kv.DeleteUnder(o.b, objectKeyPrefix, key) }
 
 // fill puts the writes into b as the database keeps them. The caller holds the lock of the growth.
 func (p *Pairs) fill(w userWrites, b *lsm.Batch) error {
-	if !p.growth.limited && p.growth.self == "" {
+	if !p.conversion.enforceLimits && p.conversion.self == "" {
 		w.fill(objectBatch{b})
 		return nil
 	}
-	to := &growingBatch{objectBatch: objectBatch{b}, g: &p.growth}
+	to := &convertingBatch{objectBatch: objectBatch{b}, g: &p.conversion}
 	w.fill(to)
-	return cmp.Or(p.growth.err, to.err)
+	return cmp.Or(p.conversion.err, to.err)
 }
 
 // tryWrite does writes, in the memory of b, without making them durable. done is false when that
@@ -230,13 +230,13 @@ func (p *Pairs) tryWrite(w userWrites, b *lsm.Batch) (done bool, err error) {
 		w.fill(b)
 		return p.db.TryApply(b)
 	}
-	if p.hasRegister(w) {
+	if p.hasVersionedKey(w) {
 		return false, nil
 	}
-	if !p.growth.mu.TryRLock() {
+	if !p.conversion.mu.TryRLock() {
 		return false, nil
 	}
-	defer p.growth.mu.RUnlock()
+	defer p.conversion.mu.RUnlock()
 	if p.fill(w, b) != nil {
 		return false, nil
 	}
@@ -249,23 +249,23 @@ func (p *Pairs) write(ctx context.Context, w userWrites, b *lsm.Batch, d lsm.Dur
 		w.fill(b)
 		return p.db.ApplyContext(ctx, b, d)
 	}
-	if p.hasRegister(w) {
+	if p.hasVersionedKey(w) {
 		return p.writeOrdered(ctx, w, b, d)
 	}
-	p.growth.mu.RLock()
+	p.conversion.mu.RLock()
 	err := p.fill(w, b)
 	if err == nil {
 		err = p.db.ApplyContext(ctx, b, lsm.NoSync)
 	}
-	p.growth.mu.RUnlock()
+	p.conversion.mu.RUnlock()
 	if err != nil {
 		return err
 	}
-	return settle(p.db, d) // a page of the growth need not wait for a sync
+	return Sync(p.db, d) // a page of the growth need not wait for a sync
 }
 
-// settle makes what was applied as durable as d says.
-func settle(db *lsm.DB, d lsm.Durability) error {
+// Sync makes what was applied as durable as d says.
+func Sync(db *lsm.DB, d lsm.Durability) error {
 	if d == lsm.NoSync {
 		return nil
 	}
@@ -289,24 +289,24 @@ func (p *Pairs) lower(key []byte) []byte {
 	if !p.isObjects {
 		return key
 	}
-	return append([]byte{alonePrefix}, key...)
+	return append([]byte{objectPrefix}, key...)
 }
 
 func (p *Pairs) upper(key []byte) []byte {
 	if !p.isObjects || key != nil {
 		return p.lower(key)
 	}
-	return []byte{alonePrefix + 1}
+	return []byte{objectPrefix + 1}
 }
 
 // Iter returns an iterator over a snapshot of the pairs in [lower, upper). A nil bound means
 // unbounded.
 func (p *Pairs) Iter(lower, upper []byte) *PairIter {
-	return p.iterAt(lower, upper, time.Now().UnixMilli())
+	return p.IterAt(lower, upper, time.Now().UnixMilli())
 }
 
-// iterAt shows what has not ended by a time of day, in ms since 1970: at 0 nothing has.
-func (p *Pairs) iterAt(lower, upper []byte, now int64) *PairIter {
+// IterAt shows what has not ended by a time of day, in ms since 1970: at 0 nothing has.
+func (p *Pairs) IterAt(lower, upper []byte, now int64) *PairIter {
 	it := &PairIter{now: now,
 		it: p.db.NewIter(lsm.IterOptions{Lower: p.lower(lower), Upper: p.upper(upper)})}
 	if p.isObjects {
@@ -318,7 +318,7 @@ func (p *Pairs) iterAt(lower, upper []byte, now int64) *PairIter {
 // Last returns the greatest key, or nil if there is none. A key whose value has expired counts
 // until it is purged.
 func (p *Pairs) Last() (key []byte, err error) {
-	it := p.iterAt(nil, nil, 0)
+	it := p.IterAt(nil, nil, 0)
 	for ok := it.it.Last(); ok && key == nil; ok = it.it.Prev() {
 		if it.hasValue() {
 			key = bytes.Clone(it.Key())
@@ -327,8 +327,8 @@ func (p *Pairs) Last() (key []byte, err error) {
 	return key, it.Close()
 }
 
-// CanGrow reports whether the layout allows converting the node to a cluster.
-func (p *Pairs) CanGrow() bool { return p.isObjects }
+// HasObjectLayout reports whether the layout allows converting the node to a cluster.
+func (p *Pairs) HasObjectLayout() bool { return p.isObjects }
 
 // PairIter is a forward iterator. Key and Value are valid until the next call to Next.
 type PairIter struct {
@@ -387,8 +387,8 @@ func (i *PairIter) Values() []version.Sibling {
 	return []version.Sibling{{Value: i.value}}
 }
 
-// bytes is the size of all values.
-func (i *PairIter) bytes() int {
+// ValueBytes is the size of all values.
+func (i *PairIter) ValueBytes() int {
 	if i.values == nil {
 		return len(i.value)
 	}
@@ -405,13 +405,13 @@ func EngineKey(id lsm.ApplicationID, key []byte) []byte {
 	if id&^lsm.ApplicationOnly != objectsID {
 		return key
 	}
-	return append([]byte{alonePrefix}, key...)
+	return append([]byte{objectPrefix}, key...)
 }
 
 // UserPair returns the user key and value in an entry of a standalone node's database. It returns
 // any other entry unchanged.
 func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
-	if id&^lsm.ApplicationOnly != objectsID || len(key) == 0 || key[0] != alonePrefix {
+	if id&^lsm.ApplicationOnly != objectsID || len(key) == 0 || key[0] != objectPrefix {
 		return key, value
 	}
 	if o, err := decodeValues(value, nil); err == nil {

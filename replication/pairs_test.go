@@ -46,7 +46,7 @@ func TestLayoutsOfANode(t *testing.T) {
 			t.Errorf("%s: %q, %q, the last is %q", layout, got, value, last)
 		}
 		isNew := strings.HasPrefix(readFile(t, disk, "/db/CURRENT"), "kvd-2 ")
-		if isNew != (layout == "objects") || pairs.CanGrow() != isNew {
+		if isNew != (layout == "objects") || pairs.HasObjectLayout() != isNew {
 			t.Errorf("%s: CURRENT says %q", layout, readFile(t, disk, "/db/CURRENT"))
 		}
 
@@ -54,7 +54,7 @@ func TestLayoutsOfANode(t *testing.T) {
 		if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
-		if Open(db, Options{}).CanGrow() != (layout == "objects") {
+		if Open(db, Options{}).HasObjectLayout() != (layout == "objects") {
 			t.Errorf("%s: not recognized after its id was lost", layout)
 		}
 		if err := db.Close(); err != nil {
@@ -92,14 +92,14 @@ func TestGrowthSurvivesALostManifest(t *testing.T) {
 	}
 	var b lsm.Batch
 	b.Put([]byte("atomic/k"), []byte("v")) // has a version
-	if err := g.node.pairs.Apply(&b, lsm.Sync); err != nil {
+	if err := g.node.store.Apply(&b, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	g.want["atomic/k"] = "v"
-	if err := g.node.pairs.StartGrowing(t.Context(), "n1"); err != nil {
+	if err := g.node.store.StartConversion(t.Context(), "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := g.node.pairs.growPage(t.Context()); err != nil {
+	if _, err := g.node.store.ConvertPage(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	forget := func() {
@@ -108,7 +108,7 @@ func TestGrowthSurvivesALostManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if forget(); !Open(g.db, Options{}).CanGrow() {
+	if forget(); !Open(g.db, Options{}).HasObjectLayout() {
 		t.Fatal("the data of a growing node are taken for plain pairs")
 	}
 	g.node = NewNode(g.db, NodeOptions{})

@@ -41,7 +41,7 @@ const valuesFormat = 1
 func appendValues(dst []byte, values []version.Sibling) []byte {
 	switch {
 	case values[0].Stamp > 0:
-		return appendRegister(dst, &values[0])
+		return appendVersioned(dst, &values[0])
 	case len(values) == 1 && values[0].Expires == 0:
 		return append(append(dst, blindFormat), values[0].Value...)
 	}
@@ -59,7 +59,7 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 	switch format := d.Byte(); {
 	case d.Reason == "" && format == blindFormat:
 		return version.Object{Siblings: []version.Sibling{{Value: d.Rest}}}, nil
-	case d.Reason == "" && format == registerFormat:
+	case d.Reason == "" && format == versionedFormat:
 		v := version.Sibling{Stamp: version.Stamp(d.Uvarint()), Expires: d.Uvarint()}
 		v.Value = d.Rest
 		if d.Reason == "" {
@@ -80,8 +80,8 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 	return o, nil
 }
 
-// object returns the values of a key, also those that have ended while they are there.
-func (p *Pairs) object(key []byte) (version.Object, error) {
+// Object returns the values of a key, also those that have ended while they are there.
+func (p *Pairs) Object(key []byte) (version.Object, error) {
 	b, err := p.db.Get(p.lower(key))
 	if errors.Is(err, lsm.ErrNotFound) {
 		return version.Object{}, nil
@@ -97,7 +97,7 @@ func (p *Pairs) object(key []byte) (version.Object, error) {
 
 // putValues has key keep what next has, and is gone if that has nothing. Old is what it had, as far
 // as the index is concerned. The caller holds the lock of the growth.
-func (b *growingBatch) putValues(key []byte, old, next *version.Object) {
+func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 	values := next.Siblings
 	switch {
 	case len(values) == 0:
@@ -110,7 +110,7 @@ func (b *growingBatch) putValues(key []byte, old, next *version.Object) {
 		}
 		object := appendValues(nil, values)
 		head := min(len(object), kv.ValueRoom) // beyond the largest value of a user
-		kv.PutUnder(b.b, underAlone, key, object[:head], object[head:])
+		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
 		if b.g.has(key) {
 			b.g.copyValues(b.b, key, values)
 		}
@@ -125,34 +125,34 @@ func (b *growingBatch) putValues(key []byte, old, next *version.Object) {
 	}
 }
 
-// endingWrite is a write of a value that may end.
-type endingWrite struct {
+// ExpiringWrite is a write of a value that may end.
+type ExpiringWrite struct {
 	wire.Write
-	expires uint64         // ms since 1970; 0: never
+	Expires uint64         // ms since 1970; 0: never
 	old     version.Object // what the key has, as far as the index is concerned
 }
 
-func (w *endingWrite) values() (o version.Object) {
+func (w *ExpiringWrite) Values() (o version.Object) {
 	if !w.Tombstone {
-		o.Siblings = []version.Sibling{{Value: w.Value, Expires: w.expires}}
+		o.Siblings = []version.Sibling{{Value: w.Value, Expires: w.Expires}}
 	}
 	return o
 }
 
-// errPlain refuses what only objects can keep.
-var errPlain = &wire.ExpiryError{Reason: "the data directory has the legacy layout, which " +
+// errPlainLayout refuses what only objects can keep.
+var errPlainLayout = &wire.ExpiryError{Reason: "the data directory has the legacy layout, which " +
 	"supports neither expiry nor causal contexts; migrate it with kvd adopt"}
 
-// writeAll does writes, all or none. Each replaces what there is.
-func (p *Pairs) writeAll(ctx context.Context, writes []endingWrite, d lsm.Durability) error {
+// WriteAll does writes, all or none. Each replaces what there is.
+func (p *Pairs) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
 	var b lsm.Batch
 	for i := range writes { // under no lock: that may take a disk, or an object store
-		writes[i].old = p.before(&writes[i])
+		writes[i].old = p.previousObject(&writes[i])
 	}
-	if slices.ContainsFunc(writes, func(w endingWrite) bool { return p.isRegister(w.Key) }) {
+	if slices.ContainsFunc(writes, func(w ExpiringWrite) bool { return p.IsVersioned(w.Key) }) {
 		err := p.applyOrdered(ctx, &b, func(to *orderedBatch) error {
 			for i := range writes {
-				next := writes[i].values()
+				next := writes[i].Values()
 				to.write(writes[i].Key, &writes[i].old, &next)
 			}
 			return nil
@@ -160,19 +160,19 @@ func (p *Pairs) writeAll(ctx context.Context, writes []endingWrite, d lsm.Durabi
 		if err != nil {
 			return err
 		}
-		return p.settleOrdered(d)
+		return p.finishOrdered(d)
 	}
-	p.growth.mu.RLock()
-	to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
-	err := p.growth.err
+	p.conversion.mu.RLock()
+	to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
+	err := p.conversion.err
 	for i := range writes {
 		w := &writes[i]
 		switch {
 		case p.isObjects:
-			next := w.values()
+			next := w.Values()
 			to.putValues(w.Key, &w.old, &next)
-		case w.expires > 0:
-			err = errPlain
+		case w.Expires > 0:
+			err = errPlainLayout
 		case w.Tombstone:
 			b.Delete(w.Key)
 		default:
@@ -182,53 +182,53 @@ func (p *Pairs) writeAll(ctx context.Context, writes []endingWrite, d lsm.Durabi
 	if err = cmp.Or(err, to.err); err == nil {
 		err = p.db.ApplyContext(ctx, &b, lsm.NoSync)
 	}
-	p.growth.mu.RUnlock()
+	p.conversion.mu.RUnlock()
 	if err != nil {
 		return err
 	}
-	return settle(p.db, d)
+	return Sync(p.db, d)
 }
 
-// before returns what a key has, as far as the index is concerned.
-func (p *Pairs) before(w *endingWrite) (old version.Object) {
+// previousObject returns what a key has, as far as the index is concerned.
+func (p *Pairs) previousObject(w *ExpiringWrite) (old version.Object) {
 	// Of keys with an entry in the index, most likely.
-	if p.isObjects && (w.expires > 0 || w.Tombstone) {
-		old, _ = p.object(w.Key) // if it cannot be read the entry stays
+	if p.isObjects && (w.Expires > 0 || w.Tombstone) {
+		old, _ = p.Object(w.Key) // if it cannot be read the entry stays
 	}
 	return old
 }
 
-// replace does a write that replaces what its context has seen, and stays beside all else. It
+// Replace does a write that replaces what its context has seen, and stays beside all else. It
 // returns what the key has then.
-func (p *Pairs) replace(ctx context.Context, w endingWrite, context []byte, now int64,
+func (p *Pairs) Replace(ctx context.Context, w ExpiringWrite, context []byte, now int64,
 	d lsm.Durability) (version.Object, error) {
 	if !p.isObjects {
-		return version.Object{}, errPlain
+		return version.Object{}, errPlainLayout
 	}
 	seen, err := version.DecodeSeen(context, w.Key)
 	if err != nil {
 		return version.Object{}, err
 	}
 	// If that takes a disk, others need not wait for it.
-	if _, err := p.object(w.Key); errors.Is(err, lsm.ErrTierAway) {
+	if _, err := p.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
 		return version.Object{}, err
 	}
 	next, err := p.replaceLocked(ctx, w, seen, now)
 	if err == nil {
-		err = settle(p.db, d)
+		err = Sync(p.db, d)
 	}
 	return next, err
 }
 
-func (p *Pairs) replaceLocked(ctx context.Context, w endingWrite, seen version.Seen,
+func (p *Pairs) replaceLocked(ctx context.Context, w ExpiringWrite, seen version.Seen,
 	now int64) (next version.Object, err error) {
-	p.growth.mu.Lock()
-	defer p.growth.mu.Unlock()
-	old, err := p.object(w.Key)
-	if err = cmp.Or(p.growth.err, err); err != nil {
+	p.conversion.mu.Lock()
+	defer p.conversion.mu.Unlock()
+	old, err := p.Object(w.Key)
+	if err = cmp.Or(p.conversion.err, err); err != nil {
 		return next, err
 	}
-	next = w.values()
+	next = w.Values()
 	seen = append(seen, version.SeenAll(next.Siblings)...) // it may be written again
 	for _, v := range old.ValuesAt(now) {
 		if !seen.Covers(&v) {
@@ -240,7 +240,7 @@ func (p *Pairs) replaceLocked(ctx context.Context, w endingWrite, seen version.S
 		return next, wire.ErrTooManySiblings
 	}
 	var b lsm.Batch
-	to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
+	to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
 	to.putValues(w.Key, &old, &next)
 	if to.err == nil {
 		to.err = p.db.ApplyContext(ctx, &b, lsm.NoSync)

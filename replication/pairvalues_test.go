@@ -15,8 +15,8 @@ import (
 	"kvd/replication/version"
 )
 
-// TestObjectsOfANodeByItself are the bytes that pairvalues.go speaks of, and what is none.
-func TestObjectsOfANodeByItself(t *testing.T) {
+// TestObjectEncoding are the bytes that pairvalues.go speaks of, and what is none.
+func TestObjectEncoding(t *testing.T) {
 	for _, c := range []struct {
 		hex    string
 		values []version.Sibling
@@ -44,10 +44,10 @@ func TestObjectsOfANodeByItself(t *testing.T) {
 	}
 }
 
-// TestIndexHasTheLaterOfTwoWriters: both have found the same entry in the index. The first moves
+// TestConcurrentWritersKeepExpiryIndexEntry: both have found the same entry in the index. The first moves
 // it; the second, whose value ends in that minute again, took it to be there, and its value never
 // went away.
-func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
+func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +63,7 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 	old, key := ending(replica.MinuteMillis), []byte("k")
 	for _, next := range []*version.Object{old, ending(5 * replica.MinuteMillis), old} {
 		var b lsm.Batch
-		to := growingBatch{objectBatch: objectBatch{&b}, g: &p.growth}
+		to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
 		to.putValues(key, old, next)
 		if err := errors.Join(to.err, db.Apply(&b, lsm.NoSync)); err != nil {
 			t.Fatal(err)
@@ -73,7 +73,7 @@ func TestIndexHasTheLaterOfTwoWriters(t *testing.T) {
 		t.Errorf("the value that ends has no entry: %v", err)
 	}
 	later := time.Now().UnixMilli()
-	if err := p.sweep(t.Context(), func() int64 { return later }); err != nil || !isEmpty(db) {
+	if err := p.Sweep(t.Context(), func() int64 { return later }); err != nil || !IsEmpty(db) {
 		t.Errorf("something is left: %v", err)
 	}
 }

@@ -26,21 +26,21 @@ import (
 //
 // A transaction consists of steps that fail independently of each other. See [Turn.Step].
 type Turn struct {
-	p       *Pairs
-	now     int64 // ms since 1970
-	patient bool  // reads may wait for a disk
-	hurried bool  // steps fail that take long
-	ordered bool  // it holds order.mu
-	cold    [][]byte
-	away    map[string]error // keys that an object store has which does not answer
-	writes  []turnWrite
-	last    map[string]int // the last write of each key, once there are many
-	step    int            // where in writes the step begins
-	err     error
-	room    []byte // what was read
-	size    int    // of what was written, with what each write takes beside its bytes
-	before  lastRead
-	isYoung bool // some of what was read is not durable yet
+	p            *Pairs
+	now          int64 // ms since 1970
+	mayBlock     bool  // reads may wait for a disk
+	noWait       bool  // steps fail that take long
+	ordered      bool  // it holds order.mu
+	uncached     [][]byte
+	unreachable  map[string]error // keys that an object store has which does not answer
+	writes       []txnWrite
+	last         map[string]int // the last write of each key, once there are many
+	step         int            // where in writes the step begins
+	err          error
+	buf          []byte // what was read
+	size         int    // of what was written, with what each write takes beside its bytes
+	lastRead     lastRead
+	readUnsynced bool // some of what was read is not durable yet
 
 	keys stats.KeySet // for the hot key statistics
 }
@@ -48,8 +48,8 @@ type Turn struct {
 // lastRead is the key that was read last. Most writes that have to know when the value before them
 // ends are of that.
 type lastRead struct {
-	key []byte
-	end int64
+	key     []byte
+	expires int64
 }
 
 // MaxTurnBytes limits the bytes that a Turn reads, and separately those that it writes. A step that
@@ -57,7 +57,7 @@ type lastRead struct {
 const MaxTurnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 
 // Bytes returns how much of MaxTurnBytes the transaction has used.
-func (t *Turn) Bytes() int { return max(len(t.room), t.size) }
+func (t *Turn) Bytes() int { return max(len(t.buf), t.size) }
 
 // Held is the state of a key in a Turn.
 type Held struct {
@@ -66,17 +66,17 @@ type Held struct {
 	Version uint64 // increases with every change of the key; 0 if there is no value
 }
 
-type turnWrite struct {
+type txnWrite struct {
 	key []byte
 	Held
-	before int64 // when the value ended that it replaces, as far as the index is concerned
+	oldExpires int64 // when the value ended that it replaces, as far as the index is concerned
 }
 
-var turns = sync.Pool{New: func() any { return new(Turn) }}
+var txnPool = sync.Pool{New: func() any { return new(Turn) }}
 
 func (t *Turn) begin(p *Pairs, now time.Time, patient bool) {
-	*t = Turn{p: p, now: now.UnixMilli(), patient: patient, writes: t.writes[:0],
-		room: t.room[:0], keys: t.keys}
+	*t = Turn{p: p, now: now.UnixMilli(), mayBlock: patient, writes: t.writes[:0],
+		buf: t.buf[:0], keys: t.keys}
 	t.keys.Reset()
 }
 
@@ -84,14 +84,14 @@ func (t *Turn) begin(p *Pairs, now time.Time, patient bool) {
 func (t *Turn) release() {
 	t.p.watch.NoteSet(&t.keys)
 	const writesMost = 1024
-	if cap(t.room) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
+	if cap(t.buf) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
 		return
 	}
 	clear(t.writes[:cap(t.writes)])
-	turns.Put(t)
+	txnPool.Put(t)
 }
 
-func (w *turnWrite) size() int {
+func (w *txnWrite) size() int {
 	const beside = 128
 	return len(w.key) + len(w.Value) + beside
 }
@@ -126,34 +126,34 @@ func (t *Turn) Get(key []byte) Held {
 	if t.err == ErrSlow {
 		return Held{} // the step is done again
 	}
-	at := len(t.room)
+	at := len(t.buf)
 	if at > MaxTurnBytes {
 		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
 		return Held{}
 	}
-	room := append(append(t.room, alonePrefix), key...)
+	room := append(append(t.buf, objectPrefix), key...)
 	lower := room[at:]
-	away, err := t.away[string(key)], error(nil)
-	if t.room = room; t.patient && away == nil {
-		t.room, err = t.p.db.GetTo(room, lower)
+	away, err := t.unreachable[string(key)], error(nil)
+	if t.buf = room; t.mayBlock && away == nil {
+		t.buf, err = t.p.db.GetTo(room, lower)
 	} else {
 		var done bool
-		t.room, done, err = t.p.db.TryGet(room, lower)
+		t.buf, done, err = t.p.db.TryGet(room, lower)
 		switch {
-		case t.hurried && (!done || len(t.room)-len(room) > hurriedBytes):
-			t.err, t.room = ErrSlow, t.room[:at]
+		case t.noWait && (!done || len(t.buf)-len(room) > maxNoWaitValueBytes):
+			t.err, t.buf = ErrSlow, t.buf[:at]
 			return Held{}
 		case !done && away == nil:
-			t.cold = append(t.cold, key)
+			t.uncached = append(t.uncached, key)
 			return Held{}
 		case !done:
 			t.err = cmp.Or(t.err, away)
 			return Held{}
 		}
 	}
-	object := t.room[len(room):]
-	if !t.p.order.keeps(object) {
-		t.isYoung = true
+	object := t.buf[len(room):]
+	if !t.p.versions.isDurableObject(object) {
+		t.readUnsynced = true
 	}
 	if errors.Is(err, lsm.ErrNotFound) {
 		return Held{}
@@ -165,16 +165,16 @@ func (t *Turn) Get(key []byte) Held {
 	if err != nil && t.err == nil {
 		t.err = err
 	}
-	t.before = lastRead{key, h.Expires}
+	t.lastRead = lastRead{key, h.Expires}
 	t.keys.Add(key, len(h.Value))
 	return h
 }
 
 // Has is like Get, but omits the value, which then does not count toward MaxTurnBytes.
 func (t *Turn) Has(key []byte) Held {
-	at := len(t.room)
+	at := len(t.buf)
 	h := t.Get(key)
-	t.room = t.room[:at]
+	t.buf = t.buf[:at]
 	h.Value = nil
 	return h
 }
@@ -192,15 +192,15 @@ func (t *Turn) Revision(key []byte) uint64 {
 		t.Fail(errors.New("revisions are not available in a read-only transaction"))
 		return 0
 	}
-	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.cold) > 0 {
+	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.uncached) > 0 {
 		return h.Version
 	}
-	return new(cas.Record).Revision(t.p.order.absences.of(key))
+	return new(cas.Record).Revision(t.p.versions.absences.of(key))
 }
 
 // heldOf reads the object of a register, as it is at a time of day.
 func heldOf(object, key []byte, now int64) (Held, error) {
-	if len(object) == 0 || object[0] != registerFormat {
+	if len(object) == 0 || object[0] != versionedFormat {
 		o, err := decodeValues(object, key)
 		rec := recordAt(&o, now)
 		return Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}, err
@@ -225,9 +225,9 @@ func (t *Turn) Put(key, value []byte, expires int64) {
 		return
 	}
 	t.keys.Add(key, len(value))
-	w := turnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
+	w := txnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
 	if expires > 0 {
-		w.before = t.endOf(key)
+		w.oldExpires = t.expiryOf(key)
 	}
 	t.write(w)
 }
@@ -238,9 +238,9 @@ func (t *Turn) PutFor(key, value []byte, ttl int64) {
 }
 
 // Delete deletes a key.
-func (t *Turn) Delete(key []byte) { t.write(turnWrite{key: key, before: t.endOf(key)}) }
+func (t *Turn) Delete(key []byte) { t.write(txnWrite{key: key, oldExpires: t.expiryOf(key)}) }
 
-func (t *Turn) write(w turnWrite) {
+func (t *Turn) write(w txnWrite) {
 	switch {
 	case t.err != nil:
 		return
@@ -262,10 +262,10 @@ func (t *Turn) write(w turnWrite) {
 	}
 }
 
-// endOf returns when the value of a key ends. Damage is no reason not to replace it.
-func (t *Turn) endOf(key []byte) int64 {
-	if w := t.written(key); w == nil && string(t.before.key) == string(key) {
-		return t.before.end
+// expiryOf returns when the value of a key ends. Damage is no reason not to replace it.
+func (t *Turn) expiryOf(key []byte) int64 {
+	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
+		return t.lastRead.expires
 	}
 	err := t.err
 	end := t.Has(key).Expires
@@ -276,7 +276,7 @@ func (t *Turn) endOf(key []byte) int64 {
 }
 
 // written returns the last write of a key, nil if there is none.
-func (t *Turn) written(key []byte) *turnWrite {
+func (t *Turn) written(key []byte) *txnWrite {
 	const few = 16
 	if len(t.writes) <= few {
 		for i := len(t.writes) - 1; i >= 0; i-- {
@@ -302,18 +302,18 @@ func (t *Turn) written(key []byte) *turnWrite {
 // value larger than 64 KiB.
 var ErrSlow = errors.New("the operation would block")
 
-// hurriedBytes are those of a value that is not large.
-const hurriedBytes = 64 << 10
+// maxNoWaitValueBytes are those of a value that is not large.
+const maxNoWaitValueBytes = 64 << 10
 
 // Glance is the non-blocking form of Look. A step that would block fails with ErrSlow. Glance
 // returns false if do read a write that is not yet durable, or if the node cannot run transactions.
 // The caller must then discard the results.
 func (n *Node) Glance(do func(t *Turn)) bool {
-	if n.checkTurn() != nil {
+	if n.checkTransaction() != nil {
 		return false
 	}
 	start := time.Now()
-	if !n.pairs.TryView(start, do) {
+	if !n.store.TryView(start, do) {
 		return false
 	}
 	n.ops[wire.KindGet].Record(time.Since(start), true)
@@ -323,11 +323,11 @@ func (n *Node) Glance(do func(t *Turn)) bool {
 // Look runs do as a read-only transaction. Each key is read independently, not from a snapshot.
 // Look returns when all the data that was read is durable.
 func (n *Node) Look(do func(t *Turn)) error {
-	if err := n.checkTurn(); err != nil {
+	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start := time.Now()
-	err := n.pairs.View(start, do)
+	err := n.store.View(start, do)
 	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
 	return err
 }
@@ -336,11 +336,11 @@ func (n *Node) Look(do func(t *Turn)) error {
 // may call do several times; only the last call takes effect. If do returns an error, nothing is
 // written and Together returns that error.
 func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
-	if err := n.checkTurn(); err != nil {
+	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start := time.Now()
-	err := n.pairs.together(ctx, do, false)
+	err := n.store.Update(ctx, do, false)
 	n.ops[wire.KindChange].Record(time.Since(start), err == nil)
 	return tooLate(err)
 }
@@ -348,11 +348,11 @@ func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
 // Share is like Together, but runs the steps of several callers, which then share one sync. A step
 // that would block fails with ErrSlow. do returns the number of callers, for the metrics.
 func (n *Node) Share(ctx context.Context, do func(t *Turn) (callers int, err error)) error {
-	if err := n.checkTurn(); err != nil {
+	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start, callers := time.Now(), 0
-	err := n.pairs.together(ctx, func(t *Turn) (err error) {
+	err := n.store.Update(ctx, func(t *Turn) (err error) {
 		callers, err = do(t)
 		return err
 	}, true)
@@ -363,13 +363,13 @@ func (n *Node) Share(ctx context.Context, do func(t *Turn) (callers int, err err
 	return tooLate(err)
 }
 
-func (n *Node) checkTurn() error {
+func (n *Node) checkTransaction() error {
 	if n.draining.Load() {
 		n.refused.Add(1)
 		return wire.ErrDraining
 	}
-	if !n.pairs.CanGrow() {
-		return n.pairs.notLinearizable()
+	if !n.store.HasObjectLayout() {
+		return n.store.NotLinearizable()
 	}
 	return nil
 }
@@ -377,32 +377,32 @@ func (n *Node) checkTurn() error {
 // TryView is the non-blocking form of View. A step that would block fails with ErrSlow. TryView
 // returns false if do read a write that is not yet durable; the caller must discard the results.
 func (p *Pairs) TryView(now time.Time, do func(t *Turn)) bool {
-	t := turns.Get().(*Turn)
+	t := txnPool.Get().(*Turn)
 	defer t.release()
 	t.begin(p, now, false)
-	t.hurried = true
+	t.noWait = true
 	do(t)
-	return !t.isYoung
+	return !t.readUnsynced
 }
 
 // View runs do as a read-only transaction that judges expiry by now. It returns when all the data
 // that do has read is durable.
 func (p *Pairs) View(now time.Time, do func(t *Turn)) error {
-	t := turns.Get().(*Turn)
+	t := txnPool.Get().(*Turn)
 	defer t.release()
 	t.begin(p, now, true)
 	do(t)
-	if t.isYoung {
-		return p.settleRegisters()
+	if t.readUnsynced {
+		return p.syncVersioned()
 	}
 	return nil
 }
 
-// errCold says that a Turn would have had others wait for a disk.
-var errCold = errors.New("the keys must first be read from disk")
+// errUncached says that a Turn would have had others wait for a disk.
+var errUncached = errors.New("the keys must first be read from disk")
 
-func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bool) error {
-	t := turns.Get().(*Turn)
+func (p *Pairs) Update(ctx context.Context, do func(t *Turn) error, hurried bool) error {
+	t := txnPool.Get().(*Turn)
 	defer t.release()
 	b := batches.Get().(*lsm.Batch)
 	defer func() {
@@ -414,11 +414,11 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 	var away map[string]error
 	for try := 0; ; try++ {
 		err := p.applyOrdered(ctx, b, func(to *orderedBatch) error {
-			t.begin(p, time.Now(), try > coldTries)
-			t.away, t.hurried, t.ordered = away, hurried, true
+			t.begin(p, time.Now(), try > maxPrefetchTries)
+			t.unreachable, t.noWait, t.ordered = away, hurried, true
 			err := do(t)
-			if len(t.cold) > 0 {
-				return errCold
+			if len(t.uncached) > 0 {
+				return errUncached
 			}
 			if err != nil {
 				return err
@@ -427,9 +427,9 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 			return nil
 		})
 		switch {
-		case err == errCold:
-			for _, key := range t.cold { // it is in the cache then
-				if _, err := p.object(key); errors.Is(err, lsm.ErrTierAway) {
+		case err == errUncached:
+			for _, key := range t.uncached { // it is in the cache then
+				if _, err := p.Object(key); errors.Is(err, lsm.ErrTierAway) {
 					if away == nil {
 						away = make(map[string]error)
 					}
@@ -438,28 +438,28 @@ func (p *Pairs) together(ctx context.Context, do func(t *Turn) error, hurried bo
 			}
 		case err != nil:
 			return err
-		case t.isYoung || len(t.writes) > 0:
-			return p.settleRegisters()
+		case t.readUnsynced || len(t.writes) > 0:
+			return p.syncVersioned()
 		default:
 			return nil
 		}
 	}
 }
 
-// coldTries is how often a Turn is begun again because of what is only on the disk. There may be no
+// maxPrefetchTries is how often a Turn is begun again because of what is only on the disk. There may be no
 // cache, or what was read may show what to read next.
-const coldTries = 2
+const maxPrefetchTries = 2
 
 // fill gives the batch all writes, in their order.
 func (t *Turn) fill(to *orderedBatch) {
 	for i := range t.writes {
 		w := &t.writes[i]
-		if w.Version > 0 && w.Expires == 0 && w.before == 0 && to.putStaying(w.key, w.Value) {
+		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 && to.putWithoutExpiry(w.key, w.Value) {
 			continue
 		}
 		var old, next version.Object
-		if w.before > 0 {
-			old.Siblings = []version.Sibling{{Expires: uint64(w.before)}}
+		if w.oldExpires > 0 {
+			old.Siblings = []version.Sibling{{Expires: uint64(w.oldExpires)}}
 		}
 		if w.Version > 0 {
 			next.Siblings = []version.Sibling{{Value: w.Value, Expires: uint64(w.Expires)}}
@@ -468,16 +468,16 @@ func (t *Turn) fill(to *orderedBatch) {
 	}
 }
 
-// putStaying is write for a value that does not end, and whose key has none that does. Most are so,
+// putWithoutExpiry is write for a value that does not end, and whose key has none that does. Most are so,
 // and take no object in memory then. It leaves to write what a growing node has copied already.
-func (b *orderedBatch) putStaying(key, value []byte) bool {
-	if !bytes.HasPrefix(key, registerPrefix) || b.g.has(key) {
+func (b *orderedBatch) putWithoutExpiry(key, value []byte) bool {
+	if !bytes.HasPrefix(key, versionedPrefix) || b.g.has(key) {
 		return false
 	}
 	b.check(key, value)
 	b.absences.end(key)
 	var room [1 + 2*binary.MaxVarintLen64]byte
-	head := binary.AppendUvarint(append(room[:0], registerFormat), uint64(b.next()))
-	kv.PutUnder(b.b, underAlone, key, binary.AppendUvarint(head, 0), value)
+	head := binary.AppendUvarint(append(room[:0], versionedFormat), uint64(b.next()))
+	kv.PutUnder(b.b, objectKeyPrefix, key, binary.AppendUvarint(head, 0), value)
 	return true
 }

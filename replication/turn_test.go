@@ -160,7 +160,7 @@ func TestWhatATurnTellsIsDurable(t *testing.T) {
 	}
 	var b lsm.Batch
 	b.Put(others, []byte("v"))
-	err = node.pairs.Apply(&b, lsm.NoSync)
+	err = node.store.Apply(&b, lsm.NoSync)
 	if h := left(others); err != nil || h.Version != 0 {
 		t.Fatalf("%v; the test shows nothing: there is %+v", err, h)
 	}
@@ -245,7 +245,7 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 	}))
 	var b lsm.Batch
 	b.Put(young, []byte("v"))
-	if err := errors.Join(err, node.pairs.Apply(&b, lsm.NoSync)); err != nil {
+	if err := errors.Join(err, node.store.Apply(&b, lsm.NoSync)); err != nil {
 		t.Fatal(err)
 	}
 	if node.Glance(func(turn *Turn) { turn.Get(young) }) {

@@ -12,63 +12,63 @@ import (
 )
 
 var (
-	errNotGrowing = errors.New("nothing to abort: the node is standalone and is not being " +
+	ErrNotConverting = errors.New("nothing to abort: the node is standalone and is not being " +
 		"converted to a cluster")
-	errAllCopied = errors.New("too late to abort: all data is copied, and the node is becoming " +
+	ErrAllCopied = errors.New("too late to abort: all data is copied, and the node is becoming " +
 		"the first member of its cluster")
 )
 
-// StopGrowing aborts the conversion to a cluster. Grow then deletes the copies that it has made.
-func (p *Pairs) StopGrowing() error {
-	g := &p.growth
+// AbortConversion aborts the conversion to a cluster. Grow then deletes the copies that it has made.
+func (p *Pairs) AbortConversion() error {
+	g := &p.conversion
 	g.starting.Lock()
 	defer g.starting.Unlock()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	err := g.canStop()
+	err := g.checkAbort()
 	if err == nil {
-		err = p.turn(g.self, takingBack)
+		err = p.setPhase(g.self, rollingBack)
 	}
 	if err == nil {
-		g.limited = false
+		g.enforceLimits = false
 	}
 	return err
 }
 
-// CanStopGrowing returns the error that StopGrowing would return, without aborting anything.
-func (p *Pairs) CanStopGrowing() error {
-	p.growth.mu.RLock()
-	defer p.growth.mu.RUnlock()
-	return p.growth.canStop()
+// CheckAbort returns the error that AbortConversion would return, without aborting anything.
+func (p *Pairs) CheckAbort() error {
+	p.conversion.mu.RLock()
+	defer p.conversion.mu.RUnlock()
+	return p.conversion.checkAbort()
 }
 
-func (g *growth) canStop() error {
+func (g *conversion) checkAbort() error {
 	switch {
 	case g.err != nil:
 		return g.err
 	case g.self == "":
-		return errNotGrowing
-	case g.course == allCopied:
-		return errAllCopied
+		return ErrNotConverting
+	case g.phase == allCopied:
+		return ErrAllCopied
 	}
 	return nil
 }
 
-// takeBackPage removes the copies of the last pairs before the cursor. The caller holds the lock.
-func (p *Pairs) takeBackPage(ctx context.Context) (pairs int, err error) {
-	g := &p.growth
+// rollBackPage removes the copies of the last pairs before the cursor. The caller holds the lock.
+func (p *Pairs) rollBackPage(ctx context.Context) (pairs int, err error) {
+	g := &p.conversion
 	var b lsm.Batch
 	was := g.cursor
 	it := p.db.NewIter(lsm.IterOptions{Lower: p.lower(nil), Upper: append(p.lower(was), 0)})
 	ok := len(was) > 0 && it.Last()
-	for ; ok && pairs < copiedPairs; ok = it.Prev() {
-		key := it.Key()[len(underAlone):]
+	for ; ok && pairs < maxPagePairs; ok = it.Prev() {
+		key := it.Key()[len(objectKeyPrefix):]
 		kv.DeleteUnder(&b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 		pairs++
 	}
 	g.cursor = nil
 	if ok {
-		g.cursor = bytes.Clone(it.Key()[len(underAlone):])
+		g.cursor = bytes.Clone(it.Key()[len(objectKeyPrefix):])
 	}
 	if err := errors.Join(it.Err(), it.Close()); err != nil {
 		g.cursor = was
@@ -76,9 +76,9 @@ func (p *Pairs) takeBackPage(ctx context.Context) (pairs int, err error) {
 	}
 	isDone := g.cursor == nil
 	if isDone {
-		b.Delete(growthKey)
+		b.Delete(ConversionKey)
 	} else {
-		b.Put(growthKey, g.record())
+		b.Put(ConversionKey, g.record())
 	}
 	g.moved.Add(int64(b.Bytes()))
 	err = p.db.ApplyContext(ctx, &b, lsm.NoSync)
@@ -86,7 +86,7 @@ func (p *Pairs) takeBackPage(ctx context.Context) (pairs int, err error) {
 	case err != nil && !errors.Is(err, lsm.ErrInDoubt):
 		g.cursor = was
 	case isDone:
-		g.self, g.course = "", copying
+		g.self, g.phase = "", copying
 	}
 	return -pairs, err
 }
