@@ -9,8 +9,8 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/client"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -26,8 +26,9 @@ func (e standaloneError) Unwrap() error { return wire.ErrBadRequest }
 
 func checkLevel(l ring.Level) error {
 	if _, err := l.Need(1); err != nil {
-		return standaloneError(fmt.Sprintf("a standalone node has one replica, but the consistency "+
-			"level requires %d", l))
+		return standaloneError(
+			fmt.Sprintf("a standalone node has one replica, but the consistency "+
+				"level requires %d", l))
 	}
 	return nil
 }
@@ -92,9 +93,9 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		return dst, err
 	}
 	first := wire.Write{Key: op.Key, Value: op.Value, Tombstone: op.Tombstone}
-	writes := []ExpiringWrite{{Write: first, Expires: end}}
+	writes := []standalone.ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
-		writes = append(writes, ExpiringWrite{Write: w, Expires: end})
+		writes = append(writes, standalone.ExpiringWrite{Write: w, Expires: end})
 	}
 	has := writes[0].Values()
 	if op.HasContext {
@@ -109,7 +110,8 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 }
 
 // executeVersioned does what is about one key with a version.
-func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte,
+	error) {
 	end, err := op.EndsAt(now)
 	change, wrong := changeOf(op, 0)
 	if err = cmp.Or(err, wrong); err != nil {
@@ -133,22 +135,6 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 	return wire.AppendOutcome(dst, &r.Outcome), nil
 }
 
-func (p *Pairs) NotLinearizable() error {
-	if !p.isObjects {
-		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
-			"them: migrate it with kvd adopt", wire.ErrNotLinearizable)
-	}
-	return wire.NotLinearizableAlone()
-}
-
-// CausalContext returns that of values, none where no write could go by it.
-func (p *Pairs) CausalContext(key []byte, values []version.Sibling) []byte {
-	if !p.isObjects {
-		return nil
-	}
-	return version.SeenAll(values).Encode(key)
-}
-
 // PutAll writes pairs atomically, replacing any existing values. It does not accept a causal
 // context. It returns the same errors that a client would receive.
 func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
@@ -169,25 +155,4 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 		_, err = wire.DecodeAnswer(wire.AppendOpError(nil, tooLate(err), true))
 	}
 	return err
-}
-
-// PutAll implements [Node.PutAll]. It uses only the durability of o, and the expiry of o for pairs
-// that have no expiry time of their own.
-func (p *Pairs) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
-	writes := make([]ExpiringWrite, len(pairs))
-	now := time.Now().UnixMilli()
-	for i, pair := range pairs {
-		var op wire.Op
-		if at := cmp.Or(pair.Expires, o.Expires); !at.IsZero() {
-			op.Expires = uint64(max(at.UnixMilli(), 1))
-		} else if o.TTL > 0 {
-			op.TTL = uint64((o.TTL-1)/time.Millisecond + 1)
-		}
-		end, err := op.EndsAt(now)
-		if err != nil {
-			return err
-		}
-		writes[i] = ExpiringWrite{Write: wire.Write{Key: pair.Key, Value: pair.Value}, Expires: end}
-	}
-	return p.WriteAll(ctx, writes, o.Durability)
 }

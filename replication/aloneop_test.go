@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
 )
 
@@ -143,7 +144,7 @@ func testExpiredValueIsGoneForAll(t *testing.T) {
 	if err := node.store.Sweep(ctx, later); err != nil {
 		t.Fatal(err)
 	}
-	if !IsEmpty(node.db) {
+	if !standalone.IsEmpty(node.db) {
 		t.Error("something is left of it")
 	}
 }
@@ -186,16 +187,16 @@ func TestDirectoryOfEndedValues(t *testing.T) {
 	if last, err := node.store.Last(); err != nil || string(last) != "k" {
 		t.Errorf("the last key is %q, %v", last, err)
 	}
-	if _, err := ClaimForCluster(node.db, "n2"); err == nil {
+	if _, err := standalone.ClaimForCluster(node.db, "n2"); err == nil {
 		t.Error("a node of a cluster takes the directory")
 	}
 	if err := NewClient(&direct{node: node}, errLost).Delete(ctx, key, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if IsEmpty(node.db) {
+	if standalone.IsEmpty(node.db) {
 		t.Error("the index is empty: this tests nothing")
 	}
-	if _, err := ClaimForCluster(node.db, "n2"); err != nil {
+	if _, err := standalone.ClaimForCluster(node.db, "n2"); err != nil {
 		t.Error(err)
 	}
 }
@@ -207,13 +208,13 @@ func TestDirectoryOfDeletedRegisters(t *testing.T) {
 	if _, err := c.Add(ctx, key, 1, WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ClaimForCluster(node.db, "n2"); err == nil {
+	if _, err := standalone.ClaimForCluster(node.db, "n2"); err == nil {
 		t.Error("a node of a cluster takes a directory with a key")
 	}
 	if _, err := c.Delete(ctx, key, WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ClaimForCluster(node.db, "n2"); err != nil {
+	if _, err := standalone.ClaimForCluster(node.db, "n2"); err != nil {
 		t.Error(err)
 	}
 }

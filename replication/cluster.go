@@ -14,6 +14,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -114,7 +115,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	last, err := ClaimForCluster(db, o.Self)
+	last, err := standalone.ClaimForCluster(db, o.Self)
 	switch {
 	case err != nil:
 	case place.Epoch > 1 && topology != nil:
@@ -213,7 +214,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	}
 	wg.Go(func() { c.tickLoop(ctx) })
 	wg.Go(func() {
-		if err := DropConverted(ctx, c.node.db); err != nil && ctx.Err() == nil {
+		if err := standalone.DropConverted(ctx, c.node.db); err != nil && ctx.Err() == nil {
 			c.options.Logger.Error("cannot delete the standalone data left over from the "+
 				"conversion to a cluster", "error", err)
 		}

@@ -4,11 +4,3 @@ package replication
 // limits of [kvd/lsm.DB.EstimateKeys] apply, and the expiry index can make a key with a TTL count
 // twice. For a cluster member, use the Objects field of [Cluster.Ring] instead.
 func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
-
-// EstimateKeys estimates the number of user keys without reading from disk.
-func (p *Pairs) EstimateKeys() uint64 {
-	if p.isObjects {
-		return p.db.EstimateKeys([]byte{objectPrefix})
-	}
-	return p.db.EstimateKeys(nil)
-}

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -70,19 +71,19 @@ func BenchmarkEmptyAlone(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer db.Close()
-	p := Open(db, Options{})
+	p := standalone.Open(db, standalone.Options{})
 	value, random := make([]byte, benchValueBytes), rand.NewChaCha8([32]byte{1})
 	for i := range b.N {
 		_, _ = random.Read(value[:benchValueBytes/2])
-		w := ExpiringWrite{Write: wire.Write{Key: fmt.Appendf(nil, "session/%08d", i), Value: value},
+		w := standalone.ExpiringWrite{Write: wire.Write{Key: fmt.Appendf(nil, "session/%08d", i), Value: value},
 			Expires: uint64(1 + i%replica.MinuteMillis)}
-		if err := p.WriteAll(b.Context(), []ExpiringWrite{w}, lsm.NoSync); err != nil {
+		if err := p.WriteAll(b.Context(), []standalone.ExpiringWrite{w}, lsm.NoSync); err != nil {
 			b.Fatal(err)
 		}
 	}
 	afterLoading(b, db)
 	for d := replica.NewExpiryCursor(time.Hour.Milliseconds(), true); !d.IsDone(); {
-		if err := p.SweepChunk(b.Context(), d, SweepChunkSize, func() int64 { return d.Until }); err != nil {
+		if err := p.SweepChunk(b.Context(), d, standalone.SweepChunkSize, func() int64 { return d.Until }); err != nil {
 			b.Fatal(err)
 		}
 	}

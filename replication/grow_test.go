@@ -16,6 +16,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -71,9 +72,9 @@ func (g *grower) writeEnding() {
 	if g.rng.IntN(4) == 0 {
 		v.Expires = 4_000_000_000_000 // in a hundred years
 	}
-	w := ExpiringWrite{Write: wire.Write{Key: []byte(key), Value: v.Value}, Expires: v.Expires}
+	w := standalone.ExpiringWrite{Write: wire.Write{Key: []byte(key), Value: v.Value}, Expires: v.Expires}
 	if g.rng.IntN(2) == 0 {
-		if err := g.node.store.WriteAll(g.t.Context(), []ExpiringWrite{w}, lsm.Sync); err != nil {
+		if err := g.node.store.WriteAll(g.t.Context(), []standalone.ExpiringWrite{w}, lsm.Sync); err != nil {
 			g.t.Fatal(err)
 		}
 		g.want[key] = shown([]version.Sibling{v})
@@ -303,10 +304,10 @@ func (g *grower) join(seed uint64) {
 	if err := becomeMember(g.node.store, ClusterOptions{Self: "n1", Placement: place, Replicas: 3}); err != nil {
 		g.t.Fatal(err)
 	}
-	if err := DropConverted(context.Background(), g.db); err != nil {
+	if err := standalone.DropConverted(context.Background(), g.db); err != nil {
 		g.t.Fatal(err)
 	}
-	if _, owned := errors.AsType[*OwnedError](CheckUnowned(g.db)); !owned || !HasOnlyClusterRecords(g.db) {
+	if _, owned := errors.AsType[*OwnedError](CheckUnowned(g.db)); !owned || !standalone.HasOnlyClusterRecords(g.db) {
 		g.t.Fatalf("seed %d: the database is not that of a node of a cluster", seed)
 	}
 	c, err := NewCluster(g.db, ClusterOptions{Self: "n1", Send: func(ring.NodeID, Class, []byte) bool { return false }})
@@ -374,8 +375,9 @@ func TestExpiredLockHindersNoGrowth(t *testing.T) {
 	g := &grower{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
-	lock := ExpiringWrite{Write: wire.Write{Key: []byte(ring.Atomic + "/lock"), Value: []byte("me")}, Expires: 1}
-	err := g.node.store.WriteAll(t.Context(), []ExpiringWrite{lock}, lsm.Sync)
+	lock := standalone.ExpiringWrite{Write: wire.Write{Key: []byte(ring.Atomic + "/lock"), Value: []byte("me")},
+		Expires: 1}
+	err := g.node.store.WriteAll(t.Context(), []standalone.ExpiringWrite{lock}, lsm.Sync)
 	if err == nil {
 		err = g.node.store.StartConversion(t.Context(), "n1")
 	}
@@ -432,7 +434,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	g := &grower{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
-	free := int64(SpareDiskBytes)
+	free := int64(standalone.SpareDiskBytes)
 	g.node = NewNode(g.db, NodeOptions{Free: func() (int64, error) { return free, nil }})
 	for range 900 {
 		g.write()
@@ -455,7 +457,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	if _, err := g.node.store.ConvertPage(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	free = SpareDiskBytes - 1
+	free = standalone.SpareDiskBytes - 1
 	if _, isFull := errors.AsType[*RoomError](g.node.Grow(t.Context())); !isFull {
 		t.Fatal("the pass fills the disk")
 	}
@@ -475,7 +477,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 	if g.check(); len(g.copies()) != 0 {
 		t.Error("copies are left")
 	}
-	if _, err := g.db.Get(ConversionKey); !errors.Is(err, lsm.ErrNotFound) {
+	if _, err := g.db.Get(standalone.ConversionKey); !errors.Is(err, lsm.ErrNotFound) {
 		t.Error("the database still says that it grows")
 	}
 }
@@ -487,14 +489,14 @@ func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	record := []byte("\x02n1\x09\x01k")
-	if err := g.db.Put(ConversionKey, record, lsm.Sync); err != nil {
+	if err := g.db.Put(standalone.ConversionKey, record, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	pairs := Open(g.db, Options{})
+	pairs := standalone.Open(g.db, standalone.Options{})
 	if pairs.StartConversion(t.Context(), "n1") == nil || pairs.AbortConversion() == nil {
 		t.Error("a pass whose record cannot be read is told to start or to stop")
 	}
-	if now, err := g.db.Get(ConversionKey); err != nil || !bytes.Equal(now, record) {
+	if now, err := g.db.Get(standalone.ConversionKey); err != nil || !bytes.Equal(now, record) {
 		t.Errorf("the record is %q, %v", now, err)
 	}
 }
@@ -520,14 +522,15 @@ func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
 	for key, value := range it.All() {
 		err = errors.Join(err, found.Put(key, value, lsm.NoSync))
 	}
-	err = errors.Join(err, it.Close(), found.Delete(ConversionKey, lsm.NoSync), found.Delete(replica.RoundKey, lsm.NoSync))
+	err = errors.Join(err, it.Close(), found.Delete(standalone.ConversionKey, lsm.NoSync),
+		found.Delete(replica.RoundKey, lsm.NoSync))
 	if err = errors.Join(err, RecognizeObjects(found)); err != nil {
 		t.Fatal(err)
 	}
-	if _, owned := errors.AsType[*OwnedError](CheckUnowned(found)); !owned || HasOnlyClusterRecords(found) {
+	if _, owned := errors.AsType[*OwnedError](CheckUnowned(found)); !owned || standalone.HasOnlyClusterRecords(found) {
 		t.Fatalf("it is that of a node of a cluster: %t", owned)
 	}
-	if err := DropConverted(t.Context(), found); err != nil || !HasOnlyClusterRecords(found) {
+	if err := standalone.DropConverted(t.Context(), found); err != nil || !standalone.HasOnlyClusterRecords(found) {
 		t.Errorf("the pairs from before stay: %v", err)
 	}
 }

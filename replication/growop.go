@@ -7,12 +7,13 @@ import (
 	"fmt"
 	"strings"
 
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
-// serveConversion answers whoever wants a node by itself to become the first of a cluster. Any other change
-// of the members is for a node of one.
+// serveConversion answers whoever wants a node by itself to become the first of a cluster. Any
+// other change of the members is for a node of one.
 func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	var change ring.Change
 	op, err := wire.DecodeOp(req)
@@ -45,7 +46,7 @@ func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	}
 	_, isOther := errors.AsType[*IdentityError](err)
 	_, isFull := errors.AsType[*RoomError](err)
-	if isOther || isFull || err == ErrNotConverting || err == ErrAllCopied {
+	if isOther || isFull || err == standalone.ErrNotConverting || err == standalone.ErrAllCopied {
 		err = &ring.ChangeError{Reason: err.Error()}
 	}
 	if err != nil {
@@ -122,11 +123,3 @@ func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.
 // The node must have stopped serving requests.
 func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
-
-// MemberID returns the member ID that the standalone node will have after its conversion to a
-// cluster, or "" if no conversion was requested.
-func (p *Pairs) MemberID() ring.NodeID {
-	p.conversion.mu.RLock()
-	defer p.conversion.mu.RUnlock()
-	return p.conversion.self
-}

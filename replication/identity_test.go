@@ -9,6 +9,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -143,7 +144,7 @@ func TestDatabaseChangesHands(t *testing.T) {
 	if err := db.SetApplicationID(1); err != nil {
 		t.Fatal(err)
 	}
-	if err := ClaimAlone(db); !errors.Is(err, ErrOtherProgram) {
+	if err := ClaimAlone(db); !errors.Is(err, standalone.ErrOtherProgram) {
 		t.Errorf("that of another program: %v", err)
 	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 )
 
@@ -20,7 +21,7 @@ func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 		b.Put(replica.IdentityKey, []byte(self))
 		return true, db.Apply(&b, lsm.Sync)
 	}
-	if _, err = ClaimForCluster(db, self); err == nil {
+	if _, err = standalone.ClaimForCluster(db, self); err == nil {
 		err = EngineStore{db}.Sync(lsm.Sync)
 	}
 	return isEmpty, err

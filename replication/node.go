@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/internal/stats"
 	"kvd/replication/wire"
 )
@@ -50,7 +50,7 @@ type Backups interface {
 type Node struct {
 	// Fixed after NewNode.
 	db             *lsm.DB
-	store          *Pairs // of a node by itself
+	store          *standalone.Store // of a node by itself
 	options        NodeOptions
 	started        time.Time
 	conversionWake chan struct{} // a node by itself is to become one of a cluster, or not any more
@@ -74,7 +74,8 @@ func NewNode(db *lsm.DB, o NodeOptions) *Node {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange)
 	}
-	n.store = Open(db, Options{Free: o.Free, Requests: requests, Watch: &n.watch})
+	n.store = standalone.Open(db,
+		standalone.Options{Free: o.Free, Requests: requests, Watch: &n.watch})
 	return n
 }
 
@@ -171,11 +172,6 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	return append(dst, byte(wire.StatusOK)), true
 }
 
-// barrier is empty and never changed: to apply it is to wait for everything before.
-var barrier = new(lsm.Batch)
-
-var batches = sync.Pool{New: func() any { return new(lsm.Batch) }}
-
 // Settle makes the writes of TryDefer durable, at the strictest durability that any of them
 // requested. This takes one sync, shared with other connections, or one write to the WAL file. A
 // non-nil result replaces the responses to all these writes.
@@ -187,7 +183,7 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 			break
 		}
 	}
-	err := Sync(n.db, d)
+	err := standalone.Sync(n.db, d)
 	now := time.Now()
 	for i, tag := range tags {
 		n.ops[tag&^syncTag].Record(now.Sub(arrived[i]), err == nil)

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
 )
 
@@ -24,13 +25,13 @@ func TestExpiredBytesGoInTheBackground(t *testing.T) {
 			g.node.EmptyExpired(ctx)
 			close(ended)
 		}()
-		var writes []ExpiringWrite
+		var writes []standalone.ExpiringWrite
 		for i := range 1000 {
 			end := uint64(time.Now().Add(time.Minute).UnixMilli())
 			if i%10 == 0 {
 				end += 3_600_000
 			}
-			writes = append(writes, ExpiringWrite{Expires: end,
+			writes = append(writes, standalone.ExpiringWrite{Expires: end,
 				Write: wire.Write{Key: fmt.Append(nil, i), Value: make([]byte, 9)}})
 		}
 		if err := g.node.store.WriteAll(ctx, writes, lsm.NoSync); err != nil {

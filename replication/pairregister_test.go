@@ -16,6 +16,7 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/client"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -138,7 +139,7 @@ func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
 	if err = errors.Join(err, placeErr); err != nil {
 		t.Fatal(err)
 	}
-	dot := version.Dot{Actor: version.MakeActor(ring.NodeID("n1").Number(), FirstIncarnation), Seq: 1}
+	dot := version.Dot{Actor: version.MakeActor(ring.NodeID("n1").Number(), standalone.FirstIncarnation), Seq: 1}
 	o := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1, Value: []byte("7")}, version.KeepSiblings)
 	if err := g.db.Put(replica.DataKey(ring.PartitionOf(key), key), o.AppendTo(nil), lsm.Sync); err != nil {
 		t.Fatal(err)

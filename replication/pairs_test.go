@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/standalone"
 )
 
 // TestLayoutsOfANode: an empty database gets objects, and versions that would misread them refuse
@@ -23,7 +24,7 @@ func TestLayoutsOfANode(t *testing.T) {
 		if err = errors.Join(err, FoundAlone(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
-		pairs := Open(db, Options{})
+		pairs := standalone.Open(db, standalone.Options{})
 		var b lsm.Batch
 		b.Put([]byte("a"), []byte("\x001"))
 		b.Put([]byte("\xff"), nil)
@@ -54,7 +55,7 @@ func TestLayoutsOfANode(t *testing.T) {
 		if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
-		if Open(db, Options{}).HasObjectLayout() != (layout == "objects") {
+		if standalone.Open(db, standalone.Options{}).HasObjectLayout() != (layout == "objects") {
 			t.Errorf("%s: not recognized after its id was lost", layout)
 		}
 		if err := db.Close(); err != nil {
@@ -108,7 +109,7 @@ func TestGrowthSurvivesALostManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if forget(); !Open(g.db, Options{}).HasObjectLayout() {
+	if forget(); !standalone.Open(g.db, standalone.Options{}).HasObjectLayout() {
 		t.Fatal("the data of a growing node are taken for plain pairs")
 	}
 	g.node = NewNode(g.db, NodeOptions{})

@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"bytes"
@@ -18,16 +18,17 @@ var (
 		"the first member of its cluster")
 )
 
-// AbortConversion aborts the conversion to a cluster. Grow then deletes the copies that it has made.
-func (p *Pairs) AbortConversion() error {
-	g := &p.conversion
+// AbortConversion aborts the conversion to a cluster. Grow then deletes the copies that it has
+// made.
+func (s *Store) AbortConversion() error {
+	g := &s.conversion
 	g.starting.Lock()
 	defer g.starting.Unlock()
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	err := g.checkAbort()
 	if err == nil {
-		err = p.setPhase(g.self, rollingBack)
+		err = s.setPhase(g.self, rollingBack)
 	}
 	if err == nil {
 		g.enforceLimits = false
@@ -36,10 +37,10 @@ func (p *Pairs) AbortConversion() error {
 }
 
 // CheckAbort returns the error that AbortConversion would return, without aborting anything.
-func (p *Pairs) CheckAbort() error {
-	p.conversion.mu.RLock()
-	defer p.conversion.mu.RUnlock()
-	return p.conversion.checkAbort()
+func (s *Store) CheckAbort() error {
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
+	return s.conversion.checkAbort()
 }
 
 func (g *conversion) checkAbort() error {
@@ -55,11 +56,11 @@ func (g *conversion) checkAbort() error {
 }
 
 // rollBackPage removes the copies of the last pairs before the cursor. The caller holds the lock.
-func (p *Pairs) rollBackPage(ctx context.Context) (pairs int, err error) {
-	g := &p.conversion
+func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
+	g := &s.conversion
 	var b lsm.Batch
 	was := g.cursor
-	it := p.db.NewIter(lsm.IterOptions{Lower: p.lower(nil), Upper: append(p.lower(was), 0)})
+	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(nil), Upper: append(s.lower(was), 0)})
 	ok := len(was) > 0 && it.Last()
 	for ; ok && pairs < maxPagePairs; ok = it.Prev() {
 		key := it.Key()[len(objectKeyPrefix):]
@@ -81,7 +82,7 @@ func (p *Pairs) rollBackPage(ctx context.Context) (pairs int, err error) {
 		b.Put(ConversionKey, g.record())
 	}
 	g.moved.Add(int64(b.Bytes()))
-	err = p.db.ApplyContext(ctx, &b, lsm.NoSync)
+	err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
 	switch {
 	case err != nil && !errors.Is(err, lsm.ErrInDoubt):
 		g.cursor = was

@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"hash/maphash"

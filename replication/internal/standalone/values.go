@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"cmp"
@@ -81,15 +81,15 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 }
 
 // Object returns the values of a key, also those that have ended while they are there.
-func (p *Pairs) Object(key []byte) (version.Object, error) {
-	b, err := p.db.Get(p.lower(key))
+func (s *Store) Object(key []byte) (version.Object, error) {
+	b, err := s.db.Get(s.lower(key))
 	if errors.Is(err, lsm.ErrNotFound) {
 		return version.Object{}, nil
 	}
 	if err != nil {
 		return version.Object{}, err
 	}
-	if !p.isObjects {
+	if !s.isObjects {
 		return version.Object{Siblings: []version.Sibling{{Value: b}}}, nil
 	}
 	return decodeValues(b, key)
@@ -144,13 +144,13 @@ var errPlainLayout = &wire.ExpiryError{Reason: "the data directory has the legac
 	"supports neither expiry nor causal contexts; migrate it with kvd adopt"}
 
 // WriteAll does writes, all or none. Each replaces what there is.
-func (p *Pairs) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
+func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
 	var b lsm.Batch
 	for i := range writes { // under no lock: that may take a disk, or an object store
-		writes[i].old = p.previousObject(&writes[i])
+		writes[i].old = s.previousObject(&writes[i])
 	}
-	if slices.ContainsFunc(writes, func(w ExpiringWrite) bool { return p.IsVersioned(w.Key) }) {
-		err := p.applyOrdered(ctx, &b, func(to *orderedBatch) error {
+	if slices.ContainsFunc(writes, func(w ExpiringWrite) bool { return s.IsVersioned(w.Key) }) {
+		err := s.applyOrdered(ctx, &b, func(to *orderedBatch) error {
 			for i := range writes {
 				next := writes[i].Values()
 				to.write(writes[i].Key, &writes[i].old, &next)
@@ -160,15 +160,15 @@ func (p *Pairs) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 		if err != nil {
 			return err
 		}
-		return p.finishOrdered(d)
+		return s.finishOrdered(d)
 	}
-	p.conversion.mu.RLock()
-	to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
-	err := p.conversion.err
+	s.conversion.mu.RLock()
+	to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
+	err := s.conversion.err
 	for i := range writes {
 		w := &writes[i]
 		switch {
-		case p.isObjects:
+		case s.isObjects:
 			next := w.Values()
 			to.putValues(w.Key, &w.old, &next)
 		case w.Expires > 0:
@@ -180,29 +180,29 @@ func (p *Pairs) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 		}
 	}
 	if err = cmp.Or(err, to.err); err == nil {
-		err = p.db.ApplyContext(ctx, &b, lsm.NoSync)
+		err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
 	}
-	p.conversion.mu.RUnlock()
+	s.conversion.mu.RUnlock()
 	if err != nil {
 		return err
 	}
-	return Sync(p.db, d)
+	return Sync(s.db, d)
 }
 
 // previousObject returns what a key has, as far as the index is concerned.
-func (p *Pairs) previousObject(w *ExpiringWrite) (old version.Object) {
+func (s *Store) previousObject(w *ExpiringWrite) (old version.Object) {
 	// Of keys with an entry in the index, most likely.
-	if p.isObjects && (w.Expires > 0 || w.Tombstone) {
-		old, _ = p.Object(w.Key) // if it cannot be read the entry stays
+	if s.isObjects && (w.Expires > 0 || w.Tombstone) {
+		old, _ = s.Object(w.Key) // if it cannot be read the entry stays
 	}
 	return old
 }
 
 // Replace does a write that replaces what its context has seen, and stays beside all else. It
 // returns what the key has then.
-func (p *Pairs) Replace(ctx context.Context, w ExpiringWrite, context []byte, now int64,
+func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, now int64,
 	d lsm.Durability) (version.Object, error) {
-	if !p.isObjects {
+	if !s.isObjects {
 		return version.Object{}, errPlainLayout
 	}
 	seen, err := version.DecodeSeen(context, w.Key)
@@ -210,22 +210,22 @@ func (p *Pairs) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 		return version.Object{}, err
 	}
 	// If that takes a disk, others need not wait for it.
-	if _, err := p.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
+	if _, err := s.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
 		return version.Object{}, err
 	}
-	next, err := p.replaceLocked(ctx, w, seen, now)
+	next, err := s.replaceLocked(ctx, w, seen, now)
 	if err == nil {
-		err = Sync(p.db, d)
+		err = Sync(s.db, d)
 	}
 	return next, err
 }
 
-func (p *Pairs) replaceLocked(ctx context.Context, w ExpiringWrite, seen version.Seen,
+func (s *Store) replaceLocked(ctx context.Context, w ExpiringWrite, seen version.Seen,
 	now int64) (next version.Object, err error) {
-	p.conversion.mu.Lock()
-	defer p.conversion.mu.Unlock()
-	old, err := p.Object(w.Key)
-	if err = cmp.Or(p.conversion.err, err); err != nil {
+	s.conversion.mu.Lock()
+	defer s.conversion.mu.Unlock()
+	old, err := s.Object(w.Key)
+	if err = cmp.Or(s.conversion.err, err); err != nil {
 		return next, err
 	}
 	next = w.Values()
@@ -240,10 +240,10 @@ func (p *Pairs) replaceLocked(ctx context.Context, w ExpiringWrite, seen version
 		return next, wire.ErrTooManySiblings
 	}
 	var b lsm.Batch
-	to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
+	to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
 	to.putValues(w.Key, &old, &next)
 	if to.err == nil {
-		to.err = p.db.ApplyContext(ctx, &b, lsm.NoSync)
+		to.err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
 	}
 	return next, to.err
 }

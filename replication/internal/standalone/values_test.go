@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"bytes"
@@ -56,14 +56,14 @@ func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 	if err := FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
-	p := Open(db, Options{})
+	s := Open(db, Options{})
 	ending := func(at uint64) *version.Object {
 		return &version.Object{Siblings: []version.Sibling{{Value: []byte("v"), Expires: at}}}
 	}
 	old, key := ending(replica.MinuteMillis), []byte("k")
 	for _, next := range []*version.Object{old, ending(5 * replica.MinuteMillis), old} {
 		var b lsm.Batch
-		to := convertingBatch{objectBatch: objectBatch{&b}, g: &p.conversion}
+		to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
 		to.putValues(key, old, next)
 		if err := errors.Join(to.err, db.Apply(&b, lsm.NoSync)); err != nil {
 			t.Fatal(err)
@@ -73,7 +73,7 @@ func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 		t.Errorf("the value that ends has no entry: %v", err)
 	}
 	later := time.Now().UnixMilli()
-	if err := p.Sweep(t.Context(), func() int64 { return later }); err != nil || !IsEmpty(db) {
+	if err := s.Sweep(t.Context(), func() int64 { return later }); err != nil || !IsEmpty(db) {
 		t.Errorf("something is left: %v", err)
 	}
 }

@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"bytes"
@@ -78,12 +78,12 @@ func (o *versionState) load(db *lsm.DB) {
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
 // This is needed because the record of the last round may have been lost.
 func RaiseVersions(db *lsm.DB) error {
-	p := Open(db, Options{})
-	if !p.isObjects || p.versions.err != nil {
-		return p.versions.err
+	s := Open(db, Options{})
+	if !s.isObjects || s.versions.err != nil {
+		return s.versions.err
 	}
-	last := p.versions.last
-	it := p.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
+	last := s.versions.last
+	it := s.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
 	for it.Next() {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
@@ -109,13 +109,13 @@ func (o *versionState) isDurableObject(object []byte) bool {
 }
 
 // IsVersioned reports whether a key has a version.
-func (p *Pairs) IsVersioned(key []byte) bool {
-	return p.isObjects && bytes.HasPrefix(key, versionedPrefix)
+func (s *Store) IsVersioned(key []byte) bool {
+	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
 }
 
 // hasVersionedKey reports whether one of the keys that are written has a version.
-func (p *Pairs) hasVersionedKey(w userWrites) bool {
-	if !p.isObjects {
+func (s *Store) hasVersionedKey(w userWrites) bool {
+	if !s.isObjects {
 		return false
 	}
 	if w.request != nil && w.request.Kind != wire.KindApply {
@@ -129,6 +129,7 @@ func (p *Pairs) hasVersionedKey(w userWrites) bool {
 type versionedKeyFinder struct{ found bool }
 
 func (f *versionedKeyFinder) Put(key, _ []byte) { f.Delete(key) }
+
 func (f *versionedKeyFinder) Delete(key []byte) {
 	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
 }
@@ -171,24 +172,24 @@ func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 }
 
 // applyOrdered applies what fill puts into b, of which some is about registers.
-func (p *Pairs) applyOrdered(ctx context.Context, b *lsm.Batch,
+func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
 	fill func(*orderedBatch) error) error {
-	o := &p.versions
+	o := &s.versions
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	p.conversion.mu.RLock()
-	defer p.conversion.mu.RUnlock()
-	if err := cmp.Or(o.err, p.conversion.err); err != nil {
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
+	if err := cmp.Or(o.err, s.conversion.err); err != nil {
 		return err
 	}
-	to := orderedBatch{convertingBatch{objectBatch: objectBatch{b}, g: &p.conversion}, o.last,
+	to := orderedBatch{convertingBatch{objectBatch: objectBatch{b}, g: &s.conversion}, o.last,
 		&o.absences}
 	err := fill(&to)
 	if err = cmp.Or(err, to.err); err != nil || b.Len() == 0 {
 		return err
 	}
 	o.begun.Store(uint64(to.last))
-	err = p.db.ApplyContext(ctx, b, lsm.NoSync)
+	err = s.db.ApplyContext(ctx, b, lsm.NoSync)
 	switch {
 	case err == nil:
 		o.last = to.last
@@ -201,34 +202,34 @@ func (p *Pairs) applyOrdered(ctx context.Context, b *lsm.Batch,
 }
 
 // writeOrdered is write for a batch with registers.
-func (p *Pairs) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
+func (s *Store) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
 	d lsm.Durability) error {
-	err := p.applyOrdered(ctx, b, func(to *orderedBatch) error {
+	err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
 		w.fill(to)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return p.finishOrdered(d)
+	return s.finishOrdered(d)
 }
 
 // finishOrdered makes what applyOrdered has applied as durable as d says.
-func (p *Pairs) finishOrdered(d lsm.Durability) error {
+func (s *Store) finishOrdered(d lsm.Durability) error {
 	if d == lsm.Sync {
-		return p.syncVersioned()
+		return s.syncVersioned()
 	}
-	return Sync(p.db, d)
+	return Sync(s.db, d)
 }
 
 // syncVersioned returns when all changes of registers that somebody may have seen are durable.
-func (p *Pairs) syncVersioned() error {
-	o := &p.versions
+func (s *Store) syncVersioned() error {
+	o := &s.versions
 	if o.isDurable() {
 		return nil
 	}
 	last := o.applied.Load()
-	if err := Sync(p.db, lsm.Sync); err != nil {
+	if err := Sync(s.db, lsm.Sync); err != nil {
 		return err
 	}
 	for {
@@ -253,23 +254,23 @@ func recordAt(o *version.Object, now int64) cas.Record {
 
 // Change does a request for a register. Why nothing was changed is in the request. The revision of
 // an absent key is valid only with needsRevision.
-func (p *Pairs) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
+func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
-	old, err := p.Object(key) // if that takes a disk, no other change waits for it
+	old, err := s.Object(key) // if that takes a disk, no other change waits for it
 	if err != nil {
 		return err
 	}
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
-		if rec.At > 0 && uint64(rec.At) <= p.versions.durable.Load() {
+		if rec.At > 0 && uint64(rec.At) <= s.versions.durable.Load() {
 			return nil
 		}
-		return causeOf(p.syncVersioned())
+		return causeOf(s.syncVersioned())
 	}
 	var b lsm.Batch
 	isChanged := false
-	err = p.applyOrdered(ctx, &b, func(to *orderedBatch) error {
-		old, err := p.Object(key)
+	err = s.applyOrdered(ctx, &b, func(to *orderedBatch) error {
+		old, err := s.Object(key)
 		if err != nil {
 			return err
 		}
@@ -292,7 +293,7 @@ func (p *Pairs) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	if err != nil {
 		return err
 	}
-	if err = p.syncVersioned(); !isChanged {
+	if err = s.syncVersioned(); !isChanged {
 		err = causeOf(err)
 	}
 	return err
@@ -325,27 +326,27 @@ func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 }
 
 // recopyVersioned is for a pass that was begun by a version which copied them as other objects.
-func (p *Pairs) recopyVersioned() error {
+func (s *Store) recopyVersioned() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
-	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: p.db}, rules) == nil {
+	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: s.db}, rules) == nil {
 		return err
 	}
-	it := p.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
+	it := s.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
 	var b lsm.Batch
 	for it.Next() && err == nil {
 		copyVersioned(&b, it.Key(), it.Values())
 		if b.Bytes() > maxPageBytes {
-			err = p.db.Apply(&b, lsm.NoSync)
+			err = s.db.Apply(&b, lsm.NoSync)
 			b.Reset()
 		}
 	}
-	return errors.Join(err, it.Close(), p.db.Apply(&b, lsm.Sync))
+	return errors.Join(err, it.Close(), s.db.Apply(&b, lsm.Sync))
 }
 
 // promiseRounds has every partition begin with a promise of the last round, so that the versions
 // that a cluster gives out are above those of the node.
-func (p *Pairs) promiseRounds(b *lsm.Batch) {
-	pledge := cas.Pledge{Promised: p.versions.last.Round()}
+func (s *Store) promiseRounds(b *lsm.Batch) {
+	pledge := cas.Pledge{Promised: s.versions.last.Round()}
 	if pledge.Promised == 0 {
 		return
 	}
@@ -353,4 +354,12 @@ func (p *Pairs) promiseRounds(b *lsm.Batch) {
 	for part := range ring.Partition(ring.Partitions) {
 		b.Put(replica.PromiseKey(part), pledge.AppendTo(slices.Clone(noDisk)))
 	}
+}
+
+func (s *Store) NotLinearizable() error {
+	if !s.isObjects {
+		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
+			"them: migrate it with kvd adopt", wire.ErrNotLinearizable)
+	}
+	return wire.NotLinearizableAlone()
 }

@@ -1,4 +1,4 @@
-package replication
+package standalone
 
 import (
 	"bytes"
@@ -10,13 +10,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// CheckConversion checks that the node can be converted to a cluster. It returns a *TooLargeError or a
-// *RoomError if it cannot.
-func (p *Pairs) CheckConversion(ctx context.Context) error {
-	if err := p.checkDiskSpace(p.diskBytes()); err != nil {
+// CheckConversion checks that the node can be converted to a cluster. It returns a *TooLargeError
+// or a *RoomError if it cannot.
+func (s *Store) CheckConversion(ctx context.Context) error {
+	if err := s.checkDiskSpace(s.diskBytes()); err != nil {
 		return err
 	}
-	return p.findTooLarge(ctx)
+	return s.findTooLarge(ctx)
 }
 
 // checkPair refuses what a cluster cannot keep.
@@ -39,11 +39,11 @@ func (e *TooLargeError) Error() string {
 
 const maxNamedKeys = 10
 
-func (p *Pairs) findTooLarge(ctx context.Context) error {
+func (s *Store) findTooLarge(ctx context.Context) error {
 	var large TooLargeError
 	const slice = time.Millisecond
 	began := time.Now()
-	it := p.IterAt(nil, nil, 0)
+	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
 		if time.Since(began) > slice { // half of the time is for users
 			time.Sleep(slice)
@@ -68,8 +68,8 @@ func (p *Pairs) findTooLarge(ctx context.Context) error {
 	return &large
 }
 
-// SpareDiskBytes is what a growing node leaves free on its disk: for compactions, and for writes that
-// remove its copies if the pass is given up.
+// SpareDiskBytes is what a growing node leaves free on its disk: for compactions, and for writes
+// that remove its copies if the pass is given up.
 const SpareDiskBytes = 250e6
 
 // RoomError means that there is not enough free disk space for a second copy of the data.
@@ -80,12 +80,13 @@ func (e *RoomError) Error() string {
 		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
 }
 
-// checkDiskSpace fails with *RoomError if the disk has less free than that many bytes and some to spare.
-func (p *Pairs) checkDiskSpace(bytes int64) error {
-	if p.free == nil {
+// checkDiskSpace fails with *RoomError if the disk has less free than that many bytes and some to
+// spare.
+func (s *Store) checkDiskSpace(bytes int64) error {
+	if s.free == nil {
 		return nil
 	}
-	free, err := p.free()
+	free, err := s.free()
 	if needed := bytes + SpareDiskBytes; err == nil && free < needed {
 		return &RoomError{needed, free}
 	}
@@ -93,8 +94,8 @@ func (p *Pairs) checkDiskSpace(bytes int64) error {
 }
 
 // diskBytes is about what the pairs take on the disk.
-func (p *Pairs) diskBytes() int64 {
-	m := p.db.Metrics()
+func (s *Store) diskBytes() int64 {
+	m := s.db.Metrics()
 	all := m.MemtableBytes
 	for _, level := range m.Levels {
 		all += int64(level.Bytes)

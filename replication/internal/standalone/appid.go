@@ -1,0 +1,235 @@
+package standalone
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+
+	"kvd/lsm"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// The keys of a database are its users' when it belongs to a node by itself, and records (store.go)
+// when it belongs to a node of a cluster. One can look like the other: mid and mn are the codes of
+// two languages. So a database says which it is, beside its keys.
+//
+// One that says nothing was made by a program, or last opened by an older version. It belongs to a
+// node of a cluster if it has the three marks of one, each well formed, and nothing but records
+// beside them.
+const (
+	plainID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
+	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": objects in the order of keys
+	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
+)
+
+// FoundAlone initializes an empty database for a standalone node that can later be converted to a
+// cluster. Versions that predate this layout refuse to open it. A database that already has keys or
+// an application ID is left unchanged.
+func FoundAlone(db *lsm.DB) error {
+	if db.ApplicationID() != 0 || !IsEmpty(db) {
+		return nil
+	}
+	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+// CheckRecords returns an error while the internal records of a standalone node are in a backup
+// that is unreachable. PairsOf would treat such records as corrupt.
+func CheckRecords(db *lsm.DB) error {
+	for _, key := range [][]byte{ConversionKey, replica.RoundKey} {
+		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
+			return err
+		}
+	}
+	return nil
+}
+
+// hasObjects reports whether a database has the objects of a node by itself.
+func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == objectsID }
+
+// RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
+// if all entries fit the layout of a convertible standalone node, or of a converted one.
+func RecognizeObjects(db *lsm.DB) error {
+	_, err := db.Get(ConversionKey)
+	isGrowing := err == nil
+	if hasMemberMetadata(db) && (isGrowing || hasUnconvertedObjects(db)) {
+		return db.SetApplicationID(memberID)
+	}
+	it := db.NewIter(lsm.IterOptions{})
+	ok, found := it.First(), false
+	for ; ok; ok = it.Next() {
+		k, v := it.Key(), it.Value()
+		_, err := decodeValues(v, nil)
+		isPair := k[0] == objectPrefix && err == nil
+		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
+			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
+		if !isPair && !isRecord {
+			break
+		}
+		found = found || isPair || isGrowing
+	}
+	if err := errors.Join(it.Err(), it.Close()); err != nil || ok || !found {
+		return err
+	}
+	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+// hasUnconvertedObjects reports whether there are objects of a node by itself beside the records of
+// a cluster: the range by which DropConverted has deleted them is lost with the manifest.
+func hasUnconvertedObjects(db *lsm.DB) bool {
+	isPair := func(_, value []byte) bool {
+		_, err := decodeValues(value, nil)
+		return err == nil
+	}
+	end := replica.PrefixEnd(objectKeyPrefix)
+	return !hasKeys(db, nil, objectKeyPrefix) && hasKeys(db, objectKeyPrefix, end) &&
+		samplesMatch(db, objectKeyPrefix, end, 1, isPair) && onlyClusterRecordsFrom(db, end)
+}
+
+// OwnedError means that a data directory belongs to a cluster member. Its keys are internal records
+// of the cluster, not user keys.
+type OwnedError struct{ Node ring.NodeID }
+
+func (e *OwnedError) Error() string {
+	return fmt.Sprintf("the data directory belongs to node %s of a cluster", e.Node)
+}
+
+// ErrOtherProgram is for a database whose application id is another's.
+var ErrOtherProgram = errors.New("the data directory belongs to another program")
+
+// CheckUnowned returns an *OwnedError if db belongs to a cluster member, which alone can interpret
+// it. It does not modify db. It ignores corruption of the ownership record, so that the remaining
+// data stays accessible.
+func CheckUnowned(db *lsm.DB) error {
+	isMember := false
+	switch db.ApplicationID() &^ lsm.ApplicationOnly {
+	case plainID, objectsID:
+	case memberID:
+		_, err := db.Get(replica.IdentityKey)
+		isMember = err == nil || !IsEmpty(db) // else it was claimed by a node that never wrote
+	case 0:
+		isMember = hasMemberMetadata(db) && HasOnlyClusterRecords(db)
+	default:
+		return ErrOtherProgram
+	}
+	if !isMember {
+		return nil
+	}
+	id, err := db.Get(replica.IdentityKey)
+	if err != nil {
+		id = []byte("?") // lost with a part of the data
+	}
+	return &OwnedError{ring.NodeID(id)}
+}
+
+// ClaimAlone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
+// again before closing or copying the database. If a user key equals the key that marks a cluster
+// member, older versions would misread the database, and ClaimAlone then locks them out.
+func ClaimAlone(db *lsm.DB) error {
+	if err := CheckUnowned(db); err != nil {
+		return err
+	}
+	if hasObjects(db) {
+		return nil
+	}
+	id := plainID
+	if _, err := db.Get(replica.IdentityKey); !errors.Is(err, lsm.ErrNotFound) {
+		id |= lsm.ApplicationOnly
+	}
+	return db.SetApplicationID(id)
+}
+
+// ClaimForCluster makes a database that of a node of a cluster and returns the incarnation that the
+// node had last, as ClaimStore does.
+func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
+	isOurs := false
+	switch db.ApplicationID() &^ lsm.ApplicationOnly {
+	case plainID:
+		isOurs = IsEmpty(db)
+	case objectsID:
+		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
+			return 0, err
+		}
+	case memberID:
+		isOurs = true
+	case 0:
+		isOurs = HasOnlyClusterRecords(db)
+	default:
+		return 0, ErrOtherProgram
+	}
+	if !isOurs {
+		return 0, &replica.IdentityError{"a standalone", "node", "node " + string(self)}
+	}
+	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {
+		return 0, err
+	}
+	return last, db.SetApplicationID(memberID)
+}
+
+// hasMemberMetadata reports whether there is all that a node of a cluster has written before it
+// writes anything of its users.
+func hasMemberMetadata(db *lsm.DB) bool {
+	id, idErr := db.Get(replica.IdentityKey)
+	incarnation, incarnationErr := db.Get(replica.IncarnationKey)
+	place, placeErr := db.Get(replica.PlacementKey)
+	if errors.Join(idErr, incarnationErr, placeErr) != nil || len(incarnation) != incarnationBytes {
+		return false
+	}
+	return len(place) > digestBytes && bytes.Contains(place[digestBytes:], id) &&
+		strings.HasSuffix(string(place), " replicas")
+}
+
+const (
+	incarnationBytes = 4
+	digestBytes      = 8
+)
+
+// HasOnlyClusterRecords reports whether every key can be a record: every mark, and of all others
+// the first and the last of each kind. What cannot be read speaks for neither.
+func HasOnlyClusterRecords(db *lsm.DB) bool { return onlyClusterRecordsFrom(db, nil) }
+
+func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
+	for _, kind := range []struct {
+		prefix byte
+		is     func(key, value []byte) bool
+		most   int
+	}{
+		{replica.DataPrefix, replica.IsObject, 1}, {replica.HintPrefix, replica.IsHint,
+			1}, {replica.MetaPrefix, replica.IsMetadata, math.MaxInt},
+		{replica.TreePrefix, replica.IsTreeRecord, 1}, {replica.TombstonePrefix,
+			replica.IsTombstoneEntry, 1}, {replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
+	} {
+		lower, upper := []byte{kind.prefix}, []byte{kind.prefix + 1}
+		if hasKeys(db, from, lower) || !samplesMatch(db, lower, upper, kind.most, kind.is) {
+			return false
+		}
+		from = upper
+	}
+	return !hasKeys(db, from, nil)
+}
+
+// samplesMatch reports whether is holds for the last pair of a range and for most of them from the
+// first on.
+func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) bool) bool {
+	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
+	defer it.Close() // only read
+	for ok := it.First(); ok && most > 0; ok = it.Next() {
+		if most--; !is(it.Key(), it.Value()) {
+			return false
+		}
+	}
+	return !it.Last() || is(it.Key(), it.Value())
+}
+
+func hasKeys(db *lsm.DB, lower, upper []byte) bool {
+	return !samplesMatch(db, lower, upper, 1, func(_, _ []byte) bool { return false })
+}
+
+// IsEmpty reports whether there is certainly no key: what cannot be read may be one.
+func IsEmpty(db *lsm.DB) bool {
+	it := db.NewIter(lsm.IterOptions{})
+	found := it.First()
+	return it.Close() == nil && !found
+}

@@ -1,0 +1,107 @@
+package standalone
+
+import (
+	"bytes"
+	"errors"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/version"
+)
+
+// Iter returns an iterator over a snapshot of the pairs in [lower, upper). A nil bound means
+// unbounded.
+func (s *Store) Iter(lower, upper []byte) *PairIter {
+	return s.IterAt(lower, upper, time.Now().UnixMilli())
+}
+
+// IterAt shows what has not ended by a time of day, in ms since 1970: at 0 nothing has.
+func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
+	it := &PairIter{now: now,
+		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}
+	if s.isObjects {
+		it.head = 1
+	}
+	return it
+}
+
+// Last returns the greatest key, or nil if there is none. A key whose value has expired counts
+// until it is purged.
+func (s *Store) Last() (key []byte, err error) {
+	it := s.IterAt(nil, nil, 0)
+	for ok := it.it.Last(); ok && key == nil; ok = it.it.Prev() {
+		if it.hasValue() {
+			key = bytes.Clone(it.Key())
+		}
+	}
+	return key, it.Close()
+}
+
+// PairIter is a forward iterator. Key and Value are valid until the next call to Next.
+type PairIter struct {
+	it     *lsm.Iter
+	head   int // bytes before a key and before a value
+	began  bool
+	now    int64             // what has ended by then is not there
+	value  []byte            // that was written last
+	values []version.Sibling // all, unless it was written blind
+	err    error
+}
+
+// Next advances to the next pair. After it returns false, Close reports any error.
+func (i *PairIter) Next() bool {
+	for {
+		ok := false
+		if i.began {
+			ok = i.it.Next()
+		} else {
+			i.began, ok = true, i.it.First()
+		}
+		if !ok || i.hasValue() {
+			return ok
+		}
+		if i.err != nil {
+			return false
+		}
+	}
+}
+
+// hasValue reads the object here, and reports whether it has a value.
+func (i *PairIter) hasValue() bool {
+	object := i.it.Value()
+	if i.head == 0 || isBlind(object) {
+		i.value, i.values = object[i.head:], nil
+		return true
+	}
+	o, err := decodeValues(object, i.Key())
+	if i.values, i.err = o.ValuesAt(i.now), err; len(i.values) == 0 {
+		return false
+	}
+	i.value = i.values[0].Value
+	return true
+}
+
+func (i *PairIter) Key() []byte { return i.it.Key()[i.head:] }
+
+// Value returns the value that was written last.
+func (i *PairIter) Value() []byte { return i.value }
+
+// Values returns all values with their expiry times, the most recently written first.
+func (i *PairIter) Values() []version.Sibling {
+	if i.values != nil {
+		return i.values
+	}
+	return []version.Sibling{{Value: i.value}}
+}
+
+// ValueBytes is the size of all values.
+func (i *PairIter) ValueBytes() int {
+	if i.values == nil {
+		return len(i.value)
+	}
+	all := version.Object{Siblings: i.values}
+	return all.SiblingsBytes()
+}
+
+// Close releases the iterator and returns the error that ended the iteration, if any.
+func (i *PairIter) Close() error { return errors.Join(i.err, i.it.Err(), i.it.Close()) }

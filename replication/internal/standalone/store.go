@@ -1,0 +1,371 @@
+package standalone
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/kv"
+	"kvd/replication/client"
+	"kvd/replication/internal/replica"
+	"kvd/replication/internal/stats"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// Store gives access to the user data in the database of a standalone node. The application ID of
+// the database selects one of two layouts:
+//
+//   - The plain (legacy) layout stores keys and values unchanged. Databases created by earlier
+//     versions or by other programs have it.
+//   - The object layout stores objects in key order, and leaves key space for other records. A node
+//     with this layout can be converted to a cluster.
+//
+// A cluster stores objects too. An object that was written without reading the previous one
+// consists of only a value, and has a compact format:
+//
+//	'a' key   00 | value
+//
+// The byte 00 is also the success status of a response, so the stored bytes are the response to a
+// get. The other object format is described in pairvalues.go.
+type Store struct {
+	db         *lsm.DB
+	isObjects  bool
+	free       func() (int64, error)     // NodeOptions.Free; nil: nobody knows
+	requests   func() stats.RequestTimes // those of users; nil: there are none
+	conversion conversion
+	versions   versionState
+	expired    atomic.Uint64   // objects that values were taken from, for they had ended
+	watch      *stats.KeyWatch // of what users ask for
+}
+
+const (
+	objectPrefix = 'a'
+	blindFormat  = 0
+)
+
+// An object that was written blind is the answer to a get.
+const _ = -uint(blindFormat ^ byte(wire.StatusOK))
+
+var (
+	objectKeyPrefix = []byte{objectPrefix}
+	blindHead       = []byte{blindFormat}
+)
+
+// Options connect a store to the node that serves it.
+type Options struct {
+	// Free returns the free disk space in bytes. If it is nil, a conversion does not check the
+	// space.
+	Free func() (int64, error)
+	// Requests returns the latencies of client requests, which throttle a conversion. It may be
+	// nil.
+	Requests func() stats.RequestTimes
+	// Watch receives the keys of transactions. It may be nil if no transactions are run.
+	Watch *stats.KeyWatch
+}
+
+// Open returns the store of the user data in db. If an internal record cannot be read, the writes
+// that depend on it fail.
+func Open(db *lsm.DB, o Options) *Store {
+	s := &Store{db: db, isObjects: hasObjects(db), free: o.Free, requests: o.Requests,
+		watch: o.Watch}
+	if s.isObjects {
+		s.conversion.load(db)
+		s.versions.load(db)
+	}
+	return s
+}
+
+// keyBufferBytes is enough for most keys, on the stack of who looks one up.
+const keyBufferBytes = 128
+
+// AppendGetResponse appends the answer to a get of key. What is not there, and errors, leave dst as
+// it was.
+func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
+	if !s.isObjects {
+		resp, err := s.db.GetTo(append(dst, byte(wire.StatusOK)), key)
+		if err != nil {
+			return dst, err
+		}
+		return resp, nil
+	}
+	var room [keyBufferBytes]byte
+	resp, err := s.db.GetTo(dst, append(append(room[:0], objectPrefix), key...))
+	isRead := err == nil || errors.Is(err, lsm.ErrNotFound)
+	if isRead && s.IsVersioned(key) && !s.versions.isDurableObject(resp[len(dst):]) {
+		err = cmp.Or(s.syncVersioned(), err)
+	}
+	if err != nil {
+		return dst, err
+	}
+	if !isBlind(resp[len(dst):]) {
+		return toGetResponse(resp, len(dst), key)
+	}
+	return resp, nil
+}
+
+// TryAppendGetResponse is AppendGetResponse, or done is false when that would wait for a disk.
+func (s *Store) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, err error) {
+	if !s.isObjects {
+		return s.db.TryGet(append(dst, byte(wire.StatusOK)), key)
+	}
+	var room [keyBufferBytes]byte
+	resp, done, err = s.db.TryGet(dst, append(append(room[:0], objectPrefix), key...))
+	if done && s.IsVersioned(key) && !s.versions.isDurableObject(resp[len(dst):]) {
+		return dst, false, nil
+	}
+	if done && err == nil && !isBlind(resp[len(dst):]) {
+		resp, err = toGetResponse(resp, len(dst), key)
+	}
+	return resp, done, err
+}
+
+func isBlind(object []byte) bool { return len(object) > 0 && object[0] == blindFormat }
+
+// toGetResponse makes the object behind at the answer to a get: the value that was written last,
+// unless it has ended.
+func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
+	o, err := decodeValues(resp[at:], key)
+	if err != nil {
+		return resp[:at], err
+	}
+	values := o.ValuesAt(time.Now().UnixMilli())
+	if len(values) == 0 {
+		return resp[:at], lsm.ErrNotFound
+	}
+	resp[at] = byte(wire.StatusOK)
+	n := copy(resp[at+1:], values[0].Value) // which stands behind that
+	return resp[:at+1+n], nil
+}
+
+// Get appends the value of key to dst, or fails with lsm.ErrNotFound.
+func (s *Store) Get(dst, key []byte) ([]byte, error) {
+	at := len(dst)
+	answer, err := s.AppendGetResponse(dst, key)
+	if err != nil {
+		return dst, err
+	}
+	return append(answer[:at], answer[at+1:]...), nil
+}
+
+// Apply applies the writes of a batch atomically.
+func (s *Store) Apply(b *lsm.Batch, d lsm.Durability) error {
+	if !s.isObjects {
+		return s.db.Apply(b, d)
+	}
+	if b.Err() != nil {
+		return b.Err()
+	}
+	return s.write(context.Background(), userWrites{batch: b}, new(lsm.Batch), d)
+}
+
+// TryWrite applies the writes of r without making them durable. done is false if that would block,
+// or if the writes need the checks of Write; nothing has been changed then.
+func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
+	b := batches.Get().(*lsm.Batch)
+	defer batches.Put(b)
+	b.Reset()
+	return s.tryWrite(userWrites{request: r}, b)
+}
+
+// Write applies the writes of r atomically, with the durability that r requests.
+func (s *Store) Write(ctx context.Context, r *wire.Request) error {
+	b := batches.Get().(*lsm.Batch)
+	b.Reset()
+	err := s.write(ctx, userWrites{request: r}, b, r.Durability)
+	if len(r.Key)+len(r.Value)+len(r.Ops) <= replica.MaxInlineBytes {
+		batches.Put(b)
+	}
+	return err
+}
+
+// ExpiredCount returns the number of objects from which Sweep has purged expired values.
+func (s *Store) ExpiredCount() uint64 { return s.expired.Load() }
+
+// userWrites are those of a request or, without one, of a batch. An interface would have each
+// request allocated.
+type userWrites struct {
+	request *wire.Request
+	batch   *lsm.Batch
+}
+
+func (w userWrites) fill(to wire.Writes) {
+	if w.request != nil {
+		w.request.Fill(to)
+		return
+	}
+	w.batch.Each(func(kind lsm.Kind, key, value []byte) bool {
+		if kind == lsm.KindDelete {
+			to.Delete(key)
+		} else {
+			to.Put(key, value)
+		}
+		return true
+	})
+}
+
+type objectBatch struct{ b *lsm.Batch }
+
+func (o objectBatch) Put(key, value []byte) {
+	kv.PutUnder(o.b, objectKeyPrefix, key, blindHead, value)
+}
+
+func (o objectBatch) Delete(key []byte) { kv.DeleteUnder(o.b, objectKeyPrefix, key) }
+
+// fill puts the writes into b as the database keeps them. The caller holds the lock of the growth.
+func (s *Store) fill(w userWrites, b *lsm.Batch) error {
+	if !s.conversion.enforceLimits && s.conversion.self == "" {
+		w.fill(objectBatch{b})
+		return nil
+	}
+	to := &convertingBatch{objectBatch: objectBatch{b}, g: &s.conversion}
+	w.fill(to)
+	return cmp.Or(s.conversion.err, to.err)
+}
+
+// tryWrite does writes, in the memory of b, without making them durable. done is false when that
+// would have to wait, or fail.
+func (s *Store) tryWrite(w userWrites, b *lsm.Batch) (done bool, err error) {
+	if !s.isObjects {
+		w.fill(b)
+		return s.db.TryApply(b)
+	}
+	if s.hasVersionedKey(w) {
+		return false, nil
+	}
+	if !s.conversion.mu.TryRLock() {
+		return false, nil
+	}
+	defer s.conversion.mu.RUnlock()
+	if s.fill(w, b) != nil {
+		return false, nil
+	}
+	return s.db.TryApply(b)
+}
+
+// write does writes, in the memory of b.
+func (s *Store) write(ctx context.Context, w userWrites, b *lsm.Batch, d lsm.Durability) error {
+	if !s.isObjects {
+		w.fill(b)
+		return s.db.ApplyContext(ctx, b, d)
+	}
+	if s.hasVersionedKey(w) {
+		return s.writeOrdered(ctx, w, b, d)
+	}
+	s.conversion.mu.RLock()
+	err := s.fill(w, b)
+	if err == nil {
+		err = s.db.ApplyContext(ctx, b, lsm.NoSync)
+	}
+	s.conversion.mu.RUnlock()
+	if err != nil {
+		return err
+	}
+	return Sync(s.db, d) // a page of the growth need not wait for a sync
+}
+
+// Sync makes what was applied as durable as d says.
+func Sync(db *lsm.DB, d lsm.Durability) error {
+	if d == lsm.NoSync {
+		return nil
+	}
+	err := db.Apply(barrier, d)
+	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it speaks of the barrier
+		err = fmt.Errorf("%w: %w", lsm.ErrInDoubt, err)
+	}
+	return err
+}
+
+// Compact compacts the pairs in [lower, upper) into the bottom level.
+func (s *Store) Compact(ctx context.Context, lower, upper []byte) error {
+	if lower == nil && upper == nil {
+		return s.db.Compact(ctx, nil, nil)
+	}
+	return s.db.Compact(ctx, s.lower(lower), s.upper(upper))
+}
+
+// The bounds of the engine for those of a user.
+func (s *Store) lower(key []byte) []byte {
+	if !s.isObjects {
+		return key
+	}
+	return append([]byte{objectPrefix}, key...)
+}
+
+func (s *Store) upper(key []byte) []byte {
+	if !s.isObjects || key != nil {
+		return s.lower(key)
+	}
+	return []byte{objectPrefix + 1}
+}
+
+// HasObjectLayout reports whether the layout allows converting the node to a cluster.
+func (s *Store) HasObjectLayout() bool { return s.isObjects }
+
+// EngineKey returns the storage key of a user key in a standalone node's database that has the
+// application ID id.
+func EngineKey(id lsm.ApplicationID, key []byte) []byte {
+	if id&^lsm.ApplicationOnly != objectsID {
+		return key
+	}
+	return append([]byte{objectPrefix}, key...)
+}
+
+// UserPair returns the user key and value in an entry of a standalone node's database. It returns
+// any other entry unchanged.
+func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
+	if id&^lsm.ApplicationOnly != objectsID || len(key) == 0 || key[0] != objectPrefix {
+		return key, value
+	}
+	if o, err := decodeValues(value, nil); err == nil {
+		value = o.Siblings[0].Value
+	}
+	return key[1:], value
+}
+
+// barrier is empty and never changed: to apply it is to wait for everything before.
+var barrier = new(lsm.Batch)
+
+var batches = sync.Pool{New: func() any { return new(lsm.Batch) }}
+
+// PutAll implements [Node.PutAll]. It uses only the durability of o, and the expiry of o for pairs
+// that have no expiry time of their own.
+func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
+	writes := make([]ExpiringWrite, len(pairs))
+	now := time.Now().UnixMilli()
+	for i, pair := range pairs {
+		var op wire.Op
+		if at := cmp.Or(pair.Expires, o.Expires); !at.IsZero() {
+			op.Expires = uint64(max(at.UnixMilli(), 1))
+		} else if o.TTL > 0 {
+			op.TTL = uint64((o.TTL-1)/time.Millisecond + 1)
+		}
+		end, err := op.EndsAt(now)
+		if err != nil {
+			return err
+		}
+		writes[i] = ExpiringWrite{Write: wire.Write{Key: pair.Key, Value: pair.Value}, Expires: end}
+	}
+	return s.WriteAll(ctx, writes, o.Durability)
+}
+
+// CausalContext returns that of values, none where no write could go by it.
+func (s *Store) CausalContext(key []byte, values []version.Sibling) []byte {
+	if !s.isObjects {
+		return nil
+	}
+	return version.SeenAll(values).Encode(key)
+}
+
+// EstimateKeys estimates the number of user keys without reading from disk.
+func (s *Store) EstimateKeys() uint64 {
+	if s.isObjects {
+		return s.db.EstimateKeys([]byte{objectPrefix})
+	}
+	return s.db.EstimateKeys(nil)
+}

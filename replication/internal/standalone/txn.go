@@ -1,0 +1,416 @@
+package standalone
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/kv"
+	"kvd/replication/cas"
+	"kvd/replication/fields"
+	"kvd/replication/internal/replica"
+	"kvd/replication/internal/stats"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// Txn is a transaction on a standalone node. It operates on versioned keys, which are those that
+// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
+// transaction ends, and the slices passed to it must remain valid as long.
+//
+// A transaction consists of steps that fail independently of each other. See [Turn.Step].
+type Txn struct {
+	s            *Store
+	now          int64 // ms since 1970
+	mayBlock     bool  // reads may wait for a disk
+	noWait       bool  // steps fail that take long
+	ordered      bool  // it holds order.mu
+	uncached     [][]byte
+	unreachable  map[string]error // keys that an object store has which does not answer
+	writes       []txnWrite
+	last         map[string]int // the last write of each key, once there are many
+	step         int            // where in writes the step begins
+	err          error
+	buf          []byte // what was read
+	size         int    // of what was written, with what each write takes beside its bytes
+	lastRead     lastRead
+	readUnsynced bool // some of what was read is not durable yet
+
+	keys stats.KeySet // for the hot key statistics
+}
+
+// lastRead is the key that was read last. Most writes that have to know when the value before them
+// ends are of that.
+type lastRead struct {
+	key     []byte
+	expires int64
+}
+
+// MaxTxnBytes limits the bytes that a Turn reads, and separately those that it writes. A step that
+// exceeds the limit fails with a *kv.BatchSizeError.
+const MaxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
+
+// Bytes returns how much of MaxTxnBytes the transaction has used.
+func (t *Txn) Bytes() int { return max(len(t.buf), t.size) }
+
+// Held is the state of a key in a Turn.
+type Held struct {
+	Value   []byte
+	Expires int64  // Unix milliseconds; 0 means never
+	Version uint64 // increases with every change of the key; 0 if there is no value
+}
+
+type txnWrite struct {
+	key []byte
+	Held
+	oldExpires int64 // when the value ended that it replaces, as far as the index is concerned
+}
+
+var txnPool = sync.Pool{New: func() any { return new(Txn) }}
+
+func (t *Txn) begin(s *Store, now time.Time, patient bool) {
+	*t = Txn{s: s, now: now.UnixMilli(), mayBlock: patient, writes: t.writes[:0],
+		buf: t.buf[:0], keys: t.keys}
+	t.keys.Reset()
+}
+
+// release lets another turn have the memory, unless that is much.
+func (t *Txn) release() {
+	t.s.watch.NoteSet(&t.keys)
+	const writesMost = 1024
+	if cap(t.buf) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
+		return
+	}
+	clear(t.writes[:cap(t.writes)])
+	txnPool.Put(t)
+}
+
+func (w *txnWrite) size() int {
+	const beside = 128
+	return len(w.key) + len(w.Value) + beside
+}
+
+// Now returns the wall clock time by which the transaction judges expiry, in Unix milliseconds.
+func (t *Txn) Now() int64 { return t.now }
+
+// Fail makes the current step fail with err, unless it has already failed or err is nil.
+func (t *Txn) Fail(err error) { t.err = cmp.Or(t.err, err) }
+
+// Step ends the current step and begins the next. If the current step has failed, Step discards its
+// writes and returns its error.
+func (t *Txn) Step() error {
+	err := t.err
+	if t.err = nil; err != nil {
+		for i := t.step; i < len(t.writes); i++ {
+			t.size -= t.writes[i].size()
+		}
+		if len(t.writes) > t.step {
+			t.writes, t.last = t.writes[:t.step], nil
+		}
+	}
+	t.step = len(t.writes)
+	return err
+}
+
+// Get returns the state of a key. If the key cannot be read, the step fails.
+func (t *Txn) Get(key []byte) Held {
+	if w := t.written(key); w != nil {
+		return w.Held
+	}
+	if t.err == ErrSlow {
+		return Held{} // the step is done again
+	}
+	at := len(t.buf)
+	if at > MaxTxnBytes {
+		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
+		return Held{}
+	}
+	room := append(append(t.buf, objectPrefix), key...)
+	lower := room[at:]
+	away, err := t.unreachable[string(key)], error(nil)
+	if t.buf = room; t.mayBlock && away == nil {
+		t.buf, err = t.s.db.GetTo(room, lower)
+	} else {
+		var done bool
+		t.buf, done, err = t.s.db.TryGet(room, lower)
+		switch {
+		case t.noWait && (!done || len(t.buf)-len(room) > maxNoWaitValueBytes):
+			t.err, t.buf = ErrSlow, t.buf[:at]
+			return Held{}
+		case !done && away == nil:
+			t.uncached = append(t.uncached, key)
+			return Held{}
+		case !done:
+			t.err = cmp.Or(t.err, away)
+			return Held{}
+		}
+	}
+	object := t.buf[len(room):]
+	if !t.s.versions.isDurableObject(object) {
+		t.readUnsynced = true
+	}
+	if errors.Is(err, lsm.ErrNotFound) {
+		return Held{}
+	}
+	var h Held
+	if err == nil {
+		h, err = heldOf(object, key, t.now)
+	}
+	if err != nil && t.err == nil {
+		t.err = err
+	}
+	t.lastRead = lastRead{key, h.Expires}
+	t.keys.Add(key, len(h.Value))
+	return h
+}
+
+// Has is like Get, but omits the value, which then does not count toward MaxTxnBytes.
+func (t *Txn) Has(key []byte) Held {
+	at := len(t.buf)
+	h := t.Get(key)
+	t.buf = t.buf[:at]
+	h.Value = nil
+	return h
+}
+
+// TTL returns the milliseconds until the value of a key expires, 0 if it never does.
+func (t *Txn) TTL(key []byte) (ttl int64, exists bool) {
+	h := t.Has(key)
+	return max(h.Expires-t.now, 0), h.Version > 0
+}
+
+// Revision returns a number that changes with every write of a key: see wire.Detail. It is
+// available in Together and Share, before the turn has written the key.
+func (t *Txn) Revision(key []byte) uint64 {
+	if !t.ordered {
+		t.Fail(errors.New("revisions are not available in a read-only transaction"))
+		return 0
+	}
+	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.uncached) > 0 {
+		return h.Version
+	}
+	return new(cas.Record).Revision(t.s.versions.absences.of(key))
+}
+
+// heldOf reads the object of a register, as it is at a time of day.
+func heldOf(object, key []byte, now int64) (Held, error) {
+	if len(object) == 0 || object[0] != versionedFormat {
+		o, err := decodeValues(object, key)
+		rec := recordAt(&o, now)
+		return Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}, err
+	}
+	d := fields.Decoder{Rest: object[1:]}
+	h := Held{Version: d.Uvarint(), Expires: int64(d.Uvarint())}
+	h.Value = d.Rest
+	switch {
+	case d.Reason != "":
+		return Held{}, fmt.Errorf("%w: key %q", &version.ObjectError{Reason: d.Reason}, key)
+	case h.Expires > 0 && h.Expires <= now:
+		return Held{}, nil
+	}
+	return h, nil
+}
+
+// Put sets the value of a key. expires is the expiry time in Unix milliseconds, or 0 for none. A
+// time in the past deletes the key.
+func (t *Txn) Put(key, value []byte, expires int64) {
+	if expires > 0 && expires <= t.now {
+		t.Delete(key)
+		return
+	}
+	t.keys.Add(key, len(value))
+	w := txnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
+	if expires > 0 {
+		w.oldExpires = t.expiryOf(key)
+	}
+	t.write(w)
+}
+
+// PutFor writes a value that expires after ttl milliseconds.
+func (t *Txn) PutFor(key, value []byte, ttl int64) {
+	t.Put(key, value, min(t.now+min(ttl, wire.MaxExpires), wire.MaxExpires))
+}
+
+// Delete deletes a key.
+func (t *Txn) Delete(key []byte) { t.write(txnWrite{key: key, oldExpires: t.expiryOf(key)}) }
+
+func (t *Txn) write(w txnWrite) {
+	switch {
+	case t.err != nil:
+		return
+	case len(w.key) > kv.MaxKeyBytes:
+		t.err = &kv.KeySizeError{Bytes: len(w.key)}
+		return
+	case len(w.Value) > kv.MaxValueBytes:
+		t.err = &kv.ValueSizeError{Bytes: len(w.Value)}
+		return
+	}
+	if t.size += w.size(); t.size > MaxTxnBytes {
+		t.size -= w.size()
+		t.err = &kv.BatchSizeError{Bytes: t.size + w.size()}
+		return
+	}
+	t.writes = append(t.writes, w)
+	if t.last != nil {
+		t.last[string(w.key)] = len(t.writes) - 1
+	}
+}
+
+// expiryOf returns when the value of a key ends. Damage is no reason not to replace it.
+func (t *Txn) expiryOf(key []byte) int64 {
+	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
+		return t.lastRead.expires
+	}
+	err := t.err
+	end := t.Has(key).Expires
+	if t.err != ErrSlow {
+		t.err = err
+	}
+	return end
+}
+
+// written returns the last write of a key, nil if there is none.
+func (t *Txn) written(key []byte) *txnWrite {
+	const few = 16
+	if len(t.writes) <= few {
+		for i := len(t.writes) - 1; i >= 0; i-- {
+			if string(t.writes[i].key) == string(key) {
+				return &t.writes[i]
+			}
+		}
+		return nil
+	}
+	if t.last == nil {
+		t.last = make(map[string]int)
+		for i := range t.writes {
+			t.last[string(t.writes[i].key)] = i
+		}
+	}
+	if i, ok := t.last[string(key)]; ok {
+		return &t.writes[i]
+	}
+	return nil
+}
+
+// ErrSlow is the error of a step that would delay other requests, because it needs disk I/O or a
+// value larger than 64 KiB.
+var ErrSlow = errors.New("the operation would block")
+
+// maxNoWaitValueBytes are those of a value that is not large.
+const maxNoWaitValueBytes = 64 << 10
+
+// TryView is the non-blocking form of View. A step that would block fails with ErrSlow. TryView
+// returns false if do read a write that is not yet durable; the caller must discard the results.
+func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
+	t := txnPool.Get().(*Txn)
+	defer t.release()
+	t.begin(s, now, false)
+	t.noWait = true
+	do(t)
+	return !t.readUnsynced
+}
+
+// View runs do as a read-only transaction that judges expiry by now. It returns when all the data
+// that do has read is durable.
+func (s *Store) View(now time.Time, do func(t *Txn)) error {
+	t := txnPool.Get().(*Txn)
+	defer t.release()
+	t.begin(s, now, true)
+	do(t)
+	if t.readUnsynced {
+		return s.syncVersioned()
+	}
+	return nil
+}
+
+// errUncached says that a Turn would have had others wait for a disk.
+var errUncached = errors.New("the keys must first be read from disk")
+
+func (s *Store) Update(ctx context.Context, do func(t *Txn) error, hurried bool) error {
+	t := txnPool.Get().(*Txn)
+	defer t.release()
+	b := batches.Get().(*lsm.Batch)
+	defer func() {
+		if b.Bytes() <= replica.MaxInlineBytes {
+			batches.Put(b)
+		}
+	}()
+	b.Reset()
+	var away map[string]error
+	for try := 0; ; try++ {
+		err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
+			t.begin(s, time.Now(), try > maxPrefetchTries)
+			t.unreachable, t.noWait, t.ordered = away, hurried, true
+			err := do(t)
+			if len(t.uncached) > 0 {
+				return errUncached
+			}
+			if err != nil {
+				return err
+			}
+			t.fill(to)
+			return nil
+		})
+		switch {
+		case err == errUncached:
+			for _, key := range t.uncached { // it is in the cache then
+				if _, err := s.Object(key); errors.Is(err, lsm.ErrTierAway) {
+					if away == nil {
+						away = make(map[string]error)
+					}
+					away[string(key)] = err
+				}
+			}
+		case err != nil:
+			return err
+		case t.readUnsynced || len(t.writes) > 0:
+			return s.syncVersioned()
+		default:
+			return nil
+		}
+	}
+}
+
+// maxPrefetchTries is how often a Turn is begun again because of what is only on the disk. There
+// may be no cache, or what was read may show what to read next.
+const maxPrefetchTries = 2
+
+// fill gives the batch all writes, in their order.
+func (t *Txn) fill(to *orderedBatch) {
+	for i := range t.writes {
+		w := &t.writes[i]
+		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 &&
+			to.putWithoutExpiry(w.key, w.Value) {
+			continue
+		}
+		var old, next version.Object
+		if w.oldExpires > 0 {
+			old.Siblings = []version.Sibling{{Expires: uint64(w.oldExpires)}}
+		}
+		if w.Version > 0 {
+			next.Siblings = []version.Sibling{{Value: w.Value, Expires: uint64(w.Expires)}}
+		}
+		to.write(w.key, &old, &next)
+	}
+}
+
+// putWithoutExpiry is write for a value that does not end, and whose key has none that does. Most
+// are so, and take no object in memory then. It leaves to write what a growing node has copied
+// already.
+func (b *orderedBatch) putWithoutExpiry(key, value []byte) bool {
+	if !bytes.HasPrefix(key, versionedPrefix) || b.g.has(key) {
+		return false
+	}
+	b.check(key, value)
+	b.absences.end(key)
+	var room [1 + 2*binary.MaxVarintLen64]byte
+	head := binary.AppendUvarint(append(room[:0], versionedFormat), uint64(b.next()))
+	kv.PutUnder(b.b, objectKeyPrefix, key, binary.AppendUvarint(head, 0), value)
+	return true
+}
