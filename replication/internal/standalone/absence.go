@@ -10,7 +10,7 @@ import (
 //
 // Memory is bounded by keeping two generations of key hashes. An evicted key, like a hash
 // collision, is reported as changed although it is not; a change is never missed. The caller holds
-// order.mu.
+// versions.mu.
 type absences struct {
 	seed          maphash.Seed
 	last          uint64

@@ -12,16 +12,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// The keys of a database are its users' when it belongs to a node by itself, and records (store.go)
-// when it belongs to a node of a cluster. One can look like the other: mid and mn are the codes of
-// two languages. So a database says which it is, beside its keys.
+// In the plain layout, the keys of a database are user keys. On a cluster member they are internal
+// records (see package replica). The two can look alike: "mid" and "mn" are metadata keys, and also
+// language codes. A database therefore records its kind in its application ID.
 //
-// One that says nothing was made by a program, or last opened by an older version. It belongs to a
-// node of a cluster if it has the three marks of one, each well formed, and nothing but records
-// beside them.
+// A database without an application ID was created by another program, or last opened by an older
+// release. It belongs to a cluster member if it has a well-formed node ID, incarnation and
+// placement, and contains only cluster records.
 const (
 	plainID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
-	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": objects in the order of keys
+	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": the object layout
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
 )
 
@@ -36,7 +36,7 @@ func FoundAlone(db *lsm.DB) error {
 }
 
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
-// that is unreachable. PairsOf would treat such records as corrupt.
+// that is unreachable. Open would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
 	for _, key := range [][]byte{ConversionKey, replica.RoundKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
@@ -46,7 +46,7 @@ func CheckRecords(db *lsm.DB) error {
 	return nil
 }
 
-// hasObjects reports whether a database has the objects of a node by itself.
+// hasObjects reports whether db has the object layout of a standalone node.
 func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == objectsID }
 
 // RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
@@ -76,8 +76,8 @@ func RecognizeObjects(db *lsm.DB) error {
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
 }
 
-// hasUnconvertedObjects reports whether there are objects of a node by itself beside the records of
-// a cluster: the range by which DropConverted has deleted them is lost with the manifest.
+// hasUnconvertedObjects reports whether db contains standalone objects next to cluster records.
+// This happens when the range tombstone of DropConverted is lost with the manifest.
 func hasUnconvertedObjects(db *lsm.DB) bool {
 	isPair := func(_, value []byte) bool {
 		_, err := decodeValues(value, nil)
@@ -96,7 +96,7 @@ func (e *OwnedError) Error() string {
 	return fmt.Sprintf("the data directory belongs to node %s of a cluster", e.Node)
 }
 
-// ErrOtherProgram is for a database whose application id is another's.
+// ErrOtherProgram means that a database has the application ID of another program.
 var ErrOtherProgram = errors.New("the data directory belongs to another program")
 
 // CheckUnowned returns an *OwnedError if db belongs to a cluster member, which alone can interpret
@@ -108,7 +108,7 @@ func CheckUnowned(db *lsm.DB) error {
 	case plainID, objectsID:
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
-		isMember = err == nil || !IsEmpty(db) // else it was claimed by a node that never wrote
+		isMember = err == nil || !IsEmpty(db) // else claimed, but never written
 	case 0:
 		isMember = hasMemberMetadata(db) && HasOnlyClusterRecords(db)
 	default:
@@ -119,7 +119,7 @@ func CheckUnowned(db *lsm.DB) error {
 	}
 	id, err := db.Get(replica.IdentityKey)
 	if err != nil {
-		id = []byte("?") // lost with a part of the data
+		id = []byte("?") // the record was lost
 	}
 	return &OwnedError{ring.NodeID(id)}
 }
@@ -141,8 +141,8 @@ func ClaimAlone(db *lsm.DB) error {
 	return db.SetApplicationID(id)
 }
 
-// ClaimForCluster makes a database that of a node of a cluster and returns the incarnation that the
-// node had last, as ClaimStore does.
+// ClaimForCluster marks db as the database of the cluster member self. It returns the node's last
+// incarnation, as replica.ClaimStore does.
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	isOurs := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
@@ -168,8 +168,8 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	return last, db.SetApplicationID(memberID)
 }
 
-// hasMemberMetadata reports whether there is all that a node of a cluster has written before it
-// writes anything of its users.
+// hasMemberMetadata reports whether db has all the records that a cluster member writes before any
+// user data.
 func hasMemberMetadata(db *lsm.DB) bool {
 	id, idErr := db.Get(replica.IdentityKey)
 	incarnation, incarnationErr := db.Get(replica.IncarnationKey)
@@ -186,8 +186,9 @@ const (
 	digestBytes      = 8
 )
 
-// HasOnlyClusterRecords reports whether every key can be a record: every mark, and of all others
-// the first and the last of each kind. What cannot be read speaks for neither.
+// HasOnlyClusterRecords reports whether db appears to contain only records of a cluster member. It
+// checks all metadata, and the first and last record of each other kind. It ignores unreadable
+// data.
 func HasOnlyClusterRecords(db *lsm.DB) bool { return onlyClusterRecordsFrom(db, nil) }
 
 func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
@@ -210,8 +211,8 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 	return !hasKeys(db, from, nil)
 }
 
-// samplesMatch reports whether is holds for the last pair of a range and for most of them from the
-// first on.
+// samplesMatch reports whether is returns true for the first most pairs of a range and for its last
+// pair.
 func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) bool) bool {
 	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	defer it.Close() // only read
@@ -227,7 +228,7 @@ func hasKeys(db *lsm.DB, lower, upper []byte) bool {
 	return !samplesMatch(db, lower, upper, 1, func(_, _ []byte) bool { return false })
 }
 
-// IsEmpty reports whether there is certainly no key: what cannot be read may be one.
+// IsEmpty reports whether db certainly has no keys. Unreadable data counts as a key.
 func IsEmpty(db *lsm.DB) bool {
 	it := db.NewIter(lsm.IterOptions{})
 	found := it.First()

@@ -20,59 +20,61 @@ import (
 	"kvd/replication/version"
 )
 
-// A node by itself becomes the first of a cluster while it serves. A pass copies its objects, in
-// the order of their keys, to the partitions that they belong to. Until it is through, and the node
-// has stopped as one by itself, nobody reads the copies.
+// conversion is the state of the online conversion of a standalone node to the first member of a
+// cluster. One pass copies the objects, in key order, to their partitions in the cluster layout.
+// Nothing reads the copies until the pass is complete and the node has stopped serving as a
+// standalone node.
 //
-// The pass has a cursor, the last key that it has copied, in a record of the database:
+// The cursor of the pass, which is the last key copied, is stored in the database:
 //
-//	'm' 'c'   the id of the node as a field, the course of the pass, the cursor as a field
+//	'm' 'c'   the node ID as a field, the phase, the cursor as a field
 //
-// Invariants: of each key up to the cursor there is a copy if and only if there is an object, with
-// the same value; there is no copy of any other key. Each batch keeps that. So a crash, whenever it
-// comes, leaves nothing to compare or to undo: the pass goes on from its cursor. One that is given
-// up goes back to where it began, by the same invariants.
+// Every batch maintains two invariants. A key up to the cursor has a copy if and only if it has an
+// object, and both have the same value. No other key has a copy. After a crash there is therefore
+// nothing to compare or undo, and the pass resumes at its cursor. An aborted conversion moves the
+// cursor back to the start under the same invariants.
 //
-// All copies have the same dots, although their values may change: nobody has seen any of them. The
-// node's first life in the cluster comes after FirstIncarnation, and gives out others. Values that
-// end keep their time, and their entries in the index.
+// All copies use the same dots, even when their values change. That is safe because no reader has
+// seen them, and because the node's first incarnation in the cluster is later than FirstIncarnation
+// and so assigns other dots. Expiring values keep their expiry times and their index entries.
 type conversion struct {
-	starting sync.Mutex // held while it is found out whether the node can grow
+	starting sync.Mutex // held while checking whether the node can be converted
 
-	mu     sync.RWMutex // held for a write of a user, locked for a page of the pass
-	copied atomic.Int64 // pairs, since the start
-	moved  atomic.Int64 // bytes that the pass has written, and not yet paid for
+	mu     sync.RWMutex // read-locked by user writes, locked for each page of the pass
+	copied atomic.Int64 // pairs copied since Open
+	moved  atomic.Int64 // bytes written and not yet charged to the throttle
 
 	// Under mu.
-	enforceLimits bool  // pairs that a cluster cannot keep are refused
-	err           error // why there are no writes
+	enforceLimits bool  // pairs that exceed a cluster's size limits are rejected
+	err           error // if set, all writes fail with it
 	self          ring.NodeID
 	phase         phase
-	cursor        []byte // the last key that is copied
-	head          []byte // of a copy, up to the length of its value
+	cursor        []byte // the last key copied
+	head          []byte // encoding of a copy, up to the length of its value
 }
 
-// phase is where a pass is going.
+// phase is the stage of a conversion. Its value is stored.
 type phase byte
 
 const (
 	copying     phase = iota
-	allCopied         // also what is written behind the cursor
-	rollingBack       // the pass was given up, and removes its copies, the last one first
+	allCopied         // new writes are copied too, even past the cursor
+	rollingBack       // aborted; the copies are deleted in descending key order
 	numPhases
 )
 
 const (
 	FirstIncarnation = 1
-	// Of a page of the pass: writes wait for it.
+	// Limits of one page of the pass, during which writes are blocked.
 	maxPagePairs = 256
 	maxPageBytes = 64 << 10
 )
 
+// ConversionKey is the storage key of the progress record of a conversion.
 var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 
-// load takes up a pass that was begun. If its record cannot be read there are no writes: copies
-// might miss them.
+// load resumes a conversion in progress. If its record cannot be read, all writes fail, because the
+// copies might miss them.
 func (g *conversion) load(db *lsm.DB) {
 	b, err := db.Get(ConversionKey)
 	if errors.Is(err, lsm.ErrNotFound) {
@@ -92,7 +94,7 @@ func (g *conversion) load(db *lsm.DB) {
 func (g *conversion) begin(self ring.NodeID) {
 	g.self = self
 	dot := version.Dot{Actor: version.MakeActor(self.Number(), FirstIncarnation), Seq: 1}
-	// The stamp is below that of any write in the cluster.
+	// The timestamp is lower than that of any write in the cluster.
 	empty := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1}, version.KeepSiblings)
 	encoded := empty.AppendTo(nil)
 	g.head = encoded[:len(encoded)-1] // the last byte is the length of the value
@@ -103,13 +105,13 @@ func (g *conversion) record() []byte {
 	return fields.AppendField(b, g.cursor)
 }
 
-// has reports whether a copy of key is to be kept.
+// has reports whether key must have a copy. The caller holds g.mu.
 func (g *conversion) has(key []byte) bool {
 	return g.self != "" && (g.phase == allCopied ||
 		len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0)
 }
 
-// copyTo puts the copy of a pair into b.
+// copyTo adds the copy of an object in the blind format to b.
 func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 	if bytes.HasPrefix(key, versionedPrefix) {
 		copyVersioned(b, key, []version.Sibling{{Value: value}})
@@ -121,7 +123,7 @@ func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 		binary.AppendUvarint(append(head[:0], g.head...), uint64(len(value))<<1), value)
 }
 
-// copyValues puts the copy of an object into b that was not written blind.
+// copyValues adds the copy of an object in any other format to b.
 func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
 	if bytes.HasPrefix(key, versionedPrefix) {
 		copyVersioned(b, key, values)
@@ -129,7 +131,7 @@ func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibli
 	}
 	actor := version.MakeActor(g.self.Number(), FirstIncarnation)
 	o := version.Object{}
-	for i, v := range values { // the last one first
+	for i, v := range values { // the most recent value first
 		v.Dot, v.Stamp = version.Dot{Actor: actor, Seq: uint64(i + 1)}, version.Stamp(len(values)-i)
 		o = o.Update(nil, v, version.KeepSiblings)
 	}
@@ -137,11 +139,11 @@ func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibli
 		o.AppendTo(nil))
 }
 
-// convertingBatch takes the writes of users: the objects and the copies.
+// convertingBatch adds user writes to a batch, together with the updates of their copies.
 type convertingBatch struct {
 	objectBatch
 	g   *conversion
-	err error // the first pair that a cluster cannot keep
+	err error // set by the first pair that is too large for a cluster
 }
 
 func (b *convertingBatch) check(key, value []byte) {
@@ -199,7 +201,7 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID) error {
 	return err
 }
 
-// setPhase has the pass take another course from its cursor on. The caller holds the lock.
+// setPhase durably changes the phase, and keeps the cursor. The caller holds conversion.mu.
 func (s *Store) setPhase(self ring.NodeID, to phase) error {
 	g := &s.conversion
 	wasSelf, was := g.self, g.phase
@@ -207,7 +209,7 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 	g.phase = to
 	err := s.db.Put(ConversionKey, g.record(), lsm.Sync)
 	if err != nil {
-		g.self, g.phase = wasSelf, was // the next page says so in the record
+		g.self, g.phase = wasSelf, was // the next page rewrites the record
 	}
 	return err
 }
@@ -230,8 +232,8 @@ func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
 	}
 }
 
-// copyThrottle leaves users half of the time and, as long as they ask for anything, as much more as
-// their requests need.
+// copyThrottle limits a conversion to half of the time. While there are client requests, it slows
+// the conversion further as their latency requires.
 type copyThrottle struct {
 	throttle stats.Throttle
 	start    time.Time
@@ -246,9 +248,9 @@ func (s *Store) newCopyThrottle() *copyThrottle {
 	return r
 }
 
-// pause is called after each page, of which the writing began then.
+// pause sleeps after a page of the given size that began at the given time.
 func (r *copyThrottle) pause(ctx context.Context, began time.Time, bytes int) {
-	for isLonger := true; isLonger && ctx.Err() == nil; { // by a second in which nothing moves
+	for isLonger := true; isLonger && ctx.Err() == nil; { // again if the throttle is paused
 		now := time.Now()
 		since := now.Sub(r.start)
 		pause := now.Sub(began)
@@ -267,7 +269,7 @@ func (r *copyThrottle) pause(ctx context.Context, began time.Time, bytes int) {
 	}
 }
 
-// IsConverting reports whether the node is to become one of a cluster.
+// IsConverting reports whether a conversion has been started and not aborted.
 func (s *Store) IsConverting() bool {
 	s.conversion.mu.RLock()
 	defer s.conversion.mu.RUnlock()
@@ -280,8 +282,9 @@ func (s *Store) isCopied() bool {
 	return s.conversion.self != "" && s.conversion.phase == allCopied
 }
 
-// ConvertPage takes the pass one page on, and returns how many pairs that was, less than 0 on its
-// way back. If the engine has the page wait, then it has writes of users wait, too.
+// ConvertPage advances the conversion by one page. It returns the number of pairs copied, which is
+// negative during a rollback and 0 when nothing is left to do. It holds conversion.mu throughout,
+// so a write stall of the page also blocks user writes.
 func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	g := &s.conversion
 	g.mu.Lock()
@@ -303,7 +306,7 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	}
 	var b lsm.Batch
 	was := g.cursor
-	it := s.IterAt(from, nil, 0) // also what has ended: a clock may be wrong, and mended soon
+	it := s.IterAt(from, nil, 0) // include expired values: the clock may be wrong
 	for pairs < maxPagePairs && b.Bytes() < maxPageBytes && it.Next() {
 		if it.values != nil {
 			g.copyValues(&b, it.Key(), it.values)
@@ -328,7 +331,7 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	return pairs, err
 }
 
-// CopiedCount returns the number of pairs that Grow has copied, less those it has deleted again.
+// CopiedCount returns the number of pairs that Convert has copied, less those it has deleted again.
 func (s *Store) CopiedCount() int64 { return s.conversion.copied.Load() }
 
 // HasCopy reports whether the conversion maintains a copy of key in the cluster layout.
@@ -369,11 +372,12 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	if err := replica.ApplySynced(store, &b); err != nil {
 		return err
 	}
-	return s.db.SetApplicationID(memberID) // what was before counts up to here
+	return s.db.SetApplicationID(memberID) // this commits the conversion
 }
 
-// DropConverted removes what a node of a cluster still has of the time when it was by itself, also
-// where a salvage has brought it back. The tables of these objects go unread.
+// DropConverted deletes the standalone objects and records that remain in the database of a
+// converted node, including any that a salvage has restored. It uses a range tombstone, so their
+// SSTables are not read.
 func DropConverted(ctx context.Context, db *lsm.DB) error {
 	isLeft, err := replica.HasKey(replica.EngineStore{DB: db}, ConversionKey)
 	if !isLeft && !hasKeys(db, objectKeyPrefix, replica.PrefixEnd(objectKeyPrefix)) {
@@ -386,7 +390,7 @@ func DropConverted(ctx context.Context, db *lsm.DB) error {
 	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
 		return err
 	}
-	return db.Flush() // else their room is free only when the memtable is full
+	return db.Flush() // otherwise the space is freed only when the memtable fills
 }
 
 // MemberID returns the member ID that the standalone node will have after its conversion to a

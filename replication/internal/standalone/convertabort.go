@@ -18,7 +18,7 @@ var (
 		"the first member of its cluster")
 )
 
-// AbortConversion aborts the conversion to a cluster. Grow then deletes the copies that it has
+// AbortConversion aborts the conversion to a cluster. Convert then deletes the copies that it has
 // made.
 func (s *Store) AbortConversion() error {
 	g := &s.conversion
@@ -55,7 +55,8 @@ func (g *conversion) checkAbort() error {
 	return nil
 }
 
-// rollBackPage removes the copies of the last pairs before the cursor. The caller holds the lock.
+// rollBackPage deletes the copies of the last page of keys up to the cursor, and moves the cursor
+// back. The caller holds conversion.mu.
 func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	g := &s.conversion
 	var b lsm.Batch

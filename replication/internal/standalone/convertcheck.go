@@ -19,7 +19,7 @@ func (s *Store) CheckConversion(ctx context.Context) error {
 	return s.findTooLarge(ctx)
 }
 
-// checkPair refuses what a cluster cannot keep.
+// checkPair returns an error if a pair exceeds the size limits of a cluster.
 func checkPair(key, value []byte) error {
 	op := wire.Op{Kind: wire.KindWrite, Key: key, Value: value}
 	return op.Check()
@@ -45,7 +45,7 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 	began := time.Now()
 	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
-		if time.Since(began) > slice { // half of the time is for users
+		if time.Since(began) > slice { // leave half of the time to client requests
 			time.Sleep(slice)
 			began = time.Now()
 		}
@@ -68,8 +68,8 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 	return &large
 }
 
-// SpareDiskBytes is what a growing node leaves free on its disk: for compactions, and for writes
-// that remove its copies if the pass is given up.
+// SpareDiskBytes is the disk space that a conversion leaves free, for compactions and for the
+// writes that delete the copies after an abort.
 const SpareDiskBytes = 250e6
 
 // RoomError means that there is not enough free disk space for a second copy of the data.
@@ -80,8 +80,7 @@ func (e *RoomError) Error() string {
 		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
 }
 
-// checkDiskSpace fails with *RoomError if the disk has less free than that many bytes and some to
-// spare.
+// checkDiskSpace returns a *RoomError if fewer than bytes plus SpareDiskBytes are free.
 func (s *Store) checkDiskSpace(bytes int64) error {
 	if s.free == nil {
 		return nil
@@ -90,10 +89,10 @@ func (s *Store) checkDiskSpace(bytes int64) error {
 	if needed := bytes + SpareDiskBytes; err == nil && free < needed {
 		return &RoomError{needed, free}
 	}
-	return nil // who cannot tell is not in the way
+	return nil // also if the free space is unknown
 }
 
-// diskBytes is about what the pairs take on the disk.
+// diskBytes estimates the size of the database.
 func (s *Store) diskBytes() int64 {
 	m := s.db.Metrics()
 	all := m.MemtableBytes

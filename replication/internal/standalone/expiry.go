@@ -13,17 +13,17 @@ import (
 	"kvd/replication/version"
 )
 
-// A node by itself takes away what has expired as one of a cluster does: it finds it in the index,
-// some time after it has become invisible, and does not trust a clock that has just jumped. There
-// are no tombstones, for nobody else has seen the key.
+// A standalone node purges expired values as a cluster member does: it finds them in the expiry
+// index some time after they have become invisible. It writes no tombstones, because there are no
+// other replicas.
 
-// SweepChunkSize are those of a turn: writes wait while they are read again and written.
+// SweepChunkSize is the number of objects per sweep step. Writes are blocked during a step.
 const SweepChunkSize = 64
 
 var errClockBack = errors.New("the system clock was set back")
 
-// Sweep takes away what has ended. Passed tells a time of day that has passed for certain, in ms
-// since 1970, 0 if it does not know any.
+// Sweep purges expired values. passed returns a wall clock time that has certainly passed, in Unix
+// milliseconds, or 0 if the clock cannot be trusted.
 func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); {
 		began := time.Now()
@@ -40,15 +40,15 @@ func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	return nil
 }
 
-// SweepChunk takes away what has ended of the next objects that are due, at most so many.
+// SweepChunk purges the expired values of the next objects of d, at most most of them.
 func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most int,
 	passed func() int64) error {
 	entries, err := d.NextEntries(replica.EngineStore{DB: s.db}, most)
 	if err != nil {
 		return err
 	}
-	// If that takes a disk, no write waits for it. What an object store has that is away stays in
-	// the index.
+	// Read the objects into the cache first, so that no write waits for the disk. Objects in an
+	// unreachable object store stay in the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
 		return !d.Prefetch(replica.EngineStore{DB: s.db}, s.lower(entry[replica.ExpiryHeadBytes:]))
 	})
@@ -57,7 +57,7 @@ func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most in
 	if s.conversion.err != nil {
 		return s.conversion.err
 	}
-	if passed() < d.Until { // values are written anew by another time
+	if passed() < d.Until { // new values may expire before d.Until
 		return errClockBack
 	}
 	var b lsm.Batch
@@ -72,11 +72,11 @@ func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most in
 		}
 		old, err := s.Object(key)
 		if err != nil {
-			continue // damage keeps no other value
+			continue // a corrupt object must not block the others
 		}
 		kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
 		left := version.Object{Siblings: old.ValuesAt(d.Until)}
-		if len(left.Siblings) < len(old.Siblings) { // else it was written again, or removed
+		if len(left.Siblings) < len(old.Siblings) { // rewritten, so it has two entries
 			to.putValues(key, &old, &left)
 			emptied++
 		}

@@ -15,7 +15,8 @@ func (s *Store) Iter(lower, upper []byte) *PairIter {
 	return s.IterAt(lower, upper, time.Now().UnixMilli())
 }
 
-// IterAt shows what has not ended by a time of day, in ms since 1970: at 0 nothing has.
+// IterAt is like Iter, but judges expiry by now, in Unix milliseconds. With now 0 it also returns
+// expired values.
 func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
 	it := &PairIter{now: now,
 		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}
@@ -40,11 +41,11 @@ func (s *Store) Last() (key []byte, err error) {
 // PairIter is a forward iterator. Key and Value are valid until the next call to Next.
 type PairIter struct {
 	it     *lsm.Iter
-	head   int // bytes before a key and before a value
+	head   int // length of the prefix of keys and blind values
 	began  bool
-	now    int64             // what has ended by then is not there
-	value  []byte            // that was written last
-	values []version.Sibling // all, unless it was written blind
+	now    int64             // values that have expired by then are skipped
+	value  []byte            // the most recently written value
+	values []version.Sibling // all values; nil for the blind format
 	err    error
 }
 
@@ -66,7 +67,7 @@ func (i *PairIter) Next() bool {
 	}
 }
 
-// hasValue reads the object here, and reports whether it has a value.
+// hasValue decodes the current object, and reports whether it has an unexpired value.
 func (i *PairIter) hasValue() bool {
 	object := i.it.Value()
 	if i.head == 0 || isBlind(object) {
@@ -94,7 +95,7 @@ func (i *PairIter) Values() []version.Sibling {
 	return []version.Sibling{{Value: i.value}}
 }
 
-// ValueBytes is the size of all values.
+// ValueBytes returns the total size of the current key's values.
 func (i *PairIter) ValueBytes() int {
 	if i.values == nil {
 		return len(i.value)

@@ -32,16 +32,16 @@ import (
 //	'a' key   00 | value
 //
 // The byte 00 is also the success status of a response, so the stored bytes are the response to a
-// get. The other object format is described in pairvalues.go.
+// get. The other object format is described in values.go.
 type Store struct {
 	db         *lsm.DB
 	isObjects  bool
-	free       func() (int64, error)     // NodeOptions.Free; nil: nobody knows
-	requests   func() stats.RequestTimes // those of users; nil: there are none
+	free       func() (int64, error)     // see Options
+	requests   func() stats.RequestTimes // see Options
 	conversion conversion
 	versions   versionState
-	expired    atomic.Uint64   // objects that values were taken from, for they had ended
-	watch      *stats.KeyWatch // of what users ask for
+	expired    atomic.Uint64   // see ExpiredCount
+	watch      *stats.KeyWatch // see Options
 }
 
 const (
@@ -49,7 +49,7 @@ const (
 	blindFormat  = 0
 )
 
-// An object that was written blind is the answer to a get.
+// Compile-time check: an object in the blind format is a valid response to a get.
 const _ = -uint(blindFormat ^ byte(wire.StatusOK))
 
 var (
@@ -81,11 +81,12 @@ func Open(db *lsm.DB, o Options) *Store {
 	return s
 }
 
-// keyBufferBytes is enough for most keys, on the stack of who looks one up.
+// keyBufferBytes is the size of the stack buffer for a storage key. It suffices for most keys.
 const keyBufferBytes = 128
 
-// AppendGetResponse appends the answer to a get of key. What is not there, and errors, leave dst as
-// it was.
+// AppendGetResponse appends the response to a get of key to dst. If the key is missing or cannot be
+// read, it returns dst unchanged and an error. It returns a versioned key only once that is
+// durable.
 func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
 	if !s.isObjects {
 		resp, err := s.db.GetTo(append(dst, byte(wire.StatusOK)), key)
@@ -109,7 +110,8 @@ func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
 	return resp, nil
 }
 
-// TryAppendGetResponse is AppendGetResponse, or done is false when that would wait for a disk.
+// TryAppendGetResponse is the non-blocking form of AppendGetResponse. done is false if it would
+// have to read from disk or wait for a sync.
 func (s *Store) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, err error) {
 	if !s.isObjects {
 		return s.db.TryGet(append(dst, byte(wire.StatusOK)), key)
@@ -127,8 +129,8 @@ func (s *Store) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, e
 
 func isBlind(object []byte) bool { return len(object) > 0 && object[0] == blindFormat }
 
-// toGetResponse makes the object behind at the answer to a get: the value that was written last,
-// unless it has ended.
+// toGetResponse rewrites the object in resp[at:] in place as the response to a get: the most
+// recently written value that has not expired.
 func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
 	o, err := decodeValues(resp[at:], key)
 	if err != nil {
@@ -139,7 +141,7 @@ func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
 		return resp[:at], lsm.ErrNotFound
 	}
 	resp[at] = byte(wire.StatusOK)
-	n := copy(resp[at+1:], values[0].Value) // which stands behind that
+	n := copy(resp[at+1:], values[0].Value) // the value lies later in resp
 	return resp[:at+1+n], nil
 }
 
@@ -187,8 +189,8 @@ func (s *Store) Write(ctx context.Context, r *wire.Request) error {
 // ExpiredCount returns the number of objects from which Sweep has purged expired values.
 func (s *Store) ExpiredCount() uint64 { return s.expired.Load() }
 
-// userWrites are those of a request or, without one, of a batch. An interface would have each
-// request allocated.
+// userWrites are the writes of a request or, if that is nil, of a batch. An interface in its place
+// would make every request escape to the heap.
 type userWrites struct {
 	request *wire.Request
 	batch   *lsm.Batch
@@ -217,7 +219,7 @@ func (o objectBatch) Put(key, value []byte) {
 
 func (o objectBatch) Delete(key []byte) { kv.DeleteUnder(o.b, objectKeyPrefix, key) }
 
-// fill puts the writes into b as the database keeps them. The caller holds the lock of the growth.
+// fill adds the writes to b in the object layout. The caller holds conversion.mu.
 func (s *Store) fill(w userWrites, b *lsm.Batch) error {
 	if !s.conversion.enforceLimits && s.conversion.self == "" {
 		w.fill(objectBatch{b})
@@ -228,8 +230,7 @@ func (s *Store) fill(w userWrites, b *lsm.Batch) error {
 	return cmp.Or(s.conversion.err, to.err)
 }
 
-// tryWrite does writes, in the memory of b, without making them durable. done is false when that
-// would have to wait, or fail.
+// tryWrite implements TryWrite, with b as its scratch batch.
 func (s *Store) tryWrite(w userWrites, b *lsm.Batch) (done bool, err error) {
 	if !s.isObjects {
 		w.fill(b)
@@ -248,7 +249,7 @@ func (s *Store) tryWrite(w userWrites, b *lsm.Batch) (done bool, err error) {
 	return s.db.TryApply(b)
 }
 
-// write does writes, in the memory of b.
+// write applies the writes with durability d, with b as its scratch batch.
 func (s *Store) write(ctx context.Context, w userWrites, b *lsm.Batch, d lsm.Durability) error {
 	if !s.isObjects {
 		w.fill(b)
@@ -266,16 +267,17 @@ func (s *Store) write(ctx context.Context, w userWrites, b *lsm.Batch, d lsm.Dur
 	if err != nil {
 		return err
 	}
-	return Sync(s.db, d) // a page of the growth need not wait for a sync
+	return Sync(s.db, d) // outside the lock, so that a conversion does not wait for it
 }
 
-// Sync makes what was applied as durable as d says.
+// Sync gives all earlier writes to db the durability d. Those writes are already visible, so any
+// error wraps lsm.ErrInDoubt.
 func Sync(db *lsm.DB, d lsm.Durability) error {
 	if d == lsm.NoSync {
 		return nil
 	}
 	err := db.Apply(barrier, d)
-	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it speaks of the barrier
+	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it describes the barrier, not the writes
 		err = fmt.Errorf("%w: %w", lsm.ErrInDoubt, err)
 	}
 	return err
@@ -289,7 +291,7 @@ func (s *Store) Compact(ctx context.Context, lower, upper []byte) error {
 	return s.db.Compact(ctx, s.lower(lower), s.upper(upper))
 }
 
-// The bounds of the engine for those of a user.
+// lower and upper convert the bounds of a range of user keys to storage keys.
 func (s *Store) lower(key []byte) []byte {
 	if !s.isObjects {
 		return key
@@ -328,13 +330,13 @@ func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
 	return key[1:], value
 }
 
-// barrier is empty and never changed: to apply it is to wait for everything before.
+// barrier is an empty batch that is never modified. Applying it waits for all earlier writes.
 var barrier = new(lsm.Batch)
 
 var batches = sync.Pool{New: func() any { return new(lsm.Batch) }}
 
-// PutAll implements [Node.PutAll]. It uses only the durability of o, and the expiry of o for pairs
-// that have no expiry time of their own.
+// PutAll writes pairs atomically, replacing any existing values. It uses only the durability of o,
+// and the expiry of o for pairs that have no expiry time of their own.
 func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
 	writes := make([]ExpiringWrite, len(pairs))
 	now := time.Now().UnixMilli()
@@ -354,7 +356,8 @@ func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteO
 	return s.WriteAll(ctx, writes, o.Durability)
 }
 
-// CausalContext returns that of values, none where no write could go by it.
+// CausalContext returns the causal context that covers values. It is nil in the plain layout, which
+// does not support writes with a context.
 func (s *Store) CausalContext(key []byte, values []version.Sibling) []byte {
 	if !s.isObjects {
 		return nil

@@ -24,42 +24,42 @@ import (
 // begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
 // transaction ends, and the slices passed to it must remain valid as long.
 //
-// A transaction consists of steps that fail independently of each other. See [Turn.Step].
+// A transaction consists of steps that fail independently of each other. See [Txn.Step].
 type Txn struct {
 	s            *Store
-	now          int64 // ms since 1970
-	mayBlock     bool  // reads may wait for a disk
-	noWait       bool  // steps fail that take long
-	ordered      bool  // it holds order.mu
+	now          int64 // Unix milliseconds
+	mayBlock     bool  // reads may block on disk I/O
+	noWait       bool  // a step that would block fails with ErrSlow
+	ordered      bool  // the transaction holds versions.mu
 	uncached     [][]byte
-	unreachable  map[string]error // keys that an object store has which does not answer
+	unreachable  map[string]error // keys in an unreachable object store
 	writes       []txnWrite
-	last         map[string]int // the last write of each key, once there are many
-	step         int            // where in writes the step begins
+	last         map[string]int // index into writes by key, once there are many
+	step         int            // index of the current step's first write
 	err          error
-	buf          []byte // what was read
-	size         int    // of what was written, with what each write takes beside its bytes
+	buf          []byte // backs the values that were read
+	size         int    // bytes written, including per-write overhead
 	lastRead     lastRead
-	readUnsynced bool // some of what was read is not durable yet
+	readUnsynced bool // a read returned data that is not yet durable
 
 	keys stats.KeySet // for the hot key statistics
 }
 
-// lastRead is the key that was read last. Most writes that have to know when the value before them
-// ends are of that.
+// lastRead caches the expiry time of the most recently read key. Most writes that need the expiry
+// time of the value that they replace are writes to that key.
 type lastRead struct {
 	key     []byte
 	expires int64
 }
 
-// MaxTxnBytes limits the bytes that a Turn reads, and separately those that it writes. A step that
+// MaxTxnBytes limits the bytes that a Txn reads, and separately those that it writes. A step that
 // exceeds the limit fails with a *kv.BatchSizeError.
 const MaxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 
 // Bytes returns how much of MaxTxnBytes the transaction has used.
 func (t *Txn) Bytes() int { return max(len(t.buf), t.size) }
 
-// Held is the state of a key in a Turn.
+// Held is the state of a key in a Txn.
 type Held struct {
 	Value   []byte
 	Expires int64  // Unix milliseconds; 0 means never
@@ -69,18 +69,18 @@ type Held struct {
 type txnWrite struct {
 	key []byte
 	Held
-	oldExpires int64 // when the value ended that it replaces, as far as the index is concerned
+	oldExpires int64 // expiry time of the replaced value, for the index
 }
 
 var txnPool = sync.Pool{New: func() any { return new(Txn) }}
 
-func (t *Txn) begin(s *Store, now time.Time, patient bool) {
-	*t = Txn{s: s, now: now.UnixMilli(), mayBlock: patient, writes: t.writes[:0],
+func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
+	*t = Txn{s: s, now: now.UnixMilli(), mayBlock: mayBlock, writes: t.writes[:0],
 		buf: t.buf[:0], keys: t.keys}
 	t.keys.Reset()
 }
 
-// release lets another turn have the memory, unless that is much.
+// release reports the transaction's keys and returns it to the pool, unless its buffers are large.
 func (t *Txn) release() {
 	t.s.watch.NoteSet(&t.keys)
 	const writesMost = 1024
@@ -124,7 +124,7 @@ func (t *Txn) Get(key []byte) Held {
 		return w.Held
 	}
 	if t.err == ErrSlow {
-		return Held{} // the step is done again
+		return Held{} // the caller will repeat the step
 	}
 	at := len(t.buf)
 	if at > MaxTxnBytes {
@@ -186,7 +186,7 @@ func (t *Txn) TTL(key []byte) (ttl int64, exists bool) {
 }
 
 // Revision returns a number that changes with every write of a key: see wire.Detail. It is
-// available in Together and Share, before the turn has written the key.
+// available only in a read-write transaction, before the transaction has written the key.
 func (t *Txn) Revision(key []byte) uint64 {
 	if !t.ordered {
 		t.Fail(errors.New("revisions are not available in a read-only transaction"))
@@ -198,7 +198,7 @@ func (t *Txn) Revision(key []byte) uint64 {
 	return new(cas.Record).Revision(t.s.versions.absences.of(key))
 }
 
-// heldOf reads the object of a register, as it is at a time of day.
+// heldOf decodes the object of a versioned key, and judges its expiry by now.
 func heldOf(object, key []byte, now int64) (Held, error) {
 	if len(object) == 0 || object[0] != versionedFormat {
 		o, err := decodeValues(object, key)
@@ -225,7 +225,8 @@ func (t *Txn) Put(key, value []byte, expires int64) {
 		return
 	}
 	t.keys.Add(key, len(value))
-	w := txnWrite{key: key, Held: Held{value, expires, ^uint64(0)}} // the version comes later
+	// the version is assigned at commit
+	w := txnWrite{key: key, Held: Held{value, expires, ^uint64(0)}}
 	if expires > 0 {
 		w.oldExpires = t.expiryOf(key)
 	}
@@ -262,7 +263,8 @@ func (t *Txn) write(w txnWrite) {
 	}
 }
 
-// expiryOf returns when the value of a key ends. Damage is no reason not to replace it.
+// expiryOf returns the expiry time of a key's value. It ignores read errors other than ErrSlow, so
+// that a corrupt value can be overwritten.
 func (t *Txn) expiryOf(key []byte) int64 {
 	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
 		return t.lastRead.expires
@@ -302,7 +304,7 @@ func (t *Txn) written(key []byte) *txnWrite {
 // value larger than 64 KiB.
 var ErrSlow = errors.New("the operation would block")
 
-// maxNoWaitValueBytes are those of a value that is not large.
+// maxNoWaitValueBytes is the size of the largest value that a non-blocking step reads.
 const maxNoWaitValueBytes = 64 << 10
 
 // TryView is the non-blocking form of View. A step that would block fails with ErrSlow. TryView
@@ -329,10 +331,13 @@ func (s *Store) View(now time.Time, do func(t *Txn)) error {
 	return nil
 }
 
-// errUncached says that a Turn would have had others wait for a disk.
+// errUncached aborts an attempt of a transaction that would have read from disk under the lock.
 var errUncached = errors.New("the keys must first be read from disk")
 
-func (s *Store) Update(ctx context.Context, do func(t *Txn) error, hurried bool) error {
+// Update runs do as an isolated, atomic transaction, and returns when its writes and the data that
+// it has read are durable. It may call do several times; only the last call takes effect. If do
+// returns an error, nothing is written. With noWait, a step that would block fails with ErrSlow.
+func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
 	defer t.release()
 	b := batches.Get().(*lsm.Batch)
@@ -346,7 +351,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, hurried bool)
 	for try := 0; ; try++ {
 		err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
 			t.begin(s, time.Now(), try > maxPrefetchTries)
-			t.unreachable, t.noWait, t.ordered = away, hurried, true
+			t.unreachable, t.noWait, t.ordered = away, noWait, true
 			err := do(t)
 			if len(t.uncached) > 0 {
 				return errUncached
@@ -359,7 +364,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, hurried bool)
 		})
 		switch {
 		case err == errUncached:
-			for _, key := range t.uncached { // it is in the cache then
+			for _, key := range t.uncached { // read them into the cache
 				if _, err := s.Object(key); errors.Is(err, lsm.ErrTierAway) {
 					if away == nil {
 						away = make(map[string]error)
@@ -377,11 +382,12 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, hurried bool)
 	}
 }
 
-// maxPrefetchTries is how often a Turn is begun again because of what is only on the disk. There
-// may be no cache, or what was read may show what to read next.
+// maxPrefetchTries limits the retries of a transaction after cache misses. Later attempts read from
+// disk under the lock. The limit is needed because there may be no cache, and because one read may
+// determine the next.
 const maxPrefetchTries = 2
 
-// fill gives the batch all writes, in their order.
+// fill adds all writes of the transaction to the batch, in order.
 func (t *Txn) fill(to *orderedBatch) {
 	for i := range t.writes {
 		w := &t.writes[i]
@@ -400,9 +406,9 @@ func (t *Txn) fill(to *orderedBatch) {
 	}
 }
 
-// putWithoutExpiry is write for a value that does not end, and whose key has none that does. Most
-// are so, and take no object in memory then. It leaves to write what a growing node has copied
-// already.
+// putWithoutExpiry is a fast path of write for the common case in which neither the new nor the old
+// value expires. It builds no version.Object. It returns false, and does nothing, for a key that is
+// not versioned or that a conversion has already copied.
 func (b *orderedBatch) putWithoutExpiry(key, value []byte) bool {
 	if !bytes.HasPrefix(key, versionedPrefix) || b.g.has(key) {
 		return false

@@ -17,27 +17,27 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node by itself may have more to keep of a key than one value that stays: when a value ends, and
-// values that were written without knowledge of each other. Such an object has another format than
-// one that was written blind, and its values in the order of their age, the last one first:
+// An object that has an expiry time, or siblings from concurrent writes, does not fit the blind
+// format. Its format lists the values, the most recently written first:
 //
 //	'a' key   01 | ( expires uvarint | length uvarint | value )+
 //
-// A value ends expires ms after 1970 began; 0: never. The value "v" that ends after one second:
+// expires is in Unix milliseconds, and 0 means never. For example, the value "v" that expires at
+// Unix time 1 s:
 //
 //	01 e807 01 76
 //
-// In memory these are the siblings of an object without a clock: there is one writer, so nobody
-// has to find out what others have seen.
+// In memory the values are the siblings of a version.Object without a vector clock. A single node
+// needs no clock, because there are no other replicas to compare with.
 //
-// What ends is listed in the index of a cluster (expiry.go), which is right as it stands when the
-// node has become one of it. An object that ends has an entry for the first of its values that
-// does. A blind write does not look for that of the value before, which stays until its minute.
-// Each batch that changes a key has the entry that its object needs, and no other removes one: so
-// it is there whichever of two writers was the last.
+// Expiring objects are listed in the same expiry index as in a cluster, so the index remains valid
+// after a conversion. An object has an entry for the first of its values to expire. A blind write
+// does not look up the entry of the value that it replaces; that entry stays until its minute is
+// swept. Every batch that changes a key writes the entry that its object needs, and only such a
+// batch removes one. The entry is therefore present whichever of two concurrent writers comes last.
 const valuesFormat = 1
 
-// appendValues appends the object of a key that has these values, one at least.
+// appendValues appends the encoding of an object to dst. values must not be empty.
 func appendValues(dst []byte, values []version.Sibling) []byte {
 	switch {
 	case values[0].Stamp > 0:
@@ -53,7 +53,8 @@ func appendValues(dst []byte, values []version.Sibling) []byte {
 	return dst
 }
 
-// decodeValues reads what appendValues makes. The values are parts of object.
+// decodeValues decodes an object in any format. The values alias object. key is used only in
+// errors.
 func decodeValues(object, key []byte) (o version.Object, err error) {
 	d := fields.Decoder{Rest: object}
 	switch format := d.Byte(); {
@@ -80,7 +81,8 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 	return o, nil
 }
 
-// Object returns the values of a key, also those that have ended while they are there.
+// Object returns the values of a key, including expired values that have not been purged. A missing
+// key yields the zero Object.
 func (s *Store) Object(key []byte) (version.Object, error) {
 	b, err := s.db.Get(s.lower(key))
 	if errors.Is(err, lsm.ErrNotFound) {
@@ -95,8 +97,8 @@ func (s *Store) Object(key []byte) (version.Object, error) {
 	return decodeValues(b, key)
 }
 
-// putValues has key keep what next has, and is gone if that has nothing. Old is what it had, as far
-// as the index is concerned. The caller holds the lock of the growth.
+// putValues replaces the object of key with next, or deletes the key if next has no values. Only
+// the expiry times of old are used, to update the index. The caller holds conversion.mu.
 func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 	values := next.Siblings
 	switch {
@@ -109,7 +111,7 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 			b.check(key, values[i].Value)
 		}
 		object := appendValues(nil, values)
-		head := min(len(object), kv.ValueRoom) // beyond the largest value of a user
+		head := min(len(object), kv.ValueRoom) // the object may exceed the value size limit
 		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
 		if b.g.has(key) {
 			b.g.copyValues(b.b, key, values)
@@ -120,18 +122,19 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 	if was > 0 && was != is {
 		kv.DeleteUnder(b.b, replica.ExpiryKey(was, part, nil), key)
 	}
-	if is > 0 { // also if it is there: another write may be about to remove it
+	if is > 0 { // even if it exists: a concurrent write may be removing it
 		kv.PutUnder(b.b, replica.ExpiryKey(is, part, nil), key, nil, nil)
 	}
 }
 
-// ExpiringWrite is a write of a value that may end.
+// ExpiringWrite is a write with an optional expiry time.
 type ExpiringWrite struct {
 	wire.Write
-	Expires uint64         // ms since 1970; 0: never
-	old     version.Object // what the key has, as far as the index is concerned
+	Expires uint64         // Unix milliseconds; 0 means never
+	old     version.Object // the previous object, for the expiry index
 }
 
+// Values returns the object that consists of only this write. It is empty for a delete.
 func (w *ExpiringWrite) Values() (o version.Object) {
 	if !w.Tombstone {
 		o.Siblings = []version.Sibling{{Value: w.Value, Expires: w.Expires}}
@@ -139,14 +142,14 @@ func (w *ExpiringWrite) Values() (o version.Object) {
 	return o
 }
 
-// errPlainLayout refuses what only objects can keep.
+// errPlainLayout rejects writes that need the object layout.
 var errPlainLayout = &wire.ExpiryError{Reason: "the data directory has the legacy layout, which " +
 	"supports neither expiry nor causal contexts; migrate it with kvd adopt"}
 
-// WriteAll does writes, all or none. Each replaces what there is.
+// WriteAll applies writes atomically. Each replaces all values of its key.
 func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
 	var b lsm.Batch
-	for i := range writes { // under no lock: that may take a disk, or an object store
+	for i := range writes { // before locking, because the reads may block
 		writes[i].old = s.previousObject(&writes[i])
 	}
 	if slices.ContainsFunc(writes, func(w ExpiringWrite) bool { return s.IsVersioned(w.Key) }) {
@@ -189,17 +192,17 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 	return Sync(s.db, d)
 }
 
-// previousObject returns what a key has, as far as the index is concerned.
+// previousObject returns the object that w replaces, if the expiry index may need it.
 func (s *Store) previousObject(w *ExpiringWrite) (old version.Object) {
-	// Of keys with an entry in the index, most likely.
+	// Keys that are deleted or given an expiry time are the most likely to have an index entry.
 	if s.isObjects && (w.Expires > 0 || w.Tombstone) {
-		old, _ = s.Object(w.Key) // if it cannot be read the entry stays
+		old, _ = s.Object(w.Key) // on an error, the sweep removes the entry later
 	}
 	return old
 }
 
-// Replace does a write that replaces what its context has seen, and stays beside all else. It
-// returns what the key has then.
+// Replace applies a write with a causal context. It replaces the values that the context covers and
+// keeps the others as siblings. It returns the resulting object.
 func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, now int64,
 	d lsm.Durability) (version.Object, error) {
 	if !s.isObjects {
@@ -209,7 +212,7 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 	if err != nil {
 		return version.Object{}, err
 	}
-	// If that takes a disk, others need not wait for it.
+	// Read the key into the cache first, so that other writes do not wait for the disk.
 	if _, err := s.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
 		return version.Object{}, err
 	}
@@ -229,7 +232,8 @@ func (s *Store) replaceLocked(ctx context.Context, w ExpiringWrite, seen version
 		return next, err
 	}
 	next = w.Values()
-	seen = append(seen, version.SeenAll(next.Siblings)...) // it may be written again
+	// a retried write does not become its own sibling
+	seen = append(seen, version.SeenAll(next.Siblings)...)
 	for _, v := range old.ValuesAt(now) {
 		if !seen.Covers(&v) {
 			next.Siblings = append(next.Siblings, v)

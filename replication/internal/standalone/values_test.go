@@ -15,7 +15,7 @@ import (
 	"kvd/replication/version"
 )
 
-// TestObjectEncoding are the bytes that pairvalues.go speaks of, and what is none.
+// The object formats have the documented bytes, and malformed objects are rejected.
 func TestObjectEncoding(t *testing.T) {
 	for _, c := range []struct {
 		hex    string
@@ -44,9 +44,9 @@ func TestObjectEncoding(t *testing.T) {
 	}
 }
 
-// TestConcurrentWritersKeepExpiryIndexEntry: both have found the same entry in the index. The first moves
-// it; the second, whose value ends in that minute again, took it to be there, and its value never
-// went away.
+// Two writers have read the same expiry index entry, and the first one moves it. The second one,
+// whose value expires in the original minute, must write the entry again, or its value is never
+// purged.
 func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {

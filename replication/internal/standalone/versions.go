@@ -22,41 +22,42 @@ import (
 	"kvd/replication/wire"
 )
 
-// Keys that begin with atomic/ have conditions, counters and versions at a node by itself as they
-// have in a cluster that begins: see package cas. The node is a majority of one, so a change takes
-// no message and one sync. The object of such a key has its version and one value:
+// Keys that begin with atomic/ are versioned: they support conditions, counters and versions, as
+// they do in a new cluster (see package cas). A standalone node is a majority of one, so a change
+// needs no messages and one sync. The object of such a key holds its version and one value:
 //
 //	'a' key   02 | version uvarint | expires uvarint | value
 //
-// Pairs that were written as others are, by versions of kvd that had no such keys, count as values
-// of firstVersion.
+// A key with that prefix in another format, written by a release without versioned keys, has the
+// version firstVersion.
 //
-// Versions are given out for the whole node, in the order in which changes are applied. So they
-// rise across deletions without a trace of the deleted. The database has the last round of them:
+// Versions come from one counter for the whole node, in the order in which changes are applied.
+// They therefore increase across deletions without a tombstone. The database records the last
+// round, which is the high part of a version:
 //
 //	'm' 'a'   round uvarint
 //
-// Each life of the node begins another round with its first change, and notes it in the batch of
-// that. If a power cut takes the note, it takes all changes of the round. Nobody has seen them:
-// what is told of these keys is durable, but for scans.
+// After each start, the first change begins a new round and records it in the same batch. A power
+// failure that loses the record also loses all changes of that round. No client has seen their
+// versions, because every read of these keys, except for a scan, waits until its result is durable.
 const versionedFormat = 2
 
-// firstVersion is below all that are given out.
+// firstVersion is lower than all assigned versions.
 const firstVersion cas.At = 1
 
 var versionedPrefix = []byte(ring.Atomic + "/")
 
-// versionState is that of the changes of registers.
+// versionState serializes the changes of versioned keys, and tracks which of them are durable.
 type versionState struct {
-	mu   sync.Mutex // held while they are applied
-	last cas.At     // under mu: the version given out last, or the end of an earlier round
-	err  error      // why there are no changes
+	mu   sync.Mutex // held while a change is applied
+	last cas.At     // under mu: last version assigned, or the end of an earlier round
+	err  error      // if set, all changes fail with it
 
 	absences absences // under mu
 
-	begun   atomic.Uint64 // no change is visible that has a later version
-	applied atomic.Uint64 // the changes up to this version are in the log, as all are that one sees
-	durable atomic.Uint64 // the changes up to this version are
+	begun   atomic.Uint64 // no visible change has a later version
+	applied atomic.Uint64 // changes up to this version are in the WAL
+	durable atomic.Uint64 // changes up to this version are durable
 }
 
 func (o *versionState) load(db *lsm.DB) {
@@ -87,19 +88,20 @@ func RaiseVersions(db *lsm.DB) error {
 	for it.Next() {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
-	// What was lost, or deleted, may have had later ones: each life of the node has a round.
+	// Lost or deleted keys may have had later versions. Each start uses one round, so skip many.
 	const lives = 1 << 16
 	return errors.Join(it.Close(),
 		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+lives), lsm.Sync))
 }
 
-// isDurable reports whether all changes are that somebody may have seen.
+// isDurable reports whether every change that a reader may have seen is durable.
 func (o *versionState) isDurable() bool { return o.durable.Load() >= o.begun.Load() }
 
-// isDurableObject reports whether what was read of a key outlives a power cut.
+// isDurableObject reports whether an object that was read survives a power failure. An empty object
+// stands for a missing key.
 func (o *versionState) isDurableObject(object []byte) bool {
 	if len(object) == 0 {
-		return o.isDurable() // the deletion may be one of those that are not
+		return o.isDurable() // any unsynced change may be its deletion
 	}
 	at := uint64(firstVersion)
 	if object[0] == versionedFormat {
@@ -108,12 +110,12 @@ func (o *versionState) isDurableObject(object []byte) bool {
 	return at <= o.durable.Load()
 }
 
-// IsVersioned reports whether a key has a version.
+// IsVersioned reports whether key is a versioned key.
 func (s *Store) IsVersioned(key []byte) bool {
 	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
 }
 
-// hasVersionedKey reports whether one of the keys that are written has a version.
+// hasVersionedKey reports whether w writes a versioned key.
 func (s *Store) hasVersionedKey(w userWrites) bool {
 	if !s.isObjects {
 		return false
@@ -134,7 +136,7 @@ func (f *versionedKeyFinder) Delete(key []byte) {
 	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
 }
 
-// orderedBatch takes writes of users, and gives those of registers their versions.
+// orderedBatch collects user writes, and assigns versions to those of versioned keys.
 type orderedBatch struct {
 	convertingBatch
 	last     cas.At
@@ -156,7 +158,7 @@ func (b *orderedBatch) Put(key, value []byte) {
 
 func (b *orderedBatch) Delete(key []byte) { b.write(key, nil, &version.Object{}) }
 
-// write replaces what a key has. Old is as for putValues, nil if it is not known.
+// write replaces the object of key. old is as for putValues, or nil if it is unknown.
 func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 	if old == nil {
 		old = &version.Object{}
@@ -171,7 +173,8 @@ func (b *orderedBatch) write(key []byte, old, next *version.Object) {
 	b.putValues(key, old, next)
 }
 
-// applyOrdered applies what fill puts into b, of which some is about registers.
+// applyOrdered applies the writes that fill adds to b, without syncing. It holds versions.mu, so
+// fill runs in isolation from all other changes of versioned keys.
 func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
 	fill func(*orderedBatch) error) error {
 	o := &s.versions
@@ -193,7 +196,7 @@ func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
 	switch {
 	case err == nil:
 		o.last = to.last
-	case errors.Is(err, lsm.ErrInDoubt): // also whether the round is noted
+	case errors.Is(err, lsm.ErrInDoubt): // the round's record is in doubt too, so start a new round
 		o.last = cas.EndOf(to.last.Round())
 	}
 	o.begun.Store(uint64(o.last))
@@ -201,7 +204,7 @@ func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
 	return err
 }
 
-// writeOrdered is write for a batch with registers.
+// writeOrdered is write for a batch that contains versioned keys.
 func (s *Store) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
 	d lsm.Durability) error {
 	err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
@@ -214,7 +217,7 @@ func (s *Store) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
 	return s.finishOrdered(d)
 }
 
-// finishOrdered makes what applyOrdered has applied as durable as d says.
+// finishOrdered gives the writes of applyOrdered the durability d.
 func (s *Store) finishOrdered(d lsm.Durability) error {
 	if d == lsm.Sync {
 		return s.syncVersioned()
@@ -222,7 +225,8 @@ func (s *Store) finishOrdered(d lsm.Durability) error {
 	return Sync(s.db, d)
 }
 
-// syncVersioned returns when all changes of registers that somebody may have seen are durable.
+// syncVersioned returns when every change of a versioned key that a reader may have seen is
+// durable.
 func (s *Store) syncVersioned() error {
 	o := &s.versions
 	if o.isDurable() {
@@ -240,8 +244,8 @@ func (s *Store) syncVersioned() error {
 	}
 }
 
-// recordAt is what the object of a register says at a time of day. An earlier version may have left
-// several values: the one written last counts.
+// recordAt returns the state of a versioned key at time now. An earlier release may have left
+// several values, of which the most recent one counts.
 func recordAt(o *version.Object, now int64) cas.Record {
 	values := o.ValuesAt(now)
 	if len(values) == 0 {
@@ -252,11 +256,11 @@ func recordAt(o *version.Object, now int64) cas.Record {
 	return cas.Record{At: at, Version: at, Value: v.Value, Expires: v.Expires}
 }
 
-// Change does a request for a register. Why nothing was changed is in the request. The revision of
-// an absent key is valid only with needsRevision.
+// Change executes a read or a conditional change of a versioned key. The outcome, including a
+// failed condition, is stored in r. The revision of an absent key is valid only with needsRevision.
 func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
-	old, err := s.Object(key) // if that takes a disk, no other change waits for it
+	old, err := s.Object(key) // warms the cache before the lock is taken
 	if err != nil {
 		return err
 	}
@@ -274,7 +278,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 		if err != nil {
 			return err
 		}
-		now := max(now, time.Now().UnixMilli()) // others may have been told meanwhile that it ended
+		now := max(now, time.Now().UnixMilli()) // others may already have seen it expired
 		rec := recordAt(&old, now)
 		if needsRevision && !rec.Exists() {
 			r.Generation = to.absences.of(key)
@@ -299,7 +303,8 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	return err
 }
 
-// causeOf returns why changes of others are in doubt, to who has changed nothing.
+// causeOf strips lsm.ErrInDoubt from the error of a sync. It is for a caller that has changed
+// nothing, and has only waited for the changes of others.
 func causeOf(err error) error {
 	if all, ok := err.(interface{ Unwrap() []error }); ok {
 		for _, cause := range all.Unwrap() {
@@ -311,13 +316,13 @@ func causeOf(err error) error {
 	return err
 }
 
-// appendVersioned appends the object of a register.
+// appendVersioned appends the encoded object of a versioned key to dst.
 func appendVersioned(dst []byte, v *version.Sibling) []byte {
 	dst = binary.AppendUvarint(append(dst, versionedFormat), uint64(v.Stamp))
 	return append(binary.AppendUvarint(dst, v.Expires), v.Value...)
 }
 
-// copyVersioned puts the copy of a register into b, as a cluster has it.
+// copyVersioned adds the copy of a versioned key to b, as the Paxos record that a cluster stores.
 func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 	rec := recordAt(&version.Object{Siblings: values}, 0)
 	o := rec.Object()
@@ -325,7 +330,8 @@ func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 		o.AppendTo(nil))
 }
 
-// recopyVersioned is for a pass that was begun by a version which copied them as other objects.
+// recopyVersioned copies the versioned keys again if the conversion was begun by a release that
+// copied them as ordinary objects.
 func (s *Store) recopyVersioned() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
 	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: s.db}, rules) == nil {
@@ -343,8 +349,8 @@ func (s *Store) recopyVersioned() error {
 	return errors.Join(err, it.Close(), s.db.Apply(&b, lsm.Sync))
 }
 
-// promiseRounds has every partition begin with a promise of the last round, so that the versions
-// that a cluster gives out are above those of the node.
+// promiseRounds adds a Paxos promise for the last round to b for every partition, so that the
+// cluster assigns versions above those of the standalone node.
 func (s *Store) promiseRounds(b *lsm.Batch) {
 	pledge := cas.Pledge{Promised: s.versions.last.Round()}
 	if pledge.Promised == 0 {
@@ -356,6 +362,7 @@ func (s *Store) promiseRounds(b *lsm.Batch) {
 	}
 }
 
+// NotLinearizable returns the error for a conditional change of a key that is not versioned.
 func (s *Store) NotLinearizable() error {
 	if !s.isObjects {
 		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
