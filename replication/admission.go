@@ -12,7 +12,7 @@ import (
 // connection delivers a message or displaces the original's connection. To the membership protocol
 // a rejected node is indistinguishable from an unreachable one.
 //
-// This file holds the decision; gate.go connects it to the transport.
+// This file holds the decision; admission_gate.go connects it to the transport.
 
 // peerClaim is what a node states about itself when it connects to a peer:
 //

@@ -200,7 +200,7 @@ type Core struct {
 	casState
 	topology *ring.Topology
 	encoded  []byte // known, as it travels
-	stored   uint64 // the last epoch that is in the store: see adopt.go
+	stored   uint64 // the last epoch that is in the store: see topology_apply.go
 
 	strangers map[ring.NodeID]time.Duration // when they were last sent the topology
 	reports   reports

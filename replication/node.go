@@ -428,3 +428,38 @@ func (n *Node) Health() *NodeHealth {
 	h := n.health()
 	return &h
 }
+
+// EstimateKeys estimates the number of keys on a standalone node without reading from disk. The
+// limits of [kvd/lsm.DB.EstimateKeys] apply, and the expiry index can make a key with a TTL count
+// twice. For a cluster member, use the Objects field of [Cluster.Ring] instead.
+func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
+
+// Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
+// its owner, as [ClaimAlone] requires.
+func (n *Node) Checkpoint(dir string) error {
+	if n.cluster == nil {
+		err := ClaimAlone(n.db)
+		if _, isOwned := errors.AsType[*OwnedError](err); err != nil && !isOwned {
+			return err
+		}
+	}
+	return n.db.Checkpoint(dir)
+}
+
+// Metrics are a node's counters since it was created. They are not read atomically, so a request in
+// flight may be included in only some of them.
+type Metrics struct {
+	Ops       []OpMetrics // by Kind, ascending
+	Malformed uint64      // requests that could not be decoded
+	Refused   uint64      // requests rejected while draining
+	Draining  bool
+	Expired   uint64 // objects with expired values purged (standalone node only)
+}
+
+// RequestTimes returns the combined latency histogram of the given kinds of requests.
+func (n *Node) RequestTimes(kinds ...wire.Kind) (t RequestTimes) {
+	for _, k := range kinds {
+		n.ops[k].AddTo(&t)
+	}
+	return t
+}

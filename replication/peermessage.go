@@ -43,14 +43,14 @@ const (
 	peerReport   peerKind = 23 // how far the sender is with partitions that move
 	peerPull     peerKind = 24 // what I lack of a partition
 	peerPulled   peerKind = 25 //
-	peerLine     peerKind = 26 // between nodes of any line: linemessage.go
+	peerLine     peerKind = 26 // between nodes of any line: recovery_message.go
 	peerClock    peerKind = 27 // what time of day is it?
 	peerCas      peerKind = 28 // about the registers of a partition: package cas
 	peerRecords  peerKind = 29 // what have you of the registers of a partition? Or a page of it
 	peerCopies   peerKind = 30 // records that repair brings; none: why some were refused
 
-	// peerPulledCold is peerPulled with a bit for each object: coldcopy.go. Only a node that has
-	// reported an object store is sent it.
+	// peerPulledCold is peerPulled with a bit for each object: stream_tiering.go. Only a node that
+	// has reported an object store is sent it.
 	peerPulledCold peerKind = 31
 )
 

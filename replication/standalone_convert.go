@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 
+	"kvd/lsm"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -123,3 +124,19 @@ func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.
 // The node must have stopped serving requests.
 func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
+
+// becomeMember completes the conversion of a standalone store to the first member of the cluster
+// that o describes.
+func becomeMember(p *standalone.Store, o ClusterOptions) error {
+	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool) ([]byte, error) {
+		if expiry {
+			o.level = ring.Expiry
+		}
+		o.Buckets = ring.WithAtomic(o.Buckets)
+		known, _, err := o.firstTopology(db)
+		if err != nil {
+			return nil, err
+		}
+		return known.AppendTo(nil), nil
+	})
+}

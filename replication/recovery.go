@@ -9,11 +9,11 @@ import (
 	"kvd/replication/ring"
 )
 
-// recoverOp has the cluster go on in another line: see line.go. It asks all members where they are,
-// at first without any consequence, then for their pledge. When all have given it who are not named
-// dead, it goes over to the first topology of the line, and tells the others until all have
-// followed. If its node crashes before it has gone over, nothing has changed; after that the others
-// follow when they hear of it, from it or from one that has.
+// recoverOp has the cluster go on in another line: see recovery_generation.go. It asks all members
+// where they are, at first without any consequence, then for their pledge. When all have given it
+// who are not named dead, it goes over to the first topology of the line, and tells the others
+// until all have followed. If its node crashes before it has gone over, nothing has changed; after
+// that the others follow when they hear of it, from it or from one that has.
 type recoverOp struct {
 	id       uint64
 	change   ring.Change

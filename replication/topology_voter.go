@@ -7,7 +7,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node as a voter of the register of its cluster, and what it knows of that. proposeop.go
+// A node as a voter of the register of its cluster, and what it knows of that. topology_propose.go
 // proposes.
 
 // registered is the part of a Core that is about the register.

@@ -9,10 +9,10 @@ import (
 )
 
 // A node that a partition has left keeps what it had until most owners have taken it in once more
-// (cover.go): a late write may be nowhere else. Then it drops that at once, or a few objects at a
-// time if it owes some to others, which it keeps: it stands in for them like any node. The
-// deletions make the engine free the room. Only the last step is told, so after a crash all of it
-// is simply done again.
+// (rebalance_stream.go): a late write may be nowhere else. Then it drops that at once, or a few
+// objects at a time if it owes some to others, which it keeps: it stands in for them like any node.
+// The deletions make the engine free the room. Only the last step is told, so after a crash all of
+// it is simply done again.
 
 // leaving is what this node has to drop.
 type leaving struct {

@@ -12,7 +12,7 @@ import (
 // A node whose disk was lost takes writes long before it has back what it once acknowledged. Until
 // it has that of a partition, what it finds there is no evidence: its reads do not count, as if it
 // was away. It has it when its trees have been equal, once, with those of each other owner, or it
-// has gone through what that one has (pull.go). An owner with an empty disk of its own, on which
+// has gone through what that one has (stream.go). An owner with an empty disk of its own, on which
 // nothing has come, has nothing to give: a cluster that is new serves at once.
 //
 // An owner that is down is not waited for where this node and those that it was equal with are

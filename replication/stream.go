@@ -11,9 +11,9 @@ import (
 )
 
 // A node goes through what another one has of a partition and takes in what it lacks: when it is to
-// hold the partition (cover.go), and where writes never rest, so that trees, which look at one
-// moment, differ in each (behind.go). At the end it holds durably all that the other one held when
-// that began. What was written since comes by itself.
+// hold the partition (rebalance_stream.go), and where writes never rest, so that trees, which look
+// at one moment, differ in each (catchup.go). At the end it holds durably all that the other one
+// held when that began. What was written since comes by itself.
 //
 //	pull  ──►          hashes of what is here, from one key up to another
 //	      ◄── pulled   pages of what is not among them, until as much has come as was asked for

@@ -20,7 +20,8 @@ const (
 	lineStored = 1 << 1 // the topology that the sender knows is in its store
 )
 
-// lineMessage goes between nodes of any line (line.go). Its head has the cluster alone:
+// lineMessage goes between nodes of any line (recovery_generation.go). Its head has the cluster
+// alone:
 //
 //	step u8 | flags u8 | pledge u64 | line u64 | turn uvarint | epoch uvarint | disk u64
 //	value field: of the register, or empty

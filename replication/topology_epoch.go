@@ -8,7 +8,7 @@ import (
 )
 
 // Nodes that know different owners of a partition do nothing together that is about it. Here is how
-// they notice, and come to know the same: adopt.go says what follows from that.
+// they notice, and come to know the same: topology_apply.go says what follows from that.
 
 // askPause is the time between two questions for the topology.
 const askPause = 50 * time.Millisecond

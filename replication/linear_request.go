@@ -11,7 +11,7 @@ import (
 )
 
 // casOp is a read or a change of a key in a linearizable bucket. One node decides about all keys of
-// a partition, their holder: see caslead.go. Whoever else is asked passes the request on.
+// a partition, their holder: see linear_leader.go. Whoever else is asked passes the request on.
 type casOp struct {
 	id       uint64
 	from     origin

@@ -11,7 +11,7 @@ import (
 )
 
 // When most voters of the register are lost, nothing about the members can change any more, until
-// an operator has the others begin another line of topologies: ring.Topology.Recover. recoverop.go
+// an operator has the others begin another line of topologies: ring.Topology.Recover. recovery.go
 // makes the first one. Here is how nodes get from line to line.
 //
 // The head of each message bears the line, so two placements of different lines never meet. Who was

@@ -11,7 +11,7 @@ import (
 // While a partition is being copied, those who are to hold it take in what others have of it:
 // Ownership.Duties says who does and from whom. After the move its owners take in once more what
 // those have who left it: late hints, writes in doubt. A node that has all that another one had
-// reports that (report.go), and the move goes on.
+// reports that (rebalance_report.go), and the move goes on.
 
 // covering is what this node has to take in.
 type covering struct {
