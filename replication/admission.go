@@ -113,14 +113,14 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 func (c *Core) ownClaim() peerClaim {
 	restored := c.isRestored()
 	return peerClaim{cluster: c.cfg.Cluster, disk: c.cfg.Disk, line: c.line(), turn: c.known.Turn,
-		fresh: c.lost && !restored, restored: restored}
+		fresh: c.startedEmpty && !restored, restored: restored}
 }
 
 // isRestored reports whether this node runs on a copy of a member's disk that no recovery has
 // recorded in the topology yet.
 func (c *Core) isRestored() bool {
 	m, _ := c.place.Member(c.self)
-	return m.Disk != c.cfg.Disk && (c.cfg.copied || m.Disk != 0 && !c.lost)
+	return m.Disk != c.cfg.Disk && (c.cfg.copied || m.Disk != 0 && !c.startedEmpty)
 }
 
 // onRecordedDisk reports whether the topology records this node's disk.

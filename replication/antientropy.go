@@ -29,7 +29,7 @@ type syncState struct {
 	next    time.Duration
 	shared  map[ring.NodeID][]ring.Partition // partitions that this node and another own
 	unbuilt []ring.Partition
-	damaged []ring.Partition // whose tree could not be made
+	corrupt []ring.Partition // whose tree could not be made
 	retry   time.Duration
 	peer    int // of the last round, as index of the members
 	round   *syncRound
@@ -37,7 +37,7 @@ type syncState struct {
 	resume  map[resumeAt][]byte        // the key behind which the next look at a partition begins
 
 	handoffs []*handoff // under way
-	refusals map[ring.NodeID]*refusal
+	backoffs map[ring.NodeID]*repairBackoff
 }
 
 // resumeAt names a partition that is compared with a peer in more than one page.
@@ -52,23 +52,23 @@ type syncRound struct {
 	peer     ring.NodeID
 	progress time.Duration    // when something last came
 	left     []ring.Partition // that differ and were not looked at
-	flying   map[ring.Partition]bool
+	inFlight map[ring.Partition]bool
 }
 
 const (
-	busyAfter     = 10 // settle times, then a partition in use is compared all the same
-	buildParallel = 64 // partitions whose trees are made in one go
-	damagedRetry  = time.Minute
-	owesPatience  = 30 * time.Second // without a hint handed over; then trees are compared
-	syncParallel  = 8                // partitions of a round that are looked at together
-	syncPatience  = 5 * time.Second  // without progress, then a round is given up
+	busyAfter           = 10 // settle times, then a partition in use is compared all the same
+	buildParallel       = 64 // partitions whose trees are made in one go
+	corruptRetry        = time.Minute
+	handoffStallTimeout = 30 * time.Second // without a hint handed over; then trees are compared
+	syncParallel        = 8                // partitions of a round that are looked at together
+	syncTimeout         = 5 * time.Second  // without progress, then a round is given up
 )
 
 func (s *syncState) init(c *Core) {
 	s.shared = make(map[ring.NodeID][]ring.Partition)
 	s.differs = make(map[resumeAt]time.Duration)
 	s.resume = make(map[resumeAt][]byte)
-	s.refusals = make(map[ring.NodeID]*refusal)
+	s.backoffs = make(map[ring.NodeID]*repairBackoff)
 	s.unbuilt = slices.DeleteFunc(c.place.Owned(c.self), func(part ring.Partition) bool {
 		return c.replica.Root(part) != replica.UnknownRoot // it was kept
 	})
@@ -98,9 +98,9 @@ func (c *Core) tickSync() {
 		return
 	}
 	s.next = c.now.Since + jitter(c, c.cfg.SyncInterval)
-	if len(s.damaged) > 0 && s.round == nil && c.now.Since >= s.retry {
-		s.retry = c.now.Since + damagedRetry
-		s.unbuilt, s.damaged = append(s.unbuilt, s.damaged...), nil
+	if len(s.corrupt) > 0 && s.round == nil && c.now.Since >= s.retry {
+		s.retry = c.now.Since + corruptRetry
+		s.unbuilt, s.corrupt = append(s.unbuilt, s.corrupt...), nil
 	}
 	if len(s.unbuilt) > 0 {
 		// A few partitions at a time: reading everything after a start must not be in the way.
@@ -110,7 +110,7 @@ func (c *Core) tickSync() {
 		return
 	}
 	if r := s.round; r != nil {
-		if c.now.Since < r.progress+syncPatience {
+		if c.now.Since < r.progress+syncTimeout {
 			return
 		}
 		s.round = nil
@@ -118,11 +118,11 @@ func (c *Core) tickSync() {
 	for range c.place.Members {
 		s.peer = (s.peer + 1) % len(c.place.Members)
 		id := c.place.Members[s.peer].ID
-		if len(s.shared[id]) == 0 || !c.reachable(id) || c.owes(id) || c.refuses(id) {
+		if len(s.shared[id]) == 0 || !c.reachable(id) || c.isHandingOff(id) || c.isBackingOff(id) {
 			continue
 		}
 		s.round = &syncRound{id: c.newID(), peer: id, progress: c.now.Since,
-			flying: make(map[ring.Partition]bool)}
+			inFlight: make(map[ring.Partition]bool)}
 		c.Counts.SyncRounds++
 		c.send(id, ClassBulk, &peerMessage{kind: peerSummary, id: s.round.id,
 			digest: c.summary(id)})
@@ -147,7 +147,7 @@ func (c *Core) built(w *Work) {
 	if w.Result.Err != nil { // damage, most likely: the partition is compared when it can be read
 		for _, e := range w.Entries {
 			if t, _ := c.replica.Tree(e.Part); t == nil {
-				s.damaged = append(s.damaged, e.Part)
+				s.corrupt = append(s.corrupt, e.Part)
 			}
 		}
 	}
@@ -206,21 +206,22 @@ func (c *Core) syncMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// owes reports whether a node is being given what it missed: what differs until then is on its way.
-func (c *Core) owes(id ring.NodeID) bool {
+// isHandingOff reports whether a node is being given what it missed: what differs until then is on
+// its way.
+func (c *Core) isHandingOff(id ring.NodeID) bool {
 	h := c.handoff[id]
 	if h == nil || c.replica.Hints().Of(id.Number()) == 0 {
 		return false
 	}
 	last := max(h.progress, c.link(id).since)
-	if r := c.sync.refusals[id]; r != nil {
+	if r := c.sync.backoffs[id]; r != nil {
 		last = max(last, r.full)
 	}
-	return c.now.Since < last+owesPatience
+	return c.now.Since < last+handoffStallTimeout
 }
 
 func (c *Core) compareSummary(from ring.NodeID, m *peerMessage) {
-	if c.owes(from) || c.refuses(from) {
+	if c.isHandingOff(from) || c.isBackingOff(from) {
 		return // it asks again
 	}
 	if sum := c.summary(from); sum == m.digest {
@@ -260,7 +261,7 @@ func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 		if !seen {
 			since = c.now.Since
 			c.sync.differs[at] = since
-			if c.gaveAll(from, part) {
+			if c.isInSyncWith(from, part) {
 				continue // there a write may be the first in a while, and on its way
 			}
 		}
@@ -277,15 +278,15 @@ func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 
 func (c *Core) continueRound() {
 	r := c.sync.round
-	for len(r.left) > 0 && len(r.flying) < syncParallel {
+	for len(r.left) > 0 && len(r.inFlight) < syncParallel {
 		part := r.left[0]
 		r.left = r.left[1:]
 		t, _ := c.replica.Tree(part)
-		r.flying[part] = true
+		r.inFlight[part] = true
 		c.send(r.peer, ClassBulk, &peerMessage{kind: peerLeaves, id: r.id, part: part,
 			key: c.sync.resume[resumeAt{r.peer, part}], body: ring.AppendLeaves(nil, t.Leaves())})
 	}
-	if len(r.left) == 0 && len(r.flying) == 0 {
+	if len(r.left) == 0 && len(r.inFlight) == 0 {
 		c.sync.round = nil
 	}
 }
@@ -382,7 +383,7 @@ func (c *Core) cannotCompare(to ring.NodeID, id uint64, part ring.Partition) {
 // leaveOut goes on with a round without one of its partitions.
 func (c *Core) leaveOut(id uint64, part ring.Partition) {
 	if r := c.sync.round; r != nil && r.id == id {
-		delete(r.flying, part)
+		delete(r.inFlight, part)
 		c.continueRound()
 	}
 }
@@ -392,12 +393,12 @@ func (c *Core) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
 	entries = slices.DeleteFunc(entries, func(e replica.Entry) bool {
 		return c.isLinearizable(e.Key) && !c.replica.CanVote(e.Part)
 	})
-	if n := c.takes(to); n < len(entries) {
+	if n := c.repairCredit(to); n < len(entries) {
 		from := c.cfg.Rand.IntN(len(entries) - n + 1) // one that it never takes is not all
 		entries = entries[from : from+n]
 	}
-	c.brings(to, len(entries))
-	c.awaits(to, len(entries))
+	c.spendRepairCredit(to, len(entries))
+	c.awaitRepairAcks(to, len(entries))
 	for _, e := range entries {
 		if c.isLinearizable(e.Key) {
 			c.sendCopy(to, e, gen)
@@ -492,7 +493,7 @@ func (c *Core) compareDigests(w *Work) {
 		c.send(w.From, ClassBulk, &peerMessage{kind: peerWant, id: r.id, part: w.Part,
 			entries: want})
 	}
-	delete(r.flying, w.Part)
+	delete(r.inFlight, w.Part)
 	c.continueRound()
 }
 

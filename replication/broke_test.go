@@ -95,9 +95,9 @@ func TestSilentStandInIsGivenUp(t *testing.T) {
 	owners[0].start()
 	s.net.Run(s.net.Now() + 5*time.Minute)
 	l := owners[1].core.links[others[0].id]
-	if l.outstanding != 0 || !owners[1].core.answers(others[0].id) {
+	if l.outstanding != 0 || !owners[1].core.isResponsive(others[0].id) {
 		t.Errorf("%d answers are outstanding, it answers: %v", l.outstanding,
-			owners[1].core.answers(others[0].id))
+			owners[1].core.isResponsive(others[0].id))
 	}
 }
 

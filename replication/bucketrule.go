@@ -107,7 +107,7 @@ func (b *bucketOp) ask(c *Core, node ring.NodeID) {
 	if err != nil {
 		panic(err) // it has nothing that cannot be encoded
 	}
-	c.tell(node)
+	c.sendTopology(node)
 	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
 	c.send(node, ClassRequest, &peerMessage{kind: peerForward, id: id,
 		millis: uint64(bucketAsk / time.Millisecond), body: op.AppendTo(nil)})

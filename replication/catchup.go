@@ -19,8 +19,8 @@ import (
 // more than half: a cluster that begins with one node missing serves. What only the lost disk and
 // a node that is down have held is then missed until that is back.
 
-// errBehind is why a page is not sent.
-var errBehind = errors.New("the replica is still catching up on this partition")
+// errCatchingUp is why a page is not sent.
+var errCatchingUp = errors.New("the replica is still catching up on this partition")
 
 // awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
 // A partition that awaits none has no entry.
@@ -70,32 +70,32 @@ func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is [
 	a.set(part, left)
 }
 
-// initBehind notes whom this node has to be equal with.
-func (c *Core) initBehind() {
-	c.behind, c.lost = awaitedReplicas{}, c.cfg.Behind
+// initCatchUp notes whom this node has to be equal with.
+func (c *Core) initCatchUp() {
+	c.awaited, c.startedEmpty = awaitedReplicas{}, c.cfg.Behind
 	if c.cfg.Behind {
-		c.behind = c.allSharedReplicas()
+		c.awaited = c.allSharedReplicas()
 	}
-	c.replica.SetCatchingUp(len(c.behind) > 0)
+	c.replica.SetCatchingUp(len(c.awaited) > 0)
 }
 
-// behindOthers has this node be equal with the present owners of a partition.
-func (c *Core) behindOthers(part ring.Partition, was, is []ring.NodeID) {
-	c.behind.follow(c.self, part, was, is)
+// followCatchUp has this node be equal with the present owners of a partition.
+func (c *Core) followCatchUp(part ring.Partition, was, is []ring.NodeID) {
+	c.awaited.follow(c.self, part, was, is)
 	c.health.unverified.follow(c.self, part, was, is)
 	// A node that starts empty from an outdated member list learns only now of partitions that
 	// were moved to its previous disk. It has copied nothing of them.
 	isGained := slices.Contains(is, c.self) && !slices.Contains(was, c.self)
-	if isGained && c.lost && !c.cfg.off.trees && c.reports.own.parts[part] == nil {
+	if isGained && c.startedEmpty && !c.cfg.off.trees && c.reports.own.parts[part] == nil {
 		others := pick(is, func(id ring.NodeID) bool { return id != c.self })
-		c.behind.set(part, others)
+		c.awaited.set(part, others)
 		c.health.unverified.set(part, slices.Clone(others))
 	}
 }
 
-// counts tells whether reads of a partition by this node count.
-func (c *Core) counts(part ring.Partition) bool {
-	left := c.behind[part]
+// readsCount tells whether reads of a partition by this node count.
+func (c *Core) readsCount(part ring.Partition) bool {
+	left := c.awaited[part]
 	if len(left) == 0 {
 		return true
 	}
@@ -116,21 +116,21 @@ func (c *Core) tickBusy() {
 		return
 	}
 	c.nextPull = c.now.Since + c.cfg.SyncInterval
-	if c.pulling || len(c.sync.differs) == 0 && len(c.sync.refusals) == 0 {
+	if c.pulling || len(c.sync.differs) == 0 && len(c.sync.backoffs) == 0 {
 		return
 	}
 	var busy []resumeAt
 	for _, m := range c.place.Members {
 		l := c.links[m.ID]
-		if l == nil || !c.answers(m.ID) {
+		if l == nil || !c.isResponsive(m.ID) {
 			continue
 		}
-		cut, refusal := c.wasCutOff(m.ID), c.sync.refusals[m.ID]
+		cut, refusal := c.wasCutOff(m.ID), c.sync.backoffs[m.ID]
 		isFull := refusal != nil && refusal.pause > 0
 		for _, part := range c.sync.shared[m.ID] {
 			at := resumeAt{m.ID, part}
 			since, differs := time.Duration(0), false
-			if cut || !l.gave.Has(int(part)) {
+			if cut || !l.inSync.Has(int(part)) {
 				since, differs = c.sync.differs[at]
 			}
 			if differs && c.now.Since >= since+busyAfterDiffering && c.busy(part) ||
@@ -149,7 +149,7 @@ func (c *Core) tickBusy() {
 		c.pulling = false
 		l := c.link(next.peer)
 		if hasAll && l.up && l.since <= began { // else it may have kept something back
-			c.hasAllOf(next.peer, next.part)
+			c.markInSync(next.peer, next.part)
 			c.nextPull = 0
 		}
 	})
@@ -166,42 +166,42 @@ func (c *Core) busy(part ring.Partition) bool {
 func (c *Core) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(c.sync.differs, resumeAt{id, part})
-		if !c.gaveAll(id, part) && c.replica.Root(part) != replica.UnknownRoot {
-			c.hasAllOf(id, part)
+		if !c.isInSyncWith(id, part) && c.replica.Root(part) != replica.UnknownRoot {
+			c.markInSync(id, part)
 		}
 	}
 }
 
-// hasAllOf notes that this node has everything that another one has of some partitions.
-func (c *Core) hasAllOf(id ring.NodeID, parts ...ring.Partition) {
+// markInSync notes that this node has everything that another one has of some partitions.
+func (c *Core) markInSync(id ring.NodeID, parts ...ring.Partition) {
 	l := c.link(id)
 	if c.wasCutOff(id) {
-		l.gave = ring.PartitionSet{}
+		l.inSync = ring.PartitionSet{}
 	}
 	l.broke = 0
 	for _, part := range parts {
-		if !l.gave.Has(int(part)) {
-			l.gave.Flip(int(part))
+		if !l.inSync.Has(int(part)) {
+			l.inSync.Flip(int(part))
 		}
 	}
 	c.health.unverified.received(id, parts)
-	if len(c.behind) == 0 {
+	if len(c.awaited) == 0 {
 		return
 	}
-	c.behind.received(id, parts)
-	c.replica.SetCatchingUp(len(c.behind) > 0)
-	c.forgetLoss()
+	c.awaited.received(id, parts)
+	c.replica.SetCatchingUp(len(c.awaited) > 0)
+	c.finishCatchUp()
 }
 
-// forgetLoss has the store forget that it was empty, once it has what others have and they know its
-// disk: a node that comes with data and a disk that nobody knows was replaced.
-func (c *Core) forgetLoss() {
+// finishCatchUp has the store forget that it was empty, once it has what others have and they know
+// its disk: a node that comes with data and a disk that nobody knows was replaced.
+func (c *Core) finishCatchUp() {
 	m, _ := c.place.Member(c.self)
-	if c.lost && len(c.behind) == 0 && (c.topology == nil || m.Disk == c.cfg.Disk) {
-		c.lost = false
+	if c.startedEmpty && len(c.awaited) == 0 && (c.topology == nil || m.Disk == c.cfg.Disk) {
+		c.startedEmpty = false
 		c.do(&Work{Kind: WorkCaughtUp, For: forNothing})
 	}
-	if !c.lost && m.Disk == c.cfg.Disk {
+	if !c.startedEmpty && m.Disk == c.cfg.Disk {
 		c.announceDisk()
 	}
 }
@@ -215,7 +215,8 @@ func (c *Core) announceDisk() {
 	c.health.announcedDisk = c.cfg.Disk
 	for _, peer := range c.place.Members {
 		if peer.ID != c.self && c.link(peer.ID).up {
-			c.tell(peer.ID) // a peer rejects a disk with data that its topology does not name
+			// A peer rejects a disk with data that its topology does not name.
+			c.sendTopology(peer.ID)
 			c.sendReport(peer.ID)
 		}
 	}
@@ -231,18 +232,19 @@ func (c *Core) isReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 // isOut reports whether this node has a disk that was replaced, while others have theirs. When
 // nobody has, all were put back from copies.
 func (c *Core) isOut() bool {
-	return c.isReplaced(c.self, c.cfg.Disk, c.lost) &&
+	return c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty) &&
 		slices.ContainsFunc(c.place.Members, func(m ring.Member) bool {
 			r := c.reports.of[m.ID]
 			return r != nil && r.disk == m.Disk && m.Disk != 0
 		})
 }
 
-// gaveAll reports whether this node has what another one has of a partition, but for what is under
-// way: it had all of it once in this life, and nothing has kept later writes from coming here.
-func (c *Core) gaveAll(id ring.NodeID, part ring.Partition) bool {
+// isInSyncWith reports whether this node has what another one has of a partition, but for what is
+// under way: it had all of it once in this life, and nothing has kept later writes from coming
+// here.
+func (c *Core) isInSyncWith(id ring.NodeID, part ring.Partition) bool {
 	l := c.link(id)
-	return l.gave.Has(int(part)) && (l.broke == 0 || !c.wasCutOff(id))
+	return l.inSync.Has(int(part)) && (l.broke == 0 || !c.wasCutOff(id))
 }
 
 // wasCutOff reports whether a node may have taken writes while it had no connection to this one.
@@ -260,7 +262,7 @@ func (c *Core) connectionBroke(id ring.NodeID) {
 	}
 	l, life := c.link(id), c.incarnationOf(id)
 	if c.wasCutOff(id) || life == 0 {
-		l.gave = ring.PartitionSet{}
+		l.inSync = ring.PartitionSet{}
 	}
 	l.broke, l.unheard = life, true
 }
@@ -270,8 +272,8 @@ func (c *Core) connectionBroke(id ring.NodeID) {
 func (c *Core) missed(from ring.NodeID, part ring.Partition) {
 	l := c.link(from)
 	if l.broke != 0 {
-		l.gave, l.broke = ring.PartitionSet{}, 0
-	} else if l.gave.Has(int(part)) {
-		l.gave.Flip(int(part))
+		l.inSync, l.broke = ring.PartitionSet{}, 0
+	} else if l.inSync.Has(int(part)) {
+		l.inSync.Flip(int(part))
 	}
 }

@@ -176,22 +176,24 @@ type Core struct {
 	collect collectState
 
 	clocks   clocks
-	emptying emptying
+	sweep    expirySweep
 	leveling leveling
 	health   healthState
 
-	now        Instant
-	lastID     uint64
-	pending    int                  // client requests under way
-	ready      bool                 // may give out dots
-	asking     bool                 // whether others know of an earlier life; not ready meanwhile
-	heardTurn  uint64               // the latest turn of a topology that others have told
-	answeredBy map[ring.NodeID]bool // while asking: who has said what it knows of this node
-	life       uint32               // the least that this one may be, by what others know
-	raising    bool                 // the incarnation, in the store
-	// behind is whom this node has to be equal with before its reads of a partition count.
-	behind awaitedReplicas
-	lost   bool // the store says that it was empty
+	now     Instant
+	lastID  uint64
+	pending int  // client requests under way
+	ready   bool // may give out dots
+	// whether others know of an earlier life; not ready meanwhile
+	queryingIncarnation bool
+	heardTurn           uint64 // the latest turn of a topology that others have told
+	// while asking: who has said what it knows of this node
+	answeredBy     map[ring.NodeID]bool
+	minIncarnation uint32 // the least that this one may be, by what others know
+	raising        bool   // the incarnation, in the store
+	// awaited is whom this node has to be equal with before its reads of a partition count.
+	awaited      awaitedReplicas
+	startedEmpty bool // the store says that it was empty
 	// gaveUp says that the members have forgotten this node without asking it to leave.
 	gaveUp bool
 
@@ -209,14 +211,14 @@ type Core struct {
 	askNext   time.Duration // no question for a later topology before
 	storeNext time.Duration // when the topology is to be stored again; 0: it is not
 
-	unowed    []ring.Partition // whose hints may be for nodes that hold them no more
-	nextHeirs time.Duration    // not before
+	toRetarget   []ring.Partition // whose hints may be for nodes that hold them no more
+	nextRetarget time.Duration    // not before
 
 	throttle  stats.Throttle
 	pulls     int           // under way
 	pulling   bool          // a busy partition
 	nextPull  time.Duration // no look before for another one
-	covering  covering
+	incoming  incomingMoves
 	leaving   leaving
 	standings [3]int                // peers by what they make of this node
 	twins     map[ring.NodeID]twins // ids that two nodes use
@@ -269,13 +271,13 @@ func newCore(cfg Config, r *replica.Replica) *Core {
 	c.reports.of = make(map[ring.NodeID]*report)
 	c.reports.own.parts = make(map[ring.Partition]*progress)
 	c.initCas()
-	c.asking = !c.ready
+	c.queryingIncarnation = !c.ready
 	c.initLine()
 	c.members = c.newMembership(ids)
 	c.sync.init(c)
-	c.initBehind()
+	c.initCatchUp()
 	c.initHealth()
-	c.initHeirs()
+	c.initRetarget()
 	c.startFounding()
 	return c
 }
@@ -315,7 +317,7 @@ func (c *Core) react(e *Event) {
 // NextWake returns the latest time at which the core needs an EventTick.
 func (c *Core) NextWake() time.Duration {
 	return min(c.timers.next(), c.nextGossip(), c.sync.next, c.collect.next, c.nextStep(),
-		c.covering.next, c.leaving.next, c.nextClocks(), c.nextEmpty(), c.nextAbstains())
+		c.incoming.next, c.leaving.next, c.nextClocks(), c.nextSweep(), c.nextAbstains())
 }
 
 // tick does what is due.
@@ -332,16 +334,16 @@ func (c *Core) tick() {
 	c.tickReport()
 	c.tickSteward()
 	c.tickStore()
-	c.tickHeirs()
+	c.tickRetarget()
 	c.tickHandoff()
 	c.tickSync()
 	c.tickThrottle()
 	c.tickBusy()
-	c.tickCover()
+	c.tickIncoming()
 	c.tickLeave()
 	c.tickCollect()
 	c.tickClocks()
-	c.tickEmpty()
+	c.tickSweep()
 	c.tickAbstains()
 	c.tickHealth()
 }
@@ -362,7 +364,8 @@ func (c *Core) runs(id uint64) bool { return c.ops[id] != nil }
 func (c *Core) send(to ring.NodeID, class Class, m *peerMessage) {
 	stamp, _, isAbout := c.stampOf(m)
 	if isAbout && c.place.Epoch > 1 && c.links[to] != nil {
-		c.tell(to) // else it would refuse the message. Before the first change all know the same
+		// Else it would refuse the message. Before the first change all know the same.
+		c.sendTopology(to)
 	}
 	m.cluster, m.epoch = c.mark, stamp
 	if m.kind == peerLine {
@@ -416,7 +419,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 		c.clockLinkUp(from)
 	} else {
 		c.connectionBroke(from)
-		c.collect.someoneLeft()
+		c.collect.resetAllUp()
 	}
 }
 
@@ -432,7 +435,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 		return
 	case c.links[from] == nil:
 		c.Counts.Strangers++
-		c.tellStranger(from)
+		c.notifyFormerMember(from)
 		return
 	case m.cluster != c.mark:
 		c.otherMark(from)
@@ -441,13 +444,13 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 	// It may be this node that does not know the other's disk yet. What was chosen holds, whoever
 	// says it.
 	if c.links[from].replaced && m.kind != peerReport && m.kind != peerTopology {
-		c.tell(from) // so it learns that it is to stop
+		c.sendTopology(from) // so it learns that it is to stop
 		return
 	}
 	c.stands(from, accepting)
 	c.heard(from)
 	c.Counts.received(m.kind)
-	if !c.inStep(from, &m) {
+	if !c.checkEpoch(from, &m) {
 		return
 	}
 	switch m.kind {
@@ -506,7 +509,7 @@ func (c *Core) passOn(w *Work) {
 		switch op := c.ops[w.ID].(type) {
 		case *getOp:
 			op.localRead(c, w)
-		case *lookOp:
+		case *prereadOp:
 			op.localRead(c, w)
 		case *explainOp:
 			op.has(c, c.self, w.Result.Object, ackOf(w.Result.Err))
@@ -534,11 +537,11 @@ func (c *Core) passOn(w *Work) {
 	case forPledge:
 		c.pledged(w)
 	case forExpiry:
-		c.emptied(w)
+		c.sweepStepDone(w)
 	case forRelist:
 		c.relisted(w)
-	case forHeirs:
-		c.heirsNamed(w)
+	case forRetarget:
+		c.hintsRetargeted(w)
 	case forAdoption:
 		c.adopted(w)
 	case forFounding:

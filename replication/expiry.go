@@ -9,13 +9,13 @@ import (
 )
 
 const (
-	emptyMost  = 128             // entries of one turn
-	emptyEvery = 5 * time.Second // between two looks at the clock when all is done
-	emptyVotes = time.Second     // that a turn waits for the votes of the one before
+	maxSweepEntries  = 128             // entries of one turn
+	sweepInterval    = 5 * time.Second // between two looks at the clock when all is done
+	sweepVoteTimeout = time.Second     // that a turn waits for the votes of the one before
 )
 
-// emptying is how far this node is with what has expired.
-type emptying struct {
+// expirySweep is how far this node is with what has expired.
+type expirySweep struct {
 	next  time.Duration
 	began time.Duration // the turn under way
 	busy  bool
@@ -24,19 +24,19 @@ type emptying struct {
 	votes []replica.Entry       // keys of the last turn that their owners vote on
 }
 
-func (c *Core) nextEmpty() time.Duration {
-	if c.level() < ring.Expiry || c.emptying.busy {
+func (c *Core) nextSweep() time.Duration {
+	if c.level() < ring.Expiry || c.sweep.busy {
 		return never
 	}
-	return c.emptying.next
+	return c.sweep.next
 }
 
-func (c *Core) tickEmpty() {
-	e := &c.emptying
-	if c.now.Since < c.nextEmpty() {
+func (c *Core) tickSweep() {
+	e := &c.sweep
+	if c.now.Since < c.nextSweep() {
 		return
 	}
-	if c.now.Since < e.began+emptyVotes { // requests would wait behind all the others
+	if c.now.Since < e.began+sweepVoteTimeout { // requests would wait behind all the others
 		e.votes = slices.DeleteFunc(e.votes, func(v replica.Entry) bool {
 			return !c.isEnding(v.Part, v.Key)
 		})
@@ -45,7 +45,7 @@ func (c *Core) tickEmpty() {
 			return
 		}
 	}
-	e.next = c.now.Since + emptyEvery
+	e.next = c.now.Since + sweepInterval
 	until := c.passed()
 	if e.due != nil && until < e.due.Until { // a clock was set back
 		e.due = nil
@@ -57,12 +57,12 @@ func (c *Core) tickEmpty() {
 		e.due = replica.NewExpiryCursor(until, false)
 	}
 	e.busy, e.began = true, c.now.Since
-	c.do(&Work{Kind: WorkEmpty, For: forExpiry, Due: e.due, Limit: emptyMost})
+	c.do(&Work{Kind: WorkEmpty, For: forExpiry, Due: e.due, Limit: maxSweepEntries})
 }
 
-// emptied goes on with the next turn after a rest.
-func (c *Core) emptied(w *Work) {
-	e, now := &c.emptying, c.now.Since
+// sweepStepDone goes on with the next turn after a rest.
+func (c *Core) sweepStepDone(w *Work) {
+	e, now := &c.sweep, c.now.Since
 	e.busy = false
 	c.Counts.Expired += uint64(len(w.Result.Entries))
 	e.votes = w.Result.Ended

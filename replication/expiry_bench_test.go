@@ -50,7 +50,7 @@ func BenchmarkEmpty(b *testing.B) {
 	afterLoading(b, db)
 	emptied := 0
 	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: emptyMost}); !w.Due.IsDone(); {
+		Limit: maxSweepEntries}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)
 		}

@@ -291,7 +291,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	}
 	store.reads = 0
 	if r.Do(&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall+2*replica.MinuteMillis, false),
-		Limit: emptyMost}); store.reads > 1 {
+		Limit: maxSweepEntries}); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }

@@ -69,7 +69,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	time.Sleep(time.Second)
 	before := bytes()
 	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: emptyMost}); ; {
+		Limit: maxSweepEntries}); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

@@ -26,8 +26,8 @@ func (c *Core) tickGossip() {
 	if c.now.Since < c.members.Next() {
 		return
 	}
-	c.asking = c.asking && c.now.Since < c.cfg.FreshWait
-	c.settleLife()
+	c.queryingIncarnation = c.queryingIncarnation && c.now.Since < c.cfg.FreshWait
+	c.confirmIncarnation()
 	for _, id := range c.members.Tick(c.now.Since) {
 		c.sendGossip(id, true)
 	}
@@ -60,7 +60,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		c.heardTurn = max(c.heardTurn, m.id)
 	}
 	if gossip.HasNoEarlierData(rows, from.Number(), c.self.Number()) {
-		c.hasAllOf(from, c.sync.shared[from]...)
+		c.markInSync(from, c.sync.shared[from]...)
 	}
 	own := c.members.Receive(c.now.Since, from, rows)
 	if wantReply {
@@ -73,36 +73,36 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 	}
 	mine := c.replica.Incarnation()
 	later := own > mine || own == mine && !c.ready
-	if later && own < math.MaxUint32 && own >= c.life {
+	if later && own < math.MaxUint32 && own >= c.minIncarnation {
 		c.Counts.LivesForgotten++
-		c.ready, c.life = false, own+1
+		c.ready, c.minIncarnation = false, own+1
 	}
-	if c.asking && !wantReply { // an answer to a question of ours
+	if c.queryingIncarnation && !wantReply { // an answer to a question of ours
 		c.answeredBy[from] = true
 	}
-	c.hasAsked()
+	c.checkIncarnationQuery()
 }
 
-// hasAsked goes on with this life when all others have told what they know of it, and this node has
-// the topology that they have. By an older one it might take writes for partitions that it holds no
-// more: its copy would be left there for nobody.
-func (c *Core) hasAsked() {
+// checkIncarnationQuery goes on with this life when all others have told what they know of it, and
+// this node has the topology that they have. By an older one it might take writes for partitions
+// that it holds no more: its copy would be left there for nobody.
+func (c *Core) checkIncarnationQuery() {
 	if len(c.answeredBy) >= len(c.links) && c.known.Turn >= c.heardTurn {
-		c.asking = false
+		c.queryingIncarnation = false
 	}
-	c.settleLife()
+	c.confirmIncarnation()
 }
 
 // confirmIncarnation makes it durable in which of its lives this node is, once there is nobody left
 // to ask. It gives out no dots before. The only member of a new cluster is ready from the start,
 // but has to record that too, or its next start would wait for the nodes that have joined since.
-func (c *Core) settleLife() {
-	if c.ready && !c.cfg.Fresh || c.asking || c.raising {
+func (c *Core) confirmIncarnation() {
+	if c.ready && !c.cfg.Fresh || c.queryingIncarnation || c.raising {
 		return
 	}
 	c.raising = true
 	c.do(&Work{Kind: WorkIncarnation, For: forIncarnation,
-		Number: max(c.life, c.replica.Incarnation())})
+		Number: max(c.minIncarnation, c.replica.Incarnation())})
 }
 
 func (c *Core) incarnationRaised(w *Work) {
@@ -110,9 +110,9 @@ func (c *Core) incarnationRaised(w *Work) {
 	if w.Result.Err != nil {
 		return // the next gossip tries again
 	}
-	c.ready, c.cfg.Fresh = w.Number >= c.life, false
+	c.ready, c.cfg.Fresh = w.Number >= c.minIncarnation, false
 	if c.ready {
 		c.members.SetUndecided(false)
 	}
-	c.settleLife()
+	c.confirmIncarnation()
 }

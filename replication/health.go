@@ -93,7 +93,7 @@ const healthCheckInterval = 250 * time.Millisecond
 func (c *Core) initHealth() {
 	c.health.unverified, c.health.isCopy = c.allSharedReplicas(), c.isRestored()
 	c.health.peerKeys = map[ring.Partition]int{}
-	if !c.lost {
+	if !c.startedEmpty {
 		c.health.announcedDisk = c.cfg.Disk
 	}
 }
@@ -114,7 +114,7 @@ func (c *Core) noteEarlierIncarnation() {
 
 // notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
 func (c *Core) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
-	if len(c.behind[part]) == 0 {
+	if len(c.awaited[part]) == 0 {
 		return
 	}
 	keys := 0
@@ -128,7 +128,7 @@ func (c *Core) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
 // whose size is not known yet counts as the mean of those whose size is.
 func (c *Core) keyProgress() (keys, expected int) {
 	peerKeys := c.health.peerKeys
-	if len(c.behind) == 0 || len(peerKeys) == 0 {
+	if len(c.awaited) == 0 || len(peerKeys) == 0 {
 		return 0, 0
 	}
 	sum := 0
@@ -141,7 +141,7 @@ func (c *Core) keyProgress() (keys, expected int) {
 			own = tree.Entries()
 		}
 		theirs, isKnown := peerKeys[part]
-		if !isKnown && len(c.behind[part]) > 0 {
+		if !isKnown && len(c.awaited[part]) > 0 {
 			theirs = sum / len(peerKeys)
 		}
 		keys, expected = keys+own, expected+max(own, theirs)
@@ -156,7 +156,7 @@ func (c *Core) tickHealth() {
 		return
 	}
 	h.nextCheck = c.now.Since + healthCheckInterval
-	if c.ready && !c.lost && !c.isJoining() && !c.hasLostVote() {
+	if c.ready && !c.startedEmpty && !c.isJoining() && !c.hasLostVote() {
 		progress, _ := c.catchUp()
 		h.wasComplete = progress.Missing == 0
 	}
@@ -167,7 +167,7 @@ func (c *Core) nodeHealth() NodeHealth {
 	progress, canProgress := c.catchUp()
 	progress.Keys, progress.ExpectedKeys = c.keyProgress()
 	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.ready, CatchUp: progress,
-		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.lost),
+		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty),
 		LostPartitions: c.health.lostPartitions, BuildingTrees: len(c.sync.unbuilt) > 0}
 	for _, m := range c.place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
@@ -221,7 +221,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		p.Partitions++
 		// Ordinary keys are received from each replica separately. Moves and the recovery of a
 		// linearizable vote may need all replicas at once.
-		each, all := c.behind[part], []ring.NodeID(nil)
+		each, all := c.awaited[part], []ring.NodeID(nil)
 		if c.health.isCopy {
 			each = c.health.unverified[part]
 		}
@@ -241,7 +241,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case slices.ContainsFunc(c.health.unverified[part], c.reachable):
 			p.Unverified++
 		}
-		if abstains || isOwner && !c.counts(part) {
+		if abstains || isOwner && !c.readsCount(part) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}

@@ -14,8 +14,8 @@ import (
 // they are late or refused.
 type handoff struct {
 	node     ring.NodeID
-	number   uint32            // of node
-	flying   map[uint64]handed // by the id of the write
+	number   uint32              // of node
+	inFlight map[uint64]sentHint // by the id of the write
 	reading  bool
 	page     []byte // the store key behind which the next page begins
 	more     bool
@@ -23,12 +23,12 @@ type handoff struct {
 	next     time.Duration // not before
 	failed   bool          // something of this window was refused or lost
 	began    time.Duration // of the window
-	doing    int           // hints being forgotten
+	deleting int           // hints being forgotten
 	progress time.Duration // when one was last forgotten
 }
 
-// handed is an object on its way.
-type handed struct {
+// sentHint is an object on its way.
+type sentHint struct {
 	part   ring.Partition
 	key    []byte
 	digest uint64
@@ -55,11 +55,11 @@ func (c *Core) tickHandoff() {
 	over := false
 	for _, h := range c.sync.handoffs {
 		h.tick(c)
-		over = over || h.over(c)
+		over = over || h.isDone(c)
 	}
 	if over {
 		c.sync.handoffs = slices.DeleteFunc(c.sync.handoffs, func(h *handoff) bool {
-			return h.over(c)
+			return h.isDone(c)
 		})
 	}
 }
@@ -71,7 +71,7 @@ func (c *Core) beginHandoff(number uint32) {
 	}
 	h := c.handoff[m.ID]
 	if h == nil {
-		h = &handoff{node: m.ID, number: number, flying: make(map[uint64]handed),
+		h = &handoff{node: m.ID, number: number, inFlight: make(map[uint64]sentHint),
 			window: handoffWindowMin}
 		c.handoff[m.ID] = h
 	}
@@ -80,19 +80,19 @@ func (c *Core) beginHandoff(number uint32) {
 	}
 }
 
-// over reports whether nothing is owed and nothing under way.
-func (h *handoff) over(c *Core) bool {
+// isDone reports whether nothing is owed and nothing under way.
+func (h *handoff) isDone(c *Core) bool {
 	return !h.busy() && c.replica.Hints().Of(h.number) == 0
 }
 
-func (h *handoff) busy() bool { return h.reading || len(h.flying) > 0 || h.doing > 0 }
+func (h *handoff) busy() bool { return h.reading || len(h.inFlight) > 0 || h.deleting > 0 }
 
 func (h *handoff) tick(c *Core) {
-	if len(h.flying) > 0 && c.now.Since > h.began+handoffLate {
-		for id := range h.flying {
+	if len(h.inFlight) > 0 && c.now.Since > h.began+handoffLate {
+		for id := range h.inFlight {
 			c.end(id)
 		}
-		clear(h.flying)
+		clear(h.inFlight)
 		h.failed = true
 		h.windowDone(c)
 	}
@@ -100,7 +100,7 @@ func (h *handoff) tick(c *Core) {
 		!c.reachable(h.node) {
 		return
 	}
-	window := min(h.window, c.takes(h.node))
+	window := min(h.window, c.repairCredit(h.node))
 	if window == 0 {
 		return
 	}
@@ -115,7 +115,7 @@ func (h *handoff) wake(*Core) {}
 func (c *Core) handoffWork(w *Work) {
 	h := c.handoff[w.From]
 	if w.Kind == WorkHintDone {
-		h.doing--
+		h.deleting--
 		if w.Result.Changed {
 			h.progress = c.now.Since
 		}
@@ -136,13 +136,13 @@ func (c *Core) handoffWork(w *Work) {
 			continue
 		}
 		if e.Object == nil { // forgotten since: nothing is owed
-			h.forget(c, handed{part: e.Part, key: e.Key})
+			h.deleteHint(c, sentHint{part: e.Part, key: e.Key})
 			continue
 		}
 		id := c.newID()
-		h.flying[id] = handed{e.Part, e.Key, e.Digest, len(e.Key) + len(e.Object)}
+		h.inFlight[id] = sentHint{e.Part, e.Key, e.Digest, len(e.Key) + len(e.Object)}
 		c.begin(id, h)
-		c.brings(h.node, 1)
+		c.spendRepairCredit(h.node, 1)
 		c.Counts.HintsSent++
 		c.Counts.HintBytesSent += uint64(len(e.Key) + len(e.Object))
 		c.send(h.node, ClassBulk, &peerMessage{kind: peerWrite, id: id, flags: flagHandoff,
@@ -153,23 +153,23 @@ func (c *Core) handoffWork(w *Work) {
 
 // acked forgets a hint whose object has arrived.
 func (h *handoff) acked(c *Core, from ring.NodeID, m *peerMessage) {
-	e, ok := h.flying[m.id]
+	e, ok := h.inFlight[m.id]
 	if !ok || from != h.node {
 		return
 	}
-	delete(h.flying, m.id)
+	delete(h.inFlight, m.id)
 	c.end(m.id)
 	if m.ack == ackOK {
-		h.forget(c, e)
+		h.deleteHint(c, e)
 	} else {
 		h.failed = true
-		c.refused(from, m.ack)
+		c.noteRepairRejected(from, m.ack)
 	}
 	h.windowDone(c)
 }
 
-func (h *handoff) forget(c *Core, e handed) {
-	h.doing++
+func (h *handoff) deleteHint(c *Core, e sentHint) {
+	h.deleting++
 	c.do(&Work{Kind: WorkHintDone, For: forHandoff, From: h.node, Target: h.number,
 		Part: e.part, Key: e.key, Digest: e.digest})
 }

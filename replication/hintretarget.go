@@ -11,39 +11,39 @@ import (
 // came in its place, and given to one owner that has the write already, two copies would become
 // one.
 
-// heirsPause is the time between two tries when the store fails.
-const heirsPause = time.Second
+// retargetRetry is the time between two tries when the store fails.
+const retargetRetry = time.Second
 
-// initHeirs looks after all hints: the life before may have ended between a change and that.
-func (c *Core) initHeirs() {
+// initRetarget looks after all hints: the life before may have ended between a change and that.
+func (c *Core) initRetarget() {
 	if c.replica.Hints().Total() == 0 {
 		return
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		c.unowed = append(c.unowed, part)
+		c.toRetarget = append(c.toRetarget, part)
 	}
 }
 
-// tickHeirs looks after the hints of partitions whose owners have changed.
-func (c *Core) tickHeirs() {
-	if len(c.unowed) == 0 || c.now.Since < c.nextHeirs {
+// tickRetarget looks after the hints of partitions whose owners have changed.
+func (c *Core) tickRetarget() {
+	if len(c.toRetarget) == 0 || c.now.Since < c.nextRetarget {
 		return
 	}
-	c.nextHeirs = never
-	w := &Work{Kind: WorkHeirs, For: forHeirs}
-	for _, part := range c.unowed {
+	c.nextRetarget = never
+	w := &Work{Kind: WorkHeirs, For: forRetarget}
+	for _, part := range c.toRetarget {
 		w.Entries = append(w.Entries, replica.Entry{Part: part})
 	}
-	c.unowed = nil
+	c.toRetarget = nil
 	c.do(w)
 }
 
-func (c *Core) heirsNamed(w *Work) {
-	c.nextHeirs = 0
+func (c *Core) hintsRetargeted(w *Work) {
+	c.nextRetarget = 0
 	if w.Result.Err != nil {
-		c.nextHeirs = c.now.Since + heirsPause
+		c.nextRetarget = c.now.Since + retargetRetry
 		for _, e := range w.Entries {
-			c.unowed = append(c.unowed, e.Part)
+			c.toRetarget = append(c.toRetarget, e.Part)
 		}
 	}
 }

@@ -25,7 +25,7 @@ func TestHintsForFormerOwnersOutliveACrash(t *testing.T) {
 	for _, n := range e.nodes {
 		if n.up {
 			holders += len(n.replica.Hints().Targets())
-			n.do(func(c *Core) { c.nextHeirs = never })
+			n.do(func(c *Core) { c.nextRetarget = never })
 		}
 	}
 	if holders == 0 {

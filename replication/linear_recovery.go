@@ -282,7 +282,7 @@ func (p *recordsOp) wake(c *Core) {
 
 func (p *recordsOp) end(c *Core, hasAll bool) {
 	c.end(p.id)
-	c.keepTree(p.part)
+	c.persistTree(p.part)
 	p.ended(c, p, hasAll)
 }
 

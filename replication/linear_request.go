@@ -96,11 +96,11 @@ func (c *Core) decides(part ring.Partition) ring.NodeID {
 	switch id := c.holders[part]; {
 	case id == c.self && c.mayDecide(part): // who was asked cannot, and says so
 		return id
-	case id != c.self && c.place.Writes(id, part) && c.answers(id):
+	case id != c.self && c.place.Writes(id, part) && c.isResponsive(id):
 		return id
 	}
 	for _, id := range c.place.Owners(part) {
-		if id == c.self && c.mayDecide(part) || id != c.self && c.answers(id) {
+		if id == c.self && c.mayDecide(part) || id != c.self && c.isResponsive(id) {
 			return id
 		}
 	}
@@ -188,7 +188,7 @@ func (r *casOp) passed(c *Core, from ring.NodeID, m *peerMessage) {
 func (r *casOp) redirected(c *Core, from, leader ring.NodeID) {
 	c.holders[r.part], r.to = leader, ""
 	switch {
-	case leader != from && c.answers(leader):
+	case leader != from && c.isResponsive(leader):
 		r.route(c)
 	case c.isUnresponsive(leader) && c.now.Since >= r.began+casRedirects:
 		r.giveUp(c)
@@ -228,7 +228,7 @@ func (r *casOp) checkLeader(c *Core) {
 	isLost := c.isResponseLost(to, r.sent)
 	isBroken := since > r.sent && c.now.Since >= since+casLook
 	switch isRead := r.op.Kind == wire.KindRead; {
-	case isRead && (isBroken || !c.answers(to)):
+	case isRead && (isBroken || !c.isResponsive(to)):
 		r.route(c) // while that one still owes an answer, or it is asked again
 		c.settled(to, -1)
 	case isLost:

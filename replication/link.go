@@ -20,15 +20,17 @@ type link struct {
 	burst       int               // of these, those that were sent at one instant:
 	burstAt     time.Duration     // the last at which any was
 	lastAnswer  time.Duration     // when an answer came, or the first request without one went
-	gave        ring.PartitionSet // of which this node has had, in this life, what the peer has
-	broke       uint32            // the peer's life in which the connection broke after it; 0: none
-	standing    standing          // what the peer makes of this node
-	pullAt      time.Duration     // when the peer wants to be asked for more of a partition
-	pullTurn    time.Duration     // when the next pull has its turn that has none yet
-	told        uint64            // the turn of the topology that the peer has, as far as is known
-	older       bool              // the peer runs a version that knows of lists only
-	unheard     bool              // the connection broke since it last showed which version it runs
-	replaced    bool              // another disk has taken the place of the one that the peer has
+	inSync      ring.PartitionSet // of which this node has had, in this life, what the peer has
+	// the peer's life in which the connection broke after it; 0: none
+	broke        uint32
+	standing     standing      // what the peer makes of this node
+	pullAt       time.Duration // when the peer wants to be asked for more of a partition
+	nextPullSlot time.Duration // when the next pull has its turn that has none yet
+	told         uint64        // the turn of the topology that the peer has, as far as is known
+	older        bool          // the peer runs a version that knows of lists only
+	// the connection broke since it last showed which version it runs
+	unheard  bool
+	replaced bool // another disk has taken the place of the one that the peer has
 }
 
 func newLink() *link { return &link{} }
@@ -67,8 +69,8 @@ func (l *link) answered(now, took time.Duration) {
 	l.deviation += (diff - l.deviation) / 4
 }
 
-// patience is how long to wait for an answer before somebody else is asked.
-func (l *link) patience() time.Duration {
+// hedgeDelay is how long to wait for an answer before somebody else is asked.
+func (l *link) hedgeDelay() time.Duration {
 	if l.mean == 0 {
 		return hedgeUnknown
 	}
@@ -89,13 +91,13 @@ func (l *link) silent(now time.Duration) bool {
 	return l.outstanding > 0 && now-l.lastAnswer > silentAfter || l.silence > silentAfter
 }
 
-// answers reports whether a node can be reached and is not silent.
-func (c *Core) answers(id ring.NodeID) bool {
+// isResponsive reports whether a node can be reached and is not silent.
+func (c *Core) isResponsive(id ring.NodeID) bool {
 	return c.reachable(id) && (id == c.self || !c.links[id].silent(c.now.Since))
 }
 
-// burstMax is how many requests share a packet or two.
-const burstMax = 32
+// maxBurst is how many requests share a packet or two.
+const maxBurst = 32
 
 // cost orders replicas by how soon they are likely to answer. Requests of this instant do not count
 // against a replica: one more goes in the same packet, and another replica would need its own.
@@ -105,7 +107,7 @@ func (l *link) cost(now time.Duration) time.Duration {
 	}
 	waiting := l.outstanding
 	if l.burstAt == now {
-		waiting -= min(l.burst, burstMax, waiting)
+		waiting -= min(l.burst, maxBurst, waiting)
 	}
 	return (l.mean + time.Microsecond) * time.Duration(1+waiting)
 }
@@ -135,9 +137,9 @@ func (c *Core) settled(node ring.NodeID, took time.Duration) {
 	}
 }
 
-func (c *Core) patience(node ring.NodeID) time.Duration {
+func (c *Core) hedgeDelay(node ring.NodeID) time.Duration {
 	if l := c.links[node]; l != nil {
-		return l.patience()
+		return l.hedgeDelay()
 	}
 	return hedgeCeiling // this node's own disk, or its object store
 }

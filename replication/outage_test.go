@@ -185,13 +185,13 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	a.crash()
 	a.start()
 	s.net.Run(s.net.Now() + time.Second)
-	if a.core.counts(ring.PartitionOf([]byte("k0"))) {
+	if a.core.readsCount(ring.PartitionOf([]byte("k0"))) {
 		t.Error("after a restart it counts")
 	}
 	s.healNetwork()
 	s.net.Run(s.net.Now() + time.Minute)
-	if len(a.core.behind) > 0 || a.replica.IsCatchingUp() {
-		t.Errorf("it is behind in %d partitions for ever", len(a.core.behind))
+	if len(a.core.awaited) > 0 || a.replica.IsCatchingUp() {
+		t.Errorf("it is behind in %d partitions for ever", len(a.core.awaited))
 	}
 	b.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -231,8 +231,8 @@ func TestNewClusterServes(t *testing.T) {
 		}
 		s.net.Run(s.net.Now() + time.Minute)
 		for _, n := range s.nodes {
-			if len(n.core.behind) > 0 {
-				t.Errorf("%s is behind in %d partitions", n.id, len(n.core.behind))
+			if len(n.core.awaited) > 0 {
+				t.Errorf("%s is behind in %d partitions", n.id, len(n.core.awaited))
 			}
 		}
 	}

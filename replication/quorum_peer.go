@@ -63,7 +63,7 @@ func (c *Core) peerWritten(w *Work) {
 // peerRead answers with the object of a key, or with its digest when that will do.
 func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 	part := ring.PartitionOf(m.key)
-	if !c.counts(part) {
+	if !c.readsCount(part) {
 		c.send(from, ClassRequest, &peerMessage{kind: peerReadAck, id: m.id, ack: ackFailed})
 		return
 	}
@@ -86,7 +86,7 @@ func (c *Core) peerHasRead(w *Work) {
 
 // writeAck is for the operation that sent the write.
 func (c *Core) writeAck(from ring.NodeID, m *peerMessage) {
-	c.answered(from, m)
+	c.noteWriteAck(from, m)
 	switch op := c.ops[m.id].(type) {
 	case *putOp:
 		op.acked(c, from, m)
@@ -101,7 +101,7 @@ func (c *Core) readAck(from ring.NodeID, m *peerMessage) {
 	switch op := c.ops[m.id].(type) {
 	case *getOp:
 		op.readAck(c, from, m)
-	case *lookOp:
+	case *prereadOp:
 		op.readAck(c, from, m)
 	case *explainOp:
 		o, err := version.Object{}, error(nil)

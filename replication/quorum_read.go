@@ -75,11 +75,11 @@ func (c *Core) startGet(from origin, op wire.Op, deadline time.Duration) {
 		c.wakeAt(g.id, deadline)
 		return
 	}
-	c.fly(f, op, []waiter{{from, deadline}})
+	c.startSharedRead(f, op, []waiter{{from, deadline}})
 }
 
-// fly asks the replicas on behalf of all waiters.
-func (c *Core) fly(f flight, op wire.Op, waiters []waiter) {
+// startSharedRead asks the replicas on behalf of all waiters.
+func (c *Core) startSharedRead(f flight, op wire.Op, waiters []waiter) {
 	g := &getOp{flight: f, waiters: waiters, op: op, part: ring.PartitionOf(op.Key)}
 	if err := g.choose(c); err != nil {
 		for _, w := range waiters {
@@ -104,13 +104,13 @@ func (g *getOp) choose(c *Core) (err error) {
 	return nil
 }
 
-// afresh begins the read anew for the present owners. It reports false when they are those that
-// were asked.
-func (g *getOp) afresh(c *Core) bool {
+// restartIfStale begins the read anew for the present owners. It reports false when they are those
+// that were asked.
+func (g *getOp) restartIfStale(c *Core) bool {
 	if g.stamp == c.place.Stamp(g.part) {
 		return false
 	}
-	g.forget(c)
+	g.cancel(c)
 	g.asked, g.merging, g.merged = nil, false, version.Object{}
 	if err := g.choose(c); err != nil {
 		g.end(c, wire.AppendOpError(nil, err, false))
@@ -141,7 +141,7 @@ func (c *Core) readOrder(part ring.Partition, strict bool) (order []ring.NodeID)
 	owners := c.place.Owners(part)
 	order = make([]ring.NodeID, 0, len(owners))
 	for _, id := range owners {
-		if c.reachable(id) && (id != c.self || c.counts(part)) {
+		if c.reachable(id) && (id != c.self || c.readsCount(part)) {
 			order = append(order, id)
 		}
 	}
@@ -189,7 +189,7 @@ func (g *getOp) askFor(c *Core, a *asked, full bool) {
 	a.state, a.full, a.sent, a.hedged = askedWaiting, full, c.now.Since, false
 	if a.node == c.self {
 		a.full = true // it costs no message
-		c.wakeAt(g.id, c.now.Since+c.patience(a.node))
+		c.wakeAt(g.id, c.now.Since+c.hedgeDelay(a.node))
 		w := c.newWork()
 		*w = Work{Kind: WorkRead, For: forGet, ID: g.id, Part: g.part, Key: g.op.Key}
 		c.do(w)
@@ -201,7 +201,7 @@ func (g *getOp) askFor(c *Core, a *asked, full bool) {
 	}
 	c.send(a.node, ClassRequest, &m)
 	c.sent(a.node)
-	c.wakeAt(g.id, c.now.Since+c.patience(a.node))
+	c.wakeAt(g.id, c.now.Since+c.hedgeDelay(a.node))
 }
 
 // localRead is told what this node's own store has.
@@ -229,7 +229,7 @@ func (g *getOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 		return // the answer to an earlier question of ours, for the digest
 	}
 	c.settled(from, c.now.Since-a.sent)
-	if m.ack == ackStale && g.afresh(c) {
+	if m.ack == ackStale && g.restartIfStale(c) {
 		return
 	}
 	if m.ack == ackStale && !a.stale {
@@ -272,17 +272,17 @@ func (g *getOp) of(node ring.NodeID) *asked {
 
 // check goes on when there are enough answers: agreement is the answer, a difference is merged.
 func (g *getOp) check(c *Core) {
-	if g.afresh(c) {
+	if g.restartIfStale(c) {
 		return
 	}
 	if g.merging {
 		g.checkRepairs(c)
 		return
 	}
-	if g.lacksAnswers() {
+	if g.isUndecided() {
 		return
 	}
-	answers, possible, full := g.counting(c), len(g.left), false
+	answers, possible, full := g.countedResponses(c), len(g.left), false
 	var merged version.Object
 	for i := range g.asked {
 		switch a := &g.asked[i]; a.state {
@@ -319,7 +319,7 @@ func (g *getOp) check(c *Core) {
 	if asking {
 		return // with what comes the answers are enough again
 	}
-	if len(merged.Clock) == 0 && !g.ownerSpoke(c) {
+	if len(merged.Clock) == 0 && !g.ownerResponded(c) {
 		// Those who would know have not answered: "there is none" would be a guess.
 		if !g.awaits() {
 			c.Counts.Unavailable++
@@ -335,19 +335,19 @@ func (g *getOp) check(c *Core) {
 	g.repair(c, digest)
 }
 
-// lacksAnswers reports whether there is nothing to decide yet: just as many were asked as are
+// isUndecided reports whether there is nothing to decide yet: just as many were asked as are
 // needed, none has failed, and one has not answered.
-func (g *getOp) lacksAnswers() bool {
+func (g *getOp) isUndecided() bool {
 	has := func(s askedState) bool {
 		return slices.ContainsFunc(g.asked, func(a asked) bool { return a.state == s })
 	}
 	return len(g.asked) == g.need && has(askedWaiting) && !has(askedFailed)
 }
 
-// counting is how many answers count. That of a node that is no owner does in place of an owner
-// that is away, not of one that is slow: it has only what it was given while an owner was away, and
-// its "nothing" is the fastest answer of all.
-func (g *getOp) counting(c *Core) int {
+// countedResponses is how many answers count. That of a node that is no owner does in place of an
+// owner that is away, not of one that is slow: it has only what it was given while an owner was
+// away, and its "nothing" is the fastest answer of all.
+func (g *getOp) countedResponses(c *Core) int {
 	owners, standIns, away := 0, 0, 0
 	for i := range g.asked {
 		if s := g.asked[i].state; s != askedAnswered && s != askedCurrent {
@@ -363,7 +363,7 @@ func (g *getOp) counting(c *Core) int {
 		switch a := g.of(id); {
 		case a == nil && !slices.Contains(g.left, id), // it could not be reached
 			a != nil && a.state == askedFailed,
-			a != nil && a.state == askedWaiting && !c.answers(id):
+			a != nil && a.state == askedWaiting && !c.isResponsive(id):
 			away++
 		}
 	}
@@ -377,8 +377,8 @@ func (g *getOp) awaits() bool {
 	})
 }
 
-// ownerSpoke reports whether any owner has answered. Then stand-ins make up for the others.
-func (g *getOp) ownerSpoke(c *Core) bool {
+// ownerResponded reports whether any owner has answered. Then stand-ins make up for the others.
+func (g *getOp) ownerResponded(c *Core) bool {
 	return slices.ContainsFunc(g.asked, func(a asked) bool {
 		return a.state == askedAnswered && c.place.Owns(a.node, g.part)
 	})
@@ -401,18 +401,18 @@ func (g *getOp) success(c *Core) []byte {
 
 // end answers all who wait and starts the read of those who came later.
 func (g *getOp) end(c *Core, answer []byte) {
-	g.forget(c)
+	g.cancel(c)
 	delete(c.flights, g.flight)
 	for _, w := range g.waiters {
 		c.answer(w.from, answer)
 	}
 	if len(g.next) > 0 {
-		c.fly(g.flight, g.op, g.next)
+		c.startSharedRead(g.flight, g.op, g.next)
 	}
 }
 
-// forget ends what is under way: an answer that comes now is nobody's.
-func (g *getOp) forget(c *Core) {
+// cancel ends what is under way: an answer that comes now is nobody's.
+func (g *getOp) cancel(c *Core) {
 	c.end(g.id)
 	for i := range g.asked {
 		if a := &g.asked[i]; a.state == askedWaiting && a.node != c.self {
@@ -423,7 +423,7 @@ func (g *getOp) forget(c *Core) {
 
 // expire answers those whose deadline has come. It reports whether anybody is left.
 func (g *getOp) expire(c *Core) bool {
-	answers := g.counting(c)
+	answers := g.countedResponses(c)
 	late := func(all []waiter) (rest []waiter) {
 		for _, w := range all {
 			if c.now.Since < w.deadline {
@@ -457,12 +457,12 @@ func (g *getOp) wake(c *Core) {
 			g.ask(c, true)
 			continue
 		}
-		if a.state != askedWaiting || a.hedged || c.now.Since < a.sent+c.patience(a.node) {
+		if a.state != askedWaiting || a.hedged || c.now.Since < a.sent+c.hedgeDelay(a.node) {
 			continue
 		}
 		a.hedged = true
 		if !g.ask(c, true) {
-			g.askStandIn(c)
+			g.askFallback(c)
 			continue
 		}
 		c.Counts.Hedged++
@@ -476,8 +476,8 @@ func (g *getOp) wake(c *Core) {
 // recheckPause is short beside silentAfter, which is what it watches for.
 const recheckPause = 50 * time.Millisecond
 
-// askStandIn asks a node that is no owner when the owners are silent.
-func (g *getOp) askStandIn(c *Core) {
+// askFallback asks a node that is no owner when the owners are silent.
+func (g *getOp) askFallback(c *Core) {
 	if g.op.Strict || c.cfg.off.sloppy {
 		return
 	}

@@ -115,7 +115,7 @@ func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
 	if len(first) != 1 || len(second) != 1 || maps.Equal(first, second) {
 		t.Errorf("ten reads ask %v, the next ten %v", first, second)
 	}
-	if many := asked(10 * burstMax); len(many) != 2 {
+	if many := asked(10 * maxBurst); len(many) != 2 {
 		t.Errorf("many reads ask %v", many)
 	}
 }

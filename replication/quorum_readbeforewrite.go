@@ -11,52 +11,52 @@ import (
 
 // A write without a context replaces what its coordinator has of the key. A node that was started
 // or connected anew may lack what others have, and the write would stay beside that for ever. So
-// until the node has had all of the partition (see gaveAll) such a write first looks what others
-// have of the key: one round trip, for digests, unless they differ.
+// until the node has had all of the partition (see isInSyncWith) such a write first looks what
+// others have of the key: one round trip, for digests, unless they differ.
 
-// lookOp is a write that waits for what others have of its key, or of one of its keys.
-type lookOp struct {
+// prereadOp is a write that waits for what others have of its key, or of one of its keys.
+type prereadOp struct {
 	id      uint64
 	put     *putOp
 	key     []byte
-	past    *past  // what the write of this key has seen
-	read    bool   // this node's own object, whose digest is
-	digest  uint64 // this
+	past    *causalContext // what the write of this key has seen
+	read    bool           // this node's own object, whose digest is
+	digest  uint64         // this
 	asked   []asked
-	patient time.Duration // when it goes on with the answers of most owners
+	hedgeAt time.Duration // when it goes on with the answers of most owners
 	until   time.Duration // and with whatever there is
 }
 
-// lookMax is how long a write looks at most. Who has not answered by then is silent.
-const lookMax = silentAfter
+// maxPrereadTime is how long a write looks at most. Who has not answered by then is silent.
+const maxPrereadTime = silentAfter
 
-// look asks the nodes that may have more of a key than this one. It reports false when there are
+// preread asks the nodes that may have more of a key than this one. It reports false when there are
 // none, or none that can be asked: then the write begins at once.
-func (c *Core) look(p *putOp) bool {
+func (c *Core) preread(p *putOp) bool {
 	nodes := c.mayHaveMore(p.part, !p.isSloppy(c))
 	if len(nodes) == 0 {
 		return false
 	}
 	c.Counts.Looked++
-	p.looking = 1 + len(p.others)
-	p.lookAt(c, nodes, p.op.Key, &p.past)
+	p.pendingPrereads = 1 + len(p.others)
+	p.startPreread(c, nodes, p.op.Key, &p.causalContext)
 	for _, o := range p.others {
-		p.lookAt(c, nodes, o.Key, &o.past)
+		p.startPreread(c, nodes, o.Key, &o.causalContext)
 	}
 	return true
 }
 
-func (p *putOp) lookAt(c *Core, nodes []ring.NodeID, key []byte, seen *past) {
-	l := &lookOp{id: c.newID(), put: p, key: key, past: seen,
-		until: min(c.now.Since+lookMax, p.deadline)}
+func (p *putOp) startPreread(c *Core, nodes []ring.NodeID, key []byte, seen *causalContext) {
+	l := &prereadOp{id: c.newID(), put: p, key: key, past: seen,
+		until: min(c.now.Since+maxPrereadTime, p.deadline)}
 	c.begin(l.id, l)
 	c.do(&Work{Kind: WorkRead, For: forGet, ID: l.id, Part: p.part, Key: key, OnlyDigest: true})
 	for _, id := range nodes {
 		l.asked = append(l.asked, asked{node: id})
 		l.ask(c, &l.asked[len(l.asked)-1], false)
-		l.patient = max(l.patient, c.now.Since+c.patience(id))
+		l.hedgeAt = max(l.hedgeAt, c.now.Since+c.hedgeDelay(id))
 	}
-	c.wakeAt(l.id, l.patient)
+	c.wakeAt(l.id, l.hedgeAt)
 	c.wakeAt(l.id, l.until)
 }
 
@@ -64,13 +64,13 @@ func (p *putOp) lookAt(c *Core, nodes []ring.NodeID, key []byte, seen *past) {
 // what most owners have, as many stand-ins as cannot be asked.
 func (c *Core) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeID) {
 	owners := c.place.Owners(part)
-	passedBy := c.passedBy(owners)
+	passedBy := c.mayBeBypassed(owners)
 	known, away := 0, 0
 	for _, id := range owners {
 		switch {
-		case id == c.self, !passedBy && c.gaveAll(id, part):
+		case id == c.self, !passedBy && c.isInSyncWith(id, part):
 			known++
-		case c.answers(id):
+		case c.isResponsive(id):
 			nodes = append(nodes, id)
 		default:
 			away++
@@ -80,7 +80,7 @@ func (c *Core) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeI
 		return nodes
 	}
 	for _, id := range c.place.Fallbacks(part) {
-		if away > 0 && id != c.self && c.answers(id) {
+		if away > 0 && id != c.self && c.isResponsive(id) {
 			nodes = append(nodes, id)
 			away--
 		}
@@ -88,15 +88,15 @@ func (c *Core) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeI
 	return nodes
 }
 
-// passedBy reports whether an owner may be up that has no connection to this node, or a broken one:
-// what it takes comes to the others only.
-func (c *Core) passedBy(owners []ring.NodeID) bool {
+// mayBeBypassed reports whether an owner may be up that has no connection to this node, or a broken
+// one: what it takes comes to the others only.
+func (c *Core) mayBeBypassed(owners []ring.NodeID) bool {
 	return slices.ContainsFunc(owners, func(id ring.NodeID) bool {
-		return !c.answers(id) && c.verdict(id) != Down
+		return !c.isResponsive(id) && c.verdict(id) != Down
 	})
 }
 
-func (l *lookOp) ask(c *Core, a *asked, full bool) {
+func (l *prereadOp) ask(c *Core, a *asked, full bool) {
 	a.state, a.full, a.sent = askedWaiting, full, c.now.Since
 	m := peerMessage{kind: peerRead, id: l.id, key: l.key}
 	if !full {
@@ -107,13 +107,13 @@ func (l *lookOp) ask(c *Core, a *asked, full bool) {
 }
 
 // localRead is told what this node has. If that cannot be read, the write will say so.
-func (l *lookOp) localRead(c *Core, w *Work) {
+func (l *prereadOp) localRead(c *Core, w *Work) {
 	l.read, l.digest = true, w.Result.Digest
 	l.check(c)
 }
 
 // readAck is told what a peer has.
-func (l *lookOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
+func (l *prereadOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 	for i := range l.asked {
 		a := &l.asked[i]
 		if a.node != from || a.state != askedWaiting || a.full && m.flags&flagFound == 0 &&
@@ -132,7 +132,7 @@ func (l *lookOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 }
 
 // learn adds an object to what the write has seen.
-func (l *lookOp) learn(c *Core, object []byte) {
+func (l *prereadOp) learn(c *Core, object []byte) {
 	if len(object) == 0 {
 		return // forgotten since
 	}
@@ -146,7 +146,7 @@ func (l *lookOp) learn(c *Core, object []byte) {
 
 // check asks for the objects that differ from the one here, and begins the write when all have
 // answered, or when it has waited long enough for those that have not.
-func (l *lookOp) check(c *Core) {
+func (l *prereadOp) check(c *Core) {
 	waiting, heard := !l.read, 0
 	for i := range l.asked {
 		a := &l.asked[i]
@@ -159,10 +159,10 @@ func (l *lookOp) check(c *Core) {
 		}
 	}
 	owners := len(c.place.Owners(l.put.part))
-	if c.place.Owns(c.self, l.put.part) && c.counts(l.put.part) {
+	if c.place.Owns(c.self, l.put.part) && c.readsCount(l.put.part) {
 		heard++
 	}
-	if waiting && c.now.Since < l.until && (c.now.Since < l.patient || heard <= owners/2) {
+	if waiting && c.now.Since < l.until && (c.now.Since < l.hedgeAt || heard <= owners/2) {
 		return
 	}
 	c.end(l.id)
@@ -171,7 +171,7 @@ func (l *lookOp) check(c *Core) {
 			c.settled(l.asked[i].node, -1)
 		}
 	}
-	if l.put.looking--; l.put.looking > 0 {
+	if l.put.pendingPrereads--; l.put.pendingPrereads > 0 {
 		return
 	}
 	if c.now.Since >= l.put.deadline {
@@ -187,4 +187,4 @@ func (l *lookOp) check(c *Core) {
 	p.begin(c)
 }
 
-func (l *lookOp) wake(c *Core) { l.check(c) }
+func (l *prereadOp) wake(c *Core) { l.check(c) }

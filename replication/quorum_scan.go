@@ -94,7 +94,7 @@ func (s *scanOp) ask(c *Core, full bool) bool {
 
 func (s *scanOp) askFor(c *Core, p *page, full bool) {
 	p.state, p.full = askedWaiting, full
-	p.slow = c.now.Since + scanPatience*c.patience(p.node)
+	p.slow = c.now.Since + scanPatience*c.hedgeDelay(p.node)
 	if p.node == c.self {
 		p.full = true // it costs no message
 		c.do(&Work{Kind: WorkScan, For: forScan, ID: s.id, From: c.self, Part: s.op.Part,
@@ -121,8 +121,8 @@ func (c *Core) peerScan(from ring.NodeID, m *peerMessage) {
 	if m.kind == peerScanDigest {
 		w.Kind = WorkScanDigest
 	}
-	if !c.counts(m.part) {
-		w.Result.Err = errBehind
+	if !c.readsCount(m.part) {
+		w.Result.Err = errCatchingUp
 		c.scanWork(w)
 		return
 	}

@@ -21,30 +21,30 @@ import (
 // The writes of a batch go this way together: each node stores all of them at once or none, and
 // counts when it holds all.
 type putOp struct {
-	id        uint64 // of the operation and of its work
-	sending   uint64 // of its messages: an answer to an earlier one says nothing
-	stamp     uint64 // of the partition when the targets were planned
-	from      origin
-	op        wire.Op
-	part      ring.Partition
-	began     time.Duration
-	deadline  time.Duration
-	need      int
-	targets   []target
-	owed      []ring.NodeID // owners that nobody stands in for yet
-	written   bool          // here, if not durably yet
-	object    []byte        // encoded, from then on until the write is answered
-	past                    // what the write has seen, then that of the object
-	others    []*otherWrite // of a batch
-	looking   int           // keys of which others are asked what they have
-	replied   bool
-	repliedAt time.Duration
-	lingering bool
-	alarm     alarm // for the next check whether targets are unresponsive, and the deadline
+	id              uint64 // of the operation and of its work
+	messageID       uint64 // of its messages: an answer to an earlier one says nothing
+	stamp           uint64 // of the partition when the targets were planned
+	from            origin
+	op              wire.Op
+	part            ring.Partition
+	began           time.Duration
+	deadline        time.Duration
+	need            int
+	targets         []target
+	unassigned      []ring.NodeID // owners that nobody stands in for yet
+	written         bool          // here, if not durably yet
+	object          []byte        // encoded, from then on until the write is answered
+	causalContext                 // what the write has seen, then that of the object
+	others          []*otherWrite // of a batch
+	pendingPrereads int           // keys of which others are asked what they have
+	replied         bool
+	repliedAt       time.Duration
+	lingering       bool
+	alarm           alarm // for the next check whether targets are unresponsive, and the deadline
 }
 
-// past is a clock, and the greatest stamp of what it covers.
-type past struct {
+// causalContext is a clock, and the greatest stamp of what it covers.
+type causalContext struct {
 	seen   version.Clock
 	newest version.Stamp
 }
@@ -52,7 +52,7 @@ type past struct {
 // otherWrite is a write of a batch beside the first one.
 type otherWrite struct {
 	wire.Write
-	past
+	causalContext
 	object []byte // see putOp
 }
 
@@ -74,9 +74,9 @@ const (
 )
 
 const (
-	// settleTime is how long after its deadline a write waits for late answers before it leaves
+	// hintGrace is how long after its deadline a write waits for late answers before it leaves
 	// hints.
-	settleTime = time.Second
+	hintGrace = time.Second
 	// lingerTime is as long as a write that was answered has, however late its deadline: an owner
 	// that has lost a message lacks the write until there is a hint.
 	lingerTime = 10 * time.Second
@@ -139,11 +139,11 @@ func (c *Core) startPut(from origin, op wire.Op, raw []byte, deadline time.Durat
 		return
 	}
 	p := &putOp{from: from, op: op, part: part, deadline: deadline, need: need,
-		past: past{seen, newest}}
+		causalContext: causalContext{seen, newest}}
 	for _, w := range op.Others {
 		p.others = append(p.others, &otherWrite{Write: w})
 	}
-	if op.HasContext || !c.look(p) {
+	if op.HasContext || !c.preread(p) {
 		p.begin(c)
 	}
 }
@@ -161,7 +161,8 @@ func (p *putOp) begin(c *Core) {
 			return
 		}
 		fallbacks = append([]ring.NodeID{c.self}, without(fallbacks, c.self)...)
-		can = c.answers // the owners that could be sent to are silent, or they had got the request
+		// The owners that could be sent to are silent, or they had got the request.
+		can = c.isResponsive
 	}
 	ends, err := op.EndsAt(c.expiryTime())
 	if err == nil && ends > 0 {
@@ -172,7 +173,7 @@ func (p *putOp) begin(c *Core) {
 		return
 	}
 	if c.ready { // else it gives out no dots
-		p.targets, p.owed = planWrite(c.place.Writers(p.part), fallbacks, sloppy, can)
+		p.targets, p.unassigned = planWrite(c.place.Writers(p.part), fallbacks, sloppy, can)
 	}
 	p.stamp = c.place.Stamp(p.part)
 	if _, enough := c.place.Enough(p.part, op.Level, heldBy(p.targets, false)); !enough {
@@ -181,7 +182,7 @@ func (p *putOp) begin(c *Core) {
 		return
 	}
 	p.id, p.began = c.newID(), c.now.Since
-	p.sending = p.id
+	p.messageID = p.id
 	c.begin(p.id, p)
 	p.alarm = 0
 	p.alarm.set(c, p.id, min(p.deadline, c.now.Since+probeInterval))
@@ -198,7 +199,7 @@ func (p *putOp) begin(c *Core) {
 			x.Expires = 0
 		}
 	}
-	for _, id := range p.owed {
+	for _, id := range p.unassigned {
 		if c.hintable(id) || !own {
 			w.Targets = append(w.Targets, id.Number())
 		}
@@ -248,7 +249,7 @@ func (p *putOp) stored(c *Core, w *Work) {
 		for i, o := range p.others {
 			o.Value, o.object = nil, w.Others[i].Result.Encoded
 		}
-		if !p.follow(c) {
+		if !p.followTopology(c) {
 			p.sendFrom(c, 0)
 		}
 	default:
@@ -296,7 +297,7 @@ func (p *putOp) sendFrom(c *Core, first int) {
 
 func (p *putOp) sendTo(c *Core, t *target) {
 	t.sent = c.now.Since
-	m := peerMessage{kind: peerWrite, id: p.sending, durability: p.op.Durability, key: p.op.Key,
+	m := peerMessage{kind: peerWrite, id: p.messageID, durability: p.op.Durability, key: p.op.Key,
 		object: p.object}
 	for _, o := range p.others {
 		m.entries = append(m.entries, replica.Entry{Key: o.Key, Object: o.object})
@@ -308,7 +309,7 @@ func (p *putOp) sendTo(c *Core, t *target) {
 	c.send(t.node, ClassRequest, &m)
 	c.sent(t.node)
 	if p.isSloppy(c) && len(c.place.Fallbacks(p.part)) > 0 { // else nobody could stand in
-		c.wakeAt(p.id, c.now.Since+c.patience(t.node))
+		c.wakeAt(p.id, c.now.Since+c.hedgeDelay(t.node))
 	}
 }
 
@@ -319,7 +320,7 @@ func (p *putOp) isSloppy(c *Core) bool { return !p.op.Strict && !c.cfg.off.slopp
 func (p *putOp) acked(c *Core, from ring.NodeID, m *peerMessage) {
 	state := targetHolds
 	switch {
-	case m.id != p.sending:
+	case m.id != p.messageID:
 		return // it was sent for owners that are others now
 	case m.ack == ackStale && p.sendAgain(c, from):
 		return
@@ -333,12 +334,13 @@ func (p *putOp) acked(c *Core, from ring.NodeID, m *peerMessage) {
 // sendAgain sends the write once more to a node that has refused it because one of the two did not
 // know the present owners. By now both do.
 func (p *putOp) sendAgain(c *Core, to ring.NodeID) bool {
-	if p.follow(c) {
+	if p.followTopology(c) {
 		return true
 	}
 	for i := range p.targets {
 		t := &p.targets[i]
-		if t.node == to && t.state == targetWaiting && t.refused < refusedMost && p.object != nil {
+		if t.node == to && t.state == targetWaiting && t.refused < maxStaleRetries &&
+			p.object != nil {
 			t.refused++
 			c.settled(to, -1)
 			p.sendTo(c, t)
@@ -348,21 +350,21 @@ func (p *putOp) sendAgain(c *Core, to ring.NodeID) bool {
 	return false
 }
 
-// refusedMost is how often a message is sent again because the owners are others.
-const refusedMost = 3
+// maxStaleRetries is how often a message is sent again because the owners are others.
+const maxStaleRetries = 3
 
-// follow has the write reach the present owners: whoever is not known to hold it is asked anew. It
-// reports false when they are those that it was sent to.
-func (p *putOp) follow(c *Core) bool {
+// followTopology has the write reach the present owners: whoever is not known to hold it is asked
+// anew. It reports false when they are those that it was sent to.
+func (p *putOp) followTopology(c *Core) bool {
 	if p.stamp == c.place.Stamp(p.part) || p.object == nil {
 		return false
 	}
 	p.stamp = c.place.Stamp(p.part)
-	if p.sending != p.id {
-		c.end(p.sending)
+	if p.messageID != p.id {
+		c.end(p.messageID)
 	}
-	p.sending = c.newID()
-	c.begin(p.sending, p)
+	p.messageID = c.newID()
+	c.begin(p.messageID, p)
 	here := targetWaiting
 	p.targets = slices.DeleteFunc(p.targets, func(t target) bool {
 		if t.node == c.self {
@@ -405,7 +407,7 @@ func (p *putOp) mark(c *Core, node ring.NodeID, s targetState) {
 		}
 		t.state = s
 		if s == targetFailed {
-			p.replace(c, t)
+			p.addFallback(c, t)
 		}
 		if node != c.self {
 			return
@@ -413,9 +415,9 @@ func (p *putOp) mark(c *Core, node ring.NodeID, s targetState) {
 	}
 }
 
-// replace asks somebody to stand in for the owner of a target that failed or is silent. Once the
-// write is answered that is left to hints.
-func (p *putOp) replace(c *Core, t *target) {
+// addFallback asks somebody to stand in for the owner of a target that failed or is silent. Once
+// the write is answered that is left to hints.
+func (p *putOp) addFallback(c *Core, t *target) {
 	if p.object == nil || t.replaced || !p.isSloppy(c) {
 		return
 	}
@@ -452,7 +454,7 @@ func heldBy(targets []target, surely bool) []ring.Held {
 
 // check answers when it can and ends when nothing more can come.
 func (p *putOp) check(c *Core) {
-	p.follow(c)
+	p.followTopology(c)
 	waiting := false
 	for i := range p.targets {
 		waiting = waiting || p.targets[i].state == targetWaiting
@@ -460,8 +462,8 @@ func (p *putOp) check(c *Core) {
 	if !p.replied {
 		p.tryReply(c, waiting && !p.isHopeless(c))
 	}
-	if !waiting || p.replied && c.now.Since >= p.settleAt() {
-		p.settle(c)
+	if !waiting || p.replied && c.now.Since >= p.hintTime() {
+		p.finish(c)
 	} else if p.replied {
 		p.linger(c)
 	}
@@ -494,9 +496,9 @@ func (p *putOp) tryReply(c *Core, waiting bool) {
 	}
 }
 
-// settleAt is when a write that was answered waits no longer for those that have not.
-func (p *putOp) settleAt() time.Duration {
-	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + settleTime
+// hintTime is when a write that was answered waits no longer for those that have not.
+func (p *putOp) hintTime() time.Duration {
+	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace
 }
 
 // linger keeps of a write that was answered what its hints take: nothing bounds how many of them
@@ -510,7 +512,7 @@ func (p *putOp) linger(c *Core) {
 		for i, o := range p.others {
 			p.others[i] = &otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
 		}
-		c.wakeAt(p.id, p.settleAt())
+		c.wakeAt(p.id, p.hintTime())
 	}
 }
 
@@ -519,11 +521,11 @@ func (p *putOp) reply(c *Core, answer []byte) {
 	c.answer(p.from, answer)
 }
 
-// settle leaves hints for the owners that neither hold the write nor have somebody who holds it for
+// finish leaves hints for the owners that neither hold the write nor have somebody who holds it for
 // them, and ends the operation.
-func (p *putOp) settle(c *Core) {
+func (p *putOp) finish(c *Core) {
 	c.end(p.id)
-	c.end(p.sending)
+	c.end(p.messageID)
 	for i := range p.targets {
 		if t := &p.targets[i]; p.written && t.node != c.self && t.state == targetWaiting {
 			c.settled(t.node, -1) // stand-ins too
@@ -557,8 +559,8 @@ func (p *putOp) wake(c *Core) {
 		for i := range len(p.targets) {
 			t := &p.targets[i]
 			if t.state == targetWaiting && t.node != c.self &&
-				c.now.Since >= t.sent+c.patience(t.node) {
-				p.replace(c, t)
+				c.now.Since >= t.sent+c.hedgeDelay(t.node) {
+				p.addFallback(c, t)
 			}
 		}
 	}

@@ -46,7 +46,7 @@ func (g *getOp) repair(c *Core, digest uint64) {
 			// A stand-in that has less is left as it is: nobody would ever fetch it there.
 			a.state = askedCurrent
 		default:
-			g.bring(c, a, encoded)
+			g.sendRepair(c, a, encoded)
 		}
 	}
 	if g.need == 1 {
@@ -59,14 +59,14 @@ func (g *getOp) repair(c *Core, digest uint64) {
 		}
 		if g.of(id) == nil && c.reachable(id) {
 			g.asked = append(g.asked, asked{node: id})
-			g.bring(c, &g.asked[len(g.asked)-1], encoded)
+			g.sendRepair(c, &g.asked[len(g.asked)-1], encoded)
 		}
 	}
 	g.checkRepairs(c)
 }
 
-// bring sends a replica what was found.
-func (g *getOp) bring(c *Core, a *asked, encoded []byte) {
+// sendRepair sends a replica what was found.
+func (g *getOp) sendRepair(c *Core, a *asked, encoded []byte) {
 	a.state, a.sent = askedRepairing, c.now.Since
 	if a.node == c.self {
 		c.do(&Work{Kind: WorkMerge, For: forRepair, ID: g.id, Part: g.part, Key: g.op.Key,
@@ -115,16 +115,16 @@ func (g *getOp) checkRepairs(c *Core) {
 	switch {
 	case current >= g.need && (g.isHeld(c, askedCurrent) || current == possible && !g.op.Strict):
 		g.end(c, g.success(c))
-	case g.again(c):
+	case g.restartIfRepairStuck(c):
 	case possible < g.need || current == possible:
 		c.Counts.Unavailable++
 		g.end(c, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need, Got: current}, false))
 	}
 }
 
-// again begins the read anew when a replica does not take what it lacks and there are enough
-// others. Who has failed to is not asked any more, who is silent only after the others.
-func (g *getOp) again(c *Core) bool {
+// restartIfRepairStuck begins the read anew when a replica does not take what it lacks and there
+// are enough others. Who has failed to is not asked any more, who is silent only after the others.
+func (g *getOp) restartIfRepairStuck(c *Core) bool {
 	stuck := func(id ring.NodeID) bool {
 		a := g.of(id)
 		return a != nil && a.state == askedRepairing &&
@@ -147,7 +147,7 @@ func (g *getOp) again(c *Core) bool {
 	if len(order) < g.need {
 		return false
 	}
-	g.forget(c)
+	g.cancel(c)
 	g.asked, g.left, g.merging, g.merged = nil, append(order, last...), false, version.Object{}
 	g.begin(c)
 	return true

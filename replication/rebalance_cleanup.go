@@ -24,8 +24,8 @@ type leaving struct {
 }
 
 const (
-	leavesMost = 4 // partitions that are dropped at a time
-	leavePause = 100 * time.Millisecond
+	maxConcurrentDrops = 4 // partitions that are dropped at a time
+	leavePause         = 100 * time.Millisecond
 	// leaveRetry is the time between two tries when the store fails.
 	leaveRetry = time.Second
 )
@@ -41,7 +41,8 @@ func (c *Core) tickLeave() {
 	}
 	l.next = never
 	l.parts = slices.DeleteFunc(l.parts, func(part ring.Partition) bool {
-		if l.doing == leavesMost || !c.place.Move(part).Relieved(c.pulledFromHere(part), c.isLost) {
+		if l.doing == maxConcurrentDrops ||
+			!c.place.Move(part).Relieved(c.pulledFromHere(part), c.isLost) {
 			l.next = c.now.Since + leavePause
 			return false
 		}

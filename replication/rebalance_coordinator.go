@@ -102,7 +102,7 @@ func (c *Core) tickSteward() {
 // data does not take the place of one that is: it was replaced itself.
 func (c *Core) newDisk(id ring.NodeID) uint64 {
 	switch r := c.reports.of[id]; {
-	case id == c.self && !c.isReplaced(id, c.cfg.Disk, c.lost):
+	case id == c.self && !c.isReplaced(id, c.cfg.Disk, c.startedEmpty):
 		return c.cfg.Disk
 	case r != nil && !r.isPast && !c.isReplaced(id, r.disk, r.flags&reportsFresh != 0):
 		return r.disk

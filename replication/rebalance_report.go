@@ -220,7 +220,7 @@ func (c *Core) sendReport(to ring.NodeID) {
 	if c.replica.Hints().Total() > 0 {
 		r.flags |= reportsHints
 	}
-	if c.lost {
+	if c.startedEmpty {
 		r.flags |= reportsFresh
 	}
 	if c.replica.HasRemoteTables() {

@@ -13,35 +13,35 @@ import (
 // those have who left it: late hints, writes in doubt. A node that has all that another one had
 // reports that (rebalance_report.go), and the move goes on.
 
-// covering is what this node has to take in.
-type covering struct {
+// incomingMoves is what this node has to take in.
+type incomingMoves struct {
 	epoch   uint64           // of the topology that the lists were made for
 	todo    []ring.Partition // to be looked at
 	waiting []ring.Partition // with nobody who could be asked
 	next    time.Duration    // when these are looked at again
 	pulls   map[ring.Partition]*pullOp
 	failed  map[resumeAt]time.Duration // a node that is asked again after that
-	more    int                        // pulls beyond pullsLeast that may go on
+	more    int                        // pulls beyond minPulls that may go on
 }
 
 // widen has more pulls go on with each page from a node that has no limit, and few as soon as one
 // has: before the first page nobody knows.
-func (v *covering) widen(isFree bool) {
+func (v *incomingMoves) widen(isFree bool) {
 	if v.more++; !isFree {
 		v.more = 0
 	}
 }
 
 const (
-	coverPause  = 250 * time.Millisecond
-	failedPause = 2 * time.Second
+	sourceRetryPause = 250 * time.Millisecond
+	failedPause      = 2 * time.Second
 )
 
-// tickCover begins what is to be taken in, as much as there is room for.
-func (c *Core) tickCover() {
-	v := &c.covering
+// tickIncoming begins what is to be taken in, as much as there is room for.
+func (c *Core) tickIncoming() {
+	v := &c.incoming
 	if v.epoch != c.place.Epoch {
-		c.beginCovering()
+		c.listIncoming()
 	}
 	if c.now.Since >= v.next {
 		v.todo, v.waiting, v.next = append(v.todo, v.waiting...), nil, never
@@ -49,24 +49,24 @@ func (c *Core) tickCover() {
 	if len(v.pulls) == 0 {
 		v.more = 0
 	}
-	most := max(min(pullsLeast+v.more, c.ahead()/pullLeast), pullsLeast)
+	most := max(min(minPulls+v.more, c.ahead()/minPullBytes), minPulls)
 	for len(v.todo) > 0 && len(v.pulls) < most {
 		part := v.todo[0]
 		v.todo = v.todo[1:]
-		switch from, isDone := c.toCover(part); {
+		switch from, isDone := c.nextSource(part); {
 		case from != "":
-			c.cover(part, from)
+			c.streamFrom(part, from)
 		case !isDone:
 			v.waiting = append(v.waiting, part)
-			v.next = min(v.next, c.now.Since+coverPause)
+			v.next = min(v.next, c.now.Since+sourceRetryPause)
 		}
 	}
 }
 
-// beginCovering lists the partitions that this node may have to take in, and ends what is under way
+// listIncoming lists the partitions that this node may have to take in, and ends what is under way
 // for owners that are others by now. What was merged stays.
-func (c *Core) beginCovering() {
-	v := &c.covering
+func (c *Core) listIncoming() {
+	v := &c.incoming
 	for part := range ring.Partition(ring.Partitions) {
 		if p := v.pulls[part]; p != nil && p.isStale(c) {
 			p.end(c, false)
@@ -89,8 +89,8 @@ func (c *Core) beginCovering() {
 	})
 }
 
-func (c *Core) cover(part ring.Partition, from ring.NodeID) {
-	v := &c.covering
+func (c *Core) streamFrom(part ring.Partition, from ring.NodeID) {
+	v := &c.incoming
 	v.pulls[part] = c.pullAll(from, part, func(c *Core, hasAll bool) {
 		faulty := v.pulls[part].faulty
 		delete(v.pulls, part)
@@ -104,9 +104,9 @@ func (c *Core) cover(part ring.Partition, from ring.NodeID) {
 	})
 }
 
-// toCover returns from whom to take in a partition next, "" if nobody can be asked now, and whether
-// there is nobody left to ask. Who leaves has to be asked in any case, and so comes first.
-func (c *Core) toCover(part ring.Partition) (from ring.NodeID, isDone bool) {
+// nextSource returns from whom to take in a partition next, "" if nobody can be asked now, and
+// whether there is nobody left to ask. Who leaves has to be asked in any case, and so comes first.
+func (c *Core) nextSource(part ring.Partition) (from ring.NodeID, isDone bool) {
 	isLeft := func(id ring.NodeID) bool { return !c.covers(part, id) && !c.isLost(id) }
 	must, others := []ring.NodeID(nil), []ring.NodeID(nil)
 	switch o := c.place.Move(part); {
@@ -133,7 +133,7 @@ func (c *Core) toCover(part ring.Partition) (from ring.NodeID, isDone bool) {
 // soonest returns the node that is likely to answer first, "" if none is.
 func (c *Core) soonest(part ring.Partition, nodes []ring.NodeID) (best ring.NodeID) {
 	for _, id := range nodes {
-		if !c.answers(id) || c.now.Since < c.covering.failed[resumeAt{id, part}] {
+		if !c.isResponsive(id) || c.now.Since < c.incoming.failed[resumeAt{id, part}] {
 			continue
 		}
 		if best == "" || c.link(id).cost(c.now.Since) < c.link(best).cost(c.now.Since) {

@@ -126,7 +126,7 @@ func (c *Core) tickLine() {
 func (c *Core) where(step lineStep) lineMessage {
 	m := lineMessage{step: step, pledge: c.pledge, line: c.line(), turn: c.known.Turn,
 		epoch: c.place.Epoch, disk: c.cfg.Disk}
-	if c.lost {
+	if c.startedEmpty {
 		m.flags |= lineFresh
 	}
 	if c.stored >= c.place.Epoch {
@@ -185,7 +185,7 @@ func (c *Core) lineMessage(from ring.NodeID, m *peerMessage) {
 	case err != nil || c.topology == nil:
 		c.Counts.Malformed++
 	case c.links[from] == nil:
-		c.tellStranger(from)
+		c.notifyFormerMember(from)
 	case l.step == lineTell:
 		// Of the same line, too: it may know nobody any more who is still a member, and takes
 		// nothing else from a stranger.

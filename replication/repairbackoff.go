@@ -7,13 +7,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// refusal is what a core remembers of a node that was brought what it lacks, until it has taken it.
+// repairBackoff is what a core remembers of a node that was brought what it lacks, until it has
+// taken it.
 //
 // While it has not answered nothing more is looked for: it would be sent the same again. One that
 // takes nothing, because its disk is full, most likely, is brought a single object after a pause,
 // each time a longer one; and for each object that it takes, also from a client, two more. So it
 // has what it lacks soon after there is room, and little is sent in vain.
-type refusal struct {
+type repairBackoff struct {
 	waiting  int           // objects that trees have brought, without an answer
 	heard    time.Duration // when the last answer came, or the first of them went
 	failures int           // in a row
@@ -24,21 +25,21 @@ type refusal struct {
 }
 
 const (
-	refusalPauseMin = time.Second
-	refusalPauseMax = 16 * time.Second
-	refusalFailures = 32               // not for want of room: it is not about single objects
-	refusalEnds     = 256              // objects that it may be brought
-	refusalSilence  = 10 * time.Second // without an answer: as if it had refused
+	minBackoff       = time.Second
+	maxBackoff       = 16 * time.Second
+	backoffFailures  = 32               // not for want of room: it is not about single objects
+	backoffEndCredit = 256              // objects that it may be brought
+	repairAckTimeout = 10 * time.Second // without an answer: as if it had refused
 )
 
-// refuses reports whether there is no sense in looking for what a node lacks.
-func (c *Core) refuses(id ring.NodeID) bool {
-	r := c.sync.refusals[id]
+// isBackingOff reports whether there is no sense in looking for what a node lacks.
+func (c *Core) isBackingOff(id ring.NodeID) bool {
+	r := c.sync.backoffs[id]
 	if r == nil {
 		return false
 	}
 	if r.waiting > 0 && c.link(id).since <= r.heard { // or they are lost with the connection
-		if c.now.Since < r.heard+refusalSilence {
+		if c.now.Since < r.heard+repairAckTimeout {
 			return true
 		}
 		r.stop(c.now.Since)
@@ -48,82 +49,82 @@ func (c *Core) refuses(id ring.NodeID) bool {
 }
 
 // stop begins a pause.
-func (r *refusal) stop(now time.Duration) {
+func (r *repairBackoff) stop(now time.Duration) {
 	if r.pause == 0 || r.credit > 0 {
-		r.pause = max(r.pause, refusalPauseMin)
+		r.pause = max(r.pause, minBackoff)
 		r.until, r.credit = now+r.pause, 0
 	}
 }
 
-// takes is how many objects a node may be brought now.
-func (c *Core) takes(id ring.NodeID) int {
-	r := c.sync.refusals[id]
+// repairCredit is how many objects a node may be brought now.
+func (c *Core) repairCredit(id ring.NodeID) int {
+	r := c.sync.backoffs[id]
 	if r == nil || r.pause == 0 {
 		return math.MaxInt
 	}
 	if r.credit == 0 && c.now.Since >= r.until {
 		r.credit, r.until = 1, c.now.Since+r.pause
-		r.pause = min(2*r.pause, refusalPauseMax)
+		r.pause = min(2*r.pause, maxBackoff)
 	}
 	return r.credit
 }
 
-// brings notes that objects are on their way to a node.
-func (c *Core) brings(id ring.NodeID, objects int) {
-	if r := c.sync.refusals[id]; r != nil {
+// spendRepairCredit notes that objects are on their way to a node.
+func (c *Core) spendRepairCredit(id ring.NodeID, objects int) {
+	if r := c.sync.backoffs[id]; r != nil {
 		r.credit = max(r.credit-objects, 0)
 	}
 }
 
-// awaits notes that trees have brought a node some objects.
-func (c *Core) awaits(id ring.NodeID, objects int) {
+// awaitRepairAcks notes that trees have brought a node some objects.
+func (c *Core) awaitRepairAcks(id ring.NodeID, objects int) {
 	if objects == 0 {
 		return
 	}
-	r := c.refusalOf(id)
+	r := c.backoffOf(id)
 	if r.waiting == 0 {
 		r.heard = c.now.Since
 	}
 	r.waiting += objects
 }
 
-func (c *Core) refusalOf(id ring.NodeID) *refusal {
-	r := c.sync.refusals[id]
+func (c *Core) backoffOf(id ring.NodeID) *repairBackoff {
+	r := c.sync.backoffs[id]
 	if r == nil {
-		r = new(refusal)
-		c.sync.refusals[id] = r
+		r = new(repairBackoff)
+		c.sync.backoffs[id] = r
 	}
 	return r
 }
 
-// answered takes in what a node made of a write. What trees have brought has no id.
-func (c *Core) answered(id ring.NodeID, m *peerMessage) {
-	r := c.sync.refusals[id]
+// noteWriteAck takes in what a node made of a write. What trees have brought has no id.
+func (c *Core) noteWriteAck(id ring.NodeID, m *peerMessage) {
+	r := c.sync.backoffs[id]
 	if r != nil && m.id == 0 {
 		r.waiting, r.heard = max(r.waiting-1, 0), c.now.Since
 	}
 	switch {
 	case m.ack != ackOK && m.id == 0:
-		c.refused(id, m.ack)
+		c.noteRepairRejected(id, m.ack)
 	case m.ack == ackOK && r != nil:
 		r.failures = 0
-		if r.credit += 2; r.credit >= refusalEnds {
+		if r.credit += 2; r.credit >= backoffEndCredit {
 			r.pause = 0
 		}
 		if r.pause == 0 && r.waiting == 0 {
-			delete(c.sync.refusals, id)
+			delete(c.sync.backoffs, id)
 		}
 	}
 }
 
-// refused is told that a node has not taken what it was brought.
-func (c *Core) refused(id ring.NodeID, a ack) {
-	r := c.refusalOf(id)
+// noteRepairRejected is told that a node has not taken what it was brought.
+func (c *Core) noteRepairRejected(id ring.NodeID, a ack) {
+	r := c.backoffOf(id)
 	r.failures++
 	if a == ackFull {
 		r.full = c.now.Since
 	}
-	if a == ackFull || r.failures >= refusalFailures {
+	if a == ackFull || r.failures >= backoffFailures {
 		r.stop(c.now.Since)
 	}
 }

@@ -63,7 +63,7 @@ func TestWhatIsOnItsWayIsNotSentAgain(t *testing.T) {
 	slow.disk.full = true
 	s.missOut(t)
 	for _, n := range s.nodes[:2] {
-		clear(n.core.sync.refusals)
+		clear(n.core.sync.backoffs)
 	}
 	slow.disk.full, slow.stalled = false, 20*time.Second
 	before := s.broughtToTheThird()

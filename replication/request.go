@@ -12,9 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// requestMax is how long a node works on a request, however late its deadline. Until then memory is
-// held for it, also when it is answered: timers, and what tells a repetition of it.
-const requestMax = time.Minute
+// maxRequestTime is how long a node works on a request, however late its deadline. Until then
+// memory is held for it, also when it is answered: timers, and what tells a repetition of it.
+const maxRequestTime = time.Minute
 
 // request begins what a client asks, or refuses it at once.
 func (c *Core) request(e Event) {
@@ -25,7 +25,7 @@ func (c *Core) request(e Event) {
 		c.refuse(from, wire.ErrOverloaded)
 		return
 	}
-	deadline := min(e.Deadline, c.now.Since+requestMax)
+	deadline := min(e.Deadline, c.now.Since+maxRequestTime)
 	c.serve(from, append([]byte(nil), e.Request...), deadline)
 }
 
@@ -109,7 +109,7 @@ func (c *Core) forward(from origin, part ring.Partition, raw []byte, deadline ti
 	}
 	best := ring.NodeID("")
 	for _, id := range c.place.Owners(part) {
-		if id != c.self && c.answers(id) && (best == "" ||
+		if id != c.self && c.isResponsive(id) && (best == "" ||
 			c.link(id).cost(c.now.Since) < c.link(best).cost(c.now.Since)) {
 			best = id
 		}
@@ -153,7 +153,7 @@ func (f *forwardOp) wake(c *Core) {
 
 // forwardedHere serves a request that another node passed on.
 func (c *Core) forwardedHere(from ring.NodeID, m *peerMessage) {
-	const most = uint64(requestMax / time.Millisecond)
+	const most = uint64(maxRequestTime / time.Millisecond)
 	left := time.Duration(min(m.millis, most)) * time.Millisecond
 	o := origin{from, m.id}
 	if c.served[o] {

@@ -20,7 +20,7 @@ func (c *Core) settings() ring.Settings {
 	switch {
 	case c.topology == nil:
 		return nil
-	case c.isReplaced(c.self, c.cfg.Disk, c.lost):
+	case c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty):
 		return c.topology.Settings.Restored()
 	}
 	return c.topology.Settings

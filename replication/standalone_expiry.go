@@ -28,7 +28,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(emptyEvery):
+		case <-time.After(sweepInterval):
 		}
 	}
 }

@@ -33,7 +33,7 @@ type pullOp struct {
 	silent   int           // times in a row that nothing came
 	alarm    alarm
 	askAt    time.Duration // it is to be asked then; 0: it was
-	hasTurn  bool          // that is when it has its turn: see Core.turnOf
+	hasSlot  bool          // that is when it has its turn: see Core.nextPullSlot
 
 	next    []byte             // where the page begins that is to come
 	awaits  bool               // pages are to come that were asked for
@@ -54,17 +54,17 @@ type pageEnd struct {
 }
 
 const (
-	pullPatience = 2 * time.Second // without progress, then the peer is asked again
-	pullTries    = 3               // and after so many times given up
-	pullSoon     = 20 * time.Millisecond
+	pullTimeout = 2 * time.Second // without progress, then the peer is asked again
+	pullTries   = 3               // and after so many times given up
+	pullSoon    = 20 * time.Millisecond
 	// pullAhead is about how much is on its way to this node: if a page was asked for only when the
 	// one before has come, most of the time would pass with waiting.
 	pullAhead = 4 << 20
-	// pullLeast is what is asked for at once, at least, if that many pulls are to go on.
-	pullLeast = 64 << 10
-	// pullsLeast go on at any pace. Most of the time of a small partition passes with waiting: one
+	// minPullBytes is what is asked for at once, at least, if that many pulls are to go on.
+	minPullBytes = 64 << 10
+	// minPulls go on at any pace. Most of the time of a small partition passes with waiting: one
 	// at a time, a thousand of them took half an hour on a busy machine.
-	pullsLeast = 8
+	minPulls = 8
 )
 
 // pull begins to take in what a peer has of a partition. ended is called once, and not before pull
@@ -75,7 +75,7 @@ func (c *Core) pull(peer ring.NodeID, part ring.Partition, ended func(*Core, boo
 	c.pulls++
 	c.begin(p.id, p)
 	p.ask(c)
-	p.alarm.set(c, p.id, c.now.Since+pullPatience)
+	p.alarm.set(c, p.id, c.now.Since+pullTimeout)
 	return p
 }
 
@@ -85,13 +85,13 @@ func (p *pullOp) end(c *Core, hasAll bool) {
 	}
 	c.end(p.id)
 	c.pulls--
-	c.keepTree(p.part)
+	c.persistTree(p.part)
 	p.ended(c, hasAll)
 }
 
 // persistTree has the store keep the tree of a partition again when a pull has ended, and when a
 // page comes to its end after that.
-func (c *Core) keepTree(part ring.Partition) {
+func (c *Core) persistTree(part ring.Partition) {
 	c.do(&Work{Kind: WorkKeepTree, For: forPull, Part: part})
 }
 
@@ -106,28 +106,29 @@ func (c *Core) share() int {
 	return c.ahead() / c.pulls
 }
 
-// turnOf is when a pull may ask for more. At a limited pace the pulls from a node ask in turn, each
-// as long after the other as takes what is asked for. If they all asked as soon as one may, both
-// nodes would read, send and write for all of them at once, and requests wait behind that.
-func (c *Core) turnOf(p *pullOp) time.Duration {
+// nextPullSlot is when a pull may ask for more. At a limited pace the pulls from a node ask in
+// turn, each as long after the other as takes what is asked for. If they all asked as soon as one
+// may, both nodes would read, send and write for all of them at once, and requests wait behind
+// that.
+func (c *Core) nextPullSlot(p *pullOp) time.Duration {
 	l, now := c.link(p.peer), c.now.Since
 	free := max(now+c.throttle.Delay(now), l.pullAt)
-	if p.hasTurn && free < now+stats.BurstDuration {
+	if p.hasSlot && free < now+stats.BurstDuration {
 		return max(free, p.askAt)
 	}
-	turn := max(free, l.pullTurn)
-	l.pullTurn = turn + min(free-now, stats.BurstDuration)
+	turn := max(free, l.nextPullSlot)
+	l.nextPullSlot = turn + min(free-now, stats.BurstDuration)
 	return turn
 }
 
 // ask looks up what is here from next on. What comes of that is sent to the peer.
 func (p *pullOp) ask(c *Core) {
-	if at := c.turnOf(p); at > c.now.Since {
-		p.askAt, p.hasTurn, p.progress = at, true, max(p.progress, at)
+	if at := c.nextPullSlot(p); at > c.now.Since {
+		p.askAt, p.hasSlot, p.progress = at, true, max(p.progress, at)
 		p.alarm.set(c, p.id, at)
 		return
 	}
-	p.awaits, p.askAt, p.hasTurn = true, 0, false
+	p.awaits, p.askAt, p.hasSlot = true, 0, false
 	most := replica.MaxHashes
 	if len(p.next) == 0 {
 		most = replica.FirstHashes
@@ -145,7 +146,7 @@ func (c *Core) pullWork(w *Work) {
 	switch {
 	case !ok:
 		if w.Kind == WorkTake {
-			c.keepTree(w.Part)
+			c.persistTree(w.Part)
 		}
 	case p.isStale(c):
 		p.end(c, false)
@@ -153,7 +154,7 @@ func (c *Core) pullWork(w *Work) {
 		p.faulty = c.self
 		p.end(c, false)
 	case w.Result.Later:
-		p.awaits, p.askAt, p.progress = false, c.now.Since+coverPause, c.now.Since
+		p.awaits, p.askAt, p.progress = false, c.now.Since+sourceRetryPause, c.now.Since
 		p.alarm.set(c, p.id, p.askAt)
 	case w.Kind == WorkSums:
 		c.throttle.ChargeScan(c.now.Since, w.Result.Read)
@@ -207,7 +208,7 @@ func (c *Core) sendLacking(w *Work) {
 	}
 	if m.ack != ackOK {
 		m.entries = nil
-	} else if c.tellsCold(w) {
+	} else if c.flagsRemote(w) {
 		m.kind, m.body = peerPulledCold, coldBits(m.entries)
 	}
 	sent := entriesBytes(m.entries)
@@ -236,7 +237,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 		p.end(c, false)
 		return
 	case m.ack == ackStale: // one of the two does not know the present owners yet
-		p.askAt, p.hasTurn = c.now.Since+pullSoon, false
+		p.askAt, p.hasSlot = c.now.Since+pullSoon, false
 		p.alarm.set(c, p.id, p.askAt)
 		return
 	case m.ack != ackOK:
@@ -257,7 +258,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
 	wait := time.Duration(min(m.millis, maxSenderWaitMillis)) * time.Millisecond
 	c.link(from).pullAt = c.now.Since + wait
-	c.covering.widen(m.millis == 0)
+	c.incoming.widen(m.millis == 0)
 	mem := replica.Arena{}
 	for i := range m.entries {
 		e := &m.entries[i]
@@ -290,14 +291,14 @@ func (p *pullOp) wake(c *Core) {
 	case p.isStale(c), !c.reachable(p.peer), p.silent == pullTries:
 		p.end(c, false)
 		return
-	case now >= p.progress+pullPatience && p.merging == 0:
+	case now >= p.progress+pullTimeout && p.merging == 0:
 		p.silent++
 		p.progress = now
 		p.ask(c)
 	case p.askAt > 0 && now >= p.askAt:
 		p.ask(c)
 	}
-	next := max(p.progress, now-pullPatience+pullSoon) + pullPatience
+	next := max(p.progress, now-pullTimeout+pullSoon) + pullTimeout
 	if p.askAt > 0 {
 		next = min(next, p.askAt)
 	}

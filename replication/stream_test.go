@@ -44,12 +44,12 @@ func TestBusyPartitionCountsAgain(t *testing.T) {
 		s.net.Run(s.net.Now() + 2*time.Second)
 		a.start()
 		began := s.net.Now()
-		all := func() bool { return a.core.gaveAll("n2", part) && a.core.gaveAll("n3", part) }
+		all := func() bool { return a.core.isInSyncWith("n2", part) && a.core.isInSyncWith("n3", part) }
 		for !all() && s.net.Now() < began+8*time.Second {
 			s.net.Run(s.net.Now() + 100*time.Millisecond)
 		}
-		if !all() || !a.core.counts(part) {
-			t.Errorf("disk lost %v: after 8 s and %d writes it counts: %v", lost, n, a.core.counts(part))
+		if !all() || !a.core.readsCount(part) {
+			t.Errorf("disk lost %v: after 8 s and %d writes it counts: %v", lost, n, a.core.readsCount(part))
 		}
 		for i := range keys {
 			if !a.has(string(key(i))) {
@@ -71,11 +71,11 @@ func TestPullAsksWhenItMay(t *testing.T) {
 	e := newExchange(t, 3, 10)
 	began, isOver := e.net.Now(), false
 	e.stays[0].do(func(c *Core) {
-		c.link(e.goes.id).pullAt = c.now.Since + pullPatience + 500*time.Millisecond
+		c.link(e.goes.id).pullAt = c.now.Since + pullTimeout + 500*time.Millisecond
 		c.pull(e.goes.id, e.part, func(_ *Core, hasAll bool) { isOver = hasAll })
 	})
 	e.until(20*time.Second, "it has all", func() bool { return isOver })
-	if took := e.net.Now() - began; took > pullPatience+600*time.Millisecond {
+	if took := e.net.Now() - began; took > pullTimeout+600*time.Millisecond {
 		t.Errorf("it took %v", took)
 	}
 }

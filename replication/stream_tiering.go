@@ -6,9 +6,9 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-// tellsCold reports whether a page is to say which of its objects are cold. One that has left out
+// flagsRemote reports whether a page is to say which of its objects are cold. One that has left out
 // most of what was read for it says nothing of the keys between them.
-func (c *Core) tellsCold(w *Work) bool {
+func (c *Core) flagsRemote(w *Work) bool {
 	r := c.reports.of[w.From]
 	return c.replica.HasRemoteTables() && r != nil && r.flags&reportsTier != 0 &&
 		2*entriesBytes(w.Result.Entries) > w.Result.Read
@@ -33,12 +33,12 @@ const runBound = 32 << 10
 // the others, within ±runBound. When that gets from one bound to the other, the run has ended where
 // the balance left the first. The zero value is at the start of a partition.
 type runFinder struct {
-	next    []byte // where the next page begins
-	balance int
-	side    int    // the bound that it has reached last: 1 cold, -1 not; 0: none yet
-	turn    []byte // the key at which it left that
-	from    []byte // up to where all is decided and told
-	bytes   int    // cold ones since
+	next     []byte // where the next page begins
+	balance  int
+	side     int    // the bound that it has reached last: 1 cold, -1 not; 0: none yet
+	boundary []byte // the key at which it left that
+	from     []byte // up to where all is decided and told
+	bytes    int    // cold ones since
 }
 
 // page takes in the next page, and returns the runs, or pieces of them, that are certain by now.
@@ -63,7 +63,7 @@ func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 			side, f.bytes = 1, f.bytes+size
 		}
 		if f.balance == f.side*runBound && side == -f.side {
-			f.turn = bytes.Clone(e.Key)
+			f.boundary = bytes.Clone(e.Key)
 		}
 		f.balance = max(min(f.balance+side*size, runBound), -runBound)
 		if f.balance != side*runBound {
@@ -71,9 +71,9 @@ func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 		}
 		switch {
 		case f.side == 1 && side == -1:
-			tell(f.turn)
+			tell(f.boundary)
 		case f.side == -1 && side == 1:
-			f.from = f.turn
+			f.from = f.boundary
 		case side == -1:
 			f.bytes = 0
 		}
@@ -83,7 +83,7 @@ func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 	case isLast && (f.side == 1 || f.side == 0 && f.balance > 0), f.balance == runBound:
 		tell(f.next)
 	case f.side == 1:
-		tell(f.turn)
+		tell(f.boundary)
 	}
 	return runs
 }

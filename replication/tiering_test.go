@@ -138,7 +138,7 @@ func TestClusterWithColdData(t *testing.T) {
 		for _, n := range l.nodes { // each write looks first what the others have
 			n.mu.Lock()
 			for _, link := range n.core.links {
-				link.gave = ring.PartitionSet{}
+				link.inSync = ring.PartitionSet{}
 			}
 			n.mu.Unlock()
 		}
@@ -292,7 +292,8 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 			t.Errorf("kind %d: %v", w.Kind, w.Result.Err)
 		}
 	}
-	empty := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false), Limit: emptyMost}
+	empty := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+		Limit: maxSweepEntries}
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}

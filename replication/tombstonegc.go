@@ -20,14 +20,14 @@ import (
 // rests for a multiple of the time that it took: so this goes as fast as deletes come, and stays a
 // small part of what all nodes do.
 type collectState struct {
-	next  time.Duration // when to read a page
-	look  time.Duration // when to see again whether all nodes are up
-	allUp time.Duration // since when all nodes have been up; below 0: they are not
-	from  []byte        // where in the list the next page begins; nil: a new walk
-	walk  time.Duration // when the next walk may begin
-	began time.Duration // the page under way
-	busy  bool          // one is being read
-	round *collectRound
+	next      time.Duration // when to read a page
+	nextCheck time.Duration // when to see again whether all nodes are up
+	allUp     time.Duration // since when all nodes have been up; below 0: they are not
+	from      []byte        // where in the list the next page begins; nil: a new walk
+	walk      time.Duration // when the next walk may begin
+	began     time.Duration // the page under way
+	busy      bool          // one is being read
+	round     *collectRound
 }
 
 // collectRound is a question to all nodes.
@@ -41,35 +41,35 @@ type collectRound struct {
 }
 
 const (
-	collectMost     = 1024            // tombstones of one question
-	collectPatience = 5 * time.Second // for the answers
-	collectRest     = 4               // times as long as a question took
-	lookEvery       = 200 * time.Millisecond
+	maxCollectPage        = 1024            // tombstones of one question
+	collectTimeout        = 5 * time.Second // for the answers
+	collectPauseFactor    = 4               // times as long as a question took
+	livenessCheckInterval = 200 * time.Millisecond
 )
 
 func (s *collectState) init(c *Core) {
 	s.allUp, s.next = -1, jitter(c, c.cfg.CollectInterval)
 	if c.cfg.off.collect {
-		s.next, s.look = never, never
+		s.next, s.nextCheck = never, never
 	}
 }
 
 func (c *Core) tickCollect() {
 	s := &c.collect
-	if s.look == 0 {
+	if s.nextCheck == 0 {
 		s.init(c)
 	}
-	if c.now.Since < min(s.next, s.look) {
+	if c.now.Since < min(s.next, s.nextCheck) {
 		return
 	}
-	s.look = c.now.Since + lookEvery
+	s.nextCheck = c.now.Since + livenessCheckInterval
 	if !c.allReachable() {
-		s.someoneLeft()
+		s.resetAllUp()
 	} else if s.allUp < 0 {
 		s.allUp = c.now.Since
 	}
-	if s.round != nil && c.now.Since >= s.began+collectPatience {
-		c.rest()
+	if s.round != nil && c.now.Since >= s.began+collectTimeout {
+		c.endCollectRound()
 	}
 	if c.now.Since < s.next {
 		return
@@ -82,22 +82,22 @@ func (c *Core) tickCollect() {
 	if s.from == nil {
 		s.walk = s.next
 	}
-	c.do(&Work{Kind: WorkDeleted, For: forCollect, Lower: s.from, Limit: collectMost,
+	c.do(&Work{Kind: WorkDeleted, For: forCollect, Lower: s.from, Limit: maxCollectPage,
 		Earliest: s.allUp, Latest: c.now.Since - c.cfg.CollectGrace})
 }
 
-// rest ends a question, and with the last one of a walk the walk.
-func (c *Core) rest() {
+// endCollectRound ends a question, and with the last one of a walk the walk.
+func (c *Core) endCollectRound() {
 	s := &c.collect
 	s.round = nil
-	s.next = c.now.Since + max(collectRest*(c.now.Since-s.began), time.Millisecond)
+	s.next = c.now.Since + max(collectPauseFactor*(c.now.Since-s.began), time.Millisecond)
 	if s.from == nil {
 		s.next = max(s.next, s.walk)
 	}
 }
 
-// someoneLeft starts the time anew for which all nodes have been up.
-func (s *collectState) someoneLeft() { s.allUp, s.round = -1, nil }
+// resetAllUp starts the time anew for which all nodes have been up.
+func (s *collectState) resetAllUp() { s.allUp, s.round = -1, nil }
 
 func (c *Core) allReachable() bool {
 	if !c.members.AllAlive() {
@@ -114,7 +114,7 @@ func (c *Core) allReachable() bool {
 func (c *Core) collectWork(w *Work) {
 	switch w.Kind {
 	case WorkDeleted:
-		c.ask(w)
+		c.startCollectRound(w)
 	case WorkCheck:
 		if w.Result.Err == nil && !w.Result.Durable {
 			return
@@ -134,16 +134,17 @@ func (c *Core) collectWork(w *Work) {
 	}
 }
 
-// ask asks all nodes about a page of tombstones, those that are no owners only for their hints.
-func (c *Core) ask(w *Work) {
+// startCollectRound asks all nodes about a page of tombstones, those that are no owners only for
+// their hints.
+func (c *Core) startCollectRound(w *Work) {
 	s := &c.collect
 	s.busy, s.from = false, w.Lower
 	if w.Result.Err != nil || len(w.Result.Entries) == 0 || s.allUp != w.Earliest {
-		c.rest()
+		c.endCollectRound()
 		return
 	}
-	if c.isShifting(w.Part) {
-		c.passBy(w.Part)
+	if c.hasDataOnNonOwners(w.Part) {
+		c.skipPartition(w.Part)
 		return
 	}
 	r := &collectRound{id: c.newID(), part: w.Part, entries: w.Result.Entries,
@@ -172,19 +173,19 @@ func (c *Core) collectMessage(from ring.NodeID, m *peerMessage) {
 	switch m.kind {
 	case peerCollect:
 		c.do(&Work{Kind: WorkCheck, For: forCollect, From: from, ID: m.id, Part: m.part,
-			Entries: keep(m.entries)})
+			Entries: cloneKeys(m.entries)})
 	case peerCollected:
 		c.collected(from, m)
 	case peerForget:
 		if c.place.Owns(c.self, m.part) && c.place.Owners(m.part)[0] == from {
-			c.do(&Work{Kind: WorkDrop, For: forCollect, Part: m.part, Entries: keep(m.entries),
+			c.do(&Work{Kind: WorkDrop, For: forCollect, Part: m.part, Entries: cloneKeys(m.entries),
 				Gen: genOf(m.body)})
 		}
 	}
 }
 
-// keep copies entries out of a message.
-func keep(entries []replica.Entry) []replica.Entry {
+// cloneKeys copies entries out of a message.
+func cloneKeys(entries []replica.Entry) []replica.Entry {
 	all := make([]replica.Entry, 0, len(entries))
 	for _, e := range entries {
 		e.Key = append([]byte(nil), e.Key...)
@@ -193,9 +194,10 @@ func keep(entries []replica.Entry) []replica.Entry {
 	return all
 }
 
-// isShifting reports whether nodes that are no owners may have something of a partition: those that
-// it is being copied to, and those that have yet to drop it. Its owners take that in later.
-func (c *Core) isShifting(part ring.Partition) bool {
+// hasDataOnNonOwners reports whether nodes that are no owners may have something of a partition:
+// those that it is being copied to, and those that have yet to drop it. Its owners take that in
+// later.
+func (c *Core) hasDataOnNonOwners(part ring.Partition) bool {
 	move := c.place.Move(part)
 	return move != nil && (move.Moving() || len(move.Left) > 0)
 }
@@ -214,13 +216,13 @@ func genOf(b []byte) uint64 {
 	return gen
 }
 
-// passBy ends a question, and the walk goes on behind the partition.
-func (c *Core) passBy(part ring.Partition) {
+// skipPartition ends a question, and the walk goes on behind the partition.
+func (c *Core) skipPartition(part ring.Partition) {
 	s := &c.collect
 	if next := replica.TombstoneKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
 		s.from = next
 	}
-	c.rest()
+	c.endCollectRound()
 }
 
 // collected counts an answer. One that objects ends the round.
@@ -231,7 +233,7 @@ func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	if m.ack != ackOK || m.flags&flagAny != 0 {
-		c.passBy(r.part)
+		c.skipPartition(r.part)
 		return
 	}
 	delete(r.waiting, from)
@@ -242,7 +244,7 @@ func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 	if len(r.waiting) > 0 {
 		return
 	}
-	c.rest()
+	c.endCollectRound()
 	c.allAgreed(r)
 }
 

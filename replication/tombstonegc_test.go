@@ -176,7 +176,7 @@ func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
 		}
 	}
 	owners, _ := s.owners("{same}")
-	w := &Work{Kind: WorkDeleted, Limit: collectMost}
+	w := &Work{Kind: WorkDeleted, Limit: maxCollectPage}
 	owners[0].replica.Do(w)
 	if n := entriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
 		t.Errorf("a question of %d bytes, and more from %.5x on", n, w.Lower)

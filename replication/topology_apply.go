@@ -52,10 +52,10 @@ func (c *Core) adopt(v register.Value) error {
 	if hasNewRules {
 		c.followRules()
 	}
-	c.forgetLoss()
+	c.finishCatchUp()
 	c.effects = append(c.effects, Effect{Kind: EffectMembers, Members: next.Members})
 	c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: c.adoption()})
-	c.hasAsked()
+	c.checkIncarnationQuery()
 	return nil
 }
 
@@ -107,13 +107,13 @@ func (c *Core) followMembers(before *ring.Placement) {
 			c.standings[l.standing]--
 			delete(c.links, m.ID)
 			delete(c.sync.shared, m.ID)
-			delete(c.sync.refusals, m.ID)
+			delete(c.sync.backoffs, m.ID)
 			delete(c.answeredBy, m.ID)
 			delete(c.reports.of, m.ID)
 		}
 	}
 	if came {
-		c.collect.someoneLeft()
+		c.collect.resetAllUp()
 	}
 	if _, isMember := c.place.Member(c.self); !isMember {
 		was, _ := before.Member(c.self)
@@ -128,7 +128,7 @@ func (c *Core) followOwners(before *ring.Placement) {
 		if c.place.Stamp(part) == before.Stamp(part) {
 			continue
 		}
-		c.unowed = append(c.unowed, part)
+		c.toRetarget = append(c.toRetarget, part)
 		was, is := before.Owners(part), c.place.Owners(part)
 		for _, id := range slices.Concat(was, is) {
 			if id != c.self && c.links[id] != nil {
@@ -137,7 +137,7 @@ func (c *Core) followOwners(before *ring.Placement) {
 			delete(c.sync.differs, resumeAt{id, part})
 			delete(c.sync.resume, resumeAt{id, part})
 		}
-		c.behindOthers(part, was, is)
+		c.followCatchUp(part, was, is)
 		c.followCas(part)
 		if m, _ := before.Member(c.self); m.Disk == c.cfg.Disk && m.Disk != 0 &&
 			c.place.Writes(c.self, part) && !before.Writes(c.self, part) &&
@@ -156,7 +156,7 @@ func (c *Core) followOwners(before *ring.Placement) {
 	if !c.sync.building() || c.sync.round.peer != "" {
 		c.sync.round = nil // it may be about what is no longer shared
 	}
-	c.replica.SetCatchingUp(len(c.behind) > 0)
+	c.replica.SetCatchingUp(len(c.awaited) > 0)
 }
 
 // share notes whether this node and another one both own a partition.

@@ -52,9 +52,9 @@ func TestNewClusterServesWhileItsNodesComeUp(t *testing.T) {
 			t.Errorf("seed %d: a request took %v, %d writes", seed, longest, written)
 		}
 		for _, n := range s.nodes {
-			if len(n.core.behind) > 0 {
+			if len(n.core.awaited) > 0 {
 				t.Errorf("seed %d: reads by %s do not count in %d partitions", seed, n.id,
-					len(n.core.behind))
+					len(n.core.awaited))
 			}
 		}
 	}

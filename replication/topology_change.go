@@ -133,7 +133,7 @@ func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.D
 		c.startRecovery(from, change, op.OnlyPlan, deadline)
 		return
 	}
-	if s := c.steward(); s != c.self && s != "" && from.node == "" && c.answers(s) {
+	if s := c.steward(); s != c.self && s != "" && from.node == "" && c.isResponsive(s) {
 		c.askSteward(&stewardOp{steward: s, from: from, op: op, change: change, raw: raw,
 			deadline: deadline})
 		return

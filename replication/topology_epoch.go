@@ -22,9 +22,9 @@ func (c *Core) stampOf(m *peerMessage) (stamp uint64, part ring.Partition, isAbo
 	return c.place.Epoch, 0, false
 }
 
-// inStep reports whether a message can be acted on. If not, whoever is behind gets the topology,
-// and who waits for an answer is told to ask again.
-func (c *Core) inStep(from ring.NodeID, m *peerMessage) bool {
+// checkEpoch reports whether a message can be acted on. If not, whoever is behind gets the
+// topology, and who waits for an answer is told to ask again.
+func (c *Core) checkEpoch(from ring.NodeID, m *peerMessage) bool {
 	mine, part, isAbout := c.stampOf(m)
 	switch {
 	case m.epoch == mine || m.kind == peerGossip: // that tells by itself what it is about
@@ -32,7 +32,7 @@ func (c *Core) inStep(from ring.NodeID, m *peerMessage) bool {
 	case m.epoch > mine:
 		c.askTopology(from)
 	default:
-		c.tell(from)
+		c.sendTopology(from)
 	}
 	if !isAbout {
 		// These sum up all partitions that both own.
@@ -67,16 +67,17 @@ func (c *Core) askTopology(from ring.NodeID) {
 	c.send(from, ClassRequest, &peerMessage{kind: peerTopology})
 }
 
-// tell sends a node the topology in force, unless that has been sent on this connection.
-func (c *Core) tell(to ring.NodeID) {
+// sendTopology sends a node the topology in force, unless that has been sent on this connection.
+func (c *Core) sendTopology(to ring.NodeID) {
 	if l := c.link(to); l.told < c.known.Turn {
 		l.told = c.known.Turn
 		c.send(to, ClassRequest, &peerMessage{kind: peerTopology, body: c.encoded})
 	}
 }
 
-// tellStranger sends the topology to who was a member: it is to learn that it is none any more.
-func (c *Core) tellStranger(to ring.NodeID) {
+// notifyFormerMember sends the topology to who was a member: it is to learn that it is none any
+// more.
+func (c *Core) notifyFormerMember(to ring.NodeID) {
 	if c.place.Epoch > 1 {
 		c.tellLine(to)
 	}
@@ -86,7 +87,7 @@ func (c *Core) tellStranger(to ring.NodeID) {
 func (c *Core) topologyMessage(from ring.NodeID, m *peerMessage) {
 	if len(m.body) == 0 {
 		c.link(from).told = 0 // it may have got lost
-		c.tell(from)
+		c.sendTopology(from)
 		return
 	}
 	v, err := register.DecodeValue(m.body)

@@ -56,7 +56,7 @@ func (c *Core) vote(from ring.NodeID, id uint64, asked register.Message) {
 	switch {
 	case asked.Kind == register.Ask && c.known.Turn > 1:
 		c.link(from).told = 0 // it has lost what it was told
-		c.tell(from)
+		c.sendTopology(from)
 		return
 	case c.cfg.Disk == 0 || c.pledge != 0:
 		return

@@ -2,8 +2,8 @@ package replication
 
 import "kvd/replication/internal/replica"
 
-// spareWorkMax bounds the Work that a core keeps to use again.
-const spareWorkMax = 512
+// maxSpareWork bounds the Work that a core keeps to use again.
+const maxSpareWork = 512
 
 // newWork returns memory for the Work of a request. That was nearly half of the garbage of a write.
 func (c *Core) newWork() *Work {
@@ -22,7 +22,7 @@ func (c *Core) reuse(w *Work) {
 	isOver := w.Result.Durable || w.Kind == WorkRead && !w.AwaitsSync()
 	switch w.For {
 	case forPut, forGet, forPeerWrite, forPeerRead:
-		if isOver && len(c.spare) < spareWorkMax {
+		if isOver && len(c.spare) < maxSpareWork {
 			*w = Work{} // keep nothing alive
 			c.spare = append(c.spare, w)
 		}
@@ -44,7 +44,7 @@ const (
 	forIncarnation
 	forVote
 	forAdoption
-	forHeirs
+	forRetarget
 	forRelist
 	forFounding
 	forPull // what one node lacks and another has
