@@ -8,7 +8,7 @@ import (
 	"kvd/replication/version"
 )
 
-// ackOf is what a peer is told of the outcome of its request.
+// ackOf converts the result of a storage operation to the status that is sent to a peer.
 func ackOf(err error) ack {
 	if err == nil {
 		return ackOK

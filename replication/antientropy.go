@@ -9,59 +9,60 @@ import (
 	"kvd/replication/ring"
 )
 
-// Anti-entropy: two nodes compare the trees of the partitions that both own, from the top down, and
-// send each other what differs. Nodes that agree exchange one number.
+// syncState is the state of anti-entropy. Two nodes compare the Merkle trees of the partitions that
+// both own, from the top down, and exchange the objects that differ. Nodes that are in sync
+// exchange only one hash. The initiator is on the left:
 //
-//	summary ──►            one number over all roots
-//	        ◄── summary    the same: done
-//	        ◄── roots      or: the root of each partition
+//	summary ──►            one hash over all roots
+//	        ◄── summary    if equal: done
+//	        ◄── roots      otherwise: the root of each partition
 //	leaves  ──►            of a partition whose roots differ
-//	        ◄── writes     objects of leaves that are empty there
-//	        ◄── digests    keys of leaves that differ, with digest and stamp; which leaves to send
-//	                       or: cannot be read here
-//	writes  ──►            what is newer here or missing there
-//	want    ──►            what is newer there or missing here
+//	        ◄── writes     the objects of leaves that are empty on the initiator
+//	        ◄── digests    the keys, digests and timestamps in leaves that differ, and the
+//	                       leaves that are empty on the responder; or a read error
+//	writes  ──►            objects that are newer on the initiator, or only there
+//	want    ──►            keys that are newer on the responder, or only there
 //	        ◄── writes
 //
-// The responder keeps nothing between messages, the initiator one round. What is lost on the way
-// differs in the next round too.
+// The responder keeps no state between messages, and the initiator runs one round at a time. Lost
+// messages are not resent, because the next round finds the same differences.
 type syncState struct {
 	next    time.Duration
-	shared  map[ring.NodeID][]ring.Partition // partitions that this node and another own
+	shared  map[ring.NodeID][]ring.Partition // partitions shared with each peer
 	unbuilt []ring.Partition
-	corrupt []ring.Partition // whose tree could not be made
+	corrupt []ring.Partition // partitions whose tree could not be built
 	retry   time.Duration
-	peer    int // of the last round, as index of the members
+	peer    int // index in Members of the last round's peer
 	round   *syncRound
-	differs map[resumeAt]time.Duration // since when a partition differs and does not come to rest
-	resume  map[resumeAt][]byte        // the key behind which the next look at a partition begins
+	differs map[resumeAt]time.Duration // since when a busy partition has differed
+	resume  map[resumeAt][]byte        // key after which the next comparison starts
 
-	handoffs []*handoff // under way
+	handoffs []*handoff // in progress
 	backoffs map[ring.NodeID]*repairBackoff
 }
 
-// resumeAt names a partition that is compared with a peer in more than one page.
+// resumeAt identifies a partition that is shared with a peer.
 type resumeAt struct {
 	peer ring.NodeID
 	part ring.Partition
 }
 
-// syncRound is a comparison that this node began.
+// syncRound is an anti-entropy round that this node has initiated.
 type syncRound struct {
 	id       uint64
 	peer     ring.NodeID
-	progress time.Duration    // when something last came
-	left     []ring.Partition // that differ and were not looked at
+	progress time.Duration    // time of the last response
+	left     []ring.Partition // differing partitions not yet compared
 	inFlight map[ring.Partition]bool
 }
 
 const (
-	busyAfter           = 10 // settle times, then a partition in use is compared all the same
-	buildParallel       = 64 // partitions whose trees are made in one go
+	busyAfter           = 10 // a busy partition is compared after this many SettleTimes
+	buildParallel       = 64 // trees built per Work
 	corruptRetry        = time.Minute
-	handoffStallTimeout = 30 * time.Second // without a hint handed over; then trees are compared
-	syncParallel        = 8                // partitions of a round that are looked at together
-	syncTimeout         = 5 * time.Second  // without progress, then a round is given up
+	handoffStallTimeout = 30 * time.Second // then anti-entropy runs despite pending hints
+	syncParallel        = 8                // partitions compared concurrently
+	syncTimeout         = 5 * time.Second  // a round without progress is abandoned
 )
 
 func (s *syncState) init(c *Core) {
@@ -70,7 +71,7 @@ func (s *syncState) init(c *Core) {
 	s.resume = make(map[resumeAt][]byte)
 	s.backoffs = make(map[ring.NodeID]*repairBackoff)
 	s.unbuilt = slices.DeleteFunc(c.place.Owned(c.self), func(part ring.Partition) bool {
-		return c.replica.Root(part) != replica.UnknownRoot // it was kept
+		return c.replica.Root(part) != replica.UnknownRoot // the tree was persisted
 	})
 	for _, m := range c.place.Members {
 		if m.ID != c.self {
@@ -87,7 +88,7 @@ func (s *syncState) init(c *Core) {
 
 const never = time.Duration(1<<63 - 1)
 
-// jitter is a time between half and one and a half times d.
+// jitter returns a random duration between 0.5 and 1.5 times d.
 func jitter(c *Core, d time.Duration) time.Duration {
 	return d/2 + time.Duration(c.cfg.Rand.Int64N(int64(d)))
 }
@@ -103,7 +104,8 @@ func (c *Core) tickSync() {
 		s.unbuilt, s.corrupt = append(s.unbuilt, s.corrupt...), nil
 	}
 	if len(s.unbuilt) > 0 {
-		// A few partitions at a time: reading everything after a start must not be in the way.
+		// Build a few trees at a time, so that reading all data after a start does not delay
+		// requests.
 		if !s.building() {
 			c.buildNext()
 		}
@@ -130,11 +132,11 @@ func (c *Core) tickSync() {
 	}
 }
 
-// building reports whether the tree of the next partition is being made.
+// building reports whether a WorkBuild is in progress. It is meaningful while unbuilt is not empty.
 func (s *syncState) building() bool { return s.round != nil }
 
 func (c *Core) buildNext() {
-	c.sync.round = &syncRound{} // a placeholder: no comparison while trees are made
+	c.sync.round = &syncRound{} // a placeholder that blocks rounds during the build
 	w := &Work{Kind: WorkBuild, For: forSync}
 	for _, part := range c.sync.unbuilt[:min(len(c.sync.unbuilt), buildParallel)] {
 		w.Entries = append(w.Entries, replica.Entry{Part: part})
@@ -144,7 +146,7 @@ func (c *Core) buildNext() {
 
 func (c *Core) built(w *Work) {
 	s := &c.sync
-	if w.Result.Err != nil { // damage, most likely: the partition is compared when it can be read
+	if w.Result.Err != nil { // probably corruption; retried after corruptRetry
 		for _, e := range w.Entries {
 			if t, _ := c.replica.Tree(e.Part); t == nil {
 				s.corrupt = append(s.corrupt, e.Part)
@@ -160,7 +162,7 @@ func (c *Core) built(w *Work) {
 	c.buildNext()
 }
 
-// summary is one number over the roots of all partitions shared with a node.
+// summary hashes the roots of all partitions that are shared with a node.
 func (c *Core) summary(id ring.NodeID) uint64 {
 	shared := c.sync.shared[id]
 	roots := make([]ring.PartitionRoot, len(shared))
@@ -206,8 +208,8 @@ func (c *Core) syncMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// isHandingOff reports whether a node is being given what it missed: what differs until then is on
-// its way.
+// isHandingOff reports whether hinted handoff to a node is making progress. Anti-entropy then
+// waits, because it would send the same objects.
 func (c *Core) isHandingOff(id ring.NodeID) bool {
 	h := c.handoff[id]
 	if h == nil || c.replica.Hints().Of(id.Number()) == 0 {
@@ -222,7 +224,7 @@ func (c *Core) isHandingOff(id ring.NodeID) bool {
 
 func (c *Core) compareSummary(from ring.NodeID, m *peerMessage) {
 	if c.isHandingOff(from) || c.isBackingOff(from) {
-		return // it asks again
+		return // the peer will start another round
 	}
 	if sum := c.summary(from); sum == m.digest {
 		c.link(from).equal = c.now.Since
@@ -235,8 +237,8 @@ func (c *Core) compareSummary(from ring.NodeID, m *peerMessage) {
 		body: c.roots(from)})
 }
 
-// compareRoots finds the partitions to look at. Those that have just changed, here or there, are
-// left for later: what differs in them is most likely on its way.
+// compareRoots selects the partitions to compare. It postpones those that have changed recently on
+// either node, because their differences are probably writes in flight.
 func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 	r := c.sync.round
 	shared := c.sync.shared[from]
@@ -253,7 +255,7 @@ func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 		}
 		tree, touched := c.replica.Tree(part)
 		if tree == nil {
-			continue // damaged here
+			continue // the local tree is not built
 		}
 		quiet := c.now.WallMillis - touched
 		at := resumeAt{from, part}
@@ -262,10 +264,10 @@ func (c *Core) compareRoots(from ring.NodeID, m *peerMessage) {
 			since = c.now.Since
 			c.sync.differs[at] = since
 			if c.isInSyncWith(from, part) {
-				continue // there a write may be the first in a while, and on its way
+				continue // it may be a single write in flight from the peer
 			}
 		}
-		// One that never comes to rest is compared too, if not as often.
+		// A partition that is always busy is compared too, but less often.
 		if quiet >= 0 && quiet < c.cfg.SettleTime.Milliseconds() &&
 			c.now.Since < since+busyAfter*c.cfg.SettleTime {
 			continue
@@ -291,8 +293,8 @@ func (c *Core) continueRound() {
 	}
 }
 
-// compareLeaves is the responder's: it sends what the other lacks altogether, and says what it has
-// in the leaves that differ.
+// compareLeaves runs on the responder. It sends the objects of leaves that are empty on the
+// initiator, and the digests of the other leaves that differ.
 func (c *Core) compareLeaves(from ring.NodeID, m *peerMessage) {
 	theirs, err := ring.DecodeLeaves(m.body)
 	if err != nil {
@@ -347,13 +349,13 @@ func leafSet(b []byte) *[ring.Leaves]bool {
 	return &set
 }
 
-// syncWork goes on with what was read from the store.
+// syncWork continues anti-entropy with the result of a Work.
 func (c *Core) syncWork(w *Work) {
 	if w.Kind == WorkBuild {
 		c.built(w)
 		return
 	}
-	failed := w.Result.Err != nil // the next round meets it again
+	failed := w.Result.Err != nil // the next round retries
 	switch {
 	case w.Kind == WorkObjects && failed:
 	case w.Kind == WorkObjects:
@@ -362,25 +364,25 @@ func (c *Core) syncWork(w *Work) {
 		c.cannotCompare(w.From, w.ID, w.Part)
 	case failed:
 		c.leaveOut(w.ID, w.Part)
-	case w.Value != nil: // responder: what is in the leaves that differ
+	case w.Value != nil: // responder: digests of the differing leaves
 		flags := uint8(0)
 		if w.Result.More {
 			flags = flagMore
 		}
 		c.send(w.From, ClassBulk, &peerMessage{kind: peerDigests, id: w.ID, flags: flags,
 			part: w.Part, key: w.After, body: w.Value, entries: w.Result.Entries})
-	default: // initiator: the same leaves here
+	default: // initiator: local digests of the same leaves
 		c.compareDigests(w)
 	}
 }
 
-// cannotCompare tells the initiator that a partition cannot be read here. If nothing came, the
-// round would wait for it as for one that is being read.
+// cannotCompare reports to the initiator that a partition cannot be read. Without a response, the
+// round would wait for it until it times out.
 func (c *Core) cannotCompare(to ring.NodeID, id uint64, part ring.Partition) {
 	c.send(to, ClassBulk, &peerMessage{kind: peerDigests, id: id, part: part, ack: ackCorrupt})
 }
 
-// leaveOut goes on with a round without one of its partitions.
+// leaveOut removes a partition from a round, and continues the round.
 func (c *Core) leaveOut(id uint64, part ring.Partition) {
 	if r := c.sync.round; r != nil && r.id == id {
 		delete(r.inFlight, part)
@@ -388,13 +390,14 @@ func (c *Core) leaveOut(id uint64, part ring.Partition) {
 	}
 }
 
-// push sends objects, as many as the node takes: what is left out differs in the next round too.
+// push sends objects to a node, up to its repair credit. The next round finds the remainder again.
 func (c *Core) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
 	entries = slices.DeleteFunc(entries, func(e replica.Entry) bool {
 		return c.isLinearizable(e.Key) && !c.replica.CanVote(e.Part)
 	})
 	if n := c.repairCredit(to); n < len(entries) {
-		from := c.cfg.Rand.IntN(len(entries) - n + 1) // one that it never takes is not all
+		// So that one rejected object cannot block the rest.
+		from := c.cfg.Rand.IntN(len(entries) - n + 1)
 		entries = entries[from : from+n]
 	}
 	c.spendRepairCredit(to, len(entries))
@@ -411,7 +414,8 @@ func (c *Core) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
 	}
 }
 
-// askDigests reads here what the responder has listed of itself.
+// askDigests runs on the initiator. It sends the leaves that the responder lacks, and reads the
+// local digests of the leaves that the responder has listed.
 func (c *Core) askDigests(from ring.NodeID, m *peerMessage) {
 	if m.ack != ackOK {
 		c.leaveOut(m.id, m.part)
@@ -436,13 +440,13 @@ func (c *Core) askDigests(from ring.NodeID, m *peerMessage) {
 		w.Entries = append(w.Entries, e)
 	}
 	if m.flags&flagMore != 0 && len(w.Entries) > 0 {
-		w.Upper = w.Entries[len(w.Entries)-1].Key // nothing is known of what lies behind
+		w.Upper = w.Entries[len(w.Entries)-1].Key // the responder's page ends here
 	}
 	c.do(w)
 }
 
-// compareDigests walks both lists, which are in the order of the keys: what is only here or newer
-// here is sent, what is only there or newer there is asked for.
+// compareDigests merges the two digest lists, which are in key order. It sends the objects that are
+// newer or present only here, and requests those that are newer or present only on the peer.
 func (c *Core) compareDigests(w *Work) {
 	r := c.sync.round
 	if r == nil || r.id != w.ID {

@@ -9,17 +9,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node whose disk was lost takes writes long before it has back what it once acknowledged. Until
-// it has that of a partition, what it finds there is no evidence: its reads do not count, as if it
-// was away. It has it when its trees have been equal, once, with those of each other owner, or it
-// has gone through what that one has (stream.go). An owner with an empty disk of its own, on which
-// nothing has come, has nothing to give: a cluster that is new serves at once.
+// A node that has lost its disk accepts writes long before it has recovered the writes that it once
+// acknowledged. Until it has caught up on a partition, its reads of that partition do not count
+// toward a quorum. It has caught up when, for each other owner, their Merkle trees have been equal
+// once or it has streamed that owner's data (stream.go). An owner that has itself started empty and
+// received nothing has no data to offer, so a new cluster serves immediately.
 //
-// An owner that is down is not waited for where this node and those that it was equal with are
-// more than half: a cluster that begins with one node missing serves. What only the lost disk and
-// a node that is down have held is then missed until that is back.
+// An owner that is down is not awaited if this node and the owners that it has caught up with form
+// a majority, so a cluster that starts with one node missing also serves. A write that only the
+// lost disk and the down node had is then invisible until that node returns.
 
-// errCatchingUp is why a page is not sent.
+// errCatchingUp rejects a scan of a partition on which this node is catching up.
 var errCatchingUp = errors.New("the replica is still catching up on this partition")
 
 // awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
@@ -70,7 +70,7 @@ func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is [
 	a.set(part, left)
 }
 
-// initCatchUp notes whom this node has to be equal with.
+// initCatchUp determines the replicas that this node must catch up with.
 func (c *Core) initCatchUp() {
 	c.awaited, c.startedEmpty = awaitedReplicas{}, c.cfg.Behind
 	if c.cfg.Behind {
@@ -79,7 +79,7 @@ func (c *Core) initCatchUp() {
 	c.replica.SetCatchingUp(len(c.awaited) > 0)
 }
 
-// followCatchUp has this node be equal with the present owners of a partition.
+// followCatchUp updates the awaited replicas of a partition after its owners have changed.
 func (c *Core) followCatchUp(part ring.Partition, was, is []ring.NodeID) {
 	c.awaited.follow(c.self, part, was, is)
 	c.health.unverified.follow(c.self, part, was, is)
@@ -93,7 +93,7 @@ func (c *Core) followCatchUp(part ring.Partition, was, is []ring.NodeID) {
 	}
 }
 
-// readsCount tells whether reads of a partition by this node count.
+// readsCount reports whether this node's reads of a partition count toward a quorum.
 func (c *Core) readsCount(part ring.Partition) bool {
 	left := c.awaited[part]
 	if len(left) == 0 {
@@ -104,13 +104,13 @@ func (c *Core) readsCount(part ring.Partition) bool {
 		!slices.ContainsFunc(left, func(id ring.NodeID) bool { return c.verdict(id) != Down })
 }
 
-// busyAfterDiffering is how long a busy partition has differed when it is pulled: most will have
-// been equal once until then.
+// busyAfterDiffering is how long a busy partition must have differed before it is streamed. Most
+// partitions have equal trees at least once within that time.
 const busyAfterDiffering = time.Second
 
-// tickBusy begins to pull a partition that differs from that of another owner and does not rest,
-// one at a time. It also pulls what this node awaits from a peer that accepts no writes: that peer
-// lacks later writes, so their trees cannot become equal.
+// tickBusy streams, one at a time, partitions that differ from another owner's and change
+// constantly. It also streams the data that this node awaits from a peer that rejects writes: that
+// peer lacks later writes, so their trees cannot become equal.
 func (c *Core) tickBusy() {
 	if c.now.Since < c.nextPull || c.cfg.off.trees {
 		return
@@ -142,13 +142,13 @@ func (c *Core) tickBusy() {
 	if len(busy) == 0 {
 		return
 	}
-	next := busy[c.cfg.Rand.IntN(len(busy))] // one that fails must not keep the others back
+	next := busy[c.cfg.Rand.IntN(len(busy))] // so that a failing one cannot starve the others
 	began := c.now.Since
 	c.pulling = true
 	c.pull(next.peer, next.part, func(c *Core, hasAll bool) {
 		c.pulling = false
 		l := c.link(next.peer)
-		if hasAll && l.up && l.since <= began { // else it may have kept something back
+		if hasAll && l.up && l.since <= began { // else writes may have been missed meanwhile
 			c.markInSync(next.peer, next.part)
 			c.nextPull = 0
 		}
@@ -161,8 +161,8 @@ func (c *Core) busy(part ring.Partition) bool {
 	return quiet >= 0 && quiet < c.cfg.SettleTime.Milliseconds()
 }
 
-// foundEqual notes that the trees of partitions are the same here and there. Two that cannot be
-// read are not.
+// foundEqual records that a peer has the same Merkle roots for some partitions. Two unreadable
+// partitions do not count as equal.
 func (c *Core) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(c.sync.differs, resumeAt{id, part})
@@ -172,7 +172,7 @@ func (c *Core) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	}
 }
 
-// markInSync notes that this node has everything that another one has of some partitions.
+// markInSync records that this node has all the data that a peer has of some partitions.
 func (c *Core) markInSync(id ring.NodeID, parts ...ring.Partition) {
 	l := c.link(id)
 	if c.wasCutOff(id) {
@@ -193,8 +193,9 @@ func (c *Core) markInSync(id ring.NodeID, parts ...ring.Partition) {
 	c.finishCatchUp()
 }
 
-// finishCatchUp has the store forget that it was empty, once it has what others have and they know
-// its disk: a node that comes with data and a disk that nobody knows was replaced.
+// finishCatchUp deletes the catch-up marker once the node has caught up and the topology records
+// its disk. The order matters: a node that has data on a disk that the topology does not name is
+// treated as replaced.
 func (c *Core) finishCatchUp() {
 	m, _ := c.place.Member(c.self)
 	if c.startedEmpty && len(c.awaited) == 0 && (c.topology == nil || m.Disk == c.cfg.Disk) {
@@ -222,15 +223,16 @@ func (c *Core) announceDisk() {
 	}
 }
 
-// isReplaced reports whether a member's disk is another than the one with a number, which holds
-// data. Before the first change of the members all of them may have been put back from copies.
+// isReplaced reports whether disk has data but is not the disk that the topology records for the
+// member. This is tolerated before the first membership change, because all members may have been
+// restored from copies.
 func (c *Core) isReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 	m, _ := c.place.Member(id)
 	return c.place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
 }
 
-// isOut reports whether this node has a disk that was replaced, while others have theirs. When
-// nobody has, all were put back from copies.
+// isOut reports whether this node's disk has been replaced, while some member runs on its recorded
+// disk. If no member does, the whole cluster was restored from copies.
 func (c *Core) isOut() bool {
 	return c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty) &&
 		slices.ContainsFunc(c.place.Members, func(m ring.Member) bool {
@@ -239,23 +241,23 @@ func (c *Core) isOut() bool {
 		})
 }
 
-// isInSyncWith reports whether this node has what another one has of a partition, but for what is
-// under way: it had all of it once in this life, and nothing has kept later writes from coming
-// here.
+// isInSyncWith reports whether this node has all of a peer's data of a partition, except for writes
+// in flight. That is so if it was in sync once in this incarnation, and no later write can have
+// been missed.
 func (c *Core) isInSyncWith(id ring.NodeID, part ring.Partition) bool {
 	l := c.link(id)
 	return l.inSync.Has(int(part)) && (l.broke == 0 || !c.wasCutOff(id))
 }
 
-// wasCutOff reports whether a node may have taken writes while it had no connection to this one.
-// When it is in another life since, it was down and took none.
+// wasCutOff reports whether a peer may have accepted writes while it was disconnected from this
+// node. If its incarnation has changed since, it was down and accepted none.
 func (c *Core) wasCutOff(id ring.NodeID) bool {
 	l := c.link(id)
 	return l.broke != 0 && l.broke == c.incarnationOf(id)
 }
 
-// connectionBroke notes that what a node takes from now on may not come here, and that it may come
-// back with another disk or another version.
+// connectionBroke records that this node may miss a peer's writes from now on, and that the peer
+// may return with another disk or another version.
 func (c *Core) connectionBroke(id ring.NodeID) {
 	if r := c.reports.of[id]; r != nil {
 		r.isPast = true
@@ -267,8 +269,8 @@ func (c *Core) connectionBroke(id ring.NodeID) {
 	l.broke, l.unheard = life, true
 }
 
-// missed notes that a write has not come here when it was made: there may be others. If that was
-// before the last connection, they may be of any partition.
+// missed records that a write from a peer did not arrive in time, so that others may be missing
+// too. If the connection has been broken, they may belong to any partition.
 func (c *Core) missed(from ring.NodeID, part ring.Partition) {
 	l := c.link(from)
 	if l.broke != 0 {

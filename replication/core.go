@@ -127,7 +127,7 @@ type Config struct {
 	off    switches
 }
 
-// switches turn mechanisms off, so that tests can show what each is for.
+// switches disable mechanisms, so that tests can show that each one is needed.
 type switches struct {
 	hints, readRepair, trees, sloppy, confirm, collect bool
 }
@@ -163,13 +163,13 @@ type Core struct {
 	cfg     Config
 	self    ring.NodeID
 	place   *ring.Placement
-	replica *replica.Replica // asked only for what is in memory: roots and counts
+	replica *replica.Replica // only for in-memory state; I/O goes through Work
 
 	members *Membership
-	links   map[ring.NodeID]*link // never walked: the order of the members is that of Placement
+	links   map[ring.NodeID]*link // never iterated, for determinism; use place.Members
 	ops     map[uint64]operation
 	flights map[flight]*getOp
-	served  map[origin]bool // requests passed on by other nodes
+	served  map[origin]bool // requests forwarded by other nodes
 	timers  timers
 	handoff map[ring.NodeID]*handoff
 	sync    syncState
@@ -182,54 +182,54 @@ type Core struct {
 
 	now     Instant
 	lastID  uint64
-	pending int  // client requests under way
-	ready   bool // may give out dots
-	// whether others know of an earlier life; not ready meanwhile
+	pending int  // client requests in flight
+	ready   bool // may assign dots
+	// not ready until the peers have responded
 	queryingIncarnation bool
-	heardTurn           uint64 // the latest turn of a topology that others have told
-	// while asking: who has said what it knows of this node
+	heardTurn           uint64 // latest topology version that a peer has reported
+	// peers that have responded to that query
 	answeredBy     map[ring.NodeID]bool
-	minIncarnation uint32 // the least that this one may be, by what others know
-	raising        bool   // the incarnation, in the store
-	// awaited is whom this node has to be equal with before its reads of a partition count.
+	minIncarnation uint32 // lower bound from the peers' responses
+	raising        bool   // a WorkIncarnation is in progress
+	// awaited lists the replicas to catch up with before local reads of a partition count.
 	awaited      awaitedReplicas
-	startedEmpty bool // the store says that it was empty
-	// gaveUp says that the members have forgotten this node without asking it to leave.
+	startedEmpty bool // the store has the catch-up marker
+	// gaveUp is set if the node was removed from the topology without being decommissioned.
 	gaveUp bool
 
 	registered
 	lines
 	casState
 	topology *ring.Topology
-	encoded  []byte // known, as it travels
-	stored   uint64 // the last epoch that is in the store: see topology_apply.go
+	encoded  []byte // encoding of known
+	stored   uint64 // latest durable epoch; see topology_apply.go
 
-	strangers map[ring.NodeID]time.Duration // when they were last sent the topology
+	strangers map[ring.NodeID]time.Duration // non-members, and when each was last sent the topology
 	reports   reports
 	steering  steering
 
-	askNext   time.Duration // no question for a later topology before
-	storeNext time.Duration // when the topology is to be stored again; 0: it is not
+	askNext   time.Duration // earliest time of the next topology request
+	storeNext time.Duration // when to retry storing the topology; 0: not needed
 
-	toRetarget   []ring.Partition // whose hints may be for nodes that hold them no more
-	nextRetarget time.Duration    // not before
+	toRetarget   []ring.Partition // partitions whose hints may need new targets
+	nextRetarget time.Duration    // earliest time of the next WorkHeirs
 
 	throttle  stats.Throttle
-	pulls     int           // under way
-	pulling   bool          // a busy partition
-	nextPull  time.Duration // no look before for another one
+	pulls     int           // streams in progress
+	pulling   bool          // tickBusy has a stream in progress
+	nextPull  time.Duration // earliest time of the next tickBusy
 	incoming  incomingMoves
 	leaving   leaving
-	standings [3]int                // peers by what they make of this node
-	twins     map[ring.NodeID]twins // ids that two nodes use
+	standings [3]int                // number of peers with each standing
+	twins     map[ring.NodeID]twins // duplicate node IDs
 	effects   []Effect
 	spare     []*Work // see newWork
 	Counts    CoreCounts
 }
 
-// operation is something that goes on over several steps.
+// operation is an activity that spans several steps.
 type operation interface {
-	// wake is called at or after a time that the operation asked for.
+	// wake is called at or after a time that the operation has passed to Core.wakeAt.
 	wake(c *Core)
 }
 
@@ -289,7 +289,7 @@ func (c *Core) Step(now Instant, e Event) []Effect {
 	return c.effects
 }
 
-// stepAll is Step for events that have come together. It appends the effects to dst.
+// stepAll is Step for a batch of events. It appends the effects to dst.
 func (c *Core) stepAll(dst []Effect, now Instant, events []Event) []Effect {
 	c.now, c.effects = now, dst
 	c.clocks.look(now)
@@ -320,7 +320,7 @@ func (c *Core) NextWake() time.Duration {
 		c.incoming.next, c.leaving.next, c.nextClocks(), c.nextSweep(), c.nextAbstains())
 }
 
-// tick does what is due.
+// tick runs the expired timers and the periodic tasks.
 func (c *Core) tick() {
 	for {
 		id, ok := c.timers.due(c.now.Since, c.runs)
@@ -353,18 +353,18 @@ func (c *Core) newID() uint64 {
 	return c.lastID
 }
 
-// begin enters an operation under an id of its own.
+// begin registers an operation, so that messages, Work and timers with the ID reach it.
 func (c *Core) begin(id uint64, op operation) { c.ops[id] = op }
 
 func (c *Core) end(id uint64) { delete(c.ops, id) }
 
 func (c *Core) runs(id uint64) bool { return c.ops[id] != nil }
 
-// send gives a message to the network, which may lose it.
+// send emits a message, which the network may lose.
 func (c *Core) send(to ring.NodeID, class Class, m *peerMessage) {
 	stamp, _, isAbout := c.stampOf(m)
 	if isAbout && c.place.Epoch > 1 && c.links[to] != nil {
-		// Else it would refuse the message. Before the first change all know the same.
+		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
 		c.sendTopology(to)
 	}
 	m.cluster, m.epoch = c.mark, stamp
@@ -380,7 +380,7 @@ func (c *Core) do(w *Work) {
 	c.effects = append(c.effects, Effect{Kind: EffectWork, Work: w})
 }
 
-// answer ends a request: of a client, or of one that another node passed on.
+// answer responds to a client request or to a forwarded request.
 func (c *Core) answer(o origin, answer []byte) {
 	if o.node == "" {
 		c.pending--
@@ -390,13 +390,13 @@ func (c *Core) answer(o origin, answer []byte) {
 	c.send(o.node, ClassRequest, &peerMessage{kind: peerForwarded, id: o.token, body: answer})
 }
 
-// origin is who asked: a client of this node, or a node on behalf of one of its clients.
+// origin is the source of a request: a client of this node, or a node that has forwarded it.
 type origin struct {
 	node  ring.NodeID // "" for a client
 	token uint64
 }
 
-// reachable reports whether there is any sense in sending to a node.
+// reachable reports whether a node is connected and not Down.
 func (c *Core) reachable(id ring.NodeID) bool {
 	if id == c.self {
 		return true
@@ -411,7 +411,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 		return
 	}
 	l.up, l.since = up, c.now.Since
-	l.outstanding, l.told = 0, 0 // what was under way is lost
+	l.outstanding, l.told = 0, 0 // messages in flight are lost
 	if up {
 		l.replied(c.now.Since) // the handshake is a round trip
 		c.stands(from, accepting)
@@ -423,7 +423,8 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 	}
 }
 
-// message takes in what a peer sent. What is not for this cluster and placement goes no further.
+// message validates and dispatches a peer message. It drops messages from other clusters, from
+// non-members and for other partition epochs.
 func (c *Core) message(from ring.NodeID, msg []byte) {
 	m, err := decodePeerMessage(msg)
 	switch {
@@ -441,10 +442,10 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 		c.otherMark(from)
 		return
 	}
-	// It may be this node that does not know the other's disk yet. What was chosen holds, whoever
-	// says it.
+	// This node's topology may be the outdated one, so reports and topologies are still accepted. A
+	// chosen topology is valid whichever node sends it.
 	if c.links[from].replaced && m.kind != peerReport && m.kind != peerTopology {
-		c.sendTopology(from) // so it learns that it is to stop
+		c.sendTopology(from) // so that it learns that it must stop
 		return
 	}
 	c.stands(from, accepting)
@@ -469,7 +470,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 	case peerGossip:
 		c.gossip(from, &m)
 	case peerStale:
-		// Of a released version, whose list of nodes is another; the count tells.
+		// Sent by an older release with another member list. It is only counted.
 	case peerSummary, peerRoots, peerLeaves, peerDigests, peerWant:
 		c.syncMessage(from, &m)
 	case peerCollect, peerCollected, peerForget:
@@ -495,7 +496,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 	}
 }
 
-// passOn gives a Work to whoever waits for it.
+// passOn routes a completed Work to the operation that requested it.
 func (c *Core) passOn(w *Work) {
 	if w.Result.Err != nil {
 		c.Counts.StoreErrors++

@@ -9,19 +9,19 @@ import (
 )
 
 const (
-	maxSweepEntries  = 128             // entries of one turn
-	sweepInterval    = 5 * time.Second // between two looks at the clock when all is done
-	sweepVoteTimeout = time.Second     // that a turn waits for the votes of the one before
+	maxSweepEntries  = 128             // index entries per step
+	sweepInterval    = 5 * time.Second // between checks while nothing is due
+	sweepVoteTimeout = time.Second     // that a step waits for the previous step's Paxos rounds
 )
 
-// expirySweep is how far this node is with what has expired.
+// expirySweep is the progress of purging expired values. See package replica for the expiry index.
 type expirySweep struct {
 	next  time.Duration
-	began time.Duration // the turn under way
+	began time.Duration // start of the current step
 	busy  bool
-	due   *replica.ExpiryCursor // nil: all is done
-	done  int64                 // up to this minute
-	votes []replica.Entry       // keys of the last turn that their owners vote on
+	due   *replica.ExpiryCursor // nil if no sweep is in progress
+	done  int64                 // last minute that has been swept
+	votes []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
 }
 
 func (c *Core) nextSweep() time.Duration {
@@ -36,7 +36,7 @@ func (c *Core) tickSweep() {
 	if c.now.Since < c.nextSweep() {
 		return
 	}
-	if c.now.Since < e.began+sweepVoteTimeout { // requests would wait behind all the others
+	if c.now.Since < e.began+sweepVoteTimeout { // else requests would queue behind these deletions
 		e.votes = slices.DeleteFunc(e.votes, func(v replica.Entry) bool {
 			return !c.isEnding(v.Part, v.Key)
 		})
@@ -60,7 +60,7 @@ func (c *Core) tickSweep() {
 	c.do(&Work{Kind: WorkEmpty, For: forExpiry, Due: e.due, Limit: maxSweepEntries})
 }
 
-// sweepStepDone goes on with the next turn after a rest.
+// sweepStepDone schedules the next step after a pause.
 func (c *Core) sweepStepDone(w *Work) {
 	e, now := &c.sweep, c.now.Since
 	e.busy = false
@@ -71,7 +71,7 @@ func (c *Core) sweepStepDone(w *Work) {
 	}
 	switch {
 	case w.Result.Err != nil:
-		e.due = nil // there may be room soon
+		e.due = nil // retried later; the disk may be full
 	case e.due.IsDone():
 		e.due, e.done = nil, e.due.Until/replica.MinuteMillis
 	default:

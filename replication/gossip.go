@@ -8,7 +8,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// The part of the core that carries what Membership decides.
+// This file connects gossip.Membership to the network, and uses gossip to determine the incarnation
+// of a node that has started with an empty disk.
 
 func (c *Core) newMembership(ids []ring.NodeID) *Membership {
 	m := gossip.New(c.self, ids, c.cfg.Incarnation, c.cfg.GossipInterval, c.cfg.Rand)
@@ -34,20 +35,20 @@ func (c *Core) tickGossip() {
 }
 
 func (c *Core) sendGossip(to ring.NodeID, wantReply bool) {
-	if c.ready { // it may have been raised since
+	if c.ready { // the replica may have raised it
 		c.members.SetIncarnation(c.replica.Incarnation())
 	}
 	c.members.SetEmpty(c.cfg.Empty && c.replica.ObjectsWritten() == 0)
 	for number, incarnation := range c.replica.KnownIncarnations() {
 		c.members.NoteIncarnation(number, incarnation)
 	}
-	// In place of an id it has the turn of the topology: older versions say and read nothing there.
+	// The message ID carries the topology version. Older releases neither set nor read it.
 	c.send(to, ClassGossip, &peerMessage{kind: peerGossip, id: c.known.Turn,
 		body: c.members.Gossip(nil, wantReply)})
 }
 
-// gossip takes in a table. A node that others know in a later life than it knows itself has lost
-// its disk, and goes on as the one after that.
+// gossip merges a peer's table. If the peer knows a later incarnation of this node than the node
+// itself, the node has lost its disk, and continues with the incarnation after that one.
 func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 	rows, wantReply, err := gossip.Decode(m.body)
 	if err != nil {
@@ -55,7 +56,7 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		return
 	}
 	c.link(from).showsVersion(m.id == 0)
-	if m.id > c.known.Turn { // who is behind asks, so that it gets the topology once
+	if m.id > c.known.Turn { // the outdated node asks, so that it gets only one copy
 		c.askTopology(from)
 		c.heardTurn = max(c.heardTurn, m.id)
 	}
@@ -77,15 +78,15 @@ func (c *Core) gossip(from ring.NodeID, m *peerMessage) {
 		c.Counts.LivesForgotten++
 		c.ready, c.minIncarnation = false, own+1
 	}
-	if c.queryingIncarnation && !wantReply { // an answer to a question of ours
+	if c.queryingIncarnation && !wantReply { // a response to this node's gossip
 		c.answeredBy[from] = true
 	}
 	c.checkIncarnationQuery()
 }
 
-// checkIncarnationQuery goes on with this life when all others have told what they know of it, and
-// this node has the topology that they have. By an older one it might take writes for partitions
-// that it holds no more: its copy would be left there for nobody.
+// checkIncarnationQuery ends the query for earlier incarnations when all peers have responded and
+// this node has the latest topology that they know. With an older topology it might accept writes
+// for partitions that it no longer owns, which no other node would ever read.
 func (c *Core) checkIncarnationQuery() {
 	if len(c.answeredBy) >= len(c.links) && c.known.Turn >= c.heardTurn {
 		c.queryingIncarnation = false
@@ -93,9 +94,9 @@ func (c *Core) checkIncarnationQuery() {
 	c.confirmIncarnation()
 }
 
-// confirmIncarnation makes it durable in which of its lives this node is, once there is nobody left
-// to ask. It gives out no dots before. The only member of a new cluster is ready from the start,
-// but has to record that too, or its next start would wait for the nodes that have joined since.
+// confirmIncarnation makes the node's incarnation durable once the query has ended. The node
+// assigns no dots until then. The only member of a new cluster is ready from the start, but must
+// confirm too, or its next start would wait for the nodes that have joined since.
 func (c *Core) confirmIncarnation() {
 	if c.ready && !c.cfg.Fresh || c.queryingIncarnation || c.raising {
 		return

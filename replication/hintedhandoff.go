@@ -8,26 +8,26 @@ import (
 	"kvd/replication/ring"
 )
 
-// handoff gives a node what it is owed. Pages of hints are read and their objects sent, a window of
-// them at a time; each hint goes when the node has acknowledged that it holds the object durably.
-// The receiver sets the pace: the window grows while acknowledgements come soon and shrinks when
-// they are late or refused.
+// handoff performs hinted handoff to one target node. It reads a page of hints and sends their
+// objects as one window. A hint is deleted when the target has acknowledged that its object is
+// durable. The window doubles while acknowledgments arrive quickly, and halves when they time out
+// or report a failure.
 type handoff struct {
 	node     ring.NodeID
-	number   uint32              // of node
-	inFlight map[uint64]sentHint // by the id of the write
+	number   uint32              // node.Number()
+	inFlight map[uint64]sentHint // by message ID
 	reading  bool
-	page     []byte // the store key behind which the next page begins
+	page     []byte // storage key after which the next page starts
 	more     bool
 	window   int
-	next     time.Duration // not before
-	failed   bool          // something of this window was refused or lost
-	began    time.Duration // of the window
-	deleting int           // hints being forgotten
-	progress time.Duration // when one was last forgotten
+	next     time.Duration // earliest start of the next window
+	failed   bool          // a write of this window was rejected or lost
+	began    time.Duration // start of the window
+	deleting int           // WorkHintDone in progress
+	progress time.Duration // when a hint was last deleted
 }
 
-// sentHint is an object on its way.
+// sentHint is a hint whose object awaits its acknowledgment.
 type sentHint struct {
 	part   ring.Partition
 	key    []byte
@@ -38,13 +38,13 @@ type sentHint struct {
 const (
 	handoffWindowMin = 4
 	handoffWindowMax = 512
-	handoffSoon      = 50 * time.Millisecond // a window answered within this may grow
-	handoffLate      = 2 * time.Second       // a window not answered within this is given up
+	handoffSoon      = 50 * time.Millisecond // the window grows if acknowledged within this time
+	handoffLate      = 2 * time.Second       // the window fails if not acknowledged by then
 	handoffPause     = time.Second
 )
 
-// tickHandoff starts and watches the handoffs, one for each node that is owed something. It is
-// called with each event and looks at nobody else.
+// tickHandoff starts and advances one handoff for each node with pending hints. It runs after every
+// event, so it must not iterate over all members.
 func (c *Core) tickHandoff() {
 	if c.cfg.off.hints {
 		return
@@ -80,7 +80,7 @@ func (c *Core) beginHandoff(number uint32) {
 	}
 }
 
-// isDone reports whether nothing is owed and nothing under way.
+// isDone reports whether the target has no pending hints and nothing is in flight.
 func (h *handoff) isDone(c *Core) bool {
 	return !h.busy() && c.replica.Hints().Of(h.number) == 0
 }
@@ -109,7 +109,7 @@ func (h *handoff) tick(c *Core) {
 		After: h.page, Limit: window})
 }
 
-// wake is of no use here: tick looks after everything.
+// wake implements operation. A handoff sets no timers, because tick drives it.
 func (h *handoff) wake(*Core) {}
 
 func (c *Core) handoffWork(w *Work) {
@@ -135,7 +135,7 @@ func (c *Core) handoffWork(w *Work) {
 			h.failed = true
 			continue
 		}
-		if e.Object == nil { // forgotten since: nothing is owed
+		if e.Object == nil { // the object has been purged, so there is nothing to send
 			h.deleteHint(c, sentHint{part: e.Part, key: e.Key})
 			continue
 		}
@@ -151,7 +151,7 @@ func (c *Core) handoffWork(w *Work) {
 	h.windowDone(c)
 }
 
-// acked forgets a hint whose object has arrived.
+// acked handles the target's response, and deletes the hint if the object was stored.
 func (h *handoff) acked(c *Core, from ring.NodeID, m *peerMessage) {
 	e, ok := h.inFlight[m.id]
 	if !ok || from != h.node {
@@ -174,7 +174,7 @@ func (h *handoff) deleteHint(c *Core, e sentHint) {
 		Part: e.part, Key: e.key, Digest: e.digest})
 }
 
-// windowDone sizes the next window when this one is over.
+// windowDone adjusts the window size and starts the next window, once the current one is complete.
 func (h *handoff) windowDone(c *Core) {
 	if h.busy() {
 		return

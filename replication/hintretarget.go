@@ -7,14 +7,15 @@ import (
 	"kvd/replication/ring"
 )
 
-// Hints for a node that is to hold a partition no more go to all who are. The hint does not say who
-// came in its place, and given to one owner that has the write already, two copies would become
-// one.
+// When a hint's target no longer owns the partition, the hint is retargeted to all current owners.
+// A hint does not record which node replaced its target, and delivering it only to an owner that
+// already has the write would lose a replica.
 
-// retargetRetry is the time between two tries when the store fails.
+// retargetRetry is the delay after a storage error.
 const retargetRetry = time.Second
 
-// initRetarget looks after all hints: the life before may have ended between a change and that.
+// initRetarget schedules all partitions, because the node may have stopped between a topology
+// change and the retargeting of its hints.
 func (c *Core) initRetarget() {
 	if c.replica.Hints().Total() == 0 {
 		return
@@ -24,7 +25,7 @@ func (c *Core) initRetarget() {
 	}
 }
 
-// tickRetarget looks after the hints of partitions whose owners have changed.
+// tickRetarget retargets the hints of partitions whose owners have changed.
 func (c *Core) tickRetarget() {
 	if len(c.toRetarget) == 0 || c.now.Since < c.nextRetarget {
 		return

@@ -6,40 +6,39 @@ import (
 	"kvd/replication/ring"
 )
 
-// link is what a core knows of the way to a peer. The estimate of its answer times is that of TCP
-// (RFC 6298): mean and mean deviation, whose sum with weight 4 lies near the 95th percentile of
-// what is usual on a network.
+// link is this node's state for one peer. It estimates the peer's response time as TCP does (RFC
+// 6298). The mean plus four mean deviations is near the 95th percentile on a typical network.
 type link struct {
 	liveness
 	up          bool
-	since       time.Duration // when it came up or broke, or the peer joined
-	mean        time.Duration // of the time to an answer; 0 before the first
+	since       time.Duration // when it connected, disconnected or joined
+	mean        time.Duration // response time; 0 before the first response
 	deviation   time.Duration
-	equal       time.Duration     // when the trees were last found equal, 0: never
-	outstanding int               // requests sent and not answered
-	burst       int               // of these, those that were sent at one instant:
-	burstAt     time.Duration     // the last at which any was
-	lastAnswer  time.Duration     // when an answer came, or the first request without one went
-	inSync      ring.PartitionSet // of which this node has had, in this life, what the peer has
-	// the peer's life in which the connection broke after it; 0: none
+	equal       time.Duration     // when the Merkle trees were last equal; 0: never
+	outstanding int               // requests without a response
+	burst       int               // requests that were sent at burstAt
+	burstAt     time.Duration     // time of the latest request
+	lastAnswer  time.Duration     // last response, or first request since then
+	inSync      ring.PartitionSet // see Core.isInSyncWith
+	// peer's incarnation at a later disconnect; 0: none
 	broke        uint32
-	standing     standing      // what the peer makes of this node
-	pullAt       time.Duration // when the peer wants to be asked for more of a partition
-	nextPullSlot time.Duration // when the next pull has its turn that has none yet
-	told         uint64        // the turn of the topology that the peer has, as far as is known
-	older        bool          // the peer runs a version that knows of lists only
-	// the connection broke since it last showed which version it runs
+	standing     standing      // whether the peer accepts this node
+	pullAt       time.Duration // earliest stream request that the peer allows
+	nextPullSlot time.Duration // see Core.nextPullSlot
+	told         uint64        // topology version that the peer is known to have
+	older        bool          // the peer's release supports only fixed member lists
+	// older predates the last disconnect
 	unheard  bool
-	replaced bool // another disk has taken the place of the one that the peer has
+	replaced bool // the peer runs on a disk that has been replaced
 }
 
 func newLink() *link { return &link{} }
 
-// showsVersion is told of a message that says which version the peer runs.
+// showsVersion records which release the peer runs.
 func (l *link) showsVersion(older bool) { l.older, l.unheard = older, false }
 
-// link returns what is known of the way to a node. There is none to who is no member any more, but
-// operations that began before may still ask.
+// link returns the state for a peer. For a former member, which an operation in progress may still
+// refer to, it returns a throwaway value.
 func (c *Core) link(id ring.NodeID) *link {
 	if l := c.links[id]; l != nil {
 		return l
@@ -48,12 +47,12 @@ func (c *Core) link(id ring.NodeID) *link {
 }
 
 const (
-	hedgeFloor   = 1 * time.Millisecond   // sooner is no sign of trouble
+	hedgeFloor   = 1 * time.Millisecond   // a shorter delay is normal
 	hedgeUnknown = 50 * time.Millisecond  // before anything was measured
-	hedgeCeiling = 500 * time.Millisecond // later than this nobody wants to wait
+	hedgeCeiling = 500 * time.Millisecond // the longest wait before hedging
 )
 
-// answered takes in how long an answer took.
+// answered updates the estimate with one response time.
 func (l *link) answered(now, took time.Duration) {
 	l.lastAnswer = now
 	l.replied(now)
@@ -69,7 +68,7 @@ func (l *link) answered(now, took time.Duration) {
 	l.deviation += (diff - l.deviation) / 4
 }
 
-// hedgeDelay is how long to wait for an answer before somebody else is asked.
+// hedgeDelay returns how long to wait for a response before another node is tried.
 func (l *link) hedgeDelay() time.Duration {
 	if l.mean == 0 {
 		return hedgeUnknown
@@ -77,30 +76,32 @@ func (l *link) hedgeDelay() time.Duration {
 	return min(max(l.mean+4*l.deviation, hedgeFloor), hedgeCeiling)
 }
 
-// hintable reports whether an owner makes hints for a node: not when it has been away for long.
+// hintable reports whether an owner should store hints for a node. It stops when the node has been
+// disconnected for Config.HintAge.
 func (c *Core) hintable(id ring.NodeID) bool {
 	l := c.links[id]
 	return !c.cfg.off.hints && l != nil && (l.up || c.now.Since-l.since < c.cfg.HintAge)
 }
 
-// silentAfter is when a node that owes answers is asked last.
+// silentAfter is how long a node may leave requests without a response before it is queried last.
 const silentAfter = 250 * time.Millisecond
 
-// silent reports whether a node has left requests or probes unanswered for unusually long.
+// silent reports whether requests or probes have gone without a response for more than silentAfter.
 func (l *link) silent(now time.Duration) bool {
 	return l.outstanding > 0 && now-l.lastAnswer > silentAfter || l.silence > silentAfter
 }
 
-// isResponsive reports whether a node can be reached and is not silent.
+// isResponsive reports whether a node is reachable and not silent.
 func (c *Core) isResponsive(id ring.NodeID) bool {
 	return c.reachable(id) && (id == c.self || !c.links[id].silent(c.now.Since))
 }
 
-// maxBurst is how many requests share a packet or two.
+// maxBurst is the approximate number of requests that fit in one or two packets.
 const maxBurst = 32
 
-// cost orders replicas by how soon they are likely to answer. Requests of this instant do not count
-// against a replica: one more goes in the same packet, and another replica would need its own.
+// cost returns the expected response time, by which replicas are ranked. Requests sent at this
+// instant do not count: one more would share their packet, whereas another replica would need its
+// own.
 func (l *link) cost(now time.Duration) time.Duration {
 	if l.silent(now) {
 		return time.Hour
@@ -125,7 +126,7 @@ func (c *Core) sent(to ring.NodeID) {
 	}
 }
 
-// settled counts a request as answered, after took, or as given up when took is below 0.
+// settled ends an outstanding request. took is its response time, or negative if it was abandoned.
 func (c *Core) settled(node ring.NodeID, took time.Duration) {
 	l := c.links[node]
 	if l == nil {
@@ -141,5 +142,5 @@ func (c *Core) hedgeDelay(node ring.NodeID) time.Duration {
 	if l := c.links[node]; l != nil {
 		return l.hedgeDelay()
 	}
-	return hedgeCeiling // this node's own disk, or its object store
+	return hedgeCeiling // a local read, possibly from the object store
 }

@@ -50,17 +50,17 @@ type Backups interface {
 type Node struct {
 	// Fixed after NewNode.
 	db             *lsm.DB
-	store          *standalone.Store // of a node by itself
+	store          *standalone.Store // user data of a standalone node
 	options        NodeOptions
 	started        time.Time
-	conversionWake chan struct{} // a node by itself is to become one of a cluster, or not any more
+	conversionWake chan struct{} // signals the start or abort of a conversion
 
-	cluster func() wire.Ring  // nil for a node by itself
+	cluster func() wire.Ring  // nil on a standalone node
 	health  func() NodeHealth // likewise
 
 	// Own synchronisation.
 	draining      atomic.Bool
-	conversionErr atomic.Pointer[error] // why a node that grows does not get on
+	conversionErr atomic.Pointer[error] // why the conversion is stalled
 	malformed     atomic.Uint64
 	refused       atomic.Uint64
 	ops           [wire.Kinds]stats.Counters
@@ -107,7 +107,7 @@ func (n *Node) TryCall(req, dst []byte) ([]byte, bool) {
 	return dst, false
 }
 
-// tryGet leaves to Call what reads a file, and errors.
+// tryGet serves a get from memory. It leaves disk reads and errors to Call.
 func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	r, err := wire.DecodeRequest(req)
 	if err != nil || n.draining.Load() {
@@ -151,8 +151,8 @@ func tagOf(kind wire.Kind, d lsm.Durability) byte {
 	return byte(kind)
 }
 
-// tryWrite does a write, unless it is large, would have to wait, or fails. Only when it cannot be
-// told whether it has been done the answer is an error.
+// tryWrite applies a write, unless it is large, would block, or fails. It returns an error response
+// only if the write is in doubt.
 func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	if len(req) > replica.MaxInlineBytes || n.draining.Load() {
 		return dst, false
@@ -225,7 +225,7 @@ func (n *Node) Metrics() Metrics {
 	return m
 }
 
-// serveRequest is the one way of every request: decode, execute, count.
+// serveRequest decodes, executes and counts a basic request.
 func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 	r, err := wire.DecodeRequest(msg)
 	if err != nil {
@@ -245,7 +245,8 @@ func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 	return out
 }
 
-// execute appends the answer to dst. After an error that is for the caller to do.
+// execute appends the response to dst. After an error, the caller appends the error response
+// instead.
 func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	if r.Kind == wire.KindGet {
 		out, err := n.store.AppendGetResponse(dst, r.Key)
@@ -293,13 +294,13 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 	return dst, nil
 }
 
-// write does a write, unless the engine slows writes down beyond the deadline of this one.
+// write applies a write, unless a write stall would delay it beyond its deadline.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
 	n.watch.NoteWrites(r)
 	return tooLate(n.store.Write(ctx, r))
 }
 
-// tooLate has a write that the engine would not come to in time refused as overload.
+// tooLate converts the error of a write that a write stall would delay too long to ErrOverloaded.
 func tooLate(err error) error {
 	if errors.Is(err, lsm.ErrTooLate) {
 		return fmt.Errorf("%w: %w", wire.ErrOverloaded, err)
@@ -307,8 +308,8 @@ func tooLate(err error) error {
 	return err
 }
 
-// page appends one page of a scan, all of it from one snapshot. It is as a cluster would tell it if
-// it answers op, which is nil for a KindScan.
+// page appends one page of a scan, read from a single snapshot. With op it uses the cluster
+// protocol's page format; op is nil for a KindScan.
 func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
 	entries := uint64(wire.MaxPageEntries)
 	if r.Entries > 0 {

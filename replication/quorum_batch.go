@@ -5,14 +5,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// The writes of a batch are in one batch of the store at each node that takes them, so a crash
-// leaves all of them or none. Repairs bring single objects. That is enough, for each object comes
-// in the end as long as somebody has it, with one exception: what was applied is visible before it
-// is durable, so a repair could take one of the writes out of a node that then loses power, and
-// with it the others. Therefore no object of a batch leaves a node before the batch is durable
-// there.
+// Each node applies a multi-key batch atomically, so a crash keeps all of its writes or none.
+// Repair copies single objects. That suffices, because every object eventually reaches all replicas
+// as long as one node has it. The exception is that a write is visible before it is durable: repair
+// could copy one object of a batch from a node that then loses power, and with it the other
+// objects. No object of a batch therefore leaves a node before the batch is durable there.
 
-// refusesBatch says why the writes of a batch cannot be done together, nil if they can.
+// refusesBatch returns an error if op is a batch that cannot be applied atomically.
 func (c *Core) refusesBatch(op *wire.Op) error {
 	if op.Kind != wire.KindBatch {
 		return nil
@@ -28,7 +27,8 @@ func (c *Core) refusesBatch(op *wire.Op) error {
 	return nil
 }
 
-// workDone takes in a Work: once if that is all, else when it is visible and when it is durable.
+// workDone handles a Work event. A Work that needs a sync has two: when it is visible and when it
+// is durable. The first is withheld while the Work awaits the sync of a batch.
 func (c *Core) workDone(w *Work) {
 	isLast := w.Result.Durable || w.Result.Err != nil
 	if isLast {
@@ -37,7 +37,7 @@ func (c *Core) workDone(w *Work) {
 	if w.AwaitsSync() && !isLast {
 		return
 	}
-	if w.AwaitsSync() && w.Kind == WorkUpdate { // it was not told of yet
+	if w.AwaitsSync() && w.Kind == WorkUpdate { // deliver the withheld first event
 		result := w.Result
 		w.Result.Err, w.Result.Durable = nil, false
 		c.passOn(w)

@@ -8,12 +8,13 @@ import (
 	"kvd/replication/version"
 )
 
-// What other nodes ask of this one, and their answers.
+// This file handles the read and write requests of other coordinators, and routes the responses to
+// this node's own requests.
 
-// peerWrite merges what a peer sent and acknowledges it when it is as durable as was asked: one
-// object, or those of a batch, all or none of them.
+// peerWrite merges an object, or all objects of a batch atomically, and acknowledges once the write
+// has the requested durability.
 func (c *Core) peerWrite(from ring.NodeID, m *peerMessage) {
-	both := slices.Concat(m.key, m.object) // the message is not the core's to keep
+	both := slices.Concat(m.key, m.object) // the message's memory is reused after Step
 	key := both[:len(m.key):len(m.key)]
 	o, err := version.DecodeObject(both[len(key):])
 	if err != nil || len(o.Clock) == 0 {
@@ -41,7 +42,7 @@ func (c *Core) peerWrite(from ring.NodeID, m *peerMessage) {
 	if m.target != 0 {
 		w.Targets = []uint32{m.target}
 	} else if !c.place.Writes(c.self, w.Part) {
-		c.Counts.NotOwned++ // a node with another placement; it may not leave data here
+		c.Counts.NotOwned++ // the sender has another placement; store nothing
 		return
 	}
 	c.do(w)
@@ -60,7 +61,7 @@ func (c *Core) peerWritten(w *Work) {
 		ack: ackOf(w.Result.Err)})
 }
 
-// peerRead answers with the object of a key, or with its digest when that will do.
+// peerRead responds with the object of a key, or with only its digest if that was requested.
 func (c *Core) peerRead(from ring.NodeID, m *peerMessage) {
 	part := ring.PartitionOf(m.key)
 	if !c.readsCount(part) {
@@ -84,7 +85,7 @@ func (c *Core) peerHasRead(w *Work) {
 	c.send(w.From, ClassRequest, &m)
 }
 
-// writeAck is for the operation that sent the write.
+// writeAck passes an acknowledgment to the operation that sent the write.
 func (c *Core) writeAck(from ring.NodeID, m *peerMessage) {
 	c.noteWriteAck(from, m)
 	switch op := c.ops[m.id].(type) {
@@ -116,6 +117,6 @@ func (c *Core) readAck(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// durabilityOfRepair: what repairs bring is as durable as what they repair was asked to be, at
-// most, and the default is the strongest.
+// durabilityOfRepair is the strongest class, because a repair does not know the durability of the
+// original write.
 const durabilityOfRepair = lsm.Sync

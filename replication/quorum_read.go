@@ -9,47 +9,48 @@ import (
 	"kvd/replication/wire"
 )
 
-// getOp is a read that this node coordinates: the whole object from one replica, digests from R-1
-// others. When they differ it asks for the whole objects, merges them, and brings the replicas that
-// are behind up to date: with R above one before it answers, so that a later read never finds less.
+// getOp is a quorum read that this node coordinates. It requests the object from one replica and
+// digests from R-1 others. If they differ, it fetches the objects, merges them, and performs read
+// repair. With R > 1 the repair completes before the response, so that a later read cannot return
+// an older value.
 type getOp struct {
 	id      uint64
-	waiters []waiter // equal reads that came before the first message was sent
+	waiters []waiter // identical reads that arrived before the first message
 	flight  flight
-	next    []waiter // equal reads that came after: they need answers that are as new as they are
+	next    []waiter // identical reads that arrived later and need a new round
 	op      wire.Op
 	part    ring.Partition
 	need    int
-	stamp   uint64        // of the partition when the replicas were chosen
-	left    []ring.NodeID // replicas that were not asked yet, best first
+	stamp   uint64        // partition epoch for which the replicas were chosen
+	left    []ring.NodeID // replicas not yet queried, best first
 	asked   []asked
 	merged  version.Object
-	merging bool          // all differing objects are here, repairs are under way
+	merging bool          // read repair is in progress
 	failing []ring.NodeID // replicas that could not be repaired
-	recheck time.Duration // when it is looked again whether owners that were slow are away
+	recheck time.Duration // next check whether slow owners have become silent
 }
 
-// waiter is a read that waits for an answer until its deadline.
+// waiter is a client read that awaits the result of a getOp.
 type waiter struct {
 	from     origin
 	deadline time.Duration
 }
 
-// flight names reads that may share their answers.
+// flight identifies reads that may share one result.
 type flight struct {
 	key    string
 	level  ring.Level
 	strict bool
-	expiry bool // the answer tells it
+	expiry bool // the response includes expiry times
 }
 
-// asked is a replica that was asked.
+// asked is the state of the query to one replica.
 type asked struct {
 	node   ring.NodeID
 	state  askedState
-	full   bool // the whole object was asked for
-	hedged bool // somebody else was asked because it is slow
-	stale  bool // it was asked again because one of the two did not know the present owners
+	full   bool // the object was requested, not only its digest
+	hedged bool // it is slow, and another replica has been queried
+	stale  bool // already retried once after a stale partition epoch
 	sent   time.Duration
 	digest uint64
 	object version.Object // if full
@@ -60,13 +61,14 @@ type askedState uint8
 const (
 	askedWaiting askedState = iota
 	askedAnswered
-	askedRepairing // was behind, has been sent what it lacks
+	askedRepairing // stale; a repair has been sent
 	askedCurrent   // holds the merged object now
 	askedFailed
 )
 
-// startGet begins a read, or lets it share the next one of its kind. A read must not use answers
-// that were asked for before it came: it could miss a write that was acknowledged in between.
+// startGet begins a read. If an identical read is in flight, the new one joins the round that
+// follows it. It must not share responses that were requested before it arrived, because it could
+// miss a write that was acknowledged in between.
 func (c *Core) startGet(from origin, op wire.Op, deadline time.Duration) {
 	f := flight{string(op.Key), op.Level, op.Strict, op.TellExpiry}
 	if g := c.flights[f]; g != nil {
@@ -78,7 +80,7 @@ func (c *Core) startGet(from origin, op wire.Op, deadline time.Duration) {
 	c.startSharedRead(f, op, []waiter{{from, deadline}})
 }
 
-// startSharedRead asks the replicas on behalf of all waiters.
+// startSharedRead queries the replicas once for all waiters.
 func (c *Core) startSharedRead(f flight, op wire.Op, waiters []waiter) {
 	g := &getOp{flight: f, waiters: waiters, op: op, part: ring.PartitionOf(op.Key)}
 	if err := g.choose(c); err != nil {
@@ -91,7 +93,7 @@ func (c *Core) startSharedRead(f flight, op wire.Op, waiters []waiter) {
 	g.begin(c)
 }
 
-// choose lists the replicas to ask, by the present owners.
+// choose orders the replicas to query under the current placement.
 func (g *getOp) choose(c *Core) (err error) {
 	if g.need, err = g.op.Level.Need(len(c.place.Owners(g.part))); err != nil {
 		return err
@@ -104,8 +106,8 @@ func (g *getOp) choose(c *Core) (err error) {
 	return nil
 }
 
-// restartIfStale begins the read anew for the present owners. It reports false when they are those
-// that were asked.
+// restartIfStale restarts the read if the partition's replicas have changed, and reports whether it
+// did.
 func (g *getOp) restartIfStale(c *Core) bool {
 	if g.stamp == c.place.Stamp(g.part) {
 		return false
@@ -120,7 +122,7 @@ func (g *getOp) restartIfStale(c *Core) bool {
 	return true
 }
 
-// begin asks as many replicas as are needed.
+// begin queries the first R replicas.
 func (g *getOp) begin(c *Core) {
 	g.id, g.stamp = c.newID(), c.place.Stamp(g.part)
 	c.begin(g.id, g)
@@ -135,8 +137,9 @@ func (g *getOp) begin(c *Core) {
 	}
 }
 
-// readOrder lists the nodes to read from: the owners that can be reached, this node first if its
-// reads count, the others by how soon they answer, then as many stand-ins as owners are missing.
+// readOrder returns the nodes to read from, best first: this node if its reads count, the other
+// reachable owners by expected latency, and then, unless strict, one fallback replica for each
+// missing owner.
 func (c *Core) readOrder(part ring.Partition, strict bool) (order []ring.NodeID) {
 	owners := c.place.Owners(part)
 	order = make([]ring.NodeID, 0, len(owners))
@@ -149,7 +152,7 @@ func (c *Core) readOrder(part ring.Partition, strict bool) (order []ring.NodeID)
 	cost := func(id ring.NodeID) time.Duration {
 		switch {
 		case move != nil && move.Moving() && !move.Stays(id):
-			return time.Hour // it counts for one of the two lists only
+			return time.Hour // counts for only the old or the new replica set
 		case id == c.self:
 			return -1
 		}
@@ -172,8 +175,8 @@ func (c *Core) readOrder(part ring.Partition, strict bool) (order []ring.NodeID)
 	return order
 }
 
-// ask asks the next replica, for its object or just for a digest. It reports false when there is
-// none left.
+// ask queries the next replica for its object or, unless full, its digest. It returns false if no
+// replica is left.
 func (g *getOp) ask(c *Core, full bool) bool {
 	if len(g.left) == 0 {
 		return false
@@ -188,7 +191,7 @@ func (g *getOp) ask(c *Core, full bool) bool {
 func (g *getOp) askFor(c *Core, a *asked, full bool) {
 	a.state, a.full, a.sent, a.hedged = askedWaiting, full, c.now.Since, false
 	if a.node == c.self {
-		a.full = true // it costs no message
+		a.full = true // a local object costs no more than its digest
 		c.wakeAt(g.id, c.now.Since+c.hedgeDelay(a.node))
 		w := c.newWork()
 		*w = Work{Kind: WorkRead, For: forGet, ID: g.id, Part: g.part, Key: g.op.Key}
@@ -204,7 +207,7 @@ func (g *getOp) askFor(c *Core, a *asked, full bool) {
 	c.wakeAt(g.id, c.now.Since+c.hedgeDelay(a.node))
 }
 
-// localRead is told what this node's own store has.
+// localRead handles the result of the local read.
 func (g *getOp) localRead(c *Core, w *Work) {
 	a := g.of(c.self)
 	if a == nil || a.state != askedWaiting {
@@ -218,7 +221,7 @@ func (g *getOp) localRead(c *Core, w *Work) {
 	g.check(c)
 }
 
-// readAck is told what a peer has.
+// readAck handles a peer's digest or object.
 func (g *getOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 	a := g.of(from)
 	if a == nil || a.state != askedWaiting {
@@ -226,14 +229,14 @@ func (g *getOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 	}
 	found := m.flags&flagFound != 0
 	if m.ack == ackOK && a.full && !found {
-		return // the answer to an earlier question of ours, for the digest
+		return // response to the earlier digest request
 	}
 	c.settled(from, c.now.Since-a.sent)
 	if m.ack == ackStale && g.restartIfStale(c) {
 		return
 	}
 	if m.ack == ackStale && !a.stale {
-		a.stale = true // it knows the owners by now
+		a.stale = true // the topology has been exchanged since
 		g.askFor(c, a, a.full)
 		return
 	}
@@ -270,7 +273,8 @@ func (g *getOp) of(node ring.NodeID) *asked {
 	return nil
 }
 
-// check goes on when there are enough answers: agreement is the answer, a difference is merged.
+// check evaluates the responses. Once there are enough, it responds if they agree, and otherwise
+// fetches the differing objects and starts read repair.
 func (g *getOp) check(c *Core) {
 	if g.restartIfStale(c) {
 		return
@@ -317,10 +321,10 @@ func (g *getOp) check(c *Core) {
 		}
 	}
 	if asking {
-		return // with what comes the answers are enough again
+		return // check runs again when the objects arrive
 	}
 	if len(merged.Clock) == 0 && !g.ownerResponded(c) {
-		// Those who would know have not answered: "there is none" would be a guess.
+		// Only fallback replicas have responded, so "not found" would be a guess.
 		if !g.awaits() {
 			c.Counts.Unavailable++
 			g.end(c, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need}, false))
@@ -335,8 +339,8 @@ func (g *getOp) check(c *Core) {
 	g.repair(c, digest)
 }
 
-// isUndecided reports whether there is nothing to decide yet: just as many were asked as are
-// needed, none has failed, and one has not answered.
+// isUndecided reports whether check has nothing to evaluate yet: exactly R replicas were queried,
+// none has failed, and one has not responded.
 func (g *getOp) isUndecided() bool {
 	has := func(s askedState) bool {
 		return slices.ContainsFunc(g.asked, func(a asked) bool { return a.state == s })
@@ -344,9 +348,9 @@ func (g *getOp) isUndecided() bool {
 	return len(g.asked) == g.need && has(askedWaiting) && !has(askedFailed)
 }
 
-// countedResponses is how many answers count. That of a node that is no owner does in place of an
-// owner that is away, not of one that is slow: it has only what it was given while an owner was
-// away, and its "nothing" is the fastest answer of all.
+// countedResponses returns the number of responses that count toward R. A fallback replica counts
+// in place of an unavailable owner, but not of one that is merely slow: it has only the writes made
+// during an outage, and its "not found" would always arrive first.
 func (g *getOp) countedResponses(c *Core) int {
 	owners, standIns, away := 0, 0, 0
 	for i := range g.asked {
@@ -361,7 +365,7 @@ func (g *getOp) countedResponses(c *Core) int {
 	}
 	for _, id := range c.place.Owners(g.part) {
 		switch a := g.of(id); {
-		case a == nil && !slices.Contains(g.left, id), // it could not be reached
+		case a == nil && !slices.Contains(g.left, id), // unreachable
 			a != nil && a.state == askedFailed,
 			a != nil && a.state == askedWaiting && !c.isResponsive(id):
 			away++
@@ -370,21 +374,21 @@ func (g *getOp) countedResponses(c *Core) int {
 	return owners + min(standIns, away)
 }
 
-// awaits reports whether an answer may still come.
+// awaits reports whether another response may still arrive.
 func (g *getOp) awaits() bool {
 	return len(g.left) > 0 || slices.ContainsFunc(g.asked, func(a asked) bool {
 		return a.state == askedWaiting
 	})
 }
 
-// ownerResponded reports whether any owner has answered. Then stand-ins make up for the others.
+// ownerResponded reports whether at least one owner has responded, which "not found" requires.
 func (g *getOp) ownerResponded(c *Core) bool {
 	return slices.ContainsFunc(g.asked, func(a asked) bool {
 		return a.state == askedAnswered && c.place.Owns(a.node, g.part)
 	})
 }
 
-// success is the answer, with the nodes that it rests on.
+// success encodes the response, which names the nodes that contributed to it.
 func (g *getOp) success(c *Core) []byte {
 	nodes := make([]ring.NodeID, 0, 4) // on the stack
 	for i := range g.asked {
@@ -399,7 +403,7 @@ func (g *getOp) success(c *Core) []byte {
 	return wire.AppendReadAnswer(nil, &g.op, &g.merged, now, c.cfg.Cluster, nodes)
 }
 
-// end answers all who wait and starts the read of those who came later.
+// end responds to all waiters, and starts the round for the reads that arrived later.
 func (g *getOp) end(c *Core, answer []byte) {
 	g.cancel(c)
 	delete(c.flights, g.flight)
@@ -411,7 +415,7 @@ func (g *getOp) end(c *Core, answer []byte) {
 	}
 }
 
-// cancel ends what is under way: an answer that comes now is nobody's.
+// cancel abandons the queries in flight. Their responses will be ignored.
 func (g *getOp) cancel(c *Core) {
 	c.end(g.id)
 	for i := range g.asked {
@@ -421,7 +425,8 @@ func (g *getOp) cancel(c *Core) {
 	}
 }
 
-// expire answers those whose deadline has come. It reports whether anybody is left.
+// expire fails the reads whose deadline has passed. It reports whether this round still has
+// waiters.
 func (g *getOp) expire(c *Core) bool {
 	answers := g.countedResponses(c)
 	late := func(all []waiter) (rest []waiter) {
@@ -439,7 +444,7 @@ func (g *getOp) expire(c *Core) bool {
 	return len(g.waiters) > 0
 }
 
-// wake asks somebody else when a replica is slow, and gives up at the deadlines.
+// wake hedges the queries to slow replicas, and enforces the deadlines.
 func (g *getOp) wake(c *Core) {
 	if !g.expire(c) {
 		g.end(c, nil)
@@ -473,10 +478,10 @@ func (g *getOp) wake(c *Core) {
 	}
 }
 
-// recheckPause is short beside silentAfter, which is what it watches for.
+// recheckPause is the interval at which a read checks whether a replica has exceeded silentAfter.
 const recheckPause = 50 * time.Millisecond
 
-// askFallback asks a node that is no owner when the owners are silent.
+// askFallback queries a fallback replica when no owner is left to hedge with.
 func (g *getOp) askFallback(c *Core) {
 	if g.op.Strict || c.cfg.off.sloppy {
 		return

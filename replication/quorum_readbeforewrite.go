@@ -9,29 +9,32 @@ import (
 	"kvd/replication/wire"
 )
 
-// A write without a context replaces what its coordinator has of the key. A node that was started
-// or connected anew may lack what others have, and the write would stay beside that for ever. So
-// until the node has had all of the partition (see isInSyncWith) such a write first looks what
-// others have of the key: one round trip, for digests, unless they differ.
+// A write without a causal context replaces the values that its coordinator has. A node that has
+// restarted or reconnected may lack values that other replicas have, and those would remain as
+// siblings indefinitely. Until the node is in sync for the partition (see Core.isInSyncWith), such
+// a write therefore first reads the key from the other replicas. That costs one round trip for
+// digests, and a second one if they differ.
 
-// prereadOp is a write that waits for what others have of its key, or of one of its keys.
+// prereadOp reads one key of a putOp from other nodes, and adds what it finds to the write's
+// context.
 type prereadOp struct {
 	id      uint64
 	put     *putOp
 	key     []byte
-	past    *causalContext // what the write of this key has seen
-	read    bool           // this node's own object, whose digest is
-	digest  uint64         // this
+	past    *causalContext // the context to extend
+	read    bool           // the local read has completed
+	digest  uint64         // of the local object
 	asked   []asked
-	hedgeAt time.Duration // when it goes on with the answers of most owners
-	until   time.Duration // and with whatever there is
+	hedgeAt time.Duration // from then on a majority of the owners suffices
+	until   time.Duration // from then on the write proceeds regardless
 }
 
-// maxPrereadTime is how long a write looks at most. Who has not answered by then is silent.
+// maxPrereadTime limits the delay of a write. A node that has not responded by then counts as
+// silent.
 const maxPrereadTime = silentAfter
 
-// preread asks the nodes that may have more of a key than this one. It reports false when there are
-// none, or none that can be asked: then the write begins at once.
+// preread reads the keys of p from the nodes that may have values that this node lacks, and begins
+// p afterwards. It returns false if there is no such responsive node; the caller then begins p.
 func (c *Core) preread(p *putOp) bool {
 	nodes := c.mayHaveMore(p.part, !p.isSloppy(c))
 	if len(nodes) == 0 {
@@ -60,8 +63,9 @@ func (p *putOp) startPreread(c *Core, nodes []ring.NodeID, key []byte, seen *cau
 	c.wakeAt(l.id, l.until)
 }
 
-// mayHaveMore lists the owners that may have of a partition what this node lacks and, unless it has
-// what most owners have, as many stand-ins as cannot be asked.
+// mayHaveMore returns the responsive owners that may have data of the partition that this node
+// lacks. Unless the quorum is strict or this node is in sync with a majority, it adds one fallback
+// replica for each unresponsive owner.
 func (c *Core) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeID) {
 	owners := c.place.Owners(part)
 	passedBy := c.mayBeBypassed(owners)
@@ -88,8 +92,8 @@ func (c *Core) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeI
 	return nodes
 }
 
-// mayBeBypassed reports whether an owner may be up that has no connection to this node, or a broken
-// one: what it takes comes to the others only.
+// mayBeBypassed reports whether an owner is unresponsive but not Down. The writes that such an
+// owner coordinates may reach only the other replicas.
 func (c *Core) mayBeBypassed(owners []ring.NodeID) bool {
 	return slices.ContainsFunc(owners, func(id ring.NodeID) bool {
 		return !c.isResponsive(id) && c.verdict(id) != Down
@@ -106,19 +110,19 @@ func (l *prereadOp) ask(c *Core, a *asked, full bool) {
 	c.sent(a.node)
 }
 
-// localRead is told what this node has. If that cannot be read, the write will say so.
+// localRead handles the local read. It ignores errors, which the write itself will report.
 func (l *prereadOp) localRead(c *Core, w *Work) {
 	l.read, l.digest = true, w.Result.Digest
 	l.check(c)
 }
 
-// readAck is told what a peer has.
+// readAck handles a peer's digest or object.
 func (l *prereadOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 	for i := range l.asked {
 		a := &l.asked[i]
 		if a.node != from || a.state != askedWaiting || a.full && m.flags&flagFound == 0 &&
 			m.ack == ackOK {
-			continue // or it is the answer to the first question
+			continue // or a duplicate response to the digest request
 		}
 		c.settled(from, c.now.Since-a.sent)
 		a.state, a.digest = askedAnswered, m.digest
@@ -131,10 +135,10 @@ func (l *prereadOp) readAck(c *Core, from ring.NodeID, m *peerMessage) {
 	l.check(c)
 }
 
-// learn adds an object to what the write has seen.
+// learn merges the clock of an encoded object into the write's causal context.
 func (l *prereadOp) learn(c *Core, object []byte) {
 	if len(object) == 0 {
-		return // forgotten since
+		return // purged in the meantime
 	}
 	o, err := version.DecodeObject(object)
 	if err != nil {
@@ -144,8 +148,8 @@ func (l *prereadOp) learn(c *Core, object []byte) {
 	l.past.seen, l.past.newest = l.past.seen.Merge(o.Clock), max(l.past.newest, o.MaxStamp())
 }
 
-// check asks for the objects that differ from the one here, and begins the write when all have
-// answered, or when it has waited long enough for those that have not.
+// check requests the objects whose digests differ from the local one. It begins the write when all
+// nodes have responded, or when it has waited long enough.
 func (l *prereadOp) check(c *Core) {
 	waiting, heard := !l.read, 0
 	for i := range l.asked {
@@ -182,7 +186,7 @@ func (l *prereadOp) check(c *Core) {
 	p := l.put
 	if !c.place.Owns(c.self, p.part) &&
 		c.forward(p.from, p.part, p.op.AppendTo(nil), p.deadline) {
-		return // an owner is there again
+		return // an owner has become reachable
 	}
 	p.begin(c)
 }

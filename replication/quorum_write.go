@@ -13,17 +13,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// putOp is a write that this node coordinates. It gives the write a dot in its own store, sends the
-// merged object to every other owner at once, and answers when W of them hold it as durably as was
-// asked. It lives on until all have answered or the time is up, and then leaves hints for those
-// that did not.
+// putOp is a quorum write that this node coordinates. It assigns the write a dot in the local
+// store, sends the merged object to all other replicas in parallel, and responds when W nodes have
+// stored it with the requested durability. It continues until all targets have responded or time
+// out, and then stores hints for the replicas that lack the write.
 //
-// The writes of a batch go this way together: each node stores all of them at once or none, and
-// counts when it holds all.
+// A multi-key batch takes the same path. Each node stores all of its keys or none.
 type putOp struct {
-	id              uint64 // of the operation and of its work
-	messageID       uint64 // of its messages: an answer to an earlier one says nothing
-	stamp           uint64 // of the partition when the targets were planned
+	id              uint64 // identifies the operation and its Work
+	messageID       uint64 // ID in its messages; changes with the replicas
+	stamp           uint64 // partition epoch for which targets was planned
 	from            origin
 	op              wire.Op
 	part            ring.Partition
@@ -31,38 +30,39 @@ type putOp struct {
 	deadline        time.Duration
 	need            int
 	targets         []target
-	unassigned      []ring.NodeID // owners that nobody stands in for yet
-	written         bool          // here, if not durably yet
-	object          []byte        // encoded, from then on until the write is answered
-	causalContext                 // what the write has seen, then that of the object
-	others          []*otherWrite // of a batch
-	pendingPrereads int           // keys of which others are asked what they have
+	unassigned      []ring.NodeID // unreachable owners without a fallback replica
+	written         bool          // applied locally, but not necessarily durable
+	object          []byte        // encoded; kept from then until the response
+	causalContext                 // of the write, and after written of the object
+	others          []*otherWrite // further keys of a batch
+	pendingPrereads int           // prereadOps in progress
 	replied         bool
 	repliedAt       time.Duration
 	lingering       bool
-	alarm           alarm // for the next check whether targets are unresponsive, and the deadline
+	alarm           alarm // next check for unresponsive targets, or the deadline
 }
 
-// causalContext is a clock, and the greatest stamp of what it covers.
+// causalContext is a vector clock and the greatest timestamp of the values that it covers.
 type causalContext struct {
 	seen   version.Clock
 	newest version.Stamp
 }
 
-// otherWrite is a write of a batch beside the first one.
+// otherWrite is a write of a batch other than the first.
 type otherWrite struct {
 	wire.Write
 	causalContext
 	object []byte // see putOp
 }
 
-// target is a node that is to hold the write, for an owner: itself, or one that it stands in for.
+// target is a node that must store the write. It is either the owner itself or that owner's
+// fallback replica.
 type target struct {
 	node, owner ring.NodeID
 	state       targetState
 	sent        time.Duration
-	replaced    bool // somebody else has been asked as well
-	refused     int  // because one of the two did not know the present owners
+	replaced    bool // a fallback replica has been added for it
+	refused     int  // rejections because of a stale partition epoch
 }
 
 type targetState uint8
@@ -74,16 +74,17 @@ const (
 )
 
 const (
-	// hintGrace is how long after its deadline a write waits for late answers before it leaves
-	// hints.
+	// hintGrace is how long after its deadline a write waits for late acknowledgments before it
+	// stores hints.
 	hintGrace = time.Second
-	// lingerTime is as long as a write that was answered has, however late its deadline: an owner
-	// that has lost a message lacks the write until there is a hint.
+	// lingerTime caps the deadline of a write that has already responded. An owner that has lost
+	// the message lacks the write until a hint is stored.
 	lingerTime = 10 * time.Second
 )
 
-// planWrite assigns each owner to itself when it can be reached, else to the next node on the ring
-// that can stand in. Whoever is left over is owed the write.
+// planWrite assigns a target to each owner: the owner itself if it is reachable, and otherwise,
+// with a sloppy quorum, the next reachable fallback replica. It returns the owners without a target
+// as owed.
 func planWrite(owners, fallbacks []ring.NodeID, sloppy bool, reachable func(ring.NodeID) bool) (
 	targets []target, owed []ring.NodeID) {
 	targets = make([]target, 0, len(owners))
@@ -108,7 +109,7 @@ func planWrite(owners, fallbacks []ring.NodeID, sloppy bool, reachable func(ring
 	return targets, owed
 }
 
-// startPut begins a write. What cannot succeed is refused before anything is written.
+// startPut begins a write. A write that cannot succeed is rejected before anything is stored.
 func (c *Core) startPut(from origin, op wire.Op, raw []byte, deadline time.Duration) {
 	part := ring.PartitionOf(op.Key)
 	owners := c.place.Owners(part)
@@ -134,7 +135,7 @@ func (c *Core) startPut(from origin, op wire.Op, raw []byte, deadline time.Durat
 		return
 	}
 	if !own && from.node != "" {
-		c.Counts.NotOwned++ // passed on by a node with another placement
+		c.Counts.NotOwned++ // forwarded by a node with another placement
 		c.refuse(from, &wire.UnavailableError{Need: need})
 		return
 	}
@@ -148,7 +149,7 @@ func (c *Core) startPut(from origin, op wire.Op, raw []byte, deadline time.Durat
 	}
 }
 
-// begin plans who is to hold the write and has this node make its part.
+// begin chooses the targets and starts the local write.
 func (p *putOp) begin(c *Core) {
 	op, own := &p.op, c.place.Owns(c.self, p.part)
 	sloppy := p.isSloppy(c)
@@ -161,7 +162,7 @@ func (p *putOp) begin(c *Core) {
 			return
 		}
 		fallbacks = append([]ring.NodeID{c.self}, without(fallbacks, c.self)...)
-		// The owners that could be sent to are silent, or they had got the request.
+		// Any responsive owner would have received the forwarded request.
 		can = c.isResponsive
 	}
 	ends, err := op.EndsAt(c.expiryTime())
@@ -172,7 +173,7 @@ func (p *putOp) begin(c *Core) {
 		c.refuse(p.from, err)
 		return
 	}
-	if c.ready { // else it gives out no dots
+	if c.ready { // a node that is not ready must not assign dots
 		p.targets, p.unassigned = planWrite(c.place.Writers(p.part), fallbacks, sloppy, can)
 	}
 	p.stamp = c.place.Stamp(p.part)
@@ -209,7 +210,8 @@ func (p *putOp) begin(c *Core) {
 			w.Targets = append(w.Targets, t.owner.Number())
 		}
 	}
-	if !own && len(w.Targets) == 0 { // an owner until a moment ago: nothing would take this away
+	// no longer an owner; without a hint the object would stay forever
+	if !own && len(w.Targets) == 0 {
 		p.failedHere(c, replica.ErrStale)
 		return
 	}
@@ -225,7 +227,7 @@ func without(ids []ring.NodeID, id ring.NodeID) (rest []ring.NodeID) {
 	return rest
 }
 
-// contextOf reads the context that came with a write.
+// contextOf decodes the causal context of a write.
 func (c *Core) contextOf(op *wire.Op) (version.Clock, version.Stamp, error) {
 	if !op.HasContext {
 		return nil, 0, nil
@@ -233,11 +235,12 @@ func (c *Core) contextOf(op *wire.Op) (version.Clock, version.Stamp, error) {
 	return version.DecodeContext(op.Context, c.cfg.Cluster, op.Key)
 }
 
-// stored is told of this node's own part: first when the write is visible, then when it is durable.
+// stored handles the local write. It is called when the write is visible, and again when it is
+// durable.
 func (p *putOp) stored(c *Core, w *Work) {
 	switch {
 	case w.Kind == WorkHint:
-		return // nobody waits for a hint
+		return // the response does not depend on hints
 	case w.Result.Err != nil && !p.written:
 		p.failedHere(c, w.Result.Err)
 	case w.Result.Err != nil:
@@ -245,7 +248,7 @@ func (p *putOp) stored(c *Core, w *Work) {
 	case !w.Result.Durable:
 		p.written, p.object, p.seen = true, w.Result.Encoded, w.Result.Object.Clock
 		p.newest = w.Result.Object.MaxStamp()
-		p.op.Value, p.op.Others = nil, nil // they are in the objects
+		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
 		for i, o := range p.others {
 			o.Value, o.object = nil, w.Others[i].Result.Encoded
 		}
@@ -260,11 +263,12 @@ func (p *putOp) stored(c *Core, w *Work) {
 	}
 }
 
-// failedHere ends a write that this node could not begin. Another owner may be able to.
+// failedHere ends a write whose local part has failed, and forwards it to another owner if that is
+// safe.
 func (p *putOp) failedHere(c *Core, err error) {
 	c.end(p.id)
 	if p.replied {
-		return // in doubt, since the deadline
+		return // already reported as in doubt at the deadline
 	}
 	if err == replica.ErrStale && c.place.Owns(c.self, p.part) {
 		p.begin(c) // the owners have changed since it began
@@ -279,14 +283,14 @@ func (p *putOp) failedHere(c *Core, err error) {
 	}
 	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
 		err == replica.ErrStale {
-		// Nothing is written, and another node can, or this one later.
+		// Nothing was written, so the client may retry here or on another node.
 		c.Counts.Unavailable++
 		err = &wire.UnavailableError{Need: p.need}
 	}
 	c.answer(p.from, wire.AppendOpError(nil, err, true))
 }
 
-// sendFrom sends the write to the targets from one on.
+// sendFrom sends the write to p.targets[first:].
 func (p *putOp) sendFrom(c *Core, first int) {
 	for i := first; i < len(p.targets); i++ {
 		if p.targets[i].node != c.self {
@@ -308,20 +312,21 @@ func (p *putOp) sendTo(c *Core, t *target) {
 	}
 	c.send(t.node, ClassRequest, &m)
 	c.sent(t.node)
-	if p.isSloppy(c) && len(c.place.Fallbacks(p.part)) > 0 { // else nobody could stand in
+	// else there is no fallback to hedge with
+	if p.isSloppy(c) && len(c.place.Fallbacks(p.part)) > 0 {
 		c.wakeAt(p.id, c.now.Since+c.hedgeDelay(t.node))
 	}
 }
 
-// isSloppy reports whether other nodes may stand in for owners.
+// isSloppy reports whether the write may use fallback replicas.
 func (p *putOp) isSloppy(c *Core) bool { return !p.op.Strict && !c.cfg.off.sloppy }
 
-// acked is told what a peer made of the write.
+// acked handles a peer's response to the write.
 func (p *putOp) acked(c *Core, from ring.NodeID, m *peerMessage) {
 	state := targetHolds
 	switch {
 	case m.id != p.messageID:
-		return // it was sent for owners that are others now
+		return // response to a message for the previous replicas
 	case m.ack == ackStale && p.sendAgain(c, from):
 		return
 	case m.ack != ackOK:
@@ -331,8 +336,9 @@ func (p *putOp) acked(c *Core, from ring.NodeID, m *peerMessage) {
 	p.check(c)
 }
 
-// sendAgain sends the write once more to a node that has refused it because one of the two did not
-// know the present owners. By now both do.
+// sendAgain resends the write to a node that rejected it because the two nodes had different
+// partition epochs. They have exchanged the topology since. It reports whether it has handled the
+// rejection.
 func (p *putOp) sendAgain(c *Core, to ring.NodeID) bool {
 	if p.followTopology(c) {
 		return true
@@ -350,11 +356,11 @@ func (p *putOp) sendAgain(c *Core, to ring.NodeID) bool {
 	return false
 }
 
-// maxStaleRetries is how often a message is sent again because the owners are others.
+// maxStaleRetries limits the resends of a message after rejections for a stale partition epoch.
 const maxStaleRetries = 3
 
-// followTopology has the write reach the present owners: whoever is not known to hold it is asked
-// anew. It reports false when they are those that it was sent to.
+// followTopology replans the write after the partition's replicas have changed, and sends it to
+// every target that is not known to have it. It returns false if there is nothing to replan.
 func (p *putOp) followTopology(c *Core) bool {
 	if p.stamp == c.place.Stamp(p.part) || p.object == nil {
 		return false
@@ -415,8 +421,8 @@ func (p *putOp) mark(c *Core, node ring.NodeID, s targetState) {
 	}
 }
 
-// addFallback asks somebody to stand in for the owner of a target that failed or is silent. Once
-// the write is answered that is left to hints.
+// addFallback sends the write to a fallback replica for the owner of a failed or slow target. After
+// the response it does nothing, and hints take over.
 func (p *putOp) addFallback(c *Core, t *target) {
 	if p.object == nil || t.replaced || !p.isSloppy(c) {
 		return
@@ -441,7 +447,8 @@ func (p *putOp) isTarget(id ring.NodeID) bool {
 	return false
 }
 
-// heldBy says for whom the targets are to hold a write or, with surely, who says that he does.
+// heldBy lists the targets with the owners that they represent. With surely, it lists only those
+// that have acknowledged the write.
 func heldBy(targets []target, surely bool) []ring.Held {
 	all := make([]ring.Held, 0, 4) // on the stack of the caller
 	for i := range targets {
@@ -452,7 +459,7 @@ func heldBy(targets []target, surely bool) []ring.Held {
 	return all
 }
 
-// check answers when it can and ends when nothing more can come.
+// check responds as soon as the outcome is known, and ends the operation when no target is pending.
 func (p *putOp) check(c *Core) {
 	p.followTopology(c)
 	waiting := false
@@ -482,7 +489,8 @@ func (p *putOp) isHopeless(c *Core) bool {
 	return !isEnough
 }
 
-// tryReply answers when enough nodes hold the write, or when no more can.
+// tryReply responds with success if enough nodes have stored the write, and with an InDoubtError if
+// the coordinator stops waiting before that.
 func (p *putOp) tryReply(c *Core, waiting bool) {
 	nodes, enough := c.place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
 	switch {
@@ -496,14 +504,14 @@ func (p *putOp) tryReply(c *Core, waiting bool) {
 	}
 }
 
-// hintTime is when a write that was answered waits no longer for those that have not.
+// hintTime returns when a write that has responded stops waiting for the remaining targets.
 func (p *putOp) hintTime() time.Duration {
 	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace
 }
 
-// linger keeps of a write that was answered what its hints take: nothing bounds how many of them
-// there are while an owner is silent. The key is copied because it is a part of the request, which
-// holds the value too.
+// linger frees all of a completed write except what its hints need, because the number of such
+// writes is unbounded while an owner is silent. The key is copied because it aliases the request,
+// which also holds the value.
 func (p *putOp) linger(c *Core) {
 	p.object = nil
 	if !p.lingering {
@@ -521,14 +529,14 @@ func (p *putOp) reply(c *Core, answer []byte) {
 	c.answer(p.from, answer)
 }
 
-// finish leaves hints for the owners that neither hold the write nor have somebody who holds it for
-// them, and ends the operation.
+// finish ends the operation, and stores a hint for each owner for which neither the owner nor a
+// fallback replica has acknowledged the write.
 func (p *putOp) finish(c *Core) {
 	c.end(p.id)
 	c.end(p.messageID)
 	for i := range p.targets {
 		if t := &p.targets[i]; p.written && t.node != c.self && t.state == targetWaiting {
-			c.settled(t.node, -1) // stand-ins too
+			c.settled(t.node, -1) // including fallback replicas
 		}
 	}
 	var owed []uint32
@@ -553,9 +561,9 @@ func (p *putOp) finish(c *Core) {
 	c.do(w)
 }
 
-// wake looks after silent targets and the deadline.
+// wake adds fallback replicas for slow targets, and enforces the deadline.
 func (p *putOp) wake(c *Core) {
-	if p.object != nil { // written here, not answered
+	if p.object != nil { // written locally, response pending
 		for i := range len(p.targets) {
 			t := &p.targets[i]
 			if t.state == targetWaiting && t.node != c.self &&

@@ -8,11 +8,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// A read brings the replicas up to date that it finds behind.
+// Read repair: a read that finds stale replicas writes the merged object to them.
 
-// isHeld reports whether enough nodes hold what was found, those in a state, that a later read
-// finds it too: while the partition moves, of the owners before and of those after. A read of one
-// replica promises nothing of that kind.
+// isHeld reports whether the replicas in the given states suffice for a later read to find the
+// merged object. While the partition moves, that takes a quorum of both the old and the new
+// replicas. A read with R = 1 gives no such guarantee, so the result is then always true.
 func (g *getOp) isHeld(c *Core, states ...askedState) bool {
 	move := c.place.Move(g.part)
 	if move == nil || !move.Moving() || g.need == 1 || len(g.merged.Clock) == 0 {
@@ -28,8 +28,8 @@ func (g *getOp) isHeld(c *Core, states ...askedState) bool {
 	return enough
 }
 
-// repair sends what they lack to the replicas that are behind and, while the partition moves, to as
-// many others as are to hold it.
+// repair sends the merged object to the stale replicas. While the partition moves, it also sends it
+// to as many further replicas as isHeld requires.
 func (g *getOp) repair(c *Core, digest uint64) {
 	if !g.merged.Fits() {
 		g.end(c, wire.AppendOpError(nil, wire.ErrTooManySiblings, false))
@@ -43,14 +43,15 @@ func (g *getOp) repair(c *Core, digest uint64) {
 		switch {
 		case a.state != askedAnswered:
 		case a.digest == digest || !c.place.Owns(a.node, g.part):
-			// A stand-in that has less is left as it is: nobody would ever fetch it there.
+			// A stale fallback replica is not repaired: without a hint, the object would stay there
+			// forever.
 			a.state = askedCurrent
 		default:
 			g.sendRepair(c, a, encoded)
 		}
 	}
 	if g.need == 1 {
-		g.end(c, g.success(c)) // nothing is promised that a repair would keep
+		g.end(c, g.success(c)) // with R = 1 the response need not wait for the repair
 		return
 	}
 	for _, id := range c.place.Writers(g.part) {
@@ -65,7 +66,7 @@ func (g *getOp) repair(c *Core, digest uint64) {
 	g.checkRepairs(c)
 }
 
-// sendRepair sends a replica what was found.
+// sendRepair sends the merged object to one replica.
 func (g *getOp) sendRepair(c *Core, a *asked, encoded []byte) {
 	a.state, a.sent = askedRepairing, c.now.Since
 	if a.node == c.self {
@@ -89,7 +90,7 @@ func (g *getOp) localRepair(c *Core, w *Work) {
 	g.repaired(c, c.self, a)
 }
 
-// repaired is told how a repair went.
+// repaired handles the outcome of the repair of one replica.
 func (g *getOp) repaired(c *Core, node ring.NodeID, a ack) {
 	if r := g.of(node); r != nil && r.state == askedRepairing {
 		r.state = askedCurrent
@@ -122,8 +123,8 @@ func (g *getOp) checkRepairs(c *Core) {
 	}
 }
 
-// restartIfRepairStuck begins the read anew when a replica does not take what it lacks and there
-// are enough others. Who has failed to is not asked any more, who is silent only after the others.
+// restartIfRepairStuck restarts the read if a repair has failed or is unacknowledged and there are
+// enough other replicas. It excludes the replicas that have failed, and queries silent ones last.
 func (g *getOp) restartIfRepairStuck(c *Core) bool {
 	stuck := func(id ring.NodeID) bool {
 		a := g.of(id)

@@ -8,29 +8,30 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node that a partition has left keeps what it had until most owners have taken it in once more
-// (rebalance_stream.go): a late write may be nowhere else. Then it drops that at once, or a few
-// objects at a time if it owes some to others, which it keeps: it stands in for them like any node.
-// The deletions make the engine free the room. Only the last step is told, so after a crash all of
-// it is simply done again.
+// After a partition moves, the previous owner retains its data until a majority of the new owners
+// have streamed it again (rebalance_stream.go), because a late write may exist only here. It then
+// deletes the partition at once or, if it has hints for it, a few objects at a time. It keeps the
+// hinted objects, as any fallback replica does. Only the completion is reported, so after a crash
+// the deletion simply starts again.
 
-// leaving is what this node has to drop.
+// leaving tracks the partitions that this node must delete after they have moved away.
 type leaving struct {
-	epoch    uint64                    // of the topology that the list was made for
-	parts    []ring.Partition          // that may have to wait
-	next     time.Duration             // when these are looked at
-	dropping map[ring.Partition]uint64 // under way or over, by the stamp
-	doing    int                       // under way
+	epoch    uint64                    // topology epoch for which the list was made
+	parts    []ring.Partition          // deletion not yet started
+	next     time.Duration             // when parts is examined next
+	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
+	doing    int                       // WorkLeave in progress
 }
 
 const (
-	maxConcurrentDrops = 4 // partitions that are dropped at a time
+	maxConcurrentDrops = 4
 	leavePause         = 100 * time.Millisecond
-	// leaveRetry is the time between two tries when the store fails.
+	// leaveRetry is the delay after a storage error.
 	leaveRetry = time.Second
 )
 
-// tickLeave begins to drop partitions that most owners have taken in.
+// tickLeave starts deleting the partitions that a majority of their owners have streamed from this
+// node.
 func (c *Core) tickLeave() {
 	l := &c.leaving
 	if l.epoch != c.place.Epoch {
@@ -80,7 +81,7 @@ func (c *Core) leavePage(part ring.Partition, lower []byte) {
 	c.do(&Work{Kind: WorkLeave, For: forLeaving, Part: part, Lower: lower, Durability: lsm.Sync})
 }
 
-// pageLeft goes on when a page is gone for good.
+// pageLeft continues once the deletion of a page is durable.
 func (c *Core) pageLeft(w *Work) {
 	if w.Result.Err == nil && !w.Result.Durable {
 		return
@@ -88,9 +89,9 @@ func (c *Core) pageLeft(w *Work) {
 	l := &c.leaving
 	l.doing--
 	switch {
-	case w.Stamp != c.place.Stamp(w.Part): // it is on the list again if it still is to be dropped
+	case w.Stamp != c.place.Stamp(w.Part): // beginLeaving lists it again if necessary
 	case w.Result.Err != nil:
-		c.hasFailed(w.Part, c.self) // if it is being removed, the steward does not wait for it
+		c.hasFailed(w.Part, c.self) // so that the removal of this node need not wait
 		delete(l.dropping, w.Part)
 		l.parts, l.next = append(l.parts, w.Part), c.now.Since+leaveRetry
 		return

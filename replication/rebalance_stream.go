@@ -8,24 +8,24 @@ import (
 	"kvd/replication/ring"
 )
 
-// While a partition is being copied, those who are to hold it take in what others have of it:
-// Ownership.Duties says who does and from whom. After the move its owners take in once more what
-// those have who left it: late hints, writes in doubt. A node that has all that another one had
-// reports that (rebalance_report.go), and the move goes on.
+// During the copying phase of a move, the future owners stream the partition from the nodes that
+// ring.Ownership.Duties names. After the move, the owners stream once more from the previous
+// owners, to pick up late hints and in-doubt writes. A node reports each completed source
+// (rebalance_report.go), which lets the move proceed.
 
-// incomingMoves is what this node has to take in.
+// incomingMoves tracks the partitions that this node must stream during rebalancing.
 type incomingMoves struct {
-	epoch   uint64           // of the topology that the lists were made for
-	todo    []ring.Partition // to be looked at
-	waiting []ring.Partition // with nobody who could be asked
-	next    time.Duration    // when these are looked at again
+	epoch   uint64           // topology epoch for which the lists were made
+	todo    []ring.Partition // not yet examined
+	waiting []ring.Partition // no source is available
+	next    time.Duration    // when waiting is examined again
 	pulls   map[ring.Partition]*pullOp
-	failed  map[resumeAt]time.Duration // a node that is asked again after that
-	more    int                        // pulls beyond minPulls that may go on
+	failed  map[resumeAt]time.Duration // when a failed source may be retried
+	more    int                        // allowed streams beyond minPulls
 }
 
-// widen has more pulls go on with each page from a node that has no limit, and few as soon as one
-// has: before the first page nobody knows.
+// widen allows one more concurrent stream for each page from an unthrottled sender, and returns to
+// the minimum when a sender is throttled. Whether it is throttled is unknown before its first page.
 func (v *incomingMoves) widen(isFree bool) {
 	if v.more++; !isFree {
 		v.more = 0
@@ -37,7 +37,7 @@ const (
 	failedPause      = 2 * time.Second
 )
 
-// tickIncoming begins what is to be taken in, as much as there is room for.
+// tickIncoming starts streams up to the concurrency limit.
 func (c *Core) tickIncoming() {
 	v := &c.incoming
 	if v.epoch != c.place.Epoch {
@@ -63,8 +63,8 @@ func (c *Core) tickIncoming() {
 	}
 }
 
-// listIncoming lists the partitions that this node may have to take in, and ends what is under way
-// for owners that are others by now. What was merged stays.
+// listIncoming lists the partitions that this node may have to stream, and cancels streams whose
+// partition has other replicas by now. Data that has already been merged stays.
 func (c *Core) listIncoming() {
 	v := &c.incoming
 	for part := range ring.Partition(ring.Partitions) {
@@ -94,7 +94,8 @@ func (c *Core) streamFrom(part ring.Partition, from ring.NodeID) {
 	v.pulls[part] = c.pullAll(from, part, func(c *Core, hasAll bool) {
 		faulty := v.pulls[part].faulty
 		delete(v.pulls, part)
-		v.todo = slices.Insert(v.todo, 0, part) // one that is complete can go on
+		// Finish this partition first, so that its move can proceed.
+		v.todo = slices.Insert(v.todo, 0, part)
 		if hasAll {
 			c.hasCovered(part, from)
 		} else {
@@ -104,8 +105,8 @@ func (c *Core) streamFrom(part ring.Partition, from ring.NodeID) {
 	})
 }
 
-// nextSource returns from whom to take in a partition next, "" if nobody can be asked now, and
-// whether there is nobody left to ask. Who leaves has to be asked in any case, and so comes first.
+// nextSource returns the node to stream a partition from next, or "" if none is available now.
+// isDone reports that no source remains. Mandatory sources, such as departing owners, come first.
 func (c *Core) nextSource(part ring.Partition) (from ring.NodeID, isDone bool) {
 	isLeft := func(id ring.NodeID) bool { return !c.covers(part, id) && !c.isLost(id) }
 	must, others := []ring.NodeID(nil), []ring.NodeID(nil)
@@ -130,7 +131,7 @@ func (c *Core) nextSource(part ring.Partition) (from ring.NodeID, isDone bool) {
 	return from, len(must)+len(others) == 0
 }
 
-// soonest returns the node that is likely to answer first, "" if none is.
+// soonest returns the responsive node with the lowest expected latency, or "" if there is none.
 func (c *Core) soonest(part ring.Partition, nodes []ring.NodeID) (best ring.NodeID) {
 	for _, id := range nodes {
 		if !c.isResponsive(id) || c.now.Since < c.incoming.failed[resumeAt{id, part}] {
@@ -143,13 +144,13 @@ func (c *Core) soonest(part ring.Partition, nodes []ring.NodeID) (best ring.Node
 	return best
 }
 
-// isLost reports whether a node was given up, or is no member.
+// isLost reports whether a node has been declared dead or is not a member.
 func (c *Core) isLost(id ring.NodeID) bool {
 	m, isMember := c.place.Member(id)
 	return !isMember || m.State == ring.Lost
 }
 
-// pick returns the nodes of which something is true.
+// pick returns a new slice of the nodes for which is returns true.
 func pick(nodes []ring.NodeID, is func(ring.NodeID) bool) []ring.NodeID {
 	return slices.DeleteFunc(slices.Clone(nodes), func(id ring.NodeID) bool { return !is(id) })
 }

@@ -7,38 +7,39 @@ import (
 	"kvd/replication/ring"
 )
 
-// repairBackoff is what a core remembers of a node that was brought what it lacks, until it has
-// taken it.
+// repairBackoff limits the repair traffic to one node, from hinted handoff and anti-entropy.
 //
-// While it has not answered nothing more is looked for: it would be sent the same again. One that
-// takes nothing, because its disk is full, most likely, is brought a single object after a pause,
-// each time a longer one; and for each object that it takes, also from a client, two more. So it
-// has what it lacks soon after there is room, and little is sent in vain.
+// While anti-entropy writes to the node are unacknowledged, no new round starts, because it would
+// send the same objects again. A node that rejects writes, usually because its disk is full, is
+// probed with a single object after exponentially growing pauses. Each write that it accepts,
+// including a client's, earns it credit for two more. It therefore catches up soon after it has
+// space again, and little is sent in vain.
 type repairBackoff struct {
-	waiting  int           // objects that trees have brought, without an answer
-	heard    time.Duration // when the last answer came, or the first of them went
-	failures int           // in a row
-	full     time.Duration // when it last had no room
-	pause    time.Duration // behind the next try; 0: it takes what comes
-	until    time.Duration // no try before
-	credit   int           // objects that it may be brought
+	waiting  int           // unacknowledged anti-entropy writes
+	heard    time.Duration // time of the last acknowledgment, or of the first send
+	failures int           // consecutive rejections
+	full     time.Duration // when it last reported a full disk
+	pause    time.Duration // pause after the next probe; 0 if not backing off
+	until    time.Duration // earliest time of the next probe
+	credit   int           // repair writes that may be sent
 }
 
 const (
-	minBackoff       = time.Second
-	maxBackoff       = 16 * time.Second
-	backoffFailures  = 32               // not for want of room: it is not about single objects
-	backoffEndCredit = 256              // objects that it may be brought
-	repairAckTimeout = 10 * time.Second // without an answer: as if it had refused
+	minBackoff = time.Second
+	maxBackoff = 16 * time.Second
+	// consecutive rejections other than ackFull that start a backoff
+	backoffFailures  = 32
+	backoffEndCredit = 256              // credit at which the backoff ends
+	repairAckTimeout = 10 * time.Second // a longer wait counts as a rejection
 )
 
-// isBackingOff reports whether there is no sense in looking for what a node lacks.
+// isBackingOff reports whether anti-entropy must skip a node.
 func (c *Core) isBackingOff(id ring.NodeID) bool {
 	r := c.sync.backoffs[id]
 	if r == nil {
 		return false
 	}
-	if r.waiting > 0 && c.link(id).since <= r.heard { // or they are lost with the connection
+	if r.waiting > 0 && c.link(id).since <= r.heard { // else they were lost with the connection
 		if c.now.Since < r.heard+repairAckTimeout {
 			return true
 		}
@@ -56,7 +57,7 @@ func (r *repairBackoff) stop(now time.Duration) {
 	}
 }
 
-// repairCredit is how many objects a node may be brought now.
+// repairCredit returns the number of repair writes that may be sent to a node now.
 func (c *Core) repairCredit(id ring.NodeID) int {
 	r := c.sync.backoffs[id]
 	if r == nil || r.pause == 0 {
@@ -69,14 +70,14 @@ func (c *Core) repairCredit(id ring.NodeID) int {
 	return r.credit
 }
 
-// spendRepairCredit notes that objects are on their way to a node.
+// spendRepairCredit records that repair writes have been sent to a node.
 func (c *Core) spendRepairCredit(id ring.NodeID, objects int) {
 	if r := c.sync.backoffs[id]; r != nil {
 		r.credit = max(r.credit-objects, 0)
 	}
 }
 
-// awaitRepairAcks notes that trees have brought a node some objects.
+// awaitRepairAcks records that anti-entropy has sent objects to a node.
 func (c *Core) awaitRepairAcks(id ring.NodeID, objects int) {
 	if objects == 0 {
 		return
@@ -97,7 +98,8 @@ func (c *Core) backoffOf(id ring.NodeID) *repairBackoff {
 	return r
 }
 
-// noteWriteAck takes in what a node made of a write. What trees have brought has no id.
+// noteWriteAck updates a node's backoff from its response to any write. Anti-entropy writes have
+// the message ID 0.
 func (c *Core) noteWriteAck(id ring.NodeID, m *peerMessage) {
 	r := c.sync.backoffs[id]
 	if r != nil && m.id == 0 {
@@ -117,7 +119,7 @@ func (c *Core) noteWriteAck(id ring.NodeID, m *peerMessage) {
 	}
 }
 
-// noteRepairRejected is told that a node has not taken what it was brought.
+// noteRepairRejected records that a node has rejected a repair write.
 func (c *Core) noteRepairRejected(id ring.NodeID, a ack) {
 	r := c.backoffOf(id)
 	r.failures++

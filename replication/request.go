@@ -12,11 +12,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// maxRequestTime is how long a node works on a request, however late its deadline. Until then
-// memory is held for it, also when it is answered: timers, and what tells a repetition of it.
+// maxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
+// stay in memory until the deadline, even after the response.
 const maxRequestTime = time.Minute
 
-// request begins what a client asks, or refuses it at once.
+// request admits a client request, or rejects it if too many are in flight.
 func (c *Core) request(e Event) {
 	from := origin{token: e.Token}
 	c.pending++
@@ -29,7 +29,7 @@ func (c *Core) request(e Event) {
 	c.serve(from, append([]byte(nil), e.Request...), deadline)
 }
 
-// serve begins a request, whose bytes are the core's to keep.
+// serve decodes and dispatches a request. It takes ownership of raw.
 func (c *Core) serve(from origin, raw []byte, deadline time.Duration) {
 	op, err := wire.DecodeOp(raw)
 	if err == nil {
@@ -71,8 +71,8 @@ func (c *Core) serve(from origin, raw []byte, deadline time.Duration) {
 	}
 }
 
-// isMisled reports whether a client asks this node because it knows owners that are others by now.
-// A node serves any request; from the present owners the client has its answer sooner.
+// isMisled reports whether a client has chosen this node by an outdated ring. Any node can serve
+// any request, but a current owner responds sooner.
 func (c *Core) isMisled(op *wire.Op) bool {
 	part := op.Part
 	switch op.Kind {
@@ -90,19 +90,19 @@ func (c *Core) refuse(from origin, err error) {
 	c.answer(from, wire.AppendOpError(nil, err, false))
 }
 
-// forwardOp is a request that another node serves for this one: an owner a write, the steward a
-// change of the members.
+// forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
+// to the rebalance coordinator.
 type forwardOp struct {
 	id       uint64
 	from     origin
 	to       ring.NodeID
 	sent     time.Duration
 	deadline time.Duration
-	doubt    error // what is told when the answer is lost; nil if the request can be repeated
+	doubt    error // error to report if the response is lost; nil if a retry is safe
 }
 
-// forward passes a write on to the owner that answers soonest. It reports false when none of them
-// can be reached. A request that was passed on is not passed on again.
+// forward sends a write to the responsive owner with the lowest expected latency. It returns false
+// if there is none, or if the request has already been forwarded once.
 func (c *Core) forward(from origin, part ring.Partition, raw []byte, deadline time.Duration) bool {
 	if from.node != "" {
 		return false
@@ -134,7 +134,8 @@ func (c *Core) forwardTo(best ring.NodeID, from origin, raw []byte, deadline tim
 		millis: uint64(left / time.Millisecond), body: raw})
 }
 
-// wake gives up at the deadline, or when the response is lost. The owner may have written it.
+// wake fails the request at its deadline, or when the response is lost. The other node may have
+// executed it.
 func (f *forwardOp) wake(c *Core) {
 	if c.now.Since < f.deadline && !c.isResponseLost(f.to, f.sent) {
 		c.wakeAt(f.id, min(f.deadline, c.now.Since+probeInterval))
@@ -151,13 +152,13 @@ func (f *forwardOp) wake(c *Core) {
 	c.answer(f.from, wire.AppendOpError(nil, f.doubt, true))
 }
 
-// forwardedHere serves a request that another node passed on.
+// forwardedHere serves a request that another node has forwarded.
 func (c *Core) forwardedHere(from ring.NodeID, m *peerMessage) {
 	const most = uint64(maxRequestTime / time.Millisecond)
 	left := time.Duration(min(m.millis, most)) * time.Millisecond
 	o := origin{from, m.id}
 	if c.served[o] {
-		return // it has come twice, and must not be done twice
+		return // a duplicate message must not be executed twice
 	}
 	c.served[o] = true
 	id := c.newID()
@@ -166,7 +167,8 @@ func (c *Core) forwardedHere(from ring.NodeID, m *peerMessage) {
 	c.serve(origin{from, m.id}, append([]byte(nil), m.body...), c.now.Since+left)
 }
 
-// servedOp remembers a request that another node passed on for longer than messages live.
+// servedOp keeps a forwarded request in Core.served for longer than a duplicate message can be in
+// flight.
 type servedOp struct {
 	id     uint64
 	origin origin
@@ -235,7 +237,7 @@ func (c *Core) Ring() wire.Ring {
 func (c *Core) ringJSON() []byte {
 	text, err := json.Marshal(c.Ring())
 	if err != nil {
-		panic(err) // it has nothing that cannot be encoded
+		panic(err) // all fields can be encoded
 	}
 	return text
 }

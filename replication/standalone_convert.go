@@ -13,8 +13,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// serveConversion answers whoever wants a node by itself to become the first of a cluster. Any
-// other change of the members is for a node of one.
+// serveConversion serves the requests that start or abort a conversion to a cluster. Any other
+// membership change is valid only on a cluster member.
 func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	var change ring.Change
 	op, err := wire.DecodeOp(req)
@@ -55,7 +55,7 @@ func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	}
 	text, err := json.Marshal(n.conversionStatus())
 	if err != nil {
-		panic(err) // it has nothing that cannot be encoded
+		panic(err) // all fields can be encoded
 	}
 	return append(append(dst, byte(wire.StatusOK)), text...)
 }
@@ -98,7 +98,7 @@ func (n *Node) wakeConversion() {
 // partitions. It returns nil when all data is copied; the caller must then stop the node and call
 // BecomeMember. After an error, Grow can be called again to resume.
 func (n *Node) Grow(ctx context.Context) error {
-	if n.store.MemberID() != "" { // a life before has begun, or an earlier call
+	if n.store.MemberID() != "" { // begun before a restart, or by an earlier call
 		n.wakeConversion()
 	}
 	for {

@@ -20,9 +20,10 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		}
 		return now.WallMillis
 	}
-	for done := int64(0); ; { // up to this minute
+	for done := int64(0); ; { // the last minute that has been swept
 		minute := passed() / replica.MinuteMillis
-		if minute != done && n.store.Sweep(ctx, passed) == nil { // else there may be room soon
+		// Else retried; the disk may be full.
+		if minute != done && n.store.Sweep(ctx, passed) == nil {
 			done = minute
 		}
 		select {

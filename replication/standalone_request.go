@@ -14,11 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node by itself takes reads and writes of values as a cluster does, so that programs need not
-// know which of them they ask. It is the only replica, and all its keys are in one partition:
+// A standalone node serves the cluster's read and write requests too, so that programs need not
+// know which kind of node they use. It is the only replica, and all its keys are in one partition,
 // wire.AllKeys.
 
-// standaloneError refuses what a node by itself cannot do.
+// standaloneError rejects a request that a standalone node cannot serve.
 type standaloneError string
 
 func (e standaloneError) Error() string { return string(e) }
@@ -33,11 +33,11 @@ func checkLevel(l ring.Level) error {
 	return nil
 }
 
-// countedAs are the kinds of requests that do the same with plain pairs.
+// countedAs maps each cluster request to the basic request under which the metrics count it.
 var countedAs = map[wire.Kind]wire.Kind{wire.KindRead: wire.KindGet, wire.KindWrite: wire.KindPut,
 	wire.KindBatch: wire.KindApply, wire.KindPage: wire.KindScan, wire.KindChange: wire.KindChange}
 
-// serveOp answers a request that a cluster knows too.
+// serveOp serves a request in the cluster protocol.
 func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 	op, err := wire.DecodeOp(msg)
 	if err != nil {
@@ -109,7 +109,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	return wire.AppendWritten(dst, n.store.CausalContext(op.Key, has.Siblings), nil), tooLate(err)
 }
 
-// executeVersioned does what is about one key with a version.
+// executeVersioned serves a request for one versioned key.
 func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte,
 	error) {
 	end, err := op.EndsAt(now)

@@ -10,65 +10,64 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node goes through what another one has of a partition and takes in what it lacks: when it is to
-// hold the partition (rebalance_stream.go), and where writes never rest, so that trees, which look
-// at one moment, differ in each (catchup.go). At the end it holds durably all that the other one
-// held when that began. What was written since comes by itself.
+// Partition streaming copies the objects that a peer has and this node lacks. It is used for
+// rebalancing (rebalance_stream.go), and for catching up on partitions that change so often that
+// their Merkle trees are never equal (catchup.go). At the end, the receiver durably has everything
+// that the sender had at the start. Later writes arrive by normal replication.
 //
-//	pull  ──►          hashes of what is here, from one key up to another
-//	      ◄── pulled   pages of what is not among them, until as much has come as was asked for
-//	pull  ──►          from where the last page ends
+//	pull  ──►          hashes of the receiver's objects in a key range
+//	      ◄── pulled   pages of the objects with other hashes, up to the requested size
+//	pull  ──►          continues from the end of the last page
 //
-// A node that has nothing is sent everything at once, one that was interrupted what it still lacks.
-// Each object that the other one has is either among the hashes or sent, so there is nothing to
-// verify at the end.
+// An empty receiver is sent everything, and an interrupted one only what it still lacks. Each of
+// the sender's objects is either among the hashes or sent, so no final verification is needed.
 
-// pullOp takes in what a peer has of a partition.
+// pullOp is the receiving side of one stream.
 type pullOp struct {
 	id       uint64
 	peer     ring.NodeID
 	part     ring.Partition
 	stamp    uint64
-	progress time.Duration // when something last came or was merged
-	silent   int           // times in a row that nothing came
+	progress time.Duration // when a page last arrived or was merged
+	silent   int           // consecutive timeouts
 	alarm    alarm
-	askAt    time.Duration // it is to be asked then; 0: it was
-	hasSlot  bool          // that is when it has its turn: see Core.nextPullSlot
+	askAt    time.Duration // time of the next request; 0 if it has been sent
+	hasSlot  bool          // askAt is a slot from Core.nextPullSlot
 
-	next    []byte             // where the page begins that is to come
-	awaits  bool               // pages are to come that were asked for
-	atEnd   bool               // the last page has come
-	came    map[string]pageEnd // pages that came before it, by where they begin
+	next    []byte             // first key of the next expected page
+	awaits  bool               // requested pages are outstanding
+	atEnd   bool               // the last page has arrived
+	came    map[string]pageEnd // pages that arrived out of order, by first key
 	merging int                // pages that are not durable yet
-	size    int                // their bytes
+	size    int                // bytes of those pages
 	runs    runFinder
 
-	faulty ring.NodeID // whose store failed, and ended this
+	faulty ring.NodeID // node whose storage error ended the stream
 	ended  func(c *Core, hasAll bool)
 }
 
-// pageEnd is where a page ends, and whether the next one comes unasked.
+// pageEnd is the end of a page, and whether the next page follows without a request.
 type pageEnd struct {
 	next []byte
 	more bool
 }
 
 const (
-	pullTimeout = 2 * time.Second // without progress, then the peer is asked again
-	pullTries   = 3               // and after so many times given up
+	pullTimeout = 2 * time.Second // without progress, the request is repeated
+	pullTries   = 3               // timeouts after which the stream fails
 	pullSoon    = 20 * time.Millisecond
-	// pullAhead is about how much is on its way to this node: if a page was asked for only when the
-	// one before has come, most of the time would pass with waiting.
+	// pullAhead is the approximate number of bytes in flight to this node. With one page per round
+	// trip, a stream would mostly wait.
 	pullAhead = 4 << 20
-	// minPullBytes is what is asked for at once, at least, if that many pulls are to go on.
+	// minPullBytes is the smallest request size per stream. It limits the number of streams beyond
+	// minPulls.
 	minPullBytes = 64 << 10
-	// minPulls go on at any pace. Most of the time of a small partition passes with waiting: one
+	// minPulls streams may run at any rate limit. A stream of a small partition mostly waits: one
 	// at a time, a thousand of them took half an hour on a busy machine.
 	minPulls = 8
 )
 
-// pull begins to take in what a peer has of a partition. ended is called once, and not before pull
-// has returned.
+// pull starts streaming a partition from a peer. ended is called once, after pull has returned.
 func (c *Core) pull(peer ring.NodeID, part ring.Partition, ended func(*Core, bool)) *pullOp {
 	p := &pullOp{id: c.newID(), peer: peer, part: part, stamp: c.place.Stamp(part),
 		progress: c.now.Since, came: make(map[string]pageEnd), ended: ended}
@@ -81,7 +80,7 @@ func (c *Core) pull(peer ring.NodeID, part ring.Partition, ended func(*Core, boo
 
 func (p *pullOp) end(c *Core, hasAll bool) {
 	if c.ops[p.id] != p {
-		return // it has ended, and what follows from it goes on: see pullAll
+		return // already ended; see pullAll
 	}
 	c.end(p.id)
 	c.pulls--
@@ -89,16 +88,17 @@ func (p *pullOp) end(c *Core, hasAll bool) {
 	p.ended(c, hasAll)
 }
 
-// persistTree has the store keep the tree of a partition again when a pull has ended, and when a
-// page comes to its end after that.
+// persistTree persists the Merkle tree of a partition after a stream has ended, and again after any
+// page that finishes merging later.
 func (c *Core) persistTree(part ring.Partition) {
 	c.do(&Work{Kind: WorkKeepTree, For: forPull, Part: part})
 }
 
-// ahead is how much all pulls together may have asked for.
+// ahead returns the limit on the bytes that all streams together may have requested.
 func (c *Core) ahead() int { return c.throttle.LimitBurst(pullAhead) }
 
-// share is how much of a partition is asked for at once. At a limited pace pulls ask in turn.
+// share returns the size of one request. Under a rate limit, streams alternate, so each may use the
+// whole limit.
 func (c *Core) share() int {
 	if c.throttle.IsLimited() {
 		return c.ahead()
@@ -106,10 +106,9 @@ func (c *Core) share() int {
 	return c.ahead() / c.pulls
 }
 
-// nextPullSlot is when a pull may ask for more. At a limited pace the pulls from a node ask in
-// turn, each as long after the other as takes what is asked for. If they all asked as soon as one
-// may, both nodes would read, send and write for all of them at once, and requests wait behind
-// that.
+// nextPullSlot returns when p may send its next request. Under a rate limit, the streams from one
+// node are spaced by the time that one request takes. Otherwise both nodes would read, send and
+// write for all streams at once, and client requests would wait behind that burst.
 func (c *Core) nextPullSlot(p *pullOp) time.Duration {
 	l, now := c.link(p.peer), c.now.Since
 	free := max(now+c.throttle.Delay(now), l.pullAt)
@@ -121,7 +120,7 @@ func (c *Core) nextPullSlot(p *pullOp) time.Duration {
 	return turn
 }
 
-// ask looks up what is here from next on. What comes of that is sent to the peer.
+// ask hashes the local objects from p.next on. pullWork then sends the hashes to the peer.
 func (p *pullOp) ask(c *Core) {
 	if at := c.nextPullSlot(p); at > c.now.Since {
 		p.askAt, p.hasSlot, p.progress = at, true, max(p.progress, at)
@@ -136,7 +135,7 @@ func (p *pullOp) ask(c *Core) {
 	c.do(&Work{Kind: WorkSums, For: forPull, ID: p.id, Part: p.part, Lower: p.next, Limit: most})
 }
 
-// pullWork goes on with what was read or written here.
+// pullWork continues a stream, on the sender or the receiver, with the result of a Work.
 func (c *Core) pullWork(w *Work) {
 	if w.Kind == WorkLacking {
 		c.sendLacking(w)
@@ -169,8 +168,8 @@ func (c *Core) pullWork(w *Work) {
 	}
 }
 
-// root is that of the tree here. Who has left the partition takes no writes any more, so of what
-// there was here when that began it has as much as ever.
+// root returns the local Merkle root to compare with the sender's. A previous owner accepts no more
+// writes, so it is compared with the root that this node had when the owners changed.
 func (p *pullOp) root(c *Core) uint64 {
 	if c.hasLeft(p.peer, p.part) {
 		return c.replica.FencedRoot(p.part)
@@ -181,14 +180,15 @@ func (p *pullOp) root(c *Core) uint64 {
 // isStale reports whether the partition has other owners than when the pull began.
 func (p *pullOp) isStale(c *Core) bool { return p.stamp != c.place.Stamp(p.part) }
 
-// peerPull looks up what a node lacks of a partition. It gets nothing while writes may still be
-// taken here for the owners of before: they would be missing where those of the present look.
+// peerPull handles a stream request on the sender. It refuses until the partition's current epoch
+// is stored, because until then it may still accept writes for the previous owners, which the
+// receiver would miss.
 func (c *Core) peerPull(from ring.NodeID, m *peerMessage) {
 	answer := peerMessage{kind: peerPulled, id: m.id, part: m.part, key: m.key}
 	switch root := c.replica.Root(m.part); {
 	case c.stored < c.place.Stamp(m.part):
 		answer.ack = ackStale
-	case len(m.key) == 0 && root == m.digest && root != replica.UnknownRoot: // it lacks nothing
+	case len(m.key) == 0 && root == m.digest && root != replica.UnknownRoot: // equal roots
 	default:
 		c.do(&Work{Kind: WorkLacking, For: forPull, From: from, ID: m.id, Part: m.part,
 			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: replica.DecodeHashes(
@@ -199,12 +199,12 @@ func (c *Core) peerPull(from ring.NodeID, m *peerMessage) {
 	c.send(from, ClassRequest, &answer)
 }
 
-// sendLacking sends a page and reads the next one.
+// sendLacking sends a page, and reads the next one if the request's limit allows.
 func (c *Core) sendLacking(w *Work) {
 	m := peerMessage{kind: peerPulled, id: w.ID, part: w.Part, key: w.Lower, upper: w.After,
 		ack: ackOf(w.Result.Err), entries: w.Result.Entries}
 	if w.Stamp != c.place.Stamp(w.Part) {
-		m.ack = ackStale // it may have been dropped
+		m.ack = ackStale // the partition may have been deleted
 	}
 	if m.ack != ackOK {
 		m.entries = nil
@@ -227,7 +227,7 @@ func (c *Core) sendLacking(w *Work) {
 	}
 }
 
-// pulled takes in a page.
+// pulled handles a page on the receiver.
 func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	p, ok := c.ops[m.id].(*pullOp)
 	switch {
@@ -236,7 +236,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 	case p.isStale(c):
 		p.end(c, false)
 		return
-	case m.ack == ackStale: // one of the two does not know the present owners yet
+	case m.ack == ackStale: // the nodes have different partition epochs
 		p.askAt, p.hasSlot = c.now.Since+pullSoon, false
 		p.alarm.set(c, p.id, p.askAt)
 		return
@@ -245,7 +245,7 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 		p.end(c, false)
 		return
 	case bytes.Compare(m.key, p.next) < 0:
-		return // it came before
+		return // a duplicate
 	}
 	p.progress, p.silent = c.now.Since, 0
 	p.came[string(m.key)] = pageEnd{bytes.Clone(m.upper), m.flags&flagMore != 0}
@@ -266,13 +266,14 @@ func (c *Core) pulled(from ring.NodeID, m *peerMessage) {
 		c.Counts.PulledBytes += uint64(len(e.Key) + len(e.Object))
 		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
 	}
-	// What was among the hashes may not be durable yet, so also a page without objects is synced.
+	// The objects that were hashed may not be durable yet, so even an empty page needs a sync.
 	c.do(&Work{Kind: WorkTake, For: forPull, ID: p.id, Part: p.part, Entries: m.entries,
 		Cold: p.runs.page(m), Durability: lsm.Sync})
 	p.goOn(c)
 }
 
-// goOn asks for more when half of what came is durable, and ends when everything is.
+// goOn ends the stream when all pages are durable. It requests more when at most half a request's
+// worth of data still awaits a sync.
 func (p *pullOp) goOn(c *Core) {
 	switch {
 	case p.atEnd && p.merging == 0:

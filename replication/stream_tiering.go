@@ -6,15 +6,15 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-// flagsRemote reports whether a page is to say which of its objects are cold. One that has left out
-// most of what was read for it says nothing of the keys between them.
+// flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
+// data that was read does not, because it says nothing about the keys between its entries.
 func (c *Core) flagsRemote(w *Work) bool {
 	r := c.reports.of[w.From]
 	return c.replica.HasRemoteTables() && r != nil && r.flags&reportsTier != 0 &&
 		2*entriesBytes(w.Result.Entries) > w.Result.Read
 }
 
-// coldBits has a bit for each entry, from the lowest one of the first byte on: 1 if it is cold.
+// coldBits returns a bitmap of the entries that are remote, least significant bit first.
 func coldBits(entries []replica.Entry) []byte {
 	bits := make([]byte, (len(entries)+7)/8)
 	for i := range entries {
@@ -25,28 +25,29 @@ func coldBits(entries []replica.Entry) []byte {
 	return bits
 }
 
-// A run ends once objects of the other kind lead by twice runBound bytes. Each run becomes a table,
-// so a cold one goes on over single objects that were written of late.
+// A run ends when objects of the other kind lead by twice runBound bytes. Each run becomes an
+// SSTable, so a remote run must not end at a single recently written object.
 const runBound = 32 << 10
 
-// runFinder finds the cold runs in the pages of a pull. It keeps a balance of cold bytes against
-// the others, within ±runBound. When that gets from one bound to the other, the run has ended where
-// the balance left the first. The zero value is at the start of a partition.
+// runFinder finds runs of remote objects in the pages of a stream. It keeps the balance of remote
+// bytes against local bytes, clamped to ±runBound. When the balance crosses from one bound to the
+// other, the run ends at the key at which the balance left the first bound. The zero value is at
+// the start of a partition.
 type runFinder struct {
 	next     []byte // where the next page begins
 	balance  int
-	side     int    // the bound that it has reached last: 1 cold, -1 not; 0: none yet
-	boundary []byte // the key at which it left that
-	from     []byte // up to where all is decided and told
-	bytes    int    // cold ones since
+	side     int    // last bound reached: 1 remote, -1 local, 0 none yet
+	boundary []byte // key at which the balance left that bound
+	from     []byte // all keys before it have been reported
+	bytes    int    // remote bytes since from
 }
 
-// page takes in the next page, and returns the runs, or pieces of them, that are certain by now.
+// page processes the next page, and returns the runs, or parts of runs, that are now certain.
 func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 	if m.kind != peerPulledCold {
 		return nil
 	}
-	if !bytes.Equal(m.key, f.next) { // of what is between nothing is known
+	if !bytes.Equal(m.key, f.next) { // a gap between pages; start afresh
 		*f = runFinder{from: bytes.Clone(m.key)}
 	}
 	f.next = bytes.Clone(m.upper)

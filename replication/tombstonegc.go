@@ -9,41 +9,42 @@ import (
 	"kvd/replication/ring"
 )
 
-// Tombstones are forgotten when nobody can bring back what they cover: every owner holds exactly
-// this tombstone durably, no other node has anything of the partition, and all nodes have been up
-// for longer than a message can be on its way. All this is asked twice, as long apart: an owner may
-// have sent an older value to another before it agreed; when it agrees again it has nothing to send
-// that the others could take. The first owner of a partition asks; nobody's time of day counts.
+// collectState is the state of tombstone garbage collection. A tombstone is purged when no node can
+// resurrect the values that it covers: every owner durably has exactly this tombstone, no other
+// node has data of the partition, and all nodes have been up for longer than a message can be in
+// flight. These conditions are checked twice, CollectGrace apart. An owner may have sent an older
+// value just before the first check; by the second, that message has arrived or is lost. The first
+// owner of a partition runs the checks. They do not depend on wall clocks.
 //
-// It walks through its list of deleted keys page by page (tombstone.go). A page is one question to
-// all nodes, which for some of its tombstones is the first and for others the second. After each it
-// rests for a multiple of the time that it took: so this goes as fast as deletes come, and stays a
-// small part of what all nodes do.
+// The collector walks the tombstone index (see package replica) page by page. Each page is one
+// round of requests to all nodes, which is the first check for some of its tombstones and the
+// second for others. After a round, the collector pauses for a multiple of the round's duration. It
+// thus keeps up with deletes, but remains a small part of the cluster's load.
 type collectState struct {
 	next      time.Duration // when to read a page
-	nextCheck time.Duration // when to see again whether all nodes are up
-	allUp     time.Duration // since when all nodes have been up; below 0: they are not
-	from      []byte        // where in the list the next page begins; nil: a new walk
+	nextCheck time.Duration // next check whether all nodes are up
+	allUp     time.Duration // since when all nodes have been up; negative if they are not
+	from      []byte        // index key of the next page; nil starts a new walk
 	walk      time.Duration // when the next walk may begin
-	began     time.Duration // the page under way
-	busy      bool          // one is being read
+	began     time.Duration // start of the current page
+	busy      bool          // a page is being read
 	round     *collectRound
 }
 
-// collectRound is a question to all nodes.
+// collectRound checks one page of tombstones with all nodes.
 type collectRound struct {
 	id      uint64
 	part    ring.Partition
 	entries []replica.Entry
-	agreed  []int  // owners that hold the same, for each entry
-	gen     uint64 // the greatest of the owners': see package cas
+	agreed  []int  // for each entry, the owners with an identical tombstone
+	gen     uint64 // the owners' highest purge generation; see package cas
 	waiting map[ring.NodeID]bool
 }
 
 const (
-	maxCollectPage        = 1024            // tombstones of one question
-	collectTimeout        = 5 * time.Second // for the answers
-	collectPauseFactor    = 4               // times as long as a question took
+	maxCollectPage        = 1024 // tombstones per round
+	collectTimeout        = 5 * time.Second
+	collectPauseFactor    = 4 // ratio of the pause to the duration of a round
 	livenessCheckInterval = 200 * time.Millisecond
 )
 
@@ -86,7 +87,7 @@ func (c *Core) tickCollect() {
 		Earliest: s.allUp, Latest: c.now.Since - c.cfg.CollectGrace})
 }
 
-// endCollectRound ends a question, and with the last one of a walk the walk.
+// endCollectRound ends the current round, and schedules the next page or the next walk.
 func (c *Core) endCollectRound() {
 	s := &c.collect
 	s.round = nil
@@ -96,7 +97,7 @@ func (c *Core) endCollectRound() {
 	}
 }
 
-// resetAllUp starts the time anew for which all nodes have been up.
+// resetAllUp restarts the period for which all nodes have been up, and abandons the current round.
 func (s *collectState) resetAllUp() { s.allUp, s.round = -1, nil }
 
 func (c *Core) allReachable() bool {
@@ -134,8 +135,8 @@ func (c *Core) collectWork(w *Work) {
 	}
 }
 
-// startCollectRound asks all nodes about a page of tombstones, those that are no owners only for
-// their hints.
+// startCollectRound sends a page of tombstones to the owners. All other members are asked only
+// whether they have hints for the partition.
 func (c *Core) startCollectRound(w *Work) {
 	s := &c.collect
 	s.busy, s.from = false, w.Lower
@@ -184,7 +185,7 @@ func (c *Core) collectMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// cloneKeys copies entries out of a message.
+// cloneKeys copies entries and their keys out of a message.
 func cloneKeys(entries []replica.Entry) []replica.Entry {
 	all := make([]replica.Entry, 0, len(entries))
 	for _, e := range entries {
@@ -194,16 +195,15 @@ func cloneKeys(entries []replica.Entry) []replica.Entry {
 	return all
 }
 
-// hasDataOnNonOwners reports whether nodes that are no owners may have something of a partition:
-// those that it is being copied to, and those that have yet to drop it. Its owners take that in
-// later.
+// hasDataOnNonOwners reports whether the partition is being copied to new owners, or a previous
+// owner has yet to delete it. The owners will merge such data later.
 func (c *Core) hasDataOnNonOwners(part ring.Partition) bool {
 	move := c.place.Move(part)
 	return move != nil && (move.Moving() || len(move.Left) > 0)
 }
 
-// appendGen and genOf have the message of a round say how often an owner has forgotten deletions in
-// linearizable buckets. Versions without these say and read nothing there.
+// appendGen and genOf encode and decode the purge generation of linearizable buckets in the
+// messages of a round. Releases without such buckets neither write nor read it.
 func appendGen(gen uint64) []byte {
 	if gen == 0 {
 		return nil
@@ -216,7 +216,7 @@ func genOf(b []byte) uint64 {
 	return gen
 }
 
-// skipPartition ends a question, and the walk goes on behind the partition.
+// skipPartition ends the round, and continues the walk after the partition.
 func (c *Core) skipPartition(part ring.Partition) {
 	s := &c.collect
 	if next := replica.TombstoneKey(part+1, nil); s.from != nil && bytes.Compare(s.from, next) < 0 {
@@ -225,7 +225,7 @@ func (c *Core) skipPartition(part ring.Partition) {
 	c.endCollectRound()
 }
 
-// collected counts an answer. One that objects ends the round.
+// collected handles a node's response. An error or a pending hint ends the round.
 func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 	s := &c.collect
 	r := s.round
@@ -248,7 +248,7 @@ func (c *Core) collected(from ring.NodeID, m *peerMessage) {
 	c.allAgreed(r)
 }
 
-// count takes in what an owner holds, which it tells in the order of the question.
+// count tallies the tombstones that an owner has confirmed. They are in the order of the request.
 func (r *collectRound) count(same []replica.Entry) {
 	for i := range r.entries {
 		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
@@ -258,8 +258,8 @@ func (r *collectRound) count(same []replica.Entry) {
 	}
 }
 
-// allAgreed has the tombstones forgotten on which all owners have agreed for the second time, and
-// notes those on which they have for the first.
+// allAgreed purges the tombstones that all owners have confirmed for the second time, and records
+// the agreement on those that they have confirmed for the first time.
 func (c *Core) allAgreed(r *collectRound) {
 	owners := c.place.Owners(r.part)
 	var first, second []replica.Entry
@@ -290,13 +290,13 @@ func (c *Core) allAgreed(r *collectRound) {
 	}
 }
 
-// relist has the deleted keys of a partition listed, of which this node has become the first owner.
-// What is not listed is never asked about, so it is tried until it is done.
+// relist builds the tombstone index of a partition of which this node has become the first owner. A
+// tombstone that is not indexed is never collected, so relist is retried until it succeeds.
 func (c *Core) relist(part ring.Partition) {
 	c.do(&Work{Kind: WorkRelist, For: forRelist, Part: part})
 }
 
-// relistPause is the time between two tries when the store fails.
+// relistPause is the delay before a failed relist is retried.
 const relistPause = time.Second
 
 func (c *Core) relisted(w *Work) {
@@ -307,7 +307,7 @@ func (c *Core) relisted(w *Work) {
 	}
 }
 
-// relistOp waits for the next try.
+// relistOp is the timer of such a retry.
 type relistOp struct {
 	id   uint64
 	part ring.Partition

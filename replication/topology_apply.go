@@ -9,7 +9,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// adopt takes a value of the register that was chosen, unless it is no later than the one in force.
+// adopt applies a chosen value of the topology register, unless it is not newer than the current
+// one.
+//
+// The new topology takes effect immediately, also for operations in progress, which count their
+// quorum by the owners at the time of the response. A message about a partition carries the
+// partition epoch, and is rejected by a node with another one (topology_epoch.go). Partitions whose
+// owners are unchanged are not affected.
+//
+// The node reports an epoch as stored only when the topology is durable and no Work of an earlier
+// partition epoch can change a partition. A write for the previous owners is therefore either
+// rejected or visible to every read in the new epoch.
 func (c *Core) adopt(v register.Value) error {
 	if v.Turn <= c.known.Turn {
 		return nil
@@ -39,14 +49,14 @@ func (c *Core) adopt(v register.Value) error {
 		c.followMembers(before)
 		c.followOwners(before)
 	}
-	if c.founding != 0 { // it is over
+	if c.founding != 0 { // the bootstrap is complete
 		c.wakeAt(c.founding, c.now.Since)
 		c.founding = 0
 	}
 	if c.line() != line {
 		c.begunLine()
 	}
-	for id, r := range c.reports.of { // of a disk that it did not know when that was reported
+	for id, r := range c.reports.of { // the topology may now name a reported disk
 		c.link(id).replaced = c.isReplaced(id, r.disk, r.flags&reportsFresh != 0)
 	}
 	if hasNewRules {
@@ -59,10 +69,10 @@ func (c *Core) adopt(v register.Value) error {
 	return nil
 }
 
-// storePause is the time between two tries to store a topology.
+// storePause is the delay before a failed attempt to store the topology is repeated.
 const storePause = time.Second
 
-// tickStore stores the topology in force when that has failed.
+// tickStore retries storing the current topology.
 func (c *Core) tickStore() {
 	if c.now.Since < c.storeNext || c.storeNext == 0 {
 		return
@@ -71,7 +81,7 @@ func (c *Core) tickStore() {
 	c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: c.adoption()})
 }
 
-// adoption is that of the topology in force.
+// adoption returns the parameters of a WorkAdopt for the current topology.
 func (c *Core) adoption() *replica.TopologyUpdate {
 	return &replica.TopologyUpdate{Value: c.encoded, Version: c.known.Turn, Generation: c.line(),
 		Epoch:     c.place.Epoch,
@@ -80,7 +90,8 @@ func (c *Core) adoption() *replica.TopologyUpdate {
 
 func (c *Core) adopted(w *Work) {
 	switch a := *w.Adopt; {
-	case w.Result.Err != nil && !a.ToReserve: // there may be room soon; the fences are up
+	// the fences are raised; use the reserve and retry later
+	case w.Result.Err != nil && !a.ToReserve:
 		c.storeNext, a.ToReserve = c.now.Since+storePause, true
 		c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: &a})
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
@@ -89,7 +100,7 @@ func (c *Core) adopted(w *Work) {
 	}
 }
 
-// followMembers begins and ends what this node has to do with members that have come and gone.
+// followMembers creates the state for new members, and deletes that of removed ones.
 func (c *Core) followMembers(before *ring.Placement) {
 	var ids []ring.NodeID
 	came := false
@@ -122,7 +133,7 @@ func (c *Core) followMembers(before *ring.Placement) {
 	c.members.SetMembers(c.now.Since, ids)
 }
 
-// followOwners begins and ends what follows from who holds some partitions.
+// followOwners updates the repair and Paxos state of the partitions whose owners have changed.
 func (c *Core) followOwners(before *ring.Placement) {
 	for part := range ring.Partition(ring.Partitions) {
 		if c.place.Stamp(part) == before.Stamp(part) {
@@ -154,7 +165,7 @@ func (c *Core) followOwners(before *ring.Placement) {
 		}
 	}
 	if !c.sync.building() || c.sync.round.peer != "" {
-		c.sync.round = nil // it may be about what is no longer shared
+		c.sync.round = nil // it may cover partitions that are no longer shared
 	}
 	c.replica.SetCatchingUp(len(c.awaited) > 0)
 }

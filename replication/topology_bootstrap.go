@@ -10,17 +10,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// Founding a cluster: all its nodes have the same list, and make the same first value of the
-// register of it (package register, "Founding"). What is left is to find out which disks the voters
-// have, once all of them are there.
+// When a cluster is bootstrapped, all nodes derive the same first value of the topology register
+// from the same member list (see package register). It remains to record the disk IDs of the
+// voters, which is possible once all of them are up.
 
-// foundOp has a node take part in that until it knows that it is over.
+// foundOp takes part in the bootstrap until the node knows that it is complete.
 type foundOp struct {
 	id      uint64
 	isVoter bool
-	ballot  register.Ballot      // names the question to the others
-	open    map[ring.NodeID]bool // who did not know that it is over, either
-	votes   bool                 // this voter has the first value in its record
+	ballot  register.Ballot      // identifies this node's query
+	open    map[ring.NodeID]bool // members that know of no completed bootstrap either
+	votes   bool                 // this voter has stored the bootstrap value
 	pause   time.Duration        // doubled each time
 }
 
@@ -29,7 +29,7 @@ const (
 	foundPauseMost = 15 * time.Second
 )
 
-// startFounding begins to take part, unless the founding is over.
+// startFounding starts a foundOp, unless the bootstrap is complete.
 func (c *Core) startFounding() {
 	if c.known.Turn != 1 || c.place.Epoch != 1 {
 		return
@@ -58,8 +58,8 @@ func (f *foundOp) wake(c *Core) {
 	c.wakeAt(f.id, c.now.Since+f.pause)
 }
 
-// next does what is due. Each voter reads the register by itself: if only one knew the disks and
-// was lost, the others could not go on without it. The other nodes ask until they are told.
+// next performs the next step. Every voter reads the register itself: if only one knew the disk IDs
+// and was lost, the others could not proceed. Non-voters poll until they receive a later topology.
 func (f *foundOp) next(c *Core) {
 	switch {
 	case !f.isVoter:
@@ -81,7 +81,7 @@ func (f *foundOp) next(c *Core) {
 	}
 }
 
-// isOpen reports whether nobody else knew that the founding is over.
+// isOpen reports whether all other members have responded that they know of no completed bootstrap.
 func (f *foundOp) isOpen(c *Core) bool { return len(f.open) == len(c.place.Members)-1 }
 
 func (f *foundOp) ask(c *Core, id ring.NodeID) {
@@ -98,7 +98,7 @@ func (f *foundOp) answered(c *Core, m *register.Message) {
 	}
 }
 
-// founded takes in that this voter has the first value in its record.
+// founded continues once this voter has durably stored the bootstrap value.
 func (c *Core) founded(w *Work) {
 	if f, ok := c.ops[w.ID].(*foundOp); ok && w.Result.Err == nil && w.Result.Durable {
 		f.votes = true
@@ -106,7 +106,7 @@ func (c *Core) founded(w *Work) {
 	}
 }
 
-// founding is the first value of the register of a cluster that has this topology.
+// founding returns the bootstrap value of the register for topology t.
 func founding(t *ring.Topology) register.Value {
 	voters := ring.WantedVoters(t, nil, func(ring.NodeID) bool { return true },
 		func(ring.NodeID) bool { return false })

@@ -7,14 +7,15 @@ import (
 	"kvd/replication/ring"
 )
 
-// Nodes that know different owners of a partition do nothing together that is about it. Here is how
-// they notice, and come to know the same: topology_apply.go says what follows from that.
+// Two nodes that disagree on the owners of a partition must not cooperate on it. This file detects
+// such disagreement from the epoch in each message, and exchanges the topology to resolve it.
+// topology_apply.go applies a newer topology.
 
-// askPause is the time between two questions for the topology.
+// askPause is the minimum time between requests for the topology.
 const askPause = 50 * time.Millisecond
 
-// stampOf returns what the head of a message bears: the stamp of the partition that it is about, or
-// the epoch of this node.
+// stampOf returns the epoch for a message's header: the partition epoch if the message concerns one
+// partition, and otherwise this node's topology epoch.
 func (c *Core) stampOf(m *peerMessage) (stamp uint64, part ring.Partition, isAbout bool) {
 	if part, isAbout = m.about(); isAbout {
 		return c.place.Stamp(part), part, true
@@ -22,12 +23,13 @@ func (c *Core) stampOf(m *peerMessage) (stamp uint64, part ring.Partition, isAbo
 	return c.place.Epoch, 0, false
 }
 
-// checkEpoch reports whether a message can be acted on. If not, whoever is behind gets the
-// topology, and who waits for an answer is told to ask again.
+// checkEpoch reports whether a message may be processed. If the epochs differ, the node with the
+// older topology obtains the newer one. A request for a partition is then rejected with ackStale,
+// so that the sender retries.
 func (c *Core) checkEpoch(from ring.NodeID, m *peerMessage) bool {
 	mine, part, isAbout := c.stampOf(m)
 	switch {
-	case m.epoch == mine || m.kind == peerGossip: // that tells by itself what it is about
+	case m.epoch == mine || m.kind == peerGossip: // gossip carries its own topology version
 		return true
 	case m.epoch > mine:
 		c.askTopology(from)
@@ -35,7 +37,7 @@ func (c *Core) checkEpoch(from ring.NodeID, m *peerMessage) bool {
 		c.sendTopology(from)
 	}
 	if !isAbout {
-		// These sum up all partitions that both own.
+		// These cover all shared partitions, which depend on the topology.
 		return m.kind != peerSummary && m.kind != peerRoots
 	}
 	c.Counts.WrongEpoch++
@@ -58,7 +60,7 @@ func (c *Core) checkEpoch(from ring.NodeID, m *peerMessage) bool {
 	return false
 }
 
-// askTopology asks a node for its topology, which is later than the one here.
+// askTopology requests the topology from a node that has a newer one.
 func (c *Core) askTopology(from ring.NodeID) {
 	if c.now.Since < c.askNext {
 		return
@@ -67,7 +69,7 @@ func (c *Core) askTopology(from ring.NodeID) {
 	c.send(from, ClassRequest, &peerMessage{kind: peerTopology})
 }
 
-// sendTopology sends a node the topology in force, unless that has been sent on this connection.
+// sendTopology sends the current topology to a node, unless it was already sent on this connection.
 func (c *Core) sendTopology(to ring.NodeID) {
 	if l := c.link(to); l.told < c.known.Turn {
 		l.told = c.known.Turn
@@ -75,18 +77,19 @@ func (c *Core) sendTopology(to ring.NodeID) {
 	}
 }
 
-// notifyFormerMember sends the topology to who was a member: it is to learn that it is none any
-// more.
+// notifyFormerMember sends the topology to a non-member, so that a removed node learns of its
+// removal.
 func (c *Core) notifyFormerMember(to ring.NodeID) {
 	if c.place.Epoch > 1 {
 		c.tellLine(to)
 	}
 }
 
-// topologyMessage takes in the topology of another node, or gives it this one's.
+// topologyMessage applies a peer's topology. An empty message is a request for this node's
+// topology.
 func (c *Core) topologyMessage(from ring.NodeID, m *peerMessage) {
 	if len(m.body) == 0 {
-		c.link(from).told = 0 // it may have got lost
+		c.link(from).told = 0 // an earlier copy may have been lost
 		c.sendTopology(from)
 		return
 	}

@@ -7,25 +7,25 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node as a voter of the register of its cluster, and what it knows of that. topology_propose.go
-// proposes.
+// This file implements the node's role as a voter of the topology register. topology_propose.go
+// implements the proposer.
 
-// registered is the part of a Core that is about the register.
+// registered is the Core's state for the topology register.
 type registered struct {
-	known     register.Value // the last that was chosen, or what the cluster is founded with
-	proposing []*proposeOp   // the first is on its way, the others wait for it
-	founding  uint64         // the operation, while the cluster is founded
-	proposals uint32         // of this life
+	known     register.Value // latest chosen value, or the bootstrap value
+	proposing []*proposeOp   // the first is in progress; the others are queued
+	founding  uint64         // ID of the foundOp, during the bootstrap
+	proposals uint32         // in this incarnation
 }
 
-// proposalNumber is one that nothing of this node had before, in any of its lives. The node has to
-// be ready.
+// proposalNumber returns a number that this node has not used in any incarnation. The node must be
+// ready.
 func (c *Core) proposalNumber() uint64 {
 	c.proposals++
 	return uint64(c.replica.Incarnation())<<32 | uint64(c.proposals)
 }
 
-// registerMessage takes in what a proposal asks of this node, or what a voter answers.
+// registerMessage handles a proposer's request or a voter's response.
 func (c *Core) registerMessage(from ring.NodeID, m *peerMessage) {
 	r, err := register.DecodeMessage(m.body)
 	isAsked := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
@@ -39,7 +39,7 @@ func (c *Core) registerMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// voteCame gives an operation what a voter has answered.
+// voteCame routes a voter's response to its operation.
 func (c *Core) voteCame(id uint64, m *register.Message) {
 	switch op := c.ops[id].(type) {
 	case *proposeOp:
@@ -51,11 +51,11 @@ func (c *Core) voteCame(id uint64, m *register.Message) {
 
 func (c *Core) voter() register.Voter { return register.Voter{Node: c.self, Disk: c.cfg.Disk} }
 
-// vote has this node answer an operation of a node, once it is durable what that promises.
+// vote handles a proposer's request. The response is sent once any promise in it is durable.
 func (c *Core) vote(from ring.NodeID, id uint64, asked register.Message) {
 	switch {
 	case asked.Kind == register.Ask && c.known.Turn > 1:
-		c.link(from).told = 0 // it has lost what it was told
+		c.link(from).told = 0 // the peer has missed the topology
 		c.sendTopology(from)
 		return
 	case c.cfg.Disk == 0 || c.pledge != 0:
@@ -84,9 +84,9 @@ func (c *Core) sendRegister(to ring.NodeID, id uint64, m *register.Message) {
 	c.send(to, ClassRequest, &peerMessage{kind: peerRegister, id: id, body: m.AppendTo(nil)})
 }
 
-// learn takes in a value that was chosen.
+// learn applies a chosen value.
 func (c *Core) learn(v register.Value) {
 	if err := c.adopt(v); err != nil {
-		c.Counts.Malformed++ // nobody makes such a value
+		c.Counts.Malformed++ // no correct node proposes such a value
 	}
 }

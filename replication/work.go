@@ -2,10 +2,11 @@ package replication
 
 import "kvd/replication/internal/replica"
 
-// maxSpareWork bounds the Work that a core keeps to use again.
+// maxSpareWork limits the free list of Work values.
 const maxSpareWork = 512
 
-// newWork returns memory for the Work of a request. That was nearly half of the garbage of a write.
+// newWork returns a zero Work from the free list. Allocating it would be nearly half of the garbage
+// of a write.
 func (c *Core) newWork() *Work {
 	last := len(c.spare) - 1
 	if last < 0 {
@@ -16,8 +17,8 @@ func (c *Core) newWork() *Work {
 	return w
 }
 
-// reuse gives the core the Work of a request back that it has just been told of, if that was the
-// last time. The caller has no other use for it.
+// reuse returns the Work of a request to the free list, if the core has just handled its final
+// event. The caller must not use w afterwards.
 func (c *Core) reuse(w *Work) {
 	isOver := w.Result.Durable || w.Kind == WorkRead && !w.AwaitsSync()
 	switch w.For {
