@@ -112,7 +112,8 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 // ownClaim returns what this node states about itself.
 func (c *Core) ownClaim() peerClaim {
 	restored := c.isRestored()
-	return peerClaim{cluster: c.cfg.Cluster, disk: c.cfg.Disk, line: c.line(), turn: c.known.Turn,
+	return peerClaim{cluster: c.cfg.Cluster, disk: c.cfg.Disk, line: c.generation(),
+		turn:  c.known.Turn,
 		fresh: c.startedEmpty && !restored, restored: restored}
 }
 
@@ -132,7 +133,7 @@ func (c *Core) onRecordedDisk() bool {
 // isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster: it
 // starts another generation, in which no member has the disk that it has here.
 func (c *Core) isRecoveryOfCopies(t *ring.Topology) bool {
-	if t.Line == c.line() || !c.onRecordedDisk() {
+	if t.Line == c.generation() || !c.onRecordedDisk() {
 		return false
 	}
 	for _, m := range t.Members {

@@ -100,7 +100,7 @@ func (c *Cluster) PeerRejected(name, rejection string) {
 		return // to this node's cluster, that member is down
 	}
 	c.mu.Lock()
-	c.core.stands(ring.NodeID(name), refusing)
+	c.core.setStanding(ring.NodeID(name), refusing)
 	isAdmitted := c.core.standings[accepting] > 0
 	c.mu.Unlock()
 	c.judgeSelf()

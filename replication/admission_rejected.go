@@ -23,8 +23,8 @@ const (
 	refusing           // it refuses the certificate, or its messages are of another cluster
 )
 
-// stands notes what a peer makes of this node.
-func (c *Core) stands(id ring.NodeID, s standing) {
+// setStanding notes what a peer makes of this node.
+func (c *Core) setStanding(id ring.NodeID, s standing) {
 	l := c.links[id]
 	if l == nil || l.standing == s {
 		return
@@ -34,8 +34,8 @@ func (c *Core) stands(id ring.NodeID, s standing) {
 	l.standing = s
 }
 
-// outsider reports whether those who refuse this node are more than those who do not.
-func (c *Core) outsider() bool { return c.standings[refusing] > c.standings[accepting] }
+// isRejected reports whether those who refuse this node are more than those who do not.
+func (c *Core) isRejected() bool { return c.standings[refusing] > c.standings[accepting] }
 
 // refusedBy lists the nodes that refuse this one.
 func (c *Core) refusedBy() (ids []ring.NodeID) {
@@ -47,17 +47,17 @@ func (c *Core) refusedBy() (ids []ring.NodeID) {
 	return ids
 }
 
-// outsiderError refuses clients. They ask another node, as when one shuts down.
-type outsiderError struct{ by []ring.NodeID }
+// rejectedError refuses clients. They ask another node, as when one shuts down.
+type rejectedError struct{ by []ring.NodeID }
 
-func (e *outsiderError) Error() string {
+func (e *rejectedError) Error() string {
 	return fmt.Sprintf("this node is rejected by %s. Possible causes: it was declared dead or "+
 		"removed (join again with an empty data directory); its --cluster list, --buckets or "+
 		"certificate does not match the cluster's; or it is a copy of a running node",
 		joinIDs(e.by))
 }
 
-func (e *outsiderError) Unwrap() error { return wire.ErrDraining }
+func (e *rejectedError) Unwrap() error { return wire.ErrDraining }
 
 func joinIDs(ids []ring.NodeID) string {
 	names := make([]string, len(ids))
@@ -92,7 +92,7 @@ const exclusionPause = 2 * time.Second
 func (c *Cluster) judgeSelf() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	was, is := c.outside.Load(), c.core.outsider()
+	was, is := c.outside.Load(), c.core.isRejected()
 	x := &c.exclusion
 	switch {
 	case is && was == nil:
@@ -106,24 +106,25 @@ func (c *Cluster) judgeSelf() {
 	}
 	switch {
 	case is && (was == nil || len(was.by) != c.core.standings[refusing]):
-		c.outside.Store(&outsiderError{c.core.refusedBy()})
+		c.outside.Store(&rejectedError{c.core.refusedBy()})
 	case !is && was != nil:
 		c.outside.Store(nil)
 	}
 }
 
-// twins are nodes that use one id.
-type twins struct {
+// duplicateID are nodes that use one id.
+type duplicateID struct {
 	addrs []string
 	seen  time.Duration // last
 }
 
-// twinsFor is how long after they were last noticed they are told of: they are every few seconds.
-const twinsFor = 30 * time.Second
+// duplicateTTL is how long after they were last noticed they are told of: they are every few
+// seconds.
+const duplicateTTL = 30 * time.Second
 
-// twinsOf returns where the nodes are that use an id, when there are several.
-func (c *Core) twinsOf(id ring.NodeID) []string {
-	if t, ok := c.twins[id]; ok && c.now.Since < t.seen+twinsFor {
+// duplicatesOf returns where the nodes are that use an id, when there are several.
+func (c *Core) duplicatesOf(id ring.NodeID) []string {
+	if t, ok := c.duplicates[id]; ok && c.now.Since < t.seen+duplicateTTL {
 		return t.addrs
 	}
 	return nil
@@ -140,10 +141,10 @@ func (c *Cluster) PeerTwins(name string, addrs []string) {
 	slices.Sort(addrs)
 	c.mu.Lock()
 	now := c.instant()
-	old, known := c.core.twins[id]
-	c.core.twins[id] = twins{addrs, now.Since}
+	old, known := c.core.duplicates[id]
+	c.core.duplicates[id] = duplicateID{addrs, now.Since}
 	c.mu.Unlock()
-	if !known || now.Since >= old.seen+twinsFor {
+	if !known || now.Since >= old.seen+duplicateTTL {
 		c.options.Logger.Error("two nodes use the same ID; stop one of them, or writes will be "+
 			"lost", "node", name, "addresses", strings.Join(addrs, ", "))
 	}

@@ -74,8 +74,8 @@ func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := n.core.hearOf(v.AppendTo(nil)); err != nil || n.core.line() != 0 {
-		t.Errorf("the original is in generation %d, %v", n.core.line(), err)
+	if err := n.core.hearOf(v.AppendTo(nil)); err != nil || n.core.generation() != 0 {
+		t.Errorf("the original is in generation %d, %v", n.core.generation(), err)
 	}
 }
 

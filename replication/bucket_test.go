@@ -97,7 +97,7 @@ func TestBucketChangesAmidWrites(t *testing.T) {
 			})
 		}
 		if seed%4 == 3 { // the steward ends amid it, and another one goes on
-			n := s.byID[s.nodes[0].core.steward()]
+			n := s.byID[s.nodes[0].core.rebalanceCoordinator()]
 			s.net.After(time.Duration(rng.IntN(60))*time.Millisecond, func() {
 				n.crash()
 				s.net.After(3*time.Second, n.start)

@@ -34,7 +34,7 @@ type bucketOp struct {
 }
 
 const (
-	bucketLook = 20 * time.Millisecond // between two looks
+	bucketPoll = 20 * time.Millisecond // between two looks
 	bucketAsk  = time.Second           // until a member is asked again
 	bucketTime = 5 * time.Second       // for the answers of all
 )
@@ -43,7 +43,7 @@ const (
 func (c *Core) changeBucket(change ring.Change, deadline time.Duration,
 	done func(c *Core, before, after *ring.Topology, err error)) {
 	b := &bucketOp{id: c.newID(), change: change, done: done,
-		deadline: min(c.leaveTime(deadline), c.now.Since+bucketTime)}
+		deadline: min(c.innerDeadline(deadline), c.now.Since+bucketTime)}
 	b.begin(c)
 }
 
@@ -84,7 +84,7 @@ func (b *bucketOp) wake(c *Core) {
 		b.judge(c)
 		return
 	}
-	c.wakeAt(b.id, c.now.Since+bucketLook)
+	c.wakeAt(b.id, c.now.Since+bucketPoll)
 }
 
 // ask asks a member what it has, once it has stored that the bucket is closed.

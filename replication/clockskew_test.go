@@ -38,7 +38,7 @@ func withStandby(t *testing.T) (s *simulation, holder, standby *simNode) {
 	first := ring.Found(s.place, simCluster, "")
 	first.Replicas = 3 // as in a cluster that was started with one node
 	holder.crash()
-	s.known, holder.disk = founding(first), s.newDisk()
+	s.known, holder.disk = bootstrapValue(first), s.newDisk()
 	holder.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
 	err := s.join(standby, holder)

@@ -74,7 +74,7 @@ type Cluster struct {
 	gone     chan error // why this node is to end
 	followed followed
 
-	outside   atomic.Pointer[outsiderError] // clients are refused; nil: they are not
+	outside   atomic.Pointer[rejectedError] // clients are refused; nil: they are not
 	exclusion exclusion                     // under mu
 
 	rejections streaks                            // of peer connections, in both directions
@@ -219,15 +219,15 @@ func (c *Cluster) Run(ctx context.Context) error {
 				"conversion to a cluster", "error", err)
 		}
 	})
-	wg.Go(func() { c.watchDamage(ctx) })
+	wg.Go(func() { c.watchCorruption(ctx) })
 	wg.Wait()
-	c.giveUp()
+	c.failPending()
 	c.trustTrees()
 	return ctx.Err()
 }
 
-// giveUp answers the requests under way.
-func (c *Cluster) giveUp() {
+// failPending answers the requests under way.
+func (c *Cluster) failPending() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stopped = true
@@ -242,11 +242,11 @@ func (c *Cluster) giveUp() {
 	}
 }
 
-// damageLook is the time between two looks whether something is damaged.
-const damageLook = 10 * time.Second
+// corruptionPoll is the time between two looks whether something is damaged.
+const corruptionPoll = 10 * time.Second
 
-func (c *Cluster) watchDamage(ctx context.Context) {
-	ticker := time.NewTicker(damageLook)
+func (c *Cluster) watchCorruption(ctx context.Context) {
+	ticker := time.NewTicker(corruptionPoll)
 	defer ticker.Stop()
 	for {
 		select {
@@ -377,7 +377,7 @@ func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 	c.options.Logger.Warn(why, "node", name, "reason", err)
 	if byPeer {
 		c.mu.Lock()
-		c.core.stands(ring.NodeID(name), refusing)
+		c.core.setStanding(ring.NodeID(name), refusing)
 		c.mu.Unlock()
 		c.judgeSelf()
 	}
@@ -390,10 +390,10 @@ func (c *Cluster) Drain() { c.node.Drain() }
 // Node returns the [Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *Node { return c.node }
 
-// readRooms hold the key and the object of a read until it is answered.
-var readRooms = sync.Pool{New: func() any { return new([readRoomBytes]byte) }}
+// readBuffers hold the key and the object of a read until it is answered.
+var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
 
-const readRoomBytes = 16 << 10
+const readBufferBytes = 16 << 10
 
 // TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
 // that is stored here.
@@ -411,8 +411,8 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	start := time.Now()
-	room := readRooms.Get().(*[readRoomBytes]byte)
-	defer readRooms.Put(room)
+	room := readBuffers.Get().(*[readBufferBytes]byte)
+	defer readBuffers.Put(room)
 	o, _, done, err := c.replica.TryReadInto(room[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // what reads a disk is for Call, and another replica may do better

@@ -35,7 +35,7 @@ func (c *Cluster) Gone() <-chan error { return c.gone }
 // follow tells the transport who the members are, and this node when it is none of them any more.
 func (c *Cluster) follow() {
 	switch m, isMember := c.placement().Member(c.options.Self); {
-	case !isMember && !c.isGivenUp():
+	case !isMember && !c.isDeclaredDead():
 		c.end(nil)
 	case !isMember, m.State == ring.Lost:
 		c.end(ErrGivenUp)
@@ -64,10 +64,10 @@ func notAmong(members, others []ring.Member) []ring.Member {
 	})
 }
 
-func (c *Cluster) isGivenUp() bool {
+func (c *Cluster) isDeclaredDead() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.gaveUp
+	return c.core.declaredDead
 }
 
 func (c *Cluster) isReplaced() bool {
@@ -81,7 +81,7 @@ func (c *Cluster) isReplaced() bool {
 func (c *Cluster) Line() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.line()
+	return c.core.generation()
 }
 
 // RefusedBy returns the members that are known to reject this node.

@@ -20,9 +20,9 @@ type syncer struct {
 	wake       chan struct{}
 }
 
-// crowdLeast is how many the last sync has served when more are likely to be on their way. A single
-// caller has nobody to wait for.
-const crowdLeast = 4
+// minGatherBatch is how many the last sync has served when more are likely to be on their way. A
+// single caller has nobody to wait for.
+const minGatherBatch = 4
 
 func newSyncer(c *Cluster, d lsm.Durability) *syncer {
 	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
@@ -48,7 +48,7 @@ func (s *syncer) loop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if len(batch) >= crowdLeast {
+		if len(batch) >= minGatherBatch {
 			others.Gather()
 		}
 		s.mu.Lock()

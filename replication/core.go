@@ -194,8 +194,8 @@ type Core struct {
 	// awaited lists the replicas to catch up with before local reads of a partition count.
 	awaited      awaitedReplicas
 	startedEmpty bool // the store has the catch-up marker
-	// gaveUp is set if the node was removed from the topology without being decommissioned.
-	gaveUp bool
+	// declaredDead is set if the node was removed from the topology without being decommissioned.
+	declaredDead bool
 
 	registered
 	lines
@@ -204,9 +204,10 @@ type Core struct {
 	encoded  []byte // encoding of known
 	stored   uint64 // latest durable epoch; see topology_apply.go
 
-	strangers map[ring.NodeID]time.Duration // non-members, and when each was last sent the topology
-	reports   reports
-	steering  steering
+	// non-members, and when each was last sent the topology
+	nonMembers map[ring.NodeID]time.Duration
+	reports    reports
+	steering   steering
 
 	askNext   time.Duration // earliest time of the next topology request
 	storeNext time.Duration // when to retry storing the topology; 0: not needed
@@ -214,17 +215,17 @@ type Core struct {
 	toRetarget   []ring.Partition // partitions whose hints may need new targets
 	nextRetarget time.Duration    // earliest time of the next WorkHeirs
 
-	throttle  stats.Throttle
-	pulls     int           // streams in progress
-	pulling   bool          // tickBusy has a stream in progress
-	nextPull  time.Duration // earliest time of the next tickBusy
-	incoming  incomingMoves
-	leaving   leaving
-	standings [3]int                // number of peers with each standing
-	twins     map[ring.NodeID]twins // duplicate node IDs
-	effects   []Effect
-	spare     []*Work // see newWork
-	Counts    CoreCounts
+	throttle   stats.Throttle
+	pulls      int           // streams in progress
+	pulling    bool          // tickBusy has a stream in progress
+	nextPull   time.Duration // earliest time of the next tickBusy
+	incoming   incomingMoves
+	leaving    leaving
+	standings  [3]int                      // number of peers with each standing
+	duplicates map[ring.NodeID]duplicateID // duplicate node IDs
+	effects    []Effect
+	spare      []*Work // see newWork
+	Counts     CoreCounts
 }
 
 // operation is an activity that spans several steps.
@@ -249,7 +250,7 @@ func newCore(cfg Config, r *replica.Replica) *Core {
 		served:     make(map[origin]bool),
 		handoff:    make(map[ring.NodeID]*handoff),
 		answeredBy: make(map[ring.NodeID]bool),
-		twins:      make(map[ring.NodeID]twins),
+		duplicates: make(map[ring.NodeID]duplicateID),
 		lastID:     uint64(cfg.Incarnation) << 32,
 		ready:      !cfg.Fresh || len(cfg.Placement.Members) == 1,
 		registered: registered{known: cfg.Known},
@@ -267,18 +268,18 @@ func newCore(cfg Config, r *replica.Replica) *Core {
 		}
 	}
 	c.topology, c.encoded, c.stored = cfg.Topology, cfg.Known.AppendTo(nil), c.place.Epoch
-	c.strangers = make(map[ring.NodeID]time.Duration)
+	c.nonMembers = make(map[ring.NodeID]time.Duration)
 	c.reports.of = make(map[ring.NodeID]*report)
 	c.reports.own.parts = make(map[ring.Partition]*progress)
 	c.initCas()
 	c.queryingIncarnation = !c.ready
-	c.initLine()
+	c.initGeneration()
 	c.members = c.newMembership(ids)
 	c.sync.init(c)
 	c.initCatchUp()
 	c.initHealth()
 	c.initRetarget()
-	c.startFounding()
+	c.startBootstrap()
 	return c
 }
 
@@ -317,7 +318,7 @@ func (c *Core) react(e *Event) {
 // NextWake returns the latest time at which the core needs an EventTick.
 func (c *Core) NextWake() time.Duration {
 	return min(c.timers.next(), c.nextGossip(), c.sync.next, c.collect.next, c.nextStep(),
-		c.incoming.next, c.leaving.next, c.nextClocks(), c.nextSweep(), c.nextAbstains())
+		c.incoming.next, c.leaving.next, c.nextClocks(), c.nextSweep(), c.nextAcceptorRecovery())
 }
 
 // tick runs the expired timers and the periodic tasks.
@@ -330,9 +331,9 @@ func (c *Core) tick() {
 		c.ops[id].wake(c)
 	}
 	c.tickGossip()
-	c.tickLine()
+	c.tickFence()
 	c.tickReport()
-	c.tickSteward()
+	c.tickRebalance()
 	c.tickStore()
 	c.tickRetarget()
 	c.tickHandoff()
@@ -344,7 +345,7 @@ func (c *Core) tick() {
 	c.tickCollect()
 	c.tickClocks()
 	c.tickSweep()
-	c.tickAbstains()
+	c.tickAcceptorRecovery()
 	c.tickHealth()
 }
 
@@ -414,7 +415,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 	l.outstanding, l.told = 0, 0 // messages in flight are lost
 	if up {
 		l.replied(c.now.Since) // the handshake is a round trip
-		c.stands(from, accepting)
+		c.setStanding(from, accepting)
 		c.sendReport(from)
 		c.clockLinkUp(from)
 	} else {
@@ -432,7 +433,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 		c.Counts.Malformed++
 		return
 	case m.kind == peerLine && m.cluster == c.cfg.Cluster:
-		c.lineMessage(from, &m)
+		c.recoveryMessage(from, &m)
 		return
 	case c.links[from] == nil:
 		c.Counts.Strangers++
@@ -448,7 +449,7 @@ func (c *Core) message(from ring.NodeID, msg []byte) {
 		c.sendTopology(from) // so that it learns that it must stop
 		return
 	}
-	c.stands(from, accepting)
+	c.setStanding(from, accepting)
 	c.heard(from)
 	c.Counts.received(m.kind)
 	if !c.checkEpoch(from, &m) {
@@ -535,25 +536,25 @@ func (c *Core) passOn(w *Work) {
 		c.incarnationRaised(w)
 	case forVote:
 		c.voted(w)
-	case forPledge:
-		c.pledged(w)
+	case forFence:
+		c.fenceStored(w)
 	case forExpiry:
 		c.sweepStepDone(w)
 	case forRelist:
 		c.relisted(w)
 	case forRetarget:
 		c.hintsRetargeted(w)
-	case forAdoption:
-		c.adopted(w)
-	case forFounding:
-		c.founded(w)
+	case forTopology:
+		c.topologyStored(w)
+	case forBootstrap:
+		c.bootstrapValueStored(w)
 	case forPull:
 		c.pullWork(w)
 	case forLeaving:
 		c.pageLeft(w)
 	case forBucket:
 		c.held(w)
-	case forCas, forCover, forRecords, forCopies:
+	case forCas, forAcceptorRecovery, forRecords, forCopies:
 		c.casWork(w)
 	}
 }

@@ -38,7 +38,7 @@ func (c *Core) tickSweep() {
 	}
 	if c.now.Since < e.began+sweepVoteTimeout { // else requests would queue behind these deletions
 		e.votes = slices.DeleteFunc(e.votes, func(v replica.Entry) bool {
-			return !c.isEnding(v.Part, v.Key)
+			return !c.isExpiring(v.Part, v.Key)
 		})
 		if len(e.votes) > 0 {
 			e.next = c.now.Since + replica.MaxSweepStep
@@ -67,7 +67,7 @@ func (c *Core) sweepStepDone(w *Work) {
 	c.Counts.Expired += uint64(len(w.Result.Entries))
 	e.votes = w.Result.Ended
 	for _, v := range e.votes {
-		c.endKey(v.Part, v.Key)
+		c.expireKey(v.Part, v.Key)
 	}
 	switch {
 	case w.Result.Err != nil:

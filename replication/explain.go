@@ -26,12 +26,12 @@ type explainOp struct {
 	waiting  int
 }
 
-// explainPatience is how long an explanation waits for nodes that do not answer.
-const explainPatience = 500 * time.Millisecond
+// explainTimeout is how long an explanation waits for nodes that do not answer.
+const explainTimeout = 500 * time.Millisecond
 
 func (c *Core) startExplain(from origin, op wire.Op, deadline time.Duration) {
 	e := &explainOp{id: c.newID(), from: from, op: op, part: ring.PartitionOf(op.Key),
-		deadline: min(deadline, c.now.Since+explainPatience)}
+		deadline: min(deadline, c.now.Since+explainTimeout)}
 	c.begin(e.id, e)
 	c.wakeAt(e.id, e.deadline)
 	if c.isLinearizable(op.Key) {

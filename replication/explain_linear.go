@@ -21,7 +21,7 @@ func (e *explainOp) askRound(c *Core) {
 	m := cas.Message{Kind: cas.Confirm, ID: e.id} // round 0 is nobody's, so they say which is
 	for _, id := range c.place.Writers(e.part) {
 		if id == c.self {
-			c.doAnswer(id, e.part, m)
+			c.answerLeader(id, e.part, m)
 			continue
 		}
 		c.send(id, ClassRequest, &peerMessage{kind: peerCas, part: e.part, body: m.AppendTo(nil)})

@@ -37,15 +37,15 @@ func levelOf(op *wire.Op) uint64 {
 
 // leveling is the change of the level that all such writes wait for.
 type leveling struct {
-	under  bool
-	level  uint64        // that was asked for last
-	failed error         // why that was refused
-	at     time.Duration // when it was
+	inProgress bool
+	level      uint64        // that was asked for last
+	failed     error         // why that was refused
+	at         time.Duration // when it was
 }
 
 const (
 	levelWait = 2 * time.Second       // for the level and the clocks
-	levelLook = 10 * time.Millisecond // between two looks
+	levelPoll = 10 * time.Millisecond // between two looks
 )
 
 // mayBegin reports whether a write can begin as far as the level of features and the end of its
@@ -70,7 +70,8 @@ func (c *Core) mayBegin(from origin, op wire.Op, raw []byte, deadline time.Durat
 		return false
 	}
 	e := &levelOp{id: c.newID(), from: from, op: op, raw: raw, deadline: deadline,
-		began: c.now.Since, until: c.now.Since + min(levelWait, c.leaveTime(deadline)-c.now.Since)}
+		began: c.now.Since, until: c.now.Since + min(levelWait,
+			c.innerDeadline(deadline)-c.now.Since)}
 	if c.level() >= need && e.knowsClocks(c) {
 		return true
 	}
@@ -110,15 +111,15 @@ func (e *levelOp) wake(c *Core) {
 		c.Counts.Unavailable++
 		c.refuse(e.from, &wire.UnavailableError{Need: 1})
 		return
-	case !isRaised && !r.under:
+	case !isRaised && !r.inProgress:
 		c.raise(need, e.until)
 	}
-	c.wakeAt(e.id, c.now.Since+levelLook)
+	c.wakeAt(e.id, c.now.Since+levelPoll)
 }
 
 // raise has a level of features chosen.
 func (c *Core) raise(level uint64, deadline time.Duration) {
-	c.leveling.under = true
+	c.leveling.inProgress = true
 	change := ring.Change{Do: ring.Raise, Level: level}
 	c.changeMembers(change, deadline, func(c *Core, _, _ *ring.Topology, err error) {
 		c.leveling = leveling{level: level, failed: err, at: c.now.Since}

@@ -37,7 +37,7 @@ func TestOwnerDiesWithWriteThatWasPassedOn(t *testing.T) {
 // The steward has stopped a moment ago when a client asks for a change: the node that is asked makes it.
 func TestChangeBesideSilentSteward(t *testing.T) {
 	s := changingCluster(5, 3)
-	steward := s.byID[s.nodes[0].core.steward()]
+	steward := s.byID[s.nodes[0].core.rebalanceCoordinator()]
 	steward.paused = true
 	for _, n := range s.nodes {
 		if n == steward {

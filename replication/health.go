@@ -184,7 +184,7 @@ func (c *Core) nodeHealth() NodeHealth {
 	}
 	h.MovingPartitions = c.topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.VotersChanging = c.known.Turn == 1 || len(c.known.Before) > 0
-	if c.steward() == c.self {
+	if c.rebalanceCoordinator() == c.self {
 		h.VotersChanging = h.VotersChanging || c.wantedVoters() != nil
 		h.StuckMoves = c.stuckMoves()
 	}
@@ -194,7 +194,7 @@ func (c *Core) nodeHealth() NodeHealth {
 // whyNotReady returns NodeHealth.NotReady.
 func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
-	case c.outsider():
+	case c.isRejected():
 		return "the other members reject this node"
 	case c.health.wasComplete:
 		return ""

@@ -248,7 +248,7 @@ func TestCoordinatorReportsStuckMove(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + time.Second)
-	got := s.byID[s.nodes[0].core.steward()].core.nodeHealth().StuckMoves
+	got := s.byID[s.nodes[0].core.rebalanceCoordinator()].core.nodeHealth().StuckMoves
 	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != StuckNodeDown || got[0].Partitions == 0 {
 		t.Errorf("stuck moves: %+v", got)
 	}

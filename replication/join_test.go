@@ -30,7 +30,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	told := founding(ring.Found(place, 7, "a=lww"))
+	told := bootstrapValue(ring.Found(place, 7, "a=lww"))
 	if _, err := NewCluster(db, ClusterOptions{Self: "n2", Topology: told.AppendTo(nil)}); err != nil {
 		t.Fatal(err)
 	}

@@ -15,14 +15,14 @@ import (
 
 // casState is the part of a Core that is about the keys of linearizable buckets.
 type casState struct {
-	leads    map[ring.Partition]*leadOp
-	holders  map[ring.Partition]ring.NodeID // of partitions about which others decide, as they say
-	abstains abstaining
+	leads     map[ring.Partition]*leadOp
+	leaders   map[ring.Partition]ring.NodeID // of partitions about which others decide, as they say
+	acceptors acceptorRecovery
 }
 
 func (c *Core) initCas() {
-	c.leads, c.holders = make(map[ring.Partition]*leadOp), make(map[ring.Partition]ring.NodeID)
-	c.abstains.ops = make(map[ring.Partition]*coverOp)
+	c.leads, c.leaders = make(map[ring.Partition]*leadOp), make(map[ring.Partition]ring.NodeID)
+	c.acceptors.ops = make(map[ring.Partition]*acceptorRecoveryOp)
 	c.replica.SetDisk(c.cfg.Disk)
 }
 
@@ -38,9 +38,9 @@ type leadOp struct {
 	tries int           // rounds that it did not get, one after the other
 }
 
-// againAfter is when a question is repeated to those who have not answered: messages are lost only
+// paxosResend is when a question is repeated to those who have not answered: messages are lost only
 // with a connection, and a slow disk is not made faster by asking it twice.
-const againAfter = 200 * time.Millisecond
+const paxosResend = 200 * time.Millisecond
 
 func (c *Core) leadOf(part ring.Partition) *leadOp {
 	l := c.leads[part]
@@ -87,7 +87,7 @@ func (l *leadOp) goOn(c *Core) {
 			l.isOp = true
 			c.begin(l.id, l)
 		}
-		l.alarm.set(c, l.id, c.now.Since+againAfter)
+		l.alarm.set(c, l.id, c.now.Since+paxosResend)
 		if l.lead.Round == 0 && l.next > c.now.Since {
 			l.alarm.set(c, l.id, l.next)
 		}
@@ -100,7 +100,7 @@ func (l *leadOp) leadOrPass(c *Core) {
 	if !c.place.Writes(c.self, l.part) {
 		l.lead.GiveUp()
 	}
-	if to := c.decides(l.part); to != c.self {
+	if to := c.leaderOf(l.part); to != c.self {
 		for _, r := range l.lead.Unsent() {
 			op, isAsked := r.Of.(*casOp)
 			if isAsked && op.isFor(c, to) && !r.IsGone {
@@ -113,7 +113,7 @@ func (l *leadOp) leadOrPass(c *Core) {
 			}
 		}
 	}
-	if !l.lead.IsBusy() || c.now.Since < l.next || !c.mayDecide(l.part) {
+	if !l.lead.IsBusy() || c.now.Since < l.next || !c.mayLead(l.part) {
 		return
 	}
 	l.lead.Holder = version.MakeActor(c.self.Number(), c.replica.Incarnation())
@@ -124,7 +124,7 @@ func (l *leadOp) leadOrPass(c *Core) {
 // for ever.
 func (l *leadOp) lost(c *Core, holder version.Actor) {
 	if m, ok := c.place.ByNumber(holder.Node()); ok {
-		c.holders[l.part] = m.ID
+		c.leaders[l.part] = m.ID
 	}
 	pause := 50*time.Millisecond + time.Duration(c.cfg.Rand.Int64N(int64(150*time.Millisecond)))
 	l.next = c.now.Since + pause<<min(l.tries, 3)
@@ -153,7 +153,7 @@ func (l *leadOp) send(c *Core, s *cas.Send) {
 		switch {
 		case slices.Contains(s.But, id):
 		case id == c.self:
-			c.doAnswer(id, l.part, s.Message)
+			c.answerLeader(id, l.part, s.Message)
 		default:
 			if body == nil {
 				body = s.AppendTo(nil)
@@ -163,8 +163,8 @@ func (l *leadOp) send(c *Core, s *cas.Send) {
 	}
 }
 
-// doAnswer has this node answer a holder.
-func (c *Core) doAnswer(from ring.NodeID, part ring.Partition, m cas.Message) {
+// answerLeader has this node answer a holder.
+func (c *Core) answerLeader(from ring.NodeID, part ring.Partition, m cas.Message) {
 	c.do(&Work{Kind: WorkAnswer, For: forCas, From: from, Part: part, Key: m.Key,
 		Question: &replica.PaxosRequest{Request: m}})
 }
@@ -173,7 +173,7 @@ func (c *Core) doAnswer(from ring.NodeID, part ring.Partition, m cas.Message) {
 func (c *Core) casMessage(from ring.NodeID, m *peerMessage) {
 	switch m.kind {
 	case peerCas:
-		c.questionMessage(from, m)
+		c.paxosMessage(from, m)
 	case peerRecords:
 		c.recordsMessage(from, m)
 	case peerCopies:
@@ -185,9 +185,9 @@ func (c *Core) casMessage(from ring.NodeID, m *peerMessage) {
 func (c *Core) casWork(w *Work) {
 	switch w.For {
 	case forCas:
-		c.hasAnswered(w)
-	case forCover:
-		c.coverWork(w)
+		c.acceptorResponded(w)
+	case forAcceptorRecovery:
+		c.acceptorRecoveryWork(w)
 	case forRecords:
 		c.hasRecords(w)
 	case forCopies:
@@ -204,22 +204,22 @@ func (c *Core) casWork(w *Work) {
 	}
 }
 
-// questionMessage takes in what a holder asks, or what an owner answers.
-func (c *Core) questionMessage(from ring.NodeID, m *peerMessage) {
+// paxosMessage takes in what a holder asks, or what an owner answers.
+func (c *Core) paxosMessage(from ring.NodeID, m *peerMessage) {
 	about, err := cas.DecodeMessage(append([]byte(nil), m.body...))
 	switch {
 	case err != nil || len(about.Key) > 0 && ring.PartitionOf(about.Key) != m.part:
 		c.Counts.Malformed++
 	case about.Kind.IsAnswer():
 		c.link(from).replied(c.now.Since)
-		c.tookAnswer(from, m.part, &about)
+		c.paxosResponse(from, m.part, &about)
 	default:
-		c.doAnswer(from, m.part, about)
+		c.answerLeader(from, m.part, about)
 	}
 }
 
-// hasAnswered is told what this node answers to a holder, and when that is durable.
-func (c *Core) hasAnswered(w *Work) {
+// acceptorResponded is told what this node answers to a holder, and when that is durable.
+func (c *Core) acceptorResponded(w *Work) {
 	q := w.Question
 	switch err := w.Result.Err; {
 	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
@@ -238,22 +238,22 @@ func (c *Core) hasAnswered(w *Work) {
 		c.replica.MarkPromiseDurable(w.Part, q.Response.Last)
 	}
 	if q.Request.Holder == cas.Closed {
-		delete(c.holders, w.Part) // whoever decided does so no more
+		delete(c.leaders, w.Part) // whoever decided does so no more
 	}
 	if w.From == c.self {
-		c.tookAnswer(c.self, w.Part, &q.Response)
+		c.paxosResponse(c.self, w.Part, &q.Response)
 		return
 	}
 	c.send(w.From, ClassRequest, &peerMessage{kind: peerCas, part: w.Part,
 		body: q.Response.AppendTo(nil)})
 }
 
-func (c *Core) tookAnswer(from ring.NodeID, part ring.Partition, m *cas.Message) {
+func (c *Core) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Message) {
 	if e, ok := c.ops[m.ID].(*explainOp); ok { // the questions of holders have other numbers
 		e.promised(c, from, m)
 		return
 	}
-	if o := c.abstains.ops[part]; o != nil {
+	if o := c.acceptors.ops[part]; o != nil {
 		o.closed(c, from, m)
 		return
 	}
@@ -284,7 +284,7 @@ func (c *Core) followRules() {
 
 // followCas ends the round of a partition whose owners are others from now on.
 func (c *Core) followCas(part ring.Partition) {
-	delete(c.holders, part)
+	delete(c.leaders, part)
 	if l := c.leads[part]; l != nil {
 		l.lead.End()
 		l.next = 0
@@ -292,16 +292,16 @@ func (c *Core) followCas(part ring.Partition) {
 	}
 }
 
-// endKey has a value deleted that has expired, if this node decides about it: whoever reads it does
-// so too, but perhaps nobody does.
-func (c *Core) endKey(part ring.Partition, key []byte) {
-	if l := c.leadOf(part); c.decides(part) == c.self && !l.lead.IsAsked(key) {
+// expireKey has a value deleted that has expired, if this node decides about it: whoever reads it
+// does so too, but perhaps nobody does.
+func (c *Core) expireKey(part ring.Partition, key []byte) {
+	if l := c.leadOf(part); c.leaderOf(part) == c.self && !l.lead.IsAsked(key) {
 		l.lead.Add(key, &cas.Request{IsRead: true}, c.expiryTime())
 		l.goOn(c)
 	}
 }
 
-// isEnding reports whether this node still has a question about a key under way.
-func (c *Core) isEnding(part ring.Partition, key []byte) bool {
-	return c.decides(part) == c.self && c.leadOf(part).lead.IsAsked(key)
+// isExpiring reports whether this node still has a question about a key under way.
+func (c *Core) isExpiring(part ring.Partition, key []byte) bool {
+	return c.leaderOf(part) == c.self && c.leadOf(part).lead.IsAsked(key)
 }

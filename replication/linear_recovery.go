@@ -15,50 +15,50 @@ import (
 // voted for: see cas.Cover. That is so for a disk that was lost or put back, and once for each
 // partition of a cluster that has its first such bucket.
 
-// coverOp has this node come to vote in one partition.
-type coverOp struct {
-	id      uint64
-	part    ring.Partition
-	stamp   uint64
-	cover   cas.Cover
-	heard   uint64        // the last round that another owner has told of
-	gen     uint64        // the greatest that an owner has had
-	isOld   bool          // something was taken in under a lesser one
-	from    []ring.NodeID // who is yet to be asked for everything
-	pull    *recordsOp    // from the first of them
-	isTaken bool          // sources are known
-	isWhole bool          // what they have is of use only as long as they vote
-	isBusy  bool          // the store drops what is here, or notes that this owner votes
-	alarm   alarm
+// acceptorRecoveryOp has this node come to vote in one partition.
+type acceptorRecoveryOp struct {
+	id          uint64
+	part        ring.Partition
+	stamp       uint64
+	cover       cas.Cover
+	heard       uint64        // the last round that another owner has told of
+	gen         uint64        // the greatest that an owner has had
+	hasReceived bool          // something was taken in under a lesser one
+	from        []ring.NodeID // who is yet to be asked for everything
+	pull        *recordsOp    // from the first of them
+	hasSources  bool          // sources are known
+	isWhole     bool          // what they have is of use only as long as they vote
+	isBusy      bool          // the store drops what is here, or notes that this owner votes
+	alarm       alarm
 }
 
-// abstaining is in which partitions this node does not vote yet.
-type abstaining struct {
-	ops   map[ring.Partition]*coverOp
-	todo  []ring.Partition
-	epoch uint64           // of the topology that todo was made for
-	next  time.Duration    // when partitions are begun
-	came  []ring.Partition // that were given to this node in this life
+// acceptorRecovery is in which partitions this node does not vote yet.
+type acceptorRecovery struct {
+	ops    map[ring.Partition]*acceptorRecoveryOp
+	todo   []ring.Partition
+	epoch  uint64           // of the topology that todo was made for
+	next   time.Duration    // when partitions are begun
+	gained []ring.Partition // that were given to this node in this life
 }
 
 const (
-	coversMost  = 64 // partitions at a time
-	coversEvery = 5 * time.Millisecond
-	coversLook  = time.Second // between two looks for what is left
-	coverAgain  = 200 * time.Millisecond
+	maxRecoveries        = 64 // partitions at a time
+	recoveryBatchPause   = 5 * time.Millisecond
+	recoveryScanInterval = time.Second // between two looks for what is left
+	recoveryRetry        = 200 * time.Millisecond
 )
 
-func (c *Core) nextAbstains() time.Duration {
+func (c *Core) nextAcceptorRecovery() time.Duration {
 	if c.level() < ring.Linearizable || !c.ready || c.cfg.Disk == 0 {
 		return never
 	}
-	return c.abstains.next
+	return c.acceptors.next
 }
 
-// tickAbstains begins with partitions in which this node is to vote and does not.
-func (c *Core) tickAbstains() {
-	v := &c.abstains
-	if c.now.Since < c.nextAbstains() {
+// tickAcceptorRecovery begins with partitions in which this node is to vote and does not.
+func (c *Core) tickAcceptorRecovery() {
+	v := &c.acceptors
+	if c.now.Since < c.nextAcceptorRecovery() {
 		return
 	}
 	if len(v.todo) == 0 || v.epoch != c.place.Epoch {
@@ -69,29 +69,29 @@ func (c *Core) tickAbstains() {
 			}
 		}
 	}
-	v.next = c.now.Since + coversLook
+	v.next = c.now.Since + recoveryScanInterval
 	for len(v.todo) > 0 {
-		if len(v.ops) >= coversMost {
-			v.next = c.now.Since + coversEvery
+		if len(v.ops) >= maxRecoveries {
+			v.next = c.now.Since + recoveryBatchPause
 			return
 		}
 		part := v.todo[0]
 		v.todo = v.todo[1:]
 		if v.ops[part] == nil && !c.replica.CanVote(part) {
-			c.startCover(part)
+			c.recoverAcceptor(part)
 		}
 	}
 }
 
-func (c *Core) startCover(part ring.Partition) {
-	o := &coverOp{id: c.newID(), part: part}
-	c.abstains.ops[part] = o
+func (c *Core) recoverAcceptor(part ring.Partition) {
+	o := &acceptorRecoveryOp{id: c.newID(), part: part}
+	c.acceptors.ops[part] = o
 	c.begin(o.id, o)
 	o.begin(c)
 }
 
 // owners are those whose majority has what was chosen.
-func (o *coverOp) owners(c *Core) []ring.NodeID {
+func (o *acceptorRecoveryOp) owners(c *Core) []ring.NodeID {
 	if move := c.place.Move(o.part); move != nil {
 		return move.From
 	}
@@ -99,17 +99,17 @@ func (o *coverOp) owners(c *Core) []ring.NodeID {
 }
 
 // begin has the others close a round.
-func (o *coverOp) begin(c *Core) {
+func (o *acceptorRecoveryOp) begin(c *Core) {
 	if o.pull != nil {
 		c.end(o.pull.id)
 	}
-	o.stamp, o.isTaken, o.from, o.pull = c.place.Stamp(o.part), false, nil, nil
+	o.stamp, o.hasSources, o.from, o.pull = c.place.Stamp(o.part), false, nil, nil
 	round := max(o.heard, c.replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
 	o.ask(c)
 }
 
-func (o *coverOp) ask(c *Core) {
+func (o *acceptorRecoveryOp) ask(c *Core) {
 	m := cas.Message{Kind: cas.Promise, Round: o.cover.Round, Holder: cas.Closed}
 	body := m.AppendTo(nil)
 	for _, id := range c.place.Writers(o.part) {
@@ -117,47 +117,48 @@ func (o *coverOp) ask(c *Core) {
 			c.send(id, ClassRequest, &peerMessage{kind: peerCas, part: o.part, body: body})
 		}
 	}
-	o.alarm.set(c, o.id, c.now.Since+coverAgain)
+	o.alarm.set(c, o.id, c.now.Since+recoveryRetry)
 	o.check(c)
 }
 
 // closed is told whether an owner has closed the round.
-func (o *coverOp) closed(c *Core, from ring.NodeID, m *cas.Message) {
+func (o *acceptorRecoveryOp) closed(c *Core, from ring.NodeID, m *cas.Message) {
 	o.heard = max(o.heard, m.Last)
 	switch {
-	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.isTaken:
+	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
 	case m.Verdict == cas.Done:
 		o.cover.HasClosed(from, m.IsVote)
 		o.check(c)
 	case m.Verdict == cas.Later: // two who cover may use one round, a holder and they may not
 		o.heard++
-		o.alarm.set(c, o.id, c.now.Since+time.Duration(c.cfg.Rand.Int64N(int64(coverAgain/10))))
+		o.alarm.set(c, o.id, c.now.Since+time.Duration(c.cfg.Rand.Int64N(int64(recoveryRetry/10))))
 		o.cover.Round = 0
 	}
 }
 
 // check takes in what others have as soon as it is known who has to be asked.
-func (o *coverOp) check(c *Core) {
+func (o *acceptorRecoveryOp) check(c *Core) {
 	from, keepsOwn, ok := o.cover.Sources(c.self, o.owners(c), c.isLost)
-	if !ok || o.isTaken {
+	if !ok || o.hasSources {
 		return
 	}
-	o.isTaken, o.isOld, o.isWhole = true, false, !keepsOwn
+	o.hasSources, o.hasReceived, o.isWhole = true, false, !keepsOwn
 	o.from = without(from, c.self)
 	if !keepsOwn {
 		o.isBusy = true
-		c.do(&Work{Kind: WorkDropRecords, For: forCover, ID: o.id, Part: o.part})
+		c.do(&Work{Kind: WorkDropRecords, For: forAcceptorRecovery, ID: o.id, Part: o.part})
 		return
 	}
 	o.next(c)
 }
 
 // next asks the next owner for all that it has, or completes this one.
-func (o *coverOp) next(c *Core) {
+func (o *acceptorRecoveryOp) next(c *Core) {
 	if len(o.from) == 0 {
 		o.isBusy = true
-		c.do(&Work{Kind: WorkComplete, For: forCover, ID: o.id, Part: o.part, Durability: lsm.Sync,
-			Copies: &replica.RecordTransfer{Round: o.cover.Round}})
+		c.do(&Work{Kind: WorkComplete, For: forAcceptorRecovery, ID: o.id, Part: o.part,
+			Durability: lsm.Sync,
+			Copies:     &replica.RecordTransfer{Round: o.cover.Round}})
 		return
 	}
 	o.pull = c.pullRecords(o.from[0], o.part, o.gen, func(c *Core, p *recordsOp, hasAll bool) {
@@ -165,23 +166,23 @@ func (o *coverOp) next(c *Core) {
 		switch {
 		case o.stamp != c.place.Stamp(o.part):
 			o.end(c) // the next look finds it again
-		case !hasAll || o.isOld && p.gen > o.gen: // a deletion was forgotten in between
+		case !hasAll || o.hasReceived && p.gen > o.gen: // a deletion was forgotten in between
 			o.gen, o.heard = max(o.gen, p.gen), max(o.heard, o.cover.Round)
 			o.begin(c)
 		default:
-			o.gen, o.isOld, o.from = max(o.gen, p.gen), true, o.from[1:]
+			o.gen, o.hasReceived, o.from = max(o.gen, p.gen), true, o.from[1:]
 			o.next(c)
 		}
 	})
 	o.pull.onlyWhole = o.isWhole // it may have lost its disk since it has closed the round
 }
 
-// coverWork goes on with what was written here.
-func (c *Core) coverWork(w *Work) {
+// acceptorRecoveryWork goes on with what was written here.
+func (c *Core) acceptorRecoveryWork(w *Work) {
 	switch op := c.ops[w.ID].(type) {
 	case *recordsOp:
 		op.taken(c, w)
-	case *coverOp:
+	case *acceptorRecoveryOp:
 		switch {
 		case w.Result.Err != nil:
 			op.end(c) // the next look finds it again
@@ -195,22 +196,22 @@ func (c *Core) coverWork(w *Work) {
 	}
 }
 
-func (o *coverOp) end(c *Core) {
+func (o *acceptorRecoveryOp) end(c *Core) {
 	c.end(o.id)
-	if c.abstains.ops[o.part] == o {
-		delete(c.abstains.ops, o.part)
+	if c.acceptors.ops[o.part] == o {
+		delete(c.acceptors.ops, o.part)
 	}
 }
 
-func (o *coverOp) wake(c *Core) {
+func (o *acceptorRecoveryOp) wake(c *Core) {
 	if !o.alarm.rings(c) {
 		return
 	}
 	switch {
-	case o.isBusy || o.isTaken && o.stamp == c.place.Stamp(o.part):
+	case o.isBusy || o.hasSources && o.stamp == c.place.Stamp(o.part):
 		// The store and the pull look after themselves. Begun anew now, it would drop what it is
 		// about to vote with.
-		o.alarm.set(c, o.id, c.now.Since+coverAgain)
+		o.alarm.set(c, o.id, c.now.Since+recoveryRetry)
 	case !c.place.Writes(c.self, o.part) || c.replica.CanVote(o.part):
 		o.end(c)
 	case o.cover.Round == 0 || o.stamp != c.place.Stamp(o.part):
@@ -239,7 +240,7 @@ type recordsOp struct {
 	ended     func(c *Core, p *recordsOp, hasAll bool)
 }
 
-const recordsPatience = 500 * time.Millisecond
+const recordsTimeout = 500 * time.Millisecond
 
 // pullRecords begins to take them in. ended is called once.
 func (c *Core) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
@@ -254,7 +255,7 @@ func (c *Core) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
 func (p *recordsOp) ask(c *Core) {
 	c.send(p.peer, ClassRequest, &peerMessage{kind: peerRecords, id: p.id, part: p.part,
 		key: p.next, digest: p.known})
-	p.askIn(c, recordsPatience)
+	p.askIn(c, recordsTimeout)
 }
 
 func (p *recordsOp) askIn(c *Core, d time.Duration) {
@@ -273,7 +274,7 @@ func (p *recordsOp) wake(c *Core) {
 	case p.isStale(c) || p.tries >= pullTries || !c.reachable(p.peer):
 		p.end(c, false)
 	case p.busy:
-		p.askIn(c, recordsPatience)
+		p.askIn(c, recordsTimeout)
 	default:
 		p.tries++
 		p.ask(c)
@@ -309,7 +310,7 @@ func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 	p.gen, p.pages, p.tries, p.busy = pledge.Gen, p.pages+1, 0, true
 	c.throttle.ChargeTransfer(c.now.Since, entriesBytes(m.entries))
 	p.next, p.last = bytes.Clone(m.upper), m.flags&flagMore == 0
-	c.do(&Work{Kind: WorkTakeRecords, For: forCover, ID: p.id, Part: p.part,
+	c.do(&Work{Kind: WorkTakeRecords, For: forAcceptorRecovery, ID: p.id, Part: p.part,
 		Entries: keepObjects(m.entries), Copies: &replica.RecordTransfer{Promise: pledge},
 		Durability: lsm.Sync})
 }

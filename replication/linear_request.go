@@ -28,9 +28,11 @@ type casOp struct {
 }
 
 const (
-	casPause = 10 * time.Millisecond  // until a request looks again for who decides
-	casLook  = 100 * time.Millisecond // between two looks whether that one is still there
-	casEarly = 50 * time.Millisecond  // less for the other node: it knows whether it sent anything
+	casPause = 10 * time.Millisecond // until a request looks again for who decides
+	// between two looks whether that one is still there
+	leaderCheckInterval = 100 * time.Millisecond
+	// less for the other node: it knows whether it sent anything
+	casEarly = 50 * time.Millisecond
 	// casRedirects is how long a request may be redirected to an unresponsive leader. The other
 	// owners notice a dead leader sooner; after this, only this node cannot reach it.
 	casRedirects = time.Second
@@ -81,26 +83,26 @@ func changeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 	return m, err
 }
 
-// mayDecide reports whether this node can be the holder of a partition.
-func (c *Core) mayDecide(part ring.Partition) bool {
+// mayLead reports whether this node can be the holder of a partition.
+func (c *Core) mayLead(part ring.Partition) bool {
 	return c.ready && c.cfg.Disk != 0 && c.place.Writes(c.self, part) &&
 		c.replica.CanVote(part)
 }
 
-// decides returns the node that is to decide about a partition: its holder as far as that is known
+// leaderOf returns the node that is to decide about a partition: its holder as far as that is known
 // and answers, else the first owner that does. It is "" if there is none.
-func (c *Core) decides(part ring.Partition) ring.NodeID {
-	if l := c.leads[part]; l != nil && l.lead.Round != 0 && c.mayDecide(part) {
+func (c *Core) leaderOf(part ring.Partition) ring.NodeID {
+	if l := c.leads[part]; l != nil && l.lead.Round != 0 && c.mayLead(part) {
 		return c.self
 	}
-	switch id := c.holders[part]; {
-	case id == c.self && c.mayDecide(part): // who was asked cannot, and says so
+	switch id := c.leaders[part]; {
+	case id == c.self && c.mayLead(part): // who was asked cannot, and says so
 		return id
 	case id != c.self && c.place.Writes(id, part) && c.isResponsive(id):
 		return id
 	}
 	for _, id := range c.place.Owners(part) {
-		if id == c.self && c.mayDecide(part) || id != c.self && c.isResponsive(id) {
+		if id == c.self && c.mayLead(part) || id != c.self && c.isResponsive(id) {
 			return id
 		}
 	}
@@ -111,7 +113,7 @@ func (c *Core) decides(part ring.Partition) ring.NodeID {
 func (r *casOp) route(c *Core) {
 	c.end(r.sending)
 	r.request, r.to = nil, ""
-	to := c.decides(r.part)
+	to := c.leaderOf(r.part)
 	switch {
 	case to == c.self:
 		r.begin(c)
@@ -129,8 +131,8 @@ func (r *casOp) route(c *Core) {
 
 // isFor reports whether this node decides because another one thinks so, and it knows of no other.
 func (r *casOp) isFor(c *Core, to ring.NodeID) bool {
-	return r.from.node != "" && c.mayDecide(r.part) &&
-		(to == r.from.node || to != c.holders[r.part])
+	return r.from.node != "" && c.mayLead(r.part) &&
+		(to == r.from.node || to != c.leaders[r.part])
 }
 
 // begin gives the request to this node as the holder.
@@ -160,7 +162,7 @@ func (r *casOp) pass(c *Core, to ring.NodeID) {
 	left -= min(left/4, casEarly)
 	c.send(to, ClassRequest, &peerMessage{kind: peerForward, id: r.sending,
 		millis: uint64(left / time.Millisecond), body: r.raw})
-	r.wakeIn(c, casLook)
+	r.wakeIn(c, leaderCheckInterval)
 }
 
 // passed takes in the answer of the node that the request was passed on to.
@@ -179,14 +181,14 @@ func (r *casOp) passed(c *Core, from ring.NodeID, m *peerMessage) {
 		}
 	}
 	if c.place.Writes(from, r.part) {
-		c.holders[r.part] = from
+		c.leaders[r.part] = from
 	}
 	r.answer(c, append([]byte(nil), body...))
 }
 
 // redirected handles the response of a node that has not executed the request and names the leader.
 func (r *casOp) redirected(c *Core, from, leader ring.NodeID) {
-	c.holders[r.part], r.to = leader, ""
+	c.leaders[r.part], r.to = leader, ""
 	switch {
 	case leader != from && c.isResponsive(leader):
 		r.route(c)
@@ -226,7 +228,7 @@ func (r *casOp) wake(c *Core) {
 func (r *casOp) checkLeader(c *Core) {
 	to, since := r.to, c.link(r.to).since
 	isLost := c.isResponseLost(to, r.sent)
-	isBroken := since > r.sent && c.now.Since >= since+casLook
+	isBroken := since > r.sent && c.now.Since >= since+leaderCheckInterval
 	switch isRead := r.op.Kind == wire.KindRead; {
 	case isRead && (isBroken || !c.isResponsive(to)):
 		r.route(c) // while that one still owes an answer, or it is asked again
@@ -234,11 +236,11 @@ func (r *casOp) checkLeader(c *Core) {
 	case isLost:
 		r.giveUp(c)
 	default:
-		r.wakeIn(c, casLook)
+		r.wakeIn(c, leaderCheckInterval)
 	}
 }
 
-// giveUp tells that nothing was changed, or that nobody knows.
+// failPending tells that nothing was changed, or that nobody knows.
 func (r *casOp) giveUp(c *Core) {
 	need := len(c.place.Owners(r.part))/2 + 1
 	mayHave := r.to != "" && r.op.Kind != wire.KindRead

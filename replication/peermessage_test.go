@@ -80,7 +80,7 @@ func peerMessages() (all []peerMessage) {
 			ask := register.Message{Kind: register.Prepare, Voter: register.Voter{Node: "a", Disk: 4}}
 			m.body = ask.AppendTo(nil)
 		case peerLine:
-			where := lineMessage{step: lineTell, line: 7, turn: 2, epoch: 2, disk: 5}
+			where := recoveryMessage{step: recoveryPosition, generation: 7, version: 2, epoch: 2, disk: 5}
 			m.body = where.appendTo(nil)
 		case peerSummary:
 			m.digest = 8

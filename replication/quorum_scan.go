@@ -43,15 +43,15 @@ type page struct {
 	more    bool            // if full
 }
 
-const scanEntriesMax = 4096
+const maxScanEntries = 4096
 
 func (c *Core) startScan(from origin, op wire.Op, deadline time.Duration) {
 	if op.Part >= ring.Partitions {
 		c.refuse(from, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"})
 		return
 	}
-	if op.Limit == 0 || op.Limit > scanEntriesMax {
-		op.Limit = scanEntriesMax
+	if op.Limit == 0 || op.Limit > maxScanEntries {
+		op.Limit = maxScanEntries
 	}
 	s := &scanOp{from: from, op: op, deadline: deadline}
 	s.begin(c)
@@ -94,7 +94,7 @@ func (s *scanOp) ask(c *Core, full bool) bool {
 
 func (s *scanOp) askFor(c *Core, p *page, full bool) {
 	p.state, p.full = askedWaiting, full
-	p.slow = c.now.Since + scanPatience*c.hedgeDelay(p.node)
+	p.slow = c.now.Since + scanHedgeFactor*c.hedgeDelay(p.node)
 	if p.node == c.self {
 		p.full = true // it costs no message
 		c.do(&Work{Kind: WorkScan, For: forScan, ID: s.id, From: c.self, Part: s.op.Part,
@@ -110,14 +110,14 @@ func (s *scanOp) askFor(c *Core, p *page, full bool) {
 	c.wakeAt(s.id, p.slow)
 }
 
-// scanPatience is how many times as long as for one object a scan waits for a page.
-const scanPatience = 4
+// scanHedgeFactor is how many times as long as for one object a scan waits for a page.
+const scanHedgeFactor = 4
 
 // peerScan reads a page for another node, or makes its digest.
 func (c *Core) peerScan(from ring.NodeID, m *peerMessage) {
 	w := &Work{Kind: WorkScan, For: forScan, ID: m.id, From: from, Part: m.part,
 		Lower: append([]byte(nil), m.key...), Upper: append([]byte(nil), m.upper...),
-		Limit: int(min(m.limit, scanEntriesMax))}
+		Limit: int(min(m.limit, maxScanEntries))}
 	if m.kind == peerScanDigest {
 		w.Kind = WorkScanDigest
 	}

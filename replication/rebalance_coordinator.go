@@ -13,19 +13,19 @@ import (
 // change of the topology by compare-and-set, so two that take themselves for the steward do no harm
 // beyond the time that they cost each other.
 type steering struct {
-	due     bool          // somebody has reported something
-	next    time.Duration // no look before
-	look    time.Duration // a look in any case
-	under   bool          // a change is on its way
-	voted   uint64        // turn of the last value that this node has accepted as a voter
-	votedAt time.Duration // when; 0: in an earlier life
-	bucket  bool          // the members are asked for a bucket that changes: see bucketOp
-	waitFor string        // what the first move that waits does so for; "" if none does
+	due        bool          // somebody has reported something
+	next       time.Duration // no look before
+	nextPoll   time.Duration // a look in any case
+	inProgress bool          // a change is on its way
+	voted      uint64        // turn of the last value that this node has accepted as a voter
+	votedAt    time.Duration // when; 0: in an earlier life
+	bucket     bool          // the members are asked for a bucket that changes: see bucketOp
+	waitFor    string        // what the first move that waits does so for; "" if none does
 }
 
 const (
 	steerPause = 100 * time.Millisecond // between two changes
-	steerLook  = time.Second            // between two looks if nobody reports anything
+	steerPoll  = time.Second            // between two looks if nobody reports anything
 	steerTime  = 10 * time.Second       // for a change
 	voteKnown  = 2 * time.Second        // until voters know what was chosen
 	voterLost  = 10 * time.Minute       // down for so long a voter gives its vote to another
@@ -34,8 +34,9 @@ const (
 // errMoved refuses a step that was thought out for an earlier topology.
 var errMoved = errors.New("the topology was changed concurrently")
 
-// steward returns who takes the steps, as far as this node can tell: nobody of an older version.
-func (c *Core) steward() ring.NodeID {
+// rebalanceCoordinator returns who takes the steps, as far as this node can tell: nobody of an
+// older version.
+func (c *Core) rebalanceCoordinator() ring.NodeID {
 	for _, v := range c.known.Voters {
 		if v.Node == c.self || c.reachable(v.Node) && !c.link(v.Node).older {
 			return v.Node
@@ -49,7 +50,7 @@ func (c *Core) nextStep() time.Duration {
 	if c.topology == nil {
 		return never
 	}
-	next := min(c.reports.repeat, c.steering.look)
+	next := min(c.reports.repeat, c.steering.nextPoll)
 	if c.storeNext > 0 {
 		next = min(next, c.storeNext)
 	}
@@ -62,13 +63,13 @@ func (c *Core) nextStep() time.Duration {
 	return next
 }
 
-func (c *Core) tickSteward() {
+func (c *Core) tickRebalance() {
 	s := &c.steering
-	if c.topology == nil || c.now.Since < s.next || !s.due && c.now.Since < s.look {
+	if c.topology == nil || c.now.Since < s.next || !s.due && c.now.Since < s.nextPoll {
 		return
 	}
-	s.due, s.next, s.look = false, c.now.Since+steerPause, c.now.Since+steerLook
-	if !c.ready || c.pledge != 0 || s.under || s.bucket || len(c.proposing) > 0 {
+	s.due, s.next, s.nextPoll = false, c.now.Since+steerPause, c.now.Since+steerPoll
+	if !c.ready || c.fence != 0 || s.inProgress || s.bucket || len(c.proposing) > 0 {
 		return
 	}
 	if s.voted > c.known.Turn && c.now.Since > s.votedAt+voteKnown {
@@ -76,7 +77,7 @@ func (c *Core) tickSteward() {
 		c.steer(register.Read)
 		return
 	}
-	if c.steward() != c.self {
+	if c.rebalanceCoordinator() != c.self {
 		return
 	}
 	base := c.topology
@@ -125,9 +126,9 @@ func (c *Core) take(base, next *ring.Topology, voters []register.Voter) {
 // steer has a change chosen, after which there may be another one.
 func (c *Core) steer(change register.Change) {
 	began := c.now.Since
-	c.steering.under = true
+	c.steering.inProgress = true
 	c.propose(began+steerTime, change, func(c *Core, _ register.Value, err error) {
-		c.steering.under, c.steering.due = false, true
+		c.steering.inProgress, c.steering.due = false, true
 		if err == nil && c.steering.votedAt <= began {
 			c.steering.voted = 0 // what was accepted before that and not found is never chosen
 		}

@@ -199,7 +199,7 @@ func (c *Core) tickReport() {
 	if c.place.IsMoving() || len(r.own.parts) > 0 || self.State != ring.Full {
 		r.repeat = c.now.Since + reportEvery
 	}
-	to := []ring.NodeID{c.steward()}
+	to := []ring.NodeID{c.rebalanceCoordinator()}
 	for part, p := range r.own.parts {
 		if m := c.place.Move(part); m != nil && len(p.covered) > 0 {
 			to = append(to, m.Left...)

@@ -172,7 +172,7 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 			}
 		})
 		n.core.now = n.instant()
-		if err := n.core.adopt(e.value()); err != nil {
+		if err := n.core.applyTopology(e.value()); err != nil {
 			t.Fatal(err)
 		}
 		for _, f := range n.core.effects {

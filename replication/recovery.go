@@ -15,16 +15,16 @@ import (
 // until all have followed. If its node crashes before it has gone over, nothing has changed; after
 // that the others follow when they hear of it, from it or from one that has.
 type recoverOp struct {
-	id       uint64
-	change   ring.Change
-	onlyPlan bool
-	deadline time.Duration
-	until    time.Duration // who has not answered by then does not
-	pledge   uint64        // that is asked for; 0 while it only looks
-	said     map[ring.NodeID]*lineMessage
-	result   recovery
-	hasBegun bool // the other line
-	done     func(c *Core, r recovery, err error)
+	id        uint64
+	change    ring.Change
+	onlyPlan  bool
+	deadline  time.Duration
+	until     time.Duration // who has not answered by then does not
+	fence     uint64        // that is asked for; 0 while it only looks
+	positions map[ring.NodeID]*recoveryMessage
+	result    recovery
+	hasBegun  bool // the other line
+	done      func(c *Core, r recovery, err error)
 }
 
 // recovery is what comes of a recoverOp. Both topologies are the same if nothing has to be
@@ -34,14 +34,14 @@ type recovery struct {
 	voters        []register.Voter
 }
 
-const recoverLook = 50 * time.Millisecond // between two questions
+const recoverPoll = 50 * time.Millisecond // between two questions
 
 // recover makes a ring.Recover, or says what that would do. done is called by the deadline.
 func (c *Core) recover(change ring.Change, onlyPlan bool, deadline time.Duration,
 	done func(c *Core, r recovery, err error)) {
 	o := &recoverOp{id: c.newID(), change: change, onlyPlan: onlyPlan, deadline: deadline,
 		until: c.now.Since + (deadline-c.now.Since)/3, done: done,
-		said: make(map[ring.NodeID]*lineMessage)}
+		positions: make(map[ring.NodeID]*recoveryMessage)}
 	c.begin(o.id, o)
 	o.wake(c)
 }
@@ -50,7 +50,7 @@ func (o *recoverOp) wake(c *Core) {
 	o.ask(c)
 	o.next(c)
 	if c.ops[o.id] == o {
-		c.wakeAt(o.id, c.now.Since+recoverLook)
+		c.wakeAt(o.id, c.now.Since+recoverPoll)
 	}
 }
 
@@ -60,41 +60,41 @@ func (o *recoverOp) ask(c *Core) {
 		switch {
 		case m.State == ring.Lost || o.isReady(c, m.ID):
 		case m.ID != c.self:
-			ask := c.where(lineAsk)
-			if ask.pledge = o.pledge; o.isDead(m.ID) {
-				ask.pledge = 0 // it is only to be seen whether it lives
+			ask := c.position(recoveryQuery)
+			if ask.fence = o.fence; o.isDead(m.ID) {
+				ask.fence = 0 // it is only to be seen whether it lives
 			}
-			c.sendLine(m.ID, o.id, &ask)
-		case !o.hasBegun && o.pledge != 0 && c.pledge <= o.pledge:
-			c.pledgeTo(o.pledge, c.self, o.id)
+			c.sendRecovery(m.ID, o.id, &ask)
+		case !o.hasBegun && o.fence != 0 && c.fence <= o.fence:
+			c.raiseFence(o.fence, c.self, o.id)
 		default:
-			self := c.where(lineTell)
-			o.said[c.self] = &self
+			self := c.position(recoveryPosition)
+			o.positions[c.self] = &self
 		}
 	}
 }
 
-// whereCame gives an operation the answer of a node.
-func (c *Core) whereCame(from ring.NodeID, id uint64, m *lineMessage) {
+// positionReceived gives an operation the answer of a node.
+func (c *Core) positionReceived(from ring.NodeID, id uint64, m *recoveryMessage) {
 	switch o := c.ops[id].(type) {
 	case *recoverOp:
-		o.said[from] = m
+		o.positions[from] = m
 		o.next(c)
-	case *stewardOp:
+	case *coordinatorOp:
 		o.passOn(c)
 	}
 }
 
 // isReady reports whether a member has answered as is needed to go on.
 func (o *recoverOp) isReady(c *Core, id ring.NodeID) bool {
-	m := o.said[id]
+	m := o.positions[id]
 	switch {
-	case m == nil || m.line != c.line():
+	case m == nil || m.generation != c.generation():
 		return false
 	case o.hasBegun:
-		return m.flags&lineStored != 0
+		return m.flags&recoveryStored != 0
 	}
-	return m.turn <= c.known.Turn && (o.pledge == 0 || m.pledge == o.pledge)
+	return m.version <= c.known.Turn && (o.fence == 0 || m.fence == o.fence)
 }
 
 func (o *recoverOp) isDead(id ring.NodeID) bool { return slices.Contains(o.change.Lost, id) }
@@ -110,7 +110,7 @@ func (o *recoverOp) next(c *Core) {
 		if !o.isDead(m.ID) {
 			late = append(late, m.ID)
 		}
-		isOpen = isOpen || !o.isDead(m.ID) || o.pledge == 0 && c.reachable(m.ID)
+		isOpen = isOpen || !o.isDead(m.ID) || o.fence == 0 && c.reachable(m.ID)
 	}
 	switch {
 	case isOpen && c.now.Since < o.until:
@@ -132,15 +132,15 @@ func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 		o.end(c, err)
 		return
 	}
-	line := max(c.line(), o.pledge)
-	if o.pledge == 0 {
-		for _, m := range o.said { // another recovery may have been given up
-			line = max(line, m.pledge)
+	line := max(c.generation(), o.fence)
+	if o.fence == 0 {
+		for _, m := range o.positions { // another recovery may have been given up
+			line = max(line, m.fence)
 		}
 		line += 1 + c.cfg.Rand.Uint64N(1<<40)
 	}
 	after, err := c.topology.Recover(ring.Recovery{Line: line, Dead: o.change.Lost,
-		Disk:       func(id ring.NodeID) uint64 { return o.said[id].disk },
+		Disk:       func(id ring.NodeID) uint64 { return o.positions[id].disk },
 		AcceptLoss: o.change.AcceptLoss, Basis: o.change.Basis})
 	if err == nil {
 		o.result.after = after
@@ -149,8 +149,8 @@ func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 	switch {
 	case err != nil || o.onlyPlan:
 		o.end(c, err)
-	case o.pledge == 0:
-		o.pledge, o.said = line, make(map[ring.NodeID]*lineMessage)
+	case o.fence == 0:
+		o.fence, o.positions = line, make(map[ring.NodeID]*recoveryMessage)
 		o.until = c.now.Since + (o.deadline-c.now.Since)/2
 		o.ask(c)
 	default:
@@ -162,32 +162,32 @@ func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 func (o *recoverOp) begin(c *Core) {
 	v, err := register.Recovery(o.result.after.Turn, o.result.voters, o.result.after.AppendTo(nil))
 	if err == nil {
-		err = c.adopt(v)
+		err = c.applyTopology(v)
 	}
-	if err == nil && c.line() != o.pledge { // this node has since taken the pledge of another
+	if err == nil && c.generation() != o.fence { // this node has since taken the pledge of another
 		err = refusef("another recovery is in progress; try again in a minute")
 	}
 	if err != nil {
 		o.end(c, err)
 		return
 	}
-	o.hasBegun, o.until, o.said = true, o.deadline, make(map[ring.NodeID]*lineMessage)
+	o.hasBegun, o.until, o.positions = true, o.deadline, make(map[ring.NodeID]*recoveryMessage)
 	for _, m := range c.place.Members {
 		if m.ID != c.self && m.State != ring.Lost {
-			c.tellLine(m.ID)
+			c.sendTopologyAcross(m.ID)
 		}
 	}
 }
 
 func (o *recoverOp) end(c *Core, err error) {
-	if o.pledge != 0 && !o.hasBegun {
+	if o.fence != 0 && !o.hasBegun {
 		for _, m := range c.place.Members {
 			if m.ID != c.self {
-				c.sendLine(m.ID, 0, &lineMessage{step: lineEnd, pledge: o.pledge})
+				c.sendRecovery(m.ID, 0, &recoveryMessage{step: recoveryLift, fence: o.fence})
 			}
 		}
-		if c.pledge == o.pledge {
-			c.endPledge()
+		if c.fence == o.fence {
+			c.liftFence()
 		}
 	}
 	c.end(o.id)
@@ -197,14 +197,14 @@ func (o *recoverOp) end(c *Core, err error) {
 // isNeedless reports whether there are enough voters to have members changed. A cluster that is
 // founded needs all its nodes for that.
 func (o *recoverOp) isNeedless(c *Core) bool {
-	there := o.there(c)
+	there := o.responders(c)
 	return c.known.CanChange(there) && (c.known.Turn > 1 || len(there) == len(c.place.Members))
 }
 
-// there returns the members that have answered, with their disks.
-func (o *recoverOp) there(c *Core) (there []register.Voter) {
+// responders returns the members that have answered, with their disks.
+func (o *recoverOp) responders(c *Core) (there []register.Voter) {
 	for _, m := range c.place.Members {
-		if a := o.said[m.ID]; a != nil {
+		if a := o.positions[m.ID]; a != nil {
 			there = append(there, register.Voter{Node: m.ID, Disk: a.disk})
 		}
 	}
@@ -215,20 +215,20 @@ func (o *recoverOp) there(c *Core) (there []register.Voter) {
 func (o *recoverOp) refusal(c *Core, late []ring.NodeID) error {
 	var silent, behind, living []ring.NodeID
 	for _, id := range late {
-		switch m := o.said[id]; {
+		switch m := o.positions[id]; {
 		case m == nil:
 			silent = append(silent, id)
-		case m.line < c.line():
+		case m.generation < c.generation():
 			behind = append(behind, id)
 		}
 	}
 	for _, id := range o.change.Lost {
-		if o.said[id] != nil {
+		if o.positions[id] != nil {
 			living = append(living, id)
 		}
 	}
 	members := pick(o.change.Lost, func(id ring.NodeID) bool { return !c.isLost(id) })
-	there, all := len(o.there(c)), len(c.place.Members)
+	there, all := len(o.responders(c)), len(c.place.Members)
 	switch {
 	case len(living) > 0:
 		return refusef("a node that responds cannot be declared dead; stop %s first",
@@ -266,9 +266,9 @@ func (o *recoverOp) checkDisks(c *Core) error {
 	epochs := map[uint64]bool{}
 	isAnySame := false
 	for _, m := range c.place.Members {
-		switch a := o.said[m.ID]; {
+		switch a := o.positions[m.ID]; {
 		case a == nil:
-		case c.isReplaced(m.ID, a.disk, a.flags&lineFresh != 0):
+		case c.isReplaced(m.ID, a.disk, a.flags&recoveryFresh != 0):
 			copies = append(copies, m.ID)
 			epochs[a.epoch] = true
 		default:
@@ -290,7 +290,7 @@ func (o *recoverOp) checkDisks(c *Core) error {
 func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err error) {
 	var can []ring.NodeID
 	for _, m := range t.Members {
-		if m.State == ring.Full && o.said[m.ID] != nil {
+		if m.State == ring.Full && o.positions[m.ID] != nil {
 			can = append(can, m.ID)
 		}
 	}
@@ -304,7 +304,7 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 			return nil, refusef("%s cannot be a voter; the eligible nodes are: %s",
 				id, joinIDs(can))
 		}
-		voters = append(voters, register.Voter{Node: id, Disk: o.said[id].disk})
+		voters = append(voters, register.Voter{Node: id, Disk: o.positions[id].disk})
 	}
 	_, err = register.Recovery(t.Turn, voters, nil)
 	return voters, err
@@ -318,7 +318,7 @@ func refusef(format string, args ...any) error {
 // anything to recover, and says who votes from then on.
 func (c *Core) startRecovery(from origin, change ring.Change, onlyPlan bool,
 	deadline time.Duration) {
-	c.recover(change, onlyPlan, c.leaveTime(deadline), func(c *Core, r recovery, err error) {
+	c.recover(change, onlyPlan, c.innerDeadline(deadline), func(c *Core, r recovery, err error) {
 		if err != nil {
 			c.refuse(from, err)
 			return

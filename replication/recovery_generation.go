@@ -20,7 +20,7 @@ import (
 // Nobody else may learn anything of the old line that the other one does not begin from. So each
 // member pledges itself first: it takes in nothing more of its line and votes for nothing, and
 // says what it knows. The pledge is durable. It ends when the node goes over to the other line;
-// when a later recovery asks for its own; when whoever asked for it gives up; or after pledgeTime
+// when a later recovery asks for its own; when whoever asked for it gives up; or after fenceTimeout
 // without news, for that node may have crashed. Then the old line goes on if enough of its voters
 // are back.
 //
@@ -30,20 +30,21 @@ import (
 
 // lines is the part of a Core that is about them.
 type lines struct {
-	mark       uint64        // of this cluster and line, in the head of messages
-	pledge     uint64        // the least line that this node may go over to; 0: it is not pledged
-	pledgeEnds time.Duration // unless something happens before
-	others     time.Duration // until then nodes of the line before are about to follow
+	mark         uint64        // of this cluster and line, in the head of messages
+	fence        uint64        // the least line that this node may go over to; 0: it is not pledged
+	fenceExpires time.Duration // unless something happens before
+	graceEnds    time.Duration // until then nodes of the line before are about to follow
 }
 
 const (
-	pledgeTime = time.Minute
-	followTime = 5 * time.Second
-	linePause  = time.Second // between two topologies that are sent to such a node
+	fenceTimeout   = time.Minute
+	followTime     = 5 * time.Second
+	nonMemberPause = time.Second // between two topologies that are sent to such a node
 )
 
-// lineMark is how messages name a cluster and its line. That of the first line is the cluster's.
-func lineMark(cluster, line uint64) uint64 {
+// generationMark is how messages name a cluster and its line. That of the first line is the
+// cluster's.
+func generationMark(cluster, line uint64) uint64 {
 	if line == 0 {
 		return cluster
 	}
@@ -51,19 +52,19 @@ func lineMark(cluster, line uint64) uint64 {
 	return ring.KeyHash(binary.LittleEndian.AppendUint64(b, line))
 }
 
-// line returns the number of the line that this node is in.
-func (c *Core) line() uint64 {
+// generation returns the number of the line that this node is in.
+func (c *Core) generation() uint64 {
 	if c.topology == nil {
 		return 0
 	}
 	return c.topology.Line
 }
 
-func (c *Core) initLine() {
-	c.mark = lineMark(c.cfg.Cluster, c.line())
-	c.replica.InitGeneration(c.line())
-	if p := c.replica.RecoveryFence(); p > c.line() {
-		c.pledge, c.pledgeEnds = p, pledgeTime
+func (c *Core) initGeneration() {
+	c.mark = generationMark(c.cfg.Cluster, c.generation())
+	c.replica.InitGeneration(c.generation())
+	if p := c.replica.RecoveryFence(); p > c.generation() {
+		c.fence, c.fenceExpires = p, fenceTimeout
 	}
 	// One that cannot be read is told of when this node is to vote.
 	if votes, err := replica.LoadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
@@ -73,14 +74,14 @@ func (c *Core) initLine() {
 
 // mayFollow reports whether this node may go on with a topology.
 func (c *Core) mayFollow(t *ring.Topology) bool {
-	return t.Follows(c.topology) && (c.pledge == 0 || t.Line >= c.pledge) &&
+	return t.Follows(c.topology) && (c.fence == 0 || t.Line >= c.fence) &&
 		!c.isRecoveryOfCopies(t)
 }
 
-// begunLine follows from the first topology of another line.
-func (c *Core) begunLine() {
-	c.mark, c.others = lineMark(c.cfg.Cluster, c.line()), c.now.Since+followTime
-	c.pledge = 0
+// generationChanged follows from the first topology of another line.
+func (c *Core) generationChanged() {
+	c.mark, c.graceEnds = generationMark(c.cfg.Cluster, c.generation()), c.now.Since+followTime
+	c.fence = 0
 	c.replica.SetRecoveryFence(0) // the store may keep it: it is for no line after this
 	for _, m := range c.place.Members {
 		c.link(m.ID).told = 0
@@ -95,116 +96,119 @@ func (c *Core) endProposals() {
 	}
 }
 
-// pledgeTo has this node take in nothing of a line before another one. Changes that it has on their
-// way may be made after that, without its knowing: they end in doubt.
-func (c *Core) pledgeTo(line uint64, from ring.NodeID, id uint64) {
+// raiseFence has this node take in nothing of a line before another one. Changes that it has on
+// their way may be made after that, without its knowing: they end in doubt.
+func (c *Core) raiseFence(line uint64, from ring.NodeID, id uint64) {
 	c.endProposals()
-	c.pledge, c.pledgeEnds = line, c.now.Since+pledgeTime
+	c.fence, c.fenceExpires = line, c.now.Since+fenceTimeout
 	c.replica.SetRecoveryFence(line)
-	c.do(&Work{Kind: WorkPledge, For: forPledge, From: from, ID: id, Durability: lsm.Sync})
+	c.do(&Work{Kind: WorkPledge, For: forFence, From: from, ID: id, Durability: lsm.Sync})
 }
 
-func (c *Core) pledged(w *Work) {
-	if w.Result.Err == nil && w.Result.Durable && w.Result.Digest == c.pledge {
-		c.tellWhere(w.From, w.ID)
+func (c *Core) fenceStored(w *Work) {
+	if w.Result.Err == nil && w.Result.Durable && w.Result.Digest == c.fence {
+		c.sendPosition(w.From, w.ID)
 	}
 }
 
-func (c *Core) endPledge() {
-	c.pledge = 0
+func (c *Core) liftFence() {
+	c.fence = 0
 	c.replica.SetRecoveryFence(0)
 	c.do(&Work{Kind: WorkPledge, For: forNothing})
 }
 
-func (c *Core) tickLine() {
-	if c.pledge != 0 && c.now.Since >= c.pledgeEnds {
-		c.endPledge()
+func (c *Core) tickFence() {
+	if c.fence != 0 && c.now.Since >= c.fenceExpires {
+		c.liftFence()
 	}
 }
 
-// where says where this node is.
-func (c *Core) where(step lineStep) lineMessage {
-	m := lineMessage{step: step, pledge: c.pledge, line: c.line(), turn: c.known.Turn,
-		epoch: c.place.Epoch, disk: c.cfg.Disk}
+// position says where this node is.
+func (c *Core) position(step recoveryStep) recoveryMessage {
+	m := recoveryMessage{step: step, fence: c.fence, generation: c.generation(),
+		version: c.known.Turn,
+		epoch:   c.place.Epoch, disk: c.cfg.Disk}
 	if c.startedEmpty {
-		m.flags |= lineFresh
+		m.flags |= recoveryFresh
 	}
 	if c.stored >= c.place.Epoch {
-		m.flags |= lineStored
+		m.flags |= recoveryStored
 	}
 	return m
 }
 
-func (c *Core) sendLine(to ring.NodeID, id uint64, m *lineMessage) {
+func (c *Core) sendRecovery(to ring.NodeID, id uint64, m *recoveryMessage) {
 	c.send(to, ClassRequest, &peerMessage{kind: peerLine, id: id, body: m.appendTo(nil)})
 }
 
-// tellWhere answers a question.
-func (c *Core) tellWhere(to ring.NodeID, id uint64) {
-	m := c.where(lineTell)
+// sendPosition answers a question.
+func (c *Core) sendPosition(to ring.NodeID, id uint64) {
+	m := c.position(recoveryPosition)
 	if to == c.self {
-		c.whereCame(to, id, &m)
+		c.positionReceived(to, id, &m)
 		return
 	}
-	c.sendLine(to, id, &m)
+	c.sendRecovery(to, id, &m)
 }
 
-// tellLine sends the topology in force to a node that is in another line, or no member.
-func (c *Core) tellLine(to ring.NodeID) {
-	if last, wasTold := c.strangers[to]; wasTold && c.now.Since < last+linePause {
+// sendTopologyAcross sends the topology in force to a node that is in another line, or no member.
+func (c *Core) sendTopologyAcross(to ring.NodeID) {
+	if last, wasTold := c.nonMembers[to]; wasTold && c.now.Since < last+nonMemberPause {
 		return
 	}
-	c.strangers[to] = c.now.Since
-	m := c.where(lineTell)
+	c.nonMembers[to] = c.now.Since
+	m := c.position(recoveryPosition)
 	m.value = c.encoded
-	c.sendLine(to, 0, &m)
+	c.sendRecovery(to, 0, &m)
 }
 
 // otherMark is for a message of another line, or of another cluster.
 func (c *Core) otherMark(from ring.NodeID) {
-	if c.line() > 0 {
-		c.tellLine(from)
+	if c.generation() > 0 {
+		c.sendTopologyAcross(from)
 	}
-	if c.pledge != 0 || c.now.Since < c.others {
+	if c.fence != 0 || c.now.Since < c.graceEnds {
 		return // one of the two is about to follow
 	}
-	c.stands(from, refusing)
+	c.setStanding(from, refusing)
 	c.Counts.WrongCluster++
 }
 
-// lineMessage takes in what a node of any line tells or asks.
-func (c *Core) lineMessage(from ring.NodeID, m *peerMessage) {
-	l, err := decodeLine(m.body)
+// recoveryMessage takes in what a node of any line tells or asks.
+func (c *Core) recoveryMessage(from ring.NodeID, m *peerMessage) {
+	l, err := decodeRecovery(m.body)
 	if err == nil && len(l.value) > 0 {
 		err = c.hearOf(l.value)
 	}
-	if l.line > c.line() && c.pledge == 0 {
-		c.stands(from, refusing) // there is no way to that line
+	if l.generation > c.generation() && c.fence == 0 {
+		c.setStanding(from, refusing) // there is no way to that line
 	}
 	switch {
 	case err != nil || c.topology == nil:
 		c.Counts.Malformed++
 	case c.links[from] == nil:
 		c.notifyFormerMember(from)
-	case l.step == lineTell:
+	case l.step == recoveryPosition:
 		// Of the same line, too: it may know nobody any more who is still a member, and takes
 		// nothing else from a stranger.
-		if l.line < c.line() || l.line == c.line() && l.turn < c.known.Turn {
-			c.tellLine(from)
+		if l.generation < c.generation() ||
+			l.generation == c.generation() && l.version < c.known.Turn {
+			c.sendTopologyAcross(from)
 		}
-		c.whereCame(from, m.id, &l)
-	case l.step == lineEnd:
-		if l.pledge == c.pledge {
-			c.endPledge()
+		c.positionReceived(from, m.id, &l)
+	case l.step == recoveryLift:
+		if l.fence == c.fence {
+			c.liftFence()
 		}
-	case l.line == c.line() && l.pledge > l.line && l.pledge >= c.pledge:
-		c.pledgeTo(l.pledge, from, m.id)
-	case l.line < c.line() || l.line == c.line() && l.turn < c.known.Turn:
-		w := c.where(lineTell)
+	case l.generation == c.generation() && l.fence > l.generation && l.fence >= c.fence:
+		c.raiseFence(l.fence, from, m.id)
+	case l.generation < c.generation() ||
+		l.generation == c.generation() && l.version < c.known.Turn:
+		w := c.position(recoveryPosition)
 		w.value = c.encoded
-		c.sendLine(from, m.id, &w)
+		c.sendRecovery(from, m.id, &w)
 	default:
-		c.tellWhere(from, m.id)
+		c.sendPosition(from, m.id)
 	}
 }
 
@@ -214,5 +218,5 @@ func (c *Core) hearOf(value []byte) error {
 	if err != nil || c.topology == nil {
 		return err
 	}
-	return c.adopt(v)
+	return c.applyTopology(v)
 }

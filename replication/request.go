@@ -202,7 +202,8 @@ func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.place.Epoch, Cluster: fmt.Sprintf("%016x", c.cfg.Cluster),
 		Replicas: c.place.N, Self: c.self, Objects: c.replica.ObjectCount(), Level: c.level()}
 	if c.topology != nil {
-		r.Buckets, r.Generation, r.Restored = c.topology.Buckets, new(c.line()), c.isRestored()
+		r.Buckets, r.Generation, r.Restored = c.topology.Buckets, new(c.generation()),
+			c.isRestored()
 	}
 	index := map[ring.NodeID]int{}
 	for i, m := range c.place.Members {
@@ -210,7 +211,7 @@ func (c *Core) Ring() wire.Ring {
 		rm := wire.RingMember{ID: m.ID, Addr: cmp.Or(m.ClientAddr, m.Addr), Zone: m.Zone,
 			Weight: max(m.Weight, 1), State: c.verdict(m.ID).String(), Connected: m.ID == c.self,
 			Incarnation: c.incarnationOf(m.ID), Hints: c.replica.Hints().Of(m.ID.Number())}
-		rm.Twins = c.twinsOf(m.ID)
+		rm.Twins = c.duplicatesOf(m.ID)
 		if l := c.links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.up, l.standing == refusing
 			if l.equal > 0 {

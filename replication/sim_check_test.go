@@ -49,7 +49,7 @@ func newChecker(s *simulation) *checker {
 
 // topology checks E1: two nodes that know the same turn of a line know the same topology.
 func (k *checker) topology(n *simNode) {
-	at, hash := [2]uint64{n.core.line(), n.core.known.Turn}, ring.KeyHash(n.core.encoded)
+	at, hash := [2]uint64{n.core.generation(), n.core.known.Turn}, ring.KeyHash(n.core.encoded)
 	if other, isKnown := k.chosen[at]; isKnown && other != hash {
 		k.sim.failf("E1: %s knows another turn %d of line %x than others", n.id, at[1], at[0])
 	}

@@ -50,7 +50,7 @@ func TestManyMembers(t *testing.T) {
 	if len(n.core.place.Owned(n.id)) == 0 {
 		t.Error("it has no share")
 	}
-	steward := s.byID[s.nodes[0].core.steward()]
+	steward := s.byID[s.nodes[0].core.rebalanceCoordinator()]
 	steward.lost = true
 	steward.crash()
 	s.net.Run(s.net.Now() + 30*time.Second) // it is known to be down

@@ -105,7 +105,7 @@ func (s *simulation) settled(most time.Duration) (time.Duration, error) {
 				continue
 			}
 			isMoving = isMoving || (n.core.place.IsMoving() || n.core.known.Turn != last ||
-				n.core.steering.under || n.core.steering.waitFor != "")
+				n.core.steering.inProgress || n.core.steering.waitFor != "")
 			for _, m := range n.core.place.Members {
 				isMoving = isMoving || m.State == ring.Joining || m.State == ring.Leaving
 			}
@@ -114,7 +114,7 @@ func (s *simulation) settled(most time.Duration) (time.Duration, error) {
 			return s.net.Now() - began, nil
 		}
 	}
-	n := s.byID[s.anyUp().core.steward()]
+	n := s.byID[s.anyUp().core.rebalanceCoordinator()]
 	return 0, fmt.Errorf("partitions still move after %v: %s", most, n.core.steering.waitFor)
 }
 
@@ -191,7 +191,7 @@ func (s *simulation) drawChange() {
 	})
 }
 
-// giveUp loses a node for good and has its share restored, or somebody else take its place. Its
+// failPending loses a node for good and has its share restored, or somebody else take its place. Its
 // disk may come back.
 func (s *simulation) giveUp(n, at *simNode, spares []*simNode) {
 	if n == at || !n.up || s.anyWiped() || !s.allUp() || !s.bearsLoss() {
@@ -368,8 +368,8 @@ func (s *simulation) unsettled() string {
 			return fmt.Sprintf("E1: %s knows turn %d, not %d", n.id, n.core.known.Turn, last.known.Turn)
 		}
 	}
-	steward := s.byID[last.steward()].core
-	if steward.steering.under || steward.steering.waitFor != "" || last.place.IsMoving() {
+	steward := s.byID[last.rebalanceCoordinator()].core
+	if steward.steering.inProgress || steward.steering.waitFor != "" || last.place.IsMoving() {
 		return "E5: " + steward.steering.waitFor
 	}
 	s.place = last.place

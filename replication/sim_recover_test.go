@@ -234,7 +234,7 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 		s.healNetwork()
 		s.net.Run(s.net.Now() + 5*time.Second)
 		for _, n := range cut {
-			if wentOn != n.up || n.up && !n.core.outsider() {
+			if wentOn != n.up || n.up && !n.core.isRejected() {
 				t.Errorf("went on %v: %s runs %v", wentOn, n.id, n.up)
 			}
 			if n.up {
@@ -270,22 +270,22 @@ func TestPledge(t *testing.T) {
 		n.step(Event{Kind: EventMessage, From: from.id, Message: m.appendTo(nil)})
 		s.net.Run(s.net.Now() + 100*time.Millisecond)
 	}
-	ask := lineMessage{step: lineAsk, pledge: 9, turn: late.Turn - 1}
+	ask := recoveryMessage{step: recoveryQuery, fence: 9, version: late.Turn - 1}
 	tell(peerLine, ask.appendTo(nil))
 	for _, isAgain := range []bool{false, true} {
-		if tell(peerTopology, late.AppendTo(nil)); n.core.pledge != 9 || n.core.topology.Paused {
-			t.Fatalf("after a restart (%v): pledged to %d, paused %v", isAgain, n.core.pledge, n.core.topology.Paused)
+		if tell(peerTopology, late.AppendTo(nil)); n.core.fence != 9 || n.core.topology.Paused {
+			t.Fatalf("after a restart (%v): pledged to %d, paused %v", isAgain, n.core.fence, n.core.topology.Paused)
 		}
 		if !isAgain {
 			n.crash()
 			n.start()
 		}
 	}
-	s.net.Run(s.net.Now() + pledgeTime)
-	if tell(peerTopology, late.AppendTo(nil)); n.core.pledge != 0 || !n.core.topology.Paused {
-		t.Errorf("a minute later: pledged to %d, paused %v", n.core.pledge, n.core.topology.Paused)
+	s.net.Run(s.net.Now() + fenceTimeout)
+	if tell(peerTopology, late.AppendTo(nil)); n.core.fence != 0 || !n.core.topology.Paused {
+		t.Errorf("a minute later: pledged to %d, paused %v", n.core.fence, n.core.topology.Paused)
 	}
-	if n.start(); n.core.pledge != 0 {
+	if n.start(); n.core.fence != 0 {
 		t.Error("the next start finds the pledge again")
 	}
 }
@@ -295,9 +295,9 @@ func (s *simulation) oneLine(nodes []*simNode) {
 	at := nodes[0]
 	for i, n := range nodes {
 		switch {
-		case n.core.line() != at.core.line() || n.core.pledge != 0:
-			s.failf("%s is in line %x, pledged to %x, %s in line %x", n.id, n.core.line(), n.core.pledge, at.id,
-				at.core.line())
+		case n.core.generation() != at.core.generation() || n.core.fence != 0:
+			s.failf("%s is in line %x, pledged to %x, %s in line %x", n.id, n.core.generation(), n.core.fence, at.id,
+				at.core.generation())
 		default:
 			change := ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[i%2]}
 			if err := s.changeMembers(n, change); err != nil {
@@ -343,7 +343,7 @@ func (s *recoverySim) crashSoon(n *simNode, most time.Duration) {
 			return
 		}
 		s.figures["crashes"]++
-		if n.core.pledge != 0 {
+		if n.core.fence != 0 {
 			s.figures["crashes while pledged"]++
 		}
 		n.crash()
@@ -375,7 +375,7 @@ func (s *recoverySim) run() {
 	s.net.Faults.Loss = 0
 	s.healNetwork()
 	if comeBack {
-		s.net.Run(s.net.Now() + pledgeTime + 5*time.Second)
+		s.net.Run(s.net.Now() + fenceTimeout + 5*time.Second)
 	} else {
 		n := s.left[s.draw.IntN(len(s.left))]
 		if _, err := s.recover(n, ring.Change{Lost: s.dead, AcceptLoss: true}); err != nil {
@@ -383,7 +383,7 @@ func (s *recoverySim) run() {
 		}
 	}
 	for _, n := range s.left {
-		if n.core.line() != 0 {
+		if n.core.generation() != 0 {
 			s.figures["nodes that went over"]++
 		} else {
 			s.figures["nodes that went on"]++
@@ -455,7 +455,7 @@ func (s *simulation) loseMost() bool {
 	}
 	at := up[s.rng.IntN(len(up))]
 	switch {
-	case len(dead) > 0 && at.core.line() != 0:
+	case len(dead) > 0 && at.core.generation() != 0:
 		return true
 	case len(dead) > 0:
 		at.do(func(c *Core) {

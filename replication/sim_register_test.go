@@ -214,7 +214,7 @@ func (s *registerSim) run() {
 	s.net.Run(s.setup.length)
 	s.heal()
 	s.net.Run(s.net.Now() + registerTimeout)
-	s.wait(foundPauseMost, func() bool {
+	s.wait(maxBootstrapPause, func() bool {
 		return !slices.ContainsFunc(s.nodes, func(n *simNode) bool { return n.core.known.Turn < 2 })
 	})
 	last := slices.MaxFunc(s.nodes, func(a, b *simNode) int {

@@ -159,7 +159,7 @@ func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 		if s.setup.cas {
 			t.Buckets, t.Level = "atomic=linearizable", ring.Linearizable
 		}
-		s.known = founding(t)
+		s.known = bootstrapValue(t)
 		if !s.setup.moves {
 			s.known.Data = nil
 		}

@@ -228,7 +228,7 @@ func TestDeletedKeysAreListedAfterAStop(t *testing.T) {
 		}
 	})
 	next.do(func(c *Core) {
-		if err := c.adopt(e.value()); err != nil {
+		if err := c.applyTopology(e.value()); err != nil {
 			t.Error(err)
 		}
 		for _, f := range c.effects {

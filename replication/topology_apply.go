@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// adopt applies a chosen value of the topology register, unless it is not newer than the current
-// one.
+// applyTopology applies a chosen value of the topology register, unless it is not newer than the
+// current one.
 //
 // The new topology takes effect immediately, also for operations in progress, which count their
 // quorum by the owners at the time of the response. A message about a partition carries the
@@ -20,7 +20,7 @@ import (
 // The node reports an epoch as stored only when the topology is durable and no Work of an earlier
 // partition epoch can change a partition. A write for the previous owners is therefore either
 // rejected or visible to every read in the new epoch.
-func (c *Core) adopt(v register.Value) error {
+func (c *Core) applyTopology(v register.Value) error {
 	if v.Turn <= c.known.Turn {
 		return nil
 	}
@@ -37,7 +37,7 @@ func (c *Core) adopt(v register.Value) error {
 			return err
 		}
 	}
-	line, hasNewRules := c.line(), t != nil && t.Buckets != c.topology.Buckets
+	line, hasNewRules := c.generation(), t != nil && t.Buckets != c.topology.Buckets
 	c.known, c.topology, c.encoded = v, t, v.AppendTo(nil)
 	c.place = next
 	c.replica.SetPlacement(next)
@@ -49,12 +49,12 @@ func (c *Core) adopt(v register.Value) error {
 		c.followMembers(before)
 		c.followOwners(before)
 	}
-	if c.founding != 0 { // the bootstrap is complete
-		c.wakeAt(c.founding, c.now.Since)
-		c.founding = 0
+	if c.bootstrapID != 0 { // the bootstrap is complete
+		c.wakeAt(c.bootstrapID, c.now.Since)
+		c.bootstrapID = 0
 	}
-	if c.line() != line {
-		c.begunLine()
+	if c.generation() != line {
+		c.generationChanged()
 	}
 	for id, r := range c.reports.of { // the topology may now name a reported disk
 		c.link(id).replaced = c.isReplaced(id, r.disk, r.flags&reportsFresh != 0)
@@ -64,7 +64,7 @@ func (c *Core) adopt(v register.Value) error {
 	}
 	c.finishCatchUp()
 	c.effects = append(c.effects, Effect{Kind: EffectMembers, Members: next.Members})
-	c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: c.adoption()})
+	c.do(&Work{Kind: WorkAdopt, For: forTopology, Adopt: c.topologyUpdate()})
 	c.checkIncarnationQuery()
 	return nil
 }
@@ -78,22 +78,23 @@ func (c *Core) tickStore() {
 		return
 	}
 	c.storeNext = 0
-	c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: c.adoption()})
+	c.do(&Work{Kind: WorkAdopt, For: forTopology, Adopt: c.topologyUpdate()})
 }
 
-// adoption returns the parameters of a WorkAdopt for the current topology.
-func (c *Core) adoption() *replica.TopologyUpdate {
-	return &replica.TopologyUpdate{Value: c.encoded, Version: c.known.Turn, Generation: c.line(),
-		Epoch:     c.place.Epoch,
-		Placement: c.place, Gained: slices.Clone(c.abstains.came)}
+// topologyUpdate returns the parameters of a WorkAdopt for the current topology.
+func (c *Core) topologyUpdate() *replica.TopologyUpdate {
+	return &replica.TopologyUpdate{Value: c.encoded, Version: c.known.Turn,
+		Generation: c.generation(),
+		Epoch:      c.place.Epoch,
+		Placement:  c.place, Gained: slices.Clone(c.acceptors.gained)}
 }
 
-func (c *Core) adopted(w *Work) {
+func (c *Core) topologyStored(w *Work) {
 	switch a := *w.Adopt; {
 	// the fences are raised; use the reserve and retry later
 	case w.Result.Err != nil && !a.ToReserve:
 		c.storeNext, a.ToReserve = c.now.Since+storePause, true
-		c.do(&Work{Kind: WorkAdopt, For: forAdoption, Adopt: &a})
+		c.do(&Work{Kind: WorkAdopt, For: forTopology, Adopt: &a})
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
 		c.stored = max(c.stored, w.Adopt.Epoch)
 		c.reports.due, c.steering.due = true, true
@@ -128,7 +129,7 @@ func (c *Core) followMembers(before *ring.Placement) {
 	}
 	if _, isMember := c.place.Member(c.self); !isMember {
 		was, _ := before.Member(c.self)
-		c.gaveUp = was.State != ring.Leaving && was.State != ring.Joining
+		c.declaredDead = was.State != ring.Leaving && was.State != ring.Joining
 	}
 	c.members.SetMembers(c.now.Since, ids)
 }
@@ -152,8 +153,8 @@ func (c *Core) followOwners(before *ring.Placement) {
 		c.followCas(part)
 		if m, _ := before.Member(c.self); m.Disk == c.cfg.Disk && m.Disk != 0 &&
 			c.place.Writes(c.self, part) && !before.Writes(c.self, part) &&
-			!slices.Contains(c.abstains.came, part) {
-			c.abstains.came = append(c.abstains.came, part)
+			!slices.Contains(c.acceptors.gained, part) {
+			c.acceptors.gained = append(c.acceptors.gained, part)
 		}
 		if c.place.Writes(c.self, part) && !slices.Contains(c.sync.unbuilt, part) &&
 			!c.cfg.off.trees && c.replica.Root(part) == replica.UnknownRoot {

@@ -14,8 +14,8 @@ import (
 // from the same member list (see package register). It remains to record the disk IDs of the
 // voters, which is possible once all of them are up.
 
-// foundOp takes part in the bootstrap until the node knows that it is complete.
-type foundOp struct {
+// bootstrapOp takes part in the bootstrap until the node knows that it is complete.
+type bootstrapOp struct {
 	id      uint64
 	isVoter bool
 	ballot  register.Ballot      // identifies this node's query
@@ -25,25 +25,25 @@ type foundOp struct {
 }
 
 const (
-	foundPause     = 100 * time.Millisecond
-	foundPauseMost = 15 * time.Second
+	bootstrapPause    = 100 * time.Millisecond
+	maxBootstrapPause = 15 * time.Second
 )
 
-// startFounding starts a foundOp, unless the bootstrap is complete.
-func (c *Core) startFounding() {
+// startBootstrap starts a bootstrapOp, unless the bootstrap is complete.
+func (c *Core) startBootstrap() {
 	if c.known.Turn != 1 || c.place.Epoch != 1 {
 		return
 	}
-	f := &foundOp{id: c.newID(), open: make(map[ring.NodeID]bool), pause: foundPause}
+	f := &bootstrapOp{id: c.newID(), open: make(map[ring.NodeID]bool), pause: bootstrapPause}
 	f.isVoter = slices.ContainsFunc(c.known.Voters, func(v register.Voter) bool {
 		return v.Node == c.self
 	})
-	c.founding = f.id
+	c.bootstrapID = f.id
 	c.begin(f.id, f)
 	c.wakeAt(f.id, 0)
 }
 
-func (f *foundOp) wake(c *Core) {
+func (f *bootstrapOp) wake(c *Core) {
 	switch {
 	case c.known.Turn > 1:
 		c.end(f.id)
@@ -53,14 +53,14 @@ func (f *foundOp) wake(c *Core) {
 			f.ballot = register.Ballot{Node: c.self, Proposal: c.proposalNumber()}
 		}
 		f.next(c)
-		f.pause = min(2*f.pause, foundPauseMost)
+		f.pause = min(2*f.pause, maxBootstrapPause)
 	}
 	c.wakeAt(f.id, c.now.Since+f.pause)
 }
 
 // next performs the next step. Every voter reads the register itself: if only one knew the disk IDs
 // and was lost, the others could not proceed. Non-voters poll until they receive a later topology.
-func (f *foundOp) next(c *Core) {
+func (f *bootstrapOp) next(c *Core) {
 	switch {
 	case !f.isVoter:
 		for _, v := range c.known.Voters {
@@ -74,22 +74,22 @@ func (f *foundOp) next(c *Core) {
 		}
 	case !f.votes:
 		known := c.known
-		c.do(&Work{Kind: WorkFound, For: forFounding, ID: f.id, Durability: lsm.Sync,
-			Ballot: &replica.Ballot{Voter: c.voter(), Generation: c.line()}, Known: &known})
+		c.do(&Work{Kind: WorkFound, For: forBootstrap, ID: f.id, Durability: lsm.Sync,
+			Ballot: &replica.Ballot{Voter: c.voter(), Generation: c.generation()}, Known: &known})
 	case len(c.proposing) == 0:
 		c.propose(c.now.Since+2*f.pause, register.Read, func(*Core, register.Value, error) {})
 	}
 }
 
 // isOpen reports whether all other members have responded that they know of no completed bootstrap.
-func (f *foundOp) isOpen(c *Core) bool { return len(f.open) == len(c.place.Members)-1 }
+func (f *bootstrapOp) isOpen(c *Core) bool { return len(f.open) == len(c.place.Members)-1 }
 
-func (f *foundOp) ask(c *Core, id ring.NodeID) {
+func (f *bootstrapOp) ask(c *Core, id ring.NodeID) {
 	c.sendRegister(id, f.id, &register.Message{Kind: register.Ask, Ballot: f.ballot,
 		Voter: register.Voter{Node: id}})
 }
 
-func (f *foundOp) answered(c *Core, m *register.Message) {
+func (f *bootstrapOp) answered(c *Core, m *register.Message) {
 	if m.Kind == register.Open && m.Ballot == f.ballot && f.isVoter && !f.open[m.Voter.Node] {
 		f.open[m.Voter.Node] = true
 		if f.isOpen(c) {
@@ -98,16 +98,16 @@ func (f *foundOp) answered(c *Core, m *register.Message) {
 	}
 }
 
-// founded continues once this voter has durably stored the bootstrap value.
-func (c *Core) founded(w *Work) {
-	if f, ok := c.ops[w.ID].(*foundOp); ok && w.Result.Err == nil && w.Result.Durable {
+// bootstrapValueStored continues once this voter has durably stored the bootstrap value.
+func (c *Core) bootstrapValueStored(w *Work) {
+	if f, ok := c.ops[w.ID].(*bootstrapOp); ok && w.Result.Err == nil && w.Result.Durable {
 		f.votes = true
 		f.next(c)
 	}
 }
 
-// founding returns the bootstrap value of the register for topology t.
-func founding(t *ring.Topology) register.Value {
+// bootstrapValue returns the bootstrap value of the register for topology t.
+func bootstrapValue(t *ring.Topology) register.Value {
 	voters := ring.WantedVoters(t, nil, func(ring.NodeID) bool { return true },
 		func(ring.NodeID) bool { return false })
 	return register.Founding(voters, t.AppendTo(nil))

@@ -133,8 +133,10 @@ func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.D
 		c.startRecovery(from, change, op.OnlyPlan, deadline)
 		return
 	}
-	if s := c.steward(); s != c.self && s != "" && from.node == "" && c.isResponsive(s) {
-		c.askSteward(&stewardOp{steward: s, from: from, op: op, change: change, raw: raw,
+	if s := c.rebalanceCoordinator(); s != c.self && s != "" && from.node == "" &&
+		c.isResponsive(s) {
+		c.probeCoordinator(&coordinatorOp{coordinator: s, from: from, op: op, change: change,
+			raw:      raw,
 			deadline: deadline})
 		return
 	}
@@ -159,7 +161,7 @@ func (c *Core) serveMembers(from origin, op wire.Op, change ring.Change, deadlin
 		c.answerMembers(from, c.planned(c.topology, next))
 		return
 	}
-	c.changeMembers(change, c.leaveTime(deadline),
+	c.changeMembers(change, c.innerDeadline(deadline),
 		func(c *Core, before, after *ring.Topology, err error) {
 			switch {
 			case errors.Is(err, register.ErrInDoubt):
@@ -174,9 +176,9 @@ func (c *Core) serveMembers(from origin, op wire.Op, change ring.Change, deadlin
 		})
 }
 
-// leaveTime returns when a change is given up, so that why is known by the deadline. Whoever asked
-// for it would else be in doubt.
-func (c *Core) leaveTime(deadline time.Duration) time.Duration {
+// innerDeadline returns when a change is given up, so that why is known by the deadline. Whoever
+// asked for it would else be in doubt.
+func (c *Core) innerDeadline(deadline time.Duration) time.Duration {
 	return deadline - (deadline-c.now.Since)/4
 }
 

@@ -66,14 +66,14 @@ func TestNodeThatWentBackIsInTheWay(t *testing.T) {
 		hears(n, 1)
 	}
 	change := ring.Change{Do: ring.Drain, Node: back}
-	if err := c.mayChange(change); err != nil || c.steward() != back {
-		t.Fatalf("%s of this version: %v, the steward is %s", back, err, c.steward())
+	if err := c.mayChange(change); err != nil || c.rebalanceCoordinator() != back {
+		t.Fatalf("%s of this version: %v, the steward is %s", back, err, c.rebalanceCoordinator())
 	}
 	hears(m.nodes[0], 0)
 	if err := c.mayChange(change); err == nil || !strings.Contains(err.Error(), string(back)) {
 		t.Errorf("%s of an older version may be left behind: %v", back, err)
 	}
-	if s := c.steward(); s != c.self {
+	if s := c.rebalanceCoordinator(); s != c.self {
 		t.Errorf("%s is asked about the members", s)
 	}
 }

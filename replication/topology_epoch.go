@@ -81,7 +81,7 @@ func (c *Core) sendTopology(to ring.NodeID) {
 // removal.
 func (c *Core) notifyFormerMember(to ring.NodeID) {
 	if c.place.Epoch > 1 {
-		c.tellLine(to)
+		c.sendTopologyAcross(to)
 	}
 }
 
@@ -95,7 +95,7 @@ func (c *Core) topologyMessage(from ring.NodeID, m *peerMessage) {
 	}
 	v, err := register.DecodeValue(m.body)
 	if err == nil {
-		err = c.adopt(v)
+		err = c.applyTopology(v)
 	}
 	if err != nil {
 		c.Counts.Malformed++

@@ -77,7 +77,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		if err := replica.CheckLinearizableBuckets(EngineStore{db}, first.Rules()); err != nil {
 			return known, nil, err
 		}
-		known = founding(first)
+		known = bootstrapValue(first)
 	}
 	t, err := replica.DecodeTopology(known)
 	return known, t, err

@@ -29,8 +29,8 @@ func (c *Core) propose(deadline time.Duration, change register.Change,
 	p.wake(c)
 }
 
-// proposeLook is the time between two looks whether this node may propose yet.
-const proposeLook = 100 * time.Millisecond
+// proposePoll is the time between two looks whether this node may propose yet.
+const proposePoll = 100 * time.Millisecond
 
 // wake begins the next round.
 func (p *proposeOp) wake(c *Core) {
@@ -40,8 +40,8 @@ func (p *proposeOp) wake(c *Core) {
 		p.finish(c)
 		return
 	case c.proposing[0] != p: // the one before wakes it
-	case !c.ready || c.known.Turn == 0 || c.pledge != 0: // its numbers may be of an earlier life
-		next = c.now.Since + proposeLook
+	case !c.ready || c.known.Turn == 0 || c.fence != 0: // its numbers may be of an earlier life
+		next = c.now.Since + proposePoll
 	default:
 		if p.proposal == nil {
 			p.proposal = register.NewProposal("", c.self, c.proposalNumber(), c.known, p.change)

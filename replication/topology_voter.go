@@ -12,10 +12,10 @@ import (
 
 // registered is the Core's state for the topology register.
 type registered struct {
-	known     register.Value // latest chosen value, or the bootstrap value
-	proposing []*proposeOp   // the first is in progress; the others are queued
-	founding  uint64         // ID of the foundOp, during the bootstrap
-	proposals uint32         // in this incarnation
+	known       register.Value // latest chosen value, or the bootstrap value
+	proposing   []*proposeOp   // the first is in progress; the others are queued
+	bootstrapID uint64         // ID of the bootstrapOp, during the bootstrap
+	proposals   uint32         // in this incarnation
 }
 
 // proposalNumber returns a number that this node has not used in any incarnation. The node must be
@@ -44,7 +44,7 @@ func (c *Core) voteCame(id uint64, m *register.Message) {
 	switch op := c.ops[id].(type) {
 	case *proposeOp:
 		op.answered(c, m)
-	case *foundOp:
+	case *bootstrapOp:
 		op.answered(c, m)
 	}
 }
@@ -58,11 +58,11 @@ func (c *Core) vote(from ring.NodeID, id uint64, asked register.Message) {
 		c.link(from).told = 0 // the peer has missed the topology
 		c.sendTopology(from)
 		return
-	case c.cfg.Disk == 0 || c.pledge != 0:
+	case c.cfg.Disk == 0 || c.fence != 0:
 		return
 	}
 	c.do(&Work{Kind: WorkVote, For: forVote, From: from, ID: id, Durability: lsm.Sync,
-		Ballot: &replica.Ballot{Voter: c.voter(), Generation: c.line(), Request: asked}})
+		Ballot: &replica.Ballot{Voter: c.voter(), Generation: c.generation(), Request: asked}})
 }
 
 func (c *Core) voted(w *Work) {
@@ -86,7 +86,7 @@ func (c *Core) sendRegister(to ring.NodeID, id uint64, m *register.Message) {
 
 // learn applies a chosen value.
 func (c *Core) learn(v register.Value) {
-	if err := c.adopt(v); err != nil {
+	if err := c.applyTopology(v); err != nil {
 		c.Counts.Malformed++ // no correct node proposes such a value
 	}
 }

@@ -181,7 +181,7 @@ func TestEmptiedVotersFoundNothing(t *testing.T) {
 		t.Errorf("a second cluster: %+v, %v", v, err)
 	}
 	s.healNetwork()
-	s.net.Run(s.net.Now() + 2*foundPauseMost)
+	s.net.Run(s.net.Now() + 2*maxBootstrapPause)
 	if v, err := propose(first[0], appending("c")); err != nil || string(v.Data) != "ac" {
 		t.Errorf("%+v, %v", v, err)
 	}

@@ -44,17 +44,17 @@ const (
 	forScan
 	forIncarnation
 	forVote
-	forAdoption
+	forTopology
 	forRetarget
 	forRelist
-	forFounding
+	forBootstrap
 	forPull // what one node lacks and another has
 	forLeaving
-	forPledge
+	forFence
 	forExpiry
 	forBucket
 	forCas
-	forCover
+	forAcceptorRecovery
 	forRecords
 	forCopies
 )

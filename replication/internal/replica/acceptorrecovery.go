@@ -129,7 +129,8 @@ func (r *Replica) repairRecords(w *Work) error {
 	})
 }
 
-// mergeRecords adds to b the entries for which isTaken reports that they replace the local record.
+// mergeRecords adds to b the entries for which hasSources reports that they replace the local
+// record.
 func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
