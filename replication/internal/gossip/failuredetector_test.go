@@ -92,6 +92,7 @@ func TestResumedProcessDetectsNextCrash(t *testing.T) {
 
 // A resumed process suspects no member, even before any has responded to it.
 func TestResumedProcessSuspectsNoMember(t *testing.T) {
+	skipIfShort(t)
 	oneGoroutine(t)
 	for _, n := range []int{2, 3, 5, 50} {
 		g := newGossipNet(n, uint64(200+n))

@@ -22,3 +22,10 @@ func oneGoroutine(t *testing.T) {
 		t.Skip("one goroutine; it runs without the race detector")
 	}
 }
+
+// skipIfShort leaves a slow test out of the short form.
+func skipIfShort(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; it runs without -short")
+	}
+}

@@ -247,6 +247,7 @@ func TestPartition(t *testing.T) {
 
 // A heartbeat is known to all within a number of rounds that grows with the logarithm of n.
 func TestHeartbeatSpreadsInLogarithmicRounds(t *testing.T) {
+	skipIfShort(t)
 	oneGoroutine(t)
 	t.Parallel()
 	for _, n := range []int{3, 10, 25, 50} {

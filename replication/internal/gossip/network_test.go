@@ -85,6 +85,7 @@ func (g *gossipNet) falselyDown() (n int) {
 }
 
 func TestAllMembersDetectCrash(t *testing.T) {
+	skipIfShort(t)
 	oneGoroutine(t)
 	for _, n := range []int{2, 3, 5, 20, 50} {
 		g := newGossipNet(n, uint64(n))
