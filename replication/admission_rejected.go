@@ -10,20 +10,20 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node that most others do not take for one of their cluster is an outsider: it was given up or
-// removed, or its list or buckets are others than theirs. It would tell clients of owners that are
-// none, who would serve a part of the requests and refuse the rest. So it refuses all of them.
+// A node that most of its peers reject has been declared dead or removed, or has another member
+// list or other bucket rules than they have. It would give clients a wrong ring, with which some
+// requests would succeed and others fail. It therefore rejects all client requests.
 
-// standing is what a peer makes of this node.
+// standing is whether a peer accepts this node.
 type standing uint8
 
 const (
 	unheard   standing = iota
-	accepting          // it lets this node in, or has sent a message of this cluster
-	refusing           // it refuses the certificate, or its messages are of another cluster
+	accepting          // it has admitted this node, or sent a message of this cluster
+	refusing           // it rejects the certificate, or belongs to another cluster
 )
 
-// setStanding notes what a peer makes of this node.
+// setStanding records whether a peer accepts this node.
 func (c *Core) setStanding(id ring.NodeID, s standing) {
 	l := c.links[id]
 	if l == nil || l.standing == s {
@@ -34,10 +34,10 @@ func (c *Core) setStanding(id ring.NodeID, s standing) {
 	l.standing = s
 }
 
-// isRejected reports whether those who refuse this node are more than those who do not.
+// isRejected reports whether more peers reject this node than accept it.
 func (c *Core) isRejected() bool { return c.standings[refusing] > c.standings[accepting] }
 
-// refusedBy lists the nodes that refuse this one.
+// refusedBy returns the peers that reject this node.
 func (c *Core) refusedBy() (ids []ring.NodeID) {
 	for _, m := range c.place.Members {
 		if l := c.links[m.ID]; l != nil && l.standing == refusing {
@@ -47,7 +47,7 @@ func (c *Core) refusedBy() (ids []ring.NodeID) {
 	return ids
 }
 
-// rejectedError refuses clients. They ask another node, as when one shuts down.
+// rejectedError rejects a client request. It wraps ErrDraining, so that clients try another node.
 type rejectedError struct{ by []ring.NodeID }
 
 func (e *rejectedError) Error() string {
@@ -67,7 +67,7 @@ func joinIDs(ids []ring.NodeID) string {
 	return strings.Join(names, ", ")
 }
 
-// closed is why requests of clients are refused, nil while they are not.
+// closed returns the reason why client requests are rejected, or nil if they are served.
 func (c *Cluster) closed() error {
 	if c.node.draining.Load() {
 		return wire.ErrDraining
@@ -78,17 +78,17 @@ func (c *Cluster) closed() error {
 	return c.secondCluster()
 }
 
-// exclusion is what the log has been told of a node that the others refuse.
+// exclusion tracks how long this node has been rejected, and whether that has been logged.
 type exclusion struct {
 	since  time.Time
 	isTold bool
 }
 
-// exclusionPause is how long that lasts before it is logged as an error. Who has just joined is
-// refused until the others have heard of it.
+// exclusionPause is how long a rejection lasts before it is logged as an error. A node that has
+// just joined is rejected until the other members learn of it.
 const exclusionPause = 2 * time.Second
 
-// judgeSelf begins or ends to refuse clients.
+// judgeSelf starts or stops rejecting clients, according to Core.isRejected.
 func (c *Cluster) judgeSelf() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -112,17 +112,17 @@ func (c *Cluster) judgeSelf() {
 	}
 }
 
-// duplicateID are nodes that use one id.
+// duplicateID holds the addresses of nodes that use the same ID.
 type duplicateID struct {
 	addrs []string
-	seen  time.Duration // last
+	seen  time.Duration // when last reported
 }
 
-// duplicateTTL is how long after they were last noticed they are told of: they are every few
-// seconds.
+// duplicateTTL is how long a duplicate ID is shown after it was last reported. The transport
+// reports it every few seconds.
 const duplicateTTL = 30 * time.Second
 
-// duplicatesOf returns where the nodes are that use an id, when there are several.
+// duplicatesOf returns the addresses of the nodes that use id, if there are several.
 func (c *Core) duplicatesOf(id ring.NodeID) []string {
 	if t, ok := c.duplicates[id]; ok && c.now.Since < t.seen+duplicateTTL {
 		return t.addrs

@@ -13,30 +13,31 @@ import (
 	"kvd/replication/wire"
 )
 
-// bucketOp has a bucket become linearizable, or stop to be. What is written before and after that
-// is of two kinds that do not mix, so no member may have anything of the bucket at that moment: no
-// object, no deletion, nothing kept for others.
+// bucketOp changes a bucket to or from the linearizable policy. Ordinary objects and Paxos records
+// cannot be mixed, so no member may have any data of the bucket at that moment: no object, no
+// tombstone, and no object held as a fallback replica.
 //
-// All members are asked what they have. If that is nothing, a topology is chosen in which the
-// bucket is closed: who follows it takes nothing more. When all have stored that and still have
-// nothing, the bucket is opened under its next policy, else as it was. Clients try again meanwhile.
+// It first queries all members. If the bucket is empty everywhere, it proposes a topology that
+// closes the bucket to writes. When all members have stored that topology and the bucket is still
+// empty, it reopens the bucket with the new policy, and otherwise with the old one. Clients retry
+// meanwhile.
 //
-// The steward does this. If it ends amid it, the next one goes on.
+// The rebalance coordinator runs this operation. If it stops midway, its successor continues.
 type bucketOp struct {
 	id       uint64
-	change   ring.Change    // only the bucket is known if another steward has begun
-	closed   *ring.Topology // in which the bucket is; nil while it is open
-	deadline time.Duration  // for the answers of the members
+	change   ring.Change    // has only Bucket if another coordinator began it
+	closed   *ring.Topology // topology that closes the bucket; nil before that
+	deadline time.Duration  // for the members' responses
 	asked    map[ring.NodeID]time.Duration
 	said     map[ring.NodeID]wire.Holding
-	asking   []uint64 // the ids of the questions
+	asking   []uint64 // IDs of the queries
 	done     func(c *Core, before, after *ring.Topology, err error)
 }
 
 const (
-	bucketPoll = 20 * time.Millisecond // between two looks
-	bucketAsk  = time.Second           // until a member is asked again
-	bucketTime = 5 * time.Second       // for the answers of all
+	bucketPoll = 20 * time.Millisecond // between checks of the responses
+	bucketAsk  = time.Second           // before a query is repeated
+	bucketTime = 5 * time.Second       // for all members to respond
 )
 
 // changeBucket makes a change after which a bucket is, or no longer is, linearizable.
@@ -47,7 +48,7 @@ func (c *Core) changeBucket(change ring.Change, deadline time.Duration,
 	b.begin(c)
 }
 
-// openBucket goes on with a bucket that somebody has closed.
+// openBucket completes the change of a bucket that an earlier operation has left closed.
 func (c *Core) openBucket(name string) {
 	b := &bucketOp{id: c.newID(), change: ring.Change{Bucket: name}, closed: c.topology,
 		deadline: c.now.Since + bucketTime,
@@ -55,8 +56,8 @@ func (c *Core) openBucket(name string) {
 	b.begin(c)
 }
 
-// begin asks all members what they have. Partitions take no step meanwhile: each would be another
-// topology.
+// begin queries all members. Rebalancing pauses meanwhile, because each of its steps would change
+// the topology.
 func (b *bucketOp) begin(c *Core) {
 	b.asked, b.said = make(map[ring.NodeID]time.Duration), make(map[ring.NodeID]wire.Holding)
 	c.steering.bucket = true
@@ -65,7 +66,7 @@ func (b *bucketOp) begin(c *Core) {
 }
 
 func (b *bucketOp) wake(c *Core) {
-	isOpen := false // somebody has not answered
+	isOpen := false // a response is outstanding
 	for _, m := range c.place.Members {
 		if _, hasSaid := b.said[m.ID]; hasSaid || m.State == ring.Lost {
 			continue
@@ -87,7 +88,8 @@ func (b *bucketOp) wake(c *Core) {
 	c.wakeAt(b.id, c.now.Since+bucketPoll)
 }
 
-// ask asks a member what it has, once it has stored that the bucket is closed.
+// ask queries a member for its data in the bucket. A member responds only after it has stored the
+// topology that closes the bucket.
 func (b *bucketOp) ask(c *Core, node ring.NodeID) {
 	epoch := uint64(0)
 	if b.closed != nil {
@@ -105,7 +107,7 @@ func (b *bucketOp) ask(c *Core, node ring.NodeID) {
 	}
 	change, err := json.Marshal(ring.Change{Do: ring.Holding, Bucket: b.change.Bucket})
 	if err != nil {
-		panic(err) // it has nothing that cannot be encoded
+		panic(err) // all fields can be encoded
 	}
 	c.sendTopology(node)
 	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
@@ -113,7 +115,8 @@ func (b *bucketOp) ask(c *Core, node ring.NodeID) {
 		millis: uint64(bucketAsk / time.Millisecond), body: op.AppendTo(nil)})
 }
 
-// answered takes in the answer of another member. Who has not stored the topology is asked again.
+// answered records a member's response. A member that has not yet stored the topology is queried
+// again.
 func (b *bucketOp) answered(from ring.NodeID, answer []byte) {
 	var h wire.Holding
 	body, err := wire.DecodeAnswer(answer)
@@ -130,7 +133,8 @@ func (b *bucketOp) answered(from ring.NodeID, answer []byte) {
 	b.said[from] = h
 }
 
-// judge goes on with an empty bucket, and leaves or opens another one as it was.
+// judge proceeds to the next phase if the bucket is empty. Otherwise the bucket keeps its old
+// policy.
 func (b *bucketOp) judge(c *Core) {
 	for _, id := range append(b.asking, b.id) {
 		c.end(id)
@@ -155,7 +159,8 @@ func (b *bucketOp) judge(c *Core) {
 	}
 }
 
-// fault says who has something of the bucket, or has not said that he has nothing; nil if nobody.
+// fault returns an error that names the members that have data in the bucket or have not responded,
+// or nil if there are none.
 func (b *bucketOp) fault(c *Core) error {
 	var who []string
 	for _, m := range c.place.Members {
@@ -177,13 +182,13 @@ func (b *bucketOp) fault(c *Core) error {
 		"it is empty and all nodes are up; " + strings.Join(who, "; ")}
 }
 
-// open has the bucket opened: under its next policy unless something is against it.
+// open reopens the bucket: with the new policy if fault is nil, and otherwise with the old one.
 func (b *bucketOp) open(c *Core, fault error) {
 	name, base := b.change.Bucket, b.closed
 	make := func(v register.Value) (register.Value, error) {
 		t, err := replica.DecodeTopology(v)
 		if err == nil && fault == nil && v.Turn != base.Turn {
-			err = errMoved // it may have been open meanwhile
+			err = errMoved // the bucket may have been open in between
 		}
 		if err == nil {
 			v.Data = t.Reopened(name, fault == nil).AppendTo(nil)
@@ -211,13 +216,13 @@ func (b *bucketOp) open(c *Core, fault error) {
 	})
 }
 
-// holdingOp answers another node, or a client, what this one has of a bucket.
+// holdingOp reports this node's data in a bucket to another node or a client.
 type holdingOp struct {
 	id   uint64
 	from origin
 }
 
-// wake does nothing: the store answers.
+// wake implements operation. A holdingOp ends when its Work completes.
 func (*holdingOp) wake(*Core) {}
 
 func (c *Core) startHolding(from origin, op *wire.Op, name string) {
@@ -230,7 +235,7 @@ func (c *Core) startHolding(from origin, op *wire.Op, name string) {
 	c.do(&Work{Kind: WorkHolding, For: forBucket, ID: h.id, Key: []byte(name)})
 }
 
-// held is told what the store has of a bucket.
+// held handles the result of a WorkHolding.
 func (c *Core) held(w *Work) {
 	h := w.Result.Holding
 	if w.Result.Err != nil {
@@ -243,13 +248,14 @@ func (c *Core) held(w *Work) {
 		c.end(w.ID)
 		text, err := json.Marshal(h)
 		if err != nil {
-			panic(err) // it has nothing that cannot be encoded
+			panic(err) // all fields can be encoded
 		}
 		c.answer(op.from, append([]byte{byte(wire.StatusOK)}, text...))
 	}
 }
 
-// NotLinearizable refuses a condition or a counter, and says where they can be kept.
+// notLinearizable rejects a condition or a counter outside a linearizable bucket, and says which
+// buckets support them.
 func (c *Core) notLinearizable() error {
 	rules := *c.replica.Rules()
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())

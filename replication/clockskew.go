@@ -31,18 +31,18 @@ const (
 	clockEvery = 10 * time.Second // between two rounds of queries
 	// clockRetry is how soon a query is repeated while a connected member has no reading.
 	clockRetry = 250 * time.Millisecond
-	// clockDelay is the longest way there and back of an answer that counts.
+	// clockDelay is the longest round trip of a usable reading.
 	clockDelay = 500 * time.Millisecond
-	// clockOff is how far the clocks of two nodes may be apart that have the same time.
+	// clockOff is the largest difference at which two clocks agree.
 	clockOff = time.Second
-	// clockJump is how much farther than time has gone on from one look to the next, at least once
-	// in a second, a clock has not gone by itself.
+	// clockJump is the deviation of the wall clock from the monotonic clock that counts as a jump.
+	// It is measured between two steps, which are at most a second apart.
 	clockJump = 500 * time.Millisecond
-	// clockGrace is how long a clock has to go on without a jump before anything is taken away.
+	// clockGrace is how long the clock must run without a jump before expired values are purged.
 	clockGrace = 10 * time.Minute
 )
 
-// level is that of the features that the cluster uses.
+// level returns the cluster's feature level.
 func (c *Core) level() uint64 {
 	if c.topology == nil {
 		return 0
@@ -50,7 +50,7 @@ func (c *Core) level() uint64 {
 	return c.topology.Level
 }
 
-// look notes what time it is, and whether the clock has jumped: before anything else in a step.
+// look records the time and detects jumps of the wall clock. It runs first in every step.
 func (k *clocks) look(now Instant) {
 	own := now.WallMillis - now.Since.Milliseconds()
 	if jump := own - k.own; max(jump, -jump) > clockJump.Milliseconds() {
@@ -104,7 +104,8 @@ func (c *Core) nextClocks() time.Duration {
 	return c.clocks.next
 }
 
-// clockMessage answers what time it is, or takes in an answer. What was long under way says little.
+// clockMessage responds to a clock query, or records a response. It ignores slow responses, which
+// are imprecise.
 func (c *Core) clockMessage(from ring.NodeID, m *peerMessage) {
 	if m.flags&flagReply == 0 {
 		c.send(from, ClassRequest, &peerMessage{kind: peerClock, id: m.id, flags: flagReply,
@@ -162,13 +163,13 @@ func (c *Core) expiryTime() int64 {
 	return readings[(len(readings)-1)/2] + c.now.Since.Milliseconds()
 }
 
-// clockVerdict is what a node makes of its own clock.
+// clockVerdict is a node's assessment of its own clock.
 type clockVerdict uint8
 
 const (
-	clockUnknown clockVerdict = iota // too few members have told their time
-	clockRight                       // most of all members have the same time
-	clockWrong                       // they cannot have
+	clockUnknown clockVerdict = iota // too few readings
+	clockRight                       // a majority agrees with it
+	clockWrong                       // a majority cannot agree with it
 )
 
 // judgeClock compares the clock of this node with the reference. It also returns how far it is
@@ -196,7 +197,7 @@ func (c *Core) judgeClock() (v clockVerdict, ahead time.Duration) {
 	return clockWrong, ahead
 }
 
-// clockFault says why this node gives out no times at which values end; nil if it does.
+// clockFault returns the reason why this node must not assign expiry times, or nil.
 func (c *Core) clockFault() error {
 	switch v, ahead := c.judgeClock(); {
 	case v == clockRight:

@@ -53,7 +53,7 @@ type ClusterOptions struct {
 	// Node describes the program that embeds the node.
 	Node NodeOptions
 
-	level uint64   // of features, that the data of a node by itself need where it founds a cluster
+	level uint64   // feature level that the data of a converted standalone node needs
 	off   switches // for tests
 }
 
@@ -62,19 +62,19 @@ type ClusterOptions struct {
 // Call) and for peers (HandlePeer, PeerUp, PeerDown). It is safe for concurrent use.
 type Cluster struct {
 	// Fixed after NewCluster.
-	node    *Node // what concerns this node alone
+	node    *Node // serves the requests that involve no other node
 	replica *replica.Replica
 	options ClusterOptions
 	id      uint64
 	born    time.Time
 	work    chan *Work
-	bulk    chan *Work // what reads or writes much
+	bulk    chan *Work // see Work.IsBulk
 	synced  [3]*syncer // by durability
 
-	gone     chan error // why this node is to end
+	gone     chan error // see Gone
 	followed followed
 
-	outside   atomic.Pointer[rejectedError] // clients are refused; nil: they are not
+	outside   atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	exclusion exclusion                     // under mu
 
 	rejections streaks                            // of peer connections, in both directions
@@ -83,18 +83,18 @@ type Cluster struct {
 	mu        sync.Mutex
 	core      *Core
 	waiting   map[uint64]pendingCall
-	stopped   bool // Run has ended: nobody would answer
+	stopped   bool // Run has returned; requests are rejected
 	lastToken uint64
-	sleeping  time.Duration // when the ticker wakes
+	sleeping  time.Duration // when tickLoop wakes next
 	wake      chan struct{}
 }
 
-// pendingCall is a client's request under way.
+// pendingCall is a client request in flight.
 type pendingCall struct {
 	kind   wire.Kind
 	began  time.Time
-	answer func(resp []byte) // never waits
-	read   []byte            // the key, of a read whose answer is to be noted
+	answer func(resp []byte) // must not block
+	read   []byte            // key of a sampled read; see stats.KeyWatch
 }
 
 // NewCluster returns a member that stores its data in db. The database must belong to this node, or
@@ -120,11 +120,12 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	case err != nil:
 	case place.Epoch > 1 && topology != nil:
 		err = replica.InvalidatePlacement(store, place)
-	case place.Epoch == 1 && o.Placement != nil: // the list counts until the first change
+	// the member list is binding until the first change
+	case place.Epoch == 1 && o.Placement != nil:
 		err = replica.ClaimPlacement(store, o.Placement)
 	}
 	if err == nil && (o.Topology != nil || known.Turn == 1 && len(place.Members) == 1) {
-		// It may be stopped before the next.
+		// Store it now, because the node may stop before the next topology arrives.
 		err = replica.SaveTopology(store, known.AppendTo(nil), false)
 	}
 	if err != nil {
@@ -171,8 +172,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	return c, nil
 }
 
-// identity returns the ID of the cluster and the number of this node's disk, which is 0 where a
-// program has fixed the placement.
+// identity returns the cluster ID and this node's disk ID, which is 0 for a fixed placement.
 func (o *ClusterOptions) identity(db *lsm.DB, place *ring.Placement,
 	t *ring.Topology) (cluster, disk uint64, err error) {
 	if t == nil {
@@ -182,8 +182,8 @@ func (o *ClusterOptions) identity(db *lsm.DB, place *ring.Placement,
 	return t.Birth, disk, err
 }
 
-// clusterID is the identity of a cluster: who signs for its nodes, what they are, and what they
-// make of concurrent writes.
+// clusterID derives the ID of a cluster from its certificate authority, its initial placement and
+// its conflict resolution policies.
 func clusterID(authority uint64, p *ring.Placement, policies uint64) uint64 {
 	b := binary.LittleEndian.AppendUint64(nil, authority)
 	b = binary.LittleEndian.AppendUint64(b, p.Digest())
@@ -195,8 +195,8 @@ func clusterID(authority uint64, p *ring.Placement, policies uint64) uint64 {
 
 const (
 	workQueue = 8192
-	workers   = 16 // goroutines for what waits: their reads of the disk overlap
-	// bulkWorkers do what reads or writes much: so that little waits behind it.
+	workers   = 16 // goroutines for blocking Work, so that disk reads overlap
+	// bulkWorkers execute bulk Work, so that it does not delay small operations.
 	bulkWorkers = 4
 )
 
@@ -226,7 +226,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// failPending answers the requests under way.
+// failPending fails all requests in flight.
 func (c *Cluster) failPending() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -235,14 +235,14 @@ func (c *Cluster) failPending() {
 		delete(c.waiting, token)
 		err := wire.ErrDraining
 		mayHave := p.kind == wire.KindWrite || p.kind == wire.KindBatch || p.kind == wire.KindChange
-		if mayHave { // some nodes may have it
+		if mayHave { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
 		p.answer(wire.AppendError(nil, err, true))
 	}
 }
 
-// corruptionPoll is the time between two looks whether something is damaged.
+// corruptionPoll is the interval between checks for corruption.
 const corruptionPoll = 10 * time.Second
 
 func (c *Cluster) watchCorruption(ctx context.Context) {
@@ -258,7 +258,8 @@ func (c *Cluster) watchCorruption(ctx context.Context) {
 	}
 }
 
-// SetTreesTrusted has the next start take the trees, unless something is damaged.
+// trustTrees lets the next start use the persisted Merkle trees, unless the database has
+// corruption.
 func (c *Cluster) trustTrees() {
 	if err := c.replica.SetTreesTrusted(c.node.db.Metrics().Damaged == 0); err != nil {
 		c.options.Logger.Warn("cannot record whether the stored Merkle trees are valid for the "+
@@ -266,7 +267,7 @@ func (c *Cluster) trustTrees() {
 	}
 }
 
-// dataBytes is about how much the database holds.
+// dataBytes estimates the size of the database.
 func (c *Cluster) dataBytes() int64 {
 	m := c.node.db.Metrics()
 	n := m.MemtableBytes
@@ -276,12 +277,12 @@ func (c *Cluster) dataBytes() int64 {
 	return n
 }
 
-// requestTimes counts the reads and writes of clients by how long they took.
+// requestTimes returns the latency histogram of client reads and writes.
 func (c *Cluster) requestTimes() RequestTimes {
 	return c.node.RequestTimes(wire.KindRead, wire.KindWrite)
 }
 
-// placement is the one in force.
+// placement returns the current placement.
 func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 
 func (c *Cluster) instant() Instant {
@@ -289,7 +290,7 @@ func (c *Cluster) instant() Instant {
 	return Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli()}
 }
 
-// tickLoop wakes the core when it wants to be woken, and logs what it then thinks of the members.
+// tickLoop ticks the core at the times that it requests, and logs changes of the members' liveness.
 func (c *Cluster) tickLoop(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -313,7 +314,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		c.mu.Unlock()
 		c.step(Event{Kind: EventTick})
 		c.mu.Lock()
-		// Not sooner than in a millisecond: patience is not measured more finely than that.
+		// Sleep at least a millisecond, which is the resolution of the core's timeouts.
 		c.sleeping = max(c.core.NextWake(), time.Since(c.born)+time.Millisecond)
 		next, changes := c.sleeping, c.core.members.Changes()
 		tell := c.core.Counts.WrongCluster > 0 && c.core.standings[refusing] > 0 && !told
@@ -390,7 +391,7 @@ func (c *Cluster) Drain() { c.node.Drain() }
 // Node returns the [Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *Node { return c.node }
 
-// readBuffers hold the key and the object of a read until it is answered.
+// readBuffers hold the key and the object of a read in TryCall until the response is encoded.
 var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
 
 const readBufferBytes = 16 << 10
@@ -415,7 +416,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	defer readBuffers.Put(room)
 	o, _, done, err := c.replica.TryReadInto(room[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
-		return dst, false // what reads a disk is for Call, and another replica may do better
+		return dst, false // Call may read from disk, or use another replica
 	}
 	c.node.ops[wire.KindRead].Record(time.Since(start), true)
 	resp := wire.AppendReadAnswer(dst, &op, &o, start.UnixMilli(), c.id,
@@ -448,7 +449,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return append(dst, c.ask(ctx, req)...), nil
 }
 
-// ask gives a request to the core and waits for its answer, which comes by the deadline.
+// ask passes a request to the core and waits for the response, which arrives by the deadline.
 func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
 	answer := make(chan []byte, 1)
 	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
@@ -492,7 +493,7 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 				answeredCall{p, wire.AppendError(nil, context.DeadlineExceeded, false)})
 			continue
 		}
-		left -= min(left/20, 20*time.Millisecond) // the client is to hear of it before it gives up
+		left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 		c.lastToken++
 		c.waiting[c.lastToken] = p
 		s.events = append(s.events, Event{Kind: EventRequest, Token: c.lastToken, Request: req,
@@ -502,8 +503,8 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	c.drive(s)
 }
 
-// plain serves the requests of a client that knows nothing of clusters, at QUORUM. Of several
-// values it gets the one that was written last.
+// plain serves a basic request, from a client that is unaware of clusters, at QUORUM. Of several
+// siblings, a get returns the most recently written.
 func (c *Cluster) plain(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeRequest(req)
 	if err != nil {

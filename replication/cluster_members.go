@@ -19,10 +19,11 @@ var ErrReplaced = errors.New("the disk of this node was replaced by another one;
 var ErrGivenUp = errors.New("this node was declared dead and its replicas were rebuilt on other " +
 	"nodes; empty its data directory to join again")
 
-// removalPause is how long a member that was removed keeps its connections: it is to learn that.
+// removalPause is how long a removed member keeps its connections, so that it learns of its
+// removal.
 const removalPause = 2 * time.Second
 
-// followed are the members that the transport knows.
+// followed is the member list that the transport was last given.
 type followed struct {
 	mu   sync.Mutex
 	told []ring.Member
@@ -32,7 +33,7 @@ type followed struct {
 // The value is nil if the node was decommissioned and holds no data, and otherwise the reason.
 func (c *Cluster) Gone() <-chan error { return c.gone }
 
-// follow tells the transport who the members are, and this node when it is none of them any more.
+// follow passes the current members to the transport, and signals Gone if this node must stop.
 func (c *Cluster) follow() {
 	switch m, isMember := c.placement().Member(c.options.Self); {
 	case !isMember && !c.isDeclaredDead():
@@ -50,7 +51,7 @@ func (c *Cluster) follow() {
 		time.AfterFunc(removalPause, func() {
 			c.followed.mu.Lock()
 			defer c.followed.mu.Unlock()
-			gone = notAmong(gone, c.present()) // some may be back, and others have gone since
+			gone = notAmong(gone, c.present()) // the members may have changed again
 			c.tell(notAmong(c.followed.told, gone))
 		})
 	}
@@ -108,7 +109,7 @@ func (c *Cluster) Buckets() string {
 	return c.core.topology.Buckets
 }
 
-// tell gives the transport a list of members. The caller holds followed.mu.
+// tell passes a member list to the transport. The caller holds followed.mu.
 func (c *Cluster) tell(members []ring.Member) {
 	c.followed.told = members
 	if c.options.Members != nil {
@@ -116,7 +117,7 @@ func (c *Cluster) tell(members []ring.Member) {
 	}
 }
 
-// present are the members that were not given up.
+// present returns the members that have not been declared dead.
 func (c *Cluster) present() []ring.Member {
 	return slices.DeleteFunc(slices.Clone(c.placement().Members), func(m ring.Member) bool {
 		return m.State == ring.Lost
@@ -126,7 +127,7 @@ func (c *Cluster) present() []ring.Member {
 func (c *Cluster) end(why error) {
 	select {
 	case c.gone <- why:
-	default: // it was told
+	default: // already signaled
 	}
 }
 

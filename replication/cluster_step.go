@@ -8,13 +8,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// stepping is what is under way between the core and everything around it: what has happened, and
-// what the core wants done about it. It is pooled with its memory.
+// stepping holds the events, effects and responses of one call of drive. It is pooled with its
+// buffers.
 type stepping struct {
 	events   []Event
 	effects  []Effect
 	answered []answeredCall
-	unsynced []*Work // done and visible, not yet durable
+	unsynced []*Work // visible, but not yet durable
 }
 
 type answeredCall struct {
@@ -24,24 +24,24 @@ type answeredCall struct {
 
 var steppingPool = sync.Pool{New: func() any { return new(stepping) }}
 
-// step gives the core events and carries out what it wants.
+// step passes events to the core and performs the resulting effects.
 func (c *Cluster) step(events ...Event) {
 	s := steppingPool.Get().(*stepping)
 	s.events = append(s.events, events...)
 	c.drive(s)
 }
 
-// drive gives the core the events of s and carries out what it wants, outside its lock. Work that
-// is done at once is an event again. What came together stays together on its way: the requests of
-// one packet and the writes they make, their messages to one peer, the acknowledgements, answers.
-// Packets and system calls are what a request costs most: from three nodes 64 callers get 102
-// thousand pairs a second of one replica and 34 of two, and 75 and 21 when each goes its own way.
+// drive passes the events of s to the core, and performs the effects outside the lock. Work that
+// completes inline becomes a further event. Requests that arrived in one packet stay batched
+// through their writes, peer messages, acknowledgments and responses, because packets and system
+// calls dominate their cost. With three nodes, 64 clients read 102,000 pairs per second at R = 1
+// and 34,000 at R = 2, against 75,000 and 21,000 without batching.
 func (c *Cluster) drive(s *stepping) {
 	for len(s.events)+len(s.answered) > 0 {
 		c.react(s)
 		c.carryOut(s)
 	}
-	// The core has seen all of it, and what peers are to do meanwhile is on its way to them.
+	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
 	for i, w := range s.unsynced {
 		c.synced[w.Durability].add(w)
 		s.unsynced[i] = nil
@@ -50,10 +50,10 @@ func (c *Cluster) drive(s *stepping) {
 	steppingPool.Put(s)
 }
 
-// react lets the core react to the events of s, and answers clients.
+// react runs the core on the events of s, and sends the resulting responses to clients.
 func (c *Cluster) react(s *stepping) {
 	c.mu.Lock()
-	if c.stopped { // nothing would become durable, and the trees for the next start would be wrong
+	if c.stopped { // writes would not be synced, and would invalidate the stored trees
 		clear(s.events)
 		s.events = s.events[:0]
 	}
@@ -90,7 +90,7 @@ func (c *Cluster) react(s *stepping) {
 	s.events = s.events[:0]
 }
 
-// answer gives clients their answers.
+// answer delivers responses and counts them in the statistics.
 func (c *Cluster) answer(all []answeredCall) {
 	if len(all) == 0 {
 		return
@@ -108,7 +108,7 @@ func (c *Cluster) answer(all []answeredCall) {
 	}
 }
 
-// carryOut sends messages and does work, or hands it to the workers when it may have to wait.
+// carryOut sends messages and executes Work. It hands Work that would block to the workers.
 func (c *Cluster) carryOut(s *stepping) {
 	for i := range s.effects {
 		switch e := &s.effects[i]; e.Kind {
@@ -129,8 +129,8 @@ func (c *Cluster) carryOut(s *stepping) {
 	s.effects = s.effects[:0]
 }
 
-// enqueue hands work to the workers. When they are so far behind that the queue is full, whoever
-// made the work does it: that is what slows down those who ask for too much.
+// enqueue hands w to the workers. If their queue is full, the caller executes w itself, which
+// applies backpressure to the source of the load.
 func (c *Cluster) enqueue(w *Work) {
 	queue := c.work
 	if w.IsBulk() {
@@ -164,8 +164,8 @@ func (c *Cluster) do(w *Work) {
 	c.drive(s)
 }
 
-// done makes an event of work that is visible now. The core has the Work until it has seen that; if
-// it has to be durable as well, the syncer gets it afterwards and gives it back once more.
+// done queues the event for Work that has become visible. The core owns w until it has handled that
+// event. If w needs a sync, it then goes to a syncer, which delivers a second event.
 func (s *stepping) done(w *Work, sync bool) {
 	s.events = append(s.events, Event{Kind: EventWork, Work: w})
 	if sync {

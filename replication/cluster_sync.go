@@ -8,10 +8,11 @@ import (
 	"kvd/lsm/procs"
 )
 
-// syncer makes work durable: one sync for all that has gathered during the last one.
+// syncer implements group commit: one sync covers all Work that has arrived during the previous
+// one.
 //
-// Tried and lost: that the next sync waits for 300 us or 1 ms until as many have gathered as the
-// last one served. 64 callers made no more writes by it, in six alternations.
+// It does not delay a sync to collect more Work. Waiting 300 µs or 1 ms for a batch as large as the
+// previous one gave 64 clients no higher write throughput, in six alternating runs.
 type syncer struct {
 	c          *Cluster
 	durability lsm.Durability
@@ -20,8 +21,8 @@ type syncer struct {
 	wake       chan struct{}
 }
 
-// minGatherBatch is how many the last sync has served when more are likely to be on their way. A
-// single caller has nobody to wait for.
+// minGatherBatch is the batch size from which more Work is likely to arrive soon, so that the
+// syncer yields before the next sync. A single client would gain nothing from that.
 const minGatherBatch = 4
 
 func newSyncer(c *Cluster, d lsm.Durability) *syncer {

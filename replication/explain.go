@@ -13,7 +13,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// explainOp asks every node that may hold a key.
+// explainOp queries every node that may have a key, for kvd explain.
 type explainOp struct {
 	id       uint64
 	from     origin
@@ -26,7 +26,7 @@ type explainOp struct {
 	waiting  int
 }
 
-// explainTimeout is how long an explanation waits for nodes that do not answer.
+// explainTimeout is how long an explanation waits for nodes that do not respond.
 const explainTimeout = 500 * time.Millisecond
 
 func (c *Core) startExplain(from origin, op wire.Op, deadline time.Duration) {
@@ -51,7 +51,7 @@ func (c *Core) startExplain(from origin, op wire.Op, deadline time.Duration) {
 	}
 }
 
-// has notes what a node holds.
+// has records the object of one node.
 func (e *explainOp) has(c *Core, node ring.NodeID, o version.Object, a ack) {
 	for i := range e.nodes {
 		r := &e.nodes[i]
@@ -139,7 +139,7 @@ func (e *explainOp) finish(c *Core) {
 	}
 	text, err := json.Marshal(x)
 	if err != nil {
-		panic(err) // it has nothing that cannot be encoded
+		panic(err) // all fields can be encoded
 	}
 	c.answer(e.from, append([]byte{byte(wire.StatusOK)}, text...))
 }

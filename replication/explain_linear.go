@@ -8,17 +8,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// explainRound is the part of an explanation about who decides: the owners are asked for the last
-// round that they have promised.
+// explainRound is the part of an explanation that identifies the partition leader. It asks each
+// owner for the last round that it has promised.
 type explainRound struct {
 	wire.ExplainedRound
-	asked []ring.NodeID // who have not answered
+	asked []ring.NodeID // owners that have not responded
 }
 
 func (e *explainOp) askRound(c *Core) {
 	e.round = &explainRound{asked: slices.Clone(c.place.Writers(e.part))}
 	e.waiting += len(e.round.asked)
-	m := cas.Message{Kind: cas.Confirm, ID: e.id} // round 0 is nobody's, so they say which is
+	m := cas.Message{Kind: cas.Confirm, ID: e.id} // round 0 is rejected with the promised round
 	for _, id := range c.place.Writers(e.part) {
 		if id == c.self {
 			c.answerLeader(id, e.part, m)
@@ -28,7 +28,7 @@ func (e *explainOp) askRound(c *Core) {
 	}
 }
 
-// promised takes in what an owner has promised.
+// promised records an owner's promise.
 func (e *explainOp) promised(c *Core, from ring.NodeID, m *cas.Message) {
 	r := e.round
 	at := slices.Index(r.asked, from)

@@ -9,11 +9,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// levelOp is a write of a kind that the cluster has not had yet, or of a value that expires by a
-// node that does not know the clocks of the others yet. It waits until both is mended.
+// levelOp delays a write until the cluster's feature level supports it and, if the value expires,
+// until this node knows the clocks of the other members.
 //
-// The first write of such a kind raises the level of the cluster's features: from then on versions
-// that do not know it are no members, and before that nobody is sent it.
+// The first write that needs a feature raises the level. From then on, releases without the feature
+// cannot be members. Until then, no node is sent data that uses it.
 type levelOp struct {
 	id       uint64
 	from     origin
@@ -24,7 +24,7 @@ type levelOp struct {
 	until    time.Duration
 }
 
-// levelOf is the level of features that a write needs.
+// levelOf returns the feature level that a write needs.
 func levelOf(op *wire.Op) uint64 {
 	switch {
 	case op.Kind == wire.KindBatch:
@@ -35,21 +35,21 @@ func levelOf(op *wire.Op) uint64 {
 	return 0
 }
 
-// leveling is the change of the level that all such writes wait for.
+// leveling is the attempt to raise the feature level, which all levelOps share.
 type leveling struct {
 	inProgress bool
-	level      uint64        // that was asked for last
-	failed     error         // why that was refused
-	at         time.Duration // when it was
+	level      uint64        // of the last attempt
+	failed     error         // its error
+	at         time.Duration // when it ended
 }
 
 const (
-	levelWait = 2 * time.Second       // for the level and the clocks
-	levelPoll = 10 * time.Millisecond // between two looks
+	levelWait = 2 * time.Second       // maximum wait for the level and the clocks
+	levelPoll = 10 * time.Millisecond // between checks
 )
 
-// mayBegin reports whether a write can begin as far as the level of features and the end of its
-// value are concerned. If not, it is refused, or begins later.
+// mayBegin reports whether the feature level and the clocks allow a write to begin now. If not, it
+// has rejected the write or will serve it again later.
 func (c *Core) mayBegin(from origin, op wire.Op, raw []byte, deadline time.Duration) bool {
 	need := levelOf(&op)
 	if need == 0 {
@@ -93,7 +93,7 @@ func (e *levelOp) wake(c *Core) {
 		c.end(e.id)
 		c.serve(e.from, e.raw, e.deadline) // the bucket may have another rule by now
 		return
-	// Until then it is tried again: members that have just met know little of each other.
+	// Failures are retried until then, because newly connected members lack each other's reports.
 	case isOver && !isRaised && r.failed != nil && r.level == need && r.at >= e.began:
 		what := "expiry is not available yet"
 		if need == ring.Batches {
@@ -117,7 +117,7 @@ func (e *levelOp) wake(c *Core) {
 	c.wakeAt(e.id, c.now.Since+levelPoll)
 }
 
-// raise has a level of features chosen.
+// raise proposes a higher feature level.
 func (c *Core) raise(level uint64, deadline time.Duration) {
 	c.leveling.inProgress = true
 	change := ring.Change{Do: ring.Raise, Level: level}
@@ -126,7 +126,7 @@ func (c *Core) raise(level uint64, deadline time.Duration) {
 	})
 }
 
-// canRaise refuses to raise the level while a member may be too old for it.
+// canRaise returns an error if a member may run a release that does not support level.
 func (c *Core) canRaise(level uint64) error {
 	var old []string
 	for _, m := range c.place.Members {
@@ -138,7 +138,8 @@ func (c *Core) canRaise(level uint64) error {
 			!c.place.HoldsData(m.ID) && !c.reachable(m.ID) {
 			continue
 		}
-		// Until the first change it may have gone back to a version that reports nothing.
+		// Before the first membership change, it may have been downgraded to a release that sends
+		// no reports.
 		isBack := c.place.Epoch == 1 && !c.followsChanges(m.ID)
 		if r := c.reports.of[m.ID]; r == nil || r.level() < level || !c.reachable(m.ID) || isBack {
 			old = append(old, string(m.ID))

@@ -13,10 +13,10 @@ import (
 	"kvd/replication/version"
 )
 
-// casState is the part of a Core that is about the keys of linearizable buckets.
+// casState is the Core's state for linearizable buckets.
 type casState struct {
 	leads     map[ring.Partition]*leadOp
-	leaders   map[ring.Partition]ring.NodeID // of partitions about which others decide, as they say
+	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
 }
 
@@ -26,20 +26,20 @@ func (c *Core) initCas() {
 	c.replica.SetDisk(c.cfg.Disk)
 }
 
-// leadOp is this node as the holder of a partition, or as one that wants to be: the shell around a
-// cas.Lead. It is an operation while anybody waits for it.
+// leadOp connects a cas.Lead to the Core, for a partition that this node leads or tries to lead. It
+// is registered as an operation only while it has requests.
 type leadOp struct {
 	id    uint64
 	part  ring.Partition
 	lead  cas.Lead
 	isOp  bool
 	alarm alarm
-	next  time.Duration // no round is asked for before
-	tries int           // rounds that it did not get, one after the other
+	next  time.Duration // earliest start of the next round
+	tries int           // consecutive rounds lost
 }
 
-// paxosResend is when a question is repeated to those who have not answered: messages are lost only
-// with a connection, and a slow disk is not made faster by asking it twice.
+// paxosResend is the delay before a request is resent to acceptors that have not responded. It is
+// long because messages are lost only with a connection, and resending does not help a slow disk.
 const paxosResend = 200 * time.Millisecond
 
 func (c *Core) leadOf(part ring.Partition) *leadOp {
@@ -61,7 +61,8 @@ func (c *Core) leadOf(part ring.Partition) *leadOp {
 	return l
 }
 
-// goOn sends and answers what there is, and asks for a round if one is needed.
+// goOn starts a round if one is needed, sends the pending messages, and responds to the completed
+// requests.
 func (l *leadOp) goOn(c *Core) {
 	if l.lead.Round == 0 && l.lead.IsBusy() {
 		l.leadOrPass(c)
@@ -94,8 +95,8 @@ func (l *leadOp) goOn(c *Core) {
 	}
 }
 
-// leadOrPass gives requests to the node that decides by now. If that is this one, or a record of
-// this one may still be chosen, it asks for the next round.
+// leadOrPass reroutes the unsent requests if another node is the leader by now. It starts a new
+// round if requests remain, which includes proposals that may still be chosen.
 func (l *leadOp) leadOrPass(c *Core) {
 	if !c.place.Writes(c.self, l.part) {
 		l.lead.GiveUp()
@@ -120,8 +121,8 @@ func (l *leadOp) leadOrPass(c *Core) {
 	l.lead.Begin(c.replica.PromisedRound(l.part))
 }
 
-// lost has some time pass before the next round, so that two nodes do not take it from each other
-// for ever.
+// lost records the winner of a lost round, and backs off for a random time so that two nodes do not
+// preempt each other forever.
 func (l *leadOp) lost(c *Core, holder version.Actor) {
 	if m, ok := c.place.ByNumber(holder.Node()); ok {
 		c.leaders[l.part] = m.ID
@@ -139,10 +140,10 @@ func (l *leadOp) wake(c *Core) {
 	l.goOn(c)
 }
 
-// send sends a question to the owners, this node among them.
+// send sends a Paxos request to the acceptors, which may include this node.
 func (l *leadOp) send(c *Core, s *cas.Send) {
 	if s.Round != l.lead.Round {
-		return // it is over
+		return // the round has ended
 	}
 	to := []ring.NodeID{s.To}
 	if s.To == "" {
@@ -163,13 +164,13 @@ func (l *leadOp) send(c *Core, s *cas.Send) {
 	}
 }
 
-// answerLeader has this node answer a holder.
+// answerLeader passes a leader's request to the local acceptor.
 func (c *Core) answerLeader(from ring.NodeID, part ring.Partition, m cas.Message) {
 	c.do(&Work{Kind: WorkAnswer, For: forCas, From: from, Part: part, Key: m.Key,
 		Question: &replica.PaxosRequest{Request: m}})
 }
 
-// casMessage is for messages about the keys of linearizable buckets.
+// casMessage dispatches the peer messages of linearizable buckets.
 func (c *Core) casMessage(from ring.NodeID, m *peerMessage) {
 	switch m.kind {
 	case peerCas:
@@ -181,7 +182,7 @@ func (c *Core) casMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// casWork goes on with what the store has done for them.
+// casWork dispatches the completed Work of linearizable buckets.
 func (c *Core) casWork(w *Work) {
 	switch w.For {
 	case forCas:
@@ -204,7 +205,7 @@ func (c *Core) casWork(w *Work) {
 	}
 }
 
-// paxosMessage takes in what a holder asks, or what an owner answers.
+// paxosMessage handles a leader's request or an acceptor's response.
 func (c *Core) paxosMessage(from ring.NodeID, m *peerMessage) {
 	about, err := cas.DecodeMessage(append([]byte(nil), m.body...))
 	switch {
@@ -218,11 +219,11 @@ func (c *Core) paxosMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// acceptorResponded is told what this node answers to a holder, and when that is durable.
+// acceptorResponded sends the local acceptor's response, once it is durable if it must be.
 func (c *Core) acceptorResponded(w *Work) {
 	q := w.Question
 	switch err := w.Result.Err; {
-	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // it is asked again
+	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // the leader will resend
 		return
 	case err != nil:
 		if l := c.leads[w.Part]; l != nil && w.From == c.self {
@@ -238,7 +239,7 @@ func (c *Core) acceptorResponded(w *Work) {
 		c.replica.MarkPromiseDurable(w.Part, q.Response.Last)
 	}
 	if q.Request.Holder == cas.Closed {
-		delete(c.leaders, w.Part) // whoever decided does so no more
+		delete(c.leaders, w.Part) // the previous leader has lost its round
 	}
 	if w.From == c.self {
 		c.paxosResponse(c.self, w.Part, &q.Response)
@@ -249,7 +250,7 @@ func (c *Core) acceptorResponded(w *Work) {
 }
 
 func (c *Core) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Message) {
-	if e, ok := c.ops[m.ID].(*explainOp); ok { // the questions of holders have other numbers
+	if e, ok := c.ops[m.ID].(*explainOp); ok { // IDs of leader requests never collide with it
 		e.promised(c, from, m)
 		return
 	}
@@ -272,7 +273,7 @@ func (c *Core) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Messa
 	l.goOn(c)
 }
 
-// followRules ends what is done with keys whose bucket is not linearizable any more.
+// followRules fails the requests for keys whose bucket is no longer linearizable.
 func (c *Core) followRules() {
 	isOver := func(key string) bool { return !c.isLinearizable([]byte(key)) }
 	for _, part := range slices.Sorted(maps.Keys(c.leads)) {
@@ -282,7 +283,7 @@ func (c *Core) followRules() {
 	}
 }
 
-// followCas ends the round of a partition whose owners are others from now on.
+// followCas ends the round of a partition whose owners have changed.
 func (c *Core) followCas(part ring.Partition) {
 	delete(c.leaders, part)
 	if l := c.leads[part]; l != nil {
@@ -292,8 +293,8 @@ func (c *Core) followCas(part ring.Partition) {
 	}
 }
 
-// expireKey has a value deleted that has expired, if this node decides about it: whoever reads it
-// does so too, but perhaps nobody does.
+// expireKey deletes an expired value if this node is the partition's leader. It does so by reading
+// the key, because a read deletes an expired value, but no client may ever read it.
 func (c *Core) expireKey(part ring.Partition, key []byte) {
 	if l := c.leadOf(part); c.leaderOf(part) == c.self && !l.lead.IsAsked(key) {
 		l.lead.Add(key, &cas.Request{IsRead: true}, c.expiryTime())
@@ -301,7 +302,7 @@ func (c *Core) expireKey(part ring.Partition, key []byte) {
 	}
 }
 
-// isExpiring reports whether this node still has a question about a key under way.
+// isExpiring reports whether the local leader still has a request for the key in progress.
 func (c *Core) isExpiring(part ring.Partition, key []byte) bool {
 	return c.leaderOf(part) == c.self && c.leadOf(part).lead.IsAsked(key)
 }

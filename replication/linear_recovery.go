@@ -11,40 +11,40 @@ import (
 	"kvd/replication/ring"
 )
 
-// An owner does not vote about the keys of linearizable buckets before it has all that it may have
-// voted for: see cas.Cover. That is so for a disk that was lost or put back, and once for each
-// partition of a cluster that has its first such bucket.
+// An acceptor must not vote until it has recovered every record that it may have accepted; see
+// cas.Cover. Recovery runs after a disk is lost or restored from a copy, and once for each
+// partition when a cluster gets its first linearizable bucket.
 
-// acceptorRecoveryOp has this node come to vote in one partition.
+// acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
 	id          uint64
 	part        ring.Partition
 	stamp       uint64
 	cover       cas.Cover
-	heard       uint64        // the last round that another owner has told of
-	gen         uint64        // the greatest that an owner has had
-	hasReceived bool          // something was taken in under a lesser one
-	from        []ring.NodeID // who is yet to be asked for everything
-	pull        *recordsOp    // from the first of them
-	hasSources  bool          // sources are known
-	isWhole     bool          // what they have is of use only as long as they vote
-	isBusy      bool          // the store drops what is here, or notes that this owner votes
+	heard       uint64        // highest round that another owner has reported
+	gen         uint64        // highest purge generation of any source
+	hasReceived bool          // records have been received under gen
+	from        []ring.NodeID // sources that remain
+	pull        *recordsOp    // the transfer from from[0]
+	hasSources  bool          // the sources have been chosen
+	isWhole     bool          // a source is valid only while it can vote
+	isBusy      bool          // a WorkDropRecords or WorkComplete is in progress
 	alarm       alarm
 }
 
-// acceptorRecovery is in which partitions this node does not vote yet.
+// acceptorRecovery tracks the partitions in which this node cannot vote yet.
 type acceptorRecovery struct {
 	ops    map[ring.Partition]*acceptorRecoveryOp
 	todo   []ring.Partition
-	epoch  uint64           // of the topology that todo was made for
-	next   time.Duration    // when partitions are begun
-	gained []ring.Partition // that were given to this node in this life
+	epoch  uint64           // topology epoch for which todo was made
+	next   time.Duration    // when the next recoveries start
+	gained []ring.Partition // partitions assigned to this node in this incarnation
 }
 
 const (
-	maxRecoveries        = 64 // partitions at a time
+	maxRecoveries        = 64 // concurrent recoveries
 	recoveryBatchPause   = 5 * time.Millisecond
-	recoveryScanInterval = time.Second // between two looks for what is left
+	recoveryScanInterval = time.Second // between scans for remaining partitions
 	recoveryRetry        = 200 * time.Millisecond
 )
 
@@ -55,7 +55,8 @@ func (c *Core) nextAcceptorRecovery() time.Duration {
 	return c.acceptors.next
 }
 
-// tickAcceptorRecovery begins with partitions in which this node is to vote and does not.
+// tickAcceptorRecovery starts recoveries for the partitions in which this node should vote but
+// cannot.
 func (c *Core) tickAcceptorRecovery() {
 	v := &c.acceptors
 	if c.now.Since < c.nextAcceptorRecovery() {
@@ -90,7 +91,7 @@ func (c *Core) recoverAcceptor(part ring.Partition) {
 	o.begin(c)
 }
 
-// owners are those whose majority has what was chosen.
+// owners returns the replica set of which a majority has every chosen record.
 func (o *acceptorRecoveryOp) owners(c *Core) []ring.NodeID {
 	if move := c.place.Move(o.part); move != nil {
 		return move.From
@@ -98,7 +99,7 @@ func (o *acceptorRecoveryOp) owners(c *Core) []ring.NodeID {
 	return c.place.Owners(o.part)
 }
 
-// begin has the others close a round.
+// begin asks the other acceptors to close a round, so that no leader can use it any more.
 func (o *acceptorRecoveryOp) begin(c *Core) {
 	if o.pull != nil {
 		c.end(o.pull.id)
@@ -121,7 +122,7 @@ func (o *acceptorRecoveryOp) ask(c *Core) {
 	o.check(c)
 }
 
-// closed is told whether an owner has closed the round.
+// closed handles an acceptor's response to that request.
 func (o *acceptorRecoveryOp) closed(c *Core, from ring.NodeID, m *cas.Message) {
 	o.heard = max(o.heard, m.Last)
 	switch {
@@ -129,14 +130,14 @@ func (o *acceptorRecoveryOp) closed(c *Core, from ring.NodeID, m *cas.Message) {
 	case m.Verdict == cas.Done:
 		o.cover.HasClosed(from, m.IsVote)
 		o.check(c)
-	case m.Verdict == cas.Later: // two who cover may use one round, a holder and they may not
+	case m.Verdict == cas.Later: // two recoveries may share a round, but not with a leader
 		o.heard++
 		o.alarm.set(c, o.id, c.now.Since+time.Duration(c.cfg.Rand.Int64N(int64(recoveryRetry/10))))
 		o.cover.Round = 0
 	}
 }
 
-// check takes in what others have as soon as it is known who has to be asked.
+// check starts the transfers as soon as enough acceptors have responded to choose the sources.
 func (o *acceptorRecoveryOp) check(c *Core) {
 	from, keepsOwn, ok := o.cover.Sources(c.self, o.owners(c), c.isLost)
 	if !ok || o.hasSources {
@@ -152,7 +153,7 @@ func (o *acceptorRecoveryOp) check(c *Core) {
 	o.next(c)
 }
 
-// next asks the next owner for all that it has, or completes this one.
+// next fetches the records of the next source, or completes the recovery if none remains.
 func (o *acceptorRecoveryOp) next(c *Core) {
 	if len(o.from) == 0 {
 		o.isBusy = true
@@ -165,8 +166,8 @@ func (o *acceptorRecoveryOp) next(c *Core) {
 		o.pull = nil
 		switch {
 		case o.stamp != c.place.Stamp(o.part):
-			o.end(c) // the next look finds it again
-		case !hasAll || o.hasReceived && p.gen > o.gen: // a deletion was forgotten in between
+			o.end(c) // the next scan restarts it
+		case !hasAll || o.hasReceived && p.gen > o.gen: // tombstones were purged meanwhile
 			o.gen, o.heard = max(o.gen, p.gen), max(o.heard, o.cover.Round)
 			o.begin(c)
 		default:
@@ -174,10 +175,10 @@ func (o *acceptorRecoveryOp) next(c *Core) {
 			o.next(c)
 		}
 	})
-	o.pull.onlyWhole = o.isWhole // it may have lost its disk since it has closed the round
+	o.pull.onlyWhole = o.isWhole // it may have lost its disk since it closed the round
 }
 
-// acceptorRecoveryWork goes on with what was written here.
+// acceptorRecoveryWork continues a recovery with the result of a Work.
 func (c *Core) acceptorRecoveryWork(w *Work) {
 	switch op := c.ops[w.ID].(type) {
 	case *recordsOp:
@@ -185,7 +186,7 @@ func (c *Core) acceptorRecoveryWork(w *Work) {
 	case *acceptorRecoveryOp:
 		switch {
 		case w.Result.Err != nil:
-			op.end(c) // the next look finds it again
+			op.end(c) // the next scan restarts it
 		case w.Kind == WorkDropRecords:
 			op.isBusy = false
 			op.next(c)
@@ -209,8 +210,8 @@ func (o *acceptorRecoveryOp) wake(c *Core) {
 	}
 	switch {
 	case o.isBusy || o.hasSources && o.stamp == c.place.Stamp(o.part):
-		// The store and the pull look after themselves. Begun anew now, it would drop what it is
-		// about to vote with.
+		// The Work or the transfer continues by itself. A restart now would delete the records that
+		// the acceptor is about to vote with.
 		o.alarm.set(c, o.id, c.now.Since+recoveryRetry)
 	case !c.place.Writes(c.self, o.part) || c.replica.CanVote(o.part):
 		o.end(c)
@@ -221,16 +222,16 @@ func (o *acceptorRecoveryOp) wake(c *Core) {
 	}
 }
 
-// recordsOp takes in all records of registers that another owner has of a partition.
+// recordsOp fetches all Paxos records of a partition from another owner.
 type recordsOp struct {
 	id    uint64
 	peer  ring.NodeID
 	part  ring.Partition
 	stamp uint64
-	next  []byte // where the page begins that is to come
-	gen   uint64 // of the first page, and of all
-	known uint64 // which the peer is told
-	// onlyWhole says that what the peer has is of use only if it votes.
+	next  []byte // first key of the next page
+	gen   uint64 // purge generation; must be the same in all pages
+	known uint64 // purge generation sent to the peer
+	// onlyWhole makes the transfer fail unless the peer can vote.
 	onlyWhole bool
 	pages     int
 	busy      bool // a page is being written
@@ -242,7 +243,7 @@ type recordsOp struct {
 
 const recordsTimeout = 500 * time.Millisecond
 
-// pullRecords begins to take them in. ended is called once.
+// pullRecords starts a recordsOp. ended is called once.
 func (c *Core) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
 	ended func(*Core, *recordsOp, bool)) *recordsOp {
 	p := &recordsOp{id: c.newID(), peer: peer, part: part, stamp: c.place.Stamp(part), known: gen,
@@ -263,11 +264,11 @@ func (p *recordsOp) askIn(c *Core, d time.Duration) {
 	c.wakeAt(p.id, p.due)
 }
 
-// isStale reports whether the partition has other owners than when this began: what has come since
-// is no longer all that an owner had, and may be of a partition that was dropped here.
+// isStale reports whether the partition's owners have changed since the transfer began. The pages
+// may then be incomplete, or belong to a partition that this node has deleted.
 func (p *recordsOp) isStale(c *Core) bool { return p.stamp != c.place.Stamp(p.part) }
 
-// wake asks again for a page that has not come.
+// wake repeats the request for a page that has not arrived.
 func (p *recordsOp) wake(c *Core) {
 	switch {
 	case c.now.Since < p.due:
@@ -287,11 +288,11 @@ func (p *recordsOp) end(c *Core, hasAll bool) {
 	p.ended(c, p, hasAll)
 }
 
-// recordsMessage gives another owner a page, or takes one in.
+// recordsMessage handles a request for a page of records, or such a page.
 func (c *Core) recordsMessage(from ring.NodeID, m *peerMessage) {
 	if m.flags&flagReply == 0 {
 		if c.stored < c.place.Stamp(m.part) {
-			return // writes may still be taken here for the owners of before; it asks again
+			return // writes for the previous owners are still possible; the peer retries
 		}
 		c.do(&Work{Kind: WorkRecords, For: forRecords, From: from, ID: m.id, Part: m.part,
 			Lower: bytes.Clone(m.key), Copies: &replica.RecordTransfer{Gen: m.digest}})
@@ -324,7 +325,7 @@ func keepObjects(entries []replica.Entry) []replica.Entry {
 	return all
 }
 
-// taken goes on when a page is durable.
+// taken continues the transfer once a page is durable.
 func (p *recordsOp) taken(c *Core, w *Work) {
 	switch {
 	case w.Result.Err != nil || p.isStale(c):
@@ -342,7 +343,7 @@ func (p *recordsOp) taken(c *Core, w *Work) {
 	}
 }
 
-// hasRecords sends a page that was read for another owner.
+// hasRecords sends a page of records to the owner that requested it.
 func (c *Core) hasRecords(w *Work) {
 	if w.Result.Err != nil || w.Stamp != c.place.Stamp(w.Part) {
 		return
@@ -356,8 +357,8 @@ func (c *Core) hasRecords(w *Work) {
 	c.send(w.From, ClassBulk, &m)
 }
 
-// Trees find that another owner lacks a record or has an earlier one. It is sent with what was
-// forgotten here when it was read.
+// Anti-entropy sends a Paxos record that another owner lacks, or has an older version of, together
+// with the purge generation at the time when the record was read.
 
 func (c *Core) sendCopy(to ring.NodeID, e replica.Entry, gen uint64) {
 	c.send(to, ClassBulk, &peerMessage{kind: peerCopies, part: e.Part, digest: gen,
@@ -370,9 +371,9 @@ func (c *Core) copiesMessage(from ring.NodeID, m *peerMessage) {
 		Copies:  &replica.RecordTransfer{Promise: cas.Pledge{Gen: m.digest}}})
 }
 
-// pullAll is pull for a partition that moves to this node: it also takes in the records of
-// registers. Of who has left it only the objects count, for it may have records that were forgotten
-// since.
+// pullAll is pull for a partition that is moving to this node: it also fetches the Paxos records.
+// From a previous owner it takes only ordinary objects, because that node may have records that
+// have been purged since.
 func (c *Core) pullAll(from ring.NodeID, part ring.Partition, ended func(*Core, bool)) *pullOp {
 	return c.pull(from, part, func(c *Core, hasAll bool) {
 		move := c.place.Move(part)

@@ -10,8 +10,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// casOp is a read or a change of a key in a linearizable bucket. One node decides about all keys of
-// a partition, their holder: see linear_leader.go. Whoever else is asked passes the request on.
+// casOp is a read or a change of a key in a linearizable bucket. The partition leader
+// (linear_leader.go) executes all such requests of a partition, and other nodes forward them to it.
 type casOp struct {
 	id       uint64
 	from     origin
@@ -21,33 +21,33 @@ type casOp struct {
 	began    time.Duration
 	deadline time.Duration
 	alarm    alarm
-	request  *cas.Request // while this node is to decide
-	to       ring.NodeID  // while another one is
-	sending  uint64       // names the message to that: a node does none twice
+	request  *cas.Request // set while this node executes it as the leader
+	to       ring.NodeID  // set while it is forwarded
+	sending  uint64       // ID of the forwarded message, which is executed only once
 	sent     time.Duration
 }
 
 const (
-	casPause = 10 * time.Millisecond // until a request looks again for who decides
-	// between two looks whether that one is still there
+	casPause = 10 * time.Millisecond // before a request looks for a leader again
+	// between checks that the leader still responds
 	leaderCheckInterval = 100 * time.Millisecond
-	// less for the other node: it knows whether it sent anything
+	// the leader gives up first: it knows whether it proposed
 	casEarly = 50 * time.Millisecond
 	// casRedirects is how long a request may be redirected to an unresponsive leader. The other
 	// owners notice a dead leader sooner; after this, only this node cannot reach it.
 	casRedirects = time.Second
 )
 
-// errNotAsRead refuses a write with the context of a read. Released clients know this status.
+// errNotAsRead rejects a write whose causal context is outdated. Released clients know this status.
 var errNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read it again",
 	wire.ErrBadRequest)
 
-// isLinearizable reports whether one order of its writes is kept for a key.
+// isLinearizable reports whether key is in a linearizable bucket.
 func (c *Core) isLinearizable(key []byte) bool { return c.cfg.Policy(key) == version.Linearizable }
 
-// startCas begins a request for a key in a linearizable bucket. Its level and durability count for
-// nothing: there is one kind of request there. Clients that know no such buckets write with the
-// context of a read: that replaces what they have read, or fails.
+// startCas begins a request for a key in a linearizable bucket. It ignores the request's
+// consistency level and durability. A client that does not know such buckets writes with the causal
+// context of a read; that write succeeds only if the key is unchanged.
 func (c *Core) startCas(from origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if !c.mayBegin(from, op, raw, deadline) {
 		return
@@ -63,7 +63,8 @@ func (c *Core) startCas(from origin, op wire.Op, raw []byte, deadline time.Durat
 	r.route(c)
 }
 
-// changeOf returns what a request to a cluster changes; 0 is a node by itself.
+// changeOf converts a request to a conditional change. cluster is the cluster ID, or 0 on a
+// standalone node.
 func changeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 	if op.Kind != wire.KindWrite {
 		return op.Make, nil
@@ -75,7 +76,8 @@ func changeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 	if op.HasContext {
 		isVersion := false
 		m.If = wire.IfVersion
-		if m.At, isVersion = wire.VersionOf(op.Context); !isVersion { // it has seen nothing here
+		// A vector clock matches no version.
+		if m.At, isVersion = wire.VersionOf(op.Context); !isVersion {
 			m.At = 0
 			_, _, err = version.DecodeContext(op.Context, cluster, op.Key)
 		}
@@ -83,20 +85,20 @@ func changeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 	return m, err
 }
 
-// mayLead reports whether this node can be the holder of a partition.
+// mayLead reports whether this node can be the leader of a partition.
 func (c *Core) mayLead(part ring.Partition) bool {
 	return c.ready && c.cfg.Disk != 0 && c.place.Writes(c.self, part) &&
 		c.replica.CanVote(part)
 }
 
-// leaderOf returns the node that is to decide about a partition: its holder as far as that is known
-// and answers, else the first owner that does. It is "" if there is none.
+// leaderOf returns the node that should lead a partition: the last known leader if it is
+// responsive, and otherwise the first responsive owner. It returns "" if there is none.
 func (c *Core) leaderOf(part ring.Partition) ring.NodeID {
 	if l := c.leads[part]; l != nil && l.lead.Round != 0 && c.mayLead(part) {
 		return c.self
 	}
 	switch id := c.leaders[part]; {
-	case id == c.self && c.mayLead(part): // who was asked cannot, and says so
+	case id == c.self && c.mayLead(part): // another node has redirected here
 		return id
 	case id != c.self && c.place.Writes(id, part) && c.isResponsive(id):
 		return id
@@ -109,7 +111,7 @@ func (c *Core) leaderOf(part ring.Partition) ring.NodeID {
 	return ""
 }
 
-// route has the request done here or by the node that decides.
+// route executes the request locally, forwards it to the leader, or redirects its sender.
 func (r *casOp) route(c *Core) {
 	c.end(r.sending)
 	r.request, r.to = nil, ""
@@ -118,7 +120,7 @@ func (r *casOp) route(c *Core) {
 	case to == c.self:
 		r.begin(c)
 	case to == "":
-		r.wakeIn(c, casPause) // somebody may be there soon
+		r.wakeIn(c, casPause) // an owner may become responsive
 	case r.from.node == "":
 		r.pass(c, to)
 	case r.isFor(c, to):
@@ -129,13 +131,15 @@ func (r *casOp) route(c *Core) {
 	}
 }
 
-// isFor reports whether this node decides because another one thinks so, and it knows of no other.
+// isFor reports whether this node should execute a forwarded request although leaderOf returned to:
+// the sender takes this node for the leader, and this node knows of no leader other than the
+// sender.
 func (r *casOp) isFor(c *Core, to ring.NodeID) bool {
 	return r.from.node != "" && c.mayLead(r.part) &&
 		(to == r.from.node || to != c.leaders[r.part])
 }
 
-// begin gives the request to this node as the holder.
+// begin queues the request at this node's partition leader.
 func (r *casOp) begin(c *Core) {
 	ends, err := r.op.EndsAt(c.expiryTime())
 	if err == nil && ends > 0 {
@@ -152,7 +156,7 @@ func (r *casOp) begin(c *Core) {
 	l.goOn(c)
 }
 
-// pass sends the request to another node.
+// pass forwards the request.
 func (r *casOp) pass(c *Core, to ring.NodeID) {
 	r.to, r.sent, r.sending = to, c.now.Since, c.newID()
 	c.begin(r.sending, r)
@@ -165,7 +169,7 @@ func (r *casOp) pass(c *Core, to ring.NodeID) {
 	r.wakeIn(c, leaderCheckInterval)
 }
 
-// passed takes in the answer of the node that the request was passed on to.
+// passed handles the response to the forwarded request.
 func (r *casOp) passed(c *Core, from ring.NodeID, m *peerMessage) {
 	body := m.body
 	if m.id != r.sending {
@@ -231,7 +235,7 @@ func (r *casOp) checkLeader(c *Core) {
 	isBroken := since > r.sent && c.now.Since >= since+leaderCheckInterval
 	switch isRead := r.op.Kind == wire.KindRead; {
 	case isRead && (isBroken || !c.isResponsive(to)):
-		r.route(c) // while that one still owes an answer, or it is asked again
+		r.route(c) // before settled, so that the silent leader is not chosen again
 		c.settled(to, -1)
 	case isLost:
 		r.giveUp(c)
@@ -240,7 +244,7 @@ func (r *casOp) checkLeader(c *Core) {
 	}
 }
 
-// failPending tells that nothing was changed, or that nobody knows.
+// giveUp fails the request: as in doubt if it may have been applied, and otherwise as unavailable.
 func (r *casOp) giveUp(c *Core) {
 	need := len(c.place.Owners(r.part))/2 + 1
 	mayHave := r.to != "" && r.op.Kind != wire.KindRead
@@ -260,7 +264,7 @@ func (r *casOp) giveUp(c *Core) {
 	r.answer(c, wire.AppendOpError(nil, &wire.UnavailableError{Need: need}, true))
 }
 
-// done tells what this node has decided.
+// done responds with the outcome that the local leader has reached.
 func (r *casOp) done(c *Core) {
 	q := r.request
 	if q == nil || q.IsGone {

@@ -47,7 +47,7 @@ func EachMerged(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) err
 	return err
 }
 
-// mergeAt merges what the iterators at key have, and moves them on.
+// mergeAt merges the objects of the iterators that are positioned at key, and advances them.
 func mergeAt(its []*lsm.Iter, more []bool, key []byte, now int64,
 	fn func(key []byte, values []version.Sibling) error) error {
 	_, user, ok := replica.ObjectKey(key)
@@ -65,7 +65,7 @@ func mergeAt(its []*lsm.Iter, more []bool, key []byte, now int64,
 		}
 		merged = version.Merge(merged, o, version.KeepSiblings)
 		if more[i] = it.Next(); it.Err() != nil {
-			return it.Err() // what the others have alone may be old
+			return it.Err() // the other copies alone may be stale
 		}
 	}
 	if values := merged.ValuesAt(now); len(values) > 0 {

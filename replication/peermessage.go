@@ -12,45 +12,45 @@ import (
 	"kvd/replication/wire"
 )
 
-// peerKind is the first byte of a message between nodes. Wire values: never renumbered.
+// peerKind is the first byte of a peer message. These are wire values, and must not be renumbered.
 type peerKind uint8
 
 const (
 	peerWrite     peerKind = 1  // merge an object, or those of a batch
-	peerWriteAck  peerKind = 2  // what became of it
+	peerWriteAck  peerKind = 2  // its outcome
 	peerRead      peerKind = 3  // an object, or its digest
 	peerReadAck   peerKind = 4  //
-	peerForward   peerKind = 5  // a client's request, for a node that holds the key
-	peerForwarded peerKind = 6  // its answer
+	peerForward   peerKind = 5  // a forwarded client request
+	peerForwarded peerKind = 6  // its response
 	peerGossip    peerKind = 7  // heartbeats
-	peerStale     peerKind = 8  // your placement is older than mine
-	peerSummary   peerKind = 9  // one number for the trees of all shared partitions
+	peerStale     peerKind = 8  // the receiver's placement is outdated (older releases)
+	peerSummary   peerKind = 9  // one hash of the trees of all shared partitions
 	peerRoots     peerKind = 10 // the root of each shared partition
 	peerLeaves    peerKind = 11 // the leaves of one partition
 	peerDigests   peerKind = 12 // keys and digests of the leaves that differ
-	peerWant      peerKind = 13 // send me these objects
-	peerCollect   peerKind = 14 // may these tombstones be forgotten?
-	peerCollected peerKind = 15 // which of them may
-	peerForget    peerKind = 16 // all agreed: forget them
+	peerWant      peerKind = 13 // requests objects by key
+	peerCollect   peerKind = 14 // checks tombstones for garbage collection
+	peerCollected peerKind = 15 // those that the sender has too
+	peerForget    peerKind = 16 // purges them
 	peerScan      peerKind = 17 // a page of a partition
 	peerPage      peerKind = 18 //
 
 	peerScanDigest peerKind = 19 // the digest of a page of a partition
 	peerPageDigest peerKind = 20 //
 
-	peerTopology peerKind = 21 // the topology in force, or empty: send me yours
-	peerRegister peerKind = 22 // about the register of the cluster: package register
-	peerReport   peerKind = 23 // how far the sender is with partitions that move
-	peerPull     peerKind = 24 // what I lack of a partition
+	peerTopology peerKind = 21 // the current topology; if empty, a request for it
+	peerRegister peerKind = 22 // topology consensus: package register
+	peerReport   peerKind = 23 // the sender's rebalancing progress
+	peerPull     peerKind = 24 // requests the objects that the sender lacks
 	peerPulled   peerKind = 25 //
-	peerLine     peerKind = 26 // between nodes of any line: recovery_message.go
-	peerClock    peerKind = 27 // what time of day is it?
-	peerCas      peerKind = 28 // about the registers of a partition: package cas
-	peerRecords  peerKind = 29 // what have you of the registers of a partition? Or a page of it
-	peerCopies   peerKind = 30 // records that repair brings; none: why some were refused
+	peerLine     peerKind = 26 // forced recovery: recovery_message.go
+	peerClock    peerKind = 27 // wall clock query or response
+	peerCas      peerKind = 28 // Paxos of linearizable buckets: package cas
+	peerRecords  peerKind = 29 // a page of Paxos records, or a request for one
+	peerCopies   peerKind = 30 // repaired Paxos records; if empty, their rejection
 
-	// peerPulledCold is peerPulled with a bit for each object: stream_tiering.go. Only a node that
-	// has reported an object store is sent it.
+	// peerPulledCold is peerPulled with a bitmap of the remote objects (stream_tiering.go). It is
+	// sent only to a node that has reported an object store.
 	peerPulledCold peerKind = 31
 )
 
@@ -69,26 +69,26 @@ func (k peerKind) String() string {
 	return fmt.Sprintf("peer-kind(%d)", uint8(k))
 }
 
-// ack is what a node says of a request of a peer. Wire values.
+// ack is the status in a response to a peer. These are wire values.
 type ack uint8
 
 const (
 	ackOK         ack = 0
-	ackFailed     ack = 1 // the store failed; nothing is promised
-	ackFull       ack = 2 // no room: disk or hints
-	ackCorrupt    ack = 3 // damage where the answer would be
+	ackFailed     ack = 1 // storage error; the outcome is unknown
+	ackFull       ack = 2 // the disk is full, or there are too many hints
+	ackCorrupt    ack = 3 // the requested data is corrupt
 	ackOverloaded ack = 4
-	ackStale      ack = 5 // one of the two does not know the present owners
+	ackStale      ack = 5 // the nodes have different partition epochs
 )
 
 const (
-	flagDigest  = 1 << 0 // read: the digest will do
-	flagRepair  = 1 << 1 // write: brings a replica up to date, nobody wrote it now
+	flagDigest  = 1 << 0 // read: send only the digest
+	flagRepair  = 1 << 1 // write: a repair, not a client's write
 	flagFound   = 1 << 2 // read ack: there is an object
 	flagMore    = 1 << 3 // page, digests: there is more
-	flagHandoff = 1 << 4 // write: what was kept for you
-	flagAny     = 1 << 5 // collected: something stands against it
-	flagReply   = 1 << 6 // summary, roots, clock: an answer, not a beginning
+	flagHandoff = 1 << 4 // write: hinted handoff
+	flagAny     = 1 << 5 // collected: the partition has pending hints
+	flagReply   = 1 << 6 // summary, roots, clock: a response, not a request
 	flagsKnown  = 1<<7 - 1
 )
 
@@ -102,35 +102,36 @@ func (e *PeerMessageError) Error() string {
 	return fmt.Sprintf("malformed %v message between nodes: %s", e.Kind, e.Reason)
 }
 
-// peerMessage is any message between nodes; which fields count depends on the kind:
+// peerMessage is a message between nodes. The kind determines which fields are encoded:
 //
 //	kind u8 | cluster u64 little endian | epoch uvarint | id uvarint | fields
 //
-// Slices of a decoded message alias it.
+// The slices of a decoded message alias its encoding.
 type peerMessage struct {
 	kind    peerKind
 	cluster uint64
 	epoch   uint64
-	id      uint64 // of the request; an answer repeats it
+	id      uint64 // of the request; the response repeats it
 
 	flags      uint8
 	ack        ack
 	durability lsm.Durability
 	part       ring.Partition
-	target     uint32 // write: the node that it is for, when that is not the receiver
-	millis     uint64 // forward: left of the deadline; pulled: ask again after; clock: the time
+	target     uint32 // write: the owner, if the receiver is a fallback replica
+	millis     uint64 // forward: time left; pulled: throttling delay; clock: wall clock
 	digest     uint64 // 0 in a write ack
 	limit      uint64
 	key        []byte
 	upper      []byte
 	object     []byte
 	body       []byte
-	// key, and digest or object; write: what goes with object into one batch
+	// entries are keys with digests or objects. In a write, they are the further objects of a
+	// batch.
 	entries []replica.Entry
 }
 
-// about returns the partition that a message is about, if it asks for something that only those may
-// do who know its present owners.
+// about returns the partition of a message that requires both nodes to agree on the partition's
+// owners.
 func (m *peerMessage) about() (part ring.Partition, ok bool) {
 	switch m.kind {
 	case peerWrite, peerRead:
@@ -142,16 +143,16 @@ func (m *peerMessage) about() (part ring.Partition, ok bool) {
 	return 0, false
 }
 
-// messageHeadBytes is more than the fields of fixed sizes and the lengths of the others take.
+// messageHeadBytes is an upper bound on the size of a message's fixed fields and length prefixes.
 const messageHeadBytes = 64
 
-// bytes is what appendTo needs, or a little more.
+// bytes returns an upper bound on the size of the encoding.
 func (m *peerMessage) bytes() int {
 	return messageHeadBytes + len(m.key) + len(m.upper) + len(m.object) + len(m.body) +
 		entriesBytes(m.entries)
 }
 
-// entriesBytes is what entries take in a message, or a little more.
+// entriesBytes returns an upper bound on the size of entries in a message.
 func entriesBytes(entries []replica.Entry) (n int) {
 	for i := range entries {
 		n += len(entries[i].Key) + len(entries[i].Object) + replica.MaxEntryOverhead
@@ -254,7 +255,8 @@ func (k peerKind) hasObjects() bool {
 		k == peerRecords || k == peerCopies
 }
 
-// Entries go to the end of the message: key, and the object or its digest and stamp.
+// appendEntries appends the entries, which extend to the end of the message. Each has a key, and
+// either the object or its digest and timestamp.
 func (m *peerMessage) appendEntries(dst []byte) []byte {
 	for _, e := range m.entries {
 		dst = fields.AppendField(dst, e.Key)
@@ -268,7 +270,7 @@ func (m *peerMessage) appendEntries(dst []byte) []byte {
 	return dst
 }
 
-// appendCas appends what messages about the keys of linearizable buckets have.
+// appendCas appends the fields of the messages of linearizable buckets.
 func (m *peerMessage) appendCas(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint16(append(dst, m.flags), uint16(m.part))
 	dst = fields.AppendField(dst, m.body)
@@ -407,7 +409,7 @@ func (d *decoder) ack() ack {
 	return b
 }
 
-// decoder reads what only messages between nodes have.
+// decoder adds the field types of peer messages to wire.Decoder.
 type decoder struct{ wire.Decoder }
 
 func decode(msg []byte) decoder { return decoder{wire.Decode(msg)} }

@@ -11,33 +11,33 @@ import (
 	"kvd/replication/wire"
 )
 
-// scanOp is a page of one partition, merged from R replicas, of which one is an owner: a list that
-// lacks what was written before owners went away would look like a whole one. One replica sends its
-// page, this node if it has one, and R-1 others digests of theirs. A page is fetched as well when
-// its digest is that of none which is here. One caller gets 116 to 141 MB/s so, and 55 to 73 when
-// two replicas send their pages.
+// scanOp reads one page of a partition from R replicas and merges the results. At least one of them
+// must be an owner, because a page of only fallback replicas would lack older keys and yet look
+// complete. One replica, this node if possible, sends its page, and the other R-1 send digests. A
+// page is fetched only if its digest matches no page that the coordinator has. With digests one
+// client scans 116 to 141 MB/s, against 55 to 73 MB/s when two replicas send pages.
 //
-// The answer, after the status byte: pairs in the order of their keys, each with all its values,
-// then an empty key and where the next page of the partition starts, empty at its end.
+// The response, after the status byte, has the pairs in key order with all their values, an empty
+// key, and the start of the next page, which is empty at the end of the partition:
 //
-//	( key | n uvarint | n values )* | 00 | next     and when values end, if that is asked for
+//	( key | n uvarint | n values )* | 00 | next     with expiry times, if requested
 type scanOp struct {
 	id       uint64
 	from     origin
 	op       wire.Op
 	deadline time.Duration
 	need     int
-	stamp    uint64 // of the partition when the replicas were chosen
+	stamp    uint64 // partition epoch for which the replicas were chosen
 	left     []ring.NodeID
-	pages    []page // one for each replica that was asked
+	pages    []page // one for each queried replica
 }
 
-// page is what one replica has.
+// page is the response of one replica.
 type page struct {
 	node    ring.NodeID
 	state   askedState      // waiting, answered or failed
-	full    bool            // asked for the page, not for its digest
-	slow    time.Duration   // when somebody else is asked as well
+	full    bool            // the page was requested, not only its digest
+	slow    time.Duration   // when to hedge with another replica
 	digest  uint64          // unless full
 	entries []replica.Entry // if full
 	more    bool            // if full
@@ -57,7 +57,7 @@ func (c *Core) startScan(from origin, op wire.Op, deadline time.Duration) {
 	s.begin(c)
 }
 
-// begin asks the present owners.
+// begin queries the current replicas.
 func (s *scanOp) begin(c *Core) {
 	var err error
 	if s.need, err = s.op.Level.Need(len(c.place.Owners(s.op.Part))); err != nil {
@@ -78,9 +78,9 @@ func (s *scanOp) begin(c *Core) {
 	}
 }
 
-// ask asks the next replica, for its page or just for a digest. A node that is no owner is always
-// asked for its page: it has only what it was given while owners were away, and its digest would be
-// that of no other page. ask reports false when there is nobody left.
+// ask queries the next replica for its page or, unless full, its digest. A fallback replica always
+// sends its page: it has only the writes made during an outage, so its digest would never match.
+// ask returns false if no replica is left.
 func (s *scanOp) ask(c *Core, full bool) bool {
 	if len(s.left) == 0 {
 		return false
@@ -96,7 +96,7 @@ func (s *scanOp) askFor(c *Core, p *page, full bool) {
 	p.state, p.full = askedWaiting, full
 	p.slow = c.now.Since + scanHedgeFactor*c.hedgeDelay(p.node)
 	if p.node == c.self {
-		p.full = true // it costs no message
+		p.full = true // a local page costs no more than its digest
 		c.do(&Work{Kind: WorkScan, For: forScan, ID: s.id, From: c.self, Part: s.op.Part,
 			Lower: s.op.Lower, Upper: s.op.Upper, Limit: int(s.op.Limit)})
 		return
@@ -110,10 +110,10 @@ func (s *scanOp) askFor(c *Core, p *page, full bool) {
 	c.wakeAt(s.id, p.slow)
 }
 
-// scanHedgeFactor is how many times as long as for one object a scan waits for a page.
+// scanHedgeFactor is the hedge delay of a page, as a multiple of that of a single object.
 const scanHedgeFactor = 4
 
-// peerScan reads a page for another node, or makes its digest.
+// peerScan reads a page, or computes its digest, for another coordinator.
 func (c *Core) peerScan(from ring.NodeID, m *peerMessage) {
 	w := &Work{Kind: WorkScan, For: forScan, ID: m.id, From: from, Part: m.part,
 		Lower: append([]byte(nil), m.key...), Upper: append([]byte(nil), m.upper...),
@@ -167,11 +167,11 @@ func (c *Core) scanPage(from ring.NodeID, m *peerMessage) {
 		entries: m.entries, more: m.flags&flagMore != 0}, m.ack)
 }
 
-// answered is told what a replica has.
+// answered handles a replica's page or digest.
 func (s *scanOp) answered(c *Core, got page, a ack) {
 	i := slices.IndexFunc(s.pages, func(p page) bool { return p.node == got.node })
 	if i < 0 || s.pages[i].state != askedWaiting || s.pages[i].full != got.full {
-		return // not asked, not again, or not for the digest any more
+		return // unsolicited, a duplicate, or a superseded digest
 	}
 	if s.stamp != c.place.Stamp(s.op.Part) { // the owners have changed
 		c.end(s.id)
@@ -197,15 +197,15 @@ func (s *scanOp) havePage() bool {
 	})
 }
 
-// check goes on when there are enough answers: it fetches the pages that differ, or ends the scan.
-// It ends it also when there cannot be enough any more.
+// check evaluates the responses. Once there are enough, it fetches the pages that differ, or
+// responds. It fails the scan when enough responses are no longer possible.
 func (s *scanOp) check(c *Core) {
 	answers, waiting, ownerSpoke := 0, 0, false
 	for _, p := range s.pages {
 		switch p.state {
 		case askedAnswered:
 			answers++
-			// Others do not know what there is.
+			// Only an owner has all keys.
 			ownerSpoke = ownerSpoke || c.place.Owns(p.node, s.op.Part)
 		case askedWaiting:
 			waiting++
@@ -214,7 +214,7 @@ func (s *scanOp) check(c *Core) {
 	enough := answers >= s.need && ownerSpoke
 	switch {
 	case enough && s.fetchOthers(c):
-		// With what comes the answers are enough again, unless a node fails.
+		// check runs again when the pages arrive.
 	case enough:
 		c.end(s.id)
 		c.answer(s.from, s.merge(c))
@@ -223,8 +223,8 @@ func (s *scanOp) check(c *Core) {
 	}
 }
 
-// fetchOthers asks for the pages whose digests are those of none that is here. Where several have
-// the same digest, one of them is asked.
+// fetchOthers requests the pages whose digests match no received page, one for each distinct
+// digest.
 func (s *scanOp) fetchOthers(c *Core) (asking bool) {
 	var here []uint64
 	for i := range s.pages {
@@ -243,8 +243,9 @@ func (s *scanOp) fetchOthers(c *Core) (asking bool) {
 	return asking
 }
 
-// digests are those of the pages that are here, one at least when there are enough answers: those
-// who are asked first are asked for one page, and others for digests only once there is one.
+// digests returns the digests of the received pages. With enough responses there is at least one:
+// the first queries include a full page, and later ones ask for a digest only once a page has
+// arrived.
 func (s *scanOp) digests() (all []uint64) {
 	for _, p := range s.pages {
 		if p.full && p.state == askedAnswered {
@@ -254,7 +255,7 @@ func (s *scanOp) digests() (all []uint64) {
 	return all
 }
 
-// sum is the digest of a page that is here.
+// sum returns the digest of a received page.
 func (p *page) sum() uint64 {
 	sum := replica.NewPageDigest()
 	for i := range p.entries {
@@ -289,8 +290,8 @@ func (s *scanOp) wake(c *Core) {
 	}
 }
 
-// merge joins the pages. A page that is not the whole says nothing of what lies behind its last
-// key, so the answer goes no further than the shortest of them.
+// merge merges the pages into the response. A truncated page says nothing about the keys after its
+// last one, so the response ends where the shortest such page ends.
 func (s *scanOp) merge(c *Core) []byte {
 	var end []byte // the last key that all pages cover; nil: everything
 	for _, p := range s.pages {
@@ -344,7 +345,7 @@ func (s *scanOp) merge(c *Core) []byte {
 	return wire.AppendPageEnd(out, next)
 }
 
-// answerBytes is about how much the answer takes: what the largest of the pages does.
+// answerBytes estimates the size of the response from the largest page.
 func (s *scanOp) answerBytes() (most int) {
 	for _, p := range s.pages {
 		most = max(most, entriesBytes(p.entries))

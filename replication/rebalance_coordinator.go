@@ -9,33 +9,32 @@ import (
 	"kvd/replication/ring"
 )
 
-// The steward is the first voter of the register that is up. It has partitions move: each step is a
-// change of the topology by compare-and-set, so two that take themselves for the steward do no harm
-// beyond the time that they cost each other.
+// steering is the state of the rebalance coordinator, which is the first voter that is up. The
+// coordinator advances partition moves. Each step is a compare-and-set of the topology, so two
+// nodes that both act as coordinator only delay each other.
 type steering struct {
-	due        bool          // somebody has reported something
-	next       time.Duration // no look before
-	nextPoll   time.Duration // a look in any case
-	inProgress bool          // a change is on its way
-	voted      uint64        // turn of the last value that this node has accepted as a voter
-	votedAt    time.Duration // when; 0: in an earlier life
-	bucket     bool          // the members are asked for a bucket that changes: see bucketOp
-	waitFor    string        // what the first move that waits does so for; "" if none does
+	due        bool          // there is news to evaluate
+	next       time.Duration // earliest time of the next evaluation
+	nextPoll   time.Duration // latest time of the next evaluation
+	inProgress bool          // a proposal is pending
+	voted      uint64        // version of the last value that this voter accepted
+	votedAt    time.Duration // when it did; 0 if in an earlier incarnation
+	bucket     bool          // a bucketOp is querying the members
+	waitFor    string        // what the first blocked move waits for, or ""
 }
 
 const (
-	steerPause = 100 * time.Millisecond // between two changes
-	steerPoll  = time.Second            // between two looks if nobody reports anything
-	steerTime  = 10 * time.Second       // for a change
-	voteKnown  = 2 * time.Second        // until voters know what was chosen
-	voterLost  = 10 * time.Minute       // down for so long a voter gives its vote to another
+	steerPause = 100 * time.Millisecond // between proposals
+	steerPoll  = time.Second            // between evaluations without news
+	steerTime  = 10 * time.Second       // timeout of a proposal
+	voteKnown  = 2 * time.Second        // time in which a voter should learn the outcome
+	voterLost  = 10 * time.Minute       // a voter that is down this long is replaced
 )
 
-// errMoved refuses a step that was thought out for an earlier topology.
+// errMoved rejects a step that was computed from an earlier topology.
 var errMoved = errors.New("the topology was changed concurrently")
 
-// rebalanceCoordinator returns who takes the steps, as far as this node can tell: nobody of an
-// older version.
+// rebalanceCoordinator returns the first reachable voter that supports membership changes, or "".
 func (c *Core) rebalanceCoordinator() ring.NodeID {
 	for _, v := range c.known.Voters {
 		if v.Node == c.self || c.reachable(v.Node) && !c.link(v.Node).older {
@@ -45,7 +44,7 @@ func (c *Core) rebalanceCoordinator() ring.NodeID {
 	return ""
 }
 
-// nextStep is when there is something to report or to look at for the moves of partitions.
+// nextStep returns the next time at which rebalancing needs a tick.
 func (c *Core) nextStep() time.Duration {
 	if c.topology == nil {
 		return never
@@ -73,7 +72,8 @@ func (c *Core) tickRebalance() {
 		return
 	}
 	if s.voted > c.known.Turn && c.now.Since > s.votedAt+voteKnown {
-		// It may be chosen, and whoever saw that may have stopped before anybody else knew.
+		// The value that this voter accepted may have been chosen, and its proposer may have
+		// stopped before announcing it.
 		c.steer(register.Read)
 		return
 	}
@@ -95,12 +95,12 @@ func (c *Core) tickRebalance() {
 	} else if voters := c.wantedVoters(); voters != nil {
 		c.take(base, base, voters)
 	} else if len(c.known.Before) > 0 {
-		c.steer(register.Read) // whoever changed the voters has not ended that
+		c.steer(register.Read) // complete an unfinished change of the voters
 	}
 }
 
-// newDisk returns the number of the disk of a member that is not in the topology yet. A disk with
-// data does not take the place of one that is: it was replaced itself.
+// newDisk returns the disk ID to record for a member, or 0. A disk with data never supersedes the
+// recorded disk, because it is itself a disk that was replaced.
 func (c *Core) newDisk(id ring.NodeID) uint64 {
 	switch r := c.reports.of[id]; {
 	case id == c.self && !c.isReplaced(id, c.cfg.Disk, c.startedEmpty):
@@ -111,7 +111,7 @@ func (c *Core) newDisk(id ring.NodeID) uint64 {
 	return 0
 }
 
-// take has a step chosen, unless the topology has changed since it was thought out.
+// take proposes next and voters, on the condition that the topology is still base.
 func (c *Core) take(base, next *ring.Topology, voters []register.Voter) {
 	data := next.AppendTo(nil)
 	c.steer(func(v register.Value) (register.Value, error) {
@@ -123,19 +123,19 @@ func (c *Core) take(base, next *ring.Topology, voters []register.Voter) {
 	})
 }
 
-// steer has a change chosen, after which there may be another one.
+// steer proposes a change, and schedules another evaluation when it ends.
 func (c *Core) steer(change register.Change) {
 	began := c.now.Since
 	c.steering.inProgress = true
 	c.propose(began+steerTime, change, func(c *Core, _ register.Value, err error) {
 		c.steering.inProgress, c.steering.due = false, true
 		if err == nil && c.steering.votedAt <= began {
-			c.steering.voted = 0 // what was accepted before that and not found is never chosen
+			c.steering.voted = 0 // an earlier accepted value can no longer be chosen
 		}
 	})
 }
 
-// view is what this node knows of the members.
+// view returns this node's knowledge of the members, as input for ring.Steer.
 func (c *Core) view() ring.View {
 	size := c.partitionBytes()
 	return ring.View{
@@ -179,7 +179,7 @@ func (c *Core) view() ring.View {
 	}
 }
 
-// partitionBytes is about what a partition takes: keys are spread evenly.
+// partitionBytes estimates the size of a partition, assuming that keys are evenly distributed.
 func (c *Core) partitionBytes() int64 {
 	if c.cfg.DataBytes == nil {
 		return 0
@@ -187,7 +187,7 @@ func (c *Core) partitionBytes() int64 {
 	return c.cfg.DataBytes() / int64(max(len(c.place.Owned(c.self)), 1))
 }
 
-// wantedVoters returns who should vote from now on, nil if those who do.
+// wantedVoters returns the voters that the cluster should have, or nil if no change is due.
 func (c *Core) wantedVoters() (voters []register.Voter) {
 	var now []ring.NodeID
 	for _, v := range c.known.Voters {
@@ -208,7 +208,7 @@ func (c *Core) wantedVoters() (voters []register.Voter) {
 		case id == c.self:
 			voters = append(voters, c.voter())
 		case r == nil:
-			return nil // nobody knows its disk yet
+			return nil // its disk ID is not known yet
 		default:
 			voters = append(voters, register.Voter{Node: id, Disk: r.disk})
 		}
@@ -220,7 +220,7 @@ func (c *Core) wantedVoters() (voters []register.Voter) {
 	return voters
 }
 
-// hasOther reports whether a voter has another disk than the one that votes.
+// hasOther reports whether a voter now runs on a disk other than the one registered to vote.
 func (c *Core) hasOther(v register.Voter) bool {
 	if v.Node == c.self {
 		return v.Disk != c.cfg.Disk

@@ -7,10 +7,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// coordinatorOp has the steward serve a request about the members: it knows what moves wait for,
-// and two who change something are in each other's way. It is asked first whether it is there. A
-// change that goes to one that has just died is in doubt, and nobody learns that too few voters are
-// left.
+// coordinatorOp forwards a membership request to the rebalance coordinator, which knows what moves
+// are waiting for, and whose own proposals would conflict with those of other nodes. It probes the
+// coordinator first. A change sent to a node that has just died would end in doubt, and would hide
+// the real error if too few voters are left.
 type coordinatorOp struct {
 	id          uint64
 	coordinator ring.NodeID
@@ -30,7 +30,7 @@ func (c *Core) probeCoordinator(o *coordinatorOp) {
 	c.sendRecovery(o.coordinator, o.id, &ask)
 }
 
-// passOn is for a steward that has answered.
+// passOn forwards the request once the coordinator has responded to the probe.
 func (o *coordinatorOp) passOn(c *Core) {
 	c.end(o.id)
 	var doubt error
@@ -40,7 +40,7 @@ func (o *coordinatorOp) passOn(c *Core) {
 	c.forwardTo(o.coordinator, o.from, o.raw, o.deadline, doubt)
 }
 
-// wake is for one that has not: any node can do it.
+// wake serves the request locally if the coordinator has not responded.
 func (o *coordinatorOp) wake(c *Core) {
 	c.end(o.id)
 	c.serveMembers(o.from, o.op, o.change, o.deadline)

@@ -9,44 +9,44 @@ import (
 	"kvd/replication/ring"
 )
 
-// Members report how far they are with the partitions that move: to the steward, who takes the next
-// step when all are so far, and to nodes that wait to drop what they held. A report is everything
-// there is to say, so it does not matter which one gets lost.
+// A report is a member's progress with the partitions that are moving. It goes to the rebalance
+// coordinator, which takes the next step when all members are ready for it, and to previous owners
+// that wait to delete a partition. Each report is complete, so any of them may be lost.
 //
 //	disk u64 | stored uvarint | flags u8 | n × (part u16 | what u8 | stamp uvarint | node u32)
 //
-// All numbers of fixed sizes are little endian. Disk 7 has stored epoch 5, keeps hints, and has all
-// that node 0x01020304 had of partition 2 when that began to be copied in epoch 4:
+// Fixed-size numbers are little endian. For example, disk 7 has stored epoch 5, has pending hints,
+// and has streamed partition 2, in partition epoch 4, from node 0x01020304:
 //
 //	07 00 00 00 00 00 00 00  05  01  02 00 01 04 04 03 02 01
 type report struct {
-	disk   uint64 // number of the disk; it may be another one soon
-	stored uint64 // the last epoch that is in the store
+	disk   uint64 // disk ID
+	stored uint64 // latest epoch that is durable
 	flags  uint8
 	parts  map[ring.Partition]*progress
-	isPast bool // it came by an earlier connection, so the node may have another disk by now
+	isPast bool // received on an earlier connection; the disk may have changed
 }
 
-// progress is how far a member is with a partition, since its owners last changed.
+// progress is a member's progress with one partition in the partition epoch stamp.
 type progress struct {
 	stamp   uint64
-	covered []uint32 // nodes of which it has all that they had; by number
-	faulty  uint32   // the node whose store failed when it was copied last; 0: none
+	covered []uint32 // numbers of the nodes that it has streamed from completely
+	faulty  uint32   // node whose storage error ended the last stream; 0: none
 	dropped bool
 }
 
 const (
-	reportsHints = 1 << 0 // it keeps objects or hints for others
-	reportsFresh = 1 << 1 // the disk was empty when it came to this node
+	reportsHints = 1 << 0 // it has pending hints
+	reportsFresh = 1 << 1 // it started empty and is catching up
 	reportsTier  = 1 << 2 // it may have an object store, and reads peerPulledCold
-	reportsLevel = 4      // bits of the level of features that it reads come from there on
+	reportsLevel = 4      // shift of the feature level that it supports
 
 	hasCovered = 1
 	hasDropped = 2
 	hasFailed  = 3
 
-	reportPause = 20 * time.Millisecond // between two, while there is more and more to say
-	reportEvery = time.Second           // while partitions move
+	reportPause = 20 * time.Millisecond // minimum time between reports
+	reportEvery = time.Second           // repetition while partitions move
 )
 
 func (r *report) appendTo(dst []byte) []byte {
@@ -72,7 +72,7 @@ func (r *report) appendTo(dst []byte) []byte {
 	return dst
 }
 
-// level is that of the features that the member can read.
+// level returns the feature level that the member supports.
 func (r *report) level() uint64 { return uint64(r.flags >> reportsLevel) }
 
 func decodeReport(b []byte) (*report, error) {
@@ -98,8 +98,7 @@ func decodeReport(b []byte) (*report, error) {
 	return r, nil
 }
 
-// at returns what is reported of a partition under a stamp. What was reported under another one
-// counts no more.
+// at returns the progress of a partition in a partition epoch. It discards that of any other epoch.
 func (r *report) at(part ring.Partition, stamp uint64) *progress {
 	p := r.parts[part]
 	if p == nil || p.stamp != stamp {
@@ -112,17 +111,17 @@ func (r *report) at(part ring.Partition, stamp uint64) *progress {
 	return p
 }
 
-// reports is what a core has heard, and is to tell, of moves.
+// reports holds this node's own report and those that it has received.
 type reports struct {
 	own    report
-	of     map[ring.NodeID]*report // the last of each member
-	due    bool                    // there is something new to tell
-	next   time.Duration           // no report before
-	repeat time.Duration           // what was told is told again
+	of     map[ring.NodeID]*report // the latest report of each member
+	due    bool                    // own has changed
+	next   time.Duration           // earliest time of the next report
+	repeat time.Duration           // when an unchanged report is repeated
 }
 
-// hasCovered notes that this node holds durably all that another one had of a partition that is
-// being copied, or that it has left.
+// hasCovered records that this node has durably streamed a partition from a current or previous
+// owner.
 func (c *Core) hasCovered(part ring.Partition, whom ring.NodeID) {
 	p := c.reports.own.at(part, c.place.Stamp(part))
 	if p.faulty = 0; !slices.Contains(p.covered, whom.Number()) {
@@ -130,38 +129,37 @@ func (c *Core) hasCovered(part ring.Partition, whom ring.NodeID) {
 	}
 }
 
-// hasFailed notes whose store has kept a partition from being copied; "" if none has.
+// hasFailed records the node whose storage error has ended a stream. It ignores "".
 func (c *Core) hasFailed(part ring.Partition, faulty ring.NodeID) {
 	if faulty != "" {
 		c.reports.own.at(part, c.place.Stamp(part)).faulty, c.reports.due = faulty.Number(), true
 	}
 }
 
-// covers reports whether that is noted.
+// covers reports whether hasCovered was called for the source in the current partition epoch.
 func (c *Core) covers(part ring.Partition, whom ring.NodeID) bool {
 	p := c.reports.own.parts[part]
 	return p != nil && p.stamp == c.place.Stamp(part) && slices.Contains(p.covered, whom.Number())
 }
 
-// hasDropped notes that this node has dropped a partition that it has left.
+// hasDropped records that this node has deleted a partition that has moved away.
 func (c *Core) hasDropped(part ring.Partition) {
 	c.reports.own.at(part, c.place.Stamp(part)).dropped, c.reports.due = true, true
 }
 
-// pulledFromHere tells which nodes have everything of a partition that this node has left.
+// pulledFromHere returns a predicate for the nodes that have streamed a partition from this node.
 func (c *Core) pulledFromHere(part ring.Partition) func(ring.NodeID) bool {
 	return func(id ring.NodeID) bool { return c.isCovered(part, id, c.self) }
 }
 
-// isCovered reports whether a member has said, under the present stamp, that it has all of a
-// partition that another one had.
+// isCovered reports whether who has reported, in the current partition epoch, that it has streamed
+// the partition from whom.
 func (c *Core) isCovered(part ring.Partition, who, whom ring.NodeID) bool {
 	p := c.progressOf(part, who)
 	return p != nil && slices.Contains(p.covered, whom.Number())
 }
 
-// progressOf returns what a member has last said of a partition under the present stamp, nil if
-// that is nothing.
+// progressOf returns a member's progress with a partition in the current partition epoch, or nil.
 func (c *Core) progressOf(part ring.Partition, who ring.NodeID) *progress {
 	if r := c.reportOf(who); r != nil {
 		if p := r.parts[part]; p != nil && p.stamp == c.place.Stamp(part) {
@@ -171,7 +169,8 @@ func (c *Core) progressOf(part ring.Partition, who ring.NodeID) *progress {
 	return nil
 }
 
-// reportOf returns the last report of a member, unless it is of another disk than the member has.
+// reportOf returns a member's latest report, or nil if that came from a disk other than the one in
+// the topology.
 func (c *Core) reportOf(id ring.NodeID) *report {
 	if id == c.self {
 		return &c.reports.own
@@ -183,7 +182,7 @@ func (c *Core) reportOf(id ring.NodeID) *report {
 	return r
 }
 
-// tickReport tells what is new, and while partitions move again and again what was told.
+// tickReport sends the report when it has changed, and periodically while partitions move.
 func (c *Core) tickReport() {
 	r := &c.reports
 	if c.topology == nil || c.now.Since < r.next || !r.due && c.now.Since < r.repeat {
@@ -229,7 +228,7 @@ func (c *Core) sendReport(to ring.NodeID) {
 	c.send(to, ClassRequest, &peerMessage{kind: peerReport, body: r.appendTo(nil)})
 }
 
-// reportMessage takes in what a member reports.
+// reportMessage handles a member's report.
 func (c *Core) reportMessage(from ring.NodeID, m *peerMessage) {
 	r, err := decodeReport(m.body)
 	if err != nil {
@@ -240,7 +239,7 @@ func (c *Core) reportMessage(from ring.NodeID, m *peerMessage) {
 	c.link(from).showsVersion(false)
 	c.steering.due = true
 	c.link(from).replaced = c.isReplaced(from, r.disk, r.flags&reportsFresh != 0)
-	if c.isOut() { // only others can tell: it may know the topology since it started
+	if c.isOut() { // detectable only through reports; the topology may be unchanged
 		c.effects = append(c.effects, Effect{Kind: EffectMembers, Members: c.place.Members})
 	}
 }

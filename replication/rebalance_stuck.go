@@ -37,7 +37,7 @@ func (a *epochAge) observe(now time.Duration, epoch uint64) {
 }
 
 // stuckMoves finds the nodes that moves are waiting for in vain. Members send their reports only to
-// the steward, so other nodes cannot tell.
+// the rebalance coordinator, so other nodes cannot tell.
 func (c *Core) stuckMoves() (all []StuckMove) {
 	if c.topology.Paused {
 		return nil

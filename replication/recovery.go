@@ -9,34 +9,35 @@ import (
 	"kvd/replication/ring"
 )
 
-// recoverOp has the cluster go on in another line: see recovery_generation.go. It asks all members
-// where they are, at first without any consequence, then for their pledge. When all have given it
-// who are not named dead, it goes over to the first topology of the line, and tells the others
-// until all have followed. If its node crashes before it has gone over, nothing has changed; after
-// that the others follow when they hear of it, from it or from one that has.
+// recoverOp performs a forced recovery, which starts a new topology generation; see
+// recovery_generation.go. It first queries the position of all members, which has no side effects,
+// and then asks them to raise the recovery fence. When all members that are not declared dead have
+// done so, it applies the first topology of the new generation and sends it to the others until
+// they have stored it. If this node crashes before it applies that topology, nothing has changed.
+// If it crashes later, the others learn the topology from any node that has it.
 type recoverOp struct {
 	id        uint64
 	change    ring.Change
 	onlyPlan  bool
 	deadline  time.Duration
-	until     time.Duration // who has not answered by then does not
-	fence     uint64        // that is asked for; 0 while it only looks
+	until     time.Duration // end of the wait for responses in this phase
+	fence     uint64        // the new generation; 0 in the query phase
 	positions map[ring.NodeID]*recoveryMessage
 	result    recovery
-	hasBegun  bool // the other line
+	hasBegun  bool // the new generation has been applied
 	done      func(c *Core, r recovery, err error)
 }
 
-// recovery is what comes of a recoverOp. Both topologies are the same if nothing has to be
-// recovered.
+// recovery is the result of a recoverOp. before equals after if no recovery was needed.
 type recovery struct {
 	before, after *ring.Topology
 	voters        []register.Voter
 }
 
-const recoverPoll = 50 * time.Millisecond // between two questions
+const recoverPoll = 50 * time.Millisecond // between repeated queries
 
-// recover makes a ring.Recover, or says what that would do. done is called by the deadline.
+// recover performs a ring.Recover change or, with onlyPlan, computes its result. done is called by
+// the deadline.
 func (c *Core) recover(change ring.Change, onlyPlan bool, deadline time.Duration,
 	done func(c *Core, r recovery, err error)) {
 	o := &recoverOp{id: c.newID(), change: change, onlyPlan: onlyPlan, deadline: deadline,
@@ -54,7 +55,7 @@ func (o *recoverOp) wake(c *Core) {
 	}
 }
 
-// ask asks the members that have not come as far as they are to.
+// ask queries the members that have not completed the current phase.
 func (o *recoverOp) ask(c *Core) {
 	for _, m := range c.place.Members {
 		switch {
@@ -62,7 +63,7 @@ func (o *recoverOp) ask(c *Core) {
 		case m.ID != c.self:
 			ask := c.position(recoveryQuery)
 			if ask.fence = o.fence; o.isDead(m.ID) {
-				ask.fence = 0 // it is only to be seen whether it lives
+				ask.fence = 0 // only check whether it is alive
 			}
 			c.sendRecovery(m.ID, o.id, &ask)
 		case !o.hasBegun && o.fence != 0 && c.fence <= o.fence:
@@ -74,7 +75,7 @@ func (o *recoverOp) ask(c *Core) {
 	}
 }
 
-// positionReceived gives an operation the answer of a node.
+// positionReceived passes a node's position to the operation that queried it.
 func (c *Core) positionReceived(from ring.NodeID, id uint64, m *recoveryMessage) {
 	switch o := c.ops[id].(type) {
 	case *recoverOp:
@@ -85,7 +86,7 @@ func (c *Core) positionReceived(from ring.NodeID, id uint64, m *recoveryMessage)
 	}
 }
 
-// isReady reports whether a member has answered as is needed to go on.
+// isReady reports whether a member has completed the current phase.
 func (o *recoverOp) isReady(c *Core, id ring.NodeID) bool {
 	m := o.positions[id]
 	switch {
@@ -99,7 +100,7 @@ func (o *recoverOp) isReady(c *Core, id ring.NodeID) bool {
 
 func (o *recoverOp) isDead(id ring.NodeID) bool { return slices.Contains(o.change.Lost, id) }
 
-// next goes on when all have answered who can, or the time for that is over.
+// next ends the current phase when all expected members have completed it, or when it times out.
 func (o *recoverOp) next(c *Core) {
 	var late []ring.NodeID
 	isOpen := false
@@ -124,7 +125,7 @@ func (o *recoverOp) next(c *Core) {
 	}
 }
 
-// decide ends the operation or begins its next part.
+// decide checks whether the recovery may proceed, and starts its next phase or ends it.
 func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 	o.result = recovery{c.topology, c.topology, c.known.Voters}
 	err := o.refusal(c, late)
@@ -134,7 +135,7 @@ func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 	}
 	line := max(c.generation(), o.fence)
 	if o.fence == 0 {
-		for _, m := range o.positions { // another recovery may have been given up
+		for _, m := range o.positions { // exceed the fence of any abandoned recovery
 			line = max(line, m.fence)
 		}
 		line += 1 + c.cfg.Rand.Uint64N(1<<40)
@@ -158,13 +159,13 @@ func (o *recoverOp) decide(c *Core, late []ring.NodeID) {
 	}
 }
 
-// begin goes over to the other line and has the others follow.
+// begin applies the first topology of the new generation and sends it to the other members.
 func (o *recoverOp) begin(c *Core) {
 	v, err := register.Recovery(o.result.after.Turn, o.result.voters, o.result.after.AppendTo(nil))
 	if err == nil {
 		err = c.applyTopology(v)
 	}
-	if err == nil && c.generation() != o.fence { // this node has since taken the pledge of another
+	if err == nil && c.generation() != o.fence { // another recovery has fenced this node since
 		err = refusef("another recovery is in progress; try again in a minute")
 	}
 	if err != nil {
@@ -194,14 +195,14 @@ func (o *recoverOp) end(c *Core, err error) {
 	o.done(c, o.result, err)
 }
 
-// isNeedless reports whether there are enough voters to have members changed. A cluster that is
-// founded needs all its nodes for that.
+// isNeedless reports whether enough voters have responded to change the topology normally. During
+// the bootstrap that takes all members.
 func (o *recoverOp) isNeedless(c *Core) bool {
 	there := o.responders(c)
 	return c.known.CanChange(there) && (c.known.Turn > 1 || len(there) == len(c.place.Members))
 }
 
-// responders returns the members that have answered, with their disks.
+// responders returns the members that have responded, with their disk IDs.
 func (o *recoverOp) responders(c *Core) (there []register.Voter) {
 	for _, m := range c.place.Members {
 		if a := o.positions[m.ID]; a != nil {
@@ -211,7 +212,7 @@ func (o *recoverOp) responders(c *Core) (there []register.Voter) {
 	return there
 }
 
-// refusal says why the cluster is not recovered.
+// refusal returns the reason why the recovery must not proceed, or nil.
 func (o *recoverOp) refusal(c *Core, late []ring.NodeID) error {
 	var silent, behind, living []ring.NodeID
 	for _, id := range late {
@@ -259,8 +260,8 @@ func (o *recoverOp) refusal(c *Core, late []ring.NodeID) error {
 	return o.checkDisks(c)
 }
 
-// checkDisks refuses disks that were put back from copies beside others that went on, and copies of
-// different epochs: partitions may have moved between them, and be nowhere.
+// checkDisks rejects a mix of restored copies and current disks. It also rejects copies from
+// different epochs, because a partition that moved between those epochs may be on none of them.
 func (o *recoverOp) checkDisks(c *Core) error {
 	var copies []ring.NodeID
 	epochs := map[uint64]bool{}
@@ -286,7 +287,7 @@ func (o *recoverOp) checkDisks(c *Core) error {
 	return nil
 }
 
-// chooseVoters returns who is to vote from now on.
+// chooseVoters returns the voters of the new generation.
 func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err error) {
 	var can []ring.NodeID
 	for _, m := range t.Members {
@@ -314,8 +315,8 @@ func refusef(format string, args ...any) error {
 	return &ring.ChangeError{Reason: fmt.Sprintf(format, args...)}
 }
 
-// startRecovery answers a client that asks for a ring.Recover. The answer has a plan if there is
-// anything to recover, and says who votes from then on.
+// startRecovery serves a client's ring.Recover request. The response names the resulting voters,
+// and includes a plan if a recovery is needed.
 func (c *Core) startRecovery(from origin, change ring.Change, onlyPlan bool,
 	deadline time.Duration) {
 	c.recover(change, onlyPlan, c.innerDeadline(deadline), func(c *Core, r recovery, err error) {

@@ -10,40 +10,41 @@ import (
 	"kvd/replication/ring"
 )
 
-// When most voters of the register are lost, nothing about the members can change any more, until
-// an operator has the others begin another line of topologies: ring.Topology.Recover. recovery.go
-// makes the first one. Here is how nodes get from line to line.
+// When a majority of the voters is lost, the topology cannot change until an operator forces a
+// recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
+// creates the first one. This file moves a node from one generation to the next.
 //
-// The head of each message bears the line, so two placements of different lines never meet. Who was
-// given up and lives on in the line before is a stranger to the present one.
+// Every message header identifies the generation, so placements of different generations never
+// meet. A node that was declared dead and keeps running in the old generation is a non-member to
+// the new one.
 //
-// Nobody else may learn anything of the old line that the other one does not begin from. So each
-// member pledges itself first: it takes in nothing more of its line and votes for nothing, and
-// says what it knows. The pledge is durable. It ends when the node goes over to the other line;
-// when a later recovery asks for its own; when whoever asked for it gives up; or after fenceTimeout
-// without news, for that node may have crashed. Then the old line goes on if enough of its voters
-// are back.
+// No surviving member may learn a topology of the old generation that the new one is not based on.
+// Each member therefore first raises a durable recovery fence: it stops voting, accepts no further
+// topology of its generation, and reports what it knows. The fence ends when the node enters the
+// new generation, when a later recovery raises its own fence, when the recovery is abandoned, or
+// after fenceTimeout without news, because the recovering node may have crashed. The old generation
+// then continues if enough of its voters are back.
 //
-// Should the other line have begun all the same, any member of it tells all others that it hears
-// of. They go over to it late. One that has followed the old line further meanwhile cannot: it
-// stays behind, refuses clients, and can come back with an empty disk only.
+// If the new generation has begun nevertheless, each of its members sends the topology to the other
+// nodes that it hears from, and they enter it late. A node that has meanwhile advanced in the old
+// generation cannot. It rejects clients, and can rejoin only with an empty disk.
 
-// lines is the part of a Core that is about them.
+// lines is the Core's state for topology generations, which ring.Topology calls lines.
 type lines struct {
-	mark         uint64        // of this cluster and line, in the head of messages
-	fence        uint64        // the least line that this node may go over to; 0: it is not pledged
-	fenceExpires time.Duration // unless something happens before
-	graceEnds    time.Duration // until then nodes of the line before are about to follow
+	mark         uint64        // identifies cluster and generation in message headers
+	fence        uint64        // lowest generation that the node may enter; 0: no fence
+	fenceExpires time.Duration // when the fence is lifted, unless renewed
+	graceEnds    time.Duration // until then, peers may still be in the old generation
 }
 
 const (
 	fenceTimeout   = time.Minute
 	followTime     = 5 * time.Second
-	nonMemberPause = time.Second // between two topologies that are sent to such a node
+	nonMemberPause = time.Second // between topologies sent to one non-member
 )
 
-// generationMark is how messages name a cluster and its line. That of the first line is the
-// cluster's.
+// generationMark returns the value that identifies a cluster and generation in message headers. For
+// generation 0 it is the cluster ID.
 func generationMark(cluster, line uint64) uint64 {
 	if line == 0 {
 		return cluster
@@ -52,7 +53,7 @@ func generationMark(cluster, line uint64) uint64 {
 	return ring.KeyHash(binary.LittleEndian.AppendUint64(b, line))
 }
 
-// generation returns the number of the line that this node is in.
+// generation returns the generation of the current topology.
 func (c *Core) generation() uint64 {
 	if c.topology == nil {
 		return 0
@@ -66,38 +67,38 @@ func (c *Core) initGeneration() {
 	if p := c.replica.RecoveryFence(); p > c.generation() {
 		c.fence, c.fenceExpires = p, fenceTimeout
 	}
-	// One that cannot be read is told of when this node is to vote.
+	// An unreadable record is reported when the node has to vote.
 	if votes, err := replica.LoadVotes(c.replica.Store(), c.cfg.Disk); err == nil {
 		c.steering.voted = votes.Value.Turn
 	}
 }
 
-// mayFollow reports whether this node may go on with a topology.
+// mayFollow reports whether this node may apply topology t.
 func (c *Core) mayFollow(t *ring.Topology) bool {
 	return t.Follows(c.topology) && (c.fence == 0 || t.Line >= c.fence) &&
 		!c.isRecoveryOfCopies(t)
 }
 
-// generationChanged follows from the first topology of another line.
+// generationChanged resets the state that belongs to the previous generation.
 func (c *Core) generationChanged() {
 	c.mark, c.graceEnds = generationMark(c.cfg.Cluster, c.generation()), c.now.Since+followTime
 	c.fence = 0
-	c.replica.SetRecoveryFence(0) // the store may keep it: it is for no line after this
+	c.replica.SetRecoveryFence(0) // a stored fence is harmless: it is not above this generation
 	for _, m := range c.place.Members {
 		c.link(m.ID).told = 0
 	}
 	c.endProposals()
 }
 
-// endProposals gives up the changes of the register that are on their way.
+// endProposals ends all pending proposals.
 func (c *Core) endProposals() {
 	for n := len(c.proposing); n > 0; n = len(c.proposing) {
-		c.proposing[n-1].finish(c) // the first would have the next one begin
+		c.proposing[n-1].finish(c) // last first, or ending one would start the next
 	}
 }
 
-// raiseFence has this node take in nothing of a line before another one. Changes that it has on
-// their way may be made after that, without its knowing: they end in doubt.
+// raiseFence makes this node reject topologies of generations below line. Its pending proposals may
+// still be chosen without its knowledge, so they end in doubt.
 func (c *Core) raiseFence(line uint64, from ring.NodeID, id uint64) {
 	c.endProposals()
 	c.fence, c.fenceExpires = line, c.now.Since+fenceTimeout
@@ -123,7 +124,7 @@ func (c *Core) tickFence() {
 	}
 }
 
-// position says where this node is.
+// position returns a message with this node's generation, topology version, disk and fence.
 func (c *Core) position(step recoveryStep) recoveryMessage {
 	m := recoveryMessage{step: step, fence: c.fence, generation: c.generation(),
 		version: c.known.Turn,
@@ -141,7 +142,7 @@ func (c *Core) sendRecovery(to ring.NodeID, id uint64, m *recoveryMessage) {
 	c.send(to, ClassRequest, &peerMessage{kind: peerLine, id: id, body: m.appendTo(nil)})
 }
 
-// sendPosition answers a question.
+// sendPosition responds to a recoveryQuery.
 func (c *Core) sendPosition(to ring.NodeID, id uint64) {
 	m := c.position(recoveryPosition)
 	if to == c.self {
@@ -151,7 +152,8 @@ func (c *Core) sendPosition(to ring.NodeID, id uint64) {
 	c.sendRecovery(to, id, &m)
 }
 
-// sendTopologyAcross sends the topology in force to a node that is in another line, or no member.
+// sendTopologyAcross sends the current topology to a non-member or a node of another generation, at
+// most once per nonMemberPause.
 func (c *Core) sendTopologyAcross(to ring.NodeID) {
 	if last, wasTold := c.nonMembers[to]; wasTold && c.now.Since < last+nonMemberPause {
 		return
@@ -162,26 +164,26 @@ func (c *Core) sendTopologyAcross(to ring.NodeID) {
 	c.sendRecovery(to, 0, &m)
 }
 
-// otherMark is for a message of another line, or of another cluster.
+// otherMark handles a message from another generation or another cluster.
 func (c *Core) otherMark(from ring.NodeID) {
 	if c.generation() > 0 {
 		c.sendTopologyAcross(from)
 	}
 	if c.fence != 0 || c.now.Since < c.graceEnds {
-		return // one of the two is about to follow
+		return // a recovery is in progress
 	}
 	c.setStanding(from, refusing)
 	c.Counts.WrongCluster++
 }
 
-// recoveryMessage takes in what a node of any line tells or asks.
+// recoveryMessage handles a peerLine message, which may come from any generation.
 func (c *Core) recoveryMessage(from ring.NodeID, m *peerMessage) {
 	l, err := decodeRecovery(m.body)
 	if err == nil && len(l.value) > 0 {
 		err = c.hearOf(l.value)
 	}
 	if l.generation > c.generation() && c.fence == 0 {
-		c.setStanding(from, refusing) // there is no way to that line
+		c.setStanding(from, refusing) // this node cannot enter that generation
 	}
 	switch {
 	case err != nil || c.topology == nil:
@@ -189,8 +191,8 @@ func (c *Core) recoveryMessage(from ring.NodeID, m *peerMessage) {
 	case c.links[from] == nil:
 		c.notifyFormerMember(from)
 	case l.step == recoveryPosition:
-		// Of the same line, too: it may know nobody any more who is still a member, and takes
-		// nothing else from a stranger.
+		// Also within one generation: the sender may know no current member, and accepts no other
+		// message from a node that it does not know.
 		if l.generation < c.generation() ||
 			l.generation == c.generation() && l.version < c.known.Turn {
 			c.sendTopologyAcross(from)
@@ -212,7 +214,7 @@ func (c *Core) recoveryMessage(from ring.NodeID, m *peerMessage) {
 	}
 }
 
-// hearOf takes in the topology of another node, of whatever line.
+// hearOf applies an encoded topology of any generation, if this node may follow it.
 func (c *Core) hearOf(value []byte) error {
 	v, err := register.DecodeValue(value)
 	if err != nil || c.topology == nil {

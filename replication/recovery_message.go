@@ -6,35 +6,35 @@ import (
 	"kvd/replication/fields"
 )
 
-// recoveryStep is what a message between lines is for. Wire values.
+// recoveryStep is the type of a recoveryMessage. These are wire values.
 type recoveryStep uint8
 
 const (
-	recoveryQuery    recoveryStep = 1 // tell me where you are, and take the pledge if there is one
-	recoveryLift     recoveryStep = 2 // the pledge is over
-	recoveryPosition recoveryStep = 3 // that is where I am
+	recoveryQuery    recoveryStep = 1 // requests the position, and raises the fence if one is set
+	recoveryLift     recoveryStep = 2 // lifts the fence
+	recoveryPosition recoveryStep = 3 // reports the sender's position
 )
 
 const (
-	recoveryFresh  = 1 << 0 // the disk was empty when it came to the sender
-	recoveryStored = 1 << 1 // the topology that the sender knows is in its store
+	recoveryFresh  = 1 << 0 // the sender started empty and is catching up
+	recoveryStored = 1 << 1 // the sender has stored its topology
 )
 
-// recoveryMessage goes between nodes of any line (recovery_generation.go). Its head has the cluster
-// alone:
+// recoveryMessage is exchanged between nodes of any generation (recovery_generation.go). Its header
+// therefore has the plain cluster ID.
 //
-//	step u8 | flags u8 | pledge u64 | line u64 | turn uvarint | epoch uvarint | disk u64
-//	value field: of the register, or empty
+//	step u8 | flags u8 | fence u64 | generation u64 | version uvarint | epoch uvarint |
+//	disk u64 | value field: a register value, or empty
 //
-// Numbers of fixed size are little endian. Disk 9, in turn 5 of the first line and epoch 4, is
-// pledged to line 7:
+// Fixed-size numbers are little endian. For example, disk 9, at version 5 and epoch 4 of generation
+// 0, with a fence for generation 7:
 //
 //	03 02 07 00 00 00 00 00 00 00  00 00 00 00 00 00 00 00  05 04  09 00 00 00 00 00 00 00  00
 type recoveryMessage struct {
 	step       recoveryStep
 	flags      uint8
-	fence      uint64 // that is asked for, that ends, or that the sender has taken; 0: none
-	generation uint64 // of the topology that the sender knows
+	fence      uint64 // to raise, to lift, or the sender's own; 0: none
+	generation uint64 // of the sender's topology
 	version    uint64
 	epoch      uint64
 	disk       uint64

@@ -118,7 +118,7 @@ func (n *Node) Grow(ctx context.Context) error {
 	}
 }
 
-// MemberID calls [Pairs.MemberID] on the node's database.
+// GrowsInto calls [Pairs.GrowsInto] on the node's database.
 func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.

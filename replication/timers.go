@@ -6,20 +6,20 @@ import (
 	"time"
 )
 
-// timer is an operation's wish to be woken.
+// timer is a request to wake the operation id.
 type timer struct {
 	at time.Duration
 	id uint64
 }
 
-// timers are those of all operations. Nearly all of these have ended long before their time, so a
-// timer waits in a list of all that are due in the same period, in no order. When that begins,
-// those of operations that still run go into a heap.
+// timers holds the timers of all operations. Almost all operations end long before their timers, so
+// a timer first waits in an unsorted list for its period. When the period begins, only the timers
+// of operations that are still running move into the heap.
 type timers struct {
 	near   timerHeap
 	far    []periodTimers // by period
-	spare  [][]timer      // lists to use again
-	period int64          // the last that has begun
+	spare  [][]timer      // recycled lists
+	period int64          // the current period
 }
 
 type periodTimers struct {
@@ -27,7 +27,7 @@ type periodTimers struct {
 	all    []timer
 }
 
-// periodBits makes a period of 17 ms. The last deadlines are a minute away: 4,000 periods.
+// periodBits gives periods of 17 ms. Deadlines are at most a minute, or about 4,000 periods, away.
 const periodBits = 24
 
 func (t *timers) add(n timer) {
@@ -48,8 +48,7 @@ func (t *timers) add(n timer) {
 	t.far[i].all = append(t.far[i].all, n)
 }
 
-// due returns the id of an operation whose time has come, and of which runs says that it has not
-// ended.
+// due removes and returns an expired timer of an operation for which runs returns true.
 func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, ok bool) {
 	t.period = max(t.period, int64(now)>>periodBits)
 	for len(t.far) > 0 && t.far[0].period <= t.period {
@@ -66,7 +65,7 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 	}
 	for len(t.near) > 0 {
 		n := t.near[0]
-		isOver := !runs(n.id) // it goes before its time: nobody is to be woken for it
+		isOver := !runs(n.id) // removed early, so that it causes no wakeup
 		if !isOver && n.at > now {
 			break
 		}
@@ -79,7 +78,7 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 
 const sparePeriods = 8
 
-// next is when due has to be asked at the latest.
+// next returns the latest time at which due must be called.
 func (t *timers) next() time.Duration {
 	next := never
 	if len(t.far) > 0 {
@@ -120,14 +119,14 @@ func (t *timerHeap) pop() {
 	*t = h
 }
 
-// wakeAt has an operation woken at a time.
+// wakeAt schedules a call of the operation's wake method.
 func (c *Core) wakeAt(id uint64, at time.Duration) { c.timers.add(timer{at, id}) }
 
-// alarm is the next wake of an operation that counts; 0: none. Those that were asked for before an
-// earlier one come all the same.
+// alarm is the time of an operation's next relevant wakeup, or 0. Timers cannot be canceled, so the
+// operation uses it to ignore superseded ones.
 type alarm time.Duration
 
-// set has the operation woken at a time, or earlier if that was asked for.
+// set schedules a wakeup, unless an earlier one is already set.
 func (a *alarm) set(c *Core, id uint64, at time.Duration) {
 	if *a == 0 || at < time.Duration(*a) {
 		*a = alarm(at)
@@ -135,7 +134,7 @@ func (a *alarm) set(c *Core, id uint64, at time.Duration) {
 	}
 }
 
-// rings reports whether a wake counts, after which there is none until one is set.
+// rings reports whether the alarm is due, and if so clears it.
 func (a *alarm) rings(c *Core) bool {
 	if c.now.Since < time.Duration(*a) {
 		return false

@@ -15,8 +15,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// changeMembers has a change chosen that an operator, or a node that joins, asks for. done gets the
-// topologies before and after it.
+// changeMembers proposes a change that an operator or a joining node has requested. done receives
+// the topologies before and after it.
 func (c *Core) changeMembers(change ring.Change, deadline time.Duration,
 	done func(c *Core, before, after *ring.Topology, err error)) {
 	err := c.mayChange(change)
@@ -34,7 +34,7 @@ func (c *Core) changeMembers(change ring.Change, deadline time.Duration,
 	c.choose(change, deadline, done)
 }
 
-// choose is changeMembers for a change that is not refused.
+// choose proposes a change that has passed the checks of changeMembers.
 func (c *Core) choose(change ring.Change, deadline time.Duration,
 	done func(c *Core, before, after *ring.Topology, err error)) {
 	var before *ring.Topology
@@ -59,7 +59,7 @@ func (c *Core) choose(change ring.Change, deadline time.Duration,
 	})
 }
 
-// mayChange refuses changes while an older version is a member, which would not follow.
+// mayChange rejects a change while a member may run a release that does not support it.
 func (c *Core) mayChange(change ring.Change) error {
 	if c.topology == nil {
 		return errFixed
@@ -84,10 +84,10 @@ func (c *Core) mayChange(change ring.Change) error {
 	for _, m := range c.place.Members {
 		switch isDead := change.Dead && change.Node == m.ID; {
 		case m.ID == c.self || c.followsChanges(m.ID):
-		case change.Do == ring.Join && change.Node == m.ID: // it asks itself, after losing its disk
+		case change.Do == ring.Join && change.Node == m.ID: // it is rejoining after a disk loss
 		case !isDead:
 			silent = append(silent, string(m.ID))
-		case c.known.Turn == 1: // the founding needs all
+		case c.known.Turn == 1: // the bootstrap needs all members
 			return &ring.ChangeError{Reason: fmt.Sprintf("no node can be declared dead until all "+
 				"initial members have connected to each other; start %s again under the same ID, "+
 				"with an empty data directory if its disk is lost", m.ID)}
@@ -100,18 +100,20 @@ func (c *Core) mayChange(change ring.Change) error {
 		"every member, but these are down or run an older version: %s", strings.Join(silent, ", "))}
 }
 
-// followsChanges reports whether a member runs a version whose members can change. One whose
-// connection broke may be back with an older one: what it ran before counts only while it is down.
+// followsChanges reports whether a member runs a release that supports membership changes. A
+// disconnected member may return with an older release, so its previous release counts only while
+// it is Down.
 func (c *Core) followsChanges(id ring.NodeID) bool {
 	l := c.link(id)
 	isAway := !l.up && c.verdict(id) == Down
 	return c.reports.of[id] != nil && !l.older && (!l.unheard || isAway)
 }
 
-// errFixed refuses changes where a program has fixed the members.
+// errFixed rejects changes of a cluster with a fixed placement.
 var errFixed = &ring.ChangeError{Reason: "this cluster has a fixed member list"}
 
-// startMembers answers who the members are, and makes a change of them or says what it would do.
+// startMembers serves a request to list the members, to change them, or to plan a change. It
+// forwards the request to the rebalance coordinator if that is responsive.
 func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if c.topology == nil {
 		c.refuse(from, errFixed)
@@ -143,7 +145,7 @@ func (c *Core) startMembers(from origin, op wire.Op, raw []byte, deadline time.D
 	c.serveMembers(from, op, change, deadline)
 }
 
-// serveMembers does what startMembers says, at this node.
+// serveMembers executes such a request on this node.
 func (c *Core) serveMembers(from origin, op wire.Op, change ring.Change, deadline time.Duration) {
 	if len(op.Change) == 0 {
 		c.answerMembers(from, c.clusterMembers())
@@ -176,8 +178,8 @@ func (c *Core) serveMembers(from origin, op wire.Op, change ring.Change, deadlin
 		})
 }
 
-// innerDeadline returns when a change is given up, so that why is known by the deadline. Whoever
-// asked for it would else be in doubt.
+// innerDeadline returns a deadline early enough for the cause of a failure to reach the client by
+// its own deadline. The client would otherwise be left in doubt.
 func (c *Core) innerDeadline(deadline time.Duration) time.Duration {
 	return deadline - (deadline-c.now.Since)/4
 }
@@ -185,7 +187,7 @@ func (c *Core) innerDeadline(deadline time.Duration) time.Duration {
 func (c *Core) answerMembers(from origin, m wire.ClusterMembers) {
 	text, err := json.Marshal(m)
 	if err != nil {
-		panic(err) // it has nothing that cannot be encoded
+		panic(err) // all fields can be encoded
 	}
 	c.answer(from, append([]byte{byte(wire.StatusOK)}, text...))
 }
@@ -211,7 +213,7 @@ func (c *Core) clusterMembers() wire.ClusterMembers {
 	return m
 }
 
-// planned adds what a change does.
+// planned returns the member list together with the plan that leads from before to after.
 func (c *Core) planned(before, after *ring.Topology) wire.ClusterMembers {
 	m := c.clusterMembers()
 	size := c.partitionBytes()

@@ -10,8 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// What a node knows of its cluster when it starts: what its store has, else what it was told when
-// it joined, else the list that the cluster is founded with.
+// A node starts with the topology in its store. If there is none, it uses the topology that it
+// received when it joined, or else the bootstrap member list.
 
 // StoredCluster returns the ID of the cluster member that a database belongs to, and the last
 // topology that this member stored. The topology is nil if the database belongs to no cluster, or
@@ -32,10 +32,10 @@ func StoredCluster(db *lsm.DB) (self ring.NodeID, t *ring.Topology, err error) {
 	return ring.NodeID(id), t, err
 }
 
-// loadKnown returns the last value of the register that the node of a database knew, zero if none.
+// loadKnown returns the latest register value that is stored in db, or the zero Value.
 func loadKnown(db *lsm.DB) (register.Value, error) {
 	if CheckUnowned(db) == nil {
-		return register.Value{}, nil // its keys are its users'
+		return register.Value{}, nil // not a member's database
 	}
 	b, err := replica.LoadTopology(EngineStore{db})
 	if err != nil {
@@ -51,8 +51,8 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	return register.DecodeValue(b)
 }
 
-// firstTopology returns what the node goes by from its start on. The topology is nil where a
-// program has fixed the placement.
+// firstTopology returns the register value and the topology with which the node starts. The
+// topology is nil for a cluster with a fixed placement.
 func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topology, error) {
 	known, err := loadKnown(db)
 	switch {

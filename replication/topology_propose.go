@@ -7,20 +7,20 @@ import (
 	"kvd/replication/register"
 )
 
-// proposeOp is a change of the register of the cluster on its way.
+// proposeOp is a pending proposal to change the topology register.
 type proposeOp struct {
 	id       uint64
 	deadline time.Duration
 	change   register.Change
 	done     func(c *Core, v register.Value, err error)
-	proposal *register.Proposal // nil before its turn
+	proposal *register.Proposal // nil while queued
 }
 
-// propose has a change of the register chosen. done is called by the deadline, with the last value
-// that is known to be chosen; errors are those of register.Proposal.Result.
+// propose proposes a change of the register. done is called by the deadline with the latest value
+// known to be chosen; errors are those of register.Proposal.Result.
 //
-// The changes that a node proposes go one after another: two on their way would be in each other's
-// way, and who asks for the second would have to ask again only because of the first.
+// A node runs its proposals one at a time. Concurrent proposals would preempt each other, and one
+// of the callers would have to retry.
 func (c *Core) propose(deadline time.Duration, change register.Change,
 	done func(c *Core, v register.Value, err error)) {
 	p := &proposeOp{id: c.newID(), deadline: deadline, change: change, done: done}
@@ -29,7 +29,7 @@ func (c *Core) propose(deadline time.Duration, change register.Change,
 	p.wake(c)
 }
 
-// proposePoll is the time between two looks whether this node may propose yet.
+// proposePoll is the interval between checks whether this node may propose yet.
 const proposePoll = 100 * time.Millisecond
 
 // wake begins the next round.
@@ -39,8 +39,9 @@ func (p *proposeOp) wake(c *Core) {
 	case c.now.Since >= p.deadline:
 		p.finish(c)
 		return
-	case c.proposing[0] != p: // the one before wakes it
-	case !c.ready || c.known.Turn == 0 || c.fence != 0: // its numbers may be of an earlier life
+	case c.proposing[0] != p: // its predecessor wakes it
+	// If the node is not ready, its proposal numbers may repeat those of an earlier incarnation.
+	case !c.ready || c.known.Turn == 0 || c.fence != 0:
 		next = c.now.Since + proposePoll
 	default:
 		if p.proposal == nil {
@@ -63,7 +64,7 @@ func (p *proposeOp) send(c *Core, all []register.Message) {
 	}
 }
 
-// answered takes in what a voter has answered.
+// answered handles a voter's response.
 func (p *proposeOp) answered(c *Core, m *register.Message) {
 	if p.proposal == nil {
 		return
@@ -74,7 +75,7 @@ func (p *proposeOp) answered(c *Core, m *register.Message) {
 	}
 }
 
-// finish ends a change, made or not, and begins the next one.
+// finish ends the proposal, whatever its outcome, and starts the next one.
 func (p *proposeOp) finish(c *Core) {
 	v, err := c.known, register.ErrNoMajority
 	if p.proposal != nil {
