@@ -80,9 +80,10 @@ func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
 	t.keys.Reset()
 }
 
-// release reports the transaction's keys and returns it to the pool, unless its buffers are large.
-func (t *Txn) release() {
-	t.s.watch.NoteSet(&t.keys)
+// release reports the keys of t, which may never have begun, and returns t to the pool, unless its
+// buffers are large.
+func (s *Store) release(t *Txn) {
+	s.watch.NoteSet(&t.keys)
 	const writesMost = 1024
 	if cap(t.buf) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
 		return
@@ -311,7 +312,7 @@ const maxNoWaitValueBytes = 64 << 10
 // returns false if do read a write that is not yet durable; the caller must discard the results.
 func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 	t := txnPool.Get().(*Txn)
-	defer t.release()
+	defer s.release(t)
 	t.begin(s, now, false)
 	t.noWait = true
 	do(t)
@@ -322,7 +323,7 @@ func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 // that do has read is durable.
 func (s *Store) View(now time.Time, do func(t *Txn)) error {
 	t := txnPool.Get().(*Txn)
-	defer t.release()
+	defer s.release(t)
 	t.begin(s, now, true)
 	do(t)
 	if t.readUnsynced {
@@ -339,7 +340,7 @@ var errUncached = errors.New("the keys must first be read from disk")
 // returns an error, nothing is written. With noWait, a step that would block fails with ErrSlow.
 func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
-	defer t.release()
+	defer s.release(t)
 	b := batches.Get().(*lsm.Batch)
 	defer func() {
 		if b.Bytes() <= replica.MaxInlineBytes {

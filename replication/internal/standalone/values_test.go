@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -75,5 +76,22 @@ func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 	later := time.Now().UnixMilli()
 	if err := s.Sweep(t.Context(), func() int64 { return later }); err != nil || !IsEmpty(db) {
 		t.Errorf("something is left: %v", err)
+	}
+}
+
+// A store whose version record is corrupt rejects a transaction with an error. The transaction never
+// begins in that case, so releasing it must not depend on its state.
+func TestUpdateFailsIfVersionRecordIsCorrupt(t *testing.T) {
+	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = db.Close() }()
+	if err := errors.Join(FoundAlone(db), db.Put(replica.RoundKey, []byte{0x80}, lsm.Sync)); err != nil {
+		t.Fatal(err)
+	}
+	s := Open(db, Options{Watch: new(stats.KeyWatch)})
+	if err := s.Update(t.Context(), func(*Txn) error { return nil }, false); err == nil {
+		t.Error("the transaction succeeded")
 	}
 }
