@@ -10,7 +10,7 @@ import (
 )
 
 // ClaimJoiner claims an empty database for a node that is about to join a cluster, so that the node
-// uses the same ID if it has to retry. IsEmpty reports that the node has stored no data yet; until
+// uses the same ID if it has to retry. isEmpty reports that the node has stored no data yet; until
 // it has, another node may claim the database. ClaimJoiner fails if the database belongs to another
 // member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {

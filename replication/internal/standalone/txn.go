@@ -84,8 +84,8 @@ func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
 // buffers are large.
 func (s *Store) release(t *Txn) {
 	s.watch.NoteSet(&t.keys)
-	const writesMost = 1024
-	if cap(t.buf) > replica.MaxInlineBytes || cap(t.writes) > writesMost {
+	const maxPooledWrites = 1024
+	if cap(t.buf) > replica.MaxInlineBytes || cap(t.writes) > maxPooledWrites {
 		return
 	}
 	clear(t.writes[:cap(t.writes)])
@@ -93,8 +93,8 @@ func (s *Store) release(t *Txn) {
 }
 
 func (w *txnWrite) size() int {
-	const beside = 128
-	return len(w.key) + len(w.Value) + beside
+	const overhead = 128
+	return len(w.key) + len(w.Value) + overhead
 }
 
 // Now returns the wall clock time by which the transaction judges expiry, in Unix milliseconds.
