@@ -106,7 +106,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if o.Policy == nil {
 		o.Policy = func([]byte) version.Policy { return version.KeepSiblings }
 	}
-	store := EngineStore{db}
+	store := EngineStore{DB: db}
 	known, topology, err := o.firstTopology(db)
 	if err != nil {
 		return nil, err
@@ -125,8 +125,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		err = replica.ClaimPlacement(store, o.Placement)
 	}
 	if err == nil && (o.Topology != nil || known.Turn == 1 && len(place.Members) == 1) {
-		// Store it now, because the node may stop before the next topology arrives.
-		err = replica.SaveTopology(store, known.AppendTo(nil), false)
+		err = replica.SaveTopology(store, known.AppendTo(nil), false) // it may stop before the next
 	}
 	if err != nil {
 		return nil, err
@@ -162,9 +161,8 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: life.Incarnation, Fresh: life.Fresh, Empty: life.Empty,
-		Behind: life.CatchingUp, copied: copied,
-		Rand: rand.New(rand.NewPCG(seed, seed>>32)), Policy: o.Policy,
-		Requests: c.requestTimes, off: o.off}, r)
+		Behind: life.CatchingUp, copied: copied, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
+		Policy: o.Policy, Requests: c.requestTimes, off: o.off}, r)
 	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))

@@ -37,7 +37,7 @@ func BenchmarkEmpty(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer db.Close()
-	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{DB: db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)

@@ -45,7 +45,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{DB: db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)

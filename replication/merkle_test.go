@@ -137,7 +137,7 @@ func (n *treesNode) crash() {
 func (n *treesNode) older() {
 	db := openOn(n.t, n.disk, n.dir)
 	defer db.Close()
-	store := EngineStore{db}
+	store := EngineStore{DB: db}
 	last, err := replica.ClaimStore(store, "n1")
 	if err != nil {
 		n.t.Fatal(err)

@@ -191,9 +191,8 @@ func (c *Core) peerPull(from ring.NodeID, m *peerMessage) {
 	case len(m.key) == 0 && root == m.digest && root != replica.UnknownRoot: // equal roots
 	default:
 		c.do(&Work{Kind: WorkLacking, For: forPull, From: from, ID: m.id, Part: m.part,
-			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper), Sums: replica.DecodeHashes(
-				m.body),
-			Limit: int(min(m.limit, uint64(c.ahead())))})
+			Lower: bytes.Clone(m.key), Upper: bytes.Clone(m.upper),
+			Sums: replica.DecodeHashes(m.body), Limit: int(min(m.limit, uint64(c.ahead())))})
 		return
 	}
 	c.send(from, ClassRequest, &answer)

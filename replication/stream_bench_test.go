@@ -40,7 +40,7 @@ func benchReplica(b *testing.B) *replica.Replica {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	r, err := replica.Open("n1", EngineStore{db}, simPlacement(3, 3, 0), 1,
+	r, err := replica.Open("n1", EngineStore{DB: db}, simPlacement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)

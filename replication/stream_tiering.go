@@ -53,7 +53,7 @@ func (f *runFinder) page(m *peerMessage) (runs []replica.RemoteRange) {
 	f.next = bytes.Clone(m.upper)
 	tell := func(upper []byte) {
 		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
-			runs = append(runs, replica.RemoteRange{f.from, upper, f.bytes})
+			runs = append(runs, replica.RemoteRange{Lower: f.from, Upper: upper, Bytes: f.bytes})
 		}
 		f.from, f.bytes = upper, 0
 	}

@@ -37,11 +37,11 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	if CheckUnowned(db) == nil {
 		return register.Value{}, nil // not a member's database
 	}
-	b, err := replica.LoadTopology(EngineStore{db})
+	b, err := replica.LoadTopology(EngineStore{DB: db})
 	if err != nil {
 		return register.Value{}, err
 	}
-	later, err := replica.LoadReserved(EngineStore{db}, b)
+	later, err := replica.LoadReserved(EngineStore{DB: db}, b)
 	if later != nil {
 		b = later
 	}
@@ -74,7 +74,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		if o.Replicas > first.Replicas {
 			first.Replicas = o.Replicas
 		}
-		if err := replica.CheckLinearizableBuckets(EngineStore{db}, first.Rules()); err != nil {
+		if err := replica.CheckLinearizableBuckets(EngineStore{DB: db}, first.Rules()); err != nil {
 			return known, nil, err
 		}
 		known = bootstrapValue(first)

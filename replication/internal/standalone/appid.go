@@ -160,7 +160,8 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		return 0, ErrOtherProgram
 	}
 	if !isOurs {
-		return 0, &replica.IdentityError{"a standalone", "node", "node " + string(self)}
+		return 0, &replica.IdentityError{What: "a standalone", Have: "node",
+			Want: "node " + string(self)}
 	}
 	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {
 		return 0, err

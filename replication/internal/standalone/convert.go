@@ -187,7 +187,7 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID) error {
 	case unreadable != nil:
 		return unreadable
 	case has != "" && has != self:
-		return &replica.IdentityError{"node", string(has), "node " + string(self)}
+		return &replica.IdentityError{What: "node", Have: string(has), Want: "node " + string(self)}
 	case isCopying:
 		return nil
 	}
