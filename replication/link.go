@@ -20,14 +20,14 @@ type link struct {
 	burstAt     time.Duration     // time of the latest request
 	lastAnswer  time.Duration     // last response, or first request since then
 	inSync      ring.PartitionSet // see Core.isInSyncWith
-	// peer's incarnation at a later disconnect; 0: none
+	// broke is the peer's incarnation when the connection broke after inSync was set, or 0.
 	broke        uint32
 	standing     standing      // whether the peer accepts this node
 	pullAt       time.Duration // earliest stream request that the peer allows
 	nextPullSlot time.Duration // see Core.nextPullSlot
 	told         uint64        // topology version that the peer is known to have
 	older        bool          // the peer's release supports only fixed member lists
-	// older predates the last disconnect
+	// unheard means that the peer has not gossiped since the last disconnect, so older may be stale.
 	unheard  bool
 	replaced bool // the peer runs on a disk that has been replaced
 }

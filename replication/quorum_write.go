@@ -459,7 +459,8 @@ func heldBy(targets []target, surely bool) []ring.Held {
 	return all
 }
 
-// check responds as soon as the outcome is known, and ends the operation when no target is pending.
+// check responds as soon as the outcome is known, and ends the operation when no target is pending
+// or, after the response, when it is time to store hints.
 func (p *putOp) check(c *Core) {
 	p.followTopology(c)
 	waiting := false

@@ -179,6 +179,7 @@ func (w *KeyWatch) NoteSet(set *KeySet) {
 		w.Record(s.key, s.size, set.isSampled, now)
 	}
 	clear(set.seen)
+	set.seen = set.seen[:0]
 }
 
 type watchedWrites struct {

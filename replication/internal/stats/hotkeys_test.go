@@ -96,6 +96,7 @@ func TestKeySetCountsKeyOnce(t *testing.T) {
 			}
 		}
 		w.NoteSet(&set)
+		w.NoteSet(&set) // as for a pooled transaction that fails before it begins
 		if got := w.current.total; got != turns {
 			t.Fatalf("%d turns are counted as %d", turns, got)
 		}
