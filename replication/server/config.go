@@ -17,7 +17,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// DefaultListen is the address of a node that has no other source for one.
+// DefaultListen is the default listen address.
 const DefaultListen = "127.0.0.1:7400"
 
 // defaultDrainTimeout applies if Config.DrainTimeout is zero.
@@ -79,12 +79,14 @@ type Config struct {
 	Backups replication.Backups
 	// Attach, if not nil, creates a Service for the node after its port is bound and before it
 	// serves requests. Open calls it once. If a standalone node is converted to a cluster, Run
-	// closes the Service and calls Attach again. An error from Attach fails Open or Run.
+	// closes the Service and calls Attach again. An error from Attach fails Open or Run. Attach
+	// must not retain ctx or call Server.Close.
 	Attach func(ctx context.Context, c Components) (Service, error)
 }
 
 // ConfigError reports a Config that is invalid, or that contradicts the data directory or the
-// cluster. Retrying with the same Config does not help.
+// cluster. Retrying with the same Config does not help. A data directory that holds unrelated files
+// or belongs to another node is reported with a different error type.
 type ConfigError struct {
 	Err  error
 	Hint string // a suggested fix; may be empty
@@ -128,7 +130,7 @@ func newSettings(c Config) *settings {
 	if !s.inCluster() {
 		s.Listen = cmp.Or(s.Listen, DefaultListen)
 	}
-	s.DrainTimeout = max(cmp.Or(s.DrainTimeout, defaultDrainTimeout), 0)
+	s.DrainTimeout = cmp.Or(s.DrainTimeout, defaultDrainTimeout)
 	s.Logger = cmp.Or(s.Logger, slog.New(slog.DiscardHandler))
 	return s
 }

@@ -137,8 +137,9 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 // progress. At the drain timeout it calls abort, because a write that waits for other replicas
 // would otherwise continue until its client's deadline.
 func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error {
-	s.Logger.Info("shutting down; new requests are rejected", "timeout", s.DrainTimeout.String())
-	ctx, cancel := context.WithTimeout(context.Background(), s.DrainTimeout)
+	timeout := max(s.DrainTimeout, 0)
+	s.Logger.Info("shutting down; new requests are rejected", "timeout", timeout.String())
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	n.service.Drain(ctx) // first, because its requests need the node
 	n.node.Drain()

@@ -118,6 +118,9 @@ func (s *Server) Run(ctx context.Context) error {
 		return err
 	}
 	if err := s.openNode(ctx, newTakeover()); err != nil {
+		if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
+			return nil // an ordinary shutdown; the next Open finds the converted database
+		}
 		return err
 	}
 	return s.settings.run(ctx, s.node, s.db)

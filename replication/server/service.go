@@ -16,12 +16,14 @@ type Service interface {
 	// Start is called when the node begins to serve requests. It must not block.
 	Start()
 	// Run does the background work of the service. It runs in its own goroutine, concurrently with
-	// Start, and must return when ctx is canceled, which happens after the node has drained.
+	// Start, and must return when ctx is canceled, which happens after the node has drained or
+	// the drain has timed out.
 	Run(ctx context.Context)
 	// KeyChanged is called, from another goroutine, if a renewed certificate has a new public key.
 	KeyChanged(pin netquic.Pin)
 	// Drain finishes the requests of the service while the node still accepts requests. The node
-	// shares the deadline of ctx, so Drain should leave it some of the time.
+	// shares the deadline of ctx, so Drain should leave it some of the time. Drain is not called
+	// if the transport has failed.
 	Drain(ctx context.Context)
 	// Close releases the resources of the service while the database is still open. It is called
 	// exactly once, even if Start was not.
@@ -32,6 +34,7 @@ type Service interface {
 // must not start or close them, nor write to DB directly.
 type Components struct {
 	// Config is the configuration in effect, including the ID, Listen and TLS that the node chose.
+	// If Listen has port 0, Transport.Addr reports the actual port.
 	Config    Config
 	DB        *lsm.DB
 	OpenedIn  time.Duration // the time it took to open and recover DB

@@ -134,6 +134,9 @@ func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 	if s.isMember && isDefault("admin") && s.Cluster == "" {
 		s.admin = ""
 	}
+	if !s.isMember && s.Listen == "" && s.InsecureAnyClient {
+		s.Listen = ":0" // released versions accept an empty --listen as any address and port
+	}
 }
 
 // check validates the settings that server.Config.Check does not. It runs before anything is
