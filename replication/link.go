@@ -27,7 +27,7 @@ type link struct {
 	nextPullSlot time.Duration // see Core.nextPullSlot
 	told         uint64        // topology version that the peer is known to have
 	older        bool          // the peer's release supports only fixed member lists
-	// unheard means that the peer has not gossiped since the last disconnect, so older may be stale.
+	// unheard: the peer has not gossiped since the last disconnect, so older may be stale.
 	unheard  bool
 	replaced bool // the peer runs on a disk that has been replaced
 }
