@@ -194,7 +194,7 @@ func _(ctx context.Context, db *lsm.DB, c *client.ClusterClient, old iterator) (
 	imports := ""
 	for _, path := range []string{"bytes", "context", "errors", "fmt", "log", "net/http", "os", "testing",
 		"time", "github.com/prometheus/client_golang/prometheus", "kvd/lsm", "kvd/lsm/vfs",
-		"kvd/netquic", "kvd/replication/client", "kvd/replication/connect"} {
+		"kvd/netquic", "kvd/replication/client", "kvd/replication/connect", "kvd/replication/server"} {
 		if regexp.MustCompile(`\b` + filepath.Base(path) + `\.`).MatchString(lines + " context. lsm. client.") {
 			imports += fmt.Sprintf("\t%q\n", path)
 		}
