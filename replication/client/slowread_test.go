@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -17,7 +18,7 @@ type slowStandaloneNode struct {
 	transfer time.Duration
 	idleAt   time.Time
 	reads    int
-	probes   int
+	probes   atomic.Int32 // sent by another goroutine
 }
 
 func (*slowStandaloneNode) Close() error { return nil }
@@ -27,7 +28,7 @@ func (n *slowStandaloneNode) Call(ctx context.Context, req, dst []byte) ([]byte,
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind, Reason: "there is none"}, false), nil
 	}
 	if op, err := wire.DecodeOp(req); err != nil || string(op.Key) != "k" {
-		n.probes++
+		n.probes.Add(1)
 		return wire.AppendOpError(dst, kv.ErrNotFound, false), err
 	}
 	n.reads++
@@ -51,8 +52,8 @@ func TestSlowReadOfAStandaloneNodeIsSentOnce(t *testing.T) {
 		if e, ok := errors.AsType[*wire.RemoteError](err); !ok || e.Text != "the whole response" {
 			t.Errorf("the response did not arrive: %v", err)
 		}
-		if node.reads != 1 || node.probes == 0 {
-			t.Errorf("the read was sent %d times, with %d probes", node.reads, node.probes)
+		if node.reads != 1 || node.probes.Load() == 0 {
+			t.Errorf("the read was sent %d times, with %d probes", node.reads, node.probes.Load())
 		}
 	})
 }
