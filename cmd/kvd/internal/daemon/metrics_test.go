@@ -21,7 +21,7 @@ import (
 
 var update = flag.Bool("update", false, "rewrite testdata/metrics*.txt")
 
-// standaloneMetrics are those of a node by itself.
+// standaloneMetrics are the metrics of a standalone node.
 func standaloneMetrics(t *testing.T) prometheus.Gatherer {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})

@@ -50,7 +50,7 @@ func TestHealthOfCluster(t *testing.T) {
 			statustest.FailQuery(v, "n3", &netquic.CertError{Fault: netquic.CertExpired})
 		}, status.Warning, []string{"n3 could not be queried, although n1 reports it as alive (" +
 			(&netquic.CertError{Fault: netquic.CertExpired}).Error() + "): issue a valid certificate"}},
-		{"whoever asks knows the key of one node", func(v *status.Cluster) {
+		{"the client knows the key of only one node", func(v *status.Cluster) {
 			statustest.FailQuery(v, "n2", fmt.Errorf("n2: %w", &netquic.PinMismatchError{}))
 			statustest.FailQuery(v, "n3", &netquic.UnknownServerError{})
 		}, status.Healthy, nil},

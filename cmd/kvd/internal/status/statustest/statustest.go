@@ -50,7 +50,7 @@ func Kill(v *status.Cluster, ids ...replication.NodeID) {
 	}
 }
 
-// FailQuery has a node be heard by the others, but not answer whoever asks for its health.
+// FailQuery makes the status query of a node fail while its peers still report it as alive.
 func FailQuery(v *status.Cluster, id replication.NodeID, err error) {
 	delete(v.Nodes, id)
 	if v.Errs == nil {
