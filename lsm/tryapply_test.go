@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -165,21 +166,32 @@ func TestSyncWhileWritesAreRefused(t *testing.T) {
 // before that, and reports the true outcome afterward.
 func TestSyncAcrossAReplacedLog(t *testing.T) {
 	var full atomic.Bool
+	var pauseIO sync.Mutex
 	mem := vfs.NewMem()
 	fsys := vfs.NewFault(mem, func(o vfs.Op) error {
+		pauseIO.Lock()
+		defer pauseIO.Unlock()
 		if full.Load() && (o.Kind == vfs.OpWriteAt || o.Kind == vfs.OpCreate) {
 			return syscall.ENOSPC
 		}
 		return nil
 	})
 	db := mustOpen(t, "data", Options{FS: fsys})
+	// The disk must fill up after the commit and before its record is written. Background I/O would
+	// otherwise either fail the WAL before the commit, or write the record before the disk is full.
+	commitAndFillDisk := func(b *Batch) (done bool, err error) {
+		pauseIO.Lock()
+		defer pauseIO.Unlock()
+		done, err = db.TryApply(b)
+		full.Store(done)
+		return done, err
+	}
 	for round := range 20 {
 		var b, nothing Batch
 		key := fmt.Appendf(nil, "%d", round)
 		b.Put(key, []byte("v"))
-		full.Store(true)
-		done, err := db.TryApply(&b)
-		for ; !done; done, err = db.TryApply(&b) { // another commit may be under way
+		done, err := commitAndFillDisk(&b)
+		for ; !done; done, err = commitAndFillDisk(&b) { // another commit may be in progress
 			time.Sleep(time.Millisecond)
 		}
 		if err != nil {
