@@ -39,7 +39,7 @@ type chaosCluster struct {
 type chaosNode struct {
 	id      string
 	addr    string
-	door    *udpProxy
+	proxy   *udpProxy
 	data    string
 	binary  string
 	origin  []string // flags that say how it comes to its cluster
@@ -61,7 +61,7 @@ func (c *chaosCluster) startListed(n int, binary string) {
 	var list []string
 	for i := range n {
 		x := c.add(fmt.Sprintf("n%d", i+1))
-		list = append(list, x.id+"="+x.door.addr())
+		list = append(list, x.id+"="+x.proxy.addr())
 	}
 	for i, x := range c.nodes {
 		x.binary, x.origin = binary, []string{"--cluster", strings.Join(list, ",")}
@@ -104,14 +104,14 @@ func (c *chaosCluster) add(id string) *chaosNode {
 	c.t.Helper()
 	x := &chaosNode{id: id, addr: freeAddr(), data: filepath.Join(c.dir, id), binary: "kvd"}
 	var err error
-	if x.door, err = newUDPProxy(x.addr); err != nil {
+	if x.proxy, err = newUDPProxy(x.addr); err != nil {
 		c.t.Fatal(err)
 	}
 	c.real.Store(x.addr, x.addr)
-	c.real.Store(x.door.addr(), x.addr)
+	c.real.Store(x.proxy.addr(), x.addr)
 	for _, o := range c.nodes {
-		o.door.way(x.addr)
-		x.door.way(o.addr)
+		o.proxy.way(x.addr)
+		x.proxy.way(o.addr)
 	}
 	c.nodes = append(c.nodes, x)
 	return x
@@ -122,7 +122,7 @@ func (c *chaosCluster) drop(i int) {
 	if c.nodes[i].running != nil {
 		c.kill(i)
 	}
-	_ = c.nodes[i].door.socket.Close()
+	_ = c.nodes[i].proxy.socket.Close()
 	said := c.said(c.nodes[i], math.MaxInt)
 	for _, bad := range []string{"panic: ", "DATA RACE", "fatal error: "} {
 		if _, after, isThere := strings.Cut(said, bad); isThere {
@@ -191,8 +191,8 @@ func (c *chaosCluster) pause(i int, stop bool) {
 // cut stops what from sends to to, whoever made the connection.
 func (c *chaosCluster) cut(from, to int, stop bool) {
 	a, b := c.nodes[from], c.nodes[to]
-	b.door.way(a.addr).cutThere.Store(stop)
-	a.door.way(b.addr).cutBack.Store(stop)
+	b.proxy.way(a.addr).cutThere.Store(stop)
+	a.proxy.way(b.addr).cutBack.Store(stop)
 }
 
 // isolate stops everything between one node and the others.
@@ -208,9 +208,9 @@ func (c *chaosCluster) isolate(i int, stop bool) {
 // lossy has the network lose and repeat some packets, and delay all.
 func (c *chaosCluster) lossy(lossPercent, twicePercent int, delay time.Duration) {
 	for _, n := range c.nodes {
-		n.door.lossPercent.Store(int64(lossPercent))
-		n.door.twicePercent.Store(int64(twicePercent))
-		n.door.delay.Store(int64(delay))
+		n.proxy.lossPercent.Store(int64(lossPercent))
+		n.proxy.twicePercent.Store(int64(twicePercent))
+		n.proxy.delay.Store(int64(delay))
 	}
 }
 
@@ -227,7 +227,7 @@ func (c *chaosCluster) client(first int) *client.ClusterClient {
 func (c *chaosCluster) command(args ...string) error {
 	var addrs []string
 	for _, n := range c.nodes {
-		addrs = append(addrs, n.door.addr())
+		addrs = append(addrs, n.proxy.addr())
 	}
 	return c.commandAt(strings.Join(addrs, ","), args...)
 }

@@ -92,7 +92,7 @@ func newGrowthOf(t *testing.T, binary string, n int) *growth {
 		events: map[string]int64{}, named: n}
 	if n == 1 {
 		first := g.add("n1")
-		first.origin = []string{"--advertise", first.door.addr()}
+		first.origin = []string{"--advertise", first.proxy.addr()}
 		g.start(0)
 	} else {
 		g.startListed(n, binary)
@@ -165,15 +165,15 @@ func (g *growth) to(n int) {
 
 // joining makes a node and returns what starts it.
 func (g *growth) joining(flags ...string) func() error {
-	var doors []string
+	var proxyAddrs []string
 	for _, x := range g.nodes {
 		if x.running != nil {
-			doors = append(doors, x.door.addr())
+			proxyAddrs = append(proxyAddrs, x.proxy.addr())
 		}
 	}
 	g.named++
 	x := g.add(fmt.Sprintf("n%d", g.named))
-	x.origin = append([]string{"--advertise", x.door.addr(), "--join", strings.Join(doors, ",")},
+	x.origin = append([]string{"--advertise", x.proxy.addr(), "--join", strings.Join(proxyAddrs, ",")},
 		flags...)
 	i := len(g.nodes) - 1
 	return func() error { return g.tryStart(i) }

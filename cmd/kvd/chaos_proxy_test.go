@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// udpProxy is the door of a node: where others find it. It loses, repeats, delays and reorders the
+// udpProxy is the address at which other processes reach a node. It loses, repeats, delays and reorders the
 // packets between nodes when it is told to. They send from the port that they listen on, by which
 // it knows them; with clients it does nothing of that.
 type udpProxy struct {

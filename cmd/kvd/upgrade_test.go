@@ -37,7 +37,7 @@ func TestUpgradeFromList(t *testing.T) {
 				continue
 			}
 			change := func(flag string) error {
-				return g.commandAt(n.door.addr(), "node", "set", "n1", "--weight", "2", flag)
+				return g.commandAt(n.proxy.addr(), "node", "set", "n1", "--weight", "2", flag)
 			}
 			isRefused := func(err error) bool {
 				return err != nil && strings.Contains(err.Error(), "the first membership change") &&

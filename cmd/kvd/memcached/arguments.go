@@ -4,7 +4,7 @@ import (
 	"math"
 	"strconv"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/wire"
 )
 
@@ -157,15 +157,15 @@ func (a *arguments) readExptime(word []byte) (err error) {
 
 // expiryOf converts an exptime: seconds from now or, beyond 30 days, since 1970. Zero is never, and
 // a negative value has already expired.
-func expiryOf(lifetime int64) door.Expiry {
+func expiryOf(lifetime int64) frontend.Expiry {
 	const second, month = 1000, 30 * 24 * 60 * 60
 	switch {
 	case lifetime < 0:
-		return door.Expiry{TTL: -1}
+		return frontend.Expiry{TTL: -1}
 	case lifetime <= month:
-		return door.Expiry{TTL: lifetime * second}
+		return frontend.Expiry{TTL: lifetime * second}
 	case lifetime > math.MaxInt64/second:
-		return door.Expiry{At: wire.MaxExpires}
+		return frontend.Expiry{At: wire.MaxExpires}
 	}
-	return door.Expiry{At: min(lifetime*second, wire.MaxExpires)}
+	return frontend.Expiry{At: min(lifetime*second, wire.MaxExpires)}
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 )
 
@@ -35,7 +35,7 @@ func (b *batch) writes() bool {
 
 // work executes commands in the transaction t until the batch is full, and processes at least one
 // key. It starts over on each call, because the transaction may be retried.
-func (b *batch) work(t door.Turn) {
+func (b *batch) work(t frontend.Turn) {
 	b.Turn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
 	b.done, b.part, b.lost, b.lookups, b.hits = 0, 0, nil, 0, 0
 	hasWritten := false
@@ -67,8 +67,8 @@ func (b *batch) work(t door.Turn) {
 func (b *batch) finish(start int, err error) {
 	// A refusal of one key, such as a Redis hash, does not undo the touch of the others.
 	isFailed := isLoss(err) || err != nil && (b.traits&writes != 0 || len(b.keys) > 1)
-	if b.traits&continues != 0 && isFailed && !door.IsInDoubt(err) {
-		err = door.PartlyApplied(err)
+	if b.traits&continues != 0 && isFailed && !frontend.IsInDoubt(err) {
+		err = frontend.PartlyApplied(err)
 	}
 	b.hasStoreFailed = b.hasStoreFailed || isLoss(err)
 	if b.err = err; b.isQuiet || err != nil {
@@ -106,16 +106,17 @@ func (b *batch) fail(err error) {
 
 // run executes a prefix of the batch and records its length in b.done and b.part. On a standalone
 // node, these commands form one transaction and share a sync.
-func (d *Door) run(b *batch) {
+func (d *Server) run(b *batch) {
 	var err error
 	switch {
 	case !d.isStandalone:
 		d.runConcurrently(b)
 	case b.writes():
-		err = d.o.Node.Together(door.Within(d.Life, storeTimeout), func(t *replication.Turn) error {
-			b.work(t)
-			return nil
-		})
+		err = d.o.Node.Together(frontend.Within(d.Life, storeTimeout),
+			func(t *replication.Turn) error {
+				b.work(t)
+				return nil
+			})
 	default:
 		err = d.o.Node.Look(func(t *replication.Turn) { b.work(t) })
 	}
@@ -127,15 +128,15 @@ func (d *Door) run(b *batch) {
 	d.stats.commands.Add(uint64(b.done))
 }
 
-// runConcurrently executes a prefix of the batch through door.Try. Each command is a separate
+// runConcurrently executes a prefix of the batch through frontend.Try. Each command is a separate
 // transaction, and commands on different hash tags run concurrently.
-func (d *Door) runConcurrently(b *batch) {
-	ctx := d.Life // door.Try sets the timeout
+func (d *Server) runConcurrently(b *batch) {
+	ctx := d.Life // frontend.Try sets the timeout
 	if len(b.reqs[0].keys) > 1 {
 		d.split(ctx, b)
 		return
 	}
-	n := door.Apart(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
+	n := frontend.Apart(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
 	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
 		n = i
 	}
@@ -147,12 +148,12 @@ func (d *Door) runConcurrently(b *batch) {
 	}
 }
 
-// split executes a multi-key command for up to door.AbreastMost of its keys concurrently.
-func (d *Door) split(ctx context.Context, b *batch) {
+// split executes a multi-key command for up to frontend.AbreastMost of its keys concurrently.
+func (d *Server) split(ctx context.Context, b *batch) {
 	b.request = &b.reqs[0]
 	quiet := *b.command
 	quiet.end = ""
-	reqs := make([]request, min(len(b.keys), door.AbreastMost))
+	reqs := make([]request, min(len(b.keys), frontend.AbreastMost))
 	for i := range reqs {
 		reqs[i] = *b.request
 		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
@@ -174,13 +175,13 @@ func (d *Door) split(ctx context.Context, b *batch) {
 }
 
 // each executes single-key commands concurrently, and returns one batch per command.
-func (d *Door) each(ctx context.Context, b *batch, reqs []request) []batch {
+func (d *Server) each(ctx context.Context, b *batch, reqs []request) []batch {
 	parts := make([]batch, len(reqs))
-	door.Abreast(len(parts), func(i int) {
+	frontend.Abreast(len(parts), func(i int) {
 		p := &parts[i]
 		p.reqs, p.prefix = reqs[i:i+1], b.prefix
-		rules := door.Rules{IsLoose: reqs[i].traits&loose != 0}
-		err := door.Try(ctx, d.o.Store, rules, nil, func(t door.Turn) error {
+		rules := frontend.Rules{IsLoose: reqs[i].traits&loose != 0}
+		err := frontend.Try(ctx, d.o.Store, rules, nil, func(t frontend.Turn) error {
 			p.work(t)
 			return nil
 		})

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strconv"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 )
 
@@ -69,7 +69,7 @@ func init() {
 // call is one execution of a key command, with its transaction and reply buffer. It may be repeated
 // from the beginning if the transaction is retried.
 type call struct {
-	door.Turn
+	frontend.Turn
 	*request
 	prefix  []byte // the bucket prefix
 	keyBuf  []byte // backing memory for storeKey
@@ -92,8 +92,8 @@ func (c *call) reply(line string) error {
 
 // text decodes a stored string and its flags. It fails for any other type.
 func text(h replication.Held) (s []byte, flags uint32, err error) {
-	kind, flags, s := door.TypeOf(h.Value)
-	if kind != door.TextType {
+	kind, flags, s := frontend.TypeOf(h.Value)
+	if kind != frontend.TextType {
 		return nil, 0, errNoText
 	}
 	return s, flags, nil
@@ -121,7 +121,7 @@ func get(c *call, key []byte) error {
 }
 
 func (c *call) store(key []byte) error {
-	expiryOf(c.exptime).Put(c, key, door.Text(c.value, c.flags))
+	expiryOf(c.exptime).Put(c, key, frontend.Text(c.value, c.flags))
 	return c.reply("STORED")
 }
 
@@ -173,7 +173,7 @@ func (c *call) change(key []byte, to func(s []byte) []byte) error {
 	if err != nil {
 		return err
 	}
-	c.Put(whole, door.Text(to(s), flags), h.Expires)
+	c.Put(whole, frontend.Text(to(s), flags), h.Expires)
 	return c.reply("STORED")
 }
 
@@ -201,7 +201,7 @@ func (c *call) count(key []byte, next func(n uint64) uint64) error {
 		return errNoNumber
 	}
 	sum := strconv.AppendUint(nil, next(n), 10)
-	c.Put(whole, door.Text(sum, flags), h.Expires)
+	c.Put(whole, frontend.Text(sum, flags), h.Expires)
 	return c.reply(string(sum))
 }
 

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"strings"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
 )
 
@@ -60,16 +60,16 @@ func formatError(err error) string {
 	}
 	_, isLarge := errors.AsType[*kv.ValueSizeError](err)
 	switch {
-	case door.IsInDoubt(err):
+	case frontend.IsInDoubt(err):
 		const unknown = "outcome unknown"
 		return "SERVER_ERROR " + unknown + ": " +
-			strings.TrimPrefix(oneLine.Replace(door.ErrorText(err)), unknown+": ")
+			strings.TrimPrefix(oneLine.Replace(frontend.ErrorText(err)), unknown+": ")
 	case isLarge:
 		return string(errTooLarge)
-	case errors.Is(err, door.ErrTooMuch):
+	case errors.Is(err, frontend.ErrTooMuch):
 		return string(errNoRoom)
 	case errors.Is(err, context.DeadlineExceeded):
 		return "SERVER_ERROR timed out"
 	}
-	return "SERVER_ERROR " + oneLine.Replace(door.ErrorText(err))
+	return "SERVER_ERROR " + oneLine.Replace(frontend.ErrorText(err))
 }

@@ -10,16 +10,16 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 )
 
-var overloaded = "SERVER_ERROR " + door.ErrorText(client.ErrOverloaded)
+var overloaded = "SERVER_ERROR " + frontend.ErrorText(client.ErrOverloaded)
 
 // unreadableStore refuses reads once it has served a number of them, and records the last TTL.
 type unreadableStore struct {
-	door.Store
+	frontend.Store
 	reads, writes, ttl atomic.Int64
 }
 
@@ -44,14 +44,14 @@ func (s *unreadableStore) PutIf(ctx context.Context, key, value []byte, when cli
 
 func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 	t.Parallel()
-	store := &unreadableStore{Store: door.Alone(doortest.Node(t))}
+	store := &unreadableStore{Store: frontend.Alone(storetest.Node(t))}
 	d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
 	}
 	d.Start()
 	t.Cleanup(func() { _ = d.Close() })
-	c := doortest.Dial(t, d.Addr())
+	c := storetest.Dial(t, d.Addr())
 	for _, test := range []struct {
 		command       string
 		reads, writes int64
@@ -77,7 +77,7 @@ func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 
 // slowlyFailingStore takes a second to refuse its first write.
 type slowlyFailingStore struct {
-	door.Store
+	frontend.Store
 	hasFailed atomic.Bool
 }
 
@@ -93,12 +93,12 @@ func (s *slowlyFailingStore) Put(ctx context.Context, key, value []byte,
 func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := &slowlyFailingStore{Store: door.Alone(doortest.Node(t))}
+		store := &slowlyFailingStore{Store: frontend.Alone(storetest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 		defer d.Close()
 		conn, served := net.Pipe()
 		d.Admit(served)
-		c := doortest.Talk(t, conn)
+		c := storetest.Talk(t, conn)
 		expect := func(want string) {
 			if got, err := c.In.ReadString('\n'); !strings.HasPrefix(got, want) {
 				t.Errorf("got %q, %v, want %s", got, err, want)

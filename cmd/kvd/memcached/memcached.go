@@ -21,31 +21,31 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 // Options configure the front end.
-type Options = door.Options
+type Options = frontend.Options
 
-// Door is a server for the memcached text protocol. Listen, Start, Shutdown and Close must be
+// Server is a server for the memcached text protocol. Listen, Start, Shutdown and Close must be
 // called in this order.
-type Door struct {
+type Server struct {
 	*tcp.Server
 	o            Options
 	prefix       []byte
-	isStandalone bool // see door.Options.IsAlone
+	isStandalone bool // see frontend.Options.IsAlone
 	started      time.Time
 	foreign      foreignLog
 	stats        struct{ commands, gets, hits atomic.Uint64 }
 }
 
 // New returns a server that is not listening yet.
-func New(o Options) *Door {
-	d := &Door{o: o, prefix: o.Prefix(), isStandalone: o.IsAlone(), started: time.Now()}
+func New(o Options) *Server {
+	d := &Server{o: o, prefix: o.Prefix(), isStandalone: o.IsAlone(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{Conn: c, door: d, in: newReader(c)}
+			s := &session{Conn: c, server: d, in: newReader(c)}
 			s.in.isAuthenticated, s.in.Room = o.Password == "", c.TakeMemory
 			return s
 		}})
@@ -53,10 +53,10 @@ func New(o Options) *Door {
 }
 
 // Addr returns the listening address.
-func (d *Door) Addr() string { return d.Server.Addr().String() }
+func (d *Server) Addr() string { return d.Server.Addr().String() }
 
 // Close aborts running commands, waits for them to end, and closes the store.
-func (d *Door) Close() error {
+func (d *Server) Close() error {
 	d.Server.Close()
 	return d.o.Store.Close()
 }

@@ -16,9 +16,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -26,13 +26,13 @@ import (
 
 // eachWay runs test on both the standalone code path, which uses native transactions, and the
 // cluster code path, which reads and then writes conditionally.
-func eachWay(t *testing.T, test func(t *testing.T, d *Door)) {
+func eachWay(t *testing.T, test func(t *testing.T, d *Server)) {
 	t.Run("alone", func(t *testing.T) { test(t, serve(t, Options{}, false)) })
 	t.Run("cluster", func(t *testing.T) { test(t, serve(t, Options{}, true)) })
 }
 
 // byPartition lists the keys of a standalone node in the order of a cluster.
-type byPartition struct{ door.Store }
+type byPartition struct{ frontend.Store }
 
 func (s byPartition) ScanValues(ctx context.Context, lower, upper []byte, limit int, o client.ReadOptions,
 	fn func(key []byte, v client.Values) error) error {
@@ -51,10 +51,10 @@ func (s byPartition) ScanValues(ctx context.Context, lower, upper []byte, limit 
 }
 
 // serve starts a front end on a standalone node.
-func serve(t testing.TB, o Options, asCluster bool) *Door {
+func serve(t testing.TB, o Options, asCluster bool) *Server {
 	t.Helper()
-	node := doortest.Node(t)
-	o.Store, o.Logger = door.Alone(node), slog.New(slog.DiscardHandler)
+	node := storetest.Node(t)
+	o.Store, o.Logger = frontend.Alone(node), slog.New(slog.DiscardHandler)
 	if o.Node = node; asCluster {
 		o.Node, o.Store = nil, byPartition{o.Store}
 	}
@@ -71,11 +71,11 @@ func serve(t testing.TB, o Options, asCluster bool) *Door {
 	return d
 }
 
-type terminal struct{ *doortest.Terminal }
+type terminal struct{ *storetest.Terminal }
 
-func dial(t testing.TB, d *Door) *terminal {
+func dial(t testing.TB, d *Server) *terminal {
 	t.Helper()
-	return &terminal{doortest.Dial(t, d.Addr())}
+	return &terminal{storetest.Dial(t, d.Addr())}
 }
 
 // answer returns the next reply, formatted on one line.
@@ -120,7 +120,7 @@ func story(t *testing.T, c *terminal, lines string) {
 
 func TestCommands(t *testing.T) { eachWay(t, testCommands) }
 
-func testCommands(t *testing.T, d *Door) {
+func testCommands(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, `
 		get k => END
@@ -184,7 +184,7 @@ func (c *terminal) do(line string) string {
 
 func TestExpiry(t *testing.T) { eachWay(t, testExpiry) }
 
-func testExpiry(t *testing.T, d *Door) {
+func testExpiry(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, fmt.Sprintf(`
 		set past 0 -1 1|x => STORED
@@ -223,7 +223,7 @@ func numberOf(c *terminal, command string) string {
 // TestCas checks that a value is replaced only if it is the version that the client has seen.
 func TestCas(t *testing.T) { eachWay(t, testCas) }
 
-func testCas(t *testing.T, d *Door) {
+func testCas(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, `
 		cas k 0 0 1 1|a => NOT_FOUND
@@ -252,7 +252,7 @@ func testCas(t *testing.T, d *Door) {
 // TestNothingIsCountedTwice runs concurrent increments, with counters and with cas.
 func TestNothingIsCountedTwice(t *testing.T) { eachWay(t, testCounters) }
 
-func testCounters(t *testing.T, d *Door) {
+func testCounters(t *testing.T, d *Server) {
 	const clients, rounds = 8, 25
 	story(t, dial(t, d), `
 		set n 0 0 1|0 => STORED
@@ -288,7 +288,7 @@ func testCounters(t *testing.T, d *Door) {
 // TestManyLargeValues checks that the values of many keys are sent in parts.
 func TestManyLargeValues(t *testing.T) { eachWay(t, testManyLarge) }
 
-func testManyLarge(t *testing.T, d *Door) {
+func testManyLarge(t *testing.T, d *Server) {
 	c := dial(t, d)
 	const size, keys = 3_000_000, 30
 	value := strings.Repeat("v", size)
@@ -330,11 +330,11 @@ func TestOtherClients(t *testing.T) {
 		if err != nil || len(v.All) != 1 || string(v.All[0]) != want {
 			t.Errorf("%q, %v, want %q", v.All, err, want)
 		}
-		if kind, _, s := door.TypeOf(v.All[0]); kind != door.TextType || string(s) != "hello" {
+		if kind, _, s := frontend.TypeOf(v.All[0]); kind != frontend.TextType || string(s) != "hello" {
 			t.Errorf("%c %q", kind, s)
 		}
 	}
-	hash := append(door.HeadOf(door.HashType), "\x01a\x01b"...)
+	hash := append(frontend.HeadOf(frontend.HashType), "\x01a\x01b"...)
 	if _, err := d.o.Store.Put(t.Context(), []byte("atomic/hash"), hash, client.WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
@@ -350,7 +350,7 @@ func TestOtherClients(t *testing.T) {
 // linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}, false))
-	refused := "SERVER_ERROR " + door.ErrorText(wire.NotLinearizableAlone())
+	refused := "SERVER_ERROR " + frontend.ErrorText(wire.NotLinearizableAlone())
 	story(t, c, `
 		set k 1 100 1|1 => STORED
 		get k => VALUE k 1 1 | 1 | END
@@ -377,7 +377,7 @@ func TestFlush(t *testing.T) {
 	}
 }
 
-func testFlush(t *testing.T, d *Door) {
+func testFlush(t *testing.T, d *Server) {
 	c := dial(t, d)
 	const keys = 2100
 	for i := range keys {
@@ -396,7 +396,7 @@ func testFlush(t *testing.T, d *Door) {
 	if v, err := d.o.Store.Get(t.Context(), []byte("other/k"), client.ReadOptions{}); err != nil || len(v.All) != 1 {
 		t.Errorf("%q, %v: another bucket is empty, too", v.All, err)
 	}
-	err := d.o.Store.ScanValues(t.Context(), d.prefix, door.PrefixEnd(d.prefix), 0, client.ReadOptions{},
+	err := d.o.Store.ScanValues(t.Context(), d.prefix, frontend.PrefixEnd(d.prefix), 0, client.ReadOptions{},
 		func(key []byte, _ client.Values) error { return fmt.Errorf("%q is left", key) })
 	if err != nil {
 		t.Error(err)
@@ -506,11 +506,11 @@ func TestCommandStopsWhenClientDisconnects(t *testing.T) {
 // TestSlowClientsAreDisconnected checks that a client may be idle between commands, but not within
 // one.
 func TestSlowClientsAreDisconnected(t *testing.T) {
-	begin := func(password string) (*Door, *terminal) {
+	begin := func(password string) (*Server, *terminal) {
 		d := New(Options{Store: emptyStore{}, Password: password, Logger: slog.New(slog.DiscardHandler)})
 		here, there := net.Pipe()
 		d.Admit(there)
-		return d, &terminal{doortest.Talk(t, here)}
+		return d, &terminal{storetest.Talk(t, here)}
 	}
 	for _, half := range []string{"ge", "set k 0 0 5\r\nab", "set k 0 0 9000000\r\nab"} {
 		synctest.Test(t, func(t *testing.T) {
@@ -539,7 +539,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 }
 
 // endAt returns the expiry time of a value that is written at now.
-func endAt(e door.Expiry, now int64) int64 {
+func endAt(e frontend.Expiry, now int64) int64 {
 	if e.TTL == 0 {
 		return e.At
 	}

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
@@ -59,7 +59,7 @@ func TestUnsupportedProtocolIsRefusedAndLogged(t *testing.T) {
 		connect := func() *terminal {
 			here, there := net.Pipe()
 			d.Admit(there)
-			return &terminal{doortest.Talk(t, here)}
+			return &terminal{storetest.Talk(t, here)}
 		}
 		zeros := strings.Repeat("\x00", 8)
 		get := "\x80\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x01abcd" + zeros + "k"
@@ -96,7 +96,7 @@ func FuzzRefuseBinary(f *testing.F) {
 }
 
 // emptyStore has no keys, and supports only reads.
-type emptyStore struct{ door.Store }
+type emptyStore struct{ frontend.Store }
 
 func (emptyStore) Get(context.Context, []byte, client.ReadOptions) (client.Values, error) {
 	return client.Values{}, nil
@@ -104,7 +104,7 @@ func (emptyStore) Get(context.Context, []byte, client.ReadOptions) (client.Value
 
 // limitedStore has the value limit of a cluster, and fails deletions on demand.
 type limitedStore struct {
-	door.Store
+	frontend.Store
 	deletions atomic.Int64 // that still succeed
 }
 
@@ -122,8 +122,8 @@ func (s *limitedStore) DeleteIf(ctx context.Context, key []byte, when client.Con
 	return s.Store.DeleteIf(ctx, key, when)
 }
 
-func serveLimited(t *testing.T, deletions int64) *Door {
-	s := &limitedStore{Store: door.Alone(doortest.Node(t))}
+func serveLimited(t *testing.T, deletions int64) *Server {
+	s := &limitedStore{Store: frontend.Alone(storetest.Node(t))}
 	s.deletions.Store(deletions)
 	d := New(Options{Store: s, Flush: true, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
@@ -140,7 +140,7 @@ func storeCommand(name string, size int) string {
 
 func TestTooLargeSetRemovesOldValue(t *testing.T) {
 	t.Parallel()
-	for size, d := range map[int]*Door{8<<20 + 1: serve(t, Options{}, false), 2<<20 + 1: serveLimited(t, 1)} {
+	for size, d := range map[int]*Server{8<<20 + 1: serve(t, Options{}, false), 2<<20 + 1: serveLimited(t, 1)} {
 		c := dial(t, d)
 		for _, step := range [][2]string{
 			{storeCommand("set", safeValueBytes+1), "STORED"},
@@ -182,8 +182,8 @@ func TestFailedFlushIsReportedTruthfully(t *testing.T) {
 // CLIENT_ERROR means that nothing was written, but the first key has been touched.
 func TestPartlyAppliedGatSaysSo(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
-		hash := append(door.HeadOf(door.HashType), "\x01a\x01b"...)
+	eachWay(t, func(t *testing.T, d *Server) {
+		hash := append(frontend.HeadOf(frontend.HashType), "\x01a\x01b"...)
 		if _, err := d.o.Store.Put(t.Context(), []byte("atomic/hash"), hash, client.WriteOptions{}); err != nil {
 			t.Fatal(err)
 		}
@@ -202,7 +202,7 @@ func TestErrorsInDoubtSaySo(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{kv.ErrInDoubt, &client.InDoubtError{Need: 2, Got: 1},
 		fmt.Errorf("%w: %w", context.DeadlineExceeded, kv.ErrInDoubt),
-		fmt.Errorf("%w: %w", client.ErrInDoubt, door.ErrTooMuch)} {
+		fmt.Errorf("%w: %w", client.ErrInDoubt, frontend.ErrTooMuch)} {
 		if got := formatError(err); !strings.HasPrefix(got, "SERVER_ERROR outcome unknown") {
 			t.Errorf("%v: %s", err, got)
 		}
@@ -220,7 +220,7 @@ func TestLongPipelineDoesNotDeadlock(t *testing.T) {
 	value := strings.Repeat("v", 20_000)
 	request := "set k 0 0 20000\r\n" + value + "\r\nget k\r\n"
 	reply := "STORED\r\nVALUE k 0 20000\r\n" + value + "\r\nEND\r\n"
-	for _, o := range []Options{{}, {TLS: doortest.TLS(t)}} {
-		doortest.Pipeline(t, serve(t, o, false).Addr(), o.TLS != nil, 1000, request, reply, "quit\r\n")
+	for _, o := range []Options{{}, {TLS: storetest.TLS(t)}} {
+		storetest.Pipeline(t, serve(t, o, false).Addr(), o.TLS != nil, 1000, request, reply, "quit\r\n")
 	}
 }

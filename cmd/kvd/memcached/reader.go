@@ -5,7 +5,7 @@ import (
 	"errors"
 	"io"
 
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm/kv"
 )
 

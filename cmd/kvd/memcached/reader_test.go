@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 // readAll returns the commands parsed from r, and the error that ended them.

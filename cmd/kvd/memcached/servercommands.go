@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
@@ -32,7 +32,7 @@ func quit(s *session, _ *request) (string, error) {
 func verbosity(*session, *request) (string, error) { return "OK", nil }
 
 func statsCommand(s *session, q *request) (string, error) {
-	d := s.door
+	d := s.server
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	connections := strconv.Itoa(tcp.Connections)
 	gets, hits := d.stats.gets.Load(), d.stats.hits.Load()
@@ -100,7 +100,7 @@ func touchAndGet(s *session, q *request) (string, error) {
 
 // flushAll implements flush_all. Keys that are written concurrently may survive.
 func flushAll(s *session, q *request) (string, error) {
-	if !s.door.o.Flush {
+	if !s.server.o.Flush {
 		return "", errNoFlush
 	}
 	if len(q.words) > 0 {
@@ -113,7 +113,7 @@ func flushAll(s *session, q *request) (string, error) {
 		}
 	}
 	const scanTime, part = 10 * time.Minute, 1000
-	d := s.door
+	d := s.server
 	ctx, cancel := context.WithTimeout(d.Life, scanTime)
 	defer cancel()
 	var keys [][]byte
@@ -124,7 +124,8 @@ func flushAll(s *session, q *request) (string, error) {
 		r.keys, keys = keys, nil
 		return s.run([]request{r})
 	}
-	err := d.o.Store.ScanValues(ctx, d.prefix, door.PrefixEnd(d.prefix), 0, client.ReadOptions{},
+	err := d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
+		client.ReadOptions{},
 		func(key []byte, _ client.Values) error {
 			if keys = append(keys, bytes.Clone(key[len(d.prefix):])); len(keys) < part {
 				return nil

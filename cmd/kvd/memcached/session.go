@@ -6,21 +6,21 @@ import (
 	"crypto/subtle"
 	"errors"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 // session is the state of one connection. Pipelined commands are executed in batches.
 type session struct {
 	*tcp.Conn
-	door      *Door
+	server    *Server
 	in        *reader
 	out       []byte // replies that have not been sent
 	isClosing bool   // close the connection after sending out
 
 	reqs   []request // parsed commands that await execution
 	keyBuf []byte    // reused as call.keyBuf
-	stall  door.Stall
+	stall  frontend.Stall
 }
 
 // maxPipeline is the maximum number of commands that are parsed before they are executed.
@@ -139,10 +139,10 @@ func (s *session) executeOne(q *request) {
 func (s *session) run(reqs []request) error {
 	for len(reqs) > 0 {
 		b := batch{reqs: reqs, start: len(s.out)}
-		b.prefix, b.keyBuf, b.out = s.door.prefix, s.keyBuf, s.out
+		b.prefix, b.keyBuf, b.out = s.server.prefix, s.keyBuf, s.out
 		isExecuted := false
 		s.stall.Run(func() bool {
-			s.door.run(&b)
+			s.server.run(&b)
 			isExecuted = true
 			return b.hasStoreFailed
 		})
@@ -187,7 +187,7 @@ func logIn(s *session, q *request) (string, error) {
 		return "", errNoAuth
 	}
 	user, password, _ := bytes.Cut(q.value, []byte(" "))
-	want, got := sha256.Sum256([]byte(s.door.o.Password)), sha256.Sum256(password)
+	want, got := sha256.Sum256([]byte(s.server.o.Password)), sha256.Sum256(password)
 	if string(user) != "default" || subtle.ConstantTimeCompare(want[:], got[:]) != 1 {
 		return "", errWrongPass
 	}

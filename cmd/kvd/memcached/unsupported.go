@@ -62,9 +62,9 @@ type foreignLog [len(foreignAdvice)]atomic.Int64
 
 func (s *session) logForeign(protocol foreign) {
 	const interval = 60
-	logged, now := &s.door.foreign[protocol], time.Now().Unix()
+	logged, now := &s.server.foreign[protocol], time.Now().Unix()
 	if last := logged.Load(); now/interval != last/interval && logged.CompareAndSwap(last, now) {
-		s.door.o.Logger.Warn(foreignAdvice[protocol], "client", s.RemoteAddr().String())
+		s.server.o.Logger.Warn(foreignAdvice[protocol], "client", s.RemoteAddr().String())
 	}
 }
 

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication"
 )
@@ -58,7 +58,7 @@ func (b *batch) readsInOrder() bool {
 // work executes the requests in the transaction t. It stops early at a request that would block
 // (replication.ErrSlow) or when the batch is full. It starts over on each call, because the
 // transaction may be retried.
-func (b *batch) work(t door.Turn) error {
+func (b *batch) work(t frontend.Turn) error {
 	start := len(b.w.Out)
 	b.call.Turn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
 	b.call.keyBuf = b.call.keyBuf[:0]
@@ -86,7 +86,7 @@ func (b *batch) work(t door.Turn) error {
 }
 
 // workIfUnchanged runs the requests unless a watched key has changed or cannot be read.
-func (b *batch) workIfUnchanged(t door.Turn) error {
+func (b *batch) workIfUnchanged(t frontend.Turn) error {
 	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
 		return t.Revision(w.key) != w.revision
 	})
@@ -98,7 +98,7 @@ func (b *batch) workIfUnchanged(t door.Turn) error {
 
 // step executes one request and writes its reply. If the request fails, step writes an error reply
 // and returns the error.
-func (b *batch) step(t door.Turn, r *request) error {
+func (b *batch) step(t frontend.Turn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request = *r
 	reserve := b.w.Room
@@ -143,7 +143,7 @@ func (a *standaloneExecutor) run(ctx context.Context, b *batch) error {
 	if !b.isTransaction && !b.writes() && !b.readsInOrder() {
 		return a.node.Look(func(t *replication.Turn) { _ = b.work(t) })
 	}
-	return a.node.Together(door.Within(ctx, storeTimeout), func(t *replication.Turn) error {
+	return a.node.Together(frontend.Within(ctx, storeTimeout), func(t *replication.Turn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
 		return b.workIfUnchanged(t)
 	})

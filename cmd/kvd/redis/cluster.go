@@ -5,7 +5,7 @@ import (
 	"errors"
 	"net"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
@@ -14,7 +14,7 @@ import (
 // single-key command is therefore atomic. A multi-key command is atomic for each key, but other
 // clients may see one key changed before the next.
 type clusterExecutor struct {
-	store door.Store
+	store frontend.Store
 	addr  net.Addr // the listening address of this front end
 }
 

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/client"
 )
@@ -13,7 +13,7 @@ func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
 	if b.isTransaction {
 		return r.transact(ctx, b)
 	}
-	parts := make([]batch, door.Apart(len(b.reqs), func(i int) [][]byte {
+	parts := make([]batch, frontend.Apart(len(b.reqs), func(i int) [][]byte {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
 	if len(parts) == 1 {
@@ -22,7 +22,7 @@ func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
 		b.done, b.hasStoreFailed = 1, isStoreFailure(parts[0].err)
 		return nil
 	}
-	door.Abreast(len(parts), func(i int) {
+	frontend.Abreast(len(parts), func(i int) {
 		parts[i] = batch{reqs: b.reqs[i : i+1], prefix: b.prefix, w: &resp.Writer{V3: b.w.V3}}
 		r.one(ctx, &parts[i])
 	})
@@ -55,13 +55,13 @@ func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 	if !b.isTransaction {
 		first = b.readTogether()
 	}
-	return door.Try(ctx, r.store, b.rules(), first, func(t door.Turn) error {
+	return frontend.Try(ctx, r.store, b.rules(), first, func(t frontend.Turn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
 		return b.workIfUnchanged(t)
 	})
 }
 
-func (b *batch) rules() (rules door.Rules) {
+func (b *batch) rules() (rules frontend.Rules) {
 	for i := range b.reqs {
 		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isTransaction
 		rules.IsAtOnce = rules.IsAtOnce || b.reqs[i].flags&atOnce != 0
@@ -89,8 +89,8 @@ func (b *batch) storeKeys() (whole [][]byte) {
 }
 
 // add increments a counter on its replicas, which avoids conflicts between concurrent clients. It
-// returns false, so that the caller falls back to door.Try, if the value is not a plain number or
-// the leader is too old to check the number's form.
+// returns false, so that the caller falls back to frontend.Try, if the value is not a plain number
+// or the leader is too old to check the number's form.
 func (r *clusterExecutor) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (
 	isDone bool, err error) {
 	n, err := by(b.reqs[0].args)
@@ -98,7 +98,7 @@ func (r *clusterExecutor) add(ctx context.Context, b *batch, by func([][]byte) (
 		return false, err
 	}
 	key := append(append([]byte{}, b.prefix...), b.reqs[0].args[1]...)
-	sum, err := door.Add(ctx, r.store, key, n)
+	sum, err := frontend.Add(ctx, r.store, key, n)
 	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) ||
 		errors.Is(err, client.ErrNotLinearizable) {
 		return false, nil

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -87,15 +87,15 @@ func (t *transaction) check(ctx context.Context) error {
 		return refuse("ERR in a cluster a transaction on several keys is limited to %d "+
 			"commands: split it, or use a pipeline without MULTI", maxTransactionCommands)
 	}
-	var commands []door.Command
+	var commands []frontend.Command
 	sizes, total := make([]int, len(reqs)), 0 // of the replies
 	for i := range reqs {
 		if reqs[i].isPlaceholder() {
 			continue
 		}
-		commands = append(commands, door.Command{Rules: t.command(i).rules(),
+		commands = append(commands, frontend.Command{Rules: t.command(i).rules(),
 			Keys: t.command(i).storeKeys(),
-			Do: func(turn door.Turn) error {
+			Do: func(turn frontend.Turn) error {
 				b := t.command(i)
 				b.isTransaction = true // a reply that is too large fails the transaction
 				err := b.work(turn)
@@ -109,7 +109,7 @@ func (t *transaction) check(ctx context.Context) error {
 	if len(commands) < 2 && t.batch.hasOneKey() {
 		return nil // a single write checks itself
 	}
-	return door.Check(ctx, t.executor.store, commands)
+	return frontend.Check(ctx, t.executor.store, commands)
 }
 
 // apply runs the commands. Those on one hash tag go to the same worker, which keeps their order. A
@@ -119,7 +119,7 @@ func (t *transaction) apply(ctx context.Context) {
 	queues := make([][]int, transactionWorkers)
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
-		door.Abreast(len(busy), func(worker int) {
+		frontend.Abreast(len(busy), func(worker int) {
 			for _, i := range busy[worker] {
 				t.execute(ctx, i)
 			}
@@ -158,7 +158,7 @@ func (t *transaction) execute(ctx context.Context, i int) {
 	b := t.command(i)
 	err := t.executor.try(ctx, b)
 	t.results[i] = result{b.w.Out, err}
-	if b.writes() && (err == nil || door.IsInDoubt(err)) {
+	if b.writes() && (err == nil || frontend.IsInDoubt(err)) {
 		t.hasWritten.Store(true)
 	}
 	// An invalid command fails alone, as in Redis. After a failure of the store, going on would

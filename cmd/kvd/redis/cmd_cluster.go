@@ -91,9 +91,9 @@ func replyOK(c *call) error {
 }
 
 func clusterCommand(s *session, r request) error {
-	ctx, cancel := context.WithTimeout(s.door.Life, storeTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Life, storeTimeout)
 	defer cancel()
-	c, err := s.door.executor.describe(ctx)
+	c, err := s.server.executor.describe(ctx)
 	if err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func (s *session) slots(c *cluster) {
 
 func (s *session) shards(c *cluster) {
 	port := "port"
-	if s.door.o.TLS != nil {
+	if s.server.o.TLS != nil {
 		port = "tls-port"
 	}
 	s.Array(1)

@@ -75,7 +75,7 @@ func hello(s *session, r request) error {
 	s.Text("id")
 	s.Int(s.ID)
 	s.Text("mode")
-	s.Text(s.door.mode())
+	s.Text(s.server.mode())
 	s.Text("role")
 	s.Text("master")
 	s.Text("modules")
@@ -92,7 +92,7 @@ func auth(s *session, r request) error {
 	default:
 		return errSyntax
 	}
-	if s.door.o.Password == "" {
+	if s.server.o.Password == "" {
 		return replyError("ERR AUTH <password> called without any password configured for the " +
 			"default user. Are you sure your configuration is correct?")
 	}
@@ -106,8 +106,8 @@ func auth(s *session, r request) error {
 // logIn authenticates the client. The only user is "default". An empty user name is also accepted,
 // because URLs of the form redis://:password@host produce one.
 func (s *session) logIn(user, password []byte) error {
-	want, got := sha256.Sum256([]byte(s.door.o.Password)), sha256.Sum256(password)
-	isRight := subtle.ConstantTimeCompare(want[:], got[:]) == 1 || s.door.o.Password == ""
+	want, got := sha256.Sum256([]byte(s.server.o.Password)), sha256.Sum256(password)
+	isRight := subtle.ConstantTimeCompare(want[:], got[:]) == 1 || s.server.o.Password == ""
 	if len(user) > 0 && string(user) != "default" || !isRight {
 		return errWrongPass
 	}
@@ -124,7 +124,7 @@ func quit(s *session, _ request) error {
 
 func reset(s *session, _ request) error {
 	s.multi, s.name, s.V3 = multi{}, nil, false
-	s.isAuthenticated = s.door.o.Password == ""
+	s.isAuthenticated = s.server.o.Password == ""
 	s.setLimits()
 	s.Status("RESET")
 	return nil

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"math"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 	"kvd/replication/wire"
 )
@@ -56,14 +56,14 @@ func unitOf(option []byte) unit {
 }
 
 // parseExpiry parses the expiry of a value that is written, which must be positive.
-func (u unit) parseExpiry(c *call, arg []byte) (door.Expiry, error) {
+func (u unit) parseExpiry(c *call, arg []byte) (frontend.Expiry, error) {
 	n, err := parseInt(arg)
 	if err != nil {
-		return door.Expiry{}, err
+		return frontend.Expiry{}, err
 	}
 	end, ok := u.expiry(n)
 	if n <= 0 || !ok {
-		return door.Expiry{}, invalidExpiry(c)
+		return frontend.Expiry{}, invalidExpiry(c)
 	}
 	return end, nil
 }
@@ -84,7 +84,7 @@ func EndOf(option, number []byte, now int64) (end int64, ok bool) {
 }
 
 // expiry converts a number of units. It reports false if the resulting time could overflow.
-func (u unit) expiry(n int64) (e door.Expiry, ok bool) {
+func (u unit) expiry(n int64) (e frontend.Expiry, ok bool) {
 	if n > math.MaxInt64/u.size || n < math.MinInt64/u.size {
 		return e, false
 	}
@@ -167,7 +167,7 @@ func nameOfType(h replication.Held) string {
 	if h.Version == 0 {
 		return "none"
 	}
-	if kind, _, _ := door.TypeOf(h.Value); kind == door.HashType {
+	if kind, _, _ := frontend.TypeOf(h.Value); kind == frontend.HashType {
 		return "hash"
 	}
 	return "string"

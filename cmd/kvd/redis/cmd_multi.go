@@ -85,7 +85,7 @@ func exec(s *session, _ request) error {
 	}
 	start := len(s.Out)
 	reqs, at := keyed(m.reqs)
-	b := batch{reqs: reqs, w: &s.Writer, prefix: s.door.prefix, isTransaction: true,
+	b := batch{reqs: reqs, w: &s.Writer, prefix: s.server.prefix, isTransaction: true,
 		watched: m.watched}
 	s.Array(len(m.reqs))
 	if len(m.reqs)+len(m.watched) == 0 {
@@ -182,7 +182,7 @@ func watch(s *session, r request) error {
 		return nil
 	}}
 	start := len(s.Out)
-	s.run(&batch{reqs: []request{{&look, r.args}}, w: &s.Writer, prefix: s.door.prefix})
+	s.run(&batch{reqs: []request{{&look, r.args}}, w: &s.Writer, prefix: s.server.prefix})
 	switch reply := s.Out[start:]; {
 	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)

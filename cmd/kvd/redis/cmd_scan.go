@@ -63,7 +63,7 @@ func scan(s *session, r request) error {
 	if err != nil {
 		return err
 	}
-	d := s.door
+	d := s.server
 	ctx, cancel := context.WithTimeout(d.Life, scanTimeout)
 	defer cancel()
 	isCluster, err := d.scanner.isPartitioned(ctx)
@@ -94,7 +94,7 @@ func scan(s *session, r request) error {
 
 // resume returns the position at which a SCAN continues. After a long search for that position it
 // raises o.count, so that a client which changes nodes at every step does not take quadratic time.
-func (d *Door) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
+func (d *Server) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
 	if o.cursor == 0 {
 		return &scanPosition{}, nil
 	}
@@ -109,16 +109,16 @@ func (d *Door) resume(ctx context.Context, o *scanOptions) (*scanPosition, error
 }
 
 // prefixOf returns the prefix that all matching keys have in the store.
-func (d *Door) prefixOf(o *scanOptions) []byte {
+func (d *Server) prefixOf(o *scanOptions) []byte {
 	return append(bytes.Clone(d.prefix), literal(o.pattern)...)
 }
 
 // scan visits up to limit keys (0 for all) after from, and calls fn for those that match o.
 func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 	fn func(key []byte)) (*scanPosition, error) {
-	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Life, scanTimeout)
 	defer cancel()
-	d, bytesRead := s.door, 0
+	d, bytesRead := s.server, 0
 	next, err := d.scanner.scan(ctx, from, d.prefixOf(o), limit, func(key, value []byte) {
 		key = key[len(d.prefix):]
 		isWanted := o.matches(key) &&
@@ -152,10 +152,11 @@ func listKeys(s *session, r request) error {
 }
 
 func countKeys(s *session, _ request) error {
-	ctx, cancel := context.WithTimeout(s.door.Life, scanTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Life, scanTimeout)
 	defer cancel()
 	n := int64(0)
-	_, err := s.door.scanner.scan(ctx, &scanPosition{}, s.door.prefix, 0, func(_, _ []byte) { n++ })
+	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.server.prefix, 0,
+		func(_, _ []byte) { n++ })
 	if err == nil {
 		s.Int(n)
 	}
@@ -165,7 +166,7 @@ func countKeys(s *session, _ request) error {
 // flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. Keys that are written
 // concurrently may survive.
 func flushKeys(s *session, r request) error {
-	if !s.door.o.Flush {
+	if !s.server.o.Flush {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",
 			bytes.ToUpper(r.args[0]))
 	}
@@ -197,7 +198,7 @@ func flushKeys(s *session, r request) error {
 func (s *session) deleteSilently(args [][]byte) error {
 	start := len(s.Out)
 	defer func() { s.Out = s.Out[:start] }()
-	s.run(&batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.door.prefix})
+	s.run(&batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.server.prefix})
 	if reply := s.Out[start:]; reply[0] == '-' {
 		return replyError(bytes.TrimSpace(reply[1:]))
 	}

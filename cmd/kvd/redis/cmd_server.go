@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 // Commands about the server.
@@ -26,7 +26,7 @@ var serverCommands = []command{
 }
 
 // mode returns the server mode that INFO and HELLO report.
-func (d *Door) mode() string {
+func (d *Server) mode() string {
 	ctx, cancel := context.WithTimeout(d.Life, storeTimeout)
 	defer cancel()
 	if c, err := d.executor.describe(ctx); err != nil || c != nil {
@@ -36,7 +36,7 @@ func (d *Door) mode() string {
 }
 
 func info(s *session, r request) error {
-	d := s.door
+	d := s.server
 	mode, inCluster := d.mode(), 0
 	if mode == "cluster" {
 		inCluster = 1

@@ -3,7 +3,7 @@ package redis
 import (
 	"bytes"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 )
 
@@ -11,7 +11,7 @@ import (
 type setOptions struct {
 	isGet, ifAbsent, ifPresent, keepTTL bool
 	ifEqual                             []byte // the value of IFEQ, or nil
-	expiry                              door.Expiry
+	expiry                              frontend.Expiry
 }
 
 // parseSet parses the options in c.args[from:].

@@ -3,7 +3,7 @@ package redis
 import (
 	"slices"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
 )
 
@@ -73,7 +73,8 @@ func getEx(c *call) error {
 		if o, err = parseSet(c, 2); err != nil {
 			return err
 		}
-		if o.expiry == (door.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
+		if o.expiry == (frontend.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent ||
+			o.ifEqual != nil {
 			return errSyntax
 		}
 	}
@@ -83,7 +84,7 @@ func getEx(c *call) error {
 	if err != nil {
 		return err
 	}
-	if s != nil && !isKept && (o.expiry != door.Expiry{} || h.Expires > 0) {
+	if s != nil && !isKept && (o.expiry != frontend.Expiry{} || h.Expires > 0) {
 		o.expiry.Put(c, key, h.Value)
 	}
 	c.bulkOrNull(s)

@@ -3,14 +3,14 @@ package redis
 import (
 	"strings"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 )
 
 // call is one execution of a key command, with its transaction and reply writer. It may be repeated
 // from the beginning if the transaction is retried.
 type call struct {
-	door.Turn
+	frontend.Turn
 	*resp.Writer
 	request
 	prefix []byte // the bucket prefix

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"strings"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
@@ -68,7 +68,7 @@ var codes = []struct {
 	{client.ErrClock, codeTryAgain},
 	{lsm.ErrTierAway, codeTryAgain},
 	{context.DeadlineExceeded, codeTryAgain},
-	{door.ErrSeveralKeys, "CROSSSLOT"},
+	{frontend.ErrSeveralKeys, "CROSSSLOT"},
 }
 
 // isStoreFailure reports whether an error is not the fault of the command.
@@ -98,13 +98,14 @@ func codeOf(err error) string {
 
 // messageOf returns the message of an error of the store, without an error code.
 func messageOf(err error) string {
-	return strings.ReplaceAll(door.ErrorText(err), context.DeadlineExceeded.Error(), "timed out")
+	return strings.ReplaceAll(frontend.ErrorText(err), context.DeadlineExceeded.Error(),
+		"timed out")
 }
 
 // formatError formats an error as a Redis error reply.
 func formatError(err error) string {
 	const unknown = "outcome unknown: "
-	if door.IsInDoubt(err) {
+	if frontend.IsInDoubt(err) {
 		return "ERR " + unknown + strings.TrimPrefix(messageOf(err), unknown)
 	}
 	if e, ok := errors.AsType[replyError](err); ok {

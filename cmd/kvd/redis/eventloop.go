@@ -4,8 +4,8 @@ import (
 	"errors"
 	"slices"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/lsm/kv"
 	"kvd/replication"
@@ -37,7 +37,7 @@ func (s *session) Try() tcp.Next {
 	if s.readErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Apart {
 		return tcp.Apart
 	}
-	s.batch = batch{reqs: s.reqs, w: &s.Writer, prefix: s.door.prefix}
+	s.batch = batch{reqs: s.reqs, w: &s.Writer, prefix: s.server.prefix}
 	if kind == tcp.Joins || !s.tryNonBlocking() {
 		return tcp.Joins
 	}
@@ -65,7 +65,7 @@ func (s *session) kind() tcp.Next {
 
 func (s *session) tryNonBlocking() (isDone bool) {
 	defer func() { isDone = recover() == nil && isDone }()
-	return s.door.o.Node.Glance(s.work)
+	return s.server.o.Node.Glance(s.work)
 }
 
 // work executes the session's batch in t, discarding the replies of any earlier attempt.
@@ -108,9 +108,9 @@ const maxSharedBytes = 8 << 20
 
 // executeShared executes the commands of a prefix of all in one transaction, and returns the length
 // of that prefix.
-func (d *Door) executeShared(all []tcp.Session) int {
+func (d *Server) executeShared(all []tcp.Session) int {
 	done := len(all)
-	ctx := door.Within(d.Life, storeTimeout)
+	ctx := frontend.Within(d.Life, storeTimeout)
 	err := d.o.Node.Share(ctx, func(t *replication.Turn) (_ int, err error) {
 		defer func() {
 			if recover() != nil {

@@ -11,22 +11,22 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
 )
 
 // serveDisk starts a front end on a standalone node that keeps nothing in memory after a flush.
-func serveDisk(t *testing.T) (*Door, *lsm.DB) {
+func serveDisk(t *testing.T) (*Server, *lsm.DB) {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: -1})
 	if err := errors.Join(err, replication.FoundAlone(db)); err != nil {
 		t.Fatal(err)
 	}
 	node := replication.NewNode(db, replication.NodeOptions{})
-	d := New(Options{Node: node, Store: door.Alone(node), Logger: slog.New(slog.DiscardHandler)})
+	d := New(Options{Node: node, Store: frontend.Alone(node), Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
 	}

@@ -8,14 +8,14 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 )
 
 // skewedStore is a store as it appears to a front end whose clock is ahead by skew.
 type skewedStore struct {
-	door.Store
+	frontend.Store
 	skew time.Duration
 }
 
@@ -58,9 +58,9 @@ func wantTTL(t *testing.T, c *terminal, key string, want int) {
 func TestFrontEndClockDoesNotJudgeExpiry(t *testing.T) {
 	t.Parallel()
 	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
-		node := doortest.Node(t)
-		good := dial(t, serveStore(t, door.Alone(node)))
-		c := dial(t, serveStore(t, skewedStore{door.Alone(node), skew}))
+		node := storetest.Node(t)
+		good := dial(t, serveStore(t, frontend.Alone(node)))
+		c := dial(t, serveStore(t, skewedStore{frontend.Alone(node), skew}))
 		storeNow := time.Now().Add(-skew).Unix()
 		story(t, good, "SET lock A NX EX 1000 => +OK\nHSET h f 1 => :1\nEXPIRE h 1000 => :1")
 		story(t, c, fmt.Sprintf(`
@@ -90,7 +90,7 @@ func TestFrontEndClockDoesNotJudgeExpiry(t *testing.T) {
 
 // expiringStore makes the value of its next read expire before the front end can act on it.
 type expiringStore struct {
-	door.Store
+	frontend.Store
 	isArmed atomic.Bool
 }
 
@@ -106,7 +106,7 @@ func (s *expiringStore) Get(ctx context.Context, key []byte, o client.ReadOption
 
 func TestKeyExpiresBetweenReadAndWrite(t *testing.T) {
 	t.Parallel()
-	store := &expiringStore{Store: door.Alone(doortest.Node(t))}
+	store := &expiringStore{Store: frontend.Alone(storetest.Node(t))}
 	c := dial(t, serveStore(t, store))
 	story(t, c, `HINCRBY limit calls 5 => :5`)
 	store.isArmed.Store(true)
@@ -118,7 +118,7 @@ func TestKeyExpiresBetweenReadAndWrite(t *testing.T) {
 
 func TestVeryLongTTL(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
+	eachWay(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
 		story(t, c, `
 			SET k v EX 20000000000 => +OK

@@ -9,8 +9,8 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -25,7 +25,7 @@ type storeCall struct {
 
 // hookedStore calls a hook before each request. An error of the hook refuses the request.
 type hookedStore struct {
-	door.Store
+	frontend.Store
 	hook atomic.Pointer[func(storeCall) error]
 }
 
@@ -96,7 +96,7 @@ func (s *hookedStore) Add(ctx context.Context, key []byte, by int64, o client.Wr
 }
 
 // serveStore starts a front end that treats store as a cluster.
-func serveStore(t *testing.T, store door.Store) *Door {
+func serveStore(t *testing.T, store frontend.Store) *Server {
 	t.Helper()
 	d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
@@ -111,9 +111,9 @@ func serveStore(t *testing.T, store door.Store) *Door {
 	return d
 }
 
-func serveHooked(t *testing.T) (*Door, *hookedStore) {
+func serveHooked(t *testing.T) (*Server, *hookedStore) {
 	t.Helper()
-	store := &hookedStore{Store: door.Alone(doortest.Node(t))}
+	store := &hookedStore{Store: frontend.Alone(storetest.Node(t))}
 	return serveStore(t, store), store
 }
 
@@ -165,7 +165,7 @@ func init() {
 
 func TestFailedCommandWritesNothing(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
+	eachWay(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
 		story(t, c, "HALF k => -"+string(errType)+"\nGET k => nil")
 		got := c.transaction("HALF k", "APPEND k a", "HALF k", "GET k")
@@ -196,7 +196,7 @@ func TestPartlyAppliedCommandIsNotRetryable(t *testing.T) {
 }
 
 // valueTooLarge is the reply to a value that exceeds the limit of a cluster by one byte.
-var valueTooLarge = "-ERR " + door.ErrorText(
+var valueTooLarge = "-ERR " + frontend.ErrorText(
 	&client.ValueSizeError{Bytes: wire.MaxObjectValueBytes + 1, Max: wire.MaxObjectValueBytes})
 
 func TestOnlyRefusedWritesAreRetryable(t *testing.T) {

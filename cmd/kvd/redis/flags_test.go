@@ -3,7 +3,7 @@ package redis
 import (
 	"testing"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
@@ -11,9 +11,9 @@ import (
 // client recognizes a number.
 func TestMemcachedFlagsArePreserved(t *testing.T) { eachWay(t, testFlags) }
 
-func testFlags(t *testing.T, d *Door) {
+func testFlags(t *testing.T, d *Server) {
 	const flags = 2
-	if _, err := d.o.Store.Put(t.Context(), []byte("atomic/n"), door.Text([]byte("41"), flags),
+	if _, err := d.o.Store.Put(t.Context(), []byte("atomic/n"), frontend.Text([]byte("41"), flags),
 		client.WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
@@ -27,7 +27,7 @@ func testFlags(t *testing.T, d *Door) {
 	if err != nil || len(v.All) != 1 {
 		t.Fatalf("%q, %v", v.All, err)
 	}
-	if _, got, s := door.TypeOf(v.All[0]); got != flags || string(s) != "121" {
+	if _, got, s := frontend.TypeOf(v.All[0]); got != flags || string(s) != "121" {
 		t.Errorf("%q has the flags %d", s, got)
 	}
 }

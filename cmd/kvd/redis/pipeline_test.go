@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 )
 
 func TestLongPipelineDoesNotDeadlock(t *testing.T) {
@@ -14,11 +14,11 @@ func TestLongPipelineDoesNotDeadlock(t *testing.T) {
 	reply := fmt.Sprintf("$%d\r\n%s\r\n", len(value), value)
 	request := "*2\r\n$4\r\nECHO\r\n" + reply
 	for name, o := range map[string]Options{"event loop": {}, "goroutine": {Bucket: asCluster},
-		"TLS": {TLS: doortest.TLS(t)}} {
+		"TLS": {TLS: storetest.TLS(t)}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d := serve(t, o)
-			c := &terminal{doortest.Pipeline(t, d.Addr(), o.TLS != nil, 1500, request, reply, "")}
+			c := &terminal{storetest.Pipeline(t, d.Addr(), o.TLS != nil, 1500, request, reply, "")}
 			story(t, c, `
 				SET k v => +OK
 				GET k => "v"`)
@@ -32,7 +32,7 @@ func TestQueuedRepliesArriveAfterQuit(t *testing.T) {
 	value := strings.Repeat("v", 20_000)
 	reply := fmt.Sprintf("$%d\r\n%s\r\n", len(value), value)
 	request := "*2\r\n$4\r\nECHO\r\n" + reply
-	c := &terminal{doortest.Pipeline(t, serve(t, Options{}).Addr(), false, 600, request, reply,
+	c := &terminal{storetest.Pipeline(t, serve(t, Options{}).Addr(), false, 600, request, reply,
 		"QUIT\r\n"+strings.Repeat(request, 600))}
 	if got := c.answer(); got != "+OK" {
 		t.Error(got)

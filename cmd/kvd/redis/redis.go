@@ -22,17 +22,17 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 )
 
 // Options configure the front end.
-type Options = door.Options
+type Options = frontend.Options
 
-// Door is a server for Redis clients. Listen, Start, Shutdown and Close must be called in this
+// Server is a server for Redis clients. Listen, Start, Shutdown and Close must be called in this
 // order.
-type Door struct {
+type Server struct {
 	*tcp.Server
 	o        Options
 	prefix   []byte
@@ -44,11 +44,11 @@ type Door struct {
 }
 
 // New returns a server that is not listening yet.
-func New(o Options) *Door {
-	d := &Door{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
+func New(o Options) *Server {
+	d := &Server{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{Conn: c, door: d, in: resp.NewReader(c),
+			s := &session{Conn: c, server: d, in: resp.NewReader(c),
 				isAuthenticated: o.Password == ""}
 			s.in.Room, s.Room = c.TakeMemory, c.TakeFor
 			s.setLimits()
@@ -62,7 +62,7 @@ func New(o Options) *Door {
 }
 
 // Listen binds the port. Clients that connect wait until Start.
-func (d *Door) Listen(addr string) error {
+func (d *Server) Listen(addr string) error {
 	if err := d.Server.Listen(addr); err != nil {
 		return err
 	}
@@ -75,7 +75,7 @@ func (d *Door) Listen(addr string) error {
 }
 
 // Addr returns the listening address.
-func (d *Door) Addr() string { return d.Server.Addr().String() }
+func (d *Server) Addr() string { return d.Server.Addr().String() }
 
 func (s *session) setLimits() {
 	if s.in.Limits = limits; !s.isAuthenticated {
@@ -84,7 +84,7 @@ func (s *session) setLimits() {
 }
 
 // Close aborts running commands, waits for them to end, and closes the store.
-func (d *Door) Close() error {
+func (d *Server) Close() error {
 	d.Server.Close()
 	return d.o.Store.Close()
 }

@@ -19,9 +19,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/netquic"
 	"kvd/replication/wire"
@@ -32,17 +32,17 @@ import (
 const asCluster = "atomic"
 
 // eachWay runs test on both the standalone and the cluster code path.
-func eachWay(t *testing.T, test func(t *testing.T, d *Door)) {
+func eachWay(t *testing.T, test func(t *testing.T, d *Server)) {
 	for name, bucket := range map[string]string{"alone": "", "cluster": asCluster} {
 		t.Run(name, func(t *testing.T) { test(t, serve(t, Options{Bucket: bucket})) })
 	}
 }
 
 // serve starts a front end on a standalone node.
-func serve(t testing.TB, o Options) *Door {
+func serve(t testing.TB, o Options) *Server {
 	t.Helper()
-	node := doortest.Node(t)
-	o.Store, o.Logger = door.Alone(node), slog.New(slog.DiscardHandler)
+	node := storetest.Node(t)
+	o.Store, o.Logger = frontend.Alone(node), slog.New(slog.DiscardHandler)
 	if o.Bucket != asCluster {
 		o.Node = node
 	}
@@ -59,11 +59,11 @@ func serve(t testing.TB, o Options) *Door {
 	return d
 }
 
-type terminal struct{ *doortest.Terminal }
+type terminal struct{ *storetest.Terminal }
 
-func dial(t testing.TB, d *Door) *terminal {
+func dial(t testing.TB, d *Server) *terminal {
 	t.Helper()
-	return &terminal{doortest.Dial(t, d.Addr())}
+	return &terminal{storetest.Dial(t, d.Addr())}
 }
 
 // do sends a command and returns the reply, formatted on one line.
@@ -118,7 +118,7 @@ func story(t *testing.T, c *terminal, lines string) {
 
 func TestStrings(t *testing.T) { eachWay(t, testStrings) }
 
-func testStrings(t *testing.T, d *Door) {
+func testStrings(t *testing.T, d *Server) {
 	story(t, dial(t, d), `
 		GET k => nil
 		set k v => +OK
@@ -182,7 +182,7 @@ func testStrings(t *testing.T, d *Door) {
 // TestBits compares BITCOUNT with a bit-by-bit count for every range.
 func TestBits(t *testing.T) { eachWay(t, testBits) }
 
-func testBits(t *testing.T, d *Door) {
+func testBits(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, `
 		SETBIT b 1 1 => :0
@@ -225,7 +225,7 @@ func testBits(t *testing.T, d *Door) {
 
 func TestExpiry(t *testing.T) { eachWay(t, testExpiry) }
 
-func testExpiry(t *testing.T, d *Door) {
+func testExpiry(t *testing.T, d *Server) {
 	story(t, dial(t, d), `
 		SET k v EX 100 => +OK
 		TTL k => :100
@@ -253,7 +253,7 @@ func testExpiry(t *testing.T, d *Door) {
 
 func TestHashes(t *testing.T) { eachWay(t, testHashes) }
 
-func testHashes(t *testing.T, d *Door) {
+func testHashes(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, `
 		HSET h a 1 b 2 a 3 => :2
@@ -307,7 +307,7 @@ func testHashes(t *testing.T, d *Door) {
 // watched key has changed.
 func TestMultiExec(t *testing.T) { eachWay(t, testTogether) }
 
-func testTogether(t *testing.T, d *Door) {
+func testTogether(t *testing.T, d *Server) {
 	c, other := dial(t, d), dial(t, d)
 	story(t, c, `
 		MULTI => +OK
@@ -361,7 +361,7 @@ func testTogether(t *testing.T, d *Door) {
 // TestRenameAndCopy checks that the destination key receives the same value and expiry.
 func TestRenameAndCopy(t *testing.T) { eachWay(t, testMoves) }
 
-func testMoves(t *testing.T, d *Door) {
+func testMoves(t *testing.T, d *Server) {
 	c := dial(t, d)
 	story(t, c, `
 		SET a 1 EX 100 => +OK
@@ -395,7 +395,7 @@ func testMoves(t *testing.T, d *Door) {
 // formatted.
 func TestLocks(t *testing.T) { eachWay(t, testLocks) }
 
-func testLocks(t *testing.T, d *Door) {
+func testLocks(t *testing.T, d *Server) {
 	const release = `"if redis.call('get', KEYS[1]) == ARGV[1] then ` +
 		`return redis.call('del', KEYS[1]) else return 0 end"`
 	const extend = `"\n  -- only one's own\n  if redis.call(\"GET\",KEYS[1]) ~= ARGV[1] then\n return 0 end;\n` +
@@ -453,7 +453,7 @@ func testLocks(t *testing.T, d *Door) {
 // TestCountersAreExact checks that each increment of many concurrent clients counts exactly once.
 func TestCountersAreExact(t *testing.T) { eachWay(t, testCounters) }
 
-func testCounters(t *testing.T, d *Door) {
+func testCounters(t *testing.T, d *Server) {
 	const clients, rounds, pipelined = 8, 20, 25
 	var wg sync.WaitGroup
 	for range clients {
@@ -602,8 +602,8 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 // linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}))
-	notLinearizable := "-ERR " + door.ErrorText(wire.ErrNotLinearizable)
-	refused := "-ERR " + door.ErrorText(wire.NotLinearizableAlone())
+	notLinearizable := "-ERR " + frontend.ErrorText(wire.ErrNotLinearizable)
+	refused := "-ERR " + frontend.ErrorText(wire.NotLinearizableAlone())
 	story(t, c, `
 		SET k v EX 100 => +OK
 		GET k => "v"
@@ -632,8 +632,8 @@ func TestOtherBuckets(t *testing.T) {
 // TestIdleClientsHoldNothing checks that a session does not retain values between commands.
 func TestIdleClientsHoldNothing(t *testing.T) { eachWay(t, testIdle) }
 
-func testIdle(t *testing.T, d *Door) {
-	s := &session{door: d, Conn: &tcp.Conn{}, isAuthenticated: true}
+func testIdle(t *testing.T, d *Server) {
+	s := &session{server: d, Conn: &tcp.Conn{}, isAuthenticated: true}
 	s.reqs = []request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}}
 	s.executeAll()
 	if string(s.Out) != "$-1\r\n" || s.batch.call.Turn != nil || s.batch.reqs != nil {
@@ -665,7 +665,7 @@ func TestReplyMemoryExhausted(t *testing.T) {
 
 // TestExecReplyIsBounded covers a small transaction with a very large reply.
 func TestExecReplyIsBounded(t *testing.T) {
-	s := &session{door: serve(t, Options{})}
+	s := &session{server: serve(t, Options{})}
 	s.Out = make([]byte, resp.MaxBytes+1)
 	s.fillIn([]request{{command: commands["command"], args: [][]byte{[]byte("command")}}}, []int{len(s.Out)})
 	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+string(errTooMuch)+"\r\n" {
@@ -676,11 +676,11 @@ func TestExecReplyIsBounded(t *testing.T) {
 // TestSlowClientsAreDisconnected checks that a client may be idle between commands, but not within
 // a command or before authentication.
 func TestSlowClientsAreDisconnected(t *testing.T) {
-	begin := func(password string) (*Door, *terminal) {
+	begin := func(password string) (*Server, *terminal) {
 		d := New(Options{Password: password, Logger: slog.New(slog.DiscardHandler)})
 		here, there := net.Pipe()
 		d.Admit(there)
-		return d, &terminal{doortest.Talk(t, here)}
+		return d, &terminal{storetest.Talk(t, here)}
 	}
 	const late = "-ERR timed out reading the command"
 	synctest.Test(t, func(t *testing.T) {
@@ -759,7 +759,7 @@ func TestCertificates(t *testing.T) {
 		}
 		defer conn.Close()
 		_, _ = io.WriteString(conn, "PING\r\n")
-		return (&terminal{doortest.Talk(t, conn)}).answer()
+		return (&terminal{storetest.Talk(t, conn)}).answer()
 	}
 	if got := ask(app); got != "+PONG" {
 		t.Error(got)
@@ -823,7 +823,7 @@ func TestFaultEndsOneConnection(t *testing.T) {
 	begin := func() *terminal {
 		here, there := net.Pipe()
 		d.Admit(there)
-		return &terminal{doortest.Talk(t, here)}
+		return &terminal{storetest.Talk(t, here)}
 	}
 	if got := begin().do("GET k"); got != "EOF" {
 		t.Error(got)

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -19,7 +19,7 @@ import (
 
 // ringStore lists the keys of a standalone store in the order of a cluster, as one of its members.
 type ringStore struct {
-	door.Store
+	frontend.Store
 	ring      wire.Ring
 	failAfter int // scans that succeed; 0: all
 	scans     int
@@ -59,7 +59,7 @@ func (s *ringStore) ScanPartitions(ctx context.Context, parts []ring.Partition, 
 }
 
 // memberStore returns the store of the member self of a cluster of a, b and c on host.
-func memberStore(store door.Store, self ring.NodeID, host string) *ringStore {
+func memberStore(store frontend.Store, self ring.NodeID, host string) *ringStore {
 	s := &ringStore{Store: store, ring: wire.Ring{Self: self}}
 	for i, id := range []ring.NodeID{"a", "b", "c"} {
 		s.ring.Members = append(s.ring.Members, wire.RingMember{ID: id, Addr: fmt.Sprintf("%s:%d", host, 7400+i)})
@@ -68,7 +68,7 @@ func memberStore(store door.Store, self ring.NodeID, host string) *ringStore {
 }
 
 // dialStore connects to a new front end of a store.
-func dialStore(t *testing.T, store door.Store) *terminal {
+func dialStore(t *testing.T, store frontend.Store) *terminal {
 	t.Helper()
 	d := New(Options{Store: store, Flush: true, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
@@ -80,9 +80,9 @@ func dialStore(t *testing.T, store door.Store) *terminal {
 }
 
 // storeWithKeys returns a standalone store and its keys, sorted. Half of them share a partition.
-func storeWithKeys(t *testing.T, n int) (door.Store, []string) {
+func storeWithKeys(t *testing.T, n int) (frontend.Store, []string) {
 	t.Helper()
-	store := door.Alone(doortest.Node(t))
+	store := frontend.Alone(storetest.Node(t))
 	t.Cleanup(func() { _ = store.Close() })
 	keys, pairs := make([]string, n), make([]client.Pair, n)
 	for i := range n {
@@ -146,7 +146,8 @@ func TestEveryNodeCoversAllKeys(t *testing.T) {
 func TestCursorIsValidOnAnyNode(t *testing.T) {
 	t.Parallel()
 	store, want := storeWithKeys(t, 60)
-	for name, s := range map[string]door.Store{"standalone": store, "cluster": memberStore(store, "a", "127.0.0.1")} {
+	for name, s := range map[string]frontend.Store{"standalone": store,
+		"cluster": memberStore(store, "a", "127.0.0.1")} {
 		if got := scanAll(func() *terminal { return dialStore(t, s) }, 7); !slices.Equal(got, want) {
 			t.Errorf("%s: %q, want %q", name, got, want)
 		}
@@ -234,7 +235,7 @@ func TestClusterIsOneShard(t *testing.T) {
 	here, there := net.Pipe()
 	d.Admit(there)
 	defer d.Server.Close()
-	c := &terminal{doortest.Talk(t, here)}
+	c := &terminal{storetest.Talk(t, here)}
 	a, b := (&clusterNode{id: "a"}).redisID(), (&clusterNode{id: "b"}).redisID()
 	primary := b + " 10.0.0.1:6401@6401 myself,master - 0 0 1 connected 0-16383"
 	replica := a + " 10.0.0.1:6400@6400 slave " + b + " 0 0 1 connected"

@@ -6,7 +6,7 @@ import (
 	"errors"
 	"sync/atomic"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -21,7 +21,7 @@ type scanPosition struct {
 // cluster partition by partition. Neither order depends on which nodes exist or are up, so a scan
 // can continue across any change of membership.
 type scanner struct {
-	store       door.Store
+	store       frontend.Store
 	partitioned atomic.Pointer[bool] // nil until the store has been asked
 }
 
@@ -55,7 +55,7 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 		fn(key, v.All[0])
 		return nil
 	}
-	lower, upper, o := prefix, door.PrefixEnd(prefix), client.ReadOptions{}
+	lower, upper, o := prefix, frontend.PrefixEnd(prefix), client.ReadOptions{}
 	if bytes.Compare(from.after, prefix) >= 0 {
 		lower = append(bytes.Clone(from.after), 0)
 	}
@@ -98,7 +98,7 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	}
 	at = &scanPosition{part: c.partition()}
 	errFound := errors.New("found")
-	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, door.PrefixEnd(prefix),
+	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, frontend.PrefixEnd(prefix),
 		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
 			if searched++; cursorOf(&scanPosition{key, at.part}, isCluster) != c {
 				return nil

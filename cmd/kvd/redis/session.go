@@ -4,8 +4,8 @@ import (
 	"errors"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -13,7 +13,7 @@ import (
 type session struct {
 	resp.Writer
 	*tcp.Conn
-	door            *Door
+	server          *Server
 	in              *resp.Reader
 	name            []byte // set by CLIENT SETNAME
 	isAuthenticated bool   // all commands are allowed
@@ -25,7 +25,7 @@ type session struct {
 	batch         batch     // the current batch, kept here to avoid an allocation
 	keyBuf        []byte    // reused as call.keyBuf
 	multi         multi
-	stall         door.Stall
+	stall         frontend.Stall
 }
 
 const (
@@ -139,7 +139,7 @@ func (s *session) executeAll() {
 			for end < len(s.reqs) && s.reqs[end].on != nil {
 				end++
 			}
-			s.batch = batch{reqs: s.reqs[i:end], w: &s.Writer, prefix: s.door.prefix}
+			s.batch = batch{reqs: s.reqs[i:end], w: &s.Writer, prefix: s.server.prefix}
 			s.run(&s.batch)
 			i += s.batch.done
 			s.batch = batch{} // do not retain values while the client is idle
@@ -156,7 +156,7 @@ func (s *session) run(b *batch) {
 	b.call.keyBuf = s.keyBuf
 	err := error(errStalled)
 	s.stall.Run(func() bool {
-		err = s.door.executor.run(s.door.Life, b)
+		err = s.server.executor.run(s.server.Life, b)
 		return b.hasStoreFailed || isStoreFailure(err)
 	})
 	s.finish(b, start, err)
@@ -173,13 +173,13 @@ func (s *session) finish(b *batch, start int, err error) {
 	if !s.TakeAnswer(s.Out) && !b.writes() {
 		b.fail(start, errNoMemory)
 	}
-	s.door.commands.Add(uint64(b.done))
+	s.server.commands.Add(uint64(b.done))
 }
 
 // executeOne executes a command that does not run in a batch, or queues a command after MULTI.
 func (s *session) executeOne(r request) {
 	start := len(s.Out)
-	s.door.commands.Add(1)
+	s.server.commands.Add(1)
 	var err error
 	switch {
 	case !s.isAuthenticated && r.flags&open == 0:

@@ -12,15 +12,15 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
 
 func TestWatchNoticesCreateAndDelete(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
+	eachWay(t, func(t *testing.T, d *Server) {
 		c, other := dial(t, d), dial(t, d)
 		for _, test := range []struct {
 			name   string
@@ -67,7 +67,7 @@ func TestWatchNoticesChangeJustBeforeTheWrite(t *testing.T) {
 
 func TestCommandsOnOneHashTagAreNotConcurrent(t *testing.T) {
 	keys := bytes.Fields([]byte("{job}data other {x}a {job}ready"))
-	if n := door.Apart(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
+	if n := frontend.Apart(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
 		t.Errorf("%d commands run concurrently, want 3", n)
 	}
 }
@@ -153,7 +153,7 @@ func TestFailureInsideTransaction(t *testing.T) {
 	wantPrefix(t, "nothing applied", c.transaction("GET a", "SET b 1", "SET c 1"), "-TRYAGAIN")
 	got := c.transaction("SET a 1", "PING", "HGET a f", "SET b 1", "SET c 1")
 	want := fmt.Sprintf("*[+OK +PONG -%s -ERR not executed: %s -%s]", errType,
-		door.ErrorText(client.ErrOverloaded), errSkipped)
+		frontend.ErrorText(client.ErrOverloaded), errSkipped)
 	if got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
@@ -162,7 +162,7 @@ func TestFailureInsideTransaction(t *testing.T) {
 
 func TestIncrRefusesNonCanonicalNumbers(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
+	eachWay(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
 		for _, text := range []string{"007", "+5", "-0", "-01", "00"} {
 			story(t, c, fmt.Sprintf("SET k %s => +OK\nINCR k => -%s\nDECRBY k 2 => -%[2]s\nGET k => %[1]q",
@@ -188,7 +188,7 @@ func TestExecAfterAFailedWatchWritesNothing(t *testing.T) {
 // A client that pipelines WATCH, MULTI and EXEC sees the error of WATCH only after EXEC has run.
 func TestExecAfterWatchingTooManyKeysWritesNothing(t *testing.T) {
 	t.Parallel()
-	eachWay(t, func(t *testing.T, d *Door) {
+	eachWay(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
 		if got := c.do("WATCH" + strings.Repeat(" k", 1000)); !strings.HasPrefix(got, "-ERR too many watched") {
 			t.Fatalf("WATCH returned %s", got)
@@ -217,13 +217,13 @@ func TestWatchOfAKeyOnDisk(t *testing.T) {
 func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := &hookedStore{Store: door.Alone(doortest.Node(t))}
+		store := &hookedStore{Store: frontend.Alone(storetest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 		d.executor = &clusterExecutor{store: store} // as Listen would
 		defer d.Close()
 		conn, served := net.Pipe()
 		d.Admit(served)
-		c := &terminal{doortest.Talk(t, conn)}
+		c := &terminal{storetest.Talk(t, conn)}
 		store.setHook(func(storeCall) error {
 			store.setHook(nil)
 			time.Sleep(time.Second)

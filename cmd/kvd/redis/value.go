@@ -6,18 +6,18 @@ import (
 	"math/big"
 	"strconv"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 )
 
 // stored encodes a string as a stored value.
-func stored(s []byte) []byte { return door.Text(s, 0) }
+func stored(s []byte) []byte { return frontend.Text(s, 0) }
 
 // changed encodes s as the modified version of h. It keeps the flags of h, which memcached clients
 // need to interpret the value.
 func changed(h replication.Held, s []byte) []byte {
-	_, flags, _ := door.TypeOf(h.Value)
-	return door.Text(s, flags)
+	_, flags, _ := frontend.TypeOf(h.Value)
+	return frontend.Text(s, flags)
 }
 
 // textOf returns the string in h, or nil if the key does not exist.
@@ -25,8 +25,8 @@ func textOf(h replication.Held) ([]byte, error) {
 	if h.Version == 0 {
 		return nil, nil
 	}
-	kind, _, s := door.TypeOf(h.Value)
-	if kind != door.TextType {
+	kind, _, s := frontend.TypeOf(h.Value)
+	if kind != frontend.TextType {
 		return nil, errType
 	}
 	if s == nil {
@@ -75,8 +75,8 @@ func hashOf(h replication.Held) ([]field, error) {
 	if h.Version == 0 {
 		return nil, nil
 	}
-	kind, _, b := door.TypeOf(h.Value)
-	if kind != door.HashType {
+	kind, _, b := frontend.TypeOf(h.Value)
+	if kind != frontend.HashType {
 		return nil, errType
 	}
 	var fields []field
@@ -104,7 +104,7 @@ func cutField(b []byte) (field, rest []byte, ok bool) {
 }
 
 func storedHash(fields []field) []byte {
-	head := door.HeadOf(door.HashType)
+	head := frontend.HeadOf(frontend.HashType)
 	size := len(head)
 	for _, f := range fields {
 		size += 2*binary.MaxVarintLen32 + len(f.name) + len(f.value)

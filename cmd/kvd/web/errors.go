@@ -9,7 +9,7 @@ import (
 	"net/http"
 	"strconv"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
@@ -55,7 +55,7 @@ func statusOf(err error) int {
 	if e, ok := errors.AsType[*statusError](err); ok {
 		return e.status
 	}
-	if door.IsInDoubt(err) { // whatever else the error matches
+	if frontend.IsInDoubt(err) { // whatever else the error matches
 		return http.StatusGatewayTimeout
 	}
 	if _, ok := errors.AsType[*client.KeySizeError](err); ok {
@@ -80,7 +80,7 @@ type failure struct {
 	Error string `json:"error"`
 }
 
-func failureOf(err error) failure { return failure{door.ErrorText(err)} }
+func failureOf(err error) failure { return failure{frontend.ErrorText(err)} }
 
 func fail(w http.ResponseWriter, err error) {
 	if there, ok := errors.AsType[*client.ConditionError](err); ok {

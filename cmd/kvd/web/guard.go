@@ -8,7 +8,7 @@ import (
 )
 
 // admit checks the host, the origin and the token of a request.
-func (d *Door) admit(r *http.Request) error {
+func (d *Server) admit(r *http.Request) error {
 	if d.IsOpen() && !IsLocal(r.Host) {
 		return refuse(http.StatusForbidden, "host %q is not allowed without authentication: "+
 			"use localhost or 127.0.0.1, or start the node with --http-token", r.Host)
@@ -27,7 +27,7 @@ func (d *Door) admit(r *http.Request) error {
 }
 
 // IsOpen reports whether the server accepts requests without authentication.
-func (d *Door) IsOpen() bool { return d.o.Token == "" && d.o.TLS == nil }
+func (d *Server) IsOpen() bool { return d.o.Token == "" && d.o.TLS == nil }
 
 // IsLocal reports whether a Host header names this machine. It defends against DNS rebinding: a web
 // page can make its own host name resolve to 127.0.0.1 and so share this server's origin, but its

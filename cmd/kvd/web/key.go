@@ -18,7 +18,7 @@ const (
 
 // route dispatches a request. It avoids http.ServeMux, which would rewrite keys such as a//b and
 // a/../b.
-func (d *Door) route(w http.ResponseWriter, r *http.Request) error {
+func (d *Server) route(w http.ResponseWriter, r *http.Request) error {
 	key, isKey := strings.CutPrefix(r.URL.Path, pathOfKey)
 	switch {
 	case r.URL.Path == "/" && isRead(r):
@@ -55,7 +55,7 @@ func wrongMethod(w http.ResponseWriter, allowed string) error {
 }
 
 // get responds with the value of a key, or with all its siblings.
-func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (d *Server) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	q, err := parameters(r, "r")
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func (d *Door) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	return nil
 }
 
-func (d *Door) put(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (d *Server) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	o, err := writeOptions(r)
 	if err != nil {
 		return err
@@ -116,7 +116,7 @@ func (d *Door) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	return written(w)(d.o.Store.Put(ctx, key, value, o))
 }
 
-func (d *Door) delete(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (d *Server) delete(w http.ResponseWriter, r *http.Request, key []byte) error {
 	o, err := writeOptions(r)
 	if err != nil {
 		return err

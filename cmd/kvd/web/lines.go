@@ -15,7 +15,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -24,7 +24,7 @@ import (
 const linesType = "application/x-ndjson"
 
 // list streams the pairs whose keys have a prefix, one per line.
-func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
+func (d *Server) list(w http.ResponseWriter, r *http.Request) error {
 	q, err := parameters(r, "prefix", "limit", "r")
 	if err != nil {
 		return err
@@ -45,7 +45,7 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
 	lower, isEmpty := []byte(q.Get("prefix")), true
-	err = d.o.Store.ScanValues(r.Context(), lower, door.PrefixEnd(lower), limit,
+	err = d.o.Store.ScanValues(r.Context(), lower, frontend.PrefixEnd(lower), limit,
 		client.ReadOptions{Level: level}, func(key []byte, v client.Values) error {
 			isEmpty = false
 			return encoder.Encode(d.o.Lines.Pair(key, v))
@@ -69,13 +69,13 @@ func (d *Door) list(w http.ResponseWriter, r *http.Request) error {
 
 // checkPlusSign explains an empty list that is probably a mistake. In a path + is a plus sign, but
 // in a query it is a space, because that is how client libraries encode one.
-func (d *Door) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
+func (d *Server) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
 	q, _ := url.ParseQuery(strings.NewReplacer("+", "%2B", ";", "%3B").Replace(r.URL.RawQuery))
 	literal := []byte(q.Get("prefix"))
 	if bytes.Equal(literal, prefix) {
 		return nil
 	}
-	return d.o.Store.ScanValues(r.Context(), literal, door.PrefixEnd(literal), 1,
+	return d.o.Store.ScanValues(r.Context(), literal, frontend.PrefixEnd(literal), 1,
 		client.ReadOptions{Level: level}, func([]byte, client.Values) error {
 			return badRequest(
 				"no key begins with %q, but some begin with %q: + in a query means a "+
@@ -99,7 +99,7 @@ func (l *listWriter) Write(p []byte) (int, error) {
 }
 
 // putLines writes the pairs in the request body. It writes nothing if any line is invalid.
-func (d *Door) putLines(w http.ResponseWriter, r *http.Request) error {
+func (d *Server) putLines(w http.ResponseWriter, r *http.Request) error {
 	if !isJSON(r.Header.Get("Content-Type")) {
 		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
 			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)

@@ -22,7 +22,7 @@ var asPage = template.Must(template.New("").Parse(`<!DOCTYPE html>
 `))
 
 // servePage serves the usage text, as HTML for browsers and as plain text otherwise.
-func (d *Door) servePage(w http.ResponseWriter, r *http.Request) error {
+func (d *Server) servePage(w http.ResponseWriter, r *http.Request) error {
 	addr := d.listener.Addr()
 	if own, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 		addr = own // the listener's address may be a wildcard
@@ -38,7 +38,7 @@ func (d *Door) servePage(w http.ResponseWriter, r *http.Request) error {
 }
 
 // curl returns a curl command with the options needed to authenticate.
-func (d *Door) curl(addr net.Addr) string {
+func (d *Server) curl(addr net.Addr) string {
 	command := "curl"
 	if d.o.TLS != nil {
 		_, port, _ := net.SplitHostPort(addr.String())
@@ -57,7 +57,7 @@ var plainHost = regexp.MustCompile(`^[A-Za-z0-9.:\[\]-]+$`)
 
 // base returns the server's base URL. It uses the host that the client sent or, with TLS, the name
 // that all node certificates contain.
-func (d *Door) base(host string, addr net.Addr) string {
+func (d *Server) base(host string, addr net.Addr) string {
 	if d.o.TLS != nil {
 		_, port, _ := net.SplitHostPort(addr.String())
 		return "https://kvd:" + port

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -60,7 +60,7 @@ func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
 		return o, err
 	}
 	if q.Has("ttl") {
-		if o.TTL, err = door.ParseLifetime(q.Get("ttl")); err != nil {
+		if o.TTL, err = frontend.ParseLifetime(q.Get("ttl")); err != nil {
 			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 )
 
@@ -18,7 +18,7 @@ type requester func(want int, method, target, body string, header ...string) *ht
 
 // standalone returns a requester for a front end of a real standalone node.
 func standalone(t *testing.T) requester {
-	d := New(Options{Store: door.Alone(doortest.Node(t)), Logger: slog.New(slog.DiscardHandler),
+	d := New(Options{Store: frontend.Alone(storetest.Node(t)), Logger: slog.New(slog.DiscardHandler),
 		Lines: Lines{Pair: func(key []byte, _ client.Values) any { return string(key) }}})
 	t.Cleanup(func() { _ = d.Close() })
 	return func(want int, method, target, body string, header ...string) *httptest.ResponseRecorder {

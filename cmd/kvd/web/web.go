@@ -21,13 +21,13 @@ import (
 
 	"golang.org/x/net/netutil"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
 // Options configure the HTTP front end.
 type Options struct {
-	Store  door.Store
+	Store  frontend.Store
 	Lines  Lines
 	Token  string      // bearer token required from clients, unless empty
 	TLS    *tls.Config // nil for plain HTTP; may require client certificates
@@ -59,8 +59,8 @@ const (
 	headerBytes = 256 << 10
 )
 
-// Door is the HTTP server. Listen, Start, Shutdown and Close must be called in this order.
-type Door struct {
+// Server is the HTTP server. Listen, Start, Shutdown and Close must be called in this order.
+type Server struct {
 	o        Options
 	server   *http.Server
 	listener net.Listener
@@ -70,8 +70,8 @@ type Door struct {
 }
 
 // New returns a server that is not listening yet.
-func New(o Options) *Door {
-	d := &Door{o: o, slots: make(chan struct{}, maxRequests)}
+func New(o Options) *Server {
+	d := &Server{o: o, slots: make(chan struct{}, maxRequests)}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	d.server = &http.Server{
 		Handler:           d,
@@ -87,7 +87,7 @@ func New(o Options) *Door {
 }
 
 // Listen binds the port. Clients that connect wait until Start.
-func (d *Door) Listen(addr string) error {
+func (d *Server) Listen(addr string) error {
 	l, err := net.Listen("tcp", addr)
 	if err != nil {
 		return fmt.Errorf("start the HTTP front end: %w", err)
@@ -100,7 +100,7 @@ func (d *Door) Listen(addr string) error {
 }
 
 // Start begins serving in the background.
-func (d *Door) Start() {
+func (d *Server) Start() {
 	go func() {
 		if err := d.server.Serve(d.listener); err != http.ErrServerClosed {
 			d.o.Logger.Error("the HTTP front end stopped accepting connections", "error", err)
@@ -109,7 +109,7 @@ func (d *Door) Start() {
 }
 
 // URL returns the base URL of the server.
-func (d *Door) URL() string {
+func (d *Server) URL() string {
 	if d.o.TLS != nil {
 		return "https://" + d.listener.Addr().String()
 	}
@@ -117,10 +117,10 @@ func (d *Door) URL() string {
 }
 
 // Shutdown stops accepting requests, and waits for running ones until ctx is done.
-func (d *Door) Shutdown(ctx context.Context) error { return d.server.Shutdown(ctx) }
+func (d *Server) Shutdown(ctx context.Context) error { return d.server.Shutdown(ctx) }
 
 // Close aborts running requests, waits for them to end, and closes the store.
-func (d *Door) Close() error {
+func (d *Server) Close() error {
 	err := d.server.Close()
 	d.cancel()
 	if d.listener != nil {
@@ -133,7 +133,7 @@ func (d *Door) Close() error {
 }
 
 // ServeHTTP serves one request.
-func (d *Door) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (d *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
 	// Browsers must never treat stored values as documents or scripts of this origin.
 	h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; sandbox")
@@ -154,7 +154,7 @@ func (d *Door) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (d *Door) acquireSlot(ctx context.Context) error {
+func (d *Server) acquireSlot(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, slotTimeout)
 	defer cancel()
 	select {

@@ -20,7 +20,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -28,7 +28,7 @@ import (
 
 // memory is an in-memory store that counts the requests that reach it.
 type memory struct {
-	door.Store
+	frontend.Store
 	pairs map[string][]byte
 	asked int
 	scan  func(fn func(key []byte, v client.Values) error) error
@@ -90,8 +90,8 @@ func (m *memory) ScanValues(_ context.Context, _, _ []byte, _ int, _ client.Read
 
 func (m *memory) Close() error { return nil }
 
-// testDoor returns a front end that encodes pairs as {"k":"v"}.
-func testDoor(o Options) (*Door, *memory) {
+// testServer returns a front end that encodes pairs as {"k":"v"}.
+func testServer(o Options) (*Server, *memory) {
 	m := &memory{pairs: map[string][]byte{}}
 	o.Store, o.Logger = m, slog.New(slog.DiscardHandler)
 	o.Lines = Lines{
@@ -108,9 +108,9 @@ func testDoor(o Options) (*Door, *memory) {
 }
 
 // open starts a front end on a free port.
-func open(t *testing.T, o Options) (*Door, *memory) {
+func open(t *testing.T, o Options) (*Server, *memory) {
 	t.Helper()
-	d, m := testDoor(o)
+	d, m := testServer(o)
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
 	}
@@ -132,7 +132,7 @@ func FuzzRequests(f *testing.F) {
 	f.Add("POST", "/v1/kv", "evil.example", "http://evil.example", "same-origin", "", "text/plain", "a=1")
 	f.Add("DELETE", "/v1/kv/k", "127.0.0.1", "null", "cross-site", `W/"YWI"`, "", "")
 	f.Fuzz(func(t *testing.T, method, target, host, origin, site, tag, kind, body string) {
-		r, err := http.NewRequest(method, "http://door"+target, strings.NewReader(body))
+		r, err := http.NewRequest(method, "http://node"+target, strings.NewReader(body))
 		if err != nil || !strings.HasPrefix(target, "/") {
 			t.Skip()
 		}
@@ -143,7 +143,7 @@ func FuzzRequests(f *testing.F) {
 				r.Header.Set(name, value)
 			}
 		}
-		d, m := testDoor(Options{})
+		d, m := testServer(Options{})
 		d.listener = fixedAddr{}
 		w := httptest.NewRecorder()
 		d.ServeHTTP(timed{w}, r)
@@ -189,7 +189,7 @@ func (fixedAddr) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1
 // TestConditionalRequests checks that conditions use the standard headers, with plain version
 // numbers as ETags.
 func TestConditionalRequests(t *testing.T) {
-	d, _ := testDoor(Options{})
+	d, _ := testServer(Options{})
 	d.listener = fixedAddr{}
 	for _, c := range []struct {
 		method, header, value string
@@ -206,9 +206,9 @@ func TestConditionalRequests(t *testing.T) {
 		{"POST", "If-Match", "7", http.StatusBadRequest, ""},
 		{"DELETE", "If-Match", "7", http.StatusNoContent, ""},
 	} {
-		target := "http://door/v1/kv/k"
+		target := "http://node/v1/kv/k"
 		if c.method == "POST" {
-			target = "http://door/v1/kv"
+			target = "http://node/v1/kv"
 		}
 		r := httptest.NewRequest(c.method, target, strings.NewReader("v"))
 		r.Host = "localhost"
@@ -247,7 +247,7 @@ func TestInterruptedListIsAborted(t *testing.T) {
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	lastLine := `{"error":"` + door.ErrorText(client.ErrOverloaded) + "\"}\n"
+	lastLine := `{"error":"` + frontend.ErrorText(client.ErrOverloaded) + "\"}\n"
 	if err == nil || !bytes.HasSuffix(body, []byte(lastLine)) {
 		t.Errorf("%v after ...%q", err, body[max(0, len(body)-50):])
 	}

@@ -3,7 +3,7 @@ package cli
 import (
 	"github.com/spf13/cobra"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // KeyRange holds the flags --prefix, --from and --to.
@@ -29,5 +29,5 @@ func (r *KeyRange) Bounds() (lower, upper []byte, err error) {
 	if r.from != "" || r.to != "" {
 		return nil, nil, Usagef("--prefix cannot be used with --from or --to")
 	}
-	return []byte(r.prefix), door.PrefixEnd([]byte(r.prefix)), nil
+	return []byte(r.prefix), frontend.PrefixEnd([]byte(r.prefix)), nil
 }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // checkExpiry rejects --ttl together with --expires. Configure calls it for every command.
@@ -30,7 +30,7 @@ func (l *Lifetime) String() string {
 func (l *Lifetime) Type() string { return "duration" }
 
 func (l *Lifetime) Set(s string) error {
-	d, err := door.ParseLifetime(s)
+	d, err := frontend.ParseLifetime(s)
 	*l = Lifetime(d)
 	return err
 }

@@ -6,8 +6,8 @@ import (
 	"log/slog"
 	"sync"
 
-	"kvd/cmd/kvd/door"
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // Front ends serve the clients of other protocols: HTTP, Redis and memcached.
@@ -28,12 +28,12 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, before *takeover, n *
 	return err
 }
 
-// store returns a new door.Store for the node. Each front end has its own and closes it.
-func (n *servedNode) store() door.Store {
+// store returns a new frontend.Store for the node. Each front end has its own and closes it.
+func (n *servedNode) store() frontend.Store {
 	if n.cluster != nil {
-		return door.InCluster(n.cluster)
+		return frontend.InCluster(n.cluster)
 	}
-	return door.Alone(n.node)
+	return frontend.Alone(n.node)
 }
 
 func (n *servedNode) startFrontEnds() {

@@ -97,7 +97,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, before *takeover, n *serve
 	}
 	o.Store = n.store()
 	d := web.New(o)
-	_, err := acquire(ctx, before, func() (*web.Door, error) { return d, d.Listen(addr) })
+	_, err := acquire(ctx, before, func() (*web.Server, error) { return d, d.Listen(addr) })
 	if err != nil && !s.http.chosen {
 		err = d.Listen("127.0.0.1:0")
 	}

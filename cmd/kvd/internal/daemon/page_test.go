@@ -41,14 +41,14 @@ func TestPageHidesValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, x := range map[string]struct {
-		door *web.Door
-		want string
+		server *web.Server
+		want   string
 	}{
 		"open":    {web.New(web.Options{Logger: log}), "secret"},
 		"a token": {web.New(web.Options{Logger: log, Token: "word"}), ""},
 		"off":     {nil, ""},
 	} {
-		n.http = x.door
+		n.http = x.server
 		k := p.key(t.Context(), `"line\nbreak"`)
 		if k.Error != "" || len(k.Values) != 1 || k.Values[0].Bytes != 6 || k.Values[0].Expires.IsZero() {
 			t.Fatalf("%s: %+v", name, k)

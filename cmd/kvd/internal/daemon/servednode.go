@@ -32,7 +32,7 @@ type servedNode struct {
 	identity *netquic.ClusterIdentity
 	peers    *netquic.Peers
 
-	http             *web.Door   // nil if disabled
+	http             *web.Server // nil if disabled
 	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
 

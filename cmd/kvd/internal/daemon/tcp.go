@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"kvd/cmd/kvd/door"
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/memcached"
 	"kvd/cmd/kvd/redis"
 	"kvd/netquic"
@@ -75,11 +75,11 @@ type tcpFrontEnd interface {
 // open binds the port of the front end, or returns nil if it is disabled. On a non-loopback
 // address, a cluster member uses TLS with the cluster's certificates.
 func (s *tcpSettings) open(ctx context.Context, before *takeover, n *servedNode, log *slog.Logger,
-	make func(o door.Options) tcpFrontEnd) (tcpFrontEnd, error) {
+	make func(o frontend.Options) tcpFrontEnd) (tcpFrontEnd, error) {
 	if s.addr == "off" {
 		return nil, nil
 	}
-	o := door.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
+	o := frontend.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
 		Version: cli.Version(), Logger: log}
 	if n.cluster == nil {
 		o.Node = n.node
@@ -94,8 +94,8 @@ func (s *tcpSettings) open(ctx context.Context, before *takeover, n *servedNode,
 	return d, nil
 }
 
-func makeRedis(o door.Options) tcpFrontEnd     { return redis.New(o) }
-func makeMemcached(o door.Options) tcpFrontEnd { return memcached.New(o) }
+func makeRedis(o frontend.Options) tcpFrontEnd     { return redis.New(o) }
+func makeMemcached(o frontend.Options) tcpFrontEnd { return memcached.New(o) }
 
 // tcpFrontEnds returns the enabled front ends by protocol.
 func (n *servedNode) tcpFrontEnds() map[string]tcpFrontEnd {

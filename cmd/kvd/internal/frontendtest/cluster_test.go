@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/memcached"
 	"kvd/cmd/kvd/redis"
 	"kvd/cmd/kvd/web"
@@ -44,9 +44,9 @@ var discard = slog.New(slog.DiscardHandler)
 
 // frontEnds are the three front ends on one store. Clients reach them through pipes.
 type frontEnds struct {
-	redis     *redis.Door
-	memcached *memcached.Door
-	web       *web.Door
+	redis     *redis.Server
+	memcached *memcached.Server
+	web       *web.Server
 	http      *http.Server
 	accepted  pipeListener
 
@@ -56,11 +56,11 @@ type frontEnds struct {
 }
 
 // sharedStore is a store that outlives the front ends, each of which closes its store.
-type sharedStore struct{ door.Store }
+type sharedStore struct{ frontend.Store }
 
 func (sharedStore) Close() error { return nil }
 
-func startFrontEnds(t *testing.T, o door.Options) *frontEnds {
+func startFrontEnds(t *testing.T, o frontend.Options) *frontEnds {
 	o.Store, o.Flush, o.Logger = sharedStore{o.Store}, true, discard
 	f := &frontEnds{redis: redis.New(o), memcached: memcached.New(o), accepted: make(pipeListener)}
 	if err := f.redis.Listen("127.0.0.1:0"); err != nil { // it needs an address to tell clients
@@ -146,7 +146,7 @@ type process struct {
 	index int
 	name  string
 	node  *replication.Cluster
-	store door.Store
+	store frontend.Store
 	stop  func() error
 
 	// Under cluster.mu:
@@ -219,8 +219,8 @@ func (c *cluster) start(i int) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { _ = p.node.Run(ctx) })
-	p.store = &faultyStore{door.InCluster(p.node), func(call storeCall) *fault { return c.inject(i, call) }}
-	p.frontEnds = startFrontEnds(c.t, door.Options{Store: p.store})
+	p.store = &faultyStore{frontend.InCluster(p.node), func(call storeCall) *fault { return c.inject(i, call) }}
+	p.frontEnds = startFrontEnds(c.t, frontend.Options{Store: p.store})
 	p.stop = func() error {
 		cancel()
 		running.Wait()

@@ -16,8 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/door"
-	"kvd/cmd/kvd/door/doortest"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 )
 
@@ -160,14 +160,14 @@ type bench struct {
 
 func newBench(t *testing.T, bucket string, isCluster bool) *bench {
 	b := &bench{t: t, bucket: bucket}
-	var store door.Store
+	var store frontend.Store
 	if isCluster {
 		store = startCluster(t, 1, 1, b.inject).process(0).store
 	} else { // without Options.Node the front ends use this store as they use that of a cluster
-		store = &faultyStore{door.Alone(doortest.Node(t)), func(c storeCall) *fault { return b.inject(0, c) }}
+		store = &faultyStore{frontend.Alone(storetest.Node(t)), func(c storeCall) *fault { return b.inject(0, c) }}
 		t.Cleanup(func() { _ = store.Close() })
 	}
-	b.attach(startFrontEnds(t, door.Options{Store: store, Bucket: bucket}))
+	b.attach(startFrontEnds(t, frontend.Options{Store: store, Bucket: bucket}))
 	t.Cleanup(func() {
 		if err := b.close(); err != nil {
 			t.Error(err)
@@ -463,11 +463,11 @@ func TestEveryWriteCommandIsListed(t *testing.T) {
 	})
 }
 
-// A method that is added to door.Store has to be added to faultyStore too.
+// A method that is added to frontend.Store has to be added to faultyStore too.
 func TestEveryStoreMethodCanFail(t *testing.T) {
 	t.Parallel()
 	store := reflect.ValueOf(&faultyStore{inject: func(storeCall) *fault { return overloaded }})
-	for method := range reflect.TypeFor[door.Store]().Methods() {
+	for method := range reflect.TypeFor[frontend.Store]().Methods() {
 		if method.Name == "Close" {
 			continue
 		}

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
@@ -30,12 +30,12 @@ var diskFaults = []diskFault{
 	{vfs.OpWriteAt, ".wal", syscall.ENOSPC},
 }
 
-// standalone is a node whose front ends use its engine directly, without a door.Store.
+// standalone is a node whose front ends use its engine directly, without a frontend.Store.
 type standalone struct {
 	*bench
 	disk  *vfs.Mem
 	db    *lsm.DB
-	store door.Store
+	store frontend.Store
 	fault atomic.Pointer[diskFault]
 	hits  atomic.Int64
 }
@@ -56,8 +56,8 @@ func (s *standalone) open() {
 		s.t.Fatal(err)
 	}
 	node := replication.NewNode(s.db, replication.NodeOptions{})
-	s.store = door.Alone(node)
-	s.attach(startFrontEnds(s.t, door.Options{Store: s.store, Node: node}))
+	s.store = frontend.Alone(node)
+	s.attach(startFrontEnds(s.t, frontend.Options{Store: s.store, Node: node}))
 }
 
 // kill ends the process. All that it has written stays, synced or not.

@@ -3,7 +3,7 @@
 //
 //	model_test.go          what each command does, and what each kind of reply promises
 //	client_test.go         clients of the three protocols
-//	store_test.go          a door.Store whose calls can fail
+//	store_test.go          a frontend.Store whose calls can fail
 //	cluster_test.go        real nodes on a simulated network, disks and clock
 //	commands_test.go       every write command with every store call failing in every way
 //	disk_test.go           the same commands at a standalone node whose disk fails

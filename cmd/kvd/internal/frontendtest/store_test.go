@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/cmd/kvd/door"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
-// storeCall describes one call of a door.Store.
+// storeCall describes one call of a frontend.Store.
 type storeCall struct {
 	method  string
 	key     string
@@ -56,7 +56,7 @@ var (
 // faultyStore asks inject before each call whether the call is to fail.
 // TestEveryStoreMethodCanFail makes sure that no method bypasses it.
 type faultyStore struct {
-	door.Store
+	frontend.Store
 	inject func(storeCall) *fault
 }
 

@@ -13,7 +13,7 @@ import (
 	"math"
 	"strconv"
 
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 // Limits bound one command.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"testing/iotest"
 
-	"kvd/cmd/kvd/door/tcp"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
 var wide = Limits{Args: 1000, ArgBytes: 1 << 20, Bytes: 2 << 20}

@@ -1,4 +1,4 @@
-package doortest
+package storetest
 
 import (
 	"crypto/tls"

@@ -1,9 +1,9 @@
-// Package doortest provides helpers for the tests of front ends: a node to serve, and a [Terminal]
+// Package storetest provides helpers for the tests of front ends: a node to serve, and a [Terminal]
 // that sends commands as a client would.
 //
 // The tests of each protocol extend Terminal with a parser for replies, and compare the replies
 // with the expected text.
-package doortest
+package storetest
 
 import (
 	"bufio"

@@ -1,8 +1,8 @@
-// Package door connects a node to its front ends, the servers for the HTTP, Redis and memcached
+// Package frontend connects a node to its front ends, the servers for the HTTP, Redis and memcached
 // protocols. A front end translates each command into requests of package replication/client, which
 // the node executes in-process. A [Store] has the same interface on a standalone node and on a
 // member of a cluster, so a front end can use the same code for both.
-package door
+package frontend
 
 import (
 	"context"
