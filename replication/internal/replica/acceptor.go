@@ -116,14 +116,11 @@ func RecordOf(o version.Object, key []byte) (cas.Record, error) {
 // durable before the response is sent. A response that reports earlier records needs a sync only
 // while the promise of its round is not yet durable.
 func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
-	p := &r.parts[w.Part]
-	if err := r.lockFor(p, w); err != nil {
+	p, err := r.lockFor(w)
+	if err != nil {
 		return false, err
 	}
 	defer p.mu.Unlock()
-	if w.Stamp < p.fence.Load() {
-		return false, ErrStale
-	}
 	m := &w.Question.Request
 	var old version.Object
 	var have cas.Record
@@ -153,7 +150,7 @@ func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 	} else if b.Len() > 0 {
 		err = r.applyFor(w, &b)
 	}
-	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
+	if !isVisible(err) {
 		return false, err
 	}
 	p.acceptor.set(pledge) // a promise that may be in the store is binding
@@ -170,12 +167,10 @@ func (r *Replica) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pled
 	p := &r.parts[w.Part]
 	p.stageTreeUpdate(b, w.Part, changes)
 	err := r.applyFor(w, b)
-	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
+	if isVisible(err) {
 		p.acceptor.set(pledge)
 		r.objectsWritten.Add(uint64(len(changes)))
-		if len(changes) > 0 {
-			p.commitTreeUpdate(changes, w.WallMillis)
-		}
+		p.commitTreeUpdate(changes, w.WallMillis)
 	}
 	return err
 }

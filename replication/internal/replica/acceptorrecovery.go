@@ -23,8 +23,7 @@ type RecordTransfer struct {
 // recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
 // the start of the next page, if there is one.
 func (r *Replica) recordPage(w *Work) error {
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	pledge := p.acceptor.promise
 	pledge.Gen = max(pledge.Gen, w.Copies.Gen)
 	p.acceptor.set(pledge)
@@ -73,7 +72,7 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 func (r *Replica) receiveRecords(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		o := &r.parts[w.Part].acceptor
-		if w.Stamp < r.parts[w.Part].fence.Load() {
+		if r.isStale(w) {
 			return ErrStale
 		}
 		last := cas.At(0)
@@ -103,7 +102,7 @@ func (r *Replica) receiveRecords(w *Work) error {
 func (r *Replica) repairRecords(w *Work) error {
 	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		o := &r.parts[w.Part].acceptor
-		if w.Stamp < r.parts[w.Part].fence.Load() {
+		if r.isStale(w) {
 			return ErrStale
 		}
 		pledge := o.promise
@@ -198,26 +197,21 @@ func (r *Replica) dropRecords(w *Work) error {
 // completeRecovery stores that the acceptor may vote again. It has received everything that the
 // other owners had when they closed w.Copies.Round.
 func (r *Replica) completeRecovery(w *Work) error {
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
-	if w.Stamp < p.fence.Load() {
+	if r.isStale(w) {
 		return ErrStale
 	}
 	pledge := p.acceptor.promise
 	pledge.Complete(w.Copies.Round)
 	var b lsm.Batch
 	r.putPromise(&b, w.Part, &pledge)
-	if err := r.store.Apply(&b); err != nil {
-		return err
-	}
-	return nil // EnableVoting follows once this is durable
+	return r.store.Apply(&b) // EnableVoting follows once this is durable
 }
 
 // EnableVoting lets the acceptor vote, after w, a WorkComplete, has become durable.
 func (r *Replica) EnableVoting(w *Work) {
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
 	pledge := p.acceptor.promise
 	pledge.Complete(w.Copies.Round)
@@ -236,8 +230,7 @@ func (r *Replica) startVoting(parts []ring.Partition) error {
 }
 
 func (r *Replica) startVotingIn(part ring.Partition) error {
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	defer p.mu.Unlock()
 	pledge := p.acceptor.promise
 	if pledge.Whole {

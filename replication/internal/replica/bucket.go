@@ -26,19 +26,14 @@ var ErrBucketClosed = fmt.Errorf(
 
 // countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost.
 func (r *Replica) countBucket(w *Work) error {
-	for part := range r.parts {
-		// Wait for writes that began before the bucket was closed.
-		r.parts[part].waitForWriters()
-	}
+	r.waitForWriters() // they may have begun before the bucket was closed
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
 		err := r.eachInBucket(string(w.Key), part, nil,
 			func(key, object []byte) (more bool, err error) {
-				o, err := version.DecodeObject(object)
-				if err != nil {
-					return false, fmt.Errorf("%w: partition %d, key %q", err, part, key)
-				}
-				switch {
+				switch o, _, err := decodeStored(object, nil, part, key); {
+				case err != nil:
+					return false, err
 				case !r.retains(part):
 					h.Others++
 				case o.Deleted():

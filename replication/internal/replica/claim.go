@@ -38,9 +38,7 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 		if !isFree {
 			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 		}
-		var b lsm.Batch
-		b.Put(IdentityKey, []byte(self))
-		return 0, s.Apply(&b)
+		return 0, put(s, IdentityKey, []byte(self))
 	case err != nil:
 		return 0, err
 	case string(have) != string(self):
@@ -81,9 +79,7 @@ func ClaimPlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
 	switch {
 	case errors.Is(err, lsm.ErrNotFound):
-		var b lsm.Batch
-		b.Put(PlacementKey, append(digest, p.String()...))
-		return s.Apply(&b)
+		return put(s, PlacementKey, append(digest, p.String()...))
 	case err != nil:
 		return err
 	case !bytes.HasPrefix(have, digest):
@@ -106,7 +102,5 @@ func InvalidatePlacement(s Store, p *ring.Placement) error {
 		return err
 	}
 	text := "members that a later version has changed, to " + p.String()
-	var b lsm.Batch
-	b.Put(PlacementKey, append(slices.Clone(noPlacement), text...))
-	return s.Apply(&b)
+	return put(s, PlacementKey, append(slices.Clone(noPlacement), text...))
 }

@@ -55,8 +55,7 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 // dropWholePartition deletes a partition with range tombstones, without reading its objects. If the
 // partition has pending hints, it does nothing and isDone is false.
 func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
 	if w.Stamp != r.placement.Load().Stamp(w.Part) {
 		return false, ErrStale // the node may be an owner again, so it keeps the data
@@ -66,12 +65,12 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	}
 	var b lsm.Batch
 	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
-		it := r.store.Iter(head, PrefixEnd(head))
-		if it.Next() {
+		hasKeys, err := hasPrefix(r.store, head)
+		if hasKeys {
 			b.DeleteRange(head, PrefixEnd(head))
 			p.handedOffIn = r.incarnation.Load()
 		}
-		if err := it.Close(); err != nil {
+		if err != nil {
 			return false, err
 		}
 	}
@@ -85,7 +84,7 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 // partition's Merkle tree.
 func (r *Replica) applyAndDiscardTree(p *partition, b *lsm.Batch) error {
 	err := r.store.Apply(b)
-	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
+	if isVisible(err) {
 		p.merkle.discard()
 	}
 	return err

@@ -171,8 +171,7 @@ func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 			return !w.Due.Prefetch(r.store, DataKey(part, e[ExpiryHeadBytes:]))
 		})
 	}
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	var emptied []Entry

@@ -124,12 +124,12 @@ func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed
 	fresh []uint32) ([]uint32, error) {
 	for _, node := range owed {
 		key := AppendHintKey(nil, node, part, key)
-		_, err := r.store.Get(nil, key)
-		if err == nil {
-			continue
-		}
-		if !errors.Is(err, lsm.ErrNotFound) {
+		exists, err := HasKey(r.store, key)
+		if err != nil {
 			return nil, err
+		}
+		if exists {
+			continue
 		}
 		if r.hints.Of(node) >= HintsMax {
 			if !r.placement.Load().Writes(r.self, part) {
@@ -163,10 +163,9 @@ func (r *Replica) currentHintTargets(w *Work) (all []uint32) {
 }
 
 func (r *Replica) storeHints(w *Work) error {
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
-	return r.writeOnce(p, w, nil)
+	return r.writeOnce(w, nil)
 }
 
 // hintPage reads a page of the hints for w.Target, with their current objects.
@@ -179,8 +178,7 @@ func (r *Replica) hintPage(w *Work) error {
 	it := r.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for it.Next() {
-		full := len(w.Result.Entries) >= w.Limit || size > PageBytes
-		if full {
+		if len(w.Result.Entries) >= w.Limit || size > PageBytes {
 			w.Result.More = true
 			break
 		}
@@ -206,8 +204,7 @@ func (r *Replica) hintDone(w *Work) error {
 	if err := r.prefetchRemote(w.Part, w.Key); err != nil {
 		return err
 	}
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
 	o, _, err := r.Read(w.Part, w.Key)
 	if err != nil {
@@ -217,10 +214,7 @@ func (r *Replica) hintDone(w *Work) error {
 		return nil
 	}
 	hint := AppendHintKey(nil, w.Target, w.Part, w.Key)
-	if _, err := r.store.Get(nil, hint); err != nil {
-		if errors.Is(err, lsm.ErrNotFound) {
-			return nil
-		}
+	if exists, err := HasKey(r.store, hint); !exists {
 		return err
 	}
 	var b lsm.Batch
@@ -239,10 +233,8 @@ func (r *Replica) hintDone(w *Work) error {
 		}
 	}
 	err = r.store.Apply(&b)
-	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
-		if len(dropped) > 0 {
-			p.commitTreeUpdate(dropped, w.WallMillis)
-		}
+	if isVisible(err) {
+		p.commitTreeUpdate(dropped, w.WallMillis)
 		r.hints.Add([]uint32{w.Target}, -1)
 		w.Result.Changed = true
 	}
@@ -265,12 +257,8 @@ func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bo
 		if n == node {
 			continue
 		}
-		_, err := r.store.Get(nil, AppendHintKey(nil, n, part, key))
-		if err == nil {
-			return true, nil
-		}
-		if !errors.Is(err, lsm.ErrNotFound) {
-			return false, err
+		if has, err := HasKey(r.store, AppendHintKey(nil, n, part, key)); has || err != nil {
+			return has, err
 		}
 	}
 	return false, nil
@@ -279,11 +267,8 @@ func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bo
 // hasHintsLocked reports whether the partition has any pending hint.
 func (r *Replica) hasHintsLocked(part ring.Partition) (bool, error) {
 	for _, n := range r.hints.Targets() {
-		lower := AppendHintKey(nil, n, part, nil)
-		it := r.store.Iter(lower, PrefixEnd(lower))
-		any := it.Next()
-		if err := it.Close(); err != nil || any {
-			return any, err
+		if has, err := hasPrefix(r.store, AppendHintKey(nil, n, part, nil)); has || err != nil {
+			return has, err
 		}
 	}
 	return false, nil

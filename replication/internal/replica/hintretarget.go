@@ -28,8 +28,7 @@ func (r *Replica) retargetHints(w *Work) (err error) {
 // returns the key of the next hint, or nil if there is none.
 func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
 	err error) {
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	defer p.mu.Unlock()
 	heirs := r.hintTargets(part, node)
 	if slices.Contains(heirs, node) {
@@ -63,7 +62,7 @@ func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (
 		return nil, err
 	}
 	err = r.store.Apply(&b)
-	if err == nil || errors.Is(err, lsm.ErrInDoubt) {
+	if isVisible(err) {
 		r.hints.Add(fresh, 1)
 		r.hints.Add([]uint32{node}, -gone)
 	}

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"bytes"
 	"encoding/binary"
 	"maps"
 	"sync"
@@ -91,14 +92,6 @@ func (r *Replica) raiseIncarnation(n uint32) error {
 	return nil
 }
 
-// caughtUp deletes the catch-up marker. It needs no sync: the deletion cannot become durable before
-// the data that preceded it.
-func (r *Replica) caughtUp() error {
-	var b lsm.Batch
-	b.Delete(catchingUpKey)
-	return r.store.Apply(&b)
-}
-
 // peerIncarnations holds the latest incarnation of each other node that has a dot in this store. A
 // node that has lost its disk asks its peers for that number, and a peer may have restarted in the
 // meantime. The first object with a dot of an incarnation is therefore stored in the same batch as
@@ -134,8 +127,7 @@ func (r *Replica) addIncarnations(b *lsm.Batch, c version.Clock) (news []version
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
 		if n > r.peerIncarnations.of(node) && node != r.self.Number() {
-			key := binary.BigEndian.AppendUint32(append([]byte(nil), peerIncarnationPrefix...),
-				node)
+			key := binary.BigEndian.AppendUint32(bytes.Clone(peerIncarnationPrefix), node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)
 			news = append(news, d.Actor)
 		}
@@ -174,7 +166,5 @@ func IsCopiedWhileCatchingUp(s Store, l Startup, disk uint64) (bool, error) {
 	if err != nil || len(recorded) == DiskIDBytes {
 		return err == nil && binary.BigEndian.Uint64(recorded) != disk, err
 	}
-	var b lsm.Batch
-	b.Put(catchingUpKey, binary.BigEndian.AppendUint64(nil, disk))
-	return false, s.Apply(&b)
+	return false, put(s, catchingUpKey, binary.BigEndian.AppendUint64(nil, disk))
 }

@@ -125,9 +125,15 @@ func DataKey(part ring.Partition, key []byte) []byte {
 }
 
 // DataRange returns the range of storage keys that holds the objects of a partition.
-func DataRange(part ring.Partition) (lower, upper []byte) {
-	lower = AppendDataKey(nil, part, nil)
-	return lower, PrefixEnd(lower)
+func DataRange(part ring.Partition) (lower, upper []byte) { return dataSpan(part, nil, nil) }
+
+// dataSpan returns the range of storage keys for the user keys [lower, upper) of a partition. An
+// empty upper means the end of the partition.
+func dataSpan(part ring.Partition, lower, upper []byte) (start, end []byte) {
+	if len(upper) == 0 {
+		return DataKey(part, lower), PrefixEnd(DataKey(part, nil))
+	}
+	return DataKey(part, lower), DataKey(part, upper)
 }
 
 // DecodePartition decodes the partition number at the start of b.

@@ -37,8 +37,7 @@ func (r *Replica) buildTrees(parts []Entry) error {
 // snapshot, the tree tracks changes. The contents of the snapshot are added at the end, which is
 // correct because tree updates commute.
 func (r *Replica) buildTree(part ring.Partition) error {
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	forgets, begins := p.merkle.beginBuild()
 	if !begins {
 		p.mu.Unlock()

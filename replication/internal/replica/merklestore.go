@@ -2,7 +2,6 @@ package replica
 
 import (
 	"encoding/binary"
-	"errors"
 
 	"kvd/lsm"
 	"kvd/replication/ring"
@@ -159,7 +158,7 @@ func (r *Replica) RestoreTrees(l *Startup) {
 // p.mu.
 func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes []change) {
 	s := &p.merkle // p.mu suffices for reading
-	if !s.tracked {
+	if !s.tracked || len(changes) == 0 {
 		return
 	}
 	tree := s.tree
@@ -175,8 +174,8 @@ func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes [
 		if c.digests == [2]uint64{} {
 			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
-		c.oldHash, c.newHash = ring.EntryHash(c.key, c.digests[0]), ring.EntryHash(c.key,
-			c.digests[1])
+		c.oldHash = ring.EntryHash(c.key, c.digests[0])
+		c.newHash = ring.EntryHash(c.key, c.digests[1])
 		if !s.persisted {
 			continue
 		}
@@ -203,6 +202,9 @@ func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
 // commitTreeUpdate updates the tree in memory after the batch of stageTreeUpdate has been applied.
 // The caller holds p.mu.
 func (p *partition) commitTreeUpdate(changes []change, wallMillis int64) {
+	if len(changes) == 0 {
+		return
+	}
 	s := &p.merkle
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -240,7 +242,7 @@ func (r *Replica) persistTree(part ring.Partition) {
 	}
 	b.Put(TreeKey(part), mark)
 	err := r.store.Apply(&b)
-	s.persisted = err == nil || errors.Is(err, lsm.ErrInDoubt)
+	s.persisted = isVisible(err)
 }
 
 // unpersistTree stops persisting the tree of a partition before a bulk write. One later persistTree
@@ -251,9 +253,7 @@ func (r *Replica) unpersistTree(part ring.Partition) error {
 	if !s.persisted {
 		return nil
 	}
-	var b lsm.Batch
-	b.Delete(TreeKey(part))
-	err := r.store.Apply(&b)
+	err := remove(r.store, TreeKey(part))
 	s.persisted = err != nil
 	return err
 }

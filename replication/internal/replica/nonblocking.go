@@ -38,15 +38,28 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	return sync, w.Result.Err != errWouldWait
 }
 
-// lockFor locks the partition for w. Non-blocking work fails if the lock is held. Other work first
-// prefetches its keys, and fails if one is in an unreachable object store.
-func (r *Replica) lockFor(p *partition, w *Work) error {
-	if w.noWait {
-		if !p.mu.TryLock() {
-			return errWouldWait
+// lockFor locks the partition that w writes, unless w is stale. Non-blocking work fails if the lock
+// is held. Other work first prefetches its keys, and fails if one is in an unreachable object
+// store. After an error the partition is not locked.
+func (r *Replica) lockFor(w *Work) (*partition, error) {
+	p := &r.parts[w.Part]
+	if !w.noWait {
+		if err := r.prefetchKeys(w); err != nil {
+			return nil, err
 		}
-		return nil
+		p.mu.Lock()
+	} else if !p.mu.TryLock() {
+		return nil, errWouldWait
 	}
+	if r.isStale(w) {
+		p.mu.Unlock()
+		return nil, ErrStale
+	}
+	return p, nil
+}
+
+// prefetchKeys prefetches the objects of w, or their stubs if w uses stubs.
+func (r *Replica) prefetchKeys(w *Work) error {
 	fetch := r.prefetch
 	if w.useStubs {
 		fetch = r.prefetchStub
@@ -56,7 +69,6 @@ func (r *Replica) lockFor(p *partition, w *Work) error {
 			return err
 		}
 	}
-	p.mu.Lock()
 	return nil
 }
 

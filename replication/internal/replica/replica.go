@@ -45,6 +45,13 @@ type Replica struct {
 	disk             uint64        // disk ID; see SetDisk
 }
 
+// lock locks a partition and returns it. The caller unlocks partition.mu.
+func (r *Replica) lock(part ring.Partition) *partition {
+	p := &r.parts[part]
+	p.mu.Lock()
+	return p
+}
+
 // partition is the in-memory state of one partition. mu is held across a read and a write of the
 // store, which may block on a cache miss or a write stall. It is never held across a sync.
 type partition struct {
@@ -132,7 +139,8 @@ func (r *Replica) do(w *Work) (sync bool) {
 	case WorkIncarnation:
 		w.Result.Err = r.confirmIncarnation(w.Number)
 	case WorkCaughtUp:
-		w.Result.Err = r.caughtUp()
+		// No sync: the deletion cannot become durable before the data that preceded it.
+		w.Result.Err = remove(r.store, catchingUpKey)
 	case WorkVote:
 		sync, w.Result.Err = r.vote(w)
 	case WorkLacking:
@@ -217,8 +225,7 @@ func (r *Replica) doBackground(w *Work) error {
 	case WorkSums:
 		return r.hashObjects(w)
 	case WorkKeepTree:
-		p := &r.parts[w.Part]
-		p.mu.Lock()
+		p := r.lock(w.Part)
 		defer p.mu.Unlock()
 		r.persistTree(w.Part)
 		return nil

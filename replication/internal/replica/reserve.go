@@ -3,7 +3,6 @@ package replica
 import (
 	"errors"
 
-	"kvd/lsm"
 	"kvd/replication/register"
 )
 
@@ -20,10 +19,19 @@ type Reserve interface {
 	Read() ([]byte, error)
 }
 
-// reserver is a Store with a reserve.
-type reserver interface{ Reserve() Reserve }
+// reserve is unexported because EngineStore is part of the public API and Reserve is not.
+func (s EngineStore) reserve() Reserve { return s.DB.Reserve() }
 
-func (s EngineStore) Reserve() Reserve { return s.DB.Reserve() }
+// reserveOf returns the reserve of s, or nil if it has none.
+func reserveOf(s Store) Reserve {
+	switch s := s.(type) {
+	case interface{ reserve() Reserve }:
+		return s.reserve()
+	case interface{ Reserve() Reserve }: // a simulated disk
+		return s.Reserve()
+	}
+	return nil
+}
 
 // reserveStep is the granularity of the reserve. A topology of a few members takes 8 to 14 KB.
 const reserveStep = 32 << 10
@@ -31,8 +39,8 @@ const reserveStep = 32 << 10
 // growReserve keeps the reserve at least twice as large as the topology, which grows during moves.
 // A failure is not reported: it matters only when the reserve is written, which then fails.
 func growReserve(s Store, topologyBytes int) {
-	if r, ok := s.(reserver); ok {
-		_ = r.Reserve().Allocate((2*topologyBytes/reserveStep + 1) * reserveStep)
+	if r := reserveOf(s); r != nil {
+		_ = r.Allocate((2*topologyBytes/reserveStep + 1) * reserveStep)
 	}
 }
 
@@ -44,14 +52,14 @@ var errNoReserve = errors.New("the topology cannot be stored in the reserved dis
 func (r *Replica) reserveTopology(a *TopologyUpdate) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
-	s, ok := r.store.(reserver)
-	if !ok || a.Generation != r.voting.generation {
+	reserve := reserveOf(r.store)
+	if reserve == nil || a.Generation != r.voting.generation {
 		return errNoReserve
 	}
 	if a.Version <= r.voting.reserved {
 		return nil
 	}
-	err := s.Reserve().Write(a.Value)
+	err := reserve.Write(a.Value)
 	if err == nil {
 		r.voting.reserved = a.Version
 	}
@@ -61,11 +69,11 @@ func (r *Replica) reserveTopology(a *TopologyUpdate) error {
 // LoadReserved returns the topology in the reserve if it is later than the one in the engine, which
 // may be nil. Otherwise it returns nil.
 func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
-	r, ok := s.(reserver)
-	if !ok {
+	r := reserveOf(s)
+	if r == nil {
 		return nil, nil
 	}
-	b, err := r.Reserve().Read()
+	b, err := r.Read()
 	if err != nil || b == nil || inEngine == nil {
 		return b, err
 	}
@@ -96,9 +104,7 @@ func recoverReserved(s Store) error {
 	if later == nil {
 		return nil
 	}
-	var b lsm.Batch
-	b.Delete(TreeStateKey)
-	if err := s.Apply(&b); err != nil {
+	if err := remove(s, TreeStateKey); err != nil {
 		return err
 	}
 	return SaveTopology(s, later, generationOf(later) != generationOf(inEngine))

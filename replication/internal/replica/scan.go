@@ -55,7 +55,7 @@ func (r *Replica) leafPage(w *Work) error {
 		if w.Kind == WorkObjects {
 			e.Object = append([]byte(nil), it.Value()...)
 		}
-		n := len(e.Key) + len(e.Object) + 20
+		n := len(e.Key) + len(e.Object) + MaxEntryOverhead
 		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
 			w.Result.More = true
 			break
@@ -89,14 +89,7 @@ func (r *Replica) readNamedObjects(w *Work) error {
 // scan reads a page of a partition in [w.Lower, w.Upper), or computes the digest of that page. It
 // includes tombstones, which the coordinator needs to merge pages.
 func (r *Replica) scan(w *Work) error {
-	lower, upper := DataRange(w.Part)
-	if len(w.Lower) > 0 {
-		lower = AppendDataKey(nil, w.Part, w.Lower)
-	}
-	if len(w.Upper) > 0 {
-		upper = AppendDataKey(nil, w.Part, w.Upper)
-	}
-	it := r.store.Iter(lower, upper)
+	it := r.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
 	size, count, mem, sum := 0, 0, Arena{}, NewPageDigest()
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()

@@ -93,6 +93,30 @@ func HasKey(s Store, key []byte) (bool, error) {
 	return err == nil, err
 }
 
+// hasPrefix reports whether the store contains a key with the prefix.
+func hasPrefix(s Store, prefix []byte) (bool, error) {
+	it := s.Iter(prefix, PrefixEnd(prefix))
+	return it.Next(), it.Close()
+}
+
+// isVisible reports whether the batch for which Store.Apply returned err is visible to reads. State
+// in memory must follow what is visible, even if ErrInDoubt says that it may not be durable.
+func isVisible(err error) bool { return err == nil || errors.Is(err, lsm.ErrInDoubt) }
+
+// put applies a batch that writes one pair. It does not sync.
+func put(s Store, key, value []byte) error {
+	var b lsm.Batch
+	b.Put(key, value)
+	return s.Apply(&b)
+}
+
+// remove applies a batch that deletes one key. It does not sync.
+func remove(s Store, key []byte) error {
+	var b lsm.Batch
+	b.Delete(key)
+	return s.Apply(&b)
+}
+
 // ApplySynced applies b and syncs the store.
 func ApplySynced(s Store, b *lsm.Batch) error {
 	if err := s.Apply(b); err != nil {

@@ -33,8 +33,7 @@ func (r *Replica) hashObjects(w *Work) error {
 	if w.Result.Later = r.isTieringBacklogged(); w.Result.Later {
 		return nil
 	}
-	_, end := DataRange(w.Part)
-	it := r.store.Iter(AppendDataKey(nil, w.Part, w.Lower), end)
+	it := r.store.Iter(dataSpan(w.Part, w.Lower, nil))
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
@@ -68,12 +67,8 @@ func DecodeHashes(b []byte) HashSet {
 // missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
 // sets w.After to the end of the page, which is w.Upper for the last page.
 func (r *Replica) missingPage(w *Work) error {
-	_, upper := DataRange(w.Part)
-	if len(w.Upper) > 0 {
-		upper = AppendDataKey(nil, w.Part, w.Upper)
-	}
 	w.After = w.Upper
-	it := r.store.Iter(AppendDataKey(nil, w.Part, w.Lower), upper)
+	it := r.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
 	size, mem := 0, Arena{}
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
@@ -113,10 +108,9 @@ func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 	if err := r.prefetchAllRemote(w.Part, entries[:min(len(entries), lockedObjects)]); err != nil {
 		return 0, err
 	}
-	p := &r.parts[w.Part]
-	p.mu.Lock()
+	p := r.lock(w.Part)
 	defer p.mu.Unlock()
-	if w.Stamp < p.fence.Load() {
+	if r.isStale(w) {
 		return 0, ErrStale
 	}
 	size, changes := 0, make([]change, 0, lockedObjects)
@@ -158,5 +152,5 @@ func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 			return 0, err
 		}
 	}
-	return taken, r.writeLocked(p, w, b, changes)
+	return taken, r.writeLocked(w, b, changes)
 }

@@ -41,11 +41,8 @@ func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
 		return
 	}
 	for _, run := range runs {
-		_, upper := DataRange(part)
-		if len(run.Upper) > 0 {
-			upper = DataKey(part, run.Upper)
-		}
-		s.MarkCold(DataKey(part, run.Lower), upper, run.Bytes)
+		lower, upper := dataSpan(part, run.Lower, run.Upper)
+		s.MarkCold(lower, upper, run.Bytes)
 	}
 }
 

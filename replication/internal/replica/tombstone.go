@@ -3,6 +3,7 @@ package replica
 import (
 	"encoding/binary"
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/lsm"
@@ -29,8 +30,6 @@ import (
 const (
 	TombstonePrefix = 't'
 	agreementBytes  = 20
-	// lockedTombstones is the number of entries processed per acquisition of a partition's lock.
-	lockedTombstones = 32
 	// maxIndexEntriesPerPage limits the index entries that are examined for one page.
 	maxIndexEntriesPerPage = 16 << 10
 )
@@ -68,8 +67,7 @@ func (r *Replica) reindexKeys(part ring.Partition, keys ...[]byte) error {
 			return err
 		}
 	}
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	for _, key := range keys {
@@ -109,8 +107,7 @@ func (r *Replica) reindexPartition(part ring.Partition) error {
 	if err != nil {
 		return err
 	}
-	p := &r.parts[part]
-	p.mu.Lock()
+	p := r.lock(part)
 	defer p.mu.Unlock()
 	p.pendingReindexes.Add(-1)
 	r.persistTree(part)
@@ -122,7 +119,7 @@ type reindexQueue [][]byte
 
 func (u *reindexQueue) add(r *Replica, part ring.Partition, key []byte) error {
 	*u = append(*u, append([]byte(nil), key...))
-	if len(*u) < lockedTombstones {
+	if len(*u) < lockedObjects {
 		return nil
 	}
 	return u.flush(r, part)
@@ -217,25 +214,25 @@ func (r *Replica) recordAgreement(w *Work) error {
 // inLockedChunks calls fn with successive chunks of w.Entries and an empty batch, holding the
 // partition's lock for each call. It calls fn once if there are no entries.
 func (r *Replica) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch) error) error {
-	p := &r.parts[w.Part]
-	turn := func(entries []Entry) error {
+	doChunk := func(entries []Entry) error {
 		if w.Kind != WorkLeave && w.Kind != WorkAgreed { // these read no objects
 			if err := r.prefetchAllRemote(w.Part, entries); err != nil {
 				return err
 			}
 		}
-		p.mu.Lock()
+		p := r.lock(w.Part)
 		defer p.mu.Unlock()
 		return fn(entries, new(lsm.Batch))
 	}
-	left := w.Entries
-	for len(left) > lockedTombstones {
-		if err := turn(left[:lockedTombstones]); err != nil {
+	if len(w.Entries) == 0 {
+		return doChunk(nil)
+	}
+	for chunk := range slices.Chunk(w.Entries, lockedObjects) {
+		if err := doChunk(chunk); err != nil {
 			return err
 		}
-		left = left[lockedTombstones:]
 	}
-	return turn(left)
+	return nil
 }
 
 // checkTombstones returns those of w.Entries for which this node has an identical tombstone, and
@@ -245,11 +242,11 @@ func (r *Replica) checkTombstones(w *Work) error {
 		if w.Result.Any {
 			return nil
 		}
-		any, err := r.hasHintsLocked(w.Part)
+		hasHints, err := r.hasHintsLocked(w.Part)
 		if err != nil {
 			return err
 		}
-		w.Result.Any = any
+		w.Result.Any = hasHints
 		pledge := &r.parts[w.Part].acceptor.promise
 		w.Result.Gen = max(w.Result.Gen, pledge.Gen)
 		for _, e := range entries {
@@ -298,10 +295,8 @@ func (r *Replica) purgeTombstones(w *Work) error {
 		p := &r.parts[w.Part]
 		p.stageTreeUpdate(b, w.Part, changes)
 		err := r.store.Apply(b)
-		if err == nil || errors.Is(err, lsm.ErrInDoubt) {
-			if len(changes) > 0 {
-				p.commitTreeUpdate(changes, w.WallMillis)
-			}
+		if isVisible(err) {
+			p.commitTreeUpdate(changes, w.WallMillis)
 			owner.set(pledge)
 		}
 		if err == nil {

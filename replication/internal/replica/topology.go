@@ -28,10 +28,11 @@ type TopologyUpdate struct {
 	ToReserve bool // the engine failed to store it; see reserve.go
 }
 
-// waitForWriters returns when the current holder of the partition's lock, if any, has released it.
-func (p *partition) waitForWriters() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+// waitForWriters returns when every write that held the lock of a partition has finished.
+func (r *Replica) waitForWriters() {
+	for part := range ring.Partition(ring.Partitions) {
+		r.lock(part).mu.Unlock()
+	}
 }
 
 // applyTopology raises the fences of the partitions whose replicas have changed, and stores the
@@ -42,9 +43,7 @@ func (r *Replica) applyTopology(w *Work) error {
 		return r.reserveTopology(a)
 	}
 	if r.isLeaving() {
-		for part := range r.parts {
-			r.parts[part].waitForWriters() // finish fallback writes in progress
-		}
+		r.waitForWriters() // finish fallback writes in progress
 	}
 	for part := range ring.Partition(ring.Partitions) {
 		p, stamp := &r.parts[part], a.Placement.Stamp(part)
@@ -78,10 +77,13 @@ func (r *Replica) applyTopology(w *Work) error {
 // checkStamp fails a read during which the partition's replicas changed, because the partition may
 // have been deleted.
 func (r *Replica) checkStamp(w *Work) {
-	if w.Result.Err == nil && w.Stamp < r.parts[w.Part].fence.Load() {
+	if w.Result.Err == nil && r.isStale(w) {
 		w.Result.Err = ErrStale
 	}
 }
+
+// isStale reports whether the replicas of w's partition have changed since w was created.
+func (r *Replica) isStale(w *Work) bool { return w.Stamp < r.parts[w.Part].fence.Load() }
 
 // SaveTopology stores the latest encoded register value that is known to be chosen. It is not
 // durable until the next sync. If the value starts a new generation, the votes of the previous

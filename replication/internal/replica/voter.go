@@ -82,9 +82,7 @@ const DiskIDBytes = 8
 
 // SaveVotes stores the record of the voter with this disk ID. It does not sync.
 func SaveVotes(s Store, disk uint64, r *register.Record) error {
-	var b lsm.Batch
-	b.Put(VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
-	return s.Apply(&b)
+	return put(s, VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
 }
 
 // storeBootstrapValue stores the bootstrap value in the record of a voter that has no value yet.
@@ -96,13 +94,13 @@ func (r *Replica) storeBootstrapValue(w *Work) error {
 	}
 	disk := w.Ballot.Voter.Disk
 	record, err := LoadVotes(r.store, disk)
-	if err == nil && len(record.Value.Voters) == 0 {
+	if err != nil {
+		return err
+	}
+	if len(record.Value.Voters) == 0 {
 		record.Value = *w.Known
 	}
-	if err == nil {
-		err = SaveVotes(r.store, disk, &record)
-	}
-	return err
+	return SaveVotes(r.store, disk, &record)
 }
 
 var recoveryFenceKey = []byte{MetaPrefix, 'g'}
@@ -113,13 +111,10 @@ func (r *Replica) storeRecoveryFence(w *Work) error {
 	r.voting.mu.Lock()
 	defer r.voting.mu.Unlock()
 	w.Result.Digest = r.voting.recoveryFence.Load()
-	var b lsm.Batch
 	if w.Result.Digest == 0 {
-		b.Delete(recoveryFenceKey)
-	} else {
-		b.Put(recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
+		return remove(r.store, recoveryFenceKey)
 	}
-	return r.store.Apply(&b)
+	return put(r.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
 }
 
 func (v *voterState) load(s Store) error {

@@ -1,7 +1,6 @@
 package replica
 
 import (
-	"errors"
 	"sync"
 
 	"kvd/lsm"
@@ -15,14 +14,11 @@ import (
 // update applies a client's write or multi-key batch on the coordinator. It assigns a dot to each
 // value and merges the value into the stored object.
 func (r *Replica) update(w *Work) error {
-	p := &r.parts[w.Part]
-	if err := r.lockFor(p, w); err != nil {
+	p, err := r.lockFor(w)
+	if err != nil {
 		return err
 	}
 	defer p.mu.Unlock()
-	if w.Stamp < p.fence.Load() {
-		return ErrStale
-	}
 	if p.handedOffIn == r.incarnation.Load() {
 		if w.noWait {
 			return errWouldWait
@@ -72,7 +68,7 @@ func (r *Replica) update(w *Work) error {
 	// The counter advances even if the write fails: a dot that may be in the WAL must never be
 	// assigned again.
 	p.seq += uint64(len(changes))
-	err = r.writeOnce(p, w, changes)
+	err = r.writeOnce(w, changes)
 	if err == errWouldWait {
 		p.seq -= uint64(len(changes))
 	}
@@ -163,14 +159,11 @@ func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 // merge merges objects that a peer sent into the store. An object that changes nothing is not
 // written.
 func (r *Replica) merge(w *Work) error {
-	p := &r.parts[w.Part]
-	if err := r.lockFor(p, w); err != nil {
+	p, err := r.lockFor(w)
+	if err != nil {
 		return err
 	}
 	defer p.mu.Unlock()
-	if w.Stamp < p.fence.Load() {
-		return ErrStale
-	}
 	var room [1]change
 	all, err := r.readAll(w, room[:0])
 	if err != nil {
@@ -197,13 +190,13 @@ func (r *Replica) merge(w *Work) error {
 	if len(changes) == 0 && len(w.Targets) == 0 {
 		return nil
 	}
-	return r.writeOnce(p, w, changes)
+	return r.writeOnce(w, changes)
 }
 
 // writeOnce calls writeLocked with a pooled batch.
-func (r *Replica) writeOnce(p *partition, w *Work, changes []change) error {
+func (r *Replica) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
-	err := r.writeLocked(p, w, b, changes)
+	err := r.writeLocked(w, b, changes)
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
 	}
@@ -212,8 +205,9 @@ func (r *Replica) writeOnce(p *partition, w *Work, changes []change) error {
 
 // writeLocked applies the changes and the hints of w atomically. It resets and reuses b. The caller
 // holds p.mu.
-func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []change) error {
+func (r *Replica) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	b.Reset()
+	p := &r.parts[w.Part]
 	var news []version.Actor
 	for i := range changes {
 		c := &changes[i]
@@ -235,7 +229,7 @@ func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []cha
 		r.unsynced.add(w, -1)
 		w.unsynced = false
 	}
-	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
+	if !isVisible(err) {
 		return err
 	}
 	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
@@ -243,9 +237,7 @@ func (r *Replica) writeLocked(p *partition, w *Work, b *lsm.Batch, changes []cha
 	r.hints.Add(fresh, 1)
 	r.peerIncarnations.learn(news)
 	r.objectsWritten.Add(uint64(len(changes)))
-	if len(changes) > 0 {
-		p.commitTreeUpdate(changes, w.WallMillis)
-	}
+	p.commitTreeUpdate(changes, w.WallMillis)
 	return err
 }
 
