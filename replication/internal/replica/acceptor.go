@@ -27,9 +27,18 @@ func PromiseKey(part ring.Partition) []byte {
 	return binary.BigEndian.AppendUint16(slices.Clone(promisePrefix), uint16(part))
 }
 
-// acceptor is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
-// atomic fields mirror it for the event loop, which must not take that lock.
+// acceptor is the node's Paxos acceptor for all partitions. It has no lock of its own: a promise
+// changes together with the partition's records, under partition.mu.
 type acceptor struct {
+	objects *objectStore
+	trees   *treeStore
+	disk    uint64 // disk ID; fixed after Replica.SetDisk
+	parts   [ring.Partitions]promiseState
+}
+
+// promiseState is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
+// atomic fields mirror it for the event loop, which must not take that lock.
+type promiseState struct {
 	promise  cas.Pledge
 	disk     uint64        // on which the promise was made
 	promised atomic.Uint64 // promise.Promised
@@ -39,7 +48,7 @@ type acceptor struct {
 	canVote  atomic.Bool
 }
 
-func (o *acceptor) set(p cas.Pledge) {
+func (o *promiseState) set(p cas.Pledge) {
 	o.promise = p
 	o.promised.Store(p.Promised)
 	o.holder.Store(uint64(p.Holder))
@@ -48,7 +57,7 @@ func (o *acceptor) set(p cas.Pledge) {
 }
 
 // markDurable notes that a promise is durable.
-func (o *acceptor) markDurable(round uint64) {
+func (o *promiseState) markDurable(round uint64) {
 	for {
 		last := o.synced.Load()
 		if last >= round || o.synced.CompareAndSwap(last, round) {
@@ -57,9 +66,9 @@ func (o *acceptor) markDurable(round uint64) {
 	}
 }
 
-// loadPromises loads the promises of earlier incarnations, which are durable.
-func (r *Replica) loadPromises() error {
-	it := r.store.Iter(promisePrefix, PrefixEnd(promisePrefix))
+// load loads the promises of earlier incarnations, which are durable.
+func (a *acceptor) load() error {
+	it := a.objects.store.Iter(promisePrefix, PrefixEnd(promisePrefix))
 	for it.Next() {
 		key, b := it.Key()[len(promisePrefix):], it.Value()
 		if len(key) != 2 || len(b) < DiskIDBytes ||
@@ -71,7 +80,7 @@ func (r *Replica) loadPromises() error {
 		if err != nil {
 			return errors.Join(err, it.Close())
 		}
-		o := &r.parts[binary.BigEndian.Uint16(key)].acceptor
+		o := &a.parts[binary.BigEndian.Uint16(key)]
 		o.disk = binary.BigEndian.Uint64(b)
 		o.set(p)
 		o.synced.Store(p.Promised)
@@ -82,9 +91,9 @@ func (r *Replica) loadPromises() error {
 // SetDisk sets the disk ID, and disables voting in partitions whose promise was made on another
 // disk. It must be called before any Work.
 func (r *Replica) SetDisk(disk uint64) {
-	r.disk = disk
-	for part := range r.parts {
-		if o := &r.parts[part].acceptor; o.disk != disk {
+	r.acceptor.disk = disk
+	for part := range r.objects.parts {
+		if o := &r.acceptor.parts[part]; o.disk != disk {
 			o.disk = disk
 			o.promise.Whole = false
 			o.set(o.promise)
@@ -92,8 +101,8 @@ func (r *Replica) SetDisk(disk uint64) {
 	}
 }
 
-func (r *Replica) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
-	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, r.disk)))
+func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
+	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, a.disk)))
 }
 
 // PaxosRequest is a partition leader's request to this acceptor, and its response.
@@ -112,11 +121,11 @@ func RecordOf(o version.Object, key []byte) (cas.Record, error) {
 	return rec, nil
 }
 
-// answerLeader handles a request of the partition leader. A promise or an accepted record must be
+// respond handles a request of the partition leader. A promise or an accepted record must be
 // durable before the response is sent. A response that reports earlier records needs a sync only
 // while the promise of its round is not yet durable.
-func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
-	p, err := r.lockFor(w)
+func (a *acceptor) respond(w *Work) (sync bool, err error) {
+	p, err := a.objects.lockFor(w)
 	if err != nil {
 		return false, err
 	}
@@ -125,36 +134,37 @@ func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 	var old version.Object
 	var have cas.Record
 	if len(w.Key) > 0 {
-		if r.Policy(w.Key) != version.Linearizable {
+		if a.objects.policy(w.Key) != version.Linearizable {
 			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
-		if old, _, err = r.readFor(w, w.Key); err == nil {
+		if old, _, err = a.objects.readFor(w, w.Key); err == nil {
 			have, err = RecordOf(old, w.Key)
 		}
 		if err != nil {
 			return false, err
 		}
 	}
-	pledge := p.acceptor.promise
+	state := &a.parts[w.Part]
+	pledge := state.promise
 	answer, next, isBinding := pledge.Answer(m, have)
 	var b lsm.Batch
-	if isBinding && pledge != p.acceptor.promise {
-		r.putPromise(&b, w.Part, &pledge)
+	if isBinding && pledge != state.promise {
+		a.putPromise(&b, w.Part, &pledge)
 	}
 	if next.At != have.At {
 		object := next.Object()
 		w.Result.Encoded = object.AppendTo(nil)
 		b.Put(DataKey(w.Part, w.Key), w.Result.Encoded)
-		r.updateIndexes(&b, w.Part, w.Key, &old, &object)
-		err = r.apply(w, &b, []change{{key: w.Key, old: old, next: object}}, pledge)
+		a.objects.updateIndexes(&b, w.Part, w.Key, &old, &object)
+		err = a.apply(w, &b, []change{{key: w.Key, old: old, next: object}}, pledge)
 	} else if b.Len() > 0 {
-		err = r.applyFor(w, &b)
+		err = a.objects.applyFor(w, &b)
 	}
 	if !isVisible(err) {
 		return false, err
 	}
-	p.acceptor.set(pledge) // a promise that may be in the store is binding
-	isUnsynced := m.Kind == cas.Learn && p.acceptor.synced.Load() < m.Round
+	state.set(pledge) // a promise that may be in the store is binding
+	isUnsynced := m.Kind == cas.Learn && state.synced.Load() < m.Round
 	w.Question.Response = answer
 	w.Question.NeedsSync = isBinding || isUnsynced && answer.Verdict == cas.Done
 	return w.Question.NeedsSync, err
@@ -163,33 +173,32 @@ func (r *Replica) answerLeader(w *Work) (sync bool, err error) {
 // apply applies b, which holds the changes and the promise. The promise is binding as soon as it
 // may be in the store, so it is also adopted after ErrInDoubt. The caller holds the partition's
 // lock.
-func (r *Replica) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pledge) error {
-	p := &r.parts[w.Part]
-	p.stageTreeUpdate(b, w.Part, changes)
-	err := r.applyFor(w, b)
+func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pledge) error {
+	a.trees.stage(b, w.Part, changes)
+	err := a.objects.applyFor(w, b)
 	if isVisible(err) {
-		p.acceptor.set(pledge)
-		r.objectsWritten.Add(uint64(len(changes)))
-		p.commitTreeUpdate(changes, w.WallMillis)
+		a.parts[w.Part].set(pledge)
+		a.objects.written.Add(uint64(len(changes)))
+		a.trees.commit(w.Part, changes, w.WallMillis)
 	}
 	return err
 }
 
-// doPaxos executes the Work of linearizable buckets, and reports whether it needs a sync.
-func (r *Replica) doPaxos(w *Work) (sync bool, err error) {
+// do executes the Work of linearizable buckets, and reports whether it needs a sync.
+func (a *acceptor) do(w *Work) (sync bool, err error) {
 	switch w.Kind {
 	case WorkAnswer:
-		return r.answerLeader(w)
+		return a.respond(w)
 	case WorkRecords:
-		return false, r.recordPage(w)
+		return false, a.recordPage(w)
 	case WorkTakeCopies:
-		return false, r.repairRecords(w)
+		return false, a.repairRecords(w)
 	case WorkDropRecords:
-		return false, r.dropRecords(w)
+		return false, a.dropRecords(w)
 	case WorkTakeRecords:
-		err = r.receiveRecords(w)
+		err = a.receiveRecords(w)
 	default:
-		err = r.completeRecovery(w)
+		err = a.completeRecovery(w)
 	}
 	return err == nil, err
 }

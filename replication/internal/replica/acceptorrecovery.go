@@ -22,15 +22,15 @@ type RecordTransfer struct {
 
 // recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
 // the start of the next page, if there is one.
-func (r *Replica) recordPage(w *Work) error {
-	p := r.lock(w.Part)
-	pledge := p.acceptor.promise
+func (a *acceptor) recordPage(w *Work) error {
+	p := a.objects.lock(w.Part)
+	pledge := a.parts[w.Part].promise
 	pledge.Gen = max(pledge.Gen, w.Copies.Gen)
-	p.acceptor.set(pledge)
+	a.parts[w.Part].set(pledge)
 	p.mu.Unlock()
 	w.Copies.Promise = pledge
 	size, mem := 0, Arena{}
-	return r.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
+	return a.objects.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
 		n := len(key) + len(object) + MaxEntryOverhead
 		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
 			w.After, w.Result.More = bytes.Clone(key), true
@@ -44,9 +44,9 @@ func (r *Replica) recordPage(w *Work) error {
 
 // eachRecord calls fn for the objects of all linearizable buckets in a partition, starting at the
 // key from, until fn returns false.
-func (r *Replica) eachRecord(part ring.Partition, from []byte,
+func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
-	rules, goesOn := r.rules.Load(), true
+	rules, goesOn := st.rules.Load(), true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
 		if rules.Rule(name).Policy != version.Linearizable || len(from) > 0 && name < first {
@@ -56,7 +56,7 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 		if name != first {
 			start = nil
 		}
-		err := r.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
+		err := st.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
 			goesOn, err = fn(key, object)
 			return goesOn, err
 		})
@@ -69,14 +69,14 @@ func (r *Replica) eachRecord(part ring.Partition, from []byte,
 
 // receiveRecords applies a page of another owner's records, and its promise, to a recovering
 // acceptor.
-func (r *Replica) receiveRecords(w *Work) error {
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		o := &r.parts[w.Part].acceptor
-		if r.isStale(w) {
+func (a *acceptor) receiveRecords(w *Work) error {
+	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		o := &a.parts[w.Part]
+		if a.objects.isStale(w) {
 			return ErrStale
 		}
 		last := cas.At(0)
-		changes, err := r.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
+		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			last = max(last, rec.At)
 			return rec.At > have
 		})
@@ -84,14 +84,14 @@ func (r *Replica) receiveRecords(w *Work) error {
 			return err
 		}
 		if len(changes) > 0 {
-			if err := r.unpersistTree(w.Part); err != nil {
+			if err := a.trees.unpersist(w.Part); err != nil {
 				return err
 			}
 		}
 		pledge := o.promise
 		pledge.Cover(w.Copies.Promise, last)
-		r.putPromise(b, w.Part, &pledge)
-		return r.apply(w, b, changes, pledge)
+		a.putPromise(b, w.Part, &pledge)
+		return a.apply(w, b, changes, pledge)
 	})
 }
 
@@ -99,10 +99,10 @@ func (r *Replica) receiveRecords(w *Work) error {
 // purge generation is behind, it sets Result.Gen to this acceptor's generation. A transfer without
 // records is such a rejection by another owner: this acceptor adopts its generation, with which the
 // records are then sent again.
-func (r *Replica) repairRecords(w *Work) error {
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		o := &r.parts[w.Part].acceptor
-		if r.isStale(w) {
+func (a *acceptor) repairRecords(w *Work) error {
+	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		o := &a.parts[w.Part]
+		if a.objects.isStale(w) {
 			return ErrStale
 		}
 		pledge := o.promise
@@ -114,7 +114,7 @@ func (r *Replica) repairRecords(w *Work) error {
 			o.set(pledge)
 			return nil
 		}
-		changes, err := r.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
+		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			return pledge.Copy(rec, w.Copies.Promise.Gen, have)
 		})
 		if len(changes) < len(entries) && w.Copies.Promise.Gen < pledge.Gen {
@@ -123,17 +123,17 @@ func (r *Replica) repairRecords(w *Work) error {
 		if err != nil || len(changes) == 0 {
 			return err
 		}
-		r.putPromise(b, w.Part, &pledge)
-		return r.apply(w, b, changes, pledge)
+		a.putPromise(b, w.Part, &pledge)
+		return a.apply(w, b, changes, pledge)
 	})
 }
 
 // mergeRecords adds to b the entries for which hasSources reports that they replace the local
 // record.
-func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
+func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
-		if r.Policy(e.Key) != version.Linearizable {
+		if a.objects.policy(e.Key) != version.Linearizable {
 			return nil, ErrBucketClosed // one of the two nodes has an outdated bucket rule
 		}
 		theirs, err := version.DecodeObject(e.Object)
@@ -144,7 +144,7 @@ func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		if err != nil {
 			return nil, err
 		}
-		old, _, err := r.Read(w.Part, e.Key)
+		old, _, err := a.objects.read(w.Part, e.Key)
 		if err != nil {
 			return nil, err
 		}
@@ -156,7 +156,7 @@ func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 			continue
 		}
 		b.Put(DataKey(w.Part, e.Key), e.Object)
-		r.updateIndexes(b, w.Part, e.Key, &old, &theirs)
+		a.objects.updateIndexes(b, w.Part, e.Key, &old, &theirs)
 		changes = append(changes, change{key: e.Key, old: old, next: theirs})
 	}
 	return changes, nil
@@ -165,83 +165,83 @@ func (r *Replica) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 // dropRecords deletes all Paxos records of a partition before its acceptor recovers. Records from a
 // restored disk or from an unfinished recovery may have been deleted and purged on the other
 // owners.
-func (r *Replica) dropRecords(w *Work) error {
-	err := r.eachRecord(w.Part, nil, func(key, _ []byte) (bool, error) {
+func (a *acceptor) dropRecords(w *Work) error {
+	err := a.objects.eachRecord(w.Part, nil, func(key, _ []byte) (bool, error) {
 		w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
 		return true, nil
 	})
 	if err != nil || len(w.Entries) == 0 {
 		return err
 	}
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		pledge := r.parts[w.Part].acceptor.promise
+	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		pledge := a.parts[w.Part].promise
 		if pledge.Whole {
 			return ErrStale
 		}
-		r.putPromise(b, w.Part, &pledge) // the stored promise may still allow voting
+		a.putPromise(b, w.Part, &pledge) // the stored promise may still allow voting
 		var changes []change
 		for _, e := range entries {
-			old, _, err := r.Read(w.Part, e.Key)
+			old, _, err := a.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
 			none := version.Object{}
 			b.Delete(DataKey(w.Part, e.Key))
-			r.updateIndexes(b, w.Part, e.Key, &old, &none)
+			a.objects.updateIndexes(b, w.Part, e.Key, &old, &none)
 			changes = append(changes, change{key: e.Key, old: old, next: none})
 		}
-		return r.apply(w, b, changes, pledge)
+		return a.apply(w, b, changes, pledge)
 	})
 }
 
 // completeRecovery stores that the acceptor may vote again. It has received everything that the
 // other owners had when they closed w.Copies.Round.
-func (r *Replica) completeRecovery(w *Work) error {
-	p := r.lock(w.Part)
+func (a *acceptor) completeRecovery(w *Work) error {
+	p := a.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	if r.isStale(w) {
+	if a.objects.isStale(w) {
 		return ErrStale
 	}
-	pledge := p.acceptor.promise
+	pledge := a.parts[w.Part].promise
 	pledge.Complete(w.Copies.Round)
 	var b lsm.Batch
-	r.putPromise(&b, w.Part, &pledge)
-	return r.store.Apply(&b) // EnableVoting follows once this is durable
+	a.putPromise(&b, w.Part, &pledge)
+	return a.objects.store.Apply(&b) // EnableVoting follows once this is durable
 }
 
 // EnableVoting lets the acceptor vote, after w, a WorkComplete, has become durable.
 func (r *Replica) EnableVoting(w *Work) {
-	p := r.lock(w.Part)
+	p := r.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	pledge := p.acceptor.promise
+	pledge := r.acceptor.parts[w.Part].promise
 	pledge.Complete(w.Copies.Round)
-	p.acceptor.set(pledge)
+	r.acceptor.parts[w.Part].set(pledge)
 }
 
 // startVoting enables voting in partitions that were newly assigned to this node. They need no
 // recovery, because the node has never voted with their current owners.
-func (r *Replica) startVoting(parts []ring.Partition) error {
+func (a *acceptor) startVoting(parts []ring.Partition) error {
 	for _, part := range parts {
-		if err := r.startVotingIn(part); err != nil {
+		if err := a.startVotingIn(part); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (r *Replica) startVotingIn(part ring.Partition) error {
-	p := r.lock(part)
+func (a *acceptor) startVotingIn(part ring.Partition) error {
+	p := a.objects.lock(part)
 	defer p.mu.Unlock()
-	pledge := p.acceptor.promise
+	pledge := a.parts[part].promise
 	if pledge.Whole {
 		return nil
 	}
 	pledge.Whole = true
 	var b lsm.Batch
-	r.putPromise(&b, part, &pledge)
-	err := r.store.Apply(&b)
+	a.putPromise(&b, part, &pledge)
+	err := a.objects.store.Apply(&b)
 	if err == nil {
-		p.acceptor.set(pledge)
+		a.parts[part].set(pledge)
 	}
 	return err
 }

@@ -44,7 +44,7 @@ func (u *unsyncedKeys) has(key []byte) bool {
 
 // deferIfUnsynced reports whether the result of w goes to other nodes and may contain an object of
 // a batch that is not yet durable. If so, it marks w as awaiting a sync.
-func (r *Replica) deferIfUnsynced(w *Work) bool {
+func (wr *writer) deferIfUnsynced(w *Work) bool {
 	key := w.Key
 	switch w.Kind {
 	case WorkRead:
@@ -57,7 +57,7 @@ func (r *Replica) deferIfUnsynced(w *Work) bool {
 	default:
 		return false
 	}
-	if w.awaitsSync = w.Result.Err == nil && r.unsynced.has(key); w.awaitsSync {
+	if w.awaitsSync = w.Result.Err == nil && wr.unsynced.has(key); w.awaitsSync {
 		w.Durability = lsm.Sync
 	}
 	return w.awaitsSync

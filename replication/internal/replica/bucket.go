@@ -10,12 +10,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// Policy returns the conflict resolution policy of the key's bucket.
-func (r *Replica) Policy(key []byte) version.Policy {
-	if p, ok := r.rules.Load().Of(key); ok {
+// policy returns the conflict resolution policy of the key's bucket.
+func (st *objectStore) policy(key []byte) version.Policy {
+	if p, ok := st.rules.Load().Of(key); ok {
 		return p
 	}
-	return r.defaultPolicy(key)
+	return st.defaultPolicy(key)
 }
 
 // ErrBucketClosed rejects a write to a bucket whose policy is being changed. The write has no
@@ -25,16 +25,16 @@ var ErrBucketClosed = fmt.Errorf(
 	wire.ErrOverloaded)
 
 // countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost.
-func (r *Replica) countBucket(w *Work) error {
-	r.waitForWriters() // they may have begun before the bucket was closed
+func (st *objectStore) countBucket(w *Work) error {
+	st.waitForWriters() // they may have begun before the bucket was closed
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
-		err := r.eachInBucket(string(w.Key), part, nil,
+		err := st.eachInBucket(string(w.Key), part, nil,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:
 					return false, err
-				case !r.retains(part):
+				case !st.retains(part):
 					h.Others++
 				case o.Deleted():
 					h.Deletions++
@@ -57,7 +57,7 @@ const maxExampleKeyBytes = 64
 // eachInBucket calls fn for the objects of a bucket in one partition, starting at the key from,
 // until fn returns false. The keys of the unnamed bucket are interleaved with the named buckets,
 // which the iteration seeks past.
-func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
+func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	lower, upper := DataRange(part)
 	if bucket != "" {
@@ -68,7 +68,7 @@ func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
 		lower = first
 	}
 	for lower != nil {
-		it := r.store.Iter(lower, upper)
+		it := st.store.Iter(lower, upper)
 		lower = nil
 		for lower == nil && it.Next() {
 			key := it.Key()[DataHeadBytes:]
@@ -91,7 +91,7 @@ func (r *Replica) eachInBucket(bucket string, part ring.Partition, from []byte,
 // a Paxos record. A node that starts from a member list may have run with other rules before its
 // cluster was bootstrapped.
 func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
-	r := Replica{store: store}
+	r := objectStore{store: store}
 	for _, name := range rules.Buckets() {
 		if rules.Rule(name) != ring.Steady(version.Linearizable) {
 			continue

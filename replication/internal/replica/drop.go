@@ -25,80 +25,71 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 	if err := r.listKeysToDrop(w); err != nil {
 		return err
 	}
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		if w.Stamp != r.placement.Load().Stamp(w.Part) {
+	return r.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
 			return ErrStale // the node may be an owner again, so it keeps the data
 		}
-		p := &r.parts[w.Part]
-		if p.dropped != w.Stamp || p.merkle.persisted { // rebuilt after a failed chunk
-			r.deleteStoredTree(b, w.Part)
+		p := &r.objects.parts[w.Part]
+		if p.dropped != w.Stamp || r.trees.parts[w.Part].persisted { // rebuilt after a failed chunk
+			r.trees.deleteStored(b, w.Part)
 		}
 		p.dropped = w.Stamp // objects now go with their last hint; see retains
 		for _, e := range entries {
 			if e.Key[0] == DataPrefix {
-				isOwed, err := r.hasOtherHint(w.Part, e.Key[DataHeadBytes:], r.self.Number())
+				key := e.Key[DataHeadBytes:]
+				isOwed, err := r.hints.hasOtherTarget(w.Part, key, r.objects.self.Number())
 				if err != nil {
 					return err
 				}
 				if isOwed {
 					continue
 				}
-				p.handedOffIn = r.incarnation.Load()
+				p.handedOffIn = r.incarnation.current.Load()
 			}
 			b.Delete(e.Key)
 		}
 		b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
-		return r.applyAndDiscardTree(p, b)
+		return r.trees.applyAndDiscard(w.Part, b)
 	})
 }
 
 // dropWholePartition deletes a partition with range tombstones, without reading its objects. If the
 // partition has pending hints, it does nothing and isDone is false.
 func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
-	p := r.lock(w.Part)
+	p := r.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	if w.Stamp != r.placement.Load().Stamp(w.Part) {
+	if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
 		return false, ErrStale // the node may be an owner again, so it keeps the data
 	}
-	if owes, err := r.hasHintsLocked(w.Part); owes || err != nil {
+	if owes, err := r.hints.hasPending(w.Part); owes || err != nil {
 		return false, err
 	}
 	var b lsm.Batch
 	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
-		hasKeys, err := hasPrefix(r.store, head)
+		hasKeys, err := hasPrefix(r.objects.store, head)
 		if hasKeys {
 			b.DeleteRange(head, PrefixEnd(head))
-			p.handedOffIn = r.incarnation.Load()
+			p.handedOffIn = r.incarnation.current.Load()
 		}
 		if err != nil {
 			return false, err
 		}
 	}
-	r.deleteStoredTree(&b, w.Part)
+	r.trees.deleteStored(&b, w.Part)
 	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
 	p.dropped = w.Stamp
-	return true, r.applyAndDiscardTree(p, &b)
+	return true, r.trees.applyAndDiscard(w.Part, &b)
 }
 
-// applyAndDiscardTree applies a batch that deletes objects of a partition, and discards the
-// partition's Merkle tree.
-func (r *Replica) applyAndDiscardTree(p *partition, b *lsm.Batch) error {
-	err := r.store.Apply(b)
-	if isVisible(err) {
-		p.merkle.discard()
-	}
-	return err
-}
-
-func (r *Replica) loadDropped() error {
-	it := r.store.Iter(droppedPrefix, PrefixEnd(droppedPrefix))
+func (st *objectStore) loadDropped() error {
+	it := st.store.Iter(droppedPrefix, PrefixEnd(droppedPrefix))
 	for it.Next() {
 		key, stamp := it.Key()[len(droppedPrefix):], it.Value()
 		if len(key) != 2 || len(stamp) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
 			damaged := errors.New("the record of a dropped partition is corrupt")
 			return errors.Join(damaged, it.Close())
 		}
-		r.parts[binary.BigEndian.Uint16(key)].dropped = binary.BigEndian.Uint64(stamp)
+		st.parts[binary.BigEndian.Uint16(key)].dropped = binary.BigEndian.Uint64(stamp)
 	}
 	return it.Close()
 }
@@ -112,7 +103,7 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 		if string(w.Lower) >= string(end) {
 			continue
 		}
-		it := r.store.Iter([]byte(max(string(head), string(w.Lower))), end)
+		it := r.objects.store.Iter([]byte(max(string(head), string(w.Lower))), end)
 		for it.Next() {
 			key := bytes.Clone(it.Key())
 			if read += len(it.Value()); len(w.Entries) == maxDroppedKeys ||

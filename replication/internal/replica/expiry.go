@@ -148,14 +148,14 @@ func (d *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 }
 
 // purgeExpired purges the expired values of up to w.Limit index entries.
-func (r *Replica) purgeExpired(w *Work) error {
-	entries, err := w.Due.NextEntries(r.store, w.Limit)
+func (st *objectStore) purgeExpired(w *Work) error {
+	entries, err := w.Due.NextEntries(st.store, w.Limit)
 	for err == nil && len(entries) > 0 {
 		n, head := 1, entries[0][:ExpiryHeadBytes]
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {
 			n++
 		}
-		err = r.purgeExpiredChunk(w, entries[:n])
+		err = st.purgeExpiredChunk(w, entries[:n])
 		entries = entries[n:]
 	}
 	return err
@@ -163,15 +163,15 @@ func (r *Replica) purgeExpired(w *Work) error {
 
 // purgeExpiredChunk purges the expired values of index entries that share a minute and a partition.
 // This changes neither the digests of the objects nor the Merkle tree.
-func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
+func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
 	head := entries[0][:ExpiryHeadBytes]
 	minute, part := binary.BigEndian.Uint32(head[1:]), DecodePartition(head[ExpiryHeadBytes-2:])
-	if r.hasRemote { // unreachable objects stay in the index
+	if st.hasRemote { // unreachable objects stay in the index
 		entries = slices.DeleteFunc(entries, func(e []byte) bool {
-			return !w.Due.Prefetch(r.store, DataKey(part, e[ExpiryHeadBytes:]))
+			return !w.Due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
 		})
 	}
-	p := r.lock(part)
+	p := st.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	var emptied []Entry
@@ -180,13 +180,13 @@ func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		e := Entry{Part: part, Key: indexed[ExpiryHeadBytes:]}
 		name = AppendDataKey(name[:0], part, e.Key)
 		var err error
-		data, err = r.store.Get(data[:0], name)
+		data, err = st.store.Get(data[:0], name)
 		old, _, err := decodeStored(data, err, part, e.Key)
 		if err != nil {
 			continue // a corrupt object must not block the others
 		}
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
-		if isIndexed && r.Policy(e.Key) == version.Linearizable {
+		if isIndexed && st.policy(e.Key) == version.Linearizable {
 			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
 			continue
 		}
@@ -197,13 +197,13 @@ func (r *Replica) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		next := old.Emptied(w.Due.Until)
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
-		r.updateIndexes(&b, part, e.Key, &old, &next)
+		st.updateIndexes(&b, part, e.Key, &old, &next)
 		emptied = append(emptied, e)
 	}
 	if b.Len() == 0 {
 		return nil
 	}
-	err := r.store.Apply(&b)
+	err := st.store.Apply(&b)
 	if err == nil {
 		w.Result.Entries = append(w.Result.Entries, emptied...)
 	}

@@ -26,6 +26,15 @@ const HintsMax = 4 << 20
 // node, or that is itself no longer meant to store data.
 var ErrHintsFull = errors.New("too many pending hints for one node")
 
+// hintStore stores, reads, retargets and deletes hints. The hints of a partition change only under
+// partition.mu, and counts is updated before that lock is released.
+type hintStore struct {
+	objects     *objectStore
+	trees       *treeStore
+	incarnation *incarnation
+	counts      HintCounts
+}
+
 // HintCounts holds the number of pending hints for each target node. It is safe for concurrent use.
 type HintCounts struct {
 	total atomic.Int64
@@ -103,39 +112,39 @@ func (h *HintCounts) TakeNewTargets() []uint32 {
 	return began
 }
 
-// addHints adds the hints of w that are not yet stored to b. It returns the target of each added
-// hint.
-func (r *Replica) addHints(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
+// stage adds the hints of w that are not yet stored to b. It returns the target of each added
+// hint, which the caller counts once b is visible. The caller holds partition.mu.
+func (hs *hintStore) stage(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
 	if len(w.Targets) == 0 {
 		return nil, nil
 	}
-	if r.isLeaving() && !r.placement.Load().Writes(r.self, w.Part) {
+	if hs.objects.isLeaving() && !hs.objects.placement.Load().Writes(hs.objects.self, w.Part) {
 		return nil, ErrHintsFull // the sender does not know yet that this node is leaving
 	}
-	owed := r.currentHintTargets(w)
+	owed := hs.currentTargets(w)
 	for i := 0; i < w.NumKeys() && err == nil; i++ {
-		fresh, err = r.addHintsOf(b, w.Part, w.KeyAt(i).Key, owed, fresh)
+		fresh, err = hs.stageKey(b, w.Part, w.KeyAt(i).Key, owed, fresh)
 	}
 	return fresh, err
 }
 
-// addHintsOf adds the hints for one key to b, and appends their targets to fresh.
-func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed,
+// stageKey adds the hints for one key to b, and appends their targets to fresh.
+func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, owed,
 	fresh []uint32) ([]uint32, error) {
 	for _, node := range owed {
 		key := AppendHintKey(nil, node, part, key)
-		exists, err := HasKey(r.store, key)
+		exists, err := HasKey(hs.objects.store, key)
 		if err != nil {
 			return nil, err
 		}
 		if exists {
 			continue
 		}
-		if r.hints.Of(node) >= HintsMax {
-			if !r.placement.Load().Writes(r.self, part) {
+		if hs.counts.Of(node) >= HintsMax {
+			if !hs.objects.placement.Load().Writes(hs.objects.self, part) {
 				return nil, ErrHintsFull
 			}
-			r.hints.dropped.Add(1)
+			hs.counts.dropped.Add(1)
 			continue
 		}
 		b.Put(key, nil)
@@ -144,16 +153,10 @@ func (r *Replica) addHintsOf(b *lsm.Batch, part ring.Partition, key []byte, owed
 	return fresh, nil
 }
 
-// isLeaving reports whether this node is a member that must no longer store data.
-func (r *Replica) isLeaving() bool {
-	m, isMember := r.placement.Load().Member(r.self)
-	return isMember && m.State != ring.Full && m.State != ring.Joining
-}
-
-// currentHintTargets maps w.Targets to the nodes that need a hint under the current placement.
-func (r *Replica) currentHintTargets(w *Work) (all []uint32) {
+// currentTargets maps w.Targets to the nodes that need a hint under the current placement.
+func (hs *hintStore) currentTargets(w *Work) (all []uint32) {
 	for _, target := range w.Targets {
-		for _, node := range r.hintTargets(w.Part, target) {
+		for _, node := range hs.targetsFor(w.Part, target) {
 			if !slices.Contains(all, node) {
 				all = append(all, node)
 			}
@@ -162,20 +165,14 @@ func (r *Replica) currentHintTargets(w *Work) (all []uint32) {
 	return all
 }
 
-func (r *Replica) storeHints(w *Work) error {
-	p := r.lock(w.Part)
-	defer p.mu.Unlock()
-	return r.writeOnce(w, nil)
-}
-
-// hintPage reads a page of the hints for w.Target, with their current objects.
-func (r *Replica) hintPage(w *Work) error {
+// page reads a page of the hints for w.Target, with their current objects.
+func (hs *hintStore) page(w *Work) error {
 	prefix := binary.BigEndian.AppendUint32([]byte{HintPrefix}, w.Target)
 	lower := prefix
 	if w.After != nil {
 		lower = append(append([]byte(nil), w.After...), 0)
 	}
-	it := r.store.Iter(lower, PrefixEnd(prefix))
+	it := hs.objects.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for it.Next() {
 		if len(w.Result.Entries) >= w.Limit || size > PageBytes {
@@ -185,7 +182,7 @@ func (r *Replica) hintPage(w *Work) error {
 		k := it.Key()
 		part := DecodePartition(k[hintHeadBytes-2:])
 		key := append([]byte(nil), k[hintHeadBytes:]...)
-		o, data, err := r.Read(part, key)
+		o, data, err := hs.objects.read(part, key)
 		if err != nil {
 			// A corrupt object must not block the handoff of other objects.
 			w.Result.Entries = append(w.Result.Entries, Entry{Part: part, Key: key, Corrupt: true})
@@ -198,15 +195,15 @@ func (r *Replica) hintPage(w *Work) error {
 	return it.Close()
 }
 
-// hintDone deletes a delivered hint, unless the object has changed since it was sent. A fallback
-// replica deletes the object together with its last hint.
-func (r *Replica) hintDone(w *Work) error {
-	if err := r.prefetchRemote(w.Part, w.Key); err != nil {
+// removeDelivered deletes a delivered hint, unless the object has changed since it was sent. A
+// fallback replica deletes the object together with its last hint.
+func (hs *hintStore) removeDelivered(w *Work) error {
+	if err := hs.objects.prefetchRemote(w.Part, w.Key); err != nil {
 		return err
 	}
-	p := r.lock(w.Part)
+	p := hs.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	o, _, err := r.Read(w.Part, w.Key)
+	o, _, err := hs.objects.read(w.Part, w.Key)
 	if err != nil {
 		return err
 	}
@@ -214,60 +211,52 @@ func (r *Replica) hintDone(w *Work) error {
 		return nil
 	}
 	hint := AppendHintKey(nil, w.Target, w.Part, w.Key)
-	if exists, err := HasKey(r.store, hint); !exists {
+	if exists, err := HasKey(hs.objects.store, hint); !exists {
 		return err
 	}
 	var b lsm.Batch
 	b.Delete(hint)
 	var dropped []change
-	if !r.retains(w.Part) {
-		more, err := r.hasOtherHint(w.Part, w.Key, w.Target)
+	if !hs.objects.retains(w.Part) {
+		more, err := hs.hasOtherTarget(w.Part, w.Key, w.Target)
 		if err != nil {
 			return err
 		}
 		if !more {
 			b.Delete(AppendDataKey(nil, w.Part, w.Key))
-			p.handedOffIn = r.incarnation.Load()
+			p.handedOffIn = hs.incarnation.current.Load()
 			dropped = []change{{key: w.Key, old: o}} // a previous owner has a Merkle tree
-			p.stageTreeUpdate(&b, w.Part, dropped)
+			hs.trees.stage(&b, w.Part, dropped)
 		}
 	}
-	err = r.store.Apply(&b)
+	err = hs.objects.store.Apply(&b)
 	if isVisible(err) {
-		p.commitTreeUpdate(dropped, w.WallMillis)
-		r.hints.Add([]uint32{w.Target}, -1)
+		hs.trees.commit(w.Part, dropped, w.WallMillis)
+		hs.counts.Add([]uint32{w.Target}, -1)
 		w.Result.Changed = true
 	}
 	return err
 }
 
-// retains reports whether this node keeps a partition's objects even if they have no hints: it
-// receives the partition's writes, or is a previous owner that has not deleted it yet. The caller
-// holds the partition's lock.
-func (r *Replica) retains(part ring.Partition) bool {
-	place := r.placement.Load()
-	move := place.Move(part)
-	return place.Writes(r.self, part) || move != nil && slices.Contains(move.Left, r.self) &&
-		r.parts[part].dropped != move.Since
-}
-
-// hasOtherHint reports whether the key has a hint for a target other than node.
-func (r *Replica) hasOtherHint(part ring.Partition, key []byte, node uint32) (bool, error) {
-	for _, n := range r.hints.Targets() {
+// hasOtherTarget reports whether the key has a hint for a target other than node.
+func (hs *hintStore) hasOtherTarget(part ring.Partition, key []byte, node uint32) (bool, error) {
+	for _, n := range hs.counts.Targets() {
 		if n == node {
 			continue
 		}
-		if has, err := HasKey(r.store, AppendHintKey(nil, n, part, key)); has || err != nil {
+		hint := AppendHintKey(nil, n, part, key)
+		if has, err := HasKey(hs.objects.store, hint); has || err != nil {
 			return has, err
 		}
 	}
 	return false, nil
 }
 
-// hasHintsLocked reports whether the partition has any pending hint.
-func (r *Replica) hasHintsLocked(part ring.Partition) (bool, error) {
-	for _, n := range r.hints.Targets() {
-		if has, err := hasPrefix(r.store, AppendHintKey(nil, n, part, nil)); has || err != nil {
+// hasPending reports whether the partition has any pending hint. The caller holds partition.mu.
+func (hs *hintStore) hasPending(part ring.Partition) (bool, error) {
+	for _, n := range hs.counts.Targets() {
+		prefix := AppendHintKey(nil, n, part, nil)
+		if has, err := hasPrefix(hs.objects.store, prefix); has || err != nil {
 			return has, err
 		}
 	}

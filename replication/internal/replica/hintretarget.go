@@ -9,13 +9,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// retargetHints retargets the hints of the partitions in w.Entries whose target is no longer a
+// retarget retargets the hints of the partitions in w.Entries whose target is no longer a
 // replica. It holds a partition's lock for only a few hints at a time.
-func (r *Replica) retargetHints(w *Work) (err error) {
+func (hs *hintStore) retarget(w *Work) (err error) {
 	for _, e := range w.Entries {
-		for _, node := range r.hints.Targets() {
+		for _, node := range hs.counts.Targets() {
 			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; {
-				if next, err = r.retargetChunk(node, e.Part, next); err != nil {
+				if next, err = hs.retargetChunk(node, e.Part, next); err != nil {
 					return err
 				}
 			}
@@ -26,15 +26,15 @@ func (r *Replica) retargetHints(w *Work) (err error) {
 
 // retargetChunk retargets up to lockedObjects hints for node, starting at the storage key from. It
 // returns the key of the next hint, or nil if there is none.
-func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
+func (hs *hintStore) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
 	err error) {
-	p := r.lock(part)
+	p := hs.objects.lock(part)
 	defer p.mu.Unlock()
-	heirs := r.hintTargets(part, node)
+	heirs := hs.targetsFor(part, node)
 	if slices.Contains(heirs, node) {
 		return nil, nil
 	}
-	it := r.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
+	it := hs.objects.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
 	var b lsm.Batch
 	var fresh []uint32
 	gone := 0
@@ -46,7 +46,7 @@ func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (
 		key := it.Key()[hintHeadBytes:]
 		for _, heir := range heirs {
 			name := AppendHintKey(nil, heir, part, key)
-			there, err := HasKey(r.store, name)
+			there, err := HasKey(hs.objects.store, name)
 			if err != nil {
 				return nil, errors.Join(err, it.Close())
 			}
@@ -61,24 +61,24 @@ func (r *Replica) retargetChunk(node uint32, part ring.Partition, from []byte) (
 	if err := it.Close(); err != nil || gone == 0 {
 		return nil, err
 	}
-	err = r.store.Apply(&b)
+	err = hs.objects.store.Apply(&b)
 	if isVisible(err) {
-		r.hints.Add(fresh, 1)
-		r.hints.Add([]uint32{node}, -gone)
+		hs.counts.Add(fresh, 1)
+		hs.counts.Add([]uint32{node}, -gone)
 	}
 	return next, err
 }
 
-// hintTargets returns the nodes that must receive a write that was meant for node: node itself if
+// targetsFor returns the nodes that must receive a write that was meant for node: node itself if
 // it still receives the partition's writes, and otherwise all other nodes that do. A hint does not
 // record which node replaced its target, and delivering it only to an owner that already has the
 // write would lose a replica.
-func (r *Replica) hintTargets(part ring.Partition, node uint32) (all []uint32) {
-	for _, id := range r.placement.Load().Writers(part) {
+func (hs *hintStore) targetsFor(part ring.Partition, node uint32) (all []uint32) {
+	for _, id := range hs.objects.placement.Load().Writers(part) {
 		switch {
 		case id.Number() == node:
 			return []uint32{node}
-		case id != r.self:
+		case id != hs.objects.self:
 			all = append(all, id.Number())
 		}
 	}

@@ -63,32 +63,61 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	return l, ApplySynced(s, &b)
 }
 
-// confirmIncarnation durably raises the incarnation to n, which no earlier run has used, and
+// incarnation holds the node's incarnation number, which is durable before it is used.
+type incarnation struct {
+	store   Store
+	first   uint32 // the number at Open
+	current atomic.Uint32
+
+	// mu is held while a new number is made durable. It is acquired after partition.mu.
+	mu sync.Mutex
+	// treeState is guarded by mu, because its stored record names the current incarnation.
+	treeState treeState
+}
+
+// setTreesSince stores which persisted Merkle trees the next start may use; see treeState.since.
+func (in *incarnation) setTreesSince(since uint32) error {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if since == in.treeState.since {
+		return nil
+	}
+	next := treeState{since: since, database: in.treeState.database}
+	var b lsm.Batch
+	next.putIn(&b, in.current.Load())
+	err := in.store.Apply(&b)
+	if err == nil {
+		in.treeState = next
+	}
+	return err
+}
+
+// confirm durably raises the incarnation to n, which no earlier run has used, and
 // deletes freshKey.
-func (r *Replica) confirmIncarnation(n uint32) error {
-	if err := r.raiseIncarnation(n); err != nil {
+func (in *incarnation) confirm(n uint32) error {
+	if err := in.raise(n); err != nil {
 		return err
 	}
 	var b lsm.Batch
 	b.Delete(freshKey)
-	return ApplySynced(r.store, &b)
+	return ApplySynced(in.store, &b)
 }
 
-// raiseIncarnation makes n durable and then adopts it as the incarnation, if n is greater than the
+// raise makes n durable and then adopts it as the incarnation, if n is greater than the
 // current one.
-func (r *Replica) raiseIncarnation(n uint32) error {
-	r.incarnationMu.Lock()
-	defer r.incarnationMu.Unlock()
-	if n <= r.incarnation.Load() {
+func (in *incarnation) raise(n uint32) error {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if n <= in.current.Load() {
 		return nil
 	}
 	var b lsm.Batch
 	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, n))
-	r.treeState.putIn(&b, n)
-	if err := ApplySynced(r.store, &b); err != nil {
+	in.treeState.putIn(&b, n)
+	if err := ApplySynced(in.store, &b); err != nil {
 		return err
 	}
-	r.incarnation.Store(n)
+	in.current.Store(n)
 	return nil
 }
 
@@ -121,12 +150,12 @@ func (l *peerIncarnations) load(s Store) error {
 // of returns the latest known incarnation of a node, or 0.
 func (l *peerIncarnations) of(node uint32) uint32 { return (*l.known.Load())[node] }
 
-// addIncarnations adds a record to b for each incarnation in c that is not yet known. The caller
+// stageIncarnations adds a record to b for each incarnation in c that is not yet known. The caller
 // passes the result to peerIncarnations.learn after b has been applied.
-func (r *Replica) addIncarnations(b *lsm.Batch, c version.Clock) (news []version.Actor) {
+func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (news []version.Actor) {
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
-		if n > r.peerIncarnations.of(node) && node != r.self.Number() {
+		if n > wr.peers.of(node) && node != wr.objects.self.Number() {
 			key := binary.BigEndian.AppendUint32(bytes.Clone(peerIncarnationPrefix), node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)
 			news = append(news, d.Actor)

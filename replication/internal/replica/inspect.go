@@ -16,47 +16,52 @@ func Inspect(r *Replica) Inspector { return Inspector{r} }
 
 // SetStore replaces the store, and sets whether it has remote SSTables.
 func (i Inspector) SetStore(s Store, hasRemoteTables bool) {
-	i.r.store, i.r.hasRemote = s, hasRemoteTables
+	i.r.objects.store, i.r.objects.hasRemote = s, hasRemoteTables
+	i.r.voter.store, i.r.incarnation.store = s, s
 }
 
 // PartitionLock returns the mutex that serializes the writes of a partition.
-func (i Inspector) PartitionLock(part ring.Partition) *sync.Mutex { return &i.r.parts[part].mu }
+func (i Inspector) PartitionLock(part ring.Partition) *sync.Mutex {
+	return &i.r.objects.parts[part].mu
+}
 
 // LastDotSeq returns the sequence number of the last dot assigned in a partition.
-func (i Inspector) LastDotSeq(part ring.Partition) uint64 { return i.r.parts[part].seq }
+func (i Inspector) LastDotSeq(part ring.Partition) uint64 { return i.r.objects.parts[part].seq }
 
 // DroppedEpoch returns the partition epoch in which the node deleted a partition that moved away.
-func (i Inspector) DroppedEpoch(part ring.Partition) uint64 { return i.r.parts[part].dropped }
+func (i Inspector) DroppedEpoch(part ring.Partition) uint64 {
+	return i.r.objects.parts[part].dropped
+}
 
 // MarkHandedOff acts as if an object of the partition had been deleted after hinted handoff.
 func (i Inspector) MarkHandedOff(part ring.Partition) {
-	i.r.parts[part].handedOffIn = i.r.Incarnation()
+	i.r.objects.parts[part].handedOffIn = i.r.Incarnation()
 }
 
 // Retains reports whether the node keeps a partition's objects even if they have no hints.
-func (i Inspector) Retains(part ring.Partition) bool { return i.r.retains(part) }
+func (i Inspector) Retains(part ring.Partition) bool { return i.r.objects.retains(part) }
 
 // CollectsTombstones reports whether the node maintains the tombstone index of a partition.
 func (i Inspector) CollectsTombstones(part ring.Partition) bool {
-	return i.r.collectsTombstones(part)
+	return i.r.objects.collectsTombstones(part)
 }
 
 // FirstIncarnation returns the incarnation with which the replica was opened.
-func (i Inspector) FirstIncarnation() uint32 { return i.r.firstIncarnation }
+func (i Inspector) FirstIncarnation() uint32 { return i.r.incarnation.first }
 
 // RaiseIncarnation durably raises the incarnation to n.
-func (i Inspector) RaiseIncarnation(n uint32) error { return i.r.raiseIncarnation(n) }
+func (i Inspector) RaiseIncarnation(n uint32) error { return i.r.incarnation.raise(n) }
 
 // TreesSince returns the incarnation since which Merkle trees have been persisted.
-func (i Inspector) TreesSince() uint32 { return i.r.treesSince }
+func (i Inspector) TreesSince() uint32 { return i.r.trees.since }
 
 // BuildTree builds the Merkle tree of a partition, if it has none.
 func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(part) }
 
 // Promise returns the state of a partition's Paxos acceptor.
 func (i Inspector) Promise(part ring.Partition) cas.Pledge {
-	return i.r.parts[part].acceptor.promise
+	return i.r.acceptor.parts[part].promise
 }
 
 // SetPromise replaces the in-memory state of a partition's Paxos acceptor.
-func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.parts[part].acceptor.set(p) }
+func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.acceptor.parts[part].set(p) }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"math"
 	"sync"
+	"sync/atomic"
 
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -22,6 +23,8 @@ type merkleState struct {
 	root      uint64 // cached root of tree, if rootValid
 	rootValid bool
 	changedAt int64 // wall clock of the last change, in Unix milliseconds
+
+	pendingReindexes atomic.Int32 // WorkRelist operations that have not yet succeeded
 }
 
 // buildTrees builds the Merkle trees of the partitions that the entries name.
@@ -37,18 +40,19 @@ func (r *Replica) buildTrees(parts []Entry) error {
 // snapshot, the tree tracks changes. The contents of the snapshot are added at the end, which is
 // correct because tree updates commute.
 func (r *Replica) buildTree(part ring.Partition) error {
-	p := r.lock(part)
-	forgets, begins := p.merkle.beginBuild()
+	p := r.objects.lock(part)
+	state := &r.trees.parts[part]
+	forgets, begins := state.beginBuild()
 	if !begins {
 		p.mu.Unlock()
 		return nil
 	}
-	it := r.store.Iter(DataRange(part))
+	it := r.objects.store.Iter(DataRange(part))
 	p.mu.Unlock()
 
 	var sum *ring.Tree
 	var failed error
-	var tombstones reindexQueue
+	tombstones := reindexQueue{index: &r.tombstones, part: part}
 	for it.Next() {
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
@@ -60,17 +64,17 @@ func (r *Replica) buildTree(part ring.Partition) error {
 		}
 		key := it.Key()[DataHeadBytes:]
 		sum.Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
-		if o.Deleted() && r.collectsTombstones(part) {
-			if failed = tombstones.add(r, part, key); failed != nil {
+		if o.Deleted() && r.objects.collectsTombstones(part) {
+			if failed = tombstones.add(key); failed != nil {
 				break
 			}
 		}
 	}
-	err := errors.Join(failed, it.Close(), tombstones.flush(r, part))
+	err := errors.Join(failed, it.Close(), tombstones.flush())
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.merkle.finishBuild(forgets, sum, err)
-	r.persistTree(part)
+	state.finishBuild(forgets, sum, err)
+	r.trees.persist(part)
 	return err
 }
 
@@ -114,7 +118,7 @@ func (s *merkleState) finishBuild(forgets int, sum *ring.Tree, err error) {
 // Tree returns a copy of a partition's Merkle tree, or nil if it is not built, and the result of
 // LastChange.
 func (r *Replica) Tree(part ring.Partition) (*ring.Tree, int64) {
-	s := &r.parts[part].merkle
+	s := &r.trees.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.built {
@@ -129,8 +133,8 @@ func (r *Replica) Tree(part ring.Partition) (*ring.Tree, int64) {
 
 // ObjectCount returns the number of objects in all built Merkle trees.
 func (r *Replica) ObjectCount() (n int) {
-	for i := range r.parts {
-		s := &r.parts[i].merkle
+	for i := range r.objects.parts {
+		s := &r.trees.parts[i]
 		s.mu.Lock()
 		if s.tree != nil && s.built {
 			n += s.tree.Entries()
@@ -147,7 +151,7 @@ const UnknownRoot = math.MaxUint64
 // Root returns the Merkle root of a partition: 0 if the partition is empty, and UnknownRoot if its
 // tree is not built.
 func (r *Replica) Root(part ring.Partition) uint64 {
-	s := &r.parts[part].merkle
+	s := &r.trees.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {

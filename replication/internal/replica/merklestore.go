@@ -40,6 +40,16 @@ var (
 	legacyTreesKey = []byte{MetaPrefix, 't'}
 )
 
+// treeStore holds the Merkle trees of all partitions, and keeps their persisted copies consistent
+// with the objects. See merkleState for the locks.
+type treeStore struct {
+	objects *objectStore
+	// since is the incarnation since which trees have been persisted, or 0 if they are not. It is
+	// fixed after Replica.RestoreTrees.
+	since uint32
+	parts [ring.Partitions]merkleState
+}
+
 // treeState identifies the persisted trees that are valid.
 type treeState struct {
 	since    uint32 // must match a tree's header; 0 if no tree is valid
@@ -144,20 +154,20 @@ func TreeKey(part ring.Partition) []byte {
 
 // RestoreTrees installs the trees of the previous incarnation. It must be called before any write.
 func (r *Replica) RestoreTrees(l *Startup) {
-	r.treesSince, r.treeState = l.treeState.since, l.treeState
+	r.trees.since, r.incarnation.treeState = l.treeState.since, l.treeState
 	for _, k := range l.Trees {
-		s := &r.parts[k.Part].merkle
+		s := &r.trees.parts[k.Part]
 		s.mu.Lock()
 		s.tree, s.tracked, s.built, s.persisted = k.Tree, true, true, true
 		s.mu.Unlock()
 	}
 }
 
-// stageTreeUpdate computes the effect of changes on the partition's Merkle tree and, if the tree is
+// stage computes the effect of changes on the partition's Merkle tree and, if the tree is
 // persisted, adds the new leaves to b. It does not change the tree in memory. The caller holds
-// p.mu.
-func (p *partition) stageTreeUpdate(b *lsm.Batch, part ring.Partition, changes []change) {
-	s := &p.merkle // p.mu suffices for reading
+// partition.mu, which suffices for reading the tree.
+func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) {
+	s := &ts.parts[part]
 	if !s.tracked || len(changes) == 0 {
 		return
 	}
@@ -199,13 +209,13 @@ func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
 	b.Put(key, sum.AppendTo(value[:0]))
 }
 
-// commitTreeUpdate updates the tree in memory after the batch of stageTreeUpdate has been applied.
-// The caller holds p.mu.
-func (p *partition) commitTreeUpdate(changes []change, wallMillis int64) {
+// commit updates the tree in memory after the batch of stage has become visible. The caller has
+// held partition.mu since stage.
+func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis int64) {
 	if len(changes) == 0 {
 		return
 	}
-	s := &p.merkle
+	s := &ts.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.changedAt, s.rootValid = wallMillis, false
@@ -225,43 +235,42 @@ func EntryHashOf(key []byte, o *version.Object) uint64 {
 	return ring.EntryHash(key, o.Digest())
 }
 
-// persistTree writes the whole Merkle tree of a partition to the store. It does nothing while the
+// persist writes the whole Merkle tree of a partition to the store. It does nothing while the
 // tombstone index awaits a rebuild, so that a restart rebuilds both the tree and the index. If the
 // write fails, the next start rebuilds the tree. The caller holds the partition's lock.
-func (r *Replica) persistTree(part ring.Partition) {
-	p := &r.parts[part]
-	s := &p.merkle
-	if !s.built || s.persisted || r.treesSince == 0 || p.pendingReindexes.Load() > 0 {
+func (ts *treeStore) persist(part ring.Partition) {
+	s := &ts.parts[part]
+	if !s.built || s.persisted || ts.since == 0 || s.pendingReindexes.Load() > 0 {
 		return
 	}
 	var b lsm.Batch
-	r.deleteStoredTree(&b, part)
-	mark := binary.BigEndian.AppendUint32(nil, r.treesSince)
+	ts.deleteStored(&b, part)
+	mark := binary.BigEndian.AppendUint32(nil, ts.since)
 	if s.tree != nil {
 		mark = ring.AppendLeaves(mark, s.tree.Leaves())
 	}
 	b.Put(TreeKey(part), mark)
-	err := r.store.Apply(&b)
+	err := ts.objects.store.Apply(&b)
 	s.persisted = isVisible(err)
 }
 
-// unpersistTree stops persisting the tree of a partition before a bulk write. One later persistTree
+// unpersist stops persisting the tree of a partition before a bulk write. One later persist
 // is cheaper than writing a leaf with every object. The header must be deleted before any object is
 // written without its leaf. The caller holds the partition's lock.
-func (r *Replica) unpersistTree(part ring.Partition) error {
-	s := &r.parts[part].merkle
+func (ts *treeStore) unpersist(part ring.Partition) error {
+	s := &ts.parts[part]
 	if !s.persisted {
 		return nil
 	}
-	err := remove(r.store, TreeKey(part))
+	err := remove(ts.objects.store, TreeKey(part))
 	s.persisted = err != nil
 	return err
 }
 
-// deleteStoredTree adds the deletion of all records of a partition's tree to b.
-func (r *Replica) deleteStoredTree(b *lsm.Batch, part ring.Partition) {
+// deleteStored adds the deletion of all records of a partition's tree to b.
+func (ts *treeStore) deleteStored(b *lsm.Batch, part ring.Partition) {
 	head := TreeKey(part)
-	it := r.store.Iter(head, PrefixEnd(head))
+	it := ts.objects.store.Iter(head, PrefixEnd(head))
 	for it.Next() {
 		b.Delete(it.Key())
 	}
@@ -276,37 +285,25 @@ func (r *Replica) deleteStoredTree(b *lsm.Batch, part ring.Partition) {
 
 // SetTreesTrusted sets whether the next start may use the persisted trees. While the database has
 // corruption they must not be trusted, so that the next start finds the unreadable objects.
-func (r *Replica) SetTreesTrusted(do bool) error {
-	r.incarnationMu.Lock()
-	defer r.incarnationMu.Unlock()
-	next := r.treeState
-	if next.since = r.treesSince; !do {
-		next.since = 0
+func (r *Replica) SetTreesTrusted(trusted bool) error {
+	if !trusted {
+		return r.incarnation.setTreesSince(0)
 	}
-	if next == r.treeState {
-		return nil
-	}
-	var b lsm.Batch
-	next.putIn(&b, r.incarnation.Load())
-	err := r.store.Apply(&b)
-	if err == nil {
-		r.treeState = next
-	}
-	return err
+	return r.incarnation.setTreesSince(r.trees.since)
 }
 
-// unpersistUnindexedTrees invalidates the persisted trees of partitions whose tombstone index
+// unpersistUnindexed invalidates the persisted trees of partitions whose tombstone index
 // awaits a rebuild. It must precede storing the topology that makes this node their first owner.
-func (r *Replica) unpersistUnindexedTrees() error {
+func (ts *treeStore) unpersistUnindexed() error {
 	for part := range ring.Partition(ring.Partitions) {
-		p := &r.parts[part]
-		if p.pendingReindexes.Load() == 0 {
+		s := &ts.parts[part]
+		if s.pendingReindexes.Load() == 0 {
 			continue
 		}
-		p.mu.Lock()
+		p := ts.objects.lock(part)
 		var err error
-		if p.pendingReindexes.Load() > 0 { // else the rebuild has just finished
-			err = r.unpersistTree(part)
+		if s.pendingReindexes.Load() > 0 { // else the rebuild has just finished
+			err = ts.unpersist(part)
 		}
 		p.mu.Unlock()
 		if err != nil {
@@ -314,4 +311,14 @@ func (r *Replica) unpersistUnindexedTrees() error {
 		}
 	}
 	return nil
+}
+
+// applyAndDiscard applies a batch that deletes objects of a partition, and discards the
+// partition's Merkle tree.
+func (ts *treeStore) applyAndDiscard(part ring.Partition, b *lsm.Batch) error {
+	err := ts.objects.store.Apply(b)
+	if isVisible(err) {
+		ts.parts[part].discard()
+	}
+	return err
 }

@@ -41,17 +41,17 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 // lockFor locks the partition that w writes, unless w is stale. Non-blocking work fails if the lock
 // is held. Other work first prefetches its keys, and fails if one is in an unreachable object
 // store. After an error the partition is not locked.
-func (r *Replica) lockFor(w *Work) (*partition, error) {
-	p := &r.parts[w.Part]
+func (st *objectStore) lockFor(w *Work) (*partition, error) {
+	p := &st.parts[w.Part]
 	if !w.noWait {
-		if err := r.prefetchKeys(w); err != nil {
+		if err := st.prefetchKeys(w); err != nil {
 			return nil, err
 		}
 		p.mu.Lock()
 	} else if !p.mu.TryLock() {
 		return nil, errWouldWait
 	}
-	if r.isStale(w) {
+	if st.isStale(w) {
 		p.mu.Unlock()
 		return nil, ErrStale
 	}
@@ -59,10 +59,10 @@ func (r *Replica) lockFor(w *Work) (*partition, error) {
 }
 
 // prefetchKeys prefetches the objects of w, or their stubs if w uses stubs.
-func (r *Replica) prefetchKeys(w *Work) error {
-	fetch := r.prefetch
+func (st *objectStore) prefetchKeys(w *Work) error {
+	fetch := st.prefetch
 	if w.useStubs {
-		fetch = r.prefetchStub
+		fetch = st.prefetchStub
 	}
 	for i := range w.NumKeys() {
 		if err := fetch(w.Part, w.KeyAt(i).Key); err != nil {
@@ -75,15 +75,15 @@ func (r *Replica) prefetchKeys(w *Work) error {
 // prefetch reads a key into the cache before its partition is locked, so that other writes to the
 // partition do not wait for the disk or the object store. It fails only if the object store is
 // unreachable; the read under the lock reports any other error.
-func (r *Replica) prefetch(part ring.Partition, key []byte) error {
+func (st *objectStore) prefetch(part ring.Partition, key []byte) error {
 	if len(key) == 0 {
 		return nil
 	}
 	name := DataKey(part, key)
-	if _, done, _ := r.store.TryGet(nil, name); done {
+	if _, done, _ := st.store.TryGet(nil, name); done {
 		return nil
 	}
-	if _, err := r.store.Get(nil, name); errors.Is(err, lsm.ErrTierAway) {
+	if _, err := st.store.Get(nil, name); errors.Is(err, lsm.ErrTierAway) {
 		return err
 	}
 	return nil
@@ -91,16 +91,16 @@ func (r *Replica) prefetch(part ring.Partition, key []byte) error {
 
 // prefetchRemote is prefetch for background work. It does nothing if all data is local, so that
 // each object is read only once.
-func (r *Replica) prefetchRemote(part ring.Partition, key []byte) error {
-	if !r.hasRemote {
+func (st *objectStore) prefetchRemote(part ring.Partition, key []byte) error {
+	if !st.hasRemote {
 		return nil
 	}
-	return r.prefetch(part, key)
+	return st.prefetch(part, key)
 }
 
-func (r *Replica) prefetchAllRemote(part ring.Partition, entries []Entry) error {
+func (st *objectStore) prefetchAllRemote(part ring.Partition, entries []Entry) error {
 	for _, e := range entries {
-		if err := r.prefetchRemote(part, e.Key); err != nil {
+		if err := st.prefetchRemote(part, e.Key); err != nil {
 			return err
 		}
 	}
@@ -108,11 +108,11 @@ func (r *Replica) prefetchAllRemote(part ring.Partition, entries []Entry) error 
 }
 
 // readFor reads the object of one key of w, without blocking if w must not block.
-func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
+func (st *objectStore) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 	if !w.noWait {
-		return r.Read(w.Part, key)
+		return st.read(w.Part, key)
 	}
-	o, data, done, err := r.TryReadInto(nil, w.Part, key)
+	o, data, done, err := st.tryRead(nil, w.Part, key)
 	if !done {
 		return version.Object{}, nil, errWouldWait
 	}
@@ -120,14 +120,14 @@ func (r *Replica) readFor(w *Work, key []byte) (version.Object, []byte, error) {
 }
 
 // applyFor applies b, without blocking if w must not block.
-func (r *Replica) applyFor(w *Work, b *lsm.Batch) error {
+func (st *objectStore) applyFor(w *Work, b *lsm.Batch) error {
 	if !w.noWait {
-		return r.store.Apply(b)
+		return st.store.Apply(b)
 	}
 	if b.Bytes() > MaxInlineBytes {
 		return errWouldWait
 	}
-	done, err := r.store.TryApply(b)
+	done, err := st.store.TryApply(b)
 	if !done {
 		return errWouldWait
 	}

@@ -2,93 +2,60 @@ package replica
 
 import (
 	"errors"
-	"fmt"
-	"slices"
-	"sync"
 	"sync/atomic"
 
-	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
-// Replica stores objects in a [Store]. It reads, merges and writes them under the partition's lock,
-// and maintains the Merkle trees and hint counts. Do is safe for concurrent use.
+// Replica executes [Work] on a [Store]. It dispatches each Work to one of its components, and
+// coordinates those that involve several: applying a topology, building a Merkle tree and deleting
+// a partition. Do is safe for concurrent use.
 //
 // It maintains three invariants. No dot is assigned twice. The Merkle tree of a partition reflects
 // the applied writes. A hint is in the store before its write is acknowledged.
 type Replica struct {
-	// Fixed after Open.
-	self             ring.NodeID
-	store            Store
-	defaultPolicy    func(key []byte) version.Policy // for buckets without a rule
-	firstIncarnation uint32                          // the incarnation at Open
-	// treesSince is the incarnation since which Merkle trees have been persisted, or 0 if they are
-	// not.
-	treesSince uint32
-	hasRemote  bool // see EngineStore.hasRemote
+	// A component refers only to components that are listed before it.
+	objects     objectStore
+	incarnation incarnation
+	voter       voter
+	trees       treeStore
+	hints       hintStore
+	acceptor    acceptor
+	tombstones  tombstoneIndex
+	writer      writer
 
-	placement atomic.Pointer[ring.Placement] // replaced by SetPlacement
-	rules     atomic.Pointer[ring.Rules]     // replaced by SetRules
-
-	incarnation      atomic.Uint32
-	incarnationMu    sync.Mutex // held while a new incarnation is made durable
-	treeState        treeState  // guarded by incarnationMu
-	parts            [ring.Partitions]partition
-	hints            HintCounts
-	peerIncarnations peerIncarnations
-	unsynced         unsyncedKeys
-	voting           voterState
-	lastStamp        atomic.Uint64 // last hybrid logical timestamp assigned
-	objectsWritten   atomic.Uint64 // since Open
-	catchingUp       atomic.Bool   // see SetCatchingUp
-	disk             uint64        // disk ID; see SetDisk
-}
-
-// lock locks a partition and returns it. The caller unlocks partition.mu.
-func (r *Replica) lock(part ring.Partition) *partition {
-	p := &r.parts[part]
-	p.mu.Lock()
-	return p
-}
-
-// partition is the in-memory state of one partition. mu is held across a read and a write of the
-// store, which may block on a cache miss or a write stall. It is never held across a sync.
-type partition struct {
-	mu  sync.Mutex
-	seq uint64 // sequence number of the last dot
-	// handedOffIn is the last incarnation in which the node deleted an object that it does not own.
-	// The next write must raise the incarnation; see Replica.update.
-	handedOffIn uint32
-
-	// fence is the partition epoch of the current replicas, set when their topology is stored. Work
-	// with an earlier epoch is rejected from then on. It is raised under mu.
-	fence      atomic.Uint64
-	fencedRoot atomic.Uint64 // Merkle root when fence was last raised
-	// dropped is the partition epoch in which the node, as a previous owner, deleted the partition.
-	dropped          uint64
-	pendingReindexes atomic.Int32 // WorkRelist operations that have not yet succeeded
-
-	merkle   merkleState
-	acceptor acceptor
+	catchingUp atomic.Bool // see SetCatchingUp
 }
 
 // Open returns the replica of node self, whose store must have been claimed with ClaimStore.
-// incarnation comes from BeginIncarnation. policy applies to buckets without a rule.
-func Open(self ring.NodeID, store Store, p *ring.Placement, incarnation uint32,
+// number is the incarnation from BeginIncarnation. policy applies to buckets without a rule.
+func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	policy func(key []byte) version.Policy) (*Replica, error) {
-	r := &Replica{self: self, store: store, defaultPolicy: policy, firstIncarnation: incarnation}
-	if s, isEngine := store.(EngineStore); isEngine {
-		r.hasRemote = s.hasRemote()
+	r := new(Replica)
+	objects, trees, in := &r.objects, &r.trees, &r.incarnation
+	*r = Replica{
+		objects:     objectStore{self: self, store: store, defaultPolicy: policy},
+		incarnation: incarnation{store: store, first: number},
+		voter:       voter{store: store},
+		trees:       treeStore{objects: objects},
+		hints:       hintStore{objects: objects, trees: trees, incarnation: in},
+		acceptor:    acceptor{objects: objects, trees: trees},
+		tombstones: tombstoneIndex{objects: objects, trees: trees, hints: &r.hints,
+			acceptor: &r.acceptor, incarnation: in},
+		writer: writer{objects: objects, trees: trees, hints: &r.hints, incarnation: in},
 	}
-	r.placement.Store(p)
-	r.rules.Store(new(ring.Rules))
-	r.incarnation.Store(incarnation)
-	if err := errors.Join(r.peerIncarnations.load(store), r.voting.load(store), r.loadDropped(),
-		r.loadPromises()); err != nil {
+	if s, isEngine := store.(EngineStore); isEngine {
+		objects.hasRemote = s.hasRemote()
+	}
+	objects.placement.Store(p)
+	objects.rules.Store(new(ring.Rules))
+	in.current.Store(number)
+	if err := errors.Join(r.writer.peers.load(store), r.voter.load(), objects.loadDropped(),
+		r.acceptor.load()); err != nil {
 		return nil, err
 	}
-	return r, r.hints.load(store)
+	return r, r.hints.counts.load(store)
 }
 
 // Do executes w and makes its result visible. It reports whether the store must be synced before
@@ -98,71 +65,71 @@ func (r *Replica) Do(w *Work) (sync bool) {
 		w.KeyAt(i).Result = Result{}
 	}
 	sync = r.do(w)
-	return r.deferIfUnsynced(w) || sync
+	return r.writer.deferIfUnsynced(w) || sync
 }
 
 func (r *Replica) do(w *Work) (sync bool) {
 	switch w.Kind {
 	case WorkUpdate:
-		w.Result.Err = r.writeWithStubs(w, (*Replica).update)
+		w.Result.Err = r.writer.withStubs(w, (*writer).update)
 		return w.Result.Err == nil
 	case WorkMerge:
-		w.Result.Err = r.writeWithStubs(w, (*Replica).merge)
+		w.Result.Err = r.writer.withStubs(w, (*writer).merge)
 		return w.Result.Err == nil
 	case WorkRead:
-		w.Result.Err = r.readOne(w)
-		r.checkStamp(w)
+		w.Result.Err = r.objects.readOne(w)
+		r.objects.failIfStale(w)
 	case WorkHint:
-		w.Result.Err = r.storeHints(w)
+		w.Result.Err = r.writer.storeHints(w)
 		return w.Result.Err == nil
 	case WorkHintScan:
-		w.Result.Err = r.hintPage(w)
+		w.Result.Err = r.hints.page(w)
 	case WorkHintDone:
-		w.Result.Err = r.hintDone(w)
+		w.Result.Err = r.hints.removeDelivered(w)
 	case WorkDigests, WorkObjects:
-		w.Result.Gen = r.parts[w.Part].acceptor.gen.Load()
-		w.Result.Err = r.leafPage(w)
+		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
+		w.Result.Err = r.objects.leafPage(w)
 	case WorkBuild:
 		w.Result.Err = r.buildTrees(w.Entries)
 	case WorkDeleted:
-		w.Result.Err = r.tombstonePage(w)
+		w.Result.Err = r.tombstones.page(w)
 	case WorkAgreed:
-		w.Result.Err = r.recordAgreement(w)
+		w.Result.Err = r.tombstones.recordAgreement(w)
 	case WorkCheck:
-		w.Result.Err = r.checkTombstones(w)
+		w.Result.Err = r.tombstones.check(w)
 		return w.Result.Err == nil
 	case WorkDrop:
-		w.Result.Err = r.purgeTombstones(w)
+		w.Result.Err = r.tombstones.purge(w)
 	case WorkScan, WorkScanDigest:
-		w.Result.Err = r.scan(w)
-		r.checkStamp(w)
+		w.Result.Err = r.objects.scan(w)
+		r.objects.failIfStale(w)
 	case WorkIncarnation:
-		w.Result.Err = r.confirmIncarnation(w.Number)
+		w.Result.Err = r.incarnation.confirm(w.Number)
 	case WorkCaughtUp:
 		// No sync: the deletion cannot become durable before the data that preceded it.
-		w.Result.Err = remove(r.store, catchingUpKey)
+		w.Result.Err = remove(r.objects.store, catchingUpKey)
 	case WorkVote:
-		sync, w.Result.Err = r.vote(w)
+		sync, w.Result.Err = r.voter.vote(w)
 	case WorkLacking:
-		w.Result.Err = r.missingPage(w)
-		r.checkStamp(w)
+		w.Result.Err = r.objects.missingPage(w)
+		r.objects.failIfStale(w)
 	case WorkLeave:
 		w.Result.Err = r.dropPartitionPage(w)
 		return w.Result.Err == nil
 	case WorkTake:
-		w.Result.Err = r.receivePage(w)
+		w.Result.Err = r.writer.receivePage(w)
 		return w.Result.Err == nil
 	case WorkAdopt:
 		w.Result.Err = r.applyTopology(w)
 		return w.Result.Err == nil && !w.Adopt.ToReserve
 	case WorkFound:
-		w.Result.Err = r.storeBootstrapValue(w)
+		w.Result.Err = r.voter.storeBootstrapValue(w)
 		return w.Result.Err == nil
 	case WorkPledge:
-		w.Result.Err = r.storeRecoveryFence(w)
+		w.Result.Err = r.voter.storeRecoveryFence(w)
 		return w.Result.Err == nil
 	case WorkAnswer, WorkRecords, WorkTakeRecords, WorkTakeCopies, WorkDropRecords, WorkComplete:
-		sync, w.Result.Err = r.doPaxos(w)
+		sync, w.Result.Err = r.acceptor.do(w)
 	default:
 		w.Result.Err = r.doBackground(w)
 	}
@@ -174,65 +141,41 @@ func (r *Replica) do(w *Work) (sync bool) {
 func (r *Replica) TryRead(part ring.Partition, key []byte) (
 	o version.Object, done bool, err error,
 ) {
-	o, _, done, err = r.TryReadInto(nil, part, key)
+	o, _, done, err = r.objects.tryRead(nil, part, key)
 	return o, done, err
 }
 
-// TryReadInto is like TryRead, but also returns the encoded object. The results may alias room, a
+// TryReadInto is like TryRead, but also returns the encoded object. The results may alias buf, a
 // scratch buffer.
-func (r *Replica) TryReadInto(room []byte, part ring.Partition, key []byte) (
+func (r *Replica) TryReadInto(buf []byte, part ring.Partition, key []byte) (
 	o version.Object, data []byte, done bool, err error,
 ) {
-	name := AppendDataKey(slices.Grow(room, DataHeadBytes+len(key)), part, key)
-	data, done, err = r.store.TryGet(name[len(name):], name)
-	if !done {
-		return version.Object{}, nil, false, nil
-	}
-	o, data, err = decodeStored(data, err, part, key)
-	return o, data, true, err
+	return r.objects.tryRead(buf, part, key)
 }
 
 // Read returns the object of a key and its encoding, or zero values if there is none. It may block.
 func (r *Replica) Read(part ring.Partition, key []byte) (version.Object, []byte, error) {
-	data, err := r.store.Get(nil, DataKey(part, key))
-	return decodeStored(data, err, part, key)
-}
-
-// decodeStored decodes the result of a Store.Get. A missing key yields the zero Object.
-func decodeStored(data []byte, err error, part ring.Partition, key []byte) (
-	version.Object, []byte, error,
-) {
-	if errors.Is(err, lsm.ErrNotFound) {
-		return version.Object{}, nil, nil
-	}
-	if err != nil {
-		return version.Object{}, nil, err
-	}
-	o, err := version.DecodeObject(data)
-	if err != nil {
-		return version.Object{}, nil, fmt.Errorf("%w: partition %d, key %q", err, part, key)
-	}
-	return o, data, nil
+	return r.objects.read(part, key)
 }
 
 // doBackground executes the kinds of Work that no client request waits for and that need no sync.
 func (r *Replica) doBackground(w *Work) error {
 	switch w.Kind {
 	case WorkHeirs:
-		return r.retargetHints(w)
+		return r.hints.retarget(w)
 	case WorkRelist:
-		return r.reindexPartition(w.Part)
+		return r.tombstones.reindexPartition(w.Part)
 	case WorkSums:
-		return r.hashObjects(w)
+		return r.objects.hashObjects(w)
 	case WorkKeepTree:
-		p := r.lock(w.Part)
+		p := r.objects.lock(w.Part)
 		defer p.mu.Unlock()
-		r.persistTree(w.Part)
+		r.trees.persist(w.Part)
 		return nil
 	case WorkEmpty:
-		return r.purgeExpired(w)
+		return r.objects.purgeExpired(w)
 	case WorkHolding:
-		return r.countBucket(w)
+		return r.objects.countBucket(w)
 	}
 	return nil
 }

@@ -49,19 +49,19 @@ var errNoReserve = errors.New("the topology cannot be stored in the reserved dis
 // reserveTopology stores a topology in the reserve after the engine has failed to store it. That
 // attempt has already raised the fences. A new generation is never stored here, because the votes
 // must be deleted atomically with it.
-func (r *Replica) reserveTopology(a *TopologyUpdate) error {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	reserve := reserveOf(r.store)
-	if reserve == nil || a.Generation != r.voting.generation {
+func (v *voter) reserveTopology(a *TopologyUpdate) error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	reserve := reserveOf(v.store)
+	if reserve == nil || a.Generation != v.generation {
 		return errNoReserve
 	}
-	if a.Version <= r.voting.reserved {
+	if a.Version <= v.reserved {
 		return nil
 	}
 	err := reserve.Write(a.Value)
 	if err == nil {
-		r.voting.reserved = a.Version
+		v.reserved = a.Version
 	}
 	return err
 }
@@ -90,7 +90,7 @@ func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
 
 // recoverReserved runs at the start of a node. It moves a later topology from the reserve into the
 // engine, and allocates the reserve. The stored Merkle trees are rebuilt after such a move, because
-// the node could not record which of them that topology invalidates: see unpersistUnindexedTrees.
+// the node could not record which of them that topology invalidates: see unpersistUnindexed.
 func recoverReserved(s Store) error {
 	inEngine, err := LoadTopology(s)
 	if err != nil {

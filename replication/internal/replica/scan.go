@@ -31,15 +31,15 @@ func ageOf(o version.Object) version.Stamp {
 
 // leafPage reads a page of the keys in the Merkle leaves w.Leaves, with their digests and, for
 // WorkObjects, their objects.
-func (r *Replica) leafPage(w *Work) error {
+func (st *objectStore) leafPage(w *Work) error {
 	if w.Kind == WorkObjects && w.Entries != nil {
-		return r.readNamedObjects(w)
+		return st.readNamedObjects(w)
 	}
 	lower, upper := DataRange(w.Part)
 	if len(w.After) > 0 {
 		lower = append(AppendDataKey(nil, w.Part, w.After), 0)
 	}
-	it := r.store.Iter(lower, upper)
+	it := st.store.Iter(lower, upper)
 	size := 0
 	for it.Next() {
 		key := it.Key()[DataHeadBytes:]
@@ -66,10 +66,10 @@ func (r *Replica) leafPage(w *Work) error {
 }
 
 // readNamedObjects reads a page of the objects whose keys are in w.Entries.
-func (r *Replica) readNamedObjects(w *Work) error {
+func (st *objectStore) readNamedObjects(w *Work) error {
 	size := 0
 	for _, e := range w.Entries {
-		o, data, err := r.Read(w.Part, e.Key)
+		o, data, err := st.read(w.Part, e.Key)
 		if err != nil {
 			return err
 		}
@@ -88,8 +88,8 @@ func (r *Replica) readNamedObjects(w *Work) error {
 
 // scan reads a page of a partition in [w.Lower, w.Upper), or computes the digest of that page. It
 // includes tombstones, which the coordinator needs to merge pages.
-func (r *Replica) scan(w *Work) error {
-	it := r.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
+func (st *objectStore) scan(w *Work) error {
+	it := st.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
 	size, count, mem, sum := 0, 0, Arena{}, NewPageDigest()
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()

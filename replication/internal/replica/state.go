@@ -1,29 +1,35 @@
 package replica
 
-import "kvd/replication/ring"
+import (
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
 
 // The methods in this file access the in-memory state of a Replica. None of them waits for disk
 // I/O, so the event loop may call them while other goroutines execute Work.
 
 // Store returns the store that holds the replica's data.
-func (r *Replica) Store() Store { return r.store }
+func (r *Replica) Store() Store { return r.objects.store }
 
 // HasRemoteTables reports whether some objects may be in an object store or in a backup that is
 // being restored.
-func (r *Replica) HasRemoteTables() bool { return r.hasRemote }
+func (r *Replica) HasRemoteTables() bool { return r.objects.hasRemote }
 
 // Placement returns the current assignment of partitions to nodes.
-func (r *Replica) Placement() *ring.Placement { return r.placement.Load() }
+func (r *Replica) Placement() *ring.Placement { return r.objects.placement.Load() }
 
 // SetPlacement replaces the placement. Work for the previous placement is rejected only after a
 // WorkAdopt has raised the fences of the affected partitions.
-func (r *Replica) SetPlacement(p *ring.Placement) { r.placement.Store(p) }
+func (r *Replica) SetPlacement(p *ring.Placement) { r.objects.placement.Store(p) }
 
 // Rules returns the current bucket rules. The caller must not modify them.
-func (r *Replica) Rules() *ring.Rules { return r.rules.Load() }
+func (r *Replica) Rules() *ring.Rules { return r.objects.rules.Load() }
 
 // SetRules replaces the bucket rules.
-func (r *Replica) SetRules(rules ring.Rules) { r.rules.Store(&rules) }
+func (r *Replica) SetRules(rules ring.Rules) { r.objects.rules.Store(&rules) }
+
+// Policy returns the conflict resolution policy of the key's bucket.
+func (r *Replica) Policy(key []byte) version.Policy { return r.objects.policy(key) }
 
 // IsCatchingUp returns the value of the last SetCatchingUp.
 func (r *Replica) IsCatchingUp() bool { return r.catchingUp.Load() }
@@ -33,61 +39,63 @@ func (r *Replica) IsCatchingUp() bool { return r.catchingUp.Load() }
 func (r *Replica) SetCatchingUp(catchingUp bool) { r.catchingUp.Store(catchingUp) }
 
 // Incarnation returns the node's current incarnation, which is durable.
-func (r *Replica) Incarnation() uint32 { return r.incarnation.Load() }
+func (r *Replica) Incarnation() uint32 { return r.incarnation.current.Load() }
 
 // KnownIncarnations returns the latest incarnation of each other node that has written an object
 // stored here, by node number. The caller must not modify the map.
-func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.peerIncarnations.known.Load() }
+func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.writer.peers.known.Load() }
 
 // ObjectsWritten returns the number of object writes since the replica was opened.
-func (r *Replica) ObjectsWritten() uint64 { return r.objectsWritten.Load() }
+func (r *Replica) ObjectsWritten() uint64 { return r.objects.written.Load() }
 
 // Hints returns the counts of the pending hints.
-func (r *Replica) Hints() *HintCounts { return &r.hints }
+func (r *Replica) Hints() *HintCounts { return &r.hints.counts }
 
 // LastChange returns the wall clock time of a partition's last change, in Unix milliseconds.
 func (r *Replica) LastChange(part ring.Partition) int64 {
-	s := &r.parts[part].merkle
+	s := &r.trees.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.changedAt
 }
 
 // FencedRoot returns the Merkle root that a partition had when its replicas last changed.
-func (r *Replica) FencedRoot(part ring.Partition) uint64 { return r.parts[part].fencedRoot.Load() }
+func (r *Replica) FencedRoot(part ring.Partition) uint64 {
+	return r.objects.parts[part].fencedRoot.Load()
+}
 
 // ExpectReindex records that a WorkRelist will rebuild the tombstone index of a partition. Until
 // that work succeeds, the partition's Merkle tree is not persisted.
-func (r *Replica) ExpectReindex(part ring.Partition) { r.parts[part].pendingReindexes.Add(1) }
+func (r *Replica) ExpectReindex(part ring.Partition) { r.trees.parts[part].pendingReindexes.Add(1) }
 
 // CanVote reports whether this node's Paxos acceptor for a partition has complete state.
-func (r *Replica) CanVote(part ring.Partition) bool { return r.parts[part].acceptor.canVote.Load() }
+func (r *Replica) CanVote(part ring.Partition) bool { return r.acceptor.parts[part].canVote.Load() }
 
 // PromisedRound returns the highest Paxos round that this node has promised for a partition.
 func (r *Replica) PromisedRound(part ring.Partition) uint64 {
-	return r.parts[part].acceptor.promised.Load()
+	return r.acceptor.parts[part].promised.Load()
 }
 
 // MarkPromiseDurable records that the promise for a round has been synced.
 func (r *Replica) MarkPromiseDurable(part ring.Partition, round uint64) {
-	r.parts[part].acceptor.markDurable(round)
+	r.acceptor.parts[part].markDurable(round)
 }
 
 // InitGeneration sets the generation of the stored topology. It must be called before any Work.
-func (r *Replica) InitGeneration(generation uint64) { r.voting.generation = generation }
+func (r *Replica) InitGeneration(generation uint64) { r.voter.generation = generation }
 
 // RecoveryFence returns the lowest topology generation that this node may accept, or 0 if no forced
 // recovery is in progress.
-func (r *Replica) RecoveryFence() uint64 { return r.voting.recoveryFence.Load() }
+func (r *Replica) RecoveryFence() uint64 { return r.voter.recoveryFence.Load() }
 
 // SetRecoveryFence sets the recovery fence in memory. A WorkPledge persists it.
-func (r *Replica) SetRecoveryFence(generation uint64) { r.voting.recoveryFence.Store(generation) }
+func (r *Replica) SetRecoveryFence(generation uint64) { r.voter.recoveryFence.Store(generation) }
 
 // Finish must be called when w has become durable or has failed. If w wrote a multi-key batch, the
 // objects of that batch may then be sent to other nodes.
 func (r *Replica) Finish(w *Work) {
 	if w.unsynced {
 		w.unsynced = false
-		r.unsynced.add(w, -1)
+		r.writer.unsynced.add(w, -1)
 	}
 }

@@ -29,11 +29,11 @@ const (
 
 // hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
 // end of the hashed range, which is nil at the end of the partition.
-func (r *Replica) hashObjects(w *Work) error {
-	if w.Result.Later = r.isTieringBacklogged(); w.Result.Later {
+func (st *objectStore) hashObjects(w *Work) error {
+	if w.Result.Later = st.isTieringBacklogged(); w.Result.Later {
 		return nil
 	}
-	it := r.store.Iter(dataSpan(w.Part, w.Lower, nil))
+	it := st.store.Iter(dataSpan(w.Part, w.Lower, nil))
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
@@ -66,15 +66,15 @@ func DecodeHashes(b []byte) HashSet {
 
 // missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
 // sets w.After to the end of the page, which is w.Upper for the last page.
-func (r *Replica) missingPage(w *Work) error {
+func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
-	it := r.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
+	it := st.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
 	size, mem := 0, Arena{}
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
-		if has || r.Policy(key) == version.Linearizable { // see acceptorrecovery.go
+		if has || st.policy(key) == version.Linearizable { // see acceptorrecovery.go
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -90,33 +90,34 @@ func (r *Replica) missingPage(w *Work) error {
 
 // receivePage merges a page of streamed objects, a few per acquisition of the partition's lock. If
 // it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
-func (r *Replica) receivePage(w *Work) error {
+func (wr *writer) receivePage(w *Work) error {
 	var b lsm.Batch
 	for left := w.Entries; len(left) > 0; {
-		taken, err := r.receiveChunk(w, &b, left)
+		taken, err := wr.receiveChunk(w, &b, left)
 		if err != nil {
 			return err
 		}
 		left = left[taken:]
 	}
-	r.markCold(w.Part, w.Cold)
+	wr.objects.markCold(w.Part, w.Cold)
 	return nil
 }
 
 // receiveChunk merges a prefix of entries in one batch, and returns its length.
-func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
-	if err := r.prefetchAllRemote(w.Part, entries[:min(len(entries), lockedObjects)]); err != nil {
+func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
+	entries = entries[:min(len(entries), lockedObjects)]
+	if err := wr.objects.prefetchAllRemote(w.Part, entries); err != nil {
 		return 0, err
 	}
-	p := r.lock(w.Part)
+	p := wr.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	if r.isStale(w) {
+	if wr.objects.isStale(w) {
 		return 0, ErrStale
 	}
 	size, changes := 0, make([]change, 0, lockedObjects)
-	for ; taken < min(len(entries), lockedObjects) && size < PageBytes; taken++ {
+	for ; taken < len(entries) && size < PageBytes; taken++ {
 		e := entries[taken]
-		policy := r.Policy(e.Key)
+		policy := wr.objects.policy(e.Key)
 		if policy == version.Closed {
 			return 0, ErrBucketClosed
 		}
@@ -127,7 +128,7 @@ func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		if err != nil {
 			return 0, err
 		}
-		old, _, err := r.Read(w.Part, e.Key)
+		old, _, err := wr.objects.read(w.Part, e.Key)
 		if err != nil {
 			return 0, err
 		}
@@ -148,9 +149,9 @@ func (r *Replica) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 				digests: digests})
 	}
 	if len(changes) > 0 {
-		if err := r.unpersistTree(w.Part); err != nil {
+		if err := wr.trees.unpersist(w.Part); err != nil {
 			return 0, err
 		}
 	}
-	return taken, r.writeLocked(w, b, changes)
+	return taken, wr.writeLocked(w, b, changes)
 }

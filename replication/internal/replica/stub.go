@@ -41,44 +41,44 @@ var errNeedsValues = errors.New("the write needs values that are in a remote SST
 
 // mayUseStubs reports whether w should read stubs. Non-blocking work never reads remote objects, so
 // it does not use them.
-func (r *Replica) mayUseStubs(w *Work) bool {
-	if !r.hasRemote || w.noWait {
+func (st *objectStore) mayUseStubs(w *Work) bool {
+	if !st.hasRemote || w.noWait {
 		return false
 	}
-	_, hasStubs := r.store.(stubStore)
+	_, hasStubs := st.store.(stubStore)
 	return hasStubs
 }
 
 // readOne reads an object. If w needs only the digest, a stub suffices.
-func (r *Replica) readOne(w *Work) (err error) {
-	if w.OnlyDigest && r.mayUseStubs(w) {
+func (st *objectStore) readOne(w *Work) (err error) {
+	if w.OnlyDigest && st.mayUseStubs(w) {
 		c := change{key: w.Key}
-		if err := r.readStub(w.Part, &c); err != errNeedsValues {
+		if err := st.readStub(w.Part, &c); err != errNeedsValues {
 			w.Result.Digest = c.oldDigest()
 			return err
 		}
 	}
-	w.Result.Object, w.Result.Encoded, err = r.readFor(w, w.Key)
+	w.Result.Object, w.Result.Encoded, err = st.readFor(w, w.Key)
 	w.Result.Digest = digestOf(&w.Result.Object, w.Result.Encoded)
 	return err
 }
 
-// writeWithStubs runs an update or a merge with stubs, and repeats it with the full objects if the
+// withStubs runs an update or a merge with stubs, and repeats it with the full objects if the
 // stubs are not sufficient.
-func (r *Replica) writeWithStubs(w *Work, write func(*Replica, *Work) error) error {
-	if r.mayUseStubs(w) {
+func (wr *writer) withStubs(w *Work, write func(*writer, *Work) error) error {
+	if wr.objects.mayUseStubs(w) {
 		w.useStubs = true
-		err := write(r, w)
+		err := write(wr, w)
 		if w.useStubs = false; err != errNeedsValues {
 			return err
 		}
 	}
-	return write(r, w)
+	return write(wr, w)
 }
 
 // prefetchStub is prefetch for a stub-based write.
-func (r *Replica) prefetchStub(part ring.Partition, key []byte) error {
-	_, _, err := r.store.(stubStore).GetStub(nil, DataKey(part, key))
+func (st *objectStore) prefetchStub(part ring.Partition, key []byte) error {
+	_, _, err := st.store.(stubStore).GetStub(nil, DataKey(part, key))
 	if errors.Is(err, lsm.ErrTierAway) {
 		return err
 	}
@@ -86,8 +86,8 @@ func (r *Replica) prefetchStub(part ring.Partition, key []byte) error {
 }
 
 // readStub sets c.old from the stub of c.key, or from the object itself if that is local.
-func (r *Replica) readStub(part ring.Partition, c *change) error {
-	data, isStub, err := r.store.(stubStore).GetStub(nil, DataKey(part, c.key))
+func (st *objectStore) readStub(part ring.Partition, c *change) error {
+	data, isStub, err := st.store.(stubStore).GetStub(nil, DataKey(part, c.key))
 	if !isStub {
 		c.old, c.stored, err = decodeStored(data, err, part, c.key)
 		return err

@@ -29,14 +29,14 @@ func isCold(it StoreIter) bool {
 }
 
 // isTieringBacklogged reports whether streaming must wait for uploads to the object store.
-func (r *Replica) isTieringBacklogged() bool {
-	s, isTiered := r.store.(tieredStore)
-	return isTiered && r.hasRemote && s.IsBehindMarks()
+func (st *objectStore) isTieringBacklogged() bool {
+	s, isTiered := st.store.(tieredStore)
+	return isTiered && st.hasRemote && s.IsBehindMarks()
 }
 
 // markCold marks the remote ranges of a received page in the store.
-func (r *Replica) markCold(part ring.Partition, runs []RemoteRange) {
-	s, isTiered := r.store.(tieredStore)
+func (st *objectStore) markCold(part ring.Partition, runs []RemoteRange) {
+	s, isTiered := st.store.(tieredStore)
 	if !isTiered {
 		return
 	}

@@ -1,9 +1,9 @@
 package replica
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
-	"slices"
 	"time"
 
 	"kvd/lsm"
@@ -34,6 +34,16 @@ const (
 	maxIndexEntriesPerPage = 16 << 10
 )
 
+// tombstoneIndex rebuilds and reads the tombstone index, and purges tombstones. Its state is in the
+// store, where the entries of a partition change only under partition.mu.
+type tombstoneIndex struct {
+	objects     *objectStore
+	trees       *treeStore
+	hints       *hintStore
+	acceptor    *acceptor
+	incarnation *incarnation
+}
+
 // TombstoneKey returns the storage key of an entry in the tombstone index.
 func TombstoneKey(part ring.Partition, key []byte) []byte {
 	k := AppendDataKey(make([]byte, 0, DataHeadBytes+len(key)), part, key)
@@ -42,40 +52,26 @@ func TombstoneKey(part ring.Partition, key []byte) []byte {
 }
 
 // collectsTombstones reports whether this node maintains the tombstone index of a partition.
-func (r *Replica) collectsTombstones(part ring.Partition) bool {
-	return r.placement.Load().Owners(part)[0] == r.self
-}
-
-// updateIndexes adds to b the changes of the tombstone and expiry indexes that follow from
-// replacing old with next.
-func (r *Replica) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old,
-	next *version.Object) {
-	indexExpiry(b, part, key, old, next)
-	switch was, is := old.Deleted(), next.Deleted(); {
-	case was == is || !r.collectsTombstones(part):
-	case is:
-		b.Put(TombstoneKey(part, key), nil)
-	default:
-		b.Delete(TombstoneKey(part, key))
-	}
+func (st *objectStore) collectsTombstones(part ring.Partition) bool {
+	return st.placement.Load().Owners(part)[0] == st.self
 }
 
 // reindexKeys corrects the tombstone index entries of the given keys.
-func (r *Replica) reindexKeys(part ring.Partition, keys ...[]byte) error {
+func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error {
 	for _, key := range keys {
-		if err := r.prefetchRemote(part, key); err != nil {
+		if err := ti.objects.prefetchRemote(part, key); err != nil {
 			return err
 		}
 	}
-	p := r.lock(part)
+	p := ti.objects.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	for _, key := range keys {
-		listed, err := HasKey(r.store, TombstoneKey(part, key))
+		listed, err := HasKey(ti.objects.store, TombstoneKey(part, key))
 		if err != nil {
 			return err
 		}
-		o, _, err := r.Read(part, key)
+		o, _, err := ti.objects.read(part, key)
 		if err != nil {
 			return err
 		}
@@ -88,60 +84,64 @@ func (r *Replica) reindexKeys(part ring.Partition, keys ...[]byte) error {
 	if b.Len() == 0 {
 		return nil
 	}
-	return r.store.Apply(&b)
+	return ti.objects.store.Apply(&b)
 }
 
 // reindexPartition builds the tombstone index of a partition of which this node has become the
 // first owner.
-func (r *Replica) reindexPartition(part ring.Partition) error {
-	it := r.store.Iter(DataRange(part))
-	var tombstones reindexQueue
+func (ti *tombstoneIndex) reindexPartition(part ring.Partition) error {
+	it := ti.objects.store.Iter(DataRange(part))
+	tombstones := reindexQueue{index: ti, part: part}
 	var failed error
 	for failed == nil && it.Next() {
 		o, err := version.DecodeObject(it.Value())
 		if err == nil && o.Deleted() { // a corrupt object must not block other tombstones
-			failed = tombstones.add(r, part, it.Key()[DataHeadBytes:])
+			failed = tombstones.add(it.Key()[DataHeadBytes:])
 		}
 	}
-	err := errors.Join(failed, it.Close(), tombstones.flush(r, part))
+	err := errors.Join(failed, it.Close(), tombstones.flush())
 	if err != nil {
 		return err
 	}
-	p := r.lock(part)
+	p := ti.objects.lock(part)
 	defer p.mu.Unlock()
-	p.pendingReindexes.Add(-1)
-	r.persistTree(part)
+	ti.trees.parts[part].pendingReindexes.Add(-1)
+	ti.trees.persist(part)
 	return nil
 }
 
 // reindexQueue batches deleted keys that may be missing from the tombstone index.
-type reindexQueue [][]byte
+type reindexQueue struct {
+	index *tombstoneIndex
+	part  ring.Partition
+	keys  [][]byte
+}
 
-func (u *reindexQueue) add(r *Replica, part ring.Partition, key []byte) error {
-	*u = append(*u, append([]byte(nil), key...))
-	if len(*u) < lockedObjects {
+func (q *reindexQueue) add(key []byte) error {
+	q.keys = append(q.keys, bytes.Clone(key))
+	if len(q.keys) < lockedObjects {
 		return nil
 	}
-	return u.flush(r, part)
+	return q.flush()
 }
 
-func (u *reindexQueue) flush(r *Replica, part ring.Partition) error {
-	keys := *u
-	*u = nil
-	return r.reindexKeys(part, keys...)
+func (q *reindexQueue) flush() error {
+	keys := q.keys
+	q.keys = nil
+	return q.index.reindexKeys(q.part, keys...)
 }
 
-// tombstonePage reads a page of the tombstone index, starting at w.Lower. The page holds the
+// page reads a page of the tombstone index, starting at w.Lower. The page holds the
 // tombstones of one partition that are due for a check. Those with an agreement between w.Earliest
 // and w.Latest are marked Agreed and are due for their second check. Those with a later agreement
 // are skipped. On return w.Lower is the start of the next page, or nil at the end of the index.
-func (r *Replica) tombstonePage(w *Work) error {
+func (ti *tombstoneIndex) page(w *Work) error {
 	lower := w.Lower
 	if lower == nil {
 		lower = []byte{TombstonePrefix}
 	}
 	w.Lower = nil
-	it := r.store.Iter(lower, []byte{TombstonePrefix + 1})
+	it := ti.objects.store.Iter(lower, []byte{TombstonePrefix + 1})
 	all, size := w.Result.Entries, 0
 	for read := 0; it.Next(); read++ {
 		k := it.Key()
@@ -152,16 +152,16 @@ func (r *Replica) tombstonePage(w *Work) error {
 			w.Lower = append([]byte(nil), k...)
 			break
 		}
-		agreed, waits := r.agreement(it.Value(), w)
+		agreed, waits := ti.agreement(it.Value(), w)
 		if waits {
 			continue
 		}
-		o, _, err := r.Read(part, key)
+		o, _, err := ti.objects.read(part, key)
 		if err != nil {
 			continue // a corrupt object must not block other tombstones
 		}
 		if !o.Deleted() {
-			if err := r.reindexKeys(part, key); err != nil {
+			if err := ti.reindexKeys(part, key); err != nil {
 				return errors.Join(err, it.Close())
 			}
 			continue
@@ -177,8 +177,8 @@ func (r *Replica) tombstonePage(w *Work) error {
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
 // agreement, and whether it is too early for the second check.
-func (r *Replica) agreement(b []byte, w *Work) (digest uint64, waits bool) {
-	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != r.firstIncarnation {
+func (ti *tombstoneIndex) agreement(b []byte, w *Work) (digest uint64, waits bool) {
+	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.incarnation.first {
 		return 0, false
 	}
 	at := time.Duration(binary.BigEndian.Uint64(b[4:]))
@@ -189,71 +189,48 @@ func (r *Replica) agreement(b []byte, w *Work) (digest uint64, waits bool) {
 }
 
 // recordAgreement records that all owners had the tombstones w.Entries at time w.Latest.
-func (r *Replica) recordAgreement(w *Work) error {
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+func (ti *tombstoneIndex) recordAgreement(w *Work) error {
+	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		for _, e := range entries {
 			name := TombstoneKey(w.Part, e.Key)
-			listed, err := HasKey(r.store, name)
+			listed, err := HasKey(ti.objects.store, name)
 			if err != nil {
 				return err
 			}
 			if !listed {
 				continue // the key was overwritten
 			}
-			v := binary.BigEndian.AppendUint32(make([]byte, 0, agreementBytes), r.firstIncarnation)
+			v := make([]byte, 0, agreementBytes)
+			v = binary.BigEndian.AppendUint32(v, ti.incarnation.first)
 			v = binary.BigEndian.AppendUint64(v, uint64(w.Latest))
 			b.Put(name, binary.BigEndian.AppendUint64(v, e.Digest))
 		}
 		if b.Len() == 0 {
 			return nil
 		}
-		return r.store.Apply(b)
+		return ti.objects.store.Apply(b)
 	})
 }
 
-// inLockedChunks calls fn with successive chunks of w.Entries and an empty batch, holding the
-// partition's lock for each call. It calls fn once if there are no entries.
-func (r *Replica) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch) error) error {
-	doChunk := func(entries []Entry) error {
-		if w.Kind != WorkLeave && w.Kind != WorkAgreed { // these read no objects
-			if err := r.prefetchAllRemote(w.Part, entries); err != nil {
-				return err
-			}
-		}
-		p := r.lock(w.Part)
-		defer p.mu.Unlock()
-		return fn(entries, new(lsm.Batch))
-	}
-	if len(w.Entries) == 0 {
-		return doChunk(nil)
-	}
-	for chunk := range slices.Chunk(w.Entries, lockedObjects) {
-		if err := doChunk(chunk); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// checkTombstones returns those of w.Entries for which this node has an identical tombstone, and
+// check returns those of w.Entries for which this node has an identical tombstone, and
 // sets Result.Any if the partition has pending hints. The result holds durably only after a sync.
-func (r *Replica) checkTombstones(w *Work) error {
-	return r.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) error {
+func (ti *tombstoneIndex) check(w *Work) error {
+	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) error {
 		if w.Result.Any {
 			return nil
 		}
-		hasHints, err := r.hasHintsLocked(w.Part)
+		hasHints, err := ti.hints.hasPending(w.Part)
 		if err != nil {
 			return err
 		}
 		w.Result.Any = hasHints
-		pledge := &r.parts[w.Part].acceptor.promise
+		pledge := &ti.acceptor.parts[w.Part].promise
 		w.Result.Gen = max(w.Result.Gen, pledge.Gen)
 		for _, e := range entries {
-			if !pledge.Whole && r.Policy(e.Key) == version.Linearizable {
+			if !pledge.Whole && ti.objects.policy(e.Key) == version.Linearizable {
 				continue // the acceptor's state is incomplete
 			}
-			o, _, err := r.Read(w.Part, e.Key)
+			o, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
@@ -265,16 +242,16 @@ func (r *Replica) checkTombstones(w *Work) error {
 	})
 }
 
-// purgeTombstones deletes those tombstones of w.Entries that are unchanged.
-func (r *Replica) purgeTombstones(w *Work) error {
-	return r.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+// purge deletes those tombstones of w.Entries that are unchanged.
+func (ti *tombstoneIndex) purge(w *Work) error {
+	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		var gone []Entry
 		var changes []change
-		owner := &r.parts[w.Part].acceptor
+		owner := &ti.acceptor.parts[w.Part]
 		pledge, isApart := owner.promise, false
 		for _, e := range entries {
-			isApart = isApart || r.Policy(e.Key) == version.Linearizable
-			old, _, err := r.Read(w.Part, e.Key)
+			isApart = isApart || ti.objects.policy(e.Key) == version.Linearizable
+			old, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
@@ -282,21 +259,20 @@ func (r *Replica) purgeTombstones(w *Work) error {
 				continue
 			}
 			b.Delete(DataKey(w.Part, e.Key))
-			r.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
+			ti.objects.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
 			gone, changes = append(gone, e), append(changes, change{key: e.Key, old: old})
 		}
 		if isApart { // other owners may purge keys that were overwritten here
 			pledge.Gen = max(pledge.Gen, w.Gen)
-			r.putPromise(b, w.Part, &pledge)
+			ti.acceptor.putPromise(b, w.Part, &pledge)
 		}
 		if b.Len() == 0 {
 			return nil
 		}
-		p := &r.parts[w.Part]
-		p.stageTreeUpdate(b, w.Part, changes)
-		err := r.store.Apply(b)
+		ti.trees.stage(b, w.Part, changes)
+		err := ti.objects.store.Apply(b)
 		if isVisible(err) {
-			p.commitTreeUpdate(changes, w.WallMillis)
+			ti.trees.commit(w.Part, changes, w.WallMillis)
 			owner.set(pledge)
 		}
 		if err == nil {

@@ -28,25 +28,18 @@ type TopologyUpdate struct {
 	ToReserve bool // the engine failed to store it; see reserve.go
 }
 
-// waitForWriters returns when every write that held the lock of a partition has finished.
-func (r *Replica) waitForWriters() {
-	for part := range ring.Partition(ring.Partitions) {
-		r.lock(part).mu.Unlock()
-	}
-}
-
 // applyTopology raises the fences of the partitions whose replicas have changed, and stores the
 // topology.
 func (r *Replica) applyTopology(w *Work) error {
 	a := w.Adopt
 	if a.ToReserve {
-		return r.reserveTopology(a)
+		return r.voter.reserveTopology(a)
 	}
-	if r.isLeaving() {
-		r.waitForWriters() // finish fallback writes in progress
+	if r.objects.isLeaving() {
+		r.objects.waitForWriters() // finish fallback writes in progress
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		p, stamp := &r.parts[part], a.Placement.Stamp(part)
+		p, stamp := &r.objects.parts[part], a.Placement.Stamp(part)
 		if p.fence.Load() >= stamp { // else changed by this or an unstored topology
 			continue
 		}
@@ -55,35 +48,12 @@ func (r *Replica) applyTopology(w *Work) error {
 		p.fencedRoot.Store(r.Root(part))
 		p.mu.Unlock()
 	}
-	if err := errors.Join(r.startVoting(a.Gained), r.unpersistUnindexedTrees()); err != nil {
+	err := errors.Join(r.acceptor.startVoting(a.Gained), r.trees.unpersistUnindexed())
+	if err != nil {
 		return err
 	}
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	if a.Version <= r.voting.version {
-		return nil
-	}
-	err := SaveTopology(r.store, a.Value, a.Generation != r.voting.generation)
-	if err == nil && a.Epoch > 1 {
-		err = InvalidatePlacement(r.store, a.Placement)
-	}
-	if err == nil {
-		r.voting.version, r.voting.generation = a.Version, a.Generation
-		growReserve(r.store, len(a.Value))
-	}
-	return err
+	return r.voter.storeTopology(a)
 }
-
-// checkStamp fails a read during which the partition's replicas changed, because the partition may
-// have been deleted.
-func (r *Replica) checkStamp(w *Work) {
-	if w.Result.Err == nil && r.isStale(w) {
-		w.Result.Err = ErrStale
-	}
-}
-
-// isStale reports whether the replicas of w's partition have changed since w was created.
-func (r *Replica) isStale(w *Work) bool { return w.Stamp < r.parts[w.Part].fence.Load() }
 
 // SaveTopology stores the latest encoded register value that is known to be chosen. It is not
 // durable until the next sync. If the value starts a new generation, the votes of the previous

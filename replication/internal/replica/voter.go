@@ -30,9 +30,12 @@ var (
 	TopologyKey = []byte{MetaPrefix, 'v'}
 )
 
-// voterState is the replica's state for the topology register. mu is held across reads and writes
-// of the store, but never across a sync.
-type voterState struct {
+// voter stores the node's votes in the topology register, and the latest chosen topology. mu is
+// held across reads and writes of the store, but never across a sync of it, and never together with
+// partition.mu.
+type voter struct {
+	store Store
+
 	mu            sync.Mutex
 	version       uint64        // of the stored topology
 	generation    uint64        // of the stored topology
@@ -43,14 +46,14 @@ type voterState struct {
 
 // vote handles a ballot. A promise must be durable before the response is sent. That includes a
 // repeated promise, because the first one may not have been synced yet.
-func (r *Replica) vote(w *Work) (sync bool, err error) {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
+func (v *voter) vote(w *Work) (sync bool, err error) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
 	b := w.Ballot
-	if b.Generation != r.voting.generation {
+	if b.Generation != v.generation {
 		return false, nil
 	}
-	record, err := LoadVotes(r.store, b.Voter.Disk)
+	record, err := LoadVotes(v.store, b.Voter.Disk)
 	if err != nil {
 		return false, err
 	}
@@ -58,7 +61,7 @@ func (r *Replica) vote(w *Work) (sync bool, err error) {
 	if !b.HasResponse || !b.NeedsSync() {
 		return false, nil
 	}
-	return true, SaveVotes(r.store, b.Voter.Disk, &record)
+	return true, SaveVotes(v.store, b.Voter.Disk, &record)
 }
 
 // LoadVotes returns what the voter with this disk ID has promised and accepted. It ignores a record
@@ -86,44 +89,62 @@ func SaveVotes(s Store, disk uint64, r *register.Record) error {
 }
 
 // storeBootstrapValue stores the bootstrap value in the record of a voter that has no value yet.
-func (r *Replica) storeBootstrapValue(w *Work) error {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	if w.Ballot.Generation != r.voting.generation {
+func (v *voter) storeBootstrapValue(w *Work) error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if w.Ballot.Generation != v.generation {
 		return ErrStale
 	}
 	disk := w.Ballot.Voter.Disk
-	record, err := LoadVotes(r.store, disk)
+	record, err := LoadVotes(v.store, disk)
 	if err != nil {
 		return err
 	}
 	if len(record.Value.Voters) == 0 {
 		record.Value = *w.Known
 	}
-	return SaveVotes(r.store, disk, &record)
+	return SaveVotes(v.store, disk, &record)
 }
 
 var recoveryFenceKey = []byte{MetaPrefix, 'g'}
 
 // storeRecoveryFence persists the current recovery fence and returns it in Result.Digest. It reads
 // the fence when it runs, so two operations that are reordered both store the latest one.
-func (r *Replica) storeRecoveryFence(w *Work) error {
-	r.voting.mu.Lock()
-	defer r.voting.mu.Unlock()
-	w.Result.Digest = r.voting.recoveryFence.Load()
+func (v *voter) storeRecoveryFence(w *Work) error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	w.Result.Digest = v.recoveryFence.Load()
 	if w.Result.Digest == 0 {
-		return remove(r.store, recoveryFenceKey)
+		return remove(v.store, recoveryFenceKey)
 	}
-	return put(r.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
+	return put(v.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
 }
 
-func (v *voterState) load(s Store) error {
-	b, err := s.Get(nil, recoveryFenceKey)
+func (v *voter) load() error {
+	b, err := v.store.Get(nil, recoveryFenceKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return nil
 	}
 	if err == nil && len(b) == 8 {
 		v.recoveryFence.Store(binary.BigEndian.Uint64(b))
+	}
+	return err
+}
+
+// storeTopology stores a topology, unless a later one is already stored. It does not sync.
+func (v *voter) storeTopology(a *TopologyUpdate) error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if a.Version <= v.version {
+		return nil
+	}
+	err := SaveTopology(v.store, a.Value, a.Generation != v.generation)
+	if err == nil && a.Epoch > 1 {
+		err = InvalidatePlacement(v.store, a.Placement)
+	}
+	if err == nil {
+		v.version, v.generation = a.Version, a.Generation
+		growReserve(v.store, len(a.Value))
 	}
 	return err
 }

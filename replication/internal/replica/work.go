@@ -102,13 +102,13 @@ type Work struct {
 	// Copies holds the Paxos records for WorkRecords and the kinds after it.
 	Copies *RecordTransfer
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
-	// See Replica.tombstonePage.
+	// See tombstoneIndex.page.
 	Earliest, Latest time.Duration
 
 	OnlyDigest bool // read: the Result needs no object
 	noWait     bool // see Replica.TryDo
-	useStubs   bool // see Replica.useStubs
-	unsynced   bool // its keys are in Replica.unsynced
+	useStubs   bool // see writer.withStubs
+	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
 
 	Result Result
@@ -161,7 +161,7 @@ type Result struct {
 	Digest  uint64         // read; scan digest: see PageDigest
 	Holding wire.Holding   // holding
 	Gen     uint64         // objects: tombstone purge generation before the read
-	Later   bool           // sums: no more for now; see Replica.isTieringBacklogged
+	Later   bool           // sums: no more for now; see objectStore.isTieringBacklogged
 	Read    int            // sums, lacking: bytes examined
 }
 

@@ -2,24 +2,36 @@ package replica
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"kvd/lsm"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
-// This file writes objects, both those that the node coordinates and those that it receives. The
-// objects of one Work and all records derived from them go into a single batch.
+// writer writes objects, both those that the node coordinates and those that it receives. The
+// objects of one Work and all records derived from them go into a single batch, which is applied
+// under partition.mu. Its own fields are shared by all partitions and synchronize themselves.
+type writer struct {
+	objects     *objectStore
+	trees       *treeStore
+	hints       *hintStore
+	incarnation *incarnation
+
+	peers         peerIncarnations
+	unsynced      unsyncedKeys
+	lastTimestamp atomic.Uint64 // the node's hybrid logical clock
+}
 
 // update applies a client's write or multi-key batch on the coordinator. It assigns a dot to each
 // value and merges the value into the stored object.
-func (r *Replica) update(w *Work) error {
-	p, err := r.lockFor(w)
+func (wr *writer) update(w *Work) error {
+	p, err := wr.objects.lockFor(w)
 	if err != nil {
 		return err
 	}
 	defer p.mu.Unlock()
-	if p.handedOffIn == r.incarnation.Load() {
+	if p.handedOffIn == wr.incarnation.current.Load() {
 		if w.noWait {
 			return errWouldWait
 		}
@@ -27,12 +39,12 @@ func (r *Replica) update(w *Work) error {
 		// key, this node no longer knows which dots it assigned to that key. A further dot of the
 		// same actor would claim to have seen them, and replicas would discard their values. A new
 		// incarnation is a new actor.
-		if err := r.raiseIncarnation(p.handedOffIn + 1); err != nil {
+		if err := wr.incarnation.raise(p.handedOffIn + 1); err != nil {
 			return err
 		}
 	}
 	var room [1]change
-	changes, err := r.readAll(w, room[:0])
+	changes, err := wr.readAll(w, room[:0])
 	if err != nil {
 		return err
 	}
@@ -40,10 +52,10 @@ func (r *Replica) update(w *Work) error {
 	for i := range changes {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
-	actor := version.MakeActor(r.self.Number(), r.incarnation.Load())
+	actor := version.MakeActor(wr.objects.self.Number(), wr.incarnation.current.Load())
 	// All keys of a batch share one timestamp, so that under last-write-wins the same batch wins
 	// for every key.
-	stamp, size := r.nextStamp(w.WallMillis, newest), 0
+	stamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
 	for i := range changes {
 		x, c := w.KeyAt(i), &changes[i]
 		seen := x.Seen
@@ -57,7 +69,7 @@ func (r *Replica) update(w *Work) error {
 			Value:     x.Value,
 			Expires:   x.Expires,
 		}
-		if err := c.applyWrite(seen, s, r.placement.Load().N, x); err != nil {
+		if err := c.applyWrite(seen, s, wr.objects.placement.Load().N, x); err != nil {
 			return err
 		}
 		size += len(x.Key) + len(c.object) + MaxEntryOverhead
@@ -68,7 +80,7 @@ func (r *Replica) update(w *Work) error {
 	// The counter advances even if the write fails: a dot that may be in the WAL must never be
 	// assigned again.
 	p.seq += uint64(len(changes))
-	err = r.writeOnce(w, changes)
+	err = wr.writeOnce(w, changes)
 	if err == errWouldWait {
 		p.seq -= uint64(len(changes))
 	}
@@ -79,16 +91,17 @@ func (r *Replica) update(w *Work) error {
 // clock beyond its wall clock.
 const maxStampLeadMillis = 3_600_000
 
-// nextStamp returns a timestamp greater than seen and than the node's hybrid logical clock. seen
-// may come from a client's causal context and cannot be trusted. If it is too far ahead, it affects
-// only this write; advancing the clock to it would make writes to all keys win over later ones.
-func (r *Replica) nextStamp(wallMillis int64, seen version.Stamp) version.Stamp {
+// nextTimestamp returns a timestamp greater than seen and than the node's hybrid logical clock.
+// seen may come from a client's causal context and cannot be trusted. If it is too far ahead, it
+// affects only this write; advancing the clock to it would make writes to all keys win over later
+// ones.
+func (wr *writer) nextTimestamp(wallMillis int64, seen version.Stamp) version.Stamp {
 	for {
-		last := r.lastStamp.Load()
+		last := wr.lastTimestamp.Load()
 		own := max(uint64(wallMillis)<<16, last+1)
 		next := max(own, uint64(seen)+1)
 		keep := max(own, min(next, uint64(wallMillis+maxStampLeadMillis)<<16))
-		if r.lastStamp.CompareAndSwap(last, keep) {
+		if wr.lastTimestamp.CompareAndSwap(last, keep) {
 			return version.Stamp(next)
 		}
 	}
@@ -103,7 +116,7 @@ type change struct {
 	stub      *version.Stub // set if old is a stub, which lacks the values
 	object    []byte        // next, encoded
 
-	// The effect on the Merkle tree; see partition.stageTreeUpdate.
+	// The effect on the Merkle tree; see treeStore.stage.
 	digests          [2]uint64 // of old and next; both 0 until computed
 	leaf             int
 	oldHash, newHash uint64
@@ -135,18 +148,18 @@ func (c *change) setResult(next version.Object, w *Work) error {
 
 // readAll reads the current object of each key of w. It fails if a key's bucket is closed or
 // linearizable.
-func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
+func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 	for i := range w.NumKeys() {
 		key := w.KeyAt(i).Key
-		policy := r.Policy(key)
+		policy := wr.objects.policy(key)
 		if policy >= version.Linearizable { // Paxos records have their own write path
 			return nil, ErrBucketClosed
 		}
 		c, err := change{key: key, policy: policy}, error(nil)
 		if w.useStubs {
-			err = r.readStub(w.Part, &c)
+			err = wr.objects.readStub(w.Part, &c)
 		} else {
-			c.old, c.stored, err = r.readFor(w, key)
+			c.old, c.stored, err = wr.objects.readFor(w, key)
 		}
 		if err != nil {
 			return nil, err
@@ -158,14 +171,14 @@ func (r *Replica) readAll(w *Work, changes []change) ([]change, error) {
 
 // merge merges objects that a peer sent into the store. An object that changes nothing is not
 // written.
-func (r *Replica) merge(w *Work) error {
-	p, err := r.lockFor(w)
+func (wr *writer) merge(w *Work) error {
+	p, err := wr.objects.lockFor(w)
 	if err != nil {
 		return err
 	}
 	defer p.mu.Unlock()
 	var room [1]change
-	all, err := r.readAll(w, room[:0])
+	all, err := wr.readAll(w, room[:0])
 	if err != nil {
 		return err
 	}
@@ -190,13 +203,13 @@ func (r *Replica) merge(w *Work) error {
 	if len(changes) == 0 && len(w.Targets) == 0 {
 		return nil
 	}
-	return r.writeOnce(w, changes)
+	return wr.writeOnce(w, changes)
 }
 
 // writeOnce calls writeLocked with a pooled batch.
-func (r *Replica) writeOnce(w *Work, changes []change) error {
+func (wr *writer) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
-	err := r.writeLocked(w, b, changes)
+	err := wr.writeLocked(w, b, changes)
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
 	}
@@ -204,29 +217,28 @@ func (r *Replica) writeOnce(w *Work, changes []change) error {
 }
 
 // writeLocked applies the changes and the hints of w atomically. It resets and reuses b. The caller
-// holds p.mu.
-func (r *Replica) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
+// holds partition.mu.
+func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	b.Reset()
-	p := &r.parts[w.Part]
 	var news []version.Actor
 	for i := range changes {
 		c := &changes[i]
 		b.Put(DataKey(w.Part, c.key), c.object)
-		r.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
-		news = append(news, r.addIncarnations(b, c.next.Clock)...)
+		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
+		news = append(news, wr.stageIncarnations(b, c.next.Clock)...)
 	}
-	fresh, err := r.addHints(b, w)
+	fresh, err := wr.hints.stage(b, w)
 	if err != nil || b.Len() == 0 {
 		return err
 	}
-	p.stageTreeUpdate(b, w.Part, changes)
+	wr.trees.stage(b, w.Part, changes)
 	if len(w.Others) > 0 && len(changes) > 0 {
-		r.unsynced.add(w, 1)
+		wr.unsynced.add(w, 1)
 		w.unsynced = true
 	}
-	err = r.applyFor(w, b)
+	err = wr.objects.applyFor(w, b)
 	if err != nil && w.unsynced {
-		r.unsynced.add(w, -1)
+		wr.unsynced.add(w, -1)
 		w.unsynced = false
 	}
 	if !isVisible(err) {
@@ -234,12 +246,19 @@ func (r *Replica) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	}
 	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
 	// what is visible.
-	r.hints.Add(fresh, 1)
-	r.peerIncarnations.learn(news)
-	r.objectsWritten.Add(uint64(len(changes)))
-	p.commitTreeUpdate(changes, w.WallMillis)
+	wr.hints.counts.Add(fresh, 1)
+	wr.peers.learn(news)
+	wr.objects.written.Add(uint64(len(changes)))
+	wr.trees.commit(w.Part, changes, w.WallMillis)
 	return err
 }
 
 // writeBatches recycles the batches of writeOnce.
 var writeBatches = sync.Pool{New: func() any { return new(lsm.Batch) }}
+
+// storeHints stores the hints of w without writing an object.
+func (wr *writer) storeHints(w *Work) error {
+	p := wr.objects.lock(w.Part)
+	defer p.mu.Unlock()
+	return wr.writeOnce(w, nil)
+}
