@@ -134,7 +134,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	var old version.Object
 	var have cas.Record
 	if len(w.Key) > 0 {
-		if a.objects.policy(w.Key) != version.Linearizable {
+		if !a.objects.isPaxos(w.Key) {
 			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
 		if old, _, err = a.objects.readFor(w, w.Key); err == nil {

@@ -49,7 +49,7 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	rules, goesOn := st.rules.Load(), true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
-		if rules.Rule(name).Policy != version.Linearizable || len(from) > 0 && name < first {
+		if !rulesOf(rules.Rule(name).Policy).paxos || len(from) > 0 && name < first {
 			continue
 		}
 		start := from
@@ -133,7 +133,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
-		if a.objects.policy(e.Key) != version.Linearizable {
+		if !a.objects.isPaxos(e.Key) {
 			return nil, ErrBucketClosed // one of the two nodes has an outdated bucket rule
 		}
 		theirs, err := version.DecodeObject(e.Object)

@@ -186,7 +186,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
 			continue // a corrupt object must not block the others
 		}
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
-		if isIndexed && st.policy(e.Key) == version.Linearizable {
+		if isIndexed && st.isPaxos(e.Key) {
 			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
 			continue
 		}

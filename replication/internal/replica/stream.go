@@ -74,7 +74,7 @@ func (st *objectStore) missingPage(w *Work) error {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
-		if has || st.policy(key) == version.Linearizable { // see acceptorrecovery.go
+		if has || !rulesOf(st.policy(key)).streams {
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -118,11 +118,11 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 	for ; taken < len(entries) && size < PageBytes; taken++ {
 		e := entries[taken]
 		policy := wr.objects.policy(e.Key)
-		if policy == version.Closed {
-			return 0, ErrBucketClosed
-		}
-		if policy == version.Linearizable {
+		if !rulesOf(policy).streams {
 			continue
+		}
+		if !rulesOf(policy).merges {
+			return 0, ErrBucketClosed
 		}
 		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {

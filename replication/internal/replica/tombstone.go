@@ -227,7 +227,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 		pledge := &ti.acceptor.parts[w.Part].promise
 		w.Result.Gen = max(w.Result.Gen, pledge.Gen)
 		for _, e := range entries {
-			if !pledge.Whole && ti.objects.policy(e.Key) == version.Linearizable {
+			if !pledge.Whole && ti.objects.isPaxos(e.Key) {
 				continue // the acceptor's state is incomplete
 			}
 			o, _, err := ti.objects.read(w.Part, e.Key)
@@ -250,7 +250,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		owner := &ti.acceptor.parts[w.Part]
 		pledge, isApart := owner.promise, false
 		for _, e := range entries {
-			isApart = isApart || ti.objects.policy(e.Key) == version.Linearizable
+			isApart = isApart || ti.objects.isPaxos(e.Key)
 			old, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err

@@ -152,7 +152,7 @@ func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 	for i := range w.NumKeys() {
 		key := w.KeyAt(i).Key
 		policy := wr.objects.policy(key)
-		if policy >= version.Linearizable { // Paxos records have their own write path
+		if !rulesOf(policy).merges {
 			return nil, ErrBucketClosed
 		}
 		c, err := change{key: key, policy: policy}, error(nil)
