@@ -40,7 +40,7 @@ type acceptor struct {
 // atomic fields mirror it for the event loop, which must not take that lock.
 type promiseState struct {
 	promise  cas.Pledge
-	disk     uint64        // on which the promise was made
+	disk     uint64        // ID of the disk on which the promise was made
 	promised atomic.Uint64 // promise.Promised
 	holder   atomic.Uint64 // promise.Holder
 	synced   atomic.Uint64 // the last round whose promise is known to be durable
@@ -48,19 +48,19 @@ type promiseState struct {
 	canVote  atomic.Bool
 }
 
-func (o *promiseState) set(p cas.Pledge) {
-	o.promise = p
-	o.promised.Store(p.Promised)
-	o.holder.Store(uint64(p.Holder))
-	o.gen.Store(p.Gen)
-	o.canVote.Store(p.Whole)
+func (s *promiseState) set(p cas.Pledge) {
+	s.promise = p
+	s.promised.Store(p.Promised)
+	s.holder.Store(uint64(p.Holder))
+	s.gen.Store(p.Gen)
+	s.canVote.Store(p.Whole)
 }
 
 // markDurable notes that a promise is durable.
-func (o *promiseState) markDurable(round uint64) {
+func (s *promiseState) markDurable(round uint64) {
 	for {
-		last := o.synced.Load()
-		if last >= round || o.synced.CompareAndSwap(last, round) {
+		last := s.synced.Load()
+		if last >= round || s.synced.CompareAndSwap(last, round) {
 			return
 		}
 	}
@@ -73,17 +73,17 @@ func (a *acceptor) load() error {
 		key, b := it.Key()[len(promisePrefix):], it.Value()
 		if len(key) != 2 || len(b) < DiskIDBytes ||
 			binary.BigEndian.Uint16(key) >= ring.Partitions {
-			damaged := errors.New("the Paxos promises stored on this node are corrupt")
-			return errors.Join(damaged, it.Close())
+			corrupt := errors.New("the Paxos promises stored on this node are corrupt")
+			return errors.Join(corrupt, it.Close())
 		}
 		p, err := cas.DecodePledge(b[DiskIDBytes:])
 		if err != nil {
 			return errors.Join(err, it.Close())
 		}
-		o := &a.parts[binary.BigEndian.Uint16(key)]
-		o.disk = binary.BigEndian.Uint64(b)
-		o.set(p)
-		o.synced.Store(p.Promised)
+		s := &a.parts[binary.BigEndian.Uint16(key)]
+		s.disk = binary.BigEndian.Uint64(b)
+		s.set(p)
+		s.synced.Store(p.Promised)
 	}
 	return it.Close()
 }
@@ -93,14 +93,15 @@ func (a *acceptor) load() error {
 func (r *Replica) SetDisk(disk uint64) {
 	r.acceptor.disk = disk
 	for part := range r.objects.parts {
-		if o := &r.acceptor.parts[part]; o.disk != disk {
-			o.disk = disk
-			o.promise.Whole = false
-			o.set(o.promise)
+		if s := &r.acceptor.parts[part]; s.disk != disk {
+			s.disk = disk
+			s.promise.Whole = false
+			s.set(s.promise)
 		}
 	}
 }
 
+// putPromise adds the record of a partition's promise to b.
 func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
 	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, a.disk)))
 }
@@ -145,39 +146,39 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		}
 	}
 	state := &a.parts[w.Part]
-	pledge := state.promise
-	answer, next, isBinding := pledge.Answer(m, have)
+	promise := state.promise
+	response, next, isBinding := promise.Answer(m, have)
 	var b lsm.Batch
-	if isBinding && pledge != state.promise {
-		a.putPromise(&b, w.Part, &pledge)
+	if isBinding && promise != state.promise {
+		a.putPromise(&b, w.Part, &promise)
 	}
 	if next.At != have.At {
 		object := next.Object()
 		w.Result.Encoded = object.AppendTo(nil)
 		b.Put(DataKey(w.Part, w.Key), w.Result.Encoded)
 		a.objects.updateIndexes(&b, w.Part, w.Key, &old, &object)
-		err = a.apply(w, &b, []change{{key: w.Key, old: old, next: object}}, pledge)
+		err = a.apply(w, &b, []change{{key: w.Key, old: old, next: object}}, promise)
 	} else if b.Len() > 0 {
 		err = a.objects.applyFor(w, &b)
 	}
 	if !isVisible(err) {
 		return false, err
 	}
-	state.set(pledge) // a promise that may be in the store is binding
+	state.set(promise) // a promise that may be in the store is binding
 	isUnsynced := m.Kind == cas.Learn && state.synced.Load() < m.Round
-	w.Question.Response = answer
-	w.Question.NeedsSync = isBinding || isUnsynced && answer.Verdict == cas.Done
+	w.Question.Response = response
+	w.Question.NeedsSync = isBinding || isUnsynced && response.Verdict == cas.Done
 	return w.Question.NeedsSync, err
 }
 
 // apply applies b, which holds the changes and the promise. The promise is binding as soon as it
 // may be in the store, so it is also adopted after ErrInDoubt. The caller holds the partition's
 // lock.
-func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, pledge cas.Pledge) error {
+func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pledge) error {
 	a.trees.stage(b, w.Part, changes)
 	err := a.objects.applyFor(w, b)
 	if isVisible(err) {
-		a.parts[w.Part].set(pledge)
+		a.parts[w.Part].set(promise)
 		a.objects.written.Add(uint64(len(changes)))
 		a.trees.commit(w.Part, changes, w.WallMillis)
 	}

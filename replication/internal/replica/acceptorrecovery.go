@@ -24,11 +24,11 @@ type RecordTransfer struct {
 // the start of the next page, if there is one.
 func (a *acceptor) recordPage(w *Work) error {
 	p := a.objects.lock(w.Part)
-	pledge := a.parts[w.Part].promise
-	pledge.Gen = max(pledge.Gen, w.Copies.Gen)
-	a.parts[w.Part].set(pledge)
+	promise := a.parts[w.Part].promise
+	promise.Gen = max(promise.Gen, w.Copies.Gen)
+	a.parts[w.Part].set(promise)
 	p.mu.Unlock()
-	w.Copies.Promise = pledge
+	w.Copies.Promise = promise
 	size, mem := 0, Arena{}
 	return a.objects.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -46,7 +46,7 @@ func (a *acceptor) recordPage(w *Work) error {
 // key from, until fn returns false.
 func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
-	rules, goesOn := st.rules.Load(), true
+	rules, resume := st.rules.Load(), true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
 		if !rulesOf(rules.Rule(name).Policy).paxos || len(from) > 0 && name < first {
@@ -57,10 +57,10 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 			start = nil
 		}
 		err := st.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
-			goesOn, err = fn(key, object)
-			return goesOn, err
+			resume, err = fn(key, object)
+			return resume, err
 		})
-		if err != nil || !goesOn {
+		if err != nil || !resume {
 			return err
 		}
 	}
@@ -71,7 +71,7 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 // acceptor.
 func (a *acceptor) receiveRecords(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		o := &a.parts[w.Part]
+		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {
 			return ErrStale
 		}
@@ -88,10 +88,10 @@ func (a *acceptor) receiveRecords(w *Work) error {
 				return err
 			}
 		}
-		pledge := o.promise
-		pledge.Cover(w.Copies.Promise, last)
-		a.putPromise(b, w.Part, &pledge)
-		return a.apply(w, b, changes, pledge)
+		promise := state.promise
+		promise.Cover(w.Copies.Promise, last)
+		a.putPromise(b, w.Part, &promise)
+		return a.apply(w, b, changes, promise)
 	})
 }
 
@@ -101,37 +101,37 @@ func (a *acceptor) receiveRecords(w *Work) error {
 // records are then sent again.
 func (a *acceptor) repairRecords(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		o := &a.parts[w.Part]
+		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {
 			return ErrStale
 		}
-		pledge := o.promise
-		if !pledge.Whole {
+		promise := state.promise
+		if !promise.Whole {
 			return nil
 		}
 		if len(entries) == 0 {
-			pledge.Gen = max(pledge.Gen, w.Copies.Promise.Gen)
-			o.set(pledge)
+			promise.Gen = max(promise.Gen, w.Copies.Promise.Gen)
+			state.set(promise)
 			return nil
 		}
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
-			return pledge.Copy(rec, w.Copies.Promise.Gen, have)
+			return promise.Copy(rec, w.Copies.Promise.Gen, have)
 		})
-		if len(changes) < len(entries) && w.Copies.Promise.Gen < pledge.Gen {
-			w.Result.Gen = pledge.Gen
+		if len(changes) < len(entries) && w.Copies.Promise.Gen < promise.Gen {
+			w.Result.Gen = promise.Gen
 		}
 		if err != nil || len(changes) == 0 {
 			return err
 		}
-		a.putPromise(b, w.Part, &pledge)
-		return a.apply(w, b, changes, pledge)
+		a.putPromise(b, w.Part, &promise)
+		return a.apply(w, b, changes, promise)
 	})
 }
 
-// mergeRecords adds to b the entries for which hasSources reports that they replace the local
+// mergeRecords adds to b the entries for which replaces reports that they replace the local
 // record.
 func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
-	isTaken func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
+	replaces func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
 		if !a.objects.isPaxos(e.Key) {
 			return nil, ErrBucketClosed // one of the two nodes has an outdated bucket rule
@@ -152,7 +152,7 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		if err != nil {
 			return nil, err
 		}
-		if !isTaken(&rec, have.At) {
+		if !replaces(&rec, have.At) {
 			continue
 		}
 		b.Put(DataKey(w.Part, e.Key), e.Object)
@@ -174,11 +174,11 @@ func (a *acceptor) dropRecords(w *Work) error {
 		return err
 	}
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		pledge := a.parts[w.Part].promise
-		if pledge.Whole {
+		promise := a.parts[w.Part].promise
+		if promise.Whole {
 			return ErrStale
 		}
-		a.putPromise(b, w.Part, &pledge) // the stored promise may still allow voting
+		a.putPromise(b, w.Part, &promise) // the stored promise may still allow voting
 		var changes []change
 		for _, e := range entries {
 			old, _, err := a.objects.read(w.Part, e.Key)
@@ -190,7 +190,7 @@ func (a *acceptor) dropRecords(w *Work) error {
 			a.objects.updateIndexes(b, w.Part, e.Key, &old, &none)
 			changes = append(changes, change{key: e.Key, old: old, next: none})
 		}
-		return a.apply(w, b, changes, pledge)
+		return a.apply(w, b, changes, promise)
 	})
 }
 
@@ -202,10 +202,10 @@ func (a *acceptor) completeRecovery(w *Work) error {
 	if a.objects.isStale(w) {
 		return ErrStale
 	}
-	pledge := a.parts[w.Part].promise
-	pledge.Complete(w.Copies.Round)
+	promise := a.parts[w.Part].promise
+	promise.Complete(w.Copies.Round)
 	var b lsm.Batch
-	a.putPromise(&b, w.Part, &pledge)
+	a.putPromise(&b, w.Part, &promise)
 	return a.objects.store.Apply(&b) // EnableVoting follows once this is durable
 }
 
@@ -213,9 +213,9 @@ func (a *acceptor) completeRecovery(w *Work) error {
 func (r *Replica) EnableVoting(w *Work) {
 	p := r.objects.lock(w.Part)
 	defer p.mu.Unlock()
-	pledge := r.acceptor.parts[w.Part].promise
-	pledge.Complete(w.Copies.Round)
-	r.acceptor.parts[w.Part].set(pledge)
+	promise := r.acceptor.parts[w.Part].promise
+	promise.Complete(w.Copies.Round)
+	r.acceptor.parts[w.Part].set(promise)
 }
 
 // startVoting enables voting in partitions that were newly assigned to this node. They need no
@@ -232,16 +232,16 @@ func (a *acceptor) startVoting(parts []ring.Partition) error {
 func (a *acceptor) startVotingIn(part ring.Partition) error {
 	p := a.objects.lock(part)
 	defer p.mu.Unlock()
-	pledge := a.parts[part].promise
-	if pledge.Whole {
+	promise := a.parts[part].promise
+	if promise.Whole {
 		return nil
 	}
-	pledge.Whole = true
+	promise.Whole = true
 	var b lsm.Batch
-	a.putPromise(&b, part, &pledge)
+	a.putPromise(&b, part, &promise)
 	err := a.objects.store.Apply(&b)
 	if err == nil {
-		a.parts[part].set(pledge)
+		a.parts[part].set(promise)
 	}
 	return err
 }

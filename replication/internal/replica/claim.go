@@ -31,11 +31,11 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 	have, err := s.Get(nil, IdentityKey)
 	switch {
 	case errors.Is(err, lsm.ErrNotFound):
-		isFree, err := HasIndexOnly(s)
+		isEmpty, err := HasIndexOnly(s)
 		if err != nil {
 			return 0, err
 		}
-		if !isFree {
+		if !isEmpty {
 			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
 		}
 		return 0, put(s, IdentityKey, []byte(self))

@@ -5,6 +5,20 @@
 // worker goroutine executes it with [Replica.Do], syncs the [Store] if Do asks for that, and
 // returns the Work to the event loop. This package sends no messages and reads no clock.
 //
+// A [Replica] consists of components that each own their state:
+//
+//	objectStore      reads, scans and expiry; placement and partition locks   objects.go
+//	writer           client writes, merges and streamed objects               write.go
+//	hintStore        hints for hinted handoff                                 hint.go
+//	treeStore        Merkle trees, in memory and persisted                    merklestore.go
+//	tombstoneIndex   tombstone garbage collection                             tombstone.go
+//	acceptor         Paxos for linearizable buckets                           acceptor.go
+//	voter            the topology register                                    voter.go
+//	incarnation      the node's incarnation number                            incarnation.go
+//
+// partition.mu is acquired before any other lock, and for only one partition at a time. policy.go
+// defines how the policy of a bucket affects the storage of its objects.
+//
 // An object is written in one batch with everything derived from it: its Merkle leaf, its hints,
 // and its entries in the tombstone and expiry indexes. A crash therefore never leaves them
 // inconsistent. keys.go specifies the key layout.

@@ -30,18 +30,21 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 			return ErrStale // the node may be an owner again, so it keeps the data
 		}
 		p := &r.objects.parts[w.Part]
-		if p.dropped != w.Stamp || r.trees.parts[w.Part].persisted { // rebuilt after a failed chunk
+		// The first chunk deletes the stored tree. A later chunk does so again if the tree was
+		// rebuilt and persisted after a chunk had failed.
+		if p.dropped != w.Stamp || r.trees.parts[w.Part].persisted {
 			r.trees.deleteStored(b, w.Part)
 		}
-		p.dropped = w.Stamp // objects now go with their last hint; see retains
+		// From now on an object is deleted with its last hint; see objectStore.retains.
+		p.dropped = w.Stamp
 		for _, e := range entries {
 			if e.Key[0] == DataPrefix {
 				key := e.Key[DataHeadBytes:]
-				isOwed, err := r.hints.hasOtherTarget(w.Part, key, r.objects.self.Number())
+				hasHints, err := r.hints.hasOtherTarget(w.Part, key, r.objects.self.Number())
 				if err != nil {
 					return err
 				}
-				if isOwed {
+				if hasHints {
 					continue
 				}
 				p.handedOffIn = r.incarnation.current.Load()
@@ -61,7 +64,7 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
 		return false, ErrStale // the node may be an owner again, so it keeps the data
 	}
-	if owes, err := r.hints.hasPending(w.Part); owes || err != nil {
+	if hasHints, err := r.hints.hasPending(w.Part); hasHints || err != nil {
 		return false, err
 	}
 	var b lsm.Batch
@@ -81,15 +84,16 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	return true, r.trees.applyAndDiscard(w.Part, &b)
 }
 
+// loadDropped loads partition.dropped for all partitions.
 func (st *objectStore) loadDropped() error {
 	it := st.store.Iter(droppedPrefix, PrefixEnd(droppedPrefix))
 	for it.Next() {
-		key, stamp := it.Key()[len(droppedPrefix):], it.Value()
-		if len(key) != 2 || len(stamp) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
-			damaged := errors.New("the record of a dropped partition is corrupt")
-			return errors.Join(damaged, it.Close())
+		key, epoch := it.Key()[len(droppedPrefix):], it.Value()
+		if len(key) != 2 || len(epoch) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
+			corrupt := errors.New("the record of a dropped partition is corrupt")
+			return errors.Join(corrupt, it.Close())
 		}
-		st.parts[binary.BigEndian.Uint16(key)].dropped = binary.BigEndian.Uint64(stamp)
+		st.parts[binary.BigEndian.Uint16(key)].dropped = binary.BigEndian.Uint64(epoch)
 	}
 	return it.Close()
 }

@@ -83,23 +83,23 @@ func NewExpiryCursor(until int64, byKey bool) *ExpiryCursor {
 }
 
 // IsDone reports whether the cursor has returned all entries.
-func (d *ExpiryCursor) IsDone() bool { return len(d.entries) == 0 && d.next == nil }
+func (c *ExpiryCursor) IsDone() bool { return len(c.entries) == 0 && c.next == nil }
 
-// NextEntries returns up to most index keys, in the storage order of their objects.
-func (d *ExpiryCursor) NextEntries(store Store, most int) ([][]byte, error) {
-	if len(d.entries) == 0 && d.next != nil {
-		if err := d.read(store); err != nil {
+// NextEntries returns up to limit index keys, in the storage order of their objects.
+func (c *ExpiryCursor) NextEntries(store Store, limit int) ([][]byte, error) {
+	if len(c.entries) == 0 && c.next != nil {
+		if err := c.read(store); err != nil {
 			return nil, err
 		}
 	}
-	n := min(most, len(d.entries))
-	taken := d.entries[:n]
-	d.entries = d.entries[n:]
+	n := min(limit, len(c.entries))
+	taken := c.entries[:n]
+	c.entries = c.entries[n:]
 	return taken, nil
 }
 
-func (d *ExpiryCursor) read(store Store) error {
-	it := store.Iter(d.next, ExpiryKey(uint32(max(d.Until, 0)/MinuteMillis)+1, 0, nil))
+func (c *ExpiryCursor) read(store Store) error {
+	it := store.Iter(c.next, ExpiryKey(uint32(max(c.Until, 0)/MinuteMillis)+1, 0, nil))
 	var entries [][]byte
 	var next []byte
 	var mem Arena
@@ -120,31 +120,31 @@ func (d *ExpiryCursor) read(store Store) error {
 	if err != nil {
 		return err
 	}
-	if d.byKey { // avoids one block read per object
+	if c.byKey { // avoids one block read per object
 		slices.SortFunc(entries, func(a, b []byte) int {
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
 	}
-	d.entries, d.next = entries, next
+	c.entries, c.next = entries, next
 	return nil
 }
 
 // Prefetch loads the object with the storage key name into the cache. It returns false if the
 // object is in an unreachable object store. The caller then leaves it for the next sweep, so that
 // it does not delay other objects.
-func (d *ExpiryCursor) Prefetch(store Store, name []byte) bool {
-	isHere := false
+func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
+	isLocal := false
 	if engine, ok := store.(EngineStore); ok {
-		_, isHere, _ = engine.DB.GetHere(nil, name)
+		_, isLocal, _ = engine.DB.GetHere(nil, name)
 	} else {
-		_, isHere, _ = store.TryGet(nil, name)
+		_, isLocal, _ = store.TryGet(nil, name)
 	}
-	if !isHere && !d.tierUnreachable {
+	if !isLocal && !c.tierUnreachable {
 		_, err := store.Get(nil, name)
-		d.tierUnreachable = errors.Is(err, lsm.ErrTierAway)
-		return !d.tierUnreachable
+		c.tierUnreachable = errors.Is(err, lsm.ErrTierAway)
+		return !c.tierUnreachable
 	}
-	return isHere
+	return isLocal
 }
 
 // purgeExpired purges the expired values of up to w.Limit index entries.
@@ -174,7 +174,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
 	p := st.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
-	var emptied []Entry
+	var purged []Entry
 	var name, data, object []byte
 	for _, indexed := range entries {
 		e := Entry{Part: part, Key: indexed[ExpiryHeadBytes:]}
@@ -198,14 +198,14 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
 		st.updateIndexes(&b, part, e.Key, &old, &next)
-		emptied = append(emptied, e)
+		purged = append(purged, e)
 	}
 	if b.Len() == 0 {
 		return nil
 	}
 	err := st.store.Apply(&b)
 	if err == nil {
-		w.Result.Entries = append(w.Result.Entries, emptied...)
+		w.Result.Entries = append(w.Result.Entries, purged...)
 	}
 	return err
 }

@@ -106,32 +106,32 @@ func (h *HintCounts) TakeNewTargets() []uint32 {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	began := h.newTargets
+	targets := h.newTargets
 	h.newTargets = nil
 	h.hasNewTargets.Store(false)
-	return began
+	return targets
 }
 
 // stage adds the hints of w that are not yet stored to b. It returns the target of each added
 // hint, which the caller counts once b is visible. The caller holds partition.mu.
-func (hs *hintStore) stage(b *lsm.Batch, w *Work) (fresh []uint32, err error) {
+func (hs *hintStore) stage(b *lsm.Batch, w *Work) (added []uint32, err error) {
 	if len(w.Targets) == 0 {
 		return nil, nil
 	}
 	if hs.objects.isLeaving() && !hs.objects.placement.Load().Writes(hs.objects.self, w.Part) {
 		return nil, ErrHintsFull // the sender does not know yet that this node is leaving
 	}
-	owed := hs.currentTargets(w)
+	targets := hs.currentTargets(w)
 	for i := 0; i < w.NumKeys() && err == nil; i++ {
-		fresh, err = hs.stageKey(b, w.Part, w.KeyAt(i).Key, owed, fresh)
+		added, err = hs.stageKey(b, w.Part, w.KeyAt(i).Key, targets, added)
 	}
-	return fresh, err
+	return added, err
 }
 
-// stageKey adds the hints for one key to b, and appends their targets to fresh.
-func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, owed,
-	fresh []uint32) ([]uint32, error) {
-	for _, node := range owed {
+// stageKey adds the hints for one key to b, and appends their targets to added.
+func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, targets,
+	added []uint32) ([]uint32, error) {
+	for _, node := range targets {
 		key := AppendHintKey(nil, node, part, key)
 		exists, err := HasKey(hs.objects.store, key)
 		if err != nil {
@@ -148,9 +148,9 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, owe
 			continue
 		}
 		b.Put(key, nil)
-		fresh = append(fresh, node)
+		added = append(added, node)
 	}
-	return fresh, nil
+	return added, nil
 }
 
 // currentTargets maps w.Targets to the nodes that need a hint under the current placement.

@@ -30,41 +30,41 @@ func (hs *hintStore) retargetChunk(node uint32, part ring.Partition, from []byte
 	err error) {
 	p := hs.objects.lock(part)
 	defer p.mu.Unlock()
-	heirs := hs.targetsFor(part, node)
-	if slices.Contains(heirs, node) {
+	targets := hs.targetsFor(part, node)
+	if slices.Contains(targets, node) {
 		return nil, nil
 	}
 	it := hs.objects.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
 	var b lsm.Batch
-	var fresh []uint32
-	gone := 0
+	var added []uint32
+	deleted := 0
 	for it.Next() {
-		if gone == lockedObjects {
+		if deleted == lockedObjects {
 			next = bytes.Clone(it.Key())
 			break
 		}
 		key := it.Key()[hintHeadBytes:]
-		for _, heir := range heirs {
-			name := AppendHintKey(nil, heir, part, key)
-			there, err := HasKey(hs.objects.store, name)
+		for _, target := range targets {
+			name := AppendHintKey(nil, target, part, key)
+			exists, err := HasKey(hs.objects.store, name)
 			if err != nil {
 				return nil, errors.Join(err, it.Close())
 			}
-			if !there {
+			if !exists {
 				b.Put(name, nil)
-				fresh = append(fresh, heir)
+				added = append(added, target)
 			}
 		}
 		b.Delete(it.Key())
-		gone++
+		deleted++
 	}
-	if err := it.Close(); err != nil || gone == 0 {
+	if err := it.Close(); err != nil || deleted == 0 {
 		return nil, err
 	}
 	err = hs.objects.store.Apply(&b)
 	if isVisible(err) {
-		hs.counts.Add(fresh, 1)
-		hs.counts.Add([]uint32{node}, -gone)
+		hs.counts.Add(added, 1)
+		hs.counts.Add([]uint32{node}, -deleted)
 	}
 	return next, err
 }

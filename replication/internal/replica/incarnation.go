@@ -31,36 +31,36 @@ type Startup struct {
 
 // BeginIncarnation chooses the incarnation that follows last, makes it durable, and loads the
 // persisted Merkle trees. database is the ID of the store.
-func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (l Startup,
+func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (start Startup,
 	err error) {
 	if err := recoverReserved(s); err != nil {
-		return l, err
+		return start, err
 	}
-	l.Incarnation = nextIncarnation(last, wallMillis)
-	l.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
-	if l.treeState.since > 0 {
-		l.Trees = ReadTrees(s, []byte{TreePrefix}, l.treeState.since)
+	start.Incarnation = nextIncarnation(last, wallMillis)
+	start.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
+	if start.treeState.since > 0 {
+		start.Trees = ReadTrees(s, []byte{TreePrefix}, start.treeState.since)
 	}
-	if len(l.Trees) == 0 {
-		l.treeState.since = l.Incarnation
+	if len(start.Trees) == 0 {
+		start.treeState.since = start.Incarnation
 	}
 	var b lsm.Batch
-	l.treeState.putIn(&b, l.Incarnation)
-	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, l.Incarnation))
+	start.treeState.putIn(&b, start.Incarnation)
+	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, start.Incarnation))
 	if last == 0 {
 		b.Put(freshKey, nil)
 		b.Put(catchingUpKey, nil)
-		l.Fresh, l.Empty, l.CatchingUp = true, true, true
-		return l, ApplySynced(s, &b)
+		start.Fresh, start.Empty, start.CatchingUp = true, true, true
+		return start, ApplySynced(s, &b)
 	}
 	b.Delete(legacyTreesKey)
-	if l.Fresh, err = HasKey(s, freshKey); err != nil {
-		return l, err
+	if start.Fresh, err = HasKey(s, freshKey); err != nil {
+		return start, err
 	}
-	if l.CatchingUp, err = HasKey(s, catchingUpKey); err != nil {
-		return l, err
+	if start.CatchingUp, err = HasKey(s, catchingUpKey); err != nil {
+		return start, err
 	}
-	return l, ApplySynced(s, &b)
+	return start, ApplySynced(s, &b)
 }
 
 // incarnation holds the node's incarnation number, which is durable before it is used.
@@ -134,7 +134,7 @@ type peerIncarnations struct {
 // incarnation has its own key, so that the order of concurrent writes does not matter.
 var peerIncarnationPrefix = []byte{MetaPrefix, 'l'}
 
-func (l *peerIncarnations) load(s Store) error {
+func (p *peerIncarnations) load(s Store) error {
 	all := make(map[uint32]uint32)
 	it := s.Iter(peerIncarnationPrefix, PrefixEnd(peerIncarnationPrefix))
 	for it.Next() {
@@ -143,38 +143,38 @@ func (l *peerIncarnations) load(s Store) error {
 			all[node] = max(all[node], binary.BigEndian.Uint32(k[4:]))
 		}
 	}
-	l.known.Store(&all)
+	p.known.Store(&all)
 	return it.Close()
 }
 
 // of returns the latest known incarnation of a node, or 0.
-func (l *peerIncarnations) of(node uint32) uint32 { return (*l.known.Load())[node] }
+func (p *peerIncarnations) of(node uint32) uint32 { return (*p.known.Load())[node] }
 
 // stageIncarnations adds a record to b for each incarnation in c that is not yet known. The caller
 // passes the result to peerIncarnations.learn after b has been applied.
-func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (news []version.Actor) {
+func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (actors []version.Actor) {
 	for _, d := range c {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
 		if n > wr.peers.of(node) && node != wr.objects.self.Number() {
 			key := binary.BigEndian.AppendUint32(bytes.Clone(peerIncarnationPrefix), node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)
-			news = append(news, d.Actor)
+			actors = append(actors, d.Actor)
 		}
 	}
-	return news
+	return actors
 }
 
-func (l *peerIncarnations) learn(news []version.Actor) {
-	if len(news) == 0 {
+func (p *peerIncarnations) learn(actors []version.Actor) {
+	if len(actors) == 0 {
 		return
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	all := maps.Clone(*l.known.Load())
-	for _, a := range news {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	all := maps.Clone(*p.known.Load())
+	for _, a := range actors {
 		all[a.Node()] = max(all[a.Node()], a.Incarnation())
 	}
-	l.known.Store(&all)
+	p.known.Store(&all)
 }
 
 // nextIncarnation returns the successor of last, but at least the wall clock in seconds. The clock
@@ -187,8 +187,8 @@ func nextIncarnation(last uint32, wallMillis int64) uint32 {
 // IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
 // and was still catching up. Such a copy must not pass for a new disk, which may take a member's
 // place. The catch-up marker therefore records the disk on which it was set.
-func IsCopiedWhileCatchingUp(s Store, l Startup, disk uint64) (bool, error) {
-	if !l.CatchingUp || disk == 0 {
+func IsCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
+	if !start.CatchingUp || disk == 0 {
 		return false, nil
 	}
 	recorded, err := s.Get(nil, catchingUpKey)

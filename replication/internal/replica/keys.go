@@ -113,10 +113,10 @@ func IsExpiryEntry(k, value []byte) bool {
 func IsMetadata(k, value []byte) bool {
 	isOfPartition := len(k) == 4 && DecodePartition(k[2:]) < ring.Partitions
 	isDropped := bytes.HasPrefix(k, droppedPrefix) && isOfPartition && len(value) == 8
-	isPledge := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
+	isPromise := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
 	return len(k) == 2 || bytes.Equal(k, IdentityKey) ||
 		bytes.HasPrefix(k, peerIncarnationPrefix) ||
-		isDropped || isPledge
+		isDropped || isPromise
 }
 
 // DataKey returns the storage key of an object.

@@ -42,8 +42,8 @@ func (r *Replica) buildTrees(parts []Entry) error {
 func (r *Replica) buildTree(part ring.Partition) error {
 	p := r.objects.lock(part)
 	state := &r.trees.parts[part]
-	forgets, begins := state.beginBuild()
-	if !begins {
+	discards, started := state.beginBuild()
+	if !started {
 		p.mu.Unlock()
 		return nil
 	}
@@ -73,7 +73,7 @@ func (r *Replica) buildTree(part ring.Partition) error {
 	err := errors.Join(failed, it.Close(), tombstones.flush())
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	state.finishBuild(forgets, sum, err)
+	state.finishBuild(discards, sum, err)
 	r.trees.persist(part)
 	return err
 }
@@ -86,9 +86,9 @@ func (s *merkleState) discard() {
 	s.discards++
 }
 
-// beginBuild starts tracking changes. begins is false if the tree is already built or being built.
+// beginBuild starts tracking changes. started is false if the tree is already built or being built.
 // The caller passes the first result to finishBuild.
-func (s *merkleState) beginBuild() (forgets int, begins bool) {
+func (s *merkleState) beginBuild() (discards int, started bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	before := s.tracked
@@ -98,11 +98,11 @@ func (s *merkleState) beginBuild() (forgets int, begins bool) {
 
 // finishBuild adds sum, the tree of the snapshot. If the snapshot could not be read, it stops
 // tracking instead.
-func (s *merkleState) finishBuild(forgets int, sum *ring.Tree, err error) {
+func (s *merkleState) finishBuild(discards int, sum *ring.Tree, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case s.discards != forgets: // the partition was dropped meanwhile
+	case s.discards != discards: // the partition was dropped meanwhile
 		return
 	case err != nil:
 		s.tree, s.tracked = nil, false

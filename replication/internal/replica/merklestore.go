@@ -57,14 +57,14 @@ type treeState struct {
 }
 
 // putIn adds a record to b that validates the trees for the start that follows incarnation.
-func (k treeState) putIn(b *lsm.Batch, incarnation uint32) {
-	if k.since == 0 {
+func (t treeState) putIn(b *lsm.Batch, incarnation uint32) {
+	if t.since == 0 {
 		b.Delete(TreeStateKey)
 		return
 	}
-	v := binary.BigEndian.AppendUint32([]byte{treesFormat}, k.since)
+	v := binary.BigEndian.AppendUint32([]byte{treesFormat}, t.since)
 	v = binary.BigEndian.AppendUint32(v, incarnation)
-	b.Put(TreeStateKey, binary.BigEndian.AppendUint64(v, k.database))
+	b.Put(TreeStateKey, binary.BigEndian.AppendUint64(v, t.database))
 }
 
 // storedTreesSince returns treeState.since for the start that follows incarnation last, or 0 if no
@@ -88,63 +88,63 @@ type StoredTree struct {
 // is unreadable or malformed.
 func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 	it := s.Iter(prefix, PrefixEnd(prefix))
-	isWhole := true
-	for isWhole && it.Next() {
+	wellFormed := true
+	for wellFormed && it.Next() {
 		k, v := it.Key(), it.Value()
-		if isWhole = IsTreeRecord(k, v); !isWhole {
+		if wellFormed = IsTreeRecord(k, v); !wellFormed {
 			break
 		}
 		part := DecodePartition(k[1:])
 		if len(k) == treeHeadBytes {
 			if binary.BigEndian.Uint32(v) == since {
 				all = append(all, StoredTree{Part: part})
-				isWhole = all[len(all)-1].add(v[sinceBytes:])
+				wellFormed = all[len(all)-1].add(v[sinceBytes:])
 			}
 			continue
 		}
 		if len(all) > 0 && all[len(all)-1].Part == part { // else a leaf of an invalid tree
-			isWhole = all[len(all)-1].set(int(k[treeHeadBytes]), v)
+			wellFormed = all[len(all)-1].set(int(k[treeHeadBytes]), v)
 		}
 	}
-	if err := it.Close(); err != nil || !isWhole {
+	if err := it.Close(); err != nil || !wellFormed {
 		return nil
 	}
 	return all
 }
 
 // add decodes the leaves in a tree's header, and reports whether they are well formed.
-func (k *StoredTree) add(encoded []byte) bool {
+func (t *StoredTree) add(encoded []byte) bool {
 	if len(encoded) == 0 {
 		return true
 	}
 	leaves, err := ring.DecodeLeaves(encoded)
-	k.Tree = new(ring.Tree)
+	t.Tree = new(ring.Tree)
 	for i, l := range leaves {
-		k.Tree.SetLeaf(i, l)
+		t.Tree.SetLeaf(i, l)
 	}
 	return err == nil
 }
 
 // set decodes the record of one leaf, and reports whether it is well formed.
-func (k *StoredTree) set(leaf int, encoded []byte) bool {
-	if k.Tree == nil {
-		k.Tree = new(ring.Tree)
+func (t *StoredTree) set(leaf int, encoded []byte) bool {
+	if t.Tree == nil {
+		t.Tree = new(ring.Tree)
 	}
 	if len(encoded) == 0 {
-		k.Tree.SetLeaf(leaf, ring.LeafSum{})
+		t.Tree.SetLeaf(leaf, ring.LeafSum{})
 		return true
 	}
 	sum, err := ring.DecodeLeaf(encoded)
-	k.Tree.SetLeaf(leaf, sum)
+	t.Tree.SetLeaf(leaf, sum)
 	return err == nil
 }
 
 // IsTreeRecord reports whether a pair is a well-formed tree header or leaf.
 func IsTreeRecord(k, v []byte) bool {
-	isMark := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
+	isHeader := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
 		len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0)
 	isLeaf := len(k) == treeHeadBytes+1 && (len(v) == 0 || len(v) == ring.LeafBytes)
-	return (isMark || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
+	return (isHeader || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
 }
 
 // TreeKey returns the storage key of the header of a partition's Merkle tree.
@@ -153,12 +153,12 @@ func TreeKey(part ring.Partition) []byte {
 }
 
 // RestoreTrees installs the trees of the previous incarnation. It must be called before any write.
-func (r *Replica) RestoreTrees(l *Startup) {
-	r.trees.since, r.incarnation.treeState = l.treeState.since, l.treeState
-	for _, k := range l.Trees {
-		s := &r.trees.parts[k.Part]
+func (r *Replica) RestoreTrees(start *Startup) {
+	r.trees.since, r.incarnation.treeState = start.treeState.since, start.treeState
+	for _, t := range start.Trees {
+		s := &r.trees.parts[t.Part]
 		s.mu.Lock()
-		s.tree, s.tracked, s.built, s.persisted = k.Tree, true, true, true
+		s.tree, s.tracked, s.built, s.persisted = t.Tree, true, true, true
 		s.mu.Unlock()
 	}
 }
@@ -198,8 +198,8 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 }
 
 func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
-	var room [treeHeadBytes + 1]byte
-	key := append(binary.BigEndian.AppendUint16(append(room[:0], TreePrefix), uint16(part)),
+	var buf [treeHeadBytes + 1]byte
+	key := append(binary.BigEndian.AppendUint16(append(buf[:0], TreePrefix), uint16(part)),
 		byte(leaf))
 	if sum == (ring.LeafSum{}) {
 		b.Put(key, nil) // overrides the leaf in the header, if any
@@ -245,11 +245,11 @@ func (ts *treeStore) persist(part ring.Partition) {
 	}
 	var b lsm.Batch
 	ts.deleteStored(&b, part)
-	mark := binary.BigEndian.AppendUint32(nil, ts.since)
+	header := binary.BigEndian.AppendUint32(nil, ts.since)
 	if s.tree != nil {
-		mark = ring.AppendLeaves(mark, s.tree.Leaves())
+		header = ring.AppendLeaves(header, s.tree.Leaves())
 	}
-	b.Put(TreeKey(part), mark)
+	b.Put(TreeKey(part), header)
 	err := ts.objects.store.Apply(&b)
 	s.persisted = isVisible(err)
 }

@@ -13,17 +13,17 @@ func TestDiscardCancelsTreeBuild(t *testing.T) {
 	var s merkleState
 	first, _ := s.beginBuild()
 	s.discard()
-	second, begins := s.beginBuild()
-	if !begins {
-		t.Fatal("a tree that was forgotten is not made anew")
+	second, started := s.beginBuild()
+	if !started {
+		t.Fatal("no build starts after the tree was discarded")
 	}
 	old := new(ring.Tree)
 	old.Update(1, 0, 7)
 	if s.finishBuild(first, old, nil); s.built {
-		t.Error("the old tree counts")
+		t.Error("the cancelled build marked the tree as built")
 	}
 	if s.finishBuild(second, nil, nil); !s.built || s.tree != nil {
-		t.Error("the empty one does not")
+		t.Error("the second build did not produce an empty tree")
 	}
 }
 
@@ -40,7 +40,7 @@ func TestArena(t *testing.T) {
 	}
 	for i := range want {
 		if !bytes.Equal(got[i], want[i]) || cap(got[i]) != len(got[i]) {
-			t.Errorf("copy %d is not what it was of, or can grow into the next", i)
+			t.Errorf("copy %d differs from its source, or has spare capacity", i)
 		}
 	}
 }

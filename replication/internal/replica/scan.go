@@ -19,10 +19,10 @@ const PageBytes = 192 << 10
 // key and object.
 const MaxEntryOverhead = 20
 
-// ageOf returns a value that is greater for the newer of two objects of a key. A Paxos record is
-// ordered by its proposal, not its version: a re-proposed record keeps its version, which may be
+// recencyOf returns a value that is greater for the newer of two objects of a key. A Paxos record
+// is ordered by its proposal, not its version: a re-proposed record keeps its version, which may be
 // from an earlier round than the record that it replaces.
-func ageOf(o version.Object) version.Stamp {
+func recencyOf(o version.Object) version.Stamp {
 	if rec, isRecord := cas.RecordOf(o); isRecord {
 		return version.Stamp(rec.At)
 	}
@@ -51,7 +51,7 @@ func (st *objectStore) leafPage(w *Work) error {
 			return errors.Join(err, it.Close())
 		}
 		e := Entry{Part: w.Part, Key: append([]byte(nil), key...), Digest: o.Digest(),
-			Stamp: ageOf(o)}
+			Stamp: recencyOf(o)}
 		if w.Kind == WorkObjects {
 			e.Object = append([]byte(nil), it.Value()...)
 		}

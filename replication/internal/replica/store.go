@@ -66,13 +66,13 @@ func (s EngineStore) Iter(lower, upper []byte) StoreIter {
 }
 
 type engineIter struct {
-	it    *lsm.Iter
-	began bool
+	it      *lsm.Iter
+	started bool
 }
 
 func (e *engineIter) Next() bool {
-	if !e.began {
-		e.began = true
+	if !e.started {
+		e.started = true
 		return e.it.First()
 	}
 	return e.it.Next()

@@ -83,7 +83,7 @@ func (st *objectStore) missingPage(w *Work) error {
 			break
 		}
 		w.Result.Entries = append(w.Result.Entries,
-			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object), Remote: isCold(it)})
+			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object), Remote: isRemote(it)})
 	}
 	return it.Close()
 }
@@ -92,12 +92,12 @@ func (st *objectStore) missingPage(w *Work) error {
 // it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
 func (wr *writer) receivePage(w *Work) error {
 	var b lsm.Batch
-	for left := w.Entries; len(left) > 0; {
-		taken, err := wr.receiveChunk(w, &b, left)
+	for rest := w.Entries; len(rest) > 0; {
+		taken, err := wr.receiveChunk(w, &b, rest)
 		if err != nil {
 			return err
 		}
-		left = left[taken:]
+		rest = rest[taken:]
 	}
 	wr.objects.markCold(w.Part, w.Cold)
 	return nil

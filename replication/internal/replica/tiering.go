@@ -23,9 +23,9 @@ type coldIter interface{ IsCold() bool }
 
 func (e *engineIter) IsCold() bool { return e.it.IsCold() }
 
-func isCold(it StoreIter) bool {
-	c, knows := it.(coldIter)
-	return knows && c.IsCold()
+func isRemote(it StoreIter) bool {
+	c, ok := it.(coldIter)
+	return ok && c.IsCold()
 }
 
 // isTieringBacklogged reports whether streaming must wait for uploads to the object store.

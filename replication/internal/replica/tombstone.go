@@ -67,7 +67,7 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	for _, key := range keys {
-		listed, err := HasKey(ti.objects.store, TombstoneKey(part, key))
+		indexed, err := HasKey(ti.objects.store, TombstoneKey(part, key))
 		if err != nil {
 			return err
 		}
@@ -75,9 +75,9 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 		if err != nil {
 			return err
 		}
-		if deleted := o.Deleted(); deleted && !listed {
+		if deleted := o.Deleted(); deleted && !indexed {
 			b.Put(TombstoneKey(part, key), nil)
-		} else if listed && !deleted {
+		} else if indexed && !deleted {
 			b.Delete(TombstoneKey(part, key))
 		}
 	}
@@ -152,8 +152,8 @@ func (ti *tombstoneIndex) page(w *Work) error {
 			w.Lower = append([]byte(nil), k...)
 			break
 		}
-		agreed, waits := ti.agreement(it.Value(), w)
-		if waits {
+		agreed, tooEarly := ti.agreement(it.Value(), w)
+		if tooEarly {
 			continue
 		}
 		o, _, err := ti.objects.read(part, key)
@@ -177,7 +177,7 @@ func (ti *tombstoneIndex) page(w *Work) error {
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
 // agreement, and whether it is too early for the second check.
-func (ti *tombstoneIndex) agreement(b []byte, w *Work) (digest uint64, waits bool) {
+func (ti *tombstoneIndex) agreement(b []byte, w *Work) (digest uint64, tooEarly bool) {
 	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.incarnation.first {
 		return 0, false
 	}
@@ -193,11 +193,11 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		for _, e := range entries {
 			name := TombstoneKey(w.Part, e.Key)
-			listed, err := HasKey(ti.objects.store, name)
+			indexed, err := HasKey(ti.objects.store, name)
 			if err != nil {
 				return err
 			}
-			if !listed {
+			if !indexed {
 				continue // the key was overwritten
 			}
 			v := make([]byte, 0, agreementBytes)
@@ -224,10 +224,10 @@ func (ti *tombstoneIndex) check(w *Work) error {
 			return err
 		}
 		w.Result.Any = hasHints
-		pledge := &ti.acceptor.parts[w.Part].promise
-		w.Result.Gen = max(w.Result.Gen, pledge.Gen)
+		promise := &ti.acceptor.parts[w.Part].promise
+		w.Result.Gen = max(w.Result.Gen, promise.Gen)
 		for _, e := range entries {
-			if !pledge.Whole && ti.objects.isPaxos(e.Key) {
+			if !promise.Whole && ti.objects.isPaxos(e.Key) {
 				continue // the acceptor's state is incomplete
 			}
 			o, _, err := ti.objects.read(w.Part, e.Key)
@@ -245,12 +245,12 @@ func (ti *tombstoneIndex) check(w *Work) error {
 // purge deletes those tombstones of w.Entries that are unchanged.
 func (ti *tombstoneIndex) purge(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		var gone []Entry
+		var deleted []Entry
 		var changes []change
-		owner := &ti.acceptor.parts[w.Part]
-		pledge, isApart := owner.promise, false
+		state := &ti.acceptor.parts[w.Part]
+		promise, hasRecords := state.promise, false
 		for _, e := range entries {
-			isApart = isApart || ti.objects.isPaxos(e.Key)
+			hasRecords = hasRecords || ti.objects.isPaxos(e.Key)
 			old, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err
@@ -260,11 +260,13 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 			}
 			b.Delete(DataKey(w.Part, e.Key))
 			ti.objects.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
-			gone, changes = append(gone, e), append(changes, change{key: e.Key, old: old})
+			deleted, changes = append(deleted, e), append(changes, change{key: e.Key, old: old})
 		}
-		if isApart { // other owners may purge keys that were overwritten here
-			pledge.Gen = max(pledge.Gen, w.Gen)
-			ti.acceptor.putPromise(b, w.Part, &pledge)
+		// The purge generation advances even if nothing was deleted, because other owners may
+		// purge keys that were overwritten here.
+		if hasRecords {
+			promise.Gen = max(promise.Gen, w.Gen)
+			ti.acceptor.putPromise(b, w.Part, &promise)
 		}
 		if b.Len() == 0 {
 			return nil
@@ -273,10 +275,10 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		err := ti.objects.store.Apply(b)
 		if isVisible(err) {
 			ti.trees.commit(w.Part, changes, w.WallMillis)
-			owner.set(pledge)
+			state.set(promise)
 		}
 		if err == nil {
-			w.Result.Entries = append(w.Result.Entries, gone...)
+			w.Result.Entries = append(w.Result.Entries, deleted...)
 		}
 		return err
 	})

@@ -39,12 +39,14 @@ func (r *Replica) applyTopology(w *Work) error {
 		r.objects.waitForWriters() // finish fallback writes in progress
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		p, stamp := &r.objects.parts[part], a.Placement.Stamp(part)
-		if p.fence.Load() >= stamp { // else changed by this or an unstored topology
+		p, epoch := &r.objects.parts[part], a.Placement.Stamp(part)
+		// A lower fence means that the replicas changed in this topology, or in an earlier one
+		// that was never stored.
+		if p.fence.Load() >= epoch {
 			continue
 		}
 		p.mu.Lock() // waits for writes of the previous epoch
-		p.fence.Store(max(p.fence.Load(), stamp))
+		p.fence.Store(max(p.fence.Load(), epoch))
 		p.fencedRoot.Store(r.Root(part))
 		p.mu.Unlock()
 	}
@@ -58,10 +60,10 @@ func (r *Replica) applyTopology(w *Work) error {
 // SaveTopology stores the latest encoded register value that is known to be chosen. It is not
 // durable until the next sync. If the value starts a new generation, the votes of the previous
 // generation are deleted with it.
-func SaveTopology(s Store, value []byte, isOtherLine bool) error {
+func SaveTopology(s Store, value []byte, isNewGeneration bool) error {
 	var b lsm.Batch
 	b.Put(TopologyKey, value)
-	if isOtherLine {
+	if isNewGeneration {
 		b.Delete(VoteKey)
 	}
 	return s.Apply(&b)

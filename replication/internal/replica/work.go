@@ -79,6 +79,7 @@ type Work struct {
 	// batch. Only the per-key fields and Result of these entries are used.
 	Others []*Work
 
+	// The comments name the kinds that use a field, without the prefix Work: "take" is WorkTake.
 	Object  version.Object // merge
 	Targets []uint32       // update, merge: nodes to store hints for
 	Target  uint32         // hint scan and done
@@ -157,11 +158,11 @@ type Result struct {
 	Entries []Entry        // pages
 	Ended   []Entry        // empty: linearizable keys for the partition leader to delete
 	More    bool           // pages: more entries follow
-	Any     bool           // check: something prevents purging in this partition
+	Any     bool           // check: pending hints prevent purging in this partition
 	Digest  uint64         // read; scan digest: see PageDigest
 	Holding wire.Holding   // holding
 	Gen     uint64         // objects: tombstone purge generation before the read
-	Later   bool           // sums: no more for now; see objectStore.isTieringBacklogged
+	Later   bool           // sums: retry later; see objectStore.isTieringBacklogged
 	Read    int            // sums, lacking: bytes examined
 }
 

@@ -43,8 +43,8 @@ func (wr *writer) update(w *Work) error {
 			return err
 		}
 	}
-	var room [1]change
-	changes, err := wr.readAll(w, room[:0])
+	var buf [1]change
+	changes, err := wr.readAll(w, buf[:0])
 	if err != nil {
 		return err
 	}
@@ -55,7 +55,7 @@ func (wr *writer) update(w *Work) error {
 	actor := version.MakeActor(wr.objects.self.Number(), wr.incarnation.current.Load())
 	// All keys of a batch share one timestamp, so that under last-write-wins the same batch wins
 	// for every key.
-	stamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
+	timestamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
 	for i := range changes {
 		x, c := w.KeyAt(i), &changes[i]
 		seen := x.Seen
@@ -64,7 +64,7 @@ func (wr *writer) update(w *Work) error {
 		}
 		s := version.Sibling{
 			Dot:       version.Dot{Actor: actor, Seq: p.seq + 1 + uint64(i)},
-			Stamp:     stamp,
+			Stamp:     timestamp,
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
@@ -87,9 +87,9 @@ func (wr *writer) update(w *Work) error {
 	return err
 }
 
-// maxStampLeadMillis limits how far an observed timestamp may advance the node's hybrid logical
+// maxClockLeadMillis limits how far an observed timestamp may advance the node's hybrid logical
 // clock beyond its wall clock.
-const maxStampLeadMillis = 3_600_000
+const maxClockLeadMillis = 3_600_000
 
 // nextTimestamp returns a timestamp greater than seen and than the node's hybrid logical clock.
 // seen may come from a client's causal context and cannot be trusted. If it is too far ahead, it
@@ -100,7 +100,7 @@ func (wr *writer) nextTimestamp(wallMillis int64, seen version.Stamp) version.St
 		last := wr.lastTimestamp.Load()
 		own := max(uint64(wallMillis)<<16, last+1)
 		next := max(own, uint64(seen)+1)
-		keep := max(own, min(next, uint64(wallMillis+maxStampLeadMillis)<<16))
+		keep := max(own, min(next, uint64(wallMillis+maxClockLeadMillis)<<16))
 		if wr.lastTimestamp.CompareAndSwap(last, keep) {
 			return version.Stamp(next)
 		}
@@ -177,8 +177,8 @@ func (wr *writer) merge(w *Work) error {
 		return err
 	}
 	defer p.mu.Unlock()
-	var room [1]change
-	all, err := wr.readAll(w, room[:0])
+	var buf [1]change
+	all, err := wr.readAll(w, buf[:0])
 	if err != nil {
 		return err
 	}
@@ -220,14 +220,14 @@ func (wr *writer) writeOnce(w *Work, changes []change) error {
 // holds partition.mu.
 func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	b.Reset()
-	var news []version.Actor
+	var actors []version.Actor
 	for i := range changes {
 		c := &changes[i]
 		b.Put(DataKey(w.Part, c.key), c.object)
 		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
-		news = append(news, wr.stageIncarnations(b, c.next.Clock)...)
+		actors = append(actors, wr.stageIncarnations(b, c.next.Clock)...)
 	}
-	fresh, err := wr.hints.stage(b, w)
+	added, err := wr.hints.stage(b, w)
 	if err != nil || b.Len() == 0 {
 		return err
 	}
@@ -246,8 +246,8 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	}
 	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
 	// what is visible.
-	wr.hints.counts.Add(fresh, 1)
-	wr.peers.learn(news)
+	wr.hints.counts.Add(added, 1)
+	wr.peers.learn(actors)
 	wr.objects.written.Add(uint64(len(changes)))
 	wr.trees.commit(w.Part, changes, w.WallMillis)
 	return err
