@@ -184,22 +184,3 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 	}
 	return err
 }
-
-// do executes the Work of linearizable buckets, and reports whether it needs a sync.
-func (a *acceptor) do(w *Work) (sync bool, err error) {
-	switch w.Kind {
-	case WorkAnswer:
-		return a.respond(w)
-	case WorkRecords:
-		return false, a.recordPage(w)
-	case WorkTakeCopies:
-		return false, a.repairRecords(w)
-	case WorkDropRecords:
-		return false, a.dropRecords(w)
-	case WorkTakeRecords:
-		err = a.receiveRecords(w)
-	default:
-		err = a.completeRecovery(w)
-	}
-	return err == nil, err
-}

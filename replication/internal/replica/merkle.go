@@ -51,26 +51,17 @@ func (r *Replica) buildTree(part ring.Partition) error {
 	p.mu.Unlock()
 
 	var sum *ring.Tree
-	var failed error
-	tombstones := reindexQueue{index: &r.tombstones, part: part}
-	for it.Next() {
-		o, err := version.DecodeObject(it.Value())
+	err := r.tombstones.reindexFrom(part, it, func(key, object []byte) (bool, error) {
+		o, err := version.DecodeObject(object)
 		if err != nil {
-			failed = err
-			break
+			return false, err
 		}
 		if sum == nil {
 			sum = new(ring.Tree)
 		}
-		key := it.Key()[DataHeadBytes:]
 		sum.Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
-		if o.Deleted() && r.objects.collectsTombstones(part) {
-			if failed = tombstones.add(key); failed != nil {
-				break
-			}
-		}
-	}
-	err := errors.Join(failed, it.Close(), tombstones.flush())
+		return o.Deleted() && r.objects.collectsTombstones(part), nil
+	})
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	state.finishBuild(discards, sum, err)

@@ -151,12 +151,13 @@ func (st *objectStore) waitForWriters() {
 	}
 }
 
-// failIfStale fails a read during which the partition's replicas changed, because the partition may
-// have been deleted.
-func (st *objectStore) failIfStale(w *Work) {
-	if w.Result.Err == nil && st.isStale(w) {
-		w.Result.Err = ErrStale
+// checkRead returns the outcome of a read that ended with err. It fails a read during which the
+// partition's replicas changed, because the partition may have been deleted.
+func (st *objectStore) checkRead(w *Work, err error) error {
+	if err == nil && st.isStale(w) {
+		return ErrStale
 	}
+	return err
 }
 
 // isStale reports whether the replicas of w's partition have changed since w was created.

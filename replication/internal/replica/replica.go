@@ -64,76 +64,98 @@ func (r *Replica) Do(w *Work) (sync bool) {
 	for i := range w.NumKeys() {
 		w.KeyAt(i).Result = Result{}
 	}
-	sync = r.do(w)
+	sync, w.Result.Err = r.do(w)
 	return r.writer.deferIfUnsynced(w) || sync
 }
 
-func (r *Replica) do(w *Work) (sync bool) {
+// do executes the kinds of Work that may need a sync, and passes the others to doWithoutSync.
+func (r *Replica) do(w *Work) (sync bool, err error) {
 	switch w.Kind {
 	case WorkUpdate:
-		w.Result.Err = r.writer.withStubs(w, (*writer).update)
-		return w.Result.Err == nil
+		err = r.writer.withStubs(w, (*writer).update)
 	case WorkMerge:
-		w.Result.Err = r.writer.withStubs(w, (*writer).merge)
-		return w.Result.Err == nil
-	case WorkRead:
-		w.Result.Err = r.objects.readOne(w)
-		r.objects.failIfStale(w)
+		err = r.writer.withStubs(w, (*writer).merge)
 	case WorkHint:
-		w.Result.Err = r.writer.storeHints(w)
-		return w.Result.Err == nil
-	case WorkHintScan:
-		w.Result.Err = r.hints.page(w)
-	case WorkHintDone:
-		w.Result.Err = r.hints.removeDelivered(w)
+		err = r.writer.storeHints(w)
+	case WorkTake:
+		err = r.writer.receivePage(w)
+	case WorkCheck:
+		err = r.tombstones.check(w)
+	case WorkLeave:
+		err = r.dropPartitionPage(w)
+	case WorkAdopt:
+		if w.Adopt.ToReserve {
+			return false, r.voter.reserveTopology(w.Adopt)
+		}
+		err = r.applyTopology(w.Adopt)
+	case WorkVote:
+		return r.voter.vote(w)
+	case WorkFound:
+		err = r.voter.storeBootstrapValue(w)
+	case WorkPledge:
+		err = r.voter.storeRecoveryFence(w)
+	case WorkAnswer:
+		return r.acceptor.respond(w)
+	case WorkTakeRecords:
+		err = r.acceptor.receiveRecords(w)
+	case WorkComplete:
+		err = r.acceptor.completeRecovery(w)
+	default:
+		return false, r.doWithoutSync(w)
+	}
+	return err == nil, err
+}
+
+// doWithoutSync executes the kinds of Work whose caller does not have to sync the store.
+func (r *Replica) doWithoutSync(w *Work) error {
+	switch w.Kind {
+	case WorkRead:
+		return r.objects.checkRead(w, r.objects.readOne(w))
+	case WorkScan, WorkScanDigest:
+		return r.objects.checkRead(w, r.objects.scan(w))
+	case WorkLacking:
+		return r.objects.checkRead(w, r.objects.missingPage(w))
 	case WorkDigests, WorkObjects:
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
-		w.Result.Err = r.objects.leafPage(w)
+		return r.objects.leafPage(w)
+	case WorkSums:
+		return r.objects.hashObjects(w)
+	case WorkEmpty:
+		return r.objects.purgeExpired(w)
+	case WorkHolding:
+		return r.objects.countBucket(w)
+	case WorkHintScan:
+		return r.hints.page(w)
+	case WorkHintDone:
+		return r.hints.removeDelivered(w)
+	case WorkHeirs:
+		return r.hints.retarget(w)
 	case WorkBuild:
-		w.Result.Err = r.buildTrees(w.Entries)
+		return r.buildTrees(w.Entries)
+	case WorkKeepTree:
+		p := r.objects.lock(w.Part)
+		defer p.mu.Unlock()
+		r.trees.persist(w.Part)
 	case WorkDeleted:
-		w.Result.Err = r.tombstones.page(w)
+		return r.tombstones.page(w)
 	case WorkAgreed:
-		w.Result.Err = r.tombstones.recordAgreement(w)
-	case WorkCheck:
-		w.Result.Err = r.tombstones.check(w)
-		return w.Result.Err == nil
+		return r.tombstones.recordAgreement(w)
 	case WorkDrop:
-		w.Result.Err = r.tombstones.purge(w)
-	case WorkScan, WorkScanDigest:
-		w.Result.Err = r.objects.scan(w)
-		r.objects.failIfStale(w)
+		return r.tombstones.purge(w)
+	case WorkRelist:
+		return r.tombstones.reindexPartition(w.Part)
+	case WorkRecords:
+		return r.acceptor.recordPage(w)
+	case WorkTakeCopies:
+		return r.acceptor.repairRecords(w)
+	case WorkDropRecords:
+		return r.acceptor.dropRecords(w)
 	case WorkIncarnation:
-		w.Result.Err = r.incarnation.confirm(w.Number)
-	case WorkCaughtUp:
-		// No sync: the deletion cannot become durable before the data that preceded it.
-		w.Result.Err = remove(r.objects.store, catchingUpKey)
-	case WorkVote:
-		sync, w.Result.Err = r.voter.vote(w)
-	case WorkLacking:
-		w.Result.Err = r.objects.missingPage(w)
-		r.objects.failIfStale(w)
-	case WorkLeave:
-		w.Result.Err = r.dropPartitionPage(w)
-		return w.Result.Err == nil
-	case WorkTake:
-		w.Result.Err = r.writer.receivePage(w)
-		return w.Result.Err == nil
-	case WorkAdopt:
-		w.Result.Err = r.applyTopology(w)
-		return w.Result.Err == nil && !w.Adopt.ToReserve
-	case WorkFound:
-		w.Result.Err = r.voter.storeBootstrapValue(w)
-		return w.Result.Err == nil
-	case WorkPledge:
-		w.Result.Err = r.voter.storeRecoveryFence(w)
-		return w.Result.Err == nil
-	case WorkAnswer, WorkRecords, WorkTakeRecords, WorkTakeCopies, WorkDropRecords, WorkComplete:
-		sync, w.Result.Err = r.acceptor.do(w)
-	default:
-		w.Result.Err = r.doBackground(w)
+		return r.incarnation.confirm(w.Number)
+	case WorkCaughtUp: // the deletion cannot become durable before the data that preceded it
+		return remove(r.objects.store, catchingUpKey)
 	}
-	return sync
+	return nil
 }
 
 // TryRead returns the object of a key, or the zero Object if there is none. done is false if the
@@ -156,26 +178,4 @@ func (r *Replica) TryReadInto(buf []byte, part ring.Partition, key []byte) (
 // Read returns the object of a key and its encoding, or zero values if there is none. It may block.
 func (r *Replica) Read(part ring.Partition, key []byte) (version.Object, []byte, error) {
 	return r.objects.read(part, key)
-}
-
-// doBackground executes the kinds of Work that no client request waits for and that need no sync.
-func (r *Replica) doBackground(w *Work) error {
-	switch w.Kind {
-	case WorkHeirs:
-		return r.hints.retarget(w)
-	case WorkRelist:
-		return r.tombstones.reindexPartition(w.Part)
-	case WorkSums:
-		return r.objects.hashObjects(w)
-	case WorkKeepTree:
-		p := r.objects.lock(w.Part)
-		defer p.mu.Unlock()
-		r.trees.persist(w.Part)
-		return nil
-	case WorkEmpty:
-		return r.objects.purgeExpired(w)
-	case WorkHolding:
-		return r.objects.countBucket(w)
-	}
-	return nil
 }

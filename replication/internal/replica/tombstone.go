@@ -91,15 +91,10 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 // first owner.
 func (ti *tombstoneIndex) reindexPartition(part ring.Partition) error {
 	it := ti.objects.store.Iter(DataRange(part))
-	tombstones := reindexQueue{index: ti, part: part}
-	var failed error
-	for failed == nil && it.Next() {
-		o, err := version.DecodeObject(it.Value())
-		if err == nil && o.Deleted() { // a corrupt object must not block other tombstones
-			failed = tombstones.add(it.Key()[DataHeadBytes:])
-		}
-	}
-	err := errors.Join(failed, it.Close(), tombstones.flush())
+	err := ti.reindexFrom(part, it, func(_, object []byte) (bool, error) {
+		o, err := version.DecodeObject(object)
+		return err == nil && o.Deleted(), nil // a corrupt object must not block other tombstones
+	})
 	if err != nil {
 		return err
 	}
@@ -110,25 +105,22 @@ func (ti *tombstoneIndex) reindexPartition(part ring.Partition) error {
 	return nil
 }
 
-// reindexQueue batches deleted keys that may be missing from the tombstone index.
-type reindexQueue struct {
-	index *tombstoneIndex
-	part  ring.Partition
-	keys  [][]byte
-}
-
-func (q *reindexQueue) add(key []byte) error {
-	q.keys = append(q.keys, bytes.Clone(key))
-	if len(q.keys) < lockedObjects {
-		return nil
+// reindexFrom calls visit for each object of it, an iterator over a partition, and closes it. The
+// keys that visit reports as tombstones are added to the index if they are missing. The first error
+// ends the iteration.
+func (ti *tombstoneIndex) reindexFrom(part ring.Partition, it StoreIter,
+	visit func(key, object []byte) (isTombstone bool, err error)) (err error) {
+	var keys [][]byte
+	for err == nil && it.Next() {
+		key, isTombstone := it.Key()[DataHeadBytes:], false
+		if isTombstone, err = visit(key, it.Value()); !isTombstone {
+			continue
+		}
+		if keys = append(keys, bytes.Clone(key)); len(keys) == lockedObjects {
+			err, keys = ti.reindexKeys(part, keys...), nil
+		}
 	}
-	return q.flush()
-}
-
-func (q *reindexQueue) flush() error {
-	keys := q.keys
-	q.keys = nil
-	return q.index.reindexKeys(q.part, keys...)
+	return errors.Join(err, it.Close(), ti.reindexKeys(part, keys...))
 }
 
 // page reads a page of the tombstone index, starting at w.Lower. The page holds the

@@ -30,11 +30,7 @@ type TopologyUpdate struct {
 
 // applyTopology raises the fences of the partitions whose replicas have changed, and stores the
 // topology.
-func (r *Replica) applyTopology(w *Work) error {
-	a := w.Adopt
-	if a.ToReserve {
-		return r.voter.reserveTopology(a)
-	}
+func (r *Replica) applyTopology(a *TopologyUpdate) error {
 	if r.objects.isLeaving() {
 		r.objects.waitForWriters() // finish fallback writes in progress
 	}
