@@ -17,10 +17,9 @@ const (
 // oversized lists the packages and types that exceed their limit, with the size that they may have.
 // An entry may shrink or be removed, but must not grow.
 var oversized = map[string]int{
-	"lsm.DB":                               130,
-	"replication":                          71,
-	"replication.Core":                     302,
-	"replication/internal/replica.Replica": 129,
+	"lsm.DB":           130,
+	"replication":      71,
+	"replication.Core": 302,
 }
 
 func TestPackagesAndTypesAreSmall(t *testing.T) {
