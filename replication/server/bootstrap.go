@@ -55,14 +55,14 @@ func (c *memberStartup) prepareBootstrap(stored ring.NodeID) error {
 	if isUnused, _ := s.isUnused(); !isUnused {
 		return nil
 	}
-	_, err := netquic.CreateAuthority(s.TLS)
+	_, err := netquic.CreateAuthority(s.TLSDir)
 	return err
 }
 
 // hasCertificate reports whether the node's certificate exists already. If not, no node of that
 // name has run with this directory.
 func (s *settings) hasCertificate() bool {
-	_, err := os.Stat(filepath.Join(s.TLS, s.ID+".pem"))
+	_, err := os.Stat(filepath.Join(s.TLSDir, s.ID+".pem"))
 	return err == nil
 }
 

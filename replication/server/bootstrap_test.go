@@ -19,7 +19,7 @@ func TestNodeOfClusterServesWhileRestored(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s := newSettings(Config{Dir: dir, TLS: tls, ID: "n1"})
+	s := newSettings(Config{Dir: dir, TLSDir: tls, ID: "n1"})
 	if err := s.checkOrigin(); err != nil {
 		t.Error(err)
 	}

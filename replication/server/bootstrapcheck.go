@@ -28,7 +28,7 @@ func (s *settings) checkBootstrap(stored string) error {
 		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
 			"this node's address with --advertise HOST:PORT", s.Listen)
 	}
-	mark := filepath.Join(s.TLS, bootstrapMarker)
+	mark := filepath.Join(s.TLSDir, bootstrapMarker)
 	text, err := os.ReadFile(mark)
 	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
 	if founder == s.ID { // the recorded address is this node's own
@@ -38,9 +38,9 @@ func (s *settings) checkBootstrap(stored string) error {
 	case err == nil && founder != stored:
 		return &ConfigError{
 			fmt.Errorf("cannot bootstrap a cluster: %s belongs to the cluster that %s "+
-				"bootstrapped, and %s has no data of that cluster", s.TLS, founder, s.Dir),
+				"bootstrapped, and %s has no data of that cluster", s.TLSDir, founder, s.Dir),
 			fmt.Sprintf("to join that cluster, run: kvd --join %s --id %s --tls %s --data %s; if "+
-				"the cluster no longer exists, run: rm %s", addr, s.ID, s.TLS, s.Dir, mark)}
+				"the cluster no longer exists, run: rm %s", addr, s.ID, s.TLSDir, s.Dir, mark)}
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
@@ -53,7 +53,7 @@ func (s *settings) checkBootstrap(stored string) error {
 // isUnused reports whether the certificate directory is missing or empty. It returns an error if
 // the directory has files but no CA certificate.
 func (s *settings) isUnused() (bool, error) {
-	entries, err := os.ReadDir(s.TLS)
+	entries, err := os.ReadDir(s.TLSDir)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 {
 		return true, nil
 	}
@@ -65,7 +65,7 @@ func (s *settings) isUnused() (bool, error) {
 
 // checkAuthority returns an error if the certificate directory has no CA certificate.
 func (s *settings) checkAuthority() error {
-	_, err := os.Stat(filepath.Join(s.TLS, netquic.AuthorityCertFile))
+	_, err := os.Stat(filepath.Join(s.TLSDir, netquic.AuthorityCertFile))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -80,7 +80,7 @@ func (s *settings) checkAuthority() error {
 // because the directory may be read-only.
 func (c *memberStartup) markBootstrapped() {
 	text := fmt.Sprintf("%s %s\n", c.s.ID, c.addr)
-	if err := os.WriteFile(filepath.Join(c.s.TLS, bootstrapMarker), []byte(text),
+	if err := os.WriteFile(filepath.Join(c.s.TLSDir, bootstrapMarker), []byte(text),
 		0o644); err != nil {
 		c.log.Info("cannot record the bootstrap in the certificate directory", "error", err)
 	}
@@ -128,5 +128,5 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 	return &ConfigError{
 		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
 		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],
-			c.s.TLS, c.s.Dir)}
+			c.s.TLSDir, c.s.Dir)}
 }

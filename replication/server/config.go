@@ -26,7 +26,7 @@ const defaultDrainTimeout = 10 * time.Second
 // Config configures a node. Only Dir is required. Most fields correspond to the flag of "kvd serve"
 // with the same name, and errors refer to a field by that flag.
 //
-// The node is standalone unless ID, Join, Cluster or TLS is set, or Dir holds the data and the
+// The node is standalone unless ID, Join, Cluster or TLSDir is set, or Dir holds the data and the
 // certificates of a cluster member.
 type Config struct {
 	// Dir is the data directory (--data). It is created if it does not exist.
@@ -37,12 +37,13 @@ type Config struct {
 	Listen string
 
 	// ID is the name of the node in its cluster. A new node that has an ID but neither Join nor
-	// Cluster bootstraps a cluster of one, and creates the certificate authority if the TLS
-	// directory is empty or missing.
+	// Cluster bootstraps a cluster of one, and creates the certificate authority if TLSDir is
+	// empty or missing.
 	ID string
-	// TLS is the directory with the cluster's certificates and keys. It is required for a member,
-	// unless the node joins by invitation or has its certificates in the subdirectory "tls" of Dir.
-	TLS string
+	// TLSDir is the directory with the cluster's certificates and keys (--tls). It is required for
+	// a member, unless the node joins by invitation or has its certificates in the subdirectory
+	// "tls" of Dir.
+	TLSDir string
 	// Join is a comma-separated list of member addresses, or the path of an invitation file.
 	Join string
 	// Replace is the member that a joining node replaces. It is declared dead if it is down.
@@ -112,20 +113,20 @@ func (c Config) Check() error { return newSettings(c).check() }
 // standalone node, for example after an interrupted conversion.
 func (c Config) IsMember() bool { return newSettings(c).inCluster() }
 
-// settings is a Config with its defaults applied. While the node starts, ID, Listen and TLS are
+// settings is a Config with its defaults applied. While the node starts, ID, Listen and TLSDir are
 // completed from the data directory, the invitation and the cluster.
 type settings struct {
 	Config
-	isImplied bool // TLS was found in the data directory, and nothing else asks for a cluster
+	isImplied bool // TLSDir was found in the data directory, and nothing else asks for a cluster
 }
 
 func newSettings(c Config) *settings {
 	s := &settings{Config: c}
 	own := s.ownCertificates()
 	_, err := os.Stat(filepath.Join(own, netquic.AuthorityCertFile))
-	if s.TLS == "" && (err == nil || s.isInvited()) {
+	if s.TLSDir == "" && (err == nil || s.isInvited()) {
 		s.isImplied = !s.inCluster()
-		s.TLS = own
+		s.TLSDir = own
 	}
 	if !s.inCluster() {
 		s.Listen = cmp.Or(s.Listen, DefaultListen)
@@ -167,7 +168,7 @@ func (s *settings) checkExposure() error {
 
 // inCluster reports whether the node is a cluster member.
 func (s *settings) inCluster() bool {
-	return s.ID != "" || s.Join != "" || s.Cluster != "" || s.TLS != ""
+	return s.ID != "" || s.Join != "" || s.Cluster != "" || s.TLSDir != ""
 }
 
 // checkCluster validates the settings that apply to cluster members.
@@ -215,7 +216,7 @@ func (s *settings) checkOrigin() error {
 	if !s.inCluster() {
 		return nil
 	}
-	if s.TLS == "" {
+	if s.TLSDir == "" {
 		return &ConfigError{Err: ErrNoTLS}
 	}
 	hasData := hasDatabase(s.Dir)

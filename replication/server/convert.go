@@ -66,7 +66,7 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	if err != nil {
 		return err
 	}
-	s.ID, s.TLS = string(id), tls
+	s.ID, s.TLSDir = string(id), tls
 	_, port, err := net.SplitHostPort(alone.server.Addr().String())
 	host, _, _ := net.SplitHostPort(s.Listen) // validated by Config.Check
 	s.Listen = net.JoinHostPort(host, port)

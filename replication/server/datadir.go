@@ -104,7 +104,7 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 		return err
 	}
 	if s.isImplied && isStandalone(db) {
-		s.TLS, s.Listen = "", cmp.Or(s.Listen, DefaultListen)
+		s.TLSDir, s.Listen = "", cmp.Or(s.Listen, DefaultListen)
 		if err := s.checkExposure(); err != nil { // check took the node for a member
 			return err
 		}

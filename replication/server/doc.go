@@ -3,7 +3,7 @@
 // shutdown, reloads renewed certificates, and can be converted from a standalone node to a cluster
 // while it runs.
 //
-//	node, err := server.Open(server.Config{Dir: "data"})
+//	node, err := server.Open(ctx, server.Config{Dir: "data"})
 //	if err != nil {
 //		return err
 //	}

@@ -42,7 +42,7 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	s := newSettings(Config{ID: "n0", TLS: tls, Listen: "127.0.0.1:0", DrainTimeout: 50 * time.Millisecond,
+	s := newSettings(Config{ID: "n0", TLSDir: tls, Listen: "127.0.0.1:0", DrainTimeout: 50 * time.Millisecond,
 		Cluster: fmt.Sprintf("n0=127.0.0.1:1,n1=%s", other.Addr())})
 	log := slog.New(slog.DiscardHandler)
 	n, err := s.openTransport(t.Context(), newTakeover(), db, log)

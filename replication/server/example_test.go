@@ -19,7 +19,7 @@ func Example_standalone() {
 	dir := must(os.MkdirTemp("", "kvd"))
 	defer os.RemoveAll(dir)
 
-	node := must(server.Open(server.Config{Dir: dir, Listen: "127.0.0.1:0"}))
+	node := must(server.Open(ctx, server.Config{Dir: dir, Listen: "127.0.0.1:0"}))
 	defer node.Close()
 	go node.Run(ctx)
 
@@ -40,10 +40,10 @@ func Example_cluster() {
 	var nodes []*server.Server
 	join := ""
 	for _, id := range []string{"n1", "n2", "n3"} {
-		node := must(server.OpenContext(ctx, server.Config{
+		node := must(server.Open(ctx, server.Config{
 			ID:     id,
 			Dir:    filepath.Join(dir, id),
-			TLS:    filepath.Join(dir, "tls"),
+			TLSDir: filepath.Join(dir, "tls"),
 			Listen: "127.0.0.1:0",
 			Join:   join,
 		}))

@@ -58,7 +58,7 @@ func (s *settings) accept() ([]string, error) {
 				s.ID)
 	}
 	s.ID = invitation.Name
-	return addrs, invitation.Unpack(s.TLS)
+	return addrs, invitation.Unpack(s.TLSDir)
 }
 
 // chooseName chooses the name of a joining node from the certificate directory. If the CA key is
@@ -154,7 +154,7 @@ func (c *memberStartup) nodeClient(addr string) (*client.ClusterClient, error) {
 
 func (c *memberStartup) clientVia(addrs []string,
 	via func(addr string) string) (*client.ClusterClient, error) {
-	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
+	cert, err := netquic.LoadClient(c.s.TLSDir, c.s.ID)
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +165,7 @@ func (c *memberStartup) clientVia(addrs []string,
 
 // ringAt returns the ring of the node at addr, or nil if it does not respond within a second.
 func (c *memberStartup) ringAt(ctx context.Context, addr string) *wire.Ring {
-	cert, err := netquic.LoadClient(c.s.TLS, c.s.ID)
+	cert, err := netquic.LoadClient(c.s.TLSDir, c.s.ID)
 	if err != nil {
 		return nil
 	}

@@ -117,7 +117,7 @@ func (c *memberStartup) identify(ctx context.Context) error {
 		return err
 	}
 	if s.ID = cmp.Or(s.ID, string(stored)); s.ID == "" {
-		if s.ID, err = chooseName(s.TLS); err != nil {
+		if s.ID, err = chooseName(s.TLSDir); err != nil {
 			return err
 		}
 	}
@@ -130,7 +130,7 @@ func (c *memberStartup) identify(ctx context.Context) error {
 			return err
 		}
 	}
-	if c.identity, err = netquic.LoadCluster(s.TLS, s.ID); err != nil {
+	if c.identity, err = netquic.LoadCluster(s.TLSDir, s.ID); err != nil {
 		return err
 	}
 	if stored == "" && s.Cluster != "" {

@@ -38,15 +38,12 @@ type Server struct {
 	running sync.WaitGroup
 }
 
-// Open is OpenContext with a context that is never canceled.
-func Open(c Config) (*Server, error) { return OpenContext(context.Background(), c) }
-
-// OpenContext opens the database, binds the port, and bootstraps or joins a cluster if c asks for
-// that. A joining node waits until the cluster responds or ctx is canceled; ctx has no effect after
-// OpenContext returns. If the directory or the port is in use, it waits up to a second for it.
+// Open opens the database, binds the port, and bootstraps or joins a cluster if c asks for that. A
+// joining node waits until the cluster responds or ctx is canceled; ctx has no effect after Open
+// returns. If the directory or the port is in use, Open waits up to a second for it.
 //
 // The node serves requests once Run is called. The caller must call Close.
-func OpenContext(ctx context.Context, c Config) (*Server, error) {
+func Open(ctx context.Context, c Config) (*Server, error) {
 	s := &Server{settings: newSettings(c)}
 	if err := s.settings.check(); err != nil {
 		return nil, err
@@ -169,7 +166,7 @@ func (s *Server) dial(addr string) (_ client.Caller, err error) {
 	var o netquic.Options
 	if c.Cluster == nil {
 		o.Pin = c.Pin
-	} else if o.ClientCert, err = netquic.LoadClient(c.Config.TLS, c.Config.ID); err != nil {
+	} else if o.ClientCert, err = netquic.LoadClient(c.Config.TLSDir, c.Config.ID); err != nil {
 		return nil, err
 	}
 	return netquic.NewClient(addr, o)

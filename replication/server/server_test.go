@@ -34,7 +34,7 @@ func check(t *testing.T, err error) {
 // open opens a node that is closed at the end of the test.
 func open(t *testing.T, c Config) *Server {
 	t.Helper()
-	s, err := OpenContext(t.Context(), c)
+	s, err := Open(t.Context(), c)
 	check(t, err)
 	t.Cleanup(func() { check(t, s.Close()) })
 	s.Client().Timeout = time.Minute
@@ -72,14 +72,14 @@ func TestInvalidConfig(t *testing.T) {
 		"does not authenticate clients":  {Dir: dir, Listen: ":0"},
 		"apply only to cluster members":  {Dir: dir, Zone: "east"},
 		"--tls is required":              {Dir: dir, ID: "n1"},
-		"cannot be combined":             {Dir: dir, TLS: tls, Join: anyPort, Cluster: "n1=" + anyPort},
-		"--replace requires --join":      {Dir: dir, TLS: tls, ID: "n2", Replace: "n1"},
-		"does not belong to a cluster":   {Dir: dir, TLS: tls},
-		"existing invitation file":       {Dir: dir, TLS: tls, Join: "missing.invite"},
-		"is not listed in --cluster":     {Dir: dir, TLS: tls, ID: "n2", Cluster: "n1=" + anyPort},
-		"cannot connect to a wildcard a": {Dir: dir, TLS: tls, ID: "n1", Listen: ":0"},
+		"cannot be combined":             {Dir: dir, TLSDir: tls, Join: anyPort, Cluster: "n1=" + anyPort},
+		"--replace requires --join":      {Dir: dir, TLSDir: tls, ID: "n2", Replace: "n1"},
+		"does not belong to a cluster":   {Dir: dir, TLSDir: tls},
+		"existing invitation file":       {Dir: dir, TLSDir: tls, Join: "missing.invite"},
+		"is not listed in --cluster":     {Dir: dir, TLSDir: tls, ID: "n2", Cluster: "n1=" + anyPort},
+		"cannot connect to a wildcard a": {Dir: dir, TLSDir: tls, ID: "n1", Listen: ":0"},
 	} {
-		_, openErr := Open(c)
+		_, openErr := Open(t.Context(), c)
 		for _, err := range []error{c.Check(), openErr} {
 			if !isConfigError(err) || !strings.Contains(err.Error(), want) {
 				t.Errorf("got %v, want a ConfigError with %q", err, want)
@@ -98,7 +98,7 @@ func TestOpenRejectsUnrelatedFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	check(t, os.WriteFile(filepath.Join(dir, "notes.txt"), nil, 0o600))
-	if _, err := Open(Config{Dir: dir, Listen: anyPort}); err == nil || !strings.Contains(err.Error(), "notes.txt") {
+	if _, err := Open(t.Context(), Config{Dir: dir, Listen: anyPort}); err == nil || !strings.Contains(err.Error(), "notes.txt") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -108,10 +108,10 @@ func TestOpenInUse(t *testing.T) {
 	t.Parallel()
 	used, unused := t.TempDir(), t.TempDir()
 	first := open(t, Config{Dir: used, Listen: anyPort})
-	if _, err := Open(Config{Dir: used, Listen: anyPort}); !errors.Is(err, lsm.ErrLocked) {
+	if _, err := Open(t.Context(), Config{Dir: used, Listen: anyPort}); !errors.Is(err, lsm.ErrLocked) {
 		t.Errorf("same directory: %v", err)
 	}
-	if _, err := Open(Config{Dir: unused, Listen: first.Addr()}); !errors.Is(err, syscall.EADDRINUSE) {
+	if _, err := Open(t.Context(), Config{Dir: unused, Listen: first.Addr()}); !errors.Is(err, syscall.EADDRINUSE) {
 		t.Errorf("same port: %v", err)
 	}
 	open(t, Config{Dir: unused, Listen: anyPort})
@@ -120,7 +120,7 @@ func TestOpenInUse(t *testing.T) {
 // Close stops Run, and a node that is opened again has its data.
 func TestCloseAndReopen(t *testing.T) {
 	t.Parallel()
-	for _, c := range []Config{{}, {ID: "n1", TLS: t.TempDir()}} {
+	for _, c := range []Config{{}, {ID: "n1", TLSDir: t.TempDir()}} {
 		c.Dir, c.Listen = t.TempDir(), anyPort
 		s := open(t, c)
 		ran := start(t, s)
@@ -151,12 +151,12 @@ func TestJoinEndsWithContext(t *testing.T) {
 	silent, err := net.ListenPacket("udp", anyPort)
 	check(t, err)
 	defer silent.Close()
-	c := Config{Dir: t.TempDir(), TLS: t.TempDir(), Listen: anyPort, Join: silent.LocalAddr().String()}
-	_, err = netquic.CreateAuthority(c.TLS)
+	c := Config{Dir: t.TempDir(), TLSDir: t.TempDir(), Listen: anyPort, Join: silent.LocalAddr().String()}
+	_, err = netquic.CreateAuthority(c.TLSDir)
 	check(t, err)
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
-	if _, err := OpenContext(ctx, c); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := Open(ctx, c); !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("got %v", err)
 	}
 	db, err := lsm.Open(c.Dir, lsm.Options{})
@@ -172,7 +172,7 @@ func TestFailedAttachReleasesNode(t *testing.T) {
 		addr = c.Transport.Addr().String()
 		return nil, failure
 	}
-	if _, err := Open(c); !errors.Is(err, failure) {
+	if _, err := Open(t.Context(), c); !errors.Is(err, failure) {
 		t.Fatalf("got %v", err)
 	}
 	open(t, Config{Dir: c.Dir, Listen: addr})

@@ -73,7 +73,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	c.Attach = func(_ context.Context, c server.Components) (server.Service, error) {
 		return d.attach(ctx, c) // the page's history lasts as long as this ctx
 	}
-	node, err := server.OpenContext(ctx, c)
+	node, err := server.Open(ctx, c)
 	if errors.Is(err, lsm.ErrNoTier) {
 		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
 	}

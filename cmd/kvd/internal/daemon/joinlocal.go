@@ -77,11 +77,11 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 		}
 		s.ID = name
 	}
-	s.TLS = filepath.Join(s.Dir, "tls")
-	if err := os.MkdirAll(s.TLS, 0o700); err != nil {
+	s.TLSDir = filepath.Join(s.Dir, "tls")
+	if err := os.MkdirAll(s.TLSDir, 0o700); err != nil {
 		return err
 	}
-	file := filepath.Join(s.TLS, s.ID+".invite")
+	file := filepath.Join(s.TLSDir, s.ID+".invite")
 	defer os.Remove(file) // it contains the node's private key
 	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
 		return err
@@ -90,7 +90,7 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 	if err != nil {
 		return err
 	}
-	return invitation.Unpack(s.TLS)
+	return invitation.Unpack(s.TLSDir)
 }
 
 // hasDatabase reports whether dir contains a database, including one that is being restored.

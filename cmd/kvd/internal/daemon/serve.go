@@ -116,7 +116,7 @@ func Command(env *cli.Env) *cobra.Command {
 			return err
 		}
 		if nodeErr != nil {
-			if err := convertLocalSeed(cmd.Context(), env, &s); err != nil || s.TLS == "" {
+			if err := convertLocalSeed(cmd.Context(), env, &s); err != nil || s.TLSDir == "" {
 				return cmp.Or(err, nodeErr)
 			}
 		}
@@ -254,7 +254,7 @@ func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened ti
 		addr = " --addr " + listen
 	}
 	if s.isMember {
-		addr += " --tls " + s.TLS
+		addr += " --tls " + s.TLSDir
 		if s.wantsCertificates() {
 			addr += " --cert NAME"
 		}

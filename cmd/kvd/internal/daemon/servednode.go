@@ -55,7 +55,7 @@ func (n *servedNode) Start() {
 	defer notifyReady(d.log)
 	if n.isConverted {
 		d.log.Info("converted to the first member of a cluster", "id", s.ID, "listen", listen,
-			"certificates", s.TLS)
+			"certificates", s.TLSDir)
 		return
 	}
 	d.log.Info("serving", "version", cli.Version(), "data", s.Dir, "listen", listen,
@@ -118,7 +118,7 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	f.IntVar(&s.Replicas, "replicas", 0, "replication factor of a new cluster. A cluster "+
 		"with fewer nodes than this number keeps fewer copies. With a factor of 3, a cluster "+
 		"that starts with one node keeps one copy of each key until it has three nodes (default 3)")
-	cli.AddTLSFlag(cmd, &s.TLS)
+	cli.AddTLSFlag(cmd, &s.TLSDir)
 	cli.MarkSettings(f, "weight", "replicas")
 }
 
