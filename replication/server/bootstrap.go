@@ -71,11 +71,11 @@ const formerClusterWait = 4 * time.Second
 
 // awaitFormerCluster listens, before bootstrapping, for a node that takes this one for its peer.
 // If one calls, this node is a member that has lost its disk, and it joins the caller's cluster.
-func (c *memberStartup) awaitFormerCluster(ctx context.Context, before *takeover) error {
+func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	if _, port, _ := net.SplitHostPort(c.s.Listen); port == "0" {
 		return nil // no other node can know the address
 	}
-	if err := c.listen(ctx, before); err != nil {
+	if err := c.listen(ctx); err != nil {
 		return err
 	}
 	server, watcher := c.server, callWatcher{make(chan string, 1)}

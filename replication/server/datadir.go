@@ -79,7 +79,7 @@ func reclaimStandalone(db *lsm.DB) error {
 }
 
 // openDatabase opens the database, waiting briefly for a previous process to release it.
-func (s *settings) openDatabase(ctx context.Context, before *takeover) (*lsm.DB, error) {
+func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o := s.Engine
 	o.Logger = cmp.Or(o.Logger, s.Logger)
 	if s.inCluster() {
@@ -88,7 +88,10 @@ func (s *settings) openDatabase(ctx context.Context, before *takeover) (*lsm.DB,
 		_, o.Tier.Upper = replication.ObjectKeys()
 		o.Tier.Stub = replication.ObjectStub
 	}
-	db, err := acquire(ctx, before, func() (*lsm.DB, error) { return lsm.Open(s.Dir, o) })
+	err = RetryInUse(ctx, func() (err error) {
+		db, err = lsm.Open(s.Dir, o)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}

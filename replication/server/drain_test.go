@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"testing"
 	"time"
 
@@ -44,8 +43,7 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 	defer db.Close()
 	s := newSettings(Config{ID: "n0", TLSDir: tls, Listen: "127.0.0.1:0", DrainTimeout: 50 * time.Millisecond,
 		Cluster: fmt.Sprintf("n0=127.0.0.1:1,n1=%s", other.Addr())})
-	log := slog.New(slog.DiscardHandler)
-	n, err := s.openTransport(t.Context(), newTakeover(), db, log)
+	n, err := s.openTransport(t.Context(), db)
 	if err != nil {
 		t.Fatal(err)
 	}

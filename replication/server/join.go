@@ -103,7 +103,7 @@ func routeTo(addr string) (host string, isHere bool, err error) {
 // listenNear binds a port for a joining node that has no listen address. It uses the local address
 // that routes to a seed, and the seed's port. If the seed is on the same machine, it takes the next
 // free port that no member has, in steps of two, because each node's admin port follows its own.
-func (c *memberStartup) listenNear(ctx context.Context, before *takeover) error {
+func (c *memberStartup) listenNear(ctx context.Context) error {
 	host, seed, isHere, err := c.near()
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func (c *memberStartup) listenNear(ctx context.Context, before *takeover) error 
 	}
 	if !isHere {
 		c.s.Listen = net.JoinHostPort(host, service)
-		return c.acquire(ctx, before)
+		return c.acquire(ctx)
 	}
 	for port += 2; port < 1<<16; port += 2 {
 		c.s.Listen = net.JoinHostPort(host, strconv.Itoa(port))

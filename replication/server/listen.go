@@ -17,18 +17,17 @@ import (
 var _ netquic.HostWatcher = (*replication.Cluster)(nil)
 
 // openTransport binds the node's port, waiting briefly if it is in use, and creates the node.
-func (s *settings) openTransport(ctx context.Context, before *takeover, db *lsm.DB,
-	log *slog.Logger) (n *servedNode, err error) {
+func (s *settings) openTransport(ctx context.Context, db *lsm.DB) (n *servedNode, err error) {
 	if s.inCluster() {
-		n, err = s.openMember(ctx, before, db, log)
+		n, err = s.openMember(ctx, db)
 	} else { // unlike a member, it does not wait for its host name to resolve
-		n, err = acquire(ctx, before, func() (*servedNode, error) {
-			return s.openStandalone(db,
-				log)
+		err = RetryInUse(ctx, func() (err error) {
+			n, err = s.openStandalone(db)
+			return err
 		})
 	}
 	if err == nil {
-		n.warnOfSmallBuffer(log)
+		n.warnOfSmallBuffer(s.Logger)
 	}
 	return n, err
 }

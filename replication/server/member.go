@@ -37,15 +37,14 @@ type memberStartup struct {
 }
 
 // openMember binds the port of a cluster member, bootstraps or joins, and creates the node.
-func (s *settings) openMember(ctx context.Context, before *takeover, db *lsm.DB,
-	log *slog.Logger) (n *servedNode, err error) {
-	c := &memberStartup{s: s, db: db, log: log}
+func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, err error) {
+	c := &memberStartup{s: s, db: db, log: s.Logger}
 	wasIssued := s.hasCertificate()
 	if err := c.identify(ctx); err != nil {
 		return nil, err
 	}
 	if c.bootstrapsAlone() && wasIssued {
-		if err := c.awaitFormerCluster(ctx, before); err != nil {
+		if err := c.awaitFormerCluster(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -54,7 +53,7 @@ func (s *settings) openMember(ctx context.Context, before *takeover, db *lsm.DB,
 			return nil, err
 		}
 	}
-	if err := c.listen(ctx, before); err != nil {
+	if err := c.listen(ctx); err != nil {
 		return nil, err
 	}
 	defer func() {
@@ -152,7 +151,7 @@ func isMember(t *ring.Topology, id string) bool {
 }
 
 // listen binds the node's port and determines its advertised address.
-func (c *memberStartup) listen(ctx context.Context, before *takeover) (err error) {
+func (c *memberStartup) listen(ctx context.Context) (err error) {
 	s, listed := c.s, c.listed()
 	isGiven := s.Listen != ""
 	switch {
@@ -168,12 +167,12 @@ func (c *memberStartup) listen(ctx context.Context, before *takeover) (err error
 		if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
 			return err
 		}
-		err = c.acquire(ctx, before)
+		err = c.acquire(ctx)
 	}
 	if !isGiven && c.seeds != nil && c.server == nil {
 		// The listed address may be in use by another node with the same ID. Bind another port, so
 		// that the cluster can report the duplicate.
-		listed, err = "", c.listenNear(ctx, before)
+		listed, err = "", c.listenNear(ctx)
 	}
 	if err != nil {
 		return err
@@ -187,11 +186,11 @@ func (c *memberStartup) listen(ctx context.Context, before *takeover) (err error
 }
 
 // acquire binds the listen address, waiting briefly if it is in use.
-func (c *memberStartup) acquire(ctx context.Context, before *takeover) (err error) {
-	c.server, err = acquire(ctx, before, func() (*netquic.Server, error) {
-		return c.open(c.s.Listen)
+func (c *memberStartup) acquire(ctx context.Context) error {
+	return RetryInUse(ctx, func() (err error) {
+		c.server, err = c.open(c.s.Listen)
+		return err
 	})
-	return err
 }
 
 func (c *memberStartup) open(addr string) (*netquic.Server, error) {

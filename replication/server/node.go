@@ -45,12 +45,12 @@ type servedNode struct {
 }
 
 // openStandalone binds the port of a standalone node and creates the node.
-func (s *settings) openStandalone(db *lsm.DB, log *slog.Logger) (*servedNode, error) {
+func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
 	identity, err := netquic.EnsureIdentity(s.ownCertificates())
 	if err != nil {
 		return nil, err
 	}
-	n := &servedNode{db: db, pin: identity.Pin(), converted: make(chan struct{}, 1), log: log}
+	n := &servedNode{db: db, pin: identity.Pin(), converted: make(chan struct{}, 1), log: s.Logger}
 	if n.server, err = netquic.Listen(s.Listen, netquic.Options{Identity: identity}); err != nil {
 		return nil, err
 	}

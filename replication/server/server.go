@@ -48,13 +48,13 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	if err := s.settings.check(); err != nil {
 		return nil, err
 	}
-	before, start := newTakeover(), time.Now()
+	start := time.Now()
 	var err error
-	if s.db, err = s.settings.openDatabase(ctx, before); err != nil {
+	if s.db, err = s.settings.openDatabase(ctx); err != nil {
 		return nil, fmt.Errorf("open %s: %w", c.Dir, err)
 	}
 	s.openedIn = time.Since(start)
-	if err := s.openNode(ctx, before); err != nil {
+	if err := s.openNode(ctx); err != nil {
 		return nil, errors.Join(err, s.closeDatabase())
 	}
 	s.client = client.NewClusterClient([]string{localAddress(s.Addr())}, s.dial, netquic.ErrInDoubt)
@@ -63,8 +63,8 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 }
 
 // openNode binds the port, creates the node and attaches the service.
-func (s *Server) openNode(ctx context.Context, before *takeover) error {
-	n, err := s.settings.openTransport(ctx, before, s.db, s.settings.Logger)
+func (s *Server) openNode(ctx context.Context) error {
+	n, err := s.settings.openTransport(ctx, s.db)
 	if err != nil {
 		return err
 	}
@@ -114,7 +114,7 @@ func (s *Server) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := s.openNode(ctx, newTakeover()); err != nil {
+	if err := s.openNode(ctx); err != nil {
 		if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
 			return nil // an ordinary shutdown; the next Open finds the converted database
 		}

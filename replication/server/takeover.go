@@ -9,32 +9,26 @@ import (
 	"kvd/lsm"
 )
 
-// takeover is the deadline for taking over the database lock and the ports from a previous
-// process. A killed process holds them for a few milliseconds, until the kernel has cleaned up, and
-// "kill -9 PID; kvd" should start a node. They are therefore retried for one second. Polling is
-// necessary because a blocking flock cannot be canceled and there is no notification for a free
-// port.
-type takeover struct{ until time.Time }
-
-const (
-	takeoverWait  = time.Second
-	takeoverPause = 5 * time.Millisecond
-)
-
-func newTakeover() *takeover { return &takeover{until: time.Now().Add(takeoverWait)} }
-
-// acquire calls get until its resource is not in use, the deadline of s passes, or ctx is canceled.
-func acquire[T any](ctx context.Context, s *takeover, get func() (T, error)) (T, error) {
-	for {
-		it, err := get()
+// RetryInUse calls acquire until it no longer fails because a port or a database is in use, a
+// second has passed, or ctx is canceled. It returns the result of the last call.
+//
+// A killed process holds its ports and locks for a few milliseconds, until the kernel has cleaned
+// up, so a program that is restarted immediately has to wait for them. Open does so for the data
+// directory and the node's port. Use RetryInUse for the other ports of the program.
+func RetryInUse(ctx context.Context, acquire func() error) error {
+	// Polling is necessary because a blocking flock cannot be canceled, and there is no
+	// notification for a free port.
+	const wait, pause = time.Second, 5 * time.Millisecond
+	for start := time.Now(); ; {
+		err := acquire()
 		inUse := errors.Is(err, lsm.ErrLocked) || errors.Is(err, syscall.EADDRINUSE)
-		if !inUse || time.Now().After(s.until) {
-			return it, err
+		if !inUse || time.Since(start) > wait {
+			return err
 		}
 		select {
 		case <-ctx.Done():
-			return it, err
-		case <-time.After(takeoverPause):
+			return err
+		case <-time.After(pause):
 		}
 	}
 }

@@ -23,6 +23,7 @@ import (
 	"kvd/cmd/kvd/page"
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/server"
 )
 
 // admin is the read-only HTTP server for the web page, metrics, health probes and profiles.
@@ -216,9 +217,8 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 }
 
 // acquire is like listen, but waits briefly if addr is in use.
-func (a *admin) acquire(ctx context.Context, before *takeover, addr string) error {
-	_, err := acquire(ctx, before, func() (*admin, error) { return a, a.listen(addr) })
-	return err
+func (a *admin) acquire(ctx context.Context, addr string) error {
+	return server.RetryInUse(ctx, func() error { return a.listen(addr) })
 }
 
 // portAfter returns the default admin address of a member: the port after that of addr, on

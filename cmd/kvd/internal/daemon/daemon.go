@@ -20,10 +20,9 @@ import (
 // nodeDaemon is the part of "kvd serve" that surrounds a server.Server: the admin port, the front
 // ends and backups. It outlives the servedNode, which a conversion to a cluster replaces.
 type nodeDaemon struct {
-	env    *cli.Env
-	s      *serveSettings
-	log    *slog.Logger
-	before *takeover
+	env *cli.Env
+	s   *serveSettings
+	log *slog.Logger
 
 	admin     *admin
 	health    *health
@@ -37,12 +36,11 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	if err != nil {
 		return err
 	}
-	d := &nodeDaemon{env: env, s: &s, log: log, before: newTakeover(), health: newHealth(),
-		page: newNodePage(log)}
+	d := &nodeDaemon{env: env, s: &s, log: log, health: newHealth(), page: newNodePage(log)}
 	d.admin = newAdmin(d.health, d.page, log)
 	defer func() { err = logStopped(errors.Join(err, d.admin.close()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
-		if err := d.admin.acquire(ctx, d.before, s.admin); err != nil {
+		if err := d.admin.acquire(ctx, s.admin); err != nil {
 			return err
 		}
 	}
@@ -100,14 +98,12 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Se
 	if s.isMember {
 		n.notice = s.memberNotice(c, d.log)
 	}
-	if n.isConverted {
-		d.before = newTakeover()
-	} else if s.admin == "" {
-		if err := d.admin.acquire(ctx, d.before, portAfter(n.server.Addr())); err != nil {
+	if !n.isConverted && s.admin == "" {
+		if err := d.admin.acquire(ctx, portAfter(n.server.Addr())); err != nil {
 			return nil, err
 		}
 	}
-	if err := s.openFrontEnds(ctx, d.before, n, d.log); err != nil {
+	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return nil, err
 	}
 	if n.isConverted {

@@ -13,14 +13,13 @@ import (
 // Front ends serve the clients of other protocols: HTTP, Redis and memcached.
 
 // openFrontEnds binds the ports of the front ends. They do not serve until startFrontEnds.
-func (s *serveSettings) openFrontEnds(ctx context.Context, before *takeover, n *servedNode,
-	log *slog.Logger) error {
-	if err := s.openHTTP(ctx, before, n, log); err != nil {
+func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *slog.Logger) error {
+	if err := s.openHTTP(ctx, n, log); err != nil {
 		return err
 	}
 	var err error
-	if n.redis, err = s.redis.open(ctx, before, n, log, makeRedis); err == nil {
-		n.memcached, err = s.memcached.open(ctx, before, n, log, makeMemcached)
+	if n.redis, err = s.redis.open(ctx, n, log, makeRedis); err == nil {
+		n.memcached, err = s.memcached.open(ctx, n, log, makeMemcached)
 	}
 	if err != nil {
 		err = errors.Join(err, n.closeFrontEnds())

@@ -16,6 +16,7 @@ import (
 	"kvd/cmd/kvd/web"
 	"kvd/netquic"
 	"kvd/replication/client"
+	"kvd/replication/server"
 )
 
 // httpSettings configure the HTTP front end.
@@ -84,8 +85,7 @@ func readSecret(flag, file string) (string, error) {
 
 // openHTTP binds the port of the HTTP front end. If the user did not set --http, a failure does not
 // prevent the node from starting.
-func (s *serveSettings) openHTTP(ctx context.Context, before *takeover, n *servedNode,
-	log *slog.Logger) error {
+func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.Logger) error {
 	addr, encrypted := s.httpAddress(n.server.Addr())
 	if addr == "off" {
 		return nil
@@ -97,7 +97,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, before *takeover, n *serve
 	}
 	o.Store = n.store()
 	d := web.New(o)
-	_, err := acquire(ctx, before, func() (*web.Server, error) { return d, d.Listen(addr) })
+	err := server.RetryInUse(ctx, func() error { return d.Listen(addr) })
 	if err != nil && !s.http.chosen {
 		err = d.Listen("127.0.0.1:0")
 	}

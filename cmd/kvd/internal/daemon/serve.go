@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"strings"
 	"time"
 
@@ -280,10 +281,11 @@ Try these commands in another terminal:
 	return err
 }
 
-// pageURL returns the URL of the web page for a browser on this machine.
+// pageURL returns the URL of the web page for a browser on this machine. admin is the address of a
+// bound listener.
 func pageURL(admin string) string {
-	if _, port, err := net.SplitHostPort(admin); err == nil && isAnyHost(admin) {
-		admin = net.JoinHostPort("127.0.0.1", port)
+	if at, err := netip.ParseAddrPort(admin); err == nil && at.Addr().IsUnspecified() {
+		return fmt.Sprintf("http://127.0.0.1:%d", at.Port())
 	}
 	return "http://" + admin
 }

@@ -3,7 +3,6 @@ package daemon
 import (
 	"context"
 	"fmt"
-	"net"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -143,11 +142,4 @@ func (s *serveSettings) unsuitableBuckets(buckets string) (all []bucketWarning) 
 			fmt.Sprintf("kvd bucket set %s linearizable", frontEnd.bucket)})
 	}
 	return all
-}
-
-// isAnyHost reports whether addr has a wildcard host.
-func isAnyHost(addr string) bool {
-	host, _, err := net.SplitHostPort(addr)
-	ip := net.ParseIP(host)
-	return err == nil && (host == "" || ip != nil && ip.IsUnspecified())
 }

@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/redis"
 	"kvd/netquic"
 	"kvd/replication/ring"
+	"kvd/replication/server"
 )
 
 // tcpSettings configure the Redis or the memcached front end.
@@ -74,7 +75,7 @@ type tcpFrontEnd interface {
 
 // open binds the port of the front end, or returns nil if it is disabled. On a non-loopback
 // address, a cluster member uses TLS with the cluster's certificates.
-func (s *tcpSettings) open(ctx context.Context, before *takeover, n *servedNode, log *slog.Logger,
+func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 	make func(o frontend.Options) tcpFrontEnd) (tcpFrontEnd, error) {
 	if s.addr == "off" {
 		return nil, nil
@@ -87,8 +88,7 @@ func (s *tcpSettings) open(ctx context.Context, before *takeover, n *servedNode,
 		o.TLS = n.identity.HTTPS(o.Password == "")
 	}
 	d := make(o)
-	_, err := acquire(ctx, before, func() (tcpFrontEnd, error) { return d, d.Listen(s.addr) })
-	if err != nil {
+	if err := server.RetryInUse(ctx, func() error { return d.Listen(s.addr) }); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
