@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/net/websocket"
 
-	"kvd/lsm"
+	"kvd/cmd/kvd/internal/status"
 )
 
 // browser is a page in a headless Chromium.
@@ -132,13 +132,11 @@ func (b *browser) await(condition string) {
 // and that it fits on a phone.
 func TestBrowser(t *testing.T) {
 	var isDown atomic.Bool
-	server := served(t, func() State {
-		s := State{Name: "n1", Address: "10.0.0.1:7400", Engine: lsm.Metrics{State: "healthy"},
-			Ring: cluster("alive", "alive", "alive")}
+	server := served(t, func() status.Node {
+		s := nodeOf(cluster("alive", "alive", "alive"))
 		if isDown.Load() {
-			s.Ring.Members[1].State, s.Ring.Members[1].Hints = "down", 4_194_304
-			s.Ring.Members[2].State, s.Ring.Members[2].EqualSeconds = "suspect", nil
-			s.Troubles = []Trouble{{"n2 does not respond", "restart it"}}
+			s.Cluster.Members[1].State, s.Cluster.Members[1].Hints = "down", 4_194_304
+			s.Cluster.Members[2].State, s.Cluster.Members[2].EqualSeconds = "suspect", nil
 		}
 		return s
 	})
@@ -146,13 +144,13 @@ func TestBrowser(t *testing.T) {
 	b.await("document.getElementById('contact')?.textContent === 'live'")
 	b.run("document.querySelector('input').value = 'half a k'")
 	isDown.Store(true)
-	b.await("document.querySelector('.trouble')?.innerText.includes('n2 does not respond')")
+	b.await("document.querySelector('.issues')?.innerText.includes('n2 does not respond')")
 	for script, want := range map[string]string{
 		"document.querySelector('input').value":                                "half a k",
 		"document.querySelector('h3').innerText":                               "greeting",
 		"document.querySelector('pre').innerText":                              "<b>hello</b>",
 		"document.querySelectorAll('.circle path.down').length":                "1",
-		"getComputedStyle(document.querySelector('.trouble')).borderLeftStyle": "solid",
+		"getComputedStyle(document.querySelector('.issues')).borderLeftStyle":  "solid",
 		"[...document.querySelectorAll('section')].some(x => !x.clientHeight)": "false",
 	} {
 		if got := b.run(script); got != want {

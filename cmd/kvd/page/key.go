@@ -9,6 +9,34 @@ import (
 	"unicode/utf8"
 )
 
+// Key is the result of looking up a key.
+type Key struct {
+	Name     string // for display
+	Error    string // why the lookup is incomplete
+	Values   []Value
+	IsHidden bool // the viewer may see only the sizes of the values
+
+	// In a cluster:
+
+	Where  string // explains the key's placement and its values
+	Copies []Copy
+}
+
+// Value is one value of a key. Concurrent writes produce several (siblings).
+type Value struct {
+	Bytes   int
+	Expires time.Time // zero: never
+	Data    []byte    // nil if it is hidden
+}
+
+// Copy describes what one node stores for a key.
+type Copy struct {
+	Node    string
+	IsOwner bool   // false for a fallback replica
+	State   string // of the node
+	Has     string
+}
+
 // keyView is a Key formatted for the template.
 type keyView struct {
 	Key

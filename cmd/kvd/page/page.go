@@ -5,7 +5,7 @@
 //	GET /?key=KEY     the page with the values and replicas of one key
 //	GET /live         a stream of server-sent events that keeps an open page up to date
 //
-// The caller supplies the node's [State] and records request counts in a [History]. [Guard] rejects
+// The caller supplies the node's status and records request counts in a [History]. [Guard] rejects
 // requests from web pages of other origins.
 package page
 
@@ -20,6 +20,8 @@ import (
 	"net/http"
 	"sync"
 	"time"
+
+	"kvd/cmd/kvd/internal/status"
 )
 
 //go:embed page.html page.css page.js icon.svg
@@ -29,7 +31,7 @@ var templates = template.Must(template.ParseFS(files, "page.html"))
 
 // Options provide the data that a Page shows.
 type Options struct {
-	State   func(ctx context.Context) State // never called concurrently
+	Status  func(ctx context.Context) status.Node // never called concurrently
 	Key     func(ctx context.Context, typed string) Key
 	History *History
 	Logger  *slog.Logger
@@ -44,14 +46,14 @@ type Page struct {
 	cancel    context.CancelFunc
 
 	mu        sync.Mutex
-	state     State // cached for all browsers
+	state     status.Node // cached for all browsers
 	refreshed time.Time
 }
 
 const (
 	// maxFollowers limits the live streams, and so the cost of pages that are left open.
 	maxFollowers = 32
-	// stateTimeout limits Options.State, which may wait for other nodes.
+	// stateTimeout limits Options.Status, which may wait for other nodes.
 	stateTimeout = 500 * time.Millisecond
 )
 
@@ -77,14 +79,14 @@ func (p *Page) Register(mux *http.ServeMux) {
 }
 
 // currentState returns the state of the node. It is cached briefly, so that concurrent viewers
-// share one call of Options.State.
-func (p *Page) currentState() State {
+// share one call of Options.Status.
+func (p *Page) currentState() status.Node {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if time.Since(p.refreshed) >= p.pause/2 {
 		ctx, cancel := context.WithTimeout(p.ctx, stateTimeout)
 		defer cancel()
-		p.state, p.refreshed = p.o.State(ctx), time.Now()
+		p.state, p.refreshed = p.o.Status(ctx), time.Now()
 	}
 	return p.state
 }

@@ -16,18 +16,20 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
+	"kvd/replication"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // served serves the page of a node with the given state.
-func served(t *testing.T, state func() State) *httptest.Server {
+func served(t *testing.T, state func() status.Node) *httptest.Server {
 	t.Helper()
 	key := func(_ context.Context, typed string) Key {
 		return Key{Name: typed, Values: []Value{{Bytes: 12, Data: []byte("<b>hello</b>")}}}
 	}
-	p := New(Options{State: func(context.Context) State { return state() }, Key: key,
+	p := New(Options{Status: func(context.Context) status.Node { return state() }, Key: key,
 		History: new(History), Logger: slog.New(slog.DiscardHandler)})
 	p.pause = time.Millisecond
 	mux := http.NewServeMux()
@@ -79,18 +81,30 @@ func cluster(states ...string) *wire.Ring {
 	return r
 }
 
+// nodeOf returns the status of a healthy member with the ring r, or of a standalone node if r is nil.
+func nodeOf(r *wire.Ring) (s status.Node) {
+	s.Version, s.Cluster, s.Engine.State, s.Local.Address = "v1", r, "healthy", "10.0.0.1:7400"
+	return s
+}
+
+// withHotKey adds a hot key to s.
+func withHotKey(s status.Node, key string) status.Node {
+	s.Keys = &replication.KeyFigures{Hot: make([]replication.HotKey, 1)}
+	s.Keys.Hot[0].Text = key
+	return s
+}
+
 // TestPageOfACluster checks that the page shows the members, their data and the health issues.
 func TestPageOfACluster(t *testing.T) {
-	s := State{Name: "n1", Address: "10.0.0.1:7400", Version: "v1", Engine: lsm.Metrics{State: "healthy"}}
-	s.Ring = cluster("alive", "down", "suspect", "alive")
-	s.Ring.Members[1].Hints, s.Ring.Members[1].EqualSeconds = 12_345, nil
-	s.Troubles = []Trouble{{"n2 does not respond", "restart it"}, {"the backup has failed", "see why"}}
-	server := served(t, func() State { return s })
+	s := nodeOf(cluster("alive", "down", "suspect", "alive"))
+	s.Cluster.Members[1].Hints, s.Cluster.Members[1].EqualSeconds = 12_345, nil
+	s.Backup = &status.Backup{URL: "s3://b/kvd", Error: "no such bucket"}
+	server := served(t, func() status.Node { return s })
 	_, page := get(t, server.URL)
 	got := words(page)
 	for _, want := range []string{"4 nodes", "1 down", "n2 down", "25% – 12,345 –",
 		"n3 suspect", "n4 10.0.0.1:7400 25% – 0 in sync",
-		"n2 does not respond: restart it 1 more the backup has"} {
+		"in both directions 2 more n2 does not respond: restart it;", "--dead the last backup of n1 failed"} {
 		if !strings.Contains(got, want) {
 			t.Errorf("the page does not say %q: %s", want, got)
 		}
@@ -103,11 +117,11 @@ func TestPageOfACluster(t *testing.T) {
 
 // TestPageOfAStandaloneNode checks that the page shows no ring and no health issues.
 func TestPageOfAStandaloneNode(t *testing.T) {
-	free := int64(322e9)
-	s := State{Address: "127.0.0.1:7400", Free: &free, Up: 50 * time.Hour,
-		Backup: &Backup{URL: "s3://b/kvd", Last: time.Now().Add(-3 * time.Hour)}}
+	s := nodeOf(nil)
+	s.DiskFreeBytes, s.UptimeSeconds = new(int64(322e9)), (50 * time.Hour).Seconds()
+	s.Backup = &status.Backup{URL: "s3://b/kvd", Last: new(time.Now().Add(-3 * time.Hour))}
 	s.Engine.Levels[1] = lsm.LevelMetrics{Tables: 3, Bytes: 180e6}
-	server := served(t, func() State { return s })
+	server := served(t, func() status.Node { return s })
 	_, page := get(t, server.URL)
 	got := words(page)
 	for _, want := range []string{"up 2 days", "Level 1 180 MB", "322 GB free", "3 h ago, to s3://b/kvd"} {
@@ -116,7 +130,7 @@ func TestPageOfAStandaloneNode(t *testing.T) {
 		}
 	}
 	if !strings.Contains(page, `role="status"></div>`) || strings.Contains(page, `class="ring"`) {
-		t.Errorf("the page has a ring or troubles: %s", page)
+		t.Errorf("the page has a ring or issues: %s", page)
 	}
 }
 
@@ -124,11 +138,12 @@ func TestPageOfAStandaloneNode(t *testing.T) {
 // HTML.
 func TestNamesAreEscaped(t *testing.T) {
 	const evil = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>\r\n\x00\u202e"
-	s := State{Name: evil, Address: evil, Version: evil, Moves: []string{evil}, Keys: []KeyNote{{evil, evil, evil}},
-		Ring:     cluster("alive"),
-		Troubles: []Trouble{{evil, evil}}, Backup: &Backup{URL: evil, Error: evil}}
-	s.Ring.Members[0].ID, s.Ring.Members[0].Addr = evil, evil
-	server := served(t, func() State { return s })
+	s := withHotKey(nodeOf(cluster("alive")), evil)
+	s.Cluster.Self, s.Cluster.Members[0].ID, s.Cluster.Members[0].Addr = evil, evil, evil
+	s.Local.Address, s.Version = evil, evil
+	s.Local.Members = &wire.ClusterMembers{Waits: evil, Progress: ring.Progress{Partitions: 1}}
+	s.Backup = &status.Backup{URL: evil, Error: evil, Last: new(time.Now())}
+	server := served(t, func() status.Node { return s })
 	_, page := get(t, server.URL)
 	if strings.Contains(page, "<script>") || strings.Contains(page, "<img") {
 		t.Errorf("text has become HTML: %s", page)
@@ -168,7 +183,7 @@ func TestValuePreview(t *testing.T) {
 // TestOtherPagesGetNothing checks that requests from pages of other origins are rejected, including
 // through DNS rebinding. Following a link must still work.
 func TestOtherPagesGetNothing(t *testing.T) {
-	server := served(t, func() State { return State{Name: "secret"} })
+	server := served(t, func() status.Node { return withHotKey(nodeOf(nil), "secret") })
 	for _, x := range []struct {
 		what    string
 		status  int
@@ -195,8 +210,8 @@ func TestOtherPagesGetNothing(t *testing.T) {
 
 // TestOtherMachinesSeeNoKeys checks that the page shows no keys to remote viewers.
 func TestOtherMachinesSeeNoKeys(t *testing.T) {
-	p := New(Options{History: new(History), State: func(context.Context) State {
-		return State{Keys: []KeyNote{{"secret", "secret", "hot key: 33% of requests"}}}
+	p := New(Options{History: new(History), Status: func(context.Context) status.Node {
+		return withHotKey(nodeOf(nil), "secret")
 	}, Key: func(context.Context, string) Key { return Key{Name: "secret"} }})
 	mux := http.NewServeMux()
 	p.Register(mux)
@@ -214,11 +229,11 @@ func TestOtherMachinesSeeNoKeys(t *testing.T) {
 // TestPageReceivesLiveUpdates checks that changes are pushed to an open page.
 func TestPageReceivesLiveUpdates(t *testing.T) {
 	var looks atomic.Int64
-	server := served(t, func() State {
+	server := served(t, func() status.Node {
 		if looks.Add(1) == 1 {
-			return State{Name: "n1", Ring: cluster("alive", "alive")}
+			return nodeOf(cluster("alive", "alive"))
 		}
-		return State{Name: "n1", Ring: cluster("alive", "down")}
+		return nodeOf(cluster("alive", "down"))
 	})
 	resp, err := http.Get(server.URL + "/live")
 	if err != nil {
@@ -245,7 +260,8 @@ func TestPageReceivesLiveUpdates(t *testing.T) {
 // limited.
 func TestOpenPagesShareState(t *testing.T) {
 	var looks atomic.Int64
-	p := New(Options{State: func(context.Context) State { looks.Add(1); return State{} }, History: new(History)})
+	p := New(Options{Status: func(context.Context) status.Node { looks.Add(1); return nodeOf(nil) },
+		History: new(History)})
 	p.pause = time.Hour
 	server := httptest.NewServer(http.HandlerFunc(p.serveLive))
 	defer server.Close()
@@ -271,7 +287,7 @@ func TestUnchangedPageIsNotResent(t *testing.T) {
 	for i := range 5 {
 		h.Add(at.Add(time.Duration(i)*Tick), Counts{}.after(uint64(i*1000), 0, 40))
 	}
-	s := new(State)
+	s := new(nodeOf(nil))
 	now := at.Add(5 * Tick)
 	if a, b := makeView(s, h, now), makeView(s, h, now.Add(time.Second)); !reflect.DeepEqual(a.Traffic, b.Traffic) {
 		t.Errorf("a second later the curves are others: %+v, %+v", a.Traffic, b.Traffic)

@@ -1,18 +1,26 @@
 package page
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"strings"
 	"time"
 
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
+	"kvd/replication"
 )
 
-// view is a State formatted for display, so that the template needs no logic.
+// view is a status.Node formatted for display, so that the template needs no logic.
 type view struct {
-	State
-	Title     string
+	Title, Name, Address, Version string
+
+	Waits     string // why the node is not serving; if set, the page shows only its header
+	Issues    []status.Issue
+	Moves     string
+	Keys      []keyNote
 	At        string
 	Up        string
 	Ring      *ringView
@@ -25,18 +33,28 @@ type view struct {
 	Key       *keyView // nil if the viewer may not look up keys
 }
 
-func makeView(s *State, h *History, now time.Time) *view {
-	v := &view{State: *s, At: now.UTC().Format("15:04:05 UTC"), Up: span(s.Up)}
-	v.Title = s.Name
-	if s.Name == "" {
-		v.Title = s.Address
+func makeView(s *status.Node, h *History, now time.Time) *view {
+	v := &view{Address: s.Local.Address, Version: s.Version, At: now.UTC().Format("15:04:05 UTC"),
+		Up: span(s.Uptime())}
+	if s.Cluster != nil {
+		v.Name, v.Ring = string(s.Cluster.Self), makeRing(s.Cluster, s.Local.Members)
 	}
-	if s.Ring != nil {
-		v.Ring = makeRing(s.Ring, s.Members)
+	v.Title = cmp.Or(v.Name, v.Address, "kvd")
+	switch {
+	case s.Local.Phase == status.Opening:
+		v.Waits = "The node is opening its database and does not serve requests yet."
+		return v
+	case s.Draining:
+		v.Waits = "The node is shutting down and waits for requests in flight to finish."
+		return v
+	}
+	v.Issues, v.Keys = s.Report(now).Issues, noteKeys(s.Keys)
+	if m := s.Local.Members; m != nil {
+		v.Moves = status.DescribeMoves(m, status.MoveRate{})
 	}
 	v.Traffic = makeTraffic(h, now)
 	v.KeyCount = makeKeyCount(s)
-	v.Engine = makeEngine(&s.Engine, s.Free)
+	v.Engine = makeEngine(&s.Engine, s.DiskFreeBytes)
 	v.Backup, v.BackupErr = describeBackup(s.Backup, now)
 	if t := s.Engine.Tier; t.Tables > 0 || t.Requests > 0 {
 		v.Tier = size(float64(t.Bytes)) + " in " + counted(uint64(t.Tables), "remote SSTable")
@@ -44,15 +62,37 @@ func makeView(s *State, h *History, now time.Time) *view {
 	return v
 }
 
+// keyNote describes why a key is notable. Typed is what Options.Key takes.
+type keyNote struct{ Name, Typed, Why string }
+
+// noteKeys describes the hottest and the largest keys.
+func noteKeys(f *replication.KeyFigures) (all []keyNote) {
+	const maxKeys = 3
+	if f == nil {
+		return nil
+	}
+	add := func(key []byte, why string) {
+		all = append(all, keyNote{display.Abbreviate(key), display.Printable(key), why})
+	}
+	for _, k := range f.Hot[:min(len(f.Hot), maxKeys)] {
+		add(k.Key(), fmt.Sprintf("hot key: %.0f%% of requests", 100*k.Share))
+	}
+	for _, k := range f.Large[:min(len(f.Large), maxKeys)] {
+		add(k.Key(), "large value: "+display.Bytes(int64(k.Bytes)))
+	}
+	return all
+}
+
 // keyCountView is the estimated number of keys, with a note on what the estimate counts.
 type keyCountView struct{ Count, Scope, Note string }
 
-func makeKeyCount(s *State) keyCountView {
-	if s.KeyCount == nil {
+func makeKeyCount(s *status.Node) keyCountView {
+	n, ok := s.EstimateKeys()
+	if !ok {
 		return keyCountView{"–", "keys", "No estimate is available until this node has its data."}
 	}
-	number, noun, _ := strings.Cut(counted(*s.KeyCount, "key"), " ")
-	if s.Ring == nil {
+	number, noun, _ := strings.Cut(counted(n, "key"), " ")
+	if s.Cluster == nil {
 		return keyCountView{number, noun + " (estimate)",
 			"Keys that were overwritten or have a TTL can be counted more than once."}
 	}
@@ -143,15 +183,15 @@ func barWidth(part, whole float64) float64 {
 	return max(math.Round(1000*part/whole)/10, 0.8)
 }
 
-func describeBackup(b *Backup, now time.Time) (text, failure string) {
-	if b == nil {
+func describeBackup(b *status.Backup, now time.Time) (text, failure string) {
+	if b.IsUnused() {
 		return "none taken by this node", ""
 	}
 	text = "no complete backup yet"
-	if !b.Last.IsZero() {
-		text = span(now.Sub(b.Last)) + " ago, to " + b.URL
+	if b.Last != nil {
+		text = span(now.Sub(*b.Last)) + " ago, to " + b.URL
 	}
-	if b.Total > 0 {
+	if b.Running && b.Total > 0 {
 		text += fmt.Sprintf("; backup in progress: %s", share(float64(b.Done), float64(b.Total)))
 	}
 	return text, b.Error

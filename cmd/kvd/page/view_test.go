@@ -5,10 +5,12 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/status"
 )
 
 // render returns the text of the page for a state and a history.
-func render(t *testing.T, s State, h *History, now time.Time) string {
+func render(t *testing.T, s status.Node, h *History, now time.Time) string {
 	t.Helper()
 	var out strings.Builder
 	if err := templates.ExecuteTemplate(&out, "page.html", makeView(&s, h, now)); err != nil {
@@ -30,14 +32,14 @@ func steadyHistory(uptime time.Duration) (*History, time.Time) {
 
 func TestRatesAndTotalsAreLabeled(t *testing.T) {
 	h, now := steadyHistory(2 * time.Minute)
-	got := render(t, State{}, h, now)
+	got := render(t, nodeOf(nil), h, now)
 	for _, want := range []string{"measured over 10 s", "77 requests/s 0.6 failed/s", "80/s 40/s 0",
 		"Total in the last 2 min 9,240 requests, 72 failed"} {
 		if !strings.Contains(got, want) {
 			t.Errorf("the page does not show %q: %s", want, got)
 		}
 	}
-	if got := render(t, State{}, new(History), now); !strings.Contains(got, "– requests/s") {
+	if got := render(t, nodeOf(nil), new(History), now); !strings.Contains(got, "– requests/s") {
 		t.Errorf("the page shows a rate before the first measurement: %s", got)
 	}
 }
@@ -51,7 +53,7 @@ func TestChartsSpanTheUptime(t *testing.T) {
 		3 * time.Hour:     "60 min ago now",
 	} {
 		h, now := steadyHistory(uptime)
-		if got := render(t, State{}, h, now); strings.Count(got, axis) != 2 {
+		if got := render(t, nodeOf(nil), h, now); strings.Count(got, axis) != 2 {
 			t.Errorf("after %v, both time axes should read %q: %s", uptime, axis, got)
 		}
 		traffic := makeTraffic(h, now)
@@ -63,13 +65,25 @@ func TestChartsSpanTheUptime(t *testing.T) {
 	}
 }
 
+func TestPageSaysWhyNodeDoesNotServe(t *testing.T) {
+	opening, draining := status.Node{Local: status.Local{Phase: status.Opening}}, nodeOf(cluster("alive"))
+	draining.Draining = true
+	for want, s := range map[string]status.Node{"opening its database": opening, "is shutting down": draining} {
+		if got := render(t, s, new(History), time.Now()); !strings.Contains(got, want) {
+			t.Errorf("the page does not show %q: %s", want, got)
+		}
+	}
+}
+
 func TestPageShowsKeyCount(t *testing.T) {
-	n := uint64(12_345)
-	for want, s := range map[string]State{
-		"12,345 keys (estimate) Keys that were overwritten":          {KeyCount: &n},
-		"12,345 keys in the cluster (estimate) Counts each key once": {KeyCount: &n, Ring: cluster("alive")},
-		"1 key (estimate)":                {KeyCount: new(uint64(1))},
-		"– keys No estimate is available": {Ring: cluster("alive")},
+	many, one, member, empty := nodeOf(nil), nodeOf(nil), nodeOf(cluster("alive")), nodeOf(cluster("alive"))
+	many.Local.StandaloneKeys, one.Local.StandaloneKeys = 12_345, 1
+	member.Cluster.Objects, empty.Cluster.Members[0].Partitions = 12_345, 0
+	for want, s := range map[string]status.Node{
+		"12,345 keys (estimate) Keys that were overwritten":          many,
+		"12,345 keys in the cluster (estimate) Counts each key once": member,
+		"1 key (estimate)":                one,
+		"– keys No estimate is available": empty,
 	} {
 		if got := render(t, s, new(History), time.Now()); !strings.Contains(got, want) {
 			t.Errorf("the page does not show %q: %s", want, got)

@@ -47,7 +47,7 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 	if env.Output == cli.OutputJSON {
 		err = env.PrintJSON(h)
 	} else {
-		for _, t := range h.Troubles {
+		for _, t := range h.Issues {
 			if _, err = fmt.Fprintf(env.Stdout, "%s: %s\n", t.Severity, t); err != nil {
 				return err
 			}

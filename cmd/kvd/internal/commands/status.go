@@ -2,9 +2,7 @@ package commands
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -39,25 +37,24 @@ Counts are totals since the node started. To check a whole cluster, use kvd heal
 }
 
 func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error {
-	raw, err := c.Status(ctx)
-	if err != nil {
-		return err
-	}
-	if env.Output == cli.OutputJSON {
+	if env.Output == cli.OutputJSON { // unchanged, with the keys that only a newer node has
+		raw, err := c.Status(ctx)
+		if err != nil {
+			return err
+		}
 		return env.PrintJSON(raw)
 	}
-	var s status.Node
-	if err := json.Unmarshal(raw, &s); err != nil {
-		return fmt.Errorf("decode the status response: %w", err)
+	s, err := status.Fetch(ctx, c)
+	if err != nil {
+		return err
 	}
 	t := env.NewTable("NODE", env.Client.Addr)
 	add := func(name, format string, args ...any) {
 		t.Add(nil, name, fmt.Sprintf(format, args...))
 	}
-	uptime := time.Duration(s.UptimeSeconds * float64(time.Second)).Round(time.Second)
 	add("version", "%s", s.Version)
-	add("uptime", "%v", uptime)
-	add("engine", "%s", status.EngineState(s.Engine.State))
+	add("uptime", "%v", s.Uptime().Round(time.Second))
+	add("engine", "%s", s.EngineText())
 	requests := uint64(0)
 	for _, n := range s.Requests {
 		requests += n
@@ -76,23 +73,8 @@ func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error
 	if r := s.Cluster; r != nil {
 		statusOfCluster(r, add)
 	}
-	name := status.StandaloneTitle
-	if s.Cluster != nil {
-		name = string(s.Cluster.Self)
-	}
-	for _, t := range status.NodeIssues(name, &s, time.Now()) {
-		add("issue", "%s", t)
-	}
-	if s.Cluster != nil && s.Health != nil {
-		v := status.ClusterFromGossip(&s, nil, time.Now())
-		for _, t := range slices.Concat(status.CatchUpIssues(name, s.Health, v.IsUp),
-			v.ClockIssues()) {
-			add("issue", "%s", t)
-		}
-	}
-	if s.Cluster != nil && s.Engine.Damaged > 0 {
-		add("issue", "%s", status.CorruptionIssue(name, &s, status.Warning,
-			"run kvd health for advice"))
+	for _, issue := range s.Issues(time.Now()) {
+		add("issue", "%s", issue)
 	}
 	if s.DiskFreeBytes != nil {
 		add("disk", "%s free", display.Bytes(*s.DiskFreeBytes))
@@ -137,9 +119,6 @@ func statusOfCluster(r *replication.Ring, add func(name, format string, args ...
 		display.Count(int64(r.Objects)), display.Noun(uint64(r.Objects), "key"), owed)
 	add("replicas", "in sync with %d of %s, as checked by anti-entropy in the last minute", equal,
 		display.Plural(len(r.Members)-1, "other node"))
-	for _, t := range status.IdentityIssues(r) {
-		add("issue", "%s", t)
-	}
 }
 
 func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) {

@@ -11,7 +11,6 @@ import (
 	"net/http/pprof"
 	"runtime"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,8 +20,6 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/page"
-	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/server"
 )
 
@@ -35,7 +32,7 @@ type admin struct {
 }
 
 // newAdmin creates the server without binding a port.
-func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
+func newAdmin(m *monitor, log *slog.Logger) *admin {
 	a := &admin{registry: prometheus.NewRegistry(), log: log}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name:        "kvd_build_info",
@@ -43,15 +40,16 @@ func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
 		ConstLabels: prometheus.Labels{"version": cli.Version(), "goversion": runtime.Version()},
 	})
 	build.Set(1)
-	a.registry.MustRegister(build, collectors.NewGoCollector(),
+	a.registry.MustRegister(m, build, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(a.registry, promhttp.HandlerOpts{}))
+	p := page.New(page.Options{Status: m.pageStatus, Key: m.key, History: &m.history, Logger: log})
 	p.Register(mux)
 	for _, path := range []string{"/livez", "/healthz", "/health"} {
-		mux.HandleFunc("GET "+path, h.serveLive)
+		mux.HandleFunc("GET "+path, serveLive)
 	}
-	mux.HandleFunc("GET /readyz", h.serveReady)
+	mux.HandleFunc("GET /readyz", m.serveReady)
 	mux.HandleFunc("/debug/pprof/", page.Guard(pprof.Index))
 	mux.HandleFunc("/debug/pprof/cmdline", page.Guard(pprof.Cmdline))
 	mux.HandleFunc("/debug/pprof/profile", page.Guard(pprof.Profile))
@@ -68,12 +66,16 @@ func newAdmin(h *health, p *nodePage, log *slog.Logger) *admin {
 	return a
 }
 
-// listen binds addr and starts serving, unless addr is "off".
-func (a *admin) listen(addr string) (err error) {
+// listen binds addr and starts serving, unless addr is "off". It waits briefly if addr is in use.
+func (a *admin) listen(ctx context.Context, addr string) error {
 	if addr == "off" {
 		return nil
 	}
-	if a.listener, err = net.Listen("tcp", addr); err != nil {
+	err := server.RetryInUse(ctx, func() (err error) {
+		a.listener, err = net.Listen("tcp", addr)
+		return err
+	})
+	if err != nil {
 		return fmt.Errorf("start the admin listener (--admin): %w", err)
 	}
 	go func() {
@@ -83,9 +85,6 @@ func (a *admin) listen(addr string) (err error) {
 	}()
 	return nil
 }
-
-// show registers the metrics of the open node.
-func (a *admin) show(c prometheus.Collector) { a.registry.MustRegister(c) }
 
 // addr returns the listen address, or "off".
 func (a *admin) addr() string {
@@ -107,89 +106,20 @@ func (a *admin) close() error {
 	return nil
 }
 
-// health serves /livez with its aliases, and /readyz. Its methods may be called concurrently.
-type health struct {
-	mu       sync.Mutex
-	db       *lsm.DB // nil until it is open
-	node     *replication.Node
-	serving  bool
-	draining bool
-}
-
-func newHealth() *health { return new(health) }
-
-func (h *health) opened(db *lsm.DB, node *replication.Node) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.db, h.node, h.draining = db, node, false
-}
-
-func (h *health) ready() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.serving = true
-}
-
-func (h *health) drain() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.draining = true
-}
-
-// check is one entry in the response to ?verbose.
-type check struct {
-	Name string `json:"name"`
-	OK   bool   `json:"ok"`
-	Why  string `json:"why,omitempty"`
-}
-
-// readyChecks evaluates the conditions for sending requests to this node.
-func (h *health) readyChecks() []check {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	checks := []check{
-		{"database-open", h.db != nil, "the database is still being opened"},
-		{"serving", h.serving, "the node is not accepting connections yet"},
-		{"not-draining", !h.draining, "the node is shutting down"},
-	}
-	if h.db != nil {
-		state := h.db.Metrics().State
-		checks = append(checks, check{"takes-writes", state == "healthy", state})
-	}
-	if h.node != nil {
-		if member := h.node.Health(); member != nil {
-			checks = append(checks, check{"caught-up", member.NotReady == "", whyNotReady(member)})
-		}
-	}
-	for i := range checks {
-		if checks[i].OK {
-			checks[i].Why = ""
-		}
-	}
-	return checks
-}
-
-// whyNotReady returns the reason why a member is not ready, with its catch-up progress.
-func whyNotReady(h *replication.NodeHealth) string {
-	if h.CatchUp.Missing == 0 {
-		return h.NotReady
-	}
-	return h.NotReady + "; " + status.CatchUpProgress(&h.CatchUp)
-}
-
 // serveLive reports that the process is running. It must not depend on anything that a restart
 // would not fix.
-func (h *health) serveLive(w http.ResponseWriter, r *http.Request) {
-	writeChecks(w, r, []check{{Name: "process", OK: true}})
+func serveLive(w http.ResponseWriter, r *http.Request) {
+	writeChecks(w, r, []status.Check{{Name: "process", OK: true}})
 }
 
-func (h *health) serveReady(w http.ResponseWriter, r *http.Request) {
-	writeChecks(w, r, h.readyChecks())
+func (m *monitor) serveReady(w http.ResponseWriter, r *http.Request) {
+	s := m.node.Load().status()
+	writeChecks(w, r, s.Readiness())
 }
 
 // writeChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every
 // check as JSON.
-func writeChecks(w http.ResponseWriter, r *http.Request, checks []check) {
+func writeChecks(w http.ResponseWriter, r *http.Request, checks []status.Check) {
 	failed := []string{}
 	for _, c := range checks {
 		if !c.OK {
@@ -216,15 +146,10 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []check) {
 	}
 }
 
-// acquire is like listen, but waits briefly if addr is in use.
-func (a *admin) acquire(ctx context.Context, addr string) error {
-	return server.RetryInUse(ctx, func() error { return a.listen(addr) })
-}
-
 // portAfter returns the default admin address of a member: the port after that of addr, on
 // loopback.
-func portAfter(addr net.Addr) string {
-	_, port, _ := net.SplitHostPort(addr.String())
+func portAfter(addr string) string {
+	_, port, _ := net.SplitHostPort(addr)
 	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(min(n+1, 1<<16-1)))
 }

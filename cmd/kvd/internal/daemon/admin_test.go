@@ -26,10 +26,8 @@ func TestReadyzFailsOnEmptyNode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	h, w := newHealth(), httptest.NewRecorder()
-	h.opened(db, cluster.Node())
-	h.ready()
-	h.serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
+	w := httptest.NewRecorder()
+	monitorOf(cluster.Node()).serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
 	if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), "0 of 1024 partitions") {
 		t.Errorf("%d: %s", w.Code, w.Body)
 	}

@@ -24,10 +24,8 @@ type nodeDaemon struct {
 	s   *serveSettings
 	log *slog.Logger
 
-	admin     *admin
-	health    *health
-	page      *nodePage
-	collector *collector // nil until the first node is attached
+	admin   *admin
+	monitor monitor
 }
 
 // serve runs a node until ctx is canceled or the node stops.
@@ -36,11 +34,11 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	if err != nil {
 		return err
 	}
-	d := &nodeDaemon{env: env, s: &s, log: log, health: newHealth(), page: newNodePage(log)}
-	d.admin = newAdmin(d.health, d.page, log)
+	d := &nodeDaemon{env: env, s: &s, log: log}
+	d.admin = newAdmin(&d.monitor, log)
 	defer func() { err = logStopped(errors.Join(err, d.admin.close()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
-		if err := d.admin.acquire(ctx, s.admin); err != nil {
+		if err := d.admin.listen(ctx, s.admin); err != nil {
 			return err
 		}
 	}
@@ -84,9 +82,10 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
 func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Service, error) {
 	s := d.s
-	n := &servedNode{daemon: d, db: c.DB, server: c.Transport, node: c.Node, pin: c.Pin,
-		cluster: c.Cluster, identity: c.Identity, peers: c.Peers, openedIn: c.OpenedIn,
-		isConverted: d.collector != nil}
+	n := &servedNode{daemon: d, addr: c.Transport.Addr().String(), node: c.Node, pin: c.Pin,
+		cluster: c.Cluster, identity: c.Identity, peerMetrics: c.Peers.Metrics,
+		openedIn: c.OpenedIn, isConverted: d.monitor.node.Load() != nil}
+	n.setPhase(status.Starting)
 	n.backups = nodebackup.NewManager(c, d.log)
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil
@@ -99,22 +98,18 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Se
 		n.notice = s.memberNotice(c, d.log)
 	}
 	if !n.isConverted && s.admin == "" {
-		if err := d.admin.acquire(ctx, portAfter(n.server.Addr())); err != nil {
+		if err := d.admin.listen(ctx, portAfter(n.addr)); err != nil {
 			return nil, err
 		}
 	}
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return nil, err
 	}
-	if n.isConverted {
-		d.collector.n.Store(n)
-	} else {
-		s.recordKey(n.server.Addr(), n.pin, d.log)
-		d.collector = newCollector(c.DB, n)
-		d.admin.show(d.collector)
-		d.page.show(ctx, d.collector)
+	d.monitor.node.Store(n)
+	if !n.isConverted {
+		s.recordKey(n.addr, n.pin, d.log)
+		go d.monitor.sample(ctx)
 	}
-	d.health.opened(c.DB, n.node)
 	return n, nil
 }
 
@@ -132,8 +127,13 @@ func (s *serveSettings) memberNotice(c server.Components, log *slog.Logger) (not
 
 // Save implements replication.Backups for the current node.
 func (d *nodeDaemon) Save(ctx context.Context, url string, moment time.Time) (any, error) {
-	return d.collector.n.Load().backups.Save(ctx, url, moment)
+	return d.monitor.node.Load().backups.Save(ctx, url, moment)
 }
 
 // Status implements replication.Backups for the current node.
-func (d *nodeDaemon) Status() any { return d.collector.n.Load().backups.Status() }
+func (d *nodeDaemon) Status() any {
+	if s := d.monitor.node.Load().backups.Snapshot(); !s.IsUnused() {
+		return s
+	}
+	return nil
+}

@@ -75,6 +75,5 @@ func (n *servedNode) closeFrontEnds() error {
 	for _, d := range n.tcpFrontEnds() {
 		errs = append(errs, d.Close())
 	}
-	n.http, n.redis, n.memcached = nil, nil, nil
 	return errors.Join(errs...)
 }

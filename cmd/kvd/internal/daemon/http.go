@@ -86,7 +86,7 @@ func readSecret(flag, file string) (string, error) {
 // openHTTP binds the port of the HTTP front end. If the user did not set --http, a failure does not
 // prevent the node from starting.
 func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.Logger) error {
-	addr, encrypted := s.httpAddress(n.server.Addr())
+	addr, encrypted := s.httpAddress(n.addr)
 	if addr == "off" {
 		return nil
 	}
@@ -120,7 +120,7 @@ func parseLine(line []byte) (client.Pair, error) {
 // httpAddress returns the HTTP address of a node that listens on listen, and whether to use TLS
 // with the cluster's certificates. If the node requires client certificates, HTTP is off by
 // default, so that it does not bypass them.
-func (s *serveSettings) httpAddress(listen net.Addr) (addr string, encrypted bool) {
+func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool) {
 	switch {
 	case s.http.chosen:
 		addr = s.http.addr
@@ -128,7 +128,7 @@ func (s *serveSettings) httpAddress(listen net.Addr) (addr string, encrypted boo
 	case s.isMember && s.wantsCertificates():
 		return "off", false
 	}
-	_, port, _ := net.SplitHostPort(listen.String())
+	_, port, _ := net.SplitHostPort(listen)
 	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
 	if n += HTTPPortOffset; n >= 1<<16 {
 		n = 0 // any free port

@@ -1,7 +1,7 @@
 package daemon
 
 import (
-	"net"
+	"fmt"
 	"testing"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -20,7 +20,7 @@ func TestHTTPAddress(t *testing.T) {
 		port int
 		want place
 	}{
-		"by itself": {serveSettings{Config: server.Config{Listen: cli.DefaultListen}}, 7400,
+		"standalone": {serveSettings{Config: server.Config{Listen: cli.DefaultListen}}, 7400,
 			place{DefaultHTTP, false}},
 		"another one": {serveSettings{Config: server.Config{Listen: "127.0.0.1:7411"}}, 7411,
 			place{"127.0.0.1:7491", false}},
@@ -39,7 +39,7 @@ func TestHTTPAddress(t *testing.T) {
 		"off": {serveSettings{Config: server.Config{Listen: ":7400"}, isMember: true,
 			http: httpSettings{addr: "off", chosen: true}}, 7400, place{"off", false}},
 	} {
-		addr, encrypted := test.s.httpAddress(&net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: test.port})
+		addr, encrypted := test.s.httpAddress(fmt.Sprintf("127.0.0.1:%d", test.port))
 		if got := (place{addr, encrypted}); got != test.want {
 			t.Errorf("%s: %+v, want %+v", name, got, test.want)
 		}

@@ -2,52 +2,42 @@ package daemon
 
 import (
 	"strconv"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
 )
 
-// collector converts the statistics of a node to Prometheus metrics at each scrape. Dashboards
-// depend on the metric names, so a test pins them.
-type collector struct {
-	db *lsm.DB
-	n  atomic.Pointer[servedNode] // replaced after a conversion to a cluster
-}
-
-func newCollector(db *lsm.DB, n *servedNode) *collector {
-	c := &collector{db: db}
-	c.n.Store(n)
-	return c
-}
-
 // Describe sends no descriptors, because the set of metrics is built at each scrape.
-func (c *collector) Describe(chan<- *prometheus.Desc) {}
+func (m *monitor) Describe(chan<- *prometheus.Desc) {}
 
-func (c *collector) Collect(out chan<- prometheus.Metric) {
-	e, n := emitter{out}, c.n.Load()
-	m := n.node.Metrics()
-	e.requests(m)
-	e.engine(c.db.Metrics())
-	e.transport(n.server.Metrics())
-	e.backups(n.backups.Metrics())
-	if free := n.node.DiskFreeBytes(); free != nil {
+// Collect converts the status of the node to Prometheus metrics. Dashboards depend on the metric
+// names, so a test pins them.
+func (m *monitor) Collect(out chan<- prometheus.Metric) {
+	e, s := emitter{out}, m.node.Load().status()
+	if s.Local.Phase == status.Opening {
+		return
+	}
+	e.requests(s.Local.Requests)
+	e.engine(&s)
+	e.transport(s.Transport)
+	e.backups(s.Backup)
+	if free := s.DiskFreeBytes; free != nil {
 		e.gauge("kvd_disk_free_bytes", "Free space on the file system of the data directory.",
 			float64(*free))
 	}
-	if n.cluster == nil {
-		e.counter(expiredTotal, expiredHelp, m.Expired)
+	if s.Cluster == nil {
+		e.counter(expiredTotal, expiredHelp, s.Local.Requests.Expired)
 		return
 	}
-	e.cluster(n.cluster.Ring(), n.cluster.Counts())
-	e.health(n.node.Health())
-	e.peers(n.peers.Metrics())
+	e.cluster(*s.Cluster, s.Local.Counts)
+	e.health(s.Health)
+	e.peers(s.Local.Peers)
 }
 
 const (
@@ -57,14 +47,22 @@ const (
 
 type emitter struct{ out chan<- prometheus.Metric }
 
-// emit sends one sample. labels alternates names and values.
+// descriptors caches the *prometheus.Desc of each metric by name. Creating them would be a large
+// part of the cost of a scrape.
+var descriptors sync.Map
+
+// emit sends one sample. labels alternates names and values. All samples of a metric must have the
+// same help and label names.
 func (e emitter) emit(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
 	var names, values []string
 	for i := 0; i < len(labels); i += 2 {
 		names, values = append(names, labels[i]), append(values, labels[i+1])
 	}
-	d := prometheus.NewDesc(name, help, names, nil)
-	e.out <- prometheus.MustNewConstMetric(d, kind, v, values...)
+	d, ok := descriptors.Load(name)
+	if !ok {
+		d, _ = descriptors.LoadOrStore(name, prometheus.NewDesc(name, help, names, nil))
+	}
+	e.out <- prometheus.MustNewConstMetric(d.(*prometheus.Desc), kind, v, values...)
 }
 
 func (e emitter) gauge(name, help string, v float64, labels ...string) {
@@ -100,7 +98,8 @@ func (e emitter) durations(op string, h *replication.DurationHistogram) {
 	e.out <- prometheus.MustNewConstHistogram(d, h.Count(), h.Sum.Seconds(), buckets, op)
 }
 
-func (e emitter) engine(m lsm.Metrics) {
+func (e emitter) engine(s *status.Node) {
+	m := s.Engine
 	for level, l := range m.Levels {
 		label := strconv.Itoa(level)
 		e.gauge("kvd_engine_level_tables", "SSTables in each level of the LSM tree.",
@@ -113,9 +112,9 @@ func (e emitter) engine(m lsm.Metrics) {
 	}
 	e.gauge("kvd_engine_local_bytes", "Size of all SSTables on the local disk. Excludes data in "+
 		"an object store and data that a restore has not downloaded yet.",
-		float64(status.LocalBytes(&m)))
+		float64(s.LocalBytes()))
 	healthy := 0.0
-	if m.State == "healthy" {
+	if s.EngineState() == status.Writable {
 		healthy = 1
 	}
 	e.gauge("kvd_engine_healthy", "1 if the storage engine accepts writes, otherwise 0.", healthy)
@@ -162,7 +161,7 @@ func (e emitter) engine(m lsm.Metrics) {
 	e.log(m)
 }
 
-func (e emitter) backups(b nodebackup.Metrics) {
+func (e emitter) backups(b *status.Backup) {
 	const total, help = "kvd_backups_total", "Backups attempted by this node, by result."
 	e.counter(total, help, b.Made, "result", "ok")
 	e.counter(total, help, b.Failed, "result", "error")
@@ -176,7 +175,7 @@ func (e emitter) backups(b nodebackup.Metrics) {
 			"Absent if the node knows of no complete backup.", time.Since(*b.Last).Seconds())
 	}
 	e.gauge("kvd_backup_missing_nodes", "Members that are missing from the latest backup.",
-		float64(b.Missing))
+		float64(len(b.Missing)))
 }
 
 func (e emitter) tier(m lsm.TierMetrics) {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/internal/status/statustest"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
@@ -38,20 +38,27 @@ func standaloneMetrics(t *testing.T) prometheus.Gatherer {
 		t.Fatal(err)
 	}
 	node := replication.NewNode(db, replication.NodeOptions{
-		Free: func() (int64, error) { return 1 << 30, nil }})
+		Free:      func() (int64, error) { return 1 << 30, nil },
+		Transport: func() any { return server.Metrics() }})
 	t.Cleanup(func() { server.Shutdown(context.Background()) })
 	go server.Serve(t.Context(), node)
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(newCollector(db, &servedNode{node: node, server: server,
-		backups: scheduledBackups{}}))
+	registry.MustRegister(monitorOf(node))
 	return registry
+}
+
+// monitorOf returns the monitor of a node that is serving.
+func monitorOf(node *replication.Node) *monitor {
+	m := new(monitor)
+	m.node.Store(&servedNode{node: node, backups: scheduledBackups{}})
+	return m
 }
 
 // scheduledBackups reports a schedule and a complete backup, so that every backup metric is present.
 type scheduledBackups struct{ backupRunner }
 
-func (scheduledBackups) Metrics() nodebackup.Metrics {
-	return nodebackup.Metrics{Every: time.Hour, Last: new(time.Time)}
+func (scheduledBackups) Snapshot() status.Backup {
+	return status.Backup{Every: time.Hour, Last: new(time.Time)}
 }
 
 // memberMetrics are those that a node has besides when it is one of a cluster, or has an object store.

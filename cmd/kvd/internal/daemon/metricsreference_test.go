@@ -78,7 +78,7 @@ func TestMetricsReference(t *testing.T) {
 		}
 		for _, m := range regexp.MustCompile(`"(kvd_\w+)"`).FindAllStringSubmatch(string(code), -1) {
 			if !strings.Contains(page, "`"+m[1]+"`") {
-				t.Errorf("%s defines %s, but neither aloneMetrics nor memberMetrics exports it", source, m[1])
+				t.Errorf("%s defines %s, but neither standaloneMetrics nor memberMetrics exports it", source, m[1])
 			}
 		}
 	}
@@ -96,7 +96,7 @@ func TestMetricsReference(t *testing.T) {
 func metricRows(t *testing.T) map[string]string {
 	t.Helper()
 	rows := map[string]string{}
-	process := newAdmin(newHealth(), new(nodePage), slog.New(slog.DiscardHandler)).registry
+	process := newAdmin(new(monitor), slog.New(slog.DiscardHandler)).registry
 	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
 		families, err := g.Gather()
 		if err != nil {

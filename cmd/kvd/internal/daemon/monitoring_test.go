@@ -157,7 +157,7 @@ type metricLabels map[string]map[string][]string
 func exportedMetrics(t *testing.T) metricLabels {
 	t.Helper()
 	m := metricLabels{"up": {}}
-	process := newAdmin(newHealth(), new(nodePage), slog.New(slog.NewTextHandler(io.Discard, nil))).registry
+	process := newAdmin(new(monitor), slog.New(slog.NewTextHandler(io.Discard, nil))).registry
 	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
 		families, err := g.Gather()
 		if err != nil {

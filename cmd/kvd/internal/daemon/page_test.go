@@ -8,15 +8,11 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/internal/status"
-	"kvd/cmd/kvd/internal/status/statustest"
 	"kvd/cmd/kvd/web"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/client"
-	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // The page shows a value only if HTTP serves it without authentication. It always shows the size.
@@ -30,9 +26,8 @@ func TestPageHidesValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	log := slog.New(slog.DiscardHandler)
-	n := &servedNode{node: replication.NewNode(db, replication.NodeOptions{})}
-	p := newNodePage(log)
-	p.node.Store(newCollector(db, n))
+	p := monitorOf(replication.NewNode(db, replication.NodeOptions{}))
+	n := p.node.Load()
 	store := n.store()
 	defer store.Close()
 	key := "line\nbreak"
@@ -61,7 +56,7 @@ func TestPageHidesValues(t *testing.T) {
 		t.Errorf("a key without a value: %+v", k)
 	}
 	n.node.Drain()
-	if s := p.state(t.Context()); s.Waits == "" {
+	if s := p.pageStatus(t.Context()); !s.Draining {
 		t.Errorf("the page does not say that the node stops: %+v", s)
 	}
 }
@@ -70,7 +65,7 @@ func TestPageHidesValues(t *testing.T) {
 // scraped under any host name.
 func TestPagesCannotProfile(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
-	a := newAdmin(newHealth(), newNodePage(log), log)
+	a := newAdmin(new(monitor), log)
 	for path, want := range map[string]int{"/debug/pprof/cmdline": http.StatusForbidden,
 		"/metrics": http.StatusOK} {
 		r := httptest.NewRequest(http.MethodGet, path, nil)
@@ -83,30 +78,6 @@ func TestPagesCannotProfile(t *testing.T) {
 	}
 }
 
-// A node can report cluster issues without querying the other nodes.
-func TestClusterFromGossip(t *testing.T) {
-	own := new(status.Node)
-	own.Engine.State = "healthy"
-	own.Cluster = &wire.Ring{Self: "n1", Replicas: 3, Owners: [][]int{{0, 1, 2}}}
-	for i := range 3 {
-		own.Cluster.Members = append(own.Cluster.Members, wire.RingMember{
-			ID: ring.NodeID(fmt.Sprintf("n%d", i+1)), State: "alive", Connected: i > 0})
-	}
-	if got := status.ClusterFromGossip(own, nil, time.Now()).Issues(); len(got) > 0 {
-		t.Errorf("all is well, but: %v", got)
-	}
-	own.Cluster.Members[1].State = "down"
-	got := pageIssues(status.ClusterFromGossip(own, nil, time.Now()).Issues())
-	if len(got) != 1 || got[0].What != "n2 does not respond" {
-		t.Errorf("n2 is down: %v", got)
-	}
-	own.Cluster.Members[2].State = "down"
-	got = pageIssues(status.ClusterFromGossip(own, nil, time.Now()).Issues())
-	if len(got) != 3 || got[1].What != "n2 does not respond" {
-		t.Errorf("with most copies away that comes first: %v", got)
-	}
-}
-
 func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err != nil {
@@ -116,8 +87,8 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 	if err := replication.FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
-	n := &servedNode{node: replication.NewNode(db, replication.NodeOptions{})}
-	store := n.store()
+	m := monitorOf(replication.NewNode(db, replication.NodeOptions{}))
+	store := m.node.Load().store()
 	defer store.Close()
 	for i := range 300 { // every key is written three times
 		_, err := store.Put(t.Context(), fmt.Append(nil, i%100), []byte("v"), client.WriteOptions{TTL: time.Hour})
@@ -125,41 +96,8 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := n.node.EstimateKeys(); got != 100 {
+	s := m.pageStatus(t.Context())
+	if got, _ := s.EstimateKeys(); got != 100 {
 		t.Errorf("estimated %d keys, want 100", got)
-	}
-}
-
-func TestEstimateClusterKeys(t *testing.T) {
-	for name, x := range map[string]struct {
-		partitions, missing int
-		want                string
-	}{
-		"replica of every partition": {ring.Partitions, 0, "3000"},
-		"replica of a quarter":       {ring.Partitions / 4, 0, "12000"},
-		"no partitions":              {0, 0, "none"},
-		"catching up":                {ring.Partitions, 1, "none"},
-	} {
-		r := &wire.Ring{Self: "n2", Objects: 3000,
-			Members: []wire.RingMember{{ID: "n1", Partitions: 7}, {ID: "n2", Partitions: x.partitions}}}
-		got, h := "none", &replication.NodeHealth{CatchUp: replication.CatchUp{Missing: x.missing}}
-		if n := estimateClusterKeys(r, h); n != nil {
-			got = fmt.Sprint(*n)
-		}
-		if got != x.want {
-			t.Errorf("%s: estimated %s, want %s", name, got, x.want)
-		}
-		if h.BuildingTrees = true; estimateClusterKeys(r, h) != nil {
-			t.Errorf("%s: estimated from incomplete Merkle trees", name)
-		}
-	}
-}
-
-func TestPageShowsCatchUp(t *testing.T) {
-	v := statustest.ReportingCluster()
-	statustest.Empty(v, "n3")
-	got := pageIssues(status.ClusterFromGossip(v.Nodes["n3"], v.Members, v.Now).Issues())
-	if len(got) != 1 || got[0].What != "n3 is catching up, with 1 of 3 partitions complete (33%)" {
-		t.Errorf("the page says: %v", got)
 	}
 }

@@ -16,15 +16,14 @@ import (
 
 // key looks up a key for the page. It includes the values only if the HTTP front end would serve
 // them without authentication.
-func (p *nodePage) key(ctx context.Context, typed string) page.Key {
+func (m *monitor) key(ctx context.Context, typed string) page.Key {
 	key := parsePrinted(typed)
 	k := page.Key{Name: display.Printable(key)}
-	c := p.node.Load()
-	if c == nil {
+	n := m.node.Load()
+	if n == nil {
 		k.Error = "the node is still opening its database"
 		return k
 	}
-	n := c.n.Load()
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	store := n.store()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/netip"
 	"strings"
 	"time"
@@ -56,6 +55,7 @@ const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standal
   kvd serve --join 127.0.0.1:7400 --tls tls --data n2    # add a node on the same machine
   kvd serve --join n3.invite                   # join with a file from "kvd node invite"`
 
+// Command returns the command "kvd serve".
 func Command(env *cli.Env) *cobra.Command {
 	s := serveSettings{memtable: 64 << 20, cache: 64 << 20, client: &env.Client}
 	cmd := &cobra.Command{
@@ -200,13 +200,13 @@ func logStopped(err error, log *slog.Logger) error {
 
 // recordKey records the node's key in the user's known-nodes file, so that local clients accept a
 // node that was recreated at a known address. On other machines, an operator has to trust the key.
-func (s *serveSettings) recordKey(at net.Addr, pin netquic.Pin, log *slog.Logger) {
+func (s *serveSettings) recordKey(addr string, pin netquic.Pin, log *slog.Logger) {
 	if !netquic.IsLoopback(s.Listen) {
 		return
 	}
 	file, err := s.client.KnownServers()
 	if err == nil {
-		err = netquic.Remember(file, at.String(), pin)
+		err = netquic.Remember(file, addr, pin)
 	}
 	if err != nil {
 		log.Warn("cannot record this node's public key in the known-nodes file", "error", err)
@@ -244,7 +244,7 @@ func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
 
 // greet prints that the node is ready, with some commands to try.
 func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
-	listen := n.server.Addr().String()
+	listen := n.addr
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,
 			HTTP: n.httpURL(), Redis: addrOf(n.redis),

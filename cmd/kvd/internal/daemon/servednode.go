@@ -3,14 +3,15 @@ package daemon
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/nodebackup"
+	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/web"
-	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
@@ -22,35 +23,37 @@ type servedNode struct {
 	daemon *nodeDaemon
 
 	// See server.Components.
-	db       *lsm.DB
-	openedIn time.Duration
-	server   *netquic.Server
-	node     *replication.Node
-	pin      netquic.Pin
-	cluster  *replication.Cluster // nil for a standalone node, as are identity and peers
-	identity *netquic.ClusterIdentity
-	peers    *netquic.Peers
+	openedIn    time.Duration
+	addr        string
+	node        *replication.Node
+	pin         netquic.Pin
+	cluster     *replication.Cluster // nil for a standalone node, as are the next two fields
+	identity    *netquic.ClusterIdentity
+	peerMetrics func() netquic.PeerMetrics
 
 	http             *web.Server // nil if disabled
 	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
 
-	notice      string // advice that is printed at startup
-	isConverted bool   // the node was standalone earlier in this process
+	phase       atomic.Int32 // a status.Phase
+	notice      string       // advice that is printed at startup
+	isConverted bool         // the node was standalone earlier in this process
 }
 
 // backupRunner makes the backups of a node. Tests replace it.
 type backupRunner interface {
-	replication.Backups
+	Save(ctx context.Context, url string, moment time.Time) (any, error)
 	Run(ctx context.Context, flags nodebackup.Schedule)
-	Metrics() nodebackup.Metrics
+	Snapshot() status.Backup
 }
+
+func (n *servedNode) setPhase(p status.Phase) { n.phase.Store(int32(p)) }
 
 // Start starts the front ends and announces that the node is ready.
 func (n *servedNode) Start() {
-	d, s, listen := n.daemon, n.daemon.s, n.server.Addr().String()
+	d, s, listen := n.daemon, n.daemon.s, n.addr
 	n.startFrontEnds()
-	d.health.ready()
+	n.setPhase(status.Serving)
 	defer notifyReady(d.log)
 	if n.isConverted {
 		d.log.Info("converted to the first member of a cluster", "id", s.ID, "listen", listen,
@@ -70,13 +73,13 @@ func (n *servedNode) Run(ctx context.Context) { n.backups.Run(ctx, n.daemon.s.ba
 
 // KeyChanged records the new key for local clients.
 func (n *servedNode) KeyChanged(pin netquic.Pin) {
-	n.daemon.s.recordKey(n.server.Addr(), pin, n.daemon.log)
+	n.daemon.s.recordKey(n.addr, pin, n.daemon.log)
 }
 
 // Drain fails the readiness probe, so that load balancers stop sending requests, and then drains
 // the front ends.
 func (n *servedNode) Drain(ctx context.Context) {
-	n.daemon.health.drain()
+	n.setPhase(status.Stopping)
 	n.drainFrontEnds(ctx, n.daemon.log)
 }
 

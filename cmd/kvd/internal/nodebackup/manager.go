@@ -25,8 +25,7 @@ import (
 	"kvd/replication/server"
 )
 
-// Manager backs up the database of a running node and tracks whether the backups are complete. It
-// implements replication.Backups.
+// Manager backs up the database of a running node and tracks whether the backups are complete.
 type Manager struct {
 	db      *lsm.DB
 	node    *replication.Node
@@ -57,26 +56,6 @@ type Manager struct {
 func NewManager(c server.Components, log *slog.Logger) *Manager {
 	return &Manager{db: c.DB, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
 		tier: c.Config.Engine.Tier.Store, log: log}
-}
-
-// Metrics is a snapshot of the counters and the schedule of a node's backups.
-type Metrics struct {
-	Made, Failed uint64
-	Every        time.Duration // 0 without a schedule
-	Last         *time.Time    // of the last complete backup; nil if none is known
-	Missing      int           // members that are missing from the latest backup
-}
-
-// Metrics returns the current counters.
-func (b *Manager) Metrics() Metrics {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	m := Metrics{Made: b.made, Failed: b.failed, Every: b.every,
-		Missing: len(b.status.Missing)}
-	if b.status.Last != nil {
-		m.Last = new(*b.status.Last)
-	}
-	return m
 }
 
 // awaitedBackup is a backup that a client has asked for, and that lacked parts when last listed.
@@ -260,6 +239,7 @@ func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupStat
 	return s
 }
 
+// ReportOf summarizes the part p, whose backup began at start.
 func ReportOf(p *backup.Part, show *backup.Progress, start time.Time) Report {
 	r := Report{Node: p.Node, Moment: p.Moment, Files: p.Count, Bytes: p.Bytes,
 		Sent: show.Sent.Load(), Seconds: time.Since(start).Seconds()}
@@ -309,14 +289,12 @@ func takeProgress(s *status.Backup, show *backup.Progress) {
 	s.Total, s.Done, s.Sent = show.Total.Load(), show.Done.Load(), show.Sent.Load()
 }
 
-// Status returns a status.Backup, or nil if the node has no schedule and has made no backup.
-func (b *Manager) Status() any {
+// Snapshot returns the current state of the node's backups.
+func (b *Manager) Snapshot() status.Backup {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := b.status
-	if s.URL == "" && s.Suspended == "" {
-		return nil
-	}
+	s.Made, s.Failed, s.Every = b.made, b.failed, b.every
 	s.Verified, s.Error = true, cmp.Or(s.Error, b.listErr)
 	if s.Running = b.show != nil; s.Running {
 		takeProgress(&s, b.show)

@@ -29,7 +29,14 @@ type Backup struct {
 	Missing    []string   `json:"missing,omitempty"`
 	// Suspended is the URL of a schedule that is not followed because this is a restored copy.
 	Suspended string `json:"suspended,omitempty"`
+
+	// The remaining fields are known only in the node's own process.
+	Made, Failed uint64        `json:"-"`
+	Every        time.Duration `json:"-"` // the period of the schedule; 0 if there is none
 }
+
+// IsUnused reports whether the node has no schedule and has made no backup.
+func (s *Backup) IsUnused() bool { return s == nil || s.URL == "" && s.Suspended == "" }
 
 func (s *Backup) String() string {
 	if s.URL == "" && s.Suspended != "" {

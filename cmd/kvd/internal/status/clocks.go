@@ -23,10 +23,10 @@ func ReadClock(theirs, sent, received time.Time) ClockReading {
 // maxClockSkew is the tolerance that the nodes apply among themselves.
 const maxClockSkew = time.Second
 
-// ClockIssues reports nodes whose clocks disagree with the others. Nodes compare their clocks only
+// clockIssues reports nodes whose clocks disagree with the others. Nodes compare their clocks only
 // once the cluster uses expiry, but last-writer-wins depends on them too, so the readings in Clocks
 // are checked as well.
-func (v *Cluster) ClockIssues() (all []Issue) {
+func (v *Cluster) clockIssues() (all []Issue) {
 	readings := slices.SortedFunc(maps.Values(v.Clocks), func(a, b ClockReading) int {
 		return cmp.Compare(a.Offset, b.Offset)
 	})

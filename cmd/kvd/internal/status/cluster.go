@@ -165,16 +165,15 @@ func probeNodes(ctx context.Context,
 	return results
 }
 
-// ClusterFromGossip returns the Cluster as one node sees it without querying the others. Members
+// clusterFromGossip returns the Cluster as one node sees it without querying the others. Members
 // that its failure detector does not consider down are assumed to be healthy.
-func ClusterFromGossip(own *Node, m *wire.ClusterMembers, now time.Time) *Cluster {
-	v := &Cluster{Ring: own.Cluster, Members: m, Now: now,
+func clusterFromGossip(own *Node, now time.Time) *Cluster {
+	v := &Cluster{Ring: own.Cluster, Members: own.Local.Members, Now: now,
 		Nodes: map[replication.NodeID]*Node{own.Cluster.Self: own}}
 	for _, x := range own.Cluster.Members {
 		if x.State != "down" && x.ID != own.Cluster.Self {
-			heard := new(Node)
-			heard.Engine.State = "healthy"
-			v.Nodes[x.ID] = heard
+			v.Nodes[x.ID] = new(Node)
+			v.Nodes[x.ID].Engine.State = healthyText
 		}
 	}
 	return v

@@ -34,7 +34,7 @@ func (v *Cluster) persistentIssues() []Issue {
 		if s == nil {
 			continue
 		}
-		all = append(all, NodeIssues(string(m.ID), s, v.Now)...)
+		all = append(all, s.localIssues(v.Now)...)
 		all = append(all, v.corruptionIssues(m.ID)...)
 		if s.Cluster != nil {
 			all = append(all, v.peerIssues(s.Cluster)...)
@@ -45,7 +45,7 @@ func (v *Cluster) persistentIssues() []Issue {
 			}
 		}
 	}
-	return slices.Concat(all, v.voterIssues(), v.moveIssues(), v.ClockIssues(),
+	return slices.Concat(all, v.voterIssues(), v.moveIssues(), v.clockIssues(),
 		v.zoneIssues(), BackupIssues(v.Nodes), v.probeIssues())
 }
 
@@ -62,7 +62,7 @@ func (v *Cluster) IsUp(id replication.NodeID) bool {
 
 func (v *Cluster) takesWrites(id replication.NodeID) bool {
 	s := v.Nodes[id]
-	return v.IsUp(id) && (s == nil || s.Engine.State == "healthy")
+	return v.IsUp(id) && (s == nil || s.EngineState() == Writable)
 }
 
 // corruptionIssues reports the corrupt SSTables of a node. It advises wiping the node only if all
@@ -103,7 +103,7 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 		do = fmt.Sprintf("stop the node, delete everything in its data directory except tls, and "+
 			"start it with --id %s and --join; the other replicas then restore its data", id)
 	}
-	return []Issue{CorruptionIssue(string(id), s, bad, do)}
+	return []Issue{s.corruptionIssue(bad, do)}
 }
 
 // unresponsiveIssues reports the members that did not respond.

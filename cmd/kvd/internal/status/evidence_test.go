@@ -117,12 +117,12 @@ func TestHealthNeedsEvidence(t *testing.T) {
 			v := statustest.ReportingCluster()
 			c.hurt(v)
 			h := v.Report()
-			if h.Health != c.bad || h.Verified != c.verified || len(h.Troubles) != len(c.says) {
-				t.Fatalf("%s, verified: %v: %v", h.Health, h.Verified, h.Troubles)
+			if h.Health != c.bad || h.Verified != c.verified || len(h.Issues) != len(c.says) {
+				t.Fatalf("%s, verified: %v: %v", h.Health, h.Verified, h.Issues)
 			}
 			for i, says := range c.says {
-				if !strings.Contains(h.Troubles[i].String(), says) {
-					t.Errorf("%q does not say %q", h.Troubles[i], says)
+				if !strings.Contains(h.Issues[i].String(), says) {
+					t.Errorf("%q does not say %q", h.Issues[i], says)
 				}
 			}
 			if said := (&status.HealthError{Report: h}).Error(); !c.verified && strings.Contains(said, "writes work") {

@@ -111,12 +111,12 @@ func TestHealthOfCluster(t *testing.T) {
 			v := statustest.HealthyCluster()
 			c.hurt(v)
 			h := status.NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
-			if h.Health != c.bad || len(h.Troubles) != len(c.says) {
-				t.Fatalf("%s: %v", h.Health, h.Troubles)
+			if h.Health != c.bad || len(h.Issues) != len(c.says) {
+				t.Fatalf("%s: %v", h.Health, h.Issues)
 			}
 			for i, says := range c.says {
-				if !strings.Contains(h.Troubles[i].String(), says) {
-					t.Errorf("%q does not say %q", h.Troubles[i], says)
+				if !strings.Contains(h.Issues[i].String(), says) {
+					t.Errorf("%q does not say %q", h.Issues[i], says)
 				}
 			}
 		})
@@ -130,27 +130,27 @@ func TestNodeIssues(t *testing.T) {
 	s.Engine.State, s.Engine.Damaged, s.DiskFreeBytes = lsm.ErrSuspended.Error(), 2, &free
 	s.Engine.Levels[6].Bytes = 100 << 30
 	s.Engine.Tier.IsAway, s.Engine.Restore = true, lsm.RestoreMetrics{Error: "no route", Failed: 3}
-	alone := status.NodeIssues(status.StandaloneTitle, s, time.Now())
+	standalone := s.Issues(time.Now())
 	s.Cluster = &replication.Ring{Self: "n1"}
-	inCluster := status.NodeIssues("n1", s, time.Now())
+	inCluster := s.Issues(time.Now())
 	for i, says := range []string{"the node takes no writes (" + lsm.ErrSuspended.Error() + ")",
 		"the node has 2 corrupt SSTables", "the object store of the node does not respond",
 		"the backup that it is restoring (no route)", "3 SSTables of the backup",
 		"the disk of the node has only 10.7 GB free for 107.4 GB of data", `(no such bucket\x1b[2J)`} {
-		if !strings.Contains(alone[i].What, says) {
-			t.Errorf("%q does not say %q", alone[i].What, says)
+		if !strings.Contains(standalone[i].What, says) {
+			t.Errorf("%q does not say %q", standalone[i].What, says)
 		}
-		if bad := alone[i].Severity; (bad == status.Critical) != (i < 5) {
-			t.Errorf("%s: %s", alone[i].What, bad)
+		if bad := standalone[i].Severity; (bad == status.Critical) != (i < 5) {
+			t.Errorf("%s: %s", standalone[i].What, bad)
 		}
 	}
 	for _, x := range inCluster {
 		if x.Severity != status.Warning {
-			t.Errorf("in a cluster others make up for it: %s: %s", x.Severity, x.What)
+			t.Errorf("a member has a critical issue, although other replicas serve its data: %s: %s", x.Severity, x.What)
 		}
 	}
 	isShort := func() bool {
-		return strings.Contains(fmt.Sprint(status.NodeIssues("n1", s, time.Now())), "the disk of")
+		return strings.Contains(fmt.Sprint(s.Issues(time.Now())), "the disk of")
 	}
 	s.Engine.Tier.Bytes, s.Engine.Restore.Bytes = 50<<30, 20<<30
 	if isShort() {

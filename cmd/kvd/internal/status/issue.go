@@ -2,12 +2,11 @@ package status
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
-	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/lsm"
 	"kvd/replication"
 )
 
@@ -27,16 +26,30 @@ type Issue struct {
 	Do       string   `json:"do"`
 }
 
-func (t Issue) String() string { return t.What + ": " + t.Do }
+func (i Issue) String() string { return i.What + ": " + i.Do }
 
-// StandaloneTitle is the name of a standalone node in issues, since it has no ID.
-const StandaloneTitle = "the node"
+// Issues returns the issues that "kvd status" shows: those that concern the node itself and are
+// evident from its status response.
+func (s *Node) Issues(now time.Time) []Issue {
+	if s.Cluster == nil {
+		return s.localIssues(now)
+	}
+	all := append(IdentityIssues(s.Cluster), s.localIssues(now)...)
+	if s.Health != nil {
+		v := clusterFromGossip(s, now)
+		all = slices.Concat(all, catchUpIssues(s.name(), s.Health, v.IsUp), v.clockIssues())
+	}
+	if s.Engine.Damaged > 0 {
+		all = append(all, s.corruptionIssue(Warning, "run kvd health for advice"))
+	}
+	return all
+}
 
-// NodeIssues returns the issues in a node's own status. For a cluster member they are only
-// warnings, because other replicas can serve its data. Corruption on a member depends on the state
-// of the other nodes, and is reported by Cluster.corruptionIssues.
-func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
-	worst, m := Critical, &s.Engine
+// localIssues returns the issues that do not involve other nodes. For a cluster member they are
+// only warnings, because other replicas can serve its data. Corruption on a member depends on the
+// state of the other nodes, and is reported by Cluster.corruptionIssues.
+func (s *Node) localIssues(now time.Time) (all []Issue) {
+	name, worst, m := s.name(), Critical, &s.Engine
 	if s.Cluster != nil {
 		worst = Warning
 	}
@@ -46,12 +59,11 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 	if s.Draining {
 		add(worst, "restart it after it has exited", "%s is shutting down", name)
 	}
-	if m.State != "healthy" {
-		add(worst, writeFailureAdvice(m.State), "%s takes no writes (%s)", name,
-			EngineState(m.State))
+	if state := s.EngineState(); state != Writable {
+		add(worst, state.advice(), "%s takes no writes (%s)", name, s.EngineText())
 	}
 	if m.Damaged > 0 && s.Cluster == nil {
-		all = append(all, CorruptionIssue(name, s, Critical, useBackup))
+		all = append(all, s.corruptionIssue(Critical, useBackup))
 	}
 	if m.Tier.IsAway {
 		add(worst, "check the connection to the object store and the access keys",
@@ -67,7 +79,7 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 			"%s cannot read %s of the backup that it is restoring", name,
 			display.Plural(n, "SSTable"))
 	}
-	used := LocalBytes(m)
+	used := s.LocalBytes()
 	if free := s.DiskFreeBytes; free != nil && *free < max(used/5, minFreeBytes) {
 		add(Warning, "delete other files or enlarge the disk; compaction needs free space",
 			"the disk of %s has only %s free for %s of data", name, display.Bytes(*free),
@@ -80,9 +92,6 @@ func NodeIssues(name string, s *Node, now time.Time) (all []Issue) {
 	return append(all, certificateIssues(name, s.Transport.CertExpires, now)...)
 }
 
-// EngineState formats the state of a node's engine for display.
-func EngineState(state string) string { return display.Escape(cli.ServerPrefixes.Replace(state)) }
-
 // minFreeBytes is the free space that compactions may need temporarily, even for a small database.
 const minFreeBytes = 1.5e9
 
@@ -90,31 +99,9 @@ const minFreeBytes = 1.5e9
 const useBackup = "restore a backup, or stop the node and copy the readable data to a new " +
 	"directory with kvd debug salvage"
 
-func CorruptionIssue(name string, s *Node, bad Severity, do string) Issue {
-	return Issue{bad, name, fmt.Sprintf("%s has %s", name,
+func (s *Node) corruptionIssue(bad Severity, do string) Issue {
+	return Issue{bad, s.name(), fmt.Sprintf("%s has %s", s.name(),
 		display.Plural(s.Engine.Damaged, "corrupt SSTable")), do}
-}
-
-// LocalBytes returns the size of a node's SSTables on its local disk. It excludes data in an object
-// store and data that a restore has not downloaded yet.
-func LocalBytes(m *lsm.Metrics) int64 {
-	n := -int64(m.Tier.Bytes + m.Restore.Bytes)
-	for _, l := range m.Levels {
-		n += int64(l.Bytes)
-	}
-	return max(n, 0)
-}
-
-// writeFailureAdvice returns the advice for an engine that rejects writes, based on the text of its
-// state.
-func writeFailureAdvice(state string) string {
-	switch {
-	case strings.Contains(state, lsm.ErrDiskFull.Error()):
-		return "free disk space; writes then resume automatically"
-	case strings.Contains(state, lsm.ErrSuspended.Error()):
-		return "check its log for the cause; the node retries automatically"
-	}
-	return "check its log for the cause, fix it, and restart the node"
 }
 
 // certificateIssues reports a certificate that is due for renewal. end is its expiry time, or zero

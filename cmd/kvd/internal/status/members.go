@@ -112,6 +112,7 @@ func (v *Cluster) stuckIssues() (all []Issue) {
 	return all
 }
 
+// StuckIssue describes a stuck move, with the engine state of the blocking node if that is known.
 func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 	why, do := "is down", fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
 		"remove %s --dead", s.Node)
@@ -121,9 +122,8 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 	case replication.StuckTopologyLags:
 		why, do = "has not stored the new topology", "check its log and kvd status"
 	}
-	if status := v.Nodes[s.Node]; status != nil && status.Engine.State != "healthy" {
-		why += fmt.Sprintf(" (%s)", EngineState(status.Engine.State))
-		do = writeFailureAdvice(status.Engine.State)
+	if n := v.Nodes[s.Node]; n != nil && n.EngineState() != Writable {
+		why, do = fmt.Sprintf("%s (%s)", why, n.EngineText()), n.EngineState().advice()
 	}
 	return Issue{Warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
 		display.Plural(s.Partitions, "partition"), s.Node, why), do}

@@ -43,6 +43,7 @@ func (r MoveRate) Left(copies int, bytes int64) time.Duration {
 	return time.Duration(seconds * float64(time.Second)).Round(time.Second)
 }
 
+// Time formats the result of Left as the suffix of a sentence. It returns "" if Left returns 0.
 func (r MoveRate) Time(copies int, bytes int64) string {
 	d := r.Left(copies, bytes)
 	if d == 0 {

@@ -120,7 +120,7 @@ func (v *Cluster) probeIssues() (all []Issue) {
 // written: every node that responded has served a quorum read, and in each partition a majority of
 // the replicas have themselves reported that they can read and write.
 func (v *Cluster) isServingVerified() bool {
-	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.ClockIssues()) > 0 {
+	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.clockIssues()) > 0 {
 		return false
 	}
 	isReported := false // older versions do not report whether they have their data

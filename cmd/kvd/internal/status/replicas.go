@@ -12,8 +12,8 @@ import (
 // keepOthers is the advice while the data has fewer complete replicas than it should.
 const keepOthers = "wait for this to finish before you stop or replace another node"
 
-// CatchUpProgress describes the progress of a node that is catching up.
-func CatchUpProgress(p *replication.CatchUp) string {
+// catchUpProgress describes the progress of a node that is catching up.
+func catchUpProgress(p *replication.CatchUp) string {
 	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
 		display.Plural(p.Partitions, "partition"))
 	if p.ExpectedKeys > 0 {
@@ -23,6 +23,8 @@ func CatchUpProgress(p *replication.CatchUp) string {
 	return fmt.Sprintf("%s (%d%%)", text, CatchUpPercent(p))
 }
 
+// CatchUpPercent returns the progress of a node that is catching up, by keys if their number is
+// known and otherwise by partitions.
 func CatchUpPercent(p *replication.CatchUp) int {
 	if p.ExpectedKeys > 0 {
 		return min(100*p.Keys/p.ExpectedKeys, 99) // not complete until the keys are verified
@@ -38,8 +40,8 @@ func joinNodes(ids []replication.NodeID) string {
 	return strings.Join(names, ", ")
 }
 
-// CatchUpIssues reports that a node is missing data. isUp reports whether a node is running.
-func CatchUpIssues(name string, h *replication.NodeHealth,
+// catchUpIssues reports that a node is missing data. isUp reports whether a node is running.
+func catchUpIssues(name string, h *replication.NodeHealth,
 	isUp func(replication.NodeID) bool) []Issue {
 	switch {
 	case h.LostPartitions > 0:
@@ -48,7 +50,7 @@ func CatchUpIssues(name string, h *replication.NodeHealth,
 			"restore the lost data with kvd restore URL --running, then restart the node to " +
 				"clear this issue"}}
 	case h.CatchUp.Missing > 0:
-		what := fmt.Sprintf("%s is catching up, with %s", name, CatchUpProgress(&h.CatchUp))
+		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
 		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
 			return []Issue{{Warning, name, what, fmt.Sprintf("restart %s, whose data it "+
 				"needs, and do not stop or replace another node", joinNodes(down))}}
@@ -75,7 +77,7 @@ func (v *Cluster) isAwaited(id replication.NodeID) bool {
 func (v *Cluster) ReplicaIssues() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		if h := v.Health(m.ID); h != nil {
-			all = append(all, CatchUpIssues(string(m.ID), h, v.IsUp)...)
+			all = append(all, catchUpIssues(string(m.ID), h, v.IsUp)...)
 			continue
 		}
 		for _, witness := range v.Ring.Members {

@@ -13,15 +13,18 @@ type Report struct {
 	Health   Severity `json:"health"` // the worst severity, or Healthy
 	Nodes    int      `json:"nodes"`
 	Answered int      `json:"answered"` // the nodes that responded
-	Troubles []Issue  `json:"troubles"` // the most severe first
+	Issues   []Issue  `json:"troubles"` // the most severe first
 	// Verified says that there is evidence that all keys can be read and written.
 	Verified bool `json:"verified"`
 }
 
+// Healthy is the Health of a Report without issues.
 const Healthy Severity = "well"
 
-func NewReport(nodes, answered int, troubles []Issue) *Report {
-	slices.SortStableFunc(troubles, func(a, b Issue) int {
+// NewReport returns the report of the given issues, which it sorts. It leaves Verified false.
+
+func NewReport(nodes, answered int, issues []Issue) *Report {
+	slices.SortStableFunc(issues, func(a, b Issue) int {
 		switch {
 		case a.Severity == b.Severity:
 			return 0
@@ -30,24 +33,24 @@ func NewReport(nodes, answered int, troubles []Issue) *Report {
 		}
 		return 1
 	})
-	h := &Report{Health: Healthy, Nodes: nodes, Answered: answered, Troubles: troubles}
-	if len(troubles) > 0 {
-		h.Health = troubles[0].Severity
+	h := &Report{Health: Healthy, Nodes: nodes, Answered: answered, Issues: issues}
+	if len(issues) > 0 {
+		h.Health = issues[0].Severity
 	} else {
-		h.Troubles = []Issue{}
+		h.Issues = []Issue{}
 	}
 	return h
 }
 
+// CheckHealth queries the node of n and, in a cluster, all other members. If there are only
+// transient issues, it queries them again for up to healthGrace.
 func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report, error) {
 	if !n.InCluster {
 		s, err := Fetch(ctx, n.Client())
 		if err != nil {
 			return nil, err
 		}
-		h := NewReport(1, 1, NodeIssues(StandaloneTitle, &s, time.Now()))
-		h.Verified = h.Health != Critical
-		return h, nil
+		return s.Report(time.Now()), nil
 	}
 	c := env.ClusterClient(n)
 	defer c.Close() // nothing was written through it
@@ -65,6 +68,18 @@ func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report,
 	}
 }
 
+// Report returns the health of a standalone node, or that of a cluster as this member sees it
+// without querying the others. The ring of a member must include the owners of the partitions.
+func (s *Node) Report(now time.Time) *Report {
+	if s.Cluster != nil {
+		return clusterFromGossip(s, now).Report()
+	}
+	h := NewReport(1, 1, s.localIssues(now))
+	h.Verified = h.Health != Critical
+	return h
+}
+
+// Report returns the health of the cluster.
 func (v *Cluster) Report() *Report {
 	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
 	h.Verified = h.Health != Critical && v.isServingVerified()
@@ -86,7 +101,8 @@ func (e *HealthError) Error() string {
 
 // An issue that usually clears quickly is reported only if it outlasts healthGrace.
 const (
-	healthGrace   = 2 * time.Second
+	healthGrace = 2 * time.Second
+	// HealthRecheck is the pause between two queries of a cluster that is expected to recover.
 	HealthRecheck = 200 * time.Millisecond
 )
 

@@ -1,0 +1,86 @@
+package daemon
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/cmd/kvd/page"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// monitor collects the status of the node for the admin port. The metrics, the readiness probe and
+// the web page all render a status.Node from servedNode.status.
+type monitor struct {
+	// node is nil until the database is open. A conversion to a cluster replaces it.
+	node    atomic.Pointer[servedNode]
+	history page.History
+	// members is the client of pageStatus, which is never called concurrently.
+	members *client.ClusterClient
+}
+
+// status returns the status of n, which is nil while the database is being opened.
+func (n *servedNode) status() (s status.Node) {
+	if n == nil {
+		s.Version, s.Local.Phase = cli.Version(), status.Opening
+		return s
+	}
+	s.Status = n.node.Status()
+	s.Transport, _ = s.Status.Transport.(netquic.Metrics) // the server always reports this type
+	s.Backup = new(n.backups.Snapshot())
+	s.Local = status.Local{Phase: status.Phase(n.phase.Load()), Address: n.addr,
+		Requests: n.node.Metrics()}
+	if n.cluster != nil {
+		s.Local.Counts, s.Local.Peers = n.cluster.Counts(), n.peerMetrics()
+	}
+	return s
+}
+
+// pageStatus returns the status with the additions that only the web page needs.
+func (m *monitor) pageStatus(ctx context.Context) status.Node {
+	n := m.node.Load()
+	s := n.status()
+	switch {
+	case n == nil || s.Draining:
+	case n.cluster == nil:
+		s.Local.StandaloneKeys = n.node.EstimateKeys()
+	default:
+		s.Cluster = new(n.cluster.Ring()) // with the owners of the partitions
+
+		if m.members == nil { // a member is never replaced, so its client stays valid
+			m.members = n.client()
+		}
+		if members, err := m.members.Members(ctx, nil, false); err == nil {
+			s.Local.Members = &members
+		}
+	}
+	return s
+}
+
+// sample adds the request counts of the open node to the history until ctx is canceled.
+func (m *monitor) sample(ctx context.Context) {
+	for ok := true; ok; ok = cli.Sleep(ctx, page.Tick) {
+		m.history.Add(time.Now(), countsOf(m.node.Load().node))
+	}
+}
+
+// countsOf returns the counts and latencies of data requests. The latencies exclude scans, whose
+// duration depends on their length.
+func countsOf(n *replication.Node) (c page.Counts) {
+	for _, op := range n.Metrics().Ops {
+		switch op.Kind {
+		case wire.KindScan, wire.KindPage, wire.KindGet, wire.KindPut, wire.KindDelete,
+			wire.KindApply, wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
+			c.Answered += op.OK + op.Failed
+			c.Failed += op.Failed
+		}
+	}
+	c.Times = n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
+		wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange)
+	return c
+}

@@ -1,0 +1,63 @@
+package status
+
+import (
+	"strings"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
+	"kvd/lsm"
+)
+
+// EngineState says whether a storage engine accepts writes, and if not, how it recovers.
+type EngineState int
+
+const (
+	Writable  EngineState = iota
+	DiskFull              // writes resume when there is free space
+	Suspended             // the engine retries an operation that failed
+	Failed                // the node must be restarted
+)
+
+// healthyText is the lsm.Metrics.State of an engine that accepts writes.
+const healthyText = "healthy" // wire value
+
+// EngineState classifies the state of the node's engine. A status response has only the text of the
+// error, which released versions surround with a prefix and the cause.
+func (s *Node) EngineState() EngineState {
+	is := func(kind error) bool { return strings.Contains(s.Engine.State, kind.Error()) }
+	switch {
+	case s.Engine.State == healthyText:
+		return Writable
+	case is(lsm.ErrDiskFull):
+		return DiskFull
+	case is(lsm.ErrSuspended):
+		return Suspended
+	}
+	return Failed
+}
+
+// EngineText formats the state of the node's engine for display.
+func (s *Node) EngineText() string {
+	return display.Escape(cli.ServerPrefixes.Replace(s.Engine.State))
+}
+
+// advice returns the fix for an engine that rejects writes.
+func (e EngineState) advice() string {
+	switch e {
+	case DiskFull:
+		return "free disk space; writes then resume automatically"
+	case Suspended:
+		return "check its log for the cause; the node retries automatically"
+	}
+	return "check its log for the cause, fix it, and restart the node"
+}
+
+// LocalBytes returns the size of the node's SSTables on its local disk. It excludes data in an
+// object store and data that a restore has not downloaded yet.
+func (s *Node) LocalBytes() int64 {
+	n := -int64(s.Engine.Tier.Bytes + s.Engine.Restore.Bytes)
+	for _, l := range s.Engine.Levels {
+		n += int64(l.Bytes)
+	}
+	return max(n, 0)
+}
