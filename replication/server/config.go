@@ -2,7 +2,6 @@ package server
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -76,13 +75,8 @@ type Config struct {
 
 	// Version is the program version that Status reports.
 	Version string
-	// Backups handles the backup requests of clients. If it is nil, they are rejected.
-	Backups replication.Backups
-	// Attach, if not nil, creates a Service for the node after its port is bound and before it
-	// serves requests. Open calls it once. If a standalone node is converted to a cluster, Run
-	// closes the Service and calls Attach again. An error from Attach fails Open or Run. Attach
-	// must not retain ctx or call Server.Close.
-	Attach func(ctx context.Context, c Components) (Service, error)
+	// Hooks are called as the node starts and stops.
+	Hooks Hooks
 }
 
 // ConfigError reports a Config that is invalid, or that contradicts the data directory or the

@@ -13,7 +13,7 @@
 //
 // "kvd serve" is built on this package, so embedded nodes and kvd processes can be members of the
 // same cluster, and the kvd command can manage both. The HTTP, Redis and memcached front ends, the
-// admin port and backups belong to that command, which adds them through [Config.Attach].
+// admin port and backups belong to that command, which adds them through [Hooks].
 //
 // In the repository, docs/embedding.md introduces the package.
 package server

@@ -51,7 +51,6 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		"n0": n.server.Addr().String()}}, silent{}); err != nil {
 		t.Fatal(err)
 	}
-	n.service = noService{}
 	go other.Serve(t.Context(), n.node)
 	life, giveUp := context.WithCancel(t.Context())
 	defer giveUp()

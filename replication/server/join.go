@@ -236,6 +236,11 @@ func (c *memberStartup) fetchMembers(ctx context.Context) error {
 // join asks the cluster to add this node. The request is idempotent: an existing member gets the
 // same response, so it is safe to retry after a lost one.
 func (c *memberStartup) join(ctx context.Context) (m wire.ClusterMembers, err error) {
+	if hook := c.s.Hooks.BeforeJoin; hook != nil {
+		if err := hook(ctx, c.server.Addr().String()); err != nil {
+			return m, err
+		}
+	}
 	change := ring.Change{Do: ring.Join, Node: ring.NodeID(c.s.ID), Addr: c.addr,
 		Weight: c.s.Weight, Empty: c.isEmpty, Level: ring.Features}
 	if c.s.Zone != "" {

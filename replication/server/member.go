@@ -262,8 +262,8 @@ func isAnyHost(addr string) bool {
 	return err == nil && (host == "" || ip != nil && ip.IsUnspecified())
 }
 
-// options are those of the replication that depend on how the node comes to its cluster. joined is
-// the cluster's response if the node joins now.
+// options returns the cluster options that depend on whether the node restarts, joins or
+// bootstraps. If it joins, options sends the request, and joined is the cluster's response.
 func (c *memberStartup) options(ctx context.Context) (o replication.ClusterOptions,
 	joined *wire.ClusterMembers, err error) {
 	s := c.s
@@ -323,10 +323,8 @@ func (c *memberStartup) start(o replication.ClusterOptions) (*servedNode, error)
 		h.searchesUntil = time.Now().Add(copySearchTime)
 	}
 	n.removed = make(chan error, 2) // one each for watchMembership and announceAddress
-	n.background = append(n.background, func(ctx context.Context) {
-		c.watchMembership(ctx, n,
-			h.refused)
-	}, func(ctx context.Context) { c.watchCertificate(ctx, n) })
+	n.background = append(n.background, c.watchCertificate,
+		func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) })
 	n.peers, err = n.server.StartPeers(netquic.PeerOptions{Peers: c.others(members)}, h)
 	if err != nil {
 		return nil, err

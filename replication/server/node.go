@@ -27,7 +27,6 @@ type servedNode struct {
 	server     *netquic.Server
 	node       *replication.Node
 	pin        netquic.Pin
-	service    Service
 	background []func(ctx context.Context) // background tasks that run while the node serves
 
 	// Set only for a standalone node.
@@ -64,7 +63,7 @@ func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
 }
 
 func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
-	return replication.NodeOptions{Version: s.Version, Backups: s.Backups,
+	return replication.NodeOptions{Version: s.Version, Backups: s.Hooks.Backups,
 		Free:      func() (int64, error) { return freeBytes(s.Dir) },
 		Transport: func() any { return n.server.Metrics() }}
 }
@@ -82,7 +81,6 @@ func (n *servedNode) serve(ctx context.Context) error {
 		handler = n.cluster
 		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
 	}
-	tasks.Go(func() { n.service.Run(ctx) })
 	for _, task := range n.background {
 		tasks.Go(func() { task(ctx) })
 	}
@@ -111,7 +109,9 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 	requests, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
 	go func() { served <- n.serve(requests) }()
-	n.service.Start()
+	if s.Hooks.Serving != nil {
+		s.Hooks.Serving()
+	}
 	select {
 	case err := <-served:
 		return err // the transport has failed
@@ -133,7 +133,7 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 	return s.drain(n, served, abort)
 }
 
-// drain shuts the node down: it drains the service, rejects new requests and waits for those in
+// drain shuts the node down: it calls Hooks.Draining, rejects new requests and waits for those in
 // progress. At the drain timeout it calls abort, because a write that waits for other replicas
 // would otherwise continue until its client's deadline.
 func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error {
@@ -141,7 +141,9 @@ func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error
 	s.Logger.Info("shutting down; new requests are rejected", "timeout", timeout.String())
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	n.service.Drain(ctx) // first, because its requests need the node
+	if s.Hooks.Draining != nil {
+		s.Hooks.Draining(ctx) // first, because the requests that it waits for need the node
+	}
 	n.node.Drain()
 	defer context.AfterFunc(ctx, abort)()
 	if err := n.server.Shutdown(ctx); err != nil {

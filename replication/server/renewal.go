@@ -13,8 +13,8 @@ const renewalPeriod = time.Minute
 
 // watchCertificate reloads the node's certificate when its files change. All ports share the
 // identity, so all of them use the new certificate.
-func (c *memberStartup) watchCertificate(ctx context.Context, n *servedNode) {
-	r := renewal{id: c.identity, log: c.log, onNewKey: n.service.KeyChanged}
+func (c *memberStartup) watchCertificate(ctx context.Context) {
+	r := renewal{id: c.identity, log: c.log, onNewKey: c.s.Hooks.KeyChanged}
 	tick := time.NewTicker(renewalPeriod)
 	defer tick.Stop()
 	for {
@@ -30,7 +30,7 @@ func (c *memberStartup) watchCertificate(ctx context.Context, n *servedNode) {
 type renewal struct {
 	id        *netquic.ClusterIdentity
 	log       *slog.Logger
-	onNewKey  func(netquic.Pin) // called when the public key changes
+	onNewKey  func(netquic.Pin) // called when the public key changes; may be nil
 	lastError string            // the last error that was logged
 }
 
@@ -49,7 +49,7 @@ func (r *renewal) poll() {
 		r.log.Info("loaded a new certificate", "expires", r.id.Expires(), "pin",
 			r.id.Pin().String())
 	}
-	if pin := r.id.Pin(); pin != before {
+	if pin := r.id.Pin(); pin != before && r.onNewKey != nil {
 		r.onNewKey(pin)
 	}
 }

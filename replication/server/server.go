@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -62,23 +61,27 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	return s, nil
 }
 
-// openNode binds the port, creates the node and attaches the service.
+// openNode binds the port, creates the node and calls Hooks.Opened.
 func (s *Server) openNode(ctx context.Context) error {
 	n, err := s.settings.openTransport(ctx, s.db)
 	if err != nil {
 		return err
 	}
-	c := Components{Config: s.settings.Config, DB: s.db, OpenedIn: s.openedIn, Node: n.node,
-		Transport: n.server, Pin: n.pin, Cluster: n.cluster, Identity: n.identity, Peers: n.peers,
-		Joined: n.joined}
-	n.service = noService{}
-	if attach := s.settings.Attach; attach != nil {
-		service, err := attach(ctx, c)
-		if err != nil {
+	c := Components{Config: s.settings.Config, Addr: n.server.Addr().String(), Pin: n.pin,
+		DatabaseID: s.db.ID(), OpenedIn: s.openedIn, Node: n.node, Cluster: n.cluster,
+		Identity: n.identity, Joined: n.joined}
+	if n.peers != nil {
+		c.PeerMetrics = n.peers.Metrics
+	}
+	hooks := &s.settings.Hooks
+	if hooks.Opened != nil {
+		if err := hooks.Opened(ctx, c); err != nil {
 			closeTransport(n.server)
 			return err
 		}
-		n.service = cmp.Or(service, n.service)
+	}
+	if hooks.Background != nil {
+		n.background = append(n.background, hooks.Background)
 	}
 	s.node = n
 	s.current.Store(&c)
@@ -108,9 +111,7 @@ func (s *Server) Run(ctx context.Context) error {
 		return err
 	}
 	standalone := s.node
-	s.node = nil
-	err = errors.Join(standalone.service.Close(),
-		s.settings.becomeMember(standalone, s.settings.Logger))
+	err = errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
 	if err != nil {
 		return err
 	}
@@ -135,12 +136,20 @@ func (s *Server) shutDown() error {
 	}
 	s.mu.Unlock()
 	s.running.Wait()
-	err := s.client.Close()
-	if s.node != nil {
-		err = errors.Join(err, s.node.service.Close())
-		closeTransport(s.node.server) // it is still open if Run was never called
+	return errors.Join(s.client.Close(), s.closeNode(), s.closeDatabase())
+}
+
+// closeNode calls Hooks.Closing and closes the port, if there is an open node.
+func (s *Server) closeNode() (err error) {
+	if s.node == nil {
+		return nil
 	}
-	return errors.Join(err, s.closeDatabase())
+	if closing := s.settings.Hooks.Closing; closing != nil {
+		err = closing()
+	}
+	closeTransport(s.node.server) // it is still open if Run was never called
+	s.node = nil
+	return err
 }
 
 func (s *Server) closeDatabase() error {
@@ -149,7 +158,7 @@ func (s *Server) closeDatabase() error {
 }
 
 // Addr returns the host:port on which the node listens.
-func (s *Server) Addr() string { return s.current.Load().Transport.Addr().String() }
+func (s *Server) Addr() string { return s.current.Load().Addr }
 
 // Status returns the report that "kvd status" shows. It must not be called after Close.
 func (s *Server) Status() replication.Status { return s.current.Load().Node.Status() }

@@ -164,13 +164,13 @@ func TestJoinEndsWithContext(t *testing.T) {
 	check(t, db.Close())
 }
 
-func TestFailedAttachReleasesNode(t *testing.T) {
+func TestFailedHookReleasesNode(t *testing.T) {
 	t.Parallel()
 	failure, c := errors.New("no service"), Config{Dir: t.TempDir(), Listen: anyPort}
 	addr := ""
-	c.Attach = func(_ context.Context, c Components) (Service, error) {
-		addr = c.Transport.Addr().String()
-		return nil, failure
+	c.Hooks.Opened = func(_ context.Context, c Components) error {
+		addr = c.Addr
+		return failure
 	}
 	if _, err := Open(t.Context(), c); !errors.Is(err, failure) {
 		t.Fatalf("got %v", err)
@@ -178,28 +178,33 @@ func TestFailedAttachReleasesNode(t *testing.T) {
 	open(t, Config{Dir: c.Dir, Listen: addr})
 }
 
-// recordingService sends the calls that it receives to events.
-type recordingService struct {
-	noService
-	kind   string
-	events chan<- string
+// convert asks a running standalone node to become the first member of a cluster.
+func convert(t *testing.T, s *Server) {
+	t.Helper()
+	conn, err := s.dial(s.Addr())
+	check(t, err)
+	admin := client.NewClient(conn, netquic.ErrInDoubt)
+	defer admin.Close()
+	_, err = admin.Grow(t.Context(), "n1", false)
+	check(t, err)
 }
 
-func (r recordingService) Start()                { r.events <- "start " + r.kind }
-func (r recordingService) Drain(context.Context) { r.events <- "drain " + r.kind }
-func (r recordingService) Close() error          { r.events <- "close " + r.kind; return nil }
-
-// A conversion to a cluster replaces the service, while Run and the client keep working.
-func TestConversionRestartsService(t *testing.T) {
+// A conversion to a cluster calls the hooks again, while Run and the client keep working.
+func TestConversionRepeatsHooks(t *testing.T) {
 	t.Parallel()
 	events := make(chan string, 6)
-	s := open(t, Config{Dir: t.TempDir(), Listen: anyPort,
-		Attach: func(_ context.Context, c Components) (Service, error) {
-			if c.Cluster == nil {
-				return recordingService{kind: "standalone", events: events}, nil
+	kind := "standalone"
+	s := open(t, Config{Dir: t.TempDir(), Listen: anyPort, Hooks: Hooks{
+		Opened: func(_ context.Context, c Components) error {
+			if c.Cluster != nil {
+				kind = "member"
 			}
-			return recordingService{kind: "member", events: events}, nil
-		}})
+			return nil
+		},
+		Serving:  func() { events <- "start " + kind },
+		Draining: func(context.Context) { events <- "drain " + kind },
+		Closing:  func() error { events <- "close " + kind; return nil },
+	}})
 	ran := start(t, s)
 	expect := func(want ...string) {
 		t.Helper()
@@ -212,12 +217,7 @@ func TestConversionRestartsService(t *testing.T) {
 		}
 	}
 	put(t, s, "k")
-	conn, err := s.dial(s.Addr())
-	check(t, err)
-	admin := client.NewClient(conn, netquic.ErrInDoubt)
-	defer admin.Close()
-	_, err = admin.Grow(t.Context(), "n1", false)
-	check(t, err)
+	convert(t, s)
 	expect("start standalone", "drain standalone", "close standalone", "start member")
 	wantKey(t, s, "k")
 	check(t, errors.Join(s.Close(), <-ran))

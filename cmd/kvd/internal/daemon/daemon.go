@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
+	"kvd/netquic"
 	"kvd/replication/server"
 )
 
@@ -62,13 +63,10 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	defer func() { err = errors.Join(err, restore.close()) }()
 
 	c := s.Config
-	c.Logger, c.Version, c.Backups = log, cli.Version(), d
+	c.Logger, c.Version, c.Hooks = log, cli.Version(), d.hooks(ctx)
 	c.DrainTimeout = cmp.Or(s.drain, -1)
 	c.Engine = lsm.Options{MemtableBytes: int64(s.memtable), CacheBytes: cacheOption(s.cache),
 		ScrubPeriod: scrubOption(s.scrub), Tier: s.tier.options(), Restore: restore.source}
-	c.Attach = func(_ context.Context, c server.Components) (server.Service, error) {
-		return d.attach(ctx, c) // the page's history lasts as long as this ctx
-	}
 	node, err := server.Open(ctx, c)
 	if errors.Is(err, lsm.ErrNoTier) {
 		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
@@ -79,19 +77,37 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	return errors.Join(node.Run(ctx), node.Close())
 }
 
+// hooks connects the daemon to the lifecycle of the node. The history of the web page is sampled
+// until ctx is canceled.
+func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
+	node := d.monitor.node.Load
+	return server.Hooks{
+		Opened:     func(_ context.Context, c server.Components) error { return d.attach(ctx, c) },
+		Serving:    func() { node().start() },
+		Background: func(ctx context.Context) { node().backups.Run(ctx, d.s.backups) },
+		KeyChanged: func(pin netquic.Pin) { d.s.recordKey(node().addr, pin, d.log) },
+		Draining: func(ctx context.Context) {
+			node().setPhase(status.Stopping) // first, so that load balancers stop sending requests
+			node().drainFrontEnds(ctx, d.log)
+		},
+		Closing: func() error { return node().closeFrontEnds() },
+		Backups: d,
+	}
+}
+
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
-func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Service, error) {
+func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
-	n := &servedNode{daemon: d, addr: c.Transport.Addr().String(), node: c.Node, pin: c.Pin,
-		cluster: c.Cluster, identity: c.Identity, peerMetrics: c.Peers.Metrics,
-		openedIn: c.OpenedIn, isConverted: d.monitor.node.Load() != nil}
+	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
+		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
+		isConverted: d.monitor.node.Load() != nil}
 	n.setPhase(status.Starting)
 	n.backups = nodebackup.NewManager(c, d.log)
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil
 	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates
 		if err := s.checkExposure(); err != nil {
-			return nil, fmt.Errorf("open %s: %w", s.Dir, err)
+			return fmt.Errorf("open %s: %w", s.Dir, err)
 		}
 	}
 	if s.isMember {
@@ -99,18 +115,18 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) (server.Se
 	}
 	if !n.isConverted && s.admin == "" {
 		if err := d.admin.listen(ctx, portAfter(n.addr)); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
-		return nil, err
+		return err
 	}
 	d.monitor.node.Store(n)
 	if !n.isConverted {
 		s.recordKey(n.addr, n.pin, d.log)
 		go d.monitor.sample(ctx)
 	}
-	return n, nil
+	return nil
 }
 
 // memberNotice returns the advice that a starting member prints, and logs the warnings in it.

@@ -18,7 +18,7 @@ import (
 	versions "kvd/replication/version"
 )
 
-// servedNode is an open node with its front ends and backups. It implements server.Service.
+// servedNode is an open node with its front ends and backups.
 type servedNode struct {
 	daemon *nodeDaemon
 
@@ -49,8 +49,8 @@ type backupRunner interface {
 
 func (n *servedNode) setPhase(p status.Phase) { n.phase.Store(int32(p)) }
 
-// Start starts the front ends and announces that the node is ready.
-func (n *servedNode) Start() {
+// start starts the front ends and announces that the node is ready.
+func (n *servedNode) start() {
 	d, s, listen := n.daemon, n.daemon.s, n.addr
 	n.startFrontEnds()
 	n.setPhase(status.Serving)
@@ -67,24 +67,6 @@ func (n *servedNode) Start() {
 		d.log.Warn("cannot write to stdout", "error", err)
 	}
 }
-
-// Run makes the scheduled backups.
-func (n *servedNode) Run(ctx context.Context) { n.backups.Run(ctx, n.daemon.s.backups) }
-
-// KeyChanged records the new key for local clients.
-func (n *servedNode) KeyChanged(pin netquic.Pin) {
-	n.daemon.s.recordKey(n.addr, pin, n.daemon.log)
-}
-
-// Drain fails the readiness probe, so that load balancers stop sending requests, and then drains
-// the front ends.
-func (n *servedNode) Drain(ctx context.Context) {
-	n.setPhase(status.Stopping)
-	n.drainFrontEnds(ctx, n.daemon.log)
-}
-
-// Close closes the front ends.
-func (n *servedNode) Close() error { return n.closeFrontEnds() }
 
 // bucketWarning is a problem with a bucket rule, and the command that fixes it.
 type bucketWarning struct{ text, command string }

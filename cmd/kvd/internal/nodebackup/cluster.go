@@ -31,7 +31,7 @@ func (b *Manager) Run(ctx context.Context, flags Schedule) {
 	var background sync.WaitGroup
 	defer background.Wait()
 	if b.cluster == nil {
-		if b.setDatabase(b.db.ID()); flags.url == "" {
+		if b.setDatabase(b.id); flags.url == "" {
 			return
 		}
 	} else {

@@ -27,7 +27,7 @@ import (
 
 // Manager backs up the database of a running node and tracks whether the backups are complete.
 type Manager struct {
-	db      *lsm.DB
+	id      uint64 // of the database
 	node    *replication.Node
 	cluster *replication.Cluster // nil for a standalone node
 	data    string
@@ -54,7 +54,7 @@ type Manager struct {
 
 // NewManager returns the Manager of an open node.
 func NewManager(c server.Components, log *slog.Logger) *Manager {
-	return &Manager{db: c.DB, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
+	return &Manager{id: c.DatabaseID, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
 		tier: c.Config.Engine.Tier.Store, log: log}
 }
 
