@@ -42,8 +42,8 @@ type Hooks struct {
 }
 
 // Components describes an open node, and lets hooks send it requests without the network. The
-// Server owns Node and Cluster, so a hook must not run or drain them. They are valid until
-// Hooks.Closing returns.
+// Server owns Node and Cluster, so a hook must not run or drain them. A conversion to a cluster
+// replaces them.
 type Components struct {
 	// Config is the configuration in effect, with the ID, Listen and TLSDir that the node chose.
 	Config     Config

@@ -22,13 +22,13 @@ var ErrClosed = errors.New("the server is closed or has already run")
 // concurrently.
 type Server struct {
 	settings *settings // used by Open, and then only by Run
-	db       *lsm.DB
 	openedIn time.Duration
 	current  atomic.Pointer[Components]
 	client   *client.ClusterClient
 	close    func() error
 
-	// node is owned by Run while it is running. It is nil after a failed conversion.
+	// db and node are owned by Run while it is running. They may be nil after a failed conversion.
+	db   *lsm.DB
 	node *servedNode
 
 	mu      sync.Mutex
@@ -112,6 +112,12 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 	standalone := s.node
 	err = errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
+	if err == nil && s.settings.Engine.Tier.Store != nil {
+		// A member has other tier options than a standalone node, and they are fixed at lsm.Open.
+		if err = s.closeDatabase(); err == nil {
+			s.db, err = s.settings.openDatabase(ctx)
+		}
+	}
 	if err != nil {
 		return err
 	}
@@ -153,8 +159,12 @@ func (s *Server) closeNode() (err error) {
 }
 
 func (s *Server) closeDatabase() error {
+	db := s.db
+	if s.db = nil; db == nil {
+		return nil
+	}
 	s.settings.Logger.Info("closing the database")
-	return s.db.Close()
+	return db.Close()
 }
 
 // Addr returns the host:port on which the node listens.
