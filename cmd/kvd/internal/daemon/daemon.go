@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"strings"
 	"time"
 
@@ -82,6 +83,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 	node := d.monitor.node.Load
 	return server.Hooks{
+		BeforeJoin: d.checkPorts,
 		Opened:     func(_ context.Context, c server.Components) error { return d.attach(ctx, c) },
 		Serving:    func() { node().start() },
 		Background: func(ctx context.Context) { node().backups.Run(ctx, d.s.backups) },
@@ -93,6 +95,41 @@ func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 		Closing: func() error { return node().closeFrontEnds() },
 		Backups: d,
 	}
+}
+
+// listenDefaultAdmin binds the admin port that follows the node's port in addr, unless --admin is
+// set or the port is bound already.
+func (d *nodeDaemon) listenDefaultAdmin(ctx context.Context, addr string) error {
+	if d.s.admin != "" || d.admin.listener != nil {
+		return nil
+	}
+	return d.admin.listen(ctx, portAfter(addr))
+}
+
+// checkPorts makes a port conflict fail the start before the node joins its cluster, which would
+// otherwise keep a member that is down. The front ends cannot be created before the node, so their
+// ports are only probed.
+func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
+	addrs := map[string]string{"Redis": d.s.redis.addr, "memcached": d.s.memcached.addr}
+	if d.s.http.chosen { // otherwise openHTTP falls back to a free port
+		addrs["HTTP"] = d.s.http.addr
+	}
+	for protocol, at := range addrs {
+		if at == "off" {
+			continue
+		}
+		err := server.RetryInUse(ctx, func() error {
+			l, err := net.Listen("tcp", at)
+			if err != nil {
+				return err
+			}
+			return l.Close()
+		})
+		if err != nil {
+			return fmt.Errorf("start the %s front end: %w", protocol, err)
+		}
+	}
+	return d.listenDefaultAdmin(ctx, addr)
 }
 
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
@@ -113,10 +150,8 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if s.isMember {
 		n.notice = s.memberNotice(c, d.log)
 	}
-	if !n.isConverted && s.admin == "" {
-		if err := d.admin.listen(ctx, portAfter(n.addr)); err != nil {
-			return err
-		}
+	if err := d.listenDefaultAdmin(ctx, n.addr); err != nil {
+		return err
 	}
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err

@@ -1,0 +1,53 @@
+package daemon
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"syscall"
+	"testing"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/server"
+)
+
+// A node that cannot bind one of its TCP ports must fail before it joins. Otherwise the cluster
+// would keep a member that is down.
+func TestPortConflictPreventsJoin(t *testing.T) {
+	for name, usePort := range map[string]func(s *serveSettings, at *net.TCPAddr){
+		"admin": func(s *serveSettings, at *net.TCPAddr) {
+			s.admin, s.Listen = "", fmt.Sprintf("127.0.0.1:%d", at.Port-1)
+		},
+		"http":  func(s *serveSettings, at *net.TCPAddr) { s.http.addr = at.String() },
+		"redis": func(s *serveSettings, at *net.TCPAddr) { s.redis.addr = at.String() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := server.Config{ID: "n1", Dir: t.TempDir(), TLSDir: t.TempDir(), Listen: "127.0.0.1:0"}
+			seed, err := server.Open(t.Context(), c)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer seed.Close()
+			go seed.Run(t.Context())
+			used, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer used.Close()
+
+			c.ID, c.Dir, c.Join = "n2", t.TempDir(), seed.Addr()
+			s := serveSettings{Config: c, isMember: true, admin: "off", logLevel: "error",
+				http: httpSettings{addr: "off", chosen: true}, tier: TierSettings{URL: "off"},
+				redis: tcpSettings{addr: "off"}, memcached: tcpSettings{addr: "off"}}
+			usePort(&s, used.Addr().(*net.TCPAddr))
+			if err := serve(t.Context(), &cli.Env{Stderr: io.Discard}, s); !errors.Is(err, syscall.EADDRINUSE) {
+				t.Fatalf("got %v, want EADDRINUSE", err)
+			}
+			if members := seed.Status().Cluster.Members; len(members) != 1 {
+				t.Errorf("the cluster has %d members, want 1", len(members))
+			}
+		})
+	}
+}
