@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -11,7 +12,6 @@ import (
 
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/server"
@@ -49,10 +49,10 @@ func checkJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
 	}
-	if !hasDatabase(data) {
-		return nil
-	}
 	db, err := bulk.OpenOffline(data, true)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil // there is no database; one that lacks files is reported as corrupt
+	}
 	if err != nil {
 		return err
 	}
@@ -91,12 +91,4 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 		return err
 	}
 	return invitation.Unpack(s.TLSDir)
-}
-
-// hasDatabase reports whether dir contains a database, including one that is being restored.
-func hasDatabase(dir string) bool {
-	return slices.ContainsFunc([]string{"CURRENT", lsm.RestoringName}, func(name string) bool {
-		_, err := os.Stat(filepath.Join(dir, name))
-		return err == nil
-	})
 }
