@@ -22,9 +22,9 @@ import (
 // random cluster ID that clients compare (uniqueAuthority), and refusing clients if the former
 // cluster calls later (replication.Cluster.WatchesStrangers).
 
-// bootstrapsAlone reports whether the node is about to create a cluster of one, with --id alone or
+// bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.
-func (c *memberStartup) bootstrapsAlone() bool {
+func (c *memberStartup) bootstrapsSingle() bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	return c.isNew && c.seeds == nil && len(listed) <= 1
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // A member whose data directory is still being restored must not be rejected as having no data.
-func TestNodeOfClusterServesWhileRestored(t *testing.T) {
+func TestMemberStartsDuringRestore(t *testing.T) {
 	dir, tls := t.TempDir(), t.TempDir()
 	for name, text := range map[string]string{
 		filepath.Join(dir, lsm.RestoringName): "", filepath.Join(tls, bootstrapMarker): "n1 127.0.0.1:1\n",

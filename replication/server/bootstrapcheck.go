@@ -30,15 +30,15 @@ func (s *settings) checkBootstrap(stored string) error {
 	}
 	mark := filepath.Join(s.TLSDir, bootstrapMarker)
 	text, err := os.ReadFile(mark)
-	founder, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
-	if founder == s.ID { // the recorded address is this node's own
+	firstNode, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
+	if firstNode == s.ID { // the recorded address is this node's own
 		addr = "HOST:PORT"
 	}
 	switch {
-	case err == nil && founder != stored:
+	case err == nil && firstNode != stored:
 		return &ConfigError{
 			fmt.Errorf("cannot bootstrap a cluster: %s belongs to the cluster that %s "+
-				"bootstrapped, and %s has no data of that cluster", s.TLSDir, founder, s.Dir),
+				"bootstrapped, and %s has no data of that cluster", s.TLSDir, firstNode, s.Dir),
 			fmt.Sprintf("to join that cluster, run: kvd --join %s --id %s --tls %s --data %s; if "+
 				"the cluster no longer exists, run: rm %s", addr, s.ID, s.TLSDir, s.Dir, mark)}
 	case err != nil && !errors.Is(err, fs.ErrNotExist):

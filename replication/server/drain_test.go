@@ -12,7 +12,7 @@ import (
 	"kvd/replication"
 )
 
-// silent is a node that takes messages and answers none.
+// silent is a peer that receives messages and never responds.
 type silent struct{}
 
 func (silent) HandlePeer(string, [][]byte)     {}
@@ -52,10 +52,10 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		t.Fatal(err)
 	}
 	go other.Serve(t.Context(), n.node)
-	life, giveUp := context.WithCancel(t.Context())
-	defer giveUp()
+	requests, abort := context.WithCancel(t.Context())
+	defer abort()
 	served := make(chan error, 1)
-	go func() { served <- n.serve(life) }()
+	go func() { served <- n.serve(requests) }()
 	c, err := netquic.NewClient(n.server.Addr().String(), netquic.Options{Pin: n.pin})
 	if err != nil {
 		t.Fatal(err)
@@ -73,10 +73,10 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	drained := make(chan error, 1)
-	go func() { drained <- s.drain(n, served, giveUp) }()
+	go func() { drained <- s.drain(n, served, abort) }()
 	hung := time.AfterFunc(20*time.Second, func() {
 		t.Error("the node does not stop")
-		giveUp()
+		abort()
 	})
 	if err := <-drained; err != nil {
 		t.Error(err)

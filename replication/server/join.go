@@ -119,7 +119,7 @@ func (c *memberStartup) listenNear(ctx context.Context) error {
 	}
 	for port += 2; port < 1<<16; port += 2 {
 		c.s.Listen = net.JoinHostPort(host, strconv.Itoa(port))
-		if slices.ContainsFunc(c.there.Members, func(m wire.MemberState) bool {
+		if slices.ContainsFunc(c.seedView.Members, func(m wire.MemberState) bool {
 			return m.Addr == c.s.Listen // the port of a member that is down
 		}) {
 			continue
@@ -192,19 +192,19 @@ const (
 	dialPause      = 100 * time.Millisecond // between attempts
 )
 
-// retryCluster retries ask until the nodes at addrs respond, so that nodes can be started in any
+// retryCluster retries send until the nodes at addrs respond, so that nodes can be started in any
 // order. It returns early only for a permanent error (see isPermanent) or when ctx is canceled.
 func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
-	ask func(ctx context.Context, cluster *client.ClusterClient) error) error {
+	send func(ctx context.Context, cluster *client.ClusterClient) error) error {
 	cluster, err := c.client(addrs)
 	if err != nil {
 		return err
 	}
 	defer cluster.Close()
-	var told time.Time
+	var loggedAt time.Time
 	for {
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
-		err := ask(try, cluster)
+		err := send(try, cluster)
 		cancel()
 		if err == nil || isPermanent(err) {
 			return err
@@ -212,8 +212,8 @@ func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 		if ctx.Err() != nil {
 			return fmt.Errorf("stopped while waiting for the cluster: %w", ctx.Err())
 		}
-		if time.Since(told) > joinReminder {
-			told = time.Now()
+		if time.Since(loggedAt) > joinReminder {
+			loggedAt = time.Now()
 			c.log.Warn("waiting for the cluster", "addresses", strings.Join(addrs, ", "), "error",
 				err, "if_most_voters_are_lost", "kvd node recover")
 		}
@@ -228,7 +228,7 @@ func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 func (c *memberStartup) fetchMembers(ctx context.Context) error {
 	return c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		var err error
-		c.there, err = x.Members(ctx, nil, false)
+		c.seedView, err = x.Members(ctx, nil, false)
 		return err
 	})
 }
@@ -253,13 +253,13 @@ func (c *memberStartup) join(ctx context.Context) (m wire.ClusterMembers, err er
 		return m, err
 	}
 	err = c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
-		asked := change
+		request := change
 		if c.s.Replace != "" {
-			if err := c.replaces(ctx, x, &asked); err != nil {
+			if err := c.replaces(ctx, x, &request); err != nil {
 				return err
 			}
 		}
-		m, err = x.Members(ctx, &asked, false)
+		m, err = x.Members(ctx, &request, false)
 		return err
 	})
 	if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && c.s.isInvited() {

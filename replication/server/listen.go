@@ -40,14 +40,14 @@ func awaitHostName(ctx context.Context, addr string, log *slog.Logger) error {
 		return nil
 	}
 	const pause, reminder = 200 * time.Millisecond, time.Minute
-	var told time.Time
+	var loggedAt time.Time
 	for {
 		_, err := net.DefaultResolver.LookupIPAddr(ctx, host)
 		if _, unknown := errors.AsType[*net.DNSError](err); !unknown {
 			return nil
 		}
-		if ctx.Err() == nil && time.Since(told) > reminder {
-			told = time.Now()
+		if ctx.Err() == nil && time.Since(loggedAt) > reminder {
+			loggedAt = time.Now()
 			log.Warn("waiting for a host name to resolve", "address", addr, "error", err)
 		}
 		select {

@@ -27,7 +27,7 @@ type memberStartup struct {
 
 	known    *ring.Topology      // the stored topology; nil on the first start
 	seeds    []string            // addresses of the cluster to join; nil if not joining
-	there    wire.ClusterMembers // members of that cluster before this node joined
+	seedView wire.ClusterMembers // members of that cluster before this node joined
 	isEmpty  bool                // the node has stored no data
 	isNew    bool                // the data directory has no owner yet
 	identity *netquic.ClusterIdentity
@@ -43,7 +43,7 @@ func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, e
 	if err := c.identify(ctx); err != nil {
 		return nil, err
 	}
-	if c.bootstrapsAlone() && wasIssued {
+	if c.bootstrapsSingle() && wasIssued {
 		if err := c.awaitFormerCluster(ctx); err != nil {
 			return nil, err
 		}
@@ -212,7 +212,7 @@ func (c *memberStartup) listed() string {
 			}
 		}
 	}
-	for _, m := range c.there.Members {
+	for _, m := range c.seedView.Members {
 		if string(m.ID) == c.s.ID {
 			return m.Addr
 		}
@@ -243,11 +243,11 @@ func (c *memberStartup) address(listed string) (string, error) {
 	}
 	isAny := isAnyHost(c.s.Listen)
 	// A node that was recorded with a loopback address now listens on an external one.
-	isOut := netquic.IsLoopback(listed) && !isAny && !netquic.IsLoopback(c.s.Listen)
+	isExposed := netquic.IsLoopback(listed) && !isAny && !netquic.IsLoopback(c.s.Listen)
 	switch {
 	case c.s.Advertise != "":
 		return c.s.Advertise, nil
-	case c.s.Cluster != "", c.seeds == nil && listed != "" && !isOut:
+	case c.s.Cluster != "", c.seeds == nil && listed != "" && !isExposed:
 		return listed, nil
 	case isAny && c.seeds != nil:
 		host, _, _, err = c.near()
@@ -302,7 +302,7 @@ func (c *memberStartup) start(o replication.ClusterOptions) (*servedNode, error)
 	n := &servedNode{identity: c.identity, pin: c.identity.Pin(), server: c.server}
 	var peers atomic.Pointer[netquic.Peers] // messages sent before it is set are dropped
 	o.Self, o.Authority = ring.NodeID(c.s.ID), c.identity.Authority().ID()
-	if c.bootstrapsAlone() {
+	if c.bootstrapsSingle() {
 		o.Authority = uniqueAuthority(o.Authority)
 	}
 	c.book = newAddressBook(c.others, c.log)

@@ -71,11 +71,11 @@ func (c *memberStartup) membersAmong(ctx context.Context, own wire.Ring,
 	addrs []string) map[string]string {
 	addrs = slices.Compact(slices.Sorted(slices.Values(addrs)))
 	rings := make([]*wire.Ring, len(addrs))
-	var asking sync.WaitGroup
+	var queries sync.WaitGroup
 	for i, addr := range addrs {
-		asking.Go(func() { rings[i] = c.ringAt(ctx, addr) })
+		queries.Go(func() { rings[i] = c.ringAt(ctx, addr) })
 	}
-	asking.Wait()
+	queries.Wait()
 	found := map[string]string{}
 	for i, r := range rings {
 		if r != nil && r.Cluster == own.Cluster && r.Restored == own.Restored &&

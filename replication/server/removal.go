@@ -65,7 +65,7 @@ const refusedPause = 2 * time.Second
 // whether it is still a member. A node that was declared dead while it was unreachable must stop,
 // because it may hold data that has since been deleted.
 func (c *memberStartup) watchMembership(ctx context.Context, n *servedNode, refused chan struct{}) {
-	isOut := func(by []ring.Member) bool {
+	isRemoved := func(by []ring.Member) bool {
 		for _, addr := range c.book.addressesOf(by) {
 			// A node of another cluster with the same CA knows nothing about this one.
 			if r := c.ringAt(ctx, addr); r == nil || r.Cluster != n.cluster.Ring().Cluster {
@@ -77,7 +77,7 @@ func (c *memberStartup) watchMembership(ctx context.Context, n *servedNode, refu
 		}
 		return false
 	}
-	if awaitRemoval(ctx, refused, n.cluster.RefusedBy, isOut) {
+	if awaitRemoval(ctx, refused, n.cluster.RefusedBy, isRemoved) {
 		n.removed <- c.s.removedError()
 	}
 }
@@ -86,7 +86,7 @@ func (c *memberStartup) watchMembership(ctx context.Context, n *servedNode, refu
 // false when ctx is canceled. It keeps querying for as long as they refuse: a refusal is signalled
 // only once, and the peer that responds may not yet know that this node has joined or was removed.
 func awaitRemoval(ctx context.Context, refused <-chan struct{}, refusedBy func() []ring.Member,
-	isOut func(by []ring.Member) bool) bool {
+	isRemoved func(by []ring.Member) bool) bool {
 	for {
 		select {
 		case <-refused:
@@ -94,7 +94,7 @@ func awaitRemoval(ctx context.Context, refused <-chan struct{}, refusedBy func()
 			return false
 		}
 		for by := refusedBy(); len(by) > 0; by = refusedBy() {
-			if isOut(by) {
+			if isRemoved(by) {
 				return true
 			}
 			select {

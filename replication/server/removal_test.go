@@ -13,14 +13,14 @@ func TestRemovedNodeQueriesAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := make(chan struct{}, 1)
 		refused <- struct{}{}
-		asked := 0
+		queries := 0
 		by := func() []ring.Member { return []ring.Member{{ID: "n2"}} }
-		isOut := awaitRemoval(t.Context(), refused, by, func([]ring.Member) bool {
-			asked++
-			return asked == 3
+		isRemoved := awaitRemoval(t.Context(), refused, by, func([]ring.Member) bool {
+			queries++
+			return queries == 3
 		})
-		if !isOut {
-			t.Error("it takes itself for a member")
+		if !isRemoved {
+			t.Error("the node did not detect its removal")
 		}
 	})
 }

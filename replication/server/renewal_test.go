@@ -21,15 +21,15 @@ func TestRenewalLogsErrorOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	var log strings.Builder
-	lastError := 0 // keys
+	keyChanges := 0
 	r := renewal{id: id, log: slog.New(slog.NewTextHandler(&log, nil)), onNewKey: func(netquic.Pin) {
-		lastError++
+		keyChanges++
 	}}
 	for range 3 {
 		r.poll()
 	}
 	if strings.Count(log.String(), "cannot be used") != 1 {
-		t.Errorf("not told once:\n%s", &log)
+		t.Errorf("the error was not logged exactly once:\n%s", &log)
 	}
 	if err := errors.Join(os.Remove(file), netquic.IssueNode(dir, "n1")); err != nil {
 		t.Fatal(err)
@@ -38,10 +38,10 @@ func TestRenewalLogsErrorOnce(t *testing.T) {
 		r.poll()
 	}
 	if strings.Count(log.String(), "loaded a new certificate") != 1 {
-		t.Errorf("not renewed once:\n%s", &log)
+		t.Errorf("the renewal was not logged exactly once:\n%s", &log)
 	}
-	if lastError != 0 {
-		t.Error("it has the same key, and clients were told another one")
+	if keyChanges != 0 {
+		t.Error("a key change was reported, although the key is the same")
 	}
 	err = errors.Join(os.Remove(file), os.Remove(filepath.Join(dir, "n1.key")), netquic.IssueNode(dir, "n1"))
 	if err != nil {
@@ -50,7 +50,7 @@ func TestRenewalLogsErrorOnce(t *testing.T) {
 	for range 3 {
 		r.poll()
 	}
-	if lastError != 1 {
-		t.Errorf("clients were told %d times of another key", lastError)
+	if keyChanges != 1 {
+		t.Errorf("%d key changes were reported, want 1", keyChanges)
 	}
 }

@@ -87,21 +87,21 @@ func browse(t *testing.T, url string) *browser {
 func (b *browser) call(method string, params map[string]any) (result json.RawMessage) {
 	b.t.Helper()
 	b.last++
-	ask := map[string]any{"id": b.last, "method": method, "params": params}
-	if err := websocket.JSON.Send(b.conn, ask); err != nil {
+	request := map[string]any{"id": b.last, "method": method, "params": params}
+	if err := websocket.JSON.Send(b.conn, request); err != nil {
 		b.t.Fatal(err)
 	}
 	for {
-		var answer struct {
+		var response struct {
 			ID     int
 			Result json.RawMessage
 			Error  any
 		}
-		if err := websocket.JSON.Receive(b.conn, &answer); err != nil || answer.Error != nil {
-			b.t.Fatal(method, err, answer.Error)
+		if err := websocket.JSON.Receive(b.conn, &response); err != nil || response.Error != nil {
+			b.t.Fatal(method, err, response.Error)
 		}
-		if answer.ID == b.last {
-			return answer.Result
+		if response.ID == b.last {
+			return response.Result
 		}
 	}
 }

@@ -83,12 +83,12 @@ func (c *chart) fill(class string, points []point) {
 
 // rateChart plots requests and failures per second.
 func rateChart(points []point) *chart {
-	const least = 10.0 // keeps the curve of an almost idle node flat
-	most := least
+	const minRate = 10.0 // keeps the curve of an almost idle node flat
+	maxRate := minRate
 	for _, p := range points {
-		most = max(most, p.rate)
+		maxRate = max(maxRate, p.rate)
 	}
-	top := roundUp(most)
+	top := roundUp(maxRate)
 	c := newChart(points)
 	c.label(count(top)+"/s", count(top/2)+"/s", "0")
 	c.draw("rate", points, func(p *point) float64 { return p.rate / top })

@@ -28,8 +28,8 @@ func scaled(v float64, units []string) string {
 }
 
 // round removes trailing zeros from a formatted number, for axis labels, which do not change.
-func round(figure string) string {
-	number, unit, _ := strings.Cut(figure, "\u00a0")
+func round(text string) string {
+	number, unit, _ := strings.Cut(text, "\u00a0")
 	if strings.Contains(number, ".") {
 		number = strings.TrimRight(strings.TrimRight(number, "0"), ".")
 	}

@@ -15,7 +15,7 @@ const (
 
 // Counts are a node's cumulative request statistics.
 type Counts struct {
-	Answered, Failed uint64 // Answered includes Failed
+	Requests, Failed uint64 // Requests includes Failed
 	Times            replication.RequestTimes
 }
 
@@ -43,7 +43,7 @@ func (h *History) Add(now time.Time, c Counts) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	before := h.last
-	if c.Answered < before.Answered || c.Failed < before.Failed {
+	if c.Requests < before.Requests || c.Failed < before.Failed {
 		before = Counts{}
 	}
 	seconds := now.Sub(h.at).Seconds()
@@ -54,8 +54,8 @@ func (h *History) Add(now time.Time, c Counts) {
 	}
 	times := c.Times.Since(&before.Times)
 	h.points[h.next] = point{at: now,
-		requests: c.Answered - before.Answered,
-		rate:     float64(c.Answered-before.Answered) / seconds,
+		requests: c.Requests - before.Requests,
+		rate:     float64(c.Requests-before.Requests) / seconds,
 		failures: float64(c.Failed-before.Failed) / seconds,
 		p50:      time.Duration(times.Slowest(0.5)),
 		p99:      time.Duration(times.Slowest(0.01)),

@@ -6,9 +6,9 @@ import (
 )
 
 // after returns c with additional requests, whose latencies fall into the given histogram bucket.
-func (c Counts) after(answered, failed uint64, bucket int) Counts {
-	c.Answered, c.Failed = c.Answered+answered, c.Failed+failed
-	c.Times[bucket] += answered
+func (c Counts) after(requests, failed uint64, bucket int) Counts {
+	c.Requests, c.Failed = c.Requests+requests, c.Failed+failed
+	c.Times[bucket] += requests
 	return c
 }
 

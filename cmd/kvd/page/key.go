@@ -40,7 +40,7 @@ type Copy struct {
 // keyView is a Key formatted for the template.
 type keyView struct {
 	Key
-	Asked  string // the user's input
+	Input  string // the user's input
 	Values []valueView
 }
 
@@ -48,7 +48,7 @@ type valueView struct{ Size, Expires, Text, More string }
 
 // explain looks up the key that the user has entered.
 func (p *Page) explain(ctx context.Context, typed string) *keyView {
-	v := &keyView{Key: p.o.Key(ctx, typed), Asked: typed}
+	v := &keyView{Key: p.o.Key(ctx, typed), Input: typed}
 	for _, x := range v.Key.Values {
 		w := valueView{Size: size(float64(x.Bytes))}
 		if !x.Expires.IsZero() {
@@ -68,20 +68,20 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 // preview returns the beginning of a value and the number of bytes omitted. Printable text is
 // returned unchanged, and anything else as a quoted Go string.
 func preview(value []byte) (text string, left int) {
-	const most = 2000
+	const maxBytes = 2000
 	shown := value
-	if len(shown) > most {
-		shown = shown[:most]
+	if len(shown) > maxBytes {
+		shown = shown[:maxBytes]
 		for i := 1; i < utf8.UTFMax && !utf8.Valid(shown); i++ { // do not split a character
-			shown = value[:most-i]
+			shown = value[:maxBytes-i]
 		}
 		if !utf8.Valid(shown) {
-			shown = value[:most]
+			shown = value[:maxBytes]
 		}
 	}
 	text = string(shown)
-	isStrange := func(r rune) bool { return r != '\n' && r != '\t' && !unicode.IsPrint(r) }
-	if !utf8.ValidString(text) || strings.ContainsFunc(text, isStrange) {
+	isUnprintable := func(r rune) bool { return r != '\n' && r != '\t' && !unicode.IsPrint(r) }
+	if !utf8.ValidString(text) || strings.ContainsFunc(text, isUnprintable) {
 		text = strconv.Quote(text)
 	}
 	return text, len(value) - len(shown)

@@ -39,11 +39,11 @@ type Options struct {
 
 // Page serves the web page.
 type Page struct {
-	o         Options
-	pause     time.Duration // interval between live updates
-	followers chan struct{} // semaphore with one token per live stream
-	ctx       context.Context
-	cancel    context.CancelFunc
+	o       Options
+	pause   time.Duration // interval between live updates
+	streams chan struct{} // semaphore with one token per live stream
+	ctx     context.Context
+	cancel  context.CancelFunc
 
 	mu        sync.Mutex
 	state     status.Node // cached for all browsers
@@ -51,15 +51,15 @@ type Page struct {
 }
 
 const (
-	// maxFollowers limits the live streams, and so the cost of pages that are left open.
-	maxFollowers = 32
+	// maxStreams limits the live streams, and so the cost of pages that are left open.
+	maxStreams = 32
 	// stateTimeout limits Options.Status, which may wait for other nodes.
 	stateTimeout = 500 * time.Millisecond
 )
 
 // New returns a Page. Call Register to serve it.
 func New(o Options) *Page {
-	p := &Page{o: o, pause: 2 * time.Second, followers: make(chan struct{}, maxFollowers)}
+	p := &Page{o: o, pause: 2 * time.Second, streams: make(chan struct{}, maxStreams)}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	return p
 }
@@ -124,8 +124,8 @@ const keepAlivePolls = 8
 // serveLive streams the body of the page as server-sent events whenever it changes.
 func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	select {
-	case p.followers <- struct{}{}:
-		defer func() { <-p.followers }()
+	case p.streams <- struct{}{}:
+		defer func() { <-p.streams }()
 	default:
 		http.Error(w, "too many browser tabs are receiving live updates from this node",
 			http.StatusServiceUnavailable)
@@ -133,16 +133,16 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	out := http.NewResponseController(w)
-	var told []byte
-	for looks := 0; ; looks++ {
+	var sent []byte
+	for polls := 0; ; polls++ {
 		var main bytes.Buffer
 		if err := templates.ExecuteTemplate(&main, "live", p.view(r)); err != nil {
 			p.o.Logger.Error("cannot render the web page", "error", err)
 			return
 		}
-		if looks%keepAlivePolls == 0 || !bytes.Equal(main.Bytes(), told) {
-			told = main.Bytes()
-			if writeEvent(w, string(told)) != nil || out.Flush() != nil {
+		if polls%keepAlivePolls == 0 || !bytes.Equal(main.Bytes(), sent) {
+			sent = main.Bytes()
+			if writeEvent(w, string(sent)) != nil || out.Flush() != nil {
 				return // the browser has disconnected
 			}
 		}

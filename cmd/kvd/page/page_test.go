@@ -191,7 +191,7 @@ func TestOtherPagesGetNothing(t *testing.T) {
 	}{
 		{"curl", 200, nil},
 		{"its own script", 200, []string{"Sec-Fetch-Site", "same-origin", "Sec-Fetch-Mode", "cors"}},
-		{"somebody who types the address", 200, []string{"Sec-Fetch-Site", "none", "Sec-Fetch-Mode", "navigate"}},
+		{"a typed address", 200, []string{"Sec-Fetch-Site", "none", "Sec-Fetch-Mode", "navigate"}},
 		{"a link", 200, []string{"Sec-Fetch-Site", "cross-site", "Sec-Fetch-Mode", "navigate",
 			"Sec-Fetch-Dest", "document"}},
 		{"a frame", 403, []string{"Sec-Fetch-Site", "cross-site", "Sec-Fetch-Mode", "navigate",
@@ -208,8 +208,8 @@ func TestOtherPagesGetNothing(t *testing.T) {
 	}
 }
 
-// TestOtherMachinesSeeNoKeys checks that the page shows no keys to remote viewers.
-func TestOtherMachinesSeeNoKeys(t *testing.T) {
+// TestRemoteViewersSeeNoKeys checks that the page shows no keys to remote viewers.
+func TestRemoteViewersSeeNoKeys(t *testing.T) {
 	p := New(Options{History: new(History), Status: func(context.Context) status.Node {
 		return withHotKey(nodeOf(nil), "secret")
 	}, Key: func(context.Context, string) Key { return Key{Name: "secret"} }})
@@ -228,9 +228,9 @@ func TestOtherMachinesSeeNoKeys(t *testing.T) {
 
 // TestPageReceivesLiveUpdates checks that changes are pushed to an open page.
 func TestPageReceivesLiveUpdates(t *testing.T) {
-	var looks atomic.Int64
+	var polls atomic.Int64
 	server := served(t, func() status.Node {
-		if looks.Add(1) == 1 {
+		if polls.Add(1) == 1 {
 			return nodeOf(cluster("alive", "alive"))
 		}
 		return nodeOf(cluster("alive", "down"))
@@ -259,25 +259,25 @@ func TestPageReceivesLiveUpdates(t *testing.T) {
 // TestOpenPagesShareState checks that open pages share one state lookup, and that their number is
 // limited.
 func TestOpenPagesShareState(t *testing.T) {
-	var looks atomic.Int64
-	p := New(Options{Status: func(context.Context) status.Node { looks.Add(1); return nodeOf(nil) },
+	var polls atomic.Int64
+	p := New(Options{Status: func(context.Context) status.Node { polls.Add(1); return nodeOf(nil) },
 		History: new(History)})
 	p.pause = time.Hour
 	server := httptest.NewServer(http.HandlerFunc(p.serveLive))
 	defer server.Close()
 	defer p.Close()
-	for i := range maxFollowers + 1 {
+	for i := range maxStreams + 1 {
 		resp, err := http.Get(server.URL)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer resp.Body.Close()
-		if isFull := resp.StatusCode == http.StatusServiceUnavailable; isFull != (i == maxFollowers) {
+		if isFull := resp.StatusCode == http.StatusServiceUnavailable; isFull != (i == maxStreams) {
 			t.Fatalf("page %d: %d", i, resp.StatusCode)
 		}
 	}
-	if n := looks.Load(); n != 1 {
-		t.Errorf("the node was asked %d times", n)
+	if n := polls.Load(); n != 1 {
+		t.Errorf("the status was collected %d times", n)
 	}
 }
 

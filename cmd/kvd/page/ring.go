@@ -25,7 +25,7 @@ type memberView struct {
 	Share    string // percentage of all partition replicas
 	Arc      string // Share as an SVG path
 	Data     string
-	Owed     string
+	Hints    string
 	Equal    string // see syncStatus
 }
 
@@ -35,15 +35,15 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 	for i := range r.Members {
 		total += r.Members[i].Partitions
 	}
-	states, turn := map[string]int{}, 0.0
+	states, offset := map[string]int{}, 0.0
 	for i := range r.Members {
 		x := &r.Members[i]
 		states[x.State]++
 		part := float64(x.Partitions) / max(float64(total), 1)
 		v.Members = append(v.Members, memberView{ID: string(x.ID), Addr: x.Addr,
-			State: x.State, Note: noteOf(x, m), Share: share(part, 1), Arc: arc(turn, turn+part),
-			Data: dataOf(x.ID, m), Owed: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
-		turn += part
+			State: x.State, Note: noteOf(x, m), Share: share(part, 1), Arc: arc(offset, offset+part),
+			Data: dataOf(x.ID, m), Hints: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
+		offset += part
 	}
 	v.Summary = "all alive"
 	if down := states["down"]; down > 0 {
@@ -58,15 +58,15 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 // describeCopies describes the current number of replicas, and the replication factor if that is
 // higher.
 func describeCopies(r *wire.Ring) string {
-	least := r.Replicas
+	fewest := r.Replicas
 	for _, owners := range r.Owners {
-		least = min(least, len(owners))
+		fewest = min(fewest, len(owners))
 	}
-	text := fmt.Sprintf("Each key has %d replicas", least)
-	if least == 1 {
+	text := fmt.Sprintf("Each key has %d replicas", fewest)
+	if fewest == 1 {
 		text = "Each key has 1 replica"
 	}
-	if least < r.Replicas {
+	if fewest < r.Replicas {
 		text += fmt.Sprintf(", but the replication factor is %d", r.Replicas)
 	}
 	return text + "."
@@ -111,7 +111,7 @@ func pendingHints(x *wire.RingMember, self ring.NodeID) string {
 
 // syncStatus describes when a member was last known to be in sync with this node.
 func syncStatus(x *wire.RingMember, self ring.NodeID) string {
-	const lately = time.Minute
+	const recent = time.Minute
 	switch {
 	case x.ID == self || x.Partitions == 0 || x.State == "down":
 		return "–"
@@ -119,10 +119,10 @@ func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 		return "catching up"
 	}
 	ago := time.Duration(*x.EqualSeconds * float64(time.Second))
-	if ago < lately {
+	if ago < recent {
 		return "in sync"
 	}
-	return "in sync " + span(max(ago, 2*lately)) + " ago"
+	return "in sync " + span(max(ago, 2*recent)) + " ago"
 }
 
 // arc returns the SVG path of a segment of the ring. from and to are fractions of a full circle.
@@ -137,8 +137,8 @@ func arc(from, to float64) string {
 	if to <= from {
 		return ""
 	}
-	at := func(turn float64) (x, y float64) {
-		sin, cos := math.Sincos(2 * math.Pi * turn)
+	at := func(offset float64) (x, y float64) {
+		sin, cos := math.Sincos(2 * math.Pi * offset)
 		return middle + radius*sin, middle - radius*cos
 	}
 	x0, y0 := at(from)

@@ -101,10 +101,10 @@ func makeKeyCount(s *status.Node) keyCountView {
 }
 
 type trafficView struct {
-	Rate, FailureRate, Half, Tail string // of the last Tick
-	Tick, Window                  string
-	Total, Failed                 string // of the whole Window
-	Requests, Times               *chart
+	Rate, FailureRate, P50, P99 string // of the last Tick
+	Tick, Window                string
+	Total, Failed               string // of the whole Window
+	Requests, Times             *chart
 }
 
 func makeTraffic(h *History, now time.Time) trafficView {
@@ -113,7 +113,7 @@ func makeTraffic(h *History, now time.Time) trafficView {
 	for _, p := range points {
 		total += p.requests
 	}
-	t := trafficView{Rate: "–", FailureRate: "–", Half: "–", Tail: "–",
+	t := trafficView{Rate: "–", FailureRate: "–", P50: "–", P99: "–",
 		Tick: period(Tick), Window: period(window(points)),
 		Total: counted(total, "request"), Failed: count(float64(failed)),
 		Requests: rateChart(points), Times: timeChart(points)}
@@ -123,7 +123,7 @@ func makeTraffic(h *History, now time.Time) trafficView {
 	last := points[len(points)-1]
 	t.Rate, t.FailureRate = count(last.rate), count(last.failures)
 	if last.p99 > 0 {
-		t.Half, t.Tail = span(last.p50), span(last.p99)
+		t.P50, t.P99 = span(last.p50), span(last.p99)
 	}
 	return t
 }
@@ -165,8 +165,8 @@ func makeEngine(m *lsm.Metrics, free *int64) engineView {
 	if wait := m.StallTime + m.PaceTime; wait > 0 {
 		v.Waited = span(wait) + " in total"
 	}
-	if asked := m.Cache.Hits + m.Cache.Misses; asked > 0 {
-		v.Cache = share(float64(m.Cache.Hits), float64(asked))
+	if lookups := m.Cache.Hits + m.Cache.Misses; lookups > 0 {
+		v.Cache = share(float64(m.Cache.Hits), float64(lookups))
 	}
 	if free != nil {
 		v.Free = size(float64(*free))

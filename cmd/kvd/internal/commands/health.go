@@ -57,12 +57,12 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 		case h.Verified:
 			_, err = fmt.Fprintf(env.Stdout, "all is well with %s\n",
 				display.Plural(h.Nodes, "node"))
-		case h.Answered == h.Nodes:
+		case h.Responded == h.Nodes:
 			_, err = fmt.Fprintln(env.Stdout, "no problem was found, but the nodes run an older "+
 				"version of kvd, which does not report whether their data is complete")
 		default:
 			_, err = fmt.Fprintf(env.Stdout, "no problem was found, but only %d of %s could be "+
-				"queried; use --tls to query all nodes\n", h.Answered,
+				"queried; use --tls to query all nodes\n", h.Responded,
 				display.Plural(h.Nodes, "node"))
 		}
 	}

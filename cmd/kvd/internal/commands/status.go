@@ -68,10 +68,10 @@ func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error
 	}
 	add("requests", "%s in total (%s)", display.Count(int64(requests)), strings.Join(kinds, ", "))
 	if s.Keys != nil {
-		statusOfKeys(s.Keys, add)
+		addKeyRows(s.Keys, add)
 	}
 	if r := s.Cluster; r != nil {
-		statusOfCluster(r, add)
+		addClusterRows(r, add)
 	}
 	for _, issue := range s.Issues(time.Now()) {
 		add("issue", "%s", issue)
@@ -81,32 +81,32 @@ func printStatus(ctx context.Context, env *cli.Env, c *replication.Client) error
 	}
 	add("connections", "%d open, %s in flight", s.Transport.Connections,
 		display.Plural(int64(s.Transport.InFlight), "request"))
-	statusOfEngine(&s.Engine, add)
+	addEngineRows(&s.Engine, add)
 	if s.Backup != nil {
 		add("backup", "%s", s.Backup)
 	}
 	return t.Flush()
 }
 
-// statusOfKeys lists the hottest and the largest keys.
-func statusOfKeys(f *replication.KeyFigures, add func(name, format string, args ...any)) {
-	const most = 5
-	for _, k := range f.Hot[:min(len(f.Hot), most)] {
+// addKeyRows lists the hottest and the largest keys.
+func addKeyRows(f *replication.KeyFigures, add func(name, format string, args ...any)) {
+	const maxKeys = 5
+	for _, k := range f.Hot[:min(len(f.Hot), maxKeys)] {
 		add("hot key", "%s: %.0f%% of requests, %s requests/s", display.Abbreviate(k.Key()),
 			100*k.Share, display.Count(int64(k.PerSecond)))
 	}
-	for _, k := range f.Large[:min(len(f.Large), most)] {
+	for _, k := range f.Large[:min(len(f.Large), maxKeys)] {
 		add("large value", "%s: %s", display.Abbreviate(k.Key()), display.Bytes(int64(k.Bytes)))
 	}
 }
 
-func statusOfCluster(r *replication.Ring, add func(name, format string, args ...any)) {
-	states, owed := map[string]int{}, ""
+func addClusterRows(r *replication.Ring, add func(name, format string, args ...any)) {
+	states, hints := map[string]int{}, ""
 	equal := 0
 	for _, m := range r.Members {
 		states[m.State]++
 		if m.Hints > 0 {
-			owed += fmt.Sprintf(", %s %s pending for %s", display.Count(int64(m.Hints)),
+			hints += fmt.Sprintf(", %s %s pending for %s", display.Count(int64(m.Hints)),
 				display.Noun(uint64(m.Hints), "hint"), m.ID)
 		}
 		if m.EqualSeconds != nil && *m.EqualSeconds < 60 {
@@ -116,12 +116,12 @@ func statusOfCluster(r *replication.Ring, add func(name, format string, args ...
 	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s%s",
 		display.Plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"],
 		r.Self,
-		display.Count(int64(r.Objects)), display.Noun(uint64(r.Objects), "key"), owed)
+		display.Count(int64(r.Objects)), display.Noun(uint64(r.Objects), "key"), hints)
 	add("replicas", "in sync with %d of %s, as checked by anti-entropy in the last minute", equal,
 		display.Plural(len(r.Members)-1, "other node"))
 }
 
-func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) {
+func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 	add("memtables", "%s in the active memtable, %d waiting to be flushed",
 		display.Bytes(m.MemtableBytes), m.MemtablesFrozen)
 	for level, l := range m.Levels {
@@ -133,8 +133,8 @@ func statusOfEngine(m *lsm.Metrics, add func(name, format string, args ...any)) 
 		}
 	}
 	hits := "no lookups yet"
-	if asked := m.Cache.Hits + m.Cache.Misses; asked > 0 {
-		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(asked))
+	if lookups := m.Cache.Hits + m.Cache.Misses; lookups > 0 {
+		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(lookups))
 	}
 	add("cache", "%s of %s used, %s; %s of pinned filters and indexes",
 		display.Bytes(m.Cache.UsedBytes), display.Bytes(m.Cache.BudgetBytes), hits,

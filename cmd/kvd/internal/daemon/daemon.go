@@ -111,7 +111,7 @@ func (d *nodeDaemon) listenDefaultAdmin(ctx context.Context, addr string) error 
 // ports are only probed.
 func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 	addrs := map[string]string{"Redis": d.s.redis.addr, "memcached": d.s.memcached.addr}
-	if d.s.http.chosen { // otherwise openHTTP falls back to a free port
+	if d.s.http.isSet { // otherwise openHTTP falls back to a free port
 		addrs["HTTP"] = d.s.http.addr
 	}
 	for protocol, at := range addrs {

@@ -39,7 +39,7 @@ func TestPortConflictPreventsJoin(t *testing.T) {
 
 			c.ID, c.Dir, c.Join = "n2", t.TempDir(), seed.Addr()
 			s := serveSettings{Config: c, isMember: true, admin: "off", logLevel: "error",
-				http: httpSettings{addr: "off", chosen: true}, tier: TierSettings{URL: "off"},
+				http: httpSettings{addr: "off", isSet: true}, tier: TierSettings{URL: "off"},
 				redis: tcpSettings{addr: "off"}, memcached: tcpSettings{addr: "off"}}
 			usePort(&s, used.Addr().(*net.TCPAddr))
 			if err := serve(t.Context(), &cli.Env{Stderr: io.Discard}, s); !errors.Is(err, syscall.EADDRINUSE) {

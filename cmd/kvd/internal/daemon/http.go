@@ -22,12 +22,13 @@ import (
 // httpSettings configure the HTTP front end.
 type httpSettings struct {
 	addr      string // "off" disables it
-	chosen    bool   // the user set --http
+	isSet     bool   // the user set --http
 	tokenFile string
 	token     string
 }
 
 const (
+	// DefaultHTTP is the address of the HTTP front end of a node on the default port.
 	DefaultHTTP = "127.0.0.1:7480"
 	// HTTPPortOffset is the offset of the default HTTP port from the node's port. The adjacent
 	// ports are left to other nodes and their admin servers.
@@ -98,14 +99,14 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	o.Store = n.store()
 	d := web.New(o)
 	err := server.RetryInUse(ctx, func() error { return d.Listen(addr) })
-	if err != nil && !s.http.chosen {
+	if err != nil && !s.http.isSet {
 		err = d.Listen("127.0.0.1:0")
 	}
 	if err == nil {
 		n.http = d
 		return nil
 	}
-	if err = errors.Join(err, d.Close()); !s.http.chosen {
+	if err = errors.Join(err, d.Close()); !s.http.isSet {
 		log.Warn("cannot start the HTTP front end; continuing without it", "error", err)
 		return nil
 	}
@@ -122,10 +123,10 @@ func parseLine(line []byte) (client.Pair, error) {
 // default, so that it does not bypass them.
 func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool) {
 	switch {
-	case s.http.chosen:
+	case s.http.isSet:
 		addr = s.http.addr
 		return addr, s.isMember && addr != "off" && !netquic.IsLoopback(addr)
-	case s.isMember && s.wantsCertificates():
+	case s.isMember && s.requiresClientCert():
 		return "off", false
 	}
 	_, port, _ := net.SplitHostPort(listen)

@@ -61,7 +61,7 @@ func (scheduledBackups) Snapshot() status.Backup {
 	return status.Backup{Every: time.Hour, Last: new(time.Time)}
 }
 
-// memberMetrics are those that a node has besides when it is one of a cluster, or has an object store.
+// memberMetrics are the additional metrics of a cluster member and of a node with an object store.
 func memberMetrics() prometheus.Gatherer {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectFunc(func(e emitter) {

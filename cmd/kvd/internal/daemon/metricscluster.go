@@ -8,11 +8,11 @@ import (
 // cluster emits the membership and replication metrics of a cluster member.
 func (e emitter) cluster(r replication.Ring, c replication.CoreCounts) {
 	states := map[string]int{"alive": 0, "suspect": 0, "down": 0}
-	twins, refusing := 0.0, 0.0
+	duplicates, refusing := 0.0, 0.0
 	for _, m := range r.Members {
 		states[m.State]++
 		if len(m.Twins) > 0 {
-			twins++
+			duplicates++
 		}
 		if m.Refuses {
 			refusing++
@@ -34,7 +34,7 @@ func (e emitter) cluster(r replication.Ring, c replication.CoreCounts) {
 			"Cluster members, by the state that this node's failure detector gives them.",
 			float64(n), "state", state)
 	}
-	e.gauge("kvd_duplicate_ids", "Node IDs that are used by more than one running node.", twins)
+	e.gauge("kvd_duplicate_ids", "Node IDs that are used by more than one running node.", duplicates)
 	e.gauge("kvd_refusing_peers", "Peers that reject this node as a member of their cluster.",
 		refusing)
 	e.gauge("kvd_placement_epoch", "Version of the partition placement that this node uses.",

@@ -76,7 +76,7 @@ func countsOf(n *replication.Node) (c page.Counts) {
 		switch op.Kind {
 		case wire.KindScan, wire.KindPage, wire.KindGet, wire.KindPut, wire.KindDelete,
 			wire.KindApply, wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
-			c.Answered += op.OK + op.Failed
+			c.Requests += op.OK + op.Failed
 			c.Failed += op.Failed
 		}
 	}

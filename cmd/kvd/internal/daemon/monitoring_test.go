@@ -18,7 +18,7 @@ import (
 )
 
 // Every dashboard query uses only metrics and labels that nodes export.
-func TestDashboardFits(t *testing.T) {
+func TestDashboardUsesExportedMetrics(t *testing.T) {
 	type panel struct {
 		Title, Description string
 		Targets            []struct{ Expr, LegendFormat string }
@@ -81,7 +81,7 @@ func alertRules(t *testing.T) (all []alertRule) {
 
 // Every alert uses only exported metrics and labels, suggests a fix, and links to an existing
 // section.
-func TestAlertsFit(t *testing.T) {
+func TestAlertRulesAreValid(t *testing.T) {
 	m := exportedMetrics(t)
 	for _, r := range alertRules(t) {
 		about := r.Annotations

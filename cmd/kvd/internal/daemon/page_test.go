@@ -63,7 +63,7 @@ func TestPageHidesValues(t *testing.T) {
 
 // A foreign web page cannot start a profile, for example through an image URL. Metrics can be
 // scraped under any host name.
-func TestPagesCannotProfile(t *testing.T) {
+func TestCrossOriginProfileIsRejected(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
 	a := newAdmin(new(monitor), log)
 	for path, want := range map[string]int{"/debug/pprof/cmdline": http.StatusForbidden,

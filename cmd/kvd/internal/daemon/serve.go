@@ -128,7 +128,7 @@ func Command(env *cli.Env) *cobra.Command {
 
 // applyDefaults clears the default addresses of a cluster member, which depend on its cluster.
 func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
-	s.isMember, s.http.chosen = s.IsMember(), !isDefault("http")
+	s.isMember, s.http.isSet = s.IsMember(), !isDefault("http")
 	if s.isMember && isDefault("listen") {
 		s.Listen = ""
 	}
@@ -242,8 +242,8 @@ func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
 	return slog.New(slog.NewJSONHandler(env.Stderr, o)), nil
 }
 
-// greet prints that the node is ready, with some commands to try.
-func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
+// printReady prints that the node is ready, with some commands to try.
+func printReady(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
 	listen := n.addr
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,
@@ -256,7 +256,7 @@ func greet(env *cli.Env, s serveSettings, n *servedNode, admin string, opened ti
 	}
 	if s.isMember {
 		addr += " --tls " + s.TLSDir
-		if s.wantsCertificates() {
+		if s.requiresClientCert() {
 			addr += " --cert NAME"
 		}
 	}

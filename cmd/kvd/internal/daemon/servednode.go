@@ -63,7 +63,7 @@ func (n *servedNode) start() {
 	d.log.Info("serving", "version", cli.Version(), "data", s.Dir, "listen", listen,
 		"admin", d.admin.addr(), "http", n.httpURL(), "redis", addrOf(n.redis),
 		"memcached", addrOf(n.memcached), "pin", n.pin.String(), "opened_in", n.openedIn.String())
-	if err := greet(d.env, *s, n, d.admin.addr(), n.openedIn); err != nil {
+	if err := printReady(d.env, *s, n, d.admin.addr(), n.openedIn); err != nil {
 		d.log.Warn("cannot write to stdout", "error", err)
 	}
 }
@@ -74,8 +74,8 @@ type bucketWarning struct{ text, command string }
 func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	f := cmd.Flags()
 	for _, x := range []struct {
-		to         *string
-		name, does string
+		to          *string
+		name, usage string
 	}{
 		{&s.ID, "id", "name of this node in its cluster; a new node that has --id but neither " +
 			"--join nor --cluster bootstraps a new cluster"},
@@ -94,7 +94,7 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		{&s.Buckets, "buckets",
 			"bucket rules of a new cluster: NAME=siblings|lww|linearizable,..."},
 	} {
-		f.StringVar(x.to, x.name, "", x.does)
+		f.StringVar(x.to, x.name, "", x.usage)
 		cli.MarkSettings(f, x.name)
 	}
 	f.IntVar(&s.Weight, "weight", 0,
@@ -106,8 +106,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	cli.MarkSettings(f, "weight", "replicas")
 }
 
-// wantsCertificates reports whether a member requires client certificates.
-func (s *serveSettings) wantsCertificates() bool {
+// requiresClientCert reports whether a member requires client certificates.
+func (s *serveSettings) requiresClientCert() bool {
 	return !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen)
 }
 

@@ -37,6 +37,7 @@ func (t *TierSettings) addFlags(f *pflag.FlagSet) {
 	cli.MarkSettings(f, "tier", "tier-after", "tier-disk", "tier-cache")
 }
 
+// Open opens the object store at URL, unless tiering is disabled.
 func (t *TierSettings) Open() (err error) {
 	if t.URL == "off" {
 		return nil
@@ -47,6 +48,7 @@ func (t *TierSettings) Open() (err error) {
 	return nil
 }
 
+// Close closes the object store if it is open.
 func (t *TierSettings) Close() error {
 	if t.Store == nil {
 		return nil

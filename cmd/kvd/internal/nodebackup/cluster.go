@@ -19,11 +19,11 @@ import (
 // Run does the background work of backups until ctx ends: it follows the schedule, publishes the
 // node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
 func (b *Manager) Run(ctx context.Context, flags Schedule) {
-	if b.turn.TryLock() { // free the space of a checkpoint left by a killed process
+	if b.saving.TryLock() { // free the space of a checkpoint left by a killed process
 		if err := os.RemoveAll(b.checkpointDir()); err != nil {
 			b.log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
 		}
-		b.turn.Unlock()
+		b.saving.Unlock()
 	}
 	b.mu.Lock()
 	b.started = time.Now()

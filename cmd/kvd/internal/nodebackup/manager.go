@@ -34,12 +34,12 @@ type Manager struct {
 	tier    tier.Store // the node's object store; nil if it has none
 	log     *slog.Logger
 
-	turn sync.Mutex // held during a backup, so that only one runs at a time
+	saving sync.Mutex // held during a backup, so that only one runs at a time
 
 	mu        sync.Mutex
 	every     time.Duration // the schedule's period; 0 without a schedule
 	status    status.Backup
-	show      *backup.Progress // of the backup in progress, nil without one
+	progress  *backup.Progress // of the backup in progress, nil without one
 	started   time.Time        // when Run was called
 	database  string           // the database ID as in Part; "" until it is known
 	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
@@ -142,23 +142,23 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 	if err := tierurl.Check(url); err != nil { // before logging it, since it may contain a secret
 		return r, err
 	}
-	if !b.turn.TryLock() {
+	if !b.saving.TryLock() {
 		return r, errBackingUp
 	}
-	defer b.turn.Unlock()
-	show, start := new(backup.Progress), time.Now()
-	b.begin(url, show)
+	defer b.saving.Unlock()
+	progress, start := new(backup.Progress), time.Now()
+	b.begin(url, progress)
 	defer func() { b.end(moment, &r, err) }()
 	s, err := tierurl.Open(url)
 	if err != nil {
 		return r, err
 	}
 	defer s.Close()
-	part, err := b.saveCheckpoint(ctx, s, moment, show)
+	part, err := b.saveCheckpoint(ctx, s, moment, progress)
 	if err != nil {
 		return r, err
 	}
-	r.Report = ReportOf(part, show, start)
+	r.Report = ReportOf(part, progress, start)
 	seen, err := b.list(ctx, s, part.Moment)
 	if err != nil {
 		return r, fmt.Errorf("list the backup after saving it: %w", err)
@@ -172,7 +172,7 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 }
 
 func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
-	show *backup.Progress) (part *backup.Part, err error) {
+	progress *backup.Progress) (part *backup.Part, err error) {
 	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
 	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
@@ -191,7 +191,7 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		return nil, err
 	}
 	b.setDatabase(layout.DatabaseID)
-	return backup.Save(ctx, s, from, show)
+	return backup.Save(ctx, s, from, progress)
 }
 
 func (b *Manager) setDatabase(id uint64) {
@@ -240,9 +240,9 @@ func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupStat
 }
 
 // ReportOf summarizes the part p, whose backup began at start.
-func ReportOf(p *backup.Part, show *backup.Progress, start time.Time) Report {
+func ReportOf(p *backup.Part, progress *backup.Progress, start time.Time) Report {
 	r := Report{Node: p.Node, Moment: p.Moment, Files: p.Count, Bytes: p.Bytes,
-		Sent: show.Sent.Load(), Seconds: time.Since(start).Seconds()}
+		Sent: progress.Sent.Load(), Seconds: time.Since(start).Seconds()}
 	for _, f := range p.Files {
 		if f.Damaged != "" {
 			r.Damaged = append(r.Damaged, f.Name+": "+f.Damaged)
@@ -251,19 +251,19 @@ func ReportOf(p *backup.Part, show *backup.Progress, start time.Time) Report {
 	return r
 }
 
-func (b *Manager) begin(url string, show *backup.Progress) {
+func (b *Manager) begin(url string, progress *backup.Progress) {
 	b.log.Info("backup started", "to", url)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.show, b.status.URL = show, url
+	b.progress, b.status.URL = progress, url
 }
 
 // end records the outcome of saving a part.
 func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	takeProgress(&b.status, b.show)
-	b.show, b.status.Error, b.failedAt = nil, "", time.Time{}
+	takeProgress(&b.status, b.progress)
+	b.progress, b.status.Error, b.failedAt = nil, "", time.Time{}
 	switch {
 	case err != nil:
 		b.failed++
@@ -285,8 +285,8 @@ func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	b.made++
 }
 
-func takeProgress(s *status.Backup, show *backup.Progress) {
-	s.Total, s.Done, s.Sent = show.Total.Load(), show.Done.Load(), show.Sent.Load()
+func takeProgress(s *status.Backup, progress *backup.Progress) {
+	s.Total, s.Done, s.Sent = progress.Total.Load(), progress.Done.Load(), progress.Sent.Load()
 }
 
 // Snapshot returns the current state of the node's backups.
@@ -296,8 +296,8 @@ func (b *Manager) Snapshot() status.Backup {
 	s := b.status
 	s.Made, s.Failed, s.Every = b.made, b.failed, b.every
 	s.Verified, s.Error = true, cmp.Or(s.Error, b.listErr)
-	if s.Running = b.show != nil; s.Running {
-		takeProgress(&s, b.show)
+	if s.Running = b.progress != nil; s.Running {
+		takeProgress(&s, b.progress)
 	}
 	return s
 }

@@ -19,7 +19,9 @@ const (
 	// backupOnTime replaces BackupWindow where a late checkpoint is not safe, or not needed.
 	backupOnTime = 5 * time.Second
 
-	Off           = "off"
+	// Off is the backup location that disables scheduled backups.
+	Off = "off"
+	// DefaultPeriod is the default interval between scheduled backups.
 	DefaultPeriod = 24 * time.Hour
 )
 

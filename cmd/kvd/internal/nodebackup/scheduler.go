@@ -17,6 +17,7 @@ type Schedule struct {
 	keep  int
 }
 
+// AddFlags defines the --backup flags of "kvd serve".
 func (s *Schedule) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&s.url, "backup", "", "object store URL or directory for scheduled backups. In a "+
 		"cluster, members that do not set this flag may also back up to this location; "+
@@ -28,6 +29,7 @@ func (s *Schedule) AddFlags(f *pflag.FlagSet) {
 	cli.MarkSettings(f, "backup", "backup-every", "backup-keep")
 }
 
+// Check validates the flags, and makes a directory path absolute.
 func (s *Schedule) Check() error {
 	if s.every < time.Minute {
 		return cli.Usagef("backup-every %v: must be at least one minute", s.every)

@@ -180,7 +180,7 @@ func TestOnlyCompleteBackupCountsAsLast(t *testing.T) {
 	}
 }
 
-func TestBackupTroubles(t *testing.T) {
+func TestBackupIssues(t *testing.T) {
 	now := time.Now()
 	for name, c := range map[string]struct {
 		other *status.Backup
@@ -221,7 +221,7 @@ func TestAnnouncementsInAStore(t *testing.T) {
 	}
 }
 
-func TestIncompleteBackupInTheSecondOfACompleteOne(t *testing.T) {
+func TestIncompleteBackupWithMomentOfCompleteBackup(t *testing.T) {
 	t.Parallel()
 	var s status.Backup
 	now := time.Now()

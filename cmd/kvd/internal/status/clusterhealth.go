@@ -73,16 +73,16 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 	if s.Engine.Damaged == 0 {
 		return nil
 	}
-	areSound, isOnly := true, false
+	areIntact, isOnly := true, false
 	for _, owners := range v.Ring.Owners {
 		readable, holds, known := 0, false, true
 		for _, i := range owners {
 			other := v.Ring.Members[i].ID
 			x := v.Nodes[other]
-			switch isSound := x == nil || x.Engine.Damaged == 0; {
+			switch isIntact := x == nil || x.Engine.Damaged == 0; {
 			case other == id:
 				holds = true
-			case v.IsUp(other) && isSound:
+			case v.IsUp(other) && isIntact:
 				readable++
 				known = known && x != nil && x.Cluster != nil // it reported its own status
 			default:
@@ -90,20 +90,20 @@ func (v *Cluster) corruptionIssues(id replication.NodeID) []Issue {
 			}
 		}
 		if holds {
-			areSound, isOnly = areSound && known, isOnly || readable == 0
+			areIntact, isOnly = areIntact && known, isOnly || readable == 0
 		}
 	}
-	bad, do := Warning, "keep its data directory until kvd health reports no issue on any "+
+	severity, do := Warning, "keep its data directory until kvd health reports no issue on any "+
 		"other node, because it may have the last copy of some keys"
 	switch {
 	case isOnly:
-		bad, do = Critical, "keep its data directory, and restore a backup or salvage the "+
+		severity, do = Critical, "keep its data directory, and restore a backup or salvage the "+
 			"cluster as described in docs/corruption.md"
-	case areSound:
+	case areIntact:
 		do = fmt.Sprintf("stop the node, delete everything in its data directory except tls, and "+
 			"start it with --id %s and --join; the other replicas then restore its data", id)
 	}
-	return []Issue{s.corruptionIssue(bad, do)}
+	return []Issue{s.corruptionIssue(severity, do)}
 }
 
 // unresponsiveIssues reports the members that did not respond.
@@ -153,10 +153,10 @@ const checkNetwork = "check that the network passes UDP between the nodes in bot
 
 // peerIssues reports the unreachable peers and the hint backlog of the node whose ring is r.
 func (v *Cluster) peerIssues(r *replication.Ring) (all []Issue) {
-	self, unheard := string(r.Self), []string(nil)
+	self, unreachable := string(r.Self), []string(nil)
 	for _, m := range r.Members {
 		if m.State == "down" && v.Nodes[m.ID] != nil {
-			unheard = append(unheard, string(m.ID))
+			unreachable = append(unreachable, string(m.ID))
 		}
 		if m.Hints > replication.HintsMax/2 {
 			all = append(all, Issue{Warning, self, fmt.Sprintf("%s stores %s hints for %s, and "+
@@ -164,9 +164,9 @@ func (v *Cluster) peerIssues(r *replication.Ring) (all []Issue) {
 				display.Count(replication.HintsMax)), fmt.Sprintf("restart or replace %s", m.ID)})
 		}
 	}
-	if len(unheard) > 0 {
+	if len(unreachable) > 0 {
 		all = append(all, Issue{Warning, self, fmt.Sprintf("%s cannot reach %s, although these "+
-			"nodes are running", self, strings.Join(unheard, ", ")), checkNetwork})
+			"nodes are running", self, strings.Join(unreachable, ", ")), checkNetwork})
 	}
 	return all
 }

@@ -12,10 +12,10 @@ import (
 type EngineState int
 
 const (
-	Writable  EngineState = iota
-	DiskFull              // writes resume when there is free space
-	Suspended             // the engine retries an operation that failed
-	Failed                // the node must be restarted
+	Writable  EngineState = iota // the engine is healthy
+	DiskFull                     // writes resume when there is free space
+	Suspended                    // the engine retries an operation that failed
+	Failed                       // the node must be restarted
 )
 
 // healthyText is the lsm.Metrics.State of an engine that accepts writes.

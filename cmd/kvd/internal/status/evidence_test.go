@@ -27,7 +27,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		hurt     func(v *status.Cluster)
-		bad      status.Severity
+		severity status.Severity
 		verified bool
 		says     []string // a part of each line
 	}{
@@ -117,7 +117,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 			v := statustest.ReportingCluster()
 			c.hurt(v)
 			h := v.Report()
-			if h.Health != c.bad || h.Verified != c.verified || len(h.Issues) != len(c.says) {
+			if h.Health != c.severity || h.Verified != c.verified || len(h.Issues) != len(c.says) {
 				t.Fatalf("%s, verified: %v: %v", h.Health, h.Verified, h.Issues)
 			}
 			for i, says := range c.says {

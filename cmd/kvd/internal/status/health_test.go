@@ -17,10 +17,10 @@ import (
 
 func TestHealthOfCluster(t *testing.T) {
 	for _, c := range []struct {
-		name string
-		hurt func(v *status.Cluster)
-		bad  status.Severity
-		says []string // parts of the lines, one for each
+		name     string
+		hurt     func(v *status.Cluster)
+		severity status.Severity
+		says     []string // parts of the lines, one for each
 	}{
 		{"nothing is wrong", func(*status.Cluster) {}, status.Healthy, nil},
 		{"a node is down", func(v *status.Cluster) { statustest.Kill(v, "n2") }, status.Warning,
@@ -67,7 +67,7 @@ func TestHealthOfCluster(t *testing.T) {
 			v.Nodes["n2"].Engine.Damaged = 1
 			statustest.Kill(v, "n4")
 		}, status.Warning, []string{"n4 does not respond", "keep its data directory"}},
-		{"a node is damaged, and who tells it has not asked the others", func(v *status.Cluster) {
+		{"a node is corrupt, and the others were not queried", func(v *status.Cluster) {
 			v.Nodes["n2"].Engine.Damaged, v.Nodes["n4"].Cluster = 1, nil
 		}, status.Warning, []string{"keep its data directory"}},
 		{"two neighbours are damaged", func(v *status.Cluster) {
@@ -111,7 +111,7 @@ func TestHealthOfCluster(t *testing.T) {
 			v := statustest.HealthyCluster()
 			c.hurt(v)
 			h := status.NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
-			if h.Health != c.bad || len(h.Issues) != len(c.says) {
+			if h.Health != c.severity || len(h.Issues) != len(c.says) {
 				t.Fatalf("%s: %v", h.Health, h.Issues)
 			}
 			for i, says := range c.says {
@@ -140,8 +140,8 @@ func TestNodeIssues(t *testing.T) {
 		if !strings.Contains(standalone[i].What, says) {
 			t.Errorf("%q does not say %q", standalone[i].What, says)
 		}
-		if bad := standalone[i].Severity; (bad == status.Critical) != (i < 5) {
-			t.Errorf("%s: %s", standalone[i].What, bad)
+		if severity := standalone[i].Severity; (severity == status.Critical) != (i < 5) {
+			t.Errorf("%s: %s", standalone[i].What, severity)
 		}
 	}
 	for _, x := range inCluster {
@@ -154,9 +154,9 @@ func TestNodeIssues(t *testing.T) {
 	}
 	s.Engine.Tier.Bytes, s.Engine.Restore.Bytes = 50<<30, 20<<30
 	if isShort() {
-		t.Error("what is not on the disk counts")
+		t.Error("remote data counts as local")
 	}
 	if free = 1 << 30; !isShort() {
-		t.Error("there is no room for a compaction, and nobody is told")
+		t.Error("low disk space is not reported")
 	}
 }

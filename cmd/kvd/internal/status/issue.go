@@ -53,8 +53,8 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	if s.Cluster != nil {
 		worst = Warning
 	}
-	add := func(bad Severity, do, format string, args ...any) {
-		all = append(all, Issue{bad, name, fmt.Sprintf(format, args...), do})
+	add := func(severity Severity, do, format string, args ...any) {
+		all = append(all, Issue{severity, name, fmt.Sprintf(format, args...), do})
 	}
 	if s.Draining {
 		add(worst, "restart it after it has exited", "%s is shutting down", name)
@@ -99,8 +99,8 @@ const minFreeBytes = 1.5e9
 const useBackup = "restore a backup, or stop the node and copy the readable data to a new " +
 	"directory with kvd debug salvage"
 
-func (s *Node) corruptionIssue(bad Severity, do string) Issue {
-	return Issue{bad, s.name(), fmt.Sprintf("%s has %s", s.name(),
+func (s *Node) corruptionIssue(severity Severity, do string) Issue {
+	return Issue{severity, s.name(), fmt.Sprintf("%s has %s", s.name(),
 		display.Plural(s.Engine.Damaged, "corrupt SSTable")), do}
 }
 

@@ -149,9 +149,9 @@ func (v *Cluster) moveIssues() (all []Issue) {
 	changing := slices.IndexFunc(v.Members.Members, func(m wire.MemberState) bool {
 		return m.State == "joining" || m.State == "leaving"
 	})
-	least := v.Ring.Replicas
+	fewest := v.Ring.Replicas
 	for _, owners := range v.Ring.Owners {
-		least = min(least, len(owners))
+		fewest = min(fewest, len(owners))
 	}
 	switch {
 	case left.Partitions > 0 && v.Members.Paused:
@@ -166,10 +166,10 @@ func (v *Cluster) moveIssues() (all []Issue) {
 	case changing >= 0:
 		m := v.Members.Members[changing]
 		add(watchMoves, "%s is %s", m.ID, m.State)
-	case least < v.Ring.Replicas:
-		add(fmt.Sprintf("add nodes, or lower the factor with kvd node replicas %d", least),
+	case fewest < v.Ring.Replicas:
+		add(fmt.Sprintf("add nodes, or lower the factor with kvd node replicas %d", fewest),
 			"each key is stored on %s, but the replication factor is %d",
-			display.Plural(least, "node"),
+			display.Plural(fewest, "node"),
 			v.Ring.Replicas)
 	}
 	return all

@@ -39,10 +39,10 @@ type Local struct {
 type Phase int32
 
 const (
-	Serving  Phase = iota
-	Opening        // the database is not open yet, so the status has only a version
-	Starting       // the node is open, but does not accept requests yet
-	Stopping       // the front ends or the node are draining
+	Serving  Phase = iota // also the phase of a fetched status
+	Opening               // the database is not open yet, so the status has only a version
+	Starting              // the node is open, but does not accept requests yet
+	Stopping              // the front ends or the node are draining
 )
 
 // Fetch requests the status of a node.

@@ -101,15 +101,15 @@ func (v *Cluster) reachesQuorum() replicaTest {
 
 // probeIssues reports the nodes through which a quorum read failed.
 func (v *Cluster) probeIssues() (all []Issue) {
-	bad := Critical
+	severity := Critical
 	for _, err := range v.Probes {
 		if err == nil {
-			bad = Warning // clients can use that node
+			severity = Warning // clients can use that node
 		}
 	}
 	for _, m := range v.Ring.Members {
 		if err := v.Probes[m.ID]; err != nil && v.IsUp(m.ID) {
-			all = append(all, Issue{bad, string(m.ID), fmt.Sprintf("a quorum read through %s "+
+			all = append(all, Issue{severity, string(m.ID), fmt.Sprintf("a quorum read through %s "+
 				"failed (%s)", m.ID, display.Escape(err.Error())), "check its log and kvd status"})
 		}
 	}

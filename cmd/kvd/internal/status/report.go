@@ -10,10 +10,10 @@ import (
 
 // Report is the result of "kvd health".
 type Report struct {
-	Health   Severity `json:"health"` // the worst severity, or Healthy
-	Nodes    int      `json:"nodes"`
-	Answered int      `json:"answered"` // the nodes that responded
-	Issues   []Issue  `json:"troubles"` // the most severe first
+	Health    Severity `json:"health"` // the worst severity, or Healthy
+	Nodes     int      `json:"nodes"`
+	Responded int      `json:"answered"` // the nodes that responded
+	Issues    []Issue  `json:"troubles"` // the most severe first
 	// Verified says that there is evidence that all keys can be read and written.
 	Verified bool `json:"verified"`
 }
@@ -22,8 +22,7 @@ type Report struct {
 const Healthy Severity = "well"
 
 // NewReport returns the report of the given issues, which it sorts. It leaves Verified false.
-
-func NewReport(nodes, answered int, issues []Issue) *Report {
+func NewReport(nodes, responded int, issues []Issue) *Report {
 	slices.SortStableFunc(issues, func(a, b Issue) int {
 		switch {
 		case a.Severity == b.Severity:
@@ -33,7 +32,7 @@ func NewReport(nodes, answered int, issues []Issue) *Report {
 		}
 		return 1
 	})
-	h := &Report{Health: Healthy, Nodes: nodes, Answered: answered, Issues: issues}
+	h := &Report{Health: Healthy, Nodes: nodes, Responded: responded, Issues: issues}
 	if len(issues) > 0 {
 		h.Health = issues[0].Severity
 	} else {

@@ -10,7 +10,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// HealthyCluster is a cluster of five nodes without any trouble, each key on three of them.
+// HealthyCluster is a cluster of five nodes without issues, with a replication factor of 3.
 func HealthyCluster() *status.Cluster {
 	v := &status.Cluster{Ring: &replication.Ring{Self: "n1", Replicas: 3}, Now: time.Now(),
 		Members: &wire.ClusterMembers{Replicas: 3}, Nodes: map[replication.NodeID]*status.Node{}}
@@ -32,7 +32,7 @@ func HealthyCluster() *status.Cluster {
 	return v
 }
 
-// Kill has nodes end: nobody hears them.
+// Kill stops nodes: they do not respond, and all other nodes consider them down.
 func Kill(v *status.Cluster, ids ...replication.NodeID) {
 	for _, id := range ids {
 		delete(v.Nodes, id)
@@ -72,7 +72,7 @@ func ReportingCluster() *status.Cluster {
 	return v
 }
 
-// Empty gives nodes empty disks; they have one of their three partitions back.
+// Empty makes nodes catch up after a disk loss, with one of their three partitions complete.
 func Empty(v *status.Cluster, ids ...replication.NodeID) {
 	for _, id := range ids {
 		v.Health(id).CatchUp = replication.CatchUp{Partitions: 3, Missing: 2,
