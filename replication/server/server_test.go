@@ -98,7 +98,8 @@ func TestOpenRejectsUnrelatedFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	check(t, os.WriteFile(filepath.Join(dir, "notes.txt"), nil, 0o600))
-	if _, err := Open(t.Context(), Config{Dir: dir, Listen: anyPort}); err == nil || !strings.Contains(err.Error(), "notes.txt") {
+	_, err := Open(t.Context(), Config{Dir: dir, Listen: anyPort})
+	if err == nil || !strings.Contains(err.Error(), "notes.txt") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -41,7 +41,8 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 		states[x.State]++
 		part := float64(x.Partitions) / max(float64(total), 1)
 		v.Members = append(v.Members, memberView{ID: string(x.ID), Addr: x.Addr,
-			State: x.State, Note: noteOf(x, m), Share: share(part, 1), Arc: arc(offset, offset+part),
+			State: x.State, Note: noteOf(x, m), Share: share(part, 1),
+			Arc:  arc(offset, offset+part),
 			Data: dataOf(x.ID, m), Hints: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
 		offset += part
 	}

@@ -34,7 +34,8 @@ func (e emitter) cluster(r replication.Ring, c replication.CoreCounts) {
 			"Cluster members, by the state that this node's failure detector gives them.",
 			float64(n), "state", state)
 	}
-	e.gauge("kvd_duplicate_ids", "Node IDs that are used by more than one running node.", duplicates)
+	e.gauge("kvd_duplicate_ids", "Node IDs that are used by more than one running node.",
+		duplicates)
 	e.gauge("kvd_refusing_peers", "Peers that reject this node as a member of their cluster.",
 		refusing)
 	e.gauge("kvd_placement_epoch", "Version of the partition placement that this node uses.",

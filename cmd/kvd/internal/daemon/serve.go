@@ -243,12 +243,13 @@ func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
 }
 
 // printReady prints that the node is ready, with some commands to try.
-func printReady(env *cli.Env, s serveSettings, n *servedNode, admin string, opened time.Duration) error {
+func (n *servedNode) printReady() error {
+	env, s, admin := n.daemon.env, n.daemon.s, n.daemon.admin.addr()
 	listen := n.addr
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,
 			HTTP: n.httpURL(), Redis: addrOf(n.redis),
-			Memcached: addrOf(n.memcached), Data: s.Dir, OpenedSeconds: opened.Seconds()})
+			Memcached: addrOf(n.memcached), Data: s.Dir, OpenedSeconds: n.openedIn.Seconds()})
 	}
 	addr := ""
 	if listen != cli.DefaultListen {

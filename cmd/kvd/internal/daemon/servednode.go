@@ -63,7 +63,7 @@ func (n *servedNode) start() {
 	d.log.Info("serving", "version", cli.Version(), "data", s.Dir, "listen", listen,
 		"admin", d.admin.addr(), "http", n.httpURL(), "redis", addrOf(n.redis),
 		"memcached", addrOf(n.memcached), "pin", n.pin.String(), "opened_in", n.openedIn.String())
-	if err := printReady(d.env, *s, n, d.admin.addr(), n.openedIn); err != nil {
+	if err := n.printReady(); err != nil {
 		d.log.Warn("cannot write to stdout", "error", err)
 	}
 }

@@ -146,7 +146,7 @@ func TestNodeIssues(t *testing.T) {
 	}
 	for _, x := range inCluster {
 		if x.Severity != status.Warning {
-			t.Errorf("a member has a critical issue, although other replicas serve its data: %s: %s", x.Severity, x.What)
+			t.Errorf("the issue of a member is not a warning: %s: %s", x.Severity, x.What)
 		}
 	}
 	isShort := func() bool {
