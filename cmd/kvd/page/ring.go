@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/cmd/kvd/internal/status"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -59,14 +60,8 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 // describeCopies describes the current number of replicas, and the replication factor if that is
 // higher.
 func describeCopies(r *wire.Ring) string {
-	fewest := r.Replicas
-	for _, owners := range r.Owners {
-		fewest = min(fewest, len(owners))
-	}
-	text := fmt.Sprintf("Each key has %d replicas", fewest)
-	if fewest == 1 {
-		text = "Each key has 1 replica"
-	}
+	fewest := status.FewestReplicas(r)
+	text := "Each key has " + counted(uint64(fewest), "replica")
 	if fewest < r.Replicas {
 		text += fmt.Sprintf(", but the replication factor is %d", r.Replicas)
 	}

@@ -149,10 +149,7 @@ func (v *Cluster) moveIssues() (all []Issue) {
 	changing := slices.IndexFunc(v.Members.Members, func(m wire.MemberState) bool {
 		return m.State == "joining" || m.State == "leaving"
 	})
-	fewest := v.Ring.Replicas
-	for _, owners := range v.Ring.Owners {
-		fewest = min(fewest, len(owners))
-	}
+	fewest := FewestReplicas(v.Ring)
 	switch {
 	case left.Partitions > 0 && v.Members.Paused:
 		add("resume it with kvd node resume", "rebalancing is paused, with %s left to move",
@@ -173,6 +170,16 @@ func (v *Cluster) moveIssues() (all []Issue) {
 			v.Ring.Replicas)
 	}
 	return all
+}
+
+// FewestReplicas returns the number of owners of the partition that has the fewest, but at most the
+// replication factor.
+func FewestReplicas(r *wire.Ring) int {
+	n := r.Replicas
+	for _, owners := range r.Owners {
+		n = min(n, len(owners))
+	}
+	return n
 }
 
 // underReplicated counts the partitions that have fewer live replicas than are wanted.

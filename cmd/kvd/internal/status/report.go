@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -24,13 +25,7 @@ const Healthy Severity = "well"
 // NewReport returns the report of the given issues, which it sorts. It leaves Verified false.
 func NewReport(nodes, responded int, issues []Issue) *Report {
 	slices.SortStableFunc(issues, func(a, b Issue) int {
-		switch {
-		case a.Severity == b.Severity:
-			return 0
-		case a.Severity == Critical:
-			return -1
-		}
-		return 1
+		return cmp.Compare(a.Severity, b.Severity) // "critical" sorts before "warning"
 	})
 	h := &Report{Health: Healthy, Nodes: nodes, Responded: responded, Issues: issues}
 	if len(issues) > 0 {
