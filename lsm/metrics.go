@@ -48,6 +48,9 @@ type Metrics struct {
 	Damaged      int      // corrupt SSTables, which are excluded from compaction
 	DamagedFiles []string // names of the first 20 corrupt SSTables
 	State        string   // "healthy", or the reason why writes are rejected
+
+	// WriteError is the error that State describes, or nil if the database accepts writes.
+	WriteError error `json:"-"`
 }
 
 // TierMetrics describes the remote SSTables and the object store requests made since Open. Sizes
@@ -99,11 +102,11 @@ type counters struct {
 	corruptions                     atomic.Uint64
 }
 
-// Metrics returns the current statistics. After Close, all fields except State are zero.
+// Metrics returns the current statistics. After Close, only State and WriteError are set.
 func (db *DB) Metrics() Metrics {
 	m := Metrics{State: "healthy"}
 	if f := db.failure.Load(); f != nil {
-		m.State = f.err.Error()
+		m.State, m.WriteError = f.err.Error(), f.err
 	}
 	if db.beginCall() != nil {
 		return m

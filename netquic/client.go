@@ -70,6 +70,8 @@ func NewClient(addr string, o Options) (*Client, error) {
 	}
 	if o.ClientCert != nil {
 		c.tls.Certificates = []tls.Certificate{o.ClientCert.cert}
+	} else if o.ClientNode != nil {
+		c.tls.GetClientCertificate = o.ClientNode.baseConfig(Protocol).GetClientCertificate
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	for range o.Connections {

@@ -53,6 +53,10 @@ type Options struct {
 	Authority *Authority
 	// ClientCert is presented to servers that require a client certificate.
 	ClientCert *ClientIdentity
+	// ClientNode is used instead of ClientCert by a client in the process of a node. Each handshake
+	// presents the node's current certificate, so the client follows ClusterIdentity.Renew. The
+	// client still needs Pin, Authority or KnownServers to authenticate the server.
+	ClientNode *ClusterIdentity
 	// KnownServers is the path of a file of "address pin" lines. An unknown server on a loopback
 	// address is added on first use. Any other unknown server is rejected until it is listed.
 	KnownServers string

@@ -121,7 +121,7 @@ var imports = map[string][]string{
 		"kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring", "kvd/replication/version",
 	},
 	"replication/server": {
-		"golang.org/x/sys/unix", "kvd/lsm", "kvd/netquic", "kvd/replication",
+		"golang.org/x/sys/unix", "kvd/lsm", "kvd/lsm/vfs", "kvd/netquic", "kvd/replication",
 		"kvd/replication/client", "kvd/replication/ring", "kvd/replication/wire",
 	},
 	"replication/fields": {},

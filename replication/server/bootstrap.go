@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
@@ -98,18 +99,26 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	}
 	c.log.Warn("this node is a member of a running cluster and has lost its data; it rejoins "+
 		"that cluster instead of bootstrapping a new one", "address", c.seeds[0])
-	if err := saveMarker(c.s.Dir, rejoinMarker, c.seeds[0]); err != nil {
+	if err := vfs.ReplaceFile(vfs.OS, c.s.rejoinMarker(), []byte(c.seeds[0])); err != nil {
 		return err
 	}
 	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.ID))
 	return err
 }
 
+// rejoinMarker returns the path of the file with the address of a member that connected to this
+// node before it bootstrapped. The file applies only while the database has no topology.
+// Checkpoints and backups do not include it, and older versions ignore it.
+func (s *settings) rejoinMarker() string { return filepath.Join(s.Dir, "rejoin") }
+
 // resumeRejoin continues a rejoin of the former cluster that was interrupted by a restart.
 func (c *memberStartup) resumeRejoin() error {
-	addr, err := loadMarker(c.s.Dir, rejoinMarker)
-	if addr != "" {
-		c.seeds = []string{addr}
+	addr, err := os.ReadFile(c.s.rejoinMarker())
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	if len(addr) > 0 {
+		c.seeds = []string{string(addr)}
 	}
 	return err
 }

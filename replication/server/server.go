@@ -174,19 +174,17 @@ func (s *Server) Addr() string { return s.current.Load().Addr }
 func (s *Server) Status() replication.Status { return s.current.Load().Node.Status() }
 
 // Client returns a client of the node and its cluster, which works while Run is running. It
-// authenticates with the node's own certificate, which it loads once per address and does not
-// reload after a renewal. Every call returns the same client, and Close closes it.
+// authenticates with the node's current certificate. Every call returns the same client, and Close
+// closes it.
 func (s *Server) Client() *client.ClusterClient { return s.client }
 
 // dial creates a connection for s.client. It selects the credentials at every call, because a
 // conversion to a cluster changes them.
-func (s *Server) dial(addr string) (_ client.Caller, err error) {
+func (s *Server) dial(addr string) (client.Caller, error) {
 	c := s.current.Load()
-	var o netquic.Options
-	if c.Cluster == nil {
-		o.Pin = c.Pin
-	} else if o.ClientCert, err = netquic.LoadClient(c.Config.TLSDir, c.Config.ID); err != nil {
-		return nil, err
+	o := netquic.Options{Pin: c.Pin}
+	if c.Cluster != nil {
+		o = netquic.Options{Authority: c.Identity.Authority(), ClientNode: c.Identity}
 	}
 	return netquic.NewClient(addr, o)
 }

@@ -2,6 +2,7 @@ package nodebackup
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"os"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm/backup"
 	"kvd/lsm/tier/tierurl"
+	"kvd/lsm/vfs"
 	"kvd/replication/ring"
 )
 
@@ -52,13 +54,21 @@ func (b *Manager) names() (self string, members []string) {
 	return string(b.cluster.Ring().Self), DataHolders(b.cluster.Members())
 }
 
+// suspendedMarker returns the path of the file with the --backup URL of a node that was started on
+// a restored copy. Checkpoints and backups do not include it, and older versions ignore it.
+func (b *Manager) suspendedMarker() string { return filepath.Join(b.data, "backup-suspended") }
+
 // suspendCopy keeps a restored copy from following its own --backup flags, which are likely those
 // of the original. The topology suspends only what it knows, and a recovery ends the state of being
 // a copy, so the URL is recorded in the data directory.
 func (b *Manager) suspendCopy(flags Schedule) {
-	url, err := loadMarker(b.data, suspendedMarker)
+	saved, err := os.ReadFile(b.suspendedMarker())
+	if errors.Is(err, os.ErrNotExist) {
+		err = nil
+	}
+	url := string(saved)
 	if err == nil && flags.url != "" && b.cluster.Ring().Restored {
-		url, err = flags.url, saveMarker(b.data, suspendedMarker, flags.url)
+		url, err = flags.url, vfs.ReplaceFile(vfs.OS, b.suspendedMarker(), []byte(flags.url))
 	}
 	if err != nil {
 		url = flags.url
@@ -77,7 +87,7 @@ func (b *Manager) settings() ring.Settings {
 	defer b.mu.Unlock()
 	if b.suspended != "" && settings[ring.BackupURL] != "" {
 		b.suspended = ""
-		_ = os.Remove(filepath.Join(b.data, suspendedMarker)) // the next start tries again
+		_ = os.Remove(b.suspendedMarker()) // the next start tries again
 	}
 	if b.suspended == "" || settings[ring.BackupSuspended] != "" {
 		return settings

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"errors"
 	"strings"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -21,10 +22,15 @@ const (
 // healthyText is the lsm.Metrics.State of an engine that accepts writes.
 const healthyText = "healthy" // wire value
 
-// EngineState classifies the state of the node's engine. A status response has only the text of the
-// error, which released versions surround with a prefix and the cause.
+// EngineState classifies the state of the node's engine. Only the node's own process has the error.
+// A status response has its text, which released versions surround with a prefix and the cause.
 func (s *Node) EngineState() EngineState {
-	is := func(kind error) bool { return strings.Contains(s.Engine.State, kind.Error()) }
+	is := func(kind error) bool {
+		if err := s.Engine.WriteError; err != nil {
+			return errors.Is(err, kind)
+		}
+		return strings.Contains(s.Engine.State, kind.Error())
+	}
 	switch {
 	case s.Engine.State == healthyText:
 		return Writable

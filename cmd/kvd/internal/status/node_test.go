@@ -8,6 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/internal/status/statustest"
+	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -80,6 +81,15 @@ func TestEngineStateFromText(t *testing.T) {
 		if s.Engine.State = text; s.EngineState() != want {
 			t.Errorf("%q: got %v, want %v", text, s.EngineState(), want)
 		}
+	}
+}
+
+// The error takes precedence over the text, which can mention anything, such as a file name.
+func TestEngineStateFromError(t *testing.T) {
+	var s status.Node
+	s.Engine.WriteError = fmt.Errorf("%w: cannot create /disk full/1.sst", lsm.ErrSuspended)
+	if s.Engine.State = s.Engine.WriteError.Error(); s.EngineState() != status.Suspended {
+		t.Errorf("got %v, want Suspended", s.EngineState())
 	}
 }
 
