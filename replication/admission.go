@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // A copy of a node (a restored backup, a checkpoint, a cloned volume) has the name and the
@@ -16,14 +17,14 @@ import (
 
 // peerClaim is what a node states about itself when it connects to a peer:
 //
-//	flags u8 (1: fresh, 2: restored) | cluster u64 | disk u64 | line u64 | turn u64
+//	flags u8 (1: fresh, 2: restored) | cluster u64 | disk u64 | generation u64 | version u64
 //
 // Numbers are little endian. Unknown flags and trailing bytes are ignored.
 type peerClaim struct {
-	cluster, disk uint64
-	line, turn    uint64 // of the sender's topology
-	fresh         bool   // the disk started empty, and the topology may not record it yet
-	restored      bool   // the sender knows that its data was copied from another disk
+	cluster, disk       uint64
+	generation, version uint64 // of the sender's topology
+	fresh               bool   // the disk started empty, and the topology may not record it yet
+	restored            bool   // the sender knows that its data was copied from another disk
 }
 
 const (
@@ -39,7 +40,7 @@ func (p peerClaim) encode() []byte {
 	if p.restored {
 		b[0] |= claimRestored
 	}
-	for _, n := range []uint64{p.cluster, p.disk, p.line, p.turn} {
+	for _, n := range []uint64{p.cluster, p.disk, p.generation, p.version} {
 		b = binary.LittleEndian.AppendUint64(b, n)
 	}
 	return b
@@ -47,10 +48,10 @@ func (p peerClaim) encode() []byte {
 
 // decodeClaim returns nil for a node that made no claim: it runs an older version.
 func decodeClaim(b []byte) *peerClaim {
-	d := decode(b)
+	d := wire.Decode(b)
 	flags := d.Byte()
-	p := &peerClaim{cluster: d.Fixed64(), disk: d.Fixed64(), line: d.Fixed64(), turn: d.Fixed64(),
-		fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
+	p := &peerClaim{cluster: d.Fixed64(), disk: d.Fixed64(), generation: d.Fixed64(),
+		version: d.Fixed64(), fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
 	if d.Reason != "" {
 		return nil
 	}
@@ -77,7 +78,7 @@ type caller struct {
 	isReached bool
 }
 
-// admit decides on a connection from member m. own is the receiver's claim; onRecordedDisk says
+// admit decides on a connection from member m. own is the receiver's claim; OnRecordedDisk says
 // that the receiver runs on the disk that its topology records for it. The result is "" or a
 // reason for rejection.
 //
@@ -87,7 +88,7 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 	p := c.claim
 	if p != nil && p.cluster == own.cluster && onRecordedDisk && p.disk != m.Disk {
 		switch {
-		case p.line > own.line:
+		case p.generation > own.generation:
 			// It is the member if it is at the member's address: the receiver then has yet to
 			// learn of a recovery that recorded a new disk, and may have no other way to.
 			if !c.isReached || c.hasRival {
@@ -96,7 +97,8 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 		case p.restored:
 			return rejectReplaced
 		case p.fresh, m.Disk == 0: // not recorded yet
-		case p.line == own.line && p.turn > own.turn: // a later topology may record it
+		case p.generation == own.generation && p.version > own.version:
+			// A later topology may record it.
 		default:
 			return rejectReplaced
 		}
@@ -111,36 +113,8 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 
 // ownClaim returns what this node states about itself.
 func (c *Core) ownClaim() peerClaim {
-	restored := c.isRestored()
-	return peerClaim{cluster: c.cfg.Cluster, disk: c.cfg.Disk, line: c.generation(),
-		turn:  c.known.Turn,
-		fresh: c.startedEmpty && !restored, restored: restored}
-}
-
-// isRestored reports whether this node runs on a copy of a member's disk that no recovery has
-// recorded in the topology yet.
-func (c *Core) isRestored() bool {
-	m, _ := c.place.Member(c.self)
-	return m.Disk != c.cfg.Disk && (c.cfg.copied || m.Disk != 0 && !c.startedEmpty)
-}
-
-// onRecordedDisk reports whether the topology records this node's disk.
-func (c *Core) onRecordedDisk() bool {
-	m, _ := c.place.Member(c.self)
-	return m.Disk != 0 && m.Disk == c.cfg.Disk
-}
-
-// isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster: it
-// starts another generation, in which no member has the disk that it has here.
-func (c *Core) isRecoveryOfCopies(t *ring.Topology) bool {
-	if t.Line == c.generation() || !c.onRecordedDisk() {
-		return false
-	}
-	for _, m := range t.Members {
-		old, _ := c.place.Member(m.ID)
-		if m.State != ring.Lost && (old.Disk == m.Disk || old.Disk == 0) {
-			return false
-		}
-	}
-	return true
+	restored := c.env.IsRestored()
+	return peerClaim{cluster: c.env.Config.Cluster, disk: c.env.Config.Disk,
+		generation: c.env.Generation(), version: c.env.Known.Turn,
+		fresh: c.env.StartedEmpty && !restored, restored: restored}
 }

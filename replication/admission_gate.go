@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -55,7 +56,7 @@ func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool
 func (c *Cluster) PeerClaim() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.core.topology == nil {
+	if c.core.env.Topology == nil {
 		return nil
 	}
 	return c.core.ownClaim().encode()
@@ -67,9 +68,9 @@ func (c *Cluster) PeerClaim() []byte {
 func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
 	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
 	c.mu.Lock()
-	own, onRecordedDisk := c.core.ownClaim(), c.core.onRecordedDisk()
-	m, isMember := c.core.place.Member(ring.NodeID(name))
-	from.isReached = c.core.link(m.ID).up
+	own, onRecordedDisk := c.core.ownClaim(), c.core.env.OnRecordedDisk()
+	m, isMember := c.core.env.Place.Member(ring.NodeID(name))
+	from.isReached = c.core.env.Link(m.ID).Up
 	c.mu.Unlock()
 	if !isMember {
 		c.calledByStranger(name, own, from)
@@ -100,10 +101,10 @@ func (c *Cluster) PeerRejected(name, rejection string) {
 		return // to this node's cluster, that member is down
 	}
 	c.mu.Lock()
-	c.core.setStanding(ring.NodeID(name), refusing)
-	isAdmitted := c.core.standings[accepting] > 0
+	c.core.env.SetStanding(ring.NodeID(name), env.Rejecting)
+	isAdmitted := c.core.env.Standings[env.Accepting] > 0
 	c.mu.Unlock()
-	c.judgeSelf()
+	c.updateRejection()
 	switch {
 	case rejection == rejectReplaced:
 		c.end(ErrReplaced)

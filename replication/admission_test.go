@@ -14,10 +14,10 @@ import (
 )
 
 func TestAdmit(t *testing.T) {
-	own := peerClaim{cluster: 1, disk: 10, line: 5, turn: 7}
+	own := peerClaim{cluster: 1, disk: 10, generation: 5, version: 7}
 	member := ring.Member{ID: "n2", Addr: "recorded", Disk: 20}
 	claim := func(disk, line, turn uint64) *peerClaim {
-		return &peerClaim{cluster: 1, disk: disk, line: line, turn: turn}
+		return &peerClaim{cluster: 1, disk: disk, generation: line, version: turn}
 	}
 	restored := func(p *peerClaim) *peerClaim { p.restored = true; return p }
 	fresh := func(p *peerClaim) *peerClaim { p.fresh = true; return p }
@@ -52,7 +52,7 @@ func TestAdmit(t *testing.T) {
 }
 
 func FuzzPeerClaim(f *testing.F) {
-	f.Add(peerClaim{cluster: 1, disk: 2, line: 3, turn: 4, restored: true}.encode())
+	f.Add(peerClaim{cluster: 1, disk: 2, generation: 3, version: 4, restored: true}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if p := decodeClaim(b); p != nil && *decodeClaim(p.encode()) != *p {
 			t.Errorf("%+v changes when it is encoded", p)
@@ -65,7 +65,7 @@ func FuzzPeerClaim(f *testing.F) {
 func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	s := changingCluster(3, 3)
 	n := s.nodes[0]
-	drill, err := n.core.topology.Recover(ring.Recovery{Line: 9,
+	drill, err := n.core.env.Topology.Recover(ring.Recovery{Line: 9,
 		Disk: func(id ring.NodeID) uint64 { return 100 + uint64(id.Number()) }})
 	if err != nil {
 		t.Fatal(err)
@@ -74,8 +74,8 @@ func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := n.core.hearOf(v.AppendTo(nil)); err != nil || n.core.generation() != 0 {
-		t.Errorf("the original is in generation %d, %v", n.core.generation(), err)
+	if err := n.core.topology.Manager.ApplyEncoded(v.AppendTo(nil)); err != nil || n.core.env.Generation() != 0 {
+		t.Errorf("the original is in generation %d, %v", n.core.env.Generation(), err)
 	}
 }
 

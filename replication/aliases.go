@@ -3,6 +3,7 @@ package replication
 import (
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
@@ -13,12 +14,8 @@ import (
 // The names in this file are part of this package's API, and are implemented in its internal
 // packages.
 
-type (
-	// Membership is the gossip-based failure detector of a node.
-	Membership = gossip.Membership
-	// Verdict is the liveness state of a member, as seen by this node.
-	Verdict = gossip.Verdict
-)
+// Verdict is the liveness state of a member, as seen by this node.
+type Verdict = gossip.Verdict
 
 // The liveness states.
 const (
@@ -150,3 +147,44 @@ func (r *Replica) TryRead(part ring.Partition, key []byte) (
 ) {
 	return (*replica.Replica)(r).TryRead(part, key)
 }
+
+type (
+	// Config configures a [Core]. A zero duration selects the default.
+	Config = env.Config
+	// CoreCounts are the counters of a [Core].
+	CoreCounts = env.Counts
+	// Instant is a point in time as a node sees it: Since is the monotonic time since the node
+	// started, and WallMillis is the wall clock in Unix milliseconds.
+	Instant = env.Instant
+	// Event is an input of a [Core]. Its slices need to be valid only during the call to Step.
+	Event = env.Event
+	// EventKind is the type of an Event.
+	EventKind = env.EventKind
+	// Effect is an action that a [Core] asks its caller to perform. The caller may retain Message,
+	// Answer and Work.
+	Effect = env.Effect
+	// EffectKind is the type of an Effect.
+	EffectKind = env.EffectKind
+	// Class is the traffic class of a peer message.
+	Class = env.Class
+	// PeerMessageError reports a peer message that cannot be decoded.
+	PeerMessageError = env.MessageError
+)
+
+// The kinds of events and effects, and the traffic classes.
+const (
+	EventTick    = env.EventTick    // time has passed
+	EventRequest = env.EventRequest // a client request arrived
+	EventMessage = env.EventMessage // a peer message arrived
+	EventWork    = env.EventWork    // the store completed Work
+	EventLink    = env.EventLink    // a peer connected or disconnected
+
+	EffectSend    = env.EffectSend    // send Message to To
+	EffectWork    = env.EffectWork    // execute Work, then report an EventWork
+	EffectAnswer  = env.EffectAnswer  // respond to the request Token
+	EffectMembers = env.EffectMembers // the other members are now Members
+
+	ClassRequest = env.ClassRequest // a client is waiting for the result
+	ClassBulk    = env.ClassBulk    // repair and streaming; lowest priority
+	ClassGossip  = env.ClassGossip  // small, may be lost
+)

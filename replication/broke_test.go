@@ -9,6 +9,9 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/quorum"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -20,7 +23,7 @@ import (
 func TestTreesGoOnBehindThePageThatIsEqual(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	s := quietCluster(3, switches{hints: true})
+	s := quietCluster(3, switches{Hints: true})
 	away := s.nodes[2]
 	away.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -48,7 +51,7 @@ func TestTreesGoOnBehindThePageThatIsEqual(t *testing.T) {
 // A partition that was written every now and then was taken for one that settles soon, for ever.
 func TestBusyPartitionIsComparedToo(t *testing.T) {
 	oneGoroutine(t)
-	s := quietCluster(3, switches{hints: true})
+	s := quietCluster(3, switches{Hints: true})
 	away := s.nodes[2]
 	away.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -94,10 +97,10 @@ func TestSilentStandInIsGivenUp(t *testing.T) {
 	}
 	owners[0].start()
 	s.net.Run(s.net.Now() + 5*time.Minute)
-	l := owners[1].core.links[others[0].id]
-	if l.outstanding != 0 || !owners[1].core.isResponsive(others[0].id) {
-		t.Errorf("%d answers are outstanding, it answers: %v", l.outstanding,
-			owners[1].core.isResponsive(others[0].id))
+	l := owners[1].core.env.Links[others[0].id]
+	if l.Outstanding != 0 || !owners[1].core.env.IsResponsive(others[0].id) {
+		t.Errorf("%d answers are outstanding, it answers: %v", l.Outstanding,
+			owners[1].core.env.IsResponsive(others[0].id))
 	}
 }
 
@@ -113,8 +116,8 @@ func TestWriteIsAnsweredOnce(t *testing.T) {
 	s.net.Run(s.net.Now() + 500*time.Millisecond)
 	n.disk.full = true
 	s.net.Run(s.net.Now() + 10*time.Second)
-	if n.core.pending != 0 || answers != 1 {
-		t.Errorf("%d answers, %d requests under way", answers, n.core.pending)
+	if n.core.env.Pending != 0 || answers != 1 {
+		t.Errorf("%d answers, %d requests under way", answers, n.core.env.Pending)
 	}
 }
 
@@ -165,13 +168,13 @@ func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
 // trees for as long as a round is waited for, and what lay behind them was never compared.
 func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: 2, replicas: 2, off: switches{hints: true}, length: time.Second}
+		*c = simSetup{nodes: 2, replicas: 2, off: switches{Hints: true}, length: time.Second}
 	})
 	a, b := s.nodes[0], s.nodes[1]
 	good := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(1, 1), Seq: 1},
 	}, version.KeepSiblings).AppendTo(nil)
-	const damaged = 2 * syncParallel
+	const damaged = 2 * repair.SyncParallel
 	for i := range ring.Partition(damaged) {
 		for j, value := range [][]byte{good, []byte("damage")} {
 			s.nodes[(int(i)+j)%2].disk.durable.apply(simWrite{
@@ -199,10 +202,10 @@ func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 // A write that was answered kept its object, and its owners without hints, until the deadline, as
 // long as one owner was silent; its timers stayed until then in any case.
 func TestAnsweredWritesKeepLittle(t *testing.T) {
-	s := quietCluster(3, switches{trees: true})
+	s := quietCluster(3, switches{Trees: true})
 	a, silent := s.nodes[0], s.nodes[2]
 	silent.paused = true
-	timers := a.core.timers.count()
+	timers := env.CountTimers(a.core.env)
 	const puts = 100
 	for i := range puts {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: make([]byte, 1000)}
@@ -212,17 +215,17 @@ func TestAnsweredWritesKeepLittle(t *testing.T) {
 			s.net.Run(s.net.Now() + time.Millisecond)
 		}
 	}
-	for _, op := range a.core.ops {
-		if p, ok := op.(*putOp); ok && p.replied && p.object != nil {
-			t.Fatalf("it keeps %d bytes", len(p.object))
+	for _, op := range a.core.env.Ops {
+		if n := quorum.Inspect(op).RetainedBytes; n > 0 {
+			t.Fatalf("it keeps %d bytes", n)
 		}
 	}
 	s.net.Run(s.net.Now() + 12*time.Second)
-	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.core.ops) > 0 {
-		t.Errorf("%d hints after %d writes, %d still under way", n, puts, len(a.core.ops))
+	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.core.env.Ops) > 0 {
+		t.Errorf("%d hints after %d writes, %d still under way", n, puts, len(a.core.env.Ops))
 	}
 	s.net.Run(s.net.Now() + time.Minute)
-	if n := a.core.timers.count(); n > timers+puts/10 {
+	if n := env.CountTimers(a.core.env); n > timers+puts/10 {
 		t.Errorf("%d timers are left, there were %d", n, timers)
 	}
 }
@@ -285,7 +288,7 @@ func TestValuesTakenApartFitTogether(t *testing.T) {
 func TestValuesThatFitNoAnswerAreReadApart(t *testing.T) {
 	oneGoroutine(t)
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: 5, replicas: 5, off: switches{hints: true, trees: true}, length: time.Second}
+		*c = simSetup{nodes: 5, replicas: 5, off: switches{Hints: true, Trees: true}, length: time.Second}
 	})
 	s.net.Run(5 * time.Second)
 	for _, n := range s.nodes {

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -19,7 +20,7 @@ func (s *simulation) setBucket(n *simNode, rule version.Policy) error {
 	return s.changeMembers(n, ring.Change{Do: ring.Bucket, Bucket: "b", Rule: rule.String()})
 }
 
-func (n *simNode) rule() ring.Rule { return n.core.topology.Rules().Rule("b") }
+func (n *simNode) rule() ring.Rule { return n.core.env.Topology.Rules().Rule("b") }
 
 // A bucket becomes linearizable only when nobody has anything of it, and people are told who has.
 func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
@@ -65,8 +66,8 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + time.Second)
 	for _, n := range s.nodes {
-		if n.rule() != ring.Steady(version.Linearizable) || n.core.level() != ring.Linearizable {
-			t.Errorf("%s has the rule %v, level %d", n.id, n.rule(), n.core.level())
+		if n.rule() != ring.Steady(version.Linearizable) || n.core.env.Level() != ring.Linearizable {
+			t.Errorf("%s has the rule %v, level %d", n.id, n.rule(), n.core.env.Level())
 		}
 	}
 	if err := s.setBucket(s.nodes[2], version.LastWriterWins); err != nil {
@@ -97,7 +98,7 @@ func TestBucketChangesAmidWrites(t *testing.T) {
 			})
 		}
 		if seed%4 == 3 { // the steward ends amid it, and another one goes on
-			n := s.byID[s.nodes[0].core.rebalanceCoordinator()]
+			n := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
 			s.net.After(time.Duration(rng.IntN(60))*time.Millisecond, func() {
 				n.crash()
 				s.net.After(3*time.Second, n.start)
@@ -142,13 +143,13 @@ func TestOldMemberKeepsBucketsFromBecomingLinearizable(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c := m.nodes[1].core
 	change := ring.Change{Do: ring.Bucket, Bucket: "b", Rule: version.Linearizable.String()}
-	for i, level := range []uint8{ring.Expiry, ring.Linearizable} {
-		c.reports.of[m.nodes[0].id] = &report{flags: level << reportsLevel}
-		c.reports.of[m.nodes[2].id] = &report{flags: ring.Linearizable << reportsLevel}
-		isRefused := strings.HasPrefix(fmt.Sprint(c.mayChange(change)), "linearizable buckets: ")
-		isNamed := strings.HasSuffix(fmt.Sprint(c.mayChange(change)), "older version: n1")
+	for i, level := range []uint64{ring.Expiry, ring.Linearizable} {
+		topology.Inspect(&c.topology).SetReport(m.nodes[0].id, 0, level)
+		topology.Inspect(&c.topology).SetReport(m.nodes[2].id, 0, ring.Linearizable)
+		isRefused := strings.HasPrefix(fmt.Sprint(c.topology.Manager.MayChange(change)), "linearizable buckets: ")
+		isNamed := strings.HasSuffix(fmt.Sprint(c.topology.Manager.MayChange(change)), "older version: n1")
 		if isOld := i == 0; isRefused != isOld || isNamed != isOld {
-			t.Errorf("n1 reads level %d: %v", level, c.mayChange(change))
+			t.Errorf("n1 reads level %d: %v", level, c.topology.Manager.MayChange(change))
 		}
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -38,13 +40,13 @@ func withStandby(t *testing.T) (s *simulation, holder, standby *simNode) {
 	first := ring.Found(s.place, simCluster, "")
 	first.Replicas = 3 // as in a cluster that was started with one node
 	holder.crash()
-	s.known, holder.disk = bootstrapValue(first), s.newDisk()
+	s.known, holder.disk = topology.BootstrapValue(first), s.newDisk()
 	holder.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
 	err := s.join(standby, holder)
 	s.net.Run(s.net.Now() + 10*time.Second)
-	if m, _ := holder.core.place.Member(standby.id); err != nil || m.State != ring.Full ||
-		holder.core.place.HoldsData(standby.id) {
+	if m, _ := holder.core.env.Place.Member(standby.id); err != nil || m.State != ring.Full ||
+		holder.core.env.Place.HoldsData(standby.id) {
 		t.Fatalf("%s is no standby node: %v", standby.id, err)
 	}
 	return s, holder, standby
@@ -120,7 +122,7 @@ func TestLeaderWithAFastClockServesUnexpiredValues(t *testing.T) {
 			t.Errorf("the clock of %s is ahead: %q, %v", off.id, a.Values, err)
 		}
 		off.clock = 0
-		s.net.Run(s.net.Now() + clockEvery + time.Second)
+		s.net.Run(s.net.Now() + env.ClockEvery + time.Second)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
@@ -53,8 +54,8 @@ type ClusterOptions struct {
 	// Node describes the program that embeds the node.
 	Node NodeOptions
 
-	level uint64   // feature level that the data of a converted standalone node needs
-	off   switches // for tests
+	level uint64       // feature level that the data of a converted standalone node needs
+	off   env.Switches // for tests
 }
 
 // Cluster is one member of a cluster. It combines a [Core], its storage engine and the goroutines
@@ -134,20 +135,20 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	life, err := replica.BeginIncarnation(store, last, db.ID(), time.Now().UnixMilli())
+	start, err := replica.BeginIncarnation(store, last, db.ID(), time.Now().UnixMilli())
 	if err != nil {
 		return nil, err
 	}
-	copied, err := replica.IsCopiedWhileCatchingUp(store, life, disk)
+	copied, err := replica.IsCopiedWhileCatchingUp(store, start, disk)
 	if err != nil {
 		return nil, err
 	}
-	r, err := replica.Open(o.Self, store, place, life.Incarnation, o.Policy)
+	r, err := replica.Open(o.Self, store, place, start.Incarnation, o.Policy)
 	if err != nil {
 		return nil, err
 	}
-	r.RestoreTrees(&life)
-	if last > 0 && len(life.Trees) == 0 {
+	r.RestoreTrees(&start)
+	if last > 0 && len(start.Trees) == 0 {
 		o.Logger.Info("reading all objects once to rebuild the Merkle trees")
 	}
 	seed := new(maphash.Hash).Sum64()
@@ -157,12 +158,12 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
 		waiting: make(map[uint64]pendingCall), wake: make(chan struct{}, 1),
 	}
-	c.followed.told = place.Members
+	c.followed.members = place.Members
 	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
-		Incarnation: life.Incarnation, Fresh: life.Fresh, Empty: life.Empty,
-		Behind: life.CatchingUp, copied: copied, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
-		Policy: o.Policy, Requests: c.requestTimes, off: o.off}, r)
+		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
+		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
+		Policy: o.Policy, Requests: c.requestTimes}, r, coreOptions{copied: copied, off: o.off})
 	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
@@ -232,8 +233,9 @@ func (c *Cluster) failPending() {
 	for token, p := range c.waiting {
 		delete(c.waiting, token)
 		err := wire.ErrDraining
-		mayHave := p.kind == wire.KindWrite || p.kind == wire.KindBatch || p.kind == wire.KindChange
-		if mayHave { // some replicas may have stored it
+		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
+			p.kind == wire.KindChange
+		if mayBeApplied { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
 		p.answer(wire.AppendError(nil, err, true))
@@ -292,7 +294,7 @@ func (c *Cluster) instant() Instant {
 func (c *Cluster) tickLoop(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	told := false
+	warned := false
 	for {
 		select {
 		case <-timer.C:
@@ -308,29 +310,29 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 			return
 		}
 		c.mu.Lock()
-		c.sleeping = never
+		c.sleeping = env.Never
 		c.mu.Unlock()
 		c.step(Event{Kind: EventTick})
 		c.mu.Lock()
 		// Sleep at least a millisecond, which is the resolution of the core's timeouts.
 		c.sleeping = max(c.core.NextWake(), time.Since(c.born)+time.Millisecond)
-		next, changes := c.sleeping, c.core.members.Changes()
-		tell := c.core.Counts.WrongCluster > 0 && c.core.standings[refusing] > 0 && !told
+		next, changes := c.sleeping, c.core.env.Members.Changes()
+		warn := c.core.Counts.WrongCluster > 0 && c.core.env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
 		timer.Reset(next - time.Since(c.born))
-		c.judgeSelf()
+		c.updateRejection()
 		for _, o := range changes {
-			c.logVerdict(o)
+			c.logLiveness(o)
 		}
-		if tell {
-			told = true
+		if warn {
+			warned = true
 			c.options.Logger.Warn("rejecting messages from a node whose --cluster list or " +
 				"--buckets differ from this node's")
 		}
 	}
 }
 
-func (c *Cluster) logVerdict(o gossip.Change) {
+func (c *Cluster) logLiveness(o gossip.Change) {
 	level := slog.LevelWarn
 	if o.To == Alive {
 		level = slog.LevelInfo
@@ -353,7 +355,7 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 func (c *Cluster) PeerUp(name string) {
 	c.options.Logger.Info("connected", "node", name)
 	c.step(Event{Kind: EventLink, From: ring.NodeID(name), Up: true})
-	c.judgeSelf()
+	c.updateRejection()
 }
 
 // PeerDown notifies the node that messages can no longer be sent to a peer.
@@ -376,9 +378,9 @@ func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 	c.options.Logger.Warn(why, "node", name, "reason", err)
 	if byPeer {
 		c.mu.Lock()
-		c.core.setStanding(ring.NodeID(name), refusing)
+		c.core.env.SetStanding(ring.NodeID(name), env.Rejecting)
 		c.mu.Unlock()
-		c.judgeSelf()
+		c.updateRejection()
 	}
 }
 
@@ -410,9 +412,9 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	start := time.Now()
-	room := readBuffers.Get().(*[readBufferBytes]byte)
-	defer readBuffers.Put(room)
-	o, _, done, err := c.replica.TryReadInto(room[:0], part, op.Key)
+	buf := readBuffers.Get().(*[readBufferBytes]byte)
+	defer readBuffers.Put(buf)
+	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // Call may read from disk, or use another replica
 	}
@@ -557,7 +559,7 @@ func (c *Cluster) Counts() CoreCounts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.core.Counts
-	n.HintsDropped = c.core.replica.Hints().Dropped()
+	n.HintsDropped = c.core.env.Replica.Hints().Dropped()
 	return n
 }
 

@@ -25,8 +25,8 @@ const removalPause = 2 * time.Second
 
 // followed is the member list that the transport was last given.
 type followed struct {
-	mu   sync.Mutex
-	told []ring.Member
+	mu      sync.Mutex
+	members []ring.Member
 }
 
 // Gone returns a channel that receives one value when the node is no longer a member and must stop.
@@ -46,16 +46,16 @@ func (c *Cluster) follow() {
 	c.followed.mu.Lock()
 	defer c.followed.mu.Unlock()
 	present := c.present()
-	gone := notAmong(c.followed.told, present)
+	gone := notAmong(c.followed.members, present)
 	if len(gone) > 0 {
 		time.AfterFunc(removalPause, func() {
 			c.followed.mu.Lock()
 			defer c.followed.mu.Unlock()
 			gone = notAmong(gone, c.present()) // the members may have changed again
-			c.tell(notAmong(c.followed.told, gone))
+			c.publish(notAmong(c.followed.members, gone))
 		})
 	}
-	c.tell(append(present, gone...))
+	c.publish(append(present, gone...))
 }
 
 // notAmong returns the members that are not among others.
@@ -68,13 +68,13 @@ func notAmong(members, others []ring.Member) []ring.Member {
 func (c *Cluster) isDeclaredDead() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.declaredDead
+	return c.core.topology.Manager.DeclaredDead
 }
 
 func (c *Cluster) isReplaced() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.isOut()
+	return c.core.topology.Reports.IsDiskReplaced()
 }
 
 // Line returns the topology generation. It is 0 until the first forced recovery and increases with
@@ -82,13 +82,13 @@ func (c *Cluster) isReplaced() bool {
 func (c *Cluster) Line() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.generation()
+	return c.core.env.Generation()
 }
 
 // RefusedBy returns the members that are known to reject this node.
 func (c *Cluster) RefusedBy() []ring.Member {
 	c.mu.Lock()
-	by := c.core.refusedBy()
+	by := c.core.env.RejectedBy()
 	c.mu.Unlock()
 	return slices.DeleteFunc(c.present(), func(m ring.Member) bool {
 		return !slices.Contains(by, m.ID)
@@ -103,15 +103,15 @@ func (c *Cluster) Members() []ring.Member { return c.present() }
 func (c *Cluster) Buckets() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.core.topology == nil {
+	if c.core.env.Topology == nil {
 		return c.options.Buckets
 	}
-	return c.core.topology.Buckets
+	return c.core.env.Topology.Buckets
 }
 
-// tell passes a member list to the transport. The caller holds followed.mu.
-func (c *Cluster) tell(members []ring.Member) {
-	c.followed.told = members
+// publish passes a member list to the transport. The caller holds followed.mu.
+func (c *Cluster) publish(members []ring.Member) {
+	c.followed.members = members
 	if c.options.Members != nil {
 		c.options.Members(members)
 	}

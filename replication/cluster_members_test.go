@@ -77,9 +77,9 @@ func TestGivenUpAndForgotten(t *testing.T) {
 		before := *c.placement()
 		before.Members = slices.Clone(before.Members)
 		before.Members[3].State = state
-		c.core.place = simPlacement(3, 3, 0)
-		c.replica.SetPlacement(c.core.place)
-		c.core.followMembers(&before)
+		c.core.env.Place = simPlacement(3, 3, 0)
+		c.replica.SetPlacement(c.core.env.Place)
+		c.core.topology.Manager.FollowPlacement(&before)
 		c.follow()
 		if got := <-c.Gone(); !errors.Is(got, want) {
 			t.Errorf("%v: %v, want %v", state, got, want)

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/wire"
 )
 
@@ -62,7 +63,7 @@ func (c *Cluster) react(s *stepping) {
 	}
 	for i := range s.events {
 		if w := s.events[i].Work; w != nil {
-			c.core.reuse(w)
+			c.core.env.Reuse(w)
 		}
 	}
 	if next := c.core.NextWake(); next < c.sleeping {
@@ -156,7 +157,7 @@ func (c *Cluster) workLoop(ctx context.Context, queue chan *Work) {
 
 func (c *Cluster) do(w *Work) {
 	sync := c.replica.Do(w)
-	if w.For == forNothing {
+	if w.For == env.ForNothing {
 		return
 	}
 	s := steppingPool.Get().(*stepping)

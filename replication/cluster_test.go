@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -393,11 +394,11 @@ func TestWhatIsNotStarted(t *testing.T) {
 func TestEmptyForwardedAnswer(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	before := l.nodes[0].Counts().Malformed
-	m := peerMessage{kind: peerForwarded, cluster: l.nodes[0].id, epoch: l.place.Epoch, id: 7}
-	if _, err := decodePeerMessage(m.appendTo(nil)); err == nil {
+	m := env.Message{Kind: env.MsgForwarded, Cluster: l.nodes[0].id, Epoch: l.place.Epoch, ID: 7}
+	if _, err := env.DecodeMessage(m.AppendTo(nil)); err == nil {
 		t.Error("it is taken for one")
 	}
-	l.nodes[0].HandlePeer(string(l.place.Members[1].ID), [][]byte{m.appendTo(nil)})
+	l.nodes[0].HandlePeer(string(l.place.Members[1].ID), [][]byte{m.AppendTo(nil)})
 	if got := l.nodes[0].Counts().Malformed; got != before+1 {
 		t.Errorf("%d malformed messages, want %d", got, before+1)
 	}
@@ -494,21 +495,21 @@ func TestStrangeMessagesAreRefused(t *testing.T) {
 	object := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 1}, Value: []byte("v"),
 	}, version.KeepSiblings).AppendTo(nil)
-	send := func(from ring.NodeID, change func(*peerMessage)) {
-		m := peerMessage{kind: peerWrite, cluster: simCluster, epoch: 1, id: 1, key: key,
-			object: object}
+	send := func(from ring.NodeID, change func(*env.Message)) {
+		m := env.Message{Kind: env.MsgWrite, Cluster: simCluster, Epoch: 1, ID: 1, Key: key,
+			Object: object}
 		change(&m)
-		n.step(Event{Kind: EventMessage, From: from, Message: m.appendTo(nil)})
+		n.step(Event{Kind: EventMessage, From: from, Message: m.AppendTo(nil)})
 	}
-	send("n2", func(m *peerMessage) { m.cluster++ })
-	send("n2", func(m *peerMessage) { m.epoch = 0 })
-	send("n9", func(*peerMessage) {})
-	send("n2", func(m *peerMessage) { m.object = object[:5] })
+	send("n2", func(m *env.Message) { m.Cluster++ })
+	send("n2", func(m *env.Message) { m.Epoch = 0 })
+	send("n9", func(*env.Message) {})
+	send("n2", func(m *env.Message) { m.Object = object[:5] })
 	n.step(Event{Kind: EventMessage, From: "n2", Message: []byte("nonsense")})
 	for _, m := range peerMessages() { // well formed, and answers to questions that nobody asked
-		m.cluster = simCluster
-		if m.kind != peerWrite {
-			n.step(Event{Kind: EventMessage, From: "n2", Message: m.appendTo(nil)})
+		m.Cluster = simCluster
+		if m.Kind != env.MsgWrite {
+			n.step(Event{Kind: EventMessage, From: "n2", Message: m.AppendTo(nil)})
 		}
 	}
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -517,7 +518,7 @@ func TestStrangeMessagesAreRefused(t *testing.T) {
 		c.Strangers != before.Strangers+1 || c.Malformed < before.Malformed+2 {
 		t.Errorf("refused: %+v", c)
 	}
-	if n.has("k") || len(n.core.ops) != 0 {
-		t.Errorf("it left something behind: %v, %d operations", n.has("k"), len(n.core.ops))
+	if n.has("k") || len(n.core.env.Ops) != 0 {
+		t.Errorf("it left something behind: %v, %d operations", n.has("k"), len(n.core.env.Ops))
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/version"
@@ -50,7 +51,7 @@ func BenchmarkEmpty(b *testing.B) {
 	afterLoading(b, db)
 	emptied := 0
 	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: maxSweepEntries}); !w.Due.IsDone(); {
+		Limit: repair.MaxSweepEntries}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)
 		}

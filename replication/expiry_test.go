@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -129,13 +131,13 @@ func TestOldMembersKeepExpiryOut(t *testing.T) {
 			if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "older version: "+string(old.id)) {
 				t.Errorf("%s, at %s: %v", why, n.id, err)
 			}
-			if n.has("k") || n.core.level() > 0 {
+			if n.has("k") || n.core.env.Level() > 0 {
 				t.Errorf("%s: something was written at %s", why, n.id)
 			}
 		}
 	}
 	for _, n := range s.nodes[:2] {
-		n.core.reports.of[old.id].flags &= 1<<reportsLevel - 1
+		topology.Inspect(&n.core.topology).SetLevel(old.id, 0)
 	}
 	refused("an old member")
 	old.crash()
@@ -147,7 +149,7 @@ func TestOldMembersKeepExpiryOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		if stamp := s.nodes[0].core.place.Stamp(part); stamp != 1 {
+		if stamp := s.nodes[0].core.env.Place.Stamp(part); stamp != 1 {
 			t.Fatalf("partition %d moves because values expire, since epoch %d", part, stamp)
 		}
 	}
@@ -219,7 +221,7 @@ func TestImpossibleTimesAreRefused(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if s.nodes[0].has("k") || s.nodes[0].core.level() > 0 {
+	if s.nodes[0].has("k") || s.nodes[0].core.env.Level() > 0 {
 		t.Error("something was written")
 	}
 }
@@ -291,7 +293,7 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	}
 	store.reads = 0
 	if r.Do(&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall+2*replica.MinuteMillis, false),
-		Limit: maxSweepEntries}); store.reads > 1 {
+		Limit: repair.MaxSweepEntries}); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }

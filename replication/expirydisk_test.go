@@ -10,6 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -69,7 +70,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	time.Sleep(time.Second)
 	before := bytes()
 	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: maxSweepEntries}); ; {
+		Limit: repair.MaxSweepEntries}); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/client"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 )
 
@@ -34,9 +35,9 @@ func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 func (l *localCluster) expire(grace, collect time.Duration) {
 	for _, c := range l.nodes {
 		c.mu.Lock()
-		c.core.cfg.ClockGrace = grace
-		c.core.cfg.CollectGrace, c.core.cfg.CollectInterval = collect, 100*time.Millisecond
-		c.core.collect.next = 0
+		c.core.env.Config.ClockGrace = grace
+		c.core.env.Config.CollectGrace, c.core.env.Config.CollectInterval = collect, 100*time.Millisecond
+		*repair.Inspect(&c.core.repair).NextGC = 0
 		c.mu.Unlock()
 	}
 }

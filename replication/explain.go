@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -15,8 +16,9 @@ import (
 
 // explainOp queries every node that may have a key, for kvd explain.
 type explainOp struct {
+	core     *Core
 	id       uint64
-	from     origin
+	from     env.Origin
 	op       wire.Op
 	part     ring.Partition
 	deadline time.Duration
@@ -29,53 +31,55 @@ type explainOp struct {
 // explainTimeout is how long an explanation waits for nodes that do not respond.
 const explainTimeout = 500 * time.Millisecond
 
-func (c *Core) startExplain(from origin, op wire.Op, deadline time.Duration) {
-	e := &explainOp{id: c.newID(), from: from, op: op, part: ring.PartitionOf(op.Key),
-		deadline: min(deadline, c.now.Since+explainTimeout)}
-	c.begin(e.id, e)
-	c.wakeAt(e.id, e.deadline)
-	if c.isLinearizable(op.Key) {
-		e.askRound(c)
+func (c *Core) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
+	e := &explainOp{core: c, id: c.env.NewID(), from: from, op: op, part: ring.PartitionOf(op.Key),
+		deadline: min(deadline, c.env.Now.Since+explainTimeout)}
+	c.env.Begin(e.id, e)
+	c.env.WakeAt(e.id, e.deadline)
+	if c.env.IsLinearizable(op.Key) {
+		e.askRound(c.env)
 	}
-	owners := c.place.Owners(e.part)
-	nodes := slices.Concat(c.place.Writers(e.part), c.place.Fallbacks(e.part)) // owners come first
+	owners := c.env.Place.Owners(e.part)
+	// Owners come first.
+	nodes := slices.Concat(c.env.Place.Writers(e.part), c.env.Place.Fallbacks(e.part))
 	for i, id := range nodes {
 		e.nodes = append(e.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
-			State: c.verdict(id).String(), Answer: "none"})
+			State: c.env.Liveness(id).String(), Answer: "none"})
 		e.waiting++
-		if id == c.self {
-			c.do(&Work{Kind: WorkRead, For: forGet, ID: e.id, Part: e.part, Key: op.Key})
+		if id == c.env.Self {
+			c.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: e.id, Part: e.part,
+				Key: op.Key})
 			continue
 		}
-		c.send(id, ClassRequest, &peerMessage{kind: peerRead, id: e.id, key: op.Key})
+		c.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: e.id, Key: op.Key})
 	}
 }
 
-// has records the object of one node.
-func (e *explainOp) has(c *Core, node ring.NodeID, o version.Object, a ack) {
-	for i := range e.nodes {
-		r := &e.nodes[i]
+// record stores the object of one node.
+func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a env.Ack) {
+	for i := range ex.nodes {
+		r := &ex.nodes[i]
 		if r.Node != node || r.Answer != "none" {
 			continue
 		}
-		e.waiting--
+		ex.waiting--
 		switch {
-		case a != ackOK:
+		case a != env.AckOK:
 			r.Answer = "failed"
 		case len(o.Clock) == 0:
 			r.Answer = "nothing"
 		default:
 			r.Answer = "object"
 			r.Digest = fmt.Sprintf("%016x", o.Digest())
-			r.Siblings = c.explained(o.Siblings)
+			r.Siblings = ex.core.explained(o.Siblings)
 			for _, d := range o.Clock {
-				r.Clock = append(r.Clock, c.dotName(d))
+				r.Clock = append(r.Clock, ex.core.dotName(d))
 			}
-			e.objects = append(e.objects, o)
+			ex.objects = append(ex.objects, o)
 		}
 	}
-	if e.waiting == 0 {
-		e.finish(c)
+	if ex.waiting == 0 {
+		ex.finish(e)
 	}
 }
 
@@ -84,7 +88,7 @@ func (c *Core) dotName(d version.Dot) string {
 		return cas.At(d.Seq).String()
 	}
 	name := fmt.Sprintf("%08x", d.Actor.Node())
-	if m, ok := c.place.ByNumber(d.Actor.Node()); ok {
+	if m, ok := c.env.Place.ByNumber(d.Actor.Node()); ok {
 		name = string(m.ID)
 	}
 	return fmt.Sprintf("%s.%d:%d", name, d.Actor.Incarnation(), d.Seq)
@@ -106,34 +110,35 @@ func (c *Core) explained(siblings []version.Sibling) (all []wire.ExplainedItem) 
 	return all
 }
 
-func (e *explainOp) wake(c *Core) {
-	if c.now.Since >= e.deadline {
-		e.finish(c)
+func (ex *explainOp) Wake(e *env.Env) {
+	if e.Now.Since >= ex.deadline {
+		ex.finish(e)
 	}
 }
 
-func (e *explainOp) finish(c *Core) {
-	c.end(e.id)
+func (ex *explainOp) finish(e *env.Env) {
+	e.End(ex.id)
 	var merged version.Object
-	policy := c.cfg.Policy(e.op.Key)
-	for _, o := range e.objects {
+	policy := e.Config.Policy(ex.op.Key)
+	for _, o := range ex.objects {
 		merged = version.Merge(merged, o, policy)
 	}
-	now := c.expiryTime()
-	x := wire.Explanation{Key: string(e.op.Key), Partition: e.part, Epoch: c.place.Epoch,
-		Bucket: policy.String(), Owners: c.place.Owners(e.part),
-		Fallbacks: c.place.Fallbacks(e.part), Replicas: e.nodes, HintsOwed: map[ring.NodeID]int{},
-		Winner: c.explained(merged.Siblings), WinnerWhy: why(e.objects, &merged, policy, now),
-		AnsweredBy: c.self}
-	if e.round != nil {
-		x.Round = &e.round.ExplainedRound
+	now := e.Clocks.ExpiryTime()
+	x := wire.Explanation{Key: string(ex.op.Key), Partition: ex.part, Epoch: e.Place.Epoch,
+		Bucket: policy.String(), Owners: e.Place.Owners(ex.part),
+		Fallbacks: e.Place.Fallbacks(ex.part), Replicas: ex.nodes, HintsOwed: map[ring.NodeID]int{},
+		Winner:     ex.core.explained(merged.Siblings),
+		WinnerWhy:  why(ex.objects, &merged, policy, now),
+		AnsweredBy: e.Self}
+	if ex.round != nil {
+		x.Round = &ex.round.ExplainedRound
 	}
 	if len(merged.Clock) > 0 {
 		x.Context = base64.RawURLEncoding.EncodeToString(
-			version.EncodeContext(merged.Clock, merged.MaxStamp(), c.cfg.Cluster, e.op.Key))
+			version.EncodeContext(merged.Clock, merged.MaxStamp(), e.Config.Cluster, ex.op.Key))
 	}
-	for _, m := range c.place.Members {
-		if n := c.replica.Hints().Of(m.ID.Number()); n > 0 {
+	for _, m := range e.Place.Members {
+		if n := e.Replica.Hints().Of(m.ID.Number()); n > 0 {
 			x.HintsOwed[m.ID] = n
 		}
 	}
@@ -141,7 +146,7 @@ func (e *explainOp) finish(c *Core) {
 	if err != nil {
 		panic(err) // all fields can be encoded
 	}
-	c.answer(e.from, append([]byte{byte(wire.StatusOK)}, text...))
+	e.Respond(ex.from, append([]byte{byte(wire.StatusOK)}, text...))
 }
 
 // why says in a sentence how the merged object came about.
@@ -170,4 +175,24 @@ func why(objects []version.Object, merged *version.Object, p version.Policy, now
 			"(last-write-wins)"
 	}
 	return "this value supersedes those of the other replicas"
+}
+
+// ReadAcked records a peer's object.
+func (ex *explainOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
+	o, err := version.Object{}, error(nil)
+	if len(m.Object) > 0 {
+		o, err = version.DecodeObject(append([]byte(nil), m.Object...))
+	}
+	if err != nil {
+		e.Counts.Malformed++
+		m.Ack = env.AckCorrupt
+	}
+	ex.record(e, from, o, m.Ack)
+}
+
+// explainWork records this node's object.
+func (c *Core) explainWork(w *Work) {
+	if ex, ok := c.env.Ops[w.ID].(*explainOp); ok {
+		ex.record(c.env, c.env.Self, w.Result.Object, env.AckOf(w.Result.Err))
+	}
 }

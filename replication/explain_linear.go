@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"kvd/replication/cas"
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -15,22 +16,23 @@ type explainRound struct {
 	asked []ring.NodeID // owners that have not responded
 }
 
-func (e *explainOp) askRound(c *Core) {
-	e.round = &explainRound{asked: slices.Clone(c.place.Writers(e.part))}
-	e.waiting += len(e.round.asked)
-	m := cas.Message{Kind: cas.Confirm, ID: e.id} // round 0 is rejected with the promised round
-	for _, id := range c.place.Writers(e.part) {
-		if id == c.self {
-			c.answerLeader(id, e.part, m)
+func (ex *explainOp) askRound(e *env.Env) {
+	ex.round = &explainRound{asked: slices.Clone(e.Place.Writers(ex.part))}
+	ex.waiting += len(ex.round.asked)
+	m := cas.Message{Kind: cas.Confirm, ID: ex.id} // round 0 is rejected with the promised round
+	for _, id := range e.Place.Writers(ex.part) {
+		if id == e.Self {
+			ex.core.linear.AskAcceptor(id, ex.part, m)
 			continue
 		}
-		c.send(id, ClassRequest, &peerMessage{kind: peerCas, part: e.part, body: m.AppendTo(nil)})
+		e.Send(id, ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: ex.part,
+			Body: m.AppendTo(nil)})
 	}
 }
 
-// promised records an owner's promise.
-func (e *explainOp) promised(c *Core, from ring.NodeID, m *cas.Message) {
-	r := e.round
+// Promised records an owner's promise.
+func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m *cas.Message) {
+	r := ex.round
 	at := slices.Index(r.asked, from)
 	if at < 0 {
 		return
@@ -39,11 +41,11 @@ func (e *explainOp) promised(c *Core, from ring.NodeID, m *cas.Message) {
 	if m.Last > r.Round {
 		r.ExplainedRound = wire.ExplainedRound{Round: m.Last}
 	}
-	holder, isKnown := c.place.ByNumber(m.Holder.Node())
+	leader, isKnown := e.Place.ByNumber(m.Holder.Node())
 	if m.Last == r.Round && isKnown {
-		r.Holder, r.Votes = holder.ID, append(r.Votes, from)
+		r.Holder, r.Votes = leader.ID, append(r.Votes, from)
 	}
-	if e.waiting--; e.waiting == 0 {
-		e.finish(c)
+	if ex.waiting--; ex.waiting == 0 {
+		ex.finish(e)
 	}
 }

@@ -37,7 +37,7 @@ func TestOwnerDiesWithWriteThatWasPassedOn(t *testing.T) {
 // The steward has stopped a moment ago when a client asks for a change: the node that is asked makes it.
 func TestChangeBesideSilentSteward(t *testing.T) {
 	s := changingCluster(5, 3)
-	steward := s.byID[s.nodes[0].core.rebalanceCoordinator()]
+	steward := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
 	steward.paused = true
 	for _, n := range s.nodes {
 		if n == steward {
@@ -45,7 +45,7 @@ func TestChangeBesideSilentSteward(t *testing.T) {
 		}
 		began := s.net.Now()
 		op := &wire.Op{Kind: wire.KindMembers, Change: []byte(`{"do":"pause"}`)}
-		if _, err := s.body(n, op); err != nil || !n.core.topology.Paused || s.net.Now()-began > time.Second {
+		if _, err := s.body(n, op); err != nil || !n.core.env.Topology.Paused || s.net.Now()-began > time.Second {
 			t.Errorf("%s, after %v: %v", n.id, s.net.Now()-began, err)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )
@@ -71,16 +72,8 @@ type CatchUp struct {
 
 // healthState is what a Core remembers in order to report its health.
 type healthState struct {
-	// unverified is like Core.behind, but is filled at every start and affects no request.
-	unverified awaitedReplicas
-	// peerKeys is the number of keys that another replica has of a partition in Core.behind.
-	peerKeys map[ring.Partition]int
 	// isCopy is set if the node started with data on a disk that the topology did not know.
 	isCopy bool
-	// lostPartitions is NodeHealth.LostPartitions.
-	lostPartitions int
-	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
-	announcedDisk uint64
 	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
 	// linearizable bucket would make all nodes unready at the same moment.
 	wasComplete bool
@@ -90,73 +83,14 @@ type healthState struct {
 
 const healthCheckInterval = 250 * time.Millisecond
 
-func (c *Core) initHealth() {
-	c.health.unverified, c.health.isCopy = c.allSharedReplicas(), c.isRestored()
-	c.health.peerKeys = map[ring.Partition]int{}
-	if !c.startedEmpty {
-		c.health.announcedDisk = c.cfg.Disk
-	}
-}
-
-// noteEarlierIncarnation is called when a peer remembers this node from before the present start.
-// If the disk is empty, the partitions that have no other replica are lost.
-func (c *Core) noteEarlierIncarnation() {
-	if !c.cfg.Empty || c.ready {
-		return
-	}
-	c.health.lostPartitions = 0
-	for _, part := range c.place.Owned(c.self) {
-		if len(c.place.Owners(part)) == 1 {
-			c.health.lostPartitions++
-		}
-	}
-}
-
-// notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
-func (c *Core) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
-	if len(c.awaited[part]) == 0 {
-		return
-	}
-	keys := 0
-	for _, leaf := range leaves {
-		keys += int(leaf.Count)
-	}
-	c.health.peerKeys[part] = max(c.health.peerKeys[part], keys)
-}
-
-// keyProgress returns CatchUp.Keys and CatchUp.ExpectedKeys. Keys are spread evenly, so a partition
-// whose size is not known yet counts as the mean of those whose size is.
-func (c *Core) keyProgress() (keys, expected int) {
-	peerKeys := c.health.peerKeys
-	if len(c.awaited) == 0 || len(peerKeys) == 0 {
-		return 0, 0
-	}
-	sum := 0
-	for _, n := range peerKeys {
-		sum += n
-	}
-	for _, part := range c.place.Owned(c.self) {
-		own := 0
-		if tree, _ := c.replica.Tree(part); tree != nil {
-			own = tree.Entries()
-		}
-		theirs, isKnown := peerKeys[part]
-		if !isKnown && len(c.awaited[part]) > 0 {
-			theirs = sum / len(peerKeys)
-		}
-		keys, expected = keys+own, expected+max(own, theirs)
-	}
-	return keys, expected
-}
-
 func (c *Core) tickHealth() {
 	h := &c.health
-	h.epochs.observe(c.now.Since, c.place.Epoch)
-	if h.wasComplete || c.now.Since < h.nextCheck {
+	h.epochs.observe(c.env.Now.Since, c.env.Place.Epoch)
+	if h.wasComplete || c.env.Now.Since < h.nextCheck {
 		return
 	}
-	h.nextCheck = c.now.Since + healthCheckInterval
-	if c.ready && !c.startedEmpty && !c.isJoining() && !c.hasLostVote() {
+	h.nextCheck = c.env.Now.Since + healthCheckInterval
+	if c.env.Ready && !c.env.StartedEmpty && !c.isJoining() && !c.hasLostVote() {
 		progress, _ := c.catchUp()
 		h.wasComplete = progress.Missing == 0
 	}
@@ -165,27 +99,29 @@ func (c *Core) tickHealth() {
 // nodeHealth reports the state of this node. It changes nothing.
 func (c *Core) nodeHealth() NodeHealth {
 	progress, canProgress := c.catchUp()
-	progress.Keys, progress.ExpectedKeys = c.keyProgress()
-	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.ready, CatchUp: progress,
-		VoteLost: c.hasLostVote(), DiskIsCopy: c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty),
-		LostPartitions: c.health.lostPartitions, BuildingTrees: len(c.sync.unbuilt) > 0}
-	for _, m := range c.place.Members {
+	progress.Keys, progress.ExpectedKeys = c.repair.CatchUp.KeyProgress()
+	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.env.Ready, CatchUp: progress,
+		VoteLost: c.hasLostVote(), DiskIsCopy: c.env.IsReplaced(c.env.Self, c.env.Config.Disk,
+			c.env.StartedEmpty),
+		LostPartitions: c.topology.Incarnation.LostPartitions,
+		BuildingTrees:  c.repair.AntiEntropy.IsBuilding()}
+	for _, m := range c.env.Place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
-		r, l := c.reports.of[m.ID], c.link(m.ID)
-		if r != nil && r.flags&reportsFresh != 0 && l.up && l.equal <= l.since {
+		_, isFresh, _ := c.topology.Reports.LastDisk(m.ID)
+		if l := c.env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
 			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
 		}
 	}
-	if verdict, ahead := c.judgeClock(); verdict == clockWrong {
+	if state, ahead := c.env.Clocks.Assess(); state == env.ClockWrong {
 		h.ClockSkewSeconds = ahead.Seconds()
 	}
-	if c.topology == nil {
+	if c.env.Topology == nil {
 		return h
 	}
-	h.MovingPartitions = c.topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
-	h.VotersChanging = c.known.Turn == 1 || len(c.known.Before) > 0
-	if c.rebalanceCoordinator() == c.self {
-		h.VotersChanging = h.VotersChanging || c.wantedVoters() != nil
+	h.MovingPartitions = c.env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
+	h.VotersChanging = c.env.Known.Turn == 1 || len(c.env.Known.Before) > 0
+	if c.topology.Rebalancer.Coordinator() == c.env.Self {
+		h.VotersChanging = h.VotersChanging || c.topology.Rebalancer.WantedVoters() != nil
 		h.StuckMoves = c.stuckMoves()
 	}
 	return h
@@ -194,13 +130,13 @@ func (c *Core) nodeHealth() NodeHealth {
 // whyNotReady returns NodeHealth.NotReady.
 func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
-	case c.isRejected():
+	case c.env.IsRejected():
 		return "the other members reject this node"
 	case c.health.wasComplete:
 		return ""
-	case !c.ready:
+	case !c.env.Ready:
 		return "asking its peers for its previous incarnation"
-	case c.isJoining() && !c.topology.Paused && c.now.Since < c.cfg.FreshWait:
+	case c.isJoining() && !c.env.Topology.Paused && c.env.Now.Since < c.env.Config.FreshWait:
 		return "joining the cluster"
 	case isReceiving:
 		return "catching up"
@@ -214,23 +150,23 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 // from the nodes that are running.
 func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 	for part := range ring.Partition(ring.Partitions) {
-		isOwner := c.place.Owns(c.self, part)
+		isOwner := c.env.Place.Owns(c.env.Self, part)
 		if !isOwner && !c.restoresReplica(part) {
 			continue
 		}
 		p.Partitions++
 		// Ordinary keys are received from each replica separately. Moves and the recovery of a
 		// linearizable vote may need all replicas at once.
-		each, all := c.awaited[part], []ring.NodeID(nil)
+		each, all := c.repair.CatchUp.Awaited(part), []ring.NodeID(nil)
 		if c.health.isCopy {
-			each = c.health.unverified[part]
+			each = c.repair.CatchUp.Unverified(part)
 		}
 		abstains := isOwner && c.abstainsFrom(part)
 		if abstains || !isOwner {
-			all = pick(c.place.Owners(part), func(id ring.NodeID) bool {
-				return id != c.self && !c.isLost(id)
+			all = env.Pick(c.env.Place.Owners(part), func(id ring.NodeID) bool {
+				return id != c.env.Self && !c.env.IsLost(id)
 			})
-			isHeld := !isOwner && c.topology.Paused
+			isHeld := !isOwner && c.env.Topology.Paused
 			canProgress = canProgress || !isHeld && !slices.ContainsFunc(all, c.isUnavailable)
 		}
 		canProgress = canProgress || !c.areUnavailable(each)
@@ -238,10 +174,10 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case len(each) > 0 || abstains || !isOwner:
 			p.Missing++
 			p.WaitsFor = union(union(p.WaitsFor, each), all)
-		case slices.ContainsFunc(c.health.unverified[part], c.reachable):
+		case slices.ContainsFunc(c.repair.CatchUp.Unverified(part), c.env.Reachable):
 			p.Unverified++
 		}
-		if abstains || isOwner && !c.readsCount(part) {
+		if abstains || isOwner && !c.repair.CatchUp.ReadsCount(part) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
@@ -251,22 +187,22 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 // restoresReplica reports whether a partition is moving to this node because it has fewer replicas
 // than it should have, as opposed to being rebalanced.
 func (c *Core) restoresReplica(part ring.Partition) bool {
-	move := c.place.Move(part)
-	return move != nil && slices.Contains(move.To, c.self) && move.Missing(c.isLost) > 0
+	move := c.env.Place.Move(part)
+	return move != nil && slices.Contains(move.To, c.env.Self) && move.Missing(c.env.IsLost) > 0
 }
 
 // abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition
 // until it has heard from the others. A sole replica has nothing to wait for.
 func (c *Core) abstainsFrom(part ring.Partition) bool {
-	return c.level() >= ring.Linearizable && c.cfg.Disk != 0 && len(c.place.Owners(part)) > 1 &&
-		!c.replica.CanVote(part)
+	return c.env.Level() >= ring.Linearizable && c.env.Config.Disk != 0 &&
+		len(c.env.Place.Owners(part)) > 1 && !c.env.Replica.CanVote(part)
 }
 
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
 // peer that is merely slow to connect can be taken for down, so it is given FreshWait.
 func (c *Core) isUnavailable(id ring.NodeID) bool {
-	return c.isLost(id) || c.link(id).replaced ||
-		c.now.Since >= c.cfg.FreshWait && c.verdict(id) == Down
+	return c.env.IsLost(id) || c.env.Link(id).Replaced ||
+		c.env.Now.Since >= c.env.Config.FreshWait && c.env.Liveness(id) == Down
 }
 
 func (c *Core) areUnavailable(ids []ring.NodeID) bool {
@@ -274,35 +210,35 @@ func (c *Core) areUnavailable(ids []ring.NodeID) bool {
 }
 
 func (c *Core) isJoining() bool {
-	self, _ := c.place.Member(c.self)
-	return c.topology != nil && self.State == ring.Joining
+	self, _ := c.env.Place.Member(c.env.Self)
+	return c.env.Topology != nil && self.State == ring.Joining
 }
 
 func (c *Core) hasLostVote() bool {
 	isOldDisk := func(v register.Voter) bool {
-		return v.Node == c.self && v.Disk != 0 && v.Disk != c.cfg.Disk
+		return v.Node == c.env.Self && v.Disk != 0 && v.Disk != c.env.Config.Disk
 	}
-	return slices.ContainsFunc(c.known.Voters, isOldDisk) ||
-		slices.ContainsFunc(c.known.Before, isOldDisk)
+	return slices.ContainsFunc(c.env.Known.Voters, isOldDisk) ||
+		slices.ContainsFunc(c.env.Known.Before, isOldDisk)
 }
 
 // canRegainVote reports whether enough other voters may be running, with the disks that hold their
 // votes, to give a vote to this node's disk.
 func (c *Core) canRegainVote() bool {
 	var present []register.Voter
-	for _, v := range slices.Concat(c.known.Voters, c.known.Before) {
+	for _, v := range slices.Concat(c.env.Known.Voters, c.env.Known.Before) {
 		disk := v.Disk
-		if r := c.reports.of[v.Node]; r != nil {
-			disk = r.disk
+		if reported, _, ok := c.topology.Reports.LastDisk(v.Node); ok {
+			disk = reported
 		}
-		if v.Node == c.self {
-			disk = c.cfg.Disk
+		if v.Node == c.env.Self {
+			disk = c.env.Config.Disk
 		}
-		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.link(v.Node).older {
+		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.env.Link(v.Node).Older {
 			present = append(present, v)
 		}
 	}
-	return c.known.CanChange(present)
+	return c.env.Known.CanChange(present)
 }
 
 // union adds ids to a sorted set.

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/repair"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -71,9 +73,10 @@ func TestCatchUpIsMeasuredInKeys(t *testing.T) {
 	s.putAll(t, s.nodes[0], keys, ring.All)
 	n := s.nodes[2]
 	s.replaceDisk(n)
-	s.until(t, "its trees are built", func() bool { return len(n.core.sync.unbuilt) == 0 })
-	n.core.sync.next = never // only the rounds that peers start carry their trees
-	s.until(t, "it has heard what its peers hold", func() bool { return len(n.core.health.peerKeys) > 0 })
+	s.until(t, "its trees are built", func() bool { return len(repair.Inspect(&n.core.repair).Unbuilt) == 0 })
+	*repair.Inspect(&n.core.repair).NextSync = env.Never // only the rounds that peers start carry their trees
+	s.until(t, "it has heard what its peers hold",
+		func() bool { return len(repair.Inspect(&n.core.repair).PeerKeys) > 0 })
 	if p := n.core.nodeHealth().CatchUp; p.ExpectedKeys <= p.Keys || p.ExpectedKeys > 10*keys {
 		t.Errorf("%d of about %d keys", p.Keys, p.ExpectedKeys)
 	}
@@ -127,11 +130,11 @@ func TestFirstLinearizableBucketKeepsNodesReady(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	s.nodes[0].do(func(c *Core) {
-		c.changeMembers(ring.Change{Do: ring.Raise, Level: ring.Linearizable}, c.now.Since+time.Minute,
-			func(*Core, *ring.Topology, *ring.Topology, error) {})
+		c.topology.Manager.ChangeMembers(ring.Change{Do: ring.Raise, Level: ring.Linearizable},
+			c.env.Now.Since+time.Minute, func(*ring.Topology, *ring.Topology, error) {})
 	})
 	n := s.nodes[1]
-	s.until(t, "the level is raised", func() bool { return n.core.level() >= ring.Linearizable })
+	s.until(t, "the level is raised", func() bool { return n.core.env.Level() >= ring.Linearizable })
 	if h := n.core.nodeHealth(); h.CatchUp.Missing == 0 || h.NotReady != "" {
 		t.Errorf("%d partitions without a vote; not ready: %q", h.CatchUp.Missing, h.NotReady)
 	}
@@ -151,7 +154,7 @@ func TestEmptyNodeCatchesUpOnPartitionsBeyondItsList(t *testing.T) {
 	}
 	n := s.nodes[2]
 	s.replaceDisk(n)
-	s.until(t, "it has the topology", func() bool { return n.core.place.Epoch > 1 })
+	s.until(t, "it has the topology", func() bool { return n.core.env.Place.Epoch > 1 })
 	if p := n.core.nodeHealth().CatchUp; p.Missing != ring.Partitions || len(p.NoQuorum) != p.Missing {
 		t.Errorf("%d of %d partitions are missing, %d do not count", p.Missing, p.Partitions, len(p.NoQuorum))
 	}
@@ -170,9 +173,9 @@ func TestReplacementOfDeadNodeIsReadyWithItsData(t *testing.T) {
 	if err := s.changeMembers(s.nodes[0], change); err != nil {
 		t.Fatal(err)
 	}
-	n.joined(s.nodes[0].core.known)
+	n.joined(s.nodes[0].core.env.Known)
 	s.runUntil(t, "ready", n.isReady)
-	if got := len(n.core.place.Owned(n.id)); got != ring.Partitions {
+	if got := len(n.core.env.Place.Owned(n.id)); got != ring.Partitions {
 		t.Errorf("it is ready with %d partitions", got)
 	}
 }
@@ -248,7 +251,7 @@ func TestCoordinatorReportsStuckMove(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + time.Second)
-	got := s.byID[s.nodes[0].core.rebalanceCoordinator()].core.nodeHealth().StuckMoves
+	got := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()].core.nodeHealth().StuckMoves
 	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != StuckNodeDown || got[0].Partitions == 0 {
 		t.Errorf("stuck moves: %+v", got)
 	}
@@ -263,7 +266,7 @@ func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
 	for _, n := range s.nodes {
 		want := 0
 		if n == wiped {
-			want = len(n.core.place.Owned(n.id))
+			want = len(n.core.env.Place.Owned(n.id))
 		}
 		if got := n.core.nodeHealth().LostPartitions; got != want {
 			t.Errorf("%s reports %d lost partitions, want %d", n.id, got, want)

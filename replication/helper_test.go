@@ -1,6 +1,10 @@
 package replication
 
-import "testing"
+import (
+	"testing"
+
+	"kvd/replication/internal/env"
+)
 
 // oneGoroutine skips a long test under the race detector, which has nothing to check in it.
 func oneGoroutine(t *testing.T) {
@@ -8,3 +12,6 @@ func oneGoroutine(t *testing.T) {
 		t.Skip("one goroutine; it runs without the race detector")
 	}
 }
+
+// switches disable mechanisms of the core.
+type switches = env.Switches

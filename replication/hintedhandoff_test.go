@@ -114,14 +114,14 @@ func TestHotHintDoesNotStopTrees(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	a, b, c := s.nodes[0], s.nodes[1], s.nodes[2]
-	a.core.cfg.HintAge = 30 * time.Second
+	a.core.env.Config.HintAge = 30 * time.Second
 	c.crash()
 	b.crash() // it would bring c what a does not
 	s.net.Run(s.net.Now() + 16*time.Second)
 	if _, err := s.put(a, "hot", "v", ring.One, true); err != nil {
 		t.Fatal(err)
 	}
-	s.net.Run(s.net.Now() + a.core.cfg.HintAge)
+	s.net.Run(s.net.Now() + a.core.env.Config.HintAge)
 	const keys = 30
 	for i := range keys { // too late for hints
 		if _, err := s.put(a, fmt.Sprint("k", i), "v", ring.One, true); err != nil {

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -25,7 +27,7 @@ func TestHintsForFormerOwnersOutliveACrash(t *testing.T) {
 	for _, n := range e.nodes {
 		if n.up {
 			holders += len(n.replica.Hints().Targets())
-			n.do(func(c *Core) { c.nextRetarget = never })
+			n.do(func(c *Core) { *repair.Inspect(&c.repair).NextRetarget = env.Never })
 		}
 	}
 	if holders == 0 {
@@ -75,17 +77,17 @@ func TestManyHintsForFormerOwners(t *testing.T) {
 func TestNewcomersGetHintsBeforeTheyAreConnected(t *testing.T) {
 	s := changingCluster(3, 3)
 	n := s.nodes[0]
-	n.core.cfg.HintAge = time.Second
+	n.core.env.Config.HintAge = time.Second
 	n4 := s.spare("n4")
 	s.net.Cut(n.name, n4.name)
 	s.net.Cut(n4.name, n.name)
 	if err := s.join(n4, s.nodes[1]); err != nil {
 		t.Fatal(err)
 	}
-	for s.net.Now() < time.Minute && n.core.links[n4.id] == nil {
+	for s.net.Now() < time.Minute && n.core.env.Links[n4.id] == nil {
 		s.net.Run(s.net.Now() + time.Millisecond)
 	}
-	if !n.core.hintable(n4.id) {
+	if !n.core.env.Hintable(n4.id) {
 		t.Error("there are no hints for who has just joined")
 	}
 }

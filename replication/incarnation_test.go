@@ -48,7 +48,7 @@ func TestEmptyDiskIsRememberedAcrossARestart(t *testing.T) {
 	a.crash()
 	a.clockAt(first - 1)
 	a.start()
-	if a.core.ready {
+	if a.core.env.Ready {
 		t.Error("it is ready before it has asked")
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
@@ -64,21 +64,21 @@ func TestLastLifeIsTheLatestThatAnybodyKnows(t *testing.T) {
 	a := s.nodes[0]
 	a.crash()
 	a.disk = new(simDisk)
-	first := s.nodes[1].core.incarnationOf(a.id)
-	s.nodes[2].core.members.Lived(a.id, first+5)
+	first := s.nodes[1].core.env.Members.Incarnation(a.id)
+	s.nodes[2].core.env.Members.Lived(a.id, first+5)
 	s.net.Cut(s.nodes[1].name, s.nodes[2].name)
 	s.net.Cut(s.nodes[2].name, s.nodes[1].name)
 	a.clockAt(first)
 	a.start()
 	a.disk.full = true
 	s.net.Run(s.net.Now() + 5*time.Second)
-	if a.core.ready {
+	if a.core.env.Ready {
 		t.Error("ready although the disk is full")
 	}
 	a.disk.full = false
 	s.net.Run(s.net.Now() + 5*time.Second)
-	if n := a.replica.Incarnation(); !a.core.ready || n <= first+5 {
-		t.Errorf("life %d after one that is known as %d, ready: %v", n, first+5, a.core.ready)
+	if n := a.replica.Incarnation(); !a.core.env.Ready || n <= first+5 {
+		t.Errorf("life %d after one that is known as %d, ready: %v", n, first+5, a.core.env.Ready)
 	}
 }
 

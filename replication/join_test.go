@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 )
 
@@ -30,7 +31,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	told := bootstrapValue(ring.Found(place, 7, "a=lww"))
+	told := topology.BootstrapValue(ring.Found(place, 7, "a=lww"))
 	if _, err := NewCluster(db, ClusterOptions{Self: "n2", Topology: told.AppendTo(nil)}); err != nil {
 		t.Fatal(err)
 	}

@@ -31,7 +31,7 @@ func largeCore(t testing.TB) *Core {
 		t.Fatal(err)
 	}
 	return newCore(Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
-		Rand: rand.New(rand.NewPCG(1, 1))}, r)
+		Rand: rand.New(rand.NewPCG(1, 1))}, r, coreOptions{})
 }
 
 // least is the shortest of some runs: what is left when others take the processor.
@@ -52,7 +52,7 @@ func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
 	c := largeCore(t)
 	now := Instant{Since: time.Second}
 	c.Step(now, Event{Kind: EventTick})
-	c.replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
+	c.env.Replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
 	const events = 100
 	if took := least(20, func() {
 		for range events {
@@ -61,7 +61,7 @@ func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
 	}) / events; took > 10*time.Microsecond {
 		t.Errorf("an event with a hint for somebody takes %v", took)
 	}
-	if took := least(20, func() { c.allReachable() }); took > time.Millisecond {
+	if took := least(20, func() { c.repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
 		t.Errorf("to look whether all are there takes %v", took)
 	}
 }

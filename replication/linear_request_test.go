@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/linear"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -129,8 +130,8 @@ func TestMinorityForgetsRequests(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + time.Minute)
 	kept := 0
-	for _, l := range n.core.leads {
-		kept += len(l.lead.Unsent())
+	for l := range linear.Leads(n.core.linear) {
+		kept += len(l.Unsent())
 	}
 	if kept > 0 {
 		t.Errorf("%d requests are kept a minute after the last was answered", kept)
@@ -158,7 +159,7 @@ func TestTreesBringRecordsInTime(t *testing.T) {
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: 3, replicas: 3, founds: true, moves: true, cas: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
-		c.off.hints = true
+		c.off.Hints = true
 	})
 	s.net.Run(5 * time.Second)
 	away := s.nodes[2]
@@ -192,7 +193,7 @@ func TestTreesBringRecordsPastAForgetting(t *testing.T) {
 		t.Fatal(err)
 	}
 	away.start()
-	state, part := replica.Inspect(away.core.replica), ring.PartitionOf([]byte(key))
+	state, part := replica.Inspect(away.core.env.Replica), ring.PartitionOf([]byte(key))
 	pledge := state.Promise(part)
 	pledge.Gen++
 	state.SetPromise(part, pledge)
@@ -213,7 +214,7 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 		o := rec.Object()
 		w := &Work{Kind: WorkTakeCopies, Part: part, Copies: new(replica.RecordTransfer), Stamp: math.MaxUint64,
 			Entries: []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
-		if n.core.replica.Do(w); w.Result.Err != nil {
+		if n.core.env.Replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
 	}
@@ -323,9 +324,9 @@ func TestBucketStopsAmidChanges(t *testing.T) {
 		_ = s.changeMembers(s.nodes[0], ring.Change{Do: ring.Bucket, Bucket: "atomic", Rule: "siblings"})
 		s.net.Run(s.net.Now() + time.Minute)
 		for _, n := range s.nodes {
-			for part, l := range n.core.leads {
-				if l.isOp {
-					t.Errorf("%d: %s still asks about partition %d", seed, n.id, part)
+			for _, isOp := range linear.Leads(n.core.linear) {
+				if isOp {
+					t.Errorf("%d: %s still has a busy partition leader", seed, n.id)
 				}
 			}
 		}

@@ -10,6 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/ring"
 )
@@ -38,10 +39,10 @@ func TestVerdictsAreLogged(t *testing.T) {
 
 		// What the other two say is made up here.
 		began, rng := time.Now(), rand.New(rand.NewPCG(1, 2))
-		say := func(id ring.NodeID, m *Membership) {
+		say := func(id ring.NodeID, m *gossip.Membership) {
 			m.Tick(time.Since(began))
-			b := peerMessage{kind: peerGossip, cluster: c.id, epoch: place.Epoch, body: m.Gossip(nil, false)}
-			c.HandlePeer(string(id), [][]byte{b.appendTo(nil)})
+			b := env.Message{Kind: env.MsgGossip, Cluster: c.id, Epoch: place.Epoch, Body: m.Gossip(nil, false)}
+			c.HandlePeer(string(id), [][]byte{b.AppendTo(nil)})
 		}
 		second := gossip.New(ids[1], ids, 1, time.Second, rng)
 		third := gossip.New(ids[2], ids, 1, time.Second, rng)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/version"
@@ -118,23 +119,23 @@ func missed(off switches) error {
 }
 
 func TestHintsBringWhatWasMissed(t *testing.T) {
-	with(t, switches{hints: true, trees: true}, func(off switches) error {
-		off.trees = true // nothing else could
+	with(t, switches{Hints: true, Trees: true}, func(off switches) error {
+		off.Trees = true // nothing else could
 		return missed(off)
 	})
 }
 
 func TestTreesBringWhatWasMissed(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{hints: true, trees: true}, func(off switches) error {
-		off.hints = true // nothing else could
+	with(t, switches{Hints: true, Trees: true}, func(off switches) error {
+		off.Hints = true // nothing else could
 		return missed(off)
 	})
 }
 
 func TestReadRepairBringsWhatIsRead(t *testing.T) {
-	with(t, switches{readRepair: true}, func(off switches) error {
-		off.hints, off.trees = true, true
+	with(t, switches{ReadRepair: true}, func(off switches) error {
+		off.Hints, off.Trees = true, true
 		s := quietCluster(3, off)
 		away := s.nodes[2]
 		away.crash()
@@ -157,7 +158,7 @@ func TestReadRepairBringsWhatIsRead(t *testing.T) {
 
 func TestSloppyQuorumTakesWritesOfAMinority(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{sloppy: true}, func(off switches) error {
+	with(t, switches{Sloppy: true}, func(off switches) error {
 		s := quietCluster(5, off)
 		owners, others := s.owners("k")
 		owners[0].crash()
@@ -209,12 +210,12 @@ func TestStrictQuorumIsRefusedWithoutOwners(t *testing.T) {
 
 func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{confirm: true}, func(off switches) error {
+	with(t, switches{Confirm: true}, func(off switches) error {
 		s := quietCluster(3, off)
 		// n1 receives no messages from n3, and ignores the heartbeats that n2 relays because they
 		// seem to be of an old incarnation. n2 still hears n3, so it does not confirm the suspicion.
 		s.net.Cut("n3", "n1")
-		m := s.nodes[0].core.members
+		m := s.nodes[0].core.env.Members
 		m.Lived("n3", math.MaxUint32)
 		for range 60 {
 			s.net.Run(s.net.Now() + time.Second)
@@ -228,7 +229,7 @@ func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
 
 func TestTombstonesAreCollected(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{collect: true}, func(off switches) error {
+	with(t, switches{Collect: true}, func(off switches) error {
 		s := quietCluster(3, off)
 		if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
 			return err
@@ -303,7 +304,7 @@ func TestSiblingsStayUntilTheyAreSeen(t *testing.T) {
 func TestFullQueueRefusesAtOnce(t *testing.T) {
 	s := quietCluster(3, switches{})
 	n := s.nodes[0]
-	n.core.cfg.MaxPending = 4
+	n.core.env.Config.MaxPending = 4
 	refused, served := 0, 0
 	for i := range 10 {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: []byte("v")}
@@ -336,9 +337,9 @@ func TestEqualReadsShareAnswers(t *testing.T) {
 			}
 		})
 	}
-	before := s.nodes[1].core.Counts.Received[peerRead] + s.nodes[2].core.Counts.Received[peerRead]
+	before := s.nodes[1].core.Counts.Received[env.MsgRead] + s.nodes[2].core.Counts.Received[env.MsgRead]
 	s.net.Run(s.net.Now() + time.Second)
-	asked := s.nodes[1].core.Counts.Received[peerRead] + s.nodes[2].core.Counts.Received[peerRead] - before
+	asked := s.nodes[1].core.Counts.Received[env.MsgRead] + s.nodes[2].core.Counts.Received[env.MsgRead] - before
 	if answers != 50 || asked != 2 {
 		t.Errorf("%d of 50 answered, after %d questions to other nodes", answers, asked)
 	}
@@ -346,7 +347,7 @@ func TestEqualReadsShareAnswers(t *testing.T) {
 
 // A hint stays until its node has acknowledged what was owed, however often messages are lost.
 func TestHintsSurviveLoss(t *testing.T) {
-	s := quietCluster(3, switches{trees: true})
+	s := quietCluster(3, switches{Trees: true})
 	away := s.nodes[2]
 	away.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -371,7 +372,7 @@ func TestHintsSurviveLoss(t *testing.T) {
 
 // A tombstone that one replica has missed comes to it by the comparison of trees too.
 func TestTreesCompareTombstones(t *testing.T) {
-	s := quietCluster(3, switches{hints: true})
+	s := quietCluster(3, switches{Hints: true})
 	away := s.nodes[2]
 	if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
@@ -390,7 +391,7 @@ func TestTreesCompareTombstones(t *testing.T) {
 
 // What was written to a stand-in again while the first was handed over is handed over too.
 func TestHandoffKeepsWhatIsNewer(t *testing.T) {
-	s := quietCluster(5, switches{trees: true})
+	s := quietCluster(5, switches{Trees: true})
 	owners, others := s.owners("k")
 	owners[0].crash()
 	owners[1].crash()
@@ -479,7 +480,7 @@ func TestReadsAreHedged(t *testing.T) {
 // A tombstone stays while a stand-in keeps what it covers for an owner: when that is handed over
 // late, it must find the tombstone.
 func TestTombstonesStayBesideHints(t *testing.T) {
-	s := quietCluster(4, switches{trees: true})
+	s := quietCluster(4, switches{Trees: true})
 	owners, others := s.owners("k")
 	owners[2].crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -517,7 +518,7 @@ func TestTombstonesStayBesideHints(t *testing.T) {
 
 // Owners make no new hints for a node that has been away for hours.
 func TestHintsEndWithTheirAge(t *testing.T) {
-	s := quietCluster(3, switches{trees: true})
+	s := quietCluster(3, switches{Trees: true})
 	away := s.nodes[2]
 	away.crash()
 	for i, want := range []int{1, 1} {
@@ -528,7 +529,7 @@ func TestHintsEndWithTheirAge(t *testing.T) {
 		if n := s.nodes[0].replica.Hints().Of(away.id.Number()); n != want {
 			t.Errorf("write %d: %d hints, not %d", i, n, want)
 		}
-		s.nodes[0].core.cfg.HintAge = time.Second // as if three hours had passed
+		s.nodes[0].core.env.Config.HintAge = time.Second // as if three hours had passed
 	}
 }
 

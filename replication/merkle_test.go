@@ -14,6 +14,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -57,7 +58,7 @@ func (n *treesNode) open(want outcome) {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	if left := len(n.core.sync.unbuilt); want != either && (left == 0) != (want == taken) {
+	if left := len(repair.Inspect(&n.core.repair).Unbuilt); want != either && (left == 0) != (want == taken) {
 		n.t.Fatalf("%d trees are left to make, and all should be %s", left, want)
 	}
 }
@@ -65,7 +66,7 @@ func (n *treesNode) open(want outcome) {
 // build makes the trees that the node has not taken.
 func (n *treesNode) build() {
 	var all []replica.Entry
-	for _, part := range n.core.sync.unbuilt {
+	for _, part := range repair.Inspect(&n.core.repair).Unbuilt {
 		all = append(all, replica.Entry{Part: part})
 	}
 	w := &Work{Kind: WorkBuild, Entries: all}
@@ -215,7 +216,7 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			n.close()
 			n.older()
 			n.open(made)
-			some := n.core.sync.unbuilt[:n.rng.IntN(len(n.core.sync.unbuilt))]
+			some := repair.Inspect(&n.core.repair).Unbuilt[:n.rng.IntN(len(repair.Inspect(&n.core.repair).Unbuilt))]
 			for _, part := range some {
 				if err := replica.Inspect(n.replica).BuildTree(part); err != nil {
 					n.t.Fatal(err)

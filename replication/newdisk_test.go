@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -18,22 +19,25 @@ func TestNewDiskThatOnlyItsNodeKnowsOf(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + time.Second)
 	for _, n := range s.nodes[1:] { // a report came first
-		n.do(func(c *Core) { c.link("n1").replaced, c.reports.of["n1"].disk = true, 99 })
+		n.do(func(c *Core) {
+			c.env.Link("n1").Replaced = true
+			topology.Inspect(&c.topology).SetDisk("n1", 99)
+		})
 	}
 	s.nodes[0].do(func(c *Core) {
-		c.cfg.Disk = 99
-		t, v := *c.topology, c.known
+		c.env.Config.Disk = 99
+		t, v := *c.env.Topology, c.env.Known
 		t.Turn, t.Epoch = v.Turn+1, v.Turn+1
 		t.Members = append([]ring.Member{}, t.Members...)
-		t.Members[0].Disk = c.cfg.Disk
-		c.learn(register.Value{Turn: t.Turn, Voters: v.Voters, Data: t.AppendTo(nil)})
+		t.Members[0].Disk = c.env.Config.Disk
+		c.topology.Manager.Learn(register.Value{Turn: t.Turn, Voters: v.Voters, Data: t.AppendTo(nil)})
 	})
 	s.net.Run(s.net.Now() + 5*time.Second)
 	for _, n := range s.nodes {
-		if m, _ := n.core.place.Member("n1"); m.Disk != 99 {
+		if m, _ := n.core.env.Place.Member("n1"); m.Disk != 99 {
 			t.Errorf("%s knows n1 with disk %d", n.id, m.Disk)
 		}
-		if n.core.link("n1").replaced { // then it ignored n1 until the next connection
+		if n.core.env.Link("n1").Replaced { // then it ignored n1 until the next connection
 			t.Errorf("%s takes the disk of n1 for one that was replaced", n.id)
 		}
 	}
@@ -88,13 +92,13 @@ func TestNewDiskWaitsForTheTopology(t *testing.T) {
 		n.disk = s.newDisk()
 		n.start()
 		for range 500 {
-			if n.core.ready && n.core.place.Epoch == 1 {
+			if n.core.env.Ready && n.core.env.Place.Epoch == 1 {
 				t.Fatal("it gives out dots by the list of the founding")
 			}
 			s.net.Run(s.net.Now() + 100*time.Microsecond)
 		}
 		s.net.Run(s.net.Now() + 10*time.Second)
-		if !n.core.ready || n.core.place.Epoch == 1 {
+		if !n.core.env.Ready || n.core.env.Place.Epoch == 1 {
 			t.Fatal("it never begins")
 		}
 	}
@@ -111,14 +115,14 @@ func TestDiskOfAnEarlierConnectionIsNotPutBack(t *testing.T) {
 	s.nodes[2].paused = true
 	for _, n := range s.nodes[:2] {
 		n.do(func(c *Core) {
-			c.reports.of["n3"] = &report{disk: old} // as if nothing had come since
+			topology.Inspect(&c.topology).SetReport("n3", old, 0) // as if nothing had come since
 			c.linkChanged("n3", false)
-			c.steering.due = true
+			topology.Inspect(&c.topology).Evaluate()
 		})
 	}
 	s.net.Run(s.net.Now() + 2*time.Second)
 	for _, n := range s.nodes[:2] {
-		if m, _ := n.core.place.Member("n3"); m.Disk != s.nodes[2].disk.number {
+		if m, _ := n.core.env.Place.Member("n3"); m.Disk != s.nodes[2].disk.number {
 			t.Errorf("%s knows n3 with disk %d, not %d", n.id, m.Disk, s.nodes[2].disk.number)
 		}
 	}
@@ -132,10 +136,10 @@ func TestMemberRejoinsBeforeTheFirstChange(t *testing.T) {
 	n.disk = s.newDisk()
 	s.net.Run(s.net.Now() + 2*time.Second)
 	rejoin := n.joining()
-	m, _ := s.nodes[0].core.place.Member(n.id)
+	m, _ := s.nodes[0].core.env.Place.Member(n.id)
 	rejoin.Addr = m.Addr
 	s.nodes[0].do(func(c *Core) { c.linkChanged(n.id, false) })
-	if err := s.nodes[0].core.mayChange(rejoin); err != nil {
+	if err := s.nodes[0].core.topology.Manager.MayChange(rejoin); err != nil {
 		t.Error(err)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/replication/client"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -26,8 +27,8 @@ func TestOutageIsMadeUpFor(t *testing.T) {
 		name string
 		off  switches
 	}{
-		{"hints", switches{trees: true, collect: true}},
-		{"trees", switches{hints: true, collect: true}},
+		{"hints", switches{Trees: true, Collect: true}},
+		{"trees", switches{Hints: true, Collect: true}},
 	} {
 		t.Run(way.name, func(t *testing.T) { testOutage(t, way.off) })
 	}
@@ -185,13 +186,13 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	a.crash()
 	a.start()
 	s.net.Run(s.net.Now() + time.Second)
-	if a.core.readsCount(ring.PartitionOf([]byte("k0"))) {
+	if a.core.repair.CatchUp.ReadsCount(ring.PartitionOf([]byte("k0"))) {
 		t.Error("after a restart it counts")
 	}
 	s.healNetwork()
 	s.net.Run(s.net.Now() + time.Minute)
-	if len(a.core.awaited) > 0 || a.replica.IsCatchingUp() {
-		t.Errorf("it is behind in %d partitions for ever", len(a.core.awaited))
+	if len(repair.Inspect(&a.core.repair).Awaited) > 0 || a.replica.IsCatchingUp() {
+		t.Errorf("it is behind in %d partitions for ever", len(repair.Inspect(&a.core.repair).Awaited))
 	}
 	b.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -200,7 +201,7 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	}
 	a.crash()
 	a.start()
-	if a.core.cfg.Behind {
+	if a.core.env.Config.Behind {
 		t.Error("it has forgotten that it is not behind any more")
 	}
 }
@@ -231,8 +232,8 @@ func TestNewClusterServes(t *testing.T) {
 		}
 		s.net.Run(s.net.Now() + time.Minute)
 		for _, n := range s.nodes {
-			if len(n.core.awaited) > 0 {
-				t.Errorf("%s is behind in %d partitions", n.id, len(n.core.awaited))
+			if len(repair.Inspect(&n.core.repair).Awaited) > 0 {
+				t.Errorf("%s is behind in %d partitions", n.id, len(repair.Inspect(&n.core.repair).Awaited))
 			}
 		}
 	}

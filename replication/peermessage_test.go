@@ -8,7 +8,9 @@ import (
 	"runtime"
 	"testing"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -26,16 +28,16 @@ func TestCountsTakeNoMemory(t *testing.T) {
 		many.Siblings = append(many.Siblings, version.Sibling{Dot: version.Dot{Actor: 1, Seq: i + 1}})
 	}
 	object := many.AppendTo(nil)
-	page := peerMessage{kind: peerPage}
+	page := env.Message{Kind: env.MsgPage}
 	for i := range n {
-		page.entries = append(page.entries, replica.Entry{Key: []byte{byte(i)}})
+		page.Entries = append(page.Entries, replica.Entry{Key: []byte{byte(i)}})
 	}
-	entries := page.appendTo(nil)
+	entries := page.AppendTo(nil)
 	values := append(count, make([]byte, n+2)...)
 	pair := append([]byte{1, 'k'}, values...)
 	for name, decode := range map[string]func() bool{
 		"siblings": func() bool { _, err := version.DecodeObject(object); return err == nil },
-		"entries":  func() bool { _, err := decodePeerMessage(entries); return err == nil },
+		"entries":  func() bool { _, err := env.DecodeMessage(entries); return err == nil },
 		"values":   func() bool { _, err := wire.DecodeOpAnswer(values, true); return err == nil },
 		"pairs":    func() bool { _, _, err := wire.MeasureClusterPage(pair, nil, false); return err == nil },
 	} {
@@ -54,58 +56,59 @@ func TestCountsTakeNoMemory(t *testing.T) {
 }
 
 // peerMessages is one of each kind.
-func peerMessages() (all []peerMessage) {
+func peerMessages() (all []env.Message) {
 	object := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(1, 1), Seq: 1}, Value: []byte("v"),
 	}, version.KeepSiblings).AppendTo(nil)
-	for k := peerWrite; k < peerKinds; k++ {
+	for k := env.MsgWrite; k < env.Kinds; k++ {
 		if k == 21 {
 			continue // not sent yet
 		}
-		m := peerMessage{kind: k, cluster: 5, epoch: 1, id: 300}
+		m := env.Message{Kind: k, Cluster: 5, Epoch: 1, ID: 300}
 		switch k {
-		case peerWrite:
-			m.flags, m.target, m.key, m.object = flagRepair, 9, []byte("k"), object
-		case peerWriteAck, peerPageDigest:
-			m.ack, m.digest = ackFull, 7
-		case peerRead:
-			m.flags, m.key = flagDigest, []byte("k")
-		case peerReadAck:
-			m.flags, m.digest, m.object = flagFound, 7, object
-		case peerForward:
-			m.millis, m.body = 1000, []byte("op")
-		case peerForwarded, peerGossip, peerStale:
-			m.body = []byte("body")
-		case peerRegister:
+		case env.MsgWrite:
+			m.Flags, m.Target, m.Key, m.Object = env.FlagRepair, 9, []byte("k"), object
+		case env.MsgWriteAck, env.MsgPageDigest:
+			m.Ack, m.Digest = env.AckFull, 7
+		case env.MsgRead:
+			m.Flags, m.Key = env.FlagDigest, []byte("k")
+		case env.MsgReadAck:
+			m.Flags, m.Digest, m.Object = env.FlagFound, 7, object
+		case env.MsgForward:
+			m.Millis, m.Body = 1000, []byte("op")
+		case env.MsgForwarded, env.MsgGossip, env.MsgStale:
+			m.Body = []byte("body")
+		case env.MsgRegister:
 			ask := register.Message{Kind: register.Prepare, Voter: register.Voter{Node: "a", Disk: 4}}
-			m.body = ask.AppendTo(nil)
-		case peerLine:
-			where := recoveryMessage{step: recoveryPosition, generation: 7, version: 2, epoch: 2, disk: 5}
-			m.body = where.appendTo(nil)
-		case peerSummary:
-			m.digest = 8
-		case peerRoots, peerLeaves:
-			m.body = make([]byte, 16)
-		case peerScan, peerScanDigest:
-			m.key, m.upper, m.limit = []byte("a"), []byte("b"), 10
-		case peerPull:
-			m.part, m.key, m.upper, m.limit, m.digest = 17, []byte("a"), []byte("b"), 1000, 7
-			m.body = make([]byte, 3*replica.HashBytes)
-		case peerPulled, peerPulledCold:
-			m.part, m.key, m.upper, m.millis = 17, []byte("a"), []byte("b"), 5
-			m.entries = []replica.Entry{{Key: []byte("k"), Object: object}}
-			if k == peerPulledCold {
-				m.body = []byte{1}
+			m.Body = ask.AppendTo(nil)
+		case env.MsgRecovery:
+			where := topology.RecoveryMessage{Step: topology.RecoveryPosition, Generation: 7, Version: 2, Epoch: 2,
+				Disk: 5}
+			m.Body = where.AppendTo(nil)
+		case env.MsgSummary:
+			m.Digest = 8
+		case env.MsgRoots, env.MsgLeaves:
+			m.Body = make([]byte, 16)
+		case env.MsgScan, env.MsgScanDigest:
+			m.Key, m.Upper, m.Limit = []byte("a"), []byte("b"), 10
+		case env.MsgPull:
+			m.Part, m.Key, m.Upper, m.Limit, m.Digest = 17, []byte("a"), []byte("b"), 1000, 7
+			m.Body = make([]byte, 3*replica.HashBytes)
+		case env.MsgPulled, env.MsgPulledCold:
+			m.Part, m.Key, m.Upper, m.Millis = 17, []byte("a"), []byte("b"), 5
+			m.Entries = []replica.Entry{{Key: []byte("k"), Object: object}}
+			if k == env.MsgPulledCold {
+				m.Body = []byte{1}
 			}
-		case peerPage:
-			m.entries = []replica.Entry{{Key: []byte("k"), Object: object}}
+		case env.MsgPage:
+			m.Entries = []replica.Entry{{Key: []byte("k"), Object: object}}
 		default:
-			m.part = 17
-			m.entries = []replica.Entry{{Part: 17, Key: []byte("k"), Digest: 3, Stamp: 4}}
+			m.Part = 17
+			m.Entries = []replica.Entry{{Part: 17, Key: []byte("k"), Digest: 3, Stamp: 4}}
 		}
 		all = append(all, m)
-		if k == peerWrite {
-			m.key, m.entries = []byte("{t}a"), []replica.Entry{{Key: []byte("{t}b"), Object: object}}
+		if k == env.MsgWrite {
+			m.Key, m.Entries = []byte("{t}a"), []replica.Entry{{Key: []byte("{t}b"), Object: object}}
 			all = append(all, m)
 		}
 	}
@@ -114,35 +117,35 @@ func peerMessages() (all []peerMessage) {
 
 func TestPeerMessagesRoundTrip(t *testing.T) {
 	for _, m := range peerMessages() {
-		b := m.appendTo(nil)
-		got, err := decodePeerMessage(b)
-		if err != nil || !bytes.Equal(got.appendTo(nil), b) || got.kind != m.kind || got.id != m.id {
-			t.Errorf("%v came back as %+v, %v", m.kind, got, err)
+		b := m.AppendTo(nil)
+		got, err := env.DecodeMessage(b)
+		if err != nil || !bytes.Equal(got.AppendTo(nil), b) || got.Kind != m.Kind || got.ID != m.ID {
+			t.Errorf("%v came back as %+v, %v", m.Kind, got, err)
 		}
-		if n := m.bytes(); n < len(b) || n > len(b)+2*messageHeadBytes {
-			t.Errorf("%v is expected to take %d bytes, it takes %d", m.kind, n, len(b))
+		if n := m.MaxBytes(); n < len(b) || n > len(b)+2*env.MessageHeadBytes {
+			t.Errorf("%v is expected to take %d bytes, it takes %d", m.Kind, n, len(b))
 		}
 		for i := range b {
-			cut, err := decodePeerMessage(b[:i])
+			cut, err := env.DecodeMessage(b[:i])
 			if err == nil && reflect.DeepEqual(cut, got) {
-				t.Errorf("%v: the first %d of %d bytes pass for the whole", m.kind, i, len(b))
+				t.Errorf("%v: the first %d of %d bytes pass for the whole", m.Kind, i, len(b))
 			}
 		}
 	}
-	m := peerMessage{kind: peerRead, cluster: 0x0807060504030201, epoch: 1, id: 2, key: []byte("k")}
-	if got, want := hex.EncodeToString(m.appendTo(nil)), "03010203040506070801020001"+"6b"; got != want {
+	m := env.Message{Kind: env.MsgRead, Cluster: 0x0807060504030201, Epoch: 1, ID: 2, Key: []byte("k")}
+	if got, want := hex.EncodeToString(m.AppendTo(nil)), "03010203040506070801020001"+"6b"; got != want {
 		t.Errorf("a read is %s, not %s", got, want)
 	}
 }
 
 func FuzzDecodePeerMessage(f *testing.F) {
 	for _, m := range peerMessages() {
-		f.Add(m.appendTo(nil))
+		f.Add(m.AppendTo(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		m, err := decodePeerMessage(b)
-		if err == nil && !bytes.Equal(m.appendTo(nil), b) {
-			t.Errorf("%x is accepted, and encoded as %x", b, m.appendTo(nil))
+		m, err := env.DecodeMessage(b)
+		if err == nil && !bytes.Equal(m.AppendTo(nil), b) {
+			t.Errorf("%x is accepted, and encoded as %x", b, m.AppendTo(nil))
 		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -27,7 +28,7 @@ type timedResponse struct {
 }
 
 func (s *simulation) timedRequest(n *simNode, op *wire.Op) *timedResponse {
-	r := &timedResponse{what: fmt.Sprintf("%v of %s at %s", op.Kind, op.Key, n.id), took: never, err: errNoAnswer}
+	r := &timedResponse{what: fmt.Sprintf("%v of %s at %s", op.Kind, op.Key, n.id), took: env.Never, err: errNoAnswer}
 	began := s.net.Now()
 	s.request(n, op, frontEndDeadline, func(response []byte) {
 		r.took = s.net.Now() - began

@@ -11,6 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/client"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
@@ -72,7 +73,7 @@ func TestOldMembersKeepBatchesOut(t *testing.T) {
 	s := changingCluster(3, 3)
 	old := s.nodes[2]
 	for _, n := range s.nodes[:2] {
-		n.core.reports.of[old.id].flags = 1 << reportsLevel
+		topology.Inspect(&n.core.topology).SetLevel(old.id, 1)
 	}
 	_, err := s.batch(s.nodes[0], "v", ring.One, "{t}a", "{t}b")
 	if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), "an older version: "+string(old.id)) {
@@ -82,8 +83,8 @@ func TestOldMembersKeepBatchesOut(t *testing.T) {
 		t.Errorf("a value that expires, which they know: %v", err)
 	}
 	for _, n := range s.nodes {
-		if n.has("{t}a") || n.core.level() != ring.Expiry {
-			t.Errorf("%s has some of it, or is at level %d", n.id, n.core.level())
+		if n.has("{t}a") || n.core.env.Level() != ring.Expiry {
+			t.Errorf("%s has some of it, or is at level %d", n.id, n.core.env.Level())
 		}
 	}
 }
@@ -157,7 +158,7 @@ func batchingCluster(change func(*simSetup)) *simulation {
 // What a batch replaces is what others have too: its coordinator may have been away.
 func TestBatchReplacesWhatItsCoordinatorMissed(t *testing.T) {
 	oneGoroutine(t)
-	s := batchingCluster(func(c *simSetup) { c.off = switches{hints: true, trees: true} })
+	s := batchingCluster(func(c *simSetup) { c.off = switches{Hints: true, Trees: true} })
 	if _, err := s.batch(s.nodes[0], "first", ring.All, "{t}a", "{t}b"); err != nil {
 		t.Fatal(err)
 	}

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/quorum"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -23,7 +25,7 @@ func (s *simulation) until(t *testing.T, what string, holds func() bool) {
 // oneBehind is a cluster of three in which the last node lacks what the others have, and the first
 // one asks it before the second.
 func oneBehind(t *testing.T, keys int) (s *simulation, a, c *simNode) {
-	s = quietCluster(3, switches{hints: true, trees: true})
+	s = quietCluster(3, switches{Hints: true, Trees: true})
 	a, c = s.nodes[0], s.nodes[2]
 	c.crash()
 	s.net.Run(s.net.Now() + 15*time.Second)
@@ -34,26 +36,17 @@ func oneBehind(t *testing.T, keys int) (s *simulation, a, c *simNode) {
 	}
 	c.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
-	a.core.links["n2"].mean = 20 * time.Millisecond
+	a.core.env.Links["n2"].Mean = 20 * time.Millisecond
 	return s, a, c
 }
 
 // A replica died while a read asked it or brought it up to date: the read waited for it until its
 // deadline, and failed, while another one had everything.
 func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
-	amid := map[string]func(a *simNode, op operation) bool{
-		"the repair": func(_ *simNode, op operation) bool {
-			g, ok := op.(*getOp)
-			return ok && g.merging
-		},
-		"the second question": func(_ *simNode, op operation) bool {
-			g, ok := op.(*getOp)
-			return ok && len(g.asked) == 2 && g.asked[1].full
-		},
-		"the page": func(_ *simNode, op operation) bool {
-			s, ok := op.(*scanOp)
-			return ok && len(s.pages) == 2 && s.pages[1].full
-		},
+	amid := map[string]func(op quorum.OpState) bool{
+		"the repair":          func(op quorum.OpState) bool { return op.IsRepairing },
+		"the second question": func(op quorum.OpState) bool { return op.FetchesObject },
+		"the page":            func(op quorum.OpState) bool { return op.FetchesPage },
 	}
 	end := map[string]func(s *simulation, c *simNode){
 		"crashes":      func(_ *simulation, c *simNode) { c.crash() },
@@ -77,8 +70,8 @@ func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
 					body, err = wire.DecodeAnswer(b)
 				})
 				s.until(t, when, func() bool {
-					for _, op := range a.core.ops {
-						if begun(a, op) {
+					for _, op := range a.core.env.Ops {
+						if begun(quorum.Inspect(op)) {
 							return true
 						}
 					}
@@ -97,15 +90,15 @@ func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
 // Reads that come together go to one replica, in one packet; later ones to who has less to do.
 func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
 	c := quietCluster(3, switches{}).nodes[0].core
-	c.links["n2"].mean, c.links["n3"].mean = time.Millisecond, 1100*time.Microsecond
+	c.env.Links["n2"].Mean, c.env.Links["n3"].Mean = time.Millisecond, 1100*time.Microsecond
 	asked := func(reads int) map[ring.NodeID]int {
 		events, all := make([]Event, reads), map[ring.NodeID]int{}
 		for i := range events {
-			op := wire.Op{Kind: wire.KindRead, Level: ring.Two, Key: fmt.Append(nil, c.newID())}
-			events[i] = Event{Kind: EventRequest, Token: c.newID(), Request: op.AppendTo(nil), Deadline: time.Hour}
+			op := wire.Op{Kind: wire.KindRead, Level: ring.Two, Key: fmt.Append(nil, c.env.NewID())}
+			events[i] = Event{Kind: EventRequest, Token: c.env.NewID(), Request: op.AppendTo(nil), Deadline: time.Hour}
 		}
-		for _, e := range c.stepAll(nil, Instant{c.now.Since + 1, c.now.WallMillis}, events) {
-			if e.Kind == EffectSend && peerKind(e.Message[0]) == peerRead {
+		for _, e := range c.stepAll(nil, Instant{c.env.Now.Since + 1, c.env.Now.WallMillis}, events) {
+			if e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgRead {
 				all[e.To]++
 			}
 		}
@@ -115,7 +108,7 @@ func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
 	if len(first) != 1 || len(second) != 1 || maps.Equal(first, second) {
 		t.Errorf("ten reads ask %v, the next ten %v", first, second)
 	}
-	if many := asked(10 * maxBurst); len(many) != 2 {
+	if many := asked(10 * env.MaxBurst); len(many) != 2 {
 		t.Errorf("many reads ask %v", many)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -52,7 +53,7 @@ func (s *simulation) separate(a, b *simNode) {
 }
 
 func (s *simulation) connected(n *simNode, to ring.NodeID) {
-	for !n.core.ready || !n.core.reachable(to) {
+	for !n.core.env.Ready || !n.core.env.Reachable(to) {
 		s.net.Run(s.net.Now() + time.Millisecond)
 	}
 }
@@ -152,7 +153,7 @@ func TestWriteWithoutContextAroundBrokenLink(t *testing.T) {
 			if _, err := s.put(a, "other", "v", ring.Quorum, false); err != nil {
 				t.Fatal(err)
 			}
-			s.net.Run(s.net.Now() + 2*silentAfter)
+			s.net.Run(s.net.Now() + 2*env.SilentAfter)
 		},
 	} {
 		s := quietCluster(3, switches{})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -50,13 +51,13 @@ func (s *simulation) scan(n *simNode, key string, r ring.Level, limit int, stric
 }
 
 // received counts the messages of a kind that a node got.
-func (n *simNode) received(k peerKind) uint64 { return n.core.Counts.Received[k] }
+func (n *simNode) received(k env.Kind) uint64 { return n.core.Counts.Received[k] }
 
 // TestScanFetchesPagesThatDiffer: of replicas that agree one sends its page and the others digests.
 // One that has been away has missed a write and a delete: whoever asks it, nothing is missing, and
 // nothing comes back.
 func TestScanFetchesPagesThatDiffer(t *testing.T) {
-	s := quietCluster(3, switches{hints: true, trees: true, readRepair: true})
+	s := quietCluster(3, switches{Hints: true, Trees: true, ReadRepair: true})
 	here, away := s.nodes[0], s.nodes[2]
 	put := func(i int, value string, w ring.Level) {
 		t.Helper()
@@ -71,12 +72,12 @@ func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	}
 	check := func(n *simNode, r ring.Level, limit int, pages, digests uint64) {
 		t.Helper()
-		p, d := n.received(peerPage), n.received(peerPageDigest)
+		p, d := n.received(env.MsgPage), n.received(env.MsgPageDigest)
 		got, err := s.scan(n, "{t}", r, limit, false)
 		if err != nil || !maps.EqualFunc(got, want, slices.Equal) {
 			t.Errorf("%v at %v: %v, %v", r, n.id, got, err)
 		}
-		p, d = n.received(peerPage)-p, n.received(peerPageDigest)-d
+		p, d = n.received(env.MsgPage)-p, n.received(env.MsgPageDigest)-d
 		if p != pages || d != digests {
 			t.Errorf("%v at %v: %d pages and %d digests came, want %d and %d", r, n.id, p, d,
 				pages, digests)
@@ -134,7 +135,7 @@ func TestScanWhenNodesAreSlowOrAway(t *testing.T) {
 			o[2].paused = true
 		}, false, 2 * simTimeout, 1, 0, true},
 	} {
-		s := quietCluster(5, switches{hints: true, trees: true, readRepair: true})
+		s := quietCluster(5, switches{Hints: true, Trees: true, ReadRepair: true})
 		owners, others := s.owners("{t}")
 		crash(s, owners[2])
 		asking := others[1]
@@ -150,7 +151,7 @@ func TestScanWhenNodesAreSlowOrAway(t *testing.T) {
 		owners[2].start()
 		s.net.Run(s.net.Now() + 5*time.Second)
 		c.harm(s, owners)
-		began, p, d := s.net.Now(), asking.received(peerPage), asking.received(peerPageDigest)
+		began, p, d := s.net.Now(), asking.received(env.MsgPage), asking.received(env.MsgPageDigest)
 		got, err := s.scan(asking, "{t}", ring.Quorum, 0, c.strict)
 		_, unavailable := errors.AsType[*wire.UnavailableError](err)
 		if unavailable != c.fails || !c.fails && len(got) != 20 {
@@ -159,7 +160,7 @@ func TestScanWhenNodesAreSlowOrAway(t *testing.T) {
 		if took := s.net.Now() - began; took > c.limit {
 			t.Errorf("%s: it takes %v", c.name, took)
 		}
-		p, d = asking.received(peerPage)-p, asking.received(peerPageDigest)-d
+		p, d = asking.received(env.MsgPage)-p, asking.received(env.MsgPageDigest)-d
 		if p != c.pages || d != c.digests {
 			t.Errorf("%s: %d pages and %d digests came, want %d and %d", c.name, p, d, c.pages,
 				c.digests)
@@ -186,7 +187,7 @@ func scansDuringFaults(seed uint64) error {
 		*c = simSetup{nodes: 3 + rng.IntN(3), replicas: 3, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 3 * time.Millisecond,
 				Loss: 0.02, Double: 0.05}}
-		c.off.hints, c.off.trees = rng.IntN(2) == 0, rng.IntN(2) == 0
+		c.off.Hints, c.off.Trees = rng.IntN(2) == 0, rng.IntN(2) == 0
 	})
 	s.net.Run(5 * time.Second)
 	const keys = 30

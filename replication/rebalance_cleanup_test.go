@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -23,8 +24,7 @@ func moved(t *testing.T, keys, valueBytes int) *exchange {
 }
 
 func (e *exchange) hasDropped(n *simNode) bool {
-	p := n.core.reports.own.parts[e.part]
-	return p != nil && p.stamp == n.core.place.Stamp(e.part) && p.dropped
+	return topology.Inspect(&n.core.topology).HasDropped(e.part)
 }
 
 // What only the node that left has comes to the owners before it goes, and whatever it owes to
@@ -177,7 +177,7 @@ func TestWhoLeftIsNotSearchedInVain(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, owner := range owners {
-		if owner.core.covers(e.part, e.goes.id) {
+		if owner.core.topology.Reports.HasStreamed(e.part, e.goes.id) {
 			t.Fatal("the write came too late")
 		}
 	}
@@ -243,7 +243,7 @@ func TestMoveLosesNothing(t *testing.T) {
 			e.phase(func(o *ring.Ownership) { o.Phase = ring.Switching })
 			crash()
 			e.until(time.Minute, "all know of the switch", func() bool {
-				return !slices.ContainsFunc(e.nodes, func(n *simNode) bool { return n.core.stored < e.place.Epoch })
+				return !slices.ContainsFunc(e.nodes, func(n *simNode) bool { return n.core.env.Stored < e.place.Epoch })
 			})
 			e.phase(func(o *ring.Ownership) {
 				*o = ring.Ownership{From: o.To, Left: []ring.NodeID{e.goes.id}}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/stats"
+	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 )
 
@@ -14,9 +15,9 @@ import (
 func overload(n *simNode) {
 	var times RequestTimes
 	last := n.sim.net.Now()
-	n.core.cfg.Requests = func() RequestTimes {
+	n.core.env.Config.Requests = func() RequestTimes {
 		took := time.Millisecond
-		if n.core.throttle.IsMoving() {
+		if n.core.env.Throttle.IsMoving() {
 			took = 100 * time.Millisecond
 		}
 		times[stats.IndexOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
@@ -41,7 +42,7 @@ func TestMoveKeepsItsRateLimits(t *testing.T) {
 		e := newExchange(t, 200, 20_000)
 		e.net.Faults.Delay = 10 * time.Millisecond
 		for i, n := range e.nodes {
-			n.core.throttle.SetLimits(c.minRate, c.maxRate)
+			n.core.env.Throttle.SetLimits(c.minRate, c.maxRate)
 			if n.clock = time.Duration(i) * 3 * time.Second; c.loaded { // the nodes pause at different times
 				overload(n)
 			}
@@ -82,7 +83,7 @@ func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
 	}
 	overload(n)
 	began := s.net.Now()
-	for len(n.core.place.Owned(n.id)) < ring.Partitions*3/4 {
+	for len(n.core.env.Place.Owned(n.id)) < ring.Partitions*3/4 {
 		if s.net.Run(s.net.Now() + 50*time.Millisecond); s.net.Now() > began+10*time.Minute {
 			t.Fatal("the join does not end")
 		}
@@ -123,7 +124,7 @@ func TestLinearizableRecordsAreRateLimited(t *testing.T) {
 	if err := s.changeMembers(s.nodes[0], replace); err != nil {
 		t.Fatal(err)
 	}
-	n.joined(s.nodes[0].core.known)
+	n.joined(s.nodes[0].core.env.Known)
 	took, err := s.settled(2 * time.Minute)
 	if t.Log(took); err != nil || !n.has(key(keys-1)) || took < keys*valueBytes/maxRate*time.Second {
 		t.Errorf("%d bytes took %v: %v", keys*valueBytes, took, err)
@@ -135,11 +136,11 @@ func TestFirstSettingNeedsAllMembers(t *testing.T) {
 	s := changingCluster(3, 3)
 	a, old := s.nodes[0], s.nodes[2]
 	change := ring.Change{Do: ring.Configure, Settings: ring.Settings{ring.MoveRateMax: "5000000"}}
-	a.core.reports.of[old.id].flags = ring.Linearizable << reportsLevel
-	if err := a.core.mayChange(change); err == nil {
+	topology.Inspect(&a.core.topology).SetLevel(old.id, ring.Linearizable)
+	if err := a.core.topology.Manager.MayChange(change); err == nil {
 		t.Error("a setting is accepted although a member cannot read it")
 	}
-	a.core.reports.of[old.id].flags = ring.Features << reportsLevel
+	topology.Inspect(&a.core.topology).SetLevel(old.id, ring.Features)
 	if err := s.changeMembers(a, change); err != nil {
 		t.Fatal(err)
 	}
@@ -151,8 +152,8 @@ func TestFirstSettingNeedsAllMembers(t *testing.T) {
 	old.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
 	for _, n := range s.nodes {
-		if n.core.throttle.MaxRate() != 7e6 {
-			t.Errorf("%s has the maximum %v", n.id, n.core.throttle.MaxRate())
+		if n.core.env.Throttle.MaxRate() != 7e6 {
+			t.Errorf("%s has the maximum %v", n.id, n.core.env.Throttle.MaxRate())
 		}
 	}
 }

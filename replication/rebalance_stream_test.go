@@ -74,11 +74,11 @@ func (e *exchange) rests() {
 	})
 }
 
-// isCovered reports whether the newcomer has taken in enough for reads to go to it.
+// isStreamed reports whether the newcomer has taken in enough for reads to go to it.
 func (e *exchange) isCovered() bool {
 	c := e.comes.core
-	return e.comes.up && c.covers(e.part, e.goes.id) &&
-		(c.covers(e.part, e.stays[0].id) || c.covers(e.part, e.stays[1].id))
+	return e.comes.up && c.topology.Reports.HasStreamed(e.part, e.goes.id) &&
+		(c.topology.Reports.HasStreamed(e.part, e.stays[0].id) || c.topology.Reports.HasStreamed(e.part, e.stays[1].id))
 }
 
 // until lets time pass until something is so.
@@ -224,7 +224,7 @@ func TestNewcomerWaitsForTheFence(t *testing.T) {
 		e.tell(n)
 	}
 	e.until(5*time.Second, "the write is acknowledged", func() bool { return acked })
-	if coordinator.core.place.Epoch == e.place.Epoch {
+	if coordinator.core.env.Place.Epoch == e.place.Epoch {
 		t.Fatal("the coordinator has heard of the move")
 	}
 	e.until(5*time.Second, "the newcomer has what others have", e.isCovered)
@@ -238,7 +238,7 @@ func TestFailingStoresAreNamed(t *testing.T) {
 	e := newExchange(t, 10, 100)
 	e.comes.disk.full = true
 	e.copies()
-	faulty := func() ring.NodeID { return e.comes.core.view().Faulty(e.part, e.comes.id) }
+	faulty := func() ring.NodeID { return e.comes.core.topology.Rebalancer.View().Faulty(e.part, e.comes.id) }
 	e.until(5*time.Second, "the full disk is known", func() bool { return faulty() == e.comes.id })
 	e.comes.disk.full = false
 	e.until(10*time.Second, "all is copied", func() bool { return e.isCovered() && faulty() == "" })

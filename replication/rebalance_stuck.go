@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 )
 
@@ -39,12 +40,13 @@ func (a *epochAge) observe(now time.Duration, epoch uint64) {
 // stuckMoves finds the nodes that moves are waiting for in vain. Members send their reports only to
 // the rebalance coordinator, so other nodes cannot tell.
 func (c *Core) stuckMoves() (all []StuckMove) {
-	if c.topology.Paused {
+	if c.env.Topology.Paused {
 		return nil
 	}
-	f := stuckFinder{View: c.view(), isLost: c.isLost, oldEpoch: c.health.epochs.old}
+	f := stuckFinder{View: c.topology.Rebalancer.View(), isLost: c.env.IsLost,
+		oldEpoch: c.health.epochs.old}
 	for part := range ring.Partition(ring.Partitions) {
-		move := c.place.Move(part)
+		move := c.env.Place.Move(part)
 		if move == nil {
 			continue
 		}
@@ -77,8 +79,8 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 	}
 	// need blames the failing nodes if fewer than n of the nodes are done or can get done.
 	need := func(nodes []ring.NodeID, n int, isDone func(ring.NodeID) bool) {
-		nodes = pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
-		failing := pick(nodes, func(id ring.NodeID) bool {
+		nodes = env.Pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
+		failing := env.Pick(nodes, func(id ring.NodeID) bool {
 			return !isDone(id) && f.fault(id, o) != ""
 		})
 		if len(nodes)-len(failing) < min(n, len(nodes)) {
@@ -116,7 +118,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		}
 	case o.Phase == ring.Switching:
 		hasStored := func(id ring.NodeID) bool { return f.Stored(id) >= o.Since }
-		leaving := pick(o.From, func(id ring.NodeID) bool { return !slices.Contains(o.To, id) })
+		leaving := env.Pick(o.From, func(id ring.NodeID) bool { return !slices.Contains(o.To, id) })
 		need(leaving, len(leaving), hasStored)
 		need(o.From, len(o.From)/2+1, hasStored)
 	}

@@ -8,7 +8,10 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/quorum"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -25,9 +28,9 @@ func newMovingCluster(nodes int, off switches) *movingCluster {
 	m.topology = ring.Found(m.place, simCluster, "")
 	m.known = m.value()
 	for _, n := range m.nodes {
-		n.core.topology, n.core.known = m.topology, m.known
-		for _, l := range n.core.links {
-			l.showsVersion(false) // their gossip so far was that of nodes without a topology
+		n.core.env.Topology, n.core.env.Known = m.topology, m.known
+		for _, l := range n.core.env.Links {
+			l.NoteRelease(false) // their gossip so far was that of nodes without a topology
 		}
 	}
 	return m
@@ -72,7 +75,7 @@ func (m *movingCluster) change(t *testing.T, change func(part ring.Partition, o 
 	}
 	m.net.Run(m.net.Now() + 200*time.Millisecond)
 	for _, n := range m.nodes {
-		if n.up && n.core.place.Epoch != m.topology.Epoch {
+		if n.up && n.core.env.Place.Epoch != m.topology.Epoch {
 			t.Fatalf("%s does not follow to epoch %d", n.id, m.topology.Epoch)
 		}
 	}
@@ -85,9 +88,9 @@ func (m *movingCluster) tell(n *simNode) {
 		from = m.nodes[1]
 	}
 	v := m.value()
-	msg := peerMessage{kind: peerTopology, cluster: simCluster, epoch: m.topology.Epoch,
-		body: v.AppendTo(nil)}
-	n.step(Event{Kind: EventMessage, From: from.id, Message: msg.appendTo(nil)})
+	msg := env.Message{Kind: env.MsgTopology, Cluster: simCluster, Epoch: m.topology.Epoch,
+		Body: v.AppendTo(nil)}
+	n.step(Event{Kind: EventMessage, From: from.id, Message: msg.AppendTo(nil)})
 }
 
 // Nodes that had stored a later topology refused all that was about partitions which had not moved.
@@ -148,9 +151,9 @@ func TestVotesOutliveAFullDisk(t *testing.T) {
 	n.disk.full = true
 	m.change(t, reverse)
 	n.disk.full = false
-	m.net.Run(m.net.Now() + 2*storePause)
-	if n.core.stored != m.topology.Epoch {
-		t.Fatalf("epoch %d is stored, %d is in force", n.core.stored, m.topology.Epoch)
+	m.net.Run(m.net.Now() + 2*topology.StorePause)
+	if n.core.env.Stored != m.topology.Epoch {
+		t.Fatalf("epoch %d is stored, %d is in force", n.core.env.Stored, m.topology.Epoch)
 	}
 	if _, err := n.disk.Get(nil, replica.VoteKey); err != nil {
 		t.Errorf("the votes are gone: %v", err)
@@ -171,16 +174,16 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 				slices.Reverse(o.From)
 			}
 		})
-		n.core.now = n.instant()
-		if err := n.core.applyTopology(e.value()); err != nil {
+		n.core.env.Now = n.instant()
+		if err := n.core.topology.Manager.ApplyTopology(e.value()); err != nil {
 			t.Fatal(err)
 		}
-		for _, f := range n.core.effects {
+		for _, f := range n.core.env.Effects {
 			if f.Kind == EffectWork && f.Work.Kind == WorkAdopt {
 				adopt = append(adopt, f.Work)
 			}
 		}
-		n.core.effects = n.core.effects[:0]
+		n.core.env.Effects = n.core.env.Effects[:0]
 	}
 	n.replica.Do(adopt[1])
 	late := &Work{Kind: WorkUpdate, Part: e.part, Stamp: before, Key: []byte(e.key(1)), Value: []byte("late")}
@@ -196,13 +199,13 @@ func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	e := newExchange(t, 0, 0)
 	asks := e.stays[0]
 	e.comes.do(func(c *Core) {
-		p := &putOp{id: c.newID(), from: origin{asks.id, 1}, part: e.part, need: 2}
-		p.failedHere(c, replica.ErrStale)
-		m, err := decodePeerMessage(c.effects[len(c.effects)-1].Message)
-		if err != nil || m.kind != peerForwarded {
-			t.Fatalf("the answer is %v, %v", m.kind, err)
+		quorum.ResumeWrite(c.router.fallback, env.Origin{Node: asks.id, Token: 1}, wire.Op{Key: []byte(e.key(1))}, 2,
+			replica.ErrStale)
+		m, err := env.DecodeMessage(c.env.Effects[len(c.env.Effects)-1].Message)
+		if err != nil || m.Kind != env.MsgForwarded {
+			t.Fatalf("the answer is %v, %v", m.Kind, err)
 		}
-		if _, err := wire.DecodeAnswer(m.body); errors.Is(err, wire.ErrInDoubt) {
+		if _, err := wire.DecodeAnswer(m.Body); errors.Is(err, wire.ErrInDoubt) {
 			t.Error(err)
 		}
 	})
@@ -214,10 +217,8 @@ func TestFormerOwnerKeepsNoWrite(t *testing.T) {
 	e := newExchange(t, 0, 0)
 	key := e.key(1)
 	e.comes.do(func(c *Core) {
-		p := &putOp{from: origin{e.stays[0].id, 1}, part: e.part, need: 1,
-			op:       wire.Op{Key: []byte(key), Value: []byte("v")},
-			deadline: c.now.Since + time.Second}
-		p.begin(c)
+		op := wire.Op{Key: []byte(key), Value: []byte("v")}
+		quorum.ResumeWrite(c.router.fallback, env.Origin{Node: e.stays[0].id, Token: 1}, op, 1, nil)
 	})
 	e.net.Run(e.net.Now() + time.Second)
 	if left := e.holds(e.comes); len(left) > 0 {

@@ -13,8 +13,8 @@ func TestSlowerEndDecides(t *testing.T) {
 			if n == e.comes || !busy {
 				continue
 			}
-			n.core.throttle.SetLimits(1<<20, 0)
-			n.core.cfg.Requests = func() (times RequestTimes) {
+			n.core.env.Throttle.SetLimits(1<<20, 0)
+			n.core.env.Config.Requests = func() (times RequestTimes) {
 				times[40] = uint64(e.net.Now() / time.Millisecond)
 				return times
 			}

@@ -14,6 +14,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -157,9 +158,9 @@ func TestOtherClusterIsLoggedOnce(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		ran := make(chan error)
 		go func() { ran <- c.Run(ctx) }()
-		m := peerMessage{kind: peerWant, cluster: c.id + 1, epoch: 1}
+		m := env.Message{Kind: env.MsgWant, Cluster: c.id + 1, Epoch: 1}
 		for range 3 {
-			c.HandlePeer("n2", [][]byte{m.appendTo(nil)})
+			c.HandlePeer("n2", [][]byte{m.AppendTo(nil)})
 			time.Sleep(5 * time.Second)
 		}
 		stop()

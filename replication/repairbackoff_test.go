@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/repair"
 	"kvd/replication/ring"
 )
 
@@ -18,9 +19,9 @@ func TestNodeThatTakesNothingIsLeftAlone(t *testing.T) {
 		off  switches
 		most float64 // of what it lacks, sent when there is room
 	}{
-		{"all", switches{collect: true}, 1.5},
-		{"hints", switches{trees: true, collect: true}, 1.2},
-		{"trees", switches{hints: true, collect: true}, 2.2}, // by both others
+		{"all", switches{Collect: true}, 1.5},
+		{"hints", switches{Trees: true, Collect: true}, 1.2},
+		{"trees", switches{Hints: true, Collect: true}, 2.2}, // by both others
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := quietCluster(3, c.off)
@@ -58,12 +59,12 @@ func TestNodeThatTakesNothingIsLeftAlone(t *testing.T) {
 // What was on its way to a node whose writes had to wait was sent again every second.
 func TestWhatIsOnItsWayIsNotSentAgain(t *testing.T) {
 	oneGoroutine(t)
-	s := quietCluster(3, switches{hints: true, collect: true})
+	s := quietCluster(3, switches{Hints: true, Collect: true})
 	slow := s.nodes[2]
 	slow.disk.full = true
 	s.missOut(t)
 	for _, n := range s.nodes[:2] {
-		clear(n.core.sync.backoffs)
+		clear(repair.Inspect(&n.core.repair).Backoffs)
 	}
 	slow.disk.full, slow.stalled = false, 20*time.Second
 	before := s.broughtToTheThird()

@@ -53,7 +53,7 @@ func TestFullNodeLeaves(t *testing.T) {
 		if _, err := s.settled(time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		if _, isMember := n.core.place.Member(full.id); isMember || s.failure != "" {
+		if _, isMember := n.core.env.Place.Member(full.id); isMember || s.failure != "" {
 			t.Errorf("%s is a member: %t; %s", full.id, isMember, s.failure)
 		}
 		for i := range 100 {
@@ -74,10 +74,10 @@ func TestReservedTopologySurvivesCrash(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + 2*time.Second)
-	stored := full.core.stored
+	stored := full.core.env.Stored
 	full.crash()
 	full.start()
-	if epoch := full.core.place.Epoch; stored < 3 || epoch < stored {
+	if epoch := full.core.env.Place.Epoch; stored < 3 || epoch < stored {
 		t.Errorf("epoch %d was reported as stored, and the node restarts in epoch %d", stored, epoch)
 	}
 }

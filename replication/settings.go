@@ -13,17 +13,7 @@ import (
 func (c *Cluster) Settings() ring.Settings {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.settings()
-}
-
-func (c *Core) settings() ring.Settings {
-	switch {
-	case c.topology == nil:
-		return nil
-	case c.isReplaced(c.self, c.cfg.Disk, c.startedEmpty):
-		return c.topology.Settings.Restored()
-	}
-	return c.topology.Settings
+	return c.core.topology.Manager.Settings()
 }
 
 // Configure changes cluster-wide settings; an empty value removes one. The first setting is refused

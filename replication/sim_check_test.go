@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/quorum"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -49,7 +51,7 @@ func newChecker(s *simulation) *checker {
 
 // topology checks E1: two nodes that know the same turn of a line know the same topology.
 func (k *checker) topology(n *simNode) {
-	at, hash := [2]uint64{n.core.generation(), n.core.known.Turn}, ring.KeyHash(n.core.encoded)
+	at, hash := [2]uint64{n.core.env.Generation(), n.core.env.Known.Turn}, ring.KeyHash(n.core.env.Encoded)
 	if other, isKnown := k.chosen[at]; isKnown && other != hash {
 		k.sim.failf("E1: %s knows another turn %d of line %x than others", n.id, at[1], at[0])
 	}
@@ -103,7 +105,7 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWritten {
 	key := string(one.Key)
 	actor := version.MakeActor(n.id.Number(), n.replica.Incarnation())
-	x := &simWritten{key: key, made: k.sim.net.Now(), place: n.core.place,
+	x := &simWritten{key: key, made: k.sim.net.Now(), place: n.core.env.Place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
 		expires: one.Expires, outcast: n.lost, kept: map[ring.NodeID][]uint32{}}
 	for _, d := range one.Result.Object.Clock {
@@ -137,22 +139,16 @@ func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWrit
 // requestOf finds the client's request behind a coordinated write, through a node that passed it
 // on.
 func (k *checker) requestOf(n *simNode, id uint64) (uint64, bool) {
-	p, ok := n.core.ops[id].(*putOp)
-	if !ok {
-		return 0, false
+	p := quorum.Inspect(n.core.env.Ops[id])
+	if !p.IsWrite || p.From.Node == "" {
+		return p.From.Token, p.IsWrite
 	}
-	if p.from.node == "" {
-		return p.from.token, true
-	}
-	other := k.sim.byID[p.from.node]
+	other := k.sim.byID[p.From.Node]
 	if !other.up {
 		return 0, false
 	}
-	f, ok := other.core.ops[p.from.token].(*forwardOp)
-	if !ok {
-		return 0, false
-	}
-	return f.from.token, true
+	from, ok := env.ForwardedFrom(other.core.env.Ops[p.From.Token])
+	return from.Token, ok
 }
 
 // acknowledged checks S5: as many nodes as were asked for hold the write durably.
@@ -281,7 +277,7 @@ func (k *checker) converged() string {
 		}
 		for _, w := range n.disk.live {
 			switch {
-			case w.key[0] == replica.HintPrefix && !s.setup.off.hints:
+			case w.key[0] == replica.HintPrefix && !s.setup.off.Hints:
 				return fmt.Sprintf("S8: %s still has the hint %x", n.id, w.key)
 			case w.key[0] == replica.DataPrefix && !s.place.Owns(n.id, replica.DecodePartition(w.key[1:])):
 				return fmt.Sprintf("S8: %s still keeps %x for somebody", n.id, w.key)
@@ -390,11 +386,11 @@ func (k *checker) idle() {
 			continue
 		}
 		k.trees(n)
-		if n.core.pending != 0 || len(n.tokens) != 0 {
-			k.sim.failf("S13: %s has %d requests under way, %d unanswered", n.id, n.core.pending,
+		if n.core.env.Pending != 0 || len(n.tokens) != 0 {
+			k.sim.failf("S13: %s has %d requests under way, %d unanswered", n.id, n.core.env.Pending,
 				len(n.tokens))
 		}
-		for id, op := range n.core.ops {
+		for id, op := range n.core.env.Ops {
 			k.sim.failf("S12: %s still has the operation %x, a %T", n.id, id, op)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -48,9 +49,9 @@ func (n *simNode) clockLag() (lag int64) {
 	if !n.up {
 		return 0
 	}
-	if v, _ := n.core.judgeClock(); v != clockRight {
-		for _, theirs := range n.core.clocks.of {
-			lag = max(lag, n.instant().WallMillis-n.instant().Since.Milliseconds()-theirs+clockJump.Milliseconds())
+	if v, _ := n.core.env.Clocks.Assess(); v != env.ClockOK {
+		for _, theirs := range env.PeerClocks(n.core.env) {
+			lag = max(lag, n.instant().WallMillis-n.instant().Since.Milliseconds()-theirs+env.ClockJump.Milliseconds())
 		}
 	}
 	return lag
@@ -67,8 +68,8 @@ func (k *checker) ends(n *simNode, x *simWritten) {
 		return
 	}
 	honest, members := 0, 0
-	for _, m := range n.core.place.Members {
-		if n.core.keepsTime(&m) {
+	for _, m := range n.core.env.Place.Members {
+		if n.core.env.Clocks.KeepsTime(&m) {
 			members++
 			if k.sim.byID[m.ID].isHonest() {
 				honest++
@@ -79,7 +80,7 @@ func (k *checker) ends(n *simNode, x *simWritten) {
 		return
 	}
 	lives := time.Duration(int64(x.expires)-simWall)*time.Millisecond - k.sim.net.Now()
-	const slack = clockOff + clockDelay + time.Second // a write may wait for the disk
+	const slack = env.ClockOff + env.ClockDelay + time.Second // a write may wait for the disk
 	isLate := lives < -slack && !k.disturbed(n, k.sim.net.Now()-simTimeout)
 	most := simTTL
 	if x.livesLong() {
@@ -107,8 +108,8 @@ func (k *checker) emptied(n *simNode, w *Work) {
 			if !sib.Emptied || k.sim.hasPassed(sib.Expires) {
 				continue
 			}
-			for _, m := range n.core.place.Members {
-				if o := k.sim.byID[m.ID]; o.isHonest() && n.core.keepsTime(&m) {
+			for _, m := range n.core.env.Place.Members {
+				if o := k.sim.byID[m.ID]; o.isHonest() && n.core.env.Clocks.KeepsTime(&m) {
 					k.sim.failf("S14: %s empties %q, which has not ended at %s", n.id, e.Key, m.ID)
 				}
 			}

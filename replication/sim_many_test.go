@@ -47,10 +47,10 @@ func TestManyMembers(t *testing.T) {
 		t.Fatal(err)
 	}
 	phase("one joins", time.Second)
-	if len(n.core.place.Owned(n.id)) == 0 {
+	if len(n.core.env.Place.Owned(n.id)) == 0 {
 		t.Error("it has no share")
 	}
-	steward := s.byID[s.nodes[0].core.rebalanceCoordinator()]
+	steward := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
 	steward.lost = true
 	steward.crash()
 	s.net.Run(s.net.Now() + 30*time.Second) // it is known to be down

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -24,13 +25,13 @@ func changingCluster(nodes, replicas int) *simulation {
 	return s
 }
 
-// changeMembers has a node make a change and lets time pass until that is chosen or refused.
+// ChangeMembers has a node make a change and lets time pass until that is chosen or refused.
 func (s *simulation) changeMembers(n *simNode, change ring.Change) error {
 	done := false
 	var failed error
 	n.do(func(c *Core) {
-		c.changeMembers(change, c.now.Since+10*time.Second,
-			func(_ *Core, _, _ *ring.Topology, err error) { done, failed = true, err })
+		c.topology.Manager.ChangeMembers(change, c.env.Now.Since+10*time.Second,
+			func(_, _ *ring.Topology, err error) { done, failed = true, err })
 	})
 	for end := s.net.Now() + 20*time.Second; !done && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + time.Millisecond)
@@ -73,7 +74,7 @@ func (s *simulation) join(n, at *simNode) error {
 	if err := s.changeMembers(at, n.joining()); err != nil {
 		return err
 	}
-	n.joined(at.core.known)
+	n.joined(at.core.env.Known)
 	return nil
 }
 
@@ -97,16 +98,16 @@ func (s *simulation) settled(most time.Duration) (time.Duration, error) {
 		var last uint64
 		for _, n := range s.nodes {
 			if n.up {
-				last = max(last, n.core.known.Turn)
+				last = max(last, n.core.env.Known.Turn)
 			}
 		}
 		for _, n := range s.nodes {
 			if !n.up {
 				continue
 			}
-			isMoving = isMoving || (n.core.place.IsMoving() || n.core.known.Turn != last ||
-				n.core.steering.inProgress || n.core.steering.waitFor != "")
-			for _, m := range n.core.place.Members {
+			isMoving = isMoving || (n.core.env.Place.IsMoving() || n.core.env.Known.Turn != last ||
+				topology.Inspect(&n.core.topology).IsStepping || topology.Inspect(&n.core.topology).WaitFor != "")
+			for _, m := range n.core.env.Place.Members {
 				isMoving = isMoving || m.State == ring.Joining || m.State == ring.Leaving
 			}
 		}
@@ -114,8 +115,8 @@ func (s *simulation) settled(most time.Duration) (time.Duration, error) {
 			return s.net.Now() - began, nil
 		}
 	}
-	n := s.byID[s.anyUp().core.rebalanceCoordinator()]
-	return 0, fmt.Errorf("partitions still move after %v: %s", most, n.core.steering.waitFor)
+	n := s.byID[s.anyUp().core.topology.Rebalancer.Coordinator()]
+	return 0, fmt.Errorf("partitions still move after %v: %s", most, topology.Inspect(&n.core.topology).WaitFor)
 }
 
 func (s *simulation) anyUp() *simNode {
@@ -138,7 +139,7 @@ func TestNodeJoins(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Logf("%v until %s owns %d partitions", took, n.id, len(n.core.place.Owned(n.id)))
+	t.Logf("%v until %s owns %d partitions", took, n.id, len(n.core.env.Place.Owned(n.id)))
 	for i := range 300 {
 		a, err := s.get(s.nodes[i%4], fmt.Sprintf("k%d", i), ring.Quorum)
 		if err != nil || len(a.Values) != 1 {
@@ -186,8 +187,8 @@ func (s *simulation) drawChange() {
 		change.Do = ring.Abort
 	}
 	at.do(func(c *Core) {
-		c.changeMembers(change, c.now.Since+3*time.Second,
-			func(_ *Core, _, _ *ring.Topology, err error) { s.changed(change, err) })
+		c.topology.Manager.ChangeMembers(change, c.env.Now.Since+3*time.Second,
+			func(_, _ *ring.Topology, err error) { s.changed(change, err) })
 	})
 }
 
@@ -226,19 +227,21 @@ func (s *simulation) bearsLoss() bool {
 			continue
 		}
 		c := n.core
-		if c.known.Turn == 1 || len(c.known.Voters) < 3 || c.place.IsMoving() || s.setup.writeLevel == ring.One {
+		if c.env.Known.Turn == 1 || len(c.env.Known.Voters) < 3 || c.env.Place.IsMoving() ||
+			s.setup.writeLevel == ring.One {
 			return false
 		}
 		// One that is about to be the only voter must not lose its disk.
 		votes, err := replica.LoadVotes(n.disk, n.disk.number)
-		if err != nil || len(c.proposing) > 0 || votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
+		if err != nil || topology.Inspect(&c.topology).IsProposing ||
+			votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
 			return false
 		}
 		for part := range ring.Partition(ring.Partitions) {
-			if len(c.place.Owners(part)) < 3 {
+			if len(c.env.Place.Owners(part)) < 3 {
 				return false
 			}
-			if s.setup.cas && c.place.Owns(n.id, part) && !n.replica.CanVote(part) {
+			if s.setup.cas && c.env.Place.Owns(n.id, part) && !n.replica.CanVote(part) {
 				return false
 			}
 		}
@@ -256,12 +259,12 @@ func (s *simulation) insist(change ring.Change) {
 	}
 	answered := false
 	at.do(func(c *Core) {
-		c.changeMembers(change, c.now.Since+3*time.Second,
-			func(c *Core, _, after *ring.Topology, err error) {
+		c.topology.Manager.ChangeMembers(change, c.env.Now.Since+3*time.Second,
+			func(_, after *ring.Topology, err error) {
 				answered = true
 				s.changed(change, err)
-				_, joined := c.place.Member(change.By)
-				if old, isMember := c.place.Member(change.Node); joined && (!isMember || old.State == ring.Lost) {
+				_, joined := c.env.Place.Member(change.By)
+				if old, isMember := c.env.Place.Member(change.Node); joined && (!isMember || old.State == ring.Lost) {
 					err = nil // an earlier try was made, whose answer was lost
 				}
 				_, isRefused := errors.AsType[*ring.ChangeError](err)
@@ -278,7 +281,7 @@ func (s *simulation) insist(change ring.Change) {
 				case err != nil:
 					again()
 				case change.By != "":
-					known := c.known
+					known := c.env.Known
 					s.net.After(time.Millisecond, func() { s.byID[change.By].joined(known) })
 				}
 			})
@@ -304,15 +307,15 @@ func (s *simulation) joinSoon(n *simNode) {
 	}
 	answered := false
 	at.do(func(c *Core) {
-		c.changeMembers(n.joining(), c.now.Since+3*time.Second,
-			func(c *Core, _, _ *ring.Topology, err error) {
+		c.topology.Manager.ChangeMembers(n.joining(), c.env.Now.Since+3*time.Second,
+			func(_, _ *ring.Topology, err error) {
 				answered = true
 				s.changed(n.joining(), err)
 				if err != nil {
 					again()
 					return
 				}
-				known := c.known
+				known := c.env.Known
 				s.net.After(time.Millisecond, func() {
 					n.asks = false
 					n.joined(known)
@@ -348,15 +351,15 @@ func (s *simulation) unsettled() string {
 	}
 	var last *Core
 	for _, n := range s.nodes {
-		if n.up && (last == nil || n.core.known.Turn > last.known.Turn) {
+		if n.up && (last == nil || n.core.env.Known.Turn > last.env.Known.Turn) {
 			last = n.core
 		}
 	}
-	t := last.topology
+	t := last.env.Topology
 	if t.Paused {
-		s.byID[last.self].do(func(c *Core) {
-			c.changeMembers(ring.Change{Do: ring.Resume}, c.now.Since+3*time.Second,
-				func(*Core, *ring.Topology, *ring.Topology, error) {})
+		s.byID[last.env.Self].do(func(c *Core) {
+			c.topology.Manager.ChangeMembers(ring.Change{Do: ring.Resume}, c.env.Now.Since+3*time.Second,
+				func(*ring.Topology, *ring.Topology, error) {})
 		})
 		return "E5: moves are paused"
 	}
@@ -364,15 +367,16 @@ func (s *simulation) unsettled() string {
 		if n.asks {
 			return fmt.Sprintf("E5: %s still asks to join", n.id)
 		}
-		if n.up && n.core.known.Turn != last.known.Turn {
-			return fmt.Sprintf("E1: %s knows turn %d, not %d", n.id, n.core.known.Turn, last.known.Turn)
+		if n.up && n.core.env.Known.Turn != last.env.Known.Turn {
+			return fmt.Sprintf("E1: %s knows turn %d, not %d", n.id, n.core.env.Known.Turn, last.env.Known.Turn)
 		}
 	}
-	steward := s.byID[last.rebalanceCoordinator()].core
-	if steward.steering.inProgress || steward.steering.waitFor != "" || last.place.IsMoving() {
-		return "E5: " + steward.steering.waitFor
+	steward := s.byID[last.topology.Rebalancer.Coordinator()].core
+	if topology.Inspect(&steward.topology).IsStepping || topology.Inspect(&steward.topology).WaitFor != "" ||
+		last.env.Place.IsMoving() {
+		return "E5: " + topology.Inspect(&steward.topology).WaitFor
 	}
-	s.place = last.place
+	s.place = last.env.Place
 	return ""
 }
 
@@ -394,7 +398,7 @@ func (k *checker) holdsEverywhere(key string, op *wire.Op, x *simWritten) {
 	places := []*ring.Placement{x.place} // the answer may have been under way while another was chosen
 	for _, n := range k.sim.nodes {
 		if n.up {
-			places = append(places, n.core.place)
+			places = append(places, n.core.env.Place)
 		}
 	}
 	for _, place := range places {

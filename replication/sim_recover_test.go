@@ -7,18 +7,21 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 )
 
 // recover has a node recover the cluster and lets time pass until it has answered.
-func (s *simulation) recover(n *simNode, change ring.Change) (recovery, error) {
+func (s *simulation) recover(n *simNode, change ring.Change) (topology.RecoveryResult, error) {
 	change.Do = ring.Recover
-	var r recovery
+	var r topology.RecoveryResult
 	err := errNoAnswer
 	n.do(func(c *Core) {
-		c.recover(change, false, c.now.Since+9*time.Second, func(_ *Core, got recovery, e error) { r, err = got, e })
+		c.topology.Manager.Recover(change, false, c.env.Now.Since+9*time.Second,
+			func(got topology.RecoveryResult, e error) { r, err = got, e })
 	})
 	for end := s.net.Now() + 10*time.Second; err == errNoAnswer && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + time.Millisecond)
@@ -28,7 +31,7 @@ func (s *simulation) recover(n *simNode, change ring.Change) (recovery, error) {
 
 // loseVoters ends so many voters, with their disks if they will not come back, and returns the others.
 func (s *simulation) loseVoters(lost int, comeBack bool) (dead []ring.NodeID, left []*simNode) {
-	voters := s.nodes[0].core.known.Voters
+	voters := s.nodes[0].core.env.Known.Voters
 	for _, n := range s.nodes {
 		isVoter := slices.ContainsFunc(voters, func(v register.Voter) bool { return v.Node == n.id })
 		if isVoter && len(dead) < lost {
@@ -68,8 +71,8 @@ func TestRecoverCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(r.voters) != 3 {
-		t.Errorf("voters: %v", r.voters)
+	if len(r.Voters) != 3 {
+		t.Errorf("voters: %v", r.Voters)
 	}
 	took, err := s.settled(time.Minute)
 	if err != nil {
@@ -77,7 +80,7 @@ func TestRecoverCluster(t *testing.T) {
 	}
 	t.Logf("settled after %v", took)
 	s.hasAll(t, left, 100)
-	if again, err := s.recover(left[2], change); err != nil || again.before != again.after {
+	if again, err := s.recover(left[2], change); err != nil || again.Before != again.After {
 		t.Errorf("the same command again: %v", err)
 	}
 	n := s.spare("n8")
@@ -209,7 +212,8 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 		var dead []ring.NodeID
 		var cut, left []*simNode
 		for _, n := range s.nodes {
-			isVoter := slices.ContainsFunc(n.core.known.Voters, func(v register.Voter) bool { return v.Node == n.id })
+			isVoter := slices.ContainsFunc(n.core.env.Known.Voters,
+				func(v register.Voter) bool { return v.Node == n.id })
 			if isVoter && len(cut) < 3 {
 				cut, dead = append(cut, n), append(dead, n.id)
 			} else {
@@ -234,7 +238,7 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 		s.healNetwork()
 		s.net.Run(s.net.Now() + 5*time.Second)
 		for _, n := range cut {
-			if wentOn != n.up || n.up && !n.core.isRejected() {
+			if wentOn != n.up || n.up && !n.core.env.IsRejected() {
 				t.Errorf("went on %v: %s runs %v", wentOn, n.id, n.up)
 			}
 			if n.up {
@@ -247,7 +251,7 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 		if err := s.join(cut[0], left[1]); err != nil {
 			t.Errorf("it comes back with an empty disk: %v", err)
 		}
-		if _, err := s.settled(time.Minute); err != nil || len(cut[0].core.place.Owned(cut[0].id)) == 0 {
+		if _, err := s.settled(time.Minute); err != nil || len(cut[0].core.env.Place.Owned(cut[0].id)) == 0 {
 			t.Errorf("it holds nothing: %v", err)
 		}
 	}
@@ -259,33 +263,37 @@ func TestPledge(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	n, from := s.nodes[0], s.nodes[1]
-	late := from.core.known
-	next, err := from.core.topology.With(ring.Change{Do: ring.Pause})
+	late := from.core.env.Known
+	next, err := from.core.env.Topology.With(ring.Change{Do: ring.Pause})
 	if err != nil {
 		t.Fatal(err)
 	}
 	late.Turn, late.Data = late.Turn+1, next.AppendTo(nil)
-	tell := func(kind peerKind, body []byte) {
-		m := peerMessage{kind: kind, cluster: simCluster, epoch: 1, body: body}
-		n.step(Event{Kind: EventMessage, From: from.id, Message: m.appendTo(nil)})
+	tell := func(kind env.Kind, body []byte) {
+		m := env.Message{Kind: kind, Cluster: simCluster, Epoch: 1, Body: body}
+		n.step(Event{Kind: EventMessage, From: from.id, Message: m.AppendTo(nil)})
 		s.net.Run(s.net.Now() + 100*time.Millisecond)
 	}
-	ask := recoveryMessage{step: recoveryQuery, fence: 9, version: late.Turn - 1}
-	tell(peerLine, ask.appendTo(nil))
+	ask := topology.RecoveryMessage{Step: topology.RecoveryQuery, Fence: 9, Version: late.Turn - 1}
+	tell(env.MsgRecovery, ask.AppendTo(nil))
 	for _, isAgain := range []bool{false, true} {
-		if tell(peerTopology, late.AppendTo(nil)); n.core.fence != 9 || n.core.topology.Paused {
-			t.Fatalf("after a restart (%v): pledged to %d, paused %v", isAgain, n.core.fence, n.core.topology.Paused)
+		if tell(env.MsgTopology, late.AppendTo(nil)); topology.Inspect(&n.core.topology).Fence != 9 ||
+			n.core.env.Topology.Paused {
+			t.Fatalf("after a restart (%v): pledged to %d, paused %v", isAgain,
+				topology.Inspect(&n.core.topology).Fence, n.core.env.Topology.Paused)
 		}
 		if !isAgain {
 			n.crash()
 			n.start()
 		}
 	}
-	s.net.Run(s.net.Now() + fenceTimeout)
-	if tell(peerTopology, late.AppendTo(nil)); n.core.fence != 0 || !n.core.topology.Paused {
-		t.Errorf("a minute later: pledged to %d, paused %v", n.core.fence, n.core.topology.Paused)
+	s.net.Run(s.net.Now() + topology.FenceTimeout)
+	if tell(env.MsgTopology, late.AppendTo(nil)); topology.Inspect(&n.core.topology).Fence != 0 ||
+		!n.core.env.Topology.Paused {
+		t.Errorf("a minute later: pledged to %d, paused %v", topology.Inspect(&n.core.topology).Fence,
+			n.core.env.Topology.Paused)
 	}
-	if n.start(); n.core.fence != 0 {
+	if n.start(); topology.Inspect(&n.core.topology).Fence != 0 {
 		t.Error("the next start finds the pledge again")
 	}
 }
@@ -295,9 +303,9 @@ func (s *simulation) oneLine(nodes []*simNode) {
 	at := nodes[0]
 	for i, n := range nodes {
 		switch {
-		case n.core.generation() != at.core.generation() || n.core.fence != 0:
-			s.failf("%s is in line %x, pledged to %x, %s in line %x", n.id, n.core.generation(), n.core.fence, at.id,
-				at.core.generation())
+		case n.core.env.Generation() != at.core.env.Generation() || topology.Inspect(&n.core.topology).Fence != 0:
+			s.failf("%s is in line %x, pledged to %x, %s in line %x", n.id, n.core.env.Generation(),
+				topology.Inspect(&n.core.topology).Fence, at.id, at.core.env.Generation())
 		default:
 			change := ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[i%2]}
 			if err := s.changeMembers(n, change); err != nil {
@@ -328,11 +336,12 @@ func (s *recoverySim) command(n *simNode) {
 		s.figures["recoveries begun"]++
 		n.do(func(c *Core) {
 			change := ring.Change{Do: ring.Recover, Lost: s.dead, AcceptLoss: true}
-			c.recover(change, false, c.now.Since+3*time.Second, func(_ *Core, _ recovery, err error) {
-				if err == nil {
-					s.figures["recoveries made"]++
-				}
-			})
+			c.topology.Manager.Recover(change, false, c.env.Now.Since+3*time.Second,
+				func(_ topology.RecoveryResult, err error) {
+					if err == nil {
+						s.figures["recoveries made"]++
+					}
+				})
 		})
 	}
 }
@@ -343,7 +352,7 @@ func (s *recoverySim) crashSoon(n *simNode, most time.Duration) {
 			return
 		}
 		s.figures["crashes"]++
-		if n.core.fence != 0 {
+		if topology.Inspect(&n.core.topology).Fence != 0 {
 			s.figures["crashes while pledged"]++
 		}
 		n.crash()
@@ -375,7 +384,7 @@ func (s *recoverySim) run() {
 	s.net.Faults.Loss = 0
 	s.healNetwork()
 	if comeBack {
-		s.net.Run(s.net.Now() + fenceTimeout + 5*time.Second)
+		s.net.Run(s.net.Now() + topology.FenceTimeout + 5*time.Second)
 	} else {
 		n := s.left[s.draw.IntN(len(s.left))]
 		if _, err := s.recover(n, ring.Change{Lost: s.dead, AcceptLoss: true}); err != nil {
@@ -383,7 +392,7 @@ func (s *recoverySim) run() {
 		}
 	}
 	for _, n := range s.left {
-		if n.core.generation() != 0 {
+		if n.core.env.Generation() != 0 {
 			s.figures["nodes that went over"]++
 		} else {
 			s.figures["nodes that went on"]++
@@ -392,7 +401,7 @@ func (s *recoverySim) run() {
 	s.oneLine(s.left)
 }
 
-// goOn has nodes change the topology, if there are voters for that.
+// advance has nodes change the topology, if there are voters for that.
 func (s *recoverySim) goOn(most time.Duration) {
 	for range 20 {
 		n := s.nodes[s.draw.IntN(len(s.nodes))]
@@ -401,8 +410,8 @@ func (s *recoverySim) goOn(most time.Duration) {
 				return
 			}
 			n.do(func(c *Core) {
-				c.changeMembers(ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[s.draw.IntN(2)]},
-					c.now.Since+time.Second, func(_ *Core, _, _ *ring.Topology, err error) {
+				c.topology.Manager.ChangeMembers(ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[s.draw.IntN(2)]},
+					c.env.Now.Since+time.Second, func(_, _ *ring.Topology, err error) {
 						if err == nil {
 							s.figures["changes made"]++
 						}
@@ -455,14 +464,15 @@ func (s *simulation) loseMost() bool {
 	}
 	at := up[s.rng.IntN(len(up))]
 	switch {
-	case len(dead) > 0 && at.core.generation() != 0:
+	case len(dead) > 0 && at.core.env.Generation() != 0:
 		return true
 	case len(dead) > 0:
 		at.do(func(c *Core) {
-			c.recover(ring.Change{Do: ring.Recover, Lost: dead, AcceptLoss: true}, false, c.now.Since+3*time.Second,
-				func(_ *Core, _ recovery, err error) { s.figures[fmt.Sprintf("recoveries: %v", err == nil)]++ })
+			c.topology.Manager.Recover(ring.Change{Do: ring.Recover, Lost: dead, AcceptLoss: true}, false,
+				c.env.Now.Since+3*time.Second,
+				func(_ topology.RecoveryResult, err error) { s.figures[fmt.Sprintf("recoveries: %v", err == nil)]++ })
 		})
-	case s.allUp() && at.core.known.Turn > 1:
+	case s.allUp() && at.core.env.Known.Turn > 1:
 		s.loseVoters(3, false)
 	}
 	return false

@@ -9,7 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 )
 
@@ -46,18 +48,19 @@ func newRegisterSim(seed uint64) *registerSim {
 
 // do has the core of a node do something in a step of its own.
 func (n *simNode) do(fn func(c *Core)) {
-	id := n.core.newID()
-	n.core.begin(id, stepOp(func(c *Core) {
-		c.end(id)
+	c := n.core
+	id := c.env.NewID()
+	c.env.Begin(id, stepOp(func() {
+		c.env.End(id)
 		fn(c)
 	}))
-	n.core.wakeAt(id, 0)
+	c.env.WakeAt(id, 0)
 	n.step(Event{Kind: EventTick})
 }
 
-type stepOp func(c *Core)
+type stepOp func()
 
-func (fn stepOp) wake(c *Core) { fn(c) }
+func (fn stepOp) Wake(*env.Env) { fn() }
 
 func (s *registerSim) change(name string) register.Change {
 	voters := s.drawVoters()
@@ -95,7 +98,7 @@ func (s *registerSim) propose(n *simNode) {
 		change = func(register.Value) (register.Value, error) { return register.Value{}, errChange }
 	}
 	n.do(func(c *Core) {
-		c.propose(c.now.Since+registerTimeout, change, func(_ *Core, v register.Value, err error) {
+		c.topology.Manager.Propose(c.env.Now.Since+registerTimeout, change, func(v register.Value, err error) {
 			s.figures[fmt.Sprintf("ended with %v", err)]++
 			switch {
 			case errors.Is(err, register.ErrInDoubt):
@@ -138,8 +141,8 @@ func (s *registerSim) saw(n *simNode, v register.Value, before int, name string,
 
 // tell gives a node what another one knows.
 func (s *registerSim) tell(from, to *simNode) {
-	if v := from.core.known; v.Turn > to.core.known.Turn && v.Turn > 1 {
-		to.do(func(c *Core) { c.learn(v) })
+	if v := from.core.env.Known; v.Turn > to.core.env.Known.Turn && v.Turn > 1 {
+		to.do(func(c *Core) { c.topology.Manager.Learn(v) })
 	}
 }
 
@@ -151,7 +154,7 @@ func (s *registerSim) mayLose(n *simNode) bool {
 	for _, m := range s.nodes {
 		v := m.known()
 		if m.up {
-			v = m.core.known
+			v = m.core.env.Known
 		}
 		values, last = append(values, v), max(last, v.Turn)
 	}
@@ -214,11 +217,11 @@ func (s *registerSim) run() {
 	s.net.Run(s.setup.length)
 	s.heal()
 	s.net.Run(s.net.Now() + registerTimeout)
-	s.wait(maxBootstrapPause, func() bool {
-		return !slices.ContainsFunc(s.nodes, func(n *simNode) bool { return n.core.known.Turn < 2 })
+	s.wait(topology.MaxBootstrapPause, func() bool {
+		return !slices.ContainsFunc(s.nodes, func(n *simNode) bool { return n.core.env.Known.Turn < 2 })
 	})
 	last := slices.MaxFunc(s.nodes, func(a, b *simNode) int {
-		return int(a.core.known.Turn) - int(b.core.known.Turn)
+		return int(a.core.env.Known.Turn) - int(b.core.env.Known.Turn)
 	})
 	for _, n := range s.nodes {
 		s.tell(last, n)
@@ -227,14 +230,15 @@ func (s *registerSim) run() {
 	for _, n := range s.nodes {
 		before := len(s.history)
 		n.do(func(c *Core) {
-			c.propose(c.now.Since+10*time.Second, register.Read, func(_ *Core, v register.Value, err error) {
-				if err != nil {
-					s.failf("all is well, and %s cannot read: %v", n.id, err)
-					return
-				}
-				ended++
-				s.saw(n, v, before, "", false)
-			})
+			c.topology.Manager.Propose(c.env.Now.Since+10*time.Second, register.Read,
+				func(v register.Value, err error) {
+					if err != nil {
+						s.failf("all is well, and %s cannot read: %v", n.id, err)
+						return
+					}
+					ended++
+					s.saw(n, v, before, "", false)
+				})
 		})
 	}
 	if !s.wait(11*time.Second, func() bool { return ended == len(s.nodes) }) {

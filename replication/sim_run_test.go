@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/register"
 )
 
@@ -45,7 +46,7 @@ func (s *simulation) run() {
 	s.figures["seconds to converge"] += int64((s.net.Now() - healed).Seconds())
 	s.checker.final()
 	s.atomics.check(s)
-	if s.seed%4 == 0 && s.setup.deletes && !s.setup.off.collect {
+	if s.seed%4 == 0 && s.setup.deletes && !s.setup.off.Collect {
 		s.collect()
 	}
 	if s.setup.expires && s.failure == "" {
@@ -79,13 +80,13 @@ func (n *simNode) trace(e Event) {
 	at := fmt.Sprintf("%12v %s", n.sim.net.Now(), n.id)
 	switch e.Kind {
 	case EventMessage:
-		m, err := decodePeerMessage(e.Message)
-		if r, notOne := register.DecodeMessage(m.body); err == nil && m.kind == peerRegister && notOne == nil {
-			fmt.Printf("%s <- %s register id=%x kind=%d round=%d of %s, last=%d turn=%d\n", at, e.From, m.id,
+		m, err := env.DecodeMessage(e.Message)
+		if r, notOne := register.DecodeMessage(m.Body); err == nil && m.Kind == env.MsgRegister && notOne == nil {
+			fmt.Printf("%s <- %s register id=%x kind=%d round=%d of %s, last=%d turn=%d\n", at, e.From, m.ID,
 				r.Kind, r.Ballot.Round, r.Ballot.Node, r.Last.Round, r.Value.Turn)
-		} else if err == nil && m.kind != peerGossip {
-			fmt.Printf("%s <- %s %v id=%x part=%d key=%q ack=%d flags=%x\n", at, e.From, m.kind, m.id,
-				m.part, m.key, m.ack, m.flags)
+		} else if err == nil && m.Kind != env.MsgGossip {
+			fmt.Printf("%s <- %s %v id=%x part=%d key=%q ack=%d flags=%x\n", at, e.From, m.Kind, m.ID,
+				m.Part, m.Key, m.Ack, m.Flags)
 		}
 	case EventWork:
 		if w := e.Work; w.Kind != WorkBuild && w.Kind != WorkDeleted {

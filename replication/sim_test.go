@@ -9,7 +9,9 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -66,6 +68,7 @@ type simSetup struct {
 	spread                 time.Duration // between the starts of two nodes
 	length                 time.Duration
 	off                    switches
+	modes                  []func(*env.Env) env.Mode // in addition to the built-in replication modes
 }
 
 // grace is how long tombstones stay. Those of linearizable buckets need none.
@@ -159,7 +162,7 @@ func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 		if s.setup.cas {
 			t.Buckets, t.Level = "atomic=linearizable", ring.Linearizable
 		}
-		s.known = bootstrapValue(t)
+		s.known = topology.BootstrapValue(t)
 		if !s.setup.moves {
 			s.known.Data = nil
 		}
@@ -237,7 +240,7 @@ func (s *simulation) policy([]byte) version.Policy {
 func (n *simNode) start() {
 	n.life++
 	n.up, n.paused, n.held = true, false, nil
-	n.born, n.wakes = n.sim.net.Now(), never
+	n.born, n.wakes = n.sim.net.Now(), env.Never
 	n.tokens = map[uint64]func([]byte){}
 	last, err := replica.ClaimStore(n.disk, n.id)
 	if err != nil {
@@ -276,8 +279,7 @@ func (n *simNode) start() {
 		Policy: n.sim.policy, SettleTime: 500 * time.Millisecond,
 		CollectInterval: n.sim.setup.grace() / 20, CollectGrace: n.sim.setup.grace(), FreshWait: 3 * time.Second,
 		ClockGrace: 20 * time.Second,
-		off:        n.sim.setup.off,
-	}, n.replica)
+	}, n.replica, coreOptions{off: n.sim.setup.off, modes: n.sim.setup.modes})
 	for _, m := range n.sim.nodes {
 		if m != n && m.up {
 			n.linkSoon(m)
@@ -317,7 +319,7 @@ func (n *simNode) linkSoon(m *simNode) {
 func (n *simNode) linkBreaks(m *simNode) {
 	if n.up {
 		n.arrives(func() {
-			if l := n.core.links[m.id]; l != nil && l.up {
+			if l := n.core.env.Links[m.id]; l != nil && l.Up {
 				n.step(Event{Kind: EventLink, From: m.id})
 			}
 		})
@@ -327,13 +329,13 @@ func (n *simNode) linkBreaks(m *simNode) {
 // follow connects n to those who are members from now on.
 func (n *simNode) follow(members []ring.Member) {
 	self := slices.IndexFunc(members, func(m ring.Member) bool { return m.ID == n.id })
-	if self < 0 || members[self].State == ring.Lost || n.core.isOut() {
+	if self < 0 || members[self].State == ring.Lost || n.core.topology.Reports.IsDiskReplaced() {
 		n.leave()
 		return
 	}
 	for _, m := range members {
 		if o := n.sim.byID[m.ID]; o != nil && o != n && o.up && m.State != ring.Lost {
-			if l := n.core.links[m.ID]; l != nil && !l.up {
+			if l := n.core.env.Links[m.ID]; l != nil && !l.Up {
 				n.linkSoon(o)
 			}
 		}
@@ -434,7 +436,7 @@ func (n *simNode) step(e Event) {
 
 // schedule makes sure of a tick at the latest at the given time of the node.
 func (n *simNode) schedule(at time.Duration) {
-	if at >= n.wakes || at == never {
+	if at >= n.wakes || at == env.Never {
 		return
 	}
 	n.wakes = at
@@ -443,7 +445,7 @@ func (n *simNode) schedule(at time.Duration) {
 		if n.life != life || n.wakes != at {
 			return
 		}
-		n.wakes = never
+		n.wakes = env.Never
 		n.arrives(func() {
 			if n.life == life {
 				n.step(Event{Kind: EventTick})
@@ -489,7 +491,7 @@ func (n *simNode) work(w *Work) {
 				durable = n.replica.Do(w)
 			}
 			n.sim.checker.afterWork(n, w, before)
-			if durable && w.For != forNothing {
+			if durable && w.For != env.ForNothing {
 				mark := n.disk.mark()
 				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.slow
 				n.sim.net.After(took, func() {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"kvd/lsm"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -81,7 +82,7 @@ func copyPartition(b *testing.B, source, newcomer *replica.Replica) (total int) 
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
-			w := &Work{Kind: WorkLacking, Part: 1, Lower: next, Limit: pullAhead}
+			w := &Work{Kind: WorkLacking, Part: 1, Lower: next, Limit: repair.PullAhead}
 			source.Do(w)
 			if w.Result.Err != nil {
 				b.Error(w.Result.Err)

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -16,7 +17,7 @@ func TestBusyPartitionCountsAgain(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	for _, lost := range []bool{true, false} {
-		s := quietCluster(3, switches{hints: true})
+		s := quietCluster(3, switches{Hints: true})
 		a, b := s.nodes[0], s.nodes[1]
 		const keys = 200
 		key := func(i int) []byte { return fmt.Appendf(nil, "{hot}%d", i%keys) }
@@ -44,12 +45,15 @@ func TestBusyPartitionCountsAgain(t *testing.T) {
 		s.net.Run(s.net.Now() + 2*time.Second)
 		a.start()
 		began := s.net.Now()
-		all := func() bool { return a.core.isInSyncWith("n2", part) && a.core.isInSyncWith("n3", part) }
+		all := func() bool {
+			return a.core.repair.CatchUp.IsInSyncWith("n2", part) && a.core.repair.CatchUp.IsInSyncWith("n3", part)
+		}
 		for !all() && s.net.Now() < began+8*time.Second {
 			s.net.Run(s.net.Now() + 100*time.Millisecond)
 		}
-		if !all() || !a.core.readsCount(part) {
-			t.Errorf("disk lost %v: after 8 s and %d writes it counts: %v", lost, n, a.core.readsCount(part))
+		if !all() || !a.core.repair.CatchUp.ReadsCount(part) {
+			t.Errorf("disk lost %v: after 8 s and %d writes it counts: %v", lost, n,
+				a.core.repair.CatchUp.ReadsCount(part))
 		}
 		for i := range keys {
 			if !a.has(string(key(i))) {
@@ -71,11 +75,11 @@ func TestPullAsksWhenItMay(t *testing.T) {
 	e := newExchange(t, 3, 10)
 	began, isOver := e.net.Now(), false
 	e.stays[0].do(func(c *Core) {
-		c.link(e.goes.id).pullAt = c.now.Since + pullTimeout + 500*time.Millisecond
-		c.pull(e.goes.id, e.part, func(_ *Core, hasAll bool) { isOver = hasAll })
+		c.env.Link(e.goes.id).PullAt = c.env.Now.Since + repair.PullTimeout + 500*time.Millisecond
+		c.repair.Streams.Pull(e.goes.id, e.part, func(hasAll bool) { isOver = hasAll })
 	})
 	e.until(20*time.Second, "it has all", func() bool { return isOver })
-	if took := e.net.Now() - began; took > pullTimeout+600*time.Millisecond {
+	if took := e.net.Now() - began; took > repair.PullTimeout+600*time.Millisecond {
 		t.Errorf("it took %v", took)
 	}
 }
@@ -85,10 +89,11 @@ func TestPullAsksWhenItMay(t *testing.T) {
 func TestPullsAskInTurn(t *testing.T) {
 	e := newExchange(t, 3, 10)
 	e.stays[0].do(func(c *Core) {
-		c.link(e.goes.id).pullAt = c.now.Since + time.Second
+		c.env.Link(e.goes.id).PullAt = c.env.Now.Since + time.Second
 		for i := range 8 {
-			p := c.pull(e.goes.id, e.part, func(*Core, bool) {})
-			if at, want := p.askAt-c.now.Since, time.Second+time.Duration(i)*stats.BurstDuration; at != want {
+			p := c.repair.Streams.Pull(e.goes.id, e.part, func(bool) {})
+			if at, want := repair.NextRequest(p)-c.env.Now.Since,
+				time.Second+time.Duration(i)*stats.BurstDuration; at != want {
 				t.Errorf("pull %d asks after %v, want %v", i, at, want)
 			}
 		}

@@ -17,6 +17,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -137,8 +138,8 @@ func TestClusterWithColdData(t *testing.T) {
 		before, looked := requests(), l.nodes[0].Counts().Looked
 		for _, n := range l.nodes { // each write looks first what the others have
 			n.mu.Lock()
-			for _, link := range n.core.links {
-				link.inSync = ring.PartitionSet{}
+			for _, link := range n.core.env.Links {
+				link.InSync = ring.PartitionSet{}
 			}
 			n.mu.Unlock()
 		}
@@ -197,7 +198,7 @@ func TestClusterWithColdData(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if left := len(n.core.sync.unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
+		if left := len(repair.Inspect(&n.core.repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
 			t.Errorf("behind a crash %d trees are to make, after %d requests", left,
 				db.Metrics().Tier.Requests)
 		}
@@ -293,7 +294,7 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 		}
 	}
 	empty := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: maxSweepEntries}
+		Limit: repair.MaxSweepEntries}
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}

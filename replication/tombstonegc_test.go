@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -64,8 +66,8 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	for _, c := range l.nodes {
 		c.mu.Lock()
-		c.core.cfg.CollectGrace, c.core.cfg.CollectInterval = time.Second, 100*time.Millisecond
-		c.core.collect.next = 0
+		c.core.env.Config.CollectGrace, c.core.env.Config.CollectInterval = time.Second, 100*time.Millisecond
+		*repair.Inspect(&c.core.repair).NextGC = 0
 		c.mu.Unlock()
 	}
 	began, keys := time.Now(), *deletedKeys
@@ -176,9 +178,9 @@ func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
 		}
 	}
 	owners, _ := s.owners("{same}")
-	w := &Work{Kind: WorkDeleted, Limit: maxCollectPage}
+	w := &Work{Kind: WorkDeleted, Limit: repair.MaxCollectPage}
 	owners[0].replica.Do(w)
-	if n := entriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
+	if n := env.EntriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
 		t.Errorf("a question of %d bytes, and more from %.5x on", n, w.Lower)
 	}
 	s.net.Run(s.net.Now() + 2*time.Minute)
@@ -228,15 +230,15 @@ func TestDeletedKeysAreListedAfterAStop(t *testing.T) {
 		}
 	})
 	next.do(func(c *Core) {
-		if err := c.applyTopology(e.value()); err != nil {
+		if err := c.topology.Manager.ApplyTopology(e.value()); err != nil {
 			t.Error(err)
 		}
-		for _, f := range c.effects {
+		for _, f := range c.env.Effects {
 			if f.Kind == EffectWork && f.Work.Kind == WorkAdopt {
 				next.replica.Do(f.Work)
 			}
 		}
-		c.effects = nil // the list waits behind other work
+		c.env.Effects = nil // the list waits behind other work
 	})
 	next.disk.durableTo(next.disk.mark())
 	next.crash()

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/repair"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
@@ -52,9 +53,9 @@ func TestNewClusterServesWhileItsNodesComeUp(t *testing.T) {
 			t.Errorf("seed %d: a request took %v, %d writes", seed, longest, written)
 		}
 		for _, n := range s.nodes {
-			if len(n.core.awaited) > 0 {
+			if len(repair.Inspect(&n.core.repair).Awaited) > 0 {
 				t.Errorf("seed %d: reads by %s do not count in %d partitions", seed, n.id,
-					len(n.core.awaited))
+					len(repair.Inspect(&n.core.repair).Awaited))
 			}
 		}
 	}

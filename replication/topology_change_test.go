@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -58,22 +60,23 @@ func TestNodeThatWentBackIsInTheWay(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0].id
 	hears := func(from *simNode, turn uint64) {
-		c.gossip(from.id, &peerMessage{kind: peerGossip, id: turn, body: from.core.members.Gossip(nil, false)})
+		c.router.messages[env.MsgGossip](from.id,
+			&env.Message{Kind: env.MsgGossip, ID: turn, Body: from.core.env.Members.Gossip(nil, false)})
 	}
 	for _, n := range m.nodes {
-		c.known.Voters = append(c.known.Voters, register.Voter{Node: n.id})
-		c.reports.of[n.id] = &report{}
+		c.env.Known.Voters = append(c.env.Known.Voters, register.Voter{Node: n.id})
+		topology.Inspect(&c.topology).SetReport(n.id, 0, 0)
 		hears(n, 1)
 	}
 	change := ring.Change{Do: ring.Drain, Node: back}
-	if err := c.mayChange(change); err != nil || c.rebalanceCoordinator() != back {
-		t.Fatalf("%s of this version: %v, the steward is %s", back, err, c.rebalanceCoordinator())
+	if err := c.topology.Manager.MayChange(change); err != nil || c.topology.Rebalancer.Coordinator() != back {
+		t.Fatalf("%s of this version: %v, the steward is %s", back, err, c.topology.Rebalancer.Coordinator())
 	}
 	hears(m.nodes[0], 0)
-	if err := c.mayChange(change); err == nil || !strings.Contains(err.Error(), string(back)) {
+	if err := c.topology.Manager.MayChange(change); err == nil || !strings.Contains(err.Error(), string(back)) {
 		t.Errorf("%s of an older version may be left behind: %v", back, err)
 	}
-	if s := c.rebalanceCoordinator(); s != c.self {
+	if s := c.topology.Rebalancer.Coordinator(); s != c.env.Self {
 		t.Errorf("%s is asked about the members", s)
 	}
 }
@@ -84,25 +87,27 @@ func TestNodeThatIsBackHasToShowItsVersion(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0]
 	reports := func(from *simNode) {
-		c.reportMessage(from.id, &peerMessage{kind: peerReport, body: new(report).appendTo(nil)})
+		c.router.messages[env.MsgReport](from.id, &env.Message{Kind: env.MsgReport, Body: topology.EncodeReport(0)})
 	}
 	change := ring.Change{Do: ring.Drain, Node: back.id}
 	reports(m.nodes[2])
 	for name, shows := range map[string]func(){
 		"a report": func() { reports(back) },
 		"gossip": func() {
-			c.gossip(back.id, &peerMessage{kind: peerGossip, id: 1, body: back.core.members.Gossip(nil, false)})
+			c.router.messages[env.MsgGossip](back.id,
+				&env.Message{Kind: env.MsgGossip, ID: 1, Body: back.core.env.Members.Gossip(nil, false)})
 		},
 	} {
 		reports(back)
 		for _, up := range []bool{false, true} {
 			c.linkChanged(back.id, up)
-			if err := c.mayChange(change); err == nil || !strings.Contains(err.Error(), string(back.id)) {
+			if err := c.topology.Manager.MayChange(change); err == nil ||
+				!strings.Contains(err.Error(), string(back.id)) {
 				t.Errorf("%s has said nothing since its connection broke (up: %t): %v", back.id, up, err)
 			}
 		}
-		if shows(); c.mayChange(change) != nil {
-			t.Errorf("after %s of this version: %v", name, c.mayChange(change))
+		if shows(); c.topology.Manager.MayChange(change) != nil {
+			t.Errorf("after %s of this version: %v", name, c.topology.Manager.MayChange(change))
 		}
 	}
 }
@@ -112,28 +117,28 @@ func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0].id
 	for _, n := range m.nodes {
-		c.reports.of[n.id] = &report{flags: ring.Features << reportsLevel}
+		topology.Inspect(&c.topology).SetReport(n.id, 0, ring.Features)
 	}
 	join := ring.Change{Do: ring.Join, Node: "n4"}
 	c.linkChanged(back, false)
-	for c.verdict(back) != Down {
-		c.members.Tick(c.members.Next())
+	for c.env.Liveness(back) != Down {
+		c.env.Members.Tick(c.env.Members.Next())
 	}
-	c.heard(m.nodes[2].id)
-	if err := c.mayChange(join); err != nil {
+	c.env.Members.Heard(c.env.Now.Since, m.nodes[2].id)
+	if err := c.topology.Manager.MayChange(join); err != nil {
 		t.Errorf("%s is down, and was of this version: %v", back, err)
 	}
 	c.linkChanged(back, true)
-	if c.mayChange(join) == nil {
+	if c.topology.Manager.MayChange(join) == nil {
 		t.Errorf("%s is back, of whatever version, and may be left behind", back)
 	}
-	c.heard(back)
+	c.env.Members.Heard(c.env.Now.Since, back)
 	raise := ring.Change{Do: ring.Raise, Level: ring.Expiry}
-	if c.mayChange(raise) == nil {
+	if c.topology.Manager.MayChange(raise) == nil {
 		t.Errorf("%s is back, of whatever version, and may be sent values that expire", back)
 	}
-	c.link(back).showsVersion(false)
-	if err := errors.Join(c.mayChange(join), c.mayChange(raise)); err != nil {
+	c.env.Link(back).NoteRelease(false)
+	if err := errors.Join(c.topology.Manager.MayChange(join), c.topology.Manager.MayChange(raise)); err != nil {
 		t.Errorf("%s has shown that it is of this version: %v", back, err)
 	}
 }

@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )
@@ -77,7 +78,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		if err := replica.CheckLinearizableBuckets(EngineStore{DB: db}, first.Rules()); err != nil {
 			return known, nil, err
 		}
-		known = bootstrapValue(first)
+		known = topology.BootstrapValue(first)
 	}
 	t, err := replica.DecodeTopology(known)
 	return known, t, err

@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -23,7 +25,7 @@ func TestFounding(t *testing.T) {
 		})
 		s.net.Run(8 * time.Second)
 		for _, n := range s.nodes {
-			v := n.core.known
+			v := n.core.env.Known
 			if v.Turn != 2 || len(v.Voters) != want {
 				t.Errorf("%s of %d knows %+v", n.id, nodes, v)
 			}
@@ -85,8 +87,8 @@ func TestProposals(t *testing.T) {
 	errs := map[string]error{}
 	for _, n := range s.nodes {
 		for _, letter := range []string{string(n.id[1]), string(n.id[1] + 5)} {
-			n.core.propose(n.instant().Since+5*time.Second, appending(letter),
-				func(_ *Core, v register.Value, err error) {
+			n.core.topology.Manager.Propose(n.instant().Since+5*time.Second, appending(letter),
+				func(v register.Value, err error) {
 					if errs[letter] = err; v.Turn > last.Turn {
 						last = v
 					}
@@ -100,7 +102,7 @@ func TestProposals(t *testing.T) {
 		errs[":"] != register.ErrNoMajority {
 		t.Errorf("%+v, %v", last, errs)
 	}
-	if s.byID["n1"].core.known.Turn == 1 {
+	if s.byID["n1"].core.env.Known.Turn == 1 {
 		t.Error("who had a change made does not know it")
 	}
 }
@@ -110,19 +112,19 @@ func TestVotesWaitForTheDisk(t *testing.T) {
 	n := registerCluster(3, 3).nodes[0]
 	ask := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: 9, Node: "n2"},
 		Voter: register.Voter{Node: n.id, Disk: n.disk.number}}
-	message := peerMessage{kind: peerRegister, cluster: simCluster, epoch: 1, id: 5, body: ask.AppendTo(nil)}
+	message := env.Message{Kind: env.MsgRegister, Cluster: simCluster, Epoch: 1, ID: 5, Body: ask.AppendTo(nil)}
 	sent := func(e Event) (w *Work, sent bool) {
 		for _, f := range n.core.Step(n.instant(), e) {
 			if f.Kind == EffectWork && f.Work.Kind == WorkVote {
 				w = f.Work
 			}
-			if m, err := decodePeerMessage(f.Message); err == nil && m.kind == peerRegister {
+			if m, err := env.DecodeMessage(f.Message); err == nil && m.Kind == env.MsgRegister {
 				sent = true
 			}
 		}
 		return w, sent
 	}
-	w, early := sent(Event{Kind: EventMessage, From: "n2", Message: message.appendTo(nil)})
+	w, early := sent(Event{Kind: EventMessage, From: "n2", Message: message.AppendTo(nil)})
 	if w == nil || early || !n.replica.Do(w) {
 		t.Fatalf("%+v, answered %v", w, early)
 	}
@@ -155,7 +157,8 @@ func TestEmptiedVotersFoundNothing(t *testing.T) {
 	}
 	propose := func(n *simNode, change register.Change) (v register.Value, err error) {
 		n.do(func(c *Core) {
-			c.propose(c.now.Since+5*time.Second, change, func(_ *Core, got register.Value, e error) { v, err = got, e })
+			c.topology.Manager.Propose(c.env.Now.Since+5*time.Second, change,
+				func(got register.Value, e error) { v, err = got, e })
 		})
 		s.net.Run(s.net.Now() + 6*time.Second)
 		return v, err
@@ -181,7 +184,7 @@ func TestEmptiedVotersFoundNothing(t *testing.T) {
 		t.Errorf("a second cluster: %+v, %v", v, err)
 	}
 	s.healNetwork()
-	s.net.Run(s.net.Now() + 2*maxBootstrapPause)
+	s.net.Run(s.net.Now() + 2*topology.MaxBootstrapPause)
 	if v, err := propose(first[0], appending("c")); err != nil || string(v.Data) != "ac" {
 		t.Errorf("%+v, %v", v, err)
 	}
@@ -193,7 +196,7 @@ func TestVotesMoveWhileAVoterIsDown(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(7, 3)
 	var voters []*simNode
-	for _, v := range s.nodes[0].core.known.Voters {
+	for _, v := range s.nodes[0].core.env.Known.Voters {
 		voters = append(voters, s.byID[v.Node])
 	}
 	voters[4].crash()
@@ -205,7 +208,7 @@ func TestVotesMoveWhileAVoterIsDown(t *testing.T) {
 	renewed.start()
 	s.net.Run(s.net.Now() + 30*time.Second)
 	want := register.Voter{Node: renewed.id, Disk: renewed.disk.number}
-	if now := voters[0].core.known.Voters; !slices.Contains(now, want) {
+	if now := voters[0].core.env.Known.Voters; !slices.Contains(now, want) {
 		t.Errorf("the new disk of %s has no vote: %v", renewed.id, now)
 	}
 }
@@ -218,16 +221,16 @@ func TestChangeOfVotersIsEnded(t *testing.T) {
 	try := func(most time.Duration) (s *simulation, chosen register.Value, took time.Duration) {
 		s = changingCluster(5, 3)
 		at := s.nodes[0]
-		voters := slices.Clone(at.core.known.Voters)
+		voters := slices.Clone(at.core.env.Known.Voters)
 		other := slices.IndexFunc(s.nodes, func(n *simNode) bool {
 			return !slices.ContainsFunc(voters, func(v register.Voter) bool { return v.Node == n.id })
 		})
 		voters[2] = register.Voter{Node: s.nodes[other].id, Disk: s.nodes[other].disk.number}
 		began := at.instant().Since
-		at.core.propose(began+most, func(v register.Value) (register.Value, error) {
+		at.core.topology.Manager.Propose(began+most, func(v register.Value) (register.Value, error) {
 			v.Voters = voters
 			return v, nil
-		}, func(c *Core, v register.Value, _ error) { chosen, took = v, c.now.Since-began })
+		}, func(v register.Value, _ error) { chosen, took = v, at.instant().Since-began })
 		at.step(Event{Kind: EventTick})
 		s.net.Run(s.net.Now() + 10*time.Second)
 		return s, chosen, took
@@ -241,7 +244,7 @@ func TestChangeOfVotersIsEnded(t *testing.T) {
 		}
 		halfWay++
 		for _, n := range s.nodes {
-			if before := n.core.known.Before; len(before) > 0 {
+			if before := n.core.env.Known.Before; len(before) > 0 {
 				t.Fatalf("given up after %v: %s takes %v for voters, too", most, n.id, before)
 			}
 		}
@@ -258,7 +261,7 @@ func TestChangeThatNobodyStored(t *testing.T) {
 		s := changingCluster(nodes, nodes)
 		known := map[*simNode]register.Value{}
 		for _, n := range s.nodes {
-			known[n] = n.core.known
+			known[n] = n.core.env.Known
 		}
 		if err := s.changeMembers(s.nodes[0], s.spare("n9").joining()); err != nil {
 			t.Fatal(err)
@@ -274,7 +277,7 @@ func TestChangeThatNobodyStored(t *testing.T) {
 		}
 		s.net.Run(s.net.Now() + 5*time.Second)
 		for _, n := range s.nodes[:nodes] {
-			if _, isMember := n.core.place.Member("n9"); !isMember {
+			if _, isMember := n.core.env.Place.Member("n9"); !isMember {
 				t.Errorf("%s of %d does not know the newcomer", n.id, nodes)
 			}
 		}
@@ -291,7 +294,7 @@ func TestNodeThatKnowsNobodyAnyMore(t *testing.T) {
 		if err := s.changeMembers(first, n.joining()); err != nil {
 			t.Fatal(err)
 		}
-		n.joined(first.core.known)
+		n.joined(first.core.env.Known)
 		s.net.Run(s.net.Now() + 10*time.Second)
 		if came = append(came, n); name == "n8" {
 			n.crash()
@@ -301,12 +304,12 @@ func TestNodeThatKnowsNobodyAnyMore(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + time.Minute)
-	if _, isMember := came[1].core.place.Member(first.id); isMember {
+	if _, isMember := came[1].core.env.Place.Member(first.id); isMember {
 		t.Fatal("the first node has not left")
 	}
 	came[0].start()
 	s.net.Run(s.net.Now() + 5*time.Second)
-	if got, want := came[0].core.known.Turn, came[1].core.known.Turn; got != want {
+	if got, want := came[0].core.env.Known.Turn, came[1].core.env.Known.Turn; got != want {
 		t.Errorf("it knows turn %d, not %d", got, want)
 	}
 }
@@ -321,7 +324,7 @@ func TestNodeThatRemovesItself(t *testing.T) {
 	if err := s.changeMembers(at, n.joining()); err != nil {
 		t.Fatal(err)
 	}
-	n.joined(at.core.known)
+	n.joined(at.core.env.Known)
 	s.net.Run(s.net.Now() + 20*time.Millisecond)
 	if err := s.changeMembers(n, ring.Change{Do: ring.Remove, Node: n.id}); err != nil {
 		t.Fatal(err)
@@ -330,7 +333,7 @@ func TestNodeThatRemovesItself(t *testing.T) {
 	steward.resume()
 	s.net.Run(s.net.Now() + 10*time.Second)
 	for _, o := range s.nodes[:3] {
-		if _, isMember := o.core.place.Member(n.id); isMember {
+		if _, isMember := o.core.env.Place.Member(n.id); isMember {
 			t.Errorf("%s takes it for a member", o.id)
 		}
 	}

@@ -1,0 +1,221 @@
+package env
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Clocks compares the wall clock of this node with those of the other members, in a cluster whose
+// values expire. A peer's reading is stored relative to this node's monotonic clock, so it stays
+// valid while the peer is down, and a jump of the local wall clock is noticed at once.
+//
+// The reference is the majority of the members that hold data. A standby node is compared with
+// them but has no say, so its absence cannot disable expiry. A node whose clock disagrees with the
+// reference assigns no expiry times, purges nothing, and reads by the time of its peers.
+type Clocks struct {
+	env *Env
+
+	next   time.Duration         // when to query the members whose reading is missing
+	round  time.Duration         // when to query all members
+	of     map[ring.NodeID]int64 // their wall clock, in ms, at the start of this node
+	own    int64                 // the same for this node, as of the current step
+	Steady time.Duration         // since when that has not jumped
+
+	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
+	isConfirmed bool
+}
+
+const (
+	ClockEvery = 10 * time.Second // between two rounds of queries
+	// clockRetry is how soon a query is repeated while a connected member has no reading.
+	clockRetry = 250 * time.Millisecond
+	// ClockDelay is the longest round trip of a usable reading.
+	ClockDelay = 500 * time.Millisecond
+	// ClockOff is the largest difference at which two clocks agree.
+	ClockOff = time.Second
+	// ClockJump is the deviation of the wall clock from the monotonic clock that counts as a jump.
+	// It is measured between two steps, which are at most a second apart.
+	ClockJump = 500 * time.Millisecond
+	// ClockGrace is how long the clock must run without a jump before expired values are purged.
+	ClockGrace = 10 * time.Minute
+)
+
+// Observe records the time and detects jumps of the wall clock. It runs first in every step.
+func (k *Clocks) Observe(now Instant) {
+	own := now.WallMillis - now.Since.Milliseconds()
+	if jump := own - k.own; max(jump, -jump) > ClockJump.Milliseconds() {
+		k.Steady, k.isConfirmed = now.Since, false
+	}
+	k.own = own
+}
+
+// Tick queries the clocks of the members when a round is due, or a reading is missing.
+func (k *Clocks) Tick() {
+	if k.env.Level() < ring.Expiry || k.env.Now.Since < k.next {
+		return
+	}
+	isRound := k.env.Now.Since >= k.round
+	if isRound {
+		k.round, k.isConfirmed = k.env.Now.Since+ClockEvery, false
+	}
+	k.next = k.round
+	for _, m := range k.env.Place.Members {
+		if l := k.env.Links[m.ID]; l == nil || !l.Up {
+			continue
+		}
+		_, known := k.of[m.ID]
+		if !known {
+			k.next = min(k.next, k.env.Now.Since+clockRetry)
+		}
+		if (isRound || !known) && k.env.Reachable(m.ID) {
+			k.query(m.ID)
+		}
+	}
+}
+
+func (k *Clocks) query(id ring.NodeID) {
+	k.env.Send(id, ClassRequest, &Message{Kind: MsgClock, ID: uint64(k.env.Now.Since)})
+}
+
+// LinkUp queries a member that has just connected, without waiting for the next round: writes
+// with a TTL need the reading, and the member may have restarted with another clock.
+func (k *Clocks) LinkUp(id ring.NodeID) {
+	if k.env.Level() >= ring.Expiry {
+		k.query(id)
+		k.next = min(k.next, k.env.Now.Since+clockRetry)
+	}
+}
+
+// NextWake is when Tick has something to do.
+func (k *Clocks) NextWake() time.Duration {
+	if k.env.Level() < ring.Expiry {
+		return Never
+	}
+	return k.next
+}
+
+// Message responds to a clock query, or records a response. It ignores slow responses, which
+// are imprecise.
+func (k *Clocks) Message(from ring.NodeID, m *Message) {
+	if m.Flags&FlagReply == 0 {
+		k.env.Send(from, ClassRequest, &Message{Kind: MsgClock, ID: m.ID, Flags: FlagReply,
+			Millis: uint64(max(k.env.Now.WallMillis, 0))})
+		return
+	}
+	took := k.env.Now.Since - time.Duration(m.ID)
+	if took < 0 || took > ClockDelay || m.Millis > wire.MaxExpires {
+		return
+	}
+	if k.of == nil {
+		k.of = make(map[ring.NodeID]int64)
+	}
+	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
+	k.isConfirmed = false
+}
+
+// KeepsTime reports whether the clock of a member is part of the reference.
+func (k *Clocks) KeepsTime(m *ring.Member) bool {
+	return m.State != ring.Lost && k.env.Place.HoldsData(m.ID)
+}
+
+// reference returns the known readings of the members that keep time, this node included if
+// it does, in ascending order, and the number of such members without a reading.
+func (k *Clocks) reference() (readings []int64, silent int) {
+	for i := range k.env.Place.Members {
+		m := &k.env.Place.Members[i]
+		switch theirs, known := k.of[m.ID]; {
+		case !k.KeepsTime(m):
+		case m.ID == k.env.Self:
+			readings = append(readings, k.own)
+		case known:
+			readings = append(readings, theirs)
+		default:
+			silent++
+		}
+	}
+	slices.Sort(readings)
+	return readings, silent
+}
+
+// ExpiryTime is the time by which reads judge expiry, in ms since 1970: the wall clock if it agrees
+// with the reference, else the median of the reference clocks. Of two medians it takes the earlier,
+// because serving a value for too long is a smaller harm than hiding it from a read or an export.
+func (k *Clocks) ExpiryTime() int64 {
+	if k.isConfirmed || k.env.Level() < ring.Expiry {
+		return k.env.Now.WallMillis
+	}
+	v, _ := k.Assess()
+	readings, _ := k.reference()
+	if k.isConfirmed = v == ClockOK; k.isConfirmed || len(readings) == 0 {
+		return k.env.Now.WallMillis
+	}
+	return readings[(len(readings)-1)/2] + k.env.Now.Since.Milliseconds()
+}
+
+// ClockState is a node's assessment of its own clock.
+type ClockState uint8
+
+const (
+	ClockUnknown ClockState = iota // too few readings
+	ClockOK                        // a majority agrees with it
+	ClockWrong                     // a majority cannot agree with it
+)
+
+// Assess compares the clock of this node with the reference. It also returns how far it is
+// ahead of the median of the other reference clocks that are known.
+func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
+	readings, silent := k.reference()
+	members, same, own := len(readings)+silent, 0, k.own
+	for _, theirs := range readings {
+		if max(own-theirs, theirs-own) <= ClockOff.Milliseconds() {
+			same++
+		}
+	}
+	if i := slices.Index(readings, own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
+		readings = slices.Delete(readings, i, i+1)
+	}
+	if len(readings) > 0 {
+		ahead = time.Duration(own-readings[(len(readings)-1)/2]) * time.Millisecond
+	}
+	switch {
+	case 2*same > members:
+		return ClockOK, ahead
+	case 2*(same+silent) > members:
+		return ClockUnknown, ahead
+	}
+	return ClockWrong, ahead
+}
+
+// Fault returns the reason why this node must not assign expiry times, or nil.
+func (k *Clocks) Fault() error {
+	switch v, ahead := k.Assess(); {
+	case v == ClockOK:
+		return nil
+	case v == ClockUnknown:
+		return fmt.Errorf("%w: %s has not yet compared its clock with a majority of the nodes",
+			wire.ErrClock, k.env.Self)
+	case ahead < 0:
+		return fmt.Errorf("%w: %s is %v behind other nodes", wire.ErrClock, k.env.Self, -ahead)
+	default:
+		return fmt.Errorf("%w: %s is %v ahead of other nodes", wire.ErrClock, k.env.Self, ahead)
+	}
+}
+
+// Passed returns a time that the clock of this node and all reference clocks have passed, in ms
+// since 1970. It is 0 while that is not known: until all readings are there, and for some minutes
+// after a start or a jump of the local clock, which may be wrong and corrected soon.
+func (k *Clocks) Passed() int64 {
+	if k.env.Now.Since < k.Steady+k.env.Config.ClockGrace {
+		return 0
+	}
+	readings, silent := k.reference()
+	if silent > 0 {
+		return 0
+	}
+	earliest := slices.Min(append(readings, k.own))
+	return earliest + (k.env.Now.Since - ClockOff).Milliseconds()
+}

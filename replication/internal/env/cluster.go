@@ -1,0 +1,90 @@
+package env
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// IsRestored reports whether this node runs on a copy of a member's disk that no recovery has
+// recorded in the topology yet.
+func (e *Env) IsRestored() bool {
+	m, _ := e.Place.Member(e.Self)
+	return m.Disk != e.Config.Disk && (e.Copied || m.Disk != 0 && !e.StartedEmpty)
+}
+
+// OnRecordedDisk reports whether the topology records this node's disk.
+func (e *Env) OnRecordedDisk() bool {
+	m, _ := e.Place.Member(e.Self)
+	return m.Disk != 0 && m.Disk == e.Config.Disk
+}
+
+// JoinIDs formats node IDs as a comma-separated list.
+func JoinIDs(ids []ring.NodeID) string {
+	names := make([]string, len(ids))
+	for i, id := range ids {
+		names[i] = string(id)
+	}
+	return strings.Join(names, ", ")
+}
+
+// NotLinearizable rejects a condition or a counter outside a linearizable bucket, and says which
+// buckets support them.
+func (e *Env) NotLinearizable() error {
+	rules := *e.Replica.Rules()
+	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())
+}
+
+// IsReplaced reports whether disk has data but is not the disk that the topology records for the
+// member. This is tolerated before the first membership change, because all members may have been
+// restored from copies.
+func (e *Env) IsReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
+	m, _ := e.Place.Member(id)
+	return e.Place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
+}
+
+// Level returns the cluster's feature level.
+func (e *Env) Level() uint64 {
+	if e.Topology == nil {
+		return 0
+	}
+	return e.Topology.Level
+}
+
+// Generation returns the generation of the current topology.
+func (e *Env) Generation() uint64 {
+	if e.Topology == nil {
+		return 0
+	}
+	return e.Topology.Line
+}
+
+// IsLinearizable reports whether key is in a linearizable bucket.
+func (e *Env) IsLinearizable(key []byte) bool {
+	return e.Config.Policy(key) == version.Linearizable
+}
+
+// Without returns a new slice of the nodes other than id.
+func Without(ids []ring.NodeID, id ring.NodeID) (rest []ring.NodeID) {
+	for _, x := range ids {
+		if x != id {
+			rest = append(rest, x)
+		}
+	}
+	return rest
+}
+
+// HasLeft reports whether a node has left a partition and may not have dropped it yet.
+func (e *Env) HasLeft(id ring.NodeID, part ring.Partition) bool {
+	move := e.Place.Move(part)
+	return move != nil && slices.Contains(move.Left, id)
+}
+
+// Pick returns a new slice of the nodes for which is returns true.
+func Pick(nodes []ring.NodeID, is func(ring.NodeID) bool) []ring.NodeID {
+	return slices.DeleteFunc(slices.Clone(nodes), func(id ring.NodeID) bool { return !is(id) })
+}

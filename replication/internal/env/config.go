@@ -1,0 +1,88 @@
+package env
+
+import (
+	"math/rand/v2"
+	"time"
+
+	"kvd/replication/internal/stats"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// Config configures a Core. A zero duration selects the default.
+type Config struct {
+	Self      ring.NodeID
+	Placement *ring.Placement
+	Cluster   uint64 // cluster ID; messages with another ID are rejected
+	// Incarnation is the node's incarnation number. It must be durable before NewCore is called.
+	Incarnation uint32
+	// Fresh means that the node started with an empty disk and does not know its previous
+	// incarnation yet. It accepts no writes until its peers report it, or FreshWait has passed.
+	Fresh bool
+	// Empty means that the store holds no data yet.
+	Empty bool
+	// Behind means that the node is catching up after this or an earlier start with an empty disk.
+	// Its reads do not count toward a quorum until it has received the missing data.
+	Behind bool
+	// Disk is the disk ID under which the node votes (see package register), or 0 for none.
+	Disk uint64
+	// DataBytes estimates the size of the store. It is nil if the size is unknown.
+	DataBytes func() int64
+	// Requests returns the latency histogram of client requests. It may be nil.
+	Requests func() stats.RequestTimes
+	// Topology is the topology in Known, or nil for a cluster with a fixed placement.
+	Topology *ring.Topology
+	// Known is the latest register value that the node knows to be chosen, or the bootstrap value.
+	// It is zero if the node knows neither.
+	Known  register.Value
+	Rand   *rand.Rand
+	Policy func(key []byte) version.Policy // for buckets without a rule in Topology
+	// MaxPending limits client requests in flight; further ones are rejected. Default 4096.
+	MaxPending int
+	// GossipInterval is the time between heartbeats. Default 1 s.
+	GossipInterval time.Duration
+	// SyncInterval is the time between anti-entropy rounds, each with one peer. Default 1 s.
+	SyncInterval time.Duration
+	// SettleTime is how long anti-entropy waits after a partition's last change. Default 2 s.
+	SettleTime time.Duration
+	// CollectInterval is the time between scans for tombstones to purge. CollectGrace is how long
+	// all nodes must have been up and a tombstone unchanged before it is purged; it must exceed the
+	// lifetime of any message. Defaults 1 min and 10 min.
+	CollectInterval, CollectGrace time.Duration
+	// ClockGrace is how long after a start or a clock jump the node refrains from purging expired
+	// values. Default 10 min.
+	ClockGrace time.Duration
+	// HintAge is how long a node may be down before replicas stop storing new hints for it and rely
+	// on anti-entropy instead. Fallback replicas continue to store hints. Default 3 h.
+	HintAge time.Duration
+	// FreshWait: see Fresh. Default 10 s.
+	FreshWait time.Duration
+}
+
+// Switches disable mechanisms, so that tests can show that each one is needed.
+type Switches struct {
+	Hints, ReadRepair, Trees, Sloppy, Confirm, Collect bool
+}
+
+func orElse[T int | time.Duration](v *T, def T) {
+	if *v == 0 {
+		*v = def
+	}
+}
+
+func (c Config) withDefaults() Config {
+	orElse(&c.MaxPending, 4096)
+	orElse(&c.GossipInterval, time.Second)
+	orElse(&c.SyncInterval, time.Second)
+	orElse(&c.SettleTime, 2*time.Second)
+	orElse(&c.CollectInterval, time.Minute)
+	orElse(&c.CollectGrace, 10*time.Minute)
+	orElse(&c.ClockGrace, ClockGrace)
+	orElse(&c.HintAge, 3*time.Hour)
+	orElse(&c.FreshWait, 10*time.Second)
+	if c.Policy == nil {
+		c.Policy = func([]byte) version.Policy { return version.KeepSiblings }
+	}
+	return c
+}

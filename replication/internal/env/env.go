@@ -1,0 +1,175 @@
+package env
+
+import (
+	"time"
+
+	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/replica"
+	"kvd/replication/internal/stats"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Env is the environment that the subsystems of one node share. It is not safe for concurrent use.
+type Env struct {
+	// Fixed after New.
+	Config  Config
+	Off     Switches
+	Copied  bool // the store was copied from a disk that was still catching up
+	Self    ring.NodeID
+	Replica *replica.Replica // only for in-memory state; I/O goes through Do
+	Counts  *Counts
+
+	Now Instant // time of the current step
+
+	// The current topology. Only package topology changes these fields.
+	Known    register.Value // latest chosen value of the register, or the bootstrap value
+	Topology *ring.Topology // decoded from Known; nil for a fixed placement
+	Encoded  []byte         // encoding of Known
+	Place    *ring.Placement
+	Stored   uint64 // latest durable epoch
+	Mark     uint64 // identifies cluster and generation in message headers
+	// Ready is set once the node knows its incarnation, and may therefore assign dots.
+	Ready bool
+	// StartedEmpty is set while the store has the catch-up marker. Package repair clears it.
+	StartedEmpty bool
+
+	Members   *gossip.Membership
+	Links     map[ring.NodeID]*Link // never iterated, for determinism; use Place.Members
+	Standings [3]int                // number of peers with each Standing
+	askNext   time.Duration         // earliest time of the next topology request
+	Clocks    Clocks
+	Throttle  stats.Throttle // limits the rate of partition transfers
+
+	Ops     map[uint64]Operation // in progress, by ID
+	timers  timers
+	lastID  uint64
+	Pending int             // client requests in flight
+	Effects []Effect        // of the current step
+	spare   []*replica.Work // see NewWork
+}
+
+// New returns the environment of a node that has just started. The subsystems update counts.
+func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
+	e := &Env{
+		Config: cfg.withDefaults(), Off: off, Self: cfg.Self, Replica: r, Counts: counts,
+		Known: cfg.Known, Topology: cfg.Topology, Encoded: cfg.Known.AppendTo(nil),
+		Place: cfg.Placement, Stored: cfg.Placement.Epoch,
+		Ready:        !cfg.Fresh || len(cfg.Placement.Members) == 1,
+		StartedEmpty: cfg.Behind,
+		Links:        make(map[ring.NodeID]*Link),
+		Ops:          make(map[uint64]Operation),
+		lastID:       uint64(cfg.Incarnation) << 32,
+	}
+	e.Config.Policy, e.Clocks.env = r.Policy, e
+	if cfg.Topology != nil {
+		r.SetRules(cfg.Topology.Rules())
+	}
+	var ids []ring.NodeID
+	for _, m := range e.Place.Members {
+		ids = append(ids, m.ID)
+		if m.ID != e.Self {
+			e.Links[m.ID] = newLink()
+		}
+	}
+	e.Members = gossip.New(e.Self, ids, cfg.Incarnation, e.Config.GossipInterval, cfg.Rand)
+	e.Members.SetConfirmation(!off.Confirm)
+	e.Members.SetUndecided(!e.Ready)
+	return e
+}
+
+// Operation is an activity that spans several steps. See Env.Begin.
+type Operation interface {
+	// Wake is called at or after a time that the operation has passed to Env.WakeAt.
+	Wake(e *Env)
+}
+
+// NewID returns an ID for an operation or a message. Its upper half is the node's incarnation.
+func (e *Env) NewID() uint64 {
+	e.lastID++
+	return e.lastID
+}
+
+// Begin registers an operation, so that messages, Work and timers with the ID reach it.
+func (e *Env) Begin(id uint64, op Operation) { e.Ops[id] = op }
+
+// End unregisters an operation. Its timers are then ignored.
+func (e *Env) End(id uint64) { delete(e.Ops, id) }
+
+func (e *Env) runs(id uint64) bool { return e.Ops[id] != nil }
+
+// Send emits a message, which the network may lose.
+func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
+	epoch, _, isAbout := e.epochOf(m)
+	if isAbout && e.Place.Epoch > 1 && e.Links[to] != nil {
+		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
+		e.SendTopology(to)
+	}
+	m.Cluster, m.Epoch = e.Mark, epoch
+	if m.Kind == MsgRecovery {
+		m.Cluster = e.Config.Cluster
+	}
+	e.Effects = append(e.Effects, Effect{Kind: EffectSend, To: to, Class: class,
+		Message: m.AppendTo(make([]byte, 0, m.MaxBytes()))})
+}
+
+// Do emits a storage operation. Its result goes to the handler of w.For; see Routes.
+func (e *Env) Do(w *replica.Work) {
+	w.WallMillis, w.Stamp = e.Now.WallMillis, e.Place.Stamp(w.Part)
+	e.Effects = append(e.Effects, Effect{Kind: EffectWork, Work: w})
+}
+
+// Respond responds to a client request or to a forwarded request.
+func (e *Env) Respond(o Origin, response []byte) {
+	if o.Node == "" {
+		e.Pending--
+		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
+		return
+	}
+	e.Send(o.Node, ClassRequest, &Message{Kind: MsgForwarded, ID: o.Token, Body: response})
+}
+
+// Origin is the source of a request: a client of this node, or a node that has forwarded it.
+type Origin struct {
+	Node  ring.NodeID // "" for a client
+	Token uint64
+}
+
+// WakeDue wakes the operations whose timers have expired.
+func (e *Env) WakeDue() {
+	for {
+		id, ok := e.timers.due(e.Now.Since, e.runs)
+		if !ok {
+			return
+		}
+		e.Ops[id].Wake(e)
+	}
+}
+
+// NextTimer returns the latest time at which WakeDue must be called.
+func (e *Env) NextTimer() time.Duration { return e.timers.next() }
+
+// AnnounceMembers tells the caller of the core that the members may have changed.
+func (e *Env) AnnounceMembers() {
+	e.Effects = append(e.Effects, Effect{Kind: EffectMembers, Members: e.Place.Members})
+}
+
+// Never is a time that is never reached.
+const Never = time.Duration(1<<63 - 1)
+
+// Jitter returns a random duration between 0.5 and 1.5 times d.
+func (e *Env) Jitter(d time.Duration) time.Duration {
+	return d/2 + time.Duration(e.Config.Rand.Int64N(int64(d)))
+}
+
+// Reject responds with an error to a request that has had no effect.
+func (e *Env) Reject(from Origin, err error) {
+	e.Respond(from, wire.AppendOpError(nil, err, false))
+}
+
+// InnerDeadline returns a deadline early enough for the cause of a failure to reach the client by
+// its own deadline. The client would otherwise be left in doubt.
+func (e *Env) InnerDeadline(deadline time.Duration) time.Duration {
+	return deadline - (deadline-e.Now.Since)/4
+}

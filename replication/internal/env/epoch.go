@@ -1,0 +1,77 @@
+package env
+
+import (
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// Two nodes that disagree on the owners of a partition must not cooperate on it. This file detects
+// such disagreement from the epoch in each message, and exchanges the topology to resolve it.
+// Package topology applies a newer topology.
+
+// askPause is the minimum time between requests for the topology.
+const askPause = 50 * time.Millisecond
+
+// epochOf returns the epoch for a message's header: the partition epoch if the message concerns one
+// partition, and otherwise this node's topology epoch.
+func (e *Env) epochOf(m *Message) (epoch uint64, part ring.Partition, isAbout bool) {
+	if part, isAbout = m.about(); isAbout {
+		return e.Place.Stamp(part), part, true
+	}
+	return e.Place.Epoch, 0, false
+}
+
+// CheckEpoch reports whether a message may be processed. If the epochs differ, the node with the
+// older topology obtains the newer one. A request for a partition is then rejected with AckStale,
+// so that the sender retries.
+func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
+	mine, part, isAbout := e.epochOf(m)
+	switch {
+	case m.Epoch == mine || m.Kind == MsgGossip: // gossip carries its own topology version
+		return true
+	case m.Epoch > mine:
+		e.AskTopology(from)
+	default:
+		e.SendTopology(from)
+	}
+	if !isAbout {
+		// These cover all shared partitions, which depend on the topology.
+		return m.Kind != MsgSummary && m.Kind != MsgRoots
+	}
+	e.Counts.WrongEpoch++
+	response := Message{ID: m.ID, Part: part, Ack: AckStale}
+	switch m.Kind {
+	case MsgWrite:
+		response.Kind = MsgWriteAck
+	case MsgRead:
+		response.Kind = MsgReadAck
+	case MsgScan:
+		response.Kind = MsgPage
+	case MsgScanDigest:
+		response.Kind = MsgPageDigest
+	case MsgPull:
+		response.Kind = MsgPulled
+	default:
+		return false
+	}
+	e.Send(from, ClassRequest, &response)
+	return false
+}
+
+// AskTopology requests the topology from a node that has a newer one.
+func (e *Env) AskTopology(from ring.NodeID) {
+	if e.Now.Since < e.askNext {
+		return
+	}
+	e.askNext = e.Now.Since + askPause
+	e.Send(from, ClassRequest, &Message{Kind: MsgTopology})
+}
+
+// SendTopology sends the current topology to a node, unless it was already sent on this connection.
+func (e *Env) SendTopology(to ring.NodeID) {
+	if l := e.Link(to); l.SentVersion < e.Known.Turn {
+		l.SentVersion = e.Known.Turn
+		e.Send(to, ClassRequest, &Message{Kind: MsgTopology, Body: e.Encoded})
+	}
+}

@@ -1,0 +1,92 @@
+package env
+
+import (
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
+// to the rebalance coordinator.
+type forwardOp struct {
+	id       uint64
+	from     Origin
+	to       ring.NodeID
+	sent     time.Duration
+	deadline time.Duration
+	doubt    error // error to report if the response is lost; nil if a retry is safe
+}
+
+// Forward sends a write to the responsive owner with the lowest expected latency. It returns false
+// if there is none, or if the request has already been forwarded once.
+func (e *Env) Forward(from Origin, part ring.Partition, raw []byte, deadline time.Duration) bool {
+	if from.Node != "" {
+		return false
+	}
+	best := ring.NodeID("")
+	for _, id := range e.Place.Owners(part) {
+		if id != e.Self && e.IsResponsive(id) && (best == "" ||
+			e.Link(id).Cost(e.Now.Since) < e.Link(best).Cost(e.Now.Since)) {
+			best = id
+		}
+	}
+	if best == "" {
+		return false
+	}
+	e.ForwardTo(best, from, raw, deadline, &wire.InDoubtError{Need: 1})
+	return true
+}
+
+// ForwardTo forwards a request to a node. doubt is the error to report if the response is lost, or
+// nil if a retry is safe.
+func (e *Env) ForwardTo(best ring.NodeID, from Origin, raw []byte, deadline time.Duration,
+	doubt error) {
+	f := &forwardOp{id: e.NewID(), from: from, to: best, sent: e.Now.Since, deadline: deadline,
+		doubt: doubt}
+	e.RequestSent(best)
+	e.Begin(f.id, f)
+	e.WakeAt(f.id, min(deadline, e.Now.Since+ProbeInterval))
+	e.Counts.Forwarded++
+	left := max(deadline-e.Now.Since, 0)
+	e.Send(best, ClassRequest, &Message{Kind: MsgForward, ID: f.id,
+		Millis: uint64(left / time.Millisecond), Body: raw})
+}
+
+// Wake fails the request at its deadline, or when the response is lost. The other node may have
+// executed it.
+func (f *forwardOp) Wake(e *Env) {
+	if e.Now.Since < f.deadline && !e.IsResponseLost(f.to, f.sent) {
+		e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
+		return
+	}
+	e.End(f.id)
+	e.RequestDone(f.to, -1)
+	if f.doubt == nil {
+		e.Counts.Unavailable++
+		e.Reject(f.from, &wire.UnavailableError{Need: 1})
+		return
+	}
+	e.Counts.InDoubt++
+	e.Respond(f.from, wire.AppendOpError(nil, f.doubt, true))
+}
+
+// ForwardResponse passes a MsgForwarded to the operation that has forwarded the request.
+func (e *Env) ForwardResponse(from ring.NodeID, m *Message) {
+	if op, ok := e.Ops[m.ID].(Forwarder); ok {
+		op.Forwarded(e, from, m)
+	}
+}
+
+// Forwarder is an Operation that has sent a MsgForward.
+type Forwarder interface {
+	// Forwarded handles the response.
+	Forwarded(e *Env, from ring.NodeID, m *Message)
+}
+
+// Forwarded relays the response to the client.
+func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
+	e.End(f.id)
+	e.RequestDone(f.to, e.Now.Since-f.sent)
+	e.Respond(f.from, append([]byte(nil), m.Body...))
+}

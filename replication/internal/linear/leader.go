@@ -1,0 +1,274 @@
+package linear
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// leadOp connects a cas.Lead to the node, for a partition that this node leads or tries to lead. It
+// is registered as an operation only while it has requests.
+type leadOp struct {
+	mode  *Mode
+	id    uint64
+	part  ring.Partition
+	lead  cas.Lead
+	isOp  bool
+	alarm env.Alarm
+	next  time.Duration // earliest start of the next round
+	tries int           // consecutive rounds lost
+}
+
+// paxosResend is the delay before a request is resent to acceptors that have not responded. It is
+// long because messages are lost only with a connection, and resending does not help a slow disk.
+const paxosResend = 200 * time.Millisecond
+
+func (lm *Mode) leadOf(part ring.Partition) *leadOp {
+	l := lm.leads[part]
+	if l == nil {
+		l = &leadOp{mode: lm, id: lm.env.NewID(), part: part}
+		l.lead.Enough = func(nodes []ring.NodeID) bool {
+			holds := make([]ring.Held, len(nodes))
+			for i, id := range nodes {
+				holds[i] = ring.Held{Node: id, Owner: id}
+			}
+			_, ok := lm.env.Place.Enough(part, ring.Quorum, holds)
+			return ok
+		}
+		l.lead.Owners = func() []ring.NodeID { return lm.env.Place.Writers(part) }
+		l.lead.ClockFault = lm.env.Clocks.Fault
+		lm.leads[part] = l
+	}
+	return l
+}
+
+// advance starts a round if one is needed, sends the pending messages, and responds to the
+// completed requests.
+func (l *leadOp) advance(e *env.Env) {
+	if l.lead.Round == 0 && l.lead.IsBusy() {
+		l.leadOrForward(e)
+	}
+	for len(l.lead.Sends)+len(l.lead.Done) > 0 {
+		sends, done := l.lead.Sends, l.lead.Done
+		l.lead.Sends, l.lead.Done = nil, nil
+		for i := range sends {
+			l.send(e, &sends[i])
+		}
+		for _, r := range done {
+			if op, isAsked := r.Of.(*casOp); isAsked {
+				op.done(e)
+			}
+		}
+	}
+	switch isBusy := l.lead.IsBusy(); {
+	case !isBusy && l.isOp:
+		e.End(l.id)
+		l.isOp, l.alarm = false, 0
+	case isBusy:
+		if !l.isOp {
+			l.isOp = true
+			e.Begin(l.id, l)
+		}
+		l.alarm.Set(e, l.id, e.Now.Since+paxosResend)
+		if l.lead.Round == 0 && l.next > e.Now.Since {
+			l.alarm.Set(e, l.id, l.next)
+		}
+	}
+}
+
+// leadOrForward reroutes the unsent requests if another node is the leader by now. It starts a new
+// round if requests remain, which includes proposals that may still be chosen.
+func (l *leadOp) leadOrForward(e *env.Env) {
+	if !e.Place.Writes(e.Self, l.part) {
+		l.lead.GiveUp()
+	}
+	if to := l.mode.leaderOf(l.part); to != e.Self {
+		for _, r := range l.lead.Unsent() {
+			op, isAsked := r.Of.(*casOp)
+			if isAsked && op.isFor(e, to) && !r.IsGone {
+				l.lead.Add(op.op.Key, r, e.Clocks.ExpiryTime())
+				continue
+			}
+			r.IsGone = true
+			if isAsked && op.request == r && e.Ops[op.id] == op {
+				op.route(e)
+			}
+		}
+	}
+	if !l.lead.IsBusy() || e.Now.Since < l.next || !l.mode.mayLead(l.part) {
+		return
+	}
+	l.lead.Holder = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
+	l.lead.Begin(e.Replica.PromisedRound(l.part))
+}
+
+// lost records the winner of a lost round, and backs off for a random time so that two nodes do not
+// preempt each other forever.
+func (l *leadOp) lost(e *env.Env, leader version.Actor) {
+	if m, ok := e.Place.ByNumber(leader.Node()); ok {
+		l.mode.leaders[l.part] = m.ID
+	}
+	pause := 50*time.Millisecond + time.Duration(e.Config.Rand.Int64N(int64(150*time.Millisecond)))
+	l.next = e.Now.Since + pause<<min(l.tries, 3)
+	l.tries++
+}
+
+func (l *leadOp) Wake(e *env.Env) {
+	if !l.alarm.IsDue(e) {
+		return
+	}
+	l.lead.Again()
+	l.advance(e)
+}
+
+// send sends a Paxos request to the acceptors, which may include this node.
+func (l *leadOp) send(e *env.Env, s *cas.Send) {
+	if s.Round != l.lead.Round {
+		return // the round has ended
+	}
+	to := []ring.NodeID{s.To}
+	if s.To == "" {
+		to = e.Place.Writers(l.part)
+	}
+	var body []byte
+	for _, id := range to {
+		switch {
+		case slices.Contains(s.But, id):
+		case id == e.Self:
+			l.mode.AskAcceptor(id, l.part, s.Message)
+		default:
+			if body == nil {
+				body = s.AppendTo(nil)
+			}
+			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: l.part, Body: body})
+		}
+	}
+}
+
+// AskAcceptor passes a leader's request to the local acceptor.
+func (lm *Mode) AskAcceptor(from ring.NodeID, part ring.Partition, m cas.Message) {
+	lm.env.Do(&replica.Work{Kind: replica.WorkAnswer, For: env.ForPaxos, From: from, Part: part,
+		Key: m.Key, Question: &replica.PaxosRequest{Request: m}})
+}
+
+// paxosMessage handles a leader's request or an acceptor's response.
+func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
+	about, err := cas.DecodeMessage(append([]byte(nil), m.Body...))
+	switch {
+	case err != nil || len(about.Key) > 0 && ring.PartitionOf(about.Key) != m.Part:
+		lm.env.Counts.Malformed++
+	case about.Kind.IsAnswer():
+		lm.env.Link(from).Replied(lm.env.Now.Since)
+		lm.paxosResponse(from, m.Part, &about)
+	default:
+		lm.AskAcceptor(from, m.Part, about)
+	}
+}
+
+// acceptorResponded sends the local acceptor's response, once it is durable if it must be.
+func (lm *Mode) acceptorResponded(w *replica.Work) {
+	q := w.Question
+	switch err := w.Result.Err; {
+	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // the leader will resend
+		return
+	case err != nil:
+		if l := lm.leads[w.Part]; l != nil && w.From == lm.env.Self {
+			l.lead.Failure = err
+		}
+		q.Response = cas.Message{Kind: q.Request.Kind + 1, Verdict: cas.Failed,
+			Round: q.Request.Round,
+			ID:    q.Request.ID, Key: q.Request.Key}
+	case q.NeedsSync && !w.Result.Durable:
+		return
+	}
+	if w.Result.Durable {
+		lm.env.Replica.MarkPromiseDurable(w.Part, q.Response.Last)
+	}
+	if q.Request.Holder == cas.Closed {
+		delete(lm.leaders, w.Part) // the previous leader has lost its round
+	}
+	if w.From == lm.env.Self {
+		lm.paxosResponse(lm.env.Self, w.Part, &q.Response)
+		return
+	}
+	lm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: w.Part,
+		Body: q.Response.AppendTo(nil)})
+}
+
+func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Message) {
+	// The IDs of a leader's requests never collide with that of a promiseWaiter.
+	if op, ok := lm.env.Ops[m.ID].(promiseWaiter); ok {
+		op.Promised(lm.env, from, m)
+		return
+	}
+	if o := lm.acceptors.ops[part]; o != nil {
+		o.closed(lm.env, from, m)
+		return
+	}
+	l := lm.leads[part]
+	if l == nil {
+		return
+	}
+	had := l.lead.Round != 0
+	l.lead.Take(from, m, lm.env.Clocks.ExpiryTime())
+	switch {
+	case l.lead.IsLeading:
+		l.tries = 0
+	case had && l.lead.Round == 0:
+		l.lost(lm.env, m.Holder)
+	}
+	l.advance(lm.env)
+}
+
+// RulesChanged fails the requests for keys whose bucket is no longer linearizable.
+func (lm *Mode) RulesChanged() {
+	isOver := func(key string) bool { return !lm.env.IsLinearizable([]byte(key)) }
+	for _, part := range slices.Sorted(maps.Keys(lm.leads)) {
+		l := lm.leads[part]
+		l.lead.Drop(isOver, lm.env.NotLinearizable())
+		l.advance(lm.env)
+	}
+}
+
+// OwnersChanged ends the round of a partition whose owners have changed, and records whether
+// this node has gained the partition.
+func (lm *Mode) OwnersChanged(part ring.Partition, before *ring.Placement) {
+	delete(lm.leaders, part)
+	if l := lm.leads[part]; l != nil {
+		l.lead.End()
+		l.next = 0
+		l.advance(lm.env)
+	}
+	if m, _ := before.Member(lm.env.Self); m.Disk == lm.env.Config.Disk && m.Disk != 0 &&
+		lm.env.Place.Writes(lm.env.Self, part) && !before.Writes(lm.env.Self, part) &&
+		!slices.Contains(lm.acceptors.gained, part) {
+		lm.acceptors.gained = append(lm.acceptors.gained, part)
+	}
+}
+
+// ExpireKey deletes an expired value if this node is the partition's leader. It does so by reading
+// the key, because a read deletes an expired value, but no client may ever read it.
+func (lm *Mode) ExpireKey(part ring.Partition, key []byte) {
+	if l := lm.leadOf(part); lm.leaderOf(part) == lm.env.Self && !l.lead.IsAsked(key) {
+		l.lead.Add(key, &cas.Request{IsRead: true}, lm.env.Clocks.ExpiryTime())
+		l.advance(lm.env)
+	}
+}
+
+// IsExpiring reports whether the local leader still has a request for the key in progress.
+func (lm *Mode) IsExpiring(part ring.Partition, key []byte) bool {
+	return lm.leaderOf(part) == lm.env.Self && lm.leadOf(part).lead.IsAsked(key)
+}
+
+// promiseWaiter is an operation of another subsystem that has queried the acceptors.
+type promiseWaiter interface {
+	Promised(e *env.Env, from ring.NodeID, m *cas.Message)
+}

@@ -1,0 +1,67 @@
+package linear
+
+import (
+	"iter"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Mode serves linearizable buckets. It implements env.Mode.
+type Mode struct {
+	env  *env.Env
+	gate Gate
+
+	leads     map[ring.Partition]*leadOp
+	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
+	acceptors acceptorRecovery
+}
+
+// Gate delays a write until the cluster supports its features. See topology.Manager.
+type Gate interface {
+	MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool
+}
+
+// New returns the linearizable mode of a node.
+func New(e *env.Env, g Gate) *Mode {
+	e.Replica.SetDisk(e.Config.Disk)
+	return &Mode{env: e, gate: g, leads: make(map[ring.Partition]*leadOp),
+		leaders:   make(map[ring.Partition]ring.NodeID),
+		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
+}
+
+// Routes implements env.Mode.
+func (lm *Mode) Routes() env.Routes {
+	return env.Routes{
+		Keys: lm.env.IsLinearizable,
+		Messages: env.MessageHandlers{
+			env.MsgPaxos: lm.paxosMessage, env.MsgRecords: lm.recordsMessage,
+			env.MsgCopies: lm.copiesMessage,
+		},
+		Work: env.WorkHandlers{
+			env.ForPaxos: lm.acceptorResponded, env.ForAcceptorRecovery: lm.acceptorRecoveryWork,
+			env.ForRecords: lm.sendRecords, env.ForCopies: lm.copiesTaken,
+		},
+	}
+}
+
+// Tick implements env.Mode.
+func (lm *Mode) Tick() time.Duration {
+	lm.tickAcceptorRecovery()
+	return lm.nextAcceptorRecovery()
+}
+
+// Leads iterates over the leader state of this node's partitions, in no particular order, for
+// tests. The second value reports whether the leader is registered as an operation.
+func Leads(lm *Mode) iter.Seq2[*cas.Lead, bool] {
+	return func(yield func(*cas.Lead, bool) bool) {
+		for _, l := range lm.leads {
+			if !yield(&l.lead, l.isOp) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,296 @@
+package linear
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// casOp is a read or a change of a key in a linearizable bucket. The partition leader
+// (leader.go) executes all such requests of a partition, and other nodes forward them to it.
+type casOp struct {
+	mode     *Mode
+	id       uint64
+	from     env.Origin
+	op       wire.Op
+	raw      []byte
+	part     ring.Partition
+	began    time.Duration
+	deadline time.Duration
+	alarm    env.Alarm
+	request  *cas.Request // set while this node executes it as the leader
+	to       ring.NodeID  // set while it is forwarded
+	sending  uint64       // ID of the forwarded message, which is executed only once
+	sent     time.Duration
+}
+
+const (
+	casPause = 10 * time.Millisecond // before a request looks for a leader again
+	// between checks that the leader still responds
+	leaderCheckInterval = 100 * time.Millisecond
+	// the leader gives up first: it knows whether it proposed
+	casEarly = 50 * time.Millisecond
+	// casRedirects is how long a request may be redirected to an unresponsive leader. The other
+	// owners notice a dead leader sooner; after this, only this node cannot reach it.
+	casRedirects = time.Second
+)
+
+// ErrNotAsRead rejects a write whose causal context is outdated. Released clients know this status.
+var ErrNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read it again",
+	wire.ErrBadRequest)
+
+// Start begins a request for a key in a linearizable bucket. It ignores the request's
+// consistency level and durability. A client that does not know such buckets writes with the causal
+// context of a read; that write succeeds only if the key is unchanged.
+func (lm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	if !lm.gate.MayBegin(from, op, raw, deadline) {
+		return
+	}
+	var err error
+	if op.Make, err = ChangeOf(&op, lm.env.Config.Cluster); err != nil {
+		lm.env.Reject(from, err)
+		return
+	}
+	r := &casOp{mode: lm, id: lm.env.NewID(), from: from, op: op, raw: raw,
+		part: ring.PartitionOf(op.Key), began: lm.env.Now.Since, deadline: deadline}
+	lm.env.Begin(r.id, r)
+	r.route(lm.env)
+}
+
+// ChangeOf converts a request to a conditional change. cluster is the cluster ID, or 0 on a
+// standalone node.
+func ChangeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
+	if op.Kind != wire.KindWrite {
+		return op.Make, nil
+	}
+	m.Value = op.Value
+	if op.Tombstone {
+		m.Do = wire.DoDelete
+	}
+	if op.HasContext {
+		isVersion := false
+		m.If = wire.IfVersion
+		// A vector clock matches no version.
+		if m.At, isVersion = wire.VersionOf(op.Context); !isVersion {
+			m.At = 0
+			_, _, err = version.DecodeContext(op.Context, cluster, op.Key)
+		}
+	}
+	return m, err
+}
+
+// mayLead reports whether this node can be the leader of a partition.
+func (lm *Mode) mayLead(part ring.Partition) bool {
+	return lm.env.Ready && lm.env.Config.Disk != 0 && lm.env.Place.Writes(lm.env.Self, part) &&
+		lm.env.Replica.CanVote(part)
+}
+
+// leaderOf returns the node that should lead a partition: the last known leader if it is
+// responsive, and otherwise the first responsive owner. It returns "" if there is none.
+func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
+	if l := lm.leads[part]; l != nil && l.lead.Round != 0 && lm.mayLead(part) {
+		return lm.env.Self
+	}
+	switch id := lm.leaders[part]; {
+	case id == lm.env.Self && lm.mayLead(part): // another node has redirected here
+		return id
+	case id != lm.env.Self && lm.env.Place.Writes(id, part) && lm.env.IsResponsive(id):
+		return id
+	}
+	for _, id := range lm.env.Place.Owners(part) {
+		if id == lm.env.Self && lm.mayLead(part) || id != lm.env.Self && lm.env.IsResponsive(id) {
+			return id
+		}
+	}
+	return ""
+}
+
+// route executes the request locally, forwards it to the leader, or redirects its sender.
+func (r *casOp) route(e *env.Env) {
+	e.End(r.sending)
+	r.request, r.to = nil, ""
+	to := r.mode.leaderOf(r.part)
+	switch {
+	case to == e.Self:
+		r.begin(e)
+	case to == "":
+		r.wakeIn(e, casPause) // an owner may become responsive
+	case r.from.Node == "":
+		r.forward(e, to)
+	case r.isFor(e, to):
+		r.begin(e)
+	default:
+		e.Probe(to) // the sender may have come here because the leader is dead
+		r.respond(e, wire.AppendOpError(nil, &wire.HolderError{Node: to.Number()}, true))
+	}
+}
+
+// isFor reports whether this node should execute a forwarded request although leaderOf returned to:
+// the sender takes this node for the leader, and this node knows of no leader other than the
+// sender.
+func (r *casOp) isFor(e *env.Env, to ring.NodeID) bool {
+	return r.from.Node != "" && r.mode.mayLead(r.part) &&
+		(to == r.from.Node || to != r.mode.leaders[r.part])
+}
+
+// begin queues the request at this node's partition leader.
+func (r *casOp) begin(e *env.Env) {
+	ends, err := r.op.EndsAt(e.Clocks.ExpiryTime())
+	if err == nil && ends > 0 {
+		err = e.Clocks.Fault()
+	}
+	if err != nil {
+		r.respond(e, wire.AppendOpError(nil, err, true))
+		return
+	}
+	r.request = &cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
+	r.wakeIn(e, env.ProbeInterval)
+	l := r.mode.leadOf(r.part)
+	l.lead.Add(r.op.Key, r.request, e.Clocks.ExpiryTime())
+	l.advance(e)
+}
+
+// forward forwards the request.
+func (r *casOp) forward(e *env.Env, to ring.NodeID) {
+	r.to, r.sent, r.sending = to, e.Now.Since, e.NewID()
+	e.Begin(r.sending, r)
+	e.RequestSent(to)
+	e.Counts.Forwarded++
+	left := max(r.deadline-e.Now.Since, 0)
+	left -= min(left/4, casEarly)
+	e.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: r.sending,
+		Millis: uint64(left / time.Millisecond), Body: r.raw})
+	r.wakeIn(e, leaderCheckInterval)
+}
+
+// Forwarded handles the response to the forwarded request.
+func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
+	body := m.Body
+	if m.ID != r.sending {
+		return
+	}
+	e.End(r.sending)
+	e.RequestDone(from, e.Now.Since-r.sent)
+	if _, err := wire.DecodeAnswer(body); err != nil {
+		if h, ok := err.(*wire.HolderError); ok {
+			leader, _ := e.Place.ByNumber(h.Node)
+			r.redirected(e, from, leader.ID)
+			return
+		}
+	}
+	if e.Place.Writes(from, r.part) {
+		r.mode.leaders[r.part] = from
+	}
+	r.respond(e, append([]byte(nil), body...))
+}
+
+// redirected handles the response of a node that has not executed the request and names the leader.
+func (r *casOp) redirected(e *env.Env, from, leader ring.NodeID) {
+	r.mode.leaders[r.part], r.to = leader, ""
+	switch {
+	case leader != from && e.IsResponsive(leader):
+		r.route(e)
+	case e.IsUnresponsive(leader) && e.Now.Since >= r.began+casRedirects:
+		r.fail(e)
+	default:
+		r.wakeIn(e, casPause)
+	}
+}
+
+// wakeIn schedules the next wake, at the deadline at the latest.
+func (r *casOp) wakeIn(e *env.Env, d time.Duration) {
+	r.alarm.Set(e, r.id, min(e.Now.Since+d, r.deadline))
+}
+
+// Wake gives up at the deadline, or earlier if the nodes that the request needs are unresponsive.
+func (r *casOp) Wake(e *env.Env) {
+	if !r.alarm.IsDue(e) {
+		return
+	}
+	switch now := e.Now.Since; {
+	case now >= r.deadline:
+		r.fail(e)
+	case r.to != "":
+		r.checkLeader(e)
+	case now >= r.began+env.ProbeInterval && e.LacksQuorum(r.part):
+		r.fail(e)
+	case r.request == nil:
+		r.route(e)
+	default:
+		r.wakeIn(e, env.ProbeInterval)
+	}
+}
+
+// checkLeader stops waiting for a leader that does not respond. A read is repeated elsewhere at the
+// first suspicion. A write cannot be, because the leader may have applied it.
+func (r *casOp) checkLeader(e *env.Env) {
+	to, since := r.to, e.Link(r.to).Since
+	isLost := e.IsResponseLost(to, r.sent)
+	isBroken := since > r.sent && e.Now.Since >= since+leaderCheckInterval
+	switch isRead := r.op.Kind == wire.KindRead; {
+	case isRead && (isBroken || !e.IsResponsive(to)):
+		r.route(e) // before RequestDone, so that the silent leader is not chosen again
+		e.RequestDone(to, -1)
+	case isLost:
+		r.fail(e)
+	default:
+		r.wakeIn(e, leaderCheckInterval)
+	}
+}
+
+// fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable.
+func (r *casOp) fail(e *env.Env) {
+	need := len(e.Place.Owners(r.part))/2 + 1
+	mayBeApplied := r.to != "" && r.op.Kind != wire.KindRead
+	if r.to != "" {
+		e.RequestDone(r.to, -1)
+	}
+	if r.request != nil {
+		r.request.IsGone = true
+		mayBeApplied = r.request.IsSent
+	}
+	if mayBeApplied {
+		e.Counts.InDoubt++
+		r.respond(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: need}, true))
+		return
+	}
+	e.Counts.Unavailable++
+	r.respond(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: need}, true))
+}
+
+// done responds with the outcome that the local leader has reached.
+func (r *casOp) done(e *env.Env) {
+	q := r.request
+	if q == nil || q.IsGone {
+		return
+	}
+	q.Outcome.Node = e.Self.Number()
+	if failed, ok := q.Err.(*wire.ConditionError); ok {
+		failed.Node = q.Outcome.Node
+		if r.op.Kind == wire.KindWrite {
+			q.Err = ErrNotAsRead
+		}
+	}
+	switch {
+	case q.Err != nil:
+		r.respond(e, wire.AppendOpError(nil, q.Err, true))
+	case r.op.Kind == wire.KindRead:
+		detail := wire.Detail{Revision: q.Revision, Now: e.Clocks.ExpiryTime()}
+		r.respond(e, detail.AppendTo(wire.AppendReadOutcome(nil, &r.op, &q.Outcome), &r.op))
+	case r.op.Kind == wire.KindWrite:
+		r.respond(e, wire.AppendWriteOutcome(nil, &q.Outcome))
+	default:
+		r.respond(e, wire.AppendOutcome(nil, &q.Outcome))
+	}
+}
+
+func (r *casOp) respond(e *env.Env, response []byte) {
+	e.End(r.id)
+	e.End(r.sending)
+	e.Respond(r.from, response)
+}

@@ -1,0 +1,106 @@
+package quorum
+
+import (
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Mode serves all buckets that no other mode claims. It implements env.Mode.
+type Mode struct {
+	env     *env.Env
+	catchUp CatchUp
+	backoff Backoff
+	gate    Gate
+
+	flights map[flight]*getOp // reads in flight, which identical reads may join
+	// isOwn reports whether a key is in a bucket that this mode serves.
+	isOwn func(key []byte) bool
+}
+
+// CatchUp knows whether this node has all the data of a partition. See repair.CatchUp.
+type CatchUp interface {
+	ReadsCount(part ring.Partition) bool
+	IsInSyncWith(id ring.NodeID, part ring.Partition) bool
+	Missed(from ring.NodeID, part ring.Partition)
+}
+
+// Backoff limits repair traffic by the responses to all writes. See repair.Backoff.
+type Backoff interface {
+	NoteWriteAck(id ring.NodeID, m *env.Message)
+}
+
+// Gate delays a write until the cluster supports its features. See topology.Manager.
+type Gate interface {
+	MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool
+}
+
+// New returns the quorum mode of a node. isOwn reports whether no other mode claims a key.
+func New(e *env.Env, c CatchUp, b Backoff, g Gate, isOwn func(key []byte) bool) *Mode {
+	return &Mode{env: e, catchUp: c, backoff: b, gate: g, isOwn: isOwn,
+		flights: make(map[flight]*getOp)}
+}
+
+// Routes implements env.Mode.
+func (qm *Mode) Routes() env.Routes {
+	return env.Routes{
+		Messages: env.MessageHandlers{
+			env.MsgWrite: qm.peerWrite, env.MsgWriteAck: qm.writeAck,
+			env.MsgRead: qm.peerRead, env.MsgReadAck: qm.readAck,
+			env.MsgScan: qm.peerScan, env.MsgPage: qm.scanPage,
+			env.MsgScanDigest: qm.peerScan, env.MsgPageDigest: qm.scanPage,
+		},
+		Work: env.WorkHandlers{
+			env.ForPut: qm.putWork, env.ForGet: qm.getWork, env.ForRepair: qm.repairWork,
+			env.ForPeerWrite: qm.peerWritten, env.ForPeerRead: qm.peerHasRead,
+			env.ForScan: qm.scanWork,
+		},
+	}
+}
+
+// Start implements env.Mode.
+func (qm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	switch op.Kind {
+	case wire.KindRead:
+		qm.startGet(from, op, deadline)
+	case wire.KindWrite, wire.KindBatch:
+		qm.startPut(from, op, raw, deadline)
+	case wire.KindPage:
+		qm.startScan(from, op, deadline)
+	default:
+		qm.env.Reject(from, qm.env.NotLinearizable())
+	}
+}
+
+// OwnersChanged implements env.Mode. Each operation checks the partition epoch when it continues.
+func (*Mode) OwnersChanged(ring.Partition, *ring.Placement) {}
+
+// RulesChanged implements env.Mode.
+func (*Mode) RulesChanged() {}
+
+// Tick implements env.Mode. The mode has no periodic task.
+func (*Mode) Tick() time.Duration { return env.Never }
+
+func (qm *Mode) putWork(w *replica.Work) {
+	if op, ok := qm.env.Ops[w.ID].(*putOp); ok {
+		op.stored(qm.env, w)
+	}
+}
+
+func (qm *Mode) getWork(w *replica.Work) {
+	switch op := qm.env.Ops[w.ID].(type) {
+	case *getOp:
+		op.localRead(qm.env, w)
+	case *prereadOp:
+		op.localRead(qm.env, w)
+	}
+}
+
+func (qm *Mode) repairWork(w *replica.Work) {
+	if op, ok := qm.env.Ops[w.ID].(*getOp); ok {
+		op.localRepair(qm.env, w)
+	}
+}

@@ -1,0 +1,123 @@
+package quorum
+
+import (
+	"slices"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// This file handles the read and write requests of other coordinators, and routes the responses to
+// this node's own requests.
+
+// peerWrite merges an object, or all objects of a batch atomically, and acknowledges once the write
+// has the requested durability.
+func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
+	both := slices.Concat(m.Key, m.Object) // the message's memory is reused after Step
+	key := both[:len(m.Key):len(m.Key)]
+	o, err := version.DecodeObject(both[len(key):])
+	if err != nil || len(o.Clock) == 0 {
+		qm.env.Counts.Malformed++
+		return
+	}
+	if m.Flags&env.FlagRepair != 0 {
+		qm.env.Counts.RepairsReceived++
+	}
+	if m.Flags&env.FlagHandoff != 0 {
+		qm.env.Counts.HintsReceived++
+		qm.catchUp.Missed(from, ring.PartitionOf(m.Key))
+	}
+	w := qm.env.NewWork()
+	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
+		Part: ring.PartitionOf(key), Key: key, Object: o, Durability: m.Durability}
+	for _, e := range m.Entries {
+		o, err := version.DecodeObject(append([]byte(nil), e.Object...))
+		if err != nil || len(o.Clock) == 0 {
+			qm.env.Counts.Malformed++
+			return
+		}
+		w.Others = append(w.Others, &replica.Work{Key: append([]byte(nil), e.Key...), Object: o})
+	}
+	if m.Target != 0 {
+		w.Targets = []uint32{m.Target}
+	} else if !qm.env.Place.Writes(qm.env.Self, w.Part) {
+		qm.env.Counts.NotOwned++ // the sender has another placement; store nothing
+		return
+	}
+	qm.env.Do(w)
+}
+
+func (qm *Mode) peerWritten(w *replica.Work) {
+	if w.Result.Err == nil && !w.Result.Durable {
+		return
+	}
+	if w.Result.Err != nil {
+		qm.catchUp.Missed(w.From, w.Part)
+	} else if w.Result.Changed {
+		qm.env.Counts.Merged++
+	}
+	qm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgWriteAck, ID: w.ID,
+		Ack: env.AckOf(w.Result.Err)})
+}
+
+// peerRead responds with the object of a key, or with only its digest if that was requested.
+func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
+	part := ring.PartitionOf(m.Key)
+	if !qm.catchUp.ReadsCount(part) {
+		qm.env.Send(from, env.ClassRequest,
+			&env.Message{Kind: env.MsgReadAck, ID: m.ID, Ack: env.AckFailed})
+		return
+	}
+	w := qm.env.NewWork()
+	*w = replica.Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, ID: m.ID,
+		Part: part, Key: append([]byte(nil), m.Key...), OnlyDigest: m.Flags&env.FlagDigest != 0}
+	qm.env.Do(w)
+}
+
+func (qm *Mode) peerHasRead(w *replica.Work) {
+	m := env.Message{Kind: env.MsgReadAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
+	if w.Result.Err == nil {
+		m.Digest = w.Result.Digest
+		if !w.OnlyDigest {
+			m.Flags, m.Object = env.FlagFound, w.Result.Encoded
+		}
+	}
+	qm.env.Send(w.From, env.ClassRequest, &m)
+}
+
+// writeAck passes an acknowledgment to the operation that sent the write.
+func (qm *Mode) writeAck(from ring.NodeID, m *env.Message) {
+	qm.backoff.NoteWriteAck(from, m)
+	switch op := qm.env.Ops[m.ID].(type) {
+	case *putOp:
+		op.acked(qm.env, from, m)
+	case *getOp:
+		op.repaired(qm.env, from, m.Ack)
+	case writeWaiter:
+		op.WriteAcked(qm.env, from, m)
+	}
+}
+
+func (qm *Mode) readAck(from ring.NodeID, m *env.Message) {
+	switch op := qm.env.Ops[m.ID].(type) {
+	case *getOp:
+		op.readAck(qm.env, from, m)
+	case *prereadOp:
+		op.readAck(qm.env, from, m)
+	case readWaiter:
+		op.ReadAcked(qm.env, from, m)
+	}
+}
+
+// writeWaiter and readWaiter are operations of other subsystems that send writes or reads to the
+// replicas, such as hinted handoff. They receive the responses.
+type (
+	writeWaiter interface {
+		WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
+	}
+	readWaiter interface {
+		ReadAcked(e *env.Env, from ring.NodeID, m *env.Message)
+	}
+)

@@ -1,0 +1,501 @@
+package quorum
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// getOp is a quorum read that this node coordinates. It requests the object from one replica and
+// digests from R-1 others. If they differ, it fetches the objects, merges them, and performs read
+// repair. With R > 1 the repair completes before the response, so that a later read cannot return
+// an older value.
+type getOp struct {
+	mode    *Mode
+	id      uint64
+	waiters []waiter // identical reads that arrived before the first message
+	flight  flight
+	next    []waiter // identical reads that arrived later and need a new round
+	op      wire.Op
+	part    ring.Partition
+	need    int
+	epoch   uint64        // partition epoch for which the replicas were chosen
+	left    []ring.NodeID // replicas not yet queried, best first
+	asked   []asked
+	merged  version.Object
+	merging bool          // read repair is in progress
+	failing []ring.NodeID // replicas that could not be repaired
+	recheck time.Duration // next check whether slow owners have become silent
+}
+
+// waiter is a client read that awaits the result of a getOp.
+type waiter struct {
+	from     env.Origin
+	deadline time.Duration
+}
+
+// flight identifies reads that may share one result.
+type flight struct {
+	key    string
+	level  ring.Level
+	strict bool
+	expiry bool // the response includes expiry times
+}
+
+// asked is the state of the query to one replica.
+type asked struct {
+	node   ring.NodeID
+	state  askedState
+	full   bool // the object was requested, not only its digest
+	hedged bool // it is slow, and another replica has been queried
+	stale  bool // already retried once after a stale partition epoch
+	sent   time.Duration
+	digest uint64
+	object version.Object // if full
+}
+
+type askedState uint8
+
+const (
+	askedWaiting askedState = iota
+	askedResponded
+	askedRepairing // stale; a repair has been sent
+	askedCurrent   // holds the merged object now
+	askedFailed
+)
+
+// startGet begins a read. If an identical read is in flight, the new one joins the round that
+// follows it. It must not share responses that were requested before it arrived, because it could
+// miss a write that was acknowledged in between.
+func (qm *Mode) startGet(from env.Origin, op wire.Op, deadline time.Duration) {
+	f := flight{string(op.Key), op.Level, op.Strict, op.TellExpiry}
+	if g := qm.flights[f]; g != nil {
+		qm.env.Counts.Shared++
+		g.next = append(g.next, waiter{from, deadline})
+		qm.env.WakeAt(g.id, deadline)
+		return
+	}
+	qm.startSharedRead(f, op, []waiter{{from, deadline}})
+}
+
+// startSharedRead queries the replicas once for all waiters.
+func (qm *Mode) startSharedRead(f flight, op wire.Op, waiters []waiter) {
+	g := &getOp{mode: qm, flight: f, waiters: waiters, op: op, part: ring.PartitionOf(op.Key)}
+	if err := g.choose(qm.env); err != nil {
+		for _, w := range waiters {
+			qm.env.Reject(w.from, err)
+		}
+		return
+	}
+	qm.flights[f] = g
+	g.begin(qm.env)
+}
+
+// choose orders the replicas to query under the current placement.
+func (g *getOp) choose(e *env.Env) (err error) {
+	if g.need, err = g.op.Level.Need(len(e.Place.Owners(g.part))); err != nil {
+		return err
+	}
+	g.left = g.mode.readOrder(g.part, g.op.Strict || e.Off.Sloppy)
+	if len(g.left) < g.need {
+		e.Counts.Unavailable++
+		return &wire.UnavailableError{Need: g.need, Got: len(g.left)}
+	}
+	return nil
+}
+
+// restartIfStale restarts the read if the partition's replicas have changed, and reports whether it
+// did.
+func (g *getOp) restartIfStale(e *env.Env) bool {
+	if g.epoch == e.Place.Stamp(g.part) {
+		return false
+	}
+	g.cancel(e)
+	g.asked, g.merging, g.merged = nil, false, version.Object{}
+	if err := g.choose(e); err != nil {
+		g.end(e, wire.AppendOpError(nil, err, false))
+	} else {
+		g.begin(e)
+	}
+	return true
+}
+
+// begin queries the first R replicas.
+func (g *getOp) begin(e *env.Env) {
+	g.id, g.epoch = e.NewID(), e.Place.Stamp(g.part)
+	e.Begin(g.id, g)
+	for _, waiting := range [][]waiter{g.waiters, g.next} {
+		for _, w := range waiting {
+			e.WakeAt(g.id, w.deadline)
+		}
+	}
+	g.asked = make([]asked, 0, g.need)
+	for i := range g.need {
+		g.ask(e, i == 0)
+	}
+}
+
+// readOrder returns the nodes to read from, best first: this node if its reads count, the other
+// reachable owners by expected latency, and then, unless strict, one fallback replica for each
+// missing owner.
+func (qm *Mode) readOrder(part ring.Partition, strict bool) (order []ring.NodeID) {
+	owners := qm.env.Place.Owners(part)
+	order = make([]ring.NodeID, 0, len(owners))
+	for _, id := range owners {
+		if qm.env.Reachable(id) && (id != qm.env.Self || qm.catchUp.ReadsCount(part)) {
+			order = append(order, id)
+		}
+	}
+	move := qm.env.Place.Move(part)
+	cost := func(id ring.NodeID) time.Duration {
+		switch {
+		case move != nil && move.Moving() && !move.Stays(id):
+			return time.Hour // counts for only the old or the new replica set
+		case id == qm.env.Self:
+			return -1
+		}
+		return qm.env.Links[id].Cost(qm.env.Now.Since)
+	}
+	slices.SortStableFunc(order, func(a, b ring.NodeID) int { return int(cost(a) - cost(b)) })
+	missing := len(owners) - len(order)
+	if strict || missing == 0 {
+		return order
+	}
+	for _, id := range qm.env.Place.Fallbacks(part) {
+		if missing == 0 {
+			break
+		}
+		if qm.env.Reachable(id) {
+			order = append(order, id)
+			missing--
+		}
+	}
+	return order
+}
+
+// ask queries the next replica for its object or, unless full, its digest. It returns false if no
+// replica is left.
+func (g *getOp) ask(e *env.Env, full bool) bool {
+	if len(g.left) == 0 {
+		return false
+	}
+	node := g.left[0]
+	g.left = g.left[1:]
+	g.asked = append(g.asked, asked{node: node})
+	g.askFor(e, &g.asked[len(g.asked)-1], full)
+	return true
+}
+
+func (g *getOp) askFor(e *env.Env, a *asked, full bool) {
+	a.state, a.full, a.sent, a.hedged = askedWaiting, full, e.Now.Since, false
+	if a.node == e.Self {
+		a.full = true // a local object costs no more than its digest
+		e.WakeAt(g.id, e.Now.Since+e.HedgeDelay(a.node))
+		w := e.NewWork()
+		*w = replica.Work{Kind: replica.WorkRead, For: env.ForGet, ID: g.id, Part: g.part,
+			Key: g.op.Key}
+		e.Do(w)
+		return
+	}
+	m := env.Message{Kind: env.MsgRead, ID: g.id, Key: g.op.Key}
+	if !full {
+		m.Flags = env.FlagDigest
+	}
+	e.Send(a.node, env.ClassRequest, &m)
+	e.RequestSent(a.node)
+	e.WakeAt(g.id, e.Now.Since+e.HedgeDelay(a.node))
+}
+
+// localRead handles the result of the local read.
+func (g *getOp) localRead(e *env.Env, w *replica.Work) {
+	a := g.of(e.Self)
+	if a == nil || a.state != askedWaiting {
+		return
+	}
+	if w.Result.Err != nil {
+		g.failed(e, a)
+		return
+	}
+	a.state, a.object, a.digest = askedResponded, w.Result.Object, w.Result.Digest
+	g.check(e)
+}
+
+// readAck handles a peer's digest or object.
+func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
+	a := g.of(from)
+	if a == nil || a.state != askedWaiting {
+		return
+	}
+	found := m.Flags&env.FlagFound != 0
+	if m.Ack == env.AckOK && a.full && !found {
+		return // response to the earlier digest request
+	}
+	e.RequestDone(from, e.Now.Since-a.sent)
+	if m.Ack == env.AckStale && g.restartIfStale(e) {
+		return
+	}
+	if m.Ack == env.AckStale && !a.stale {
+		a.stale = true // the topology has been exchanged since
+		g.askFor(e, a, a.full)
+		return
+	}
+	if m.Ack != env.AckOK {
+		g.failed(e, a)
+		return
+	}
+	a.state, a.digest = askedResponded, m.Digest
+	if a.full && len(m.Object) > 0 {
+		o, err := version.DecodeObject(append([]byte(nil), m.Object...))
+		if err != nil {
+			e.Counts.Malformed++
+			g.failed(e, a)
+			return
+		}
+		a.object = o
+	}
+	g.check(e)
+}
+
+func (g *getOp) failed(e *env.Env, a *asked) {
+	a.state = askedFailed
+	if !g.ask(e, true) {
+		g.check(e)
+	}
+}
+
+func (g *getOp) of(node ring.NodeID) *asked {
+	for i := range g.asked {
+		if g.asked[i].node == node {
+			return &g.asked[i]
+		}
+	}
+	return nil
+}
+
+// check evaluates the responses. Once there are enough, it responds if they agree, and otherwise
+// fetches the differing objects and starts read repair.
+func (g *getOp) check(e *env.Env) {
+	if g.restartIfStale(e) {
+		return
+	}
+	if g.merging {
+		g.checkRepairs(e)
+		return
+	}
+	if g.isUndecided() {
+		return
+	}
+	responses, possible, full := g.countedResponses(e), len(g.left), false
+	var merged version.Object
+	for i := range g.asked {
+		switch a := &g.asked[i]; a.state {
+		case askedResponded:
+			possible++
+			if a.full {
+				full = true
+				merged = version.Merge(merged, a.object, e.Config.Policy(g.op.Key))
+			}
+		case askedWaiting:
+			possible++
+		}
+	}
+	if possible < g.need {
+		e.Counts.Unavailable++
+		g.end(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need, Got: responses},
+			false))
+		return
+	}
+	if responses < g.need {
+		return
+	}
+	digest, agree, asking := merged.Digest(), true, false
+	for i := range g.asked {
+		a := &g.asked[i]
+		if a.state != askedResponded || full && a.digest == digest {
+			continue
+		}
+		agree = false
+		if !a.full {
+			g.askFor(e, a, true)
+			asking = true
+		}
+	}
+	if asking {
+		return // check runs again when the objects arrive
+	}
+	if len(merged.Clock) == 0 && !g.ownerResponded(e) {
+		// Only fallback replicas have responded, so "not found" would be a guess.
+		if !g.awaits() {
+			e.Counts.Unavailable++
+			g.end(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need}, false))
+		}
+		return
+	}
+	g.merged = merged
+	if agree && g.isHeld(e, askedResponded) || e.Off.ReadRepair {
+		g.end(e, g.success(e))
+		return
+	}
+	g.repair(e, digest)
+}
+
+// isUndecided reports whether check has nothing to evaluate yet: exactly R replicas were queried,
+// none has failed, and one has not responded.
+func (g *getOp) isUndecided() bool {
+	has := func(s askedState) bool {
+		return slices.ContainsFunc(g.asked, func(a asked) bool { return a.state == s })
+	}
+	return len(g.asked) == g.need && has(askedWaiting) && !has(askedFailed)
+}
+
+// countedResponses returns the number of responses that count toward R. A fallback replica counts
+// in place of an unavailable owner, but not of one that is merely slow: it has only the writes made
+// during an outage, and its "not found" would always arrive first.
+func (g *getOp) countedResponses(e *env.Env) int {
+	owners, fallbacks, unavailable := 0, 0, 0
+	for i := range g.asked {
+		if s := g.asked[i].state; s != askedResponded && s != askedCurrent {
+			continue
+		}
+		if e.Place.Owns(g.asked[i].node, g.part) {
+			owners++
+		} else {
+			fallbacks++
+		}
+	}
+	for _, id := range e.Place.Owners(g.part) {
+		switch a := g.of(id); {
+		case a == nil && !slices.Contains(g.left, id), // unreachable
+			a != nil && a.state == askedFailed,
+			a != nil && a.state == askedWaiting && !e.IsResponsive(id):
+			unavailable++
+		}
+	}
+	return owners + min(fallbacks, unavailable)
+}
+
+// awaits reports whether another response may still arrive.
+func (g *getOp) awaits() bool {
+	return len(g.left) > 0 || slices.ContainsFunc(g.asked, func(a asked) bool {
+		return a.state == askedWaiting
+	})
+}
+
+// ownerResponded reports whether at least one owner has responded, which "not found" requires.
+func (g *getOp) ownerResponded(e *env.Env) bool {
+	return slices.ContainsFunc(g.asked, func(a asked) bool {
+		return a.state == askedResponded && e.Place.Owns(a.node, g.part)
+	})
+}
+
+// success encodes the response, which names the nodes that contributed to it.
+func (g *getOp) success(e *env.Env) []byte {
+	nodes := make([]ring.NodeID, 0, 4) // on the stack
+	for i := range g.asked {
+		if s := g.asked[i].state; s == askedResponded || s == askedCurrent {
+			nodes = append(nodes, g.asked[i].node)
+		}
+	}
+	now := e.Clocks.ExpiryTime()
+	if len(g.merged.ValuesAt(now)) > 1 {
+		e.Counts.Siblings++
+	}
+	return wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
+}
+
+// end responds to all waiters, and starts the round for the reads that arrived later.
+func (g *getOp) end(e *env.Env, response []byte) {
+	g.cancel(e)
+	delete(g.mode.flights, g.flight)
+	for _, w := range g.waiters {
+		e.Respond(w.from, response)
+	}
+	if len(g.next) > 0 {
+		g.mode.startSharedRead(g.flight, g.op, g.next)
+	}
+}
+
+// cancel abandons the queries in flight. Their responses will be ignored.
+func (g *getOp) cancel(e *env.Env) {
+	e.End(g.id)
+	for i := range g.asked {
+		if a := &g.asked[i]; a.state == askedWaiting && a.node != e.Self {
+			e.RequestDone(a.node, -1)
+		}
+	}
+}
+
+// expire fails the reads whose deadline has passed. It reports whether this round still has
+// waiters.
+func (g *getOp) expire(e *env.Env) bool {
+	responses := g.countedResponses(e)
+	late := func(all []waiter) (rest []waiter) {
+		for _, w := range all {
+			if e.Now.Since < w.deadline {
+				rest = append(rest, w)
+				continue
+			}
+			e.Counts.Unavailable++
+			e.Reject(w.from, &wire.UnavailableError{Need: g.need, Got: responses})
+		}
+		return rest
+	}
+	g.waiters, g.next = late(g.waiters), late(g.next)
+	return len(g.waiters) > 0
+}
+
+// Wake hedges the queries to slow replicas, and enforces the deadlines.
+func (g *getOp) Wake(e *env.Env) {
+	if !g.expire(e) {
+		g.end(e, nil)
+		return
+	}
+	if g.merging {
+		g.checkRepairs(e)
+		return
+	}
+	for i := range len(g.asked) {
+		a := &g.asked[i]
+		if a.state == askedWaiting && e.IsResponseLost(a.node, a.sent) {
+			a.state = askedFailed
+			e.RequestDone(a.node, -1)
+			g.ask(e, true)
+			continue
+		}
+		if a.state != askedWaiting || a.hedged || e.Now.Since < a.sent+e.HedgeDelay(a.node) {
+			continue
+		}
+		a.hedged = true
+		if !g.ask(e, true) {
+			g.askFallback(e)
+			continue
+		}
+		e.Counts.Hedged++
+	}
+	if g.check(e); e.Ops[g.id] == g && !g.merging && e.Now.Since >= g.recheck {
+		g.recheck = e.Now.Since + recheckPause
+		e.WakeAt(g.id, g.recheck)
+	}
+}
+
+// recheckPause is the interval at which a read checks whether a replica has exceeded SilentAfter.
+const recheckPause = 50 * time.Millisecond
+
+// askFallback queries a fallback replica when no owner is left to hedge with.
+func (g *getOp) askFallback(e *env.Env) {
+	if g.op.Strict || e.Off.Sloppy {
+		return
+	}
+	for _, id := range e.Place.Fallbacks(g.part) {
+		if e.Reachable(id) && g.of(id) == nil {
+			g.left = append(g.left, id)
+			g.ask(e, true)
+			return
+		}
+	}
+}

@@ -1,0 +1,574 @@
+package quorum
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// putOp is a quorum write that this node coordinates. It assigns the write a dot in the local
+// store, sends the merged object to all other replicas in parallel, and responds when W nodes have
+// stored it with the requested durability. It continues until all targets have responded or time
+// out, and then stores hints for the replicas that lack the write.
+//
+// A multi-key batch takes the same path. Each node stores all of its keys or none.
+type putOp struct {
+	mode            *Mode
+	id              uint64 // identifies the operation and its Work
+	messageID       uint64 // ID in its messages; changes with the replicas
+	epoch           uint64 // partition epoch for which targets was planned
+	from            env.Origin
+	op              wire.Op
+	part            ring.Partition
+	began           time.Duration
+	deadline        time.Duration
+	need            int
+	targets         []target
+	unassigned      []ring.NodeID // unreachable owners without a fallback replica
+	written         bool          // applied locally, but not necessarily durable
+	object          []byte        // encoded; kept from then until the response
+	causalContext                 // of the write, and after written of the object
+	others          []*otherWrite // further keys of a batch
+	pendingPrereads int           // prereadOps in progress
+	replied         bool
+	repliedAt       time.Duration
+	lingering       bool
+	alarm           env.Alarm // next check for unresponsive targets, or the deadline
+}
+
+// causalContext is a vector clock and the greatest timestamp of the values that it covers.
+type causalContext struct {
+	seen   version.Clock
+	newest version.Stamp
+}
+
+// otherWrite is a write of a batch other than the first.
+type otherWrite struct {
+	wire.Write
+	causalContext
+	object []byte // see putOp
+}
+
+// target is a node that must store the write. It is either the owner itself or that owner's
+// fallback replica.
+type target struct {
+	node, owner ring.NodeID
+	state       targetState
+	sent        time.Duration
+	replaced    bool // a fallback replica has been added for it
+	refused     int  // rejections because of a stale partition epoch
+}
+
+type targetState uint8
+
+const (
+	targetWaiting targetState = iota
+	targetHolds
+	targetFailed
+)
+
+const (
+	// hintGrace is how long after its deadline a write waits for late acknowledgments before it
+	// stores hints.
+	hintGrace = time.Second
+	// lingerTime caps the deadline of a write that has already responded. An owner that has lost
+	// the message lacks the write until a hint is stored.
+	lingerTime = 10 * time.Second
+)
+
+// planWrite assigns a target to each owner: the owner itself if it is reachable, and otherwise,
+// with a sloppy quorum, the next reachable fallback replica. It returns the owners without a target
+// as unassigned.
+func planWrite(owners, fallbacks []ring.NodeID, sloppy bool, reachable func(ring.NodeID) bool) (
+	targets []target, unassigned []ring.NodeID) {
+	targets = make([]target, 0, len(owners))
+	for _, owner := range owners {
+		if reachable(owner) {
+			targets = append(targets, target{node: owner, owner: owner})
+			continue
+		}
+		assigned := false
+		for sloppy && len(fallbacks) > 0 && !assigned {
+			next := fallbacks[0]
+			fallbacks = fallbacks[1:]
+			if reachable(next) {
+				targets = append(targets, target{node: next, owner: owner})
+				assigned = true
+			}
+		}
+		if !assigned {
+			unassigned = append(unassigned, owner)
+		}
+	}
+	return targets, unassigned
+}
+
+// startPut begins a write. A write that cannot succeed is rejected before anything is stored.
+func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	part := ring.PartitionOf(op.Key)
+	owners := qm.env.Place.Owners(part)
+	need, err := op.Level.Need(len(owners))
+	if err != nil {
+		qm.env.Reject(from, err)
+		return
+	}
+	seen, newest, err := qm.contextOf(&op)
+	if err != nil {
+		qm.env.Reject(from, err)
+		return
+	}
+	if err := qm.checkBatch(&op); err != nil {
+		qm.env.Reject(from, err)
+		return
+	}
+	if !qm.gate.MayBegin(from, op, raw, deadline) {
+		return
+	}
+	own := qm.env.Place.Owns(qm.env.Self, part)
+	if (!own || !qm.env.Ready) && qm.env.Forward(from, part, raw, deadline) {
+		return
+	}
+	if !own && from.Node != "" {
+		qm.env.Counts.NotOwned++ // forwarded by a node with another placement
+		qm.env.Reject(from, &wire.UnavailableError{Need: need})
+		return
+	}
+	p := &putOp{mode: qm, from: from, op: op, part: part, deadline: deadline, need: need,
+		causalContext: causalContext{seen, newest}}
+	for _, w := range op.Others {
+		p.others = append(p.others, &otherWrite{Write: w})
+	}
+	if op.HasContext || !qm.preread(p) {
+		p.begin(qm.env)
+	}
+}
+
+// begin chooses the targets and starts the local write.
+func (p *putOp) begin(e *env.Env) {
+	op, own := &p.op, e.Place.Owns(e.Self, p.part)
+	sloppy := p.isSloppy(e)
+	fallbacks := e.Place.Fallbacks(p.part)
+	can := e.Reachable
+	if !own {
+		if !sloppy || !slices.Contains(fallbacks, e.Self) {
+			e.Counts.Unavailable++
+			e.Reject(p.from, &wire.UnavailableError{Need: p.need})
+			return
+		}
+		fallbacks = append([]ring.NodeID{e.Self}, env.Without(fallbacks, e.Self)...)
+		// Any responsive owner would have received the forwarded request.
+		can = e.IsResponsive
+	}
+	ends, err := op.EndsAt(e.Clocks.ExpiryTime())
+	if err == nil && ends > 0 {
+		err = e.Clocks.Fault()
+	}
+	if err != nil {
+		e.Reject(p.from, err)
+		return
+	}
+	if e.Ready { // a node that is not ready must not assign dots
+		p.targets, p.unassigned = planWrite(e.Place.Writers(p.part), fallbacks, sloppy, can)
+	}
+	p.epoch = e.Place.Stamp(p.part)
+	if _, enough := e.Place.Enough(p.part, op.Level, heldBy(p.targets, false)); !enough {
+		e.Counts.Unavailable++
+		e.Reject(p.from, &wire.UnavailableError{Need: p.need, Got: len(p.targets)})
+		return
+	}
+	p.id, p.began = e.NewID(), e.Now.Since
+	p.messageID = p.id
+	e.Begin(p.id, p)
+	p.alarm = 0
+	p.alarm.Set(e, p.id, min(p.deadline, e.Now.Since+env.ProbeInterval))
+	w := e.NewWork()
+	*w = replica.Work{Kind: replica.WorkUpdate, For: env.ForPut, ID: p.id, Part: p.part,
+		Key: op.Key, Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen,
+		Newest: p.newest,
+		Blind:  !op.HasContext, Durability: op.Durability}
+	for _, o := range p.others {
+		w.Others = append(w.Others, &replica.Work{Key: o.Key, Value: o.Value, Expires: ends,
+			Tombstone: o.Tombstone, Seen: o.seen, Newest: o.newest})
+	}
+	for i := range w.NumKeys() {
+		if x := w.KeyAt(i); x.Tombstone {
+			x.Expires = 0
+		}
+	}
+	for _, id := range p.unassigned {
+		if e.Hintable(id) || !own {
+			w.Targets = append(w.Targets, id.Number())
+		}
+	}
+	for _, t := range p.targets {
+		if t.node == e.Self && t.owner != e.Self {
+			w.Targets = append(w.Targets, t.owner.Number())
+		}
+	}
+	// no longer an owner; without a hint the object would stay forever
+	if !own && len(w.Targets) == 0 {
+		p.failedHere(e, replica.ErrStale)
+		return
+	}
+	e.Do(w)
+}
+
+// contextOf decodes the causal context of a write.
+func (qm *Mode) contextOf(op *wire.Op) (version.Clock, version.Stamp, error) {
+	if !op.HasContext {
+		return nil, 0, nil
+	}
+	return version.DecodeContext(op.Context, qm.env.Config.Cluster, op.Key)
+}
+
+// stored handles the local write. It is called when the write is visible, and again when it is
+// durable.
+func (p *putOp) stored(e *env.Env, w *replica.Work) {
+	switch {
+	case w.Kind == replica.WorkHint:
+		return // the response does not depend on hints
+	case w.Result.Err != nil && !p.written:
+		p.failedHere(e, w.Result.Err)
+	case w.Result.Err != nil:
+		p.mark(e, e.Self, targetFailed)
+	case !w.Result.Durable:
+		p.written, p.object, p.seen = true, w.Result.Encoded, w.Result.Object.Clock
+		p.newest = w.Result.Object.MaxStamp()
+		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
+		for i, o := range p.others {
+			o.Value, o.object = nil, w.Others[i].Result.Encoded
+		}
+		if !p.followTopology(e) {
+			p.sendFrom(e, 0)
+		}
+	default:
+		p.mark(e, e.Self, targetHolds)
+	}
+	if e.Ops[p.id] == p {
+		p.check(e)
+	}
+}
+
+// failedHere ends a write whose local part has failed, and forwards it to another owner if that is
+// safe.
+func (p *putOp) failedHere(e *env.Env, err error) {
+	e.End(p.id)
+	if p.replied {
+		return // already reported as in doubt at the deadline
+	}
+	if err == replica.ErrStale && e.Place.Owns(e.Self, p.part) {
+		p.begin(e) // the owners have changed since it began
+		return
+	}
+	if !errors.Is(err, lsm.ErrInDoubt) && !errors.Is(err, wire.ErrTooManySiblings) &&
+		p.from.Node == "" {
+		raw := p.op.AppendTo(nil)
+		if e.Forward(p.from, p.part, raw, p.deadline) {
+			return
+		}
+	}
+	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
+		err == replica.ErrStale {
+		// Nothing was written, so the client may retry here or on another node.
+		e.Counts.Unavailable++
+		err = &wire.UnavailableError{Need: p.need}
+	}
+	e.Respond(p.from, wire.AppendOpError(nil, err, true))
+}
+
+// sendFrom sends the write to p.targets[first:].
+func (p *putOp) sendFrom(e *env.Env, first int) {
+	for i := first; i < len(p.targets); i++ {
+		if p.targets[i].node != e.Self {
+			p.sendTo(e, &p.targets[i])
+		}
+	}
+}
+
+func (p *putOp) sendTo(e *env.Env, t *target) {
+	t.sent = e.Now.Since
+	m := env.Message{Kind: env.MsgWrite, ID: p.messageID, Durability: p.op.Durability,
+		Key: p.op.Key, Object: p.object}
+	for _, o := range p.others {
+		m.Entries = append(m.Entries, replica.Entry{Key: o.Key, Object: o.object})
+	}
+	if t.owner != t.node {
+		m.Target = t.owner.Number()
+		e.Counts.StoodIn++
+	}
+	e.Send(t.node, env.ClassRequest, &m)
+	e.RequestSent(t.node)
+	// else there is no fallback to hedge with
+	if p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
+		e.WakeAt(p.id, e.Now.Since+e.HedgeDelay(t.node))
+	}
+}
+
+// isSloppy reports whether the write may use fallback replicas.
+func (p *putOp) isSloppy(e *env.Env) bool { return !p.op.Strict && !e.Off.Sloppy }
+
+// acked handles a peer's response to the write.
+func (p *putOp) acked(e *env.Env, from ring.NodeID, m *env.Message) {
+	state := targetHolds
+	switch {
+	case m.ID != p.messageID:
+		return // response to a message for the previous replicas
+	case m.Ack == env.AckStale && p.sendAgain(e, from):
+		return
+	case m.Ack != env.AckOK:
+		state = targetFailed
+	}
+	p.mark(e, from, state)
+	p.check(e)
+}
+
+// sendAgain resends the write to a node that rejected it because the two nodes had different
+// partition epochs. They have exchanged the topology since. It reports whether it has handled the
+// rejection.
+func (p *putOp) sendAgain(e *env.Env, to ring.NodeID) bool {
+	if p.followTopology(e) {
+		return true
+	}
+	for i := range p.targets {
+		t := &p.targets[i]
+		if t.node == to && t.state == targetWaiting && t.refused < maxStaleRetries &&
+			p.object != nil {
+			t.refused++
+			e.RequestDone(to, -1)
+			p.sendTo(e, t)
+			return true
+		}
+	}
+	return false
+}
+
+// maxStaleRetries limits the resends of a message after rejections for a stale partition epoch.
+const maxStaleRetries = 3
+
+// followTopology replans the write after the partition's replicas have changed, and sends it to
+// every target that is not known to have it. It returns false if there is nothing to replan.
+func (p *putOp) followTopology(e *env.Env) bool {
+	if p.epoch == e.Place.Stamp(p.part) || p.object == nil {
+		return false
+	}
+	p.epoch = e.Place.Stamp(p.part)
+	if p.messageID != p.id {
+		e.End(p.messageID)
+	}
+	p.messageID = e.NewID()
+	e.Begin(p.messageID, p)
+	here := targetWaiting
+	p.targets = slices.DeleteFunc(p.targets, func(t target) bool {
+		if t.node == e.Self {
+			here = t.state
+		} else if t.state == targetWaiting {
+			e.RequestDone(t.node, -1)
+		}
+		return t.state != targetHolds && t.node != e.Self
+	})
+	var owners, fallbacks []ring.NodeID
+	for _, id := range e.Place.Writers(p.part) {
+		if !slices.ContainsFunc(p.targets, func(t target) bool { return t.owner == id }) {
+			owners = append(owners, id)
+		}
+	}
+	for _, id := range e.Place.Fallbacks(p.part) {
+		if id != e.Self && !p.isTarget(id) {
+			fallbacks = append(fallbacks, id)
+		}
+	}
+	more, _ := planWrite(owners, fallbacks, p.isSloppy(e), e.Reachable)
+	for i := range more {
+		if more[i].node == e.Self {
+			more[i].state = here
+		}
+	}
+	p.targets = append(p.targets, more...)
+	p.sendFrom(e, len(p.targets)-len(more))
+	return true
+}
+
+func (p *putOp) mark(e *env.Env, node ring.NodeID, s targetState) {
+	for i := range p.targets {
+		t := &p.targets[i]
+		if t.node != node || t.state == targetHolds {
+			continue
+		}
+		if t.state == targetWaiting && node != e.Self {
+			e.RequestDone(node, e.Now.Since-t.sent)
+		}
+		t.state = s
+		if s == targetFailed {
+			p.addFallback(e, t)
+		}
+		if node != e.Self {
+			return
+		}
+	}
+}
+
+// addFallback sends the write to a fallback replica for the owner of a failed or slow target. After
+// the response it does nothing, and hints take over.
+func (p *putOp) addFallback(e *env.Env, t *target) {
+	if p.object == nil || t.replaced || !p.isSloppy(e) {
+		return
+	}
+	for _, id := range e.Place.Fallbacks(p.part) {
+		if p.isTarget(id) || !e.Reachable(id) || id == e.Self {
+			continue
+		}
+		t.replaced = true
+		p.targets = append(p.targets, target{node: id, owner: t.owner})
+		p.sendTo(e, &p.targets[len(p.targets)-1])
+		return
+	}
+}
+
+func (p *putOp) isTarget(id ring.NodeID) bool {
+	for i := range p.targets {
+		if p.targets[i].node == id {
+			return true
+		}
+	}
+	return false
+}
+
+// heldBy lists the targets with the owners that they represent. With onlyAcked, it lists only those
+// that have acknowledged the write.
+func heldBy(targets []target, onlyAcked bool) []ring.Held {
+	all := make([]ring.Held, 0, 4) // on the stack of the caller
+	for i := range targets {
+		if t := &targets[i]; !onlyAcked || t.state == targetHolds {
+			all = append(all, ring.Held{Node: t.node, Owner: t.owner})
+		}
+	}
+	return all
+}
+
+// check responds as soon as the outcome is known, and ends the operation when no target is pending
+// or, after the response, when it is time to store hints.
+func (p *putOp) check(e *env.Env) {
+	p.followTopology(e)
+	waiting := false
+	for i := range p.targets {
+		waiting = waiting || p.targets[i].state == targetWaiting
+	}
+	if !p.replied {
+		p.tryReply(e, waiting && !p.isHopeless(e))
+	}
+	if !waiting || p.replied && e.Now.Since >= p.hintTime() {
+		p.finish(e)
+	} else if p.replied {
+		p.linger(e)
+	}
+}
+
+// isHopeless reports whether the write can succeed only with acknowledgements that are lost.
+func (p *putOp) isHopeless(e *env.Env) bool {
+	if p.object == nil || e.Now.Since < p.began+env.ProbeInterval {
+		return false // not sent yet, or too early to tell
+	}
+	possible := slices.DeleteFunc(slices.Clone(p.targets), func(t target) bool {
+		return t.state == targetFailed ||
+			t.state == targetWaiting && e.IsResponseLost(t.node, t.sent)
+	})
+	_, isEnough := e.Place.Enough(p.part, p.op.Level, heldBy(possible, false))
+	return !isEnough
+}
+
+// tryReply responds with success if enough nodes have stored the write, and with an InDoubtError if
+// the coordinator stops waiting before that.
+func (p *putOp) tryReply(e *env.Env, waiting bool) {
+	nodes, enough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
+	switch {
+	case enough && p.op.Kind == wire.KindBatch:
+		p.reply(e, wire.AppendBatchAnswer(nil, nodes))
+	case enough:
+		p.reply(e, wire.AppendWriteAnswer(nil, p.seen, p.newest, e.Config.Cluster, p.op.Key, nodes))
+	case !waiting || e.Now.Since >= p.deadline:
+		e.Counts.InDoubt++
+		p.reply(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: p.need, Got: len(nodes)}, true))
+	}
+}
+
+// hintTime returns when a write that has responded stops waiting for the remaining targets.
+func (p *putOp) hintTime() time.Duration {
+	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace
+}
+
+// linger frees all of a completed write except what its hints need, because the number of such
+// writes is unbounded while an owner is silent. The key is copied because it aliases the request,
+// which also holds the value.
+func (p *putOp) linger(e *env.Env) {
+	p.object = nil
+	if !p.lingering {
+		p.lingering = true
+		p.op = wire.Op{Key: bytes.Clone(p.op.Key), Durability: p.op.Durability}
+		for i, o := range p.others {
+			p.others[i] = &otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
+		}
+		e.WakeAt(p.id, p.hintTime())
+	}
+}
+
+func (p *putOp) reply(e *env.Env, response []byte) {
+	p.replied, p.repliedAt = true, e.Now.Since
+	e.Respond(p.from, response)
+}
+
+// finish ends the operation, and stores a hint for each owner for which neither the owner nor a
+// fallback replica has acknowledged the write.
+func (p *putOp) finish(e *env.Env) {
+	e.End(p.id)
+	e.End(p.messageID)
+	for i := range p.targets {
+		if t := &p.targets[i]; p.written && t.node != e.Self && t.state == targetWaiting {
+			e.RequestDone(t.node, -1) // including fallback replicas
+		}
+	}
+	var hintFor []uint32
+	for _, owner := range e.Place.Writers(p.part) {
+		held := false
+		for i := range p.targets {
+			t := &p.targets[i]
+			held = held || t.owner == owner && t.state == targetHolds
+		}
+		if !held && owner != e.Self && e.Hintable(owner) {
+			hintFor = append(hintFor, owner.Number())
+		}
+	}
+	if len(hintFor) == 0 || !p.written {
+		return
+	}
+	w := &replica.Work{Kind: replica.WorkHint, For: env.ForNothing, Part: p.part, Key: p.op.Key,
+		Targets: hintFor, Durability: p.op.Durability}
+	for _, o := range p.others {
+		w.Others = append(w.Others, &replica.Work{Key: o.Key})
+	}
+	e.Do(w)
+}
+
+// Wake adds fallback replicas for slow targets, and enforces the deadline.
+func (p *putOp) Wake(e *env.Env) {
+	if p.object != nil { // written locally, response pending
+		for i := range len(p.targets) {
+			t := &p.targets[i]
+			if t.state == targetWaiting && t.node != e.Self &&
+				e.Now.Since >= t.sent+e.HedgeDelay(t.node) {
+				p.addFallback(e, t)
+			}
+		}
+	}
+	p.check(e)
+	if p.alarm.IsDue(e) && !p.replied && e.Ops[p.id] == p {
+		p.alarm.Set(e, p.id, min(p.deadline, e.Now.Since+env.ProbeInterval))
+	}
+}

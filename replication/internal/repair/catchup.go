@@ -1,0 +1,330 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// A node that has lost its disk accepts writes long before it has recovered the writes that it once
+// acknowledged. Until it has caught up on a partition, its reads of that partition do not count
+// toward a quorum. It has caught up when, for each other owner, their Merkle trees have been equal
+// once or it has streamed that owner's data (stream.go). An owner that has itself started empty and
+// received nothing has no data to offer, so a new cluster serves immediately.
+//
+// An owner that is down is not awaited if this node and the owners that it has caught up with form
+// a majority, so a cluster that starts with one node missing also serves. A write that only the
+// lost disk and the down node had is then invisible until that node returns.
+
+// CatchUp tracks the partitions in which this node has all the data of the other replicas.
+type CatchUp struct {
+	env         *env.Env
+	antiEntropy *AntiEntropy
+	reports     Reports
+	backoff     *Backoff
+	streams     *Streams
+
+	// awaited lists the replicas to catch up with before local reads of a partition count.
+	awaited awaitedReplicas
+	// unverified is like awaited, but is filled at every start and affects no request.
+	unverified awaitedReplicas
+	// peerKeys is the number of keys that another replica has of a partition in awaited.
+	peerKeys map[ring.Partition]int
+	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
+	announcedDisk uint64
+
+	pulling  bool          // tickBusy has a stream in progress
+	nextPull time.Duration // earliest time of the next tickBusy
+}
+
+// awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
+// A partition that awaits none has no entry.
+type awaitedReplicas map[ring.Partition][]ring.NodeID
+
+// allSharedReplicas awaits every other replica of every partition that this node owns.
+func (cu *CatchUp) allSharedReplicas() awaitedReplicas {
+	a := awaitedReplicas{}
+	if cu.env.Off.Trees {
+		return a
+	}
+	for _, m := range cu.env.Place.Members {
+		for _, part := range cu.antiEntropy.shared[m.ID] {
+			a[part] = append(a[part], m.ID)
+		}
+	}
+	return a
+}
+
+func (a awaitedReplicas) set(part ring.Partition, ids []ring.NodeID) {
+	if a[part] = ids; len(ids) == 0 {
+		delete(a, part)
+	}
+}
+
+// received notes that this node has everything that a replica has of some partitions.
+func (a awaitedReplicas) received(from ring.NodeID, parts []ring.Partition) {
+	if len(a) == 0 {
+		return
+	}
+	for _, part := range parts {
+		a.set(part, slices.DeleteFunc(a[part], func(id ring.NodeID) bool { return id == from }))
+	}
+}
+
+// follow applies a change of owners. New owners have everything that the previous ones had, so they
+// are awaited in their place.
+func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is []ring.NodeID) {
+	left := env.Pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
+	if len(left) < len(a[part]) {
+		came := env.Pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
+		left = append(left, came...)
+	}
+	if !slices.Contains(is, self) {
+		left = nil
+	}
+	a.set(part, left)
+}
+
+// start determines the replicas that this node must catch up with.
+func (cu *CatchUp) start() {
+	cu.awaited, cu.unverified = awaitedReplicas{}, cu.allSharedReplicas()
+	cu.peerKeys = map[ring.Partition]int{}
+	if cu.env.StartedEmpty {
+		cu.awaited = cu.allSharedReplicas()
+	} else {
+		cu.announcedDisk = cu.env.Config.Disk
+	}
+	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
+}
+
+// followOwners updates the awaited replicas of a partition after its owners have changed.
+func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
+	cu.awaited.follow(cu.env.Self, part, was, is)
+	cu.unverified.follow(cu.env.Self, part, was, is)
+	// A node that starts empty from an outdated member list learns only now of partitions that
+	// were moved to its previous disk. It has copied nothing of them.
+	isGained := slices.Contains(is, cu.env.Self) && !slices.Contains(was, cu.env.Self)
+	if isGained && cu.env.StartedEmpty && !cu.env.Off.Trees && !cu.reports.HasProgress(part) {
+		others := env.Pick(is, func(id ring.NodeID) bool { return id != cu.env.Self })
+		cu.awaited.set(part, others)
+		cu.unverified.set(part, slices.Clone(others))
+	}
+}
+
+// ReadsCount reports whether this node's reads of a partition count toward a quorum.
+func (cu *CatchUp) ReadsCount(part ring.Partition) bool {
+	left := cu.awaited[part]
+	if len(left) == 0 {
+		return true
+	}
+	owners := len(cu.env.Place.Owners(part))
+	mayBeUp := func(id ring.NodeID) bool { return cu.env.Liveness(id) != gossip.Down }
+	return owners-len(left) > owners/2 && !slices.ContainsFunc(left, mayBeUp)
+}
+
+// busyAfterDiffering is how long a busy partition must have differed before it is streamed. Most
+// partitions have equal trees at least once within that time.
+const busyAfterDiffering = time.Second
+
+// tickBusy streams, one at a time, partitions that differ from another owner's and change
+// constantly. It also streams the data that this node awaits from a peer that rejects writes: that
+// peer lacks later writes, so their trees cannot become equal.
+func (cu *CatchUp) tickBusy() {
+	if cu.env.Now.Since < cu.nextPull || cu.env.Off.Trees {
+		return
+	}
+	cu.nextPull = cu.env.Now.Since + cu.env.Config.SyncInterval
+	if cu.pulling || len(cu.antiEntropy.differs) == 0 && len(cu.backoff.of) == 0 {
+		return
+	}
+	var busy []peerPartition
+	for _, m := range cu.env.Place.Members {
+		l := cu.env.Links[m.ID]
+		if l == nil || !cu.env.IsResponsive(m.ID) {
+			continue
+		}
+		cut, refusal := cu.wasCutOff(m.ID), cu.backoff.of[m.ID]
+		isFull := refusal != nil && refusal.pause > 0
+		for _, part := range cu.antiEntropy.shared[m.ID] {
+			at := peerPartition{m.ID, part}
+			since, differs := time.Duration(0), false
+			if cut || !l.InSync.Has(int(part)) {
+				since, differs = cu.antiEntropy.differs[at]
+			}
+			if differs && cu.env.Now.Since >= since+busyAfterDiffering && cu.busy(part) ||
+				isFull && slices.Contains(cu.unverified[part], m.ID) {
+				busy = append(busy, at)
+			}
+		}
+	}
+	if len(busy) == 0 {
+		return
+	}
+	// Choose at random, so that a failing stream cannot starve the others.
+	next := busy[cu.env.Config.Rand.IntN(len(busy))]
+	began := cu.env.Now.Since
+	cu.pulling = true
+	cu.streams.Pull(next.peer, next.part, func(hasAll bool) {
+		cu.pulling = false
+		l := cu.env.Link(next.peer)
+		if hasAll && l.Up && l.Since <= began { // else writes may have been missed meanwhile
+			cu.markInSync(next.peer, next.part)
+			cu.nextPull = 0
+		}
+	})
+}
+
+// busy reports whether a partition has just changed.
+func (cu *CatchUp) busy(part ring.Partition) bool {
+	quiet := cu.env.Now.WallMillis - cu.env.Replica.LastChange(part)
+	return quiet >= 0 && quiet < cu.env.Config.SettleTime.Milliseconds()
+}
+
+// foundEqual records that a peer has the same Merkle roots for some partitions. Two unreadable
+// partitions do not count as equal.
+func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
+	for _, part := range parts {
+		delete(cu.antiEntropy.differs, peerPartition{id, part})
+		if !cu.IsInSyncWith(id, part) && cu.env.Replica.Root(part) != replica.UnknownRoot {
+			cu.markInSync(id, part)
+		}
+	}
+}
+
+// markInSync records that this node has all the data that a peer has of some partitions.
+func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
+	l := cu.env.Link(id)
+	if cu.wasCutOff(id) {
+		l.InSync = ring.PartitionSet{}
+	}
+	l.BrokenIncarnation = 0
+	for _, part := range parts {
+		if !l.InSync.Has(int(part)) {
+			l.InSync.Flip(int(part))
+		}
+	}
+	cu.unverified.received(id, parts)
+	if len(cu.awaited) == 0 {
+		return
+	}
+	cu.awaited.received(id, parts)
+	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
+	cu.Finish()
+}
+
+// Finish deletes the catch-up marker once the node has caught up and the topology records
+// its disk. The order matters: a node that has data on a disk that the topology does not name is
+// treated as replaced.
+func (cu *CatchUp) Finish() {
+	m, _ := cu.env.Place.Member(cu.env.Self)
+	if cu.env.StartedEmpty && len(cu.awaited) == 0 &&
+		(cu.env.Topology == nil || m.Disk == cu.env.Config.Disk) {
+		cu.env.StartedEmpty = false
+		cu.env.Do(&replica.Work{Kind: replica.WorkCaughtUp, For: env.ForNothing})
+	}
+	if !cu.env.StartedEmpty && m.Disk == cu.env.Config.Disk {
+		cu.announceDisk()
+	}
+}
+
+// announceDisk tells the peers, once per disk, that it is complete and recorded in the topology.
+// Until then they go by the report that they received when they connected.
+func (cu *CatchUp) announceDisk() {
+	if cu.env.Topology == nil || cu.announcedDisk == cu.env.Config.Disk {
+		return
+	}
+	cu.announcedDisk = cu.env.Config.Disk
+	for _, peer := range cu.env.Place.Members {
+		if peer.ID != cu.env.Self && cu.env.Link(peer.ID).Up {
+			// A peer rejects a disk with data that its topology does not name.
+			cu.env.SendTopology(peer.ID)
+			cu.reports.Send(peer.ID)
+		}
+	}
+}
+
+// IsInSyncWith reports whether this node has all of a peer's data of a partition, except for writes
+// in flight. That is so if it was in sync once in this incarnation, and no later write can have
+// been missed.
+func (cu *CatchUp) IsInSyncWith(id ring.NodeID, part ring.Partition) bool {
+	l := cu.env.Link(id)
+	return l.InSync.Has(int(part)) && (l.BrokenIncarnation == 0 || !cu.wasCutOff(id))
+}
+
+// wasCutOff reports whether a peer may have accepted writes while it was disconnected from this
+// node. If its incarnation has changed since, it was down and accepted none.
+func (cu *CatchUp) wasCutOff(id ring.NodeID) bool {
+	l := cu.env.Link(id)
+	return l.BrokenIncarnation != 0 && l.BrokenIncarnation == cu.env.Members.Incarnation(id)
+}
+
+// connectionBroke records that this node may miss a peer's writes from now on, and that the peer
+// may return with another disk or another version.
+func (cu *CatchUp) connectionBroke(id ring.NodeID) {
+	l, incarnation := cu.env.Link(id), cu.env.Members.Incarnation(id)
+	if cu.wasCutOff(id) || incarnation == 0 {
+		l.InSync = ring.PartitionSet{}
+	}
+	l.BrokenIncarnation, l.ReleaseStale = incarnation, true
+}
+
+// Missed records that a write from a peer did not arrive in time, so that others may be missing
+// too. If the connection has been broken, they may belong to any partition.
+func (cu *CatchUp) Missed(from ring.NodeID, part ring.Partition) {
+	l := cu.env.Link(from)
+	if l.BrokenIncarnation != 0 {
+		l.InSync, l.BrokenIncarnation = ring.PartitionSet{}, 0
+	} else if l.InSync.Has(int(part)) {
+		l.InSync.Flip(int(part))
+	}
+}
+
+// notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
+func (cu *CatchUp) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
+	if len(cu.awaited[part]) == 0 {
+		return
+	}
+	keys := 0
+	for _, leaf := range leaves {
+		keys += int(leaf.Count)
+	}
+	cu.peerKeys[part] = max(cu.peerKeys[part], keys)
+}
+
+// KeyProgress returns the number of keys on this node and an estimate of the final number. Keys are
+// spread evenly, so a partition of unknown size counts as the mean of the known sizes.
+func (cu *CatchUp) KeyProgress() (keys, expected int) {
+	peerKeys := cu.peerKeys
+	if len(cu.awaited) == 0 || len(peerKeys) == 0 {
+		return 0, 0
+	}
+	sum := 0
+	for _, n := range peerKeys {
+		sum += n
+	}
+	for _, part := range cu.env.Place.Owned(cu.env.Self) {
+		own := 0
+		if tree, _ := cu.env.Replica.Tree(part); tree != nil {
+			own = tree.Entries()
+		}
+		theirs, isKnown := peerKeys[part]
+		if !isKnown && len(cu.awaited[part]) > 0 {
+			theirs = sum / len(peerKeys)
+		}
+		keys, expected = keys+own, expected+max(own, theirs)
+	}
+	return keys, expected
+}
+
+// MarkAllInSync is markInSync for all partitions that are shared with a peer.
+func (cu *CatchUp) MarkAllInSync(id ring.NodeID) { cu.markInSync(id, cu.antiEntropy.shared[id]...) }
+
+// Awaited returns the replicas whose data this node needs before its reads of a partition count.
+func (cu *CatchUp) Awaited(part ring.Partition) []ring.NodeID { return cu.awaited[part] }
+
+// Unverified returns the replicas with which a partition has not been compared since the start.
+func (cu *CatchUp) Unverified(part ring.Partition) []ring.NodeID { return cu.unverified[part] }

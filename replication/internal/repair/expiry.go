@@ -1,0 +1,87 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+const (
+	MaxSweepEntries  = 128             // index entries per step
+	SweepInterval    = 5 * time.Second // between checks while nothing is due
+	sweepVoteTimeout = time.Second     // that a step waits for the previous step's Paxos rounds
+)
+
+// Expiry purges expired values. See package replica for the expiry index.
+type Expiry struct {
+	env    *env.Env
+	linear Linear
+
+	next  time.Duration
+	began time.Duration // start of the current step
+	busy  bool
+	due   *replica.ExpiryCursor // nil if no sweep is in progress
+	done  int64                 // last minute that has been swept
+	votes []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
+}
+
+func (ex *Expiry) nextWake() time.Duration {
+	if ex.env.Level() < ring.Expiry || ex.busy {
+		return env.Never
+	}
+	return ex.next
+}
+
+// Tick starts the next step of the sweep when it is due.
+func (ex *Expiry) Tick() {
+	if ex.env.Now.Since < ex.nextWake() {
+		return
+	}
+	// Wait for the deletions of the last step, or requests would queue behind them.
+	if ex.env.Now.Since < ex.began+sweepVoteTimeout {
+		ex.votes = slices.DeleteFunc(ex.votes, func(v replica.Entry) bool {
+			return !ex.linear.IsExpiring(v.Part, v.Key)
+		})
+		if len(ex.votes) > 0 {
+			ex.next = ex.env.Now.Since + replica.MaxSweepStep
+			return
+		}
+	}
+	ex.next = ex.env.Now.Since + SweepInterval
+	until := ex.env.Clocks.Passed()
+	if ex.due != nil && until < ex.due.Until { // a clock was set back
+		ex.due = nil
+	}
+	if ex.due == nil {
+		if until == 0 || until/replica.MinuteMillis == ex.done {
+			return
+		}
+		ex.due = replica.NewExpiryCursor(until, false)
+	}
+	ex.busy, ex.began = true, ex.env.Now.Since
+	ex.env.Do(&replica.Work{Kind: replica.WorkEmpty, For: env.ForExpiry, Due: ex.due,
+		Limit: MaxSweepEntries})
+}
+
+// sweepStepDone schedules the next step after a pause.
+func (ex *Expiry) sweepStepDone(w *replica.Work) {
+	now := ex.env.Now.Since
+	ex.busy = false
+	ex.env.Counts.Expired += uint64(len(w.Result.Entries))
+	ex.votes = w.Result.Ended
+	for _, v := range ex.votes {
+		ex.linear.ExpireKey(v.Part, v.Key)
+	}
+	switch {
+	case w.Result.Err != nil:
+		ex.due = nil // retried later; the disk may be full
+	case ex.due.IsDone():
+		ex.due, ex.done = nil, ex.due.Until/replica.MinuteMillis
+	default:
+		late := time.Duration(ex.env.Clocks.Passed()-ex.due.Until) * time.Millisecond
+		ex.next = now + replica.SweepPause(now-ex.began, late)
+	}
+}

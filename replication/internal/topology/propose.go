@@ -1,0 +1,96 @@
+package topology
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/register"
+)
+
+// proposeOp is a pending proposal to change the topology register.
+type proposeOp struct {
+	manager  *Manager
+	id       uint64
+	deadline time.Duration
+	change   register.Change
+	done     func(v register.Value, err error)
+	proposal *register.Proposal // nil while queued
+}
+
+// Propose proposes a change of the register. done is called by the deadline with the latest value
+// known to be chosen; errors are those of register.Proposal.Result.
+//
+// A node runs its proposals one at a time. Concurrent proposals would preempt each other, and one
+// of the callers would have to retry.
+func (tm *Manager) Propose(deadline time.Duration, change register.Change,
+	done func(v register.Value, err error)) {
+	p := &proposeOp{manager: tm, id: tm.env.NewID(), deadline: deadline, change: change, done: done}
+	tm.env.Begin(p.id, p)
+	tm.proposing = append(tm.proposing, p)
+	p.Wake(tm.env)
+}
+
+// proposePoll is the interval between checks whether this node may propose yet.
+const proposePoll = 100 * time.Millisecond
+
+// Wake begins the next round.
+func (p *proposeOp) Wake(e *env.Env) {
+	next := p.deadline
+	switch {
+	case e.Now.Since >= p.deadline:
+		p.finish(e)
+		return
+	case p.manager.proposing[0] != p: // its predecessor wakes it
+	// If the node is not ready, its proposal numbers may repeat those of an earlier incarnation.
+	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
+		next = e.Now.Since + proposePoll
+	default:
+		if p.proposal == nil {
+			p.proposal = register.NewProposal("", e.Self, p.manager.proposalNumber(), e.Known,
+				p.change)
+		}
+		p.send(e, p.proposal.Next())
+		next = e.Now.Since + p.proposal.Pause(e.Config.Rand.Float64())
+	}
+	e.WakeAt(p.id, min(next, p.deadline))
+}
+
+func (p *proposeOp) send(e *env.Env, all []register.Message) {
+	for i := range all {
+		switch to := all[i].Voter.Node; {
+		case to == e.Self:
+			p.manager.vote(to, p.id, all[i])
+		case e.Links[to] != nil:
+			p.manager.sendRegister(to, p.id, &all[i])
+		}
+	}
+}
+
+// responded handles a voter's response.
+func (p *proposeOp) responded(e *env.Env, m *register.Message) {
+	if p.proposal == nil {
+		return
+	}
+	p.send(e, p.proposal.Answer(m))
+	if p.proposal.IsDone() {
+		p.finish(e)
+	}
+}
+
+// finish ends the proposal, whatever its outcome, and starts the next one.
+func (p *proposeOp) finish(e *env.Env) {
+	v, err := e.Known, register.ErrNoMajority
+	if p.proposal != nil {
+		v, err = p.proposal.Result()
+		p.manager.Learn(v)
+	}
+	e.End(p.id)
+	isFirst := p.manager.proposing[0] == p
+	p.manager.proposing = slices.DeleteFunc(p.manager.proposing,
+		func(o *proposeOp) bool { return o == p })
+	if isFirst && len(p.manager.proposing) > 0 {
+		p.manager.proposing[0].Wake(e)
+	}
+	p.done(v, err)
+}
