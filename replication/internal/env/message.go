@@ -141,6 +141,9 @@ func (m *Message) about() (part ring.Partition, ok bool) {
 		MsgScanDigest, MsgPull, MsgPaxos, MsgRecords, MsgCopies:
 		return m.Part, true
 	}
+	if m.Kind >= FirstModeKind {
+		return ring.PartitionOf(m.Key), true
+	}
 	return 0, false
 }
 
@@ -221,6 +224,8 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		}
 	case MsgPulled, MsgPulledCold:
 		dst = m.appendPulled(dst)
+	default: // see FirstModeKind
+		dst = fields.AppendField(fields.AppendField(dst, m.Key), m.Body)
 	}
 	return dst
 }
@@ -349,7 +354,10 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgPulled, MsgPulledCold:
 		d.pulled(&m)
 	default:
-		d.Fail("unknown kind")
+		if m.Kind < FirstModeKind {
+			d.Fail("unknown kind")
+		}
+		m.Key, m.Body = d.objectKey(), d.Field()
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")

@@ -45,7 +45,7 @@ type MessageHandlers map[Kind]func(from ring.NodeID, m *Message)
 type WorkHandlers map[replica.Purpose]func(w *replica.Work)
 
 // A new mode numbers its message kinds and work purposes from these values, without declaring them
-// in this package. Its messages consist of Flags, Ack, Key and Body. They are delivered only if
+// in this package. Its messages consist of Key and Body. They are delivered only if
 // both nodes have the same epoch for the partition of Key.
 const (
 	FirstModeKind    Kind            = 128
