@@ -97,7 +97,8 @@ func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
 			op := wire.Op{Kind: wire.KindRead, Level: ring.Two, Key: fmt.Append(nil, c.env.NewID())}
 			events[i] = Event{Kind: EventRequest, Token: c.env.NewID(), Request: op.AppendTo(nil), Deadline: time.Hour}
 		}
-		for _, e := range c.stepAll(nil, Instant{c.env.Now.Since + 1, c.env.Now.WallMillis}, events) {
+		for _, e := range c.stepAll(nil, Instant{Since: c.env.Now.Since + 1, WallMillis: c.env.Now.WallMillis},
+			events) {
 			if e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgRead {
 				all[e.To]++
 			}
