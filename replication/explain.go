@@ -2,7 +2,6 @@ package replication
 
 import (
 	"encoding/base64"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"time"
@@ -32,26 +31,26 @@ type explainOp struct {
 const explainTimeout = 500 * time.Millisecond
 
 func (c *Core) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
-	e := &explainOp{core: c, id: c.env.NewID(), from: from, op: op, part: ring.PartitionOf(op.Key),
+	ex := &explainOp{core: c, id: c.env.NewID(), from: from, op: op, part: ring.PartitionOf(op.Key),
 		deadline: min(deadline, c.env.Now.Since+explainTimeout)}
-	c.env.Begin(e.id, e)
-	c.env.WakeAt(e.id, e.deadline)
+	c.env.Begin(ex.id, ex)
+	c.env.WakeAt(ex.id, ex.deadline)
 	if c.env.IsLinearizable(op.Key) {
-		e.askRound(c.env)
+		ex.askRound(c.env)
 	}
-	owners := c.env.Place.Owners(e.part)
+	owners := c.env.Place.Owners(ex.part)
 	// Owners come first.
-	nodes := slices.Concat(c.env.Place.Writers(e.part), c.env.Place.Fallbacks(e.part))
+	nodes := slices.Concat(c.env.Place.Writers(ex.part), c.env.Place.Fallbacks(ex.part))
 	for i, id := range nodes {
-		e.nodes = append(e.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
+		ex.nodes = append(ex.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
 			State: c.env.Liveness(id).String(), Answer: "none"})
-		e.waiting++
+		ex.waiting++
 		if id == c.env.Self {
-			c.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: e.id, Part: e.part,
+			c.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: ex.id, Part: ex.part,
 				Key: op.Key})
 			continue
 		}
-		c.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: e.id, Key: op.Key})
+		c.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: ex.id, Key: op.Key})
 	}
 }
 
@@ -142,11 +141,7 @@ func (ex *explainOp) finish(e *env.Env) {
 			x.HintsOwed[m.ID] = n
 		}
 	}
-	text, err := json.Marshal(x)
-	if err != nil {
-		panic(err) // all fields can be encoded
-	}
-	e.Respond(ex.from, append([]byte{byte(wire.StatusOK)}, text...))
+	e.RespondJSON(ex.from, x)
 }
 
 // why says in a sentence how the merged object came about.

@@ -31,7 +31,7 @@ func (ex *explainOp) askRound(e *env.Env) {
 }
 
 // Promised records an owner's promise.
-func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m *cas.Message) {
+func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	r := ex.round
 	at := slices.Index(r.asked, from)
 	if at < 0 {

@@ -2,7 +2,6 @@ package replication
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"time"
 
@@ -57,7 +56,7 @@ func (c *Core) serve(from env.Origin, raw []byte, deadline time.Duration) {
 	case wire.KindMembers:
 		c.topology.Manager.StartMembers(from, op, raw, deadline)
 	case wire.KindRing:
-		c.env.Respond(from, append([]byte{byte(wire.StatusOK)}, c.ringJSON()...))
+		c.env.RespondJSON(from, c.Ring())
 	}
 }
 
@@ -149,12 +148,4 @@ func (c *Core) Ring() wire.Ring {
 		r.Owners = append(r.Owners, owners)
 	}
 	return r
-}
-
-func (c *Core) ringJSON() []byte {
-	text, err := json.Marshal(c.Ring())
-	if err != nil {
-		panic(err) // all fields can be encoded
-	}
-	return text
 }

@@ -205,6 +205,16 @@ func (k *Clocks) Fault() error {
 	}
 }
 
+// ExpiryOf returns the expiry time of a write, or 0 if it has none. It fails if this node must not
+// assign expiry times.
+func (k *Clocks) ExpiryOf(op *wire.Op) (uint64, error) {
+	expires, err := op.EndsAt(k.ExpiryTime())
+	if err == nil && expires > 0 {
+		err = k.Fault()
+	}
+	return expires, err
+}
+
 // Passed returns a time that the clock of this node and all reference clocks have passed, in ms
 // since 1970. It is 0 while that is not known: until all readings are there, and for some minutes
 // after a start or a jump of the local clock, which may be wrong and corrected soon.

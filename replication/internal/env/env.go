@@ -1,6 +1,7 @@
 package env
 
 import (
+	"encoding/json"
 	"time"
 
 	"kvd/replication/internal/gossip"
@@ -128,6 +129,15 @@ func (e *Env) Respond(o Origin, response []byte) {
 		return
 	}
 	e.Send(o.Node, ClassRequest, &Message{Kind: MsgForwarded, ID: o.Token, Body: response})
+}
+
+// RespondJSON responds with success and the JSON encoding of v, which must be encodable.
+func (e *Env) RespondJSON(o Origin, v any) {
+	text, err := json.Marshal(v)
+	if err != nil {
+		panic(err)
+	}
+	e.Respond(o, append([]byte{byte(wire.StatusOK)}, text...))
 }
 
 // Origin is the source of a request: a client of this node, or a node that has forwarded it.

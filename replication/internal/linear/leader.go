@@ -206,7 +206,7 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Message) {
 	// The IDs of a leader's requests never collide with that of a promiseWaiter.
 	if op, ok := lm.env.Ops[m.ID].(promiseWaiter); ok {
-		op.Promised(lm.env, from, m)
+		op.Promised(lm.env, from, *m)
 		return
 	}
 	if o := lm.acceptors.ops[part]; o != nil {
@@ -268,7 +268,8 @@ func (lm *Mode) IsExpiring(part ring.Partition, key []byte) bool {
 	return lm.leaderOf(part) == lm.env.Self && lm.leadOf(part).lead.IsAsked(key)
 }
 
-// promiseWaiter is an operation of another subsystem that has queried the acceptors.
+// promiseWaiter is an operation of another subsystem that has queried the acceptors. It receives
+// the message by value, because a pointer would make every Paxos message escape to the heap.
 type promiseWaiter interface {
-	Promised(e *env.Env, from ring.NodeID, m *cas.Message)
+	Promised(e *env.Env, from ring.NodeID, m cas.Message)
 }

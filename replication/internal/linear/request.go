@@ -140,10 +140,7 @@ func (r *casOp) isFor(e *env.Env, to ring.NodeID) bool {
 
 // begin queues the request at this node's partition leader.
 func (r *casOp) begin(e *env.Env) {
-	ends, err := r.op.EndsAt(e.Clocks.ExpiryTime())
-	if err == nil && ends > 0 {
-		err = e.Clocks.Fault()
-	}
+	ends, err := e.Clocks.ExpiryOf(&r.op)
 	if err != nil {
 		r.respond(e, wire.AppendOpError(nil, err, true))
 		return

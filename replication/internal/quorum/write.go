@@ -167,10 +167,7 @@ func (p *putOp) begin(e *env.Env) {
 		// Any responsive owner would have received the forwarded request.
 		can = e.IsResponsive
 	}
-	ends, err := op.EndsAt(e.Clocks.ExpiryTime())
-	if err == nil && ends > 0 {
-		err = e.Clocks.Fault()
-	}
+	ends, err := e.Clocks.ExpiryOf(op)
 	if err != nil {
 		e.Reject(p.from, err)
 		return

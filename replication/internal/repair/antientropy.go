@@ -417,12 +417,8 @@ func (ae *AntiEntropy) askDigests(from ring.NodeID, m *env.Message) {
 		}
 	}
 	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
-		Part: m.Part, Leaves: leafSet(m.Body[:leafSetBytes]), Entries: []replica.Entry{},
+		Part: m.Part, Leaves: leafSet(m.Body[:leafSetBytes]), Entries: cloneKeys(m.Entries),
 		After: append([]byte(nil), m.Key...)}
-	for _, e := range m.Entries {
-		e.Key = append([]byte(nil), e.Key...)
-		w.Entries = append(w.Entries, e)
-	}
 	if m.Flags&env.FlagMore != 0 && len(w.Entries) > 0 {
 		w.Upper = w.Entries[len(w.Entries)-1].Key // the responder's page ends here
 	}
@@ -489,11 +485,7 @@ func (ae *AntiEntropy) compareDigests(w *replica.Work) {
 // sendWanted sends the objects that a peer has asked for.
 func (ae *AntiEntropy) sendWanted(from ring.NodeID, m *env.Message) {
 	w := &replica.Work{Kind: replica.WorkObjects, For: env.ForSync, From: from, Part: m.Part,
-		Entries: []replica.Entry{}}
-	for _, e := range m.Entries {
-		e.Key = append([]byte(nil), e.Key...)
-		w.Entries = append(w.Entries, e)
-	}
+		Entries: cloneKeys(m.Entries)}
 	ae.env.Do(w)
 }
 

@@ -33,6 +33,8 @@ type Linear interface {
 
 // Services holds the repair subsystems of a node. It must not be copied after Init.
 type Services struct {
+	env *env.Env
+
 	Handoff     Handoff
 	AntiEntropy AntiEntropy
 	Backoff     Backoff
@@ -46,6 +48,7 @@ type Services struct {
 
 // Init connects and starts the subsystems.
 func (s *Services) Init(e *env.Env, r Reports, l Linear) {
+	s.env = e
 	s.Handoff = Handoff{env: e, backoff: &s.Backoff, targets: make(map[ring.NodeID]*targetHandoff)}
 	s.AntiEntropy = AntiEntropy{env: e, handoff: &s.Handoff, backoff: &s.Backoff,
 		catchUp: &s.CatchUp}
@@ -122,8 +125,8 @@ func (s *Services) OwnersChanged(part ring.Partition, was, is []ring.NodeID) {
 	s.Handoff.toRetarget = append(s.Handoff.toRetarget, part)
 	s.AntiEntropy.followOwners(part, was, is)
 	s.CatchUp.followOwners(part, was, is)
-	if e := s.TombstoneGC.env; is[0] == e.Self && was[0] != e.Self {
-		e.Replica.ExpectReindex(part)
+	if is[0] == s.env.Self && was[0] != s.env.Self {
+		s.env.Replica.ExpectReindex(part)
 		s.TombstoneGC.relist(part)
 	}
 }
@@ -133,5 +136,5 @@ func (s *Services) PlacementApplied() {
 	if ae := &s.AntiEntropy; !ae.building() || ae.round.peer != "" {
 		ae.round = nil // it may cover partitions that are no longer shared
 	}
-	s.CatchUp.env.Replica.SetCatchingUp(len(s.CatchUp.awaited) > 0)
+	s.env.Replica.SetCatchingUp(len(s.CatchUp.awaited) > 0)
 }

@@ -42,8 +42,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	tm.env.Place = next
 	tm.env.Replica.SetPlacement(next)
 	if t != nil {
-		rules := t.Rules()
-		tm.env.Replica.SetRules(rules)
+		tm.env.Replica.SetRules(t.Rules())
 	}
 	if next.Epoch != before.Epoch {
 		tm.FollowPlacement(before)

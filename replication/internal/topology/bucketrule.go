@@ -250,10 +250,6 @@ func (tm *Manager) holdingCounted(w *replica.Work) {
 		op.responses[tm.env.Self] = h
 	case *holdingOp:
 		tm.env.End(w.ID)
-		text, err := json.Marshal(h)
-		if err != nil {
-			panic(err) // all fields can be encoded
-		}
-		tm.env.Respond(op.from, append([]byte{byte(wire.StatusOK)}, text...))
+		tm.env.RespondJSON(op.from, h)
 	}
 }

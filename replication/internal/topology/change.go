@@ -151,7 +151,7 @@ func (tm *Manager) StartMembers(from env.Origin, op wire.Op, raw []byte, deadlin
 func (tm *Manager) serveMembers(from env.Origin, op wire.Op, change ring.Change,
 	deadline time.Duration) {
 	if len(op.Change) == 0 {
-		tm.respondMembers(from, tm.clusterMembers())
+		tm.env.RespondJSON(from, tm.clusterMembers())
 		return
 	}
 	if op.OnlyPlan {
@@ -163,7 +163,7 @@ func (tm *Manager) serveMembers(from env.Origin, op wire.Op, change ring.Change,
 			tm.env.Reject(from, err)
 			return
 		}
-		tm.respondMembers(from, tm.planned(tm.env.Topology, next))
+		tm.env.RespondJSON(from, tm.planned(tm.env.Topology, next))
 		return
 	}
 	tm.ChangeMembers(change, tm.env.InnerDeadline(deadline),
@@ -176,17 +176,9 @@ func (tm *Manager) serveMembers(from env.Origin, op wire.Op, change ring.Change,
 			default:
 				m := tm.planned(before, after)
 				m.Topology = tm.env.Encoded
-				tm.respondMembers(from, m)
+				tm.env.RespondJSON(from, m)
 			}
 		})
-}
-
-func (tm *Manager) respondMembers(from env.Origin, m wire.ClusterMembers) {
-	text, err := json.Marshal(m)
-	if err != nil {
-		panic(err) // all fields can be encoded
-	}
-	tm.env.Respond(from, append([]byte{byte(wire.StatusOK)}, text...))
 }
 
 var memberStates = [...]string{ring.Full: "full", ring.Joining: "joining",

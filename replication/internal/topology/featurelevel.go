@@ -71,14 +71,14 @@ func (tm *Manager) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline ti
 		}
 		return false
 	}
-	e := &levelOp{manager: tm, id: tm.env.NewID(), from: from, op: op, raw: raw, deadline: deadline,
+	o := &levelOp{manager: tm, id: tm.env.NewID(), from: from, op: op, raw: raw, deadline: deadline,
 		began: tm.env.Now.Since, until: tm.env.Now.Since + min(levelWait,
 			tm.env.InnerDeadline(deadline)-tm.env.Now.Since)}
-	if tm.env.Level() >= need && e.knowsClocks(tm.env) {
+	if tm.env.Level() >= need && o.knowsClocks(tm.env) {
 		return true
 	}
-	tm.env.Begin(e.id, e)
-	e.Wake(tm.env)
+	tm.env.Begin(o.id, o)
+	o.Wake(tm.env)
 	return false
 }
 

@@ -336,6 +336,6 @@ func (tm *Manager) startRecovery(from env.Origin, change ring.Change, onlyPlan b
 				return v.Node == m.Members[i].ID
 			})
 		}
-		tm.respondMembers(from, m)
+		tm.env.RespondJSON(from, m)
 	})
 }
