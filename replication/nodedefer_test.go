@@ -180,7 +180,7 @@ func TestNotDeferred(t *testing.T) {
 // requests of the lane wait for it.
 func TestWhatIsOnDiskIsLeftToCall(t *testing.T) {
 	alone, node, _ := newTestNode(t)
-	l := newLocalCluster(t, 3, switches{trees: true}) // trees are built by reading the table, too
+	l := newLocalCluster(t, 3, switches{Trees: true}) // trees are built by reading the table, too
 	c := l.client()
 	ctx := t.Context()
 	for i := range 100 {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 )
 
@@ -12,10 +14,10 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	if !n.store.HasObjectLayout() {
 		return
 	}
-	var clock clocks
+	var clock env.Clocks
 	passed := func() int64 {
 		now := Instant{Since: time.Since(n.started), WallMillis: time.Now().UnixMilli()}
-		if clock.look(now); now.Since < clock.steady+clockGrace {
+		if clock.Observe(now); now.Since < clock.Steady+env.ClockGrace {
 			return 0
 		}
 		return now.WallMillis
@@ -29,7 +31,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(sweepInterval):
+		case <-time.After(repair.SweepInterval):
 		}
 	}
 }

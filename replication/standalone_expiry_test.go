@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
 )
@@ -47,7 +48,7 @@ func TestExpiredBytesGoInTheBackground(t *testing.T) {
 			}
 			return n
 		}
-		time.Sleep(clockGrace - time.Second)
+		time.Sleep(env.ClockGrace - time.Second)
 		if n := count(); n != 1000 {
 			t.Errorf("%d values are left while the clock may be wrong", n)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/client"
+	"kvd/replication/internal/linear"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -113,7 +114,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte,
 	error) {
 	end, err := op.EndsAt(now)
-	change, wrong := changeOf(op, 0)
+	change, wrong := linear.ChangeOf(op, 0)
 	if err = cmp.Or(err, wrong); err != nil {
 		return dst, err
 	}
@@ -121,7 +122,7 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 	err = n.store.Change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
 	if err = cmp.Or(err, r.Err); err != nil {
 		if _, isNotMet := err.(*wire.ConditionError); isNotMet && op.Kind == wire.KindWrite {
-			err = errNotAsRead
+			err = linear.ErrNotAsRead
 		}
 		return dst, tooLate(err)
 	}

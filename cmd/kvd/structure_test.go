@@ -17,9 +17,7 @@ const (
 // oversized lists the packages and types that exceed their limit, with the size that they may have.
 // An entry may shrink or be removed, but must not grow.
 var oversized = map[string]int{
-	"lsm.DB":           130,
-	"replication":      71,
-	"replication.Core": 302,
+	"lsm.DB": 130,
 }
 
 func TestPackagesAndTypesAreSmall(t *testing.T) {
