@@ -14,7 +14,8 @@ import (
 //
 // The order of the calls is BeforeJoin, Opened, Serving, Draining, Closing. When a standalone node
 // is converted to a cluster, Server.Run calls Draining and Closing for the standalone node, and
-// then Opened and Serving for the member.
+// then Opened and Serving for the member. If Open fails, Closing is not called, and the program
+// must release what BeforeJoin has acquired.
 type Hooks struct {
 	// BeforeJoin is called before the node asks a cluster to add it, with the address that it
 	// listens on. An error fails Open and leaves the cluster unchanged. Check here whatever could

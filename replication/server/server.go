@@ -113,10 +113,7 @@ func (s *Server) Run(ctx context.Context) error {
 	standalone := s.node
 	err = errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
 	if err == nil && s.settings.Engine.Tier.Store != nil {
-		// A member has other tier options than a standalone node, and they are fixed at lsm.Open.
-		if err = s.closeDatabase(); err == nil {
-			s.db, err = s.settings.openDatabase(ctx)
-		}
+		err = s.applyMemberTierOptions(ctx)
 	}
 	if err != nil {
 		return err
@@ -128,6 +125,25 @@ func (s *Server) Run(ctx context.Context) error {
 		return err
 	}
 	return s.settings.run(ctx, s.node, s.db)
+}
+
+// applyMemberTierOptions reopens the database of a converted node. A member has other tier options
+// than a standalone node, and they are fixed at lsm.Open.
+func (s *Server) applyMemberTierOptions(ctx context.Context) (err error) {
+	// The disk still holds both copies of the data. After a flush, recovery writes no SSTable.
+	if err := s.db.Flush(); err != nil {
+		s.settings.Logger.Warn("the node keeps the tier options of a standalone node; restart it "+
+			"when this error is resolved", "error", err)
+		return nil
+	}
+	if err = s.closeDatabase(); err == nil {
+		s.db, err = s.settings.openDatabase(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("the node was converted to a cluster, but %s cannot be reopened: %w",
+			s.settings.Dir, err)
+	}
+	return nil
 }
 
 // Close stops Run if it is running, waits for it to drain the node, and closes the client, the port

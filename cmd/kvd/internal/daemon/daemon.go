@@ -108,8 +108,11 @@ func (d *nodeDaemon) listenDefaultAdmin(ctx context.Context, addr string) error 
 
 // checkPorts makes a port conflict fail the start before the node joins its cluster, which would
 // otherwise keep a member that is down. The front ends cannot be created before the node, so their
-// ports are only probed.
+// ports are only probed. All ports are held at once, to detect conflicts among them too.
 func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
+	if err := d.listenDefaultAdmin(ctx, addr); err != nil {
+		return err
+	}
 	addrs := map[string]string{"Redis": d.s.redis.addr, "memcached": d.s.memcached.addr}
 	if d.s.http.isSet { // otherwise openHTTP falls back to a free port
 		addrs["HTTP"] = d.s.http.addr
@@ -118,18 +121,17 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 		if at == "off" {
 			continue
 		}
-		err := server.RetryInUse(ctx, func() error {
-			l, err := net.Listen("tcp", at)
-			if err != nil {
-				return err
-			}
-			return l.Close()
+		var probe net.Listener
+		err := server.RetryInUse(ctx, func() (err error) {
+			probe, err = net.Listen("tcp", at)
+			return err
 		})
 		if err != nil {
 			return fmt.Errorf("start the %s front end: %w", protocol, err)
 		}
+		defer probe.Close()
 	}
-	return d.listenDefaultAdmin(ctx, addr)
+	return nil
 }
 
 // attach binds the ports that depend on the node's address, and points the admin port at the node.

@@ -15,12 +15,16 @@ import (
 // A node that cannot bind one of its TCP ports must fail before it joins. Otherwise the cluster
 // would keep a member that is down.
 func TestPortConflictPreventsJoin(t *testing.T) {
-	for name, usePort := range map[string]func(s *serveSettings, at *net.TCPAddr){
-		"admin": func(s *serveSettings, at *net.TCPAddr) {
-			s.admin, s.Listen = "", fmt.Sprintf("127.0.0.1:%d", at.Port-1)
+	for name, usePort := range map[string]func(s *serveSettings, used net.Listener){
+		"admin": func(s *serveSettings, used net.Listener) {
+			s.admin, s.Listen = "", fmt.Sprintf("127.0.0.1:%d", used.Addr().(*net.TCPAddr).Port-1)
 		},
-		"http":  func(s *serveSettings, at *net.TCPAddr) { s.http.addr = at.String() },
-		"redis": func(s *serveSettings, at *net.TCPAddr) { s.redis.addr = at.String() },
+		"http":  func(s *serveSettings, used net.Listener) { s.http.addr = used.Addr().String() },
+		"redis": func(s *serveSettings, used net.Listener) { s.redis.addr = used.Addr().String() },
+		"two front ends": func(s *serveSettings, used net.Listener) {
+			s.redis.addr, s.memcached.addr = used.Addr().String(), used.Addr().String()
+			used.Close()
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -41,7 +45,7 @@ func TestPortConflictPreventsJoin(t *testing.T) {
 			s := serveSettings{Config: c, isMember: true, admin: "off", logLevel: "error",
 				http: httpSettings{addr: "off", isSet: true}, tier: TierSettings{URL: "off"},
 				redis: tcpSettings{addr: "off"}, memcached: tcpSettings{addr: "off"}}
-			usePort(&s, used.Addr().(*net.TCPAddr))
+			usePort(&s, used)
 			if err := serve(t.Context(), &cli.Env{Stderr: io.Discard}, s); !errors.Is(err, syscall.EADDRINUSE) {
 				t.Fatalf("got %v, want EADDRINUSE", err)
 			}
