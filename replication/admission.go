@@ -78,7 +78,7 @@ type caller struct {
 	isReached bool
 }
 
-// admit decides on a connection from member m. own is the receiver's claim; OnRecordedDisk says
+// admit decides on a connection from member m. own is the receiver's claim; onRecordedDisk says
 // that the receiver runs on the disk that its topology records for it. The result is "" or a
 // reason for rejection.
 //

@@ -38,7 +38,7 @@ type Core struct {
 type coreOptions struct {
 	copied bool // see env.Env.Copied
 	off    env.Switches
-	modes  []func(*env.Env) env.Mode // take precedence over the built-in modes
+	modes  []env.NewMode // take precedence over the built-in modes
 }
 
 // NewCore returns a core for a replica that has claimed its store.
@@ -65,7 +65,7 @@ func newCore(cfg Config, r *replica.Replica, o coreOptions) *Core {
 	c.router.add(c.topology.Routes())
 	c.router.add(c.repair.Routes())
 	for _, newMode := range o.modes {
-		c.router.addMode(newMode(e))
+		c.router.addMode(newMode(e, env.Guards{Gate: gate, ReadsCount: catchUp.ReadsCount}))
 	}
 	c.router.addMode(c.linear)
 	c.router.addMode(quorum.New(e, catchUp, &c.repair.Backoff, gate, c.router.isUnclaimed))

@@ -30,6 +30,12 @@ func (m *Membership) Next() time.Duration { return m.table().Next() }
 // Tick updates the liveness states, and returns the members to gossip with.
 func (m *Membership) Tick(now time.Duration) (to []NodeID) { return m.table().Tick(now) }
 
+// Receive merges the table of another member. It returns this node's incarnation as the sender
+// knows it, or 0.
+func (m *Membership) Receive(now time.Duration, from NodeID, rows []gossip.Row) (own uint32) {
+	return m.table().Receive(now, from, rows)
+}
+
 // Gossip appends the body of a gossip message to dst.
 func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	return m.table().Gossip(dst, wantReply)

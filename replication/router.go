@@ -43,10 +43,13 @@ func (r *router) addMode(m env.Mode) {
 	routes := m.Routes()
 	r.add(routes)
 	r.modes = append(r.modes, m)
-	if routes.Keys == nil {
-		r.fallback = m
-	} else {
+	switch {
+	case routes.Keys != nil:
 		r.claims = append(r.claims, claim{routes.Keys, m})
+	case r.fallback == nil:
+		r.fallback = m
+	default:
+		panic("replication: two modes have no Routes.Keys")
 	}
 }
 

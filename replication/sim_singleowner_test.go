@@ -17,7 +17,7 @@ func singleOwnerCluster() *simulation {
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: 3, replicas: 3, length: time.Second,
 			faults: simnet.Faults{Delay: time.Millisecond, Jitter: 100 * time.Microsecond},
-			modes:  []func(*env.Env) env.Mode{singleowner.New}}
+			modes:  []env.NewMode{singleowner.New}}
 	})
 	s.net.Run(5 * time.Second)
 	return s
@@ -85,6 +85,35 @@ func TestAddedModeStoresOnTheFirstOwner(t *testing.T) {
 	s.net.Run(s.net.Now() + 30*time.Second)
 	if !second.has(key) || !third.has(key) {
 		t.Error("anti-entropy has not copied the key to the other owners")
+	}
+}
+
+// A first owner that has lost its disk fails reads until it has caught up, instead of reporting that
+// the key does not exist.
+func TestAddedModeDoesNotReadFromAnEmptyReplica(t *testing.T) {
+	const key = "solo/k"
+	s := singleOwnerCluster()
+	owners, _ := s.owners(key)
+	if _, err := s.put(owners[1], key, "v", ring.One, true); err != nil {
+		t.Fatal(err)
+	}
+	s.net.Run(s.net.Now() + 30*time.Second)
+	s.doCrash(owners[0], time.Second, true)
+	reads := 0
+	for end := s.net.Now() + 30*time.Second; s.net.Now() < end; s.net.Run(s.net.Now() + 5*time.Millisecond) {
+		s.request(owners[1], &wire.Op{Kind: wire.KindRead, Key: []byte(key)}, simTimeout, func(response []byte) {
+			body, err := wire.DecodeAnswer(response)
+			if err != nil {
+				return
+			}
+			reads++
+			if a, err := wire.DecodeOpAnswer(body, true); err != nil || len(a.Values) != 1 {
+				t.Fatalf("a read returned the values %q: %v", a.Values, err)
+			}
+		})
+	}
+	if reads == 0 {
+		t.Error("no read succeeded")
 	}
 }
 

@@ -68,7 +68,7 @@ type simSetup struct {
 	spread                 time.Duration // between the starts of two nodes
 	length                 time.Duration
 	off                    switches
-	modes                  []func(*env.Env) env.Mode // in addition to the built-in replication modes
+	modes                  []env.NewMode // in addition to the built-in replication modes
 }
 
 // grace is how long tombstones stay. Those of linearizable buckets need none.

@@ -26,6 +26,25 @@ type Mode interface {
 	Tick() (next time.Duration)
 }
 
+// NewMode creates a replication mode for one node.
+type NewMode func(e *Env, g Guards) Mode
+
+// Guards are the checks that every mode must apply to its requests.
+type Guards struct {
+	// Gate must be consulted before a write begins.
+	Gate Gate
+	// ReadsCount reports whether this node has all the data of a partition. If it does not, a local
+	// read may miss acknowledged writes, and the mode must not rely on it.
+	ReadsCount func(part ring.Partition) bool
+}
+
+// Gate delays a write until the cluster supports its features. See topology.Manager.
+type Gate interface {
+	// MayBegin reports whether the write may begin now. If not, the Gate has rejected the write or
+	// will pass it to Mode.Start again.
+	MayBegin(from Origin, op wire.Op, raw []byte, deadline time.Duration) bool
+}
+
 // Routes lists the inputs of a subsystem. Each message kind and each purpose has one handler.
 type Routes struct {
 	// Keys reports whether a Mode serves the bucket of a key. It is nil for the one mode that
@@ -45,8 +64,9 @@ type MessageHandlers map[Kind]func(from ring.NodeID, m *Message)
 type WorkHandlers map[replica.Purpose]func(w *replica.Work)
 
 // A new mode numbers its message kinds and work purposes from these values, without declaring them
-// in this package. Its messages consist of Key and Body. They are delivered only if
-// both nodes have the same epoch for the partition of Key.
+// in this package. No two modes may share a number, and a released message kind must never change.
+// Its messages consist of Key and Body. They are delivered only if both nodes have the same epoch
+// for the partition of Key.
 const (
 	FirstModeKind    Kind            = 128
 	FirstModePurpose replica.Purpose = 128

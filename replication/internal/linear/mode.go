@@ -7,26 +7,20 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // Mode serves linearizable buckets. It implements env.Mode.
 type Mode struct {
 	env  *env.Env
-	gate Gate
+	gate env.Gate
 
 	leads     map[ring.Partition]*leadOp
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
 }
 
-// Gate delays a write until the cluster supports its features. See topology.Manager.
-type Gate interface {
-	MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool
-}
-
 // New returns the linearizable mode of a node.
-func New(e *env.Env, g Gate) *Mode {
+func New(e *env.Env, g env.Gate) *Mode {
 	e.Replica.SetDisk(e.Config.Disk)
 	return &Mode{env: e, gate: g, leads: make(map[ring.Partition]*leadOp),
 		leaders:   make(map[ring.Partition]ring.NodeID),

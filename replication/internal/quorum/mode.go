@@ -14,7 +14,7 @@ type Mode struct {
 	env     *env.Env
 	catchUp CatchUp
 	backoff Backoff
-	gate    Gate
+	gate    env.Gate
 
 	flights map[flight]*getOp // reads in flight, which identical reads may join
 	// isOwn reports whether a key is in a bucket that this mode serves.
@@ -33,13 +33,8 @@ type Backoff interface {
 	NoteWriteAck(id ring.NodeID, m *env.Message)
 }
 
-// Gate delays a write until the cluster supports its features. See topology.Manager.
-type Gate interface {
-	MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool
-}
-
 // New returns the quorum mode of a node. isOwn reports whether no other mode claims a key.
-func New(e *env.Env, c CatchUp, b Backoff, g Gate, isOwn func(key []byte) bool) *Mode {
+func New(e *env.Env, c CatchUp, b Backoff, g env.Gate, isOwn func(key []byte) bool) *Mode {
 	return &Mode{env: e, catchUp: c, backoff: b, gate: g, isOwn: isOwn,
 		flights: make(map[flight]*getOp)}
 }

@@ -4,7 +4,8 @@
 // unavailable while the first owner is down.
 //
 // The mode ignores conditions and expiry, does not detect duplicated messages, and does not hand a
-// partition over when its first owner changes.
+// partition over when its first owner changes. A write is lost if the first owner loses its disk
+// before anti-entropy has copied the write.
 package singleowner
 
 import (
@@ -24,10 +25,13 @@ const (
 	forOwner    = env.FirstModePurpose
 )
 
-type mode struct{ env *env.Env }
+type mode struct {
+	env    *env.Env
+	guards env.Guards
+}
 
 // New returns the mode for one node.
-func New(e *env.Env) env.Mode { return &mode{e} }
+func New(e *env.Env, g env.Guards) env.Mode { return &mode{e, g} }
 
 func (m *mode) Routes() env.Routes {
 	return env.Routes{
@@ -55,6 +59,8 @@ func (m *mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dura
 	case op.Kind == wire.KindChange:
 		e.Reject(from, e.NotLinearizable())
 		return
+	case op.Kind == wire.KindWrite && !m.guards.Gate.MayBegin(from, op, raw, deadline):
+		return
 	case !e.Reachable(owner):
 		e.Reject(from, &wire.UnavailableError{Need: 1})
 		return
@@ -80,11 +86,11 @@ func (r *request) Wake(e *env.Env) {
 	e.Reject(r.from, &wire.UnavailableError{Need: 1})
 }
 
-// requested executes a request on the first owner. A node that does not know its incarnation yet
-// must not assign dots, and lets the request time out.
+// requested executes a request on the first owner. The node lets the request time out if it does
+// not know its incarnation yet or is catching up, because it could reuse a dot or miss a write.
 func (m *mode) requested(from ring.NodeID, msg *env.Message) {
 	op, err := wire.DecodeOp(bytes.Clone(msg.Body))
-	if err != nil || !m.env.Ready {
+	if err != nil || !m.env.Ready || !m.guards.ReadsCount(ring.PartitionOf(op.Key)) {
 		return
 	}
 	w := &replica.Work{Kind: replica.WorkRead, For: forOwner, From: from, ID: msg.ID,
